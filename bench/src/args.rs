@@ -105,7 +105,7 @@ pub(crate) struct CommonArgs {
 /// The size of a configuration: the number of services and of backends per service. Services share
 /// no backends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ConfigSize {
+pub(crate) struct ServiceAndBackendCounts {
     pub(crate) services: u32,
     pub(crate) backends_per_service: u32,
 }
@@ -163,21 +163,21 @@ pub(crate) struct UpdateArgs {
     /// Run only these parts of the benchmark
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     pub(crate) part: Vec<UpdatePart>,
-    /// flip: number of times that the service's only endpoint is replaced
+    /// For `--part flip`: number of times that the service's only endpoint is replaced
     #[arg(long, value_name = "N")]
     #[arg(default_value_t = 200, default_value_if("quick", "true", "20"))]
     pub(crate) flips: u32,
-    /// scale: configuration sizes (services x backends per service) at which a single endpoint is
-    /// changed
+    /// For `--part scale`: configuration sizes (services x backends per service) at which a single
+    /// endpoint is changed
     #[arg(long, value_name = "SERVICESxBACKENDS,…", value_delimiter = ',')]
     #[arg(default_value = "10x10,1000x10,10000x10,1x10000")]
     #[arg(default_value_if("quick", "true", "10x10,1000x10"))]
-    pub(crate) sizes: Vec<ConfigSize>,
-    /// scale: number of single-endpoint changes at each size; stops early after 120 s
+    pub(crate) sizes: Vec<ServiceAndBackendCounts>,
+    /// For `--part scale`: number of single-endpoint changes at each size; stops early after 120 s
     #[arg(long, value_name = "N")]
     #[arg(default_value_t = 20, default_value_if("quick", "true", "5"))]
     pub(crate) updates: u32,
-    /// churn: number of random endpoint changes under load
+    /// For `--part churn`: number of random endpoint changes under load
     #[arg(long, value_name = "N")]
     #[arg(default_value_t = 5_000, default_value_if("quick", "true", "200"))]
     pub(crate) changes: u32,
@@ -205,36 +205,37 @@ pub(crate) struct ScaleArgs {
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     #[arg(default_value = "packets,flood")]
     pub(crate) part: Vec<ScalePart>,
-    /// packets: number of rounds; each round measures every size once
+    /// For `--part packets`: number of rounds; each round measures every configuration size once
     #[arg(long, value_name = "N", default_value_t = 7, default_value_if("quick", "true", "2"),
           value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) rounds: u32,
-    /// packets: configuration sizes (services x backends per service); the first is the baseline
+    /// For `--part packets`: configuration sizes (services x backends per service); the first is
+    /// the baseline
     #[arg(long, value_name = "SERVICESxBACKENDS,…", value_delimiter = ',')]
     #[arg(default_value = "10x10,1000x10,10000x10,10x1000")]
-    pub(crate) sizes: Vec<ConfigSize>,
-    /// packets: flow counts to measure, each a power of two
+    pub(crate) sizes: Vec<ServiceAndBackendCounts>,
+    /// For `--part packets`: flow counts to measure, each a power of two
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "1024",
           value_parser = parse_power_of_two)]
     pub(crate) flows: Vec<u32>,
-    /// packets: IP versions to measure: 4, 6, or both
+    /// For `--part packets`: IP versions to measure: 4, 6, or both
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "4",
           value_parser = clap::value_parser!(u8).range(4..=6))]
     pub(crate) family: Vec<u8>,
-    /// memory: configuration sizes (services x backends per service)
+    /// For `--part memory`: configuration sizes (services x backends per service)
     #[arg(long, value_name = "SERVICESxBACKENDS,…", value_delimiter = ',')]
     #[arg(default_value = "10x10,1000x10,10000x10")]
     #[arg(default_value_if("quick", "true", "10x10,1000x10"))]
-    pub(crate) memory: Vec<ConfigSize>,
-    /// flood: number of established connections
+    pub(crate) memory: Vec<ServiceAndBackendCounts>,
+    /// For `--part flood`: number of established connections
     #[arg(long, value_name = "N", default_value_t = 1_000,
           value_parser = clap::value_parser!(u16).range(1..=20_000))]
     pub(crate) connections: u16,
-    /// flood: duration of each SYN flood, in seconds
+    /// For `--part flood`: duration of each SYN flood, in seconds
     #[arg(long, value_name = "N", default_value_t = 10, default_value_if("quick", "true", "3"),
           value_parser = clap::value_parser!(u64).range(1..=600))]
     pub(crate) seconds: u64,
-    /// flood: duration of the baseline period before each SYN flood, in seconds
+    /// For `--part flood`: duration of the baseline period before each SYN flood, in seconds
     #[arg(long, value_name = "N", default_value_t = 3, default_value_if("quick", "true", "1"),
           value_parser = clap::value_parser!(u64).range(1..=600))]
     pub(crate) quiet: u64,
@@ -299,13 +300,13 @@ fn parse_run_count(text: &str) -> Result<(Option<String>, u32), String> {
 
 // === impl Size ===
 
-impl fmt::Display for ConfigSize {
+impl fmt::Display for ServiceAndBackendCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}x{}", self.services, self.backends_per_service)
     }
 }
 
-impl FromStr for ConfigSize {
+impl FromStr for ServiceAndBackendCounts {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {

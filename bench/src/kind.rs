@@ -1,13 +1,16 @@
 //! The forwarding implementations that the benchmarks compare, and their names in reports.
 
-use lb_common::{Algorithm, Mode};
+use lb_common::{Algorithm, ForwardingMode};
 
-/// A benchmark candidate: the implementation that forwards packets between clients and pods.
+/// A benchmark candidate: an implementation that forwards packets between clients and pods, such as
+/// Naru, kube-proxy's rules or plain kernel forwarding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CandidateKind {
-    /// An XDP program that returns `XDP_TX` for every frame: the lower bound.
+pub(crate) enum ForwarderKind {
+    /// An XDP program that returns `XDP_TX` for every frame, measured as the lower bound of the
+    /// per-packet time.
     XdpTx,
-    /// The frame generator alone: frames cross a veth pair and nothing else processes them.
+    /// No forwarder at all: generated frames only cross a veth pair, which measures the frame
+    /// generator's own cost.
     GeneratorOnly,
     /// Plain kernel IP forwarding, without load balancing.
     KernelForwarding,
@@ -20,14 +23,14 @@ pub(crate) enum CandidateKind {
     /// HAProxy as a userspace TCP proxy.
     Haproxy,
     /// Naru with the given load-balancing algorithm and forwarding mode.
-    Naru(Algorithm, Mode),
+    Naru(Algorithm, ForwardingMode),
     /// Naru, receiving packets that are not addressed to a VIP.
     NaruNonVip,
 }
 
 // === impl CandidateKind ===
 
-impl CandidateKind {
+impl ForwarderKind {
     /// Returns the candidate's name as used in tables, in JSON and by `--only`.
     pub(crate) fn name(self) -> String {
         let name = match self {
@@ -47,7 +50,7 @@ impl CandidateKind {
     }
 
     /// Returns a Naru candidate for every combination of algorithm and one of `modes`.
-    pub(crate) fn naru_variants(modes: &[Mode]) -> impl Iterator<Item = Self> {
+    pub(crate) fn naru_variants(modes: &[ForwardingMode]) -> impl Iterator<Item = Self> {
         let algorithms = [Algorithm::Maglev, Algorithm::RoundRobin].into_iter();
         algorithms
             .flat_map(move |algorithm| modes.iter().map(move |mode| Self::Naru(algorithm, *mode)))
@@ -56,7 +59,7 @@ impl CandidateKind {
 
 /// Returns whether `name` passes the `--only` filters: it must contain one of the comma-separated
 /// strings of each filter.
-pub(crate) fn matches_only_filters(only: &[String], name: &str) -> bool {
+pub(crate) fn name_matches_all_filters(only: &[String], name: &str) -> bool {
     only.iter()
         .all(|filter| filter.split(',').any(|substring| name.contains(substring)))
 }
@@ -66,14 +69,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_candidate_is_selected_only_if_it_matches_every_only_option() {
+    fn a_benchmark_candidate_runs_only_if_its_name_matches_each_filter_of_the_only_flag() {
         let only = ["local,nat", "maglev"].map(str::to_owned);
-        let modes = [Mode::Local, Mode::Nat, Mode::Dsr];
-        let names = CandidateKind::naru_variants(&modes).map(CandidateKind::name);
+        let modes = [
+            ForwardingMode::Local,
+            ForwardingMode::Nat,
+            ForwardingMode::Dsr,
+        ];
+        let names = ForwarderKind::naru_variants(&modes).map(ForwarderKind::name);
         let selected: Vec<String> = names
-            .filter(|name| matches_only_filters(&only, name))
+            .filter(|name| name_matches_all_filters(&only, name))
             .collect();
         assert_eq!(selected, ["naru-maglev-local", "naru-maglev-nat"]);
-        assert!(matches_only_filters(&[], "nftables"));
+        assert!(name_matches_all_filters(&[], "nftables"));
     }
 }

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_pick_a_random_pod_and_masquerade_only_for_remote_pods() {
+    fn kube_proxy_rules_pick_a_random_pod_and_masquerade_only_for_remote_pods() {
         let v4 = ["10.244.1.2:80", "10.244.1.3:80"];
         let v6 = ["[fd00:2441::2]:80", "[fd00:2441::3]:80"];
         for (vip, pods) in [("192.168.56.11:80", v4), ("[fd00:56::b]:80", v6)] {

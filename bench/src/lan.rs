@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use lb_common::{Algorithm, Mode};
+use lb_common::{Algorithm, ForwardingMode};
 use naru_lab::{Agent, AgentOptions, Lab, Manifests, PodKind, PodSpec, ServiceSpec, Topology};
 
 /// Name of the node on which Naru balances the traffic.
@@ -41,18 +41,18 @@ pub(crate) fn pods_on_node<'a>(lab: &'a Lab, node: &'a str) -> impl Iterator<Ite
 
 /// Returns the name of the node that hosts the backends which [`NARU_NODE`] reaches in the given
 /// forwarding mode.
-pub(crate) const fn backend_node_for_mode(mode: Mode) -> &'static str {
+pub(crate) const fn backend_node_for_mode(mode: ForwardingMode) -> &'static str {
     match mode {
-        Mode::Local => NARU_NODE,
-        Mode::Nat => REMOTE_NODE,
-        Mode::Dsr => REMOTE_DSR_NODE,
+        ForwardingMode::Local => NARU_NODE,
+        ForwardingMode::Nat => REMOTE_NODE,
+        ForwardingMode::Dsr => REMOTE_DSR_NODE,
     }
 }
 
 /// Returns the spec of a Service with the given forwarding mode and algorithm, named
 /// `<mode>-<algorithm>`.
 pub(crate) fn service_spec(
-    mode: Mode,
+    mode: ForwardingMode,
     algorithm: Algorithm,
     vip: Ipv4Addr,
     port: u16,
@@ -63,8 +63,8 @@ pub(crate) fn service_spec(
     let target = POD_PORT + u16::from(algorithm == Algorithm::Maglev);
     let service = ServiceSpec::new(&name, vip, port, target).with_algorithm(algorithm);
     match mode {
-        Mode::Dsr => service.with_annotation("naru.dev/mode", "dsr"),
-        Mode::Local | Mode::Nat => service,
+        ForwardingMode::Dsr => service.with_annotation("naru.dev/mode", "dsr"),
+        ForwardingMode::Local | ForwardingMode::Nat => service,
     }
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn agent_options(naru: &Path, manifests: &Manifests, node: &str) -> A
 
 /// Checks that each backend uses the forwarding mode in its service's name, so that no result is
 /// reported under the wrong mode.
-pub(crate) fn check_forwarding_modes(agent: &Agent) -> Result<()> {
+pub(crate) fn check_backends_use_expected_mode(agent: &Agent) -> Result<()> {
     let backends = agent.run_cli_json(&["backends"])?;
     let backends = backends.as_array().context("no list of backends")?;
     ensure!(!backends.is_empty(), "no backends");

@@ -68,7 +68,7 @@ fn run_benchmarks(bench: Bench) -> Result<bool> {
         let outcome = run_benchmark(bench).and_then(|report| {
             let report = Report { name, ..report };
             rows.extend(report.json_rows());
-            report.print_and_write(common)
+            report.print_and_save_results(common)
         });
         all_passed &= outcome.unwrap_or_else(|error| {
             eprintln!("naru-bench {name}: {error:#}");

@@ -17,7 +17,7 @@ pub(crate) fn count_flow_entries(pin_dir: &Path) -> Result<usize> {
 }
 
 /// Returns the memory, in bytes, that the kernel accounts to all maps pinned under `pin_dir`.
-pub(crate) fn total_memory_bytes(pin_dir: &Path) -> Result<u64> {
+pub(crate) fn pinned_maps_memory_bytes(pin_dir: &Path) -> Result<u64> {
     let mut bytes = 0;
     for dir in list_directory(pin_dir)? {
         // Maps are pinned in subdirectories named `v<ABI version>`.

@@ -12,8 +12,8 @@ const FOREGROUND_COLOUR: RGBColor = RGBColor(0x33, 0x33, 0x33);
 const NARU_COLOUR: RGBColor = RGBColor(0x4c, 0x9a, 0x6a);
 const OTHER_CANDIDATE_COLOUR: RGBColor = RGBColor(0x9a, 0xa5, 0xb1);
 
-/// One bar from 0 to `value`, with an error bar from `low` to `high`. All values are in the unit of
-/// the chart's axis.
+/// One bar of a chart, from 0 to `value`, with an error bar. All values are in the unit of the
+/// chart's axis.
 #[derive(Clone, Debug)]
 pub(crate) struct Bar {
     label: String,
@@ -29,7 +29,7 @@ pub(crate) struct Chart<'a> {
     /// Label of the value axis, including the unit.
     pub(crate) axis_label: &'a str,
     /// The performance target, drawn as a red line across all bars.
-    pub(crate) target_line: Option<f64>,
+    pub(crate) performance_target: Option<f64>,
     pub(crate) bars: &'a [Bar],
     /// Whether the value axis has a logarithmic scale.
     pub(crate) logarithmic: bool,
@@ -59,7 +59,7 @@ impl Chart<'_> {
             .iter()
             .flat_map(|bar| [bar.value, bar.error_bar_high]);
         let axis_max = extents
-            .chain(self.target_line)
+            .chain(self.performance_target)
             .filter(|value| value.is_finite());
         let axis_max = axis_max.fold(f64::MIN_POSITIVE, f64::max) * 1.08;
         let result = if self.logarithmic {
@@ -145,7 +145,7 @@ impl Chart<'_> {
             ];
             PathElement::new(line, FOREGROUND_COLOUR.stroke_width(2))
         }))?;
-        if let Some(bound) = self.target_line {
+        if let Some(bound) = self.performance_target {
             let line = [
                 (bound, SegmentValue::Exact(0)),
                 (bound, SegmentValue::Exact(count)),
@@ -168,7 +168,7 @@ mod tests {
         let chart = Chart {
             title: "rates",
             axis_label: "ratio",
-            target_line: Some(0.95),
+            performance_target: Some(0.95),
             bars: &bars,
             logarithmic: false,
         };

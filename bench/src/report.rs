@@ -30,7 +30,7 @@ pub(crate) struct Report {
     /// The rendered charts, as (file name, SVG document) pairs.
     pub(crate) charts: Vec<(String, String)>,
     /// The performance targets, as (description, whether the target was met) pairs.
-    pub(crate) target_checks: Vec<(String, bool)>,
+    pub(crate) performance_targets_met: Vec<(String, bool)>,
 }
 
 /// All rows that share a table title, arranged into columns.
@@ -89,10 +89,10 @@ impl Row {
             .with_cell(column, format!("{count} of {total}"))
     }
 
-    /// Adds the median, 99th percentile and maximum of `times_ms`. Column headings and JSON keys
-    /// start with `prefix`.
+    /// Adds the median, 99th percentile and maximum of `times`, which are in milliseconds. Column
+    /// headings and JSON keys start with `prefix`.
     #[must_use]
-    pub(crate) fn times_ms(mut self, prefix: &str, times: &[f64]) -> Self {
+    pub(crate) fn with_time_percentiles_ms(mut self, prefix: &str, times: &[f64]) -> Self {
         for (name, fraction) in [("p50", 0.5), ("p99", 0.99), ("max", 1.0)] {
             let value = crate::rounds::quantile(times, fraction);
             let (column, name) = match prefix {
@@ -130,7 +130,7 @@ impl Row {
 impl Report {
     /// Prints the tables and target checks, and writes the charts and the documentation page if the
     /// arguments request it. Returns whether all targets were met.
-    pub(crate) fn print_and_write(&self, common: &CommonArgs) -> Result<bool> {
+    pub(crate) fn print_and_save_results(&self, common: &CommonArgs) -> Result<bool> {
         let result_tables = self.group_into_tables();
         for result_table in &result_tables {
             println!(
@@ -139,7 +139,7 @@ impl Report {
                 result_table.to_terminal_table()
             );
         }
-        for (description, met) in &self.target_checks {
+        for (description, met) in &self.performance_targets_met {
             println!("{}: {description}", if *met { "met" } else { "MISSED" });
         }
         if let Some(dir) = &common.plot {
@@ -162,7 +162,7 @@ impl Report {
             );
             write_output_file(&path, &replace_between_markers(&page, self.name, &text)?)?;
         }
-        Ok(self.target_checks.iter().all(|(_, met)| *met))
+        Ok(self.performance_targets_met.iter().all(|(_, met)| *met))
     }
 
     /// Returns one JSON object for each row that has JSON values.
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn updating_a_page_replaces_only_the_text_between_the_markers() {
+    fn updating_a_docs_page_replaces_only_the_text_between_its_html_comment_markers() {
         let page = "a\n<!-- x -->\nold\n<!-- /x -->\nz\n";
         let new = replace_between_markers(page, "x", "new\n").unwrap();
         assert_eq!(new, "a\n<!-- x -->\nnew\n<!-- /x -->\nz\n");

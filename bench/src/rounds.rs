@@ -79,15 +79,18 @@ pub(crate) fn half_interquartile_range(values: &[f64]) -> f64 {
 /// The ratio of a measurement to a baseline: the median over all rounds and its 95 % confidence
 /// interval. With fewer than six rounds, the interval spans all samples.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Ratio {
+pub(crate) struct RatioToBaseline {
     pub(crate) median: f64,
-    pub(crate) interval_low: f64,
-    pub(crate) interval_high: f64,
+    pub(crate) confidence_interval_low: f64,
+    pub(crate) confidence_interval_high: f64,
 }
 
 /// Divides each value by the baseline of the same round. Returns the median ratio with its
 /// confidence interval, or `None` if there are no rounds.
-pub(crate) fn paired_ratio(values: &[f64], baseline: &[f64]) -> Option<Ratio> {
+pub(crate) fn median_ratio_to_baseline(
+    values: &[f64],
+    baseline: &[f64],
+) -> Option<RatioToBaseline> {
     let rounds = values.iter().zip(baseline);
     let mut ratios: Vec<f64> = rounds.map(|(value, baseline)| value / baseline).collect();
     ratios.sort_by(f64::total_cmp);
@@ -104,10 +107,10 @@ pub(crate) fn paired_ratio(values: &[f64], baseline: &[f64]) -> Option<Ratio> {
         }
         skip += 1;
     }
-    Some(Ratio {
+    Some(RatioToBaseline {
         median: median(&ratios),
-        interval_low: *ratios.get(skip)?,
-        interval_high: *ratios.iter().rev().nth(skip)?,
+        confidence_interval_low: *ratios.get(skip)?,
+        confidence_interval_high: *ratios.iter().rev().nth(skip)?,
     })
 }
 
@@ -117,7 +120,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_candidate_runs_once_per_round_and_a_failing_one_loses_its_samples() {
+    fn each_benchmark_candidate_runs_once_per_round_and_all_samples_of_a_failing_one_are_discarded()
+    {
         let mut run_counts = [0, 0, 0];
         let mut total_runs = 0;
         let samples = measure_interleaved("test", 4, &mut run_counts, |run_count| {
@@ -151,22 +155,29 @@ mod tests {
     }
 
     #[test]
-    fn per_round_ratios_cancel_a_slowdown_that_affects_both_candidates() {
+    fn ratio_to_the_baseline_is_unaffected_by_a_slowdown_that_hits_both_measurements() {
         // Both candidates took twice as long in the second round.
-        let ratio = paired_ratio(&[100.0, 200.0], &[50.0, 100.0]).unwrap();
+        let ratio = median_ratio_to_baseline(&[100.0, 200.0], &[50.0, 100.0]).unwrap();
         assert_eq!(
-            (ratio.interval_low, ratio.median, ratio.interval_high),
+            (
+                ratio.confidence_interval_low,
+                ratio.median,
+                ratio.confidence_interval_high
+            ),
             (2.0, 2.0, 2.0)
         );
-        assert_eq!(paired_ratio(&[], &[1.0]), None);
+        assert_eq!(median_ratio_to_baseline(&[], &[1.0]), None);
     }
 
     #[test]
-    fn confidence_interval_excludes_extreme_samples_only_with_enough_rounds() {
+    fn confidence_interval_spans_all_of_8_samples_but_excludes_the_extremes_of_10() {
         let interval = |rounds: u32| {
             let values: Vec<f64> = (1..=rounds).map(f64::from).collect();
-            let ratio = paired_ratio(&values, &vec![1.0; values.len()]).unwrap();
-            (ratio.interval_low, ratio.interval_high)
+            let ratio = median_ratio_to_baseline(&values, &vec![1.0; values.len()]).unwrap();
+            (
+                ratio.confidence_interval_low,
+                ratio.confidence_interval_high,
+            )
         };
         assert_eq!(interval(5), (1.0, 5.0));
         assert_eq!(interval(8), (1.0, 8.0));

@@ -1,5 +1,5 @@
-//! Naru's kernel program. Each packet is parsed, a plan is made for it, the plan is executed, and
-//! the verdict is counted.
+//! Naru's kernel program. It parses each packet, decides what to do with it (a plan: forward,
+//! rewrite or respond), does that, and counts the packet under a verdict (the reason for its fate).
 //!
 //! Every stage returns a typed outcome. On the slow path, only [`run_slow_path`] turns that outcome
 //! into an XDP or TC action.
@@ -25,7 +25,7 @@ use aya_ebpf::{
     programs::{TcContext, XdpContext},
 };
 use aya_log_ebpf::debug;
-use lb_common::{Addr, Family, Hook, Verdict, verdict::Fate};
+use lb_common::{Addr, Family, Hook, Verdict, verdict::PacketAction};
 
 use crate::{
     packet::{
@@ -94,7 +94,7 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
 fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
     let frame = TcFrame::<false>::from_ethernet(TcContext::new(ctx.as_ptr().cast()));
     frame.context().clear_flag(TcIndexFlag::SkipHostTracking);
-    if fast_path::is_unrelated_l3_packet(&ctx) {
+    if fast_path::can_ignore_packet_on_l3_device(&ctx) {
         return TcFrame::<false>::PASS;
     }
     let frame = &mut TcFrame::<false>::from_l3_device(ctx);
@@ -175,7 +175,7 @@ fn run_slow_path<F: Frame>(frame: &mut F) -> i32 {
             // Initialised on every path, because the verifier rejects code that might read it
             // uninitialised.
             let mut action = F::DROP;
-            let verdict = match plan_and_emit(frame, &mut action) {
+            let verdict = match decide_and_send_packet(frame, &mut action) {
                 Ok(verdict) => verdict,
                 Err(verdict) => {
                     action = pass_or_drop_action::<F>(verdict);
@@ -184,7 +184,7 @@ fn run_slow_path<F: Frame>(frame: &mut F) -> i32 {
             };
             if let Ok(headers) = Headers::for_hook(F::HOOK) {
                 log_packet(frame, headers, verdict);
-                counters::add_verdict(F::HOOK, verdict, headers.frame_len());
+                counters::count_verdict(F::HOOK, verdict, headers.frame_len());
             }
             action
         }
@@ -193,7 +193,7 @@ fn run_slow_path<F: Frame>(frame: &mut F) -> i32 {
             if F::HOOK == Hook::Xdp && verdict == Verdict::NotIp {
                 verdict = match arp_ndp::answer_arp_request(frame) {
                     Ok(()) => {
-                        action = frame.send_back();
+                        action = frame.send_out_of_ingress_interface();
                         Verdict::ArpAnswered
                     }
                     Err(verdict) => {
@@ -203,9 +203,9 @@ fn run_slow_path<F: Frame>(frame: &mut F) -> i32 {
                 };
             }
             if F::HOOK == Hook::TcEgress && verdict == Verdict::NotIp {
-                action = probe::inject_path_probe(frame).unwrap_or(action);
+                action = probe::redirect_test_syn_to_ingress(frame).unwrap_or(action);
             }
-            counters::add_verdict(F::HOOK, verdict, len);
+            counters::count_verdict(F::HOOK, verdict, len);
             action
         }
     }
@@ -224,7 +224,7 @@ fn parse_headers<F: Frame>(frame: &F) -> Result<(), Verdict> {
     }
     let (headers, scratch) = (Headers::for_hook(F::HOOK)?, Scratch::for_hook(F::HOOK)?);
     scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
-    trace::start_trace(&headers.tuple);
+    trace::start_dry_run_trace(&headers.tuple);
     Ok(())
 }
 
@@ -232,15 +232,15 @@ fn parse_headers<F: Frame>(frame: &F) -> Result<(), Verdict> {
 #[inline(always)]
 fn pass_or_drop_action<F: Frame>(verdict: Verdict) -> i32 {
     match verdict.fate() {
-        Fate::Pass => F::PASS,
-        Fate::Forward | Fate::Refuse | Fate::Drop => F::DROP,
+        PacketAction::Pass => F::PASS,
+        PacketAction::Forward | PacketAction::Refuse | PacketAction::Drop => F::DROP,
     }
 }
 
-/// Makes a plan for the packet and executes it. `Err` holds the verdict for a packet that is not
-/// sent.
+/// Decides whether to forward, rewrite or answer the packet, and does so. Returns the verdict (the
+/// outcome to count), as `Err` if the packet is not sent.
 #[inline(always)]
-fn plan_and_emit<F: Frame>(frame: &mut F, action: &mut i32) -> Result<Verdict, Verdict> {
+fn decide_and_send_packet<F: Frame>(frame: &mut F, action: &mut i32) -> Result<Verdict, Verdict> {
     let plan = match F::HOOK {
         Hook::Xdp | Hook::TcIngress => slow_path::plan_ingress(frame.context())?,
         Hook::TcEgress => classify::classify_egress(
@@ -276,15 +276,15 @@ fn log_packet<F: Frame>(frame: &F, headers: &Headers, verdict: Verdict) {
             frame.log_context(),
             "hook {}: [{:x} {:x} {:x} {:x}]:{} -> [{:x} {:x} {:x} {:x}]:{} protocol {}: verdict {}",
             F::HOOK as u32,
-            ipv6_word(&tuple.src, 0),
-            ipv6_word(&tuple.src, 1),
-            ipv6_word(&tuple.src, 2),
-            ipv6_word(&tuple.src, 3),
+            ipv6_word_in_host_order(&tuple.src, 0),
+            ipv6_word_in_host_order(&tuple.src, 1),
+            ipv6_word_in_host_order(&tuple.src, 2),
+            ipv6_word_in_host_order(&tuple.src, 3),
             tuple.src_port.get(),
-            ipv6_word(&tuple.dst, 0),
-            ipv6_word(&tuple.dst, 1),
-            ipv6_word(&tuple.dst, 2),
-            ipv6_word(&tuple.dst, 3),
+            ipv6_word_in_host_order(&tuple.dst, 0),
+            ipv6_word_in_host_order(&tuple.dst, 1),
+            ipv6_word_in_host_order(&tuple.dst, 2),
+            ipv6_word_in_host_order(&tuple.dst, 3),
             tuple.dst_port.get(),
             tuple.protocol,
             verdict as u8,
@@ -295,7 +295,7 @@ fn log_packet<F: Frame>(frame: &F, headers: &Headers, verdict: Verdict) {
 /// Returns one 32-bit word of an IPv6 address in host byte order. Addresses are logged word by word
 /// because a byte array would not fit on the BPF stack.
 #[inline(always)]
-fn ipv6_word(addr: &Addr, index: usize) -> u32 {
+fn ipv6_word_in_host_order(addr: &Addr, index: usize) -> u32 {
     u32::from_be(addr.words()[index])
 }
 

@@ -6,11 +6,11 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use lb_common::{
-    Addr, AddressRoles, Affinity, ArpNdpCounters, Backend, CachedDevice, CachedFrontend,
-    CachedNextHop, Claim, ClientNextHop, Device, FlowBucket, FlowTuples, Frontend, FrontendValue,
-    HostFlow, NodePortState, OffloadEntry, PodIpConnection, ReplyBucket, ServiceClient, Slot,
-    SlotTable, SocketKey, SocketTranslation, StatelessRevNat, Stats, Trace, Tuple, Verdict,
-    VerdictCount,
+    Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedDevice, CachedFrontend,
+    CachedNextHop, ClientNextHop, Device, DirectToPodConnection, DryRunTrace, FlowBucket,
+    FlowTuples, Frontend, FrontendMapValue, HostStackConnection, NodePortState, ReplyBucket,
+    ServiceClient, SessionAffinityEntry, Slot, SlotTable, SocketKey, SocketTranslation,
+    StackBypassEntry, StatelessRevNat, TrafficCounters, Tuple, Verdict, VerdictCount,
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_SEED, MAX_ADDRESSES, MAX_AFFINITY_CLIENTS,
         MAX_BACKENDS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS,
@@ -37,7 +37,8 @@ pub type BucketTable<B> = Array<B, DEFAULT_BUCKETS, MMAPABLE>;
 pub static ADDRESSES: HashMap<Addr, AddressRoles, MAX_ADDRESSES, NO_PREALLOC> = HashMap::new();
 /// Maps a frontend (address, port and protocol) to its service index and flags.
 #[btf_map]
-pub static FRONTENDS: HashMap<Frontend, FrontendValue, MAX_FRONTENDS, NO_PREALLOC> = HashMap::new();
+pub static FRONTENDS: HashMap<Frontend, FrontendMapValue, MAX_FRONTENDS, NO_PREALLOC> =
+    HashMap::new();
 /// A direct-mapped cache of `FRONTENDS` that saves the fast path a hash map lookup.
 #[btf_map(name = "NEAR_FRONTENDS")]
 pub static FRONTEND_CACHE: SingleValueArray<CachedFrontend, { CachedFrontend::LEN }> =
@@ -51,10 +52,10 @@ pub static NODE_PORTS: HashMap<Frontend, NodePortState, MAX_FRONTENDS, NO_PREALL
 #[btf_map(name = "INTERNAL")]
 pub static SOCKET_FRONTENDS: HashMap<Frontend, u32, MAX_SOCKET_FRONTENDS, NO_PREALLOC> =
     HashMap::new();
-/// The location of each service's slot table within `SLOTS`.
+/// The location within `SLOTS` of each service's backend selection table (Maglev or round-robin).
 #[btf_map]
 pub static SERVICES: SingleValueArray<SlotTable, MAX_TABLES> = SingleValueArray::new();
-/// The slots of all services' slot tables. Each slot names a backend.
+/// The entries (slots) of all services' Maglev and round-robin tables. Each slot names a backend.
 #[btf_map]
 pub static SLOTS: SingleValueArray<Slot, MAX_SLOTS> = SingleValueArray::new();
 /// The number of flows that each round-robin table has started, which determines its next slot.
@@ -65,9 +66,12 @@ pub static RR_COUNTERS: Array<u64, MAX_ROUND_ROBIN_COUNTERS> = Array::new();
 pub static AFFINITY_TICKS: Array<u32, MAX_SERVICES> = Array::new();
 /// The backend of each client of a service with session affinity.
 #[btf_map]
-pub static AFFINITY: LruHashMap<ServiceClient, Affinity, MAX_AFFINITY_CLIENTS> = LruHashMap::new();
-/// The original frontend of each translated socket, keyed by socket cookie and backend address.
-/// Unconnected UDP sockets have a second entry, keyed by the frontend address, that keeps them on
+pub static AFFINITY: LruHashMap<ServiceClient, SessionAffinityEntry, MAX_AFFINITY_CLIENTS> =
+    LruHashMap::new();
+/// The service address that each socket asked for before it was redirected to a backend, keyed by
+/// socket cookie and backend address.
+///
+/// Unconnected UDP sockets have a second entry, keyed by the service address, that keeps them on
 /// one backend.
 #[btf_map]
 pub static SOCKETS: LruHashMap<SocketKey, SocketTranslation, MAX_SOCKETS> = LruHashMap::new();
@@ -77,30 +81,31 @@ pub static SOURCE_RANGES: LpmTrie<ServiceClient, u32, MAX_SOURCE_RANGES> = LpmTr
 /// All backends, by index. The map is mmapable only because that aligns each entry to a cache line.
 #[btf_map]
 pub static BACKENDS: Array<Backend, MAX_BACKENDS, MMAPABLE> = Array::new();
-/// Maps a local backend's address, port and protocol to the frontend that its replies get by
-/// reverse NAT when they have no flow entry.
+/// Maps a local backend's address, port and protocol to the VIP and port that reverse NAT writes as
+/// the source of its replies when they have no flow entry.
 #[btf_map(name = "PRIMARIES")]
 pub static STATELESS_REV_NAT: HashMap<Frontend, StatelessRevNat, MAX_REV_NAT_ENTRIES, NO_PREALLOC> =
     HashMap::new();
 /// TCP connections made directly to a local backend's pod IP, keyed by the reply tuple.
 #[btf_map(name = "DIRECT")]
-pub static POD_IP_FLOWS: LruHashMap<Tuple, PodIpConnection, MAX_POD_IP_CONNECTIONS> =
+pub static POD_IP_FLOWS: LruHashMap<Tuple, DirectToPodConnection, MAX_POD_IP_CONNECTIONS> =
     LruHashMap::new();
 /// The host's own connections on addresses that Naru also uses, keyed by the inbound tuple.
 #[btf_map]
-pub static HOST_FLOWS: LruHashMap<Tuple, HostFlow, MAX_HOST_FLOWS> = LruHashMap::new();
+pub static HOST_FLOWS: LruHashMap<Tuple, HostStackConnection, MAX_HOST_FLOWS> = LruHashMap::new();
 /// The on-wire source port of each translated host flow, keyed by the tuple that the host sends.
 #[btf_map]
 pub static HOST_PORTS: HashMap<Tuple, u16, MAX_HOST_FLOWS, NO_PREALLOC> = HashMap::new();
-/// Non-zero while `HOST_FLOWS` may hold connections to a VIP that the agent imported from
-/// conntrack.
+/// A flag that is non-zero while `HOST_FLOWS` may hold connections imported from netfilter's
+/// conntrack, which were opened to a VIP before Naru began to serve it.
 #[btf_map]
 pub static ADOPTIONS: Array<u64, 1, MMAPABLE> = Array::new();
-/// The number of TCP source ports that have been allocated for each backend.
+/// A counter per backend of the TCP SNAT ports allocated so far. It determines the next port to
+/// try, so that ports are reused as late as possible.
 #[btf_map]
 pub static PORT_CURSORS: Array<u64, MAX_BACKENDS> = Array::new();
-/// A lossy set of the client IPs that have reached a local backend through a frontend, indexed by
-/// address hash.
+/// The client IPs that have reached a pod on this node through a service address, indexed by
+/// address hash. A colliding client overwrites the earlier one.
 #[btf_map(name = "VISITORS")]
 pub static VIP_CLIENTS: SingleValueArray<u32, MAX_VIP_CLIENTS> = SingleValueArray::new();
 /// The interfaces that the programs are attached to, keyed by interface index.
@@ -132,13 +137,13 @@ pub static NEXT_HOP_EPOCH: Array<u64, 1, MMAPABLE> = Array::new();
 /// Cached next hops of local backends' flows that may bypass the host stack, one entry per
 /// direction.
 #[btf_map]
-pub static OFFLOADS: SingleValueArray<OffloadEntry, { offload::LEN }> = SingleValueArray::new();
+pub static OFFLOADS: SingleValueArray<StackBypassEntry, { offload::LEN }> = SingleValueArray::new();
 /// The number of pod veth interfaces that have Naru's programs attached. While it is 0, no packet
 /// bypasses the host stack.
 #[btf_map(name = "PODS")]
 pub static POD_VETH_COUNT: Array<u64, 1, MMAPABLE> = Array::new();
-/// Requests to the agent to let a TCP flow bypass the host stack. Each holds the client-to-backend
-/// tuple.
+/// A ring buffer in which the program asks the agent to approve that a TCP flow's packets skip the
+/// host's network stack. Each record is the client-to-backend tuple.
 #[btf_map]
 pub static BYPASS_REQUESTS: RingBuf<Tuple, OFFLOAD_REQUEST_RING_BYTES> = RingBuf::new();
 /// 1 if a policy routing rule matches a frontend address as the source, so replies must be routed
@@ -149,17 +154,19 @@ pub static POLICY_ROUTING: Array<u64, 1, MMAPABLE> = Array::new();
 /// MSS clamping.
 #[btf_map]
 pub static TUNNEL_MSS: Array<u64, 1, MMAPABLE> = Array::new();
-/// One byte per reply tuple hash. It is non-zero if such a reply may have a flow entry or a pod-IP
-/// entry.
+/// A filter that lets most backend replies skip the connection lookups: one byte per 5-tuple hash,
+/// which is zero if no tracked connection has such a reply tuple.
 #[btf_map(name = "EXCEPTIONS")]
 pub static REPLY_FILTER: Array<[u8; reply_filter::LEN], 1, MMAPABLE> = Array::new();
-/// The garbage collection epoch of the reply filter. The agent advances it before each sweep.
+/// The number of the current garbage collection pass over `REPLY_FILTER`. The agent advances it
+/// before each sweep for stale marks.
 #[btf_map(name = "ROUND")]
 pub static REPLY_FILTER_EPOCH: Array<u64, 1, MMAPABLE> = Array::new();
 /// The addresses for which the program answers ARP and NDP, per interface, with request and
 /// response counters.
 #[btf_map]
-pub static CLAIMS: HashMap<Claim, ArpNdpCounters, MAX_CLAIMS, NO_PREALLOC> = HashMap::new();
+pub static CLAIMS: HashMap<ArpNdpResponderKey, ArpNdpCounters, MAX_CLAIMS, NO_PREALLOC> =
+    HashMap::new();
 /// Maps a VIP to the LAN address of the node that owned it before this one.
 #[btf_map(name = "FORMERS")]
 pub static PREVIOUS_OWNERS: HashMap<Addr, Addr, MAX_PREVIOUS_OWNERS, NO_PREALLOC> = HashMap::new();
@@ -191,20 +198,20 @@ pub static FRAGMENTS: LruHashMap<Tuple, u64, MAX_FRAGMENTED> = LruHashMap::new()
 #[btf_map]
 pub static VERDICTS: PerCpuArray<VerdictCount, { Verdict::COUNTERS }> = PerCpuArray::new();
 #[btf_map]
-pub static SERVICE_STATS: PerCpuArray<Stats, MAX_SERVICES> = PerCpuArray::new();
+pub static SERVICE_STATS: PerCpuArray<TrafficCounters, MAX_SERVICES> = PerCpuArray::new();
 #[btf_map]
-pub static BACKEND_STATS: PerCpuArray<Stats, MAX_BACKENDS> = PerCpuArray::new();
-/// The per-CPU cache of the flow clock: the tick in bits 0–31, and the low half of the jiffy in
-/// which it was read in bits 32–63.
+pub static BACKEND_STATS: PerCpuArray<TrafficCounters, MAX_BACKENDS> = PerCpuArray::new();
+/// The per-CPU cache of the coarse clock for flow timeouts. Bits 0–31 hold the time in ticks of
+/// about one second, and bits 32–63 the low half of the jiffies counter when it was read.
 #[btf_map]
 pub static CLOCK: PerCpuArray<u64, 1> = PerCpuArray::new();
-/// The per-CPU rate limiter for each kind of error response: the tick in bits 32–63, and the number
-/// of responses in that tick in bits 0–31.
+/// The per-CPU rate limiters for TCP resets and ICMP errors. Bits 32–63 hold the current tick
+/// (about one second), and bits 0–31 the number of responses sent in it.
 #[btf_map]
 pub static RATE_LIMITS: PerCpuArray<u64, 2> = PerCpuArray::new();
 /// The result of the last dry run, which `naru explain` reads.
 #[btf_map]
-pub static TRACE: Array<Trace, 1> = Array::new();
+pub static TRACE: Array<DryRunTrace, 1> = Array::new();
 
 /// 1 in the dry-run copy of the program, which updates no counters and creates no flow entries.
 #[unsafe(no_mangle)]

@@ -1,7 +1,8 @@
 //! Naru's userspace: the agent, the controller and the command line.
 //!
-//! Data flows in one direction, as drawn in ARCHITECTURE.md: sources → desired state → compile →
-//! map image → apply → kernel. Only [`lb_node::datapath`] accesses BPF.
+//! Data flows in one direction, as drawn in ARCHITECTURE.md. Configuration sources yield the
+//! desired state, which is compiled into the intended contents of the BPF maps (the map image) and
+//! then written to the kernel. Only [`lb_node::datapath`] accesses BPF.
 #![deny(unsafe_code)]
 
 pub mod agent;

@@ -78,17 +78,17 @@ fn describe_command(parent: &str, command: &Command, lines: &mut Vec<String>) {
 }
 
 #[test]
-fn golden_requests_survive_a_round_trip() {
+fn golden_control_socket_requests_survive_a_json_round_trip() {
     assert_round_trip::<Request>("requests.json");
 }
 
 #[test]
-fn golden_replies_survive_a_round_trip() {
+fn golden_control_socket_replies_survive_a_json_round_trip() {
     assert_round_trip::<Reply>("replies.json");
 }
 
 #[test]
-fn golden_node_annotation_survives_a_round_trip() {
+fn golden_node_annotation_of_dynamic_addresses_survives_a_json_round_trip() {
     assert_round_trip::<DynamicAddresses>("learned.json");
 }
 
@@ -102,7 +102,8 @@ async fn agent_metrics_match_the_golden_file() {
             reply_sender.send(reply.unwrap()).unwrap();
         }
     });
-    let page = AgentMetrics::collect(sender, true, metrics::new_reconcile_histogram()).await;
+    let page =
+        AgentMetrics::collect(sender, true, metrics::new_reconcile_duration_histogram()).await;
     let text = metrics::encode_metrics(page.unwrap()).unwrap();
     assert_golden_text("metrics-agent", &select_stable_lines(&text));
 }
@@ -112,7 +113,7 @@ fn controller_metrics_match_the_golden_file() {
     let pools = find_reply("pools")["pools"]["pools"].take();
     let page = ControllerMetrics {
         is_leader: true,
-        config_is_current: Some(true),
+        is_latest_config_applied: Some(true),
         pools: serde_json::from_value(pools).unwrap(),
         services_without_address: 2,
     };
@@ -121,7 +122,7 @@ fn controller_metrics_match_the_golden_file() {
 }
 
 #[test]
-fn hook_and_verdict_names_match_the_golden_file() {
+fn names_of_bpf_hooks_and_packet_verdicts_match_the_golden_file() {
     let mut lines = Vec::from(Hook::ALL.map(|hook| format!("hook {}", hook.name())));
     for verdict in Verdict::ALL {
         lines.push(format!("{} {}", verdict.name(), verdict.fate().name()));

@@ -16,9 +16,9 @@ use std::{
 
 use lb_common::config::DEFAULT_SNAT_PORTS;
 use lb_model::{DeviceFacts, NodeFacts, Snat};
-use lb_node::compile::{compile, image::LiveMapState, render::Dump};
-use lb_source::Source;
-use naru::ipam::{self, Allocator, Ledger};
+use lb_node::compile::{compile, image::LiveMapState, render::MapImageDisplay};
+use lb_source::ConfigSource;
+use naru::ipam::{self, AddressAllocator, AllocationLedger};
 
 fn nuc01_facts() -> NodeFacts {
     let uplink = DeviceFacts {
@@ -26,7 +26,7 @@ fn nuc01_facts() -> NodeFacts {
         mac: [0x02, 0, 0, 0, 0, 0x65],
         snat_v4: Some(shared_snat("192.168.56.10")),
         snat_v6: Some(shared_snat("fd00:56::10")),
-        xdp_redirect: true,
+        accepts_xdp_redirect: true,
         is_tunnel: false,
     };
     NodeFacts {
@@ -48,7 +48,7 @@ fn nuc01_facts() -> NodeFacts {
 }
 
 fn shared_snat(text: &str) -> Snat {
-    Snat::shared(parse_ip(text), DEFAULT_SNAT_PORTS)
+    Snat::on_host_address(parse_ip(text), DEFAULT_SNAT_PORTS)
 }
 
 fn parse_ip(text: &str) -> IpAddr {
@@ -57,22 +57,31 @@ fn parse_ip(text: &str) -> IpAddr {
 
 fn compile_and_dump(dir: &Path) -> String {
     let mut text = String::new();
-    match Source::Manifests(dir.to_owned()).load() {
+    match ConfigSource::Manifests(dir.to_owned()).load() {
         Ok(loaded) => {
             for note in &loaded.warnings {
                 writeln!(text, "note: {note}").expect("writing to a String cannot fail");
             }
-            let assigned = ipam::assign(&loaded.desired, &Ledger::default(), Allocator::Standalone);
+            let assigned = ipam::assign_pool_addresses(
+                &loaded.desired,
+                &AllocationLedger::default(),
+                AddressAllocator::Standalone,
+            );
             for (name, reason) in &assigned.errors {
                 writeln!(text, "without an address: {name}: {reason}")
                     .expect("writing to a String cannot fail");
             }
-            for displaced in &assigned.displaced_frontends {
+            for displaced in &assigned.conflicting_frontends {
                 writeln!(text, "displaced: {displaced}").expect("writing to a String cannot fail");
             }
-            match compile(&assigned.desired, &nuc01_facts(), &LiveMapState::default()) {
+            match compile(
+                &assigned.desired_with_addresses,
+                &nuc01_facts(),
+                &LiveMapState::default(),
+            ) {
                 Ok(image) => {
-                    write!(text, "{}", Dump(&image)).expect("writing to a String cannot fail");
+                    write!(text, "{}", MapImageDisplay(&image))
+                        .expect("writing to a String cannot fail");
                 }
                 Err(error) => writeln!(text, "does not fit: {error}")
                     .expect("writing to a String cannot fail"),
@@ -84,7 +93,7 @@ fn compile_and_dump(dir: &Path) -> String {
 }
 
 #[test]
-fn each_manifest_directory_compiles_to_its_snapshot() {
+fn each_manifest_directory_yields_the_bpf_maps_or_errors_in_its_snapshot() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let mut cases: Vec<PathBuf> = fs::read_dir(&root)
         .expect("cases")

@@ -6,14 +6,14 @@ use anyhow::Result;
 
 use crate::{
     setup::{self, Task},
-    test::{self, Tier, TierResult, lint},
+    test::{self, TestTier, TierResult, lint},
 };
 
 /// Runs rustfmt, clippy and the unit tests, and prints the same summary as `cargo xtask test`.
 pub(crate) fn run() -> Result<ExitCode> {
-    setup::require(&[Task::Build, Task::Style])?;
+    setup::ensure_prerequisites(&[Task::Build, Task::Style])?;
     let style = TierResult::measure("style", None, || lint::run_style_checks().into());
-    let run_unit_tests = || test::fail_if_no_test_ran("unit", Tier::Unit.run_tests(false, &[]));
+    let run_unit_tests = || test::fail_if_no_test_ran("unit", TestTier::Unit.run_tests(false, &[]));
     Ok(test::print_summary(&[
         style,
         TierResult::measure("unit", None, run_unit_tests),

@@ -59,7 +59,7 @@ const KUBERNETES_MODULE: &str = "k8s.io/kubernetes ";
 
 /// Returns the directory with the control plane binaries. Builds them first, which takes minutes,
 /// if the cache has none for the current sources.
-pub(crate) fn ensure_binaries() -> Result<PathBuf> {
+pub(crate) fn ensure_control_plane_binaries() -> Result<PathBuf> {
     let sources = host::workspace_root().join("tests/controlplane");
     let dir = host::cache_dir()?
         .join("controlplane")
@@ -67,20 +67,22 @@ pub(crate) fn ensure_binaries() -> Result<PathBuf> {
     if missing_binaries(&dir).is_empty() {
         return Ok(dir);
     }
-    let _lock = lock_builds()?;
+    let _lock = acquire_build_lock()?;
     if missing_binaries(&dir).is_empty() {
         return Ok(dir);
     }
     match build_binaries(&sources, &dir) {
         Ok(()) => Ok(dir),
-        Err(error) => fall_back_to_assets(&error, env::var_os(ASSETS_ENV_VAR).map(PathBuf::from)),
+        Err(error) => {
+            fall_back_to_kubebuilder_assets(&error, env::var_os(ASSETS_ENV_VAR).map(PathBuf::from))
+        }
     }
 }
 
 /// Takes the build lock in the cache that all checkouts share, and waits if it is held: a second
 /// build at the same time would only slow down the first. Dropping the returned file releases the
 /// lock.
-fn lock_builds() -> Result<File> {
+fn acquire_build_lock() -> Result<File> {
     let path = host::cache_dir()?.join("controlplane.lock");
     let error_context = || format!("cannot lock {}", path.display());
     let file = File::create(&path).with_context(error_context)?;
@@ -93,7 +95,7 @@ fn lock_builds() -> Result<File> {
 
 fn build_binaries(sources: &Path, dir: &Path) -> Result<()> {
     let version = kubernetes_version(sources)?;
-    let go = go::find_binary().context("Go is not installed")?;
+    let go = go::find_go_binary().context("Go is not installed")?;
     println!(
         "building a control plane from Kubernetes {version}; this happens once and takes ten minutes on one core"
     );
@@ -123,7 +125,7 @@ fn build_binaries(sources: &Path, dir: &Path) -> Result<()> {
 pub(crate) fn ensure_conformance_tests() -> Result<(PathBuf, String)> {
     let sources = host::workspace_root().join("tests/controlplane");
     let version = kubernetes_version(&sources)?;
-    let dir = ensure_binaries()?;
+    let dir = ensure_control_plane_binaries()?;
     let digest = hash_sources(&sources.join("conformance"))?;
     // ginkgo recognises a precompiled suite by the suffix `.test`.
     let tests = dir.join(format!("conformance-{digest}.test"));
@@ -143,9 +145,9 @@ pub(crate) fn ensure_conformance_tests() -> Result<(PathBuf, String)> {
 
 /// Builds the Gateway API conformance suite if it is not cached. Returns the suite's binary, the
 /// directory of the current CRDs, and the directory of the oldest tested CRDs.
-pub(crate) fn ensure_gateway_suite() -> Result<[PathBuf; 3]> {
+pub(crate) fn ensure_gateway_conformance_suite() -> Result<[PathBuf; 3]> {
     let sources = host::workspace_root().join("tests/controlplane");
-    let dir = ensure_binaries()?;
+    let dir = ensure_control_plane_binaries()?;
     let suite = dir.join(format!(
         "gateway-{}.test",
         hash_sources(&sources.join("gateway"))?
@@ -166,7 +168,7 @@ pub(crate) fn ensure_gateway_suite() -> Result<[PathBuf; 3]> {
 /// `controller` and the release manifest `metallb-native.yaml`.
 pub(crate) fn ensure_metallb() -> Result<PathBuf> {
     let sources = host::workspace_root().join("tests/controlplane");
-    let dir = ensure_binaries()?.join("metallb");
+    let dir = ensure_control_plane_binaries()?.join("metallb");
     for name in ["speaker", "controller"] {
         let package = format!("{METALLB_MODULE}/{name}");
         build_missing_binaries(&sources, &[(&dir.join(name), &["build"], &package)])?;
@@ -182,7 +184,7 @@ pub(crate) fn ensure_metallb() -> Result<PathBuf> {
 
 /// Downloads a Go module, and returns its directory.
 fn download_go_module(working_dir: &Path, name: &str) -> Result<PathBuf> {
-    let go = go::find_binary().context("Go is not installed")?;
+    let go = go::find_go_binary().context("Go is not installed")?;
     host::run_command(
         Command::new(&go)
             .current_dir(working_dir)
@@ -211,12 +213,12 @@ fn build_missing_binaries(sources: &Path, programs: &[(&PathBuf, &[&str], &str)]
         if program.is_file() {
             continue;
         }
-        let _lock = lock_builds()?;
+        let _lock = acquire_build_lock()?;
         if program.is_file() {
             continue;
         }
         println!("building {package}; this happens once and may take a few minutes");
-        let mut build = Command::new(go::find_binary().context("Go is not installed")?);
+        let mut build = Command::new(go::find_go_binary().context("Go is not installed")?);
         build
             .current_dir(sources)
             .args(go_args)
@@ -261,7 +263,10 @@ fn run_go_build(build: &mut Command) -> Result<()> {
 /// Returns the directory from `KUBEBUILDER_ASSETS` after the build has failed with `error`, for
 /// example because the Go modules are unreachable. Fails if the variable is unset or a binary is
 /// missing there.
-fn fall_back_to_assets(error: &anyhow::Error, assets: Option<PathBuf>) -> Result<PathBuf> {
+fn fall_back_to_kubebuilder_assets(
+    error: &anyhow::Error,
+    assets: Option<PathBuf>,
+) -> Result<PathBuf> {
     let reason = format!("the control plane cannot be built: {error:#}");
     let Some(dir) = assets else {
         let programs = REQUIRED_BINARIES.join(", ");
@@ -326,11 +331,12 @@ mod tests {
     }
 
     #[test]
-    fn failed_build_falls_back_to_kubebuilder_assets_only_if_all_binaries_are_present() {
+    fn failed_control_plane_build_falls_back_to_kubebuilder_assets_only_if_all_binaries_are_present()
+     {
         let dir = tempfile::tempdir().unwrap();
         let build_error = anyhow!("no route to the proxy");
         let fall_back = |assets: Option<&Path>| {
-            fall_back_to_assets(&build_error, assets.map(Path::to_owned))
+            fall_back_to_kubebuilder_assets(&build_error, assets.map(Path::to_owned))
                 .map_err(|error| error.to_string())
         };
         let error = fall_back(None).unwrap_err();

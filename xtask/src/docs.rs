@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Result, bail};
-use lb_common::{Verdict, verdict::Fate};
+use lb_common::{Verdict, verdict::PacketAction};
 
 use crate::{files, host};
 
@@ -40,26 +40,27 @@ naru explain CLIENT VIP     the verdict on one packet, without sending it
 The counters continue when the agent restarts. `naru detach` removes them.
 ";
 
-/// The sections of the verdict page (fate, title and introduction), ordered by importance to an
-/// operator.
-const VERDICT_SECTIONS: [(Fate, &str, &str); 4] = [
+/// The sections of `docs/verdicts.md`, which lists the datapath's per-packet outcomes. Each has the
+/// class of outcomes that it covers, a title and an introduction. They are ordered by importance to
+/// an operator.
+const VERDICT_SECTIONS: [(PacketAction, &str, &str); 4] = [
     (
-        Fate::Drop,
+        PacketAction::Drop,
         "Dropped",
         "The packet is dropped without an answer. Find out why if such a counter grows.",
     ),
     (
-        Fate::Refuse,
+        PacketAction::Refuse,
         "Refused",
         "Naru answers the sender itself, with TCP RST, ICMP, ARP or neighbour discovery.",
     ),
     (
-        Fate::Forward,
+        PacketAction::Forward,
         "Forwarded",
         "The packet goes to a backend, or a reply to its client.",
     ),
     (
-        Fate::Pass,
+        PacketAction::Pass,
         "Left to the stack",
         "The host's kernel handles the packet as if Naru were not there.",
     ),
@@ -86,7 +87,7 @@ pub(crate) fn run() -> Result<ExitCode> {
 
 /// Fails if `docs/verdicts.md` or the single-file manifest differs from what would be generated
 /// now.
-pub(crate) fn check_up_to_date() -> Result<()> {
+pub(crate) fn check_generated_docs_up_to_date() -> Result<()> {
     for (path, text) in generated_files()? {
         if files::read(&path)? != text {
             let path = path.display();
@@ -104,7 +105,7 @@ fn generated_files() -> Result<[(PathBuf, String); 2]> {
             render_verdicts_page(),
         ),
         (
-            install_yaml::output_path(),
+            install_yaml::install_manifest_path(),
             install_yaml::generate_manifest()?,
         ),
     ])
@@ -128,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verdicts_page_has_exactly_one_row_with_the_description_of_each_verdict() {
+    fn docs_page_of_packet_verdicts_has_exactly_one_row_with_the_description_of_each_verdict() {
         let page = render_verdicts_page();
         for verdict in Verdict::ALL {
             let start = format!("| `{verdict}` | {}", verdict.text());

@@ -18,7 +18,7 @@ use crate::files;
 
 /// The access that this process has to root privileges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Privilege {
+pub(crate) enum RootAccess {
     /// The process runs as root.
     Root,
     /// The process can run commands as root through sudo.
@@ -158,17 +158,17 @@ pub(crate) fn is_root() -> bool {
 
 /// Returns whether this process is root or can use sudo. The first call may prompt for the sudo
 /// password on a terminal; the result is cached.
-pub(crate) fn detect_privilege() -> Privilege {
-    static PRIVILEGE: OnceLock<Privilege> = OnceLock::new();
+pub(crate) fn detect_root_access() -> RootAccess {
+    static PRIVILEGE: OnceLock<RootAccess> = OnceLock::new();
     *PRIVILEGE.get_or_init(|| {
         if is_root() {
-            Privilege::Root
+            RootAccess::Root
         } else if find_executable("sudo").is_some()
             && (capture_stdout("sudo", &["-n", "true"]).is_some() || prompt_for_sudo_password())
         {
-            Privilege::Sudo
+            RootAccess::Sudo
         } else {
-            Privilege::None
+            RootAccess::None
         }
     })
 }
@@ -183,14 +183,14 @@ fn prompt_for_sudo_password() -> bool {
 /// Returns a command that runs `program` as root with the current environment, through `sudo -E` if
 /// necessary. Fails if root privileges are unavailable.
 pub(crate) fn root_command_with_env(program: &Path) -> Result<Command> {
-    match detect_privilege() {
-        Privilege::Root => Ok(Command::new(program)),
-        Privilege::Sudo => {
+    match detect_root_access() {
+        RootAccess::Root => Ok(Command::new(program)),
+        RootAccess::Sudo => {
             let mut sudo = Command::new("sudo");
             sudo.arg("-E").arg(program);
             Ok(sudo)
         }
-        Privilege::None => bail!(
+        RootAccess::None => bail!(
             "{} needs root: run this as root, or install sudo and allow it",
             program.display()
         ),

@@ -50,7 +50,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         .iter()
         .flat_map(|arch| Task::for_arch(*arch))
         .chain(SETUP_TASKS);
-    setup::require(&tasks.copied().collect::<Vec<_>>())?;
+    setup::ensure_prerequisites(&tasks.copied().collect::<Vec<_>>())?;
     let architectures = args.arch.iter().copied().collect();
     println!(
         "image: {}",

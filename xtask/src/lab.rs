@@ -54,13 +54,13 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         if kubernetes {
             tasks.extend([Task::ControlPlane, Task::Image]);
         }
-        setup::require(&tasks)?;
+        setup::ensure_prerequisites(&tasks)?;
         host::build_debug_binaries()?;
     }
     let mut command = host::root_command_with_env(&lab_binary)?;
     command.arg("lab").arg("--naru").arg(bin_dir.join("naru"));
     if kubernetes {
-        let control_plane_dir = controlplane::ensure_binaries()?;
+        let control_plane_dir = controlplane::ensure_control_plane_binaries()?;
         command.arg("--control-plane").arg(control_plane_dir);
         command.arg("--image").arg(image::build_default_image()?);
     }

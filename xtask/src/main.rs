@@ -76,7 +76,7 @@ enum Command {
 
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
-        Command::Setup => setup::install_all(),
+        Command::Setup => setup::install_all_prerequisites(),
         Command::Run(args) => run::run(&args),
         Command::Lab(args) => lab::run(&args),
         Command::Bench(bench) => bench::run(&bench),

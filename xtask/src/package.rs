@@ -43,7 +43,7 @@ const COMPLETION_FILES: [(&str, &str); 3] = [
 
 /// Runs `cargo xtask package`.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    setup::require(&[SETUP_TASKS, Task::for_arch(args.arch)].concat())?;
+    setup::ensure_prerequisites(&[SETUP_TASKS, Task::for_arch(args.arch)].concat())?;
     println!("package: {}", build_package(args.arch)?.display());
     Ok(ExitCode::SUCCESS)
 }

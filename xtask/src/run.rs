@@ -24,7 +24,7 @@ Examples:
 /// Command-line arguments of `cargo xtask run`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Exit after the last step, even on a terminal
+    /// Exit when the demo has finished, even on a terminal
     #[arg(long, conflicts_with = "naru")]
     once: bool,
     /// Run `naru` on this host with these arguments, for example `-- agent --help`
@@ -37,11 +37,11 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if !args.naru.is_empty() {
         // Running the agent on this host does not need the lab's prerequisites.
-        setup::require(&[Task::Build])?;
+        setup::ensure_prerequisites(&[Task::Build])?;
         let naru = host::build_debug_binaries()?.join("naru");
         return host::exec(host::root_command_with_env(&naru)?.args(&args.naru));
     }
-    setup::require(&[Task::Build, Task::Lab])?;
+    setup::ensure_prerequisites(&[Task::Build, Task::Lab])?;
     let bin_dir = host::build_debug_binaries()?;
     let mut demo = host::root_command_with_env(&bin_dir.join("naru-lab"))?;
     demo.args(["demo", "--naru"]).arg(bin_dir.join("naru"));

@@ -18,7 +18,7 @@ const POINTER_CASTS: [&str; 4] = [
 ];
 
 /// The description of a rule, and the source locations that violate it.
-pub(crate) type RuleResult = (&'static str, Vec<String>);
+pub(crate) type LintRuleViolations = (&'static str, Vec<String>);
 
 /// A Rust source file, with its path relative to the workspace root.
 struct SourceFile {
@@ -27,14 +27,14 @@ struct SourceFile {
 }
 
 /// Checks all Rust source files under `root`, and returns one result per rule.
-pub(crate) fn check_workspace(root: &Path) -> Result<Vec<RuleResult>> {
+pub(crate) fn check_workspace(root: &Path) -> Result<Vec<LintRuleViolations>> {
     let mut sources = Vec::new();
     collect_source_files(root, root, &mut sources)?;
     sources.sort_by(|a, b| a.path.cmp(&b.path));
-    Ok(check_rules(&sources))
+    Ok(check_source_lint_rules(&sources))
 }
 
-fn check_rules(sources: &[SourceFile]) -> Vec<RuleResult> {
+fn check_source_lint_rules(sources: &[SourceFile]) -> Vec<LintRuleViolations> {
     let is_agent_file = |path: &str| {
         let crates = [
             "lb-userspace/",
@@ -85,7 +85,7 @@ fn check_rules(sources: &[SourceFile]) -> Vec<RuleResult> {
         ),
         (
             "sibling modules must not have cyclic imports",
-            imports::find_cycles(sources),
+            imports::find_import_cycles(sources),
         ),
     ]
 }
@@ -185,16 +185,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_apply_only_to_their_own_files_and_ignore_comments_and_strings() {
+    fn source_lint_rules_apply_only_to_the_files_in_their_scope_and_ignore_comments_and_strings() {
         let unsafe_aya = "use aya::Ebpf;\nunsafe { f() }\n";
         let harmless =
             "#![forbid(unsafe_code)]\n// unsafe aya::\nlet s = \"aya \\\" unsafe\"; //!\n";
         let pointer = "let header = ctx.data() as *const Header;";
-        let unwraps_after_test_module = format!("#[cfg(test)]\nmod tests;\n{unwraps}");
         let no_cast = "View::new(ctx.data(), ctx.data_end())";
         let unwraps = "fn f() { g().unwrap() }\n";
         let tests_unwrap = format!("#[cfg(test)]\n{unwraps}");
-        let cases: [(&str, &str, &[usize]); 10] = [
+        let unwraps_after_test_module = format!("#[cfg(test)]\nmod tests;\n{unwraps}");
+        let cases: [(&str, &str, &[usize]); 11] = [
             ("crates/lb-node/src/net/arp.rs", unsafe_aya, &[0, 1]),
             ("crates/lb-node/src/datapath/load.rs", unsafe_aya, &[]),
             ("tests/lab/src/main.rs", unsafe_aya, &[]),
@@ -208,7 +208,7 @@ mod tests {
             ("tests/tests/lan.rs", unwraps, &[]),
         ];
         for (path, text, expected) in cases {
-            let results = check_rules(&[SourceFile {
+            let results = check_source_lint_rules(&[SourceFile {
                 path: path.into(),
                 text: text.into(),
             }]);

@@ -7,15 +7,15 @@
 use std::{net::SocketAddr, net::UdpSocket, time::Instant};
 
 use anyhow::{Context, Result, ensure};
-use lb_common::{Algorithm, Mode};
+use lb_common::{Algorithm, ForwardingMode};
 use naru_lab::{NetNs, UPLINK};
 
 use super::{BenchCase, testbed::Testbed};
 use crate::{
-    kind::CandidateKind,
+    kind::ForwarderKind,
     lan::{POD_PORT, UDP_SERVICE_PORT},
     report::{Report, Row},
-    rounds::{self, median, paired_ratio},
+    rounds::{self, median, median_ratio_to_baseline},
 };
 
 /// Number of datagrams sent per measurement.
@@ -28,27 +28,27 @@ const MAX_TIME_RATIO: f64 = 0.6;
 
 /// The point at which an nftables rule counts and drops the datagrams.
 #[derive(Clone, Copy, PartialEq)]
-enum DropPoint {
+enum DatagramDropLocation {
     Uplink,
-    Pod(CandidateKind),
+    Pod(ForwarderKind),
 }
 
 /// Measures the uplink-to-pod time with and without Naru, and adds the results to `report`.
-pub(super) fn measure_uplink_to_pod(
+pub(super) fn measure_uplink_to_pod_time(
     testbed: &Testbed,
     rounds: u32,
     report: &mut Report,
 ) -> Result<()> {
     let baseline = BenchCase {
-        mode: Mode::Local,
-        kind: CandidateKind::KernelForwarding,
+        forwarding_mode: ForwardingMode::Local,
+        forwarder: ForwarderKind::KernelForwarding,
     };
-    testbed.prepare_case(baseline)?;
-    let naru = CandidateKind::Naru(Algorithm::Maglev, Mode::Local);
+    testbed.prepare_routes_and_conntrack(baseline)?;
+    let naru = ForwarderKind::Naru(Algorithm::Maglev, ForwardingMode::Local);
     let mut drop_points = [
-        DropPoint::Uplink,
-        DropPoint::Pod(CandidateKind::KernelForwarding),
-        DropPoint::Pod(naru),
+        DatagramDropLocation::Uplink,
+        DatagramDropLocation::Pod(ForwarderKind::KernelForwarding),
+        DatagramDropLocation::Pod(naru),
     ];
     let rules = |port| {
         format!(
@@ -61,8 +61,8 @@ pub(super) fn measure_uplink_to_pod(
 "
         )
     };
-    let pods = || testbed.pod_namespaces(&[baseline.kind, naru]);
-    testbed.node_namespace(baseline.kind).run_with_stdin(
+    let pods = || testbed.pod_namespaces(&[baseline.forwarder, naru]);
+    testbed.node_namespace(baseline.forwarder).run_with_stdin(
         "nft",
         &["-f", "-"],
         &rules(DISCARD_PORT),
@@ -73,19 +73,22 @@ pub(super) fn measure_uplink_to_pod(
     let title = "A datagram's way from the uplink to a pod of this node";
     let samples = rounds::measure_interleaved(title, rounds, &mut drop_points, |drop_point| {
         let (to, sinks) = match *drop_point {
-            DropPoint::Uplink => {
+            DatagramDropLocation::Uplink => {
                 let shared = testbed.target_address(baseline)?.ip();
                 (
                     SocketAddr::new(shared, DISCARD_PORT),
-                    vec![testbed.node_namespace(baseline.kind)],
+                    vec![testbed.node_namespace(baseline.forwarder)],
                 )
             }
-            DropPoint::Pod(CandidateKind::KernelForwarding) => (
+            DatagramDropLocation::Pod(ForwarderKind::KernelForwarding) => (
                 testbed.target_address(baseline)?,
-                testbed.pod_namespaces(&[CandidateKind::KernelForwarding]),
+                testbed.pod_namespaces(&[ForwarderKind::KernelForwarding]),
             ),
-            DropPoint::Pod(kind) => {
-                let case = BenchCase { kind, ..baseline };
+            DatagramDropLocation::Pod(kind) => {
+                let case = BenchCase {
+                    forwarder: kind,
+                    ..baseline
+                };
                 let vip = testbed.target_address(case)?.ip();
                 (
                     SocketAddr::new(vip, UDP_SERVICE_PORT),
@@ -106,7 +109,7 @@ pub(super) fn measure_uplink_to_pod(
     });
     for namespace in pods()
         .into_iter()
-        .chain([testbed.node_namespace(baseline.kind)])
+        .chain([testbed.node_namespace(baseline.forwarder)])
     {
         namespace.run("nft", &["delete", "table", "netdev", "datagrams"])?;
     }
@@ -119,15 +122,15 @@ pub(super) fn measure_uplink_to_pod(
     };
     let (forwarded, balanced) = (subtract_outside(forwarded), subtract_outside(balanced));
     for (kind, times) in [
-        (CandidateKind::KernelForwarding, &forwarded),
+        (ForwarderKind::KernelForwarding, &forwarded),
         (naru, &balanced),
     ] {
-        let Some(ratio) = paired_ratio(times, &forwarded) else {
+        let Some(ratio) = median_ratio_to_baseline(times, &forwarded) else {
             continue;
         };
         let ratio_text = format!(
             "{:.2} ({:.2}–{:.2})",
-            ratio.median, ratio.interval_low, ratio.interval_high
+            ratio.median, ratio.confidence_interval_low, ratio.confidence_interval_high
         );
         let row = Row::new(title, kind.name()).with_number("ns", "ns", median(times).round());
         report
@@ -139,7 +142,7 @@ pub(super) fn measure_uplink_to_pod(
                 kind.name()
             );
             report
-                .target_checks
+                .performance_targets_met
                 .push((description, ratio.median <= MAX_TIME_RATIO));
         }
     }

@@ -6,61 +6,61 @@ mod testbed;
 mod wrk;
 
 use anyhow::{Context, Result, ensure};
-use lb_common::Mode;
+use lb_common::ForwardingMode;
 use naru_lab::BULK_BYTES;
 
 use self::{
     cpu_time::CpuMeter,
     testbed::Testbed,
-    wrk::{Workload, WrkResult},
+    wrk::{HttpWorkload, WrkResult},
 };
 use crate::{
     args::ConnectArgs,
-    kind::{CandidateKind, matches_only_filters},
+    kind::{ForwarderKind, name_matches_all_filters},
     plot::{Bar, Chart},
     report::{Report, Row},
-    rounds::{self, Ratio, median, paired_ratio},
+    rounds::{self, RatioToBaseline, median, median_ratio_to_baseline},
 };
 
 /// A workload and node setup that all candidates are measured with, and its performance target.
 struct Scenario {
-    workload: Workload,
+    workload: HttpWorkload,
     /// Whether the nodes have Flannel's masquerade rules. Once installed, the rules stay for all
     /// later scenarios.
     has_flannel_rules: bool,
     title: &'static str,
     /// Naru's target: the minimum ratio of its request rate to the rate without a load balancer.
-    min_rate_ratio: f64,
+    min_request_rate_vs_baseline: f64,
     chart_file: Option<&'static str>,
 }
 
 const SCENARIOS: [Scenario; 4] = [
     Scenario {
-        workload: Workload::KeepAlive,
+        workload: HttpWorkload::KeepAlive,
         has_flannel_rules: false,
         title: "Requests over keep-alive connections",
-        min_rate_ratio: 1.05,
+        min_request_rate_vs_baseline: 1.05,
         chart_file: Some("connect-keep-alive.svg"),
     },
     Scenario {
-        workload: Workload::ConnectionPerRequest,
+        workload: HttpWorkload::ConnectionPerRequest,
         has_flannel_rules: false,
         title: "Requests over one connection each",
-        min_rate_ratio: 0.95,
+        min_request_rate_vs_baseline: 0.95,
         chart_file: Some("connect-connection.svg"),
     },
     Scenario {
-        workload: Workload::BulkDownload,
+        workload: HttpWorkload::BulkDownload,
         has_flannel_rules: false,
         title: "Answers of 4 MiB",
-        min_rate_ratio: 1.0,
+        min_request_rate_vs_baseline: 1.0,
         chart_file: None,
     },
     Scenario {
-        workload: Workload::KeepAlive,
+        workload: HttpWorkload::KeepAlive,
         has_flannel_rules: true,
         title: "Requests over keep-alive connections, on nodes with Flannel's rules",
-        min_rate_ratio: 1.2,
+        min_request_rate_vs_baseline: 1.2,
         chart_file: None,
     },
 ];
@@ -68,11 +68,12 @@ const SCENARIOS: [Scenario; 4] = [
 /// Number of backend pods per service.
 const PODS_PER_SERVICE: usize = 2;
 
-/// A candidate together with the forwarding mode, which determines where the backend pods run.
+/// One benchmark case: the load balancer to measure, and the forwarding mode, which determines the
+/// node on which the backend pods run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct BenchCase {
-    mode: Mode,
-    kind: CandidateKind,
+    forwarding_mode: ForwardingMode,
+    forwarder: ForwarderKind,
 }
 
 /// The measurements of one case in one round.
@@ -85,7 +86,12 @@ struct RoundResult {
 /// Runs the `connect` benchmark: measures every selected candidate in each scenario and forwarding
 /// mode.
 pub(crate) fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
-    let cases_by_mode = [Mode::Local, Mode::Nat, Mode::Dsr].map(|mode| select_cases(args, mode));
+    let cases_by_mode = [
+        ForwardingMode::Local,
+        ForwardingMode::Nat,
+        ForwardingMode::Dsr,
+    ]
+    .map(|mode| select_cases(args, mode));
     ensure!(
         cases_by_mode.iter().any(|cases| !cases.is_empty()),
         "no candidate matches --only"
@@ -93,15 +99,15 @@ pub(crate) fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
     println!("building the LAN, a node for each balancer …");
     let testbed = Testbed::build(&crate::naru_binary_path()?, PODS_PER_SERVICE)?;
     for &case in cases_by_mode.iter().flatten() {
-        testbed.prepare_case(case)?;
+        testbed.prepare_routes_and_conntrack(case)?;
         testbed.wait_until_serving(case)?;
     }
     let mut report = Report::default();
     if cases_by_mode[0]
         .iter()
-        .any(|case| matches!(case.kind, CandidateKind::Naru(..)))
+        .any(|case| matches!(case.forwarder, ForwarderKind::Naru(..)))
     {
-        datagram::measure_uplink_to_pod(&testbed, args.rounds, &mut report)?;
+        datagram::measure_uplink_to_pod_time(&testbed, args.rounds, &mut report)?;
     }
     for scenario in SCENARIOS {
         if scenario.has_flannel_rules {
@@ -115,14 +121,19 @@ pub(crate) fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
         {
             if scenario.has_flannel_rules {
                 cases.retain(|case| {
-                    case.mode == Mode::Local && scenario.runs_with_flannel_rules(case.kind)
+                    case.forwarding_mode == ForwardingMode::Local
+                        && scenario.runs_with_flannel_rules(case.forwarder)
                 });
             }
             let Some(first) = cases.first() else { continue };
-            let title = format!("{}: {}", scenario.title, describe_mode(first.mode));
+            let title = format!(
+                "{}: {}",
+                scenario.title,
+                describe_mode(first.forwarding_mode)
+            );
             let results = rounds::measure_interleaved(&title, args.rounds, &mut cases, |case| {
                 let result = measure_case(args, &testbed, *case, scenario.workload);
-                result.with_context(|| case.kind.name())
+                result.with_context(|| case.forwarder.name())
             });
             bars.extend(add_result_rows(
                 &mut report,
@@ -135,7 +146,7 @@ pub(crate) fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
         let chart = Chart {
             title: scenario.title,
             axis_label: "request rate relative to no load balancer on the same path",
-            target_line: Some(scenario.min_rate_ratio),
+            performance_target: Some(scenario.min_request_rate_vs_baseline),
             bars: &bars,
             ..Chart::default()
         };
@@ -149,38 +160,42 @@ pub(crate) fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
 
 /// Returns the cases to measure in a forwarding mode, starting with the baseline. Returns none if
 /// `--only` selects no candidate in that mode.
-fn select_cases(args: &ConnectArgs, mode: Mode) -> Vec<BenchCase> {
-    let mut kinds = vec![CandidateKind::KernelWithXdpPass];
-    if mode != Mode::Dsr {
+fn select_cases(args: &ConnectArgs, mode: ForwardingMode) -> Vec<BenchCase> {
+    let mut kinds = vec![ForwarderKind::KernelWithXdpPass];
+    if mode != ForwardingMode::Dsr {
         // Only Naru supports DSR.
-        kinds.extend([CandidateKind::Nftables, CandidateKind::Haproxy]);
+        kinds.extend([ForwarderKind::Nftables, ForwarderKind::Haproxy]);
     }
-    kinds.extend(CandidateKind::naru_variants(&[mode]));
-    kinds
-        .retain(|kind| matches_only_filters(&args.common.only, &format!("{} {mode}", kind.name())));
+    kinds.extend(ForwarderKind::naru_variants(&[mode]));
+    kinds.retain(|kind| {
+        name_matches_all_filters(&args.common.only, &format!("{} {mode}", kind.name()))
+    });
     if !kinds.is_empty() {
-        kinds.insert(0, CandidateKind::KernelForwarding);
+        kinds.insert(0, ForwarderKind::KernelForwarding);
     }
     kinds
         .into_iter()
-        .map(|kind| BenchCase { mode, kind })
+        .map(|kind| BenchCase {
+            forwarding_mode: mode,
+            forwarder: kind,
+        })
         .collect()
 }
 
-fn describe_mode(mode: Mode) -> &'static str {
+fn describe_mode(mode: ForwardingMode) -> &'static str {
     match mode {
-        Mode::Local => "pods on the balancer's node",
-        Mode::Nat => "pods on another node, answers through the balancer",
-        Mode::Dsr => "pods on another node, answers straight to the client",
+        ForwardingMode::Local => "pods on the balancer's node",
+        ForwardingMode::Nat => "pods on another node, answers through the balancer",
+        ForwardingMode::Dsr => "pods on another node, answers straight to the client",
     }
 }
 
 impl Scenario {
     /// Returns whether `kind` is measured in the scenario with Flannel's rules.
-    fn runs_with_flannel_rules(&self, kind: CandidateKind) -> bool {
+    fn runs_with_flannel_rules(&self, kind: ForwarderKind) -> bool {
         matches!(
             kind,
-            CandidateKind::KernelForwarding | CandidateKind::Nftables | CandidateKind::Naru(..)
+            ForwarderKind::KernelForwarding | ForwarderKind::Nftables | ForwarderKind::Naru(..)
         )
     }
 }
@@ -189,13 +204,13 @@ fn measure_case(
     args: &ConnectArgs,
     testbed: &Testbed,
     case: BenchCase,
-    workload: Workload,
+    workload: HttpWorkload,
 ) -> Result<RoundResult> {
-    testbed.prepare_case(case)?;
+    testbed.prepare_routes_and_conntrack(case)?;
     let script = testbed.work_dir().join("wrk.lua");
     let target = testbed.target_address(case)?;
     let meter = CpuMeter::start(testbed.server_pids())?;
-    let wrk_result = wrk::run_load(testbed.client_namespace(), target, workload, args, &script)?;
+    let wrk_result = wrk::run_wrk(testbed.client_namespace(), target, workload, args, &script)?;
     let cpu_us = meter.stop()?.as_secs_f64() * 1e6;
     Ok(RoundResult {
         wrk_result,
@@ -216,17 +231,17 @@ fn add_result_rows(
         results.iter().map(field).collect::<Vec<_>>()
     };
     let ratio_to = |case_results: &[RoundResult], kind, field| {
-        let index = cases.iter().position(|case| case.kind == kind)?;
-        paired_ratio(
+        let index = cases.iter().position(|case| case.forwarder == kind)?;
+        median_ratio_to_baseline(
             &values(case_results, field),
             &values(&results[index], field),
         )
     };
     let rate = |result: &RoundResult| result.wrk_result.requests_per_second;
-    let format_ratio = |ratio: Ratio| {
+    let format_ratio = |ratio: RatioToBaseline| {
         format!(
             "{:.2} ({:.2}–{:.2})",
-            ratio.median, ratio.interval_low, ratio.interval_high
+            ratio.median, ratio.confidence_interval_low, ratio.confidence_interval_high
         )
     };
     let mut bars = Vec::new();
@@ -236,10 +251,10 @@ fn add_result_rows(
         .filter(|(_, case_results)| !case_results.is_empty())
     {
         let median_of = |field| median(&values(case_results, field));
-        let name = case.kind.name();
+        let name = case.forwarder.name();
         let row = Row::new(title, &name);
         let row = match scenario.workload {
-            Workload::BulkDownload => {
+            HttpWorkload::BulkDownload => {
                 let gigabits = median_of(rate) * BULK_BYTES as f64 * 8.0 / 1e9;
                 row.with_number("Gbit/s", "gigabits_per_second", gigabits)
             }
@@ -256,26 +271,29 @@ fn add_result_rows(
                 "p99_ms",
                 median_of(|result| result.wrk_result.p99_latency_us / 1e3),
             );
-        if let Some(ratio) = ratio_to(case_results, CandidateKind::KernelForwarding, rate) {
+        if let Some(ratio) = ratio_to(case_results, ForwarderKind::KernelForwarding, rate) {
             row = row
                 .with_cell("× no balancer", format_ratio(ratio))
                 .with_json_value("ratio", ratio.median)
-                .with_json_value("ratio_low", ratio.interval_low)
-                .with_json_value("ratio_high", ratio.interval_high);
-            let label = format!("{name}, {}", case.mode);
+                .with_json_value("ratio_low", ratio.confidence_interval_low)
+                .with_json_value("ratio_high", ratio.confidence_interval_high);
+            let label = format!("{name}, {}", case.forwarding_mode);
             bars.push(Bar::new(
                 label,
                 ratio.median,
-                ratio.interval_low,
-                ratio.interval_high,
+                ratio.confidence_interval_low,
+                ratio.confidence_interval_high,
             ));
             if name.starts_with("naru") {
                 let description = format!("{name}, {title}: {} × no balancer", format_ratio(ratio));
-                let description =
-                    format!("{description}, target at least {}", scenario.min_rate_ratio);
-                report
-                    .target_checks
-                    .push((description, ratio.median >= scenario.min_rate_ratio));
+                let description = format!(
+                    "{description}, target at least {}",
+                    scenario.min_request_rate_vs_baseline
+                );
+                report.performance_targets_met.push((
+                    description,
+                    ratio.median >= scenario.min_request_rate_vs_baseline,
+                ));
             }
         }
         row = row.with_number(
@@ -283,7 +301,7 @@ fn add_result_rows(
             "cpu_us",
             median_of(|result| result.cpu_us_per_request),
         );
-        if let Some(ratio) = ratio_to(case_results, CandidateKind::KernelForwarding, |result| {
+        if let Some(ratio) = ratio_to(case_results, ForwarderKind::KernelForwarding, |result| {
             result.cpu_us_per_request
         }) {
             row = row
@@ -297,9 +315,9 @@ fn add_result_rows(
         report
             .rows
             .push(row.with_number("errors", "errors", errors as f64));
-        for competitor in [CandidateKind::Nftables, CandidateKind::Haproxy] {
+        for competitor in [ForwarderKind::Nftables, ForwarderKind::Haproxy] {
             let ratio = ratio_to(case_results, competitor, rate).filter(|_| {
-                scenario.workload == Workload::ConnectionPerRequest && name.starts_with("naru")
+                scenario.workload == HttpWorkload::ConnectionPerRequest && name.starts_with("naru")
             });
             if let Some(ratio) = ratio {
                 let description = format!(
@@ -307,7 +325,9 @@ fn add_result_rows(
                     format_ratio(ratio),
                     competitor.name()
                 );
-                report.target_checks.push((description, ratio.median > 1.0));
+                report
+                    .performance_targets_met
+                    .push((description, ratio.median > 1.0));
             }
         }
     }

@@ -18,12 +18,12 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use lb_common::{Algorithm, Mode};
+use lb_common::{Algorithm, ForwardingMode};
 use naru_lab::{Agent, Lab, Manifests, NetNs, Process, Protocol, ServiceSpec, UPLINK};
 
 use super::BenchCase;
 use crate::{
-    kind::CandidateKind,
+    kind::ForwarderKind,
     kubeproxy::{self, Service},
     lan::{self, NARU_NODE, POD_PORT, REMOTE_DSR_NODE, REMOTE_NODE, UDP_SERVICE_PORT},
 };
@@ -90,7 +90,7 @@ impl Testbed {
             haproxy,
             lab,
         };
-        testbed.check_offloads()?;
+        testbed.check_nic_offloads_match()?;
         Ok(testbed)
     }
 
@@ -100,12 +100,12 @@ impl Testbed {
     }
 
     /// Returns the network namespace of the node that runs the candidate.
-    pub(super) fn node_namespace(&self, kind: CandidateKind) -> &NetNs {
+    pub(super) fn node_namespace(&self, kind: ForwarderKind) -> &NetNs {
         self.lab.netns(node_name_for(kind))
     }
 
     /// Returns the network namespaces of the pods on the nodes of these candidates.
-    pub(super) fn pod_namespaces(&self, kinds: &[CandidateKind]) -> Vec<&NetNs> {
+    pub(super) fn pod_namespaces(&self, kinds: &[ForwarderKind]) -> Vec<&NetNs> {
         let pods = kinds
             .iter()
             .flat_map(|kind| lan::pods_on_node(&self.lab, node_name_for(*kind)));
@@ -126,36 +126,43 @@ impl Testbed {
     /// Returns the address to send requests to: the candidate's VIP, or the pods' anycast address
     /// if there is no load balancer.
     pub(super) fn target_address(&self, case: BenchCase) -> Result<SocketAddr> {
-        let vip = vip_for_node(&self.lab, node_name_for(case.kind))?;
-        Ok(match case.kind {
-            CandidateKind::Naru(algorithm, mode) => (vip, service_port(mode, algorithm)).into(),
-            CandidateKind::Nftables | CandidateKind::Haproxy if case.mode == Mode::Local => {
+        let vip = vip_for_node(&self.lab, node_name_for(case.forwarder))?;
+        Ok(match case.forwarder {
+            ForwarderKind::Naru(algorithm, mode) => (vip, service_port(mode, algorithm)).into(),
+            ForwarderKind::Nftables | ForwarderKind::Haproxy
+                if case.forwarding_mode == ForwardingMode::Local =>
+            {
                 (vip, POD_PORT).into()
             }
-            CandidateKind::Nftables | CandidateKind::Haproxy => (vip, REMOTE_SERVICE_PORT).into(),
+            ForwarderKind::Nftables | ForwarderKind::Haproxy => (vip, REMOTE_SERVICE_PORT).into(),
             _ => (POD_ANYCAST_ADDRESS, POD_PORT).into(),
         })
     }
 
     /// Prepares a measurement: routes traffic along the case's path for the kernel candidates, and
     /// flushes conntrack entries of earlier runs for nftables.
-    pub(super) fn prepare_case(&self, case: BenchCase) -> Result<()> {
-        let BenchCase { mode, kind } = case;
-        let node = node_name_for(kind);
+    pub(super) fn prepare_routes_and_conntrack(&self, case: BenchCase) -> Result<()> {
+        let BenchCase {
+            forwarding_mode,
+            forwarder,
+        } = case;
+        let node = node_name_for(forwarder);
         if matches!(
-            kind,
-            CandidateKind::KernelForwarding | CandidateKind::KernelWithXdpPass
+            forwarder,
+            ForwarderKind::KernelForwarding | ForwarderKind::KernelWithXdpPass
         ) {
             let topology = self.lab.topology();
             let router = topology.machine_address(node)?;
             let client = topology.machine_address("client")?;
-            let forward_next_hop = match mode {
-                Mode::Local => multipath_next_hops(&self.lab, node),
-                Mode::Nat | Mode::Dsr => format!("via {}", topology.machine_address(REMOTE_NODE)?),
+            let forward_next_hop = match forwarding_mode {
+                ForwardingMode::Local => multipath_next_hops(&self.lab, node),
+                ForwardingMode::Nat | ForwardingMode::Dsr => {
+                    format!("via {}", topology.machine_address(REMOTE_NODE)?)
+                }
             };
-            let return_next_hop = match mode {
-                Mode::Nat => format!("via {router} dev {UPLINK}"),
-                Mode::Local | Mode::Dsr => format!("dev {UPLINK}"),
+            let return_next_hop = match forwarding_mode {
+                ForwardingMode::Nat => format!("via {router} dev {UPLINK}"),
+                ForwardingMode::Local | ForwardingMode::Dsr => format!("dev {UPLINK}"),
             };
             for (machine, to, next_hop) in [
                 ("client", POD_ANYCAST_ADDRESS, format!("via {router}")),
@@ -166,7 +173,7 @@ impl Testbed {
                 self.lab.netns(machine).run_ip_batch(&line)?;
             }
         }
-        if kind == CandidateKind::Nftables {
+        if forwarder == ForwarderKind::Nftables {
             self.lab.netns(node).run("conntrack", &["-F"])?;
         }
         Ok(())
@@ -177,12 +184,12 @@ impl Testbed {
         let url = format!("http://{}/", self.target_address(case)?);
         let response = lan::retry_until_ok(STARTUP_TIMEOUT, || Ok(self.lab.client().get(&url)?));
         response.map(drop).with_context(|| {
-            let log = match case.kind {
-                CandidateKind::Haproxy => fs::read_to_string(self.work_dir().join(HAPROXY_LOG)),
+            let log = match case.forwarder {
+                ForwarderKind::Haproxy => fs::read_to_string(self.work_dir().join(HAPROXY_LOG)),
                 _ => Ok(String::new()),
             };
             let log = log.unwrap_or_default();
-            format!("{}, {}: {log}", case.kind.name(), case.mode)
+            format!("{}, {}: {log}", case.forwarder.name(), case.forwarding_mode)
         })
     }
 
@@ -210,7 +217,7 @@ impl Testbed {
 
     /// Checks that all uplinks and their switch ports have the same offload settings. Otherwise the
     /// results would not be comparable.
-    fn check_offloads(&self) -> Result<()> {
+    fn check_nic_offloads_match(&self) -> Result<()> {
         let read_offloads = |namespace: &NetNs, device: &str| -> Result<Vec<String>> {
             let features = namespace.run("ethtool", &["-k", device])?;
             let lines = features.lines().map(str::trim);
@@ -235,12 +242,12 @@ impl Testbed {
 }
 
 /// Returns the name of the node that runs the candidate.
-fn node_name_for(kind: CandidateKind) -> &'static str {
+fn node_name_for(kind: ForwarderKind) -> &'static str {
     match kind {
-        CandidateKind::KernelWithXdpPass => "passing",
-        CandidateKind::Nftables => "nftables",
-        CandidateKind::Haproxy => "haproxy",
-        CandidateKind::Naru(..) => NARU_NODE,
+        ForwarderKind::KernelWithXdpPass => "passing",
+        ForwarderKind::Nftables => "nftables",
+        ForwarderKind::Haproxy => "haproxy",
+        ForwarderKind::Naru(..) => NARU_NODE,
         _ => "plain",
     }
 }
@@ -251,11 +258,11 @@ fn vip_for_node(lab: &Lab, node: &str) -> Result<Ipv4Addr> {
     Ok(Ipv4Addr::from(node_address - 90))
 }
 
-fn service_port(mode: Mode, algorithm: Algorithm) -> u16 {
+fn service_port(mode: ForwardingMode, algorithm: Algorithm) -> u16 {
     let mode_offset = match mode {
-        Mode::Local => 0,
-        Mode::Nat => 2,
-        Mode::Dsr => 4,
+        ForwardingMode::Local => 0,
+        ForwardingMode::Nat => 2,
+        ForwardingMode::Dsr => 4,
     };
     POD_PORT + mode_offset + u16::from(algorithm == Algorithm::Maglev)
 }
@@ -368,7 +375,11 @@ fn start_agents(lab: &Lab, naru: &Path) -> Result<Vec<Agent>> {
     let manifests = Manifests::create(lab.dir().join("manifests"))?;
     manifests.write_nodes(lab.topology())?;
     let vip = vip_for_node(lab, NARU_NODE)?;
-    for mode in [Mode::Local, Mode::Nat, Mode::Dsr] {
+    for mode in [
+        ForwardingMode::Local,
+        ForwardingMode::Nat,
+        ForwardingMode::Dsr,
+    ] {
         for algorithm in [Algorithm::RoundRobin, Algorithm::Maglev] {
             let service = lan::service_spec(mode, algorithm, vip, service_port(mode, algorithm));
             manifests.write_service(&service)?;
@@ -384,7 +395,7 @@ fn start_agents(lab: &Lab, naru: &Path) -> Result<Vec<Agent>> {
     manifests.write_endpoints(&udp_service, lan::pods_on_node(lab, NARU_NODE))?;
     let start = |node| lab.start_agent(node, lan::agent_options(naru, &manifests, node));
     let agents = vec![start(REMOTE_DSR_NODE)?, start(NARU_NODE)?];
-    lan::check_forwarding_modes(&agents[1])?;
+    lan::check_backends_use_expected_mode(&agents[1])?;
     Ok(agents)
 }
 

@@ -15,7 +15,7 @@ const RESULT_PREFIX: &str = "RESULT ";
 
 /// The pattern in which the client uses its connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Workload {
+pub(super) enum HttpWorkload {
     /// Sequential requests on keep-alive connections.
     KeepAlive,
     /// A new connection for every request.
@@ -57,17 +57,17 @@ end
 "#;
 
 /// Runs wrk against `target`, with the duration and number of connections from `args`.
-pub(super) fn run_load(
+pub(super) fn run_wrk(
     client: &NetNs,
     target: SocketAddr,
-    workload: Workload,
+    workload: HttpWorkload,
     args: &ConnectArgs,
     script: &Path,
 ) -> Result<WrkResult> {
     fs::write(script, RESULT_SCRIPT).with_context(|| script.display().to_string())?;
     let path = match workload {
-        Workload::KeepAlive | Workload::ConnectionPerRequest => "/",
-        Workload::BulkDownload => BULK_PATH,
+        HttpWorkload::KeepAlive | HttpWorkload::ConnectionPerRequest => "/",
+        HttpWorkload::BulkDownload => BULK_PATH,
     };
     let mut wrk_args = vec![
         format!("-t{THREADS}"),
@@ -76,10 +76,10 @@ pub(super) fn run_load(
         format!("-s{}", script.display()),
         format!("http://{target}{path}"),
     ];
-    if workload == Workload::ConnectionPerRequest {
+    if workload == HttpWorkload::ConnectionPerRequest {
         wrk_args.push("-HConnection: close".to_owned());
     }
-    let wrk_result = parse_result(&client.run("wrk", &wrk_args)?)?;
+    let wrk_result = parse_wrk_output(&client.run("wrk", &wrk_args)?)?;
     ensure!(
         wrk_result.requests_per_second > 0.0,
         "wrk got no response from {target}"
@@ -87,7 +87,7 @@ pub(super) fn run_load(
     Ok(wrk_result)
 }
 
-fn parse_result(output: &str) -> Result<WrkResult> {
+fn parse_wrk_output(output: &str) -> Result<WrkResult> {
     let mut lines = output.lines();
     let result = lines.find_map(|line| line.strip_prefix(RESULT_PREFIX));
     let result = result.with_context(|| format!("wrk printed no result: {output}"))?;
@@ -102,11 +102,11 @@ mod tests {
     #[test]
     fn result_line_is_parsed_from_wrk_output_and_its_absence_is_an_error() {
         let output = "Running 2s test\nRESULT {\"requests\": 21, \"rate\": 10.5, \"p50\": 1.0, \"p99\": 2.0, \"errors\": 3}\n";
-        let wrk_result = parse_result(output).unwrap();
+        let wrk_result = parse_wrk_output(output).unwrap();
         assert!(
             wrk_result.requests_per_second > 10.0 && wrk_result.errors == 3,
             "{wrk_result:?}"
         );
-        parse_result("unable to connect").unwrap_err();
+        parse_wrk_output("unable to connect").unwrap_err();
     }
 }

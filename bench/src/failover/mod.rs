@@ -16,7 +16,7 @@ use naru_lab::{
 };
 
 use crate::args::FailoverArgs;
-use crate::kind::matches_only_filters;
+use crate::kind::name_matches_all_filters;
 use crate::report::Report;
 
 /// Maximum time between two runs for the VIP to have a single stable owner again.
@@ -27,7 +27,7 @@ const PARTITIONED_CLIENT: &str = "far";
 const OPEN_CONNECTIONS: usize = 30;
 
 /// The result of injecting or clearing one fault once.
-struct FaultRun {
+struct FaultInjectionResult {
     fault_name: &'static str,
     /// Human-readable description of the event, for the report.
     description: &'static str,
@@ -42,7 +42,7 @@ pub(crate) fn run_benchmark(args: &FailoverArgs) -> anyhow::Result<Report> {
     let only = &args.common.only;
     let selected_faults = Fault::ALL
         .into_iter()
-        .filter(|fault| matches_only_filters(only, fault.name()));
+        .filter(|fault| name_matches_all_filters(only, fault.name()));
     let (clock_faults, other_faults): (Vec<Fault>, Vec<Fault>) =
         selected_faults.partition(|fault| matches!(fault, Fault::ClockAhead | Fault::ClockBack));
     if args.routed {
@@ -75,20 +75,20 @@ pub(crate) fn run_benchmark(args: &FailoverArgs) -> anyhow::Result<Report> {
             cluster.teardown()?;
         }
     }
-    report.rows = table::layer2_rows(&runs);
+    report.rows = table::layer2_failover_table_rows(&runs);
     let recovered = runs.iter().filter(|run| run.metrics.recovered).count();
     let description = format!(
         "{recovered} of {} runs ended with a single VIP owner and a working service",
         runs.len()
     );
     report
-        .target_checks
+        .performance_targets_met
         .push((description, recovered == runs.len()));
     Ok(report)
 }
 
 /// Returns the number of runs that `--runs` requests for `fault`.
-fn run_count_for(args: &FailoverArgs, fault: Fault) -> u32 {
+fn repetitions_for_fault(args: &FailoverArgs, fault: Fault) -> u32 {
     let count_for = |fault_name: Option<&str>| {
         let found = args
             .runs
@@ -130,7 +130,7 @@ fn start_cluster(
         .with_fake_clocks(fake_clocks);
     println!("{node_count} nodes: building the LAN and starting an agent on each …");
     let cluster = Cluster::start(topology, &options)?;
-    let owner = wait_for_stable_owner(&cluster)?;
+    let owner = wait_for_stable_vip_owner(&cluster)?;
     println!(
         "{node_count} nodes: ready after {:.0} s, {owner} owns the address",
         start.elapsed().as_secs_f64()
@@ -144,18 +144,18 @@ fn run_fault_repeatedly(
     cluster: &Cluster,
     node_count: u8,
     fault: Fault,
-    runs: &mut Vec<FaultRun>,
+    runs: &mut Vec<FaultInjectionResult>,
 ) -> anyhow::Result<()> {
     let plan = TrialPlan {
         second_client: (fault == Fault::Partition).then(|| PARTITIONED_CLIENT.to_owned()),
         ..TrialPlan::new(cluster).with_connections(OPEN_CONNECTIONS)
     };
-    let run_count = run_count_for(args, fault);
+    let run_count = repetitions_for_fault(args, fault);
     for number in 1..=run_count {
-        let owner = wait_for_stable_owner(cluster)?;
+        let owner = wait_for_stable_vip_owner(cluster)?;
         if fault == Fault::NodeAdded {
             cluster.remove_node(&owner)?;
-            wait_for_stable_owner(cluster)?;
+            wait_for_stable_vip_owner(cluster)?;
         }
         let start = Instant::now();
         let injection = plan.run_trial(cluster, |cluster| fault.inject(cluster, &owner))?;
@@ -168,9 +168,9 @@ fn run_fault_repeatedly(
             let metrics = recording.compute_metrics();
             println!(
                 "  {number:>3}/{run_count} {node_count} nodes, {description:<24} {}",
-                table::format_run(&metrics)
+                table::format_failover_metrics(&metrics)
             );
-            runs.push(FaultRun {
+            runs.push(FaultInjectionResult {
                 fault_name: fault.name(),
                 description,
                 node_count,
@@ -182,8 +182,12 @@ fn run_fault_repeatedly(
 }
 
 /// Loads all cores for `seconds` without injecting a fault, and records whether the VIP moves.
-fn run_under_cpu_load(cluster: &Cluster, node_count: u8, seconds: u64) -> anyhow::Result<FaultRun> {
-    wait_for_stable_owner(cluster)?;
+fn run_under_cpu_load(
+    cluster: &Cluster,
+    node_count: u8,
+    seconds: u64,
+) -> anyhow::Result<FaultInjectionResult> {
+    wait_for_stable_vip_owner(cluster)?;
     println!("  {node_count} nodes: all cores are busy for {seconds} s …");
     let time = Duration::from_secs(seconds);
     let plan = TrialPlan {
@@ -200,9 +204,9 @@ fn run_under_cpu_load(cluster: &Cluster, node_count: u8, seconds: u64) -> anyhow
     println!(
         "  {node_count} nodes: {} owner changes, {}",
         metrics.owner_changes,
-        table::format_run(&metrics)
+        table::format_failover_metrics(&metrics)
     );
-    Ok(FaultRun {
+    Ok(FaultInjectionResult {
         fault_name: "busy",
         description: "nothing, but all cores are busy",
         node_count,
@@ -212,7 +216,7 @@ fn run_under_cpu_load(cluster: &Cluster, node_count: u8, seconds: u64) -> anyhow
 
 /// Waits until several consecutive checks find the same single owner of the VIP. Returns that
 /// node's name.
-fn wait_for_stable_owner(cluster: &Cluster) -> anyhow::Result<String> {
+fn wait_for_stable_vip_owner(cluster: &Cluster) -> anyhow::Result<String> {
     let vip = cluster.services()[0].address;
     let start = Instant::now();
     let mut last_owners: Vec<String> = Vec::new();
@@ -238,7 +242,7 @@ fn wait_for_stable_owner(cluster: &Cluster) -> anyhow::Result<String> {
 /// Powers off the VIP's owner while the client sends at ten times the usual rate. Returns an SVG
 /// chart of the failover.
 fn record_failover_chart(cluster: &Cluster) -> anyhow::Result<String> {
-    let owner = wait_for_stable_owner(cluster)?;
+    let owner = wait_for_stable_vip_owner(cluster)?;
     let plan = TrialPlan {
         probe_interval: Duration::from_millis(1),
         time_before_fault: Duration::from_secs(2),

@@ -12,7 +12,7 @@ use naru_lab::{
     Topology, TrialMetrics, TrialPlan,
 };
 
-use super::{FaultRun, run_count_for, table};
+use super::{FaultInjectionResult, repetitions_for_fault, table};
 use crate::{args::FailoverArgs, report::Report};
 
 /// Number of TCP connections kept open across each fault.
@@ -26,13 +26,17 @@ pub(super) fn run_benchmark(args: &FailoverArgs, faults: &[Fault]) -> anyhow::Re
     let mut runs = Vec::new();
     for &node_count in &args.nodes {
         for &fault in faults.clone() {
-            let (run_count, description) = (run_count_for(args, fault), fault.descriptions()[0]);
+            let (run_count, description) =
+                (repetitions_for_fault(args, fault), fault.descriptions()[0]);
             for number in 1..=run_count {
                 let node = format!("nuc{:02}", 1 + number % u32::from(node_count));
                 let metrics = run_fault_in_new_cluster(node_count, fault, &node)?;
-                let (pause, line) = (metrics.longest_flow_gap_ms, table::format_run(&metrics));
+                let (pause, line) = (
+                    metrics.longest_flow_gap_ms,
+                    table::format_failover_metrics(&metrics),
+                );
                 println!("  {number:>3}/{run_count} {description:<24} pause {pause} ms, {line}");
-                runs.push(FaultRun {
+                runs.push(FaultInjectionResult {
                     fault_name: fault.name(),
                     description,
                     node_count,
@@ -47,14 +51,15 @@ pub(super) fn run_benchmark(args: &FailoverArgs, faults: &[Fault]) -> anyhow::Re
         runs.len()
     );
     Ok(Report {
-        rows: table::routed_rows(&runs),
-        target_checks: vec![(description, recovered == runs.len())],
+        rows: table::bgp_failover_table_rows(&runs),
+        performance_targets_met: vec![(description, recovered == runs.len())],
         ..Report::default()
     })
 }
 
-/// Injects one fault into a newly built cluster. Clusters are not reused, because the effects of an
-/// earlier fault last for a whole drain window.
+/// Injects one fault into a newly built cluster. Clusters are not reused, because an earlier fault
+/// affects forwarding for a whole drain window (the period after a backend change in which existing
+/// flows keep their old backend).
 fn run_fault_in_new_cluster(
     node_count: u8,
     fault: Fault,
@@ -81,7 +86,7 @@ fn run_fault_in_new_cluster(
     };
     let cluster = Cluster::start(topology, &options)?;
     let router = BirdRouter::start(&cluster)?;
-    wait_for_routes(&cluster, &router, initial_nodes.into())?;
+    wait_for_bgp_routes_to_vip(&cluster, &router, initial_nodes.into())?;
     let plan = TrialPlan::new(&cluster).with_connections(OPEN_CONNECTIONS);
     let recording = plan.run_trial(&cluster, |cluster| fault.inject(cluster, node))?;
     // A connection that is silent but still open may be waiting to retransmit a lost segment.
@@ -106,7 +111,7 @@ fn run_fault_in_new_cluster(
 
 /// Waits until the router has had `node_count` next hops for the VIP in ten consecutive checks, and
 /// checks that the agents still run.
-fn wait_for_routes(
+fn wait_for_bgp_routes_to_vip(
     cluster: &Cluster,
     router: &BirdRouter,
     node_count: usize,

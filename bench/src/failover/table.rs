@@ -2,11 +2,11 @@
 
 use naru_lab::{ConnectionFate, TrialMetrics};
 
-use super::FaultRun;
+use super::FaultInjectionResult;
 use crate::report::Row;
 
 /// Formats the metrics of one run as a single line.
-pub(super) fn format_run(metrics: &TrialMetrics) -> String {
+pub(super) fn format_failover_metrics(metrics: &TrialMetrics) -> String {
     let gap = metrics
         .longest_gap_ms
         .map_or("replies never resumed".to_owned(), |gap| {
@@ -60,14 +60,14 @@ const OWNERSHIP_COLUMNS: [Column; 4] = [
 
 /// Returns one row for the injection and one for the clearing of each fault, with the median and
 /// worst value of each metric.
-pub(super) fn layer2_rows(runs: &[FaultRun]) -> Vec<Row> {
+pub(super) fn layer2_failover_table_rows(runs: &[FaultInjectionResult]) -> Vec<Row> {
     let columns = [&REQUEST_COLUMNS[..], &OWNERSHIP_COLUMNS].concat();
     summarize_runs(runs, "What happens to the owner", &columns)
 }
 
 /// Returns the rows for the routed benchmark. These have no ownership columns, because a VIP
 /// advertised by BGP has no single owner.
-pub(super) fn routed_rows(runs: &[FaultRun]) -> Vec<Row> {
+pub(super) fn bgp_failover_table_rows(runs: &[FaultInjectionResult]) -> Vec<Row> {
     // The other nodes keep answering, so gaps occur only in individual flows.
     let pause: Column = ("longest pause of a flow, ms", "pause_ms", |metrics| {
         metrics.longest_flow_gap_ms
@@ -79,7 +79,7 @@ pub(super) fn routed_rows(runs: &[FaultRun]) -> Vec<Row> {
     )
 }
 
-fn summarize_runs(runs: &[FaultRun], title: &str, columns: &[Column]) -> Vec<Row> {
+fn summarize_runs(runs: &[FaultInjectionResult], title: &str, columns: &[Column]) -> Vec<Row> {
     let mut keys: Vec<(&str, &str, u8)> = Vec::new();
     for run in runs {
         let key = (run.fault_name, run.description, run.node_count);
@@ -88,7 +88,7 @@ fn summarize_runs(runs: &[FaultRun], title: &str, columns: &[Column]) -> Vec<Row
         }
     }
     let row = |(fault, description, node_count)| {
-        let is_in_group = |run: &&FaultRun| {
+        let is_in_group = |run: &&FaultInjectionResult| {
             (run.fault_name, run.description, run.node_count) == (fault, description, node_count)
         };
         let group = runs.iter().filter(is_in_group);
@@ -160,8 +160,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn node_off_run(gap: Option<u64>, broken: usize) -> FaultRun {
-        FaultRun {
+    fn node_off_run(gap: Option<u64>, broken: usize) -> FaultInjectionResult {
+        FaultInjectionResult {
             fault_name: "node-off",
             description: "node switched off",
             node_count: 3,
@@ -186,13 +186,13 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_row_shows_the_median_and_worst_value_of_all_runs() {
+    fn a_failover_table_row_shows_the_median_and_worst_value_of_all_runs() {
         let runs = [
             node_off_run(Some(700), 4),
             node_off_run(Some(900), 6),
             node_off_run(Some(650), 0),
         ];
-        let [row] = &layer2_rows(&runs)[..] else {
+        let [row] = &layer2_failover_table_rows(&runs)[..] else {
             panic!("one row")
         };
         let expected = "node-off: node switched off, 3 nodes: runs 3; longest gap, ms 700 (900); \
@@ -203,9 +203,13 @@ mod tests {
     }
 
     #[test]
-    fn a_run_in_which_replies_never_resume_is_reported_as_an_infinite_gap() {
+    fn a_failover_run_in_which_replies_never_resume_is_reported_as_an_infinite_outage() {
         let runs = [node_off_run(Some(700), 0), node_off_run(None, 0)];
-        assert!(layer2_rows(&runs)[0].format_line().contains("(for ever)"));
-        assert!(format_run(&runs[1].metrics).starts_with("replies never resumed"));
+        assert!(
+            layer2_failover_table_rows(&runs)[0]
+                .format_line()
+                .contains("(for ever)")
+        );
+        assert!(format_failover_metrics(&runs[1].metrics).starts_with("replies never resumed"));
     }
 }

@@ -1,11 +1,11 @@
 //! A candidate of the per-packet benchmarks, set up in its own network namespace.
 
 use anyhow::{Context, Result, ensure};
-use lb_common::{Algorithm, Family, Hook, Mode};
+use lb_common::{Algorithm, Family, ForwardingMode, Hook};
 
 use super::{
-    active_backend_count, active_service_count,
-    frames::{Destinations, FrameSpec},
+    count_backends_with_traffic, count_services_with_traffic,
+    frames::{FrameSpec, PacketDestinations},
     generator::{
         FrameGenerator, SINK_PROGRAM, STUB_PASS, STUB_PASS_TC, STUB_TX, TCX_NEXT, XDP_ABORTED,
         XDP_PASS, XDP_TX,
@@ -17,11 +17,11 @@ use super::{
     netns::{NodeNamespace, run_with_stdin},
     node::{NaruNode, NodeSpec},
 };
-use crate::{args::ConfigSize, kind::CandidateKind, kubeproxy, layout::CaptureConfig};
+use crate::{args::ServiceAndBackendCounts, kind::ForwarderKind, kubeproxy, layout::CaptureConfig};
 
 /// The direction of the measured packets: from client to backend, or the replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Direction {
+pub(crate) enum TrafficDirection {
     Forward,
     Reply,
 }
@@ -34,47 +34,47 @@ const NEW_FLOW_RANGE_END: u32 = 1 << 30;
 
 /// The address family, configuration size and flow capacity with which a candidate is set up.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CandidateConfig {
+pub(crate) struct ForwarderConfig {
     pub(crate) family: Family,
-    pub(crate) size: ConfigSize,
+    pub(crate) size: ServiceAndBackendCounts,
     /// Maximum number of established flows whose packets are measured.
     pub(crate) max_established_flows: u32,
     /// Number of additional flows that send only their first packet.
-    pub(crate) new_flows: u32,
+    pub(crate) single_packet_flow_count: u32,
 }
 
 /// A forwarding implementation under test, with its network namespace and frame generator.
-pub(crate) struct Candidate {
-    pub(crate) kind: CandidateKind,
+pub(crate) struct ForwarderUnderTest {
+    pub(crate) kind: ForwarderKind,
     family: Family,
-    size: ConfigSize,
+    size: ServiceAndBackendCounts,
     namespace: NodeNamespace,
     generator: FrameGenerator,
-    naru: Option<NaruNode>,
+    naru_datapath: Option<NaruNode>,
     /// Number of flows established so far.
     established_flows: u32,
     /// The next unused flow number for measuring new flows.
-    next_new_flow: u32,
+    next_unused_flow_number: u32,
 }
 
 // === impl Candidate ===
 
-impl Candidate {
+impl ForwarderUnderTest {
     /// Creates a network namespace and sets up the candidate and the frame generator in it.
-    pub(crate) fn new(kind: CandidateKind, config: CandidateConfig) -> Result<Self> {
-        let CandidateConfig {
+    pub(crate) fn new(kind: ForwarderKind, config: ForwarderConfig) -> Result<Self> {
+        let ForwarderConfig {
             family,
             size,
             max_established_flows,
-            new_flows,
+            single_packet_flow_count,
         } = config;
         let pods = match kind {
-            CandidateKind::Naru(_, Mode::Local) => active_backend_count(size),
+            ForwarderKind::Naru(_, ForwardingMode::Local) => count_backends_with_traffic(size),
             _ => DEFAULT_BACKEND_COUNT,
         };
         let namespace = NodeNamespace::create_and_enter(pods)?;
         let mut generator = FrameGenerator::load(max_established_flows)?;
-        for veth_peer in namespace.peer_ifindices {
+        for veth_peer in namespace.veth_peer_ifindices {
             generator.attach_xdp(SINK_PROGRAM, veth_peer)?;
         }
         let kube_proxy_service = || kubeproxy::Service {
@@ -85,21 +85,21 @@ impl Candidate {
             has_local_traffic_policy: true,
         };
         match (kind, family) {
-            (CandidateKind::Nftables, _) => {
+            (ForwarderKind::Nftables, _) => {
                 run_with_stdin(
                     "nft",
                     &["-f", "-"],
                     &kubeproxy::nftables_ruleset(&[kube_proxy_service()]),
                 )?;
             }
-            (CandidateKind::Iptables, Family::V4) => {
+            (ForwarderKind::Iptables, Family::V4) => {
                 run_with_stdin(
                     "iptables-restore",
                     &[],
                     &kubeproxy::iptables_ruleset(&kube_proxy_service()),
                 )?;
             }
-            (CandidateKind::Iptables, Family::V6) => {
+            (ForwarderKind::Iptables, Family::V6) => {
                 run_with_stdin(
                     "ip6tables-restore",
                     &[],
@@ -108,12 +108,12 @@ impl Candidate {
             }
             _ => {}
         }
-        let flows = max_established_flows + new_flows;
+        let flows = max_established_flows + single_packet_flow_count;
         // Add headroom: a flow refused by a full table would distort the comparison.
         let flow_capacity = (flows + flows / 8).max(1 << 17);
         let naru_settings = match kind {
-            CandidateKind::Naru(algorithm, mode) => Some((algorithm, mode, flow_capacity)),
-            CandidateKind::NaruNonVip => Some((Algorithm::Maglev, Mode::Local, 1 << 17)),
+            ForwarderKind::Naru(algorithm, mode) => Some((algorithm, mode, flow_capacity)),
+            ForwarderKind::NaruNonVip => Some((Algorithm::Maglev, ForwardingMode::Local, 1 << 17)),
             _ => None,
         };
         let name = format!("{}-{size}", kind.name());
@@ -130,13 +130,13 @@ impl Candidate {
         let naru = naru.transpose()?;
         if naru.is_none() {
             let stub = match kind {
-                CandidateKind::XdpTx => STUB_TX,
+                ForwarderKind::XdpTx => STUB_TX,
                 _ => STUB_PASS,
             };
             generator.attach_xdp(stub, namespace.uplink_ifindex)?;
         }
         // No Naru program sees packets from the pods before the network stack does.
-        generator.attach_xdp(STUB_PASS, namespace.pods_ifindex)?;
+        generator.attach_xdp(STUB_PASS, namespace.pod_facing_ifindex)?;
         namespace.disable_gro()?;
         Ok(Self {
             kind,
@@ -144,9 +144,9 @@ impl Candidate {
             size,
             namespace,
             generator,
-            naru,
+            naru_datapath: naru,
             established_flows: 0,
-            next_new_flow: NEW_FLOW_RANGE_START,
+            next_unused_flow_number: NEW_FLOW_RANGE_START,
         })
     }
 
@@ -159,12 +159,12 @@ impl Candidate {
             let max: u32 = text.trim().parse().context(path)?;
             ensure!(flows < max, "net.netfilter.nf_conntrack_max is {max}");
         }
-        if self.naru.is_some() && flows > self.established_flows {
+        if self.naru_datapath.is_some() && flows > self.established_flows {
             let syn_frames = self
                 .client_frames(64, true)?
                 .with_sequential_flows(flows, self.established_flows);
             let count = flows - self.established_flows;
-            self.circulate_frames(Direction::Forward, &syn_frames, count)?;
+            self.time_frames_in_veth_loop(TrafficDirection::Forward, &syn_frames, count)?;
         }
         self.established_flows = self.established_flows.max(flows);
         self.generator
@@ -172,8 +172,8 @@ impl Candidate {
         let ack_frames = self
             .client_frames(64, false)?
             .with_sequential_flows(flows, 0);
-        self.circulate_frames(Direction::Forward, &ack_frames, flows)?;
-        if self.kind == CandidateKind::GeneratorOnly {
+        self.time_frames_in_veth_loop(TrafficDirection::Forward, &ack_frames, flows)?;
+        if self.kind == ForwarderKind::GeneratorOnly {
             return Ok(());
         }
         self.check_flows_reach_backends(flows)?;
@@ -181,7 +181,7 @@ impl Candidate {
             self.generator
                 .set_capture_mode(CaptureConfig::LAST_FRAME, flows, true)?;
             let replies = self.reply_frames(64)?.with_sequential_flows(flows, 0);
-            self.circulate_frames(Direction::Reply, &replies, flows)?;
+            self.time_frames_in_veth_loop(TrafficDirection::Reply, &replies, flows)?;
             let from = u32::from_be(self.generator.read_last_frame()?.source);
             ensure!(
                 !self.kind.performs_dnat() || self.is_vip(from),
@@ -195,12 +195,12 @@ impl Candidate {
     /// Checks that at least 99 % of a sample of flows reach a backend. Counting frames is not
     /// enough, because a rejection also arrives as a frame.
     fn check_flows_reach_backends(&self, flows: u32) -> Result<()> {
-        let (family, backend_count) = (self.family, active_backend_count(self.size));
+        let (family, backend_count) = (self.family, count_backends_with_traffic(self.size));
         let captured = self.generator.sample_captured_frames(flows)?;
         let misrouted = captured.iter().filter(|frame| {
             let to = u32::from_be(frame.destination);
             match self.kind.destination_subnet() {
-                Some(net) => !net.contains_backend(family, to, backend_count),
+                Some(net) => !net.is_backend_address(family, to, backend_count),
                 None => !self.is_vip(to),
             }
         });
@@ -216,35 +216,39 @@ impl Candidate {
 
     /// Sends `count` frames of established flows through the full packet path. Returns the
     /// nanoseconds per frame.
-    pub(crate) fn time_full_path(
+    pub(crate) fn time_end_to_end_forwarding(
         &mut self,
-        direction: Direction,
+        direction: TrafficDirection,
         frame_size: usize,
         flows: u32,
         count: u32,
     ) -> Result<f64> {
         let frames = match direction {
-            Direction::Forward => self.client_frames(frame_size, false)?,
-            Direction::Reply => self.reply_frames(frame_size)?,
+            TrafficDirection::Forward => self.client_frames(frame_size, false)?,
+            TrafficDirection::Reply => self.reply_frames(frame_size)?,
         };
-        self.circulate_frames(direction, &frames.with_random_flows(flows), count)
+        self.time_frames_in_veth_loop(direction, &frames.with_random_flows(flows), count)
     }
 
     /// Sends the first packets of `count` new flows through the full packet path. Returns the
     /// nanoseconds per packet.
     pub(crate) fn time_new_flows(&mut self, count: u32) -> Result<f64> {
-        let first = self.next_new_flow;
+        let first = self.next_unused_flow_number;
         let end = first.saturating_add(count);
         ensure!(end <= NEW_FLOW_RANGE_END, "flow numbers are exhausted");
-        self.next_new_flow = end;
+        self.next_unused_flow_number = end;
         let frames = self
             .client_frames(64, true)?
             .with_sequential_flows(NEW_FLOW_RANGE_END, first);
-        self.circulate_frames(Direction::Forward, &frames, count)
+        self.time_frames_in_veth_loop(TrafficDirection::Forward, &frames, count)
     }
 
     fn is_vip(&self, low_bits: u32) -> bool {
-        net::is_vip(self.family, low_bits, active_service_count(self.size))
+        net::is_vip(
+            self.family,
+            low_bits,
+            count_services_with_traffic(self.size),
+        )
     }
 
     /// Measures Naru's BPF program at `hook` in isolation. Returns its nanoseconds per frame minus
@@ -252,7 +256,7 @@ impl Candidate {
     pub(crate) fn time_bpf_program(
         &mut self,
         hook: Hook,
-        direction: Direction,
+        direction: TrafficDirection,
         flows: u32,
         count: u32,
     ) -> Result<f64> {
@@ -261,31 +265,32 @@ impl Candidate {
             (Hook::TcIngress, _) if self.kind.performs_dnat() => FrameSpec::client_packets(
                 self.family,
                 64,
-                Destinations::Hosts(LOCAL_POD_SUBNET, POD_PORT),
+                PacketDestinations::Hosts(LOCAL_POD_SUBNET, POD_PORT),
                 false,
             ),
-            (_, Direction::Forward) => self.client_frames(64, false),
-            (_, Direction::Reply) => self.reply_frames(64),
+            (_, TrafficDirection::Forward) => self.client_frames(64, false),
+            (_, TrafficDirection::Reply) => self.reply_frames(64),
         };
         let frames = frames?.with_random_flows(flows);
         let (stub, expected_action) = match (hook, self.kind) {
             (Hook::TcIngress | Hook::TcEgress, _) => (STUB_PASS_TC, TCX_NEXT),
-            (Hook::Xdp, CandidateKind::Naru(_, Mode::Local) | CandidateKind::NaruNonVip) => {
-                (STUB_TX, XDP_PASS)
-            }
+            (
+                Hook::Xdp,
+                ForwarderKind::Naru(_, ForwardingMode::Local) | ForwarderKind::NaruNonVip,
+            ) => (STUB_TX, XDP_PASS),
             (Hook::Xdp, _) => (STUB_TX, XDP_TX),
         };
         let program = self
-            .naru
+            .naru_datapath
             .as_mut()
             .context("the candidate has no BPF program")?
             .program_fd(hook)?;
         self.namespace.enter()?;
         let uplink = self.namespace.uplink_ifindex;
-        let stub = self.generator.stub_program_fd(stub)?;
+        let stub = self.generator.baseline_program_fd(stub)?;
         let mut measure = |program| {
             let generator = &mut self.generator;
-            generator.time_test_runs(hook, program, &frames, uplink, count)
+            generator.time_with_bpf_prog_test_run(hook, program, &frames, uplink, count)
         };
         let (stub_time, _) = measure(&stub)?;
         let (time, action) = measure(&program)?;
@@ -301,32 +306,32 @@ impl Candidate {
 
     /// Circulates `count` frames through the candidate and checks that they arrive. Returns the
     /// nanoseconds per frame.
-    fn circulate_frames(
+    fn time_frames_in_veth_loop(
         &mut self,
-        direction: Direction,
+        direction: TrafficDirection,
         frames: &FrameSpec,
         count: u32,
     ) -> Result<f64> {
         self.namespace.enter()?;
-        let [uplink_peer, pods_peer] = self.namespace.peer_ifindices;
-        let tx_ifindex = if self.kind == CandidateKind::GeneratorOnly {
+        let [uplink_peer, pods_peer] = self.namespace.veth_peer_ifindices;
+        let tx_ifindex = if self.kind == ForwarderKind::GeneratorOnly {
             // Send from the uplink directly to its veth peer, bypassing the candidate.
             self.namespace.uplink_ifindex
-        } else if direction == Direction::Reply && self.kind.has_replies_from_local_pods() {
+        } else if direction == TrafficDirection::Reply && self.kind.has_replies_from_local_pods() {
             pods_peer
         } else {
             uplink_peer
         };
         self.generator
-            .circulate_frames(self.family, frames, tx_ifindex, count)
+            .time_frames_in_veth_loop(self.family, frames, tx_ifindex, count)
     }
 
     fn client_frames(&self, frame_size: usize, syn: bool) -> Result<FrameSpec> {
         let to = match self.kind {
-            CandidateKind::KernelForwarding | CandidateKind::NaruNonVip => {
-                Destinations::Hosts(NON_SERVICE_POD_SUBNET, SERVICE_PORT)
+            ForwarderKind::KernelForwarding | ForwarderKind::NaruNonVip => {
+                PacketDestinations::Hosts(NON_SERVICE_POD_SUBNET, SERVICE_PORT)
             }
-            _ => Destinations::Services(active_service_count(self.size)),
+            _ => PacketDestinations::Services(count_services_with_traffic(self.size)),
         };
         FrameSpec::client_packets(self.family, frame_size, to, syn)
     }
@@ -340,7 +345,7 @@ impl Candidate {
         };
         let from = self.kind.destination_subnet().unwrap_or(net::LAN_SUBNET);
         let to = match self.kind {
-            CandidateKind::Naru(_, Mode::Nat) => net::snat_address(family),
+            ForwarderKind::Naru(_, ForwardingMode::Nat) => net::snat_address(family),
             _ => CLIENT_SUBNET.host_address(family, 0),
         };
         FrameSpec::reply_packets(
@@ -354,7 +359,7 @@ impl Candidate {
 
 // === impl CandidateKind ===
 
-impl CandidateKind {
+impl ForwarderKind {
     /// Returns whether the candidate creates a conntrack entry for every connection.
     const fn uses_conntrack(self) -> bool {
         matches!(self, Self::Nftables | Self::Iptables)
@@ -364,8 +369,10 @@ impl CandidateKind {
     /// the VIP as their destination.
     const fn destination_subnet(self) -> Option<Subnet> {
         match self {
-            Self::Naru(_, Mode::Nat) => Some(REMOTE_POD_SUBNET),
-            Self::Naru(_, Mode::Local) | Self::Nftables | Self::Iptables => Some(LOCAL_POD_SUBNET),
+            Self::Naru(_, ForwardingMode::Nat) => Some(REMOTE_POD_SUBNET),
+            Self::Naru(_, ForwardingMode::Local) | Self::Nftables | Self::Iptables => {
+                Some(LOCAL_POD_SUBNET)
+            }
             Self::KernelForwarding | Self::NaruNonVip => Some(NON_SERVICE_POD_SUBNET),
             _ => None,
         }
@@ -373,12 +380,15 @@ impl CandidateKind {
 
     /// Returns whether replies pass through the candidate. With DSR they bypass it.
     pub(crate) const fn forwards_replies(self) -> bool {
-        !matches!(self, Self::GeneratorOnly | Self::Naru(_, Mode::Dsr))
+        !matches!(
+            self,
+            Self::GeneratorOnly | Self::Naru(_, ForwardingMode::Dsr)
+        )
     }
 
     /// Returns whether replies come from pods on this node and are sent out by the network stack.
     const fn has_replies_from_local_pods(self) -> bool {
-        self.forwards_replies() && !matches!(self, Self::XdpTx | Self::Naru(_, Mode::Nat))
+        self.forwards_replies() && !matches!(self, Self::XdpTx | Self::Naru(_, ForwardingMode::Nat))
     }
 
     /// Returns whether the candidate translates the VIP to a backend address.

@@ -25,7 +25,7 @@ pub(crate) struct FrameSpec {
 
 /// The destinations of the clients' packets.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Destinations {
+pub(crate) enum PacketDestinations {
     /// The VIPs of this many services, assigned to flows in rotation.
     Services(u32),
     /// Hosts of a subnet at the given port, assigned to flows in rotation.
@@ -38,12 +38,12 @@ impl FrameSpec {
     pub(crate) fn client_packets(
         family: Family,
         wire_size: usize,
-        to: Destinations,
+        to: PacketDestinations,
         syn: bool,
     ) -> Result<Self> {
         let (first, port, destinations) = match to {
-            Destinations::Services(count) => (first_vip(family), SERVICE_PORT, count),
-            Destinations::Hosts(net, port) => {
+            PacketDestinations::Services(count) => (first_vip(family), SERVICE_PORT, count),
+            PacketDestinations::Hosts(net, port) => {
                 (net.first_pod_address(family), port, DEFAULT_BACKEND_COUNT)
             }
         };
@@ -58,8 +58,8 @@ impl FrameSpec {
         Ok(frames)
     }
 
-    /// Describes replies to the client packets that the generator's sink has captured. `from`
-    /// supplies the source prefix and port, and `to` the destination prefix.
+    /// Describes replies to the client packets that the generator captured after they were
+    /// forwarded. `from` supplies the source prefix and port, and `to` the destination prefix.
     pub(crate) fn reply_packets(
         family: Family,
         wire_size: usize,
@@ -185,7 +185,8 @@ mod tests {
     fn checksums_completed_from_partial_sums_match_those_of_the_full_frame() {
         for family in [Family::V4, Family::V6] {
             let frames =
-                FrameSpec::client_packets(family, 1400, Destinations::Services(1), false).unwrap();
+                FrameSpec::client_packets(family, 1400, PacketDestinations::Services(1), false)
+                    .unwrap();
             let generator_config = frames.generator_config;
             let (source, destination, port) = generator_config.flow_endpoints(40_000);
             assert_eq!(
@@ -224,7 +225,7 @@ mod tests {
     #[test]
     fn a_64_byte_frame_is_enlarged_if_its_headers_do_not_fit() {
         let len = |family| {
-            FrameSpec::client_packets(family, 64, Destinations::Services(1), true)
+            FrameSpec::client_packets(family, 64, PacketDestinations::Services(1), true)
                 .unwrap()
                 .frame_len
         };

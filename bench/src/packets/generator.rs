@@ -27,9 +27,11 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/na
 /// Number of frames in circulation. One UDP GSO send can carry this many segments of any frame
 /// length.
 const FRAMES_IN_FLIGHT: usize = 32;
-/// Destination port of the seed datagrams that become the first frames. No socket listens on it.
+/// Destination port of the UDP datagrams that start the frame generator's send loop. No socket
+/// listens on it.
 const DISCARD_PORT: u16 = 9;
-/// Capacity of the `TIMES` map, which holds one timestamp per lap of the circulating frames.
+/// Capacity of the `TIMES` map, which gets one timestamp each time the batch of in-flight frames
+/// has gone around the veth loop.
 const MAX_TIMESTAMPS: usize = 1 << 14;
 /// Number of separately timed batches into which a program's test runs are split.
 const TEST_RUN_BATCHES: u32 = 16;
@@ -66,10 +68,10 @@ pub(crate) struct FrameGenerator {
     config: Array<MapData, GeneratorConfig>,
     xdp_program_under_test: ProgramArray<MapData>,
     tc_program_under_test: ProgramArray<MapData>,
-    arrived_frames: PerCpuArray<MapData, u64>,
-    remaining_frames: Array<MapData, u32>,
+    arrived_frame_count: PerCpuArray<MapData, u64>,
+    frames_left_to_send: Array<MapData, u32>,
     tx_ifindex: Array<MapData, u32>,
-    lap_timestamps: Array<MapData, [u64; MAX_TIMESTAMPS]>,
+    frame_batch_timestamps: Array<MapData, [u64; MAX_TIMESTAMPS]>,
     capture_config: Array<MapData, CaptureConfig>,
     captured_frames: Array<MapData, CapturedFrame>,
     last_captured_frame: Array<MapData, CapturedFrame>,
@@ -97,10 +99,10 @@ impl FrameGenerator {
             config: Array::try_from(take_map("PLAN")?)?,
             xdp_program_under_test: ProgramArray::try_from(take_map("CANDIDATE")?)?,
             tc_program_under_test: ProgramArray::try_from(take_map("CLASSIFIER")?)?,
-            arrived_frames: PerCpuArray::try_from(take_map("ARRIVED")?)?,
-            remaining_frames: Array::try_from(take_map("LEFT")?)?,
+            arrived_frame_count: PerCpuArray::try_from(take_map("ARRIVED")?)?,
+            frames_left_to_send: Array::try_from(take_map("LEFT")?)?,
             tx_ifindex: Array::try_from(take_map("ENTRY")?)?,
-            lap_timestamps: Array::try_from(take_map("TIMES")?)?,
+            frame_batch_timestamps: Array::try_from(take_map("TIMES")?)?,
             capture_config: Array::try_from(take_map("WATCH")?)?,
             captured_frames: Array::try_from(take_map("SEEN")?)?,
             last_captured_frame: Array::try_from(take_map("LAST")?)?,
@@ -109,7 +111,7 @@ impl FrameGenerator {
     }
 
     /// Returns the file descriptor of a stub program, so that it can be measured like a candidate.
-    pub(crate) fn stub_program_fd(&self, name: &str) -> Result<ProgramFd> {
+    pub(crate) fn baseline_program_fd(&self, name: &str) -> Result<ProgramFd> {
         let program = self.ebpf.program(name).context("no such stub")?;
         Ok(program.fd()?.try_clone()?)
     }
@@ -128,7 +130,7 @@ impl FrameGenerator {
     ///
     /// The result is the 10th percentile over all laps, because other tasks on the same core slow
     /// down many of them.
-    pub(crate) fn circulate_frames(
+    pub(crate) fn time_frames_in_veth_loop(
         &mut self,
         family: Family,
         frames: &FrameSpec,
@@ -138,8 +140,8 @@ impl FrameGenerator {
         self.config.set(0, frames.generator_config, 0)?;
         self.tx_ifindex.set(0, tx_ifindex, 0)?;
         let before = self.count_arrived_frames()?;
-        self.remaining_frames.set(0, count, 0)?;
-        send_seed_datagrams(family, frames.frame_len)?;
+        self.frames_left_to_send.set(0, count, 0)?;
+        send_initial_frames(family, frames.frame_len)?;
         let (mut arrived, mut last_progress) = (0, Instant::now());
         while arrived < u64::from(count) && last_progress.elapsed() < STALL_TIMEOUT {
             sleep(Duration::from_millis(1));
@@ -148,13 +150,13 @@ impl FrameGenerator {
                 (arrived, last_progress) = (total, Instant::now());
             }
         }
-        self.remaining_frames.set(0, 0, 0)?;
+        self.frames_left_to_send.set(0, 0, 0)?;
         // Tolerate 1 % loss: the kernel may drop frames for an unresolved neighbour or a full
         // queue.
         let enough = u64::from(count) - u64::from(count) / 100;
         ensure!(arrived >= enough, "{arrived} of {count} frames arrived");
         // Timestamps are indexed by the number of remaining laps, so later ones have lower indices.
-        let timestamps = self.lap_timestamps.get(&0, 0)?;
+        let timestamps = self.frame_batch_timestamps.get(&0, 0)?;
         let laps = (count as usize / FRAMES_IN_FLIGHT + 1).min(MAX_TIMESTAMPS);
         let pairs = timestamps[1..laps].windows(2);
         let frame_times =
@@ -165,7 +167,7 @@ impl FrameGenerator {
     /// Runs a program on `count` generated frames with `BPF_PROG_TEST_RUN`, as if they arrived on
     /// `ifindex`. No frame is transmitted. Returns the nanoseconds per frame (10th percentile of
     /// the batches) and the action for the last frame.
-    pub(crate) fn time_test_runs(
+    pub(crate) fn time_with_bpf_prog_test_run(
         &mut self,
         hook: Hook,
         candidate: &ProgramFd,
@@ -217,12 +219,14 @@ impl FrameGenerator {
         Ok((quantile(&times, 0.1), action))
     }
 
-    /// Returns the number of frames that have arrived at the sink since the generator was loaded.
+    /// Returns the number of frames that have arrived at the generator's receiving XDP program
+    /// since it was loaded.
     pub(crate) fn count_arrived_frames(&self) -> Result<u64> {
-        Ok(self.arrived_frames.get(&0, 0)?.iter().sum())
+        Ok(self.arrived_frame_count.get(&0, 0)?.iter().sum())
     }
 
-    /// Sets the sink's capture mode (no frames, every frame or the last frame) for `flows` flows.
+    /// Sets which frames the generator's receiving XDP program records (none, every frame or the
+    /// last frame) for `flows` flows.
     pub(crate) fn set_capture_mode(&mut self, mode: u32, flows: u32, replies: bool) -> Result<()> {
         let config = CaptureConfig {
             mode,
@@ -233,7 +237,8 @@ impl FrameGenerator {
         Ok(self.capture_config.set(0, config, 0)?)
     }
 
-    /// Returns the last frame that the sink captured. Fails if it captured none.
+    /// Returns the last frame that the generator's receiving XDP program recorded. Fails if it
+    /// recorded none.
     pub(crate) fn read_last_frame(&self) -> Result<CapturedFrame> {
         let frame = self.last_captured_frame.get(&0, 0)?;
         ensure!(frame.valid == 1, "no frame arrived");
@@ -253,7 +258,7 @@ impl FrameGenerator {
 /// Sends the UDP datagrams that become the first circulating frames to the uplink's veth peer. Each
 /// has the length of a frame. A single GSO send emits them all; otherwise the first frame would
 /// already saturate this core.
-fn send_seed_datagrams(family: Family, frame_len: usize) -> Result<()> {
+fn send_initial_frames(family: Family, frame_len: usize) -> Result<()> {
     let payload = frame_len - net::transport_header_offset(family) - 8;
     let socket = UdpSocket::bind(SocketAddr::new(net::node_address(family), 0))
         .context("binding a UDP socket")?;

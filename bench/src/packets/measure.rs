@@ -1,32 +1,32 @@
 //! The per-packet measurements that can be taken of a candidate.
 
 use anyhow::Result;
-use lb_common::{Family, Hook, Mode};
+use lb_common::{Family, ForwardingMode, Hook};
 
-use super::candidate::{Candidate, Direction};
-use crate::kind::CandidateKind;
+use super::candidate::{ForwarderUnderTest, TrafficDirection};
+use crate::kind::ForwarderKind;
 
 /// A kind of per-packet measurement. Each yields nanoseconds per packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Measurement {
+pub(crate) enum PacketTimeMeasurement {
     /// The full packet path for established flows, with the given frame size on the wire in bytes.
-    FullPath(Direction, usize),
+    FullPath(TrafficDirection, usize),
     /// Naru's BPF program in isolation, minus the time of a stub program.
-    ProgramOnly(Hook, Direction),
+    ProgramOnly(Hook, TrafficDirection),
     /// The full packet path for the first packet of new flows.
     NewFlows,
 }
 
-/// Number of flows created in each round of [`Measurement::NewFlows`].
+/// Number of flows created in each round when measuring the time for the first packet of a flow.
 pub(crate) const NEW_FLOWS_PER_ROUND: u32 = 1 << 15;
 
 // === impl Measurement ===
 
-impl Measurement {
+impl PacketTimeMeasurement {
     /// Returns all measurements of established flows, with one full-path measurement per direction
     /// and frame size.
     pub(crate) fn all_for_established_flows(frame_sizes: &[u16]) -> Vec<Self> {
-        let (forward, reply) = (Direction::Forward, Direction::Reply);
+        let (forward, reply) = (TrafficDirection::Forward, TrafficDirection::Reply);
         let path = |direction| {
             let sizes = frame_sizes.iter().map(|size| usize::from(*size));
             sizes.map(move |size| Self::FullPath(direction, size))
@@ -42,20 +42,20 @@ impl Measurement {
     }
 
     /// Returns whether this measurement applies to the given candidate.
-    pub(crate) fn applies_to(self, kind: CandidateKind) -> bool {
+    pub(crate) fn applies_to(self, kind: ForwarderKind) -> bool {
         match self {
-            Self::FullPath(Direction::Forward, _) | Self::NewFlows => true,
-            Self::FullPath(Direction::Reply, _) => kind.forwards_replies(),
-            Self::ProgramOnly(Hook::Xdp, Direction::Forward) => {
-                matches!(kind, CandidateKind::Naru(..) | CandidateKind::NaruNonVip)
+            Self::FullPath(TrafficDirection::Forward, _) | Self::NewFlows => true,
+            Self::FullPath(TrafficDirection::Reply, _) => kind.forwards_replies(),
+            Self::ProgramOnly(Hook::Xdp, TrafficDirection::Forward) => {
+                matches!(kind, ForwarderKind::Naru(..) | ForwarderKind::NaruNonVip)
             }
-            Self::ProgramOnly(Hook::Xdp, Direction::Reply) => {
-                matches!(kind, CandidateKind::Naru(_, Mode::Nat))
+            Self::ProgramOnly(Hook::Xdp, TrafficDirection::Reply) => {
+                matches!(kind, ForwarderKind::Naru(_, ForwardingMode::Nat))
             }
             Self::ProgramOnly(Hook::TcIngress | Hook::TcEgress, _) => {
                 matches!(
                     kind,
-                    CandidateKind::Naru(_, Mode::Local) | CandidateKind::NaruNonVip
+                    ForwarderKind::Naru(_, ForwardingMode::Local) | ForwarderKind::NaruNonVip
                 )
             }
         }
@@ -64,13 +64,13 @@ impl Measurement {
     /// Takes one sample of this measurement. Returns nanoseconds per packet.
     pub(crate) fn take_sample(
         self,
-        candidate: &mut Candidate,
+        candidate: &mut ForwarderUnderTest,
         flows: u32,
         packets: u32,
     ) -> Result<f64> {
         match self {
             Self::FullPath(direction, size) => {
-                candidate.time_full_path(direction, size, flows, packets)
+                candidate.time_end_to_end_forwarding(direction, size, flows, packets)
             }
             Self::ProgramOnly(hook, direction) => {
                 candidate.time_bpf_program(hook, direction, flows, packets)
@@ -83,10 +83,12 @@ impl Measurement {
     pub(crate) fn chart_file_name(self, family: Family) -> Option<String> {
         let family = family_name(family).trim_start_matches("IP");
         match self {
-            Self::FullPath(Direction::Forward, size) => {
+            Self::FullPath(TrafficDirection::Forward, size) => {
                 Some(format!("forward-{family}-{size}.svg"))
             }
-            Self::FullPath(Direction::Reply, size) => Some(format!("reply-{family}-{size}.svg")),
+            Self::FullPath(TrafficDirection::Reply, size) => {
+                Some(format!("reply-{family}-{size}.svg"))
+            }
             Self::ProgramOnly(..) | Self::NewFlows => None,
         }
     }
@@ -95,8 +97,8 @@ impl Measurement {
     pub(crate) fn table_title(self, family: Family) -> String {
         let family = family_name(family);
         let towards = |direction| match direction {
-            Direction::Forward => "to the pods",
-            Direction::Reply => "replies",
+            TrafficDirection::Forward => "to the pods",
+            TrafficDirection::Reply => "replies",
         };
         match self {
             Self::FullPath(direction, size) => {

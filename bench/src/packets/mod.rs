@@ -13,23 +13,24 @@ mod node;
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail, ensure};
-use lb_common::{Family, Hook, Mode};
+use lb_common::{Family, ForwardingMode, Hook};
 use nix::{
     sched::{CpuSet, sched_getaffinity, sched_setaffinity},
     unistd::Pid,
 };
 
 use self::{
-    candidate::{Candidate, CandidateConfig, Direction},
-    measure::{Measurement, NEW_FLOWS_PER_ROUND, family_name},
+    candidate::{ForwarderConfig, ForwarderUnderTest, TrafficDirection},
+    measure::{NEW_FLOWS_PER_ROUND, PacketTimeMeasurement, family_name},
 };
 use crate::{
-    args::{ConfigSize, ForwardArgs, ScaleArgs},
-    kind::{CandidateKind, matches_only_filters},
+    args::{ForwardArgs, ScaleArgs, ServiceAndBackendCounts},
+    kind::{ForwarderKind, name_matches_all_filters},
     plot::{Bar, Chart},
     report::{Report, Row},
     rounds::{
-        self, Ratio, half_interquartile_range, median, paired_ratio, print_progress, print_warning,
+        self, RatioToBaseline, half_interquartile_range, median, median_ratio_to_baseline,
+        print_progress, print_warning,
     },
 };
 
@@ -37,21 +38,25 @@ use crate::{
 const MAX_ACTIVE_SERVICES: u32 = 10;
 /// Maximum number of local backends, which is more than the pods of a real node.
 const MAX_LOCAL_BACKENDS: u32 = 1_000;
-const MODES: [Mode; 3] = [Mode::Dsr, Mode::Nat, Mode::Local];
+const MODES: [ForwardingMode; 3] = [
+    ForwardingMode::Dsr,
+    ForwardingMode::Nat,
+    ForwardingMode::Local,
+];
 /// Naru's target: the maximum ratio of the per-packet time with 10,000 services to the time at the
 /// first (baseline) size.
 const MAX_SCALE_SLOWDOWN: f64 = 1.1;
 
 /// The number of measurement rounds, and of packets per candidate and round.
 #[derive(Clone, Copy)]
-struct RunLength {
+struct MeasurementLength {
     rounds: u32,
     packets_per_round: u32,
 }
 
 /// The samples of one measurement for all candidates.
 struct MeasurementSamples {
-    measurement: Measurement,
+    measurement: PacketTimeMeasurement,
     /// Nanoseconds per packet, indexed by candidate and then by round. Empty for a candidate that
     /// was not measured.
     ns_per_packet: Vec<Vec<f64>>,
@@ -60,39 +65,41 @@ struct MeasurementSamples {
 /// Runs the `forward` benchmark: measures all selected candidates with one service at each flow
 /// count.
 pub(crate) fn run_forward_benchmark(args: &ForwardArgs) -> Result<Report> {
-    let run_length = RunLength {
+    let run_length = MeasurementLength {
         rounds: args.rounds,
         packets_per_round: args.packets,
     };
     let only = &args.common.only;
     let mut kinds = vec![
-        CandidateKind::XdpTx,
-        CandidateKind::GeneratorOnly,
-        CandidateKind::KernelForwarding,
-        CandidateKind::Nftables,
-        CandidateKind::Iptables,
+        ForwarderKind::XdpTx,
+        ForwarderKind::GeneratorOnly,
+        ForwarderKind::KernelForwarding,
+        ForwarderKind::Nftables,
+        ForwarderKind::Iptables,
     ];
-    kinds.extend(CandidateKind::naru_variants(&MODES).chain([CandidateKind::NaruNonVip]));
+    kinds.extend(ForwarderKind::naru_variants(&MODES).chain([ForwarderKind::NaruNonVip]));
     // `XdpTx` is the baseline and is always measured.
-    kinds.retain(|kind| *kind == CandidateKind::XdpTx || matches_only_filters(only, &kind.name()));
+    kinds.retain(|kind| {
+        *kind == ForwarderKind::XdpTx || name_matches_all_filters(only, &kind.name())
+    });
     let mut report = Report::default();
     // Each chart shows the largest flow count among those at which the most candidates were
     // measured.
     let mut charts: BTreeMap<String, (String, Vec<Bar>)> = BTreeMap::new();
     run_on_pinned_thread(|| {
         for family in address_families(&args.family) {
-            let size = ConfigSize {
+            let size = ServiceAndBackendCounts {
                 services: 1,
                 backends_per_service: net::DEFAULT_BACKEND_COUNT,
             };
-            let configs: Vec<(CandidateKind, ConfigSize)> =
+            let configs: Vec<(ForwarderKind, ServiceAndBackendCounts)> =
                 kinds.iter().map(|kind| (*kind, size)).collect();
             let (flows, max_flows) = sort_flow_counts(&args.flows)?;
             let mut candidates = set_up_candidates(&configs, family, (max_flows, 0))?;
             for flows in flows {
                 for samples in run_measurements(
                     &mut candidates,
-                    &Measurement::all_for_established_flows(&args.size),
+                    &PacketTimeMeasurement::all_for_established_flows(&args.size),
                     flows,
                     run_length,
                 ) {
@@ -127,7 +134,7 @@ pub(crate) fn run_forward_benchmark(args: &ForwardArgs) -> Result<Report> {
 fn add_candidate_rows(
     report: &mut Report,
     samples: &MeasurementSamples,
-    kinds: &[CandidateKind],
+    kinds: &[ForwarderKind],
     family: Family,
     flows: u32,
 ) -> Vec<Bar> {
@@ -141,7 +148,7 @@ fn add_candidate_rows(
             .position(|candidate_kind| *candidate_kind == kind)?;
         ns_per_packet.get(index)
     };
-    let is_full_path = matches!(measurement, Measurement::FullPath(..));
+    let is_full_path = matches!(measurement, PacketTimeMeasurement::FullPath(..));
     let mut bars = Vec::new();
     for (kind, candidate_times) in kinds
         .iter()
@@ -149,7 +156,7 @@ fn add_candidate_rows(
         .filter(|(_, candidate_times)| !candidate_times.is_empty())
     {
         let ratio_to = |kind| {
-            paired_ratio(candidate_times, times_of(kind)?)
+            median_ratio_to_baseline(candidate_times, times_of(kind)?)
                 .filter(|_| is_full_path)
                 .map(|ratio| ratio.median)
         };
@@ -159,9 +166,9 @@ fn add_candidate_rows(
         );
         let mut text = format!("{ns:.0} ± {spread_ns:.0}");
         let baselines = [
-            ("xdp_tx", CandidateKind::XdpTx),
-            ("nftables", CandidateKind::Nftables),
-            ("kernel", CandidateKind::KernelForwarding),
+            ("xdp_tx", ForwarderKind::XdpTx),
+            ("nftables", ForwarderKind::Nftables),
+            ("kernel", ForwarderKind::KernelForwarding),
         ];
         let baselines = baselines.map(|(name, kind)| (name, ratio_to(kind)));
         if let Some(ratio) = baselines[0].1 {
@@ -188,27 +195,30 @@ fn add_candidate_rows(
 
 /// Measures Naru's per-packet time at each configuration size, for every forwarding mode and
 /// algorithm. The sizes are interleaved within each round.
-pub(crate) fn measure_config_sizes(args: &ScaleArgs, report: &mut Report) -> Result<()> {
-    let run_length = RunLength {
+pub(crate) fn measure_packet_time_by_service_count(
+    args: &ScaleArgs,
+    report: &mut Report,
+) -> Result<()> {
+    let run_length = MeasurementLength {
         rounds: args.rounds,
         packets_per_round: 1 << 18,
     };
     let measurements = [
-        Measurement::FullPath(Direction::Forward, 64),
-        Measurement::FullPath(Direction::Reply, 64),
-        Measurement::ProgramOnly(Hook::Xdp, Direction::Forward),
-        Measurement::NewFlows,
+        PacketTimeMeasurement::FullPath(TrafficDirection::Forward, 64),
+        PacketTimeMeasurement::FullPath(TrafficDirection::Reply, 64),
+        PacketTimeMeasurement::ProgramOnly(Hook::Xdp, TrafficDirection::Forward),
+        PacketTimeMeasurement::NewFlows,
     ];
-    let kinds = CandidateKind::naru_variants(&MODES)
-        .filter(|kind| matches_only_filters(&args.common.only, &kind.name()));
-    let kinds: Vec<CandidateKind> = kinds.collect();
+    let kinds = ForwarderKind::naru_variants(&MODES)
+        .filter(|kind| name_matches_all_filters(&args.common.only, &kind.name()));
+    let kinds: Vec<ForwarderKind> = kinds.collect();
     let mut bars = Vec::new();
     run_on_pinned_thread(|| {
         for family in address_families(&args.family) {
             for kind in &kinds {
-                let fits = |size: &ConfigSize| {
-                    !matches!(kind, CandidateKind::Naru(_, Mode::Local))
-                        || active_backend_count(*size) <= MAX_LOCAL_BACKENDS
+                let fits = |size: &ServiceAndBackendCounts| {
+                    !matches!(kind, ForwarderKind::Naru(_, ForwardingMode::Local))
+                        || count_backends_with_traffic(*size) <= MAX_LOCAL_BACKENDS
                 };
                 let sizes = args.sizes.iter().copied().filter(fits);
                 let configs: Vec<_> = sizes.map(|size| (*kind, size)).collect();
@@ -231,7 +241,7 @@ pub(crate) fn measure_config_sizes(args: &ScaleArgs, report: &mut Report) -> Res
     let chart = Chart {
         title: "A packet to one of ten services out of 10,000",
         axis_label: "time relative to ten services, with 95 % confidence interval",
-        target_line: Some(MAX_SCALE_SLOWDOWN),
+        performance_target: Some(MAX_SCALE_SLOWDOWN),
         bars: &bars,
         ..Chart::default()
     };
@@ -243,7 +253,7 @@ pub(crate) fn measure_config_sizes(args: &ScaleArgs, report: &mut Report) -> Res
 fn add_config_size_rows(
     report: &mut Report,
     samples: &MeasurementSamples,
-    configs: &[(CandidateKind, ConfigSize)],
+    configs: &[(ForwarderKind, ServiceAndBackendCounts)],
     family: Family,
     flows: u32,
 ) -> Vec<Bar> {
@@ -253,11 +263,11 @@ fn add_config_size_rows(
     } = samples;
     let mut bars = Vec::new();
     for ((kind, size), candidate_times) in configs.iter().zip(ns_per_packet) {
-        let Some(Ratio {
+        let Some(RatioToBaseline {
             median: middle,
-            interval_low,
-            interval_high,
-        }) = paired_ratio(candidate_times, &ns_per_packet[0])
+            confidence_interval_low,
+            confidence_interval_high,
+        }) = median_ratio_to_baseline(candidate_times, &ns_per_packet[0])
         else {
             continue;
         };
@@ -283,36 +293,42 @@ fn add_config_size_rows(
             .with_json_value("spread_ns", spread_ns)
             .with_json_value("ratio_to_first", middle);
         report.rows.push(row);
-        if size.services == 10_000 && *measurement == Measurement::FullPath(Direction::Forward, 64)
+        if size.services == 10_000
+            && *measurement == PacketTimeMeasurement::FullPath(TrafficDirection::Forward, 64)
         {
             let first = configs[0].1;
             let description = format!(
                 "{label}: {size} costs {middle:.2} × {first}, target at most {MAX_SCALE_SLOWDOWN}"
             );
             report
-                .target_checks
+                .performance_targets_met
                 .push((description, middle <= MAX_SCALE_SLOWDOWN));
-            bars.push(Bar::new(label, middle, interval_low, interval_high));
+            bars.push(Bar::new(
+                label,
+                middle,
+                confidence_interval_low,
+                confidence_interval_high,
+            ));
         }
     }
     bars
 }
 
 fn set_up_candidates(
-    configs: &[(CandidateKind, ConfigSize)],
+    configs: &[(ForwarderKind, ServiceAndBackendCounts)],
     family: Family,
     (max_flows, new_flows): (u32, u32),
-) -> Result<Vec<Candidate>> {
-    let set_up = |&(kind, size): &(CandidateKind, ConfigSize)| {
+) -> Result<Vec<ForwarderUnderTest>> {
+    let set_up = |&(kind, size): &(ForwarderKind, ServiceAndBackendCounts)| {
         let name = format!("{}, {size}", kind.name());
         print_progress(&format!("{}: setting up {name}", family_name(family)));
-        let capacity = CandidateConfig {
+        let capacity = ForwarderConfig {
             family,
             size,
             max_established_flows: max_flows,
-            new_flows,
+            single_packet_flow_count: new_flows,
         };
-        Candidate::new(kind, capacity).with_context(|| name)
+        ForwarderUnderTest::new(kind, capacity).with_context(|| name)
     };
     configs.iter().map(set_up).collect()
 }
@@ -320,13 +336,13 @@ fn set_up_candidates(
 /// Establishes `flows` flows on each candidate, then takes every measurement in interleaved rounds.
 /// A candidate that fails is reported and skipped.
 fn run_measurements(
-    candidates: &mut [Candidate],
-    measurements: &[Measurement],
+    candidates: &mut [ForwarderUnderTest],
+    measurements: &[PacketTimeMeasurement],
     flows: u32,
-    run_length: RunLength,
+    run_length: MeasurementLength,
 ) -> Vec<MeasurementSamples> {
     let description = format!("{} flows", format_flow_count(flows));
-    let establish = |candidate: &mut Candidate| {
+    let establish = |candidate: &mut ForwarderUnderTest| {
         print_progress(&format!(
             "{description}: establishing flows on {}",
             candidate.kind.name()
@@ -341,11 +357,11 @@ fn run_measurements(
         result.is_ok()
     };
     let ready: Vec<bool> = candidates.iter_mut().map(establish).collect();
-    let run_measurement = |&measurement: &Measurement| {
+    let run_measurement = |&measurement: &PacketTimeMeasurement| {
         let indexed = candidates.iter_mut().enumerate();
         let eligible = indexed
             .filter(|(index, candidate)| ready[*index] && measurement.applies_to(candidate.kind));
-        let (indices, mut eligible): (Vec<usize>, Vec<&mut Candidate>) = eligible.unzip();
+        let (indices, mut eligible): (Vec<usize>, Vec<&mut ForwarderUnderTest>) = eligible.unzip();
         let description = format!("{description}, {}", measurement.table_title(Family::V4));
         let samples = rounds::measure_interleaved(
             &description,
@@ -417,13 +433,13 @@ fn address_families(ip_versions: &[u8]) -> impl Iterator<Item = Family> + '_ {
 
 /// Returns the number of services that receive traffic. These are the first services of the
 /// configuration.
-fn active_service_count(size: ConfigSize) -> u32 {
+fn count_services_with_traffic(size: ServiceAndBackendCounts) -> u32 {
     size.services.min(MAX_ACTIVE_SERVICES)
 }
 
 /// Returns the total number of backends of the services that receive traffic.
-fn active_backend_count(size: ConfigSize) -> u32 {
-    active_service_count(size) * size.backends_per_service
+fn count_backends_with_traffic(size: ServiceAndBackendCounts) -> u32 {
+    count_services_with_traffic(size) * size.backends_per_service
 }
 
 /// Formats a flow count with a binary suffix, such as `128k` or `1M`.

@@ -66,7 +66,7 @@ impl Subnet {
 
     /// Returns whether the address whose last four bytes are `low_bits` belongs to one of the
     /// subnet's first `backends` pods.
-    pub(crate) fn contains_backend(self, family: Family, low_bits: u32, backends: u32) -> bool {
+    pub(crate) fn is_backend_address(self, family: Family, low_bits: u32, backends: u32) -> bool {
         let first = low_32_bits(self.first_pod_address(family));
         (first..first + backends).contains(&low_bits)
     }

@@ -29,10 +29,10 @@ pub(crate) struct NodeNamespace {
     /// Index of the interface that faces the LAN.
     pub(crate) uplink_ifindex: u32,
     /// Index of the interface that faces the pods.
-    pub(crate) pods_ifindex: u32,
+    pub(crate) pod_facing_ifindex: u32,
     /// Indices of the veth peers of the uplink and the pod interface, where the generator sends and
     /// receives frames.
-    pub(crate) peer_ifindices: [u32; 2],
+    pub(crate) veth_peer_ifindices: [u32; 2],
 }
 
 /// The sysctls that are set in each candidate's namespace.
@@ -73,8 +73,8 @@ impl NodeNamespace {
         Ok(Self {
             namespace_file: File::open(path).context(path)?,
             uplink_ifindex: index(UPLINK)?,
-            pods_ifindex: index("pods")?,
-            peer_ifindices: [index("far")?, index("pods-far")?],
+            pod_facing_ifindex: index("pods")?,
+            veth_peer_ifindices: [index("far")?, index("pods-far")?],
         })
     }
 

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use aya::programs::ProgramFd;
-use lb_common::{Algorithm, Family, Hook, Mode, Protocol, maglev};
+use lb_common::{Algorithm, Family, ForwardingMode, Hook, Protocol, maglev};
 use lb_model::{
     DesiredState, DeviceFacts, Endpoint, EndpointCondition, Frontend, NodeFacts, Service,
     ServiceName, Snat,
@@ -20,14 +20,14 @@ use lb_node::{
 };
 
 use super::{
-    active_service_count,
+    count_services_with_traffic,
     net::{
         self, IDLE_VIP_SUBNET, LOCAL_POD_SUBNET, NODE_MAC, POD_PORT, REMOTE_POD_SUBNET,
         SERVICE_PORT,
     },
     netns::{NodeNamespace, UPLINK},
 };
-use crate::args::ConfigSize;
+use crate::args::ServiceAndBackendCounts;
 
 /// The bpffs mount point under which each benchmark node pins its maps.
 const BPFFS_ROOT: &str = "/sys/fs/bpf";
@@ -40,9 +40,9 @@ pub(crate) struct NodeSpec {
     /// The algorithm of the services that receive traffic. Idle services use round robin, because
     /// the slot map cannot hold ten thousand Maglev tables.
     pub(crate) algorithm: Algorithm,
-    pub(crate) mode: Mode,
+    pub(crate) mode: ForwardingMode,
     pub(crate) family: Family,
-    pub(crate) size: ConfigSize,
+    pub(crate) size: ServiceAndBackendCounts,
     pub(crate) max_flows: u32,
 }
 
@@ -58,13 +58,13 @@ impl NaruNode {
     pub(crate) fn new(namespace: &NodeNamespace, name: &str, spec: NodeSpec) -> Result<Self> {
         let pin_dir =
             Path::new(BPFFS_ROOT).join(format!("{PIN_DIR_PREFIX}{}-{name}", std::process::id()));
-        datapath::preflight(&pin_dir)?;
+        datapath::check_bpf_prerequisites(&pin_dir)?;
         let datapath = Datapath::open(
             lb_object::OBJECT,
             Options {
                 pin_dir: pin_dir.clone(),
                 max_flows: spec.max_flows,
-                drain_window: Duration::ZERO,
+                connection_drain_period: Duration::ZERO,
                 ..Options::default()
             },
         )?;
@@ -83,10 +83,10 @@ impl NaruNode {
         node.datapath.apply(&image)?;
         // The drain window is zero, so the backends are stable at once and their replies need no
         // flow entries.
-        node.datapath.process_timers()?;
+        node.datapath.apply_expired_drain_timers()?;
         // Run the initial sweep, as an agent does, to establish that no flow entries of an earlier
         // agent exist.
-        node.datapath.create_sweeper()?.sweep()?;
+        node.datapath.create_flow_garbage_collector()?.sweep()?;
         // Attach even if the XDP program is only run by tail call: packets passed to the stack go
         // through the TC programs.
         node.datapath
@@ -132,12 +132,14 @@ pub(crate) fn remove_stale_pin_dirs() -> Result<()> {
 
 fn generate_service(spec: &NodeSpec, number: u32) -> Service {
     let NodeSpec { family, size, .. } = *spec;
-    let is_active = number < active_service_count(size);
+    let is_active = number < count_services_with_traffic(size);
     // A node holds only a limited number of pods, so the backends of idle services are always
     // remote.
     let (pods, node) = match spec.mode {
-        Mode::Local if is_active => (LOCAL_POD_SUBNET, "nuc01"),
-        Mode::Local | Mode::Nat | Mode::Dsr => (REMOTE_POD_SUBNET, "nuc02"),
+        ForwardingMode::Local if is_active => (LOCAL_POD_SUBNET, "nuc01"),
+        ForwardingMode::Local | ForwardingMode::Nat | ForwardingMode::Dsr => {
+            (REMOTE_POD_SUBNET, "nuc02")
+        }
     };
     // Pods start at host number 2, as in `Subnet::first_pod_address`.
     let first = 2 + number * size.backends_per_service;
@@ -171,30 +173,33 @@ fn generate_service(spec: &NodeSpec, number: u32) -> Service {
         },
         maglev_slots: maglev::DEFAULT_SLOTS,
         endpoints: endpoints.collect(),
-        remote_mode: if spec.mode == Mode::Dsr {
-            Mode::Dsr
+        remote_forwarding_mode: if spec.mode == ForwardingMode::Dsr {
+            ForwardingMode::Dsr
         } else {
-            Mode::Nat
+            ForwardingMode::Nat
         },
         ..Service::default()
     }
 }
 
 fn node_facts(uplink_ifindex: u32, family: Family) -> NodeFacts {
-    let snat = |family| Some(Snat::dedicated(net::snat_address(family)));
+    let snat = |family| Some(Snat::on_dedicated_address(net::snat_address(family)));
     let uplink_facts = DeviceFacts {
         name: UPLINK.to_owned(),
         snat_v4: snat(Family::V4),
         snat_v6: snat(Family::V6),
         mac: NODE_MAC,
-        xdp_redirect: true,
+        accepts_xdp_redirect: true,
         ..DeviceFacts::default()
     };
     let node_addresses = [Family::V4, Family::V6].map(net::node_address);
     NodeFacts {
         node_name: "nuc01".to_owned(),
         host_addresses: BTreeSet::<IpAddr>::from(node_addresses),
-        on_link_peers: BTreeMap::from([("nuc02".to_owned(), net::peer_node_address(family))]),
+        on_link_peer_addresses: BTreeMap::from([(
+            "nuc02".to_owned(),
+            net::peer_node_address(family),
+        )]),
         devices: BTreeMap::from([(uplink_ifindex, uplink_facts)]),
         ..NodeFacts::default()
     }

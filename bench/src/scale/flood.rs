@@ -11,7 +11,7 @@ use anyhow::Result;
 use naru_lab::{Lab, LoadOptions};
 
 use super::{
-    FloodCase, FloodCondition,
+    NodeStateDuringSynFlood, SynFloodCase,
     keep_alive::KeepAliveClients,
     syn,
     testbed::{self, DeployedService, FLOOD_SENDER, VIP},
@@ -33,14 +33,14 @@ const MAX_PRINTED_FAILURES: usize = 5;
 pub(super) struct FloodParams {
     pub(super) connections: usize,
     /// Duration of the baseline period before the flood.
-    pub(super) baseline_duration: Duration,
+    pub(super) pre_flood_duration: Duration,
     pub(super) flood_duration: Duration,
 }
 
 /// Runs the flood for each case in sequence, and adds the rows and target checks to `report`.
-pub(super) fn run_cases(
+pub(super) fn run_syn_flood_cases(
     report: &mut Report,
-    cases: &[FloodCase],
+    cases: &[SynFloodCase],
     params: FloodParams,
 ) -> Result<()> {
     let naru = crate::naru_binary_path()?;
@@ -53,12 +53,17 @@ pub(super) fn run_cases(
         let name = &row.case_name;
         let lost = row.json_number("connections_lost").unwrap_or_default();
         let description = format!("{name}: {lost} of {} connections lost", params.connections);
-        report.target_checks.push((description, lost == 0.0));
-        if let Some(flow_entries) = row.json_number("records").filter(|_| case.is_stateless()) {
+        report
+            .performance_targets_met
+            .push((description, lost == 0.0));
+        if let Some(flow_entries) = row
+            .json_number("records")
+            .filter(|_| case.needs_no_flow_entries())
+        {
             let description =
                 format!("{name}: {flow_entries} flow entries for established connections");
             report
-                .target_checks
+                .performance_targets_met
                 .push((description, flow_entries <= 0.0));
         }
         report.rows.push(row);
@@ -69,7 +74,7 @@ pub(super) fn run_cases(
 fn measure_case(
     lab: &Lab,
     deployment: &DeployedService<'_>,
-    case: FloodCase,
+    case: SynFloodCase,
     params: FloodParams,
 ) -> Result<Row> {
     let client = lab.netns("client");
@@ -77,10 +82,10 @@ fn measure_case(
     let initial_entries = total_flow_entries(deployment)?;
     let clients = KeepAliveClients::start(client, SocketAddr::V4(VIP), params.connections)?;
     let baseline_start = Instant::now();
-    sleep(params.baseline_duration);
+    sleep(params.pre_flood_duration);
     let steady_entries = total_flow_entries(deployment)?;
-    if case.condition == FloodCondition::DrainWindowOpen {
-        deployment.add_last_endpoint()?;
+    if case.node_state == NodeStateDuringSynFlood::DrainWindowOpen {
+        deployment.add_spare_pod_as_endpoint()?;
     }
     let load = LoadOptions {
         connections: 1,
@@ -120,8 +125,8 @@ fn measure_case(
     let title = format!("{} connections under a flood of SYNs", params.connections);
     Ok(Row::new(title, case.name())
         .with_number("lost", "connections_lost", lost as f64)
-        .times_ms("quiet", &baseline_latencies)
-        .times_ms("flood", &flood_latencies)
+        .with_time_percentiles_ms("quiet", &baseline_latencies)
+        .with_time_percentiles_ms("flood", &flood_latencies)
         .with_number("SYNs/s, thousands", "flood_kpps", rate(packets.into()))
         // SYNs that are dropped or rejected create no flow.
         .with_number(

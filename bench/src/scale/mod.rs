@@ -8,12 +8,12 @@ mod testbed;
 use std::time::Duration;
 
 use anyhow::Result;
-use lb_common::{Algorithm, Mode};
+use lb_common::{Algorithm, ForwardingMode};
 
 use self::flood::FloodParams;
 use crate::{
     args::{ScaleArgs, ScalePart as Part},
-    kind::{CandidateKind, matches_only_filters},
+    kind::{ForwarderKind, name_matches_all_filters},
     packets,
     plot::{Bar, Chart},
     report::Report,
@@ -22,10 +22,11 @@ use crate::{
 
 /// The state of the nodes during a SYN flood.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FloodCondition {
-    /// No endpoint has changed for longer than the drain window.
+enum NodeStateDuringSynFlood {
+    /// No endpoint has changed recently, so no existing flow has to be kept on a previous backend.
     SteadyState,
-    /// An endpoint was added just before the flood, and the drain window stays open throughout.
+    /// An endpoint was added just before the flood, so the whole flood falls within the drain
+    /// window (the period in which existing flows keep their old backend).
     DrainWindowOpen,
     /// The nodes use conntrack and drop packets in state `invalid`.
     Conntrack,
@@ -33,30 +34,30 @@ enum FloodCondition {
 
 /// One SYN flood scenario: Naru's forwarding mode and algorithm, and the state of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct FloodCase {
-    mode: Mode,
+struct SynFloodCase {
+    mode: ForwardingMode,
     algorithm: Algorithm,
-    condition: FloodCondition,
+    node_state: NodeStateDuringSynFlood,
 }
 
 /// Runs the selected parts of the `scale` benchmark in sequence.
 pub(crate) fn run_benchmark(args: &ScaleArgs) -> Result<Report> {
     let mut report = Report::default();
     if args.part.contains(&Part::Packets) {
-        packets::measure_config_sizes(args, &mut report)?;
+        packets::measure_packet_time_by_service_count(args, &mut report)?;
     }
     if args.part.contains(&Part::Memory) {
-        update::measure_agent_at_sizes(&mut report, &args.memory, 20)?;
+        update::measure_agent_by_service_count(&mut report, &args.memory, 20)?;
     }
     if args.part.contains(&Part::Flood) {
-        let mut cases = FloodCase::all_combinations();
-        cases.retain(|case| matches_only_filters(&args.common.only, &case.name()));
+        let mut cases = SynFloodCase::all_combinations();
+        cases.retain(|case| name_matches_all_filters(&args.common.only, &case.name()));
         let plan = FloodParams {
             connections: args.connections.into(),
-            baseline_duration: Duration::from_secs(args.quiet),
+            pre_flood_duration: Duration::from_secs(args.quiet),
             flood_duration: Duration::from_secs(args.seconds),
         };
-        flood::run_cases(&mut report, &cases, plan)?;
+        flood::run_syn_flood_cases(&mut report, &cases, plan)?;
     }
     let bars = report.rows.iter().filter_map(|row| {
         let value = row.json_number("flood_p50_ms")?;
@@ -80,20 +81,26 @@ pub(crate) fn run_benchmark(args: &ScaleArgs) -> Result<Report> {
 
 // === impl FloodCase ===
 
-impl FloodCase {
+impl SynFloodCase {
     fn all_combinations() -> Vec<Self> {
         let conditions = [
-            FloodCondition::SteadyState,
-            FloodCondition::DrainWindowOpen,
-            FloodCondition::Conntrack,
+            NodeStateDuringSynFlood::SteadyState,
+            NodeStateDuringSynFlood::DrainWindowOpen,
+            NodeStateDuringSynFlood::Conntrack,
         ];
-        let kinds = || CandidateKind::naru_variants(&[Mode::Local, Mode::Nat, Mode::Dsr]);
+        let kinds = || {
+            ForwarderKind::naru_variants(&[
+                ForwardingMode::Local,
+                ForwardingMode::Nat,
+                ForwardingMode::Dsr,
+            ])
+        };
         let cases_for = |condition| {
             kinds().filter_map(move |kind| match kind {
-                CandidateKind::Naru(algorithm, mode) => Some(Self {
+                ForwarderKind::Naru(algorithm, mode) => Some(Self {
                     mode,
                     algorithm,
-                    condition,
+                    node_state: condition,
                 }),
                 _ => None,
             })
@@ -102,18 +109,18 @@ impl FloodCase {
     }
 
     fn name(self) -> String {
-        let name = CandidateKind::Naru(self.algorithm, self.mode).name();
-        let condition = match self.condition {
-            FloodCondition::SteadyState => "plain",
-            FloodCondition::DrainWindowOpen => "drain window open",
-            FloodCondition::Conntrack => "conntrack",
+        let name = ForwarderKind::Naru(self.algorithm, self.mode).name();
+        let condition = match self.node_state {
+            NodeStateDuringSynFlood::SteadyState => "plain",
+            NodeStateDuringSynFlood::DrainWindowOpen => "drain window open",
+            NodeStateDuringSynFlood::Conntrack => "conntrack",
         };
         format!("{name}, {condition}")
     }
 
     /// Returns whether established connections need no flow entries in steady state. NAT must store
     /// its SNAT ports, and a round-robin choice cannot be recomputed from the packet.
-    fn is_stateless(self) -> bool {
-        self.algorithm == Algorithm::Maglev && self.mode != Mode::Nat
+    fn needs_no_flow_entries(self) -> bool {
+        self.algorithm == Algorithm::Maglev && self.mode != ForwardingMode::Nat
     }
 }

@@ -16,10 +16,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use lb_common::Mode;
+use lb_common::ForwardingMode;
 use naru_lab::{Agent, Endpoint, Lab, Manifests, ServiceSpec};
 
-use super::{FloodCase, FloodCondition};
+use super::{NodeStateDuringSynFlood, SynFloodCase};
 use crate::lan::{self, NARU_NODE, REMOTE_DSR_NODE, REMOTE_NODE};
 
 const NODES: [&str; 3] = [NARU_NODE, REMOTE_NODE, REMOTE_DSR_NODE];
@@ -29,9 +29,11 @@ const SPOOFED_SOURCE_PREFIX: &str = "10.64.0.0/10";
 pub(super) const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 168, 56, 11), 80);
 /// Number of pods on each node.
 const PODS_PER_NODE: usize = 4;
-/// The initial drain window in seconds, short enough to expire during setup.
+/// The initial drain window (the period after a backend change in which existing flows keep their
+/// old backend) in seconds, short enough to expire during setup.
 const SHORT_DRAIN_WINDOW: &str = "1";
-/// A drain window in seconds that stays open for the whole flood.
+/// A drain window (the period after a backend change in which existing flows keep their old
+/// backend) in seconds, long enough to cover the whole SYN flood.
 const LONG_DRAIN_WINDOW: &str = "600";
 /// Time to wait until the agent's timers have processed the end of the initial drain window.
 const INITIAL_DRAIN_WAIT: Duration = Duration::from_secs(4);
@@ -51,7 +53,7 @@ const CONNTRACK_RULES: &str = "table ip scale {
 /// agents.
 pub(super) struct DeployedService<'a> {
     lab: &'a Lab,
-    case: FloodCase,
+    flood_case: SynFloodCase,
     manifests: Manifests,
     service: ServiceSpec,
     /// The running agents: first the DSR backend node's, if the case has one, and last the
@@ -79,13 +81,13 @@ pub(super) fn build_lab() -> Result<Lab> {
 impl<'a> DeployedService<'a> {
     /// Deploys the case's service with all pods but one, and waits until the initial drain window
     /// has expired and the service answers.
-    pub(super) fn start(lab: &'a Lab, naru: &Path, case: FloodCase) -> Result<Self> {
+    pub(super) fn start(lab: &'a Lab, naru: &Path, case: SynFloodCase) -> Result<Self> {
         let name = format!("manifests-{}", case.name().replace([' ', ','], "-"));
         let manifests = Manifests::create(lab.dir().join(name))?;
         manifests.write_nodes(lab.topology())?;
         let service = lan::service_spec(case.mode, case.algorithm, *VIP.ip(), VIP.port());
         manifests.write_service(&service)?;
-        if case.condition == FloodCondition::Conntrack {
+        if case.node_state == NodeStateDuringSynFlood::Conntrack {
             for node in NODES {
                 lab.netns(node)
                     .run_with_stdin("nft", &["-f", "-"], CONNTRACK_RULES)?;
@@ -93,7 +95,7 @@ impl<'a> DeployedService<'a> {
         }
         let mut deployment = Self {
             lab,
-            case,
+            flood_case: case,
             manifests,
             service,
             agents: Vec::new(),
@@ -105,8 +107,8 @@ impl<'a> DeployedService<'a> {
             lan::agent_options(naru, manifests, node).args(["--drain-window", window])
         };
         let nodes: &[&str] = match case.mode {
-            Mode::Dsr => &[REMOTE_DSR_NODE, NARU_NODE],
-            Mode::Local | Mode::Nat => &[NARU_NODE],
+            ForwardingMode::Dsr => &[REMOTE_DSR_NODE, NARU_NODE],
+            ForwardingMode::Local | ForwardingMode::Nat => &[NARU_NODE],
         };
         for node in nodes {
             let agent = lab.start_agent(
@@ -116,22 +118,22 @@ impl<'a> DeployedService<'a> {
             deployment.agents.push(agent);
         }
         sleep(INITIAL_DRAIN_WAIT);
-        if case.condition == FloodCondition::DrainWindowOpen {
+        if case.node_state == NodeStateDuringSynFlood::DrainWindowOpen {
             for agent in &mut deployment.agents {
                 let options = options(&deployment.manifests, agent.node_name(), LONG_DRAIN_WINDOW);
                 agent.restart_with(options)?;
             }
         }
-        lan::check_forwarding_modes(deployment.balancing_agent()?)?;
+        lan::check_backends_use_expected_mode(deployment.load_balancer_node_agent()?)?;
         let url = deployment.service.url("/");
         lan::retry_until_ok(CHANGE_TIMEOUT, || Ok(lab.client().get(&url)?))
             .with_context(|| case.name())?;
         Ok(deployment)
     }
 
-    /// Adds the last pod as an endpoint, which takes slots from the other backends, and waits until
-    /// all agents have applied the change.
-    pub(super) fn add_last_endpoint(&self) -> Result<()> {
+    /// Adds the one pod that was left out at the start as an endpoint, which redistributes traffic
+    /// among the backends, and waits until all agents have applied the change.
+    pub(super) fn add_spare_pod_as_endpoint(&self) -> Result<()> {
         self.write_endpoints(PODS_PER_NODE)?;
         self.agents.iter().try_for_each(|agent| {
             lan::retry_until_ok(CHANGE_TIMEOUT, || {
@@ -148,18 +150,20 @@ impl<'a> DeployedService<'a> {
     }
 
     fn write_endpoints(&self, count: usize) -> Result<()> {
-        let pods = lan::pods_on_node(self.lab, lan::backend_node_for_mode(self.case.mode));
+        let pods = lan::pods_on_node(self.lab, lan::backend_node_for_mode(self.flood_case.mode));
         let endpoints: Vec<Endpoint> = pods.take(count).map(Into::into).collect();
         Ok(self.manifests.write_endpoints(&self.service, endpoints)?)
     }
 
-    fn balancing_agent(&self) -> Result<&Agent> {
+    fn load_balancer_node_agent(&self) -> Result<&Agent> {
         self.agents.last().context("no agent")
     }
 
     /// Returns the number of flows that the balancing agent has created for the service so far.
     pub(super) fn flows_created(&self) -> Result<f64> {
-        let services = self.balancing_agent()?.run_cli_json(&["services"])?;
+        let services = self
+            .load_balancer_node_agent()?
+            .run_cli_json(&["services"])?;
         let flows = services[0]["flows"].as_f64();
         flows.context("the agent reports no flow count")
     }
@@ -169,7 +173,7 @@ impl<'a> DeployedService<'a> {
         for agent in &self.agents {
             agent.detach()?;
         }
-        if self.case.condition == FloodCondition::Conntrack {
+        if self.flood_case.node_state == NodeStateDuringSynFlood::Conntrack {
             for node in NODES {
                 let namespace = self.lab.netns(node);
                 // The flood's conntrack entries would not affect later cases, but they use memory.

@@ -49,7 +49,7 @@ enum EndpointState {
 
 /// Applies `changes` random endpoint changes under load. Returns a row with the lost requests and
 /// broken connections.
-pub(super) fn measure_churn(
+pub(super) fn measure_loss_during_endpoint_churn(
     testbed: &Testbed,
     naru: &Path,
     algorithm: Algorithm,
@@ -159,7 +159,7 @@ fn write_endpoint_slices(
     services: &[ServiceSpec],
     states: &[EndpointState],
 ) -> Result<()> {
-    let stable = testbed.stable_pods();
+    let stable = testbed.permanent_backend_pods();
     let stable = stable.iter().map(Endpoint::from);
     let states = states.iter().enumerate();
     let states = states.filter(|(_, state)| **state != EndpointState::Absent);

@@ -8,14 +8,14 @@ use lb_common::Algorithm;
 use naru_lab::{Endpoint, Protocol, ServiceSpec};
 
 use super::{
-    probe::{Prober, SourceSocket},
-    testbed::{Testbed, slice_file_name, write_manifest_atomically},
+    probe::{Prober, SourceSocketPolicy},
+    testbed::{Testbed, endpoint_slice_file_name, write_manifest_atomically},
 };
 use crate::report::Row;
 
 /// Switches the service between two pods `changes` times. Returns a row with the latency
 /// percentiles and the number of lost datagrams.
-pub(super) fn measure_endpoint_flips(
+pub(super) fn measure_endpoint_switch_latency(
     testbed: &Testbed,
     naru: &Path,
     changes: u32,
@@ -25,8 +25,8 @@ pub(super) fn measure_endpoint_flips(
     let service = ServiceSpec::nest_server()
         .with_protocol(Protocol::Udp)
         .with_algorithm(algorithm);
-    let pods = testbed.stable_pods();
-    let file = slice_file_name(&service, 1);
+    let pods = testbed.permanent_backend_pods();
+    let file = endpoint_slice_file_name(&service, 1);
     let slice = |index: usize| {
         let pod = Endpoint::from(&pods[index % 2]);
         service.endpoints_yaml(&[pod])
@@ -36,15 +36,15 @@ pub(super) fn measure_endpoint_flips(
     let (agent, _) = testbed.start_agent(naru, &manifests, 1)?;
     let measure = || -> Result<_> {
         let to = (service.address, service.port).into();
-        let mut prober = Prober::new(to, SourceSocket::NewPerRequest);
+        let mut prober = Prober::new(to, SourceSocketPolicy::NewPerRequest);
         prober.probe_until(|_| true)?;
         ensure!(
-            prober.latest_pod() == pods[0].name,
+            prober.last_responding_pod() == pods[0].name,
             "the reply came from an unexpected pod"
         );
         let mut latencies_ms = Vec::new();
         for index in 1..=changes as usize {
-            prober.probe_for_random_delay()?;
+            prober.probe_for_random_duration()?;
             let published_at = write_manifest_atomically(&manifests, &file, &slice(index))?;
             let switched_at = prober.probe_until(|pod| pod == pods[index % 2].name)?;
             latencies_ms.push((switched_at - published_at).as_secs_f64() * 1e3);
@@ -57,6 +57,6 @@ pub(super) fn measure_endpoint_flips(
     Ok(Row::new(title, super::candidate_name(algorithm))
         .with_number("changes", "changes", changes.into())
         .with_json_value("flips", changes)
-        .times_ms("", &latencies_ms)
+        .with_time_percentiles_ms("", &latencies_ms)
         .with_number("datagrams lost", "datagrams_lost", lost as f64))
 }

@@ -9,12 +9,12 @@ mod scale;
 mod testbed;
 
 use anyhow::Result;
-use lb_common::{Algorithm, Mode};
+use lb_common::{Algorithm, ForwardingMode};
 
 use self::testbed::Testbed;
 use crate::{
-    args::{ConfigSize, UpdateArgs, UpdatePart as Part},
-    kind::{CandidateKind, matches_only_filters},
+    args::{ServiceAndBackendCounts, UpdateArgs, UpdatePart as Part},
+    kind::{ForwarderKind, name_matches_all_filters},
     plot::{Bar, Chart},
     report::{Report, Row},
 };
@@ -35,35 +35,43 @@ pub(crate) fn run_benchmark(args: &UpdateArgs) -> Result<Report> {
     let is_selected = |part| args.part.is_empty() || args.part.contains(&part);
     let algorithms = || {
         let all = [Algorithm::Maglev, Algorithm::RoundRobin].into_iter();
-        all.filter(|algorithm| matches_only_filters(&args.common.only, &candidate_name(*algorithm)))
+        all.filter(|algorithm| {
+            name_matches_all_filters(&args.common.only, &candidate_name(*algorithm))
+        })
     };
     let mut report = Report::default();
     let testbed = Testbed::build(STABLE_POD_COUNT)?;
     if is_selected(Part::Flip) {
         for algorithm in algorithms() {
-            let row = flip::measure_endpoint_flips(&testbed, &naru, args.flips, algorithm)?;
+            let row =
+                flip::measure_endpoint_switch_latency(&testbed, &naru, args.flips, algorithm)?;
             print_and_add_row(&mut report, row);
         }
     }
     if is_selected(Part::Scale) {
-        add_size_rows(&mut report, &testbed, &args.sizes, args.updates)?;
+        add_rows_per_service_count(&mut report, &testbed, &args.sizes, args.updates)?;
     }
     if is_selected(Part::Maglev) {
         for backends in [100, 1_000, 10_000] {
             print_and_add_row(
                 &mut report,
-                maglev::measure_table_build(backends, MAGLEV_BUILD_COUNT),
+                maglev::measure_maglev_table_build(backends, MAGLEV_BUILD_COUNT),
             );
         }
     }
     if is_selected(Part::Churn) {
         for algorithm in algorithms() {
-            let row = churn::measure_churn(&testbed, &naru, algorithm, args.changes)?;
+            let row = churn::measure_loss_during_endpoint_churn(
+                &testbed,
+                &naru,
+                algorithm,
+                args.changes,
+            )?;
             print_and_add_row(&mut report, row);
         }
     }
     testbed.lab.teardown()?;
-    check_targets(&mut report);
+    check_performance_targets(&mut report);
     // Chart only the rows that measure the latency from a manifest change to a packet.
     let bars = report.rows.iter().filter_map(|row| {
         row.json_number("changes")?;
@@ -78,7 +86,7 @@ pub(crate) fn run_benchmark(args: &UpdateArgs) -> Result<Report> {
     let chart = Chart {
         title: "From a changed EndpointSlice to the first packet that follows",
         axis_label: "milliseconds: median, with a line to the 99th percentile",
-        target_line: Some(MAX_PROPAGATION_MS),
+        performance_target: Some(MAX_PROPAGATION_MS),
         bars: &bars.collect::<Vec<_>>(),
         logarithmic: true,
     };
@@ -88,29 +96,29 @@ pub(crate) fn run_benchmark(args: &UpdateArgs) -> Result<Report> {
 
 /// Measures the agent's startup time, update latency and memory use at each configuration size, on
 /// a newly built LAN.
-pub(crate) fn measure_agent_at_sizes(
+pub(crate) fn measure_agent_by_service_count(
     report: &mut Report,
-    sizes: &[ConfigSize],
+    sizes: &[ServiceAndBackendCounts],
     changes: u32,
 ) -> Result<()> {
     let testbed = Testbed::build(0)?;
-    add_size_rows(report, &testbed, sizes, changes)?;
+    add_rows_per_service_count(report, &testbed, sizes, changes)?;
     testbed.lab.teardown()?;
-    check_targets(report);
+    check_performance_targets(report);
     Ok(())
 }
 
-fn add_size_rows(
+fn add_rows_per_service_count(
     report: &mut Report,
     testbed: &Testbed,
-    sizes: &[ConfigSize],
+    sizes: &[ServiceAndBackendCounts],
     changes: u32,
 ) -> Result<()> {
     let naru = crate::naru_binary_path()?;
     for size in sizes {
         print_and_add_row(
             report,
-            scale::measure_config_size(testbed, &naru, *size, changes)?,
+            scale::measure_sync_time_and_memory(testbed, &naru, *size, changes)?,
         );
     }
     Ok(())
@@ -124,10 +132,10 @@ fn print_and_add_row(report: &mut Report, row: Row) {
 /// Returns the candidate name for `algorithm`. The mode is always `local`, because these benchmarks
 /// run their pods on the balancing node.
 fn candidate_name(algorithm: Algorithm) -> String {
-    CandidateKind::Naru(algorithm, Mode::Local).name()
+    ForwarderKind::Naru(algorithm, ForwardingMode::Local).name()
 }
 
-fn check_targets(report: &mut Report) {
+fn check_performance_targets(report: &mut Report) {
     for row in &report.rows {
         let case = &row.case_name;
         if let Some(time) = row
@@ -137,7 +145,7 @@ fn check_targets(report: &mut Report) {
             let description =
                 format!("{case}: p99 {time:.1} ms, target at most {MAX_PROPAGATION_MS}");
             report
-                .target_checks
+                .performance_targets_met
                 .push((description, time <= MAX_PROPAGATION_MS));
         }
         let memory = row
@@ -147,12 +155,14 @@ fn check_targets(report: &mut Report) {
             let description =
                 format!("{case}: RssAnon {memory:.1} MiB, target at most {MAX_MEMORY_MIB}");
             report
-                .target_checks
+                .performance_targets_met
                 .push((description, memory <= MAX_MEMORY_MIB));
         }
         if let Some(broken) = row.json_number("covered_broken") {
             let description = format!("{case}: {broken} connections to stable pods were broken");
-            report.target_checks.push((description, broken == 0.0));
+            report
+                .performance_targets_met
+                .push((description, broken == 0.0));
         }
     }
 }

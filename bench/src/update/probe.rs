@@ -21,7 +21,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Selects whether requests share one source socket or each use a new one.
 #[derive(Debug)]
-pub(super) enum SourceSocket {
+pub(super) enum SourceSocketPolicy {
     /// A new socket and source port for each request, so that every request is a new flow.
     NewPerRequest,
     /// One socket for all requests, so that they form one long-lived flow.
@@ -33,7 +33,7 @@ pub(super) enum SourceSocket {
 #[derive(Debug)]
 pub(super) struct Prober {
     target: SocketAddr,
-    source: SourceSocket,
+    socket_policy: SourceSocketPolicy,
     /// Number of requests sent, which is also the sequence number of the latest request.
     requests_sent: u64,
     /// The unanswered requests, as (sequence number, send time, socket).
@@ -41,26 +41,26 @@ pub(super) struct Prober {
     requests_lost: u64,
     /// The highest answered sequence number and the pod that answered it, identified by its name or
     /// by the address that received the request.
-    latest_reply: (u64, String),
+    latest_reply_sequence_and_pod: (u64, String),
 }
 
 // === impl Prober ===
 
 impl Prober {
-    pub(super) fn new(target: SocketAddr, source: SourceSocket) -> Self {
+    pub(super) fn new(target: SocketAddr, source: SourceSocketPolicy) -> Self {
         Self {
             target,
-            source,
+            socket_policy: source,
             requests_sent: 0,
             pending_requests: Vec::new(),
             requests_lost: 0,
-            latest_reply: (0, String::new()),
+            latest_reply_sequence_and_pod: (0, String::new()),
         }
     }
 
     /// Returns the pod that answered the most recent request that has a reply.
-    pub(super) fn latest_pod(&self) -> &str {
-        &self.latest_reply.1
+    pub(super) fn last_responding_pod(&self) -> &str {
+        &self.latest_reply_sequence_and_pod.1
     }
 
     /// Sends requests until the latest reply comes from a pod that satisfies `is_expected`. Returns
@@ -69,7 +69,7 @@ impl Prober {
         let start = Instant::now();
         while start.elapsed() < CHANGE_TIMEOUT {
             self.send_request()?;
-            if self.latest_reply.0 > 0 && is_expected(self.latest_pod()) {
+            if self.latest_reply_sequence_and_pod.0 > 0 && is_expected(self.last_responding_pod()) {
                 return Ok(Instant::now());
             }
         }
@@ -81,7 +81,7 @@ impl Prober {
 
     /// Sends requests for a random 50 to 100 ms, so that changes are not synchronized with the
     /// agent's periodic work.
-    pub(super) fn probe_for_random_delay(&mut self) -> Result<()> {
+    pub(super) fn probe_for_random_duration(&mut self) -> Result<()> {
         let start = Instant::now();
         let duration = Duration::from_micros(fastrand::u64(50_000..100_000));
         while start.elapsed() < duration {
@@ -104,9 +104,9 @@ impl Prober {
     /// a reply, so a lost request does not delay the next.
     fn send_request(&mut self) -> Result<()> {
         let start = Instant::now();
-        let socket = match &self.source {
-            SourceSocket::NewPerRequest => connect_udp_socket(self.target)?,
-            SourceSocket::Shared(socket) => Rc::clone(socket),
+        let socket = match &self.socket_policy {
+            SourceSocketPolicy::NewPerRequest => connect_udp_socket(self.target)?,
+            SourceSocketPolicy::Shared(socket) => Rc::clone(socket),
         };
         self.requests_sent += 1;
         // A failed send counts as a lost request. Possible causes are a missing route or an ICMP
@@ -128,8 +128,8 @@ impl Prober {
             self.pending_requests
                 .retain(|(pending_number, ..)| *pending_number != number);
             // A reply that arrives out of order does not show the current backend.
-            if number > self.latest_reply.0 {
-                self.latest_reply = (number, pod);
+            if number > self.latest_reply_sequence_and_pod.0 {
+                self.latest_reply_sequence_and_pod = (number, pod);
             }
         }
         let pending_before = self.pending_requests.len();
@@ -197,12 +197,18 @@ mod tests {
         });
         let mut prober = Prober::new(
             target,
-            SourceSocket::Shared(connect_udp_socket(target).unwrap()),
+            SourceSocketPolicy::Shared(connect_udp_socket(target).unwrap()),
         );
         prober.probe_until(|pod| pod == "a").unwrap();
         first_pod_seen_tx.send(()).unwrap();
         prober.probe_until(|pod| pod != "a").unwrap();
-        assert_eq!((prober.latest_pod(), prober.latest_reply.0), ("b", 4));
+        assert_eq!(
+            (
+                prober.last_responding_pod(),
+                prober.latest_reply_sequence_and_pod.0
+            ),
+            ("b", 4)
+        );
         serving.join().unwrap();
         assert!(prober.finish_and_count_lost() >= 1);
     }

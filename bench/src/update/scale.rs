@@ -13,13 +13,13 @@ use anyhow::{Context, Result, ensure};
 use naru_lab::{Agent, Endpoint, Manifests, Protocol, ServiceSpec};
 
 use super::{
-    probe::{Prober, SourceSocket, connect_udp_socket},
+    probe::{Prober, SourceSocketPolicy, connect_udp_socket},
     testbed::{
-        POD_PORT, Testbed, generated_endpoint, slice_file_name, wait_for_services,
+        POD_PORT, Testbed, endpoint_slice_file_name, generated_endpoint, wait_for_services,
         write_manifest_atomically,
     },
 };
-use crate::{args::ConfigSize, maps, report::Row};
+use crate::{args::ServiceAndBackendCounts, maps, report::Row};
 
 /// Maximum number of endpoints per EndpointSlice, which is Kubernetes' default.
 const ENDPOINTS_PER_SLICE: usize = 100;
@@ -30,10 +30,10 @@ const TIME_LIMIT_PER_SIZE: Duration = Duration::from_secs(120);
 
 /// Starts the agent with a configuration of `size`, changes one endpoint up to `changes` times and
 /// restarts the agent. Returns a row with the timings and memory use.
-pub(super) fn measure_config_size(
+pub(super) fn measure_sync_time_and_memory(
     testbed: &Testbed,
     naru: &Path,
-    size: ConfigSize,
+    size: ServiceAndBackendCounts,
     changes: u32,
 ) -> Result<Row> {
     ensure!(
@@ -43,11 +43,11 @@ pub(super) fn measure_config_size(
     let services = size.services as usize;
     let manifests = write_manifests(testbed, size)?;
     let (agent, startup_time) = testbed.start_agent(naru, &manifests, services)?;
-    let [memory_at_start, _] = read_memory_usage(&agent)?;
+    let [memory_at_start, _] = read_anon_and_peak_rss_mib(&agent)?;
     let change = || time_endpoint_removals(&manifests, size, changes as usize);
     let (latencies_ms, lost) = testbed.lab.netns("client").run_inside(change)??;
-    let [memory_after_changes, peak] = read_memory_usage(&agent)?;
-    let maps = maps::total_memory_bytes(agent.pin_dir())? as f64 / f64::from(1 << 20);
+    let [memory_after_changes, peak] = read_anon_and_peak_rss_mib(&agent)?;
+    let maps = maps::pinned_maps_memory_bytes(agent.pin_dir())? as f64 / f64::from(1 << 20);
     let start_time = Instant::now();
     agent.restart()?;
     wait_for_services(&agent, services)?;
@@ -60,7 +60,7 @@ pub(super) fn measure_config_size(
         .with_number("start, s", "start_s", startup_time.as_secs_f64())
         .with_number("restart, s", "restart_s", restart.as_secs_f64())
         .with_number("changes", "changes", latencies_ms.len() as f64)
-        .times_ms("", &latencies_ms)
+        .with_time_percentiles_ms("", &latencies_ms)
         .with_number("datagrams lost", "datagrams_lost", lost as f64)
         .with_number(
             "memory at start, MiB",
@@ -73,7 +73,7 @@ pub(super) fn measure_config_size(
 }
 
 /// Creates a manifest directory with the Services and EndpointSlices for `size`.
-fn write_manifests(testbed: &Testbed, size: ConfigSize) -> Result<Manifests> {
+fn write_manifests(testbed: &Testbed, size: ServiceAndBackendCounts) -> Result<Manifests> {
     let manifests = testbed.create_manifest_dir(&format!(
         "scale-{}-{}",
         size.services, size.backends_per_service
@@ -83,7 +83,7 @@ fn write_manifests(testbed: &Testbed, size: ConfigSize) -> Result<Manifests> {
         manifests.write_service(&service)?;
         for slice in 0..(size.backends_per_service as usize).div_ceil(ENDPOINTS_PER_SLICE) {
             let text = endpoint_slice_yaml(&service, number, size, slice, None);
-            manifests.write_file(&slice_file_name(&service, slice), &text)?;
+            manifests.write_file(&endpoint_slice_file_name(&service, slice), &text)?;
         }
     }
     Ok(manifests)
@@ -94,7 +94,7 @@ fn write_manifests(testbed: &Testbed, size: ConfigSize) -> Result<Manifests> {
 /// the latencies in milliseconds and the number of lost datagrams.
 fn time_endpoint_removals(
     manifests: &Manifests,
-    size: ConfigSize,
+    size: ServiceAndBackendCounts,
     changes: usize,
 ) -> Result<(Vec<f64>, u64)> {
     let service = service_spec(0);
@@ -102,21 +102,24 @@ fn time_endpoint_removals(
     let socket = connect_udp_socket(to)?;
     // The VIP is announced shortly after the service is applied. Use a separate prober until then,
     // so that these losses are not counted.
-    Prober::new(to, SourceSocket::Shared(Rc::clone(&socket))).probe_until(|_| true)?;
-    let mut prober = Prober::new(to, SourceSocket::Shared(socket));
+    Prober::new(to, SourceSocketPolicy::Shared(Rc::clone(&socket))).probe_until(|_| true)?;
+    let mut prober = Prober::new(to, SourceSocketPolicy::Shared(socket));
     prober.probe_until(|_| true)?;
     let mut latencies_ms = Vec::new();
     let start_time = Instant::now();
     while latencies_ms.len() < changes && start_time.elapsed() < TIME_LIMIT_PER_SIZE {
-        prober.probe_for_random_delay()?;
-        let current = prober.latest_pod().to_owned();
+        prober.probe_for_random_duration()?;
+        let current = prober.last_responding_pod().to_owned();
         let address: Ipv4Addr = current.parse().context("the reply contains no address")?;
         let index = (0..size.backends_per_service as usize)
             .find(|index| generated_endpoint(*index).address == address);
         let slice = index.context("the reply came from an unknown endpoint")? / ENDPOINTS_PER_SLICE;
         let text = endpoint_slice_yaml(&service, 0, size, slice, Some(address));
-        let published_at =
-            write_manifest_atomically(manifests, &slice_file_name(&service, slice), &text)?;
+        let published_at = write_manifest_atomically(
+            manifests,
+            &endpoint_slice_file_name(&service, slice),
+            &text,
+        )?;
         let switched_at = prober.probe_until(|pod| pod != current)?;
         latencies_ms.push((switched_at - published_at).as_secs_f64() * 1e3);
     }
@@ -144,7 +147,7 @@ fn service_spec(number: usize) -> ServiceSpec {
 fn endpoint_slice_yaml(
     service: &ServiceSpec,
     number: usize,
-    size: ConfigSize,
+    size: ServiceAndBackendCounts,
     slice: usize,
     excluded: Option<Ipv4Addr>,
 ) -> String {
@@ -157,7 +160,7 @@ fn endpoint_slice_yaml(
 
 /// Returns the agent's current anonymous resident memory (`RssAnon`) and its peak resident memory
 /// (`VmHWM`), in MiB.
-fn read_memory_usage(agent: &Agent) -> Result<[f64; 2]> {
+fn read_anon_and_peak_rss_mib(agent: &Agent) -> Result<[f64; 2]> {
     let pid = agent.pid().context("the agent has exited")?;
     let path = format!("/proc/{pid}/status");
     let status = fs::read_to_string(&path).with_context(|| path.clone())?;

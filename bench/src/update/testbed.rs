@@ -23,7 +23,8 @@ pub(super) const STABLE_POD_PREFIX: &str = "kept";
 const WILDCARD_POD_PREFIX: &str = "any";
 /// The port on which the pods listen.
 pub(super) const POD_PORT: u16 = 3000;
-/// The first endpoint address that the wildcard pod serves.
+/// The first of the many endpoint addresses that a single pod answers for, to simulate a large
+/// number of backends.
 const WILDCARD_BASE_ADDRESS: u32 = u32::from_be_bytes([10, 128, 1, 0]);
 const WILDCARD_SUBNET: &str = "10.128.0.0/10";
 /// Maximum number of endpoints on this node, which is more than any real node has. Further
@@ -64,8 +65,9 @@ impl Testbed {
         Ok(Self { lab })
     }
 
-    /// Returns the ordinary pods, without the wildcard pod.
-    pub(super) fn stable_pods(&self) -> Vec<PodSpec> {
+    /// Returns the pods that remain endpoints throughout the benchmark, which excludes the pod that
+    /// simulates many endpoint addresses.
+    pub(super) fn permanent_backend_pods(&self) -> Vec<PodSpec> {
         self.lab
             .topology()
             .pods_of_app(STABLE_POD_PREFIX)
@@ -143,6 +145,6 @@ pub(super) fn write_manifest_atomically(
 }
 
 /// Returns the file name of a service's EndpointSlice with index `number`.
-pub(super) fn slice_file_name(service: &ServiceSpec, number: usize) -> String {
+pub(super) fn endpoint_slice_file_name(service: &ServiceSpec, number: usize) -> String {
     format!("{}-endpoints-{number}.yaml", service.name)
 }

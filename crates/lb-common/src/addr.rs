@@ -100,7 +100,7 @@ impl Addr {
     /// Compares two addresses without branching. Returns 0 if they are equal and non-zero
     /// otherwise. Branches are costly because the BPF verifier explores both sides of each.
     #[inline(always)]
-    pub const fn differing_bits(&self, other: &Self) -> u32 {
+    pub const fn nonzero_if_different(&self, other: &Self) -> u32 {
         let ([a, b, c, d], [e, f, g, h]) = (self.words(), other.words());
         (a ^ e) | (b ^ f) | (c ^ g) | (d ^ h)
     }
@@ -321,7 +321,7 @@ impl Tuple {
     #[inline(always)]
     pub fn eq_branchless(&self, other: &Self) -> bool {
         let endpoints = (&other.src, other.src_port, &other.dst, other.dst_port);
-        self.matches_endpoints(endpoints, other.protocol)
+        self.equals_addrs_ports_and_protocol(endpoints, other.protocol)
     }
 
     /// Returns whether `other` is this tuple with source and destination swapped, without
@@ -329,17 +329,21 @@ impl Tuple {
     #[inline(always)]
     pub fn is_reverse_of(&self, other: &Self) -> bool {
         let endpoints = (&other.dst, other.dst_port, &other.src, other.src_port);
-        self.matches_endpoints(endpoints, other.protocol)
+        self.equals_addrs_ports_and_protocol(endpoints, other.protocol)
     }
 
     #[inline(always)]
-    fn matches_endpoints(&self, endpoints: (&Addr, Port, &Addr, Port), protocol: u8) -> bool {
+    fn equals_addrs_ports_and_protocol(
+        &self,
+        endpoints: (&Addr, Port, &Addr, Port),
+        protocol: u8,
+    ) -> bool {
         let (src, src_port, dst, dst_port) = endpoints;
         let ports = |src: Port, dst: Port| {
             u32::from(src.network_order()) | u32::from(dst.network_order()) << 16
         };
-        let differs = self.src.differing_bits(src)
-            | self.dst.differing_bits(dst)
+        let differs = self.src.nonzero_if_different(src)
+            | self.dst.nonzero_if_different(dst)
             | (ports(self.src_port, self.dst_port) ^ ports(src_port, dst_port))
             | u32::from(self.protocol ^ protocol);
         differs == 0

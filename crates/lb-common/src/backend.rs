@@ -14,16 +14,17 @@ pub struct BackendId(pub u32);
 impl BackendId {
     /// The id that means "no backend".
     pub const NONE: Self = Self(0);
-    /// Pseudo id for flows that started on the VIP's previous owner node and are forwarded back to
-    /// it (map `FORMERS`). No entry of the `BACKENDS` map has this id.
+    /// Pseudo backend id for flows that started on the node that held the VIP before this one, and
+    /// are forwarded back to that node. No entry of the `BACKENDS` map has this id.
     pub const PREVIOUS_OWNER: Self = Self(1 << Self::INDEX_BITS);
     /// Pseudo id for flows that a client opened to a backend's own IP address instead of to a VIP.
     pub const POD_IP: Self = Self(2 << Self::INDEX_BITS);
     /// Number of low bits of an id that hold the index into the `BACKENDS` map.
     pub const INDEX_BITS: u32 = 20;
-    const INDEX: BitField = BitField::lowest(Self::INDEX_BITS);
+    const INDEX: BitField = BitField::from_low_bits(Self::INDEX_BITS);
     const GENERATION: BitField = Self::INDEX.next_field(10);
-    /// Number of distinct generations. The generation counter wraps around at this value.
+    /// Number of distinct values of a backend id's generation, which counts how often its index has
+    /// been reused. The counter wraps around at this value.
     pub const GENERATIONS: u32 = Self::GENERATION.max_value() as u32 + 1;
 
     /// Creates an id from an index and a generation. The generation is taken modulo
@@ -48,7 +49,7 @@ impl BackendId {
 
     /// Returns how many times the index has been reused, modulo [`Self::GENERATIONS`].
     #[inline(always)]
-    pub const fn generation(self) -> u32 {
+    pub const fn index_reuse_count(self) -> u32 {
         Self::GENERATION.get(self.0 as u64) as u32
     }
 }
@@ -62,14 +63,14 @@ impl core::fmt::Debug for BackendId {
 /// Formats the id as `index.generation`, as the CLI shows it.
 impl core::fmt::Display for BackendId {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        write!(f, "{}.{}", self.index(), self.generation())
+        write!(f, "{}.{}", self.index(), self.index_reuse_count())
     }
 }
 
 /// The forwarding mode by which packets reach a backend.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Mode {
+pub enum ForwardingMode {
     /// The backend is on this node. The destination is rewritten (DNAT), the kernel's stack
     /// delivers the packet, and TC egress applies reverse NAT to replies.
     #[default]
@@ -82,7 +83,7 @@ pub enum Mode {
     Dsr = 2,
 }
 
-impl Mode {
+impl ForwardingMode {
     /// Returns the name shown in CLI tables: `local`, `nat` or `dsr`.
     pub const fn name(self) -> &'static str {
         match self {
@@ -93,7 +94,7 @@ impl Mode {
     }
 }
 
-impl core::fmt::Display for Mode {
+impl core::fmt::Display for ForwardingMode {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.write_str(self.name())
     }
@@ -102,8 +103,8 @@ impl core::fmt::Display for Mode {
 /// Value of the `BACKENDS` map (key: [`BackendId::index`]), 64 bytes.
 ///
 /// Writing the value is not atomic, so the agent changes it only while no slot refers to it. The
-/// exceptions are `liveness`, `accepts_new_flows` and `stateless_rev_nat`, which are one word each.
-/// The index of a removed backend is reused only after a grace period.
+/// exceptions are `liveness`, `accepts_new_flows` and `stateless_rev_nat_enabled`, which are one
+/// word each. The index of a removed backend is reused only after a grace period.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Backend {
@@ -113,23 +114,23 @@ pub struct Backend {
     pub port: Port,
     /// IANA protocol number, see [`crate::Protocol`].
     pub protocol: u8,
-    /// The forwarding [`Mode`], stored as its discriminant.
+    /// The [`ForwardingMode`] by which packets reach the backend, stored as its discriminant.
     pub mode: u8,
     /// The full id, including the generation. A flow entry compares it with its own backend id to
     /// detect that the index has been reused.
     pub id: BackendId,
     /// Health of the backend: [`Self::ALIVE`], [`Self::FAILED`], or 0 after it has been removed.
     pub liveness: u32,
-    /// 1 while at least one slot points to this backend, so that it receives new flows; otherwise
-    /// 0.
+    /// 1 while the backend appears in a service's backend lookup table, so that it receives new
+    /// flows; otherwise 0.
     pub accepts_new_flows: u32,
-    /// 1 if the backend's replies are reverse-NATed without a flow entry, using the `PRIMARIES`
-    /// map. This is set for a local backend once it has existed long enough for all connections to
-    /// its own IP address to be tracked.
-    pub stateless_rev_nat: u32,
+    /// 1 if the backend's replies are reverse-NATed without a flow entry, using the
+    /// `STATELESS_REV_NAT` map. This is set for a local backend once it has existed long enough for
+    /// all connections to its own IP address to be tracked.
+    pub stateless_rev_nat_enabled: u32,
     /// In `dsr` mode, the IP address of the node that hosts the backend. Unspecified in other
     /// modes.
-    pub peer_addr: Addr,
+    pub dsr_node_addr: Addr,
     pad: [u32; 3],
 }
 
@@ -146,7 +147,13 @@ impl Backend {
     pub const FAILED: u32 = 2;
 
     /// Creates a live backend with zeroed padding.
-    pub const fn new(id: BackendId, addr: Addr, port: Port, protocol: u8, mode: Mode) -> Self {
+    pub const fn new(
+        id: BackendId,
+        addr: Addr,
+        port: Port,
+        protocol: u8,
+        mode: ForwardingMode,
+    ) -> Self {
         Self {
             addr,
             port,
@@ -155,22 +162,25 @@ impl Backend {
             id,
             liveness: Self::ALIVE,
             accepts_new_flows: 0,
-            stateless_rev_nat: 0,
-            peer_addr: Addr::UNSPECIFIED,
+            stateless_rev_nat_enabled: 0,
+            dsr_node_addr: Addr::UNSPECIFIED,
             pad: [0; 3],
         }
     }
 
     /// Returns a copy whose DSR target is the node with the address `peer_addr`.
     #[must_use]
-    pub const fn with_peer_addr(self, peer_addr: Addr) -> Self {
-        Self { peer_addr, ..self }
+    pub const fn with_dsr_node_addr(self, peer_addr: Addr) -> Self {
+        Self {
+            dsr_node_addr: peer_addr,
+            ..self
+        }
     }
 
     /// Returns a copy marked as removed. The id is kept, so that the map entry still records the
     /// generation.
     #[must_use]
-    pub const fn to_removed(&self) -> Self {
+    pub const fn marked_as_removed(&self) -> Self {
         Self {
             liveness: 0,
             accepts_new_flows: 0,
@@ -180,13 +190,13 @@ impl Backend {
 
     /// Returns the forwarding mode by which packets reach this backend.
     #[inline(always)]
-    pub const fn mode(&self) -> Mode {
-        if self.mode == Mode::Nat as u8 {
-            Mode::Nat
-        } else if self.mode == Mode::Dsr as u8 {
-            Mode::Dsr
+    pub const fn mode(&self) -> ForwardingMode {
+        if self.mode == ForwardingMode::Nat as u8 {
+            ForwardingMode::Nat
+        } else if self.mode == ForwardingMode::Dsr as u8 {
+            ForwardingMode::Dsr
         } else {
-            Mode::Local
+            ForwardingMode::Local
         }
     }
 

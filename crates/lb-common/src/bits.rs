@@ -10,7 +10,7 @@ pub(crate) struct BitField {
 
 impl BitField {
     /// Returns the field that consists of the lowest `len` bits.
-    pub(crate) const fn lowest(len: u32) -> Self {
+    pub(crate) const fn from_low_bits(len: u32) -> Self {
         Self { shift: 0, len }.assert_fits_in_word()
     }
 
@@ -54,7 +54,7 @@ impl BitField {
 mod tests {
     use super::*;
 
-    const A: BitField = BitField::lowest(3);
+    const A: BitField = BitField::from_low_bits(3);
     const B: BitField = A.next_field(1);
     const C: BitField = B.next_field(60);
 

@@ -60,12 +60,12 @@ impl ChecksumDelta {
     /// Returns the accumulated changes folded to a 16-bit one's complement sum.
     #[inline(always)]
     pub const fn sum(self) -> u16 {
-        fold(self.0)
+        fold_sum_to_16_bits(self.0)
     }
 
     /// Returns whether the changes cancel out, so that applying them leaves any checksum unchanged.
     #[inline(always)]
-    pub const fn is_neutral(self) -> bool {
+    pub const fn leaves_checksum_unchanged(self) -> bool {
         matches!(self.sum(), 0 | 0xffff)
     }
 
@@ -76,14 +76,14 @@ impl ChecksumDelta {
     /// checksum holds the complement, so the delta is subtracted. A neutral delta fits both cases
     /// and returns true.
     #[inline(always)]
-    pub const fn is_checksum_partial(self, before: u16, after: u16) -> bool {
-        Self(self.0 + before as u64 + (!after) as u64).is_neutral()
+    pub const fn indicates_checksum_offload(self, before: u16, after: u16) -> bool {
+        Self(self.0 + before as u64 + (!after) as u64).leaves_checksum_unchanged()
     }
 
     /// Returns the new value of a checksum field, given its value before the changes.
     #[inline(always)]
     pub const fn apply(self, checksum: u16) -> u16 {
-        !fold(self.0 + (!checksum) as u64)
+        !fold_sum_to_16_bits(self.0 + (!checksum) as u64)
     }
 
     /// Updates a UDP checksum like [`Self::apply`], with the special cases of RFC 768: a field of 0
@@ -102,7 +102,7 @@ impl ChecksumDelta {
 
 /// Folds a sum of 16- or 32-bit words to 16 bits, with end-around carry.
 #[inline(always)]
-pub const fn fold(sum: u64) -> u16 {
+pub const fn fold_sum_to_16_bits(sum: u64) -> u16 {
     let sum = (sum & 0xffff_ffff) + (sum >> 32);
     let sum = (sum & 0xffff) + (sum >> 16 & 0xffff) + (sum >> 32);
     let sum = (sum & 0xffff) + (sum >> 16);
@@ -114,7 +114,7 @@ pub const fn fold(sum: u64) -> u16 {
 /// order, with the checksum field taken as 0.
 #[inline(always)]
 pub const fn checksum_from_sum(sum: u64) -> u16 {
-    !fold(sum)
+    !fold_sum_to_16_bits(sum)
 }
 
 #[cfg(test)]
@@ -145,7 +145,7 @@ mod tests {
             .chunks(2)
             .map(|pair| u64::from(u16::from_ne_bytes([pair[0], pair[1]])))
             .sum();
-        assert_eq!(u16::from_be(fold(sum)), 0xddf2);
+        assert_eq!(u16::from_be(fold_sum_to_16_bits(sum)), 0xddf2);
         assert_eq!(
             u16::from_be(checksum_from_sum(sum)),
             reference_checksum(&data)
@@ -159,9 +159,9 @@ mod tests {
         ) {
             let addr = |bytes: [u8; 16]| std::net::Ipv6Addr::from(bytes).into();
             let change = ChecksumDelta::NONE.replace_addr(&addr(old), &addr(new));
-            let pending = fold(u64::from(before) + u64::from(change.sum()));
-            prop_assert!(change.is_checksum_partial(before, pending));
-            prop_assert_eq!(change.is_checksum_partial(before, change.apply(before)), change.is_neutral());
+            let pending = fold_sum_to_16_bits(u64::from(before) + u64::from(change.sum()));
+            prop_assert!(change.indicates_checksum_offload(before, pending));
+            prop_assert_eq!(change.indicates_checksum_offload(before, change.apply(before)), change.leaves_checksum_unchanged());
         }
 
         #[test]

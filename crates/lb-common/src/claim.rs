@@ -7,7 +7,7 @@ use crate::Addr;
 /// map, 20 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Claim {
+pub struct ArpNdpResponderKey {
     /// The IP address to answer ARP or NDP requests for.
     pub addr: Addr,
     /// Index of the interface on which requests are answered.

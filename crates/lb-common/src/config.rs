@@ -7,8 +7,8 @@ use crate::flow_table;
 /// Name of a `u8` global that is 1 in the dry-run copy of the program, which `naru explain` runs.
 /// That copy updates no counters, round-robin positions or flow entries.
 pub const DRY_RUN: &str = "DRY_RUN";
-/// Name of the `u8` global that enables the fast path. It is 0 in the dry-run program and when
-/// every packet is logged.
+/// Name of the `u8` global that enables the fast path. It is 0 in the copy of the program that
+/// `naru explain` runs, and when every packet is logged.
 pub const FAST_PATH: &str = "FAST";
 /// Name of the `u8` global that lets flows of local pods bypass the host's network stack, see
 /// [`crate::offload`].
@@ -44,28 +44,30 @@ pub const MAX_ADDRESSES: usize = 1 << 17;
 pub const MAX_FRONTENDS: usize = 1 << 16;
 /// Maximum number of services: the capacity of the `SERVICE_STATS` map.
 pub const MAX_SERVICES: usize = 1 << 16;
-/// Capacity of the `SERVICES` map. Each service has three slot tables: its main table, one at
-/// [`crate::service::dsr_table_index`] and one at [`crate::service::previous_table_index`].
+/// Capacity of the `SERVICES` map, in backend lookup tables. Each service has up to three: its main
+/// table, one for packets that other nodes forward here by DSR
+/// ([`crate::service::dsr_lookup_table_index`]), and the table it used before its last change
+/// ([`crate::service::previous_table_index`]).
 pub const MAX_TABLES: usize = 3 * MAX_SERVICES;
-/// Number of round-robin counters in the `TURNS` map: one for each service's main slot table and
-/// one for its DSR table.
+/// Number of round-robin counters in the `RR_COUNTERS` map. Each service has two: one for packets
+/// from clients and one for packets that other nodes forward here by DSR.
 pub const MAX_ROUND_ROBIN_COUNTERS: usize = 2 * MAX_SERVICES;
 /// Total number of slots in the backend lookup tables of all services: the capacity of the `SLOTS`
 /// map.
 pub const MAX_SLOTS: usize = 1 << 21;
 /// Maximum number of backends: the capacity of the `BACKENDS` and `BACKEND_STATS` maps.
 pub const MAX_BACKENDS: usize = 1 << 17;
-/// Capacity of the stateless reverse NAT map `PRIMARIES`. It has one entry per local backend,
-/// including removed backends that still have connections.
+/// Capacity of the stateless reverse NAT map `STATELESS_REV_NAT`. It has one entry per local
+/// backend, including removed backends that still have connections.
 pub const MAX_REV_NAT_ENTRIES: usize = 1 << 16;
 /// Maximum number of tracked connections that go to a local backend's own IP address instead of a
-/// VIP: the capacity of the `DIRECT` map.
+/// VIP: the capacity of the `POD_IP_FLOWS` map.
 pub const MAX_POD_IP_CONNECTIONS: usize = 1 << 16;
 /// Capacity of the `HOST_FLOWS` and `HOST_PORTS` maps, which track the host's own connections. It
 /// equals the smallest conntrack table size that kube-proxy configures.
 pub const MAX_HOST_FLOWS: usize = 1 << 17;
-/// Capacity of the `VISITORS` map, a lossy set of the client IPs that have reached a local backend
-/// through a VIP.
+/// Capacity of the `VIP_CLIENTS` map, a lossy set of the client IPs that have reached a local
+/// backend through a VIP.
 pub const MAX_VIP_CLIENTS: usize = 1 << 16;
 /// Maximum number of interfaces that Naru can attach to: the capacity of the `DEVICES` map.
 pub const MAX_DEVICES: usize = 256;
@@ -74,26 +76,26 @@ pub const DEFAULT_MAX_FLOWS: usize = 1 << 18;
 /// Number of buckets in the `FLOWS` table at the default flow capacity.
 pub const DEFAULT_BUCKETS: usize = flow_table::flow_bucket_count(DEFAULT_MAX_FLOWS as u32) as usize;
 /// Number of flow entries in all buckets at the default flow capacity. This is the default size of
-/// the `ENDS` map.
+/// the `FLOW_TUPLES` map.
 pub const DEFAULT_FLOW_ENTRIES: usize = DEFAULT_BUCKETS * flow_table::WAYS as usize;
 /// Maximum number of fragmented packets whose ports are remembered for their later fragments.
 pub const MAX_FRAGMENTED: usize = 1 << 14;
 /// Maximum number of `loadBalancerSourceRanges` prefixes across all services: the capacity of the
-/// `SOURCES` map.
+/// `SOURCE_RANGES` map.
 pub const MAX_SOURCE_RANGES: usize = 1 << 16;
 /// Maximum number of clients whose backend is remembered for session affinity.
 pub const MAX_AFFINITY_CLIENTS: usize = 1 << 16;
 /// Size in bytes of the ring buffer `BYPASS_REQUESTS`, through which the program asks the agent to let a
 /// flow bypass the host's stack. Each request takes 48 bytes.
 pub const OFFLOAD_REQUEST_RING_BYTES: usize = 1 << 16;
-/// Capacity of the `INTERNAL` map, which holds the frontends that are translated at the socket
-/// level: all external frontends plus the cluster IPs.
+/// Capacity of the `SOCKET_FRONTENDS` map, which holds the frontends that are translated at the
+/// socket level: all external frontends plus the cluster IPs.
 pub const MAX_SOCKET_FRONTENDS: usize = 1 << 17;
 /// Maximum number of local sockets whose original destination is remembered for socket-level
 /// translation.
 pub const MAX_SOCKETS: usize = 1 << 16;
-/// Capacity of the `FORMERS` map, which holds the previous owner node of each VIP that has moved to
-/// this node.
+/// Capacity of the `PREVIOUS_OWNERS` map, which holds the previous owner node of each VIP that has
+/// moved to this node.
 pub const MAX_PREVIOUS_OWNERS: usize = MAX_ADDRESSES;
 /// Capacity of the `PEERS` map, which holds the addresses of other nodes that may send GUE packets.
 pub const MAX_PEERS: usize = 1 << 14;

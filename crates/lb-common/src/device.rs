@@ -14,7 +14,7 @@ pub struct Device {
     pub snat_v6: SnatSource,
     /// 1 if the interface runs Naru's XDP program in native mode and can therefore be the target of
     /// an XDP redirect; otherwise 0.
-    pub xdp_redirect: u32,
+    pub accepts_xdp_redirect: u32,
     /// The interface's MAC address. XDP handles only frames addressed to it, because a flooding
     /// switch also delivers frames meant for other nodes.
     pub mac: [u8; 6],
@@ -25,7 +25,7 @@ pub struct Device {
 }
 
 /// The interface data that the fast path needs, packed into one word: an entry of the direct-mapped
-/// device cache `NEAR`, indexed by ifindex modulo [`Self::LEN`].
+/// device cache `DEVICE_CACHE`, indexed by ifindex modulo [`Self::LEN`].
 ///
 /// Bits 0–47 hold the MAC address, first byte lowest. Bit 48 is set if the interface runs native
 /// XDP. Bits 49–63 hold the ifindex without its lowest eight bits. If two interfaces map to the
@@ -42,7 +42,7 @@ impl CachedDevice {
     /// Creates the cache entry for an interface. The entry is empty if the interface has no native
     /// XDP or its ifindex does not fit into 23 bits.
     pub const fn new(ifindex: u32, device: &Device) -> Self {
-        if device.xdp_redirect == 0 || ifindex >> 23 != 0 {
+        if device.accepts_xdp_redirect == 0 || ifindex >> 23 != 0 {
             return Self(0);
         }
         Self(pack_mac(device.mac) | Self::NATIVE_XDP | (ifindex as u64 >> 8) << 49)
@@ -65,7 +65,7 @@ pub const fn pack_mac([a, b, c, d, e, f]: [u8; 6]) -> u64 {
 /// Returns whether a source MAC address, packed by [`pack_mac`], marks its frame as forwarded by
 /// another node with DSR.
 #[inline(always)]
-pub const fn packed_mac_has_dsr_marker(mac: u64) -> bool {
+pub const fn packed_mac_has_dsr_prefix(mac: u64) -> bool {
     mac & MARKER_MASK == pack_mac([DSR_MARKER[0], DSR_MARKER[1], DSR_MARKER[2], 0, 0, 0])
 }
 
@@ -76,7 +76,8 @@ pub const fn packed_dsr_source_mac(mac: u64) -> u64 {
     mac & !MARKER_MASK | pack_mac([DSR_MARKER[0], DSR_MARKER[1], DSR_MARKER[2], 0, 0, 0])
 }
 
-/// Mask of the first three bytes of a packed MAC address, which hold the forwarding marker.
+/// Mask of the first three bytes of a MAC address packed into a `u64`. In a source MAC, these bytes
+/// show that another Naru node has forwarded the frame.
 const MARKER_MASK: u64 = 0xff_ffff;
 
 /// The source address and port range that SNAT uses for flows that leave through an interface.
@@ -103,7 +104,7 @@ impl SnatSource {
     /// is used when a local backend could otherwise confuse the flow with another flow of the same
     /// client.
     #[inline(always)]
-    pub const fn keeping_client_addr(addr: Addr) -> Self {
+    pub const fn remapping_port_only(addr: Addr) -> Self {
         Self {
             addr,
             first_port: 1024,
@@ -112,10 +113,10 @@ impl SnatSource {
     }
 }
 
-/// The lowest client port whose flows to a local backend may go without a flow entry. Linux's
-/// ephemeral ports start here, so few clients use lower ports.
+/// The lowest client port whose flows to a backend on this node may be forwarded without connection
+/// tracking. Linux's ephemeral ports start here, so few clients use lower ports.
 ///
-/// Flows from lower ports always have an entry. The flow table therefore shows which of those ports
+/// Flows from lower ports are always tracked. The flow table therefore shows which of those ports
 /// are free when a client's source port must be remapped.
 pub const MIN_STATELESS_PORT: u16 = 1 << 15;
 
@@ -130,7 +131,7 @@ impl Device {
         Self {
             snat_v4,
             snat_v6,
-            xdp_redirect: xdp_redirect as u32,
+            accepts_xdp_redirect: xdp_redirect as u32,
             mac,
             is_tunnel: 0,
             pad: 0,
@@ -161,34 +162,36 @@ impl Device {
     /// The address must differ between nodes, because switches learn its port.
     #[inline(always)]
     pub const fn dsr_source_mac(&self) -> [u8; 6] {
-        forwarding_source_mac(self.mac, 0)
+        node_to_node_source_mac(self.mac, 0)
     }
 
-    /// Returns the source MAC address for frames that this interface forwards to the VIP's previous
-    /// owner. `prior_hops` is how many times the frame has already been forwarded like this: 0 or
-    /// 1.
+    /// Returns the source MAC address for frames that this interface forwards to the node that held
+    /// the VIP before this one. `prior_hops` is how many times the frame has already been forwarded
+    /// like this: 0 or 1.
     #[inline(always)]
-    pub const fn source_mac_to_previous_owner(&self, prior_hops: u32) -> [u8; 6] {
-        forwarding_source_mac(self.mac, prior_hops + 1)
+    pub const fn source_mac_to_previous_vip_owner(&self, prior_hops: u32) -> [u8; 6] {
+        node_to_node_source_mac(self.mac, prior_hops + 1)
     }
 }
 
 #[inline(always)]
-const fn mac_with_marker([_, _, _, d, e, f]: [u8; 6], [a, b, c]: [u8; 3]) -> [u8; 6] {
+const fn mac_with_prefix([_, _, _, d, e, f]: [u8; 6], [a, b, c]: [u8; 3]) -> [u8; 6] {
     [a, b, c, d, e, f]
 }
 
-/// Returns `mac` with the marker for a frame forwarded between nodes. If `previous_owner_hops` is 0
-/// the frame is marked as DSR; otherwise as forwarded that many times to a previous owner of the
-/// VIP.
+/// Returns `mac` with its first three bytes replaced by a prefix that tells the receiving node why
+/// the frame was forwarded to it.
+///
+/// If `previous_owner_hops` is 0, the prefix means DSR. Otherwise it means that the frame has been
+/// forwarded that many times to a node that held the VIP earlier.
 #[inline(always)]
-pub const fn forwarding_source_mac(mac: [u8; 6], previous_owner_hops: u32) -> [u8; 6] {
+pub const fn node_to_node_source_mac(mac: [u8; 6], previous_owner_hops: u32) -> [u8; 6] {
     let marker = match previous_owner_hops {
         0 => DSR_MARKER,
         1 => PREVIOUS_OWNER_MARKER,
         _ => PREVIOUS_OWNER_LAST_HOP_MARKER,
     };
-    mac_with_marker(mac, marker)
+    mac_with_prefix(mac, marker)
 }
 
 /// The first three bytes of the source MAC of a frame forwarded by DSR: the letters `nar`, which
@@ -211,17 +214,17 @@ pub const SECOND_FRAGMENT_MARKER: [u8; 3] = *b"nau";
 /// Returns whether the source MAC address `mac` marks its frame as forwarded by another node with
 /// DSR.
 #[inline(always)]
-pub const fn has_dsr_marker(mac: [u8; 6]) -> bool {
-    has_marker(mac, DSR_MARKER)
+pub const fn mac_has_dsr_prefix(mac: [u8; 6]) -> bool {
+    mac_has_prefix(mac, DSR_MARKER)
 }
 
 /// Returns how many times a frame with the source MAC address `mac` has been forwarded to a
 /// previous owner of the VIP: 0, 1 or 2.
 #[inline(always)]
-pub const fn previous_owner_hops(mac: [u8; 6]) -> u32 {
-    if has_marker(mac, PREVIOUS_OWNER_MARKER) {
+pub const fn hops_to_previous_vip_owner(mac: [u8; 6]) -> u32 {
+    if mac_has_prefix(mac, PREVIOUS_OWNER_MARKER) {
         1
-    } else if has_marker(mac, PREVIOUS_OWNER_LAST_HOP_MARKER) {
+    } else if mac_has_prefix(mac, PREVIOUS_OWNER_LAST_HOP_MARKER) {
         2
     } else {
         0
@@ -229,7 +232,7 @@ pub const fn previous_owner_hops(mac: [u8; 6]) -> u32 {
 }
 
 #[inline(always)]
-const fn has_marker(mac: [u8; 6], marker: [u8; 3]) -> bool {
+const fn mac_has_prefix(mac: [u8; 6], marker: [u8; 3]) -> bool {
     mac[0] == marker[0] && mac[1] == marker[1] && mac[2] == marker[2]
 }
 

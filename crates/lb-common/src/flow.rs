@@ -1,6 +1,6 @@
 //! Flow entries for connection tracking: their contents, TCP state and timeouts.
 
-use crate::{Addr, BackendId, Port, bits::BitField, flow_table::RawEntry, hash};
+use crate::{Addr, BackendId, Port, bits::BitField, flow_table::PackedTableEntry, hash};
 
 /// TCP header flags, byte 13 of the header (RFC 9293 section 3.1).
 pub mod tcp_flag {
@@ -24,7 +24,7 @@ pub mod tcp_flag {
 /// Returns whether a packet with these TCP flags (0 for UDP) can belong to an existing connection,
 /// which is true of everything but an initial SYN.
 #[inline(always)]
-const fn continues_connection(tcp_flags: u8) -> bool {
+const fn is_not_initial_syn(tcp_flags: u8) -> bool {
     tcp_flags & (tcp_flag::SYN | tcp_flag::ACK) != tcp_flag::SYN
 }
 
@@ -64,51 +64,55 @@ pub const TICK_MASK: u32 = u32::MAX >> (32 - STORED_TICK_BITS);
 /// still have much data to send.
 pub(crate) const HALF_CLOSED_TIMEOUT: u32 = 3_600;
 
-/// Number of ticks for which an unassured flow must be idle before it may be evicted to free its
-/// SNAT port. A real client would have completed its handshake by then.
+/// Time in ticks (about a second each) for which a flow without a completed handshake must be idle
+/// before it may be evicted to free its SNAT port. A real client would have completed its handshake
+/// by then.
 const EVICTION_IDLE_TICKS: u64 = 2;
 
-/// Returns how many ticks of its [`FlowState::timeout`] an unassured flow has left after being idle
-/// for [`EVICTION_IDLE_TICKS`]. A flow with that many or fewer left may be evicted.
+/// Returns how many ticks of its [`FlowState::idle_timeout_ticks`] an unassured flow has left after
+/// being idle for [`EVICTION_IDLE_TICKS`]. A flow with that many or fewer left may be evicted.
 ///
 /// A flow is assured, as in `nf_conntrack`, once it is both [`FlowState::REPLIED`] and
 /// [`FlowState::CONFIRMED`]. `tcp` and `replied` are 0 or 1, so that the computation needs no
 /// branch.
 #[inline(always)]
-pub const fn ticks_left_when_evictable(tcp: u64, replied: u64) -> u64 {
+pub const fn eviction_threshold_ticks_left(tcp: u64, replied: u64) -> u64 {
     30 - EVICTION_IDLE_TICKS + 30 * tcp + 90 * replied * (1 - tcp)
 }
 
-/// Returns the tick (low 24 bits) until which further replies may skip refreshing their flow, after
-/// a reply in tick `now` has refreshed it and moved it to `state`. Skipping saves an access to the
-/// flow entry. Replies for which [`tcp_flag::changes_tcp_state`] holds never skip.
+/// Returns the time until which a flow's further replies need not restart its idle timeout, after a
+/// reply at time `now` has restarted it and moved the flow to `state`. Times are in ticks of about
+/// a second (low 24 bits).
 ///
-/// For TCP, the client's ACKs refresh the flow as well. A UDP flow that only the backend keeps
-/// alive may expire early by up to the skipped interval.
+/// Skipping the restart saves an access to the flow entry. Replies for which
+/// [`tcp_flag::changes_tcp_state`] holds never skip it. For TCP, the client's ACKs restart the
+/// timeout as well. A UDP flow that only the backend keeps alive may expire early by up to the
+/// skipped interval.
 #[inline(always)]
-pub const fn skip_refresh_until(now: u32, state: FlowState, tcp: bool) -> u32 {
+pub const fn next_timeout_refresh_tick(now: u32, state: FlowState, tcp: bool) -> u32 {
     match (tcp, state.is_closing()) {
-        (_, true) => expired_refresh_deadline(now),
+        (_, true) => tick_forcing_timeout_refresh(now),
         (true, false) => now.wrapping_add(MAX_SKIP_REFRESH_TICKS) & TICK_MASK,
         (false, false) => now.wrapping_add(16) & TICK_MASK,
     }
 }
 
-/// Returns a [`skip_refresh_until`] deadline that has already passed, so that the next reply
-/// refreshes its flow, even on a CPU whose clock is one tick behind.
+/// Returns a [`next_timeout_refresh_tick`] deadline that has already passed, so that the next reply
+/// restarts its flow's idle timeout, even on a CPU whose clock is one tick behind.
 #[inline(always)]
-pub const fn expired_refresh_deadline(now: u32) -> u32 {
+pub const fn tick_forcing_timeout_refresh(now: u32) -> u32 {
     now.wrapping_sub(2) & TICK_MASK
 }
 
-/// Returns whether a reply in tick `now` may skip refreshing its flow. `until` is the deadline from
-/// [`skip_refresh_until`].
+/// Returns whether a reply in tick `now` may skip restarting its flow's idle timeout. `until` is
+/// the deadline from [`next_timeout_refresh_tick`].
 #[inline(always)]
-pub const fn can_skip_refresh(until: u32, now: u32) -> bool {
+pub const fn can_skip_timeout_refresh(until: u32, now: u32) -> bool {
     ticks_left(until, now) <= MAX_SKIP_REFRESH_TICKS
 }
 
-/// The longest interval, in ticks, for which replies may skip refreshing their flow.
+/// The longest interval, in ticks of about a second, for which replies may skip restarting their
+/// flow's idle timeout.
 const MAX_SKIP_REFRESH_TICKS: u32 = 64;
 
 /// The connection tracking state of a flow, as a set of flags. The flags determine the flow's
@@ -130,8 +134,8 @@ impl FlowState {
     pub const CLIENT_RST: Self = Self(1 << 3);
     /// The backend's most recent packet was an RST.
     pub const BACKEND_RST: Self = Self(1 << 4);
-    /// The flow is source-NATed. The SNAT address is given by the flow entry's `snat_addr_index`
-    /// or, if that is 0, by the flow's [`crate::flow_table::FlowTuples`].
+    /// The flow is source-NATed. The SNAT address is given by the flow entry's
+    /// `snat_addr_cache_index` or, if that is 0, by the flow's [`crate::flow_table::FlowTuples`].
     pub const NAT: Self = Self(1 << 5);
     /// The client has evidently received the backend's reply. For TCP, it has sent a packet other
     /// than the initial SYN. For UDP, it has sent a datagram after a reply.
@@ -145,7 +149,7 @@ impl FlowState {
         // UDP has no handshake, so a datagram confirms the flow only if the backend has replied
         // before.
         let confirms =
-            continues_connection(tcp_flags) & (tcp_flags != 0 || self.contains(Self::REPLIED));
+            is_not_initial_syn(tcp_flags) & (tcp_flags != 0 || self.contains(Self::REPLIED));
         Self(state.0 | (confirms as u8 * Self::CONFIRMED.0))
     }
 
@@ -162,8 +166,8 @@ impl FlowState {
     /// that the backend has replied.
     #[inline(always)]
     #[must_use]
-    pub const fn after_client_packet_one_way(self, tcp_flags: u8) -> Self {
-        Self(self.0 | (continues_connection(tcp_flags) as u8 * Self::REPLIED.0))
+    pub const fn after_client_packet_replies_unseen(self, tcp_flags: u8) -> Self {
+        Self(self.0 | (is_not_initial_syn(tcp_flags) as u8 * Self::REPLIED.0))
             .after_client_packet(tcp_flags)
     }
 
@@ -220,7 +224,7 @@ impl FlowState {
     /// flow, because backends also answer a SYN flood. A closed flow is kept while its sockets may
     /// be in TIME_WAIT, so that SNAT does not reuse its port as long as other ports are free.
     #[inline(always)]
-    pub const fn timeout(self, tcp: bool) -> u32 {
+    pub const fn idle_timeout_ticks(self, tcp: bool) -> u32 {
         match (tcp, self.contains(Self::REPLIED)) {
             (true, _) if self.is_reset() => 10,
             (true, _) if self.is_closed() => 60,
@@ -258,11 +262,11 @@ pub struct Flow {
     /// The last tick (see [`ns_to_ticks`]) in which the flow is valid unless another packet
     /// refreshes it: the time of the last refresh plus the timeout of its state. Only the low 24
     /// bits are stored.
-    pub expires: u32,
+    pub expires_at_tick: u32,
     /// For a SNAT flow, the index of its source address in the SNAT address cache, see
-    /// [`snat_addr_index`]. It is 0 if the address is stored only in the flow's
+    /// [`snat_addr_cache_index`]. It is 0 if the address is stored only in the flow's
     /// [`crate::flow_table::FlowTuples`].
-    pub snat_addr_index: u8,
+    pub snat_addr_cache_index: u8,
     /// For a SNAT flow, the translated source port that the backend sees.
     pub snat_port: Port,
     /// The flow's connection tracking state.
@@ -271,10 +275,10 @@ pub struct Flow {
 
 impl Flow {
     // Fields of word 0, below the fingerprint.
-    const STATE: BitField = BitField::lowest(8);
+    const STATE: BitField = BitField::from_low_bits(8);
     const SNAT_PORT: BitField = Self::STATE.next_field(16);
     // Fields of word 1.
-    const BACKEND: BitField = BitField::lowest(32);
+    const BACKEND: BitField = BitField::from_low_bits(32);
     const SNAT_ADDR_INDEX: BitField = Self::BACKEND.next_field(8);
     const EXPIRES: BitField = Self::SNAT_ADDR_INDEX.next_field(STORED_TICK_BITS);
 
@@ -283,8 +287,8 @@ impl Flow {
     pub const fn new(backend: BackendId, now: u32, state: FlowState, tcp: bool) -> Self {
         Self {
             backend,
-            expires: now.wrapping_add(state.timeout(tcp)) & TICK_MASK,
-            snat_addr_index: 0,
+            expires_at_tick: now.wrapping_add(state.idle_timeout_ticks(tcp)) & TICK_MASK,
+            snat_addr_cache_index: 0,
             snat_port: Port::new(0),
             state,
         }
@@ -292,11 +296,11 @@ impl Flow {
 
     /// Decodes a flow from a packed table entry.
     #[inline(always)]
-    pub const fn from_entry(entry: RawEntry) -> Self {
+    pub const fn from_entry(entry: PackedTableEntry) -> Self {
         Self {
             backend: BackendId(Self::BACKEND.get(entry.0[1]) as u32),
-            expires: Self::EXPIRES.get(entry.0[1]) as u32,
-            snat_addr_index: Self::SNAT_ADDR_INDEX.get(entry.0[1]) as u8,
+            expires_at_tick: Self::EXPIRES.get(entry.0[1]) as u32,
+            snat_addr_cache_index: Self::SNAT_ADDR_INDEX.get(entry.0[1]) as u8,
             snat_port: Port::from_network_order(Self::SNAT_PORT.get(entry.0[0]) as u16),
             state: FlowState(Self::STATE.get(entry.0[0]) as u8),
         }
@@ -304,25 +308,25 @@ impl Flow {
 
     /// Encodes the flow as a packed table entry with the given tuple fingerprint.
     #[inline(always)]
-    pub const fn to_entry(self, fingerprint: u64) -> RawEntry {
+    pub const fn to_entry(self, fingerprint: u64) -> PackedTableEntry {
         let word0 = Self::STATE.with_value(
-            fingerprint & RawEntry::FINGERPRINT_MASK,
+            fingerprint & PackedTableEntry::FINGERPRINT_MASK,
             self.state.0 as u64,
         );
-        let word1 =
-            Self::SNAT_ADDR_INDEX.with_value(self.backend.0 as u64, self.snat_addr_index as u64);
-        RawEntry([
+        let word1 = Self::SNAT_ADDR_INDEX
+            .with_value(self.backend.0 as u64, self.snat_addr_cache_index as u64);
+        PackedTableEntry([
             Self::SNAT_PORT.with_value(word0, self.snat_port.network_order() as u64),
-            Self::EXPIRES.with_value(word1, self.expires as u64),
+            Self::EXPIRES.with_value(word1, self.expires_at_tick as u64),
         ])
     }
 
     /// Returns a copy in the new `state`, with its timeout restarted at tick `now`.
     #[inline(always)]
     #[must_use]
-    pub const fn refreshed(self, now: u32, state: FlowState, tcp: bool) -> Self {
+    pub const fn with_timeout_restarted(self, now: u32, state: FlowState, tcp: bool) -> Self {
         Self {
-            snat_addr_index: self.snat_addr_index,
+            snat_addr_cache_index: self.snat_addr_cache_index,
             snat_port: self.snat_port,
             ..Self::new(self.backend, now, state, tcp)
         }
@@ -332,12 +336,14 @@ impl Flow {
     /// state.
     #[inline(always)]
     pub const fn is_expired(&self, now: u32) -> bool {
-        ticks_left(self.expires, now) > MAX_TIMEOUT_TICKS
+        ticks_left(self.expires_at_tick, now) > MAX_TIMEOUT_TICKS
     }
 
     /// Returns the number of ticks from the flow's last refresh until `now`.
     pub const fn idle_ticks(&self, now: u32, tcp: bool) -> u32 {
-        let refreshed = self.expires.wrapping_sub(self.state.timeout(tcp));
+        let refreshed = self
+            .expires_at_tick
+            .wrapping_sub(self.state.idle_timeout_ticks(tcp));
         // The result can be negative, because this CPU's clock may lag behind that of the CPU that
         // refreshed the flow.
         let idle = (now.wrapping_sub(refreshed) << (32 - STORED_TICK_BITS)).cast_signed();
@@ -349,14 +355,14 @@ impl Flow {
     }
 }
 
-/// Number of entries in the SNAT address cache, the `NEAR_SOURCES` map.
+/// Number of entries in the SNAT address cache, the `SNAT_ADDRS` map.
 pub const SNAT_ADDR_CACHE_LEN: usize = 1 << 8;
 
-/// Returns the index of a SNAT address in the SNAT address cache (map `NEAR_SOURCES`). The index is
+/// Returns the index of a SNAT address in the SNAT address cache (map `SNAT_ADDRS`). The index is
 /// never 0, which a flow entry uses to mean "not cached". A cached address is never replaced,
 /// because flow entries refer to it by index.
 #[inline(always)]
-pub const fn snat_addr_index(addr: &Addr) -> u8 {
+pub const fn snat_addr_cache_index(addr: &Addr) -> u8 {
     1 + hash::reduce_to_range(hash::addr_hash(addr), SNAT_ADDR_CACHE_LEN as u32 - 1) as u8
 }
 
@@ -379,8 +385,12 @@ mod tests {
         assert_eq!(open.name(true), "established");
         let half_closed = open.after_client_packet(tcp_flag::FIN | tcp_flag::ACK);
         assert_eq!(half_closed.name(true), "closing");
-        assert_eq!(half_closed.timeout(true), 3_600);
-        assert_eq!(syn.after_client_packet(tcp_flag::FIN).timeout(true), 120);
+        assert_eq!(half_closed.idle_timeout_ticks(true), 3_600);
+        assert_eq!(
+            syn.after_client_packet(tcp_flag::FIN)
+                .idle_timeout_ticks(true),
+            120
+        );
         assert!(
             !half_closed.backend_may_reuse_tuple()
                 && half_closed
@@ -415,17 +425,17 @@ mod tests {
         let answered = unreplied.after_backend_packet(0);
         assert!(!is_assured(unreplied) && !is_assured(answered));
         assert!(is_assured(answered.after_client_packet(0)));
-        let one_way = FlowState::default().after_client_packet_one_way(0);
+        let one_way = FlowState::default().after_client_packet_replies_unseen(0);
         assert!(is_assured(one_way), "replies are not tracked");
-        let syn_sent = FlowState::default().after_client_packet_one_way(tcp_flag::SYN);
+        let syn_sent = FlowState::default().after_client_packet_replies_unseen(tcp_flag::SYN);
         assert!(
             !is_assured(syn_sent)
-                && is_assured(syn_sent.after_client_packet_one_way(tcp_flag::ACK))
+                && is_assured(syn_sent.after_client_packet_replies_unseen(tcp_flag::ACK))
         );
     }
 
     #[test]
-    fn eviction_threshold_matches_the_timeout_of_each_unassured_state() {
+    fn unestablished_flow_becomes_evictable_after_the_same_idle_time_in_every_state() {
         let (syn, no_flags) = (tcp_flag::SYN, 0);
         for (flags, tcp) in [(syn, true), (no_flags, false)] {
             let unreplied = FlowState::default().after_client_packet(flags);
@@ -433,10 +443,10 @@ mod tests {
                 unreplied,
                 unreplied.after_backend_packet(flags | tcp_flag::ACK),
             ] {
-                let left = u64::from(state.timeout(tcp)) - EVICTION_IDLE_TICKS;
+                let left = u64::from(state.idle_timeout_ticks(tcp)) - EVICTION_IDLE_TICKS;
                 let replied = state.contains(FlowState::REPLIED);
                 assert_eq!(
-                    ticks_left_when_evictable(tcp.into(), replied.into()),
+                    eviction_threshold_ticks_left(tcp.into(), replied.into()),
                     left,
                     "{}",
                     state.name(tcp)
@@ -454,14 +464,18 @@ mod tests {
         assert!(!flow.is_expired(start.wrapping_sub(1)), "an older clock");
         assert!(!flow.is_expired(at(60)));
         assert!(flow.is_expired(at(61)));
-        let flow = flow.refreshed(at(50), state, true);
-        assert_eq!(flow.refreshed(at(50), state, true), flow, "once a tick");
+        let flow = flow.with_timeout_restarted(at(50), state, true);
+        assert_eq!(
+            flow.with_timeout_restarted(at(50), state, true),
+            flow,
+            "once a tick"
+        );
         assert!(!flow.is_expired(at(110)));
         assert_eq!(flow.idle_ticks(at(53), true), 3);
         let open = state
             .after_backend_packet(0)
             .after_client_packet(tcp_flag::ACK);
-        let flow = flow.refreshed(at(50), open, true);
+        let flow = flow.with_timeout_restarted(at(50), open, true);
         assert!(!flow.is_expired(at(50 + 86_400)));
         assert!(flow.is_expired(at(50 + 86_401)));
         assert!(flow.is_expired(at(200 * 80_000)), "half a year later");
@@ -471,18 +485,18 @@ mod tests {
     fn flow_round_trips_through_its_packed_entry() {
         let state = FlowState(FlowState::NAT.0 | FlowState::REPLIED.0);
         let mut flow = Flow::new(BackendId::new(0xffff, 0xfe), 0xfffe_0000, state, true);
-        flow.snat_addr_index = 0xfd;
+        flow.snat_addr_cache_index = 0xfd;
         flow.snat_port = Port::new(0xfcfb);
-        let entry = flow.to_entry(RawEntry::OCCUPIED | 0x00ab_cdef_0123_4567);
+        let entry = flow.to_entry(PackedTableEntry::OCCUPIED | 0x00ab_cdef_0123_4567);
         assert_eq!(Flow::from_entry(entry), flow);
         assert_eq!(
-            entry.0[0] & RawEntry::FINGERPRINT_MASK,
-            RawEntry::OCCUPIED | 0x00ab_cdef_0100_0000
+            entry.0[0] & PackedTableEntry::FINGERPRINT_MASK,
+            PackedTableEntry::OCCUPIED | 0x00ab_cdef_0100_0000
         );
-        let later = flow.refreshed(0xffff_ffff, state, true);
+        let later = flow.with_timeout_restarted(0xffff_ffff, state, true);
         assert_eq!(
-            (later.snat_addr_index, later.snat_port),
-            (flow.snat_addr_index, flow.snat_port)
+            (later.snat_addr_cache_index, later.snat_port),
+            (flow.snat_addr_cache_index, flow.snat_port)
         );
     }
 }

@@ -17,31 +17,32 @@ pub const WAYS: u32 = 8;
 /// 128 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FlowBucket(pub [RawEntry; WAYS as usize]);
+pub struct FlowBucket(pub [PackedTableEntry; WAYS as usize]);
 
 /// A bucket of the flow table that is keyed by the reply tuple: one value of the `REPLIES` map, 576
 /// bytes.
 ///
-/// Word 0 of each entry is stored in `fingerprints`. Its bits 0–23 hold the tick until which
-/// replies need not refresh their flow. Word 1 is [`ReplyData::flow_ref`].
+/// Each entry has two atomically accessed 64-bit words. The first is in `fingerprints`; its bits
+/// 0–23 hold the tick until which replies need not restart their flow's idle timeout. The second is
+/// [`ReverseNatData::flow_index_and_fingerprint`].
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplyBucket {
-    /// Word 0 of each of the bucket's entries, which holds the entry's fingerprint. The words share
-    /// one cache line.
+    /// The first 64-bit word of each of the bucket's entries, which holds a fingerprint (short
+    /// hash) of the entry's tuple. The words share one cache line.
     pub fingerprints: [u64; WAYS as usize],
     /// The reverse NAT data of the bucket's entries, one cache line each.
-    pub replies: [ReplyData; WAYS as usize],
+    pub replies: [ReverseNatData; WAYS as usize],
 }
 
 /// The data needed to reverse-NAT a backend's reply so that it comes from the frontend, 64 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReplyData {
+pub struct ReverseNatData {
     /// Reference to the flow that this reply entry belongs to. Bits 0–31 are the flow's index in
     /// `FLOWS`. The upper bits are part of the flow's fingerprint, which detects that the index has
     /// been reused. The value is [`Self::RELEASED`] while the reply entry is being freed.
-    pub flow_ref: u64,
+    pub flow_index_and_fingerprint: u64,
     /// The full 64-bit [`HashedTuple::hash`] of the reply's tuple.
     pub hash: u64,
     /// The original tuple of the flow, as sent by the client.
@@ -49,18 +50,18 @@ pub struct ReplyData {
     /// The backend that sends the replies.
     pub backend: BackendId,
     /// Index of the flow's service, used to update the service's counters.
-    pub service: u32,
+    pub service_index: u32,
 }
 
-impl ReplyData {
-    /// Value of [`Self::flow_ref`] while the reply entry is being freed.
+impl ReverseNatData {
+    /// Value of [`Self::flow_index_and_fingerprint`] while the reply entry is being freed.
     pub const RELEASED: u64 = u64::MAX;
 
-    /// Returns the [`Self::flow_ref`] value for the flow at `index` in `FLOWS`, given the hashed
-    /// client tuple of that flow.
+    /// Returns the [`Self::flow_index_and_fingerprint`] value for the flow at `index` in `FLOWS`,
+    /// given the hashed client tuple of that flow.
     #[inline(always)]
-    pub const fn encode_flow_ref(index: u32, client: &HashedTuple) -> u64 {
-        index as u64 | client.fingerprint >> RawEntry::FINGERPRINT_SHIFT << 32
+    pub const fn pack_flow_index_and_fingerprint(index: u32, client: &HashedTuple) -> u64 {
+        index as u64 | client.fingerprint >> PackedTableEntry::FINGERPRINT_SHIFT << 32
     }
 }
 
@@ -68,11 +69,14 @@ impl ReplyData {
 pub trait BucketLayout: Sized {
     /// Size of a bucket in 64-bit words.
     const WORDS: usize = size_of::<Self>() / size_of::<u64>();
-    /// Distance between word 0 of one entry and word 0 of the next, in 64-bit words.
+    /// Distance within a hash bucket from the first word of one entry to the first word of the
+    /// next, in 64-bit words.
     const WORD0_STRIDE: usize;
-    /// Offset of the first entry's word 1 from the start of the bucket, in 64-bit words.
+    /// Offset from the start of a hash bucket to the second word of its first entry, in 64-bit
+    /// words.
     const WORD1_OFFSET: usize;
-    /// Distance between word 1 of one entry and word 1 of the next, in 64-bit words.
+    /// Distance within a hash bucket from the second word of one entry to the second word of the
+    /// next, in 64-bit words.
     const WORD1_STRIDE: usize;
 }
 
@@ -85,7 +89,7 @@ impl BucketLayout for FlowBucket {
 impl BucketLayout for ReplyBucket {
     const WORD0_STRIDE: usize = 1;
     const WORD1_OFFSET: usize = WAYS as usize;
-    const WORD1_STRIDE: usize = size_of::<ReplyData>() / size_of::<u64>();
+    const WORD1_STRIDE: usize = size_of::<ReverseNatData>() / size_of::<u64>();
 }
 
 /// A flow table entry in packed form: two 64-bit words, each read and written atomically.
@@ -95,18 +99,21 @@ impl BucketLayout for ReplyBucket {
 /// word 0. Storing [`Self::BUSY`] there locks the entry for the writer that stored it.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RawEntry(pub [u64; 2]);
+pub struct PackedTableEntry(pub [u64; 2]);
 
-impl RawEntry {
-    /// Value of word 0 in an unused entry.
+impl PackedTableEntry {
+    /// Value of the first word of a flow table entry that is unused.
     pub const FREE: u64 = 0;
-    /// Value of word 0 while a writer has locked the entry to fill or remove it.
+    /// Value of the first word of a flow table entry while a writer has locked the entry to fill or
+    /// remove it.
     pub const BUSY: u64 = 1 << Self::FINGERPRINT_SHIFT;
-    /// Mask of the bits of word 0 that hold the fingerprint.
+    /// Mask of the bits in a flow table entry's first word that hold the fingerprint (short hash)
+    /// of its tuple.
     pub const FINGERPRINT_MASK: u64 = u64::MAX << Self::FINGERPRINT_SHIFT;
-    /// Position of the lowest fingerprint bit in word 0.
+    /// Position of the lowest bit of the tuple's fingerprint in a flow table entry's first word.
     pub const FINGERPRINT_SHIFT: u32 = 24;
-    /// The bit of word 0 that is set in every fingerprint, and in neither `FREE` nor `BUSY`.
+    /// The bit of a flow table entry's first word that is set while the entry holds a flow. It is
+    /// set in every fingerprint, and in neither `FREE` nor `BUSY`.
     pub const OCCUPIED: u64 = 1 << 63;
 
     /// Returns whether the entry holds a flow, that is, it is neither free nor locked.
@@ -143,7 +150,7 @@ impl HashedTuple {
         let hash = hash::tuple_hash(tuple, secret);
         Self {
             hash,
-            fingerprint: hash << RawEntry::FINGERPRINT_SHIFT | RawEntry::OCCUPIED,
+            fingerprint: hash << PackedTableEntry::FINGERPRINT_SHIFT | PackedTableEntry::OCCUPIED,
             first_bucket: hash::reduce_to_range(hash, buckets),
             second_bucket: hash::reduce_to_range(
                 hash.wrapping_mul(SECOND_HASH_MULTIPLIER),
@@ -181,7 +188,7 @@ pub const fn reply_bucket_count(buckets: u32) -> u32 {
 }
 
 /// The original and translated tuples of a flow, and other data that most client packets do not
-/// need: a value of the `ENDS` map, 88 bytes.
+/// need: a value of the `FLOW_TUPLES` map, 88 bytes.
 ///
 /// The key is the index of the flow's entry in `FLOWS`: the bucket number times [`WAYS`], plus the
 /// position within the bucket.
@@ -194,10 +201,10 @@ pub struct FlowTuples {
     /// not tracked.
     pub translated: Tuple,
     /// Index of the flow's service, used to update the service's counters.
-    pub service: u32,
+    pub service_index: u32,
     /// Index of the flow's reverse entry in the `REPLIES` table, or [`Self::NO_INDEX`] if it has
     /// none.
-    pub reply_index: u32,
+    pub reply_entry_index: u32,
 }
 
 impl FlowTuples {
@@ -206,7 +213,7 @@ impl FlowTuples {
 }
 
 const _: () = assert!(size_of::<FlowTuples>() == 88 && size_of::<FlowBucket>() == 128);
-const _: () = assert!(size_of::<ReplyData>() == 64 && size_of::<ReplyBucket>() == 576);
+const _: () = assert!(size_of::<ReverseNatData>() == 64 && size_of::<ReplyBucket>() == 576);
 
 #[cfg(test)]
 mod tests {
@@ -252,14 +259,14 @@ mod tests {
     }
 
     #[test]
-    fn fingerprint_differs_from_free_and_busy_and_leaves_the_low_bits_zero() {
+    fn tuple_fingerprint_never_equals_the_free_or_locked_entry_value_and_has_zero_low_bits() {
         for key in keys() {
-            assert!(RawEntry([key.fingerprint, 0]).is_occupied());
-            assert_eq!(key.fingerprint & !RawEntry::FINGERPRINT_MASK, 0);
+            assert!(PackedTableEntry([key.fingerprint, 0]).is_occupied());
+            assert_eq!(key.fingerprint & !PackedTableEntry::FINGERPRINT_MASK, 0);
         }
         assert!(
-            !RawEntry([RawEntry::FREE, 0]).is_occupied()
-                && !RawEntry([RawEntry::BUSY, 0]).is_occupied()
+            !PackedTableEntry([PackedTableEntry::FREE, 0]).is_occupied()
+                && !PackedTableEntry([PackedTableEntry::BUSY, 0]).is_occupied()
         );
     }
 

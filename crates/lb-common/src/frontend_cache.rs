@@ -1,13 +1,13 @@
 //! A direct-mapped cache of the `FRONTENDS` map, which finds most frontends with a single array
 //! access.
 
-use crate::{Frontend, FrontendValue, hash::addr_and_number_hash};
+use crate::{Frontend, FrontendMapValue, hash::addr_and_number_hash};
 
 /// A frontend and its value from the `FRONTENDS` map: an entry of the frontend cache
-/// `NEAR_FRONTENDS` (index: [`FrontendCacheKey::index`]), four words. If several frontends hash to
-/// one index, the first is cached and the others are only in `FRONTENDS`.
+/// `FRONTEND_CACHE` (index: [`FrontendCacheKey::cache_index`]), four words. If several frontends
+/// hash to one index, the first is cached and the others are only in `FRONTENDS`.
 ///
-/// Word 0 holds the [`FrontendValue`] (bits 0–31), the frontend's fingerprint (bits 32–62) and a
+/// Word 0 holds the [`FrontendMapValue`] (bits 0–31), the frontend's fingerprint (bits 32–62) and a
 /// collision flag (bit 63). It is 0 in an empty entry. Words 1–3 hold
 /// [`FrontendCacheKey::packed_frontend`].
 #[repr(transparent)]
@@ -18,22 +18,22 @@ pub struct CachedFrontend(pub [u64; 4]);
 /// matching entry contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrontendCacheKey {
-    /// The frontend's index in the frontend cache, the `NEAR_FRONTENDS` map.
-    pub index: u32,
+    /// The frontend's index in the frontend cache, the `FRONTEND_CACHE` map.
+    pub cache_index: u32,
     /// A non-zero hash of the frontend, stored in the same word as its value. While an entry is
     /// being replaced, its key words and its value may belong to different frontends; the
     /// fingerprint detects this.
     fingerprint: u32,
-    /// The address in the first two words. The last word holds the port in bits 0–15 and the
-    /// protocol in bits 16–23.
+    /// The frontend in packed form. The first two words hold its address; the last holds its port
+    /// in bits 0–15 and its protocol in bits 16–23.
     packed_frontend: [u64; 3],
 }
 
 /// The result of a lookup in the frontend cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CacheLookup {
+pub enum FrontendCacheLookup {
     /// The frontend is cached, with this value.
-    Hit(FrontendValue),
+    Hit(FrontendMapValue),
     /// The frontend is not cached, but several frontends hash to its index. It must be looked up in
     /// the `FRONTENDS` map.
     Collision,
@@ -52,7 +52,7 @@ impl FrontendCacheKey {
             frontend.port.network_order() as u64 | (frontend.protocol as u64) << 16;
         let hash = addr_and_number_hash(&frontend.addr, port_and_protocol);
         Self {
-            index: (hash >> 50) as u32,
+            cache_index: (hash >> 50) as u32,
             fingerprint: (hash >> 18) as u32 >> 1 | 1,
             packed_frontend: [
                 a as u64 | (b as u64) << 32,
@@ -71,7 +71,7 @@ impl CachedFrontend {
 
     /// Checks whether this cache entry holds the frontend identified by `cache_key`.
     #[inline(always)]
-    pub const fn lookup(self, cache_key: &FrontendCacheKey) -> CacheLookup {
+    pub const fn lookup(self, cache_key: &FrontendCacheKey) -> FrontendCacheLookup {
         let Self([word0, a, b, c]) = self;
         let key = cache_key.packed_frontend;
         if (word0 & !COLLISION_FLAG) >> 32 == cache_key.fingerprint as u64
@@ -79,17 +79,17 @@ impl CachedFrontend {
             && b == key[1]
             && c == key[2]
         {
-            CacheLookup::Hit(FrontendValue(word0 as u32))
+            FrontendCacheLookup::Hit(FrontendMapValue(word0 as u32))
         } else if word0 & COLLISION_FLAG != 0 {
-            CacheLookup::Collision
+            FrontendCacheLookup::Collision
         } else {
-            CacheLookup::Absent
+            FrontendCacheLookup::Absent
         }
     }
 
     /// Stores a frontend in this cache entry. If the entry is already occupied, only sets its
     /// collision flag.
-    pub const fn insert(&mut self, cache_key: &FrontendCacheKey, value: FrontendValue) {
+    pub const fn insert(&mut self, cache_key: &FrontendCacheKey, value: FrontendMapValue) {
         if self.0[0] == 0 {
             let [a, b, c] = cache_key.packed_frontend;
             self.0 = [
@@ -133,13 +133,13 @@ mod tests {
         let all: Vec<_> = v4.chain(v6).collect();
         for (service, frontend) in all.iter().enumerate() {
             let cache_key = FrontendCacheKey::new(frontend);
-            table[cache_key.index as usize]
-                .insert(&cache_key, FrontendValue::new(service as u32, false));
+            table[cache_key.cache_index as usize]
+                .insert(&cache_key, FrontendMapValue::new(service as u32, false));
         }
         let fingerprints: BTreeSet<_> = all
             .iter()
             .map(FrontendCacheKey::new)
-            .map(|cache_key| (cache_key.index, cache_key.fingerprint))
+            .map(|cache_key| (cache_key.cache_index, cache_key.fingerprint))
             .collect();
         assert_eq!(
             fingerprints.len(),
@@ -149,10 +149,12 @@ mod tests {
         let mut collisions = 0;
         for (service, frontend) in all.iter().enumerate() {
             let cache_key = FrontendCacheKey::new(frontend);
-            match table[cache_key.index as usize].lookup(&cache_key) {
-                CacheLookup::Hit(entry) => assert_eq!(entry.service(), service as u32),
-                CacheLookup::Collision => collisions += 1,
-                CacheLookup::Absent => panic!("{frontend:?} was not found"),
+            match table[cache_key.cache_index as usize].lookup(&cache_key) {
+                FrontendCacheLookup::Hit(entry) => {
+                    assert_eq!(entry.service_index(), service as u32)
+                }
+                FrontendCacheLookup::Collision => collisions += 1,
+                FrontendCacheLookup::Absent => panic!("{frontend:?} was not found"),
             }
         }
         // About 15 collisions are expected for 700 frontends in 16,384 entries.
@@ -164,28 +166,37 @@ mod tests {
         let (cached_frontend, cache_key) =
             (frontend(1, 80), FrontendCacheKey::new(&frontend(1, 80)));
         let mut cache_entry = CachedFrontend::default();
-        assert_eq!(cache_entry.lookup(&cache_key), CacheLookup::Absent);
-        cache_entry.insert(&cache_key, FrontendValue::new(7, false));
+        assert_eq!(cache_entry.lookup(&cache_key), FrontendCacheLookup::Absent);
+        cache_entry.insert(&cache_key, FrontendMapValue::new(7, false));
         assert_eq!(
             cache_entry.lookup(&cache_key),
-            CacheLookup::Hit(FrontendValue::new(7, false))
+            FrontendCacheLookup::Hit(FrontendMapValue::new(7, false))
         );
         let colliding_key = FrontendCacheKey {
-            index: cache_key.index,
+            cache_index: cache_key.cache_index,
             ..FrontendCacheKey::new(&frontend(1, 81))
         };
-        assert_eq!(cache_entry.lookup(&colliding_key), CacheLookup::Absent);
+        assert_eq!(
+            cache_entry.lookup(&colliding_key),
+            FrontendCacheLookup::Absent
+        );
         let mut same_fingerprint = cache_key;
         same_fingerprint.packed_frontend[2] += 1;
         assert_eq!(
             cache_entry.lookup(&same_fingerprint),
-            CacheLookup::Absent,
+            FrontendCacheLookup::Absent,
             "{cached_frontend:?}"
         );
-        cache_entry.insert(&colliding_key, FrontendValue::new(8, false));
-        assert_eq!(cache_entry.lookup(&colliding_key), CacheLookup::Collision);
+        cache_entry.insert(&colliding_key, FrontendMapValue::new(8, false));
+        assert_eq!(
+            cache_entry.lookup(&colliding_key),
+            FrontendCacheLookup::Collision
+        );
         let first_lookup = cache_entry.lookup(&cache_key);
-        assert_eq!(first_lookup, CacheLookup::Hit(FrontendValue::new(7, false)));
+        assert_eq!(
+            first_lookup,
+            FrontendCacheLookup::Hit(FrontendMapValue::new(7, false))
+        );
     }
 
     #[test]
@@ -195,11 +206,11 @@ mod tests {
             FrontendCacheKey::new(&frontend(2, 80)),
         );
         let [mut before, mut after] = [CachedFrontend::default(); 2];
-        before.insert(&old, FrontendValue::new(1, false));
-        after.insert(&new, FrontendValue::new(2, false));
+        before.insert(&old, FrontendMapValue::new(1, false));
+        after.insert(&new, FrontendMapValue::new(2, false));
         // Simulate a torn read: word 0 of the new entry with the key words of the old one.
         let mixed = CachedFrontend([after.0[0], before.0[1], before.0[2], before.0[3]]);
-        assert_eq!(mixed.lookup(&old), CacheLookup::Absent);
-        assert_eq!(mixed.lookup(&new), CacheLookup::Absent);
+        assert_eq!(mixed.lookup(&old), FrontendCacheLookup::Absent);
+        assert_eq!(mixed.lookup(&new), FrontendCacheLookup::Absent);
     }
 }

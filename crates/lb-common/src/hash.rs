@@ -9,7 +9,7 @@ const FINAL_MULTIPLIER: u64 = 0xbf58_476d_1ce4_e5b9;
 /// Mixes `word` into `hash` with one multiply-xorshift round, which the BPF JIT compiles to four
 /// instructions.
 #[inline(always)]
-const fn mix(hash: u64, word: u64) -> u64 {
+const fn mix_word_into_hash(hash: u64, word: u64) -> u64 {
     let x = (hash ^ word).wrapping_mul(MIX_MULTIPLIER);
     x ^ (x >> 32)
 }
@@ -25,12 +25,12 @@ pub const fn tuple_hash(tuple: &Tuple, seed: u64) -> u64 {
     let mut h = seed;
     // Skip the first three words for IPv4, because they are the same in all IPv4-mapped addresses.
     if matches!(tuple.dst.family(), Family::V6) {
-        h = mix(h, s[0] as u64 | (s[1] as u64) << 32);
-        h = mix(h, d[0] as u64 | (d[1] as u64) << 32);
-        h = mix(h, s[2] as u64 | (d[2] as u64) << 32);
+        h = mix_word_into_hash(h, s[0] as u64 | (s[1] as u64) << 32);
+        h = mix_word_into_hash(h, d[0] as u64 | (d[1] as u64) << 32);
+        h = mix_word_into_hash(h, s[2] as u64 | (d[2] as u64) << 32);
     }
-    h = mix(h, s[3] as u64 | (d[3] as u64) << 32);
-    h = mix(
+    h = mix_word_into_hash(h, s[3] as u64 | (d[3] as u64) << 32);
+    h = mix_word_into_hash(
         h,
         tuple.src_port.network_order() as u64
             | (tuple.dst_port.network_order() as u64) << 16
@@ -61,11 +61,11 @@ pub const fn addr_and_number_hash(addr: &Addr, number: u64) -> u64 {
 /// Returns a 64-bit hash of `bytes`, used to derive a backend's Maglev permutation. Only userspace
 /// calls it.
 pub fn bytes_hash(bytes: &[u8], seed: u64) -> u64 {
-    let mut h = mix(seed, bytes.len() as u64);
+    let mut h = mix_word_into_hash(seed, bytes.len() as u64);
     for chunk in bytes.chunks(8) {
         let mut word = [0; 8];
         word[..chunk.len()].copy_from_slice(chunk);
-        h = mix(h, u64::from_le_bytes(word));
+        h = mix_word_into_hash(h, u64::from_le_bytes(word));
     }
     finalize_hash(h)
 }

@@ -18,17 +18,18 @@ use crate::{
 /// backend.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HostFlow(pub u64);
+pub struct HostStackConnection(pub u64);
 
-impl HostFlow {
-    const EXPIRES: BitField = BitField::lowest(32);
+impl HostStackConnection {
+    const EXPIRES: BitField = BitField::from_low_bits(32);
     const PORT: BitField = Self::EXPIRES.next_field(16);
     const STATE: BitField = Self::PORT.next_field(8);
 
     /// Creates the entry for a connection whose most recent packet was seen in tick `now`.
     #[inline(always)]
     pub const fn new(stack_port: Port, state: FlowState, tcp: bool, now: u32) -> Self {
-        let word = Self::EXPIRES.with_value(0, now.wrapping_add(state.timeout(tcp)) as u64);
+        let word =
+            Self::EXPIRES.with_value(0, now.wrapping_add(state.idle_timeout_ticks(tcp)) as u64);
         let word = Self::PORT.with_value(word, stack_port.network_order() as u64);
         Self(Self::STATE.with_value(word, state.0 as u64))
     }
@@ -36,7 +37,7 @@ impl HostFlow {
     /// Returns the local port as the host's stack sees it. It differs from the key's destination
     /// port if Naru translates the connection.
     #[inline(always)]
-    pub const fn stack_port(self) -> Port {
+    pub const fn local_port_before_nat(self) -> Port {
         Port::from_network_order(Self::PORT.get(self.0) as u16)
     }
 
@@ -64,7 +65,7 @@ impl HostFlow {
             self.state()
         };
         Self::new(
-            self.stack_port(),
+            self.local_port_before_nat(),
             state.after_client_packet(tcp_flags),
             tcp,
             now,
@@ -76,7 +77,7 @@ impl HostFlow {
     #[must_use]
     pub const fn after_inbound(self, tcp_flags: u8, tcp: bool, now: u32) -> Self {
         let state = self.state().after_backend_packet(tcp_flags);
-        Self::new(self.stack_port(), state, tcp, now)
+        Self::new(self.local_port_before_nat(), state, tcp, now)
     }
 }
 
@@ -103,9 +104,10 @@ mod tests {
     use crate::flow::tcp_flag::{ACK, FIN, SYN};
 
     #[test]
-    fn host_flow_expires_after_the_timeout_of_its_tcp_state() {
+    fn tracked_connection_of_the_host_stack_expires_after_the_timeout_of_its_tcp_state() {
         let port = Port::new(30_080);
-        let opened = HostFlow::new(port, FlowState::NEW.after_client_packet(SYN), true, 100);
+        let opened =
+            HostStackConnection::new(port, FlowState::NEW.after_client_packet(SYN), true, 100);
         assert!(!opened.is_expired(160) && opened.is_expired(161));
         let accepted = opened.after_inbound(SYN | ACK, true, 100);
         let established = accepted.after_outbound(ACK, true, 100);
@@ -115,6 +117,6 @@ mod tests {
         assert!(!closed.is_expired(260) && closed.is_expired(261));
         let reopened = closed.after_outbound(SYN | ACK, true, 210);
         assert!(!reopened.after_inbound(ACK, true, 210).is_expired(86_500));
-        assert_eq!(reopened.stack_port(), port);
+        assert_eq!(reopened.local_port_before_nat(), port);
     }
 }

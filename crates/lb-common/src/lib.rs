@@ -40,24 +40,25 @@ pub mod tunnel;
 pub mod verdict;
 
 pub use addr::{Addr, Family, Port, Protocol, Tuple};
-pub use backend::{Backend, BackendId, Mode};
-pub use claim::{ArpNdpCounters, Claim};
+pub use backend::{Backend, BackendId, ForwardingMode};
+pub use claim::{ArpNdpCounters, ArpNdpResponderKey};
 pub use device::{CachedDevice, Device, SnatSource};
 pub use flow::{Flow, FlowState};
-pub use flow_table::{FlowBucket, FlowTuples, RawEntry, ReplyBucket, ReplyData};
+pub use flow_table::{FlowBucket, FlowTuples, PackedTableEntry, ReplyBucket, ReverseNatData};
 pub use frontend_cache::CachedFrontend;
-pub use host_flow::{HostFlow, NodePortState};
+pub use host_flow::{HostStackConnection, NodePortState};
 pub use next_hop::{CachedNextHop, ClientNextHop};
-pub use offload::OffloadEntry;
-pub use pod_ip::PodIpConnection;
+pub use offload::StackBypassEntry;
+pub use pod_ip::DirectToPodConnection;
 pub use rev_nat::StatelessRevNat;
 pub use service::{
-    AddressRoles, Affinity, Algorithm, Frontend, FrontendValue, ServiceClient, SlotTable,
+    AddressRoles, Algorithm, Frontend, FrontendMapValue, ServiceClient, SessionAffinityEntry,
+    SlotTable,
 };
 pub use slot::Slot;
 pub use socket::{SocketKey, SocketTranslation};
-pub use stats::{Stats, VerdictCount};
-pub use trace::Trace;
+pub use stats::{TrafficCounters, VerdictCount};
+pub use trace::DryRunTrace;
 pub use verdict::{Hook, Verdict};
 
 /// Version of the layout and meaning of all pinned maps.

@@ -15,14 +15,14 @@ const SKIP_SEED: u64 = 0x736b_6970_0000_0002;
 /// A backend's Maglev permutation (offset and skip), and its current position while the table is
 /// being populated.
 #[derive(Clone, Copy, Debug)]
-pub struct Permutation {
+pub struct MaglevPermutation {
     next_slot: u32,
     skip: u32,
     weight: u32,
-    weight_credit: u64,
+    accumulated_weight: u64,
 }
 
-impl Permutation {
+impl MaglevPermutation {
     /// Derives a backend's permutation from `name`, which must be the same on every node.
     ///
     /// `weight` is the backend's relative share of the slots. A backend with weight 0 gets no
@@ -34,7 +34,7 @@ impl Permutation {
             next_slot: offset as u32,
             skip: skip as u32,
             weight,
-            weight_credit: 0,
+            accumulated_weight: 0,
         }
     }
 }
@@ -49,7 +49,7 @@ pub const EMPTY: u32 = u32::MAX;
 /// weight take part in proportionally fewer rounds. The order of `permutations` decides which
 /// backend gets a contested slot, so callers sort them by name. If all weights are 0, every slot
 /// stays [`EMPTY`].
-pub fn populate_table(table: &mut [u32], permutations: &mut [Permutation]) {
+pub fn populate_maglev_table(table: &mut [u32], permutations: &mut [MaglevPermutation]) {
     table.fill(EMPTY);
     let slots = table.len() as u32;
     let Some(max_weight) = permutations
@@ -63,17 +63,17 @@ pub fn populate_table(table: &mut [u32], permutations: &mut [Permutation]) {
     let mut filled = 0;
     loop {
         for (index, permutation) in permutations.iter_mut().enumerate() {
-            permutation.weight_credit += u64::from(permutation.weight);
-            if permutation.weight_credit < u64::from(max_weight) {
+            permutation.accumulated_weight += u64::from(permutation.weight);
+            if permutation.accumulated_weight < u64::from(max_weight) {
                 continue;
             }
-            permutation.weight_credit -= u64::from(max_weight);
+            permutation.accumulated_weight -= u64::from(max_weight);
             let mut slot = permutation.next_slot;
             while table[slot as usize] != EMPTY {
-                slot = advance_slot(slot, permutation.skip, slots);
+                slot = next_slot_in_permutation(slot, permutation.skip, slots);
             }
             table[slot as usize] = index as u32;
-            permutation.next_slot = advance_slot(slot, permutation.skip, slots);
+            permutation.next_slot = next_slot_in_permutation(slot, permutation.skip, slots);
             filled += 1;
             if filled == slots {
                 return;
@@ -82,7 +82,7 @@ pub fn populate_table(table: &mut [u32], permutations: &mut [Permutation]) {
     }
 }
 
-fn advance_slot(slot: u32, skip: u32, slots: u32) -> u32 {
+fn next_slot_in_permutation(slot: u32, skip: u32, slots: u32) -> u32 {
     let next = slot + skip;
     if next >= slots { next - slots } else { next }
 }
@@ -96,10 +96,10 @@ mod tests {
     fn build_table(names: &[(String, u32)], slots: u32) -> Vec<String> {
         let mut permutations: Vec<_> = names
             .iter()
-            .map(|(name, weight)| Permutation::new(name.as_bytes(), *weight, 1, slots))
+            .map(|(name, weight)| MaglevPermutation::new(name.as_bytes(), *weight, 1, slots))
             .collect();
         let mut table = vec![EMPTY; slots as usize];
-        populate_table(&mut table, &mut permutations);
+        populate_maglev_table(&mut table, &mut permutations);
         table
             .into_iter()
             .map(|index| names[index as usize].0.clone())

@@ -3,8 +3,8 @@
 use crate::{Port, Tuple, bits::BitField, hash};
 
 /// A cached FIB lookup, packed into two words: the next hop's MAC address, the interface and the
-/// MTU. It is the entry of the `HOPS` map (index: [`crate::BackendId::index`]), and applies to
-/// frames that leave through the interface they arrived on.
+/// MTU. It is the entry of the `BACKEND_NEXT_HOPS` map (index: [`crate::BackendId::index`]), and
+/// applies to frames that leave through the interface they arrived on.
 ///
 /// Both words carry the generation, so a reader detects a half-written entry by the mismatch.
 #[repr(transparent)]
@@ -20,16 +20,16 @@ pub const NEEDS_ENCAP: u64 = 1;
 /// which it was stored. The generation changes with each tick `now` (about a second) and with
 /// `epoch`, which the agent increments when the network changes.
 #[inline(always)]
-pub const fn cache_generation(now: u32, epoch: u64) -> u32 {
+pub const fn next_hop_cache_generation(now: u32, epoch: u64) -> u32 {
     now.wrapping_add((epoch as u32).wrapping_mul(0x9e37_79b1))
 }
 
 impl CachedNextHop {
     // Fields of word 0.
-    const MAC: BitField = BitField::lowest(48);
+    const MAC: BitField = BitField::from_low_bits(48);
     const GENERATION_LOW: BitField = Self::MAC.next_field(16);
     // Fields of word 1.
-    const IFINDEX: BitField = BitField::lowest(16);
+    const IFINDEX: BitField = BitField::from_low_bits(16);
     const MTU: BitField = Self::IFINDEX.next_field(16);
     const GENERATION: BitField = Self::MTU.next_field(32);
 
@@ -69,7 +69,7 @@ impl CachedNextHop {
     }
 }
 
-/// The cached next hop towards a client: an entry of the `CLIENT_HOPS` map, three words.
+/// The cached next hop towards a client: an entry of the `CLIENT_NEXT_HOPS` map, three words.
 ///
 /// All CPUs write the map without locking, one word at a time. The third word is a checksum over
 /// the client's key and the other two words. It identifies the client and detects a mix of two
@@ -78,22 +78,23 @@ impl CachedNextHop {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientNextHop {
     next_hop: CachedNextHop,
-    checksum: u64,
+    torn_write_checksum: u64,
 }
 
-/// Number of entries in the cache of next hops towards clients (map `CLIENT_HOPS`). At 96 kB it is
-/// small enough to stay in the CPU cache.
+/// Number of entries in the cache of next hops towards clients (map `CLIENT_NEXT_HOPS`). At 96 kB
+/// it is small enough to stay in the CPU cache.
 pub const CLIENT_CACHE_LEN: usize = 1 << 12;
 
 impl ClientNextHop {
-    /// Creates the cache entry for the client identified by `key`, see [`client_route_key`].
+    /// Creates the cache entry for the client identified by `key`, see
+    /// [`client_next_hop_cache_key`].
     #[inline(always)]
     pub const fn new(key: u64, hop: CachedNextHop) -> Self {
         let [word0, word1] = hop.0;
         let checksum = key ^ word0 ^ word1.rotate_left(32);
         Self {
             next_hop: hop,
-            checksum,
+            torn_write_checksum: checksum,
         }
     }
 
@@ -107,7 +108,7 @@ impl ClientNextHop {
         ifindex: u32,
         len: u32,
     ) -> Option<u64> {
-        if Self::new(key, self.next_hop).checksum != self.checksum {
+        if Self::new(key, self.next_hop).torn_write_checksum != self.torn_write_checksum {
             return None;
         }
         self.next_hop.mac_if_valid(generation, ifindex, len)
@@ -118,7 +119,7 @@ impl ClientNextHop {
 /// can match, except the client's port. The hash is keyed with the node's `secret`, so that clients
 /// cannot predict collisions.
 #[inline(always)]
-pub const fn client_route_key(packet: &Tuple, tos: u8, secret: u64) -> u64 {
+pub const fn client_next_hop_cache_key(packet: &Tuple, tos: u8, secret: u64) -> u64 {
     let tos = Port::from_network_order(tos as u16);
     let route_fields = Tuple::new(
         packet.src,
@@ -140,35 +141,35 @@ mod tests {
     const MAC: u64 = 0x0201_0000_0065;
 
     #[test]
-    fn cached_next_hop_is_valid_for_one_tick_and_until_the_network_changes() {
-        let hop =
-            CachedNextHop::new(MAC, 7, 1500, cache_generation(100, 3)).expect("the ifindex fits");
+    fn cached_next_hop_expires_at_the_next_clock_tick_or_when_the_network_changes() {
+        let hop = CachedNextHop::new(MAC, 7, 1500, next_hop_cache_generation(100, 3))
+            .expect("the ifindex fits");
         assert_eq!(
-            hop.mac_if_valid(cache_generation(100, 3), 7, 1500),
+            hop.mac_if_valid(next_hop_cache_generation(100, 3), 7, 1500),
             Some(MAC)
         );
         assert_eq!(
-            hop.mac_if_valid(cache_generation(101, 3), 7, 40),
+            hop.mac_if_valid(next_hop_cache_generation(101, 3), 7, 40),
             None,
             "a tick later"
         );
         assert_eq!(
-            hop.mac_if_valid(cache_generation(100, 4), 7, 40),
+            hop.mac_if_valid(next_hop_cache_generation(100, 4), 7, 40),
             None,
             "after a change"
         );
         assert_eq!(
-            hop.mac_if_valid(cache_generation(100, 3), 7, 1501),
+            hop.mac_if_valid(next_hop_cache_generation(100, 3), 7, 1501),
             None,
             "too long"
         );
         assert_eq!(
-            hop.mac_if_valid(cache_generation(100, 3), 8, 40),
+            hop.mac_if_valid(next_hop_cache_generation(100, 3), 8, 40),
             None,
             "another interface"
         );
         assert_eq!(
-            CachedNextHop::default().mac_if_valid(cache_generation(0, 0), 0, 0),
+            CachedNextHop::default().mac_if_valid(next_hop_cache_generation(0, 0), 0, 0),
             None,
             "empty entry"
         );
@@ -178,11 +179,12 @@ mod tests {
     #[test]
     fn client_next_hop_matches_only_its_own_client_and_torn_entries_match_none() {
         let hop = |mac| {
-            CachedNextHop::new(mac, 7, 1500, cache_generation(100, 3)).expect("the ifindex fits")
+            CachedNextHop::new(mac, 7, 1500, next_hop_cache_generation(100, 3))
+                .expect("the ifindex fits")
         };
         let key = |client: Ipv4Addr| {
             let [vip, client] = [Ipv4Addr::new(192, 168, 56, 11), client].map(Addr::from);
-            client_route_key(
+            client_next_hop_cache_key(
                 &Tuple::new(vip, Port::new(80), client, Port::new(9), 6),
                 0,
                 7,
@@ -193,8 +195,9 @@ mod tests {
             ClientNextHop::new(first, hop(MAC)),
             ClientNextHop::new(second, hop(MAC + 1)),
         );
-        let lookup =
-            |entry: ClientNextHop, key| entry.mac_if_valid(key, cache_generation(100, 3), 7, 1500);
+        let lookup = |entry: ClientNextHop, key| {
+            entry.mac_if_valid(key, next_hop_cache_generation(100, 3), 7, 1500)
+        };
         assert_eq!(
             (lookup(first_entry, first), lookup(first_entry, second)),
             (Some(MAC), None)
@@ -204,7 +207,7 @@ mod tests {
         let [_, word1] = first_entry.next_hop.0;
         let mixed = [
             ClientNextHop {
-                checksum: second_entry.checksum,
+                torn_write_checksum: second_entry.torn_write_checksum,
                 ..first_entry
             },
             ClientNextHop {
@@ -219,10 +222,10 @@ mod tests {
 
     #[test]
     fn half_written_next_hop_entry_is_rejected() {
-        let old =
-            CachedNextHop::new(MAC, 7, 1500, cache_generation(100, 3)).expect("the ifindex fits");
+        let old = CachedNextHop::new(MAC, 7, 1500, next_hop_cache_generation(100, 3))
+            .expect("the ifindex fits");
         for (now, epoch) in [(101, 3), (100, 4), (160, 3), (99, 5)] {
-            let new = CachedNextHop::new(MAC + 1, 7, 1500, cache_generation(now, epoch))
+            let new = CachedNextHop::new(MAC + 1, 7, 1500, next_hop_cache_generation(now, epoch))
                 .expect("the ifindex fits");
             let mixed = [
                 CachedNextHop([old.0[0], new.0[1]]),
@@ -230,10 +233,13 @@ mod tests {
             ];
             for mixed in mixed {
                 assert_eq!(
-                    mixed.mac_if_valid(cache_generation(now, epoch), 7, 40),
+                    mixed.mac_if_valid(next_hop_cache_generation(now, epoch), 7, 40),
                     None
                 );
-                assert_eq!(mixed.mac_if_valid(cache_generation(100, 3), 7, 40), None);
+                assert_eq!(
+                    mixed.mac_if_valid(next_hop_cache_generation(100, 3), 7, 40),
+                    None
+                );
             }
         }
     }

@@ -11,9 +11,9 @@ use crate::bits::BitField;
 /// identifies the flow and detects a mix of two writes.
 #[repr(C, align(32))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OffloadEntry {
+pub struct StackBypassEntry {
     words: [u64; 3],
-    checksum: u64,
+    torn_write_checksum: u64,
 }
 
 /// The egress interface, MAC addresses and length with which the host's stack sent a packet.
@@ -32,59 +32,63 @@ pub struct EgressPath {
 
 /// The actions to take after observing a packet that the host's stack has sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OffloadUpdate {
-    /// The flow's new offload entry, or `None` if the stored entry stays unchanged.
-    pub new_entry: Option<OffloadEntry>,
-    /// Whether to ask the agent to approve offloading this flow.
-    pub request_approval: bool,
+pub struct StackBypassUpdate {
+    /// The new value of the flow's cached egress path entry, or `None` if the stored entry stays
+    /// unchanged.
+    pub new_entry: Option<StackBypassEntry>,
+    /// Whether to ask the userspace agent to let this flow bypass the host's network stack.
+    pub ask_agent_to_allow_bypass: bool,
 }
 
 /// Number of entries in the `OFFLOADS` map, which takes 2 MiB.
 pub const LEN: usize = 1 << 16;
 
-/// Number of packets within one tick (about a second) at which a flow is busy enough to ask the
-/// agent to offload it.
+/// Number of packets within one tick (about a second) at which the BPF program asks the agent to
+/// let a flow bypass the host's network stack.
 const BUSY_FLOW_PACKETS: u64 = 16;
 
-impl OffloadEntry {
-    const MAC: BitField = BitField::lowest(48);
+impl StackBypassEntry {
+    const MAC: BitField = BitField::from_low_bits(48);
     // Fields of word 0.
     const PACKET_LEN: BitField = Self::MAC.next_field(16);
     // Fields of word 1.
     const PACKET_COUNT: BitField = Self::MAC.next_field(15);
     const APPROVED: BitField = Self::PACKET_COUNT.next_field(1);
     // Fields of word 2.
-    const IFINDEX: BitField = BitField::lowest(32);
+    const IFINDEX: BitField = BitField::from_low_bits(32);
     const GENERATION: BitField = Self::IFINDEX.next_field(32);
 
     #[inline(always)]
     const fn new(key: u64, words: [u64; 3]) -> Self {
         let [a, b, c] = words;
         let checksum = key ^ a ^ b.rotate_left(21) ^ c.rotate_left(42);
-        Self { words, checksum }
+        Self {
+            words,
+            torn_write_checksum: checksum,
+        }
     }
 
-    /// Creates an entry that approves offloading for the flow with this `key`. The egress path is
-    /// learned from the flow's next packet.
-    pub const fn new_approved(key: u64) -> Self {
+    /// Creates an entry that allows the flow with this `key` to bypass the host's network stack.
+    /// The egress path is learned from the flow's next packet.
+    pub const fn new_with_bypass_allowed(key: u64) -> Self {
         Self::new(key, [0, Self::APPROVED.with_value(0, 1), 0])
     }
 
     /// Returns the entry's four words in the order in which the map stores them.
     pub const fn words(self) -> [u64; 4] {
         let [a, b, c] = self.words;
-        [a, b, c, self.checksum]
+        [a, b, c, self.torn_write_checksum]
     }
 
     /// Returns whether the entry is intact and belongs to the flow with this `key`.
     #[inline(always)]
     pub const fn belongs_to_flow(self, key: u64) -> bool {
-        Self::new(key, self.words).checksum == self.checksum
+        Self::new(key, self.words).torn_write_checksum == self.torn_write_checksum
     }
 
     /// Returns the egress path for a packet of `len` bytes in the flow `key`. Returns `None` unless
     /// the flow is approved and the stack has sent a packet at least as long in this `generation`
-    /// (see [`crate::next_hop::cache_generation`]).
+    /// (see [`crate::next_hop::next_hop_cache_generation`]).
     #[inline(always)]
     pub const fn egress_path_if_valid(
         self,
@@ -116,7 +120,7 @@ impl OffloadEntry {
         generation: u32,
         observed: &EgressPath,
         preapproved: bool,
-    ) -> OffloadUpdate {
+    ) -> StackBypassUpdate {
         let [a, b, c] = self.words;
         let is_same_flow = self.belongs_to_flow(key);
         let is_current = is_same_flow && Self::GENERATION.get(c) as u32 == generation;
@@ -130,9 +134,9 @@ impl OffloadEntry {
         if is_current && is_same_interface && approved && len <= longest
             || len > Self::PACKET_LEN.max_value()
         {
-            return OffloadUpdate {
+            return StackBypassUpdate {
                 new_entry: None,
-                request_approval: false,
+                ask_agent_to_allow_bypass: false,
             };
         }
         let count = if count < Self::PACKET_COUNT.max_value() {
@@ -147,9 +151,9 @@ impl OffloadEntry {
             Self::APPROVED.with_value(word1, approved as u64),
             Self::GENERATION.with_value(observed.ifindex as u64, generation as u64),
         ];
-        OffloadUpdate {
+        StackBypassUpdate {
             new_entry: Some(Self::new(key, words)),
-            request_approval: !approved && count == BUSY_FLOW_PACKETS,
+            ask_agent_to_allow_bypass: !approved && count == BUSY_FLOW_PACKETS,
         }
     }
 }
@@ -167,10 +171,10 @@ mod tests {
     };
 
     #[test]
-    fn learned_egress_path_applies_only_to_the_same_flow_and_tick_and_up_to_the_learned_length() {
-        let update = OffloadEntry::default().learn_egress_path(KEY, 9, &OBSERVED_PATH, true);
+    fn cached_egress_path_is_not_used_for_another_flow_a_later_clock_tick_or_a_longer_packet() {
+        let update = StackBypassEntry::default().learn_egress_path(KEY, 9, &OBSERVED_PATH, true);
         let entry = update.new_entry.expect("the first packet creates an entry");
-        assert!(!update.request_approval);
+        assert!(!update.ask_agent_to_allow_bypass);
         assert_eq!(
             entry.egress_path_if_valid(KEY, 9, 1500),
             Some(OBSERVED_PATH)
@@ -187,7 +191,7 @@ mod tests {
             "another flow"
         );
         assert_eq!(
-            OffloadEntry::default().egress_path_if_valid(0, 0, 0),
+            StackBypassEntry::default().egress_path_if_valid(0, 0, 0),
             None,
             "empty entry"
         );
@@ -207,31 +211,31 @@ mod tests {
     }
 
     #[test]
-    fn only_busy_flows_request_offload_approval_and_only_once() {
-        let mut entry = OffloadEntry::default();
+    fn only_high_rate_flows_ask_the_agent_to_bypass_the_host_stack_and_only_once() {
+        let mut entry = StackBypassEntry::default();
         let mut requests = 0;
         for generation in 0..40 {
             for _ in 0..BUSY_FLOW_PACKETS - 1 {
                 let update = entry.learn_egress_path(KEY, generation, &OBSERVED_PATH, false);
                 entry = update.new_entry.expect("the packet is counted");
-                requests += u32::from(update.request_approval);
+                requests += u32::from(update.ask_agent_to_allow_bypass);
             }
         }
         assert_eq!(requests, 0);
         assert!(
             entry
                 .learn_egress_path(KEY, 39, &OBSERVED_PATH, false)
-                .request_approval
+                .ask_agent_to_allow_bypass
         );
         assert_eq!(entry.egress_path_if_valid(KEY, 39, 40), None);
-        let approved = OffloadEntry::new_approved(KEY);
+        let approved = StackBypassEntry::new_with_bypass_allowed(KEY);
         assert_eq!(
             approved.egress_path_if_valid(KEY, 0, 0),
             None,
             "no egress path learned yet"
         );
         let next = approved.learn_egress_path(KEY, 40, &OBSERVED_PATH, false);
-        assert!(!next.request_approval);
+        assert!(!next.ask_agent_to_allow_bypass);
         let entry = next.new_entry.expect("the egress path is learned");
         assert_eq!(
             entry.egress_path_if_valid(KEY, 40, 1500),
@@ -246,13 +250,13 @@ mod tests {
     }
 
     #[test]
-    fn offload_entry_mixed_from_two_writes_matches_neither_flow() {
+    fn stack_bypass_entry_torn_by_two_concurrent_writes_matches_neither_flow() {
         let entry = |key, ifindex| {
             let observed = EgressPath {
                 ifindex,
                 ..OBSERVED_PATH
             };
-            let update = OffloadEntry::default().learn_egress_path(key, 9, &observed, true);
+            let update = StackBypassEntry::default().learn_egress_path(key, 9, &observed, true);
             update
                 .new_entry
                 .expect("the first packet creates an entry")
@@ -267,9 +271,9 @@ mod tests {
                     second[n]
                 }
             };
-            let mixed = OffloadEntry {
+            let mixed = StackBypassEntry {
                 words: [pick_word(0), pick_word(1), pick_word(2)],
-                checksum: pick_word(3),
+                torn_write_checksum: pick_word(3),
             };
             if mixed.words() != first && mixed.words() != second {
                 assert!(!mixed.belongs_to_flow(KEY) || mixed.words[..] == first[..3]);

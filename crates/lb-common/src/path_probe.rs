@@ -11,8 +11,9 @@ pub const LAST_PORT: u16 = 9;
 /// redirects such frames to the ingress of the same interface.
 pub const ETHER_TYPE: u16 = 0x88b5;
 
-/// Returns whether a client port is one of those reserved for path probes.
+/// Returns whether a client port is reserved for path probes, the synthetic client packets with
+/// which a node tests its own VIPs.
 #[inline(always)]
-pub const fn is_probe_port(port: Port) -> bool {
+pub const fn is_reserved_for_synthetic_probes(port: Port) -> bool {
     port.get().wrapping_sub(1) < LAST_PORT
 }

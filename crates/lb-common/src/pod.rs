@@ -1,9 +1,10 @@
 //! Marks the map types as plain old data for aya.
 
 use crate::{
-    Addr, AddressRoles, Affinity, ArpNdpCounters, Backend, CachedNextHop, Claim, Device, Frontend,
-    FrontendValue, HostFlow, NodePortState, PodIpConnection, ServiceClient, Slot, SlotTable,
-    SocketKey, SocketTranslation, StatelessRevNat, Stats, Trace, Tuple, VerdictCount,
+    Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedNextHop, Device,
+    DirectToPodConnection, DryRunTrace, Frontend, FrontendMapValue, HostStackConnection,
+    NodePortState, ServiceClient, SessionAffinityEntry, Slot, SlotTable, SocketKey,
+    SocketTranslation, StatelessRevNat, TrafficCounters, Tuple, VerdictCount,
 };
 
 macro_rules! pod {
@@ -20,25 +21,25 @@ macro_rules! pod {
 pod!(
     Addr,
     AddressRoles,
-    Affinity,
+    SessionAffinityEntry,
     Backend,
-    Claim,
+    ArpNdpResponderKey,
     ArpNdpCounters,
     ServiceClient,
     Device,
-    PodIpConnection,
-    FrontendValue,
+    DirectToPodConnection,
+    FrontendMapValue,
     Frontend,
     CachedNextHop,
-    HostFlow,
+    HostStackConnection,
     NodePortState,
     SocketTranslation,
     StatelessRevNat,
     Slot,
     SlotTable,
     SocketKey,
-    Stats,
-    Trace,
+    TrafficCounters,
+    DryRunTrace,
     Tuple,
     VerdictCount,
 );

@@ -7,18 +7,18 @@ use crate::{
 };
 
 /// State of a TCP connection to a local backend's own IP address, derived from the client's packets
-/// only. It is the value of the `DIRECT` map (key: the reply's [`crate::Tuple`]), 8 bytes.
+/// only. It is the value of the `POD_IP_FLOWS` map (key: the reply's [`crate::Tuple`]), 8 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PodIpConnection {
+pub struct DirectToPodConnection {
     /// The last clock tick (about a second) in which the entry is valid, as in [`crate::Flow`].
-    pub expires: u32,
+    pub expires_at_tick: u32,
     /// The connection's TCP state.
     pub state: FlowState,
     pad: [u8; 3],
 }
 
-impl PodIpConnection {
+impl DirectToPodConnection {
     /// Returns the updated entry after the client has sent a packet with `tcp_flags` in tick `now`.
     #[inline(always)]
     #[must_use]
@@ -31,14 +31,14 @@ impl PodIpConnection {
         } else {
             self.state
         };
-        let state = before.after_client_packet_one_way(tcp_flags);
+        let state = before.after_client_packet_replies_unseen(tcp_flags);
         let timeout = if state.is_closing() && !state.is_reset() {
             HALF_CLOSED_TIMEOUT
         } else {
-            state.timeout(true)
+            state.idle_timeout_ticks(true)
         };
         Self {
-            expires: now.wrapping_add(timeout),
+            expires_at_tick: now.wrapping_add(timeout),
             state,
             pad: [0; 3],
         }
@@ -47,13 +47,13 @@ impl PodIpConnection {
     /// Returns whether expiry and state are both equal, in which case the map need not be updated.
     #[inline(always)]
     pub const fn has_same_state_and_expiry(self, other: Self) -> bool {
-        self.expires == other.expires && self.state.0 == other.state.0
+        self.expires_at_tick == other.expires_at_tick && self.state.0 == other.state.0
     }
 
     /// Returns whether, at tick `now`, the connection has been idle for longer than the timeout of
     /// its state.
     pub const fn is_expired(&self, now: u32) -> bool {
-        has_expired(self.expires, now)
+        has_expired(self.expires_at_tick, now)
     }
 }
 
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn closed_connection_expires_early_and_a_syn_starts_a_new_one() {
-        let open = PodIpConnection::default().after_client_packet(tcp_flag::SYN, 100);
+        let open = DirectToPodConnection::default().after_client_packet(tcp_flag::SYN, 100);
         assert!(!open.is_expired(160) && open.is_expired(161));
         let open = open.after_client_packet(tcp_flag::ACK, 100);
         assert!(!open.is_expired(100 + 86_400));
@@ -75,7 +75,7 @@ mod tests {
         let reopened = closing.after_client_packet(tcp_flag::SYN, 210);
         assert_eq!(
             reopened,
-            PodIpConnection::default().after_client_packet(tcp_flag::SYN, 210)
+            DirectToPodConnection::default().after_client_packet(tcp_flag::SYN, 210)
         );
         let reset = open.after_client_packet(tcp_flag::RST, 200);
         assert!(reset.is_expired(211));

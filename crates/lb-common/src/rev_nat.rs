@@ -4,8 +4,8 @@
 use crate::{Addr, BackendId, Port};
 
 /// The frontend that becomes the source of a local backend's replies when they have no flow entry.
-/// It is the value of the `PRIMARIES` map, 28 bytes. The key is the backend's address, port and
-/// protocol, laid out as a [`crate::Frontend`].
+/// It is the value of the `STATELESS_REV_NAT` map, 28 bytes. The key is the backend's address, port
+/// and protocol, laid out as a [`crate::Frontend`].
 ///
 /// A backend has at most one such frontend. Flows that reach it through other frontends need flow
 /// entries.
@@ -20,7 +20,7 @@ pub struct StatelessRevNat {
     /// The id of the local backend that sends the replies.
     pub backend: BackendId,
     /// Index of the frontend's service, used to update the service's counters.
-    pub service: u32,
+    pub service_index: u32,
 }
 
 impl StatelessRevNat {
@@ -32,7 +32,7 @@ impl StatelessRevNat {
             port: Port::from_network_order(0),
             pad: 0,
             backend,
-            service: 0,
+            service_index: 0,
         }
     }
 
@@ -43,7 +43,7 @@ impl StatelessRevNat {
         Self {
             addr,
             port,
-            service,
+            service_index: service,
             ..self
         }
     }

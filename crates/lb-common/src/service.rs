@@ -3,10 +3,10 @@
 use crate::{Addr, BackendId, Port, bits::BitField, config::MAX_SERVICES};
 
 /// The address, port and protocol that clients connect to: the key of the `FRONTENDS` and
-/// `INTERNAL` maps, 20 bytes.
+/// `SOCKET_FRONTENDS` maps, 20 bytes.
 ///
-/// `FRONTENDS` serves incoming packets and holds a [`FrontendValue`]. `INTERNAL` serves the node's
-/// own sockets and holds only the service's index.
+/// `FRONTENDS` serves incoming packets and holds a [`FrontendMapValue`]. `SOCKET_FRONTENDS` serves
+/// the node's own sockets and holds only the service's index.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Frontend {
@@ -36,22 +36,23 @@ impl Frontend {
 /// `SERVICES` map. The index does not change while the frontend exists.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct FrontendValue(pub u32);
+pub struct FrontendMapValue(pub u32);
 
-impl FrontendValue {
-    const SERVICE: BitField = BitField::lowest(29);
+impl FrontendMapValue {
+    const SERVICE: BitField = BitField::from_low_bits(29);
     /// Flag: the frontend's address is also the source address of SNAT flows or of the host's own
     /// connections.
     const RECEIVES_REPLIES: BitField = Self::SERVICE.next_field(1);
     /// Flag: every flow to this frontend needs a flow entry, because stateless reverse NAT does not
     /// map replies to this frontend.
     const NEEDS_FLOW_ENTRIES: BitField = Self::RECEIVES_REPLIES.next_field(1);
-    /// Flag: only clients within the service's source ranges (map `SOURCES`) may use this frontend.
+    /// Flag: only clients within the service's source ranges (map `SOURCE_RANGES`) may use this
+    /// frontend.
     const HAS_SOURCE_RANGES: BitField = Self::NEEDS_FLOW_ENTRIES.next_field(1);
 
     /// Placeholder for flows that go to a backend's own IP address instead of a frontend. They
     /// always have flow entries and are not counted for any service.
-    pub const NONE: Self = Self(Self::SERVICE.max_value() as u32).with_flow_entries(true);
+    pub const NONE: Self = Self(Self::SERVICE.max_value() as u32).with_needs_flow_entries(true);
 
     /// Creates the value for a frontend of the service with index `service`.
     #[inline(always)]
@@ -68,13 +69,13 @@ impl FrontendValue {
     /// flow entry.
     #[inline(always)]
     #[must_use]
-    pub const fn with_flow_entries(self, needed: bool) -> Self {
+    pub const fn with_needs_flow_entries(self, needed: bool) -> Self {
         self.with_flag(Self::NEEDS_FLOW_ENTRIES, needed)
     }
 
     /// Returns the index of the frontend's service.
     #[inline(always)]
-    pub const fn service(self) -> u32 {
+    pub const fn service_index(self) -> u32 {
         Self::SERVICE.get(self.0 as u64) as u32
     }
 
@@ -88,14 +89,14 @@ impl FrontendValue {
     /// replies, either to a SNAT flow or to one of the host's own connections.
     #[inline(always)]
     #[must_use]
-    pub const fn with_receives_replies(self, receives_replies: bool) -> Self {
+    pub const fn with_receives_snat_or_host_replies(self, receives_replies: bool) -> Self {
         self.with_flag(Self::RECEIVES_REPLIES, receives_replies)
     }
 
     /// Returns whether the frontend has no source ranges and receives no replies, so that packets
     /// to it can go to the service without further checks.
     #[inline(always)]
-    pub const fn needs_no_extra_checks(self) -> bool {
+    pub const fn skips_source_range_and_reply_checks(self) -> bool {
         !self.has_source_ranges() && !Self::RECEIVES_REPLIES.is_nonzero(self.0 as u64)
     }
 
@@ -107,20 +108,20 @@ impl FrontendValue {
 }
 
 /// A service index and a client address, 20 bytes. It is the key of the `AFFINITY` map. It is also
-/// the key data of the LPM trie `SOURCES`, where a prefix covers the 32 bits of the service index
-/// followed by the client network.
+/// the key data of the LPM trie `SOURCE_RANGES`, where a prefix covers the 32 bits of the service
+/// index followed by the client network.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceClient {
     /// The service's index.
-    pub service: u32,
+    pub service_index: u32,
     /// The client's address.
     pub addr: Addr,
 }
 
 impl ServiceClient {
-    /// Prefix length of a key in the source range trie (`SOURCES`) that matches exactly one client
-    /// of one service.
+    /// Prefix length of a key in the source range trie (`SOURCE_RANGES`) that matches exactly one
+    /// client of one service.
     pub const FULL_PREFIX_LEN: u32 = 32 + 128;
     /// Number of key bits that precede an IPv4 prefix in the source range trie: the service index
     /// and the IPv4-mapped prefix.
@@ -133,10 +134,10 @@ impl ServiceClient {
 /// of the `AFFINITY` map, one word.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Affinity(pub u64);
+pub struct SessionAffinityEntry(pub u64);
 
-impl Affinity {
-    const BACKEND: BitField = BitField::lowest(32);
+impl SessionAffinityEntry {
+    const BACKEND: BitField = BitField::from_low_bits(32);
     /// The last tick in which the affinity is valid, see [`crate::flow::ns_to_ticks`].
     const EXPIRES: BitField = Self::BACKEND.next_field(32);
 
@@ -163,7 +164,7 @@ impl Affinity {
 /// (key: [`Addr`]).
 ///
 /// Unrelated host traffic causes a lookup in this map only on a false positive of the address
-/// filter (map `FILTER`).
+/// filter (map `ADDRESS_FILTER`).
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AddressRoles(pub u32);
@@ -262,19 +263,19 @@ impl core::fmt::Display for Algorithm {
 /// has forwarded here by DSR. That table contains only local backends. All other packets use the
 /// table at index `service`.
 #[inline(always)]
-pub const fn dsr_table_index(service: u32) -> u32 {
+pub const fn dsr_lookup_table_index(service: u32) -> u32 {
     service + MAX_SERVICES as u32
 }
 
 /// Returns the index in the `SERVICES` map of a service's previous Maglev table. That table is kept
 /// while stateless flows that started under it may still exist.
 #[inline(always)]
-pub const fn previous_table_index(service: u32) -> u32 {
+pub const fn previous_maglev_table_index(service: u32) -> u32 {
     service + 2 * MAX_SERVICES as u32
 }
 
 /// Describes a service's backend lookup table: its range in the `SLOTS` map and its algorithm. It
-/// is an entry of the `SERVICES` map (index: the service's index, or its [`dsr_table_index`]).
+/// is an entry of the `SERVICES` map (index: the service's index, or its [`dsr_lookup_table_index`]).
 ///
 /// The descriptor is one word, so a single store switches a service to another table atomically. A
 /// length of zero means that no backend is usable.
@@ -283,13 +284,15 @@ pub const fn previous_table_index(service: u32) -> u32 {
 pub struct SlotTable(pub u64);
 
 impl SlotTable {
-    const OFFSET: BitField = BitField::lowest(32);
+    const OFFSET: BitField = BitField::from_low_bits(32);
     const LEN: BitField = Self::OFFSET.next_field(24);
-    /// The lowest bit of the algorithm's discriminant, see [`Algorithm::is_hash_based`].
+    /// Flag: the service's load-balancing algorithm picks the backend by hashing the packet. It is
+    /// the lowest bit of the [`Algorithm`] discriminant.
     const HASH_BASED: BitField = Self::LEN.next_field(1);
     /// Flag: the service has session affinity (map `AFFINITY`).
     const AFFINITY: BitField = Self::HASH_BASED.next_field(1);
-    /// The remaining bits of the algorithm's discriminant.
+    /// The bits of the service's [`Algorithm`] discriminant other than the lowest, which is stored
+    /// in `HASH_BASED`.
     const ALGORITHM: BitField = Self::AFFINITY.next_field(6);
 
     /// The maximum number of slots in one table.
@@ -322,7 +325,7 @@ impl SlotTable {
 
     /// Returns the index of the table's first slot in the `SLOTS` map.
     #[inline(always)]
-    pub const fn offset(self) -> u32 {
+    pub const fn first_slot_index(self) -> u32 {
         Self::OFFSET.get(self.0) as u32
     }
 
@@ -351,7 +354,7 @@ impl SlotTable {
     /// may not forward to them.
     #[inline(always)]
     pub const fn has_only_remote_backends(self) -> bool {
-        self.is_empty() && self.offset() != 0
+        self.is_empty() && self.first_slot_index() != 0
     }
 
     /// Returns whether the slot is computed from a hash of each packet, see
@@ -380,7 +383,7 @@ impl core::fmt::Debug for SlotTable {
             f,
             "{}[{}..+{}]",
             self.algorithm(),
-            self.offset(),
+            self.first_slot_index(),
             self.len()
         )
     }
@@ -391,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slot_table_fields_round_trip_for_every_algorithm() {
+    fn packed_lookup_table_descriptor_round_trips_for_every_balancing_algorithm() {
         for (number, algorithm) in Algorithm::ALL.into_iter().enumerate() {
             assert_eq!(
                 (algorithm as usize, Algorithm::from_name(algorithm.name())),
@@ -401,7 +404,7 @@ mod tests {
                 let table =
                     SlotTable::new(u32::MAX, SlotTable::MAX_LEN, algorithm).with_affinity(affinity);
                 assert_eq!(
-                    (table.offset(), table.len()),
+                    (table.first_slot_index(), table.len()),
                     (u32::MAX, SlotTable::MAX_LEN)
                 );
                 assert_eq!(
@@ -417,25 +420,27 @@ mod tests {
     }
 
     #[test]
-    fn frontend_value_fields_round_trip() {
-        let entry = FrontendValue::new(MAX_SERVICES as u32, true);
+    fn service_index_and_flags_round_trip_through_the_packed_frontend_map_value() {
+        let entry = FrontendMapValue::new(MAX_SERVICES as u32, true);
         assert_eq!(
             (
-                entry.service(),
+                entry.service_index(),
                 entry.has_source_ranges(),
                 entry.needs_flow_entries()
             ),
             (MAX_SERVICES as u32, true, false)
         );
-        let entry = entry.with_flow_entries(true).with_receives_replies(true);
+        let entry = entry
+            .with_needs_flow_entries(true)
+            .with_receives_snat_or_host_replies(true);
         assert_eq!(entry.0, 7 << 29 | MAX_SERVICES as u32);
         assert!(
-            !FrontendValue::new(1, false)
-                .with_receives_replies(true)
-                .needs_no_extra_checks()
-                && FrontendValue::new(1, false)
-                    .with_flow_entries(true)
-                    .needs_no_extra_checks()
+            !FrontendMapValue::new(1, false)
+                .with_receives_snat_or_host_replies(true)
+                .skips_source_range_and_reply_checks()
+                && FrontendMapValue::new(1, false)
+                    .with_needs_flow_entries(true)
+                    .skips_source_range_and_reply_checks()
         );
     }
 }

@@ -21,14 +21,14 @@ pub struct Slot(pub u64);
 
 impl Slot {
     /// The current backend, which receives new flows.
-    const CURRENT: BitField = BitField::lowest(30);
+    const CURRENT: BitField = BitField::from_low_bits(30);
     /// An unused bit. It is always 0, so that the two 32-bit halves of a stateless slot are equal.
     const SPARE: BitField = Self::CURRENT.next_field(1);
-    /// Flag: the drain window has ended, but flow entries for the slot's earlier backends may
-    /// remain.
+    /// Flag: the draining period after the slot's last backend change has ended, but flow table
+    /// entries that point to its earlier backends may remain.
     const STALE_ENTRIES: BitField = Self::SPARE.next_field(1);
-    /// The backend of flows that started before the slot changed. `BackendId::NONE` means that the
-    /// service had a different table then.
+    /// The backend of flows that started before this slot was reassigned. `BackendId::NONE` means
+    /// that the service used a different lookup table then.
     const PREVIOUS: BitField = Self::STALE_ENTRIES.next_field(30);
     /// Flag: a VIP of the service has moved here from another node, so flows without an entry may
     /// have started on that node.
@@ -53,9 +53,9 @@ impl Slot {
     /// Returns a copy with the flag set or cleared that gives every flow of the slot a flow entry.
     #[inline(always)]
     #[must_use]
-    pub const fn with_always_tracked(self, always_tracked: bool) -> Self {
+    pub const fn with_conntrack_for_all_flows(self, always_tracked: bool) -> Self {
         let slot = if always_tracked {
-            self.without_stale_entries()
+            self.without_old_backend_flows()
         } else {
             self
         };
@@ -66,8 +66,8 @@ impl Slot {
     /// always-tracked slot needs no such flag and is returned unchanged.
     #[inline(always)]
     #[must_use]
-    pub const fn with_stale_entries(self) -> Self {
-        if self.is_always_tracked() {
+    pub const fn with_old_backend_flows(self) -> Self {
+        if self.has_always_track_flag() {
             self
         } else {
             Self(Self::STALE_ENTRIES.with_value(self.0, 1))
@@ -75,19 +75,19 @@ impl Slot {
     }
 
     #[inline(always)]
-    const fn is_always_tracked(self) -> bool {
+    const fn has_always_track_flag(self) -> bool {
         Self::ALWAYS_TRACKED.is_nonzero(self.0)
     }
 
     /// Returns the backend that receives the slot's new flows.
     #[inline(always)]
-    pub const fn current(self) -> BackendId {
+    pub const fn current_backend(self) -> BackendId {
         BackendId(Self::CURRENT.get(self.0) as u32)
     }
 
     /// Returns the backend of the slot's existing flows that have no flow entry.
     #[inline(always)]
-    pub const fn previous(self) -> BackendId {
+    pub const fn previous_backend(self) -> BackendId {
         BackendId(Self::PREVIOUS.get(self.0) as u32)
     }
 
@@ -100,38 +100,40 @@ impl Slot {
         self.0 as u32 == (self.0 >> 32) as u32
     }
 
-    /// Returns whether flows of this slot must be given flow entries, because the slot is always
-    /// tracked or is in its drain window.
+    /// Returns whether flows that hash to this slot must get flow table entries, either permanently
+    /// or because the slot is still draining after a change.
     #[inline(always)]
     pub const fn creates_flow_entries(self) -> bool {
-        self.is_always_tracked() || self.is_draining()
+        self.has_always_track_flag() || self.is_draining_after_change()
     }
 
     /// Returns whether every flow of this slot has a flow entry, so that a connection without one
     /// cannot have started on this node.
     #[inline(always)]
     pub const fn tracks_all_flows(self) -> bool {
-        self.is_always_tracked() || self.current().is_none()
+        self.has_always_track_flag() || self.current_backend().is_none()
     }
 
-    /// Returns whether the slot is in its drain window, after a backend change or a VIP takeover.
+    /// Returns whether the slot is in its drain window: the period after its backend changed or its
+    /// VIP moved to this node, during which existing flows keep their old destination.
     #[inline(always)]
-    pub const fn is_draining(self) -> bool {
-        self.current().0 != self.previous().0 || self.is_taken_over()
+    pub const fn is_draining_after_change(self) -> bool {
+        self.current_backend().0 != self.previous_backend().0
+            || self.may_have_flows_on_previous_vip_owner()
     }
 
     /// Returns whether flows without an entry may have started on the VIP's previous owner. Their
     /// packets are forwarded to that node first. If it does not know them either, they started on
     /// this node.
     #[inline(always)]
-    pub const fn is_taken_over(self) -> bool {
+    pub const fn may_have_flows_on_previous_vip_owner(self) -> bool {
         Self::TAKEN_OVER.is_nonzero(self.0)
     }
 
-    /// Returns a copy flagged as taken over, for use when a VIP of the service moves here from
-    /// another node.
+    /// Returns a copy with the flag which says that a VIP of the service has just moved here from
+    /// another node, where existing flows may have started.
     #[must_use]
-    pub const fn with_takeover(self) -> Self {
+    pub const fn with_vip_takeover_flag(self) -> Self {
         Self(Self::TAKEN_OVER.with_value(self.0, 1))
     }
 
@@ -142,81 +144,83 @@ impl Slot {
     /// the first change in this drain window. If the slot was always tracked, no such flows exist.
     #[must_use]
     pub const fn transition_to(self, desired: Self) -> Self {
-        let (old, new) = (self.current(), desired.current());
-        let always_tracked = desired.is_always_tracked();
-        let has_stateless_flows = !self.is_always_tracked() || self.is_draining();
+        let (old, new) = (self.current_backend(), desired.current_backend());
+        let always_tracked = desired.has_always_track_flag();
+        let has_stateless_flows = !self.has_always_track_flag() || self.is_draining_after_change();
         let previous = if has_stateless_flows {
-            self.previous()
+            self.previous_backend()
         } else {
             new
         };
-        let mut next = Self::new(new, previous).with_always_tracked(always_tracked);
-        next.0 = Self::TAKEN_OVER.with_value(next.0, self.is_taken_over() as u64);
+        let mut next = Self::new(new, previous).with_conntrack_for_all_flows(always_tracked);
+        next.0 =
+            Self::TAKEN_OVER.with_value(next.0, self.may_have_flows_on_previous_vip_owner() as u64);
         if old.0 != new.0 {
             // The slot may have changed back to its previous backend, but flows that started in
             // between still have entries.
-            return if next.is_draining() {
+            return if next.is_draining_after_change() {
                 next
             } else {
-                next.with_stale_entries()
+                next.with_old_backend_flows()
             };
         }
-        let may_have_entries = self.has_stale_entries() || self.is_always_tracked();
-        if may_have_entries && !next.is_draining() {
-            next.with_stale_entries()
+        let may_have_entries = self.may_have_old_backend_flows() || self.has_always_track_flag();
+        if may_have_entries && !next.is_draining_after_change() {
+            next.with_old_backend_flows()
         } else {
             next
         }
     }
 
-    /// Returns the slot's value after its drain window has ended: the previous backend is
-    /// forgotten, but flow entries for it may remain.
+    /// Returns the slot's value once the draining period after a backend change has ended: the
+    /// previous backend is forgotten, but flow table entries for it may remain.
     #[must_use]
-    pub const fn after_drain_window(self) -> Self {
-        if !self.is_draining() {
+    pub const fn after_drain_timeout(self) -> Self {
+        if !self.is_draining_after_change() {
             return self;
         }
-        let always_tracked = self.is_always_tracked();
-        Self::stateless(self.current())
-            .with_always_tracked(always_tracked)
-            .with_stale_entries()
+        let always_tracked = self.has_always_track_flag();
+        Self::stateless(self.current_backend())
+            .with_conntrack_for_all_flows(always_tracked)
+            .with_old_backend_flows()
     }
 
-    /// Returns the slot without its drain state: only the current backend and the always-tracked
-    /// flag, as the compiler requested them.
+    /// Returns the slot reduced to its configured state: the current backend and the flag that
+    /// tracks every flow. The previous backend and the flags left by earlier changes are dropped.
     #[must_use]
     pub const fn without_drain_state(self) -> Self {
-        Self::stateless(self.current()).with_always_tracked(self.is_always_tracked())
+        Self::stateless(self.current_backend())
+            .with_conntrack_for_all_flows(self.has_always_track_flag())
     }
 
     /// Returns whether flow entries for the slot's earlier backends may remain, so that packets
     /// still need a flow table lookup. A sweep that finds no such entries clears this flag.
     #[inline(always)]
-    pub const fn has_stale_entries(self) -> bool {
+    pub const fn may_have_old_backend_flows(self) -> bool {
         Self::STALE_ENTRIES.is_nonzero(self.0)
     }
 
-    /// Returns a copy without the stale-entries flag, for use once no flow entry points to an
-    /// earlier backend.
+    /// Returns a copy without the flag which says that flow table entries may still point to the
+    /// slot's earlier backends. Use it once no such entry remains.
     #[must_use]
-    pub const fn without_stale_entries(self) -> Self {
+    pub const fn without_old_backend_flows(self) -> Self {
         Self(Self::STALE_ENTRIES.with_value(self.0, 0))
     }
 }
 
 impl core::fmt::Debug for Slot {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        write!(f, "{:?}", self.current())?;
-        if self.is_draining() {
-            write!(f, "<{:?}", self.previous())?;
+        write!(f, "{:?}", self.current_backend())?;
+        if self.is_draining_after_change() {
+            write!(f, "<{:?}", self.previous_backend())?;
         }
-        if self.has_stale_entries() {
+        if self.may_have_old_backend_flows() {
             f.write_str("?")?;
         }
-        if self.is_taken_over() {
+        if self.may_have_flows_on_previous_vip_owner() {
             f.write_str("^")?;
         }
-        if self.is_always_tracked() {
+        if self.has_always_track_flag() {
             f.write_str("!")?;
         }
         Ok(())
@@ -232,34 +236,44 @@ mod tests {
     const C: BackendId = BackendId::new((1 << BackendId::INDEX_BITS) - 1, 0);
 
     #[test]
-    fn changed_slot_keeps_its_previous_backend_until_the_drain_window_ends() {
+    fn reassigned_maglev_slot_remembers_its_old_backend_until_connection_draining_ends() {
         let slot = Slot::stateless(A);
         assert!(slot.is_stateless() && !slot.creates_flow_entries());
         let slot = slot.transition_to(Slot::stateless(B));
-        assert_eq!((slot.current(), slot.previous()), (B, A));
+        assert_eq!((slot.current_backend(), slot.previous_backend()), (B, A));
         assert!(!slot.is_stateless() && slot.creates_flow_entries());
         let changed_twice = slot.transition_to(Slot::stateless(C));
         assert_eq!(
-            (changed_twice.current(), changed_twice.previous()),
+            (
+                changed_twice.current_backend(),
+                changed_twice.previous_backend()
+            ),
             (C, A),
             "keeps the backend from before the first change"
         );
-        let drained = changed_twice.after_drain_window();
-        assert_eq!((drained.current(), drained.previous()), (C, C));
+        let drained = changed_twice.after_drain_timeout();
+        assert_eq!(
+            (drained.current_backend(), drained.previous_backend()),
+            (C, C)
+        );
         assert!(
             !drained.is_stateless()
                 && !drained.creates_flow_entries()
-                && drained.has_stale_entries()
+                && drained.may_have_old_backend_flows()
         );
-        assert_eq!(drained.without_stale_entries(), Slot::stateless(C));
+        assert_eq!(drained.without_old_backend_flows(), Slot::stateless(C));
     }
 
     #[test]
-    fn slot_changed_back_to_its_old_backend_is_flagged_with_stale_entries() {
+    fn maglev_slot_reassigned_back_to_its_old_backend_still_needs_flow_table_lookups() {
         let between = Slot::stateless(A).transition_to(Slot::stateless(B));
         let back = between.transition_to(Slot::stateless(A));
-        assert_eq!((back.current(), back.previous()), (A, A));
-        assert!(!back.is_stateless() && back.has_stale_entries() && !back.creates_flow_entries());
+        assert_eq!((back.current_backend(), back.previous_backend()), (A, A));
+        assert!(
+            !back.is_stateless()
+                && back.may_have_old_backend_flows()
+                && !back.creates_flow_entries()
+        );
         assert_eq!(
             back.transition_to(Slot::stateless(A)),
             back,
@@ -268,54 +282,63 @@ mod tests {
     }
 
     #[test]
-    fn slot_that_stops_tracking_all_flows_is_flagged_with_stale_entries() {
-        let always_tracked = Slot::stateless(A).with_always_tracked(true);
+    fn maglev_slot_that_stops_tracking_new_flows_still_looks_up_the_tracked_ones() {
+        let always_tracked = Slot::stateless(A).with_conntrack_for_all_flows(true);
         assert!(!always_tracked.is_stateless() && always_tracked.creates_flow_entries());
         let slot = always_tracked.transition_to(Slot::stateless(A));
-        assert!(slot.has_stale_entries() && !slot.creates_flow_entries());
+        assert!(slot.may_have_old_backend_flows() && !slot.creates_flow_entries());
         assert_eq!(slot.transition_to(always_tracked), always_tracked);
         let slot = always_tracked.transition_to(Slot::stateless(B));
         assert_eq!(
             slot,
-            Slot::stateless(B).with_stale_entries(),
+            Slot::stateless(B).with_old_backend_flows(),
             "no stateless flows exist"
         );
-        let slot = always_tracked.transition_to(Slot::stateless(B).with_always_tracked(true));
+        let slot =
+            always_tracked.transition_to(Slot::stateless(B).with_conntrack_for_all_flows(true));
         assert_eq!(
-            slot.after_drain_window(),
-            Slot::stateless(B).with_always_tracked(true)
+            slot.after_drain_timeout(),
+            Slot::stateless(B).with_conntrack_for_all_flows(true)
         );
     }
 
     #[test]
-    fn takeover_flag_lasts_until_the_drain_window_ends() {
-        let slot = Slot::stateless(A).with_takeover();
-        assert!(slot.is_taken_over() && slot.is_draining() && slot.creates_flow_entries());
+    fn maglev_slot_remembers_that_its_vip_moved_here_until_connection_draining_ends() {
+        let slot = Slot::stateless(A).with_vip_takeover_flag();
+        assert!(
+            slot.may_have_flows_on_previous_vip_owner()
+                && slot.is_draining_after_change()
+                && slot.creates_flow_entries()
+        );
         assert!(!slot.is_stateless());
-        assert_eq!(slot.with_takeover(), slot);
+        assert_eq!(slot.with_vip_takeover_flag(), slot);
         let slot = slot.transition_to(Slot::stateless(B));
-        assert!(slot.is_taken_over(), "{slot:?}");
+        assert!(slot.may_have_flows_on_previous_vip_owner(), "{slot:?}");
         // Flows that the previous owner does not know either started here, on the previous backend.
-        assert_eq!((slot.current(), slot.previous()), (B, A));
-        let drained = slot.after_drain_window();
+        assert_eq!((slot.current_backend(), slot.previous_backend()), (B, A));
+        let drained = slot.after_drain_timeout();
         assert!(
-            !drained.is_taken_over() && drained.has_stale_entries(),
+            !drained.may_have_flows_on_previous_vip_owner() && drained.may_have_old_backend_flows(),
             "{drained:?}"
         );
-        let drained = Slot::stateless(A).with_takeover().after_drain_window();
+        let drained = Slot::stateless(A)
+            .with_vip_takeover_flag()
+            .after_drain_timeout();
         assert!(
-            drained.has_stale_entries() && !drained.is_draining(),
+            drained.may_have_old_backend_flows() && !drained.is_draining_after_change(),
             "{drained:?}"
         );
-        let always_tracked = Slot::stateless(A).with_always_tracked(true);
+        let always_tracked = Slot::stateless(A).with_conntrack_for_all_flows(true);
         assert_eq!(
-            always_tracked.with_takeover().after_drain_window(),
+            always_tracked
+                .with_vip_takeover_flag()
+                .after_drain_timeout(),
             always_tracked
         );
     }
 
     #[test]
-    fn slot_transitions_are_idempotent() {
+    fn assigning_the_same_backend_to_a_maglev_slot_twice_changes_nothing() {
         let slots = [
             Slot::stateless(A),
             Slot::new(A, B),
@@ -324,8 +347,8 @@ mod tests {
         for slot in slots.map(|slot| slot.transition_to(Slot::stateless(A))) {
             assert_eq!(slot.transition_to(Slot::stateless(A)), slot);
             assert_eq!(
-                slot.after_drain_window().after_drain_window(),
-                slot.after_drain_window()
+                slot.after_drain_timeout().after_drain_timeout(),
+                slot.after_drain_timeout()
             );
         }
     }

@@ -6,7 +6,7 @@ use crate::{Addr, BackendId, Port, addr::Family};
 /// Returns the address that a UDP socket is connected to while its service has no backend. It is a
 /// closed loopback port, so the kernel rejects each datagram, which matches kube-proxy's behaviour.
 #[inline(always)]
-pub const fn no_backend_destination(family: Family) -> (Addr, Port) {
+pub const fn closed_loopback_addr_and_port(family: Family) -> (Addr, Port) {
     (Addr::loopback(family), Port::new(1))
 }
 

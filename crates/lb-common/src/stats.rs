@@ -5,26 +5,32 @@
 /// link-layer header.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
+pub struct TrafficCounters {
     /// Packets from clients.
-    pub packets_in: u64,
+    pub packets_from_clients: u64,
     /// Bytes from clients.
-    pub bytes_in: u64,
+    pub bytes_from_clients: u64,
     /// Packets to clients.
-    pub packets_out: u64,
+    pub packets_to_clients: u64,
     /// Bytes to clients.
-    pub bytes_out: u64,
+    pub bytes_to_clients: u64,
     /// Number of new flows.
-    pub flows: u64,
+    pub flows_started: u64,
 }
 
-impl core::ops::AddAssign for Stats {
+impl core::ops::AddAssign for TrafficCounters {
     fn add_assign(&mut self, other: Self) {
-        self.packets_in = self.packets_in.wrapping_add(other.packets_in);
-        self.bytes_in = self.bytes_in.wrapping_add(other.bytes_in);
-        self.packets_out = self.packets_out.wrapping_add(other.packets_out);
-        self.bytes_out = self.bytes_out.wrapping_add(other.bytes_out);
-        self.flows = self.flows.wrapping_add(other.flows);
+        self.packets_from_clients = self
+            .packets_from_clients
+            .wrapping_add(other.packets_from_clients);
+        self.bytes_from_clients = self
+            .bytes_from_clients
+            .wrapping_add(other.bytes_from_clients);
+        self.packets_to_clients = self
+            .packets_to_clients
+            .wrapping_add(other.packets_to_clients);
+        self.bytes_to_clients = self.bytes_to_clients.wrapping_add(other.bytes_to_clients);
+        self.flows_started = self.flows_started.wrapping_add(other.flows_started);
     }
 }
 

@@ -6,23 +6,23 @@ use crate::{BackendId, Tuple};
 /// 144 bytes. Only the dry-run program writes it.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Trace {
+pub struct DryRunTrace {
     /// The packet's tuple on arrival.
-    pub original: Tuple,
+    pub tuple_before_nat: Tuple,
     /// The packet's tuple after NAT. All zeros if the packet would not be rewritten.
-    pub translated: Tuple,
+    pub tuple_after_nat: Tuple,
     /// The tuple of the outer GUE header. All zeros if the packet would not be encapsulated.
-    pub outer: Tuple,
+    pub outer_gue_tuple: Tuple,
     /// The [`crate::Verdict`], stored as its discriminant.
     pub verdict: u32,
     /// The service's index plus one, or 0 if no frontend matched.
-    pub service: u32,
+    pub service_index_plus_one: u32,
     /// The slot's index within the service's table plus one, or 0 if no slot was consulted.
-    pub slot: u32,
+    pub slot_index_plus_one: u32,
     /// The chosen backend, or `BackendId::NONE` if none was chosen.
     pub backend: BackendId,
     /// 1 if the backend came from an existing flow entry instead of a slot.
-    pub from_flow: u32,
+    pub matched_existing_flow: u32,
     /// Index of the egress interface, or 0 if the packet would be passed to the host's stack.
     pub egress_ifindex: u32,
 }

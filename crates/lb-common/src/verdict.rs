@@ -29,7 +29,7 @@ impl Hook {
 
 /// The action taken on a packet, independent of the hook's own return codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum PacketAction {
     /// The packet is passed to the host's network stack.
     Pass,
     /// The packet is rewritten and forwarded.
@@ -40,7 +40,7 @@ pub enum Fate {
     Drop,
 }
 
-impl Fate {
+impl PacketAction {
     /// Returns the name used as a label value in metrics.
     pub const fn name(self) -> &'static str {
         match self {
@@ -74,8 +74,8 @@ macro_rules! verdicts {
             /// Returns whether a packet with this verdict is passed, forwarded, answered or
             /// dropped.
             #[inline(always)]
-            pub const fn fate(self) -> Fate {
-                match self { $(Self::$variant => Fate::$fate,)* }
+            pub const fn fate(self) -> PacketAction {
+                match self { $(Self::$variant => PacketAction::$fate,)* }
             }
 
             /// Returns the explanation for operators: what the verdict means and what to do about

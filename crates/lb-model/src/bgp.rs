@@ -10,7 +10,7 @@ use std::{
 };
 
 use kube_core::Selector;
-use lb_common::{Algorithm, Mode};
+use lb_common::{Algorithm, ForwardingMode};
 
 use super::{DesiredState, Frontend, Service, ServiceName};
 
@@ -46,7 +46,7 @@ pub struct BgpPeerConfig {
     /// restarts (RFC 4724).
     pub graceful_restart: bool,
     /// Whether only routes of the session's own address family are advertised.
-    pub session_family_only: bool,
+    pub advertise_only_session_family: bool,
     /// The BFD settings for this peer. Without BFD, a failed peer is detected when the hold time
     /// expires.
     pub bfd: Option<BfdConfig>,
@@ -103,7 +103,7 @@ impl DesiredState {
     /// Makes DSR and Maglev the defaults for services advertised by BGP. ECMP may move a connection
     /// to another node at any time, so every node must pick the same pod. Explicit settings are
     /// kept.
-    pub fn apply_ecmp_defaults(&mut self) {
+    pub fn default_bgp_services_to_dsr_and_maglev(&mut self) {
         if self.bgp_peers.is_empty() {
             return;
         }
@@ -116,23 +116,30 @@ impl DesiredState {
             .iter()
             .find(|(max_services, _)| advertised.len() <= *max_services);
         let ecmp_settings = |service: &Service| {
-            let mode = match service.explicit.mode {
-                true => service.remote_mode,
-                false => Mode::Dsr,
+            let mode = match service.set_by_user.forwarding_mode_is_set {
+                true => service.remote_forwarding_mode,
+                false => ForwardingMode::Dsr,
             };
-            match table_size.filter(|_| !service.explicit.algorithm) {
+            match table_size.filter(|_| !service.set_by_user.algorithm_is_set) {
                 Some((_, slots)) => (mode, Algorithm::Maglev, service.maglev_slots.min(*slots)),
                 None => (mode, service.algorithm, service.maglev_slots),
             }
         };
         self.services.update_where(
             |name, service| {
-                let current = (service.remote_mode, service.algorithm, service.maglev_slots);
+                let current = (
+                    service.remote_forwarding_mode,
+                    service.algorithm,
+                    service.maglev_slots,
+                );
                 advertised.contains(name) && ecmp_settings(service) != current
             },
             |_, service| {
-                (service.remote_mode, service.algorithm, service.maglev_slots) =
-                    ecmp_settings(service);
+                (
+                    service.remote_forwarding_mode,
+                    service.algorithm,
+                    service.maglev_slots,
+                ) = ecmp_settings(service);
             },
         );
     }
@@ -165,7 +172,7 @@ pub struct BgpAdvertisementConfig {
     /// The names of the pools that this advertisement covers, with pool selectors already resolved.
     pub pools: BTreeSet<String>,
     /// Whether this advertisement also covers addresses outside all pools.
-    pub includes_unpooled: bool,
+    pub covers_addresses_outside_pools: bool,
     /// Selects the nodes that advertise the routes. Empty means all nodes.
     pub node_selectors: Vec<Selector>,
     /// Selects the Services whose addresses are advertised. Empty means all Services.
@@ -201,7 +208,7 @@ pub enum BgpCommunity {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::ExplicitSettings, *};
+    use super::{super::UserSetFlags, *};
 
     fn bgp_peer() -> BgpPeerConfig {
         BgpPeerConfig {
@@ -218,13 +225,13 @@ mod tests {
             password: None,
             multihop: false,
             graceful_restart: false,
-            session_family_only: false,
+            advertise_only_session_family: false,
             bfd: None,
             node_selectors: Vec::new(),
         }
     }
 
-    fn advertised_state(service_count: u16, explicit: ExplicitSettings) -> DesiredState {
+    fn advertised_state(service_count: u16, explicit: UserSetFlags) -> DesiredState {
         let service = |n: u16| {
             let frontend = Frontend {
                 addr: SocketAddr::from(([10, 99, 7, 0], 1 + n)),
@@ -232,13 +239,13 @@ mod tests {
             };
             let service = Service {
                 frontends: [frontend].into(),
-                explicit,
+                set_by_user: explicit,
                 ..Service::default()
             };
             (ServiceName(format!("test/{n}:port")), service)
         };
         let unpooled = BgpAdvertisementConfig {
-            includes_unpooled: true,
+            covers_addresses_outside_pools: true,
             ..BgpAdvertisementConfig::default()
         };
         let mut desired = DesiredState {
@@ -247,35 +254,39 @@ mod tests {
             bgp_advertisements: [("all".to_owned(), unpooled)].into(),
             ..DesiredState::default()
         };
-        desired.apply_ecmp_defaults();
+        desired.default_bgp_services_to_dsr_and_maglev();
         desired
     }
 
-    fn first_service_settings(desired: &DesiredState) -> (Mode, Algorithm, u32) {
+    fn first_service_settings(desired: &DesiredState) -> (ForwardingMode, Algorithm, u32) {
         let mut services = desired.services.values();
         let service = services.next().expect("a service");
-        (service.remote_mode, service.algorithm, service.maglev_slots)
+        (
+            service.remote_forwarding_mode,
+            service.algorithm,
+            service.maglev_slots,
+        )
     }
 
     #[test]
     fn bgp_services_default_to_dsr_and_maglev_unless_set_explicitly() {
-        let none_explicit = ExplicitSettings::default();
+        let none_explicit = UserSetFlags::default();
         let slots = |services| {
             let (mode, algorithm, slots) =
                 first_service_settings(&advertised_state(services, none_explicit));
-            assert_eq!(mode, Mode::Dsr);
+            assert_eq!(mode, ForwardingMode::Dsr);
             (algorithm == Algorithm::Maglev).then_some(slots)
         };
         let found = [1, 192, 193, 768, 769].map(slots);
         let [large, small] = BGP_MAGLEV_TABLE_SIZES.map(|(_, slots)| Some(slots));
         assert_eq!(found, [large, large, small, small, None]);
-        let all_explicit = ExplicitSettings {
-            algorithm: true,
-            mode: true,
+        let all_explicit = UserSetFlags {
+            algorithm_is_set: true,
+            forwarding_mode_is_set: true,
         };
         assert_eq!(
             first_service_settings(&advertised_state(1, all_explicit)).0,
-            Mode::Nat
+            ForwardingMode::Nat
         );
         assert_eq!(
             first_service_settings(&advertised_state(1, all_explicit)).1,

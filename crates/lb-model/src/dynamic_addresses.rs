@@ -16,9 +16,11 @@ pub type InterfacePrefixes = BTreeMap<String, Vec<Ipv6Addr>>;
 #[serde(default)]
 pub struct DynamicAddresses {
     /// The IPv6 prefixes whose lifetime has not expired.
-    pub prefixes: InterfacePrefixes,
+    #[serde(rename = "prefixes")]
+    pub ipv6_prefixes: InterfacePrefixes,
     /// The leased address of each DHCP client, or the reason why it has none, by client name.
-    pub leases: BTreeMap<String, Result<Ipv4Addr, String>>,
+    #[serde(rename = "leases")]
+    pub dhcp_leases: BTreeMap<String, Result<Ipv4Addr, String>>,
 }
 
 /// Returns the /64 prefix of an IPv6 address, or `None` for an IPv4 address.
@@ -30,7 +32,7 @@ pub fn ipv6_prefix(ip: IpAddr) -> Option<Ipv6Addr> {
 }
 
 /// Whether `ip` is an IPv6 address whose first 64 bits are zero, such as `::100`.
-pub fn is_ipv6_suffix(ip: IpAddr) -> bool {
+pub fn is_ipv6_with_zero_prefix(ip: IpAddr) -> bool {
     ipv6_prefix(ip) == Some(Ipv6Addr::UNSPECIFIED)
 }
 

@@ -10,7 +10,7 @@ use super::{Endpoint, PersistentMap, Service, ServiceName};
 pub struct EndpointCounts {
     filter: fn(&Endpoint) -> bool,
     /// The services that the counts currently reflect.
-    services: PersistentMap<ServiceName, Service>,
+    counted_services: PersistentMap<ServiceName, Service>,
     count_by_ip: BTreeMap<IpAddr, usize>,
 }
 
@@ -19,7 +19,7 @@ impl EndpointCounts {
     pub fn with_filter(filter: fn(&Endpoint) -> bool) -> Self {
         Self {
             filter,
-            services: PersistentMap::default(),
+            counted_services: PersistentMap::default(),
             count_by_ip: BTreeMap::new(),
         }
     }
@@ -27,7 +27,7 @@ impl EndpointCounts {
     /// Updates the counts to reflect `services`, visiting only the services that changed.
     pub fn update(&mut self, services: &PersistentMap<ServiceName, Service>) {
         let empty_service = Service::default();
-        for (new_service, old_service) in services.diff_values(&self.services) {
+        for (new_service, old_service) in services.diff_values(&self.counted_services) {
             let (new_service, old_service) = (
                 new_service.unwrap_or(&empty_service),
                 old_service.unwrap_or(&empty_service),
@@ -41,11 +41,11 @@ impl EndpointCounts {
                 }
             }
         }
-        self.services.clone_from(services);
+        self.counted_services.clone_from(services);
     }
 
     /// Returns the number of endpoints at `ip`.
-    pub fn count(&self, ip: IpAddr) -> usize {
+    pub fn count_at_ip(&self, ip: IpAddr) -> usize {
         self.count_by_ip.get(&ip).copied().unwrap_or_default()
     }
 
@@ -89,7 +89,7 @@ mod tests {
             |services: &PersistentMap<ServiceName, Service>| -> Vec<(u8, usize)> {
                 counts.update(services);
                 (0..=255)
-                    .map(|last| (last, counts.count([10, 0, 0, last].into())))
+                    .map(|last| (last, counts.count_at_ip([10, 0, 0, last].into())))
                     .filter(|(_, count)| *count > 0)
                     .collect()
             };

@@ -68,22 +68,23 @@ pub struct Pool {
     /// Whether IPv4 addresses that end in .0 or .255 are skipped.
     pub avoid_buggy_ips: bool,
     /// Restricts the pool to certain Services. `None` allows all Services.
-    pub allocation: Option<ServiceAllocation>,
+    pub service_restrictions: Option<ServiceAllocation>,
     /// The pool's labels, which pool selectors match to fill [`L2AdvertisementConfig::pools`].
     pub labels: Labels,
     /// The interface whose IPv6 prefix is prepended to suffix ranges such as `::100-::1ff`.
-    pub prefix_interface: Option<String>,
+    pub ipv6_prefix_interface: Option<String>,
     /// Addresses from earlier IPv6 prefixes that are still served.
-    pub deprecated_addresses: BTreeSet<IpAddr>,
+    pub addresses_from_old_prefixes: BTreeSet<IpAddr>,
     /// The interface whose DHCP server assigns this pool's IPv4 addresses.
     pub dhcp_interface: Option<String>,
 }
 
 impl Pool {
-    /// Whether `ip` is in one of the pool's ranges or is one of its deprecated addresses.
+    /// Whether `ip` is in one of the pool's ranges, or is still served from an earlier IPv6 prefix
+    /// of the pool.
     pub fn contains(&self, ip: IpAddr) -> bool {
         self.ranges.iter().any(|range| range.contains(ip))
-            || self.deprecated_addresses.contains(&ip)
+            || self.addresses_from_old_prefixes.contains(&ip)
     }
 }
 
@@ -112,9 +113,9 @@ pub struct L2AdvertisementConfig {
     pub interfaces: BTreeSet<String>,
     /// Selects the Services whose addresses are announced. Empty means all Services.
     pub service_selectors: Vec<Selector>,
-    /// Node preferences for the election: a weight from 1 to 100 for the nodes that match each
-    /// selector.
-    pub node_preferences: Vec<(u32, Selector)>,
+    /// Preferences for electing the node that announces an address: a weight from 1 to 100 for the
+    /// nodes that match each selector.
+    pub weighted_node_preferences: Vec<(u32, Selector)>,
 }
 
 /// The `namespace/name` of a Service of type LoadBalancer.
@@ -151,10 +152,10 @@ pub struct AddressRequest {
     /// Whether an address in only one of [`Self::families`] is enough (`PreferDualStack`).
     pub prefer_dual_stack: bool,
     /// Services with the same non-empty key may share an address.
-    pub sharing_key: Option<String>,
-    /// Identifies the Service's pods. Services can share an address only if their keys are equal.
-    /// The key is the pod selector if the external traffic policy is Local.
-    pub backend_key: String,
+    pub ip_sharing_key: Option<String>,
+    /// The Service's pod selector as text if its external traffic policy is Local, and otherwise
+    /// empty. Services can share an address only if this value is equal.
+    pub pod_selector_key: String,
     /// The Service's `externalTrafficPolicy`.
     pub external_policy: TrafficPolicy,
     /// The Service's ports, keyed by their names in [`super::DesiredState::services`].

@@ -28,7 +28,8 @@ pub use self::{
         RouteAttributes,
     },
     dynamic_addresses::{
-        DynamicAddresses, InterfacePrefixes, ipv6_prefix, is_ipv6_suffix, with_ipv6_prefix,
+        DynamicAddresses, InterfacePrefixes, ipv6_prefix, is_ipv6_with_zero_prefix,
+        with_ipv6_prefix,
     },
     endpoint_counts::EndpointCounts,
     error_chain::format_error_chain,
@@ -37,7 +38,7 @@ pub use self::{
         ServiceAllocation,
     },
     persistent_map::PersistentMap,
-    service::{ExplicitSettings, Service},
+    service::{Service, UserSetFlags},
 };
 
 /// The services, nodes, address pools and advertisements that Naru should serve.
@@ -58,10 +59,10 @@ pub struct DesiredState {
     /// Addresses in the status of Services that are not in [`Self::address_requests`], because they
     /// belong to another load balancer or are currently invalid. These addresses are never
     /// allocated.
-    pub foreign_addresses: BTreeMap<IpAddr, LoadBalancerName>,
+    pub unmanaged_service_addresses: BTreeMap<IpAddr, LoadBalancerName>,
     /// Addresses that must never be allocated, each with the reason: a subnet's network and
     /// broadcast addresses, and addresses that another host answers for.
-    pub unusable_addresses: BTreeMap<IpAddr, String>,
+    pub unallocatable_addresses: BTreeMap<IpAddr, String>,
     /// Host addresses in addition to those in [`Self::nodes`]. A Service gets such an address only
     /// if it requests it explicitly.
     pub host_addresses: BTreeSet<IpAddr>,
@@ -87,13 +88,13 @@ impl DesiredState {
         let advertisements = self.bgp_advertisements.values();
         advertisements.filter(move |advertisement| match pool {
             Some((name, _)) => advertisement.pools.contains(name),
-            None => advertisement.includes_unpooled,
+            None => advertisement.covers_addresses_outside_pools,
         })
     }
 
     /// Returns the services whose endpoints differ from those in `other`, as (name, service in
     /// `self`, service in `other`). Returns `None` if anything besides endpoints differs.
-    pub fn endpoint_changes<'a>(
+    pub fn diff_if_only_endpoints_changed<'a>(
         &'a self,
         other: &'a Self,
     ) -> Option<Vec<(&'a ServiceName, &'a Service, &'a Service)>> {
@@ -102,8 +103,8 @@ impl DesiredState {
             nodes,
             address_requests,
             pools,
-            foreign_addresses,
-            unusable_addresses,
+            unmanaged_service_addresses,
+            unallocatable_addresses,
             host_addresses,
             dynamic_addresses,
             l2_advertisements,
@@ -113,15 +114,15 @@ impl DesiredState {
         let rest_is_equal = *nodes == other.nodes
             && *address_requests == other.address_requests
             && *pools == other.pools
-            && *foreign_addresses == other.foreign_addresses
-            && *unusable_addresses == other.unusable_addresses
+            && *unmanaged_service_addresses == other.unmanaged_service_addresses
+            && *unallocatable_addresses == other.unallocatable_addresses
             && *host_addresses == other.host_addresses
             && *dynamic_addresses == other.dynamic_addresses
             && *l2_advertisements == other.l2_advertisements
             && *bgp_peers == other.bgp_peers
             && *bgp_advertisements == other.bgp_advertisements;
         let changes = services
-            .changed_entries(&other.services)
+            .diff_if_same_keys(&other.services)
             .filter(|_| rest_is_equal)?;
         let mut changed_services = changes.iter();
         changed_services
@@ -313,7 +314,8 @@ impl std::fmt::Display for HealthCheck {
     }
 }
 
-/// The facts about this node that `compile` needs, mostly read from the kernel.
+/// The facts about this node (addresses, interfaces, reachable peers) that are needed to compute
+/// the contents of the BPF maps. Most are read from the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeFacts {
     /// This node's name, compared with [`Endpoint::node`].
@@ -331,22 +333,25 @@ pub struct NodeFacts {
     pub local_endpoint_ips: BTreeSet<IpAddr>,
     /// The nodes that DSR can reach at layer 2, by name, each with its address on the link of an
     /// attached interface.
-    pub on_link_peers: BTreeMap<String, IpAddr>,
-    /// The nodes that accept GUE-encapsulated packets, by name. Each entry maps the peer's
-    /// addresses to the local address of the same family that the peer knows.
-    pub tunnel_peers: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
-    /// The peers that accept DSR frames only for services that set mode `dsr` explicitly.
-    pub peers_without_bgp_dsr: BTreeSet<String>,
+    pub on_link_peer_addresses: BTreeMap<String, IpAddr>,
+    /// The other nodes that accept GUE-encapsulated packets, by name. Each entry maps that node's
+    /// addresses to the local address to use as the tunnel's source.
+    pub tunnel_addresses_by_peer: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
+    /// The names of the nodes that do not support direct server return (DSR) as the default for
+    /// VIPs advertised by BGP. Their endpoints are reached by NAT, unless the service sets mode
+    /// `dsr` explicitly.
+    pub peers_without_dsr_for_bgp_vips: BTreeSet<String>,
     /// The interfaces that Naru is attached to, by index.
     pub devices: BTreeMap<u32, DeviceFacts>,
     /// Whether socket-level load balancing is enabled for the node's own sockets.
     pub socket_lb_enabled: bool,
     /// Whether VIPs can fail over between this node and other nodes.
-    pub shares_vips: bool,
+    pub vips_can_move_between_nodes: bool,
 }
 
 impl NodeFacts {
-    /// Whether `other` is equal to `self`, ignoring which endpoints are local.
+    /// Whether `other` is equal to `self`, ignoring the set of endpoint addresses that are on this
+    /// node.
     pub fn eq_ignoring_endpoints(&self, other: &Self) -> bool {
         let Self {
             node_name,
@@ -355,24 +360,24 @@ impl NodeFacts {
             node_port_addresses,
             node_port_loopback_addresses,
             local_endpoint_ips: _,
-            on_link_peers,
-            tunnel_peers,
-            peers_without_bgp_dsr,
+            on_link_peer_addresses,
+            tunnel_addresses_by_peer,
+            peers_without_dsr_for_bgp_vips,
             devices,
             socket_lb_enabled,
-            shares_vips,
+            vips_can_move_between_nodes,
         } = self;
         *node_name == other.node_name
             && *maglev_seed == other.maglev_seed
             && *host_addresses == other.host_addresses
             && *node_port_addresses == other.node_port_addresses
             && *node_port_loopback_addresses == other.node_port_loopback_addresses
-            && *on_link_peers == other.on_link_peers
-            && *tunnel_peers == other.tunnel_peers
-            && *peers_without_bgp_dsr == other.peers_without_bgp_dsr
+            && *on_link_peer_addresses == other.on_link_peer_addresses
+            && *tunnel_addresses_by_peer == other.tunnel_addresses_by_peer
+            && *peers_without_dsr_for_bgp_vips == other.peers_without_dsr_for_bgp_vips
             && *devices == other.devices
             && *socket_lb_enabled == other.socket_lb_enabled
-            && *shares_vips == other.shares_vips
+            && *vips_can_move_between_nodes == other.vips_can_move_between_nodes
     }
 }
 
@@ -386,12 +391,12 @@ impl Default for NodeFacts {
             node_port_addresses: BTreeSet::new(),
             node_port_loopback_addresses: BTreeSet::new(),
             local_endpoint_ips: BTreeSet::new(),
-            on_link_peers: BTreeMap::new(),
-            tunnel_peers: BTreeMap::new(),
-            peers_without_bgp_dsr: BTreeSet::new(),
+            on_link_peer_addresses: BTreeMap::new(),
+            tunnel_addresses_by_peer: BTreeMap::new(),
+            peers_without_dsr_for_bgp_vips: BTreeSet::new(),
             devices: BTreeMap::new(),
             socket_lb_enabled: false,
-            shares_vips: false,
+            vips_can_move_between_nodes: false,
         }
     }
 }
@@ -409,7 +414,7 @@ pub struct DeviceFacts {
     pub mac: [u8; 6],
     /// Whether XDP may redirect to this interface, which requires that it runs Naru's native XDP
     /// program.
-    pub xdp_redirect: bool,
+    pub accepts_xdp_redirect: bool,
     /// Whether the interface is a tunnel whose outer packets the kernel can fragment (VXLAN,
     /// Geneve).
     pub is_tunnel: bool,
@@ -426,12 +431,12 @@ pub struct Snat {
 
 impl Snat {
     /// Returns a SNAT source that shares `addr` with the host and uses only `ports`.
-    pub const fn shared(addr: IpAddr, ports: RangeInclusive<u16>) -> Self {
+    pub const fn on_host_address(addr: IpAddr, ports: RangeInclusive<u16>) -> Self {
         Self { addr, ports }
     }
 
     /// Returns a SNAT source on an address that is reserved for SNAT, with the default port range.
-    pub const fn dedicated(addr: IpAddr) -> Self {
+    pub const fn on_dedicated_address(addr: IpAddr) -> Self {
         Self {
             addr,
             ports: config::DEFAULT_SNAT_PORTS,

@@ -62,7 +62,7 @@ impl<K: Ord, V> PersistentMap<K, V> {
 impl<K: Ord, V: Eq> PersistentMap<K, V> {
     /// Returns the entries whose values differ, as (key, value in `self`, value in `other`).
     /// Returns `None` if the two maps have different keys.
-    pub fn changed_entries<'a>(&'a self, other: &'a Self) -> Option<Vec<(&'a K, &'a V, &'a V)>> {
+    pub fn diff_if_same_keys<'a>(&'a self, other: &'a Self) -> Option<Vec<(&'a K, &'a V, &'a V)>> {
         let differences = other.0.diff(&self.0);
         let changes = differences.map(|difference| match difference {
             DiffItem::Update {
@@ -110,7 +110,7 @@ impl<K: Ord + Clone, V: Clone> PersistentMap<K, V> {
     }
 
     /// Inserts the entry for `key` from another map, if it exists. Both maps share the value.
-    pub fn insert_shared_from(&mut self, key: &K, from: &Self) {
+    pub fn copy_entry_from(&mut self, key: &K, from: &Self) {
         if let Some((key, value)) = from.0.get_key_value(key) {
             self.0.insert(key.clone(), Arc::clone(value));
         }

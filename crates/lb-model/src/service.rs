@@ -8,7 +8,7 @@ use std::{
 
 use ipnet::IpNet;
 use itertools::{EitherOrBoth, Itertools};
-use lb_common::{Algorithm, Mode, Protocol, maglev};
+use lb_common::{Algorithm, ForwardingMode, Protocol, maglev};
 
 #[cfg(doc)]
 use super::NodeFacts;
@@ -30,11 +30,13 @@ pub struct Service {
     pub algorithm: Algorithm,
     /// The size of the Maglev table, which must be one of [`lb_common::maglev::TABLE_SIZES`].
     pub maglev_slots: u32,
-    /// The forwarding mode for endpoints on other nodes: [`Mode::Nat`] or [`Mode::Dsr`]. DSR
-    /// applies only to nodes in [`NodeFacts::on_link_peers`] or [`NodeFacts::tunnel_peers`].
-    pub remote_mode: Mode,
-    /// Records whether the user set the algorithm and the mode explicitly.
-    pub explicit: ExplicitSettings,
+    /// The forwarding mode for endpoints on other nodes: [`ForwardingMode::Nat`] or [`ForwardingMode::Dsr`]. DSR
+    /// applies only to nodes in [`NodeFacts::on_link_peer_addresses`] or
+    /// [`NodeFacts::tunnel_addresses_by_peer`].
+    pub remote_forwarding_mode: ForwardingMode,
+    /// Records whether the user set the load-balancing algorithm and the forwarding mode
+    /// explicitly, so that defaults do not override them.
+    pub set_by_user: UserSetFlags,
     /// The traffic policy for packets from outside the node. As with kube-proxy, it does not apply
     /// to sockets of the node and its pods, which reach all endpoints through the same frontends.
     pub external_policy: TrafficPolicy,
@@ -58,18 +60,18 @@ pub struct Service {
 /// Records which settings of a service the user set explicitly. Naru may choose the other settings
 /// itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ExplicitSettings {
+pub struct UserSetFlags {
     /// Whether the user set [`Service::algorithm`].
-    pub algorithm: bool,
-    /// Whether the user set [`Service::remote_mode`].
-    pub mode: bool,
+    pub algorithm_is_set: bool,
+    /// Whether the user set [`Service::remote_forwarding_mode`].
+    pub forwarding_mode_is_set: bool,
 }
 
 impl Service {
     /// Returns the protocol of the service's frontends, or `None` if it has no frontend.
     pub fn protocol(&self) -> Option<Protocol> {
         let first = self
-            .fixed_frontends()
+            .frontends_except_node_port()
             .next()
             .map(|frontend| frontend.protocol);
         first.or_else(|| Some(self.node_port.as_ref()?.protocol))
@@ -84,8 +86,8 @@ impl Service {
             node_port,
             algorithm,
             maglev_slots,
-            remote_mode,
-            explicit,
+            remote_forwarding_mode,
+            set_by_user,
             external_policy,
             internal_policy,
             affinity_timeout,
@@ -100,8 +102,8 @@ impl Service {
             && *node_port == other.node_port
             && *algorithm == other.algorithm
             && *maglev_slots == other.maglev_slots
-            && *remote_mode == other.remote_mode
-            && *explicit == other.explicit
+            && *remote_forwarding_mode == other.remote_forwarding_mode
+            && *set_by_user == other.set_by_user
             && *external_policy == other.external_policy
             && *internal_policy == other.internal_policy
             && *affinity_timeout == other.affinity_timeout
@@ -111,7 +113,7 @@ impl Service {
     }
 
     /// Returns all frontends that have a fixed address, which excludes the node port.
-    pub fn fixed_frontends(&self) -> impl Iterator<Item = &Frontend> {
+    pub fn frontends_except_node_port(&self) -> impl Iterator<Item = &Frontend> {
         let packet_frontends = self.frontends.union(&self.external_ip_frontends);
         packet_frontends.chain(&self.cluster_ip_frontends)
     }
@@ -163,11 +165,11 @@ impl Service {
     /// address, an external IP or a node port.
     pub fn is_externally_reachable(&self) -> bool {
         !(self.frontends.is_empty() && self.external_ip_frontends.is_empty())
-            || self.served_node_port().is_some()
+            || self.node_port_unless_left_to_kube_proxy().is_some()
     }
 
     /// Returns the service's node port, unless kube-proxy serves it.
-    pub fn served_node_port(&self) -> Option<&NodePort> {
+    pub fn node_port_unless_left_to_kube_proxy(&self) -> Option<&NodePort> {
         let node_port = self.node_port.as_ref();
         node_port.filter(|node_port| !node_port.left_to_kube_proxy)
     }
@@ -183,8 +185,8 @@ impl Default for Service {
             node_port: None,
             algorithm: Algorithm::default(),
             maglev_slots: maglev::DEFAULT_SLOTS,
-            remote_mode: Mode::Nat,
-            explicit: ExplicitSettings::default(),
+            remote_forwarding_mode: ForwardingMode::Nat,
+            set_by_user: UserSetFlags::default(),
             external_policy: TrafficPolicy::default(),
             internal_policy: TrafficPolicy::default(),
             affinity_timeout: None,

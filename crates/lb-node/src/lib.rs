@@ -1,5 +1,5 @@
-//! The per-node part of Naru. It compiles the desired state into a map image, applies the image to
-//! the kernel, and announces the services' addresses.
+//! The per-node part of Naru. It computes the contents of the BPF maps from the desired state,
+//! writes them to the kernel, and announces the services' addresses.
 //!
 //! Only [`datapath`] accesses BPF, and only it may use `unsafe`.
 #![deny(unsafe_code)]

@@ -2,7 +2,9 @@
 
 /// Splits a table into the fields of each test case. In a string literal, a trailing `\\` continues
 /// a long case on the next line.
-pub(crate) fn parse_cases<const N: usize>(table: &str) -> impl Iterator<Item = [&str; N]> {
+pub(crate) fn parse_test_case_table<const N: usize>(
+    table: &str,
+) -> impl Iterator<Item = [&str; N]> {
     let lines = table.trim().lines();
     lines.map(|line| {
         let fields: Vec<&str> = line.split(" | ").map(str::trim).collect();

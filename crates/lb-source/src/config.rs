@@ -48,7 +48,7 @@ use serde::{
 use serde_saphyr::Spanned;
 
 use super::{
-    Diagnostics, LoadResult, Origin, health,
+    Diagnostics, LoadResult, SourceLocation, health,
     metallb::bgp_config,
     rules::{self, ValidationError},
     standalone, text, yaml,
@@ -86,10 +86,11 @@ struct RouterEntry {
 }
 
 impl BgpSection {
-    /// Returns the BGP peers and the route advertisement settings, each by name.
+    /// Converts the configuration file's `bgp` section into BGP peers and route advertisement
+    /// settings, each keyed by name.
     fn translate(
         &self,
-        reporter: &mut LineReporter<'_>,
+        reporter: &mut ConfigEntryDiagnostics<'_>,
     ) -> (
         BTreeMap<String, BgpPeerConfig>,
         BTreeMap<String, BgpAdvertisementConfig>,
@@ -130,7 +131,7 @@ impl BgpSection {
             reporter.ok_or_report(entry, community)
         });
         let settings = BgpAdvertisementConfig {
-            includes_unpooled: true,
+            covers_addresses_outside_pools: true,
             aggregation_lengths: [32, 128],
             attributes: RouteAttributes {
                 communities: communities.collect(),
@@ -154,7 +155,8 @@ struct ServiceEntry {
     source_ranges: Vec<Spanned<String>>,
     #[serde(alias = "healthCheck")]
     health_check: Option<HealthCheckEntry>,
-    mode: Option<Spanned<String>>,
+    #[serde(rename = "mode")]
+    forwarding_mode: Option<Spanned<String>>,
     backends: Vec<Spanned<BackendEntry>>,
 }
 
@@ -169,20 +171,21 @@ struct HealthCheckEntry {
     port: Option<Spanned<u32>>,
 }
 
-/// Records the validation errors of one file entry with their line numbers.
-struct LineReporter<'a> {
+/// Records the validation errors of one entry of the configuration file, such as a service, with
+/// their line numbers.
+struct ConfigEntryDiagnostics<'a> {
     file: &'a Arc<str>,
     object_name: &'a str,
     diagnostics: &'a mut Diagnostics,
 }
 
-impl LineReporter<'_> {
+impl ConfigEntryDiagnostics<'_> {
     fn ok_or_report<T, R>(
         &mut self,
         spanned: &Spanned<T>,
         result: Result<R, ValidationError>,
     ) -> Option<R> {
-        let origin = Origin::at_line(self.file, spanned.referenced.line());
+        let origin = SourceLocation::at_line(self.file, spanned.referenced.line());
         self.diagnostics
             .reporter_for(&origin, self.object_name)
             .ok_or_report(result)
@@ -190,13 +193,17 @@ impl LineReporter<'_> {
 }
 
 impl HealthCheckEntry {
-    fn translate(&self, frontend: &str, reporter: &mut LineReporter<'_>) -> HealthCheck {
+    fn translate(&self, frontend: &str, reporter: &mut ConfigEntryDiagnostics<'_>) -> HealthCheck {
         let mut check = HealthCheck::default();
-        let probe = reporter.ok_or_report(&self.check, health::parse_probe(&self.check.value));
+        let probe =
+            reporter.ok_or_report(&self.check, health::parse_health_probe(&self.check.value));
         check.probe = probe.unwrap_or_default();
         for (key, text) in [("interval", &self.interval), ("timeout", &self.timeout)] {
             if let Some(text) = text {
-                reporter.ok_or_report(text, health::set_option(&mut check, key, &text.value));
+                reporter.ok_or_report(
+                    text,
+                    health::set_health_check_option(&mut check, key, &text.value),
+                );
             }
         }
         let numbers = [
@@ -208,33 +215,34 @@ impl HealthCheckEntry {
             if let Some(number) = number {
                 reporter.ok_or_report(
                     number,
-                    health::set_option(&mut check, key, &number.value.to_string()),
+                    health::set_health_check_option(&mut check, key, &number.value.to_string()),
                 );
             }
         }
         if let Ok(frontend) = rules::parse_frontend(frontend) {
             reporter.ok_or_report(
                 &self.check,
-                health::validate_protocol(&check, frontend.protocol),
+                health::require_tcp_port_for_health_check(&check, frontend.protocol),
             );
         }
         check
     }
 }
 
-/// A backend in the file: either `10.0.0.11:8080`, or a mapping with options.
+/// A backend in the configuration file: either `10.0.0.11:8080`, or a YAML mapping with the address
+/// and options.
 #[derive(Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 struct BackendEntry {
     address: String,
-    #[serde(default = "default_weight")]
+    #[serde(default = "default_backend_weight")]
     weight: u32,
     node: Option<String>,
     #[serde(default)]
     backup: bool,
 }
 
-fn default_weight() -> u32 {
+fn default_backend_weight() -> u32 {
     1
 }
 
@@ -276,7 +284,7 @@ pub fn load(path: &Path) -> LoadResult {
         Err(error) => {
             let mut diagnostics = Diagnostics::default();
             diagnostics.add_problem(
-                &Origin::whole_file(&file),
+                &SourceLocation::whole_file(&file),
                 "",
                 format!("the file cannot be read: {error}"),
                 "name a text file that exists and that naru may read",
@@ -289,10 +297,10 @@ pub fn load(path: &Path) -> LoadResult {
 fn parse_config(file: &str, text: &str) -> LoadResult {
     let mut diagnostics = Diagnostics::default();
     let file: Arc<str> = Arc::from(file);
-    let parsed: ConfigDocument = match yaml::parse_with_snippet(text, 1) {
+    let parsed: ConfigDocument = match yaml::parse_quoting_input_in_errors(text, 1) {
         Ok(parsed) => parsed,
         Err(error) => {
-            let origin = Origin::at_line(&file, error.line.unwrap_or(0));
+            let origin = SourceLocation::at_line(&file, error.line.unwrap_or(0));
             let remedy = "below `services:` write `- {frontend: 192.168.56.11:80, backends: [10.0.0.11:8080]}`";
             diagnostics.add_problem(&origin, "", error.message, remedy);
             return diagnostics.into_result(DesiredState::default());
@@ -306,7 +314,7 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
                 "write this node's own address on the LAN, such as 192.168.56.102",
             )
         });
-        let mut reporter = LineReporter {
+        let mut reporter = ConfigEntryDiagnostics {
             file: &file,
             object_name: &format!("node {name}"),
             diagnostics: &mut diagnostics,
@@ -322,7 +330,7 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
     let entries = services.filter_map(|service| parse_service(&file, service, &mut diagnostics));
     let entries = entries.collect();
     let (routers, routes) = match &parsed.bgp {
-        Some(bgp) => bgp.translate(&mut LineReporter {
+        Some(bgp) => bgp.translate(&mut ConfigEntryDiagnostics {
             file: &file,
             object_name: "bgp",
             diagnostics: &mut diagnostics,
@@ -340,10 +348,10 @@ fn parse_service(
     service: Spanned<ServiceEntry>,
     diagnostics: &mut Diagnostics,
 ) -> Option<standalone::ServiceDefinition> {
-    let origin = Origin::at_line(file, service.referenced.line());
+    let origin = SourceLocation::at_line(file, service.referenced.line());
     let service = service.value;
     let name = service.name.as_ref().unwrap_or(&service.frontend.value);
-    let reporter = &mut LineReporter {
+    let reporter = &mut ConfigEntryDiagnostics {
         file,
         object_name: &format!("service {name}"),
         diagnostics,
@@ -352,20 +360,20 @@ fn parse_service(
     if let Some(field) = &service.algorithm {
         let algorithm = reporter.ok_or_report(field, rules::parse_algorithm(&field.value));
         parsed.algorithm = algorithm.unwrap_or_default();
-        parsed.explicit.algorithm = true;
+        parsed.set_by_user.algorithm_is_set = true;
     }
-    if let Some(field) = &service.mode {
-        let mode = reporter.ok_or_report(field, rules::parse_mode(&field.value));
-        parsed.remote_mode = mode.unwrap_or(parsed.remote_mode);
-        parsed.explicit.mode = true;
+    if let Some(field) = &service.forwarding_mode {
+        let mode = reporter.ok_or_report(field, rules::parse_forwarding_mode(&field.value));
+        parsed.remote_forwarding_mode = mode.unwrap_or(parsed.remote_forwarding_mode);
+        parsed.set_by_user.forwarding_mode_is_set = true;
     }
     if let Some(field) = &service.maglev_slots {
-        let slots = reporter.ok_or_report(field, rules::validate_maglev_slots(field.value));
+        let slots = reporter.ok_or_report(field, rules::validate_maglev_table_size(field.value));
         parsed.maglev_slots = slots.unwrap_or(parsed.maglev_slots);
     }
     if let Some(field) = &service.session_affinity {
         parsed.affinity_timeout =
-            reporter.ok_or_report(field, rules::validate_affinity(field.value));
+            reporter.ok_or_report(field, rules::validate_affinity_timeout(field.value));
     }
     let ranges = service.source_ranges.iter();
     let ranges =
@@ -381,7 +389,7 @@ fn parse_service(
             reporter.ok_or_report(entry, addr.and_then(|addr| Ok((addr, weight?))))?;
         let endpoint = standalone::new_endpoint(weight, backend.backup, backend.node.clone());
         Some((
-            Origin::at_line(file, entry.referenced.line()),
+            SourceLocation::at_line(file, entry.referenced.line()),
             addr,
             endpoint,
         ))
@@ -448,7 +456,11 @@ mod tests {
             &loaded.desired.bgp_peers["192.168.56.1"],
             &loaded.desired.bgp_advertisements["bgp"],
         );
-        assert!(router.address.port() == 179 && router.bfd.is_some() && route.includes_unpooled);
+        assert!(
+            router.address.port() == 179
+                && router.bfd.is_some()
+                && route.covers_addresses_outside_pools
+        );
     }
 
     #[test]

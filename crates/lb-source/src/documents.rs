@@ -5,13 +5,13 @@ use serde_json::Deserializer;
 
 /// One YAML document, with its position in the file.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Document<'a> {
+pub(crate) struct YamlDocument<'a> {
     /// The text of the document, including a leading `---` marker.
     pub(crate) text: &'a str,
     /// The 1-based line of the file on which `text` starts.
     pub(crate) start_line: u64,
     /// The first line of the file that holds content of this document, after markers and comments.
-    pub(crate) content_line: u64,
+    pub(crate) first_content_line: u64,
 }
 
 /// Splits a file at YAML document markers and between concatenated JSON objects. Skips empty
@@ -20,17 +20,17 @@ pub(crate) struct Document<'a> {
 /// A marker can occur only at the start of a line, and no other line can start with `---` (YAML
 /// 1.2.2, section 9.1.2). A syntax error in one document therefore does not affect the others, and
 /// its line number is known.
-pub(crate) fn split_documents(text: &str) -> Vec<Document<'_>> {
-    let documents = split_at_markers(text).into_iter();
+pub(crate) fn split_documents(text: &str) -> Vec<YamlDocument<'_>> {
+    let documents = split_at_yaml_document_markers(text).into_iter();
     documents.flat_map(split_json_objects).collect()
 }
 
-fn split_at_markers(text: &str) -> Vec<Document<'_>> {
+fn split_at_yaml_document_markers(text: &str) -> Vec<YamlDocument<'_>> {
     let mut documents = Vec::new();
     let mut start = (0, 1);
     let mut offset = 0;
     for (line, content) in (1..).zip(text.split_inclusive('\n')) {
-        if offset > start.0 && is_document_marker(content) {
+        if offset > start.0 && is_yaml_document_marker(content) {
             documents.extend(non_empty_document(&text[start.0..offset], start.1));
             start = (offset, line);
         }
@@ -42,7 +42,7 @@ fn split_at_markers(text: &str) -> Vec<Document<'_>> {
 
 /// Splits a document of concatenated JSON objects into one document per object. Returns any other
 /// document unchanged.
-fn split_json_objects(document: Document<'_>) -> Vec<Document<'_>> {
+fn split_json_objects(document: YamlDocument<'_>) -> Vec<YamlDocument<'_>> {
     let text = document.text;
     if !text.trim_start().starts_with('{') {
         return vec![document];
@@ -63,22 +63,22 @@ fn split_json_objects(document: Document<'_>) -> Vec<Document<'_>> {
     documents
 }
 
-fn is_document_marker(line: &str) -> bool {
+fn is_yaml_document_marker(line: &str) -> bool {
     line.strip_prefix("---")
         .is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n']))
 }
 
 /// Returns the document that starts on `line`, or `None` if `text` has no content.
-fn non_empty_document(text: &str, line: u64) -> Option<Document<'_>> {
+fn non_empty_document(text: &str, line: u64) -> Option<YamlDocument<'_>> {
     let has_content = |line: &str| {
         let line = line.strip_prefix("---").unwrap_or(line).trim();
         !line.is_empty() && !line.starts_with(['#', '%']) && line != "..."
     };
     let skipped = text.lines().position(has_content)?;
-    Some(Document {
+    Some(YamlDocument {
         text,
         start_line: line,
-        content_line: line + skipped as u64,
+        first_content_line: line + skipped as u64,
     })
 }
 
@@ -89,7 +89,7 @@ mod tests {
     fn start_and_content_lines(text: &str) -> Vec<(u64, u64)> {
         split_documents(text)
             .iter()
-            .map(|d| (d.start_line, d.content_line))
+            .map(|d| (d.start_line, d.first_content_line))
             .collect()
     }
 

@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, net::SocketAddr, str::FromStr};
 use lb_common::Algorithm;
 use lb_model::{Frontend, Service};
 
-use super::{Diagnostics, LoadResult, Origin, rules, standalone};
+use super::{Diagnostics, LoadResult, SourceLocation, rules, standalone};
 
 /// The services defined by flags. Every `--vip` forwards to all of the backends.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Flags {
+pub struct ServiceFlags {
     /// The values of all `--vip` flags.
     pub vips: Vec<Vip>,
     /// The values of all `--backend` flags.
@@ -72,15 +72,15 @@ fn to_flag_error(error: rules::ValidationError) -> FlagError {
     FlagError(error.to_string())
 }
 
-impl Flags {
+impl ServiceFlags {
     /// Validates the flags and translates them into the desired state.
     pub fn load(&self) -> LoadResult {
         let backends = self.backends.iter().map(|backend| {
             let endpoint = standalone::new_endpoint(backend.weight, backend.backup, None);
-            (Origin::CommandLine, backend.addr, endpoint)
+            (SourceLocation::CommandLine, backend.addr, endpoint)
         });
         let entry = |vip: &Vip| standalone::ServiceDefinition {
-            origin: Origin::CommandLine,
+            origin: SourceLocation::CommandLine,
             name: None,
             frontend: vip.0,
             settings: Service {
@@ -100,8 +100,8 @@ mod tests {
 
     use super::*;
 
-    fn parse_flags(vips: &[&str], backends: &[&str]) -> Flags {
-        Flags {
+    fn parse_flags(vips: &[&str], backends: &[&str]) -> ServiceFlags {
+        ServiceFlags {
             vips: vips.iter().map(|v| v.parse().expect("vip")).collect(),
             backends: backends
                 .iter()

@@ -12,7 +12,8 @@ use super::{
 
 const EXAMPLE: &str = "write it as http:/healthz interval=2s timeout=1s rise=2 fall=3 port=8080";
 
-/// Maximum value of `rise` and `fall`, the numbers of consecutive check results.
+/// Maximum value of a health check's `rise` and `fall`: the number of consecutive successes or
+/// failures that mark a backend up or down.
 const MAX_THRESHOLD: u32 = 100;
 
 /// Parses a one-line health check: the probe, followed by options in any order.
@@ -22,7 +23,7 @@ pub(crate) fn parse_health_check(text: &str) -> Result<HealthCheck, ValidationEr
         return Err(ValidationError::new("it is empty", EXAMPLE));
     };
     let mut check = HealthCheck {
-        probe: parse_probe(first)?,
+        probe: parse_health_probe(first)?,
         ..HealthCheck::default()
     };
     let mut seen = Vec::new();
@@ -40,13 +41,13 @@ pub(crate) fn parse_health_check(text: &str) -> Result<HealthCheck, ValidationEr
             ));
         }
         seen.push(key);
-        set_option(&mut check, key, value)?;
+        set_health_check_option(&mut check, key, value)?;
     }
     Ok(check)
 }
 
 /// Parses the probe of a health check: `tcp` or `http:/path`.
-pub(crate) fn parse_probe(text: &str) -> Result<HealthProbe, ValidationError> {
+pub(crate) fn parse_health_probe(text: &str) -> Result<HealthProbe, ValidationError> {
     if text == "tcp" {
         return Ok(HealthProbe::Tcp);
     }
@@ -65,7 +66,7 @@ pub(crate) fn parse_probe(text: &str) -> Result<HealthProbe, ValidationError> {
 }
 
 /// Parses one `key=value` option and sets it in `check`.
-pub(crate) fn set_option(
+pub(crate) fn set_health_check_option(
     check: &mut HealthCheck,
     key: &str,
     value: &str,
@@ -74,8 +75,8 @@ pub(crate) fn set_option(
     match key {
         "interval" => check.interval = parse_bounded_duration(value, second / 10, 60 * minute)?,
         "timeout" => check.timeout = parse_bounded_duration(value, second / 100, minute)?,
-        "rise" => check.rise = parse_threshold(value)?,
-        "fall" => check.fall = parse_threshold(value)?,
+        "rise" => check.rise = parse_rise_or_fall_count(value)?,
+        "fall" => check.fall = parse_rise_or_fall_count(value)?,
         "port" => check.port = Some(parse_port(value)?),
         other => {
             return Err(ValidationError::new(
@@ -88,7 +89,7 @@ pub(crate) fn set_option(
 }
 
 /// Rejects a health check of a non-TCP service unless the check specifies a TCP port to probe.
-pub(crate) fn validate_protocol(
+pub(crate) fn require_tcp_port_for_health_check(
     check: &HealthCheck,
     protocol: Protocol,
 ) -> Result<(), ValidationError> {
@@ -108,7 +109,7 @@ fn parse_port(text: &str) -> Result<u16, ValidationError> {
     })
 }
 
-fn parse_threshold(text: &str) -> Result<u32, ValidationError> {
+fn parse_rise_or_fall_count(text: &str) -> Result<u32, ValidationError> {
     match text.parse() {
         Ok(count @ 1..=MAX_THRESHOLD) => Ok(count),
         _ => Err(ValidationError::new(
@@ -139,7 +140,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cases::parse_cases;
+    use crate::cases::parse_test_case_table;
 
     #[test]
     fn health_check_options_override_the_defaults() {
@@ -166,7 +167,7 @@ mod tests {
     fn invalid_health_checks_are_rejected_with_a_remedy() {
         let error_for = |text: &str| parse_health_check(text).expect_err("refused").to_string();
         assert!(error_for("").starts_with("it is empty; write it as http:/healthz"));
-        for [text, expected] in parse_cases(
+        for [text, expected] in parse_test_case_table(
             "ping | `ping` is not a kind of health check; write tcp, or http:/path
             http | `http` is not a kind of health check
             http://web/up | `//web/up` is not a path
@@ -192,10 +193,10 @@ mod tests {
     #[test]
     fn a_health_check_of_a_udp_service_requires_a_tcp_port() {
         let check = parse_health_check("tcp").expect("valid");
-        assert!(validate_protocol(&check, Protocol::Tcp).is_ok());
-        assert!(validate_protocol(&check, Protocol::Udp).is_err());
+        assert!(require_tcp_port_for_health_check(&check, Protocol::Tcp).is_ok());
+        assert!(require_tcp_port_for_health_check(&check, Protocol::Udp).is_err());
         assert!(
-            validate_protocol(
+            require_tcp_port_for_health_check(
                 &parse_health_check("tcp port=80").expect("valid"),
                 Protocol::Udp
             )

@@ -43,18 +43,18 @@ const MAX_DEBOUNCE: Duration = Duration::from_millis(20);
 
 /// The input that defines the services to load-balance.
 #[derive(Clone, Debug)]
-pub enum Source {
+pub enum ConfigSource {
     /// A directory of Kubernetes manifests, or a single manifest file. See [`manifest`].
     Manifests(PathBuf),
     /// A YAML configuration file in Naru's own format. See [`config`].
     Config(PathBuf),
     /// The command-line flags `--vip` and `--backend`. See [`flags`].
-    Flags(flags::Flags),
+    Flags(flags::ServiceFlags),
     /// A Kubernetes API server. See [`cluster`].
     Cluster(cluster::KubeSource),
 }
 
-impl Source {
+impl ConfigSource {
     /// Detects whether `path` holds Kubernetes manifests or a configuration file, and returns the
     /// matching source.
     pub fn from_path(path: PathBuf) -> Self {
@@ -88,18 +88,19 @@ impl Source {
         self.watch_and_reload(Arc::default())
     }
 
-    /// Works like [`Self::watch`], but also reloads and resends the state whenever `reload` is
-    /// notified. A Kubernetes source ignores `reload`, because its watches keep it up to date.
+    /// Loads the source now, after every change, and whenever `reload` is notified, and sends the
+    /// results. A Kubernetes source ignores `reload`, because its watches keep it up to date.
     pub fn watch_and_reload(self, reload: Arc<Notify>) -> mpsc::Receiver<SourceUpdate<LoadResult>> {
-        watch::spawn_watcher(self, reload)
+        watch::spawn_config_source_watcher(self, reload)
     }
 }
 
-/// A new state of a watched source, with the time at which the change was detected.
+/// The new contents of a watched configuration source (files or the Kubernetes API), with the time
+/// at which the change was detected.
 #[derive(Clone, Debug)]
 pub struct SourceUpdate<T> {
-    /// The new state of the source.
-    pub value: T,
+    /// The configuration that the source holds after the change.
+    pub state: T,
     /// Arrival time of the first change event that led to this update.
     pub detected_at: Instant,
 }
@@ -109,13 +110,14 @@ impl<T> SourceUpdate<T> {
     pub fn detected_now(message: T) -> Self {
         let since = Instant::now();
         Self {
-            value: message,
+            state: message,
             detected_at: since,
         }
     }
 }
 
-/// The result of loading a source: the desired state, or the validation errors.
+/// The result of loading the configuration from files, flags or the Kubernetes API: the desired
+/// state, or the validation errors.
 pub type LoadResult = Result<LoadedSource, RejectedSource>;
 
 /// The desired state and the warnings from a source that loaded successfully.
@@ -124,24 +126,24 @@ pub struct LoadedSource {
     /// The services, pools and nodes that the source defines.
     pub desired: DesiredState,
     /// Warnings for the user, sorted by file and line.
-    pub warnings: Vec<Warning>,
+    pub warnings: Vec<ConfigWarning>,
 }
 
 impl LoadedSource {
-    /// Returns the warnings about rejected objects in files. Such an object falls back to its last
-    /// valid version, if there is one.
-    pub fn file_errors(&self) -> impl Iterator<Item = &Warning> {
+    /// Returns the warnings about manifest objects that were rejected as invalid. The last valid
+    /// version of such an object, if any, is used instead.
+    pub fn rejected_file_object_warnings(&self) -> impl Iterator<Item = &ConfigWarning> {
         self.warnings
             .iter()
-            .filter(|warning| warning.is_file_error())
+            .filter(|warning| warning.is_about_rejected_file_object())
     }
 
     /// Returns whether a cluster-wide configuration object, such as an address pool, was rejected.
     /// Rejected Services and EndpointSlices are not considered, because they affect only
     /// themselves.
-    pub fn has_rejected_config(&self) -> bool {
-        let is_about_service = |warning: &Warning| {
-            let kind = warning.object.split(' ').next();
+    pub fn has_rejected_cluster_wide_object(&self) -> bool {
+        let is_about_service = |warning: &ConfigWarning| {
+            let kind = warning.object_name.split(' ').next();
             matches!(kind, Some("Service" | "EndpointSlice"))
         };
         self.warnings
@@ -154,7 +156,7 @@ impl LoadedSource {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct RejectedSource {
     /// The validation errors, sorted by file and line. Never empty.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<ConfigProblem>,
 }
 
 impl RejectedSource {
@@ -162,7 +164,7 @@ impl RejectedSource {
     fn from_api_errors(messages: impl Iterator<Item = String>, remedy: &str) -> Self {
         let mut diagnostics = Diagnostics::default();
         for message in messages {
-            diagnostics.add_problem(&Origin::Cluster, "", message, remedy);
+            diagnostics.add_problem(&SourceLocation::Cluster, "", message, remedy);
         }
         let problems = diagnostics.problems;
         Self { problems }
@@ -171,14 +173,14 @@ impl RejectedSource {
 
 impl fmt::Display for RejectedSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let problems: Vec<String> = self.problems.iter().map(Problem::to_string).collect();
+        let problems: Vec<String> = self.problems.iter().map(ConfigProblem::to_string).collect();
         f.write_str(&problems.join("\n"))
     }
 }
 
 /// The location at which an object was defined, for use in diagnostics.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Origin {
+pub enum SourceLocation {
     /// A line in a manifest or configuration file.
     File {
         /// The file name, relative to the path that the user specified.
@@ -186,13 +188,13 @@ pub enum Origin {
         /// The 1-based line number, or 0 for the file as a whole.
         line: u64,
     },
-    /// The Kubernetes API server.
+    /// The object was read from the Kubernetes API server.
     Cluster,
-    /// A command-line flag.
+    /// The object was defined by a command-line flag.
     CommandLine,
 }
 
-impl Origin {
+impl SourceLocation {
     pub(crate) fn whole_file(file: &str) -> Self {
         Self::at_line(&Arc::from(file), 0)
     }
@@ -205,7 +207,7 @@ impl Origin {
     }
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for SourceLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File { file, line: 0 } => f.write_str(file),
@@ -218,59 +220,59 @@ impl fmt::Display for Origin {
 
 /// A validation error in a source, with its location and a suggested fix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Problem {
+pub struct ConfigProblem {
     /// The location of the error.
-    pub origin: Origin,
+    pub origin: SourceLocation,
     /// The invalid object, such as `Service default/web`. Empty if the error is not about an
     /// identifiable object.
-    pub object: String,
+    pub object_name: String,
     /// A description of the error.
     pub message: String,
     /// Advice on how to fix the error.
     pub remedy: String,
-    /// The other object in a conflict between two objects. Empty if the object is invalid on its
-    /// own.
-    pub conflicts_with: String,
+    /// If the error is a conflict between two objects, such as over an address, the kind and name
+    /// of the second object. Empty otherwise.
+    pub conflicting_object_name: String,
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_diagnostic(f, &self.origin, &self.object, &self.message)?;
+        write_diagnostic(f, &self.origin, &self.object_name, &self.message)?;
         write!(f, "; {}", self.remedy)
     }
 }
 
 /// A diagnostic that does not prevent the source from loading, but may surprise the user.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Warning {
+pub struct ConfigWarning {
     /// The location that the warning refers to.
-    pub origin: Origin,
+    pub origin: SourceLocation,
     /// The affected object, such as `Service default/web`. Empty if the warning is not about an
     /// object.
-    pub object: String,
+    pub object_name: String,
     /// The text of the warning.
     pub message: String,
     /// Whether the current version of the object was rejected as invalid.
     pub object_rejected: bool,
 }
 
-impl Warning {
-    /// Returns whether the warning reports a rejected object in a file. Such warnings are treated
-    /// as errors, because the user who sees them also maintains the file.
-    pub fn is_file_error(&self) -> bool {
-        self.object_rejected && matches!(self.origin, Origin::File { .. })
+impl ConfigWarning {
+    /// Returns whether the warning reports an invalid object in a manifest file. Callers treat this
+    /// as an error, because the user can fix the file.
+    pub fn is_about_rejected_file_object(&self) -> bool {
+        self.object_rejected && matches!(self.origin, SourceLocation::File { .. })
     }
 }
 
-impl fmt::Display for Warning {
+impl fmt::Display for ConfigWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_diagnostic(f, &self.origin, &self.object, &self.message)
+        write_diagnostic(f, &self.origin, &self.object_name, &self.message)
     }
 }
 
 fn write_diagnostic(
     f: &mut fmt::Formatter<'_>,
-    origin: &Origin,
+    origin: &SourceLocation,
     object: &str,
     message: &str,
 ) -> fmt::Result {
@@ -282,14 +284,14 @@ fn write_diagnostic(
 }
 
 /// Records problems and warnings for one object, adding the object's name and origin to each.
-pub(crate) struct ObjectReporter<'a> {
-    origin: &'a Origin,
+pub(crate) struct ObjectDiagnostics<'a> {
+    origin: &'a SourceLocation,
     /// The object's name in messages, such as `Service default/web`.
     object: &'a str,
     pub(crate) diagnostics: &'a mut Diagnostics,
 }
 
-impl ObjectReporter<'_> {
+impl ObjectDiagnostics<'_> {
     pub(crate) fn add_problem(&mut self, message: impl Into<String>, remedy: impl Into<String>) {
         self.diagnostics
             .add_problem(self.origin, self.object, message, remedy);
@@ -299,8 +301,12 @@ impl ObjectReporter<'_> {
         self.diagnostics.warn(self.origin, self.object, message);
     }
 
-    /// Returns a reporter for the same object at a different location.
-    pub(crate) fn with_origin<'a>(&'a mut self, origin: &'a Origin) -> ObjectReporter<'a> {
+    /// Returns a reporter for the same object that attributes its diagnostics to the file and line
+    /// in `origin`.
+    pub(crate) fn with_origin<'a>(
+        &'a mut self,
+        origin: &'a SourceLocation,
+    ) -> ObjectDiagnostics<'a> {
         self.diagnostics.reporter_for(origin, self.object)
     }
 
@@ -311,7 +317,8 @@ impl ObjectReporter<'_> {
             .ok()
     }
 
-    /// Works like `ok_or_report`, but prefixes the error message with the name of the field.
+    /// Returns the value of `result`, or records its error, prefixed with the name of `field`, and
+    /// returns `None`.
     pub(crate) fn ok_or_report_field<T>(
         &mut self,
         field: &str,
@@ -327,14 +334,14 @@ impl ObjectReporter<'_> {
 /// The problems and warnings collected while loading a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Diagnostics {
-    pub(crate) problems: Vec<Problem>,
-    pub(crate) warnings: Vec<Warning>,
+    pub(crate) problems: Vec<ConfigProblem>,
+    pub(crate) warnings: Vec<ConfigWarning>,
 }
 
 impl Diagnostics {
     pub(crate) fn add_problem(
         &mut self,
-        origin: &Origin,
+        origin: &SourceLocation,
         object: &str,
         message: impl Into<String>,
         remedy: impl Into<String>,
@@ -345,25 +352,30 @@ impl Diagnostics {
     /// Records a conflict between two objects as a problem of `object`.
     pub(crate) fn add_conflict(
         &mut self,
-        origin: &Origin,
+        origin: &SourceLocation,
         object: &str,
         conflicts_with: &str,
         message: impl Into<String>,
         remedy: impl Into<String>,
     ) {
-        self.problems.push(Problem {
+        self.problems.push(ConfigProblem {
             origin: origin.clone(),
-            object: object.to_owned(),
-            conflicts_with: conflicts_with.to_owned(),
+            object_name: object.to_owned(),
+            conflicting_object_name: conflicts_with.to_owned(),
             message: message.into(),
             remedy: remedy.into(),
         });
     }
 
-    pub(crate) fn warn(&mut self, origin: &Origin, object: &str, message: impl Into<String>) {
-        self.warnings.push(Warning {
+    pub(crate) fn warn(
+        &mut self,
+        origin: &SourceLocation,
+        object: &str,
+        message: impl Into<String>,
+    ) {
+        self.warnings.push(ConfigWarning {
             origin: origin.clone(),
-            object: object.to_owned(),
+            object_name: object.to_owned(),
             message: message.into(),
             object_rejected: false,
         });
@@ -372,10 +384,10 @@ impl Diagnostics {
     /// Returns a reporter that records diagnostics for the given object.
     pub(crate) fn reporter_for<'a>(
         &'a mut self,
-        origin: &'a Origin,
+        origin: &'a SourceLocation,
         object: &'a str,
-    ) -> ObjectReporter<'a> {
-        ObjectReporter {
+    ) -> ObjectDiagnostics<'a> {
+        ObjectDiagnostics {
             origin,
             object,
             diagnostics: self,

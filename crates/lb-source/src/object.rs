@@ -5,13 +5,13 @@ use std::{borrow::Cow, fmt};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube_core::Resource;
 
-use crate::Origin;
+use crate::SourceLocation;
 
 /// A Kubernetes object together with the location it was read from.
 #[derive(Clone, Debug)]
-pub struct Sourced<T> {
+pub struct WithOrigin<T> {
     /// The location of the object's definition, for diagnostics.
-    pub origin: Origin,
+    pub origin: SourceLocation,
     /// The parsed Kubernetes object.
     pub object: T,
 }
@@ -78,8 +78,8 @@ impl<K: Resource<DynamicType = ()>> KubeObject for K {
     }
 }
 
-/// Returns the latest time in `managedFields`, or else the creation time. The watches in
-/// [`crate::cluster`] reduce `managedFields` to the last change of the spec.
+/// Returns when an object was last modified: the latest time in `managedFields`, or else its
+/// creation time. For objects from the API server, only changes to the spec count.
 pub(crate) fn last_modified(metadata: &ObjectMeta) -> Option<&Time> {
     let changes = metadata.managed_fields.iter().flatten();
     let changed = changes.filter_map(|entry| entry.time.as_ref()).max();
@@ -88,7 +88,7 @@ pub(crate) fn last_modified(metadata: &ObjectMeta) -> Option<&Time> {
 
 /// Returns whether `text` has only characters that Kubernetes allows in names. Excluding `/` and
 /// `:` keeps `namespace/name:port` unambiguous.
-pub(crate) fn is_valid_name(text: &str) -> bool {
+pub(crate) fn is_valid_kubernetes_name(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c);
     !text.is_empty() && text.chars().all(allowed)
 }

@@ -8,17 +8,17 @@ use super::{
     LoadResult, LoadedSource, config,
     lease::is_open_for_writing,
     manifest::{ChangedFiles, ManifestDirectory, WRITE_GRACE_PERIOD, WRITER_IDLE_TIMEOUT},
-    stamp::FileStamp,
+    stamp::FileStat,
 };
 
 /// Reloads a manifest directory or a configuration file, and caches state between loads.
 #[derive(Debug)]
-pub(super) enum FileReader {
+pub(super) enum ConfigFileReloader {
     Manifests(Box<ManifestDirectory>),
     Config(Box<ConfigFile>),
 }
 
-impl FileReader {
+impl ConfigFileReloader {
     /// Creates a reader for `path` without reading anything yet.
     pub(super) fn new(path: PathBuf, is_manifest_source: bool) -> Self {
         match is_manifest_source {
@@ -41,10 +41,10 @@ impl FileReader {
     }
 
     /// Returns the time at which the source must be reloaded even without a file system event.
-    pub(super) fn next_reload(&self) -> Option<Instant> {
+    pub(super) fn next_reload_at(&self) -> Option<Instant> {
         match self {
-            Self::Manifests(directory) => directory.next_reload(),
-            Self::Config(file) => file.next_reload,
+            Self::Manifests(directory) => directory.next_reload_at(),
+            Self::Config(file) => file.next_reload_at,
         }
     }
 
@@ -52,7 +52,7 @@ impl FileReader {
     pub(super) fn may_have_changed(&self) -> bool {
         match self {
             Self::Manifests(directory) => directory.may_have_changed(),
-            Self::Config(file) => read_stamp(&file.path) != file.last_stamp,
+            Self::Config(file) => stat_file(&file.path) != file.stat_at_last_read,
         }
     }
 }
@@ -62,54 +62,59 @@ impl FileReader {
 pub(super) struct ConfigFile {
     path: PathBuf,
     /// The file's `stat` data, taken just before the last read.
-    last_stamp: Option<FileStamp>,
-    last_valid: Option<LoadedSource>,
-    /// The file's `stat` data when a load was last deferred, because services were missing or a
-    /// writer had the file open.
-    deferred_stamp: Option<FileStamp>,
-    next_reload: Option<Instant>,
+    stat_at_last_read: Option<FileStat>,
+    last_valid_contents: Option<LoadedSource>,
+    /// The file's `stat` data when a reload was last postponed because the file looked
+    /// half-written: services were missing from it, or a writer had it open.
+    stat_at_deferred_reload: Option<FileStat>,
+    next_reload_at: Option<Instant>,
 }
 
 impl ConfigFile {
-    /// Reloads the file. Returns the previous contents while it is open for writing, and during a
-    /// grace period after services have disappeared from it.
+    /// Reloads the configuration file. Returns the previous contents while the file may be
+    /// half-written: while it is open for writing, and for 500 ms after services have disappeared
+    /// from it.
     fn reload(&mut self) -> LoadResult {
         // Call `stat` before reading, so that a concurrent change is detected by the next poll.
-        self.last_stamp = read_stamp(&self.path);
+        self.stat_at_last_read = stat_file(&self.path);
         let now = Instant::now();
         let is_due = self
-            .next_reload
+            .next_reload_at
             .take()
             .is_some_and(|deadline| deadline <= now);
         let is_idle = self
-            .last_stamp
-            .is_some_and(|stamp| stamp.is_idle_for(WRITER_IDLE_TIMEOUT));
+            .stat_at_last_read
+            .is_some_and(|stamp| stamp.is_unchanged_for(WRITER_IDLE_TIMEOUT));
         let is_open = !is_idle && is_open_for_writing(&self.path) == Some(true);
-        let result = match &self.last_valid {
+        let result = match &self.last_valid_contents {
             Some(last) if is_open => Ok(last.clone()),
             _ => config::load(&self.path),
         };
-        let (Some(last), Ok(loaded)) = (&self.last_valid, &result) else {
-            self.last_valid = result.as_ref().ok().cloned().or(self.last_valid.take());
+        let (Some(last), Ok(loaded)) = (&self.last_valid_contents, &result) else {
+            self.last_valid_contents = result
+                .as_ref()
+                .ok()
+                .cloned()
+                .or(self.last_valid_contents.take());
             return result;
         };
         let services = &loaded.desired.services;
         let still_exists = |name: &ServiceName| services.contains_key(name);
         let lost_services = !last.desired.services.keys().all(still_exists);
-        let is_stable = is_due && self.deferred_stamp == self.last_stamp;
+        let is_stable = is_due && self.stat_at_deferred_reload == self.stat_at_last_read;
         if is_open || lost_services && !is_stable {
-            self.deferred_stamp = self.last_stamp;
-            self.next_reload = Some(now + WRITE_GRACE_PERIOD);
+            self.stat_at_deferred_reload = self.stat_at_last_read;
+            self.next_reload_at = Some(now + WRITE_GRACE_PERIOD);
             return Ok(last.clone());
         }
-        self.last_valid = Some(loaded.clone());
+        self.last_valid_contents = Some(loaded.clone());
         result
     }
 }
 
-fn read_stamp(file: &PathBuf) -> Option<FileStamp> {
+fn stat_file(file: &PathBuf) -> Option<FileStat> {
     fs::metadata(file)
         .ok()
         .as_ref()
-        .map(FileStamp::from_metadata)
+        .map(FileStat::from_metadata)
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_common::{Algorithm, Mode, Protocol, maglev};
+use lb_common::{Algorithm, ForwardingMode, Protocol, maglev};
 use lb_model::Frontend;
 
 /// Maximum weight of an endpoint.
@@ -118,7 +118,7 @@ pub(crate) fn normalize_cidrs(mut networks: Vec<IpNet>) -> Vec<IpNet> {
 }
 
 /// Validates a session affinity timeout given in seconds.
-pub(crate) fn validate_affinity(seconds: i64) -> Result<Duration, ValidationError> {
+pub(crate) fn validate_affinity_timeout(seconds: i64) -> Result<Duration, ValidationError> {
     match u64::try_from(seconds) {
         Ok(seconds @ 1..=MAX_AFFINITY_SECS) => Ok(Duration::from_secs(seconds)),
         _ => Err(ValidationError::new(
@@ -242,8 +242,8 @@ pub(crate) fn parse_algorithm(text: &str) -> Result<Algorithm, ValidationError> 
 }
 
 /// Parses the forwarding mode for backends on other nodes: `nat` or `dsr`.
-pub(crate) fn parse_mode(text: &str) -> Result<Mode, ValidationError> {
-    [Mode::Nat, Mode::Dsr]
+pub(crate) fn parse_forwarding_mode(text: &str) -> Result<ForwardingMode, ValidationError> {
+    [ForwardingMode::Nat, ForwardingMode::Dsr]
         .into_iter()
         .find(|mode| mode.name() == text.trim())
         .ok_or_else(|| {
@@ -255,16 +255,19 @@ pub(crate) fn parse_mode(text: &str) -> Result<Mode, ValidationError> {
 }
 
 /// Validates that `slots` is one of the supported Maglev table sizes.
-pub(crate) fn validate_maglev_slots(slots: u32) -> Result<u32, ValidationError> {
+pub(crate) fn validate_maglev_table_size(slots: u32) -> Result<u32, ValidationError> {
     if maglev::TABLE_SIZES.contains(&slots) {
         return Ok(slots);
     }
     let message = format!("{slots} is not a valid size of a Maglev table");
-    Err(ValidationError::new(message, maglev_sizes_hint()))
+    Err(ValidationError::new(
+        message,
+        supported_maglev_sizes_message(),
+    ))
 }
 
 /// Returns a hint for error messages that lists the supported Maglev table sizes.
-pub(crate) fn maglev_sizes_hint() -> String {
+pub(crate) fn supported_maglev_sizes_message() -> String {
     let sizes: Vec<_> = maglev::TABLE_SIZES.iter().map(u32::to_string).collect();
     format!("use one of {}", sizes.join(", "))
 }
@@ -282,7 +285,7 @@ pub(crate) fn parse_weight(text: &str) -> Result<u32, ValidationError> {
 
 /// Rejects an endpoint that equals its own frontend, which would make packets loop, and an SCTP
 /// endpoint whose port differs from the frontend's.
-pub(crate) fn validate_endpoint(
+pub(crate) fn validate_endpoint_for_frontend(
     endpoint: SocketAddr,
     frontend: &Frontend,
 ) -> Result<(), ValidationError> {
@@ -292,17 +295,17 @@ pub(crate) fn validate_endpoint(
             "give the endpoint another address or port",
         ));
     }
-    validate_endpoint_port(endpoint, frontend.addr.port(), frontend.protocol)
+    reject_sctp_port_rewrite(endpoint, frontend.addr.port(), frontend.protocol)
 }
 
 /// Rejects an SCTP endpoint whose port differs from the frontend port `from`.
-pub(crate) fn validate_endpoint_port(
+pub(crate) fn reject_sctp_port_rewrite(
     endpoint: SocketAddr,
     from: u16,
     protocol: Protocol,
 ) -> Result<(), ValidationError> {
     let to = endpoint.port();
-    if can_map_port(protocol, from, to) {
+    if can_forward_between_ports(protocol, from, to) {
         return Ok(());
     }
     Err(ValidationError::new(
@@ -316,20 +319,20 @@ pub(crate) fn validate_endpoint_port(
 
 /// Returns whether traffic to port `from` can be forwarded to port `to`. SCTP ports cannot be
 /// rewritten, because the datapath cannot update the CRC over the whole packet (RFC 9260).
-pub(crate) fn can_map_port(protocol: Protocol, from: u16, to: u16) -> bool {
+pub(crate) fn can_forward_between_ports(protocol: Protocol, from: u16, to: u16) -> bool {
     protocol != Protocol::Sctp || from == to
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cases::parse_cases;
+    use crate::cases::parse_test_case_table;
 
     #[test]
     fn valid_frontends_parse_and_invalid_ones_report_the_reason() {
         let describe =
             |text: &str| parse_frontend(text).map_or_else(|e| e.to_string(), |f| f.to_string());
-        for [text, expected] in parse_cases(
+        for [text, expected] in parse_test_case_table(
             "192.168.56.11:80 | 192.168.56.11:80/tcp
             192.168.56.11:53/udp | 192.168.56.11:53/udp
             192.168.56.11:80/sctp | 192.168.56.11:80/sctp

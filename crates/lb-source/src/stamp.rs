@@ -14,7 +14,7 @@ const COARSE_TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(3);
 
 /// The `stat` data that identifies one version of a file. Symbolic links are followed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FileStamp {
+pub(crate) struct FileStat {
     device_and_inode: [u64; 2],
     len: u64,
     /// The mtime in seconds and nanoseconds. A writer can set it to any value.
@@ -23,7 +23,7 @@ pub(crate) struct FileStamp {
     ctime: [i64; 2],
 }
 
-impl FileStamp {
+impl FileStat {
     pub(crate) fn from_metadata(metadata: &Metadata) -> Self {
         Self {
             device_and_inode: [metadata.dev(), metadata.ino()],
@@ -36,28 +36,30 @@ impl FileStamp {
     /// Returns whether the file changed so recently that another write could leave its timestamps
     /// unchanged. A ctime in the future also counts as recent, because that clock cannot be
     /// trusted.
-    pub(crate) fn is_recent(&self, now: SystemTime) -> bool {
+    pub(crate) fn changed_within_timestamp_resolution(&self, now: SystemTime) -> bool {
         let resolution = if self.ctime[1] == 0 {
             COARSE_TIMESTAMP_RESOLUTION
         } else {
             TIMESTAMP_RESOLUTION
         };
-        self.age(now).is_none_or(|age| age < resolution)
+        self.time_since_last_change(now)
+            .is_none_or(|age| age < resolution)
     }
 
     /// Returns whether the file has been unchanged for at least `duration`.
-    pub(crate) fn is_idle_for(&self, duration: Duration) -> bool {
-        self.age(SystemTime::now())
+    pub(crate) fn is_unchanged_for(&self, duration: Duration) -> bool {
+        self.time_since_last_change(SystemTime::now())
             .is_some_and(|age| age >= duration)
     }
 
-    /// Returns whether both stamps have the same device and inode, as after a write in place.
+    /// Returns whether both `stat` results have the same device and inode, which means that the
+    /// file was not replaced.
     pub(crate) fn is_same_inode(&self, other: &Self) -> bool {
         self.device_and_inode == other.device_and_inode
     }
 
     /// Returns the time since the file last changed, or `None` if its ctime is in the future.
-    fn age(&self, now: SystemTime) -> Option<Duration> {
+    fn time_since_last_change(&self, now: SystemTime) -> Option<Duration> {
         let [seconds, nanoseconds] = self.ctime;
         let since_epoch = Duration::new(
             u64::try_from(seconds).unwrap_or_default(),
@@ -73,8 +75,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_recent_until_the_timestamp_resolution_has_passed() {
-        let stamp = |seconds, nanoseconds| FileStamp {
+    fn a_file_change_counts_as_recent_until_the_file_system_timestamp_resolution_has_passed() {
+        let stamp = |seconds, nanoseconds| FileStat {
             device_and_inode: [1, 2],
             len: 3,
             mtime: [0, 0],
@@ -82,11 +84,18 @@ mod tests {
         };
         let at = |ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms);
         let fine = stamp(10, 500_000_000);
-        let recent = [9_000, 10_499, 10_500, 10_599].map(|ms| fine.is_recent(at(ms)));
+        let recent = [9_000, 10_499, 10_500, 10_599]
+            .map(|ms| fine.changed_within_timestamp_resolution(at(ms)));
         assert_eq!(recent, [true; 4]);
-        assert!(!fine.is_recent(at(10_600)));
-        assert!(stamp(10, 0).is_recent(at(12_999)), "in whole seconds");
-        assert!(!stamp(10, 0).is_recent(at(13_000)));
-        assert!(stamp(i64::MAX, 0).is_recent(at(0)), "ctime out of range");
+        assert!(!fine.changed_within_timestamp_resolution(at(10_600)));
+        assert!(
+            stamp(10, 0).changed_within_timestamp_resolution(at(12_999)),
+            "in whole seconds"
+        );
+        assert!(!stamp(10, 0).changed_within_timestamp_resolution(at(13_000)));
+        assert!(
+            stamp(i64::MAX, 0).changed_within_timestamp_resolution(at(0)),
+            "ctime out of range"
+        );
     }
 }

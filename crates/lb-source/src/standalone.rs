@@ -8,19 +8,20 @@ use std::{
 use lb_common::Protocol;
 use lb_model::{DesiredState, Endpoint, EndpointCondition, Frontend, Node, Service, ServiceName};
 
-use super::{Diagnostics, LoadResult, Origin, rules};
+use super::{Diagnostics, LoadResult, SourceLocation, rules};
 
 /// A service as the user defined it, with its addresses already parsed.
 #[derive(Clone, Debug)]
 pub(super) struct ServiceDefinition {
-    pub(super) origin: Origin,
+    pub(super) origin: SourceLocation,
     /// The service's name. If `None`, the frontend's IP address is used as the name.
     pub(super) name: Option<String>,
     pub(super) frontend: Frontend,
-    /// The remaining settings of the service, such as its algorithm and health check.
+    /// The service's settings other than name, frontend and backends, such as its algorithm and
+    /// health check.
     pub(super) settings: Service,
     /// The backends, each with the location of its definition.
-    pub(super) backends: Vec<(Origin, SocketAddr, Endpoint)>,
+    pub(super) backends: Vec<(SourceLocation, SocketAddr, Endpoint)>,
 }
 
 /// Creates an endpoint with the given weight. A `backup` endpoint is used only when no regular
@@ -40,8 +41,8 @@ pub(super) fn new_endpoint(weight: u32, backup: bool, node: Option<String>) -> E
 }
 
 impl ServiceDefinition {
-    /// Returns `-/NAME:PORT`. Appends the protocol unless it is TCP, since protocols can share a
-    /// port.
+    /// Returns the service's name as `-/NAME:PORT`, where `-` stands for the absent Kubernetes
+    /// namespace. Appends the protocol unless it is TCP, since protocols can share a port.
     fn service_name(&self) -> ServiceName {
         let ip = self.frontend.addr.ip().to_string();
         let name = self.name.as_deref().unwrap_or(&ip);
@@ -64,7 +65,7 @@ pub(super) fn build_desired_state(
         nodes,
         ..DesiredState::default()
     };
-    let mut owners: BTreeMap<Frontend, Origin> = BTreeMap::new();
+    let mut owners: BTreeMap<Frontend, SourceLocation> = BTreeMap::new();
     for entry in entries {
         let object = format!("service {}", entry.frontend);
         let name = entry.service_name();
@@ -81,7 +82,7 @@ pub(super) fn build_desired_state(
         service.frontends = BTreeSet::from([entry.frontend]);
         for (origin, addr, endpoint) in entry.backends {
             let mut reporter = diagnostics.reporter_for(&origin, &object);
-            reporter.ok_or_report(rules::validate_endpoint(addr, &entry.frontend));
+            reporter.ok_or_report(rules::validate_endpoint_for_frontend(addr, &entry.frontend));
             if service.endpoints.insert(addr, endpoint).is_some() {
                 let message = format!("backend {addr} is named twice");
                 reporter.add_problem(

@@ -10,28 +10,30 @@ const ESTABLISHED: u8 = 1;
 const LISTEN: u8 = 10;
 
 #[derive(Debug, PartialEq, Eq)]
-struct SocketRow {
+struct ProcNetTcpRow {
     local: SocketAddr,
     peer: SocketAddr,
-    state: u8,
+    tcp_state: u8,
 }
 
 /// Returns the addresses that sockets listen on.
 pub fn listening_addresses() -> io::Result<Vec<SocketAddr>> {
     // The kernel lists listeners first, so a busy node's connections are never read.
-    let rows = read_rows_while(|row| row.state == LISTEN)?;
+    let rows = read_proc_net_tcp_rows_while(|row| row.tcp_state == LISTEN)?;
     Ok(rows.into_iter().map(|row| row.local).collect())
 }
 
 /// Returns the remote addresses of established connections.
-pub fn established_peers() -> io::Result<Vec<SocketAddr>> {
-    let rows = read_rows_while(|_| true)?.into_iter();
-    let established = rows.filter(|row| row.state == ESTABLISHED);
+pub fn established_tcp_peer_addresses() -> io::Result<Vec<SocketAddr>> {
+    let rows = read_proc_net_tcp_rows_while(|_| true)?.into_iter();
+    let established = rows.filter(|row| row.tcp_state == ESTABLISHED);
     Ok(established.map(|row| row.peer).collect())
 }
 
 /// Reads the IPv4 and IPv6 tables, each up to the first row that does not satisfy `predicate`.
-fn read_rows_while(predicate: fn(&SocketRow) -> bool) -> io::Result<Vec<SocketRow>> {
+fn read_proc_net_tcp_rows_while(
+    predicate: fn(&ProcNetTcpRow) -> bool,
+) -> io::Result<Vec<ProcNetTcpRow>> {
     let mut rows = Vec::new();
     for name in ["tcp", "tcp6"] {
         let file = match File::open(format!("/proc/thread-self/net/{name}")) {
@@ -39,7 +41,7 @@ fn read_rows_while(predicate: fn(&SocketRow) -> bool) -> io::Result<Vec<SocketRo
             file => file?,
         };
         for line in BufReader::new(file).lines() {
-            match parse_row(&line?) {
+            match parse_proc_net_tcp_row(&line?) {
                 Some(row) if predicate(&row) => rows.push(row),
                 Some(_) => break,
                 // Skip the header line.
@@ -50,12 +52,12 @@ fn read_rows_while(predicate: fn(&SocketRow) -> bool) -> io::Result<Vec<SocketRo
     Ok(rows)
 }
 
-fn parse_row(line: &str) -> Option<SocketRow> {
+fn parse_proc_net_tcp_row(line: &str) -> Option<ProcNetTcpRow> {
     let mut fields = line.split_whitespace().skip(1);
-    Some(SocketRow {
+    Some(ProcNetTcpRow {
         local: parse_address(fields.next()?)?,
         peer: parse_address(fields.next()?)?,
-        state: u8::from_str_radix(fields.next()?, 16).ok()?,
+        tcp_state: u8::from_str_radix(fields.next()?, 16).ok()?,
     })
 }
 
@@ -81,22 +83,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_a_listener_and_a_connection_to_it() {
+    fn proc_net_tcp_shows_a_listening_socket_and_an_established_connection_to_it() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         assert!(listening_addresses().unwrap().contains(&address));
-        assert!(!established_peers().unwrap().contains(&address));
+        assert!(!established_tcp_peer_addresses().unwrap().contains(&address));
         let _connection = TcpStream::connect(address).unwrap();
-        assert!(established_peers().unwrap().contains(&address));
+        assert!(established_tcp_peer_addresses().unwrap().contains(&address));
     }
 
     #[test]
-    fn parses_ipv6_and_mapped_addresses() {
+    fn ipv6_and_ipv4_mapped_addresses_in_proc_net_tcp6_are_parsed() {
         let row = "0: 000000FD000000000000000001000000:2810 \
                    0000000000000000FFFF00000100007F:192B 01 00000000:00000000";
-        let row = parse_row(row).unwrap();
+        let row = parse_proc_net_tcp_row(row).unwrap();
         assert_eq!(row.local.to_string(), "[fd00::1]:10256");
         assert_eq!(row.peer.to_string(), "127.0.0.1:6443");
-        assert_eq!(parse_row("sl local_address rem_address st"), None);
+        assert_eq!(
+            parse_proc_net_tcp_row("sl local_address rem_address st"),
+            None
+        );
     }
 }

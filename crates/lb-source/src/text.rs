@@ -24,7 +24,7 @@ pub fn read_text_file(path: &Path) -> io::Result<String> {
         );
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
-    decode(fs::read(path)?)
+    decode_utf8_or_utf16(fs::read(path)?)
 }
 
 /// Decodes UTF-8 or UTF-16 text, and normalizes Unicode spaces and line endings for the YAML
@@ -33,7 +33,7 @@ pub fn read_text_file(path: &Path) -> io::Result<String> {
 /// # Errors
 ///
 /// Fails if the bytes are not valid text. The message gives the line and column.
-pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
+pub fn decode_utf8_or_utf16(bytes: Vec<u8>) -> io::Result<String> {
     let mut text = match decode_utf16(&bytes) {
         Some(text) => text,
         None => String::from_utf8(bytes).map_err(|error| {
@@ -93,13 +93,18 @@ mod tests {
             ("no-break spaces", spaced.into_bytes()),
             ("old line ends", TEXT.replace('\n', "\r").into_bytes()),
         ] {
-            assert_eq!(decode(bytes).expect(encoding), TEXT, "{encoding}");
+            assert_eq!(
+                decode_utf8_or_utf16(bytes).expect(encoding),
+                TEXT,
+                "{encoding}"
+            );
         }
     }
 
     #[test]
     fn invalid_utf8_is_reported_with_line_and_column() {
-        let error = decode(b"name: web\nzone: caf\xe9\n".to_vec()).expect_err("Latin-1");
+        let error =
+            decode_utf8_or_utf16(b"name: web\nzone: caf\xe9\n".to_vec()).expect_err("Latin-1");
         assert!(
             error.to_string().starts_with("line 2, column 10 is not"),
             "{error}"

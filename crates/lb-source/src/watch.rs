@@ -29,34 +29,35 @@ use tokio::{
 };
 
 use super::{
-    LoadResult, MAX_DEBOUNCE, Source, SourceUpdate,
+    ConfigSource, LoadResult, MAX_DEBOUNCE, SourceUpdate,
     manifest::{self, ChangedFiles},
-    reader::FileReader,
+    reader::ConfigFileReloader,
 };
 
 /// Time without file system events after which a burst is considered finished and the source is
 /// reloaded.
 pub const QUIET_PERIOD: Duration = Duration::from_millis(5);
 
-/// Interval for polling files with `stat`. It is extended to [`POLL_COST_FACTOR`] times the
-/// duration of a poll if that is longer.
+/// Interval at which the configuration files are polled with `stat`, to catch changes that inotify
+/// misses. It is lengthened if polling would take more than 1 % of the time.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_COST_FACTOR: u32 = 100;
 
 /// A delay so long that a timer with it never fires in practice.
 const NEVER: Duration = Duration::from_secs(1 << 30);
 
-/// Number of updates that can be queued for the receiver. A full queue delays the next reload.
+/// Number of reloaded configurations that can wait in the channel to the receiver. A full queue
+/// delays the next reload.
 const UPDATE_QUEUE_CAPACITY: usize = 4;
 
-pub(super) fn spawn_watcher(
-    source: Source,
+pub(super) fn spawn_config_source_watcher(
+    source: ConfigSource,
     reload: Arc<Notify>,
 ) -> mpsc::Receiver<SourceUpdate<LoadResult>> {
     let (sender, receiver) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
     tokio::spawn(async move {
         match &source {
-            Source::Flags(flags) => {
+            ConfigSource::Flags(flags) => {
                 // Flags never change, but keep the channel open: the receiver treats closing as a
                 // failure.
                 while sender
@@ -70,9 +71,9 @@ pub(super) fn spawn_watcher(
                     }
                 }
             }
-            Source::Cluster(cluster) => cluster.clone().watch_desired_state(sender).await,
-            Source::Manifests(path) => watch_files((path, true), sender, reload).await,
-            Source::Config(path) => watch_files((path, false), sender, reload).await,
+            ConfigSource::Cluster(cluster) => cluster.clone().watch_desired_state(sender).await,
+            ConfigSource::Manifests(path) => watch_files((path, true), sender, reload).await,
+            ConfigSource::Config(path) => watch_files((path, false), sender, reload).await,
         }
     });
     receiver
@@ -86,28 +87,30 @@ async fn watch_files(
 ) {
     let (events, mut changed) = mpsc::channel(1);
     let mut watches = DirectoryWatches::new(path, is_manifest_source, events);
-    let mut reader = Some(FileReader::new(path.to_owned(), is_manifest_source));
+    let mut reader = Some(ConfigFileReloader::new(path.to_owned(), is_manifest_source));
     let mut last: Option<LoadResult> = None;
     let (mut detected_at, mut needs_rescan) = (Instant::now(), true);
     // Events do not postpone the poll.
     let mut next_poll = detected_at + POLL_INTERVAL;
     loop {
         // Set up the watches before reading, so that a concurrent change produces an event.
-        needs_rescan |= watches.refresh();
+        needs_rescan |= watches.watch_recreated_directories();
         let mut changed_files = watches.take_changed_files();
         if needs_rescan {
             changed_files = ChangedFiles::All;
         }
-        let load =
-            move |reader: &mut FileReader| (reader.reload(&changed_files), reader.next_reload());
-        let Some((result, reload_at)) = run_blocking(&mut reader, load).await else {
+        let load = move |reader: &mut ConfigFileReloader| {
+            (reader.reload(&changed_files), reader.next_reload_at())
+        };
+        let Some((result, reload_at)) = run_reloader_on_blocking_thread(&mut reader, load).await
+        else {
             return;
         };
         let reload_at = reload_at.map_or_else(|| Instant::now() + NEVER, Instant::from_std);
         if last.as_ref() != Some(&result) {
             last = Some(result.clone());
             let update = SourceUpdate {
-                value: result,
+                state: result,
                 detected_at,
             };
             if sender.send(update).await.is_err() {
@@ -132,7 +135,7 @@ async fn watch_files(
                 }
                 () = sleep_until(next_poll) => {
                     let poll_start = Instant::now();
-                    let poll_result = run_blocking(&mut reader, |reader| reader.may_have_changed()).await;
+                    let poll_result = run_reloader_on_blocking_thread(&mut reader, |reader| reader.may_have_changed()).await;
                     next_poll = Instant::now() + POLL_INTERVAL.max(poll_start.elapsed() * POLL_COST_FACTOR);
                     match poll_result {
                         Some(false) => {}
@@ -160,11 +163,11 @@ async fn debounce_events(changed: &mut mpsc::Receiver<()>) {
     }
 }
 
-/// Runs `work` with the reader on a blocking thread. Returns `None` if the runtime is shutting
-/// down.
-async fn run_blocking<T: Send + 'static>(
-    reader: &mut Option<FileReader>,
-    work: impl FnOnce(&mut FileReader) -> T + Send + 'static,
+/// Runs `work`, which reads configuration files, on a blocking thread. Returns `None` if the
+/// runtime is shutting down.
+async fn run_reloader_on_blocking_thread<T: Send + 'static>(
+    reader: &mut Option<ConfigFileReloader>,
+    work: impl FnOnce(&mut ConfigFileReloader) -> T + Send + 'static,
 ) -> Option<T> {
     let mut taken = reader.take()?;
     let joined = tokio::task::spawn_blocking(move || (work(&mut taken), taken)).await;
@@ -187,7 +190,7 @@ struct DirectoryWatches {
 
 impl DirectoryWatches {
     fn new(path: &Path, is_manifest_source: bool, events: mpsc::Sender<()>) -> Self {
-        let classify = event_classifier(path, is_manifest_source);
+        let classify = event_to_changed_files_mapper(path, is_manifest_source);
         let event_sender = events.clone();
         let changed_files: Arc<Mutex<ChangedFiles>> = Arc::default();
         let shared_changes = Arc::clone(&changed_files);
@@ -233,7 +236,7 @@ impl DirectoryWatches {
 
     /// Adds watches for directories that were created or recreated since the last call. Returns
     /// `true` if a directory changed, because its events may have been missed.
-    fn refresh(&mut self) -> bool {
+    fn watch_recreated_directories(&mut self) -> bool {
         let mut renewed = false;
         let Some(watcher) = &mut self.watcher else {
             return renewed;
@@ -288,7 +291,7 @@ fn may_change_contents(event: &Event) -> bool {
 /// Returns a function that maps an event to the files to reload, or to `None` if the event is about
 /// an unrelated file. An event for a manifest directly in the source directory selects only that
 /// file.
-fn event_classifier(
+fn event_to_changed_files_mapper(
     source: &Path,
     is_manifest_source: bool,
 ) -> impl Fn(&Event) -> Option<ChangedFiles> + Send + use<> {

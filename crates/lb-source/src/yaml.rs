@@ -34,7 +34,7 @@ impl YamlError {
 /// Error messages do not quote the input, because it may contain a secret.
 pub(crate) fn parse<T: DeserializeOwned>(text: &str, first_line: u64) -> Result<T, YamlError> {
     serde_saphyr::from_str_with_options(text, parser_options()).map_err(|error| {
-        let formatter = UserMessageFormatter.with_localizer(&OmitLocations);
+        let formatter = UserMessageFormatter.with_localizer(&ErrorFormatterWithoutPositions);
         let message = error.render_with_options(serde_saphyr::render_options! {
             formatter: &formatter,
             snippets: SnippetMode::Off,
@@ -153,9 +153,9 @@ pub(crate) fn replace_nulls_in_string_maps(value: &mut Value) {
     }
 }
 
-/// Works like [`parse`], but quotes the offending line in error messages. Use only for text that is
-/// safe to display.
-pub(crate) fn parse_with_snippet<T: DeserializeOwned>(
+/// Parses one YAML document, and quotes the offending line in error messages. Use only for text
+/// that holds no secrets.
+pub(crate) fn parse_quoting_input_in_errors<T: DeserializeOwned>(
     text: &str,
     first_line: u64,
 ) -> Result<T, YamlError> {
@@ -177,9 +177,9 @@ pub(crate) fn parse_with_snippet<T: DeserializeOwned>(
 
 /// Omits positions from parser messages, because they are relative to the document and not to the
 /// file.
-struct OmitLocations;
+struct ErrorFormatterWithoutPositions;
 
-impl Localizer for OmitLocations {
+impl Localizer for ErrorFormatterWithoutPositions {
     fn attach_location<'a>(&self, base: Cow<'a, str>, _: Location) -> Cow<'a, str> {
         base
     }

@@ -6,6 +6,6 @@ use std::process::ExitCode;
 use clap::Parser;
 
 fn main() -> ExitCode {
-    naru::cli::complete_if_requested();
+    naru::cli::print_shell_completions_if_requested();
     naru::cli::run(naru::cli::Cli::parse(), lb_object::OBJECT)
 }

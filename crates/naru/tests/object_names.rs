@@ -18,7 +18,7 @@ fn list_symbols(kind: SymbolKind, section_filter: fn(&str) -> bool) -> BTreeSet<
 }
 
 #[test]
-fn entry_programs_match_the_golden_file() {
+fn bpf_program_names_match_the_golden_file() {
     // The stage functions are in `.text`. Entry programs are in sections named after their hooks.
     let programs = list_symbols(SymbolKind::Text, |section| !section.starts_with(".text"));
     let golden = include_str!("../../../tests/formats/programs.txt");
@@ -26,7 +26,7 @@ fn entry_programs_match_the_golden_file() {
 }
 
 #[test]
-fn object_defines_every_pinned_map() {
+fn bpf_object_defines_every_map_in_the_golden_list_of_pinned_maps() {
     let maps = list_symbols(SymbolKind::Data, |section| section.ends_with("maps"));
     for name in include_str!("../../../tests/formats/pinned-maps.txt").lines() {
         assert!(maps.contains(name), "{name} is not among {maps:?}");

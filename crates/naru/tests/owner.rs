@@ -40,7 +40,7 @@ fn run_offline_election(ip: &str, nodes: &[String]) -> (String, Vec<String>) {
 }
 
 #[test]
-fn nodes_are_ranked_by_the_sha256_of_node_name_and_address() {
+fn vip_election_ranks_nodes_by_the_sha256_of_node_name_and_vip() {
     for count in [1, 3, 7] {
         let nodes: Vec<String> = (1..=count).map(|n| format!("node-{n}.example")).collect();
         for ip in ["192.0.2.1", "10.0.0.240", "2001:db8::1", "fd00:0:0:1::a"] {

@@ -2,10 +2,10 @@
 //! in `REPLIES` if its replies are tracked.
 
 use lb_common::{
-    BackendId, FlowState, FlowTuples, Protocol, RawEntry, ReplyData, Tuple, Verdict,
+    BackendId, FlowState, FlowTuples, PackedTableEntry, Protocol, ReverseNatData, Tuple, Verdict,
     flow::{
-        MAX_TIMEOUT_TICKS, can_skip_refresh, expired_refresh_deadline, skip_refresh_until,
-        ticks_left, ticks_left_when_evictable,
+        MAX_TIMEOUT_TICKS, can_skip_timeout_refresh, eviction_threshold_ticks_left,
+        next_timeout_refresh_tick, tick_forcing_timeout_refresh, ticks_left,
     },
     flow_table::{HashedTuple, WAYS},
 };
@@ -13,7 +13,7 @@ use lb_common::{
 use crate::{
     conntrack::{
         reply_filter,
-        table::{self, EntrySnapshot},
+        table::{self, TableEntrySnapshot},
     },
     maps::{FLOW_TUPLES, FLOWS, REPLIES, is_dry_run},
     packet::{headers::Headers, view::hide_from_optimiser},
@@ -25,7 +25,7 @@ use crate::{
 
 /// Looks up the flow entry and tuples for a client's packet. The flow may be expired or closed.
 #[inline(always)]
-pub fn find_flow_entry(client: &Tuple) -> Option<(EntrySnapshot, &'static FlowTuples)> {
+pub fn find_flow_entry(client: &Tuple) -> Option<(TableEntrySnapshot, &'static FlowTuples)> {
     let found = table::find_entry(&FLOWS, &table::flow_key(client))?;
     let tuples = flow_tuples_at(found.index)?;
     tuples
@@ -35,21 +35,22 @@ pub fn find_flow_entry(client: &Tuple) -> Option<(EntrySnapshot, &'static FlowTu
 }
 
 /// A matching entry in `REPLIES`, which holds the data for the reverse NAT of a backend's reply.
-pub struct ReplyMatch {
-    /// The entry's index in `REPLIES`, and its words at the time of the lookup.
-    snapshot: EntrySnapshot,
-    /// The reverse-NAT data. Values read from it are valid only if [`Self::is_still_valid`] returns
-    /// true afterwards.
-    pub reply: &'static ReplyData,
+pub struct ReverseNatMatch {
+    /// The index of the matching entry in the `REPLIES` table, and a copy of its contents at the
+    /// time of the lookup.
+    entry_snapshot: TableEntrySnapshot,
+    /// The data for rewriting the reply. Another CPU may overwrite it, so values read from it count
+    /// only if [`Self::is_unchanged_since_lookup`] returns true afterwards.
+    pub rev_nat_data: &'static ReverseNatData,
 }
 
 /// Looks up the tuple of a backend's reply in `REPLIES`.
 #[inline(always)]
-pub fn find_reply_entry(tuple: &Tuple) -> Option<ReplyMatch> {
+pub fn find_reply_entry(tuple: &Tuple) -> Option<ReverseNatMatch> {
     let key = table::reply_key(tuple);
     // Prefetch the two most likely entries while the fingerprints are being loaded.
     for bucket in [key.first_bucket, key.second_bucket] {
-        if let Some(reply) = reply_data_ptr(table::preferred_index(&key, bucket)) {
+        if let Some(reply) = reply_data_ptr(table::preferred_entry_index(&key, bucket)) {
             // SAFETY: the pointer is to a map value.
             let _ = unsafe { (&raw const (*reply).hash).read_volatile() };
         }
@@ -58,48 +59,52 @@ pub fn find_reply_entry(tuple: &Tuple) -> Option<ReplyMatch> {
     // SAFETY: a map value outlives the program run. Another CPU may overwrite it when the entry is
     // reused, so readers check the entry again afterwards.
     let reply = unsafe { &*reply_data_ptr(found.index)? };
-    let is_match = (reply.hash == key.hash) & (found.entry.0[1] != ReplyData::RELEASED);
-    is_match.then_some(ReplyMatch {
-        snapshot: found,
-        reply,
+    let is_match = (reply.hash == key.hash) & (found.entry.0[1] != ReverseNatData::RELEASED);
+    is_match.then_some(ReverseNatMatch {
+        entry_snapshot: found,
+        rev_nat_data: reply,
     })
 }
 
-impl ReplyMatch {
-    /// Returns whether an earlier reply refreshed the flow recently enough that this one can skip
-    /// the refresh.
+impl ReverseNatMatch {
+    /// Returns whether an earlier reply restarted the flow's idle timeout so recently that this
+    /// reply need not do it again.
     #[inline(always)]
-    pub fn was_recently_refreshed(&self, now: u32) -> bool {
-        can_skip_refresh(self.snapshot.entry.0[0] as u32, now)
+    pub fn was_timeout_recently_refreshed(&self, now: u32) -> bool {
+        can_skip_timeout_refresh(self.entry_snapshot.entry.0[0] as u32, now)
     }
 
-    /// Records that a reply refreshed the flow at tick `now`, so that the next replies can skip the
-    /// refresh.
+    /// Records that a reply restarted the flow's idle timeout at time `now`, so that the next
+    /// replies can skip that write.
     #[inline(always)]
-    pub fn mark_refreshed(&self, now: u32, state: FlowState, is_tcp: bool) {
+    pub fn record_timeout_refresh(&self, now: u32, state: FlowState, is_tcp: bool) {
         if is_dry_run() {
             return;
         }
-        let RawEntry([first_word, owner]) = self.snapshot.entry;
-        let new_first_word = first_word & RawEntry::FINGERPRINT_MASK
-            | u64::from(skip_refresh_until(now, state, is_tcp));
-        table::try_update_entry(&REPLIES, self.snapshot, RawEntry([new_first_word, owner]));
+        let PackedTableEntry([first_word, owner]) = self.entry_snapshot.entry;
+        let new_first_word = first_word & PackedTableEntry::FINGERPRINT_MASK
+            | u64::from(next_timeout_refresh_tick(now, state, is_tcp));
+        table::try_update_entry(
+            &REPLIES,
+            self.entry_snapshot,
+            PackedTableEntry([new_first_word, owner]),
+        );
     }
 
     /// Returns whether the entry still belongs to the same tuple and flow as at the lookup. If so,
     /// the data read since then is consistent.
     #[inline(always)]
-    pub fn is_still_valid(&self) -> bool {
-        let RawEntry([first_word, owner]) = self.snapshot.entry;
-        let RawEntry(current) =
-            table::read_entry(&REPLIES, self.snapshot.index).unwrap_or_default();
-        ((current[0] ^ first_word) & RawEntry::FINGERPRINT_MASK) | (current[1] ^ owner) == 0
+    pub fn is_unchanged_since_lookup(&self) -> bool {
+        let PackedTableEntry([first_word, owner]) = self.entry_snapshot.entry;
+        let PackedTableEntry(current) =
+            table::read_entry(&REPLIES, self.entry_snapshot.index).unwrap_or_default();
+        ((current[0] ^ first_word) & PackedTableEntry::FINGERPRINT_MASK) | (current[1] ^ owner) == 0
     }
 }
 
 #[inline(always)]
-fn reply_data_ptr(reply_index: u32) -> Option<*mut ReplyData> {
-    let bucket: *mut ReplyData = REPLIES.get_ptr_mut(reply_index / WAYS)?.cast();
+fn reply_data_ptr(reply_index: u32) -> Option<*mut ReverseNatData> {
+    let bucket: *mut ReverseNatData = REPLIES.get_ptr_mut(reply_index / WAYS)?.cast();
     // SAFETY: the offset is within the bucket, whose leading fingerprints are exactly as large as
     // one reply entry.
     Some(unsafe { bucket.add(1 + (reply_index % WAYS) as usize) })
@@ -108,20 +113,23 @@ fn reply_data_ptr(reply_index: u32) -> Option<*mut ReplyData> {
 /// Looks up the flow that a backend's reply belongs to. Returns the flow's entry in `FLOWS` and its
 /// tuples.
 #[inline(always)]
-pub fn find_flow_by_reply(tuple: &Tuple) -> Option<(EntrySnapshot, &'static FlowTuples)> {
-    let (found, tuples, _) = resolve_reply_to_flow(tuple)?;
+pub fn find_flow_by_reply(tuple: &Tuple) -> Option<(TableEntrySnapshot, &'static FlowTuples)> {
+    let (found, tuples, _) = follow_reply_entry_to_flow(tuple)?;
     found.entry.is_occupied().then_some((found, tuples))
 }
 
-/// Follows a reply's entry in `REPLIES` to its flow. Returns the flow's entry, which may be locked
-/// or free, its tuples, and the index in `REPLIES`.
+/// Looks up a backend's reply in the `REPLIES` table and follows that entry to its flow. Returns
+/// the flow's entry (which may be locked or free by now), the flow's tuples, and the index of the
+/// reply entry.
 #[inline(always)]
-fn resolve_reply_to_flow(reply: &Tuple) -> Option<(EntrySnapshot, &'static FlowTuples, u32)> {
+fn follow_reply_entry_to_flow(
+    reply: &Tuple,
+) -> Option<(TableEntrySnapshot, &'static FlowTuples, u32)> {
     let reply_entry = table::find_entry(&REPLIES, &table::reply_key(reply))?;
     let flow_index = reply_entry.entry.0[1] as u32;
     let tuples = flow_tuples_at(flow_index)?;
     let entry = table::read_entry(&FLOWS, flow_index)?;
-    let found = EntrySnapshot {
+    let found = TableEntrySnapshot {
         index: flow_index,
         entry,
     };
@@ -146,21 +154,26 @@ fn flow_tuples_at(flow_index: u32) -> Option<&'static FlowTuples> {
 pub enum EvictPolicy {
     /// Evict only expired and reset flows.
     ExpiredOrReset = 0,
-    /// Also evict TCP connections that both sides have closed with FIN.
+    /// Evict TCP connections that both sides have closed with FIN, in addition to expired and reset
+    /// flows.
     Closed = 1,
-    /// Also evict flows that have been idle for a while and are not assured (in conntrack's sense:
-    /// confirmed in both directions).
+    /// Evict idle flows that are not assured (confirmed in both directions, as in conntrack), in
+    /// addition to expired, reset and closed flows.
     IdleUnassured = 2,
-    /// Also evict all flows that are not assured, even active ones.
+    /// Evict any flow that is not assured (confirmed in both directions), even an active one, in
+    /// addition to expired, reset and closed flows.
     Unassured = 3,
 }
 
-/// Returns whether the reverse of [`Scratch::translated`] is available as a reply tuple, and stores
-/// it in [`Scratch::reply_tuple`].
+/// Returns whether a new flow can use its translated tuple without its replies being confused with
+/// those of another flow.
 ///
-/// The tuple is available if it is unused, if it belongs to an earlier flow with the same client
-/// tuple, or if `evict_policy` (an [`EvictPolicy`] as a number) allows its flow to be evicted. The
-/// flow to evict is stored in [`Scratch::new_flow`].
+/// The reply tuple (the reverse of [`Scratch::translated`]) is available if it is unused, if it
+/// belongs to an earlier flow with the same client tuple, or if `evict_policy` (an [`EvictPolicy`]
+/// as a number) allows its flow to be evicted.
+///
+/// Stores the reply tuple in [`Scratch::reply_tuple`], and the flow to evict in
+/// [`Scratch::new_flow`].
 #[inline(always)]
 pub fn is_reply_tuple_available(
     headers: &Headers,
@@ -169,28 +182,35 @@ pub fn is_reply_tuple_available(
     scratch: &mut Scratch,
 ) -> bool {
     scratch.reply_tuple = scratch.translated.reversed();
-    scratch.new_flow.conflicting_flow_index = FlowTuples::NO_INDEX;
-    let Some((found, tuples, reply_index)) = resolve_reply_to_flow(&scratch.reply_tuple) else {
+    scratch.new_flow.flow_index_to_evict = FlowTuples::NO_INDEX;
+    let Some((found, tuples, reply_index)) = follow_reply_entry_to_flow(&scratch.reply_tuple)
+    else {
         return true;
     };
     let is_same_client = tuples.original.eq_branchless(&headers.tuple);
-    let RawEntry([word, _]) = found.entry;
-    let evictable = evictable_bit(found.entry, now, headers.tuple.protocol, evict_policy);
+    let PackedTableEntry([word, _]) = found.entry;
+    let evictable = is_evictable_branchless(found.entry, now, headers.tuple.protocol, evict_policy);
     // An entry that another CPU has locked also counts as in use.
-    let in_use = (1 - evictable) | (1 - (word >> 63)) & (word >> RawEntry::FINGERPRINT_SHIFT);
+    let in_use =
+        (1 - evictable) | (1 - (word >> 63)) & (word >> PackedTableEntry::FINGERPRINT_SHIFT);
     if !is_same_client & (in_use & 1 != 0) {
         return false;
     }
-    scratch.new_flow.conflicting_flow_index = found.index;
-    scratch.new_flow.conflicting_reply_index = reply_index;
+    scratch.new_flow.flow_index_to_evict = found.index;
+    scratch.new_flow.reply_index_to_evict = reply_index;
     true
 }
 
 /// Returns 1 if the flow in `entry` may be evicted under `evict_policy`, and 0 otherwise. The code
 /// is branch-free because each branch would double the verifier's work.
 #[inline(always)]
-fn evictable_bit(entry: RawEntry, now: u32, protocol: u8, evict_policy: u32) -> u64 {
-    let RawEntry([word, second]) = entry;
+fn is_evictable_branchless(
+    entry: PackedTableEntry,
+    now: u32,
+    protocol: u8,
+    evict_policy: u32,
+) -> u64 {
+    let PackedTableEntry([word, second]) = entry;
     let word = hide_from_optimiser(word);
     let state_bit = |state: FlowState| hide_from_optimiser(word >> state.0.trailing_zeros()) & 1;
     // Branch-free test for zero: subtracting 1 sets the top bit only if the value was 0.
@@ -201,7 +221,7 @@ fn evictable_bit(entry: RawEntry, now: u32, protocol: u8, evict_policy: u32) -> 
     let closed = state_bit(FlowState::CLIENT_FIN) & state_bit(FlowState::BACKEND_FIN);
     let replied = state_bit(FlowState::REPLIED);
     let assured = replied & state_bit(FlowState::CONFIRMED);
-    let active = ticks_left_when_evictable(tcp, replied).wrapping_sub(remaining_ticks) >> 63;
+    let active = eviction_threshold_ticks_left(tcp, replied).wrapping_sub(remaining_ticks) >> 63;
     // Only bit 0 of each of the following values matters.
     let evict_policy = u64::from(evict_policy);
     let (evict_closed, evict_idle) = (evict_policy | evict_policy >> 1, evict_policy >> 1);
@@ -210,30 +230,30 @@ fn evictable_bit(entry: RawEntry, now: u32, protocol: u8, evict_policy: u32) -> 
     (evictable | evict_unassured & (1 - assured)) & 1
 }
 
-/// Evicts the conflicting flow noted in [`Scratch::new_flow`], if any. Its flow entry is removed
-/// along with its reply entry, because its client's packets would otherwise reach the new flow's
-/// connection.
+/// Evicts the older flow, if any, whose reply tuple the new flow in [`Scratch::new_flow`] needs.
+/// Both its flow entry and its reply entry are removed, because its client's packets would
+/// otherwise reach the new flow's connection.
 #[inline(always)]
 pub fn evict_conflicting_flow(scratch: &Scratch) {
-    if is_dry_run() || scratch.new_flow.conflicting_flow_index == FlowTuples::NO_INDEX {
+    if is_dry_run() || scratch.new_flow.flow_index_to_evict == FlowTuples::NO_INDEX {
         return;
     }
     remove_reply_entry(
-        scratch.new_flow.conflicting_reply_index,
-        scratch.new_flow.conflicting_flow_index,
+        scratch.new_flow.reply_index_to_evict,
+        scratch.new_flow.flow_index_to_evict,
     );
-    let Some(entry) = table::read_entry(&FLOWS, scratch.new_flow.conflicting_flow_index) else {
+    let Some(entry) = table::read_entry(&FLOWS, scratch.new_flow.flow_index_to_evict) else {
         return;
     };
-    let flow_index = scratch.new_flow.conflicting_flow_index;
+    let flow_index = scratch.new_flow.flow_index_to_evict;
     // Free the entry only if it has not been reused for another flow in the meantime.
     let is_same_flow = flow_tuples_at(flow_index)
-        .is_some_and(|tuples| tuples.reply_index == scratch.new_flow.conflicting_reply_index);
+        .is_some_and(|tuples| tuples.reply_entry_index == scratch.new_flow.reply_index_to_evict);
     if is_same_flow
         && entry.is_occupied()
         && table::try_lock_entry(
             &FLOWS,
-            EntrySnapshot {
+            TableEntrySnapshot {
                 index: flow_index,
                 entry,
             },
@@ -247,7 +267,7 @@ pub fn evict_conflicting_flow(scratch: &Scratch) {
 /// `flow_index`.
 #[inline(always)]
 pub fn remove_reply_entry(reply_index: u32, flow_index: u32) {
-    table::free_entry_if_owned_by(&REPLIES, reply_index, flow_index);
+    table::free_entry_if_owner_matches(&REPLIES, reply_index, flow_index);
 }
 
 /// Inserts [`Scratch::new_flow`] into the flow table, and into `REPLIES` if its replies are
@@ -270,9 +290,9 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
             table::try_lock_entry(&FLOWS, found).then_some(found)
         }
         None => {
-            let now = scratch.classification.now;
+            let now = scratch.classification.arrival_time_ticks;
             table::allocate_entry(&FLOWS, &key, |first, second| {
-                table::cost_by_remaining_lifetime(first, second, now)
+                table::eviction_cost_by_remaining_lifetime(first, second, now)
             })
         }
     };
@@ -283,38 +303,38 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
     // SAFETY: a map value outlives the program run, and this CPU has locked the entry.
     let tuples = unsafe { &mut *tuples };
     // Remove the reply entry of the flow that previously used this index.
-    remove_reply_entry(tuples.reply_index, flow_index);
+    remove_reply_entry(tuples.reply_entry_index, flow_index);
     tuples.original = headers.tuple;
     tuples.translated = scratch.translated;
-    tuples.service = scratch.new_flow.service_index;
-    tuples.reply_index = FlowTuples::NO_INDEX;
-    if scratch.new_flow.directions == TrackedDirections::RequestsAndReplies as u32 {
+    tuples.service_index = scratch.new_flow.service_index;
+    tuples.reply_entry_index = FlowTuples::NO_INDEX;
+    if scratch.new_flow.tracked_directions == TrackedDirections::RequestsAndReplies as u32 {
         let reply_index = insert_reply_entry(flow_index, &key, &headers.tuple, scratch);
         if reply_index.is_none() {
             table::free_locked_entry(&FLOWS, flow_index);
         }
-        tuples.reply_index = reply_index.ok_or(Verdict::TupleClash)?;
+        tuples.reply_entry_index = reply_index.ok_or(Verdict::TupleClash)?;
     } else {
         tuples.translated.protocol = 0;
     }
     let entry = scratch.new_flow.flow.to_entry(key.fingerprint);
-    table::publish_entry(&FLOWS, flow_index, entry);
+    table::write_and_unlock_entry(&FLOWS, flow_index, entry);
     // If two CPUs insert the same flow at once, at least one of them sees the other's entry here.
     if table::has_duplicate_entry(&FLOWS, &key, flow_index) {
         if table::try_lock_entry(
             &FLOWS,
-            EntrySnapshot {
+            TableEntrySnapshot {
                 index: flow_index,
                 entry,
             },
         ) {
-            remove_reply_entry(tuples.reply_index, flow_index);
+            remove_reply_entry(tuples.reply_entry_index, flow_index);
             table::free_locked_entry(&FLOWS, flow_index);
         }
         return Err(Verdict::TupleClash);
     }
     if scratch.new_flow.flow.backend != BackendId::PREVIOUS_OWNER {
-        counters::add_flow(
+        counters::count_new_flow(
             scratch.new_flow.service_index,
             scratch.new_flow.flow.backend,
         );
@@ -331,19 +351,22 @@ fn insert_reply_entry(
     client_tuple: &Tuple,
     scratch: &Scratch,
 ) -> Option<u32> {
-    reply_filter::mark_tuple(&scratch.reply_tuple);
+    reply_filter::mark_reply_as_tracked(&scratch.reply_tuple);
     let key = table::reply_key(&scratch.reply_tuple);
-    let reply_index = table::allocate_entry(&REPLIES, &key, table::cost_without_eviction)?.index;
+    let reply_index =
+        table::allocate_entry(&REPLIES, &key, table::eviction_cost_free_entries_only)?.index;
     // SAFETY: a map value outlives the program run, and this CPU has locked the entry.
     let reply = unsafe { &mut *reply_data_ptr(reply_index)? };
     reply.hash = key.hash;
     reply.client_tuple = *client_tuple;
     reply.backend = scratch.new_flow.flow.backend;
-    reply.service = scratch.new_flow.service_index;
-    let first_word =
-        key.fingerprint | u64::from(expired_refresh_deadline(scratch.classification.now));
-    let owner = ReplyData::encode_flow_ref(flow_index, client_key);
-    table::publish_entry(&REPLIES, reply_index, RawEntry([first_word, owner]));
+    reply.service_index = scratch.new_flow.service_index;
+    let first_word = key.fingerprint
+        | u64::from(tick_forcing_timeout_refresh(
+            scratch.classification.arrival_time_ticks,
+        ));
+    let owner = ReverseNatData::pack_flow_index_and_fingerprint(flow_index, client_key);
+    table::write_and_unlock_entry(&REPLIES, reply_index, PackedTableEntry([first_word, owner]));
     // If two CPUs insert the same tuple at once, at least one of them sees the other's entry here.
     if table::has_duplicate_entry(&REPLIES, &key, reply_index) {
         remove_reply_entry(reply_index, flow_index);

@@ -3,8 +3,8 @@
 
 use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_ktime_get_coarse_ns};
 use lb_common::{
-    Addr, Backend, BackendId, Flow, FlowState, FlowTuples, FrontendValue, Mode, Protocol,
-    SnatSource, Tuple,
+    Addr, Backend, BackendId, Flow, FlowState, FlowTuples, ForwardingMode, FrontendMapValue,
+    Protocol, SnatSource, Tuple,
     device::MIN_STATELESS_PORT,
     flow::{self, ns_to_ticks, tcp_flag},
 };
@@ -13,7 +13,7 @@ use crate::{
     conntrack::{
         entry::{self, EvictPolicy},
         pod_ip, reply_filter, snat,
-        table::{self, EntrySnapshot},
+        table::{self, TableEntrySnapshot},
         vip_clients,
     },
     maps::{BACKENDS, CLOCK, FLOWS, LEAVE_GONE, SNAT_ADDRS, is_dry_run},
@@ -27,7 +27,7 @@ use crate::{
 /// Returns the current tick (about 1.07 s) of the flow clock. Each CPU caches the value for one
 /// jiffy, because reading jiffies needs no helper call, so the result can lag by up to a jiffy.
 #[inline(always)]
-pub fn current_tick() -> u32 {
+pub fn flow_clock_now() -> u32 {
     // SAFETY: the helper takes no arguments.
     let jiffies = unsafe { bpf_jiffies64() } << 32;
     // SAFETY: the helper takes no arguments.
@@ -49,8 +49,8 @@ pub fn current_tick() -> u32 {
 
 /// The result of looking up a client's packet in the flow table.
 pub enum FlowLookup {
-    /// The flow is live and uses this backend. The mode is in [`Scratch::forwarding_mode`], and the
-    /// translated tuple in [`Scratch::translated`].
+    /// The packet belongs to a live flow that uses this backend. The forwarding mode is in
+    /// [`Scratch::forwarding_mode`], and the tuple after NAT in [`Scratch::translated`].
     Live(&'static Backend),
     /// The flow has an entry, but its backend is gone.
     BackendGone,
@@ -106,7 +106,7 @@ pub fn lookup_client_flow(
         return FlowLookup::NotFound;
     }
     if flow.backend == BackendId::PREVIOUS_OWNER && !headers.is_initial_syn() {
-        refresh_flow(
+        update_flow_state_and_timeout(
             found,
             state_after_client_packet(flow.state, headers.tcp_flags, true),
             headers.is_tcp(),
@@ -126,25 +126,25 @@ pub fn lookup_client_flow(
         return FlowLookup::BackendGone;
     };
     let (mode, is_nat) = (
-        effective_mode(backend, flow.state),
+        forwarding_mode_of_flow(backend, flow.state),
         flow.state.contains(FlowState::NAT),
     );
     if is_nat {
         scratch.translated = tuples.translated;
-        if !table::has_same_fingerprint(&FLOWS, found) {
+        if !table::is_fingerprint_unchanged(&FLOWS, found) {
             return FlowLookup::NotFound;
         }
     } else {
-        dnat_tuple(&mut scratch.translated, &headers.tuple, backend, mode);
+        write_dnat_tuple(&mut scratch.translated, &headers.tuple, backend, mode);
     }
     let stateless_rev_nat =
         !is_nat && uses_stateless_rev_nat(backend, scratch.classification.frontend, &headers.tuple);
     let state = state_after_client_packet(
         flow.state,
         headers.tcp_flags,
-        mode == Mode::Dsr || stateless_rev_nat,
+        mode == ForwardingMode::Dsr || stateless_rev_nat,
     );
-    refresh_flow(found, state, headers.is_tcp(), now);
+    update_flow_state_and_timeout(found, state, headers.is_tcp(), now);
     scratch.forwarding_mode = mode as u32;
     FlowLookup::Live(backend)
 }
@@ -152,17 +152,22 @@ pub fn lookup_client_flow(
 /// Sets a flow's state and restarts its timeout at tick `now`. Returns whether the entry was
 /// updated.
 #[inline(always)]
-pub fn refresh_flow(found: EntrySnapshot, state: FlowState, is_tcp: bool, now: u32) -> bool {
-    let flow = Flow::from_entry(found.entry).refreshed(now, state, is_tcp);
+pub fn update_flow_state_and_timeout(
+    found: TableEntrySnapshot,
+    state: FlowState,
+    is_tcp: bool,
+    now: u32,
+) -> bool {
+    let flow = Flow::from_entry(found.entry).with_timeout_restarted(now, state, is_tcp);
     !is_dry_run() && table::try_update_entry(&FLOWS, found, flow.to_entry(found.entry.0[0]))
 }
 
 /// Returns the forwarding mode of a flow. A flow that was created with NAT keeps using `nat` even
 /// if its backend's mode is `dsr`.
 #[inline(always)]
-pub fn effective_mode(backend: &Backend, state: FlowState) -> Mode {
+pub fn forwarding_mode_of_flow(backend: &Backend, state: FlowState) -> ForwardingMode {
     match backend.mode() {
-        Mode::Dsr if state.contains(FlowState::NAT) => Mode::Nat,
+        ForwardingMode::Dsr if state.contains(FlowState::NAT) => ForwardingMode::Nat,
         mode => mode,
     }
 }
@@ -170,8 +175,12 @@ pub fn effective_mode(backend: &Backend, state: FlowState) -> Mode {
 /// Returns whether a local backend's replies to this client and frontend can get reverse NAT
 /// without a flow entry.
 #[inline(always)]
-pub fn uses_stateless_rev_nat(backend: &Backend, frontend: FrontendValue, client: &Tuple) -> bool {
-    backend.stateless_rev_nat != 0
+pub fn uses_stateless_rev_nat(
+    backend: &Backend,
+    frontend: FrontendMapValue,
+    client: &Tuple,
+) -> bool {
+    backend.stateless_rev_nat_enabled != 0
         && !frontend.needs_flow_entries()
         && client.src_port.get() >= MIN_STATELESS_PORT
 }
@@ -185,7 +194,7 @@ pub fn state_after_client_packet(
     replies_untracked: bool,
 ) -> FlowState {
     if replies_untracked {
-        state.after_client_packet_one_way(tcp_flags)
+        state.after_client_packet_replies_unseen(tcp_flags)
     } else {
         state.after_client_packet(tcp_flags)
     }
@@ -194,24 +203,30 @@ pub fn state_after_client_packet(
 /// Copies the client's tuple to `translated` and replaces the destination with the backend's
 /// address and port, except in `dsr` mode. The source is unchanged.
 #[inline(always)]
-pub fn dnat_tuple(translated: &mut Tuple, client: &Tuple, backend: &Backend, mode: Mode) {
+pub fn write_dnat_tuple(
+    translated: &mut Tuple,
+    client: &Tuple,
+    backend: &Backend,
+    mode: ForwardingMode,
+) {
     *translated = *client;
-    if mode != Mode::Dsr {
+    if mode != ForwardingMode::Dsr {
         translated.dst = backend.addr.copy_by_words();
         translated.dst_port = backend.port;
     }
 }
 
-/// Sets up a new or so far stateless flow to a `local` backend, and stores the translated tuple in
-/// [`Scratch::translated`]. A flow entry is requested if `needs_flow_entry` is set or reverse NAT
-/// requires one.
+/// Prepares DNAT for a flow without a flow entry whose backend is on this node, and stores the
+/// tuple after DNAT in [`Scratch::translated`]. The flow is marked for insertion into the flow
+/// table if `needs_flow_entry` is set or reverse NAT requires an entry.
 ///
-/// Returns false if the backend could confuse the flow with another, because the client may use the
-/// same source port for two of the backend's frontends, or for a frontend and the pod IP.
+/// Returns false if the source port must be translated too: the client may be using the same port
+/// towards the same backend through another service address or the pod IP, and the backend could
+/// not tell the two connections apart.
 #[inline(always)]
-pub fn try_prepare_local_flow(
+pub fn try_prepare_flow_to_local_backend(
     headers: &Headers,
-    frontend: FrontendValue,
+    frontend: FrontendMapValue,
     backend: &Backend,
     needs_flow_entry: bool,
     now: u32,
@@ -219,26 +234,33 @@ pub fn try_prepare_local_flow(
 ) -> bool {
     let client = &headers.tuple;
     let stateless_rev_nat = uses_stateless_rev_nat(backend, frontend, client);
-    vip_clients::insert_vip_client(&client.src);
+    vip_clients::record_client_of_local_backend(&client.src);
     // Flows from this port to the backend's stateless frontend have no entry, so a collision would
     // go unnoticed.
     let may_collide_with_stateless =
-        backend.stateless_rev_nat != 0 && client.src_port.get() >= MIN_STATELESS_PORT;
+        backend.stateless_rev_nat_enabled != 0 && client.src_port.get() >= MIN_STATELESS_PORT;
     if headers.is_initial_syn() && frontend.needs_flow_entries() && may_collide_with_stateless {
         return false;
     }
     init_new_flow(headers, backend, stateless_rev_nat, now, scratch);
-    dnat_tuple(&mut scratch.translated, client, backend, Mode::Local);
+    write_dnat_tuple(
+        &mut scratch.translated,
+        client,
+        backend,
+        ForwardingMode::Local,
+    );
     // Do not reuse the tuple of another flow's closed connection. The backend's socket may be in
     // TIME_WAIT and ignore the SYN, which would delay the client by a second.
     let free =
         entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch);
-    if !free || headers.is_initial_syn() && pod_ip::has_live_pod_ip_flow(&scratch.reply_tuple, now)
+    if !free
+        || headers.is_initial_syn()
+            && pod_ip::has_live_direct_pod_connection(&scratch.reply_tuple, now)
     {
         return false;
     }
     if stateless_rev_nat {
-        pod_ip::remove_pod_ip_flow(&scratch.reply_tuple);
+        pod_ip::remove_direct_pod_connection(&scratch.reply_tuple);
     }
     if needs_flow_entry || !stateless_rev_nat {
         let directions = if stateless_rev_nat {
@@ -248,16 +270,17 @@ pub fn try_prepare_local_flow(
         };
         scratch
             .new_flow
-            .request_tracking(directions, frontend.service());
+            .mark_for_flow_table_insertion(directions, frontend.service_index());
     } else {
         entry::evict_conflicting_flow(scratch);
-        counters::add_flow_if_syn(headers, frontend.service(), backend.id);
+        counters::count_new_flow_if_syn(headers, frontend.service_index(), backend.id);
     }
     true
 }
 
-/// Sets up a new flow to a `dsr` backend, and requests a flow entry if `needs_flow_entry` is set.
-/// Replies do not pass through this node, so they are not tracked.
+/// Prepares a new flow that is forwarded by direct server return, and marks it for insertion into
+/// the flow table if `needs_flow_entry` is set. Replies do not pass through this node, so they are
+/// not tracked.
 #[inline(always)]
 pub fn prepare_dsr_flow(
     headers: &Headers,
@@ -268,19 +291,21 @@ pub fn prepare_dsr_flow(
     scratch: &mut Scratch,
 ) {
     if !needs_flow_entry {
-        counters::add_flow_if_syn(headers, service, backend.id);
+        counters::count_new_flow_if_syn(headers, service, backend.id);
         return;
     }
     init_new_flow(headers, backend, true, now, scratch);
-    scratch.new_flow.conflicting_flow_index = FlowTuples::NO_INDEX;
+    scratch.new_flow.flow_index_to_evict = FlowTuples::NO_INDEX;
     scratch
         .new_flow
-        .request_tracking(TrackedDirections::RequestsOnly, service);
+        .mark_for_flow_table_insertion(TrackedDirections::RequestsOnly, service);
 }
 
-/// Sets up a new flow with SNAT to `source`, requests a flow entry, and starts the source port
-/// search that [`snat::try_port`] continues. Stores the translated tuple in
-/// [`Scratch::translated`].
+/// Prepares a new flow that gets DNAT to `backend` and SNAT to `source`, and marks it for insertion
+/// into the flow table.
+///
+/// Stores the tuple after NAT in [`Scratch::translated`]. Its source port is chosen later: this
+/// function only starts the search that [`snat::try_snat_port`] continues.
 #[inline(always)]
 pub fn prepare_nat_flow(
     headers: &Headers,
@@ -293,15 +318,20 @@ pub fn prepare_nat_flow(
     init_new_flow(headers, backend, false, now, scratch);
     scratch
         .new_flow
-        .request_tracking(TrackedDirections::RequestsAndReplies, service);
+        .mark_for_flow_table_insertion(TrackedDirections::RequestsAndReplies, service);
     scratch.new_flow.flow.state.0 |= FlowState::NAT.0;
-    dnat_tuple(&mut scratch.translated, &headers.tuple, backend, Mode::Nat);
+    write_dnat_tuple(
+        &mut scratch.translated,
+        &headers.tuple,
+        backend,
+        ForwardingMode::Nat,
+    );
     scratch.translated.src = source.addr;
-    let backend_is_local = backend.mode() == Mode::Local;
+    let backend_is_local = backend.mode() == ForwardingMode::Local;
     if backend_is_local {
-        reply_filter::mark_tuple(&headers.tuple);
+        reply_filter::mark_reply_as_tracked(&headers.tuple);
     } else {
-        scratch.new_flow.flow.snat_addr_index = snat_addr_index(&source.addr);
+        scratch.new_flow.flow.snat_addr_cache_index = snat_addr_index(&source.addr);
     }
     scratch.port_search.backend_is_local = backend_is_local.into();
     scratch
@@ -316,10 +346,10 @@ pub fn prepare_nat_flow(
         if offset >= scratch.port_search.port_count {
             offset -= scratch.port_search.port_count;
         }
-        scratch.port_search.preferred_port = scratch.port_search.first_port + offset;
+        scratch.port_search.port_to_try_first = scratch.port_search.first_port + offset;
     } else if headers.is_tcp() {
         // UDP has no TIME_WAIT, and its ports should stay hard to guess (RFC 6056).
-        snat::prefer_oldest_port(backend.id, &mut scratch.port_search);
+        snat::prefer_least_recently_used_port(backend.id, &mut scratch.port_search);
     }
 }
 
@@ -327,27 +357,28 @@ pub fn prepare_nat_flow(
 /// index.
 #[inline(always)]
 fn snat_addr_index(addr: &Addr) -> u8 {
-    let index = flow::snat_addr_index(addr);
+    let index = flow::snat_addr_cache_index(addr);
     let stored_addr = block::read_element(&SNAT_ADDRS, index.into()).unwrap_or_default();
-    let difference = addr.differing_bits(&stored_addr);
+    let difference = addr.nonzero_if_different(&stored_addr);
     // Branch-free test for zero. A branch would make the verifier check all following code twice.
     let same = hide_from_optimiser(u64::from(difference)).wrapping_sub(1) >> 63;
     index * same as u8
 }
 
-/// Requests a flow entry that marks a connection as belonging to the VIP's previous owner.
+/// Prepares a flow entry that sends the rest of a connection to the node that owned the VIP before
+/// this one, where the connection started.
 #[inline(always)]
-pub fn prepare_previous_owner_flow(headers: &Headers, now: u32, scratch: &mut Scratch) {
+pub fn pin_flow_to_previous_vip_owner(headers: &Headers, now: u32, scratch: &mut Scratch) {
     scratch.new_flow.flow = Flow::new(
         BackendId::PREVIOUS_OWNER,
         now,
         state_after_client_packet(FlowState::default(), headers.tcp_flags, true),
         headers.is_tcp(),
     );
-    scratch.new_flow.conflicting_flow_index = FlowTuples::NO_INDEX;
+    scratch.new_flow.flow_index_to_evict = FlowTuples::NO_INDEX;
     scratch
         .new_flow
-        .request_tracking(TrackedDirections::RequestsOnly, 0);
+        .mark_for_flow_table_insertion(TrackedDirections::RequestsOnly, 0);
 }
 
 /// Initialises [`Scratch::new_flow`] from the flow's first packet. `replies_untracked` is true if
@@ -375,7 +406,7 @@ pub fn lookup_reply_flow(
 ) -> Option<(u32, BackendId)> {
     let reply_entry = entry::find_reply_entry(&headers.tuple)?;
     let flags = headers.tcp_flags;
-    if !reply_entry.was_recently_refreshed(now) || tcp_flag::changes_tcp_state(flags) {
+    if !reply_entry.was_timeout_recently_refreshed(now) || tcp_flag::changes_tcp_state(flags) {
         let (found, tuples) = entry::find_flow_by_reply(&headers.tuple)?;
         let flow = Flow::from_entry(found.entry);
         // A SYN-ACK after the flow has ended answers a client that connected directly to the pod IP
@@ -385,16 +416,18 @@ pub fn lookup_reply_flow(
         let expired_without_nat = flow.is_expired(now) && !flow.state.contains(FlowState::NAT);
         if !is_dry_run() && has_syn && (flow.state.backend_may_reuse_tuple() || expired_without_nat)
         {
-            entry::remove_reply_entry(tuples.reply_index, found.index);
+            entry::remove_reply_entry(tuples.reply_entry_index, found.index);
             return None;
         }
         let state = flow.state.after_backend_packet(flags);
-        if refresh_flow(found, state, headers.is_tcp(), now) {
-            reply_entry.mark_refreshed(now, state, headers.is_tcp());
+        if update_flow_state_and_timeout(found, state, headers.is_tcp(), now) {
+            reply_entry.record_timeout_refresh(now, state, headers.is_tcp());
         }
     }
-    let reply = reply_entry.reply;
+    let reply = reply_entry.rev_nat_data;
     *translated = reply.client_tuple.reversed();
-    let (service, backend) = (reply.service, reply.backend);
-    reply_entry.is_still_valid().then_some((service, backend))
+    let (service, backend) = (reply.service_index, reply.backend);
+    reply_entry
+        .is_unchanged_since_lookup()
+        .then_some((service, backend))
 }

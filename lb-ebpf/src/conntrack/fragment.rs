@@ -18,8 +18,8 @@ const LIFETIME_TICKS: u32 = 30;
 /// Fills in the ports of a non-first fragment from the cache. Returns false if the first fragment
 /// was not seen or its entry has expired.
 #[inline(always)]
-pub fn fill_in_ports(headers: &mut Headers, now: u32) -> bool {
-    if headers.fragment != FragmentKind::Later {
+pub fn restore_ports_of_later_fragment(headers: &mut Headers, now: u32) -> bool {
+    if headers.fragment_kind != FragmentKind::Later {
         return true;
     }
     let key = headers.fragment_key();
@@ -35,8 +35,8 @@ pub fn fill_in_ports(headers: &mut Headers, now: u32) -> bool {
 
 /// Caches the ports of a forwarded first fragment. Does nothing for other packets.
 #[inline(always)]
-pub fn cache_ports(headers: &Headers, now: u32) {
-    if headers.fragment != FragmentKind::First || is_dry_run() {
+pub fn cache_ports_of_first_fragment(headers: &Headers, now: u32) {
+    if headers.fragment_kind != FragmentKind::First || is_dry_run() {
         return;
     }
     let key = headers.fragment_key();

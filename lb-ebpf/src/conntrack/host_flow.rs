@@ -5,7 +5,7 @@
 //! restores the original one.
 
 use lb_common::{
-    AddressRoles, Flow, FlowState, Frontend, Hook, HostFlow, Port, Tuple, Verdict,
+    AddressRoles, Flow, FlowState, Frontend, Hook, HostStackConnection, Port, Tuple, Verdict,
     config::DEFAULT_SNAT_PORTS, flow::tcp_flag,
 };
 
@@ -18,32 +18,33 @@ use crate::{
     },
     support::{
         atomic::compare_and_swap,
-        plan::{PacketPlan, Step},
+        plan::{PacketPlan, SlowPathStep},
         scratch::{Scratch, StatsDirection},
     },
 };
 
 /// The source port translation that a packet sent by the host needs.
-pub enum OutboundAction {
-    /// The packet is sent without translation.
+pub enum HostPortTranslation {
+    /// The host's outgoing packet keeps its source port.
     Unchanged,
-    /// The packet must be rewritten to [`Scratch::translated`].
+    /// The host's outgoing packet belongs to a connection whose source port is translated, and must
+    /// be rewritten to [`Scratch::translated`].
     Translated,
-    /// The packet starts a connection, which needs a free source port from
-    /// [`Scratch::port_search`].
+    /// The host's outgoing packet starts a connection, for which a free source port must be
+    /// allocated from [`Scratch::port_search`].
     NeedsPort,
 }
 
 /// An unexpired entry of `HOST_FLOWS`: a pointer to it, and its value at the time of the lookup.
 struct HostFlowEntry {
     value_ptr: *mut u64,
-    flow: HostFlow,
+    flow: HostStackConnection,
 }
 
 impl HostFlowEntry {
     /// Replaces the entry, unless another CPU has changed it since the lookup.
     #[inline(always)]
-    fn try_replace(&self, flow: HostFlow) {
+    fn replace_if_unchanged(&self, flow: HostStackConnection) {
         if flow != self.flow && !is_dry_run() {
             compare_and_swap(self.value_ptr, self.flow.0, flow.0);
         }
@@ -54,7 +55,7 @@ impl HostFlowEntry {
 fn lookup_host_flow(inbound: &Tuple, now: u32) -> Option<HostFlowEntry> {
     let value_ptr = HOST_FLOWS.get_ptr_mut(inbound)?.cast::<u64>();
     // SAFETY: an aligned word in a map value.
-    let flow = HostFlow(unsafe { value_ptr.read_volatile() });
+    let flow = HostStackConnection(unsafe { value_ptr.read_volatile() });
     (!flow.is_expired(now)).then_some(HostFlowEntry { value_ptr, flow })
 }
 
@@ -66,10 +67,14 @@ fn remove_host_flow(inbound: &Tuple) {
     }
 }
 
-/// Looks up the host flow of a packet that the host sends. Stores the packet's on-wire tuple in
-/// [`Scratch::translated`].
+/// Looks up an outgoing packet among the host's own tracked connections. Stores the tuple that the
+/// packet must have on the wire in [`Scratch::translated`].
 #[inline(always)]
-fn lookup_outbound(outbound: &Tuple, now: u32, scratch: &mut Scratch) -> Option<HostFlowEntry> {
+fn lookup_outbound_host_flow(
+    outbound: &Tuple,
+    now: u32,
+    scratch: &mut Scratch,
+) -> Option<HostFlowEntry> {
     scratch.translated = *outbound;
     // SAFETY: the value is one aligned integer.
     if let Some(&wire_port) = unsafe { HOST_PORTS.get(outbound) } {
@@ -77,63 +82,68 @@ fn lookup_outbound(outbound: &Tuple, now: u32, scratch: &mut Scratch) -> Option<
     }
     scratch.reply_tuple = scratch.translated.reversed();
     lookup_host_flow(&scratch.reply_tuple, now)
-        .filter(|found| found.flow.stack_port() == outbound.src_port)
+        .filter(|found| found.flow.local_port_before_nat() == outbound.src_port)
 }
 
 /// Tracks a TCP, UDP or SCTP packet that the host sends, and returns whether its source port needs
 /// translation.
 #[inline(always)]
-pub fn track_outbound(headers: &Headers, now: u32, scratch: &mut Scratch) -> OutboundAction {
+pub fn track_outbound_host_packet(
+    headers: &Headers,
+    now: u32,
+    scratch: &mut Scratch,
+) -> HostPortTranslation {
     let tuple = &headers.tuple;
     // SAFETY: the value is one word, so it cannot be torn.
     let Some(&usage) = (unsafe { ADDRESSES.get(&tuple.src) }) else {
-        return OutboundAction::Unchanged;
+        return HostPortTranslation::Unchanged;
     };
     if usage == AddressRoles::LOCAL_BACKEND {
-        return OutboundAction::Unchanged;
+        return HostPortTranslation::Unchanged;
     }
-    scratch.classification.now = now;
+    scratch.classification.arrival_time_ticks = now;
     let (flags, is_tcp) = (headers.tcp_flags, headers.is_tcp());
-    match lookup_outbound(tuple, now, scratch) {
+    match lookup_outbound_host_flow(tuple, now, scratch) {
         // A SYN must reserve its port again, because a `nat` flow may have taken it in the
         // meantime.
         Some(_) if headers.is_initial_syn() => remove_host_flow(&scratch.reply_tuple),
         Some(found) => {
-            found.try_replace(found.flow.after_outbound(flags, is_tcp, now));
+            found.replace_if_unchanged(found.flow.after_outbound(flags, is_tcp, now));
             return match scratch.translated.src_port == tuple.src_port {
-                true => OutboundAction::Unchanged,
-                false => OutboundAction::Translated,
+                true => HostPortTranslation::Unchanged,
+                false => HostPortTranslation::Translated,
             };
         }
-        None if is_tcp && flags & tcp_flag::SYN == 0 => return OutboundAction::Unchanged,
+        None if is_tcp && flags & tcp_flag::SYN == 0 => return HostPortTranslation::Unchanged,
         None => scratch.translated.src_port = tuple.src_port,
     }
     if !headers.is_initial_syn() {
         let source = Frontend::new(tuple.src, tuple.src_port, tuple.protocol);
         // SAFETY: the value is not read.
         if unsafe { FRONTENDS.get(source) }.is_some() {
-            track_accepted_connection(headers, now, scratch);
-            return OutboundAction::Unchanged;
+            track_connection_served_by_host(headers, now, scratch);
+            return HostPortTranslation::Unchanged;
         }
         // A connection accepted on a port that is not a frontend cannot be mistaken for one of
         // Naru's flows.
         if is_tcp {
-            return OutboundAction::Unchanged;
+            return HostPortTranslation::Unchanged;
         }
     }
     let (first, last) = (*DEFAULT_SNAT_PORTS.start(), *DEFAULT_SNAT_PORTS.end());
     scratch
         .port_search
         .start_search(tuple, first, last - first + 1);
-    scratch.port_search.preferred_port = scratch.translated.src_port.get().into();
+    scratch.port_search.port_to_try_first = scratch.translated.src_port.get().into();
     scratch.port_search.backend_is_local = 0;
-    OutboundAction::NeedsPort
+    HostPortTranslation::NeedsPort
 }
 
-/// Tracks a packet other than an initial SYN that the host sends from a frontend's address and
-/// port. This is usually kube-proxy's reply to a client, so the port must not be translated.
+/// Tracks a connection to a service address that the host stack (usually kube-proxy) serves instead
+/// of Naru, given a reply that the host sends on it. The source port of such a reply is never
+/// translated.
 #[inline(always)]
-fn track_accepted_connection(headers: &Headers, now: u32, scratch: &mut Scratch) {
+fn track_connection_served_by_host(headers: &Headers, now: u32, scratch: &mut Scratch) {
     scratch.reply_tuple = headers.tuple.reversed();
     if let Some((found, _)) = entry::find_flow_entry(&scratch.reply_tuple) {
         let flow = Flow::from_entry(found.entry);
@@ -147,15 +157,18 @@ fn track_accepted_connection(headers: &Headers, now: u32, scratch: &mut Scratch)
 #[inline(always)]
 fn insert_host_flow(headers: &Headers, now: u32, scratch: &Scratch) {
     let state = FlowState::NEW.after_client_packet(headers.tcp_flags);
-    let flow = HostFlow::new(headers.tuple.src_port, state, headers.is_tcp(), now);
+    let flow = HostStackConnection::new(headers.tuple.src_port, state, headers.is_tcp(), now);
     // The insert does not fail for lack of space, because an LRU map evicts an old entry.
     let _ = HOST_FLOWS.insert(&scratch.reply_tuple, &flow, 0);
 }
 
-/// Inserts a new host flow with the source port allocated in [`Scratch::translated`]. Returns
-/// whether that port differs from the one that the host chose.
+/// Starts tracking a connection that the host has opened, with the source port allocated in
+/// [`Scratch::translated`]. Returns whether that port differs from the one that the host chose.
 #[inline(always)]
-pub fn insert_outbound_flow(headers: &Headers, scratch: &Scratch) -> Result<bool, Verdict> {
+pub fn insert_host_flow_with_allocated_port(
+    headers: &Headers,
+    scratch: &Scratch,
+) -> Result<bool, Verdict> {
     entry::evict_conflicting_flow(scratch);
     let wire_port = scratch.translated.src_port;
     let translated = wire_port != headers.tuple.src_port;
@@ -166,12 +179,13 @@ pub fn insert_outbound_flow(headers: &Headers, scratch: &Scratch) -> Result<bool
         // Remove any translation left by an earlier connection. Usually there is none.
         let _ = HOST_PORTS.remove(&headers.tuple);
     }
-    insert_host_flow(headers, scratch.classification.now, scratch);
+    insert_host_flow(headers, scratch.classification.arrival_time_ticks, scratch);
     Ok(translated)
 }
 
-/// Evicts the host flow that uses the tuple `inbound`, if `evict_policy` (an [`EvictPolicy`] as a
-/// number) allows it. Returns whether the tuple is now free.
+/// Evicts the tracking entry of the host's own connection that receives on the tuple `inbound`, if
+/// `evict_policy` (an [`EvictPolicy`] as a number) allows it. Returns whether the tuple is now
+/// free.
 #[inline(always)]
 pub fn try_evict_host_flow(inbound: &Tuple, now: u32, evict_policy: u32) -> bool {
     let Some(found) = lookup_host_flow(inbound, now) else {
@@ -187,16 +201,17 @@ pub fn try_evict_host_flow(inbound: &Tuple, now: u32, evict_policy: u32) -> bool
     evicts
 }
 
-/// Updates the host flow of an inbound packet. Returns the packet's plan or verdict if the host
-/// flow determines it, or `None` if normal processing continues.
+/// Handles an incoming packet if it belongs to one of the host's own tracked connections, and
+/// updates that connection's state. Returns the rewrite to apply (`Ok`) or the verdict for passing
+/// it on (`Err`). Returns `None` if normal processing continues.
 #[inline(always)]
-pub fn track_inbound(
+pub fn track_inbound_host_packet(
     ctx: Context<'_>,
     headers: &Headers,
     to_frontend: bool,
     scratch: &mut Scratch,
 ) -> Option<Result<PacketPlan, Verdict>> {
-    let (tuple, now) = (&headers.tuple, scratch.classification.now);
+    let (tuple, now) = (&headers.tuple, scratch.classification.arrival_time_ticks);
     let found = lookup_host_flow(tuple, now)?;
     if to_frontend && headers.is_initial_syn() {
         // The client is reusing its port for a new connection, which Naru handles.
@@ -210,64 +225,68 @@ pub fn track_inbound(
     // sending.
     if headers.is_tcp() || !to_frontend {
         let flags = headers.tcp_flags;
-        found.try_replace(found.flow.after_inbound(flags, headers.is_tcp(), now));
+        found.replace_if_unchanged(found.flow.after_inbound(flags, headers.is_tcp(), now));
     }
-    if found.flow.stack_port() == tuple.dst_port {
+    if found.flow.local_port_before_nat() == tuple.dst_port {
         return to_frontend.then_some(Err(Verdict::NotOurs));
     }
     scratch.translated = *tuple;
-    scratch.translated.dst_port = found.flow.stack_port();
-    Some(Ok(plan_delivery_to_original_port(ctx, scratch)))
+    scratch.translated.dst_port = found.flow.local_port_before_nat();
+    Some(Ok(plan_undoing_host_port_translation(ctx, scratch)))
 }
 
-/// Returns the plan for an inbound ICMP error if it quotes a packet of a host flow.
+/// Decides how to handle an incoming ICMP error about one of the host's own tracked connections.
+/// Returns `None` if the error is about something else.
 #[inline(always)]
-pub fn plan_inbound_error(
+pub fn plan_inbound_host_icmp_error(
     ctx: Context<'_>,
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Option<Result<PacketPlan, Verdict>> {
-    scratch.reply_tuple = headers.quoted_tuple.reversed();
-    let stack_port = lookup_host_flow(&scratch.reply_tuple, scratch.classification.now)?
-        .flow
-        .stack_port();
-    if ctx.hook == Hook::Xdp || stack_port == headers.quoted_tuple.src_port {
+    scratch.reply_tuple = headers.icmp_quoted_tuple.reversed();
+    let stack_port = lookup_host_flow(
+        &scratch.reply_tuple,
+        scratch.classification.arrival_time_ticks,
+    )?
+    .flow
+    .local_port_before_nat();
+    if ctx.hook == Hook::Xdp || stack_port == headers.icmp_quoted_tuple.src_port {
         return Some(Err(Verdict::NotOurs));
     }
     scratch.translated = headers.tuple;
-    scratch.translated_quote = headers.quoted_tuple;
-    scratch.translated_quote.src_port = stack_port;
-    Some(Ok(plan_delivery_to_original_port(ctx, scratch)))
+    scratch.translated_icmp_quote = headers.icmp_quoted_tuple;
+    scratch.translated_icmp_quote.src_port = stack_port;
+    Some(Ok(plan_undoing_host_port_translation(ctx, scratch)))
 }
 
-/// Returns the plan for an outbound ICMP error if it quotes a packet of a host flow whose port is
-/// translated.
+/// Returns the rewrite for an outgoing ICMP error about one of the host's own connections whose
+/// source port Naru translates, or `None` for any other error.
 #[inline(always)]
-pub fn plan_outbound_error(
+pub fn plan_outbound_host_icmp_error(
     headers: &Headers,
     now: u32,
     scratch: &mut Scratch,
 ) -> Option<PacketPlan> {
-    scratch.translated_quote = headers.quoted_tuple.reversed();
-    let stack_port = scratch.translated_quote.src_port;
+    scratch.translated_icmp_quote = headers.icmp_quoted_tuple.reversed();
+    let stack_port = scratch.translated_icmp_quote.src_port;
     // SAFETY: the value is one aligned integer.
-    scratch.translated_quote.src_port =
-        Port::from_network_order(*unsafe { HOST_PORTS.get(&scratch.translated_quote) }?);
-    scratch.translated_quote = scratch.translated_quote.reversed();
-    lookup_host_flow(&scratch.translated_quote, now)
-        .filter(|found| found.flow.stack_port() == stack_port)?;
+    scratch.translated_icmp_quote.src_port =
+        Port::from_network_order(*unsafe { HOST_PORTS.get(&scratch.translated_icmp_quote) }?);
+    scratch.translated_icmp_quote = scratch.translated_icmp_quote.reversed();
+    lookup_host_flow(&scratch.translated_icmp_quote, now)
+        .filter(|found| found.flow.local_port_before_nat() == stack_port)?;
     scratch.translated = headers.tuple;
-    Some(Step::RewriteAndPass.with_verdict(Verdict::NotOurs))
+    Some(SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::NotOurs))
 }
 
-/// Returns a plan to deliver a host flow's packet with its original port. Only TC ingress does
-/// this: the restored tuple equals the reply tuple of a `nat` flow, so the packet must be flagged,
-/// which XDP cannot do.
+/// Decides to restore the port that the host's socket uses in an incoming packet of a connection
+/// whose port Naru has translated. Only TC ingress does this: the restored tuple equals the reply
+/// tuple of a load-balanced flow, so the packet must be flagged, which XDP cannot do.
 #[inline(always)]
-fn plan_delivery_to_original_port(ctx: Context<'_>, scratch: &mut Scratch) -> PacketPlan {
+fn plan_undoing_host_port_translation(ctx: Context<'_>, scratch: &mut Scratch) -> PacketPlan {
     ctx.set_flag(TcIndexFlag::HostPortRestored);
     scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
-    Step::RewriteAndPass.with_verdict(Verdict::NotOurs)
+    SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::NotOurs)
 }
 
 /// Returns whether a packet to a VIP may belong to a connection that netfilter handled before Naru

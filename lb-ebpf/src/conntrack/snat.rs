@@ -14,7 +14,7 @@ use crate::{
     packet::headers::Headers,
     support::{
         atomic::fetch_add,
-        scratch::{PortSearch, Scratch},
+        scratch::{Scratch, SnatPortSearch},
     },
 };
 
@@ -24,14 +24,14 @@ pub const MAX_PORT_ATTEMPTS: u32 = 96;
 /// Number of initial attempts that accept only an unused port. Later attempts also evict closed
 /// flows, although the backend's socket may be in TIME_WAIT, and idle flows that are not assured.
 const ATTEMPTS_BEFORE_EVICTING: u32 = 18;
-/// Number of attempts after which even active flows are evicted if they are not assured. In a SYN
-/// flood, all flows are of that kind.
+/// Number of failed SNAT port attempts after which a port may be taken even from an active flow
+/// that is not assured (confirmed in both directions). In a SYN flood, all flows are of that kind.
 const ATTEMPTS_BEFORE_EVICTING_ACTIVE: u32 = 23;
 
 /// Makes the search start at the backend's least recently allocated port, whose TIME_WAIT ends
 /// first.
 #[inline(always)]
-pub fn prefer_oldest_port(backend: BackendId, search: &mut PortSearch) {
+pub fn prefer_least_recently_used_port(backend: BackendId, search: &mut SnatPortSearch) {
     let Some(cursor) = PORT_CURSORS.get_ptr_mut(backend.index()) else {
         return;
     };
@@ -42,20 +42,20 @@ pub fn prefer_oldest_port(backend: BackendId, search: &mut PortSearch) {
     let offset = sequence
         .checked_rem(search.port_count.into())
         .unwrap_or_default();
-    search.preferred_port = search.first_port + offset as u32;
+    search.port_to_try_first = search.first_port + offset as u32;
 }
 
 /// Writes the next candidate source port into [`Scratch::translated`], and returns whether that
 /// port is free.
 #[inline(always)]
-pub fn try_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> bool {
-    let now = scratch.classification.now;
+pub fn try_snat_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> bool {
+    let now = scratch.classification.arrival_time_ticks;
     // SCTP's checksum covers the ports, so the source port cannot change.
     let is_sctp = headers.tuple.protocol == Protocol::Sctp as u8;
     scratch.translated.src_port = if is_sctp {
         headers.tuple.src_port
     } else if attempt == 0 || attempt == ATTEMPTS_BEFORE_EVICTING {
-        Port::new(scratch.port_search.preferred_port as u16)
+        Port::new(scratch.port_search.port_to_try_first as u16)
     } else {
         scratch.port_search.next_port()
     };
@@ -69,6 +69,6 @@ pub fn try_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> bool 
     entry::is_reply_tuple_available(headers, now, evict_policy, scratch)
         && match scratch.port_search.backend_is_local {
             0 => host_flow::try_evict_host_flow(&scratch.reply_tuple, now, evict_policy),
-            _ => !pod_ip::has_live_pod_ip_flow(&scratch.reply_tuple, now),
+            _ => !pod_ip::has_live_direct_pod_connection(&scratch.reply_tuple, now),
         }
 }

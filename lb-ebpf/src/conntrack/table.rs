@@ -3,14 +3,14 @@
 //!
 //! An entry has two words, and the first holds the fingerprint of its tuple. A reader reads the
 //! second word between two reads of the first, so that both belong to the same tuple. A writer
-//! locks an entry by setting the first word to [`RawEntry::BUSY`] with compare-and-swap, fills in
+//! locks an entry by setting the first word to [`PackedTableEntry::BUSY`] with compare-and-swap, fills in
 //! the rest, and writes the fingerprint last.
 //!
 //! The code uses arithmetic instead of branches where it can, because the verifier explores both
 //! sides of every branch.
 
 use lb_common::{
-    RawEntry, ReplyData, Tuple,
+    PackedTableEntry, ReverseNatData, Tuple,
     flow::{MAX_TIMEOUT_BITS, ticks_left},
     flow_table::{BucketLayout, HashedTuple, WAYS, reply_bucket_count},
 };
@@ -31,11 +31,11 @@ const CANDIDATE_BITS: u32 = 4;
 
 /// The index of a hash table entry, and a snapshot of its contents.
 #[derive(Clone, Copy)]
-pub struct EntrySnapshot {
+pub struct TableEntrySnapshot {
     /// The entry's index in the table: bucket number × entries per bucket + position in the bucket.
     pub index: u32,
-    /// The entry's two words at the time they were read.
-    pub entry: RawEntry,
+    /// A copy of the hash table entry's contents (two 64-bit words) at the time it was read.
+    pub entry: PackedTableEntry,
 }
 
 /// Computes the `FLOWS` key (candidate buckets and fingerprint) for the tuple of a client's packet.
@@ -63,32 +63,35 @@ pub fn hash_secret() -> u64 {
 pub fn find_entry<B: BucketLayout>(
     table: &'static BucketTable<B>,
     key: &HashedTuple,
-) -> Option<EntrySnapshot> {
+) -> Option<TableEntrySnapshot> {
     // Load both buckets in parallel, in case the entry is in the second.
     prefetch_bucket(table, key.second_bucket);
     let mut bucket = key.first_bucket;
-    let mut matches = match_fingerprint(table, bucket, key.fingerprint);
+    let mut matches = matching_fingerprints_bitmask(table, bucket, key.fingerprint);
     if matches == 0 {
         bucket = key.second_bucket;
-        matches = match_fingerprint(table, bucket, key.fingerprint);
+        matches = matching_fingerprints_bitmask(table, bucket, key.fingerprint);
         if matches == 0 {
             return None;
         }
     }
     let index = bucket.wrapping_mul(WAYS) | lowest_set_bit(matches);
     let entry = read_entry(table, index)?;
-    (entry.0[0] & RawEntry::FINGERPRINT_MASK == key.fingerprint)
-        .then_some(EntrySnapshot { index, entry })
+    (entry.0[0] & PackedTableEntry::FINGERPRINT_MASK == key.fingerprint)
+        .then_some(TableEntrySnapshot { index, entry })
 }
 
 /// Reads the current contents of the entry at `index`.
 #[inline(always)]
-pub fn read_entry<B: BucketLayout>(table: &'static BucketTable<B>, index: u32) -> Option<RawEntry> {
+pub fn read_entry<B: BucketLayout>(
+    table: &'static BucketTable<B>,
+    index: u32,
+) -> Option<PackedTableEntry> {
     let [first, second] = entry_word_ptrs(table, index)?;
     let second = read_with_barrier(second);
     // SAFETY: an aligned word in a map value. The first word is read last; see the module
     // documentation.
-    Some(RawEntry([unsafe { first.read_volatile() }, second]))
+    Some(PackedTableEntry([unsafe { first.read_volatile() }, second]))
 }
 
 /// Reads a word with a full memory barrier on weakly ordered CPUs. An atomic operation is the only
@@ -105,16 +108,17 @@ fn read_with_barrier(word: *mut u64) -> u64 {
 /// Returns whether an entry still has the fingerprint that it had in the snapshot. If so, any
 /// associated data read since then belongs to the same tuple.
 #[inline(always)]
-pub fn has_same_fingerprint<B: BucketLayout>(
+pub fn is_fingerprint_unchanged<B: BucketLayout>(
     table: &'static BucketTable<B>,
-    found: EntrySnapshot,
+    found: TableEntrySnapshot,
 ) -> bool {
-    let first_word = read_entry(table, found.index).map_or(RawEntry::FREE, |entry| entry.0[0]);
-    (first_word ^ found.entry.0[0]) & RawEntry::FINGERPRINT_MASK == 0
+    let first_word =
+        read_entry(table, found.index).map_or(PackedTableEntry::FREE, |entry| entry.0[0]);
+    (first_word ^ found.entry.0[0]) & PackedTableEntry::FINGERPRINT_MASK == 0
 }
 
 /// Locks an entry for a new key: a free entry, or else the one with the lowest eviction cost. The
-/// entry is left as [`RawEntry::BUSY`], and its previous contents are returned.
+/// entry is left as [`PackedTableEntry::BUSY`], and its previous contents are returned.
 ///
 /// If both buckets have free entries, the emptier bucket is used, because preferring the first
 /// would fill both sooner. Among flows that expire in the same tick the victim is arbitrary,
@@ -124,11 +128,11 @@ pub fn allocate_entry<B: BucketLayout>(
     table: &'static BucketTable<B>,
     key: &HashedTuple,
     eviction_cost: impl Fn(u64, *const u64) -> u64 + Copy,
-) -> Option<EntrySnapshot> {
-    let start_way = first_way_to_try(key);
-    let first = find_cheapest_entry(table, key.first_bucket, eviction_cost, start_way)?;
-    let second =
-        find_cheapest_entry(table, key.second_bucket, eviction_cost, start_way)? | u64::from(WAYS);
+) -> Option<TableEntrySnapshot> {
+    let start_way = start_position_in_bucket(key);
+    let first = find_cheapest_entry_to_evict(table, key.first_bucket, eviction_cost, start_way)?;
+    let second = find_cheapest_entry_to_evict(table, key.second_bucket, eviction_cost, start_way)?
+        | u64::from(WAYS);
     let cheapest = branchless_min(first, second);
     let (cost, candidate) = (cheapest >> CANDIDATE_BITS, cheapest as u32 & (2 * WAYS - 1));
     if cost >= COST_NOT_EVICTABLE {
@@ -138,7 +142,7 @@ pub fn allocate_entry<B: BucketLayout>(
         0_u32.wrapping_sub(hide_from_optimiser(u64::from(candidate / WAYS)) as u32);
     let bucket = key.first_bucket ^ (key.first_bucket ^ key.second_bucket) & second_bucket_mask;
     let index = bucket.wrapping_mul(WAYS) + candidate.wrapping_add(start_way) % WAYS;
-    let found = EntrySnapshot {
+    let found = TableEntrySnapshot {
         index,
         entry: read_entry(table, index)?,
     };
@@ -151,59 +155,68 @@ pub fn allocate_entry<B: BucketLayout>(
 /// Returns the position in a bucket at which the search for `key` starts. It breaks ties between
 /// entries of equal cost.
 #[inline(always)]
-const fn first_way_to_try(key: &HashedTuple) -> u32 {
-    (key.fingerprint >> RawEntry::FINGERPRINT_SHIFT) as u32
+const fn start_position_in_bucket(key: &HashedTuple) -> u32 {
+    (key.fingerprint >> PackedTableEntry::FINGERPRINT_SHIFT) as u32
 }
 
 /// Returns the index of the entry that [`allocate_entry`] picks for `key` in `bucket` if that entry
 /// is free.
 #[inline(always)]
-pub const fn preferred_index(key: &HashedTuple, bucket: u32) -> u32 {
-    bucket.wrapping_mul(WAYS) + first_way_to_try(key) % WAYS
+pub const fn preferred_entry_index(key: &HashedTuple, bucket: u32) -> u32 {
+    bucket.wrapping_mul(WAYS) + start_position_in_bucket(key) % WAYS
 }
 
-/// Locks an entry so that it can be overwritten. Returns false if its first word has changed since
-/// the snapshot.
+/// Locks a hash table entry so that it can be overwritten. Returns false if another CPU has changed
+/// the word that holds its fingerprint since `found` was read.
 #[inline(always)]
 pub fn try_lock_entry<B: BucketLayout>(
     table: &'static BucketTable<B>,
-    found: EntrySnapshot,
+    found: TableEntrySnapshot,
 ) -> bool {
     entry_word_ptrs(table, found.index)
-        .is_some_and(|[first, _]| compare_and_swap(first, found.entry.0[0], RawEntry::BUSY))
+        .is_some_and(|[first, _]| compare_and_swap(first, found.entry.0[0], PackedTableEntry::BUSY))
 }
 
 /// Computes an eviction cost that allows only free entries to be allocated.
 #[inline(always)]
-pub fn cost_without_eviction(first_word: u64, _second_word: *const u64) -> u64 {
+pub fn eviction_cost_free_entries_only(first_word: u64, _second_word: *const u64) -> u64 {
     (hide_from_optimiser(first_word >> 63)
-        | hide_from_optimiser(first_word >> RawEntry::FINGERPRINT_SHIFT & 1))
+        | hide_from_optimiser(first_word >> PackedTableEntry::FINGERPRINT_SHIFT & 1))
         * COST_NOT_EVICTABLE
 }
 
 /// Computes an eviction cost that grows with the flow's remaining lifetime, so that the flow
 /// closest to expiry is evicted first.
 #[inline(always)]
-pub fn cost_by_remaining_lifetime(first_word: u64, second_word: *const u64, now: u32) -> u64 {
+pub fn eviction_cost_by_remaining_lifetime(
+    first_word: u64,
+    second_word: *const u64,
+    now: u32,
+) -> u64 {
     let occupied_mask = 0_u64.wrapping_sub(hide_from_optimiser(first_word >> 63));
     // SAFETY: an aligned word in a map value.
     let remaining_ticks = ticks_left((unsafe { second_word.read_volatile() } >> 40) as u32, now);
     // 1 if any of the seven upper bits is set, which means that the flow has expired.
     let expired = hide_from_optimiser((u64::from(remaining_ticks >> MAX_TIMEOUT_BITS) + 127) >> 7);
     let expired_mask = 0_u32.wrapping_sub(expired as u32);
-    let busy = !occupied_mask & hide_from_optimiser(first_word >> RawEntry::FINGERPRINT_SHIFT & 1);
+    let busy =
+        !occupied_mask & hide_from_optimiser(first_word >> PackedTableEntry::FINGERPRINT_SHIFT & 1);
     (occupied_mask & (COST_OCCUPIED + u64::from(remaining_ticks & !expired_mask)))
         + busy * COST_NOT_EVICTABLE
 }
 
 /// Writes the contents of a locked entry, which unlocks it and makes it visible to other CPUs.
 #[inline(always)]
-pub fn publish_entry<B: BucketLayout>(table: &'static BucketTable<B>, index: u32, entry: RawEntry) {
+pub fn write_and_unlock_entry<B: BucketLayout>(
+    table: &'static BucketTable<B>,
+    index: u32,
+    entry: PackedTableEntry,
+) {
     if let Some([first, second]) = entry_word_ptrs(table, index) {
         // SAFETY: aligned words in a map value, and no other CPU changes a locked entry.
         unsafe { second.write_volatile(entry.0[1]) };
         // The atomic operation is also a full barrier between earlier writes and later reads.
-        compare_and_swap(first, RawEntry::BUSY, entry.0[0]);
+        compare_and_swap(first, PackedTableEntry::BUSY, entry.0[0]);
     }
 }
 
@@ -214,13 +227,15 @@ pub fn free_locked_entry<B: BucketLayout>(table: &'static BucketTable<B>, index:
         // Barrier: writes to this entry must not become visible after those of its next owner.
         read_with_barrier(second);
         // SAFETY: an aligned word in a map value, and no other CPU changes a locked entry.
-        unsafe { first.write_volatile(RawEntry::FREE) };
+        unsafe { first.write_volatile(PackedTableEntry::FREE) };
     }
 }
 
-/// Frees the entry at `index` if the low 32 bits of its second word still equal `owner`.
+/// Frees the hash table entry at `index`, unless another flow has reused it. `owner` is the value
+/// expected in the low 32 bits of the entry's second word; in `REPLIES`, that is the index of the
+/// flow.
 #[inline(always)]
-pub fn free_entry_if_owned_by<B: BucketLayout>(
+pub fn free_entry_if_owner_matches<B: BucketLayout>(
     table: &'static BucketTable<B>,
     index: u32,
     owner: u32,
@@ -231,11 +246,13 @@ pub fn free_entry_if_owned_by<B: BucketLayout>(
     // SAFETY: both words belong to the entry. No CPU allocates an occupied entry, so it stays
     // occupied until it is freed here.
     unsafe {
-        let is_occupied = RawEntry([first.read_volatile(), 0]).is_occupied();
+        let is_occupied = PackedTableEntry([first.read_volatile(), 0]).is_occupied();
         let old = second.read_volatile();
-        if is_occupied && old as u32 == owner && compare_and_swap(second, old, ReplyData::RELEASED)
+        if is_occupied
+            && old as u32 == owner
+            && compare_and_swap(second, old, ReverseNatData::RELEASED)
         {
-            first.write_volatile(RawEntry::FREE);
+            first.write_volatile(PackedTableEntry::FREE);
         }
     }
 }
@@ -245,10 +262,10 @@ pub fn free_entry_if_owned_by<B: BucketLayout>(
 #[inline(always)]
 pub fn try_update_entry<B: BucketLayout>(
     table: &'static BucketTable<B>,
-    found: EntrySnapshot,
-    new: RawEntry,
+    found: TableEntrySnapshot,
+    new: PackedTableEntry,
 ) -> bool {
-    let RawEntry(old) = found.entry;
+    let PackedTableEntry(old) = found.entry;
     if new == found.entry {
         return true;
     }
@@ -271,10 +288,10 @@ pub fn has_duplicate_entry<B: BucketLayout>(
     index: u32,
 ) -> bool {
     let own_bit = |bucket: u32| u32::from(index / WAYS == bucket) << (index % WAYS);
-    let first =
-        match_fingerprint(table, key.first_bucket, key.fingerprint) & !own_bit(key.first_bucket);
-    let second =
-        match_fingerprint(table, key.second_bucket, key.fingerprint) & !own_bit(key.second_bucket);
+    let first = matching_fingerprints_bitmask(table, key.first_bucket, key.fingerprint)
+        & !own_bit(key.first_bucket);
+    let second = matching_fingerprints_bitmask(table, key.second_bucket, key.fingerprint)
+        & !own_bit(key.second_bucket);
     first | second != 0
 }
 
@@ -312,7 +329,7 @@ fn prefetch_bucket<B: BucketLayout>(table: &'static BucketTable<B>, bucket: u32)
 
 /// Returns a bitmask of the entries in `bucket` that have this fingerprint.
 #[inline(always)]
-fn match_fingerprint<B: BucketLayout>(
+fn matching_fingerprints_bitmask<B: BucketLayout>(
     table: &'static BucketTable<B>,
     bucket: u32,
     fingerprint: u64,
@@ -326,7 +343,8 @@ fn match_fingerprint<B: BucketLayout>(
         // SAFETY: the word is within the bucket.
         let word = unsafe { words.add(way as usize * B::WORD0_STRIDE).read_volatile() };
         // Branch-free test for zero: subtracting 1 sets the top bit only if the value was 0.
-        let difference = hide_from_optimiser((word ^ fingerprint) >> RawEntry::FINGERPRINT_SHIFT);
+        let difference =
+            hide_from_optimiser((word ^ fingerprint) >> PackedTableEntry::FINGERPRINT_SHIFT);
         matches |= ((difference.wrapping_sub(1) >> 63) as u32) << way;
     }
     matches
@@ -355,7 +373,7 @@ const fn lowest_set_bit(mask: u32) -> u32 {
 /// and the entry's position relative to `start_way` in bits 0–2. The cost of a free entry is the
 /// number of occupied entries in its bucket.
 #[inline(always)]
-fn find_cheapest_entry<B: BucketLayout>(
+fn find_cheapest_entry_to_evict<B: BucketLayout>(
     table: &'static BucketTable<B>,
     bucket: u32,
     eviction_cost: impl Fn(u64, *const u64) -> u64 + Copy,

@@ -7,9 +7,10 @@ use crate::{
     support::block,
 };
 
-/// Adds a client IP to the set of VIP clients, replacing any other client with the same index.
+/// Records that a client IP has reached a pod on this node through a service address. Overwrites
+/// any other client that hashes to the same index.
 #[inline(always)]
-pub fn insert_vip_client(addr: &Addr) {
+pub fn record_client_of_local_backend(addr: &Addr) {
     let (index, fingerprint) = index_and_fingerprint(addr);
     match block::element_ptr(&VIP_CLIENTS, index) {
         // SAFETY: the pointer is to one word of a map value, which is stored atomically.
@@ -18,10 +19,10 @@ pub fn insert_vip_client(addr: &Addr) {
     }
 }
 
-/// Returns whether a client IP is in the set of VIP clients. It may have been displaced by another
-/// client with the same index.
+/// Returns whether a client IP is known to have reached a pod on this node through a service
+/// address. False negatives are possible, because a hash collision overwrites the record.
 #[inline(always)]
-pub fn contains_vip_client(addr: &Addr) -> bool {
+pub fn is_known_client_of_local_backend(addr: &Addr) -> bool {
     let (index, fingerprint) = index_and_fingerprint(addr);
     block::read_element(&VIP_CLIENTS, index) == Some(fingerprint)
 }

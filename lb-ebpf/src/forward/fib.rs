@@ -9,7 +9,7 @@ use aya_ebpf::{
 };
 use lb_common::{
     Device, Family, Hook, Port, Verdict,
-    device::{has_dsr_marker, previous_owner_hops},
+    device::{hops_to_previous_vip_owner, mac_has_dsr_prefix},
     tunnel::encap_overhead,
 };
 
@@ -23,7 +23,7 @@ use crate::{
         view::hide_from_optimiser,
     },
     support::{
-        plan::{PacketPlan, Step},
+        plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
         trace,
     },
@@ -109,7 +109,7 @@ pub fn lookup_route(
         BPF_FIB_LKUP_RET_FWD_DISABLED => return Err(Verdict::ForwardingOff),
         _ => return Err(Verdict::NoRoute),
     };
-    trace::record_egress_interface(fib.ifindex);
+    trace::trace_egress_interface(fib.ifindex);
     Ok(fib_result)
 }
 
@@ -133,7 +133,7 @@ fn lookup_forwarding_route(
     }
     let len = ctx.wire_ip_len(headers) as u16;
     let mut fib_result = lookup_route(ctx, headers, scratch, len)?;
-    trace::record_translated_tuple(&scratch.translated);
+    trace::trace_tuple_after_nat(&scratch.translated);
     if fib_result == FibResult::ExceedsMtu {
         if headers.dont_fragment {
             return Ok(fib_result);
@@ -152,7 +152,7 @@ fn lookup_forwarding_route(
             fib_result = FibResult::NeedsTc;
         }
     }
-    if ctx.can_send(
+    if ctx.can_hook_send_via_interface(
         headers,
         scratch.fib.ifindex,
         fib_result == FibResult::Resolved,
@@ -163,8 +163,8 @@ fn lookup_forwarding_route(
     }
 }
 
-/// Resolves the next hop towards [`Scratch::route_dst`]. Returns `plan`, or a replacement if the
-/// packet exceeds the MTU or must be encapsulated.
+/// Resolves the next hop towards [`Scratch::route_dst`]. Returns the intended action `plan`
+/// unchanged, or another action if the packet exceeds the MTU or must be encapsulated.
 #[inline(always)]
 pub fn resolve_next_hop(
     ctx: Context<'_>,
@@ -174,16 +174,16 @@ pub fn resolve_next_hop(
 ) -> Result<PacketPlan, Verdict> {
     let fib_result = lookup_forwarding_route(ctx, headers, scratch)?;
     if fib_result == FibResult::ExceedsMtu {
-        return Ok(Step::SendPacketTooBig.with_verdict(Verdict::TooBig));
+        return Ok(SlowPathStep::SendPacketTooBig.into_plan_with_verdict(Verdict::TooBig));
     }
-    if plan.step != Step::ForwardDsr {
+    if plan.next_step != SlowPathStep::ForwardDsr {
         return Ok(plan);
     }
     if is_via_gateway(scratch) {
-        scratch.previous_owner_hops = 0;
+        scratch.times_forwarded_to_previous_owner = 0;
         return plan_encapsulation(ctx, headers, scratch, plan.verdict);
     }
-    scratch.fib.smac = egress_device_to_peer(scratch, fib_result)?.dsr_source_mac();
+    scratch.fib.smac = egress_device_to_peer_node(scratch, fib_result)?.dsr_source_mac();
     Ok(plan)
 }
 
@@ -202,8 +202,8 @@ pub fn is_via_gateway(scratch: &Scratch) -> bool {
     }
 }
 
-/// Returns the plan to encapsulate a packet in GUE. If it does not fit the tunnel MTU, the plan is
-/// to fragment it or to send an ICMP error.
+/// Decides how to send a packet through the GUE tunnel: encapsulate it if it fits the tunnel MTU,
+/// and otherwise fragment it or respond with an ICMP error.
 #[inline(always)]
 fn plan_encapsulation(
     ctx: Context<'_>,
@@ -215,7 +215,7 @@ fn plan_encapsulation(
     let mtu = unsafe { scratch.fib.__bindgen_anon_1.mtu_result };
     let inner_mtu = mtu.saturating_sub(encap_overhead(scratch.route_dst.family()) as u16);
     if ctx.wire_ip_len(headers) <= inner_mtu.into() {
-        return Ok(Step::Encapsulate.with_verdict(verdict));
+        return Ok(SlowPathStep::Encapsulate.into_plan_with_verdict(verdict));
     }
     if ctx.hook == Hook::Xdp {
         return Err(Verdict::LeftToTc);
@@ -225,43 +225,44 @@ fn plan_encapsulation(
         return match ctx.is_non_gso_skb()
             && headers.l4_offset() - headers.l3_offset() == IPV4_HEADER_LEN
         {
-            true => Ok(Step::FragmentAndEncapsulate.with_verdict(verdict)),
+            true => Ok(SlowPathStep::FragmentAndEncapsulate.into_plan_with_verdict(verdict)),
             false => Err(Verdict::Uncut),
         };
     }
-    Ok(Step::SendPacketTooBig.with_verdict(Verdict::TooBig))
+    Ok(SlowPathStep::SendPacketTooBig.into_plan_with_verdict(Verdict::TooBig))
 }
 
-/// Resolves the next hop towards the VIP's previous owner, and returns the plan to forward the
-/// packet there.
+/// Resolves the next hop towards the node that owned the VIP before this one, and returns the
+/// action that forwards the packet there.
 #[inline(always)]
-pub fn route_to_previous_owner(
+pub fn route_to_previous_vip_owner(
     ctx: Context<'_>,
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
     let fib_result = lookup_forwarding_route(ctx, headers, scratch)?;
     if fib_result == FibResult::ExceedsMtu {
-        return Ok(Step::SendPacketTooBig.with_verdict(Verdict::TooBig));
+        return Ok(SlowPathStep::SendPacketTooBig.into_plan_with_verdict(Verdict::TooBig));
     }
     if is_via_gateway(scratch) {
-        scratch.previous_owner_hops = 1 + ctx.previous_owner_hops();
+        scratch.times_forwarded_to_previous_owner = 1 + ctx.times_forwarded_to_previous_owner();
         return plan_encapsulation(ctx, headers, scratch, Verdict::Returned);
     }
-    let device = egress_device_to_peer(scratch, fib_result)?;
+    let device = egress_device_to_peer_node(scratch, fib_result)?;
     // The packet came from the previous owner, so that node no longer runs Naru or does not know
     // the VIP.
     if ctx.view.load::<[u8; 6]>(6) == Some(scratch.fib.dmac) {
         return Err(Verdict::NoPeer);
     }
-    scratch.fib.smac = device.source_mac_to_previous_owner(ctx.previous_owner_hops());
-    Ok(Step::ForwardToPreviousOwner.with_verdict(Verdict::Returned))
+    scratch.fib.smac =
+        device.source_mac_to_previous_vip_owner(ctx.times_forwarded_to_previous_owner());
+    Ok(SlowPathStep::ForwardToPreviousOwner.into_plan_with_verdict(Verdict::Returned))
 }
 
 /// Returns the egress interface towards an on-link Naru node. Fails if that node's MAC address is
 /// unresolved.
 #[inline(always)]
-fn egress_device_to_peer(
+fn egress_device_to_peer_node(
     scratch: &Scratch,
     fib_result: FibResult,
 ) -> Result<&'static Device, Verdict> {
@@ -286,7 +287,7 @@ pub fn route_response_to_client(
     scratch.translated = headers.tuple.reversed();
     scratch.route_dst = headers.tuple.src;
     let fib_result = lookup_route(ctx, headers, scratch, 0)?;
-    if !ctx.can_send(
+    if !ctx.can_hook_send_via_interface(
         headers,
         scratch.fib.ifindex,
         fib_result == FibResult::Resolved,
@@ -330,8 +331,10 @@ pub fn reroute_by_source<F: Frame>(frame: &mut F) -> Option<i32> {
     if fib.ifindex == ctx.ifindex && ctx.view.load::<[u8; 6]>(0) == Some(fib.dmac) {
         return None;
     }
-    scratch.macs = [fib.dmac, fib.smac];
-    frame.send_with_macs(fib.ifindex, &scratch.macs).ok()
+    scratch.dst_and_src_macs = [fib.dmac, fib.smac];
+    frame
+        .send_with_macs(fib.ifindex, &scratch.dst_and_src_macs)
+        .ok()
 }
 
 impl Context<'_> {
@@ -339,53 +342,60 @@ impl Context<'_> {
     /// and is never forwarded again.
     #[inline(always)]
     pub fn is_dsr_from_peer(&self) -> bool {
-        self.view.load(6).is_some_and(has_dsr_marker)
+        self.view.load(6).is_some_and(mac_has_dsr_prefix)
     }
 
-    /// Returns how many times the frame has been forwarded to a previous owner of its VIP: 0, 1 or
-    /// 2.
+    /// Returns how many times (0, 1 or 2) Naru nodes have already passed this frame on to an
+    /// earlier owner of its VIP, in search of the node where its connection started.
     #[inline(always)]
-    pub fn previous_owner_hops(&self) -> u32 {
-        self.view.load(6).map_or(0, previous_owner_hops)
+    pub fn times_forwarded_to_previous_owner(&self) -> u32 {
+        self.view.load(6).map_or(0, hops_to_previous_vip_owner)
     }
 
     /// Returns whether another Naru node forwarded the frame. Its source MAC address then does not
     /// lead back to the client.
     #[inline(always)]
     pub fn is_forwarded_by_peer(&self) -> bool {
-        self.is_dsr_from_peer() || self.previous_owner_hops() != 0
+        self.is_dsr_from_peer() || self.times_forwarded_to_previous_owner() != 0
     }
 
-    /// Returns whether this hook may rewrite the frame, or `None` if the frame is not addressed to
-    /// this host's MAC address.
+    /// Returns whether the current hook may rewrite the frame, or `None` if the frame is not
+    /// addressed to this host's MAC address.
     ///
-    /// Generic XDP may not. The stack may have aggregated segments and left their checksum to the
-    /// device, which only TC can see and keep correct.
+    /// TC and native XDP may rewrite frames, but generic XDP may not: the stack may have aggregated
+    /// segments and left their checksum to the device, which only TC can see and keep correct.
     #[inline(always)]
-    pub fn can_rewrite(&self) -> Option<bool> {
+    pub fn can_hook_rewrite_frame(&self) -> Option<bool> {
         if self.hook != Hook::Xdp {
             return self.addressed_to_host.then_some(true);
         }
         // SAFETY: the entry's MAC address changes only when the interface's MAC address does.
         let device = unsafe { DEVICES.get(self.ifindex) }?;
-        let native = device.xdp_redirect != 0;
+        let native = device.accepts_xdp_redirect != 0;
         // A dry run also predicts what TC would do.
         (self.view.load::<[u8; 6]>(0) == Some(device.mac)).then_some(native || is_dry_run())
     }
 
-    /// Returns whether this is TC ingress on an interface without native XDP. Nothing has rewritten
-    /// the packet there, so a pod IP as its destination was set by the client.
+    /// Returns whether the program runs at TC ingress of an interface without native XDP. In that
+    /// case XDP has not applied DNAT, so a packet addressed to a pod IP was sent there by the
+    /// client itself.
     #[inline(always)]
     pub fn is_tc_without_native_xdp(&self) -> bool {
         // SAFETY: only one word is read.
         let device = || unsafe { DEVICES.get(self.ifindex) };
-        self.hook == Hook::TcIngress && device().is_some_and(|device| device.xdp_redirect == 0)
+        self.hook == Hook::TcIngress
+            && device().is_some_and(|device| device.accepts_xdp_redirect == 0)
     }
 
     /// Returns whether this hook can send the packet through interface `egress`. If not, the packet
     /// is left to TC ingress. `resolved` says whether the next hop's MAC address is known.
     #[inline(always)]
-    pub fn can_send(&self, headers: &Headers, egress: u32, resolved: bool) -> bool {
+    pub fn can_hook_send_via_interface(
+        &self,
+        headers: &Headers,
+        egress: u32,
+        resolved: bool,
+    ) -> bool {
         if self.hook != Hook::Xdp {
             return true;
         }
@@ -393,8 +403,9 @@ impl Context<'_> {
             return false;
         }
         // SAFETY: only one word is read.
-        let supports_redirect =
-            || unsafe { DEVICES.get(egress) }.is_some_and(|device| device.xdp_redirect != 0);
+        let supports_redirect = || {
+            unsafe { DEVICES.get(egress) }.is_some_and(|device| device.accepts_xdp_redirect != 0)
+        };
         resolved && (egress == self.ifindex || supports_redirect())
     }
 }

@@ -3,9 +3,9 @@
 use lb_common::{
     Addr, AddressRoles, Family, Port, Protocol, Tuple, Verdict,
     checksum::ChecksumDelta,
-    device::{SECOND_FRAGMENT_MARKER, forwarding_source_mac},
+    device::{SECOND_FRAGMENT_MARKER, node_to_node_source_mac},
     flow::tcp_flag,
-    tunnel::{PORT, mss_limit_for_family, previous_owner_hops_from_port, source_port},
+    tunnel::{PORT, forward_count_from_outer_port, mss_limit_for_family, outer_udp_source_port},
 };
 
 use crate::{
@@ -28,11 +28,11 @@ pub fn encap<F: Frame>(frame: &mut F, headers: &Headers, scratch: &Scratch) -> R
     let peer = scratch.route_dst;
     // SAFETY: the entry changes only when this node's address does.
     let local_addr = unsafe { PEERS.get(&peer) }.ok_or(Verdict::NoPeer)?;
-    let src_port = source_port(&headers.tuple, scratch.previous_owner_hops);
+    let src_port = outer_udp_source_port(&headers.tuple, scratch.times_forwarded_to_previous_owner);
     let outer = Tuple::new(*local_addr, src_port, peer, PORT, Protocol::Udp as u8);
-    trace::record_outer_tuple(&outer);
+    trace::trace_gue_outer_tuple(&outer);
     let (family, len) = (peer.family(), headers.ip_len as usize + UDP_HEADER_LEN);
-    frame.adjust_tunnel_room(family, true)?;
+    frame.adjust_room_for_outer_headers(family, true)?;
     frame.write_bytes_at(12, ethertype_for(family))?;
     frame.write_ip_header(ETH_HEADER_LEN, &outer, outer.protocol, len)?;
     // The outer UDP checksum is zero, because the inner packet has its own (RFC 6935).
@@ -64,7 +64,7 @@ pub fn fragment_ipv4<F: Frame>(
         frame.write_bytes_at(6, SECOND_FRAGMENT_MARKER)?;
     }
     let original_len = headers.ip_len as usize;
-    frame.cut_to_fragment(first_payload_len, is_second)?;
+    frame.trim_to_ipv4_fragment(first_payload_len, is_second)?;
     let words: [u32; 3] = frame
         .context()
         .view
@@ -113,8 +113,9 @@ pub fn clamp_mss_for_tunnel<F: Frame>(frame: &mut F, headers: &Headers) {
     }
 }
 
-/// Decapsulates a GUE packet from a known peer, and marks the source MAC address as for a frame
-/// forwarded on-link. Returns an error if the packet is not such a GUE packet.
+/// Decapsulates a GUE packet from another Naru node. Writes a marker into the source MAC address,
+/// so that later stages treat the frame like one that a node forwarded on the same LAN. Returns an
+/// error for any other packet.
 #[inline(always)]
 pub fn decap<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     let ctx = frame.context();
@@ -131,9 +132,9 @@ pub fn decap<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
         .load(outer.l4_offset + UDP_HEADER_LEN)
         .unwrap_or_default();
     let [version, ..] = ctx.view.load::<[u8; 1]>(ETH_HEADER_LEN).unwrap_or_default();
-    if local_addr.differing_bits(&outer.dst) != 0
+    if local_addr.nonzero_if_different(&outer.dst) != 0
         || inner_first_byte >> 4 != version >> 4
-        || ctx.can_rewrite() != Some(true)
+        || ctx.can_hook_rewrite_frame() != Some(true)
     {
         return Err(Verdict::NotOurs);
     }
@@ -158,11 +159,14 @@ pub fn decap<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
         return Err(Verdict::NotOurs);
     }
     let [dst_mac, src_mac]: [[u8; 6]; 2] = ctx.view.load(0).ok_or(Verdict::NotOurs)?;
-    let previous_owner_hops = previous_owner_hops_from_port(Port::from_network_order(ports as u16));
-    frame.adjust_tunnel_room(family, false)?;
+    let previous_owner_hops = forward_count_from_outer_port(Port::from_network_order(ports as u16));
+    frame.adjust_room_for_outer_headers(family, false)?;
     frame.write_bytes_at(
         0,
-        [dst_mac, forwarding_source_mac(src_mac, previous_owner_hops)],
+        [
+            dst_mac,
+            node_to_node_source_mac(src_mac, previous_owner_hops),
+        ],
     )?;
     frame.write_bytes_at(12, ethertype_for(family))
 }

@@ -2,14 +2,14 @@
 
 use aya_ebpf::helpers::generated::bpf_jiffies64;
 use lb_common::{
-    BackendId, CachedNextHop, ClientNextHop, Hook, Mode, device::pack_mac, hash, next_hop,
-    tunnel::encap_overhead,
+    BackendId, CachedNextHop, ClientNextHop, ForwardingMode, Hook, device::pack_mac, hash,
+    next_hop, tunnel::encap_overhead,
 };
 
 use crate::{
     forward::fib::{self, FibResult},
     maps::{BACKEND_NEXT_HOPS, BACKENDS, CLIENT_NEXT_HOPS, FAST, HASH_SECRET, NEXT_HOP_EPOCH},
-    packet::{frame::Context, headers::Headers, protocol::ETH_HEADER_LEN, simple::SimplePacket},
+    packet::{frame::Context, headers::Headers, protocol::ETH_HEADER_LEN, simple::FastPathPacket},
     support::{block, scratch::Scratch},
 };
 
@@ -19,28 +19,29 @@ use crate::{
 /// The generation changes when the agent reports a network change, and every 256 jiffies (0.26 to
 /// 2.6 s, depending on `HZ`). Jiffies are used because reading them needs no helper call.
 #[inline(always)]
-pub fn current_generation() -> u32 {
+pub fn next_hop_cache_generation() -> u32 {
     // SAFETY: the helper takes no arguments.
     let jiffies = unsafe { bpf_jiffies64() };
     let epoch = NEXT_HOP_EPOCH.get(0).copied().unwrap_or_default();
-    next_hop::cache_generation((jiffies >> 8) as u32, epoch)
+    next_hop::next_hop_cache_generation((jiffies >> 8) as u32, epoch)
 }
 
-/// Caches the next hop of the backend in [`Scratch::pending_stats`]. Does so only if the backend's
-/// own mode is `mode`, because another mode may use another next hop.
+/// Caches the result of the last FIB lookup as the next hop of the current packet's backend. Does
+/// nothing unless the packet's forwarding `mode` is also the backend's configured mode, because NAT
+/// and DSR may use different next hops.
 #[inline(always)]
-pub fn cache_backend_next_hop(ifindex: u32, mode: Mode, scratch: &Scratch) {
+pub fn cache_backend_next_hop(ifindex: u32, mode: ForwardingMode, scratch: &Scratch) {
     cache_next_hop(ifindex, mode, scratch, 0);
 }
 
 /// Caches the next hop of a `dsr` backend that is reached through the GUE tunnel.
 #[inline(always)]
 pub fn cache_tunnel_next_hop(ifindex: u32, scratch: &Scratch) {
-    cache_next_hop(ifindex, Mode::Dsr, scratch, next_hop::NEEDS_ENCAP);
+    cache_next_hop(ifindex, ForwardingMode::Dsr, scratch, next_hop::NEEDS_ENCAP);
 }
 
 #[inline(always)]
-fn cache_next_hop(ifindex: u32, mode: Mode, scratch: &Scratch, tunnel_flag: u64) {
+fn cache_next_hop(ifindex: u32, mode: ForwardingMode, scratch: &Scratch, tunnel_flag: u64) {
     let backend_index = scratch.pending_stats.backend.index();
     let backend_mode = BACKENDS.get(backend_index).map(|backend| backend.mode());
     if FAST.load() == 0 || scratch.fib.ifindex != ifindex || backend_mode != Some(mode) {
@@ -57,7 +58,7 @@ fn cache_next_hop(ifindex: u32, mode: Mode, scratch: &Scratch, tunnel_flag: u64)
             pack_mac(scratch.fib.dmac) | tunnel_flag,
             ifindex,
             inner_mtu,
-            scratch.classification.next_hop_generation,
+            scratch.classification.next_hop_cache_generation,
         ),
         block::element_ptr(&BACKEND_NEXT_HOPS, backend_index),
     ) else {
@@ -73,12 +74,12 @@ fn cache_next_hop(ifindex: u32, mode: Mode, scratch: &Scratch, tunnel_flag: u64)
 #[inline(always)]
 pub fn backend_next_hop_mac(
     ctx: Context<'_>,
-    packet: &SimplePacket,
+    packet: &FastPathPacket,
     backend_id: BackendId,
 ) -> Option<u64> {
-    let len = (packet.end_offset - ETH_HEADER_LEN) as u32;
+    let len = (packet.ip_packet_end_offset - ETH_HEADER_LEN) as u32;
     block::read_element(&BACKEND_NEXT_HOPS, backend_id.index())?.mac_if_valid(
-        current_generation(),
+        next_hop_cache_generation(),
         ctx.ifindex,
         len,
     )
@@ -89,10 +90,10 @@ pub fn backend_next_hop_mac(
 #[inline(always)]
 pub fn client_next_hop_mac(
     ctx: Context<'_>,
-    packet: &SimplePacket,
+    packet: &FastPathPacket,
     scratch: &mut Scratch,
 ) -> Option<u64> {
-    let key = next_hop::client_route_key(
+    let key = next_hop::client_next_hop_cache_key(
         &scratch.translated,
         packet.tos,
         HASH_SECRET.get(0).copied()?,
@@ -101,7 +102,10 @@ pub fn client_next_hop_mac(
         &CLIENT_NEXT_HOPS,
         hash::reduce_to_range(key, next_hop::CLIENT_CACHE_LEN as u32),
     )?;
-    let (generation, len) = (current_generation(), packet.end_offset - ETH_HEADER_LEN);
+    let (generation, len) = (
+        next_hop_cache_generation(),
+        packet.ip_packet_end_offset - ETH_HEADER_LEN,
+    );
     // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
     let cached_mac =
         unsafe { entry.read_volatile() }.mac_if_valid(key, generation, ctx.ifindex, len as u32);

@@ -3,7 +3,7 @@
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated::bpf_redirect_peer};
 use lb_common::{
-    OffloadEntry, Tuple,
+    StackBypassEntry, Tuple,
     flow::tcp_flag,
     hash,
     offload::{self, EgressPath},
@@ -12,20 +12,21 @@ use lb_common::{
 use crate::{
     forward::next_hop_cache,
     maps::{BYPASS_REQUESTS, DEVICES, HASH_SECRET, OFFLOAD, OFFLOADS, POD_VETH_COUNT},
-    packet::{frame::Context, headers::Headers, protocol::ETH_HEADER_LEN, simple::SimplePacket},
+    packet::{frame::Context, headers::Headers, protocol::ETH_HEADER_LEN, simple::FastPathPacket},
     support::block,
 };
 
-/// Returns whether host bypass is enabled and at least one pod's veth has the programs attached.
+/// Returns whether pod traffic may skip the host's network stack: the feature is enabled, and at
+/// least one pod's veth has Naru's programs attached.
 #[inline(always)]
-pub fn is_host_bypass_enabled() -> bool {
+pub fn is_host_stack_bypass_enabled() -> bool {
     OFFLOAD.load() != 0 && POD_VETH_COUNT.get(0).is_some_and(|count| *count != 0)
 }
 
 /// Returns the hash of a tuple and a pointer to its entry in `OFFLOADS`. Each direction of a flow
 /// has its own entry.
 #[inline(always)]
-fn locate_entry(tuple: &Tuple) -> Option<(u64, *mut OffloadEntry)> {
+fn locate_bypass_cache_entry(tuple: &Tuple) -> Option<(u64, *mut StackBypassEntry)> {
     let key = hash::tuple_hash(tuple, HASH_SECRET.get(0).copied()?);
     let index = hash::reduce_to_range(key, offload::LEN as u32);
     Some((key, block::element_ptr(&OFFLOADS, index)?))
@@ -33,16 +34,16 @@ fn locate_entry(tuple: &Tuple) -> Option<(u64, *mut OffloadEntry)> {
 
 /// Returns the cached interface and MAC addresses for a packet that may bypass the host stack.
 #[inline(always)]
-pub fn lookup_bypass_next_hop(ctx: Context<'_>, packet: &SimplePacket) -> Option<EgressPath> {
-    if !is_host_bypass_enabled() || packet.changes_tcp_state() {
+pub fn lookup_bypass_next_hop(ctx: Context<'_>, packet: &FastPathPacket) -> Option<EgressPath> {
+    if !is_host_stack_bypass_enabled() || packet.changes_tcp_state() {
         return None;
     }
-    let (key, entry_ptr) = locate_entry(&packet.tuple)?;
+    let (key, entry_ptr) = locate_bypass_cache_entry(&packet.tuple)?;
     // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
     let cached = unsafe { entry_ptr.read_volatile() };
     cached.egress_path_if_valid(
         key,
-        next_hop_cache::current_generation(),
+        next_hop_cache::next_hop_cache_generation(),
         wire_ip_len(ctx, packet),
     )
 }
@@ -50,23 +51,23 @@ pub fn lookup_bypass_next_hop(ctx: Context<'_>, packet: &SimplePacket) -> Option
 /// Returns the IP length of the packet on the wire. For a GSO packet this is the length of a full
 /// segment.
 #[inline(always)]
-fn wire_ip_len(ctx: Context<'_>, packet: &SimplePacket) -> u32 {
+fn wire_ip_len(ctx: Context<'_>, packet: &FastPathPacket) -> u32 {
     // SAFETY: `raw` is this program's context, which is an `__sk_buff` at TC.
     match unsafe { (*ctx.raw.cast::<__sk_buff>()).gso_size } {
-        0 => (packet.end_offset - ETH_HEADER_LEN) as u32,
+        0 => (packet.ip_packet_end_offset - ETH_HEADER_LEN) as u32,
         gso_size => (packet.l4_offset + packet.l4_header_len - ETH_HEADER_LEN) as u32 + gso_size,
     }
 }
 
-/// Caches the interface and MAC addresses with which the host stack sent a packet, and asks the
-/// agent to allow the bypass if necessary. `to_pod` is true for a client's packet and false for a
-/// reply.
+/// Caches the interface and MAC addresses with which the host stack sent a packet, so that later
+/// packets of the flow can skip the stack. Asks the agent to approve that if necessary. `to_pod` is
+/// true for a client's packet and false for a reply.
 #[inline(always)]
 pub fn learn_bypass_next_hop(ctx: Context<'_>, headers: &Headers, to_pod: bool) -> Option<()> {
-    if !is_host_bypass_enabled() || tcp_flag::changes_tcp_state(headers.tcp_flags) {
+    if !is_host_stack_bypass_enabled() || tcp_flag::changes_tcp_state(headers.tcp_flags) {
         return None;
     }
-    let (key, entry_ptr) = locate_entry(&headers.tuple)?;
+    let (key, entry_ptr) = locate_bypass_cache_entry(&headers.tuple)?;
     let [dst_mac, src_mac] = [0, 6].map(|offset| {
         let [a, b, c] = ctx.view.load::<[u16; 3]>(offset)?.map(u16::from_le);
         Some(u64::from(a) | u64::from(b) << 16 | u64::from(c) << 32)
@@ -81,7 +82,7 @@ pub fn learn_bypass_next_hop(ctx: Context<'_>, headers: &Headers, to_pod: bool) 
     let cached = unsafe { entry_ptr.read_volatile() };
     let learned = cached.learn_egress_path(
         key,
-        next_hop_cache::current_generation(),
+        next_hop_cache::next_hop_cache_generation(),
         &observed,
         !headers.is_tcp(),
     );
@@ -89,7 +90,7 @@ pub fn learn_bypass_next_hop(ctx: Context<'_>, headers: &Headers, to_pod: bool) 
         // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
         unsafe { entry_ptr.write_volatile(entry) };
     }
-    if learned.request_approval {
+    if learned.ask_agent_to_allow_bypass {
         let client = match to_pod {
             true => headers.tuple,
             false => headers.tuple.reversed(),
@@ -103,15 +104,15 @@ pub fn learn_bypass_next_hop(ctx: Context<'_>, headers: &Headers, to_pod: bool) 
 /// Clears the bypass entry left by an earlier connection when a SYN reuses its tuple. The new
 /// connection has not been allowed to bypass the stack yet.
 #[inline(always)]
-pub fn clear_bypass_entry_on_syn(packet: &SimplePacket) {
-    if !is_host_bypass_enabled() || packet.tcp_flags & tcp_flag::SYN == 0 {
+pub fn clear_bypass_entry_on_syn(packet: &FastPathPacket) {
+    if !is_host_stack_bypass_enabled() || packet.tcp_flags & tcp_flag::SYN == 0 {
         return;
     }
-    if let Some((key, entry_ptr)) = locate_entry(&packet.tuple) {
+    if let Some((key, entry_ptr)) = locate_bypass_cache_entry(&packet.tuple) {
         // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
         if unsafe { entry_ptr.read_volatile() }.belongs_to_flow(key) {
             // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
-            unsafe { entry_ptr.write_volatile(OffloadEntry::default()) };
+            unsafe { entry_ptr.write_volatile(StackBypassEntry::default()) };
         }
     }
 }

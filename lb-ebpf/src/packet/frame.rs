@@ -40,10 +40,11 @@ pub struct Context<'a> {
 /// Netfilter and routing rules ignore that field, and Cilium uses its low bits.
 #[derive(Clone, Copy)]
 pub enum TcIndexFlag {
-    /// Skip host flow tracking: Naru itself sent the packet, or TC egress of an upper device has
-    /// already tracked it.
+    /// The packet must not be tracked as one of the host's own connections: Naru itself sent it, or
+    /// TC egress of an upper device (such as a VLAN or bond) has already tracked it.
     SkipHostTracking = 1 << 15,
-    /// TC ingress of a lower device has restored the original port of a host flow.
+    /// TC ingress of a lower device has already undone the port translation of this packet, which
+    /// belongs to one of the host's own connections.
     HostPortRestored = 1 << 14,
 }
 
@@ -90,13 +91,17 @@ pub trait Frame {
     /// bytes, or the rest if `is_second` is set. For the first fragment, a clone of the frame is
     /// re-injected at ingress to become the second. The caller must rewrite the IP header.
     #[inline(always)]
-    fn cut_to_fragment(&mut self, _len: usize, _is_second: bool) -> Result<(), Verdict> {
+    fn trim_to_ipv4_fragment(&mut self, _len: usize, _is_second: bool) -> Result<(), Verdict> {
         Err(Verdict::EmitFailed)
     }
 
     /// Inserts space for the outer IP and UDP headers after the link header, or removes it if
     /// `is_encap` is false. The caller must rewrite the link header.
-    fn adjust_tunnel_room(&mut self, family: Family, is_encap: bool) -> Result<(), Verdict>;
+    fn adjust_room_for_outer_headers(
+        &mut self,
+        family: Family,
+        is_encap: bool,
+    ) -> Result<(), Verdict>;
 
     /// Writes an IPv4 or IPv6 header without options at `offset`, for a payload of `len` bytes.
     #[inline(always)]
@@ -174,7 +179,7 @@ pub trait Frame {
 
     /// Sends the frame back out of its ingress interface without changing its link header, and
     /// returns the action.
-    fn send_back(&mut self) -> i32;
+    fn send_out_of_ingress_interface(&mut self) -> i32;
 }
 
 // === impl Context ===
@@ -238,7 +243,8 @@ impl Context<'_> {
         self.hook != Hook::Xdp && flags() & flag as u32 != 0
     }
 
-    /// Sets a flag in the packet's `tc_index` and clears Naru's other flag. Does nothing at XDP.
+    /// Sets `flag` in the packet's `tc_index`, and clears the other [`TcIndexFlag`], so that only
+    /// one is set at a time. Does nothing at XDP.
     #[inline(always)]
     pub fn set_flag(&self, flag: TcIndexFlag) {
         self.update_tc_index(
@@ -286,5 +292,5 @@ pub fn l4_checksum_offset(headers: &Headers) -> Option<usize> {
 /// Returns whether the packet contains its transport header, which non-first fragments do not.
 #[inline(always)]
 pub fn has_transport_header(headers: &Headers) -> bool {
-    headers.fragment != FragmentKind::Later
+    headers.fragment_kind != FragmentKind::Later
 }

@@ -13,11 +13,11 @@ use crate::packet::{protocol::ETH_HEADER_LEN, view};
 /// each time they are read.
 #[repr(C)]
 pub struct Headers {
-    /// The packet's 5-tuple. The parser leaves the ports 0 in non-first fragments, and if `payload`
-    /// is not [`PayloadKind::Ports`].
+    /// The packet's 5-tuple. The parser leaves the ports 0 in non-first fragments, and if
+    /// `payload_kind` is not [`PayloadKind::Ports`].
     pub tuple: Tuple,
     /// For an ICMP error, the 5-tuple of the quoted (original) packet.
-    pub quoted_tuple: Tuple,
+    pub icmp_quoted_tuple: Tuple,
     l3_offset: u32,
     l4_offset: u32,
     quoted_l3_offset: u32,
@@ -35,15 +35,15 @@ pub struct Headers {
     /// The flags byte of the TCP header, or 0 for other protocols.
     pub tcp_flags: u8,
     /// The kind of payload that follows the IP header.
-    pub payload: PayloadKind,
+    pub payload_kind: PayloadKind,
     /// Whether the packet is unfragmented, a first fragment or a later fragment.
-    pub fragment: FragmentKind,
+    pub fragment_kind: FragmentKind,
     /// Whether routers must not fragment the packet: the DF bit for IPv4, and always true for IPv6.
     pub dont_fragment: bool,
     padding: u8,
     /// A buffer in which TC assembles the rewritten IP and transport headers before storing them in
     /// the packet.
-    pub rewrite_buffer: [u32; L3_WORDS + L4_WORDS],
+    pub header_rewrite_buffer: [u32; L3_WORDS + L4_WORDS],
 }
 
 /// Number of 32-bit words of an IP header that a rewrite can cover: the whole IPv6 header except
@@ -66,8 +66,8 @@ pub enum PayloadKind {
     EchoRequest = 2,
     /// An ICMP or ICMPv6 error that quotes a TCP, UDP or SCTP packet.
     IcmpError = 3,
-    /// A neighbour discovery message (RFC 4861). It is left to the host unless it solicits a
-    /// claimed address.
+    /// A neighbour discovery message (RFC 4861). It is left to the host unless it solicits a VIP
+    /// that this node announces.
     NeighbourDiscovery = 4,
     /// A TCP header with an invalid data offset.
     BadTcp = 5,
@@ -109,7 +109,7 @@ impl Headers {
     /// Returns `self` through a compiler barrier, so that the compiler reloads the fields and
     /// assumes no more about them than the verifier does.
     #[inline(always)]
-    pub fn with_barrier(&mut self) -> &mut Self {
+    pub fn with_compiler_barrier(&mut self) -> &mut Self {
         view::compiler_barrier(self)
     }
 
@@ -122,19 +122,19 @@ impl Headers {
         self.l4_offset = l4 as u32;
         self.l4_header_len = 0;
         self.tcp_flags = 0;
-        self.payload = PayloadKind::Other;
-        self.fragment = FragmentKind::Unfragmented;
+        self.payload_kind = PayloadKind::Other;
+        self.fragment_kind = FragmentKind::Unfragmented;
         self.fragment_id = 0;
     }
 
     /// Marks the packet as an ICMP error, and stores the tuple and header offsets of the packet
     /// that it quotes.
     #[inline(always)]
-    pub fn set_quoted_packet(&mut self, tuple: Tuple, l3: usize, l4: usize) {
-        self.quoted_tuple = tuple;
+    pub fn set_icmp_quoted_packet(&mut self, tuple: Tuple, l3: usize, l4: usize) {
+        self.icmp_quoted_tuple = tuple;
         self.quoted_l3_offset = l3 as u32;
         self.quoted_l4_offset = l4 as u32;
-        self.payload = PayloadKind::IcmpError;
+        self.payload_kind = PayloadKind::IcmpError;
     }
 
     /// Returns the offset of the IP header, which is the length of the link header including VLAN

@@ -54,7 +54,7 @@ pub fn parse_frame(ctx: Context<'_>, headers: &mut Headers) -> Result<(), Verdic
         ETHERTYPE_VLAN | ETHERTYPE_QINQ => return Err(Verdict::Unparsed),
         _ => return Err(Verdict::NotIp),
     };
-    let headers = headers.with_barrier();
+    let headers = headers.with_compiler_barrier();
     if view.len() < headers.end_offset() && ctx.frame_len() < headers.end_offset() {
         return Err(Verdict::BadLength);
     }
@@ -89,7 +89,7 @@ fn parse_ipv4(view: PacketView<'_>, headers: &mut Headers, l3: usize) -> Result<
     let fragment_field = u16::from_ne_bytes([fragment_high, fragment_low]);
     headers.dont_fragment = fragment_field & IPV4_DONT_FRAGMENT != 0;
     headers.fragment_id = u16::from_ne_bytes([id_high, id_low]).into();
-    headers.fragment = classify_fragment(
+    headers.fragment_kind = classify_fragment(
         fragment_field & IPV4_FRAGMENT_OFFSET_MASK,
         fragment_field & IPV4_MORE_FRAGMENTS,
     );
@@ -147,7 +147,7 @@ fn parse_ipv6(view: PacketView<'_>, headers: &mut Headers, l3: usize) -> Result<
     headers.tos = version << 4 | class >> 4;
     headers.dont_fragment = true;
     headers.fragment_id = fragment_id;
-    headers.fragment = fragment;
+    headers.fragment_kind = fragment;
     if l4 > headers.end_offset() {
         return Err(Verdict::BadLength);
     }
@@ -182,7 +182,7 @@ impl PayloadKind {
     /// Returns the drop verdict for a packet with this kind of payload that is addressed to a VIP
     /// but matches no service.
     #[inline(always)]
-    pub const fn drop_verdict(self) -> Verdict {
+    pub const fn drop_verdict_if_no_service(self) -> Verdict {
         match self {
             Self::Ports => Verdict::VipPort,
             Self::IcmpError => Verdict::VipError,

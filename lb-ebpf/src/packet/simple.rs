@@ -19,7 +19,7 @@ use crate::packet::{
 
 /// The parsed IP header of an unfragmented packet without VLAN tags, IP options or extension
 /// headers.
-pub struct SimpleIpHeader {
+pub struct FastPathIpHeader {
     pub src: Addr,
     pub dst: Addr,
     pub protocol: u8,
@@ -30,12 +30,12 @@ pub struct SimpleIpHeader {
     /// Offset of the transport header from the start of the frame.
     pub l4_offset: usize,
     /// Offset at which the IP packet ends, from the start of the frame.
-    pub end_offset: usize,
+    pub ip_packet_end_offset: usize,
 }
 
 /// The parsed headers of an unfragmented TCP or UDP packet without VLAN tags, IP options or
 /// extension headers.
-pub struct SimplePacket {
+pub struct FastPathPacket {
     pub tuple: Tuple,
     pub ttl: u8,
     pub tos: u8,
@@ -44,15 +44,16 @@ pub struct SimplePacket {
     /// Length of the TCP or UDP header in bytes.
     pub l4_header_len: usize,
     /// Offset at which the IP packet ends, from the start of the frame.
-    pub end_offset: usize,
+    pub ip_packet_end_offset: usize,
     /// The flags byte of the TCP header, or 0 for UDP.
     pub tcp_flags: u8,
 }
 
-/// Parses the IP header of a simple TCP or UDP packet. Returns `None` for any other packet,
-/// including all ICMP, because an ICMP error must be classified by the packet that it quotes.
+/// Parses the IP header of an unfragmented TCP or UDP packet without VLAN tags, IP options or
+/// extension headers. Returns `None` for any other packet, including all ICMP, because an ICMP
+/// error must be classified by the packet that it quotes.
 #[inline(always)]
-pub fn parse_ip_header(ctx: Context<'_>) -> Option<SimpleIpHeader> {
+pub fn parse_ip_header(ctx: Context<'_>) -> Option<FastPathIpHeader> {
     let view = ctx.view;
     let network = match view.load::<u16>(12)? {
         ETHERTYPE_IPV4 => {
@@ -65,14 +66,14 @@ pub fn parse_ip_header(ctx: Context<'_>) -> Option<SimpleIpHeader> {
             if version != 0x45 || fragment_bits != 0 {
                 return None;
             }
-            SimpleIpHeader {
+            FastPathIpHeader {
                 src: Addr::from_v4_word(words[3]),
                 dst: Addr::from_v4_word(words[4]),
                 protocol,
                 ttl,
                 tos,
                 l4_offset: ETH_HEADER_LEN + IPV4_HEADER_LEN,
-                end_offset: ETH_HEADER_LEN + usize::from(u16::from_be_bytes([high, low])),
+                ip_packet_end_offset: ETH_HEADER_LEN + usize::from(u16::from_be_bytes([high, low])),
             }
         }
         ETHERTYPE_IPV6 => {
@@ -86,31 +87,33 @@ pub fn parse_ip_header(ctx: Context<'_>) -> Option<SimpleIpHeader> {
             }
             let l4 = ETH_HEADER_LEN + IPV6_HEADER_LEN;
             let end = l4 + usize::from(u16::from_be_bytes([high, low]));
-            SimpleIpHeader {
+            FastPathIpHeader {
                 src,
                 dst,
                 protocol,
                 ttl,
                 tos: 0,
                 l4_offset: l4,
-                end_offset: end,
+                ip_packet_end_offset: end,
             }
         }
         _ => return None,
     };
     let is_tcp_or_udp =
         network.protocol == Protocol::Tcp as u8 || network.protocol == Protocol::Udp as u8;
-    let is_complete = view.len() >= network.end_offset || ctx.frame_len() >= network.end_offset;
-    (is_tcp_or_udp && is_complete && network.l4_offset <= network.end_offset).then_some(network)
+    let is_complete = view.len() >= network.ip_packet_end_offset
+        || ctx.frame_len() >= network.ip_packet_end_offset;
+    (is_tcp_or_udp && is_complete && network.l4_offset <= network.ip_packet_end_offset)
+        .then_some(network)
 }
 
 /// Parses the ports and flags of a TCP or UDP header. Returns `None` if the header is truncated or
 /// its length is invalid.
 #[inline(always)]
-pub fn parse_l4_header(view: PacketView<'_>, network: &SimpleIpHeader) -> Option<SimplePacket> {
-    let SimpleIpHeader {
+pub fn parse_l4_header(view: PacketView<'_>, network: &FastPathIpHeader) -> Option<FastPathPacket> {
+    let FastPathIpHeader {
         l4_offset,
-        end_offset,
+        ip_packet_end_offset,
         ..
     } = *network;
     let (ports, tcp_flags, len, l4_header_len): (u32, u8, usize, usize);
@@ -131,13 +134,13 @@ pub fn parse_l4_header(view: PacketView<'_>, network: &SimpleIpHeader) -> Option
             return None;
         }
     }
-    if l4_offset + len > end_offset {
+    if l4_offset + len > ip_packet_end_offset {
         return None;
     }
     let [a, b, c, d] = ports.to_ne_bytes();
     let src_port = Port::from_network_order(u16::from_ne_bytes([a, b]));
     let dst_port = Port::from_network_order(u16::from_ne_bytes([c, d]));
-    Some(SimplePacket {
+    Some(FastPathPacket {
         tuple: Tuple::new(
             network.src,
             src_port,
@@ -149,12 +152,12 @@ pub fn parse_l4_header(view: PacketView<'_>, network: &SimpleIpHeader) -> Option
         tos: network.tos,
         l4_offset,
         l4_header_len,
-        end_offset,
+        ip_packet_end_offset,
         tcp_flags,
     })
 }
 
-impl SimplePacket {
+impl FastPathPacket {
     /// Returns whether the packet opens a TCP connection (SYN without ACK).
     #[inline(always)]
     pub const fn is_initial_syn(&self) -> bool {
@@ -187,7 +190,7 @@ impl SimplePacket {
         headers.tuple = self.tuple;
         headers.ttl = self.ttl;
         headers.tcp_flags = self.tcp_flags;
-        headers.ip_len = (self.end_offset - ETH_HEADER_LEN) as u32;
+        headers.ip_len = (self.ip_packet_end_offset - ETH_HEADER_LEN) as u32;
         headers.l4_header_len = self.l4_header_len as u8;
     }
 

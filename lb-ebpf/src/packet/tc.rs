@@ -141,11 +141,12 @@ impl<const EGRESS: bool> TcFrame<EGRESS> {
         self.context().view.load(offset).ok_or(Verdict::EmitFailed)
     }
 
-    /// Updates the transport checksum at `offset` for a change of addresses. If the ports change
-    /// too, returns the checksum to write along with them.
+    /// Updates the transport checksum at `offset` for a change of IP addresses. If the ports change
+    /// too, returns the checksum that the caller must write along with the new ports.
     ///
-    /// One helper call is enough: its effect on the field shows whether the device will complete
-    /// the checksum, in which case the device also accounts for the new ports.
+    /// The ports need no second helper call. The effect of the first call on the field shows
+    /// whether the checksum is offloaded (`CHECKSUM_PARTIAL`), in which case the device accounts
+    /// for the new ports itself.
     #[inline(always)]
     fn update_l4_checksum(
         &mut self,
@@ -156,7 +157,7 @@ impl<const EGRESS: bool> TcFrame<EGRESS> {
         ports_change: bool,
     ) -> Result<u16, Verdict> {
         let flags = if is_tcp { 0 } else { BPF_F_MARK_MANGLED_0 };
-        let neutral = address_delta.is_neutral();
+        let neutral = address_delta.leaves_checksum_unchanged();
         let (delta, flags) = match neutral {
             true => (port_delta, flags),
             false => (address_delta, flags | BPF_F_PSEUDO_HDR),
@@ -173,7 +174,7 @@ impl<const EGRESS: bool> TcFrame<EGRESS> {
         }
         let after = self.read_at(offset)?;
         Ok(
-            if neutral || address_delta.is_checksum_partial(before, after) {
+            if neutral || address_delta.indicates_checksum_offload(before, after) {
                 after
             } else if is_tcp {
                 port_delta.apply(after)
@@ -183,8 +184,9 @@ impl<const EGRESS: bool> TcFrame<EGRESS> {
         )
     }
 
-    /// Copies the transport header into [`Headers::rewrite_buffer`], up to and including the
-    /// checksum word, with the ports of `to` and the given checksum. Returns its length in bytes.
+    /// Assembles the rewritten transport header in [`Headers::header_rewrite_buffer`], up to and
+    /// including the checksum word, with the ports of `to` and the given checksum. Returns its
+    /// length in bytes.
     #[inline(always)]
     fn build_l4_header(
         &self,
@@ -195,20 +197,20 @@ impl<const EGRESS: bool> TcFrame<EGRESS> {
         let l4 = headers.l4_offset();
         let [a, b] = to.src_port.network_order().to_ne_bytes();
         let [c, d] = to.dst_port.network_order().to_ne_bytes();
-        headers.rewrite_buffer[L3_WORDS] = u32::from_ne_bytes([a, b, c, d]);
+        headers.header_rewrite_buffer[L3_WORDS] = u32::from_ne_bytes([a, b, c, d]);
         let [e, f] = checksum.to_ne_bytes();
         if headers.is_tcp() {
             let [_, seq, ack, window, last] = self.read_at::<[u32; 5]>(l4)?;
             let [.., g, h] = last.to_ne_bytes();
-            headers.rewrite_buffer[L3_WORDS + 1] = seq;
-            headers.rewrite_buffer[L3_WORDS + 2] = ack;
-            headers.rewrite_buffer[L3_WORDS + 3] = window;
-            headers.rewrite_buffer[L3_WORDS + 4] = u32::from_ne_bytes([e, f, g, h]);
+            headers.header_rewrite_buffer[L3_WORDS + 1] = seq;
+            headers.header_rewrite_buffer[L3_WORDS + 2] = ack;
+            headers.header_rewrite_buffer[L3_WORDS + 3] = window;
+            headers.header_rewrite_buffer[L3_WORDS + 4] = u32::from_ne_bytes([e, f, g, h]);
             Ok(TCP_HEADER_LEN)
         } else {
             let [_, last] = self.read_at::<[u32; 2]>(l4)?;
             let [g, h, ..] = last.to_ne_bytes();
-            headers.rewrite_buffer[L3_WORDS + 1] = u32::from_ne_bytes([g, h, e, f]);
+            headers.header_rewrite_buffer[L3_WORDS + 1] = u32::from_ne_bytes([g, h, e, f]);
             Ok(UDP_HEADER_LEN)
         }
     }
@@ -288,7 +290,7 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
     }
 
     #[inline(always)]
-    fn cut_to_fragment(&mut self, len: usize, is_second: bool) -> Result<(), Verdict> {
+    fn trim_to_ipv4_fragment(&mut self, len: usize, is_second: bool) -> Result<(), Verdict> {
         // SAFETY: the pointer is this program's context, and no packet view is alive.
         unsafe {
             if is_second {
@@ -340,7 +342,11 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
     }
 
     #[inline(always)]
-    fn adjust_tunnel_room(&mut self, family: Family, is_encap: bool) -> Result<(), Verdict> {
+    fn adjust_room_for_outer_headers(
+        &mut self,
+        family: Family,
+        is_encap: bool,
+    ) -> Result<(), Verdict> {
         let len_diff = tunnel::encap_overhead(family) as i32;
         let l3_flag = match family {
             Family::V4 => BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
@@ -407,23 +413,24 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
                 let after = u16::from_ne_bytes([ttl, protocol]);
                 let delta = address_delta.replace_u16(before, after);
                 let [low, high] = delta.apply(u16::from_ne_bytes([low, high])).to_ne_bytes();
-                headers.rewrite_buffer[L3_WORDS - 3] =
+                headers.header_rewrite_buffer[L3_WORDS - 3] =
                     u32::from_ne_bytes([ttl, protocol, low, high]);
-                headers.rewrite_buffer[L3_WORDS - 2] = to.src.v4_word();
-                headers.rewrite_buffer[L3_WORDS - 1] = to.dst.v4_word();
+                headers.header_rewrite_buffer[L3_WORDS - 2] = to.src.v4_word();
+                headers.header_rewrite_buffer[L3_WORDS - 1] = to.dst.v4_word();
                 (L3_WORDS - 3, offset, 0)
             }
             Family::V6 => {
                 let offset = l3 + IPV6_HOP_LIMIT_WORD_OFFSET;
                 let [high, low, next, _] = self.read_at::<u32>(offset)?.to_ne_bytes();
-                headers.rewrite_buffer[0] = u32::from_ne_bytes([high, low, next, ttl]);
+                headers.header_rewrite_buffer[0] = u32::from_ne_bytes([high, low, next, ttl]);
                 let ([a, b, c, d], [e, f, g, h]) = (to.src.words(), to.dst.words());
-                headers.rewrite_buffer[1..L3_WORDS].copy_from_slice(&[a, b, c, d, e, f, g, h]);
+                headers.header_rewrite_buffer[1..L3_WORDS]
+                    .copy_from_slice(&[a, b, c, d, e, f, g, h]);
                 // In `skb->csum`, the address change and the transport checksum change cancel out.
                 // The checksum helper does not account for that with IPv6, so `skb->csum` must be
                 // recomputed here. That is unnecessary if the address change is checksum-neutral,
                 // because the helper then applied only the port change.
-                let flags = match address_delta.is_neutral() {
+                let flags = match address_delta.leaves_checksum_unchanged() {
                     true => 0,
                     false => BPF_F_RECOMPUTE_CSUM,
                 };
@@ -432,7 +439,7 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
         };
         let l3_len = (L3_WORDS - first_word) * WORD_LEN;
         let flags = u64::from(flags);
-        let words = headers.rewrite_buffer.as_ptr();
+        let words = headers.header_rewrite_buffer.as_ptr();
         // SAFETY: both offsets are within the array.
         let (network_words, transport_words) =
             unsafe { (words.add(first_word), words.add(L3_WORDS)) };
@@ -481,7 +488,7 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
     }
 
     #[inline(always)]
-    fn send_back(&mut self) -> i32 {
+    fn send_out_of_ingress_interface(&mut self) -> i32 {
         self.context().set_flag(TcIndexFlag::SkipHostTracking);
         let is_l3_device = self.context().is_from_l3_device();
         // SAFETY: the pointer is this program's context, and the helpers take only integers and a

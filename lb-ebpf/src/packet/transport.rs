@@ -14,12 +14,12 @@ use crate::packet::{
 /// Length of the IPv6 fragment header in bytes.
 const IPV6_FRAGMENT_HEADER_LEN: usize = 8;
 
-/// Parses the transport or ICMP header that follows the IP header, and sets `headers.payload`.
+/// Parses the transport or ICMP header that follows the IP header, and sets `headers.payload_kind`.
 #[inline(always)]
 pub fn parse_transport_header(view: PacketView<'_>, headers: &mut Headers, family: Family) {
     let protocol = headers.tuple.protocol;
     let supported_protocol = Protocol::from_number(protocol);
-    headers.payload = match (headers.fragment, supported_protocol) {
+    headers.payload_kind = match (headers.fragment_kind, supported_protocol) {
         // A non-first fragment gets its ports from the first fragment later.
         (FragmentKind::Later, Some(_)) => PayloadKind::Ports,
         (_, Some(protocol)) => parse_ports(view, headers, protocol),
@@ -63,7 +63,7 @@ fn parse_ports(view: PacketView<'_>, headers: &mut Headers, protocol: Protocol) 
             }
             // In a first fragment, the UDP length covers the whole datagram.
             if len < UDP_HEADER_LEN
-                || len > available_len && headers.fragment == FragmentKind::Unfragmented
+                || len > available_len && headers.fragment_kind == FragmentKind::Unfragmented
             {
                 return PayloadKind::BadUdp;
             }
@@ -101,27 +101,29 @@ fn split_ports(word: u32) -> (Port, Port) {
 fn parse_icmp(view: PacketView<'_>, headers: &mut Headers, family: Family) {
     let l4 = headers.l4_offset();
     if headers.end_offset() - l4 < ICMP_HEADER_LEN {
-        headers.payload = PayloadKind::Truncated;
+        headers.payload_kind = PayloadKind::Truncated;
         return;
     }
     let Some([icmp_type, ..]) = view.load::<[u8; ICMP_HEADER_LEN]>(l4) else {
-        headers.payload = PayloadKind::Truncated;
+        headers.payload_kind = PayloadKind::Truncated;
         return;
     };
-    headers.payload = match (family, icmp_type) {
+    headers.payload_kind = match (family, icmp_type) {
         (Family::V4, 8) | (Family::V6, 128) => PayloadKind::EchoRequest,
         (Family::V6, 133..=137) => PayloadKind::NeighbourDiscovery,
         // Destination unreachable, time exceeded, parameter problem.
-        (Family::V4, 3 | 11 | 12) => return parse_quoted_ipv4(view, headers, l4 + ICMP_HEADER_LEN),
+        (Family::V4, 3 | 11 | 12) => {
+            return parse_icmp_quoted_ipv4(view, headers, l4 + ICMP_HEADER_LEN);
+        }
         // Destination unreachable, packet too big, time exceeded, parameter problem.
-        (Family::V6, 1..=4) => return parse_quoted_ipv6(view, headers, l4 + ICMP_HEADER_LEN),
+        (Family::V6, 1..=4) => return parse_icmp_quoted_ipv6(view, headers, l4 + ICMP_HEADER_LEN),
         _ => PayloadKind::Other,
     };
 }
 
 #[inline(always)]
-fn parse_quoted_ipv4(view: PacketView<'_>, headers: &mut Headers, l3: usize) {
-    headers.payload = PayloadKind::Other;
+fn parse_icmp_quoted_ipv4(view: PacketView<'_>, headers: &mut Headers, l3: usize) {
+    headers.payload_kind = PayloadKind::Other;
     let Some(words) = view.load::<[u32; 5]>(l3) else {
         return;
     };
@@ -134,12 +136,12 @@ fn parse_quoted_ipv4(view: PacketView<'_>, headers: &mut Headers, l3: usize) {
         return;
     }
     let (src, dst) = (Addr::from_v4_word(words[3]), Addr::from_v4_word(words[4]));
-    parse_quoted_ports(view, headers, src, dst, protocol, l3, l3 + header_len);
+    parse_icmp_quoted_ports(view, headers, src, dst, protocol, l3, l3 + header_len);
 }
 
 #[inline(always)]
-fn parse_quoted_ipv6(view: PacketView<'_>, headers: &mut Headers, l3: usize) {
-    headers.payload = PayloadKind::Other;
+fn parse_icmp_quoted_ipv6(view: PacketView<'_>, headers: &mut Headers, l3: usize) {
+    headers.payload_kind = PayloadKind::Other;
     let Some(words) = view.load::<[u32; 10]>(l3) else {
         return;
     };
@@ -161,11 +163,11 @@ fn parse_quoted_ipv6(view: PacketView<'_>, headers: &mut Headers, l3: usize) {
     if src.family() == Family::V4 || dst.family() == Family::V4 {
         return;
     }
-    parse_quoted_ports(view, headers, src, dst, protocol, l3, l4);
+    parse_icmp_quoted_ports(view, headers, src, dst, protocol, l3, l4);
 }
 
 #[inline(always)]
-fn parse_quoted_ports(
+fn parse_icmp_quoted_ports(
     view: PacketView<'_>,
     headers: &mut Headers,
     src: Addr,
@@ -182,5 +184,5 @@ fn parse_quoted_ports(
         return;
     }
     let (src_port, dst_port) = split_ports(words[0]);
-    headers.set_quoted_packet(Tuple::new(src, src_port, dst, dst_port, protocol), l3, l4);
+    headers.set_icmp_quoted_packet(Tuple::new(src, src_port, dst, dst_port, protocol), l3, l4);
 }

@@ -113,7 +113,11 @@ impl Frame for XdpFrame {
     }
 
     #[inline(always)]
-    fn adjust_tunnel_room(&mut self, family: Family, is_encap: bool) -> Result<(), Verdict> {
+    fn adjust_room_for_outer_headers(
+        &mut self,
+        family: Family,
+        is_encap: bool,
+    ) -> Result<(), Verdict> {
         let overhead = tunnel::encap_overhead(family) as i32;
         let head_delta = if is_encap { -overhead } else { overhead };
         // SAFETY: the helper gets this program's context, and no packet view is alive.
@@ -205,7 +209,7 @@ impl Frame for XdpFrame {
     }
 
     #[inline(always)]
-    fn send_back(&mut self) -> i32 {
+    fn send_out_of_ingress_interface(&mut self) -> i32 {
         xdp_action::XDP_TX as i32
     }
 }

@@ -1,7 +1,9 @@
 //! Classification: determines from the parsed headers how a packet relates to the services on this
 //! node.
 
-use lb_common::{AddressRoles, Frontend, FrontendValue, Hook, NodePortState, Verdict, path_probe};
+use lb_common::{
+    AddressRoles, Frontend, FrontendMapValue, Hook, NodePortState, Verdict, path_probe,
+};
 
 use crate::{
     conntrack::{flow, fragment, host_flow, pod_ip},
@@ -16,22 +18,23 @@ use crate::{
     service::affinity,
     support::{
         counters,
-        plan::{PacketPlan, Step, no_service_verdict},
-        scratch::{Classification, Scratch, StatsDirection, TrackedDirections},
+        plan::{PacketPlan, SlowPathStep, verdict_when_no_service_matches},
+        scratch::{IngressClassification, Scratch, StatsDirection, TrackedDirections},
         trace,
     },
 };
 
-/// Classifies an incoming packet. Returns either its final plan or a plan that names the next
-/// lookup stage.
+/// Determines what an incoming packet is for Naru, such as a request to a service, a backend's
+/// reply or unrelated traffic. Returns the next step: either a final action, or the lookup to run
+/// next.
 #[inline(always)]
 pub fn classify_ingress(
     ctx: Context<'_>,
     headers: &mut Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
-    scratch.new_flow.directions = TrackedDirections::Untracked as u32;
-    if headers.payload == PayloadKind::NeighbourDiscovery {
+    scratch.new_flow.tracked_directions = TrackedDirections::Untracked as u32;
+    if headers.payload_kind == PayloadKind::NeighbourDiscovery {
         return arp_ndp::plan_ndp_response(ctx, headers, scratch);
     }
     if ctx.has_flag(TcIndexFlag::HostPortRestored) {
@@ -49,30 +52,30 @@ pub fn classify_ingress(
         }
         _ => return Err(Verdict::NotOurs),
     };
-    let now = flow::current_tick();
-    let Some(can_rewrite) = ctx.can_rewrite() else {
+    let now = flow::flow_clock_now();
+    let Some(can_rewrite) = ctx.can_hook_rewrite_frame() else {
         // A backend behind a bridge has its own MAC address, so frames for it are not addressed to
         // this host.
         if ctx.hook == Hook::Xdp
-            && headers.payload == PayloadKind::Ports
+            && headers.payload_kind == PayloadKind::Ports
             && usage.contains(AddressRoles::LOCAL_BACKEND)
         {
-            pod_ip::track_pod_ip_packet(headers, now, scratch);
+            pod_ip::track_direct_packet_to_pod(headers, now, scratch);
         }
         return Err(Verdict::OtherHost);
     };
-    scratch.classification = Classification {
-        frontend: FrontendValue::default(),
-        dst_roles: usage,
+    scratch.classification = IngressClassification {
+        frontend: FrontendMapValue::default(),
+        dst_address_roles: usage,
         node_port: NodePortState::NONE,
-        now,
-        next_hop_generation: next_hop_cache::current_generation(),
-        from_peer: ctx.is_dsr_from_peer().into(),
+        arrival_time_ticks: now,
+        next_hop_cache_generation: next_hop_cache::next_hop_cache_generation(),
+        is_dsr_from_peer_node: ctx.is_dsr_from_peer().into(),
     };
-    match headers.payload {
+    match headers.payload_kind {
         PayloadKind::Ports => {
-            if !fragment::fill_in_ports(headers, now) {
-                return Err(no_service_verdict(usage, Verdict::VipFragment));
+            if !fragment::restore_ports_of_later_fragment(headers, now) {
+                return Err(verdict_when_no_service_matches(usage, Verdict::VipFragment));
             }
             if usage.contains(AddressRoles::SNAT)
                 && can_rewrite
@@ -80,14 +83,18 @@ pub fn classify_ingress(
                 && let Some((service, backend)) =
                     flow::lookup_reply_flow(headers, now, &mut scratch.translated)
             {
-                if path_probe::is_probe_port(scratch.translated.dst_port) {
+                if path_probe::is_reserved_for_synthetic_probes(scratch.translated.dst_port) {
                     return Err(Verdict::EchoReply);
                 }
                 scratch.route_dst = scratch.translated.dst;
-                scratch
-                    .pending_stats
-                    .set_target(StatsDirection::Reply, service, backend);
-                return Ok(Step::RewriteAndForward.with_verdict(Verdict::ReplyNat));
+                scratch.pending_stats.set_service_and_backend(
+                    StatsDirection::Reply,
+                    service,
+                    backend,
+                );
+                return Ok(
+                    SlowPathStep::RewriteAndForward.into_plan_with_verdict(Verdict::ReplyNat)
+                );
             }
             if usage.contains(AddressRoles::VIP) {
                 let frontend = Frontend::new(
@@ -97,14 +104,16 @@ pub fn classify_ingress(
                 );
                 // SAFETY: the value is one word, so it cannot be torn.
                 if let Some(entry) = unsafe { FRONTENDS.get(frontend) } {
-                    if let Some(plan) = host_flow::track_inbound(ctx, headers, true, scratch) {
+                    if let Some(plan) =
+                        host_flow::track_inbound_host_packet(ctx, headers, true, scratch)
+                    {
                         return plan;
                     }
-                    let service = entry.service();
+                    let service = entry.service_index();
                     if entry.has_source_ranges()
                         && !affinity::is_source_allowed(headers.tuple.src, service)
                     {
-                        trace::record_service(service);
+                        trace::trace_matched_service(service);
                         return Err(Verdict::SourceDenied);
                     }
                     if !can_rewrite {
@@ -117,12 +126,13 @@ pub fn classify_ingress(
                     {
                         scratch.classification.node_port = *node_port;
                     }
-                    return Ok(Step::LookupFlow.without_verdict());
+                    return Ok(SlowPathStep::LookupFlow.into_intermediate_plan());
                 }
             }
             if ctx.hook != Hook::Xdp
                 && usage != AddressRoles::LOCAL_BACKEND
-                && let Some(plan) = host_flow::track_inbound(ctx, headers, false, scratch)
+                && let Some(plan) =
+                    host_flow::track_inbound_host_packet(ctx, headers, false, scratch)
             {
                 return plan;
             }
@@ -131,11 +141,13 @@ pub fn classify_ingress(
             let is_first_hook =
                 ctx.hook == Hook::Xdp && can_rewrite || ctx.is_tc_without_native_xdp();
             if usage.contains(AddressRoles::LOCAL_BACKEND) && is_first_hook {
-                return Ok(Step::HandlePodIp.without_verdict());
+                return Ok(SlowPathStep::HandlePodIp.into_intermediate_plan());
             }
         }
         PayloadKind::IcmpError if !can_rewrite => return Err(Verdict::LeftToTc),
-        PayloadKind::IcmpError => return Ok(Step::LookupQuotedFlow.without_verdict()),
+        PayloadKind::IcmpError => {
+            return Ok(SlowPathStep::LookupQuotedFlow.into_intermediate_plan());
+        }
         PayloadKind::EchoRequest if usage.contains(AddressRoles::ANSWERS_PING) => {
             if !can_rewrite {
                 return Err(Verdict::LeftToTc);
@@ -143,11 +155,14 @@ pub fn classify_ingress(
             if !is_unicast(&headers.tuple.src) {
                 return Err(Verdict::RefusalSuppressed);
             }
-            return Ok(Step::SendEchoReply.with_verdict(Verdict::EchoReply));
+            return Ok(SlowPathStep::SendEchoReply.into_plan_with_verdict(Verdict::EchoReply));
         }
         _ => {}
     }
-    Err(no_service_verdict(usage, headers.payload.drop_verdict()))
+    Err(verdict_when_no_service_matches(
+        usage,
+        headers.payload_kind.drop_verdict_if_no_service(),
+    ))
 }
 
 /// Classifies an outgoing packet, and plans reverse NAT if it is a reply from a local backend.
@@ -157,43 +172,50 @@ pub fn classify_egress(
     headers: &mut Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
-    let now = flow::current_tick();
-    if headers.payload == PayloadKind::IcmpError {
+    let now = flow::flow_clock_now();
+    if headers.payload_kind == PayloadKind::IcmpError {
         if !ctx.has_flag(TcIndexFlag::SkipHostTracking)
-            && let Some(plan) = host_flow::plan_outbound_error(headers, now, scratch)
+            && let Some(plan) = host_flow::plan_outbound_host_icmp_error(headers, now, scratch)
         {
             return Ok(plan);
         }
         return icmp::plan_outbound_icmp_error(headers, scratch);
     }
-    if headers.payload != PayloadKind::Ports || !fragment::fill_in_ports(headers, now) {
+    if headers.payload_kind != PayloadKind::Ports
+        || !fragment::restore_ports_of_later_fragment(headers, now)
+    {
         return Err(Verdict::NotOurs);
     }
     let Some(rev_nat) = pod_ip::lookup_stateless_rev_nat(&headers.tuple) else {
-        scratch.may_be_host_flow = (headers.fragment != FragmentKind::Later).into();
+        scratch.may_be_hosts_own_connection = (headers.fragment_kind != FragmentKind::Later).into();
         return Err(Verdict::NotOurs);
     };
     if let Some((service, backend)) = flow::lookup_reply_flow(headers, now, &mut scratch.translated)
     {
-        if path_probe::is_probe_port(scratch.translated.dst_port) {
+        if path_probe::is_reserved_for_synthetic_probes(scratch.translated.dst_port) {
             return Err(Verdict::EchoReply);
         }
-        counters::add_reply_packet(service, backend, headers.frame_len());
+        counters::count_packet_to_client(service, backend, headers.frame_len());
     } else {
-        if !pod_ip::is_stateless_rev_nat_active(rev_nat) || pod_ip::has_pod_ip_flow(&headers.tuple)
+        if !pod_ip::is_stateless_rev_nat_active(rev_nat)
+            || pod_ip::has_direct_pod_connection(&headers.tuple)
         {
             return Err(Verdict::NotOurs);
         }
         if headers.is_initial_syn() {
             // The backend is opening a connection as a client, from a port that it also serves.
-            pod_ip::update_pod_ip_flow(&headers.tuple, headers.tcp_flags, now);
+            pod_ip::update_direct_pod_connection(&headers.tuple, headers.tcp_flags, now);
             return Err(Verdict::NotOurs);
         }
-        counters::add_reply_packet(rev_nat.service, rev_nat.backend, headers.frame_len());
+        counters::count_packet_to_client(
+            rev_nat.service_index,
+            rev_nat.backend,
+            headers.frame_len(),
+        );
         scratch.translated = headers.tuple;
         scratch.translated.src = rev_nat.addr;
         scratch.translated.src_port = rev_nat.port;
     }
-    fragment::cache_ports(headers, now);
-    Ok(Step::RewriteAndPass.with_verdict(Verdict::ReplyLocal))
+    fragment::cache_ports_of_first_fragment(headers, now);
+    Ok(SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::ReplyLocal))
 }

@@ -1,6 +1,7 @@
-//! Execution of a plan: the packet is rewritten and sent, or turned into a response to its sender.
+//! The last stage of the slow path, which carries out the earlier stages' decision: the packet is
+//! rewritten and sent, or turned into a response to its sender.
 
-use lb_common::{Hook, Mode, Verdict};
+use lb_common::{ForwardingMode, Hook, Verdict};
 
 use crate::{
     forward::{fib, gue, next_hop_cache},
@@ -10,14 +11,14 @@ use crate::{
     },
     pipeline::stage,
     support::{
-        plan::{PacketPlan, Step},
+        plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
         trace,
     },
 };
 
-/// Executes a plan and stores the XDP or TC action in `action`. `Err` holds the verdict for a
-/// packet that is not sent.
+/// Rewrites, forwards or answers the packet as `plan` says, and stores the XDP or TC action in
+/// `action`. Returns the verdict (the outcome to count), as `Err` if the packet is not sent.
 #[inline(always)]
 pub fn execute_plan<F: Frame>(
     frame: &mut F,
@@ -26,20 +27,23 @@ pub fn execute_plan<F: Frame>(
 ) -> Result<Verdict, Verdict> {
     // Look up the scratch memory again: no reference to it may be held while a stage runs.
     let (headers, scratch) = (Headers::for_hook(F::HOOK)?, Scratch::for_hook(F::HOOK)?);
-    let is_error_response = matches!(plan.step, Step::Refuse | Step::SendPacketTooBig);
+    let is_error_response = matches!(
+        plan.next_step,
+        SlowPathStep::Refuse | SlowPathStep::SendPacketTooBig
+    );
     let needs_route_to_client =
         is_error_response && !headers.has_vlan_tag() && frame.context().is_forwarded_by_peer();
     if needs_route_to_client {
         fib::route_response_to_client(frame.context(), headers, scratch)?;
     }
-    match plan.step {
-        Step::RewriteAndPass | Step::RewriteAndForward => {
-            let decrement_ttl = plan.step == Step::RewriteAndForward;
+    match plan.next_step {
+        SlowPathStep::RewriteAndPass | SlowPathStep::RewriteAndForward => {
+            let decrement_ttl = plan.next_step == SlowPathStep::RewriteAndForward;
             scratch.rev_nat_applied = (F::HOOK == Hook::TcEgress).into();
-            if headers.payload == PayloadKind::IcmpError {
+            if headers.payload_kind == PayloadKind::IcmpError {
                 stage::build_control_packet(frame, headers, scratch, plan)?;
             } else {
-                trace::record_translated_tuple(&scratch.translated);
+                trace::trace_tuple_after_nat(&scratch.translated);
                 stage::rewrite_packet(frame, headers, scratch, decrement_ttl)?;
                 if F::HOOK == Hook::TcEgress {
                     gue::clamp_mss_for_tunnel(frame, headers);
@@ -56,13 +60,18 @@ pub fn execute_plan<F: Frame>(
             let macs = [scratch.fib.dmac, scratch.fib.smac];
             *action = frame.send_to_next_hop(scratch.fib.ifindex, macs)?;
             if F::HOOK == Hook::Xdp && plan.verdict == Verdict::ForwardNat {
-                next_hop_cache::cache_backend_next_hop(frame.context().ifindex, Mode::Nat, scratch);
+                next_hop_cache::cache_backend_next_hop(
+                    frame.context().ifindex,
+                    ForwardingMode::Nat,
+                    scratch,
+                );
             }
             return Ok(plan.verdict);
         }
-        Step::Encapsulate | Step::FragmentAndEncapsulate => {
+        SlowPathStep::Encapsulate | SlowPathStep::FragmentAndEncapsulate => {
             frame.pop_vlan_tags(headers)?;
-            if F::HOOK == Hook::TcIngress && plan.step == Step::FragmentAndEncapsulate {
+            if F::HOOK == Hook::TcIngress && plan.next_step == SlowPathStep::FragmentAndEncapsulate
+            {
                 stage::fragment_ipv4(frame.context())?;
             }
             stage::encap(frame.context())?;
@@ -73,12 +82,16 @@ pub fn execute_plan<F: Frame>(
             }
             return Ok(plan.verdict);
         }
-        Step::ForwardDsr | Step::ForwardToPreviousOwner => {
+        SlowPathStep::ForwardDsr | SlowPathStep::ForwardToPreviousOwner => {
             frame.pop_vlan_tags(headers)?;
-            scratch.macs = [scratch.fib.dmac, scratch.fib.smac];
-            *action = frame.send_with_macs(scratch.fib.ifindex, &scratch.macs)?;
+            scratch.dst_and_src_macs = [scratch.fib.dmac, scratch.fib.smac];
+            *action = frame.send_with_macs(scratch.fib.ifindex, &scratch.dst_and_src_macs)?;
             if F::HOOK == Hook::Xdp && plan.verdict == Verdict::ForwardDsr {
-                next_hop_cache::cache_backend_next_hop(frame.context().ifindex, Mode::Dsr, scratch);
+                next_hop_cache::cache_backend_next_hop(
+                    frame.context().ifindex,
+                    ForwardingMode::Dsr,
+                    scratch,
+                );
             }
             return Ok(plan.verdict);
         }
@@ -87,7 +100,7 @@ pub fn execute_plan<F: Frame>(
     *action = if needs_route_to_client {
         frame.send_to_next_hop(scratch.fib.ifindex, [scratch.fib.dmac, scratch.fib.smac])?
     } else {
-        frame.send_back()
+        frame.send_out_of_ingress_interface()
     };
     Ok(plan.verdict)
 }

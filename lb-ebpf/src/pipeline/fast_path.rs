@@ -4,11 +4,11 @@
 
 use aya_ebpf::{bindings::xdp_action, programs::TcContext};
 use lb_common::{
-    Addr, Backend, BackendId, CachedDevice, Flow, FlowState, Frontend, FrontendValue, Hook, Mode,
-    Port, Verdict,
-    device::{packed_dsr_source_mac, packed_mac_has_dsr_marker},
+    Addr, Backend, BackendId, CachedDevice, Flow, FlowState, ForwardingMode, Frontend,
+    FrontendMapValue, Hook, Port, Verdict,
+    device::{packed_dsr_source_mac, packed_mac_has_dsr_prefix},
     filter,
-    frontend_cache::{CacheLookup, FrontendCacheKey},
+    frontend_cache::{FrontendCacheKey, FrontendCacheLookup},
     next_hop, path_probe, tunnel,
 };
 
@@ -19,7 +19,7 @@ use crate::{
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
-        simple::{SimpleIpHeader, SimplePacket, parse_ip_header, parse_l4_header},
+        simple::{FastPathIpHeader, FastPathPacket, parse_ip_header, parse_l4_header},
         view::PacketView,
     },
     service::slots,
@@ -33,7 +33,7 @@ pub const ACTION_ENCAP: u32 = 0xfe;
 struct ForwardingDecision {
     backend_id: BackendId,
     backend: &'static Backend,
-    mode: Mode,
+    mode: ForwardingMode,
     /// The client's source port as a local backend sees it.
     client_port: Port,
 }
@@ -42,8 +42,12 @@ struct ForwardingDecision {
 #[inline(always)]
 pub fn fast_xdp(ctx: Context<'_>) -> Option<u32> {
     let network = parse_ip_header(ctx)?;
-    if is_unrelated_address(Hook::Xdp, &network.dst) {
-        counters::add_verdict(Hook::Xdp, Verdict::NotOurs, network.end_offset as u64);
+    if is_ruled_out_by_address_filter(Hook::Xdp, &network.dst) {
+        counters::count_verdict(
+            Hook::Xdp,
+            Verdict::NotOurs,
+            network.ip_packet_end_offset as u64,
+        );
         return Some(xdp_action::XDP_PASS);
     }
     let packet = parse_l4_header(ctx.view, &network)?;
@@ -55,14 +59,14 @@ pub fn fast_xdp(ctx: Context<'_>) -> Option<u32> {
     let tuple = &packet.tuple;
     let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
     let Some(frontend_value) = lookup_frontend(&frontend) else {
-        return rev_nat_remote_reply(ctx, &packet, own_mac);
+        return reverse_nat_remote_backend_reply(ctx, &packet, own_mac);
     };
-    if !frontend_value.needs_no_extra_checks() {
+    if !frontend_value.skips_source_range_and_reply_checks() {
         return None;
     }
-    let decision = match decide_by_slot(&packet, frontend_value) {
+    let decision = match choose_backend_by_maglev_hash(&packet, frontend_value) {
         Some(decision) => decision,
-        None => decide_by_flow_entry(&packet, frontend_value)?,
+        None => choose_backend_by_flow_entry(&packet, frontend_value)?,
     };
     let ForwardingDecision {
         backend_id,
@@ -71,24 +75,26 @@ pub fn fast_xdp(ctx: Context<'_>) -> Option<u32> {
         client_port,
     } = decision;
     let (action, verdict) = match mode {
-        Mode::Dsr => (
+        ForwardingMode::Dsr => (
             dsr_forward(ctx, &packet, (backend_id, backend), own_mac)?,
             Verdict::ForwardDsr,
         ),
-        Mode::Local if packet.rewrite_to_local_backend(ctx.view, client_port, backend) => {
+        ForwardingMode::Local
+            if packet.rewrite_to_local_backend(ctx.view, client_port, backend) =>
+        {
             (xdp_action::XDP_PASS, Verdict::ForwardLocal)
         }
-        Mode::Nat => (
+        ForwardingMode::Nat => (
             nat_forward(ctx, &packet, backend_id, own_mac)?,
             Verdict::ForwardNat,
         ),
-        Mode::Local => return None,
+        ForwardingMode::Local => return None,
     };
-    let bytes = packet.end_offset as u64;
-    counters::add_verdict(Hook::Xdp, verdict, bytes);
-    counters::add_request_packet(frontend_value.service(), backend_id, bytes);
+    let bytes = packet.ip_packet_end_offset as u64;
+    counters::count_verdict(Hook::Xdp, verdict, bytes);
+    counters::count_packet_from_client(frontend_value.service_index(), backend_id, bytes);
     if packet.is_initial_syn() {
-        counters::add_flow(frontend_value.service(), backend_id);
+        counters::count_new_flow(frontend_value.service_index(), backend_id);
     }
     Some(action)
 }
@@ -110,38 +116,44 @@ pub fn encap_and_transmit<F: Frame>(frame: &mut F) -> Option<u32> {
 /// Looks up a frontend in the direct-mapped cache, and falls back to the `FRONTENDS` hash map if
 /// several frontends share the cache entry.
 #[inline(always)]
-fn lookup_frontend(frontend: &Frontend) -> Option<FrontendValue> {
+fn lookup_frontend(frontend: &Frontend) -> Option<FrontendMapValue> {
     let cache_key = FrontendCacheKey::new(frontend);
-    match block::read_element(&FRONTEND_CACHE, cache_key.index)?.lookup(&cache_key) {
-        CacheLookup::Hit(value) => Some(value),
+    match block::read_element(&FRONTEND_CACHE, cache_key.cache_index)?.lookup(&cache_key) {
+        FrontendCacheLookup::Hit(value) => Some(value),
         // SAFETY: the value is one word, so it cannot be torn.
-        CacheLookup::Collision => unsafe { FRONTENDS.get(frontend) }.copied(),
-        CacheLookup::Absent => None,
+        FrontendCacheLookup::Collision => unsafe { FRONTENDS.get(frontend) }.copied(),
+        FrontendCacheLookup::Absent => None,
     }
 }
 
 /// Chooses the backend from the packet's Maglev slot alone. Returns `None` if the flow may have a
 /// flow entry or needs one.
 #[inline(always)]
-fn decide_by_slot(packet: &SimplePacket, frontend: FrontendValue) -> Option<ForwardingDecision> {
-    let hashed = slots::hashed_slot(&packet.tuple, slots::lookup_slot_table(frontend.service()));
+fn choose_backend_by_maglev_hash(
+    packet: &FastPathPacket,
+    frontend: FrontendMapValue,
+) -> Option<ForwardingDecision> {
+    let hashed = slots::maglev_slot_for_tuple(
+        &packet.tuple,
+        slots::lookup_slot_table(frontend.service_index()),
+    );
     if !hashed.slot.is_stateless() || host_flow::may_be_adopted_from_conntrack(&packet.tuple) {
         return None;
     }
-    let backend_id = hashed.slot.current();
+    let backend_id = hashed.slot.current_backend();
     let backend = flow::lookup_backend(backend_id)?;
     let mode = backend.mode();
     let is_stateless = match mode {
-        Mode::Dsr => true,
+        ForwardingMode::Dsr => true,
         // If the reply filter matches, use the flow table, even though the match may come from
         // another flow.
-        Mode::Local => {
+        ForwardingMode::Local => {
             packet.is_tcp()
                 && !packet.is_initial_syn()
                 && flow::uses_stateless_rev_nat(backend, frontend, &packet.tuple)
-                && !reply_filter::may_have_entry(&packet.tuple)
+                && !reply_filter::may_be_tracked_reply(&packet.tuple)
         }
-        Mode::Nat => false,
+        ForwardingMode::Nat => false,
     };
     is_stateless.then_some(ForwardingDecision {
         backend_id,
@@ -155,14 +167,14 @@ fn decide_by_slot(packet: &SimplePacket, frontend: FrontendValue) -> Option<Forw
 /// `None` if there is no live entry or the packet would change the flow's state. In `nat` mode,
 /// stores the translated tuple in [`Scratch::translated`].
 #[inline(always)]
-fn decide_by_flow_entry(
-    packet: &SimplePacket,
-    frontend: FrontendValue,
+fn choose_backend_by_flow_entry(
+    packet: &FastPathPacket,
+    frontend: FrontendMapValue,
 ) -> Option<ForwardingDecision> {
     if packet.changes_tcp_state() {
         return None;
     }
-    let now = flow::current_tick();
+    let now = flow::flow_clock_now();
     let found = table::find_entry(&FLOWS, &table::flow_key(&packet.tuple))?;
     let flow = Flow::from_entry(found.entry);
     if flow.is_expired(now) || flow.state.is_closing() {
@@ -172,15 +184,15 @@ fn decide_by_flow_entry(
         true => flow::lookup_backend(flow.backend)?,
         false => flow::lookup_healthy_backend(flow.backend)?,
     };
-    let mode = flow::effective_mode(backend, flow.state);
-    if mode == Mode::Nat {
+    let mode = flow::forwarding_mode_of_flow(backend, flow.state);
+    if mode == ForwardingMode::Nat {
         // A NAT flow to a `dsr` backend may have a different next hop from the one cached for DSR.
-        if backend.mode() != Mode::Nat || flow.snat_addr_index == 0 {
+        if backend.mode() != ForwardingMode::Nat || flow.snat_addr_cache_index == 0 {
             return None;
         }
         let translated = &mut Scratch::for_hook(Hook::Xdp).ok()?.translated;
-        flow::dnat_tuple(translated, &packet.tuple, backend, Mode::Nat);
-        let source = block::read_element(&SNAT_ADDRS, flow.snat_addr_index.into())?;
+        flow::write_dnat_tuple(translated, &packet.tuple, backend, ForwardingMode::Nat);
+        let source = block::read_element(&SNAT_ADDRS, flow.snat_addr_cache_index.into())?;
         translated.src = source.copy_by_words();
         translated.src_port = flow.snat_port;
     }
@@ -190,12 +202,12 @@ fn decide_by_flow_entry(
     let state = flow::state_after_client_packet(
         flow.state,
         packet.tcp_flags,
-        mode == Mode::Dsr || stateless_rev_nat,
+        mode == ForwardingMode::Dsr || stateless_rev_nat,
     );
     if state != flow.state {
         return None;
     }
-    flow::refresh_flow(found, state, packet.is_tcp(), now);
+    flow::update_flow_state_and_timeout(found, state, packet.is_tcp(), now);
     Some(ForwardingDecision {
         backend_id: flow.backend,
         backend,
@@ -211,32 +223,40 @@ fn decide_by_flow_entry(
 /// Applies reverse NAT to a reply from a remote backend and sends it to the client. Called for
 /// packets that match no frontend. Returns `None` if the packet needs the slow path.
 #[inline(always)]
-fn rev_nat_remote_reply(ctx: Context<'_>, packet: &SimplePacket, own_mac: u64) -> Option<u32> {
+fn reverse_nat_remote_backend_reply(
+    ctx: Context<'_>,
+    packet: &FastPathPacket,
+    own_mac: u64,
+) -> Option<u32> {
     let is_gue = packet.tuple.dst_port == tunnel::PORT;
-    if packet.changes_tcp_state() || is_gue || packed_mac_has_dsr_marker(read_mac(ctx.view, 6)?) {
+    if packet.changes_tcp_state() || is_gue || packed_mac_has_dsr_prefix(read_mac(ctx.view, 6)?) {
         return None;
     }
     let reply_entry = entry::find_reply_entry(&packet.tuple)?;
-    let now = flow::current_tick();
-    if !reply_entry.was_recently_refreshed(now) {
+    let now = flow::flow_clock_now();
+    if !reply_entry.was_timeout_recently_refreshed(now) {
         let (found, _) = entry::find_flow_by_reply(&packet.tuple)?;
         let flow = Flow::from_entry(found.entry);
         let state = flow.state.after_backend_packet(packet.tcp_flags);
         if flow.is_expired(now) || flow.state.is_closing() || state != flow.state {
             return None;
         }
-        if flow::refresh_flow(found, state, packet.is_tcp(), now) {
-            reply_entry.mark_refreshed(now, state, packet.is_tcp());
+        if flow::update_flow_state_and_timeout(found, state, packet.is_tcp(), now) {
+            reply_entry.record_timeout_refresh(now, state, packet.is_tcp());
         }
     }
     let scratch = Scratch::for_hook(Hook::Xdp).ok()?;
-    let reply = reply_entry.reply;
+    let reply = reply_entry.rev_nat_data;
     scratch.translated = reply.client_tuple.reversed();
     scratch.route_dst = scratch.translated.dst;
-    let (service, backend) = (reply.service, reply.backend);
+    let (service, backend) = (reply.service_index, reply.backend);
     // If the destination is already the client's address, the flow does not use SNAT.
-    if !reply_entry.is_still_valid()
-        || scratch.translated.dst.differing_bits(&packet.tuple.dst) == 0
+    if !reply_entry.is_unchanged_since_lookup()
+        || scratch
+            .translated
+            .dst
+            .nonzero_if_different(&packet.tuple.dst)
+            == 0
     {
         return None;
     }
@@ -246,9 +266,9 @@ fn rev_nat_remote_reply(ctx: Context<'_>, packet: &SimplePacket, own_mac: u64) -
     {
         return None;
     }
-    let bytes = packet.end_offset as u64;
-    counters::add_verdict(Hook::Xdp, Verdict::ReplyNat, bytes);
-    counters::add_reply_packet(service, backend, bytes);
+    let bytes = packet.ip_packet_end_offset as u64;
+    counters::count_verdict(Hook::Xdp, Verdict::ReplyNat, bytes);
+    counters::count_packet_to_client(service, backend, bytes);
     Some(xdp_action::XDP_TX)
 }
 
@@ -258,12 +278,16 @@ fn rev_nat_remote_reply(ctx: Context<'_>, packet: &SimplePacket, own_mac: u64) -
 #[inline(always)]
 pub fn fast_tc_ingress<F: Frame>(frame: &mut F) -> Option<i32> {
     let network = parse_ip_header(frame.context())?;
-    let action = match redirect_parsed_to_pod(frame, &network) {
+    let action = match redirect_parsed_packet_to_pod(frame, &network) {
         Some(action) => action,
-        None if is_unrelated_address(Hook::TcIngress, &network.dst) => F::PASS,
+        None if is_ruled_out_by_address_filter(Hook::TcIngress, &network.dst) => F::PASS,
         None => return None,
     };
-    counters::add_verdict(Hook::TcIngress, Verdict::NotOurs, network.end_offset as u64);
+    counters::count_verdict(
+        Hook::TcIngress,
+        Verdict::NotOurs,
+        network.ip_packet_end_offset as u64,
+    );
     Some(action)
 }
 
@@ -272,14 +296,17 @@ pub fn fast_tc_ingress<F: Frame>(frame: &mut F) -> Option<i32> {
 #[inline(always)]
 pub fn redirect_to_pod<F: Frame>(frame: &mut F) -> Option<i32> {
     let network = parse_ip_header(frame.context())?;
-    redirect_parsed_to_pod(frame, &network)
+    redirect_parsed_packet_to_pod(frame, &network)
 }
 
 #[inline(always)]
-fn redirect_parsed_to_pod<F: Frame>(frame: &mut F, network: &SimpleIpHeader) -> Option<i32> {
-    if !offload::is_host_bypass_enabled()
+fn redirect_parsed_packet_to_pod<F: Frame>(
+    frame: &mut F,
+    network: &FastPathIpHeader,
+) -> Option<i32> {
+    if !offload::is_host_stack_bypass_enabled()
         || network.ttl <= 1
-        || is_unrelated_address(Hook::TcEgress, &network.dst)
+        || is_ruled_out_by_address_filter(Hook::TcEgress, &network.dst)
     {
         return None;
     }
@@ -294,7 +321,7 @@ fn redirect_parsed_to_pod<F: Frame>(frame: &mut F, network: &SimpleIpHeader) -> 
 /// Returns whether a packet received on an L3 interface is certainly not addressed to Naru, and can
 /// pass without further processing.
 #[inline(always)]
-pub fn is_unrelated_l3_packet(ctx: &TcContext) -> bool {
+pub fn can_ignore_packet_on_l3_device(ctx: &TcContext) -> bool {
     // SAFETY: the pointers come from this program's context, and no helper moves the packet while
     // the view is alive.
     let view = unsafe { PacketView::new(ctx.data(), ctx.data_end()) };
@@ -304,15 +331,15 @@ pub fn is_unrelated_l3_packet(ctx: &TcContext) -> bool {
         6 => view.load(24).map(Addr::from_words),
         _ => None,
     };
-    dst.is_some_and(|dst| is_unrelated_address(Hook::Xdp, &dst))
+    dst.is_some_and(|dst| is_ruled_out_by_address_filter(Hook::Xdp, &dst))
 }
 
 /// The next step for a packet after the fast path of TC egress.
-pub enum EgressStep {
+pub enum EgressFastPathOutcome {
     /// Transmit the packet without further processing.
     Pass = 1,
-    /// The packet is a reply after reverse NAT. Its route must be checked against policy rules, or
-    /// learned for host bypass.
+    /// The packet is a reply that has had reverse NAT. It may need a new route because of policy
+    /// routing rules, or its next hop may be cached so that later replies can skip the host stack.
     CheckRoute = 2,
     /// The host sent the packet from an address that Naru also uses, so its connection must be
     /// tracked.
@@ -322,33 +349,39 @@ pub enum EgressStep {
 /// Runs the TC egress fast path, which applies reverse NAT to replies from local backends. Returns
 /// `None` if the packet needs the slow path.
 #[inline(always)]
-pub fn fast_tc_egress<F: Frame>(frame: &mut F) -> Option<EgressStep> {
+pub fn fast_tc_egress<F: Frame>(frame: &mut F) -> Option<EgressFastPathOutcome> {
     let network = parse_ip_header(frame.context())?;
-    if is_unrelated_address(Hook::TcEgress, &network.src) {
+    if is_ruled_out_by_address_filter(Hook::TcEgress, &network.src) {
         // The XDP address filter contains every address that Naru uses.
         let needs_tracking = !frame.context().has_flag(TcIndexFlag::SkipHostTracking)
-            && !is_unrelated_address(Hook::Xdp, &network.src);
+            && !is_ruled_out_by_address_filter(Hook::Xdp, &network.src);
         if needs_tracking {
             let packet = parse_l4_header(frame.context().view, &network)?;
             packet.copy_to_headers(Headers::for_hook(Hook::TcEgress).ok()?);
-            Scratch::for_hook(Hook::TcEgress).ok()?.may_be_host_flow = 1;
+            Scratch::for_hook(Hook::TcEgress)
+                .ok()?
+                .may_be_hosts_own_connection = 1;
         }
-        counters::add_verdict(Hook::TcEgress, Verdict::NotOurs, network.end_offset as u64);
+        counters::count_verdict(
+            Hook::TcEgress,
+            Verdict::NotOurs,
+            network.ip_packet_end_offset as u64,
+        );
         return Some(if needs_tracking {
-            EgressStep::TrackHostFlow
+            EgressFastPathOutcome::TrackHostFlow
         } else {
-            EgressStep::Pass
+            EgressFastPathOutcome::Pass
         });
     }
     let packet = parse_l4_header(frame.context().view, &network)?;
     if packet.changes_tcp_state() {
         offload::clear_bypass_entry_on_syn(&packet);
     }
-    rev_nat_local_reply(frame, &packet, false)?;
+    reverse_nat_local_backend_reply(frame, &packet, false)?;
     Some(
-        match offload::is_host_bypass_enabled() || fib::has_policy_routing_rules() {
-            true => EgressStep::CheckRoute,
-            false => EgressStep::Pass,
+        match offload::is_host_stack_bypass_enabled() || fib::has_policy_routing_rules() {
+            true => EgressFastPathOutcome::CheckRoute,
+            false => EgressFastPathOutcome::Pass,
         },
     )
 }
@@ -356,9 +389,9 @@ pub fn fast_tc_egress<F: Frame>(frame: &mut F) -> Option<EgressStep> {
 /// Rewrites the source of a local backend's reply to its frontend, and decrements the TTL if
 /// requested. Returns `None` if the fast path cannot translate the packet.
 #[inline(always)]
-fn rev_nat_local_reply<F: Frame>(
+fn reverse_nat_local_backend_reply<F: Frame>(
     frame: &mut F,
-    packet: &SimplePacket,
+    packet: &FastPathPacket,
     decrement_ttl: bool,
 ) -> Option<()> {
     // A SYN means that the backend is opening a connection of its own, as a client.
@@ -368,12 +401,12 @@ fn rev_nat_local_reply<F: Frame>(
     let rev_nat = pod_ip::lookup_stateless_rev_nat(&packet.tuple)?;
     let headers = Headers::for_hook(F::HOOK).ok()?;
     packet.copy_to_headers(headers);
-    let (mut service, mut backend) = (rev_nat.service, rev_nat.backend);
+    let (mut service, mut backend) = (rev_nat.service_index, rev_nat.backend);
     let mut translated = packet.tuple;
-    if reply_filter::may_have_entry(&packet.tuple) {
+    if reply_filter::may_be_tracked_reply(&packet.tuple) {
         (service, backend) =
-            flow::lookup_reply_flow(headers, flow::current_tick(), &mut translated)?;
-        if path_probe::is_probe_port(translated.dst_port) {
+            flow::lookup_reply_flow(headers, flow::flow_clock_now(), &mut translated)?;
+        if path_probe::is_reserved_for_synthetic_probes(translated.dst_port) {
             return None;
         }
     } else if packet.is_tcp() && pod_ip::is_stateless_rev_nat_active(rev_nat) {
@@ -384,16 +417,16 @@ fn rev_nat_local_reply<F: Frame>(
     }
     // If the source remained the pod IP, TC egress of the uplink would mistake the packet for
     // another reply.
-    if decrement_ttl && translated.src.differing_bits(&packet.tuple.src) == 0 {
+    if decrement_ttl && translated.src.nonzero_if_different(&packet.tuple.src) == 0 {
         return None;
     }
     frame
         .rewrite_tuple(headers, &translated, decrement_ttl)
         .ok()?;
     crate::forward::gue::clamp_mss_for_tunnel(frame, headers);
-    let bytes = packet.end_offset as u64;
-    counters::add_reply_packet(service, backend, bytes);
-    counters::add_verdict(Hook::TcEgress, Verdict::ReplyLocal, bytes);
+    let bytes = packet.ip_packet_end_offset as u64;
+    counters::count_packet_to_client(service, backend, bytes);
+    counters::count_verdict(Hook::TcEgress, Verdict::ReplyLocal, bytes);
     Some(())
 }
 
@@ -406,13 +439,15 @@ pub fn redirect_from_pod<F: Frame>(frame: &mut F) -> Option<i32> {
         return None;
     }
     let next_hop = offload::lookup_bypass_next_hop(frame.context(), &packet)?;
-    rev_nat_local_reply(frame, &packet, true)?;
+    reverse_nat_local_backend_reply(frame, &packet, true)?;
     let scratch = Scratch::for_hook(F::HOOK).ok()?;
-    scratch.macs = [next_hop.dst_mac, next_hop.src_mac].map(|mac| {
+    scratch.dst_and_src_macs = [next_hop.dst_mac, next_hop.src_mac].map(|mac| {
         let [a, b, c, d, e, f, ..] = mac.to_le_bytes();
         [a, b, c, d, e, f]
     });
-    frame.send_with_macs(next_hop.ifindex, &scratch.macs).ok()
+    frame
+        .send_with_macs(next_hop.ifindex, &scratch.dst_and_src_macs)
+        .ok()
 }
 
 /// Learns the next hop of a client's packet that the host stack delivers to a pod, so that later
@@ -430,22 +465,22 @@ pub fn learn_path_to_pod(ctx: Context<'_>) -> Option<()> {
     Some(())
 }
 
-/// Parses a simple TCP or UDP packet if the address picked by `select_addr` may belong to a local
-/// backend.
+/// Parses a TCP or UDP packet for the fast path if the address picked by `select_addr` (source or
+/// destination) may belong to a backend on this node.
 #[inline(always)]
 fn parse_local_backend_packet(
     ctx: Context<'_>,
-    select_addr: impl Fn(&SimpleIpHeader) -> Addr,
-) -> Option<SimplePacket> {
+    select_addr: impl Fn(&FastPathIpHeader) -> Addr,
+) -> Option<FastPathPacket> {
     let network = parse_ip_header(ctx)
-        .filter(|network| !is_unrelated_address(Hook::TcEgress, &select_addr(network)))?;
+        .filter(|network| !is_ruled_out_by_address_filter(Hook::TcEgress, &select_addr(network)))?;
     parse_l4_header(ctx.view, &network)
 }
 
 /// Returns whether the hook's Bloom filter proves that an address is unrelated to Naru.
 #[inline(always)]
-fn is_unrelated_address(hook: Hook, addr: &Addr) -> bool {
-    let (word, bit) = filter::bit_position(hook, addr);
+fn is_ruled_out_by_address_filter(hook: Hook, addr: &Addr) -> bool {
+    let (word, bit) = filter::bloom_filter_word_and_mask(hook, addr);
     block::read_element(&ADDRESS_FILTER, word).is_some_and(|word| word & bit == 0)
 }
 
@@ -454,26 +489,31 @@ fn is_unrelated_address(hook: Hook, addr: &Addr) -> bool {
 #[inline(always)]
 fn dsr_forward(
     ctx: Context<'_>,
-    packet: &SimplePacket,
+    packet: &FastPathPacket,
     (backend_id, backend): (BackendId, &Backend),
     own_mac: u64,
 ) -> Option<u32> {
     let next_hop_mac = next_hop_cache::backend_next_hop_mac(ctx, packet, backend_id)?;
     let src_mac = read_mac(ctx.view, 6)?;
     if next_hop_mac & next_hop::NEEDS_ENCAP != 0 {
-        let from_backend_node = packet.tuple.src.differing_bits(&backend.peer_addr) == 0;
-        if from_backend_node || packed_mac_has_dsr_marker(src_mac) {
+        let from_backend_node = packet
+            .tuple
+            .src
+            .nonzero_if_different(&backend.dsr_node_addr)
+            == 0;
+        if from_backend_node || packed_mac_has_dsr_prefix(src_mac) {
             return None;
         }
         packet.copy_to_headers(Headers::for_hook(Hook::Xdp).ok()?);
         let scratch = Scratch::for_hook(Hook::Xdp).ok()?;
-        (scratch.route_dst, scratch.previous_owner_hops) = (backend.peer_addr.copy_by_words(), 0);
+        (scratch.route_dst, scratch.times_forwarded_to_previous_owner) =
+            (backend.dsr_node_addr.copy_by_words(), 0);
         return write_macs(ctx.view, next_hop_mac & !next_hop::NEEDS_ENCAP, own_mac)
             .then_some(ACTION_ENCAP);
     }
     // DSR cannot send a packet back to the node it came from, and a packet from a peer is never
     // forwarded again.
-    if src_mac == next_hop_mac || packed_mac_has_dsr_marker(src_mac) {
+    if src_mac == next_hop_mac || packed_mac_has_dsr_prefix(src_mac) {
         return None;
     }
     write_macs(ctx.view, next_hop_mac, packed_dsr_source_mac(own_mac)).then_some(xdp_action::XDP_TX)
@@ -483,12 +523,12 @@ fn dsr_forward(
 #[inline(always)]
 fn nat_forward(
     ctx: Context<'_>,
-    packet: &SimplePacket,
+    packet: &FastPathPacket,
     backend_id: BackendId,
     own_mac: u64,
 ) -> Option<u32> {
     let next_hop_mac = next_hop_cache::backend_next_hop_mac(ctx, packet, backend_id)?;
-    if packed_mac_has_dsr_marker(read_mac(ctx.view, 6)?) {
+    if packed_mac_has_dsr_prefix(read_mac(ctx.view, 6)?) {
         return None;
     }
     let sent = packet

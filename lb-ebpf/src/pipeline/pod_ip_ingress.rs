@@ -2,7 +2,7 @@
 //! unless the client may have a service connection with the same ports; then their source port is
 //! translated.
 
-use lb_common::{BackendId, Flow, FrontendValue, Verdict};
+use lb_common::{BackendId, Flow, FrontendMapValue, Verdict};
 
 use crate::{
     conntrack::{
@@ -12,48 +12,54 @@ use crate::{
     maps::FLOWS,
     packet::headers::Headers,
     support::{
-        plan::{PacketPlan, Step, no_service_verdict},
+        plan::{PacketPlan, SlowPathStep, verdict_when_no_service_matches},
         scratch::{Scratch, StatsDirection},
     },
 };
 
-/// Returns the plan for a packet addressed directly to a local backend's pod IP. If no translation
-/// is needed, tracks the connection and returns the verdict as `Err`.
+/// Handles a packet addressed directly to a local backend's pod IP. Returns the rewrite to apply if
+/// its source port must be translated. Otherwise tracks the connection, and returns as `Err` the
+/// verdict under which the packet is counted.
 #[inline(always)]
 pub fn handle_pod_ip_packet(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
-    let now = scratch.classification.now;
-    if let Some(plan) = plan_port_translation(headers, now, scratch) {
+    let now = scratch.classification.arrival_time_ticks;
+    if let Some(plan) = plan_source_port_rewrite_to_pod(headers, now, scratch) {
         return Ok(plan);
     }
-    pod_ip::track_pod_ip_packet(headers, now, scratch);
-    Err(no_service_verdict(
-        scratch.classification.dst_roles,
-        headers.payload.drop_verdict(),
+    pod_ip::track_direct_packet_to_pod(headers, now, scratch);
+    Err(verdict_when_no_service_matches(
+        scratch.classification.dst_address_roles,
+        headers.payload_kind.drop_verdict_if_no_service(),
     ))
 }
 
-/// Returns a plan to translate the source port of a packet to a pod IP, or `None` if the packet can
-/// pass unchanged.
+/// Returns the source port rewrite for a packet addressed directly to a pod IP, or `None` if the
+/// packet can pass unchanged.
 ///
-/// If the client also uses VIPs, its ports on those connections are unknown, because most of them
-/// have no flow entry. Its new direct connections therefore get a different source port.
+/// A client that also reaches pods through a VIP could use the same source port both ways, and the
+/// pod could not tell the connections apart. Most VIP connections have no flow entry to check
+/// against, so the new direct connections of such a client always get a different source port.
 #[inline(always)]
-fn plan_port_translation(headers: &Headers, now: u32, scratch: &mut Scratch) -> Option<PacketPlan> {
-    if !vip_clients::contains_vip_client(&headers.tuple.src) {
+fn plan_source_port_rewrite_to_pod(
+    headers: &Headers,
+    now: u32,
+    scratch: &mut Scratch,
+) -> Option<PacketPlan> {
+    if !vip_clients::is_known_client_of_local_backend(&headers.tuple.src) {
         return None;
     }
     let reply = headers.tuple.reversed();
     pod_ip::lookup_stateless_rev_nat(&reply)?;
-    if lookup_translated_pod_ip_flow(headers, now, scratch) {
+    if lookup_port_translated_pod_connection(headers, now, scratch) {
         scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
-        return Some(Step::RewriteAndPass.with_verdict(Verdict::ForwardLocal));
+        return Some(SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::ForwardLocal));
     }
     scratch.translated = headers.tuple;
     let passes_unchanged = if headers.is_tcp() {
-        !headers.is_initial_syn() || pod_ip::has_live_pod_ip_flow(&reply, now)
+        !headers.is_initial_syn() || pod_ip::has_live_direct_pod_connection(&reply, now)
     } else {
         // All non-TCP flows through a frontend have flow entries, so a collision can be looked up.
         entry::is_reply_tuple_available(headers, now, EvictPolicy::Closed as u32, scratch)
@@ -61,17 +67,21 @@ fn plan_port_translation(headers: &Headers, now: u32, scratch: &mut Scratch) -> 
     if passes_unchanged {
         return None;
     }
-    scratch.classification.frontend = FrontendValue::NONE;
-    scratch.selection.table_index = FrontendValue::NONE.service();
-    scratch.selection.preferred_backend = BackendId::POD_IP;
-    Some(Step::NewNatOrDsrFlow.without_verdict())
+    scratch.classification.frontend = FrontendMapValue::NONE;
+    scratch.selection.slot_table_index = FrontendMapValue::NONE.service_index();
+    scratch.selection.sticky_backend_override = BackendId::POD_IP;
+    Some(SlowPathStep::NewNatOrDsrFlow.into_intermediate_plan())
 }
 
 /// Looks up and refreshes the flow entry of a direct pod-IP connection whose source port is
 /// translated. Returns whether there is one; the translated tuple is then in
 /// [`Scratch::translated`].
 #[inline(always)]
-fn lookup_translated_pod_ip_flow(headers: &Headers, now: u32, scratch: &mut Scratch) -> bool {
+fn lookup_port_translated_pod_connection(
+    headers: &Headers,
+    now: u32,
+    scratch: &mut Scratch,
+) -> bool {
     let Some((found, tuples)) = entry::find_flow_entry(&headers.tuple) else {
         return false;
     };
@@ -80,11 +90,11 @@ fn lookup_translated_pod_ip_flow(headers: &Headers, now: u32, scratch: &mut Scra
     if flow.backend != BackendId::POD_IP
         || flow.is_expired(now)
         || headers.is_initial_syn() && flow.state.is_closing()
-        || !table::has_same_fingerprint(&FLOWS, found)
+        || !table::is_fingerprint_unchanged(&FLOWS, found)
     {
         return false;
     }
     let state = flow::state_after_client_packet(flow.state, headers.tcp_flags, false);
-    flow::refresh_flow(found, state, headers.is_tcp(), now);
+    flow::update_flow_state_and_timeout(found, state, headers.is_tcp(), now);
     true
 }

@@ -17,7 +17,7 @@ use lb_common::{Hook, Verdict};
 use crate::{
     conntrack::{
         entry, flow,
-        host_flow::{self, OutboundAction},
+        host_flow::{self, HostPortTranslation},
         snat,
     },
     forward::{fib, gue, offload},
@@ -33,20 +33,21 @@ use crate::{
     respond::{arp_ndp, icmp, refuse},
     service::new_flow,
     support::{
-        plan::{PacketPlan, Step},
+        plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
     },
 };
 
-/// The value that a stage returns in place of a step or action when it has none. With a step, the
-/// accompanying verdict gives the reason.
+/// The sentinel that a global BPF function returns when it has no next step or XDP/TC action to
+/// report. In place of a step, it comes with a verdict that says why processing stopped.
 const NO_RESULT: u32 = 0xff;
 
-/// Packs a stage's result into an integer: the verdict in bits 0–7 and the step in bits 8–15.
+/// Packs a pipeline stage's result into the integer that a global BPF function can return: the
+/// verdict in bits 0–7 and the next step in bits 8–15.
 #[inline(always)]
 fn encode_outcome(outcome: Result<PacketPlan, Verdict>) -> u32 {
     match outcome {
-        Ok(PacketPlan { step, verdict }) => (step as u32) << 8 | verdict as u32,
+        Ok(PacketPlan { next_step, verdict }) => (next_step as u32) << 8 | verdict as u32,
         Err(verdict) => NO_RESULT << 8 | verdict as u32,
     }
 }
@@ -60,18 +61,20 @@ fn decode_outcome(encoded: u32) -> Result<PacketPlan, Verdict> {
     // SAFETY: verdicts are numbered consecutively from 0, and the range was checked above.
     let verdict = unsafe { core::mem::transmute::<u8, Verdict>(verdict as u8) };
     let step = encoded >> 8;
-    if step > Step::LAST as u32 {
+    if step > SlowPathStep::LAST as u32 {
         return Err(verdict);
     }
     // SAFETY: steps are numbered consecutively from 0, and the range was checked above.
-    let step = unsafe { core::mem::transmute::<u8, Step>(step as u8) };
-    Ok(step.with_verdict(verdict))
+    let step = unsafe { core::mem::transmute::<u8, SlowPathStep>(step as u8) };
+    Ok(step.into_plan_with_verdict(verdict))
 }
 
-/// The encoded success of a stage that returns no plan. No verdict has this number.
+/// The integer that stands for `Ok(())` in the return value of a global BPF function. Errors are
+/// returned as verdict numbers, and no verdict has this number.
 const SUCCESS: u32 = Verdict::COUNT as u32;
 
-/// Encodes the result of a stage that returns no plan: [`SUCCESS`], or the number of the verdict.
+/// Encodes a result as the integer that a global BPF function can return: [`SUCCESS`] for `Ok`, or
+/// the number of the verdict for `Err`.
 #[inline(always)]
 fn encode_status(result: Result<(), Verdict>) -> u32 {
     match result {
@@ -197,7 +200,9 @@ extern "C" fn naru_tc_fast_path_ingress(raw: *mut __sk_buff) -> u32 {
 /// action, or `None` if the packet must go through the host stack.
 #[inline(always)]
 pub fn try_redirect_to_pod(ctx: Context<'_>) -> Option<i32> {
-    if ctx.hook != Hook::TcIngress || !offload::is_host_bypass_enabled() || ctx.is_from_l3_device()
+    if ctx.hook != Hook::TcIngress
+        || !offload::is_host_stack_bypass_enabled()
+        || ctx.is_from_l3_device()
     {
         return None;
     }
@@ -221,8 +226,12 @@ pub fn try_fast_tc_egress(ctx: Context<'_>) -> Option<i32> {
     }
     match naru_tc_fast_path_egress(ctx.raw.cast()) {
         0 => None,
-        step if step == fast_path::EgressStep::Pass as u32 => Some(TcFrame::<true>::PASS),
-        step if step == fast_path::EgressStep::TrackHostFlow as u32 => Some(track_host_flow(ctx)),
+        step if step == fast_path::EgressFastPathOutcome::Pass as u32 => {
+            Some(TcFrame::<true>::PASS)
+        }
+        step if step == fast_path::EgressFastPathOutcome::TrackHostFlow as u32 => {
+            Some(track_host_flow(ctx))
+        }
         _ => Some(naru_tc_reroute_or_learn_next_hop(ctx.raw.cast()) as i32),
     }
 }
@@ -247,7 +256,7 @@ extern "C" fn naru_tc_track_host_flow(raw: *mut __sk_buff) -> u32 {
         return 0;
     };
     let len = frame.context().frame_len();
-    crate::support::counters::add_verdict(Hook::TcEgress, verdict, len as u64);
+    crate::support::counters::count_verdict(Hook::TcEgress, verdict, len as u64);
     1
 }
 
@@ -255,20 +264,26 @@ extern "C" fn naru_tc_track_host_flow(raw: *mut __sk_buff) -> u32 {
 fn track_and_translate_host_flow(frame: &mut TcFrame<true>) -> Result<(), Verdict> {
     const HOOK: Hook = Hook::TcEgress;
     let scratch = Scratch::for_hook(HOOK)?;
-    if core::mem::take(&mut scratch.may_be_host_flow) == 0
+    if core::mem::take(&mut scratch.may_be_hosts_own_connection) == 0
         || frame.context().has_flag(TcIndexFlag::SkipHostTracking)
     {
         return Ok(());
     }
-    let needs_rewrite =
-        match host_flow::track_outbound(Headers::for_hook(HOOK)?, flow::current_tick(), scratch) {
-            OutboundAction::Unchanged => false,
-            OutboundAction::Translated => true,
-            OutboundAction::NeedsPort => {
-                alloc_snat_port(frame.context())?;
-                host_flow::insert_outbound_flow(Headers::for_hook(HOOK)?, Scratch::for_hook(HOOK)?)?
-            }
-        };
+    let needs_rewrite = match host_flow::track_outbound_host_packet(
+        Headers::for_hook(HOOK)?,
+        flow::flow_clock_now(),
+        scratch,
+    ) {
+        HostPortTranslation::Unchanged => false,
+        HostPortTranslation::Translated => true,
+        HostPortTranslation::NeedsPort => {
+            alloc_snat_port(frame.context())?;
+            host_flow::insert_host_flow_with_allocated_port(
+                Headers::for_hook(HOOK)?,
+                Scratch::for_hook(HOOK)?,
+            )?
+        }
+    };
     if needs_rewrite {
         frame.rewrite_tuple(
             Headers::for_hook(HOOK)?,
@@ -304,7 +319,7 @@ extern "C" fn naru_try_snat_port(hook: u32, attempt: u32) -> u32 {
     let (Ok(headers), Ok(scratch)) = (Headers::for_hook(hook), Scratch::for_hook(hook)) else {
         return 0;
     };
-    snat::try_port(headers, attempt, scratch).into()
+    snat::try_snat_port(headers, attempt, scratch).into()
 }
 
 /// Routes a reply again after reverse NAT if policy routing rules match its VIP, because the stack
@@ -381,13 +396,15 @@ stage! {
 }
 
 stage! {
-    /// Plans to forward a packet of an unknown connection to the VIP's previous owner.
+    /// Decides to forward a packet of an unknown connection to the node that owned the VIP before
+    /// this one.
     forward_to_previous_owner = naru_xdp_forward_to_previous_owner, naru_tc_forward_to_previous_owner,
     |frame, headers, scratch| new_flow::forward_to_previous_owner(frame.context(), headers, scratch)
 }
 
 stage! {
-    /// Selects a slot or preferred backend for a flow that is new or has no flow entry.
+    /// Chooses the backend for a flow without a flow entry, from the service's Maglev or
+    /// round-robin table or by session affinity.
     select_slot = naru_xdp_select_slot, naru_tc_select_slot,
     |_frame, headers, scratch| new_flow::select_slot(headers, &scratch.classification, &mut scratch.selection)
 }
@@ -445,16 +462,16 @@ stage! {
 }
 
 stage! {
-    /// Resolves the next hop of a packet that is forwarded to another machine. `plan` is encoded as
-    /// an integer.
+    /// Resolves the next hop of a packet that is forwarded to another machine. `plan` is the
+    /// intended [`PacketPlan`], encoded as an integer.
     next_hop_stage = naru_xdp_resolve_next_hop, naru_tc_resolve_next_hop,
     |frame, headers, scratch, plan| {
         decode_outcome(plan).and_then(|plan| fib::resolve_next_hop(frame.context(), headers, scratch, plan))
     }
 }
 
-/// Resolves the next hop towards [`Scratch::route_dst`]. Returns `plan`, or a replacement if the
-/// packet exceeds the MTU or must be encapsulated.
+/// Resolves the next hop towards [`Scratch::route_dst`]. Returns the intended action `plan`
+/// unchanged, or another action if the packet exceeds the MTU or must be encapsulated.
 #[inline(always)]
 pub fn resolve_next_hop(ctx: Context<'_>, plan: PacketPlan) -> Result<PacketPlan, Verdict> {
     next_hop_stage(ctx, encode_outcome(Ok(plan)))
@@ -482,11 +499,11 @@ pub fn rewrite_packet<F: Frame>(
 }
 
 stage! {
-    /// Builds a response or translates an ICMP error, as the plan requires. `plan` is encoded as an
-    /// integer.
+    /// Turns the packet into a response (TCP reset, ICMP or neighbour advertisement), or applies
+    /// NAT to an ICMP error. `plan` says which, and is a [`PacketPlan`] encoded as an integer.
     control_packet_stage = naru_xdp_build_control_packet, naru_tc_build_control_packet,
     |frame, headers, scratch, plan| {
-        decode_outcome(plan).and_then(|plan| write_control_packet(frame, headers, scratch, plan.step).map(|()| plan))
+        decode_outcome(plan).and_then(|plan| write_control_packet(frame, headers, scratch, plan.next_step).map(|()| plan))
     }
 }
 
@@ -495,15 +512,22 @@ fn write_control_packet<F: Frame>(
     frame: &mut F,
     headers: &Headers,
     scratch: &mut Scratch,
-    step: Step,
+    step: SlowPathStep,
 ) -> Result<(), Verdict> {
     match step {
-        Step::SendNeighbourAdvertisement => arp_ndp::write_neighbour_advertisement(frame, scratch),
-        Step::SendEchoReply => icmp::write_echo_reply(frame, headers),
-        Step::Refuse => refuse::write_refusal(frame, headers),
-        Step::SendPacketTooBig => refuse::write_packet_too_big(frame, headers, scratch),
-        Step::RewriteAndPass | Step::RewriteAndForward => {
-            icmp::translate_icmp_error(frame, headers, scratch, step == Step::RewriteAndForward)
+        SlowPathStep::SendNeighbourAdvertisement => {
+            arp_ndp::write_neighbour_advertisement(frame, scratch)
+        }
+        SlowPathStep::SendEchoReply => icmp::write_echo_reply(frame, headers),
+        SlowPathStep::Refuse => refuse::write_reset_or_port_unreachable(frame, headers),
+        SlowPathStep::SendPacketTooBig => refuse::write_packet_too_big(frame, headers, scratch),
+        SlowPathStep::RewriteAndPass | SlowPathStep::RewriteAndForward => {
+            icmp::translate_icmp_error(
+                frame,
+                headers,
+                scratch,
+                step == SlowPathStep::RewriteAndForward,
+            )
         }
         _ => Ok(()),
     }
@@ -519,7 +543,7 @@ pub fn build_control_packet<F: Frame>(
     plan: PacketPlan,
 ) -> Result<(), Verdict> {
     if F::HOOK == Hook::TcEgress {
-        return write_control_packet(frame, headers, scratch, plan.step);
+        return write_control_packet(frame, headers, scratch, plan.next_step);
     }
     control_packet_stage(frame.context(), encode_outcome(Ok(plan))).map(drop)
 }

@@ -1,8 +1,9 @@
 //! The ARP and NDP responder. Answers ARP requests (RFC 826) and neighbour solicitations (RFC 4861)
-//! for claimed addresses at XDP, until the deadline that the agent keeps renewing expires.
+//! at XDP for the VIPs that this node announces. It stops answering if the agent fails to renew a
+//! deadline.
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_boot_ns;
-use lb_common::{Addr, Claim, Family, Hook, Verdict, checksum};
+use lb_common::{Addr, ArpNdpResponderKey, Family, Hook, Verdict, checksum};
 
 use crate::{
     maps::{ARP_DEADLINE, CLAIMS, DEVICES},
@@ -14,7 +15,7 @@ use crate::{
     },
     support::{
         counters,
-        plan::{PacketPlan, Step},
+        plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
     },
 };
@@ -63,21 +64,21 @@ const ALL_NODES: [u32; 4] = [0xff02_0000_u32.to_be(), 0, 0, 1_u32.to_be()];
 /// The multicast MAC address that corresponds to `ff02::1`.
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 
-/// Turns a non-IP frame into an ARP reply if it is an ARP request for a claimed address. `Err`
-/// holds the verdict for a frame that is not answered.
+/// Turns a non-IP frame into an ARP reply if it is an ARP request for a VIP that this node
+/// announces. `Err` holds the verdict for a frame that is not answered.
 #[inline(always)]
 pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     let ctx = frame.context();
     let scratch = Scratch::for_hook(F::HOOK)?;
     parse_arp_request(ctx.view, scratch).ok_or(Verdict::NotIp)?;
-    check_request_is_for_claim(ctx, scratch, BROADCAST_MAC, Verdict::NotIp)?;
+    check_target_is_announced_here(ctx, scratch, BROADCAST_MAC, Verdict::NotIp)?;
     write_arp_reply(frame, scratch)?;
-    counters::add_arp_ndp_response(&scratch.requested_claim);
+    counters::count_arp_ndp_response(&scratch.arp_ndp_target);
     Ok(())
 }
 
 /// Parses an ARP request, and returns `None` if it must not be answered. Stores the target IP in
-/// [`Scratch::requested_claim`] and the sender's MAC address in [`Scratch::macs`].
+/// [`Scratch::arp_ndp_target`] and the sender's MAC address in [`Scratch::dst_and_src_macs`].
 ///
 /// Gratuitous ARP and requests from a multicast MAC address are ignored. An ARP probe (sender IP
 /// 0.0.0.0) is answered, so that its sender learns that the address is in use.
@@ -93,13 +94,13 @@ pub fn parse_arp_request(view: PacketView<'_>, scratch: &mut Scratch) -> Option<
     }
     let sender_ip: u32 = view.load(ARP_SENDER_IP_OFFSET)?;
     let target_ip: u32 = view.load(ARP_TARGET_IP_OFFSET)?;
-    scratch.macs[0] = sender_mac;
-    scratch.requested_claim.addr = Addr::from_v4_word(target_ip);
+    scratch.dst_and_src_macs[0] = sender_mac;
+    scratch.arp_ndp_target.addr = Addr::from_v4_word(target_ip);
     (sender_ip != target_ip).then_some(())
 }
 
-/// Rewrites an ARP request in place into its reply. [`Scratch::macs`] holds the reply's destination
-/// and source MAC addresses.
+/// Rewrites an ARP request in place into its reply, with the MAC addresses in
+/// [`Scratch::dst_and_src_macs`].
 #[inline(always)]
 pub fn write_arp_reply<F: Frame>(frame: &mut F, scratch: &Scratch) -> Result<(), Verdict> {
     let sender_ip: [u16; 2] = frame
@@ -107,16 +108,17 @@ pub fn write_arp_reply<F: Frame>(frame: &mut F, scratch: &Scratch) -> Result<(),
         .view
         .load(ARP_SENDER_IP_OFFSET)
         .ok_or(Verdict::EmitFailed)?;
-    let [sender_mac, own_mac] = scratch.macs;
-    frame.write_bytes_at(0, scratch.macs)?;
+    let [sender_mac, own_mac] = scratch.dst_and_src_macs;
+    frame.write_bytes_at(0, scratch.dst_and_src_macs)?;
     frame.write_bytes_at(ARP_OPERATION_OFFSET, ARP_REPLY)?;
     frame.write_bytes_at(ARP_SENDER_MAC_OFFSET, own_mac)?;
-    frame.write_bytes_at(ARP_SENDER_IP_OFFSET, scratch.requested_claim.addr.v4_word())?;
+    frame.write_bytes_at(ARP_SENDER_IP_OFFSET, scratch.arp_ndp_target.addr.v4_word())?;
     frame.write_bytes_at(ARP_SENDER_IP_OFFSET + 4, sender_mac)?;
     frame.write_bytes_at(ARP_TARGET_IP_OFFSET, sender_ip)
 }
 
-/// Returns the plan for an NDP packet: send an advertisement if it solicits a claimed address.
+/// Decides to answer an NDP packet with a neighbour advertisement if it solicits a VIP that this
+/// node announces.
 #[inline(always)]
 pub fn plan_ndp_response(
     ctx: Context<'_>,
@@ -126,15 +128,16 @@ pub fn plan_ndp_response(
     if ctx.hook != Hook::Xdp || !parse_solicitation(ctx.view, headers, scratch) {
         return Err(Verdict::NotOurs);
     }
-    let [_, a, b, c] = scratch.requested_claim.addr.words()[3].to_ne_bytes();
+    let [_, a, b, c] = scratch.arp_ndp_target.addr.words()[3].to_ne_bytes();
     let multicast_mac = [0x33, 0x33, 0xff, a, b, c];
-    check_request_is_for_claim(ctx, scratch, multicast_mac, Verdict::NotOurs)?;
-    Ok(Step::SendNeighbourAdvertisement.with_verdict(Verdict::NdpAnswered))
+    check_target_is_announced_here(ctx, scratch, multicast_mac, Verdict::NotOurs)?;
+    Ok(SlowPathStep::SendNeighbourAdvertisement.into_plan_with_verdict(Verdict::NdpAnswered))
 }
 
 /// Validates a neighbour solicitation (RFC 4861 section 7.1.1) and returns whether it may be
-/// answered. Stores the target address in [`Scratch::requested_claim`], the response's destination
-/// MAC address in [`Scratch::macs`], and the response's IP addresses in [`Scratch::translated`].
+/// answered. Stores the target address in [`Scratch::arp_ndp_target`], the response's destination
+/// MAC address in [`Scratch::dst_and_src_macs`], and the response's IP addresses in
+/// [`Scratch::translated`].
 ///
 /// Solicitations with extension headers are rejected: fragments are forbidden (RFC 6980), and other
 /// headers do not occur in practice.
@@ -165,22 +168,25 @@ pub fn parse_solicitation(view: PacketView<'_>, headers: &Headers, scratch: &mut
     if !is_multicast && *dst != target {
         return false;
     }
-    if !has_valid_checksum(view, headers, len) {
+    if !has_valid_icmpv6_checksum(view, headers, len) {
         return false;
     }
     let Some(has_source_mac) = parse_source_mac_option(view, units, scratch) else {
         return false;
     };
-    scratch.requested_claim.addr = target;
+    scratch.arp_ndp_target.addr = target;
     scratch.translated.src = target;
     scratch.translated.dst = *src;
     if src.is_unspecified() {
         // Duplicate address detection: advertise to all nodes that the address is in use.
         scratch.translated.dst = Addr::from_words(ALL_NODES);
-        scratch.macs[0] = ALL_NODES_MAC;
+        scratch.dst_and_src_macs[0] = ALL_NODES_MAC;
         return is_multicast && !has_source_mac;
     }
-    has_source_mac && is_unicast(src) && *src != target && is_unicast_mac(scratch.macs[0])
+    has_source_mac
+        && is_unicast(src)
+        && *src != target
+        && is_unicast_mac(scratch.dst_and_src_macs[0])
 }
 
 /// Returns whether `dst` is the solicited-node multicast address of `target` (RFC 4291 section
@@ -195,7 +201,7 @@ fn is_solicited_node_address(dst: &Addr, target: &Addr) -> bool {
 
 /// Returns whether the checksum of an ICMPv6 message of `len` bytes is correct.
 #[inline(always)]
-fn has_valid_checksum(view: PacketView<'_>, headers: &Headers, len: usize) -> bool {
+fn has_valid_icmpv6_checksum(view: PacketView<'_>, headers: &Headers, len: usize) -> bool {
     let mut total = pseudo_header_sum(&headers.tuple, ICMPV6, len);
     for word in 0..(NDP_MESSAGE_LEN + MAX_OPTION_UNITS * OPTION_UNIT) / 4 {
         if word * 4 >= len {
@@ -209,9 +215,9 @@ fn has_valid_checksum(view: PacketView<'_>, headers: &Headers, len: usize) -> bo
     checksum::checksum_from_sum(total) == 0
 }
 
-/// Searches the NDP options for the source link-layer address and stores it in [`Scratch::macs`].
-/// Returns whether it was present, or `None` if the options are malformed. `units` is their total
-/// length in 8-byte units.
+/// Searches the NDP options for the source link-layer address and stores it in
+/// [`Scratch::dst_and_src_macs`]. Returns whether it was present, or `None` if the options are
+/// malformed. `units` is their total length in 8-byte units.
 #[inline(always)]
 fn parse_source_mac_option(
     view: PacketView<'_>,
@@ -232,15 +238,15 @@ fn parse_source_mac_option(
         }
         if option_type == OPTION_SOURCE_MAC {
             found = true;
-            scratch.macs[0] = [a, b, c, d, e, f];
+            scratch.dst_and_src_macs[0] = [a, b, c, d, e, f];
         }
         next += usize::from(size);
     }
     (next == units).then_some(found)
 }
 
-/// Rewrites a neighbour solicitation in place into a neighbour advertisement. [`Scratch::macs`]
-/// holds the advertisement's destination and source MAC addresses.
+/// Rewrites a neighbour solicitation in place into a neighbour advertisement, with the MAC
+/// addresses in [`Scratch::dst_and_src_macs`].
 #[inline(always)]
 pub fn write_neighbour_advertisement<F: Frame>(
     frame: &mut F,
@@ -250,8 +256,8 @@ pub fn write_neighbour_advertisement<F: Frame>(
         return Err(Verdict::EmitFailed);
     }
     const LEN: usize = NDP_MESSAGE_LEN + OPTION_UNIT;
-    let [a, b, c, d] = scratch.requested_claim.addr.words();
-    let [_, [m, n, o, p, q, r]] = scratch.macs;
+    let [a, b, c, d] = scratch.arp_ndp_target.addr.words();
+    let [_, [m, n, o, p, q, r]] = scratch.dst_and_src_macs;
     let is_solicited = scratch.translated.dst.words() != ALL_NODES;
     let flags = if is_solicited {
         FLAG_SOLICITED
@@ -275,14 +281,14 @@ pub fn write_neighbour_advertisement<F: Frame>(
     let [high, low] = checksum::checksum_from_sum(total).to_ne_bytes();
     message[0] = u32::from_ne_bytes([ADVERTISEMENT, 0, high, low]);
     frame.resize(0, ICMPV6_OFFSET + LEN)?;
-    frame.write_bytes_at(0, scratch.macs)?;
+    frame.write_bytes_at(0, scratch.dst_and_src_macs)?;
     let first = u32::from_ne_bytes([0x60, 0, 0, 0]);
     let second = u32::from_ne_bytes([0, LEN as u8, ICMPV6, 255]);
     frame.write_bytes_at(ETH_HEADER_LEN, [first, second])?;
     frame.write_bytes_at(ETH_HEADER_LEN + 8, scratch.translated.src.words())?;
     frame.write_bytes_at(ETH_HEADER_LEN + 24, scratch.translated.dst.words())?;
     frame.write_bytes_at(ICMPV6_OFFSET, message)?;
-    counters::add_arp_ndp_response(&scratch.requested_claim);
+    counters::count_arp_ndp_response(&scratch.arp_ndp_target);
     Ok(())
 }
 
@@ -292,30 +298,33 @@ fn is_unicast_mac(mac: [u8; 6]) -> bool {
     mac != [0; 6] && mac[0] & 1 == 0
 }
 
-/// Checks that an ARP or NDP request should be answered, and counts it. The target must be claimed
-/// on this interface, the frame must be addressed to the interface or to `multicast_mac`, and it
-/// must not come from the interface itself; otherwise `pass_verdict` is returned. Also fails if the
-/// agent's deadline has expired.
+/// Checks that an ARP or NDP request should be answered, and counts it.
+///
+/// This node must announce the target address on this interface, the frame must be addressed to the
+/// interface or to `multicast_mac`, and it must not come from the interface itself; otherwise the
+/// error is `pass_verdict`. Also fails if the agent has not renewed `ARP_DEADLINE` in time.
 #[inline(always)]
-fn check_request_is_for_claim(
+fn check_target_is_announced_here(
     ctx: Context<'_>,
     scratch: &mut Scratch,
     multicast_mac: [u8; 6],
     pass_verdict: Verdict,
 ) -> Result<(), Verdict> {
-    let Claim { ifindex, .. } = &mut scratch.requested_claim;
+    let ArpNdpResponderKey { ifindex, .. } = &mut scratch.arp_ndp_target;
     *ifindex = ctx.ifindex;
     let counters = CLAIMS
-        .get_ptr_mut(&scratch.requested_claim)
+        .get_ptr_mut(&scratch.arp_ndp_target)
         .ok_or(pass_verdict)?;
     // SAFETY: the entry's MAC address changes only when the interface's MAC address does.
     let device = unsafe { DEVICES.get(ctx.ifindex) }.ok_or(pass_verdict)?;
     let dst_mac: [u8; 6] = ctx.view.load(0).ok_or(pass_verdict)?;
-    if dst_mac != device.mac && dst_mac != multicast_mac || scratch.macs[0] == device.mac {
+    if dst_mac != device.mac && dst_mac != multicast_mac
+        || scratch.dst_and_src_macs[0] == device.mac
+    {
         return Err(pass_verdict);
     }
-    scratch.macs[1] = device.mac;
-    counters::add_arp_ndp_request(counters);
+    scratch.dst_and_src_macs[1] = device.mac;
+    counters::count_arp_ndp_request(counters);
     // SAFETY: the helper takes no arguments.
     let now = unsafe { bpf_ktime_get_boot_ns() };
     if ARP_DEADLINE.get(0).is_none_or(|deadline| *deadline <= now) {

@@ -5,8 +5,8 @@
 //! and the quoted headers are translated.
 
 use lb_common::{
-    Addr, AddressRoles, BackendId, Family, Flow, FlowState, Mode, Protocol, Tuple, Verdict,
-    checksum::ChecksumDelta,
+    Addr, AddressRoles, BackendId, Family, Flow, FlowState, ForwardingMode, Protocol, Tuple,
+    Verdict, checksum::ChecksumDelta,
 };
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     },
     service::{new_flow, slots},
     support::{
-        plan::{PacketPlan, Step, no_service_verdict},
+        plan::{PacketPlan, SlowPathStep, verdict_when_no_service_matches},
         scratch::Scratch,
     },
 };
@@ -30,153 +30,168 @@ use crate::{
 /// Offset of the checksum in an ICMP header.
 const ICMP_CHECKSUM_OFFSET: usize = 2;
 
-/// Returns the plan for an incoming ICMP error.
+/// Decides how to translate and where to deliver an incoming ICMP error, by finding the flow of the
+/// packet that it quotes.
 #[inline(always)]
 pub fn plan_inbound_icmp_error(
     ctx: Context<'_>,
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
-    if let Some(plan) = host_flow::plan_inbound_error(ctx, headers, scratch) {
+    if let Some(plan) = host_flow::plan_inbound_host_icmp_error(ctx, headers, scratch) {
         return plan;
     }
-    if let Some(plan) = plan_error_for_flow(ctx, headers, scratch)? {
+    if let Some(plan) = plan_icmp_error_for_tracked_flow(ctx, headers, scratch)? {
         return Ok(plan);
     }
-    let is_tcp = headers.quoted_tuple.protocol == Protocol::Tcp as u8;
-    if scratch.classification.dst_roles.contains(AddressRoles::VIP)
+    let is_tcp = headers.icmp_quoted_tuple.protocol == Protocol::Tcp as u8;
+    if scratch
+        .classification
+        .dst_address_roles
+        .contains(AddressRoles::VIP)
         && is_tcp
-        && new_flow::try_target_previous_owner(ctx, headers, scratch)
+        && new_flow::try_set_previous_vip_owner_as_dst(ctx, headers, scratch)
     {
-        return Ok(Step::ForwardToPreviousOwner.with_verdict(Verdict::Returned));
+        return Ok(SlowPathStep::ForwardToPreviousOwner.into_plan_with_verdict(Verdict::Returned));
     }
-    Err(no_service_verdict(
-        scratch.classification.dst_roles,
+    Err(verdict_when_no_service_matches(
+        scratch.classification.dst_address_roles,
         Verdict::VipError,
     ))
 }
 
-/// Returns the plan for an ICMP error that quotes a packet from a VIP to a client, or from this
-/// node to a backend. Returns `None` if the quote matches no flow. Stores the new outer addresses
-/// in [`Scratch::translated`] and the new quote in [`Scratch::translated_quote`].
+/// Decides how to translate an ICMP error that quotes a packet from a VIP to a client, or from this
+/// node to a backend. Returns `None` if the quoted packet matches no flow. Stores the error's new
+/// addresses in [`Scratch::translated`] and the quoted packet's new tuple in
+/// [`Scratch::translated_icmp_quote`].
 #[inline(always)]
-fn plan_error_for_flow(
+fn plan_icmp_error_for_tracked_flow(
     ctx: Context<'_>,
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<Option<PacketPlan>, Verdict> {
     scratch.translated = headers.tuple;
-    scratch.reply_tuple = headers.quoted_tuple.reversed();
+    scratch.reply_tuple = headers.icmp_quoted_tuple.reversed();
     if let Some((found, tuples)) = entry::find_flow_entry(&scratch.reply_tuple) {
         let flow = Flow::from_entry(found.entry);
         if flow.backend == BackendId::POD_IP {
-            scratch.translated_quote = tuples.translated.reversed();
-            return Ok(Some(Step::RewriteAndPass.with_verdict(Verdict::ErrorLocal)));
+            scratch.translated_icmp_quote = tuples.translated.reversed();
+            return Ok(Some(
+                SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::ErrorLocal),
+            ));
         }
         let Some(backend) =
             flow::backend_for_established_flow(flow.backend, scratch.reply_tuple.protocol)
         else {
             return Ok(None);
         };
-        let mode = flow::effective_mode(backend, flow.state);
-        if mode != Mode::Local && ctx.is_dsr_from_peer() {
+        let mode = flow::forwarding_mode_of_flow(backend, flow.state);
+        if mode != ForwardingMode::Local && ctx.is_dsr_from_peer() {
             return Err(Verdict::NotHere);
         }
-        if mode == Mode::Dsr {
-            scratch.route_dst = backend.peer_addr;
-            return Ok(Some(Step::ForwardDsr.with_verdict(Verdict::ErrorDsr)));
+        if mode == ForwardingMode::Dsr {
+            scratch.route_dst = backend.dsr_node_addr;
+            return Ok(Some(
+                SlowPathStep::ForwardDsr.into_plan_with_verdict(Verdict::ErrorDsr),
+            ));
         }
         scratch.translated.dst = backend.addr;
-        if mode == Mode::Local {
-            flow::dnat_tuple(
-                &mut scratch.translated_quote,
+        if mode == ForwardingMode::Local {
+            flow::write_dnat_tuple(
+                &mut scratch.translated_icmp_quote,
                 &scratch.reply_tuple,
                 backend,
                 mode,
             );
             if flow.state.contains(FlowState::NAT) {
-                scratch.translated_quote.src_port = flow.snat_port;
+                scratch.translated_icmp_quote.src_port = flow.snat_port;
             }
-            scratch.translated_quote = scratch.translated_quote.reversed();
-            return Ok(Some(Step::RewriteAndPass.with_verdict(Verdict::ErrorLocal)));
+            scratch.translated_icmp_quote = scratch.translated_icmp_quote.reversed();
+            return Ok(Some(
+                SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::ErrorLocal),
+            ));
         }
-        scratch.translated_quote = tuples.translated.reversed();
+        scratch.translated_icmp_quote = tuples.translated.reversed();
         scratch.translated.src = tuples.translated.src;
         scratch.route_dst = backend.addr;
         return Ok(Some(
-            Step::RewriteAndForward.with_verdict(Verdict::ErrorNat),
+            SlowPathStep::RewriteAndForward.into_plan_with_verdict(Verdict::ErrorNat),
         ));
     }
     let tuples = match entry::find_flow_by_reply(&scratch.reply_tuple) {
         Some((_, tuples)) if !ctx.is_dsr_from_peer() => tuples,
-        _ => return plan_error_for_stateless_flow(ctx, scratch),
+        _ => return plan_icmp_error_for_stateless_flow(ctx, scratch),
     };
-    scratch.translated_quote = tuples.original;
+    scratch.translated_icmp_quote = tuples.original;
     scratch.translated.src = tuples.original.dst;
     scratch.translated.dst = tuples.original.src;
     scratch.route_dst = tuples.original.src;
     Ok(Some(
-        Step::RewriteAndForward.with_verdict(Verdict::ErrorReply),
+        SlowPathStep::RewriteAndForward.into_plan_with_verdict(Verdict::ErrorReply),
     ))
 }
 
-/// Returns the plan for an ICMP error that quotes a packet of a stateless flow, which has no flow
-/// entry.
+/// Decides how to translate an ICMP error about a flow that has no flow entry, whose backend
+/// follows from the Maglev hash alone.
 #[inline(always)]
-fn plan_error_for_stateless_flow(
+fn plan_icmp_error_for_stateless_flow(
     ctx: Context<'_>,
     scratch: &mut Scratch,
 ) -> Result<Option<PacketPlan>, Verdict> {
     let Some(backend) = slots::backend_of_stateless_flow(&scratch.reply_tuple) else {
         return Ok(None);
     };
-    if backend.mode() == Mode::Local {
-        flow::dnat_tuple(
-            &mut scratch.translated_quote,
+    if backend.mode() == ForwardingMode::Local {
+        flow::write_dnat_tuple(
+            &mut scratch.translated_icmp_quote,
             &scratch.reply_tuple,
             backend,
-            Mode::Local,
+            ForwardingMode::Local,
         );
-        scratch.translated_quote = scratch.translated_quote.reversed();
+        scratch.translated_icmp_quote = scratch.translated_icmp_quote.reversed();
         scratch.translated.dst = backend.addr;
-        return Ok(Some(Step::RewriteAndPass.with_verdict(Verdict::ErrorLocal)));
+        return Ok(Some(
+            SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::ErrorLocal),
+        ));
     }
     if ctx.is_dsr_from_peer() {
         return Err(Verdict::NotHere);
     }
-    scratch.route_dst = backend.peer_addr;
-    Ok(Some(Step::ForwardDsr.with_verdict(Verdict::ErrorDsr)))
+    scratch.route_dst = backend.dsr_node_addr;
+    Ok(Some(
+        SlowPathStep::ForwardDsr.into_plan_with_verdict(Verdict::ErrorDsr),
+    ))
 }
 
-/// Returns the plan for an outgoing ICMP error about a client's packet to a local backend. The
+/// Decides how to translate an outgoing ICMP error about a client's packet to a local backend. The
 /// error is rewritten so that it comes from the VIP and quotes a packet to the VIP.
 #[inline(always)]
 pub fn plan_outbound_icmp_error(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
-    scratch.reply_tuple = headers.quoted_tuple.reversed();
+    scratch.reply_tuple = headers.icmp_quoted_tuple.reversed();
     scratch.translated = headers.tuple;
     if let Some((_, tuples)) = entry::find_flow_by_reply(&scratch.reply_tuple) {
-        scratch.translated_quote = tuples.original;
+        scratch.translated_icmp_quote = tuples.original;
     } else {
         let rev_nat =
             pod_ip::lookup_stateless_rev_nat(&scratch.reply_tuple).ok_or(Verdict::NotOurs)?;
         if !pod_ip::is_stateless_rev_nat_active(rev_nat)
-            || pod_ip::has_pod_ip_flow(&scratch.reply_tuple)
+            || pod_ip::has_direct_pod_connection(&scratch.reply_tuple)
         {
             return Err(Verdict::NotOurs);
         }
-        scratch.translated_quote = headers.quoted_tuple;
-        scratch.translated_quote.dst = rev_nat.addr;
-        scratch.translated_quote.dst_port = rev_nat.port;
+        scratch.translated_icmp_quote = headers.icmp_quoted_tuple;
+        scratch.translated_icmp_quote.dst = rev_nat.addr;
+        scratch.translated_icmp_quote.dst_port = rev_nat.port;
     }
-    scratch.translated.src = scratch.translated_quote.dst;
-    Ok(Step::RewriteAndPass.with_verdict(Verdict::ErrorReply))
+    scratch.translated.src = scratch.translated_icmp_quote.dst;
+    Ok(SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::ErrorReply))
 }
 
 /// Rewrites an ICMP error's outer addresses to [`Scratch::translated`] and its quoted packet to
-/// [`Scratch::translated_quote`], and updates all checksums.
+/// [`Scratch::translated_icmp_quote`], and updates all checksums.
 #[inline(always)]
 pub fn translate_icmp_error<F: Frame>(
     frame: &mut F,
@@ -189,7 +204,8 @@ pub fn translate_icmp_error<F: Frame>(
     let address_delta = ChecksumDelta::NONE
         .replace_addr(&from.src, &to.src)
         .replace_addr(&from.dst, &to.dst);
-    let mut icmp_delta = rewrite_quoted_packet(frame, headers, &scratch.translated_quote, family)?;
+    let mut icmp_delta =
+        rewrite_quoted_packet(frame, headers, &scratch.translated_icmp_quote, family)?;
     let ttl = headers.ttl - u8::from(decrement_ttl);
     match family {
         Family::V4 => {
@@ -231,7 +247,7 @@ fn rewrite_quoted_packet<F: Frame>(
     to: &Tuple,
     family: Family,
 ) -> Result<ChecksumDelta, Verdict> {
-    let from = &headers.quoted_tuple;
+    let from = &headers.icmp_quoted_tuple;
     let (l3, l4) = (headers.quoted_l3_offset(), headers.quoted_l4_offset());
     let address_delta = ChecksumDelta::NONE
         .replace_addr(&from.src, &to.src)
@@ -258,7 +274,7 @@ fn rewrite_quoted_packet<F: Frame>(
         // The quote may end before the transport checksum.
         let is_quoted = l4 + offset + 2 <= headers.end_offset();
         if is_quoted && frame.context().view.load::<u16>(l4 + offset).is_some() {
-            let is_tcp = headers.quoted_tuple.protocol == Protocol::Tcp as u8;
+            let is_tcp = headers.icmp_quoted_tuple.protocol == Protocol::Tcp as u8;
             let delta = update_checksum_field(frame, l4 + offset, |checksum| {
                 if is_tcp {
                     tuple_delta.apply(checksum)

@@ -9,10 +9,11 @@ use crate::packet::{
     protocol::{ETH_HEADER_LEN, ETHERTYPE_IPV4, ETHERTYPE_IPV6},
 };
 
-/// Redirects a path probe frame from TC egress to the ingress of the same interface, and gives it
-/// the EtherType of IPv4 or IPv6. Returns the TC action, or `None` if the frame is not a probe.
+/// Redirects a path probe (a synthetic SYN with which the agent tests a VIP) from TC egress to the
+/// ingress of the same interface, and gives it the EtherType of IPv4 or IPv6. Returns the TC
+/// action, or `None` if the frame is not a probe.
 #[inline(always)]
-pub fn inject_path_probe<F: Frame>(frame: &mut F) -> Option<i32> {
+pub fn redirect_test_syn_to_ingress<F: Frame>(frame: &mut F) -> Option<i32> {
     let ctx = frame.context();
     if ctx.view.load::<u16>(12)? != path_probe::ETHER_TYPE.to_be() {
         return None;

@@ -23,15 +23,18 @@ use crate::{
 /// response is sent.
 const MAX_QUOTED_IP_HEADER_LEN: usize = 128;
 /// Maximum length of the quoted packet in an ICMP error, in 32-bit words.
-const MAX_QUOTE_WORDS: usize = max_quote_len(Family::V6) / 4;
+const MAX_QUOTE_WORDS: usize = max_icmp_quote_len(Family::V6) / 4;
 /// Maximum number of 16-bit words after the MAC addresses in a link header: two VLAN tags and the
 /// EtherType.
 const MAX_LINK_HEADER_WORDS: usize = 5;
 
 /// Rewrites a packet that no backend can serve into a TCP reset or an ICMP port unreachable error.
 #[inline(always)]
-pub fn write_refusal<F: Frame>(frame: &mut F, headers: &Headers) -> Result<(), Verdict> {
-    check_response_allowed(headers, ErrorResponse::Refusal)?;
+pub fn write_reset_or_port_unreachable<F: Frame>(
+    frame: &mut F,
+    headers: &Headers,
+) -> Result<(), Verdict> {
+    check_error_response_allowed(headers, ErrorResponse::Refusal)?;
     if headers.is_tcp() {
         return write_tcp_reset(frame, headers);
     }
@@ -50,7 +53,7 @@ pub fn write_packet_too_big<F: Frame>(
     headers: &Headers,
     scratch: &Scratch,
 ) -> Result<(), Verdict> {
-    check_response_allowed(headers, ErrorResponse::TooBig)?;
+    check_error_response_allowed(headers, ErrorResponse::TooBig)?;
     // SAFETY: the FIB lookup wrote this union field because the packet is too big, and any bit
     // pattern is valid.
     let mtu = unsafe { scratch.fib.__bindgen_anon_1.mtu_result };
@@ -65,16 +68,16 @@ pub fn write_packet_too_big<F: Frame>(
 /// Checks that this packet may get an error response and that the rate limit allows one. ICMP
 /// errors and TCP resets never get a response.
 #[inline(always)]
-fn check_response_allowed(headers: &Headers, kind: ErrorResponse) -> Result<(), Verdict> {
-    if headers.payload != PayloadKind::Ports
+fn check_error_response_allowed(headers: &Headers, kind: ErrorResponse) -> Result<(), Verdict> {
+    if headers.payload_kind != PayloadKind::Ports
         || headers.tcp_flags & tcp_flag::RST != 0
-        || headers.fragment == FragmentKind::Later
+        || headers.fragment_kind == FragmentKind::Later
         || !is_unicast(&headers.tuple.src)
         || headers.l4_offset() - headers.l3_offset() > MAX_QUOTED_IP_HEADER_LEN
     {
         return Err(Verdict::RefusalSuppressed);
     }
-    if !counters::try_consume_rate_limit(kind, flow::current_tick()) {
+    if !counters::try_consume_rate_limit(kind, flow::flow_clock_now()) {
         return Err(Verdict::RefusalLimited);
     }
     Ok(())
@@ -82,7 +85,7 @@ fn check_response_allowed(headers: &Headers, kind: ErrorResponse) -> Result<(), 
 
 /// Returns the maximum number of bytes that an ICMP error may quote. The whole error must fit in
 /// 576 bytes for IPv4 (RFC 1812 section 4.3.2.3) or 1280 bytes for IPv6 (RFC 4443 section 2.4).
-const fn max_quote_len(family: Family) -> usize {
+const fn max_icmp_quote_len(family: Family) -> usize {
     let max_error_len = match family {
         Family::V4 => 576,
         Family::V6 => 1280,
@@ -151,7 +154,7 @@ fn write_icmp_error<F: Frame>(
     let family = response.family();
     let protocol = icmp_protocol_for(family);
     let (l3, added_len) = (headers.l3_offset(), ip_header_len(family) + ICMP_HEADER_LEN);
-    let quote_len = (headers.ip_len as usize).min(max_quote_len(family));
+    let quote_len = (headers.ip_len as usize).min(max_icmp_quote_len(family));
     // Prepend the new headers. The original packet stays in place and becomes the quote.
     frame.resize(added_len, l3 + added_len + quote_len)?;
     let mut total =

@@ -1,7 +1,7 @@
 //! Per-client service rules: allowed source ranges and session affinity.
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
-use lb_common::{Addr, Affinity, Backend, BackendId, ServiceClient, SlotTable};
+use lb_common::{Addr, Backend, BackendId, ServiceClient, SessionAffinityEntry, SlotTable};
 
 use crate::{
     conntrack::flow,
@@ -13,7 +13,10 @@ use crate::{
 pub fn is_source_allowed(addr: Addr, service: u32) -> bool {
     let key = Key::new(
         ServiceClient::FULL_PREFIX_LEN,
-        ServiceClient { service, addr },
+        ServiceClient {
+            service_index: service,
+            addr,
+        },
     );
     SOURCE_RANGES.get(&key).is_some()
 }
@@ -31,7 +34,13 @@ pub fn lookup_affinity(
         return None;
     }
     // SAFETY: the value is one word, so it cannot be torn.
-    let affinity = unsafe { AFFINITY.get(&ServiceClient { service, addr }) }.copied()?;
+    let affinity = unsafe {
+        AFFINITY.get(&ServiceClient {
+            service_index: service,
+            addr,
+        })
+    }
+    .copied()?;
     if affinity.is_expired(now) {
         return None;
     }
@@ -45,7 +54,14 @@ pub fn update_affinity(addr: Addr, service: u32, table: SlotTable, backend: Back
         return;
     }
     let ticks = AFFINITY_TICKS.get(service).copied().unwrap_or(0);
-    let affinity = Affinity::new(backend, now.wrapping_add(ticks));
+    let affinity = SessionAffinityEntry::new(backend, now.wrapping_add(ticks));
     // If the insert fails, the client's next flow is balanced without affinity.
-    let _ = AFFINITY.insert(&ServiceClient { service, addr }, &affinity, 0);
+    let _ = AFFINITY.insert(
+        &ServiceClient {
+            service_index: service,
+            addr,
+        },
+        &affinity,
+        0,
+    );
 }

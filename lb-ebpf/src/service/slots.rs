@@ -1,8 +1,9 @@
-//! Slot table lookups: maps a flow to a slot of its service, and the slot to a backend.
+//! Lookups in a service's slot table (its Maglev or round-robin table): maps a flow to a slot, and
+//! the slot to a backend.
 
 use lb_common::{
-    Addr, Backend, Frontend, FrontendValue, Mode, Port, Protocol, Slot, SlotTable, Tuple, hash,
-    service::previous_table_index,
+    Addr, Backend, ForwardingMode, Frontend, FrontendMapValue, Port, Protocol, Slot, SlotTable,
+    Tuple, hash, service::previous_maglev_table_index,
 };
 
 use crate::{
@@ -12,12 +13,13 @@ use crate::{
     support::{atomic, block},
 };
 
-/// A slot and its index within the service's slot table.
+/// An entry (slot) of a service's Maglev or round-robin table, together with its index in that
+/// table.
 #[derive(Clone, Copy)]
-pub struct IndexedSlot {
-    /// The slot's index within the service's slot table.
+pub struct BackendSlotWithIndex {
+    /// The slot's index within the service's Maglev or round-robin table.
     pub index: u32,
-    /// The slot's contents. It names no backend if the slot does not exist.
+    /// The table entry that names the backend. It names no backend if the table has no such entry.
     pub slot: Slot,
 }
 
@@ -30,17 +32,17 @@ pub fn lookup_slot_table(index: u32) -> SlotTable {
 /// Returns the slot that a client's tuple hashes to. For an empty or round-robin table, returns a
 /// slot without a backend.
 #[inline(always)]
-pub fn hashed_slot(tuple: &Tuple, table: SlotTable) -> IndexedSlot {
+pub fn maglev_slot_for_tuple(tuple: &Tuple, table: SlotTable) -> BackendSlotWithIndex {
     if !table.is_hash_based() || table.is_empty() {
-        return IndexedSlot {
+        return BackendSlotWithIndex {
             index: 0,
             slot: Slot::default(),
         };
     }
     let index = hash::reduce_to_range(flow_hash(tuple, table), table.len());
-    IndexedSlot {
+    BackendSlotWithIndex {
         index,
-        slot: read_slot(table, index).unwrap_or_default(),
+        slot: read_backend_slot(table, index).unwrap_or_default(),
     }
 }
 
@@ -74,11 +76,11 @@ pub fn next_round_robin_slot(table_index: u32, table: SlotTable) -> u32 {
 
 /// Returns the slot at `index` in a service's slot table, or `None` if the index is out of range.
 #[inline(always)]
-pub fn read_slot(table: SlotTable, index: u32) -> Option<Slot> {
+pub fn read_backend_slot(table: SlotTable, index: u32) -> Option<Slot> {
     if index >= table.len() {
         return None;
     }
-    block::read_element(&SLOTS, table.offset() + index)
+    block::read_element(&SLOTS, table.first_slot_index() + index)
 }
 
 /// Returns the backend on which a flow without an entry started, if that may differ from the slot's
@@ -88,7 +90,7 @@ pub fn read_slot(table: SlotTable, index: u32) -> Option<Slot> {
 /// A TCP connection stays on that backend as long as possible. A UDP datagram does not show whether
 /// it starts a flow, so it stays only while that backend still accepts new flows.
 #[inline(always)]
-pub fn find_previous_backend(
+pub fn find_backend_before_table_change(
     headers: &Headers,
     service: u32,
     slot: Slot,
@@ -97,33 +99,34 @@ pub fn find_previous_backend(
         return None;
     }
     let mut previous_slot = slot;
-    if slot.previous().is_none() {
-        previous_slot = hashed_slot(
+    if slot.previous_backend().is_none() {
+        previous_slot = maglev_slot_for_tuple(
             &headers.tuple,
-            lookup_slot_table(previous_table_index(service)),
+            lookup_slot_table(previous_maglev_table_index(service)),
         )
         .slot;
-    } else if !slot.is_draining() {
+    } else if !slot.is_draining_after_change() {
         return None;
     }
     if headers.is_tcp() {
-        flow::backend_for_established_flow(previous_slot.previous(), headers.tuple.protocol)
+        flow::backend_for_established_flow(previous_slot.previous_backend(), headers.tuple.protocol)
     } else {
-        flow::lookup_healthy_backend(previous_slot.previous())
+        flow::lookup_healthy_backend(previous_slot.previous_backend())
             .filter(|backend| backend.accepts_new_flows != 0)
     }
 }
 
-/// Returns the backend of a stateless flow, given the tuple of its client's packets. Returns `None`
-/// if such a flow would need a flow entry.
+/// Returns the backend that the Maglev hash gives an established flow without a flow entry, from
+/// the tuple of its client's packets. Returns `None` if flows to that backend cannot work without
+/// an entry.
 #[inline(always)]
 pub fn backend_of_stateless_flow(tuple: &Tuple) -> Option<&'static Backend> {
     let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
     // SAFETY: the value is one word, so it cannot be torn.
-    let entry: FrontendValue = *(unsafe { FRONTENDS.get(frontend) }?);
-    let slot = hashed_slot(tuple, lookup_slot_table(entry.service())).slot;
-    let backend = flow::backend_for_established_flow(slot.previous(), tuple.protocol)?;
+    let entry: FrontendMapValue = *(unsafe { FRONTENDS.get(frontend) }?);
+    let slot = maglev_slot_for_tuple(tuple, lookup_slot_table(entry.service_index())).slot;
+    let backend = flow::backend_for_established_flow(slot.previous_backend(), tuple.protocol)?;
     let is_tcp = tuple.protocol == Protocol::Tcp as u8;
     let stateless_rev_nat = is_tcp && flow::uses_stateless_rev_nat(backend, entry, tuple);
-    (backend.mode() == Mode::Dsr || stateless_rev_nat).then_some(backend)
+    (backend.mode() == ForwardingMode::Dsr || stateless_rev_nat).then_some(backend)
 }

@@ -18,8 +18,8 @@ const DROP: i32 = 0;
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
 
-/// cgroup egress entry point. Drops packets of translated sockets whose source address is outside
-/// the service's source ranges.
+/// cgroup egress entry point. Drops a packet of a socket that was redirected from a service to a
+/// backend, if the packet's source address is outside that service's allowed source ranges.
 #[cgroup_skb(egress)]
 fn naru_guard(ctx: SkBuffContext) -> i32 {
     match is_source_denied(&ctx) {
@@ -60,5 +60,5 @@ fn is_source_denied(ctx: &SkBuffContext) -> Option<bool> {
     let frontend = Frontend::new(peer.addr, peer.port, protocol);
     // SAFETY: the value is one word, so it cannot be torn.
     let entry = unsafe { FRONTENDS.get(frontend) }?;
-    Some(entry.has_source_ranges() && !affinity::is_source_allowed(src, entry.service()))
+    Some(entry.has_source_ranges() && !affinity::is_source_allowed(src, entry.service_index()))
 }

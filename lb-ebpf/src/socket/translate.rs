@@ -31,55 +31,56 @@ const ALLOW: i32 = 1;
 const DENY: i32 = 0;
 const ECONNREFUSED: i32 = 111;
 
-/// The address family of a socket call. An IPv6 socket reaches IPv4 through IPv4-mapped addresses,
-/// which is also how [`Addr`] stores them.
 /// A `connect`, `sendmsg`, `recvmsg` or `getpeername` call, as a cgroup hook sees it.
-struct SocketCall {
+///
+/// An IPv6 socket reaches IPv4 through IPv4-mapped addresses, which is also how [`Addr`] stores
+/// them.
+struct SockAddrSyscall {
     ctx: SockAddrContext,
     family: Family,
 }
 
 #[cgroup_sock_addr(connect4)]
 fn naru_connect4(ctx: SockAddrContext) -> i32 {
-    SocketCall::new(ctx, Family::V4).handle_connect()
+    SockAddrSyscall::new(ctx, Family::V4).handle_connect()
 }
 
 #[cgroup_sock_addr(connect6)]
 fn naru_connect6(ctx: SockAddrContext) -> i32 {
-    SocketCall::new(ctx, Family::V6).handle_connect()
+    SockAddrSyscall::new(ctx, Family::V6).handle_connect()
 }
 
 #[cgroup_sock_addr(sendmsg4)]
 fn naru_sendmsg4(ctx: SockAddrContext) -> i32 {
-    SocketCall::new(ctx, Family::V4).handle_sendmsg()
+    SockAddrSyscall::new(ctx, Family::V4).handle_sendmsg()
 }
 
 #[cgroup_sock_addr(sendmsg6)]
 fn naru_sendmsg6(ctx: SockAddrContext) -> i32 {
-    SocketCall::new(ctx, Family::V6).handle_sendmsg()
+    SockAddrSyscall::new(ctx, Family::V6).handle_sendmsg()
 }
 
 #[cgroup_sock_addr(recvmsg4)]
 fn naru_recvmsg4(ctx: SockAddrContext) -> i32 {
-    SocketCall::new(ctx, Family::V4).report_frontend_as_peer()
+    SockAddrSyscall::new(ctx, Family::V4).report_frontend_as_peer()
 }
 
 #[cgroup_sock_addr(recvmsg6)]
 fn naru_recvmsg6(ctx: SockAddrContext) -> i32 {
-    SocketCall::new(ctx, Family::V6).report_frontend_as_peer()
+    SockAddrSyscall::new(ctx, Family::V6).report_frontend_as_peer()
 }
 
 #[cgroup_sock_addr(getpeername4)]
 fn naru_getpeername4(ctx: SockAddrContext) -> i32 {
-    SocketCall::new(ctx, Family::V4).report_frontend_as_peer()
+    SockAddrSyscall::new(ctx, Family::V4).report_frontend_as_peer()
 }
 
 #[cgroup_sock_addr(getpeername6)]
 fn naru_getpeername6(ctx: SockAddrContext) -> i32 {
-    SocketCall::new(ctx, Family::V6).report_frontend_as_peer()
+    SockAddrSyscall::new(ctx, Family::V6).report_frontend_as_peer()
 }
 
-impl SocketCall {
+impl SockAddrSyscall {
     #[inline(always)]
     const fn new(ctx: SockAddrContext, family: Family) -> Self {
         Self { ctx, family }
@@ -170,7 +171,7 @@ impl SocketCall {
         let random = unsafe { bpf_get_prandom_u32() };
         // Build a pseudo-address from the cookie, with a prefix that no real source address has.
         let client = Addr::from_words([u32::MAX, u32::MAX, cookie as u32, (cookie >> 32) as u32]);
-        let now = flow::current_tick();
+        let now = flow::flow_clock_now();
         let mut affinity_backend = affinity::lookup_affinity(client, service, table, now);
         let mut index = if affinity_backend.is_some() {
             0
@@ -181,7 +182,8 @@ impl SocketCall {
         };
         for _ in 0..MAX_BACKEND_ATTEMPTS {
             let candidate = affinity_backend.take().or_else(|| {
-                let backend = flow::lookup_backend(slots::read_slot(table, index)?.current());
+                let backend =
+                    flow::lookup_backend(slots::read_backend_slot(table, index)?.current_backend());
                 index += 1;
                 if index >= table.len() {
                     index = 0;
@@ -190,7 +192,7 @@ impl SocketCall {
             });
             if let Some(backend) = candidate {
                 affinity::update_affinity(client, service, table, backend.id, now);
-                counters::add_flow(service, backend.id);
+                counters::count_new_flow(service, backend.id);
                 return Some(backend);
             }
         }
@@ -234,7 +236,7 @@ impl SocketCall {
             Some(backend) => self.redirect_to_backend(backend, addr, port),
             None if self.ip_protocol() == Protocol::Udp as u8 => {
                 let peer = SocketTranslation::new(addr, port, BackendId::NONE);
-                self.set_destination(socket::no_backend_destination(addr.family()), &peer)
+                self.set_destination(socket::closed_loopback_addr_and_port(addr.family()), &peer)
             }
             None => self.fail_with_econnrefused(),
         }

@@ -1,7 +1,8 @@
 //! Packet, byte and flow counters. Most are per-CPU and need no atomic operations.
 
 use lb_common::{
-    ArpNdpCounters, BackendId, Claim, Hook, Stats, Verdict, config::REFUSALS_PER_SECOND,
+    ArpNdpCounters, ArpNdpResponderKey, BackendId, Hook, TrafficCounters, Verdict,
+    config::REFUSALS_PER_SECOND,
 };
 
 use crate::{
@@ -12,9 +13,9 @@ use crate::{
 
 /// Counts a packet under its hook and verdict. A dry run writes the verdict to the trace instead.
 #[inline(always)]
-pub fn add_verdict(hook: Hook, verdict: Verdict, bytes: u64) {
+pub fn count_verdict(hook: Hook, verdict: Verdict, bytes: u64) {
     if is_dry_run() {
-        trace::record_verdict(verdict);
+        trace::trace_verdict(verdict);
         return;
     }
     if let Some(count) = VERDICTS.get_ptr_mut(verdict.counter_index(hook)) {
@@ -28,49 +29,49 @@ pub fn add_verdict(hook: Hook, verdict: Verdict, bytes: u64) {
 
 /// Adds a packet from a client to the service and backend counters.
 #[inline(always)]
-pub fn add_request_packet(service: u32, backend: BackendId, bytes: u64) {
-    update_stats(service, backend, |stats| {
-        stats.packets_in += 1;
-        stats.bytes_in += bytes;
+pub fn count_packet_from_client(service: u32, backend: BackendId, bytes: u64) {
+    update_service_and_backend_stats(service, backend, |stats| {
+        stats.packets_from_clients += 1;
+        stats.bytes_from_clients += bytes;
     });
 }
 
 /// Adds a packet to a client to the service and backend counters.
 #[inline(always)]
-pub fn add_reply_packet(service: u32, backend: BackendId, bytes: u64) {
-    update_stats(service, backend, |stats| {
-        stats.packets_out += 1;
-        stats.bytes_out += bytes;
+pub fn count_packet_to_client(service: u32, backend: BackendId, bytes: u64) {
+    update_service_and_backend_stats(service, backend, |stats| {
+        stats.packets_to_clients += 1;
+        stats.bytes_to_clients += bytes;
     });
 }
 
 /// Adds a new flow to the service and backend counters.
 #[inline(always)]
-pub fn add_flow(service: u32, backend: BackendId) {
-    update_stats(service, backend, |stats| stats.flows += 1);
+pub fn count_new_flow(service: u32, backend: BackendId) {
+    update_service_and_backend_stats(service, backend, |stats| stats.flows_started += 1);
 }
 
 /// Counts a new stateless flow if the packet is a TCP SYN. Without a flow entry, the start of any
 /// other flow cannot be recognised.
 #[inline(always)]
-pub fn add_flow_if_syn(headers: &Headers, service: u32, backend: BackendId) {
+pub fn count_new_flow_if_syn(headers: &Headers, service: u32, backend: BackendId) {
     if headers.is_initial_syn() {
-        add_flow(service, backend);
+        count_new_flow(service, backend);
     }
 }
 
-/// Counts an ARP or NDP request for a claimed address in its `CLAIMS` entry.
+/// Counts an ARP or NDP request for a VIP that this node announces.
 #[inline(always)]
-pub fn add_arp_ndp_request(counters: *mut ArpNdpCounters) {
+pub fn count_arp_ndp_request(counters: *mut ArpNdpCounters) {
     if !is_dry_run() {
         // SAFETY: the pointer is to a map value.
         fetch_add(unsafe { &raw mut (*counters).requests }, 1);
     }
 }
 
-/// Counts an ARP or NDP response for a claimed address in its `CLAIMS` entry.
+/// Counts an ARP or NDP response for the announced VIP and interface in `claim`.
 #[inline(always)]
-pub fn add_arp_ndp_response(claim: &Claim) {
+pub fn count_arp_ndp_response(claim: &ArpNdpResponderKey) {
     if is_dry_run() {
         return;
     }
@@ -82,7 +83,11 @@ pub fn add_arp_ndp_response(claim: &Claim) {
 }
 
 #[inline(always)]
-fn update_stats(service: u32, backend: BackendId, update: impl Fn(&mut Stats)) {
+fn update_service_and_backend_stats(
+    service: u32,
+    backend: BackendId,
+    update: impl Fn(&mut TrafficCounters),
+) {
     if is_dry_run() {
         return;
     }

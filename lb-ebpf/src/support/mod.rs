@@ -1,4 +1,5 @@
-//! Building blocks of the stages: scratch memory, plans, counters, tracing and atomic operations.
+//! Building blocks of the packet pipeline: per-CPU scratch memory, the result type of its stages,
+//! counters, tracing and atomic operations.
 
 pub mod atomic;
 pub mod block;

@@ -6,15 +6,16 @@ use lb_common::{AddressRoles, Verdict};
 #[derive(Clone, Copy)]
 pub struct PacketPlan {
     /// The next step to run for the packet.
-    pub step: Step,
-    /// The verdict to count once the step has succeeded.
+    pub next_step: SlowPathStep,
+    /// The verdict (outcome counter) under which the packet is counted once `next_step` has
+    /// succeeded.
     pub verdict: Verdict,
 }
 
 /// A processing step of the slow path. The lookup steps come first, followed by the final actions.
 #[repr(u8)]
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum SlowPathStep {
     /// Look up the flow of a client's packet to find its backend.
     LookupFlow,
     /// Handle a packet addressed directly to a local backend's pod IP, leaving it unchanged if
@@ -24,7 +25,8 @@ pub enum Step {
     LookupQuotedFlow,
     /// Forward the packet to the VIP's previous owner, if that node is reachable.
     ForwardToPreviousOwner,
-    /// Select a slot or preferred backend for a flow that is new or has no flow entry.
+    /// Choose the backend for a flow without a flow entry, from the service's Maglev or round-robin
+    /// table or by session affinity.
     SelectSlot,
     /// Resolve the selected backend, and create the flow if the backend is local and needs no SNAT.
     NewLocalFlow,
@@ -42,7 +44,7 @@ pub enum Step {
     FragmentAndEncapsulate,
     /// Respond with a TCP reset or ICMP port unreachable, because no backend can serve the packet.
     Refuse,
-    /// Respond to a neighbour solicitation for a claimed address.
+    /// Respond to a neighbour solicitation for a VIP that this node announces.
     SendNeighbourAdvertisement,
     /// Respond to a ping with an echo reply.
     SendEchoReply,
@@ -50,7 +52,7 @@ pub enum Step {
     SendPacketTooBig,
 }
 
-impl Step {
+impl SlowPathStep {
     /// The variant with the highest discriminant, for validating a step that was passed as a
     /// number.
     pub const LAST: Self = Self::SendPacketTooBig;
@@ -62,17 +64,19 @@ impl Step {
         matches!(self, Self::RewriteAndForward | Self::ForwardDsr)
     }
 
-    /// Returns a plan that continues with this step. Its verdict is only a placeholder.
+    /// Wraps this step in a [`PacketPlan`] for use when more steps will follow. The plan's verdict
+    /// (the outcome to count) is only a placeholder.
     #[inline(always)]
-    pub const fn without_verdict(self) -> PacketPlan {
-        self.with_verdict(Verdict::NotOurs)
+    pub const fn into_intermediate_plan(self) -> PacketPlan {
+        self.into_plan_with_verdict(Verdict::NotOurs)
     }
 
-    /// Returns a plan that runs this step and then counts the packet under `verdict`.
+    /// Wraps this step in a [`PacketPlan`] that counts the packet under `verdict` once the step has
+    /// succeeded.
     #[inline(always)]
-    pub const fn with_verdict(self, verdict: Verdict) -> PacketPlan {
+    pub const fn into_plan_with_verdict(self, verdict: Verdict) -> PacketPlan {
         PacketPlan {
-            step: self,
+            next_step: self,
             verdict,
         }
     }
@@ -82,7 +86,7 @@ impl Step {
 /// `drop_verdict` for a VIP that is not also a host address, and otherwise a verdict that passes it
 /// to the stack.
 #[inline(always)]
-pub fn no_service_verdict(usage: AddressRoles, drop_verdict: Verdict) -> Verdict {
+pub fn verdict_when_no_service_matches(usage: AddressRoles, drop_verdict: Verdict) -> Verdict {
     if !usage.contains(AddressRoles::VIP) {
         Verdict::NotOurs
     } else if usage.contains(AddressRoles::HOST) {

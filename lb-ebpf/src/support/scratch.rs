@@ -3,8 +3,8 @@
 
 use aya_ebpf::{bindings::bpf_fib_lookup, btf_maps::PerCpuArray, macros::btf_map};
 use lb_common::{
-    Addr, AddressRoles, BackendId, Claim, Flow, FrontendValue, Hook, NodePortState, Port, Tuple,
-    Verdict, hash,
+    Addr, AddressRoles, ArpNdpResponderKey, BackendId, Flow, FrontendMapValue, Hook, NodePortState,
+    Port, Tuple, Verdict, hash,
 };
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
 #[repr(C)]
 pub struct Scratch {
     /// The result of ingress classification, which all later stages read.
-    pub classification: Classification,
+    pub classification: IngressClassification,
     /// The packet's 5-tuple after NAT.
     pub translated: Tuple,
     /// The address to look up in the FIB: the packet's translated destination, or the peer node
@@ -35,55 +35,60 @@ pub struct Scratch {
     /// The flow entry to insert, prepared by the stage that chose the backend.
     pub new_flow: NewFlow,
     /// The service and backend counters to update once the packet's route is known.
-    pub pending_stats: PendingStats,
+    pub pending_stats: PacketStatsAttribution,
     /// The 5-tuple of the flow's replies, kept here for use as a map key.
     pub reply_tuple: Tuple,
     /// The 5-tuple that the packet quoted in an ICMP error is rewritten to.
-    pub translated_quote: Tuple,
+    pub translated_icmp_quote: Tuple,
     /// The state of the search for a free SNAT port.
-    pub port_search: PortSearch,
-    /// The number of times that the packet has been forwarded to a previous VIP owner, for encoding
-    /// in the GUE source port.
-    pub previous_owner_hops: u32,
+    pub port_search: SnatPortSearch,
+    /// The number of times that the packet has been passed on to an earlier owner of its VIP. The
+    /// GUE source port carries this count to the next node.
+    pub times_forwarded_to_previous_owner: u32,
     /// 1 if TC egress has applied reverse NAT to the packet.
     pub rev_nat_applied: u32,
-    /// 1 if TC egress has parsed a packet that may belong to a host flow.
-    pub may_be_host_flow: u32,
-    /// The `CLAIMS` key (target address and interface) of an ARP request or neighbour solicitation.
-    pub requested_claim: Claim,
+    /// 1 if the packet parsed at TC egress may belong to one of the host's own connections, which
+    /// must then be tracked.
+    pub may_be_hosts_own_connection: u32,
+    /// The target address of an ARP request or neighbour solicitation, and the interface on which
+    /// it arrived. Used as the key into `CLAIMS`.
+    pub arp_ndp_target: ArpNdpResponderKey,
     /// The destination and source MAC addresses for a redirected frame or an ARP or NDP response.
     /// They are kept here to save stack space.
-    pub macs: [[u8; 6]; 2],
+    pub dst_and_src_macs: [[u8; 6]; 2],
     /// The parameters and result of `bpf_fib_lookup`.
     pub fib: bpf_fib_lookup,
 }
 
 /// The facts that ingress classification has gathered about a packet to one of Naru's addresses.
 #[derive(Clone, Copy)]
-pub struct Classification {
+pub struct IngressClassification {
     /// The service index and flags of the matching frontend, if the packet is from a client to a
     /// service.
-    pub frontend: FrontendValue,
+    pub frontend: FrontendMapValue,
     /// The roles of the packet's destination address, such as VIP or SNAT source.
-    pub dst_roles: AddressRoles,
-    /// Whether the frontend is a node port, and whether that node port is draining.
+    pub dst_address_roles: AddressRoles,
+    /// Whether the packet's destination is a Kubernetes NodePort, and whether that NodePort is
+    /// draining.
     pub node_port: NodePortState,
     /// The flow clock's tick (about 1.07 s each) when the packet arrived.
-    pub now: u32,
+    pub arrival_time_ticks: u32,
     /// The generation of the next-hop cache when the packet arrived.
-    pub next_hop_generation: u32,
+    pub next_hop_cache_generation: u32,
     /// 1 if a peer forwarded the packet to this node by DSR.
-    pub from_peer: u32,
+    pub is_dsr_from_peer_node: u32,
 }
 
-/// The slot or preferred backend that has been selected for a new flow.
+/// The choice of backend for a new flow: an entry (slot) of the service's Maglev or round-robin
+/// table, or a backend that overrides it.
 pub struct BackendSelection {
-    /// The preferred backend, for example from session affinity. `NONE` means that the slot's
-    /// backend is used.
-    pub preferred_backend: BackendId,
-    /// Index of the selected slot table in `SERVICES`.
-    pub table_index: u32,
-    /// Index of the selected slot within its slot table.
+    /// The backend that the flow must stick to, for example by session affinity. If it is `NONE`,
+    /// the backend comes from the selected Maglev or round-robin slot.
+    pub sticky_backend_override: BackendId,
+    /// Index in `SERVICES` of the Maglev or round-robin table from which the new flow's backend is
+    /// chosen.
+    pub slot_table_index: u32,
+    /// Index of the chosen entry (slot) within the service's Maglev or round-robin table.
     pub slot_index: u32,
     /// 1 if the flow needs an entry in the flow table.
     pub needs_flow_entry: u32,
@@ -93,34 +98,34 @@ pub struct BackendSelection {
 pub struct NewFlow {
     pub flow: Flow,
     /// The directions in which the flow is tracked: a [`TrackedDirections`] as its discriminant.
-    pub directions: u32,
+    pub tracked_directions: u32,
     /// Index of the service that the flow belongs to.
     pub service_index: u32,
     /// Index in `FLOWS` of an older flow that has the same reply tuple and must be evicted, or
     /// `u32::MAX` if there is none.
-    pub conflicting_flow_index: u32,
+    pub flow_index_to_evict: u32,
     /// Index in `REPLIES` of the reply entry of the older flow that must be evicted.
-    pub conflicting_reply_index: u32,
+    pub reply_index_to_evict: u32,
 }
 
 /// The state of a search for a free source port within an SNAT port range.
-pub struct PortSearch {
+pub struct SnatPortSearch {
     pub first_port: u32,
     /// Number of ports in the range, or 0 if the flow needs no port allocation.
     pub port_count: u32,
     /// The port that is tried first. It need not be in the range.
-    pub preferred_port: u32,
+    pub port_to_try_first: u32,
     /// The current position of the search, as an offset from the first port of the range.
-    pub current_offset: u32,
+    pub offset_in_port_range: u32,
     /// The distance between two consecutive ports that the search tries.
     pub stride: u32,
-    /// 1 if the backend is on this node, so the port must not collide with a direct connection to
-    /// its pod IP either.
+    /// 1 if the flow's backend is on this node. The allocated source port must then also avoid the
+    /// ports of connections made directly to that backend's pod IP.
     pub backend_is_local: u32,
 }
 
 /// The service and backend counters to which the current packet will be added.
-pub struct PendingStats {
+pub struct PacketStatsAttribution {
     /// Whether the packet counts as a request, as a reply or not at all: a [`StatsDirection`] as
     /// its discriminant.
     pub direction: u32,
@@ -131,7 +136,7 @@ pub struct PendingStats {
 /// The directions of a flow that get hash table entries.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum TrackedDirections {
-    /// The flow gets no entry.
+    /// The flow is not inserted into any connection tracking table.
     Untracked = 0,
     /// The flow gets an entry in `FLOWS` only, for the client's packets.
     RequestsOnly = 1,
@@ -169,12 +174,12 @@ impl Scratch {
     /// Returns `self` through a compiler barrier, so that the compiler reloads the fields and
     /// assumes no more about them than the verifier does.
     #[inline(always)]
-    pub fn with_barrier(&mut self) -> &mut Self {
+    pub fn with_compiler_barrier(&mut self) -> &mut Self {
         view::compiler_barrier(self)
     }
 }
 
-impl PortSearch {
+impl SnatPortSearch {
     /// Starts a search of the `count` ports beginning at `first`, in an order derived from the hash
     /// of `tuple`.
     #[inline(always)]
@@ -182,8 +187,8 @@ impl PortSearch {
         let hash = hash::tuple_hash(tuple, SEED.load());
         self.first_port = first.into();
         self.port_count = count.into();
-        self.current_offset = hash::reduce_to_range(hash, self.port_count);
-        self.preferred_port = self.first_port + self.current_offset;
+        self.offset_in_port_range = hash::reduce_to_range(hash, self.port_count);
+        self.port_to_try_first = self.first_port + self.offset_in_port_range;
         // The stride is up to half the range, so that the searches of two flows diverge after a
         // collision.
         self.stride = hash::reduce_to_range(hash << 32, self.port_count >> 1) | 1;
@@ -192,27 +197,32 @@ impl PortSearch {
     /// Advances the search, and returns the port to try.
     #[inline(always)]
     pub fn next_port(&mut self) -> Port {
-        self.current_offset += self.stride;
-        if self.current_offset >= self.port_count {
-            self.current_offset -= self.port_count;
+        self.offset_in_port_range += self.stride;
+        if self.offset_in_port_range >= self.port_count {
+            self.offset_in_port_range -= self.port_count;
         }
-        Port::new((self.first_port + self.current_offset) as u16)
+        Port::new((self.first_port + self.offset_in_port_range) as u16)
     }
 }
 
 impl NewFlow {
     /// Sets the directions in which the flow will be tracked, and the service that it belongs to.
     #[inline(always)]
-    pub fn request_tracking(&mut self, directions: TrackedDirections, service: u32) {
-        self.directions = directions as u32;
+    pub fn mark_for_flow_table_insertion(&mut self, directions: TrackedDirections, service: u32) {
+        self.tracked_directions = directions as u32;
         self.service_index = service;
     }
 }
 
-impl PendingStats {
+impl PacketStatsAttribution {
     /// Selects the direction, service and backend under which the packet will be counted.
     #[inline(always)]
-    pub fn set_target(&mut self, direction: StatsDirection, service: u32, backend: BackendId) {
+    pub fn set_service_and_backend(
+        &mut self,
+        direction: StatsDirection,
+        service: u32,
+        backend: BackendId,
+    ) {
         *self = Self {
             direction: direction as u32,
             service_index: service,
@@ -224,9 +234,13 @@ impl PendingStats {
     #[inline(always)]
     pub fn add_to_counters(&self, headers: &Headers) {
         if self.direction == StatsDirection::Request as u32 {
-            counters::add_request_packet(self.service_index, self.backend, headers.frame_len());
+            counters::count_packet_from_client(
+                self.service_index,
+                self.backend,
+                headers.frame_len(),
+            );
         } else if self.direction == StatsDirection::Reply as u32 {
-            counters::add_reply_packet(self.service_index, self.backend, headers.frame_len());
+            counters::count_packet_to_client(self.service_index, self.backend, headers.frame_len());
         }
     }
 }

@@ -14,11 +14,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 /// Identifies the backends to drain: by IP address and port, by IP address, or by pod name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DrainTarget {
-    /// The backend with this IP address and port.
+    /// Drains the backend with this IP address and port.
     IpAndPort(SocketAddr),
-    /// All backends with this IP address, on any port.
+    /// Drains all backends with this IP address, on any port.
     Ip(IpAddr),
-    /// The pod with this name, in the given namespace or, if none is given, in any namespace.
+    /// Drains the pod with this name, in the given namespace or, if none is given, in any
+    /// namespace.
     Pod {
         namespace: Option<String>,
         name: String,
@@ -71,7 +72,7 @@ impl DrainTarget {
     /// Checks that the target matches a backend, and adds the namespace to a bare pod name, so that
     /// a later pod with the same name in another namespace is not drained. Fails if the name is
     /// ambiguous.
-    pub(super) fn resolve_backend(
+    pub(super) fn validate_and_add_namespace(
         self,
         desired_with_network_facts: &DesiredState,
     ) -> Result<Self, DrainError> {
@@ -105,8 +106,8 @@ impl DrainTarget {
         }
     }
 
-    /// Returns the entries of `drained` that an undo of this target removes: the target itself or,
-    /// for a bare pod name, all pods with that name.
+    /// Returns the entries to remove from `drained` in order to undrain this target: the target
+    /// itself or, for a pod name without a namespace, all pods with that name.
     pub(super) fn entries_to_undrain(
         &self,
         drained: &BTreeSet<Self>,
@@ -136,7 +137,7 @@ impl DrainTarget {
 }
 
 /// Sets the weight of every drained endpoint to 0.
-pub(super) fn zero_drained_weights(
+pub(super) fn set_drained_endpoint_weights_to_zero(
     effective_desired: &mut DesiredState,
     drained: &BTreeSet<DrainTarget>,
 ) {
@@ -299,7 +300,10 @@ mod tests {
         ]);
         let remaining_after_drain = |text: &str| {
             let mut desired = initial.clone();
-            zero_drained_weights(&mut desired, &BTreeSet::from([parse_target(text)]));
+            set_drained_endpoint_weights_to_zero(
+                &mut desired,
+                &BTreeSet::from([parse_target(text)]),
+            );
             endpoints_with_nonzero_weight(&desired)
         };
         let [a, b, c] = [
@@ -315,14 +319,14 @@ mod tests {
     }
 
     #[test]
-    fn unknown_ambiguous_and_not_drained_targets_give_descriptive_errors() {
+    fn draining_an_unknown_or_ambiguous_backend_or_undraining_an_active_one_gives_a_clear_error() {
         let initial = desired_with_endpoints(&[
             ("default/web:80", "web-0", "10.0.0.1:80"),
             ("test/web:80", "web-0", "10.0.0.2:80"),
             ("test/web:80", "web-1", "10.0.0.3:80"),
         ]);
         let resolve = |text: &str| {
-            let resolved = parse_target(text).resolve_backend(&initial);
+            let resolved = parse_target(text).validate_and_add_namespace(&initial);
             resolved.map_or_else(|error| error.to_string(), |target| target.to_string())
         };
         assert_eq!(resolve("web-1"), "test/web-1");
@@ -348,14 +352,14 @@ mod tests {
     }
 
     #[test]
-    fn draining_the_last_backend_of_a_service_reports_that_service() {
+    fn drain_summary_names_the_services_that_are_left_without_a_backend() {
         let mut desired = desired_with_endpoints(&[
             ("a/web:80", "web-0", "10.0.0.1:80"),
             ("a/api:80", "web-0", "10.0.0.1:80"),
             ("a/api:80", "web-1", "10.0.0.2:80"),
         ]);
         let target = parse_target("a/web-0");
-        zero_drained_weights(&mut desired, &BTreeSet::from([target.clone()]));
+        set_drained_endpoint_weights_to_zero(&mut desired, &BTreeSet::from([target.clone()]));
         let (matched, empty) = summarize_drain(&desired, &target);
         assert_eq!(matched, ["10.0.0.1:80".parse().expect("address")]);
         assert_eq!(empty, ["a/web:80"]);

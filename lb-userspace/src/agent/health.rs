@@ -21,8 +21,8 @@ impl BackendHealth {
         }
     }
 
-    /// Starts the health checks that the source configures and stops all others. An endpoint starts
-    /// with its saved health state, if it has one.
+    /// Starts the backend health checks that the configuration defines and stops all others. An
+    /// endpoint starts with its saved health state, if it has one.
     pub(super) fn sync_checks(
         &mut self,
         desired_with_network_facts: &DesiredState,
@@ -49,10 +49,10 @@ impl BackendHealth {
         let (mut changed, mut needs_save) = (false, false);
         for observation in observations {
             // Skip results of a check that has since been removed.
-            let Some(check) = self.checker.current_check_for(&observation) else {
+            let Some(check) = self.checker.check_config_if_task_is_current(&observation) else {
                 continue;
             };
-            let key = observation.key;
+            let key = observation.endpoint_key;
             let was_healthy = self.tracker.get(&key).is_some_and(|health| health.healthy);
             needs_save |=
                 self.tracker
@@ -72,8 +72,8 @@ impl BackendHealth {
         (changed, needs_save)
     }
 
-    /// Saves the confirmed health states to the state file if they changed. A failure is only
-    /// logged, because the next agent can check the endpoints again.
+    /// Saves to the state file whether each checked endpoint is healthy, if that has changed. A
+    /// failure is only logged, because a restarted agent can check the endpoints again.
     pub(super) fn save_health_states(&self, persisted: &mut PersistedState, state_dir: &Path) {
         let health = self.tracker.checked_endpoints();
         let health: Vec<_> = health

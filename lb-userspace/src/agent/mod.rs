@@ -27,10 +27,10 @@ use anyhow::Context;
 use ipnet::IpNet;
 use lb_node::{
     announce::Announcer,
-    datapath::{self, AttachMode, Datapath, DrainedSlots, SweepResult, Sweeper},
+    datapath::{self, AttachMode, Datapath, DrainedSlots, FlowGarbageCollector, FlowGcResult},
     net::{NetlinkClient, SnatConfig},
 };
-use lb_source::{LoadResult, Source, SourceUpdate};
+use lb_source::{ConfigSource, LoadResult, SourceUpdate};
 use sd_notify::NotifyState;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -54,7 +54,8 @@ use crate::{
 
 /// Interval between sweeps that remove expired entries from the flow table.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
-/// Interval of the agent's periodic work, which includes retrying failed steps.
+/// Interval of the agent's periodic work: renewing leases, running checks that are due, and
+/// retrying a failed reconcile.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Period over which netlink change events are batched into one reconcile. A router's table may
 /// churn endlessly, and that must not delay configuration changes.
@@ -65,17 +66,17 @@ const NETWORK_CHANGE_BATCH_DELAY: Duration = Duration::from_millis(200);
 pub struct Options {
     /// The source of service definitions: manifests, a configuration file, flags or a Kubernetes
     /// cluster.
-    pub source: Source,
+    pub config_source: ConfigSource,
     /// The interfaces that carry VIP traffic, as given by `--interface`. If empty, the agent
     /// discovers them.
     pub interfaces: Vec<InterfaceSelector>,
     /// The XDP attach mode to use on the interfaces.
     pub attach_mode: AttachMode,
     /// The cgroup whose processes get socket-level load balancing. `None` disables that feature.
-    pub cgroup: Option<PathBuf>,
+    pub socket_lb_cgroup: Option<PathBuf>,
     /// Handle to the task that detects whether kube-proxy runs on this node. `None` if the source
     /// is not a Kubernetes cluster.
-    pub kube_proxy: Option<crate::kube_proxy::ServiceProxyHandle>,
+    pub kube_proxy_detector: Option<crate::kube_proxy::ServiceProxyHandle>,
     /// This node's name, compared with the endpoints' `nodeName`.
     pub node_name: String,
     /// Directory for state that must survive a reboot.
@@ -95,10 +96,10 @@ pub struct Options {
     /// Disables preemption: a VIP stays on its current node while that node can serve it, and a
     /// returning node takes no VIP for this long unless no other node can. With `None`, the elected
     /// node takes its VIPs back immediately.
-    pub hold_down: Option<Duration>,
+    pub preemption_hold_down: Option<Duration>,
     /// Whether nodes labelled `exclude-from-external-load-balancers` announce VIPs despite the
     /// label.
-    pub ignore_exclude_label: bool,
+    pub ignore_exclude_from_lb_label: bool,
     /// Listen address of the Prometheus metrics endpoint. `None` disables it.
     pub metrics_address: Option<SocketAddr>,
     /// Listen address of the kube-proxy-compatible `/healthz` and `/livez` endpoints, as given by
@@ -125,24 +126,24 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
     let mut hangup = signal(SignalKind::hangup()).context("SIGHUP")?;
-    datapath::preflight(&options.datapath.pin_dir)?;
+    datapath::check_bpf_prerequisites(&options.datapath.pin_dir)?;
     let network = NetlinkClient::open()?;
     let run_dir = RunDirLock::lock(&options.run_dir)?;
     let reload = Arc::new(Notify::new());
-    let source = options.source.clone();
+    let source = options.config_source.clone();
     let mut source = source.watch_and_reload(Arc::clone(&reload));
     // The first response of a Kubernetes API server may take long, so signals are handled while
     // waiting.
     let first_outcome = tokio::select! {
-        first_outcome = source.recv() => first_outcome.context("the source ended")?.value,
+        first_outcome = source.recv() => first_outcome.context("the source ended")?.state,
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
     let prepared = preflight::run_preflight_checks(&options, &network, &first_outcome).await?;
     let pin_dir = options.datapath.pin_dir.clone();
-    let is_first_attach = !datapath::is_attached(&pin_dir);
+    let is_first_attach = !datapath::has_pinned_links(&pin_dir);
     let mut datapath = Datapath::open(object, options.datapath.clone())?;
-    forward_packet_log(&mut datapath)?;
+    forward_bpf_log_records(&mut datapath)?;
     let mut network_events = network.subscribe()?;
     let announcer = Announcer::start(network.clone())?;
     let (persisted, load_error) = PersistedState::load(&options.state_dir);
@@ -153,8 +154,8 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
         );
     }
     let (checker, mut observations) = HealthChecker::new();
-    let arp_deadline = datapath.open_arp_deadline()?;
-    if let Some(offload_requests) = datapath.take_offload_approver()? {
+    let arp_deadline = datapath.open_arp_responder_deadline()?;
+    if let Some(offload_requests) = datapath.take_stack_bypass_approver()? {
         tokio::spawn(offload_requests.serve());
     }
     let mut state = AgentState::new(
@@ -171,17 +172,17 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
         if is_first_attach {
             // Do not leave programs attached to only some interfaces with no agent running.
             drop(state);
-            if let Err(error) = datapath::detach(&pin_dir) {
+            if let Err(error) = datapath::detach_and_unpin_all(&pin_dir) {
                 tracing::error!("{error}; run `naru detach`");
             }
         }
         return Err(error);
     }
     let (request_tx, mut request_rx) = mpsc::channel(MAX_CLIENTS);
-    run_dir.serve(request_tx.clone())?;
+    run_dir.serve_control_socket(request_tx.clone())?;
     if let Some(listener) = prepared.metrics_listener {
-        let reports_pools = !matches!(state.options.source, Source::Cluster(_));
-        let reconcile_durations = state.source_state.reconcile_durations.clone();
+        let reports_pools = !matches!(state.options.config_source, ConfigSource::Cluster(_));
+        let reconcile_durations = state.config_source.reconcile_durations.clone();
         let status_page = StatusPage::new(request_tx.clone());
         let metrics_page = move || {
             AgentMetrics::collect(
@@ -197,7 +198,7 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
     }
     let (flowless_slots_tx, mut flowless_slots_rx) = mpsc::channel(1);
     tokio::spawn(run_flow_sweeper(
-        state.datapath.create_sweeper()?,
+        state.datapath.create_flow_garbage_collector()?,
         flowless_slots_tx,
     ));
     // Join gossip last: other nodes rely on a member as soon as it has joined.
@@ -209,7 +210,7 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
     let mut network_changed_at = None;
     loop {
         tokio::select! {
-            update = recv_latest_update(&mut source) => match update {
+            update = recv_latest_config_update(&mut source) => match update {
                 Some(update) => {
                     state.on_source_update(update).await;
                     if std::mem::take(&mut reloading) {
@@ -221,13 +222,13 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
             changes = network_events.next() => {
                 let changes = changes.context("watching for network changes")?;
                 state.datapath.invalidate_next_hops();
-                if changes.affects_snapshot() {
+                if changes.affects_links_addresses_or_routes() {
                     state.netlink_cache.invalidate();
                     network_changed_at.get_or_insert_with(Instant::now);
                 }
             }
             () = wait_for_membership_change(&mut state.gossip.membership) => state.on_membership_change().await,
-            event = state.conflict_detector.next_event() => state.on_conflict_event(event).await,
+            event = state.address_conflict_detector.next_event() => state.on_conflict_event(event).await,
             outcome = state.dhcp_leases.next_exchange_result() => state.on_dhcp_result(outcome).await,
             outcomes = state.path_prober.wait_for_round_results() => state.on_path_probe_results(outcomes),
             () = wait_for_network_change_batch(network_changed_at), if network_changed_at.is_some() => {
@@ -255,11 +256,11 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
                 state.on_tick().await;
             }
             // A Kubernetes source is watched continuously and needs no reload.
-            _ = hangup.recv(), if !matches!(state.options.source, Source::Cluster(_)) => {
+            _ = hangup.recv(), if !matches!(state.options.config_source, ConfigSource::Cluster(_)) => {
                 tracing::info!("SIGHUP: reading the source again");
                 notify_systemd(NotifyState::Reloading);
                 reloading = true;
-                state.source_state.clear_diagnostics();
+                state.config_source.clear_diagnostics();
                 reload.notify_one();
             }
             _ = terminate.recv() => break,
@@ -267,8 +268,8 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
         }
     }
     notify_systemd(NotifyState::Stopping);
-    state.fail_over_and_leave().await;
-    state.set_arp_deadline_at_exit();
+    state.hand_over_vips_and_leave_cluster().await;
+    state.set_arp_responder_deadline_at_exit();
     if let Some(hook) = state.notify_hook.take() {
         hook.shut_down().await;
     }
@@ -300,9 +301,12 @@ async fn wait_for_network_change_batch(first_change_at: Option<Instant>) {
     }
 }
 
-/// Periodically removes expired flow entries, and reports to the main loop which backend table
-/// slots have no flow entries left. Runs until the agent exits.
-async fn run_flow_sweeper(mut sweeper: Sweeper, flowless_slots_tx: mpsc::Sender<DrainedSlots>) {
+/// Periodically removes expired flow entries, and tells the main loop which entries of the backend
+/// table are no longer used by any flow. Runs until the agent exits.
+async fn run_flow_sweeper(
+    mut sweeper: FlowGarbageCollector,
+    flowless_slots_tx: mpsc::Sender<DrainedSlots>,
+) {
     loop {
         sleep(SWEEP_INTERVAL).await;
         let swept = tokio::task::spawn_blocking(move || (sweeper.sweep(), sweeper)).await;
@@ -312,15 +316,17 @@ async fn run_flow_sweeper(mut sweeper: Sweeper, flowless_slots_tx: mpsc::Sender<
         sweeper = returned_sweeper;
         match outcome {
             Ok(swept) => {
-                let SweepResult {
+                let FlowGcResult {
                     expired_flows,
-                    redundant_flows,
-                    orphaned_replies,
+                    unneeded_flow_entries_removed,
+                    orphaned_reply_entries_removed,
                     drained_slots,
                 } = swept;
-                if expired_flows + redundant_flows + orphaned_replies > 0 {
+                if expired_flows + unneeded_flow_entries_removed + orphaned_reply_entries_removed
+                    > 0
+                {
                     tracing::debug!(
-                        "swept {expired_flows} flows, {redundant_flows} redundant flow entries and {orphaned_replies} reply \
+                        "swept {expired_flows} flows, {unneeded_flow_entries_removed} redundant flow entries and {orphaned_reply_entries_removed} reply \
                          entries"
                     );
                 }
@@ -334,20 +340,20 @@ async fn run_flow_sweeper(mut sweeper: Sweeper, flowless_slots_tx: mpsc::Sender<
     }
 }
 
-/// Waits for an update from the source. If several are queued, returns the content of the newest
-/// with the timestamp of the oldest.
-async fn recv_latest_update(
+/// Waits for an update from the configuration source. If several are queued, returns the content of
+/// the newest with the timestamp of the oldest.
+async fn recv_latest_config_update(
     source: &mut mpsc::Receiver<SourceUpdate<LoadResult>>,
 ) -> Option<SourceUpdate<LoadResult>> {
     let mut update = source.recv().await?;
     while let Ok(newer) = source.try_recv() {
-        update.value = newer.value;
+        update.state = newer.state;
     }
     Some(update)
 }
 
 /// Forwards the BPF program's log records to the agent's log, if packet logging is enabled.
-fn forward_packet_log(datapath: &mut Datapath) -> anyhow::Result<()> {
+fn forward_bpf_log_records(datapath: &mut Datapath) -> anyhow::Result<()> {
     let Some(logger) = datapath.packet_log()? else {
         return Ok(());
     };

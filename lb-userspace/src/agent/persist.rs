@@ -18,8 +18,8 @@ use serde_json::{Map, Value};
 
 use super::drain::DrainTarget;
 use crate::{
-    ipam::{DhcpLease, Ledger},
-    membership::Features,
+    ipam::{AllocationLedger, DhcpLease},
+    membership::ForwardingFeatures,
 };
 
 /// The default state directory, whose contents survive a reboot.
@@ -45,14 +45,14 @@ pub(super) struct PersistedState {
     pub(super) known_peers: BTreeMap<String, SocketAddr>,
     /// The names of the known peers that accept GUE-encapsulated packets.
     #[serde(rename = "tunnels")]
-    pub(super) gue_peers: BTreeSet<String>,
-    /// The features that each peer advertised. Release dfde454 ignores this field and reads only
-    /// the JSON key `tunnels`.
+    pub(super) gue_capable_peers: BTreeSet<String>,
+    /// The optional features that each peer node supports, by node name. Agents that predate this
+    /// field ignore it and read only the list of GUE-capable peers (JSON key `tunnels`).
     #[serde(rename = "features")]
-    pub(super) peer_features: BTreeMap<String, Features>,
+    pub(super) peer_features: BTreeMap<String, ForwardingFeatures>,
     /// The addresses allocated from pools, saved so that a restart changes no Service's address.
     #[serde(rename = "addresses")]
-    pub(super) address_allocations: Ledger,
+    pub(super) address_allocations: AllocationLedger,
     /// The DHCP leases by client name, saved so that they stay usable while the DHCP server is
     /// unreachable.
     #[serde(rename = "leases")]
@@ -107,7 +107,7 @@ impl PersistedState {
             drained_backends: parse_field_or_default(&fields, "drained"),
             endpoint_health: parse_field_or_default(&fields, "health"),
             known_peers: parse_field_or_default(&fields, "met"),
-            gue_peers: parse_field_or_default(&fields, "tunnels"),
+            gue_capable_peers: parse_field_or_default(&fields, "tunnels"),
             peer_features: parse_field_or_default(&fields, "features"),
             address_allocations: parse_field_or_default(&fields, "addresses"),
             dhcp_leases: parse_field_or_default(&fields, "leases"),
@@ -145,7 +145,7 @@ mod tests {
     use lb_source::manifest;
 
     use super::*;
-    use crate::ipam::{self, Allocator};
+    use crate::ipam::{self, AddressAllocator};
 
     #[test]
     fn state_file_round_trips_and_a_damaged_file_is_reported_and_preserved() {
@@ -172,8 +172,12 @@ mod tests {
                 "nuc02".to_owned(),
                 "192.168.56.102:7947".parse().expect("address"),
             )]),
-            gue_peers: ["nuc02".to_owned()].into(),
-            peer_features: [("nuc02".to_owned(), Features::supported())].into(),
+            gue_capable_peers: ["nuc02".to_owned()].into(),
+            peer_features: [(
+                "nuc02".to_owned(),
+                ForwardingFeatures::supported_by_this_release(),
+            )]
+            .into(),
             address_allocations: serde_json::from_str(
                 r#"{"clock": 2, "entries": {"default/web": {"generation": 1, "stamp": 2,
                     "addresses": ["10.0.0.9"], "pool": "first", "released": false}}}"#,
@@ -207,7 +211,7 @@ mod tests {
 
     /// The fixture was written by the first release (4b4955e), on one node of a three-node cluster.
     #[test]
-    fn state_file_of_the_first_release_loads_and_keeps_all_address_assignments() {
+    fn state_file_in_the_oldest_format_loads_with_all_service_address_assignments() {
         let persisted: PersistedState =
             serde_json::from_str(include_str!("persist/format-1.json")).unwrap();
         assert_eq!(persisted.known_peers.len(), 2);
@@ -223,10 +227,10 @@ mod tests {
         // ignored.
         let services = ["aaa", "alpha", "beta", "gamma"].map(service).concat();
         let loaded = manifest::parse("world.yaml", &format!("{pool}{services}")).unwrap();
-        let assignment = ipam::assign(
+        let assignment = ipam::assign_pool_addresses(
             &loaded.desired,
             &persisted.address_allocations,
-            Allocator::Standalone,
+            AddressAllocator::Standalone,
         );
         let address_of = |name: &str| {
             let addresses = assignment

@@ -27,8 +27,8 @@ pub(super) struct StartupResources {
     pub(super) gossip_options: Option<membership::Options>,
 }
 
-/// Validates the options against this host and checks the first result of the source. Also opens
-/// the listeners and loads the gossip key.
+/// Validates the options against this host and checks the result of the first configuration load.
+/// Also opens the HTTP listeners and loads the gossip key.
 ///
 /// # Errors
 ///
@@ -46,16 +46,16 @@ pub(super) async fn run_preflight_checks(
             link.name
         );
     }
-    if !datapath::is_attached(&options.datapath.pin_dir) {
+    if !datapath::has_pinned_links(&options.datapath.pin_dir) {
         if let Err(rejected) = first_outcome {
-            return Err(invalid_source_error(rejected));
+            return Err(invalid_configuration_error(rejected));
         }
         if let Some(link) = uplinks.iter().find(|link| link.has_xdp_program) {
             let interface = link.name.clone();
             return Err(DatapathError::XdpAlreadyAttached { interface }.into());
         }
     }
-    if let Some(path) = &options.cgroup {
+    if let Some(path) = &options.socket_lb_cgroup {
         let filesystem_type = statfs(path).map(|stats| stats.filesystem_type());
         let cause = match filesystem_type {
             Ok(CGROUP2_SUPER_MAGIC) => None,
@@ -86,9 +86,9 @@ pub(super) async fn run_preflight_checks(
     })
 }
 
-/// Builds the error with which the agent exits if the source is invalid and no previous
-/// configuration is in the maps.
-pub(super) fn invalid_source_error(rejected: &RejectedSource) -> anyhow::Error {
+/// Builds the error with which the agent exits if its configuration is invalid and the BPF maps
+/// hold none from an earlier run.
+pub(super) fn invalid_configuration_error(rejected: &RejectedSource) -> anyhow::Error {
     anyhow::anyhow!("{rejected}").context("refused")
 }
 
@@ -108,24 +108,24 @@ fn build_gossip_options(
         nodes.get(&options.node_name)?.addresses.first().copied()
     };
     let ip = gossip
-        .address
+        .local_address
         .or_else(internal_ip)
         .or_else(|| default_gossip_address(snapshot, uplinks))
         .context("cannot tell which address to gossip from; give --gossip-address")?;
     let gossip = membership::Options {
-        node: options.node_name.clone(),
-        address: SocketAddr::new(ip, gossip.port),
+        node_name: options.node_name.clone(),
+        gossip_address: SocketAddr::new(ip, gossip.port),
         key,
-        hold_down: options.hold_down.unwrap_or_default(),
+        rejoin_hold_down: options.preemption_hold_down.unwrap_or_default(),
         state_dir: options.state_dir.clone(),
     };
     gossip.validate()?;
     Ok(Some(gossip))
 }
 
-/// Returns the uplinks: first the default routes' interfaces, unless discovery is disabled, then
-/// the interfaces matched by `--interface`, sorted by name. Pod overlays are omitted if there are
-/// several `--interface` values.
+/// Returns the client-facing interfaces: first those of the default routes, unless discovery is
+/// disabled, then those matched by `--interface`, sorted by name. CNI overlay devices are omitted
+/// if there are several `--interface` values.
 async fn find_uplinks<'a>(
     options: &'a Options,
     snapshot: &'a NetworkSnapshot,
@@ -133,7 +133,7 @@ async fn find_uplinks<'a>(
 ) -> anyhow::Result<Vec<&'a Link>> {
     let mut links = Vec::new();
     if interfaces::is_discovery_enabled(&options.interfaces) {
-        let defaults = network.default_interfaces().await?;
+        let defaults = network.default_route_interfaces().await?;
         links.extend(
             defaults
                 .iter()

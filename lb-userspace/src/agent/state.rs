@@ -8,17 +8,17 @@ use lb_common::AddressRoles;
 use lb_model::InterfacePrefixes;
 use lb_node::{
     announce::Announcer,
-    datapath::{ArpDeadline, Datapath},
+    datapath::{ArpResponderDeadline, Datapath},
     net::NetlinkClient,
 };
-use lb_source::Source;
+use lb_source::ConfigSource;
 
 use super::{
     Options,
     address::{assign::AddressAssigner, dhcp::DhcpLeases},
     apply::AppliedState,
     health::BackendHealth,
-    host::{links::Links, netlink_cache::NetlinkCache, pods::PodVeths},
+    host::{links::HostInterfaces, netlink_cache::NetlinkCache, pods::PodVeths},
     monitor::{
         health_node_port::HealthCheckNodePorts, health_ports::HealthPortBinder,
         healthz::HealthzServer, notify::NotifyHook, warnings::Warnings,
@@ -26,16 +26,19 @@ use super::{
     peer::{members::GossipState, reachability::ForwardingPeers},
     persist::PersistedState,
     selftest::path_probe::PathProber,
-    source::SourceState,
-    vip::{bgp::BgpAdvertiser, conflicts::ConflictDetector, election_state::ElectionState},
+    source::ConfigSourceState,
+    vip::{
+        bgp::BgpAdvertiser, conflicts::AddressConflictDetector, election_state::VipElectionState,
+    },
 };
 use crate::{health::HealthChecker, k8s::status::StatusWriter};
 
 /// All state of the agent, in the order of the reconcile pipeline.
 pub(super) struct AgentState {
     pub(super) options: Options,
-    /// The latest valid configuration from the source, and the source's status.
-    pub(super) source_state: SourceState,
+    /// The latest valid configuration from files, flags or Kubernetes, and any errors in loading
+    /// it.
+    pub(super) config_source: ConfigSourceState,
     /// The assignment of pool addresses to LoadBalancer Services.
     pub(super) address_assigner: AddressAssigner,
     /// The Service addresses leased from DHCP servers.
@@ -51,32 +54,34 @@ pub(super) struct AgentState {
     /// The host-side veths of the local pods.
     pub(super) pod_veths: PodVeths,
     /// The host's network interfaces and their BPF attachments.
-    pub(super) links: Links,
+    pub(super) links: HostInterfaces,
     /// The links, addresses and routes cached from netlink.
     pub(super) netlink_cache: NetlinkCache,
     /// The configuration currently applied to the BPF maps.
     pub(super) applied: AppliedState,
     /// Detects other hosts on the LAN that use a VIP.
-    pub(super) conflict_detector: ConflictDetector,
+    pub(super) address_conflict_detector: AddressConflictDetector,
     /// The results of the VIP elections, including the VIPs that this node announces.
-    pub(super) election: ElectionState,
+    pub(super) vip_election: VipElectionState,
     /// The BGP sessions, and the VIPs advertised over them.
     pub(super) bgp: BgpAdvertiser,
     /// Probes that check whether client traffic to each VIP reaches a backend and returns.
     pub(super) path_prober: PathProber,
     /// Reconcile failures and host misconfigurations, shown in `naru status`.
     pub(super) warnings: Warnings,
-    /// The state that is saved to disk for the next agent.
+    /// The state that is saved to disk and reloaded after a restart.
     pub(super) persisted: PersistedState,
-    pub(super) network: NetlinkClient,
+    pub(super) netlink: NetlinkClient,
     pub(super) datapath: Datapath,
-    /// The deadline until which the BPF program answers ARP and NDP for the claimed VIPs.
-    pub(super) arp_deadline: ArpDeadline,
-    pub(super) announcer: Announcer,
+    /// The deadline until which the BPF program answers ARP and NDP for this node's VIPs. It
+    /// expires if the agent stops renewing it.
+    pub(super) arp_responder_deadline: ArpResponderDeadline,
+    pub(super) gratuitous_arp_announcer: Announcer,
     pub(super) health_check_node_ports: HealthCheckNodePorts,
     /// Serves `/healthz` and `/livez` in place of kube-proxy.
     pub(super) healthz_server: HealthzServer,
-    /// Writes this node's announcement status to the Kubernetes API. `None` for other sources.
+    /// Writes to the Kubernetes API which Services this node announces. `None` if the configuration
+    /// comes from files or flags.
     pub(super) kubernetes_status_writer: Option<StatusWriter>,
     /// Runs the `--notify` program on VIP and service events, if one is configured.
     pub(super) notify_hook: Option<NotifyHook>,
@@ -92,31 +97,32 @@ pub(super) fn announceable_vips(datapath: &Datapath) -> BTreeSet<IpAddr> {
 }
 
 impl AgentState {
-    /// Creates the initial state from the pinned maps and the state file, before the source is
-    /// applied.
+    /// Creates the initial state from the pinned BPF maps and the state file, before any
+    /// configuration is applied.
     pub(super) fn new(
         options: Options,
         mut datapath: Datapath,
-        arp_deadline: ArpDeadline,
+        arp_deadline: ArpResponderDeadline,
         network: NetlinkClient,
         announcer: Announcer,
         persisted: PersistedState,
         checker: HealthChecker,
     ) -> Self {
-        let kubernetes_status_writer = match &options.source {
-            Source::Cluster(cluster) => Some(StatusWriter::start(
+        let kubernetes_status_writer = match &options.config_source {
+            ConfigSource::Cluster(cluster) => Some(StatusWriter::start(
                 cluster.clone(),
                 options.node_name.clone(),
             )),
             _ => None,
         };
         let notify_hook = options.notify_program.clone().map(|program| {
-            let inherited_vips = datapath.claims().into_keys().collect();
+            let inherited_vips = datapath.arp_ndp_addresses().into_keys().collect();
             NotifyHook::start(program, options.node_name.clone(), inherited_vips)
         });
-        let port_binder = HealthPortBinder::new(options.kube_proxy.as_ref(), &mut datapath);
+        let port_binder =
+            HealthPortBinder::new(options.kube_proxy_detector.as_ref(), &mut datapath);
         Self {
-            source_state: SourceState::new(&options.source),
+            config_source: ConfigSourceState::new(&options.config_source),
             address_assigner: AddressAssigner::default(),
             dhcp_leases: DhcpLeases::new(persisted.dhcp_leases.clone()),
             local_ipv6_prefixes: InterfacePrefixes::new(),
@@ -124,21 +130,21 @@ impl AgentState {
             gossip: GossipState::new(&options, &persisted),
             forwarding_peers: ForwardingPeers::default(),
             pod_veths: PodVeths::default(),
-            links: Links::default(),
+            links: HostInterfaces::default(),
             netlink_cache: NetlinkCache::default(),
             applied: AppliedState::from_pinned_maps(&datapath),
-            conflict_detector: ConflictDetector::new(&datapath.claims()),
-            election: ElectionState::default(),
+            address_conflict_detector: AddressConflictDetector::new(&datapath.arp_ndp_addresses()),
+            vip_election: VipElectionState::default(),
             bgp: BgpAdvertiser::new(announceable_vips(&datapath)),
             path_prober: PathProber::default(),
             warnings: Warnings::default(),
             persisted,
-            network,
+            netlink: network,
             datapath,
-            arp_deadline,
-            announcer,
+            arp_responder_deadline: arp_deadline,
+            gratuitous_arp_announcer: announcer,
             health_check_node_ports: HealthCheckNodePorts::new(port_binder.clone()),
-            healthz_server: HealthzServer::new(port_binder, options.kube_proxy.clone()),
+            healthz_server: HealthzServer::new(port_binder, options.kube_proxy_detector.clone()),
             kubernetes_status_writer,
             notify_hook,
             options,

@@ -57,14 +57,14 @@ pub(super) struct SessionParams {
     pub(super) four_octet_asn: bool,
     /// The next hops for IPv4 and IPv6 routes, in that order. `None` means that no routes of that
     /// family are advertised.
-    pub(super) next_hops: [Option<IpAddr>; 2],
+    pub(super) next_hop_by_family: [Option<IpAddr>; 2],
 }
 
 impl SessionParams {
     /// Returns the next hop to advertise for a prefix, or `None` if its address family is not
     /// advertised.
     pub(super) fn next_hop(&self, net: &IpNet) -> Option<IpAddr> {
-        self.next_hops[usize::from(net.addr().is_ipv6())]
+        self.next_hop_by_family[usize::from(net.addr().is_ipv6())]
     }
 }
 
@@ -103,7 +103,7 @@ pub(super) fn encode_message(message: &BgpMessage) -> anyhow::Result<Vec<u8>> {
 
 /// Builds this node's OPEN message, with its capabilities, for a session with `peer`.
 pub(super) fn build_open(peer: &BgpPeerConfig, router_id: Ipv4Addr, ipv6: bool) -> BgpMessage {
-    let families = match (peer.session_family_only, ipv6) {
+    let families = match (peer.advertise_only_session_family, ipv6) {
         (true, false) => vec![AddressType::Ipv4Unicast],
         (true, true) => vec![AddressType::Ipv6Unicast],
         (false, _) => vec![AddressType::Ipv4Unicast, AddressType::Ipv6Unicast],
@@ -144,10 +144,10 @@ pub(super) fn build_open(peer: &BgpPeerConfig, router_id: Ipv4Addr, ipv6: bool) 
 /// delete stale routes from an earlier session.
 pub(super) fn build_end_of_rib(params: &SessionParams) -> anyhow::Result<Vec<BgpMessage>> {
     let mut messages = Vec::new();
-    if params.next_hops[0].is_some() {
+    if params.next_hop_by_family[0].is_some() {
         messages.push(update_message([], [], []));
     }
-    if params.next_hops[1].is_some() {
+    if params.next_hop_by_family[1].is_some() {
         let nlri = Box::new([]);
         let empty_unreach = PathAttributeValue::MpUnreach(MpUnreach::Ipv6Unicast { nlri });
         messages.push(update_message([], [path_attribute(empty_unreach)?], []));
@@ -182,7 +182,7 @@ pub(super) fn build_updates(
     for (attributes, nets) in changed_routes {
         let common = common_path_attributes(attributes, params)?;
         let (v4, v6) = split_by_family(nets.into_iter());
-        if let Some(next_hop) = params.next_hops[0] {
+        if let Some(next_hop) = params.next_hop_by_family[0] {
             for nets in v4.chunks(MAX_PREFIXES_PER_UPDATE) {
                 let (mut path_attributes, nlri) = (common.clone(), nlri_v4(nets)?);
                 if let IpAddr::V4(next_hop) = next_hop {
@@ -200,7 +200,7 @@ pub(super) fn build_updates(
                 }
             }
         }
-        if let Some(IpAddr::V6(next_hop_global)) = params.next_hops[1] {
+        if let Some(IpAddr::V6(next_hop_global)) = params.next_hop_by_family[1] {
             for nets in v6.chunks(MAX_PREFIXES_PER_UPDATE) {
                 let mut path_attributes = common.clone();
                 let reach = MpReach::Ipv6Unicast {

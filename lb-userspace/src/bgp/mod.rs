@@ -33,7 +33,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The routes to advertise to one BGP peer, and the local addresses that the session needs to
 /// advertise them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RouteExport {
+pub struct RoutesToAdvertise {
     /// The prefixes to advertise, each with its path attributes.
     pub routes: BTreeMap<IpNet, RouteAttributes>,
     /// This node's BGP identifier, used unless the peer's configuration sets one.
@@ -49,7 +49,8 @@ pub struct SessionStatus {
     /// The name of the BGP peer.
     pub name: String,
     /// The peer's address and port, or the interface name for an unnumbered peer.
-    pub address: String,
+    #[serde(rename = "address")]
+    pub peer_address: String,
     /// The VRF through which the peer is reached. `None` means the default VRF.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vrf: Option<String>,
@@ -63,10 +64,12 @@ pub struct SessionStatus {
     pub advertised_routes: usize,
     /// The reason why the last session ended or could not be established.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub error: Option<String>,
+    #[serde(rename = "error")]
+    pub last_error: Option<String>,
     /// Counters of the BGP messages sent and received.
     #[serde(default)]
-    pub messages: MessageCounts,
+    #[serde(rename = "messages")]
+    pub message_counts: MessageCounts,
     /// The status of the BFD session. `None` if BFD is not configured for the peer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bfd: Option<BfdStatus>,
@@ -82,7 +85,7 @@ pub struct Speaker {
 #[derive(Debug)]
 struct SessionTask {
     peer: BgpPeerConfig,
-    export: watch::Sender<RouteExport>,
+    routes_sender: watch::Sender<RoutesToAdvertise>,
     state: Arc<Mutex<SessionState>>,
     task: JoinHandle<()>,
 }
@@ -93,15 +96,15 @@ struct SessionState {
     established: bool,
     changed_at: Instant,
     advertised_routes: usize,
-    error: Option<String>,
-    messages: MessageCounts,
-    bfd: bfd::SharedStatus,
+    last_error: Option<String>,
+    message_counts: MessageCounts,
+    bfd_status: bfd::SharedBfdStatus,
 }
 
 impl Speaker {
     /// Starts, restarts and stops sessions to match the `desired` peers, and passes each session
     /// the routes to advertise.
-    pub fn sync_sessions(&mut self, desired: BTreeMap<String, (BgpPeerConfig, RouteExport)>) {
+    pub fn sync_sessions(&mut self, desired: BTreeMap<String, (BgpPeerConfig, RoutesToAdvertise)>) {
         let is_unchanged = |name: &String, session: &mut SessionTask| {
             desired
                 .get(name)
@@ -117,7 +120,7 @@ impl Speaker {
         }
         for (name, (peer, export)) in desired {
             if let Some(session) = self.sessions.get(&name) {
-                session.export.send_if_modified(|current| {
+                session.routes_sender.send_if_modified(|current| {
                     let changed = *current != export;
                     if changed {
                         *current = export;
@@ -136,7 +139,9 @@ impl Speaker {
         for session in obsolete.into_values() {
             // Withdraw the routes explicitly, because a peer with graceful restart would otherwise
             // keep them.
-            session.export.send_modify(|export| export.routes.clear());
+            session
+                .routes_sender
+                .send_modify(|export| export.routes.clear());
         }
     }
 
@@ -153,15 +158,15 @@ impl Speaker {
             let state = lock_state(&session.state);
             SessionStatus {
                 name: name.clone(),
-                address: session.peer.display_address(),
+                peer_address: session.peer.display_address(),
                 vrf: session.peer.vrf.clone(),
                 established: state.established,
                 state_age_secs: state.changed_at.elapsed().as_secs(),
                 advertised_routes: state.advertised_routes,
-                error: state.error.clone(),
-                messages: state.messages,
+                last_error: state.last_error.clone(),
+                message_counts: state.message_counts,
                 bfd: session.peer.bfd.map(|_| {
-                    let bfd_status = state.bfd.lock();
+                    let bfd_status = state.bfd_status.lock();
                     *bfd_status.unwrap_or_else(PoisonError::into_inner)
                 }),
             }
@@ -184,7 +189,7 @@ impl Speaker {
 impl SessionTask {
     fn spawn(
         peer: BgpPeerConfig,
-        export: RouteExport,
+        export: RoutesToAdvertise,
         previous_task: Option<JoinHandle<()>>,
         bfd_monitor: &BfdMonitor,
     ) -> Self {
@@ -193,9 +198,9 @@ impl SessionTask {
             established: false,
             changed_at: Instant::now(),
             advertised_routes: 0,
-            error: None,
-            messages: MessageCounts::default(),
-            bfd: bfd::SharedStatus::default(),
+            last_error: None,
+            message_counts: MessageCounts::default(),
+            bfd_status: bfd::SharedBfdStatus::default(),
         }));
         let (task_peer, task_state, bfd_monitor) =
             (peer.clone(), Arc::clone(&state), bfd_monitor.clone());
@@ -207,7 +212,7 @@ impl SessionTask {
         });
         Self {
             peer,
-            export: sender,
+            routes_sender: sender,
             state,
             task,
         }

@@ -63,14 +63,14 @@ async fn solicit_router(socket: &UdpSocket) -> io::Result<Ipv6Addr> {
             .send_to(&ROUTER_SOLICITATION, (ALL_ROUTERS, 0))
             .await?;
         let deadline = Instant::now() + SOLICITATION_INTERVAL;
-        if let Ok(result) = timeout_at(deadline, receive_advertisement(socket)).await {
+        if let Ok(result) = timeout_at(deadline, receive_router_advertisement(socket)).await {
             return result;
         }
     }
 }
 
 /// Waits for the next router advertisement, and returns its link-local source address.
-async fn receive_advertisement(socket: &UdpSocket) -> io::Result<Ipv6Addr> {
+async fn receive_router_advertisement(socket: &UdpSocket) -> io::Result<Ipv6Addr> {
     // Read only the ICMPv6 type. The rest of the message is discarded.
     let mut icmp_type = [0];
     loop {

@@ -25,8 +25,8 @@ use tokio::{
 };
 
 use super::{
-    RouteExport, SessionState,
-    bfd::{BfdMonitor, BfdPeer, HopMode, SessionHandle},
+    RoutesToAdvertise, SessionState,
+    bfd::{BfdHopMode, BfdMonitor, BfdPeer, SessionHandle},
     lock_state,
     message::{self, SessionParams},
     neighbour,
@@ -41,11 +41,11 @@ const NEVER: Duration = Duration::from_secs(1 << 30);
 type MessageStream<'a> =
     std::pin::Pin<&'a mut (dyn Stream<Item = anyhow::Result<Option<BgpMessage>>> + Send)>;
 
-/// Keeps a session with the peer running, reconnecting after failures, until the `export` channel
-/// is closed.
+/// Keeps a BGP session with the peer running, reconnecting after failures, until `export`, the
+/// channel that delivers the routes to advertise, is closed.
 pub(super) async fn run_with_reconnect(
     peer: &BgpPeerConfig,
-    mut export: watch::Receiver<RouteExport>,
+    mut export: watch::Receiver<RoutesToAdvertise>,
     state: &Mutex<SessionState>,
     bfd_monitor: &BfdMonitor,
 ) {
@@ -55,13 +55,13 @@ pub(super) async fn run_with_reconnect(
         let text = format!("{error:#}");
         {
             let mut state = lock_state(state);
-            if state.established || state.error.as_ref() != Some(&text) {
+            if state.established || state.last_error.as_ref() != Some(&text) {
                 tracing::warn!("BGP with {}: {text}", peer.display_address());
             }
             if state.established {
                 state.changed_at = Instant::now();
             }
-            (state.established, state.advertised_routes, state.error) = (false, 0, Some(text));
+            (state.established, state.advertised_routes, state.last_error) = (false, 0, Some(text));
         }
         tokio::select! {
             () = sleep(peer.connect_retry) => {}
@@ -71,7 +71,7 @@ pub(super) async fn run_with_reconnect(
 }
 
 /// Waits until the speaker closes the route channel, which requests a shutdown.
-async fn wait_for_shutdown(export: &mut watch::Receiver<RouteExport>) {
+async fn wait_for_shutdown(export: &mut watch::Receiver<RoutesToAdvertise>) {
     while export.changed().await.is_ok() {}
 }
 
@@ -79,7 +79,7 @@ async fn wait_for_shutdown(export: &mut watch::Receiver<RouteExport>) {
 /// if the session fails.
 async fn run_session(
     peer: &BgpPeerConfig,
-    export: &mut watch::Receiver<RouteExport>,
+    export: &mut watch::Receiver<RoutesToAdvertise>,
     state: &Mutex<SessionState>,
     bfd_monitor: &BfdMonitor,
 ) -> anyhow::Result<()> {
@@ -114,7 +114,7 @@ async fn run_session(
     let mut messages: MessageStream<'_> = messages;
     let handshake = timeout(
         IO_TIMEOUT,
-        exchange_open(peer, router_id, local_ip, &mut messages, &mut writer),
+        exchange_open_messages(peer, router_id, local_ip, &mut messages, &mut writer),
     );
     let open = tokio::select! {
         open = handshake => open.context("the router does not open the session")??,
@@ -144,13 +144,13 @@ async fn run_session(
     let mut previous_params: Option<SessionParams> = None;
     {
         let mut state = lock_state(state);
-        (state.established, state.changed_at, state.error) = (true, Instant::now(), None);
+        (state.established, state.changed_at, state.last_error) = (true, Instant::now(), None);
     }
     tracing::info!("BGP with {} is established", peer.display_address());
     loop {
         let (desired, params) = {
             let export = export.borrow_and_update();
-            let params = negotiate_params(peer, &open, local_ip, &export);
+            let params = negotiate_session_params(peer, &open, local_ip, &export);
             let has_next_hop = |net: &IpNet| params.next_hop(net).is_some();
             let desired = export.routes.iter().filter(|(net, _)| has_next_hop(net));
             let desired = desired.map(|(net, attributes)| (*net, attributes.clone()));
@@ -212,7 +212,7 @@ async fn read_and_count_message<R: AsyncRead + Unpin>(
     let message = message::read_message(&mut reader).await;
     if let Ok(message) = &message {
         lock_state(state)
-            .messages
+            .message_counts
             .received
             .count_message(message.as_ref());
     }
@@ -231,7 +231,7 @@ impl MessageWriter<'_> {
         let sent = timeout(IO_TIMEOUT, self.stream.write_all(&bytes));
         sent.await.context("sending to the router timed out")??;
         lock_state(self.state)
-            .messages
+            .message_counts
             .sent
             .count_message(Some(message));
         Ok(())
@@ -247,15 +247,15 @@ fn start_bfd_session(
     state: &Mutex<SessionState>,
 ) -> anyhow::Result<Option<SessionHandle>> {
     let hop_mode = match peer.multihop {
-        true => HopMode::Multihop,
-        false => HopMode::SingleHop,
+        true => BfdHopMode::Multihop,
+        false => BfdHopMode::SingleHop,
     };
     let bfd_peer = BfdPeer {
         device: peer.bind_device().cloned(),
         ip: address,
     };
     let bfd_session = peer.bfd.map(|profile| {
-        let status = Arc::clone(&lock_state(state).bfd);
+        let status = Arc::clone(&lock_state(state).bfd_status);
         let bfd_session = bfd_monitor.start_session(bfd_peer, local_ip, hop_mode, profile, &status);
         bfd_session.context("BFD")
     });
@@ -311,7 +311,7 @@ async fn connect(peer: &BgpPeerConfig, address: SocketAddr) -> anyhow::Result<Tc
 
 /// Exchanges OPEN and KEEPALIVE messages and checks the peer's AS number. Returns the peer's OPEN
 /// message.
-async fn exchange_open(
+async fn exchange_open_messages(
     peer: &BgpPeerConfig,
     router_id: Ipv4Addr,
     local_ip: IpAddr,
@@ -359,11 +359,11 @@ async fn exchange_open(
     }
 }
 
-fn negotiate_params(
+fn negotiate_session_params(
     peer: &BgpPeerConfig,
     open: &BgpOpenMessage,
     local_ip: IpAddr,
-    export: &RouteExport,
+    export: &RoutesToAdvertise,
 ) -> SessionParams {
     use netgauze_bgp_pkt::capabilities::BgpCapability as Capability;
     use netgauze_iana::address_family::AddressType;
@@ -397,7 +397,7 @@ fn negotiate_params(
         };
         match is_session_family {
             true => Some(local_ip),
-            false if peer.session_family_only => None,
+            false if peer.advertise_only_session_family => None,
             // An unnumbered link may have no IPv4 address, so use the IPv6 address as the next hop
             // (RFC 8950).
             false if peer.interface.is_some() => supports_extended_next_hop.then_some(local_ip),
@@ -410,7 +410,7 @@ fn negotiate_params(
         four_octet_asn: capabilities
             .iter()
             .any(|capability| matches!(capability, Capability::FourOctetAs(_))),
-        next_hops: [
+        next_hop_by_family: [
             // A peer without the multiprotocol capability supports only IPv4 unicast.
             next_hop(false)
                 .filter(|_| lacks_multiprotocol || supports_family(AddressType::Ipv4Unicast)),

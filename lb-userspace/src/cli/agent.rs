@@ -14,15 +14,15 @@ use ipnet::IpNet;
 use lb_common::{Algorithm, config};
 use lb_node::{
     datapath::{
-        self, AttachMode, DEFAULT_DRAIN_WINDOW, DatapathError, LocalPath, RemovedBackendPolicy,
-        TcMode,
+        self, AttachMode, DEFAULT_DRAIN_WINDOW, DatapathError, RemovedBackendPolicy,
+        RequestedTcMechanism, StackBypassMode,
     },
     net::SnatConfig,
 };
 use lb_source::{
-    Source,
+    ConfigSource,
     cluster::KubeSource,
-    flags::{Backend, Flags, Vip},
+    flags::{Backend, ServiceFlags, Vip},
 };
 
 use super::{dirs::AgentDirs, in_cluster};
@@ -102,11 +102,11 @@ pub(super) struct Args {
     /// The TC attach mode: BPF links (tcx, kernel 6.6 and newer), filters (clsact), or the best
     /// available (auto)
     #[arg(long, value_name = "MODE", default_value = "auto")]
-    tc: TcMode,
+    tc: RequestedTcMechanism,
     /// The path of packets to and from pods on this node: bypassing the kernel's network stack for
     /// connections that the stack has accepted, or always through the stack
     #[arg(long, value_name = "WAY", default_value = "auto")]
-    local_path: LocalPath,
+    local_path: StackBypassMode,
     /// Also load-balance the connections of local processes and pods in this cgroup (version 2), at
     /// the socket level. Use /sys/fs/cgroup for all processes, also on a host with hybrid cgroups
     #[arg(long, value_name = "DIR")]
@@ -247,15 +247,15 @@ pub(super) fn run(args: Args, dirs: AgentDirs, bpf_object: &[u8]) -> anyhow::Res
 impl Args {
     fn into_options(self, dirs: AgentDirs) -> anyhow::Result<Options> {
         let source = match (self.manifests, self.config) {
-            (Some(dir), _) => Source::Manifests(dir),
-            (None, Some(file)) => Source::Config(file),
-            (None, None) if self.kubernetes => Source::Cluster(KubeSource {
+            (Some(dir), _) => ConfigSource::Manifests(dir),
+            (None, Some(file)) => ConfigSource::Config(file),
+            (None, None) if self.kubernetes => ConfigSource::Cluster(KubeSource {
                 kubeconfig: self.kubeconfig,
                 load_balancer_class: self.load_balancer_class,
-                beside_kube_proxy: None,
+                kube_proxy_coexistence: None,
                 state_dir: Some(dirs.state_dir().to_owned()),
             }),
-            (None, None) if !self.vip.is_empty() => Source::Flags(Flags {
+            (None, None) if !self.vip.is_empty() => ConfigSource::Flags(ServiceFlags {
                 vips: self.vip,
                 backends: self.backend,
                 algorithm: self.algorithm,
@@ -271,11 +271,11 @@ impl Args {
                 .to_lowercase(),
         };
         Ok(Options {
-            source,
+            config_source: source,
             interfaces: self.interface,
             attach_mode: self.attach,
-            cgroup: self.cgroup.as_deref().map(datapath::find_cgroup2),
-            kube_proxy: None,
+            socket_lb_cgroup: self.cgroup.as_deref().map(datapath::find_cgroup2),
+            kube_proxy_detector: None,
             node_name: node,
             state_dir: dirs.state_dir().to_owned(),
             run_dir: dirs.run_dir().to_owned(),
@@ -287,26 +287,26 @@ impl Args {
             notify_program: self.notify,
             gossip: self.gossip_key.map(|key| GossipOptions {
                 key_file: key,
-                address: self.gossip_address.map(|address| address.ip()),
+                local_address: self.gossip_address.map(|address| address.ip()),
                 port: self
                     .gossip_address
                     .map_or(membership::DEFAULT_PORT, |address| address.port()),
                 seed_addresses: self.join,
             }),
-            hold_down: self.no_preempt.then(|| Duration::from_secs(self.hold_down)),
-            ignore_exclude_label: self.ignore_exclude_lb,
+            preemption_hold_down: self.no_preempt.then(|| Duration::from_secs(self.hold_down)),
+            ignore_exclude_from_lb_label: self.ignore_exclude_lb,
             snat: SnatConfig {
                 dedicated_addresses: self.snat_address,
-                shared_ports: self.snat_ports,
+                ports_on_host_address: self.snat_ports,
             },
             datapath: datapath::Options {
                 pin_dir: dirs.pin_dir,
                 max_flows: self.max_flows,
-                seed: self.seed,
+                flow_hash_seed: self.seed,
                 removed_backend_policy: self.gone_flows,
-                drain_window: Duration::from_secs(self.drain_window),
-                tc: self.tc,
-                local_path: self.local_path,
+                connection_drain_period: Duration::from_secs(self.drain_window),
+                tc_attach_mode: self.tc,
+                stack_bypass_mode: self.local_path,
                 log_packets: self.log_packets,
             },
         })

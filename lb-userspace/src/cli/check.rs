@@ -1,33 +1,39 @@
-//! `naru check`: validates a configuration source and reports its problems and notes.
+//! `naru check`: validates a configuration source and reports its errors (problems) and non-fatal
+//! diagnostics (notes).
 
 use std::{collections::BTreeMap, fmt};
 
 use lb_model::{DesiredState, LoadBalancerName, NodeFacts};
 use lb_node::compile::{self, CompileError, image};
-use lb_source::{LoadResult, Source};
+use lb_source::{ConfigSource, LoadResult};
 
-use crate::ipam::{self, Allocator, Assignment, Ledger};
+use crate::ipam::{self, AddressAllocator, AddressAssignment, AllocationLedger};
 
 /// The result of validating a configuration source with `naru check`.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckReport {
-    /// The result of loading the source.
+    /// The result of reading and validating the configuration source.
     pub load_result: LoadResult,
     /// The addresses that the pools would assign, starting without earlier allocations. `None` if
     /// the source is invalid.
-    pub assignment: Option<Assignment>,
+    pub address_assignment: Option<AddressAssignment>,
     /// The reason why a valid source does not fit into the BPF maps, if it does not.
     pub compile_error: Option<CompileError>,
 }
 
 /// Loads `source` and compiles it as if for a node with empty maps. Does not touch the kernel.
-pub(crate) fn check_source(source: &Source) -> CheckReport {
+pub(crate) fn validate_config_source(source: &ConfigSource) -> CheckReport {
     let load_result = source.load();
     let loaded = load_result.as_ref().ok();
     let assignment = loaded.map(|loaded| {
-        let mut assignment =
-            ipam::assign(&loaded.desired, &Ledger::default(), Allocator::Standalone);
-        assignment.desired.apply_ecmp_defaults();
+        let mut assignment = ipam::assign_pool_addresses(
+            &loaded.desired,
+            &AllocationLedger::default(),
+            AddressAllocator::Standalone,
+        );
+        assignment
+            .desired_with_addresses
+            .default_bgp_services_to_dsr_and_maglev();
         assignment
     });
     let compile_error = assignment.as_ref().and_then(|assignment| {
@@ -36,11 +42,16 @@ pub(crate) fn check_source(source: &Source) -> CheckReport {
             socket_lb_enabled: true,
             ..NodeFacts::default()
         };
-        compile::compile(&assignment.desired, &node_facts, &nothing_in_use).err()
+        compile::compile(
+            &assignment.desired_with_addresses,
+            &node_facts,
+            &nothing_in_use,
+        )
+        .err()
     });
     CheckReport {
         load_result,
-        assignment,
+        address_assignment: assignment,
         compile_error,
     }
 }
@@ -68,7 +79,7 @@ impl CheckReport {
             "services": services,
             "problems": problems,
             "notes": notes,
-            "addresses": self.assignment.as_ref().map(|assignment| &assignment.addresses),
+            "addresses": self.address_assignment.as_ref().map(|assignment| &assignment.addresses),
             "without_address": self.services_without_address().collect::<BTreeMap<_, _>>(),
         })
     }
@@ -76,14 +87,15 @@ impl CheckReport {
     /// Returns the Services that would get no address, each with the reason.
     fn services_without_address(&self) -> impl Iterator<Item = (&LoadBalancerName, String)> {
         let refused = self
-            .assignment
+            .address_assignment
             .iter()
             .flat_map(|assignment| &assignment.errors);
         refused.map(|(name, reason)| (name, reason.to_string()))
     }
 
-    /// Checks whether a valid source has notes, or Services that would get no address.
-    pub(crate) fn has_notes(&self) -> bool {
+    /// Checks whether a valid configuration has non-fatal diagnostics (notes), or Services that
+    /// would get no address.
+    pub(crate) fn has_non_fatal_diagnostics(&self) -> bool {
         let loaded = self.load_result.as_ref();
         loaded.is_ok_and(|loaded| !loaded.warnings.is_empty())
             || self.services_without_address().next().is_some()
@@ -110,10 +122,10 @@ impl fmt::Display for CheckReport {
                     writeln!(f, "note: {name} has no address: {reason}")?;
                 }
                 let assigned = self
-                    .assignment
+                    .address_assignment
                     .as_ref()
-                    .map(|assignment| &assignment.desired);
-                write_summary(f, assigned.unwrap_or(&loaded.desired))
+                    .map(|assignment| &assignment.desired_with_addresses);
+                write_service_summary(f, assigned.unwrap_or(&loaded.desired))
             }
             Err(rejected) => {
                 for problem in &rejected.problems {
@@ -126,12 +138,16 @@ impl fmt::Display for CheckReport {
     }
 }
 
-fn write_summary(f: &mut fmt::Formatter<'_>, desired: &DesiredState) -> fmt::Result {
+fn write_service_summary(f: &mut fmt::Formatter<'_>, desired: &DesiredState) -> fmt::Result {
     for (name, service) in desired.services.iter() {
         let frontends: Vec<_> = service
-            .fixed_frontends()
+            .frontends_except_node_port()
             .map(ToString::to_string)
-            .chain(service.served_node_port().map(ToString::to_string))
+            .chain(
+                service
+                    .node_port_unless_left_to_kube_proxy()
+                    .map(ToString::to_string),
+            )
             .collect();
         let n = service.endpoints.len();
         writeln!(
@@ -156,14 +172,14 @@ mod tests {
 
     use super::*;
 
-    fn golden_source(case: &str) -> Source {
+    fn golden_source(case: &str) -> ConfigSource {
         let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
-        Source::Manifests(root.join("tests/golden").join(case))
+        ConfigSource::Manifests(root.join("tests/golden").join(case))
     }
 
     #[test]
-    fn report_of_a_valid_source_lists_its_services() {
-        let report = check_source(&golden_source("tutorial"));
+    fn check_report_of_a_valid_configuration_lists_its_services() {
+        let report = validate_config_source(&golden_source("tutorial"));
         assert!(report.is_valid());
         assert_eq!(
             report.to_string(),
@@ -179,13 +195,13 @@ mod tests {
         let text = "services: [{frontend: 10.1.0.1:80, backends: [10.0.0.1:80]}]\n\
                     bgp: {asn: 1, routers: [{address: 10.0.0.9, asn: 2}]}";
         fs::write(&file, text).expect("file");
-        let report = check_source(&Source::Config(file)).to_string();
+        let report = validate_config_source(&ConfigSource::Config(file)).to_string();
         assert!(report.contains("maglev"), "{report}");
     }
 
     #[test]
-    fn report_of_an_invalid_source_ends_with_the_number_of_problems() {
-        let report = check_source(&golden_source("refused-together"));
+    fn check_report_of_an_invalid_configuration_ends_with_the_number_of_problems() {
+        let report = validate_config_source(&golden_source("refused-together"));
         assert!(!report.is_valid());
         assert!(
             report.to_string().ends_with("\nrefused: 2 problems\n"),
@@ -194,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn source_that_exceeds_the_map_capacity_is_rejected() {
+    fn configuration_that_exceeds_the_bpf_map_capacity_is_rejected() {
         let dir = tempfile::tempdir().expect("directory");
         let file = dir.path().join("naru.yaml");
         let services = (0..33).map(|n| {
@@ -207,7 +223,7 @@ mod tests {
             .chain(services)
             .collect();
         fs::write(&file, text).expect("write");
-        let report = check_source(&Source::Config(file));
+        let report = validate_config_source(&ConfigSource::Config(file));
         assert!(!report.is_valid());
         assert!(
             report.to_string().starts_with("problem: no room for"),
@@ -217,7 +233,7 @@ mod tests {
 
     #[test]
     fn json_report_matches_the_golden_file() {
-        let report = check_source(&golden_source("pools")).to_json();
+        let report = validate_config_source(&golden_source("pools")).to_json();
         let keys: Vec<_> = report.as_object().unwrap().keys().collect();
         let expected = include_str!("../../../tests/formats/check-keys.txt");
         assert_eq!(keys, expected.lines().collect::<Vec<_>>());

@@ -29,14 +29,14 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 const BASH_COMP_TYPE_LIST: &str = "63";
 
 /// Prints completions and exits if a shell has requested them. Otherwise does nothing.
-pub fn complete_if_requested() {
+pub fn print_shell_completions_if_requested() {
     CompleteEnv::with_factory(Cli::command)
         .var(COMPLETE_ENV_VAR)
         .complete();
 }
 
 /// Prints the script that registers `naru`'s completions with `shell`.
-pub(super) fn print_registration_script(shell: Shell) -> anyhow::Result<ExitCode> {
+pub(super) fn print_completion_setup_script(shell: Shell) -> anyhow::Result<ExitCode> {
     let (name, out) = (shell.to_string(), &mut io::stdout().lock());
     let shells = Shells::builtins();
     let completer = shells.completer(&name);
@@ -53,7 +53,7 @@ pub(super) fn print_registration_script(shell: Shell) -> anyhow::Result<ExitCode
 
 /// Returns the backend addresses and pod names that start with `prefix`, each with its connection
 /// count as help text. Returns nothing if the agent does not reply.
-pub(super) fn complete_backends(prefix: &OsStr) -> Vec<CompletionCandidate> {
+pub(super) fn backend_name_completions(prefix: &OsStr) -> Vec<CompletionCandidate> {
     // Parse a dummy command line to get the run directory from the environment.
     let Ok(cli) = Cli::try_parse_from(["naru", "status"]) else {
         return Vec::new();

@@ -63,7 +63,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
             kubeconfig: args.kubeconfig,
             load_balancer_class: args.load_balancer_class,
             // Load all frontends: they are in use whether Naru or kube-proxy serves them.
-            beside_kube_proxy: None,
+            kube_proxy_coexistence: None,
             state_dir: None,
         },
         namespace: args.lease_namespace,
@@ -77,7 +77,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
         .block_on(async {
             let cluster = options.cluster.clone();
             tokio::select! {
-                Err(error) = crds::install(cluster), if args.install_crds => Err(error),
+                Err(error) = crds::install_crds(cluster), if args.install_crds => Err(error),
                 result = controller::run(options) => result,
             }
         })?;

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn run_dir_defaults_to_an_explicit_state_dir() {
+    fn run_dir_defaults_to_the_state_dir_if_only_the_state_dir_flag_is_given() {
         let paths = |state: &str, run: &str| (PathBuf::from(state), PathBuf::from(run));
         assert_eq!(parse_dirs(&[]), paths("/var/lib/naru", "/run/naru"));
         assert_eq!(parse_dirs(&["--state-dir", "/a"]), paths("/a", "/a"));

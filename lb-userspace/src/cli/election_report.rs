@@ -6,13 +6,13 @@ use super::table::{self, new_table};
 use crate::control::ElectionReport;
 
 /// Returns one line that names the node that announces the VIP, or the reason why no node does.
-fn format_outcome(report: &ElectionReport) -> String {
-    match (&report.owner, &report.no_owner_reason) {
+fn format_election_outcome(report: &ElectionReport) -> String {
+    match (&report.owner_node, &report.no_owner_reason) {
         (Some(node), _)
             if report
                 .candidates
                 .iter()
-                .any(|candidate| candidate.announces) =>
+                .any(|candidate| candidate.is_announcing_vip) =>
         {
             format!("{}: {node} announces it", report.ip)
         }
@@ -24,8 +24,8 @@ fn format_outcome(report: &ElectionReport) -> String {
 
 /// Returns the phrase that follows "announced:" in `naru explain`: `by NODE`, or the reason why no
 /// node announces the VIP.
-pub(super) fn format_announced_by(report: &ElectionReport) -> String {
-    match (&report.owner, &report.no_owner_reason) {
+pub(super) fn format_announcing_node(report: &ElectionReport) -> String {
+    match (&report.owner_node, &report.no_owner_reason) {
         (Some(node), _) => format!("by {node}"),
         (None, reason) => {
             let reason = reason.as_ref().map(|reason| format!(": {reason}"));
@@ -36,16 +36,16 @@ pub(super) fn format_announced_by(report: &ElectionReport) -> String {
 }
 
 /// Summarizes an election in one line: the owner, followed by the other nodes in failover order.
-pub(super) fn format_summary(report: &ElectionReport) -> String {
-    let mut text = format_outcome(report);
+pub(super) fn format_election_summary(report: &ElectionReport) -> String {
+    let mut text = format_election_outcome(report);
     let others = report
         .candidates
         .iter()
-        .filter(|candidate| Some(&candidate.node) != report.owner.as_ref());
+        .filter(|candidate| Some(&candidate.node) != report.owner_node.as_ref());
     for (index, candidate) in others.enumerate() {
         text.push_str(if index == 0 { "; then " } else { ", " });
         text.push_str(&candidate.node);
-        if let Some(reason) = &candidate.explanation {
+        if let Some(reason) = &candidate.not_announcing_reason {
             text.push_str(&format!(" (not now: {reason})"));
         }
     }
@@ -53,11 +53,11 @@ pub(super) fn format_summary(report: &ElectionReport) -> String {
 }
 
 /// Prints the election result with a table of all candidates.
-pub(super) fn print_report(report: &ElectionReport) {
-    println!("{}", format_outcome(report));
-    if report.group_addresses.len() > 1 {
+pub(super) fn print_election_report(report: &ElectionReport) {
+    println!("{}", format_election_outcome(report));
+    if report.vips_in_failover_group.len() > 1 {
         let addresses: Vec<_> = report
-            .group_addresses
+            .vips_in_failover_group
             .iter()
             .map(IpAddr::to_string)
             .collect();
@@ -81,10 +81,15 @@ pub(super) fn print_report(report: &ElectionReport) {
         rows.add_row([
             rank,
             candidate.node.clone(),
-            candidate.preference.to_string(),
+            candidate.preference_weight.to_string(),
             candidate.hash.clone(),
-            if candidate.announces { "yes" } else { "no" }.to_owned(),
-            candidate.explanation.clone().unwrap_or_default(),
+            if candidate.is_announcing_vip {
+                "yes"
+            } else {
+                "no"
+            }
+            .to_owned(),
+            candidate.not_announcing_reason.clone().unwrap_or_default(),
         ]);
     }
     table::print_table(&rows);

@@ -7,12 +7,12 @@ use std::{
 };
 
 use lb_node::datapath;
-use lb_source::Source;
+use lb_source::ConfigSource;
 
 use crate::{
     agent::{self, Options},
     install::{ObjectName, gossip_key, removal::UninstallWatcher},
-    kube_proxy::{self, HEALTHZ_PORT, Mode},
+    kube_proxy::{self, HEALTHZ_PORT, ReplaceKubeProxyMode},
 };
 
 #[derive(Clone, Debug, clap::Args)]
@@ -29,7 +29,7 @@ pub(super) struct Args {
         overrides_with = "replace_kube_proxy",
         requires = "kubernetes"
     )]
-    replace_kube_proxy: Mode,
+    replace_kube_proxy: ReplaceKubeProxyMode,
     /// If the file of --gossip-key does not exist, read the key from the field `key` of this Secret.
     /// The agent generates the key if the Secret has none
     #[arg(long, value_name = "NAMESPACE/NAME", requires_all = ["kubernetes", "gossip_key"])]
@@ -40,14 +40,16 @@ pub(super) struct Args {
     daemonset: Option<ObjectName>,
 }
 
-/// Runs the agent. With a Kubernetes source, first fetches the gossip key and starts kube-proxy
-/// detection, and afterwards detaches if the DaemonSet was deleted.
+/// Runs the agent, with the extra steps that it needs in a Kubernetes cluster.
+///
+/// Before the agent starts, fetches the gossip key and starts kube-proxy detection. After it stops,
+/// detaches the BPF programs if its DaemonSet was deleted.
 pub(super) async fn run_agent(
     args: Args,
     mut options: Options,
     bpf_object: &[u8],
 ) -> anyhow::Result<()> {
-    let Source::Cluster(cluster) = &mut options.source else {
+    let ConfigSource::Cluster(cluster) = &mut options.config_source else {
         return agent::run(options, bpf_object).await;
     };
     let removal = match args.daemonset {
@@ -57,27 +59,31 @@ pub(super) async fn run_agent(
     if let (Some(secret), Some(gossip)) = (&args.gossip_secret, &mut options.gossip)
         && !gossip.key_file.exists()
     {
-        gossip.key_file = gossip_key::fetch_or_generate(cluster, secret, &options.run_dir).await?;
+        gossip.key_file =
+            gossip_key::fetch_or_generate_gossip_key(cluster, secret, &options.run_dir).await?;
     }
     let (pin_dir, run_dir) = (options.datapath.pin_dir.clone(), options.run_dir.clone());
     let healthz = match args.replace_kube_proxy {
-        Mode::Auto => take_shared_healthz(&mut options.healthz_address),
-        Mode::True | Mode::False => Vec::new(),
+        ReplaceKubeProxyMode::Auto => {
+            take_kube_proxy_healthz_addresses(&mut options.healthz_address)
+        }
+        ReplaceKubeProxyMode::True | ReplaceKubeProxyMode::False => Vec::new(),
     };
     let bound = options
         .healthz_address
         .iter()
         .chain(&options.metrics_address);
     let root_cgroup = || datapath::find_cgroup2(Path::new("/sys/fs/cgroup"));
-    let node = kube_proxy::Node {
+    let node = kube_proxy::ProxyDetectionContext {
         name: options.node_name.clone(),
         state_dir: options.state_dir.clone(),
-        cgroup: options.cgroup.clone().unwrap_or_else(root_cgroup),
-        own_ports: bound.map(SocketAddr::port).collect(),
-        programs_attached: datapath::is_attached(&pin_dir),
+        cgroup: options.socket_lb_cgroup.clone().unwrap_or_else(root_cgroup),
+        agent_listen_ports: bound.map(SocketAddr::port).collect(),
+        naru_bpf_programs_attached: datapath::has_pinned_links(&pin_dir),
     };
-    let status = kube_proxy::start(args.replace_kube_proxy, node, cluster).await;
-    options.kube_proxy = Some(kube_proxy::ServiceProxyHandle {
+    let status =
+        kube_proxy::start_service_proxy_selection(args.replace_kube_proxy, node, cluster).await;
+    options.kube_proxy_detector = Some(kube_proxy::ServiceProxyHandle {
         status,
         healthz_addresses: healthz,
     });
@@ -88,9 +94,12 @@ pub(super) async fn run_agent(
     }
 }
 
-/// Returns the addresses of the health port that alternates between Naru and kube-proxy. A
-/// `--healthz` on another port stays in `flag`, and is served all the time.
-fn take_shared_healthz(flag: &mut Option<SocketAddr>) -> Vec<SocketAddr> {
+/// Returns the listen addresses for kube-proxy's health port (10256), which Naru serves only while
+/// it replaces kube-proxy.
+///
+/// A `--healthz` address on that port is taken out of `flag`. An address on another port stays in
+/// `flag` and is served all the time; the result is then empty.
+fn take_kube_proxy_healthz_addresses(flag: &mut Option<SocketAddr>) -> Vec<SocketAddr> {
     let any_v4 = SocketAddr::from((Ipv4Addr::UNSPECIFIED, HEALTHZ_PORT));
     let any_v6 = SocketAddr::from((Ipv6Addr::UNSPECIFIED, HEALTHZ_PORT));
     match flag.take_if(|address| address.port() == HEALTHZ_PORT) {

@@ -16,12 +16,12 @@ pub(super) fn write_man_pages(dir: &Path) -> anyhow::Result<ExitCode> {
     for command in commands.chain([&naru]) {
         let man = Man::new(command.clone()).section("8").manual("Naru");
         let path = dir.join(man.get_filename());
-        fs::write(&path, render_page(&man)?).with_context(|| path.display().to_string())?;
+        fs::write(&path, render_man_page(&man)?).with_context(|| path.display().to_string())?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn render_page(man: &Man) -> anyhow::Result<String> {
+fn render_man_page(man: &Man) -> anyhow::Result<String> {
     let mut page = Vec::new();
     man.render(&mut page)?;
     // Turn off line filling (`.nf`), so that the examples keep their line breaks.

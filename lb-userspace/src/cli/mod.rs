@@ -27,10 +27,10 @@ use clap::{Parser, Subcommand, ValueEnum};
 use clap_complete::{ArgValueCompleter, Shell};
 use lb_common::Protocol;
 use lb_node::datapath;
-use lb_source::{Source, flags::Vip, metallb::crd};
+use lb_source::{ConfigSource, flags::Vip, metallb::crd};
 use tracing_subscriber::EnvFilter;
 
-pub use self::complete::complete_if_requested;
+pub use self::complete::print_shell_completions_if_requested;
 use crate::control::{self, ExplainQuery, Reply, Request, client::ClientError};
 
 /// Default log filter. It silences the kube crates' messages about each failed attempt, because the
@@ -184,7 +184,7 @@ Examples:
   naru drain 10.0.0.11 --undo")]
     Drain {
         /// Address and port, address, or name of a pod
-        #[arg(add = ArgValueCompleter::new(complete::complete_backends))]
+        #[arg(add = ArgValueCompleter::new(complete::backend_name_completions))]
         backend: String,
         /// Put the backend back into service
         #[arg(long)]
@@ -259,31 +259,37 @@ pub fn run(cli: Cli, bpf_object: &[u8]) -> ExitCode {
             path,
             strict,
             output,
-        } => Ok(run_check(path, strict, output.output)),
+        } => Ok(run_check_command(path, strict, output.output)),
         Command::Pools {
             manifests: Some(dir),
             output,
         } => pools::print_pools_from_manifests(dir, output.output),
-        Command::Pools { output, .. } => query_and_print(run_dir, &Request::Pools, output.output),
+        Command::Pools { output, .. } => {
+            query_agent_and_print_reply(run_dir, &Request::Pools, output.output)
+        }
         Command::Owner(args) => owner::run(args, run_dir),
         Command::Convert { file } => pools::convert_configmap(&file),
         Command::Crds => print_crds(),
-        Command::Detach => run_detach(run_dir, &cli.dirs.pin_dir),
-        Command::Completions { shell } => complete::print_registration_script(shell),
+        Command::Detach => run_detach_command(run_dir, &cli.dirs.pin_dir),
+        Command::Completions { shell } => complete::print_completion_setup_script(shell),
         Command::Man { dir } => man::write_man_pages(&dir),
         Command::Status(args) => status::run(&args, &cli.dirs),
-        Command::Bgp(output) => run_bgp(run_dir, output.output),
-        Command::Services(output) => query_and_print(run_dir, &Request::Services, output.output),
-        Command::Backends(output) => query_and_print(run_dir, &Request::Backends, output.output),
+        Command::Bgp(output) => run_bgp_command(run_dir, output.output),
+        Command::Services(output) => {
+            query_agent_and_print_reply(run_dir, &Request::Services, output.output)
+        }
+        Command::Backends(output) => {
+            query_agent_and_print_reply(run_dir, &Request::Backends, output.output)
+        }
         Command::Top(args) => top::run(&args, run_dir),
         Command::Flows { limit, output } => {
-            query_and_print(run_dir, &Request::Flows(limit), output.output)
+            query_agent_and_print_reply(run_dir, &Request::Flows(limit), output.output)
         }
         Command::Drain {
             backend,
             undo,
             output,
-        } => query_and_print(run_dir, &Request::Drain { backend, undo }, output.output),
+        } => query_agent_and_print_reply(run_dir, &Request::Drain { backend, undo }, output.output),
         Command::Explain {
             client,
             frontend,
@@ -298,7 +304,7 @@ pub fn run(cli: Cli, bpf_object: &[u8]) -> ExitCode {
                 protocol,
                 interface,
             };
-            run_explain(run_dir, query, output.output)
+            run_explain_command(run_dir, query, output.output)
         }
     };
     outcome.unwrap_or_else(|error| {
@@ -331,7 +337,7 @@ fn init_logging(default_filter: &str) {
         .init();
 }
 
-fn run_bgp(run_dir: &Path, format: OutputFormat) -> anyhow::Result<ExitCode> {
+fn run_bgp_command(run_dir: &Path, format: OutputFormat) -> anyhow::Result<ExitCode> {
     match control::client::send_request(run_dir, &Request::Status)? {
         Reply::Status(status) => show::print_bgp_sessions(&status.bgp_sessions, format)?,
         reply => show::print_reply(&reply, format)?,
@@ -339,7 +345,7 @@ fn run_bgp(run_dir: &Path, format: OutputFormat) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn query_and_print(
+fn query_agent_and_print_reply(
     run_dir: &Path,
     request: &Request,
     format: OutputFormat,
@@ -349,13 +355,13 @@ fn query_and_print(
     Ok(ExitCode::SUCCESS)
 }
 
-fn run_explain(
+fn run_explain_command(
     run_dir: &Path,
     query: ExplainQuery,
     format: OutputFormat,
 ) -> anyhow::Result<ExitCode> {
     let ip = query.frontend.ip();
-    let exit = query_and_print(run_dir, &Request::Explain(query), format)?;
+    let exit = query_agent_and_print_reply(run_dir, &Request::Explain(query), format)?;
     if format == OutputFormat::Table
         && let Reply::Owner(owner) =
             control::client::send_request(run_dir, &Request::Owner { ip, nodes: None })?
@@ -363,34 +369,34 @@ fn run_explain(
     {
         println!(
             "announced: {}",
-            election_report::format_announced_by(&owner)
+            election_report::format_announcing_node(&owner)
         );
     }
     Ok(exit)
 }
 
 fn print_crds() -> anyhow::Result<ExitCode> {
-    print!("{}", crd::definitions_yaml()?);
+    print!("{}", crd::metallb_crds_yaml()?);
     Ok(ExitCode::SUCCESS)
 }
 
-fn run_check(path: PathBuf, strict: bool, format: OutputFormat) -> ExitCode {
-    let report = check::check_source(&Source::from_path(path));
+fn run_check_command(path: PathBuf, strict: bool, format: OutputFormat) -> ExitCode {
+    let report = check::validate_config_source(&ConfigSource::from_path(path));
     match format {
         OutputFormat::Table => print!("{report}"),
         OutputFormat::Json => println!("{}", report.to_json()),
     }
     match report.is_valid() {
         false => ExitCode::FAILURE,
-        true if strict && report.has_notes() => ExitCode::from(4),
+        true if strict && report.has_non_fatal_diagnostics() => ExitCode::from(4),
         true => ExitCode::SUCCESS,
     }
 }
 
-fn run_detach(run_dir: &Path, pin_dir: &Path) -> anyhow::Result<ExitCode> {
+fn run_detach_command(run_dir: &Path, pin_dir: &Path) -> anyhow::Result<ExitCode> {
     // Fail if an agent is running, because it would keep announcing VIPs that are no longer served.
     let _lock = control::server::RunDirLock::lock(run_dir)?;
-    let removed = datapath::detach(pin_dir)?;
+    let removed = datapath::detach_and_unpin_all(pin_dir)?;
     if removed.is_empty() {
         println!("nothing is attached: no pins in {}", pin_dir.display());
     } else {

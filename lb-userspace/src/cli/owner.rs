@@ -4,13 +4,13 @@
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, process::ExitCode};
 
 use lb_model::DesiredState;
-use lb_source::Source;
+use lb_source::ConfigSource;
 
-use super::{OutputArgs, query_and_print, show};
+use super::{OutputArgs, query_agent_and_print_reply, show};
 use crate::{
     control::{ElectionReport, Reply, Request},
     election::{self, ElectionContext, MemberElectionState, VipGroup},
-    ipam::{self, Allocator, Ledger},
+    ipam::{self, AddressAllocator, AllocationLedger},
 };
 
 const EXAMPLES: &str = "\
@@ -63,11 +63,22 @@ pub(super) fn run(args: Args, run_dir: &std::path::Path) -> anyhow::Result<ExitC
     } = args;
     let desired = match manifests {
         Some(dir) => {
-            let unassigned = Source::Manifests(dir).load()?.desired;
-            ipam::assign(&unassigned, &Ledger::default(), Allocator::Standalone).desired
+            let unassigned = ConfigSource::Manifests(dir).load()?.desired;
+            ipam::assign_pool_addresses(
+                &unassigned,
+                &AllocationLedger::default(),
+                AddressAllocator::Standalone,
+            )
+            .desired_with_addresses
         }
         None if offline => DesiredState::default(),
-        None => return query_and_print(run_dir, &Request::Owner { ip, nodes }, output.output),
+        None => {
+            return query_agent_and_print_reply(
+                run_dir,
+                &Request::Owner { ip, nodes },
+                output.output,
+            );
+        }
     };
     let nodes = nodes.unwrap_or_else(|| desired.nodes.keys().cloned().collect());
     anyhow::ensure!(
@@ -93,13 +104,13 @@ fn simulate_election(
     let context = ElectionContext {
         members: &members,
         nodes: &desired.nodes,
-        sticky: false,
-        ignore_exclude_label,
+        no_preempt: false,
+        ignore_exclude_from_lb_label: ignore_exclude_label,
     };
     let group = election::vip_groups(desired).remove(&ip);
     let outcome = match &group {
-        Some(group) => election::elect_owner(group, &context),
-        None => election::elect_owner(&VipGroup::from_address(ip), &context),
+        Some(group) => election::elect_vip_owner(group, &context),
+        None => election::elect_vip_owner(&VipGroup::from_address(ip), &context),
     };
     ElectionReport::new(ip, group.as_ref(), &outcome)
 }

@@ -7,12 +7,12 @@ use std::{
 };
 
 use anyhow::Context;
-use lb_source::{Source, metallb::convert as metallb, text};
+use lb_source::{ConfigSource, metallb::convert as metallb, text};
 
 use super::{OutputFormat, show};
 use crate::{
-    control::{Pools, Reply},
-    ipam::{self, Allocator, Ledger},
+    control::{AddressPoolReport, Reply},
+    ipam::{self, AddressAllocator, AllocationLedger},
 };
 
 /// Converts a legacy MetalLB ConfigMap into custom resources and prints them. Reads standard input
@@ -24,7 +24,7 @@ pub(super) fn convert_configmap(file: &Path) -> anyhow::Result<ExitCode> {
     let (name, text) = if file == Path::new("-") {
         let mut bytes = Vec::new();
         let input = io::stdin().lock().read_to_end(&mut bytes);
-        let text = input.and_then(|_| text::decode(bytes));
+        let text = input.and_then(|_| text::decode_utf8_or_utf16(bytes));
         let text = text.context("standard input is not UTF-8 text")?;
         ("standard input".to_owned(), text)
     } else {
@@ -53,8 +53,12 @@ pub(super) fn print_pools_from_manifests(
     dir: PathBuf,
     format: OutputFormat,
 ) -> anyhow::Result<ExitCode> {
-    let loaded = Source::Manifests(dir).load()?;
-    let assignment = ipam::assign(&loaded.desired, &Ledger::default(), Allocator::Standalone);
-    show::print_reply(&Reply::Pools(Pools::from(&assignment)), format)?;
+    let loaded = ConfigSource::Manifests(dir).load()?;
+    let assignment = ipam::assign_pool_addresses(
+        &loaded.desired,
+        &AllocationLedger::default(),
+        AddressAllocator::Standalone,
+    );
+    show::print_reply(&Reply::Pools(AddressPoolReport::from(&assignment)), format)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -9,11 +9,11 @@ use super::{
 use crate::{
     bgp::SessionStatus,
     control::{
-        Backend, DrainResult, Explanation, Flows, GossipStatus, Health, Pools, Reply, Service,
-        Status, TrafficCounters,
+        AddressPoolReport, Backend, DrainResult, FlowTableListing, GossipStatus, HealthCheckStatus,
+        PacketTrace, Reply, Service, Status, TrafficCounters,
     },
     ipam::{AddressCount, PoolUsage},
-    observe::dashboard::format::{format_count, format_duration, format_source_state},
+    observe::dashboard::format::{format_config_source_state, format_count, format_duration},
 };
 
 /// Prints a reply from the agent in the given output format.
@@ -39,11 +39,11 @@ pub(super) fn print_reply(reply: &Reply, format: OutputFormat) -> anyhow::Result
         Reply::Services(services) => print_services(services),
         Reply::Backends(backends) => print_backends(backends),
         Reply::Pools(pools) => print_pools(pools),
-        Reply::Owner(report) => election_report::print_report(report),
+        Reply::Owner(report) => election_report::print_election_report(report),
         Reply::Flows(flows) => print_flows(flows),
         // Only shell completion requests connection counts, so they have no table.
         Reply::Connections(_) => {}
-        Reply::Explain(explanation) => print_explanation(explanation),
+        Reply::Explain(explanation) => print_packet_trace(explanation),
         Reply::Drained(drained) => print_drain_result(drained),
         Reply::Failed(reason) => println!("{reason}"),
     }
@@ -57,34 +57,34 @@ fn print_status(status: &Status) {
     println!(
         "naru {} on {}, pid {}, up {}",
         status.version,
-        status.node,
+        status.node_name,
         status.pid,
-        format_duration(status.uptime)
+        format_duration(status.uptime_secs)
     );
-    let state = format_source_state(&status.source);
-    println!("source: {}, {state}", status.source.description);
-    for problem in &status.source.problems {
+    let state = format_config_source_state(&status.config_source);
+    println!("source: {}, {state}", status.config_source.description);
+    for problem in &status.config_source.validation_errors {
         println!("  problem: {problem}");
     }
-    for note in &status.source.notes {
+    for note in &status.config_source.non_fatal_diagnostics {
         println!("  note: {note}");
     }
     println!(
         "applied: {}, {}; pinned in {} (ABI {})",
         format_count(status.service_count as u64, "service port"),
         format_count(status.backend_count as u64, "backend"),
-        status.pin_dir.display(),
-        status.abi
+        status.bpf_pin_dir.display(),
+        status.map_abi_version
     );
-    if let Some(cgroup) = &status.cgroup {
+    if let Some(cgroup) = &status.socket_lb_cgroup {
         println!("sockets: processes in {}", cgroup.display());
     }
     if let Some(proxy) = &status.service_proxy {
-        let (holder, reason) = (&proxy.served_by, &proxy.reason);
+        let (holder, reason) = (&proxy.active_proxy_name, &proxy.selection_reason);
         println!("cluster IPs and node ports: served by {holder} ({reason})");
     }
-    if !status.drained.is_empty() {
-        println!("drained by hand: {}", status.drained.join(", "));
+    if !status.drained_backends.is_empty() {
+        println!("drained by hand: {}", status.drained_backends.join(", "));
     }
     let is_shown_as_problem = |warning: &String| {
         status
@@ -105,21 +105,21 @@ fn print_status(status: &Status) {
 
     println!();
     let mut interfaces = new_table(&["INTERFACE", "INDEX", "XDP", "TC"], 9);
-    for attachment in &status.attachments {
+    for attachment in &status.attached_interfaces {
         let index = attachment.ifindex.to_string();
         interfaces.add_row([
             &attachment.interface,
             &index,
             attachment.xdp_mode_name(),
-            attachment.tc.name(),
+            attachment.tc_mechanism.name(),
         ]);
     }
     print_table(&interfaces);
-    print_pod_interfaces(&status.pod_interfaces);
+    print_pod_interfaces(&status.pod_interface_bypass_errors);
     if let Some(gossip) = &status.gossip {
-        print_members(gossip);
+        print_gossip_members(gossip);
     }
-    if !status.announced.is_empty() {
+    if !status.announced_vips.is_empty() {
         println!();
         let header = &[
             "VIP",
@@ -131,15 +131,15 @@ fn print_status(status: &Status) {
             "CONFLICTS",
         ];
         let mut announced = new_table(header, 3);
-        for entry in &status.announced {
+        for entry in &status.announced_vips {
             announced.add_row([
                 entry.vip.to_string(),
                 entry.interface.clone(),
                 entry.state.clone(),
-                entry.requests_received.to_string(),
-                entry.responses_sent.to_string(),
-                entry.gratuitous_sent.to_string(),
-                entry.conflicts.to_string(),
+                entry.arp_ndp_requests_received.to_string(),
+                entry.arp_ndp_replies_sent.to_string(),
+                entry.gratuitous_arp_ndp_sent.to_string(),
+                entry.address_conflict_frames.to_string(),
             ]);
         }
         print_table(&announced);
@@ -148,10 +148,10 @@ fn print_status(status: &Status) {
         println!();
         print_bgp_table(&status.bgp_sessions);
     }
-    if !status.verdicts.is_empty() {
+    if !status.packet_verdict_counts.is_empty() {
         println!();
         let mut verdicts = new_table(&["HOOK", "VERDICT", "PACKETS", "BYTES"], 2);
-        for count in &status.verdicts {
+        for count in &status.packet_verdict_counts {
             verdicts.add_row([
                 &count.hook,
                 &count.verdict,
@@ -187,20 +187,20 @@ fn print_bgp_table(sessions: &[SessionStatus]) {
         let state = format!("{state} since {}", format_duration(session.state_age_secs));
         let routes = session.advertised_routes.to_string();
         let vrf = session.vrf.as_ref().map(|vrf| format!(" vrf {vrf}"));
-        let address = session.address.clone() + &vrf.unwrap_or_default();
+        let address = session.peer_address.clone() + &vrf.unwrap_or_default();
         rows.add_row([&session.name, &address, &state, &routes]);
     }
     print_table(&rows);
     for session in sessions {
-        if let Some(error) = &session.error {
+        if let Some(error) = &session.last_error {
             println!("{}: {error}", session.name);
         }
     }
 }
 
-fn traffic_cells(traffic: &TrafficCounters) -> [String; 5] {
+fn format_traffic_table_cells(traffic: &TrafficCounters) -> [String; 5] {
     [
-        traffic.flows,
+        traffic.new_flows,
         traffic.packets_in,
         traffic.bytes_in,
         traffic.packets_out,
@@ -227,10 +227,13 @@ fn print_services(services: &[Service]) {
             service.name.clone(),
             format_frontends(service),
             service.algorithm.clone(),
-            service.slot_count.to_string(),
+            service.backend_table_size.to_string(),
             service.ready_backends.to_string(),
         ];
-        table.add_row(row.into_iter().chain(traffic_cells(&service.traffic)));
+        table.add_row(
+            row.into_iter()
+                .chain(format_traffic_table_cells(&service.traffic)),
+        );
     }
     print_table(&table);
     for service in services {
@@ -243,7 +246,7 @@ fn print_services(services: &[Service]) {
 /// Formats all frontends of a service on one line.
 pub(super) fn format_frontends(service: &Service) -> String {
     let internal = service
-        .internal_frontends
+        .in_cluster_frontends
         .iter()
         .map(|frontend| format!("{frontend} (internal)"));
     let frontends: Vec<_> = service.frontends.iter().cloned().chain(internal).collect();
@@ -275,7 +278,7 @@ fn print_backends(backends: &[Backend]) {
             backend.address.to_string(),
             backend.name.clone().unwrap_or_else(|| "-".to_owned()),
             backend.node.clone().unwrap_or_else(|| "-".to_owned()),
-            backend.mode.clone(),
+            backend.forwarding_mode.clone(),
             backend.condition.clone(),
             backend
                 .health
@@ -283,7 +286,10 @@ fn print_backends(backends: &[Backend]) {
                 .map_or_else(|| "-".to_owned(), format_health),
             backend.weight.to_string(),
         ];
-        table.add_row(row.into_iter().chain(traffic_cells(&backend.traffic)));
+        table.add_row(
+            row.into_iter()
+                .chain(format_traffic_table_cells(&backend.traffic)),
+        );
     }
     print_table(&table);
 }
@@ -302,7 +308,7 @@ fn print_pod_interfaces(pods: &BTreeMap<String, Option<String>>) {
     }
 }
 
-fn print_members(gossip: &GossipStatus) {
+fn print_gossip_members(gossip: &GossipStatus) {
     println!();
     let mut members = new_table(&["NODE", "GOSSIP", "STATE", "ANNOUNCES"], 9);
     for (name, member) in &gossip.members {
@@ -314,25 +320,25 @@ fn print_members(gossip: &GossipStatus) {
         let address = member.address.to_string();
         members.add_row([name, &address, &member.state, &announces.join(" ")]);
     }
-    for name in &gossip.lost {
+    for name in &gossip.lost_members {
         members.add_row([name, "-", "LOST", ""]);
     }
     print_table(&members);
     if !gossip.running {
         println!("WARNING: gossip has ended; restart the agent");
-    } else if !gossip.converged {
+    } else if !gossip.is_ready_for_elections {
         println!("looking for other nodes; this node announces nothing until then");
     }
-    if gossip.rejected > 0 {
+    if gossip.authentication_failures > 0 {
         println!(
             "{} datagrams were ignored: other nodes use another gossip key, or the sender forges \
              gossip",
-            gossip.rejected
+            gossip.authentication_failures
         );
     }
 }
 
-fn print_pools(report: &Pools) {
+fn print_pools(report: &AddressPoolReport) {
     if report.pools.is_empty() {
         println!("no pools");
     } else {
@@ -347,12 +353,12 @@ fn print_pools(report: &Pools) {
         ];
         let mut table = new_table(&header, 4);
         for pool in &report.pools {
-            let auto = match (pool.auto_assign, pool.restricted) {
+            let auto = match (pool.auto_assign, pool.has_service_allocation) {
                 (true, false) => "yes",
                 (true, true) => "for some",
                 (false, _) => "no",
             };
-            let announced = match pool.advertisements.as_slice() {
+            let announced = match pool.l2_advertisement_names.as_slice() {
                 [] => "no".to_owned(),
                 advertisements => advertisements.join(", "),
             };
@@ -383,17 +389,17 @@ fn print_pools(report: &Pools) {
         print_table(&table);
     }
     for pool in &report.pools {
-        for ip in &pool.deprecated {
+        for ip in &pool.addresses_in_old_ipv6_prefixes {
             println!("{ip} is served until the lifetime of its prefix ends");
         }
         for (ip, mac) in &pool.dhcp_client_macs {
             println!("{ip} is leased by DHCP to the hardware address {mac}");
         }
     }
-    if !report.without_address.is_empty() {
+    if !report.services_without_address.is_empty() {
         println!();
     }
-    for (name, reason) in &report.without_address {
+    for (name, reason) in &report.services_without_address {
         println!("{name} has no address: {reason}");
     }
 }
@@ -424,7 +430,7 @@ fn format_address_count(count: u64) -> String {
 }
 
 /// Formats an endpoint's health state, its duration and the last error.
-pub(super) fn format_health(health: &Health) -> String {
+pub(super) fn format_health(health: &HealthCheckStatus) -> String {
     let state = format!(
         "{} {}",
         health.state,
@@ -436,7 +442,7 @@ pub(super) fn format_health(health: &Health) -> String {
     }
 }
 
-fn print_flows(flows: &Flows) {
+fn print_flows(flows: &FlowTableListing) {
     if flows.flows.is_empty() {
         println!("no flows");
         return;
@@ -454,7 +460,7 @@ fn print_flows(flows: &Flows) {
             flow.client.to_string(),
             flow.frontend.to_string(),
             or_dash(flow.backend),
-            or_dash(flow.snat),
+            or_dash(flow.snat_source),
             flow.state.clone(),
             format!("{}s", flow.idle_secs),
         ]);
@@ -466,20 +472,27 @@ fn print_flows(flows: &Flows) {
 }
 
 fn print_drain_result(result: &DrainResult) {
-    let backends: Vec<_> = result.backends.iter().map(ToString::to_string).collect();
+    let backends: Vec<_> = result
+        .matching_backends
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     let backends = match backends.as_slice() {
         [] => "no backend at the moment".to_owned(),
         addresses => addresses.join(", "),
     };
-    if result.undone {
-        println!("{} takes new flows again: {backends}", result.target);
+    if result.is_undo {
+        println!(
+            "{} takes new flows again: {backends}",
+            result.requested_backend
+        );
         return;
     }
-    println!("{} is drained: {backends}", result.target);
-    for (backend, count) in &result.connections {
+    println!("{} is drained: {backends}", result.requested_backend);
+    for (backend, count) in &result.connections_by_backend {
         println!("{backend} still has {}", format_count(*count, "connection"));
     }
-    if result.counts_incomplete {
+    if result.connection_counts_incomplete {
         println!(
             "connections of Maglev services are counted when they send their next packet: run this \
              command again before you stop the server"
@@ -490,7 +503,7 @@ fn print_drain_result(result: &DrainResult) {
     }
 }
 
-fn print_explanation(explanation: &Explanation) {
+fn print_packet_trace(explanation: &PacketTrace) {
     let dash = || "-".to_owned();
     println!(
         "verdict:   {} ({})",
@@ -501,27 +514,33 @@ fn print_explanation(explanation: &Explanation) {
         "service:   {}",
         explanation.service.clone().unwrap_or_else(dash)
     );
-    let chosen = match (explanation.matched_flow_entry, explanation.slot) {
+    let chosen = match (
+        explanation.matched_flow_entry,
+        explanation.backend_table_index,
+    ) {
         (true, _) => "by the flow entry".to_owned(),
         (false, Some(slot)) => format!("by slot {slot}"),
         (false, None) => dash(),
     };
     println!("chosen:    {chosen}");
-    if let (Some(backend), Some(mode)) = (explanation.backend, &explanation.mode) {
+    if let (Some(backend), Some(mode)) = (explanation.backend, &explanation.forwarding_mode) {
         println!("backend:   {backend} ({mode})");
     }
-    if let (Some(source), Some(destination)) = (explanation.source, explanation.destination) {
+    if let (Some(source), Some(destination)) = (
+        explanation.rewritten_source,
+        explanation.rewritten_destination,
+    ) {
         println!("sent as:   {source} → {destination}");
         if let Some([from, to]) = explanation.tunnel_endpoints {
             println!("inside:    a UDP datagram (GUE) {from} → {to}");
         }
         let egress = explanation
-            .egress
+            .egress_interface
             .as_deref()
             .unwrap_or("delivered by the stack");
         println!("goes out:  {egress}");
     }
-    if let Some(failure) = &explanation.self_test_failure {
+    if let Some(failure) = &explanation.backend_probe_failure {
         println!("WARNING: {failure}");
     }
 }

@@ -16,13 +16,13 @@ use std::{
 
 use lb_common::Protocol;
 use lb_model::{LoadBalancerName, ServiceName};
-use lb_node::datapath::Attachment;
+use lb_node::datapath::InterfaceAttachment;
 use serde::{Deserialize, Serialize};
 
-pub use self::owner::{CandidateStatus, ElectionReport, GossipStatus, MemberStatus};
+pub use self::owner::{ElectionCandidateStatus, ElectionReport, GossipStatus, MemberStatus};
 use crate::{
     bgp::SessionStatus,
-    ipam::{self, Assignment, PoolUsage},
+    ipam::{self, AddressAssignment, PoolUsage},
 };
 
 /// Default directory of the control socket and the agent's lock file. A reboot clears it.
@@ -55,7 +55,7 @@ pub enum Request {
         /// The nodes to run the election among. `None` means the live members.
         nodes: Option<Vec<String>>,
     },
-    /// Runs the kernel program on a test packet and reports the result.
+    /// Runs the kernel program on a test packet and reports what would happen to the packet.
     Explain(ExplainQuery),
     /// Drains a backend in all services, or undoes a drain.
     Drain {
@@ -77,16 +77,16 @@ pub enum Reply {
     /// The reply to [`Request::Backends`].
     Backends(Vec<Backend>),
     /// The reply to [`Request::Pools`].
-    Pools(Pools),
+    Pools(AddressPoolReport),
     /// The reply to [`Request::Flows`].
-    Flows(Flows),
+    Flows(FlowTableListing),
     /// The reply to [`Request::Connections`]: the number of connections with a flow entry, by
     /// backend address and port.
     Connections(BTreeMap<SocketAddr, u64>),
     /// The reply to [`Request::Owner`].
     Owner(ElectionReport),
     /// The reply to [`Request::Explain`].
-    Explain(Box<Explanation>),
+    Explain(Box<PacketTrace>),
     /// The reply to [`Request::Drain`].
     Drained(DrainResult),
     /// The request failed. Contains the error message.
@@ -115,30 +115,38 @@ pub struct Status {
     /// The agent's process ID.
     pub pid: u32,
     /// Seconds since the agent started.
-    pub uptime: u64,
+    #[serde(rename = "uptime")]
+    pub uptime_secs: u64,
     /// The name of the node that the agent runs on.
-    pub node: String,
+    #[serde(rename = "node")]
+    pub node_name: String,
     /// ABI version of the BPF map layout.
-    pub abi: u32,
+    #[serde(rename = "abi")]
+    pub map_abi_version: u32,
     /// The bpffs directory in which programs and maps are pinned.
-    pub pin_dir: PathBuf,
+    #[serde(rename = "pin_dir")]
+    pub bpf_pin_dir: PathBuf,
     /// Interfaces that Naru is attached to.
-    pub attachments: Vec<Attachment>,
-    /// The local interfaces that lead to pods, by name. The value is `None` if packets bypass the
-    /// host's network stack, and otherwise the reason why they cannot.
+    #[serde(rename = "attachments")]
+    pub attached_interfaces: Vec<InterfaceAttachment>,
+    /// The local interfaces that lead to pods, by name, each with the reason why its packets cannot
+    /// bypass the host's network stack. An interface with a working bypass has no reason (`None`).
     #[serde(default)]
     #[serde(rename = "pods")]
-    pub pod_interfaces: BTreeMap<String, Option<String>>,
+    pub pod_interface_bypass_errors: BTreeMap<String, Option<String>>,
     /// Configured interfaces that do not currently exist.
     pub missing_interfaces: Vec<String>,
     /// The cgroup whose processes get socket-level load balancing. `None` if that feature is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cgroup: Option<PathBuf>,
-    /// The program that serves cluster IPs and node ports. `None` outside a cluster.
+    #[serde(rename = "cgroup")]
+    pub socket_lb_cgroup: Option<PathBuf>,
+    /// Tells whether Naru or another service proxy, such as kube-proxy, serves cluster IPs and node
+    /// ports. `None` outside a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_proxy: Option<crate::kube_proxy::ServiceProxyStatus>,
     /// The status of the configuration source that defines the services.
-    pub source: SourceStatus,
+    #[serde(rename = "source")]
+    pub config_source: ConfigSourceStatus,
     /// Number of service ports programmed into the BPF maps.
     #[serde(rename = "services")]
     pub service_count: usize,
@@ -149,7 +157,8 @@ pub struct Status {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gossip: Option<GossipStatus>,
     /// The VIPs for which this node answers ARP and NDP requests.
-    pub announced: Vec<AnnouncedVip>,
+    #[serde(rename = "announced")]
+    pub announced_vips: Vec<AnnouncedVip>,
     /// The status of this node's session with each BGP peer.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "routers")]
@@ -160,9 +169,11 @@ pub struct Status {
     #[serde(rename = "routed")]
     pub advertised_routes: BTreeMap<IpAddr, BTreeSet<String>>,
     /// Backends that were drained with `naru drain`.
-    pub drained: Vec<String>,
-    /// Packet and byte counters for each hook and verdict.
-    pub verdicts: Vec<VerdictCount>,
+    #[serde(rename = "drained")]
+    pub drained_backends: Vec<String>,
+    /// Packet and byte counters for each BPF hook and verdict (the outcome of processing a packet).
+    #[serde(rename = "verdicts")]
+    pub packet_verdict_counts: Vec<VerdictCount>,
     /// Messages about conditions that may disrupt traffic, each with a suggested fix.
     pub warnings: Vec<String>,
     /// Problems that currently prevent clients from being served.
@@ -177,7 +188,8 @@ pub struct Problem {
     /// The category of the problem.
     pub kind: ProblemKind,
     /// The affected service, VIP or BGP peer.
-    pub subject: String,
+    #[serde(rename = "subject")]
+    pub affected_object: String,
     /// A description of the problem, with a suggested fix.
     #[serde(rename = "text")]
     pub message: String,
@@ -201,68 +213,80 @@ pub enum ProblemKind {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DrainResult {
     /// The address or pod name that the request specified.
-    pub target: String,
+    #[serde(rename = "target")]
+    pub requested_backend: String,
     /// Whether the request undid a drain.
-    pub undone: bool,
-    /// The backends that currently match the target.
-    pub backends: Vec<SocketAddr>,
-    /// The services of the matching backends that are left without any backend of nonzero weight.
+    #[serde(rename = "undone")]
+    pub is_undo: bool,
+    /// The backends that currently match the address or pod name in the drain request.
+    #[serde(rename = "backends")]
+    pub matching_backends: Vec<SocketAddr>,
+    /// The services that the drain leaves without any backend of nonzero weight, among those that
+    /// use a matching backend.
     #[serde(rename = "without")]
     pub services_without_backend: Vec<String>,
     /// Number of tracked connections of each matching backend.
     #[serde(default)]
-    pub connections: BTreeMap<SocketAddr, u64>,
+    #[serde(rename = "connections")]
+    pub connections_by_backend: BTreeMap<SocketAddr, u64>,
     /// Whether the connection counts may be too low. A connection to a Maglev service is counted
     /// only once it sends its next packet.
     #[serde(default)]
     #[serde(rename = "uncounted")]
-    pub counts_incomplete: bool,
+    pub connection_counts_incomplete: bool,
 }
 
-/// The state and ARP/NDP counters of a VIP that this node has claimed on an interface.
+/// The state and ARP/NDP counters of a VIP that this node is set to announce on an interface.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AnnouncedVip {
-    /// The claimed VIP.
+    /// The VIP that this node is set to announce by ARP or NDP.
     pub vip: IpAddr,
-    /// The name of the interface on which the VIP is claimed.
+    /// The name of the interface on which the VIP is announced.
     pub interface: String,
     /// `answering` if the node answers ARP and NDP requests for the VIP, otherwise the reason why
     /// it does not.
     pub state: String,
     /// Number of ARP and NDP requests received for the VIP.
-    pub requests_received: u64,
+    #[serde(rename = "requests_received")]
+    pub arp_ndp_requests_received: u64,
     /// Number of ARP and NDP replies sent for the VIP.
-    pub responses_sent: u64,
+    #[serde(rename = "responses_sent")]
+    pub arp_ndp_replies_sent: u64,
     /// Number of gratuitous ARP packets and unsolicited neighbour advertisements sent.
-    pub gratuitous_sent: u64,
-    /// Number of frames in which another host claimed the VIP.
-    pub conflicts: u64,
+    #[serde(rename = "gratuitous_sent")]
+    pub gratuitous_arp_ndp_sent: u64,
+    /// Number of ARP and NDP frames in which another host used the VIP as its own address.
+    #[serde(rename = "conflicts")]
+    pub address_conflict_frames: u64,
 }
 
 /// The status of the configuration source that defines the services.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct SourceStatus {
+pub struct ConfigSourceStatus {
     /// A description of the source, such as a directory, a file, or command-line flags.
     #[serde(rename = "from")]
     pub description: String,
     /// Whether the applied configuration matches the source. If false, the source was rejected and
     /// the last valid configuration stays applied.
     #[serde(rename = "current")]
-    pub is_current: bool,
+    pub is_latest_config_applied: bool,
     /// The validation errors for which the source was rejected.
-    pub problems: Vec<String>,
+    #[serde(rename = "problems")]
+    pub validation_errors: Vec<String>,
     /// Whether an address pool or advertisement in the cluster is invalid and was not applied as
-    /// written. `notes` names the object.
-    pub stale: bool,
+    /// written. `non_fatal_diagnostics` names the object.
+    #[serde(rename = "stale")]
+    pub has_invalid_pool_or_advertisement: bool,
     /// Non-fatal diagnostics for the author of the configuration.
-    pub notes: Vec<String>,
+    #[serde(rename = "notes")]
+    pub non_fatal_diagnostics: Vec<String>,
     /// Seconds since the current configuration was accepted. `None` before the first valid
     /// configuration.
     #[serde(rename = "age")]
-    pub age_secs: Option<u64>,
+    pub config_age_secs: Option<u64>,
 }
 
-/// The packet and byte counters of one verdict at one hook.
+/// The counters of the packets that had one verdict (processing outcome) at one BPF hook.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct VerdictCount {
     /// The BPF hook that processed the packets, such as `xdp`.
@@ -287,17 +311,18 @@ pub struct TrafficCounters {
     /// Bytes to clients.
     pub bytes_out: u64,
     /// Number of new flows.
-    pub flows: u64,
+    #[serde(rename = "flows")]
+    pub new_flows: u64,
 }
 
-impl From<lb_common::Stats> for TrafficCounters {
-    fn from(stats: lb_common::Stats) -> Self {
+impl From<lb_common::TrafficCounters> for TrafficCounters {
+    fn from(stats: lb_common::TrafficCounters) -> Self {
         Self {
-            packets_in: stats.packets_in,
-            bytes_in: stats.bytes_in,
-            packets_out: stats.packets_out,
-            bytes_out: stats.bytes_out,
-            flows: stats.flows,
+            packets_in: stats.packets_from_clients,
+            bytes_in: stats.bytes_from_clients,
+            packets_out: stats.packets_to_clients,
+            bytes_out: stats.bytes_to_clients,
+            new_flows: stats.flows_started,
         }
     }
 }
@@ -307,15 +332,17 @@ impl From<lb_common::Stats> for TrafficCounters {
 pub struct Service {
     /// The name of the service port, in the form `namespace/name:port`.
     pub name: String,
-    /// The addresses and ports at which clients reach the service, all of one IP family. A
-    /// dual-stack service is listed twice. So is a service that uses different slot tables for
-    /// local sockets and for incoming packets.
+    /// The addresses and ports at which clients reach the service, all of one IP family.
+    ///
+    /// A dual-stack service is listed twice. So is a service that uses different backend lookup
+    /// tables for local sockets and for incoming packets.
     pub frontends: Vec<String>,
-    /// The frontends that use this slot table only for sockets of the node and its pods: cluster
-    /// IPs, and frontends whose incoming packets use a different table.
+    /// The frontends for which this entry's backends apply only to connections from the node and
+    /// its pods. These are cluster IPs, and frontends whose incoming packets use another backend
+    /// lookup table.
     #[serde(default)]
     #[serde(rename = "internal")]
-    pub internal_frontends: Vec<String>,
+    pub in_cluster_frontends: Vec<String>,
     /// The service's node port, if any. It appears in `frontends` once for each address of the
     /// node.
     pub node_port: Option<u16>,
@@ -323,16 +350,19 @@ pub struct Service {
     pub algorithm: String,
     /// Number of slots in the service's backend lookup table.
     #[serde(rename = "slots")]
-    pub slot_count: u32,
+    pub backend_table_size: u32,
     /// Number of backends that accept new flows.
     #[serde(rename = "backends")]
     pub ready_backends: usize,
     /// The `externalTrafficPolicy`: `Cluster` or `Local`.
-    pub external_policy: String,
+    #[serde(rename = "external_policy")]
+    pub external_traffic_policy: String,
     /// The `internalTrafficPolicy`, which applies to traffic to a cluster IP: `Cluster` or `Local`.
-    pub internal_policy: String,
+    #[serde(rename = "internal_policy")]
+    pub internal_traffic_policy: String,
     /// The session affinity timeout in seconds. `None` if session affinity is off.
-    pub session_affinity: Option<u64>,
+    #[serde(rename = "session_affinity")]
+    pub session_affinity_timeout_secs: Option<u64>,
     /// A description of the service's health check, if it has one.
     pub health_check: Option<String>,
     /// The client CIDRs that may use the service. Empty means all clients.
@@ -348,7 +378,7 @@ pub struct Service {
 
 impl Service {
     /// Returns the frontend that best identifies the service, preferring a VIP to a node port.
-    pub(crate) fn main_frontend(&self) -> Option<&String> {
+    pub(crate) fn frontend_for_display(&self) -> Option<&String> {
         let node_port = self.node_port.map(|port| format!(":{port}/"));
         let is_node_port = |frontend: &&String| {
             node_port
@@ -361,11 +391,12 @@ impl Service {
             .find(|frontend| !is_node_port(frontend));
         vip_frontend
             .or(self.frontends.first())
-            .or(self.internal_frontends.first())
+            .or(self.in_cluster_frontends.first())
     }
 
-    /// Creates the listing for a service that is not programmed because it has no address.
-    pub(crate) fn without_address(
+    /// Creates the `naru services` entry for a service that is not in the BPF maps because it has
+    /// no address.
+    pub(crate) fn new_without_address(
         name: &ServiceName,
         service: &lb_model::Service,
         reason: String,
@@ -373,14 +404,16 @@ impl Service {
         Self {
             name: name.to_string(),
             frontends: Vec::new(),
-            internal_frontends: Vec::new(),
+            in_cluster_frontends: Vec::new(),
             node_port: None,
             algorithm: service.algorithm.name().to_owned(),
-            slot_count: 0,
+            backend_table_size: 0,
             ready_backends: 0,
-            external_policy: service.external_policy.name().to_owned(),
-            internal_policy: service.internal_policy.name().to_owned(),
-            session_affinity: service.affinity_timeout.map(|timeout| timeout.as_secs()),
+            external_traffic_policy: service.external_policy.name().to_owned(),
+            internal_traffic_policy: service.internal_policy.name().to_owned(),
+            session_affinity_timeout_secs: service
+                .affinity_timeout
+                .map(|timeout| timeout.as_secs()),
             health_check: service.health_check.as_ref().map(ToString::to_string),
             source_ranges: service
                 .source_ranges
@@ -405,7 +438,8 @@ pub struct Backend {
     /// The node that the backend runs on, if the configuration source provides it.
     pub node: Option<String>,
     /// The forwarding mode: `local`, `nat` or `dsr`.
-    pub mode: String,
+    #[serde(rename = "mode")]
+    pub forwarding_mode: String,
     /// The backend's relative share of new flows.
     pub weight: u32,
     /// The backend's condition: `ready`, `backup` (used only if no other backend is ready),
@@ -413,8 +447,9 @@ pub struct Backend {
     /// node is down) or `drained` (by `naru drain`).
     pub condition: String,
     /// The result of the backend's health checks. `None` if the service has no health check.
-    pub health: Option<Health>,
-    /// The backend's ID in the BPF maps: its index and generation.
+    pub health: Option<HealthCheckStatus>,
+    /// The backend's ID in the BPF maps: its index, and a generation number that distinguishes it
+    /// from earlier backends at that index.
     pub id: String,
     /// The backend's traffic counters, summed over all services that share the endpoint.
     #[serde(flatten)]
@@ -423,7 +458,7 @@ pub struct Backend {
 
 /// The result of an endpoint's health checks.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Health {
+pub struct HealthCheckStatus {
     /// The health state: `healthy`, `unhealthy`, or `unknown` before the first check.
     pub state: String,
     /// Seconds since the health state last changed.
@@ -435,20 +470,21 @@ pub struct Health {
 
 /// The usage of the address pools, and the Services that could not get an address.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Pools {
+pub struct AddressPoolReport {
     /// The usage of each pool, sorted by pool name.
     pub pools: Vec<PoolUsage>,
     /// Services of type LoadBalancer that have no address, each with the reason and a suggested
     /// fix.
-    pub without_address: BTreeMap<LoadBalancerName, String>,
+    #[serde(rename = "without_address")]
+    pub services_without_address: BTreeMap<LoadBalancerName, String>,
 }
 
-impl From<&Assignment> for Pools {
-    fn from(assignment: &Assignment) -> Self {
+impl From<&AddressAssignment> for AddressPoolReport {
+    fn from(assignment: &AddressAssignment) -> Self {
         let refused = assignment.errors.iter();
         Self {
             pools: ipam::pool_usage(assignment),
-            without_address: refused
+            services_without_address: refused
                 .map(|(name, reason)| (name.clone(), reason.to_string()))
                 .collect(),
         }
@@ -457,7 +493,7 @@ impl From<&Assignment> for Pools {
 
 /// A listing of the flow table, as shown by `naru flows`.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Flows {
+pub struct FlowTableListing {
     /// The flow entries, up to the requested limit.
     pub flows: Vec<Flow>,
     /// Whether the table has more entries than the requested limit.
@@ -478,7 +514,8 @@ pub struct Flow {
     /// and the flow is no longer forwarded to it.
     pub backend: Option<SocketAddr>,
     /// The source address and port after SNAT, as the backend sees them. Set only in `nat` mode.
-    pub snat: Option<SocketAddr>,
+    #[serde(rename = "snat")]
+    pub snat_source: Option<SocketAddr>,
     /// The name of the flow's state. `returned` means that the flow began at the VIP's previous
     /// owner and is forwarded back to that node.
     pub state: String,
@@ -489,7 +526,7 @@ pub struct Flow {
 
 /// The result of a dry run of the kernel program on a test packet, as shown by `naru explain`.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Explanation {
+pub struct PacketTrace {
     /// The name of the verdict that the kernel program reached.
     pub verdict: String,
     /// A human-readable description of the verdict.
@@ -499,31 +536,36 @@ pub struct Explanation {
     pub interface: String,
     /// The service that the packet matched, if any.
     pub service: Option<String>,
-    /// The index of the slot that was looked up in the service's slot table.
-    pub slot: Option<u32>,
+    /// The index that was looked up in the service's backend lookup table to select the backend.
+    #[serde(rename = "slot")]
+    pub backend_table_index: Option<u32>,
     /// Whether the backend came from an existing flow entry.
     #[serde(rename = "from_flow")]
     pub matched_flow_entry: bool,
     /// The selected backend, if any.
     pub backend: Option<SocketAddr>,
     /// The forwarding mode of the selected backend: `local`, `nat` or `dsr`.
-    pub mode: Option<String>,
+    #[serde(rename = "mode")]
+    pub forwarding_mode: Option<String>,
     /// Source of the rewritten packet.
-    pub source: Option<SocketAddr>,
+    #[serde(rename = "source")]
+    pub rewritten_source: Option<SocketAddr>,
     /// Destination of the rewritten packet.
-    pub destination: Option<SocketAddr>,
+    #[serde(rename = "destination")]
+    pub rewritten_destination: Option<SocketAddr>,
     /// The outer source and destination, if the packet is encapsulated in GUE on its way to another
     /// node.
     #[serde(default)]
     #[serde(rename = "inside")]
     pub tunnel_endpoints: Option<[SocketAddr; 2]>,
     /// The egress interface. `None` if the packet is passed to the local network stack.
-    pub egress: Option<String>,
-    /// The reason why clients get no reply from the selected backend despite the verdict, according
-    /// to the node's self-test.
+    #[serde(rename = "egress")]
+    pub egress_interface: Option<String>,
+    /// The reason why clients get no reply from the selected backend even though the packet is
+    /// forwarded, as found by the node's own test traffic (its self-test).
     #[serde(default)]
     #[serde(rename = "lost")]
-    pub self_test_failure: Option<String>,
+    pub backend_probe_failure: Option<String>,
 }
 
 /// Serializes a [`Protocol`] as its lower-case name.

@@ -8,7 +8,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::election::{
-    self, ElectionOutcome, IneligibleReason, MemberElectionState, NoOwnerReason, VipGroup,
+    self, ElectionOutcome, IneligibleReason, MemberElectionState, NoVipOwnerReason, VipGroup,
 };
 
 /// The election result for one VIP, as shown by `naru owner`.
@@ -18,37 +18,41 @@ pub struct ElectionReport {
     pub ip: IpAddr,
     /// All VIPs that fail over together with `ip`, including `ip` itself.
     #[serde(rename = "together")]
-    pub group_addresses: Vec<IpAddr>,
-    /// The services that use the VIP group. Empty if no service has the address.
+    pub vips_in_failover_group: Vec<IpAddr>,
+    /// The services that use this VIP or one that fails over with it. Empty if no service has the
+    /// address.
     pub services: Vec<String>,
     /// The node that announces the VIP, if any.
-    pub owner: Option<String>,
+    #[serde(rename = "owner")]
+    pub owner_node: Option<String>,
     /// The reason why no node announces the VIP. `None` if it has an owner.
     #[serde(rename = "nobody")]
-    pub no_owner_reason: Option<NoOwnerReason>,
+    pub no_owner_reason: Option<NoVipOwnerReason>,
     /// The eligible nodes in election order, followed by the ineligible nodes.
     #[serde(rename = "order")]
-    pub candidates: Vec<CandidateStatus>,
+    pub candidates: Vec<ElectionCandidateStatus>,
 }
 
 /// One node's entry in the election result for a VIP.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct CandidateStatus {
+pub struct ElectionCandidateStatus {
     /// The node's name.
     pub node: String,
     /// The sum of the preference weights that L2Advertisements give the node.
-    pub preference: u32,
+    #[serde(rename = "preference")]
+    pub preference_weight: u32,
     /// The tie-breaker between equal preferences: the first four bytes of `sha256(node#address)`,
     /// in hexadecimal.
     pub hash: String,
     /// Whether the node currently announces the VIP.
-    pub announces: bool,
+    #[serde(rename = "announces")]
+    pub is_announcing_vip: bool,
     /// The reason why the node cannot be elected. `None` if the node is eligible.
     #[serde(rename = "objection")]
     pub ineligible_reason: Option<IneligibleReason>,
     /// A human-readable explanation of why the node is ineligible or does not announce the VIP.
     #[serde(rename = "why")]
-    pub explanation: Option<String>,
+    pub not_announcing_reason: Option<String>,
 }
 
 /// The status of gossip: the known members and the message counters.
@@ -58,20 +62,25 @@ pub struct GossipStatus {
     pub running: bool,
     /// Whether this node has listened to gossip long enough to take part in elections.
     #[serde(rename = "settled")]
-    pub converged: bool,
+    pub is_ready_for_elections: bool,
     /// The live members, including this node, by name.
     pub members: BTreeMap<String, MemberStatus>,
     /// The names of members that stopped responding without announcing a shutdown.
-    pub lost: Vec<String>,
+    #[serde(rename = "lost")]
+    pub lost_members: Vec<String>,
     /// Number of gossip messages received.
-    pub received: u64,
+    #[serde(rename = "received")]
+    pub messages_received: u64,
     /// Number of gossip messages sent.
-    pub sent: u64,
+    #[serde(rename = "sent")]
+    pub messages_sent: u64,
     /// Number of datagrams that failed authentication, because they use a different key or are
     /// forged.
-    pub rejected: u64,
+    #[serde(rename = "rejected")]
+    pub authentication_failures: u64,
     /// Number of messages that were too large for a datagram and were not sent.
-    pub oversized: u64,
+    #[serde(rename = "oversized")]
+    pub oversized_messages: u64,
 }
 
 /// The status of one live gossip member.
@@ -79,7 +88,8 @@ pub struct GossipStatus {
 pub struct MemberStatus {
     /// The member's gossip address.
     pub address: SocketAddr,
-    /// The member's state: `ready`, `starting`, `held down` or `leaving`.
+    /// The member's state: `ready`, `starting`, `held down` (recently rejoined, so it takes only
+    /// VIPs that no other node can announce) or `leaving`.
     pub state: String,
     /// The VIPs that the member announces.
     #[serde(rename = "announces")]
@@ -92,24 +102,24 @@ impl ElectionReport {
     /// Creates the report from the outcome of the election for `ip`. `group` is `None` if no
     /// service has the address.
     pub fn new(ip: IpAddr, group: Option<&VipGroup<'_>>, outcome: &ElectionOutcome) -> Self {
-        let candidate_status = |candidate: &election::Candidate| CandidateStatus {
+        let candidate_status = |candidate: &election::VipOwnerCandidate| ElectionCandidateStatus {
             node: candidate.node.clone(),
-            preference: candidate.preference,
-            hash: hex_prefix(&candidate.digest),
-            announces: candidate.is_announcing,
+            preference_weight: candidate.preference_weight,
+            hash: first_four_bytes_as_hex(&candidate.tie_break_hash),
+            is_announcing_vip: candidate.is_announcing,
             ineligible_reason: candidate.ineligible_reason,
-            explanation: candidate.ineligible_reason.map(|reason| reason.to_string()),
+            not_announcing_reason: candidate.ineligible_reason.map(|reason| reason.to_string()),
         };
         Self {
             ip,
-            group_addresses: group
+            vips_in_failover_group: group
                 .map_or(vec![ip], |group| group.addresses.iter().copied().collect()),
             services: group
                 .into_iter()
                 .flat_map(|group| &group.service_names)
                 .map(ToString::to_string)
                 .collect(),
-            owner: outcome.winner.clone().ok(),
+            owner_node: outcome.winner.clone().ok(),
             no_owner_reason: outcome.winner.clone().err(),
             candidates: outcome.candidates.iter().map(candidate_status).collect(),
         }
@@ -120,29 +130,33 @@ impl ElectionReport {
     pub fn clear_owner_unless_announcing(&mut self) {
         let announces = |node: &String| {
             let mut candidates = self.candidates.iter();
-            candidates.any(|candidate| candidate.node == *node && candidate.announces)
+            candidates.any(|candidate| candidate.node == *node && candidate.is_announcing_vip)
         };
-        if self.owner.as_ref().is_some_and(|node| !announces(node)) {
-            self.owner = None;
+        if self
+            .owner_node
+            .as_ref()
+            .is_some_and(|node| !announces(node))
+        {
+            self.owner_node = None;
             self.no_owner_reason = Some(match self.services.is_empty() {
-                true => NoOwnerReason::NoService,
-                false => NoOwnerReason::NotYetAnnounced,
+                true => NoVipOwnerReason::NoService,
+                false => NoVipOwnerReason::NotYetAnnounced,
             });
         }
     }
 
     /// Records why `node` does not announce the VIP although it is eligible.
-    pub fn explain_not_announcing(&mut self, node: &str, reason: String) {
+    pub fn set_not_announcing_reason(&mut self, node: &str, reason: String) {
         let mut candidates = self.candidates.iter_mut();
         if let Some(candidate) = candidates
             .find(|candidate| candidate.node == node && candidate.ineligible_reason.is_none())
         {
-            candidate.explanation = Some(reason);
+            candidate.not_announcing_reason = Some(reason);
         }
     }
 
-    /// Appends the configured nodes that are not live members as ineligible candidates, ranked by
-    /// their hash for `election_key`.
+    /// Appends the configured nodes that are not live gossip members to the report, as ineligible
+    /// candidates. They are ordered by the hash of their name and the address `election_key`.
     pub fn add_offline_nodes<'a>(
         &mut self,
         nodes: impl Iterator<Item = &'a String>,
@@ -156,27 +170,27 @@ impl ElectionReport {
         let missing = nodes
             .filter(|name| !listed.contains(name.as_str()))
             .cloned();
-        let missing = election::rank_by_hash(election_key, missing.collect::<Vec<_>>());
+        let missing = election::rank_nodes_by_hash(election_key, missing.collect::<Vec<_>>());
         for (node, digest) in missing {
-            self.candidates.push(CandidateStatus {
+            self.candidates.push(ElectionCandidateStatus {
                 node,
-                preference: 0,
-                hash: hex_prefix(&digest),
-                announces: false,
+                preference_weight: 0,
+                hash: first_four_bytes_as_hex(&digest),
+                is_announcing_vip: false,
                 ineligible_reason: Some(IneligibleReason::NotLive),
-                explanation: Some(IneligibleReason::NotLive.to_string()),
+                not_announcing_reason: Some(IneligibleReason::NotLive.to_string()),
             });
         }
     }
 
-    /// Replaces the generic explanation with `reason` if `node` is ineligible because it cannot
-    /// serve the VIP.
-    pub fn explain_unavailable(&mut self, node: &str, reason: &str) {
+    /// Records the specific `reason` why `node` cannot serve the VIP. Does nothing unless that is
+    /// why the node is ineligible.
+    pub fn set_cannot_serve_vip_reason(&mut self, node: &str, reason: &str) {
         for candidate in &mut self.candidates {
             if candidate.node == node
                 && candidate.ineligible_reason == Some(IneligibleReason::VipUnavailable)
             {
-                candidate.explanation = Some(reason.to_owned());
+                candidate.not_announcing_reason = Some(reason.to_owned());
             }
         }
     }
@@ -187,7 +201,7 @@ impl MemberStatus {
     pub fn new(address: SocketAddr, election_state: &MemberElectionState) -> Self {
         let state = match (
             election_state.leaving,
-            election_state.held_down,
+            election_state.in_rejoin_hold_down,
             election_state.starting,
         ) {
             (true, _, _) => "leaving",
@@ -198,12 +212,12 @@ impl MemberStatus {
         Self {
             address,
             state: state.to_owned(),
-            announced_vips: election_state.claimed_vips.clone(),
+            announced_vips: election_state.announced_vips.clone(),
         }
     }
 }
 
-fn hex_prefix(digest: &[u8; 32]) -> String {
+fn first_four_bytes_as_hex(digest: &[u8; 32]) -> String {
     let bytes = digest.iter().take(4);
     bytes.map(|byte| format!("{byte:02x}")).collect()
 }

@@ -103,7 +103,10 @@ impl RunDirLock {
     }
 
     /// Binds the control socket and spawns a task that forwards its requests to `requests`.
-    pub fn serve(&self, requests: mpsc::Sender<PendingRequest>) -> Result<(), ControlError> {
+    pub fn serve_control_socket(
+        &self,
+        requests: mpsc::Sender<PendingRequest>,
+    ) -> Result<(), ControlError> {
         let path = self.path.join(SOCKET_FILE);
         let file_error = |source| ControlError::File {
             path: path.clone(),

@@ -17,12 +17,13 @@ use crate::k8s::{
 /// are far more frequent, because each pod change causes one.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The facts about their networks that agents report to the controller.
+/// The unusable addresses, IPv6 prefixes and DHCP leases that the node agents report to the
+/// controller.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct AgentReports {
     /// The addresses that must not be allocated, with the reasons, by reporting node.
-    pub(super) unusable_by_node: BTreeMap<String, BTreeMap<IpAddr, String>>,
-    pub(super) dynamic_addresses: DynamicAddresses,
+    pub(super) unusable_addresses_by_node: BTreeMap<String, BTreeMap<IpAddr, String>>,
+    pub(super) prefixes_and_dhcp_leases: DynamicAddresses,
 }
 
 /// Fetches the agents' reports from the API server. Polling suffices, because they rarely change.
@@ -61,11 +62,11 @@ impl AgentReportPoller {
             Ok(objects) => {
                 let metadata = || objects.items.iter().map(|object| &object.metadata);
                 self.reports = AgentReports {
-                    unusable_by_node: metadata()
+                    unusable_addresses_by_node: metadata()
                         .filter_map(status::parse_unusable_addresses)
                         .collect(),
-                    dynamic_addresses: metadata()
-                        .find_map(status::parse_dynamic_addresses)
+                    prefixes_and_dhcp_leases: metadata()
+                        .find_map(status::parse_prefixes_and_dhcp_leases)
                         .unwrap_or_default(),
                 };
                 None

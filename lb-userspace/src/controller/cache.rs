@@ -2,17 +2,17 @@
 
 use lb_source::cluster::ClusterSnapshot;
 
-use crate::ipam::Assignment;
+use crate::ipam::AddressAssignment;
 
 /// An address assignment and the cluster snapshot from which it was computed.
 pub(super) struct CachedAssignment {
     snapshot: ClusterSnapshot,
-    assignment: Assignment,
+    assignment: AddressAssignment,
 }
 
 impl CachedAssignment {
     /// Caches the assignment for `snapshot`. All of its status writes must have succeeded.
-    pub(super) fn new(snapshot: ClusterSnapshot, assignment: Assignment) -> Self {
+    pub(super) fn new(snapshot: ClusterSnapshot, assignment: AddressAssignment) -> Self {
         Self {
             snapshot,
             assignment,
@@ -21,7 +21,7 @@ impl CachedAssignment {
 
     /// Tries to carry the cached assignment over to a newer snapshot. Returns `true` if only
     /// endpoints have changed, which happens constantly, and the change cannot affect any address.
-    pub(super) fn try_reuse_for(&mut self, snapshot: &ClusterSnapshot) -> bool {
+    pub(super) fn try_update_to_snapshot(&mut self, snapshot: &ClusterSnapshot) -> bool {
         if !self.snapshot.has_same_objects(snapshot) {
             return false;
         }
@@ -44,20 +44,20 @@ mod tests {
 
     use lb_model::{Endpoint, EndpointCondition};
     use lb_source::{
-        Origin, Warning,
-        kubernetes::{self, Objects, Sourced, TranslateOptions, TranslationCache},
+        ConfigWarning, SourceLocation,
+        kubernetes::{self, KubernetesObjects, TranslateOptions, TranslationCache, WithOrigin},
     };
     use serde_json::json;
 
     use super::*;
-    use crate::ipam::{self, Allocator, Ledger};
+    use crate::ipam::{self, AddressAllocator, AllocationLedger};
 
     fn example_snapshot() -> ClusterSnapshot {
         fn cluster_objects<T: serde::de::DeserializeOwned>(
             value: serde_json::Value,
-        ) -> Vec<Arc<Sourced<T>>> {
-            vec![Arc::new(Sourced {
-                origin: Origin::Cluster,
+        ) -> Vec<Arc<WithOrigin<T>>> {
+            vec![Arc::new(WithOrigin {
+                origin: SourceLocation::Cluster,
                 object: serde_json::from_value(value).unwrap(),
             })]
         }
@@ -75,13 +75,13 @@ mod tests {
             "metadata": { "namespace": "naru-system", "name": "pool" },
             "spec": { "addresses": ["192.168.56.10-192.168.56.20"] },
         });
-        let objects = Objects {
+        let objects = KubernetesObjects {
             services: cluster_objects(service),
             pools: cluster_objects(pool),
-            ..Objects::default()
+            ..KubernetesObjects::default()
         };
         let options = TranslateOptions {
-            pools_only: true,
+            allocate_only_from_pools: true,
             ..TranslateOptions::default()
         };
         let outcome =
@@ -92,7 +92,7 @@ mod tests {
             pools: objects.pools,
             l2_advertisements: Vec::new(),
             legacy_config_map: None,
-            gateway_plan: Arc::default(),
+            gateway_evaluation: Arc::default(),
         }
     }
 
@@ -116,30 +116,38 @@ mod tests {
 
     fn cache_assignment(snapshot: &ClusterSnapshot) -> CachedAssignment {
         let desired = &snapshot.load_result.as_ref().unwrap().desired;
-        let assignment = ipam::assign(desired, &Ledger::default(), Allocator::Standalone);
+        let assignment = ipam::assign_pool_addresses(
+            desired,
+            &AllocationLedger::default(),
+            AddressAllocator::Standalone,
+        );
         assert_eq!(assignment.addresses.len(), 1);
         CachedAssignment::new(snapshot.clone(), assignment)
     }
 
     #[test]
-    fn endpoint_changes_keep_the_cache_valid_unless_an_endpoint_has_a_pool_address() {
+    fn endpoint_change_reuses_the_cached_assignment_unless_the_endpoint_ip_is_in_a_pool() {
         let snapshot = example_snapshot();
         let mut cached = cache_assignment(&snapshot);
         let one_endpoint = with_endpoint(&snapshot, "10.244.1.2:8080");
-        assert!(cached.try_reuse_for(&snapshot) && cached.try_reuse_for(&one_endpoint));
+        assert!(
+            cached.try_update_to_snapshot(&snapshot)
+                && cached.try_update_to_snapshot(&one_endpoint)
+        );
         let two_endpoints = with_endpoint(&one_endpoint, "10.244.1.3:8080");
         assert!(
-            cached.try_reuse_for(&two_endpoints) && cached.try_reuse_for(&one_endpoint),
+            cached.try_update_to_snapshot(&two_endpoints)
+                && cached.try_update_to_snapshot(&one_endpoint),
             "each snapshot is compared with the previous one"
         );
-        assert!(!cached.try_reuse_for(&with_endpoint(&one_endpoint, "192.168.56.10:80")));
+        assert!(!cached.try_update_to_snapshot(&with_endpoint(&one_endpoint, "192.168.56.10:80")));
     }
 
     #[test]
-    fn reloaded_objects_or_new_diagnostics_invalidate_the_cache() {
+    fn reloaded_objects_or_new_validation_warnings_invalidate_the_cached_assignment() {
         let snapshot = example_snapshot();
         assert!(
-            !cache_assignment(&snapshot).try_reuse_for(&example_snapshot()),
+            !cache_assignment(&snapshot).try_update_to_snapshot(&example_snapshot()),
             "a reloaded object may have changed"
         );
         let mut with_diagnostic = snapshot.clone();
@@ -148,12 +156,12 @@ mod tests {
             .as_mut()
             .unwrap()
             .warnings
-            .push(Warning {
-                origin: Origin::Cluster,
-                object: "Service default/web".to_owned(),
+            .push(ConfigWarning {
+                origin: SourceLocation::Cluster,
+                object_name: "Service default/web".to_owned(),
                 message: "is odd".to_owned(),
                 object_rejected: true,
             });
-        assert!(!cache_assignment(&snapshot).try_reuse_for(&with_diagnostic));
+        assert!(!cache_assignment(&snapshot).try_update_to_snapshot(&with_diagnostic));
     }
 }

@@ -21,49 +21,50 @@ use lb_source::{kubernetes, metallb::types::IpAddressPool};
 use serde_json::Value;
 
 use super::plan::{StatusWrite, namespaced_name};
-use crate::ipam::{Ledger, LedgerEntry};
+use crate::ipam::{AllocationEntry, AllocationLedger};
 
 /// The delay before the next write to a Service after another controller has reverted two writes.
 /// It doubles with each further revert.
 const INITIAL_WRITE_BACKOFF: Duration = Duration::from_secs(60);
-/// The maximum delay between writes to a contested Service. It also bounds the wait after the other
-/// controller has stopped.
+/// The maximum delay between status writes to a Service whose status another controller keeps
+/// reverting. It also bounds the wait after that controller has stopped.
 const MAX_WRITE_BACKOFF: Duration = Duration::from_secs(600);
 
 /// Tracks the recent history of each Service's status, to detect writes by another controller.
 #[derive(Default)]
-pub(super) struct ForeignWriteTracker(BTreeMap<LoadBalancerName, StatusHistory>);
+pub(super) struct ForeignStatusWriteTracker(BTreeMap<LoadBalancerName, ServiceStatusHistory>);
 
 /// The last status patch of each pool and its time, for rate-limiting identical writes.
 #[derive(Default)]
-pub(super) struct PoolWriteLimiter(BTreeMap<LoadBalancerName, (Value, Instant)>);
+pub(super) struct PoolStatusWriteRateLimiter(BTreeMap<LoadBalancerName, (Value, Instant)>);
 
 #[derive(Default)]
-struct StatusHistory {
+struct ServiceStatusHistory {
     uid: Option<String>,
     resource_version: Option<String>,
     /// The addresses in the Service's status at `resource_version`.
     addresses: BTreeSet<IpAddr>,
-    last_write: Option<LastWrite>,
+    last_write: Option<LastStatusWrite>,
     /// The number of consecutive writes that another controller has reverted.
-    reverts: u32,
+    consecutive_reverted_writes: u32,
 }
 
-struct LastWrite {
+struct LastStatusWrite {
     written_at: Instant,
     /// The resource version that the write replaced. The watch may still deliver that version.
-    replaced_version: Option<String>,
+    replaced_resource_version: Option<String>,
     addresses: BTreeSet<IpAddr>,
     reverted: bool,
 }
 
-impl ForeignWriteTracker {
-    /// Records the current status of each Service. Removes a Service's ledger entry if another
-    /// writer has replaced its addresses, so that the next allocation starts from the status.
-    pub(super) fn observe_services<'a>(
+impl ForeignStatusWriteTracker {
+    /// Records the current status of each Service. If another controller has replaced a Service's
+    /// addresses, forgets the Service's recorded allocation, so that the next allocation run adopts
+    /// the addresses in the status.
+    pub(super) fn record_service_statuses<'a>(
         &mut self,
         services: impl Iterator<Item = &'a Service>,
-        ledger: &mut Ledger,
+        ledger: &mut AllocationLedger,
     ) {
         let mut previous = std::mem::take(&mut self.0);
         for service in services {
@@ -76,7 +77,7 @@ impl ForeignWriteTracker {
             let addresses: BTreeSet<IpAddr> = addresses.collect();
             let written = history.last_write.as_ref().map(|write| &write.addresses);
             let is_foreign = addresses != history.addresses && written != Some(&addresses);
-            let differs = |entry: &LedgerEntry| entry.addresses != addresses;
+            let differs = |entry: &AllocationEntry| entry.addresses != addresses;
             if is_foreign && !addresses.is_empty() && ledger.get(&name).is_some_and(differs) {
                 ledger.remove(&name);
             }
@@ -89,7 +90,7 @@ impl ForeignWriteTracker {
 
     /// Removes the writes to Services that are in backoff because another controller keeps
     /// reverting them. Returns whether any write was removed.
-    pub(super) fn postpone_contested_writes(
+    pub(super) fn postpone_writes_in_backoff(
         &mut self,
         writes: &mut Vec<StatusWrite>,
         now: Instant,
@@ -107,9 +108,9 @@ impl ForeignWriteTracker {
     pub(super) fn record_writes(&mut self, writes: &[StatusWrite], now: Instant) {
         for write in writes {
             if let Some(history) = self.0.get_mut(&write.namespaced_name()) {
-                history.last_write = Some(LastWrite {
+                history.last_write = Some(LastStatusWrite {
                     written_at: now,
-                    replaced_version: history.resource_version.clone(),
+                    replaced_resource_version: history.resource_version.clone(),
                     addresses: write.addresses(),
                     reverted: false,
                 });
@@ -118,7 +119,7 @@ impl ForeignWriteTracker {
     }
 }
 
-impl PoolWriteLimiter {
+impl PoolStatusWriteRateLimiter {
     /// Removes the pool status writes that repeat a recent write, and records the remaining ones.
     pub(super) fn postpone_repeated_writes<'a>(
         &mut self,
@@ -146,24 +147,26 @@ impl PoolWriteLimiter {
     }
 }
 
-impl StatusHistory {
+impl ServiceStatusHistory {
     /// Returns whether the Service's status may be written now. Counts a revert if the last write
     /// was undone, and applies the backoff from the second revert on.
     fn may_write(&mut self, name: &LoadBalancerName, now: Instant) -> bool {
         let Some(last) = &mut self.last_write else {
             return true;
         };
-        if last.replaced_version == self.resource_version {
+        if last.replaced_resource_version == self.resource_version {
             return true;
         }
         let elapsed = now.duration_since(last.written_at);
         if !last.reverted && (last.addresses == self.addresses || elapsed > MAX_WRITE_BACKOFF) {
-            self.reverts = 0;
+            self.consecutive_reverted_writes = 0;
             return true;
         }
         let is_new = !std::mem::replace(&mut last.reverted, true);
-        self.reverts = self.reverts.saturating_add(is_new.into());
-        let Some(doublings) = self.reverts.checked_sub(2) else {
+        self.consecutive_reverted_writes = self
+            .consecutive_reverted_writes
+            .saturating_add(is_new.into());
+        let Some(doublings) = self.consecutive_reverted_writes.checked_sub(2) else {
             return true;
         };
         let pause = INITIAL_WRITE_BACKOFF.saturating_mul(2_u32.saturating_pow(doublings));

@@ -9,24 +9,24 @@ use kube::{
 use lb_model::LoadBalancerName;
 use lb_source::{
     cluster::format_kube_error,
-    gateway::{GatewayAllocation, GatewayPlan, StatusPatch},
+    gateway::{GatewayAddressAllocation, GatewayEvaluation, StatusPatch},
 };
 
 use super::write::MAX_CONCURRENT_WRITES;
 use crate::{
-    ipam::Assignment,
+    ipam::AddressAssignment,
     k8s::errors::{is_conflict, is_not_found},
 };
 
 /// Patches the status of each GatewayClass, Gateway and route that is out of date. Returns an error
 /// message for each failed patch.
-pub(super) async fn write_statuses(
+pub(super) async fn write_gateway_api_statuses(
     client: Client,
-    plan: &GatewayPlan,
-    assignment: &Assignment,
+    plan: &GatewayEvaluation,
+    assignment: &AddressAssignment,
 ) -> Vec<String> {
     let patches = plan.status_patches(
-        &|name| gateway_allocation(name, assignment),
+        &|name| gateway_addresses_and_error(name, assignment),
         &Time(Timestamp::now()),
     );
     stream::iter(patches)
@@ -37,19 +37,22 @@ pub(super) async fn write_statuses(
         .await
 }
 
-fn gateway_allocation(name: &LoadBalancerName, assignment: &Assignment) -> GatewayAllocation {
+fn gateway_addresses_and_error(
+    name: &LoadBalancerName,
+    assignment: &AddressAssignment,
+) -> GatewayAddressAllocation {
     let addresses = assignment.addresses.get(name).cloned().unwrap_or_default();
     let refusal = match assignment
         .errors
         .get(name)
-        .or(assignment.second_family_errors.get(name))
+        .or(assignment.dual_stack_errors.get(name))
     {
-        _ if assignment.desired.pools.is_empty() => {
+        _ if assignment.desired_with_addresses.pools.is_empty() => {
             Some("there is no pool; define an IPAddressPool".to_owned())
         }
         error => error.map(ToString::to_string),
     };
-    GatewayAllocation {
+    GatewayAddressAllocation {
         addresses,
         error: refusal,
     }

@@ -60,7 +60,7 @@ impl LeaderElector {
         let election = ElectionLoop {
             api: Api::namespaced(client, &lock.namespace),
             lock,
-            observed_version: None,
+            last_seen_resource_version: None,
             last_log_message: None,
         };
         Self {
@@ -118,7 +118,7 @@ struct ElectionLoop {
     lock: LeaseLock,
     /// The Lease's latest resource version, and the local time at which that version was first
     /// observed.
-    observed_version: Option<(String, Instant)>,
+    last_seen_resource_version: Option<(String, Instant)>,
     /// The last logged message, to avoid repeating it.
     last_log_message: Option<String>,
 }
@@ -136,7 +136,7 @@ impl ElectionLoop {
                     self.log_if_changed(format!(
                         "{} holds {}",
                         self.lock.identity,
-                        self.display_name()
+                        self.lease_display_name()
                     ));
                     leader_until.send_replace(Some(started + RENEW_DEADLINE));
                 }
@@ -148,12 +148,12 @@ impl ElectionLoop {
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => self.log_if_changed(format!(
                     "{}: {}",
-                    self.display_name(),
+                    self.lease_display_name(),
                     format_kube_error(&error)
                 )),
                 Err(_) => self.log_if_changed(format!(
                     "{}: the API server does not answer",
-                    self.display_name()
+                    self.lease_display_name()
                 )),
             }
             tokio::select! {
@@ -162,12 +162,14 @@ impl ElectionLoop {
             }
         }
         if leader_until.send_replace(None).is_some() {
-            match self.release().await {
-                Ok(()) => self.log_if_changed(format!("{} was released", self.display_name())),
+            match self.release_lease().await {
+                Ok(()) => {
+                    self.log_if_changed(format!("{} was released", self.lease_display_name()))
+                }
                 Err(error) => {
                     self.log_if_changed(format!(
                         "{} will expire: {}",
-                        self.display_name(),
+                        self.lease_display_name(),
                         format_kube_error(&error)
                     ));
                 }
@@ -180,15 +182,17 @@ impl ElectionLoop {
     async fn try_acquire_or_renew(&mut self) -> kube::Result<Option<bool>> {
         let Some(lease) = self.api.get_opt(&self.lock.name).await? else {
             let lease = self.build_lease(ObjectMeta::default(), None);
-            return interpret_lease_write(self.api.create(&PostParams::default(), &lease).await);
+            return leadership_from_write_result(
+                self.api.create(&PostParams::default(), &lease).await,
+            );
         };
         let version = lease.metadata.resource_version.clone().unwrap_or_default();
         if self
-            .observed_version
+            .last_seen_resource_version
             .as_ref()
             .is_none_or(|(observed, _)| *observed != version)
         {
-            self.observed_version = Some((version, Instant::now()));
+            self.last_seen_resource_version = Some((version, Instant::now()));
         }
         let spec = lease.spec.unwrap_or_default();
         let holder = spec.holder_identity.clone().unwrap_or_default();
@@ -197,34 +201,34 @@ impl ElectionLoop {
             let lease_duration =
                 Duration::from_secs(u64::try_from(lease_seconds).unwrap_or_default());
             let unchanged_for = self
-                .observed_version
+                .last_seen_resource_version
                 .as_ref()
                 .map_or(Duration::ZERO, |(_, observed_at)| observed_at.elapsed());
             if unchanged_for <= lease_duration {
                 self.log_if_changed(format!(
                     "{} is held by {holder}: waiting",
-                    self.display_name()
+                    self.lease_display_name()
                 ));
                 return Ok(Some(false));
             }
         }
         let lease = self.build_lease(lease.metadata, Some(spec));
-        interpret_lease_write(self.replace(&lease).await)
+        leadership_from_write_result(self.replace_lease(&lease).await)
     }
 
     /// Clears the Lease's holder if this controller still holds it.
-    async fn release(&self) -> kube::Result<()> {
+    async fn release_lease(&self) -> kube::Result<()> {
         let mut lease = self.api.get(&self.lock.name).await?;
         let spec = lease.spec.get_or_insert_default();
         if spec.holder_identity.as_ref() == Some(&self.lock.identity) {
             spec.holder_identity = None;
             spec.lease_duration_seconds = Some(1);
-            self.replace(&lease).await?;
+            self.replace_lease(&lease).await?;
         }
         Ok(())
     }
 
-    async fn replace(&self, lease: &Lease) -> kube::Result<Lease> {
+    async fn replace_lease(&self, lease: &Lease) -> kube::Result<Lease> {
         let params = PostParams::default();
         self.api.replace(&self.lock.name, &params, lease).await
     }
@@ -256,7 +260,7 @@ impl ElectionLoop {
         }
     }
 
-    fn display_name(&self) -> String {
+    fn lease_display_name(&self) -> String {
         format!("Lease {}/{}", self.lock.namespace, self.lock.name)
     }
 
@@ -270,7 +274,7 @@ impl ElectionLoop {
 
 /// Maps the result of writing the Lease to `Some(true)` on success, and to `None` if a concurrent
 /// write caused a conflict.
-fn interpret_lease_write<T>(result: kube::Result<T>) -> kube::Result<Option<bool>> {
+fn leadership_from_write_result<T>(result: kube::Result<T>) -> kube::Result<Option<bool>> {
     match result {
         Ok(_) => Ok(Some(true)),
         Err(error) if is_conflict(&error) => Ok(None),

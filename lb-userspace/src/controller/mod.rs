@@ -25,7 +25,7 @@ use anyhow::Context;
 use kube::runtime::{utils::Backoff, watcher::DefaultBackoff};
 use lb_model::LoadBalancerName;
 use lb_source::{
-    LoadResult, Warning,
+    ConfigWarning, LoadResult,
     cluster::{ClusterSnapshot, KubeSource},
 };
 use tokio::{
@@ -37,13 +37,13 @@ use tokio::{
 use self::{
     agent_reports::{AgentReportPoller, AgentReports, POLL_INTERVAL},
     cache::CachedAssignment,
-    coexistence::{ForeignWriteTracker, PoolWriteLimiter},
+    coexistence::{ForeignStatusWriteTracker, PoolStatusWriteRateLimiter},
     lease::{LeaderElector, LeaseLock},
     plan::PlannedEvent,
     write::ApiWriter,
 };
 use crate::{
-    ipam::{self, AllocationError, Allocator, Ledger},
+    ipam::{self, AddressAllocator, AllocationError, AllocationLedger},
     observe::metrics::{self, ControllerMetrics},
 };
 
@@ -131,7 +131,7 @@ async fn run_as_leader(
             elector.wait_for_leadership().await;
             poller.poll_if_due().await;
             let failed = leader
-                .reconcile(&current.value, &poller.reports, writer)
+                .reconcile(&current.state, &poller.reports, writer)
                 .await;
             metrics_sender.send_replace(leader.metrics.clone());
             let pause = match failed {
@@ -157,18 +157,19 @@ async fn run_as_leader(
 /// The state that the leading controller keeps between reconciles.
 #[derive(Default)]
 struct LeaderState {
-    ledger: Ledger,
-    coexistence: ForeignWriteTracker,
-    pool_writes: PoolWriteLimiter,
+    allocation_ledger: AllocationLedger,
+    foreign_write_tracker: ForeignStatusWriteTracker,
+    pool_write_limiter: PoolStatusWriteRateLimiter,
     allocation_errors: BTreeMap<LoadBalancerName, AllocationError>,
-    /// The agents' reports that the last reconcile used.
+    /// The unusable addresses, IPv6 prefixes and DHCP leases from the node agents, as used by the
+    /// last reconcile.
     agent_reports: AgentReports,
     /// The validation diagnostics at the last reconcile, so that each causes only one Event.
-    diagnostics: Vec<Warning>,
+    validation_warnings: Vec<ConfigWarning>,
     /// The Events that could not be published and must be retried.
     pending_events: Vec<PlannedEvent>,
     /// The validation messages that have already been logged.
-    logged_diagnostics: Vec<String>,
+    logged_validation_messages: Vec<String>,
     write_failures: Vec<String>,
     /// The cached result of the last reconcile. `None` if some of its writes failed or were
     /// postponed.
@@ -190,7 +191,7 @@ impl LeaderState {
             && self
                 .cached_assignment
                 .as_mut()
-                .is_some_and(|cached| cached.try_reuse_for(snapshot))
+                .is_some_and(|cached| cached.try_update_to_snapshot(snapshot))
         {
             return false;
         }
@@ -199,36 +200,41 @@ impl LeaderState {
         self.log_diagnostics(&snapshot.load_result);
         self.metrics.is_leader = true;
         // The configuration metric stays unset until a configuration has loaded successfully.
-        self.metrics.config_is_current = match &snapshot.load_result {
-            Ok(loaded) => Some(!loaded.has_rejected_config()),
-            Err(_) => self.metrics.config_is_current.map(|_| false),
+        self.metrics.is_latest_config_applied = match &snapshot.load_result {
+            Ok(loaded) => Some(!loaded.has_rejected_cluster_wide_object()),
+            Err(_) => self.metrics.is_latest_config_applied.map(|_| false),
         };
         let Ok(loaded) = &snapshot.load_result else {
             return false;
         };
         let mut desired = loaded.desired.clone();
         let services = || snapshot.services.iter().map(|service| &service.object);
-        desired.foreign_addresses = plan::foreign_addresses(services(), |name| {
-            desired.address_requests.contains_key(name)
-        });
+        desired.unmanaged_service_addresses =
+            plan::addresses_of_unmanaged_services(services(), |name| {
+                desired.address_requests.contains_key(name)
+            });
         // Ignore the reports of nodes that have been removed from the cluster.
         let current_reports = agent_reports
-            .unusable_by_node
+            .unusable_addresses_by_node
             .iter()
             .filter(|(node, _)| desired.nodes.contains_key(*node));
-        desired.unusable_addresses = current_reports
+        desired.unallocatable_addresses = current_reports
             .flat_map(|(_, addresses)| addresses.clone())
             .collect();
         desired
             .dynamic_addresses
-            .clone_from(&agent_reports.dynamic_addresses);
-        self.coexistence
-            .observe_services(services(), &mut self.ledger);
-        let assignment = ipam::assign(&desired, &self.ledger, Allocator::Standalone);
+            .clone_from(&agent_reports.prefixes_and_dhcp_leases);
+        self.foreign_write_tracker
+            .record_service_statuses(services(), &mut self.allocation_ledger);
+        let assignment = ipam::assign_pool_addresses(
+            &desired,
+            &self.allocation_ledger,
+            AddressAllocator::Standalone,
+        );
         for change in &assignment.changes {
             tracing::info!("{change}");
         }
-        self.ledger = assignment.ledger.clone();
+        self.allocation_ledger = assignment.ledger.clone();
         let errors = plan::allocation_errors(&assignment);
         self.metrics.pools = ipam::pool_usage(&assignment);
         self.metrics.services_without_address = errors.len();
@@ -240,9 +246,9 @@ impl LeaderState {
         events.extend(plan::invalid_object_events(
             snapshot,
             &loaded.warnings,
-            &self.diagnostics,
+            &self.validation_warnings,
         ));
-        (self.allocation_errors, self.diagnostics) = (errors, loaded.warnings.clone());
+        (self.allocation_errors, self.validation_warnings) = (errors, loaded.warnings.clone());
         // Retry pending Events, unless a newer Event has the same object and reason.
         for event in std::mem::take(&mut self.pending_events) {
             let supersedes = |newer: &PlannedEvent| {
@@ -253,23 +259,32 @@ impl LeaderState {
             }
         }
         let pool_objects = || snapshot.pools.iter().map(|pool| &pool.object);
-        let mut pools = plan::pool_writes(pool_objects(), &assignment);
-        self.pool_writes
-            .postpone_repeated_writes(pool_objects(), &mut pools, Instant::now());
-        let mut writes = plan::service_writes(services(), &assignment);
+        let mut pools = plan::plan_pool_status_writes(pool_objects(), &assignment);
+        self.pool_write_limiter.postpone_repeated_writes(
+            pool_objects(),
+            &mut pools,
+            Instant::now(),
+        );
+        let mut writes = plan::plan_service_status_writes(services(), &assignment);
         let postponed = self
-            .coexistence
-            .postpone_contested_writes(&mut writes, Instant::now());
+            .foreign_write_tracker
+            .postpone_writes_in_backoff(&mut writes, Instant::now());
         let (written, mut failures) = writer.patch_services(writes).await;
-        self.coexistence.record_writes(&written, Instant::now());
+        self.foreign_write_tracker
+            .record_writes(&written, Instant::now());
         let pool_failures = writer.patch_pools(pools).await;
         if !pool_failures.is_empty() {
             // The retry must not count as a repetition.
-            self.pool_writes = PoolWriteLimiter::default();
+            self.pool_write_limiter = PoolStatusWriteRateLimiter::default();
         }
         failures.extend(pool_failures);
         failures.extend(
-            gateways::write_statuses(writer.client(), &snapshot.gateway_plan, &assignment).await,
+            gateways::write_gateway_api_statuses(
+                writer.client(),
+                &snapshot.gateway_evaluation,
+                &assignment,
+            )
+            .await,
         );
         for (event, failure) in writer.publish_events(events).await {
             self.pending_events.push(event);
@@ -292,12 +307,12 @@ impl LeaderState {
     /// Logs the errors and warnings from validating the cluster's objects, except those already
     /// logged by the last reconcile.
     fn log_diagnostics(&mut self, outcome: &LoadResult) {
-        let already_logged = std::mem::take(&mut self.logged_diagnostics);
+        let already_logged = std::mem::take(&mut self.logged_validation_messages);
         let mut log_once = |message: String, log: fn(&str)| {
             if !already_logged.contains(&message) {
                 log(&message);
             }
-            self.logged_diagnostics.push(message);
+            self.logged_validation_messages.push(message);
         };
         match outcome {
             Ok(loaded) => {

@@ -17,9 +17,9 @@ use kube::Resource;
 use lb_common::Family;
 use lb_model::LoadBalancerName;
 use lb_source::{
-    Warning,
+    ConfigWarning,
     cluster::ClusterSnapshot,
-    kubernetes::{self, Sourced},
+    kubernetes::{self, WithOrigin},
     metallb::{
         ALLOCATED_FROM_POOL,
         types::{IpAddressPool, IpAddressPoolStatus},
@@ -27,7 +27,7 @@ use lb_source::{
 };
 use serde_json::{Value, json};
 
-use crate::ipam::{self, AllocationError, Assignment, PoolUsage};
+use crate::ipam::{self, AddressAssignment, AllocationError, PoolUsage};
 
 /// The `ipMode` of each ingress entry. With `VIP`, kube-proxy or its replacement handles pods'
 /// traffic to the address on the node itself.
@@ -41,7 +41,7 @@ pub(super) struct StatusWrite {
     pub(super) name: String,
     pub(super) patch: Value,
     /// The Event to publish once the patch has been accepted.
-    pub(super) event: Option<PlannedEvent>,
+    pub(super) event_on_success: Option<PlannedEvent>,
 }
 
 impl StatusWrite {
@@ -72,7 +72,7 @@ pub(super) struct PlannedEvent {
 
 /// Returns the addresses in the status of LoadBalancer Services that Naru does not manage, each
 /// with its Service.
-pub(super) fn foreign_addresses<'a>(
+pub(super) fn addresses_of_unmanaged_services<'a>(
     services: impl Iterator<Item = &'a Service>,
     is_managed: impl Fn(&LoadBalancerName) -> bool,
 ) -> BTreeMap<IpAddr, LoadBalancerName> {
@@ -92,47 +92,54 @@ pub(super) fn foreign_addresses<'a>(
 
 /// Returns the patches that bring the Services' status and pool annotation in line with the
 /// assignment.
-pub(super) fn service_writes<'a>(
+pub(super) fn plan_service_status_writes<'a>(
     services: impl Iterator<Item = &'a Service>,
-    assignment: &Assignment,
+    assignment: &AddressAssignment,
 ) -> Vec<StatusWrite> {
     let writes = services.filter_map(|service| {
         let name = namespaced_name(&service.metadata);
-        if assignment.desired.address_requests.contains_key(&name) {
+        if assignment
+            .desired_with_addresses
+            .address_requests
+            .contains_key(&name)
+        {
             let allocated = assignment.addresses.get(&name);
             let pool = assignment
                 .ledger
                 .get(&name)
                 .map(|entry| entry.pool.as_str());
-            return service_write(service, allocated.zip(pool));
+            return plan_service_status_write(service, allocated.zip(pool));
         }
         // Clear only Services that are no longer LoadBalancers. A LoadBalancer of another class
         // belongs to another controller.
         let service_type = service.spec.as_ref().and_then(|spec| spec.type_.as_deref());
         let type_changed =
-            service_type != Some("LoadBalancer") && annotated_pool(service).is_some();
-        type_changed.then(|| service_write(service, None)).flatten()
+            service_type != Some("LoadBalancer") && pool_name_from_annotation(service).is_some();
+        type_changed
+            .then(|| plan_service_status_write(service, None))
+            .flatten()
     });
     writes.collect()
 }
 
 /// Returns the patch that stores a Service's allocated addresses and pool, or clears them. Returns
 /// `None` if no change is needed.
-fn service_write(
+fn plan_service_status_write(
     service: &Service,
     allocated: Option<(&BTreeSet<IpAddr>, &str)>,
 ) -> Option<StatusWrite> {
-    let ingress =
-        allocated.map_or_else(Vec::new, |(addresses, _)| build_ingress(service, addresses));
+    let ingress = allocated.map_or_else(Vec::new, |(addresses, _)| {
+        build_load_balancer_ingress(service, addresses)
+    });
     let pool = allocated.map(|(_, pool)| pool);
     let current = kubernetes::load_balancer_ingress(service);
     // Without the pool annotation, any address in the status was written by another controller.
-    let is_foreign = allocated.is_none() && annotated_pool(service).is_none();
+    let is_foreign = allocated.is_none() && pool_name_from_annotation(service).is_none();
     // Keep the existing order: MetalLB's controller would restore its own order, and elections
     // depend on it.
     let unchanged =
         current.len() == ingress.len() && ingress.iter().all(|entry| current.contains(entry));
-    if is_foreign || unchanged && annotated_pool(service) == pool {
+    if is_foreign || unchanged && pool_name_from_annotation(service) == pool {
         return None;
     }
     let ips = |entries: &[LoadBalancerIngress]| -> BTreeSet<String> {
@@ -161,13 +168,16 @@ fn service_write(
             },
             "status": { "loadBalancer": { "ingress": ingress } },
         }),
-        event,
+        event_on_success: event,
     })
 }
 
 /// Builds the `status.loadBalancer.ingress` entries, with the address of the Service's primary IP
 /// family first.
-fn build_ingress(service: &Service, addresses: &BTreeSet<IpAddr>) -> Vec<LoadBalancerIngress> {
+fn build_load_balancer_ingress(
+    service: &Service,
+    addresses: &BTreeSet<IpAddr>,
+) -> Vec<LoadBalancerIngress> {
     let spec = service.spec.as_ref();
     let primary_family = spec.and_then(|spec| spec.ip_families.as_ref()?.first());
     let mut addresses: Vec<IpAddr> = addresses.iter().copied().collect();
@@ -207,18 +217,18 @@ pub(super) fn allocation_failure_events<'a>(
 /// pool, advertisement or ConfigMap that it concerns.
 pub(super) fn invalid_object_events(
     snapshot: &ClusterSnapshot,
-    diagnostics: &[Warning],
-    previous: &[Warning],
+    diagnostics: &[ConfigWarning],
+    previous: &[ConfigWarning],
 ) -> Vec<PlannedEvent> {
-    let new: Vec<&Warning> = diagnostics
+    let new: Vec<&ConfigWarning> = diagnostics
         .iter()
         .filter(|diagnostic| diagnostic.object_rejected && !previous.contains(diagnostic))
         .collect();
     if new.is_empty() {
         return Vec::new();
     }
-    fn references_by_label<K>(
-        objects: &[Arc<Sourced<K>>],
+    fn references_by_display_name<K>(
+        objects: &[Arc<WithOrigin<K>>],
     ) -> impl Iterator<Item = (String, ObjectReference)>
     where
         K: Resource<DynamicType = ()>,
@@ -238,14 +248,14 @@ pub(super) fn invalid_object_events(
         );
         (label, reference.clone())
     });
-    let objects: BTreeMap<String, ObjectReference> = references_by_label(&snapshot.services)
-        .chain(references_by_label(&snapshot.pools))
-        .chain(references_by_label(&snapshot.l2_advertisements))
+    let objects: BTreeMap<String, ObjectReference> = references_by_display_name(&snapshot.services)
+        .chain(references_by_display_name(&snapshot.pools))
+        .chain(references_by_display_name(&snapshot.l2_advertisements))
         .chain(config)
         .collect();
     let events = new.into_iter().filter_map(|diagnostic| {
         Some(PlannedEvent {
-            regarding: objects.get(&diagnostic.object)?.clone(),
+            regarding: objects.get(&diagnostic.object_name)?.clone(),
             reason: "Invalid",
             is_warning: true,
             note: diagnostic.message.clone(),
@@ -256,9 +266,9 @@ pub(super) fn invalid_object_events(
 
 /// Returns the allocation error of each Service that has no address, including when no pool exists.
 pub(super) fn allocation_errors(
-    assignment: &Assignment,
+    assignment: &AddressAssignment,
 ) -> BTreeMap<LoadBalancerName, AllocationError> {
-    let names = assignment.desired.address_requests.keys();
+    let names = assignment.desired_with_addresses.address_requests.keys();
     let unallocated = names.filter(|name| !assignment.addresses.contains_key(*name));
     let errors = unallocated.map(|name| {
         let error = assignment.errors.get(name).cloned();
@@ -271,9 +281,9 @@ pub(super) fn allocation_errors(
 }
 
 /// Returns the patches that update the address counters in each pool's status.
-pub(super) fn pool_writes<'a>(
+pub(super) fn plan_pool_status_writes<'a>(
     pools: impl Iterator<Item = &'a IpAddressPool>,
-    assignment: &Assignment,
+    assignment: &AddressAssignment,
 ) -> Vec<StatusWrite> {
     let usage = ipam::pool_usage(assignment);
     let usage: BTreeMap<&str, &PoolUsage> = usage
@@ -295,7 +305,7 @@ pub(super) fn pool_writes<'a>(
             namespace: metadata.namespace.clone().unwrap_or_default(),
             name: metadata.name.clone().unwrap_or_default(),
             patch: json!({ "status": status }),
-            event: None,
+            event_on_success: None,
         })
     });
     writes.collect()
@@ -311,7 +321,7 @@ pub(super) fn namespaced_name(metadata: &ObjectMeta) -> LoadBalancerName {
 }
 
 /// Returns the pool named in a Service's `ip-allocated-from-pool` annotation.
-fn annotated_pool(service: &Service) -> Option<&str> {
+fn pool_name_from_annotation(service: &Service) -> Option<&str> {
     let annotations = service.metadata.annotations.as_ref()?;
     annotations.get(ALLOCATED_FROM_POOL).map(String::as_str)
 }

@@ -104,7 +104,7 @@ impl ApiWriter {
             namespace,
             name,
             patch,
-            event,
+            event_on_success,
         } = write.clone();
         let api = Api::<K>::namespaced(self.client.clone(), &namespace);
         let (params, patch) = (PatchParams::default(), Patch::Merge(patch));
@@ -120,7 +120,7 @@ impl ApiWriter {
             }
         }
         // This Event is not retried, because the status already shows the address.
-        if let Some(event) = event
+        if let Some(event) = event_on_success
             && let Err(error) = self.publish_event(event).await
         {
             tracing::warn!("{error}");

@@ -30,15 +30,16 @@ pub struct MemberElectionState {
     pub starting: bool,
     /// Whether the member is shutting down and handing its VIPs over.
     pub leaving: bool,
-    /// Whether the member is in its hold-down period after rejoining. It then takes only VIPs that
-    /// no other node can announce.
-    pub held_down: bool,
+    /// Whether the member rejoined the gossip group so recently that it is still in its hold-down
+    /// period. It is then elected only for VIPs that no other node can announce.
+    pub in_rejoin_hold_down: bool,
     /// The VIPs that the member currently cannot serve.
-    pub unavailable_vips: BTreeSet<IpAddr>,
-    /// The VIPs that fail the member's self-test, which means that clients get no reply through it.
-    pub degraded_vips: BTreeSet<IpAddr>,
+    pub unservable_vips: BTreeSet<IpAddr>,
+    /// The VIPs that fail the member's self-test (a probe of its own forwarding path), so that
+    /// clients would get no reply through this member.
+    pub vips_failing_self_test: BTreeSet<IpAddr>,
     /// The VIPs that the member currently announces.
-    pub claimed_vips: BTreeSet<IpAddr>,
+    pub announced_vips: BTreeSet<IpAddr>,
 }
 
 /// The members, nodes and options that an election depends on.
@@ -49,15 +50,15 @@ pub struct ElectionContext<'a> {
     /// The Node objects from the configuration source, by name.
     pub nodes: &'a BTreeMap<String, Node>,
     /// Whether a VIP stays on its current owner as long as that node can serve it (`--no-preempt`).
-    pub sticky: bool,
+    pub no_preempt: bool,
     /// Whether nodes with the label [`EXCLUDE_LB_LABEL`] are eligible like all other nodes.
-    pub ignore_exclude_label: bool,
+    pub ignore_exclude_from_lb_label: bool,
 }
 
 /// The reason why no node announces a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum NoOwnerReason {
+pub enum NoVipOwnerReason {
     /// No service on the VIP has a ready or serving endpoint.
     NoEndpoint,
     /// No L2Advertisement selects both the VIP's pool and its service.
@@ -65,9 +66,9 @@ pub enum NoOwnerReason {
     /// The VIP is advertised only by BGP, so it has no single owner.
     #[serde(rename = "routed")]
     BgpOnly,
-    /// Every live member is ineligible.
+    /// No node announces the VIP, because every live gossip member is ineligible for it.
     NoCandidate,
-    /// No service has the address.
+    /// No node announces the address, because no service uses it.
     NoService,
     /// The elected node does not announce the VIP, or not yet.
     #[serde(rename = "not_yet")]
@@ -80,7 +81,8 @@ pub enum NoOwnerReason {
 pub enum IneligibleReason {
     /// The node is not a live gossip member.
     NotLive,
-    /// The node's agent has just started and is still listening for other nodes.
+    /// The node cannot be elected yet: its agent has just started and is still discovering the
+    /// other nodes by gossip.
     Starting,
     /// The node's agent is shutting down.
     Leaving,
@@ -96,64 +98,68 @@ pub enum IneligibleReason {
     /// The node reports that it cannot serve the VIP.
     #[serde(rename = "withheld")]
     VipUnavailable,
-    /// The node is in its hold-down period, and another node is eligible.
+    /// The node is passed over because it rejoined the gossip group only recently (hold-down), and
+    /// another node is eligible.
     HeldDown,
-    /// The node fails its self-test for the VIP, and another node is eligible.
+    /// The node is passed over because its self-test (a probe of its own forwarding path) fails for
+    /// the VIP, and another node is eligible.
     #[serde(rename = "doubted")]
     Degraded,
 }
 
-/// A member's ranking criteria and eligibility in the election for one VIP group.
+/// A node's ranking criteria and eligibility in the election of the announcer for a group of VIPs
+/// that fail over together.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Candidate {
+pub struct VipOwnerCandidate {
     /// The node's name.
     pub node: String,
     /// The sum of the preference weights that L2Advertisements give the node.
-    pub preference: u32,
+    pub preference_weight: u32,
     /// The tie-breaker between equal preferences: `sha256(node + "#" + address)`.
-    pub digest: [u8; 32],
+    pub tie_break_hash: [u8; 32],
     /// Number of VIPs in the group that the node cannot serve.
-    pub unavailable_vip_count: usize,
-    /// Whether the node fails its self-test for any VIP in the group.
-    pub degraded: bool,
+    pub unservable_vip_count: usize,
+    /// Whether the node's self-test (a probe of its own forwarding path) fails for any of the VIPs
+    /// in this election.
+    pub fails_vip_self_test: bool,
     /// Whether the node already announces a VIP of the group.
     pub is_announcing: bool,
     /// Whether the traffic policy is `Local` and the node has no ready endpoint, at most
     /// terminating ones.
-    pub draining: bool,
+    pub lacks_ready_local_endpoint: bool,
     /// The reason why the node cannot be elected. `None` if the node is eligible.
     pub ineligible_reason: Option<IneligibleReason>,
 }
 
-/// The result of the election for one VIP group.
+/// The result of electing the node that announces a group of VIPs that fail over together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElectionOutcome {
     /// The eligible members in election order, followed by the ineligible members.
-    pub candidates: Vec<Candidate>,
+    pub candidates: Vec<VipOwnerCandidate>,
     /// The name of the elected node, or the reason why no node was elected.
-    pub winner: Result<String, NoOwnerReason>,
+    pub winner: Result<String, NoVipOwnerReason>,
 }
 
 /// Elects the node that announces the VIPs of `group`.
-pub fn elect_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> ElectionOutcome {
-    let mut candidates: Vec<Candidate> = context
+pub fn elect_vip_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> ElectionOutcome {
+    let mut candidates: Vec<VipOwnerCandidate> = context
         .members
         .iter()
         .map(|(name, member)| evaluate_candidate(group, context, name, member))
         .collect();
-    exclude_fallback_candidates(&mut candidates, context);
-    candidates.sort_by_key(|candidate| sort_key(candidate, context.sticky));
+    exclude_last_resort_candidates(&mut candidates, context);
+    candidates.sort_by_key(|candidate| candidate_sort_key(candidate, context.no_preempt));
     let first = candidates
         .first()
         .filter(|candidate| candidate.ineligible_reason.is_none());
     let winner = if !group.has_serving_endpoint() {
-        Err(NoOwnerReason::NoEndpoint)
-    } else if group.scope.is_empty() {
-        Err(NoOwnerReason::NotAdvertised)
+        Err(NoVipOwnerReason::NoEndpoint)
+    } else if group.announce_scope.is_empty() {
+        Err(NoVipOwnerReason::NotAdvertised)
     } else {
         first
             .map(|candidate| candidate.node.clone())
-            .ok_or(NoOwnerReason::NoCandidate)
+            .ok_or(NoVipOwnerReason::NoCandidate)
     };
     ElectionOutcome { candidates, winner }
 }
@@ -163,7 +169,7 @@ impl ElectionOutcome {
     /// Returns `None` if there is a winner.
     pub fn explain_no_owner(&self) -> Option<String> {
         let no_owner_reason = self.winner.as_ref().err()?;
-        if *no_owner_reason != NoOwnerReason::NoCandidate {
+        if *no_owner_reason != NoVipOwnerReason::NoCandidate {
             return Some(no_owner_reason.to_string());
         }
         let mut nodes_by_reason: BTreeMap<String, Vec<&str>> = BTreeMap::new();
@@ -184,7 +190,7 @@ impl ElectionOutcome {
 
 /// Sorts nodes by their tie-breaking hash for `ip`, which is the election order if all else is
 /// equal. Returns each node with its hash.
-pub fn rank_by_hash(
+pub fn rank_nodes_by_hash(
     ip: IpAddr,
     nodes: impl IntoIterator<Item = String>,
 ) -> impl Iterator<Item = (String, [u8; 32])> {
@@ -196,7 +202,7 @@ pub fn rank_by_hash(
     nodes.into_iter().map(|(digest, node)| (node, digest))
 }
 
-impl fmt::Display for NoOwnerReason {
+impl fmt::Display for NoVipOwnerReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoEndpoint => "no endpoint of its services is ready or serving",
@@ -245,16 +251,16 @@ impl fmt::Display for IneligibleReason {
     }
 }
 
-fn sort_key(candidate: &Candidate, sticky: bool) -> impl Ord + use<> {
+fn candidate_sort_key(candidate: &VipOwnerCandidate, no_preempt: bool) -> impl Ord + use<> {
     (
         candidate.ineligible_reason.is_some(),
-        candidate.unavailable_vip_count,
-        candidate.degraded,
+        candidate.unservable_vip_count,
+        candidate.fails_vip_self_test,
         // Move the VIP to a node with a ready pod before the terminating pod is gone.
-        candidate.draining,
-        sticky && !candidate.is_announcing,
-        std::cmp::Reverse(candidate.preference),
-        candidate.digest,
+        candidate.lacks_ready_local_endpoint,
+        no_preempt && !candidate.is_announcing,
+        std::cmp::Reverse(candidate.preference_weight),
+        candidate.tie_break_hash,
     )
 }
 
@@ -263,21 +269,22 @@ fn evaluate_candidate(
     context: &ElectionContext<'_>,
     name: &str,
     member: &MemberElectionState,
-) -> Candidate {
+) -> VipOwnerCandidate {
     let default_node = Node::default();
     let node = context.nodes.get(name).unwrap_or(&default_node);
-    let preference = group.scope.node_preference(&node.labels);
-    Candidate {
+    let preference = group.announce_scope.node_preference(&node.labels);
+    VipOwnerCandidate {
         node: name.to_owned(),
-        preference: preference.unwrap_or_default(),
-        digest: tie_break_hash(name, group.election_key),
-        unavailable_vip_count: group
+        preference_weight: preference.unwrap_or_default(),
+        tie_break_hash: tie_break_hash(name, group.ip_hashed_for_election),
+        unservable_vip_count: group
             .addresses
-            .intersection(&member.unavailable_vips)
+            .intersection(&member.unservable_vips)
             .count(),
-        degraded: !member.degraded_vips.is_disjoint(&group.addresses),
-        is_announcing: !member.claimed_vips.is_disjoint(&group.addresses),
-        draining: group.policy == TrafficPolicy::Local && !group.has_ready_endpoint_on(name),
+        fails_vip_self_test: !member.vips_failing_self_test.is_disjoint(&group.addresses),
+        is_announcing: !member.announced_vips.is_disjoint(&group.addresses),
+        lacks_ready_local_endpoint: group.external_traffic_policy == TrafficPolicy::Local
+            && !group.has_ready_endpoint_on(name),
         ineligible_reason: find_ineligible_reason(
             group,
             context,
@@ -297,39 +304,44 @@ fn find_ineligible_reason(
 ) -> Option<IneligibleReason> {
     let node = context.nodes.get(name);
     let excluded = node.is_some_and(|node| node.labels.contains_key(EXCLUDE_LB_LABEL));
-    let local = group.policy == TrafficPolicy::Local;
+    let local = group.external_traffic_policy == TrafficPolicy::Local;
     if member.starting {
         Some(IneligibleReason::Starting)
     } else if member.leaving {
         Some(IneligibleReason::Leaving)
     } else if node.is_some_and(|node| node.network_unavailable) {
         Some(IneligibleReason::NetworkUnavailable)
-    } else if excluded && !context.ignore_exclude_label {
+    } else if excluded && !context.ignore_exclude_from_lb_label {
         Some(IneligibleReason::ExcludedByLabel)
     } else if !selected {
         Some(IneligibleReason::NotSelected)
     } else if local && !group.has_serving_endpoint_on(name) {
         Some(IneligibleReason::NoLocalEndpoint)
-    } else if group.addresses.is_subset(&member.unavailable_vips) {
+    } else if group.addresses.is_subset(&member.unservable_vips) {
         Some(IneligibleReason::VipUnavailable)
     } else {
         None
     }
 }
 
-/// Marks degraded and held-down candidates as ineligible, provided that another eligible candidate
-/// remains. Hold-down does not apply to a node that already announces the VIP.
-fn exclude_fallback_candidates(candidates: &mut [Candidate], context: &ElectionContext<'_>) {
-    let fallback_reason = |candidate: &Candidate| {
+/// Marks candidates as ineligible if they fail their forwarding self-test or have only just
+/// rejoined (hold-down), provided that another eligible candidate remains. Hold-down does not apply
+/// to a node that already announces the VIP.
+fn exclude_last_resort_candidates(
+    candidates: &mut [VipOwnerCandidate],
+    context: &ElectionContext<'_>,
+) {
+    let fallback_reason = |candidate: &VipOwnerCandidate| {
         let member = context.members.get(&candidate.node);
-        let held_down = member.is_some_and(|member| member.held_down) && !candidate.is_announcing;
+        let held_down =
+            member.is_some_and(|member| member.in_rejoin_hold_down) && !candidate.is_announcing;
         let held_down = held_down.then_some(IneligibleReason::HeldDown);
         candidate
-            .degraded
+            .fails_vip_self_test
             .then_some(IneligibleReason::Degraded)
             .or(held_down)
     };
-    let is_fully_eligible = |candidate: &Candidate| {
+    let is_fully_eligible = |candidate: &VipOwnerCandidate| {
         candidate.ineligible_reason.is_none() && fallback_reason(candidate).is_none()
     };
     if candidates.iter().any(is_fully_eligible) {

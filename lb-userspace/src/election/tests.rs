@@ -26,7 +26,7 @@ fn nodes_are_ranked_in_the_same_order_as_in_metallb() {
         ("alpha beta gamma", "2001:db8::1:0:0:5", "gamma alpha beta"),
     ];
     for (nodes, address, order) in cases {
-        let ranked = rank_by_hash(ip(address), split_names(nodes)).map(|(node, _)| node);
+        let ranked = rank_nodes_by_hash(ip(address), split_names(nodes)).map(|(node, _)| node);
         assert_eq!(ranked.collect::<Vec<_>>(), split_names(order), "{address}");
     }
 }
@@ -85,16 +85,16 @@ fn run_election(
     let context = ElectionContext {
         members,
         nodes: &desired.nodes,
-        sticky,
-        ignore_exclude_label: false,
+        no_preempt: sticky,
+        ignore_exclude_from_lb_label: false,
     };
-    elect_owner(&vip_groups(desired)[&ip(VIP)], &context)
+    elect_vip_owner(&vip_groups(desired)[&ip(VIP)], &context)
 }
 
 fn elect_winner(
     desired: &DesiredState,
     members: &BTreeMap<String, MemberElectionState>,
-) -> Result<String, NoOwnerReason> {
+) -> Result<String, NoVipOwnerReason> {
     run_election(desired, members, false).winner
 }
 
@@ -105,12 +105,12 @@ fn vip_moves_to_the_next_candidate_when_a_node_becomes_ineligible() {
     assert_eq!(elect_winner(&desired, &members), Ok("beta".to_owned()));
     members.get_mut("beta").unwrap().leaving = true;
     assert_eq!(elect_winner(&desired, &members), Ok("alpha".to_owned()));
-    members.get_mut("alpha").unwrap().unavailable_vips = [ip(VIP)].into();
+    members.get_mut("alpha").unwrap().unservable_vips = [ip(VIP)].into();
     assert_eq!(elect_winner(&desired, &members), Ok("gamma".to_owned()));
-    members.get_mut("gamma").unwrap().unavailable_vips = [ip(VIP)].into();
+    members.get_mut("gamma").unwrap().unservable_vips = [ip(VIP)].into();
     assert_eq!(
         elect_winner(&desired, &members),
-        Err(NoOwnerReason::NoCandidate)
+        Err(NoVipOwnerReason::NoCandidate)
     );
 
     let mut labelled = desired.clone();
@@ -149,12 +149,12 @@ fn no_node_is_elected_without_a_serving_endpoint() {
     set_condition(&mut desired, EndpointCondition::Unhealthy);
     assert_eq!(
         elect_winner(&desired, &members),
-        Err(NoOwnerReason::NoEndpoint)
+        Err(NoVipOwnerReason::NoEndpoint)
     );
 }
 
 #[test]
-fn policy_local_elects_only_nodes_with_a_local_endpoint() {
+fn traffic_policy_local_elects_only_nodes_with_a_local_endpoint() {
     let mut local = service(&[VIP], &["gamma"]);
     local.external_policy = TrafficPolicy::Local;
     let mut desired = desired_with_services([("web", local.clone())]);
@@ -175,7 +175,7 @@ fn policy_local_elects_only_nodes_with_a_local_endpoint() {
 }
 
 #[test]
-fn dual_stack_and_shared_addresses_form_one_vip_group() {
+fn dual_stack_and_shared_addresses_are_grouped_to_fail_over_together() {
     let desired = desired_with_services([
         ("a", service(&["192.168.56.12", "fd00::12"], &["gamma"])),
         ("b", service(&["192.168.56.12"], &["gamma"])),
@@ -184,7 +184,7 @@ fn dual_stack_and_shared_addresses_form_one_vip_group() {
     ]);
     let groups = vip_groups(&desired);
     let group = &groups[&ip("fd00::11")];
-    assert_eq!(group.election_key, ip("192.168.56.12"));
+    assert_eq!(group.ip_hashed_for_election, ip("192.168.56.12"));
     assert_eq!(group.addresses.len(), 3);
     assert_eq!(groups[&ip("fd00::12")], *group);
     assert_eq!(groups[&ip(VIP)].addresses.len(), 1);
@@ -203,7 +203,7 @@ fn desired_with_pool(
         }],
         auto_assign: true,
         avoid_buggy_ips: false,
-        allocation: None,
+        service_restrictions: None,
         labels: Labels::new(),
         ..Pool::default()
     };
@@ -217,8 +217,8 @@ fn desired_with_pool(
         status_addresses: Vec::new(),
         families: Vec::new(),
         prefer_dual_stack: false,
-        sharing_key: None,
-        backend_key: String::new(),
+        ip_sharing_key: None,
+        pod_selector_key: String::new(),
         external_policy: TrafficPolicy::Cluster,
         ports: BTreeMap::from([(
             ServiceName("default/web:80".to_owned()),
@@ -255,15 +255,15 @@ fn selector(key: &str, value: &str) -> kube_core::Selector {
 }
 
 #[test]
-fn advertisement_selectors_and_weights_determine_the_winner() {
+fn l2_advertisement_selectors_and_weights_determine_the_announcing_node() {
     let members = ready_members("gamma alpha beta");
     let elected = |advertisements: Vec<L2AdvertisementConfig>| {
         elect_winner(&desired_with_pool(advertisements), &members)
     };
-    assert_eq!(elected(vec![]), Err(NoOwnerReason::NotAdvertised));
+    assert_eq!(elected(vec![]), Err(NoVipOwnerReason::NotAdvertised));
     assert_eq!(
         elected(vec![advertisement_for_pool("other")]),
-        Err(NoOwnerReason::NotAdvertised)
+        Err(NoVipOwnerReason::NotAdvertised)
     );
     assert_eq!(
         elected(vec![advertisement_for_pool("lan")]),
@@ -281,7 +281,7 @@ fn advertisement_selectors_and_weights_determine_the_winner() {
     };
     assert_eq!(
         elected(vec![selects_no_node.clone()]),
-        Err(NoOwnerReason::NoCandidate)
+        Err(NoVipOwnerReason::NoCandidate)
     );
     assert_eq!(
         elected(vec![selects_no_node, only_gamma]),
@@ -294,11 +294,11 @@ fn advertisement_selectors_and_weights_determine_the_winner() {
     };
     assert_eq!(
         elected(vec![for_other_service]),
-        Err(NoOwnerReason::NotAdvertised)
+        Err(NoVipOwnerReason::NotAdvertised)
     );
 
     let preferring = |weight, name| L2AdvertisementConfig {
-        node_preferences: vec![(weight, selector("name", name))],
+        weighted_node_preferences: vec![(weight, selector("name", name))],
         ..advertisement_for_pool("lan")
     };
     assert_eq!(
@@ -330,7 +330,7 @@ fn node_announces_on_the_interfaces_of_all_advertisements_that_select_it() {
         advertise_on("alpha", &[]),
     ]);
     let groups = vip_groups(&desired);
-    let scope = &groups[&ip(VIP)].scope;
+    let scope = &groups[&ip(VIP)].announce_scope;
     let allows =
         |node: &str, interface| scope.allows_interface(&desired.nodes[node].labels, interface);
     assert!(allows("gamma", "eth0") && allows("gamma", "eth1") && !allows("gamma", "eth2"));
@@ -339,10 +339,10 @@ fn node_announces_on_the_interfaces_of_all_advertisements_that_select_it() {
 }
 
 #[test]
-fn sticky_vip_stays_with_its_current_owner_until_it_leaves() {
+fn with_no_preempt_a_vip_stays_on_its_current_node_until_that_node_leaves() {
     let desired = desired_with_services([("web", service(&[VIP], &["gamma"]))]);
     let mut members = ready_members("gamma alpha beta");
-    members.get_mut("gamma").unwrap().claimed_vips = [ip(VIP)].into();
+    members.get_mut("gamma").unwrap().announced_vips = [ip(VIP)].into();
     assert_eq!(
         run_election(&desired, &members, false).winner,
         Ok("beta".to_owned())
@@ -359,16 +359,16 @@ fn sticky_vip_stays_with_its_current_owner_until_it_leaves() {
 }
 
 #[test]
-fn held_down_node_is_elected_only_if_no_other_node_is_eligible() {
+fn recently_rejoined_node_is_elected_only_if_no_other_node_is_eligible() {
     let desired = desired_with_services([("web", service(&[VIP], &["gamma"]))]);
     let mut members = ready_members("gamma beta");
-    members.get_mut("beta").unwrap().held_down = true;
+    members.get_mut("beta").unwrap().in_rejoin_hold_down = true;
     assert_eq!(elect_winner(&desired, &members), Ok("gamma".to_owned()));
-    members.get_mut("gamma").unwrap().unavailable_vips = [ip(VIP)].into();
+    members.get_mut("gamma").unwrap().unservable_vips = [ip(VIP)].into();
     assert_eq!(elect_winner(&desired, &members), Ok("beta".to_owned()));
     // A held-down node keeps a VIP that it already announces.
-    members.get_mut("gamma").unwrap().unavailable_vips = [].into();
-    members.get_mut("beta").unwrap().claimed_vips = [ip(VIP)].into();
+    members.get_mut("gamma").unwrap().unservable_vips = [].into();
+    members.get_mut("beta").unwrap().announced_vips = [ip(VIP)].into();
     assert_eq!(
         run_election(&desired, &members, true).winner,
         Ok("beta".to_owned())
@@ -379,7 +379,7 @@ proptest! {
     /// Removing a node other than the winner changes nothing, and a new node can only take the VIP
     /// itself.
     #[test]
-    fn vip_moves_only_if_its_owner_leaves_or_a_new_node_wins(
+    fn vip_moves_only_if_its_owner_leaves_or_a_joining_node_ranks_first(
         nodes in prop::collection::btree_set("[a-z]{1,6}", 1..9),
         new in "[a-z]{7}",
         leaves in any::<prop::sample::Index>(),
@@ -401,7 +401,7 @@ proptest! {
 }
 
 #[test]
-fn policy_local_prefers_a_node_with_a_ready_pod_to_one_with_terminating_pods() {
+fn traffic_policy_local_prefers_a_node_with_a_ready_pod_to_one_with_terminating_pods() {
     let members = ready_members("gamma alpha beta");
     let mut service = service(&[VIP], &["beta", "gamma"]);
     service.external_policy = TrafficPolicy::Local;
@@ -423,7 +423,7 @@ fn policy_local_prefers_a_node_with_a_ready_pod_to_one_with_terminating_pods() {
 }
 
 #[test]
-fn explanation_suggests_ignore_exclude_lb_when_all_nodes_are_excluded() {
+fn error_suggests_the_ignore_exclude_lb_flag_when_all_nodes_have_the_exclude_label() {
     let mut desired = desired_with_services([("web", service(&[VIP], &["cp"]))]);
     let labels = Labels::from([(EXCLUDE_LB_LABEL.to_owned(), String::new())]);
     let node = Node {
@@ -442,10 +442,10 @@ fn explanation_suggests_ignore_exclude_lb_when_all_nodes_are_excluded() {
     let context = ElectionContext {
         members: &members,
         nodes: &desired.nodes,
-        sticky: false,
-        ignore_exclude_label: true,
+        no_preempt: false,
+        ignore_exclude_from_lb_label: true,
     };
-    let elected = elect_owner(&vip_groups(&desired)[&ip(VIP)], &context);
+    let elected = elect_vip_owner(&vip_groups(&desired)[&ip(VIP)], &context);
     assert_eq!(elected.winner, Ok("cp".to_owned()));
     assert_eq!(elected.explain_no_owner(), None);
 }

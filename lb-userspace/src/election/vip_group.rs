@@ -18,16 +18,16 @@ use lb_model::{
 pub struct VipGroup<'a> {
     /// The address that is hashed to rank the nodes. For a single Service, this is the first
     /// address in its status. Otherwise it is the group's lowest address, IPv4 before IPv6.
-    pub election_key: IpAddr,
+    pub ip_hashed_for_election: IpAddr,
     /// All VIPs in the group.
     pub addresses: BTreeSet<IpAddr>,
     /// The names of the services that use the group's VIPs.
     pub service_names: BTreeSet<&'a ServiceName>,
     /// The L2Advertisements that determine which nodes may announce the VIPs.
-    pub scope: AnnounceScope<'a>,
+    pub announce_scope: AnnounceScope<'a>,
     /// The group's external traffic policy: `Local` only if every service in the group uses
     /// `Local`.
-    pub policy: TrafficPolicy,
+    pub external_traffic_policy: TrafficPolicy,
     /// The definitions of the group's services. `None` if only the address is known.
     service_specs: Option<Vec<&'a Service>>,
     /// The nodes that have a serving endpoint, computed on first use. `None` stands for an endpoint
@@ -38,9 +38,11 @@ pub struct VipGroup<'a> {
 /// The nodes and interfaces on which a VIP may be announced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AnnounceScope<'a> {
-    /// All nodes and interfaces, because the VIP belongs to no pool.
+    /// The VIP may be announced on all nodes and interfaces, because it belongs to no pool and so
+    /// no L2Advertisement restricts it.
     Everywhere,
-    /// The nodes and interfaces that at least one of these L2Advertisements selects.
+    /// The VIP may be announced on the nodes and interfaces that at least one of these
+    /// L2Advertisements selects.
     SelectedBy(Vec<&'a L2AdvertisementConfig>),
 }
 
@@ -49,10 +51,10 @@ pub enum AnnounceScope<'a> {
 /// The services must already have their addresses, and `desired` must not contain node-local
 /// changes, so that all nodes compute the same groups.
 pub fn vip_groups(desired: &DesiredState) -> BTreeMap<IpAddr, VipGroup<'_>> {
-    let balancers = load_balancers_by_port(desired);
+    let balancers = address_requests_by_service_port(desired);
     let mut groups: Vec<Option<VipGroup<'_>>> = Vec::new();
     let mut group_indexes: BTreeMap<IpAddr, usize> = BTreeMap::new();
-    for service_group in per_service_groups(desired, &balancers) {
+    for service_group in build_vip_group_per_service(desired, &balancers) {
         let overlapping: BTreeSet<usize> = service_group
             .addresses
             .iter()
@@ -72,12 +74,16 @@ pub fn vip_groups(desired: &DesiredState) -> BTreeMap<IpAddr, VipGroup<'_>> {
     }
     let mut groups_by_ip = BTreeMap::new();
     for mut group in groups.into_iter().flatten() {
-        group.scope = announce_scope(&group, desired, &balancers);
+        group.announce_scope = announce_scope(&group, desired, &balancers);
         // Ignore the IPv6 prefix, so that a prefix change does not move the VIP to another node.
         let mut pools = desired.pools.values();
-        if pools.any(|pool| pool.prefix_interface.is_some() && pool.contains(group.election_key)) {
-            group.election_key =
-                with_ipv6_prefix(group.election_key, std::net::Ipv6Addr::UNSPECIFIED);
+        if pools.any(|pool| {
+            pool.ipv6_prefix_interface.is_some() && pool.contains(group.ip_hashed_for_election)
+        }) {
+            group.ip_hashed_for_election = with_ipv6_prefix(
+                group.ip_hashed_for_election,
+                std::net::Ipv6Addr::UNSPECIFIED,
+            );
         }
         // Move the group into the last entry to save a clone. Most groups have only one or two
         // addresses.
@@ -90,16 +96,18 @@ pub fn vip_groups(desired: &DesiredState) -> BTreeMap<IpAddr, VipGroup<'_>> {
 }
 
 /// Maps each service port to the LoadBalancer Service that it belongs to.
-fn load_balancers_by_port(desired: &DesiredState) -> BTreeMap<&ServiceName, &AddressRequest> {
+fn address_requests_by_service_port(
+    desired: &DesiredState,
+) -> BTreeMap<&ServiceName, &AddressRequest> {
     let balancers = desired.address_requests.values();
     balancers
         .flat_map(|balancer| balancer.ports.keys().map(move |port| (port, balancer)))
         .collect()
 }
 
-/// Returns the groups before merging: one for each Service of type LoadBalancer, and one for each
-/// other service that has a frontend.
-fn per_service_groups<'a>(
+/// Returns one VIP group for each Service of type LoadBalancer, and one for each other service that
+/// has a frontend. The caller then merges the groups that share an address.
+fn build_vip_group_per_service<'a>(
     desired: &'a DesiredState,
     balancers: &BTreeMap<&ServiceName, &AddressRequest>,
 ) -> impl Iterator<Item = VipGroup<'a>> {
@@ -130,7 +138,7 @@ fn per_service_groups<'a>(
                     .reduce(merge_groups)?;
                 // MetalLB hashes the first address in the Service's status, regardless of its family.
                 if let Some(first) = assigned_ips.iter().find(|ip| group.addresses.contains(ip)) {
-                    group.election_key = *first;
+                    group.ip_hashed_for_election = *first;
                 }
                 Some(group)
             },
@@ -202,13 +210,13 @@ impl<'a> VipGroup<'a> {
             .map(|frontend| frontend.addr.ip())
             .collect();
         Self {
-            election_key: addresses
+            ip_hashed_for_election: addresses
                 .first()
                 .copied()
                 .unwrap_or(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED)),
             service_names: BTreeSet::from([name]),
-            scope: AnnounceScope::Everywhere,
-            policy: service.external_policy,
+            announce_scope: AnnounceScope::Everywhere,
+            external_traffic_policy: service.external_policy,
             service_specs: Some(vec![service]),
             endpoint_nodes: OnceCell::new(),
             addresses,
@@ -219,11 +227,11 @@ impl<'a> VipGroup<'a> {
     /// to serve it.
     pub fn from_address(ip: IpAddr) -> Self {
         Self {
-            election_key: ip,
+            ip_hashed_for_election: ip,
             addresses: BTreeSet::from([ip]),
             service_names: BTreeSet::new(),
-            scope: AnnounceScope::Everywhere,
-            policy: TrafficPolicy::Cluster,
+            announce_scope: AnnounceScope::Everywhere,
+            external_traffic_policy: TrafficPolicy::Cluster,
             service_specs: None,
             endpoint_nodes: OnceCell::new(),
         }
@@ -241,11 +249,11 @@ impl<'a> VipGroup<'a> {
                     specs
                 });
         self.endpoint_nodes = OnceCell::new();
-        if other.policy == TrafficPolicy::Cluster {
-            self.policy = TrafficPolicy::Cluster;
+        if other.external_traffic_policy == TrafficPolicy::Cluster {
+            self.external_traffic_policy = TrafficPolicy::Cluster;
         }
         if let Some(&first) = self.addresses.first() {
-            self.election_key = first;
+            self.ip_hashed_for_election = first;
         }
     }
 
@@ -306,7 +314,7 @@ impl AnnounceScope<'_> {
             .peekable();
         matching.peek()?;
         let weights = matching
-            .flat_map(|advertisement| &advertisement.node_preferences)
+            .flat_map(|advertisement| &advertisement.weighted_node_preferences)
             .filter(|(_, selector)| selector.matches(node_labels))
             .map(|&(weight, _)| weight);
         Some(weights.fold(0, u32::saturating_add))

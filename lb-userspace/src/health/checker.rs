@@ -30,7 +30,7 @@ const RESULT_QUEUE_CAPACITY: usize = 1024;
 pub struct HealthChecker {
     tasks: BTreeMap<EndpointKey, CheckTask>,
     result_sender: mpsc::Sender<CheckResult>,
-    permits: Arc<Semaphore>,
+    concurrency_limit: Arc<Semaphore>,
     last_task_id: u64,
 }
 
@@ -38,7 +38,7 @@ pub struct HealthChecker {
 #[derive(Debug)]
 pub struct CheckResult {
     /// The endpoint that was checked.
-    pub key: EndpointKey,
+    pub endpoint_key: EndpointKey,
     /// `Ok` if the check passed, otherwise the error message.
     pub outcome: Result<(), String>,
     /// The ID of the task that ran the check, used to discard results of replaced tasks.
@@ -58,7 +58,7 @@ impl HealthChecker {
         let checker = Self {
             tasks: BTreeMap::new(),
             result_sender,
-            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CHECKS)),
+            concurrency_limit: Arc::new(Semaphore::new(MAX_CONCURRENT_CHECKS)),
             last_task_id: 0,
         };
         (checker, results)
@@ -85,8 +85,8 @@ impl HealthChecker {
 
     /// Returns the health check that produced `result`, or `None` if its task has since been
     /// stopped or replaced.
-    pub fn current_check_for(&self, result: &CheckResult) -> Option<&HealthCheck> {
-        let task = self.tasks.get(&result.key)?;
+    pub fn check_config_if_task_is_current(&self, result: &CheckResult) -> Option<&HealthCheck> {
+        let task = self.tasks.get(&result.endpoint_key)?;
         (task.id == result.task_id).then_some(&task.check)
     }
 
@@ -97,7 +97,7 @@ impl HealthChecker {
             key.clone(),
             check.clone(),
             id,
-            Arc::clone(&self.permits),
+            Arc::clone(&self.concurrency_limit),
             self.result_sender.clone(),
         );
         CheckTask {
@@ -130,7 +130,11 @@ async fn run_check_loop(
     result_sender: mpsc::Sender<CheckResult>,
 ) {
     let addr: SocketAddr = key.1;
-    sleep(initial_delay(&key, MAX_INITIAL_DELAY.min(check.interval))).await;
+    sleep(first_check_delay(
+        &key,
+        MAX_INITIAL_DELAY.min(check.interval),
+    ))
+    .await;
     let mut ticks = interval(check.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -141,7 +145,7 @@ async fn run_check_loop(
         let outcome = probe_endpoint(&check, addr).await;
         drop(permit);
         let result = CheckResult {
-            key: key.clone(),
+            endpoint_key: key.clone(),
             outcome,
             task_id,
         };
@@ -153,7 +157,7 @@ async fn run_check_loop(
 
 /// Returns a delay of at most `max`, derived from a hash of the endpoint, so that the checks do not
 /// all start at once.
-fn initial_delay(key: &EndpointKey, max: Duration) -> Duration {
+fn first_check_delay(key: &EndpointKey, max: Duration) -> Duration {
     let mut hasher = DefaultHasher::new();
     key.hash(&mut hasher);
     let fraction = f64::from(hasher.finish() as u32) / f64::from(u32::MAX);
@@ -194,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn sync_keeps_unchanged_tasks_and_ignores_results_of_removed_endpoints() {
+    fn reconfiguring_keeps_unchanged_health_checks_and_ignores_results_of_removed_endpoints() {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -210,20 +214,24 @@ mod tests {
             let (port1_task, port2_task) = (task_id(&checker, 1), task_id(&checker, 2));
             let first = results.recv().await.expect("an observation");
             assert!(first.outcome.is_err());
-            assert!(checker.current_check_for(&first).is_some());
+            assert!(checker.check_config_if_task_is_current(&first).is_some());
 
             checker.sync_tasks(&desired_with_checks(&[2, 3], 20));
             assert_eq!(task_id(&checker, 2), port2_task);
             assert_eq!(task_id(&checker, 1), None);
             let stale_result = CheckResult {
-                key: (
+                endpoint_key: (
                     ServiceName("-/web:80".to_owned()),
                     SocketAddr::from(([127, 0, 0, 1], 1)),
                 ),
                 outcome: Ok(()),
                 task_id: port1_task.expect("it ran"),
             };
-            assert!(checker.current_check_for(&stale_result).is_none());
+            assert!(
+                checker
+                    .check_config_if_task_is_current(&stale_result)
+                    .is_none()
+            );
 
             // A changed health check restarts the task.
             checker.sync_tasks(&desired_with_checks(&[2], 30));
@@ -234,13 +242,13 @@ mod tests {
     }
 
     #[test]
-    fn initial_delays_are_spread_evenly_across_endpoints() {
+    fn first_health_checks_of_endpoints_are_spread_evenly_over_time() {
         let keys = (1..=100_u16).map(|port| {
             let name = ServiceName("-/web:80".to_owned());
             (name, SocketAddr::from(([10, 0, 0, 1], port)))
         });
         let delays: Vec<_> = keys
-            .map(|key| initial_delay(&key, MAX_INITIAL_DELAY))
+            .map(|key| first_check_delay(&key, MAX_INITIAL_DELAY))
             .collect();
         assert!(delays.iter().all(|delay| *delay <= MAX_INITIAL_DELAY));
         let early = delays

@@ -20,13 +20,13 @@ pub struct EndpointHealth {
     /// fails.
     pub healthy: bool,
     /// Whether the endpoint has been checked at least once, by this agent or before a restart.
-    pub checked: bool,
+    pub has_been_checked: bool,
     /// The time at which the endpoint entered its current state.
     pub changed_at: Instant,
     /// The error of the last check. `None` if the check passed.
     pub last_error: Option<String>,
     /// Number of consecutive check results that contradict the current state.
-    contrary_results: u32,
+    consecutive_opposite_results: u32,
 }
 
 // === impl HealthTracker ===
@@ -72,7 +72,10 @@ impl HealthTracker {
 
     /// Returns every endpoint that has been checked at least once, and whether it is healthy.
     pub fn checked_endpoints(&self) -> impl Iterator<Item = (&EndpointKey, bool)> {
-        let endpoints = self.endpoints.iter().filter(|(_, health)| health.checked);
+        let endpoints = self
+            .endpoints
+            .iter()
+            .filter(|(_, health)| health.has_been_checked);
         endpoints.map(|(key, health)| (key, health.healthy))
     }
 
@@ -88,10 +91,10 @@ impl EndpointHealth {
     fn new(saved_health: Option<bool>, now: Instant) -> Self {
         Self {
             healthy: saved_health.unwrap_or(true),
-            checked: saved_health.is_some(),
+            has_been_checked: saved_health.is_some(),
             changed_at: now,
             last_error: None,
-            contrary_results: 0,
+            consecutive_opposite_results: 0,
         }
     }
 
@@ -103,25 +106,25 @@ impl EndpointHealth {
     ) -> bool {
         let passed = outcome.is_ok();
         self.last_error = outcome.err();
-        let is_first_check = !std::mem::replace(&mut self.checked, true);
+        let is_first_check = !std::mem::replace(&mut self.has_been_checked, true);
         if passed == self.healthy {
-            self.contrary_results = 0;
+            self.consecutive_opposite_results = 0;
             return is_first_check;
         }
-        self.contrary_results = self.contrary_results.saturating_add(1);
+        self.consecutive_opposite_results = self.consecutive_opposite_results.saturating_add(1);
         // An endpoint that has never passed a check becomes unhealthy on its first failure.
         let threshold = match self.healthy {
             true if is_first_check => 1,
             true => check.fall,
             false => check.rise,
         };
-        if self.contrary_results < threshold {
+        if self.consecutive_opposite_results < threshold {
             return is_first_check;
         }
         *self = Self {
             healthy: passed,
             changed_at: now,
-            contrary_results: 0,
+            consecutive_opposite_results: 0,
             ..self.clone()
         };
         true
@@ -159,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn health_changes_after_rise_or_fall_consecutive_results() {
+    fn health_changes_after_the_configured_number_of_consecutive_passes_or_failures() {
         let check = check_with_thresholds(2, 3);
         assert_eq!(states_after(Some(true), &check, "--+---++"), "+++++--+");
         assert_eq!(states_after(Some(true), &check, "---+-+++-"), "++----+++");

@@ -21,13 +21,13 @@ const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-config
 
 /// Creates the missing CustomResourceDefinitions and updates those that Naru installed. Retries
 /// until all have succeeded.
-pub(crate) async fn install(cluster: KubeSource) -> anyhow::Result<()> {
+pub(crate) async fn install_crds(cluster: KubeSource) -> anyhow::Result<()> {
     let api = Api::<Crd>::all(cluster.client().await?);
     let mut reported = None;
     // Install IPAddressPool last, because its appearance makes agents retry their watches of all
     // other kinds.
-    for desired in crd::definitions()?.iter().rev() {
-        while let Err(error) = install_definition(&api, desired).await {
+    for desired in crd::metallb_crds()?.iter().rev() {
+        while let Err(error) = create_or_update_crd(&api, desired).await {
             let error = format_kube_error(&error);
             if reported.as_ref() != Some(&error) {
                 tracing::warn!(
@@ -43,7 +43,7 @@ pub(crate) async fn install(cluster: KubeSource) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn install_definition(api: &Api<Crd>, desired: &Crd) -> kube::Result<()> {
+async fn create_or_update_crd(api: &Api<Crd>, desired: &Crd) -> kube::Result<()> {
     let name = desired.name_any();
     let mut desired = desired.clone();
     match api.get_opt(&name).await? {

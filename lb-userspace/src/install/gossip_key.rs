@@ -32,7 +32,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Reads the gossip key from a Secret, generating it if the Secret has none. Returns the path of a
 /// copy in `run_dir`, which is needed because the kubelet takes up to a minute to update a mounted
 /// Secret.
-pub(crate) async fn fetch_or_generate(
+pub(crate) async fn fetch_or_generate_gossip_key(
     cluster: &KubeSource,
     secret: &ObjectName,
     run_dir: &Path,

@@ -36,7 +36,7 @@ const EXIT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The last known state of a watched object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Presence {
+enum WatchedObjectState {
     /// The object has never been observed, so its absence may only mean that the configured name is
     /// wrong.
     Unseen,
@@ -50,17 +50,17 @@ enum Presence {
 pub(crate) struct UninstallWatcher {
     daemon_set_name: ObjectName,
     daemon_sets: Api<DaemonSet>,
-    daemon_set_presence: watch::Receiver<Presence>,
-    namespace_presence: watch::Receiver<Presence>,
+    daemon_set_state: watch::Receiver<WatchedObjectState>,
+    namespace_state: watch::Receiver<WatchedObjectState>,
 }
 
 impl UninstallWatcher {
     pub(crate) async fn start(cluster: &KubeSource, name: ObjectName) -> anyhow::Result<Self> {
-        let client = cluster.client_for_idle_watches().await?;
+        let client = cluster.client_without_read_timeout().await?;
         let daemon_sets = Api::namespaced(client.clone(), &name.namespace);
         Ok(Self {
-            daemon_set_presence: spawn_watches(daemon_sets.clone(), name.name.clone()),
-            namespace_presence: spawn_watches(
+            daemon_set_state: spawn_object_deletion_watch(daemon_sets.clone(), name.name.clone()),
+            namespace_state: spawn_object_deletion_watch(
                 Api::<Namespace>::all(client),
                 name.namespace.clone(),
             ),
@@ -80,7 +80,7 @@ impl UninstallWatcher {
             return Ok(());
         }
         let name = self.daemon_set_name;
-        datapath::detach(pin_dir).with_context(|| {
+        datapath::detach_and_unpin_all(pin_dir).with_context(|| {
             format!("DaemonSet {name} was deleted, but the programs stay; run `naru detach`")
         })?;
         tracing::info!("DaemonSet {name} was deleted; removed the programs from the kernel");
@@ -92,49 +92,52 @@ impl UninstallWatcher {
     }
 
     async fn is_uninstalled(&mut self) -> bool {
-        let is_deleted = |presence: &Presence| *presence == Presence::Deleted;
-        if is_deleted(&self.namespace_presence.borrow()) {
+        let is_deleted = |presence: &WatchedObjectState| *presence == WatchedObjectState::Deleted;
+        if is_deleted(&self.namespace_state.borrow()) {
             return true;
         }
         let params =
             ListParams::default().fields(&format!("metadata.name={}", self.daemon_set_name.name));
         match timeout(EXIT_CHECK_TIMEOUT, self.daemon_sets.list_metadata(&params)).await {
             Ok(Ok(list)) => {
-                let last = *self.daemon_set_presence.borrow();
-                is_deleted(&next_presence(list.items.first(), last))
+                let last = *self.daemon_set_state.borrow();
+                is_deleted(&next_watched_object_state(list.items.first(), last))
             }
             // The request was rejected, but an open watch may be about to deliver the deletion.
             Ok(Err(kube::Error::Api(_))) => {
                 let deleted = timeout(
                     EXIT_CHECK_TIMEOUT / 2,
-                    self.daemon_set_presence.wait_for(is_deleted),
+                    self.daemon_set_state.wait_for(is_deleted),
                 )
                 .await;
                 deleted.is_ok_and(|seen| seen.is_ok())
             }
-            _ => is_deleted(&self.daemon_set_presence.borrow()),
+            _ => is_deleted(&self.daemon_set_state.borrow()),
         }
     }
 }
 
-fn next_presence(object: Option<&impl Resource>, last: Presence) -> Presence {
+fn next_watched_object_state(
+    object: Option<&impl Resource>,
+    last: WatchedObjectState,
+) -> WatchedObjectState {
     match object {
-        Some(object) if object.meta().deletion_timestamp.is_none() => Presence::Present,
-        None if last == Presence::Unseen => Presence::Unseen,
-        _ => Presence::Deleted,
+        Some(object) if object.meta().deletion_timestamp.is_none() => WatchedObjectState::Present,
+        None if last == WatchedObjectState::Unseen => WatchedObjectState::Unseen,
+        _ => WatchedObjectState::Deleted,
     }
 }
 
 /// Spawns a task that tracks whether one object exists, using overlapping watches.
-fn spawn_watches<K>(api: Api<K>, name: String) -> watch::Receiver<Presence>
+fn spawn_object_deletion_watch<K>(api: Api<K>, name: String) -> watch::Receiver<WatchedObjectState>
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
 {
-    let (sender, receiver) = watch::channel(Presence::Unseen);
+    let (sender, receiver) = watch::channel(WatchedObjectState::Unseen);
     tokio::spawn(async move {
         let fields = format!("metadata.name={name}");
         let update = |object: Option<&_>| {
-            sender.send_modify(|last| *last = next_presence(object, *last));
+            sender.send_modify(|last| *last = next_watched_object_state(object, *last));
         };
         let open = || async {
             let params = ListParams::default().fields(&fields);

@@ -24,14 +24,14 @@ pub(super) struct AddressSelector<'a> {
     desired: &'a DesiredState,
     /// For each range, the address up to which all addresses are in use. The search for a free
     /// address resumes after it.
-    exhausted_until: BTreeMap<AddressRange, IpAddr>,
+    in_use_up_to_by_range: BTreeMap<AddressRange, IpAddr>,
 }
 
 impl<'a> AddressSelector<'a> {
     pub(super) fn new(desired: &'a DesiredState) -> Self {
         Self {
             desired,
-            exhausted_until: BTreeMap::new(),
+            in_use_up_to_by_range: BTreeMap::new(),
         }
     }
 
@@ -69,7 +69,11 @@ impl<'a> AddressSelector<'a> {
         addresses: &BTreeSet<IpAddr>,
         in_use: &AddressesInUse<'_>,
     ) -> Result<SelectedAddresses, AllocationError> {
-        let is_free = |ip: &&IpAddr| in_use.static_address_conflict(request, **ip).is_none();
+        let is_free = |ip: &&IpAddr| {
+            in_use
+                .conflict_with_externally_assigned_ip(request, **ip)
+                .is_none()
+        };
         let free = addresses.iter().filter(is_free).copied().collect();
         let (addresses, pool) = self.retain_valid_addresses(name, request, &free, in_use)?;
         let has_request =
@@ -105,11 +109,11 @@ impl<'a> AddressSelector<'a> {
         let mut pools = self.desired.pools.iter();
         let found = pools.find(|(_, pool)| pool.contains(ip));
         let (pool_name, pool) = found.ok_or(AllocationError::NotInPool(ip))?;
-        if pool.avoid_buggy_ips && is_buggy_ip(ip) {
+        if pool.avoid_buggy_ips && ends_in_0_or_255(ip) {
             let pool = pool_name.clone();
             return Err(AllocationError::BuggyIpExcluded { ip, pool });
         }
-        if let Some(reason) = self.desired.unusable_addresses.get(&ip) {
+        if let Some(reason) = self.desired.unallocatable_addresses.get(&ip) {
             let reason = reason.clone();
             return Err(AllocationError::UnusableAddress { ip, reason });
         }
@@ -127,9 +131,11 @@ impl<'a> AddressSelector<'a> {
         if !pool_admits_service(pool, request) {
             return Err(AllocationError::ExcludedFromPool(pool_name.clone()));
         }
-        let lease_error = dhcp::lease_error(self.desired, (pool_name, pool), name, request, ip);
-        let conflict = lease_error.or_else(|| in_use.sharing_conflict(name, request, ip));
-        match conflict.or_else(|| in_use.endpoint_loop_conflict(request, ip)) {
+        let lease_error =
+            dhcp::error_if_ip_is_not_leased(self.desired, (pool_name, pool), name, request, ip);
+        let conflict =
+            lease_error.or_else(|| in_use.check_address_sharing_conflict(name, request, ip));
+        match conflict.or_else(|| in_use.error_if_ip_is_own_endpoint(request, ip)) {
             None => Ok(pool_name),
             Some(error) => Err(error),
         }
@@ -144,11 +150,11 @@ impl<'a> AddressSelector<'a> {
         in_use: &AddressesInUse<'_>,
     ) -> Result<SelectedAddresses, AllocationError> {
         let addresses: BTreeSet<IpAddr> = request.requested_addresses.iter().copied().collect();
-        validate_families(request, &addresses)?;
+        validate_ip_families(request, &addresses)?;
         let mut common_pool: Option<&String> = None;
         for &ip in &addresses {
             let pool = self.validate_address(name, request, ip, in_use)?;
-            if let Some(error) = in_use.static_address_conflict(request, ip) {
+            if let Some(error) = in_use.conflict_with_externally_assigned_ip(request, ip) {
                 return Err(error);
             }
             if let Some(other_pool) = common_pool.filter(|other_pool| *other_pool != pool) {
@@ -179,15 +185,16 @@ impl<'a> AddressSelector<'a> {
             self.validate_leased_address(pool, name, request, in_use)?;
             pools = vec![pool];
         }
-        let is_restricted =
-            |pool: &&'a String| !pool_sort_key(self.desired.pools[*pool].allocation.as_ref()).0;
+        let is_restricted = |pool: &&'a String| {
+            !pool_sort_key(self.desired.pools[*pool].service_restrictions.as_ref()).0
+        };
         let (restricted, unrestricted): (Vec<_>, Vec<_>) =
             pools.iter().copied().partition(is_restricted);
         // First try the pools that have an address which the Service can share through its sharing
         // key.
         let shared = pools.iter().copied();
         let shared = shared.filter(|pool| {
-            self.find_shareable_in_pool(pool, name, request, in_use)
+            self.find_shareable_address_in_pool(pool, name, request, in_use)
                 .is_some()
         });
         let shared: Vec<_> = shared.collect();
@@ -246,7 +253,7 @@ impl<'a> AddressSelector<'a> {
         let ip = dhcp::leased_address(self.desired, pool, name, request)?;
         self.validate_address(name, request, ip, in_use)?;
         in_use
-            .static_address_conflict(request, ip)
+            .conflict_with_externally_assigned_ip(request, ip)
             .map_or(Ok(ip), Err)
     }
 
@@ -289,14 +296,14 @@ impl<'a> AddressSelector<'a> {
     }
 
     /// Selects an address of the missing family for a dual-stack Service that has only one address.
-    pub(super) fn select_second_family_address(
+    pub(super) fn select_missing_dual_stack_address(
         &mut self,
         name: &LoadBalancerName,
         request: &AddressRequest,
         (addresses, pool): (&BTreeSet<IpAddr>, &String),
         in_use: &AddressesInUse<'_>,
     ) -> Option<IpAddr> {
-        let missing = missing_families(request, addresses).next()?;
+        let missing = missing_ip_families(request, addresses).next()?;
         if request.requested_addresses.is_empty() {
             return self.first_available_address(pool, missing, name, request, in_use);
         }
@@ -307,13 +314,13 @@ impl<'a> AddressSelector<'a> {
             .is_ok();
         (usable
             && in_use
-                .static_address_conflict(request, requested_ip)
+                .conflict_with_externally_assigned_ip(request, requested_ip)
                 .is_none())
         .then_some(requested_ip)
     }
 
     /// Finds an allocated address in `pool` that the Service may share through its sharing key.
-    fn find_shareable_in_pool(
+    fn find_shareable_address_in_pool(
         &self,
         pool: &String,
         name: &LoadBalancerName,
@@ -325,7 +332,7 @@ impl<'a> AddressSelector<'a> {
             let families = &request.families;
             families.is_empty() || families.contains(&Family::of(range.first))
         });
-        ranges.find_map(|range| in_use.find_shareable_in_range(name, request, range))
+        ranges.find_map(|range| in_use.find_shareable_address_in_range(name, request, range))
     }
 
     /// Returns the pools that a Service may allocate from, in order of preference. If it requests a
@@ -349,7 +356,7 @@ impl<'a> AddressSelector<'a> {
             .iter()
             .filter(|(_, pool)| pool.auto_assign && pool_admits_service(pool, request));
         let mut eligible: Vec<_> = eligible
-            .map(|(name, pool)| (pool_sort_key(pool.allocation.as_ref()), name))
+            .map(|(name, pool)| (pool_sort_key(pool.service_restrictions.as_ref()), name))
             .collect();
         eligible.sort();
         if eligible.is_empty() {
@@ -379,13 +386,13 @@ impl<'a> AddressSelector<'a> {
             .filter(|range| Family::of(range.first) == family)
             .collect();
         let mut candidates = ranges.iter();
-        if let Some(ip) =
-            candidates.find_map(|range| in_use.find_shareable_in_range(name, request, range))
+        if let Some(ip) = candidates
+            .find_map(|range| in_use.find_shareable_address_in_range(name, request, range))
         {
             return Some(ip);
         }
         for range in ranges {
-            let begin = match self.exhausted_until.get(range) {
+            let begin = match self.in_use_up_to_by_range.get(range) {
                 Some(last) => match next_address(*last, range.last) {
                     Some(ip) => ip,
                     None => continue,
@@ -398,17 +405,17 @@ impl<'a> AddressSelector<'a> {
             let mut cursor = Some(begin);
             while let Some(ip) = cursor {
                 cursor = next_address(ip, range.last);
-                if pool.avoid_buggy_ips && is_buggy_ip(ip) || in_use.is_reserved(ip) {
+                if pool.avoid_buggy_ips && ends_in_0_or_255(ip) || in_use.is_reserved(ip) {
                     continue;
                 }
                 if in_use.is_allocated(ip) {
                     if contiguous {
-                        self.exhausted_until.insert(*range, ip);
+                        self.in_use_up_to_by_range.insert(*range, ip);
                     }
                     continue;
                 }
                 contiguous = false;
-                if in_use.endpoint_loop_conflict(request, ip).is_none() {
+                if in_use.error_if_ip_is_own_endpoint(request, ip).is_none() {
                     return Some(ip);
                 }
             }
@@ -419,7 +426,7 @@ impl<'a> AddressSelector<'a> {
 
 /// Checks that `addresses` match the Service's IP families: at most one address per family, and no
 /// required family missing.
-fn validate_families(
+fn validate_ip_families(
     request: &AddressRequest,
     addresses: &BTreeSet<IpAddr>,
 ) -> Result<(), AllocationError> {
@@ -437,7 +444,7 @@ fn validate_families(
             )));
         }
     }
-    match missing_families(request, addresses).next() {
+    match missing_ip_families(request, addresses).next() {
         Some(family) if !request.prefer_dual_stack => {
             Err(AllocationError::FamilyNotRequested(family))
         }
@@ -446,7 +453,7 @@ fn validate_families(
 }
 
 /// Returns the Service's IP families for which `addresses` contains no address.
-pub(super) fn missing_families(
+pub(super) fn missing_ip_families(
     request: &AddressRequest,
     addresses: &BTreeSet<IpAddr>,
 ) -> impl Iterator<Item = Family> {
@@ -464,7 +471,7 @@ fn pool_admits_service(pool: &Pool, request: &AddressRequest) -> bool {
         namespaces,
         namespace_selectors,
         service_selectors,
-    }) = &pool.allocation
+    }) = &pool.service_restrictions
     else {
         return true;
     };
@@ -492,7 +499,7 @@ fn pool_sort_key(allocation: Option<&ServiceAllocation>) -> (bool, bool, u32) {
 
 /// Returns whether `ip` is an IPv4 address that ends in .0 or .255, which some routers mistake for
 /// a network or broadcast address (`avoidBuggyIPs`).
-pub(super) fn is_buggy_ip(ip: IpAddr) -> bool {
+pub(super) fn ends_in_0_or_255(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => matches!(ip.octets()[3], 0 | 255),
         IpAddr::V6(_) => false,

@@ -21,8 +21,12 @@ pub struct DhcpClientConfig {
 
 /// Returns the name of a Service's DHCP client. Services with the same sharing key use the same
 /// client and lease.
-pub(super) fn client_name(pool: &str, name: &LoadBalancerName, request: &AddressRequest) -> String {
-    match &request.sharing_key {
+pub(super) fn dhcp_client_name(
+    pool: &str,
+    name: &LoadBalancerName,
+    request: &AddressRequest,
+) -> String {
+    match &request.ip_sharing_key {
         Some(key) => format!("{pool}:{key}"),
         None => format!("{pool}/{name}"),
     }
@@ -48,8 +52,8 @@ pub(super) fn leased_address(
         .find(|ip| ip.is_ipv4() && is_in_pool(**ip));
     match desired
         .dynamic_addresses
-        .leases
-        .get(&client_name(pool, name, request))
+        .dhcp_leases
+        .get(&dhcp_client_name(pool, name, request))
     {
         Some(Ok(ip)) if is_in_pool((*ip).into()) => Ok((*ip).into()),
         Some(Err(reason)) => Err(AllocationError::NoDhcpLease(reason.clone())),
@@ -61,7 +65,7 @@ pub(super) fn leased_address(
 
 /// Returns an error if `ip` is an IPv4 address in a DHCP pool and the Service does not hold the
 /// lease for it.
-pub(super) fn lease_error(
+pub(super) fn error_if_ip_is_not_leased(
     desired: &DesiredState,
     (pool_name, pool): (&String, &Pool),
     name: &LoadBalancerName,
@@ -84,6 +88,6 @@ pub(super) fn is_lease_lost(
     ip: IpAddr,
 ) -> bool {
     let pool = desired.pools.iter().find(|(_, pool)| pool.contains(ip));
-    let reason = pool.and_then(|pool| lease_error(desired, pool, name, request, ip));
+    let reason = pool.and_then(|pool| error_if_ip_is_not_leased(desired, pool, name, request, ip));
     reason.is_some_and(|error| error != AllocationError::WaitingForDhcpLease)
 }

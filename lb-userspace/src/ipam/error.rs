@@ -9,7 +9,8 @@ use lb_model::{Frontend, LoadBalancerName, ServiceName};
 /// a remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AllocationError {
-    /// The named node is the allocator, and has not allocated an address yet.
+    /// The Service has no address yet, because the named node, which allocates addresses for the
+    /// cluster, has not allocated one.
     #[error("waiting for {0} to assign an address")]
     WaitingForAllocator(String),
     /// The controller has not written an address to the Service's status.
@@ -131,7 +132,7 @@ pub enum AllocationError {
         /// The service that declares the external or cluster IP.
         owner: ServiceName,
     },
-    /// The frontend would equal one of the Service's own endpoints, so packets would loop.
+    /// The address and port would equal one of the Service's own endpoints, so packets would loop.
     #[error("{0} is its own endpoint, so packets would loop; request another address")]
     EndpointLoop(SocketAddr),
     /// The pool takes its IPv6 prefix from the named interface, and no usable prefix is known.

@@ -4,25 +4,27 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lb_model::LoadBalancerName;
 
-use super::{Ledger, LedgerEntry};
+use super::{AllocationEntry, AllocationLedger};
 
 /// The ledger entries that one member gossips, as JSON by Service name. Released entries are
 /// included, so that releases reach every node and all ledgers converge.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GossipedAllocations {
-    /// The entries of the Services that are in this member's configuration.
-    pub configured: BTreeMap<String, String>,
-    /// The entries of the Services that are not in this member's configuration.
-    pub unconfigured: BTreeMap<String, String>,
+    /// The address allocations, as JSON by Service name, of the Services that are in this member's
+    /// configuration.
+    pub of_configured_services: BTreeMap<String, String>,
+    /// The address allocations, as JSON by Service name, of the Services that are not in this
+    /// member's configuration.
+    pub of_unconfigured_services: BTreeMap<String, String>,
 }
 
 /// The merged allocations that the other members have gossiped.
 #[derive(Debug, Default)]
 pub struct PeerAllocations {
-    ledger: Ledger,
+    ledger: AllocationLedger,
     /// The Services that are configured on at least one peer. The allocator does not release their
     /// addresses.
-    configured_services: BTreeSet<LoadBalancerName>,
+    services_configured_on_peers: BTreeSet<LoadBalancerName>,
 }
 
 /// A gossiped ledger entry could not be parsed. The member's other entries are still used.
@@ -37,12 +39,15 @@ pub struct InvalidGossipEntry {
 impl GossipedAllocations {
     /// Serializes a ledger for gossip, and splits its entries by whether the Service is configured
     /// on this node.
-    pub fn new(ledger: &Ledger, is_configured: impl Fn(&LoadBalancerName) -> bool) -> Self {
+    pub fn new(
+        ledger: &AllocationLedger,
+        is_configured: impl Fn(&LoadBalancerName) -> bool,
+    ) -> Self {
         let mut gossip = Self::default();
         for (name, entry) in ledger.entries() {
             let list = match is_configured(name) {
-                true => &mut gossip.configured,
-                false => &mut gossip.unconfigured,
+                true => &mut gossip.of_configured_services,
+                false => &mut gossip.of_unconfigured_services,
             };
             if let Ok(text) = serde_json::to_string(entry) {
                 list.insert(name.0.clone(), text);
@@ -61,12 +66,16 @@ impl PeerAllocations {
         let mut merged = Self::default();
         let mut errors = Vec::new();
         for (node, gossip) in members {
-            let names = gossip.configured.keys();
+            let names = gossip.of_configured_services.keys();
             merged
-                .configured_services
+                .services_configured_on_peers
                 .extend(names.map(|name| LoadBalancerName(name.clone())));
-            for (name, text) in gossip.configured.iter().chain(&gossip.unconfigured) {
-                match serde_json::from_str::<LedgerEntry>(text) {
+            for (name, text) in gossip
+                .of_configured_services
+                .iter()
+                .chain(&gossip.of_unconfigured_services)
+            {
+                match serde_json::from_str::<AllocationEntry>(text) {
                     Ok(entry) => {
                         merged
                             .ledger
@@ -83,13 +92,13 @@ impl PeerAllocations {
         (merged, errors)
     }
 
-    /// Returns the ledger merged from all peers' entries.
-    pub fn ledger(&self) -> &Ledger {
+    /// Returns the record of address allocations that results from merging all peers' gossip.
+    pub fn ledger(&self) -> &AllocationLedger {
         &self.ledger
     }
 
     /// Returns the Services that are configured on at least one peer.
-    pub fn configured_services(&self) -> &BTreeSet<LoadBalancerName> {
-        &self.configured_services
+    pub fn services_configured_on_peers(&self) -> &BTreeSet<LoadBalancerName> {
+        &self.services_configured_on_peers
     }
 }

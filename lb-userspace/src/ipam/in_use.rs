@@ -14,10 +14,10 @@ use super::AllocationError;
 /// The addresses that are allocated or reserved during one allocation run.
 pub(super) struct AddressesInUse<'a> {
     desired: &'a DesiredState,
-    holders: BTreeMap<IpAddr, Vec<&'a LoadBalancerName>>,
+    services_by_address: BTreeMap<IpAddr, Vec<&'a LoadBalancerName>>,
     /// The frontends that services declare themselves, without allocation: external and cluster
     /// IPs.
-    static_frontends: BTreeMap<Frontend, &'a ServiceName>,
+    external_and_cluster_ip_frontends: BTreeMap<Frontend, &'a ServiceName>,
     /// The addresses that automatic allocation skips, such as node addresses and external and
     /// cluster IPs.
     reserved: BTreeSet<IpAddr>,
@@ -29,14 +29,14 @@ impl<'a> AddressesInUse<'a> {
         let static_frontends: BTreeMap<_, _> = services
             .flat_map(|(name, service)| {
                 service
-                    .fixed_frontends()
+                    .frontends_except_node_port()
                     .map(move |frontend| (*frontend, name))
             })
             .collect();
         Self {
             desired,
-            holders: BTreeMap::new(),
-            static_frontends,
+            services_by_address: BTreeMap::new(),
+            external_and_cluster_ip_frontends: static_frontends,
             reserved: Self::reserved_addresses(desired),
         }
     }
@@ -52,8 +52,8 @@ impl<'a> AddressesInUse<'a> {
                 .union(&service.cluster_ip_frontends)
         });
         let static_ips = static_frontends.map(|frontend| frontend.addr.ip());
-        let foreign = desired.foreign_addresses.keys().copied();
-        let unusable = desired.unusable_addresses.keys().copied();
+        let foreign = desired.unmanaged_service_addresses.keys().copied();
+        let unusable = desired.unallocatable_addresses.keys().copied();
         let reserved = nodes.copied().chain(static_ips).chain(foreign);
         reserved
             .chain(unusable)
@@ -67,37 +67,39 @@ impl<'a> AddressesInUse<'a> {
         addresses: &BTreeSet<IpAddr>,
     ) {
         for ip in addresses {
-            self.holders.entry(*ip).or_default().push(name);
+            self.services_by_address.entry(*ip).or_default().push(name);
         }
     }
 
     /// Returns whether `ip` is allocated to any Service.
     pub(super) fn is_allocated(&self, ip: IpAddr) -> bool {
-        self.holders.contains_key(&ip)
+        self.services_by_address.contains_key(&ip)
     }
 
     /// Returns the lowest allocated address in `range` that the Service may share through its
     /// sharing key.
-    pub(super) fn find_shareable_in_range(
+    pub(super) fn find_shareable_address_in_range(
         &self,
         name: &LoadBalancerName,
         request: &AddressRequest,
         range: &AddressRange,
     ) -> Option<IpAddr> {
-        request.sharing_key.as_ref()?;
-        let mut allocated = self.holders.range(range.first..=range.last);
+        request.ip_sharing_key.as_ref()?;
+        let mut allocated = self.services_by_address.range(range.first..=range.last);
         let found = allocated.find(|(ip, _)| {
-            let usable = !self.desired.unusable_addresses.contains_key(*ip);
+            let usable = !self.desired.unallocatable_addresses.contains_key(*ip);
             usable
-                && self.sharing_conflict(name, request, **ip).is_none()
-                && self.endpoint_loop_conflict(request, **ip).is_none()
+                && self
+                    .check_address_sharing_conflict(name, request, **ip)
+                    .is_none()
+                && self.error_if_ip_is_own_endpoint(request, **ip).is_none()
         });
         found.map(|(ip, _)| *ip)
     }
 
     /// Returns whether any address in `range` is allocated.
     pub(super) fn has_allocation_in(&self, range: &AddressRange) -> bool {
-        let mut allocated = self.holders.range(range.first..=range.last);
+        let mut allocated = self.services_by_address.range(range.first..=range.last);
         allocated.next().is_some()
     }
 
@@ -108,13 +110,13 @@ impl<'a> AddressesInUse<'a> {
 
     /// Returns an error if `ip` is allocated to another Service with which this Service may not
     /// share it.
-    pub(super) fn sharing_conflict(
+    pub(super) fn check_address_sharing_conflict(
         &self,
         name: &LoadBalancerName,
         request: &AddressRequest,
         ip: IpAddr,
     ) -> Option<AllocationError> {
-        let holders = self.holders.get(&ip).into_iter().flatten();
+        let holders = self.services_by_address.get(&ip).into_iter().flatten();
         let mut holders = holders.filter(|holder| **holder != name);
         holders.find_map(|holder| {
             let reason = match self.desired.address_requests.get(*holder) {
@@ -132,7 +134,7 @@ impl<'a> AddressesInUse<'a> {
     /// Returns an error if `ip` belongs to a Service that Naru does not manage, or is another
     /// service's external or cluster IP on one of this Service's ports. An address that is already
     /// in this Service's status never conflicts.
-    pub(super) fn static_address_conflict(
+    pub(super) fn conflict_with_externally_assigned_ip(
         &self,
         request: &AddressRequest,
         ip: IpAddr,
@@ -140,7 +142,7 @@ impl<'a> AddressesInUse<'a> {
         if request.status_addresses.contains(&ip) {
             return None;
         }
-        if let Some(owner) = self.desired.foreign_addresses.get(&ip) {
+        if let Some(owner) = self.desired.unmanaged_service_addresses.get(&ip) {
             return Some(AllocationError::AddressInUse {
                 ip,
                 holder: owner.clone(),
@@ -150,7 +152,7 @@ impl<'a> AddressesInUse<'a> {
         request.ports.values().find_map(|&(port, protocol)| {
             let addr = SocketAddr::new(ip, port);
             let frontend = Frontend { addr, protocol };
-            let owner = *self.static_frontends.get(&frontend)?;
+            let owner = *self.external_and_cluster_ip_frontends.get(&frontend)?;
             let is_own_port = request.ports.contains_key(owner);
             (!is_own_port).then(|| AllocationError::StaticFrontendConflict {
                 frontend,
@@ -161,7 +163,7 @@ impl<'a> AddressesInUse<'a> {
 
     /// Returns an error if a frontend on `ip` would equal one of the Service's own endpoints, which
     /// would make packets loop.
-    pub(super) fn endpoint_loop_conflict(
+    pub(super) fn error_if_ip_is_own_endpoint(
         &self,
         request: &AddressRequest,
         ip: IpAddr,
@@ -175,12 +177,13 @@ impl<'a> AddressesInUse<'a> {
     }
 }
 
-/// Serializes the properties of a Service that [`reason_cannot_share`] compares: sharing key,
-/// backend key and ports.
-pub(super) fn sharing_fingerprint(request: &AddressRequest) -> String {
+/// Serializes the properties that decide whether a Service may share an address: its
+/// `allow-shared-ip` key, the key that identifies its pods under traffic policy `Local`, and its
+/// ports.
+pub(super) fn serialize_ip_sharing_settings(request: &AddressRequest) -> String {
     let AddressRequest {
-        sharing_key,
-        backend_key,
+        ip_sharing_key,
+        pod_selector_key,
         ports,
         ..
     } = request;
@@ -189,8 +192,8 @@ pub(super) fn sharing_fingerprint(request: &AddressRequest) -> String {
         .iter()
         .map(|(port, protocol)| format!("{port}/{protocol}"));
     let ports: Vec<_> = ports.collect();
-    let key = sharing_key.as_deref().unwrap_or_default();
-    format!("{key} {backend_key} {}", ports.join(","))
+    let key = ip_sharing_key.as_deref().unwrap_or_default();
+    format!("{key} {pod_selector_key} {}", ports.join(","))
 }
 
 /// Returns the reason why two Services may not share an address, or `None` if they may.
@@ -199,14 +202,14 @@ pub(super) fn reason_cannot_share(
     second: &AddressRequest,
 ) -> Option<String> {
     let keys = (
-        first.sharing_key.as_deref().unwrap_or_default(),
-        second.sharing_key.as_deref().unwrap_or_default(),
+        first.ip_sharing_key.as_deref().unwrap_or_default(),
+        second.ip_sharing_key.as_deref().unwrap_or_default(),
     );
     if keys.0.is_empty() || keys.0 != keys.1 {
         let reason = "they do not have the same annotation metallb.io/allow-shared-ip";
         return Some(reason.to_owned());
     }
-    if first.backend_key != second.backend_key {
+    if first.pod_selector_key != second.pod_selector_key {
         let reason = "with externalTrafficPolicy Local, only Services with the same pods can share an \
                    address";
         return Some(reason.to_owned());

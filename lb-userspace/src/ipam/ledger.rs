@@ -14,40 +14,44 @@ use super::choose::SelectedAddresses;
 /// The maximum number of released allocations that the ledger retains. The oldest are pruned first.
 pub const MAX_RELEASED_ENTRIES: usize = 512;
 
-/// The generation step for a change made with quorum; a change without quorum adds only 1.
-/// Allocations made in a minority partition therefore lose to the majority's when the ledgers
-/// merge.
+/// The amount by which an allocation's version advances when the allocating node reaches a majority
+/// of the nodes; otherwise it advances by 1. Allocations made in a minority partition therefore
+/// lose to the majority's when the partition heals.
 const QUORUM_GENERATION_STEP: u64 = 1 << 20;
 
 /// The address allocations that a node knows of, with one entry for each Service.
 ///
-/// [`LedgerEntry::wins_over`] picks the same winner among two entries for a Service in any order,
-/// so [`Ledger::merge`] is a CRDT join: nodes that have merged the same ledgers hold equal ledgers.
-/// If two Services hold the same address, both entries stay in the ledger, and
-/// [`assign`](super::assign()) leaves the address with the older one.
+/// [`AllocationEntry::wins_merge_against`] picks the same winner among two entries for a Service in
+/// any order, so [`AllocationLedger::merge`] is a CRDT join: nodes that have merged the same
+/// ledgers hold equal ledgers. If two Services hold the same address, both entries stay in the
+/// ledger, and [`assign_pool_addresses`](super::assign_pool_addresses()) leaves the address with
+/// the older one.
 ///
 /// Equality compares only the entries.
 #[derive(Clone, Debug, Default, Eq, Serialize, Deserialize)]
-pub struct Ledger {
+pub struct AllocationLedger {
     /// The logical (Lamport) clock: the largest entry timestamp seen so far.
-    clock: u64,
-    /// The largest generation among all pruned entries.
+    #[serde(rename = "clock")]
+    lamport_clock: u64,
+    /// The highest version among the released allocations that were pruned from the ledger. New
+    /// entries start above it.
     #[serde(default)]
     #[serde(rename = "forgotten")]
-    max_pruned_generation: u64,
-    entries: BTreeMap<LoadBalancerName, LedgerEntry>,
+    max_pruned_entry_version: u64,
+    entries: BTreeMap<LoadBalancerName, AllocationEntry>,
 }
 
 /// The addresses that are, or last were, allocated to one Service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LedgerEntry {
+pub struct AllocationEntry {
     /// The entry's version. Each change increments it, and a change with quorum raises it to the
     /// next multiple of [`QUORUM_GENERATION_STEP`].
-    generation: u64,
+    #[serde(rename = "generation")]
+    version: u64,
     /// The ledger's logical time at the allocation or release. If two Services hold the same
     /// address, the one with the smaller timestamp keeps it.
     #[serde(rename = "stamp")]
-    pub timestamp: u64,
+    pub lamport_timestamp: u64,
     /// The allocated addresses, at most one for each IP family.
     pub addresses: BTreeSet<IpAddr>,
     /// The name of the pool that the addresses were allocated from.
@@ -55,47 +59,50 @@ pub struct LedgerEntry {
     /// Whether the addresses have been released. They are then free, but the entry remains so that
     /// a returning Service can get them back.
     pub released: bool,
-    /// The Service's sharing key, backend key and ports when the entry was written; empty if
-    /// unknown. In a sharing conflict, the Service that has changed them loses the address.
+    /// The Service's `allow-shared-ip` key, pod selection and ports when the entry was written;
+    /// empty if unknown. If two Services may no longer share an address, the one that has changed
+    /// these settings loses it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[serde(rename = "terms")]
-    pub(super) sharing_fingerprint: String,
+    pub(super) ip_sharing_settings: String,
 }
 
-impl LedgerEntry {
-    /// Returns whether this entry replaces `other` in a merge. The higher generation wins. Between
+impl AllocationEntry {
+    /// Returns whether this entry replaces `other` in a merge. The higher version wins. Between
     /// concurrent changes, an active entry beats a released one, then the earlier allocation wins,
     /// then the lower address.
-    fn wins_over(&self, other: &Self) -> bool {
+    fn wins_merge_against(&self, other: &Self) -> bool {
         let rank = |entry: &Self| {
             (
-                Reverse(entry.generation),
+                Reverse(entry.version),
                 entry.released,
-                entry.timestamp,
+                entry.lamport_timestamp,
                 entry.addresses.clone(),
                 entry.pool.clone(),
                 // Prefer an entry with a fingerprint, because older Naru versions omit it.
-                Reverse(entry.sharing_fingerprint.clone()),
+                Reverse(entry.ip_sharing_settings.clone()),
             )
         };
         rank(self) < rank(other)
     }
 }
 
-impl PartialEq for Ledger {
+impl PartialEq for AllocationLedger {
     fn eq(&self, other: &Self) -> bool {
         self.entries == other.entries
     }
 }
 
-impl Ledger {
+impl AllocationLedger {
     /// Merges another ledger into this one, keeping the winning entry for each Service. Returns
     /// whether any entry changed.
     ///
     /// The operation is commutative, associative and idempotent.
     pub fn merge(&mut self, other: &Self) -> bool {
-        self.clock = self.clock.max(other.clock);
-        self.max_pruned_generation = self.max_pruned_generation.max(other.max_pruned_generation);
+        self.lamport_clock = self.lamport_clock.max(other.lamport_clock);
+        self.max_pruned_entry_version = self
+            .max_pruned_entry_version
+            .max(other.max_pruned_entry_version);
         let mut changed = false;
         for (name, incoming) in &other.entries {
             changed |= self.merge_entry(name, incoming);
@@ -104,10 +111,14 @@ impl Ledger {
     }
 
     /// Merges a single entry into the ledger. Returns whether it was stored.
-    pub(super) fn merge_entry(&mut self, name: &LoadBalancerName, incoming: &LedgerEntry) -> bool {
-        self.clock = self.clock.max(incoming.timestamp);
+    pub(super) fn merge_entry(
+        &mut self,
+        name: &LoadBalancerName,
+        incoming: &AllocationEntry,
+    ) -> bool {
+        self.lamport_clock = self.lamport_clock.max(incoming.lamport_timestamp);
         let existing = self.entries.get(name);
-        let wins = existing.is_none_or(|existing| incoming.wins_over(existing));
+        let wins = existing.is_none_or(|existing| incoming.wins_merge_against(existing));
         if wins {
             self.entries.insert(name.clone(), incoming.clone());
         }
@@ -115,12 +126,12 @@ impl Ledger {
     }
 
     /// Returns all entries, both active and released, ordered by Service name.
-    pub fn entries(&self) -> impl Iterator<Item = (&LoadBalancerName, &LedgerEntry)> {
+    pub fn entries(&self) -> impl Iterator<Item = (&LoadBalancerName, &AllocationEntry)> {
         self.entries.iter()
     }
 
     /// Returns a Service's latest allocation, whether active or released.
-    pub fn get(&self, name: &LoadBalancerName) -> Option<&LedgerEntry> {
+    pub fn get(&self, name: &LoadBalancerName) -> Option<&AllocationEntry> {
         self.entries.get(name)
     }
 
@@ -132,15 +143,15 @@ impl Ledger {
 
     /// Returns the entries that are not released, oldest first. Entries that were last changed
     /// without quorum come after all others.
-    pub(super) fn active_entries(&self) -> Vec<(&LoadBalancerName, &LedgerEntry)> {
+    pub(super) fn active_entries(&self) -> Vec<(&LoadBalancerName, &AllocationEntry)> {
         let mut active: Vec<_> = self
             .entries()
             .filter(|(_, entry)| !entry.released)
             .collect();
         active.sort_by_key(|(name, entry)| {
             (
-                entry.generation % QUORUM_GENERATION_STEP != 0,
-                entry.timestamp,
+                entry.version % QUORUM_GENERATION_STEP != 0,
+                entry.lamport_timestamp,
                 *name,
             )
         });
@@ -148,7 +159,7 @@ impl Ledger {
     }
 
     /// Returns a Service's entry if its addresses have been released.
-    pub(super) fn released_entry(&self, name: &LoadBalancerName) -> Option<&LedgerEntry> {
+    pub(super) fn released_entry(&self, name: &LoadBalancerName) -> Option<&AllocationEntry> {
         self.get(name).filter(|entry| entry.released)
     }
 
@@ -160,20 +171,20 @@ impl Ledger {
         sharing_fingerprint: String,
         has_quorum: bool,
     ) {
-        self.clock = self.clock.saturating_add(1);
-        let entry = LedgerEntry {
-            generation: self.next_generation(name, has_quorum),
-            timestamp: self.clock,
+        self.lamport_clock = self.lamport_clock.saturating_add(1);
+        let entry = AllocationEntry {
+            version: self.next_entry_version(name, has_quorum),
+            lamport_timestamp: self.lamport_clock,
             addresses,
             pool,
             released: false,
-            sharing_fingerprint,
+            ip_sharing_settings: sharing_fingerprint,
         };
         self.entries.insert(name.clone(), entry);
     }
 
-    /// Updates the addresses, pool and sharing fingerprint of an existing allocation. Keeps its
-    /// timestamp, so the allocation keeps its seniority.
+    /// Updates the addresses, pool and IP sharing settings of an existing allocation. Keeps its
+    /// timestamp, because the older allocation wins if two Services hold the same address.
     pub(super) fn update_allocation(
         &mut self,
         name: &LoadBalancerName,
@@ -181,23 +192,23 @@ impl Ledger {
         sharing_fingerprint: String,
         has_quorum: bool,
     ) {
-        let generation = self.next_generation(name, has_quorum);
+        let generation = self.next_entry_version(name, has_quorum);
         if let Some(entry) = self.entries.get_mut(name) {
-            entry.generation = generation;
+            entry.version = generation;
             entry.addresses = addresses;
             entry.pool = pool;
-            entry.sharing_fingerprint = sharing_fingerprint;
+            entry.ip_sharing_settings = sharing_fingerprint;
         }
     }
 
     /// Marks a Service's addresses as released. The entry remains, so that the Service can get them
     /// back.
     pub(super) fn release(&mut self, name: &LoadBalancerName, has_quorum: bool) {
-        let generation = self.next_generation(name, has_quorum);
-        self.clock = self.clock.saturating_add(1);
+        let generation = self.next_entry_version(name, has_quorum);
+        self.lamport_clock = self.lamport_clock.saturating_add(1);
         if let Some(entry) = self.entries.get_mut(name) {
-            entry.generation = generation;
-            entry.timestamp = self.clock;
+            entry.version = generation;
+            entry.lamport_timestamp = self.lamport_clock;
             entry.released = true;
         }
     }
@@ -206,25 +217,25 @@ impl Ledger {
     ///
     /// A merge from a node that still has a pruned entry restores it temporarily. Every node prunes
     /// by the same rule, so the ledgers converge.
-    pub(super) fn prune_released(&mut self) {
+    pub(super) fn prune_released_entries(&mut self) {
         let released = self.entries().filter(|(_, entry)| entry.released);
         let mut released: Vec<_> = released
-            .map(|(name, entry)| (Reverse(entry.timestamp), name.clone()))
+            .map(|(name, entry)| (Reverse(entry.lamport_timestamp), name.clone()))
             .collect();
         released.sort();
         for (_, name) in released.into_iter().skip(MAX_RELEASED_ENTRIES) {
             let entry = self.entries.remove(&name);
-            let generation = entry.map_or(0, |entry| entry.generation);
-            self.max_pruned_generation = self.max_pruned_generation.max(generation);
+            let generation = entry.map_or(0, |entry| entry.version);
+            self.max_pruned_entry_version = self.max_pruned_entry_version.max(generation);
         }
     }
 
-    /// Returns the generation for the next change to a Service's entry. A new entry starts above
-    /// all pruned generations, so that it beats a pruned entry that a returning node may still
-    /// have.
-    fn next_generation(&self, name: &LoadBalancerName, has_quorum: bool) -> u64 {
+    /// Returns the version for the next change to a Service's entry. A new entry starts above the
+    /// versions of all pruned entries, so that it beats a pruned entry that a returning node may
+    /// still have.
+    fn next_entry_version(&self, name: &LoadBalancerName, has_quorum: bool) -> u64 {
         let entry = self.entries.get(name);
-        let current = entry.map_or(self.max_pruned_generation, |entry| entry.generation);
+        let current = entry.map_or(self.max_pruned_entry_version, |entry| entry.version);
         match has_quorum {
             true => (current / QUORUM_GENERATION_STEP)
                 .saturating_add(1)

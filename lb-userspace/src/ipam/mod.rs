@@ -1,11 +1,12 @@
 //! IP address management: allocates addresses from pools to Services of type LoadBalancer.
 //!
-//! This module does no I/O and reads no clock. A [`Ledger`] records the allocations. [`assign()`]
-//! takes the ledger and the desired state, and returns the Services with their addresses and the
-//! updated ledger. One node, the [`Allocator`], allocates and releases addresses; the other nodes
-//! use its ledger. In Kubernetes the controller is the allocator, and all nodes use the addresses
-//! that it writes to the Services' status. A Service keeps its addresses for as long as they remain
-//! valid for it.
+//! This module does no I/O and reads no clock. An [`AllocationLedger`] records the allocations.
+//! [`assign_pool_addresses()`] takes the ledger and the desired state, and returns the Services
+//! with their addresses and the updated ledger. One node, the [`AddressAllocator`], allocates and
+//! releases addresses; the other nodes use its ledger. In Kubernetes the controller is the
+//! allocator, and all nodes use the addresses that it writes to the Services' status.
+//!
+//! A Service keeps its addresses for as long as they remain valid for it.
 
 mod choose;
 mod dhcp;
@@ -32,16 +33,16 @@ pub use self::{
     error::AllocationError,
     gossip::{GossipedAllocations, InvalidGossipEntry, PeerAllocations},
     lease::DhcpLease,
-    ledger::{Ledger, LedgerEntry, MAX_RELEASED_ENTRIES},
+    ledger::{AllocationEntry, AllocationLedger, MAX_RELEASED_ENTRIES},
     usage::{AddressCount, PoolUsage, pool_usage},
 };
 
 /// The party that is responsible for allocating and releasing addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Allocator<'a> {
-    /// This process allocates, and has no peers to coordinate with.
+pub enum AddressAllocator<'a> {
+    /// This process allocates the Services' addresses itself, and has no peers to coordinate with.
     Standalone,
-    /// This node allocates on behalf of a gossip cluster.
+    /// This node allocates the Services' addresses on behalf of all members of its gossip group.
     GossipLeader {
         /// The Services that are configured on other nodes. Their addresses are not released merely
         /// because this node lacks their configuration.
@@ -49,16 +50,17 @@ pub enum Allocator<'a> {
         /// Whether this node can reach a majority of the cluster's nodes.
         has_quorum: bool,
     },
-    /// Another node, with this name, allocates. This node only follows the ledger.
+    /// Another node, with this name, allocates the Services' addresses. This node only uses the
+    /// allocations that it receives by gossip.
     OtherNode(&'a str),
     /// The Kubernetes controller allocates. This node uses the addresses in each Service's status,
     /// provided that they belong to a pool.
     ServiceStatus,
 }
 
-impl Allocator<'_> {
+impl AddressAllocator<'_> {
     /// Returns whether this process is the one that allocates addresses.
-    pub fn is_local(self) -> bool {
+    pub fn is_this_process(self) -> bool {
         matches!(self, Self::Standalone | Self::GossipLeader { .. })
     }
 
@@ -78,22 +80,22 @@ impl Allocator<'_> {
 /// The result of address allocation: the addresses of each Service, the errors, and the updated
 /// ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Assignment {
+pub struct AddressAssignment {
     /// The desired state, with a frontend added for each allocated address. Services that are left
     /// without any frontend are omitted.
-    pub desired: DesiredState,
+    pub desired_with_addresses: DesiredState,
     /// The addresses of each LoadBalancer Service. Every such Service is either here or in
     /// `errors`, except for Services that request no address while no pool exists.
     pub addresses: BTreeMap<LoadBalancerName, BTreeSet<IpAddr>>,
-    /// The ledger after this allocation, to pass to the next one.
-    pub ledger: Ledger,
+    /// The record of all address allocations after this run, to pass to the next allocation run.
+    pub ledger: AllocationLedger,
     /// The Services that have no address, each with the reason.
     pub errors: BTreeMap<LoadBalancerName, AllocationError>,
     /// The dual-stack Services that have only one of their two addresses, each with the reason.
-    pub second_family_errors: BTreeMap<LoadBalancerName, AllocationError>,
+    pub dual_stack_errors: BTreeMap<LoadBalancerName, AllocationError>,
     /// The external and cluster IPs that are not served because their address was already allocated
     /// to another Service.
-    pub displaced_frontends: BTreeSet<DisplacedFrontend>,
+    pub conflicting_frontends: BTreeSet<ConflictingFrontend>,
     /// The allocations and releases that this run made, for logging.
     pub changes: Vec<AllocationChange>,
 }
@@ -105,7 +107,7 @@ pub struct Assignment {
     "{service}: its external or cluster IP {frontend} is not served, because another Service was \
      given that address before; remove it, or give the other Service another address"
 )]
-pub struct DisplacedFrontend {
+pub struct ConflictingFrontend {
     /// The service that declares the external or cluster IP.
     pub service: ServiceName,
     /// The address, port and protocol that are not served.
@@ -141,13 +143,17 @@ impl fmt::Display for AllocationChange {
 
 /// Computes the addresses of every LoadBalancer Service. The result is deterministic, and a second
 /// run with the resulting ledger changes nothing.
-pub fn assign(desired: &DesiredState, ledger: &Ledger, allocator: Allocator<'_>) -> Assignment {
+pub fn assign_pool_addresses(
+    desired: &DesiredState,
+    ledger: &AllocationLedger,
+    allocator: AddressAllocator<'_>,
+) -> AddressAssignment {
     run::run_allocation(desired, ledger, allocator)
 }
 
 /// Returns the DHCP clients that are needed to lease the Services' addresses, by client name.
-pub fn required_dhcp_clients(assignment: &Assignment) -> BTreeMap<String, DhcpClientConfig> {
-    let desired = &assignment.desired;
+pub fn required_dhcp_clients(assignment: &AddressAssignment) -> BTreeMap<String, DhcpClientConfig> {
+    let desired = &assignment.desired_with_addresses;
     if desired
         .pools
         .values()
@@ -178,21 +184,22 @@ pub fn required_dhcp_clients(assignment: &Assignment) -> BTreeMap<String, DhcpCl
                 pool: pool.clone(),
                 requested_ip,
             };
-            Some((dhcp::client_name(pool_name, name, request), client))
+            Some((dhcp::dhcp_client_name(pool_name, name, request), client))
         });
     clients.collect()
 }
 
-impl Assignment {
+impl AddressAssignment {
     /// Updates the assignment incrementally from the desired state `previous`, for which it was
-    /// computed, to `current`. Returns `false`, and a full [`assign()`] is needed, unless the two
-    /// differ only in endpoints and no endpoint of a changed service has a pool address.
+    /// computed, to `current`. Succeeds if the two differ only in endpoints and no endpoint of a
+    /// changed service has a pool address. Otherwise returns `false`, and the caller must run
+    /// [`assign_pool_addresses()`].
     pub fn try_update_endpoints(
         &mut self,
         previous: &DesiredState,
         current: &DesiredState,
     ) -> bool {
-        let Some(changes) = current.endpoint_changes(previous) else {
+        let Some(changes) = current.diff_if_only_endpoints_changed(previous) else {
             return false;
         };
         let is_in_pool =
@@ -204,11 +211,11 @@ impl Assignment {
             return false;
         }
         for (name, service, old_service) in changes {
-            let services = &mut self.desired.services;
+            let services = &mut self.desired_with_addresses.services;
             if services.get(name) == Some(old_service) {
                 // Allocation added no frontend to this service, so the desired service can be
                 // shared unchanged.
-                services.insert_shared_from(name, &current.services);
+                services.copy_entry_from(name, &current.services);
             } else if let Some(assigned) = services.get_mut(name) {
                 assigned.endpoints.clone_from(&service.endpoints);
             }

@@ -10,29 +10,31 @@ use std::{
 };
 
 use lb_model::{
-    AddressRange, AddressRequest, DesiredState, Pool, ipv6_prefix, is_ipv6_suffix, with_ipv6_prefix,
+    AddressRange, AddressRequest, DesiredState, Pool, ipv6_prefix, is_ipv6_with_zero_prefix,
+    with_ipv6_prefix,
 };
 
 use super::{AllocationError, in_use::AddressesInUse};
 
-/// Returns the desired state with the addresses of dynamic-prefix pools replaced by their suffixes.
-pub(super) fn strip_prefixes(desired: &DesiredState) -> Cow<'_, DesiredState> {
+/// Returns the desired state with only the host part (such as `::100`) of each address whose pool
+/// takes its IPv6 prefix from an interface.
+pub(super) fn strip_dynamic_ipv6_prefixes(desired: &DesiredState) -> Cow<'_, DesiredState> {
     if desired
         .pools
         .values()
-        .all(|pool| pool.prefix_interface.is_none())
+        .all(|pool| pool.ipv6_prefix_interface.is_none())
     {
         return Cow::Borrowed(desired);
     }
     let mut relative = desired.clone();
     for ip in AddressesInUse::reserved_addresses(desired) {
-        if let Some((suffix, pool)) = find_suffix_and_pool(desired, ip)
-            && usable_prefixes(desired, pool).next() == ipv6_prefix(ip)
+        if let Some((suffix, pool)) = find_ipv6_suffix_and_pool(desired, ip)
+            && usable_ipv6_prefixes(desired, pool).next() == ipv6_prefix(ip)
         {
             relative.host_addresses.insert(suffix);
-            let reason = desired.unusable_addresses.get(&ip).cloned();
+            let reason = desired.unallocatable_addresses.get(&ip).cloned();
             relative
-                .unusable_addresses
+                .unallocatable_addresses
                 .extend(reason.map(|reason| (suffix, reason)));
         }
     }
@@ -50,7 +52,7 @@ pub(super) fn strip_prefixes(desired: &DesiredState) -> Cow<'_, DesiredState> {
                 .iter_mut()
                 .chain(&mut request.requested_addresses)
             {
-                *ip = find_suffix_and_pool(desired, *ip).map_or(*ip, |(suffix, _)| suffix);
+                *ip = find_ipv6_suffix_and_pool(desired, *ip).map_or(*ip, |(suffix, _)| suffix);
             }
         },
     );
@@ -59,15 +61,15 @@ pub(super) fn strip_prefixes(desired: &DesiredState) -> Cow<'_, DesiredState> {
 
 /// Expands an allocated suffix into full addresses: first in the current prefix, then in older
 /// prefixes. An address from any other pool is returned unchanged.
-pub(super) fn apply_prefixes(
+pub(super) fn combine_suffix_with_ipv6_prefixes(
     desired: &DesiredState,
     request: &AddressRequest,
     ip: IpAddr,
 ) -> Result<Vec<IpAddr>, AllocationError> {
-    let Some((_, pool)) = find_suffix_and_pool(desired, ip) else {
+    let Some((_, pool)) = find_ipv6_suffix_and_pool(desired, ip) else {
         return Ok(vec![ip]);
     };
-    let addresses: Vec<_> = usable_prefixes(desired, pool)
+    let addresses: Vec<_> = usable_ipv6_prefixes(desired, pool)
         .map(|prefix| with_ipv6_prefix(ip, prefix))
         .collect();
     if !addresses.is_empty() {
@@ -78,53 +80,62 @@ pub(super) fn apply_prefixes(
     let mut status_ips = request.status_addresses.iter();
     let last =
         status_ips.find(|status_ip| with_ipv6_prefix(**status_ip, Ipv6Addr::UNSPECIFIED) == ip);
-    let no_prefix = || AllocationError::NoPrefix(pool.prefix_interface.clone().unwrap_or_default());
+    let no_prefix =
+        || AllocationError::NoPrefix(pool.ipv6_prefix_interface.clone().unwrap_or_default());
     last.map(|status_ip| vec![*status_ip]).ok_or_else(no_prefix)
 }
 
-/// Returns a copy of `pool` with its suffix ranges placed in the current prefix. The pool's
-/// `served` addresses in older prefixes are marked as deprecated.
-pub(super) fn resolve_pool(desired: &DesiredState, pool: &Pool, served: &BTreeSet<IpAddr>) -> Pool {
+/// Returns a copy of `pool` whose host-part ranges (such as `::100-::1ff`) are combined with the
+/// current IPv6 prefix of its interface. The pool's `served` addresses in older prefixes are marked
+/// as deprecated.
+pub(super) fn pool_with_current_ipv6_prefix(
+    desired: &DesiredState,
+    pool: &Pool,
+    served: &BTreeSet<IpAddr>,
+) -> Pool {
     let mut resolved = pool.clone();
-    if let Some(current) = usable_prefixes(desired, pool).next() {
+    if let Some(current) = usable_ipv6_prefixes(desired, pool).next() {
         for range in resolved
             .ranges
             .iter_mut()
-            .filter(|range| is_ipv6_suffix(range.first))
+            .filter(|range| is_ipv6_with_zero_prefix(range.first))
         {
             *range = range_with_prefix(range, current);
         }
     }
-    if pool.prefix_interface.is_some() {
-        let is_from_pool =
-            |ip| find_suffix_and_pool(desired, ip).is_some_and(|(suffix, _)| pool.contains(suffix));
+    if pool.ipv6_prefix_interface.is_some() {
+        let is_from_pool = |ip| {
+            find_ipv6_suffix_and_pool(desired, ip).is_some_and(|(suffix, _)| pool.contains(suffix))
+        };
         let older = served
             .iter()
             .filter(|ip| is_from_pool(**ip) && !resolved.contains(**ip));
-        resolved.deprecated_addresses = older.copied().collect();
+        resolved.addresses_from_old_prefixes = older.copied().collect();
     }
     resolved
 }
 
-/// Returns the suffix of `ip` and the dynamic-prefix pool that contains it. Returns `None` if a
-/// static range contains the full address.
-fn find_suffix_and_pool(desired: &DesiredState, ip: IpAddr) -> Option<(IpAddr, &Pool)> {
+/// Returns the host part of `ip`, and the pool that contains it among those that take their IPv6
+/// prefix from an interface. Returns `None` if a static range contains the full address.
+fn find_ipv6_suffix_and_pool(desired: &DesiredState, ip: IpAddr) -> Option<(IpAddr, &Pool)> {
     let suffix = ipv6_prefix(ip).map(|_| with_ipv6_prefix(ip, Ipv6Addr::UNSPECIFIED))?;
     let pools = || desired.pools.values();
-    let pool = pools().find(|pool| pool.prefix_interface.is_some() && pool.contains(suffix))?;
+    let pool =
+        pools().find(|pool| pool.ipv6_prefix_interface.is_some() && pool.contains(suffix))?;
     (ip == suffix || !pools().any(|pool| pool.contains(ip))).then_some((suffix, pool))
 }
 
 /// Returns the prefixes of the pool's interface, except those in which the pool would overlap a
 /// static range.
-fn usable_prefixes(desired: &DesiredState, pool: &Pool) -> impl Iterator<Item = Ipv6Addr> {
-    let interface = pool.prefix_interface.iter();
-    let known = interface.filter_map(|interface| desired.dynamic_addresses.prefixes.get(interface));
+fn usable_ipv6_prefixes(desired: &DesiredState, pool: &Pool) -> impl Iterator<Item = Ipv6Addr> {
+    let interface = pool.ipv6_prefix_interface.iter();
+    let known =
+        interface.filter_map(|interface| desired.dynamic_addresses.ipv6_prefixes.get(interface));
     known.flatten().copied().filter(|prefix| {
         let mut suffix_ranges = pool
             .ranges
             .iter()
-            .filter(|range| is_ipv6_suffix(range.first));
+            .filter(|range| is_ipv6_with_zero_prefix(range.first));
         let all_ranges = || desired.pools.values().flat_map(|pool| &pool.ranges);
         !suffix_ranges.any(|suffix_range| {
             all_ranges().any(|range| range.overlaps(&range_with_prefix(suffix_range, *prefix)))

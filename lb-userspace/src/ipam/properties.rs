@@ -13,7 +13,10 @@ use lb_model::{
 };
 use proptest::prelude::*;
 
-use super::{Allocator, Assignment, Ledger, assign, in_use::reason_cannot_share};
+use super::{
+    AddressAllocator, AddressAssignment, AllocationLedger, assign_pool_addresses,
+    in_use::reason_cannot_share,
+};
 
 const V4: Family = Family::V4;
 const V6: Family = Family::V6;
@@ -30,7 +33,7 @@ fn auto_assign_pool(ranges: Vec<AddressRange>) -> Pool {
         ranges,
         auto_assign: true,
         avoid_buggy_ips: false,
-        allocation: None,
+        service_restrictions: None,
         labels: Labels::new(),
         ..Pool::default()
     }
@@ -67,8 +70,8 @@ fn arb_address_request() -> impl Strategy<Value = (LoadBalancerName, AddressRequ
                 status_addresses: Vec::new(),
                 families,
                 prefer_dual_stack: one_family_will_do,
-                sharing_key,
-                backend_key: String::new(),
+                ip_sharing_key: sharing_key,
+                pod_selector_key: String::new(),
                 external_policy: TrafficPolicy::Cluster,
                 ports,
             };
@@ -107,21 +110,23 @@ pub(super) fn arb_desired() -> impl Strategy<Value = DesiredState> {
     })
 }
 
-fn assign_standalone(desired: &DesiredState, ledger: &Ledger) -> Assignment {
-    assign(desired, ledger, Allocator::Standalone)
+fn assign_standalone(desired: &DesiredState, ledger: &AllocationLedger) -> AddressAssignment {
+    assign_pool_addresses(desired, ledger, AddressAllocator::Standalone)
 }
 
 /// Generates a ledger by allocating for a random sequence of desired states.
-fn arb_ledger() -> impl Strategy<Value = Ledger> {
+fn arb_ledger() -> impl Strategy<Value = AllocationLedger> {
     prop::collection::vec(arb_desired(), 0..5).prop_map(|history| {
-        history.iter().fold(Ledger::default(), |ledger, desired| {
-            assign_standalone(desired, &ledger).ledger
-        })
+        history
+            .iter()
+            .fold(AllocationLedger::default(), |ledger, desired| {
+                assign_standalone(desired, &ledger).ledger
+            })
     })
 }
 
-fn merge_all(ledgers: &[&Ledger]) -> Ledger {
-    let mut merged = Ledger::default();
+fn merge_all(ledgers: &[&AllocationLedger]) -> AllocationLedger {
+    let mut merged = AllocationLedger::default();
     for ledger in ledgers {
         merged.merge(ledger);
     }
@@ -132,7 +137,7 @@ fn merge_all(ledgers: &[&Ledger]) -> Ledger {
 /// occurs twice.
 pub(super) fn check_no_address_conflicts(
     desired: &DesiredState,
-    assignment: &Assignment,
+    assignment: &AddressAssignment,
 ) -> Result<(), TestCaseError> {
     for (first, addresses) in &assignment.addresses {
         for (second, second_addresses) in &assignment.addresses {
@@ -145,7 +150,7 @@ pub(super) fn check_no_address_conflicts(
             }
         }
     }
-    let services = assignment.desired.services.values();
+    let services = assignment.desired_with_addresses.services.values();
     let frontends: Vec<_> = services.flat_map(|service| &service.frontends).collect();
     let distinct: BTreeSet<_> = frontends.iter().collect();
     prop_assert_eq!(frontends.len(), distinct.len());
@@ -156,7 +161,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn ledger_merge_is_commutative_associative_and_idempotent(
+    fn merging_allocation_ledgers_is_commutative_associative_and_idempotent(
         a in arb_ledger(), b in arb_ledger(), c in arb_ledger()
     ) {
         prop_assert_eq!(merge_all(&[&a, &b]), merge_all(&[&b, &a]));
@@ -189,7 +194,7 @@ proptest! {
             if !request.families.is_empty() {
                 let required: BTreeSet<_> = request.families.iter().copied().collect();
                 prop_assert!(families.is_subset(&required));
-                let may_be_incomplete = request.prefer_dual_stack || assignment.second_family_errors.contains_key(name);
+                let may_be_incomplete = request.prefer_dual_stack || assignment.dual_stack_errors.contains_key(name);
                 prop_assert!(may_be_incomplete || families == required);
             }
             for ip in &request.requested_addresses {
@@ -245,10 +250,10 @@ proptest! {
     }
 
     #[test]
-    fn incremental_endpoint_update_equals_a_full_assignment(
+    fn incremental_endpoint_update_gives_the_same_result_as_full_address_assignment(
         before in arb_desired(),
         ledger in arb_ledger(),
-        allocator in prop::sample::select(vec![Allocator::Standalone, Allocator::ServiceStatus]),
+        allocator in prop::sample::select(vec![AddressAllocator::Standalone, AddressAllocator::ServiceStatus]),
         // Each endpoint: service index, third and last octet (inside or outside the pools), and
         // readiness.
         endpoints in prop::collection::vec((0..8_usize, 0..3_u8, 1..5_u8, any::<bool>()), 0..4),
@@ -266,8 +271,8 @@ proptest! {
             let endpoint = Endpoint { condition, weight: 1, node: None, name: None, hints: None };
             service.endpoints.insert(addr, endpoint);
         }
-        let mut assignment = assign(&before, &ledger, allocator);
-        let recomputed = assign(&now, &assignment.ledger, allocator);
+        let mut assignment = assign_pool_addresses(&before, &ledger, allocator);
+        let recomputed = assign_pool_addresses(&now, &assignment.ledger, allocator);
         if assignment.try_update_endpoints(&before, &now) {
             prop_assert_eq!(assignment, recomputed);
         } else {
@@ -299,33 +304,33 @@ proptest! {
     }
 
     #[test]
-    fn nodes_agree_on_addresses_regardless_of_ledger_merge_order(
+    fn nodes_agree_on_addresses_whatever_the_order_in_which_they_merge_allocations(
         desired in arb_desired(),
         ledgers in prop::collection::vec(arb_ledger(), 1..4),
         order in any::<prop::sample::Index>(),
     ) {
-        let mut ordered: Vec<&Ledger> = ledgers.iter().collect();
+        let mut ordered: Vec<&AllocationLedger> = ledgers.iter().collect();
         let straight = merge_all(&ordered);
         let middle = order.index(ordered.len());
         ordered.rotate_left(middle);
         ordered.reverse();
         let reordered = merge_all(&ordered);
         prop_assert_eq!(&straight, &reordered);
-        let follower = Allocator::OtherNode("a");
-        let assignment = assign(&desired, &straight, follower);
+        let follower = AddressAllocator::OtherNode("a");
+        let assignment = assign_pool_addresses(&desired, &straight, follower);
         check_no_address_conflicts(&desired, &assignment)?;
-        prop_assert_eq!(&assignment, &assign(&desired, &reordered, follower));
+        prop_assert_eq!(&assignment, &assign_pool_addresses(&desired, &reordered, follower));
         // Once the allocator's ledger has been merged, a follower computes the same assignment.
         let leader = assign_standalone(&desired, &straight);
         let mut follower_ledger = reordered;
         follower_ledger.merge(&leader.ledger);
-        let follower_assignment = assign(&desired, &follower_ledger, follower);
+        let follower_assignment = assign_pool_addresses(&desired, &follower_ledger, follower);
         prop_assert_eq!(&follower_assignment.addresses, &leader.addresses);
-        prop_assert_eq!(&follower_assignment.desired, &leader.desired);
+        prop_assert_eq!(&follower_assignment.desired_with_addresses, &leader.desired_with_addresses);
     }
 
     #[test]
-    fn partitions_that_both_allocated_converge_after_merging(
+    fn network_partitions_that_both_allocated_addresses_agree_after_healing(
         common in arb_ledger(), left in arb_desired(), right in arb_desired()
     ) {
         // Each partition has its own allocator. After the partition heals, both see the same
@@ -339,13 +344,13 @@ proptest! {
         }
         let mut spread = merge_all(&[&b.ledger, &a.ledger]);
         spread.merge(&healed.ledger);
-        let follower = assign(&right, &spread, Allocator::OtherNode("a"));
+        let follower = assign_pool_addresses(&right, &spread, AddressAllocator::OtherNode("a"));
         prop_assert_eq!(&follower.addresses, &healed.addresses);
     }
 
     #[test]
-    fn ledger_round_trips_through_json(ledger in arb_ledger()) {
+    fn allocation_ledger_round_trips_through_json(ledger in arb_ledger()) {
         let text = serde_json::to_string(&ledger).expect("JSON");
-        prop_assert_eq!(serde_json::from_str::<Ledger>(&text).expect("ledger"), ledger);
+        prop_assert_eq!(serde_json::from_str::<AllocationLedger>(&text).expect("ledger"), ledger);
     }
 }

@@ -9,55 +9,56 @@ use std::{
 use lb_model::{AddressRequest, DesiredState, Frontend, LoadBalancerName, Service, ServiceName};
 
 use super::{
-    AllocationChange, AllocationError, Allocator, Assignment, DisplacedFrontend, Ledger,
-    LedgerEntry,
+    AddressAllocator, AddressAssignment, AllocationChange, AllocationEntry, AllocationError,
+    AllocationLedger, ConflictingFrontend,
     choose::{self, AddressSelector},
     dhcp,
-    in_use::{AddressesInUse, sharing_fingerprint},
+    in_use::{AddressesInUse, serialize_ip_sharing_settings},
     prefix,
 };
 
-/// Performs one allocation run. This is the implementation of [`assign`](super::assign()).
+/// Performs one allocation run. This is the implementation of
+/// [`assign_pool_addresses`](super::assign_pool_addresses()).
 pub(super) fn run_allocation(
     desired_with_prefixes: &DesiredState,
-    ledger: &Ledger,
-    allocator: Allocator<'_>,
-) -> Assignment {
-    let desired = &*prefix::strip_prefixes(desired_with_prefixes);
+    ledger: &AllocationLedger,
+    allocator: AddressAllocator<'_>,
+) -> AddressAssignment {
+    let desired = &*prefix::strip_dynamic_ipv6_prefixes(desired_with_prefixes);
     let mut run = AllocationRun {
         desired,
         allocator,
-        in_use: AddressesInUse::new(desired),
-        selector: AddressSelector::new(desired),
+        addresses_in_use: AddressesInUse::new(desired),
+        address_selector: AddressSelector::new(desired),
         addresses: BTreeMap::new(),
         ledger: ledger.clone(),
         errors: BTreeMap::new(),
         changes: Vec::new(),
     };
-    let allocates = allocator.is_local();
-    if allocator == Allocator::ServiceStatus {
+    let allocates = allocator.is_this_process();
+    if allocator == AddressAllocator::ServiceStatus {
         run.adopt_status_addresses();
     } else if desired.pools.is_empty() {
         if allocates {
-            run.release_all();
+            run.release_all_allocations();
         }
         run.adopt_frontend_addresses();
     } else {
         run.retain_existing_allocations();
         if allocates {
-            run.allocate_second_families();
+            run.allocate_missing_dual_stack_addresses();
             run.allocate_new_addresses();
         } else {
             run.mark_unallocated_as_waiting();
         }
     }
-    run.ledger.prune_released();
+    run.ledger.prune_released_entries();
     run.into_assignment(desired_with_prefixes)
 }
 
 /// The phases, in order, in which Services without an address get one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum AllocationPhase {
     /// Services adopt the addresses that are already in their status.
     FromStatus,
     /// Services get the specific addresses that they request.
@@ -71,19 +72,22 @@ enum Phase {
 /// The working state of one allocation run.
 struct AllocationRun<'a> {
     desired: &'a DesiredState,
-    allocator: Allocator<'a>,
-    in_use: AddressesInUse<'a>,
-    selector: AddressSelector<'a>,
+    allocator: AddressAllocator<'a>,
+    addresses_in_use: AddressesInUse<'a>,
+    address_selector: AddressSelector<'a>,
     addresses: BTreeMap<LoadBalancerName, BTreeSet<IpAddr>>,
-    ledger: Ledger,
+    ledger: AllocationLedger,
     errors: BTreeMap<LoadBalancerName, AllocationError>,
     changes: Vec<AllocationChange>,
 }
 
 impl<'a> AllocationRun<'a> {
-    /// Retains the ledger's active allocations, oldest first, with Services that have changed their
-    /// sharing key, backend key or ports last. The allocator releases the allocations that have
-    /// become invalid. Other nodes only skip those with a sharing conflict or a lost DHCP lease.
+    /// Lets Services keep their recorded addresses where these are still valid. Older allocations
+    /// are checked first and so win conflicts; Services that have changed their IP sharing settings
+    /// come last.
+    ///
+    /// The allocating node releases the allocations that have become invalid. Other nodes only skip
+    /// those with a sharing conflict or a lost DHCP lease.
     fn retain_existing_allocations(&mut self) {
         let active = self.ledger.active_entries().into_iter();
         let mut active: Vec<_> = active
@@ -92,31 +96,37 @@ impl<'a> AllocationRun<'a> {
         active.sort_by_key(|(name, entry)| {
             let request = self.desired.address_requests.get(name);
             request.is_some_and(|request| {
-                !entry.sharing_fingerprint.is_empty()
-                    && entry.sharing_fingerprint != sharing_fingerprint(request)
+                !entry.ip_sharing_settings.is_empty()
+                    && entry.ip_sharing_settings != serialize_ip_sharing_settings(request)
             })
         });
         for (name, entry) in active {
             let Some((name, request)) = self.desired.address_requests.get_key_value(&name) else {
                 match self.allocator {
-                    Allocator::GossipLeader {
+                    AddressAllocator::GossipLeader {
                         configured_on_peers,
                         ..
                     } if let Some(name) = configured_on_peers.get(&name) => {
-                        self.in_use.mark_allocated(name, &entry.addresses);
+                        self.addresses_in_use.mark_allocated(name, &entry.addresses);
                     }
-                    _ => self.release_if_allocator(&name, &entry, AllocationError::ServiceDeleted),
+                    _ => self.release_if_this_node_allocates(
+                        &name,
+                        &entry,
+                        AllocationError::ServiceDeleted,
+                    ),
                 }
                 continue;
             };
             let retained = match self.allocator {
-                Allocator::Standalone | Allocator::GossipLeader { .. } => {
+                AddressAllocator::Standalone | AddressAllocator::GossipLeader { .. } => {
                     self.revalidate_allocation(name, request, &entry)
                 }
-                Allocator::OtherNode(_) | Allocator::ServiceStatus => {
+                AddressAllocator::OtherNode(_) | AddressAllocator::ServiceStatus => {
                     let mut ips = entry.addresses.iter();
-                    let conflict =
-                        ips.find_map(|ip| self.in_use.sharing_conflict(name, request, *ip));
+                    let conflict = ips.find_map(|ip| {
+                        self.addresses_in_use
+                            .check_address_sharing_conflict(name, request, *ip)
+                    });
                     let mut retained = entry.addresses.clone();
                     // Drop an address whose DHCP lease is lost even without the allocator, because
                     // the server may lease it to another host.
@@ -129,7 +139,7 @@ impl<'a> AllocationRun<'a> {
             };
             match retained {
                 Ok(addresses) => self.set_addresses(name, addresses),
-                Err(reason) => self.release_if_allocator(name, &entry, reason),
+                Err(reason) => self.release_if_this_node_allocates(name, &entry, reason),
             }
         }
     }
@@ -140,19 +150,25 @@ impl<'a> AllocationRun<'a> {
         &mut self,
         name: &LoadBalancerName,
         request: &AddressRequest,
-        entry: &LedgerEntry,
+        entry: &AllocationEntry,
     ) -> Result<BTreeSet<IpAddr>, AllocationError> {
         let addresses = &entry.addresses;
-        let (retained, pool) =
-            self.selector
-                .retain_valid_addresses(name, request, addresses, &self.in_use)?;
-        let fingerprint = sharing_fingerprint(request);
-        if retained != *addresses || pool != entry.pool || fingerprint != entry.sharing_fingerprint
+        let (retained, pool) = self.address_selector.retain_valid_addresses(
+            name,
+            request,
+            addresses,
+            &self.addresses_in_use,
+        )?;
+        let fingerprint = serialize_ip_sharing_settings(request);
+        if retained != *addresses || pool != entry.pool || fingerprint != entry.ip_sharing_settings
         {
             let lost: BTreeSet<_> = addresses.difference(&retained).copied().collect();
-            let reason = self
-                .selector
-                .retain_valid_addresses(name, request, &lost, &self.in_use);
+            let reason = self.address_selector.retain_valid_addresses(
+                name,
+                request,
+                &lost,
+                &self.addresses_in_use,
+            );
             if let Err(reason) = reason.map(drop)
                 && !lost.is_empty()
             {
@@ -168,27 +184,35 @@ impl<'a> AllocationRun<'a> {
 
     /// Allocates an address of the missing IP family to each dual-stack Service that has only one
     /// address.
-    fn allocate_second_families(&mut self) {
+    fn allocate_missing_dual_stack_addresses(&mut self) {
         for (name, request) in self.desired.address_requests.iter() {
             let Some(addresses) = self.addresses.get(name) else {
                 continue;
             };
-            let Some(LedgerEntry { pool, .. }) = self.ledger.get(name) else {
+            let Some(AllocationEntry { pool, .. }) = self.ledger.get(name) else {
                 continue;
             };
-            let (selector, in_use) = (&mut self.selector, &self.in_use);
-            let Some(ip) =
-                selector.select_second_family_address(name, request, (addresses, pool), in_use)
-            else {
+            let (selector, in_use) = (&mut self.address_selector, &self.addresses_in_use);
+            let Some(ip) = selector.select_missing_dual_stack_address(
+                name,
+                request,
+                (addresses, pool),
+                in_use,
+            ) else {
                 continue;
             };
             let (mut addresses, pool) = (addresses.clone(), pool.clone());
             addresses.insert(ip);
             let choice = (addresses.clone(), pool);
             let has_quorum = self.allocator.has_quorum();
-            self.ledger
-                .update_allocation(name, choice, sharing_fingerprint(request), has_quorum);
-            self.in_use.mark_allocated(name, &BTreeSet::from([ip]));
+            self.ledger.update_allocation(
+                name,
+                choice,
+                serialize_ip_sharing_settings(request),
+                has_quorum,
+            );
+            self.addresses_in_use
+                .mark_allocated(name, &BTreeSet::from([ip]));
             self.record_change(name, BTreeSet::from([ip]), None);
             self.addresses.insert(name.clone(), addresses);
         }
@@ -199,14 +223,14 @@ impl<'a> AllocationRun<'a> {
     /// allocation. Within each phase, Services are processed in name order.
     fn allocate_new_addresses(&mut self) {
         for phase in [
-            Phase::FromStatus,
-            Phase::Requested,
-            Phase::PreviouslyReleased,
-            Phase::Automatic,
+            AllocationPhase::FromStatus,
+            AllocationPhase::Requested,
+            AllocationPhase::PreviouslyReleased,
+            AllocationPhase::Automatic,
         ] {
-            if phase == Phase::Automatic {
+            if phase == AllocationPhase::Automatic {
                 // The earlier phases may have restored only one address of a dual-stack pair.
-                self.allocate_second_families();
+                self.allocate_missing_dual_stack_addresses();
             }
             for (name, request) in self.desired.address_requests.iter() {
                 if !self.addresses.contains_key(name) {
@@ -218,26 +242,32 @@ impl<'a> AllocationRun<'a> {
 
     fn allocate_in_phase(
         &mut self,
-        phase: Phase,
+        phase: AllocationPhase,
         name: &'a LoadBalancerName,
         request: &AddressRequest,
     ) {
         let previous = match phase {
-            Phase::FromStatus => request.status_addresses.iter().copied().collect(),
-            Phase::PreviouslyReleased => match self.ledger.released_entry(name) {
+            AllocationPhase::FromStatus => request.status_addresses.iter().copied().collect(),
+            AllocationPhase::PreviouslyReleased => match self.ledger.released_entry(name) {
                 Some(entry) => entry.addresses.clone(),
                 None => BTreeSet::new(),
             },
-            Phase::Requested if request.requested_addresses.is_empty() => return,
-            Phase::Requested | Phase::Automatic => BTreeSet::new(),
+            AllocationPhase::Requested if request.requested_addresses.is_empty() => return,
+            AllocationPhase::Requested | AllocationPhase::Automatic => BTreeSet::new(),
         };
-        let (selector, in_use) = (&mut self.selector, &self.in_use);
+        let (selector, in_use) = (&mut self.address_selector, &self.addresses_in_use);
         let chosen = match phase {
-            Phase::FromStatus | Phase::PreviouslyReleased if previous.is_empty() => return,
-            Phase::FromStatus | Phase::PreviouslyReleased => {
+            AllocationPhase::FromStatus | AllocationPhase::PreviouslyReleased
+                if previous.is_empty() =>
+            {
+                return;
+            }
+            AllocationPhase::FromStatus | AllocationPhase::PreviouslyReleased => {
                 selector.reclaim_previous_addresses(name, request, &previous, in_use)
             }
-            Phase::Requested | Phase::Automatic => selector.select_addresses(name, request, in_use),
+            AllocationPhase::Requested | AllocationPhase::Automatic => {
+                selector.select_addresses(name, request, in_use)
+            }
         };
         match chosen {
             Ok((addresses, pool)) => {
@@ -246,13 +276,13 @@ impl<'a> AllocationRun<'a> {
                 self.ledger.record_allocation(
                     name,
                     choice,
-                    sharing_fingerprint(request),
+                    serialize_ip_sharing_settings(request),
                     has_quorum,
                 );
                 self.record_change(name, addresses.clone(), None);
                 self.set_addresses(name, addresses);
             }
-            Err(reason) if phase == Phase::Automatic => {
+            Err(reason) if phase == AllocationPhase::Automatic => {
                 self.errors.insert(name.clone(), reason);
             }
             Err(_) => {} // The automatic phase will try again.
@@ -269,8 +299,13 @@ impl<'a> AllocationRun<'a> {
                 request.status_addresses.iter().copied().collect();
             status_ips.retain(|ip| {
                 let error = match desired.pools.iter().find(|(_, pool)| pool.contains(*ip)) {
-                    Some(pool) => dhcp::lease_error(desired, pool, name, request, *ip)
-                        .or_else(|| self.in_use.sharing_conflict(name, request, *ip)),
+                    Some(pool) => dhcp::error_if_ip_is_not_leased(
+                        desired, pool, name, request, *ip,
+                    )
+                    .or_else(|| {
+                        self.addresses_in_use
+                            .check_address_sharing_conflict(name, request, *ip)
+                    }),
                     None => Some(AllocationError::NotInPool(*ip)),
                 };
                 let is_valid = error.is_none();
@@ -287,7 +322,7 @@ impl<'a> AllocationRun<'a> {
 
     /// Marks each Service without an address as waiting for the allocator node.
     fn mark_unallocated_as_waiting(&mut self) {
-        let Allocator::OtherNode(node) = self.allocator else {
+        let AddressAllocator::OtherNode(node) = self.allocator else {
             return;
         };
         for name in self.desired.address_requests.keys() {
@@ -299,17 +334,17 @@ impl<'a> AllocationRun<'a> {
     }
 
     fn set_addresses(&mut self, name: &'a LoadBalancerName, addresses: BTreeSet<IpAddr>) {
-        self.in_use.mark_allocated(name, &addresses);
+        self.addresses_in_use.mark_allocated(name, &addresses);
         self.addresses.insert(name.clone(), addresses);
     }
 
-    fn release_if_allocator(
+    fn release_if_this_node_allocates(
         &mut self,
         name: &LoadBalancerName,
-        entry: &LedgerEntry,
+        entry: &AllocationEntry,
         reason: AllocationError,
     ) {
-        if self.allocator.is_local() {
+        if self.allocator.is_this_process() {
             let has_quorum = self.allocator.has_quorum();
             self.ledger.release(name, has_quorum);
             self.record_change(name, entry.addresses.clone(), Some(reason));
@@ -330,7 +365,7 @@ impl<'a> AllocationRun<'a> {
     }
 
     /// Releases all active allocations. Called when no pool is defined.
-    fn release_all(&mut self) {
+    fn release_all_allocations(&mut self) {
         let active = self.ledger.active_entries().into_iter();
         let active: Vec<_> = active
             .map(|(name, entry)| (name.clone(), entry.clone()))
@@ -340,7 +375,7 @@ impl<'a> AllocationRun<'a> {
                 true => AllocationError::NoPoolsDefined,
                 false => AllocationError::ServiceDeleted,
             };
-            self.release_if_allocator(&name, &entry, reason);
+            self.release_if_this_node_allocates(&name, &entry, reason);
         }
     }
 
@@ -361,15 +396,15 @@ impl<'a> AllocationRun<'a> {
 
     /// Returns the reason why a Service that requires dual-stack has only one address, or `None` if
     /// it needs no further address.
-    fn second_family_error(
+    fn missing_dual_stack_address_error(
         &self,
         name: &LoadBalancerName,
         addresses: &BTreeSet<IpAddr>,
     ) -> Option<AllocationError> {
         let request = self.desired.address_requests.get(name)?;
-        let missing = choose::missing_families(request, addresses).next();
+        let missing = choose::missing_ip_families(request, addresses).next();
         let missing = missing.filter(|_| !request.prefer_dual_stack)?;
-        let pool = self.selector.dhcp_pool_for(request);
+        let pool = self.address_selector.dhcp_pool_for(request);
         let lease_error =
             pool.and_then(|pool| dhcp::leased_address(self.desired, pool, name, request).err());
         lease_error.or(Some(AllocationError::SecondFamilyExhausted(missing)))
@@ -377,7 +412,7 @@ impl<'a> AllocationRun<'a> {
 
     /// Replaces the allocated IPv6 suffixes with full addresses. Returns all the addresses on which
     /// each Service is served, including those in older prefixes.
-    fn expand_suffixes(
+    fn expand_ipv6_suffixes_to_addresses(
         &mut self,
         desired_with_prefixes: &DesiredState,
         second_family_errors: &mut BTreeMap<LoadBalancerName, AllocationError>,
@@ -388,7 +423,8 @@ impl<'a> AllocationRun<'a> {
                 return true;
             };
             for ip in std::mem::take(addresses) {
-                match prefix::apply_prefixes(desired_with_prefixes, request, ip) {
+                match prefix::combine_suffix_with_ipv6_prefixes(desired_with_prefixes, request, ip)
+                {
                     Ok(expanded) => {
                         addresses.extend(expanded.first());
                         served.push((name.clone(), expanded));
@@ -408,13 +444,17 @@ impl<'a> AllocationRun<'a> {
 
     /// Builds the final assignment: applies the IPv6 prefixes, and adds a frontend for each
     /// allocated address and port.
-    fn into_assignment(mut self, desired_with_prefixes: &DesiredState) -> Assignment {
+    fn into_assignment(mut self, desired_with_prefixes: &DesiredState) -> AddressAssignment {
         let second_family_errors = self.addresses.iter();
         let second_family_errors = second_family_errors.filter_map(|(name, addresses)| {
-            Some((name.clone(), self.second_family_error(name, addresses)?))
+            Some((
+                name.clone(),
+                self.missing_dual_stack_address_error(name, addresses)?,
+            ))
         });
         let mut second_family_errors = second_family_errors.collect();
-        let served = self.expand_suffixes(desired_with_prefixes, &mut second_family_errors);
+        let served = self
+            .expand_ipv6_suffixes_to_addresses(desired_with_prefixes, &mut second_family_errors);
         let served_ips = served
             .iter()
             .flat_map(|(_, addresses)| addresses)
@@ -422,10 +462,10 @@ impl<'a> AllocationRun<'a> {
             .collect();
         let mut desired = desired_with_prefixes.clone();
         for pool in desired.pools.values_mut() {
-            *pool = prefix::resolve_pool(desired_with_prefixes, pool, &served_ips);
+            *pool = prefix::pool_with_current_ipv6_prefix(desired_with_prefixes, pool, &served_ips);
         }
         let mut displaced = BTreeSet::new();
-        if self.allocator == Allocator::ServiceStatus || !desired.pools.is_empty() {
+        if self.allocator == AddressAllocator::ServiceStatus || !desired.pools.is_empty() {
             let mut allocated = BTreeSet::new();
             for (name, addresses) in &served {
                 let request = self.desired.address_requests.get(name);
@@ -449,20 +489,20 @@ impl<'a> AllocationRun<'a> {
                     static_frontends.any(|frontend| allocated.contains(frontend))
                 },
                 |name, service| {
-                    displaced.extend(remove_displaced_frontends(name, service, &allocated));
+                    displaced.extend(remove_conflicting_frontends(name, service, &allocated));
                 },
             );
             desired
                 .services
                 .retain(|_, service| service.protocol().is_some());
         }
-        Assignment {
-            second_family_errors,
-            desired,
+        AddressAssignment {
+            dual_stack_errors: second_family_errors,
+            desired_with_addresses: desired,
             addresses: self.addresses,
             ledger: self.ledger,
             errors: self.errors,
-            displaced_frontends: displaced,
+            conflicting_frontends: displaced,
             changes: self.changes,
         }
     }
@@ -471,11 +511,11 @@ impl<'a> AllocationRun<'a> {
 /// Removes a service's external and cluster IPs that collide with frontends allocated to other
 /// Services, and returns them. Also removes, without reporting them, external IPs that duplicate
 /// the service's own allocated frontends.
-fn remove_displaced_frontends(
+fn remove_conflicting_frontends(
     name: &ServiceName,
     service: &mut Service,
     allocated: &BTreeSet<Frontend>,
-) -> Vec<DisplacedFrontend> {
+) -> Vec<ConflictingFrontend> {
     let own = &service.frontends;
     let static_frontends = service
         .external_ip_frontends
@@ -490,7 +530,7 @@ fn remove_displaced_frontends(
     service
         .cluster_ip_frontends
         .retain(|frontend| !displaced.contains(frontend));
-    let displaced = displaced.into_iter().map(|frontend| DisplacedFrontend {
+    let displaced = displaced.into_iter().map(|frontend| ConflictingFrontend {
         service: name.clone(),
         frontend,
     });

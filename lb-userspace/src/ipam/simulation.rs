@@ -12,7 +12,8 @@ use lb_model::{DesiredState, LoadBalancerName};
 use proptest::{prelude::*, test_runner::RngSeed};
 
 use super::{
-    Allocator, GossipedAllocations, Ledger, PeerAllocations, assign,
+    AddressAllocator, AllocationLedger, GossipedAllocations, PeerAllocations,
+    assign_pool_addresses,
     properties::{arb_desired, check_no_address_conflicts},
 };
 
@@ -50,7 +51,7 @@ impl fmt::Debug for Manifests {
             write!(f, "pool {name} {}; ", ranges.join(","))?;
         }
         for (name, request) in self.0.address_requests.iter() {
-            let (requested, key) = (&request.requested_addresses, &request.sharing_key);
+            let (requested, key) = (&request.requested_addresses, &request.ip_sharing_key);
             let (ports, either) = (request.ports.values(), request.prefer_dual_stack);
             let ports: Vec<_> = ports.map(|(port, _)| port).collect();
             let families = &request.families;
@@ -66,8 +67,8 @@ impl fmt::Debug for Manifests {
 #[derive(Clone, Default)]
 struct Node {
     manifests: DesiredState,
-    ledger: Ledger,
-    state_files: Vec<Ledger>,
+    ledger: AllocationLedger,
+    state_files: Vec<AllocationLedger>,
     /// The latest gossip from each peer that this node considers alive.
     live_peers: BTreeMap<&'static str, GossipedAllocations>,
     own_gossip: GossipedAllocations,
@@ -90,13 +91,13 @@ impl Node {
         merged.merge(from_peers.ledger());
         let first = self.live_peers.keys().next().filter(|peer| **peer < name);
         let allocator = match first {
-            Some(first) => Allocator::OtherNode(first),
-            None => Allocator::GossipLeader {
-                configured_on_peers: from_peers.configured_services(),
+            Some(first) => AddressAllocator::OtherNode(first),
+            None => AddressAllocator::GossipLeader {
+                configured_on_peers: from_peers.services_configured_on_peers(),
                 has_quorum: 2 * (self.live_peers.len() + 1) > NODES.len(),
             },
         };
-        let assignment = assign(&self.manifests, &merged, allocator);
+        let assignment = assign_pool_addresses(&self.manifests, &merged, allocator);
         if assignment.ledger != self.ledger {
             self.state_files.push(self.ledger.clone());
         }
@@ -193,7 +194,8 @@ impl Cluster {
             prop_assert_eq!(&peer.ledger, &first.ledger);
             prop_assert_eq!(&peer.addresses, &first.addresses);
         }
-        let expected = assign(&self.manifests, &first.ledger, Allocator::Standalone);
+        let expected =
+            assign_pool_addresses(&self.manifests, &first.ledger, AddressAllocator::Standalone);
         prop_assert_eq!(&expected.addresses, &first.addresses);
         check_no_address_conflicts(&self.manifests, &expected)
     }
@@ -231,7 +233,7 @@ proptest! {
     })]
 
     #[test]
-    fn all_nodes_converge_after_any_sequence_of_events(
+    fn all_nodes_agree_on_service_addresses_after_any_sequence_of_cluster_events(
         manifests in arb_desired().prop_map(Manifests),
         events in prop::collection::vec(arb_event(), 0..24),
         disturbances in prop::collection::vec(arb_disturbance(), 0..12),

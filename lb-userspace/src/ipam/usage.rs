@@ -10,7 +10,7 @@ use lb_model::{AddressRange, LoadBalancerName, Pool};
 use lb_node::dhcp::derive_client_mac;
 use serde::{Deserialize, Serialize};
 
-use super::{Assignment, choose::is_buggy_ip, in_use::AddressesInUse};
+use super::{AddressAssignment, choose::ends_in_0_or_255, in_use::AddressesInUse};
 
 /// A number of addresses for each IP family.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,23 +52,26 @@ pub struct PoolUsage {
     /// Whether the pool skips IPv4 addresses that end in .0 or .255.
     pub avoid_buggy_ips: bool,
     /// Whether a `serviceAllocation` restricts the pool to certain Services.
-    pub restricted: bool,
+    #[serde(rename = "restricted")]
+    pub has_service_allocation: bool,
     /// The names of the L2Advertisements that select the pool. Empty if the pool is not announced
     /// by ARP or NDP.
-    pub advertisements: Vec<String>,
+    #[serde(rename = "advertisements")]
+    pub l2_advertisement_names: Vec<String>,
     /// The total number of addresses in the pool, without those that `avoid_buggy_ips` excludes.
     pub size: AddressCount,
     /// The number of allocated addresses. A shared address counts once.
     pub in_use: AddressCount,
-    /// The number of addresses that are neither allocated nor reserved, as node addresses and
-    /// external IPs are.
+    /// The number of addresses that are still available: neither allocated nor reserved. Node
+    /// addresses and external IPs count as reserved.
     pub free: AddressCount,
     /// The Services that use each allocated address.
     #[serde(rename = "given")]
     pub allocations: BTreeMap<IpAddr, Vec<LoadBalancerName>>,
     /// The addresses in older IPv6 prefixes that are still served.
     #[serde(default)]
-    pub deprecated: BTreeSet<IpAddr>,
+    #[serde(rename = "deprecated")]
+    pub addresses_in_old_ipv6_prefixes: BTreeSet<IpAddr>,
     /// The client MAC address under which each address is leased from the DHCP server.
     #[serde(default)]
     #[serde(rename = "leases")]
@@ -76,8 +79,8 @@ pub struct PoolUsage {
 }
 
 /// Computes the usage of each pool in an assignment, ordered by pool name.
-pub fn pool_usage(assignment: &Assignment) -> Vec<PoolUsage> {
-    let desired = &assignment.desired;
+pub fn pool_usage(assignment: &AddressAssignment) -> Vec<PoolUsage> {
+    let desired = &assignment.desired_with_addresses;
     let mut holders: BTreeMap<IpAddr, Vec<LoadBalancerName>> = BTreeMap::new();
     for (name, addresses) in &assignment.addresses {
         for ip in addresses {
@@ -112,7 +115,7 @@ pub fn pool_usage(assignment: &Assignment) -> Vec<PoolUsage> {
         }
         let leases = desired
             .dynamic_addresses
-            .leases
+            .dhcp_leases
             .iter()
             .filter_map(|(client, lease)| {
                 Some((
@@ -126,8 +129,8 @@ pub fn pool_usage(assignment: &Assignment) -> Vec<PoolUsage> {
             ranges: pool.ranges.iter().map(ToString::to_string).collect(),
             auto_assign: pool.auto_assign,
             avoid_buggy_ips: pool.avoid_buggy_ips,
-            restricted: pool.allocation.is_some(),
-            advertisements: advertisements
+            has_service_allocation: pool.service_restrictions.is_some(),
+            l2_advertisement_names: advertisements
                 .filter(|(_, advertisement)| advertisement.pools.contains(name))
                 .map(|(name, _)| name.clone())
                 .collect(),
@@ -138,7 +141,7 @@ pub fn pool_usage(assignment: &Assignment) -> Vec<PoolUsage> {
                 v6: AddressCount::remaining(size.v6, unavailable.v6),
             },
             allocations,
-            deprecated: pool.deprecated_addresses.clone(),
+            addresses_in_old_ipv6_prefixes: pool.addresses_from_old_prefixes.clone(),
             dhcp_client_macs: leases.filter(|(ip, _)| pool.contains(*ip)).collect(),
         }
     });
@@ -154,7 +157,7 @@ fn entries_in_pool<'a, T>(
 
 /// Returns whether `ip` is in the pool and not excluded by `avoidBuggyIPs`.
 fn is_allocatable(pool: &Pool, ip: IpAddr) -> bool {
-    pool.contains(ip) && !(pool.avoid_buggy_ips && is_buggy_ip(ip))
+    pool.contains(ip) && !(pool.avoid_buggy_ips && ends_in_0_or_255(ip))
 }
 
 /// Counts the addresses in a range. With `avoid_buggy_ips`, omits IPv4 addresses that end in .0 or
@@ -184,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn range_size_excludes_buggy_ips_only_when_requested() {
+    fn range_size_excludes_addresses_ending_in_0_or_255_only_with_avoid_buggy_ips() {
         let count = |first: &str, last: &str, avoid_buggy_ips| {
             let range = AddressRange {
                 first: first.parse().expect("address"),

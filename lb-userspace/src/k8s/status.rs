@@ -56,7 +56,7 @@ pub type AnnouncedServices = BTreeMap<LoadBalancerName, BTreeSet<String>>;
 
 /// The state of this node that the agent reports to the Kubernetes API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReportedStatus {
+pub struct NodeStatusReport {
     /// The Services that this node announces by ARP and NDP.
     pub l2_announcements: AnnouncedServices,
     /// The Services that this node advertises by BGP.
@@ -65,17 +65,17 @@ pub struct ReportedStatus {
     pub bgp_sessions: BTreeMap<String, (String, Option<String>)>,
     /// The Services whose addresses are not announced, each with the reason.
     pub announce_failures: BTreeMap<LoadBalancerName, String>,
-    /// The Services that fail their self-test on this node, each with a description of where its
-    /// packets are lost.
-    pub failed_self_tests: BTreeMap<LoadBalancerName, String>,
+    /// The Services that fail this node's self-test (a probe of its own forwarding path), each with
+    /// a description of where the packets are lost.
+    pub forwarding_self_test_failures: BTreeMap<LoadBalancerName, String>,
     /// The pool addresses that must not be allocated to any Service, each with the reason.
     pub unusable_addresses: BTreeMap<IpAddr, String>,
     /// The IPv6 prefixes and DHCP leases of all nodes. `None` if another node reports them.
-    pub dynamic_addresses: Option<DynamicAddresses>,
+    pub prefixes_and_dhcp_leases: Option<DynamicAddresses>,
 }
 
 /// Parses the IPv6 prefixes and DHCP leases that an agent has reported in an object's annotation.
-pub fn parse_dynamic_addresses(object: &ObjectMeta) -> Option<DynamicAddresses> {
+pub fn parse_prefixes_and_dhcp_leases(object: &ObjectMeta) -> Option<DynamicAddresses> {
     serde_json::from_str(object.annotations.as_ref()?.get(LEARNED_ANNOTATION)?).ok()
 }
 
@@ -90,7 +90,7 @@ pub fn parse_unusable_addresses(object: &ObjectMeta) -> Option<(String, BTreeMap
 /// A handle to the background task that writes this node's status to the Kubernetes API. Dropping
 /// the handle stops the task.
 #[derive(Debug)]
-pub struct StatusWriter(watch::Sender<Option<ReportedStatus>>);
+pub struct StatusWriter(watch::Sender<Option<NodeStatusReport>>);
 
 impl StatusWriter {
     /// Spawns the status writer task for `node`. Requires a running tokio runtime.
@@ -101,7 +101,7 @@ impl StatusWriter {
     }
 
     /// Sets the status to report. The background task writes it if it has changed.
-    pub fn set_status(&self, status: ReportedStatus) {
+    pub fn set_status(&self, status: NodeStatusReport) {
         self.0.send_if_modified(|current| {
             let modified = current.as_ref() != Some(&status);
             *current = Some(status);
@@ -113,7 +113,7 @@ impl StatusWriter {
 async fn run_status_writer(
     cluster: KubeSource,
     node: String,
-    mut status_updates: watch::Receiver<Option<ReportedStatus>>,
+    mut status_updates: watch::Receiver<Option<NodeStatusReport>>,
 ) {
     let mut backoff = DefaultBackoff::default();
     let mut reporter: Option<StatusReporter> = None;
@@ -122,14 +122,14 @@ async fn run_status_writer(
         return;
     }
     loop {
-        let ReportedStatus {
+        let NodeStatusReport {
             l2_announcements,
             bgp_announcements,
             bgp_sessions,
             announce_failures,
-            failed_self_tests,
+            forwarding_self_test_failures,
             unusable_addresses,
-            dynamic_addresses,
+            prefixes_and_dhcp_leases,
         } = status_updates
             .borrow_and_update()
             .clone()
@@ -151,7 +151,7 @@ async fn run_status_writer(
                         .reconcile(&bgp_announcements, &reporter.events)
                         .await,
                 );
-                let result = result.and(reporter.publish_session_events(bgp_sessions).await);
+                let result = result.and(reporter.publish_bgp_session_events(bgp_sessions).await);
                 let result = result.and(
                     reporter
                         .publish_failure_events("announceFailed", announce_failures)
@@ -159,12 +159,16 @@ async fn run_status_writer(
                 );
                 let result = result.and(
                     reporter
-                        .publish_failure_events("selfTestFailed", failed_self_tests)
+                        .publish_failure_events("selfTestFailed", forwarding_self_test_failures)
                         .await,
                 );
                 let result =
                     result.and(reporter.report_unusable_addresses(unusable_addresses).await);
-                let result = result.and(reporter.report_dynamic_addresses(dynamic_addresses).await);
+                let result = result.and(
+                    reporter
+                        .report_prefixes_and_dhcp_leases(prefixes_and_dhcp_leases)
+                        .await,
+                );
                 result.map_err(|error| format_kube_error(&error))
             }
             // The Kubernetes source already logs the cause.
@@ -188,8 +192,8 @@ async fn run_status_writer(
         tokio::select! {
             () = sleep(pause) => {
                 if let Some(reporter) = &mut reporter {
-                    (reporter.l2_statuses.written, reporter.bgp_statuses.written) = (None, None);
-                    reporter.reported_dynamic_addresses = None;
+                    (reporter.l2_statuses.written_status_cache, reporter.bgp_statuses.written_status_cache) = (None, None);
+                    reporter.reported_prefixes_and_dhcp_leases = None;
                 }
             }
             changed = status_updates.changed() => if changed.is_err() {
@@ -205,13 +209,13 @@ struct StatusReporter {
     l2_statuses: StatusObjects<ServiceL2StatusSpec>,
     bgp_statuses: StatusObjects<ServiceBgpStatusSpec>,
     /// Whether each BGP peer's session was up when the last Event about it was published.
-    published_session_states: BTreeMap<String, bool>,
+    published_bgp_session_up: BTreeMap<String, bool>,
     /// The messages of the Warning Events that were published, by Event reason and Service.
-    published_failures: BTreeMap<&'static str, BTreeMap<LoadBalancerName, String>>,
+    published_warning_events: BTreeMap<&'static str, BTreeMap<LoadBalancerName, String>>,
     /// The unusable addresses that this node last wrote. `None` before the first write.
-    reported_unusable: Option<BTreeMap<IpAddr, String>>,
+    reported_unusable_addresses: Option<BTreeMap<IpAddr, String>>,
     /// The IPv6 prefixes and DHCP leases that this node last wrote.
-    reported_dynamic_addresses: Option<DynamicAddresses>,
+    reported_prefixes_and_dhcp_leases: Option<DynamicAddresses>,
 }
 
 impl StatusReporter {
@@ -224,24 +228,24 @@ impl StatusReporter {
             l2_statuses: StatusObjects::new(&events),
             bgp_statuses: StatusObjects::new(&events),
             events,
-            published_session_states: BTreeMap::new(),
-            published_failures: BTreeMap::new(),
-            reported_unusable: None,
-            reported_dynamic_addresses: None,
+            published_bgp_session_up: BTreeMap::new(),
+            published_warning_events: BTreeMap::new(),
+            reported_unusable_addresses: None,
+            reported_prefixes_and_dhcp_leases: None,
         }
     }
 
     /// Publishes an Event for each BGP peer whose session has gone up or down. The Event for a
     /// session that is down includes the reason.
-    async fn publish_session_events(
+    async fn publish_bgp_session_events(
         &mut self,
         sessions: BTreeMap<String, (String, Option<String>)>,
     ) -> kube::Result<()> {
-        self.published_session_states
+        self.published_bgp_session_up
             .retain(|name, _| sessions.contains_key(name));
         for (name, (address, cause)) in sessions {
             let up = cause.is_none();
-            if self.published_session_states.get(&name) == Some(&up) {
+            if self.published_bgp_session_up.get(&name) == Some(&up) {
                 continue;
             }
             let node = &self.events.node;
@@ -258,7 +262,7 @@ impl StatusReporter {
             self.events
                 .publish_for_bgp_peer(&name, type_, reason, &note)
                 .await?;
-            self.published_session_states.insert(name, up);
+            self.published_bgp_session_up.insert(name, up);
         }
         Ok(())
     }
@@ -270,7 +274,7 @@ impl StatusReporter {
         reason: &'static str,
         failures: BTreeMap<LoadBalancerName, String>,
     ) -> kube::Result<()> {
-        let published = self.published_failures.entry(reason).or_default();
+        let published = self.published_warning_events.entry(reason).or_default();
         published.retain(|name, cause| failures.get(name) == Some(cause));
         for (name, cause) in failures {
             if let Entry::Vacant(entry) = published.entry(name) {
@@ -289,40 +293,40 @@ impl StatusReporter {
         &mut self,
         unusable: BTreeMap<IpAddr, String>,
     ) -> kube::Result<()> {
-        if self.reported_unusable.as_ref() == Some(&unusable) {
+        if self.reported_unusable_addresses.as_ref() == Some(&unusable) {
             return Ok(());
         }
         let node = &self.events.node;
         let object =
             status_object_name::<ServiceL2StatusSpec>(node, &LoadBalancerName(String::new()));
         let value = (!unusable.is_empty()).then(|| json!(unusable));
-        self.write_annotation_object(&object, UNUSABLE_KEY, value)
+        self.write_report_as_status_annotation(&object, UNUSABLE_KEY, value)
             .await?;
-        self.reported_unusable = Some(unusable);
+        self.reported_unusable_addresses = Some(unusable);
         Ok(())
     }
 
     /// Reports the IPv6 prefixes and DHCP leases of all nodes to the controller. All nodes share
     /// one object, so a dead node leaves no stale data.
-    async fn report_dynamic_addresses(
+    async fn report_prefixes_and_dhcp_leases(
         &mut self,
         dynamic_addresses: Option<DynamicAddresses>,
     ) -> kube::Result<()> {
         if let Some(changed) = dynamic_addresses
             .as_ref()
-            .filter(|_| dynamic_addresses != self.reported_dynamic_addresses)
+            .filter(|_| dynamic_addresses != self.reported_prefixes_and_dhcp_leases)
         {
             let value = (*changed != DynamicAddresses::default()).then(|| json!(changed));
-            self.write_annotation_object("naru-learned", LEARNED_ANNOTATION, value)
+            self.write_report_as_status_annotation("naru-learned", LEARNED_ANNOTATION, value)
                 .await?;
         }
-        self.reported_dynamic_addresses = dynamic_addresses;
+        self.reported_prefixes_and_dhcp_leases = dynamic_addresses;
         Ok(())
     }
 
     /// Stores `value` for the controller in the annotation `key` of a ServiceL2Status. Deletes the
     /// object if `value` is `None`.
-    async fn write_annotation_object(
+    async fn write_report_as_status_annotation(
         &self,
         object: &str,
         key: &str,

@@ -30,8 +30,8 @@ use tokio::{
 
 pub(crate) use self::detect::HEALTHZ_PORT;
 use self::{
-    detect::ProxyDetector,
-    role::{Observation, Proxy, ProxySelection},
+    detect::ServiceProxyDetector,
+    role::{OtherProxyState, ServiceProxy, ServiceProxySelection},
 };
 
 /// The file in the state directory that stores which proxy last served this node.
@@ -46,7 +46,7 @@ const API_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[allow(missing_docs, reason = "the flag's help describes the values")]
-pub enum Mode {
+pub enum ReplaceKubeProxyMode {
     True,
     False,
     Auto,
@@ -56,17 +56,20 @@ pub enum Mode {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceProxyStatus {
     /// The value of `--replace-kube-proxy`.
-    pub mode: Mode,
+    #[serde(rename = "mode")]
+    pub replace_kube_proxy: ReplaceKubeProxyMode,
     /// The name of the active proxy: `naru`, `kube-proxy`, `kube-router`, `cilium` or `calico`.
-    pub served_by: String,
+    #[serde(rename = "served_by")]
+    pub active_proxy_name: String,
     /// A human-readable explanation of why this proxy is the active one.
-    pub reason: String,
+    #[serde(rename = "reason")]
+    pub selection_reason: String,
 }
 
 impl ServiceProxyStatus {
     /// Returns whether Naru serves cluster IPs and node ports on this node.
     pub fn is_served_by_naru(&self) -> bool {
-        self.served_by == Proxy::Naru.name()
+        self.active_proxy_name == ServiceProxy::Naru.name()
     }
 }
 
@@ -80,77 +83,85 @@ pub struct ServiceProxyHandle {
 }
 
 /// The facts about this node that service proxy detection needs.
-pub(crate) struct Node {
+pub(crate) struct ProxyDetectionContext {
     pub(crate) name: String,
     pub(crate) state_dir: PathBuf,
     /// The cgroup2 directory to which another proxy would attach its BPF socket programs.
     pub(crate) cgroup: PathBuf,
     /// The ports that the agent itself binds, which must not be mistaken for kube-proxy's.
-    pub(crate) own_ports: Vec<u16>,
+    pub(crate) agent_listen_ports: Vec<u16>,
     /// Whether an earlier agent's BPF programs are still attached.
-    pub(crate) programs_attached: bool,
+    pub(crate) naru_bpf_programs_attached: bool,
 }
 
 /// The JSON contents of [`STATE_FILE`]: the proxy that last served this node.
 #[derive(Serialize, Deserialize)]
-struct PersistedProxy {
-    served_by: Proxy,
+struct PersistedServiceProxy {
+    #[serde(rename = "served_by")]
+    active_proxy: ServiceProxy,
 }
 
-/// Decides which proxy serves cluster IPs and node ports, and connects `cluster` to that decision.
-/// With `auto`, spawns a task that keeps the decision up to date.
-pub(crate) async fn start(
-    mode: Mode,
-    node: Node,
+/// Decides whether Naru or another proxy serves cluster IPs and node ports, and makes the
+/// Kubernetes source `cluster` include or omit those frontends accordingly. With
+/// `--replace-kube-proxy=auto`, spawns a task that keeps the decision up to date.
+pub(crate) async fn start_service_proxy_selection(
+    mode: ReplaceKubeProxyMode,
+    node: ProxyDetectionContext,
     cluster: &mut KubeSource,
 ) -> watch::Receiver<ServiceProxyStatus> {
     let file = node.state_dir.join(STATE_FILE);
-    let describe = move |active_proxy: Proxy, reason| ServiceProxyStatus {
-        mode,
-        served_by: active_proxy.name().to_owned(),
-        reason,
+    let describe = move |active_proxy: ServiceProxy, reason| ServiceProxyStatus {
+        replace_kube_proxy: mode,
+        active_proxy_name: active_proxy.name().to_owned(),
+        selection_reason: reason,
     };
-    if mode != Mode::Auto {
+    if mode != ReplaceKubeProxyMode::Auto {
         delete_persisted_proxy(&file);
         let (active_proxy, reason) = match mode {
-            Mode::False => (Proxy::KubeProxy, "--replace-kube-proxy=false"),
-            _ => (Proxy::Naru, "--replace-kube-proxy=true"),
+            ReplaceKubeProxyMode::False => (ServiceProxy::KubeProxy, "--replace-kube-proxy=false"),
+            _ => (ServiceProxy::Naru, "--replace-kube-proxy=true"),
         };
-        cluster.beside_kube_proxy = Some(watch::channel(active_proxy != Proxy::Naru).1);
+        cluster.kube_proxy_coexistence = Some(watch::channel(active_proxy != ServiceProxy::Naru).1);
         return watch::channel(describe(active_proxy, reason.to_owned())).1;
     }
-    let mut observer = ProxyObserver {
-        detector: Arc::new(Mutex::new(ProxyDetector::new(node.cgroup, node.own_ports))),
+    let mut observer = ServiceProxyObserver {
+        detector: Arc::new(Mutex::new(ServiceProxyDetector::new(
+            node.cgroup,
+            node.agent_listen_ports,
+        ))),
         cluster: cluster.clone(),
         node: node.name,
         pods: None,
         warned_about_rbac: false,
     };
-    let stored = state_file::load::<PersistedProxy>(&file).map(|stored| stored.served_by);
-    let resumes = node.programs_attached && stored == Some(Proxy::Naru);
-    let observation = observer.observe(resumes).await;
-    let mut role = ProxySelection::at_startup(stored, node.programs_attached, &observation);
-    let reason = role.apply_observation(&observation, Instant::now());
+    let stored = state_file::load::<PersistedServiceProxy>(&file).map(|stored| stored.active_proxy);
+    let resumes = node.naru_bpf_programs_attached && stored == Some(ServiceProxy::Naru);
+    let observation = observer.check_for_other_proxy(resumes).await;
+    let mut role =
+        ServiceProxySelection::at_startup(stored, node.naru_bpf_programs_attached, &observation);
+    let reason = role.update_active_proxy(&observation, Instant::now());
     let (status, receiver) = watch::channel(describe(role.active_proxy, reason));
-    let (other_proxy_active, source) = watch::channel(role.active_proxy != Proxy::Naru);
-    cluster.beside_kube_proxy = Some(source);
+    let (other_proxy_active, source) = watch::channel(role.active_proxy != ServiceProxy::Naru);
+    cluster.kube_proxy_coexistence = Some(source);
     tokio::spawn(async move {
         let mut published = None;
         loop {
             if published.replace(role.active_proxy) != Some(role.active_proxy) {
                 let current = status.borrow().clone();
-                let (proxy_name, reason) = (current.served_by, current.reason);
+                let (proxy_name, reason) = (current.active_proxy_name, current.selection_reason);
                 tracing::info!("{proxy_name} serves cluster IPs and node ports: {reason}");
-                other_proxy_active.send_replace(role.active_proxy != Proxy::Naru);
+                other_proxy_active.send_replace(role.active_proxy != ServiceProxy::Naru);
                 persist_active_proxy(file.clone(), role.active_proxy).await;
             }
             sleep(DETECTION_INTERVAL).await;
-            let observation = observer.observe(role.active_proxy == Proxy::Naru).await;
-            let reason = role.apply_observation(&observation, Instant::now());
+            let observation = observer
+                .check_for_other_proxy(role.active_proxy == ServiceProxy::Naru)
+                .await;
+            let reason = role.update_active_proxy(&observation, Instant::now());
             status.send_replace(describe(role.active_proxy, reason));
             if matches!(
                 observation,
-                Observation::PodScheduled(_) | Observation::Unknown
+                OtherProxyState::PodScheduled(_) | OtherProxyState::Unknown
             ) {
                 sleep(POD_LIST_INTERVAL - DETECTION_INTERVAL).await;
             }
@@ -159,17 +170,25 @@ pub(crate) async fn start(
     receiver
 }
 
-async fn persist_active_proxy(file: PathBuf, served_by: Proxy) {
+async fn persist_active_proxy(file: PathBuf, served_by: ServiceProxy) {
     let path = file.clone();
-    let saved =
-        spawn_blocking(move || state_file::save(&path, &PersistedProxy { served_by })).await;
+    let saved = spawn_blocking(move || {
+        state_file::save(
+            &path,
+            &PersistedServiceProxy {
+                active_proxy: served_by,
+            },
+        )
+    })
+    .await;
     if let Err(error) = saved.map_err(io::Error::other).flatten() {
         let file = file.display();
         tracing::warn!("{file}: {error}; make --state-dir writable");
     }
 }
 
-/// Deletes the persisted active proxy, which would be out of date by the next start with `auto`.
+/// Deletes the file that records which service proxy was active, because it would be out of date by
+/// the next start with `--replace-kube-proxy=auto`.
 fn delete_persisted_proxy(file: &Path) {
     if file.exists()
         && let Err(error) = fs::remove_file(file)
@@ -178,43 +197,44 @@ fn delete_persisted_proxy(file: &Path) {
     }
 }
 
-struct ProxyObserver {
-    detector: Arc<Mutex<ProxyDetector>>,
+struct ServiceProxyObserver {
+    detector: Arc<Mutex<ServiceProxyDetector>>,
     cluster: KubeSource,
     node: String,
     pods: Option<Api<Pod>>,
     warned_about_rbac: bool,
 }
 
-impl ProxyObserver {
-    /// Checks the node for another service proxy. If none is running, looks for kube-proxy's Pod in
-    /// the API server, except while `naru_serves`, when the Pod cannot change the decision.
-    async fn observe(&mut self, naru_serves: bool) -> Observation {
+impl ServiceProxyObserver {
+    /// Checks whether another service proxy, such as kube-proxy, runs on the node. If none does,
+    /// asks the API server whether a kube-proxy Pod is scheduled here. That request is skipped if
+    /// `naru_serves` (Naru is already the active proxy), because the answer would change nothing.
+    async fn check_for_other_proxy(&mut self, naru_serves: bool) -> OtherProxyState {
         let detector = Arc::clone(&self.detector);
         let detected = spawn_blocking(move || {
             let mut detector = detector.lock().unwrap_or_else(PoisonError::into_inner);
             detector.detect(naru_serves)
         });
         match detected.await {
-            Ok(Some(detected_proxy)) => Observation::Running(detected_proxy),
-            Ok(None) if naru_serves => Observation::Absent,
+            Ok(Some(detected_proxy)) => OtherProxyState::Running(detected_proxy),
+            Ok(None) if naru_serves => OtherProxyState::Absent,
             Ok(None) => {
                 let listed = timeout(API_TIMEOUT, self.find_kube_proxy_pod()).await;
-                listed.unwrap_or(Observation::Unknown)
+                listed.unwrap_or(OtherProxyState::Unknown)
             }
-            Err(_) => Observation::Unknown,
+            Err(_) => OtherProxyState::Unknown,
         }
     }
 
     /// Looks for a kube-proxy Pod on this node. Does not log an unreachable API server, because the
     /// Kubernetes source does.
-    async fn find_kube_proxy_pod(&mut self) -> Observation {
+    async fn find_kube_proxy_pod(&mut self) -> OtherProxyState {
         if self.pods.is_none() {
             let client = self.cluster.client().await.ok();
             self.pods = client.map(|client| Api::namespaced(client, "kube-system"));
         }
         let Some(pods) = &self.pods else {
-            return Observation::Unknown;
+            return OtherProxyState::Unknown;
         };
         let node = &self.node;
         let fields = format!("spec.nodeName={node},status.phase!=Failed,status.phase!=Succeeded");
@@ -226,8 +246,8 @@ impl ProxyObserver {
                     let value = |label| pod.labels().get(label).map(String::as_str);
                     [value("k8s-app"), value("component")].contains(&Some("kube-proxy"))
                 });
-                found.map_or(Observation::Absent, |pod| {
-                    Observation::PodScheduled(pod.name_any())
+                found.map_or(OtherProxyState::Absent, |pod| {
+                    OtherProxyState::PodScheduled(pod.name_any())
                 })
             }
             Err(ref error @ kube::Error::Api(ref status)) if status.code == 403 => {
@@ -238,9 +258,9 @@ impl ProxyObserver {
                         format_kube_error(error)
                     );
                 }
-                Observation::Absent
+                OtherProxyState::Absent
             }
-            Err(_) => Observation::Unknown,
+            Err(_) => OtherProxyState::Unknown,
         }
     }
 }
@@ -250,9 +270,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_state_file_survives_a_round_trip() {
+    fn service_proxy_state_file_round_trips_to_the_same_json_as_the_golden_file() {
         let golden = include_str!("../../../tests/formats/service-proxy.json");
-        let parsed: Vec<PersistedProxy> = serde_json::from_str(golden).unwrap();
+        let parsed: Vec<PersistedServiceProxy> = serde_json::from_str(golden).unwrap();
         let expected: serde_json::Value = serde_json::from_str(golden).unwrap();
         assert_eq!(serde_json::to_value(parsed).unwrap(), expected);
     }

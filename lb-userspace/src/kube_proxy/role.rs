@@ -13,7 +13,7 @@ const WARM_UP: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[allow(clippy::enum_variant_names, reason = "kube-proxy is a name")]
-pub(super) enum Proxy {
+pub(super) enum ServiceProxy {
     Naru,
     KubeProxy,
     /// The kube-proxy that is embedded in the k3s process.
@@ -23,7 +23,7 @@ pub(super) enum Proxy {
     Calico,
 }
 
-impl Proxy {
+impl ServiceProxy {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Naru => "naru",
@@ -34,10 +34,10 @@ impl Proxy {
         }
     }
 
-    /// Returns how long the proxy may be absent before it counts as removed. Its rules keep working
-    /// in that time, but miss changes. kube-proxy's grace period is short, because its Pod remains
-    /// visible during a slow upgrade.
-    fn grace_period(self) -> Duration {
+    /// Returns how long this service proxy may be absent before Naru takes over its Services. Its
+    /// rules keep working in that time, but miss changes. The time is short for kube-proxy, because
+    /// its Pod remains visible during a slow upgrade.
+    fn absence_before_takeover(self) -> Duration {
         match self {
             Self::Naru | Self::KubeProxy => Duration::from_secs(30),
             Self::K3s | Self::KubeRouter | Self::Cilium | Self::Calico => Duration::from_secs(120),
@@ -48,15 +48,15 @@ impl Proxy {
 /// Another service proxy that was detected running on the node.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DetectedProxy {
-    pub(super) proxy: Proxy,
+    pub(super) proxy: ServiceProxy,
     /// Whether the proxy has programmed its rules. `None` if it does not report that.
-    pub(super) synced: Option<bool>,
+    pub(super) has_programmed_rules: Option<bool>,
 }
 
 /// The result of one check for another service proxy, on the node and, if none is running, in the
 /// API server.
 #[derive(Clone, Debug)]
-pub(super) enum Observation {
+pub(super) enum OtherProxyState {
     Running(DetectedProxy),
     /// A kube-proxy Pod with this name is bound to the node, but its process is not running.
     PodScheduled(String),
@@ -66,26 +66,28 @@ pub(super) enum Observation {
 }
 
 #[derive(Debug)]
-pub(super) struct ProxySelection {
-    pub(super) active_proxy: Proxy,
+pub(super) struct ServiceProxySelection {
+    pub(super) active_proxy: ServiceProxy,
     /// The time since which all observations have called for a change of the active proxy.
     change_pending_since: Option<Instant>,
 }
 
-impl ProxySelection {
+impl ServiceProxySelection {
     /// Chooses the active proxy when the agent starts. `stored` is the previous agent's choice, and
     /// `attached` is whether that agent's BPF programs are still in the kernel.
     pub(super) fn at_startup(
-        stored: Option<Proxy>,
+        stored: Option<ServiceProxy>,
         attached: bool,
-        observation: &Observation,
+        observation: &OtherProxyState,
     ) -> Self {
         let active_proxy = match (stored, observation) {
             // Clients depend on Naru's attached programs until the other proxy is ready.
-            (Some(Proxy::Naru), _) if attached => Proxy::Naru,
-            (_, Observation::Running(detected)) => detected.proxy,
-            (None | Some(Proxy::Naru), Observation::PodScheduled(_)) => Proxy::KubeProxy,
-            (stored, _) => stored.unwrap_or(Proxy::Naru),
+            (Some(ServiceProxy::Naru), _) if attached => ServiceProxy::Naru,
+            (_, OtherProxyState::Running(detected)) => detected.proxy,
+            (None | Some(ServiceProxy::Naru), OtherProxyState::PodScheduled(_)) => {
+                ServiceProxy::KubeProxy
+            }
+            (stored, _) => stored.unwrap_or(ServiceProxy::Naru),
         };
         Self {
             active_proxy,
@@ -93,46 +95,56 @@ impl ProxySelection {
         }
     }
 
-    /// Updates the active proxy from an observation. Returns the reason for the resulting state,
-    /// for `naru status`.
-    pub(super) fn apply_observation(&mut self, observation: &Observation, now: Instant) -> String {
+    /// Switches between Naru and another service proxy if the latest check of the node calls for
+    /// it. Returns an explanation of the current choice, for `naru status`.
+    pub(super) fn update_active_proxy(
+        &mut self,
+        observation: &OtherProxyState,
+        now: Instant,
+    ) -> String {
         let pending_since = self.change_pending_since.take().unwrap_or(now);
         let pending_for = now.duration_since(pending_since);
         match (self.active_proxy, observation) {
-            (Proxy::Naru, Observation::Running(DetectedProxy { proxy, synced }))
-                if !synced.unwrap_or(pending_for >= WARM_UP) =>
-            {
+            (
+                ServiceProxy::Naru,
+                OtherProxyState::Running(DetectedProxy {
+                    proxy,
+                    has_programmed_rules,
+                }),
+            ) if !has_programmed_rules.unwrap_or(pending_for >= WARM_UP) => {
                 self.change_pending_since = Some(pending_since);
                 format!(
                     "{} is starting, and gets them once it is ready",
                     proxy.name()
                 )
             }
-            (active_proxy, Observation::Running(DetectedProxy { proxy, .. })) => {
+            (active_proxy, OtherProxyState::Running(DetectedProxy { proxy, .. })) => {
                 // Do not mistake k3s for a plain kube-proxy: its process is detected slightly later
                 // than its ports.
-                if (active_proxy, *proxy) != (Proxy::K3s, Proxy::KubeProxy) {
+                if (active_proxy, *proxy) != (ServiceProxy::K3s, ServiceProxy::KubeProxy) {
                     self.active_proxy = *proxy;
                 }
                 "it runs on this node".to_owned()
             }
-            (Proxy::Naru, _) => "no other service proxy runs on this node".to_owned(),
-            (_, Observation::PodScheduled(pod)) => {
+            (ServiceProxy::Naru, _) => "no other service proxy runs on this node".to_owned(),
+            (_, OtherProxyState::PodScheduled(pod)) => {
                 format!("it does not run, but the Pod kube-system/{pod} is on this node")
             }
             // Taking over would not help: Naru's view of the Services would be as stale as the
             // proxy's rules.
-            (_, Observation::Unknown) => {
+            (_, OtherProxyState::Unknown) => {
                 "it does not run, but the API server does not answer either".to_owned()
             }
-            (active_proxy, Observation::Absent) if pending_for < active_proxy.grace_period() => {
+            (active_proxy, OtherProxyState::Absent)
+                if pending_for < active_proxy.absence_before_takeover() =>
+            {
                 self.change_pending_since = Some(pending_since);
-                let left = (active_proxy.grace_period() - pending_for).as_secs();
+                let left = (active_proxy.absence_before_takeover() - pending_for).as_secs();
                 format!("it does not run; Naru takes over in {left} s unless it returns")
             }
-            (_, Observation::Absent) => {
-                self.active_proxy = Proxy::Naru;
-                self.apply_observation(observation, now)
+            (_, OtherProxyState::Absent) => {
+                self.active_proxy = ServiceProxy::Naru;
+                self.update_active_proxy(observation, now)
             }
         }
     }
@@ -140,21 +152,27 @@ impl ProxySelection {
 
 #[cfg(test)]
 mod tests {
-    use super::{Observation::*, Proxy::*, *};
+    use super::{OtherProxyState::*, ServiceProxy::*, *};
 
-    fn running_observation(proxy: Proxy, synced: Option<bool>) -> Observation {
-        Running(DetectedProxy { proxy, synced })
+    fn running_observation(proxy: ServiceProxy, synced: Option<bool>) -> OtherProxyState {
+        Running(DetectedProxy {
+            proxy,
+            has_programmed_rules: synced,
+        })
     }
 
     /// Applies each phase's observation once per simulated second, for the phase's duration.
     /// Returns the active proxy after each phase.
-    fn simulate_phases(active_proxy: Proxy, phases: &[(Observation, u64)]) -> Vec<Proxy> {
-        let mut role = ProxySelection::at_startup(Some(active_proxy), true, &Absent);
+    fn simulate_phases(
+        active_proxy: ServiceProxy,
+        phases: &[(OtherProxyState, u64)],
+    ) -> Vec<ServiceProxy> {
+        let mut role = ServiceProxySelection::at_startup(Some(active_proxy), true, &Absent);
         let mut now = Instant::now();
         let phases = phases.iter().map(|(observation, seconds)| {
             for _ in 0..*seconds {
                 now += Duration::from_secs(1);
-                role.apply_observation(observation, now);
+                role.update_active_proxy(observation, now);
             }
             role.active_proxy
         });
@@ -162,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_restarts_each_time_the_proxy_returns() {
+    fn delay_before_naru_replaces_an_absent_kube_proxy_restarts_whenever_kube_proxy_returns() {
         let back = (running_observation(KubeProxy, None), 1);
         let phases = [(Absent, 29), back, (Absent, 29), (Absent, 2)];
         let expected = [KubeProxy, KubeProxy, KubeProxy, Naru];
@@ -174,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn scheduled_pod_or_unreachable_api_server_delays_takeover_but_never_reverts_it() {
+    fn scheduled_kube_proxy_pod_or_api_outage_delays_replacing_kube_proxy_but_never_undoes_it() {
         for observation in [PodScheduled("kube-proxy-x".to_owned()), Unknown] {
             let phases = [(observation.clone(), 600), (Absent, 31), (observation, 600)];
             assert_eq!(simulate_phases(KubeProxy, &phases), [KubeProxy, Naru, Naru]);
@@ -182,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn returning_proxy_takes_over_once_it_has_programmed_its_rules() {
+    fn returning_kube_proxy_takes_services_back_from_naru_once_it_has_programmed_its_rules() {
         let phases = [
             (running_observation(KubeProxy, Some(false)), 600),
             (running_observation(KubeProxy, Some(true)), 1),
@@ -194,9 +212,9 @@ mod tests {
     }
 
     #[test]
-    fn booting_node_defers_to_another_proxy_only_if_it_is_stored_or_scheduled() {
+    fn at_boot_naru_defers_to_an_absent_proxy_only_if_it_was_last_active_or_its_pod_is_scheduled() {
         let boot = |stored, observation| {
-            ProxySelection::at_startup(stored, false, &observation).active_proxy
+            ServiceProxySelection::at_startup(stored, false, &observation).active_proxy
         };
         let scheduled = || PodScheduled("kube-proxy-x".to_owned());
         assert_eq!(boot(None, Absent), Naru);
@@ -205,7 +223,7 @@ mod tests {
         assert_eq!(boot(None, scheduled()), KubeProxy);
         assert_eq!(boot(Some(Naru), scheduled()), KubeProxy);
         assert_eq!(
-            ProxySelection::at_startup(Some(Naru), true, &scheduled()).active_proxy,
+            ServiceProxySelection::at_startup(Some(Naru), true, &scheduled()).active_proxy,
             Naru
         );
     }

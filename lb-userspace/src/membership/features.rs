@@ -2,8 +2,8 @@
 //!
 //! Every node announces the features it supports, with one gossip key each. A node uses a feature
 //! towards a peer only after that peer has announced it, so different releases can run in one
-//! group. To add a feature, add a variant to [`Feature`], and check for it where the agent selects
-//! the forwarding mode for a peer.
+//! group. To add a feature, add a variant to [`ForwardingFeature`], and check for it where the
+//! agent selects the forwarding mode for a peer.
 
 use std::collections::BTreeSet;
 
@@ -11,15 +11,16 @@ use serde::{Deserialize, Serialize};
 
 /// A forwarding feature that a node may use only towards peers that support it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Feature {
+pub enum ForwardingFeature {
     /// The node decapsulates packets that peers send in GUE.
     Gue,
-    /// The node accepts DSR frames for a Service that is in mode `dsr` only because BGP advertises
-    /// it. Release 4b4955e ignores BGP objects, and drops such frames.
+    /// The node accepts direct server return (DSR) frames for a Service that uses DSR only because
+    /// it is advertised by BGP. An older release (commit 4b4955e) ignores BGP objects, and drops
+    /// such frames.
     BgpDsr,
 }
 
-impl Feature {
+impl ForwardingFeature {
     const ALL: [Self; 2] = [Self::Gue, Self::BgpDsr];
 
     /// Returns the name used in gossip and in `state.json`. Released names never change.
@@ -34,21 +35,24 @@ impl Feature {
 /// The features of one node, by name. Unknown names from later releases are kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Features(pub(super) BTreeSet<String>);
+pub struct ForwardingFeatures(pub(super) BTreeSet<String>);
 
-impl Features {
+impl ForwardingFeatures {
     /// Returns the features of this release.
-    pub fn supported() -> Self {
-        Feature::ALL.into_iter().collect()
+    pub fn supported_by_this_release() -> Self {
+        ForwardingFeature::ALL.into_iter().collect()
     }
 
-    /// Returns the features of release dfde454, which announces only the key `tunnels`.
-    pub fn implied_by_tunnels() -> Self {
-        [Feature::Gue, Feature::BgpDsr].into_iter().collect()
+    /// Returns the forwarding features of a peer that gossips only the legacy key `tunnels`, as an
+    /// older release (commit dfde454) does.
+    pub fn implied_by_legacy_tunnels_key() -> Self {
+        [ForwardingFeature::Gue, ForwardingFeature::BgpDsr]
+            .into_iter()
+            .collect()
     }
 
     /// Checks whether the node supports `feature`.
-    pub fn contains(&self, feature: Feature) -> bool {
+    pub fn contains(&self, feature: ForwardingFeature) -> bool {
         self.0.contains(feature.name())
     }
 
@@ -58,9 +62,9 @@ impl Features {
     }
 }
 
-impl FromIterator<Feature> for Features {
-    fn from_iter<I: IntoIterator<Item = Feature>>(features: I) -> Self {
-        let names = features.into_iter().map(Feature::name);
+impl FromIterator<ForwardingFeature> for ForwardingFeatures {
+    fn from_iter<I: IntoIterator<Item = ForwardingFeature>>(features: I) -> Self {
+        let names = features.into_iter().map(ForwardingFeature::name);
         Self(names.map(str::to_owned).collect())
     }
 }

@@ -1,4 +1,5 @@
-//! The gossip thread, which maintains the membership view and renews the announce lease.
+//! The gossip thread, which maintains the membership view and renews the announce lease: the
+//! deadline until which the kernel answers ARP and NDP for VIPs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,9 +22,9 @@ use tokio::{
 };
 
 use super::{
-    ANNOUNCE_LEASE, AgentSignals, FAILURE_TIMEOUT, GossipCounters, Member, MemberState,
+    ANNOUNCE_LEASE, AgentToGossipSignals, FAILURE_TIMEOUT, GossipCounters, Member, MemberState,
     MembershipError, MembershipView, Options,
-    transport::{AuthenticatedTransport, ReplyTimes},
+    transport::{AuthenticatedTransport, LastReplyByPeer},
 };
 
 /// Interval between gossip rounds.
@@ -41,9 +42,11 @@ const SEED_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Time to wait for a direct reply from a live member before adding it to the view anyway. The
 /// member may be reachable only through other nodes.
 const DIRECT_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time that the agent has to reconcile its VIP claims with a new view before lease renewal stops.
+/// Time that the agent has to update its announced VIPs after a membership change. If it takes
+/// longer, the kernel's permission to answer ARP and NDP is no longer renewed.
 const VIEW_ACK_TIMEOUT: Duration = Duration::from_millis(250);
-/// Maximum time between heartbeats of the agent's main loop before lease renewal stops.
+/// Maximum time between heartbeats of the agent's main loop. After that, the kernel's permission to
+/// answer ARP and NDP for VIPs is no longer renewed.
 const AGENT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which chitchat keeps gossiping about a dead member. chitchat treats each agent restart
 /// as a new member, so a long period would let a crash-looping agent fill the datagrams.
@@ -53,54 +56,55 @@ const TOMBSTONE_GRACE_PERIOD: Duration = Duration::from_secs(60 * 60);
 /// Name of the file in the state directory that stores this node's generation number.
 const GENERATION_FILE: &str = "generation";
 
-/// The gossip thread's ends of the channels to the agent, and the callback that renews the announce
-/// lease.
+/// The gossip thread's ends of the channels to the agent, and the callback that extends the time
+/// for which the kernel answers ARP and NDP for VIPs.
 pub(super) struct GossipChannels {
     pub(super) view: watch::Sender<MembershipView>,
     pub(super) local_state: watch::Receiver<MemberState>,
     pub(super) seeds: watch::Receiver<BTreeSet<SocketAddr>>,
-    pub(super) signals: watch::Receiver<AgentSignals>,
-    pub(super) renew_lease: Box<dyn FnMut() + Send>,
+    pub(super) agent_signals: watch::Receiver<AgentToGossipSignals>,
+    pub(super) renew_arp_ndp_lease: Box<dyn FnMut() + Send>,
 }
 
-/// The state that the gossip loop keeps between iterations to build membership views and to decide
-/// on lease renewal.
-struct ViewTracker {
+/// The state that the gossip loop keeps between iterations, to build membership views and to decide
+/// whether the kernel may keep answering ARP and NDP for VIPs.
+struct MembershipViewTracker {
     local_id: ChitchatId,
     /// The members of the last view, each with the version of its gossiped state.
-    member_versions: BTreeMap<ChitchatId, u64>,
+    member_state_versions: BTreeMap<ChitchatId, u64>,
     /// The names of members that stopped responding without announcing a shutdown.
-    lost: BTreeSet<String>,
+    failed_members: BTreeSet<String>,
     /// The sequence number of the last view, and the time it was published.
-    last_view: (u64, Instant),
-    /// Whether this node is in a listening period, during which it publishes no view. The next two
-    /// fields give the start and length of the latest period.
-    listening: bool,
-    listen_start: Instant,
-    listen_period: Duration,
+    last_view_sequence_and_time: (u64, Instant),
+    /// Whether this node is still listening to gossip to discover its peers, during which it
+    /// publishes no membership view.
+    is_discovering_peers: bool,
+    discovery_started_at: Instant,
+    discovery_duration: Duration,
     /// The time of the last loop iteration on `CLOCK_BOOTTIME`, which keeps running during suspend.
     last_tick_boottime: Duration,
     /// The latest heartbeat counter of the agent's main loop, and the time it was first seen.
-    last_heartbeat: (u64, Instant),
-    hold_down: Duration,
-    hold_down_until: Option<Instant>,
+    last_agent_heartbeat: (u64, Instant),
+    rejoin_hold_down: Duration,
+    rejoin_hold_down_until: Option<Instant>,
     /// Whether this node was the only live member at the last poll.
-    alone: bool,
+    is_only_member: bool,
     /// The sequence number and publication time of the first view that contained peers after this
     /// node was alone.
-    rejoin_view: (u64, Instant),
+    first_view_after_rejoin: (u64, Instant),
     /// The address of another node that uses this node's name. Stored so that the error is logged
     /// only once.
-    name_conflict: Option<SocketAddr>,
-    /// The time of the last renewal of the announce lease.
-    lease_renewed_at: Option<Instant>,
+    peer_with_same_node_name: Option<SocketAddr>,
+    /// The time at which the kernel's permission to answer ARP and NDP for VIPs was last renewed.
+    arp_ndp_lease_renewed_at: Option<Instant>,
     /// The members that chitchat lists as dead, each with the time it was first listed.
     dead_since: BTreeMap<String, Instant>,
     /// The live members that are not in the view yet, each with the time it was first seen alive.
-    pending_members: BTreeMap<ChitchatId, Instant>,
-    reply_times: ReplyTimes,
-    /// Number of listen requests from the agent: the current count, and the count at the last view.
-    listen_requests: [u64; 2],
+    unconfirmed_members_since: BTreeMap<ChitchatId, Instant>,
+    last_reply_at: LastReplyByPeer,
+    /// The number of times that the agent has asked to rediscover the peers: the current count, and
+    /// the count when the last view was published.
+    rediscovery_request_counts: [u64; 2],
 }
 
 /// Spawns the gossip thread, and returns once its socket is open.
@@ -109,12 +113,12 @@ pub(super) fn spawn_gossip_thread(
     options: Options,
     counters: Arc<GossipCounters>,
 ) -> Result<JoinHandle<()>, MembershipError> {
-    let generation = next_generation(&options.state_dir)?;
+    let generation = next_gossip_generation_id(&options.state_dir)?;
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let address = options.address;
-    let id = ChitchatId::new(options.node, generation, address);
+    let address = options.gossip_address;
+    let id = ChitchatId::new(options.node_name, generation, address);
     let config = ChitchatConfig {
         chitchat_id: id.clone(),
         cluster_id: "naru".to_owned(),
@@ -137,7 +141,11 @@ pub(super) fn spawn_gossip_thread(
             Ok(chitchat) => chitchat,
             Err(error) => return drop(startup_sender.send(Err(format!("{error:#}")))),
         };
-        let tracker = ViewTracker::new(id, options.hold_down, transport.reply_times());
+        let tracker = MembershipViewTracker::new(
+            id,
+            options.rejoin_hold_down,
+            transport.last_reply_by_peer(),
+        );
         if startup_sender.send(Ok(())).is_ok() {
             runtime.block_on(run_gossip_loop(channels, tracker, chitchat));
         }
@@ -167,7 +175,7 @@ fn failure_detector_config() -> FailureDetectorConfig {
 
 /// Computes and saves the generation number for this start. The number is stored on disk because
 /// the clock alone can go backwards.
-fn next_generation(state_dir: &Path) -> Result<u64, MembershipError> {
+fn next_gossip_generation_id(state_dir: &Path) -> Result<u64, MembershipError> {
     let path = state_dir.join(GENERATION_FILE);
     let generation_error = |source| MembershipError::Generation {
         path: path.clone(),
@@ -189,7 +197,7 @@ fn next_generation(state_dir: &Path) -> Result<u64, MembershipError> {
 
 async fn run_gossip_loop(
     mut channels: GossipChannels,
-    mut tracker: ViewTracker,
+    mut tracker: MembershipViewTracker,
     chitchat: ChitchatHandle,
 ) {
     let mut tick = interval(POLL_INTERVAL);
@@ -207,26 +215,28 @@ async fn run_gossip_loop(
                 return;
             }
         }
-        let signals = *channels.signals.borrow();
+        let signals = *channels.agent_signals.borrow();
         if signals.stop {
             break;
         }
-        tracker.detect_suspend();
-        tracker.apply_listen_request(signals);
+        tracker.rediscover_peers_if_suspended();
+        tracker.rediscover_peers_if_requested(signals);
         let mut state = channels.local_state.borrow_and_update().clone();
-        state.election.held_down = tracker.is_held_down();
+        state.vip_election_state.in_rejoin_hold_down = tracker.is_in_rejoin_hold_down();
         // Appear as starting and without claims while listening or after the lease has expired, so
         // that peers neither hand VIPs to this node nor wait for it.
-        if !tracker.is_converged() || tracker.is_lease_expired() {
-            state.election.starting = true;
-            state.election.claimed_vips.clear();
+        if !tracker.is_converged() || tracker.is_arp_ndp_lease_expired() {
+            state.vip_election_state.starting = true;
+            state.vip_election_state.announced_vips.clear();
         }
         // An isolated node will start a listening period once it finds peers, because they went on
         // without it. They must not hand it VIPs before then.
-        state.election.starting |= tracker.alone || tracker.has_just_rejoined(signals);
-        let write = |chitchat: &mut Chitchat| state.write_to(chitchat.self_node_state());
+        state.vip_election_state.starting |=
+            tracker.is_only_member || tracker.has_just_rejoined(signals);
+        let write =
+            |chitchat: &mut Chitchat| state.write_to_gossip_state(chitchat.self_node_state());
         let state_changed = chitchat.with_chitchat(write).await;
-        let poll_view = |chitchat: &mut Chitchat| tracker.poll_view(chitchat, &state);
+        let poll_view = |chitchat: &mut Chitchat| tracker.build_view_if_changed(chitchat, &state);
         if let Some(view) = chitchat.with_chitchat(poll_view).await {
             channels.view.send_replace(view);
         }
@@ -244,13 +254,13 @@ async fn run_gossip_loop(
                 missing.filter(|address| *address != tracker.local_id.gossip_advertise_addr),
             );
         }
-        if tracker.may_renew_lease(signals) {
-            (channels.renew_lease)();
-            tracker.lease_renewed_at = Some(Instant::now());
+        if tracker.may_renew_arp_ndp_lease(signals) {
+            (channels.renew_arp_ndp_lease)();
+            tracker.arp_ndp_lease_renewed_at = Some(Instant::now());
         }
     }
     let state = channels.local_state.borrow().clone();
-    let write = |chitchat: &mut Chitchat| state.write_to(chitchat.self_node_state());
+    let write = |chitchat: &mut Chitchat| state.write_to_gossip_state(chitchat.self_node_state());
     if chitchat.with_chitchat(write).await {
         gossip_with(&chitchat, tracker.peer_addresses());
     }
@@ -276,35 +286,35 @@ fn boottime() -> Duration {
 
 // === impl ViewTracker ===
 
-impl ViewTracker {
-    fn new(local_id: ChitchatId, hold_down: Duration, reply_times: ReplyTimes) -> Self {
+impl MembershipViewTracker {
+    fn new(local_id: ChitchatId, hold_down: Duration, reply_times: LastReplyByPeer) -> Self {
         let now = Instant::now();
         Self {
             local_id,
-            member_versions: BTreeMap::new(),
-            lost: BTreeSet::new(),
-            last_view: (0, now),
-            listening: true,
-            listen_start: now,
-            listen_period: STARTUP_LISTEN_PERIOD,
+            member_state_versions: BTreeMap::new(),
+            failed_members: BTreeSet::new(),
+            last_view_sequence_and_time: (0, now),
+            is_discovering_peers: true,
+            discovery_started_at: now,
+            discovery_duration: STARTUP_LISTEN_PERIOD,
             last_tick_boottime: boottime(),
-            last_heartbeat: (0, now),
-            hold_down,
-            hold_down_until: None,
-            alone: true,
-            rejoin_view: (0, now),
-            name_conflict: None,
-            lease_renewed_at: None,
+            last_agent_heartbeat: (0, now),
+            rejoin_hold_down: hold_down,
+            rejoin_hold_down_until: None,
+            is_only_member: true,
+            first_view_after_rejoin: (0, now),
+            peer_with_same_node_name: None,
+            arp_ndp_lease_renewed_at: None,
             dead_since: BTreeMap::new(),
-            pending_members: BTreeMap::new(),
-            reply_times,
-            listen_requests: [0; 2],
+            unconfirmed_members_since: BTreeMap::new(),
+            last_reply_at: reply_times,
+            rediscovery_request_counts: [0; 2],
         }
     }
 
-    /// Starts a listening period if the process was suspended for longer than the announce lease,
-    /// because its view of the peers is then stale.
-    fn detect_suspend(&mut self) {
+    /// Starts to rediscover the peers if the process was suspended for longer than
+    /// [`ANNOUNCE_LEASE`], because its view of them is then stale.
+    fn rediscover_peers_if_suspended(&mut self) {
         let now = boottime();
         let gap = now.saturating_sub(self.last_tick_boottime);
         self.last_tick_boottime = now;
@@ -314,77 +324,81 @@ impl ViewTracker {
                 "this process was suspended for {gap} ms; listening before answering \
                             for addresses"
             );
-            self.start_listening(STARTUP_LISTEN_PERIOD);
+            self.start_peer_discovery(STARTUP_LISTEN_PERIOD);
         }
     }
 
-    /// Starts a listening period if the agent has requested one.
-    fn apply_listen_request(&mut self, signals: AgentSignals) {
-        if signals.listen_requests != self.listen_requests[0] {
-            self.listen_requests[0] = signals.listen_requests;
-            self.start_listening(REJOIN_LISTEN_PERIOD);
+    /// Starts to rediscover the peers, by listening to gossip for a while, if the agent has
+    /// requested it.
+    fn rediscover_peers_if_requested(&mut self, signals: AgentToGossipSignals) {
+        if signals.rediscovery_requests != self.rediscovery_request_counts[0] {
+            self.rediscovery_request_counts[0] = signals.rediscovery_requests;
+            self.start_peer_discovery(REJOIN_LISTEN_PERIOD);
         }
     }
 
-    fn start_listening(&mut self, period: Duration) {
-        self.listening = true;
-        self.listen_start = Instant::now();
-        self.listen_period = period;
-        self.alone = true;
+    fn start_peer_discovery(&mut self, period: Duration) {
+        self.is_discovering_peers = true;
+        self.discovery_started_at = Instant::now();
+        self.discovery_duration = period;
+        self.is_only_member = true;
     }
 
     fn is_converged(&self) -> bool {
-        !self.listening
+        !self.is_discovering_peers
     }
 
-    /// Checks whether the listening period may end. The period is extended while live members have
-    /// not replied, because this node could otherwise take VIPs that they own.
-    fn is_listening_complete(&self) -> bool {
-        let elapsed = self.listen_start.elapsed();
+    /// Checks whether this node has listened to gossip long enough to know its peers. The wait is
+    /// extended while live members have not replied, because this node could otherwise take VIPs
+    /// that they own.
+    fn is_peer_discovery_complete(&self) -> bool {
+        let elapsed = self.discovery_started_at.elapsed();
         let awaits_replies =
             elapsed < DIRECT_REPLY_TIMEOUT && self.addresses_awaiting_reply().next().is_some();
-        elapsed >= self.listen_period && !awaits_replies
+        elapsed >= self.discovery_duration && !awaits_replies
     }
 
-    /// Checks whether the announce lease has expired. Returns false before the first renewal.
-    fn is_lease_expired(&self) -> bool {
-        self.lease_renewed_at
+    /// Checks whether the kernel's time-limited permission to answer ARP and NDP for VIPs has
+    /// expired. Returns false before the first renewal.
+    fn is_arp_ndp_lease_expired(&self) -> bool {
+        self.arp_ndp_lease_renewed_at
             .is_some_and(|renewed_at| renewed_at.elapsed() > ANNOUNCE_LEASE)
     }
 
     /// Checks whether this node has just found peers after being alone, and the agent has not
-    /// acknowledged that view yet. The agent may then still request a listening period.
-    fn has_just_rejoined(&self, signals: AgentSignals) -> bool {
-        let (view, since) = self.rejoin_view;
-        signals.acked_view < view && since.elapsed() < VIEW_ACK_TIMEOUT
+    /// acknowledged that membership view yet. The agent may then still ask to rediscover the peers.
+    fn has_just_rejoined(&self, signals: AgentToGossipSignals) -> bool {
+        let (view, since) = self.first_view_after_rejoin;
+        signals.acked_view_sequence < view && since.elapsed() < VIEW_ACK_TIMEOUT
     }
 
     /// Checks whether this node is in the hold-down period that follows rejoining its peers.
-    fn is_held_down(&self) -> bool {
-        self.hold_down_until
+    fn is_in_rejoin_hold_down(&self) -> bool {
+        self.rejoin_hold_down_until
             .is_some_and(|until| Instant::now() < until)
     }
 
     /// Returns the gossip addresses of the other members of the view.
     fn peer_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         let peers = self
-            .member_versions
+            .member_state_versions
             .keys()
             .filter(|id| **id != self.local_id);
         peers.map(|id| id.gossip_advertise_addr)
     }
 
-    /// Returns the gossip addresses of the pending members whose direct reply is still awaited.
+    /// Returns the gossip addresses of the live members that are kept out of the membership view
+    /// until they reply directly.
     fn addresses_awaiting_reply(&self) -> impl Iterator<Item = SocketAddr> {
-        let pending = self.pending_members.iter();
-        let unconfirmed = pending.filter(|(id, since)| !self.is_confirmed(id, **since));
+        let pending = self.unconfirmed_members_since.iter();
+        let unconfirmed = pending.filter(|(id, since)| !self.has_replied_or_timed_out(id, **since));
         unconfirmed.map(|(id, _)| id.gossip_advertise_addr)
     }
 
-    /// Checks whether a pending member may enter the view: it has replied directly since `since`,
-    /// or the wait has timed out.
-    fn is_confirmed(&self, id: &ChitchatId, since: Instant) -> bool {
-        let last_reply = self.reply_times.last_reply_from(id.gossip_advertise_addr);
+    /// Checks whether a newly seen member may enter the membership view: it has replied directly
+    /// since `since`, or the wait has timed out.
+    fn has_replied_or_timed_out(&self, id: &ChitchatId, since: Instant) -> bool {
+        let last_reply = self.last_reply_at.last_reply_from(id.gossip_advertise_addr);
         last_reply.is_some_and(|replied_at| replied_at >= since)
             || since.elapsed() >= DIRECT_REPLY_TIMEOUT
     }
@@ -397,28 +411,31 @@ impl ViewTracker {
         let peers = chitchat.live_nodes().filter(|id| **id != self.local_id);
         let live: BTreeSet<&ChitchatId> = peers.collect();
         let now = Instant::now();
-        self.pending_members.retain(|id, _| live.contains(id));
+        self.unconfirmed_members_since
+            .retain(|id, _| live.contains(id));
         for id in live
             .iter()
-            .filter(|id| !self.member_versions.contains_key(**id))
+            .filter(|id| !self.member_state_versions.contains_key(**id))
         {
-            self.pending_members.entry((*id).clone()).or_insert(now);
+            self.unconfirmed_members_since
+                .entry((*id).clone())
+                .or_insert(now);
         }
         let addresses: BTreeSet<_> = live.iter().map(|id| id.gossip_advertise_addr).collect();
-        self.reply_times.retain(|from| addresses.contains(&from));
-        let confirmed = live
-            .into_iter()
-            .filter(|id| match self.pending_members.get(*id) {
-                Some(since) => self.is_confirmed(id, *since),
-                None => true,
-            });
+        self.last_reply_at.retain(|from| addresses.contains(&from));
+        let confirmed =
+            live.into_iter()
+                .filter(|id| match self.unconfirmed_members_since.get(*id) {
+                    Some(since) => self.has_replied_or_timed_out(id, *since),
+                    None => true,
+                });
         confirmed.cloned().collect()
     }
 
     /// Returns a new membership view if anything has changed since the last one. Returns `None`
-    /// during a listening period, in which the agent keeps the last view and the lease is not
-    /// renewed.
-    fn poll_view(
+    /// while this node is still discovering its peers; the agent then keeps the last view, and the
+    /// kernel's permission to answer ARP and NDP is not renewed.
+    fn build_view_if_changed(
         &mut self,
         chitchat: &mut Chitchat,
         local_state: &MemberState,
@@ -441,23 +458,25 @@ impl ViewTracker {
                 *newest = id;
             }
         }
-        if let Some(address) = name_conflict.filter(|_| name_conflict != self.name_conflict) {
+        if let Some(address) =
+            name_conflict.filter(|_| name_conflict != self.peer_with_same_node_name)
+        {
             let name = &self.local_id.node_id;
             tracing::error!(
                 "{address} also uses the name {name}; start one of the two with \
                              --node-name"
             );
         }
-        self.name_conflict = name_conflict;
-        if self.listening && !self.is_listening_complete() {
+        self.peer_with_same_node_name = name_conflict;
+        if self.is_discovering_peers && !self.is_peer_discovery_complete() {
             return None;
         }
-        self.listening = false;
+        self.is_discovering_peers = false;
         let alone = live.len() == 1;
-        if self.alone && !alone && !self.hold_down.is_zero() {
-            self.hold_down_until = Some(Instant::now() + self.hold_down);
+        if self.is_only_member && !alone && !self.rejoin_hold_down.is_zero() {
+            self.rejoin_hold_down_until = Some(Instant::now() + self.rejoin_hold_down);
         }
-        let was_alone = std::mem::replace(&mut self.alone, alone);
+        let was_alone = std::mem::replace(&mut self.is_only_member, alone);
         let version = |id: &ChitchatId| {
             chitchat
                 .node_state(id)
@@ -465,24 +484,24 @@ impl ViewTracker {
         };
         let member_versions = live.values().map(|&id| (id.clone(), version(id)));
         let member_versions: BTreeMap<ChitchatId, u64> = member_versions.collect();
-        let lost = self.find_lost_members(chitchat, &live);
-        let [listen_requests, listen_requests_handled] = self.listen_requests;
-        if member_versions == self.member_versions
-            && lost == self.lost
+        let lost = self.find_failed_members(chitchat, &live);
+        let [listen_requests, listen_requests_handled] = self.rediscovery_request_counts;
+        if member_versions == self.member_state_versions
+            && lost == self.failed_members
             && listen_requests == listen_requests_handled
         {
             return None;
         }
-        self.listen_requests[1] = listen_requests;
-        self.member_versions = member_versions;
-        self.pending_members
-            .retain(|id, _| !self.member_versions.contains_key(id));
-        self.lost = lost;
-        self.last_view = (self.last_view.0 + 1, Instant::now());
+        self.rediscovery_request_counts[1] = listen_requests;
+        self.member_state_versions = member_versions;
+        self.unconfirmed_members_since
+            .retain(|id, _| !self.member_state_versions.contains_key(id));
+        self.failed_members = lost;
+        self.last_view_sequence_and_time = (self.last_view_sequence_and_time.0 + 1, Instant::now());
         if was_alone && !alone {
-            self.rejoin_view = self.last_view;
+            self.first_view_after_rejoin = self.last_view_sequence_and_time;
         }
-        let members = self.member_versions.keys().map(|id| {
+        let members = self.member_state_versions.keys().map(|id| {
             let state = match chitchat.node_state(id) {
                 _ if *id == self.local_id => local_state.clone(),
                 Some(node_state) => MemberState::from_key_values(node_state.key_values()),
@@ -492,22 +511,22 @@ impl ViewTracker {
             (id.node_id.to_string(), Member { address, state })
         });
         Some(MembershipView {
-            sequence: self.last_view.0,
+            sequence: self.last_view_sequence_and_time.0,
             converged: true,
             members: members.collect(),
-            lost: self.lost.clone(),
-            listen_requests_handled: listen_requests,
+            failed_members: self.failed_members.clone(),
+            rediscovery_requests_handled: listen_requests,
         })
     }
 
     /// Returns the members that died without announcing a shutdown, including members known only
     /// through other nodes.
-    fn find_lost_members(
+    fn find_failed_members(
         &mut self,
         chitchat: &Chitchat,
         live: &BTreeMap<&str, &ChitchatId>,
     ) -> BTreeSet<String> {
-        let mut lost = self.lost.clone();
+        let mut lost = self.failed_members.clone();
         let mut dead_since = BTreeMap::new();
         let mut newest: BTreeMap<&str, &ChitchatId> = BTreeMap::new();
         for id in chitchat.dead_nodes() {
@@ -520,7 +539,7 @@ impl ViewTracker {
             let state = chitchat
                 .node_state(id)
                 .map(|node_state| MemberState::from_key_values(node_state.key_values()));
-            if state.is_some_and(|state| state.election.leaving) {
+            if state.is_some_and(|state| state.vip_election_state.leaving) {
                 lost.remove(name);
                 continue;
             }
@@ -532,7 +551,10 @@ impl ViewTracker {
                 .copied()
                 .unwrap_or_else(Instant::now);
             dead_since.insert(name.to_owned(), since);
-            let was_live = self.member_versions.keys().any(|id| *id.node_id == *name);
+            let was_live = self
+                .member_state_versions
+                .keys()
+                .any(|id| *id.node_id == *name);
             if was_live || since.elapsed() > 2 * FAILURE_TIMEOUT {
                 lost.insert(name.to_owned());
             }
@@ -542,15 +564,18 @@ impl ViewTracker {
         lost
     }
 
-    /// Checks whether the announce lease may be renewed: the view has converged, the agent has
-    /// acknowledged it in time, and the agent's main loop is making progress.
-    fn may_renew_lease(&mut self, signals: AgentSignals) -> bool {
+    /// Checks whether the kernel's permission to answer ARP and NDP for VIPs may be renewed: the
+    /// membership view has converged, the agent has acknowledged it in time, and the agent's main
+    /// loop is making progress.
+    fn may_renew_arp_ndp_lease(&mut self, signals: AgentToGossipSignals) -> bool {
         let now = Instant::now();
-        if signals.heartbeat != self.last_heartbeat.0 {
-            self.last_heartbeat = (signals.heartbeat, now);
+        if signals.main_loop_heartbeat != self.last_agent_heartbeat.0 {
+            self.last_agent_heartbeat = (signals.main_loop_heartbeat, now);
         }
-        let (view, since) = self.last_view;
-        let acknowledged = signals.acked_view == view || now - since < VIEW_ACK_TIMEOUT;
-        self.is_converged() && acknowledged && now - self.last_heartbeat.1 < AGENT_HEARTBEAT_TIMEOUT
+        let (view, since) = self.last_view_sequence_and_time;
+        let acknowledged = signals.acked_view_sequence == view || now - since < VIEW_ACK_TIMEOUT;
+        self.is_converged()
+            && acknowledged
+            && now - self.last_agent_heartbeat.1 < AGENT_HEARTBEAT_TIMEOUT
     }
 }

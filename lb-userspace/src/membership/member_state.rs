@@ -10,7 +10,7 @@ use lb_model::InterfacePrefixes;
 use lb_node::net::Mac;
 use serde_json::json;
 
-use super::features::{Feature, Features};
+use super::features::{ForwardingFeature, ForwardingFeatures};
 use crate::{
     election::MemberElectionState,
     ipam::{DhcpLease, GossipedAllocations},
@@ -19,15 +19,17 @@ use crate::{
 const READY_KEY: &str = "ready";
 const LEAVING_KEY: &str = "leaving";
 const HELD_DOWN_KEY: &str = "held";
-/// The only feature key that release dfde454 writes and reads.
+/// The legacy gossip key for forwarding features. It is the only such key that an older release
+/// (commit dfde454) writes and reads.
 const TUNNELS_KEY: &str = "tunnels";
 const FEATURE_PREFIX: &str = "feature/";
 const MAC_PREFIX: &str = "mac/";
 const UNAVAILABLE_VIP_PREFIX: &str = "withheld/";
-/// Key prefix for VIPs that fail the member's self-test. Older releases ignore these keys and may
-/// still elect the member.
+/// Gossip key prefix for VIPs that fail the member's self-test (a probe of its own forwarding
+/// path). Older releases ignore these keys and may still elect the member.
 const DEGRADED_VIP_PREFIX: &str = "doubted/";
-/// Key prefix for the self-test result of a VIP. The value is [`PASSED`] or [`FAILED`].
+/// Gossip key prefix for the result of the member's self-test (a probe of its own forwarding path)
+/// for a VIP. The value is [`PASSED`] or [`FAILED`].
 const SELF_TEST_PREFIX: &str = "selftest/";
 const PASSED: &str = "passed";
 const FAILED: &str = "failed";
@@ -43,21 +45,23 @@ const DHCP_LEASE_PREFIX: &str = "lease/";
 /// The state that a member publishes to all other members by gossip.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberState {
-    /// The member's readiness and VIP claims, which elections use.
-    pub election: MemberElectionState,
+    /// The member's readiness and the VIPs that it announces, as input to the election of each
+    /// VIP's owner.
+    pub vip_election_state: MemberElectionState,
     /// The address allocations of Services that the member knows.
-    pub allocations: GossipedAllocations,
+    pub address_allocations: GossipedAllocations,
     /// The VIPs that a host outside the gossip group answers ARP or NDP for, each with that host's
     /// MAC address.
-    pub foreign_hosts: BTreeMap<IpAddr, String>,
-    /// For each VIP that fails its self-test on some node, whether it passes on this member.
-    pub self_tests: BTreeMap<IpAddr, bool>,
+    pub conflicting_host_mac_by_vip: BTreeMap<IpAddr, String>,
+    /// Whether this member's self-test (a probe of its own forwarding path) passes, for each VIP
+    /// that fails that test on some node.
+    pub self_test_passed_by_vip: BTreeMap<IpAddr, bool>,
     /// The forwarding features that peers may use towards the member.
-    pub features: Features,
+    pub forwarding_features: ForwardingFeatures,
     /// The MAC addresses of the member's attached interfaces.
-    pub macs: BTreeSet<Mac>,
+    pub interface_macs: BTreeSet<Mac>,
     /// The IPv6 prefixes of the member's interfaces that pools take their prefix from.
-    pub prefixes: InterfacePrefixes,
+    pub interface_ipv6_prefixes: InterfacePrefixes,
     /// The DHCP leases that the member knows, by DHCP client name.
     pub dhcp_leases: BTreeMap<String, DhcpLease>,
 }
@@ -68,40 +72,40 @@ impl MemberState {
     /// Encodes the state as gossip keys and values.
     fn to_key_values(&self) -> BTreeMap<String, String> {
         let mut pairs = BTreeMap::new();
-        if !self.election.starting {
+        if !self.vip_election_state.starting {
             pairs.insert(READY_KEY.to_owned(), String::new());
         }
-        if self.election.leaving {
+        if self.vip_election_state.leaving {
             pairs.insert(LEAVING_KEY.to_owned(), String::new());
         }
-        if self.election.held_down {
+        if self.vip_election_state.in_rejoin_hold_down {
             pairs.insert(HELD_DOWN_KEY.to_owned(), String::new());
         }
-        if self.features.contains(Feature::Gue) {
+        if self.forwarding_features.contains(ForwardingFeature::Gue) {
             pairs.insert(TUNNELS_KEY.to_owned(), String::new());
         }
-        let features = self.features.0.iter();
+        let features = self.forwarding_features.0.iter();
         pairs.extend(features.map(|name| (format!("{FEATURE_PREFIX}{name}"), String::new())));
-        let macs = self.macs.iter();
+        let macs = self.interface_macs.iter();
         pairs.extend(macs.map(|mac| (format!("{MAC_PREFIX}{mac}"), String::new())));
         // Use one key per address, because a value must fit into a datagram.
-        let unavailable_vips = self.election.unavailable_vips.iter();
+        let unavailable_vips = self.vip_election_state.unservable_vips.iter();
         pairs.extend(
             unavailable_vips.map(|ip| (format!("{UNAVAILABLE_VIP_PREFIX}{ip}"), String::new())),
         );
-        let degraded_vips = self.election.degraded_vips.iter();
+        let degraded_vips = self.vip_election_state.vips_failing_self_test.iter();
         pairs.extend(degraded_vips.map(|ip| (format!("{DEGRADED_VIP_PREFIX}{ip}"), String::new())));
-        let claims = self.election.claimed_vips.iter();
+        let claims = self.vip_election_state.announced_vips.iter();
         pairs.extend(claims.map(|ip| (format!("{CLAIM_PREFIX}{ip}"), String::new())));
-        for (ip, &passed) in &self.self_tests {
+        for (ip, &passed) in &self.self_test_passed_by_vip {
             let result = if passed { PASSED } else { FAILED };
             pairs.insert(format!("{SELF_TEST_PREFIX}{ip}"), result.to_owned());
         }
-        let foreign_hosts = self.foreign_hosts.iter();
+        let foreign_hosts = self.conflicting_host_mac_by_vip.iter();
         pairs.extend(
             foreign_hosts.map(|(ip, mac)| (format!("{FOREIGN_HOST_PREFIX}{ip}"), mac.clone())),
         );
-        for (interface, prefixes) in &self.prefixes {
+        for (interface, prefixes) in &self.interface_ipv6_prefixes {
             pairs.insert(
                 format!("{IPV6_PREFIXES_PREFIX}{interface}"),
                 json!(prefixes).to_string(),
@@ -114,12 +118,12 @@ impl MemberState {
             );
         }
         let GossipedAllocations {
-            configured,
-            unconfigured,
-        } = &self.allocations;
+            of_configured_services,
+            of_unconfigured_services,
+        } = &self.address_allocations;
         for (prefix, entries) in [
-            (ALLOCATION_PREFIX, configured),
-            (UNUSED_ALLOCATION_PREFIX, unconfigured),
+            (ALLOCATION_PREFIX, of_configured_services),
+            (UNUSED_ALLOCATION_PREFIX, of_unconfigured_services),
         ] {
             let entries = entries.iter();
             pairs.extend(entries.map(|(name, entry)| (format!("{prefix}{name}"), entry.clone())));
@@ -129,7 +133,7 @@ impl MemberState {
 
     /// Writes this state into the member's own chitchat node state. Returns whether anything
     /// changed.
-    pub(super) fn write_to(&self, node_state: &mut NodeState) -> bool {
+    pub(super) fn write_to_gossip_state(&self, node_state: &mut NodeState) -> bool {
         let pairs = self.to_key_values();
         let old_version = node_state.max_version();
         let stale_keys: Vec<String> = node_state
@@ -151,37 +155,41 @@ impl MemberState {
     /// values, which a later release may send, are ignored.
     pub(super) fn from_key_values<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let mut state = Self::default();
-        state.election.starting = true;
+        state.vip_election_state.starting = true;
         let mut tunnels = false;
         for (key, value) in pairs {
-            let election = &mut state.election;
+            let election = &mut state.vip_election_state;
             match key {
                 READY_KEY => election.starting = false,
                 LEAVING_KEY => election.leaving = true,
-                HELD_DOWN_KEY => election.held_down = true,
+                HELD_DOWN_KEY => election.in_rejoin_hold_down = true,
                 TUNNELS_KEY => tunnels = true,
                 _ => {
                     if let Some(ip) = key.strip_prefix(CLAIM_PREFIX) {
-                        election.claimed_vips.extend(ip.parse::<IpAddr>().ok());
+                        election.announced_vips.extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(UNAVAILABLE_VIP_PREFIX) {
-                        election.unavailable_vips.extend(ip.parse::<IpAddr>().ok());
+                        election.unservable_vips.extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(DEGRADED_VIP_PREFIX) {
-                        election.degraded_vips.extend(ip.parse::<IpAddr>().ok());
+                        election
+                            .vips_failing_self_test
+                            .extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(name) = key.strip_prefix(ALLOCATION_PREFIX) {
-                        let wanted = &mut state.allocations.configured;
+                        let wanted = &mut state.address_allocations.of_configured_services;
                         wanted.insert(name.to_owned(), value.to_owned());
                     } else if let Some(ip) = key.strip_prefix(SELF_TEST_PREFIX) {
                         let ip = ip.parse::<IpAddr>().ok();
-                        state.self_tests.extend(ip.map(|ip| (ip, value == PASSED)));
+                        state
+                            .self_test_passed_by_vip
+                            .extend(ip.map(|ip| (ip, value == PASSED)));
                     } else if let Some(ip) = key.strip_prefix(FOREIGN_HOST_PREFIX) {
                         let ip = ip.parse::<IpAddr>().ok();
                         state
-                            .foreign_hosts
+                            .conflicting_host_mac_by_vip
                             .extend(ip.map(|ip| (ip, value.to_owned())));
                     } else if let Some(name) = key.strip_prefix(IPV6_PREFIXES_PREFIX) {
                         let parsed = serde_json::from_str(value);
                         state
-                            .prefixes
+                            .interface_ipv6_prefixes
                             .extend(parsed.map(|prefixes| (name.to_owned(), prefixes)));
                     } else if let Some(name) = key.strip_prefix(DHCP_LEASE_PREFIX) {
                         let parsed = serde_json::from_str(value);
@@ -189,18 +197,18 @@ impl MemberState {
                             .dhcp_leases
                             .extend(parsed.map(|lease| (name.to_owned(), lease)));
                     } else if let Some(name) = key.strip_prefix(UNUSED_ALLOCATION_PREFIX) {
-                        let unwanted = &mut state.allocations.unconfigured;
+                        let unwanted = &mut state.address_allocations.of_unconfigured_services;
                         unwanted.insert(name.to_owned(), value.to_owned());
                     } else if let Some(name) = key.strip_prefix(FEATURE_PREFIX) {
-                        state.features.0.insert(name.to_owned());
+                        state.forwarding_features.0.insert(name.to_owned());
                     } else if let Some(mac) = key.strip_prefix(MAC_PREFIX) {
-                        state.macs.extend(Mac::parse(mac));
+                        state.interface_macs.extend(Mac::parse(mac));
                     }
                 }
             }
         }
-        if tunnels && state.features.is_empty() {
-            state.features = Features::implied_by_tunnels();
+        if tunnels && state.forwarding_features.is_empty() {
+            state.forwarding_features = ForwardingFeatures::implied_by_legacy_tunnels_key();
         }
         state
     }
@@ -230,17 +238,18 @@ mod tests {
     }
 
     #[test]
-    fn features_of_older_releases_are_inferred_from_their_gossip_keys() {
+    fn forwarding_features_of_older_releases_are_inferred_from_their_gossip_keys() {
         let features = |keys: &[&str]| {
             let state = MemberState::from_key_values(keys.iter().map(|key| (*key, "")));
-            [Feature::Gue, Feature::BgpDsr].map(|feature| state.features.contains(feature))
+            [ForwardingFeature::Gue, ForwardingFeature::BgpDsr]
+                .map(|feature| state.forwarding_features.contains(feature))
         };
         assert_eq!(features(&["ready"]), [false, false], "4b4955e");
         assert_eq!(features(&["ready", "tunnels"]), [true, true], "dfde454");
         let explicit = ["ready", "tunnels", "feature/gue", "feature/unknown"];
         assert_eq!(features(&explicit), [true, false]);
         let local_state = MemberState {
-            features: Features::supported(),
+            forwarding_features: ForwardingFeatures::supported_by_this_release(),
             ..MemberState::default()
         };
         assert!(
@@ -262,7 +271,7 @@ mod tests {
         #[test]
         fn member_state_round_trips_through_gossip_key_values(
             (leaving, held_down, starting) in any::<(bool, bool, bool)>(),
-            features in prop::collection::btree_set("gue|bgp-dsr|[a-z]{1,5}", 0..4).prop_map(Features),
+            features in prop::collection::btree_set("gue|bgp-dsr|[a-z]{1,5}", 0..4).prop_map(ForwardingFeatures),
             macs in prop::collection::btree_set(any::<[u8; 6]>().prop_map(Mac), 0..3),
             claims in arb_addresses(),
             [unavailable_vips, degraded_vips] in [arb_addresses(), arb_addresses()],
@@ -271,10 +280,10 @@ mod tests {
             foreign_hosts in prop::collection::btree_map(any::<IpAddr>(), ".{0,20}", 0..3),
             prefixes in prop::collection::btree_map("[a-z]{1,5}", prop::collection::vec(any::<std::net::Ipv6Addr>(), 0..3), 0..3),
         ) {
-            let election = MemberElectionState { starting, leaving, held_down, unavailable_vips, degraded_vips, claimed_vips: claims };
+            let election = MemberElectionState { starting, leaving, in_rejoin_hold_down: held_down, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
-            let allocations = GossipedAllocations { configured: wanted, unconfigured: unwanted };
-            let state = MemberState { election, allocations, foreign_hosts, self_tests, features, macs, prefixes, dhcp_leases: leases };
+            let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
+            let state = MemberState { vip_election_state: election, address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, interface_ipv6_prefixes: prefixes, dhcp_leases: leases };
             prop_assert_eq!(round_trip(&state), state);
         }
 

@@ -35,7 +35,7 @@ use tokio::sync::watch;
 
 use self::gossip_loop::GossipChannels;
 pub use self::{
-    features::{Feature, Features},
+    features::{ForwardingFeature, ForwardingFeatures},
     key::{GossipKey, KeyError},
     member_state::MemberState,
     transport::GossipCounters,
@@ -55,14 +55,14 @@ pub const ANNOUNCE_LEASE: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub struct Options {
     /// This node's name, which must be unique among the members.
-    pub node: String,
+    pub node_name: String,
     /// The address that this node listens on and advertises to its peers.
-    pub address: SocketAddr,
+    pub gossip_address: SocketAddr,
     /// The shared key that authenticates gossip messages.
     pub key: GossipKey,
     /// The period after rejoining during which this node takes only VIPs that no other node can
     /// announce.
-    pub hold_down: Duration,
+    pub rejoin_hold_down: Duration,
     /// The directory that stores this node's generation number across restarts.
     pub state_dir: PathBuf,
 }
@@ -71,7 +71,7 @@ impl Options {
     /// Checks that [`Membership::start`] can succeed: the address can be bound and the state
     /// directory is writable.
     pub fn validate(&self) -> Result<(), MembershipError> {
-        let address = self.address;
+        let address = self.gossip_address;
         if let Err(error) = UdpSocket::bind(address) {
             let reason = error.to_string();
             return Err(MembershipError::Socket { address, reason });
@@ -127,9 +127,10 @@ pub struct MembershipView {
     /// The live members, including this node, by name.
     pub members: BTreeMap<String, Member>,
     /// The names of members that stopped responding without announcing a shutdown.
-    pub lost: BTreeSet<String>,
-    /// Number of listen requests that the gossip thread had processed when it built this view.
-    listen_requests_handled: u64,
+    pub failed_members: BTreeSet<String>,
+    /// The number of the agent's requests to rediscover the peers that the gossip thread had
+    /// processed when it built this view.
+    rediscovery_requests_handled: u64,
 }
 
 impl MembershipView {
@@ -153,21 +154,24 @@ pub struct Membership {
     view: watch::Receiver<MembershipView>,
     local_state: watch::Sender<MemberState>,
     seeds: watch::Sender<BTreeSet<SocketAddr>>,
-    signals: watch::Sender<AgentSignals>,
+    agent_signals: watch::Sender<AgentToGossipSignals>,
     counters: Arc<GossipCounters>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// The heartbeat and requests that the agent's main loop sends to the gossip thread, which needs
-/// them to renew the announce lease.
+/// The heartbeat and requests that the agent's main loop sends to the gossip thread. That thread
+/// lets the kernel keep answering ARP and NDP for VIPs only while these show that the agent is
+/// responsive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct AgentSignals {
-    /// The sequence number of the last view that the agent has reconciled its VIP claims with.
-    acked_view: u64,
+struct AgentToGossipSignals {
+    /// The sequence number of the last membership view for which the agent has updated the set of
+    /// VIPs that it announces.
+    acked_view_sequence: u64,
     /// A counter that increases with every iteration of the agent's main loop.
-    heartbeat: u64,
-    /// Number of listening periods that the agent has requested.
-    listen_requests: u64,
+    main_loop_heartbeat: u64,
+    /// The number of times that the agent has asked the gossip thread to rediscover the peers, that
+    /// is, to listen to gossip for a while before it publishes the next view.
+    rediscovery_requests: u64,
     /// Whether the gossip thread should shut down.
     stop: bool,
 }
@@ -175,10 +179,12 @@ struct AgentSignals {
 // === impl Membership ===
 
 impl Membership {
-    /// Starts the gossip thread. The thread calls `renew_lease` several times per
-    /// [`ANNOUNCE_LEASE`] as long as the lease may be renewed.
+    /// Starts the gossip thread. While the agent is responsive, the thread calls `renew_lease`
+    /// several times per [`ANNOUNCE_LEASE`], to extend the time for which the kernel answers ARP
+    /// and NDP for VIPs.
     ///
     /// # Errors
+    ///
     /// Fails if the address is not local or is in use, or if the state directory is not writable.
     pub fn start(
         options: Options,
@@ -189,24 +195,24 @@ impl Membership {
         let (local_state, state_receiver) = watch::channel(MemberState {
             // Advertise the features in the very first datagram, so that no peer mistakes this node
             // for an older release.
-            features: Features::supported(),
+            forwarding_features: ForwardingFeatures::supported_by_this_release(),
             ..MemberState::default()
         });
         let (seeds, seeds_receiver) = watch::channel(BTreeSet::new());
-        let (signals, signal_receiver) = watch::channel(AgentSignals::default());
+        let (signals, signal_receiver) = watch::channel(AgentToGossipSignals::default());
         let channels = GossipChannels {
             view,
             local_state: state_receiver,
             seeds: seeds_receiver,
-            signals: signal_receiver,
-            renew_lease: Box::new(renew_lease),
+            agent_signals: signal_receiver,
+            renew_arp_ndp_lease: Box::new(renew_lease),
         };
         let thread = gossip_loop::spawn_gossip_thread(channels, options, Arc::clone(&counters))?;
         Ok(Self {
             view: view_receiver,
             local_state,
             seeds,
-            signals,
+            agent_signals: signals,
             counters,
             thread: Some(thread),
         })
@@ -215,15 +221,16 @@ impl Membership {
     /// Returns the current membership view.
     pub fn view(&self) -> MembershipView {
         let mut view = self.view.borrow().clone();
-        view.converged &= view.listen_requests_handled == self.signals.borrow().listen_requests;
+        view.converged &=
+            view.rediscovery_requests_handled == self.agent_signals.borrow().rediscovery_requests;
         view
     }
 
-    /// Starts a new listening period, half as long as the one at startup. The view counts as not
-    /// converged until the period ends.
-    pub fn start_listening_period(&self) {
-        self.signals
-            .send_modify(|signals| signals.listen_requests += 1);
+    /// Makes this node rediscover its peers by listening to gossip for half as long as at startup.
+    /// The membership view counts as not converged until that period ends.
+    pub fn request_peer_rediscovery(&self) {
+        self.agent_signals
+            .send_modify(|signals| signals.rediscovery_requests += 1);
     }
 
     /// Waits until a member joins, leaves or changes its state. Cancel safe. Never returns once the
@@ -252,12 +259,13 @@ impl Membership {
         });
     }
 
-    /// Reports that the agent has reconciled its VIP claims with the view of this sequence number,
-    /// which allows the announce lease to be renewed for a while.
+    /// Reports that the agent has updated the VIPs that it announces for the membership view with
+    /// this sequence number. Without this acknowledgement, the kernel soon stops answering ARP and
+    /// NDP for them.
     pub fn acknowledge_view(&self, sequence: u64) {
-        self.signals.send_modify(|signals| {
-            signals.acked_view = sequence;
-            signals.heartbeat += 1;
+        self.agent_signals.send_modify(|signals| {
+            signals.acked_view_sequence = sequence;
+            signals.main_loop_heartbeat += 1;
         });
     }
 
@@ -280,7 +288,8 @@ impl Membership {
     }
 
     fn stop_thread(&mut self) {
-        self.signals.send_modify(|signals| signals.stop = true);
+        self.agent_signals
+            .send_modify(|signals| signals.stop = true);
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {

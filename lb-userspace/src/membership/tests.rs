@@ -43,10 +43,10 @@ impl TestNode {
     ) -> Self {
         let renewals = Arc::<AtomicU64>::default();
         let options = Options {
-            node: name.to_owned(),
-            address,
+            node_name: name.to_owned(),
+            gossip_address: address,
             key: GossipKey::new(key),
-            hold_down: Duration::ZERO,
+            rejoin_hold_down: Duration::ZERO,
             state_dir: state_dir.path().to_path_buf(),
         };
         let count = Arc::clone(&renewals);
@@ -69,7 +69,7 @@ impl TestNode {
 
     fn publish_election_state(&self, change: impl FnOnce(&mut MemberElectionState)) {
         let mut state = MemberState::default();
-        change(&mut state.election);
+        change(&mut state.vip_election_state);
         self.membership.publish_state(state);
     }
 
@@ -112,10 +112,16 @@ fn members_discover_each_other_exchange_state_and_detect_failures() {
         node.wait_for_members(&["a", "b", "c"]);
     }
     a.publish_election_state(|state| {
-        state.claimed_vips = ["192.168.56.11".parse().unwrap()].into();
+        state.announced_vips = ["192.168.56.11".parse().unwrap()].into();
     });
-    let has_claim =
-        |view: &MembershipView| view.members["a"].state.election.claimed_vips.len() == 1;
+    let has_claim = |view: &MembershipView| {
+        view.members["a"]
+            .state
+            .vip_election_state
+            .announced_vips
+            .len()
+            == 1
+    };
     let took = b
         .wait_until("a's claim", has_claim)
         .max(c.wait_until("a's claim", has_claim));
@@ -125,22 +131,26 @@ fn members_discover_each_other_exchange_state_and_detect_failures() {
     drop(c);
     let took = a.wait_for_members(&["a", "b"]);
     assert!(took < Duration::from_millis(1500), "{took:?}");
-    a.wait_until("c is lost", |view| view.lost.contains("c"));
+    a.wait_until("c is lost", |view| view.failed_members.contains("c"));
 
     b.publish_election_state(|state| state.leaving = true);
-    a.wait_until("b leaves", |view| view.members["b"].state.election.leaving);
+    a.wait_until("b leaves", |view| {
+        view.members["b"].state.vip_election_state.leaving
+    });
     drop(b);
     a.wait_for_members(&["a"]);
-    assert_eq!(a.membership.view().lost, ["c".to_owned()].into());
+    assert_eq!(a.membership.view().failed_members, ["c".to_owned()].into());
 }
 
 #[test]
-fn restarted_member_rejoins_with_fresh_state_and_is_not_reported_lost() {
+fn restarted_member_rejoins_with_fresh_state_and_is_not_reported_as_failed() {
     let a = TestNode::new("a", SECRET, &[]);
     let b = TestNode::new("b", SECRET, &[a.address]);
     a.wait_for_members(&["a", "b"]);
     b.publish_election_state(|state| state.leaving = true);
-    a.wait_until("b leaves", |view| view.members["b"].state.election.leaving);
+    a.wait_until("b leaves", |view| {
+        view.members["b"].state.vip_election_state.leaving
+    });
     let TestNode {
         membership,
         address,
@@ -151,9 +161,9 @@ fn restarted_member_rejoins_with_fresh_state_and_is_not_reported_lost() {
     let b = TestNode::start_at("b", SECRET, &[a.address], address, state_dir);
     a.wait_until("b is back", |view| {
         let b = view.members.get("b");
-        b.is_some_and(|member| !member.state.election.leaving)
+        b.is_some_and(|member| !member.state.vip_election_state.leaving)
     });
-    assert_eq!(a.membership.view().lost.len(), 0);
+    assert_eq!(a.membership.view().failed_members.len(), 0);
     assert_eq!(b.wait_for_members(&["a", "b"]).as_secs(), 0);
 }
 
@@ -174,7 +184,7 @@ fn datagrams_with_a_wrong_key_are_counted_and_ignored() {
 }
 
 #[test]
-fn announce_lease_is_renewed_only_while_the_agent_acknowledges_views() {
+fn permission_to_answer_arp_is_renewed_only_while_the_agent_acknowledges_membership_changes() {
     let a = TestNode::new("a", SECRET, &[]);
     let renewals = || a.renewals.load(Ordering::Relaxed);
     // The lease is not renewed before the view has converged.
@@ -196,7 +206,7 @@ fn announce_lease_is_renewed_only_while_the_agent_acknowledges_views() {
     let b = TestNode::new("b", SECRET, &[a.address]);
     a.wait_until("b is ready", |view| {
         let b = view.members.get("b");
-        b.is_some_and(|member| !member.state.election.starting)
+        b.is_some_and(|member| !member.state.vip_election_state.starting)
     });
     // Renewal stops because the agent has not acknowledged the new view.
     std::thread::sleep(Duration::from_millis(400));
@@ -208,10 +218,10 @@ fn announce_lease_is_renewed_only_while_the_agent_acknowledges_views() {
 }
 
 #[test]
-fn view_is_not_converged_until_a_requested_listening_period_ends() {
+fn membership_view_is_not_converged_until_a_requested_peer_rediscovery_ends() {
     let a = TestNode::new("a", SECRET, &[]);
     a.wait_until("converged", |view| view.is_isolated());
-    a.membership.start_listening_period();
+    a.membership.request_peer_rediscovery();
     assert!(!a.membership.view().converged);
     // Peers see a listening node as starting.
     let b = TestNode::new("b", SECRET, &[a.address]);
@@ -219,19 +229,20 @@ fn view_is_not_converged_until_a_requested_listening_period_ends() {
     assert!(took >= Duration::from_millis(400), "{took:?}");
     assert!(took < Duration::from_millis(900), "{took:?}");
     b.wait_for_members(&["a", "b"]);
-    a.membership.start_listening_period();
-    let starting = |view: &MembershipView| view.members["a"].state.election.starting;
+    a.membership.request_peer_rediscovery();
+    let starting = |view: &MembershipView| view.members["a"].state.vip_election_state.starting;
     b.wait_until("a listens", starting);
     b.wait_until("a has listened", |view| !starting(view));
 }
 
 #[test]
-fn isolated_member_appears_as_starting_until_it_acknowledges_a_view_with_peers() {
+fn formerly_isolated_member_is_seen_as_starting_until_its_agent_acknowledges_the_new_peers() {
     let a = TestNode::new("a", SECRET, &[]);
     let b = TestNode::new("b", SECRET, &[]);
     a.wait_until("converged", |view| view.is_isolated());
     b.wait_until("converged", |view| view.is_isolated());
-    let starting = |view: &MembershipView| Some(view.members.get("a")?.state.election.starting);
+    let starting =
+        |view: &MembershipView| Some(view.members.get("a")?.state.vip_election_state.starting);
     // Only b has a seed, so b learns of a first.
     b.membership.set_seeds([a.address].into());
     b.wait_until("a is a member", |view| starting(view).is_some());
@@ -284,7 +295,7 @@ impl Socket for SendOnlySocket {
 }
 
 #[tokio::test]
-async fn member_that_sends_but_does_not_reply_stays_out_of_the_view_until_it_replies() {
+async fn member_that_sends_but_does_not_reply_stays_out_of_the_membership_view_until_it_replies() {
     let a = TestNode::new("a", SECRET, &[]);
     let drop_incoming = Arc::new(AtomicBool::new(true));
     let transport = SendOnlyTransport {
@@ -328,7 +339,7 @@ async fn member_that_sends_but_does_not_reply_stays_out_of_the_view_until_it_rep
 }
 
 #[test]
-fn two_thousand_allocations_reach_a_peer_without_oversized_messages() {
+fn two_thousand_address_allocations_reach_a_peer_without_oversized_gossip_messages() {
     let a = TestNode::new("a", SECRET, &[]);
     let mut state = MemberState::default();
     for n in 0..2000 {
@@ -339,15 +350,15 @@ fn two_thousand_allocations_reach_a_peer_without_oversized_messages() {
             n % 250
         );
         state
-            .allocations
-            .configured
+            .address_allocations
+            .of_configured_services
             .insert(format!("namespace-{}/service-{n}", n % 13), value);
     }
     a.membership.publish_state(state.clone());
     let b = TestNode::new("b", SECRET, &[a.address]);
     b.wait_until("all allocations", |view| {
         let a = view.members.get("a");
-        a.is_some_and(|member| member.state.allocations == state.allocations)
+        a.is_some_and(|member| member.state.address_allocations == state.address_allocations)
     });
     assert_eq!(a.membership.counters().oversized(), 0);
 }

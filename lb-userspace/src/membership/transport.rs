@@ -36,13 +36,13 @@ const SEND_BUFFER_BYTES: usize = 32 << 20;
 pub(super) struct AuthenticatedTransport {
     key: GossipKey,
     counters: Arc<GossipCounters>,
-    reply_times: ReplyTimes,
+    last_reply_at: LastReplyByPeer,
 }
 
 /// The time of each member's last direct reply, by gossip address. A direct reply carries the
 /// member's current state, whereas its heartbeat can also be relayed by other nodes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ReplyTimes(Arc<Mutex<BTreeMap<SocketAddr, Instant>>>);
+pub(super) struct LastReplyByPeer(Arc<Mutex<BTreeMap<SocketAddr, Instant>>>);
 
 /// Counters of received, sent and dropped gossip messages.
 #[derive(Debug, Default)]
@@ -57,7 +57,7 @@ struct AuthenticatedSocket {
     socket: UdpSocket,
     key: GossipKey,
     counters: Arc<GossipCounters>,
-    reply_times: ReplyTimes,
+    last_reply_at: LastReplyByPeer,
     buffer: Box<[u8]>,
 }
 
@@ -92,7 +92,7 @@ impl GossipCounters {
 
 // === impl ReplyTimes ===
 
-impl ReplyTimes {
+impl LastReplyByPeer {
     /// Returns the time of the last direct reply from the address `from`.
     pub(super) fn last_reply_from(&self, from: SocketAddr) -> Option<Instant> {
         self.lock().get(&from).copied()
@@ -120,13 +120,14 @@ impl AuthenticatedTransport {
         Self {
             key,
             counters,
-            reply_times: ReplyTimes::default(),
+            last_reply_at: LastReplyByPeer::default(),
         }
     }
 
-    /// Returns a shared handle to the reply times that this transport's sockets record.
-    pub(super) fn reply_times(&self) -> ReplyTimes {
-        self.reply_times.clone()
+    /// Returns a shared handle to the time of each peer's last direct reply, which this transport's
+    /// sockets record.
+    pub(super) fn last_reply_by_peer(&self) -> LastReplyByPeer {
+        self.last_reply_at.clone()
     }
 }
 
@@ -141,7 +142,7 @@ impl Transport for AuthenticatedTransport {
             socket,
             key: self.key.clone(),
             counters: Arc::clone(&self.counters),
-            reply_times: self.reply_times.clone(),
+            last_reply_at: self.last_reply_at.clone(),
             buffer: vec![0; MAX_DATAGRAM_LEN].into(),
         }))
     }
@@ -187,7 +188,7 @@ impl Socket for AuthenticatedSocket {
                         message,
                         ChitchatMessage::SynAck { .. } | ChitchatMessage::Ack { .. }
                     ) {
-                        self.reply_times.record_reply(from);
+                        self.last_reply_at.record_reply(from);
                     }
                     return Ok((from, message));
                 }

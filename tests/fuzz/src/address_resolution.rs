@@ -43,7 +43,7 @@ fn check_arp_reply(request: &[u8]) {
     if arp_ndp::parse_arp_request(frame.context().view, scratch).is_none() {
         return;
     }
-    scratch.macs[1] = OWN_MAC;
+    scratch.dst_and_src_macs[1] = OWN_MAC;
     assert_eq!(arp_ndp::write_arp_reply(&mut frame, scratch), Ok(()));
     let mut expected = request.to_vec();
     let (sender_mac, sender_ip) = (&request[22..28], &request[28..32]);
@@ -77,7 +77,7 @@ fn check_neighbour_advertisement(request: &[u8]) {
     {
         return;
     }
-    scratch.macs[1] = OWN_MAC;
+    scratch.dst_and_src_macs[1] = OWN_MAC;
     assert_eq!(
         arp_ndp::write_neighbour_advertisement(&mut frame, scratch),
         Ok(())

@@ -71,11 +71,11 @@ pub(crate) fn find_checksums(bytes: &[u8], headers: &Headers) -> Vec<ChecksumFie
     );
     let family = headers.tuple.family();
     let mut checksums = Vec::new();
-    if headers.payload == PayloadKind::IcmpError {
+    if headers.payload_kind == PayloadKind::IcmpError {
         add_quoted_packet_checksums(headers, &mut checksums);
     }
-    let (offset, is_optional) = match headers.payload {
-        PayloadKind::Ports if headers.fragment == FragmentKind::Later => (None, false),
+    let (offset, is_optional) = match headers.payload_kind {
+        PayloadKind::Ports if headers.fragment_kind == FragmentKind::Later => (None, false),
         PayloadKind::Ports => l4_checksum_offset(headers.tuple.protocol),
         PayloadKind::EchoRequest | PayloadKind::IcmpError => (Some(2), false),
         _ => (None, false),
@@ -87,7 +87,7 @@ pub(crate) fn find_checksums(bytes: &[u8], headers: &Headers) -> Vec<ChecksumFie
             true => usize::from(read_be16(bytes, l4 + 4)).min(end - l4),
             false => end - l4,
         };
-        let has_pseudo_header = headers.payload == PayloadKind::Ports || family == Family::V6;
+        let has_pseudo_header = headers.payload_kind == PayloadKind::Ports || family == Family::V6;
         let pseudo_header = has_pseudo_header.then(|| address_byte_range(l3, family));
         let protocol_and_len = u32::from(headers.tuple.protocol) + len as u32;
         checksums.push(ChecksumField {
@@ -152,8 +152,8 @@ pub(crate) fn assert_rewritten_as_expected(
 /// its L4 checksum is only checked against the addresses and ports.
 fn add_quoted_packet_checksums(headers: &Headers, checksums: &mut Vec<ChecksumField>) {
     let (l3, l4) = (headers.quoted_l3_offset(), headers.quoted_l4_offset());
-    let family = headers.quoted_tuple.family();
-    let (offset, is_optional) = l4_checksum_offset(headers.quoted_tuple.protocol);
+    let family = headers.icmp_quoted_tuple.family();
+    let (offset, is_optional) = l4_checksum_offset(headers.icmp_quoted_tuple.protocol);
     if let Some(offset) = offset
         && l4 + offset + 2 <= headers.end_offset()
     {

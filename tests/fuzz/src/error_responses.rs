@@ -29,7 +29,7 @@ pub(crate) fn must_suppress_response(headers: &Headers) -> bool {
         IpAddr::V6(ip) => ip.is_multicast() || ip.octets()[..12] == [0; 12],
     };
     has_invalid_source
-        || headers.fragment == FragmentKind::Later
+        || headers.fragment_kind == FragmentKind::Later
         || headers.tcp_flags & tcp_flag::RST != 0
         || headers.l4_offset() - headers.l3_offset() > MAX_QUOTED_IP_HEADER_LEN
 }

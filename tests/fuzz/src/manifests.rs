@@ -7,10 +7,10 @@ use lb_model::{DesiredState, DeviceFacts, NodeFacts, Snat};
 use lb_node::compile::{
     compile,
     image::{LiveMapState, MapImage},
-    render::Dump,
+    render::MapImageDisplay,
 };
 use lb_source::manifest;
-use naru::ipam::{self, Allocator, Ledger};
+use naru::ipam::{self, AddressAllocator, AllocationLedger};
 
 /// Parses `bytes` as a manifest, allocates addresses and compiles the result. Ignores input that is
 /// not UTF-8.
@@ -27,11 +27,15 @@ pub fn check_manifest(bytes: &[u8]) {
 /// Allocates addresses, and asserts that a second allocation with the resulting ledger changes
 /// nothing.
 fn allocate_and_check_stable(desired: &DesiredState) -> DesiredState {
-    let first = ipam::assign(desired, &Ledger::default(), Allocator::Standalone);
-    let second = ipam::assign(desired, &first.ledger, Allocator::Standalone);
+    let first = ipam::assign_pool_addresses(
+        desired,
+        &AllocationLedger::default(),
+        AddressAllocator::Standalone,
+    );
+    let second = ipam::assign_pool_addresses(desired, &first.ledger, AddressAllocator::Standalone);
     assert_eq!(first.addresses, second.addresses);
     assert_eq!(first.ledger, second.ledger);
-    first.desired
+    first.desired_with_addresses
 }
 
 /// Asserts that `compile` is deterministic, and that recompiling keeps all indices that are in use.
@@ -46,21 +50,21 @@ fn check_compile(desired: &DesiredState) {
     );
     assert_no_dangling_references(&image);
     // Rendering the image must not panic.
-    let _ = Dump(&image).to_string();
+    let _ = MapImageDisplay(&image).to_string();
 }
 
 /// Asserts that every slot table belongs to a service, and that every backend and service
 /// referenced in the map image exists.
 fn assert_no_dangling_references(image: &MapImage) {
-    for (offset, slots) in &image.slots_by_offset {
+    for (offset, slots) in &image.lookup_slots_by_table_offset {
         assert!(
             image
-                .services
+                .lookup_table_by_service
                 .values()
-                .any(|table| table.offset() == *offset)
+                .any(|table| table.first_slot_index() == *offset)
         );
         for slot in slots.iter() {
-            let id = slot.current();
+            let id = slot.current_backend();
             let backend = image.backends.get(&id.index());
             assert!(
                 backend.is_some_and(|backend| backend.exists_with_id(id)),
@@ -69,18 +73,22 @@ fn assert_no_dangling_references(image: &MapImage) {
         }
     }
     for entry in image.frontends.values() {
-        assert!(image.services.contains_key(&entry.service()));
+        assert!(
+            image
+                .lookup_table_by_service
+                .contains_key(&entry.service_index())
+        );
     }
 }
 
 fn test_node_facts() -> NodeFacts {
-    let shared_snat = |addr| Snat::shared(addr, DEFAULT_SNAT_PORTS);
+    let shared_snat = |addr| Snat::on_host_address(addr, DEFAULT_SNAT_PORTS);
     let uplink = DeviceFacts {
         name: "eth0".into(),
         mac: [0x02, 0, 0, 0, 0, 0x65],
         snat_v4: Some(shared_snat([192, 168, 56, 10].into())),
         snat_v6: Some(shared_snat([0xfd00, 0x56, 0, 0, 0, 0, 0, 0x10].into())),
-        xdp_redirect: true,
+        accepts_xdp_redirect: true,
         is_tunnel: false,
     };
     NodeFacts {

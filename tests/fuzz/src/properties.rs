@@ -94,11 +94,11 @@ impl TestPacket {
         let headers = parse_headers::<XdpFrame>(&bytes);
         if let Some(packet) = reference_parser::ReferencePacket::parse(&bytes) {
             match &headers {
-                Ok(headers) if headers.payload == PayloadKind::Ports => {
+                Ok(headers) if headers.payload_kind == PayloadKind::Ports => {
                     assert!(packet.has_same_tuple(headers), "{bytes:02x?}");
                 }
                 // etherparse accepts UDP lengths that the eBPF program rejects.
-                Ok(headers) if headers.payload == PayloadKind::BadUdp => {}
+                Ok(headers) if headers.payload_kind == PayloadKind::BadUdp => {}
                 _ => assert!(!packet.must_be_accepted(), "{bytes:02x?} was not parsed"),
             }
         }
@@ -112,7 +112,7 @@ impl TestPacket {
             // The program leaves packets whose TTL would expire to the network stack.
             decrement_ttl: input.decrement_ttl && headers.ttl > 1,
             has_valid_checksums: input.fix_checksums
-                && headers.fragment == FragmentKind::Unfragmented,
+                && headers.fragment_kind == FragmentKind::Unfragmented,
             bytes,
             headers,
             checksums,
@@ -120,7 +120,7 @@ impl TestPacket {
     }
 
     fn check_all_operations<F: HookFrame>(&self) {
-        match self.headers.payload {
+        match self.headers.payload_kind {
             PayloadKind::Ports => {
                 self.check_nat_rewrite::<F>();
                 self.check_refusal::<F>();
@@ -143,7 +143,7 @@ impl TestPacket {
         let after = run_stage_or_panic(&self.bytes, rewrite_to(self.new_tuple, self.decrement_ttl));
         let mut expected = self.bytes.clone();
         self.write_addresses(&mut expected, self.headers.l3_offset(), &self.new_tuple);
-        if self.headers.fragment != FragmentKind::Later {
+        if self.headers.fragment_kind != FragmentKind::Later {
             write_ports(&mut expected, self.headers.l4_offset(), &self.new_tuple);
         }
         self.write_ttl(
@@ -170,10 +170,10 @@ impl TestPacket {
     /// including their checksums.
     fn check_icmp_error_translation<F: HookFrame>(&self) {
         let mut quoted = self.new_tuple.reversed();
-        quoted.protocol = self.headers.quoted_tuple.protocol;
+        quoted.protocol = self.headers.icmp_quoted_tuple.protocol;
         let after = run_stage_or_panic(&self.bytes, |frame: &mut F, headers| {
             let scratch = Scratch::for_hook(F::HOOK)?;
-            (scratch.translated, scratch.translated_quote) = (self.new_tuple, quoted);
+            (scratch.translated, scratch.translated_icmp_quote) = (self.new_tuple, quoted);
             icmp::translate_icmp_error(frame, headers, scratch, self.decrement_ttl)
         });
         let mut expected = self.bytes.clone();
@@ -208,7 +208,7 @@ impl TestPacket {
 
     fn check_refusal<F: HookFrame>(&self) {
         let outcome = run_stage(&self.bytes, |frame: &mut F, headers| {
-            refuse::write_refusal(frame, headers)
+            refuse::write_reset_or_port_unreachable(frame, headers)
         });
         if let Some(response) = self.expect_response_unless_suppressed(outcome) {
             if self.headers.is_tcp() {

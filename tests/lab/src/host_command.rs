@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failed_input_line_is_found_from_the_stderr_of_ip_batch() {
+    fn failing_line_of_an_ip_batch_script_is_identified_from_stderr() {
         let stderr = "Cannot find device \"x\"\nCommand failed -:2";
         assert_eq!(
             find_failed_batch_line("link set a up\nlink set x up\n", stderr),

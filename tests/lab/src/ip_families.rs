@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ipv4_addresses_and_subnets_map_to_ipv6_and_family_names_match_the_cli() {
+    fn lab_ipv4_addresses_map_to_ipv6_equivalents_and_ip_family_names_match_the_cli() {
         let net = Ipv4Net::new_assert([10, 244, 1, 0].into(), 24);
         let nets = join_with_commas(&IpFamilies::DualStack.map_subnet(net));
         assert_eq!(nets, "10.244.1.0/24,fd00::af4:100/120");

@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pod_name_is_parsed_only_from_a_complete_header_line() {
+    fn pod_name_is_parsed_from_a_response_only_once_its_header_line_is_complete() {
         let header = "HTTP/1.1 200 OK\r\nx-pod: web-1\r\n\r\n";
         assert_eq!(parse_pod_header(header), Some("web-1"));
         assert_eq!(parse_pod_header(&header[..27]), None);

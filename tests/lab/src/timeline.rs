@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_gap_is_none_if_replies_never_resume() {
+    fn longest_gap_between_probe_replies_is_none_if_replies_never_resume() {
         let requests = probe_log_with_loss(300..2000);
         assert_eq!(requests.longest_reply_gap(ms(295)), None);
         assert_eq!(UdpProbeLog::default().longest_reply_gap(ms(0)), None);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn late_replies_count_as_a_gap_but_not_as_loss() {
+    fn late_probe_replies_count_as_a_gap_in_service_but_not_as_packet_loss() {
         let mut requests = probe_log_with_loss(300..500);
         // Probes that were queued during ARP resolution are all answered at once.
         for probe in &mut requests.0[30..50] {
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_history_lists_each_change_of_arp_responder_in_order() {
+    fn vip_owner_history_lists_each_change_of_arp_responder_in_order() {
         let probes = [("nuc01", 0), ("nuc01", 10), ("nuc02", 20), ("nuc01", 30)];
         let probes = probes.map(|(owner, at)| arp_probe(at, &[owner]));
         let owners = ArpProbeLog(probes.to_vec()).owner_history();

@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn validation_rejects_duplicate_addresses_wrong_subnets_and_unknown_nodes() {
+    fn topology_validation_rejects_duplicate_addresses_wrong_subnets_and_unknown_nodes() {
         let assert_rejected = |change: fn(&mut Topology), expected: &str| {
             let mut nuc = Topology::three_nodes_five_pods();
             change(&mut nuc);

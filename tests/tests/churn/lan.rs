@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use lb_common::{Algorithm, Hook, Mode, Protocol, maglev};
+use lb_common::{Algorithm, ForwardingMode, Hook, Protocol, maglev};
 use lb_model::{DesiredState, Endpoint, EndpointCondition, Service, ServiceName};
 use nix::{
     net::if_::if_nametoindex,
@@ -204,7 +204,7 @@ impl Lan {
             algorithm: Algorithm::Maglev,
             maglev_slots: maglev::DEFAULT_SLOTS,
             endpoints: self.endpoints.clone(),
-            remote_mode: Mode::Dsr,
+            remote_forwarding_mode: ForwardingMode::Dsr,
             ..Service::default()
         };
         let desired = DesiredState {
@@ -236,12 +236,13 @@ impl Lan {
         // to the pod's node.
         for _ in 0..4 {
             let output = self.nodes[current_node].run_program(Hook::Xdp, &frame);
-            match output.action {
+            match output.return_code {
                 2 => {
-                    let ip: [u8; 4] = output.bytes[30..34]
+                    let ip: [u8; 4] = output.output_frame[30..34]
                         .try_into()
                         .expect("an IPv4 address has four bytes");
-                    let port = u16::from_be_bytes([output.bytes[36], output.bytes[37]]);
+                    let port =
+                        u16::from_be_bytes([output.output_frame[36], output.output_frame[37]]);
                     let pod = SocketAddr::new(IpAddr::from(ip), port);
                     return if ip == VIP.octets() {
                         Err("passed to the stack without DNAT".to_owned())
@@ -249,12 +250,12 @@ impl Lan {
                         Ok(pod)
                     };
                 }
-                3 if output.bytes[..6] == CLIENT_MAC => return Err("refused".to_owned()),
+                3 if output.output_frame[..6] == CLIENT_MAC => return Err("refused".to_owned()),
                 3 => {
-                    let dst_mac = &output.bytes[..6];
+                    let dst_mac = &output.output_frame[..6];
                     if let Some(next) = self.nodes.iter().position(|node| node.mac == *dst_mac) {
                         current_node = next;
-                        frame = output.bytes;
+                        frame = output.output_frame;
                         continue;
                     }
                     let node = all_nodes().find(|(name, _)| node_mac(name) == *dst_mac);
@@ -289,10 +290,10 @@ impl Lan {
         };
         let node = self.nodes.iter_mut().find(hosts_pod)?;
         let output = node.run_program(Hook::TcEgress, frame);
-        let ip: [u8; 4] = output.bytes[26..30]
+        let ip: [u8; 4] = output.output_frame[26..30]
             .try_into()
             .expect("an IPv4 address has four bytes");
-        let port = u16::from_be_bytes([output.bytes[34], output.bytes[35]]);
+        let port = u16::from_be_bytes([output.output_frame[34], output.output_frame[35]]);
         Some(SocketAddr::new(IpAddr::from(ip), port))
     }
 

@@ -11,7 +11,7 @@ use lb_common::{Hook, config::DEFAULT_SNAT_PORTS};
 use lb_model::{DesiredState, DeviceFacts, NodeFacts, Snat};
 use lb_node::{
     compile::{compile, image::MapImage},
-    datapath::{self, Datapath, Options, TestFrame},
+    datapath::{self, Datapath, Options, ProgTestRunOutput},
 };
 
 use crate::lan;
@@ -37,7 +37,8 @@ impl Node {
             image: MapImage::default(),
             pin_dir: pins.into(),
         };
-        datapath::preflight(&node.pin_dir).expect("this kernel cannot load the program");
+        datapath::check_bpf_prerequisites(&node.pin_dir)
+            .expect("this kernel cannot load the program");
         node.restart_agent();
         node
     }
@@ -48,7 +49,7 @@ impl Node {
         let options = Options {
             pin_dir: self.pin_dir.clone(),
             max_flows: 1 << 19,
-            drain_window: Duration::ZERO,
+            connection_drain_period: Duration::ZERO,
             ..Options::default()
         };
         self.datapath =
@@ -76,7 +77,7 @@ impl Node {
         let gained = BTreeSet::from([vip.into()]);
         let result = self
             .datapath()
-            .set_previous_owners(&previous_owners, &gained);
+            .set_previous_vip_owners(&previous_owners, &gained);
         result.expect("cannot write the maps");
     }
 
@@ -84,7 +85,7 @@ impl Node {
     pub(crate) fn forget_previous_owners(&mut self) {
         let result = self
             .datapath()
-            .set_previous_owners(&BTreeMap::new(), &BTreeSet::new());
+            .set_previous_vip_owners(&BTreeMap::new(), &BTreeSet::new());
         result.expect("cannot write the maps");
     }
 
@@ -92,16 +93,18 @@ impl Node {
     /// slots and sweeps the flow table.
     pub(crate) fn end_drain_window(&mut self) {
         let datapath = self.datapath();
-        datapath.process_timers().expect("cannot write the maps");
+        datapath
+            .apply_expired_drain_timers()
+            .expect("cannot write the maps");
         let swept = datapath
-            .create_sweeper()
+            .create_flow_garbage_collector()
             .expect("maps")
             .sweep()
             .expect("tables");
         datapath.mark_slots_stateless(&swept.drained_slots);
     }
 
-    pub(crate) fn run_program(&mut self, hook: Hook, frame: &[u8]) -> TestFrame {
+    pub(crate) fn run_program(&mut self, hook: Hook, frame: &[u8]) -> ProgTestRunOutput {
         let uplink = lan::uplink_ifindex();
         let output = self.datapath().test_run(hook, frame, uplink);
         output.expect("BPF_PROG_TEST_RUN rejected the frame")
@@ -142,17 +145,17 @@ impl Node {
     fn node_facts(&self) -> NodeFacts {
         let uplink = DeviceFacts {
             name: "uplink".into(),
-            snat_v4: Some(Snat::shared(self.addr.into(), DEFAULT_SNAT_PORTS)),
+            snat_v4: Some(Snat::on_host_address(self.addr.into(), DEFAULT_SNAT_PORTS)),
             mac: self.mac,
-            xdp_redirect: true,
+            accepts_xdp_redirect: true,
             ..DeviceFacts::default()
         };
         let peers = lan::all_nodes().filter(|(name, _)| name != self.name);
         NodeFacts {
             node_name: self.name.to_owned(),
-            shares_vips: true,
+            vips_can_move_between_nodes: true,
             host_addresses: BTreeSet::from([self.addr.into()]),
-            on_link_peers: peers.map(|(name, addr)| (name, addr.into())).collect(),
+            on_link_peer_addresses: peers.map(|(name, addr)| (name, addr.into())).collect(),
             devices: BTreeMap::from([(lan::uplink_ifindex(), uplink)]),
             ..NodeFacts::default()
         }
@@ -162,7 +165,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.datapath = None;
-        if let Err(error) = datapath::detach(&self.pin_dir) {
+        if let Err(error) = datapath::detach_and_unpin_all(&self.pin_dir) {
             eprintln!("{}: {error}", self.pin_dir.display());
         }
     }

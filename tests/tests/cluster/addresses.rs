@@ -38,7 +38,7 @@ fn wait_for_event(kube: &KubeCluster, name: &str, reason: &str, message: &str) {
 }
 
 #[test]
-fn allocation_survives_an_invalid_pool_edit_and_skips_addresses_of_other_hosts() {
+fn vip_allocations_survive_an_invalid_pool_edit_and_skip_addresses_used_by_other_hosts() {
     let options = KubeOptions {
         controller_replicas: 2,
         ..default_options()

@@ -184,7 +184,7 @@ pub(crate) fn test_node_facts(ports: &RangeInclusive<u16>) -> NodeFacts {
         LOCAL_POD_HOSTS.flat_map(|n| families.map(|v6| host_in_subnet(find_device("pods"), n, v6)));
     let peers = PEER_NODES
         .map(|(name, device, n)| (name.into(), host_in_subnet(find_device(device), n, false)));
-    let snat_from = |addr: IpAddr| Snat::shared(addr, ports.clone());
+    let snat_from = |addr: IpAddr| Snat::on_host_address(addr, ports.clone());
     let attached = DEVICES.iter().filter(|device| device.naru_attached);
     let devices = attached.map(|device| {
         let facts = DeviceFacts {
@@ -194,7 +194,7 @@ pub(crate) fn test_node_facts(ports: &RangeInclusive<u16>) -> NodeFacts {
                 .has_ipv6_snat
                 .then(|| snat_from(device.ipv6_addr.into())),
             mac: device.mac,
-            xdp_redirect: device.native_xdp,
+            accepts_xdp_redirect: device.native_xdp,
             is_tunnel: false,
         };
         (ifindex_of(device.name), facts)
@@ -203,7 +203,7 @@ pub(crate) fn test_node_facts(ports: &RangeInclusive<u16>) -> NodeFacts {
         node_name: "nuc01".into(),
         host_addresses: hosts.collect(),
         local_endpoint_ips: pods.collect(),
-        on_link_peers: peers.into(),
+        on_link_peer_addresses: peers.into(),
         devices: devices.collect(),
         ..NodeFacts::default()
     }

@@ -40,7 +40,7 @@ impl PinDir {
     pub(crate) fn new(tier: &str, number: u32) -> Self {
         let name = format!("naru-{tier}-{}-{number}", std::process::id());
         let dir = PathBuf::from("/sys/fs/bpf").join(name);
-        datapath::preflight(&dir).expect("this kernel cannot load the program");
+        datapath::check_bpf_prerequisites(&dir).expect("this kernel cannot load the program");
         Self(dir)
     }
 
@@ -62,7 +62,7 @@ impl PinDir {
 
 impl Drop for PinDir {
     fn drop(&mut self) {
-        if let Err(error) = datapath::detach(&self.0) {
+        if let Err(error) = datapath::detach_and_unpin_all(&self.0) {
             eprintln!("{}: {error}", self.0.display());
         }
     }

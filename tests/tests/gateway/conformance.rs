@@ -36,7 +36,7 @@ const SKIPPED_TESTS: &[&str] = &[
 const EXPECTED_PASS_COUNT: usize = 17;
 
 #[test]
-fn upstream_tcp_and_udp_conformance_tests_pass() {
+fn upstream_gateway_api_conformance_tests_for_tcp_and_udp_pass() {
     let kube = KubeCluster::start(default_options()).unwrap();
     kube.add_pool([11, 40].map(|last_octet| Ipv4Addr::new(192, 168, 56, last_octet)))
         .unwrap();

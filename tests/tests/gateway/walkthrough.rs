@@ -20,7 +20,7 @@ const RBAC_MANIFESTS: [&str; 2] = [
 const GATEWAY_URL: &str = "http://192.168.56.12/";
 
 #[test]
-fn documented_examples_keep_working_across_crd_upgrades_and_restarts() {
+fn documented_gateway_api_examples_keep_working_across_crd_upgrades_and_restarts() {
     let kube = &start_default_cluster();
     // Services work without the Gateway API CRDs, and with RBAC roles that grant no access to them.
     for role in RBAC_MANIFESTS {

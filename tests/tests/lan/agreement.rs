@@ -219,7 +219,7 @@ fn nodes_allocate_the_same_addresses_regardless_of_the_order_they_see_services_i
 }
 
 #[test]
-fn a_released_address_can_be_reallocated_on_every_node() {
+fn a_vip_released_by_one_service_is_allocated_to_another_service_on_every_node() {
     let nodes = GossipCluster::new(&["red", "blue"]);
     nodes.write_service(&ALL_NODES, &service_requesting_ip("red", 22));
     nodes.wait_for_frontend(&ALL_NODES, "red", 22);

@@ -81,7 +81,7 @@ fn arp_is_answered_only_for_a_vip_and_only_while_the_vip_is_served() {
 
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn after_the_agent_is_killed_arp_is_answered_only_until_the_responder_deadline() {
+fn after_the_agent_is_killed_arp_for_the_vip_is_answered_for_about_a_minute_and_then_stops() {
     let scene = Scene::new();
     let resolves = || {
         scene

@@ -3,7 +3,7 @@
 
 use std::{fs, os::unix::fs::symlink};
 
-use lb_node::datapath::ConnectPrograms;
+use lb_node::datapath::CgroupConnectPrograms;
 use naru_lab::AgentOptions;
 
 use crate::{
@@ -22,7 +22,7 @@ fn cgroup_v2_is_found_in_the_unified_subdirectory_of_a_hybrid_hierarchy() {
 
     let status = scene.agent.run_cli_json(&["status"]).unwrap();
     assert!(string_field(&status, "cgroup").ends_with("hybrid/unified"));
-    let mut programs = ConnectPrograms::new(cgroup.path().to_owned());
+    let mut programs = CgroupConnectPrograms::new(cgroup.path().to_owned());
     assert_eq!(programs.program_names().unwrap(), ["naru_connect4"]);
     let fixture = CgroupScene { scene, cgroup };
     assert_eq!(
@@ -44,7 +44,7 @@ fn a_second_agent_on_the_same_cgroup_is_refused_only_if_it_serves_the_same_addre
         .unwrap_err()
         .to_string();
     assert_contains_all(&refusal, &["another naru agent", cgroup, "--cgroup"]);
-    let mut programs = ConnectPrograms::new(cgroup.into());
+    let mut programs = CgroupConnectPrograms::new(cgroup.into());
     assert_eq!(programs.program_names().unwrap(), ["naru_connect4"]);
 
     let other_vip = AgentOptions::new(scene::naru_binary())

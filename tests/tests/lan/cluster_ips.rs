@@ -276,7 +276,7 @@ except OSError: print(\"another port is not served\")";
 }
 
 #[test]
-fn cluster_ips_are_not_programmed_without_the_cgroup_flag() {
+fn cluster_ips_are_not_served_unless_the_agent_is_started_with_the_cgroup_flag() {
     let scene = Scene::new();
     let modify = |service: ServiceSpec| {
         service

@@ -14,7 +14,7 @@ use crate::{
 };
 
 #[test]
-fn explain_predicts_the_backend_of_each_request_without_side_effects() {
+fn explain_command_predicts_the_backend_of_each_request_without_side_effects() {
     let scene = Scene::new();
     let client = scene.lab.netns("client");
     let vip = probe::socket_addr(VIP, 80);
@@ -134,7 +134,7 @@ fn flows_are_listed_with_their_states_and_counted_per_service_and_backend() {
 }
 
 #[test]
-fn top_shows_current_traffic_rates_and_requires_a_terminal_or_the_once_flag() {
+fn top_command_shows_current_traffic_rates_and_needs_a_terminal_unless_run_with_the_once_flag() {
     let scene = Scene::new();
     let top = |view: &str| scene.cli_text(&format!("top --once --interval 2 --view {view}"));
     // Returns the table cell in the row that starts with `name`, under the heading `column`.
@@ -194,7 +194,7 @@ fn top_shows_current_traffic_rates_and_requires_a_terminal_or_the_once_flag() {
 }
 
 #[test]
-fn detach_leaves_nothing_attached_or_pinned() {
+fn detach_command_leaves_no_bpf_program_attached_and_nothing_pinned() {
     let scene = Scene::new();
     // bpftool may not be installed, so a failing command counts as empty output.
     let shows = |line: &str, word: &str| {

@@ -146,7 +146,7 @@ fn create_tunnel(lab: &Lab, source: Option<Ipv4Addr>) {
 }
 
 #[test]
-fn a_pod_tunnel_is_attached_when_it_appears_and_stays_attached_across_a_restart() {
+fn agent_attaches_to_the_cni_vxlan_device_when_it_appears_and_stays_attached_across_a_restart() {
     let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods().with_vxlan());
     // Until the tunnel exists, the pod networks match the default route.
     delete_tunnel(&lab);
@@ -226,7 +226,7 @@ fn backends_behind_a_configured_but_missing_tunnel_get_no_connections_until_it_a
 }
 
 #[test]
-fn discovery_waits_for_a_default_route_then_attaches_both_nics_but_not_the_pod_bridge() {
+fn interface_discovery_waits_for_a_default_route_then_attaches_both_nics_but_not_the_pod_bridge() {
     let lab = Lab::build(scene::topology_with_pods(2)).unwrap();
     let (local_pod, remote_pod) = (&lab.topology().pods[0], &lab.topology().pods[1]);
     let (local_pod, remote_pod) = (local_pod.clone(), remote_pod.clone());
@@ -265,7 +265,7 @@ fn discovery_waits_for_a_default_route_then_attaches_both_nics_but_not_the_pod_b
 }
 
 #[test]
-fn discovery_uses_both_the_nic_in_the_vips_subnet_and_the_nic_of_the_default_route() {
+fn interface_discovery_uses_both_the_nic_in_the_vips_subnet_and_the_nic_of_the_default_route() {
     // As under Vagrant: the default route leads to a NAT, and the clients are on another NIC.
     let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods().with_vxlan());
     add_second_nic(&lab, "nuc02");
@@ -357,7 +357,7 @@ fn a_vip_bound_to_kube_ipvs0_is_announced_and_not_treated_as_a_node_address() {
 }
 
 #[test]
-fn discovery_attaches_the_nics_of_an_ipv6_default_route_and_an_ipv6_backend() {
+fn interface_discovery_attaches_the_nics_of_an_ipv6_default_route_and_an_ipv6_backend() {
     let mut topology = Topology::three_nodes_no_pods();
     topology.add_pods("web", PodKind::EchoDualStack, 3000, 2);
     let lab = Lab::build(topology.with_ip_families(IpFamilies::DualStack)).unwrap();

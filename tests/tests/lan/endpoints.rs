@@ -157,7 +157,7 @@ fn a_service_without_endpoints_rejects_clients_immediately_and_other_vip_ports_d
 }
 
 #[test]
-fn connections_to_a_removed_endpoint_survive_with_gone_flows_set_to_leave() {
+fn connections_to_a_removed_endpoint_survive_if_the_agent_is_configured_not_to_reset_them() {
     let scene = Scene::with_topology(scene::topology_with_pods(3), &["--gone-flows", "leave"]);
     let open = scene.hold_connections(2 * scene.pods().len());
     let removed = [true, false].map(|local| scene.first_pod(local));
@@ -175,7 +175,8 @@ fn connections_to_a_removed_endpoint_survive_with_gone_flows_set_to_leave() {
 }
 
 #[test]
-fn an_old_connection_is_reset_and_never_reaches_the_pod_that_reuses_its_backend_index() {
+fn a_connection_to_a_removed_pod_is_reset_and_never_reaches_a_new_pod_with_the_same_backend_index()
+{
     let scene = Scene::with_topology(scene::topology_with_pods(2), &[]);
     let (first, next) = (scene.first_pod(true), scene.first_pod(false));
     scene.set_endpoints([&first]);

@@ -141,7 +141,7 @@ fn a_failed_start_explains_the_cause_and_leaves_nothing_attached_or_pinned() {
 }
 
 #[test]
-fn two_services_with_the_same_frontend_are_both_reported_and_the_first_is_served() {
+fn two_services_with_the_same_vip_and_port_are_both_reported_and_the_first_is_served() {
     let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
     let rival = ServiceSpec::new("rival", VIP, 80, 3000);
     manifests.write_service(&rival).unwrap();

@@ -148,7 +148,7 @@ fn assert_owner_restart_loses_nothing(cluster: &Cluster) {
 /// Covers a link that goes down and comes back, and nodes that join and leave gracefully.
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn link_recovery_and_graceful_node_changes_lose_no_request() {
+fn no_request_is_lost_when_a_link_comes_back_or_a_node_joins_or_leaves_gracefully() {
     let cluster = start_dsr_cluster();
     let plan = TrialPlan::new(&cluster).with_connections(20);
     let cut = observe_fault_and_recovery(
@@ -191,7 +191,7 @@ fn link_recovery_and_graceful_node_changes_lose_no_request() {
 
 /// With `--no-preempt`, a node that has recovered takes a VIP only if no other node can.
 #[test]
-fn with_no_preempt_a_vip_does_not_move_back_to_a_recovered_node() {
+fn with_preemption_disabled_a_vip_does_not_move_back_to_a_recovered_node() {
     let options = cluster_options()
         .with_services(tutorial_services())
         .with_agent_args(["--no-preempt", "--hold-down", "20"]);

@@ -132,7 +132,7 @@ fn lab_pods_can_be_killed_restarted_and_terminated_gracefully() {
 }
 
 #[test]
-fn sweep_removes_the_leftovers_of_a_killed_lab_process() {
+fn orphan_cleanup_removes_the_resources_left_by_a_killed_test_lab_process() {
     let mut owner = spawn_demo_lab("killed");
     let id = wait_for_lab_id(&owner);
     let log = format!("/run/naru-lab/{id}/nuc01.agent.log");

@@ -43,7 +43,7 @@ fn read_state_field(file: &str, name: &str) -> Value {
 }
 
 #[test]
-fn a_persistent_lab_runs_commands_and_faults_until_it_is_taken_down() {
+fn a_lab_created_by_lab_up_accepts_commands_and_fault_injection_until_lab_down() {
     let up = ["up", "vxlan", "--nodes", "2", "--static-owner"];
     let stdout = run_expecting_success(&up);
     assert!(stdout.contains("lab exec client curl"), "{stdout}");

@@ -143,7 +143,10 @@ fn route_lookups_classify_endpoints_as_local_remote_or_unreachable() {
         ];
         let mut routes = RouteCache::default();
         let all = BTreeSet::from(endpoints.map(parse_ip));
-        routes.sync_addresses(&net, all.clone()).await.unwrap();
+        routes
+            .cache_routes_for_exactly(&net, all.clone())
+            .await
+            .unwrap();
         let local = |routes: &RouteCache| -> BTreeSet<IpAddr> {
             let attached = BTreeSet::from([eth0]);
             let local = routes
@@ -158,15 +161,21 @@ fn route_lookups_classify_endpoints_as_local_remote_or_unreachable() {
         );
 
         node.ip("route add 10.244.2.9/32 dev pod0");
-        routes.sync_addresses(&net, all.clone()).await.unwrap();
+        routes
+            .cache_routes_for_exactly(&net, all.clone())
+            .await
+            .unwrap();
         assert!(
             !local(&routes).contains(&parse_ip("10.244.2.9")),
             "the cached route must be reused"
         );
         routes = RouteCache::default();
-        routes.sync_addresses(&net, all).await.unwrap();
+        routes.cache_routes_for_exactly(&net, all).await.unwrap();
         assert!(local(&routes).contains(&parse_ip("10.244.2.9")));
-        routes.sync_addresses(&net, BTreeSet::new()).await.unwrap();
+        routes
+            .cache_routes_for_exactly(&net, BTreeSet::new())
+            .await
+            .unwrap();
         assert_eq!(routes.iter().count(), 0, "unused routes must be evicted");
     });
 }
@@ -231,7 +240,7 @@ fn a_netlink_notification_is_not_lost_when_the_waiting_future_is_cancelled() {
 }
 
 #[test]
-fn a_netlink_buffer_overflow_is_reported_as_a_change_of_everything() {
+fn a_netlink_buffer_overflow_marks_all_network_state_as_changed_and_notifications_resume() {
     let (node, _peer) = create_node();
     node.block_on(|| async {
         let mut events = NetlinkClient::open().unwrap().subscribe().unwrap();

@@ -43,12 +43,12 @@ fn count_packets_through_stack(scene: &Scene, stream: &mut TcpStream, requests: 
 }
 
 #[test]
-fn a_busy_connection_bypasses_the_stack_while_the_firewall_allows_it_with_native_xdp() {
+fn a_busy_connection_skips_the_host_network_stack_while_the_firewall_allows_it_with_native_xdp() {
     assert_bypasses_stack("native");
 }
 
 #[test]
-fn a_busy_connection_bypasses_the_stack_while_the_firewall_allows_it_with_generic_xdp() {
+fn a_busy_connection_skips_the_host_network_stack_while_the_firewall_allows_it_with_generic_xdp() {
     assert_bypasses_stack("generic");
 }
 
@@ -91,7 +91,7 @@ fn assert_bypasses_stack(attach: &str) {
 }
 
 #[test]
-fn host_bypass_is_disabled_for_a_pod_with_foreign_tc_filters_unless_forced() {
+fn packets_to_a_pod_with_third_party_tc_filters_skip_the_host_stack_only_if_a_flag_forces_it() {
     let mut scene = Scene::with_topology(topology_with_pods(1), &[]);
     let pods = |scene: &Scene| scene.status()["pods"].as_object().unwrap().clone();
     let (veth, reason) = pods(&scene).into_iter().next().unwrap();

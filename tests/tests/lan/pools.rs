@@ -80,7 +80,7 @@ fn assert_allocation_fails(scene: &Scene, name: &str, reason: &str) {
 }
 
 #[test]
-fn an_exhausted_config_map_pool_allocates_again_when_a_service_is_deleted() {
+fn an_exhausted_pool_from_a_metallb_config_map_allocates_again_when_a_service_is_deleted() {
     let apps = ["nginx-1", "nginx-2", "nginx-3", "nginx-4"];
     let scene = Scene::with_apps(&apps, 3, METALLB_CONFIG_MAP, &[]);
     let services = apps.iter().zip([11, 12, 13, 12]);
@@ -120,7 +120,7 @@ fn an_exhausted_config_map_pool_allocates_again_when_a_service_is_deleted() {
 }
 
 #[test]
-fn allocations_survive_agent_restarts_while_other_services_come_and_go() {
+fn vip_allocations_survive_agent_restarts_while_other_services_come_and_go() {
     let scene = Scene::with_apps(&["late", "gone", "early"], 3, METALLB_CONFIG_MAP, &[]);
     // `early` sorts first by name, but gets the second address because it is created second.
     let (gone, early, late) = (
@@ -209,7 +209,7 @@ fn custom_resource_pools_support_automatic_requested_and_shared_addresses() {
 }
 
 #[test]
-fn converting_a_config_map_to_custom_resources_keeps_the_allocations() {
+fn converting_a_metallb_config_map_to_custom_resources_keeps_the_allocated_vips() {
     let scene = Scene::with_apps(&["web"], 3, METALLB_CONFIG_MAP, &[]);
     let web = service_from_pool("web", 11);
     scene.expose_service(&web);

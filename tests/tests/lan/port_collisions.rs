@@ -60,12 +60,12 @@ fn source_seen_by_pod(stream: &mut TcpStream) -> SocketAddr {
 }
 
 #[test]
-fn connections_from_one_port_to_all_addresses_of_a_pod_coexist_with_native_xdp() {
+fn connections_from_one_port_to_one_pod_via_different_addresses_do_not_collide_with_native_xdp() {
     assert_connections_coexist("native");
 }
 
 #[test]
-fn connections_from_one_port_to_all_addresses_of_a_pod_coexist_with_generic_xdp() {
+fn connections_from_one_port_to_one_pod_via_different_addresses_do_not_collide_with_generic_xdp() {
     assert_connections_coexist("generic");
 }
 
@@ -121,7 +121,7 @@ fn assert_connections_coexist(attach: &str) {
 }
 
 #[test]
-fn udp_from_one_port_to_all_addresses_of_a_pod_gets_each_reply_from_the_queried_address() {
+fn udp_from_one_port_to_one_pod_via_different_addresses_gets_each_reply_from_the_queried_address() {
     let (scene, destinations) = start_scene(Protocol::Udp, "native");
     let client = scene.lab.netns("client");
     for port in 20_000..20_010 {

@@ -142,7 +142,7 @@ fn create_notify_script(dir: &Path) -> (String, impl Fn(&str) -> usize + use<>) 
 }
 
 #[test]
-fn the_notify_program_is_called_when_vips_and_services_go_up_or_down() {
+fn the_script_given_by_the_notify_flag_runs_when_vips_and_services_go_up_or_down() {
     let (lab, manifests) = scene::build_lab(scene::topology_with_pods(1));
     let (program, count_calls) = create_notify_script(&lab.dir());
     let scene = Scene::start_agent(lab, manifests, &["--notify", &program]);
@@ -166,7 +166,7 @@ fn the_notify_program_is_called_when_vips_and_services_go_up_or_down() {
 }
 
 #[test]
-fn the_old_and_the_new_owner_both_run_the_notify_program_when_a_vip_moves() {
+fn the_old_and_the_new_owner_of_a_moving_vip_both_run_the_script_given_by_the_notify_flag() {
     let dir = tempfile::tempdir().unwrap();
     let (program, count_calls) = create_notify_script(dir.path());
     let options = cluster_options().with_agent_args(["--notify", &program]);

@@ -56,7 +56,7 @@ fn split_args(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn adding_the_suggested_reply_interface_keeps_the_discovered_interfaces() {
+fn adding_the_interface_flag_that_a_warning_suggests_keeps_the_auto_discovered_interfaces() {
     let (lab, manifests) = scene::build_lab(scene::topology_with_pods(1));
     add_default_route(lab.netns(NODE));
     add_second_nic(&lab, "client");
@@ -78,7 +78,7 @@ fn adding_the_suggested_reply_interface_keeps_the_discovered_interfaces() {
 }
 
 #[test]
-fn following_the_suggested_remedies_for_wrong_flags_and_sysctls_fixes_the_node() {
+fn applying_the_fixes_that_warnings_suggest_for_wrong_flags_and_sysctls_clears_the_warnings() {
     let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods().with_vxlan());
     let mut args = split_args("--interface eth0");
     let wrong = split_args("--node-name wrong --snat-address 172.31.0.9");
@@ -127,7 +127,7 @@ fn following_the_suggested_remedies_for_wrong_flags_and_sysctls_fixes_the_node()
 }
 
 #[test]
-fn following_the_suggested_remedies_makes_a_silent_node_announce_its_vip() {
+fn applying_the_fixes_that_warnings_suggest_makes_a_misconfigured_node_announce_its_vip() {
     let (lab, manifests) = scene::build_lab(scene::topology_with_pods(1));
     for service in scene::services() {
         manifests.remove_service(&service.name).unwrap();
@@ -165,7 +165,7 @@ fn following_the_suggested_remedies_makes_a_silent_node_announce_its_vip() {
 }
 
 #[test]
-fn following_the_suggested_gossip_remedies_switches_remote_backends_from_nat_to_dsr() {
+fn enabling_gossip_as_the_warnings_suggest_switches_remote_backends_from_nat_to_dsr() {
     let (lab, manifests) = scene::build_lab(scene::topology_with_pods(2));
     for service in scene::services() {
         let service = service.with_annotation("naru.dev/mode", "dsr");

@@ -21,7 +21,7 @@ const FIREWALL: &str = "add table ip broken
     add rule ip broken forward tcp dport 3000 tcp sport 1-9 drop";
 
 #[test]
-fn a_vip_whose_self_test_fails_on_all_nodes_stays_put_until_another_node_passes() {
+fn a_vip_stays_on_its_node_while_all_nodes_drop_probes_to_their_pods_and_moves_to_a_repaired_one() {
     let cluster = Cluster::start(Topology::three_nodes_five_pods(), &cluster_options()).unwrap();
     let lab = cluster.lab();
     let owner = failover::wait_for_stable_owner(&cluster);

@@ -94,7 +94,7 @@ c = datagrams(); c.connect(to); c.send(b\"who?\"); print(c.recvfrom(99)[1][0])"
 }
 
 #[test]
-fn socket_load_balancing_works_without_the_agent_and_refuses_without_backends() {
+fn socket_load_balancing_works_while_the_agent_is_down_and_refuses_connections_without_backends() {
     let mut fixture = CgroupScene::new();
     let node = fixture.scene.node().clone();
     let curl = format!("curl -sS --max-time 3 {URL}");

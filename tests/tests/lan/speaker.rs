@@ -76,7 +76,7 @@ fn a_vip_is_taken_over_within_a_second_when_a_metallb_speaker_on_another_node_st
     .unwrap();
     let (lab, client) = (cluster.lab(), cluster.lab().netns("client"));
     let nodes = lab.topology().nodes.iter().map(|node| node.name.clone());
-    let mut ranking = naru::election::rank_by_hash(VIP.into(), nodes).map(|(node, _)| node);
+    let mut ranking = naru::election::rank_nodes_by_hash(VIP.into(), nodes).map(|(node, _)| node);
     let (elected, other) = (ranking.next().unwrap(), ranking.next().unwrap());
     let status = || cli_json(cluster.agent(&elected).unwrap(), "status");
     wait_until("all agents know each other", || {

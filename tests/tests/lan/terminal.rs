@@ -74,7 +74,7 @@ impl Drop for TopSession {
 }
 
 #[test]
-fn top_restores_the_terminal_on_exit_and_exits_when_the_terminal_closes() {
+fn top_command_restores_the_terminal_on_exit_and_exits_when_the_terminal_closes() {
     let scene = Scene::new();
     let mut terminal = TopSession::new(&scene);
     terminal.keyboard_input.write_all(b"q").unwrap();

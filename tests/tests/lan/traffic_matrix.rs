@@ -86,26 +86,26 @@ fn uplink_attachment_field(scene: &Scene, field: &str) -> serde_json::Value {
 }
 
 #[test]
-fn all_traffic_works_with_native_xdp() {
+fn tcp_and_udp_reach_local_and_remote_pods_with_native_xdp() {
     let scene = Scene::new();
     assert_eq!(uplink_attachment_field(&scene, "native"), true);
     assert_all_traffic_works(&scene);
 }
 
 #[test]
-fn all_traffic_works_with_cni_masquerading_and_conntrack() {
+fn tcp_and_udp_reach_local_and_remote_pods_with_cni_masquerading_and_conntrack() {
     assert_all_traffic_works(&Scene::with_topology(cni_topology(), &[]));
 }
 
 #[test]
-fn all_traffic_works_with_generic_xdp() {
+fn tcp_and_udp_reach_local_and_remote_pods_with_generic_xdp() {
     let scene = Scene::with_topology(Topology::three_nodes_five_pods(), &GENERIC_XDP_ARGS);
     assert_eq!(uplink_attachment_field(&scene, "native"), false);
     assert_all_traffic_works(&scene);
 }
 
 #[test]
-fn all_traffic_works_over_veth_with_segmentation_and_checksum_offload() {
+fn tcp_and_udp_reach_all_pods_over_veth_with_segmentation_and_checksum_offload() {
     let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
     for machine in ["client", "nuc01", "nuc02", "nuc03"] {
         lab.enable_veth_offloads(machine).unwrap();
@@ -116,7 +116,7 @@ fn all_traffic_works_over_veth_with_segmentation_and_checksum_offload() {
 }
 
 #[test]
-fn all_traffic_works_with_clsact_filters_as_on_kernels_before_6_6() {
+fn tcp_and_udp_reach_all_pods_with_clsact_filters_as_on_kernels_before_6_6() {
     let scene = Scene::with_topology(Topology::three_nodes_five_pods(), &CLSACT_ARGS);
     assert_eq!(uplink_attachment_field(&scene, "tc"), "clsact");
     assert_all_traffic_works(&scene);
@@ -124,24 +124,24 @@ fn all_traffic_works_with_clsact_filters_as_on_kernels_before_6_6() {
 
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn all_traffic_works_with_clsact_filters_generic_xdp_and_cni_masquerading() {
+fn tcp_and_udp_reach_all_pods_with_clsact_filters_generic_xdp_and_cni_masquerading() {
     let both = [CLSACT_ARGS, GENERIC_XDP_ARGS].concat();
     assert_all_traffic_works(&Scene::with_topology(cni_topology(), &both));
 }
 
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn all_traffic_works_with_generic_xdp_and_cni_masquerading() {
+fn tcp_and_udp_reach_all_pods_with_generic_xdp_and_cni_masquerading() {
     assert_all_traffic_works(&Scene::with_topology(cni_topology(), &GENERIC_XDP_ARGS));
 }
 
 #[test]
-fn all_traffic_works_to_pods_behind_vxlan() {
+fn tcp_and_udp_reach_pods_behind_vxlan() {
     assert_all_traffic_works(&Scene::with_vxlan(Topology::three_nodes_five_pods()));
 }
 
 #[test]
-fn all_traffic_works_with_vxlan_and_cni_masquerading() {
+fn tcp_and_udp_reach_all_pods_with_vxlan_and_cni_masquerading() {
     assert_all_traffic_works(&Scene::with_vxlan(cni_topology()));
 }
 

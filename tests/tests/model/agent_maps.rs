@@ -46,7 +46,7 @@ impl AgentMaps {
 
     /// Records which table and backend indices the compiled `image` uses.
     pub(crate) fn track_indices(&mut self, image: &MapImage) {
-        let indices = image.services.keys();
+        let indices = image.lookup_table_by_service.keys();
         self.table_indices = indices
             .flat_map(|&index| [index, previous_table_index(index)])
             .filter(|&index| (index as usize) < MAX_TABLES)
@@ -74,10 +74,10 @@ impl AgentMaps {
             let backend = self.backends.get(&rev_nat.backend.index(), 0);
             let backend = backend.expect("cannot read BACKENDS");
             let model_entry = pod_ip::StatelessRevNat {
-                enabled: backend.has_id(rev_nat.backend) && backend.stateless_rev_nat != 0,
+                enabled: backend.has_id(rev_nat.backend) && backend.stateless_rev_nat_enabled != 0,
                 frontend: (!rev_nat.addr.is_unspecified()).then_some(frontend),
                 backend_id: rev_nat.backend.0,
-                service_index: rev_nat.service,
+                service_index: rev_nat.service_index,
             };
             ((addr, backend_key.protocol), model_entry)
         });
@@ -85,7 +85,7 @@ impl AgentMaps {
             slot_tables: tables.collect(),
             stateless_rev_nat: rev_nat_entries.collect(),
             stateless_rev_nat_backends: backends
-                .filter(|backend| backend.stateless_rev_nat != 0)
+                .filter(|backend| backend.stateless_rev_nat_enabled != 0)
                 .map(|backend| backend.id.0)
                 .collect(),
         }
@@ -93,13 +93,13 @@ impl AgentMaps {
 
     /// Ends the drain window of every slot.
     pub(crate) fn end_drain_windows(&self) {
-        self.update_slots(Slot::after_drain_window);
+        self.update_slots(Slot::after_drain_timeout);
     }
 
     /// Clears the stale-entries flag of every slot, so that the slot no longer forces a flow table
     /// lookup.
     pub(crate) fn clear_stale_entry_flags(&self) {
-        self.update_slots(Slot::without_stale_entries);
+        self.update_slots(Slot::without_old_backend_flows);
     }
 
     fn update_slots(&self, update: impl Fn(Slot) -> Slot) {
@@ -108,7 +108,7 @@ impl AgentMaps {
                 let slot = Slot(self.slots.get(slot_index));
                 // Leave slots without a backend unchanged: their flows rely on the previous table
                 // for as long as it exists.
-                if slot.current() != BackendId::NONE {
+                if slot.current_backend() != BackendId::NONE {
                     self.slots.set(slot_index, update(slot).0);
                 }
             }
@@ -119,5 +119,5 @@ impl AgentMaps {
 /// Returns the range of indices in `SLOTS` that a table descriptor from `SERVICES` covers.
 fn slot_range(word: u64) -> std::ops::Range<u32> {
     let table = SlotTable(word);
-    table.offset()..table.offset() + table.len()
+    table.first_slot_index()..table.first_slot_index() + table.len()
 }

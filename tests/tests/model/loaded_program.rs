@@ -9,7 +9,8 @@ use std::{
 };
 
 use lb_common::{
-    Affinity, Hook, ServiceClient, Stats, Tuple as Key, Verdict, config::MAX_VIP_CLIENTS,
+    Hook, ServiceClient, SessionAffinityEntry, TrafficCounters, Tuple as Key, Verdict,
+    config::MAX_VIP_CLIENTS,
 };
 use lb_model::{DesiredState, NodeFacts, ServiceName};
 use lb_node::{
@@ -51,10 +52,10 @@ const VIP_CLIENT_WORDS: usize = MAX_VIP_CLIENTS / 2;
 pub(crate) struct LoadedProgram {
     datapath: Datapath,
     flow_table: FlowTables,
-    pod_ip_connections: PinnedHashMap<Key, lb_common::PodIpConnection>,
-    host_flows: PinnedHashMap<Key, lb_common::HostFlow>,
+    pod_ip_connections: PinnedHashMap<Key, lb_common::DirectToPodConnection>,
+    host_flows: PinnedHashMap<Key, lb_common::HostStackConnection>,
     fragments: PinnedHashMap<Key, u64>,
-    affinity: PinnedHashMap<ServiceClient, Affinity>,
+    affinity: PinnedHashMap<ServiceClient, SessionAffinityEntry>,
     vip_clients: MmapArray,
     agent_maps: AgentMaps,
     previous_owners: BTreeMap<IpAddr, IpAddr>,
@@ -79,15 +80,15 @@ impl LoadedProgram {
                 pin_dir: pin_dir.0.clone(),
                 // Keep the flow table small, because it may be read in full after every packet.
                 max_flows: 1 << 10,
-                seed: FLOW_HASH_SEED,
+                flow_hash_seed: FLOW_HASH_SEED,
                 // With a zero window, the drain window ends exactly when a scenario step ends it.
-                drain_window: Duration::ZERO,
+                connection_drain_period: Duration::ZERO,
                 ..Options::default()
             },
         )
         .expect("cannot load the program");
         let lease = datapath
-            .open_arp_deadline()
+            .open_arp_responder_deadline()
             .expect("cannot open the ARP/NDP responder's deadline");
         lease
             .renew(Duration::from_secs(86_400))
@@ -120,7 +121,7 @@ impl LoadedProgram {
             );
         }
         assert_eq!(
-            self.flow_table.remove_orphaned_replies(),
+            self.flow_table.remove_reply_entries_without_flow(),
             0,
             "reply entries without a flow"
         );
@@ -160,10 +161,10 @@ impl LoadedProgram {
             .expect("the services do not fit into the maps");
         self.datapath.apply(&image).expect("cannot write the maps");
         self.datapath
-            .set_claims(&claims)
+            .set_arp_ndp_addresses(&claims)
             .expect("cannot write the claims");
         self.datapath
-            .set_previous_owners(&self.previous_owners, &BTreeSet::new())
+            .set_previous_vip_owners(&self.previous_owners, &BTreeSet::new())
             .expect("cannot write the previous owners");
         self.agent_maps.track_indices(&image);
         image
@@ -173,7 +174,7 @@ impl LoadedProgram {
     pub(crate) fn take_over_vips(&mut self) {
         let gained = self.previous_owners.keys().copied().collect();
         self.datapath
-            .set_previous_owners(&self.previous_owners, &gained)
+            .set_previous_vip_owners(&self.previous_owners, &gained)
             .expect("cannot write the previous owners");
     }
 
@@ -189,7 +190,7 @@ impl LoadedProgram {
         // took.
         self.agent_maps.end_drain_windows();
         self.datapath
-            .process_timers()
+            .apply_expired_drain_timers()
             .expect("cannot write the maps");
     }
 
@@ -224,8 +225,8 @@ impl LoadedProgram {
             }
         }
         ProgramOutput {
-            action: HookAction::from_return_code(hook, output.action),
-            bytes: output.bytes,
+            action: HookAction::from_return_code(hook, output.return_code),
+            bytes: output.output_frame,
         }
     }
 
@@ -249,8 +250,8 @@ impl LoadedProgram {
             let reply = ReplyEntry {
                 client_tuple: to_model_tuple(&entry.tuple),
                 backend_id: entry.flow.backend.0,
-                service_index: entry.service,
-                skip_refresh_until: entry.skip_refresh_until,
+                service_index: entry.service_index,
+                skip_refresh_until: entry.next_timeout_refresh_tick,
             };
             Some((to_model_tuple(&entry.reply_tuple?), reply))
         });
@@ -260,7 +261,7 @@ impl LoadedProgram {
     pub(crate) fn pod_ip_entries(&self) -> BTreeMap<Tuple, PodIpConnection> {
         read_all_entries(&self.pod_ip_connections, |value| PodIpConnection {
             state: to_model_state(value.state),
-            expiry_tick: value.expires,
+            expiry_tick: value.expires_at_tick,
         })
     }
 
@@ -293,7 +294,7 @@ impl LoadedProgram {
                     backend_id: affinity.backend().0,
                     expiry_tick: (affinity.0 >> 32) as u32,
                 };
-                ((client.service, client.addr.to_ip()), affinity)
+                ((client.service_index, client.addr.to_ip()), affinity)
             })
             .collect()
     }
@@ -309,13 +310,13 @@ impl LoadedProgram {
             .collect()
     }
 
-    pub(crate) fn service_stats(&self, index: u32) -> Stats {
+    pub(crate) fn service_stats(&self, index: u32) -> TrafficCounters {
         self.datapath
             .service_stats(index)
             .expect("cannot read the service's counters")
     }
 
-    pub(crate) fn backend_stats(&self, id: u32) -> Stats {
+    pub(crate) fn backend_stats(&self, id: u32) -> TrafficCounters {
         let index = lb_common::BackendId(id).index();
         self.datapath
             .backend_stats(index)

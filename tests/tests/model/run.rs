@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::{Hook, Verdict, config::REFUSALS_PER_SECOND, verdict::Fate};
+use lb_common::{Hook, Verdict, config::REFUSALS_PER_SECOND, verdict::PacketAction};
 
 use crate::{
     common::program::describe_frame_difference,
@@ -170,7 +170,7 @@ impl<'a> ScenarioRun<'a> {
             .or_default();
         counts.0 += 1;
         counts.1 += outcome.counted_bytes as u64;
-        if outcome.verdict.fate() == Fate::Refuse {
+        if outcome.verdict.fate() == PacketAction::Refuse {
             self.refusals.count_refusal(input.now);
         }
         if let Some(summary) = find_output_mismatch(&outcome, &output) {

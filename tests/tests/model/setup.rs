@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use lb_common::{Mode, Protocol, maglev};
+use lb_common::{ForwardingMode, Protocol, maglev};
 use lb_model::{Endpoint, EndpointCondition, Frontend};
 
 use crate::{
@@ -45,10 +45,10 @@ pub(crate) fn to_desired_service(service: &Service) -> lb_model::Service {
         // Use the smallest table size. The table's contents come from the agent and are not under
         // test.
         maglev_slots: maglev::TABLE_SIZES[0],
-        remote_mode: if service.uses_dsr {
-            Mode::Dsr
+        remote_forwarding_mode: if service.uses_dsr {
+            ForwardingMode::Dsr
         } else {
-            Mode::Nat
+            ForwardingMode::Nat
         },
         affinity_timeout: service.affinity_seconds.map(Duration::from_secs),
         source_ranges: service

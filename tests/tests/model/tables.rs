@@ -112,7 +112,7 @@ pub(crate) fn to_model_flow(entry: &StoredFlow) -> Flow {
         backend_id: entry.flow.backend.0,
         snat: snat.map(|(addr, port)| (addr.to_ip(), port.get())),
         state: to_model_state(entry.flow.state),
-        expiry_tick: entry.flow.expires,
+        expiry_tick: entry.flow.expires_at_tick,
     }
 }
 

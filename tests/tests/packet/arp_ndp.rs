@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, thread::sleep, time::Duration};
 
-use lb_node::{announce::Claims, datapath::ArpDeadline};
+use lb_node::{announce::InterfacesByVip, datapath::ArpResponderDeadline};
 use naru_tests::wire::ArpFrame;
 
 use crate::{
@@ -100,9 +100,9 @@ fn neighbour_advertisement(dst_mac: [u8; 6], dst: &str, flags: u32) -> Packet {
     message.with_ttl(255).with_macs(NODE_MAC, dst_mac)
 }
 
-fn claims_on_interfaces(names: &[&str]) -> Claims {
+fn claims_on_interfaces(names: &[&str]) -> InterfacesByVip {
     let ifindexes: BTreeSet<u32> = names.iter().map(|name| ifindex_of(name)).collect();
-    Claims::from([
+    InterfacesByVip::from([
         (VIP.into(), ifindexes.clone()),
         (parse_addr(VIP6).ip(), ifindexes),
     ])
@@ -110,20 +110,20 @@ fn claims_on_interfaces(names: &[&str]) -> Claims {
 
 /// Returns a node that claims the IPv4 and the IPv6 VIP on the uplink, and the handle that renews
 /// its responder deadline.
-fn node_with_claimed_vips() -> (TestNode, ArpDeadline) {
+fn node_with_claimed_vips() -> (TestNode, ArpResponderDeadline) {
     let mut node =
         TestNode::new(&FAMILIES.map(|family| rr_service(&[family.vip], &family.local_pods)));
     node.datapath
-        .set_claims(&claims_on_interfaces(&["uplink"]))
+        .set_arp_ndp_addresses(&claims_on_interfaces(&["uplink"]))
         .unwrap();
-    let lease = node.datapath.open_arp_deadline().unwrap();
+    let lease = node.datapath.open_arp_responder_deadline().unwrap();
     lease.renew(MINUTE).unwrap();
     (node, lease)
 }
 
 /// Returns the uplink's request and response counters for the IPv4 VIP and the IPv6 VIP.
 fn arp_ndp_counters(node: &TestNode) -> [(u64, u64); 2] {
-    let counts = node.datapath.claim_counts().unwrap();
+    let counts = node.datapath.arp_ndp_counters().unwrap();
     [IpAddr::from(VIP), parse_addr(VIP6).ip()].map(|vip| {
         let count = counts[&(vip, ifindex_of("uplink"))];
         (count.requests, count.responses)
@@ -368,10 +368,13 @@ pub(crate) fn register_tests() {
         node.assert_xdp_unchanged("on an interface without the claim", &frame, NotIp);
 
         let mut node = node.restart_agent();
-        assert_eq!(node.datapath.claims(), claims_on_interfaces(&["uplink"]));
+        assert_eq!(
+            node.datapath.arp_ndp_addresses(),
+            claims_on_interfaces(&["uplink"])
+        );
         assert_answered(&mut node, "uplink");
         let both = claims_on_interfaces(&["uplink", "east"]);
-        node.datapath.set_claims(&both).unwrap();
+        node.datapath.set_arp_ndp_addresses(&both).unwrap();
         assert_eq!(
             arp_ndp_counters(&node)[0],
             (2, 2),
@@ -379,20 +382,22 @@ pub(crate) fn register_tests() {
         );
         assert_answered(&mut node, "east");
         node.datapath
-            .set_claims(&claims_on_interfaces(&["uplink"]))
+            .set_arp_ndp_addresses(&claims_on_interfaces(&["uplink"]))
             .unwrap();
         node.assert_xdp_unchanged("released on this interface", &frame, NotIp);
         node.ingress_ifindex = ifindex_of("uplink");
-        node.datapath.set_claims(&Claims::new()).unwrap();
+        node.datapath
+            .set_arp_ndp_addresses(&InterfacesByVip::new())
+            .unwrap();
         node.assert_xdp_unchanged("released", &frame, NotIp);
         node.assert_xdp_unchanged("released", &valid_solicitation().to_packet(), NotOurs);
-        assert_eq!(node.datapath.claims(), Claims::new());
-        assert!(node.datapath.claim_counts().unwrap().is_empty());
+        assert_eq!(node.datapath.arp_ndp_addresses(), InterfacesByVip::new());
+        assert!(node.datapath.arp_ndp_counters().unwrap().is_empty());
     });
     case("ARP and NDP for a claim on an unattached interface pass to the stack").register(|| {
         let (mut node, _lease) = node_with_claimed_vips();
         node.datapath
-            .set_claims(&claims_on_interfaces(&["side"]))
+            .set_arp_ndp_addresses(&claims_on_interfaces(&["side"]))
             .unwrap();
         node.ingress_ifindex = ifindex_of("side");
         node.assert_xdp_unchanged("ARP", &arp_request().to_bytes(), NotIp);

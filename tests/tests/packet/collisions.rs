@@ -76,7 +76,7 @@ fn exchange_segments(node: &mut TestNode, packet: &Packet) -> String {
         .test_run(TcEgress, &reply.to_bytes(), node.ingress_ifindex)
         .unwrap();
     assert_eq!(
-        src_and_dst(&out.bytes),
+        src_and_dst(&out.output_frame),
         (destination, client),
         "source and destination of the reply"
     );

@@ -1,7 +1,7 @@
 //! Tests recovery from a map update that fails partway through.
 
 use aya::maps::HashMap;
-use lb_common::{Frontend, FrontendValue, Port};
+use lb_common::{Frontend, FrontendMapValue, Port};
 use lb_model::Service;
 
 use crate::prelude::*;
@@ -9,13 +9,13 @@ use crate::prelude::*;
 /// Fills the `FRONTENDS` map to capacity with dummy entries, runs `action`, and removes those
 /// entries.
 fn with_full_frontends_map(node: &mut TestNode, action: impl FnOnce(&mut TestNode)) {
-    let mut frontends: HashMap<_, Frontend, FrontendValue> = node.datapath.open_map("FRONTENDS");
+    let mut frontends: HashMap<_, Frontend, FrontendMapValue> = node.datapath.open_map("FRONTENDS");
     let addresses = (0..=u16::MAX).map(|n| [198, 18, (n >> 8) as u8, n as u8]);
     let addresses = addresses.map(std::net::Ipv4Addr::from);
     let fillers = addresses.map(|addr| Frontend::new(addr.into(), Port::new(9), 6));
     let try_insert = |frontend: &Frontend| {
         frontends
-            .insert(frontend, FrontendValue::new(0, false), 0)
+            .insert(frontend, FrontendMapValue::new(0, false), 0)
             .is_ok()
     };
     let fillers: Vec<_> = fillers.take_while(try_insert).collect();
@@ -85,7 +85,7 @@ pub(crate) fn register_tests() {
             // Reopen the datapath, to check the real map contents rather than the writer's cached
             // image.
             let mut node = node.restart_agent();
-            let image = node.datapath.live_image();
+            let image = node.datapath.current_map_contents();
             assert_eq!((image.backends.len(), image.frontends.len()), (1, 1));
             assert_eq!(
                 node.set_services(&before).total(),

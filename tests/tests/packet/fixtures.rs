@@ -1,6 +1,6 @@
 //! Test addresses for IPv4 and IPv6, services on those addresses, and shared assertions.
 
-use lb_common::{Algorithm, Mode};
+use lb_common::{Algorithm, ForwardingMode};
 use lb_model::Service;
 
 use crate::{
@@ -121,7 +121,7 @@ pub(crate) fn maglev_service(frontends: &[&str], backends: &[&str]) -> Service {
 /// Switches a service to DSR mode, and assigns each endpoint to this node or to nuc02 by its
 /// address.
 pub(crate) fn with_dsr(mut service: Service) -> Service {
-    service.remote_mode = Mode::Dsr;
+    service.remote_forwarding_mode = ForwardingMode::Dsr;
     for (addr, endpoint) in &mut service.endpoints {
         let addr = addr.to_string();
         let is_local = addr.starts_with("10.244.1.") || addr.starts_with("[fd00:1:");

@@ -11,7 +11,7 @@ use std::{
 
 use aya::maps::Array;
 use lb_common::{
-    FlowBucket, RawEntry, ReplyBucket, ReplyData,
+    FlowBucket, PackedTableEntry, ReplyBucket, ReverseNatData,
     flow_table::{BucketLayout, WAYS, flow_bucket_count},
 };
 use lb_node::datapath::FlowTables;
@@ -56,14 +56,19 @@ pub(crate) fn register_tests() {
             .for_each(|n| drop(node.send_and_get_pod(&V4.tcp_to_vip(n, SYN))));
         assert_eq!(node.flow_and_reply_counts(), (40, 40));
         // Simulate agents that were killed while removing a flow entry and a reply entry.
-        lock_first_entry::<FlowBucket, FLOW_BUCKET_WORDS>(&node, "FLOWS", 0, RawEntry::BUSY);
+        lock_first_entry::<FlowBucket, FLOW_BUCKET_WORDS>(
+            &node,
+            "FLOWS",
+            0,
+            PackedTableEntry::BUSY,
+        );
         lock_first_entry::<ReplyBucket, REPLY_BUCKET_WORDS>(
             &node,
             "REPLIES",
             1,
-            ReplyData::RELEASED,
+            ReverseNatData::RELEASED,
         );
-        let mut sweeper = node.datapath.create_sweeper().unwrap();
+        let mut sweeper = node.datapath.create_flow_garbage_collector().unwrap();
         // The sweeps detect the locked entries, free them, and then remove the orphaned reply
         // entry.
         for _ in 0..3 {
@@ -104,7 +109,7 @@ fn assert_flows_survive_syn_flood(backend: &str, verdict: Verdict, reply_hook: H
     let is_reply_translated = |node: &mut TestNode, to: &str| {
         let reply = tcp(backend, to, SYN | ACK).to_bytes();
         let output = node.datapath.test_run(reply_hook, &reply, ingress).unwrap();
-        output.bytes != reply
+        output.output_frame != reply
     };
     let sources: Vec<_> = (0..60).map(|n| send_segment(&mut node, n, SYN)).collect();
     for (n, source) in (0..).zip(&sources) {
@@ -135,7 +140,9 @@ fn assert_flows_survive_syn_flood(backend: &str, verdict: Verdict, reply_hook: H
     );
     assert_eq!(flows, replies);
     assert_eq!(
-        node.datapath.open_flow_tables().remove_orphaned_replies(),
+        node.datapath
+            .open_flow_tables()
+            .remove_reply_entries_without_flow(),
         0
     );
     for (n, source) in (0..).zip(&sources) {
@@ -184,7 +191,7 @@ fn race_two_cpus_against_sweep() {
             while !done.load(Ordering::Relaxed) {
                 let sample = records.iter().step_by(17);
                 removed += sample.filter(|record| records.remove(record)).count();
-                removed += records.remove_orphaned_replies();
+                removed += records.remove_reply_entries_without_flow();
                 // Sleep so that the senders have their two CPUs to themselves most of the time.
                 thread::sleep(Duration::from_millis(1));
             }
@@ -227,7 +234,8 @@ fn lock_first_entry<B: BucketLayout, const WORDS: usize>(
     let (index, mut bucket, way) = (0..table.len())
         .find_map(|index| {
             let bucket = table.get(&index, 0).unwrap();
-            let is_occupied = |way: &usize| bucket[way * B::WORD0_STRIDE] & RawEntry::OCCUPIED != 0;
+            let is_occupied =
+                |way: &usize| bucket[way * B::WORD0_STRIDE] & PackedTableEntry::OCCUPIED != 0;
             Some((index, bucket, (0..WAYS as usize).find(is_occupied)?))
         })
         .expect("an occupied entry");
@@ -248,7 +256,8 @@ fn count_locked_entries<B: BucketLayout, const WORDS: usize>(node: &TestNode, ma
         (0..WAYS as usize).map(move |way| (first(way), second(way)))
     });
     let is_locked = |(first, second): &(u64, u64)| {
-        *first == RawEntry::BUSY || *first != RawEntry::FREE && *second == ReplyData::RELEASED
+        *first == PackedTableEntry::BUSY
+            || *first != PackedTableEntry::FREE && *second == ReverseNatData::RELEASED
     };
     entries.filter(is_locked).count()
 }
@@ -269,7 +278,7 @@ fn assert_tables_consistent(records: &FlowTables) {
         "flows that share a reply tuple"
     );
     assert_eq!(
-        records.remove_orphaned_replies(),
+        records.remove_reply_entries_without_flow(),
         0,
         "orphaned reply entries"
     );

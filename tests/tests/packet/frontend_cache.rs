@@ -2,7 +2,7 @@
 //! cache indices collide.
 
 use aya::maps::HashMap;
-use lb_common::{Frontend, FrontendValue, Port, frontend_cache::FrontendCacheKey};
+use lb_common::{Frontend, FrontendMapValue, Port, frontend_cache::FrontendCacheKey};
 
 use crate::prelude::*;
 
@@ -18,7 +18,7 @@ fn vip_with_port(port: u16) -> String {
 /// Returns two frontends with the same cache index. The first has the lower port and occupies the
 /// cache entry.
 fn colliding_frontends() -> [String; 2] {
-    let cache_index = |port| FrontendCacheKey::new(&frontend_key(port)).index;
+    let cache_index = |port| FrontendCacheKey::new(&frontend_key(port)).cache_index;
     let colliding_port =
         (1..=u16::MAX).find(|&port| port != 80 && cache_index(port) == cache_index(80));
     let mut ports = [
@@ -34,8 +34,13 @@ fn colliding_frontends() -> [String; 2] {
 #[track_caller]
 fn assert_counted_for_service(node: &mut TestNode, n: u16, frontend: &str) {
     let key = frontend_key(parse_addr(frontend).port());
-    let service = node.datapath.live_image().frontends[&key].service();
-    let count = |node: &TestNode| node.datapath.service_stats(service).unwrap().packets_in;
+    let service = node.datapath.current_map_contents().frontends[&key].service_index();
+    let count = |node: &TestNode| {
+        node.datapath
+            .service_stats(service)
+            .unwrap()
+            .packets_from_clients
+    };
     let before = count(node);
     for flags in [SYN, ACK, ACK] {
         node.send_and_get_pod(&V4.tcp_to_vip(n, flags).with_dst(frontend));
@@ -86,7 +91,7 @@ pub(crate) fn register_tests() {
             // Once a frontend is removed from the hash map, only a cache hit can still forward its
             // packets.
             for (n, frontend, forwards) in [(8, lower, true), (9, upper, false)] {
-                let mut map: HashMap<_, Frontend, FrontendValue> =
+                let mut map: HashMap<_, Frontend, FrontendMapValue> =
                     node.datapath.open_map("FRONTENDS");
                 map.remove(&frontend_key(parse_addr(&frontend).port()))
                     .unwrap();

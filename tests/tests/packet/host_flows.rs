@@ -74,7 +74,7 @@ pub(crate) fn register_tests() {
     );
     case("a NAT flow avoids a source port that the host uses towards the same backend").register(
         || {
-            let source = Snat::shared([192, 168, 56, 101].into(), 61_001..=61_002);
+            let source = Snat::on_host_address([192, 168, 56, 101].into(), 61_001..=61_002);
             let mut node = TestNode::with_snat(&[rr_service(&[WEB_VIP], &[REMOTE])], source);
             let (taken, free) = (&node_address(&V4, 61_001), &node_address(&V4, 61_002));
             node.assert_unchanged(TcEgress, &tcp(taken, REMOTE, SYN), NotOurs);
@@ -223,7 +223,7 @@ pub(crate) fn register_tests() {
         }
     });
     case("NAT: TCP source ports are reused oldest first").register(|| {
-        let source = Snat::shared([192, 168, 56, 101].into(), 61_001..=61_100);
+        let source = Snat::on_host_address([192, 168, 56, 101].into(), 61_001..=61_100);
         let mut node = TestNode::with_snat(&[rr_service(&[WEB_VIP], &[REMOTE])], source);
         let mut open_and_close = |n| {
             let source = crate::nat_fast_path::establish_nat_flow(&mut node, n);

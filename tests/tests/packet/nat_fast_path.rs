@@ -5,7 +5,7 @@ use std::{mem::offset_of, net::IpAddr};
 
 use aya::maps::Array;
 use lb_common::{
-    FlowBucket, FlowTuples, RawEntry, ReplyBucket,
+    FlowBucket, FlowTuples, PackedTableEntry, ReplyBucket,
     config::DEFAULT_SNAT_PORTS,
     flow,
     flow_table::{BucketLayout, WAYS},
@@ -74,7 +74,7 @@ fn age_flow_entries(node: &TestNode, ticks: u64) {
 /// one subnet rarely do.
 fn colliding_snat_addresses() -> [IpAddr; 2] {
     let first = IpAddr::from([192, 168, 56, 50]);
-    let cache_index = |ip: IpAddr| flow::snat_addr_index(&ip.into());
+    let cache_index = |ip: IpAddr| flow::snat_addr_cache_index(&ip.into());
     let mut candidates = (1..=250).map(|last_octet| IpAddr::from([192, 168, 57, last_octet]));
     let second = candidates.find(|&candidate| cache_index(candidate) == cache_index(first));
     [
@@ -107,7 +107,7 @@ pub(crate) fn register_tests() {
             let source = establish_nat_flow(&mut node, 0);
             let expires = |node: &TestNode| {
                 let records = node.datapath.open_flow_tables();
-                records.iter().next().expect("a flow").flow.expires
+                records.iter().next().expect("a flow").flow.expires_at_tick
             };
             let initial_expiry = expires(&node);
             age_flow_entries(&node, 80_000);
@@ -124,7 +124,8 @@ pub(crate) fn register_tests() {
                 for fingerprint in fingerprints.filter(|fingerprint| **fingerprint != 0) {
                     // The subtraction wraps on a machine that has just booted.
                     let until = (*fingerprint as u32).wrapping_sub(100) & flow::TICK_MASK;
-                    *fingerprint = *fingerprint & RawEntry::FINGERPRINT_MASK | u64::from(until);
+                    *fingerprint =
+                        *fingerprint & PackedTableEntry::FINGERPRINT_MASK | u64::from(until);
                 }
             });
             send_backend_segment(&mut node, &source, 0, ACK);
@@ -145,8 +146,8 @@ pub(crate) fn register_tests() {
     });
     case("NAT fast path: SNAT addresses that collide in the cache keep separate flows").register(
         || {
-            let snat_sources =
-                colliding_snat_addresses().map(|addr| Snat::shared(addr, DEFAULT_SNAT_PORTS));
+            let snat_sources = colliding_snat_addresses()
+                .map(|addr| Snat::on_host_address(addr, DEFAULT_SNAT_PORTS));
             let services = [rr_service(&[WEB_VIP], &[REMOTE])];
             let mut node = TestNode::with_snat(&services, snat_sources[0].clone());
             let first = establish_nat_flow(&mut node, 0);

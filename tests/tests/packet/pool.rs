@@ -83,7 +83,7 @@ impl LoadedDatapath {
             max_flows,
             removed_backend_policy: gone_flows,
             // Tests end the drain window explicitly.
-            drain_window: Duration::ZERO,
+            connection_drain_period: Duration::ZERO,
             ..Options::default()
         };
         Self {

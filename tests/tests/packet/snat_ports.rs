@@ -8,7 +8,7 @@ use crate::{nat_fast_path::establish_nat_flow, prelude::*};
 
 /// Returns a node with one NAT service and a SNAT range of only four ports.
 fn node_with_four_snat_ports(frontend: &str) -> TestNode {
-    let source = Snat::shared([192, 168, 56, 101].into(), 61_001..=61_004);
+    let source = Snat::on_host_address([192, 168, 56, 101].into(), 61_001..=61_004);
     TestNode::with_snat(&[rr_service(&[frontend], &[REMOTE])], source)
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn register_tests() {
         }
     });
     case("SNAT: a dedicated SNAT address is used as the source").register(|| {
-        let source = Snat::dedicated([192, 168, 56, 50].into());
+        let source = Snat::on_dedicated_address([192, 168, 56, 50].into());
         let mut node = TestNode::with_snat(&[rr_service(&[WEB_VIP], &[REMOTE])], source);
         assert!(establish_nat_flow(&mut node, 0).starts_with("192.168.56.50:"));
     });

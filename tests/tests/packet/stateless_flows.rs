@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use lb_common::{Algorithm, Mode};
+use lb_common::{Algorithm, ForwardingMode};
 use lb_model::Service;
 
 use crate::prelude::*;
@@ -29,7 +29,10 @@ pub(crate) fn register_tests() {
                 assert_eq!(node.flow_and_reply_counts(), (0, 0));
                 let stats = node.datapath.service_stats(0).unwrap();
                 let (flows, packets) = (u64::from(FLOW_COUNT), 3 * u64::from(FLOW_COUNT));
-                assert_eq!((stats.flows, stats.packets_in), (flows, packets));
+                assert_eq!(
+                    (stats.flows_started, stats.packets_from_clients),
+                    (flows, packets)
+                );
             }
         },
     );
@@ -53,7 +56,7 @@ pub(crate) fn register_tests() {
     });
     case("NAT flows and flows with session affinity always get a flow entry").register(|| {
         let nat = Service {
-            remote_mode: Mode::Nat,
+            remote_forwarding_mode: ForwardingMode::Nat,
             ..maglev_service(&[WEB_VIP], &[REMOTE])
         };
         let with_affinity = Service {

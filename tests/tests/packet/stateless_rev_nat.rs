@@ -29,7 +29,11 @@ pub(crate) fn register_tests() {
             assert_eq!(send_on_all_flows(&mut node, &family, ACK), backends);
             assert_eq!(node.flow_and_reply_counts(), (0, 0));
             let stats = node.datapath.service_stats(0).unwrap();
-            let counters = [stats.flows, stats.packets_in, stats.packets_out];
+            let counters = [
+                stats.flows_started,
+                stats.packets_from_clients,
+                stats.packets_to_clients,
+            ];
             assert_eq!(
                 counters,
                 [1, 2, 3].map(|per_flow| per_flow * u64::from(FLOW_COUNT))
@@ -66,8 +70,8 @@ pub(crate) fn register_tests() {
             assert_eq!(
                 (
                     swept.expired_flows,
-                    swept.redundant_flows,
-                    swept.orphaned_replies
+                    swept.unneeded_flow_entries_removed,
+                    swept.orphaned_reply_entries_removed
                 ),
                 (0, flows, 0)
             );
@@ -94,7 +98,7 @@ pub(crate) fn register_tests() {
                 assert_eq!(node.flow_and_reply_counts(), (flows, flows));
                 node.end_drain_window();
                 assert_eq!(
-                    node.sweep_flows().redundant_flows,
+                    node.sweep_flows().unneeded_flow_entries_removed,
                     0,
                     "replies still need these flow entries"
                 );
@@ -164,7 +168,7 @@ pub(crate) fn register_tests() {
             );
             assert_eq!(
                 (
-                    node.sweep_flows().redundant_flows,
+                    node.sweep_flows().unneeded_flow_entries_removed,
                     node.flow_and_reply_counts()
                 ),
                 (0, (1, 1))

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use lb_common::{Algorithm, Mode};
+use lb_common::{Algorithm, ForwardingMode};
 use lb_model::{Service, TrafficPolicy};
 
 use crate::prelude::*;
@@ -110,14 +110,17 @@ pub(crate) fn register_tests() {
             // During the drain window, flow entries distinguish new connections from old ones.
             let swept = node.sweep_flows();
             assert_eq!(
-                (swept.redundant_flows, swept.drained_slots.is_empty()),
+                (
+                    swept.unneeded_flow_entries_removed,
+                    swept.drained_slots.is_empty()
+                ),
                 (0, true)
             );
             assert_eq!(node.flow_and_reply_counts().0, 2);
             node.end_drain_window();
             let stale = node.sweep_flows();
             assert_eq!(
-                stale.redundant_flows, 1,
+                stale.unneeded_flow_entries_removed, 1,
                 "the entry whose backend matches its slot"
             );
             assert_eq!(node.flow_and_reply_counts(), (1, 0));
@@ -229,7 +232,7 @@ pub(crate) fn register_tests() {
         || {
             let dsr = maglev_service(&[WEB_VIP], &V4.local_pods);
             let nat = Service {
-                remote_mode: Mode::Nat,
+                remote_forwarding_mode: ForwardingMode::Nat,
                 ..dsr.clone()
             };
             let local_policy = Service {

@@ -113,7 +113,10 @@ pub(crate) fn register_tests() {
                 // A sweep makes every slot stateless, except that of the connection which is still
                 // forwarded.
                 let swept = node.sweep_flows();
-                assert_eq!((swept.expired_flows, swept.redundant_flows), (0, 1));
+                assert_eq!(
+                    (swept.expired_flows, swept.unneeded_flow_entries_removed),
+                    (0, 1)
+                );
                 assert_eq!(
                     node.datapath.mark_slots_stateless(&swept.drained_slots),
                     1020
@@ -149,12 +152,12 @@ pub(crate) fn register_tests() {
             );
             node.end_drain_window();
             let swept = node.sweep_flows();
-            assert_eq!(swept.redundant_flows, usize::from(FLOW_COUNT));
+            assert_eq!(swept.unneeded_flow_entries_removed, usize::from(FLOW_COUNT));
             // The agent sets the previous owners on every membership change. An update that changes
             // nothing must not invalidate the sweep.
             let (no_owners, no_vips) = Default::default();
             node.datapath
-                .set_previous_owners(&no_owners, &no_vips)
+                .set_previous_vip_owners(&no_owners, &no_vips)
                 .unwrap();
             assert_eq!(
                 node.datapath.mark_slots_stateless(&swept.drained_slots),
@@ -218,7 +221,7 @@ pub(crate) fn register_tests() {
             let dsr_service = maglev_service(&[WEB_VIP], &V4.remote_pods[..1]);
             // The service uses NAT until this node has resolved the pod's node.
             let mut nat_service = dsr_service.clone();
-            nat_service.remote_mode = lb_common::Mode::Nat;
+            nat_service.remote_forwarding_mode = lb_common::ForwardingMode::Nat;
             let mut node = TestNode::with_shared_vips(&[nat_service]);
             node.take_over_from(PREVIOUS_OWNER);
             node.set_services(&[dsr_service]);

@@ -12,14 +12,15 @@ use std::{
 
 use aya::maps::HashMap;
 use lb_common::{
-    Algorithm, Hook, PodIpConnection, Protocol, Tuple, Verdict, config::DEFAULT_SNAT_PORTS, maglev,
+    Algorithm, DirectToPodConnection, Hook, Protocol, Tuple, Verdict, config::DEFAULT_SNAT_PORTS,
+    maglev,
 };
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, Frontend, NodeFacts, Service, ServiceName, Snat,
 };
 use lb_node::{
     compile::compile,
-    datapath::{DatapathError, Options, RemovedBackendPolicy, SweepResult, WriteCounts},
+    datapath::{DatapathError, FlowGcResult, MapWriteCounts, Options, RemovedBackendPolicy},
 };
 use naru_tests::ip;
 use nix::sched::{CloneFlags, unshare};
@@ -164,7 +165,7 @@ impl TestNode {
     /// Creates a node whose VIPs other nodes can take over.
     pub(crate) fn with_shared_vips(services: &[Service]) -> Self {
         let mut node = Self::new(&[]);
-        node.node_facts.shares_vips = true;
+        node.node_facts.vips_can_move_between_nodes = true;
         node.set_services(services);
         node
     }
@@ -180,7 +181,7 @@ impl TestNode {
     pub(crate) fn end_drain_window(&mut self) {
         // The datapath timestamps changes with a resolution of 100 ms.
         sleep(Duration::from_millis(200));
-        self.datapath.process_timers().unwrap();
+        self.datapath.apply_expired_drain_timers().unwrap();
     }
 
     fn from_datapath(datapath: PooledDatapath, services: &[Service]) -> Self {
@@ -192,7 +193,7 @@ impl TestNode {
         let tunnel_ips = [("10.20.0.104", V4.node_ip), ("fd00:20::104", V6.node_ip)];
         let tunnel_ips =
             tunnel_ips.map(|(peer, node_ip)| (parse_addr(peer).ip(), parse_addr(node_ip).ip()));
-        node_facts.tunnel_peers = [("nuc04".to_owned(), tunnel_ips.into())].into();
+        node_facts.tunnel_addresses_by_peer = [("nuc04".to_owned(), tunnel_ips.into())].into();
         let mut node = Self {
             datapath,
             desired: DesiredState::default(),
@@ -204,7 +205,7 @@ impl TestNode {
     }
 
     /// Replaces all services and updates the maps. Returns the counts of map writes.
-    pub(crate) fn set_services(&mut self, services: &[Service]) -> WriteCounts {
+    pub(crate) fn set_services(&mut self, services: &[Service]) -> MapWriteCounts {
         self.try_set_services(services).unwrap()
     }
 
@@ -212,7 +213,7 @@ impl TestNode {
     pub(crate) fn try_set_services(
         &mut self,
         services: &[Service],
-    ) -> Result<WriteCounts, DatapathError> {
+    ) -> Result<MapWriteCounts, DatapathError> {
         let named = |(n, service): (usize, &Service)| {
             (ServiceName(format!("test/{n}:port")), service.clone())
         };
@@ -416,7 +417,7 @@ impl TestNode {
         let counted: Vec<_> = counted.into_keys().collect();
         assert_eq!(counted, [(hook, verdict)], "verdicts counted");
         assert_eq!(
-            HookAction::from_return_code(hook, output.action),
+            HookAction::from_return_code(hook, output.return_code),
             action,
             "action for {verdict}"
         );
@@ -424,7 +425,7 @@ impl TestNode {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         covered.insert(verdict);
-        output.bytes
+        output.output_frame
     }
 
     /// Runs a frame through XDP and returns the output. Skips all checks, for speed.
@@ -432,7 +433,7 @@ impl TestNode {
         let output = self
             .datapath
             .test_run(Hook::Xdp, &frame.to_bytes(), self.ingress_ifindex);
-        output.unwrap().bytes
+        output.unwrap().output_frame
     }
 
     /// Sends a client's packet through XDP, and returns the backend whose counter increased. Except
@@ -470,7 +471,7 @@ impl TestNode {
         let counts = backends.iter().map(|backend| {
             let addr = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
             let stats = self.datapath.backend_stats(backend.id.index()).unwrap();
-            (backend.id.0, (addr.to_string(), stats.packets_in))
+            (backend.id.0, (addr.to_string(), stats.packets_from_clients))
         });
         counts.collect()
     }
@@ -501,13 +502,17 @@ impl TestNode {
         let owned_by = |node: &str| vips.map(|vip| (vip, node.parse().unwrap()));
         let previous_owners = from.into_iter().flat_map(owned_by).collect();
         self.datapath
-            .set_previous_owners(&previous_owners, &vips.into())
+            .set_previous_vip_owners(&previous_owners, &vips.into())
             .unwrap();
     }
 
     /// Runs one garbage collection sweep over the flow tables, as the agent does.
-    pub(crate) fn sweep_flows(&mut self) -> SweepResult {
-        self.datapath.create_sweeper().unwrap().sweep().unwrap()
+    pub(crate) fn sweep_flows(&mut self) -> FlowGcResult {
+        self.datapath
+            .create_flow_garbage_collector()
+            .unwrap()
+            .sweep()
+            .unwrap()
     }
 
     /// Returns the number of entries in the flow table and in the reply table.
@@ -518,16 +523,16 @@ impl TestNode {
 
     /// Returns the number of tracked connections that use a pod IP instead of a frontend.
     pub(crate) fn pod_ip_flow_count(&self) -> usize {
-        let table: HashMap<_, Tuple, PodIpConnection> = self.datapath.open_map("DIRECT");
+        let table: HashMap<_, Tuple, DirectToPodConnection> = self.datapath.open_map("DIRECT");
         table.keys().count()
     }
 
     /// Ages all pod IP flows, as if they had been idle for `ticks` more clock ticks.
     pub(crate) fn age_pod_ip_flows(&self, ticks: u32) {
-        let mut table: HashMap<_, Tuple, PodIpConnection> = self.datapath.open_map("DIRECT");
+        let mut table: HashMap<_, Tuple, DirectToPodConnection> = self.datapath.open_map("DIRECT");
         let entries: Vec<_> = table.iter().map(Result::unwrap).collect();
         for (reply, mut flow) in entries {
-            flow.expires = flow.expires.wrapping_sub(ticks);
+            flow.expires_at_tick = flow.expires_at_tick.wrapping_sub(ticks);
             table.insert(reply, flow, 0).unwrap();
         }
     }

@@ -60,7 +60,8 @@ macro_rules! test_against {
             }
 
             #[test]
-            fn each_version_takes_over_from_a_killed_agent_of_the_other() {
+            fn old_and_new_versions_each_take_over_the_vip_when_the_other_versions_agent_is_killed()
+            {
                 group::assert_mixed_version_failover($release);
             }
         }

@@ -19,7 +19,7 @@ pub(crate) fn run(bench: &Bench) -> Result<ExitCode> {
         Bench::Forward(_) | Bench::Failover(_) => &[Task::Build, Task::Lab],
         _ => &[Task::Build, Task::Lab, Task::Bench],
     };
-    setup::require(tasks)?;
+    setup::ensure_prerequisites(tasks)?;
     let bin_dir = host::build_release_binaries(&["naru", "naru-lab", "naru-bench"])?;
     let mut command = host::root_command_with_env(&bin_dir.join("naru-bench"))?;
     // Skips the program name and the `bench` subcommand.

@@ -11,7 +11,7 @@ use crate::{files, host};
 struct DocumentedCommand {
     words: Vec<String>,
     /// Whether the command must be valid as written: it is in a code block and has no placeholder.
-    is_complete: bool,
+    must_parse_as_written: bool,
 }
 
 #[test]
@@ -26,7 +26,7 @@ fn every_command_in_the_docs_is_accepted_by_the_cli_parser() {
             };
             checked += 1;
             if let Err(error) = parsed
-                && is_documentation_error(error.kind(), command.is_complete)
+                && is_documentation_error(error.kind(), command.must_parse_as_written)
             {
                 let error = error.to_string();
                 let error = error.lines().next().unwrap_or_default();
@@ -108,7 +108,7 @@ fn parse_command(code: &str, in_block: bool) -> Option<DocumentedCommand> {
         words.partition(|word| is_placeholder(word));
     Some(DocumentedCommand {
         words: words.into_iter().map(ToOwned::to_owned).collect(),
-        is_complete: in_block && placeholders.is_empty(),
+        must_parse_as_written: in_block && placeholders.is_empty(),
     })
 }
 

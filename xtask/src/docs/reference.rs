@@ -149,7 +149,8 @@ fn argument_row(arg: &Arg) -> [String; 2] {
 async fn render_metric_table() -> String {
     let (calls, requests) = mpsc::channel(1);
     tokio::spawn(run_fake_agent(requests));
-    let agent = AgentMetrics::collect(calls, true, metrics::new_reconcile_histogram()).await;
+    let agent =
+        AgentMetrics::collect(calls, true, metrics::new_reconcile_duration_histogram()).await;
     let controller = ControllerMetrics {
         is_leader: true,
         ..ControllerMetrics::default()

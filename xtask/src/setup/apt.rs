@@ -3,39 +3,39 @@
 use std::{process::Command, sync::Once};
 
 use super::progress::run_and_print_error;
-use crate::host::{self, Privilege};
+use crate::host::{self, RootAccess};
 
 /// Returns whether this machine has `apt-get`.
-pub(super) fn is_available() -> bool {
+pub(super) fn is_apt_available() -> bool {
     host::find_executable("apt-get").is_some()
 }
 
 /// Returns whether this machine has `apt-get` and this process has the privileges to use it.
-pub(super) fn can_install() -> bool {
-    is_available() && host::detect_privilege() != Privilege::None
+pub(super) fn can_install_packages() -> bool {
+    is_apt_available() && host::detect_root_access() != RootAccess::None
 }
 
 /// Returns whether apt's package lists contain all of `packages`.
 pub(super) fn has_packages(packages: &[&str]) -> bool {
-    update_lists_once();
+    update_package_lists_once();
     let show = ["show", "--no-all-versions"];
     host::capture_stdout("apt-cache", &[&show, packages].concat()).is_some()
 }
 
 /// Installs packages. A failure is printed, not returned.
 pub(super) fn install_packages(packages: &[&str]) {
-    update_lists_once();
+    update_package_lists_once();
     run_and_print_error("packages", &mut install_command(packages));
 }
 
-fn update_lists_once() {
+fn update_package_lists_once() {
     static FETCHED: Once = Once::new();
     FETCHED.call_once(|| {
-        run_and_print_error("package lists", &mut update_command());
+        run_and_print_error("package lists", &mut apt_update_command());
     });
 }
 
-pub(super) fn update_command() -> Command {
+pub(super) fn apt_update_command() -> Command {
     apt_get(&["update"])
 }
 

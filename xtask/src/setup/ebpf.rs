@@ -21,7 +21,7 @@ fn select_toolchain_kind() -> ToolchainKind {
     }
     match Toolchain::find() {
         Ok(toolchain) => toolchain.kind,
-        Err(_) if apt::can_install() && apt_has_packages(DEBIAN_COMPILER_PACKAGES) => {
+        Err(_) if apt::can_install_packages() && apt_has_packages(DEBIAN_COMPILER_PACKAGES) => {
             ToolchainKind::Debian
         }
         Err(_) => ToolchainKind::Nightly,
@@ -79,13 +79,13 @@ pub(super) fn parse_major_minor(version: &str) -> Option<(u32, u32)> {
 pub(super) fn bpf_linker_install_plan() -> InstallPlan {
     let install = format!("cargo install bpf-linker --version {BPF_LINKER_VERSION} --locked");
     let features = "--no-default-features --features llvm-22";
-    let can_install = apt::can_install();
+    let can_install = apt::can_install_packages();
     let packages = if !can_install && Path::new(LLVM_PREFIX).join("bin/llvm-config").is_file() {
         Vec::new()
     // Without root privileges, apt's package lists may be empty and cannot be updated, so assume
     // that the packages exist.
     } else if can_install && apt_has_packages(LINKER_BUILD_PACKAGES)
-        || !can_install && apt::is_available()
+        || !can_install && apt::is_apt_available()
     {
         LINKER_BUILD_PACKAGES.split(',').collect()
     } else {

@@ -8,7 +8,7 @@ use super::{
         ebpf_clippy_install_plan, ebpf_compiler_install_plan,
     },
     go,
-    prerequisite::{InstallPlan, Prerequisite, Provider, Task},
+    prerequisite::{InstallMethod, InstallPlan, Prerequisite, Task},
 };
 use crate::{
     arch::Arch,
@@ -25,7 +25,7 @@ const BPFFS_PATH: &str = "/sys/fs/bpf";
 pub(super) static PREREQUISITES: LazyLock<Vec<Prerequisite>> = LazyLock::new(|| {
     let programs = REQUIRED_PROGRAMS.iter().flat_map(|(tasks, lines)| {
         let lines = lines.lines();
-        lines.filter_map(|line| parse_program_line(tasks, line))
+        lines.filter_map(|line| parse_required_program(tasks, line))
     });
     programs.chain(OTHER_PREREQUISITES).collect()
 });
@@ -146,19 +146,19 @@ const OTHER_PREREQUISITES: [Prerequisite; 14] = [
         name: "eBPF compiler",
         purpose: "build the eBPF program",
         needed_by: &[Task::Build],
-        provider: Provider::Custom(detect_ebpf_compiler, ebpf_compiler_install_plan),
+        install_method: InstallMethod::Custom(detect_ebpf_compiler, ebpf_compiler_install_plan),
     },
     Prerequisite {
         name: "bpf-linker",
         purpose: "link the eBPF program",
         needed_by: &[Task::Build],
-        provider: Provider::Custom(detect_bpf_linker, bpf_linker_install_plan),
+        install_method: InstallMethod::Custom(detect_bpf_linker, bpf_linker_install_plan),
     },
     Prerequisite {
         name: "libfaketime",
         purpose: "simulate clock jumps on a lab node",
         needed_by: &[Task::Lab],
-        provider: Provider::Packages(
+        install_method: InstallMethod::Packages(
             match Arch::HOST {
                 Arch::Amd64 => "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1",
                 Arch::Arm64 => "/usr/lib/aarch64-linux-gnu/faketime/libfaketime.so.1",
@@ -170,13 +170,13 @@ const OTHER_PREREQUISITES: [Prerequisite; 14] = [
         name: "BPF file system",
         purpose: "keep programs and maps while the agent restarts",
         needed_by: &[Task::Lab],
-        provider: Provider::Custom(detect_bpffs_mount, bpffs_mount_plan),
+        install_method: InstallMethod::Custom(detect_bpffs_mount, bpffs_mount_plan),
     },
     Prerequisite {
         name: "rustfmt",
         purpose: "check the format",
         needed_by: &[Task::Style],
-        provider: Provider::Custom(
+        install_method: InstallMethod::Custom(
             || program_version("cargo", &["fmt", "--version"]),
             || InstallPlan::from_rustup_args(&["component", "add", "rustfmt"]),
         ),
@@ -185,7 +185,7 @@ const OTHER_PREREQUISITES: [Prerequisite; 14] = [
         name: "clippy",
         purpose: "lint the userspace code",
         needed_by: &[Task::Style],
-        provider: Provider::Custom(
+        install_method: InstallMethod::Custom(
             || program_version("cargo", &["clippy", "--version"]),
             || InstallPlan::from_rustup_args(&["component", "add", "clippy"]),
         ),
@@ -194,14 +194,14 @@ const OTHER_PREREQUISITES: [Prerequisite; 14] = [
         name: "eBPF clippy",
         purpose: "lint the eBPF program",
         needed_by: &[Task::Lint],
-        provider: Provider::Custom(detect_ebpf_clippy, ebpf_clippy_install_plan),
+        install_method: InstallMethod::Custom(detect_ebpf_clippy, ebpf_clippy_install_plan),
     },
     Prerequisite {
         name: "Go",
         purpose: "build a control plane from Kubernetes' modules",
         needed_by: &[Task::ControlPlane],
-        provider: Provider::Custom(
-            || match go::find_binary() {
+        install_method: InstallMethod::Custom(
+            || match go::find_go_binary() {
                 Some(go) => program_version(go.to_str()?, &["version"]),
                 None => env::var(ASSETS_ENV_VAR).ok(),
             },
@@ -212,7 +212,7 @@ const OTHER_PREREQUISITES: [Prerequisite; 14] = [
         name: "Debian's keys",
         purpose: "verify the downloaded kernels",
         needed_by: QEMU_TASKS,
-        provider: Provider::Packages(
+        install_method: InstallMethod::Packages(
             "/usr/share/keyrings/debian-archive-keyring.gpg",
             "debian-archive-keyring",
         ),
@@ -221,7 +221,7 @@ const OTHER_PREREQUISITES: [Prerequisite; 14] = [
         name: "Rust for musl",
         purpose: "build a static binary",
         needed_by: &[Task::Image],
-        provider: Provider::Custom(
+        install_method: InstallMethod::Custom(
             || detect_rust_target(Arch::HOST),
             || InstallPlan::from_rustup_args(&["target", "add", Arch::HOST.musl_target()]),
         ),
@@ -230,7 +230,7 @@ const OTHER_PREREQUISITES: [Prerequisite; 14] = [
         name: "cross Rust",
         purpose: "build for the other architecture",
         needed_by: &[Task::Cross, Task::Kernel],
-        provider: Provider::Custom(
+        install_method: InstallMethod::Custom(
             || detect_rust_target(Arch::CROSS),
             || InstallPlan::from_rustup_args(&["target", "add", Arch::CROSS.musl_target()]),
         ),
@@ -239,7 +239,7 @@ const OTHER_PREREQUISITES: [Prerequisite; 14] = [
         name: "cross gcc",
         purpose: "build the agent's TLS for the other architecture",
         needed_by: &[Task::Cross],
-        provider: Provider::Packages(
+        install_method: InstallMethod::Packages(
             Arch::CROSS.c_cross_compiler().0,
             Arch::CROSS.c_cross_compiler().1,
         ),
@@ -248,27 +248,30 @@ const OTHER_PREREQUISITES: [Prerequisite; 14] = [
         name: "CNI plugins",
         purpose: "connect containers to a node's network",
         needed_by: &[Task::ControlPlane],
-        provider: Provider::Packages("/usr/lib/cni/bridge", "containernetworking-plugins"),
+        install_method: InstallMethod::Packages(
+            "/usr/lib/cni/bridge",
+            "containernetworking-plugins",
+        ),
     },
     Prerequisite {
         name: "nginx' stream module",
         purpose: "pass plain TCP through an ingress controller",
         needed_by: &[Task::ControlPlane],
-        provider: Provider::Packages(
+        install_method: InstallMethod::Packages(
             "/usr/lib/nginx/modules/ngx_stream_module.so",
             "libnginx-mod-stream",
         ),
     },
 ];
 
-fn parse_program_line(tasks: &'static [Task], line: &'static str) -> Option<Prerequisite> {
+fn parse_required_program(tasks: &'static [Task], line: &'static str) -> Option<Prerequisite> {
     let (name, rest) = line.trim().split_once(' ')?;
     let (packages, purpose) = rest.trim_start().split_once(' ')?;
     Some(Prerequisite {
         name,
         purpose: purpose.trim_start(),
         needed_by: tasks,
-        provider: Provider::Packages(name, packages),
+        install_method: InstallMethod::Packages(name, packages),
     })
 }
 
@@ -303,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_task_has_a_prerequisite_and_prerequisite_names_are_unique() {
+    fn every_xtask_task_requires_some_host_tool_and_the_tool_names_are_unique() {
         for task in Task::value_variants() {
             assert!(
                 PREREQUISITES

@@ -36,23 +36,23 @@ pub(crate) struct SetupReport {
 
 /// Runs `cargo xtask setup`: installs every prerequisite except the browser, and prints a line for
 /// each.
-pub(crate) fn install_all() -> Result<ExitCode> {
+pub(crate) fn install_all_prerequisites() -> Result<ExitCode> {
     let mut tasks = Task::value_variants().to_vec();
     // Chromium is large, so it is installed only when the `browser` tier runs.
     tasks.retain(|task| *task != Task::Browser);
-    check_and_install(&tasks, true)?.require(&tasks)?;
+    check_and_install(&tasks, true)?.check_prerequisites_present(&tasks)?;
     println!("all set");
     Ok(ExitCode::SUCCESS)
 }
 
 /// Installs the missing prerequisites of `tasks`, and fails if any is still missing afterwards.
-pub(crate) fn require(tasks: &[Task]) -> Result<()> {
-    try_install(tasks)?.require(tasks)
+pub(crate) fn ensure_prerequisites(tasks: &[Task]) -> Result<()> {
+    try_install_prerequisites(tasks)?.check_prerequisites_present(tasks)
 }
 
 /// Tries to install the missing prerequisites of `tasks`, and reports those that remain missing.
 /// Does not list the prerequisites that are already present.
-pub(crate) fn try_install(tasks: &[Task]) -> Result<SetupReport> {
+pub(crate) fn try_install_prerequisites(tasks: &[Task]) -> Result<SetupReport> {
     check_and_install(tasks, false)
 }
 
@@ -153,7 +153,7 @@ fn join_names(prerequisites: &[&Prerequisite]) -> String {
 
 impl SetupReport {
     /// Fails if a prerequisite of any of `tasks` is still missing.
-    pub(crate) fn require(&self, tasks: &[Task]) -> Result<()> {
+    pub(crate) fn check_prerequisites_present(&self, tasks: &[Task]) -> Result<()> {
         let missing = self
             .missing
             .iter()

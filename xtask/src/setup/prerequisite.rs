@@ -5,7 +5,7 @@ use std::{path::Path, process::Command};
 use super::apt;
 use crate::{
     arch::Arch,
-    host::{self, Privilege},
+    host::{self, RootAccess},
 };
 
 /// A task for which prerequisites must be installed.
@@ -59,11 +59,11 @@ pub(crate) struct Prerequisite {
     /// The reason for the prerequisite, phrased to complete the message "needed to …".
     pub(super) purpose: &'static str,
     pub(super) needed_by: &'static [Task],
-    pub(super) provider: Provider,
+    pub(super) install_method: InstallMethod,
 }
 
 /// The method of detecting and installing a prerequisite.
-pub(super) enum Provider {
+pub(super) enum InstallMethod {
     /// A program name or file path to look for, and the packages that provide it, in the format of
     /// [`InstallPlan::from_packages`].
     Packages(&'static str, &'static str),
@@ -106,18 +106,18 @@ impl Prerequisite {
     /// Returns a description of the installed prerequisite, such as its path or version, or `None`
     /// if it is missing.
     pub(super) fn detect(&self) -> Option<String> {
-        match self.provider {
-            Provider::Packages(file, _) => {
+        match self.install_method {
+            InstallMethod::Packages(file, _) => {
                 host::find_executable(file).map(|path| path.display().to_string())
             }
-            Provider::Custom(detect, _) => detect(),
+            InstallMethod::Custom(detect, _) => detect(),
         }
     }
 
     pub(super) fn install_plan(&self) -> InstallPlan {
-        match self.provider {
-            Provider::Packages(_, packages) => InstallPlan::from_packages(packages),
-            Provider::Custom(_, install_plan) => install_plan(),
+        match self.install_method {
+            InstallMethod::Packages(_, packages) => InstallPlan::from_packages(packages),
+            InstallMethod::Custom(_, install_plan) => install_plan(),
         }
     }
 }
@@ -192,20 +192,20 @@ impl InstallPlan {
             .iter()
             .any(|command| command.get_program() == "sudo");
         self.manual_instructions.is_none()
-            && (self.packages.is_empty() || apt::can_install())
-            && (!needs_sudo || host::detect_privilege() != Privilege::None)
+            && (self.packages.is_empty() || apt::can_install_packages())
+            && (!needs_sudo || host::detect_root_access() != RootAccess::None)
     }
 
     /// Returns the plan as shell commands and instructions for the user to follow.
     pub(super) fn shell_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         if !self.packages.is_empty() {
-            if !apt::is_available() {
+            if !apt::is_apt_available() {
                 lines.push(
                     "# with your system's package manager; these are the Debian names:".into(),
                 );
             }
-            lines.push(host::format_command(&apt::update_command()));
+            lines.push(host::format_command(&apt::apt_update_command()));
             lines.push(host::format_command(&apt::install_command(&self.packages)));
         }
         lines.extend(self.commands.iter().map(host::format_command));
@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn manual_instructions_are_printed_but_never_run_automatically() {
+    fn manual_install_instructions_are_printed_but_never_run_automatically() {
         assert!(!InstallPlan::manual("install rustup").can_run_automatically());
         assert_eq!(
             InstallPlan::manual("install rustup").shell_lines(),

@@ -49,7 +49,7 @@ pub(crate) fn run_with_progress(label: &str, command: &mut Command) -> Result<()
         is_terminal: io::stdout().is_terminal(),
     };
     let (status, last_lines) = loop {
-        let status = run_once(command, &path, &mut progress)
+        let status = run_with_output_to_log(command, &path, &mut progress)
             .with_context(|| format!("cannot run `{name}`"))?;
         if status.success() {
             return Ok(());
@@ -73,7 +73,7 @@ pub(crate) fn run_with_progress(label: &str, command: &mut Command) -> Result<()
 
 /// Runs the command once with its output redirected to `path`, and updates the progress line until
 /// it exits.
-fn run_once(
+fn run_with_output_to_log(
     command: &mut Command,
     path: &Path,
     progress: &mut ProgressLine<'_>,

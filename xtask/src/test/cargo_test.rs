@@ -11,9 +11,9 @@ use anyhow::{Context, Result, bail};
 
 use super::{
     results::{LibtestParser, TestResults},
-    tier::Tier,
+    tier::TestTier,
 };
-use crate::host::{self, Privilege};
+use crate::host::{self, RootAccess};
 
 /// The environment variable that tells test binaries to run all their cases, including the slow
 /// ones.
@@ -24,7 +24,7 @@ pub(super) const ALL_CASES_ENV_VAR: &str = "NARU_TEST_ALL";
 pub(crate) struct CargoTest {
     cargo: Command,
     /// The command prefix that cargo starts each test binary with, such as `sudo -E`.
-    runner: Vec<&'static str>,
+    runner_command_prefix: Vec<&'static str>,
     /// The arguments that the test binaries receive before the user's own.
     harness_args: &'static [&'static str],
 }
@@ -32,7 +32,7 @@ pub(crate) struct CargoTest {
 // === impl CargoTest ===
 
 impl CargoTest {
-    pub(crate) fn for_tier(tier: Tier) -> Result<Self> {
+    pub(crate) fn for_tier(tier: TestTier) -> Result<Self> {
         Ok(Self::new(tier.cargo_target_flags()?))
     }
 
@@ -46,15 +46,16 @@ impl CargoTest {
             .env("INSTA_UPDATE", "no");
         Self {
             cargo,
-            runner: Vec::new(),
+            runner_command_prefix: Vec::new(),
             harness_args: &[],
         }
     }
 
     /// Makes the test binaries run as root, through sudo if necessary.
     pub(crate) fn with_root_privileges(mut self) -> Self {
-        if host::detect_privilege() == Privilege::Sudo {
-            self.runner = [&["sudo", "-E"], &self.runner[..]].concat();
+        if host::detect_root_access() == RootAccess::Sudo {
+            self.runner_command_prefix =
+                [&["sudo", "-E"], &self.runner_command_prefix[..]].concat();
         }
         self
     }
@@ -63,13 +64,14 @@ impl CargoTest {
     /// `RUSTC_BOOTSTRAP` is set, but only for the test binaries: setting it for cargo would
     /// recompile everything.
     pub(crate) fn with_test_durations(mut self) -> Self {
-        self.runner.extend(["env", "RUSTC_BOOTSTRAP=1"]);
+        self.runner_command_prefix
+            .extend(["env", "RUSTC_BOOTSTRAP=1"]);
         self.harness_args = &["-Zunstable-options", "--report-time"];
         self
     }
 
     /// Makes the test binaries run all their cases if `all` is true, instead of the default subset.
-    pub(crate) fn with_all_cases(mut self, all: bool) -> Self {
+    pub(crate) fn with_slow_test_cases(mut self, all: bool) -> Self {
         if all {
             self.set_env(ALL_CASES_ENV_VAR, "1");
         }
@@ -90,8 +92,8 @@ impl CargoTest {
 
     /// Runs the tests with `test_args`, echoes their output, and returns the parsed results.
     pub(crate) fn run_tests(mut self, test_args: &[String]) -> Result<TestResults> {
-        if !self.runner.is_empty() {
-            let runner = self.runner.join(" ");
+        if !self.runner_command_prefix.is_empty() {
+            let runner = self.runner_command_prefix.join(" ");
             let config = format!("target.'cfg(unix)'.runner = '{runner}'");
             self.cargo.args(["--config", &config]);
         }
@@ -118,7 +120,7 @@ impl CargoTest {
 
 /// Builds a tier's test binaries, and returns their paths. The paths are sorted, because cargo
 /// reports them in arbitrary order.
-pub(super) fn build_tier_binaries(tier: Tier) -> Result<Vec<PathBuf>> {
+pub(super) fn build_tier_binaries(tier: TestTier) -> Result<Vec<PathBuf>> {
     build_test_binaries(
         host::cargo_command("test")
             .arg("--workspace")

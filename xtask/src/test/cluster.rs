@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, io::ErrorKind};
 
 use anyhow::{Context, Result};
 
-use super::{cargo_test::CargoTest, results::TestResults, tier::Tier};
+use super::{cargo_test::CargoTest, results::TestResults, tier::TestTier};
 use crate::{controlplane, host, image};
 
 /// A regular expression that selects the upstream Kubernetes e2e tests for the `cluster` tier: a
@@ -18,7 +18,7 @@ const E2E_SAMPLE_PATTERN: &str = "Services should (serve multiport|be able to cr
 pub(super) fn run_conformance_tier(test_args: &[String]) -> Result<TestResults> {
     let (program, version) = controlplane::ensure_conformance_tests()?;
     let mut test =
-        with_cluster_env(CargoTest::for_tier(Tier::Conformance)?.with_root_privileges())?;
+        with_cluster_env(CargoTest::for_tier(TestTier::Conformance)?.with_root_privileges())?;
     test.set_env("NARU_CONFORMANCE", program)
         .set_env("NARU_KUBERNETES", version);
     test.run_tests(test_args)
@@ -26,9 +26,9 @@ pub(super) fn run_conformance_tier(test_args: &[String]) -> Result<TestResults> 
 
 /// Runs the Gateway API tests and conformance suite (the `gateway` tier).
 pub(super) fn run_gateway_tier(test_args: &[String]) -> Result<TestResults> {
-    let [suite, crds, old_crds] = controlplane::ensure_gateway_suite()?;
+    let [suite, crds, old_crds] = controlplane::ensure_gateway_conformance_suite()?;
     let mut test = with_cluster_env(
-        CargoTest::for_tier(Tier::Gateway)?
+        CargoTest::for_tier(TestTier::Gateway)?
             .with_root_privileges()
             .with_test_durations(),
     )?;
@@ -41,7 +41,7 @@ pub(super) fn run_gateway_tier(test_args: &[String]) -> Result<TestResults> {
 /// Builds the control plane, the Naru binaries and the container image, and passes their paths to
 /// the test run as environment variables.
 fn with_cluster_env(mut test: CargoTest) -> Result<CargoTest> {
-    let control_plane_dir = controlplane::ensure_binaries()?;
+    let control_plane_dir = controlplane::ensure_control_plane_binaries()?;
     let bin_dir = host::build_debug_binaries()?;
     let image = image::build_default_image()?;
     test.set_binary_dir(&bin_dir)
@@ -54,7 +54,7 @@ fn with_cluster_env(mut test: CargoTest) -> Result<CargoTest> {
 /// sample of the upstream e2e tests.
 pub(super) fn run_cluster_tier(test_args: &[String]) -> Result<TestResults> {
     let mut test = with_cluster_env(
-        CargoTest::for_tier(Tier::Cluster)?
+        CargoTest::for_tier(TestTier::Cluster)?
             .with_root_privileges()
             .with_test_durations(),
     )?;
@@ -71,17 +71,17 @@ pub(super) fn run_cluster_tier(test_args: &[String]) -> Result<TestResults> {
     let mut results = test.run_tests(&[&["--test-threads=1".to_owned()], test_args].concat())?;
     // The file does not exist if the filter excluded all tests.
     let report = fs::read_to_string(&report_path).unwrap_or_default();
-    print!("{}", summarize_walkthroughs(&report));
+    print!("{}", summarize_tutorial_requests(&report));
     if test_args.is_empty() {
         results += run_conformance_tier(&[E2E_SAMPLE_PATTERN.to_owned()])?;
     }
     Ok(results)
 }
 
-/// Formats the total of sent and failed requests for each walkthrough, followed by the
+/// Formats the total of sent and failed requests for each tutorial test, followed by the
 /// measurements. `report` holds the lines `WALKTHROUGH SENT FAILED` and `figure TEXT` that the
 /// tests wrote.
-fn summarize_walkthroughs(report: &str) -> String {
+fn summarize_tutorial_requests(report: &str) -> String {
     let mut requests: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     let mut figures = String::new();
     for line in report.lines() {
@@ -110,10 +110,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn summary_adds_up_sent_and_failed_requests_per_walkthrough() {
+    fn cluster_test_summary_adds_up_sent_and_failed_requests_per_tutorial() {
         let report = "C 10 0\nAPI server away 7 1\nfigure so many ms\nC 5 2\n";
         assert_eq!(
-            summarize_walkthroughs(report),
+            summarize_tutorial_requests(report),
             "API server away             7 requests, 1 failed\n\
              walkthrough C              15 requests, 2 failed\n\
              so many ms\n"

@@ -11,7 +11,7 @@ use clap::ValueEnum;
 
 use super::{
     TestCounts, TierResult, print_summary,
-    tier::{Tier, cli_name},
+    tier::{TestTier, cli_name},
 };
 use crate::{files, host, setup};
 
@@ -62,7 +62,7 @@ enum FuzzTarget {
 
 /// Runs `cargo xtask fuzz`.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    setup::require(Tier::Fuzz.setup_tasks())?;
+    setup::ensure_prerequisites(TestTier::Fuzz.setup_tasks())?;
     let targets = match &args.targets[..] {
         [] => FuzzTarget::value_variants(),
         selected => selected,
@@ -86,7 +86,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 }
 
 /// Runs the `fuzz` tier, in which each target counts as one test.
-pub(crate) fn run_tier() -> Result<TestCounts> {
+pub(crate) fn run_fuzz_tier() -> Result<TestCounts> {
     build_fuzz_targets()?;
     let mut counts = TestCounts::default();
     for target in FuzzTarget::value_variants() {
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn target_list_matches_the_fuzz_targets_directory_and_each_target_has_seeds() {
+    fn fuzz_target_list_matches_the_fuzz_targets_directory_and_each_target_has_seeds() {
         let mut known = Vec::new();
         for target in FuzzTarget::value_variants() {
             let seeds = files::list_dir(&host::workspace_root().join(target.seed_dir())).unwrap();

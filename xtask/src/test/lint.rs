@@ -51,13 +51,13 @@ const OTHER_CHECKS: &[Check] = &[
         run_command_check(doc.env("RUSTDOCFLAGS", "-D warnings"))
     }),
     ("generated documentation", || {
-        docs::check_up_to_date().map(|()| CheckOutcome::Passed)
+        docs::check_generated_docs_up_to_date().map(|()| CheckOutcome::Passed)
     }),
     ("licences and sources", || check_licences("Cargo.toml")),
     ("licences and sources of lb-ebpf", || {
         check_licences(EBPF_MANIFEST)
     }),
-    ("advisories", check_advisories),
+    ("advisories", check_security_advisories),
 ];
 
 /// The manifest of the eBPF crate, which is checked separately because it has its own lock file and
@@ -72,7 +72,7 @@ pub(crate) fn run_style_checks() -> TestCounts {
 /// Runs all lint checks, including the project's source rules in `tidy`.
 pub(super) fn run_all_checks() -> TestCounts {
     let mut counts = run_checks(STYLE_CHECKS);
-    counts += check_house_rules();
+    counts += check_project_source_rules();
     counts += run_checks(OTHER_CHECKS);
     counts
 }
@@ -101,7 +101,7 @@ fn report_outcome(name: &str, outcome: Result<CheckOutcome>) -> TestCounts {
     }
 }
 
-fn check_house_rules() -> TestCounts {
+fn check_project_source_rules() -> TestCounts {
     println!("---- house rules");
     let rules = match tidy::check_workspace(host::workspace_root()) {
         Ok(rules) => rules,
@@ -163,7 +163,7 @@ fn run_cargo_deny(manifest: &str, checks: &[&str]) -> Result<CheckOutcome> {
 
 /// Checks the dependencies against the RustSec advisory database. Uses the cached database if the
 /// update fails, and skips the check if there is none.
-fn check_advisories() -> Result<CheckOutcome> {
+fn check_security_advisories() -> Result<CheckOutcome> {
     let mut fetch = Command::new("timeout");
     fetch
         .arg("60")

@@ -24,9 +24,9 @@ use std::{
 use anyhow::Result;
 
 pub(crate) use results::{TestCounts, TestResults};
-pub(crate) use tier::Tier;
+pub(crate) use tier::TestTier;
 
-use self::{result_cache::TierInputs, tier::cli_name};
+use self::{result_cache::TestTierInputDigests, tier::cli_name};
 use crate::{
     host,
     setup::{self, SetupReport, Task},
@@ -65,7 +65,7 @@ Examples:
 pub(crate) struct Args {
     /// The tiers to run
     #[arg(value_enum, value_name = "TIER")]
-    tiers: Vec<Tier>,
+    tiers: Vec<TestTier>,
     /// Also run long tests, all cases on each kernel, and the tiers vm and fuzz
     #[arg(long)]
     all: bool,
@@ -96,9 +96,9 @@ const BUILD_TIME_BUDGET: Duration = Duration::from_secs(420);
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut tiers = args.tiers.clone();
     if tiers.is_empty() {
-        tiers.extend(Tier::DEFAULT);
+        tiers.extend(TestTier::DEFAULT);
         if args.all {
-            tiers.extend(Tier::SLOW);
+            tiers.extend(TestTier::SLOW);
         }
     }
     let tasks: Vec<Task> = tiers
@@ -106,19 +106,19 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         .flat_map(|tier| tier.setup_tasks())
         .copied()
         .collect();
-    let report = setup::try_install(&tasks)?;
+    let report = setup::try_install_prerequisites(&tasks)?;
     let mut tier_results = Vec::new();
-    if report.require(&[Task::Build]).is_ok() {
+    if report.check_prerequisites_present(&[Task::Build]).is_ok() {
         tier_results.extend(build_test_binaries(&tiers)?);
     }
-    let prebuild_arm64 = tiers.iter().skip(1).any(|tier| *tier == Tier::Kernel)
+    let prebuild_arm64 = tiers.iter().skip(1).any(|tier| *tier == TestTier::Kernel)
         && kernel::unsupported_reason().is_none();
     let mut prebuild_thread = prebuild_arm64.then(|| thread::spawn(kernel::prebuild_arm64_tests));
     tier_results.extend(tiers.iter().map(|tier| {
         let run = || {
             // Waits for the arm64 build first: at idle priority it would get no CPU time while the
             // guests run.
-            if let Some(thread) = prebuild_thread.take_if(|_| *tier == Tier::Kernel) {
+            if let Some(thread) = prebuild_thread.take_if(|_| *tier == TestTier::Kernel) {
                 thread.join().unwrap_or_else(|panic| resume_unwind(panic));
             }
             run_tier_if_supported(*tier, args, &report)
@@ -131,7 +131,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 
 /// Builds the test binaries of all `tiers` up front, so that build time does not count towards any
 /// tier. A build error is only printed here; it becomes a failure when the affected tier runs.
-fn build_test_binaries(tiers: &[Tier]) -> Result<Option<TierResult>> {
+fn build_test_binaries(tiers: &[TestTier]) -> Result<Option<TierResult>> {
     let mut targets = Vec::new();
     for tier in tiers {
         targets.extend(tier.cargo_target_flags()?);
@@ -160,15 +160,15 @@ fn build_test_binaries(tiers: &[Tier]) -> Result<Option<TierResult>> {
 
 /// Runs a tier. If this machine cannot run it, counts it as failed, or as skipped with
 /// `--allow-skip`.
-fn run_tier_if_supported(tier: Tier, args: &Args, report: &SetupReport) -> TestResults {
+fn run_tier_if_supported(tier: TestTier, args: &Args, report: &SetupReport) -> TestResults {
     let name = cli_name(&tier);
-    let unsupported_reason = match report.require(tier.setup_tasks()) {
+    let unsupported_reason = match report.check_prerequisites_present(tier.setup_tasks()) {
         Ok(()) => tier.unsupported_reason().map(Into::into),
         Err(error) => Some(error.to_string()),
     };
     let Some(reason) = unsupported_reason else {
         println!("\n==== tier {name}");
-        return fail_if_no_test_ran(&name, run_tier_or_reuse_result(tier, args));
+        return fail_if_no_test_ran(&name, run_tier_or_reuse_cached_result(tier, args));
     };
     eprintln!("\n!!!! tier {name} CANNOT RUN: {reason}");
     match args.allow_skip {
@@ -179,14 +179,14 @@ fn run_tier_if_supported(tier: Tier, args: &Args, report: &SetupReport) -> TestR
 
 /// Runs a tier, or reuses its last passing result if its inputs are unchanged. Results are reused
 /// only for a plain `cargo xtask test`, without tier names, `--all` or test arguments.
-fn run_tier_or_reuse_result(tier: Tier, args: &Args) -> Result<TestResults> {
+fn run_tier_or_reuse_cached_result(tier: TestTier, args: &Args) -> Result<TestResults> {
     if args.all || !args.tiers.is_empty() || !args.tail.is_empty() {
         return tier.run_tests(args.all, &args.tail);
     }
-    let Some(inputs) = TierInputs::compute(tier)? else {
+    let Some(inputs) = TestTierInputDigests::compute(tier)? else {
         return tier.run_tests(false, &[]);
     };
-    if let Some(count) = inputs.cached_counts() {
+    if let Some(count) = inputs.cached_test_counts() {
         println!("nothing has changed since it passed");
         return Ok(count.into());
     }
@@ -218,7 +218,7 @@ pub(crate) fn fail_if_no_test_ran(name: &str, result: Result<TestResults>) -> Te
 /// totals. Returns a failure exit code if any test failed.
 pub(crate) fn print_summary(tier_results: &[TierResult]) -> ExitCode {
     for TierResult { name, results, .. } in tier_results {
-        for output in &results.flaky_outputs {
+        for output in &results.flaky_test_outputs {
             let heading = format!("failed once in tier {name}, and passed when it was run again");
             println!("\n==== {heading}\n{}", output.trim_end());
         }
@@ -241,7 +241,7 @@ pub(crate) fn print_summary(tier_results: &[TierResult]) -> ExitCode {
             count.failed,
             count.skipped,
             tier.elapsed.as_secs_f32(),
-            tier.summary_suffix()
+            tier.format_flaky_and_slow_notes()
         );
     }
     println!(
@@ -290,9 +290,9 @@ impl TierResult {
 
     /// Returns the suffix of the summary line, which reports tests that passed only on retry and an
     /// exceeded time budget.
-    fn summary_suffix(&self) -> String {
+    fn format_flaky_and_slow_notes(&self) -> String {
         let mut suffix = String::new();
-        let flaky = self.results.flaky_outputs.len();
+        let flaky = self.results.flaky_test_outputs.len();
         if flaky > 0 {
             suffix += &format!(", {flaky} passed only on retry");
         }
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn summary_lists_the_slowest_tests_of_all_tiers_slowest_first() {
+    fn test_summary_lists_the_slowest_tests_of_all_test_tiers_slowest_first() {
         let many: Vec<_> = (1..=SLOWEST_TESTS_SHOWN as u64)
             .map(|s| (s, "quick"))
             .collect();
@@ -335,13 +335,17 @@ mod tests {
     }
 
     #[test]
-    fn summary_reports_a_tier_only_if_it_exceeds_its_time_budget() {
-        assert_eq!(tier_result(60, &[]).summary_suffix(), "");
-        assert!(tier_result(61, &[]).summary_suffix().contains("60 s"));
+    fn test_summary_flags_a_test_tier_as_slow_only_if_it_exceeds_its_time_budget() {
+        assert_eq!(tier_result(60, &[]).format_flaky_and_slow_notes(), "");
+        assert!(
+            tier_result(61, &[])
+                .format_flaky_and_slow_notes()
+                .contains("60 s")
+        );
     }
 
     #[test]
-    fn tier_that_executes_no_test_counts_as_failed() {
+    fn a_test_tier_that_executes_no_test_counts_as_failed() {
         let count = |passed, skipped| {
             let results = TestCounts::new(passed, 0, skipped).into();
             fail_if_no_test_ran("unit", Ok(results)).counts

@@ -25,7 +25,7 @@ const WORKSPACE_PACKAGE_PREFIXES: [&str; 4] = ["naru", "lb-", "ebpf-toolchain", 
 
 /// Returns a directory that contains `COMMIT/naru` for each release. Builds the releases that are
 /// not cached.
-pub(super) fn ensure_binaries() -> Result<PathBuf> {
+pub(super) fn ensure_past_release_binaries() -> Result<PathBuf> {
     let cache = host::cache_dir()?.join("releases");
     for commit in RELEASE_COMMITS {
         let binary = cache.join(commit).join("naru");

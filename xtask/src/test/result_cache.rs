@@ -8,13 +8,13 @@ use anyhow::{Context, Result, bail};
 use super::{
     cargo_test,
     results::{TestCounts, TestResults},
-    tier::{Tier, cli_name},
+    tier::{TestTier, cli_name},
 };
 use crate::{files, host};
 
 /// The SHA-256 digests of everything that a tier's result depends on: its binaries, and the
 /// non-Rust files that they may read.
-pub(super) struct TierInputs {
+pub(super) struct TestTierInputDigests {
     digests: String,
     /// The file that stores the test counts and digests of the tier's last passing run.
     cache_file: PathBuf,
@@ -22,10 +22,10 @@ pub(super) struct TierInputs {
 
 // === impl TierInputs ===
 
-impl TierInputs {
+impl TestTierInputDigests {
     /// Builds the tier's binaries and hashes its inputs. Returns `None` if the tier has no test
     /// binaries, as with `lint`, or if git cannot list the files.
-    pub(super) fn compute(tier: Tier) -> Result<Option<Self>> {
+    pub(super) fn compute(tier: TestTier) -> Result<Option<Self>> {
         if tier.cargo_target_flags()?.is_empty() {
             return Ok(None);
         }
@@ -61,7 +61,7 @@ impl TierInputs {
     }
 
     /// Returns the test counts of the last passing run, if that run had the same inputs.
-    pub(super) fn cached_counts(&self) -> Option<TestCounts> {
+    pub(super) fn cached_test_counts(&self) -> Option<TestCounts> {
         let text = fs::read_to_string(&self.cache_file).ok()?;
         let (counts, digests) = text.split_once('\n')?;
         let (passed, skipped) = counts.split_once(' ')?;

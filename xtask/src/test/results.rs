@@ -20,7 +20,7 @@ pub(crate) struct TestResults {
     /// The captured output of each failed test.
     pub(crate) failure_outputs: Vec<String>,
     /// The output of the first attempt of each test that failed and then passed on retry.
-    pub(crate) flaky_outputs: Vec<String>,
+    pub(crate) flaky_test_outputs: Vec<String>,
     /// The duration and name of each test whose harness reports durations.
     pub(crate) durations: Vec<(Duration, String)>,
 }
@@ -30,10 +30,10 @@ pub(crate) struct TestResults {
 pub(crate) struct LibtestParser {
     results: TestResults,
     /// Whether a test binary has printed `running N tests` but not yet its result line.
-    awaiting_result: bool,
+    awaiting_test_result_line: bool,
     /// The number of further lines to store for the latest failure. Zero outside the output of a
     /// failed test.
-    failure_lines_left: usize,
+    failure_lines_left_to_capture: usize,
 }
 
 // === impl TestCounts ===
@@ -85,7 +85,7 @@ impl AddAssign for TestResults {
     fn add_assign(&mut self, other: Self) {
         self.counts += other.counts;
         self.failure_outputs.extend(other.failure_outputs);
-        self.flaky_outputs.extend(other.flaky_outputs);
+        self.flaky_test_outputs.extend(other.flaky_test_outputs);
         self.durations.extend(other.durations);
     }
 }
@@ -107,10 +107,10 @@ impl LibtestParser {
         self.results.durations.extend(parse_test_duration(line));
         if let Some(counts) = TestCounts::parse_result_line(line) {
             self.results.counts += counts;
-            self.awaiting_result = false;
-        } else if is_run_header(line) {
+            self.awaiting_test_result_line = false;
+        } else if is_running_n_tests_line(line) {
             self.count_missing_result_as_failure();
-            self.awaiting_result = true;
+            self.awaiting_test_result_line = true;
         }
     }
 
@@ -132,21 +132,21 @@ impl LibtestParser {
     fn capture_failure_output(&mut self, line: &str) {
         if line.starts_with("---- ") && line.ends_with(" ----") {
             self.results.failure_outputs.push(String::new());
-            self.failure_lines_left = MAX_FAILURE_LINES;
+            self.failure_lines_left_to_capture = MAX_FAILURE_LINES;
         } else if line == "failures:" || line.starts_with("test result: ") {
-            self.failure_lines_left = 0;
+            self.failure_lines_left_to_capture = 0;
         }
         let output = self.results.failure_outputs.last_mut();
-        if let Some(output) = output.filter(|_| self.failure_lines_left > 0) {
-            self.failure_lines_left -= 1;
+        if let Some(output) = output.filter(|_| self.failure_lines_left_to_capture > 0) {
+            self.failure_lines_left_to_capture -= 1;
             *output += &format!("{line}\n");
         }
     }
 
     fn count_missing_result_as_failure(&mut self) {
-        if self.awaiting_result {
+        if self.awaiting_test_result_line {
             self.results.counts += TestCounts::ONE_FAILED;
-            self.awaiting_result = false;
+            self.awaiting_test_result_line = false;
         }
     }
 }
@@ -160,7 +160,7 @@ fn parse_test_duration(line: &str) -> Option<(Duration, String)> {
 }
 
 /// Returns whether a line starts a test binary's run, such as `running 3 tests`.
-fn is_run_header(line: &str) -> bool {
+fn is_running_n_tests_line(line: &str) -> bool {
     let number = line.strip_prefix("running ").and_then(|rest| {
         let (number, noun) = rest.split_once(' ')?;
         ["test", "tests"].contains(&noun).then_some(number)
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_are_summed_over_binaries_and_a_crash_or_build_error_is_a_failure() {
+    fn test_counts_are_summed_over_binaries_and_a_crash_or_build_error_is_a_failure() {
         let several = "\nrunning 2 tests\ntest a ... ok\ntest b ... ok\n\n\
             test result: ok. 2 passed; 0 failed; 1 ignored; 0 measured; 3 filtered out; finished in 0.01s\n\
             \nrunning 1 test\ntest c ... FAILED\n\n\

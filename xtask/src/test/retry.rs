@@ -41,7 +41,7 @@ impl TestResults {
         Self {
             counts: TestCounts::new(passed + failed, 0, skipped),
             failure_outputs: Vec::new(),
-            flaky_outputs: self.failure_outputs,
+            flaky_test_outputs: self.failure_outputs,
             durations: self.durations,
         }
     }
@@ -74,9 +74,9 @@ mod tests {
         assert_eq!(merged.counts, TestCounts::new(9, 0, 1));
         assert!(merged.failure_outputs.is_empty());
         assert!(
-            merged.flaky_outputs[0].contains("a::b"),
+            merged.flaky_test_outputs[0].contains("a::b"),
             "{:?}",
-            merged.flaky_outputs
+            merged.flaky_test_outputs
         );
     }
 

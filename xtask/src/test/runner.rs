@@ -5,19 +5,19 @@ use std::{panic::resume_unwind, path::Path, thread};
 use anyhow::Result;
 
 use super::{
-    cargo_test::CargoTest, cluster, fuzz, kernel, lint, releases, results::TestResults, tier::Tier,
-    vm,
+    cargo_test::CargoTest, cluster, fuzz, kernel, lint, releases, results::TestResults,
+    tier::TestTier, vm,
 };
-use crate::host::{self, Privilege};
+use crate::host::{self, RootAccess};
 
-impl Tier {
+impl TestTier {
     /// Returns the reason why this machine cannot run the tier even with all prerequisites
     /// installed, or `None` if it can.
     pub(super) fn unsupported_reason(self) -> Option<&'static str> {
         match self {
             Self::Lint | Self::Unit | Self::Fuzz => None,
             Self::Kernel | Self::Vm => kernel::unsupported_reason(),
-            _ if host::detect_privilege() == Privilege::None => {
+            _ if host::detect_root_access() == RootAccess::None => {
                 Some("loading BPF programs needs root: run as root, or enable sudo")
             }
             _ if !Path::new("/sys/kernel/btf/vmlinux").exists() => {
@@ -37,7 +37,7 @@ impl Tier {
                 .run_tests(test_args),
             Self::Packet => CargoTest::for_tier(self)?
                 .with_root_privileges()
-                .with_all_cases(all)
+                .with_slow_test_cases(all)
                 .run_tests(test_args),
             Self::Model => run_model_tier(all, test_args),
             Self::Lan => run_lan_tier(all, test_args),
@@ -58,14 +58,14 @@ impl Tier {
                     .with_root_privileges()
                     .with_test_durations();
                 run.set_binary_dir(&bin_dir)
-                    .set_env("NARU_RELEASES", releases::ensure_binaries()?);
+                    .set_env("NARU_RELEASES", releases::ensure_past_release_binaries()?);
                 // Runs the tests serially: starting agents saturates the CPUs, which would delay
                 // another test's gossip.
                 run.run_tests(&[&["--test-threads=1".to_owned()], test_args].concat())
             }
-            Self::Fuzz => fuzz::run_tier().map(Into::into),
-            Self::Kernel => kernel::run_tier(all, test_args),
-            Self::Vm => vm::run_tier(test_args),
+            Self::Fuzz => fuzz::run_fuzz_tier().map(Into::into),
+            Self::Kernel => kernel::run_kernel_tier(all, test_args),
+            Self::Vm => vm::run_vm_tier(test_args),
         }
     }
 }
@@ -75,11 +75,11 @@ fn run_model_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
     let run = |program| {
         let run = CargoTest::new(["--test", program])
             .with_root_privileges()
-            .with_all_cases(all);
+            .with_slow_test_cases(all);
         run.run_tests(test_args)
     };
     thread::scope(|scope| {
-        let programs = Tier::Model.listed_test_binaries().iter();
+        let programs = TestTier::Model.hardcoded_test_binary_names().iter();
         let runs: Vec<_> = programs
             .map(|program| scope.spawn(move || run(program)))
             .collect();
@@ -106,9 +106,9 @@ fn run_lan_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
         test_args.push(format!("--test-threads={threads}"));
     }
     let run = |test_args: &[String]| {
-        let mut run = CargoTest::for_tier(Tier::Lan)?
+        let mut run = CargoTest::for_tier(TestTier::Lan)?
             .with_root_privileges()
-            .with_all_cases(all)
+            .with_slow_test_cases(all)
             .with_test_durations();
         run.set_binary_dir(&bin_dir);
         run.run_tests(test_args)

@@ -9,7 +9,7 @@ use crate::{files, host, setup::Task};
 
 /// A group of tests that have the same requirements on the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Tier {
+pub(crate) enum TestTier {
     /// Formatting, clippy, house rules, licences, security advisories and documentation
     Lint,
     /// Unit and integration tests that need no root privileges
@@ -40,7 +40,7 @@ pub(crate) enum Tier {
 
 // === impl Tier ===
 
-impl Tier {
+impl TestTier {
     /// The tiers that run if none is named on the command line.
     pub(crate) const DEFAULT: [Self; 6] = [
         Self::Lint,
@@ -106,7 +106,7 @@ impl Tier {
 
     /// Returns the names of the tier's test binaries. The list is empty for `unit` and `lan`, whose
     /// binaries are discovered on disk, and for tiers without any.
-    pub(super) const fn listed_test_binaries(self) -> &'static [&'static str] {
+    pub(super) const fn hardcoded_test_binary_names(self) -> &'static [&'static str] {
         match self {
             Self::Packet => &["packet"],
             // Each binary contains one long test.
@@ -126,7 +126,7 @@ impl Tier {
     pub(super) fn cargo_target_flags(self) -> Result<Vec<String>> {
         let mut flags = Vec::new();
         let mut binaries: Vec<String> = self
-            .listed_test_binaries()
+            .hardcoded_test_binary_names()
             .iter()
             .map(ToString::to_string)
             .collect();
@@ -152,7 +152,7 @@ impl Tier {
             binaries = find_test_binaries(&host::workspace_root().join("tests/tests"))?;
             let in_other_tiers = Self::value_variants()
                 .iter()
-                .flat_map(|tier| tier.listed_test_binaries());
+                .flat_map(|tier| tier.hardcoded_test_binary_names());
             binaries.retain(|name| !in_other_tiers.clone().any(|listed| listed == name));
         }
         for binary in binaries {

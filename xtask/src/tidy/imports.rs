@@ -12,10 +12,10 @@ type ModulePath = Vec<String>;
 type ImportGraph = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns one line for each group of sibling modules that form an import cycle.
-pub(super) fn find_cycles(sources: &[SourceFile]) -> Vec<String> {
+pub(super) fn find_import_cycles(sources: &[SourceFile]) -> Vec<String> {
     let mut crates: BTreeMap<String, BTreeMap<ModulePath, &SourceFile>> = BTreeMap::new();
     for source in sources {
-        if let Some((root, module)) = locate_module(&source.path) {
+        if let Some((root, module)) = crate_and_module_of_file(&source.path) {
             crates.entry(root).or_default().insert(module, source);
         }
     }
@@ -31,7 +31,7 @@ pub(super) fn find_cycles(sources: &[SourceFile]) -> Vec<String> {
 
 /// Returns the crate's source directory and the module path for a file. Returns `None` for tests
 /// and for files outside `src`.
-fn locate_module(path: &str) -> Option<(String, ModulePath)> {
+fn crate_and_module_of_file(path: &str) -> Option<(String, ModulePath)> {
     let (package, rest) = path.split_once("/src/")?;
     let mut names: ModulePath = rest
         .strip_suffix(".rs")?
@@ -189,7 +189,7 @@ mod tests {
             path: (*path).to_owned(),
             text: (*text).to_owned(),
         });
-        find_cycles(&sources.collect::<Vec<_>>())
+        find_import_cycles(&sources.collect::<Vec<_>>())
     }
 
     #[test]

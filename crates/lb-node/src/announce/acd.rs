@@ -10,7 +10,10 @@ use std::{
 
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{Claims, discovery::NeighbourProtocol, prober::Prober, supervisor::check_announceable};
+use super::{
+    InterfacesByVip, discovery::NeighbourProtocol, prober::ArpNdpProber,
+    supervisor::check_announceable,
+};
 use crate::net::{Link, Mac};
 
 /// The number of probes per address. There are several because a frame may be lost.
@@ -22,7 +25,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_millis(100);
 /// Probes for each address on its interfaces. Returns the addresses that another host answers for,
 /// each with that host's MAC address.
 pub async fn probe_for_conflicts(
-    candidates: &Claims,
+    candidates: &InterfacesByVip,
     links: &BTreeMap<u32, Link>,
 ) -> BTreeMap<IpAddr, Mac> {
     let own_macs: BTreeSet<Mac> = links.values().filter_map(|link| link.mac).collect();
@@ -65,7 +68,7 @@ async fn probe_on_link(
     if addresses.is_empty() {
         return Ok(conflicts);
     }
-    let prober = Prober::open(&link, protocol)?;
+    let prober = ArpNdpProber::open(&link, protocol)?;
     for _ in 0..PROBE_ROUNDS {
         for vip in addresses.iter().filter(|ip| !conflicts.contains_key(*ip)) {
             prober.send_probe(*vip, None)?;

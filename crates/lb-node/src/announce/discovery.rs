@@ -38,7 +38,7 @@ impl NeighbourProtocol {
 
     /// Returns the EtherType (in host byte order) and the socket filter for the protocol's packet
     /// socket. An empty filter accepts all frames of that type.
-    pub(super) fn socket_params(self) -> (u16, &'static [SockFilter]) {
+    pub(super) fn ether_type_and_filter(self) -> (u16, &'static [SockFilter]) {
         match self {
             Self::Arp => (EtherType::ARP.0, &[]),
             Self::Ndp => (EtherType::IPV6.0, &ndp::FILTER),
@@ -69,15 +69,15 @@ impl NeighbourProtocol {
 }
 
 /// Builds a probe that asks whether any host has `vip`. The probe has no sender IP address.
-pub(super) fn build_probe(own_mac: Mac, vip: IpAddr) -> Vec<u8> {
+pub(super) fn build_conflict_probe(own_mac: Mac, vip: IpAddr) -> Vec<u8> {
     match vip {
         IpAddr::V4(vip) => arp::build_probe(own_mac, vip),
         IpAddr::V6(vip) => ndp::build_probe(own_mac, vip),
     }
 }
 
-/// Builds the frames of one announcement round: gratuitous ARP for IPv4, or an unsolicited
-/// neighbour advertisement for IPv6.
+/// Builds the frames that announce a VIP once: gratuitous ARP for IPv4, or an unsolicited neighbour
+/// advertisement for IPv6.
 pub(super) fn build_announcement(own_mac: Mac, vip: IpAddr) -> Vec<Vec<u8>> {
     match vip {
         IpAddr::V4(vip) => arp::build_announcement(own_mac, vip).into(),

@@ -32,7 +32,7 @@ impl MulticastGroups {
     /// # Errors
     ///
     /// Fails if a group cannot be joined, because IPv6 is disabled on the interface or the interface is gone.
-    pub(super) fn sync(&mut self, desired: &BTreeSet<Ipv6Addr>) -> io::Result<()> {
+    pub(super) fn set_memberships(&mut self, desired: &BTreeSet<Ipv6Addr>) -> io::Result<()> {
         let mut missing = desired.clone();
         for (socket, groups) in &mut self.sockets {
             groups.retain(|group| {

@@ -13,7 +13,7 @@ use std::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep_until};
 
-use super::{discovery::NeighbourProtocol, prober::Prober, supervisor::check_announceable};
+use super::{discovery::NeighbourProtocol, prober::ArpNdpProber, supervisor::check_announceable};
 use crate::net::{Link, Mac};
 
 /// The time between two probes for an address.
@@ -21,9 +21,9 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of unanswered probes after which an address counts as released.
 const MAX_UNANSWERED_PROBES: u8 = 4;
 
-/// The reason why an address is no longer monitored.
+/// The result of polling, by ARP or NDP, a host that has stopped answering for an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OwnerChange {
+pub enum AddressOwnerChange {
     /// No host answers for the address any more.
     Released,
     /// The previous owner has stopped answering, and another host answers instead.
@@ -33,10 +33,10 @@ pub enum OwnerChange {
 /// Polls other hosts by ARP or NDP, to detect when they stop answering for an address.
 #[derive(Default)]
 pub struct AddressOwnerMonitor {
-    targets: BTreeMap<IpAddr, MonitoredAddress>,
-    probers: BTreeMap<(u32, NeighbourProtocol), Prober>,
+    monitored_addresses: BTreeMap<IpAddr, MonitoredAddress>,
+    probers: BTreeMap<(u32, NeighbourProtocol), ArpNdpProber>,
     own_macs: BTreeSet<Mac>,
-    next_round: Option<Instant>,
+    next_probe_at: Option<Instant>,
 }
 
 struct MonitoredAddress {
@@ -66,7 +66,7 @@ impl AddressOwnerMonitor {
         interfaces: &BTreeSet<u32>,
         links: &BTreeMap<u32, Link>,
     ) {
-        let targets = &mut self.targets;
+        let targets = &mut self.monitored_addresses;
         targets.retain(|ip, target| owners.get(ip) == Some(&target.owner_mac));
         let mut needed = BTreeSet::new();
         for (&ip, &owner_mac) in owners {
@@ -83,7 +83,7 @@ impl AddressOwnerMonitor {
             let Some(link) = links.get(&index) else {
                 continue;
             };
-            match Prober::open(link, protocol) {
+            match ArpNdpProber::open(link, protocol) {
                 Ok(prober) => drop(self.probers.insert((index, protocol), prober)),
                 Err(error) => tracing::warn!("probing on {}: {error}", link.name),
             }
@@ -95,16 +95,16 @@ impl AddressOwnerMonitor {
 
     /// Waits until the owners of some addresses stop answering, then returns those addresses and
     /// stops monitoring them. Probes are sent only while this future is polled. Cancel safe.
-    pub async fn next_owner_changes(&mut self) -> BTreeMap<IpAddr, OwnerChange> {
-        if self.targets.is_empty() {
+    pub async fn next_owner_changes(&mut self) -> BTreeMap<IpAddr, AddressOwnerChange> {
+        if self.monitored_addresses.is_empty() {
             return std::future::pending().await;
         }
         loop {
-            let next_round = self.next_round.unwrap_or_else(Instant::now);
+            let next_round = self.next_probe_at.unwrap_or_else(Instant::now);
             let reply = tokio::select! {
                 biased;
                 () = sleep_until(next_round) => None,
-                Some(reply) = receive_any(&self.probers) => Some(reply),
+                Some(reply) = receive_reply_from_any_prober(&self.probers) => Some(reply),
             };
             match reply {
                 Some((_, Ok((sender, ip)))) => self.record_reply(sender, ip),
@@ -125,30 +125,30 @@ impl AddressOwnerMonitor {
     }
 
     fn record_reply(&mut self, sender: Mac, ip: IpAddr) {
-        match self.targets.get_mut(&ip) {
+        match self.monitored_addresses.get_mut(&ip) {
             Some(target) if target.owner_mac == sender => *target = MonitoredAddress::new(sender),
             Some(target) => target.other_host_replied |= !self.own_macs.contains(&sender),
             None => {}
         }
     }
 
-    fn take_owner_changes(&mut self) -> BTreeMap<IpAddr, OwnerChange> {
+    fn take_owner_changes(&mut self) -> BTreeMap<IpAddr, AddressOwnerChange> {
         let has_timed_out = |_: &IpAddr, target: &mut MonitoredAddress| {
             target.unanswered_probes >= MAX_UNANSWERED_PROBES
         };
-        let timed_out = self.targets.extract_if(.., has_timed_out);
+        let timed_out = self.monitored_addresses.extract_if(.., has_timed_out);
         timed_out
             .map(|(ip, target)| match target.other_host_replied {
-                true => (ip, OwnerChange::Moved),
-                false => (ip, OwnerChange::Released),
+                true => (ip, AddressOwnerChange::Moved),
+                false => (ip, AddressOwnerChange::Released),
             })
             .collect()
     }
 
     fn send_probe_round(&mut self) {
         // Counted from now: a stall of this process must not use up several rounds at once.
-        self.next_round = Some(Instant::now() + PROBE_INTERVAL);
-        for (&ip, target) in &mut self.targets {
+        self.next_probe_at = Some(Instant::now() + PROBE_INTERVAL);
+        for (&ip, target) in &mut self.monitored_addresses {
             let unicast = (target.unanswered_probes == 0).then_some(target.owner_mac);
             target.unanswered_probes += 1;
             let probers = self.probers.iter();
@@ -164,8 +164,8 @@ impl AddressOwnerMonitor {
 }
 
 /// Waits for a reply on any socket. Returns `None` if there is no socket.
-async fn receive_any<K: Copy>(
-    probers: &BTreeMap<K, Prober>,
+async fn receive_reply_from_any_prober<K: Copy>(
+    probers: &BTreeMap<K, ArpNdpProber>,
 ) -> Option<(K, io::Result<(Mac, IpAddr)>)> {
     let mut replies = FuturesUnordered::new();
     for (&key, prober) in probers {

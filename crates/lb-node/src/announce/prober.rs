@@ -8,7 +8,7 @@ use std::{
 use nix::ifaddrs::getifaddrs;
 
 use super::{
-    discovery::{NeighbourProtocol, build_probe},
+    discovery::{NeighbourProtocol, build_conflict_probe},
     ndp,
     socket::LinkSocket,
 };
@@ -18,14 +18,14 @@ use crate::net::{Link, Mac};
 const FRAME_BUFFER_LEN: usize = 512;
 
 /// A packet socket that sends ARP or NDP probes on one interface and receives the replies.
-pub(super) struct Prober {
+pub(super) struct ArpNdpProber {
     protocol: NeighbourProtocol,
     mac: Mac,
     link_local: Option<Ipv6Addr>,
     socket: LinkSocket,
 }
 
-impl Prober {
+impl ArpNdpProber {
     /// Opens the socket. Needs CAP_NET_RAW.
     pub(super) fn open(link: &Link, protocol: NeighbourProtocol) -> io::Result<Self> {
         let no_mac = || io::Error::other(format!("{} has no MAC address", link.name));
@@ -36,14 +36,14 @@ impl Prober {
                 NeighbourProtocol::Arp => None,
                 NeighbourProtocol::Ndp => find_link_local(&link.name)?,
             },
-            socket: LinkSocket::open(&link.name, link.index, protocol.socket_params())?,
+            socket: LinkSocket::open(&link.name, link.index, protocol.ether_type_and_filter())?,
         })
     }
 
     /// Sends a probe for `ip`: to the MAC address `unicast` if one is given, or else to the whole
     /// link.
     pub(super) fn send_probe(&self, ip: IpAddr, unicast: Option<Mac>) -> io::Result<()> {
-        let mut frames = vec![build_probe(self.mac, ip)];
+        let mut frames = vec![build_conflict_probe(self.mac, ip)];
         // MetalLB's speaker ignores duplicate address detection, and answers only address resolution.
         if let (IpAddr::V6(ip), Some(source)) = (ip, self.link_local) {
             frames.push(ndp::build_solicitation(self.mac, source, ip));

@@ -1,5 +1,5 @@
-//! The speaker of one interface: announces newly claimed addresses, joins their multicast groups,
-//! and detects other hosts that use them.
+//! The speaker, a task that announces VIPs on one interface: it sends gratuitous ARP or NDP for new
+//! VIPs, joins their multicast groups, and detects other hosts that use them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,13 +13,13 @@ use std::{
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Claims, SharedState,
+    AnnouncerSharedState, InterfacesByVip,
     burst::AnnouncementBurst,
     discovery::{NeighbourProtocol, build_announcement},
     groups::MulticastGroups,
     ndp,
     socket::LinkSocket,
-    status::ClaimCounters,
+    status::VipAnnounceCounters,
 };
 use crate::net::Mac;
 
@@ -30,49 +30,51 @@ const FRAME_BUFFER_LEN: usize = 512;
 /// fill the disk.
 const CONFLICT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Announces the claimed addresses by ARP or NDP on one interface, until its socket fails.
-pub(super) struct Speaker {
+/// A speaker: announces this node's VIPs by ARP or NDP on one interface, until its socket fails.
+pub(super) struct InterfaceAnnouncer {
     ifindex: u32,
     interface_name: String,
     mac: Mac,
     protocol: NeighbourProtocol,
     socket: LinkSocket,
-    shared: Arc<SharedState>,
-    groups: MulticastGroups,
-    claimed: BTreeMap<IpAddr, ClaimState>,
+    shared_state: Arc<AnnouncerSharedState>,
+    multicast_groups: MulticastGroups,
+    announced_vips: BTreeMap<IpAddr, AnnouncedVipState>,
 }
 
-/// A speaker's state for one claimed address.
-struct ClaimState {
-    counters: Arc<ClaimCounters>,
-    /// The value of the reannouncement counter when the last burst started.
-    reannouncements_seen: u64,
-    burst: AnnouncementBurst,
-    last_conflict_log: Option<Instant>,
+/// The announcement schedule and counters of one VIP on one interface.
+struct AnnouncedVipState {
+    counters: Arc<VipAnnounceCounters>,
+    /// The number of requests to announce the VIP again that had been made when the last series of
+    /// announcements started.
+    reannounce_requests_handled: u64,
+    announcement_schedule: AnnouncementBurst,
+    conflict_last_logged_at: Option<Instant>,
 }
 
-impl Speaker {
-    /// Creates a speaker and opens its socket, which needs CAP_NET_RAW (see [`LinkSocket::open`]).
+impl InterfaceAnnouncer {
+    /// Creates the announcer for one interface and opens its socket, which needs CAP_NET_RAW (see
+    /// [`LinkSocket::open`]).
     pub(super) fn open(
-        shared: Arc<SharedState>,
+        shared: Arc<AnnouncerSharedState>,
         (index, protocol): (u32, NeighbourProtocol),
         name: String,
         mac: Mac,
     ) -> io::Result<Self> {
         Ok(Self {
-            socket: LinkSocket::open(&name, index, protocol.socket_params())?,
+            socket: LinkSocket::open(&name, index, protocol.ether_type_and_filter())?,
             mac,
             protocol,
             ifindex: index,
             interface_name: name,
-            shared,
-            groups: MulticastGroups::new(index),
-            claimed: BTreeMap::new(),
+            shared_state: shared,
+            multicast_groups: MulticastGroups::new(index),
+            announced_vips: BTreeMap::new(),
         })
     }
 
-    /// Announces all current claims, and then runs until the socket fails, usually because the
-    /// interface went down or was removed.
+    /// Announces all VIPs of this interface, and then runs until the socket fails, usually because
+    /// the interface went down or was removed.
     pub(super) async fn run(mut self) -> io::Error {
         match self.run_event_loop().await {
             Err(error) => error,
@@ -80,32 +82,32 @@ impl Speaker {
     }
 
     async fn run_event_loop(&mut self) -> Result<Infallible, io::Error> {
-        let mut changes = self.shared.claims.subscribe();
+        let mut changes = self.shared_state.vips_to_announce.subscribe();
         let mut buffer = [0; FRAME_BUFFER_LEN];
-        self.sync_claims()?;
+        self.sync_announced_vips()?;
         loop {
             self.send_due_announcements()?;
             let due = self
-                .claimed
+                .announced_vips
                 .values()
-                .filter_map(|claim| claim.burst.next_due())
+                .filter_map(|claim| claim.announcement_schedule.next_due())
                 .min();
             tokio::select! {
                 // Handle claim changes first, so that frames and timers see the latest claims.
                 biased;
-                Ok(()) = changes.changed() => self.sync_claims()?,
+                Ok(()) = changes.changed() => self.sync_announced_vips()?,
                 length = self.socket.receive(&mut buffer) => self.on_frame(&buffer[..length?]),
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }
         }
     }
 
-    /// Starts announcing addresses that are newly claimed on this interface, and drops released
-    /// ones.
-    fn sync_claims(&mut self) -> io::Result<()> {
-        let claims = self.shared.claims.borrow().clone();
-        self.claimed
-            .retain(|&vip, _| is_claimed(&claims, vip, self.ifindex));
+    /// Starts announcing the VIPs that were added to this interface, and stops announcing those
+    /// that were removed.
+    fn sync_announced_vips(&mut self) -> io::Result<()> {
+        let claims = self.shared_state.vips_to_announce.borrow().clone();
+        self.announced_vips
+            .retain(|&vip, _| is_announced_on_interface(&claims, vip, self.ifindex));
         let local_vips = claims
             .iter()
             .filter(|(_, ifindices)| ifindices.contains(&self.ifindex));
@@ -119,27 +121,27 @@ impl Speaker {
             // Different counters mean that the address was released and claimed again in the
             // meantime.
             let counters = self
-                .shared
+                .shared_state
                 .lock_status_table()
                 .get_or_create_counters(vip, self.ifindex);
-            let reannouncements = counters.reannouncements.load(Relaxed);
-            if let Some(existing) = self.claimed.get_mut(&vip)
+            let reannouncements = counters.reannounce_requests.load(Relaxed);
+            if let Some(existing) = self.announced_vips.get_mut(&vip)
                 && Arc::ptr_eq(&existing.counters, &counters)
             {
-                if existing.reannouncements_seen != reannouncements {
-                    existing.reannouncements_seen = reannouncements;
-                    existing.burst = AnnouncementBurst::new(Instant::now());
+                if existing.reannounce_requests_handled != reannouncements {
+                    existing.reannounce_requests_handled = reannouncements;
+                    existing.announcement_schedule = AnnouncementBurst::new(Instant::now());
                 }
                 continue;
             }
             tracing::info!(%vip, interface = self.interface_name, "announcing by {}", self.protocol.name());
-            let claimed = ClaimState {
+            let claimed = AnnouncedVipState {
                 counters,
-                reannouncements_seen: reannouncements,
-                burst: AnnouncementBurst::new(Instant::now()),
-                last_conflict_log: None,
+                reannounce_requests_handled: reannouncements,
+                announcement_schedule: AnnouncementBurst::new(Instant::now()),
+                conflict_last_logged_at: None,
             };
-            self.claimed.insert(vip, claimed);
+            self.announced_vips.insert(vip, claimed);
         }
         Ok(())
     }
@@ -152,29 +154,35 @@ impl Speaker {
             IpAddr::V6(vip) => Some(ndp::solicited_node_group(*vip)),
         });
         let groups: BTreeSet<_> = groups.collect();
-        self.groups.sync(&groups).map_err(|error| {
-            let text = format!("joining a multicast group: {error}; is IPv6 off on the interface?");
-            io::Error::new(error.kind(), text)
-        })
+        self.multicast_groups
+            .set_memberships(&groups)
+            .map_err(|error| {
+                let text =
+                    format!("joining a multicast group: {error}; is IPv6 off on the interface?");
+                io::Error::new(error.kind(), text)
+            })
     }
 
     fn send_due_announcements(&mut self) -> io::Result<()> {
         let now = Instant::now();
         // Hold the lock while sending, so that nothing is sent for an address after its release has
         // returned.
-        let claims = self.shared.claims.borrow();
-        for (&vip, claimed) in &mut self.claimed {
-            let is_due = claimed.burst.next_due().is_some_and(|due| due <= now);
-            if !is_due || !is_claimed(&claims, vip, self.ifindex) {
+        let claims = self.shared_state.vips_to_announce.borrow();
+        for (&vip, claimed) in &mut self.announced_vips {
+            let is_due = claimed
+                .announcement_schedule
+                .next_due()
+                .is_some_and(|due| due <= now);
+            if !is_due || !is_announced_on_interface(&claims, vip, self.ifindex) {
                 continue;
             }
             match send_announcement(self.mac, &self.socket, vip, &claimed.counters) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    claimed.burst.postpone(now);
+                    claimed.announcement_schedule.schedule_retry(now);
                 }
                 result => {
                     result?;
-                    claimed.burst.advance();
+                    claimed.announcement_schedule.schedule_next_announcement();
                 }
             }
         }
@@ -184,30 +192,34 @@ impl Speaker {
     fn on_frame(&mut self, frame: &[u8]) {
         // Ignore frames from this host's other interfaces.
         if let Some((sender, vip)) = self.protocol.parse_sender(self.mac, frame)
-            && !self.shared.lock_status_table().own_macs.contains(&sender)
+            && !self
+                .shared_state
+                .lock_status_table()
+                .own_macs
+                .contains(&sender)
         {
-            self.check_conflict(sender, vip);
+            self.record_address_conflict_if_any(sender, vip);
         }
     }
 
-    /// Records a conflict if `vip` is claimed here and another host sent from it (RFC 5227, section
-    /// 2.4). The conflict is counted and logged, but the address is not defended: two load
+    /// Records a conflict if this node announces `vip` and another host sent from it (RFC 5227,
+    /// section 2.4). The conflict is counted and logged, but the address is not defended: two load
     /// balancers that defend the same address would flood the LAN.
-    fn check_conflict(&mut self, sender: Mac, vip: IpAddr) {
-        let Some(claimed) = self.claimed.get_mut(&vip) else {
+    fn record_address_conflict_if_any(&mut self, sender: Mac, vip: IpAddr) {
+        let Some(claimed) = self.announced_vips.get_mut(&vip) else {
             return;
         };
-        self.shared
+        self.shared_state
             .lock_status_table()
-            .conflicts
+            .conflicting_mac_by_vip
             .insert(vip, sender);
-        let conflicts = 1 + claimed.counters.conflicts.fetch_add(1, Relaxed);
+        let conflicts = 1 + claimed.counters.address_conflicts.fetch_add(1, Relaxed);
         let now = Instant::now();
         if claimed
-            .last_conflict_log
+            .conflict_last_logged_at
             .is_none_or(|at| now - at >= CONFLICT_LOG_INTERVAL)
         {
-            claimed.last_conflict_log = Some(now);
+            claimed.conflict_last_logged_at = Some(now);
             tracing::warn!(
                 %vip,
                 interface = self.interface_name,
@@ -219,18 +231,18 @@ impl Speaker {
     }
 }
 
-fn is_claimed(claims: &Claims, vip: IpAddr, index: u32) -> bool {
+fn is_announced_on_interface(claims: &InterfacesByVip, vip: IpAddr, index: u32) -> bool {
     claims
         .get(&vip)
         .is_some_and(|ifindices| ifindices.contains(&index))
 }
 
-/// Sends one round of announcements for `vip`.
+/// Sends the gratuitous ARP frames or the unsolicited neighbour advertisement for `vip` once.
 fn send_announcement(
     mac: Mac,
     socket: &LinkSocket,
     vip: IpAddr,
-    counters: &ClaimCounters,
+    counters: &VipAnnounceCounters,
 ) -> io::Result<()> {
     for frame in build_announcement(mac, vip) {
         socket.send(&frame)?;

@@ -12,7 +12,7 @@ use std::{
 use lb_common::ArpNdpCounters;
 use serde::Serialize;
 
-use super::{Claims, discovery::NeighbourProtocol};
+use super::{InterfacesByVip, discovery::NeighbourProtocol};
 use crate::net::{Link, Mac};
 
 /// The announcement status of one VIP on one interface.
@@ -23,25 +23,27 @@ pub struct AnnounceStatus {
     /// The interface's name, or its index in the form `#7` if the name is unknown.
     pub interface: String,
     /// The interface's index.
-    pub index: u32,
+    #[serde(rename = "index")]
+    pub ifindex: u32,
     /// Whether the VIP is answered on this interface and, if not, the reason.
     #[serde(flatten)]
     pub state: AnnounceState,
-    /// The number of ARP or NDP requests for the VIP since it was claimed.
+    /// The number of ARP or NDP requests for the VIP since this node began to announce it.
     pub requests_received: u64,
-    /// The number of replies sent to those requests.
+    /// The number of replies sent to ARP or NDP requests for the VIP.
     pub responses_sent: u64,
-    /// The number of gratuitous frames sent. Each round sends two for IPv4 and one for IPv6.
+    /// The number of gratuitous ARP or NDP frames sent. Each announcement is two frames for IPv4
+    /// and one for IPv6.
     pub gratuitous_sent: u64,
     /// The number of frames in which another host claimed the VIP.
     pub conflicts: u64,
 }
 
-/// The state of the claims on one interface.
+/// The state of announcing VIPs by ARP or NDP on one interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "state", content = "reason", rename_all = "snake_case")]
 pub enum AnnounceState {
-    /// The address was just claimed, and the supervisor has not processed it yet.
+    /// The VIP was just assigned to this interface, and announcing has not started yet.
     Pending,
     /// The address is announced, and ARP or NDP requests for it are answered.
     Answering,
@@ -83,29 +85,30 @@ pub enum SkipReason {
     NoMulticast,
 }
 
-/// The counters for one address on one interface. They survive a restart of the speaker.
+/// The announcement counters for one VIP on one interface. They survive a restart of the task that
+/// announces it.
 #[derive(Debug, Default)]
-pub(super) struct ClaimCounters {
-    /// The number of requests to announce the address again. A speaker starts a new burst when it
-    /// changes.
-    pub(super) reannouncements: AtomicU64,
+pub(super) struct VipAnnounceCounters {
+    /// The number of requests to announce the VIP again. Each change starts a new series of
+    /// gratuitous ARP or NDP frames.
+    pub(super) reannounce_requests: AtomicU64,
     pub(super) gratuitous_sent: AtomicU64,
-    pub(super) conflicts: AtomicU64,
+    pub(super) address_conflicts: AtomicU64,
 }
 
 /// The states and counters that the announcer's tasks record for [`super::Announcer::status`].
 #[derive(Debug, Default)]
-pub(super) struct StatusTable {
+pub(super) struct AnnounceStatusTable {
     /// The MAC addresses of all interfaces of this host.
     pub(super) own_macs: BTreeSet<Mac>,
-    /// The MAC address of the last other host that used each claimed address. Entries stay until
+    /// The MAC address of the last other host that used each VIP of this node. Entries stay until
     /// the agent takes them.
-    pub(super) conflicts: BTreeMap<IpAddr, Mac>,
-    /// The interface names by index. A removed interface keeps its name while an address is claimed
-    /// on it.
+    pub(super) conflicting_mac_by_vip: BTreeMap<IpAddr, Mac>,
+    /// The interface names by index. A removed interface keeps its name while a VIP is still to be
+    /// announced on it.
     interface_names: BTreeMap<u32, String>,
-    states: BTreeMap<(u32, NeighbourProtocol), AnnounceState>,
-    counters: BTreeMap<(IpAddr, u32), Arc<ClaimCounters>>,
+    state_by_interface: BTreeMap<(u32, NeighbourProtocol), AnnounceState>,
+    counters_by_vip_and_interface: BTreeMap<(IpAddr, u32), Arc<VipAnnounceCounters>>,
 }
 
 // === impl SkipReason ===
@@ -116,18 +119,22 @@ impl Serialize for SkipReason {
     }
 }
 
-// === impl StatusTable ===
+// === impl AnnounceStatusTable ===
 
-impl StatusTable {
+impl AnnounceStatusTable {
     /// Updates the interface names and this host's MAC addresses from the current links.
     pub(super) fn update_links(&mut self, links: &BTreeMap<u32, Link>) {
         self.own_macs = links.values().filter_map(|link| link.mac).collect();
         let Self {
             interface_names,
-            states,
+            state_by_interface,
             ..
         } = self;
-        interface_names.retain(|index, _| states.keys().any(|(claimed, _)| claimed == index));
+        interface_names.retain(|index, _| {
+            state_by_interface
+                .keys()
+                .any(|(claimed, _)| claimed == index)
+        });
         interface_names.extend(
             links
                 .iter()
@@ -140,66 +147,76 @@ impl StatusTable {
         name.unwrap_or_else(|| format!("#{index}"))
     }
 
-    pub(super) fn speaker_state(&self, key: (u32, NeighbourProtocol)) -> AnnounceState {
-        let state = self.states.get(&key).cloned();
+    pub(super) fn interface_state(&self, key: (u32, NeighbourProtocol)) -> AnnounceState {
+        let state = self.state_by_interface.get(&key).cloned();
         state.unwrap_or(AnnounceState::Pending)
     }
 
-    /// Sets the state of an (interface, protocol) pair. Returns whether it changed.
-    pub(super) fn set_state(
+    /// Sets the announcement state of ARP or NDP on one interface. Returns whether it changed.
+    pub(super) fn set_interface_state(
         &mut self,
         key: (u32, NeighbourProtocol),
         state: &AnnounceState,
     ) -> bool {
-        let before = self.states.insert(key, state.clone());
+        let before = self.state_by_interface.insert(key, state.clone());
         before.as_ref() != Some(state)
     }
 
-    /// Drops the states of interfaces that no longer have claims.
-    pub(super) fn retain_states(&mut self, claimed: &BTreeSet<(u32, NeighbourProtocol)>) {
-        self.states.retain(|key, _| claimed.contains(key));
+    /// Drops the states of interfaces that no longer have VIPs to announce.
+    pub(super) fn retain_interface_states(&mut self, claimed: &BTreeSet<(u32, NeighbourProtocol)>) {
+        self.state_by_interface
+            .retain(|key, _| claimed.contains(key));
     }
 
-    pub(super) fn get_or_create_counters(&mut self, vip: IpAddr, index: u32) -> Arc<ClaimCounters> {
-        Arc::clone(self.counters.entry((vip, index)).or_default())
+    pub(super) fn get_or_create_counters(
+        &mut self,
+        vip: IpAddr,
+        index: u32,
+    ) -> Arc<VipAnnounceCounters> {
+        Arc::clone(
+            self.counters_by_vip_and_interface
+                .entry((vip, index))
+                .or_default(),
+        )
     }
 
     /// Requests a new burst of announcements for these addresses.
     pub(super) fn request_reannouncement(&self, addresses: &BTreeSet<IpAddr>) {
-        for ((vip, _), counters) in &self.counters {
+        for ((vip, _), counters) in &self.counters_by_vip_and_interface {
             if addresses.contains(vip) {
-                counters.reannouncements.fetch_add(1, Relaxed);
+                counters.reannounce_requests.fetch_add(1, Relaxed);
             }
         }
     }
 
-    pub(super) fn retain_counters(&mut self, claims: &Claims) {
-        self.counters.retain(|(vip, index), _| {
-            claims
-                .get(vip)
-                .is_some_and(|ifindices| ifindices.contains(index))
-        });
+    pub(super) fn retain_counters_of_announced_vips(&mut self, claims: &InterfacesByVip) {
+        self.counters_by_vip_and_interface
+            .retain(|(vip, index), _| {
+                claims
+                    .get(vip)
+                    .is_some_and(|ifindices| ifindices.contains(index))
+            });
     }
 
-    pub(super) fn claim_status(
+    pub(super) fn vip_status(
         &self,
         vip: IpAddr,
         index: u32,
         count: ArpNdpCounters,
     ) -> AnnounceStatus {
-        let counters = self.counters.get(&(vip, index));
-        let load = |field: fn(&ClaimCounters) -> &AtomicU64| {
+        let counters = self.counters_by_vip_and_interface.get(&(vip, index));
+        let load = |field: fn(&VipAnnounceCounters) -> &AtomicU64| {
             counters.map_or(0, |counters| field(counters).load(Relaxed))
         };
         AnnounceStatus {
             vip,
             interface: self.interface_name(index),
-            index,
-            state: self.speaker_state((index, NeighbourProtocol::for_address(vip))),
+            ifindex: index,
+            state: self.interface_state((index, NeighbourProtocol::for_address(vip))),
             requests_received: count.requests,
             responses_sent: count.responses,
             gratuitous_sent: load(|counters| &counters.gratuitous_sent),
-            conflicts: load(|counters| &counters.conflicts),
+            conflicts: load(|counters| &counters.address_conflicts),
         }
     }
 }
@@ -209,22 +226,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_status_of_a_skipped_claim_includes_the_reason() {
-        let mut table = StatusTable::default();
+    fn json_status_gives_the_reason_why_a_vip_is_not_announced_on_an_interface() {
+        let mut table = AnnounceStatusTable::default();
         table.interface_names.insert(3, "eth1".to_owned());
         let vip = IpAddr::from([192, 168, 56, 11]);
         table
             .get_or_create_counters(vip, 3)
-            .conflicts
+            .address_conflicts
             .fetch_add(1, Relaxed);
         let state = AnnounceState::Skipped(SkipReason::Enslaved("br0".to_owned()));
         let arp = (3, NeighbourProtocol::Arp);
-        assert!(table.set_state(arp, &state) && !table.set_state(arp, &state));
+        assert!(table.set_interface_state(arp, &state) && !table.set_interface_state(arp, &state));
         let count = ArpNdpCounters {
             requests: 2,
             responses: 1,
         };
-        let status = table.claim_status(vip, 3, count);
+        let status = table.vip_status(vip, 3, count);
         assert_eq!(
             serde_json::to_value(status).unwrap(),
             serde_json::json!({
@@ -242,8 +259,8 @@ mod tests {
     }
 
     #[test]
-    fn counters_are_reset_when_the_claim_is_released() {
-        let mut table = StatusTable::default();
+    fn counters_are_reset_when_the_node_stops_announcing_a_vip() {
+        let mut table = AnnounceStatusTable::default();
         let vip = IpAddr::from([192, 168, 56, 11]);
         table
             .get_or_create_counters(vip, 3)
@@ -253,7 +270,10 @@ mod tests {
             .get_or_create_counters(vip, 4)
             .gratuitous_sent
             .fetch_add(1, Relaxed);
-        table.retain_counters(&Claims::from([(vip, BTreeSet::from([4]))]));
+        table.retain_counters_of_announced_vips(&InterfacesByVip::from([(
+            vip,
+            BTreeSet::from([4]),
+        )]));
         assert_eq!(
             table
                 .get_or_create_counters(vip, 3)
@@ -271,11 +291,11 @@ mod tests {
     }
 
     #[test]
-    fn unknown_interface_is_shown_by_index_and_as_pending() {
-        let table = StatusTable::default();
+    fn announce_status_shows_an_unknown_interface_by_index_and_as_pending() {
+        let table = AnnounceStatusTable::default();
         assert_eq!(table.interface_name(7), "#7");
         assert_eq!(
-            table.speaker_state((7, NeighbourProtocol::Arp)),
+            table.interface_state((7, NeighbourProtocol::Arp)),
             AnnounceState::Pending
         );
     }

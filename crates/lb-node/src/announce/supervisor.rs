@@ -1,5 +1,5 @@
-//! Runs a speaker on every usable interface that has claims, and starts and stops speakers as links
-//! change.
+//! Runs a speaker (a task that sends gratuitous ARP or NDP) on every usable interface that has VIPs
+//! to announce, and starts and stops speakers as links change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,9 +15,9 @@ use tokio::{
 };
 
 use super::{
-    Claims, SharedState,
+    AnnouncerSharedState, InterfacesByVip,
     discovery::NeighbourProtocol,
-    speaker::Speaker,
+    speaker::InterfaceAnnouncer,
     status::{AnnounceState, SkipReason},
 };
 use crate::net::{Link, Mac, NetlinkClient, NetlinkEvents, NetworkChanges};
@@ -25,11 +25,16 @@ use crate::net::{Link, Mac, NetlinkClient, NetlinkEvents, NetworkChanges};
 /// The delay before retrying after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reconciles the speakers with the claims and links, until the task is aborted.
-pub(super) async fn run(shared: Arc<SharedState>, netlink: NetlinkClient, events: NetlinkEvents) {
-    let mut claims = shared.claims.subscribe();
+/// Starts and stops the per-interface announcer tasks as the VIPs and links change, until this task
+/// is aborted.
+pub(super) async fn supervise_interface_announcers(
+    shared: Arc<AnnouncerSharedState>,
+    netlink: NetlinkClient,
+    events: NetlinkEvents,
+) {
+    let mut claims = shared.vips_to_announce.subscribe();
     let mut events = Some(events);
-    let mut speakers = Speakers::default();
+    let mut speakers = InterfaceAnnouncers::default();
     loop {
         let current_claims = claims.borrow_and_update().clone();
         let mut converged = events.is_some();
@@ -74,52 +79,53 @@ async fn next_link_change(events: &mut Option<NetlinkEvents>) {
     }
 }
 
-/// Identifies a speaker by interface index and protocol.
-type SpeakerKey = (u32, NeighbourProtocol);
+/// Identifies an announcer task by its interface index and protocol (ARP or NDP).
+type InterfaceAndProtocol = (u32, NeighbourProtocol);
 
 #[derive(Default)]
-struct Speakers {
-    running: BTreeMap<SpeakerKey, RunningSpeaker>,
+struct InterfaceAnnouncers {
+    running: BTreeMap<InterfaceAndProtocol, RunningAnnouncer>,
     tasks: JoinSet<io::Error>,
 }
 
-struct RunningSpeaker {
-    link_identity: LinkIdentity,
+struct RunningAnnouncer {
+    link_at_start: LinkFingerprint,
     task: AbortHandle,
 }
 
-/// The link properties that a speaker was started with. If they change, the speaker restarts and
-/// announces again, because the link may lead to another switch or have another MAC address.
+/// The link properties that an announcer task was started with. If they change, the task restarts
+/// and announces its VIPs again, because the link may lead to another switch or have another MAC
+/// address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct LinkIdentity {
+struct LinkFingerprint {
     name: String,
     mac: Mac,
     carrier_changes: u32,
 }
 
-impl Speakers {
-    /// Starts and stops speakers to match the claims and links. Returns `false` if a speaker failed
-    /// to start.
+impl InterfaceAnnouncers {
+    /// Starts and stops the per-interface announcer tasks to match the VIPs to announce and the
+    /// current links. Returns `false` if a task failed to start.
     fn reconcile(
         &mut self,
-        shared: &Arc<SharedState>,
-        claims: &Claims,
+        shared: &Arc<AnnouncerSharedState>,
+        claims: &InterfacesByVip,
         links: &BTreeMap<u32, Link>,
     ) -> bool {
         let needed = claims.iter().flat_map(|(&vip, interfaces)| {
             let interfaces = interfaces.iter();
             interfaces.map(move |&index| (index, NeighbourProtocol::for_address(vip)))
         });
-        let needed: BTreeSet<SpeakerKey> = needed.collect();
-        let running: Vec<SpeakerKey> = self.running.keys().copied().collect();
+        let needed: BTreeSet<InterfaceAndProtocol> = needed.collect();
+        let running: Vec<InterfaceAndProtocol> = self.running.keys().copied().collect();
         for key in running.into_iter().filter(|key| !needed.contains(key)) {
             self.stop(key);
         }
-        shared.lock_status_table().retain_states(&needed);
+        shared.lock_status_table().retain_interface_states(&needed);
 
         let mut converged = true;
         for key in needed {
-            let state = match check_link(links, key) {
+            let state = match check_link_supports_protocol(links, key) {
                 Ok(link_identity) => self.ensure_running(shared, key, link_identity),
                 Err(reason) => {
                     self.stop(key);
@@ -127,30 +133,30 @@ impl Speakers {
                 }
             };
             converged &= !matches!(state, AnnounceState::Failed(_));
-            record_state(shared, key, &state);
+            record_announce_state(shared, key, &state);
         }
         converged
     }
 
     fn ensure_running(
         &mut self,
-        shared: &Arc<SharedState>,
-        key: SpeakerKey,
-        link_identity: LinkIdentity,
+        shared: &Arc<AnnouncerSharedState>,
+        key: InterfaceAndProtocol,
+        link_identity: LinkFingerprint,
     ) -> AnnounceState {
         let running = self.running.get(&key);
-        if running.is_some_and(|running| running.link_identity == link_identity) {
+        if running.is_some_and(|running| running.link_at_start == link_identity) {
             return AnnounceState::Answering;
         }
         self.stop(key);
         let (shared, name) = (Arc::clone(shared), link_identity.name.clone());
-        match Speaker::open(shared, key, name, link_identity.mac) {
+        match InterfaceAnnouncer::open(shared, key, name, link_identity.mac) {
             Ok(speaker) => {
                 let task = self.tasks.spawn(speaker.run());
                 self.running.insert(
                     key,
-                    RunningSpeaker {
-                        link_identity,
+                    RunningAnnouncer {
+                        link_at_start: link_identity,
                         task,
                     },
                 );
@@ -163,15 +169,15 @@ impl Speakers {
         }
     }
 
-    fn stop(&mut self, key: SpeakerKey) {
+    fn stop(&mut self, key: InterfaceAndProtocol) {
         if let Some(running) = self.running.remove(&key) {
             running.task.abort();
         }
     }
 
-    /// Waits until a speaker exits by itself, and records its error. The next reconciliation finds
-    /// the cause in the link's state.
-    async fn wait_for_failure(&mut self, shared: &Arc<SharedState>) {
+    /// Waits until an interface's announcer task exits by itself, and records its error. The next
+    /// reconciliation finds the cause in the link's state.
+    async fn wait_for_failure(&mut self, shared: &Arc<AnnouncerSharedState>) {
         loop {
             let (id, reason) = match self.tasks.join_next_with_id().await {
                 None => return std::future::pending().await,
@@ -182,7 +188,7 @@ impl Speakers {
             // A speaker that was stopped on purpose is no longer in `running`.
             if let Some((&key, _)) = running.find(|(_, speaker)| speaker.task.id() == id) {
                 self.running.remove(&key);
-                record_state(shared, key, &AnnounceState::Failed(reason));
+                record_announce_state(shared, key, &AnnounceState::Failed(reason));
                 return;
             }
         }
@@ -195,15 +201,15 @@ pub(super) fn check_announceable(
     index: u32,
     vip: IpAddr,
 ) -> Result<(), SkipReason> {
-    check_link(links, (index, NeighbourProtocol::for_address(vip))).map(drop)
+    check_link_supports_protocol(links, (index, NeighbourProtocol::for_address(vip))).map(drop)
 }
 
-/// Checks whether the protocol can run on the interface. Returns the link's identity, or the reason
-/// why it cannot.
-fn check_link(
+/// Checks whether ARP or NDP can run on the interface. Returns the link's name, MAC address and
+/// carrier change count, or the reason why the protocol cannot run.
+fn check_link_supports_protocol(
     links: &BTreeMap<u32, Link>,
-    (index, protocol): SpeakerKey,
-) -> Result<LinkIdentity, SkipReason> {
+    (index, protocol): InterfaceAndProtocol,
+) -> Result<LinkFingerprint, SkipReason> {
     let link = links.get(&index).ok_or(SkipReason::NoSuchInterface)?;
     if link.loopback {
         return Err(SkipReason::Loopback);
@@ -224,17 +230,21 @@ fn check_link(
     if !link.carrier {
         return Err(SkipReason::NoCarrier);
     }
-    Ok(LinkIdentity {
+    Ok(LinkFingerprint {
         name: link.name.clone(),
         mac,
         carrier_changes: link.carrier_changes,
     })
 }
 
-/// Records a speaker's state, and logs it if it has changed.
-fn record_state(shared: &SharedState, key: SpeakerKey, state: &AnnounceState) {
+/// Records the announcement state of ARP or NDP on one interface, and logs it if it has changed.
+fn record_announce_state(
+    shared: &AnnouncerSharedState,
+    key: InterfaceAndProtocol,
+    state: &AnnounceState,
+) {
     let mut table = shared.lock_status_table();
-    if !table.set_state(key, state) {
+    if !table.set_interface_state(key, state) {
         return;
     }
     let (interface, protocol) = (table.interface_name(key.0), key.1.name());
@@ -254,7 +264,7 @@ fn record_state(shared: &SharedState, key: SpeakerKey, state: &AnnounceState) {
 mod tests {
     use super::*;
 
-    const ARP: SpeakerKey = (2, NeighbourProtocol::Arp);
+    const ARP: InterfaceAndProtocol = (2, NeighbourProtocol::Arp);
 
     fn usable_link() -> Link {
         Link {
@@ -269,17 +279,17 @@ mod tests {
         }
     }
 
-    fn check_arp_on(link: Link) -> Result<LinkIdentity, SkipReason> {
+    fn check_arp_on(link: Link) -> Result<LinkFingerprint, SkipReason> {
         let bridge = Link {
             index: 9,
             name: "br0".to_owned(),
             ..Link::default()
         };
-        check_link(&BTreeMap::from([(2, link), (9, bridge)]), ARP)
+        check_link_supports_protocol(&BTreeMap::from([(2, link), (9, bridge)]), ARP)
     }
 
     #[test]
-    fn each_kind_of_unusable_interface_reports_its_skip_reason() {
+    fn each_kind_of_unusable_interface_reports_why_vips_are_not_announced_on_it() {
         assert!(check_arp_on(usable_link()).is_ok());
         type BreakLink = fn(&mut Link);
         let cases: [(BreakLink, SkipReason); 7] = [
@@ -300,13 +310,13 @@ mod tests {
             assert_eq!(check_arp_on(link), Err(reason));
         }
         assert_eq!(
-            check_link(&BTreeMap::new(), ARP),
+            check_link_supports_protocol(&BTreeMap::new(), ARP),
             Err(SkipReason::NoSuchInterface)
         );
     }
 
     #[test]
-    fn link_identity_changes_on_a_flap_or_new_mac_but_not_on_a_new_mtu() {
+    fn link_counts_as_changed_after_a_flap_or_new_mac_but_not_after_a_new_mtu() {
         let before = check_arp_on(usable_link());
         let flapped = Link {
             carrier_changes: 4,

@@ -15,37 +15,41 @@ use super::{
     image::{LiveMapState, MapImage},
 };
 
-/// A requested state, together with the part of it that fits into the maps.
+/// A desired state, together with the part of it that fits into the BPF maps.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Admission {
+pub struct MapCapacityAdmission {
     /// The full effective state (with addresses assigned and health applied) that was passed to the
     /// compiler.
-    pub requested: DesiredState,
-    /// The state that is actually served, after degrading the services that do not fit.
-    pub admitted: DesiredState,
+    pub requested_state: DesiredState,
+    /// The state that is actually served. Services that do not fit into the BPF maps have a smaller
+    /// lookup table in it, have fewer frontends, or are left out.
+    pub admitted_state: DesiredState,
     /// The services that are not served as requested, by name.
-    pub degraded: BTreeMap<ServiceName, Degradation>,
-    /// Whether `degraded` was carried over from the previous compile without checking again whether
-    /// those services fit.
-    pub carried_over: bool,
+    pub services_over_capacity: BTreeMap<ServiceName, OverCapacityOutcome>,
+    /// Whether the list of services that do not fit into the BPF maps was copied from the previous
+    /// compile without checking it again.
+    pub reuses_previous_fallbacks: bool,
 }
 
-/// Describes how and why a service is not served as requested.
+/// Describes how a service that does not fit into the BPF maps is reduced, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Degradation {
-    fallback: Fallback,
-    /// A message for the user that states the fallback and the reason.
+pub struct OverCapacityOutcome {
+    fallback: OverCapacityFallback,
+    /// A message for the user that states why the service does not fit into the BPF maps, and what
+    /// is served instead.
     pub message: String,
 }
 
 /// The fallback for a service that does not fit into the maps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fallback {
-    /// Use round robin, whose table needs only about one slot per endpoint.
+enum OverCapacityFallback {
+    /// Serve the oversized service by round robin, whose lookup table needs only about one slot per
+    /// endpoint.
     UseRoundRobin,
-    /// Do not serve the load balancer addresses, which are the ones that source ranges restrict.
+    /// Stop serving the load balancer addresses of a service with too many source ranges. The
+    /// ranges restrict only those addresses.
     DropLoadBalancerFrontends,
-    /// Do not serve the service at all.
+    /// Do not serve the service at all, because it does not fit into the BPF maps.
     DropService,
 }
 
@@ -60,32 +64,33 @@ enum Fallback {
 /// # Errors
 ///
 /// Fails if the error cannot be attributed to a single service.
-pub fn compile_with_admission(
-    previous: Option<((&Admission, &NodeFacts), &MapImage)>,
+pub fn compile_within_map_capacity(
+    previous: Option<((&MapCapacityAdmission, &NodeFacts), &MapImage)>,
     (requested, node_facts): (&DesiredState, &NodeFacts),
     live_state: &LiveMapState,
     cache: &mut CompileCache,
-) -> Result<(MapImage, Admission)> {
+) -> Result<(MapImage, MapCapacityAdmission)> {
     let previous_admission = previous.map(|((admission, _), _)| admission);
-    let mut admission = Admission::from_previous(requested, previous_admission);
-    let current = (&admission.admitted, node_facts);
+    let mut admission =
+        MapCapacityAdmission::reusing_previous_fallbacks(requested, previous_admission);
+    let current = (&admission.admitted_state, node_facts);
     let mut compiled = match previous {
         Some(((previous_admission, previous_facts), image)) => compile_incremental(
-            ((&previous_admission.admitted, previous_facts), image),
+            ((&previous_admission.admitted_state, previous_facts), image),
             current,
             live_state,
             cache,
         ),
-        None => compile_with_cache(&admission.admitted, node_facts, live_state, cache),
+        None => compile_with_cache(&admission.admitted_state, node_facts, live_state, cache),
     };
     loop {
         match compiled {
             Ok(image) => return Ok((image, admission)),
-            Err(error) => admission.degrade_for_error(error, previous_admission)?,
+            Err(error) => admission.apply_fallback_for_error(error, previous_admission)?,
         }
         // The retry is part of the same compile, so it does not reset the Maglev table cache.
         compiled = compile_full(
-            &admission.admitted,
+            &admission.admitted_state,
             node_facts,
             live_state,
             &mut cache.maglev_tables,
@@ -94,30 +99,31 @@ pub fn compile_with_admission(
     }
 }
 
-impl Admission {
-    /// Returns an admission that serves all of `requested`.
+impl MapCapacityAdmission {
+    /// Returns the result for the case that all of `requested` fits into the BPF maps.
     pub fn admit_all(requested: &DesiredState) -> Self {
         Self {
-            requested: requested.clone(),
-            admitted: requested.clone(),
-            degraded: BTreeMap::new(),
-            carried_over: false,
+            requested_state: requested.clone(),
+            admitted_state: requested.clone(),
+            services_over_capacity: BTreeMap::new(),
+            reuses_previous_fallbacks: false,
         }
     }
 
-    /// Starts an admission for `requested`. Carries over the previous degradations if the services
-    /// still need the same resources.
-    fn from_previous(requested: &DesiredState, previous: Option<&Self>) -> Self {
+    /// Starts fitting `requested` into the BPF maps. Services that did not fit last time keep their
+    /// fallbacks if all services still need the same resources.
+    fn reusing_previous_fallbacks(requested: &DesiredState, previous: Option<&Self>) -> Self {
         let mut admission = Self::admit_all(requested);
         let Some(previous) = previous.filter(|admission| {
-            !admission.degraded.is_empty() && admission.has_same_resource_needs(requested)
+            !admission.services_over_capacity.is_empty()
+                && admission.has_same_resource_needs(requested)
         }) else {
             return admission;
         };
-        for (name, degradation) in &previous.degraded {
-            admission.degrade_service(name.clone(), degradation.clone());
+        for (name, degradation) in &previous.services_over_capacity {
+            admission.apply_fallback_to_service(name.clone(), degradation.clone());
         }
-        admission.carried_over = true;
+        admission.reuses_previous_fallbacks = true;
         admission
     }
 
@@ -135,47 +141,54 @@ impl Admission {
                 .map(|(name, service)| (name.clone(), size(service)))
                 .collect()
         };
-        sizes(&self.requested) == sizes(requested)
+        sizes(&self.requested_state) == sizes(requested)
     }
 
-    /// Degrades the service that caused `error`. Returns the error if no single service caused it.
-    fn degrade_for_error(&mut self, error: CompileError, previous: Option<&Self>) -> Result<()> {
+    /// Shrinks or drops the service that caused the capacity `error`. Returns the error if no
+    /// single service caused it.
+    fn apply_fallback_for_error(
+        &mut self,
+        error: CompileError,
+        previous: Option<&Self>,
+    ) -> Result<()> {
         let culprit = match &error {
             CompileError::SlotsExhausted { service, .. } => {
-                let services = &self.admitted.services;
+                let services = &self.admitted_state.services;
                 let hashed = services
                     .get(service)
                     .is_some_and(|service| service.algorithm.is_hash_based());
                 let fallback = if hashed {
-                    Fallback::UseRoundRobin
+                    OverCapacityFallback::UseRoundRobin
                 } else {
-                    Fallback::DropService
+                    OverCapacityFallback::DropService
                 };
                 Some((service.clone(), fallback))
             }
             CompileError::DuplicateFrontend { second: name, .. }
             | CompileError::MixedProtocols(name)
             | CompileError::ServiceIndicesExhausted(name) => {
-                Some((name.clone(), Fallback::DropService))
+                Some((name.clone(), OverCapacityFallback::DropService))
             }
             CompileError::CapacityExceeded { resource, .. } if *resource == SOURCE_RANGES => self
                 .service_with_most_source_ranges(previous)
-                .map(|name| (name, Fallback::DropLoadBalancerFrontends)),
+                .map(|name| (name, OverCapacityFallback::DropLoadBalancerFrontends)),
             CompileError::BackendIndicesExhausted { .. }
             | CompileError::CapacityExceeded { .. } => None,
         };
         let Some((name, fallback)) =
-            culprit.filter(|(name, _)| self.admitted.services.contains_key(name))
+            culprit.filter(|(name, _)| self.admitted_state.services.contains_key(name))
         else {
             return Err(error);
         };
         let served = match fallback {
-            Fallback::UseRoundRobin => "served by round robin",
-            Fallback::DropLoadBalancerFrontends => "not served at its load balancer addresses",
-            Fallback::DropService => "not served",
+            OverCapacityFallback::UseRoundRobin => "served by round robin",
+            OverCapacityFallback::DropLoadBalancerFrontends => {
+                "not served at its load balancer addresses"
+            }
+            OverCapacityFallback::DropService => "not served",
         };
         let message = format!("{name} is {served}: {error}");
-        self.degrade_service(name, Degradation { fallback, message });
+        self.apply_fallback_to_service(name, OverCapacityOutcome { fallback, message });
         Ok(())
     }
 
@@ -188,10 +201,10 @@ impl Admission {
         };
         let was_served = |name: &ServiceName, ranges: usize| {
             let previous_service =
-                previous.and_then(|admission| admission.admitted.services.get(name));
+                previous.and_then(|admission| admission.admitted_state.services.get(name));
             previous_service.is_some_and(|service| range_count(service) >= ranges)
         };
-        let services = self.admitted.services.iter();
+        let services = self.admitted_state.services.iter();
         let range_counts = services.map(|(name, service)| (name, range_count(service)));
         let most = range_counts
             .filter(|(_, ranges)| *ranges > 0)
@@ -199,21 +212,21 @@ impl Admission {
         most.map(|(name, _)| name.clone())
     }
 
-    fn degrade_service(&mut self, name: ServiceName, degradation: Degradation) {
-        let services = &mut self.admitted.services;
+    fn apply_fallback_to_service(&mut self, name: ServiceName, degradation: OverCapacityOutcome) {
+        let services = &mut self.admitted_state.services;
         match degradation.fallback {
-            Fallback::UseRoundRobin => {
+            OverCapacityFallback::UseRoundRobin => {
                 if let Some(service) = services.get_mut(&name) {
                     service.algorithm = Algorithm::RoundRobin;
                 }
             }
-            Fallback::DropLoadBalancerFrontends => {
+            OverCapacityFallback::DropLoadBalancerFrontends => {
                 if let Some(service) = services.get_mut(&name) {
                     service.frontends.clear();
                 }
             }
-            Fallback::DropService => drop(services.remove(&name)),
+            OverCapacityFallback::DropService => drop(services.remove(&name)),
         }
-        self.degraded.insert(name, degradation);
+        self.services_over_capacity.insert(name, degradation);
     }
 }

@@ -5,36 +5,36 @@ use std::{
     net::SocketAddr,
 };
 
-use lb_common::{Backend, BackendId, Frontend, Mode, Port};
+use lb_common::{Backend, BackendId, ForwardingMode, Frontend, Port};
 use lb_model::{EndpointCondition, Node};
 
 use super::{
     CompileError, Result,
     image::LiveMapState,
-    variants::{ForwardingPath, ResolvedEndpoint, ServiceVariant, VariantKey},
+    variants::{ForwardingPath, ResolvedEndpoint, ServiceFamilyPolicyKey, ServiceVariant},
 };
 
-/// The identity of a backend. Endpoints with the same identity share one backend, even across
-/// services.
+/// The address, port, protocol and forwarding path that identify a backend. Endpoints that agree in
+/// these share one entry of the `BACKENDS` map, even across services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct BackendIdentity {
     addr: SocketAddr,
     protocol: u8,
-    path: ForwardingPath,
+    forwarding_path: ForwardingPath,
 }
 
 /// Backends that only existing flows use, because new flows reach the same endpoint by a different
 /// forwarding path.
 #[derive(Default)]
-pub(super) struct SupersededBackends(BTreeMap<BackendIdentity, BackendId>);
+pub(super) struct BackendsKeptForOldFlows(BTreeMap<BackendIdentity, BackendId>);
 
-/// Assigns a backend ID to every endpoint, including draining ones. Returns the superseded backends
-/// that existing flows still need.
-pub(super) fn assign_ids(
-    variants: &mut BTreeMap<VariantKey, ServiceVariant<'_>>,
+/// Assigns a backend ID to every endpoint, including draining ones. Returns the backends that only
+/// existing flows still need, because new flows reach their endpoint by another forwarding path.
+pub(super) fn assign_backend_ids(
+    variants: &mut BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     nodes: &BTreeMap<String, Node>,
     live_state: &LiveMapState,
-) -> Result<SupersededBackends> {
+) -> Result<BackendsKeptForOldFlows> {
     let mut new_backends = BTreeMap::new();
     let mut with_other_path = Vec::new();
     for variant in variants.values_mut() {
@@ -54,14 +54,14 @@ pub(super) fn assign_ids(
             }
         }
     }
-    let mut free_indices = free_indices(live_state);
+    let mut free_indices = free_backend_indices(live_state);
     for (identity, id) in &mut new_backends {
         let index = free_indices
             .next()
             .ok_or(CompileError::BackendIndicesExhausted {
                 backend: identity.addr,
             })?;
-        *id = live_state.next_id(index);
+        *id = live_state.next_backend_id_at(index);
     }
     if !new_backends.is_empty() {
         for variant in variants.values_mut() {
@@ -92,22 +92,22 @@ pub(super) fn assign_ids(
             }
         }
     }
-    Ok(SupersededBackends::from_unreferenced(
+    Ok(BackendsKeptForOldFlows::select_from_unused_backends(
         &unreferenced,
         variants,
         nodes,
     ))
 }
 
-/// Returns the indices available for new backends, best first. Indices of dead backends come first,
-/// to keep the map dense, or last if connections to removed backends are kept.
+/// Returns the indices of the `BACKENDS` map that are available for new backends, best first.
 ///
-/// The index of a live backend is not free even if this compile removes the backend, because
-/// packets may read the entry until its quarantine ends.
-fn free_indices(live_state: &LiveMapState) -> impl Iterator<Item = u32> {
+/// Indices of previously removed backends come first, to keep the map dense, or last if connections
+/// to removed backends are kept. The index of a backend that is still in the map is not free even
+/// if this compile removes the backend, because packets in flight may still read the entry.
+fn free_backend_indices(live_state: &LiveMapState) -> impl Iterator<Item = u32> {
     let dead = |include: bool| {
         include
-            .then(|| live_state.backends.dead_indices())
+            .then(|| live_state.backends.removed_backend_indices())
             .into_iter()
             .flatten()
     };
@@ -115,13 +115,13 @@ fn free_indices(live_state: &LiveMapState) -> impl Iterator<Item = u32> {
     let indices = dead(!reuse_dead_last)
         .chain(live_state.backends.never_used_indices())
         .chain(dead(reuse_dead_last));
-    indices.filter(|index| !live_state.quarantined_backends.contains(index))
+    indices.filter(|index| !live_state.recently_freed_backend_indices.contains(index))
 }
 
 /// Returns the contents of the `BACKENDS` map.
-pub(super) fn build_entries(
-    variants: &BTreeMap<VariantKey, ServiceVariant<'_>>,
-    superseded: &SupersededBackends,
+pub(super) fn build_backend_map_entries(
+    variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
+    superseded: &BackendsKeptForOldFlows,
 ) -> BTreeMap<u32, Backend> {
     let endpoints = || {
         let variants = variants.values();
@@ -171,7 +171,7 @@ impl BackendIdentity {
         Self {
             addr: endpoint.addr,
             protocol,
-            path: endpoint.path,
+            forwarding_path: endpoint.forwarding_path,
         }
     }
 
@@ -185,10 +185,10 @@ impl BackendIdentity {
         Self {
             addr: SocketAddr::new(backend.addr.to_ip(), backend.port.get()),
             protocol: backend.protocol,
-            path: match backend.mode() {
-                Mode::Local => ForwardingPath::Local,
-                Mode::Nat => ForwardingPath::Nat,
-                Mode::Dsr => ForwardingPath::Dsr(backend.peer_addr.to_ip()),
+            forwarding_path: match backend.mode() {
+                ForwardingMode::Local => ForwardingPath::Local,
+                ForwardingMode::Nat => ForwardingPath::Nat,
+                ForwardingMode::Dsr => ForwardingPath::Dsr(backend.dsr_node_addr.to_ip()),
             },
         }
     }
@@ -196,25 +196,27 @@ impl BackendIdentity {
     fn to_backend(self, id: BackendId) -> Backend {
         let Frontend { addr, port, .. } = self.endpoint_key();
         let with_mode = |mode| Backend::new(id, addr, port, self.protocol, mode);
-        let mut backend = match self.path {
-            ForwardingPath::Local => with_mode(Mode::Local),
-            ForwardingPath::Nat => with_mode(Mode::Nat),
-            ForwardingPath::Dsr(via) => with_mode(Mode::Dsr).with_peer_addr(via.into()),
+        let mut backend = match self.forwarding_path {
+            ForwardingPath::Local => with_mode(ForwardingMode::Local),
+            ForwardingPath::Nat => with_mode(ForwardingMode::Nat),
+            ForwardingPath::Dsr(via) => {
+                with_mode(ForwardingMode::Dsr).with_dsr_node_addr(via.into())
+            }
         };
         backend.liveness = Backend::ALIVE;
         backend
     }
 }
 
-// === impl SupersededBackends ===
+// === impl BackendsKeptForOldFlows ===
 
-impl SupersededBackends {
+impl BackendsKeptForOldFlows {
     /// Selects the `unreferenced` backends that lead to a remote endpoint that still exists.
     /// Existing flows keep the forwarding path that they started with, even if new flows take
     /// another.
-    fn from_unreferenced(
+    fn select_from_unused_backends(
         unreferenced: &BTreeMap<BackendIdentity, BackendId>,
-        variants: &BTreeMap<VariantKey, ServiceVariant<'_>>,
+        variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
         nodes: &BTreeMap<String, Node>,
     ) -> Self {
         let mut superseded = BTreeMap::new();
@@ -228,7 +230,7 @@ impl SupersededBackends {
                 .filter(|endpoint| !endpoint.is_local());
             for endpoint in remote_endpoints {
                 let range_start = BackendIdentity {
-                    path: ForwardingPath::Nat,
+                    forwarding_path: ForwardingPath::Nat,
                     ..BackendIdentity::from_endpoint(endpoint, variant.protocol as u8)
                 };
                 let is_same_endpoint = |identity: &BackendIdentity| {
@@ -243,7 +245,7 @@ impl SupersededBackends {
                     .range(range_start..)
                     .take_while(|(identity, _)| is_same_endpoint(identity));
                 superseded.extend(candidates.filter_map(|(identity, id)| {
-                    let leads_to_endpoint = match identity.path {
+                    let leads_to_endpoint = match identity.forwarding_path {
                         ForwardingPath::Dsr(via) => {
                             node.is_some_and(|node| node.addresses.contains(&via))
                         }
@@ -256,7 +258,7 @@ impl SupersededBackends {
         Self(superseded)
     }
 
-    /// Returns the backend indices of the superseded backends.
+    /// Returns the `BACKENDS` indices of the backends that are kept only for existing flows.
     pub(super) fn indices(&self) -> BTreeSet<u32> {
         self.0.values().map(|id| id.index()).collect()
     }

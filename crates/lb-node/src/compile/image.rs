@@ -10,8 +10,8 @@ use std::{
 use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
 use lb_common::{
-    Addr, AddressRoles, Backend, BackendId, Device, Family, Frontend, FrontendValue, NodePortState,
-    ServiceClient, Slot, SlotTable, StatelessRevNat, config::MAX_SERVICES,
+    Addr, AddressRoles, Backend, BackendId, Device, Family, Frontend, FrontendMapValue,
+    NodePortState, ServiceClient, Slot, SlotTable, StatelessRevNat, config::MAX_SERVICES,
 };
 use lb_model::ServiceName;
 
@@ -26,35 +26,36 @@ pub struct MapImage {
     /// The `ADDRESSES` map: the flags of each address that the kernel program must recognize.
     pub addresses: OrdMap<Addr, AddressRoles>,
     /// The `FRONTENDS` map: the service index and flags of each frontend.
-    pub frontends: OrdMap<Frontend, FrontendValue>,
+    pub frontends: OrdMap<Frontend, FrontendMapValue>,
     /// The `NODE_PORTS` map: the frontends that are node ports.
     pub node_ports: OrdMap<Frontend, NodePortState>,
-    /// The `INTERNAL` map: the service index of each frontend that the node's own sockets can
-    /// connect to.
-    pub socket_frontends: OrdMap<Frontend, u32>,
-    /// The `SOURCES` map: the client networks that may use each service with source ranges.
+    /// The `SOCKET_FRONTENDS` map: the service index of each frontend that the node's own sockets
+    /// can connect to.
+    pub socket_lb_frontends: OrdMap<Frontend, u32>,
+    /// The `SOURCE_RANGES` map: the client networks that may use each service with source ranges.
     pub source_ranges: OrdSet<SourceRangeKey>,
     /// The `AFFINITY_TICKS` map: the session affinity timeout, by service index.
-    pub affinity_ticks: OrdMap<u32, u32>,
-    /// The `SERVICES` map: the slot table of each service, by service index. It also has the
-    /// non-empty tables for packets that peers forward by DSR
-    /// ([`lb_common::service::dsr_table_index`]).
-    pub services: OrdMap<u32, SlotTable>,
-    /// The slots of every table in `services`, keyed by the table's offset. A slot gives the
-    /// backend for new flows and whether all its flows need flow entries. The slot's state for
-    /// older flows is derived from its previous value ([`Slot::transition_to`]).
-    pub slots_by_offset: OrdMap<u32, Arc<[Slot]>>,
+    pub affinity_timeout_by_service: OrdMap<u32, u32>,
+    /// The `SERVICES` map: the position and size of each service's backend lookup table, by service
+    /// index. It also has the non-empty tables of local backends for packets that other nodes
+    /// forward here by DSR ([`lb_common::service::dsr_lookup_table_index`]).
+    pub lookup_table_by_service: OrdMap<u32, SlotTable>,
+    /// The slots of every backend lookup table, keyed by the table's offset in the shared slot
+    /// array. A slot gives the backend for new flows that hash to it, and whether all those flows
+    /// need flow entries. When a slot is written, the state that its older flows need is derived
+    /// from its previous value ([`Slot::transition_to`]).
+    pub lookup_slots_by_table_offset: OrdMap<u32, Arc<[Slot]>>,
     /// The `BACKENDS` map, keyed by [`BackendId::index`].
     pub backends: OrdMap<u32, Backend>,
-    /// The `PRIMARIES` map: the stateless reverse-NAT entry of each local backend that packets
-    /// reach, keyed by the backend's address and port.
+    /// The `STATELESS_REV_NAT` map: for each local backend (address and port), the frontend that
+    /// its replies are translated back to when they have no flow entry.
     pub stateless_rev_nat: OrdMap<Frontend, StatelessRevNat>,
     /// The indices of the backends that only existing flows use, because new flows reach the same
     /// endpoint by a different forwarding path.
-    pub superseded_backends: BTreeSet<u32>,
+    pub backends_kept_for_old_flows: BTreeSet<u32>,
     /// The `PEERS` map: each tunnel peer's address, with the local address that the peer knows this
     /// node by.
-    pub peers: OrdMap<Addr, Addr>,
+    pub local_address_by_tunnel_peer: OrdMap<Addr, Addr>,
     /// The `DEVICES` map, keyed by interface index.
     pub devices: OrdMap<u32, Device>,
     /// The service name for each service index, for display.
@@ -64,17 +65,19 @@ pub struct MapImage {
 impl MapImage {
     /// Returns the number of services in the kernel, where each port and family counts separately.
     pub fn service_count(&self) -> usize {
-        self.services.range(..MAX_SERVICES as u32).count()
+        self.lookup_table_by_service
+            .range(..MAX_SERVICES as u32)
+            .count()
     }
 }
 
-/// A client network that may use a service: a key of the `SOURCES` LPM trie.
+/// A client network that may use a service: a key of the `SOURCE_RANGES` LPM trie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SourceRangeKey {
     /// The prefix length of `client` in bits, including the 32 bits of the service index.
     pub prefix_len: u32,
     /// The service index and the network address.
-    pub client: ServiceClient,
+    pub service_and_network: ServiceClient,
 }
 
 impl SourceRangeKey {
@@ -86,8 +89,8 @@ impl SourceRangeKey {
         };
         Self {
             prefix_len: leading_bits + u32::from(net.prefix_len()),
-            client: ServiceClient {
-                service,
+            service_and_network: ServiceClient {
+                service_index: service,
                 addr: net.network().into(),
             },
         }
@@ -95,7 +98,7 @@ impl SourceRangeKey {
 
     /// Formats the network in CIDR notation: `ADDRESS/LENGTH`.
     pub fn to_cidr(&self) -> String {
-        let addr = self.client.addr;
+        let addr = self.service_and_network.addr;
         let leading_bits = match addr.family() {
             Family::V4 => ServiceClient::V4_PREFIX_OFFSET,
             Family::V6 => ServiceClient::V6_PREFIX_OFFSET,
@@ -104,36 +107,37 @@ impl SourceRangeKey {
     }
 }
 
-/// The identifiers and entries that are already in use in the maps. `compile` needs them so that
-/// live objects keep their identifiers.
+/// The identifiers and entries that are already in use in the BPF maps. `compile` needs them so
+/// that existing services and backends keep their identifiers.
 ///
-/// At startup this is read from the live maps. Afterwards it is the last applied image plus
-/// everything that is still in its grace period.
+/// At startup this is read from the kernel. Afterwards it is the map contents last written, plus
+/// everything that was removed so recently that packets may still read it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LiveMapState {
     /// The current flags of each address in the `ADDRESSES` map.
     pub addresses: OrdMap<Addr, AddressRoles>,
     /// The service index and flags of every live frontend.
-    pub frontends: OrdMap<Frontend, FrontendValue>,
+    pub frontends: OrdMap<Frontend, FrontendMapValue>,
     /// The service index of every live frontend for the node's own sockets.
-    pub socket_frontends: OrdMap<Frontend, u32>,
-    /// The slot table of every live service, by service index.
-    pub services: OrdMap<u32, SlotTable>,
-    /// Every `BACKENDS` entry that was ever written. Dead entries are included, because they record
-    /// the generation that each index has reached.
+    pub socket_lb_frontends: OrdMap<Frontend, u32>,
+    /// The position and size of the backend lookup table of every service now in the maps, by
+    /// service index.
+    pub lookup_table_by_service: OrdMap<u32, SlotTable>,
+    /// Every `BACKENDS` entry that was ever written. Entries of removed backends are included,
+    /// because they record how often each index has been reused (its generation).
     pub backends: BackendTable,
     /// The stateless reverse-NAT entries of local backends, keyed by the backend's address and
     /// port.
     pub stateless_rev_nat: OrdMap<Frontend, StatelessRevNat>,
     /// Backend indices that were freed so recently that a packet may still be reading their
     /// entries.
-    pub quarantined_backends: BTreeSet<u32>,
+    pub recently_freed_backend_indices: BTreeSet<u32>,
     /// Service indices that were freed so recently that a packet may still be reading their
     /// entries.
-    pub quarantined_services: BTreeSet<u32>,
+    pub recently_freed_service_indices: BTreeSet<u32>,
     /// Slot ranges (offset → length) that were freed so recently that a packet may still be reading
     /// them.
-    pub quarantined_slots: BTreeMap<u32, u32>,
+    pub recently_freed_slot_ranges: BTreeMap<u32, u32>,
     /// Whether existing connections to removed backends are kept. If so, the indices of those
     /// backends are reused last, and replies from their addresses are still translated.
     pub keeps_removed_backend_flows: bool,
@@ -143,14 +147,14 @@ impl MapImage {
     /// Returns the frontends through which only the node's own sockets reach `service`: cluster
     /// IPs, and frontends whose packets go to another service index because the traffic policies
     /// differ.
-    pub fn socket_only_frontends(&self, service: u32) -> impl Iterator<Item = &Frontend> {
-        let socket_frontends = self.socket_frontends.iter();
+    pub fn socket_lb_only_frontends(&self, service: u32) -> impl Iterator<Item = &Frontend> {
+        let socket_frontends = self.socket_lb_frontends.iter();
         let of_service = socket_frontends.filter(move |(_, index)| **index == service);
         of_service
             .map(|(frontend, _)| frontend)
             .filter(move |frontend| {
                 let entry = self.frontends.get(*frontend);
-                entry.is_none_or(|entry| entry.service() != service)
+                entry.is_none_or(|entry| entry.service_index() != service)
             })
     }
 }
@@ -160,7 +164,9 @@ impl MapImage {
 ///
 /// A full node splits in half, and ascending insertions never go to the lower half. Every second
 /// item is therefore inserted first, and the remaining items then fill the halves.
-pub fn dense_insertion_order<T>(ascending: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+pub fn reorder_to_fill_btree_nodes<T>(
+    ascending: impl IntoIterator<Item = T>,
+) -> impl Iterator<Item = T> {
     let numbered = ascending.into_iter().enumerate();
     let (even, odd): (Vec<_>, Vec<_>) = numbered.partition(|(number, _)| number % 2 == 0);
     even.into_iter().chain(odd).map(|(_, item)| item)
@@ -172,16 +178,18 @@ pub(super) fn endpoint_key(backend: &Backend) -> Frontend {
 }
 
 impl LiveMapState {
-    /// Returns the live state after `image` has been applied and all quarantines have ended.
+    /// Returns the state of the BPF maps after `image` has been written to them and all freed
+    /// indices have become reusable.
     ///
-    /// An image does not include dead backends. The caller must keep those separately, or their
-    /// indices restart at a generation that flow entries may still refer to.
+    /// An image does not include the entries of removed backends. The caller must keep those
+    /// separately, or the reuse counters (generations) of their indices restart at a value that
+    /// flow entries may still refer to.
     pub fn from_image(image: &MapImage) -> Self {
         Self {
             addresses: image.addresses.clone(),
             frontends: image.frontends.clone(),
-            socket_frontends: image.socket_frontends.clone(),
-            services: image.services.clone(),
+            socket_lb_frontends: image.socket_lb_frontends.clone(),
+            lookup_table_by_service: image.lookup_table_by_service.clone(),
             backends: image.backends.values().copied().collect(),
             stateless_rev_nat: image.stateless_rev_nat.clone(),
             ..Self::default()
@@ -200,12 +208,13 @@ impl LiveMapState {
         backends.filter(|backend| !image.backends.contains_key(&backend.id.index()))
     }
 
-    /// Returns the ID that a new backend would get at `index`, using the next generation.
-    pub fn next_id(&self, index: u32) -> BackendId {
+    /// Returns the ID that a new backend would get at `index`: the index with its reuse counter
+    /// (generation) incremented.
+    pub fn next_backend_id_at(&self, index: u32) -> BackendId {
         let generation = self
             .backends
             .get(index)
-            .map_or(0, |backend| backend.id.generation() + 1);
+            .map_or(0, |backend| backend.id.index_reuse_count() + 1);
         BackendId::new(index, generation)
     }
 }

@@ -14,7 +14,7 @@ use imbl::OrdMap;
 use lb_common::{
     Addr, AddressRoles, Backend, Frontend, SlotTable,
     config::{MAX_ADDRESSES, MAX_REV_NAT_ENTRIES, MAX_SERVICES},
-    service::dsr_table_index,
+    service::dsr_lookup_table_index,
 };
 use lb_model::{DesiredState, EndpointCounts, NodeFacts, PersistentMap, Service, ServiceName};
 
@@ -44,9 +44,9 @@ pub fn compile_incremental(
     {
         let current = (effective, node_facts);
         let mut result = change.compile_and_merge(image, current, live_state, cache);
-        if let Err(ScopeTooNarrow::NeedsAllEndpoints) = result {
+        if let Err(WiderRecompileNeeded::NeedsAllEndpoints) = result {
             result = change
-                .with_all_endpoints()
+                .widen_to_all_service_endpoints()
                 .compile_and_merge(image, current, live_state, cache);
         }
         if let Ok(image) = result {
@@ -67,10 +67,11 @@ struct EndpointChange<'a> {
     addresses: BTreeSet<IpAddr>,
 }
 
-/// The reason why a change cannot be compiled within its current scope.
+/// The reason why recompiling only the changed endpoints is not enough.
 #[derive(Debug, PartialEq)]
-enum ScopeTooNarrow {
-    /// Other endpoints of the same services are affected too.
+enum WiderRecompileNeeded {
+    /// Recompiling only the changed endpoints is not enough, because other endpoints of the same
+    /// services are affected too.
     NeedsAllEndpoints,
     /// More than endpoints is affected, so all services must be compiled.
     NeedsFullCompile,
@@ -94,7 +95,7 @@ impl<'a> EndpointChange<'a> {
         }
         let mut change = Self::default();
         for (name, old_service, new_service) in
-            previous.0.services.changed_entries(&current.0.services)?
+            previous.0.services.diff_if_same_keys(&current.0.services)?
         {
             if !old_service.eq_ignoring_endpoints(new_service) {
                 return None;
@@ -142,7 +143,7 @@ impl<'a> EndpointChange<'a> {
     }
 
     /// Returns a change that covers all previous and current endpoints of the same services.
-    fn with_all_endpoints(&self) -> Self {
+    fn widen_to_all_service_endpoints(&self) -> Self {
         let mut wide = self.clone();
         for (&name, &versions) in &self.services {
             let endpoints = versions
@@ -161,18 +162,19 @@ impl<'a> EndpointChange<'a> {
         (effective, node_facts): (&DesiredState, &NodeFacts),
         live_state: &LiveMapState,
         cache: &mut CompileCache,
-    ) -> Result<MapImage, ScopeTooNarrow> {
+    ) -> Result<MapImage, WiderRecompileNeeded> {
         let CompileCache {
             maglev_tables,
             endpoint_counts,
         } = cache;
         maglev_tables.begin_incremental_compile();
         endpoint_counts.update(&effective.services);
-        let affected = self.affected_state(effective, image, live_state, endpoint_counts);
+        let affected =
+            self.desired_state_to_recompile(effective, image, live_state, endpoint_counts);
         let Ok((partial_image, variants)) =
             compile_full(&affected, node_facts, live_state, maglev_tables)
         else {
-            return Err(ScopeTooNarrow::NeedsFullCompile);
+            return Err(WiderRecompileNeeded::NeedsFullCompile);
         };
         // When no endpoint is ready any more, other endpoints start to take new flows, which
         // changes their backend entries too.
@@ -190,22 +192,21 @@ impl<'a> EndpointChange<'a> {
                 || new_backend == image.backends.get(&index)
         });
         let Some(mut merged) = self.merge_into_image(image, partial_image, live_state) else {
-            return Err(ScopeTooNarrow::NeedsFullCompile);
+            return Err(WiderRecompileNeeded::NeedsFullCompile);
         };
         if !others_unchanged {
-            return Err(ScopeTooNarrow::NeedsAllEndpoints);
+            return Err(WiderRecompileNeeded::NeedsAllEndpoints);
         }
-        stateless_rev_nat::flag_stateful_frontends(&mut merged, &variants);
+        stateless_rev_nat::flag_frontends_needing_flow_entries(&mut merged, &variants);
         Ok(merged)
     }
 
     /// Returns the part of the desired state that must be recompiled: the changed services, the
-    /// services with endpoints at the same IP addresses, and the services that own the stateless
-    /// reverse-NAT frontends of the changed endpoints.
-    ///
-    /// An endpoint may already have left such a service, so these frontends come from `live_state`,
-    /// which keeps them for longer than the image does.
-    fn affected_state(
+    /// services with endpoints at the same IP addresses, and the services whose frontends the
+    /// changed endpoints' replies are translated back to when they have no flow entry. An endpoint
+    /// may already have left such a service, so these frontends come from `live_state`, which keeps
+    /// them for longer than `image` does.
+    fn desired_state_to_recompile(
         &self,
         effective: &DesiredState,
         image: &MapImage,
@@ -223,7 +224,7 @@ impl<'a> EndpointChange<'a> {
             let frontend = Frontend::new(target.addr, target.port, protocol);
             image
                 .service_names
-                .get(&image.frontends.get(&frontend)?.service())
+                .get(&image.frontends.get(&frontend)?.service_index())
         });
         let names = self.services.keys().copied().chain(owners);
         let names: BTreeSet<&ServiceName> = names.collect();
@@ -234,7 +235,7 @@ impl<'a> EndpointChange<'a> {
         };
         let mut addresses = self.addresses.iter();
         let services =
-            if addresses.any(|&ip| endpoint_counts.count(ip) > count_in_changed(ip).sum()) {
+            if addresses.any(|&ip| endpoint_counts.count_at_ip(ip) > count_in_changed(ip).sum()) {
                 let is_affected = |name: &ServiceName, service: &Service| {
                     names.contains(name) || service.has_endpoint_at_any(&self.addresses)
                 };
@@ -242,7 +243,7 @@ impl<'a> EndpointChange<'a> {
             } else {
                 let mut selected = PersistentMap::<ServiceName, _>::default();
                 for name in &names {
-                    selected.insert_shared_from(name, &effective.services);
+                    selected.copy_entry_from(name, &effective.services);
                 }
                 selected
             };
@@ -277,12 +278,12 @@ impl<'a> EndpointChange<'a> {
         let ids_unchanged = ids_unchanged
             && packet_frontends.all(|(frontend, entry)| {
                 let before = image.frontends.get(frontend);
-                before.is_some_and(|before| before.service() == entry.service())
+                before.is_some_and(|before| before.service_index() == entry.service_index())
             });
-        let mut socket_frontends = partial_image.socket_frontends.iter();
+        let mut socket_frontends = partial_image.socket_lb_frontends.iter();
         if !ids_unchanged
             || !socket_frontends
-                .all(|(frontend, index)| image.socket_frontends.get(frontend) == Some(index))
+                .all(|(frontend, index)| image.socket_lb_frontends.get(frontend) == Some(index))
         {
             return None;
         }
@@ -291,11 +292,11 @@ impl<'a> EndpointChange<'a> {
         let changed_services =
             changed_services.filter(|(_, name)| self.services.contains_key(*name));
         let table_indices =
-            changed_services.flat_map(|(&index, _)| [index, dsr_table_index(index)]);
+            changed_services.flat_map(|(&index, _)| [index, dsr_lookup_table_index(index)]);
         let table_indices: Vec<u32> = table_indices.collect();
         for index in &table_indices {
-            let old_table = merged.services.remove(index);
-            let new_table = partial_image.services.get(index);
+            let old_table = merged.lookup_table_by_service.remove(index);
+            let new_table = partial_image.lookup_table_by_service.get(index);
             let is_empty = |table: Option<&SlotTable>| table.is_none_or(|table| table.is_empty());
             // Whether a table is empty decides whether the service's addresses are announced and
             // answer pings.
@@ -303,14 +304,21 @@ impl<'a> EndpointChange<'a> {
                 return None;
             }
             if let Some(table) = old_table.filter(|table| !table.is_empty()) {
-                merged.slots_by_offset.remove(&table.offset());
+                merged
+                    .lookup_slots_by_table_offset
+                    .remove(&table.first_slot_index());
             }
         }
         for index in table_indices {
-            if let Some(&table) = partial_image.services.get(&index) {
-                merged.services.insert(index, table);
-                if let Some(slots) = partial_image.slots_by_offset.get(&table.offset()) {
-                    merged.slots_by_offset.insert(table.offset(), slots.clone());
+            if let Some(&table) = partial_image.lookup_table_by_service.get(&index) {
+                merged.lookup_table_by_service.insert(index, table);
+                if let Some(slots) = partial_image
+                    .lookup_slots_by_table_offset
+                    .get(&table.first_slot_index())
+                {
+                    merged
+                        .lookup_slots_by_table_offset
+                        .insert(table.first_slot_index(), slots.clone());
                 }
             }
         }
@@ -319,7 +327,7 @@ impl<'a> EndpointChange<'a> {
                 let index = live_backend.id.index();
                 let in_image = image.backends.get(&index);
                 if in_image.is_some_and(|backend| image::endpoint_key(backend) == endpoint) {
-                    merged.superseded_backends.remove(&index);
+                    merged.backends_kept_for_old_flows.remove(&index);
                     merged.backends.remove(&index);
                 }
             }
@@ -330,8 +338,8 @@ impl<'a> EndpointChange<'a> {
             .into_iter()
             .filter(|(_, backend)| self.includes_backend(backend))
         {
-            if partial_image.superseded_backends.contains(&index) {
-                merged.superseded_backends.insert(index);
+            if partial_image.backends_kept_for_old_flows.contains(&index) {
+                merged.backends_kept_for_old_flows.insert(index);
             }
             merged.backends.insert(index, backend);
         }

@@ -6,16 +6,16 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use lb_common::maglev::{self, Permutation};
+use lb_common::maglev::{self, MaglevPermutation};
 
 /// A cache of Maglev lookup tables.
 #[derive(Debug, Default)]
 pub(super) struct MaglevCache {
     /// The cached tables, keyed by their inputs.
-    by_input: BTreeMap<MaglevInput, LookupTable>,
+    tables_by_input: BTreeMap<MaglevInput, LookupTable>,
     /// The table that each service currently uses, by service index. These references keep tables
     /// from being evicted.
-    by_service: BTreeMap<u32, LookupTable>,
+    table_by_service_index: BTreeMap<u32, LookupTable>,
 }
 
 /// A lookup table that maps each slot to a position in the service's list of endpoints.
@@ -30,14 +30,14 @@ impl MaglevCache {
     /// compile stay cached.
     pub(super) fn begin_full_compile(&mut self) {
         self.begin_incremental_compile();
-        self.by_service.clear();
+        self.table_by_service_index.clear();
     }
 
     /// Starts an incremental compile. Services keep their tables, and tables that no service uses
     /// are evicted.
     pub(super) fn begin_incremental_compile(&mut self) {
         // The cache itself holds one reference.
-        self.by_input
+        self.tables_by_input
             .retain(|_, table| Arc::strong_count(table) > 1);
     }
 
@@ -50,10 +50,10 @@ impl MaglevCache {
         seed: u64,
         slots: u32,
     ) -> LookupTable {
-        let entry = self.by_input.entry((endpoints, seed, slots));
+        let entry = self.tables_by_input.entry((endpoints, seed, slots));
         let table = entry
             .or_insert_with_key(|(endpoints, seed, slots)| build_table(endpoints, *seed, *slots));
-        self.by_service.insert(index, Arc::clone(table));
+        self.table_by_service_index.insert(index, Arc::clone(table));
         Arc::clone(table)
     }
 }
@@ -68,10 +68,12 @@ fn build_table(endpoints: &[(SocketAddr, u32)], seed: u64, slots: u32) -> Lookup
     }
     let mut cursors: Vec<_> = endpoints
         .iter()
-        .map(|(addr, weight)| Permutation::new(addr.to_string().as_bytes(), *weight, seed, slots))
+        .map(|(addr, weight)| {
+            MaglevPermutation::new(addr.to_string().as_bytes(), *weight, seed, slots)
+        })
         .collect();
     let mut table = vec![maglev::EMPTY; slots as usize];
-    maglev::populate_table(&mut table, &mut cursors);
+    maglev::populate_maglev_table(&mut table, &mut cursors);
     table.into()
 }
 
@@ -104,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_stays_cached_while_a_service_uses_it() {
+    fn a_maglev_table_stays_cached_while_a_service_uses_it() {
         let mut cache = MaglevCache::default();
         let mut compile = |services: &[(u32, u8, u64)]| {
             cache.begin_full_compile();
@@ -117,11 +119,14 @@ mod tests {
         assert_ne!(second[0], second[1], "another seed");
         compile(&[]);
         compile(&[]);
-        assert!(cache.by_input.is_empty(), "unused tables are evicted");
+        assert!(
+            cache.tables_by_input.is_empty(),
+            "unused tables are evicted"
+        );
     }
 
     #[test]
-    fn incremental_compile_keeps_tables_of_other_services_and_evicts_unused_ones() {
+    fn incremental_compile_keeps_maglev_tables_of_other_services_and_evicts_unused_ones() {
         let mut cache = MaglevCache::default();
         cache.begin_full_compile();
         let initial = table_pointers(&request_tables(&mut cache, &[(0, 3, 1), (1, 4, 1)]));
@@ -131,7 +136,7 @@ mod tests {
             request_tables(&mut cache, &[(1, n, 1)]);
         }
         cache.begin_incremental_compile();
-        assert_eq!(cache.by_input.len(), 2);
+        assert_eq!(cache.tables_by_input.len(), 2);
         let last = table_pointers(&request_tables(&mut cache, &[(1, 8, 1)]));
         cache.begin_full_compile();
         let recompiled = table_pointers(&request_tables(&mut cache, &[(0, 3, 1), (1, 8, 1)]));
@@ -139,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn changing_a_weight_builds_a_different_table() {
+    fn changing_an_endpoint_weight_builds_a_different_maglev_table() {
         let mut cache = MaglevCache::default();
         let light = request_tables(&mut cache, &[(0, 4, 1)]);
         let mut heavier = weighted_endpoints(4);

@@ -30,30 +30,30 @@ use std::{
 use imbl::OrdMap;
 use ipnet::IpNet;
 use lb_common::{
-    Addr, AddressRoles, Device, Family, Frontend, FrontendValue, Mode, NodePortState, Port, Slot,
-    SlotTable, SnatSource,
+    Addr, AddressRoles, Device, Family, ForwardingMode, Frontend, FrontendMapValue, NodePortState,
+    Port, Slot, SlotTable, SnatSource,
     config::{
         MAX_ADDRESSES, MAX_BACKENDS, MAX_DEVICES, MAX_FRONTENDS, MAX_PEERS, MAX_REV_NAT_ENTRIES,
         MAX_SERVICES, MAX_SLOTS, MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES,
     },
-    service::dsr_table_index,
+    service::dsr_lookup_table_index,
 };
 use lb_model::{DesiredState, DeviceFacts, EndpointCounts, NodeFacts, Service, ServiceName, Snat};
 
 pub use self::{
-    admission::{Admission, Degradation, compile_with_admission},
+    admission::{MapCapacityAdmission, OverCapacityOutcome, compile_within_map_capacity},
     incremental::compile_incremental,
     variants::is_on_this_node,
 };
 use self::{
-    image::{LiveMapState, MapImage, SourceRangeKey, dense_insertion_order},
+    image::{LiveMapState, MapImage, SourceRangeKey, reorder_to_fill_btree_nodes},
     maglev::MaglevCache,
     slots::SlotAllocator,
-    variants::{ServiceVariant, ServiceVariants, VariantKey},
+    variants::{ServiceFamilyPolicyKey, ServiceVariant, ServiceVariants},
 };
 
-/// Intermediate results that one compile keeps for the next. They affect only the speed of a
-/// compile, never its output.
+/// Intermediate results that are kept from one computation of the BPF map contents to the next.
+/// They affect only its speed, never its output.
 #[derive(Debug)]
 pub struct CompileCache {
     maglev_tables: MaglevCache,
@@ -85,11 +85,12 @@ pub enum CompileError {
         /// The service that conflicts with the first.
         second: ServiceName,
     },
-    /// A service has frontends of several protocols. That is impossible, because a slot refers to
-    /// one backend and a backend has one protocol.
+    /// A service has frontends of several protocols. That is impossible, because an entry of its
+    /// lookup table refers to one backend and a backend has one protocol.
     #[error("{0} has frontends of several protocols; make a service for each protocol")]
     MixedProtocols(ServiceName),
-    /// No free range of slots is long enough for a service's table.
+    /// The array that holds all services' backend lookup tables has no free range long enough for a
+    /// service's table.
     #[error(
         "no room for the {required} slots of {service}: there are {MAX_SLOTS} in total; use smaller \
          tables for large services (annotation naru.dev/maglev-slots, or maglev_slots in a \
@@ -128,8 +129,8 @@ pub enum CompileError {
     },
 }
 
-/// The resource name of source ranges in capacity errors. This is the only such limit that can be
-/// blamed on a single service.
+/// The name of `loadBalancerSourceRanges` entries in errors about a full map. Theirs is the only
+/// map capacity whose overflow can be blamed on a single service.
 const SOURCE_RANGES: &str = "source ranges";
 
 /// Computes the contents of every map from the `effective` state: the desired state with addresses
@@ -159,34 +160,38 @@ pub fn compile_with_cache(
         .map(|(image, _)| image)
 }
 
-/// Compiles all services. Returns the map image and the service variants that it was built from.
+/// Computes the contents of all BPF maps from scratch. Also returns the variants that they were
+/// built from: the services split by address family and traffic policy.
 fn compile_full<'a>(
     effective: &'a DesiredState,
     node_facts: &NodeFacts,
     live_state: &LiveMapState,
     maglev_tables: &mut MaglevCache,
-) -> Result<(MapImage, BTreeMap<VariantKey, ServiceVariant<'a>>)> {
+) -> Result<(
+    MapImage,
+    BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'a>>,
+)> {
     // A service without frontends is unreachable, so it gets no variant and uses no map entries.
     let ServiceVariants {
         mut variants,
-        packet_owners,
-        socket_owners,
-    } = variants::split_into_variants(effective, node_facts, live_state)?;
-    let service_indices = services::assign_indices(&variants, live_state)?;
-    let superseded = backends::assign_ids(&mut variants, &effective.nodes, live_state)?;
+        variant_by_packet_frontend,
+        variant_by_socket_frontend,
+    } = variants::split_services_by_family_and_policy(effective, node_facts, live_state)?;
+    let service_indices = services::assign_service_indices(&variants, live_state)?;
+    let superseded = backends::assign_backend_ids(&mut variants, &effective.nodes, live_state)?;
 
     let mut image = MapImage {
-        superseded_backends: superseded.indices(),
+        backends_kept_for_old_flows: superseded.indices(),
         ..MapImage::default()
     };
-    let accepts_new_flows = build_slot_tables(
+    let accepts_new_flows = build_backend_lookup_tables(
         &mut image,
         &variants,
         &service_indices,
         node_facts,
         (live_state, maglev_tables),
     )?;
-    let backends = backends::build_entries(&variants, &superseded).into_iter();
+    let backends = backends::build_backend_map_entries(&variants, &superseded).into_iter();
     let backends = backends.map(|(index, mut backend)| {
         backend.accepts_new_flows = accepts_new_flows
             .get(index as usize)
@@ -194,15 +199,16 @@ fn compile_full<'a>(
             .into();
         (index, backend)
     });
-    image.backends = dense_insertion_order(backends).collect();
-    image.stateless_rev_nat = stateless_rev_nat::build_entries(&stateless_rev_nat::RevNatInputs {
-        variants: &variants,
-        packet_owners: &packet_owners,
-        service_indices: &service_indices,
-        node_facts,
-        live_state,
-    });
-    for (frontend, variant_key) in packet_owners {
+    image.backends = reorder_to_fill_btree_nodes(backends).collect();
+    image.stateless_rev_nat =
+        stateless_rev_nat::build_rev_nat_map_entries(&stateless_rev_nat::RevNatInputs {
+            service_variants: &variants,
+            variant_by_packet_frontend: &variant_by_packet_frontend,
+            service_indices: &service_indices,
+            node_facts,
+            live_state,
+        });
+    for (frontend, variant_key) in variant_by_packet_frontend {
         let (index, service) = (
             service_indices[&variant_key],
             variants[&variant_key].service,
@@ -210,7 +216,7 @@ fn compile_full<'a>(
         // As with kube-proxy, source ranges apply only to load balancer addresses, and only the
         // ranges of the same family count.
         let is_load_balancer_frontend = service.frontends.contains(&frontend);
-        let node_port = variants::node_port_use(service, &frontend);
+        let node_port = variants::node_port_state_of_frontend(service, &frontend);
         if node_port != NodePortState::NONE {
             image.node_ports.insert(frontend_key(&frontend), node_port);
         }
@@ -218,35 +224,36 @@ fn compile_full<'a>(
             && source_ranges(service, variant_key.family).next().is_some();
         image.frontends.insert(
             frontend_key(&frontend),
-            FrontendValue::new(index, has_source_ranges),
+            FrontendMapValue::new(index, has_source_ranges),
         );
     }
-    stateless_rev_nat::flag_backends_with_target(&mut image);
-    stateless_rev_nat::flag_stateful_frontends(&mut image, &variants);
-    for (frontend, variant_key) in socket_owners {
+    stateless_rev_nat::flag_backends_with_stateless_rev_nat(&mut image);
+    stateless_rev_nat::flag_frontends_needing_flow_entries(&mut image, &variants);
+    for (frontend, variant_key) in variant_by_socket_frontend {
         image
-            .socket_frontends
+            .socket_lb_frontends
             .insert(frontend_key(&frontend), service_indices[&variant_key]);
     }
     for (variant_key, variant) in &variants {
         image
             .service_names
             .insert(service_indices[variant_key], variant.name.clone());
-        if !variant.packet_frontends.is_empty() {
+        if !variant.external_frontends.is_empty() {
             let ranges = source_ranges(variant.service, variant_key.family);
             let networks =
                 ranges.map(|&net| SourceRangeKey::new(service_indices[variant_key], net));
             image.source_ranges.extend(networks);
         }
         if let Some(timeout) = variant.service.affinity_timeout {
-            image
-                .affinity_ticks
-                .insert(service_indices[variant_key], duration_to_ticks(timeout));
+            image.affinity_timeout_by_service.insert(
+                service_indices[variant_key],
+                duration_to_bpf_clock_ticks(timeout),
+            );
         }
     }
     let packet_variants = variants
         .values()
-        .filter(|variant| !variant.packet_frontends.is_empty());
+        .filter(|variant| !variant.external_frontends.is_empty());
     let packet_endpoints = packet_variants.flat_map(|variant| &variant.endpoints);
     let packet_backend_ips = packet_endpoints
         .map(|endpoint| endpoint.addr.ip().into())
@@ -255,31 +262,38 @@ fn compile_full<'a>(
     for (variant_key, variant) in &variants {
         // If no backend accepts new flows, leave the announcement to a node that has a usable
         // backend.
-        if !image.services[&service_indices[variant_key]].is_empty() {
-            mark_announced(&mut addresses, variant);
+        if !image.lookup_table_by_service[&service_indices[variant_key]].is_empty() {
+            flag_vips_as_announceable(&mut addresses, variant);
         }
     }
-    image.addresses = dense_insertion_order(addresses).collect();
+    image.addresses = reorder_to_fill_btree_nodes(addresses).collect();
     let frontends = image.frontends.iter().map(|(frontend, entry)| {
         let usage = image.addresses.get(&frontend.addr);
         let is_source_address = usage.is_some_and(|usage| {
             usage.contains(AddressRoles::SNAT) || usage.contains(AddressRoles::HOST)
         });
-        (*frontend, entry.with_receives_replies(is_source_address))
+        (
+            *frontend,
+            entry.with_receives_snat_or_host_replies(is_source_address),
+        )
     });
-    image.frontends = dense_insertion_order(frontends).collect();
-    image.devices = compile_devices(node_facts);
-    let tunnels = node_facts.tunnel_peers.values().flatten();
-    image.peers = tunnels
+    image.frontends = reorder_to_fill_btree_nodes(frontends).collect();
+    image.devices = build_device_map(node_facts);
+    let tunnels = node_facts.tunnel_addresses_by_peer.values().flatten();
+    image.local_address_by_tunnel_peer = tunnels
         .map(|(&peer, &local)| (Addr::from(peer), Addr::from(local)))
         .collect();
-    check_capacity("addresses of other nodes", image.peers.len(), MAX_PEERS)?;
+    check_capacity(
+        "addresses of other nodes",
+        image.local_address_by_tunnel_peer.len(),
+        MAX_PEERS,
+    )?;
     check_capacity("addresses", image.addresses.len(), MAX_ADDRESSES)?;
     check_capacity(SOURCE_RANGES, image.source_ranges.len(), MAX_SOURCE_RANGES)?;
     check_capacity("frontends", image.frontends.len(), MAX_FRONTENDS)?;
     check_capacity(
         "frontends of sockets",
-        image.socket_frontends.len(),
+        image.socket_lb_frontends.len(),
         MAX_SOCKET_FRONTENDS,
     )?;
     check_capacity("interfaces", image.devices.len(), MAX_DEVICES)?;
@@ -297,22 +311,23 @@ fn source_ranges(service: &Service, family: Family) -> impl Iterator<Item = &IpN
     ranges.filter(move |net| Family::of(net.addr()) == family)
 }
 
-/// Builds the slot tables and allocates a range of slots for each. Returns, by backend index,
-/// whether the backend is in any table and therefore accepts new flows.
-fn build_slot_tables(
+/// Builds each service's backend lookup table (Maglev or round robin), and allocates its range in
+/// the shared slot array. Returns, by backend index, whether the backend is in any table and
+/// therefore accepts new flows.
+fn build_backend_lookup_tables(
     image: &mut MapImage,
-    variants: &BTreeMap<VariantKey, ServiceVariant<'_>>,
-    service_indices: &BTreeMap<VariantKey, u32>,
+    variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
+    service_indices: &BTreeMap<ServiceFamilyPolicyKey, u32>,
     node_facts: &NodeFacts,
     (live_state, maglev_tables): (&LiveMapState, &mut MaglevCache),
 ) -> Result<Vec<bool>> {
     let mut allocator = SlotAllocator::new(live_state);
     let tables = variants.iter().flat_map(|(variant_key, variant)| {
         let index = service_indices[variant_key];
-        let active = slots::active_endpoints(variant);
-        let dsr_endpoints = variant.dsr_target_endpoints(&active);
+        let active = slots::endpoints_for_new_flows(variant);
+        let dsr_endpoints = variant.local_endpoints_for_dsr_from_peers(&active);
         let main_table = (variant, index, active);
-        let dsr_table = (variant, dsr_table_index(index), dsr_endpoints);
+        let dsr_table = (variant, dsr_lookup_table_index(index), dsr_endpoints);
         [
             Some(main_table),
             Some(dsr_table).filter(|table| !table.2.is_empty()),
@@ -329,10 +344,11 @@ fn build_slot_tables(
             .map(|endpoint| {
                 let is_stateless = can_be_stateless
                     && stateless_rev_nat::supports_stateless_flows(
-                        endpoint.mode(),
+                        endpoint.forwarding_mode(),
                         variant.protocol,
                     );
-                Slot::stateless(endpoint.backend_id).with_always_tracked(hashed && !is_stateless)
+                Slot::stateless(endpoint.backend_id)
+                    .with_conntrack_for_all_flows(hashed && !is_stateless)
             })
             .collect();
         let lookup_table =
@@ -346,7 +362,7 @@ fn build_slot_tables(
                 true => SlotTable::empty_with_remote_backends(algorithm),
                 false => SlotTable::new(0, 0, algorithm),
             };
-            image.services.insert(index, empty_table);
+            image.lookup_table_by_service.insert(index, empty_table);
             continue;
         }
         let slots_exhausted = || CompileError::SlotsExhausted {
@@ -355,24 +371,28 @@ fn build_slot_tables(
         };
         let has_affinity = variant.service.affinity_timeout.is_some();
         let reusable_offset = live_state
-            .services
+            .lookup_table_by_service
             .get(&index)
             .filter(|live| live.len() == len && live.algorithm() == algorithm)
             // Session affinity uses a different hash, which maps flows to different slots.
             .filter(|live| live.has_affinity() == has_affinity)
-            .map(|live| live.offset());
+            .map(|live| live.first_slot_index());
         let offset = match reusable_offset {
             Some(offset) => offset,
             None => allocator.allocate(len).ok_or_else(slots_exhausted)?,
         };
         let slot_table = SlotTable::new(offset, len, algorithm).with_affinity(has_affinity);
-        image.services.insert(index, slot_table);
+        image.lookup_table_by_service.insert(index, slot_table);
         for slot in &table {
-            if let Some(accepts) = accepts_new_flows.get_mut(slot.current().index() as usize) {
+            if let Some(accepts) =
+                accepts_new_flows.get_mut(slot.current_backend().index() as usize)
+            {
                 *accepts = true;
             }
         }
-        image.slots_by_offset.insert(offset, table.into());
+        image
+            .lookup_slots_by_table_offset
+            .insert(offset, table.into());
     }
     Ok(accepts_new_flows)
 }
@@ -383,8 +403,9 @@ const DEDICATED_SNAT_FLAGS: AddressRoles = AddressRoles::VIP
     .with(AddressRoles::ANSWERS_PING)
     .with(AddressRoles::ANNOUNCED);
 
-/// Computes the flags of every address that the kernel program must recognize. `packet_backend_ips`
-/// holds the backends that packets, as opposed to local sockets, can be sent to.
+/// Computes the role flags (VIP, host address, backend and so on) of every address that the kernel
+/// program must recognize. `packet_backend_ips` excludes the backends that only socket-level load
+/// balancing uses.
 fn compute_address_flags(
     image: &MapImage,
     packet_backend_ips: &BTreeSet<Addr>,
@@ -392,7 +413,7 @@ fn compute_address_flags(
     live_state: &LiveMapState,
 ) -> BTreeMap<Addr, AddressRoles> {
     let local_backends = image.backends.values();
-    let local_backends = local_backends.filter(|backend| backend.mode() == Mode::Local);
+    let local_backends = local_backends.filter(|backend| backend.mode() == ForwardingMode::Local);
     let local_backends: BTreeSet<Addr> = local_backends.map(|backend| backend.addr).collect();
     // Local backends make up most of the entries, so build the map from them in bulk.
     let mut addresses: BTreeMap<Addr, AddressRoles> = local_backends
@@ -409,7 +430,7 @@ fn compute_address_flags(
             add_flags(frontend.addr, AddressRoles::HOST);
             continue;
         }
-        let table = image.services.get(&entry.service());
+        let table = image.lookup_table_by_service.get(&entry.service_index());
         if table.is_some_and(|table| !table.is_empty()) {
             add_flags(frontend.addr, AddressRoles::ANSWERS_PING);
         }
@@ -433,22 +454,29 @@ fn compute_address_flags(
             add_flags(host_addr, AddressRoles::SNAT);
         }
     }
-    for &local in node_facts.tunnel_peers.values().flat_map(BTreeMap::values) {
+    for &local in node_facts
+        .tunnel_addresses_by_peer
+        .values()
+        .flat_map(BTreeMap::values)
+    {
         add_flags(local.into(), AddressRoles::TUNNEL);
     }
     for backend in live_state.removed_backends(image) {
-        if backend.mode() == Mode::Local {
+        if backend.mode() == ForwardingMode::Local {
             add_flags(backend.addr, AddressRoles::LOCAL_BACKEND);
         }
     }
     addresses
 }
 
-/// Marks the variant's load balancer addresses as ones that this node may announce. Skips host
+/// Marks a service's load balancer addresses as ones that this node may announce. Skips host
 /// addresses, which the kernel answers for, and external IPs, which something else routes here.
-fn mark_announced(addresses: &mut BTreeMap<Addr, AddressRoles>, variant: &ServiceVariant<'_>) {
+fn flag_vips_as_announceable(
+    addresses: &mut BTreeMap<Addr, AddressRoles>,
+    variant: &ServiceVariant<'_>,
+) {
     for frontend in variant
-        .packet_frontends
+        .external_frontends
         .intersection(&variant.service.frontends)
     {
         if let Some(usage) = addresses.get_mut(&frontend.addr.ip().into())
@@ -460,14 +488,14 @@ fn mark_announced(addresses: &mut BTreeMap<Addr, AddressRoles>, variant: &Servic
 }
 
 /// Returns the contents of the `DEVICES` map.
-pub fn compile_devices(node_facts: &NodeFacts) -> OrdMap<u32, Device> {
+pub fn build_device_map(node_facts: &NodeFacts) -> OrdMap<u32, Device> {
     let devices = node_facts.devices.iter();
     devices
-        .map(|(&i, facts)| (i, compile_device(facts)))
+        .map(|(&i, facts)| (i, build_device_entry(facts)))
         .collect()
 }
 
-fn compile_device(facts: &DeviceFacts) -> Device {
+fn build_device_entry(facts: &DeviceFacts) -> Device {
     let source = |snat: &Option<Snat>| match snat {
         Some(Snat { addr, ports }) => SnatSource {
             addr: (*addr).into(),
@@ -480,13 +508,13 @@ fn compile_device(facts: &DeviceFacts) -> Device {
         source(&facts.snat_v4),
         source(&facts.snat_v6),
         facts.mac,
-        facts.xdp_redirect,
+        facts.accepts_xdp_redirect,
     )
     .with_tunnel_flag(facts.is_tunnel)
 }
 
 /// Converts a duration to the ticks of the kernel program (2^30 ns, about a second), rounding up.
-fn duration_to_ticks(time: std::time::Duration) -> u32 {
+fn duration_to_bpf_clock_ticks(time: std::time::Duration) -> u32 {
     let ticks = time.as_nanos().div_ceil(1 << 30);
     u32::try_from(ticks).unwrap_or(u32::MAX / 4)
 }

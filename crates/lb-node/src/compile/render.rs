@@ -13,11 +13,11 @@ use super::image::MapImage;
 /// every slot.
 const MAX_LISTED_SLOTS: usize = 64;
 
-/// Formats a map image as text: `println!("{}", Dump(&image))`.
+/// Formats the contents of the BPF maps as text: `println!("{}", MapImageDisplay(&image))`.
 #[derive(Clone, Copy, Debug)]
-pub struct Dump<'a>(pub &'a MapImage);
+pub struct MapImageDisplay<'a>(pub &'a MapImage);
 
-impl fmt::Display for Dump<'_> {
+impl fmt::Display for MapImageDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let image = self.0;
         f.write_str("addresses\n")?;
@@ -25,7 +25,7 @@ impl fmt::Display for Dump<'_> {
             writeln!(f, "  {addr}{}", format_address_flags(*flags))?;
         }
         f.write_str("services\n")?;
-        for (index, table) in &image.services {
+        for (index, table) in &image.lookup_table_by_service {
             let name = match index.checked_sub(MAX_SERVICES as u32) {
                 Some(service) => format!("DSR from peers to {service}"),
                 None => {
@@ -34,7 +34,8 @@ impl fmt::Display for Dump<'_> {
             };
             writeln!(f, "  {index} {name} {table:?}")?;
             let frontends = image.frontends.iter();
-            for (frontend, entry) in frontends.filter(|(_, entry)| entry.service() == *index) {
+            for (frontend, entry) in frontends.filter(|(_, entry)| entry.service_index() == *index)
+            {
                 let protocol = protocol_name(frontend.protocol);
                 let guarded = if entry.has_source_ranges() {
                     " guarded"
@@ -52,7 +53,7 @@ impl fmt::Display for Dump<'_> {
                     socket_addr(&frontend.addr, frontend.port)
                 )?;
             }
-            for frontend in image.socket_only_frontends(*index) {
+            for frontend in image.socket_lb_only_frontends(*index) {
                 let addr = socket_addr(&frontend.addr, frontend.port);
                 writeln!(
                     f,
@@ -61,14 +62,17 @@ impl fmt::Display for Dump<'_> {
                 )?;
             }
             for network in &image.source_ranges {
-                if network.client.service == *index {
+                if network.service_and_network.service_index == *index {
                     writeln!(f, "    open to {}", network.to_cidr())?;
                 }
             }
-            if let Some(ticks) = image.affinity_ticks.get(index) {
+            if let Some(ticks) = image.affinity_timeout_by_service.get(index) {
                 writeln!(f, "    affinity {ticks} ticks")?;
             }
-            match image.slots_by_offset.get(&table.offset()) {
+            match image
+                .lookup_slots_by_table_offset
+                .get(&table.first_slot_index())
+            {
                 Some(slots) if !table.is_empty() => write_slots(f, slots)?,
                 _ => f.write_str("    no usable backend\n")?,
             }
@@ -78,8 +82,8 @@ impl fmt::Display for Dump<'_> {
             let addr = socket_addr(&backend.addr, backend.port);
             let protocol = protocol_name(backend.protocol);
             write!(f, "  {} {addr}/{protocol} {}", backend.id, backend.mode())?;
-            if !backend.peer_addr.is_unspecified() {
-                write!(f, " by {}", backend.peer_addr)?;
+            if !backend.dsr_node_addr.is_unspecified() {
+                write!(f, " by {}", backend.dsr_node_addr)?;
             }
             for rev_nat in image.stateless_rev_nat.values() {
                 if rev_nat.backend == backend.id && !rev_nat.has_no_frontend() {
@@ -97,7 +101,7 @@ impl fmt::Display for Dump<'_> {
                     write!(f, " snat {} {}-{last}", source.addr, source.first_port)?;
                 }
             }
-            f.write_str(if device.xdp_redirect == 0 {
+            f.write_str(if device.accepts_xdp_redirect == 0 {
                 "\n"
             } else {
                 " xdp-redirect\n"
@@ -117,7 +121,7 @@ fn write_slots(f: &mut fmt::Formatter<'_>, slots: &[Slot]) -> fmt::Result {
     }
     let mut shares: BTreeMap<BackendId, usize> = BTreeMap::new();
     for slot in slots {
-        *shares.entry(slot.current()).or_default() += 1;
+        *shares.entry(slot.current_backend()).or_default() += 1;
     }
     f.write_str("    share")?;
     for (id, share) in shares {

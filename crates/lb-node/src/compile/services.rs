@@ -1,4 +1,5 @@
-//! Assigns a service index to each service variant.
+//! Assigns an index in the `SERVICES` map to each service variant: the part of a service with one
+//! address family and one traffic policy.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
@@ -8,19 +9,20 @@ use lb_model::Frontend;
 use super::{
     CompileError, Result, frontend_key,
     image::LiveMapState,
-    variants::{ServiceVariant, VariantKey},
+    variants::{ServiceFamilyPolicyKey, ServiceVariant},
 };
 
-/// Assigns each variant the index that its frontends already have, or else the lowest free index.
-/// Packet frontends take precedence over socket frontends.
-pub(super) fn assign_indices(
-    variants: &BTreeMap<VariantKey, ServiceVariant<'_>>,
+/// Assigns a `SERVICES` index to each service variant (one address family and traffic policy of a
+/// service): the index that its frontends already have, or else the lowest free one. Frontends for
+/// external packets take precedence over those for the node's own sockets.
+pub(super) fn assign_service_indices(
+    variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     live_state: &LiveMapState,
-) -> Result<BTreeMap<VariantKey, u32>> {
+) -> Result<BTreeMap<ServiceFamilyPolicyKey, u32>> {
     let mut indices = BTreeMap::new();
     let mut taken = BTreeSet::new();
-    let packet_index = |frontend: &_| Some(live_state.frontends.get(frontend)?.service());
-    let socket_index = |frontend: &_| live_state.socket_frontends.get(frontend).copied();
+    let packet_index = |frontend: &_| Some(live_state.frontends.get(frontend)?.service_index());
+    let socket_index = |frontend: &_| live_state.socket_lb_frontends.get(frontend).copied();
     let mut reuse_index =
         |variant_key, frontends: &BTreeSet<Frontend>, live_index: &dyn Fn(&_) -> Option<u32>| {
             if let Entry::Vacant(entry) = indices.entry(variant_key) {
@@ -36,19 +38,24 @@ pub(super) fn assign_indices(
             }
         };
     for (&variant_key, variant) in variants {
-        reuse_index(variant_key, &variant.packet_frontends, &packet_index);
+        reuse_index(variant_key, &variant.external_frontends, &packet_index);
     }
     for (&variant_key, variant) in variants {
-        reuse_index(variant_key, &variant.socket_frontends, &socket_index);
+        reuse_index(variant_key, &variant.socket_lb_frontends, &socket_index);
     }
     if indices.len() == variants.len() {
         return Ok(indices);
     }
     // A live or quarantined index is not free, even if this compile releases it.
-    taken.extend(live_state.frontends.values().map(|value| value.service()));
-    taken.extend(live_state.socket_frontends.values());
-    taken.extend(live_state.services.keys());
-    taken.extend(&live_state.quarantined_services);
+    taken.extend(
+        live_state
+            .frontends
+            .values()
+            .map(|value| value.service_index()),
+    );
+    taken.extend(live_state.socket_lb_frontends.values());
+    taken.extend(live_state.lookup_table_by_service.keys());
+    taken.extend(&live_state.recently_freed_service_indices);
     let mut free = (0..MAX_SERVICES as u32).filter(|index| !taken.contains(index));
     for (&variant_key, variant) in variants {
         if let Entry::Vacant(entry) = indices.entry(variant_key) {

@@ -17,8 +17,8 @@ use super::{
 /// A service with very many endpoints may exceed this length, up to four slots per endpoint.
 pub(super) const MAX_ROUND_ROBIN_SLOTS: u64 = 4_096;
 
-/// Builds the lookup table of the variant with service index `index`. Each slot holds a position in
-/// `active`.
+/// Builds the Maglev or round-robin lookup table of the service with index `index`. Each slot holds
+/// a position in `active`, the endpoints that receive new flows.
 pub(super) fn build_lookup_table(
     (variant, index): (&ServiceVariant<'_>, u32),
     active: &[&ResolvedEndpoint<'_>],
@@ -47,7 +47,7 @@ pub(super) fn build_lookup_table(
 /// If no endpoint is ready, backups are used. Without backups, terminating endpoints that are still
 /// serving are used, as with kube-proxy: the last pods of a rollout are better than a refusal.
 /// Under the Local policy, only this node's endpoints are considered.
-pub(super) fn active_endpoints<'a>(
+pub(super) fn endpoints_for_new_flows<'a>(
     variant: &'a ServiceVariant<'_>,
 ) -> Vec<&'a ResolvedEndpoint<'a>> {
     let with_condition = |condition: EndpointCondition| -> Vec<_> {
@@ -132,19 +132,21 @@ fn gcd(a: u64, b: u64) -> u64 {
     if b == 0 { a } else { gcd(b, a % b) }
 }
 
-/// A first-fit allocator for the shared slot array. It stores the free ranges as offset → length.
+/// A first-fit allocator for the array that holds all services' backend lookup tables. It stores
+/// the free ranges as offset → length.
 pub(super) struct SlotAllocator(BTreeMap<u32, u32>);
 
 impl SlotAllocator {
-    /// Creates an allocator for the slots that are neither quarantined nor in a live table. Tables
-    /// that this compile removes still count as live.
+    /// Creates an allocator for the slots that are not in an existing lookup table and were not
+    /// freed so recently that packets may still read them. Tables that this compile removes still
+    /// count as existing.
     pub(super) fn new(live_state: &LiveMapState) -> Self {
-        let tables = live_state.services.values();
+        let tables = live_state.lookup_table_by_service.values();
         let mut occupied: Vec<(u32, u32)> = tables
-            .map(|table| (table.offset(), table.len()))
+            .map(|table| (table.first_slot_index(), table.len()))
             .chain(
                 live_state
-                    .quarantined_slots
+                    .recently_freed_slot_ranges
                     .iter()
                     .map(|(&first, &len)| (first, len)),
             )
@@ -192,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn schedule_follows_smooth_weighted_round_robin_order() {
+    fn backend_order_follows_smooth_weighted_round_robin() {
         assert_eq!(schedule_as_letters(&[1, 1, 1, 1, 1]), "abcde");
         assert_eq!(schedule_as_letters(&[7, 7, 7]), "abc");
         assert_eq!(schedule_as_letters(&[5, 1, 1]), "aabacaa");
@@ -218,7 +220,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn schedule_matches_the_weights_exactly_and_spreads_picks_evenly(
+        fn round_robin_schedule_matches_the_weights_exactly_and_spreads_picks_evenly(
             weights in prop::collection::vec(1_u32..40, 1..20)
         ) {
             let schedule = round_robin_schedule(&weights);
@@ -241,7 +243,7 @@ mod tests {
         }
 
         #[test]
-        fn heavier_of_two_endpoints_is_never_skipped_twice_in_a_row(
+        fn round_robin_never_skips_the_heavier_of_two_endpoints_twice_in_a_row(
             heavy in 20_u32..60,
             light in 1_u32..20,
         ) {
@@ -261,7 +263,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(16))]
 
         #[test]
-        fn allocated_slot_ranges_never_overlap(lens in prop::collection::vec(1_u32..70_000, 1..60)) {
+        fn ranges_allocated_for_lookup_tables_never_overlap(lens in prop::collection::vec(1_u32..70_000, 1..60)) {
             let mut allocator = SlotAllocator::new(&LiveMapState::default());
             let mut owners: Vec<Option<usize>> = vec![None; MAX_SLOTS];
             for (i, len) in lens.into_iter().enumerate() {

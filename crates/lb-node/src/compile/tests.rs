@@ -128,7 +128,7 @@ fn test_node_facts() -> NodeFacts {
 fn occupied_slots(tables: &OrdMap<u32, SlotTable>) -> Vec<u32> {
     tables
         .values()
-        .flat_map(|t| t.offset()..t.offset() + t.len())
+        .flat_map(|t| t.first_slot_index()..t.first_slot_index() + t.len())
         .collect()
 }
 
@@ -166,7 +166,7 @@ fn arbitrary_history() -> impl Strategy<Value = Vec<BTreeMap<u8, Service>>> {
 
 proptest! {
     #[test]
-    fn live_objects_keep_their_ids_and_new_objects_never_reuse_live_ids(states in arbitrary_history()) {
+    fn existing_services_and_backends_keep_their_ids_and_new_ones_get_unused_ids(states in arbitrary_history()) {
         let mut live_state = LiveMapState::default();
         for services in states {
             let desired = desired_from_numbered(&services);
@@ -182,37 +182,37 @@ proptest! {
                         let has_same_index = |old: &&Backend| old.id.index() == backend.id.index();
                         let predecessor = live_state.backends.iter().find(has_same_index);
                         prop_assert!(predecessor.is_none_or(|old| old.liveness == 0));
-                        let generation = predecessor.map_or(0, |old| old.id.generation() + 1);
-                        prop_assert_eq!(backend.id.generation(), generation);
+                        let generation = predecessor.map_or(0, |old| old.id.index_reuse_count() + 1);
+                        prop_assert_eq!(backend.id.index_reuse_count(), generation);
                     }
                 }
             }
             // Tables do not overlap. A new or moved table uses no live slot, not even one of a
             // service that is being removed.
-            let slots = occupied_slots(&image.services);
+            let slots = occupied_slots(&image.lookup_table_by_service);
             let distinct: HashSet<_> = slots.iter().collect();
             prop_assert_eq!(slots.len(), distinct.len());
-            let occupied: HashSet<_> = occupied_slots(&live_state.services).into_iter().collect();
-            for (index, table) in &image.services {
-                if live_state.services.get(index) == Some(table) {
+            let occupied: HashSet<_> = occupied_slots(&live_state.lookup_table_by_service).into_iter().collect();
+            for (index, table) in &image.lookup_table_by_service {
+                if live_state.lookup_table_by_service.get(index) == Some(table) {
                     continue;
                 }
                 let same_shape = live_state
-                    .services
+                    .lookup_table_by_service
                     .get(index)
                     .is_some_and(|old| old.len() == table.len() && old.algorithm() == table.algorithm());
                 // An empty table may change, because it encodes the reason why it is empty.
                 prop_assert!(!same_shape || table.is_empty(), "moved without need");
-                let range = table.offset()..table.offset() + table.len();
+                let range = table.first_slot_index()..table.first_slot_index() + table.len();
                 prop_assert!(range.into_iter().all(|slot| !occupied.contains(&slot)));
             }
             for (frontend, entry) in &image.frontends {
-                prop_assert!(image.services.contains_key(&entry.service()));
+                prop_assert!(image.lookup_table_by_service.contains_key(&entry.service_index()));
                 prop_assert!(image.addresses[&frontend.addr].contains(AddressRoles::VIP));
-                prop_assert!(image.socket_frontends.contains_key(frontend));
+                prop_assert!(image.socket_lb_frontends.contains_key(frontend));
             }
-            for (frontend, index) in &image.socket_frontends {
-                prop_assert!(image.services.contains_key(index));
+            for (frontend, index) in &image.socket_lb_frontends {
+                prop_assert!(image.lookup_table_by_service.contains_key(index));
                 let cluster = !image.frontends.contains_key(frontend);
                 prop_assert!(!cluster || !image.addresses.contains_key(&frontend.addr));
             }
@@ -239,20 +239,20 @@ proptest! {
         let second = compile(&desired_from_numbered(&services), &test_node_facts(), &live_state).expect("fits");
         for (index, known_name) in &first.service_names {
             if *known_name == service_name(removed) {
-                prop_assert!(!second.services.contains_key(index));
+                prop_assert!(!second.lookup_table_by_service.contains_key(index));
                 continue;
             }
             prop_assert_eq!(second.service_names.get(index), Some(known_name));
-            prop_assert_eq!(second.services[index], first.services[index]);
-            let offset = first.services[index].offset();
-            if !first.services[index].is_empty() {
-                prop_assert_eq!(&second.slots_by_offset[&offset], &first.slots_by_offset[&offset]);
+            prop_assert_eq!(second.lookup_table_by_service[index], first.lookup_table_by_service[index]);
+            let offset = first.lookup_table_by_service[index].first_slot_index();
+            if !first.lookup_table_by_service[index].is_empty() {
+                prop_assert_eq!(&second.lookup_slots_by_table_offset[&offset], &first.lookup_slots_by_table_offset[&offset]);
             }
         }
     }
 
     #[test]
-    fn only_endpoints_that_may_take_new_flows_have_slots(service in arbitrary_service()) {
+    fn only_endpoints_that_may_take_new_flows_are_in_the_lookup_table(service in arbitrary_service()) {
         let service = Service {
             external_policy: TrafficPolicy::Cluster,
             internal_policy: TrafficPolicy::Cluster,
@@ -260,8 +260,8 @@ proptest! {
         };
         let desired = desired_from_numbered(&[(0, service.clone())].into());
         let image = compile(&desired, &test_node_facts(), &LiveMapState::default()).expect("fits");
-        let slots = image.slots_by_offset.values().flat_map(|slots| slots.iter());
-        let backend_ips = slots.map(|slot| image.backends[&slot.current().index()].addr.to_ip());
+        let slots = image.lookup_slots_by_table_offset.values().flat_map(|slots| slots.iter());
+        let backend_ips = slots.map(|slot| image.backends[&slot.current_backend().index()].addr.to_ip());
         let backend_ips: BTreeSet<IpAddr> = backend_ips.collect();
         let ips_with_condition = |condition| -> BTreeSet<IpAddr> {
             let endpoints = service.endpoints.iter();
@@ -288,11 +288,11 @@ fn simple_service(n: u8) -> Service {
 }
 
 #[test]
-fn quarantined_indices_and_slots_are_not_allocated() {
+fn recently_freed_service_indices_backend_indices_and_table_ranges_are_not_reused() {
     let live_state = LiveMapState {
-        quarantined_services: BTreeSet::from([0, 1]),
-        quarantined_backends: BTreeSet::from([1, 3]),
-        quarantined_slots: BTreeMap::from([(0, 5), (6, 10)]),
+        recently_freed_service_indices: BTreeSet::from([0, 1]),
+        recently_freed_backend_indices: BTreeSet::from([1, 3]),
+        recently_freed_slot_ranges: BTreeMap::from([(0, 5), (6, 10)]),
         ..LiveMapState::default()
     };
     let image = compile(
@@ -301,9 +301,16 @@ fn quarantined_indices_and_slots_are_not_allocated() {
         &live_state,
     )
     .expect("fits");
-    assert_eq!(image.services.keys().collect::<Vec<_>>(), [&2]);
+    assert_eq!(
+        image.lookup_table_by_service.keys().collect::<Vec<_>>(),
+        [&2]
+    );
     assert_eq!(image.backends.keys().collect::<Vec<_>>(), [&2]);
-    assert_eq!(image.services[&2].offset(), 5, "the gap of one slot");
+    assert_eq!(
+        image.lookup_table_by_service[&2].first_slot_index(),
+        5,
+        "the gap of one slot"
+    );
 }
 
 #[test]
@@ -350,7 +357,7 @@ fn index_of_a_removed_backend_is_reused_last_if_its_connections_are_kept() {
 }
 
 #[test]
-fn splitting_a_service_gives_each_half_a_distinct_index() {
+fn frontends_split_from_one_service_into_two_get_distinct_service_indices() {
     let joined = with_frontends(&[1, 2].into(), Protocol::Tcp, simple_service(1));
     let joined = desired_from_numbered(&[(1, joined)].into());
     let first = compile(&joined, &test_node_facts(), &LiveMapState::default()).expect("fits");
@@ -365,7 +372,7 @@ fn splitting_a_service_gives_each_half_a_distinct_index() {
     let indices: BTreeSet<_> = image
         .frontends
         .values()
-        .map(|value| value.service())
+        .map(|value| value.service_index())
         .collect();
     assert_eq!(indices, BTreeSet::from([0, 1]));
 }
@@ -390,7 +397,7 @@ fn compile_errors_name_the_service_and_the_remedy() {
 }
 
 #[test]
-fn unhealthy_endpoints_keep_their_backends_but_get_no_slots_even_if_all_are_unhealthy() {
+fn unhealthy_endpoints_stay_in_the_backend_map_but_get_no_new_flows_even_if_all_are_unhealthy() {
     let mut service = simple_service(1);
     service.endpoints.extend([
         pod_endpoint(2, 1, EndpointCondition::Ready),
@@ -414,11 +421,15 @@ fn unhealthy_endpoints_keep_their_backends_but_get_no_slots_even_if_all_are_unhe
         let marked = marked.filter(|backend| backend.liveness == Backend::FAILED);
         assert_eq!(failed.count(), marked.count());
         let slots = image
-            .slots_by_offset
+            .lookup_slots_by_table_offset
             .values()
             .flat_map(|slots| slots.iter());
         slots
-            .map(|slot| image.backends[&slot.current().index()].addr.to_string())
+            .map(|slot| {
+                image.backends[&slot.current_backend().index()]
+                    .addr
+                    .to_string()
+            })
             .collect::<Vec<_>>()
     };
     let mut mark_unhealthy = |ip: u8| {
@@ -437,7 +448,7 @@ fn unhealthy_endpoints_keep_their_backends_but_get_no_slots_even_if_all_are_unhe
 }
 
 #[test]
-fn each_family_has_its_own_table_and_its_own_endpoints() {
+fn dual_stack_service_has_a_separate_lookup_table_and_endpoints_per_ip_family() {
     let mut desired = desired_from_numbered(&single_service(1));
     let service = desired.services.get_mut(&service_name(1)).expect("there");
     service.frontends.insert(tcp_frontend("[fd00::1]:80"));
@@ -453,7 +464,11 @@ fn each_family_has_its_own_table_and_its_own_endpoints() {
         &LiveMapState::from_image(&before),
     )
     .expect("fits");
-    let lens: Vec<_> = image.services.values().map(|table| table.len()).collect();
+    let lens: Vec<_> = image
+        .lookup_table_by_service
+        .values()
+        .map(|table| table.len())
+        .collect();
     assert_eq!(lens, [1, 0], "IPv4 as before, IPv6 has no endpoint");
     let names: BTreeSet<_> = image.service_names.values().collect();
     assert_eq!(names.len(), 1);
@@ -461,7 +476,7 @@ fn each_family_has_its_own_table_and_its_own_endpoints() {
 }
 
 #[test]
-fn fixed_frontends_override_node_ports_and_duplicate_node_ports_are_rejected() {
+fn vip_wins_over_a_node_port_on_the_same_address_and_duplicate_node_ports_are_rejected() {
     let node_port = Some(lb_model::NodePort {
         port: 80,
         protocol: Protocol::Tcp,
@@ -490,7 +505,7 @@ fn fixed_frontends_override_node_ports_and_duplicate_node_ports_are_rejected() {
     let image = compile(&desired, &node_facts, &LiveMapState::default()).expect("fits");
     let owner_of = |text: &str| {
         let entry = image.frontends.get(&frontend_key(&tcp_frontend(text)))?;
-        image.service_names.get(&entry.service())
+        image.service_names.get(&entry.service_index())
     };
     assert_eq!(owner_of("192.0.2.1:80"), Some(&service_name(1)));
     assert_eq!(owner_of("192.0.2.9:80"), Some(&service_name(2)));

@@ -6,16 +6,16 @@ use lb_model::{Endpoint, EndpointCondition, TopologyHints};
 pub(super) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// The node and zone that clients connect from.
-pub(super) struct Locality<'a> {
+pub(super) struct ClientLocality<'a> {
     pub(super) node: &'a str,
     pub(super) zone: Option<&'a str>,
 }
 
 /// Checks one kind of topology hint against a locality. Returns `None` if the endpoint has no hint
 /// of that kind.
-pub(super) type HintMatcher = fn(&Locality<'_>, &TopologyHints) -> Option<bool>;
+pub(super) type HintMatcher = fn(&ClientLocality<'_>, &TopologyHints) -> Option<bool>;
 
-impl Locality<'_> {
+impl ClientLocality<'_> {
     /// Selects the kind of hint to use, as kube-proxy does: every ready endpoint must have it, and
     /// at least one must match this locality. Node hints take precedence over zone hints.
     pub(super) fn select_hint_matcher<'a>(
@@ -29,13 +29,13 @@ impl Locality<'_> {
         kinds.into_iter().find(|&matcher| {
             let mut matches = ready
                 .clone()
-                .map(|endpoint| self.matches_endpoint(matcher, endpoint));
+                .map(|endpoint| self.matches_endpoint_hints(matcher, endpoint));
             matches.clone().all(|matched| matched.is_some())
                 && matches.any(|matched| matched == Some(true))
         })
     }
 
-    pub(super) fn matches_endpoint(
+    pub(super) fn matches_endpoint_hints(
         &self,
         matcher: HintMatcher,
         endpoint: &Endpoint,
@@ -44,11 +44,11 @@ impl Locality<'_> {
     }
 }
 
-fn match_node_hint(locality: &Locality<'_>, hints: &TopologyHints) -> Option<bool> {
+fn match_node_hint(locality: &ClientLocality<'_>, hints: &TopologyHints) -> Option<bool> {
     (!hints.nodes.is_empty()).then(|| hints.nodes.contains(locality.node))
 }
 
-fn match_zone_hint(locality: &Locality<'_>, hints: &TopologyHints) -> Option<bool> {
+fn match_zone_hint(locality: &ClientLocality<'_>, hints: &TopologyHints) -> Option<bool> {
     let is_local_zone = || locality.zone.is_some_and(|zone| hints.zones.contains(zone));
     (!hints.zones.is_empty()).then(is_local_zone)
 }

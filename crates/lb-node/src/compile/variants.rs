@@ -11,7 +11,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use lb_common::{BackendId, Family, Mode, NodePortState, Protocol};
+use lb_common::{BackendId, Family, ForwardingMode, NodePortState, Protocol};
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, Frontend, NodeFacts, Service, ServiceName,
     TrafficPolicy,
@@ -20,21 +20,21 @@ use lb_model::{
 use super::{
     CompileError, Result, frontend_key,
     image::LiveMapState,
-    topology::{Locality, ZONE_LABEL},
+    topology::{ClientLocality, ZONE_LABEL},
 };
 
-/// Identifies a service variant. Keys sort in the order of the service names, without comparing
-/// strings.
+/// Identifies a service variant: one address family and one traffic policy of a service. Keys sort
+/// in the order of the service names, without comparing strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct VariantKey {
+pub(super) struct ServiceFamilyPolicyKey {
     /// The service's position in the list of all services, sorted by name.
-    service_position: usize,
+    service_list_index: usize,
     pub(super) family: Family,
     policy: TrafficPolicy,
 }
 
-/// The part of a service that has one address family and one traffic policy, and therefore one slot
-/// table.
+/// The part of a service that has one address family and one traffic policy, and therefore one
+/// backend lookup table.
 pub(super) struct ServiceVariant<'a> {
     /// The name of the service that this variant belongs to.
     pub(super) name: &'a ServiceName,
@@ -43,22 +43,23 @@ pub(super) struct ServiceVariant<'a> {
     /// The traffic policy, which selects the endpoints that receive new flows.
     pub(super) policy: TrafficPolicy,
     /// The frontends for packets from outside, including the node port on each node address.
-    pub(super) packet_frontends: BTreeSet<Frontend>,
+    pub(super) external_frontends: BTreeSet<Frontend>,
     /// The frontends for the node's own sockets.
-    pub(super) socket_frontends: BTreeSet<Frontend>,
+    pub(super) socket_lb_frontends: BTreeSet<Frontend>,
     /// The endpoints of this variant's family, sorted by address.
     pub(super) endpoints: Vec<ResolvedEndpoint<'a>>,
 }
 
-/// An endpoint of a service variant, with derived properties that are computed once and used often.
+/// An endpoint of a service, together with its forwarding path, its backend ID and the result of
+/// its topology hints.
 pub(super) struct ResolvedEndpoint<'a> {
     pub(super) addr: SocketAddr,
     pub(super) endpoint: &'a Endpoint,
-    pub(super) path: ForwardingPath,
+    pub(super) forwarding_path: ForwardingPath,
     /// Whether topology hints direct this node's clients to other endpoints.
     pub(super) is_excluded_by_hints: bool,
-    /// The ID of the endpoint's backend. It is `NONE` until [`super::backends::assign_ids`] has
-    /// run.
+    /// The ID of the endpoint's backend. It is `NONE` until [`super::backends::assign_backend_ids`]
+    /// has run.
     pub(super) backend_id: BackendId,
 }
 
@@ -71,22 +72,23 @@ pub(super) enum ForwardingPath {
     Dsr(IpAddr),
 }
 
-/// All service variants that clients can reach, and the variant that owns each frontend.
+/// All services that clients can reach, split into one variant per address family and traffic
+/// policy, and the variant that owns each frontend.
 pub(super) struct ServiceVariants<'a> {
-    pub(super) variants: BTreeMap<VariantKey, ServiceVariant<'a>>,
-    /// The owner of each frontend for packets from outside.
-    pub(super) packet_owners: FrontendOwners,
-    /// The owner of each frontend for the node's own sockets.
-    pub(super) socket_owners: FrontendOwners,
+    pub(super) variants: BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'a>>,
+    /// The service variant that serves each frontend for packets from outside the node.
+    pub(super) variant_by_packet_frontend: VariantByFrontend,
+    /// The service variant that serves each frontend for the node's own sockets.
+    pub(super) variant_by_socket_frontend: VariantByFrontend,
 }
 
-type FrontendOwners = BTreeMap<Frontend, VariantKey>;
-/// All services, sorted by name. A `VariantKey` refers to a position in this list.
+type VariantByFrontend = BTreeMap<Frontend, ServiceFamilyPolicyKey>;
+/// All services, sorted by name. A `ServiceFamilyPolicyKey` refers to a position in this list.
 type ServiceList<'a> = [(&'a ServiceName, &'a Service)];
 
-/// Splits the services into variants. Fails if two services have the same frontend, or if a service
-/// mixes protocols.
-pub(super) fn split_into_variants<'a>(
+/// Splits each service into one variant per address family and traffic policy. Fails if two
+/// services have the same frontend, or if a service mixes protocols.
+pub(super) fn split_services_by_family_and_policy<'a>(
     effective: &'a DesiredState,
     node_facts: &NodeFacts,
     live_state: &LiveMapState,
@@ -95,27 +97,27 @@ pub(super) fn split_into_variants<'a>(
     let zone = effective.nodes.get(&node_facts.node_name);
     let zone = zone.and_then(|node| node.labels.get(ZONE_LABEL));
     let zone = zone.map(String::as_str);
-    let packet_owners = assign_packet_frontends(&services, node_facts, live_state)?;
-    let socket_owners = assign_socket_frontends(&services, node_facts, &packet_owners)?;
+    let packet_owners = map_external_frontends_to_services(&services, node_facts, live_state)?;
+    let socket_owners = map_socket_lb_frontends_to_services(&services, node_facts, &packet_owners)?;
     let mut variants = BTreeMap::new();
     let local_node = (node_facts, zone);
     for (&frontend, &variant_key) in &packet_owners {
         let variant = variants.entry(variant_key);
-        let variant =
-            variant.or_insert_with(|| build_variant(&services, variant_key, frontend, local_node));
-        variant.packet_frontends.insert(frontend);
+        let variant = variant
+            .or_insert_with(|| build_service_variant(&services, variant_key, frontend, local_node));
+        variant.external_frontends.insert(frontend);
     }
     for (&frontend, &variant_key) in &socket_owners {
         let variant = variants.entry(variant_key);
-        let variant =
-            variant.or_insert_with(|| build_variant(&services, variant_key, frontend, local_node));
-        variant.socket_frontends.insert(frontend);
+        let variant = variant
+            .or_insert_with(|| build_service_variant(&services, variant_key, frontend, local_node));
+        variant.socket_lb_frontends.insert(frontend);
     }
     for &(name, service) in &services {
         let protocol = service.protocol();
         let node_port_protocol = service.node_port.iter().map(|node_port| node_port.protocol);
         let mut protocols = service
-            .fixed_frontends()
+            .frontends_except_node_port()
             .map(|frontend| frontend.protocol)
             .chain(node_port_protocol);
         if protocols.any(|frontend_protocol| Some(frontend_protocol) != protocol) {
@@ -124,21 +126,22 @@ pub(super) fn split_into_variants<'a>(
     }
     Ok(ServiceVariants {
         variants,
-        packet_owners,
-        socket_owners,
+        variant_by_packet_frontend: packet_owners,
+        variant_by_socket_frontend: socket_owners,
     })
 }
 
-/// Assigns each frontend for packets from outside to the variant that owns it.
-fn assign_packet_frontends(
+/// Maps each frontend for packets from outside the node to the service, address family and traffic
+/// policy that serve it.
+fn map_external_frontends_to_services(
     services: &ServiceList<'_>,
     node_facts: &NodeFacts,
     live_state: &LiveMapState,
-) -> Result<FrontendOwners> {
+) -> Result<VariantByFrontend> {
     let mut owners = BTreeMap::new();
-    let assign = |owners: &mut FrontendOwners, frontend, position, service: &Service| {
+    let assign = |owners: &mut VariantByFrontend, frontend, position, service: &Service| {
         let policy = service.external_policy;
-        assign_frontend(owners, frontend, (services, position), policy)
+        assign_frontend_to_service(owners, frontend, (services, position), policy)
     };
     for (position, (_, service)) in services.iter().enumerate() {
         for &frontend in service.frontends.union(&service.external_ip_frontends) {
@@ -152,7 +155,7 @@ fn assign_packet_frontends(
         for frontend in node_port_frontends(service, &node_facts.node_port_addresses) {
             let drains = || live_state.frontends.contains_key(&frontend_key(&frontend));
             if !fixed_frontends.contains(&frontend)
-                && (service.served_node_port().is_some() || drains())
+                && (service.node_port_unless_left_to_kube_proxy().is_some() || drains())
             {
                 assign(&mut owners, frontend, position, service)?;
             }
@@ -161,36 +164,38 @@ fn assign_packet_frontends(
     Ok(owners)
 }
 
-/// Assigns each frontend for the node's own sockets to the variant that owns it. Returns no
-/// frontends if socket-level load balancing is off.
-fn assign_socket_frontends(
+/// Maps each frontend for the node's own sockets to the service, address family and traffic policy
+/// that serve it. Returns no frontends if socket-level load balancing is off.
+fn map_socket_lb_frontends_to_services(
     services: &ServiceList<'_>,
     node_facts: &NodeFacts,
-    packet_owners: &FrontendOwners,
-) -> Result<FrontendOwners> {
+    packet_owners: &VariantByFrontend,
+) -> Result<VariantByFrontend> {
     if !node_facts.socket_lb_enabled {
-        return Ok(FrontendOwners::new());
+        return Ok(VariantByFrontend::new());
     }
-    let with_cluster_policy = |variant_key: VariantKey| VariantKey {
+    let with_cluster_policy = |variant_key: ServiceFamilyPolicyKey| ServiceFamilyPolicyKey {
         policy: TrafficPolicy::Cluster,
         ..variant_key
     };
-    let mut socket_owners: FrontendOwners = packet_owners
+    let mut socket_owners: VariantByFrontend = packet_owners
         .iter()
         .filter(|(frontend, variant_key)| {
-            node_port_use(services[variant_key.service_position].1, frontend)
+            node_port_state_of_frontend(services[variant_key.service_list_index].1, frontend)
                 != NodePortState::DRAINING
         })
         .map(|(&frontend, &variant_key)| (frontend, with_cluster_policy(variant_key)))
         .collect();
     for (position, (_, service)) in services.iter().enumerate() {
         let on_loopback = node_port_frontends(service, &node_facts.node_port_loopback_addresses);
-        for frontend in on_loopback.filter(|_| service.served_node_port().is_some()) {
+        for frontend in
+            on_loopback.filter(|_| service.node_port_unless_left_to_kube_proxy().is_some())
+        {
             let policy = TrafficPolicy::Cluster;
-            assign_frontend(&mut socket_owners, frontend, (services, position), policy)?;
+            assign_frontend_to_service(&mut socket_owners, frontend, (services, position), policy)?;
         }
         for &frontend in &service.cluster_ip_frontends {
-            assign_frontend(
+            assign_frontend_to_service(
                 &mut socket_owners,
                 frontend,
                 (services, position),
@@ -201,14 +206,14 @@ fn assign_socket_frontends(
     Ok(socket_owners)
 }
 
-fn assign_frontend(
-    owners: &mut FrontendOwners,
+fn assign_frontend_to_service(
+    owners: &mut VariantByFrontend,
     frontend: Frontend,
     (services, position): (&ServiceList<'_>, usize),
     policy: TrafficPolicy,
 ) -> Result<()> {
-    let variant_key = VariantKey {
-        service_position: position,
+    let variant_key = ServiceFamilyPolicyKey {
+        service_list_index: position,
         family: Family::of(frontend.addr.ip()),
         policy,
     };
@@ -218,31 +223,31 @@ fn assign_frontend(
             Ok(())
         }
         // A service may use its own cluster IP as an external IP too.
-        Entry::Occupied(mut entry) if entry.get().service_position == position => {
+        Entry::Occupied(mut entry) if entry.get().service_list_index == position => {
             entry.insert(variant_key);
             Ok(())
         }
         Entry::Occupied(entry) => Err(CompileError::DuplicateFrontend {
             frontend,
-            first: services[entry.get().service_position].0.clone(),
+            first: services[entry.get().service_list_index].0.clone(),
             second: services[position].0.clone(),
         }),
     }
 }
 
-/// Builds the variant for `variant_key`, without frontends. `frontend` supplies the protocol, and
-/// `zone` is this node's zone.
-fn build_variant<'a>(
+/// Builds the part of a service with the address family and traffic policy in `variant_key`, still
+/// without frontends. `frontend` supplies the protocol, and `zone` is this node's zone.
+fn build_service_variant<'a>(
     services: &ServiceList<'a>,
-    variant_key: VariantKey,
+    variant_key: ServiceFamilyPolicyKey,
     frontend: Frontend,
     (node_facts, zone): (&NodeFacts, Option<&str>),
 ) -> ServiceVariant<'a> {
-    let (service_name, service) = services[variant_key.service_position];
+    let (service_name, service) = services[variant_key.service_list_index];
     let endpoints = service.endpoints.iter();
     let family_endpoints =
         endpoints.filter(|(addr, _)| Family::of(addr.ip()) == variant_key.family);
-    let locality = Locality {
+    let locality = ClientLocality {
         node: &node_facts.node_name,
         zone,
     };
@@ -250,9 +255,9 @@ fn build_variant<'a>(
     let resolved = family_endpoints.map(|(&addr, endpoint)| ResolvedEndpoint {
         addr,
         endpoint,
-        path: select_forwarding_path(service, addr, endpoint, node_facts),
+        forwarding_path: select_forwarding_path(service, addr, endpoint, node_facts),
         is_excluded_by_hints: hint
-            .is_some_and(|hint| locality.matches_endpoint(hint, endpoint) != Some(true)),
+            .is_some_and(|hint| locality.matches_endpoint_hints(hint, endpoint) != Some(true)),
         backend_id: BackendId::NONE,
     });
     ServiceVariant {
@@ -260,18 +265,18 @@ fn build_variant<'a>(
         service,
         protocol: frontend.protocol,
         policy: variant_key.policy,
-        packet_frontends: BTreeSet::new(),
-        socket_frontends: BTreeSet::new(),
+        external_frontends: BTreeSet::new(),
+        socket_lb_frontends: BTreeSet::new(),
         endpoints: resolved.collect(),
     }
 }
 
-/// Returns whether a packet frontend is the service's node port and, if so, whether Naru serves it
-/// or only drains it.
-pub(super) fn node_port_use(service: &Service, frontend: &Frontend) -> NodePortState {
+/// Returns whether `frontend` is the service's node port and, if so, whether Naru serves it or only
+/// forwards its existing flows because kube-proxy has taken it over.
+pub(super) fn node_port_state_of_frontend(service: &Service, frontend: &Frontend) -> NodePortState {
     if service.frontends.contains(frontend) || service.external_ip_frontends.contains(frontend) {
         NodePortState::NONE
-    } else if service.served_node_port().is_some() {
+    } else if service.node_port_unless_left_to_kube_proxy().is_some() {
         NodePortState::SERVED
     } else {
         NodePortState::DRAINING
@@ -304,8 +309,9 @@ impl ServiceVariant<'_> {
         })
     }
 
-    /// Whether the policy is Local and the service has a healthy endpoint. For a variant with an
-    /// empty slot table, this means that the usable endpoints are all on other nodes.
+    /// Whether the traffic policy is Local and the service has a healthy endpoint on any node. If
+    /// no endpoint receives new flows here, this means that the usable endpoints are all on other
+    /// nodes.
     pub(super) fn is_blocked_by_local_policy(&self) -> bool {
         let is_healthy = |endpoint: &ResolvedEndpoint<'_>| {
             endpoint.endpoint.condition != EndpointCondition::Unhealthy
@@ -313,27 +319,29 @@ impl ServiceVariant<'_> {
         self.policy == TrafficPolicy::Local && self.endpoints.iter().any(is_healthy)
     }
 
-    /// Whether packets can find their backend without a flow entry while the slot table stays the
-    /// same. This requires a hash that every node that may receive the VIP computes identically,
-    /// over the same endpoints.
+    /// Whether packets can find their backend by hash alone, without a flow entry, while the lookup
+    /// table stays the same. Every node that may receive the VIP must compute that hash
+    /// identically, over the same endpoints.
     pub(super) fn can_be_stateless(&self, node_facts: &NodeFacts) -> bool {
         let mut endpoints = self.endpoints.iter();
         let all_nodes_agree = self.policy == TrafficPolicy::Cluster
-            && self.service.remote_mode == Mode::Dsr
+            && self.service.remote_forwarding_mode == ForwardingMode::Dsr
             // With topology hints, each node selects different endpoints.
             && endpoints.all(|endpoint| endpoint.endpoint.hints.is_none());
         self.service.algorithm.is_hash_based()
             && self.service.affinity_timeout.is_none()
-            && (all_nodes_agree || !node_facts.shares_vips)
+            && (all_nodes_agree || !node_facts.vips_can_move_between_nodes)
     }
 
     /// Returns the endpoints in `active` that serve packets forwarded by peers with DSR, which are
     /// the local ones. Returns none if the variant does not use DSR.
-    pub(super) fn dsr_target_endpoints<'b>(
+    pub(super) fn local_endpoints_for_dsr_from_peers<'b>(
         &self,
         active: &[&'b ResolvedEndpoint<'b>],
     ) -> Vec<&'b ResolvedEndpoint<'b>> {
-        if self.service.remote_mode != Mode::Dsr || self.packet_frontends.is_empty() {
+        if self.service.remote_forwarding_mode != ForwardingMode::Dsr
+            || self.external_frontends.is_empty()
+        {
             return Vec::new();
         }
         active
@@ -349,15 +357,15 @@ impl ServiceVariant<'_> {
 impl ResolvedEndpoint<'_> {
     /// Whether the endpoint is on this node.
     pub(super) fn is_local(&self) -> bool {
-        self.path == ForwardingPath::Local
+        self.forwarding_path == ForwardingPath::Local
     }
 
     /// Returns the forwarding mode of the endpoint's backend.
-    pub(super) fn mode(&self) -> Mode {
-        match self.path {
-            ForwardingPath::Local => Mode::Local,
-            ForwardingPath::Nat => Mode::Nat,
-            ForwardingPath::Dsr(_) => Mode::Dsr,
+    pub(super) fn forwarding_mode(&self) -> ForwardingMode {
+        match self.forwarding_path {
+            ForwardingPath::Local => ForwardingMode::Local,
+            ForwardingPath::Nat => ForwardingMode::Nat,
+            ForwardingPath::Dsr(_) => ForwardingMode::Dsr,
         }
     }
 }
@@ -371,18 +379,20 @@ fn select_forwarding_path(
     if is_on_this_node(addr, endpoint, node_facts) {
         return ForwardingPath::Local;
     }
-    let uses_dsr = service.remote_mode == Mode::Dsr;
-    let accepts_dsr =
-        |node: &&String| service.explicit.mode || !node_facts.peers_without_bgp_dsr.contains(*node);
+    let uses_dsr = service.remote_forwarding_mode == ForwardingMode::Dsr;
+    let accepts_dsr = |node: &&String| {
+        service.set_by_user.forwarding_mode_is_set
+            || !node_facts.peers_without_dsr_for_bgp_vips.contains(*node)
+    };
     let node = endpoint
         .node
         .as_ref()
         .filter(|_| uses_dsr)
         .filter(accepts_dsr);
     let peer = node.and_then(|node| {
-        let on_link_address = node_facts.on_link_peers.get(node);
+        let on_link_address = node_facts.on_link_peer_addresses.get(node);
         let tunnel_address = || {
-            let mut addresses = node_facts.tunnel_peers.get(node)?.keys();
+            let mut addresses = node_facts.tunnel_addresses_by_peer.get(node)?.keys();
             addresses.find(|peer_ip| peer_ip.is_ipv4() == addr.is_ipv4())
         };
         on_link_address.or_else(tunnel_address)

@@ -9,65 +9,69 @@ use std::{
 
 use imbl::{OrdMap, OrdSet};
 use lb_common::{
-    Backend, BackendId, Claim, Slot, SlotTable, config,
-    service::{dsr_table_index, previous_table_index},
+    ArpNdpResponderKey, Backend, BackendId, Slot, SlotTable, config,
+    service::{dsr_lookup_table_index, previous_maglev_table_index},
 };
 
 use super::{
     Datapath, RemovedBackendPolicy, Result, claims, clients,
-    diff::{ImageChange, WriteCounts, changed_entries, removed_keys},
+    diff::{MapContentsChange, MapWriteCounts, changed_entries, removed_keys},
     drain_window::{DrainTimers, slot_range},
-    load::Maps,
+    load::BpfMaps,
 };
 use crate::compile::image::{
-    BackendTable, LiveMapState, MapImage, SourceRangeKey, dense_insertion_order,
+    BackendTable, LiveMapState, MapImage, SourceRangeKey, reorder_to_fill_btree_nodes,
 };
 
 /// Quarantine time before a freed backend index, service index or slot range is reused. It is far
 /// longer than any run of a BPF program.
 const QUARANTINE: Duration = Duration::from_secs(2);
 
-/// The agent's copy of the map contents that [`Maps`] does not mirror itself, and related
+/// The agent's copy of the map contents that [`BpfMaps`] does not mirror itself, and related
 /// bookkeeping. It is read from the maps at startup and updated with every write.
 #[derive(Default)]
-pub(super) struct LiveState {
+pub(super) struct CachedMapState {
     pub(super) source_ranges: OrdSet<SourceRangeKey>,
-    pub(super) services: OrdMap<u32, SlotTable>,
+    pub(super) lookup_table_by_index: OrdMap<u32, SlotTable>,
     pub(super) backends: BackendTable,
-    pub(super) claims: BTreeSet<Claim>,
+    pub(super) arp_ndp_responder_keys: BTreeSet<ArpNdpResponderKey>,
     pub(super) drain_timers: DrainTimers,
-    /// The last applied image, against which the next image can be diffed cheaply. `None` if the
-    /// last apply was incomplete.
-    last_applied: Option<MapImage>,
+    /// The desired map contents that were last written, against which the next ones can be diffed
+    /// cheaply. `None` if the last write was incomplete.
+    last_applied_map_contents: Option<MapImage>,
     /// Whether the address filter may still have bits set for addresses that are no longer in use.
-    pub(super) filter_has_stale_bits: bool,
-    /// Backends removed since the last call of [`Datapath::take_stale_sockets`].
+    pub(super) address_filter_needs_rebuild: bool,
+    /// Backends removed since the last call of [`Datapath::take_stale_udp_socket_finder`].
     pub(super) removed_backends: Vec<Backend>,
     /// Indices of the services that have gone from no backend to at least one since the last call
-    /// of `Datapath::take_stale_sockets`.
-    pub(super) recovered_services: BTreeSet<u32>,
-    quarantined_backends: BTreeMap<u32, Instant>,
-    quarantined_services: BTreeMap<u32, Instant>,
-    quarantined_slots: Vec<(SlotTable, Instant)>,
+    /// of `Datapath::take_stale_udp_socket_finder`.
+    pub(super) services_that_regained_backends: BTreeSet<u32>,
+    backend_indices_freed_at: BTreeMap<u32, Instant>,
+    service_indices_freed_at: BTreeMap<u32, Instant>,
+    slot_ranges_freed_at: Vec<(SlotTable, Instant)>,
 }
 
-impl LiveState {
-    pub(super) fn read_from_maps(maps: &mut Maps) -> Result<Self> {
-        maps.read_mirrored_maps()?;
+impl CachedMapState {
+    pub(super) fn read_from_maps(maps: &mut BpfMaps) -> Result<Self> {
+        maps.reload_cached_hash_maps()?;
         let mut live = Self {
-            filter_has_stale_bits: true,
-            claims: claims::read_claims(maps)?,
+            address_filter_needs_rebuild: true,
+            arp_ndp_responder_keys: claims::read_arp_ndp_responder_keys(maps)?,
             source_ranges: clients::read_source_ranges(maps)?,
             ..Self::default()
         };
-        let packet_services = maps.frontends.entries.values().map(|entry| entry.service());
-        for service in packet_services.chain(maps.socket_frontends.entries.values().copied()) {
-            let table = SlotTable(maps.services.get(service as usize));
-            live.services.insert(service, table);
-            let index = dsr_table_index(service);
-            let table = SlotTable(maps.services.get(index as usize));
+        let packet_services = maps
+            .frontends
+            .entries
+            .values()
+            .map(|entry| entry.service_index());
+        for service in packet_services.chain(maps.socket_lb_frontends.entries.values().copied()) {
+            let table = SlotTable(maps.service_table_descriptors.get(service as usize));
+            live.lookup_table_by_index.insert(service, table);
+            let index = dsr_lookup_table_index(service);
+            let table = SlotTable(maps.service_table_descriptors.get(index as usize));
             if !table.is_empty() {
-                live.services.insert(index, table);
+                live.lookup_table_by_index.insert(index, table);
             }
         }
         let backends = maps.backends.map.iter();
@@ -80,20 +84,20 @@ impl LiveState {
             .collect();
         live.backends = maps
             .backends
-            .with_map_context(backends)?
+            .add_map_name_to_error(backends)?
             .into_iter()
             .collect();
-        live.drain_timers = DrainTimers::read_from_maps(maps, &live.services);
+        live.drain_timers = DrainTimers::read_from_maps(maps, &live.lookup_table_by_index);
         Ok(live)
     }
 
-    fn release_expired_quarantines(&mut self) {
+    fn release_indices_after_reuse_delay(&mut self) {
         let is_quarantined = |since: &Instant| since.elapsed() < QUARANTINE;
-        self.quarantined_backends
+        self.backend_indices_freed_at
             .retain(|_, since| is_quarantined(since));
-        self.quarantined_services
+        self.service_indices_freed_at
             .retain(|_, since| is_quarantined(since));
-        self.quarantined_slots
+        self.slot_ranges_freed_at
             .retain(|(_, since)| is_quarantined(since));
     }
 }
@@ -102,32 +106,33 @@ impl Datapath {
     /// Resets the agent's copy of the map contents to empty. For tests that have emptied the maps
     /// themselves.
     pub fn reset_cached_state(&mut self) {
-        self.live = LiveState::default();
-        self.record_applied_image(&MapImage::default());
+        self.cached_map_state = CachedMapState::default();
+        self.record_applied_map_contents(&MapImage::default());
         self.maps.stateless_rev_nat.entries.clear();
         self.maps.devices.entries.clear();
-        self.maps.previous_owners.entries.clear();
-        self.maps.peers.entries.clear();
-        self.live.last_applied = None;
+        self.maps.previous_owner_by_vip.entries.clear();
+        self.maps.local_addr_by_tunnel_peer.entries.clear();
+        self.cached_map_state.last_applied_map_contents = None;
     }
 
-    /// Returns the indices and slot ranges that are in use or quarantined. `compile` takes them as
-    /// input, so that existing services and backends keep their indices.
+    /// Returns the backend indices, service indices and slot ranges that are in use or were freed
+    /// too recently to be reused. `compile` takes them as input, so that existing services and
+    /// backends keep their indices.
     pub fn indices_in_use(&mut self) -> LiveMapState {
-        self.live.release_expired_quarantines();
-        let live = &self.live;
-        let reserved = live.quarantined_slots.iter().map(|(table, _)| table);
-        let reserved = reserved.chain(live.drain_timers.previous_tables());
+        self.cached_map_state.release_indices_after_reuse_delay();
+        let live = &self.cached_map_state;
+        let reserved = live.slot_ranges_freed_at.iter().map(|(table, _)| table);
+        let reserved = reserved.chain(live.drain_timers.replaced_lookup_tables());
         LiveMapState {
             addresses: self.maps.addresses.entries.clone(),
             frontends: self.maps.frontends.entries.clone(),
-            socket_frontends: self.maps.socket_frontends.entries.clone(),
-            services: live.services.clone(),
+            socket_lb_frontends: self.maps.socket_lb_frontends.entries.clone(),
+            lookup_table_by_service: live.lookup_table_by_index.clone(),
             backends: live.backends.clone(),
-            quarantined_backends: live.quarantined_backends.keys().copied().collect(),
-            quarantined_services: live.quarantined_services.keys().copied().collect(),
-            quarantined_slots: reserved
-                .map(|table| (table.offset(), table.len()))
+            recently_freed_backend_indices: live.backend_indices_freed_at.keys().copied().collect(),
+            recently_freed_service_indices: live.service_indices_freed_at.keys().copied().collect(),
+            recently_freed_slot_ranges: reserved
+                .map(|table| (table.first_slot_index(), table.len()))
                 .collect(),
             stateless_rev_nat: self.maps.stateless_rev_nat.entries.clone(),
             keeps_removed_backend_flows: self.options.removed_backend_policy
@@ -137,81 +142,92 @@ impl Datapath {
 
     /// Reconstructs a `MapImage` from the current map contents. Service names are missing, because
     /// the maps do not store them.
-    pub fn live_image(&self) -> MapImage {
-        let live = &self.live;
-        let tables = live.services.values().filter(|table| !table.is_empty());
+    pub fn current_map_contents(&self) -> MapImage {
+        let live = &self.cached_map_state;
+        let tables = live
+            .lookup_table_by_index
+            .values()
+            .filter(|table| !table.is_empty());
         let backends = live.backends.by_index().iter();
         MapImage {
-            slots_by_offset: tables
+            lookup_slots_by_table_offset: tables
                 .map(|table| {
                     let slots =
                         slot_range(table).map(|index| self.read_slot(index).without_drain_state());
-                    (table.offset(), slots.collect::<Arc<[Slot]>>())
+                    (table.first_slot_index(), slots.collect::<Arc<[Slot]>>())
                 })
                 .collect(),
             backends: backends
                 .filter(|(_, backend)| backend.liveness != 0)
                 .map(|(&index, &backend)| (index, backend))
                 .collect(),
-            ..self.baseline_image()
+            ..self.map_contents_for_diff()
         }
     }
 
-    /// Returns the current map contents, without slot tables, as the baseline against which a
-    /// desired image is diffed.
-    pub(super) fn baseline_image(&self) -> MapImage {
+    /// Returns the current contents of the BPF maps, without the backend lookup tables, as the
+    /// baseline against which the desired contents are diffed.
+    pub(super) fn map_contents_for_diff(&self) -> MapImage {
         MapImage {
             addresses: self.maps.addresses.entries.clone(),
             frontends: self.maps.frontends.entries.clone(),
             node_ports: self.maps.node_ports.entries.clone(),
-            socket_frontends: self.maps.socket_frontends.entries.clone(),
-            source_ranges: self.live.source_ranges.clone(),
-            services: self.live.services.clone(),
-            backends: self.live.backends.by_index().clone(),
+            socket_lb_frontends: self.maps.socket_lb_frontends.entries.clone(),
+            source_ranges: self.cached_map_state.source_ranges.clone(),
+            lookup_table_by_service: self.cached_map_state.lookup_table_by_index.clone(),
+            backends: self.cached_map_state.backends.by_index().clone(),
             stateless_rev_nat: self.maps.stateless_rev_nat.entries.clone(),
             devices: self.maps.devices.entries.clone(),
-            peers: self.maps.peers.entries.clone(),
+            local_address_by_tunnel_peer: self.maps.local_addr_by_tunnel_peer.entries.clone(),
             ..MapImage::default()
         }
     }
 
-    /// Records that `image` has been applied completely. The agent's copies then share their memory
-    /// with the image instead of duplicating it.
-    fn record_applied_image(&mut self, image: &MapImage) {
-        let Self { maps, live, .. } = self;
+    /// Records that the desired map contents `image` have been written completely. The agent's
+    /// cached copies of the maps then share their memory with `image` instead of duplicating it.
+    fn record_applied_map_contents(&mut self, image: &MapImage) {
+        let Self {
+            maps,
+            cached_map_state,
+            ..
+        } = self;
         maps.addresses.entries.clone_from(&image.addresses);
         maps.frontends.entries.clone_from(&image.frontends);
         maps.node_ports.entries.clone_from(&image.node_ports);
-        maps.socket_frontends
+        maps.socket_lb_frontends
             .entries
-            .clone_from(&image.socket_frontends);
-        live.source_ranges.clone_from(&image.source_ranges);
-        live.services.clone_from(&image.services);
+            .clone_from(&image.socket_lb_frontends);
+        cached_map_state
+            .source_ranges
+            .clone_from(&image.source_ranges);
+        cached_map_state
+            .lookup_table_by_index
+            .clone_from(&image.lookup_table_by_service);
         // The map has extra entries for a few seconds after a backend is removed.
         if maps.stateless_rev_nat.entries.len() == image.stateless_rev_nat.len() {
             maps.stateless_rev_nat
                 .entries
                 .clone_from(&image.stateless_rev_nat);
         }
-        live.last_applied = Some(image.clone());
+        cached_map_state.last_applied_map_contents = Some(image.clone());
     }
 
     /// Returns the slot at `index` in the `SLOTS` map.
     pub(super) fn read_slot(&self, index: u32) -> Slot {
-        Slot(self.maps.slots.get(index as usize))
+        Slot(self.maps.backend_lookup_slots.get(index as usize))
     }
 
     /// Updates the maps to match `image`. Applying the same image again writes nothing. Changes
-    /// that must wait for a timer are made later by [`Self::process_timers`].
+    /// that must wait for a timer are made later by [`Self::apply_expired_drain_timers`].
     ///
     /// New entries are written before anything refers to them, in the order devices, backends,
     /// slots, services, frontends, addresses. Old entries are removed in the reverse order, once
     /// nothing refers to them.
-    pub fn apply(&mut self, image: &MapImage) -> Result<WriteCounts> {
-        let mut applied = WriteCounts::default();
-        let before = self.live.last_applied.take();
-        let change = &ImageChange {
-            before: before.unwrap_or_else(|| self.baseline_image()),
+    pub fn apply(&mut self, image: &MapImage) -> Result<MapWriteCounts> {
+        let mut applied = MapWriteCounts::default();
+        let before = self.cached_map_state.last_applied_map_contents.take();
+        let change = &MapContentsChange {
+            before: before.unwrap_or_else(|| self.map_contents_for_diff()),
             image,
         };
         let before = &change.before;
@@ -220,8 +236,11 @@ impl Datapath {
         let devices = changed_entries(&before.devices, &image.devices);
         applied.devices += self.maps.devices.insert_changed(devices)?;
         self.rebuild_device_cache();
-        let peers = changed_entries(&before.peers, &image.peers);
-        applied.addresses += self.maps.peers.insert_changed(peers)?;
+        let peers = changed_entries(
+            &before.local_address_by_tunnel_peer,
+            &image.local_address_by_tunnel_peer,
+        );
+        applied.addresses += self.maps.local_addr_by_tunnel_peer.insert_changed(peers)?;
         applied.backends += self.add_backends(change)?;
         if applied.backends > 0 {
             // Invalidate before any slot points to the new backends.
@@ -230,38 +249,41 @@ impl Datapath {
         // Write the stateless reverse NAT entries before any backend relies on them.
         let primaries = changed_entries(&before.stateless_rev_nat, &image.stateless_rev_nat);
         applied.backends += self.maps.stateless_rev_nat.insert_changed(primaries)?;
-        applied.sources += self.add_source_ranges(change)?;
+        applied.source_ranges += self.add_source_ranges(change)?;
         applied.services += self.set_affinity_timeouts(change)?;
         applied.slots += self.write_slots(change);
-        applied.services += self.switch_slot_tables(change)?;
+        applied.services += self.switch_service_lookup_tables(change)?;
         self.update_frontends(change, &mut applied)?;
         // Expose frontends to local sockets only now that their services' slots are written.
-        let internal = &mut self.maps.socket_frontends;
+        let internal = &mut self.maps.socket_lb_frontends;
         applied.frontends +=
-            internal.apply_diff(&before.socket_frontends, &image.socket_frontends)?;
-        applied.sources += self.remove_source_ranges(change)?;
-        self.sync_source_range_program(false)?;
+            internal.apply_diff(&before.socket_lb_frontends, &image.socket_lb_frontends)?;
+        applied.source_ranges += self.remove_source_ranges(change)?;
+        self.attach_or_detach_source_range_filter(false)?;
         applied.services += self.remove_services(change);
         self.remove_stale_affinities(change, &applied)?;
         applied.backends += self.remove_backends(change)?;
         self.schedule_rev_nat_removal(change);
         let removed = removed_keys(&before.devices, &image.devices);
         applied.devices += self.maps.devices.remove_keys(removed)?;
-        let removed = removed_keys(&before.peers, &image.peers);
-        applied.addresses += self.maps.peers.remove_keys(removed)?;
+        let removed = removed_keys(
+            &before.local_address_by_tunnel_peer,
+            &image.local_address_by_tunnel_peer,
+        );
+        applied.addresses += self.maps.local_addr_by_tunnel_peer.remove_keys(removed)?;
         self.rebuild_device_cache();
-        self.record_applied_image(image);
+        self.record_applied_map_contents(image);
         Ok(applied)
     }
 
-    fn add_backends(&mut self, change: &ImageChange<'_>) -> Result<usize> {
+    fn add_backends(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {
         self.cancel_unneeded_rev_nat_timers(change.image);
         let backends = changed_entries(&change.before.backends, &change.image.backends);
         let mut count = 0;
         // The order does not matter to the BPF programs, because no slot points to these backends
         // yet.
-        for (index, backend) in dense_insertion_order(backends) {
-            let live = self.live.backends.get(index).copied();
+        for (index, backend) in reorder_to_fill_btree_nodes(backends) {
+            let live = self.cached_map_state.backends.get(index).copied();
             let backend = self.defer_stateless_rev_nat(&backend);
             if live == Some(backend) {
                 continue;
@@ -277,16 +299,25 @@ impl Datapath {
 
     pub(super) fn set_backend(&mut self, backend: Backend) -> Result<()> {
         self.maps.backends.set(backend.id.index(), backend)?;
-        self.live.backends.insert(backend);
+        self.cached_map_state.backends.insert(backend);
         Ok(())
     }
 
-    fn switch_slot_tables(&mut self, change: &ImageChange<'_>) -> Result<usize> {
+    fn switch_service_lookup_tables(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {
         let mut count = 0;
-        for (index, table) in changed_entries(&change.before.services, &change.image.services) {
-            let old = self.live.services.get(&index).copied();
+        for (index, table) in changed_entries(
+            &change.before.lookup_table_by_service,
+            &change.image.lookup_table_by_service,
+        ) {
+            let old = self
+                .cached_map_state
+                .lookup_table_by_index
+                .get(&index)
+                .copied();
             if !table.is_empty() && old.is_none_or(SlotTable::is_empty) {
-                self.live.recovered_services.insert(index);
+                self.cached_map_state
+                    .services_that_regained_backends
+                    .insert(index);
             }
             if old == Some(table) {
                 continue;
@@ -296,37 +327,51 @@ impl Datapath {
                     self.maps.service_stats.reset_counters(index)?;
                     // Clear any tables that a killed agent left behind for the previous service at
                     // this index.
-                    for extra_table in [dsr_table_index(index), previous_table_index(index)] {
+                    for extra_table in [
+                        dsr_lookup_table_index(index),
+                        previous_maglev_table_index(index),
+                    ] {
                         let empty = SlotTable::default();
-                        self.maps.services.set(extra_table as usize, empty.0);
+                        self.maps
+                            .service_table_descriptors
+                            .set(extra_table as usize, empty.0);
                     }
                 }
                 self.maps.round_robin_counters.set(index, 0)?;
             }
-            let is_retained = old.is_some_and(|old| self.retain_previous_table(index, old, table));
-            self.maps.services.set(index as usize, table.0);
-            self.live.services.insert(index, table);
-            if let Some(old) = old.filter(|old| !is_retained && old.offset() != table.offset()) {
-                self.quarantine_slots(old);
+            let is_retained =
+                old.is_some_and(|old| self.keep_old_lookup_table_for_draining(index, old, table));
+            self.maps
+                .service_table_descriptors
+                .set(index as usize, table.0);
+            self.cached_map_state
+                .lookup_table_by_index
+                .insert(index, table);
+            if let Some(old) =
+                old.filter(|old| !is_retained && old.first_slot_index() != table.first_slot_index())
+            {
+                self.free_slots_after_reuse_delay(old);
             }
             count += 1;
         }
         Ok(count)
     }
 
-    pub(super) fn quarantine_slots(&mut self, old: SlotTable) {
+    pub(super) fn free_slots_after_reuse_delay(&mut self, old: SlotTable) {
         if !old.is_empty() {
-            self.live.drain_timers.cancel_slot_timers(old);
-            self.live.quarantined_slots.push((old, Instant::now()));
+            self.cached_map_state.drain_timers.cancel_slot_timers(old);
+            self.cached_map_state
+                .slot_ranges_freed_at
+                .push((old, Instant::now()));
         }
     }
 
     fn update_frontends(
         &mut self,
-        change: &ImageChange<'_>,
-        applied: &mut WriteCounts,
+        change: &MapContentsChange<'_>,
+        applied: &mut MapWriteCounts,
     ) -> Result<()> {
-        let ImageChange { before, image } = change;
+        let MapContentsChange { before, image } = change;
         if before.frontends == image.frontends {
             return self.write_frontends_and_addresses(change, applied);
         }
@@ -334,7 +379,8 @@ impl Datapath {
         let adds_frontends = changed_entries(&before.frontends, &image.frontends)
             .iter()
             .any(is_new);
-        let takes_over_from_netfilter = adds_frontends && self.adopt_host_flows(image);
+        let takes_over_from_netfilter =
+            adds_frontends && self.import_existing_host_connections(image);
         self.rebuild_frontend_cache(Some(change.image));
         let stored = self.write_frontends_and_addresses(change, applied);
         // Rebuild the cache even after a failure, so that it matches the frontends that were
@@ -342,7 +388,7 @@ impl Datapath {
         self.rebuild_frontend_cache(None);
         if takes_over_from_netfilter {
             // Netfilter may have accepted more connections before the frontends were written.
-            self.adopt_host_flows(image);
+            self.import_existing_host_connections(image);
         }
         stored
     }
@@ -352,10 +398,10 @@ impl Datapath {
     /// of misrouted.
     fn write_frontends_and_addresses(
         &mut self,
-        change: &ImageChange<'_>,
-        applied: &mut WriteCounts,
+        change: &MapContentsChange<'_>,
+        applied: &mut MapWriteCounts,
     ) -> Result<()> {
-        let (ImageChange { before, image }, maps) = (change, &mut self.maps);
+        let (MapContentsChange { before, image }, maps) = (change, &mut self.maps);
         let addresses = changed_entries(&before.addresses, &image.addresses).into_iter();
         let (changed, new) =
             addresses.partition(|entry| maps.addresses.entries.contains_key(&entry.0));
@@ -373,36 +419,48 @@ impl Datapath {
         Ok(())
     }
 
-    fn remove_services(&mut self, change: &ImageChange<'_>) -> usize {
-        let removed = removed_keys(&change.before.services, &change.image.services);
+    fn remove_services(&mut self, change: &MapContentsChange<'_>) -> usize {
+        let removed = removed_keys(
+            &change.before.lookup_table_by_service,
+            &change.image.lookup_table_by_service,
+        );
         for &index in &removed {
             let empty = SlotTable::default();
-            self.release_previous_table(index);
-            self.maps.services.set(index as usize, empty.0);
-            if let Some(old) = self.live.services.remove(&index) {
-                self.quarantine_slots(old);
+            self.release_old_lookup_table(index);
+            self.maps
+                .service_table_descriptors
+                .set(index as usize, empty.0);
+            if let Some(old) = self.cached_map_state.lookup_table_by_index.remove(&index) {
+                self.free_slots_after_reuse_delay(old);
             }
-            self.live.quarantined_services.insert(index, Instant::now());
+            self.cached_map_state
+                .service_indices_freed_at
+                .insert(index, Instant::now());
         }
         removed.len()
     }
 
-    fn remove_backends(&mut self, change: &ImageChange<'_>) -> Result<usize> {
+    fn remove_backends(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {
         let mut count = 0;
         for index in removed_keys(&change.before.backends, &change.image.backends) {
             let live = self
-                .live
+                .cached_map_state
                 .backends
                 .get(index)
                 .filter(|backend| backend.liveness != 0);
-            let Some(dead) = live.map(Backend::to_removed) else {
+            let Some(dead) = live.map(Backend::marked_as_removed) else {
                 continue;
             };
             self.set_backend(dead)?;
-            self.live.removed_backends.push(dead);
-            self.live.quarantined_backends.insert(index, Instant::now());
+            self.cached_map_state.removed_backends.push(dead);
+            self.cached_map_state
+                .backend_indices_freed_at
+                .insert(index, Instant::now());
             // A backend that reuses this index must wait for a full drain window of its own.
-            self.live.drain_timers.pending_rev_nat.remove(&index);
+            self.cached_map_state
+                .drain_timers
+                .stateless_rev_nat_pending_since
+                .remove(&index);
             count += 1;
         }
         Ok(count)

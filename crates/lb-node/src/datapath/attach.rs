@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::{
     Datapath, DatapathError, Result,
     load::{LINKS_DIR, TC_EGRESS, TC_INGRESS, XDP, load_xdp_program},
-    offload::is_pod_link,
+    offload::is_pod_veth_link_kind,
     pins::{device_is_gone, find_errno, open_pinned_link},
-    tc::TcKind,
+    tc::TcMechanism,
     unpin,
 };
 
@@ -34,15 +34,17 @@ pub enum AttachMode {
 
 /// Describes how Naru's programs are attached to one interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attachment {
+pub struct InterfaceAttachment {
     /// The interface's name.
     pub interface: String,
     /// The interface's index.
     pub ifindex: u32,
     /// Whether XDP runs in the driver (`native`) or in the receive path (`generic`).
-    pub native: bool,
+    #[serde(rename = "native")]
+    pub is_native_xdp: bool,
     /// The mechanism by which the TC programs are attached: TCX or clsact.
-    pub tc: TcKind,
+    #[serde(rename = "tc")]
+    pub tc_mechanism: TcMechanism,
     /// Whether this is a layer 3 interface without link-layer headers (WireGuard, PPP). Such
     /// interfaces get no XDP program.
     #[serde(default)]
@@ -50,10 +52,10 @@ pub struct Attachment {
     pub is_l3: bool,
 }
 
-impl Attachment {
+impl InterfaceAttachment {
     /// Returns the XDP mode for display: `native`, `generic` or `no`.
     pub fn xdp_mode_name(&self) -> &'static str {
-        match (self.is_l3, self.native) {
+        match (self.is_l3, self.is_native_xdp) {
             (true, _) => "no",
             (false, true) => "native",
             (false, false) => "generic",
@@ -70,7 +72,7 @@ impl Datapath {
         interface: &str,
         ifindex: u32,
         mode: Option<AttachMode>,
-    ) -> Result<Attachment> {
+    ) -> Result<InterfaceAttachment> {
         if let Some(mode) = mode {
             // Load the XDP program before replacing anything, so that old and new programs run side
             // by side as briefly as possible.
@@ -79,25 +81,29 @@ impl Datapath {
         let is_l3 = mode.is_none();
         let tc = self.attach_classifiers(interface, ifindex, is_l3)?;
         // From now on TC egress tracks the host's new connections; adopt the existing ones.
-        self.adopt_host_flows(&self.baseline_image());
+        self.import_existing_host_connections(&self.map_contents_for_diff());
         let native = match mode {
             Some(mode) => self.attach_xdp(interface, ifindex, mode)?,
             None => false,
         };
-        Ok(Attachment {
+        Ok(InterfaceAttachment {
             interface: interface.to_owned(),
             ifindex,
-            native,
-            tc,
+            is_native_xdp: native,
+            tc_mechanism: tc,
             is_l3,
         })
     }
 
     /// Returns whether all links of `attachment` are still pinned.
-    pub fn is_attached(&self, attachment: &Attachment) -> bool {
+    pub fn is_attached(&self, attachment: &InterfaceAttachment) -> bool {
         let index = attachment.ifindex;
-        let tc = |name| self.tc_pin_path(name, index, attachment.tc).exists();
-        let xdp = || attachment.is_l3 || self.xdp_pin_path(index, attachment.native).exists();
+        let tc = |name| {
+            self.tc_pin_path(name, index, attachment.tc_mechanism)
+                .exists()
+        };
+        let xdp =
+            || attachment.is_l3 || self.xdp_pin_path(index, attachment.is_native_xdp).exists();
         tc(TC_EGRESS) && tc(TC_INGRESS) && xdp()
     }
 
@@ -105,7 +111,9 @@ impl Datapath {
     /// interfaces that no longer exist. Pod veths are not affected. Returns the indices of the
     /// detached interfaces.
     pub fn detach_interfaces_except(&mut self, keep: &BTreeSet<u32>) -> Result<BTreeSet<u32>> {
-        self.detach_matching_links(|kind, index| !is_pod_link(kind) && !keep.contains(&index))
+        self.detach_matching_links(|kind, index| {
+            !is_pod_veth_link_kind(kind) && !keep.contains(&index)
+        })
     }
 
     /// Removes generic XDP from an interface and leaves its TC programs. Returns whether it was attached.
@@ -119,7 +127,7 @@ impl Datapath {
     /// Returns the indices of the interfaces that have pinned programs, excluding pod veths.
     pub fn attached_interfaces(&self) -> Result<BTreeSet<u32>> {
         let pins = self.interface_pins()?.into_iter();
-        let pins = pins.filter(|(kind, ..)| !is_pod_link(kind));
+        let pins = pins.filter(|(kind, ..)| !is_pod_veth_link_kind(kind));
         Ok(pins.map(|(_, index, _)| index).collect())
     }
 

@@ -19,7 +19,7 @@ const BTF_KIND_DECL_TAG: u32 = 17;
 
 /// Returns a copy of the ELF object in which each function's context argument has the BTF tag
 /// `arg:ctx`. Returns `None` if the object cannot be parsed.
-pub(super) fn tag_context_arguments(object: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn add_arg_ctx_btf_tags(object: &[u8]) -> Option<Vec<u8>> {
     let elf = ElfFile64::<Le>::parse(object).ok()?;
     let section = elf.section_by_name(".BTF")?;
     let btf = add_context_tags_to_btf(section.data().ok()?)?;

@@ -9,7 +9,7 @@ use lb_common::{
 
 use super::{
     Datapath, Result,
-    diff::{ImageChange, changed_entries},
+    diff::{MapContentsChange, changed_entries},
     maps_dir,
     mmap_array::MmapArray,
 };
@@ -20,7 +20,7 @@ impl Datapath {
     /// before the addresses are written to the other maps.
     pub(super) fn add_to_address_filter(
         &mut self,
-        ImageChange { before, image }: &ImageChange<'_>,
+        MapContentsChange { before, image }: &MapContentsChange<'_>,
     ) {
         // The first interface without native XDP needs the addresses of all local backends at TC.
         let needs_all_addresses = any_device_lacks_native_xdp(image.devices.values())
@@ -37,17 +37,17 @@ impl Datapath {
             backends,
             any_device_lacks_native_xdp(image.devices.values()),
         ) {
-            let word = self.maps.address_filter.get(index);
-            self.maps.address_filter.set(index, word | bit);
+            let word = self.maps.address_bloom_filter.get(index);
+            self.maps.address_bloom_filter.set(index, word | bit);
         }
         // Bits of removed addresses stay set for a moment, which only costs a needless lookup.
-        self.live.filter_has_stale_bits = true;
+        self.cached_map_state.address_filter_needs_rebuild = true;
     }
 
     /// Rebuilds the address filter from the current addresses, if it may contain bits of removed
     /// ones.
     pub(super) fn prune_address_filter(&mut self) {
-        if !std::mem::take(&mut self.live.filter_has_stale_bits) {
+        if !std::mem::take(&mut self.cached_map_state.address_filter_needs_rebuild) {
             return;
         }
         let mut words = vec![0; filter::LEN];
@@ -60,7 +60,7 @@ impl Datapath {
         {
             words[index] |= bit;
         }
-        self.maps.address_filter.copy_from_slice(&words);
+        self.maps.address_bloom_filter.copy_from_slice(&words);
     }
 
     /// Rebuilds the frontend cache from the current frontends. If `image` is about to be applied,
@@ -70,9 +70,9 @@ impl Datapath {
         for (frontend, &entry) in &self.maps.frontends.entries {
             if image.is_none_or(|image| image.frontends.get(frontend) == Some(&entry)) {
                 let cache_key = FrontendCacheKey::new(frontend);
-                let mut cached = CachedFrontend(cache[cache_key.index as usize]);
+                let mut cached = CachedFrontend(cache[cache_key.cache_index as usize]);
                 cached.insert(&cache_key, entry);
-                cache[cache_key.index as usize] = cached.0;
+                cache[cache_key.cache_index as usize] = cached.0;
             }
         }
         // The write order does not matter, because the fingerprint prevents a reader from pairing
@@ -96,7 +96,7 @@ impl Datapath {
     pub(super) fn cache_snat_addresses(&self, image: &MapImage) {
         let devices = image.devices.values();
         for source in devices.flat_map(|device| [device.snat_v4, device.snat_v6]) {
-            let offset = 2 * usize::from(flow::snat_addr_index(&source.addr));
+            let offset = 2 * usize::from(flow::snat_addr_cache_index(&source.addr));
             let [a, b, c, d] = source.addr.words().map(u64::from);
             let words = [a | b << 32, c | d << 32];
             let free = (0..2).all(|word| self.maps.snat_addr_cache.get(offset + word) == 0);
@@ -106,11 +106,12 @@ impl Datapath {
         }
     }
 
-    /// Sets every byte of the reply filter, so that all replies are looked up until the next sweep.
-    /// This is needed at startup, because the previous agent may have used a different hash seed.
-    pub(super) fn saturate_reply_filter(&self) -> Result<()> {
+    /// Sets every byte of the filter that lets backend replies skip the flow table lookup, so that
+    /// all replies are looked up until the next garbage collection pass. This is needed at startup,
+    /// because the previous agent may have used a different hash seed.
+    pub(super) fn force_flow_lookup_for_all_replies(&self) -> Result<()> {
         let words = MmapArray::open_pinned(&maps_dir(&self.options.pin_dir), "EXCEPTIONS")?;
-        let stamps = [reply_filter::epoch_stamp(0); size_of::<u64>()];
+        let stamps = [reply_filter::filter_byte_for_gc_epoch(0); size_of::<u64>()];
         let stamps = u64::from_ne_bytes(stamps);
         words.copy_from_slice(&vec![stamps; reply_filter::LEN / size_of::<u64>()]);
         Ok(())
@@ -119,7 +120,7 @@ impl Datapath {
     /// Invalidates the next-hop caches. Call it when routes, neighbours or interfaces may have
     /// changed.
     pub fn invalidate_next_hops(&mut self) {
-        let epoch = &self.maps.next_hop_epoch;
+        let epoch = &self.maps.next_hop_invalidation_counter;
         epoch.set(0, epoch.get(0).wrapping_add(1));
     }
 }
@@ -127,7 +128,7 @@ impl Datapath {
 /// Returns whether any interface lacks native XDP. On such an interface, TC ingress must handle
 /// packets sent to a backend's own address.
 fn any_device_lacks_native_xdp<'a>(mut devices: impl Iterator<Item = &'a Device>) -> bool {
-    devices.any(|device| device.xdp_redirect == 0)
+    devices.any(|device| device.accepts_xdp_redirect == 0)
 }
 
 /// Returns the address filter bits, as word index and mask, that admit packets to `addresses` and
@@ -144,7 +145,7 @@ fn address_filter_bits<'a>(
     });
     let outbound = rev_nat_entries.map(|backend| Some((Hook::TcEgress, &backend.addr)));
     inbound.chain(outbound).flatten().map(|(hook, addr)| {
-        let (index, bit) = filter::bit_position(hook, addr);
+        let (index, bit) = filter::bloom_filter_word_and_mask(hook, addr);
         (index as usize, bit)
     })
 }

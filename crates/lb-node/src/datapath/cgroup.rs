@@ -33,13 +33,13 @@ pub fn find_cgroup2(path: &Path) -> PathBuf {
 /// A cached list of the BPF programs that run when a process in a cgroup calls `connect` on an IPv4
 /// socket.
 #[derive(Debug)]
-pub struct ConnectPrograms {
+pub struct CgroupConnectPrograms {
     cgroup: PathBuf,
     ids: Vec<u32>,
     names: Vec<String>,
 }
 
-impl ConnectPrograms {
+impl CgroupConnectPrograms {
     /// Creates an empty list for the cgroup2 directory `cgroup`. It is filled on first use.
     pub fn new(cgroup: PathBuf) -> Self {
         Self {
@@ -53,7 +53,7 @@ impl ConnectPrograms {
     /// bytes. Names are looked up only when the program ids change, because the lookup walks all
     /// programs on the host.
     pub fn program_names(&mut self) -> io::Result<&[String]> {
-        let ids = unpin::query_connect4(&File::open(&self.cgroup)?, true)?;
+        let ids = unpin::query_connect4_program_ids(&File::open(&self.cgroup)?, true)?;
         if ids != self.ids {
             let programs = find_programs_by_id(&ids).into_iter();
             let names = programs.filter_map(|program| program.name_as_str().map(str::to_owned));
@@ -77,7 +77,7 @@ pub(super) fn find_programs_by_id(ids: &[u32]) -> Vec<ProgramInfo> {
 }
 
 /// Returns the frontends that a socket program of another Naru agent translates.
-pub(super) fn translated_frontends(program: &ProgramInfo) -> Vec<Frontend> {
+pub(super) fn frontends_served_by_socket_program(program: &ProgramInfo) -> Vec<Frontend> {
     let mut ids = program.map_ids().ok().flatten().into_iter().flatten();
     let is_internal =
         |id: &u32| MapInfo::from_id(*id).is_ok_and(|map| map.name_as_str() == Some("INTERNAL"));

@@ -7,64 +7,69 @@ use std::{
     time::Duration,
 };
 
-use lb_common::{Addr, ArpNdpCounters, Claim};
+use lb_common::{Addr, ArpNdpCounters, ArpNdpResponderKey};
 use nix::time::{ClockId, clock_gettime};
 
 use super::{
     Datapath, DatapathError, Result,
     diff::{changed_entries, removed_keys},
-    load::Maps,
+    load::BpfMaps,
     maps_dir,
     mmap_array::MmapArray,
 };
-use crate::announce::{ClaimCounts, Claims};
+use crate::announce::{ArpNdpCountersByVip, InterfacesByVip};
 
 /// Handle to the deadline until which the BPF program answers ARP and NDP for claimed addresses. It
 /// can be moved to another thread. If several handles exist, the most recent write wins.
-pub struct ArpDeadline {
+pub struct ArpResponderDeadline {
     map: MmapArray,
 }
 
-/// Reads the claimed (address, interface) pairs from the `CLAIMS` map.
-pub(super) fn read_claims(maps: &Maps) -> Result<BTreeSet<Claim>> {
-    let keys = maps.claims.map.keys();
-    keys.map(|key| maps.claims.with_map_context(key)).collect()
+/// Reads from the `CLAIMS` map the (address, interface) pairs for which the BPF program answers ARP
+/// and NDP.
+pub(super) fn read_arp_ndp_responder_keys(maps: &BpfMaps) -> Result<BTreeSet<ArpNdpResponderKey>> {
+    let keys = maps.arp_ndp_responder.map.keys();
+    keys.map(|key| maps.arp_ndp_responder.add_map_name_to_error(key))
+        .collect()
 }
 
 // === impl Datapath ===
 
 impl Datapath {
     /// Makes the BPF program answer ARP and NDP for exactly these addresses and interfaces, until
-    /// the [`ArpDeadline`] passes. Removed claims are no longer answered once this returns.
-    /// Unchanged claims keep their counters.
+    /// the [`ArpResponderDeadline`] passes. Removed claims are no longer answered once this
+    /// returns. Unchanged claims keep their counters.
     ///
     /// # Errors
     ///
-    /// Fails if the map is full. [`Self::claims`] then returns the claims that are in effect.
-    pub fn set_claims(&mut self, claims: &Claims) -> Result<()> {
+    /// Fails if the map is full. [`Self::arp_ndp_addresses`] then returns the claims that are in
+    /// effect.
+    pub fn set_arp_ndp_addresses(&mut self, claims: &InterfacesByVip) -> Result<()> {
         let desired = claims.iter().flat_map(|(&ip, interfaces)| {
             let addr = ip.into();
             let interfaces = interfaces.iter();
-            interfaces.map(move |&ifindex| Claim { addr, ifindex })
+            interfaces.map(move |&ifindex| ArpNdpResponderKey { addr, ifindex })
         });
-        let desired: BTreeSet<Claim> = desired.collect();
-        let before = self.live.claims.clone();
+        let desired: BTreeSet<ArpNdpResponderKey> = desired.collect();
+        let before = self.cached_map_state.arp_ndp_responder_keys.clone();
         for claim in before.difference(&desired) {
-            self.maps.claims.remove(claim)?;
-            self.live.claims.remove(claim);
+            self.maps.arp_ndp_responder.remove(claim)?;
+            self.cached_map_state.arp_ndp_responder_keys.remove(claim);
         }
         for &claim in desired.difference(&before) {
-            self.maps.claims.insert(claim, ArpNdpCounters::default())?;
-            self.live.claims.insert(claim);
+            self.maps
+                .arp_ndp_responder
+                .insert(claim, ArpNdpCounters::default())?;
+            self.cached_map_state.arp_ndp_responder_keys.insert(claim);
         }
         Ok(())
     }
 
     /// Returns the addresses and interfaces for which the BPF program answers ARP and NDP until the
-    /// [`ArpDeadline`] passes.
-    pub fn claims(&self) -> Claims {
-        let mut claims = Claims::new();
-        for claim in &self.live.claims {
+    /// [`ArpResponderDeadline`] passes.
+    pub fn arp_ndp_addresses(&self) -> InterfacesByVip {
+        let mut claims = InterfacesByVip::new();
+        for claim in &self.cached_map_state.arp_ndp_responder_keys {
             let interfaces = claims.entry(claim.addr.to_ip()).or_default();
             interfaces.insert(claim.ifindex);
         }
@@ -76,13 +81,13 @@ impl Datapath {
     /// # Errors
     ///
     /// Fails if the map cannot be read.
-    pub fn claim_counts(&self) -> Result<ClaimCounts> {
+    pub fn arp_ndp_counters(&self) -> Result<ArpNdpCountersByVip> {
         let mut counts = BTreeMap::new();
-        for claim in &self.live.claims {
+        for claim in &self.cached_map_state.arp_ndp_responder_keys {
             let count = self
                 .maps
-                .claims
-                .with_map_context(self.maps.claims.map.get(claim, 0))?;
+                .arp_ndp_responder
+                .add_map_name_to_error(self.maps.arp_ndp_responder.map.get(claim, 0))?;
             counts.insert((claim.addr.to_ip(), claim.ifindex), count);
         }
         Ok(counts)
@@ -98,9 +103,9 @@ impl Datapath {
     ///
     /// # Errors
     ///
-    /// Fails if the map is full. [`Self::previous_owners`] then returns the entries that are in
+    /// Fails if the map is full. [`Self::previous_vip_owners`] then returns the entries that are in
     /// effect.
-    pub fn set_previous_owners(
+    pub fn set_previous_vip_owners(
         &mut self,
         previous_owners: &BTreeMap<IpAddr, IpAddr>,
         gained: &BTreeSet<IpAddr>,
@@ -109,26 +114,26 @@ impl Datapath {
             .iter()
             .partition(|ip| previous_owners.contains_key(ip));
         let addrs = |ips: BTreeSet<IpAddr>| ips.into_iter().map(Addr::from).collect();
-        self.start_takeover_window(&addrs(known));
-        self.require_flow_lookups(&addrs(unknown));
+        self.start_draining_for_gained_vips(&addrs(known));
+        self.force_flow_lookups_for_gained_vips(&addrs(unknown));
         let previous_owners = previous_owners.iter();
         let desired = previous_owners.map(|(&vip, &node)| (Addr::from(vip), Addr::from(node)));
-        let before = self.maps.previous_owners.entries.clone();
+        let before = self.maps.previous_owner_by_vip.entries.clone();
         // Remove old entries first, to free space in the map.
         let desired = desired.collect();
         self.maps
-            .previous_owners
+            .previous_owner_by_vip
             .remove_keys(removed_keys(&before, &desired))?;
         self.maps
-            .previous_owners
+            .previous_owner_by_vip
             .insert_changed(changed_entries(&before, &desired))?;
         Ok(())
     }
 
     /// Returns each VIP's previous owner node, to which packets of unknown connections are
     /// forwarded.
-    pub fn previous_owners(&self) -> BTreeMap<IpAddr, IpAddr> {
-        let previous_owners = self.maps.previous_owners.entries.iter();
+    pub fn previous_vip_owners(&self) -> BTreeMap<IpAddr, IpAddr> {
+        let previous_owners = self.maps.previous_owner_by_vip.entries.iter();
         previous_owners
             .map(|(vip, node)| (vip.to_ip(), node.to_ip()))
             .collect()
@@ -140,15 +145,15 @@ impl Datapath {
     /// # Errors
     ///
     /// Fails if the pinned map cannot be opened or mapped into memory.
-    pub fn open_arp_deadline(&self) -> Result<ArpDeadline> {
+    pub fn open_arp_responder_deadline(&self) -> Result<ArpResponderDeadline> {
         let map = MmapArray::open_pinned(&maps_dir(&self.options.pin_dir), "LEASE")?;
-        Ok(ArpDeadline { map })
+        Ok(ArpResponderDeadline { map })
     }
 }
 
-// === impl ArpDeadline ===
+// === impl ArpResponderDeadline ===
 
-impl ArpDeadline {
+impl ArpResponderDeadline {
     /// Sets the deadline to `duration` from now, replacing any earlier value. The deadline stays in
     /// effect after the process exits, and time spent in suspend counts towards it.
     ///

@@ -8,24 +8,24 @@ use lb_common::{BackendId, Slot};
 
 use super::{
     Datapath, Result,
-    diff::{ImageChange, WriteCounts, changed_entries},
-    load::Maps,
+    diff::{MapContentsChange, MapWriteCounts, changed_entries},
+    load::BpfMaps,
     named_map::ignore_not_found,
 };
 use crate::compile::image::SourceRangeKey;
 
 fn lpm_key(network: &SourceRangeKey) -> Key<lb_common::ServiceClient> {
-    Key::new(network.prefix_len, network.client)
+    Key::new(network.prefix_len, network.service_and_network)
 }
 
-/// Reads the allowed source ranges of all services from the `SOURCES` map.
-pub(super) fn read_source_ranges(maps: &Maps) -> Result<OrdSet<SourceRangeKey>> {
+/// Reads the allowed source ranges of all services from the `SOURCE_RANGES` map.
+pub(super) fn read_source_ranges(maps: &BpfMaps) -> Result<OrdSet<SourceRangeKey>> {
     let entries = maps.source_ranges.map.iter();
     let networks = entries.map(|entry| {
-        let (key, _) = maps.source_ranges.with_map_context(entry)?;
+        let (key, _) = maps.source_ranges.add_map_name_to_error(entry)?;
         Ok(SourceRangeKey {
             prefix_len: key.prefix_len(),
-            client: key.data(),
+            service_and_network: key.data(),
         })
     });
     networks.collect()
@@ -34,7 +34,7 @@ pub(super) fn read_source_ranges(maps: &Maps) -> Result<OrdSet<SourceRangeKey>> 
 impl Datapath {
     /// Inserts new source ranges and returns their number. Call it before any frontend starts to
     /// enforce them.
-    pub(super) fn add_source_ranges(&mut self, change: &ImageChange<'_>) -> Result<usize> {
+    pub(super) fn add_source_ranges(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {
         let mut count = 0;
         for difference in change
             .before
@@ -43,8 +43,8 @@ impl Datapath {
         {
             if let DiffItem::Add(network) = difference {
                 let inserted = self.maps.source_ranges.map.insert(&lpm_key(network), 0, 0);
-                self.maps.source_ranges.with_map_context(inserted)?;
-                self.live.source_ranges.insert(*network);
+                self.maps.source_ranges.add_map_name_to_error(inserted)?;
+                self.cached_map_state.source_ranges.insert(*network);
                 count += 1;
             }
         }
@@ -53,7 +53,7 @@ impl Datapath {
 
     /// Removes obsolete source ranges and returns their number. Call it after the frontends that
     /// used them have been updated.
-    pub(super) fn remove_source_ranges(&mut self, change: &ImageChange<'_>) -> Result<usize> {
+    pub(super) fn remove_source_ranges(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {
         let mut count = 0;
         for difference in change
             .before
@@ -64,8 +64,8 @@ impl Datapath {
                 let removed = self.maps.source_ranges.map.remove(&lpm_key(network));
                 self.maps
                     .source_ranges
-                    .with_map_context(ignore_not_found(removed))?;
-                self.live.source_ranges.remove(network);
+                    .add_map_name_to_error(ignore_not_found(removed))?;
+                self.cached_map_state.source_ranges.remove(network);
                 count += 1;
             }
         }
@@ -74,11 +74,15 @@ impl Datapath {
 
     /// Writes the services' session affinity timeouts and returns how many changed. Call it before
     /// affinity is enabled in their slot tables.
-    pub(super) fn set_affinity_timeouts(&mut self, change: &ImageChange<'_>) -> Result<usize> {
+    pub(super) fn set_affinity_timeouts(
+        &mut self,
+        change: &MapContentsChange<'_>,
+    ) -> Result<usize> {
         let mut count = 0;
-        for (service, ticks) in
-            changed_entries(&change.before.affinity_ticks, &change.image.affinity_ticks)
-        {
+        for (service, ticks) in changed_entries(
+            &change.before.affinity_timeout_by_service,
+            &change.image.affinity_timeout_by_service,
+        ) {
             if self.maps.affinity_timeouts.get(service)? != ticks {
                 self.maps.affinity_timeouts.set(service, ticks)?;
                 count += 1;
@@ -95,14 +99,14 @@ impl Datapath {
     /// reuse, so they have no entries left by then.
     pub(super) fn remove_stale_affinities(
         &mut self,
-        change: &ImageChange<'_>,
-        applied: &WriteCounts,
+        change: &MapContentsChange<'_>,
+        applied: &MapWriteCounts,
     ) -> Result<()> {
-        let ImageChange { before, image } = change;
+        let MapContentsChange { before, image } = change;
         // Skip the scan if no service has or had affinity. That is unknown for a previous agent's
         // state, which is recognizable because an image read from the maps has no names.
-        let affinity_is_unused = before.affinity_ticks.is_empty()
-            && image.affinity_ticks.is_empty()
+        let affinity_is_unused = before.affinity_timeout_by_service.is_empty()
+            && image.affinity_timeout_by_service.is_empty()
             && !before.service_names.is_empty();
         if affinity_is_unused || applied.services + applied.slots == 0 {
             return Ok(());
@@ -110,22 +114,26 @@ impl Datapath {
         let backends_of = |service: &u32| -> BTreeSet<BackendId> {
             // The offset of an empty table may belong to another table.
             let slot_table = image
-                .services
+                .lookup_table_by_service
                 .get(service)
                 .filter(|table| !table.is_empty());
-            let slots = slot_table.and_then(|table| image.slots_by_offset.get(&table.offset()));
+            let slots = slot_table.and_then(|table| {
+                image
+                    .lookup_slots_by_table_offset
+                    .get(&table.first_slot_index())
+            });
             let slots = slots.into_iter().flat_map(|slots| slots.iter());
-            slots.copied().map(Slot::current).collect()
+            slots.copied().map(Slot::current_backend).collect()
         };
         let allowed: BTreeMap<u32, BTreeSet<BackendId>> = image
-            .affinity_ticks
+            .affinity_timeout_by_service
             .keys()
             .map(|service| (*service, backends_of(service)))
             .collect();
         let mut stale_clients = Vec::new();
         for entry in self.maps.affinity.map.iter() {
-            let (client, affinity) = self.maps.affinity.with_map_context(entry)?;
-            let backends = allowed.get(&client.service);
+            let (client, affinity) = self.maps.affinity.add_map_name_to_error(entry)?;
+            let backends = allowed.get(&client.service_index);
             if backends.is_none_or(|backends| !backends.contains(&affinity.backend())) {
                 stale_clients.push(client);
             }

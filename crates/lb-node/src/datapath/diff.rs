@@ -7,12 +7,12 @@ use crate::compile::image::MapImage;
 
 /// The number of entries that one call of [`super::Datapath::apply`] wrote, per map.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct WriteCounts {
+pub struct MapWriteCounts {
     /// Number of addresses added, changed or removed.
     pub addresses: usize,
     /// Number of frontends added, changed or removed, including those for socket-level translation.
     pub frontends: usize,
-    /// Number of services switched to another slot table.
+    /// Number of services switched to another backend lookup table.
     pub services: usize,
     /// Number of slots written.
     pub slots: usize,
@@ -21,10 +21,11 @@ pub struct WriteCounts {
     /// Number of devices added, changed or removed.
     pub devices: usize,
     /// Number of source ranges added or removed.
-    pub sources: usize,
+    #[serde(rename = "sources")]
+    pub source_ranges: usize,
 }
 
-impl WriteCounts {
+impl MapWriteCounts {
     /// Returns the total number of writes across all maps.
     pub fn total(&self) -> usize {
         let Self {
@@ -34,14 +35,14 @@ impl WriteCounts {
             slots,
             backends,
             devices,
-            sources,
+            source_ranges,
         } = self;
-        addresses + frontends + services + slots + backends + devices + sources
+        addresses + frontends + services + slots + backends + devices + source_ranges
     }
 }
 
-/// The current map contents and the desired image, which together define one update.
-pub(super) struct ImageChange<'a> {
+/// The current and the desired contents of the BPF maps, which together define one update.
+pub(super) struct MapContentsChange<'a> {
     pub(super) before: MapImage,
     pub(super) image: &'a MapImage,
 }

@@ -21,50 +21,52 @@ use std::{
 
 use imbl::OrdMap;
 use lb_common::{
-    Addr, Backend, BackendId, Frontend, Mode, Slot, SlotTable, config::MAX_SERVICES,
-    service::previous_table_index,
+    Addr, Backend, BackendId, ForwardingMode, Frontend, Slot, SlotTable, config::MAX_SERVICES,
+    service::previous_maglev_table_index,
 };
 
 use super::{
     Datapath, Result,
-    diff::{ImageChange, changed_entries, removed_keys},
-    load::Maps,
+    diff::{MapContentsChange, changed_entries, removed_keys},
+    load::BpfMaps,
 };
 use crate::compile::image::MapImage;
 
 /// Time for which a removed backend's replies are still reverse-NATed, to cover packets in flight.
 const REV_NAT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// The start times of all running drain windows and grace periods.
+/// The start times of the timers that delay map changes so that existing flows can drain: those of
+/// reassigned slots, replaced lookup tables and reverse NAT entries.
 #[derive(Default)]
 pub(super) struct DrainTimers {
     /// The start of each draining slot's window, by slot index. Times are in deciseconds since
     /// `clock` started, to save memory when there are many slots.
-    draining_slots: BTreeMap<u32, u32>,
+    drain_start_decisecond_by_slot: BTreeMap<u32, u32>,
     clock: DecisecondClock,
     /// The previous slot table of each service, by service index, and the time when it was
     /// replaced.
-    previous_tables: BTreeMap<u32, (SlotTable, Instant)>,
+    replaced_lookup_tables: BTreeMap<u32, (SlotTable, Instant)>,
     /// Local backends that are waiting for stateless reverse NAT, by backend index, and the time
     /// when their reverse NAT entry was written.
-    pub(super) pending_rev_nat: BTreeMap<u32, Instant>,
+    pub(super) stateless_rev_nat_pending_since: BTreeMap<u32, Instant>,
     /// Reverse NAT entries of removed local backends, by backend address, and the time of the
     /// removal.
-    expiring_rev_nat: BTreeMap<Frontend, Instant>,
-    /// Counter of slot updates, which lets a sweep detect that slots changed while it ran.
-    slot_revision: Arc<AtomicU64>,
+    rev_nat_backend_removed_at: BTreeMap<Frontend, Instant>,
+    /// Counter of updates to the backend lookup tables, which lets the flow garbage collector
+    /// detect that slots changed while it ran.
+    slot_update_counter: Arc<AtomicU64>,
 }
 
-/// Slots for which a sweep found no flow entries that point to an earlier backend. These slots can
-/// become stateless again.
+/// Lookup table slots for which the flow garbage collector found no flow entries that point to an
+/// earlier backend. Their packets no longer need a flow table lookup.
 #[derive(Debug, Default)]
 pub struct DrainedSlots {
     pub(super) slots: Vec<(u32, Slot)>,
-    pub(super) slot_revision: u64,
+    pub(super) slot_update_count_at_scan: u64,
 }
 
 impl DrainedSlots {
-    /// Returns whether the sweep found no drained slots.
+    /// Returns whether the flow garbage collector found no slot that has finished draining.
     pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
@@ -92,101 +94,121 @@ fn to_deciseconds(time: Duration) -> u32 {
 impl DrainTimers {
     /// Recovers the draining slots and previous tables that a previous agent left in the maps.
     /// Their drain windows restart now.
-    pub(super) fn read_from_maps(maps: &Maps, services: &OrdMap<u32, SlotTable>) -> Self {
+    pub(super) fn read_from_maps(maps: &BpfMaps, services: &OrdMap<u32, SlotTable>) -> Self {
         let now = Instant::now();
         let mut timers = Self::default();
         for (&index, table) in services.range(..MAX_SERVICES as u32) {
-            let previous_table = SlotTable(maps.services.get(previous_table_index(index) as usize));
+            let previous_table = SlotTable(
+                maps.service_table_descriptors
+                    .get(previous_maglev_table_index(index) as usize),
+            );
             if !previous_table.is_empty() {
-                timers.previous_tables.insert(index, (previous_table, now));
+                timers
+                    .replaced_lookup_tables
+                    .insert(index, (previous_table, now));
             }
             if table.is_hash_based() {
-                let slot = |&slot: &u32| Slot(maps.slots.get(slot as usize));
-                let draining =
-                    slot_range(table).filter(|slot_index| slot(slot_index).is_draining());
-                timers.draining_slots.extend(draining.map(|slot| (slot, 0)));
+                let slot = |&slot: &u32| Slot(maps.backend_lookup_slots.get(slot as usize));
+                let draining = slot_range(table)
+                    .filter(|slot_index| slot(slot_index).is_draining_after_change());
+                timers
+                    .drain_start_decisecond_by_slot
+                    .extend(draining.map(|slot| (slot, 0)));
             }
         }
         timers
     }
 
     /// Returns the previous slot tables that flows from before a table change may still use.
-    pub(super) fn previous_tables(&self) -> impl Iterator<Item = &SlotTable> {
-        self.previous_tables.values().map(|(table, _)| table)
+    pub(super) fn replaced_lookup_tables(&self) -> impl Iterator<Item = &SlotTable> {
+        self.replaced_lookup_tables.values().map(|(table, _)| table)
     }
 
     /// Cancels the drain timers of all slots of a table that is being released.
     pub(super) fn cancel_slot_timers(&mut self, table: SlotTable) {
         let draining: Vec<u32> = self
-            .draining_slots
+            .drain_start_decisecond_by_slot
             .range(slot_range(&table))
             .map(|(&slot, _)| slot)
             .collect();
         for slot in draining {
-            self.draining_slots.remove(&slot);
+            self.drain_start_decisecond_by_slot.remove(&slot);
         }
     }
 
     /// Returns a shared handle to the counter of slot updates, for use by other threads.
-    pub(super) fn slot_revision(&self) -> Arc<AtomicU64> {
-        self.slot_revision.clone()
+    pub(super) fn slot_update_counter(&self) -> Arc<AtomicU64> {
+        self.slot_update_counter.clone()
     }
 }
 
 impl Datapath {
     /// Writes the slots of all changed tables, keeping the previous backends that existing flows
     /// need, and starts their drain windows. Returns the number of slots written.
-    pub(super) fn write_slots(&mut self, change: &ImageChange<'_>) -> usize {
-        let ImageChange { before, image } = change;
-        let now = self.live.drain_timers.clock.elapsed_deciseconds();
+    pub(super) fn write_slots(&mut self, change: &MapContentsChange<'_>) -> usize {
+        let MapContentsChange { before, image } = change;
+        let now = self
+            .cached_map_state
+            .drain_timers
+            .clock
+            .elapsed_deciseconds();
         let mut written = 0;
-        let previous_owners = &self.maps.previous_owners.entries;
+        let previous_owners = &self.maps.previous_owner_by_vip.entries;
         let entries = (!previous_owners.is_empty()).then(|| image.frontends.iter());
         let entries = entries.into_iter().flatten();
         let with_previous_owner =
             entries.filter(|(frontend, _)| previous_owners.contains_key(&frontend.addr));
         let with_previous_owner: BTreeSet<u32> = with_previous_owner
-            .map(|(_, entry)| entry.service())
+            .map(|(_, entry)| entry.service_index())
             .collect();
-        let rewritten =
-            changed_entries(&before.slots_by_offset, &image.slots_by_offset).into_iter();
+        let rewritten = changed_entries(
+            &before.lookup_slots_by_table_offset,
+            &image.lookup_slots_by_table_offset,
+        )
+        .into_iter();
         let rewritten: BTreeSet<u32> = rewritten.map(|(first, _)| first).collect();
-        for (&index, table) in &image.services {
-            let Some(desired) = image.slots_by_offset.get(&table.offset()) else {
+        for (&index, table) in &image.lookup_table_by_service {
+            let Some(desired) = image
+                .lookup_slots_by_table_offset
+                .get(&table.first_slot_index())
+            else {
                 continue;
             };
-            let is_unchanged = before.services.get(&index) == Some(table);
-            if table.is_empty() || is_unchanged && !rewritten.contains(&table.offset()) {
+            let is_unchanged = before.lookup_table_by_service.get(&index) == Some(table);
+            if table.is_empty() || is_unchanged && !rewritten.contains(&table.first_slot_index()) {
                 continue;
             }
-            let mut origin = self.flow_origin(index, *table);
-            if matches!(origin, FlowOrigin::NoStatelessFlows)
+            let mut origin = self.origin_of_existing_flows(index, *table);
+            if matches!(origin, ExistingFlowsOrigin::NoStatelessFlows)
                 && with_previous_owner.contains(&index)
                 && allows_stateless_flows(*table)
             {
-                origin = FlowOrigin::PreviousOwner;
+                origin = ExistingFlowsOrigin::PreviousOwner;
             }
-            for (slot, &desired) in (table.offset()..).zip(&**desired) {
+            for (slot, &desired) in (table.first_slot_index()..).zip(&**desired) {
                 let live = self.read_slot(slot);
                 let next = match origin {
-                    FlowOrigin::SameTable => self
+                    ExistingFlowsOrigin::SameTable => self
                         .adjust_for_nat_to_dsr_switch(live, desired)
                         .transition_to(desired),
-                    FlowOrigin::NoStatelessFlows => desired,
-                    FlowOrigin::PreviousOwner => desired.with_takeover(),
-                    FlowOrigin::RoundRobinTable => desired.with_stale_entries(),
-                    FlowOrigin::PreviousTable => {
-                        let always_tracked = desired.with_always_tracked(false) != desired;
-                        Slot::new(desired.current(), BackendId::NONE)
-                            .with_always_tracked(always_tracked)
+                    ExistingFlowsOrigin::NoStatelessFlows => desired,
+                    ExistingFlowsOrigin::PreviousOwner => desired.with_vip_takeover_flag(),
+                    ExistingFlowsOrigin::RoundRobinTable => desired.with_old_backend_flows(),
+                    ExistingFlowsOrigin::PreviousTable => {
+                        let always_tracked = desired.with_conntrack_for_all_flows(false) != desired;
+                        Slot::new(desired.current_backend(), BackendId::NONE)
+                            .with_conntrack_for_all_flows(always_tracked)
                     }
                 };
-                if self.maps.slots.set(slot as usize, next.0) {
+                if self.maps.backend_lookup_slots.set(slot as usize, next.0) {
                     written += 1;
-                    let draining_slots = &mut self.live.drain_timers.draining_slots;
-                    if !next.is_draining() {
+                    let draining_slots = &mut self
+                        .cached_map_state
+                        .drain_timers
+                        .drain_start_decisecond_by_slot;
+                    if !next.is_draining_after_change() {
                         draining_slots.remove(&slot);
-                    } else if matches!(origin, FlowOrigin::SameTable) {
+                    } else if matches!(origin, ExistingFlowsOrigin::SameTable) {
                         draining_slots.entry(slot).or_insert(now);
                     } else {
                         draining_slots.insert(slot, now);
@@ -195,41 +217,52 @@ impl Datapath {
             }
         }
         if written > 0 {
-            let revision = &self.live.drain_timers.slot_revision;
+            let revision = &self.cached_map_state.drain_timers.slot_update_counter;
             revision.fetch_add(1, Ordering::AcqRel);
         }
         written
     }
 
-    /// Returns the slot value from which to transition to `desired`, normally `live`. If a
-    /// taken-over slot's backend switches from `nat` to `dsr` mode, the `dsr` backend also becomes
-    /// the previous one: flows without an entry started on another node, and NAT would break them.
+    /// Returns the value to treat as a slot's old state when it changes to `desired`. This is
+    /// normally its current value, `live`.
+    ///
+    /// The exception is a slot whose VIP has just moved to this node and whose backend switches
+    /// from `nat` to `dsr` mode. There the `dsr` backend also becomes the previous backend, because
+    /// untracked flows started on another node and NAT would break them.
     fn adjust_for_nat_to_dsr_switch(&self, live: Slot, desired: Slot) -> Slot {
-        let backend = |id: BackendId| self.live.backends.get(id.index());
-        let both = backend(live.previous()).zip(backend(desired.current()));
+        let backend = |id: BackendId| self.cached_map_state.backends.get(id.index());
+        let both = backend(live.previous_backend()).zip(backend(desired.current_backend()));
         let switches_to_dsr = both.is_some_and(|(old, new)| {
-            (old.addr, old.mode(), new.mode()) == (new.addr, Mode::Nat, Mode::Dsr)
+            (old.addr, old.mode(), new.mode())
+                == (new.addr, ForwardingMode::Nat, ForwardingMode::Dsr)
         });
-        match switches_to_dsr && live.is_taken_over() {
-            true => desired.with_takeover(),
+        match switches_to_dsr && live.may_have_flows_on_previous_vip_owner() {
+            true => desired.with_vip_takeover_flag(),
             false => live,
         }
     }
 
     /// Starts a drain window for VIPs that have moved to this node. During it, flows without an
     /// entry are forwarded to the VIP's previous owner.
-    pub(super) fn start_takeover_window(&mut self, gained: &BTreeSet<Addr>) {
-        let now = self.live.drain_timers.clock.elapsed_deciseconds();
-        let slots = self.update_slots_of_vips(gained, Slot::with_takeover);
-        let draining_slots = &mut self.live.drain_timers.draining_slots;
+    pub(super) fn start_draining_for_gained_vips(&mut self, gained: &BTreeSet<Addr>) {
+        let now = self
+            .cached_map_state
+            .drain_timers
+            .clock
+            .elapsed_deciseconds();
+        let slots = self.update_slots_of_vips(gained, Slot::with_vip_takeover_flag);
+        let draining_slots = &mut self
+            .cached_map_state
+            .drain_timers
+            .drain_start_decisecond_by_slot;
         draining_slots.extend(slots.into_iter().map(|slot| (slot, now)));
     }
 
     /// Makes packets to these newly gained VIPs consult the flow table. The previous owner may have
     /// forwarded flows here by DSR whose entries point to a backend other than their slot's.
-    pub(super) fn require_flow_lookups(&mut self, gained: &BTreeSet<Addr>) {
+    pub(super) fn force_flow_lookups_for_gained_vips(&mut self, gained: &BTreeSet<Addr>) {
         self.update_slots_of_vips(gained, |slot| match slot.is_stateless() {
-            true => slot.with_stale_entries(),
+            true => slot.with_old_backend_flows(),
             false => slot,
         });
     }
@@ -246,20 +279,22 @@ impl Datapath {
         }
         let entries = self.maps.frontends.entries.iter();
         let services = entries.filter(|(frontend, _)| vips.contains(&frontend.addr));
-        let services: BTreeSet<u32> = services.map(|(_, entry)| entry.service()).collect();
+        let services: BTreeSet<u32> = services.map(|(_, entry)| entry.service_index()).collect();
         let tables = services
             .iter()
-            .filter_map(|service| self.live.services.get(service));
+            .filter_map(|service| self.cached_map_state.lookup_table_by_index.get(service));
         let tables = tables.filter(|table| allows_stateless_flows(**table));
         let slots = tables.flat_map(slot_range);
         let slots: Vec<u32> = slots.collect();
         for &slot in &slots {
             let live = self.read_slot(slot);
-            self.maps.slots.set(slot as usize, change(live).0);
+            self.maps
+                .backend_lookup_slots
+                .set(slot as usize, change(live).0);
         }
         if !slots.is_empty() {
             // Invalidate any sweep in progress, so that it does not report these slots as drained.
-            let revision = &self.live.drain_timers.slot_revision;
+            let revision = &self.cached_map_state.drain_timers.slot_update_counter;
             revision.fetch_add(1, Ordering::AcqRel);
         }
         slots
@@ -267,61 +302,82 @@ impl Datapath {
 
     /// Determines where the existing flows of service `index` may have started, given that the
     /// service is about to use `table`.
-    fn flow_origin(&self, index: u32, table: SlotTable) -> FlowOrigin {
+    fn origin_of_existing_flows(&self, index: u32, table: SlotTable) -> ExistingFlowsOrigin {
         if index >= MAX_SERVICES as u32 || !table.is_hash_based() {
             // DSR flows that go to a backend other than their slot's have flow entries too.
-            return FlowOrigin::NoStatelessFlows;
+            return ExistingFlowsOrigin::NoStatelessFlows;
         }
-        let Some(old) = self.live.services.get(&index) else {
-            return FlowOrigin::NoStatelessFlows;
+        let Some(old) = self.cached_map_state.lookup_table_by_index.get(&index) else {
+            return ExistingFlowsOrigin::NoStatelessFlows;
         };
-        if is_in_place_update(*old, table) {
-            return FlowOrigin::SameTable;
+        if has_same_slot_range_and_algorithm(*old, table) {
+            return ExistingFlowsOrigin::SameTable;
         }
-        if self.live.drain_timers.previous_tables.contains_key(&index)
+        if self
+            .cached_map_state
+            .drain_timers
+            .replaced_lookup_tables
+            .contains_key(&index)
             || allows_stateless_flows(*old)
         {
-            return FlowOrigin::PreviousTable;
+            return ExistingFlowsOrigin::PreviousTable;
         }
-        FlowOrigin::RoundRobinTable
+        ExistingFlowsOrigin::RoundRobinTable
     }
 
     /// Retains a service's old table for one drain window if stateless flows may have started under
     /// it. Returns whether the table was retained.
-    pub(super) fn retain_previous_table(
+    pub(super) fn keep_old_lookup_table_for_draining(
         &mut self,
         index: u32,
         old: SlotTable,
         new: SlotTable,
     ) -> bool {
-        let timers = &mut self.live.drain_timers;
-        let moved = index < MAX_SERVICES as u32 && !is_in_place_update(old, new);
-        if !moved || !allows_stateless_flows(old) || timers.previous_tables.contains_key(&index) {
+        let timers = &mut self.cached_map_state.drain_timers;
+        let moved = index < MAX_SERVICES as u32 && !has_same_slot_range_and_algorithm(old, new);
+        if !moved
+            || !allows_stateless_flows(old)
+            || timers.replaced_lookup_tables.contains_key(&index)
+        {
             return false;
         }
-        timers.previous_tables.insert(index, (old, Instant::now()));
-        let previous_index = previous_table_index(index) as usize;
-        self.maps.services.set(previous_index, old.0);
+        timers
+            .replaced_lookup_tables
+            .insert(index, (old, Instant::now()));
+        let previous_index = previous_maglev_table_index(index) as usize;
+        self.maps
+            .service_table_descriptors
+            .set(previous_index, old.0);
         true
     }
 
-    /// Removes the previous table of service `index` and quarantines its slots.
-    pub(super) fn release_previous_table(&mut self, index: u32) {
-        if let Some((table, _)) = self.live.drain_timers.previous_tables.remove(&index) {
+    /// Removes the lookup table that service `index` used before its last change. The table's slots
+    /// become reusable after a short delay.
+    pub(super) fn release_old_lookup_table(&mut self, index: u32) {
+        if let Some((table, _)) = self
+            .cached_map_state
+            .drain_timers
+            .replaced_lookup_tables
+            .remove(&index)
+        {
             let empty = SlotTable::default();
             self.maps
-                .services
-                .set(previous_table_index(index) as usize, empty.0);
-            self.quarantine_slots(table);
+                .service_table_descriptors
+                .set(previous_maglev_table_index(index) as usize, empty.0);
+            self.free_slots_after_reuse_delay(table);
         }
     }
 
-    /// Cancels the timers of backends for which `image` no longer requests stateless reverse NAT.
+    /// Cancels the timers that would enable stateless reverse NAT for backends that no longer need
+    /// it in the desired map contents `image`.
     pub(super) fn cancel_unneeded_rev_nat_timers(&mut self, image: &MapImage) {
-        let pending = &mut self.live.drain_timers.pending_rev_nat;
+        let pending = &mut self
+            .cached_map_state
+            .drain_timers
+            .stateless_rev_nat_pending_since;
         pending.retain(|index, _| {
             let desired = image.backends.get(index);
-            desired.is_none_or(|backend| backend.stateless_rev_nat != 0)
+            desired.is_none_or(|backend| backend.stateless_rev_nat_enabled != 0)
         });
     }
 
@@ -329,16 +385,19 @@ impl Datapath {
     /// but not yet active, it stays disabled and its timer is started.
     pub(super) fn defer_stateless_rev_nat(&mut self, desired: &Backend) -> Backend {
         let index = desired.id.index();
-        let live = self.live.backends.get(index);
+        let live = self.cached_map_state.backends.get(index);
         let is_active =
-            live.is_some_and(|live| live.id == desired.id && live.stateless_rev_nat != 0);
-        if is_active || desired.stateless_rev_nat == 0 {
+            live.is_some_and(|live| live.id == desired.id && live.stateless_rev_nat_enabled != 0);
+        if is_active || desired.stateless_rev_nat_enabled == 0 {
             return *desired;
         }
-        let pending = &mut self.live.drain_timers.pending_rev_nat;
+        let pending = &mut self
+            .cached_map_state
+            .drain_timers
+            .stateless_rev_nat_pending_since;
         pending.entry(index).or_insert_with(Instant::now);
         let mut deferred = *desired;
-        deferred.stateless_rev_nat = 0;
+        deferred.stateless_rev_nat_enabled = 0;
         deferred
     }
 
@@ -346,9 +405,12 @@ impl Datapath {
     /// period, to cover replies in flight.
     pub(super) fn schedule_rev_nat_removal(
         &mut self,
-        ImageChange { before, image }: &ImageChange<'_>,
+        MapContentsChange { before, image }: &MapContentsChange<'_>,
     ) {
-        let expiring = &mut self.live.drain_timers.expiring_rev_nat;
+        let expiring = &mut self
+            .cached_map_state
+            .drain_timers
+            .rev_nat_backend_removed_at;
         expiring.retain(|addr, _| !image.stateless_rev_nat.contains_key(addr));
         for addr in removed_keys(&before.stateless_rev_nat, &image.stateless_rev_nat) {
             expiring.entry(addr).or_insert_with(Instant::now);
@@ -357,78 +419,109 @@ impl Datapath {
 
     fn remove_expired_rev_nat(&mut self) -> Result<()> {
         for addr in expired_timers(
-            &self.live.drain_timers.expiring_rev_nat,
+            &self
+                .cached_map_state
+                .drain_timers
+                .rev_nat_backend_removed_at,
             REV_NAT_GRACE_PERIOD,
         ) {
             self.maps.stateless_rev_nat.remove_keys(vec![addr])?;
-            self.live.drain_timers.expiring_rev_nat.remove(&addr);
-            self.live.filter_has_stale_bits = true;
+            self.cached_map_state
+                .drain_timers
+                .rev_nat_backend_removed_at
+                .remove(&addr);
+            self.cached_map_state.address_filter_needs_rebuild = true;
         }
         Ok(())
     }
 
-    /// Makes the changes whose drain window or grace period has ended, and prunes the address
-    /// filter. Call it about once a second.
-    pub fn process_timers(&mut self) -> Result<()> {
+    /// Makes the map changes that were delayed to let existing flows drain and are now due. Also
+    /// clears the bits of removed addresses from the address filter. Call it about once a second.
+    pub fn apply_expired_drain_timers(&mut self) -> Result<()> {
         self.remove_expired_rev_nat()?;
         self.prune_address_filter();
-        let window = self.options.drain_window;
-        let timers = &mut self.live.drain_timers;
+        let window = self.options.connection_drain_period;
+        let timers = &mut self.cached_map_state.drain_timers;
         // Add one decisecond, because start times are rounded down.
         let cutoff = timers
             .clock
             .elapsed_deciseconds()
             .checked_sub(to_deciseconds(window) + 1);
-        let slots = &self.maps.slots;
-        timers.draining_slots.retain(|&slot, since| {
-            let has_ended = cutoff.is_some_and(|until| *since <= until);
-            if has_ended {
-                slots.set(
-                    slot as usize,
-                    Slot(slots.get(slot as usize)).after_drain_window().0,
-                );
-            }
-            !has_ended
-        });
-        let expired = timers.previous_tables.iter();
+        let slots = &self.maps.backend_lookup_slots;
+        timers
+            .drain_start_decisecond_by_slot
+            .retain(|&slot, since| {
+                let has_ended = cutoff.is_some_and(|until| *since <= until);
+                if has_ended {
+                    slots.set(
+                        slot as usize,
+                        Slot(slots.get(slot as usize)).after_drain_timeout().0,
+                    );
+                }
+                !has_ended
+            });
+        let expired = timers.replaced_lookup_tables.iter();
         let expired = expired.filter(|(_, (_, since))| since.elapsed() >= window);
         let expired: Vec<u32> = expired.map(|(&index, _)| index).collect();
         for index in expired {
-            self.end_table_drain_window(index);
-            self.release_previous_table(index);
+            self.finish_draining_old_lookup_table(index);
+            self.release_old_lookup_table(index);
         }
-        for index in expired_timers(&self.live.drain_timers.pending_rev_nat, window) {
-            if let Some(mut backend) = self.live.backends.get(index).copied() {
-                backend.stateless_rev_nat = 1;
+        for index in expired_timers(
+            &self
+                .cached_map_state
+                .drain_timers
+                .stateless_rev_nat_pending_since,
+            window,
+        ) {
+            if let Some(mut backend) = self.cached_map_state.backends.get(index).copied() {
+                backend.stateless_rev_nat_enabled = 1;
                 self.set_backend(backend)?;
             }
-            self.live.drain_timers.pending_rev_nat.remove(&index);
+            self.cached_map_state
+                .drain_timers
+                .stateless_rev_nat_pending_since
+                .remove(&index);
         }
         Ok(())
     }
 
-    /// Ends the drain window of all slots of service `index` that refer to its previous table.
-    fn end_table_drain_window(&mut self, index: u32) {
-        let table = self.live.services.get(&index).copied().unwrap_or_default();
+    /// Ends draining for all slots of service `index` that still send existing flows through the
+    /// service's replaced lookup table.
+    fn finish_draining_old_lookup_table(&mut self, index: u32) {
+        let table = self
+            .cached_map_state
+            .lookup_table_by_index
+            .get(&index)
+            .copied()
+            .unwrap_or_default();
         if !allows_stateless_flows(table) {
             return;
         }
         for slot in slot_range(&table) {
             let live = self.read_slot(slot);
-            if live.previous().is_none() && !live.is_taken_over() {
+            if live.previous_backend().is_none() && !live.may_have_flows_on_previous_vip_owner() {
                 self.maps
-                    .slots
-                    .set(slot as usize, live.after_drain_window().0);
-                self.live.drain_timers.draining_slots.remove(&slot);
+                    .backend_lookup_slots
+                    .set(slot as usize, live.after_drain_timeout().0);
+                self.cached_map_state
+                    .drain_timers
+                    .drain_start_decisecond_by_slot
+                    .remove(&slot);
             }
         }
     }
 
-    /// Makes the slots that a sweep found drained stateless again, unless any slot has changed
-    /// since the sweep started. Returns the number of slots updated.
+    /// Turns off flow table lookups for the slots that the flow garbage collector found fully
+    /// drained, unless any slot has changed since its pass started. Returns the number of slots
+    /// updated.
     pub fn mark_slots_stateless(&mut self, drained: &DrainedSlots) -> usize {
-        let revision = self.live.drain_timers.slot_revision.load(Ordering::Acquire);
-        if revision != drained.slot_revision {
+        let revision = self
+            .cached_map_state
+            .drain_timers
+            .slot_update_counter
+            .load(Ordering::Acquire);
+        if revision != drained.slot_update_count_at_scan {
             return 0;
         }
         let updated = drained.slots.iter().filter(|(index, slot)| {
@@ -436,15 +529,18 @@ impl Datapath {
             live == *slot
                 && self
                     .maps
-                    .slots
-                    .set(*index as usize, slot.without_stale_entries().0)
+                    .backend_lookup_slots
+                    .set(*index as usize, slot.without_old_backend_flows().0)
         });
         updated.count()
     }
 
     /// Returns the number of stateless slots and the total number of slots in all Maglev tables.
     pub fn count_stateless_slots(&self) -> (usize, usize) {
-        let tables = self.live.services.range(..MAX_SERVICES as u32);
+        let tables = self
+            .cached_map_state
+            .lookup_table_by_index
+            .range(..MAX_SERVICES as u32);
         let tables = tables.filter(|(_, table)| allows_stateless_flows(**table));
         let slots = tables.flat_map(|(_, table)| slot_range(table));
         slots.fold((0, 0), |(stateless, total), slot| {
@@ -455,14 +551,17 @@ impl Datapath {
 }
 
 /// The origin of a service's existing flows at the time when its slot table is written.
-enum FlowOrigin {
-    /// The flows started under this same table.
+enum ExistingFlowsOrigin {
+    /// The service's existing flows started under the same lookup table that is being written.
     SameTable,
-    /// No stateless flows exist: the service had no table, or this kind of table tracks all flows.
+    /// The service has no untracked flows to preserve: it had no lookup table, or its kind of table
+    /// tracks all flows.
     NoStatelessFlows,
-    /// Any existing flows started on the previous owner of one of the service's VIPs.
+    /// Any existing flows of the service started on the node that held one of its VIPs before this
+    /// node.
     PreviousOwner,
-    /// The flows started under a round-robin table, so they all have flow entries.
+    /// The service's existing flows started under round-robin balancing, so they all have flow
+    /// table entries.
     RoundRobinTable,
     /// The flows started under the service's previous Maglev table.
     PreviousTable,
@@ -478,7 +577,7 @@ fn expired_timers<K: Copy>(timers: &BTreeMap<K, Instant>, duration: Duration) ->
 
 /// Returns the range of indices in the `SLOTS` map that `table` occupies.
 pub(super) fn slot_range(table: &SlotTable) -> Range<u32> {
-    table.offset()..table.offset() + table.len()
+    table.first_slot_index()..table.first_slot_index() + table.len()
 }
 
 /// Returns whether `table` is non-empty and hash-based, so that its flows can go without flow
@@ -489,8 +588,8 @@ fn allows_stateless_flows(table: SlotTable) -> bool {
 
 /// Returns whether `new` replaces the non-empty table `old` slot by slot: it has the same offset,
 /// length and algorithm.
-fn is_in_place_update(old: SlotTable, new: SlotTable) -> bool {
-    old.offset() == new.offset()
+fn has_same_slot_range_and_algorithm(old: SlotTable, new: SlotTable) -> bool {
+    old.first_slot_index() == new.first_slot_index()
         && old.len() == new.len()
         && old.algorithm() == new.algorithm()
         && !old.is_empty()

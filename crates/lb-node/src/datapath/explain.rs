@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use aya::programs::{ProgramFd, SchedClassifier, TestRun, TestRunOptions, TestRunResult, Xdp};
 use etherparse::{IpNumber, PacketBuilder};
-use lb_common::{Backend, Hook, Protocol, Trace, Tuple, Verdict};
+use lb_common::{Backend, DryRunTrace, Hook, Protocol, Tuple, Verdict};
 use lb_model::format_error_chain;
 
 use super::{
@@ -26,66 +26,67 @@ pub struct TestPacket {
     /// Index of the interface on which the packet arrives.
     pub ifindex: u32,
     /// MAC address of the ingress interface, used as the frame's destination.
-    pub mac: [u8; 6],
+    pub ingress_mac: [u8; 6],
 }
 
 /// The result of a dry run: how the BPF program would handle a packet.
 #[derive(Clone, Copy, Debug)]
-pub struct Explanation {
+pub struct DryRunResult {
     /// The verdict that the packet would get.
     pub verdict: Verdict,
     /// Index of the service whose frontend matched.
-    pub service: Option<u32>,
+    pub service_index: Option<u32>,
     /// Index of the consulted slot within the service's table, if a slot was consulted.
-    pub slot: Option<u32>,
+    pub lookup_slot_index: Option<u32>,
     /// The backend that would receive the packet, if any.
     pub backend: Option<Backend>,
-    /// Whether the backend came from an existing flow entry instead of a slot.
-    pub from_flow: bool,
+    /// Whether the backend came from an existing flow table entry instead of being chosen by the
+    /// load-balancing algorithm.
+    pub matched_existing_flow: bool,
     /// The packet's tuple after NAT, or `None` if it would not be rewritten.
-    pub rewritten: Option<Tuple>,
+    pub tuple_after_nat: Option<Tuple>,
     /// The tuple of the outer GUE header, or `None` if the packet would not be encapsulated.
-    pub outer: Option<Tuple>,
+    pub outer_gue_tuple: Option<Tuple>,
     /// Index of the egress interface, or `None` if the packet would be passed to the host's stack.
     pub egress_ifindex: Option<u32>,
 }
 
 impl Datapath {
     /// Builds a frame for `packet` and runs the dry-run program on it.
-    pub fn explain_packet(&mut self, packet: &TestPacket) -> Result<Explanation> {
+    pub fn explain_packet(&mut self, packet: &TestPacket) -> Result<DryRunResult> {
         self.explain_frame(&build_test_frame(packet)?, packet.ifindex)
     }
 
     /// Runs the dry-run program on a frame as if it had arrived on interface `ifindex`.
-    pub fn explain_frame(&mut self, frame: &[u8], ifindex: u32) -> Result<Explanation> {
+    pub fn explain_frame(&mut self, frame: &[u8], ifindex: u32) -> Result<DryRunResult> {
         let trace = self.dry_run(frame, ifindex)?;
         let verdict =
             Verdict::from_number(trace.verdict).ok_or_else(|| DatapathError::TestRun {
                 reason: format!("the program reports an unknown verdict {}", trace.verdict),
             })?;
         let backend = self
-            .live
+            .cached_map_state
             .backends
             .get(trace.backend.index())
             .filter(|backend| backend.id == trace.backend);
-        Ok(Explanation {
+        Ok(DryRunResult {
             verdict,
-            service: trace.service.checked_sub(1),
-            slot: trace.slot.checked_sub(1),
+            service_index: trace.service_index_plus_one.checked_sub(1),
+            lookup_slot_index: trace.slot_index_plus_one.checked_sub(1),
             backend: backend.copied(),
-            from_flow: trace.from_flow != 0,
-            rewritten: Some(trace.translated).filter(|to| *to != Tuple::default()),
-            outer: Some(trace.outer).filter(|outer| *outer != Tuple::default()),
+            matched_existing_flow: trace.matched_existing_flow != 0,
+            tuple_after_nat: Some(trace.tuple_after_nat).filter(|to| *to != Tuple::default()),
+            outer_gue_tuple: Some(trace.outer_gue_tuple).filter(|outer| *outer != Tuple::default()),
             egress_ifindex: Some(trace.egress_ifindex).filter(|&index| index != 0),
         })
     }
 
     /// Runs the dry-run program on a frame and returns the trace that it wrote.
-    fn dry_run(&mut self, frame: &[u8], ifindex: u32) -> Result<Trace> {
-        self.maps.trace.set(0, Trace::default())?;
+    fn dry_run(&mut self, frame: &[u8], ifindex: u32) -> Result<DryRunTrace> {
+        self.maps.dry_run_trace.set(0, DryRunTrace::default())?;
         let xdp: &mut Xdp = find_program(&mut self.dry_run_ebpf, XDP)?;
         test_run(xdp, frame, &xdp_context(frame.len() as u32, ifindex))?;
-        self.maps.trace.get(0)
+        self.maps.dry_run_trace.get(0)
     }
 
     /// Returns a duplicate of the file descriptor of the program for `hook`, so that a benchmark
@@ -107,7 +108,12 @@ impl Datapath {
     /// Runs the real program for `hook` on a frame at interface `ifindex` with `BPF_PROG_TEST_RUN`.
     /// Unlike a dry run, this updates maps and counters. Returns the program's action and the
     /// resulting frame.
-    pub fn test_run(&mut self, hook: Hook, frame: &[u8], ifindex: u32) -> Result<TestFrame> {
+    pub fn test_run(
+        &mut self,
+        hook: Hook,
+        frame: &[u8],
+        ifindex: u32,
+    ) -> Result<ProgTestRunOutput> {
         match tc_program_name(hook) {
             None => {
                 let xdp = load_xdp_program(&mut self.ebpf, true)?;
@@ -138,14 +144,14 @@ fn test_run_error(error: impl std::error::Error) -> DatapathError {
 
 /// The output of a `BPF_PROG_TEST_RUN`: the program's return value and the resulting frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TestFrame {
+pub struct ProgTestRunOutput {
     /// The program's return value: an XDP or TC action code.
-    pub action: u32,
+    pub return_code: u32,
     /// The frame's bytes after the program has run.
-    pub bytes: Vec<u8>,
+    pub output_frame: Vec<u8>,
 }
 
-fn test_run<'a, P>(program: &P, frame: &'a [u8], context: &'a [u8]) -> Result<TestFrame>
+fn test_run<'a, P>(program: &P, frame: &'a [u8], context: &'a [u8]) -> Result<ProgTestRunOutput>
 where
     P: for<'b> TestRun<Opts<'b> = TestRunOptions<'b>, Result = TestRunResult>,
 {
@@ -160,9 +166,9 @@ where
         })
         .map_err(test_run_error)?;
     bytes.truncate(result.data_size_out as usize);
-    Ok(TestFrame {
-        action: result.return_value,
-        bytes,
+    Ok(ProgTestRunOutput {
+        return_code: result.return_value,
+        output_frame: bytes,
     })
 }
 
@@ -187,7 +193,7 @@ fn skb_context(ifindex: u32) -> [u8; 192] {
 fn build_test_frame(packet: &TestPacket) -> Result<Vec<u8>> {
     // A locally administered address. It is never used for a neighbour lookup.
     const SOURCE_MAC: [u8; 6] = [0x02, 0, 0, 0, 0, 1];
-    let link = PacketBuilder::ethernet2(SOURCE_MAC, packet.mac);
+    let link = PacketBuilder::ethernet2(SOURCE_MAC, packet.ingress_mac);
     let network = match (packet.client.ip(), packet.frontend.ip()) {
         (IpAddr::V4(src), IpAddr::V4(dst)) => link.ipv4(src.octets(), dst.octets(), 64),
         (IpAddr::V6(src), IpAddr::V6(dst)) => link.ipv6(src.octets(), dst.octets(), 64),

@@ -12,17 +12,17 @@ use std::{
 
 use aya::maps::MapInfo;
 use lb_common::{
-    Addr, Flow, FlowBucket, FlowState, FlowTuples, Port, RawEntry, ReplyBucket, ReplyData, Tuple,
-    flow,
+    Addr, Flow, FlowBucket, FlowState, FlowTuples, PackedTableEntry, Port, ReplyBucket,
+    ReverseNatData, Tuple, flow,
     flow_table::{BucketLayout, HashedTuple, WAYS, reply_bucket_count},
 };
 use lb_model::format_error_chain;
 
 use super::{DatapathError, Result, maps_dir, mmap_array::MmapArray};
 
-/// Size of a flow's entry in the `ENDS` map, in 64-bit words.
+/// Size of a flow's entry in the `FLOW_TUPLES` map, in 64-bit words.
 const FLOW_TUPLES_WORDS: usize = size_of::<FlowTuples>() / size_of::<u64>();
-/// Size of a tuple in 64-bit words. An entry of the `ENDS` map starts with two tuples.
+/// Size of a tuple in 64-bit words. An entry of the `FLOW_TUPLES` map starts with two tuples.
 const TUPLE_WORDS: usize = size_of::<Tuple>() / size_of::<u64>();
 
 /// Indices of the two words of a packed table entry.
@@ -32,13 +32,14 @@ const WORD1: usize = 1;
 /// expired.
 const FORCE_EXPIRY_TICKS: u32 = 1 << 20;
 
-/// Memory-mapped access to a datapath's connection tracking tables: `FLOWS`, `ENDS` and `REPLIES`.
+/// Memory-mapped access to a datapath's connection tracking tables: `FLOWS`, `FLOW_TUPLES` and
+/// `REPLIES`.
 pub struct FlowTables {
     flows: BucketTable<FlowBucket>,
     tuples: MmapArray,
     replies: BucketTable<ReplyBucket>,
     /// The random hash key that determines each tuple's buckets.
-    secret: MmapArray,
+    hash_secret: MmapArray,
 }
 
 /// A memory-mapped hash table whose buckets have the layout `B`.
@@ -51,24 +52,25 @@ struct BucketTable<B> {
 /// A snapshot of everything that the flow tables store about one flow.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredFlow {
-    index: u32,
-    raw_entry: RawEntry,
+    flow_table_index: u32,
+    raw_entry: PackedTableEntry,
     /// The flow's tuple as sent by the client.
     pub tuple: Tuple,
     /// The tuple of the backend's replies, if the flow has an entry in the reply table.
     pub reply_tuple: Option<Tuple>,
-    /// The tick until which replies may skip refreshing the flow, see [`flow::skip_refresh_until`].
-    pub skip_refresh_until: u32,
-    translated: Tuple,
+    /// The time, in ticks of about a second, until which replies need not restart the flow's idle
+    /// timeout, see [`flow::next_timeout_refresh_tick`].
+    pub next_timeout_refresh_tick: u32,
+    tuple_after_nat: Tuple,
     /// The decoded flow entry: backend id, state and expiry.
     pub flow: Flow,
     /// Index of the flow's service.
-    pub service: u32,
+    pub service_index: u32,
 }
 
 /// Identifies a table entry that a writer has locked, by table and index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum LockedEntry {
+pub(super) enum LockedFlowTableEntry {
     /// The index of a locked entry in the `FLOWS` table.
     Flow(u32),
     /// The index of a locked entry in the `REPLIES` table.
@@ -80,7 +82,7 @@ impl StoredFlow {
     /// source-NATed.
     pub fn snat_endpoint(&self) -> Option<(Addr, Port)> {
         let nat = self.flow.state.contains(FlowState::NAT);
-        nat.then_some((self.translated.src, self.translated.src_port))
+        nat.then_some((self.tuple_after_nat.src, self.tuple_after_nat.src_port))
     }
 
     /// Returns whether the flow keeps the client's address but has its source port remapped, which
@@ -103,7 +105,7 @@ impl FlowTables {
             flows: BucketTable::open(&dir, "FLOWS", buckets)?,
             tuples: MmapArray::open_pinned(&dir, "ENDS")?,
             replies: BucketTable::open(&dir, "REPLIES", reply_bucket_count(buckets))?,
-            secret: MmapArray::open_pinned(&dir, "SECRET")?,
+            hash_secret: MmapArray::open_pinned(&dir, "SECRET")?,
         })
     }
 
@@ -116,7 +118,7 @@ impl FlowTables {
     /// Looks up a flow by the client's tuple. An expired flow is returned too.
     pub fn get(&self, client: &Tuple) -> Option<StoredFlow> {
         let buckets = self.flows.capacity / WAYS;
-        let key = HashedTuple::new(client, self.secret.get(0), buckets);
+        let key = HashedTuple::new(client, self.hash_secret.get(0), buckets);
         let indices = [key.first_bucket, key.second_bucket].into_iter();
         let indices = indices.flat_map(|bucket| (0..WAYS).map(move |way| bucket * WAYS + way));
         let mut candidates = indices.filter_map(|index| self.read_flow(index));
@@ -131,17 +133,17 @@ impl FlowTables {
     /// Removes a flow unless its entry has changed since it was read. Returns whether it was
     /// removed.
     pub fn remove(&self, stored: &StoredFlow) -> bool {
-        let index = stored.index;
-        let RawEntry([word0, word1]) = stored.raw_entry;
+        let index = stored.flow_table_index;
+        let PackedTableEntry([word0, word1]) = stored.raw_entry;
         // Mark the flow as expired first. A concurrent client packet then replaces it and a reply
         // refreshes it; either changes the entry, so that the removal fails.
         let expired = Flow {
-            expires: stored.flow.expires.wrapping_sub(FORCE_EXPIRY_TICKS),
+            expires_at_tick: stored.flow.expires_at_tick.wrapping_sub(FORCE_EXPIRY_TICKS),
             ..stored.flow
         };
         let flows = &self.flows;
         let removed = flows.compare_and_swap(index, WORD1, word1, expired.to_entry(word0).0[1])
-            && flows.compare_and_swap(index, WORD0, word0, RawEntry::BUSY);
+            && flows.compare_and_swap(index, WORD0, word0, PackedTableEntry::BUSY);
         if removed {
             let [_, reply_index] = self.read_service_and_reply_index(index);
             self.remove_reply_entry(reply_index, index);
@@ -153,59 +155,66 @@ impl FlowTables {
     /// Frees the entries that were already locked at the previous call and still are. A lock is
     /// normally held only for an instant, so its holder must have been killed. Replaces
     /// `previously_locked` with the entries that are locked now.
-    pub(super) fn free_abandoned_locks(&self, previously_locked: &mut BTreeSet<LockedEntry>) {
-        let flows = (0..self.flows.capacity).map(LockedEntry::Flow);
-        let replies = (0..self.replies.capacity).map(LockedEntry::Reply);
+    pub(super) fn free_abandoned_locks(
+        &self,
+        previously_locked: &mut BTreeSet<LockedFlowTableEntry>,
+    ) {
+        let flows = (0..self.flows.capacity).map(LockedFlowTableEntry::Flow);
+        let replies = (0..self.replies.capacity).map(LockedFlowTableEntry::Reply);
         let locked = flows
             .chain(replies)
-            .filter(|&entry| self.word0_if_locked(entry).is_some());
-        let locked: BTreeSet<LockedEntry> = locked.collect();
+            .filter(|&entry| self.first_word_if_locked(entry).is_some());
+        let locked: BTreeSet<LockedFlowTableEntry> = locked.collect();
         for &entry in previously_locked.intersection(&locked) {
-            let Some(word0) = self.word0_if_locked(entry) else {
+            let Some(word0) = self.first_word_if_locked(entry) else {
                 continue;
             };
             // A reply entry that pointed to a freed flow becomes an orphan, which a later sweep
             // removes.
             match entry {
-                LockedEntry::Flow(index) => {
+                LockedFlowTableEntry::Flow(index) => {
                     self.flows
-                        .compare_and_swap(index, WORD0, word0, RawEntry::FREE)
+                        .compare_and_swap(index, WORD0, word0, PackedTableEntry::FREE)
                 }
-                LockedEntry::Reply(index) => {
+                LockedFlowTableEntry::Reply(index) => {
                     self.replies
-                        .compare_and_swap(index, WORD0, word0, RawEntry::FREE)
+                        .compare_and_swap(index, WORD0, word0, PackedTableEntry::FREE)
                 }
             };
         }
         *previously_locked = locked;
     }
 
-    /// Returns word 0 of `entry` if a writer has locked the entry to fill or free it.
-    fn word0_if_locked(&self, entry: LockedEntry) -> Option<u64> {
+    /// Returns the first 64-bit word of a flow table entry if a writer has locked the entry to fill
+    /// or free it.
+    fn first_word_if_locked(&self, entry: LockedFlowTableEntry) -> Option<u64> {
         let (word0, is_released) = match entry {
-            LockedEntry::Flow(index) => (self.flows.read_word0(index), false),
-            LockedEntry::Reply(index) => {
-                let word0 = self.replies.read_word0(index);
+            LockedFlowTableEntry::Flow(index) => {
+                (self.flows.read_first_word_of_entry(index), false)
+            }
+            LockedFlowTableEntry::Reply(index) => {
+                let word0 = self.replies.read_first_word_of_entry(index);
                 // Check word 0 first: most entries are free, and word 1 is in another cache line.
-                let is_released = || self.replies.read_entry(index).0[1] == ReplyData::RELEASED;
-                (word0, word0 != RawEntry::FREE && is_released())
+                let is_released =
+                    || self.replies.read_entry(index).0[1] == ReverseNatData::RELEASED;
+                (word0, word0 != PackedTableEntry::FREE && is_released())
             }
         };
-        (word0 == RawEntry::BUSY || is_released).then_some(word0)
+        (word0 == PackedTableEntry::BUSY || is_released).then_some(word0)
     }
 
     /// Removes reply entries whose flow no longer exists. Returns the number removed.
-    pub fn remove_orphaned_replies(&self) -> usize {
+    pub fn remove_reply_entries_without_flow(&self) -> usize {
         let orphans = (0..self.replies.capacity).filter(|&reply_index| {
-            let word0 = self.replies.read_word0(reply_index);
-            if !RawEntry([word0, 0]).is_occupied() {
+            let word0 = self.replies.read_first_word_of_entry(reply_index);
+            if !PackedTableEntry([word0, 0]).is_occupied() {
                 return false;
             }
             let flow_index = self.replies.read_entry(reply_index).0[1] as u32;
             let has_flow = || {
                 let flow = self.flows.read_entry(flow_index);
                 // The writer that has locked a flow entry is responsible for its reply entry.
-                flow.0[0] == RawEntry::BUSY
+                flow.0[0] == PackedTableEntry::BUSY
                     || flow.is_occupied()
                         && self.read_service_and_reply_index(flow_index)[1] == reply_index
             };
@@ -232,22 +241,22 @@ impl FlowTables {
         let reply_entry = self.replies.read_entry(reply_index);
         let has_reply_entry = reply_entry.is_occupied() && reply_entry.0[1] as u32 == index;
         let stored = StoredFlow {
-            index,
+            flow_table_index: index,
             raw_entry,
             tuple: tuple(0),
             reply_tuple: has_reply_entry.then(|| translated.reversed()),
-            skip_refresh_until: reply_entry.0[0] as u32 & flow::TICK_MASK,
-            translated,
+            next_timeout_refresh_tick: reply_entry.0[0] as u32 & flow::TICK_MASK,
+            tuple_after_nat: translated,
             flow: Flow::from_entry(raw_entry),
-            service,
+            service_index: service,
         };
         // Discard the result if the entry was reused for another flow while it was being read.
-        let fingerprint = self.flows.read_entry(index).0[0] & RawEntry::FINGERPRINT_MASK;
-        (fingerprint == raw_entry.0[0] & RawEntry::FINGERPRINT_MASK).then_some(stored)
+        let fingerprint = self.flows.read_entry(index).0[0] & PackedTableEntry::FINGERPRINT_MASK;
+        (fingerprint == raw_entry.0[0] & PackedTableEntry::FINGERPRINT_MASK).then_some(stored)
     }
 
-    /// Reads the service index and the reply entry index of the flow at `index` from the `ENDS`
-    /// map.
+    /// Reads the service index and the reply entry index of the flow at `index` from the
+    /// `FLOW_TUPLES` map.
     fn read_service_and_reply_index(&self, index: u32) -> [u32; 2] {
         let word = self
             .tuples
@@ -261,7 +270,12 @@ impl FlowTables {
         let raw_entry = replies.read_entry(reply_index);
         let belongs_to_flow = raw_entry.is_occupied() && raw_entry.0[1] as u32 == flow_index;
         let released = belongs_to_flow
-            && replies.compare_and_swap(reply_index, WORD1, raw_entry.0[1], ReplyData::RELEASED);
+            && replies.compare_and_swap(
+                reply_index,
+                WORD1,
+                raw_entry.0[1],
+                ReverseNatData::RELEASED,
+            );
         if released {
             replies.free_entry(reply_index);
         }
@@ -286,13 +300,13 @@ impl<B: BucketLayout> BucketTable<B> {
         [bucket * B::WORDS + word0, bucket * B::WORDS + word1]
     }
 
-    fn read_word0(&self, index: u32) -> u64 {
+    fn read_first_word_of_entry(&self, index: u32) -> u64 {
         self.words.get(Self::word_offsets(index)[WORD0])
     }
 
-    fn read_entry(&self, index: u32) -> RawEntry {
+    fn read_entry(&self, index: u32) -> PackedTableEntry {
         let [word0, word1] = Self::word_offsets(index);
-        RawEntry([self.words.get(word0), self.words.get(word1)])
+        PackedTableEntry([self.words.get(word0), self.words.get(word1)])
     }
 
     /// Atomically replaces one word of the entry at `index` if it still equals `old`. Returns
@@ -305,7 +319,7 @@ impl<B: BucketLayout> BucketTable<B> {
     /// Marks the entry at `index` as free. The caller must have locked it.
     fn free_entry(&self, index: u32) {
         self.words
-            .set(Self::word_offsets(index)[WORD0], RawEntry::FREE);
+            .set(Self::word_offsets(index)[WORD0], PackedTableEntry::FREE);
     }
 }
 

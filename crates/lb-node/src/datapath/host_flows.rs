@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use aya::maps::{HashMap, MapData};
-use lb_common::{AddressRoles, FlowState, Frontend, HostFlow, Port, Protocol, Tuple};
+use lb_common::{AddressRoles, FlowState, Frontend, HostStackConnection, Port, Protocol, Tuple};
 
 use super::{
     Datapath, DatapathError, FlowTables, Result, mmap_array::MmapArray, named_map::NamedMap,
@@ -16,25 +16,29 @@ use crate::{
 };
 
 /// Handles to the maps that track the connections of the host's own network stack.
-pub(super) struct HostFlows {
-    flows: NamedMap<HashMap<MapData, Tuple, HostFlow>>,
-    ports: NamedMap<HashMap<MapData, Tuple, u16>>,
-    adoption_counter: MmapArray,
+pub(super) struct HostConnectionMaps {
+    flows: NamedMap<HashMap<MapData, Tuple, HostStackConnection>>,
+    remapped_ports: NamedMap<HashMap<MapData, Tuple, u16>>,
+    conntrack_import_counter: MmapArray,
 }
 
-impl HostFlows {
+impl HostConnectionMaps {
     /// Opens the maps that are pinned in `dir`.
     pub(super) fn open(dir: &Path) -> Result<Self> {
         Ok(Self {
             flows: NamedMap::open_pinned(dir, "HOST_FLOWS")?,
-            ports: NamedMap::open_pinned(dir, "HOST_PORTS")?,
-            adoption_counter: MmapArray::open_pinned(dir, "ADOPTIONS")?,
+            remapped_ports: NamedMap::open_pinned(dir, "HOST_PORTS")?,
+            conntrack_import_counter: MmapArray::open_pinned(dir, "ADOPTIONS")?,
         })
     }
 
     /// Adds entries for the host's existing connections that use an address or a frontend of
     /// `image`. Returns whether netfilter carries any connection to a frontend.
-    fn adopt_connections(&mut self, image: &MapImage, flow_tables: &FlowTables) -> Result<bool> {
+    fn import_existing_connections(
+        &mut self,
+        image: &MapImage,
+        flow_tables: &FlowTables,
+    ) -> Result<bool> {
         let mut found = Vec::new();
         let mut collect = |connection: Connection| {
             let tuples = inbound_tuples(&connection, image);
@@ -54,8 +58,8 @@ impl HostFlows {
             }
         }
         if to_frontends {
-            self.adoption_counter
-                .set(0, self.adoption_counter.get(0) + 1);
+            self.conntrack_import_counter
+                .set(0, self.conntrack_import_counter.get(0) + 1);
         }
         listed.map_err(|error| DatapathError::Map {
             map: "HOST_FLOWS",
@@ -65,7 +69,7 @@ impl HostFlows {
     }
 
     fn insert_if_untracked(&mut self, inbound: Tuple, established: bool, now: u32) -> Result<()> {
-        let translated = self.ports.map.get(&inbound.reversed(), 0).is_ok();
+        let translated = self.remapped_ports.map.get(&inbound.reversed(), 0).is_ok();
         if translated || self.get_unexpired(&inbound, now).is_some() {
             return Ok(());
         }
@@ -74,11 +78,11 @@ impl HostFlows {
             false => FlowState::NEW,
         };
         let tcp = inbound.protocol == Protocol::Tcp as u8;
-        let flow = HostFlow::new(inbound.dst_port, state, tcp, now);
+        let flow = HostStackConnection::new(inbound.dst_port, state, tcp, now);
         self.flows.insert(inbound, flow)
     }
 
-    fn get_unexpired(&self, inbound: &Tuple, now: u32) -> Option<HostFlow> {
+    fn get_unexpired(&self, inbound: &Tuple, now: u32) -> Option<HostStackConnection> {
         let flow = self.flows.map.get(inbound, 0).ok();
         flow.filter(|flow| !flow.is_expired(now))
     }
@@ -90,7 +94,7 @@ impl HostFlows {
         now: u32,
         is_frontend: impl Fn(&Frontend) -> bool,
     ) -> Result<()> {
-        let adoptions = self.adoption_counter.get(0);
+        let adoptions = self.conntrack_import_counter.get(0);
         let mut to_frontends = false;
         let tuples: Vec<Tuple> = self.flows.map.keys().filter_map(Result::ok).collect();
         for inbound in tuples {
@@ -101,17 +105,28 @@ impl HostFlows {
         }
         if !to_frontends {
             // The compare-and-swap fails if the agent has adopted more connections in the meantime.
-            self.adoption_counter.compare_and_swap(0, adoptions, 0);
+            self.conntrack_import_counter
+                .compare_and_swap(0, adoptions, 0);
         }
-        let tuples: Vec<Tuple> = self.ports.map.keys().filter_map(Result::ok).collect();
+        let tuples: Vec<Tuple> = self
+            .remapped_ports
+            .map
+            .keys()
+            .filter_map(Result::ok)
+            .collect();
         for outbound in tuples {
-            let flow = self.ports.map.get(&outbound, 0).ok().and_then(|wire_port| {
-                let mut inbound = outbound.reversed();
-                inbound.dst_port = Port::from_network_order(wire_port);
-                self.get_unexpired(&inbound, now)
-            });
-            if flow.is_none_or(|flow| flow.stack_port() != outbound.src_port) {
-                self.ports.remove(&outbound)?;
+            let flow = self
+                .remapped_ports
+                .map
+                .get(&outbound, 0)
+                .ok()
+                .and_then(|wire_port| {
+                    let mut inbound = outbound.reversed();
+                    inbound.dst_port = Port::from_network_order(wire_port);
+                    self.get_unexpired(&inbound, now)
+                });
+            if flow.is_none_or(|flow| flow.local_port_before_nat() != outbound.src_port) {
+                self.remapped_ports.remove(&outbound)?;
             }
         }
         Ok(())
@@ -119,12 +134,15 @@ impl HostFlows {
 }
 
 impl Datapath {
-    /// Starts tracking the host's open connections before Naru intercepts packets according to
-    /// `image`. Returns whether netfilter carries any connection to a frontend.
+    /// Starts tracking the host's open connections, before the desired map contents `image` make
+    /// Naru intercept packets to their addresses.
     ///
-    /// A failure must not keep Services from working, so it is only logged.
-    pub(super) fn adopt_host_flows(&mut self, image: &MapImage) -> bool {
-        let adopted = self.host_flows.adopt_connections(image, &self.flow_tables);
+    /// Returns whether netfilter carries any connection to a frontend. A failure must not keep
+    /// Services from working, so it is only logged.
+    pub(super) fn import_existing_host_connections(&mut self, image: &MapImage) -> bool {
+        let adopted = self
+            .host_connection_maps
+            .import_existing_connections(image, &self.flow_tables);
         adopted.unwrap_or_else(|error| {
             tracing::warn!(
                 "{error}; connections that were open before Naru served their address may break \

@@ -11,10 +11,11 @@ use aya::{
     programs::{Program, Xdp},
 };
 use lb_common::{
-    Addr, AddressRoles, Affinity, ArpNdpCounters, Backend, CachedDevice, CachedFrontend, Claim,
-    Device, FlowBucket, FlowTuples, Frontend, FrontendValue, HostFlow, NodePortState,
-    PodIpConnection, ReplyBucket, ServiceClient, SocketKey, SocketTranslation, StatelessRevNat,
-    Stats, Trace, Tuple, VerdictCount, config, filter, flow,
+    Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedDevice, CachedFrontend,
+    Device, DirectToPodConnection, DryRunTrace, FlowBucket, FlowTuples, Frontend, FrontendMapValue,
+    HostStackConnection, NodePortState, ReplyBucket, ServiceClient, SessionAffinityEntry,
+    SocketKey, SocketTranslation, StatelessRevNat, TrafficCounters, Tuple, VerdictCount, config,
+    filter, flow,
     flow_table::{self, WAYS, reply_bucket_count},
     reply_filter,
 };
@@ -54,7 +55,7 @@ type PinnedMapSpec = (&'static str, usize, usize, Option<usize>);
 
 const PINNED_MAPS: [PinnedMapSpec; 38] = [
     hash_map_spec::<Addr, AddressRoles>("ADDRESSES", config::MAX_ADDRESSES),
-    hash_map_spec::<Frontend, FrontendValue>("FRONTENDS", config::MAX_FRONTENDS),
+    hash_map_spec::<Frontend, FrontendMapValue>("FRONTENDS", config::MAX_FRONTENDS),
     array_map_spec::<[u64; CachedFrontend::WORDS]>("NEAR_FRONTENDS", 1),
     hash_map_spec::<Frontend, NodePortState>("NODE_PORTS", config::MAX_FRONTENDS),
     hash_map_spec::<Frontend, u32>("INTERNAL", config::MAX_SOCKET_FRONTENDS),
@@ -62,13 +63,13 @@ const PINNED_MAPS: [PinnedMapSpec; 38] = [
     array_map_spec::<[u64; config::MAX_SLOTS]>("SLOTS", 1),
     array_map_spec::<u64>("TURNS", config::MAX_ROUND_ROBIN_COUNTERS),
     array_map_spec::<u32>("AFFINITY_TICKS", config::MAX_SERVICES),
-    hash_map_spec::<ServiceClient, Affinity>("AFFINITY", config::MAX_AFFINITY_CLIENTS),
+    hash_map_spec::<ServiceClient, SessionAffinityEntry>("AFFINITY", config::MAX_AFFINITY_CLIENTS),
     hash_map_spec::<SocketKey, SocketTranslation>("SOCKETS", config::MAX_SOCKETS),
     hash_map_spec::<Key<ServiceClient>, u32>("SOURCES", config::MAX_SOURCE_RANGES),
     array_map_spec::<Backend>("BACKENDS", config::MAX_BACKENDS),
     hash_map_spec::<Frontend, StatelessRevNat>("PRIMARIES", config::MAX_REV_NAT_ENTRIES),
-    hash_map_spec::<Tuple, PodIpConnection>("DIRECT", config::MAX_POD_IP_CONNECTIONS),
-    hash_map_spec::<Tuple, HostFlow>("HOST_FLOWS", config::MAX_HOST_FLOWS),
+    hash_map_spec::<Tuple, DirectToPodConnection>("DIRECT", config::MAX_POD_IP_CONNECTIONS),
+    hash_map_spec::<Tuple, HostStackConnection>("HOST_FLOWS", config::MAX_HOST_FLOWS),
     hash_map_spec::<Tuple, u16>("HOST_PORTS", config::MAX_HOST_FLOWS),
     array_map_spec::<u64>("ADOPTIONS", 1),
     array_map_spec::<u64>("PORT_CURSORS", config::MAX_BACKENDS),
@@ -79,7 +80,7 @@ const PINNED_MAPS: [PinnedMapSpec; 38] = [
     array_map_spec::<[u64; filter::LEN]>("FILTER", 1),
     array_map_spec::<[CachedDevice; CachedDevice::LEN]>("NEAR", 1),
     array_map_spec::<[Addr; flow::SNAT_ADDR_CACHE_LEN]>("NEAR_SOURCES", 1),
-    hash_map_spec::<Claim, ArpNdpCounters>("CLAIMS", config::MAX_CLAIMS),
+    hash_map_spec::<ArpNdpResponderKey, ArpNdpCounters>("CLAIMS", config::MAX_CLAIMS),
     hash_map_spec::<Addr, Addr>("FORMERS", config::MAX_PREVIOUS_OWNERS),
     hash_map_spec::<Addr, Addr>("PEERS", config::MAX_PEERS),
     array_map_spec::<u64>("LEASE", 1),
@@ -89,8 +90,8 @@ const PINNED_MAPS: [PinnedMapSpec; 38] = [
     array_map_spec::<u64>("SECRET", 1),
     hash_map_spec::<Tuple, u64>("FRAGMENTS", config::MAX_FRAGMENTED),
     array_map_spec::<VerdictCount>("VERDICTS", lb_common::Verdict::COUNTERS),
-    array_map_spec::<Stats>("SERVICE_STATS", config::MAX_SERVICES),
-    array_map_spec::<Stats>("BACKEND_STATS", config::MAX_BACKENDS),
+    array_map_spec::<TrafficCounters>("SERVICE_STATS", config::MAX_SERVICES),
+    array_map_spec::<TrafficCounters>("BACKEND_STATS", config::MAX_BACKENDS),
 ];
 
 const fn hash_map_spec<K, V>(name: &'static str, capacity: usize) -> PinnedMapSpec {
@@ -106,37 +107,37 @@ const fn flow_table_spec<V>(name: &'static str) -> PinnedMapSpec {
 }
 
 /// Handles to the BPF maps that the agent reads and writes.
-pub(super) struct Maps {
+pub(super) struct BpfMaps {
     pub(super) addresses: MirroredMap<Addr, AddressRoles>,
-    pub(super) frontends: MirroredMap<Frontend, FrontendValue>,
+    pub(super) frontends: MirroredMap<Frontend, FrontendMapValue>,
     pub(super) frontend_cache: MmapArray,
     pub(super) node_ports: MirroredMap<Frontend, NodePortState>,
-    pub(super) socket_frontends: MirroredMap<Frontend, u32>,
+    pub(super) socket_lb_frontends: MirroredMap<Frontend, u32>,
     pub(super) source_ranges: NamedMap<LpmTrie<MapData, ServiceClient, u32>>,
-    pub(super) affinity: NamedMap<HashMap<MapData, ServiceClient, Affinity>>,
+    pub(super) affinity: NamedMap<HashMap<MapData, ServiceClient, SessionAffinityEntry>>,
     pub(super) affinity_timeouts: NamedMap<Array<MapData, u32>>,
-    pub(super) services: MmapArray,
-    pub(super) slots: MmapArray,
+    pub(super) service_table_descriptors: MmapArray,
+    pub(super) backend_lookup_slots: MmapArray,
     pub(super) round_robin_counters: NamedMap<Array<MapData, u64>>,
     pub(super) backends: NamedMap<Array<MapData, Backend>>,
     pub(super) stateless_rev_nat: MirroredMap<Frontend, StatelessRevNat>,
     pub(super) devices: MirroredMap<u32, Device>,
-    pub(super) address_filter: MmapArray,
+    pub(super) address_bloom_filter: MmapArray,
     pub(super) device_cache: MmapArray,
     pub(super) snat_addr_cache: MmapArray,
-    pub(super) next_hop_epoch: MmapArray,
-    pub(super) route_replies_by_vip: MmapArray,
-    pub(super) mss_limits: MmapArray,
+    pub(super) next_hop_invalidation_counter: MmapArray,
+    pub(super) route_replies_by_vip_flag: MmapArray,
+    pub(super) tunnel_mss_limits: MmapArray,
     pub(super) attached_pod_count: MmapArray,
     pub(super) backend_next_hops: MmapArray,
     pub(super) client_next_hops: MmapArray,
-    pub(super) claims: NamedMap<HashMap<MapData, Claim, ArpNdpCounters>>,
-    pub(super) previous_owners: MirroredMap<Addr, Addr>,
-    pub(super) peers: MirroredMap<Addr, Addr>,
+    pub(super) arp_ndp_responder: NamedMap<HashMap<MapData, ArpNdpResponderKey, ArpNdpCounters>>,
+    pub(super) previous_owner_by_vip: MirroredMap<Addr, Addr>,
+    pub(super) local_addr_by_tunnel_peer: MirroredMap<Addr, Addr>,
     pub(super) verdicts: NamedMap<PerCpuArray<MapData, VerdictCount>>,
-    pub(super) service_stats: NamedMap<PerCpuArray<MapData, Stats>>,
-    pub(super) backend_stats: NamedMap<PerCpuArray<MapData, Stats>>,
-    pub(super) trace: NamedMap<Array<MapData, Trace>>,
+    pub(super) service_stats: NamedMap<PerCpuArray<MapData, TrafficCounters>>,
+    pub(super) backend_stats: NamedMap<PerCpuArray<MapData, TrafficCounters>>,
+    pub(super) dry_run_trace: NamedMap<Array<MapData, DryRunTrace>>,
 }
 
 /// Returns the XDP program for native or generic mode, loading it into the kernel on first use.
@@ -196,7 +197,7 @@ fn netns_cookie() -> u64 {
 pub fn adapt_object_to_kernel(object: &[u8]) -> Result<Vec<u8>> {
     if kernel_version() >= (6, 8) {
         let what = "type information".to_owned();
-        return btf::tag_context_arguments(object).ok_or(DatapathError::MissingFromObject { what });
+        return btf::add_arg_ctx_btf_tags(object).ok_or(DatapathError::MissingFromObject { what });
     }
     if !Path::new("/sys/kernel/btf/vmlinux").exists() {
         tracing::warn!(
@@ -214,7 +215,7 @@ pub(super) fn load_object(
     dry_run: bool,
 ) -> Result<Ebpf> {
     let fast = u8::from(!dry_run && !options.log_packets);
-    let offload = u8::from(fast == 1 && options.is_offload_enabled());
+    let offload = u8::from(fast == 1 && options.is_stack_bypass_enabled());
     let dry_run = u8::from(dry_run);
     let forward_to_removed =
         u8::from(options.removed_backend_policy == RemovedBackendPolicy::Leave);
@@ -234,7 +235,7 @@ pub(super) fn load_object(
             true,
         )
         .override_global(config::BUCKETS, &buckets, true)
-        .override_global(config::SEED, &options.seed, true)
+        .override_global(config::SEED, &options.flow_hash_seed, true)
         .override_global(config::NODE_NETNS_COOKIE, &node_netns, true)
         .override_global(config::WEAK_MEMORY_ORDER, &weak_order, true)
         .override_global("AYA_LOG_LEVEL", &log_level, true);
@@ -292,7 +293,7 @@ pub(super) fn check_pinned_maps(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-impl Maps {
+impl BpfMaps {
     pub(super) fn take_from_objects(ebpf: &mut Ebpf, dry_run_ebpf: &mut Ebpf) -> Result<Self> {
         let mut mmap_array = |name| match ebpf.take_map(name) {
             Some(aya::maps::Map::Array(data)) => MmapArray::new(name, data),
@@ -302,48 +303,48 @@ impl Maps {
         };
         Ok(Self {
             frontend_cache: mmap_array("NEAR_FRONTENDS")?,
-            services: mmap_array("SERVICES")?,
-            slots: mmap_array("SLOTS")?,
-            address_filter: mmap_array("FILTER")?,
+            service_table_descriptors: mmap_array("SERVICES")?,
+            backend_lookup_slots: mmap_array("SLOTS")?,
+            address_bloom_filter: mmap_array("FILTER")?,
             device_cache: mmap_array("NEAR")?,
             snat_addr_cache: mmap_array("NEAR_SOURCES")?,
-            next_hop_epoch: mmap_array("NEXT_HOP_EPOCH")?,
-            route_replies_by_vip: mmap_array("POLICY_ROUTING")?,
-            mss_limits: mmap_array("TUNNEL_MSS")?,
+            next_hop_invalidation_counter: mmap_array("NEXT_HOP_EPOCH")?,
+            route_replies_by_vip_flag: mmap_array("POLICY_ROUTING")?,
+            tunnel_mss_limits: mmap_array("TUNNEL_MSS")?,
             attached_pod_count: mmap_array("PODS")?,
             backend_next_hops: mmap_array("HOPS")?,
             client_next_hops: mmap_array("CLIENT_HOPS")?,
             addresses: MirroredMap::take_from_object(ebpf, "ADDRESSES")?,
             frontends: MirroredMap::take_from_object(ebpf, "FRONTENDS")?,
             node_ports: MirroredMap::take_from_object(ebpf, "NODE_PORTS")?,
-            socket_frontends: MirroredMap::take_from_object(ebpf, "INTERNAL")?,
+            socket_lb_frontends: MirroredMap::take_from_object(ebpf, "INTERNAL")?,
             stateless_rev_nat: MirroredMap::take_from_object(ebpf, "PRIMARIES")?,
             devices: MirroredMap::take_from_object(ebpf, "DEVICES")?,
-            previous_owners: MirroredMap::take_from_object(ebpf, "FORMERS")?,
-            peers: MirroredMap::take_from_object(ebpf, "PEERS")?,
+            previous_owner_by_vip: MirroredMap::take_from_object(ebpf, "FORMERS")?,
+            local_addr_by_tunnel_peer: MirroredMap::take_from_object(ebpf, "PEERS")?,
             source_ranges: NamedMap::take_from_object(ebpf, "SOURCES")?,
             affinity: NamedMap::take_from_object(ebpf, "AFFINITY")?,
             affinity_timeouts: NamedMap::take_from_object(ebpf, "AFFINITY_TICKS")?,
             round_robin_counters: NamedMap::take_from_object(ebpf, "TURNS")?,
             backends: NamedMap::take_from_object(ebpf, "BACKENDS")?,
-            claims: NamedMap::take_from_object(ebpf, "CLAIMS")?,
+            arp_ndp_responder: NamedMap::take_from_object(ebpf, "CLAIMS")?,
             verdicts: NamedMap::take_from_object(ebpf, "VERDICTS")?,
             service_stats: NamedMap::take_from_object(ebpf, "SERVICE_STATS")?,
             backend_stats: NamedMap::take_from_object(ebpf, "BACKEND_STATS")?,
-            trace: NamedMap::take_from_object(dry_run_ebpf, "TRACE")?,
+            dry_run_trace: NamedMap::take_from_object(dry_run_ebpf, "TRACE")?,
         })
     }
 
-    /// Reads the contents of all mirrored hash maps from the kernel.
-    pub(super) fn read_mirrored_maps(&mut self) -> Result<()> {
+    /// Reloads from the kernel every BPF hash map of which the agent keeps an in-memory copy.
+    pub(super) fn reload_cached_hash_maps(&mut self) -> Result<()> {
         self.addresses.read_from_kernel()?;
         self.frontends.read_from_kernel()?;
         self.node_ports.read_from_kernel()?;
-        self.socket_frontends.read_from_kernel()?;
+        self.socket_lb_frontends.read_from_kernel()?;
         self.stateless_rev_nat.read_from_kernel()?;
         self.devices.read_from_kernel()?;
-        self.peers.read_from_kernel()?;
-        self.previous_owners.read_from_kernel()
+        self.local_addr_by_tunnel_peer.read_from_kernel()?;
+        self.previous_owner_by_vip.read_from_kernel()
     }
 }
 
@@ -352,7 +353,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pinned_maps_match_the_golden_file() {
+    fn list_of_pinned_bpf_maps_matches_the_golden_file() {
         let mut names = PINNED_MAPS.map(|(name, ..)| name);
         names.sort_unstable();
         let golden = include_str!("../../../../tests/formats/pinned-maps.txt");

@@ -48,29 +48,29 @@ use lb_model::format_error_chain;
 use nix::fcntl::{Flock, FlockArg};
 
 pub use self::{
-    attach::{AttachMode, Attachment},
-    cgroup::{ConnectPrograms, find_cgroup2},
-    claims::ArpDeadline,
-    diff::WriteCounts,
+    attach::{AttachMode, InterfaceAttachment},
+    cgroup::{CgroupConnectPrograms, find_cgroup2},
+    claims::ArpResponderDeadline,
+    diff::MapWriteCounts,
     drain_window::DrainedSlots,
-    explain::{Explanation, TestFrame, TestPacket},
+    explain::{DryRunResult, ProgTestRunOutput, TestPacket},
     flow_maps::{FlowTables, StoredFlow},
     load::adapt_object_to_kernel,
-    offload::{LocalPath, OffloadApprover},
+    offload::{StackBypassApprover, StackBypassMode},
     open::Datapath,
-    preflight::preflight,
+    preflight::check_bpf_prerequisites,
     read::FlowEntry,
-    stale_sockets::StaleSocketFinder,
-    steer::SocketSteering,
-    sweep::{SweepResult, Sweeper},
-    tc::{TcKind, TcMode},
+    stale_sockets::StaleUdpSocketFinder,
+    steer::SkLookupListeners,
+    sweep::{FlowGarbageCollector, FlowGcResult},
+    tc::{RequestedTcMechanism, TcMechanism},
 };
 
 /// The default directory in which BPF maps and links are pinned.
 pub const DEFAULT_PIN_DIR: &str = "/sys/fs/bpf/naru";
 
-/// The default time for which stateless flows keep their backend after their slot has changed. It
-/// is longer than the keep-alive timeouts of common servers and clients.
+/// The default time for which untracked flows keep their backend after their Maglev slot has been
+/// reassigned. It is longer than the keep-alive timeouts of common servers and clients.
 pub const DEFAULT_DRAIN_WINDOW: Duration = Duration::from_secs(300);
 
 /// Datapath settings that are fixed when the BPF programs are loaded.
@@ -83,17 +83,17 @@ pub struct Options {
     pub max_flows: u32,
     /// Seed of the flow hash and of the Maglev tables. It must be the same on all nodes of the
     /// cluster.
-    pub seed: u64,
+    pub flow_hash_seed: u64,
     /// The policy for TCP connections whose backend has been removed.
     pub removed_backend_policy: RemovedBackendPolicy,
     /// The time after a slot change during which stateless flows keep their previous backend. A
     /// flow that sends a packet within this window gets a flow entry and keeps the backend
     /// permanently.
-    pub drain_window: Duration,
+    pub connection_drain_period: Duration,
     /// The mechanism for attaching the TC programs: TCX or clsact.
-    pub tc: TcMode,
+    pub tc_attach_mode: RequestedTcMechanism,
     /// Selects whether packets to and from local pods may bypass the host's network stack.
-    pub local_path: LocalPath,
+    pub stack_bypass_mode: StackBypassMode,
     /// Whether to log every packet that belongs to a service, for debugging.
     pub log_packets: bool,
 }
@@ -102,10 +102,11 @@ pub struct Options {
 /// endpoint of any service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum RemovedBackendPolicy {
-    /// Send RST to their clients.
+    /// Reset the TCP connections of a removed backend, by sending RST to their clients.
     #[default]
     Reset,
-    /// Keep forwarding them to the backend's address until they end, like kube-proxy.
+    /// Keep forwarding the TCP connections of a removed backend to its address until they end, like
+    /// kube-proxy.
     Leave,
 }
 
@@ -123,11 +124,11 @@ impl Default for Options {
         Self {
             pin_dir: DEFAULT_PIN_DIR.into(),
             max_flows: lb_common::config::DEFAULT_MAX_FLOWS as u32,
-            seed: lb_common::config::DEFAULT_SEED,
+            flow_hash_seed: lb_common::config::DEFAULT_SEED,
             removed_backend_policy: RemovedBackendPolicy::Reset,
-            drain_window: DEFAULT_DRAIN_WINDOW,
-            tc: TcMode::Auto,
-            local_path: LocalPath::Auto,
+            connection_drain_period: DEFAULT_DRAIN_WINDOW,
+            tc_attach_mode: RequestedTcMechanism::Auto,
+            stack_bypass_mode: StackBypassMode::Auto,
             log_packets: false,
         }
     }
@@ -270,7 +271,7 @@ fn is_maps_dir(path: &Path) -> bool {
 
 /// Returns whether any link is pinned below `pin_dir`. If so, Naru's programs are attached, whether
 /// or not an agent is running.
-pub fn is_attached(pin_dir: &Path) -> bool {
+pub fn has_pinned_links(pin_dir: &Path) -> bool {
     let links = fs::read_dir(pin_dir.join(load::LINKS_DIR));
     links.is_ok_and(|mut links| links.next().is_some())
 }
@@ -279,7 +280,7 @@ pub fn is_attached(pin_dir: &Path) -> bool {
 ///
 /// Returns the names of the removed pins. A missing directory is not an error, and other programs'
 /// pins are left alone.
-pub fn detach(pin_dir: &Path) -> Result<Vec<String>> {
+pub fn detach_and_unpin_all(pin_dir: &Path) -> Result<Vec<String>> {
     let mut removed = Vec::new();
     if !pin_dir.exists() {
         return Ok(removed);

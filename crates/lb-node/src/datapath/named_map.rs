@@ -55,19 +55,19 @@ impl<M: TryFrom<Map, Error = MapError>> NamedMap<M> {
 
 impl<M> NamedMap<M> {
     /// Converts the error of a map operation into a `DatapathError` that names this map.
-    pub(super) fn with_map_context<T>(&self, result: Result<T, MapError>) -> Result<T> {
+    pub(super) fn add_map_name_to_error<T>(&self, result: Result<T, MapError>) -> Result<T> {
         result.map_err(DatapathError::from_map_error(self.name))
     }
 }
 
 impl<V: Pod> NamedMap<Array<MapData, V>> {
     pub(super) fn get(&self, index: u32) -> Result<V> {
-        self.with_map_context(self.map.get(&index, 0))
+        self.add_map_name_to_error(self.map.get(&index, 0))
     }
 
     pub(super) fn set(&mut self, index: u32, value: V) -> Result<()> {
         let set = self.map.set(index, value, 0);
-        self.with_map_context(set)
+        self.add_map_name_to_error(set)
     }
 }
 
@@ -75,7 +75,7 @@ impl<V: Pod + Default + std::ops::AddAssign> NamedMap<PerCpuArray<MapData, V>> {
     /// Returns the sum of the counters at `index` over all CPUs.
     pub(super) fn sum_over_cpus(&self, index: u32) -> Result<V> {
         let mut total = V::default();
-        for value in self.with_map_context(self.map.get(&index, 0))?.iter() {
+        for value in self.add_map_name_to_error(self.map.get(&index, 0))?.iter() {
             total += *value;
         }
         Ok(total)
@@ -92,19 +92,19 @@ impl<V: Pod + Default + std::ops::AddAssign> NamedMap<PerCpuArray<MapData, V>> {
         let zero = vec![V::default(); cpus].try_into();
         let zero = zero.map_err(|error: std::io::Error| failed(error.to_string()))?;
         let set = self.map.set(index, zero, 0);
-        self.with_map_context(set)
+        self.add_map_name_to_error(set)
     }
 }
 
 impl<K: Pod, V: Pod> NamedMap<HashMap<MapData, K, V>> {
     pub(super) fn insert(&mut self, key: K, value: V) -> Result<()> {
         let inserted = self.map.insert(key, value, 0);
-        self.with_map_context(inserted)
+        self.add_map_name_to_error(inserted)
     }
 
     pub(super) fn remove(&mut self, key: &K) -> Result<()> {
         let removed = self.map.remove(key);
-        self.with_map_context(ignore_not_found(removed))
+        self.add_map_name_to_error(ignore_not_found(removed))
     }
 }
 
@@ -135,7 +135,7 @@ impl<K: Pod + Ord, V: Pod + PartialEq> MirroredMap<K, V> {
     /// Replaces the in-memory copy with the map's current contents.
     pub(super) fn read_from_kernel(&mut self) -> Result<()> {
         let entries: Result<_, _> = self.map.map.iter().collect();
-        self.entries = self.map.with_map_context(entries)?;
+        self.entries = self.map.add_map_name_to_error(entries)?;
         Ok(())
     }
 

@@ -6,26 +6,26 @@ use lb_common::{config::MAX_BACKENDS, next_hop, tunnel};
 
 use super::Datapath;
 
-/// Size of an entry of the backend next-hop cache (`HOPS`) in 64-bit words. The first word holds
-/// the MAC address.
+/// Size of an entry of the backend next-hop cache (`BACKEND_NEXT_HOPS`) in 64-bit words. The first
+/// word holds the MAC address.
 pub(super) const HOP_WORDS: usize = 2;
-/// Size of an entry of the client next-hop cache (`CLIENT_HOPS`) in 64-bit words. The first word
-/// holds the MAC address.
+/// Size of an entry of the client next-hop cache (`CLIENT_NEXT_HOPS`) in 64-bit words. The first
+/// word holds the MAC address.
 pub(super) const CLIENT_HOP_WORDS: usize = 3;
 
 impl Datapath {
     /// Selects the source address for routing the replies of local pods: the VIP if `by_vip` is
     /// true, otherwise the pod's own address, as the kernel's stack does.
     pub fn set_route_replies_by_vip(&self, by_vip: bool) {
-        self.maps.route_replies_by_vip.set(0, by_vip.into());
+        self.maps.route_replies_by_vip_flag.set(0, by_vip.into());
     }
 
     /// Sets the MSS clamp so that clients' TCP segments still fit into `mtu` bytes after GUE
     /// encapsulation. `None` disables clamping, for when no packets are encapsulated.
     pub fn set_mss_clamp(&self, mtu: Option<u32>) {
         self.maps
-            .mss_limits
-            .set(0, mtu.map_or(0, tunnel::pack_mss_limits));
+            .tunnel_mss_limits
+            .set(0, mtu.map_or(0, tunnel::pack_ipv4_and_ipv6_max_mss));
     }
 
     /// Returns the MAC addresses in the next-hop caches for backends and clients, including expired

@@ -16,7 +16,7 @@ use aya::{
     maps::{Map, MapData, RingBuf},
     programs::{SchedClassifier, tc::TcAttachType},
 };
-use lb_common::{OffloadEntry, Tuple, hash, offload};
+use lb_common::{StackBypassEntry, Tuple, hash, offload};
 use lb_model::format_error_chain;
 use serde::{Deserialize, Serialize};
 use tokio::io::unix::AsyncFd;
@@ -26,7 +26,7 @@ use super::{
     load::{TC_FROM_POD, TC_TO_POD, find_program, load_error},
     maps_dir,
     mmap_array::MmapArray,
-    tc::{TcKind, attach_tcx_link},
+    tc::{TcMechanism, attach_tcx_link},
 };
 use crate::net;
 
@@ -42,7 +42,7 @@ const PROGRAM_NAME_PREFIX: &str = "naru_";
 /// Selects whether packets to and from local pods may bypass the kernel's network stack.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub enum LocalPath {
+pub enum StackBypassMode {
     /// Bypass the kernel's network stack for a connection as long as the stack itself keeps
     /// accepting that connection.
     #[default]
@@ -56,23 +56,24 @@ pub enum LocalPath {
 
 /// Receives and approves the BPF program's requests to let a connection bypass the host's network
 /// stack.
-pub struct OffloadApprover {
+pub struct StackBypassApprover {
     #[allow(deprecated, reason = "the replacement API is unsafe")]
     requests: AsyncFd<RingBuf<MapData>>,
-    offloads: MmapArray,
-    secret: u64,
+    bypass_entries: MmapArray,
+    flow_hash_secret: u64,
 }
 
 /// Returns whether a link pin of this kind belongs to a program on a pod's veth.
-pub(super) fn is_pod_link(kind: &str) -> bool {
+pub(super) fn is_pod_veth_link_kind(kind: &str) -> bool {
     POD_PROGRAMS.iter().any(|(name, _)| *name == kind)
 }
 
 impl Options {
     /// Returns whether packets may bypass the host's stack. This requires TCX, because a clsact
     /// filter would conflict with the CNI plugin's filters on pod veths.
-    pub(super) fn is_offload_enabled(&self) -> bool {
-        self.local_path != LocalPath::Stack && self.tc.resolve_for_kernel() == TcKind::Tcx
+    pub(super) fn is_stack_bypass_enabled(&self) -> bool {
+        self.stack_bypass_mode != StackBypassMode::Stack
+            && self.tc_attach_mode.resolve_for_kernel() == TcMechanism::Tcx
     }
 }
 
@@ -80,17 +81,21 @@ impl Datapath {
     /// Attaches the programs to the host ends of the given pod veths (ifindex → name) and detaches
     /// them from all other pods. Returns the veths that were skipped because they have other
     /// software's programs, which must see every packet.
-    pub fn attach_pods(&mut self, veths: &BTreeMap<u32, String>) -> Result<BTreeSet<u32>> {
+    pub fn attach_to_pod_veths(&mut self, veths: &BTreeMap<u32, String>) -> Result<BTreeSet<u32>> {
         let mut skipped = BTreeSet::new();
-        let veths = veths.iter().filter(|_| self.options.is_offload_enabled());
+        let veths = veths
+            .iter()
+            .filter(|_| self.options.is_stack_bypass_enabled());
         let veths: BTreeMap<u32, &String> = veths.map(|(index, name)| (*index, name)).collect();
         for (&index, name) in &veths {
-            if !self.is_bypass_forced() && has_foreign_programs(name) {
+            if !self.bypasses_stack_despite_foreign_tc() && has_third_party_tcx_programs(name) {
                 skipped.insert(index);
             }
         }
         let should_attach = |index| veths.contains_key(&index) && !skipped.contains(&index);
-        self.detach_matching_links(|kind, index| is_pod_link(kind) && !should_attach(index))?;
+        self.detach_matching_links(|kind, index| {
+            is_pod_veth_link_kind(kind) && !should_attach(index)
+        })?;
         for (&index, name) in veths.iter().filter(|(index, _)| should_attach(**index)) {
             for (program_name, direction) in POD_PROGRAMS {
                 let pin = self.link_pin_path(program_name, index);
@@ -122,15 +127,16 @@ impl Datapath {
 
     /// Returns whether packets bypass the stack even on pod veths that have a qdisc or other
     /// software's TC programs (`--local-path direct`).
-    pub fn is_bypass_forced(&self) -> bool {
-        self.options.local_path == LocalPath::Direct
+    pub fn bypasses_stack_despite_foreign_tc(&self) -> bool {
+        self.options.stack_bypass_mode == StackBypassMode::Direct
     }
 
-    /// Creates the handler of offload requests, to be run with [`OffloadApprover::serve`]. Returns
-    /// `None` if offloading is disabled. Call it only once.
+    /// Creates the handler of the BPF program's requests to let connections bypass the host's
+    /// network stack, to be run with [`StackBypassApprover::serve`]. Returns `None` if bypassing is
+    /// disabled. Call it only once.
     #[allow(deprecated, reason = "the replacement API is unsafe")]
-    pub fn take_offload_approver(&mut self) -> Result<Option<OffloadApprover>> {
-        if !self.options.is_offload_enabled() {
+    pub fn take_stack_bypass_approver(&mut self) -> Result<Option<StackBypassApprover>> {
+        if !self.options.is_stack_bypass_enabled() {
             return Ok(None);
         }
         let missing_map = |map: &str| DatapathError::MissingFromObject {
@@ -147,17 +153,18 @@ impl Datapath {
             map: "BYPASS_REQUESTS",
             reason: format_error_chain(error),
         })?;
-        Ok(Some(OffloadApprover {
+        Ok(Some(StackBypassApprover {
             requests,
-            offloads: MmapArray::new("OFFLOADS", offloads)?,
-            secret: MmapArray::open_pinned(&maps_dir(&self.options.pin_dir), "SECRET")?.get(0),
+            bypass_entries: MmapArray::new("OFFLOADS", offloads)?,
+            flow_hash_secret: MmapArray::open_pinned(&maps_dir(&self.options.pin_dir), "SECRET")?
+                .get(0),
         }))
     }
 }
 
 /// Returns whether other software has TCX programs on an interface. Also returns true if the
 /// interface no longer exists.
-fn has_foreign_programs(interface: &str) -> bool {
+fn has_third_party_tcx_programs(interface: &str) -> bool {
     POD_PROGRAMS.iter().any(|(_, direction)| {
         let Ok((_, programs)) = SchedClassifier::query_tcx(interface, *direction) else {
             return true;
@@ -170,9 +177,10 @@ fn has_foreign_programs(interface: &str) -> bool {
     })
 }
 
-impl OffloadApprover {
-    /// Approves offload requests as they arrive. Each connection is first set to liberal TCP
-    /// tracking in conntrack, which will no longer see all of its packets.
+impl StackBypassApprover {
+    /// Approves the BPF program's requests to let connections bypass the host's network stack, as
+    /// they arrive. Each connection is first set to liberal TCP tracking in conntrack, which will
+    /// no longer see all of its packets.
     pub async fn serve(mut self) {
         let mut last_errno = None;
         while let Ok(mut ready) = self.requests.readable_mut().await {
@@ -210,11 +218,11 @@ impl OffloadApprover {
             socket(client.dst, client.dst_port),
         )?;
         for tuple in [*client, client.reversed()] {
-            let key = hash::tuple_hash(&tuple, self.secret);
-            let entry = OffloadEntry::new_approved(key).words();
+            let key = hash::tuple_hash(&tuple, self.flow_hash_secret);
+            let entry = StackBypassEntry::new_with_bypass_allowed(key).words();
             let offset = hash::reduce_to_range(key, offload::LEN as u32) as usize * entry.len();
             for (word, value) in (offset..).zip(entry) {
-                self.offloads.set(word, value);
+                self.bypass_entries.set(word, value);
             }
         }
         Ok(())

@@ -7,13 +7,13 @@ use lb_model::format_error_chain;
 
 use super::{
     DatapathError, Options, PinDirLock, Result,
-    apply::LiveState,
+    apply::CachedMapState,
     create_private_dir,
     flow_maps::{self, FlowTables},
-    host_flows::HostFlows,
+    host_flows::HostConnectionMaps,
     is_maps_dir,
     load::{
-        LINKS_DIR, Maps, TC_EGRESS, TC_INGRESS, adapt_object_to_kernel, check_pinned_maps,
+        BpfMaps, LINKS_DIR, TC_EGRESS, TC_INGRESS, adapt_object_to_kernel, check_pinned_maps,
         find_program, init_hash_secret, load_error, load_object, load_xdp_program,
     },
     lock_pin_dir, maps_dir, remove_tree,
@@ -25,10 +25,10 @@ pub struct Datapath {
     pub(super) ebpf: Ebpf,
     /// The dry-run copy of the XDP program, which shares the pinned maps.
     pub(super) dry_run_ebpf: Ebpf,
-    pub(super) maps: Maps,
+    pub(super) maps: BpfMaps,
     pub(super) flow_tables: Arc<FlowTables>,
-    pub(super) host_flows: HostFlows,
-    pub(super) live: LiveState,
+    pub(super) host_connection_maps: HostConnectionMaps,
+    pub(super) cached_map_state: CachedMapState,
     /// Interface indices of the pod veths (host ends) that the programs are attached to.
     pub(super) pod_veths: BTreeSet<u32>,
     /// The cgroup that the socket programs are attached to, if any.
@@ -40,7 +40,8 @@ impl Datapath {
     /// Loads the programs without attaching them. Maps pinned below `options.pin_dir` are reused,
     /// and missing ones are created.
     ///
-    /// `object` is the compiled BPF object, `lb_object::OBJECT`. Call [`super::preflight`] first.
+    /// `object` is the compiled BPF object, `lb_object::OBJECT`. Call
+    /// [`super::check_bpf_prerequisites`] first.
     pub fn open(object: &[u8], options: Options) -> Result<Self> {
         let object = &adapt_object_to_kernel(object)?;
         let lock = lock_pin_dir(&options.pin_dir)?;
@@ -75,13 +76,13 @@ impl Datapath {
                 .join()
                 .unwrap_or_else(|panic| resume_unwind(panic))
         })?;
-        let mut maps = Maps::take_from_objects(&mut ebpf, &mut dry_run_ebpf)?;
+        let mut maps = BpfMaps::take_from_objects(&mut ebpf, &mut dry_run_ebpf)?;
         let flow_tables = Arc::new(FlowTables::open(&options.pin_dir)?);
         init_hash_secret(&dir)?;
         let live = if maps_are_new {
-            LiveState::default()
+            CachedMapState::default()
         } else {
-            LiveState::read_from_maps(&mut maps)?
+            CachedMapState::read_from_maps(&mut maps)?
         };
         let mut datapath = Self {
             options,
@@ -89,8 +90,8 @@ impl Datapath {
             dry_run_ebpf,
             maps,
             flow_tables,
-            host_flows: HostFlows::open(&dir)?,
-            live,
+            host_connection_maps: HostConnectionMaps::open(&dir)?,
+            cached_map_state: live,
             pod_veths: BTreeSet::new(),
             cgroup: None,
             _lock: lock,
@@ -98,7 +99,7 @@ impl Datapath {
         datapath.prune_address_filter();
         datapath.rebuild_device_cache();
         datapath.rebuild_frontend_cache(None);
-        datapath.saturate_reply_filter()?;
+        datapath.force_flow_lookup_for_all_replies()?;
         Ok(datapath)
     }
 

@@ -25,7 +25,7 @@ const BPFFS: &str = "/sys/fs/bpf";
 
 /// Checks the process's privileges and the kernel's BPF support. Mounts a BPF file system at
 /// `/sys/fs/bpf` if `pin_dir` is below that path and none is mounted.
-pub fn preflight(pin_dir: &Path) -> Result<()> {
+pub fn check_bpf_prerequisites(pin_dir: &Path) -> Result<()> {
     check_privileges()?;
     check_kernel()?;
     ensure_bpffs_mounted(pin_dir)

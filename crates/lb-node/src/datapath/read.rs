@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use lb_common::{
-    Addr, AddressRoles, Backend, Flow, Hook, Port, Protocol, Stats, Tuple, Verdict, VerdictCount,
-    flow::ns_to_ticks,
+    Addr, AddressRoles, Backend, Flow, Hook, Port, Protocol, TrafficCounters, Tuple, Verdict,
+    VerdictCount, flow::ns_to_ticks,
 };
 use nix::time::{ClockId, clock_gettime};
 
@@ -62,12 +62,12 @@ impl Datapath {
     }
 
     /// Returns the traffic counters of the service at `index`, summed over all CPUs.
-    pub fn service_stats(&self, index: u32) -> Result<Stats> {
+    pub fn service_stats(&self, index: u32) -> Result<TrafficCounters> {
         self.maps.service_stats.sum_over_cpus(index)
     }
 
     /// Returns the traffic counters of the backend at `index`, summed over all CPUs.
-    pub fn backend_stats(&self, index: u32) -> Result<Stats> {
+    pub fn backend_stats(&self, index: u32) -> Result<TrafficCounters> {
         self.maps.backend_stats.sum_over_cpus(index)
     }
 
@@ -79,7 +79,7 @@ impl Datapath {
         let open = open.filter(|flow| !flow.is_expired(now) && !flow.state.is_closed());
         let mut connections = BTreeMap::new();
         for flow in open {
-            let backend = self.live.backends.get(flow.backend.index());
+            let backend = self.cached_map_state.backends.get(flow.backend.index());
             if let Some(backend) = backend.filter(|backend| backend.has_id(flow.backend)) {
                 let address = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
                 *connections.entry(address).or_default() += 1;
@@ -105,7 +105,7 @@ impl Datapath {
             if flows.len() == limit {
                 return Ok((flows, true));
             }
-            let backend = self.live.backends.get(flow.backend.index());
+            let backend = self.cached_map_state.backends.get(flow.backend.index());
             let policy = self.options.removed_backend_policy;
             let serving = backend.filter(|backend| policy.keeps_forwarding(&tuple, &flow, backend));
             flows.push(FlowEntry {

@@ -56,7 +56,7 @@ impl Datapath {
         };
         let cgroup = File::open(path).map_err(DatapathError::from_io_error(path))?;
         let _lock = lock_cgroup(path);
-        self.check_other_agents(path, &cgroup)?;
+        self.check_no_conflicting_agent_on_cgroup(path, &cgroup)?;
         for name in SOCKET_PROGRAMS {
             let socket: &mut CgroupSockAddr = find_program(&mut self.ebpf, name)?;
             if socket.fd().is_err() {
@@ -69,15 +69,15 @@ impl Datapath {
             self.replace_link(path, name, link)?;
         }
         self.cgroup = Some(path.to_owned());
-        self.sync_source_range_program(true)
+        self.attach_or_detach_source_range_filter(true)
     }
 
     /// Fails if another agent translates one of this agent's frontends on the cgroup, because the
     /// program attached first would decide for both. Agents with different frontends can share a
     /// cgroup, and an agent that is already attached only logs a warning.
-    fn check_other_agents(&self, path: &Path, cgroup: &File) -> Result<()> {
-        let mut ids =
-            unpin::query_connect4(cgroup, false).map_err(DatapathError::from_io_error(path))?;
+    fn check_no_conflicting_agent_on_cgroup(&self, path: &Path, cgroup: &File) -> Result<()> {
+        let mut ids = unpin::query_connect4_program_ids(cgroup, false)
+            .map_err(DatapathError::from_io_error(path))?;
         let attached = ids.len();
         for name in [CONNECT4, &format!("{CONNECT4}-new")] {
             let link = open_pinned_link(&self.socket_pin_path(name)).ok().flatten();
@@ -88,9 +88,9 @@ impl Datapath {
             if other.name_as_str() != Some(CONNECT4) {
                 continue;
             }
-            let mut frontends = cgroup::translated_frontends(&other).into_iter();
+            let mut frontends = cgroup::frontends_served_by_socket_program(&other).into_iter();
             let shared = frontends
-                .find(|frontend| self.maps.socket_frontends.entries.contains_key(frontend));
+                .find(|frontend| self.maps.socket_lb_frontends.entries.contains_key(frontend));
             match shared {
                 Some(frontend) if ids.len() == attached => {
                     return Err(DatapathError::SharedCgroup {
@@ -141,12 +141,15 @@ impl Datapath {
     /// Attaches the program that enforces source ranges for local sockets while any service has
     /// such ranges, and detaches it otherwise, because it adds a small cost to every packet. With
     /// `replace`, an existing link is replaced too.
-    pub(super) fn sync_source_range_program(&mut self, replace: bool) -> Result<()> {
+    pub(super) fn attach_or_detach_source_range_filter(&mut self, replace: bool) -> Result<()> {
         let Some(path) = self.cgroup.clone() else {
             return Ok(());
         };
         let pin = self.socket_pin_path(SOURCE_RANGE_PROGRAM);
-        match (self.live.source_ranges.is_empty(), pin.exists() && !replace) {
+        match (
+            self.cached_map_state.source_ranges.is_empty(),
+            pin.exists() && !replace,
+        ) {
             (true, _) => return unpin::detach_and_remove(&pin),
             (false, true) => return Ok(()),
             (false, false) => {}

@@ -14,22 +14,23 @@ use super::{Datapath, Result, maps_dir, named_map::NamedMap};
 
 /// Finds the connected UDP sockets that a backend change has made stale. It has its own map handle,
 /// so it can run on another thread.
-pub struct StaleSocketFinder {
+pub struct StaleUdpSocketFinder {
     sockets: NamedMap<HashMap<MapData, SocketKey, SocketTranslation>>,
     removed_backends: Vec<Backend>,
     /// The UDP frontends of services that had no backend and now have one.
-    recovered_frontends: HashSet<(Addr, Port)>,
+    frontends_that_regained_backends: HashSet<(Addr, Port)>,
 }
 
 impl Datapath {
     /// Returns a finder for the sockets made stale since the last call, either because a UDP
     /// backend was removed or because a UDP service got its first backend. Returns `None` if
     /// neither happened.
-    pub fn take_stale_sockets(&mut self) -> Result<Option<StaleSocketFinder>> {
-        let mut removed_backends = std::mem::take(&mut self.live.removed_backends);
+    pub fn take_stale_udp_socket_finder(&mut self) -> Result<Option<StaleUdpSocketFinder>> {
+        let mut removed_backends = std::mem::take(&mut self.cached_map_state.removed_backends);
         removed_backends.retain(|backend| backend.protocol == Protocol::Udp as u8);
-        let recovered_services = std::mem::take(&mut self.live.recovered_services);
-        let internal = self.maps.socket_frontends.entries.iter();
+        let recovered_services =
+            std::mem::take(&mut self.cached_map_state.services_that_regained_backends);
+        let internal = self.maps.socket_lb_frontends.entries.iter();
         let recovered = internal.filter(|(frontend, index)| {
             frontend.protocol == Protocol::Udp as u8 && recovered_services.contains(index)
         });
@@ -40,15 +41,15 @@ impl Datapath {
             return Ok(None);
         }
         let sockets = NamedMap::open_pinned(&maps_dir(&self.options.pin_dir), "SOCKETS")?;
-        Ok(Some(StaleSocketFinder {
+        Ok(Some(StaleUdpSocketFinder {
             sockets,
             removed_backends,
-            recovered_frontends,
+            frontends_that_regained_backends: recovered_frontends,
         }))
     }
 }
 
-impl StaleSocketFinder {
+impl StaleUdpSocketFinder {
     /// Returns the cookie of each affected socket and the address that its destination was
     /// translated to. A socket is stale if it is still connected to that address.
     pub fn find_sockets(&self) -> BTreeSet<(u64, SocketAddr)> {
@@ -59,7 +60,7 @@ impl StaleSocketFinder {
                     |backend: &&Backend| backend.addr == socket.addr && backend.port == socket.port;
                 if translation.backend.is_none() {
                     return self
-                        .recovered_frontends
+                        .frontends_that_regained_backends
                         .contains(&(translation.addr, translation.port));
                 }
                 let backend = self

@@ -30,23 +30,23 @@ const NAMESPACE: &str = "/proc/thread-self/ns/net";
 /// Opens TCP listeners that receive a port's connections through an `sk_lookup` program, so that
 /// other processes can still bind the port.
 #[derive(Clone)]
-pub struct SocketSteering(Arc<Mutex<NamedMap<SockHash<MapData, Frontend>>>>);
+pub struct SkLookupListeners(Arc<Mutex<NamedMap<SockHash<MapData, Frontend>>>>);
 
 impl Datapath {
     /// Attaches the `sk_lookup` program that steers connections to listeners in this network
     /// namespace. Call it only once.
-    pub fn attach_steering(&mut self) -> Result<SocketSteering> {
+    pub fn attach_sk_lookup_program(&mut self) -> Result<SkLookupListeners> {
         let path = Path::new(NAMESPACE);
         let namespace = File::open(path).map_err(DatapathError::from_io_error(path))?;
         let steer: &mut SkLookup = find_program(&mut self.ebpf, PROGRAM)?;
         steer.load().map_err(load_error(PROGRAM))?;
         steer.attach(&namespace).map_err(load_error(PROGRAM))?;
         let listeners = NamedMap::take_from_object(&mut self.ebpf, "LISTENERS")?;
-        Ok(SocketSteering(Arc::new(Mutex::new(listeners))))
+        Ok(SkLookupListeners(Arc::new(Mutex::new(listeners))))
     }
 }
 
-impl SocketSteering {
+impl SkLookupListeners {
     /// Returns a listener that receives the connections to `address` until it is closed, even if
     /// another socket listens there. It is bound to an ephemeral port of the loopback.
     pub fn listen(&self, address: SocketAddr) -> io::Result<TcpListener> {

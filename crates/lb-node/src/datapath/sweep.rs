@@ -12,15 +12,16 @@ use std::{
 
 use aya::maps::{Array, HashMap, MapData};
 use lb_common::{
-    Addr, Backend, BackendId, Flow, FlowState, Frontend, FrontendValue, Mode, PodIpConnection,
-    Slot, SlotTable, Tuple, config::MAX_SERVICES, device::MIN_STATELESS_PORT, hash, reply_filter,
+    Addr, Backend, BackendId, DirectToPodConnection, Flow, FlowState, ForwardingMode, Frontend,
+    FrontendMapValue, Slot, SlotTable, Tuple, config::MAX_SERVICES, device::MIN_STATELESS_PORT,
+    hash, reply_filter,
 };
 
 use super::{
     Datapath, DrainedSlots, RemovedBackendPolicy, Result,
     drain_window::slot_range,
-    flow_maps::{FlowTables, LockedEntry},
-    host_flows::HostFlows,
+    flow_maps::{FlowTables, LockedFlowTableEntry},
+    host_flows::HostConnectionMaps,
     maps_dir,
     mmap_array::MmapArray,
     named_map::NamedMap,
@@ -32,69 +33,70 @@ const PROGRAM_RUN_GRACE_PERIOD: Duration = Duration::from_millis(20);
 
 /// The result of one garbage collection pass over the flow tables.
 #[derive(Debug, Default)]
-pub struct SweepResult {
+pub struct FlowGcResult {
     /// Number of flows removed because they had expired or their backend was removed.
     pub expired_flows: usize,
     /// Number of flow entries removed because stateless forwarding gives the same result.
-    pub redundant_flows: usize,
+    pub unneeded_flow_entries_removed: usize,
     /// Number of reply entries removed because their flow no longer exists.
-    pub orphaned_replies: usize,
+    pub orphaned_reply_entries_removed: usize,
     /// The slots that no longer have flow entries for earlier backends and can become stateless.
     pub drained_slots: DrainedSlots,
 }
 
 /// Garbage collector for the flow tables. It has its own map handles so that it can run on another
 /// thread, because walking millions of entries takes about a second.
-pub struct Sweeper {
+pub struct FlowGarbageCollector {
     flow_tables: Arc<FlowTables>,
     /// The table entries that were locked at the previous sweep.
-    previously_locked: BTreeSet<LockedEntry>,
-    pod_ip_connections: NamedMap<HashMap<MapData, Tuple, PodIpConnection>>,
-    host_flows: HostFlows,
-    reply_filter: MmapArray,
-    reply_filter_epoch: MmapArray,
-    frontends: NamedMap<HashMap<MapData, Frontend, FrontendValue>>,
+    entries_locked_at_last_pass: BTreeSet<LockedFlowTableEntry>,
+    direct_to_pod_connections: NamedMap<HashMap<MapData, Tuple, DirectToPodConnection>>,
+    host_connection_maps: HostConnectionMaps,
+    tracked_reply_bloom_filter: MmapArray,
+    bloom_filter_gc_epoch: MmapArray,
+    frontends: NamedMap<HashMap<MapData, Frontend, FrontendMapValue>>,
     backends: NamedMap<Array<MapData, Backend>>,
-    previous_owners: NamedMap<HashMap<MapData, Addr, Addr>>,
-    services: MmapArray,
-    slots: MmapArray,
+    previous_owner_by_vip: NamedMap<HashMap<MapData, Addr, Addr>>,
+    service_table_descriptors: MmapArray,
+    backend_lookup_slots: MmapArray,
     removed_backend_policy: RemovedBackendPolicy,
-    seed: u64,
-    slot_revision: Arc<AtomicU64>,
+    flow_hash_seed: u64,
+    slot_update_counter: Arc<AtomicU64>,
 }
 
 impl Datapath {
     /// Creates a garbage collector for this datapath's flow tables.
-    pub fn create_sweeper(&self) -> Result<Sweeper> {
+    pub fn create_flow_garbage_collector(&self) -> Result<FlowGarbageCollector> {
         let dir = &maps_dir(&self.options.pin_dir);
-        Ok(Sweeper {
+        Ok(FlowGarbageCollector {
             flow_tables: self.flow_tables.clone(),
-            previously_locked: BTreeSet::new(),
-            pod_ip_connections: NamedMap::open_pinned(dir, "DIRECT")?,
-            host_flows: HostFlows::open(dir)?,
-            reply_filter: MmapArray::open_pinned(dir, "EXCEPTIONS")?,
-            reply_filter_epoch: MmapArray::open_pinned(dir, "ROUND")?,
+            entries_locked_at_last_pass: BTreeSet::new(),
+            direct_to_pod_connections: NamedMap::open_pinned(dir, "DIRECT")?,
+            host_connection_maps: HostConnectionMaps::open(dir)?,
+            tracked_reply_bloom_filter: MmapArray::open_pinned(dir, "EXCEPTIONS")?,
+            bloom_filter_gc_epoch: MmapArray::open_pinned(dir, "ROUND")?,
             frontends: NamedMap::open_pinned(dir, "FRONTENDS")?,
             backends: NamedMap::open_pinned(dir, "BACKENDS")?,
-            previous_owners: NamedMap::open_pinned(dir, "FORMERS")?,
-            services: MmapArray::open_pinned(dir, "SERVICES")?,
-            slots: MmapArray::open_pinned(dir, "SLOTS")?,
+            previous_owner_by_vip: NamedMap::open_pinned(dir, "FORMERS")?,
+            service_table_descriptors: MmapArray::open_pinned(dir, "SERVICES")?,
+            backend_lookup_slots: MmapArray::open_pinned(dir, "SLOTS")?,
             removed_backend_policy: self.options.removed_backend_policy,
-            seed: self.options.seed,
-            slot_revision: self.live.drain_timers.slot_revision(),
+            flow_hash_seed: self.options.flow_hash_seed,
+            slot_update_counter: self.cached_map_state.drain_timers.slot_update_counter(),
         })
     }
 }
 
-impl Sweeper {
+impl FlowGarbageCollector {
     /// Runs one garbage collection pass. It removes expired flows, redundant flow entries, orphaned
     /// reply entries and expired host and pod IP connections, and then rebuilds the reply filter.
-    pub fn sweep(&mut self) -> Result<SweepResult> {
+    pub fn sweep(&mut self) -> Result<FlowGcResult> {
         let now = current_tick()?;
-        let mut result = SweepResult::default();
-        result.drained_slots.slot_revision = self.slot_revision.load(Ordering::Acquire);
+        let mut result = FlowGcResult::default();
+        result.drained_slots.slot_update_count_at_scan =
+            self.slot_update_counter.load(Ordering::Acquire);
         let frontends = self.read_frontends();
-        let mut drained_candidates = self.slots_with_stale_entries(&frontends);
+        let mut drained_candidates = self.slots_with_old_backend_flows(&frontends);
         for stored in self.flow_tables.iter() {
             let (tuple, flow) = (&stored.tuple, &stored.flow);
             if self.is_expired_or_without_backend(tuple, flow, now) {
@@ -105,82 +107,102 @@ impl Sweeper {
                 continue;
             };
             let slot = self.read_slot(index);
-            if slot.current() != flow.backend {
+            if slot.current_backend() != flow.backend {
                 drained_candidates.remove(&index);
             } else if !slot.creates_flow_entries()
                 && self.is_flow_entry_redundant(entry, tuple, flow)
                 // If a slot has changed during the sweep, the entry may be needed to keep the flow
                 // on its backend.
-                && self.slot_revision.load(Ordering::Acquire) == result.drained_slots.slot_revision
+                && self.slot_update_counter.load(Ordering::Acquire) == result.drained_slots.slot_update_count_at_scan
             {
-                result.redundant_flows += usize::from(self.flow_tables.remove(&stored));
+                result.unneeded_flow_entries_removed +=
+                    usize::from(self.flow_tables.remove(&stored));
             }
         }
         let slots = drained_candidates.into_iter();
         result.drained_slots.slots = slots.map(|index| (index, self.read_slot(index))).collect();
-        result.orphaned_replies = self.flow_tables.remove_orphaned_replies();
+        result.orphaned_reply_entries_removed =
+            self.flow_tables.remove_reply_entries_without_flow();
         self.flow_tables
-            .free_abandoned_locks(&mut self.previously_locked);
+            .free_abandoned_locks(&mut self.entries_locked_at_last_pass);
         self.remove_expired_pod_ip_connections(now)?;
-        self.host_flows
+        self.host_connection_maps
             .remove_expired(now, |frontend| frontends.contains_key(frontend))?;
-        self.rebuild_reply_filter();
+        self.rebuild_tracked_reply_bloom_filter();
         Ok(result)
     }
 
     /// Removes expired connections to backends' own IP addresses. They accumulate, because every
     /// health check from another machine creates one.
     fn remove_expired_pod_ip_connections(&mut self, now: u32) -> Result<()> {
-        let entries = self.pod_ip_connections.map.iter().filter_map(Result::ok);
+        let entries = self
+            .direct_to_pod_connections
+            .map
+            .iter()
+            .filter_map(Result::ok);
         let expired = entries.filter(|(_, connection)| connection.is_expired(now));
         let expired: Vec<Tuple> = expired.map(|(reply, _)| reply).collect();
         for reply in expired {
             // Check again, because a packet may have reopened the connection since it was read.
-            let current = self.pod_ip_connections.map.get(&reply, 0);
+            let current = self.direct_to_pod_connections.map.get(&reply, 0);
             if current.is_ok_and(|connection| connection.is_expired(now)) {
-                self.pod_ip_connections.remove(&reply)?;
+                self.direct_to_pod_connections.remove(&reply)?;
             }
         }
         Ok(())
     }
 
-    /// Starts a new epoch of the reply filter and clears the bytes that no entry needs. Also sets
-    /// the bytes that are needed but clear, which happens if a BPF program stalled between setting
-    /// the byte and storing the entry.
-    fn rebuild_reply_filter(&self) {
-        let epoch = reply_filter::next_epoch(self.reply_filter_epoch.get(0) as u8);
-        self.reply_filter_epoch.set(0, epoch.into());
+    /// Rebuilds the Bloom filter that tells the BPF program which replies may have a flow entry:
+    /// starts a new garbage collection epoch and clears the bytes that no entry needs.
+    ///
+    /// Also sets the bytes that are needed but clear, which happens if a BPF program stalled
+    /// between setting the byte and storing the entry.
+    fn rebuild_tracked_reply_bloom_filter(&self) {
+        let epoch = reply_filter::next_gc_epoch(self.bloom_filter_gc_epoch.get(0) as u8);
+        self.bloom_filter_gc_epoch.set(0, epoch.into());
         // Wait until the entries that were marked in the previous epoch have been stored.
         sleep(PROGRAM_RUN_GRACE_PERIOD);
         let mut needed = vec![false; reply_filter::LEN];
-        let pod_ip_replies = self.pod_ip_connections.map.keys().filter_map(Result::ok);
+        let pod_ip_replies = self
+            .direct_to_pod_connections
+            .map
+            .keys()
+            .filter_map(Result::ok);
         let flow_replies = self.flow_tables.iter().flat_map(|stored| {
             let remapped = stored.has_remapped_client_port().then_some(stored.tuple);
             [stored.reply_tuple, remapped].into_iter().flatten()
         });
         for reply in flow_replies.chain(pod_ip_replies) {
-            needed[reply_filter::byte_index(hash::tuple_hash(&reply, self.seed))] = true;
+            needed[reply_filter::filter_byte_index_for_hash(hash::tuple_hash(
+                &reply,
+                self.flow_hash_seed,
+            ))] = true;
         }
         for (index, needed) in needed.chunks(size_of::<u64>()).enumerate() {
-            let old = self.reply_filter.get(index);
+            let old = self.tracked_reply_bloom_filter.get(index);
             let mut bytes = old.to_ne_bytes();
             for (byte, needed) in bytes.iter_mut().zip(needed) {
                 match (needed, *byte) {
-                    (true, 0) => *byte = reply_filter::epoch_stamp(epoch),
-                    (false, stamp) if stamp != reply_filter::epoch_stamp(epoch) => *byte = 0,
+                    (true, 0) => *byte = reply_filter::filter_byte_for_gc_epoch(epoch),
+                    (false, stamp) if stamp != reply_filter::filter_byte_for_gc_epoch(epoch) => {
+                        *byte = 0
+                    }
                     _ => {}
                 }
             }
             // The swap fails if a BPF program has set a byte meanwhile, which preserves that byte.
-            let _ = self
-                .reply_filter
-                .compare_and_swap(index, old, u64::from_ne_bytes(bytes));
+            let _ = self.tracked_reply_bloom_filter.compare_and_swap(
+                index,
+                old,
+                u64::from_ne_bytes(bytes),
+            );
         }
     }
 
     fn is_expired_or_without_backend(&self, tuple: &Tuple, flow: &Flow, now: u32) -> bool {
         if flow.backend == BackendId::PREVIOUS_OWNER {
-            return flow.is_expired(now) || self.previous_owners.map.get(&tuple.dst, 0).is_err();
+            return flow.is_expired(now)
+                || self.previous_owner_by_vip.map.get(&tuple.dst, 0).is_err();
         }
         if flow.backend == BackendId::POD_IP {
             return flow.is_expired(now);
@@ -195,50 +217,61 @@ impl Sweeper {
 
     /// Returns whether a flow that uses its slot's current backend would be forwarded the same way
     /// without its flow entry.
-    fn is_flow_entry_redundant(&self, entry: FrontendValue, client: &Tuple, flow: &Flow) -> bool {
+    fn is_flow_entry_redundant(
+        &self,
+        entry: FrontendMapValue,
+        client: &Tuple,
+        flow: &Flow,
+    ) -> bool {
         let Ok(backend) = self.backends.get(flow.backend.index()) else {
             return false;
         };
         let can_be_stateless = match backend.mode() {
-            Mode::Local => {
+            ForwardingMode::Local => {
                 let is_low_port = client.src_port.get() < MIN_STATELESS_PORT;
-                backend.stateless_rev_nat != 0 && !entry.needs_flow_entries() && !is_low_port
+                backend.stateless_rev_nat_enabled != 0
+                    && !entry.needs_flow_entries()
+                    && !is_low_port
             }
-            Mode::Dsr => true,
-            Mode::Nat => false,
+            ForwardingMode::Dsr => true,
+            ForwardingMode::Nat => false,
         };
         can_be_stateless && !flow.state.contains(FlowState::NAT)
     }
 
-    fn read_frontends(&self) -> BTreeMap<Frontend, FrontendValue> {
+    fn read_frontends(&self) -> BTreeMap<Frontend, FrontendMapValue> {
         self.frontends.map.iter().filter_map(Result::ok).collect()
     }
 
     fn read_slot(&self, index: u32) -> Slot {
-        Slot(self.slots.get(index as usize))
+        Slot(self.backend_lookup_slots.get(index as usize))
     }
 
     /// Returns the service's slot table if a flow's slot follows from its 5-tuple hash. Returns
     /// `None` for empty tables, round robin and session affinity.
-    fn hashed_slot_table(&self, service: u32) -> Option<SlotTable> {
-        let table = SlotTable(self.services.get(service as usize));
+    fn lookup_table_if_hash_based(&self, service: u32) -> Option<SlotTable> {
+        let table = SlotTable(self.service_table_descriptors.get(service as usize));
         let is_tuple_hashed = table.is_hash_based() && !table.has_affinity();
         Some(table).filter(|table| is_tuple_hashed && !table.is_empty())
     }
 
-    /// Returns the indices of all slots that are flagged as possibly having stale flow entries.
-    fn slots_with_stale_entries(
+    /// Returns the indices of all lookup table slots that are flagged as possibly having flow
+    /// entries that point to an earlier backend.
+    fn slots_with_old_backend_flows(
         &self,
-        frontends: &BTreeMap<Frontend, FrontendValue>,
+        frontends: &BTreeMap<Frontend, FrontendMapValue>,
     ) -> BTreeSet<u32> {
-        let services: BTreeSet<u32> = frontends.values().map(|entry| entry.service()).collect();
+        let services: BTreeSet<u32> = frontends
+            .values()
+            .map(|entry| entry.service_index())
+            .collect();
         let services = services
             .into_iter()
             .filter(|service| *service < MAX_SERVICES as u32);
-        let tables = services.filter_map(|service| self.hashed_slot_table(service));
+        let tables = services.filter_map(|service| self.lookup_table_if_hash_based(service));
         let slots = tables.flat_map(|table| slot_range(&table));
         slots
-            .filter(|index| self.read_slot(*index).has_stale_entries())
+            .filter(|index| self.read_slot(*index).may_have_old_backend_flows())
             .collect()
     }
 
@@ -246,16 +279,16 @@ impl Sweeper {
     /// slot in the `SLOTS` map.
     fn find_frontend_and_slot(
         &self,
-        frontends: &BTreeMap<Frontend, FrontendValue>,
+        frontends: &BTreeMap<Frontend, FrontendMapValue>,
         tuple: &Tuple,
-    ) -> Option<(FrontendValue, u32)> {
+    ) -> Option<(FrontendMapValue, u32)> {
         let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
         let entry = *frontends.get(&frontend)?;
-        let table = self.hashed_slot_table(entry.service())?;
-        let hash = hash::tuple_hash(tuple, self.seed);
+        let table = self.lookup_table_if_hash_based(entry.service_index())?;
+        let hash = hash::tuple_hash(tuple, self.flow_hash_seed);
         Some((
             entry,
-            table.offset() + hash::reduce_to_range(hash, table.len()),
+            table.first_slot_index() + hash::reduce_to_range(hash, table.len()),
         ))
     }
 }

@@ -22,7 +22,7 @@ use super::{
 
 /// The mechanism for attaching TC programs that the operator requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum TcMode {
+pub enum RequestedTcMechanism {
     /// Use TCX if the kernel supports it, otherwise clsact filters.
     #[default]
     Auto,
@@ -35,23 +35,23 @@ pub enum TcMode {
 /// The mechanism by which TC programs are actually attached to an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum TcKind {
+pub enum TcMechanism {
     /// The programs are attached with TCX links.
     Tcx,
     /// The programs are attached as filters of the clsact qdisc.
     Clsact,
 }
 
-// === impl TcMode ===
+// === impl RequestedTcMechanism ===
 
-impl TcMode {
+impl RequestedTcMechanism {
     /// Resolves the requested mode to the mechanism to use on the running kernel.
-    pub(super) fn resolve_for_kernel(self) -> TcKind {
+    pub(super) fn resolve_for_kernel(self) -> TcMechanism {
         match self {
-            Self::Tcx => TcKind::Tcx,
-            Self::Clsact => TcKind::Clsact,
-            Self::Auto if kernel_version() >= (6, 6) => TcKind::Tcx,
-            Self::Auto => TcKind::Clsact,
+            Self::Tcx => TcMechanism::Tcx,
+            Self::Clsact => TcMechanism::Clsact,
+            Self::Auto if kernel_version() >= (6, 6) => TcMechanism::Tcx,
+            Self::Auto => TcMechanism::Clsact,
         }
     }
 }
@@ -65,8 +65,8 @@ impl Datapath {
         interface: &str,
         ifindex: u32,
         is_l3: bool,
-    ) -> Result<TcKind> {
-        let kind = self.options.tc.resolve_for_kernel();
+    ) -> Result<TcMechanism> {
+        let kind = self.options.tc_attach_mode.resolve_for_kernel();
         for (name, l3_name, direction) in [
             (TC_EGRESS, TC_EGRESS_L3, TcAttachType::Egress),
             (TC_INGRESS, TC_INGRESS_L3, TcAttachType::Ingress),
@@ -77,15 +77,17 @@ impl Datapath {
                 reason,
             };
             let pin = self.tc_pin_path(name, ifindex, kind);
-            let other_kind_pin = self.tc_pin_path(name, ifindex, kind.other_kind());
+            let other_kind_pin = self.tc_pin_path(name, ifindex, kind.other_mechanism());
             let program_name = if is_l3 { l3_name } else { name };
             let classifier: &mut SchedClassifier = find_program(&mut self.ebpf, program_name)?;
             if classifier.fd().is_err() {
                 classifier.load().map_err(load_error(program_name))?;
             }
             match kind {
-                TcKind::Tcx => attach_tcx_link(classifier, interface, direction, &pin),
-                TcKind::Clsact => clsact::attach_filter(classifier, interface, direction, &pin),
+                TcMechanism::Tcx => attach_tcx_link(classifier, interface, direction, &pin),
+                TcMechanism::Clsact => {
+                    clsact::attach_filter(classifier, interface, direction, &pin)
+                }
             }
             .map_err(failed)?;
             // Remove the other kind of attachment only now, so that there is no gap. A packet that
@@ -96,17 +98,19 @@ impl Datapath {
     }
 
     /// Returns the pin path of a TC program's TCX link or clsact filter.
-    pub(super) fn tc_pin_path(&self, name: &str, ifindex: u32, kind: TcKind) -> PathBuf {
+    pub(super) fn tc_pin_path(&self, name: &str, ifindex: u32, kind: TcMechanism) -> PathBuf {
         match kind {
-            TcKind::Tcx => self.link_pin_path(name, ifindex),
-            TcKind::Clsact => self.link_pin_path(&format!("{name}{FILTER_PIN_SUFFIX}"), ifindex),
+            TcMechanism::Tcx => self.link_pin_path(name, ifindex),
+            TcMechanism::Clsact => {
+                self.link_pin_path(&format!("{name}{FILTER_PIN_SUFFIX}"), ifindex)
+            }
         }
     }
 }
 
-// === impl TcKind ===
+// === impl TcMechanism ===
 
-impl TcKind {
+impl TcMechanism {
     /// Returns the name that the CLI prints: `tcx` or `clsact`.
     pub fn name(self) -> &'static str {
         match self {
@@ -115,7 +119,7 @@ impl TcKind {
         }
     }
 
-    fn other_kind(self) -> Self {
+    fn other_mechanism(self) -> Self {
         match self {
             Self::Tcx => Self::Clsact,
             Self::Clsact => Self::Tcx,

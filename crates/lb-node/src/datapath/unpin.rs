@@ -76,7 +76,10 @@ pub(super) fn detach_pinned(pin: &Path) -> Result<()> {
 
 /// Returns the ids of the `connect4` programs attached to a cgroup. With `inherited`, includes
 /// those attached to its ancestors.
-pub(super) fn query_connect4(cgroup: &fs::File, inherited: bool) -> io::Result<Vec<u32>> {
+pub(super) fn query_connect4_program_ids(
+    cgroup: &fs::File,
+    inherited: bool,
+) -> io::Result<Vec<u32>> {
     let mut ids = vec![0_u32; 256];
     let mut query = ProgQueryAttr {
         target_fd: cgroup.as_raw_fd() as u32,

@@ -34,7 +34,7 @@ pub(super) struct Request<'a> {
     pub(super) transaction_id: u32,
     pub(super) client_mac: [u8; 6],
     pub(super) host_name: &'a str,
-    pub(super) address: Option<Ipv4Addr>,
+    pub(super) requested_address: Option<Ipv4Addr>,
     pub(super) server: Option<Ipv4Addr>,
 }
 
@@ -42,11 +42,11 @@ pub(super) struct Request<'a> {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Reply {
     pub(super) message_type: u8,
-    pub(super) address: Ipv4Addr,
+    pub(super) offered_address: Ipv4Addr,
     pub(super) server: Option<Ipv4Addr>,
-    /// The lease time in seconds. `renewal_secs` is the time until the lease should be renewed.
+    /// The lease time in seconds (DHCP option 51).
     pub(super) lease_secs: Option<u32>,
-    pub(super) renewal_secs: Option<u32>,
+    pub(super) renew_after_secs: Option<u32>,
 }
 
 impl Request<'_> {
@@ -57,7 +57,9 @@ impl Request<'_> {
         bytes.extend(self.transaction_id.to_be_bytes());
         // Set the broadcast flag, because no interface has the client's MAC or IP address.
         bytes.extend([0, 0, u8::from(expects_reply) << 7, 0]);
-        let ciaddr = self.address.filter(|_| self.message_type == RELEASE);
+        let ciaddr = self
+            .requested_address
+            .filter(|_| self.message_type == RELEASE);
         bytes.extend(ciaddr.unwrap_or(Ipv4Addr::UNSPECIFIED).octets());
         bytes.extend([0; 12]);
         bytes.extend(self.client_mac);
@@ -70,7 +72,7 @@ impl Request<'_> {
         };
         option(MESSAGE_TYPE, &[self.message_type]);
         option(CLIENT_ID, &[&[1], &self.client_mac[..]].concat());
-        if let Some(address) = self.address.filter(|_| ciaddr.is_none()) {
+        if let Some(address) = self.requested_address.filter(|_| ciaddr.is_none()) {
             option(REQUESTED_ADDRESS, &address.octets());
         }
         if let Some(server) = self.server {
@@ -99,10 +101,10 @@ impl Request<'_> {
         let number = |code| word(find_option(options, code)?);
         Some(Reply {
             message_type: *find_option(options, MESSAGE_TYPE)?.first()?,
-            address: word(&fixed[16..20])?.into(),
+            offered_address: word(&fixed[16..20])?.into(),
             server: number(SERVER_ID).map(Ipv4Addr::from),
             lease_secs: number(LEASE_TIME),
-            renewal_secs: number(RENEWAL_TIME),
+            renew_after_secs: number(RENEWAL_TIME),
         })
     }
 }
@@ -125,13 +127,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parse_reply_rejects_foreign_replies_and_ignores_truncated_options() {
+    fn dhcp_parser_rejects_replies_to_other_requests_and_ignores_truncated_options() {
         let request = Request {
             message_type: REQUEST,
             transaction_id: 7,
             client_mac: [2, 0, 0, 0, 0, 1],
             host_name: "web",
-            address: None,
+            requested_address: None,
             server: None,
         };
         let mut bytes = request.to_bytes();
@@ -146,10 +148,10 @@ mod tests {
         bytes.extend([0, 53, 1, 5, 0, 0, 51, 4, 0, 0, 1, 0, 255, 58, 4, 0, 0, 0, 1]);
         let expected = Reply {
             message_type: ACK,
-            address: [10, 0, 0, 9].into(),
+            offered_address: [10, 0, 0, 9].into(),
             server: None,
             lease_secs: Some(256),
-            renewal_secs: None,
+            renew_after_secs: None,
         };
         assert_eq!(request.parse_reply(&bytes), Some(expected));
         for length in 0..252 {

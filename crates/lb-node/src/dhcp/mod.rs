@@ -63,7 +63,7 @@ pub struct GrantedLease {
     pub lease_secs: u32,
     /// The time until the lease should be renewed (T1), in seconds.
     #[serde(rename = "renewal")]
-    pub renewal_secs: u32,
+    pub renew_after_secs: u32,
 }
 
 /// The reason why a lease could not be acquired or renewed.
@@ -87,7 +87,7 @@ pub enum DhcpError {
 }
 
 /// One DHCP client identity on one interface.
-pub struct Client {
+pub struct DhcpClient {
     socket: LinkSocket,
     /// The interface's MAC address, used as the Ethernet source address.
     interface_mac: Mac,
@@ -103,7 +103,7 @@ pub fn derive_client_mac(name: &str) -> Mac {
     Mac([2, a, b, c, d, e])
 }
 
-impl Client {
+impl DhcpClient {
     /// Opens the DHCP client called `name` on `link`. Needs CAP_NET_RAW.
     pub fn open(name: &str, link: &Link) -> Result<Self, DhcpError> {
         let host = name.replace(|character: char| !character.is_ascii_alphanumeric(), "-");
@@ -132,15 +132,15 @@ impl Client {
         let mut failure = DhcpError::Timeout;
         let offer = self.send_and_await_reply(&discover, |reply| {
             let offer = (reply.message_type == OFFER).then_some(reply)?;
-            failure = DhcpError::OfferOutsidePool(offer.address);
-            is_acceptable(offer.address).then_some(offer)
+            failure = DhcpError::OfferOutsidePool(offer.offered_address);
+            is_acceptable(offer.offered_address).then_some(offer)
         });
         let offer = offer.await?.ok_or(failure)?;
         let request = Request {
             transaction_id: discover.transaction_id,
-            ..self.build_request(REQUEST, Some(offer.address), offer.server)
+            ..self.build_request(REQUEST, Some(offer.offered_address), offer.server)
         };
-        self.request_lease(&request, offer.address).await
+        self.request_lease(&request, offer.offered_address).await
     }
 
     /// Renews the lease of `address`.
@@ -163,13 +163,13 @@ impl Client {
     ) -> Result<GrantedLease, DhcpError> {
         let answer = self.send_and_await_reply(request, |reply| match reply.message_type {
             NAK => Some(Err(DhcpError::Refused(address))),
-            ACK if reply.address == address => {
+            ACK if reply.offered_address == address => {
                 let seconds = reply.lease_secs?;
                 Some(Ok(GrantedLease {
                     address,
                     server: reply.server?,
                     lease_secs: seconds,
-                    renewal_secs: reply.renewal_secs.unwrap_or(seconds).min(seconds / 2),
+                    renew_after_secs: reply.renew_after_secs.unwrap_or(seconds).min(seconds / 2),
                 }))
             }
             _ => None,
@@ -188,7 +188,7 @@ impl Client {
             transaction_id: RandomState::new().hash_one(self.client_mac) as u32,
             client_mac: self.client_mac.0,
             host_name: &self.host_name,
-            address,
+            requested_address: address,
             server,
         }
     }

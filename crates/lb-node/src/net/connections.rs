@@ -82,7 +82,7 @@ pub fn visit_conntrack(mut visit: impl FnMut(Connection)) -> io::Result<()> {
                     let code = error.map_err(io::Error::other)?.code();
                     return Err(io::Error::from_raw_os_error(code.map_or(0, |c| -c.get())));
                 }
-                _ => parse_entry(message.payload())
+                _ => parse_conntrack_entry(message.payload())
                     .into_iter()
                     .for_each(&mut visit),
             }
@@ -139,7 +139,7 @@ pub fn visit_sockets(mut visit: impl FnMut(Connection)) -> io::Result<()> {
 }
 
 /// Parses a conntrack entry in place, because a busy node has hundreds of thousands.
-fn parse_entry(payload: &[u8]) -> Option<Connection> {
+fn parse_conntrack_entry(payload: &[u8]) -> Option<Connection> {
     let attributes = payload.get(NFGENMSG_LEN..)?;
     let timeout =
         find_attribute(attributes, &[CTA_TIMEOUT]).and_then(|value| value.try_into().ok());

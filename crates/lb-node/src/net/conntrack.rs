@@ -38,7 +38,7 @@ pub fn set_conntrack_liberal(client: SocketAddr, server: SocketAddr) -> io::Resu
     }
     let socket = Socket::new(NETLINK_NETFILTER)?;
     socket.connect(&NetlinkAddr::new(0, 0))?;
-    socket.send(&build_liberal_request(client, server), 0)?;
+    socket.send(&build_tcp_be_liberal_request(client, server), 0)?;
     let (bytes, _) = socket.recv_from_full()?;
     let answer = NetlinkBuffer::new_checked(&bytes).map_err(io::Error::other)?;
     let error = ErrorBuffer::new_checked(answer.payload()).map_err(io::Error::other)?;
@@ -65,7 +65,7 @@ const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_FLAGS_ORIGINAL: u16 = 4;
 const CTA_PROTOINFO_TCP_FLAGS_REPLY: u16 = 5;
 
-fn build_liberal_request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
+fn build_tcp_be_liberal_request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
     let [src_attribute, dst_attribute] = if client.is_ipv4() {
         [CTA_IP_V4_SRC, CTA_IP_V4_DST]
     } else {

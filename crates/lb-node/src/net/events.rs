@@ -53,7 +53,7 @@ pub struct NetlinkEvents {
     socket: TokioSocket,
     buffer: Vec<u8>,
     /// The changes received but not yet returned, and the time at which to return them.
-    pending: Option<(NetworkChanges, Instant)>,
+    pending_batch: Option<(NetworkChanges, Instant)>,
 }
 
 // === impl NetworkChanges ===
@@ -68,7 +68,7 @@ impl NetworkChanges {
     };
 
     /// Whether links, addresses or routes have changed, so that a new snapshot is needed.
-    pub const fn affects_snapshot(self) -> bool {
+    pub const fn affects_links_addresses_or_routes(self) -> bool {
         self.links || self.addresses || self.routes
     }
 
@@ -103,7 +103,7 @@ impl NetworkChanges {
     }
 
     fn has_any_change(self) -> bool {
-        self.affects_snapshot() || self.neighbours
+        self.affects_links_addresses_or_routes() || self.neighbours
     }
 }
 
@@ -131,7 +131,7 @@ impl NetlinkEvents {
         Ok(Self {
             socket,
             buffer: Vec::with_capacity(MAX_DATAGRAM_LEN),
-            pending: None,
+            pending_batch: None,
         })
     }
 
@@ -143,12 +143,12 @@ impl NetlinkEvents {
     /// Fails if the socket fails. The caller should then subscribe again.
     pub async fn next(&mut self) -> Result<NetworkChanges> {
         loop {
-            let received = match self.pending {
+            let received = match self.pending_batch {
                 None => self.receive_datagram().await?,
                 Some((changes, due)) => match timeout_at(due, self.receive_datagram()).await {
                     Ok(received) => received?,
                     Err(_elapsed) => {
-                        self.pending = None;
+                        self.pending_batch = None;
                         return Ok(changes);
                     }
                 },
@@ -157,7 +157,7 @@ impl NetlinkEvents {
                 continue;
             }
             let (changes, _) = self
-                .pending
+                .pending_batch
                 .get_or_insert((NetworkChanges::default(), Instant::now() + BATCH_WINDOW));
             *changes |= received;
         }
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_the_types_of_all_messages_in_a_datagram() {
+    fn every_message_in_a_netlink_datagram_counts_towards_the_reported_changes() {
         let routes = NetworkChanges {
             routes: true,
             ..NetworkChanges::default()
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_datagram_marks_everything_as_changed() {
+    fn a_truncated_netlink_datagram_marks_all_network_state_as_changed() {
         let bytes = netlink_message(24, 12);
         assert_eq!(
             NetworkChanges::from_datagram(&bytes[..20]),

@@ -27,7 +27,8 @@ const DEFAULT_ROUTE_PROBES: [&[IpAddr]; 2] = [
     ],
 ];
 
-/// VPN clients override the default route with two /1 routes, or with 2000::/3.
+/// The longest prefix length that still counts as a default route. VPN clients override the default
+/// route with two /1 routes, or with 2000::/3.
 const LONGEST_DEFAULT_PREFIX: u8 = 3;
 
 impl NetlinkClient {
@@ -35,7 +36,7 @@ impl NetlinkClient {
     ///
     /// # Errors
     /// Fails if the kernel does not answer.
-    pub async fn default_interfaces(&self) -> Result<Vec<u32>> {
+    pub async fn default_route_interfaces(&self) -> Result<Vec<u32>> {
         let mut interfaces = Vec::new();
         for probes in DEFAULT_ROUTE_PROBES {
             for &probe in probes {
@@ -66,7 +67,7 @@ impl NetlinkClient {
     ///
     /// # Errors
     /// Fails if the kernel does not answer.
-    pub async fn has_forwarding_rules(&self) -> Result<bool> {
+    pub async fn has_policy_routing_for_forwarding(&self) -> Result<bool> {
         let rules = self.dump_rules().await?;
         let mut selectors = rules.iter().flat_map(|rule| &rule.attributes);
         Ok(selectors.any(|selector| {

@@ -257,7 +257,7 @@ impl NetlinkClient {
     /// # Errors
     ///
     /// Fails if the kernel does not answer or rejects a request.
-    pub async fn manage_neighbours(
+    pub async fn keep_neighbours_resolved(
         &self,
         neighbours: BTreeSet<(u32, IpAddr)>,
         needs_probe: impl Fn(&(u32, IpAddr)) -> bool,
@@ -266,12 +266,13 @@ impl NetlinkClient {
             return Ok(BTreeMap::new());
         }
         let entries = self
-            .dump_neighbours(|entry| neighbours.contains(&entry.key))
+            .dump_neighbours(|entry| neighbours.contains(&entry.ifindex_and_ip))
             .await?;
         let already_managed = entries.iter().filter(|entry| {
             entry.is_managed_or_static && entry.resolution != NeighbourResolution::Failed
         });
-        let already_managed: BTreeSet<_> = already_managed.map(|entry| entry.key).collect();
+        let already_managed: BTreeSet<_> =
+            already_managed.map(|entry| entry.ifindex_and_ip).collect();
         let request = |&(interface, ip): &(u32, IpAddr)| {
             let request = self.handle.neighbours().add(interface, ip);
             (format!("to resolve neighbour {ip}"), request.replace())
@@ -284,13 +285,13 @@ impl NetlinkClient {
             .iter()
             .filter(|entry| entry.resolution == NeighbourResolution::Resolved);
         let to_probe = resolved.filter(|entry| {
-            entry.is_managed_or_static && !entry.is_probing && needs_probe(&entry.key)
+            entry.is_managed_or_static && !entry.is_probing && needs_probe(&entry.ifindex_and_ip)
         });
         let probe_requests = to_probe.flat_map(|entry| {
-            let (description, probe) = request(&entry.key);
+            let (description, probe) = request(&entry.ifindex_and_ip);
             [
-                (description, neighbour::with_probe_state(probe)),
-                manage_request(&entry.key),
+                (description, neighbour::with_nud_probe_state(probe)),
+                manage_request(&entry.ifindex_and_ip),
             ]
         });
         let missing = neighbours.difference(&already_managed).map(manage_request);
@@ -299,7 +300,7 @@ impl NetlinkClient {
         }
         Ok(entries
             .iter()
-            .map(|entry| (entry.key, entry.resolution))
+            .map(|entry| (entry.ifindex_and_ip, entry.resolution))
             .collect())
     }
 
@@ -314,7 +315,7 @@ impl NetlinkClient {
         interfaces: &BTreeSet<u32>,
     ) -> Result<Vec<(u32, IpAddr, Mac)>> {
         let is_candidate = |entry: &neighbour::NeighbourEntry| {
-            let (interface, ip) = entry.key;
+            let (interface, ip) = entry.ifindex_and_ip;
             let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
             interfaces.contains(&interface)
                 && entry.resolution == NeighbourResolution::Resolved
@@ -324,7 +325,13 @@ impl NetlinkClient {
             .dump_neighbours(is_candidate)
             .await?
             .into_iter()
-            .filter_map(|entry| Some((entry.key.0, entry.key.1, Mac(entry.mac?))))
+            .filter_map(|entry| {
+                Some((
+                    entry.ifindex_and_ip.0,
+                    entry.ifindex_and_ip.1,
+                    Mac(entry.mac?),
+                ))
+            })
             .filter(|(_, ip, mac)| mac.is_unicast() && !ip.is_multicast())
             .collect();
         neighbours.sort();
@@ -360,14 +367,19 @@ impl NetlinkClient {
             has_used_mac
                 && entry.is_stale
                 && !entry.is_managed_or_static
-                && interfaces.contains(&entry.key.0)
+                && interfaces.contains(&entry.ifindex_and_ip.0)
         };
         let mut outcome = Ok(());
         for entry in self.dump_neighbours(is_used).await? {
-            let (interface, ip) = entry.key;
+            let (interface, ip) = entry.ifindex_and_ip;
             let request = self.handle.neighbours().add(interface, ip).replace();
             let description = format!("to ask for neighbour {ip}");
-            match await_reply(&description, neighbour::with_use_flag(request).execute()).await {
+            match await_reply(
+                &description,
+                neighbour::with_ntf_use_flag(request).execute(),
+            )
+            .await
+            {
                 // After one timeout, the remaining requests would time out too.
                 Err(timed_out @ NetError::Timeout { .. }) => return Err(timed_out),
                 answer => outcome = outcome.and(answer),

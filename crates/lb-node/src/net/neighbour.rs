@@ -24,7 +24,7 @@ pub enum NeighbourResolution {
 /// An entry of the kernel's neighbour table.
 pub(super) struct NeighbourEntry {
     /// The interface index and the neighbour's IP address.
-    pub(super) key: (u32, IpAddr),
+    pub(super) ifindex_and_ip: (u32, IpAddr),
     pub(super) resolution: NeighbourResolution,
     /// Whether the kernel is probing the neighbour's reachability (`NUD_PROBE`).
     pub(super) is_probing: bool,
@@ -63,7 +63,7 @@ pub(super) fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> 
         }
     }
     Some(NeighbourEntry {
-        key: (header.ifindex, ip?),
+        ifindex_and_ip: (header.ifindex, ip?),
         resolution: known,
         is_probing: header.state == NeighbourState::Probe,
         is_managed_or_static: managed || is_static,
@@ -74,14 +74,14 @@ pub(super) fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> 
 
 /// Changes a neighbour request so that the kernel probes the neighbour at once, and marks it as
 /// failed within three seconds if it does not answer. This clears the entry's managed flag.
-pub(super) fn with_probe_state(mut request: NeighbourAddRequest) -> NeighbourAddRequest {
+pub(super) fn with_nud_probe_state(mut request: NeighbourAddRequest) -> NeighbourAddRequest {
     request.message_mut().header.state = NeighbourState::Probe;
     request
 }
 
 /// Sets `NTF_USE` on a neighbour request. The kernel then acts as if it had sent a packet to the
 /// neighbour, and revalidates a stale entry.
-pub(super) fn with_use_flag(mut request: NeighbourAddRequest) -> NeighbourAddRequest {
+pub(super) fn with_ntf_use_flag(mut request: NeighbourAddRequest) -> NeighbourAddRequest {
     let message = request.message_mut();
     message.header.state = NeighbourState::None;
     message.header.flags = NeighbourFlags::Use;
@@ -91,7 +91,7 @@ pub(super) fn with_use_flag(mut request: NeighbourAddRequest) -> NeighbourAddReq
 /// Sets `NTF_EXT_MANAGED` on a neighbour request, so that the kernel resolves the neighbour now and
 /// keeps it resolved.
 pub(super) fn with_managed_flag(request: NeighbourAddRequest) -> NeighbourAddRequest {
-    let mut request = with_use_flag(request);
+    let mut request = with_ntf_use_flag(request);
     let flags = NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed);
     request.message_mut().attributes.push(flags);
     request

@@ -23,7 +23,7 @@ const RTA_NH_ID: u16 = 30;
 pub(super) struct RoutePrefixes {
     /// The prefixes, grouped by length. The value is true if a route for the prefix may have
     /// several next hops.
-    by_length: BTreeMap<u8, BTreeMap<IpNet, bool>>,
+    is_multipath_by_length_and_prefix: BTreeMap<u8, BTreeMap<IpNet, bool>>,
 }
 
 // === impl RoutePrefixes ===
@@ -75,18 +75,25 @@ impl RoutePrefixes {
             _ => return,
         };
         if let Ok(net) = IpNet::new(ip.unwrap_or(unspecified), length) {
-            let nets = self.by_length.entry(length).or_default();
+            let nets = self
+                .is_multipath_by_length_and_prefix
+                .entry(length)
+                .or_default();
             *nets.entry(net.trunc()).or_default() |= is_multipath;
         }
     }
 
     /// Returns the longest prefix that matches `ip`, if all addresses with that longest match share
     /// one route. Returns `None` if no prefix matches or a matching route is multipath.
-    pub(super) fn prefix_with_same_route(&self, ip: IpAddr) -> Option<IpNet> {
-        let mut nets = self.by_length.iter().rev().filter_map(|(length, nets)| {
-            let net = IpNet::new(ip, *length).ok()?.trunc();
-            nets.get(&net).map(|is_multipath| (net, *is_multipath))
-        });
+    pub(super) fn longest_match_unless_multipath(&self, ip: IpAddr) -> Option<IpNet> {
+        let mut nets = self
+            .is_multipath_by_length_and_prefix
+            .iter()
+            .rev()
+            .filter_map(|(length, nets)| {
+                let net = IpNet::new(ip, *length).ok()?.trunc();
+                nets.get(&net).map(|is_multipath| (net, *is_multipath))
+            });
         let (longest, is_multipath) = nets.next()?;
         // Shorter prefixes matter too, because a rule may skip the table that holds the longest
         // one.
@@ -121,7 +128,8 @@ mod tests {
             ("fd00::/64", false),
         ]);
         let group_prefix = |ip: &str| {
-            let group_prefix = prefixes.prefix_with_same_route(ip.parse().expect("an address"));
+            let group_prefix =
+                prefixes.longest_match_unless_multipath(ip.parse().expect("an address"));
             group_prefix.map(|prefix| prefix.to_string())
         };
         assert_eq!(group_prefix("10.244.1.1").as_deref(), Some("10.244.0.0/16"));
@@ -135,7 +143,7 @@ mod tests {
     #[test]
     fn addresses_under_a_multipath_route_are_not_grouped() {
         let prefixes = parse_prefixes(&[("0.0.0.0/0", true), ("10.0.0.0/8", false)]);
-        let group_prefix = |ip: [u8; 4]| prefixes.prefix_with_same_route(ip.into());
+        let group_prefix = |ip: [u8; 4]| prefixes.longest_match_unless_multipath(ip.into());
         assert_eq!(group_prefix([192, 0, 2, 1]), None);
         // The route to 10.0.0.0/8 may be in a table that no rule selects.
         assert_eq!(group_prefix([10, 0, 0, 1]), None);

@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoint_is_local_only_on_the_host_or_on_link_behind_an_unattached_interface() {
+    fn endpoint_is_local_only_if_on_the_host_or_on_link_on_an_interface_naru_is_not_attached_to() {
         let attached = BTreeSet::from([2]);
         let router = Some(IpAddr::from([192, 168, 56, 1]));
         let is_local = |kind, egress, gateway| {

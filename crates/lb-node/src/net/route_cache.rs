@@ -36,7 +36,7 @@ impl RouteCache {
     /// # Errors
     ///
     /// Fails if the kernel does not answer a lookup. The routes found so far stay cached.
-    pub async fn sync_addresses(
+    pub async fn cache_routes_for_exactly(
         &mut self,
         netlink: &NetlinkClient,
         addresses: BTreeSet<IpAddr>,
@@ -55,7 +55,7 @@ impl RouteCache {
         let mut groups: BTreeMap<IpNet, Vec<IpAddr>> = BTreeMap::new();
         for ip in uncached {
             let prefix = prefixes
-                .prefix_with_same_route(ip)
+                .longest_match_unless_multipath(ip)
                 .unwrap_or_else(|| ip.into());
             groups.entry(prefix).or_default().push(ip);
         }

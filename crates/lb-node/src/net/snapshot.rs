@@ -66,7 +66,7 @@ pub struct Link {
     pub has_qdisc: bool,
     /// Whether this is a VXLAN device without learning or a default remote, so that its peers are
     /// configured one by one.
-    pub static_vxlan: bool,
+    pub is_vxlan_with_static_peers: bool,
 }
 
 /// The configured source addresses and ports for `nat` flows.
@@ -76,14 +76,14 @@ pub struct SnatConfig {
     pub dedicated_addresses: Vec<IpAddr>,
     /// The ports that SNAT may use on the host's own address, on interfaces without a dedicated
     /// address.
-    pub shared_ports: RangeInclusive<u16>,
+    pub ports_on_host_address: RangeInclusive<u16>,
 }
 
 impl Default for SnatConfig {
     fn default() -> Self {
         Self {
             dedicated_addresses: Vec::new(),
-            shared_ports: lb_common::config::DEFAULT_SNAT_PORTS,
+            ports_on_host_address: lb_common::config::DEFAULT_SNAT_PORTS,
         }
     }
 }
@@ -131,9 +131,9 @@ pub struct Address {
     pub secondary: bool,
     /// Whether the address can be the source of new flows: it is not deprecated or tentative, and
     /// has not failed duplicate address detection.
-    pub usable: bool,
+    pub is_usable_as_source: bool,
     /// The time at which the address was added, in hundredths of a second since boot.
-    pub created_centisecs: u32,
+    pub created_at_uptime_centisecs: u32,
 }
 
 // === impl NetworkSnapshot ===
@@ -179,7 +179,7 @@ impl NetworkSnapshot {
         self.addresses
             .iter()
             .filter(|address| address.interface == interface && address.addr.is_ipv6() == ipv6)
-            .filter(|address| address.global && address.usable)
+            .filter(|address| address.global && address.is_usable_as_source)
             .min_by_key(|address| address.secondary)
             .map(|address| address.addr)
     }
@@ -202,9 +202,9 @@ impl NetworkSnapshot {
         addresses.sort_by_key(|address| {
             (
                 is_unique_local(address.addr),
-                !address.usable,
+                !address.is_usable_as_source,
                 address.secondary,
-                Reverse(address.created_centisecs),
+                Reverse(address.created_at_uptime_centisecs),
             )
         });
         for address in addresses {
@@ -252,10 +252,13 @@ impl NetworkSnapshot {
         let on_link = |ip: &&IpAddr| ip.is_ipv6() == ipv6 && self.is_on_link(interface, **ip);
         let dedicated = config.dedicated_addresses.iter().find(on_link);
         match dedicated {
-            Some(&addr) => Some(Snat::dedicated(addr)),
+            Some(&addr) => Some(Snat::on_dedicated_address(addr)),
             None => {
                 let addr = self.preferred_source_address(interface, ipv6)?;
-                Some(Snat::shared(addr, config.shared_ports.clone()))
+                Some(Snat::on_host_address(
+                    addr,
+                    config.ports_on_host_address.clone(),
+                ))
             }
         }
     }
@@ -308,7 +311,7 @@ impl NetworkSnapshot {
                     mac: link.mac.map_or([0; 6], |mac| mac.0),
                     snat_v4: self.select_snat_source(index, false, snat),
                     snat_v6: self.select_snat_source(index, true, snat),
-                    xdp_redirect,
+                    accepts_xdp_redirect: xdp_redirect,
                     is_tunnel: link.kind == LinkKind::UdpTunnel,
                 };
                 Some((index, facts))
@@ -350,7 +353,7 @@ impl From<LinkMessage> for Link {
                 LinkAttribute::Controller(index) if index != 0 => link.master = Some(index),
                 LinkAttribute::LinkInfo(infos) => {
                     link.kind = LinkKind::from_link_info(&infos);
-                    link.static_vxlan = infos.iter().any(is_static_vxlan);
+                    link.is_vxlan_with_static_peers = infos.iter().any(is_vxlan_with_static_peers);
                 }
                 LinkAttribute::Xdp(attributes) => {
                     link.has_xdp_program = attributes.iter().any(is_xdp_hook_occupied);
@@ -367,7 +370,7 @@ impl From<LinkMessage> for Link {
     }
 }
 
-fn is_static_vxlan(info: &LinkInfo) -> bool {
+fn is_vxlan_with_static_peers(info: &LinkInfo) -> bool {
     let LinkInfo::Data(InfoData::Vxlan(settings)) = info else {
         return false;
     };
@@ -445,8 +448,8 @@ impl Address {
             prefix_len: header.prefix_len,
             global: header.scope == AddressScope::Universe,
             secondary: flags.contains(AddressFlags::Secondary),
-            usable: !flags.intersects(unusable),
-            created_centisecs: created,
+            is_usable_as_source: !flags.intersects(unusable),
+            created_at_uptime_centisecs: created,
         })
     }
 }

@@ -76,7 +76,7 @@ impl NetworkSnapshot {
     /// Whether an interface is a VXLAN overlay as Flannel and Calico build it: without a subnet, and
     /// without flooding or learning. No client can resolve an address there.
     pub fn is_pod_overlay(&self, link: &Link) -> bool {
-        link.static_vxlan && self.subnets(link.index).next().is_none()
+        link.is_vxlan_with_static_peers && self.subnets(link.index).next().is_none()
     }
 
     /// Whether an address is assigned to the host.
@@ -111,8 +111,8 @@ mod tests {
                 prefix_len: subnet.prefix_len(),
                 global: true,
                 secondary: false,
-                usable: true,
-                created_centisecs: 0,
+                is_usable_as_source: true,
+                created_at_uptime_centisecs: 0,
             }
         });
         NetworkSnapshot {
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_veth_leads_off_the_host_only_with_a_shared_subnet_or_a_gateway() {
+    fn a_veth_counts_as_an_uplink_only_with_a_multi_host_subnet_or_a_gateway() {
         let veth = link(LinkKind::Veth);
         let leads = |addresses, gateway| snapshot(&[], addresses).leads_off_host(&veth, gateway);
         assert!(!leads(&[], false), "Calico");
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_addresses_on_an_ipvs_interface_are_removed() {
+    fn host_address_list_omits_only_the_addresses_on_an_ipvs_dummy_interface() {
         let remaining = |name: &str| {
             let dummy = Link {
                 name: name.to_owned(),

@@ -39,8 +39,9 @@ pub struct PathProbe {
     pub interface: (u32, String, Mac),
     /// The IP and MAC address of the neighbour that the probe uses as its source. No packet is sent
     /// to this neighbour.
-    pub client: (IpAddr, Mac),
-    /// The source port, from 1 to `LAST_PORT`. Different ports may select different backends.
+    pub spoofed_client: (IpAddr, Mac),
+    /// The probe's TCP source port, from the range 1 to 9 that is reserved for probes. Different
+    /// ports may select different backends.
     pub source_port: u16,
     /// The VIP and TCP port that the probe is sent to.
     pub frontend: SocketAddr,
@@ -58,7 +59,7 @@ pub enum ProbeOutcome {
         /// The backend that the probe was sent to.
         backend: SocketAddr,
         /// The last point at which the probe or its reply was seen.
-        last_seen: LastSeen,
+        last_seen: ProbeLastSeenAt,
         /// A description of the firewall rule that drops the packet, if it could be identified.
         dropped_by: Option<String>,
     },
@@ -66,7 +67,7 @@ pub enum ProbeOutcome {
 
 /// The last point on the path at which a probe or its reply was seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LastSeen {
+pub enum ProbeLastSeenAt {
     /// The probe arrived on the ingress interface.
     ProbeArrived,
     /// The probe was forwarded towards the backend.
@@ -110,7 +111,7 @@ pub fn run_probes(
         for probe in still_unanswered {
             last_seen_by_tuple.insert(
                 probe.tuple(),
-                tap.last_seen(probe, reply_tuple(probe, flow_table)),
+                tap.where_probe_was_last_seen(probe, reply_tuple(probe, flow_table)),
             );
         }
     }
@@ -124,8 +125,10 @@ pub fn run_probes(
         let outcome = match (backend(probe), last_seen_by_tuple.get(&probe.tuple())) {
             (Some(backend), None) => ProbeOutcome::Succeeded(backend),
             (Some(backend), Some(&last_seen)) if responsive.contains(&backend) => {
-                let lost_on_this_host =
-                    matches!(last_seen, LastSeen::ProbeArrived | LastSeen::ReplyArrived);
+                let lost_on_this_host = matches!(
+                    last_seen,
+                    ProbeLastSeenAt::ProbeArrived | ProbeLastSeenAt::ReplyArrived
+                );
                 let resend = || send(probe, ProbeSegment::Syn);
                 let dropped_by = lost_on_this_host
                     .then(|| firewall::find_dropping_rule(probe.frontend.is_ipv6(), resend));
@@ -221,7 +224,7 @@ impl PathProbe {
     fn tuple(&self) -> Tuple {
         let (vip, port) = (self.frontend.ip(), self.frontend.port());
         Tuple::new(
-            self.client.0.into(),
+            self.spoofed_client.0.into(),
             Port::new(self.source_port),
             vip.into(),
             Port::new(port),

@@ -41,8 +41,8 @@ impl ProbeSender {
 }
 
 fn build_frame(probe: &PathProbe, packet: ProbeSegment) -> io::Result<Vec<u8>> {
-    let link = PacketBuilder::ethernet2(probe.client.1.0, probe.interface.2.0);
-    let network = match (probe.client.0, probe.frontend.ip()) {
+    let link = PacketBuilder::ethernet2(probe.spoofed_client.1.0, probe.interface.2.0);
+    let network = match (probe.spoofed_client.0, probe.frontend.ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => link.ipv4(from.octets(), to.octets(), 64),
         (IpAddr::V6(from), IpAddr::V6(to)) => link.ipv6(from.octets(), to.octets(), 64),
         _ => return Err(io::ErrorKind::InvalidInput.into()),

@@ -11,7 +11,7 @@ use lb_common::{Tuple, path_probe::LAST_PORT};
 use nix::sys::socket::{LinkAddr, recvfrom};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use super::{LastSeen, PathProbe, socket_addr};
+use super::{PathProbe, ProbeLastSeenAt, socket_addr};
 
 /// The protocol of packet(7) that matches all frames.
 const ETH_P_ALL: u16 = 3;
@@ -67,30 +67,36 @@ impl ProbeCapture {
     }
 
     /// Returns the last point at which a probe or its `reply` was captured.
-    pub(super) fn last_seen(&self, probe: &PathProbe, reply: Option<Tuple>) -> LastSeen {
+    pub(super) fn where_probe_was_last_seen(
+        &self,
+        probe: &PathProbe,
+        reply: Option<Tuple>,
+    ) -> ProbeLastSeenAt {
         let Some(reply) = reply else {
-            return LastSeen::ProbeArrived;
+            return ProbeLastSeenAt::ProbeArrived;
         };
         let backend = socket_addr(reply.src, reply.src_port);
         let client = socket_addr(reply.dst, reply.dst_port);
-        if client.ip() != probe.client.0 {
+        if client.ip() != probe.spoofed_client.0 {
             // In `nat` mode the packet bypasses the host's firewall when it leaves.
-            return LastSeen::ProbeForwarded;
+            return ProbeLastSeenAt::ProbeForwarded;
         }
         let seen = self.packets.iter().filter_map(|packet| {
             if (packet.source, packet.destination) == (client, backend) {
-                packet.egress_ifindex.map(|_| LastSeen::ProbeForwarded)
+                packet
+                    .egress_ifindex
+                    .map(|_| ProbeLastSeenAt::ProbeForwarded)
             } else if (packet.source, packet.destination) == (backend, client) {
                 Some(
                     packet
                         .egress_ifindex
-                        .map_or(LastSeen::ReplyArrived, LastSeen::ReplyLeftVia),
+                        .map_or(ProbeLastSeenAt::ReplyArrived, ProbeLastSeenAt::ReplyLeftVia),
                 )
             } else {
                 None
             }
         });
-        seen.max().unwrap_or(LastSeen::ProbeArrived)
+        seen.max().unwrap_or(ProbeLastSeenAt::ProbeArrived)
     }
 }
 

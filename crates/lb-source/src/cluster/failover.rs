@@ -45,15 +45,16 @@ const COMMON_API_PORTS: [u16; 4] = [6443, 6444, 8443, 16443];
 /// The API server addresses saved in [`ADDRESS_FILE`].
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct SavedAddresses {
+struct SavedApiServerAddresses {
     addresses: BTreeSet<SocketAddr>,
 }
 
-struct FailoverClient {
+struct ApiServerFailoverClient {
     config: Config,
-    configured_client: Client,
-    address_file: PathBuf,
-    /// The client that all requests use until one of them fails.
+    client_for_configured_address: Client,
+    saved_addresses_path: PathBuf,
+    /// The client for the API server address that last responded. All requests use it until one of
+    /// them fails.
     active_client: Mutex<Option<Arc<Client>>>,
 }
 
@@ -69,23 +70,23 @@ pub(super) fn build_failover_client(
         return Ok(configured);
     };
     let namespace = config.default_namespace.clone();
-    let failover = Arc::new(FailoverClient {
+    let failover = Arc::new(ApiServerFailoverClient {
         config,
-        configured_client: configured,
-        address_file: state_dir.join(ADDRESS_FILE),
+        client_for_configured_address: configured,
+        saved_addresses_path: state_dir.join(ADDRESS_FILE),
         active_client: Mutex::default(),
     });
     let service = tower::service_fn(move |request| Arc::clone(&failover).send(request));
     Ok(Client::new(service, namespace))
 }
 
-impl FailoverClient {
+impl ApiServerFailoverClient {
     async fn send(self: Arc<Self>, request: Request<Body>) -> kube::Result<Response<Body>> {
         let client = {
             let mut selected = self.active_client.lock().await;
             match &*selected {
                 Some(client) => Arc::clone(client),
-                None => Arc::clone(selected.insert(Arc::new(self.select_client().await))),
+                None => Arc::clone(selected.insert(Arc::new(self.find_responding_client().await))),
             }
         };
         let response = client.send(request).await;
@@ -96,12 +97,12 @@ impl FailoverClient {
         response
     }
 
-    /// Returns the first client whose server responds. If none does, returns the configured client,
-    /// whose error the caller then reports.
-    async fn select_client(&self) -> Client {
+    /// Returns a client for the first API server address that responds. If none does, returns the
+    /// client for the configured address, whose error the caller then reports.
+    async fn find_responding_client(&self) -> Client {
         let alternatives = self.list_fallback_addresses().await;
         if alternatives.is_empty() {
-            return self.configured_client.clone();
+            return self.client_for_configured_address.clone();
         }
         let addresses = [None].into_iter().chain(alternatives.into_iter().map(Some));
         let mut attempts = FuturesUnordered::new();
@@ -113,7 +114,7 @@ impl FailoverClient {
                 return client;
             }
         }
-        self.configured_client.clone()
+        self.client_for_configured_address.clone()
     }
 
     /// Waits for `delay`, then probes `address` (the configured address if `None`). Returns a
@@ -122,7 +123,7 @@ impl FailoverClient {
         sleep(delay).await;
         let client = match address {
             Some(address) => self.build_client(address)?,
-            None => self.configured_client.clone(),
+            None => self.client_for_configured_address.clone(),
         };
         let request = Request::get("/version").body(Body::empty()).ok()?;
         let response = timeout(PROBE_TIMEOUT, client.send(request)).await.ok()?;
@@ -152,17 +153,18 @@ impl FailoverClient {
         host.trim_matches(['[', ']'])
     }
 
-    /// Lists the saved addresses. In a pod, adds the peers of this node's TCP connections to common
-    /// API server ports: on the first start, only the kubelet's connection reveals the address.
+    /// Lists alternative API server addresses: those saved on disk and, in a pod, the peers of this
+    /// node's TCP connections to common API server ports. On the first start, only the kubelet's
+    /// connection reveals an address.
     async fn list_fallback_addresses(&self) -> Vec<SocketAddr> {
         let in_pod =
             env::var("KUBERNETES_SERVICE_HOST").is_ok_and(|host| host == self.configured_host());
-        let file = self.address_file.clone();
+        let file = self.saved_addresses_path.clone();
         let listed = spawn_blocking(move || {
-            let stored: SavedAddresses = state_file::load(&file).unwrap_or_default();
+            let stored: SavedApiServerAddresses = state_file::load(&file).unwrap_or_default();
             let mut connected = BTreeSet::new();
             if in_pod {
-                match tcp_table::established_peers() {
+                match tcp_table::established_tcp_peer_addresses() {
                     Ok(peers) => connected.extend(peers),
                     Err(error) => tracing::warn!("listing this node's connections: {error}"),
                 }
@@ -185,14 +187,15 @@ pub(super) async fn save_api_server_addresses(client: Client, state_dir: &Path) 
     while let Some(slice) = slices.next().await {
         // The watch on all EndpointSlices gets the same errors and reports them.
         let Ok(slice) = slice else { continue };
-        let addresses = slice_addresses(&slice);
+        let addresses = endpoint_slice_addresses(&slice);
         // A single API server removes its endpoint while it restarts. Keep the saved address.
         if addresses.is_empty() {
             continue;
         }
         let file = state_dir.join(ADDRESS_FILE);
         let saved =
-            spawn_blocking(move || state_file::save(&file, &SavedAddresses { addresses })).await;
+            spawn_blocking(move || state_file::save(&file, &SavedApiServerAddresses { addresses }))
+                .await;
         if let Err(error) = saved.map_err(io::Error::other).flatten() {
             tracing::warn!(
                 "{}: {error}; after a reboot without kube-proxy the agent may not find the API \
@@ -204,7 +207,7 @@ pub(super) async fn save_api_server_addresses(client: Client, state_dir: &Path) 
     std::future::pending::<()>().await;
 }
 
-fn slice_addresses(slice: &EndpointSlice) -> BTreeSet<SocketAddr> {
+fn endpoint_slice_addresses(slice: &EndpointSlice) -> BTreeSet<SocketAddr> {
     let mut ports = slice.ports.iter().flatten();
     let Some(port) = ports.find_map(|port| u16::try_from(port.port?).ok()) else {
         return BTreeSet::new();
@@ -220,9 +223,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden_state_file_survives_a_round_trip() {
+    fn the_saved_api_server_addresses_file_keeps_its_json_format() {
         let golden = include_str!("../../../../tests/formats/api-servers.json");
-        let parsed: SavedAddresses = serde_json::from_str(golden).unwrap();
+        let parsed: SavedApiServerAddresses = serde_json::from_str(golden).unwrap();
         let expected: serde_json::Value = serde_json::from_str(golden).unwrap();
         assert_eq!(serde_json::to_value(parsed).unwrap(), expected);
     }

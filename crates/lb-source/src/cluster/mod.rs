@@ -29,9 +29,9 @@ use tokio::{
 pub use self::kube_error::format_kube_error;
 use self::{store::ObjectStore, watches::StoreChange};
 use super::{
-    LoadResult, LoadedSource, MAX_DEBOUNCE, Problem, RejectedSource, SourceUpdate,
-    gateway::GatewayPlan,
-    kubernetes::{self, Sourced, TranslateOptions, all_ptr_eq},
+    ConfigProblem, LoadResult, LoadedSource, MAX_DEBOUNCE, RejectedSource, SourceUpdate,
+    gateway::GatewayEvaluation,
+    kubernetes::{self, TranslateOptions, WithOrigin, all_ptr_eq},
     metallb::types::{IpAddressPool, L2Advertisement},
 };
 
@@ -57,9 +57,9 @@ pub struct KubeSource {
     /// The `loadBalancerClass` of the Services to handle. See
     /// [`TranslateOptions::load_balancer_class`].
     pub load_balancer_class: Option<String>,
-    /// Publishes whether cluster IPs and node ports are left to kube-proxy. `None` means that they
-    /// never are.
-    pub beside_kube_proxy: Option<watch::Receiver<bool>>,
+    /// A channel whose value is `true` while kube-proxy, and not Naru, serves cluster IPs and node
+    /// ports. If there is no channel, Naru always serves them.
+    pub kube_proxy_coexistence: Option<watch::Receiver<bool>>,
     /// The directory in which the API servers' endpoint addresses are saved for failover. If
     /// `None`, only the configured address is used.
     pub state_dir: Option<PathBuf>,
@@ -71,15 +71,15 @@ pub struct ClusterSnapshot {
     /// The desired state, or the reason why it could not be loaded.
     pub load_result: LoadResult,
     /// The current version of every Service, including its status.
-    pub services: Vec<Arc<Sourced<Service>>>,
+    pub services: Vec<Arc<WithOrigin<Service>>>,
     /// The current version of every IPAddressPool, including invalid ones.
-    pub pools: Vec<Arc<Sourced<IpAddressPool>>>,
+    pub pools: Vec<Arc<WithOrigin<IpAddressPool>>>,
     /// The current version of every L2Advertisement, including invalid ones.
-    pub l2_advertisements: Vec<Arc<Sourced<L2Advertisement>>>,
+    pub l2_advertisements: Vec<Arc<WithOrigin<L2Advertisement>>>,
     /// A reference to MetalLB's legacy ConfigMap, if it exists.
     pub legacy_config_map: Option<ObjectReference>,
-    /// The evaluation of all Gateways and routes, with their current status.
-    pub gateway_plan: Arc<GatewayPlan>,
+    /// The Gateways and routes that Naru accepts or rejects, with their current status.
+    pub gateway_evaluation: Arc<GatewayEvaluation>,
 }
 
 impl ClusterSnapshot {
@@ -90,7 +90,7 @@ impl ClusterSnapshot {
             && all_ptr_eq(&self.pools, &other.pools)
             && all_ptr_eq(&self.l2_advertisements, &other.l2_advertisements)
             && self.legacy_config_map == other.legacy_config_map
-            && self.gateway_plan == other.gateway_plan
+            && self.gateway_evaluation == other.gateway_evaluation
     }
 }
 
@@ -115,7 +115,7 @@ impl KubeSource {
     /// # Errors
     ///
     /// Fails in the same cases as [`Self::client`].
-    pub async fn client_for_idle_watches(&self) -> Result<Client, RejectedSource> {
+    pub async fn client_without_read_timeout(&self) -> Result<Client, RejectedSource> {
         self.build_client(None).await
     }
 
@@ -153,7 +153,7 @@ impl KubeSource {
             let (sender, mut receiver) = mpsc::channel(1);
             let watch_task = self.clone().run_watch_loop(sender, |result, _, _| result);
             tokio::select! {
-                Some(update) = receiver.recv() => update.value,
+                Some(update) = receiver.recv() => update.state,
                 () = watch_task => Err(connection_error("its watches have ended".to_owned())),
             }
         })
@@ -164,11 +164,11 @@ impl KubeSource {
         self.run_watch_loop(sender, |result, _, _| result).await;
     }
 
-    /// Sends a snapshot initially and after every change. It includes the objects that the
-    /// controller updates or publishes Events for.
+    /// Sends a snapshot of the cluster's objects initially and after every change. It includes the
+    /// objects that the controller updates or publishes Events for.
     pub async fn watch_snapshots(self, sender: mpsc::Sender<SourceUpdate<ClusterSnapshot>>) {
         let snapshot = |result, store: Option<&ObjectStore>, gateways| ClusterSnapshot {
-            gateway_plan: gateways,
+            gateway_evaluation: gateways,
             load_result: result,
             services: store.map_or_else(Vec::new, |store| {
                 store.services.current_objects().cloned().collect()
@@ -196,13 +196,13 @@ impl KubeSource {
     async fn run_watch_loop<T: Clone + PartialEq>(
         self,
         sender: mpsc::Sender<SourceUpdate<T>>,
-        build_update: impl Fn(LoadResult, Option<&ObjectStore>, Arc<GatewayPlan>) -> T,
+        build_update: impl Fn(LoadResult, Option<&ObjectStore>, Arc<GatewayEvaluation>) -> T,
     ) {
-        let mut beside = self.beside_kube_proxy.clone();
+        let mut beside = self.kube_proxy_coexistence.clone();
         let options = TranslateOptions {
             load_balancer_class: self.load_balancer_class.clone(),
-            pools_only: true,
-            beside_kube_proxy: beside.as_mut().is_some_and(|now| *now.borrow_and_update()),
+            allocate_only_from_pools: true,
+            coexists_with_kube_proxy: beside.as_mut().is_some_and(|now| *now.borrow_and_update()),
         };
         let error_update = |rejected| build_update(Err(rejected), None, Arc::default());
         let Some(client) = self.wait_for_client(&sender, error_update).await else {
@@ -228,13 +228,14 @@ impl KubeSource {
             } else {
                 None
             };
-            let update = result
-                .map(|result| build_update(result, Some(&store), Arc::clone(&cache.gateway_plan)));
+            let update = result.map(|result| {
+                build_update(result, Some(&store), Arc::clone(&cache.gateway_evaluation))
+            });
             if let Some(update) = update.filter(|update| last.as_ref() != Some(update)) {
                 last = Some(update.clone());
                 if sender
                     .send(SourceUpdate {
-                        value: update,
+                        state: update,
                         detected_at,
                     })
                     .await
@@ -250,8 +251,8 @@ impl KubeSource {
                         break;
                     }
                     () = &mut store_addresses => return,
-                    beside = next_value(&mut beside) => {
-                        store.set_beside_kube_proxy(beside);
+                    beside = wait_for_flag_change(&mut beside) => {
+                        store.set_coexists_with_kube_proxy(beside);
                         cache = kubernetes::TranslationCache::default();
                         detected_at = Instant::now();
                         break;
@@ -260,7 +261,7 @@ impl KubeSource {
                         let Some(change) = change else { return };
                         if change(&mut store) {
                             detected_at = Instant::now();
-                            debounce_changes(&mut changes, &mut store).await;
+                            apply_burst_of_watch_events(&mut changes, &mut store).await;
                             break;
                         }
                     }
@@ -299,7 +300,7 @@ impl KubeSource {
 
 /// Waits for the next value on the channel. Never returns if there is no channel or its sender is
 /// dropped.
-async fn next_value(channel: &mut Option<watch::Receiver<bool>>) -> bool {
+async fn wait_for_flag_change(channel: &mut Option<watch::Receiver<bool>>) -> bool {
     if let Some(receiver) = channel
         && receiver.changed().await.is_ok()
     {
@@ -308,9 +309,10 @@ async fn next_value(channel: &mut Option<watch::Receiver<bool>>) -> bool {
     pending().await
 }
 
-/// Applies the remaining changes of a burst. An endpoint that moves between EndpointSlices is
-/// removed from the old slice first, and its connections must survive that.
-async fn debounce_changes(
+/// Applies watch events to the store until they pause, so that a burst is translated at once.
+/// Otherwise an endpoint that moves between EndpointSlices would briefly disappear and lose its
+/// connections.
+async fn apply_burst_of_watch_events(
     changes: &mut (impl futures_util::Stream<Item = StoreChange> + Unpin),
     store: &mut ObjectStore,
 ) {
@@ -340,7 +342,7 @@ fn connection_error(cause: String) -> RejectedSource {
 /// Adds `warnings` to a loaded source, keeping the list sorted and free of duplicates.
 fn with_warnings(
     mut loaded: LoadedSource,
-    warnings: impl IntoIterator<Item = super::Warning>,
+    warnings: impl IntoIterator<Item = super::ConfigWarning>,
 ) -> LoadResult {
     loaded.warnings.extend(warnings);
     loaded.warnings.sort();

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 use k8s_openapi::api::core::v1::Service;
 
 use crate::{
-    kubernetes::{self, Sourced, TranslateOptions, load_balancer_ingress},
+    kubernetes::{self, TranslateOptions, WithOrigin, load_balancer_ingress},
     metallb::{
         ALLOCATED_FROM_POOL,
         types::{IpAddressPool, IpAddressPoolSpec},
@@ -15,20 +15,20 @@ use crate::{
 
 /// Returns the Service without its address requests, external IPs and Naru annotations, so that its
 /// cluster IP keeps working. Returns `None` if there is nothing to remove.
-pub(super) fn sanitize_service(
-    sourced: &Sourced<Service>,
+pub(super) fn strip_possibly_invalid_service_fields(
+    sourced: &WithOrigin<Service>,
     options: &TranslateOptions,
 ) -> Option<Service> {
     let service = &sourced.object;
     let mut sanitized = service.clone();
     if let Some(annotations) = &mut sanitized.metadata.annotations {
-        annotations.retain(|key, _| !kubernetes::is_validated_annotation(key));
+        annotations.retain(|key, _| !kubernetes::can_annotation_be_invalid(key));
     }
     let spec = sanitized.spec.as_mut()?;
     spec.load_balancer_ip = None;
     spec.external_ips = None;
     // An address from another load balancer is not the user's mistake, but may cause a conflict.
-    if spec.type_.as_deref() == Some("LoadBalancer") && !options.matches_class(spec) {
+    if spec.type_.as_deref() == Some("LoadBalancer") && !options.matches_load_balancer_class(spec) {
         spec.type_ = Some("ClusterIP".to_owned());
     }
     // Keep an assigned address only if the source ranges are valid. A Service without an address
@@ -50,9 +50,9 @@ pub(super) fn sanitize_service(
 
 /// Returns the pool reduced to the addresses that Services were already allocated from it, with
 /// `autoAssign` off. Returns `None` if no Service uses the pool.
-pub(super) fn sanitize_pool<'a>(
+pub(super) fn pool_reduced_to_allocated_addresses<'a>(
     pool: &IpAddressPool,
-    services: impl Iterator<Item = &'a Arc<Sourced<Service>>>,
+    services: impl Iterator<Item = &'a Arc<WithOrigin<Service>>>,
 ) -> Option<IpAddressPool> {
     let name = pool.metadata.name.as_ref()?;
     let pool_users = services.filter(|service| {

@@ -13,17 +13,20 @@ use k8s_openapi::{
 };
 
 use super::{
-    LoadResult, LoadedSource, Problem, RejectedSource, kubernetes, sanitize,
-    table::{FORBIDDEN, Fallback, FallbacksByLabel, NOT_FOUND, ObjectTable, object_label},
+    ConfigProblem, LoadResult, LoadedSource, RejectedSource, kubernetes, sanitize,
+    table::{
+        FORBIDDEN, FallbacksByObjectName, InvalidObjectFallback, NOT_FOUND, ObjectTable,
+        format_kind_and_name,
+    },
 };
 use crate::{
-    Origin, Warning,
+    ConfigWarning, SourceLocation,
     gateway::types::{Gateway, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
-    kubernetes::{CompactSlice, Objects, TranslateOptions, TranslationCache},
+    kubernetes::{CompactEndpointSlice, KubernetesObjects, TranslateOptions, TranslationCache},
     metallb::{
         self,
         bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
-        legacy::{self, LegacyConfig},
+        legacy::{self, LegacyMetalLbConfig},
         password_secret::PasswordSecret,
         types::{IpAddressPool, L2Advertisement},
     },
@@ -35,7 +38,7 @@ pub(crate) struct ObjectStore {
     pub(super) services: ObjectTable<Service>,
     /// Endpoints objects, read only from manifests. A cluster mirrors them into EndpointSlices.
     endpoints: ObjectTable<Endpoints>,
-    pub(super) slices: ObjectTable<CompactSlice>,
+    pub(super) slices: ObjectTable<CompactEndpointSlice>,
     pub(super) nodes: ObjectTable<Node>,
     pub(super) namespaces: ObjectTable<Namespace>,
     pub(super) pools: ObjectTable<IpAddressPool>,
@@ -45,15 +48,15 @@ pub(crate) struct ObjectStore {
     pub(super) communities: ObjectTable<Community>,
     pub(super) bfd_profiles: ObjectTable<BfdProfile>,
     pub(super) credentials: ObjectTable<PasswordSecret>,
-    pub(super) legacy_configs: ObjectTable<LegacyConfig>,
+    pub(super) legacy_configs: ObjectTable<LegacyMetalLbConfig>,
     pub(super) gateway_classes: ObjectTable<GatewayClass>,
     pub(super) gateways: ObjectTable<Gateway>,
     pub(super) tcp_routes: ObjectTable<TcpRoute>,
     pub(super) udp_routes: ObjectTable<UdpRoute>,
     pub(super) reference_grants: ObjectTable<ReferenceGrant>,
     options: TranslateOptions,
-    last_validation: Option<Validation>,
-    /// The labels (`Kind namespace/name`) of the objects that the last validation rejected.
+    last_validation: Option<ObjectValidationResult>,
+    /// The names (`Kind namespace/name`) of the objects that the last validation rejected.
     rejected_labels: BTreeSet<String>,
 }
 
@@ -72,12 +75,12 @@ enum ConflictPriority {
 
 /// The result of a validation pass: the objects that were checked, and those that were rejected.
 #[derive(Debug)]
-struct Validation {
+struct ObjectValidationResult {
     /// All objects as the API server reported them, including invalid ones.
-    objects: Objects,
-    fallbacks: FallbacksByLabel,
+    objects: KubernetesObjects,
+    invalid_object_fallbacks: FallbacksByObjectName,
     /// The warnings about the rejected objects.
-    warnings: Vec<Warning>,
+    warnings: Vec<ConfigWarning>,
 }
 
 impl ObjectStore {
@@ -88,33 +91,33 @@ impl ObjectStore {
             ..Self::default()
         };
         store.endpoints.synced = true;
-        store.pools.absent_status_codes = &[NOT_FOUND];
-        store.l2_advertisements.absent_status_codes = &[NOT_FOUND];
+        store.pools.http_codes_meaning_kind_unavailable = &[NOT_FOUND];
+        store.l2_advertisements.http_codes_meaning_kind_unavailable = &[NOT_FOUND];
         // RBAC roles created before Naru supported BGP or the Gateway API do not allow these kinds.
         let absent_codes = &[NOT_FOUND, FORBIDDEN];
-        store.bgp_peers.absent_status_codes = absent_codes;
-        store.bgp_advertisements.absent_status_codes = absent_codes;
-        store.communities.absent_status_codes = absent_codes;
-        store.bfd_profiles.absent_status_codes = absent_codes;
-        store.credentials.absent_status_codes = absent_codes;
-        store.gateway_classes.absent_status_codes = absent_codes;
-        store.gateways.absent_status_codes = absent_codes;
-        store.tcp_routes.absent_status_codes = absent_codes;
-        store.udp_routes.absent_status_codes = absent_codes;
-        store.reference_grants.absent_status_codes = absent_codes;
+        store.bgp_peers.http_codes_meaning_kind_unavailable = absent_codes;
+        store.bgp_advertisements.http_codes_meaning_kind_unavailable = absent_codes;
+        store.communities.http_codes_meaning_kind_unavailable = absent_codes;
+        store.bfd_profiles.http_codes_meaning_kind_unavailable = absent_codes;
+        store.credentials.http_codes_meaning_kind_unavailable = absent_codes;
+        store.gateway_classes.http_codes_meaning_kind_unavailable = absent_codes;
+        store.gateways.http_codes_meaning_kind_unavailable = absent_codes;
+        store.tcp_routes.http_codes_meaning_kind_unavailable = absent_codes;
+        store.udp_routes.http_codes_meaning_kind_unavailable = absent_codes;
+        store.reference_grants.http_codes_meaning_kind_unavailable = absent_codes;
         store
     }
 
     /// Sets whether cluster IPs and node ports are left to kube-proxy. The caller must discard its
     /// [`TranslationCache`], which was built with the previous options.
-    pub(super) fn set_beside_kube_proxy(&mut self, beside: bool) {
-        self.options.beside_kube_proxy = beside;
+    pub(super) fn set_coexists_with_kube_proxy(&mut self, beside: bool) {
+        self.options.coexists_with_kube_proxy = beside;
         self.last_validation = None;
     }
 
     /// Replaces the stored objects with objects read from files, and returns warnings about
     /// duplicate names. Of two duplicates, the one that was already stored wins.
-    pub(crate) fn replace_all(&mut self, objects: &Objects) -> Vec<Warning> {
+    pub(crate) fn replace_all(&mut self, objects: &KubernetesObjects) -> Vec<ConfigWarning> {
         let mut warnings = Vec::new();
         self.services.replace_all(&objects.services, &mut warnings);
         self.endpoints
@@ -150,17 +153,18 @@ impl ObjectStore {
         warnings
     }
 
-    /// Returns the object versions that the last validation selected, including fallbacks.
-    pub(crate) fn effective_objects(&self) -> Objects {
+    /// Returns the objects in use: the valid ones, and for each invalid one its last valid version
+    /// or a copy without the invalid fields, if there is one.
+    pub(crate) fn valid_objects_and_fallbacks(&self) -> KubernetesObjects {
         let validation = self.last_validation.as_ref();
-        validation.map_or_else(Objects::default, |last| {
-            self.objects_with_fallbacks(&last.fallbacks)
+        validation.map_or_else(KubernetesObjects::default, |last| {
+            self.objects_with_fallbacks(&last.invalid_object_fallbacks)
         })
     }
 
     /// Records the current version of every object as valid.
     pub(crate) fn mark_all_valid(&mut self) {
-        self.record_valid_versions(&FallbacksByLabel::new());
+        self.record_valid_versions(&FallbacksByObjectName::new());
     }
 
     /// Returns whether the initial list of every kind has completed.
@@ -182,23 +186,24 @@ impl ObjectStore {
         )
     }
 
-    /// Translates the objects into the desired state. Replaces invalid objects with fallbacks until
-    /// the translation succeeds.
+    /// Translates the Kubernetes objects into the desired state. Retries until it succeeds,
+    /// replacing each invalid object with its last valid version or a copy without the invalid
+    /// fields, or omitting it.
     pub(crate) fn translate(&mut self, cache: &mut TranslationCache) -> LoadResult {
-        let objects = self.objects_with_fallbacks(&FallbacksByLabel::new());
+        let objects = self.objects_with_fallbacks(&FallbacksByObjectName::new());
         if let Some((
             loaded,
-            Validation {
-                fallbacks,
+            ObjectValidationResult {
+                invalid_object_fallbacks,
                 warnings,
                 ..
             },
         )) = self.translate_incrementally(&objects, cache)
         {
-            return self.record_validation(loaded, objects, fallbacks, warnings);
+            return self.record_validation(loaded, objects, invalid_object_fallbacks, warnings);
         }
-        let mut fallbacks = FallbacksByLabel::new();
-        let mut warnings: BTreeMap<String, Vec<Warning>> = BTreeMap::new();
+        let mut fallbacks = FallbacksByObjectName::new();
+        let mut warnings: BTreeMap<String, Vec<ConfigWarning>> = BTreeMap::new();
         loop {
             let effective = self.objects_with_fallbacks(&fallbacks);
             let rejected = match kubernetes::translate(effective, &self.options, cache) {
@@ -208,7 +213,8 @@ impl ObjectStore {
                 }
                 Err(rejected) => rejected,
             };
-            let new_warnings = self.advance_fallbacks(&rejected, &mut fallbacks);
+            let new_warnings =
+                self.try_next_fallback_for_invalid_objects(&rejected, &mut fallbacks);
             if new_warnings.is_empty() {
                 return Err(rejected);
             }
@@ -217,31 +223,37 @@ impl ObjectStore {
         }
     }
 
-    /// Translates incrementally if only EndpointSlices of valid Services have changed, so that the
-    /// last validation still holds. Returns the result together with that validation.
+    /// Retranslates only the Services whose EndpointSlices changed, and returns the result with the
+    /// previous validation result, which still holds. Returns `None` if other objects changed or an
+    /// invalid object is affected.
     fn translate_incrementally(
         &mut self,
-        objects: &Objects,
+        objects: &KubernetesObjects,
         cache: &mut TranslationCache,
-    ) -> Option<(LoadedSource, Validation)> {
+    ) -> Option<(LoadedSource, ObjectValidationResult)> {
         let last = self.last_validation.take()?;
-        let Validation { fallbacks, .. } = &last;
+        let ObjectValidationResult {
+            invalid_object_fallbacks,
+            ..
+        } = &last;
         for service in last.objects.services_of_changed_slices(objects)? {
-            if fallbacks.contains_key(&object_label::<Service>(service?)) {
+            if invalid_object_fallbacks.contains_key(&format_kind_and_name::<Service>(service?)) {
                 return None;
             }
         }
         // A rejected EndpointSlice may conflict with a changed one, so validate everything again.
-        if fallbacks
+        if invalid_object_fallbacks
             .keys()
             .any(|label| label.starts_with(&*self.slices.kind_name()))
         {
             return None;
         }
-        let loaded = match fallbacks.is_empty() {
+        let loaded = match invalid_object_fallbacks.is_empty() {
             true => cache.translate_incrementally(objects, &self.options),
-            false => cache
-                .translate_incrementally(&self.objects_with_fallbacks(fallbacks), &self.options),
+            false => cache.translate_incrementally(
+                &self.objects_with_fallbacks(invalid_object_fallbacks),
+                &self.options,
+            ),
         };
         Some((loaded?, last))
     }
@@ -249,86 +261,107 @@ impl ObjectStore {
     fn record_validation(
         &mut self,
         loaded: LoadedSource,
-        objects: Objects,
-        fallbacks: FallbacksByLabel,
-        warnings: Vec<Warning>,
+        objects: KubernetesObjects,
+        fallbacks: FallbacksByObjectName,
+        warnings: Vec<ConfigWarning>,
     ) -> LoadResult {
         self.record_valid_versions(&fallbacks);
         self.rejected_labels = fallbacks.keys().cloned().collect();
         let all_warnings = warnings.clone().into_iter().chain(self.watch_warnings());
         let result = super::with_warnings(loaded, all_warnings);
-        self.last_validation = Some(Validation {
+        self.last_validation = Some(ObjectValidationResult {
             objects,
-            fallbacks,
+            invalid_object_fallbacks: fallbacks,
             warnings,
         });
         result
     }
 
-    /// Moves each object with a problem to its next fallback: last valid version, sanitized, then
-    /// ignored. Returns the warnings by object. Handles objects that are invalid on their own
-    /// first, because that may also resolve the conflicts.
-    fn advance_fallbacks(
+    /// Selects the next replacement to try for each invalid object: first its last valid version,
+    /// then a copy without the invalid fields, then none. Returns the warnings by object.
+    ///
+    /// Objects that are invalid on their own are handled before conflicts between objects, because
+    /// that may also resolve the conflicts.
+    fn try_next_fallback_for_invalid_objects(
         &mut self,
         rejected: &RejectedSource,
-        fallbacks: &mut FallbacksByLabel,
-    ) -> BTreeMap<String, Vec<Warning>> {
+        fallbacks: &mut FallbacksByObjectName,
+    ) -> BTreeMap<String, Vec<ConfigWarning>> {
         let before = fallbacks.clone();
         let has_invalid_object = rejected
             .problems
             .iter()
-            .any(|problem| problem.conflicts_with.is_empty());
-        let mut warnings: BTreeMap<String, Vec<Warning>> = BTreeMap::new();
+            .any(|problem| problem.conflicting_object_name.is_empty());
+        let mut warnings: BTreeMap<String, Vec<ConfigWarning>> = BTreeMap::new();
         for problem in &rejected.problems {
-            if has_invalid_object && !problem.conflicts_with.is_empty() {
+            if has_invalid_object && !problem.conflicting_object_name.is_empty() {
                 continue;
             }
             let label = self.select_object_to_reject(problem, &before);
             let fallback = match before.get(&label) {
-                None if self.is_last_valid_version(&label) == Some(false) => Fallback::LastValid,
-                None | Some(Fallback::LastValid) if self.sanitize_object(&label) => {
-                    Fallback::Sanitized
+                None if self.is_unchanged_since_last_valid(&label) == Some(false) => {
+                    InvalidObjectFallback::LastValid
                 }
-                None | Some(Fallback::LastValid | Fallback::Sanitized) => Fallback::Ignored,
-                Some(Fallback::Ignored) => continue,
+                None | Some(InvalidObjectFallback::LastValid)
+                    if self.store_copy_without_invalid_fields(&label) =>
+                {
+                    InvalidObjectFallback::Sanitized
+                }
+                None
+                | Some(InvalidObjectFallback::LastValid | InvalidObjectFallback::Sanitized) => {
+                    InvalidObjectFallback::Ignored
+                }
+                Some(InvalidObjectFallback::Ignored) => continue,
             };
             fallbacks.insert(label.clone(), fallback);
-            let message = match label == problem.object {
+            let message = match label == problem.object_name {
                 true => problem.message.clone(),
                 // The problem is in an object generated from the legacy ConfigMap.
-                false if problem.conflicts_with.is_empty() => {
-                    format!("{}: {}", problem.object, problem.message)
+                false if problem.conflicting_object_name.is_empty() => {
+                    format!("{}: {}", problem.object_name, problem.message)
                 }
-                false => format!("conflicts with {}: {}", problem.object, problem.message),
+                false => format!(
+                    "conflicts with {}: {}",
+                    problem.object_name, problem.message
+                ),
             };
             let consequence = match fallback {
-                Fallback::LastValid => "Naru keeps using its last valid version",
-                Fallback::Sanitized if !label.starts_with(&*self.services.kind_name()) => {
+                InvalidObjectFallback::LastValid => "Naru keeps using its last valid version",
+                InvalidObjectFallback::Sanitized
+                    if !label.starts_with(&*self.services.kind_name()) =>
+                {
                     "until then its addresses are not given to other Services"
                 }
-                Fallback::Sanitized => {
+                InvalidObjectFallback::Sanitized => {
                     "until then it is served at its cluster IP, its node ports and the addresses \
                      that it already has"
                 }
-                Fallback::Ignored => "until then it is ignored",
+                InvalidObjectFallback::Ignored => "until then it is ignored",
             };
-            warnings.entry(label.clone()).or_default().push(Warning {
-                origin: problem.origin.clone(),
-                object: label,
-                message: format!("{message}; {}; {consequence}", problem.remedy),
-                object_rejected: true,
-            });
+            warnings
+                .entry(label.clone())
+                .or_default()
+                .push(ConfigWarning {
+                    origin: problem.origin.clone(),
+                    object_name: label,
+                    message: format!("{message}; {}; {consequence}", problem.remedy),
+                    object_rejected: true,
+                });
         }
         warnings
     }
 
-    /// Returns the label of the object to reject for a problem. In a conflict, the object with the
-    /// lower priority loses. With equal priority, as after a restart, the more recently modified
-    /// object loses.
+    /// Returns the name (`Kind namespace/name`) of the object to reject for a validation error. Of
+    /// two conflicting objects, the one with the lower [`ConflictPriority`] loses, or else the more
+    /// recently modified one.
     ///
-    /// An object that is in no table was generated from MetalLB's legacy ConfigMap, so the
-    /// ConfigMap is rejected in its place.
-    fn select_object_to_reject(&self, problem: &Problem, fallbacks: &FallbacksByLabel) -> String {
+    /// An object generated from MetalLB's legacy ConfigMap is not stored itself, so the ConfigMap
+    /// is rejected in its place.
+    fn select_object_to_reject(
+        &self,
+        problem: &ConfigProblem,
+        fallbacks: &FallbacksByObjectName,
+    ) -> String {
         let config = format!(
             "ConfigMap {}/{}",
             metallb::NAMESPACE,
@@ -342,8 +375,8 @@ impl ObjectStore {
             false => config.clone(),
         };
         let (object, mut rival) = (
-            defining_object(&problem.object),
-            defining_object(&problem.conflicts_with),
+            defining_object(&problem.object_name),
+            defining_object(&problem.conflicting_object_name),
         );
         if object == rival && self.contains(&config) {
             // Two objects have the same name, and one of them comes from the ConfigMap.
@@ -363,11 +396,15 @@ impl ObjectStore {
         }
     }
 
-    fn conflict_priority(&self, label: &str, fallbacks: &FallbacksByLabel) -> ConflictPriority {
-        match self.is_last_valid_version(label) {
+    fn conflict_priority(
+        &self,
+        label: &str,
+        fallbacks: &FallbacksByObjectName,
+    ) -> ConflictPriority {
+        match self.is_unchanged_since_last_valid(label) {
             Some(true) => ConflictPriority::Accepted,
             // The conflict involves the last valid version, which was already accepted.
-            Some(false) if fallbacks.get(label) == Some(&Fallback::LastValid) => {
+            Some(false) if fallbacks.get(label) == Some(&InvalidObjectFallback::LastValid) => {
                 ConflictPriority::Accepted
             }
             Some(false) if self.rejected_labels.contains(label) => ConflictPriority::Rejected,
@@ -376,27 +413,27 @@ impl ObjectStore {
         }
     }
 
-    /// Stores a sanitized version of an invalid object. Returns `false` if there is no field to
-    /// remove or nothing usable remains.
-    fn sanitize_object(&mut self, label: &str) -> bool {
+    /// Stores a copy of an invalid object without its possibly invalid fields. Returns `false` if
+    /// there is no field to remove or nothing usable remains.
+    fn store_copy_without_invalid_fields(&mut self, label: &str) -> bool {
         let (services, pools) = (&mut self.services, &mut self.pools);
-        services.store_sanitized(label, |service| {
-            sanitize::sanitize_service(service, &self.options)
-        }) || pools.store_sanitized(label, |pool| {
-            sanitize::sanitize_pool(&pool.object, services.current_objects())
-        }) || (self.legacy_configs).store_sanitized(label, |config| {
-            config
-                .object
-                .filter_map_pools(|pool| sanitize::sanitize_pool(pool, services.current_objects()))
+        services.store_copy_without_invalid_fields(label, |service| {
+            sanitize::strip_possibly_invalid_service_fields(service, &self.options)
+        }) || pools.store_copy_without_invalid_fields(label, |pool| {
+            sanitize::pool_reduced_to_allocated_addresses(&pool.object, services.current_objects())
+        }) || (self.legacy_configs).store_copy_without_invalid_fields(label, |config| {
+            config.object.filter_map_pools(|pool| {
+                sanitize::pool_reduced_to_allocated_addresses(pool, services.current_objects())
+            })
         })
     }
 
     /// Returns warnings about the watches that are failing.
-    fn watch_warnings(&self) -> Vec<Warning> {
+    fn watch_warnings(&self) -> Vec<ConfigWarning> {
         let failing = self.watch_states().filter(|(_, _, error)| error.is_some());
-        let warnings = group_kinds_by_error(failing).map(|(error, kinds)| Warning {
-            origin: Origin::Cluster,
-            object: String::new(),
+        let warnings = group_kinds_by_error(failing).map(|(error, kinds)| ConfigWarning {
+            origin: SourceLocation::Cluster,
+            object_name: String::new(),
             message: format!(
                 "{kinds} objects cannot be watched: {}; the last answer of the API server stays in \
                  force",
@@ -447,30 +484,34 @@ impl ObjectStore {
         watches.into_iter()
     }
 
-    fn objects_with_fallbacks(&self, fallbacks: &FallbacksByLabel) -> Objects {
-        Objects {
-            services: self.services.with_fallbacks(fallbacks),
-            endpoints: self.endpoints.with_fallbacks(fallbacks),
-            slices: self.slices.with_fallbacks(fallbacks),
-            nodes: self.nodes.with_fallbacks(fallbacks),
-            namespaces: self.namespaces.with_fallbacks(fallbacks),
-            pools: self.pools.with_fallbacks(fallbacks),
-            l2_advertisements: self.l2_advertisements.with_fallbacks(fallbacks),
-            bgp_peers: self.bgp_peers.with_fallbacks(fallbacks),
-            bgp_advertisements: self.bgp_advertisements.with_fallbacks(fallbacks),
-            communities: self.communities.with_fallbacks(fallbacks),
-            bfd_profiles: self.bfd_profiles.with_fallbacks(fallbacks),
-            credentials: self.credentials.with_fallbacks(fallbacks),
-            legacy_configs: self.legacy_configs.with_fallbacks(fallbacks),
-            gateway_classes: self.gateway_classes.with_fallbacks(fallbacks),
-            gateways: self.gateways.with_fallbacks(fallbacks),
-            tcp_routes: self.tcp_routes.with_fallbacks(fallbacks),
-            udp_routes: self.udp_routes.with_fallbacks(fallbacks),
-            reference_grants: self.reference_grants.with_fallbacks(fallbacks),
+    fn objects_with_fallbacks(&self, fallbacks: &FallbacksByObjectName) -> KubernetesObjects {
+        KubernetesObjects {
+            services: self.services.valid_objects_and_fallbacks(fallbacks),
+            endpoints: self.endpoints.valid_objects_and_fallbacks(fallbacks),
+            slices: self.slices.valid_objects_and_fallbacks(fallbacks),
+            nodes: self.nodes.valid_objects_and_fallbacks(fallbacks),
+            namespaces: self.namespaces.valid_objects_and_fallbacks(fallbacks),
+            pools: self.pools.valid_objects_and_fallbacks(fallbacks),
+            l2_advertisements: self
+                .l2_advertisements
+                .valid_objects_and_fallbacks(fallbacks),
+            bgp_peers: self.bgp_peers.valid_objects_and_fallbacks(fallbacks),
+            bgp_advertisements: self
+                .bgp_advertisements
+                .valid_objects_and_fallbacks(fallbacks),
+            communities: self.communities.valid_objects_and_fallbacks(fallbacks),
+            bfd_profiles: self.bfd_profiles.valid_objects_and_fallbacks(fallbacks),
+            credentials: self.credentials.valid_objects_and_fallbacks(fallbacks),
+            legacy_configs: self.legacy_configs.valid_objects_and_fallbacks(fallbacks),
+            gateway_classes: self.gateway_classes.valid_objects_and_fallbacks(fallbacks),
+            gateways: self.gateways.valid_objects_and_fallbacks(fallbacks),
+            tcp_routes: self.tcp_routes.valid_objects_and_fallbacks(fallbacks),
+            udp_routes: self.udp_routes.valid_objects_and_fallbacks(fallbacks),
+            reference_grants: self.reference_grants.valid_objects_and_fallbacks(fallbacks),
         }
     }
 
-    fn record_valid_versions(&mut self, fallbacks: &FallbacksByLabel) {
+    fn record_valid_versions(&mut self, fallbacks: &FallbacksByObjectName) {
         each!(self, table => table.record_valid_versions(fallbacks));
     }
 
@@ -480,11 +521,11 @@ impl ObjectStore {
         found
     }
 
-    /// Returns whether the labeled object is its own last valid version, or `None` if it has no
-    /// valid version.
-    fn is_last_valid_version(&self, label: &str) -> Option<bool> {
+    /// Returns whether the object named by `label` (`Kind namespace/name`) is unchanged since it
+    /// last passed validation, or `None` if it never passed.
+    fn is_unchanged_since_last_valid(&self, label: &str) -> Option<bool> {
         let mut result = None;
-        each!(self, table => result = result.or(table.is_last_valid_version(label)));
+        each!(self, table => result = result.or(table.is_unchanged_since_last_valid(label)));
         result
     }
 

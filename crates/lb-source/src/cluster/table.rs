@@ -11,8 +11,8 @@ use kube::runtime::watcher::{self, Event};
 
 use super::kube_error::{format_kube_error, format_status};
 use crate::{
-    Warning,
-    object::{KubeObject, ObjectKey, Sourced},
+    ConfigWarning,
+    object::{KubeObject, ObjectKey, WithOrigin},
 };
 
 /// The HTTP status returned for a kind whose CRD is not installed.
@@ -22,20 +22,22 @@ pub(super) const FORBIDDEN: u16 = 403;
 /// The HTTP status (410 Gone) returned when the resource version of a watch has expired.
 const EXPIRED: u16 = 410;
 
-/// The cached objects of one kind, their fallback versions, and the state of their watch.
+/// The cached Kubernetes objects of one kind, the replacements for the invalid ones, and the state
+/// of their watch.
 #[derive(Debug)]
 pub(super) struct ObjectTable<T> {
     /// HTTP status codes that mean that this optional kind is unavailable, and are not errors.
-    pub(super) absent_status_codes: &'static [u16],
+    pub(super) http_codes_meaning_kind_unavailable: &'static [u16],
     /// The current objects, as the API server reports them.
-    objects: BTreeMap<ObjectKey, Arc<Sourced<T>>>,
-    /// Sanitized fallbacks for invalid objects that have no usable last valid version.
-    sanitized: BTreeMap<ObjectKey, Arc<Sourced<T>>>,
+    objects: BTreeMap<ObjectKey, Arc<WithOrigin<T>>>,
+    /// Copies of invalid objects without their possibly invalid fields, used when an object has no
+    /// usable last valid version.
+    copies_without_invalid_fields: BTreeMap<ObjectKey, Arc<WithOrigin<T>>>,
     /// The last valid version of each object that has since changed or was rejected. `None` means
     /// that the object has no valid version.
-    last_valid: BTreeMap<ObjectKey, Option<Arc<Sourced<T>>>>,
+    last_valid_versions: BTreeMap<ObjectKey, Option<Arc<WithOrigin<T>>>>,
     /// The objects received so far from a list request that is still in progress.
-    pending_list: BTreeMap<ObjectKey, Arc<Sourced<T>>>,
+    objects_of_unfinished_list: BTreeMap<ObjectKey, Arc<WithOrigin<T>>>,
     /// Whether the initial list has completed.
     pub(super) synced: bool,
     /// The current error of the watch, if it is failing.
@@ -46,30 +48,30 @@ pub(super) struct ObjectTable<T> {
 pub(super) type WatchResult<T> = Result<Event<KeyedObject<T>>, watcher::Error>;
 
 /// An object paired with its namespace and name.
-pub(super) type KeyedObject<T> = (ObjectKey, Arc<Sourced<T>>);
+pub(super) type KeyedObject<T> = (ObjectKey, Arc<WithOrigin<T>>);
 
 /// The replacement that is translated in place of an invalid object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fallback {
-    /// The last valid version of the object.
+pub(super) enum InvalidObjectFallback {
+    /// Replace the invalid object with its last valid version.
     LastValid,
-    /// The object with its possibly invalid fields removed.
+    /// Replace the invalid object with a copy that lacks its possibly invalid fields.
     Sanitized,
-    /// No replacement: the object is left out.
+    /// Omit the invalid object from the configuration, without a replacement.
     Ignored,
 }
 
-/// The fallback for each rejected object, keyed by its label (`Kind namespace/name`).
-pub(super) type FallbacksByLabel = BTreeMap<String, Fallback>;
+/// The replacement selected for each invalid object, keyed by `Kind namespace/name`.
+pub(super) type FallbacksByObjectName = BTreeMap<String, InvalidObjectFallback>;
 
 impl<T> Default for ObjectTable<T> {
     fn default() -> Self {
         Self {
-            absent_status_codes: &[],
+            http_codes_meaning_kind_unavailable: &[],
             objects: BTreeMap::new(),
-            sanitized: BTreeMap::new(),
-            last_valid: BTreeMap::new(),
-            pending_list: BTreeMap::new(),
+            copies_without_invalid_fields: BTreeMap::new(),
+            last_valid_versions: BTreeMap::new(),
+            objects_of_unfinished_list: BTreeMap::new(),
             synced: false,
             watch_error: None,
         }
@@ -83,12 +85,17 @@ impl<T: KubeObject> ObjectTable<T> {
 
     /// Replaces all objects, and warns about duplicate names. Of two duplicates, the one that was
     /// already stored wins, or else the first.
-    pub(super) fn replace_all(&mut self, objects: &[Arc<Sourced<T>>], warnings: &mut Vec<Warning>) {
+    pub(super) fn replace_all(
+        &mut self,
+        objects: &[Arc<WithOrigin<T>>],
+        warnings: &mut Vec<ConfigWarning>,
+    ) {
         let _ = self.apply_event(Ok(Event::Init));
         for object in objects {
             let key = object.object.key();
-            let Some(first) = self.pending_list.get_mut(&key) else {
-                self.pending_list.insert(key, Arc::clone(object));
+            let Some(first) = self.objects_of_unfinished_list.get_mut(&key) else {
+                self.objects_of_unfinished_list
+                    .insert(key, Arc::clone(object));
                 continue;
             };
             let mut duplicate = Arc::clone(object);
@@ -96,9 +103,9 @@ impl<T: KubeObject> ObjectTable<T> {
             if stored.is_some_and(|stored| stored.origin == object.origin) {
                 std::mem::swap(first, &mut duplicate);
             }
-            warnings.push(Warning {
+            warnings.push(ConfigWarning {
                 origin: duplicate.origin.clone(),
-                object: object_label::<T>(&key),
+                object_name: format_kind_and_name::<T>(&key),
                 message: format!(
                     "it is already defined at {}; remove or rename one of the two; until then it \
                      is ignored",
@@ -114,35 +121,35 @@ impl<T: KubeObject> ObjectTable<T> {
     /// changed.
     pub(super) fn apply_event(&mut self, event: WatchResult<T>) -> bool {
         match event {
-            Ok(Event::Init) => self.pending_list.clear(),
+            Ok(Event::Init) => self.objects_of_unfinished_list.clear(),
             Ok(Event::InitApply((name, object))) => {
-                self.pending_list.insert(name, object);
+                self.objects_of_unfinished_list.insert(name, object);
             }
             Ok(Event::InitDone) => {
                 let before = std::mem::take(&mut self.objects);
-                self.objects = std::mem::take(&mut self.pending_list);
+                self.objects = std::mem::take(&mut self.objects_of_unfinished_list);
                 for name in self.objects.keys().filter(|key| !before.contains_key(key)) {
-                    self.last_valid.entry(name.clone()).or_insert(None);
+                    self.last_valid_versions.entry(name.clone()).or_insert(None);
                 }
                 for (name, object) in before {
-                    self.last_valid.entry(name).or_insert(Some(object));
+                    self.last_valid_versions.entry(name).or_insert(Some(object));
                 }
                 // Forget deleted objects that never had a valid version.
                 let objects = &self.objects;
-                self.last_valid
+                self.last_valid_versions
                     .retain(|name, version| version.is_some() || objects.contains_key(name));
                 (self.synced, self.watch_error) = (true, None);
                 return true;
             }
             Ok(Event::Apply((name, object))) => {
                 let before = self.objects.insert(name.clone(), object);
-                self.last_valid.entry(name).or_insert(before);
+                self.last_valid_versions.entry(name).or_insert(before);
                 return true;
             }
             Ok(Event::Delete((name, _))) => {
                 let before = self.objects.remove(&name);
                 let existed = before.is_some();
-                match self.last_valid.entry(name) {
+                match self.last_valid_versions.entry(name) {
                     Entry::Vacant(entry) => {
                         entry.insert(before);
                     }
@@ -156,7 +163,8 @@ impl<T: KubeObject> ObjectTable<T> {
             // An optional kind is unavailable. If its CRD was removed, its objects were deleted
             // first.
             Err(error)
-                if self.objects.is_empty() && has_status_code(&error, self.absent_status_codes) =>
+                if self.objects.is_empty()
+                    && has_status_code(&error, self.http_codes_meaning_kind_unavailable) =>
             {
                 let was_synced = std::mem::replace(&mut self.synced, true);
                 return self.watch_error.take().is_some() || !was_synced;
@@ -179,12 +187,12 @@ impl<T: KubeObject> ObjectTable<T> {
     }
 
     /// Returns the current version of every object, including invalid ones.
-    pub(super) fn current_objects(&self) -> impl Iterator<Item = &Arc<Sourced<T>>> {
+    pub(super) fn current_objects(&self) -> impl Iterator<Item = &Arc<WithOrigin<T>>> {
         self.objects.values()
     }
 
-    /// Looks up an object by its label, such as `Service default/web`.
-    fn find_by_label(&self, label: &str) -> Option<(&ObjectKey, &Arc<Sourced<T>>)> {
+    /// Looks up an object by its kind and name, written as in `Service default/web`.
+    fn find_by_kind_and_name(&self, label: &str) -> Option<(&ObjectKey, &Arc<WithOrigin<T>>)> {
         let name = label.strip_prefix(&*T::kind_name())?.strip_prefix(' ')?;
         let (namespace, name) = name.split_once('/').unwrap_or(("", name));
         self.objects.get_key_value(&ObjectKey {
@@ -193,33 +201,37 @@ impl<T: KubeObject> ObjectTable<T> {
         })
     }
 
-    /// Returns whether an object with this label exists.
+    /// Returns whether the object named by `label`, such as `Service default/web`, exists.
     pub(super) fn contains(&self, label: &str) -> bool {
-        self.find_by_label(label).is_some()
+        self.find_by_kind_and_name(label).is_some()
     }
 
-    /// Returns the objects to translate, with each rejected object replaced by its fallback.
-    pub(super) fn with_fallbacks(&self, fallbacks: &FallbacksByLabel) -> Vec<Arc<Sourced<T>>> {
+    /// Returns the objects to translate. Each invalid object is omitted or replaced by an earlier
+    /// or reduced version, as `fallbacks` specifies.
+    pub(super) fn valid_objects_and_fallbacks(
+        &self,
+        fallbacks: &FallbacksByObjectName,
+    ) -> Vec<Arc<WithOrigin<T>>> {
         let objects = self.objects.iter();
-        let effective =
-            objects.filter_map(|(name, object)| self.effective_version(name, object, fallbacks));
+        let effective = objects
+            .filter_map(|(name, object)| self.current_or_fallback_version(name, object, fallbacks));
         effective.cloned().collect()
     }
 
-    fn effective_version<'a>(
+    fn current_or_fallback_version<'a>(
         &'a self,
         key: &ObjectKey,
-        object: &'a Arc<Sourced<T>>,
-        fallbacks: &FallbacksByLabel,
-    ) -> Option<&'a Arc<Sourced<T>>> {
+        object: &'a Arc<WithOrigin<T>>,
+        fallbacks: &FallbacksByObjectName,
+    ) -> Option<&'a Arc<WithOrigin<T>>> {
         if fallbacks.is_empty() {
             return Some(object);
         }
-        match fallbacks.get(&object_label::<T>(key)) {
+        match fallbacks.get(&format_kind_and_name::<T>(key)) {
             None => Some(object),
-            Some(Fallback::LastValid) => self.last_valid_version(key, object),
-            Some(Fallback::Sanitized) => self.sanitized.get(key),
-            Some(Fallback::Ignored) => None,
+            Some(InvalidObjectFallback::LastValid) => self.last_valid_version(key, object),
+            Some(InvalidObjectFallback::Sanitized) => self.copies_without_invalid_fields.get(key),
+            Some(InvalidObjectFallback::Ignored) => None,
         }
     }
 
@@ -227,57 +239,60 @@ impl<T: KubeObject> ObjectTable<T> {
     fn last_valid_version<'a>(
         &'a self,
         name: &ObjectKey,
-        object: &'a Arc<Sourced<T>>,
-    ) -> Option<&'a Arc<Sourced<T>>> {
-        match self.last_valid.get(name) {
+        object: &'a Arc<WithOrigin<T>>,
+    ) -> Option<&'a Arc<WithOrigin<T>>> {
+        match self.last_valid_versions.get(name) {
             Some(last_valid) => last_valid.as_ref(),
             None => Some(object),
         }
     }
 
     /// Records the version of each object that was just accepted as its last valid version.
-    pub(super) fn record_valid_versions(&mut self, fallbacks: &FallbacksByLabel) {
+    pub(super) fn record_valid_versions(&mut self, fallbacks: &FallbacksByObjectName) {
         let objects = self.objects.iter().filter(|_| !fallbacks.is_empty());
         let replaced = objects.filter_map(|(name, object)| {
-            let accepted = match fallbacks.get(&object_label::<T>(name)) {
+            let accepted = match fallbacks.get(&format_kind_and_name::<T>(name)) {
                 // A sanitized version never existed in the cluster, so it is recomputed every time.
-                Some(Fallback::Sanitized) => None,
-                _ => self.effective_version(name, object, fallbacks),
+                Some(InvalidObjectFallback::Sanitized) => None,
+                _ => self.current_or_fallback_version(name, object, fallbacks),
             };
             let is_current = accepted.is_some_and(|version| Arc::ptr_eq(version, object));
             (!is_current).then(|| (name.clone(), accepted.cloned()))
         });
-        self.last_valid = replaced.collect();
-        let last_valid = &self.last_valid;
-        self.sanitized
+        self.last_valid_versions = replaced.collect();
+        let last_valid = &self.last_valid_versions;
+        self.copies_without_invalid_fields
             .retain(|name, _| last_valid.contains_key(name));
     }
 
-    /// Stores the sanitized version of the labeled object. Returns `false` if there is no such
-    /// object or `sanitize` returns `None`.
-    pub(super) fn store_sanitized(
+    /// Stores the copy without invalid fields that `sanitize` makes of the object named by `label`.
+    /// Returns `false` if there is no such object or `sanitize` returns `None`.
+    pub(super) fn store_copy_without_invalid_fields(
         &mut self,
         label: &str,
-        sanitize: impl FnOnce(&Sourced<T>) -> Option<T>,
+        sanitize: impl FnOnce(&WithOrigin<T>) -> Option<T>,
     ) -> bool {
-        let sanitized = self.find_by_label(label).and_then(|(name, original)| {
-            let (origin, object) = (original.origin.clone(), sanitize(original)?);
-            Some((name.clone(), Arc::new(Sourced { origin, object })))
-        });
+        let sanitized = self
+            .find_by_kind_and_name(label)
+            .and_then(|(name, original)| {
+                let (origin, object) = (original.origin.clone(), sanitize(original)?);
+                Some((name.clone(), Arc::new(WithOrigin { origin, object })))
+            });
         let is_sanitized = sanitized.is_some();
-        self.sanitized.extend(sanitized);
+        self.copies_without_invalid_fields.extend(sanitized);
         is_sanitized
     }
 
-    /// Returns the time of the last spec change of the labeled object.
+    /// Returns the time of the last spec change of the object named by `label`
+    /// (`Kind namespace/name`).
     pub(super) fn last_modified(&self, label: &str) -> Option<&Time> {
-        self.find_by_label(label)?.1.object.last_modified()
+        self.find_by_kind_and_name(label)?.1.object.last_modified()
     }
 
-    /// Returns whether the labeled object is its own last valid version, or `None` if it has no
-    /// valid version.
-    pub(super) fn is_last_valid_version(&self, label: &str) -> Option<bool> {
-        let (name, current) = self.find_by_label(label)?;
+    /// Returns whether the object named by `label` (`Kind namespace/name`) is unchanged since it
+    /// last passed validation, or `None` if it never passed.
+    pub(super) fn is_unchanged_since_last_valid(&self, label: &str) -> Option<bool> {
+        let (name, current) = self.find_by_kind_and_name(label)?;
         Some(Arc::ptr_eq(
             self.last_valid_version(name, current)?,
             current,
@@ -285,8 +300,8 @@ impl<T: KubeObject> ObjectTable<T> {
     }
 }
 
-/// Returns the label that identifies an object in messages, such as `Service default/web`.
-pub(super) fn object_label<T: KubeObject>(key: &ObjectKey) -> String {
+/// Returns the kind and name that identify an object in messages, such as `Service default/web`.
+pub(super) fn format_kind_and_name<T: KubeObject>(key: &ObjectKey) -> String {
     format!("{} {key}", T::kind_name())
 }
 
@@ -321,13 +336,13 @@ mod tests {
     use k8s_openapi::api::core::v1::Namespace;
 
     use super::*;
-    use crate::Origin;
+    use crate::SourceLocation;
 
-    fn keyed_namespace(name: &str) -> (ObjectKey, Arc<Sourced<Namespace>>) {
+    fn keyed_namespace(name: &str) -> (ObjectKey, Arc<WithOrigin<Namespace>>) {
         let mut object = Namespace::default();
         object.metadata.name = Some(name.to_owned());
-        let origin = Origin::Cluster;
-        (object.key(), Arc::new(Sourced { origin, object }))
+        let origin = SourceLocation::Cluster;
+        (object.key(), Arc::new(WithOrigin { origin, object }))
     }
 
     fn apply_event(name: &str) -> WatchResult<Namespace> {
@@ -339,12 +354,15 @@ mod tests {
     }
 
     #[test]
-    fn short_lived_objects_are_forgotten_but_last_valid_versions_are_retained() {
+    fn objects_deleted_before_validation_are_forgotten_but_last_valid_versions_are_kept() {
         let mut table = ObjectTable::default();
         table.apply_event(apply_event("kept"));
-        table.record_valid_versions(&FallbacksByLabel::new());
+        table.record_valid_versions(&FallbacksByObjectName::new());
         table.apply_event(apply_event("kept"));
-        assert_eq!(table.is_last_valid_version("Namespace kept"), Some(false));
+        assert_eq!(
+            table.is_unchanged_since_last_valid("Namespace kept"),
+            Some(false)
+        );
         // Objects are created and deleted during a long period without a successful validation.
         for n in 0..100 {
             table.apply_event(apply_event(&n.to_string()));
@@ -353,13 +371,21 @@ mod tests {
             table.apply_event(apply_event(&n.to_string()));
             table.apply_event(Ok(Event::InitDone));
         }
-        assert_eq!(table.last_valid.len(), 1, "{:?}", table.last_valid);
+        assert_eq!(
+            table.last_valid_versions.len(),
+            1,
+            "{:?}",
+            table.last_valid_versions
+        );
         table.apply_event(apply_event("kept"));
-        assert_eq!(table.is_last_valid_version("Namespace kept"), Some(false));
+        assert_eq!(
+            table.is_unchanged_since_last_valid("Namespace kept"),
+            Some(false)
+        );
         table.apply_event(delete_event("kept"));
         table.apply_event(apply_event("kept"));
         assert_eq!(
-            table.is_last_valid_version("Namespace kept"),
+            table.is_unchanged_since_last_valid("Namespace kept"),
             Some(false),
             "the recreated object is not the last valid version"
         );

@@ -29,10 +29,10 @@ use super::{
     table::{KeyedObject, NOT_FOUND, ObjectTable, has_status_code},
 };
 use crate::{
-    Origin,
+    SourceLocation,
     gateway::types::{self, ResourceSpec},
     metallb::{self, legacy, password_secret},
-    object::{KubeObject, Sourced},
+    object::{KubeObject, WithOrigin},
 };
 
 /// A closure that applies one watch event to the store and returns whether anything changed.
@@ -56,14 +56,14 @@ const SLICE_SELECTOR: &str =
 /// recovers.
 struct WatchContext {
     client: Client,
-    recovered: Arc<Notify>,
+    any_watch_recovered: Arc<Notify>,
 }
 
 /// Starts the watches of all kinds and merges their changes into one stream.
 pub(super) fn watch_all_kinds(client: &Client) -> impl Stream<Item = StoreChange> + Unpin + use<> {
     let context = &WatchContext {
         client: client.clone(),
-        recovered: Arc::default(),
+        any_watch_recovered: Arc::default(),
     };
     let unfiltered = Config::default().timeout(WATCH_TIMEOUT_SECS);
     let (services, slices) = (
@@ -81,7 +81,12 @@ pub(super) fn watch_all_kinds(client: &Client) -> impl Stream<Item = StoreChange
             |store| &mut store.slices,
             EndpointSlice::into,
         ),
-        watch_cluster_wide(context, &unfiltered, |store| &mut store.nodes, trim_node),
+        watch_cluster_wide(
+            context,
+            &unfiltered,
+            |store| &mut store.nodes,
+            remove_unused_node_status_fields,
+        ),
         watch_cluster_wide(
             context,
             &unfiltered,
@@ -142,7 +147,7 @@ pub(super) fn watch_all_kinds(client: &Client) -> impl Stream<Item = StoreChange
 
 /// Removes the image list and system info from a Node to save memory. The image list is most of the
 /// object.
-fn trim_node(mut node: Node) -> Node {
+fn remove_unused_node_status_fields(mut node: Node) -> Node {
     if let Some(status) = &mut node.status {
         status.images = None;
         status.node_info = None;
@@ -193,7 +198,7 @@ where
             .boxed()
     };
     let watch = (start_watch(), DefaultBackoff::default(), false, start_watch);
-    let recovered = Arc::clone(&context.recovered);
+    let recovered = Arc::clone(&context.any_watch_recovered);
     stream::unfold(
         watch,
         move |(mut events, mut backoff, mut failed, start_watch)| {
@@ -252,7 +257,7 @@ where
 fn watch_gateway_kind<S>(
     context: &WatchContext,
     config: &Config,
-    table: fn(&mut ObjectStore) -> &mut ObjectTable<types::Resource<S>>,
+    table: fn(&mut ObjectStore) -> &mut ObjectTable<types::GatewayApiObject<S>>,
 ) -> BoxStream<'static, StoreChange>
 where
     S: ResourceSpec + Clone + Default + std::fmt::Debug + DeserializeOwned + Send + Sync + 'static,
@@ -289,18 +294,18 @@ pub(super) fn to_keyed_object<K: Resource, T: KubeObject>(
 ) -> KeyedObject<T> {
     let metadata = object.meta_mut();
     let managed_fields = metadata.managed_fields.take();
-    metadata.managed_fields = last_spec_change(managed_fields).map(|time| {
+    metadata.managed_fields = last_spec_change_time(managed_fields).map(|time| {
         vec![ManagedFieldsEntry {
             time: Some(time),
             ..ManagedFieldsEntry::default()
         }]
     });
-    let (origin, object) = (Origin::Cluster, convert(object));
-    (object.key(), Arc::new(Sourced { origin, object }))
+    let (origin, object) = (SourceLocation::Cluster, convert(object));
+    (object.key(), Arc::new(WithOrigin { origin, object }))
 }
 
 /// Returns the time of the last change to `spec` or `data`, according to `managedFields`.
-fn last_spec_change(managed_fields: Option<Vec<ManagedFieldsEntry>>) -> Option<Time> {
+fn last_spec_change_time(managed_fields: Option<Vec<ManagedFieldsEntry>>) -> Option<Time> {
     let owns_spec = |entry: &ManagedFieldsEntry| {
         let fields = entry
             .fields_v1

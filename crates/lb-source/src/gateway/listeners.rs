@@ -7,11 +7,11 @@ use lb_common::Protocol;
 use lb_model::Labels;
 
 use super::{
-    plan::{ConditionResult, Gateway, Listener, StatusTarget, fail_condition},
-    types::{self, Address, GROUP, RouteNamespaces},
+    plan::{ConditionResult, Gateway, Listener, ObjectIdentityAndStatus, fail_condition},
+    types::{self, GROUP, GatewayAddress, RouteNamespaces},
 };
 use crate::{
-    object::{Sourced, is_valid_name},
+    object::{WithOrigin, is_valid_kubernetes_name},
     rules,
 };
 
@@ -20,7 +20,7 @@ pub(super) const PROTOCOL_CONFLICT: &str = "ProtocolConflict";
 
 /// Validates a Gateway whose class belongs to Naru. The result has no routes attached yet.
 pub(super) fn validate_gateway(
-    sourced: &Sourced<types::Gateway>,
+    sourced: &WithOrigin<types::Gateway>,
     class_accepted: &ConditionResult,
 ) -> Gateway {
     let types::Gateway { metadata, spec, .. } = &sourced.object;
@@ -46,7 +46,7 @@ pub(super) fn validate_gateway(
         own.chain(infrastructure.clone()).collect()
     };
     Gateway {
-        object: StatusTarget::from_resource(sourced),
+        object: ObjectIdentityAndStatus::from_resource(sourced),
         accepted,
         annotations_valid: Ok(()),
         annotations: merged(&metadata.annotations, &spec.infrastructure.annotations),
@@ -56,7 +56,7 @@ pub(super) fn validate_gateway(
     }
 }
 
-fn parse_address(address: &Address) -> ConditionResult<Option<IpAddr>> {
+fn parse_address(address: &GatewayAddress) -> ConditionResult<Option<IpAddr>> {
     let reject =
         |message| fail_condition("UnsupportedAddress", format!("spec.addresses: {message}"));
     match (address.r#type.as_deref(), address.value.as_str()) {
@@ -110,14 +110,16 @@ fn validate_listener(listener: &types::Listener, all: &[types::Listener]) -> Lis
             "UnsupportedValue",
             &format!("allowedRoutes.namespaces: {error}"),
         ),
-        _ if !is_valid_name(name) || others().any(|other| other.name == *name) => reject(
-            "UnsupportedValue",
-            "the name is invalid or not unique; use lower-case letters, digits and `-`",
-        ),
+        _ if !is_valid_kubernetes_name(name) || others().any(|other| other.name == *name) => {
+            reject(
+                "UnsupportedValue",
+                "the name is invalid or not unique; use lower-case letters, digits and `-`",
+            )
+        }
         (Some((protocol, _)), _, Ok(port), _) => Ok((port, protocol)),
     };
     let (kind, kinds) = (supported.map(|pair| pair.1), &allowed_routes.kinds);
-    let is_supported = |route_kind: &types::Reference| {
+    let is_supported = |route_kind: &types::GatewayApiReference| {
         kind.is_some_and(|kind| route_kind.matches_kind(GROUP, kind))
     };
     let resolved = match kinds.iter().all(is_supported) {

@@ -1,7 +1,7 @@
-//! Gateway API support for TCP and UDP. Computes a [`GatewayPlan`] from the objects, and their
-//! status from the plan, without any I/O.
+//! Gateway API support for TCP and UDP. Decides which Gateways, listeners and routes are accepted
+//! (a [`GatewayEvaluation`]), and derives their status from that, without any I/O.
 //!
-//! The agents and the controller compute the same plan. [`crate::kubernetes`] turns each Gateway
+//! The agents and the controller reach the same result. [`crate::kubernetes`] turns each Gateway
 //! into an address request and each listener into a service, so later stages do not deal with
 //! routes.
 //!
@@ -19,22 +19,22 @@ use std::{collections::BTreeMap, sync::Arc};
 use k8s_openapi::api::core::v1::Service;
 
 use self::{
-    plan::{CONTROLLER_NAME, StatusTarget, fail_condition},
+    plan::{CONTROLLER_NAME, ObjectIdentityAndStatus, fail_condition},
     types::{Gateway, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
 };
 pub use self::{
-    plan::{GatewayPlan, parse_gateway_name},
-    status::{GatewayAllocation, StatusPatch},
+    plan::{GatewayEvaluation, parse_gateway_name},
+    status::{GatewayAddressAllocation, StatusPatch},
 };
 use crate::{
     Diagnostics,
     metallb::MetalLbConfig,
-    object::{ObjectKey, Sourced},
+    object::{ObjectKey, WithOrigin},
 };
 
-type ObjectIndex<'a, T> = BTreeMap<ObjectKey, &'a Arc<Sourced<T>>>;
+type ObjectIndex<'a, T> = BTreeMap<ObjectKey, &'a Arc<WithOrigin<T>>>;
 
-/// The Kubernetes objects from which the Gateway plan is computed.
+/// The Kubernetes objects needed to decide which Gateways, listeners and routes are served.
 pub(crate) struct GatewayInputs<'a> {
     pub(crate) classes: ObjectIndex<'a, GatewayClass>,
     pub(crate) gateways: ObjectIndex<'a, Gateway>,
@@ -47,8 +47,11 @@ pub(crate) struct GatewayInputs<'a> {
 }
 
 /// Validates the Gateway API objects and decides which Gateways, listeners and routes are served.
-pub(crate) fn build_plan(inputs: &GatewayInputs<'_>, diagnostics: &mut Diagnostics) -> GatewayPlan {
-    let mut plan = GatewayPlan::default();
+pub(crate) fn evaluate_gateway_objects(
+    inputs: &GatewayInputs<'_>,
+    diagnostics: &mut Diagnostics,
+) -> GatewayEvaluation {
+    let mut plan = GatewayEvaluation::default();
     for (name, class) in &inputs.classes {
         let spec = &class.object.spec;
         if spec.controller_name == CONTROLLER_NAME {
@@ -59,7 +62,7 @@ pub(crate) fn build_plan(inputs: &GatewayInputs<'_>, diagnostics: &mut Diagnosti
                 fail_condition("InvalidParameters", message)
             });
             plan.classes
-                .push((StatusTarget::from_resource(class), accepted));
+                .push((ObjectIdentityAndStatus::from_resource(class), accepted));
         }
     }
     for gateway in inputs.gateways.values() {
@@ -68,13 +71,13 @@ pub(crate) fn build_plan(inputs: &GatewayInputs<'_>, diagnostics: &mut Diagnosti
             plan.gateways
                 .push(listeners::validate_gateway(gateway, accepted));
         } else if !inputs.classes.keys().any(|key| key.name == *class) {
-            let object = StatusTarget::from_resource(gateway);
+            let object = ObjectIdentityAndStatus::from_resource(gateway);
             let message = format!(
                 "ignored: there is no GatewayClass `{class}`; for Naru, create it with \
                  controllerName {CONTROLLER_NAME}"
             );
             diagnostics.warnings.push(object.warning(&message));
-            plan.orphaned_gateways.push(object);
+            plan.gateways_without_class.push(object);
         }
     }
     routes::attach_routes(&inputs.tcp_routes, inputs, &mut plan, diagnostics);

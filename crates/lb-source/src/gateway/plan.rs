@@ -7,34 +7,35 @@ use lb_common::Protocol;
 use lb_model::{Labels, LoadBalancerName};
 use serde_json::Value;
 
-use super::types::{Reference, Resource, ResourceSpec};
+use super::types::{GatewayApiObject, GatewayApiReference, ResourceSpec};
 use crate::{
-    Diagnostics, Origin, Warning,
-    object::{KubeObject, ObjectKey, Sourced},
+    ConfigWarning, Diagnostics, SourceLocation,
+    object::{KubeObject, ObjectKey, WithOrigin},
 };
 
 /// The `controllerName` of Naru's GatewayClasses.
 pub(super) const CONTROLLER_NAME: &str = "naru.dev/naru";
-/// Separates namespace and name in a Gateway's load balancer name. No Service name can contain it.
+/// The separator in `NAMESPACE/gateway/NAME`, the name under which a Gateway requests addresses. No
+/// Service name can contain it, so the two cannot collide.
 const GATEWAY_SEPARATOR: &str = "/gateway/";
 
 /// The acceptance state and route attachments of all Gateway API objects that concern Naru.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct GatewayPlan {
-    pub(super) classes: Vec<(StatusTarget, ConditionResult)>,
+pub struct GatewayEvaluation {
+    pub(super) classes: Vec<(ObjectIdentityAndStatus, ConditionResult)>,
     /// The Gateways of Naru's classes, sorted by namespace and name.
     pub(crate) gateways: Vec<Gateway>,
     /// Gateways whose GatewayClass does not exist.
-    pub(super) orphaned_gateways: Vec<StatusTarget>,
-    /// All routes, because a route that was detached from Naru's Gateways may have a stale status
-    /// to remove.
+    pub(super) gateways_without_class: Vec<ObjectIdentityAndStatus>,
+    /// All TCPRoutes and UDPRoutes, even those not attached to Naru's Gateways, because these may
+    /// still carry a stale status that Naru must remove.
     pub(super) routes: Vec<Route>,
 }
 
 /// The identity and current status of a Gateway API object, as needed to patch its status.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct StatusTarget {
-    pub(crate) origin: Origin,
+pub(crate) struct ObjectIdentityAndStatus {
+    pub(crate) origin: SourceLocation,
     pub(crate) key: ObjectKey,
     pub(super) api_version: String,
     pub(super) kind: &'static str,
@@ -65,7 +66,7 @@ pub(crate) fn fail_condition<T>(
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Gateway {
-    pub(crate) object: StatusTarget,
+    pub(crate) object: ObjectIdentityAndStatus,
     pub(crate) accepted: ConditionResult,
     /// The result of validating the Gateway's annotations.
     pub(crate) annotations_valid: ConditionResult,
@@ -97,27 +98,28 @@ pub(crate) struct Listener {
 pub(crate) struct Backend {
     pub(crate) service: ObjectKey,
     /// Index into the Service's `spec.ports`.
-    pub(crate) port_index: usize,
+    pub(crate) service_port_index: usize,
     pub(crate) weight: u32,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Route {
-    pub(super) object: StatusTarget,
+    pub(super) object: ObjectIdentityAndStatus,
     pub(super) resolved_refs: ConditionResult,
-    /// The `parentRefs` to Naru's Gateways, each with its `Accepted` result. An accepted parent has
-    /// a message if an older route gets the traffic.
-    pub(super) parents: Vec<(Reference, ConditionResult<Option<String>>)>,
+    /// The route's `parentRefs` to Naru's Gateways, each with its `Accepted` condition.
+    /// `Ok(Some(message))` means that the route is accepted, but an older route gets the listener's
+    /// traffic.
+    pub(super) parents: Vec<(GatewayApiReference, ConditionResult<Option<String>>)>,
 }
 
-/// Extracts a Gateway's namespace and name from a load balancer name. Returns `None` if the name
-/// belongs to a Service.
+/// Splits `NAMESPACE/gateway/NAME`, the name under which a Gateway requests addresses, into
+/// namespace and name. Returns `None` for the name of a Service.
 pub fn parse_gateway_name(balancer: &LoadBalancerName) -> Option<(&str, &str)> {
     balancer.0.split_once(GATEWAY_SEPARATOR)
 }
 
 impl Gateway {
-    pub(crate) fn balancer_name(&self) -> LoadBalancerName {
+    pub(crate) fn load_balancer_name(&self) -> LoadBalancerName {
         let ObjectKey { namespace, name } = &self.object.key;
         LoadBalancerName(format!("{namespace}{GATEWAY_SEPARATOR}{name}"))
     }
@@ -137,9 +139,9 @@ pub(super) fn json_array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-impl StatusTarget {
+impl ObjectIdentityAndStatus {
     pub(super) fn from_resource<S: ResourceSpec>(
-        Sourced { origin, object }: &Sourced<Resource<S>>,
+        WithOrigin { origin, object }: &WithOrigin<GatewayApiObject<S>>,
     ) -> Self {
         Self {
             origin: origin.clone(),
@@ -153,10 +155,10 @@ impl StatusTarget {
         }
     }
 
-    pub(super) fn warning(&self, message: &str) -> Warning {
-        Warning {
+    pub(super) fn warning(&self, message: &str) -> ConfigWarning {
+        ConfigWarning {
             origin: self.origin.clone(),
-            object: format!("{} {}", self.kind, self.key),
+            object_name: format!("{} {}", self.kind, self.key),
             message: message.to_owned(),
             // If this were true, a restarted agent would apply no file, in order to preserve an
             // earlier version.
@@ -164,7 +166,7 @@ impl StatusTarget {
         }
     }
 
-    fn failure_warning<T>(&self, check: &ConditionResult<T>) -> Option<Warning> {
+    fn failure_warning<T>(&self, check: &ConditionResult<T>) -> Option<ConfigWarning> {
         check
             .as_ref()
             .err()
@@ -172,7 +174,7 @@ impl StatusTarget {
     }
 }
 
-impl GatewayPlan {
+impl GatewayEvaluation {
     /// Reports every failed condition as a warning, because objects in files have no status to show
     /// it.
     pub(crate) fn report_failures(&self, diagnostics: &mut Diagnostics) {

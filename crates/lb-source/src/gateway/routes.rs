@@ -6,19 +6,19 @@ use lb_model::Labels;
 use super::{
     GatewayInputs, ObjectIndex,
     plan::{
-        Backend, ConditionResult, Gateway, GatewayPlan, Listener, Route, StatusTarget,
-        fail_condition,
+        Backend, ConditionResult, Gateway, GatewayEvaluation, Listener, ObjectIdentityAndStatus,
+        Route, fail_condition,
     },
-    types::{GROUP, Reference, Resource, RouteSpec},
+    types::{GROUP, GatewayApiObject, GatewayApiReference, RouteSpec},
 };
 use crate::{Diagnostics, object::ObjectKey};
 
-/// Attaches all routes of one kind and adds them to `plan`, which must already contain all
-/// Gateways.
+/// Attaches all TCPRoutes or all UDPRoutes to the Gateway listeners that they select, and records
+/// the results in `plan`, which must already contain all Gateways.
 pub(super) fn attach_routes<const UDP: bool>(
-    routes: &ObjectIndex<'_, Resource<RouteSpec<UDP>>>,
+    routes: &ObjectIndex<'_, GatewayApiObject<RouteSpec<UDP>>>,
     inputs: &GatewayInputs<'_>,
-    plan: &mut GatewayPlan,
+    plan: &mut GatewayEvaluation,
     diagnostics: &mut Diagnostics,
 ) {
     let mut routes: Vec<_> = routes.iter().collect();
@@ -27,7 +27,10 @@ pub(super) fn attach_routes<const UDP: bool>(
         (&route.object.metadata.creation_timestamp, key.to_string())
     });
     for (key, route) in routes {
-        let (object, spec) = (StatusTarget::from_resource(route), &route.object.spec);
+        let (object, spec) = (
+            ObjectIdentityAndStatus::from_resource(route),
+            &route.object.spec,
+        );
         let protocol = if UDP { "UDP" } else { "TCP" };
         let references = spec.rules.iter().flat_map(|rule| &rule.backend_refs);
         let backends: Vec<_> = references
@@ -74,12 +77,12 @@ pub(super) fn attach_routes<const UDP: bool>(
 /// namespace.
 fn attach_to_gateway(
     gateway: &mut Gateway,
-    parent: &Reference,
-    route: &StatusTarget,
+    parent: &GatewayApiReference,
+    route: &ObjectIdentityAndStatus,
     labels: &Labels,
     backends: &[ConditionResult<Backend>],
 ) -> ConditionResult<Option<String>> {
-    let (name, StatusTarget { key, kind, .. }) = (&gateway.object.key, route);
+    let (name, ObjectIdentityAndStatus { key, kind, .. }) = (&gateway.object.key, route);
     let selected = |listener: &Listener| {
         parent
             .section_name
@@ -132,8 +135,8 @@ fn attach_to_gateway(
 }
 
 fn resolve_backend(
-    reference: &Reference,
-    route: &StatusTarget,
+    reference: &GatewayApiReference,
+    route: &ObjectIdentityAndStatus,
     protocol: &str,
     inputs: &GatewayInputs<'_>,
 ) -> ConditionResult<Backend> {
@@ -176,21 +179,21 @@ fn resolve_backend(
     let weight = reference.weight.unwrap_or(1);
     Ok(Backend {
         service,
-        port_index: port,
+        service_port_index: port,
         weight,
     })
 }
 
 fn is_reference_permitted(
     service: &ObjectKey,
-    route: &StatusTarget,
+    route: &ObjectIdentityAndStatus,
     inputs: &GatewayInputs<'_>,
 ) -> bool {
     let namespace = &route.key.namespace;
-    let from = |source: &Reference| {
+    let from = |source: &GatewayApiReference| {
         source.matches_kind(GROUP, route.kind) && source.namespace.as_ref() == Some(namespace)
     };
-    let to = |target: &Reference| {
+    let to = |target: &GatewayApiReference| {
         target.matches_kind("", "Service")
             && target
                 .name

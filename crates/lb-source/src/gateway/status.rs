@@ -1,5 +1,5 @@
-//! Computes the status of each Gateway API object from a [`GatewayPlan`] and the allocated
-//! addresses.
+//! Computes the status of each Gateway API object from its validation result (a
+//! [`GatewayEvaluation`]) and the allocated addresses.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use super::{
     listeners::PROTOCOL_CONFLICT,
     plan::{
-        CONTROLLER_NAME, ConditionResult, Gateway, GatewayPlan, Listener, Route, StatusTarget,
-        fail_condition, json_array_items,
+        CONTROLLER_NAME, ConditionResult, Gateway, GatewayEvaluation, Listener,
+        ObjectIdentityAndStatus, Route, fail_condition, json_array_items,
     },
     types::GROUP,
 };
@@ -35,7 +35,7 @@ const MAX_MESSAGE_BYTES: usize = 4096;
 
 /// The result of allocating addresses for a Gateway.
 #[derive(Clone, Debug, Default)]
-pub struct GatewayAllocation {
+pub struct GatewayAddressAllocation {
     /// The addresses allocated to the Gateway.
     pub addresses: BTreeSet<IpAddr>,
     /// The reason why an address could not be allocated, if any.
@@ -68,30 +68,31 @@ impl<'a> Condition<'a> {
     }
 }
 
-impl GatewayPlan {
+impl GatewayEvaluation {
     /// Returns a patch for every object whose status is out of date.
     pub fn status_patches(
         &self,
-        allocation: &dyn Fn(&LoadBalancerName) -> GatewayAllocation,
+        allocation: &dyn Fn(&LoadBalancerName) -> GatewayAddressAllocation,
         now: &Time,
     ) -> Vec<StatusPatch> {
         let builder = |object| StatusBuilder { object, now };
         let classes = self
             .classes
             .iter()
-            .map(|(class, accepted)| builder(class).class_patch(accepted));
+            .map(|(class, accepted)| builder(class).gateway_class_status_patch(accepted));
         let gateways = self.gateways.iter();
         let gateways = gateways.map(|gateway| {
-            builder(&gateway.object).gateway_patch(gateway, allocation(&gateway.balancer_name()))
+            builder(&gateway.object)
+                .gateway_status_patch(gateway, allocation(&gateway.load_balancer_name()))
         });
         let orphans = self
-            .orphaned_gateways
+            .gateways_without_class
             .iter()
-            .map(|gateway| builder(gateway).orphaned_gateway_patch());
+            .map(|gateway| builder(gateway).clear_status_of_classless_gateway());
         let routes = self
             .routes
             .iter()
-            .map(|route| builder(&route.object).route_patch(route));
+            .map(|route| builder(&route.object).route_status_patch(route));
         classes
             .chain(gateways)
             .chain(orphans)
@@ -103,12 +104,12 @@ impl GatewayPlan {
 
 /// Builds the status patch for one Gateway API object.
 struct StatusBuilder<'a> {
-    object: &'a StatusTarget,
+    object: &'a ObjectIdentityAndStatus,
     now: &'a Time,
 }
 
 impl StatusBuilder<'_> {
-    fn class_patch(&self, accepted: &ConditionResult) -> Option<StatusPatch> {
+    fn gateway_class_status_patch(&self, accepted: &ConditionResult) -> Option<StatusPatch> {
         let before = &self.object.status;
         let conditions =
             json!(self.merge_conditions(before, &[Condition::from_result("Accepted", accepted)]));
@@ -120,10 +121,10 @@ impl StatusBuilder<'_> {
         self.patch_if_changed(json!({ "conditions": conditions, "supportedFeatures": features }))
     }
 
-    fn gateway_patch(
+    fn gateway_status_patch(
         &self,
         gateway: &Gateway,
-        allocation: GatewayAllocation,
+        allocation: GatewayAddressAllocation,
     ) -> Option<StatusPatch> {
         let requests_address = gateway.addresses.iter().any(Option::is_some);
         let programmed = match (&gateway.accepted, allocation.error) {
@@ -190,7 +191,7 @@ impl StatusBuilder<'_> {
 
     /// Clears Naru's status from a Gateway whose class was deleted, because its address may now be
     /// reallocated.
-    fn orphaned_gateway_patch(&self) -> Option<StatusPatch> {
+    fn clear_status_of_classless_gateway(&self) -> Option<StatusPatch> {
         let before = &self.object.status;
         json_array_items(&before["conditions"])
             .find(|condition| condition["type"] == VALID_ANNOTATIONS)?;
@@ -202,7 +203,7 @@ impl StatusBuilder<'_> {
         self.patch_if_changed(json!({ "addresses": [], "conditions": conditions, "listeners": [] }))
     }
 
-    fn route_patch(&self, route: &Route) -> Option<StatusPatch> {
+    fn route_status_patch(&self, route: &Route) -> Option<StatusPatch> {
         let before = || json_array_items(&self.object.status["parents"]);
         let (old_entries, mut parents): (Vec<_>, Vec<_>) = before()
             .cloned()
@@ -263,7 +264,7 @@ impl StatusBuilder<'_> {
     /// Returns a patch that sets the given status lists, or `None` if the object already has these
     /// values.
     fn patch_if_changed(&self, status: Value) -> Option<StatusPatch> {
-        let StatusTarget {
+        let ObjectIdentityAndStatus {
             key, api_version, ..
         } = self.object;
         let mut lists = status.as_object()?.iter();

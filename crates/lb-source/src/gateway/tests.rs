@@ -6,21 +6,21 @@ use serde_json::{Value, json};
 use super::{plan::json_array_items, *};
 use crate::{
     LoadedSource,
-    cases::parse_cases,
-    kubernetes::{Objects, TranslateOptions, TranslationCache, translate},
+    cases::parse_test_case_table,
+    kubernetes::{KubernetesObjects, TranslateOptions, TranslationCache, translate},
     manifest,
 };
 
 const VALID_MANIFEST: &str = include_str!("../../../../lb-userspace/tests/golden/gateway/all.yaml");
 
-fn parse_objects(text: &str) -> Objects {
+fn parse_objects(text: &str) -> KubernetesObjects {
     let (mut objects, mut diagnostics) = Default::default();
     manifest::parse_objects("all.yaml", text, &mut objects, &mut diagnostics);
     assert_eq!(diagnostics, Diagnostics::default());
     objects
 }
 
-fn parse_edited_manifest(from: &str, to: &str) -> Objects {
+fn parse_edited_manifest(from: &str, to: &str) -> KubernetesObjects {
     assert!(VALID_MANIFEST.contains(from), "{from}");
     parse_objects(&VALID_MANIFEST.replacen(from, to, 1))
 }
@@ -28,18 +28,18 @@ fn parse_edited_manifest(from: &str, to: &str) -> Objects {
 /// Translates the objects. Returns the desired state and the status to write for each object name,
 /// using `second` as the current time.
 fn translate_with_status(
-    objects: &Objects,
+    objects: &KubernetesObjects,
     second: i64,
 ) -> (LoadedSource, BTreeMap<String, Value>) {
     let mut cache = TranslationCache::default();
     let loaded = translate(objects.clone(), &TranslateOptions::default(), &mut cache).unwrap();
-    let assigned = GatewayAllocation {
+    let assigned = GatewayAddressAllocation {
         addresses: [[192, 168, 56, 11].into()].into(),
         error: None,
     };
     let now = Time(Timestamp::from_second(second).unwrap());
     let patches = cache
-        .gateway_plan
+        .gateway_evaluation
         .status_patches(&|_| assigned.clone(), &now)
         .into_iter();
     (
@@ -63,7 +63,7 @@ fn tcp_listener_weights(loaded: &LoadedSource) -> String {
 }
 
 #[test]
-fn each_manifest_edit_produces_the_expected_condition_and_endpoint_weights() {
+fn gateway_and_route_specs_determine_the_status_conditions_and_endpoint_weights() {
     let table = "
         weight: 3 | weight: 3 | edge | Programmed True Programmed | [3, 3, 2]
         weight: 3 | weight: 0 | split/parents/0 | ResolvedRefs True ResolvedRefs | [0, 0, 1]
@@ -101,7 +101,7 @@ fn each_manifest_edit_produces_the_expected_condition_and_endpoint_weights() {
         Service, name: canary | Service, name: x | split/parents/0 | ResolvedRefs False RefNotPermitted | [1, 1]
         routes, namespace: test | routes | split/parents/0 | ResolvedRefs False RefNotPermitted | [1, 1]
     ";
-    for [from, to, status_path, condition, expected] in parse_cases(table) {
+    for [from, to, status_path, condition, expected] in parse_test_case_table(table) {
         let (loaded, status) = translate_with_status(&parse_edited_manifest(from, to), 0);
         let status = json!(status);
         let conditions = status
@@ -115,7 +115,7 @@ fn each_manifest_edit_produces_the_expected_condition_and_endpoint_weights() {
             "{to}: {conditions:#}"
         );
         assert_eq!(tcp_listener_weights(&loaded), expected, "{to}");
-        assert_eq!(loaded.file_errors().count(), 0, "{to}");
+        assert_eq!(loaded.rejected_file_object_warnings().count(), 0, "{to}");
     }
 }
 
@@ -155,7 +155,7 @@ fn an_unchanged_status_is_not_rewritten_and_entries_of_other_controllers_are_pre
 fn incremental_listener_updates_match_a_full_translation() {
     for beside_kube_proxy in [false, true] {
         let options = TranslateOptions {
-            beside_kube_proxy,
+            coexists_with_kube_proxy: beside_kube_proxy,
             ..TranslateOptions::default()
         };
         let (mut objects, mut cache) = (parse_objects(VALID_MANIFEST), TranslationCache::default());

@@ -18,20 +18,20 @@ use crate::object::{KubeObject, ObjectKey, last_modified};
 pub const GROUP: &str = "gateway.networking.k8s.io";
 
 /// A GatewayClass, which names the controller responsible for its Gateways.
-pub type GatewayClass = Resource<ClassSpec>;
+pub type GatewayClass = GatewayApiObject<GatewayClassSpec>;
 /// A Gateway: a set of addresses and the listeners on them.
-pub type Gateway = Resource<GatewaySpec>;
+pub type Gateway = GatewayApiObject<GatewaySpec>;
 /// A TCPRoute, which connects TCP listeners to backend Services.
-pub type TcpRoute = Resource<RouteSpec<false>>;
+pub type TcpRoute = GatewayApiObject<RouteSpec<false>>;
 /// A UDPRoute, which connects UDP listeners to backend Services.
-pub type UdpRoute = Resource<RouteSpec<true>>;
+pub type UdpRoute = GatewayApiObject<RouteSpec<true>>;
 /// A ReferenceGrant, which allows routes in other namespaces to reference Services.
-pub type ReferenceGrant = Resource<GrantSpec>;
+pub type ReferenceGrant = GatewayApiObject<ReferenceGrantSpec>;
 
 /// A Gateway API object whose kind is determined by its spec type `S`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Resource<S> {
+pub struct GatewayApiObject<S> {
     #[serde(default)]
     pub(super) api_version: String,
     #[serde(default)]
@@ -58,7 +58,7 @@ pub trait ResourceSpec {
 /// The spec of a [`GatewayClass`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ClassSpec {
+pub struct GatewayClassSpec {
     pub(super) controller_name: String,
     pub(super) parameters_ref: Option<Value>,
     description: Option<Value>,
@@ -71,7 +71,7 @@ pub struct GatewaySpec {
     pub(super) gateway_class_name: String,
     pub(super) listeners: Vec<Listener>,
     #[serde(default)]
-    pub(super) addresses: Vec<Address>,
+    pub(super) addresses: Vec<GatewayAddress>,
     #[serde(default)]
     pub(super) infrastructure: Infrastructure,
     allowed_listeners: Option<Value>,
@@ -79,7 +79,7 @@ pub struct GatewaySpec {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Address {
+pub(super) struct GatewayAddress {
     pub(super) r#type: Option<String>,
     #[serde(default)]
     pub(super) value: String,
@@ -109,7 +109,7 @@ pub(super) struct Listener {
 #[serde(default)]
 pub(super) struct AllowedRoutes {
     pub(super) namespaces: RouteNamespaces,
-    pub(super) kinds: Vec<Reference>,
+    pub(super) kinds: Vec<GatewayApiReference>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -124,29 +124,29 @@ pub(super) struct RouteNamespaces {
 #[serde(rename_all = "camelCase")]
 pub struct RouteSpec<const UDP: bool> {
     #[serde(default)]
-    pub(super) parent_refs: Vec<Reference>,
+    pub(super) parent_refs: Vec<GatewayApiReference>,
     #[serde(default)]
-    pub(super) rules: Vec<Rule>,
+    pub(super) rules: Vec<RouteRule>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct Rule {
-    pub(super) backend_refs: Vec<Reference>,
+pub(super) struct RouteRule {
+    pub(super) backend_refs: Vec<GatewayApiReference>,
     name: Option<Value>,
 }
 
 /// The spec of a [`ReferenceGrant`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct GrantSpec {
-    pub(super) from: Vec<Reference>,
-    pub(super) to: Vec<Reference>,
+pub struct ReferenceGrantSpec {
+    pub(super) from: Vec<GatewayApiReference>,
+    pub(super) to: Vec<GatewayApiReference>,
 }
 
 /// A reference to a parent Gateway, a backend or a kind. Each use sets only some of the fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Reference {
+pub(super) struct GatewayApiReference {
     group: Option<String>,
     kind: Option<String>,
     pub(super) namespace: Option<String>,
@@ -156,7 +156,7 @@ pub(super) struct Reference {
     pub(super) weight: Option<u32>,
 }
 
-impl Reference {
+impl GatewayApiReference {
     /// Returns whether the reference has this group and kind. An unset group or kind matches.
     pub(super) fn matches_kind(&self, group: &str, kind: &str) -> bool {
         self.group.as_deref().is_none_or(|value| value == group)
@@ -173,7 +173,7 @@ impl Reference {
     }
 }
 
-impl ResourceSpec for ClassSpec {
+impl ResourceSpec for GatewayClassSpec {
     const KIND: &'static str = "GatewayClass";
     const PLURAL: &'static str = "gatewayclasses";
 }
@@ -189,13 +189,13 @@ impl<const UDP: bool> ResourceSpec for RouteSpec<UDP> {
     const FALLBACK_VERSION: Option<&'static str> = Some("v1alpha2");
 }
 
-impl ResourceSpec for GrantSpec {
+impl ResourceSpec for ReferenceGrantSpec {
     const KIND: &'static str = "ReferenceGrant";
     const PLURAL: &'static str = "referencegrants";
     const FALLBACK_VERSION: Option<&'static str> = Some("v1beta1");
 }
 
-impl<S: ResourceSpec> kube_core::Resource for Resource<S> {
+impl<S: ResourceSpec> kube_core::Resource for GatewayApiObject<S> {
     /// The API version, which is selected at run time.
     type DynamicType = &'static str;
     type Scope = DynamicResourceScope;
@@ -225,14 +225,14 @@ impl<S: ResourceSpec> kube_core::Resource for Resource<S> {
     }
 }
 
-impl<S: ResourceSpec> KubeObject for Resource<S> {
+impl<S: ResourceSpec> KubeObject for GatewayApiObject<S> {
     fn kind_name() -> Cow<'static, str> {
         S::KIND.into()
     }
 
     fn key(&self) -> ObjectKey {
         let mut key = ObjectKey::from_metadata(&self.metadata);
-        if S::KIND == ClassSpec::KIND {
+        if S::KIND == GatewayClassSpec::KIND {
             key.namespace.clear();
         }
         key

@@ -10,7 +10,7 @@ use lb_common::Family;
 use lb_model::{AddressRequest, Labels, TrafficPolicy};
 
 use super::ObjectKey;
-use crate::{ObjectReporter, rules};
+use crate::{ObjectDiagnostics, rules};
 
 /// The prefixes of MetalLB's annotations. The current prefix takes precedence over the deprecated
 /// one.
@@ -21,19 +21,22 @@ const SHARING_ANNOTATION: &str = "allow-shared-ip";
 
 /// Returns whether this annotation can be invalid: `naru.dev/*` and `loadBalancerIPs`. Pool names
 /// and sharing keys accept any text.
-pub(crate) fn is_validated_annotation(annotation: &str) -> bool {
+pub(crate) fn can_annotation_be_invalid(annotation: &str) -> bool {
     let mut prefixes = METALLB_PREFIXES.iter();
     annotation.starts_with(super::annotations::PREFIX)
         || prefixes.any(|prefix| annotation.strip_prefix(prefix) == Some(IPS_ANNOTATION))
 }
 
-/// Parses the address request of a Service. With pools, invalid IPs in the status are ignored,
-/// because the user did not write them. The caller fills in the fields that depend on the ports.
-pub(super) fn parse_request(
+/// Parses which load balancer IPs, pool and sharing key a Service requests. The caller fills in the
+/// fields that depend on the ports.
+///
+/// If addresses are allocated from pools, invalid IPs in the status are ignored, because the user
+/// did not write them.
+pub(super) fn parse_load_balancer_ip_request(
     service: &Service,
     spec: &ServiceSpec,
     pools_only: bool,
-    reporter: &mut ObjectReporter<'_>,
+    reporter: &mut ObjectDiagnostics<'_>,
 ) -> AddressRequest {
     let annotations = service.metadata.annotations.as_ref();
     let annotated = |name: &str| {
@@ -87,8 +90,8 @@ pub(super) fn parse_request(
         status_addresses: assigned,
         families: Vec::new(),
         prefer_dual_stack: spec.ip_family_policy.as_deref() == Some("PreferDualStack"),
-        sharing_key: value(SHARING_ANNOTATION),
-        backend_key: String::new(),
+        ip_sharing_key: value(SHARING_ANNOTATION),
+        pod_selector_key: String::new(),
         external_policy: TrafficPolicy::default(),
         ports: BTreeMap::new(),
     }
@@ -103,7 +106,7 @@ pub fn load_balancer_ingress(service: &Service) -> &[LoadBalancerIngress] {
 
 /// Returns the ingress IPs that a service proxy must serve for another load balancer. As in
 /// kube-proxy, these are all except those with `ipMode: Proxy`.
-pub(super) fn proxied_ingress_ips(service: &Service) -> BTreeSet<IpAddr> {
+pub(super) fn ingress_ips_with_vip_mode(service: &Service) -> BTreeSet<IpAddr> {
     let all = load_balancer_ingress(service).iter();
     let served = all.filter(|entry| entry.ip_mode.as_deref() != Some("Proxy"));
     served
@@ -121,7 +124,7 @@ pub(super) fn cluster_ip_families(spec: &ServiceSpec) -> impl Iterator<Item = Fa
 /// Returns the IP families that need a load balancer IP, with `ipFamilies[0]` first. These are the
 /// declared families, but with `PreferDualStack` only those that have a cluster IP. If none are
 /// declared, the requested IPs or the cluster IPs decide.
-pub(super) fn required_families(
+pub(super) fn families_needing_load_balancer_ip(
     declared: &BTreeSet<Family>,
     spec: &ServiceSpec,
     request: &AddressRequest,

@@ -8,7 +8,7 @@ use lb_common::Family;
 use lb_model::AddressRequest;
 
 use super::{LOAD_BALANCER_CLASS, TranslateOptions, address_request, input::ParsedPort, policies};
-use crate::{ObjectReporter, rules};
+use crate::{ObjectDiagnostics, rules};
 
 /// The `clusterIP` value of a headless Service, whose clients find the endpoints through DNS.
 const HEADLESS: &str = "None";
@@ -21,7 +21,7 @@ pub(super) struct ServiceAddresses {
     /// The Service's request for load balancer IPs, or `None` if Naru is not its load balancer.
     pub(super) address_request: Option<AddressRequest>,
     /// Whether the load balancer IPs will be allocated from a pool in a later step.
-    pub(super) from_pool: bool,
+    pub(super) allocates_ips_from_pool: bool,
     /// `spec.externalIPs` and IPs assigned by another load balancer. Naru serves them but does not
     /// announce them.
     pub(super) external_ips: BTreeSet<IpAddr>,
@@ -30,18 +30,19 @@ pub(super) struct ServiceAddresses {
     /// Whether Naru serves the node ports listed in the spec.
     pub(super) serves_node_ports: bool,
     /// Whether the node ports listed in the spec are left to kube-proxy.
-    pub(super) kube_proxy_node_ports: bool,
+    pub(super) node_ports_left_to_kube_proxy: bool,
     /// Whether every port is expected to have a node port, as for type NodePort.
-    pub(super) expects_node_ports: bool,
+    pub(super) every_port_needs_node_port: bool,
     /// The Service's IP families. Empty if neither its spec nor its addresses indicate one.
     pub(super) families: BTreeSet<Family>,
 }
 
 impl ServiceAddresses {
-    /// Returns whether the port has any frontend, including a cluster IP or a node port that is
-    /// being drained.
+    /// Returns whether Naru has anything to serve for the Service port: an external address, a
+    /// cluster IP, or a node port that is left to kube-proxy but may still have connections through
+    /// Naru.
     pub(super) fn is_reachable(&self, port: &ParsedPort) -> bool {
-        let drains = self.kube_proxy_node_ports && port.node_port.is_some();
+        let drains = self.node_ports_left_to_kube_proxy && port.node_port.is_some();
         !self.cluster_ips.is_empty() || self.is_externally_reachable(port) || drains
     }
 
@@ -49,13 +50,15 @@ impl ServiceAddresses {
     /// IP or a node port.
     pub(super) fn is_externally_reachable(&self, port: &ParsedPort) -> bool {
         let has_address = !self.load_balancer_ips.is_empty() || !self.external_ips.is_empty();
-        has_address || self.from_pool || self.serves_node_ports && port.node_port.is_some()
+        has_address
+            || self.allocates_ips_from_pool
+            || self.serves_node_ports && port.node_port.is_some()
     }
 }
 
 impl TranslateOptions {
     /// Returns whether a LoadBalancer Service has a `loadBalancerClass` that Naru handles.
-    pub(crate) fn matches_class(&self, spec: &ServiceSpec) -> bool {
+    pub(crate) fn matches_load_balancer_class(&self, spec: &ServiceSpec) -> bool {
         let service_class = spec.load_balancer_class.as_deref();
         match self.load_balancer_class.as_deref() {
             Some(class) => service_class == Some(class),
@@ -70,18 +73,22 @@ pub(super) fn parse_addresses(
     service: &Service,
     spec: &ServiceSpec,
     options: &TranslateOptions,
-    reporter: &mut ObjectReporter<'_>,
+    reporter: &mut ObjectDiagnostics<'_>,
 ) -> Option<ServiceAddresses> {
     let mut addresses = ServiceAddresses::default();
     let declared = parse_ip_families(spec, reporter);
     let mut external = spec.external_ips.as_deref().unwrap_or_default();
     let cluster = cluster_ips(spec);
     match spec.type_.as_deref().unwrap_or("ClusterIP") {
-        "LoadBalancer" if options.matches_class(spec) => {
-            let request =
-                address_request::parse_request(service, spec, options.pools_only, reporter);
-            addresses.from_pool = options.pools_only;
-            if !options.pools_only {
+        "LoadBalancer" if options.matches_load_balancer_class(spec) => {
+            let request = address_request::parse_load_balancer_ip_request(
+                service,
+                spec,
+                options.allocate_only_from_pools,
+                reporter,
+            );
+            addresses.allocates_ips_from_pool = options.allocate_only_from_pools;
+            if !options.allocate_only_from_pools {
                 let ips = match request.requested_addresses.as_slice() {
                     [] => &request.status_addresses,
                     requested => requested,
@@ -111,15 +118,20 @@ pub(super) fn parse_addresses(
             // The other load balancer forwards traffic to the node ports, or assigns an address
             // that the nodes must serve themselves.
             addresses.serves_node_ports = true;
-            if options.beside_kube_proxy {
+            if options.coexists_with_kube_proxy {
                 external = &[];
             } else if !policies::has_source_ranges(service, spec) {
                 // Naru enforces source ranges only on addresses that it allocates, so it does not
                 // serve these if ranges are set.
-                addresses.external_ips = address_request::proxied_ingress_ips(service);
+                addresses.external_ips = address_request::ingress_ips_with_vip_mode(service);
             }
         }
-        "NodePort" => (addresses.serves_node_ports, addresses.expects_node_ports) = (true, true),
+        "NodePort" => {
+            (
+                addresses.serves_node_ports,
+                addresses.every_port_needs_node_port,
+            ) = (true, true)
+        }
         "ClusterIP" => {
             if external.is_empty() && cluster.is_empty() && !is_headless(spec) {
                 reporter.warn(
@@ -182,24 +194,29 @@ pub(super) fn parse_addresses(
         !skipped
     });
     if let Some(request) = &mut addresses.address_request {
-        request.families = address_request::required_families(&declared, spec, request);
+        request.families =
+            address_request::families_needing_load_balancer_ip(&declared, spec, request);
     }
-    addresses.families = effective_families(declared, spec, &addresses);
-    if options.beside_kube_proxy {
+    addresses.families = declared_or_inferred_ip_families(declared, spec, &addresses);
+    if options.coexists_with_kube_proxy {
         addresses.cluster_ips.clear();
-        addresses.kube_proxy_node_ports = addresses.serves_node_ports;
-        (addresses.serves_node_ports, addresses.expects_node_ports) = (false, false);
+        addresses.node_ports_left_to_kube_proxy = addresses.serves_node_ports;
+        (
+            addresses.serves_node_ports,
+            addresses.every_port_needs_node_port,
+        ) = (false, false);
     }
-    let has_node_ports = (addresses.serves_node_ports || addresses.kube_proxy_node_ports)
+    let has_node_ports = (addresses.serves_node_ports || addresses.node_ports_left_to_kube_proxy)
         && specifies_node_ports(spec);
-    let uses_node_ports = addresses.expects_node_ports || has_node_ports;
+    let uses_node_ports = addresses.every_port_needs_node_port || has_node_ports;
     let ip_sets = [
         &addresses.load_balancer_ips,
         &addresses.external_ips,
         &addresses.cluster_ips,
     ];
-    let reachable =
-        uses_node_ports || addresses.from_pool || ip_sets.iter().any(|ips| !ips.is_empty());
+    let reachable = uses_node_ports
+        || addresses.allocates_ips_from_pool
+        || ip_sets.iter().any(|ips| !ips.is_empty());
     reachable.then_some(addresses)
 }
 
@@ -228,7 +245,7 @@ fn specifies_node_ports(spec: &ServiceSpec) -> bool {
 }
 
 /// Parses the IP families declared by `spec.ipFamilies` and `spec.ipFamilyPolicy`.
-fn parse_ip_families(spec: &ServiceSpec, reporter: &mut ObjectReporter<'_>) -> BTreeSet<Family> {
+fn parse_ip_families(spec: &ServiceSpec, reporter: &mut ObjectDiagnostics<'_>) -> BTreeSet<Family> {
     let both = [Family::V4, Family::V6];
     let mut families = BTreeSet::new();
     for text in spec.ip_families.iter().flatten() {
@@ -262,7 +279,7 @@ fn parse_ip_families(spec: &ServiceSpec, reporter: &mut ObjectReporter<'_>) -> B
 
 /// Returns the declared IP families, or the families of the Service's addresses if none are
 /// declared.
-fn effective_families(
+fn declared_or_inferred_ip_families(
     declared: BTreeSet<Family>,
     spec: &ServiceSpec,
     addresses: &ServiceAddresses,

@@ -6,7 +6,7 @@ use lb_common::Algorithm;
 use lb_model::Service;
 
 use crate::{
-    ObjectReporter, health,
+    ObjectDiagnostics, health,
     rules::{self, ValidationError},
 };
 
@@ -64,22 +64,25 @@ fn naru_annotation_names() -> Vec<&'static str> {
 
 /// The weights from the `naru.dev/weights` annotation, keyed by endpoint IP or pod name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Weights {
+pub(super) struct EndpointWeights {
     by_address: BTreeMap<IpAddr, u32>,
-    by_name: BTreeMap<String, u32>,
+    by_pod_name: BTreeMap<String, u32>,
 }
 
-impl Weights {
+impl EndpointWeights {
     /// Returns the weight of an endpoint, 1 by default. An entry for its IP takes precedence over
     /// one for its pod name.
     pub(super) fn weight_for(&self, address: IpAddr, name: Option<&str>) -> u32 {
-        let by_name = || self.by_name.get(name?);
+        let by_name = || self.by_pod_name.get(name?);
         let weight = self.by_address.get(&address).or_else(by_name);
         weight.copied().unwrap_or(1)
     }
 
     /// Returns the IPs and pod names in the annotation that match none of `endpoints`.
-    pub(super) fn unmatched_keys(&self, endpoints: &[(IpAddr, Option<String>)]) -> Vec<String> {
+    pub(super) fn keys_matching_no_endpoint(
+        &self,
+        endpoints: &[(IpAddr, Option<String>)],
+    ) -> Vec<String> {
         let endpoints = endpoints
             .iter()
             .map(|(address, name)| (address, name.as_ref()));
@@ -87,7 +90,7 @@ impl Weights {
         let by_address = self.by_address.keys();
         let by_address = by_address.filter(|ip| !addresses.contains(ip));
         let by_name = self
-            .by_name
+            .by_pod_name
             .keys()
             .filter(|name| !names.contains(&Some(name)));
         let by_address = by_address.map(IpAddr::to_string);
@@ -100,23 +103,23 @@ impl Weights {
 pub(super) fn apply_annotations(
     annotations: Option<&BTreeMap<String, String>>,
     service: &mut Service,
-    reporter: &mut ObjectReporter<'_>,
-) -> Weights {
-    let mut weights = Weights::default();
+    reporter: &mut ObjectDiagnostics<'_>,
+) -> EndpointWeights {
+    let mut weights = EndpointWeights::default();
     let entries = annotations.into_iter().flatten();
     for (key, value) in entries.filter(|(key, _)| key.starts_with(PREFIX)) {
         let result = match &key[PREFIX.len()..] {
             "algorithm" => rules::parse_algorithm(value).map(|algorithm| {
                 service.algorithm = algorithm;
-                service.explicit.algorithm = true;
+                service.set_by_user.algorithm_is_set = true;
             }),
             "maglev-slots" => parse_maglev_slots(value).map(|slots| service.maglev_slots = slots),
             "health-check" => {
                 health::parse_health_check(value).map(|check| service.health_check = Some(check))
             }
-            "mode" => rules::parse_mode(value).map(|mode| {
-                service.remote_mode = mode;
-                service.explicit.mode = true;
+            "mode" => rules::parse_forwarding_mode(value).map(|mode| {
+                service.remote_forwarding_mode = mode;
+                service.set_by_user.forwarding_mode_is_set = true;
             }),
             "weights" => parse_weights(value).map(|parsed| weights = parsed),
             _ => Err(ValidationError::new(
@@ -135,17 +138,17 @@ pub(super) fn apply_annotations(
 
 fn parse_maglev_slots(value: &str) -> Result<u32, ValidationError> {
     match value.trim().parse() {
-        Ok(slots) => rules::validate_maglev_slots(slots),
+        Ok(slots) => rules::validate_maglev_table_size(slots),
         Err(_) => Err(ValidationError::new(
             format!("`{value}` is not a number of slots"),
-            rules::maglev_sizes_hint(),
+            rules::supported_maglev_sizes_message(),
         )),
     }
 }
 
 /// Parses a list of endpoint weights such as `10.244.1.2=3,pod-name=0`.
-fn parse_weights(text: &str) -> Result<Weights, ValidationError> {
-    let mut weights = Weights::default();
+fn parse_weights(text: &str) -> Result<EndpointWeights, ValidationError> {
+    let mut weights = EndpointWeights::default();
     let items = text.split(',').map(str::trim);
     for item in items.filter(|item| !item.is_empty()) {
         let Some((key, weight)) = item.split_once('=') else {
@@ -157,7 +160,7 @@ fn parse_weights(text: &str) -> Result<Weights, ValidationError> {
         let (key, weight) = (key.trim(), rules::parse_weight(weight)?);
         let previous = match key.parse::<IpAddr>() {
             Ok(address) => weights.by_address.insert(address, weight),
-            Err(_) => weights.by_name.insert(key.to_owned(), weight),
+            Err(_) => weights.by_pod_name.insert(key.to_owned(), weight),
         };
         if previous.is_some() || key.is_empty() {
             return Err(ValidationError::new(
@@ -182,7 +185,7 @@ mod tests {
         assert_eq!(weight([10, 244, 1, 3], Some("pod-c")), 1);
         assert_eq!(weight([10, 244, 1, 3], None), 1);
         let endpoints = [(IpAddr::from([10, 244, 1, 2]), Some("pod-a".to_owned()))];
-        assert_eq!(weights.unmatched_keys(&endpoints), ["pod-b"]);
+        assert_eq!(weights.keys_matching_no_endpoint(&endpoints), ["pod-b"]);
     }
 
     #[test]

@@ -8,31 +8,33 @@ use std::{collections::BTreeMap, sync::Arc};
 use lb_model::ServiceName;
 
 use super::{
-    ObjectKey, Objects,
-    input::{ServiceInputs, TranslatedService},
+    KubernetesObjects, ObjectKey,
+    input::{ServiceTranslationInputs, TranslatedService},
 };
 use crate::{
     Diagnostics, LoadedSource,
-    gateway::plan::{Backend, GatewayPlan},
+    gateway::plan::{Backend, GatewayEvaluation},
 };
 
-/// The results of the previous translation, for each Service and as a whole.
+/// The results of the last translation of Kubernetes objects into the desired state, kept so that
+/// unchanged Services are not translated again.
 #[derive(Debug, Default)]
 pub struct TranslationCache {
-    pub(super) entries: BTreeMap<ObjectKey, CacheEntry>,
+    pub(super) entries: BTreeMap<ObjectKey, CachedServiceTranslation>,
     /// The input and output of the last successful translation.
-    pub(super) last_translation: Option<(Objects, LoadedSource)>,
-    /// The evaluation of all Gateways and routes from the last full translation.
-    pub(crate) gateway_plan: Arc<GatewayPlan>,
+    pub(super) last_translation: Option<(KubernetesObjects, LoadedSource)>,
+    /// The Gateways and routes that were accepted or rejected when all objects were last
+    /// translated.
+    pub(crate) gateway_evaluation: Arc<GatewayEvaluation>,
     /// The served Gateway listeners, each with its backends and the diagnostics about their
     /// endpoints.
-    pub(super) listeners: Vec<(ServiceName, Vec<Backend>, Diagnostics)>,
+    pub(super) gateway_listeners: Vec<(ServiceName, Vec<Backend>, Diagnostics)>,
 }
 
 /// The cached translation of one Service, with the inputs that produced it.
 #[derive(Debug)]
-pub(super) struct CacheEntry {
-    pub(super) input: ServiceInputs,
+pub(super) struct CachedServiceTranslation {
+    pub(super) input: ServiceTranslationInputs,
     pub(super) translated: TranslatedService,
     /// The problems and warnings from translating the Service.
     pub(super) diagnostics: Diagnostics,
@@ -45,9 +47,13 @@ impl TranslationCache {
         &mut self,
         old_cache: &mut Self,
         key: ObjectKey,
-        input: ServiceInputs,
-        translate: impl FnOnce(&ObjectKey, &ServiceInputs, &mut Diagnostics) -> TranslatedService,
-    ) -> &mut CacheEntry {
+        input: ServiceTranslationInputs,
+        translate: impl FnOnce(
+            &ObjectKey,
+            &ServiceTranslationInputs,
+            &mut Diagnostics,
+        ) -> TranslatedService,
+    ) -> &mut CachedServiceTranslation {
         let entry = old_cache
             .entries
             .remove(&key)
@@ -55,7 +61,7 @@ impl TranslationCache {
         let entry = entry.unwrap_or_else(|| {
             let mut diagnostics = Diagnostics::default();
             let translated = translate(&key, &input, &mut diagnostics);
-            CacheEntry {
+            CachedServiceTranslation {
                 input,
                 translated,
                 diagnostics,

@@ -11,27 +11,27 @@ use lb_common::Family;
 use lb_model::Endpoint;
 
 use super::{
-    ObjectKey, Sourced,
-    annotations::Weights,
-    input::{ParsedPort, ServiceInputs},
-    slice::{self, CompactSlice, SERVICE_LABEL},
+    ObjectKey, WithOrigin,
+    annotations::EndpointWeights,
+    input::{ParsedPort, ServiceTranslationInputs},
+    slice::{self, CompactEndpointSlice, SERVICE_LABEL},
 };
 use crate::{
-    Diagnostics, ObjectReporter,
+    Diagnostics, ObjectDiagnostics,
     rules::{self, ValidationError},
 };
 
 /// An index from each Service to its EndpointSlices and its Endpoints object.
 pub(super) struct EndpointIndex<'a> {
-    slices: BTreeMap<&'a ObjectKey, Vec<&'a Arc<Sourced<CompactSlice>>>>,
-    legacy_endpoints: BTreeMap<ObjectKey, &'a Arc<Sourced<Endpoints>>>,
+    slices: BTreeMap<&'a ObjectKey, Vec<&'a Arc<WithOrigin<CompactEndpointSlice>>>>,
+    legacy_endpoints: BTreeMap<ObjectKey, &'a Arc<WithOrigin<Endpoints>>>,
 }
 
 impl<'a> EndpointIndex<'a> {
     pub(super) fn new(
-        slices: BTreeMap<ObjectKey, &'a Arc<Sourced<CompactSlice>>>,
-        legacy: BTreeMap<ObjectKey, &'a Arc<Sourced<Endpoints>>>,
-        services: &BTreeMap<ObjectKey, &Arc<Sourced<Service>>>,
+        slices: BTreeMap<ObjectKey, &'a Arc<WithOrigin<CompactEndpointSlice>>>,
+        legacy: BTreeMap<ObjectKey, &'a Arc<WithOrigin<Endpoints>>>,
+        services: &BTreeMap<ObjectKey, &Arc<WithOrigin<Service>>>,
         diagnostics: &mut Diagnostics,
     ) -> Self {
         let mut by_service: BTreeMap<&ObjectKey, Vec<_>> = BTreeMap::new();
@@ -67,15 +67,15 @@ impl<'a> EndpointIndex<'a> {
 
     /// Returns all inputs for translating one Service. `pools_only` is true if addresses are
     /// allocated from pools.
-    pub(super) fn inputs_for(
+    pub(super) fn translation_inputs_for_service(
         &self,
         key: &ObjectKey,
-        service: &Arc<Sourced<Service>>,
+        service: &Arc<WithOrigin<Service>>,
         pools_only: bool,
-    ) -> ServiceInputs {
+    ) -> ServiceTranslationInputs {
         let slices = self.slices.get(key);
         let legacy = self.legacy_endpoints.get(key).filter(|_| slices.is_none());
-        ServiceInputs {
+        ServiceTranslationInputs {
             service: Arc::clone(service),
             slices: slices
                 .into_iter()
@@ -83,20 +83,20 @@ impl<'a> EndpointIndex<'a> {
                 .map(|&slice| Arc::clone(slice))
                 .collect(),
             legacy_endpoints: legacy.map(|&endpoints| Arc::clone(endpoints)),
-            pools_only,
+            allocate_only_from_pools: pools_only,
         }
     }
 }
 
-impl ServiceInputs {
+impl ServiceTranslationInputs {
     /// Collects the endpoints of one Service port, and warns about port names and weights that
     /// match no endpoint.
     pub(super) fn collect_endpoints(
         &self,
         key: &ObjectKey,
         port: &ParsedPort,
-        weights: &Weights,
-        reporter: &mut ObjectReporter<'_>,
+        weights: &EndpointWeights,
+        reporter: &mut ObjectDiagnostics<'_>,
     ) -> BTreeMap<SocketAddr, Endpoint> {
         let mut collector = EndpointCollector {
             port,
@@ -116,7 +116,7 @@ impl ServiceInputs {
             let mut reporter = reporter
                 .diagnostics
                 .reporter_for(&endpoints.origin, &object);
-            for slice in CompactSlice::from_endpoints(key, &endpoints.object) {
+            for slice in CompactEndpointSlice::from_endpoints(key, &endpoints.object) {
                 collector.add_slice(&slice, &mut reporter);
             }
         }
@@ -126,7 +126,7 @@ impl ServiceInputs {
                 port.name, port.protocol, port.number
             ));
         }
-        for unused in weights.unmatched_keys(&collector.seen_endpoints) {
+        for unused in weights.keys_matching_no_endpoint(&collector.seen_endpoints) {
             let message = format!(
                 "naru.dev/weights: `{unused}` is not an endpoint of this Service \
                                 now"
@@ -140,7 +140,7 @@ impl ServiceInputs {
 /// Collects the endpoints of one Service port from several EndpointSlices.
 struct EndpointCollector<'a> {
     port: &'a ParsedPort,
-    weights: &'a Weights,
+    weights: &'a EndpointWeights,
     endpoints: BTreeMap<SocketAddr, Endpoint>,
     /// The IP and pod name of every endpoint encountered, including those that are not ready.
     seen_endpoints: Vec<(IpAddr, Option<String>)>,
@@ -153,7 +153,7 @@ struct EndpointCollector<'a> {
 impl EndpointCollector<'_> {
     /// Adds the endpoints of one slice. An endpoint may be in several slices while it moves between
     /// them.
-    fn add_slice(&mut self, slice: &CompactSlice, reporter: &mut ObjectReporter<'_>) {
+    fn add_slice(&mut self, slice: &CompactEndpointSlice, reporter: &mut ObjectDiagnostics<'_>) {
         self.all_slices_empty &= slice.endpoints.is_empty();
         let family = match &*slice.address_type {
             "IPv4" => Some(Family::V4),
@@ -172,7 +172,10 @@ impl EndpointCollector<'_> {
             }
         };
         for port in &slice.ports {
-            let Some(number) = reporter.ok_or_report(self.match_port(port)).flatten() else {
+            let Some(number) = reporter
+                .ok_or_report(self.port_number_if_matching(port))
+                .flatten()
+            else {
                 continue;
             };
             self.has_matching_port = true;
@@ -205,7 +208,10 @@ impl EndpointCollector<'_> {
 
     /// Returns the port number that the endpoints listen on, if `port` matches the Service port by
     /// name and protocol.
-    fn match_port(&self, port: &slice::SlicePort) -> Result<Option<u16>, ValidationError> {
+    fn port_number_if_matching(
+        &self,
+        port: &slice::SlicePort,
+    ) -> Result<Option<u16>, ValidationError> {
         let is_named = port.name.as_deref().unwrap_or_default() == self.port.name;
         if !is_named || rules::parse_protocol(port.protocol.as_deref())? != self.port.protocol {
             return Ok(None);

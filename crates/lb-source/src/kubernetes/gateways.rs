@@ -9,21 +9,22 @@ use num_integer::Integer;
 
 use super::{
     ObjectKey, address_request, annotations,
-    cache::{CacheEntry, TranslationCache},
+    cache::{CachedServiceTranslation, TranslationCache},
     policies,
     service::parse_port,
 };
 use crate::{
     Diagnostics,
-    gateway::plan::{Backend, ConditionResult, Gateway, GatewayPlan, fail_condition},
+    gateway::plan::{Backend, ConditionResult, Gateway, GatewayEvaluation, fail_condition},
     health,
     metallb::MetalLbConfig,
 };
 
-/// Maximum computed weight of an endpoint. No slot table can represent finer ratios.
+/// Maximum weight of an endpoint after a Gateway route's backend weights are divided among
+/// endpoints. The backend selection tables cannot represent finer ratios.
 const MAX_SCALED_WEIGHT: u128 = 1_000_000;
-/// Upper bound on the common denominator of weights, to prevent overflow. Shares are rounded if it
-/// is reached.
+/// Upper bound on the common denominator used to divide backend weights among endpoints. It
+/// prevents overflow; shares are rounded if it is reached.
 const MAX_DENOMINATOR: u128 = 1 << 48;
 
 type Endpoints = BTreeMap<SocketAddr, Endpoint>;
@@ -33,11 +34,11 @@ type TranslatedGateways = (
 );
 
 impl TranslationCache {
-    /// Translates the accepted Gateways and caches the plan. All Services must already be in the
-    /// cache.
+    /// Translates the accepted Gateways into address requests and one service per listener, and
+    /// caches `plan`, their validation result. All Services must already be in the cache.
     pub(super) fn translate_gateways(
         &mut self,
-        mut plan: GatewayPlan,
+        mut plan: GatewayEvaluation,
         metallb_config: &MetalLbConfig,
         pools_only: bool,
         diagnostics: &mut Diagnostics,
@@ -56,13 +57,17 @@ impl TranslationCache {
                 let Ok((port, protocol)) = listener.accepted else {
                     continue;
                 };
-                let name = ServiceName(format!("{}:{}", gateway.balancer_name(), listener.name));
+                let name = ServiceName(format!(
+                    "{}:{}",
+                    gateway.load_balancer_name(),
+                    listener.name
+                ));
                 let (mut service, mut endpoint_diagnostics) =
                     (template.clone(), Diagnostics::default());
                 if let Some(Err(error)) = template
                     .health_check
                     .as_ref()
-                    .map(|check| health::validate_protocol(check, protocol))
+                    .map(|check| health::require_tcp_port_for_health_check(check, protocol))
                 {
                     let message = format!(
                         "listener {} ignores naru.dev/health-check: {error}",
@@ -80,7 +85,7 @@ impl TranslationCache {
                     &mut endpoint_diagnostics,
                 );
                 diagnostics.extend_from(&endpoint_diagnostics);
-                self.listeners.push((
+                self.gateway_listeners.push((
                     name.clone(),
                     listener.backends.clone(),
                     endpoint_diagnostics,
@@ -89,10 +94,10 @@ impl TranslationCache {
                 services.push((name, Arc::new(service)));
             }
             balancer.namespace_labels = metallb_config.namespace_labels(&balancer.namespace);
-            balancers.push((gateway.balancer_name(), Arc::new(balancer)));
+            balancers.push((gateway.load_balancer_name(), Arc::new(balancer)));
         }
         plan.report_failures(diagnostics);
-        self.gateway_plan = Arc::new(plan);
+        self.gateway_evaluation = Arc::new(plan);
         (balancers, services)
     }
 
@@ -103,7 +108,7 @@ impl TranslationCache {
         changed: impl Fn(&ObjectKey) -> bool,
         desired: &mut DesiredState,
     ) -> Option<()> {
-        for (name, backends, before) in &self.listeners {
+        for (name, backends, before) in &self.gateway_listeners {
             if backends.iter().any(|backend| changed(&backend.service)) {
                 let mut diagnostics = Diagnostics::default();
                 desired.services.get_mut(name)?.endpoints =
@@ -143,8 +148,9 @@ fn parse_gateway_settings(gateway: &mut Gateway) -> (AddressRequest, lb_model::S
     // Errors below are fatal: ignoring them would admit all clients or allocate an unintended
     // address.
     let reporter = &mut fatal.reporter_for(&gateway.object.origin, "");
-    policies::apply_policies(&as_service, &spec, &mut template, reporter);
-    let mut request = address_request::parse_request(&as_service, &spec, true, reporter);
+    policies::apply_service_traffic_settings(&as_service, &spec, &mut template, reporter);
+    let mut request =
+        address_request::parse_load_balancer_ip_request(&as_service, &spec, true, reporter);
     if !gateway.addresses.is_empty() {
         if !request.requested_addresses.is_empty() {
             let message =
@@ -157,7 +163,8 @@ fn parse_gateway_settings(gateway: &mut Gateway) -> (AddressRequest, lb_model::S
         true => [Family::V4, Family::V6].into(),
         false => [].into(),
     };
-    request.families = address_request::required_families(&declared, &spec, &request);
+    request.families =
+        address_request::families_needing_load_balancer_ip(&declared, &spec, &request);
     request.status_addresses = gateway.status_addresses();
 
     gateway.accepted = gateway
@@ -179,7 +186,7 @@ fn condition_from_diagnostics(reason: &'static str, diagnostics: &Diagnostics) -
 /// Returns the weighted endpoints of all backends of a listener.
 fn listener_endpoints(
     backends: &[Backend],
-    services: &BTreeMap<ObjectKey, CacheEntry>,
+    services: &BTreeMap<ObjectKey, CachedServiceTranslation>,
     diagnostics: &mut Diagnostics,
 ) -> Endpoints {
     let per_backend = backends.iter().filter_map(|backend| {
@@ -194,7 +201,7 @@ fn listener_endpoints(
             .as_ref()?
             .ports
             .as_ref()?
-            .get(backend.port_index)?;
+            .get(backend.service_port_index)?;
         let port = reporter.ok_or_report(parse_port(port))?;
         let annotations = service.metadata.annotations.as_ref();
         let weights = annotations::apply_annotations(
@@ -207,12 +214,12 @@ fn listener_endpoints(
             input.collect_endpoints(&backend.service, &port, &weights, reporter),
         ))
     });
-    distribute_weights(per_backend.collect())
+    split_backend_weights_over_endpoints(per_backend.collect())
 }
 
 /// Divides each backend's weight among its endpoints, so that the number of endpoints does not
 /// affect the backend's share.
-fn distribute_weights(backends: Vec<(u32, Endpoints)>) -> Endpoints {
+fn split_backend_weights_over_endpoints(backends: Vec<(u32, Endpoints)>) -> Endpoints {
     // A slot table holds endpoints of only one IP family and one condition, so sum each group
     // separately.
     let group =

@@ -9,8 +9,8 @@ use std::{
 };
 
 use super::{
-    CompactSlice, ObjectKey, Objects, Sourced, TranslateOptions, TranslationCache,
-    input::ServiceInputs, service,
+    CompactEndpointSlice, KubernetesObjects, ObjectKey, TranslateOptions, TranslationCache,
+    WithOrigin, input::ServiceTranslationInputs, service,
 };
 use crate::{Diagnostics, LoadedSource};
 
@@ -19,11 +19,11 @@ impl TranslationCache {
     /// translation is required.
     pub(crate) fn translate_incrementally(
         &mut self,
-        objects: &Objects,
+        objects: &KubernetesObjects,
         options: &TranslateOptions,
     ) -> Option<LoadedSource> {
         let (before, mut loaded) = self.last_translation.take()?;
-        let (previous, changed) = before.changed_slices(objects)?;
+        let (previous, changed) = before.old_and_new_changed_endpoint_slices(objects)?;
         let replaced: HashSet<_> = previous.iter().map(Arc::as_ptr).collect();
         let mut affected: BTreeMap<&ObjectKey, Vec<_>> = BTreeMap::new();
         for service in owning_services(previous) {
@@ -46,15 +46,15 @@ impl TranslationCache {
             if slices.is_empty() || entry.input.legacy_endpoints.is_some() {
                 return None;
             }
-            let pools_only = entry.input.pools_only;
-            let input = ServiceInputs {
+            let pools_only = entry.input.allocate_only_from_pools;
+            let input = ServiceTranslationInputs {
                 service: Arc::clone(&entry.input.service),
                 slices,
                 legacy_endpoints: None,
-                pools_only,
+                allocate_only_from_pools: pools_only,
             };
             let options = TranslateOptions {
-                pools_only,
+                allocate_only_from_pools: pools_only,
                 ..options.clone()
             };
             let mut diagnostics = Diagnostics::default();
@@ -81,28 +81,31 @@ impl TranslationCache {
     }
 }
 
-impl Objects {
+impl KubernetesObjects {
     /// Returns the owning Service of each EndpointSlice that differs between the two sets. Returns
     /// `None` if anything other than the contents of slices differs.
     pub(crate) fn services_of_changed_slices<'a>(
         &'a self,
         newer: &'a Self,
     ) -> Option<impl Iterator<Item = Option<&'a ObjectKey>>> {
-        let (previous, changed) = self.changed_slices(newer)?;
+        let (previous, changed) = self.old_and_new_changed_endpoint_slices(newer)?;
         Some(owning_services(previous).chain(owning_services(changed)))
     }
 
-    /// Returns the old and the new EndpointSlices from the first changed slice to the last. Returns
-    /// `None` if slices were added or removed, or other objects changed.
-    fn changed_slices<'a>(&'a self, newer: &'a Self) -> Option<(&'a Slices, &'a Slices)> {
-        let (previous, changed) = trim_common_ends(&self.slices, &newer.slices);
-        let comparable =
-            self.is_same_except_slices(newer) && sorted_keys(previous) == sorted_keys(changed);
+    /// Returns the part of the EndpointSlice list that differs, both from `self` and from `newer`.
+    /// Returns `None` if slices were added or removed, or other objects changed.
+    fn old_and_new_changed_endpoint_slices<'a>(
+        &'a self,
+        newer: &'a Self,
+    ) -> Option<(&'a EndpointSlices, &'a EndpointSlices)> {
+        let (previous, changed) = trim_common_prefix_and_suffix(&self.slices, &newer.slices);
+        let comparable = self.is_same_except_endpoint_slices(newer)
+            && sorted_keys(previous) == sorted_keys(changed);
         comparable.then_some((previous, changed))
     }
 
     /// Returns whether all objects other than EndpointSlices are identical, compared by pointer.
-    fn is_same_except_slices(&self, newer: &Self) -> bool {
+    fn is_same_except_endpoint_slices(&self, newer: &Self) -> bool {
         let Self {
             services,
             endpoints,
@@ -143,11 +146,11 @@ impl Objects {
     }
 }
 
-type Slices = [Arc<Sourced<CompactSlice>>];
+type EndpointSlices = [Arc<WithOrigin<CompactEndpointSlice>>];
 
 /// Returns the Service that owns each EndpointSlice, or `None` for a slice without the service-name
 /// label.
-fn owning_services(slices: &Slices) -> impl Iterator<Item = Option<&ObjectKey>> {
+fn owning_services(slices: &EndpointSlices) -> impl Iterator<Item = Option<&ObjectKey>> {
     slices.iter().map(|slice| slice.object.service.as_ref())
 }
 
@@ -158,7 +161,7 @@ pub(crate) fn all_ptr_eq<T>(left: &[Arc<T>], right: &[Arc<T>]) -> bool {
 }
 
 /// Removes the common prefix and suffix from both lists, comparing by pointer.
-fn trim_common_ends<'a, T>(
+fn trim_common_prefix_and_suffix<'a, T>(
     left: &'a [Arc<T>],
     right: &'a [Arc<T>],
 ) -> (&'a [Arc<T>], &'a [Arc<T>]) {
@@ -171,7 +174,7 @@ fn trim_common_ends<'a, T>(
 }
 
 /// Returns the sorted keys of the EndpointSlices.
-fn sorted_keys(slices: &Slices) -> Vec<&ObjectKey> {
+fn sorted_keys(slices: &EndpointSlices) -> Vec<&ObjectKey> {
     let mut names: Vec<_> = slices.iter().map(|slice| &slice.object.key).collect();
     names.sort();
     names

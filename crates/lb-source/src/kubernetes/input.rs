@@ -6,17 +6,17 @@ use k8s_openapi::api::core::v1::{Endpoints, Service};
 use lb_common::Protocol;
 use lb_model::ServiceName;
 
-use super::{CompactSlice, Sourced};
+use super::{CompactEndpointSlice, WithOrigin};
 
 /// All objects and options that the translation of one Service depends on.
 #[derive(Debug)]
-pub(super) struct ServiceInputs {
-    pub(super) service: Arc<Sourced<Service>>,
-    pub(super) slices: Vec<Arc<Sourced<CompactSlice>>>,
+pub(super) struct ServiceTranslationInputs {
+    pub(super) service: Arc<WithOrigin<Service>>,
+    pub(super) slices: Vec<Arc<WithOrigin<CompactEndpointSlice>>>,
     /// The Service's Endpoints object. Set only if it has no EndpointSlices.
-    pub(super) legacy_endpoints: Option<Arc<Sourced<Endpoints>>>,
+    pub(super) legacy_endpoints: Option<Arc<WithOrigin<Endpoints>>>,
     /// Whether load balancer IPs are allocated from pools.
-    pub(super) pools_only: bool,
+    pub(super) allocate_only_from_pools: bool,
 }
 
 /// A validated entry of a Service's `spec.ports`, used to look up its endpoints.
@@ -35,24 +35,24 @@ pub(super) struct ParsedPort {
 /// The result of translating one Kubernetes Service.
 #[derive(Debug, Default)]
 pub(super) struct TranslatedService {
-    /// One service for each reachable port. A service whose address comes from a pool may have no
-    /// frontend yet.
+    /// One load-balanced service for each reachable port of the Kubernetes Service. It has no load
+    /// balancer IP yet if that is allocated from a pool.
     pub(super) ports: Vec<(ServiceName, Arc<lb_model::Service>)>,
     /// The request for load balancer IPs, if Naru is the Service's load balancer. The caller fills
     /// in the namespace labels.
     pub(super) address_request: Option<Arc<lb_model::AddressRequest>>,
 }
 
-impl PartialEq for ServiceInputs {
+impl PartialEq for ServiceTranslationInputs {
     fn eq(&self, other: &Self) -> bool {
         let legacy_ptr =
-            |legacy: &Option<Arc<Sourced<Endpoints>>>| legacy.as_ref().map(Arc::as_ptr);
-        let slice_ptrs = |slices: &[Arc<Sourced<CompactSlice>>]| {
+            |legacy: &Option<Arc<WithOrigin<Endpoints>>>| legacy.as_ref().map(Arc::as_ptr);
+        let slice_ptrs = |slices: &[Arc<WithOrigin<CompactEndpointSlice>>]| {
             slices.iter().map(Arc::as_ptr).collect::<Vec<_>>()
         };
         Arc::ptr_eq(&self.service, &other.service)
             && slice_ptrs(&self.slices) == slice_ptrs(&other.slices)
             && legacy_ptr(&self.legacy_endpoints) == legacy_ptr(&other.legacy_endpoints)
-            && self.pools_only == other.pools_only
+            && self.allocate_only_from_pools == other.allocate_only_from_pools
     }
 }

@@ -29,12 +29,12 @@ use lb_model::{DesiredState, Frontend, Labels, LoadBalancerName};
 
 pub use self::address_request::load_balancer_ingress;
 pub(super) use self::{
-    address_request::is_validated_annotation, incremental::all_ptr_eq,
+    address_request::can_annotation_be_invalid, incremental::all_ptr_eq,
     policies::has_valid_source_ranges,
 };
-pub use self::{annotations::ANNOTATIONS, cache::TranslationCache, slice::CompactSlice};
+pub use self::{annotations::ANNOTATIONS, cache::TranslationCache, slice::CompactEndpointSlice};
 use super::{
-    Diagnostics, LoadResult, Origin,
+    Diagnostics, LoadResult, SourceLocation,
     gateway::{
         self,
         types::{Gateway, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
@@ -42,13 +42,13 @@ use super::{
     metallb::{
         self,
         bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
-        legacy::LegacyConfig,
+        legacy::LegacyMetalLbConfig,
         password_secret::PasswordSecret,
         types::{IpAddressPool, L2Advertisement},
     },
-    object::{KubeObject, ObjectKey, is_valid_name},
+    object::{KubeObject, ObjectKey, is_valid_kubernetes_name},
 };
-pub use crate::object::Sourced;
+pub use crate::object::WithOrigin;
 
 /// The default `spec.loadBalancerClass` that selects Naru.
 pub const LOAD_BALANCER_CLASS: &str = "naru.dev/naru";
@@ -59,56 +59,57 @@ pub struct TranslateOptions {
     /// The `loadBalancerClass` of the Services to handle. `None` selects [`LOAD_BALANCER_CLASS`]
     /// and Services without a class.
     pub load_balancer_class: Option<String>,
-    /// Whether load balancer IPs must be allocated from a pool, even if no pool is defined.
-    pub pools_only: bool,
-    /// Whether cluster IPs and node ports are left to kube-proxy.
-    pub beside_kube_proxy: bool,
+    /// Whether load balancer IPs come only from IPAddressPools. If `false` and no pool exists, a
+    /// Service simply gets the IPs that it requests.
+    pub allocate_only_from_pools: bool,
+    /// Whether kube-proxy, and not Naru, serves cluster IPs and node ports.
+    pub coexists_with_kube_proxy: bool,
 }
 
 /// The Kubernetes objects to translate, grouped by kind. Changes are detected by pointer
 /// comparison, so a modified object must be in a new `Arc`.
 #[derive(Clone, Debug, Default)]
-pub struct Objects {
+pub struct KubernetesObjects {
     /// The `v1` Service objects.
-    pub services: Vec<Arc<Sourced<Service>>>,
+    pub services: Vec<Arc<WithOrigin<Service>>>,
     /// The `v1` Endpoints objects. Used only for Services without an EndpointSlice.
-    pub endpoints: Vec<Arc<Sourced<Endpoints>>>,
+    pub endpoints: Vec<Arc<WithOrigin<Endpoints>>>,
     /// The `discovery.k8s.io/v1` EndpointSlice objects.
-    pub slices: Vec<Arc<Sourced<CompactSlice>>>,
+    pub slices: Vec<Arc<WithOrigin<CompactEndpointSlice>>>,
     /// The `v1` Node objects.
-    pub nodes: Vec<Arc<Sourced<Node>>>,
+    pub nodes: Vec<Arc<WithOrigin<Node>>>,
     /// The `v1` Namespace objects, needed for their labels.
-    pub namespaces: Vec<Arc<Sourced<Namespace>>>,
+    pub namespaces: Vec<Arc<WithOrigin<Namespace>>>,
     /// The `metallb.io/v1beta1` IPAddressPool objects. If any exists, LoadBalancer Services get
     /// their addresses only from pools.
-    pub pools: Vec<Arc<Sourced<IpAddressPool>>>,
+    pub pools: Vec<Arc<WithOrigin<IpAddressPool>>>,
     /// The `metallb.io/v1beta1` L2Advertisement objects.
-    pub l2_advertisements: Vec<Arc<Sourced<L2Advertisement>>>,
+    pub l2_advertisements: Vec<Arc<WithOrigin<L2Advertisement>>>,
     /// The `metallb.io/v1beta2` BGPPeer objects.
-    pub bgp_peers: Vec<Arc<Sourced<BgpPeer>>>,
+    pub bgp_peers: Vec<Arc<WithOrigin<BgpPeer>>>,
     /// The `metallb.io/v1beta1` BGPAdvertisement objects.
-    pub bgp_advertisements: Vec<Arc<Sourced<BgpAdvertisement>>>,
+    pub bgp_advertisements: Vec<Arc<WithOrigin<BgpAdvertisement>>>,
     /// The `metallb.io/v1beta1` Community objects.
-    pub communities: Vec<Arc<Sourced<Community>>>,
+    pub communities: Vec<Arc<WithOrigin<Community>>>,
     /// The `metallb.io/v1beta1` BFDProfile objects.
-    pub bfd_profiles: Vec<Arc<Sourced<BfdProfile>>>,
+    pub bfd_profiles: Vec<Arc<WithOrigin<BfdProfile>>>,
     /// The `v1` Secrets of type `kubernetes.io/basic-auth`, which hold BGP passwords.
-    pub credentials: Vec<Arc<Sourced<PasswordSecret>>>,
+    pub credentials: Vec<Arc<WithOrigin<PasswordSecret>>>,
     /// MetalLB's legacy ConfigMap, which its CRDs replaced.
-    pub legacy_configs: Vec<Arc<Sourced<LegacyConfig>>>,
+    pub legacy_configs: Vec<Arc<WithOrigin<LegacyMetalLbConfig>>>,
     /// The Gateway API's GatewayClass objects.
-    pub gateway_classes: Vec<Arc<Sourced<GatewayClass>>>,
+    pub gateway_classes: Vec<Arc<WithOrigin<GatewayClass>>>,
     /// The Gateway API's Gateway objects.
-    pub gateways: Vec<Arc<Sourced<Gateway>>>,
+    pub gateways: Vec<Arc<WithOrigin<Gateway>>>,
     /// The Gateway API's TCPRoute objects.
-    pub tcp_routes: Vec<Arc<Sourced<TcpRoute>>>,
+    pub tcp_routes: Vec<Arc<WithOrigin<TcpRoute>>>,
     /// The Gateway API's UDPRoute objects.
-    pub udp_routes: Vec<Arc<Sourced<UdpRoute>>>,
+    pub udp_routes: Vec<Arc<WithOrigin<UdpRoute>>>,
     /// The Gateway API's ReferenceGrant objects.
-    pub reference_grants: Vec<Arc<Sourced<ReferenceGrant>>>,
+    pub reference_grants: Vec<Arc<WithOrigin<ReferenceGrant>>>,
 }
 
-impl Objects {
+impl KubernetesObjects {
     /// Concatenates several sets of objects, such as those of the files in a directory.
     pub fn concat<'a>(sources: impl Iterator<Item = &'a Self>) -> Self {
         let mut all = Self::default();
@@ -139,17 +140,18 @@ impl Objects {
         all
     }
 
-    /// Restores the objects of `previous` that are missing from `self` and whose origin and label
-    /// satisfy `filter`. Returns whether any object was restored.
-    pub(crate) fn restore_missing(
+    /// Copies back the objects of `previous` that are missing from `self`, if `filter` accepts
+    /// their source location and name (`Kind namespace/name`). Returns whether any object was
+    /// restored.
+    pub(crate) fn restore_objects_missing_since(
         &mut self,
         previous: &Self,
-        filter: &dyn Fn(&Origin, &str) -> bool,
+        filter: &dyn Fn(&SourceLocation, &str) -> bool,
     ) -> bool {
         fn restore<T: KubeObject>(
-            current: &mut Vec<Arc<Sourced<T>>>,
-            previous: &[Arc<Sourced<T>>],
-            filter: &dyn Fn(&Origin, &str) -> bool,
+            current: &mut Vec<Arc<WithOrigin<T>>>,
+            previous: &[Arc<WithOrigin<T>>],
+            filter: &dyn Fn(&SourceLocation, &str) -> bool,
         ) -> bool {
             let present: HashSet<ObjectKey> =
                 current.iter().map(|sourced| sourced.object.key()).collect();
@@ -199,14 +201,15 @@ impl Objects {
 
     /// Returns whether any object of `previous` is missing from `self`.
     pub(crate) fn is_missing_any_of(&self, previous: &Self) -> bool {
-        self.clone().restore_missing(previous, &|_, _| true)
+        self.clone()
+            .restore_objects_missing_since(previous, &|_, _| true)
     }
 }
 
 /// Translates the objects into the desired state. `cache` holds the previous results, so that
 /// unchanged Services are not translated again. It must have been built with the same `options`.
 pub fn translate(
-    objects: Objects,
+    objects: KubernetesObjects,
     options: &TranslateOptions,
     cache: &mut TranslationCache,
 ) -> LoadResult {
@@ -219,7 +222,7 @@ pub fn translate(
 }
 
 fn translate_all(
-    objects: &Objects,
+    objects: &KubernetesObjects,
     options: &TranslateOptions,
     cache: &mut TranslationCache,
 ) -> LoadResult {
@@ -236,7 +239,7 @@ fn translate_all(
     let pools = objects.pools.iter().map(|pool| &**pool);
     let advertisements = objects.l2_advertisements.iter().map(|object| &**object);
     let metallb_config = metallb::translate(
-        metallb::InputObjects {
+        metallb::MetalLbInputObjects {
             pools: pools
                 .chain(legacy().flat_map(|config| &config.pools))
                 .collect(),
@@ -264,18 +267,24 @@ fn translate_all(
         index_by_key(&objects.nodes, &mut diagnostics),
         &mut diagnostics,
     );
-    let plan = build_gateway_plan(objects, &services, &metallb_config, &mut diagnostics);
+    let plan = evaluate_gateways(objects, &services, &metallb_config, &mut diagnostics);
     let mut labels: BTreeMap<String, Labels> = BTreeMap::new();
-    let mut owners: BTreeMap<ExclusiveResource, (ObjectKey, &Origin)> = BTreeMap::new();
+    let mut owners: BTreeMap<ExclusiveFrontendOrNodePort, (ObjectKey, &SourceLocation)> =
+        BTreeMap::new();
     let (mut ports, mut balancers) = (Vec::new(), Vec::new());
     // Entries that are still valid are moved back from the old cache one by one.
     let mut old_cache = std::mem::take(cache);
     let options = &TranslateOptions {
-        pools_only: options.pools_only || !metallb_config.pools.is_empty(),
+        allocate_only_from_pools: options.allocate_only_from_pools
+            || !metallb_config.pools.is_empty(),
         ..options.clone()
     };
     for (key, service) in services {
-        let input = endpoints.inputs_for(&key, service, options.pools_only);
+        let input = endpoints.translation_inputs_for_service(
+            &key,
+            service,
+            options.allocate_only_from_pools,
+        );
         let entry = cache.reuse_or_translate(
             &mut old_cache,
             key.clone(),
@@ -296,15 +305,16 @@ fn translate_all(
         for (name, port) in &entry.translated.ports {
             // Deduplicate, because an external IP may equal the cluster IP of the same Service.
             let frontends: BTreeSet<_> = port
-                .fixed_frontends()
-                .map(|frontend| ExclusiveResource::Frontend(*frontend))
+                .frontends_except_node_port()
+                .map(|frontend| ExclusiveFrontendOrNodePort::Frontend(*frontend))
                 .collect();
-            let node_port = port.served_node_port();
-            let node_port = node_port
-                .map(|node_port| ExclusiveResource::NodePort(node_port.port, node_port.protocol));
+            let node_port = port.node_port_unless_left_to_kube_proxy();
+            let node_port = node_port.map(|node_port| {
+                ExclusiveFrontendOrNodePort::NodePort(node_port.port, node_port.protocol)
+            });
             let health_port = port
                 .health_check_node_port
-                .map(ExclusiveResource::HealthCheckPort);
+                .map(ExclusiveFrontendOrNodePort::HealthCheckPort);
             for frontend in frontends.into_iter().chain(node_port).chain(health_port) {
                 match owners.entry(frontend) {
                     Entry::Vacant(entry) => {
@@ -313,7 +323,10 @@ fn translate_all(
                     // All ports of a Service share one health check node port.
                     Entry::Occupied(entry)
                         if entry.get().0 == key
-                            && matches!(entry.key(), ExclusiveResource::HealthCheckPort(_)) => {}
+                            && matches!(
+                                entry.key(),
+                                ExclusiveFrontendOrNodePort::HealthCheckPort(_)
+                            ) => {}
                     Entry::Occupied(entry) => {
                         let (owner, origin) = entry.get();
                         diagnostics.add_conflict(
@@ -332,8 +345,12 @@ fn translate_all(
             ports.push((name.clone(), Arc::clone(port)));
         }
     }
-    let (gateways, listeners) =
-        cache.translate_gateways(plan, &metallb_config, options.pools_only, &mut diagnostics);
+    let (gateways, listeners) = cache.translate_gateways(
+        plan,
+        &metallb_config,
+        options.allocate_only_from_pools,
+        &mut diagnostics,
+    );
     diagnostics.into_result(DesiredState {
         services: ports.into_iter().chain(listeners).collect(),
         nodes,
@@ -346,12 +363,12 @@ fn translate_all(
     })
 }
 
-fn build_gateway_plan(
-    objects: &Objects,
-    services: &BTreeMap<ObjectKey, &Arc<Sourced<Service>>>,
+fn evaluate_gateways(
+    objects: &KubernetesObjects,
+    services: &BTreeMap<ObjectKey, &Arc<WithOrigin<Service>>>,
     metallb_config: &metallb::MetalLbConfig,
     diagnostics: &mut Diagnostics,
-) -> gateway::GatewayPlan {
+) -> gateway::GatewayEvaluation {
     let inputs = gateway::GatewayInputs {
         classes: index_by_key(&objects.gateway_classes, diagnostics),
         gateways: index_by_key(&objects.gateways, diagnostics),
@@ -361,18 +378,18 @@ fn build_gateway_plan(
         services,
         metallb_config,
     };
-    gateway::build_plan(&inputs, diagnostics)
+    gateway::evaluate_gateway_objects(&inputs, diagnostics)
 }
 
 /// A frontend or node port that only one Service may use.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum ExclusiveResource {
+enum ExclusiveFrontendOrNodePort {
     Frontend(Frontend),
     NodePort(u16, Protocol),
     HealthCheckPort(u16),
 }
 
-impl fmt::Display for ExclusiveResource {
+impl fmt::Display for ExclusiveFrontendOrNodePort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Frontend(frontend) => write!(f, "frontend {frontend}"),
@@ -385,10 +402,10 @@ impl fmt::Display for ExclusiveResource {
 /// Indexes the objects of one kind by namespace and name, which gives a deterministic order.
 /// Reports missing, invalid and duplicate names.
 fn index_by_key<'a, T: KubeObject>(
-    objects: &'a [Arc<Sourced<T>>],
+    objects: &'a [Arc<WithOrigin<T>>],
     diagnostics: &mut Diagnostics,
-) -> BTreeMap<ObjectKey, &'a Arc<Sourced<T>>> {
-    let mut index: BTreeMap<ObjectKey, &Arc<Sourced<T>>> = BTreeMap::new();
+) -> BTreeMap<ObjectKey, &'a Arc<WithOrigin<T>>> {
+    let mut index: BTreeMap<ObjectKey, &Arc<WithOrigin<T>>> = BTreeMap::new();
     for sourced in objects {
         let mut key = sourced.object.key();
         let namespace = key.namespace.as_str();
@@ -396,7 +413,9 @@ fn index_by_key<'a, T: KubeObject>(
             key.name = "?".to_owned();
             let message = "metadata.name is missing";
             (message.to_owned(), "give the object a name")
-        } else if !(namespace.is_empty() || is_valid_name(namespace) && is_valid_name(&key.name)) {
+        } else if !(namespace.is_empty()
+            || is_valid_kubernetes_name(namespace) && is_valid_kubernetes_name(&key.name))
+        {
             let message = "Kubernetes does not accept its name or namespace";
             (
                 message.to_owned(),

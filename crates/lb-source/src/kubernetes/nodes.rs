@@ -4,15 +4,15 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use k8s_openapi::api::core::v1::Node;
 
-use super::{ObjectKey, Sourced};
-use crate::{Diagnostics, ObjectReporter};
+use super::{ObjectKey, WithOrigin};
+use crate::{Diagnostics, ObjectDiagnostics};
 
 /// The taint that the cluster autoscaler puts on a node that it is about to remove.
 const TO_BE_DELETED_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
 /// Translates all Nodes, and returns their addresses, labels and state by node name.
 pub(super) fn translate_nodes(
-    nodes: BTreeMap<ObjectKey, &Arc<Sourced<Node>>>,
+    nodes: BTreeMap<ObjectKey, &Arc<WithOrigin<Node>>>,
     diagnostics: &mut Diagnostics,
 ) -> BTreeMap<String, lb_model::Node> {
     let nodes = nodes.into_iter().map(|(ObjectKey { name, .. }, node)| {
@@ -26,7 +26,7 @@ pub(super) fn translate_nodes(
     nodes.collect()
 }
 
-fn translate_node(node: &Node, reporter: &mut ObjectReporter<'_>) -> lb_model::Node {
+fn translate_node(node: &Node, reporter: &mut ObjectDiagnostics<'_>) -> lb_model::Node {
     let mut taints = node
         .spec
         .iter()

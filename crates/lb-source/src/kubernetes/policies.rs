@@ -6,8 +6,8 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use lb_model::TrafficPolicy;
 
-use super::Sourced;
-use crate::{Diagnostics, ObjectReporter, rules};
+use super::WithOrigin;
+use crate::{Diagnostics, ObjectDiagnostics, rules};
 
 /// The legacy annotation for `spec.loadBalancerSourceRanges`. The field takes precedence over it.
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
@@ -16,11 +16,11 @@ const DEFAULT_AFFINITY_SECS: i32 = 10_800;
 
 /// Parses the Service's policies into `template`, which holds the settings shared by all of its
 /// ports.
-pub(super) fn apply_policies(
+pub(super) fn apply_service_traffic_settings(
     service: &Service,
     spec: &ServiceSpec,
     template: &mut lb_model::Service,
-    reporter: &mut ObjectReporter<'_>,
+    reporter: &mut ObjectDiagnostics<'_>,
 ) {
     let mut policy = |field: &str, text: &Option<String>| match text.as_deref() {
         None | Some("" | "Cluster") => TrafficPolicy::Cluster,
@@ -44,7 +44,7 @@ pub(super) fn apply_policies(
 fn parse_health_check_port(
     spec: &ServiceSpec,
     external: TrafficPolicy,
-    reporter: &mut ObjectReporter<'_>,
+    reporter: &mut ObjectDiagnostics<'_>,
 ) -> Option<u16> {
     let applies = spec.type_.as_deref() == Some("LoadBalancer") && external == TrafficPolicy::Local;
     let port = spec.health_check_node_port;
@@ -52,7 +52,7 @@ fn parse_health_check_port(
     reporter.ok_or_report_field("spec.healthCheckNodePort", rules::validate_port(port))
 }
 
-fn parse_affinity(spec: &ServiceSpec, reporter: &mut ObjectReporter<'_>) -> Option<Duration> {
+fn parse_affinity(spec: &ServiceSpec, reporter: &mut ObjectDiagnostics<'_>) -> Option<Duration> {
     match spec.session_affinity.as_deref() {
         None | Some("" | "None") => return None,
         Some("ClientIP") => {}
@@ -64,12 +64,13 @@ fn parse_affinity(spec: &ServiceSpec, reporter: &mut ObjectReporter<'_>) -> Opti
     }
     let config = spec.session_affinity_config.as_ref();
     let seconds = config.and_then(|config| config.client_ip.as_ref()?.timeout_seconds);
-    let affinity = rules::validate_affinity(seconds.unwrap_or(DEFAULT_AFFINITY_SECS).into());
+    let affinity =
+        rules::validate_affinity_timeout(seconds.unwrap_or(DEFAULT_AFFINITY_SECS).into());
     reporter.ok_or_report_field("sessionAffinityConfig", affinity)
 }
 
 /// Returns whether the Service's source ranges are valid or absent.
-pub(crate) fn has_valid_source_ranges(service: &Sourced<Service>) -> bool {
+pub(crate) fn has_valid_source_ranges(service: &WithOrigin<Service>) -> bool {
     let mut diagnostics = Diagnostics::default();
     if let Some(spec) = &service.object.spec {
         let mut reporter = diagnostics.reporter_for(&service.origin, "");
@@ -91,7 +92,7 @@ pub(super) fn has_source_ranges(service: &Service, spec: &ServiceSpec) -> bool {
 fn parse_source_ranges(
     service: &Service,
     spec: &ServiceSpec,
-    reporter: &mut ObjectReporter<'_>,
+    reporter: &mut ObjectDiagnostics<'_>,
 ) -> Vec<IpNet> {
     let field = spec.load_balancer_source_ranges.as_deref();
     let annotations = service.metadata.annotations.as_ref();

@@ -11,22 +11,22 @@ use lb_common::{Family, Protocol, maglev};
 use lb_model::{Frontend, NodePort, ServiceName, TrafficPolicy};
 
 use super::{
-    ObjectKey, Sourced, TranslateOptions,
+    ObjectKey, TranslateOptions, WithOrigin,
     addresses::{self, ServiceAddresses},
     annotations,
-    input::{ParsedPort, ServiceInputs, TranslatedService},
+    input::{ParsedPort, ServiceTranslationInputs, TranslatedService},
     policies,
 };
-use crate::{Diagnostics, ObjectReporter, health, object::is_valid_name, rules};
+use crate::{Diagnostics, ObjectDiagnostics, health, object::is_valid_kubernetes_name, rules};
 
 /// Translates a Service into one service per port and an optional address request.
 pub(super) fn translate_service(
     key: &ObjectKey,
-    input: &ServiceInputs,
+    input: &ServiceTranslationInputs,
     options: &TranslateOptions,
     diagnostics: &mut Diagnostics,
 ) -> TranslatedService {
-    let Sourced { origin, object } = &*input.service;
+    let WithOrigin { origin, object } = &*input.service;
     let label = format!("Service {key}");
     let reporter = &mut diagnostics.reporter_for(origin, &label);
     let Some(spec) = &object.spec else {
@@ -43,10 +43,10 @@ pub(super) fn translate_service(
     let Some(addresses) = addresses::parse_addresses(object, spec, options, reporter) else {
         return TranslatedService::default();
     };
-    policies::apply_policies(object, spec, &mut template, reporter);
+    policies::apply_service_traffic_settings(object, spec, &mut template, reporter);
     template.health_check_node_port = template
         .health_check_node_port
-        .filter(|_| !options.beside_kube_proxy);
+        .filter(|_| !options.coexists_with_kube_proxy);
 
     let ports = spec.ports.as_deref().unwrap_or_default();
     if ports.is_empty() {
@@ -60,7 +60,7 @@ pub(super) fn translate_service(
             continue;
         };
         let ParsedPort { name, number, .. } = &port;
-        if !name.is_empty() && !is_valid_name(name) {
+        if !name.is_empty() && !is_valid_kubernetes_name(name) {
             let message = format!("Kubernetes does not accept `{name}` as the name of a port");
             reporter.add_problem(message, "use lower-case letters, digits and `-`");
             continue;
@@ -73,7 +73,7 @@ pub(super) fn translate_service(
             reporter.add_problem(message, "give each port a name of its own");
             continue;
         }
-        if addresses.expects_node_ports && port.node_port.is_none() {
+        if addresses.every_port_needs_node_port && port.node_port.is_none() {
             let message = format!(
                 "port {number} has no nodePort, and Naru does not allocate one: \
                                 write one"
@@ -120,18 +120,18 @@ pub(super) fn translate_service(
                  sockets"
             ));
         }
-        if served.protocol().is_none() && !addresses.from_pool {
+        if served.protocol().is_none() && !addresses.allocates_ips_from_pool {
             continue;
         }
         if let Some(check) = &template.health_check {
-            let result = health::validate_protocol(check, port.protocol);
+            let result = health::require_tcp_port_for_health_check(check, port.protocol);
             reporter.ok_or_report_field("annotation naru.dev/health-check", result);
         }
         validate_service(&served, reporter);
-        if addresses.from_pool {
+        if addresses.allocates_ips_from_pool {
             // The frontend is not allocated yet, so only the endpoint ports can be validated.
             for &endpoint in served.endpoints.keys() {
-                reporter.ok_or_report(rules::validate_endpoint_port(
+                reporter.ok_or_report(rules::reject_sctp_port_rewrite(
                     endpoint,
                     *number,
                     port.protocol,
@@ -155,7 +155,7 @@ pub(super) fn translate_service(
             let selector: Vec<_> = selector
                 .map(|(key, value)| format!("{key}={value}"))
                 .collect();
-            request.backend_key = selector.join(",");
+            request.pod_selector_key = selector.join(",");
         }
         request.ports = balanced_ports;
         Arc::new(request)
@@ -175,12 +175,12 @@ fn build_node_port(
 ) -> Option<NodePort> {
     let number = port
         .node_port
-        .filter(|_| addresses.serves_node_ports || addresses.kube_proxy_node_ports)?;
+        .filter(|_| addresses.serves_node_ports || addresses.node_ports_left_to_kube_proxy)?;
     let mut targets = endpoints
         .keys()
         .map(SocketAddr::port)
         .chain(port.target_port);
-    if !targets.all(|target| rules::can_map_port(port.protocol, number, target)) {
+    if !targets.all(|target| rules::can_forward_between_ports(port.protocol, number, target)) {
         return None;
     }
     let mut families = addresses.families.clone();
@@ -194,7 +194,7 @@ fn build_node_port(
         port: number,
         protocol: port.protocol,
         families,
-        left_to_kube_proxy: addresses.kube_proxy_node_ports,
+        left_to_kube_proxy: addresses.node_ports_left_to_kube_proxy,
     })
 }
 
@@ -205,11 +205,14 @@ fn sctp_target_port_error(
     addresses: &ServiceAddresses,
 ) -> Option<rules::ValidationError> {
     let target = port.target_port?;
-    let from = match port.node_port.filter(|_| addresses.expects_node_ports) {
+    let from = match port
+        .node_port
+        .filter(|_| addresses.every_port_needs_node_port)
+    {
         Some(number) => number,
         None => port.number,
     };
-    if rules::can_map_port(port.protocol, from, target) {
+    if rules::can_forward_between_ports(port.protocol, from, target) {
         return None;
     }
     Some(rules::ValidationError::new(
@@ -221,13 +224,13 @@ fn sctp_target_port_error(
     ))
 }
 
-/// Validates a translated service: checks its endpoints against its frontends and its Maglev table
-/// size.
-fn validate_service(service: &lb_model::Service, reporter: &mut ObjectReporter<'_>) {
+/// Checks that each endpoint of a service is usable with its frontends. Also warns if the Maglev
+/// table is too small for the number of endpoints.
+fn validate_service(service: &lb_model::Service, reporter: &mut ObjectDiagnostics<'_>) {
     let family = |addr: &SocketAddr| Family::of(addr.ip());
-    for frontend in service.fixed_frontends() {
+    for frontend in service.frontends_except_node_port() {
         for &endpoint in service.endpoints.keys() {
-            reporter.ok_or_report(rules::validate_endpoint(endpoint, frontend));
+            reporter.ok_or_report(rules::validate_endpoint_for_frontend(endpoint, frontend));
         }
         let required = family(&frontend.addr);
         let mut endpoints = service.endpoints.keys();

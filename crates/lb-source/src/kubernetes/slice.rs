@@ -21,7 +21,7 @@ pub(super) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
 /// An EndpointSlice reduced to the fields that Naru uses.
 #[derive(Clone, Debug)]
-pub struct CompactSlice {
+pub struct CompactEndpointSlice {
     pub(super) key: ObjectKey,
     /// The owning Service, from the `kubernetes.io/service-name` label.
     pub(super) service: Option<ObjectKey>,
@@ -30,7 +30,7 @@ pub struct CompactSlice {
     pub(super) endpoints: Box<[SliceEndpoint]>,
 }
 
-impl KubeObject for CompactSlice {
+impl KubeObject for CompactEndpointSlice {
     fn kind_name() -> Cow<'static, str> {
         "EndpointSlice".into()
     }
@@ -44,7 +44,7 @@ impl KubeObject for CompactSlice {
     }
 }
 
-impl CompactSlice {
+impl CompactEndpointSlice {
     /// Converts a legacy Endpoints object into one slice per subset.
     pub(super) fn from_endpoints(
         key: &ObjectKey,
@@ -105,7 +105,7 @@ pub(super) struct SliceEndpoint {
     pub(super) hints: Option<Arc<TopologyHints>>,
 }
 
-impl From<EndpointSlice> for CompactSlice {
+impl From<EndpointSlice> for CompactEndpointSlice {
     fn from(slice: EndpointSlice) -> Self {
         let key = ObjectKey::from_metadata(&slice.metadata);
         let labels = slice.metadata.labels.as_ref();
@@ -115,7 +115,7 @@ impl From<EndpointSlice> for CompactSlice {
             protocol: port.protocol.map(Into::into),
             number: port.port,
         });
-        let mut last = PreviousEndpoint::default();
+        let mut last = InternedNodeAndHints::default();
         let endpoints = slice.endpoints.into_iter().flatten();
         let endpoints = endpoints.map(|endpoint| SliceEndpoint::new(endpoint, &mut last));
         Self {
@@ -134,18 +134,18 @@ impl From<EndpointSlice> for CompactSlice {
 /// The node name and hints of the previous endpoint. Consecutive endpoints often have equal values
 /// and can share one allocation.
 #[derive(Default)]
-struct PreviousEndpoint {
+struct InternedNodeAndHints {
     node: Option<Arc<str>>,
     hints: Option<Arc<TopologyHints>>,
 }
 
 impl SliceEndpoint {
-    fn new(endpoint: v1::Endpoint, last: &mut PreviousEndpoint) -> Self {
+    fn new(endpoint: v1::Endpoint, last: &mut InternedNodeAndHints) -> Self {
         let name = endpoint.node_name.as_deref();
         if last.node.as_deref() != name {
             last.node = name.map(Arc::from);
         }
-        let hints = endpoint.hints.map(convert_hints);
+        let hints = endpoint.hints.map(convert_topology_hints);
         if last.hints.as_deref() != hints.as_ref() {
             last.hints = hints.map(Arc::new);
         }
@@ -153,7 +153,7 @@ impl SliceEndpoint {
         Self {
             address: addresses.next().map(Into::into),
             has_extra_addresses: addresses.next().is_some(),
-            condition: convert_conditions(endpoint.conditions.as_ref()),
+            condition: convert_endpoint_conditions(endpoint.conditions.as_ref()),
             node: last.node.clone(),
             hints: last.hints.clone(),
             pod_name: endpoint
@@ -164,7 +164,7 @@ impl SliceEndpoint {
     }
 }
 
-fn convert_hints(hints: EndpointHints) -> TopologyHints {
+fn convert_topology_hints(hints: EndpointHints) -> TopologyHints {
     let nodes = hints.for_nodes.into_iter().flatten();
     let zones = hints.for_zones.into_iter().flatten();
     TopologyHints {
@@ -175,7 +175,9 @@ fn convert_hints(hints: EndpointHints) -> TopologyHints {
 
 /// Maps discovery/v1 `EndpointConditions` to ready or draining, or to `None` if the endpoint must
 /// not receive traffic.
-fn convert_conditions(conditions: Option<&EndpointConditions>) -> Option<EndpointCondition> {
+fn convert_endpoint_conditions(
+    conditions: Option<&EndpointConditions>,
+) -> Option<EndpointCondition> {
     let ready = conditions.and_then(|flags| flags.ready).unwrap_or(true);
     let serving = conditions.and_then(|flags| flags.serving).unwrap_or(true);
     let terminating = conditions

@@ -12,11 +12,11 @@ use rayon::iter::{IntoParallelIterator, ParallelIterator};
 use sha2::{Digest, Sha256};
 
 use super::{
-    display_name, is_manifest_name, kubernetes, last_valid::LastValid, parse_objects,
+    display_name, is_manifest_name, kubernetes, last_valid::LastValidObjects, parse_objects,
     report_unreadable_directory, report_unreadable_file, translate_objects, warn_no_manifests,
 };
 use crate::{
-    Diagnostics, LoadResult, lease::is_open_for_writing, stamp::FileStamp, text::read_text_file,
+    Diagnostics, LoadResult, lease::is_open_for_writing, stamp::FileStat, text::read_text_file,
 };
 
 /// Grace period before objects that disappeared from a file, or with their file, are removed. A
@@ -31,15 +31,16 @@ pub(crate) const WRITER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct ManifestDirectory {
     path: PathBuf,
     /// The only file to read, if the user specified a file instead of a directory.
-    single_file: Option<OsString>,
+    only_file_to_read: Option<OsString>,
     /// The latest `stat` data of the directory and of every possible manifest in it.
-    listing: Listing,
+    listing: DirectoryListing,
     /// The parsed files, keyed by file name.
     files: BTreeMap<OsString, CachedFile>,
-    /// Files that may be only partially written, each with the end of its grace period.
-    grace_deadlines: BTreeMap<OsString, Instant>,
+    /// Files that may be only partially written, each with the time until which objects that
+    /// disappeared from it are kept.
+    partial_write_deadlines: BTreeMap<OsString, Instant>,
     cache: kubernetes::TranslationCache,
-    last_valid: LastValid,
+    last_valid_objects: LastValidObjects,
 }
 
 /// The files in a directory that may have changed.
@@ -51,28 +52,28 @@ pub(crate) enum ChangedFiles {
     Only(BTreeSet<OsString>),
 }
 
-/// The `stat` data of a directory and its manifest files. A stamp is `None` if `stat` failed.
+/// The `stat` data of a directory and its manifest files. An entry is `None` if `stat` failed.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Listing {
-    dir_stamp: Option<FileStamp>,
-    files: BTreeMap<OsString, Option<FileStamp>>,
+struct DirectoryListing {
+    directory_stat: Option<FileStat>,
+    files: BTreeMap<OsString, Option<FileStat>>,
 }
 
 /// The cached contents of a manifest file that was read successfully.
 #[derive(Debug)]
 struct CachedFile {
-    stamp: FileStamp,
+    stat: FileStat,
     /// Whether the file was read so soon after a write that a later write could have the same
     /// timestamps.
-    was_recent: bool,
-    digest: [u8; 32],
+    read_within_timestamp_resolution: bool,
+    content_hash: [u8; 32],
     parsed: ParsedFile,
 }
 
 /// The objects and diagnostics from parsing one manifest file.
 #[derive(Debug, Default)]
 struct ParsedFile {
-    objects: kubernetes::Objects,
+    objects: kubernetes::KubernetesObjects,
     diagnostics: Diagnostics,
 }
 
@@ -85,12 +86,12 @@ impl ManifestDirectory {
         };
         Self {
             path,
-            single_file: only,
-            listing: Listing::default(),
+            only_file_to_read: only,
+            listing: DirectoryListing::default(),
             files: BTreeMap::new(),
-            grace_deadlines: BTreeMap::new(),
+            partial_write_deadlines: BTreeMap::new(),
             cache: kubernetes::TranslationCache::default(),
-            last_valid: LastValid::default(),
+            last_valid_objects: LastValidObjects::default(),
         }
     }
 
@@ -98,22 +99,26 @@ impl ManifestDirectory {
     /// because its timestamps were too recent to trust.
     pub(crate) fn may_have_changed(&self) -> bool {
         let now = SystemTime::now();
-        let needs_reread = |file: &CachedFile| file.was_recent && !file.stamp.is_recent(now);
+        let needs_reread = |file: &CachedFile| {
+            file.read_within_timestamp_resolution
+                && !file.stat.changed_within_timestamp_resolution(now)
+        };
         self.files.values().any(needs_reread)
             || self.list_files().unwrap_or_default() != self.listing
     }
 
-    /// Returns the end of the earliest grace period, when a reload is due even without an event.
-    pub(crate) fn next_reload(&self) -> Option<Instant> {
-        self.grace_deadlines.values().min().copied()
+    /// Returns when the wait for a partially written file ends. A reload is due then, even without
+    /// a file system event.
+    pub(crate) fn next_reload_at(&self) -> Option<Instant> {
+        self.partial_write_deadlines.values().min().copied()
     }
 
     /// Loads the current contents of the directory. Fails if any file or object is invalid.
     pub(crate) fn load(&mut self) -> LoadResult {
-        self.load_strictly(&ChangedFiles::All)
+        self.load_failing_on_any_error(&ChangedFiles::All)
     }
 
-    fn load_strictly(&mut self, changes: &ChangedFiles) -> LoadResult {
+    fn load_failing_on_any_error(&mut self, changes: &ChangedFiles) -> LoadResult {
         let diagnostics = self
             .scan_files(changes, false)
             .unwrap_or_else(|errors| errors);
@@ -129,14 +134,18 @@ impl ManifestDirectory {
             Err(diagnostics) => return diagnostics.into_result(Default::default()),
         };
         let objects = self.files.values().map(|file| &file.parsed.objects);
-        let objects = kubernetes::Objects::concat(objects);
-        let names = self.grace_deadlines.keys().filter_map(|name| name.to_str());
-        self.last_valid
+        let objects = kubernetes::KubernetesObjects::concat(objects);
+        let names = self
+            .partial_write_deadlines
+            .keys()
+            .filter_map(|name| name.to_str());
+        self.last_valid_objects
             .translate(objects, diagnostics, &names.collect(), &mut self.cache)
     }
 
-    /// Rereads the files that have changed, and returns the diagnostics of all files. With
-    /// `skip_open`, defers known files that are still open for writing.
+    /// Rereads the files that have changed, and returns the diagnostics of all files. If
+    /// `skip_open` is set, a file that is still open for writing keeps its cached contents, if it
+    /// has any.
     ///
     /// # Errors
     ///
@@ -148,13 +157,13 @@ impl ManifestDirectory {
     ) -> Result<Diagnostics, Diagnostics> {
         let mut diagnostics = Diagnostics::default();
         match changes {
-            ChangedFiles::Only(names) if self.listing.dir_stamp.is_some() => {
-                let names = names.iter().chain(self.grace_deadlines.keys());
+            ChangedFiles::Only(names) if self.listing.directory_stat.is_some() => {
+                let names = names.iter().chain(self.partial_write_deadlines.keys());
                 self.listing.refresh(&self.path, names);
             }
             _ => {
                 // Clear the listing first, so that a failure forces a full listing next time.
-                self.listing = Listing::default();
+                self.listing = DirectoryListing::default();
                 self.listing = self.list_files().map_err(|error| {
                     report_unreadable_directory(&self.path, &error, &mut diagnostics);
                     std::mem::take(&mut diagnostics)
@@ -165,9 +174,9 @@ impl ManifestDirectory {
             warn_no_manifests(&self.path, &mut diagnostics);
         }
         let now = Instant::now();
-        self.grace_deadlines.retain(|_, until| *until > now);
+        self.partial_write_deadlines.retain(|_, until| *until > now);
         let until = now + WRITE_GRACE_PERIOD;
-        let (listing, grace_deadlines) = (&self.listing, &mut self.grace_deadlines);
+        let (listing, grace_deadlines) = (&self.listing, &mut self.partial_write_deadlines);
         self.files.retain(|name, _| {
             let exists = listing.files.contains_key(name);
             if !exists {
@@ -177,15 +186,17 @@ impl ManifestDirectory {
         });
         let mut changed = Vec::new();
         for (name, stamp) in &self.listing.files {
-            let is_unchanged = |file: &CachedFile| !file.was_recent && Some(file.stamp) == *stamp;
+            let is_unchanged = |file: &CachedFile| {
+                !file.read_within_timestamp_resolution && Some(file.stat) == *stamp
+            };
             if self.files.get(name).is_some_and(is_unchanged) {
                 continue;
             }
             let path = self.path.join(name);
             let skip_open = skip_open && self.files.contains_key(name);
-            let is_idle = stamp.is_some_and(|stamp| stamp.is_idle_for(WRITER_IDLE_TIMEOUT));
+            let is_idle = stamp.is_some_and(|stamp| stamp.is_unchanged_for(WRITER_IDLE_TIMEOUT));
             if skip_open && !is_idle && is_open_for_writing(&path) == Some(true) {
-                self.grace_deadlines.insert(name.clone(), until);
+                self.partial_write_deadlines.insert(name.clone(), until);
                 continue;
             }
             changed.push((name, path, *stamp, self.files.remove(name)));
@@ -193,7 +204,7 @@ impl ManifestDirectory {
         let results = changed.into_par_iter().map(|(name, path, stamp, cached)| {
             let before = cached
                 .as_ref()
-                .map(|file| (file.stamp, file.parsed.objects.clone()));
+                .map(|file| (file.stat, file.parsed.objects.clone()));
             let result = CachedFile::read(&path, stamp, cached);
             (name, path, before, result)
         });
@@ -201,11 +212,11 @@ impl ManifestDirectory {
             match result {
                 Ok(file) => {
                     let lost_objects = before.is_some_and(|(stamp, objects)| {
-                        stamp.is_same_inode(&file.stamp)
+                        stamp.is_same_inode(&file.stat)
                             && file.parsed.objects.is_missing_any_of(&objects)
                     });
                     if lost_objects {
-                        self.grace_deadlines.insert(name.clone(), until);
+                        self.partial_write_deadlines.insert(name.clone(), until);
                     }
                     self.files.insert(name.clone(), file);
                 }
@@ -218,8 +229,8 @@ impl ManifestDirectory {
         Ok(diagnostics)
     }
 
-    fn list_files(&self) -> io::Result<Listing> {
-        Listing::read(&self.path, self.single_file.as_deref())
+    fn list_files(&self) -> io::Result<DirectoryListing> {
+        DirectoryListing::read(&self.path, self.only_file_to_read.as_deref())
     }
 }
 
@@ -241,11 +252,11 @@ impl Default for ChangedFiles {
     }
 }
 
-impl Listing {
+impl DirectoryListing {
     /// Lists the manifest files in `dir`, or just the file `only` if it is given.
     fn read(dir: &Path, only: Option<&OsStr>) -> io::Result<Self> {
         // Call `stat` before listing, so that a concurrent change is detected by the next poll.
-        let dir_stamp = Self::read_stamp(dir);
+        let dir_stamp = Self::stat_path(dir);
         let names = match only {
             Some(name) => vec![name.to_owned()],
             None => {
@@ -256,13 +267,13 @@ impl Listing {
         let is_included = |name: &&OsString| only.is_some() || is_manifest_name(Some(name));
         let mut listing = Self::default();
         listing.refresh(dir, names.iter().filter(is_included));
-        listing.dir_stamp = dir_stamp.filter(|_| only.is_none());
+        listing.directory_stat = dir_stamp.filter(|_| only.is_none());
         Ok(listing)
     }
 
     /// Refreshes the `stat` data of the directory and of the named files.
     fn refresh<'a>(&mut self, dir: &Path, names: impl Iterator<Item = &'a OsString>) {
-        self.dir_stamp = Self::read_stamp(dir);
+        self.directory_stat = Self::stat_path(dir);
         for name in names {
             match Self::stat_file(dir, name) {
                 Some(stamp) => self.files.insert(name.clone(), stamp),
@@ -271,15 +282,15 @@ impl Listing {
         }
     }
 
-    fn read_stamp(path: &Path) -> Option<FileStamp> {
+    fn stat_path(path: &Path) -> Option<FileStat> {
         fs::metadata(path)
             .ok()
-            .map(|stat| FileStamp::from_metadata(&stat))
+            .map(|stat| FileStat::from_metadata(&stat))
     }
 
     /// Returns the `stat` data of a file: `None` if it is missing or a directory, and `Some(None)`
     /// if it exists but `stat` fails, as for a dangling symlink.
-    fn stat_file(dir: &Path, name: &OsStr) -> Option<Option<FileStamp>> {
+    fn stat_file(dir: &Path, name: &OsStr) -> Option<Option<FileStat>> {
         let path = dir.join(name);
         let metadata = fs::metadata(&path).ok();
         let is_missing = || {
@@ -288,7 +299,7 @@ impl Listing {
         };
         match metadata {
             Some(metadata) => {
-                (!metadata.is_dir()).then(|| Some(FileStamp::from_metadata(&metadata)))
+                (!metadata.is_dir()).then(|| Some(FileStat::from_metadata(&metadata)))
             }
             None => (!is_missing()).then_some(None),
         }
@@ -299,22 +310,22 @@ impl CachedFile {
     /// Reads a file whose `stat` data was just taken as `stamp`. Reuses the parse result of
     /// `before` if the contents are unchanged. Errors are not cached, because the next read may
     /// succeed.
-    fn read(path: &Path, stamp: Option<FileStamp>, before: Option<Self>) -> io::Result<Self> {
+    fn read(path: &Path, stamp: Option<FileStat>, before: Option<Self>) -> io::Result<Self> {
         // Take the stamp before reading. A later write then changes the stamp, or the file is
         // marked as recent and read again.
         let stamp = match stamp {
             Some(stamp) => stamp,
-            None => FileStamp::from_metadata(&fs::metadata(path)?),
+            None => FileStat::from_metadata(&fs::metadata(path)?),
         };
-        let was_recent = stamp.is_recent(SystemTime::now());
+        let was_recent = stamp.changed_within_timestamp_resolution(SystemTime::now());
         let text = read_text_file(path)?;
         let digest = Sha256::digest(&text).into();
-        let unchanged = before.filter(|file| file.digest == digest);
+        let unchanged = before.filter(|file| file.content_hash == digest);
         let parsed = unchanged.map_or_else(|| ParsedFile::parse(path, &text), |file| file.parsed);
         Ok(Self {
-            stamp,
-            was_recent,
-            digest,
+            stat: stamp,
+            read_within_timestamp_resolution: was_recent,
+            content_hash: digest,
             parsed,
         })
     }

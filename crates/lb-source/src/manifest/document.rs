@@ -8,13 +8,13 @@ use serde_json::Value;
 
 use super::suggest::{self, FieldPath};
 use crate::{
-    Diagnostics, ObjectReporter, Origin,
-    documents::Document,
+    Diagnostics, ObjectDiagnostics, SourceLocation,
+    documents::YamlDocument,
     gateway,
-    kubernetes::{Objects, Sourced},
+    kubernetes::{KubernetesObjects, WithOrigin},
     metallb::{
         self,
-        legacy::{self, LegacyConfig, LegacyConfigText},
+        legacy::{self, LegacyConfigText, LegacyMetalLbConfig},
         password_secret,
     },
     yaml::{self, YamlError},
@@ -23,17 +23,18 @@ use crate::{
 /// Parses one document into `objects`, and records its problems and warnings in `diagnostics`.
 pub(crate) fn parse_document(
     file: &Arc<str>,
-    document: &Document<'_>,
-    objects: &mut Objects,
+    document: &YamlDocument<'_>,
+    objects: &mut KubernetesObjects,
     diagnostics: &mut Diagnostics,
 ) {
     let raw = match yaml::parse_value(document.text, document.start_line) {
         Ok(raw) => raw,
-        Err(_) if suggest::is_template(document.text) => {
+        Err(_) if suggest::has_unrendered_template_syntax(document.text) => {
             return warn_ignored(file, TEMPLATE_WARNING, diagnostics);
         }
         Err(error) => {
-            let origin = Origin::at_line(file, error.line.unwrap_or(document.content_line));
+            let origin =
+                SourceLocation::at_line(file, error.line.unwrap_or(document.first_content_line));
             return diagnostics.add_problem(
                 &origin,
                 "",
@@ -44,8 +45,8 @@ pub(crate) fn parse_document(
     };
     let object = UntypedObject {
         file,
-        line: document.content_line,
-        source: ObjectSource::Document(document),
+        line: document.first_content_line,
+        read_from: DocumentOrListItem::Document(document),
         json: &raw,
         default_version_and_kind: ("", ""),
     };
@@ -59,7 +60,7 @@ const NOT_AN_OBJECT_WARNING: &str = "ignored: it is not a Kubernetes object";
 /// Warns that a file has content that Naru ignores. The warning has no line number, so it appears
 /// once per file.
 fn warn_ignored(file: &Arc<str>, message: &str, diagnostics: &mut Diagnostics) {
-    diagnostics.warn(&Origin::at_line(file, 0), "", message);
+    diagnostics.warn(&SourceLocation::at_line(file, 0), "", message);
 }
 
 /// A Kubernetes object as untyped JSON, before it is parsed according to its kind.
@@ -67,7 +68,7 @@ struct UntypedObject<'a> {
     file: &'a Arc<str>,
     /// The line of the file on which the object starts.
     line: u64,
-    source: ObjectSource<'a>,
+    read_from: DocumentOrListItem<'a>,
     json: &'a Value,
     /// The default `apiVersion` and `kind`, inherited from an enclosing typed list such as
     /// `ServiceList`.
@@ -77,16 +78,17 @@ struct UntypedObject<'a> {
 /// The part of a manifest that an object was read from, which determines how precise error lines
 /// are.
 #[derive(Clone, Copy)]
-enum ObjectSource<'a> {
-    /// A whole YAML document. Errors have their exact line.
-    Document(&'a Document<'a>),
-    /// An item of a List. Errors have the line on which the item starts.
+enum DocumentOrListItem<'a> {
+    /// The object is a whole YAML document, so errors in it are reported with their exact line.
+    Document(&'a YamlDocument<'a>),
+    /// The object is an item of a Kubernetes List, so errors in it are reported with the item's
+    /// first line.
     ListItem,
 }
 
 impl UntypedObject<'_> {
-    fn parse_by_kind(&self, objects: &mut Objects, diagnostics: &mut Diagnostics) {
-        let origin = Origin::at_line(self.file, self.line);
+    fn parse_by_kind(&self, objects: &mut KubernetesObjects, diagnostics: &mut Diagnostics) {
+        let origin = SourceLocation::at_line(self.file, self.line);
         let text =
             |name: &str, otherwise| self.json.get(name).map_or(Some(otherwise), Value::as_str);
         let version = text("apiVersion", self.default_version_and_kind.0).unwrap_or_default();
@@ -99,8 +101,8 @@ impl UntypedObject<'_> {
             let remedy = "write both, as in `apiVersion: v1` and `kind: Service`, or remove it";
             return diagnostics.add_problem(&origin, "", message, remedy);
         }
-        let name = format!("{kind} {}", self.qualified_name());
-        if suggest::is_template(&name) {
+        let name = format!("{kind} {}", self.namespaced_name());
+        if suggest::has_unrendered_template_syntax(&name) {
             return warn_ignored(self.file, TEMPLATE_WARNING, diagnostics);
         }
         let reporter = &mut diagnostics.reporter_for(&origin, &name);
@@ -166,7 +168,7 @@ impl UntypedObject<'_> {
     fn report_unknown_kind(
         &self,
         (version, kind): (&str, &str),
-        reporter: &mut ObjectReporter<'_>,
+        reporter: &mut ObjectDiagnostics<'_>,
     ) {
         if let Some((known_version, known_kind)) = suggest::suggest_kind(version, kind) {
             return reporter.add_problem(
@@ -186,7 +188,7 @@ impl UntypedObject<'_> {
     }
 
     /// Returns `namespace/name`. A missing namespace becomes `default`, and a missing name `?`.
-    fn qualified_name(&self) -> String {
+    fn namespaced_name(&self) -> String {
         let field = |key: &str| self.json.get("metadata")?.get(key)?.as_str();
         let (namespace, name) = (field("namespace"), field("name"));
         format!("{}/{}", namespace.unwrap_or("default"), name.unwrap_or("?"))
@@ -194,20 +196,20 @@ impl UntypedObject<'_> {
 
     /// Returns whether the object has the namespace and name of MetalLB's legacy ConfigMap.
     fn is_legacy_config_map(&self) -> bool {
-        self.qualified_name() == format!("{}/{}", metallb::NAMESPACE, legacy::CONFIG_MAP_NAME)
+        self.namespaced_name() == format!("{}/{}", metallb::NAMESPACE, legacy::CONFIG_MAP_NAME)
     }
 
     /// Converts MetalLB's legacy ConfigMap into the equivalent pools, peers and advertisements.
     fn parse_legacy_config_map(
         &self,
         name: &str,
-        objects: &mut Objects,
+        objects: &mut KubernetesObjects,
         diagnostics: &mut Diagnostics,
     ) {
         let json;
-        let text = match self.source {
-            ObjectSource::Document(document) => (document.text, document.start_line),
-            ObjectSource::ListItem => {
+        let text = match self.read_from {
+            DocumentOrListItem::Document(document) => (document.text, document.start_line),
+            DocumentOrListItem::ListItem => {
                 // A List item has no source text, so all diagnostics point to its first line.
                 json = self.json.to_string();
                 (json.as_str(), self.line)
@@ -216,29 +218,29 @@ impl UntypedObject<'_> {
         let config = LegacyConfigText::from_config_map(self.file, name, text, diagnostics);
         objects.legacy_configs.extend(config.map(|config| {
             let (origin, object) = (
-                Origin::at_line(self.file, self.line),
-                LegacyConfig::from_text(&config),
+                SourceLocation::at_line(self.file, self.line),
+                LegacyMetalLbConfig::from_text(&config),
             );
-            Arc::new(Sourced { origin, object })
+            Arc::new(WithOrigin { origin, object })
         }));
     }
 
     /// Deserializes the object as type `T`. Reports errors and unknown fields.
     fn deserialize<T: DeserializeOwned + Serialize>(
         &self,
-        reporter: &mut ObjectReporter<'_>,
-    ) -> Option<Arc<Sourced<T>>> {
+        reporter: &mut ObjectDiagnostics<'_>,
+    ) -> Option<Arc<WithOrigin<T>>> {
         self.deserialize_with(reporter, |object| object)
     }
 
     /// Deserializes the object as type `K`, and converts it to its stored form `T`.
     fn deserialize_with<K: DeserializeOwned + Serialize, T>(
         &self,
-        reporter: &mut ObjectReporter<'_>,
+        reporter: &mut ObjectDiagnostics<'_>,
         convert: fn(K) -> T,
-    ) -> Option<Arc<Sourced<T>>> {
+    ) -> Option<Arc<WithOrigin<T>>> {
         if let Some((path, text)) = suggest::find_typographic_quotes(self.json, FieldPath::Root) {
-            let origin = Origin::at_line(self.file, self.find_line(&text));
+            let origin = SourceLocation::at_line(self.file, self.find_line_containing(&text));
             let message = format!("`{path}` has typographic quotes: {text}");
             reporter
                 .with_origin(&origin)
@@ -247,13 +249,13 @@ impl UntypedObject<'_> {
         }
         let mut raw = self.json.clone();
         yaml::replace_nulls_in_string_maps(&mut raw);
-        let parsed = K::deserialize(raw).or_else(|error| match self.source {
+        let parsed = K::deserialize(raw).or_else(|error| match self.read_from {
             // Parse again from the text. That gives the line of the error, and accepts values that
             // fail only as JSON, such as a number where a string is expected.
-            ObjectSource::Document(document) => {
-                yaml::parse_with_snippet(document.text, document.start_line)
+            DocumentOrListItem::Document(document) => {
+                yaml::parse_quoting_input_in_errors(document.text, document.start_line)
             }
-            ObjectSource::ListItem => Err(YamlError {
+            DocumentOrListItem::ListItem => Err(YamlError {
                 line: None,
                 column: None,
                 message: error.to_string(),
@@ -262,7 +264,7 @@ impl UntypedObject<'_> {
         let object = match parsed {
             Ok(object) => object,
             Err(error) => {
-                let origin = Origin::at_line(self.file, error.line.unwrap_or(self.line));
+                let origin = SourceLocation::at_line(self.file, error.line.unwrap_or(self.line));
                 let remedy = "`kubectl explain` lists the fields of this kind";
                 reporter
                     .with_origin(&origin)
@@ -273,14 +275,17 @@ impl UntypedObject<'_> {
         if let Ok(round_tripped) = serde_json::to_value(&object) {
             warn_unknown_fields(self.json, &round_tripped, FieldPath::Root, reporter);
         }
-        let (origin, object) = (Origin::at_line(self.file, self.line), convert(object));
-        Some(Arc::new(Sourced { origin, object }))
+        let (origin, object) = (
+            SourceLocation::at_line(self.file, self.line),
+            convert(object),
+        );
+        Some(Arc::new(WithOrigin { origin, object }))
     }
 
     /// Returns the line of the first occurrence of `text`, or the object's first line for a List
     /// item.
-    fn find_line(&self, text: &str) -> u64 {
-        let ObjectSource::Document(document) = self.source else {
+    fn find_line_containing(&self, text: &str) -> u64 {
+        let DocumentOrListItem::Document(document) = self.read_from else {
             return self.line;
         };
         let before = document.text.split(text).next().unwrap_or_default();
@@ -292,16 +297,16 @@ impl UntypedObject<'_> {
     fn parse_list_items(
         &self,
         (version, kind): (&str, &str),
-        objects: &mut Objects,
+        objects: &mut KubernetesObjects,
         diagnostics: &mut Diagnostics,
     ) {
-        let ObjectSource::Document(document) = self.source else {
-            let origin = Origin::at_line(self.file, self.line);
+        let DocumentOrListItem::Document(document) = self.read_from else {
+            let origin = SourceLocation::at_line(self.file, self.line);
             let message = "a List contains another List";
             return diagnostics.add_problem(&origin, "", message, "list the objects themselves");
         };
         let Some(Value::Array(items)) = self.json.get("items") else {
-            let origin = Origin::at_line(self.file, self.line);
+            let origin = SourceLocation::at_line(self.file, self.line);
             let message = "`items` is not a list";
             return diagnostics.add_problem(&origin, "", message, "make it a list of objects");
         };
@@ -313,8 +318,8 @@ impl UntypedObject<'_> {
         for raw in items {
             let object = UntypedObject {
                 file: self.file,
-                line: lines.next().unwrap_or(document.content_line),
-                source: ObjectSource::ListItem,
+                line: lines.next().unwrap_or(document.first_content_line),
+                read_from: DocumentOrListItem::ListItem,
                 json: raw,
                 default_version_and_kind: item_defaults,
             };
@@ -330,7 +335,7 @@ fn warn_unknown_fields(
     raw: &Value,
     round_tripped: &Value,
     path: FieldPath<'_>,
-    reporter: &mut ObjectReporter<'_>,
+    reporter: &mut ObjectDiagnostics<'_>,
 ) {
     match (raw, round_tripped) {
         (Value::Object(raw), Value::Object(round_tripped)) => {

@@ -4,22 +4,22 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    Diagnostics, LoadResult, Origin, Problem, RejectedSource, Warning,
+    ConfigProblem, ConfigWarning, Diagnostics, LoadResult, RejectedSource, SourceLocation,
     cluster::store::ObjectStore,
-    kubernetes::{self, Objects, TranslateOptions, TranslationCache},
+    kubernetes::{self, KubernetesObjects, TranslateOptions, TranslationCache},
 };
 
 /// The last valid versions of a directory's objects, used as fallbacks for invalid ones.
 #[derive(Debug, Default)]
-pub(super) struct LastValid {
+pub(super) struct LastValidObjects {
     /// The objects used in the last successful translation.
-    objects: Objects,
-    /// The store that selects a fallback for each invalid object. `None` while all objects are
-    /// valid.
-    fallback_store: Option<Box<ObjectStore>>,
+    objects: KubernetesObjects,
+    /// The object store that decides how to replace each invalid manifest object, for example with
+    /// its last valid version. `None` while all objects are valid.
+    store_for_invalid_objects: Option<Box<ObjectStore>>,
 }
 
-impl LastValid {
+impl LastValidObjects {
     /// Translates `objects`, using the last valid version of each invalid object. Also retains
     /// missing objects whose file is unreadable or listed in `unfinished`.
     ///
@@ -28,28 +28,30 @@ impl LastValid {
     /// Fails if there are problems and no object is usable, either now or from an earlier load.
     pub(super) fn translate(
         &mut self,
-        mut objects: Objects,
+        mut objects: KubernetesObjects,
         mut diagnostics: Diagnostics,
         unfinished: &BTreeSet<&str>,
         cache: &mut TranslationCache,
     ) -> LoadResult {
         let problems = std::mem::take(&mut diagnostics.problems);
         if !(problems.is_empty() && unfinished.is_empty()) {
-            let file_problems = problems.iter().filter(|problem| problem.object.is_empty());
+            let file_problems = problems
+                .iter()
+                .filter(|problem| problem.object_name.is_empty());
             let unreadable: BTreeSet<&str> = file_problems
                 .filter_map(|problem| origin_file_name(&problem.origin))
                 .collect();
-            let should_restore = |origin: &Origin, label: &str| {
+            let should_restore = |origin: &SourceLocation, label: &str| {
                 let is_in = |files: &BTreeSet<&str>| {
                     origin_file_name(origin).is_some_and(|name| files.contains(name))
                 };
                 is_in(unfinished)
                     || is_in(&unreadable)
-                    || problems.iter().any(|problem| problem.object == label)
+                    || problems.iter().any(|problem| problem.object_name == label)
             };
-            objects.restore_missing(&self.objects, &should_restore);
+            objects.restore_objects_missing_since(&self.objects, &should_restore);
         }
-        if !problems.is_empty() && !Objects::default().is_missing_any_of(&objects) {
+        if !problems.is_empty() && !KubernetesObjects::default().is_missing_any_of(&objects) {
             return Err(RejectedSource { problems });
         }
         diagnostics
@@ -59,11 +61,11 @@ impl LastValid {
             match kubernetes::translate(objects.clone(), &TranslateOptions::default(), cache) {
                 Ok(loaded) => {
                     self.objects = objects;
-                    self.fallback_store = None;
+                    self.store_for_invalid_objects = None;
                     loaded
                 }
                 Err(_) => {
-                    let store = self.fallback_store.get_or_insert_with(|| {
+                    let store = self.store_for_invalid_objects.get_or_insert_with(|| {
                         let mut store = ObjectStore::new(TranslateOptions::default());
                         store.replace_all(&self.objects);
                         store.mark_all_valid();
@@ -71,7 +73,7 @@ impl LastValid {
                     });
                     diagnostics.warnings.extend(store.replace_all(&objects));
                     let loaded = store.translate(cache)?;
-                    self.objects = store.effective_objects();
+                    self.objects = store.valid_objects_and_fallbacks();
                     loaded
                 }
             };
@@ -80,18 +82,18 @@ impl LastValid {
     }
 }
 
-fn origin_file_name(origin: &Origin) -> Option<&str> {
+fn origin_file_name(origin: &SourceLocation) -> Option<&str> {
     match origin {
-        Origin::File { file, .. } => Some(file),
-        Origin::Cluster | Origin::CommandLine => None,
+        SourceLocation::File { file, .. } => Some(file),
+        SourceLocation::Cluster | SourceLocation::CommandLine => None,
     }
 }
 
-fn to_rejection_warning(problem: Problem) -> Warning {
+fn to_rejection_warning(problem: ConfigProblem) -> ConfigWarning {
     let (message, remedy) = (problem.message, problem.remedy);
-    Warning {
+    ConfigWarning {
         origin: problem.origin,
-        object: problem.object,
+        object_name: problem.object_name,
         message: format!("{message}; {remedy}; Naru keeps using the last valid version"),
         object_rejected: true,
     }

@@ -16,7 +16,7 @@ use lb_model::DesiredState;
 pub(crate) use self::directory::{
     ChangedFiles, ManifestDirectory, WRITE_GRACE_PERIOD, WRITER_IDLE_TIMEOUT,
 };
-use super::{Diagnostics, LoadResult, Origin, documents, kubernetes};
+use super::{Diagnostics, LoadResult, SourceLocation, documents, kubernetes};
 
 /// Loads all manifests in the directory `dir`, or a single manifest if `dir` is a file.
 pub fn load(dir: &Path) -> LoadResult {
@@ -26,7 +26,7 @@ pub fn load(dir: &Path) -> LoadResult {
 /// Parses and translates `text` as a single manifest. `file` is the file name used in diagnostics.
 pub fn parse(file: &str, text: &str) -> LoadResult {
     let mut diagnostics = Diagnostics::default();
-    let mut objects = kubernetes::Objects::default();
+    let mut objects = kubernetes::KubernetesObjects::default();
     parse_objects(file, text, &mut objects, &mut diagnostics);
     let all = std::iter::once(&objects);
     translate_objects(
@@ -37,11 +37,11 @@ pub fn parse(file: &str, text: &str) -> LoadResult {
 }
 
 fn translate_objects<'a>(
-    objects: impl Iterator<Item = &'a kubernetes::Objects>,
+    objects: impl Iterator<Item = &'a kubernetes::KubernetesObjects>,
     cache: &mut kubernetes::TranslationCache,
     mut diagnostics: Diagnostics,
 ) -> LoadResult {
-    let objects = kubernetes::Objects::concat(objects);
+    let objects = kubernetes::KubernetesObjects::concat(objects);
     match kubernetes::translate(objects, &kubernetes::TranslateOptions::default(), cache) {
         Ok(loaded) => {
             diagnostics.warnings.extend(loaded.warnings);
@@ -58,7 +58,7 @@ fn translate_objects<'a>(
 pub(crate) fn parse_objects(
     file: &str,
     text: &str,
-    objects: &mut kubernetes::Objects,
+    objects: &mut kubernetes::KubernetesObjects,
     diagnostics: &mut Diagnostics,
 ) {
     let file: Arc<str> = Arc::from(file);
@@ -67,7 +67,7 @@ pub(crate) fn parse_objects(
         // A writer that truncates the file first leaves it empty for a moment. Treating that as
         // valid would remove its services.
         diagnostics.add_problem(
-            &Origin::at_line(&file, 0),
+            &SourceLocation::at_line(&file, 0),
             "",
             "the file is empty",
             "write objects into it, or remove the file",
@@ -80,12 +80,16 @@ pub(crate) fn parse_objects(
 
 fn warn_no_manifests(dir: &Path, diagnostics: &mut Diagnostics) {
     let message = "there is no *.yaml, *.yml or *.json here, so there are no services";
-    diagnostics.warn(&Origin::whole_file(&dir.display().to_string()), "", message);
+    diagnostics.warn(
+        &SourceLocation::whole_file(&dir.display().to_string()),
+        "",
+        message,
+    );
 }
 
 fn report_unreadable_directory(dir: &Path, error: &io::Error, diagnostics: &mut Diagnostics) {
     diagnostics.add_problem(
-        &Origin::whole_file(&dir.display().to_string()),
+        &SourceLocation::whole_file(&dir.display().to_string()),
         "",
         format!("it cannot be read: {error}"),
         "name a file or a directory that exists and that naru may read",
@@ -99,13 +103,13 @@ fn report_unreadable_file(path: &Path, error: &io::Error, diagnostics: &mut Diag
     }
     if error.kind() == io::ErrorKind::InvalidInput {
         return diagnostics.warn(
-            &Origin::whole_file(&display_name(path)),
+            &SourceLocation::whole_file(&display_name(path)),
             "",
             format!("ignored: {error}"),
         );
     }
     diagnostics.add_problem(
-        &Origin::whole_file(&display_name(path)),
+        &SourceLocation::whole_file(&display_name(path)),
         "",
         format!("the file cannot be read: {error}"),
         "make it readable text, or remove it",
@@ -173,7 +177,7 @@ mod tests {
         let text = format!("{SERVICE}---\nkind: Service\napiVersion: v1\nspec:\n  ports: 3\n");
         let line = text.lines().count() as u64;
         let error = parse_test_manifest(&text).expect_err("refused");
-        let expected = Origin::at_line(&Arc::from("x.yaml"), line);
+        let expected = SourceLocation::at_line(&Arc::from("x.yaml"), line);
         assert_eq!(error.problems[0].origin, expected, "{error}");
     }
 

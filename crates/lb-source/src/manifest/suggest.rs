@@ -25,7 +25,7 @@ const KNOWN_KINDS: [(&str, &str); 11] = [
 pub(super) fn suggest_kind(version: &str, kind: &str) -> Option<(&'static str, &'static str)> {
     let found = KNOWN_KINDS
         .iter()
-        .filter(|(_, known)| is_similar(kind, known));
+        .filter(|(_, known)| is_likely_misspelling_of(kind, known));
     let mut found =
         found.filter(|(known, _)| api_group(version).eq_ignore_ascii_case(api_group(known)));
     let (known, name) = found.next()?;
@@ -38,7 +38,7 @@ fn api_group(version: &str) -> &str {
 
 /// Returns whether `text` differs from `known` only in case, or by at most one edit per four
 /// letters.
-fn is_similar(text: &str, known: &str) -> bool {
+fn is_likely_misspelling_of(text: &str, known: &str) -> bool {
     // Map full-width (CJK) characters to ASCII, using their offset from `！`.
     let to_ascii = |c: char| match c {
         '！'..='～' => char::from_u32(c as u32 - '！' as u32 + '!' as u32).unwrap_or(c),
@@ -100,7 +100,7 @@ pub(super) fn find_typographic_quotes(
 }
 
 /// Returns whether the text contains `{{ … }}`, like an unrendered Helm template.
-pub(super) fn is_template(text: &str) -> bool {
+pub(super) fn has_unrendered_template_syntax(text: &str) -> bool {
     text.split_once("{{")
         .is_some_and(|(_, rest)| rest.contains("}}"))
 }

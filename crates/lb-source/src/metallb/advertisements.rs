@@ -8,14 +8,14 @@ use kube_core::{Selector, SelectorExt};
 use lb_model::{L2AdvertisementConfig, Pool};
 
 use super::{
-    LabeledObject, parse_selector, parse_selectors,
+    NamedObject, parse_selector, parse_selectors,
     types::{L2Advertisement, L2AdvertisementSpec},
 };
-use crate::{Diagnostics, ObjectReporter, rules::ValidationError};
+use crate::{Diagnostics, ObjectDiagnostics, rules::ValidationError};
 
 /// Validates and translates the L2Advertisements.
 pub(super) fn translate_l2_advertisements(
-    objects: &BTreeMap<String, LabeledObject<'_, L2Advertisement>>,
+    objects: &BTreeMap<String, NamedObject<'_, L2Advertisement>>,
     pools: &BTreeMap<String, Pool>,
     diagnostics: &mut Diagnostics,
 ) -> BTreeMap<String, L2AdvertisementConfig> {
@@ -23,7 +23,7 @@ pub(super) fn translate_l2_advertisements(
         let reporter = &mut object.reporter(diagnostics);
         let spec = &object.object.spec;
         let advertisement = L2AdvertisementConfig {
-            pools: select_pools(
+            pools: pools_selected_by_advertisement(
                 spec.ip_address_pools.as_ref(),
                 spec.ip_address_pool_selectors.as_ref(),
                 pools,
@@ -40,7 +40,7 @@ pub(super) fn translate_l2_advertisements(
                 spec.service_selectors.as_ref(),
                 reporter,
             ),
-            node_preferences: parse_node_preferences(spec, reporter),
+            weighted_node_preferences: parse_node_preferences(spec, reporter),
         };
         (name.clone(), advertisement)
     });
@@ -49,11 +49,11 @@ pub(super) fn translate_l2_advertisements(
 
 /// Returns the names of the pools that an advertisement selects by name or by label. An
 /// advertisement with neither names nor selectors selects all pools.
-pub(super) fn select_pools(
+pub(super) fn pools_selected_by_advertisement(
     names: Option<&Vec<String>>,
     label_selectors: Option<&Vec<LabelSelector>>,
     pools: &BTreeMap<String, Pool>,
-    reporter: &mut ObjectReporter<'_>,
+    reporter: &mut ObjectDiagnostics<'_>,
 ) -> BTreeSet<String> {
     let named: Vec<&String> = names.into_iter().flatten().collect();
     let pool_selectors = parse_selectors("ipAddressPoolSelectors", label_selectors, reporter);
@@ -76,7 +76,7 @@ pub(super) fn select_pools(
 
 fn parse_node_preferences(
     spec: &L2AdvertisementSpec,
-    reporter: &mut ObjectReporter<'_>,
+    reporter: &mut ObjectDiagnostics<'_>,
 ) -> Vec<(u32, Selector)> {
     let entries = spec.preferred_node_selectors.iter().flatten().enumerate();
     let preferences = entries.filter_map(|(i, entry)| {

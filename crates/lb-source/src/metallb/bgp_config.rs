@@ -13,16 +13,16 @@ use lb_model::{
 };
 
 use super::{
-    LabeledObject, NAMESPACE,
-    advertisements::select_pools,
+    NAMESPACE, NamedObject,
+    advertisements::pools_selected_by_advertisement,
     bgp::{BfdProfile, BfdProfileSpec, BgpAdvertisement, BgpPeer, BgpPeerSpec, Community},
     parse_selectors,
     password_secret::{PasswordSecret, SECRET_TYPE},
 };
 use crate::{
-    Diagnostics, ObjectReporter,
+    Diagnostics, ObjectDiagnostics,
     duration::parse_duration,
-    object::{KubeObject, ObjectKey, Sourced},
+    object::{KubeObject, ObjectKey, WithOrigin},
     rules::ValidationError,
 };
 
@@ -42,9 +42,9 @@ const MAX_PASSWORD_LEN: usize = 80;
 /// Validates and translates the BGPPeers, and resolves the BFDProfiles and Secrets that they refer
 /// to.
 pub(super) fn translate_peers(
-    objects: &BTreeMap<String, LabeledObject<'_, BgpPeer>>,
-    profiles: &BTreeMap<String, LabeledObject<'_, BfdProfile>>,
-    password_secrets: &[&Sourced<PasswordSecret>],
+    objects: &BTreeMap<String, NamedObject<'_, BgpPeer>>,
+    profiles: &BTreeMap<String, NamedObject<'_, BfdProfile>>,
+    password_secrets: &[&WithOrigin<PasswordSecret>],
     diagnostics: &mut Diagnostics,
 ) -> BTreeMap<String, BgpPeerConfig> {
     let profiles: BTreeMap<&str, Option<BfdConfig>> = profiles
@@ -71,7 +71,7 @@ pub(super) fn translate_peers(
 /// value is out of range.
 fn translate_bfd_profile(
     spec: &BfdProfileSpec,
-    reporter: &mut ObjectReporter<'_>,
+    reporter: &mut ObjectDiagnostics<'_>,
 ) -> Option<BfdConfig> {
     let mut number = |field: &str, number: Option<u32>, default: u32, min: u32, max: u32| {
         let number = number.unwrap_or(default);
@@ -117,7 +117,7 @@ pub(crate) fn peer_with_defaults(address: SocketAddr, asn: u32, local_asn: u32) 
         password: None,
         multihop: false,
         graceful_restart: false,
-        session_family_only: false,
+        advertise_only_session_family: false,
         bfd: None,
         node_selectors: Vec::new(),
     }
@@ -135,8 +135,8 @@ pub(crate) const DEFAULT_BFD_PROFILE: BfdConfig = BfdConfig {
 fn translate_peer(
     spec: &BgpPeerSpec,
     profiles: &BTreeMap<&str, Option<BfdConfig>>,
-    password_secrets: &[&Sourced<PasswordSecret>],
-    reporter: &mut ObjectReporter<'_>,
+    password_secrets: &[&WithOrigin<PasswordSecret>],
+    reporter: &mut ObjectDiagnostics<'_>,
 ) -> Option<BgpPeerConfig> {
     let profile = spec.bfd_profile.as_deref().filter(|name| !name.is_empty());
     let bfd = profile.and_then(|name| {
@@ -152,7 +152,7 @@ fn translate_peer(
              spec.enableGracefulRestart, unless the router has `bfd graceful`",
         );
     }
-    let parse_ip = |field: &str, text: &Option<String>, reporter: &mut ObjectReporter<'_>| {
+    let parse_ip = |field: &str, text: &Option<String>, reporter: &mut ObjectDiagnostics<'_>| {
         let text = text.as_ref().filter(|text| !text.is_empty())?;
         let ip = text.parse::<IpAddr>().map_err(|_| {
             let message = format!("`{text}` is not an IP address");
@@ -199,18 +199,19 @@ fn translate_peer(
     if spec.my_asn == 0 {
         reporter.add_problem("spec.myASN is 0", "write the nodes' autonomous system");
     }
-    let parse_timer =
-        |field: &str, text: &Option<String>, min: Duration, reporter: &mut ObjectReporter<'_>| {
-            let text = text.as_ref().filter(|text| !text.is_empty())?;
-            let in_range = |character: &Duration| {
-                character.is_zero() || (min..=MAX_HOLD_TIME).contains(character)
-            };
-            let duration = parse_go_duration(text).filter(in_range).ok_or_else(|| {
-                let message = format!("`{text}` is not a valid duration here");
-                ValidationError::new(message, format!("write it as 90s or 1m30s, from {min:?}"))
-            });
-            reporter.ok_or_report_field(&format!("spec.{field}"), duration)
-        };
+    let parse_timer = |field: &str,
+                       text: &Option<String>,
+                       min: Duration,
+                       reporter: &mut ObjectDiagnostics<'_>| {
+        let text = text.as_ref().filter(|text| !text.is_empty())?;
+        let in_range =
+            |character: &Duration| character.is_zero() || (min..=MAX_HOLD_TIME).contains(character);
+        let duration = parse_go_duration(text).filter(in_range).ok_or_else(|| {
+            let message = format!("`{text}` is not a valid duration here");
+            ValidationError::new(message, format!("write it as 90s or 1m30s, from {min:?}"))
+        });
+        reporter.ok_or_report_field(&format!("spec.{field}"), duration)
+    };
     let second = Duration::from_secs(1);
     let hold_time = parse_timer("holdTime", &spec.hold_time, MIN_HOLD_TIME, reporter)
         .unwrap_or(DEFAULT_HOLD_TIME);
@@ -274,7 +275,7 @@ fn translate_peer(
         password: password.map(Password),
         multihop: spec.ebgp_multi_hop.unwrap_or(false),
         graceful_restart: spec.graceful_restart.unwrap_or(false),
-        session_family_only: single_stack || spec.disable_mp == Some(true),
+        advertise_only_session_family: single_stack || spec.disable_mp == Some(true),
         bfd,
         node_selectors,
         ..peer_with_defaults(SocketAddr::new(address?, port), 0, local_asn)
@@ -283,9 +284,9 @@ fn translate_peer(
 
 /// Validates and translates the BGPAdvertisements, and resolves their pools and community names.
 pub(super) fn translate_bgp_advertisements(
-    objects: &BTreeMap<String, LabeledObject<'_, BgpAdvertisement>>,
+    objects: &BTreeMap<String, NamedObject<'_, BgpAdvertisement>>,
     pools: &BTreeMap<String, Pool>,
-    communities: &BTreeMap<String, LabeledObject<'_, Community>>,
+    communities: &BTreeMap<String, NamedObject<'_, Community>>,
     diagnostics: &mut Diagnostics,
 ) -> BTreeMap<String, BgpAdvertisementConfig> {
     let aliases = communities.values();
@@ -331,8 +332,13 @@ pub(super) fn translate_bgp_advertisements(
             .unwrap_or(0);
         let (names, labels) = (&spec.ip_address_pools, &spec.ip_address_pool_selectors);
         let advertisement = BgpAdvertisementConfig {
-            includes_unpooled: false,
-            pools: select_pools(names.as_ref(), labels.as_ref(), pools, reporter),
+            covers_addresses_outside_pools: false,
+            pools: pools_selected_by_advertisement(
+                names.as_ref(),
+                labels.as_ref(),
+                pools,
+                reporter,
+            ),
             node_selectors: parse_selectors(
                 "nodeSelectors",
                 spec.node_selectors.as_ref(),

@@ -21,45 +21,45 @@ type PrinterColumns = &'static [(&'static str, &'static str, &'static str)];
 ///
 /// # Errors
 /// Fails if a schema cannot be serialized. This does not depend on any input.
-pub fn definitions_yaml() -> io::Result<String> {
-    serde_saphyr::to_string_multiple(&definitions()?).map_err(io::Error::other)
+pub fn metallb_crds_yaml() -> io::Result<String> {
+    serde_saphyr::to_string_multiple(&metallb_crds()?).map_err(io::Error::other)
 }
 
 /// Returns all CustomResourceDefinitions. The definition of IPAddressPool comes first.
 ///
 /// # Errors
 /// Fails if a schema cannot be serialized. This does not depend on any input.
-pub fn definitions() -> io::Result<[CustomResourceDefinition; 8]> {
-    let pools = build_definition::<IpAddressPoolSpec, IpAddressPoolStatus>(&[
+pub fn metallb_crds() -> io::Result<[CustomResourceDefinition; 8]> {
+    let pools = build_crd::<IpAddressPoolSpec, IpAddressPoolStatus>(&[
         ("Auto Assign", "boolean", ".spec.autoAssign"),
         ("Avoid Buggy IPs", "boolean", ".spec.avoidBuggyIPs"),
         ("Addresses", "string", ".spec.addresses"),
     ])?;
-    let advertisements = build_definition::<L2AdvertisementSpec, NoStatus>(&[
+    let advertisements = build_crd::<L2AdvertisementSpec, NoStatus>(&[
         ("IPAddressPools", "string", ".spec.ipAddressPools"),
         ("Interfaces", "string", ".spec.interfaces"),
     ])?;
-    let l2_statuses = build_definition::<ServiceL2StatusSpec, L2AnnouncementStatus>(&[
+    let l2_statuses = build_crd::<ServiceL2StatusSpec, L2AnnouncementStatus>(&[
         ("Allocated Node", "string", ".status.node"),
         ("Service Name", "string", ".status.serviceName"),
         ("Service Namespace", "string", ".status.serviceNamespace"),
     ])?;
-    let bgp_statuses = build_definition::<ServiceBgpStatusSpec, BgpAnnouncementStatus>(&[
+    let bgp_statuses = build_crd::<ServiceBgpStatusSpec, BgpAnnouncementStatus>(&[
         ("Node", "string", ".status.node"),
         ("Service Name", "string", ".status.serviceName"),
         ("Service Namespace", "string", ".status.serviceNamespace"),
     ])?;
-    let peers = build_definition::<BgpPeerSpec, NoStatus>(&[
+    let peers = build_crd::<BgpPeerSpec, NoStatus>(&[
         ("Address", "string", ".spec.peerAddress"),
         ("ASN", "string", ".spec.peerASN"),
         ("BFD Profile", "string", ".spec.bfdProfile"),
     ])?;
-    let routes = build_definition::<BgpAdvertisementSpec, NoStatus>(&[
+    let routes = build_crd::<BgpAdvertisementSpec, NoStatus>(&[
         ("IPAddressPools", "string", ".spec.ipAddressPools"),
         ("Peers", "string", ".spec.peers"),
     ])?;
-    let communities = build_definition::<CommunitySpec, NoStatus>(&[])?;
-    let profiles = build_definition::<BfdProfileSpec, NoStatus>(&[
+    let communities = build_crd::<CommunitySpec, NoStatus>(&[])?;
+    let profiles = build_crd::<BfdProfileSpec, NoStatus>(&[
         ("Transmit Interval", "integer", ".spec.transmitInterval"),
         ("Receive Interval", "integer", ".spec.receiveInterval"),
         ("Detect Multiplier", "integer", ".spec.detectMultiplier"),
@@ -80,7 +80,7 @@ pub fn definitions() -> io::Result<[CustomResourceDefinition; 8]> {
 #[derive(JsonSchema)]
 struct NoStatus {}
 
-fn build_definition<S: ResourceSpec + JsonSchema, T: JsonSchema>(
+fn build_crd<S: ResourceSpec + JsonSchema, T: JsonSchema>(
     columns: PrinterColumns,
 ) -> io::Result<CustomResourceDefinition> {
     let (kind, group) = (
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn committed_crds_yaml_matches_the_generated_definitions() {
         let committed = include_str!("../../../../deploy/crds.yaml");
-        let current = committed == definitions_yaml().unwrap();
+        let current = committed == metallb_crds_yaml().unwrap();
         assert!(current, "out of date; run `naru crds > deploy/crds.yaml`");
     }
 }

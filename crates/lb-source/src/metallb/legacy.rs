@@ -18,8 +18,8 @@ use super::{
     types::{IpAddressPool, L2Advertisement},
 };
 use crate::{
-    Diagnostics, Origin,
-    object::{KubeObject, ObjectKey, Sourced, last_modified},
+    Diagnostics, SourceLocation,
+    object::{KubeObject, ObjectKey, WithOrigin, last_modified},
 };
 
 pub use super::legacy_format::CONFIG_MAP_NAME;
@@ -27,20 +27,20 @@ pub(crate) use super::legacy_format::LegacyConfigText;
 
 /// MetalLB's legacy ConfigMap, converted into the equivalent custom resources.
 #[derive(Clone, Debug, Default)]
-pub struct LegacyConfig {
-    pub(crate) pools: Vec<Sourced<IpAddressPool>>,
-    pub(crate) l2_advertisements: Vec<Sourced<L2Advertisement>>,
-    pub(crate) peers: Vec<Sourced<BgpPeer>>,
-    pub(crate) bgp_advertisements: Vec<Sourced<BgpAdvertisement>>,
-    pub(crate) communities: Vec<Sourced<Community>>,
-    pub(crate) bfd_profiles: Vec<Sourced<BfdProfile>>,
+pub struct LegacyMetalLbConfig {
+    pub(crate) pools: Vec<WithOrigin<IpAddressPool>>,
+    pub(crate) l2_advertisements: Vec<WithOrigin<L2Advertisement>>,
+    pub(crate) peers: Vec<WithOrigin<BgpPeer>>,
+    pub(crate) bgp_advertisements: Vec<WithOrigin<BgpAdvertisement>>,
+    pub(crate) communities: Vec<WithOrigin<Community>>,
+    pub(crate) bfd_profiles: Vec<WithOrigin<BfdProfile>>,
     /// The errors and warnings from parsing and converting the ConfigMap.
     pub(crate) diagnostics: Diagnostics,
     /// The metadata of the ConfigMap object itself.
     metadata: ObjectMeta,
 }
 
-impl LegacyConfig {
+impl LegacyMetalLbConfig {
     /// Parses the text of a legacy configuration and converts it into custom resources.
     pub(crate) fn from_text(config_text: &LegacyConfigText) -> Self {
         let mut diagnostics = Diagnostics::default();
@@ -50,7 +50,7 @@ impl LegacyConfig {
             let json = serde_json::to_value(&profile.object).ok()?;
             let object = serde_json::from_value(json).ok()?;
             let origin = profile.origin;
-            Some(Sourced { origin, object })
+            Some(WithOrigin { origin, object })
         });
         Self {
             pools: resources.pools,
@@ -81,7 +81,7 @@ impl LegacyConfig {
         map_pool: impl Fn(&IpAddressPool) -> Option<IpAddressPool>,
     ) -> Option<Self> {
         let pools = self.pools.iter().filter_map(|pool| {
-            Some(Sourced {
+            Some(WithOrigin {
                 origin: pool.origin.clone(),
                 object: map_pool(&pool.object)?,
             })
@@ -110,7 +110,7 @@ impl LegacyConfig {
     }
 }
 
-impl KubeObject for LegacyConfig {
+impl KubeObject for LegacyMetalLbConfig {
     fn kind_name() -> Cow<'static, str> {
         "ConfigMap".into()
     }
@@ -127,7 +127,7 @@ impl KubeObject for LegacyConfig {
     }
 }
 
-impl From<ConfigMap> for LegacyConfig {
+impl From<ConfigMap> for LegacyMetalLbConfig {
     fn from(object: ConfigMap) -> Self {
         let name = format!("ConfigMap {NAMESPACE}/{CONFIG_MAP_NAME}");
         let text = object.data.unwrap_or_default().remove(DATA_KEY);
@@ -135,7 +135,7 @@ impl From<ConfigMap> for LegacyConfig {
             let message = format!("data.{DATA_KEY} is missing or empty");
             let remedy = format!("write MetalLB's configuration there, below `{DATA_KEY}: |`");
             let mut diagnostics = Diagnostics::default();
-            diagnostics.add_problem(&Origin::Cluster, &name, message, remedy);
+            diagnostics.add_problem(&SourceLocation::Cluster, &name, message, remedy);
             return Self {
                 diagnostics,
                 metadata: object.metadata,
@@ -144,10 +144,10 @@ impl From<ConfigMap> for LegacyConfig {
         };
         let config_text = LegacyConfigText {
             text,
-            object_label: name,
+            name_in_messages: name,
             file: Arc::from(format!("data.{DATA_KEY}")),
             first_line: 1,
-            lines_match_file: true,
+            line_numbers_map_to_file: true,
         };
         Self {
             metadata: object.metadata,

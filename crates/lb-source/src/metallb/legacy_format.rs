@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_saphyr::Spanned;
 
 use crate::{
-    Diagnostics, Origin,
+    Diagnostics, SourceLocation,
     yaml::{self, YamlError},
 };
 
@@ -21,7 +21,7 @@ pub(super) const DATA_KEY: &str = "config";
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct Config {
     #[serde(default)]
-    pub(super) peers: Vec<Spanned<Peer>>,
+    pub(super) peers: Vec<Spanned<LegacyBgpPeer>>,
     #[serde(default)]
     pub(super) bgp_communities: BTreeMap<String, String>,
     #[serde(default)]
@@ -41,13 +41,13 @@ pub(super) struct AddressPool {
     pub(super) auto_assign: Option<bool>,
     pub(super) avoid_buggy_ips: Option<bool>,
     #[serde(default)]
-    pub(super) bgp_advertisements: Vec<Advertisement>,
+    pub(super) bgp_advertisements: Vec<LegacyBgpAdvertisement>,
 }
 
 /// An entry of a pool's `bgp-advertisements` in the legacy configuration.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub(super) struct Advertisement {
+pub(super) struct LegacyBgpAdvertisement {
     pub(super) aggregation_length: Option<i32>,
     pub(super) aggregation_length_v6: Option<i32>,
     pub(super) localpref: Option<u32>,
@@ -58,7 +58,7 @@ pub(super) struct Advertisement {
 /// An entry of `peers` (a BGP peer) in the legacy configuration.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub(super) struct Peer {
+pub(super) struct LegacyBgpPeer {
     pub(super) my_asn: u32,
     pub(super) peer_asn: u32,
     pub(super) peer_address: String,
@@ -82,13 +82,13 @@ pub(super) struct NodeSelector {
     #[serde(default)]
     pub(super) match_labels: BTreeMap<String, String>,
     #[serde(default)]
-    pub(super) match_expressions: Vec<Requirement>,
+    pub(super) match_expressions: Vec<NodeSelectorRequirement>,
 }
 
 /// An entry of a node selector's `match-expressions` in the legacy configuration.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Requirement {
+pub(super) struct NodeSelectorRequirement {
     pub(super) key: String,
     pub(super) operator: String,
     #[serde(default)]
@@ -122,13 +122,13 @@ pub(crate) struct LegacyConfigText {
     pub(crate) text: String,
     /// The label that identifies the configuration in messages, such as
     /// `ConfigMap metallb-system/config`.
-    pub(crate) object_label: String,
+    pub(crate) name_in_messages: String,
     pub(crate) file: Arc<str>,
     /// The line of `file` on which the text starts.
     pub(crate) first_line: u64,
     /// Whether the lines of the text map one to one to lines of the file, as in a YAML block
     /// scalar.
-    pub(crate) lines_match_file: bool,
+    pub(crate) line_numbers_map_to_file: bool,
 }
 
 impl LegacyConfigText {
@@ -152,7 +152,7 @@ impl LegacyConfigText {
                 message,
                 ..
             }) => {
-                let origin = Origin::at_line(file, error_line.unwrap_or(line));
+                let origin = SourceLocation::at_line(file, error_line.unwrap_or(line));
                 let remedy = format!("make `data.{DATA_KEY}` a text, with `{DATA_KEY}: |`");
                 diagnostics.add_problem(&origin, object, message, remedy);
                 return None;
@@ -161,7 +161,12 @@ impl LegacyConfigText {
         let Some(found) = found.filter(|text| !text.value.trim().is_empty()) else {
             let message = format!("data.{DATA_KEY} is missing or empty");
             let remedy = format!("write MetalLB's configuration there, below `{DATA_KEY}: |`");
-            diagnostics.add_problem(&Origin::at_line(file, line), object, message, remedy);
+            diagnostics.add_problem(
+                &SourceLocation::at_line(file, line),
+                object,
+                message,
+                remedy,
+            );
             return None;
         };
         // A block scalar starts on the line after its `|` indicator. For other scalars, only the
@@ -177,18 +182,18 @@ impl LegacyConfigText {
         let line_by_line = indicator.is_some_and(|text| text.trim_start().starts_with('|'));
         Some(Self {
             text: found.value,
-            object_label: object.to_owned(),
+            name_in_messages: object.to_owned(),
             file: Arc::clone(file),
             first_line: line + text_line - 1,
-            lines_match_file: line_by_line,
+            line_numbers_map_to_file: line_by_line,
         })
     }
 
     /// Maps a line number within the configuration text to a position in the source file.
-    pub(super) fn origin_of_line(&self, line: Option<u64>) -> Origin {
-        let offset = line.filter(|_| self.lines_match_file);
+    pub(super) fn origin_of_line(&self, line: Option<u64>) -> SourceLocation {
+        let offset = line.filter(|_| self.line_numbers_map_to_file);
         let offset = offset.map_or(0, |line| line.saturating_sub(1));
-        Origin::at_line(&self.file, self.first_line + offset)
+        SourceLocation::at_line(&self.file, self.first_line + offset)
     }
 
     /// Parses the configuration text. Reports the error and returns `None` if the text is invalid.
@@ -198,7 +203,7 @@ impl LegacyConfigText {
             Err(error) => {
                 let origin = self.origin_of_line(error.line);
                 let remedy = "write it in the format of MetalLB 0.12";
-                diagnostics.add_problem(&origin, &self.object_label, error.message, remedy);
+                diagnostics.add_problem(&origin, &self.name_in_messages, error.message, remedy);
                 None
             }
         }

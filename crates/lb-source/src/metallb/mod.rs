@@ -30,8 +30,8 @@ use self::{
     types::{IpAddressPool, L2Advertisement},
 };
 use super::{
-    Diagnostics, ObjectReporter, Origin,
-    object::{Sourced, is_valid_name},
+    Diagnostics, ObjectDiagnostics, SourceLocation,
+    object::{WithOrigin, is_valid_kubernetes_name},
     rules::ValidationError,
 };
 
@@ -53,13 +53,17 @@ pub(super) struct MetalLbConfig {
     pub(super) bgp_peers: BTreeMap<String, BgpPeerConfig>,
     pub(super) bgp_advertisements: BTreeMap<String, BgpAdvertisementConfig>,
     /// The labels of each namespace for which a Namespace object exists.
-    namespaces: BTreeMap<String, Labels>,
+    labels_by_namespace: BTreeMap<String, Labels>,
 }
 
 impl MetalLbConfig {
     /// Returns the labels of a namespace. Without a Namespace object, only the name label is known.
     pub(super) fn namespace_labels(&self, namespace: &str) -> Labels {
-        let mut labels = self.namespaces.get(namespace).cloned().unwrap_or_default();
+        let mut labels = self
+            .labels_by_namespace
+            .get(namespace)
+            .cloned()
+            .unwrap_or_default();
         let name = || namespace.to_owned();
         labels.entry(NAME_LABEL.to_owned()).or_insert_with(name);
         labels
@@ -68,19 +72,22 @@ impl MetalLbConfig {
 
 /// The MetalLB resources, Secrets and Namespaces to translate, before validation.
 #[derive(Default)]
-pub(super) struct InputObjects<'a> {
-    pub(super) pools: Vec<&'a Sourced<IpAddressPool>>,
-    pub(super) l2_advertisements: Vec<&'a Sourced<L2Advertisement>>,
-    pub(super) peers: Vec<&'a Sourced<BgpPeer>>,
-    pub(super) bgp_advertisements: Vec<&'a Sourced<BgpAdvertisement>>,
-    pub(super) communities: Vec<&'a Sourced<Community>>,
-    pub(super) bfd_profiles: Vec<&'a Sourced<BfdProfile>>,
-    pub(super) password_secrets: Vec<&'a Sourced<PasswordSecret>>,
-    pub(super) namespaces: Vec<&'a Sourced<Namespace>>,
+pub(super) struct MetalLbInputObjects<'a> {
+    pub(super) pools: Vec<&'a WithOrigin<IpAddressPool>>,
+    pub(super) l2_advertisements: Vec<&'a WithOrigin<L2Advertisement>>,
+    pub(super) peers: Vec<&'a WithOrigin<BgpPeer>>,
+    pub(super) bgp_advertisements: Vec<&'a WithOrigin<BgpAdvertisement>>,
+    pub(super) communities: Vec<&'a WithOrigin<Community>>,
+    pub(super) bfd_profiles: Vec<&'a WithOrigin<BfdProfile>>,
+    pub(super) password_secrets: Vec<&'a WithOrigin<PasswordSecret>>,
+    pub(super) namespaces: Vec<&'a WithOrigin<Namespace>>,
 }
 
 /// Validates and translates all MetalLB resources, and reports their errors and warnings.
-pub(super) fn translate(inputs: InputObjects<'_>, diagnostics: &mut Diagnostics) -> MetalLbConfig {
+pub(super) fn translate(
+    inputs: MetalLbInputObjects<'_>,
+    diagnostics: &mut Diagnostics,
+) -> MetalLbConfig {
     let namespaces = inputs.namespaces.into_iter().filter_map(|namespace| {
         let metadata = &namespace.object.metadata;
         let labels = metadata.labels.clone().unwrap_or_default();
@@ -139,21 +146,20 @@ pub(super) fn translate(inputs: InputObjects<'_>, diagnostics: &mut Diagnostics)
         l2_advertisements: advertisements,
         bgp_peers,
         bgp_advertisements: routes,
-        namespaces,
+        labels_by_namespace: namespaces,
     }
 }
 
-/// An object together with its origin and the label (`Kind namespace/name`) that identifies it in
-/// messages.
-struct LabeledObject<'a, T> {
-    origin: &'a Origin,
-    label: String,
+/// An object with its source location and its name in messages (`Kind namespace/name`).
+struct NamedObject<'a, T> {
+    origin: &'a SourceLocation,
+    kind_and_name: String,
     object: &'a T,
 }
 
-impl<T> LabeledObject<'_, T> {
-    fn reporter<'a>(&'a self, diagnostics: &'a mut Diagnostics) -> ObjectReporter<'a> {
-        diagnostics.reporter_for(self.origin, &self.label)
+impl<T> NamedObject<'_, T> {
+    fn reporter<'a>(&'a self, diagnostics: &'a mut Diagnostics) -> ObjectDiagnostics<'a> {
+        diagnostics.reporter_for(self.origin, &self.kind_and_name)
     }
 }
 
@@ -161,12 +167,12 @@ impl<T> LabeledObject<'_, T> {
 /// is not part of the key, because MetalLB uses only one.
 fn index_by_name<'a, T: 'a>(
     kind: &str,
-    objects: impl IntoIterator<Item = &'a Sourced<T>>,
+    objects: impl IntoIterator<Item = &'a WithOrigin<T>>,
     metadata: impl Fn(&T) -> &ObjectMeta,
     diagnostics: &mut Diagnostics,
-) -> BTreeMap<String, LabeledObject<'a, T>> {
-    let mut index: BTreeMap<String, LabeledObject<'a, T>> = BTreeMap::new();
-    for Sourced { origin, object } in objects {
+) -> BTreeMap<String, NamedObject<'a, T>> {
+    let mut index: BTreeMap<String, NamedObject<'a, T>> = BTreeMap::new();
+    for WithOrigin { origin, object } in objects {
         let metadata = metadata(object);
         let namespace = metadata.namespace.as_deref().unwrap_or("default");
         let name = metadata.name.clone().unwrap_or_default();
@@ -174,7 +180,7 @@ fn index_by_name<'a, T: 'a>(
             "{kind} {namespace}/{}",
             if name.is_empty() { "?" } else { &name }
         );
-        if !is_valid_name(&name) {
+        if !is_valid_kubernetes_name(&name) {
             let message = "metadata.name is missing, or Kubernetes does not accept it";
             let remedy = "use lower-case letters, digits, `-` and `.`";
             diagnostics.add_problem(origin, &label, message, remedy);
@@ -182,9 +188,9 @@ fn index_by_name<'a, T: 'a>(
         }
         match index.entry(name) {
             Entry::Vacant(entry) => {
-                entry.insert(LabeledObject {
+                entry.insert(NamedObject {
                     origin,
-                    label,
+                    kind_and_name: label,
                     object,
                 });
             }
@@ -194,7 +200,13 @@ fn index_by_name<'a, T: 'a>(
                     entry.get().origin
                 );
                 let remedy = "remove or rename one of the two";
-                diagnostics.add_conflict(origin, &label, &entry.get().label, message, remedy);
+                diagnostics.add_conflict(
+                    origin,
+                    &label,
+                    &entry.get().kind_and_name,
+                    message,
+                    remedy,
+                );
             }
         }
     }
@@ -206,7 +218,7 @@ fn index_by_name<'a, T: 'a>(
 fn parse_selectors(
     field: &str,
     label_selectors: Option<&Vec<LabelSelector>>,
-    reporter: &mut ObjectReporter<'_>,
+    reporter: &mut ObjectDiagnostics<'_>,
 ) -> Vec<Selector> {
     let label_selectors = label_selectors.into_iter().flatten().enumerate();
     label_selectors
@@ -239,7 +251,7 @@ pub(super) fn parse_selector(label_selector: &LabelSelector) -> Result<Selector,
 
 /// Warns about each pool that no L2Advertisement or BGPAdvertisement selects.
 fn warn_about_unadvertised_pools(
-    pools: &BTreeMap<String, LabeledObject<'_, IpAddressPool>>,
+    pools: &BTreeMap<String, NamedObject<'_, IpAddressPool>>,
     valid_pools: &BTreeMap<String, Pool>,
     advertised: &BTreeSet<&String>,
     diagnostics: &mut Diagnostics,

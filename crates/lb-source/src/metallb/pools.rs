@@ -2,23 +2,23 @@
 
 use std::collections::BTreeMap;
 
-use lb_model::{AddressRange, Pool, ServiceAllocation, is_ipv6_suffix};
+use lb_model::{AddressRange, Pool, ServiceAllocation, is_ipv6_with_zero_prefix};
 
 use super::{
-    LabeledObject, parse_selectors, range,
+    NamedObject, parse_selectors, range,
     types::{IpAddressPool, ServiceAllocationSpec},
 };
-use crate::{Diagnostics, ObjectReporter};
+use crate::{Diagnostics, ObjectDiagnostics};
 
-/// Naru's pool annotations; the value of each is an interface name. They are annotations because
-/// MetalLB's schema has no such fields.
+/// The IPAddressPool annotation that names the interface from which the pool takes its network
+/// prefix. It is an annotation because MetalLB's schema has no such field.
 const PREFIX_FROM_ANNOTATION: &str = "naru.dev/prefix-from";
 const DHCP_ANNOTATION: &str = "naru.dev/dhcp";
 
 /// Validates and translates the IPAddressPools. The result includes invalid pools, so that
 /// references to them still resolve.
 pub(super) fn translate_pools(
-    objects: &BTreeMap<String, LabeledObject<'_, IpAddressPool>>,
+    objects: &BTreeMap<String, NamedObject<'_, IpAddressPool>>,
     namespaces_known: bool,
     diagnostics: &mut Diagnostics,
 ) -> BTreeMap<String, Pool> {
@@ -30,10 +30,10 @@ pub(super) fn translate_pools(
             ranges: parse_ranges(&spec.addresses, reporter),
             auto_assign: spec.auto_assign.unwrap_or(true),
             avoid_buggy_ips: spec.avoid_buggy_ips.unwrap_or(false),
-            allocation: allocation
+            service_restrictions: allocation
                 .map(|allocation| parse_service_allocation(allocation, namespaces_known, reporter)),
             labels: object.object.metadata.labels.clone().unwrap_or_default(),
-            prefix_interface: parse_interface_annotation(
+            ipv6_prefix_interface: parse_interface_annotation(
                 object.object,
                 PREFIX_FROM_ANNOTATION,
                 reporter,
@@ -41,7 +41,7 @@ pub(super) fn translate_pools(
             dhcp_interface: parse_interface_annotation(object.object, DHCP_ANNOTATION, reporter),
             ..Pool::default()
         };
-        check_annotations(object.object, &pool, reporter);
+        validate_pool_annotations(object.object, &pool, reporter);
         (name.clone(), pool)
     });
     let pools = pools.collect();
@@ -52,7 +52,7 @@ pub(super) fn translate_pools(
 fn parse_interface_annotation(
     object: &IpAddressPool,
     key: &str,
-    reporter: &mut ObjectReporter<'_>,
+    reporter: &mut ObjectDiagnostics<'_>,
 ) -> Option<String> {
     let name = object.metadata.annotations.as_ref()?.get(key)?.trim();
     let is_forbidden =
@@ -68,7 +68,11 @@ fn parse_interface_annotation(
 }
 
 /// Checks that a pool's `naru.dev/` annotations are known and consistent with its address ranges.
-fn check_annotations(object: &IpAddressPool, pool: &Pool, reporter: &mut ObjectReporter<'_>) {
+fn validate_pool_annotations(
+    object: &IpAddressPool,
+    pool: &Pool,
+    reporter: &mut ObjectDiagnostics<'_>,
+) {
     for (key, _) in object.metadata.annotations.iter().flatten() {
         if key.starts_with("naru.dev/")
             && ![PREFIX_FROM_ANNOTATION, DHCP_ANNOTATION].contains(&key.as_str())
@@ -81,11 +85,13 @@ fn check_annotations(object: &IpAddressPool, pool: &Pool, reporter: &mut ObjectR
     let suffixes: Vec<_> = pool
         .ranges
         .iter()
-        .filter(|range| is_ipv6_suffix(range.first))
+        .filter(|range| is_ipv6_with_zero_prefix(range.first))
         .collect();
-    let has_valid_suffixes =
-        !suffixes.is_empty() && suffixes.iter().all(|range| is_ipv6_suffix(range.last));
-    match (&pool.prefix_interface, suffixes.first()) {
+    let has_valid_suffixes = !suffixes.is_empty()
+        && suffixes
+            .iter()
+            .all(|range| is_ipv6_with_zero_prefix(range.last));
+    match (&pool.ipv6_prefix_interface, suffixes.first()) {
         (Some(_), _) if !has_valid_suffixes => reporter.add_problem(
             format!("annotation {PREFIX_FROM_ANNOTATION} needs a range within the last 64 bits of an address"),
             "write one such as ::100-::1ff into spec.addresses",
@@ -103,7 +109,7 @@ fn check_annotations(object: &IpAddressPool, pool: &Pool, reporter: &mut ObjectR
     }
 }
 
-fn parse_ranges(addresses: &[String], reporter: &mut ObjectReporter<'_>) -> Vec<AddressRange> {
+fn parse_ranges(addresses: &[String], reporter: &mut ObjectDiagnostics<'_>) -> Vec<AddressRange> {
     if addresses.is_empty() {
         reporter.add_problem(
             "spec.addresses is empty",
@@ -125,7 +131,7 @@ fn parse_ranges(addresses: &[String], reporter: &mut ObjectReporter<'_>) -> Vec<
 fn parse_service_allocation(
     spec: &ServiceAllocationSpec,
     namespaces_known: bool,
-    reporter: &mut ObjectReporter<'_>,
+    reporter: &mut ObjectDiagnostics<'_>,
 ) -> ServiceAllocation {
     let mut parse_field = |field: &str, label_selectors: &Option<_>| {
         parse_selectors(
@@ -161,7 +167,7 @@ fn parse_service_allocation(
 /// Reports each address range that overlaps an earlier range, whether in the same pool or in
 /// another.
 fn report_overlapping_ranges(
-    objects: &BTreeMap<String, LabeledObject<'_, IpAddressPool>>,
+    objects: &BTreeMap<String, NamedObject<'_, IpAddressPool>>,
     pools: &BTreeMap<String, Pool>,
     diagnostics: &mut Diagnostics,
 ) {
@@ -180,16 +186,21 @@ fn report_overlapping_ranges(
         {
             let other_pool = objects.get(earlier_pool).filter(|_| earlier_pool != name);
             let (owner, conflicting_object) = match other_pool {
-                Some(LabeledObject { label, origin, .. }) => {
-                    (format!("of {label} ({origin})"), label.as_str())
-                }
+                Some(NamedObject {
+                    kind_and_name,
+                    origin,
+                    ..
+                }) => (
+                    format!("of {kind_and_name} ({origin})"),
+                    kind_and_name.as_str(),
+                ),
                 None => ("of the same pool".to_owned(), ""),
             };
             let message = format!("its addresses {range} overlap {earlier_range} {owner}");
             let remedy = "put each address into one pool only";
             diagnostics.add_conflict(
                 object.origin,
-                &object.label,
+                &object.kind_and_name,
                 conflicting_object,
                 message,
                 remedy,

@@ -26,7 +26,10 @@ const RESERVED_NETWORKS: [(&str, &str); 9] = [
 pub(super) fn parse_range(text: &str) -> Result<(AddressRange, Option<IpNet>), ValidationError> {
     let text = text.trim();
     let (range, truncated) = match text.split_once('-') {
-        Some((first, last)) => (parse_bounds(text, first.trim(), last.trim())?, None),
+        Some((first, last)) => (
+            parse_first_and_last_address(text, first.trim(), last.trim())?,
+            None,
+        ),
         None => parse_cidr(text)?,
     };
     for (reserved, description) in RESERVED_NETWORKS {
@@ -47,7 +50,11 @@ pub(super) fn parse_range(text: &str) -> Result<(AddressRange, Option<IpNet>), V
     Ok((range, truncated))
 }
 
-fn parse_bounds(text: &str, first: &str, last: &str) -> Result<AddressRange, ValidationError> {
+fn parse_first_and_last_address(
+    text: &str,
+    first: &str,
+    last: &str,
+) -> Result<AddressRange, ValidationError> {
     let address = |part: &str| {
         part.parse::<IpAddr>().map_err(|_| {
             ValidationError::new(
@@ -97,7 +104,7 @@ fn parse_cidr(text: &str) -> Result<(AddressRange, Option<IpNet>), ValidationErr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cases::parse_cases;
+    use crate::cases::parse_test_case_table;
 
     #[test]
     fn valid_ranges_are_parsed_and_invalid_ranges_get_a_specific_error() {
@@ -106,7 +113,7 @@ mod tests {
             Ok((range, Some(network))) => format!("{range} of {network}"),
             Err(error) => error.to_string(),
         };
-        for [text, expected] in parse_cases(
+        for [text, expected] in parse_test_case_table(
             "192.168.56.16/30 | 192.168.56.16-192.168.56.19
             192.168.56.18/30 | 192.168.56.16-192.168.56.19 of 192.168.56.16/30
             fd00:56::/127 | fd00:56::-fd00:56::1

@@ -68,7 +68,10 @@ fn every_ip_address_pool_field_is_parsed() {
     assert_eq!(ranges, expected, "ranges keep their manifest order");
     assert!(!pool.auto_assign && pool.avoid_buggy_ips);
     assert_eq!(pool.labels["is"], "first");
-    let allocation = pool.allocation.as_ref().expect("serviceAllocation is set");
+    let allocation = pool
+        .service_restrictions
+        .as_ref()
+        .expect("serviceAllocation is set");
     assert_eq!(allocation.priority, 50);
     assert!(allocation.namespaces.contains("shop"));
     assert_eq!(allocation.namespace_selectors[0].to_string(), "team=a");
@@ -76,7 +79,7 @@ fn every_ip_address_pool_field_is_parsed() {
 
     let default_pools = load_manifest(&default_pool_yaml_with("")).desired.pools;
     assert!(default_pools["first"].auto_assign && !default_pools["first"].avoid_buggy_ips);
-    assert_eq!(default_pools["first"].allocation, None);
+    assert_eq!(default_pools["first"].service_restrictions, None);
 }
 
 fn default_pool_yaml_with(extra_yaml: &str) -> String {
@@ -146,8 +149,8 @@ fn every_l2_advertisement_field_is_parsed_and_its_pools_are_resolved() {
         ["eth0", "eth1"]
     );
     assert_eq!(named.service_selectors[0].to_string(), "app=web");
-    assert_eq!(named.node_preferences[0].0, 100);
-    assert_eq!(named.node_preferences[0].1.to_string(), "fast=yes");
+    assert_eq!(named.weighted_node_preferences[0].0, 100);
+    assert_eq!(named.weighted_node_preferences[0].1.to_string(), "fast=yes");
     let unknown = "L2Advertisement metallb-system/named: spec.ipAddressPools names missing, which \
                    does not exist";
     assert!(
@@ -180,7 +183,7 @@ fn spec_is_optional_for_an_l2_advertisement_but_required_for_a_pool() {
 }
 
 #[test]
-fn unadvertised_pool_and_unused_kind_produce_warnings() {
+fn a_pool_without_an_advertisement_and_an_unsupported_kind_each_produce_a_warning() {
     let text = default_pool_yaml_with("") + &resource_yaml("ServiceL2Status", "it", "");
     let expected = [
         "lan.yaml:2: IPAddressPool metallb-system/first: no L2Advertisement or BGPAdvertisement \
@@ -201,7 +204,7 @@ fn bgp_session_is_single_family_only_if_the_peer_spec_requests_it() {
     ] {
         let peer = resource_yaml("BGPPeer", "it", &format!("myASN: 1, peerASN: 2, {fields}"));
         assert_eq!(
-            load_manifest(&peer).desired.bgp_peers["it"].session_family_only,
+            load_manifest(&peer).desired.bgp_peers["it"].advertise_only_session_family,
             single_family,
             "{fields}"
         );
@@ -326,7 +329,7 @@ fn bgp_peers_and_advertisements_are_parsed_and_validated() {
 }
 
 #[test]
-fn service_annotations_accept_both_metallb_prefixes_and_metallb_io_wins() {
+fn both_metallb_annotation_prefixes_are_accepted_and_metallb_io_takes_precedence() {
     let text = default_pool_yaml_with(&service_yaml(
         "name: web, namespace: shop, labels: {app: web}, annotations: {\
          metallb.io/loadBalancerIPs: '192.168.56.11, fd00::11', \
@@ -348,8 +351,8 @@ fn service_annotations_accept_both_metallb_prefixes_and_metallb_io_wins() {
         .collect();
     assert_eq!(requested, ["192.168.56.11", "fd00::11"]);
     assert_eq!(web.requested_pool.as_deref(), Some("first"));
-    assert_eq!(web.sharing_key.as_deref(), Some("key"));
-    assert_eq!(web.backend_key, "app=web,tier=front");
+    assert_eq!(web.ip_sharing_key.as_deref(), Some("key"));
+    assert_eq!(web.pod_selector_key, "app=web,tier=front");
     assert_eq!(web.external_policy, TrafficPolicy::Local);
     assert_eq!(web.families, [Family::V4, Family::V6]);
     assert!(web.prefer_dual_stack);
@@ -362,7 +365,7 @@ fn service_annotations_accept_both_metallb_prefixes_and_metallb_io_wins() {
     );
     let plain = balancer("default/plain");
     assert!(plain.requested_addresses.is_empty() && plain.families.is_empty());
-    assert_eq!(plain.backend_key, "");
+    assert_eq!(plain.pod_selector_key, "");
     let mut ports = desired.services.values();
     assert!(
         ports.all(|service| service.frontends.is_empty()),
@@ -371,7 +374,7 @@ fn service_annotations_accept_both_metallb_prefixes_and_metallb_io_wins() {
 }
 
 #[test]
-fn status_address_becomes_a_frontend_directly_only_if_no_pools_exist() {
+fn the_ip_in_a_service_status_is_served_without_allocation_only_if_no_pools_exist() {
     let status = "status: {loadBalancer: {ingress: [{ip: 192.168.56.40}]}}\n";
     let web = service_yaml("name: web", "") + status;
     for (text, served) in [(web.clone(), 1), (default_pool_yaml_with(&web), 0)] {

@@ -38,7 +38,7 @@ async fn start_watching(
     let dir = tempfile::tempdir().expect("directory");
     let file = dir.path().join(name);
     fs::write(&file, text).expect("write");
-    let mut watch = Source::from_path(match name {
+    let mut watch = ConfigSource::from_path(match name {
         "naru.yaml" => file.clone(),
         _ => dir.path().to_owned(),
     })
@@ -55,7 +55,7 @@ async fn wait_for_vip(watch: &mut mpsc::Receiver<SourceUpdate<LoadResult>>, ip: 
                 .recv()
                 .await
                 .expect("the watch is still running")
-                .value;
+                .state;
             if vips_or_error(&result) == ip {
                 return;
             }
@@ -86,7 +86,7 @@ async fn a_change_is_loaded_within_50_ms_and_an_invalid_change_is_reported() {
         .recv()
         .await
         .expect("the watch is still running")
-        .value;
+        .state;
     assert_eq!(
         vips_or_error(&result),
         "10.1.0.11",
@@ -136,8 +136,8 @@ async fn a_service_survives_a_slow_rewrite_of_its_file_but_is_removed_when_delet
         let whole = service_text_parts(&[1, 2, 3], is_config);
         fs::write(&file, whole.concat()).expect("write");
         let source = match is_config {
-            true => Source::Config(file.clone()),
-            false => Source::Manifests(dir.path().to_owned()),
+            true => ConfigSource::Config(file.clone()),
+            false => ConfigSource::Manifests(dir.path().to_owned()),
         };
         let mut watch = source.watch();
         let all = "10.1.0.110.1.0.210.1.0.3";
@@ -156,7 +156,7 @@ async fn a_service_survives_a_slow_rewrite_of_its_file_but_is_removed_when_delet
             drop(open);
             tokio::time::sleep(2 * WRITE_GRACE_PERIOD).await;
             while let Ok(update) = watch.try_recv() {
-                assert_eq!(vips_or_error(&update.value), all, "{is_config} {reopens}");
+                assert_eq!(vips_or_error(&update.state), all, "{is_config} {reopens}");
             }
         }
 
@@ -171,8 +171,8 @@ async fn a_service_survives_a_slow_rewrite_of_its_file_but_is_removed_when_delet
 async fn a_deleted_and_recreated_directory_is_watched_again() {
     let dir = tempfile::tempdir().expect("directory");
     let inner = dir.path().join("manifests");
-    let mut watch = Source::Manifests(inner.clone()).watch();
-    let first = watch.recv().await.expect("first").value;
+    let mut watch = ConfigSource::Manifests(inner.clone()).watch();
+    let first = watch.recv().await.expect("first").state;
     assert!(first.is_err(), "not there yet");
     for n in 1..4 {
         let ip = format!("10.1.0.{n}");
@@ -203,7 +203,7 @@ async fn a_config_map_update_by_symlink_swap_is_detected() {
     };
     publish(1);
     symlink("..data/web.yaml", path_of("web.yaml")).expect("link");
-    let mut watch = Source::Manifests(dir.path().to_owned()).watch();
+    let mut watch = ConfigSource::Manifests(dir.path().to_owned()).watch();
     wait_for_vip(&mut watch, "10.1.0.1").await;
     for n in 2..5 {
         publish(n);
@@ -219,7 +219,7 @@ async fn polling_detects_a_changed_symlink_target_even_while_another_file_keeps_
         let target = elsewhere.path().join("web.yaml");
         fs::write(&target, service_manifest("10.1.0.1")).expect("write");
         symlink(&target, dir.path().join("web.yaml")).expect("link");
-        let mut watch = Source::Manifests(dir.path().to_owned()).watch();
+        let mut watch = ConfigSource::Manifests(dir.path().to_owned()).watch();
         wait_for_vip(&mut watch, "10.1.0.1").await;
         let busy = dir.path().join("busy.yaml");
         let writing = tokio::spawn(async move {
@@ -236,7 +236,7 @@ async fn polling_detects_a_changed_symlink_target_even_while_another_file_keeps_
 }
 
 #[tokio::test]
-async fn identical_rewrites_and_editor_backup_files_send_no_update() {
+async fn rewriting_identical_contents_or_creating_editor_backup_files_triggers_no_config_update() {
     let (dir, file, mut watch) = start_watching("web.yaml", &service_manifest("10.1.0.1")).await;
     fs::write(&file, service_manifest("10.1.0.1")).expect("write");
     fs::write(dir.path().join(".web.yaml.swp"), "x").expect("write");
@@ -246,9 +246,9 @@ async fn identical_rewrites_and_editor_backup_files_send_no_update() {
 }
 
 #[test]
-fn an_inotify_event_selects_the_named_manifests_or_a_full_rescan() {
+fn an_inotify_event_reloads_only_the_manifests_that_it_names_or_else_the_whole_directory() {
     let dir = Path::new("/etc/naru/manifests");
-    let classify = event_classifier(dir, true);
+    let classify = event_to_changed_files_mapper(dir, true);
     let changes_for = |names: &[&str]| {
         let event = Event::new(EventKind::Any);
         let paths = names.iter().map(|name| dir.join(name));

@@ -5,44 +5,46 @@ use std::{collections::BTreeMap, path::Path};
 use lb_model::{AddressRequest, DesiredState, LoadBalancerName, ServiceName};
 
 use crate::{
-    agent::{peer::members::GossipState, persist::PersistedState, source::SourceState},
-    control::{Pools, Service},
-    ipam::{self, AllocationError, Allocator, Assignment, DhcpClientConfig},
+    agent::{peer::members::GossipState, persist::PersistedState, source::ConfigSourceState},
+    control::{AddressPoolReport, Service},
+    ipam::{self, AddressAllocator, AddressAssignment, AllocationError, DhcpClientConfig},
 };
 
 /// Runs address assignment for LoadBalancer Services, caches the latest result and saves it to the
 /// state file.
 #[derive(Debug, Default)]
 pub(crate) struct AddressAssigner {
-    /// The latest result of address assignment. `None` until the source has been valid once.
-    pub(crate) assignment: Option<Assignment>,
+    /// The latest result of assigning pool addresses to Services. `None` until a valid
+    /// configuration has been loaded.
+    pub(crate) latest_assignment: Option<AddressAssignment>,
     /// The DHCP clients that the assigned Services need, by client name.
     pub(crate) dhcp_clients: BTreeMap<String, DhcpClientConfig>,
-    /// The input of the latest assignment, cached for incremental updates. Set only if no other
-    /// node takes part in allocation: this node is standalone, or the source provides the
-    /// addresses.
-    last_desired_with_network_facts: Option<DesiredState>,
+    /// The desired state from which addresses were last assigned, cached for incremental updates.
+    /// Set only if no other node takes part in allocation: this node is standalone, or Kubernetes
+    /// provides the addresses.
+    last_assignment_input: Option<DesiredState>,
     /// The error of the last attempt to save the state file, if it failed. Saving is retried while
     /// this is set.
-    save_error: Option<String>,
-    /// Whether the last full assignment left the allocation of new addresses to another node.
-    pub(crate) is_waiting_for_allocator: bool,
+    state_file_save_error: Option<String>,
+    /// Whether this node leaves the allocation of new Service addresses to another node, as decided
+    /// in the last non-incremental assignment.
+    pub(crate) is_waiting_for_allocating_node: bool,
 }
 
 impl AddressAssigner {
     /// Returns the desired state with assigned addresses, before health checks, drains and node
     /// failures are applied.
     pub(crate) fn desired_with_addresses(&self) -> Option<&DesiredState> {
-        self.assignment
+        self.latest_assignment
             .as_ref()
-            .map(|assignment| &assignment.desired)
+            .map(|assignment| &assignment.desired_with_addresses)
     }
 
-    /// Assigns addresses to the source's Services, and saves changed assignments to the state file
-    /// before they are applied to the maps.
+    /// Assigns pool addresses to the configured Services, and saves changed assignments to the
+    /// state file before they are applied to the BPF maps.
     pub(crate) fn assign_addresses(
         &mut self,
-        source_state: &SourceState,
+        source_state: &ConfigSourceState,
         gossip: &GossipState,
         persisted: &mut PersistedState,
         state_dir: &Path,
@@ -50,34 +52,40 @@ impl AddressAssigner {
         let Some(desired_with_network_facts) = &source_state.desired_with_network_facts else {
             return;
         };
-        let merged_ledger = gossip.merged_ledger(&persisted.address_allocations);
-        let allocator = gossip.select_allocator(&gossip.view, source_state);
-        let has_sole_allocator =
-            matches!(allocator, Allocator::Standalone | Allocator::ServiceStatus);
-        if let Some(assignment) = &mut self.assignment
-            && let Some(previous_input) = &mut self.last_desired_with_network_facts
+        let merged_ledger = gossip.merge_local_and_peer_allocations(&persisted.address_allocations);
+        let allocator = gossip.select_address_allocator(&gossip.membership_view, source_state);
+        let has_sole_allocator = matches!(
+            allocator,
+            AddressAllocator::Standalone | AddressAllocator::ServiceStatus
+        );
+        if let Some(assignment) = &mut self.latest_assignment
+            && let Some(previous_input) = &mut self.last_assignment_input
             && has_sole_allocator
             && assignment.ledger == merged_ledger
             && assignment.try_update_endpoints(previous_input, desired_with_network_facts)
         {
-            assignment.desired.apply_ecmp_defaults();
+            assignment
+                .desired_with_addresses
+                .default_bgp_services_to_dsr_and_maglev();
             previous_input.clone_from(desired_with_network_facts);
             return;
         }
-        self.is_waiting_for_allocator = matches!(allocator, Allocator::OtherNode(_));
-        let mut assignment = ipam::assign(desired_with_network_facts, &merged_ledger, allocator);
-        self.last_desired_with_network_facts =
-            has_sole_allocator.then(|| desired_with_network_facts.clone());
+        self.is_waiting_for_allocating_node = matches!(allocator, AddressAllocator::OtherNode(_));
+        let mut assignment =
+            ipam::assign_pool_addresses(desired_with_network_facts, &merged_ledger, allocator);
+        self.last_assignment_input = has_sole_allocator.then(|| desired_with_network_facts.clone());
         for change in &assignment.changes {
             tracing::info!("{change}");
         }
-        assignment.desired.apply_ecmp_defaults();
-        let previous = self.assignment.take().unwrap_or_default();
-        for (interface, prefixes) in &desired_with_network_facts.dynamic_addresses.prefixes {
+        assignment
+            .desired_with_addresses
+            .default_bgp_services_to_dsr_and_maglev();
+        let previous = self.latest_assignment.take().unwrap_or_default();
+        for (interface, prefixes) in &desired_with_network_facts.dynamic_addresses.ipv6_prefixes {
             if previous
-                .desired
+                .desired_with_addresses
                 .dynamic_addresses
-                .prefixes
+                .ipv6_prefixes
                 .get(interface)
                 .map_or(&[][..], Vec::as_slice)
                 != prefixes
@@ -95,14 +103,14 @@ impl AddressAssigner {
                 _ => tracing::warn!("{name} has no address: {reason}"),
             }
         }
-        for (name, reason) in &assignment.second_family_errors {
-            if !previous.second_family_errors.contains_key(name) {
+        for (name, reason) in &assignment.dual_stack_errors {
+            if !previous.dual_stack_errors.contains_key(name) {
                 tracing::warn!("{name}: {reason}");
             }
         }
         for displacement in assignment
-            .displaced_frontends
-            .difference(&previous.displaced_frontends)
+            .conflicting_frontends
+            .difference(&previous.conflicting_frontends)
         {
             tracing::warn!("{displacement}");
         }
@@ -111,12 +119,12 @@ impl AddressAssigner {
             self.save_state_file(persisted, state_dir);
         }
         self.dhcp_clients = ipam::required_dhcp_clients(&assignment);
-        self.assignment = Some(assignment);
+        self.latest_assignment = Some(assignment);
     }
 
     /// Saves the state file again if the last attempt failed.
     pub(crate) fn retry_failed_save(&mut self, persisted: &PersistedState, state_dir: &Path) {
-        if self.save_error.is_some() {
+        if self.state_file_save_error.is_some() {
             self.save_state_file(persisted, state_dir);
         }
     }
@@ -131,38 +139,39 @@ impl AddressAssigner {
             )
         });
         if let Some(failure) = &failure
-            && self.save_error.as_ref() != Some(failure)
+            && self.state_file_save_error.as_ref() != Some(failure)
         {
             tracing::error!("{failure}; trying again");
         }
-        self.save_error = failure;
+        self.state_file_save_error = failure;
     }
 
-    /// Returns warnings about Services that have no address, lack one of their addresses or were
-    /// displaced from one, and about a failure to save the assignments.
+    /// Returns warnings about Services that have no address, lack the address of their second IP
+    /// family or have an external or cluster IP that is allocated to another Service, and about a
+    /// failure to save the assignments.
     pub(crate) fn assignment_warnings(&self) -> impl Iterator<Item = String> {
-        let assignment = self.assignment.iter();
+        let assignment = self.latest_assignment.iter();
         let assignment_warnings = assignment.flat_map(|assignment| {
             let refused = assignment.errors.iter();
             let refused = refused.map(|(name, reason)| format!("{name} has no address: {reason}"));
             let incomplete = assignment
-                .second_family_errors
+                .dual_stack_errors
                 .iter()
                 .map(|(name, reason)| format!("{name}: {reason}"));
             let displaced = assignment
-                .displaced_frontends
+                .conflicting_frontends
                 .iter()
                 .map(ToString::to_string);
             refused.chain(incomplete).chain(displaced)
         });
-        assignment_warnings.chain(self.save_error.clone())
+        assignment_warnings.chain(self.state_file_save_error.clone())
     }
 
-    /// Returns the address pools and their usage for `naru pools`. Fails if the source has never
-    /// been valid.
-    pub(crate) fn pool_report(&self) -> anyhow::Result<Pools> {
-        let assignment = self.assignment.as_ref();
-        assignment.map(Pools::from).ok_or_else(|| {
+    /// Returns the address pools and their usage for `naru pools`. Fails if no valid configuration
+    /// has been loaded yet.
+    pub(crate) fn pool_report(&self) -> anyhow::Result<AddressPoolReport> {
+        let assignment = self.latest_assignment.as_ref();
+        assignment.map(AddressPoolReport::from).ok_or_else(|| {
             anyhow::anyhow!(
                 "no valid configuration has been loaded, so there are no pools to show; see `naru \
                  status`"
@@ -178,7 +187,7 @@ impl AddressAssigner {
         services: &mut Vec<Service>,
     ) {
         let (Some(desired_with_network_facts), Some(assignment)) =
-            (desired_with_network_facts, &self.assignment)
+            (desired_with_network_facts, &self.latest_assignment)
         else {
             return;
         };
@@ -204,7 +213,7 @@ impl AddressAssigner {
                 .get(name)
                 .filter(|_| !listed)
             {
-                services.push(Service::without_address(name, service, reason));
+                services.push(Service::new_without_address(name, service, reason));
             }
         }
     }

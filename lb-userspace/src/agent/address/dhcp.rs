@@ -9,11 +9,11 @@ use std::{
 };
 
 use lb_model::DesiredState;
-use lb_node::dhcp::{Client, DhcpError, GrantedLease, REQUEST_TIMEOUT_SECS, derive_client_mac};
+use lb_node::dhcp::{DhcpClient, DhcpError, GrantedLease, REQUEST_TIMEOUT_SECS, derive_client_mac};
 use tokio::task::JoinSet;
 
 use crate::{
-    agent::{host::links::Links, peer::members::GossipState},
+    agent::{host::links::HostInterfaces, peer::members::GossipState},
     ipam::{DhcpClientConfig, DhcpLease},
 };
 
@@ -36,11 +36,11 @@ pub(crate) struct DhcpLeases {
     /// The lease records by client name, replicated to all nodes by gossip.
     pub(crate) records_by_client: BTreeMap<String, DhcpLease>,
     /// The leases that this node is responsible for renewing, by client name.
-    managed_leases: BTreeMap<String, ManagedLease>,
+    leases_renewed_by_this_node: BTreeMap<String, LeaseRenewalState>,
     running_exchanges: JoinSet<DhcpExchangeResult>,
 }
 
-struct ManagedLease {
+struct LeaseRenewalState {
     interface: String,
     /// The time of the next exchange with the DHCP server. `None` while an exchange is running.
     next_exchange_at: Option<Instant>,
@@ -87,7 +87,7 @@ impl DhcpLeases {
                     .insert(client.clone(), remote.clone());
                 // If another node has ended the lease, request a new one soon.
                 let lease = self
-                    .managed_leases
+                    .leases_renewed_by_this_node
                     .get_mut(client)
                     .filter(|_| remote.end_reason.is_some());
                 if let Some(due) = lease.and_then(|lease| lease.next_exchange_at.as_mut()) {
@@ -97,28 +97,29 @@ impl DhcpLeases {
         }
         let now = unix_time_secs();
         self.records_by_client.retain(|client, record| {
-            let valid = record.active_grant().is_some() && record.remaining_seconds(now) > 0;
+            let valid =
+                record.granted_lease_unless_ended().is_some() && record.remaining_seconds(now) > 0;
             valid
                 || needed_clients.contains_key(client)
-                || now.abs_diff(record.written_at) < RECORD_RETENTION_SECS
+                || now.abs_diff(record.written_at_unix_secs) < RECORD_RETENTION_SECS
         });
     }
 
     /// Maintains the leases that this node manages: starts the acquisitions and renewals that are
     /// due, and releases or declines addresses that are no longer needed or usable.
-    pub(crate) fn maintain_leases(
+    pub(crate) fn acquire_renew_and_release_leases(
         &mut self,
         needed_clients: &BTreeMap<String, DhcpClientConfig>,
         desired_with_network_facts: &DesiredState,
         gossip: &GossipState,
-        links: &Links,
+        links: &HostInterfaces,
     ) {
         let open_client = |client: &str, interface: &str| {
             let link = links.by_index.values().find(|link| link.name == interface);
             let missing = || std::io::Error::other("no node has this interface");
-            Client::open(client, link.ok_or_else(missing)?)
+            DhcpClient::open(client, link.ok_or_else(missing)?)
         };
-        let mut previously_managed = std::mem::take(&mut self.managed_leases);
+        let mut previously_managed = std::mem::take(&mut self.leases_renewed_by_this_node);
         for (client, lease) in
             previously_managed.extract_if(.., |client, _| !needed_clients.contains_key(client))
         {
@@ -130,26 +131,29 @@ impl DhcpLeases {
                 .get(client)
                 .cloned()
                 .unwrap_or_default();
-            let mut leased_address = record.active_grant().map(|grant| grant.address);
+            let mut leased_address = record
+                .granted_lease_unless_ended()
+                .map(|grant| grant.address);
             if !is_lease_managed_by_this_node(gossip, &request.interface, leased_address) {
                 continue;
             }
             // A node that takes over a lease contacts the server at once, because its clock may
             // differ from that of the node that wrote the record.
-            let mut lease = previously_managed
-                .remove(client)
-                .unwrap_or_else(|| ManagedLease {
-                    interface: String::new(),
-                    next_exchange_at: Some(Instant::now()),
-                    expires_at: instant_after_secs(record.remaining_seconds(unix_time_secs())),
-                    renewal_error: None,
-                });
+            let mut lease =
+                previously_managed
+                    .remove(client)
+                    .unwrap_or_else(|| LeaseRenewalState {
+                        interface: String::new(),
+                        next_exchange_at: Some(Instant::now()),
+                        expires_at: instant_after_secs(record.remaining_seconds(unix_time_secs())),
+                        renewal_error: None,
+                    });
             lease.interface.clone_from(&request.interface);
             if let Some(ip) = leased_address
                 .map(IpAddr::from)
                 .filter(|_| lease.next_exchange_at.is_some())
             {
-                let conflict_reason = desired_with_network_facts.unusable_addresses.get(&ip);
+                let conflict_reason = desired_with_network_facts.unallocatable_addresses.get(&ip);
                 if conflict_reason.is_some() || !request.pool.contains(ip) {
                     self.release_or_decline(
                         client,
@@ -173,10 +177,10 @@ impl DhcpLeases {
                 let (client, opened) = (client.clone(), open_client(client, &lease.interface));
                 let preferred_address = request
                     .requested_ip
-                    .or(record.grant.map(|grant| grant.address));
+                    .or(record.last_granted_lease.map(|grant| grant.address));
                 let preferred_address = preferred_address.filter(|ip| {
                     !desired_with_network_facts
-                        .unusable_addresses
+                        .unallocatable_addresses
                         .contains_key(&(*ip).into())
                 });
                 let pool = request.pool.clone();
@@ -193,7 +197,8 @@ impl DhcpLeases {
                 self.running_exchanges
                     .spawn(async { (client, exchange.await) });
             }
-            self.managed_leases.insert(client.clone(), lease);
+            self.leases_renewed_by_this_node
+                .insert(client.clone(), lease);
         }
     }
 
@@ -210,7 +215,7 @@ impl DhcpLeases {
 
     /// Records the result of a DHCP exchange, and schedules the renewal or the next attempt.
     pub(crate) fn record_exchange_result(&mut self, (client, outcome): DhcpExchangeResult) {
-        let Some(lease) = self.managed_leases.get_mut(&client) else {
+        let Some(lease) = self.leases_renewed_by_this_node.get_mut(&client) else {
             return;
         };
         let record = self
@@ -222,7 +227,7 @@ impl DhcpLeases {
         let error = match outcome {
             Ok(grant) => {
                 lease.next_exchange_at = Some(instant_after_secs(
-                    u64::from(grant.renewal_secs).max(RETRY_DELAY_RANGE_SECS.0),
+                    u64::from(grant.renew_after_secs).max(RETRY_DELAY_RANGE_SECS.0),
                 ));
                 lease.expires_at = instant_after_secs(grant.lease_secs.into());
                 let GrantedLease {
@@ -235,7 +240,7 @@ impl DhcpLeases {
                 tracing::info!(
                     "DHCP client {client} ({mac}) has {address} from {server} for {lease_secs} s"
                 );
-                return self.update_record(&client, Some(grant), None);
+                return self.update_lease_record(&client, Some(grant), None);
             }
             Err(error) => error,
         };
@@ -249,8 +254,9 @@ impl DhcpLeases {
         let can_retry_renewal =
             spare_secs > RETRY_DELAY_RANGE_SECS.0 && !matches!(error, DhcpError::Refused(_));
         lease.next_exchange_at = Some(instant_after_secs(RETRY_DELAY_RANGE_SECS.0));
-        if let Some(GrantedLease { address, .. }) =
-            record.active_grant().filter(|_| can_retry_renewal)
+        if let Some(GrantedLease { address, .. }) = record
+            .granted_lease_unless_ended()
+            .filter(|_| can_retry_renewal)
         {
             lease.next_exchange_at = Some(instant_after_secs(
                 (spare_secs / 2).clamp(RETRY_DELAY_RANGE_SECS.0, RETRY_DELAY_RANGE_SECS.1),
@@ -261,13 +267,13 @@ impl DhcpLeases {
             }
             lease.renewal_error = Some(failure);
         } else if record.end_reason.as_ref() != Some(&reason) {
-            self.update_record(&client, record.grant, Some(reason));
+            self.update_lease_record(&client, record.last_granted_lease, Some(reason));
         }
     }
 
     /// Returns a warning for each managed lease whose last renewal failed.
     pub(crate) fn renewal_warnings(&self) -> impl Iterator<Item = String> {
-        self.managed_leases
+        self.leases_renewed_by_this_node
             .values()
             .filter_map(|lease| lease.renewal_error.clone())
     }
@@ -277,13 +283,13 @@ impl DhcpLeases {
     fn release_or_decline(
         &mut self,
         client: &str,
-        opened: Result<Client, DhcpError>,
+        opened: Result<DhcpClient, DhcpError>,
         conflict_reason: Option<&String>,
     ) {
         let Some(grant) = self
             .records_by_client
             .get(client)
-            .and_then(DhcpLease::active_grant)
+            .and_then(DhcpLease::granted_lease_unless_ended)
         else {
             return;
         };
@@ -298,10 +304,10 @@ impl DhcpLeases {
         let reason =
             conflict_reason.map_or(String::new(), |conflict| format!(", because {conflict}"));
         let reason = format!("since {ip} was released{reason}; Naru asks for a new one");
-        self.update_record(client, Some(grant), Some(reason));
+        self.update_lease_record(client, Some(grant), Some(reason));
     }
 
-    fn update_record(
+    fn update_lease_record(
         &mut self,
         client: &str,
         grant: Option<GrantedLease>,
@@ -316,16 +322,16 @@ impl DhcpLeases {
         // end a lease that others have since renewed.
         let min_generation = if end_reason.is_none() { since } else { 0 };
         *record = DhcpLease {
-            generation: record.generation.saturating_add(1).max(min_generation),
+            record_version: record.record_version.saturating_add(1).max(min_generation),
             end_reason,
-            written_at: since,
-            grant,
+            written_at_unix_secs: since,
+            last_granted_lease: grant,
         };
     }
 }
 
-/// Returns whether this node manages the lease. Nodes that have `interface` are preferred, then the
-/// node that announces `address`, then the first node by name.
+/// Returns whether this node is the one that renews and releases a DHCP lease. Nodes that have
+/// `interface` are preferred, then the node that announces `address`, then the first node by name.
 fn is_lease_managed_by_this_node(
     gossip: &GossipState,
     interface: &str,
@@ -333,10 +339,10 @@ fn is_lease_managed_by_this_node(
 ) -> bool {
     let announces =
         |claims: &BTreeSet<IpAddr>| address.is_some_and(|address| claims.contains(&address.into()));
-    gossip.is_first_member_by(|member_state| {
+    gossip.is_this_node_ranked_first_by(|member_state| {
         (
-            !member_state.prefixes.contains_key(interface),
-            !announces(&member_state.election.claimed_vips),
+            !member_state.interface_ipv6_prefixes.contains_key(interface),
+            !announces(&member_state.vip_election_state.announced_vips),
         )
     })
 }

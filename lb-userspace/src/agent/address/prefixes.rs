@@ -5,22 +5,27 @@ use std::{collections::BTreeMap, net::Ipv6Addr};
 
 use lb_model::{DesiredState, InterfacePrefixes};
 
-/// Returns the prefixes of those local interfaces that a pool names as its prefix source or for
-/// DHCP. Other nodes also infer from this which nodes can run a DHCP client.
-pub(crate) fn prefixes_of_pool_interfaces(
+/// Returns the IPv6 prefixes of the local interfaces that an address pool names, either to derive
+/// addresses from their prefix or to run DHCP on them. The result is gossiped, and also shows other
+/// nodes that this node has those interfaces.
+pub(crate) fn ipv6_prefixes_used_by_address_pools(
     local_prefixes: &InterfacePrefixes,
     desired: &DesiredState,
 ) -> InterfacePrefixes {
     let pools = desired.pools.values();
-    let names = pools.flat_map(|pool| pool.prefix_interface.iter().chain(&pool.dhcp_interface));
+    let names = pools.flat_map(|pool| {
+        pool.ipv6_prefix_interface
+            .iter()
+            .chain(&pool.dhcp_interface)
+    });
     let found = names.filter_map(|name| Some((name.clone(), local_prefixes.get(name)?.clone())));
     found.collect()
 }
 
-/// Merges the nodes' prefix lists for each interface, preferred prefix first. A prefix stays valid
-/// while any node has it, because a node that has just booted knows only the newest. It stays
-/// preferred until any node has a better one.
-pub(crate) fn merge_prefixes<'a>(
+/// Merges the IPv6 prefixes that all nodes see on each interface into one list, most preferred
+/// first. A prefix is included while any node has it, because a node that has just booted knows
+/// only the newest. Each prefix gets the worst rank that any node gives it.
+pub(crate) fn merge_ipv6_prefixes_of_all_nodes<'a>(
     prefixes_by_node: impl Iterator<Item = &'a InterfacePrefixes>,
 ) -> InterfacePrefixes {
     let mut ranks: BTreeMap<&String, BTreeMap<Ipv6Addr, usize>> = BTreeMap::new();
@@ -49,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_that_learn_a_prefix_at_different_times_merge_to_the_same_list() {
+    fn merged_ipv6_prefix_list_is_the_same_whichever_node_learns_a_new_prefix_first() {
         let eth0 = |text: &str| {
             let prefixes = text
                 .split_whitespace()
@@ -63,8 +68,14 @@ mod tests {
             (["", "fd00::"], "fd00::"),
         ] {
             let nodes = nodes.map(eth0);
-            assert_eq!(merge_prefixes(nodes.iter()), eth0(expected));
-            assert_eq!(merge_prefixes(nodes.iter().rev()), eth0(expected));
+            assert_eq!(
+                merge_ipv6_prefixes_of_all_nodes(nodes.iter()),
+                eth0(expected)
+            );
+            assert_eq!(
+                merge_ipv6_prefixes_of_all_nodes(nodes.iter().rev()),
+                eth0(expected)
+            );
         }
     }
 }

@@ -64,7 +64,8 @@ mod tests {
     }
 
     #[test]
-    fn native_xdp_is_not_enforced_on_tunnels_or_discovered_virtual_interfaces() {
+    fn request_for_native_xdp_is_ignored_on_tunnels_and_on_virtual_interfaces_that_are_not_uplinks()
+    {
         use AttachMode::{Auto, Generic, Native};
         let native = |kind, role| select_xdp_mode(Native, &link_of_kind(kind), role).unwrap();
         assert_eq!(native(LinkKind::UdpTunnel, InterfaceRole::Uplink), Generic);

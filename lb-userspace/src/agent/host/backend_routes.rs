@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use lb_common::{Family, Mode};
+use lb_common::{Family, ForwardingMode};
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, PersistentMap, Service, ServiceName, TrafficPolicy,
 };
@@ -15,11 +15,11 @@ const MAX_CHANGES_BEFORE_REBUILD: usize = 10_000;
 
 /// A group of backends whose routes are identical except for the gateway address.
 #[derive(Debug)]
-pub(crate) struct RouteGroup {
+pub(crate) struct BackendsWithSameRoute {
     /// The route to the first backend of the group, which represents all its backends.
     pub(crate) route: Route,
     /// The egress interfaces of all next hops of the route.
-    pub(crate) interfaces: BTreeSet<u32>,
+    pub(crate) egress_interfaces: BTreeSet<u32>,
     /// Whether the endpoints' `nodeName` is another node. If false, they have no `nodeName`, and
     /// only the route shows whether they are local.
     pub(crate) on_other_node: bool,
@@ -31,29 +31,29 @@ pub(crate) struct RouteGroup {
 #[derive(Debug, Default)]
 pub(crate) struct BackendRoutes {
     /// The services at the last update, used to find new endpoints. `None` before the first update.
-    last_services: Option<PersistentMap<ServiceName, Service>>,
-    pub(crate) groups: Vec<RouteGroup>,
+    services_at_last_update: Option<PersistentMap<ServiceName, Service>>,
+    pub(crate) backends_grouped_by_route: Vec<BackendsWithSameRoute>,
     /// The virtual and external IPs of all services seen since the cache was built.
     pub(crate) frontend_ips: BTreeSet<IpAddr>,
     /// Whether policy routing rules may send forwarded packets along other routes than the cached
     /// ones.
-    pub(crate) has_forwarding_rules: bool,
-    changes_since_rebuild: usize,
+    pub(crate) has_policy_rules_for_forwarding: bool,
+    endpoint_changes_since_rebuild: usize,
 }
 
 impl BackendRoutes {
     /// Looks up the routes to the endpoints that are new in `services`. Skips services that have
     /// only cluster IPs, because socket-level load balancing needs no attached interface.
-    pub(crate) async fn look_up_new_endpoints(
+    pub(crate) async fn look_up_routes_to_new_endpoints(
         &mut self,
         services: &PersistentMap<ServiceName, Service>,
         node_name: &str,
         network: &NetlinkClient,
     ) -> Result<(), NetError> {
-        if self.changes_since_rebuild > MAX_CHANGES_BEFORE_REBUILD {
+        if self.endpoint_changes_since_rebuild > MAX_CHANGES_BEFORE_REBUILD {
             *self = Self::default();
         }
-        let previous_services = self.last_services.clone().unwrap_or_default();
+        let previous_services = self.services_at_last_update.clone().unwrap_or_default();
         let empty = Service::default();
         let (mut on_other_nodes, mut without_node) = (BTreeSet::new(), BTreeSet::new());
         for (current, previous) in services.diff_values(&previous_services) {
@@ -75,13 +75,18 @@ impl BackendRoutes {
                 };
             }
         }
-        match self.last_services {
-            Some(_) => self.changes_since_rebuild += on_other_nodes.len() + without_node.len(),
-            None => self.has_forwarding_rules = network.has_forwarding_rules().await?,
+        match self.services_at_last_update {
+            Some(_) => {
+                self.endpoint_changes_since_rebuild += on_other_nodes.len() + without_node.len()
+            }
+            None => {
+                self.has_policy_rules_for_forwarding =
+                    network.has_policy_routing_for_forwarding().await?
+            }
         }
         self.add_backends(on_other_nodes, true, network).await?;
         self.add_backends(without_node, false, network).await?;
-        self.last_services = Some(services.clone());
+        self.services_at_last_update = Some(services.clone());
         Ok(())
     }
 
@@ -103,9 +108,9 @@ impl BackendRoutes {
             )
         };
         let mut routes = RouteCache::default();
-        routes.sync_addresses(network, addresses).await?;
+        routes.cache_routes_for_exactly(network, addresses).await?;
         for (address, route) in routes.iter() {
-            let mut groups = self.groups.iter_mut();
+            let mut groups = self.backends_grouped_by_route.iter_mut();
             let group = groups.find(|group| {
                 group.on_other_node == on_other_node && group_key(&group.route) == group_key(route)
             });
@@ -115,9 +120,9 @@ impl BackendRoutes {
             }
             let mut interfaces = network.next_hop_interfaces(address).await?;
             interfaces.extend(route.egress_ifindex);
-            self.groups.push(RouteGroup {
+            self.backends_grouped_by_route.push(BackendsWithSameRoute {
                 route: route.clone(),
-                interfaces,
+                egress_interfaces: interfaces,
                 on_other_node,
                 backend_addresses: BTreeSet::from([address]),
             });
@@ -125,11 +130,11 @@ impl BackendRoutes {
         Ok(())
     }
 
-    /// Marks endpoints as unhealthy if no `attached` interface leads to them, so that they get no
-    /// new flows.
+    /// Marks endpoints as unhealthy if their route leaves through an interface without Naru's BPF
+    /// programs (one not in `attached`), so that they get no new flows.
     ///
     /// A service keeps such endpoints if it has no other usable endpoint of that address family.
-    /// The agent's VIP checks then report the cause, and the node's own sockets still reach them.
+    /// The VIP self-tests then report the cause, and the node's own sockets still reach them.
     pub(crate) fn exclude_unreachable_backends(
         &self,
         effective_desired: &mut DesiredState,
@@ -137,18 +142,18 @@ impl BackendRoutes {
         attached: &BTreeSet<u32>,
         is_dsr_peer: impl Fn(&str) -> bool,
     ) {
-        let groups = self.groups.iter();
-        let unreachable_groups: Vec<&RouteGroup> = groups
+        let groups = self.backends_grouped_by_route.iter();
+        let unreachable_groups: Vec<&BackendsWithSameRoute> = groups
             .filter(|group| group.is_unreachable(attached))
             .collect();
-        if unreachable_groups.is_empty() || self.has_forwarding_rules {
+        if unreachable_groups.is_empty() || self.has_policy_rules_for_forwarding {
             return;
         }
         let is_unreachable = |service: &Service, ip: IpAddr, endpoint: &Endpoint| {
             let endpoint_node = endpoint.node.as_deref();
-            let uses_dsr =
-                service.remote_mode == Mode::Dsr && endpoint_node.is_some_and(&is_dsr_peer);
-            let contains = |group: &&RouteGroup| {
+            let uses_dsr = service.remote_forwarding_mode == ForwardingMode::Dsr
+                && endpoint_node.is_some_and(&is_dsr_peer);
+            let contains = |group: &&BackendsWithSameRoute| {
                 group.on_other_node == endpoint_node.is_some()
                     && group.backend_addresses.contains(&ip)
             };
@@ -185,10 +190,11 @@ impl BackendRoutes {
     }
 }
 
-impl RouteGroup {
-    /// Returns whether the group's backends are remote and no attached interface leads to them.
+impl BackendsWithSameRoute {
+    /// Returns whether these backends are remote and their route uses none of the interfaces that
+    /// Naru's BPF programs are `attached` to.
     pub(crate) fn is_unreachable(&self, attached: &BTreeSet<u32>) -> bool {
         let is_local = !self.on_other_node && is_local_endpoint(&self.route, attached);
-        !is_local && self.interfaces.is_disjoint(attached)
+        !is_local && self.egress_interfaces.is_disjoint(attached)
     }
 }

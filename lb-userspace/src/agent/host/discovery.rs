@@ -16,8 +16,8 @@ use super::{
     interfaces::{self, InterfaceSelector},
 };
 
-/// The reason for attaching to an interface, which determines the VIPs announced on it. Each role
-/// includes the earlier ones.
+/// The reason for attaching the BPF programs to an interface, which determines the VIPs announced
+/// on it. The variants are ordered: each allows everything that the earlier ones allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum InterfaceRole {
     /// The interface leads only to backends. No VIP is announced on it.
@@ -34,31 +34,31 @@ pub(crate) enum InterfaceRole {
 
 /// The inputs of interface discovery, in addition to the host's links and addresses.
 #[derive(Debug)]
-pub(crate) struct DiscoveryInputs<'a> {
+pub(crate) struct InterfaceDiscoveryInputs<'a> {
     /// The interfaces of the default routes.
     pub(crate) default_route_interfaces: &'a [u32],
     pub(crate) backend_routes: &'a BackendRoutes,
     /// The addresses in this node's Node object.
     pub(crate) node_addresses: BTreeSet<IpAddr>,
     /// The interfaces that lead to this node's BGP peers.
-    pub(crate) bgp_interfaces: BTreeSet<u32>,
+    pub(crate) interfaces_to_bgp_peers: BTreeSet<u32>,
     /// The interface names in the L2Advertisements that select this node.
-    pub(crate) l2_advertised_interfaces: BTreeSet<&'a str>,
+    pub(crate) interfaces_in_l2_advertisements: BTreeSet<&'a str>,
 }
 
 /// The interfaces discovered so far, with their roles.
 #[derive(Debug, Default)]
 pub(crate) struct InterfaceDiscovery {
-    roles: BTreeMap<u32, InterfaceRole>,
+    roles_by_ifindex: BTreeMap<u32, InterfaceRole>,
     /// The name of the interface that most recently had the default route.
     last_default_route_interface: Option<String>,
 }
 
 impl InterfaceDiscovery {
-    /// Adopts the interfaces that the previous agent left `attached`, so that a restart detaches
-    /// none of them. Those in `announced`, on which that agent announced VIPs, become uplinks in
-    /// place of a missing default route.
-    pub(crate) fn inherit_attached_interfaces(
+    /// Adopts the interfaces that were `attached` before the agent restarted, so that a restart
+    /// detaches none of them. Those on which VIPs were `announced` are treated as uplinks, even if
+    /// the default route is missing.
+    pub(crate) fn adopt_interfaces_from_previous_run(
         &mut self,
         attached: &BTreeSet<u32>,
         announced: &BTreeSet<u32>,
@@ -69,13 +69,13 @@ impl InterfaceDiscovery {
             .filter_map(|index| snapshot.links.get(index))
         {
             if announced.contains(&link.index) && !snapshot.is_pod_overlay(link) {
-                self.raise_role(
+                self.ensure_interface_has_role(
                     link,
                     InterfaceRole::Uplink,
                     "the previous agent announced on it",
                 );
             } else if snapshot.leads_off_host(link, true) {
-                self.raise_role(
+                self.ensure_interface_has_role(
                     link,
                     InterfaceRole::BackendsOnly,
                     "the previous agent was attached",
@@ -84,23 +84,26 @@ impl InterfaceDiscovery {
         }
     }
 
-    /// Returns the role of every interface to attach to, by index: the discovered interfaces and
-    /// those matched by `--interface`.
+    /// Returns the interfaces to attach the BPF programs to, by index, each with the reason
+    /// (uplink, client subnet, backends only …): the discovered interfaces and those matched by
+    /// `--interface`.
     pub(crate) fn select_interfaces(
         &mut self,
         selectors: &[InterfaceSelector],
         snapshot: &NetworkSnapshot,
-        inputs: &DiscoveryInputs<'_>,
+        inputs: &InterfaceDiscoveryInputs<'_>,
     ) -> BTreeMap<u32, InterfaceRole> {
         if interfaces::is_discovery_enabled(selectors) {
             self.discover_interfaces(snapshot, inputs);
         }
-        let mut roles = self.roles.clone();
+        let mut roles = self.roles_by_ifindex.clone();
         for link in interfaces::matching_links(selectors, snapshot) {
             let has_clients = !snapshot.is_pod_overlay(link)
                 || selectors.len() == 1
                 || inputs.default_route_interfaces.contains(&link.index)
-                || inputs.l2_advertised_interfaces.contains(link.name.as_str());
+                || inputs
+                    .interfaces_in_l2_advertisements
+                    .contains(link.name.as_str());
             if has_clients {
                 roles.insert(link.index, InterfaceRole::Uplink);
             } else {
@@ -116,7 +119,7 @@ impl InterfaceDiscovery {
     /// uplink replaces it.
     pub(crate) fn missing_default_route_interface(&self) -> Option<&str> {
         let replaced = self
-            .roles
+            .roles_by_ifindex
             .values()
             .any(|role| *role == InterfaceRole::Uplink);
         self.last_default_route_interface
@@ -124,8 +127,12 @@ impl InterfaceDiscovery {
             .filter(|_| !replaced)
     }
 
-    fn discover_interfaces(&mut self, snapshot: &NetworkSnapshot, inputs: &DiscoveryInputs<'_>) {
-        self.roles
+    fn discover_interfaces(
+        &mut self,
+        snapshot: &NetworkSnapshot,
+        inputs: &InterfaceDiscoveryInputs<'_>,
+    ) {
+        self.roles_by_ifindex
             .retain(|index, _| snapshot.links.contains_key(index));
         let link_at = |index: &u32| {
             let link = snapshot.links.get(index);
@@ -137,14 +144,21 @@ impl InterfaceDiscovery {
             .rev()
             .filter_map(link_at)
         {
-            self.raise_role(link, InterfaceRole::Uplink, "it has the default route");
+            self.ensure_interface_has_role(link, InterfaceRole::Uplink, "it has the default route");
             self.last_default_route_interface = Some(link.name.clone());
         }
         for link in snapshot.links.values().filter(|link| !link.is_host_only()) {
             if self.missing_default_route_interface() == Some(&link.name) {
-                self.raise_role(link, InterfaceRole::Uplink, "it had the default route");
-            } else if inputs.l2_advertised_interfaces.contains(link.name.as_str()) {
-                self.raise_role(
+                self.ensure_interface_has_role(
+                    link,
+                    InterfaceRole::Uplink,
+                    "it had the default route",
+                );
+            } else if inputs
+                .interfaces_in_l2_advertisements
+                .contains(link.name.as_str())
+            {
+                self.ensure_interface_has_role(
                     link,
                     InterfaceRole::L2Advertised,
                     "an L2Advertisement names it",
@@ -155,23 +169,31 @@ impl InterfaceDiscovery {
             if inputs.node_addresses.contains(&address.addr)
                 && let Some(link) = link_at(&address.interface)
             {
-                self.raise_role(
+                self.ensure_interface_has_role(
                     link,
                     InterfaceRole::ClientSubnet,
                     "it has the node's address",
                 );
             }
         }
-        for link in inputs.bgp_interfaces.iter().filter_map(link_at) {
+        for link in inputs.interfaces_to_bgp_peers.iter().filter_map(link_at) {
             if snapshot.leads_off_host(link, true) && !snapshot.is_pod_overlay(link) {
-                self.raise_role(link, InterfaceRole::ClientSubnet, "it leads to a BGP peer");
+                self.ensure_interface_has_role(
+                    link,
+                    InterfaceRole::ClientSubnet,
+                    "it leads to a BGP peer",
+                );
             }
         }
-        self.discover_frontend_subnet_interfaces(snapshot, &inputs.backend_routes.frontend_ips);
-        for group in &inputs.backend_routes.groups {
-            for link in group.interfaces.iter().filter_map(link_at) {
+        self.discover_interfaces_in_vip_subnets(snapshot, &inputs.backend_routes.frontend_ips);
+        for group in &inputs.backend_routes.backends_grouped_by_route {
+            for link in group.egress_interfaces.iter().filter_map(link_at) {
                 if snapshot.leads_off_host(link, group.route.gateway.is_some()) {
-                    self.raise_role(link, InterfaceRole::BackendsOnly, "it leads to a backend");
+                    self.ensure_interface_has_role(
+                        link,
+                        InterfaceRole::BackendsOnly,
+                        "it leads to a backend",
+                    );
                 }
             }
         }
@@ -179,13 +201,13 @@ impl InterfaceDiscovery {
 
     /// Selects one interface for each subnet that contains a frontend IP. A second interface in the
     /// same subnet, such as Wi-Fi beside Ethernet, would only compete for the same ARP requests.
-    fn discover_frontend_subnet_interfaces(
+    fn discover_interfaces_in_vip_subnets(
         &mut self,
         snapshot: &NetworkSnapshot,
         frontends: &BTreeSet<IpAddr>,
     ) {
         let facing_clients = self
-            .roles
+            .roles_by_ifindex
             .iter()
             .filter(|(_, role)| **role >= InterfaceRole::ClientSubnet);
         let mut covered: Vec<IpNet> = facing_clients
@@ -205,9 +227,10 @@ impl InterfaceDiscovery {
                         .any(|covered_subnet| covered_subnet.contains(ip))
                 })
             });
-            let can_have_clients = snapshot.leads_off_host(link, false) && !link.static_vxlan;
+            let can_have_clients =
+                snapshot.leads_off_host(link, false) && !link.is_vxlan_with_static_peers;
             if has_frontend && link.up && can_have_clients {
-                self.raise_role(
+                self.ensure_interface_has_role(
                     link,
                     InterfaceRole::ClientSubnet,
                     "a virtual IP is in its subnet",
@@ -217,11 +240,12 @@ impl InterfaceDiscovery {
         }
     }
 
-    /// Raises the role of an interface to at least `role`.
-    fn raise_role(&mut self, link: &Link, role: InterfaceRole, reason: &str) {
-        if self.roles.get(&link.index) < Some(&role) {
+    /// Selects `link` for attachment with `role`, unless it already has a role that allows more
+    /// VIPs to be announced on it. `reason` is for the log.
+    fn ensure_interface_has_role(&mut self, link: &Link, role: InterfaceRole, reason: &str) {
+        if self.roles_by_ifindex.get(&link.index) < Some(&role) {
             tracing::info!("using interface {}: {reason}", link.name);
-            self.roles.insert(link.index, role);
+            self.roles_by_ifindex.insert(link.index, role);
         }
     }
 }

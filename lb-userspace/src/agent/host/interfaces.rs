@@ -12,21 +12,22 @@ const AUTO: &str = "auto";
 /// interfaces that appear later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InterfaceSelector {
-    argument: String,
+    command_line_value: String,
     pattern: Option<Pattern>,
 }
 
 impl InterfaceSelector {
     /// Returns the interface name, or `None` if the selector is a pattern or `auto`.
     pub(crate) fn exact_name(&self) -> Option<&str> {
-        (self.pattern.is_none() && self.argument != AUTO).then_some(&self.argument)
+        (self.pattern.is_none() && self.command_line_value != AUTO)
+            .then_some(&self.command_line_value)
     }
 
     /// Returns whether the selector matches `link`. A pattern matches only standalone Ethernet
     /// interfaces: not the loopback, links without a MAC address, or ports of a bridge or bond.
     pub(crate) fn matches_link(&self, link: &Link) -> bool {
         match &self.pattern {
-            None => self.argument == link.name,
+            None => self.command_line_value == link.name,
             Some(pattern) => {
                 let is_standalone_ethernet =
                     link.mac.is_some() && !link.loopback && link.master.is_none();
@@ -39,12 +40,19 @@ impl InterfaceSelector {
 /// Returns whether interface discovery is enabled, as it is without `--interface` or with
 /// `--interface auto`.
 pub(crate) fn is_discovery_enabled(selectors: &[InterfaceSelector]) -> bool {
-    selectors.is_empty() || selectors.iter().any(|selector| selector.argument == AUTO)
+    selectors.is_empty()
+        || selectors
+            .iter()
+            .any(|selector| selector.command_line_value == AUTO)
 }
 
-/// Returns the command-line arguments that add the interface `name` without dropping those in use.
-/// The first `--interface` disables discovery, so it must come with `--interface auto`.
-pub(crate) fn arguments_to_add_interface(selectors: &[InterfaceSelector], name: &str) -> String {
+/// Returns the command-line arguments to suggest to the operator for adding the interface `name`
+/// without dropping those in use. The first `--interface` disables discovery, so it must come with
+/// `--interface auto`.
+pub(crate) fn suggest_flags_to_add_interface(
+    selectors: &[InterfaceSelector],
+    name: &str,
+) -> String {
     match selectors {
         [] => format!("--interface {name} --interface {AUTO}"),
         _ => format!("--interface {name}"),
@@ -71,7 +79,7 @@ impl FromStr for InterfaceSelector {
             None
         };
         Ok(Self {
-            argument: text.to_owned(),
+            command_line_value: text.to_owned(),
             pattern,
         })
     }
@@ -79,7 +87,7 @@ impl FromStr for InterfaceSelector {
 
 impl fmt::Display for InterfaceSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.argument)
+        f.write_str(&self.command_line_value)
     }
 }
 

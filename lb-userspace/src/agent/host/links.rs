@@ -9,13 +9,13 @@ use ipnet::IpNet;
 use lb_common::Family;
 use lb_model::{NodeFacts, Snat};
 use lb_node::{
-    datapath::{Attachment, Datapath, DatapathError},
+    datapath::{Datapath, DatapathError, InterfaceAttachment},
     net::{Link, LinkKind, NetworkSnapshot},
 };
 
 use super::{
     attach_mode,
-    discovery::{DiscoveryInputs, InterfaceDiscovery, InterfaceRole},
+    discovery::{InterfaceDiscovery, InterfaceDiscoveryInputs, InterfaceRole},
     interfaces::InterfaceSelector,
 };
 use crate::agent::Options;
@@ -23,17 +23,18 @@ use crate::agent::Options;
 /// The host's network interfaces as of the last netlink snapshot, with their roles and BPF
 /// attachments.
 #[derive(Default)]
-pub(crate) struct Links {
+pub(crate) struct HostInterfaces {
     /// All interfaces of the host, by interface index.
     pub(crate) by_index: BTreeMap<u32, Link>,
     /// The interfaces that the BPF programs are attached to, by interface name.
-    pub(crate) attachments: BTreeMap<String, Attachment>,
+    pub(crate) bpf_attachments: BTreeMap<String, InterfaceAttachment>,
     /// The names of required interfaces that do not exist: named by `--interface`, or deleted while
     /// they had the default route.
     pub(crate) missing_interfaces: Vec<String>,
     pub(crate) discovery: InterfaceDiscovery,
-    /// The role of each interface selected for attachment, by interface index.
-    roles: BTreeMap<u32, InterfaceRole>,
+    /// The interfaces selected for attaching the BPF programs, by index, each with the reason
+    /// (uplink, client subnet, backends only …).
+    roles_by_ifindex: BTreeMap<u32, InterfaceRole>,
     /// The subnets of the selected interfaces, each with its interface index. Pod overlays are
     /// excluded.
     subnets: Vec<(u32, IpNet)>,
@@ -50,10 +51,10 @@ pub(crate) struct AttachFailure {
     pub(crate) is_fatal: bool,
 }
 
-impl Links {
+impl HostInterfaces {
     /// Returns the indices of the interfaces that the BPF programs are attached to.
     pub(crate) fn attached_interfaces(&self) -> BTreeSet<u32> {
-        self.attachments
+        self.bpf_attachments
             .values()
             .map(|attachment| attachment.ifindex)
             .collect()
@@ -61,14 +62,14 @@ impl Links {
 
     /// Returns the indices of the interfaces selected for attachment, whether or not attaching has
     /// succeeded.
-    pub(crate) fn selected_interfaces(&self) -> impl Iterator<Item = u32> {
-        self.roles.keys().copied()
+    pub(crate) fn interfaces_selected_for_attachment(&self) -> impl Iterator<Item = u32> {
+        self.roles_by_ifindex.keys().copied()
     }
 
-    /// Returns whether the interface is selected with a role in which it can receive client
-    /// traffic.
+    /// Returns whether the interface is selected for attachment in order to receive client traffic,
+    /// and not only to reach backends.
     pub(crate) fn is_client_facing(&self, index: u32) -> bool {
-        self.roles.get(&index) >= Some(&InterfaceRole::ClientSubnet)
+        self.roles_by_ifindex.get(&index) >= Some(&InterfaceRole::ClientSubnet)
     }
 
     /// Returns the indices of the attached interfaces that can receive client traffic.
@@ -83,22 +84,23 @@ impl Links {
     pub(crate) fn client_facing_with_uplinks_first(&self, interfaces: &BTreeSet<u32>) -> Vec<u32> {
         let mut ordered: Vec<u32> = interfaces.iter().copied().collect();
         ordered.retain(|index| self.is_client_facing(*index));
-        ordered.sort_by_key(|index| self.roles.get(index) != Some(&InterfaceRole::Uplink));
+        ordered
+            .sort_by_key(|index| self.roles_by_ifindex.get(index) != Some(&InterfaceRole::Uplink));
         ordered
     }
 
     /// Returns the name and index of each attached interface on which the VIP `ip` may be
     /// announced.
-    pub(crate) fn interfaces_allowed_to_announce(
+    pub(crate) fn interfaces_allowed_to_announce_vip(
         &self,
         ip: IpAddr,
     ) -> impl Iterator<Item = (&str, u32)> {
         let announces_any_vip =
-            |index| self.roles.get(&index) >= Some(&InterfaceRole::L2Advertised);
+            |index| self.roles_by_ifindex.get(&index) >= Some(&InterfaceRole::L2Advertised);
         let is_covered = self
             .interfaces_with_subnet_containing(ip)
             .any(announces_any_vip);
-        let attachments = self.attachments.values();
+        let attachments = self.bpf_attachments.values();
         attachments
             .map(|attachment| (attachment.interface.as_str(), attachment.ifindex))
             .filter(move |(_, index)| {
@@ -110,15 +112,16 @@ impl Links {
             })
     }
 
-    /// Returns the subset of the `announcing` interfaces of which at least one must be up for this
-    /// node to serve `ip`. If a discovered interface has `ip` in its subnet, the uplink cannot
-    /// replace that interface.
+    /// Returns the interfaces of which at least one must be up for this node to serve the VIP `ip`.
+    /// These are all the `announcing` interfaces or, if some of those are not uplinks, only the
+    /// ones whose subnet contains `ip`, provided that there are any.
     pub(crate) fn interfaces_required_for_vip(
         &self,
         ip: IpAddr,
         mut announcing: BTreeSet<u32>,
     ) -> BTreeSet<u32> {
-        let is_discovered = |index: &u32| self.roles.get(index) < Some(&InterfaceRole::Uplink);
+        let is_discovered =
+            |index: &u32| self.roles_by_ifindex.get(index) < Some(&InterfaceRole::Uplink);
         if announcing.iter().any(is_discovered) {
             let on_link: BTreeSet<u32> = self.interfaces_with_subnet_containing(ip).collect();
             if !on_link.is_disjoint(&announcing) {
@@ -135,32 +138,32 @@ impl Links {
 
     /// Selects the interfaces to attach to, and updates their subnets, their fallback SNAT
     /// addresses and the list of missing interfaces.
-    pub(crate) fn update_selection(
+    pub(crate) fn select_interfaces_to_attach(
         &mut self,
         selectors: &[InterfaceSelector],
         snapshot: &NetworkSnapshot,
-        inputs: &DiscoveryInputs<'_>,
+        inputs: &InterfaceDiscoveryInputs<'_>,
     ) {
-        self.roles = self
+        self.roles_by_ifindex = self
             .discovery
             .select_interfaces(selectors, snapshot, inputs);
         let is_overlay = |index: &u32| {
             snapshot
                 .links
                 .get(index)
-                .is_some_and(|link| link.static_vxlan)
+                .is_some_and(|link| link.is_vxlan_with_static_peers)
         };
         self.subnets = self
-            .selected_interfaces()
+            .interfaces_selected_for_attachment()
             .filter(|index| self.is_client_facing(*index) || !is_overlay(index))
             .flat_map(|index| snapshot.subnets(index).map(move |subnet| (index, subnet)))
             .collect();
         self.fallback_snat_addresses.retain(|(index, _), source| {
-            self.roles.contains_key(index) && snapshot.has_address(*source)
+            self.roles_by_ifindex.contains_key(index) && snapshot.has_address(*source)
         });
         for route in inputs
             .backend_routes
-            .groups
+            .backends_grouped_by_route
             .iter()
             .map(|group| &group.route)
         {
@@ -210,7 +213,9 @@ impl Links {
                     Family::V4 => &mut device.snat_v4,
                     Family::V6 => &mut device.snat_v6,
                 };
-                snat.get_or_insert_with(|| Snat::shared(source, options.snat.shared_ports.clone()));
+                snat.get_or_insert_with(|| {
+                    Snat::on_host_address(source, options.snat.ports_on_host_address.clone())
+                });
             }
         }
     }
@@ -242,15 +247,15 @@ impl Links {
     /// Forgets the attachments that another process has removed, so that the next reconcile
     /// attaches again. Returns whether there were any.
     pub(crate) fn forget_removed_attachments(&mut self, datapath: &Datapath) -> bool {
-        let previous_count = self.attachments.len();
-        self.attachments.retain(|name, attachment| {
+        let previous_count = self.bpf_attachments.len();
+        self.bpf_attachments.retain(|name, attachment| {
             let is_attached = datapath.is_attached(attachment);
             if !is_attached {
                 tracing::warn!("the programs on {name} were removed; attaching them again");
             }
             is_attached
         });
-        self.attachments.len() < previous_count
+        self.bpf_attachments.len() < previous_count
     }
 
     /// Attaches to the selected interfaces that are not attached yet, and detaches from all others.
@@ -261,15 +266,17 @@ impl Links {
         snapshot: &NetworkSnapshot,
     ) -> Vec<AttachFailure> {
         let mut failures = Vec::new();
-        self.attachments.retain(|name, attachment| {
+        self.bpf_attachments.retain(|name, attachment| {
             let link = snapshot.links.get(&attachment.ifindex);
             let exists = link.is_some_and(|link| link.name == *name);
             if !exists {
                 tracing::warn!("interface {name} is gone");
             }
-            exists && self.roles.contains_key(&attachment.ifindex)
+            exists && self.roles_by_ifindex.contains_key(&attachment.ifindex)
         });
-        match datapath.detach_interfaces_except(&self.selected_interfaces().collect()) {
+        match datapath
+            .detach_interfaces_except(&self.interfaces_selected_for_attachment().collect())
+        {
             Ok(detached) => {
                 for link in detached
                     .iter()
@@ -285,24 +292,25 @@ impl Links {
         }
         // Attach to backend-only interfaces first, because replies need reverse NAT from the first
         // request on.
-        let mut selected: Vec<u32> = self.selected_interfaces().collect();
-        selected.sort_by_key(|index| self.roles.get(index).copied());
+        let mut selected: Vec<u32> = self.interfaces_selected_for_attachment().collect();
+        selected.sort_by_key(|index| self.roles_by_ifindex.get(index).copied());
         for link in selected
             .iter()
             .filter_map(|index| snapshot.links.get(index))
         {
-            if self.attachments.contains_key(&link.name) {
+            if self.bpf_attachments.contains_key(&link.name) {
                 continue;
             }
             let mut outcome = self.attach_interface(options, datapath, link);
             if matches!(outcome, Err(DatapathError::XdpAlreadyAttached { .. }))
                 && !link.has_xdp_program
             {
-                outcome = self.attach_lower_device(options, datapath, link, snapshot);
+                outcome =
+                    self.attach_below_attached_upper_device(options, datapath, link, snapshot);
             }
             failures.extend(outcome.err().map(|error| AttachFailure {
                 message: error.to_string(),
-                is_fatal: self.roles.get(&link.index) == Some(&InterfaceRole::Uplink),
+                is_fatal: self.roles_by_ifindex.get(&link.index) == Some(&InterfaceRole::Uplink),
             }));
         }
         failures
@@ -314,14 +322,14 @@ impl Links {
         datapath: &mut Datapath,
         link: &Link,
     ) -> Result<(), DatapathError> {
-        let role = self.roles.get(&link.index).copied();
+        let role = self.roles_by_ifindex.get(&link.index).copied();
         let mode = attach_mode::select_xdp_mode(
             options.attach_mode,
             link,
             role.unwrap_or(InterfaceRole::BackendsOnly),
         )?;
         let attachment = datapath.attach(&link.name, link.index, link.mac.map(|_| mode))?;
-        self.attachments.insert(link.name.clone(), attachment);
+        self.bpf_attachments.insert(link.name.clone(), attachment);
         Ok(())
     }
 
@@ -329,7 +337,7 @@ impl Links {
     /// The kernel refuses XDP while an upper device has a program, so that program is detached
     /// briefly. No packet is lost, because generic XDP leaves all rewriting to the TC programs,
     /// which stay attached.
-    fn attach_lower_device(
+    fn attach_below_attached_upper_device(
         &mut self,
         options: &Options,
         datapath: &mut Datapath,
@@ -338,7 +346,7 @@ impl Links {
     ) -> Result<(), DatapathError> {
         let mut detached_uppers = Vec::new();
         for upper in self
-            .selected_interfaces()
+            .interfaces_selected_for_attachment()
             .filter_map(|index| snapshot.links.get(&index))
         {
             let is_nic = matches!(upper.kind, LinkKind::Other | LinkKind::Veth);
@@ -348,7 +356,7 @@ impl Links {
         }
         let mut outcome = self.attach_interface(options, datapath, link);
         for upper in detached_uppers {
-            self.attachments.remove(&upper.name);
+            self.bpf_attachments.remove(&upper.name);
             outcome = outcome.and(self.attach_interface(options, datapath, upper));
         }
         outcome

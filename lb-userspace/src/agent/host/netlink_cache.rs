@@ -15,27 +15,27 @@ use super::backend_routes::BackendRoutes;
 
 /// The peers whose neighbour entries the kernel is asked to keep resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ManagedNeighbours {
+pub(crate) struct PeerNeighboursToKeepResolved {
     /// The interface index and IP address of each on-link peer, by node name.
     pub(crate) on_link_peers: BTreeMap<String, (u32, IpAddr)>,
     /// The on-link peers that have left gossip and may be powered off by now.
-    pub(crate) departed_peers: BTreeSet<(u32, IpAddr)>,
+    pub(crate) peers_that_left_gossip: BTreeSet<(u32, IpAddr)>,
 }
 
 /// The links, addresses and routes cached from netlink queries.
 #[derive(Debug, Default)]
 pub(crate) struct NetlinkCache {
-    snapshot: Option<Arc<NetworkSnapshot>>,
+    links_and_addresses: Option<Arc<NetworkSnapshot>>,
     /// The routes to endpoints without a `nodeName`, which show whether those endpoints are local.
-    pub(crate) routes_to_endpoints_without_node: RouteCache,
+    pub(crate) routes_to_endpoints_without_node_name: RouteCache,
     /// The interfaces of the default routes.
     default_route_interfaces: Option<Vec<u32>>,
     /// The routes to backends that may be on other machines.
     pub(crate) backend_routes: BackendRoutes,
     /// The routes to the other nodes and to BGP peers.
     pub(crate) routes_to_peers: RouteCache,
-    /// The managed neighbour entries that were last installed in the kernel.
-    pub(crate) managed_neighbours: Option<ManagedNeighbours>,
+    /// The peers whose neighbour entries the kernel was last asked to keep resolved.
+    pub(crate) installed_peer_neighbours: Option<PeerNeighboursToKeepResolved>,
 }
 
 impl NetlinkCache {
@@ -55,7 +55,7 @@ impl NetlinkCache {
     ) -> Result<Vec<u32>, NetError> {
         let defaults = match self.default_route_interfaces.take() {
             Some(cached) => cached,
-            None => network.default_interfaces().await?,
+            None => network.default_route_interfaces().await?,
         };
         Ok(self.default_route_interfaces.insert(defaults).clone())
     }
@@ -69,11 +69,11 @@ impl NetlinkCache {
         &mut self,
         network: &NetlinkClient,
     ) -> Result<Arc<NetworkSnapshot>, NetError> {
-        let snapshot = match self.snapshot.take() {
+        let snapshot = match self.links_and_addresses.take() {
             Some(cached) => cached,
             None => Arc::new(network.snapshot().await?),
         };
-        self.snapshot = Some(Arc::clone(&snapshot));
+        self.links_and_addresses = Some(Arc::clone(&snapshot));
         Ok(snapshot)
     }
 }

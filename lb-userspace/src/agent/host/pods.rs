@@ -8,7 +8,7 @@ use std::{
 
 use lb_node::{datapath::Datapath, net::NetlinkClient};
 
-use super::links::Links;
+use super::links::HostInterfaces;
 
 /// Interval between scans of the pod veths. Polling is needed because no notification arrives when
 /// another program attaches beside Naru's.
@@ -19,7 +19,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct PodVeths {
     /// For each veth by name, the reason why its packets cannot bypass the host's stack, or `None`
     /// if they can.
-    pub(crate) bypass_blockers: BTreeMap<String, Option<&'static str>>,
+    pub(crate) host_stack_bypass_blockers: BTreeMap<String, Option<&'static str>>,
     last_scan_at: Option<Instant>,
 }
 
@@ -29,17 +29,17 @@ impl PodVeths {
             .is_none_or(|last_scan_at| last_scan_at.elapsed() >= SCAN_INTERVAL)
     }
 
-    /// Attaches the bypass programs to the pod veths, except where a qdisc, a TC filter or another
-    /// BPF program needs to see every packet.
+    /// Attaches to the pod veths the BPF programs that let pod traffic bypass the host's network
+    /// stack, except where a qdisc, a TC filter or another BPF program needs to see every packet.
     pub(crate) async fn sync_attachments(
         &mut self,
-        links: &Links,
+        links: &HostInterfaces,
         network: &NetlinkClient,
         datapath: &mut Datapath,
     ) {
         self.last_scan_at = Some(Instant::now());
         match scan_and_attach_pod_veths(links, network, datapath).await {
-            Ok(bypass_blockers) => self.bypass_blockers = bypass_blockers,
+            Ok(bypass_blockers) => self.host_stack_bypass_blockers = bypass_blockers,
             // A veth may have disappeared during the scan. The kernel reports that, which triggers
             // another scan.
             Err(error) => tracing::debug!("attaching to pod veths: {error}"),
@@ -48,7 +48,7 @@ impl PodVeths {
 }
 
 async fn scan_and_attach_pod_veths(
-    links: &Links,
+    links: &HostInterfaces,
     network: &NetlinkClient,
     datapath: &mut Datapath,
 ) -> anyhow::Result<BTreeMap<String, Option<&'static str>>> {
@@ -64,7 +64,7 @@ async fn scan_and_attach_pod_veths(
     let mut bypass_blockers = BTreeMap::new();
     let mut eligible = BTreeMap::new();
     for link in pods {
-        let reason = if datapath.is_bypass_forced() {
+        let reason = if datapath.bypasses_stack_despite_foreign_tc() {
             None
         } else if link.has_qdisc {
             Some("a queue limits its rate")
@@ -78,7 +78,7 @@ async fn scan_and_attach_pod_veths(
         }
         bypass_blockers.insert(link.name.clone(), reason);
     }
-    for index in datapath.attach_pods(&eligible)? {
+    for index in datapath.attach_to_pod_veths(&eligible)? {
         if let Some(name) = eligible.get(&index) {
             bypass_blockers.insert(name.clone(), Some("other BPF programs are attached"));
         }

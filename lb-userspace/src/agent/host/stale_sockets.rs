@@ -6,7 +6,7 @@ use lb_node::{datapath::Datapath, net};
 /// Destroys the UDP sockets that are connected to a removed backend, or that had no backend
 /// although their service now has one. Best effort: failures are only logged.
 pub(crate) fn destroy_stale_udp_sockets(datapath: &mut Datapath) {
-    let stale = match datapath.take_stale_sockets() {
+    let stale = match datapath.take_stale_udp_socket_finder() {
         Ok(Some(stale)) => stale,
         Ok(None) => return,
         Err(error) => return tracing::warn!("sockets whose backend is gone: {error}"),

@@ -6,22 +6,25 @@
 
 use std::{io, net::SocketAddr};
 
-use lb_node::datapath::{Datapath, SocketSteering};
+use lb_node::datapath::{Datapath, SkLookupListeners};
 use tokio::net::TcpListener;
 
-use crate::kube_proxy::{Mode, ServiceProxyHandle};
+use crate::kube_proxy::{ReplaceKubeProxyMode, ServiceProxyHandle};
 
-/// Opens listeners for kube-proxy's health ports, through the socket lookup program if that is
-/// attached and by a plain bind otherwise.
+/// Opens listeners for kube-proxy's health ports. If the `sk_lookup` BPF program is attached, it
+/// steers their connections to listeners on other ports, so that kube-proxy can still bind them.
+/// Otherwise the ports are bound directly.
 #[derive(Clone)]
-pub(crate) struct HealthPortBinder(Option<SocketSteering>);
+pub(crate) struct HealthPortBinder(Option<SkLookupListeners>);
 
 impl HealthPortBinder {
     pub(crate) fn new(kube_proxy: Option<&ServiceProxyHandle>, datapath: &mut Datapath) -> Self {
-        if kube_proxy.is_none_or(|handle| handle.status.borrow().mode != Mode::Auto) {
+        if kube_proxy.is_none_or(|handle| {
+            handle.status.borrow().replace_kube_proxy != ReplaceKubeProxyMode::Auto
+        }) {
             return Self(None);
         }
-        let steering = datapath.attach_steering().inspect_err(|error| {
+        let steering = datapath.attach_sk_lookup_program().inspect_err(|error| {
             tracing::warn!(
                 "{error}; the agent binds kube-proxy's health ports instead; if kube-proxy \
                  returns, restart it once Naru has released them"

@@ -22,9 +22,9 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Serves `/healthz` and `/livez`: permanently on the `--healthz` address, or on kube-proxy's
 /// address while Naru replaces kube-proxy.
 pub(crate) struct HealthzServer {
-    heartbeat: watch::Sender<Heartbeat>,
+    main_loop_heartbeat: watch::Sender<Heartbeat>,
     port_binder: HealthPortBinder,
-    kube_proxy: Option<ServiceProxyHandle>,
+    kube_proxy_detector: Option<ServiceProxyHandle>,
     /// The servers that run only while Naru replaces kube-proxy.
     kube_proxy_port_servers: Option<JoinSet<()>>,
 }
@@ -34,7 +34,7 @@ pub(crate) struct HealthzServer {
 struct Heartbeat {
     sent_at: Instant,
     /// Whether the node is about to be removed from the cluster.
-    is_node_leaving: bool,
+    is_node_being_removed: bool,
 }
 
 impl HealthzServer {
@@ -44,12 +44,12 @@ impl HealthzServer {
     ) -> Self {
         let sent_at = Instant::now();
         Self {
-            heartbeat: watch::Sender::new(Heartbeat {
+            main_loop_heartbeat: watch::Sender::new(Heartbeat {
                 sent_at,
-                is_node_leaving: false,
+                is_node_being_removed: false,
             }),
             port_binder,
-            kube_proxy,
+            kube_proxy_detector: kube_proxy,
             kube_proxy_port_servers: None,
         }
     }
@@ -63,11 +63,11 @@ impl HealthzServer {
     /// whether Naru currently replaces kube-proxy.
     pub(crate) fn record_heartbeat(&mut self, is_node_leaving: bool) {
         let sent_at = Instant::now();
-        self.heartbeat.send_replace(Heartbeat {
+        self.main_loop_heartbeat.send_replace(Heartbeat {
             sent_at,
-            is_node_leaving,
+            is_node_being_removed: is_node_leaving,
         });
-        let handle = self.kube_proxy.as_ref();
+        let handle = self.kube_proxy_detector.as_ref();
         match handle.filter(|handle| handle.status.borrow().is_served_by_naru()) {
             None => self.kube_proxy_port_servers = None,
             Some(_) if self.kube_proxy_port_servers.is_some() => {}
@@ -96,7 +96,7 @@ impl HealthzServer {
     }
 
     fn build_server(&self, listener: TcpListener) -> impl Future<Output = ()> + use<> {
-        let heartbeat = self.heartbeat.subscribe();
+        let heartbeat = self.main_loop_heartbeat.subscribe();
         http::serve_http(listener, "--healthz", move |request| {
             let response = build_health_response(request.uri().path(), *heartbeat.borrow());
             async { response }
@@ -117,8 +117,8 @@ fn build_health_response(path: &str, heartbeat: Heartbeat) -> Response<String> {
     let is_ok = match path {
         "/livez" => healthy,
         "/healthz" => {
-            body["nodeEligible"] = (!heartbeat.is_node_leaving).into();
-            healthy && !heartbeat.is_node_leaving
+            body["nodeEligible"] = (!heartbeat.is_node_being_removed).into();
+            healthy && !heartbeat.is_node_being_removed
         }
         _ => {
             return http::text_response(
@@ -139,12 +139,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hung_agent_fails_healthz_and_livez_but_leaving_node_fails_only_healthz() {
+    fn hung_agent_fails_healthz_and_livez_but_node_being_removed_fails_only_healthz() {
         let status_codes = |heartbeat_age_secs, is_node_leaving| {
             let sent_at = Instant::now().checked_sub(Duration::from_secs(heartbeat_age_secs));
             let heartbeat = Heartbeat {
                 sent_at: sent_at.unwrap(),
-                is_node_leaving,
+                is_node_being_removed: is_node_leaving,
             };
             ["/healthz", "/livez", "/"]
                 .map(|path| build_health_response(path, heartbeat).status().as_u16())

@@ -37,41 +37,41 @@ enum EventSubject {
 /// The currently announced VIPs and applied services. The service map shares its storage with the
 /// agent's, so cloning is cheap.
 #[derive(Clone, Default, PartialEq)]
-struct CurrentState {
+struct CurrentVipsAndServices {
     announced_vips: BTreeSet<IpAddr>,
     services: PersistentMap<ServiceName, Service>,
 }
 
 /// The state that was last reported to the notify program.
 #[derive(Default)]
-struct NotifiedState {
+struct LastNotifiedState {
     announced_vips: BTreeSet<IpAddr>,
     services_without_backend: BTreeSet<ServiceName>,
 }
 
 /// Handle to the task that runs the `--notify` program.
 pub(crate) struct NotifyHook {
-    state_tx: watch::Sender<CurrentState>,
+    state_tx: watch::Sender<CurrentVipsAndServices>,
     task: JoinHandle<()>,
 }
 
 // === impl NotifyHook ===
 
 impl NotifyHook {
-    /// Spawns the notification task. `announced_vips` are the VIPs left by this node's previous
-    /// agent, which produce no `address-gained` event.
+    /// Spawns the task that runs the `--notify` program. `announced_vips` are the VIPs that this
+    /// node already announced before the agent restarted, which produce no `address-gained` event.
     pub(crate) fn start(program: PathBuf, node: String, announced_vips: BTreeSet<IpAddr>) -> Self {
         if let Err(error) = access(&program, AccessFlags::X_OK) {
             let program = program.display();
             tracing::error!("--notify {program} cannot be run: {}", error.desc());
         }
-        let notified = NotifiedState {
+        let notified = LastNotifiedState {
             announced_vips: announced_vips.clone(),
-            ..NotifiedState::default()
+            ..LastNotifiedState::default()
         };
-        let (state_tx, state_rx) = watch::channel(CurrentState {
+        let (state_tx, state_rx) = watch::channel(CurrentVipsAndServices {
             announced_vips,
-            ..CurrentState::default()
+            ..CurrentVipsAndServices::default()
         });
         let task = tokio::spawn(run_notification_loop(program, node, notified, state_rx));
         Self { state_tx, task }
@@ -84,7 +84,7 @@ impl NotifyHook {
         announced_vips: BTreeSet<IpAddr>,
         services: &PersistentMap<ServiceName, Service>,
     ) {
-        let current = CurrentState {
+        let current = CurrentVipsAndServices {
             announced_vips,
             services: services.clone(),
         };
@@ -112,8 +112,8 @@ impl NotifyHook {
 async fn run_notification_loop(
     program: PathBuf,
     node: String,
-    mut notified: NotifiedState,
-    mut state_rx: watch::Receiver<CurrentState>,
+    mut notified: LastNotifiedState,
+    mut state_rx: watch::Receiver<CurrentVipsAndServices>,
 ) {
     let mut running = JoinSet::new();
     let mut busy_subjects = BTreeSet::new();
@@ -128,7 +128,7 @@ async fn run_notification_loop(
                 continue;
             }
             notified.mark_notified(&subject, is_up);
-            let (event, name) = subject.program_arguments(is_up);
+            let (event, name) = subject.notify_program_arguments(is_up);
             let mut command = Command::new(&program);
             command.args([event, &name]).env("NARU_NODE", &node);
             let program = program.clone();
@@ -179,7 +179,7 @@ async fn run_with_timeout(mut command: Command, limit: Duration) -> Result<(), S
 impl EventSubject {
     /// Returns the two arguments for the notify program: the event name, and the VIP or service
     /// name.
-    fn program_arguments(&self, is_up: bool) -> (&'static str, String) {
+    fn notify_program_arguments(&self, is_up: bool) -> (&'static str, String) {
         match (self, is_up) {
             (Self::Vip(ip), true) => ("address-gained", ip.to_string()),
             (Self::Vip(ip), false) => ("address-lost", ip.to_string()),
@@ -191,10 +191,10 @@ impl EventSubject {
 
 // === impl NotifiedState ===
 
-impl NotifiedState {
+impl LastNotifiedState {
     /// Returns the VIPs and services whose state differs from the last notification, each with
     /// whether it is now up. A deleted service is forgotten without an event.
-    fn pending_events(&mut self, current: &CurrentState) -> Vec<(EventSubject, bool)> {
+    fn pending_events(&mut self, current: &CurrentVipsAndServices) -> Vec<(EventSubject, bool)> {
         self.services_without_backend
             .retain(|name| current.services.contains_key(name));
         let changed_vips = self

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::{Backend, Family, Mode};
+use lb_common::{Backend, Family, ForwardingMode};
 use lb_model::DesiredState;
 use lb_node::{
     compile::image::MapImage,
@@ -19,7 +19,7 @@ use lb_node::{
 use crate::agent::{
     Options,
     apply::AppliedState,
-    host::{backend_routes::BackendRoutes, interfaces, links::Links},
+    host::{backend_routes::BackendRoutes, interfaces, links::HostInterfaces},
     peer::members::GossipState,
 };
 
@@ -35,32 +35,33 @@ pub(crate) struct Warnings {
     pub(crate) reconcile_failures: Vec<String>,
     /// A warning for each misconfiguration that keeps packets from their backends.
     pub(crate) misconfigurations: BTreeSet<String>,
-    /// The sysctl values that the last check read. They are polled, because they change without
-    /// notification.
-    sysctls: SysctlSnapshot,
+    /// The sysctl values that the last misconfiguration check read. They are polled, because they
+    /// change without notification.
+    sysctls_at_last_check: SysctlSnapshot,
     /// The time of the last misconfiguration check.
-    last_check_at: Option<Instant>,
-    is_check_deferred: bool,
+    last_misconfiguration_check_at: Option<Instant>,
+    is_misconfiguration_check_deferred: bool,
 }
 
 impl Warnings {
-    fn has_check_interval_elapsed(&self) -> bool {
-        self.last_check_at
+    fn has_min_time_between_checks_elapsed(&self) -> bool {
+        self.last_misconfiguration_check_at
             .is_none_or(|checked_at| checked_at.elapsed() >= MIN_CHECK_INTERVAL)
     }
 
     /// Defers the misconfiguration check if the last one was too recent. Returns whether it was
     /// deferred.
-    pub(crate) fn defer_check_if_recent(&mut self) -> bool {
-        self.is_check_deferred = !self.has_check_interval_elapsed();
-        self.is_check_deferred
+    pub(crate) fn defer_misconfig_check_if_too_soon(&mut self) -> bool {
+        self.is_misconfiguration_check_deferred = !self.has_min_time_between_checks_elapsed();
+        self.is_misconfiguration_check_deferred
     }
 
-    /// Returns whether a check is due: the minimum interval has elapsed, and a check was deferred
-    /// or a sysctl has changed.
-    pub(crate) fn is_check_due(&self) -> bool {
-        self.has_check_interval_elapsed()
-            && (self.is_check_deferred || self.sysctls.has_any_changed())
+    /// Returns whether a misconfiguration check is due: the minimum interval has elapsed, and a
+    /// check was deferred or a sysctl has changed.
+    pub(crate) fn is_misconfiguration_check_due(&self) -> bool {
+        self.has_min_time_between_checks_elapsed()
+            && (self.is_misconfiguration_check_deferred
+                || self.sysctls_at_last_check.has_any_changed())
     }
 
     /// Logs and records a failure to apply the configuration at startup, after which the previous
@@ -77,12 +78,12 @@ impl Warnings {
         applied: &AppliedState,
         gossip: &GossipState,
         snapshot: &NetworkSnapshot,
-        (links, backend_routes): (&Links, &BackendRoutes),
+        (links, backend_routes): (&HostInterfaces, &BackendRoutes),
     ) {
         let mut sysctls = SysctlSnapshot::default();
         let misconfigurations = find_misconfigurations(
             (options, &mut sysctls),
-            &applied.map_image,
+            &applied.bpf_map_contents,
             &applied.desired,
             snapshot,
             (links, backend_routes),
@@ -92,9 +93,9 @@ impl Warnings {
             tracing::warn!("{warning}");
         }
         self.misconfigurations = misconfigurations;
-        self.sysctls = sysctls;
-        self.last_check_at = Some(Instant::now());
-        self.is_check_deferred = false;
+        self.sysctls_at_last_check = sysctls;
+        self.last_misconfiguration_check_at = Some(Instant::now());
+        self.is_misconfiguration_check_deferred = false;
     }
 }
 
@@ -105,17 +106,17 @@ fn find_misconfigurations(
     image: &MapImage,
     applied_desired: &DesiredState,
     snapshot: &NetworkSnapshot,
-    (links, backend_routes): (&Links, &BackendRoutes),
+    (links, backend_routes): (&HostInterfaces, &BackendRoutes),
     runs_naru: impl Fn(&str) -> Option<bool>,
 ) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
-    let image = &image_with_forwarded_backends(image, applied_desired);
+    let image = &keep_only_backends_needing_forwarding(image, applied_desired);
     check_ip_forwarding(sysctls, image, snapshot, &mut warnings);
     check_snat_addresses(options, links, snapshot, &mut warnings);
     warnings
         .extend(check_ipvs_strict_arp(sysctls, links, snapshot).filter(|_| options.announce_vips));
     check_dsr_fallback_to_nat(options, image, applied_desired, runs_naru, &mut warnings);
-    warnings.extend(check_ecmp_compatibility(applied_desired));
+    warnings.extend(warn_of_services_broken_by_ecmp(applied_desired));
     check_backend_routes(
         options,
         image,
@@ -126,7 +127,7 @@ fn find_misconfigurations(
     );
     if links.missing_interfaces.is_empty()
         && !links
-            .selected_interfaces()
+            .interfaces_selected_for_attachment()
             .any(|index| links.is_client_facing(index))
     {
         warnings.insert(no_uplink_warning(options, snapshot));
@@ -134,9 +135,13 @@ fn find_misconfigurations(
     warnings
 }
 
-/// Returns a reduced map image with the interfaces and only those backends that receive forwarded
-/// packets. Backends reached only by socket-level load balancing do not depend on forwarding.
-fn image_with_forwarded_backends(image: &MapImage, applied_desired: &DesiredState) -> MapImage {
+/// Returns a reduced copy of the BPF map contents, with the interfaces and only those backends that
+/// receive forwarded packets. Backends reached only by socket-level load balancing do not depend on
+/// IP forwarding.
+fn keep_only_backends_needing_forwarding(
+    image: &MapImage,
+    applied_desired: &DesiredState,
+) -> MapImage {
     let services = applied_desired.services.values();
     let mut backends = image.backends.clone();
     if !services
@@ -154,7 +159,7 @@ fn image_with_forwarded_backends(image: &MapImage, applied_desired: &DesiredStat
     }
     MapImage {
         backends,
-        superseded_backends: image.superseded_backends.clone(),
+        backends_kept_for_old_flows: image.backends_kept_for_old_flows.clone(),
         devices: image.devices.clone(),
         ..MapImage::default()
     }
@@ -172,7 +177,7 @@ fn no_uplink_warning(options: &Options, snapshot: &NetworkSnapshot) -> String {
         has_subnet && !link.is_tunnel() && snapshot.leads_off_host(link, false)
     });
     let remedy = nic.map_or_else(String::new, |Link { name, .. }| {
-        let arguments = interfaces::arguments_to_add_interface(&options.interfaces, name);
+        let arguments = interfaces::suggest_flags_to_add_interface(&options.interfaces, name);
         format!("; if clients are behind {name}, add {arguments}")
     });
     format!("waiting for an interface that leads to clients: {cause}{remedy}")
@@ -222,7 +227,7 @@ fn check_ip_forwarding(
 /// every node then answers ARP for the Service addresses.
 fn check_ipvs_strict_arp(
     sysctls: &mut SysctlSnapshot,
-    links: &Links,
+    links: &HostInterfaces,
     snapshot: &NetworkSnapshot,
 ) -> Option<String> {
     let ipvs = snapshot.links.values().find(|link| link.is_ipvs())?;
@@ -231,7 +236,7 @@ fn check_ipvs_strict_arp(
         sysctls.read_and_record(path).as_deref() == Some("0")
     };
     let facing_clients = links
-        .selected_interfaces()
+        .interfaces_selected_for_attachment()
         .filter(|index| links.is_client_facing(*index));
     let mut nics = facing_clients.filter_map(|index| snapshot.links.get(&index));
     (is_off("all") && nics.any(|nic| !nic.noarp && is_off(&nic.name))).then(|| {
@@ -248,7 +253,7 @@ fn check_ipvs_strict_arp(
 /// selected interfaces.
 fn check_snat_addresses(
     options: &Options,
-    links: &Links,
+    links: &HostInterfaces,
     snapshot: &NetworkSnapshot,
     warnings: &mut BTreeSet<String>,
 ) {
@@ -259,11 +264,11 @@ fn check_snat_addresses(
                  use its ports; give an address that nothing else uses"
             ));
         } else if !links
-            .selected_interfaces()
+            .interfaces_selected_for_attachment()
             .any(|index| snapshot.is_on_link(index, *addr))
         {
             let subnets = links
-                .selected_interfaces()
+                .interfaces_selected_for_attachment()
                 .flat_map(|index| snapshot.subnets(index));
             let subnets: Vec<String> = subnets.map(|subnet| subnet.trunc().to_string()).collect();
             warnings.insert(format!(
@@ -285,11 +290,12 @@ fn check_dsr_fallback_to_nat(
     warnings: &mut BTreeSet<String>,
 ) {
     let backends = image.backends.iter();
-    let backends = backends.filter(|(index, _)| !image.superseded_backends.contains(*index));
+    let backends =
+        backends.filter(|(index, _)| !image.backends_kept_for_old_flows.contains(*index));
     let address_of = |backend: &Backend| (backend.addr.to_ip(), backend.port.get());
     let (nat, non_nat): (Vec<_>, Vec<_>) = backends
         .map(|(_, backend)| backend)
-        .partition(|backend| backend.mode() == Mode::Nat);
+        .partition(|backend| backend.mode() == ForwardingMode::Nat);
     // A NAT entry may belong to another service, so ignore backends that also have an entry in
     // another mode.
     let non_nat: BTreeSet<_> = non_nat.into_iter().map(address_of).collect();
@@ -299,7 +305,9 @@ fn check_dsr_fallback_to_nat(
         .filter(|address| !non_nat.contains(address));
     let nat: BTreeSet<_> = nat.collect();
     let services = applied_desired.services.iter();
-    for (name, service) in services.filter(|(_, service)| service.remote_mode == Mode::Dsr) {
+    for (name, service) in
+        services.filter(|(_, service)| service.remote_forwarding_mode == ForwardingMode::Dsr)
+    {
         for (addr, endpoint) in &service.endpoints {
             let unknown = endpoint
                 .node
@@ -335,15 +343,15 @@ fn check_dsr_fallback_to_nat(
 
 /// Returns a warning for each service that is advertised by BGP but explicitly uses NAT or round
 /// robin. Its connections break when ECMP moves them to another node.
-fn check_ecmp_compatibility(applied_desired: &DesiredState) -> impl Iterator<Item = String> {
+fn warn_of_services_broken_by_ecmp(applied_desired: &DesiredState) -> impl Iterator<Item = String> {
     let advertised = applied_desired
         .services
         .iter()
         .filter(|(_, service)| applied_desired.is_advertised_by_bgp(service));
     advertised.filter_map(|(name, service)| {
-        let choice = match (service.remote_mode, service.algorithm.is_hash_based()) {
-            (Mode::Nat, _) if service.explicit.mode => "mode nat",
-            (_, false) if service.explicit.algorithm => "algorithm round-robin",
+        let choice = match (service.remote_forwarding_mode, service.algorithm.is_hash_based()) {
+            (ForwardingMode::Nat, _) if service.set_by_user.forwarding_mode_is_set => "mode nat",
+            (_, false) if service.set_by_user.algorithm_is_set => "algorithm round-robin",
             _ => return None,
         };
         Some(format!(
@@ -356,7 +364,7 @@ fn check_ecmp_compatibility(applied_desired: &DesiredState) -> impl Iterator<Ite
 /// Returns the IP addresses of the backends that are reached in NAT mode.
 fn nat_backend_addresses(image: &MapImage) -> BTreeSet<IpAddr> {
     let backends = image.backends.values();
-    let nat = backends.filter(|backend| backend.mode() == Mode::Nat);
+    let nat = backends.filter(|backend| backend.mode() == ForwardingMode::Nat);
     nat.map(|backend| backend.addr.to_ip()).collect()
 }
 
@@ -366,7 +374,7 @@ fn check_backend_routes(
     image: &MapImage,
     applied_desired: &DesiredState,
     snapshot: &NetworkSnapshot,
-    (links, backend_routes): (&Links, &BackendRoutes),
+    (links, backend_routes): (&HostInterfaces, &BackendRoutes),
     warnings: &mut BTreeSet<String>,
 ) {
     // Both collections are built lazily, because they are needed only if there is a warning.
@@ -382,9 +390,9 @@ fn check_backend_routes(
     });
     // Use the selected interfaces: one that failed to attach is already reported as a reconcile
     // failure.
-    let selected: BTreeSet<u32> = links.selected_interfaces().collect();
+    let selected: BTreeSet<u32> = links.interfaces_selected_for_attachment().collect();
     for group in backend_routes
-        .groups
+        .backends_grouped_by_route
         .iter()
         .filter(|group| group.is_unreachable(&selected))
     {
@@ -420,9 +428,9 @@ fn check_backend_routes(
                 (Some(Link { name, .. }), None) => Some(format!(
                     "backend {subject_and_verb} reached through {name}, which Naru is not attached to, so {possessive} \
                      replies would be lost; add {}",
-                    interfaces::arguments_to_add_interface(&options.interfaces, name)
+                    interfaces::suggest_flags_to_add_interface(&options.interfaces, name)
                 )),
-                (None, _) if backend_routes.has_forwarding_rules => None,
+                (None, _) if backend_routes.has_policy_rules_for_forwarding => None,
                 (None, _) => Some(format!(
                     "backend {subject_and_verb} unreachable, because this host has no route there; add a route, or \
                      start the pod network on this node"

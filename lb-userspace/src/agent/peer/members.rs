@@ -9,19 +9,20 @@ use std::{
 };
 
 use lb_model::{DesiredState, Endpoint, EndpointCondition};
-use lb_node::{datapath::ArpDeadline, net::Mac};
-use lb_source::Source;
+use lb_node::{datapath::ArpResponderDeadline, net::Mac};
+use lb_source::ConfigSource;
 
 use crate::{
-    agent::{Options, persist::PersistedState, source::SourceState},
+    agent::{Options, persist::PersistedState, source::ConfigSourceState},
     election::MemberElectionState,
-    ipam::{Allocator, GossipedAllocations, Ledger, PeerAllocations},
+    ipam::{AddressAllocator, AllocationLedger, GossipedAllocations, PeerAllocations},
     membership::{
-        self, ANNOUNCE_LEASE, Feature, Features, Member, MemberState, Membership, MembershipView,
+        self, ANNOUNCE_LEASE, ForwardingFeature, ForwardingFeatures, Member, MemberState,
+        Membership, MembershipView,
     },
 };
 
-/// Time that a node waits for the other nodes listed in its source before it allocates addresses
+/// Time that a node waits for the other configured nodes before it allocates Service addresses
 /// alone. It exceeds the time that a switch takes to start forwarding on a port.
 const ALLOCATE_ALONE_DELAY: Duration = Duration::from_secs(60);
 
@@ -36,16 +37,17 @@ pub struct GossipOptions {
     pub key_file: PathBuf,
     /// The local address for gossip. Defaults to the node's InternalIP, or else to an address of
     /// the first uplink that has one.
-    pub address: Option<IpAddr>,
-    /// The UDP port for gossip, both on this node and on the nodes listed in the source.
+    pub local_address: Option<IpAddr>,
+    /// The UDP port for gossip, both on this node and on the other nodes that the configuration
+    /// lists.
     pub port: u16,
-    /// Seed addresses to contact in addition to the nodes listed in the source.
+    /// Gossip seed addresses to contact in addition to the nodes that the configuration lists.
     pub seed_addresses: Vec<SocketAddr>,
 }
 
 /// The kind of difference between the currently known peers and those in the state file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PeerChange {
+pub(crate) enum KnownPeersChange {
     None,
     /// A gossip address has changed, or a peer was forgotten.
     AddressesOnly,
@@ -59,27 +61,27 @@ pub(crate) struct GossipState {
     node_name: String,
     /// The gossip settings. `None` if this node runs standalone.
     options: Option<GossipOptions>,
-    /// Whether the source provides the address assignments, as a Kubernetes cluster does in Service
-    /// status.
-    source_assigns_addresses: bool,
+    /// Whether Service addresses are read from the Service status in Kubernetes, instead of being
+    /// allocated by the agents.
+    kubernetes_assigns_addresses: bool,
     pub(crate) agent_started_at: Instant,
     /// Handle to the gossip thread. `None` before this node has joined, and on a standalone node.
     pub(crate) membership: Option<Membership>,
     /// The membership view as of the last change that the agent has processed.
-    pub(crate) view: MembershipView,
+    pub(crate) membership_view: MembershipView,
     /// The gossip address of each peer seen so far, by node name, including peers loaded from the
     /// state file.
     pub(crate) known_peers: BTreeMap<String, SocketAddr>,
     /// The features that each peer last advertised. A node's BPF program keeps forwarding while its
     /// agent is down, so an entry outlives the peer's membership.
-    peer_features: BTreeMap<String, Features>,
+    peer_features: BTreeMap<String, ForwardingFeatures>,
     /// Peers that are not gossip members and answer neither ARP nor NDP. They left and were powered
     /// off, or were already down when this agent started.
     unresponsive_nodes: BTreeSet<String>,
     /// The address allocations that the other members have published.
-    gossiped_allocations: PeerAllocations,
+    peer_address_allocations: PeerAllocations,
     /// Whether this agent is shutting down.
-    pub(crate) is_leaving: bool,
+    pub(crate) is_shutting_down: bool,
 }
 
 impl GossipState {
@@ -87,31 +89,32 @@ impl GossipState {
     pub(crate) fn new(options: &Options, persisted: &PersistedState) -> Self {
         // State files of release dfde454 have no `features`, only the list of peers that accept
         // GUE.
-        let implied = persisted.gue_peers.iter().cloned();
-        let implied = implied.map(|name| (name, Features::implied_by_tunnels()));
+        let implied = persisted.gue_capable_peers.iter().cloned();
+        let implied =
+            implied.map(|name| (name, ForwardingFeatures::implied_by_legacy_tunnels_key()));
         Self {
             node_name: options.node_name.clone(),
             options: options.gossip.clone(),
-            source_assigns_addresses: matches!(options.source, Source::Cluster(_)),
+            kubernetes_assigns_addresses: matches!(options.config_source, ConfigSource::Cluster(_)),
             agent_started_at: Instant::now(),
             membership: None,
-            view: MembershipView::default(),
+            membership_view: MembershipView::default(),
             known_peers: persisted.known_peers.clone(),
             peer_features: implied.chain(persisted.peer_features.clone()).collect(),
             unresponsive_nodes: BTreeSet::new(),
-            gossiped_allocations: PeerAllocations::default(),
-            is_leaving: false,
+            peer_address_allocations: PeerAllocations::default(),
+            is_shutting_down: false,
         }
     }
 
-    /// Starts the gossip thread, which from then on renews `arp_deadline`. The node announces
-    /// nothing until the membership has converged.
+    /// Starts the gossip thread, which from then on renews the deadline until which the BPF program
+    /// answers ARP and NDP. The node announces no VIP until it has discovered the live members.
     pub(crate) fn start_gossip(
         &mut self,
         options: membership::Options,
-        arp_deadline: ArpDeadline,
+        arp_deadline: ArpResponderDeadline,
     ) -> anyhow::Result<()> {
-        let address = options.address;
+        let address = options.gossip_address;
         let mut last_renewal_failed = false;
         let renew = move || {
             let renewed = arp_deadline.renew(ANNOUNCE_LEASE);
@@ -133,9 +136,9 @@ impl GossipState {
         membership.is_some_and(|membership| !membership.is_running())
     }
 
-    /// Sets the addresses that gossip contacts: the nodes in the source, the previously known peers
-    /// and the configured seeds.
-    pub(crate) fn update_seeds(&self, source_state: &SourceState) {
+    /// Sets the addresses that gossip contacts: the nodes that the configuration lists, the
+    /// previously known peers and the explicit seeds.
+    pub(crate) fn update_seeds(&self, source_state: &ConfigSourceState) {
         let (Some(membership), Some(options)) = (&self.membership, &self.options) else {
             return;
         };
@@ -165,39 +168,47 @@ impl GossipState {
 
     /// Returns the live gossip members other than this node, ordered by name.
     pub(crate) fn other_members(&self) -> impl Iterator<Item = (&String, &Member)> {
-        self.other_members_in(&self.view)
+        self.other_members_in_view(&self.membership_view)
     }
 
     /// Returns the names of the other members that are neither starting nor leaving.
-    pub(crate) fn established_peers(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn peers_neither_starting_nor_leaving(&self) -> impl Iterator<Item = &String> {
         let others = self.other_members();
-        let is_established =
-            |member: &Member| !member.state.election.starting && !member.state.election.leaving;
+        let is_established = |member: &Member| {
+            !member.state.vip_election_state.starting && !member.state.vip_election_state.leaving
+        };
         others
             .filter(move |(_, member)| is_established(member))
             .map(|(name, _)| name)
     }
 
-    /// Returns whether this node sorts first among the established members, by `rank` and then by
-    /// name. Used to pick one node for a task. Always true on a standalone node, and false until
-    /// gossip has converged.
-    pub(crate) fn is_first_member_by<K: Ord>(&self, rank: impl Fn(&MemberState) -> K) -> bool {
+    /// Returns whether this node sorts first, by `rank` and then by name, among the gossip members
+    /// that are neither starting nor leaving. Used to pick one node for a task. Always true on a
+    /// standalone node, and false until gossip has converged.
+    pub(crate) fn is_this_node_ranked_first_by<K: Ord>(
+        &self,
+        rank: impl Fn(&MemberState) -> K,
+    ) -> bool {
         let members = self
-            .view
+            .membership_view
             .members
             .iter()
             .map(|(name, member)| (name, &member.state));
         let established = members.filter(|(name, member_state)| match self.is_this_node(name) {
             // An isolated node gossips that it is starting, so use the local flag for this node.
-            true => !self.is_leaving,
-            false => !member_state.election.starting && !member_state.election.leaving,
+            true => !self.is_shutting_down,
+            false => {
+                !member_state.vip_election_state.starting
+                    && !member_state.vip_election_state.leaving
+            }
         });
         let first = established.min_by_key(|(_, member_state)| rank(member_state));
         self.is_standalone()
-            || self.view.converged && first.is_some_and(|(name, _)| self.is_this_node(name))
+            || self.membership_view.converged
+                && first.is_some_and(|(name, _)| self.is_this_node(name))
     }
 
-    fn other_members_in<'a>(
+    fn other_members_in_view<'a>(
         &self,
         view: &'a MembershipView,
     ) -> impl Iterator<Item = (&'a String, &'a Member)> {
@@ -205,11 +216,11 @@ impl GossipState {
         members.filter(|(name, _)| !self.is_this_node(name))
     }
 
-    /// Maps the IP addresses of the other nodes, as known from the source or from gossip, to node
-    /// names.
+    /// Maps the IP addresses of the other nodes, as known from the configuration or from gossip, to
+    /// node names.
     pub(crate) fn other_nodes_by_address(
         &self,
-        source_state: &SourceState,
+        source_state: &ConfigSourceState,
     ) -> BTreeMap<IpAddr, String> {
         let from_source = source_state.nodes();
         let from_source =
@@ -227,17 +238,18 @@ impl GossipState {
     /// Finds the other member that has an interface with this MAC address.
     pub(crate) fn member_with_mac(&self, mac: Mac) -> Option<(&String, &Member)> {
         let mut others = self.other_members();
-        others.find(|(_, member)| member.state.macs.contains(&mac))
+        others.find(|(_, member)| member.state.interface_macs.contains(&mac))
     }
 
     /// Returns whether a Kubernetes node may have an agent that has not yet started and gossiped
     /// its MAC addresses. True only during the rollout period after this agent's start.
-    pub(crate) fn expects_more_agents(&self, source_state: &SourceState) -> bool {
+    pub(crate) fn may_have_agents_still_starting(&self, source_state: &ConfigSourceState) -> bool {
         let has_macs = |name: &String| {
-            let member = self.view.members.get(name);
-            self.is_this_node(name) || member.is_some_and(|member| !member.state.macs.is_empty())
+            let member = self.membership_view.members.get(name);
+            self.is_this_node(name)
+                || member.is_some_and(|member| !member.state.interface_macs.is_empty())
         };
-        self.source_assigns_addresses
+        self.kubernetes_assigns_addresses
             && self.agent_started_at.elapsed() < DAEMONSET_ROLLOUT_PERIOD
             && !source_state.nodes().all(|(name, _)| has_macs(name))
     }
@@ -251,31 +263,32 @@ impl GossipState {
     /// Returns whether gossip has run long enough to discover all live members. Always true on a
     /// standalone node.
     pub(crate) fn is_converged(&self) -> bool {
-        self.is_standalone() || self.view.converged
+        self.is_standalone() || self.membership_view.converged
     }
 
     /// Restarts the listening period, during which this node announces nothing. Called after
     /// isolation, because other nodes may have taken over its VIPs in the meantime.
-    pub(crate) fn restart_listening_period(&mut self) {
+    pub(crate) fn pause_announcing_to_discover_peers(&mut self) {
         if let Some(membership) = &self.membership {
             tracing::info!("listening for other nodes before answering for addresses");
-            membership.start_listening_period();
-            self.view = membership.view();
+            membership.request_peer_rediscovery();
+            self.membership_view = membership.view();
         }
     }
 
     /// Fetches the current membership view and logs the changes. Returns the previous view, and
     /// whether this node was isolated and now has a peer again. Returns `None` if gossip is not
     /// running.
-    pub(crate) fn refresh_view(&mut self) -> Option<(MembershipView, bool)> {
+    pub(crate) fn refresh_membership_view(&mut self) -> Option<(MembershipView, bool)> {
         let view = self.membership.as_ref()?.view();
-        let previous_view = std::mem::replace(&mut self.view, view);
+        let previous_view = std::mem::replace(&mut self.membership_view, view);
         // After isolation, listen before announcing: the first peer to reappear may not be the
         // VIPs' owner, and its current state may not have arrived yet.
-        let has_started = |(_, member): (&String, &Member)| !member.state.election.starting;
+        let has_started =
+            |(_, member): (&String, &Member)| !member.state.vip_election_state.starting;
         let isolation_ended = previous_view.is_isolated() && self.other_members().any(has_started);
         if isolation_ended {
-            self.restart_listening_period();
+            self.pause_announcing_to_discover_peers();
         }
         self.log_membership_changes(&previous_view);
         Some((previous_view, isolation_ended))
@@ -288,18 +301,18 @@ impl GossipState {
             }
         }
         for name in previous_view.members.keys() {
-            if self.view.lost.contains(name) {
+            if self.membership_view.failed_members.contains(name) {
                 tracing::warn!("node {name} has disappeared: its backends take no new flows");
-            } else if !self.view.members.contains_key(name) {
+            } else if !self.membership_view.members.contains_key(name) {
                 tracing::info!("node {name} has left");
             }
         }
     }
 
-    /// Records the addresses and features of the current members, and drops peers that are neither
-    /// members nor in the source. A restarted agent uses these records to find its peers despite an
-    /// invalid source, and to forward to them by DSR immediately.
-    pub(crate) fn update_known_peers(&mut self, source_state: &SourceState) {
+    /// Records the addresses and features of the current gossip members, and drops peers that are
+    /// neither members nor in the configuration. A restarted agent uses these records to find its
+    /// peers despite an invalid configuration, and to forward to them by DSR immediately.
+    pub(crate) fn update_known_peers(&mut self, source_state: &ConfigSourceState) {
         let others = self.other_members();
         let addresses: Vec<_> = others
             .map(|(name, member)| (name.clone(), member.address))
@@ -308,8 +321,11 @@ impl GossipState {
         let features: Vec<_> = self
             .other_members()
             // A starting member may not have published its features yet.
-            .filter(|(_, peer)| !peer.state.features.is_empty() || !peer.state.election.starting)
-            .map(|(name, peer)| (name.clone(), peer.state.features.clone()))
+            .filter(|(_, peer)| {
+                !peer.state.forwarding_features.is_empty()
+                    || !peer.state.vip_election_state.starting
+            })
+            .map(|(name, peer)| (name.clone(), peer.state.forwarding_features.clone()))
             .collect();
         self.peer_features.extend(features);
         if let Some(desired_with_network_facts) = source_state
@@ -317,7 +333,7 @@ impl GossipState {
             .as_ref()
             .filter(|desired| !desired.nodes.is_empty())
         {
-            let members = &self.view.members;
+            let members = &self.membership_view.members;
             let still_exists = |name: &String| {
                 desired_with_network_facts.nodes.contains_key(name) || members.contains_key(name)
             };
@@ -328,29 +344,32 @@ impl GossipState {
     }
 
     /// Returns whether the peer `node` has advertised support for `feature`.
-    pub(crate) fn peer_supports(&self, node: &str, feature: Feature) -> bool {
+    pub(crate) fn peer_supports(&self, node: &str, feature: ForwardingFeature) -> bool {
         let features = self.peer_features.get(node);
         features.is_some_and(|features| features.contains(feature))
     }
 
     /// Copies the known peers and their features into the persisted state, and returns the kind of
     /// change. Does not write the file.
-    pub(crate) fn store_peers(&self, persisted: &mut PersistedState) -> PeerChange {
+    pub(crate) fn copy_peers_to_persisted_state(
+        &self,
+        persisted: &mut PersistedState,
+    ) -> KnownPeersChange {
         let is_known = |name| persisted.known_peers.contains_key(name);
         let change = if self.peer_features != persisted.peer_features
             || !self.known_peers.keys().all(is_known)
         {
-            PeerChange::AffectsForwarding
+            KnownPeersChange::AffectsForwarding
         } else if self.known_peers != persisted.known_peers {
-            PeerChange::AddressesOnly
+            KnownPeersChange::AddressesOnly
         } else {
-            return PeerChange::None;
+            return KnownPeersChange::None;
         };
         persisted.known_peers.clone_from(&self.known_peers);
         persisted.peer_features.clone_from(&self.peer_features);
         let tunnels = self.known_peers.keys().cloned();
-        let tunnels = tunnels.filter(|name| self.peer_supports(name, Feature::Gue));
-        persisted.gue_peers = tunnels.collect();
+        let tunnels = tunnels.filter(|name| self.peer_supports(name, ForwardingFeature::Gue));
+        persisted.gue_capable_peers = tunnels.collect();
         change
     }
 
@@ -366,12 +385,12 @@ impl GossipState {
     /// Returns whether a node is considered down: gossip has declared it dead, or it answers
     /// neither ARP nor NDP.
     pub(crate) fn is_node_down(&self, node: &str) -> bool {
-        self.view.lost.contains(node) || self.unresponsive_nodes.contains(node)
+        self.membership_view.failed_members.contains(node) || self.unresponsive_nodes.contains(node)
     }
 
     /// Marks the endpoints on nodes that are down as unhealthy, so that they get no new flows.
     pub(crate) fn exclude_endpoints_on_down_nodes(&self, effective_desired: &mut DesiredState) {
-        if self.view.lost.is_empty() && self.unresponsive_nodes.is_empty() {
+        if self.membership_view.failed_members.is_empty() && self.unresponsive_nodes.is_empty() {
             return;
         }
         let is_on_down_node = |endpoint: &Endpoint| {
@@ -394,7 +413,8 @@ impl GossipState {
         );
     }
 
-    /// Returns the election state of every member, by name. This node's entry is built from the
+    /// Returns the input of the VIP elections for every gossip member, by name: the VIPs that it
+    /// announces, cannot serve, or serves unreliably. This node's entry is built from the
     /// arguments, which are newer than its gossiped state.
     pub(crate) fn member_election_states(
         &self,
@@ -402,46 +422,47 @@ impl GossipState {
         unavailable: BTreeSet<IpAddr>,
         degraded: BTreeSet<IpAddr>,
     ) -> BTreeMap<String, MemberElectionState> {
-        let members = self.view.members.iter();
+        let members = self.membership_view.members.iter();
         let mut members: BTreeMap<String, MemberElectionState> = members
-            .map(|(name, member)| (name.clone(), member.state.election.clone()))
+            .map(|(name, member)| (name.clone(), member.state.vip_election_state.clone()))
             .collect();
         let local_status = MemberElectionState {
             starting: !self.is_converged(),
-            leaving: self.is_leaving,
-            held_down: members
+            leaving: self.is_shutting_down,
+            in_rejoin_hold_down: members
                 .get(&self.node_name)
-                .is_some_and(|status| status.held_down),
-            unavailable_vips: unavailable,
-            degraded_vips: degraded,
-            claimed_vips: claims,
+                .is_some_and(|status| status.in_rejoin_hold_down),
+            unservable_vips: unavailable,
+            vips_failing_self_test: degraded,
+            announced_vips: claims,
         };
         members.insert(self.node_name.clone(), local_status);
         members
     }
 
-    /// Determines which party allocates pool addresses under `view`: the source, this standalone
-    /// node, or the first established member by name.
-    pub(crate) fn select_allocator<'a>(
+    /// Determines who allocates pool addresses to Services: the controller in Kubernetes, this node
+    /// if it is standalone, or else the first member of `view` by name that is neither starting nor
+    /// leaving.
+    pub(crate) fn select_address_allocator<'a>(
         &'a self,
         view: &'a MembershipView,
-        source_state: &SourceState,
-    ) -> Allocator<'a> {
-        if self.source_assigns_addresses {
-            return Allocator::ServiceStatus;
+        source_state: &ConfigSourceState,
+    ) -> AddressAllocator<'a> {
+        if self.kubernetes_assigns_addresses {
+            return AddressAllocator::ServiceStatus;
         }
         if self.is_standalone() {
-            return Allocator::Standalone;
+            return AddressAllocator::Standalone;
         }
-        if !self.is_safe_to_allocate(view, source_state) {
-            return Allocator::OtherNode("the other known nodes");
+        if !self.is_safe_to_allocate_addresses(view, source_state) {
+            return AddressAllocator::OtherNode("the other known nodes");
         }
         let is_established = |name: &str, member: &Member| {
-            let status = &member.state.election;
+            let status = &member.state.vip_election_state;
             if self.is_this_node(name) {
-                self.view.converged
+                self.membership_view.converged
                     && source_state.desired_with_network_facts.is_some()
-                    && !self.is_leaving
+                    && !self.is_shutting_down
             } else {
                 !status.starting && !status.leaving
             }
@@ -451,18 +472,18 @@ impl GossipState {
             .iter()
             .find(|(name, member)| is_established(name, member))
         {
-            Some((name, _)) if self.is_this_node(name) => Allocator::GossipLeader {
-                configured_on_peers: self.gossiped_allocations.configured_services(),
+            Some((name, _)) if self.is_this_node(name) => AddressAllocator::GossipLeader {
+                configured_on_peers: self.peer_address_allocations.services_configured_on_peers(),
                 has_quorum: self.has_quorum(view, source_state),
             },
-            Some((name, _)) => Allocator::OtherNode(name),
-            None => Allocator::OtherNode("the first ready node"),
+            Some((name, _)) => AddressAllocator::OtherNode(name),
+            None => AddressAllocator::OtherNode("the first ready node"),
         }
     }
 
     /// Returns whether `view` contains a majority of all nodes that are known from gossip or from
-    /// the source.
-    fn has_quorum(&self, view: &MembershipView, source_state: &SourceState) -> bool {
+    /// the configuration.
+    fn has_quorum(&self, view: &MembershipView, source_state: &ConfigSourceState) -> bool {
         let nodes = source_state.nodes().map(|(name, _)| name);
         let seen_in_gossip = self.known_peers.keys().chain(view.members.keys());
         let all_nodes: BTreeSet<&String> = nodes.chain(seen_in_gossip).collect();
@@ -472,7 +493,11 @@ impl GossipState {
     /// Returns whether this node can allocate addresses with little risk that unreachable nodes
     /// have allocated them already. That holds if it sees a peer, expects none, or has waited long
     /// enough for a late link or gossip key.
-    fn is_safe_to_allocate(&self, view: &MembershipView, source_state: &SourceState) -> bool {
+    fn is_safe_to_allocate_addresses(
+        &self,
+        view: &MembershipView,
+        source_state: &ConfigSourceState,
+    ) -> bool {
         let mut others = source_state
             .nodes()
             .filter(|(name, _)| !self.is_this_node(name));
@@ -483,35 +508,42 @@ impl GossipState {
 
     /// Parses and merges the allocations gossiped by the other members if they differ from those in
     /// `previous_view`. Returns whether they did.
-    pub(crate) fn merge_gossiped_allocations(&mut self, previous_view: &MembershipView) -> bool {
-        let current = self.allocations_by_member(&self.view);
-        if current == self.allocations_by_member(previous_view) {
+    pub(crate) fn merge_gossiped_address_allocations(
+        &mut self,
+        previous_view: &MembershipView,
+    ) -> bool {
+        let current = self.address_allocations_by_member(&self.membership_view);
+        if current == self.address_allocations_by_member(previous_view) {
             return false;
         }
         let (merged, parse_errors) = PeerAllocations::new(current.into_iter());
         for error in parse_errors {
             tracing::warn!("{error}");
         }
-        self.gossiped_allocations = merged;
+        self.peer_address_allocations = merged;
         true
     }
 
     /// Returns the address allocations that each other member publishes in `view`, with the
     /// member's name.
-    fn allocations_by_member<'a>(
+    fn address_allocations_by_member<'a>(
         &self,
         view: &'a MembershipView,
     ) -> Vec<(&'a str, &'a GossipedAllocations)> {
-        let members = self.other_members_in(view);
+        let members = self.other_members_in_view(view);
         members
-            .map(|(name, member)| (name.as_str(), &member.state.allocations))
+            .map(|(name, member)| (name.as_str(), &member.state.address_allocations))
             .collect()
     }
 
-    /// Returns this node's allocation ledger merged with the ledgers gossiped by the other members.
-    pub(crate) fn merged_ledger(&self, local_ledger: &Ledger) -> Ledger {
+    /// Returns this node's record of the addresses allocated to Services, merged with the records
+    /// gossiped by the other members.
+    pub(crate) fn merge_local_and_peer_allocations(
+        &self,
+        local_ledger: &AllocationLedger,
+    ) -> AllocationLedger {
         let mut ledger = local_ledger.clone();
-        ledger.merge(self.gossiped_allocations.ledger());
+        ledger.merge(self.peer_address_allocations.ledger());
         ledger
     }
 }

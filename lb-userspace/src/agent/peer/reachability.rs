@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::Mode;
+use lb_common::ForwardingMode;
 use lb_model::{DesiredState, Endpoint, NodeFacts, Service};
 use lb_node::{
     datapath::Datapath,
@@ -16,8 +16,8 @@ use lb_node::{
 
 use super::members::GossipState;
 use crate::{
-    agent::host::netlink_cache::{ManagedNeighbours, NetlinkCache},
-    membership::Feature,
+    agent::host::netlink_cache::{NetlinkCache, PeerNeighboursToKeepResolved},
+    membership::ForwardingFeature,
 };
 
 /// Time without an ARP or NDP reply after which a peer counts as down. It covers as many
@@ -36,13 +36,13 @@ pub(crate) struct ForwardingPeers {
     on_link_peers: BTreeMap<String, OnLinkPeer>,
     /// The names of the peers that have not advertised support for DSR of VIPs that are advertised
     /// by BGP.
-    peers_without_bgp_dsr: BTreeSet<String>,
+    peers_lacking_dsr_for_bgp_vips: BTreeSet<String>,
     /// The GUE tunnel endpoints of each peer, by node name: a map from the peer's address to the
     /// local source address.
     pub(crate) gue_tunnels: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
-    /// The on-link peers that are not gossip members and whose MAC address is unconfirmed, each
-    /// with the time since which that has been so.
-    unconfirmed_since: BTreeMap<String, Instant>,
+    /// For each on-link peer that is absent from gossip and whose neighbour entry is unresolved,
+    /// the time at which that was first seen. After a timeout the peer counts as down.
+    peer_mac_unconfirmed_since: BTreeMap<String, Instant>,
     /// The time at which the datapath's next hops were last marked as used in the kernel's
     /// neighbour table.
     neighbours_refreshed_at: Option<Instant>,
@@ -66,24 +66,32 @@ impl ForwardingPeers {
     }
 
     /// Stores in `node_facts` how each peer is reached, and which features it does not support.
-    pub(crate) fn add_to_node_facts(&self, node_facts: &mut NodeFacts) {
+    pub(crate) fn copy_peer_reachability_into(&self, node_facts: &mut NodeFacts) {
         let peers = self
             .on_link_addresses()
             .map(|(name, addr)| (name.clone(), addr));
-        node_facts.on_link_peers = peers.collect();
-        node_facts.tunnel_peers.clone_from(&self.gue_tunnels);
+        node_facts.on_link_peer_addresses = peers.collect();
         node_facts
-            .peers_without_bgp_dsr
-            .clone_from(&self.peers_without_bgp_dsr);
+            .tunnel_addresses_by_peer
+            .clone_from(&self.gue_tunnels);
+        node_facts
+            .peers_without_dsr_for_bgp_vips
+            .clone_from(&self.peers_lacking_dsr_for_bgp_vips);
     }
 
     /// Returns the forwarding mode for an endpoint of `service` on another node. Falls back to NAT
     /// if the mode was not chosen explicitly and that node does not support DSR for BGP.
-    pub(crate) fn mode_for_remote_endpoint(&self, service: &Service, endpoint: &Endpoint) -> Mode {
-        let lacks_feature = |node| self.peers_without_bgp_dsr.contains(node);
-        match !service.explicit.mode && endpoint.node.as_ref().is_some_and(lacks_feature) {
-            true => Mode::Nat,
-            false => service.remote_mode,
+    pub(crate) fn nat_or_dsr_for_remote_endpoint(
+        &self,
+        service: &Service,
+        endpoint: &Endpoint,
+    ) -> ForwardingMode {
+        let lacks_feature = |node| self.peers_lacking_dsr_for_bgp_vips.contains(node);
+        match !service.set_by_user.forwarding_mode_is_set
+            && endpoint.node.as_ref().is_some_and(lacks_feature)
+        {
+            true => ForwardingMode::Nat,
+            false => service.remote_forwarding_mode,
         }
     }
 
@@ -96,7 +104,7 @@ impl ForwardingPeers {
 
     /// Returns the address of `node` to which connections for `vip` are forwarded: its on-link
     /// address, or else its tunnel address in the VIP's family.
-    pub(crate) fn forwarding_address(&self, node: &str, vip: IpAddr) -> Option<IpAddr> {
+    pub(crate) fn peer_address_for_forwarding(&self, node: &str, vip: IpAddr) -> Option<IpAddr> {
         let on_link = self.on_link_peers.get(node).map(|peer| peer.addr);
         let tunneled = || {
             let mut addresses = self.gue_tunnels.get(node)?.keys();
@@ -129,7 +137,8 @@ impl ForwardingPeers {
             .collect();
         let desired_with_network_facts = desired_with_network_facts.filter(|desired| {
             let mut services = desired.services.values();
-            !gossip.is_standalone() || services.any(|service| service.remote_mode == Mode::Dsr)
+            !gossip.is_standalone()
+                || services.any(|service| service.remote_forwarding_mode == ForwardingMode::Dsr)
         });
         let other_nodes = desired_with_network_facts
             .into_iter()
@@ -139,10 +148,10 @@ impl ForwardingPeers {
         for (name, node) in other_nodes {
             // Without gossip no features are advertised, and the operator must run the same version
             // on all nodes.
-            if !gossip.is_standalone() && !gossip.peer_supports(name, Feature::BgpDsr) {
+            if !gossip.is_standalone() && !gossip.peer_supports(name, ForwardingFeature::BgpDsr) {
                 without_bgp_dsr.insert(name.clone());
             }
-            if gossip.peer_supports(name, Feature::Gue) {
+            if gossip.peer_supports(name, ForwardingFeature::Gue) {
                 let local_address_for = |peer: &IpAddr| {
                     local_addresses
                         .iter()
@@ -169,7 +178,7 @@ impl ForwardingPeers {
             }
         }
         (self.on_link_peers, self.gue_tunnels) = (on_link_peers, tunnels);
-        self.peers_without_bgp_dsr = without_bgp_dsr;
+        self.peers_lacking_dsr_for_bgp_vips = without_bgp_dsr;
         Ok(())
     }
 
@@ -207,10 +216,10 @@ impl ForwardingPeers {
 
     /// Returns the on-link peers whose neighbour entries the kernel should keep resolved: all that
     /// gossip has not declared dead.
-    fn neighbours_to_manage(&self, gossip: &GossipState) -> ManagedNeighbours {
-        let view = &gossip.view;
+    fn neighbours_to_keep_resolved(&self, gossip: &GossipState) -> PeerNeighboursToKeepResolved {
+        let view = &gossip.membership_view;
         let on_link = self.on_link_peers.iter();
-        let on_link = on_link.filter(|(name, _)| !view.lost.contains(*name));
+        let on_link = on_link.filter(|(name, _)| !view.failed_members.contains(*name));
         let on_link: BTreeMap<_, _> = on_link
             .map(|(name, peer)| (name.clone(), (peer.interface, peer.addr)))
             .collect();
@@ -219,20 +228,20 @@ impl ForwardingPeers {
             .filter(|(name, _)| gossip.known_peers.contains_key(*name))
             .filter(|(name, _)| !view.members.contains_key(*name))
             .map(|(_, key)| *key);
-        ManagedNeighbours {
-            departed_peers: departed.collect(),
+        PeerNeighboursToKeepResolved {
+            peers_that_left_gossip: departed.collect(),
             on_link_peers: on_link,
         }
     }
 
-    /// Returns whether the peers that need managed neighbour entries differ from those last
-    /// `installed` in the kernel.
-    pub(crate) fn managed_neighbours_changed(
+    /// Returns whether the peers whose neighbour entries the kernel should keep resolved differ
+    /// from those last `installed` in the kernel.
+    pub(crate) fn neighbours_to_keep_resolved_changed(
         &self,
-        installed: Option<&ManagedNeighbours>,
+        installed: Option<&PeerNeighboursToKeepResolved>,
         gossip: &GossipState,
     ) -> bool {
-        installed != Some(&self.neighbours_to_manage(gossip))
+        installed != Some(&self.neighbours_to_keep_resolved(gossip))
     }
 
     /// Asks the kernel to keep the MAC addresses of the on-link peers resolved, and detects the
@@ -242,38 +251,43 @@ impl ForwardingPeers {
     /// # Errors
     ///
     /// Fails if a netlink request fails. The caller should retry.
-    pub(crate) async fn sync_managed_neighbours(
+    pub(crate) async fn keep_peer_neighbours_resolved(
         &mut self,
         gossip: &mut GossipState,
         netlink_cache: &mut NetlinkCache,
         network: &NetlinkClient,
     ) -> Result<bool, NetError> {
-        let managed = self.neighbours_to_manage(gossip);
-        let ManagedNeighbours {
+        let managed = self.neighbours_to_keep_resolved(gossip);
+        let PeerNeighboursToKeepResolved {
             on_link_peers,
-            departed_peers,
+            peers_that_left_gossip,
         } = &managed;
         let neighbours = on_link_peers.values().copied().collect();
-        let needs_probe = |key: &(u32, IpAddr)| departed_peers.contains(key);
-        netlink_cache.managed_neighbours = None;
-        let neighbour_states = network.manage_neighbours(neighbours, needs_probe).await?;
-        netlink_cache.managed_neighbours = Some(managed.clone());
-        let (now, members) = (Instant::now(), &gossip.view.members);
+        let needs_probe = |key: &(u32, IpAddr)| peers_that_left_gossip.contains(key);
+        netlink_cache.installed_peer_neighbours = None;
+        let neighbour_states = network
+            .keep_neighbours_resolved(neighbours, needs_probe)
+            .await?;
+        netlink_cache.installed_peer_neighbours = Some(managed.clone());
+        let (now, members) = (Instant::now(), &gossip.membership_view.members);
         let non_members = on_link_peers
             .iter()
             .filter(|(name, _)| !members.contains_key(*name));
         let unconfirmed = non_members
             .filter(|(_, key)| neighbour_states.get(key) != Some(&NeighbourResolution::Resolved));
-        self.unconfirmed_since = unconfirmed
+        self.peer_mac_unconfirmed_since = unconfirmed
             .map(|(name, _)| {
                 (
                     name,
-                    self.unconfirmed_since.get(name).copied().unwrap_or(now),
+                    self.peer_mac_unconfirmed_since
+                        .get(name)
+                        .copied()
+                        .unwrap_or(now),
                 )
             })
             .map(|(name, since)| (name.clone(), since))
             .collect();
-        let unresponsive = self.unconfirmed_since.iter();
+        let unresponsive = self.peer_mac_unconfirmed_since.iter();
         let unresponsive =
             unresponsive.filter(|(_, since)| now - **since >= NEIGHBOUR_REPLY_TIMEOUT);
         Ok(gossip.set_unresponsive_nodes(unresponsive.map(|(name, _)| name.clone()).collect()))

@@ -11,21 +11,21 @@ use std::{
 };
 
 use lb_model::{LoadBalancerName, Node, TrafficPolicy};
-use lb_node::announce::{self, Claims};
+use lb_node::announce::{self, InterfacesByVip};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
     agent::{
         address::prefixes,
-        peer::members::PeerChange,
+        peer::members::KnownPeersChange,
         selftest::{dry_run, path_probe::PeerProbeResults},
         state::{AgentState, announceable_vips},
-        vip::{conflicts::ConflictEvent, election_state::LocalElectionInputs},
+        vip::{conflicts::AddressConflictEvent, election_state::VipElectionInputs},
     },
     election::{self, EXCLUDE_LB_LABEL, VipGroup},
-    ipam::{Allocator, GossipedAllocations},
-    k8s::status::ReportedStatus,
-    membership::{self, Feature, Features, MemberState},
+    ipam::{AddressAllocator, GossipedAllocations},
+    k8s::status::NodeStatusReport,
+    membership::{self, ForwardingFeature, ForwardingFeatures, MemberState},
 };
 
 /// Time for which the BPF program of a standalone node keeps answering ARP and NDP without an
@@ -39,56 +39,58 @@ const CLUSTERED_ARP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const GRACEFUL_FAILOVER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl AgentState {
-    /// Runs the VIP elections, and updates this node's ARP and NDP claims, BGP routes and gossip
-    /// state to match. The service maps must already be up to date.
+    /// Elects an owner for each VIP, and updates the VIPs that this node answers ARP and NDP for,
+    /// its BGP routes and its gossip state to match.
     ///
-    /// The BPF program learns of gained and released VIPs, and of their previous owners, before
-    /// anything is announced.
+    /// The service maps must already be up to date. The BPF program learns of gained and released
+    /// VIPs, and of their previous owners, before anything is announced.
     pub(crate) fn reconcile_announcements(&mut self) {
-        self.evaluate_path_probes();
+        self.update_vip_health_from_path_probes();
         let announceable = self.announceable_vips();
-        let mut runner = dry_run::DryRunner::new(
+        let mut runner = dry_run::TestPacketRunner::new(
             self.address_assigner.desired_with_addresses(),
             &mut self.datapath,
             &self.links,
             &self.applied,
         );
-        self.election
+        self.vip_election
             .dry_run_checks
             .check_new_and_failing_vips(&announceable, &mut runner);
-        let inputs = LocalElectionInputs {
+        let inputs = VipElectionInputs {
             options: &self.options,
             desired_with_addresses: self.address_assigner.desired_with_addresses(),
             links: &self.links,
             gossip: &self.gossip,
             announceable_vips: &announceable,
         };
-        let (mut claims, mut reannounce) = self.election.run_elections(&inputs);
+        let (mut claims, mut reannounce) = self.vip_election.run_elections(&inputs);
         // Conflict probes wait for gossip to converge. Before that, the link may not be forwarding
         // yet, and the lack of a reply would prove nothing.
         let may_announce = self.options.announce_vips && self.gossip.is_converged();
         if self.options.detect_address_conflicts && may_announce {
             let snat_addresses = &self.options.snat.dedicated_addresses;
             let known_free = self
-                .election
+                .vip_election
                 .vips_held_by_other_nodes()
                 .chain(snat_addresses);
-            let node_addresses = || self.gossip.other_nodes_by_address(&self.source_state);
-            claims = self.conflict_detector.filter_claims_and_probe(
-                claims,
-                &announceable,
-                known_free,
-                &self.links,
-                node_addresses,
-            );
+            let node_addresses = || self.gossip.other_nodes_by_address(&self.config_source);
+            claims = self
+                .address_conflict_detector
+                .keep_conflict_free_vips_and_probe_rest(
+                    claims,
+                    &announceable,
+                    known_free,
+                    &self.links,
+                    node_addresses,
+                );
         }
-        let conflicts = self.announcer.take_conflicts();
-        self.conflict_detector
-            .track_competing_announcers(conflicts, &claims, &self.gossip);
+        let conflicts = self.gratuitous_arp_announcer.take_address_conflicts();
+        self.address_conflict_detector
+            .track_vips_answered_by_other_software(conflicts, &claims, &self.gossip);
         let released = self
-            .conflict_detector
-            .monitor_and_take_released_vips(&self.links);
-        let previous_claims = &self.election.claimed_vips;
+            .address_conflict_detector
+            .poll_other_nodes_and_take_released_vips(&self.links);
+        let previous_claims = &self.vip_election.vips_announced_here;
         // Announce released VIPs again, because neighbour caches still point to the node that
         // stopped answering.
         reannounce.extend(
@@ -100,8 +102,8 @@ impl AgentState {
             .keys()
             .filter(|ip| !previous_claims.contains_key(*ip));
         let mut gained: BTreeSet<IpAddr> = gained.chain(&reannounce).copied().collect();
-        let previous_owners = self.datapath.previous_owners();
-        let mut previous_owners = self.election.compute_previous_owners(
+        let previous_owners = self.datapath.previous_vip_owners();
+        let mut previous_owners = self.vip_election.compute_previous_owners(
             previous_owners,
             &claims,
             &gained,
@@ -113,89 +115,100 @@ impl AgentState {
             // started there.
             let previous = node
                 .as_ref()
-                .and_then(|node| self.forwarding_peers.forwarding_address(node, *ip));
+                .and_then(|node| self.forwarding_peers.peer_address_for_forwarding(node, *ip));
             previous_owners.extend(previous.map(|previous| (*ip, previous)));
         }
         let bgp_vips = self.vips_to_advertise_by_bgp(&announceable);
-        for ip in self.bgp.record_newly_advertised(&bgp_vips) {
+        for ip in self.bgp.record_newly_advertised_vips(&bgp_vips) {
             // Routers spread a VIP's connections over all advertising nodes, so any established
             // member can act as the previous owner.
             let established_peer = self
                 .gossip
-                .established_peers()
-                .filter(|name| self.gossip.peer_supports(name, Feature::BgpDsr))
-                .find_map(|name| self.forwarding_peers.forwarding_address(name, ip));
+                .peers_neither_starting_nor_leaving()
+                .filter(|name| self.gossip.peer_supports(name, ForwardingFeature::BgpDsr))
+                .find_map(|name| self.forwarding_peers.peer_address_for_forwarding(name, ip));
             if let Some(established_peer) = established_peer.filter(|_| gained.insert(ip)) {
                 previous_owners.insert(ip, established_peer);
             }
         }
-        if let Err(error) = self.datapath.set_previous_owners(&previous_owners, &gained) {
+        if let Err(error) = self
+            .datapath
+            .set_previous_vip_owners(&previous_owners, &gained)
+        {
             let failure = format!(
                 "{error}; connections that began at an address's previous node \
                                    will break"
             );
             self.warnings.reconcile_failures.push(failure);
         }
-        self.apply_claims(claims, &reannounce);
+        self.set_vips_answered_by_arp_and_ndp(claims, &reannounce);
         self.advertise_bgp_routes(&bgp_vips);
         self.publish_gossip_state();
-        self.renew_arp_deadline();
+        self.renew_arp_responder_deadline();
         self.publish_kubernetes_status();
         self.update_notify_hook();
     }
 
-    /// Combines this node's path probe results with those gossiped by other nodes, and updates the
-    /// sets of degraded and failed VIPs. Returns whether anything changed.
-    pub(crate) fn evaluate_path_probes(&mut self) -> bool {
+    /// Combines this node's results of path probes (test SYNs sent to each VIP) with those gossiped
+    /// by other nodes, and updates which VIPs this node should avoid and which it must not
+    /// announce. Returns whether anything changed.
+    pub(crate) fn update_vip_health_from_path_probes(&mut self) -> bool {
         let mut peer_results = None;
         for (_, member) in self.gossip.other_members() {
             let peer_results: &mut PeerProbeResults = peer_results.get_or_insert_default();
-            for (&ip, &passed) in &member.state.self_tests {
+            for (&ip, &passed) in &member.state.self_test_passed_by_vip {
                 match passed {
                     true => peer_results.passed_vips.insert(ip),
                     false => peer_results.failed_vips.insert(ip),
                 };
             }
         }
-        let election_state = &mut self.election;
+        let election_state = &mut self.vip_election;
         let evaluation = self
             .path_prober
             .evaluate_results(peer_results.as_ref(), |ip| {
-                election_state.claimed_vips.contains_key(&ip)
+                election_state.vips_announced_here.contains_key(&ip)
             });
-        let changed = election_state.degraded_vips != evaluation.degraded_vips
-            || election_state.failed_vips != evaluation.failed_vips
-            || election_state.path_probe_results != evaluation.results_to_gossip;
+        let changed = election_state.vips_better_served_by_other_nodes
+            != evaluation.vips_better_served_by_other_nodes
+            || election_state.vips_unreachable_via_this_node != evaluation.vips_not_to_announce
+            || election_state.path_probe_passed_by_vip != evaluation.results_to_gossip;
         (
-            election_state.degraded_vips,
-            election_state.failed_vips,
-            election_state.path_probe_results,
+            election_state.vips_better_served_by_other_nodes,
+            election_state.vips_unreachable_via_this_node,
+            election_state.path_probe_passed_by_vip,
         ) = (
-            evaluation.degraded_vips,
-            evaluation.failed_vips,
+            evaluation.vips_better_served_by_other_nodes,
+            evaluation.vips_not_to_announce,
             evaluation.results_to_gossip,
         );
         changed
     }
 
-    /// Writes `claims` to the BPF map and passes them to the announcer, which also repeats the
-    /// announcement of the VIPs in `reannounce`.
-    fn apply_claims(&mut self, mut claims: Claims, reannounce: &BTreeSet<IpAddr>) {
-        let answerable = announce::filter_answerable_claims(&claims, &self.links.by_index);
-        let result = self.datapath.set_claims(&answerable);
+    /// Sets the VIPs that this node answers ARP and NDP for, in the BPF map and in the sender of
+    /// gratuitous ARP. The VIPs in `reannounce` are announced again even if this node already had
+    /// them.
+    fn set_vips_answered_by_arp_and_ndp(
+        &mut self,
+        mut claims: InterfacesByVip,
+        reannounce: &BTreeSet<IpAddr>,
+    ) {
+        let answerable = announce::filter_arp_ndp_capable_interfaces(&claims, &self.links.by_index);
+        let result = self.datapath.set_arp_ndp_addresses(&answerable);
         if let Err(error) = &result {
             let failure = format!("claiming addresses: {error}");
             self.warnings.reconcile_failures.push(failure);
-            claims = self.datapath.claims();
+            claims = self.datapath.arp_ndp_addresses();
         }
-        self.election.claimed_vips.clone_from(&claims);
-        self.announcer.set_claims(claims);
+        self.vip_election.vips_announced_here.clone_from(&claims);
+        self.gratuitous_arp_announcer.set_announced_vips(claims);
         if result.is_ok() {
-            self.announcer.reannounce(reannounce);
+            self.gratuitous_arp_announcer.reannounce(reannounce);
         }
     }
 
-    /// Advertises `vips` to the BGP peers. Does nothing if the source has never been valid.
+    /// Advertises `vips` to the BGP peers. Does nothing until a valid configuration has been
+    /// loaded.
     fn advertise_bgp_routes(&mut self, vips: &BTreeSet<IpAddr>) {
         let Some(desired_with_addresses) = self.address_assigner.desired_with_addresses() else {
             return;
@@ -205,7 +218,7 @@ impl AgentState {
         self.bgp.advertise_routes(
             desired_with_addresses,
             &labels,
-            self.gossip.is_leaving,
+            self.gossip.is_shutting_down,
             vips,
         );
     }
@@ -224,7 +237,8 @@ impl AgentState {
             .nodes
             .get(&options.node_name)
             .unwrap_or(&default_node);
-        let excluded = node.labels.contains_key(EXCLUDE_LB_LABEL) && !options.ignore_exclude_label;
+        let excluded =
+            node.labels.contains_key(EXCLUDE_LB_LABEL) && !options.ignore_exclude_from_lb_label;
         let may_announce = options.announce_vips && !excluded && !node.network_unavailable;
         let vip_groups = election::vip_groups(desired_with_addresses);
         let should_advertise = |&ip: &IpAddr| {
@@ -232,7 +246,7 @@ impl AgentState {
                 .get(&ip)
                 .filter(|group| group.has_serving_endpoint());
             let satisfies_traffic_policy = |group: &VipGroup<'_>| {
-                group.policy == TrafficPolicy::Cluster
+                group.external_traffic_policy == TrafficPolicy::Cluster
                     || group.has_ready_endpoint_on(&options.node_name)
             };
             // A new route waits for gossip to converge, so that this node knows the VIP's previous
@@ -241,7 +255,7 @@ impl AgentState {
                 self.gossip.is_converged() || self.bgp.advertised_vips.contains_key(&ip);
             may_announce
                 && may_advertise_now
-                && self.election.can_serve(ip)
+                && self.vip_election.can_serve_vip(ip)
                 && group.is_some_and(satisfies_traffic_policy)
                 && desired_with_addresses
                     .bgp_advertisements_for(ip)
@@ -262,11 +276,11 @@ impl AgentState {
 
     /// Collects the current inputs of the VIP elections. `announceable` has the VIPs that this node
     /// could announce.
-    pub(crate) fn local_election_inputs<'a>(
+    pub(crate) fn vip_election_inputs<'a>(
         &'a self,
         announceable: &'a BTreeSet<IpAddr>,
-    ) -> LocalElectionInputs<'a> {
-        LocalElectionInputs {
+    ) -> VipElectionInputs<'a> {
+        VipElectionInputs {
             options: &self.options,
             desired_with_addresses: self.address_assigner.desired_with_addresses(),
             links: &self.links,
@@ -275,32 +289,39 @@ impl AgentState {
         }
     }
 
-    /// Runs dry-run checks for the next batch of VIPs. Returns whether any VIP changed between
-    /// working and failing.
-    pub(crate) fn run_next_dry_run_checks(&mut self) -> bool {
-        let mut runner = dry_run::DryRunner::new(
+    /// Runs test packets for the next batch of VIPs through the BPF program, without sending them.
+    /// Returns whether any VIP changed between working and failing.
+    pub(crate) fn self_test_next_batch_of_vips(&mut self) -> bool {
+        let mut runner = dry_run::TestPacketRunner::new(
             self.address_assigner.desired_with_addresses(),
             &mut self.datapath,
             &self.links,
             &self.applied,
         );
-        self.election.dry_run_checks.recheck_next_batch(&mut runner)
+        self.vip_election
+            .dry_run_checks
+            .recheck_next_batch_of_vips(&mut runner)
     }
 
     /// Returns the VIPs that this node does not announce because another host on the LAN uses them,
     /// each with a message for the operator.
     pub(crate) fn address_conflicts(&self) -> impl Iterator<Item = (IpAddr, String)> {
-        self.conflict_detector
+        self.address_conflict_detector
             .conflict_messages(|| self.announceable_vips())
     }
 
     /// Returns whether this node is currently responsible for allocating pool addresses.
     pub(crate) fn is_address_allocator(&self) -> bool {
-        self.allocator_for_view(&self.gossip.view).is_local()
+        self.address_allocator_among_members(&self.gossip.membership_view)
+            .is_this_process()
     }
 
-    fn allocator_for_view<'a>(&'a self, view: &'a membership::MembershipView) -> Allocator<'a> {
-        self.gossip.select_allocator(view, &self.source_state)
+    fn address_allocator_among_members<'a>(
+        &'a self,
+        view: &'a membership::MembershipView,
+    ) -> AddressAllocator<'a> {
+        self.gossip
+            .select_address_allocator(view, &self.config_source)
     }
 
     /// Starts gossip and sets its seed addresses. Does nothing on a standalone node, where
@@ -311,40 +332,46 @@ impl AgentState {
     ) -> anyhow::Result<()> {
         if let Some(options) = options {
             self.gossip
-                .start_gossip(options, self.datapath.open_arp_deadline()?)?;
-            self.gossip.update_seeds(&self.source_state);
+                .start_gossip(options, self.datapath.open_arp_responder_deadline()?)?;
+            self.gossip.update_seeds(&self.config_source);
         }
         Ok(())
     }
 
-    /// Handles a change in gossip membership or in a member's state. Updates VIP claims before the
-    /// slower reconcile where possible, because clients are waiting for the failover.
+    /// Handles a change in gossip membership or in a member's state. Where possible, takes over or
+    /// releases VIPs before the slower full reconcile, because clients are waiting for the
+    /// failover.
     pub(crate) async fn on_membership_change(&mut self) {
-        let Some((previous_view, isolation_ended)) = self.gossip.refresh_view() else {
+        let Some((previous_view, isolation_ended)) = self.gossip.refresh_membership_view() else {
             return;
         };
-        let allocations_changed = self.gossip.merge_gossiped_allocations(&previous_view);
+        let allocations_changed = self
+            .gossip
+            .merge_gossiped_address_allocations(&previous_view);
         let announceable = self.announceable_vips();
-        self.election
+        self.vip_election
             .record_remote_owners(&announceable, &self.gossip);
-        let lost_nodes_changed = previous_view.lost != self.gossip.view.lost;
+        let lost_nodes_changed =
+            previous_view.failed_members != self.gossip.membership_view.failed_members;
         // If a lost node has returned, restore its endpoints and the routes to them before claiming
         // any VIP.
-        let lost_node_returned = !previous_view.lost.is_subset(&self.gossip.view.lost);
+        let lost_node_returned = !previous_view
+            .failed_members
+            .is_subset(&self.gossip.membership_view.failed_members);
         let forwarding_changed = self.persist_known_peers();
         if isolation_ended {
             self.reconcile_announcements();
         }
-        let network_facts_changed = self.reassign_if_network_facts_changed();
-        let convergence_changed = previous_view.converged != self.gossip.view.converged;
+        let network_facts_changed = self.reassign_addresses_if_network_changed();
+        let convergence_changed = previous_view.converged != self.gossip.membership_view.converged;
         let reassign = convergence_changed
             || allocations_changed
-            || self.allocator_for_view(&previous_view)
-                != self.allocator_for_view(&self.gossip.view);
-        let mut members = self.gossip.view.members.keys();
+            || self.address_allocator_among_members(&previous_view)
+                != self.address_allocator_among_members(&self.gossip.membership_view);
+        let mut members = self.gossip.membership_view.members.keys();
         if members.any(|name| !previous_view.members.contains_key(name)) {
             // The new member may have announced the same VIPs on its side of a network partition.
-            self.election.schedule_reannouncement();
+            self.vip_election.schedule_reannouncement();
         }
         if reassign {
             self.assign_addresses();
@@ -362,76 +389,87 @@ impl AgentState {
     /// Saves the peers' gossip addresses and features to the state file. Returns whether a peer is
     /// new or has changed its features, which affects how packets are forwarded to it.
     fn persist_known_peers(&mut self) -> bool {
-        self.gossip.update_known_peers(&self.source_state);
-        let change = self.gossip.store_peers(&mut self.persisted);
-        if change == PeerChange::None {
+        self.gossip.update_known_peers(&self.config_source);
+        let change = self
+            .gossip
+            .copy_peers_to_persisted_state(&mut self.persisted);
+        if change == KnownPeersChange::None {
             return false;
         }
         if let Err(error) = self.persisted.save(&self.options.state_dir) {
             tracing::warn!("the next agent will not know where the other nodes are: {error}");
         }
-        change == PeerChange::AffectsForwarding
+        change == KnownPeersChange::AffectsForwarding
     }
 
     /// Handles a result of address conflict detection: reassigns addresses if necessary, and
     /// updates the announcements.
-    pub(crate) async fn on_conflict_event(&mut self, event: ConflictEvent) {
-        self.conflict_detector
-            .record_event(event, &self.gossip, &self.source_state, &self.links);
-        if self.reassign_if_network_facts_changed() {
+    pub(crate) async fn on_conflict_event(&mut self, event: AddressConflictEvent) {
+        self.address_conflict_detector.record_event(
+            event,
+            &self.gossip,
+            &self.config_source,
+            &self.links,
+        );
+        if self.reassign_addresses_if_network_changed() {
             self.reconcile().await;
         } else {
             self.reconcile_announcements();
         }
     }
 
-    /// Publishes this node's state by gossip, and confirms that its claims match the current
-    /// membership view, which lets the gossip thread keep renewing the ARP deadline.
+    /// Publishes this node's state by gossip. Also confirms to the gossip thread that the VIP
+    /// elections reflect the current membership, which that thread requires in order to keep the
+    /// BPF program answering ARP and NDP.
     pub(crate) fn publish_gossip_state(&self) {
         let Some(membership) = &self.gossip.membership else {
             return;
         };
-        let mut members = self.election.member_election_states(&self.gossip);
+        let mut members = self.vip_election.member_election_states(&self.gossip);
         let is_in_source = |name: &LoadBalancerName| {
-            let desired_with_network_facts = self.source_state.desired_with_network_facts.as_ref();
+            let desired_with_network_facts = self.config_source.desired_with_network_facts.as_ref();
             desired_with_network_facts
                 .is_some_and(|desired| desired.address_requests.contains_key(name))
         };
         let prefixes = self
-            .source_state
+            .config_source
             .desired_with_network_facts
             .as_ref()
             .map(|desired| {
-                prefixes::prefixes_of_pool_interfaces(&self.local_ipv6_prefixes, desired)
+                prefixes::ipv6_prefixes_used_by_address_pools(&self.local_ipv6_prefixes, desired)
             });
         let attached = self.links.attached_interfaces();
         let macs = attached
             .iter()
             .filter_map(|index| self.links.by_index.get(index));
         membership.publish_state(MemberState {
-            election: members.remove(&self.options.node_name).unwrap_or_default(),
-            allocations: GossipedAllocations::new(
+            vip_election_state: members.remove(&self.options.node_name).unwrap_or_default(),
+            address_allocations: GossipedAllocations::new(
                 &self.persisted.address_allocations,
                 is_in_source,
             ),
-            foreign_hosts: self.conflict_detector.foreign_hosts(),
-            self_tests: self.election.path_probe_results.clone(),
-            features: Features::supported(),
-            macs: macs.filter_map(|link| link.mac).collect(),
-            prefixes: prefixes.unwrap_or_default(),
+            conflicting_host_mac_by_vip: self
+                .address_conflict_detector
+                .addresses_used_outside_cluster(),
+            self_test_passed_by_vip: self.vip_election.path_probe_passed_by_vip.clone(),
+            forwarding_features: ForwardingFeatures::supported_by_this_release(),
+            interface_macs: macs.filter_map(|link| link.mac).collect(),
+            interface_ipv6_prefixes: prefixes.unwrap_or_default(),
             dhcp_leases: self.dhcp_leases.records_by_client.clone(),
         });
-        membership.acknowledge_view(self.gossip.view.sequence);
+        membership.acknowledge_view(self.gossip.membership_view.sequence);
     }
 
-    /// Extends the deadline until which the BPF program answers ARP and NDP. Called on every tick
-    /// and whenever claims change. With gossip, this only signals the gossip thread, which renews
-    /// the deadline in short steps.
-    pub(crate) fn renew_arp_deadline(&self) {
+    /// Extends the deadline until which the BPF program answers ARP and NDP. Called every second
+    /// and whenever this node's VIPs change. With gossip, this only signals the gossip thread,
+    /// which extends the deadline a little at a time.
+    pub(crate) fn renew_arp_responder_deadline(&self) {
         if let Some(membership) = &self.gossip.membership {
-            membership.acknowledge_view(self.gossip.view.sequence);
+            membership.acknowledge_view(self.gossip.membership_view.sequence);
         } else if self.gossip.is_standalone()
-            && let Err(error) = self.arp_deadline.renew(STANDALONE_ARP_GRACE_PERIOD)
+            && let Err(error) = self
+                .arp_responder_deadline
+                .renew(STANDALONE_ARP_GRACE_PERIOD)
         {
             tracing::error!("{error}; this node does not answer for its addresses");
         }
@@ -442,11 +480,11 @@ impl AgentState {
     pub(crate) fn publish_kubernetes_status(&self) {
         let (Some(writer), Some(assignment)) = (
             &self.kubernetes_status_writer,
-            &self.address_assigner.assignment,
+            &self.address_assigner.latest_assignment,
         ) else {
             return;
         };
-        let claims = &self.election.claimed_vips;
+        let claims = &self.vip_election.vips_announced_here;
         let attached = self.links.client_facing_interfaces();
         let announced = assignment.addresses.iter().filter_map(|(name, addresses)| {
             let claimed: Vec<_> = addresses.iter().filter_map(|ip| claims.get(ip)).collect();
@@ -473,8 +511,9 @@ impl AgentState {
         let sessions = self.bgp.session_statuses().into_iter();
         // Skip sessions in their first connection attempt, whose outcome is not known yet.
         let with_outcome =
-            sessions.filter(|session| session.established || session.error.is_some());
-        let sessions = with_outcome.map(|session| (session.name, (session.address, session.error)));
+            sessions.filter(|session| session.established || session.last_error.is_some());
+        let sessions =
+            with_outcome.map(|session| (session.name, (session.peer_address, session.last_error)));
         let reasons = self.unannounced_vips_to_report();
         let failures = assignment.addresses.iter().filter_map(|(name, addresses)| {
             let reason = addresses.iter().find_map(|ip| reasons.get(ip))?;
@@ -483,7 +522,10 @@ impl AgentState {
         let is_served_here = |ip: &IpAddr| {
             claims.contains_key(ip)
                 || self.bgp.advertised_vips.contains_key(ip)
-                || self.election.failed_vips.contains(ip)
+                || self
+                    .vip_election
+                    .vips_unreachable_via_this_node
+                    .contains(ip)
         };
         let failing = self
             .path_prober
@@ -498,27 +540,28 @@ impl AgentState {
             ))
         });
         // Prefer a member that gossips IPv6 prefixes, because older Naru versions learn none.
-        let is_reporter = self
-            .gossip
-            .is_first_member_by(|member_state| member_state.prefixes.is_empty());
-        writer.set_status(ReportedStatus {
+        let is_reporter = self.gossip.is_this_node_ranked_first_by(|member_state| {
+            member_state.interface_ipv6_prefixes.is_empty()
+        });
+        writer.set_status(NodeStatusReport {
             l2_announcements: announced,
             bgp_announcements: routed.collect(),
             bgp_sessions: sessions.collect(),
             announce_failures: failures.collect(),
-            failed_self_tests: failed_path_probes.collect(),
+            forwarding_self_test_failures: failed_path_probes.collect(),
             unusable_addresses: self
-                .conflict_detector
-                .unusable_pool_addresses(&assignment.desired),
-            dynamic_addresses: is_reporter.then(|| assignment.desired.dynamic_addresses.clone()),
+                .address_conflict_detector
+                .unusable_pool_addresses(&assignment.desired_with_addresses),
+            prefixes_and_dhcp_leases: is_reporter
+                .then(|| assignment.desired_with_addresses.dynamic_addresses.clone()),
         });
     }
 
-    /// Returns the unannounced VIPs that this node is responsible for reporting, each with the
-    /// reason: its own address conflicts, and also all VIPs without an owner if it is the first
-    /// established member by name.
+    /// Returns the unannounced VIPs that this node must report to Kubernetes, each with the reason.
+    /// Every node reports its own address conflicts. VIPs without an owner are reported by one node
+    /// only: the first by name that is neither starting nor leaving.
     fn unannounced_vips_to_report(&self) -> BTreeMap<IpAddr, String> {
-        let members = self.election.member_election_states(&self.gossip);
+        let members = self.vip_election.member_election_states(&self.gossip);
         let mut established = members
             .iter()
             .filter(|(_, status)| !status.starting && !status.leaving);
@@ -526,21 +569,21 @@ impl AgentState {
             .next()
             .is_some_and(|(name, _)| self.gossip.is_this_node(name));
         let ownerless = self
-            .election
+            .vip_election
             .unannounced_vips
-            .overdue_vips()
+            .vips_unannounced_for_too_long()
             .filter(|_| is_reporter);
         let ownerless = ownerless.map(|(ip, reason)| (ip, reason.to_owned()));
         ownerless.chain(self.address_conflicts()).collect()
     }
 
-    /// Passes this node's claimed VIPs and applied services to the `--notify` hook, if one is
-    /// configured.
+    /// Passes the VIPs that this node announces and the applied services to the `--notify` hook, if
+    /// one is configured.
     fn update_notify_hook(&self) {
         let Some(hook) = &self.notify_hook else {
             return;
         };
-        let claimed = self.election.claimed_vips.keys().copied();
+        let claimed = self.vip_election.vips_announced_here.keys().copied();
         let snat_addresses = &self.options.snat.dedicated_addresses;
         let claimed = claimed.filter(|ip| !snat_addresses.contains(ip)).collect();
         hook.update_state(claimed, &self.applied.desired.services);
@@ -548,9 +591,14 @@ impl AgentState {
 
     /// Shuts down gracefully: waits briefly for other nodes to take over this node's VIPs, then
     /// leaves gossip and closes the BGP sessions.
-    pub(crate) async fn fail_over_and_leave(&mut self) {
-        let owned: BTreeSet<IpAddr> = self.election.claimed_vips.keys().copied().collect();
-        self.gossip.is_leaving = true;
+    pub(crate) async fn hand_over_vips_and_leave_cluster(&mut self) {
+        let owned: BTreeSet<IpAddr> = self
+            .vip_election
+            .vips_announced_here
+            .keys()
+            .copied()
+            .collect();
+        self.gossip.is_shutting_down = true;
         self.reconcile_announcements();
         let deadline = Instant::now() + GRACEFUL_FAILOVER_TIMEOUT;
         while !self.is_failover_complete(&owned) {
@@ -561,7 +609,7 @@ impl AgentState {
                 tracing::warn!("other nodes did not take over all addresses in time");
                 break;
             }
-            self.gossip.view = membership.view();
+            self.gossip.membership_view = membership.view();
             self.reconcile_announcements();
         }
         if let Some(membership) = self.gossip.membership.take() {
@@ -570,33 +618,33 @@ impl AgentState {
         self.bgp.close_sessions().await;
     }
 
-    /// Returns whether each of the `owned` VIPs is now claimed by its successor, or has no
-    /// successor.
+    /// Returns whether each VIP that this stopping node `owned` is now announced by the node
+    /// elected to take it over, or has no such node.
     fn is_failover_complete(&self, owned: &BTreeSet<IpAddr>) -> bool {
         let announceable = self.announceable_vips();
-        let inputs = self.local_election_inputs(&announceable);
-        let members = self.election.member_election_states(&self.gossip);
-        let successors = inputs.elect_owners(&inputs.vip_groups(), &members);
+        let inputs = self.vip_election_inputs(&announceable);
+        let members = self.vip_election.member_election_states(&self.gossip);
+        let successors = inputs.elect_owners(&inputs.vip_failover_groups(), &members);
         owned.iter().all(|ip| {
             let successor = successors.get(ip).and_then(|name| members.get(name));
-            successor.is_none_or(|status| status.claimed_vips.contains(ip))
+            successor.is_none_or(|status| status.announced_vips.contains(ip))
         })
     }
 
     /// Sets the final ARP and NDP deadline at exit. If this node still has VIPs that no other node
     /// can take, the BPF program keeps answering long enough for the agent to restart. Otherwise it
     /// stops at once.
-    pub(crate) fn set_arp_deadline_at_exit(&self) {
-        let remaining_vips = self.election.claimed_vips.len();
+    pub(crate) fn set_arp_responder_deadline_at_exit(&self) {
+        let remaining_vips = self.vip_election.vips_announced_here.len();
         if remaining_vips == 0 {
-            return self.arp_deadline.expire_now();
+            return self.arp_responder_deadline.expire_now();
         }
         let grace_period = if self.gossip.is_standalone() {
             STANDALONE_ARP_GRACE_PERIOD
         } else {
             CLUSTERED_ARP_GRACE_PERIOD
         };
-        match self.arp_deadline.renew(grace_period) {
+        match self.arp_responder_deadline.renew(grace_period) {
             Ok(()) => tracing::info!(
                 "answering for {remaining_vips} addresses for another {grace_period:?}"
             ),

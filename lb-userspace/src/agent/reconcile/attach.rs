@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kube_core::{Selector, SelectorExt};
-use lb_common::Mode;
+use lb_common::ForwardingMode;
 use lb_model::{DesiredState, Node};
 use lb_node::{
     datapath::AttachMode,
@@ -13,7 +13,7 @@ use lb_node::{
 };
 
 use crate::agent::{
-    host::{discovery::DiscoveryInputs, interfaces},
+    host::{discovery::InterfaceDiscoveryInputs, interfaces},
     state::{AgentState, announceable_vips},
 };
 
@@ -30,24 +30,24 @@ impl AgentState {
             let mut announced = BTreeSet::new();
             if self
                 .netlink_cache
-                .default_route_interfaces(&self.network)
+                .default_route_interfaces(&self.netlink)
                 .await?
                 .is_empty()
             {
-                announced.extend(self.datapath.claims().into_values().flatten());
+                announced.extend(self.datapath.arp_ndp_addresses().into_values().flatten());
             }
             self.links
                 .discovery
-                .inherit_attached_interfaces(&inherited, &announced, snapshot);
+                .adopt_interfaces_from_previous_run(&inherited, &announced, snapshot);
         }
-        for (&index, device) in &self.applied.map_image.devices {
+        for (&index, device) in &self.applied.bpf_map_contents.devices {
             for source in [device.snat_v4, device.snat_v6] {
                 self.links
                     .record_fallback_snat_address(index, source.addr.to_ip(), snapshot);
             }
         }
         self.select_interfaces(snapshot).await?;
-        let mut initial: BTreeSet<u32> = self.links.selected_interfaces().collect();
+        let mut initial: BTreeSet<u32> = self.links.interfaces_selected_for_attachment().collect();
         // The previous agent's programs are forwarding traffic, so an additional interface must not
         // appear in the maps until it is attached.
         if !initial.is_disjoint(&inherited) {
@@ -56,10 +56,10 @@ impl AgentState {
         // An interface with native XDP stays marked as native. If the maps marked it as generic
         // even briefly, TC ingress would process packets that XDP has already rewritten.
         let keeps_native = |index: u32| {
-            let device = self.applied.map_image.devices.get(&index);
+            let device = self.applied.bpf_map_contents.devices.get(&index);
             self.options.attach_mode != AttachMode::Generic
                 && inherited.contains(&index)
-                && device.is_some_and(|device| device.xdp_redirect != 0)
+                && device.is_some_and(|device| device.accepts_xdp_redirect != 0)
         };
         Ok(initial
             .into_iter()
@@ -72,12 +72,12 @@ impl AgentState {
         &mut self,
         snapshot: &NetworkSnapshot,
     ) -> Result<(), NetError> {
-        let (netlink_cache, network) = (&mut self.netlink_cache, &self.network);
+        let (netlink_cache, network) = (&mut self.netlink_cache, &self.netlink);
         let desired_with_addresses = self.address_assigner.desired_with_addresses();
         if let Some(desired_with_addresses) = desired_with_addresses {
             let backends = &mut netlink_cache.backend_routes;
             backends
-                .look_up_new_endpoints(
+                .look_up_routes_to_new_endpoints(
                     &desired_with_addresses.services,
                     &self.options.node_name,
                     network,
@@ -86,8 +86,8 @@ impl AgentState {
         } else {
             // The source has never been valid, so use the backends that the previous agent left in
             // the maps.
-            let backends = self.applied.map_image.backends.values();
-            let remote = backends.filter(|backend| backend.mode() == Mode::Nat);
+            let backends = self.applied.bpf_map_contents.backends.values();
+            let remote = backends.filter(|backend| backend.mode() == ForwardingMode::Nat);
             let remote = remote.map(|backend| backend.addr.to_ip()).collect();
             netlink_cache
                 .backend_routes
@@ -133,15 +133,15 @@ impl AgentState {
             .flat_map(|advertisement| advertisement.interfaces.iter().map(String::as_str));
 
         let defaults = netlink_cache.default_route_interfaces(network).await?;
-        let inputs = DiscoveryInputs {
+        let inputs = InterfaceDiscoveryInputs {
             default_route_interfaces: &defaults,
             backend_routes: &netlink_cache.backend_routes,
             node_addresses: node.addresses.clone(),
-            bgp_interfaces,
-            l2_advertised_interfaces: advertised.collect(),
+            interfaces_to_bgp_peers: bgp_interfaces,
+            interfaces_in_l2_advertisements: advertised.collect(),
         };
         self.links
-            .update_selection(&self.options.interfaces, snapshot, &inputs);
+            .select_interfaces_to_attach(&self.options.interfaces, snapshot, &inputs);
         Ok(())
     }
 

@@ -24,47 +24,57 @@ use lb_node::{
     datapath::heap,
     net::{NetworkSnapshot, is_local_endpoint},
 };
-use lb_source::{LoadResult, Source, SourceUpdate};
+use lb_source::{ConfigSource, LoadResult, SourceUpdate};
 
 use super::{
     address::{dhcp, prefixes},
     drain,
     host::{links, stale_sockets},
-    preflight::invalid_source_error,
+    preflight::invalid_configuration_error,
     state::AgentState,
 };
 use crate::health::{self, CheckResult};
 
-/// Describes, in log messages, the configuration that stays active if the source has never been
-/// valid.
+/// Describes, in log messages, the configuration that stays active until a valid one has been
+/// loaded.
 const INHERITED_CONFIG_DESCRIPTION: &str = "the previous agent's configuration";
 
 impl AgentState {
-    /// Brings up the datapath: fills the maps, then attaches the programs, then claims VIPs.
+    /// Brings up the datapath: fills the BPF maps, then attaches the programs, then starts
+    /// answering ARP and NDP for VIPs.
     ///
     /// # Errors
     ///
-    /// Fails if the source is invalid or cannot be applied and no previous agent has left a
-    /// configuration in the maps, or if attaching to an uplink fails.
+    /// Fails if the configuration is invalid or cannot be applied and the maps hold none from an
+    /// earlier run, or if attaching to an uplink fails.
     pub(crate) async fn start_datapath(&mut self, first_outcome: LoadResult) -> anyhow::Result<()> {
-        let snapshot = self.netlink_cache.snapshot(&self.network).await?;
-        self.update_host_networks(&snapshot);
-        let has_inherited_config = !self.applied.map_image.services.is_empty();
+        let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
+        self.cache_host_addresses_and_prefixes(&snapshot);
+        let has_inherited_config = !self
+            .applied
+            .bpf_map_contents
+            .lookup_table_by_service
+            .is_empty();
         match first_outcome {
             // Only the maps still hold the last valid version of an invalid object, so leave them
             // unchanged.
-            Ok(loaded) if has_inherited_config && loaded.file_errors().next().is_some() => {
-                self.source_state
-                    .reject_update(loaded.file_errors(), INHERITED_CONFIG_DESCRIPTION);
+            Ok(loaded)
+                if has_inherited_config
+                    && loaded.rejected_file_object_warnings().next().is_some() =>
+            {
+                self.config_source.reject_update(
+                    loaded.rejected_file_object_warnings(),
+                    INHERITED_CONFIG_DESCRIPTION,
+                );
             }
             Ok(loaded) => {
-                self.source_state.record_diagnostics(&loaded);
-                self.set_desired_from_source(loaded.desired);
+                self.config_source.record_diagnostics(&loaded);
+                self.store_loaded_configuration(loaded.desired);
             }
             Err(rejected) if has_inherited_config => self
-                .source_state
+                .config_source
                 .reject_update(&rejected.problems, INHERITED_CONFIG_DESCRIPTION),
-            Err(rejected) => return Err(invalid_source_error(&rejected)),
+            Err(rejected) => return Err(invalid_configuration_error(&rejected)),
         }
         let interfaces = self.select_interfaces_at_startup(&snapshot).await?;
         if let Err(error) = self.apply_desired_to_maps(&snapshot, &interfaces).await {
@@ -73,17 +83,17 @@ impl AgentState {
             }
             self.warnings.record_startup_failure(format!("{error:#}"));
         }
-        let failures = self.sync_attachments(&snapshot).into_iter();
+        let failures = self.sync_bpf_attachments(&snapshot).into_iter();
         let failures = failures.filter_map(|failure| failure.is_fatal.then_some(failure.message));
         let failures: Vec<String> = failures.collect();
         anyhow::ensure!(failures.is_empty(), failures.join("\n"));
         self.datapath
-            .attach_socket_programs(self.options.cgroup.as_deref())?;
+            .attach_socket_programs(self.options.socket_lb_cgroup.as_deref())?;
         self.datapath.remove_maps_of_other_abi_versions()?;
         // Drop the cache, because netlink change events are not being processed yet.
         self.netlink_cache.invalidate();
         self.reconcile().await;
-        let attached = self.links.attachments.values();
+        let attached = self.links.bpf_attachments.values();
         let attached = attached.map(|attachment| {
             format!(
                 "{} ({} XDP)",
@@ -93,8 +103,8 @@ impl AgentState {
         });
         tracing::info!(
             "ready: {} service ports, {} backends on {}",
-            self.applied.map_image.service_count(),
-            self.applied.map_image.backends.len(),
+            self.applied.bpf_map_contents.service_count(),
+            self.applied.bpf_map_contents.backends.len(),
             attached.collect::<Vec<_>>().join(", ")
         );
         // Trim the heap right away, because loading the programs left most of the freed memory.
@@ -102,36 +112,40 @@ impl AgentState {
         Ok(())
     }
 
-    /// Applies an update from the source, or records the errors for which it is rejected.
+    /// Applies a configuration update from files, flags or Kubernetes, or records the errors for
+    /// which it is rejected.
     pub(crate) async fn on_source_update(&mut self, update: SourceUpdate<LoadResult>) {
-        match update.value {
+        match update.state {
             Ok(loaded)
-                if self.source_state.desired_with_network_facts.is_none()
-                    && loaded.file_errors().next().is_some() =>
+                if self.config_source.desired_with_network_facts.is_none()
+                    && loaded.rejected_file_object_warnings().next().is_some() =>
             {
-                self.source_state
-                    .reject_update(loaded.file_errors(), INHERITED_CONFIG_DESCRIPTION);
+                self.config_source.reject_update(
+                    loaded.rejected_file_object_warnings(),
+                    INHERITED_CONFIG_DESCRIPTION,
+                );
             }
             Ok(loaded) => {
-                self.source_state.mark_change_pending(update.detected_at);
-                self.source_state.record_diagnostics(&loaded);
-                self.set_desired_from_source(loaded.desired);
+                self.config_source.mark_change_pending(update.detected_at);
+                self.config_source.record_diagnostics(&loaded);
+                self.store_loaded_configuration(loaded.desired);
                 self.reconcile().await;
             }
             Err(rejected) => {
                 let problems = &rejected.problems;
-                self.source_state
+                self.config_source
                     .reject_update(problems, "the last valid state");
             }
         }
     }
 
-    /// Stores a new desired state from the source, adds the network facts, and updates the health
-    /// checks, gossip seeds and address assignments.
-    fn set_desired_from_source(&mut self, mut desired_from_source: DesiredState) {
+    /// Stores a newly loaded desired state, adds the data learned from the network (such as DHCP
+    /// leases), and updates the health checks, gossip seeds and address assignments.
+    fn store_loaded_configuration(&mut self, mut desired_from_source: DesiredState) {
         self.add_network_facts(&mut desired_from_source);
-        let previous = self.source_state.desired_with_network_facts.as_ref();
-        let changes = previous.and_then(|previous| desired_from_source.endpoint_changes(previous));
+        let previous = self.config_source.desired_with_network_facts.as_ref();
+        let changes = previous
+            .and_then(|previous| desired_from_source.diff_if_only_endpoints_changed(previous));
         let affects_health_checks = |changes: &[(_, &Service, _)]| {
             changes.iter().any(|change| change.1.health_check.is_some())
         };
@@ -140,15 +154,15 @@ impl AgentState {
             self.backend_health
                 .sync_checks(&desired_from_source, &mut self.persisted, state_dir);
         }
-        self.source_state.desired_with_network_facts = Some(desired_from_source);
-        self.gossip.update_seeds(&self.source_state);
+        self.config_source.desired_with_network_facts = Some(desired_from_source);
+        self.gossip.update_seeds(&self.config_source);
         self.assign_addresses();
     }
 
-    /// Assigns pool addresses to the source's LoadBalancer Services.
+    /// Assigns pool addresses to the configured LoadBalancer Services.
     pub(crate) fn assign_addresses(&mut self) {
         self.address_assigner.assign_addresses(
-            &self.source_state,
+            &self.config_source,
             &self.gossip,
             &mut self.persisted,
             &self.options.state_dir,
@@ -157,12 +171,12 @@ impl AgentState {
 
     /// Updates the network facts (unusable addresses, IPv6 prefixes and DHCP leases) in the desired
     /// state, and reassigns addresses if they changed. Returns whether they did.
-    pub(crate) fn reassign_if_network_facts_changed(&mut self) -> bool {
-        let mut desired_with_network_facts = self.source_state.desired_with_network_facts.take();
+    pub(crate) fn reassign_addresses_if_network_changed(&mut self) -> bool {
+        let mut desired_with_network_facts = self.config_source.desired_with_network_facts.take();
         let changed = desired_with_network_facts
             .as_mut()
             .is_some_and(|desired| self.add_network_facts(desired));
-        self.source_state.desired_with_network_facts = desired_with_network_facts;
+        self.config_source.desired_with_network_facts = desired_with_network_facts;
         if changed {
             self.assign_addresses();
         }
@@ -172,7 +186,7 @@ impl AgentState {
     /// Stores in the desired state the facts that the nodes have learned from the network: IPv6
     /// prefixes, DHCP leases and unusable addresses. Returns whether any of them changed.
     fn add_network_facts(&mut self, desired_with_network_facts: &mut DesiredState) -> bool {
-        if self.address_assigner.assignment.is_some() {
+        if self.address_assigner.latest_assignment.is_some() {
             self.dhcp_leases
                 .merge_gossiped_records(&self.gossip, &self.address_assigner.dhcp_clients);
         }
@@ -183,25 +197,27 @@ impl AgentState {
             self.address_assigner
                 .save_state_file(&self.persisted, &self.options.state_dir);
         }
-        let local_prefixes = prefixes::prefixes_of_pool_interfaces(
+        let local_prefixes = prefixes::ipv6_prefixes_used_by_address_pools(
             &self.local_ipv6_prefixes,
             desired_with_network_facts,
         );
         let remote_prefixes = self
             .gossip
             .other_members()
-            .map(|(_, member)| &member.state.prefixes);
+            .map(|(_, member)| &member.state.interface_ipv6_prefixes);
         let leases = self.dhcp_leases.records_by_client.iter();
         let learned = DynamicAddresses {
-            prefixes: prefixes::merge_prefixes(remote_prefixes.chain([&local_prefixes])),
-            leases: leases
-                .map(|(name, lease)| (name.clone(), lease.address_or_reason()))
+            ipv6_prefixes: prefixes::merge_ipv6_prefixes_of_all_nodes(
+                remote_prefixes.chain([&local_prefixes]),
+            ),
+            dhcp_leases: leases
+                .map(|(name, lease)| (name.clone(), lease.leased_address_or_error()))
                 .collect(),
         };
         let learned_changed =
             std::mem::replace(&mut desired_with_network_facts.dynamic_addresses, learned)
                 != desired_with_network_facts.dynamic_addresses;
-        self.conflict_detector
+        self.address_conflict_detector
             .set_unusable_addresses(desired_with_network_facts, &self.gossip)
             || learned_changed
     }
@@ -213,8 +229,8 @@ impl AgentState {
     }
 
     async fn maintain_dhcp_leases(&mut self) {
-        if let Some(desired_with_network_facts) = &self.source_state.desired_with_network_facts {
-            self.dhcp_leases.maintain_leases(
+        if let Some(desired_with_network_facts) = &self.config_source.desired_with_network_facts {
+            self.dhcp_leases.acquire_renew_and_release_leases(
                 &self.address_assigner.dhcp_clients,
                 desired_with_network_facts,
                 &self.gossip,
@@ -222,17 +238,18 @@ impl AgentState {
             );
         }
         if self.persisted.dhcp_leases != self.dhcp_leases.records_by_client {
-            match self.reassign_if_network_facts_changed() {
+            match self.reassign_addresses_if_network_changed() {
                 true => self.reconcile().await,
                 false => self.publish_gossip_state(),
             }
         }
     }
 
-    fn update_host_networks(&mut self, snapshot: &NetworkSnapshot) {
+    fn cache_host_addresses_and_prefixes(&mut self, snapshot: &NetworkSnapshot) {
         self.local_ipv6_prefixes = snapshot.ipv6_prefixes();
-        self.conflict_detector.update_host_networks(snapshot);
-        self.reassign_if_network_facts_changed();
+        self.address_conflict_detector
+            .cache_host_and_broadcast_addresses(snapshot);
+        self.reassign_addresses_if_network_changed();
     }
 
     /// Handles a batch of health check results, and reconciles if an endpoint's health changed.
@@ -248,9 +265,9 @@ impl AgentState {
         }
     }
 
-    /// Returns the effective desired state: the state with assigned addresses, in which backends
-    /// that are unhealthy, drained, unreachable or on a failed node get no new flows. `None` until
-    /// the source has been valid once.
+    /// Returns the desired state to write to the BPF maps: Services have their addresses, and
+    /// backends that are unhealthy, drained, unreachable or on a failed node get no new flows.
+    /// `None` until a valid configuration has been loaded.
     pub(crate) fn compute_effective_desired(
         &self,
         attached: &BTreeSet<u32>,
@@ -259,18 +276,24 @@ impl AgentState {
         health::mark_unhealthy_endpoints(&mut effective_desired, &self.backend_health.tracker);
         self.gossip
             .exclude_endpoints_on_down_nodes(&mut effective_desired);
-        drain::zero_drained_weights(&mut effective_desired, &self.persisted.drained_backends);
+        drain::set_drained_endpoint_weights_to_zero(
+            &mut effective_desired,
+            &self.persisted.drained_backends,
+        );
         self.exclude_unreachable_backends(&mut effective_desired, attached);
         Some(effective_desired)
     }
 
-    /// Performs the agent's periodic work: renews deadlines and leases, runs checks that are due,
-    /// retries failed steps and restores attachments that another process has removed.
+    /// Performs the agent's periodic work: renews DHCP leases and the deadline for answering ARP
+    /// and NDP, runs checks that are due, retries a failed reconcile and reattaches BPF programs
+    /// that another process has removed.
     pub(crate) async fn on_tick(&mut self) {
-        self.renew_arp_deadline();
-        self.healthz_server
-            .record_heartbeat(self.source_state.is_node_leaving(&self.options.node_name));
-        if let Err(error) = self.datapath.process_timers() {
+        self.renew_arp_responder_deadline();
+        self.healthz_server.record_heartbeat(
+            self.config_source
+                .is_node_being_removed(&self.options.node_name),
+        );
+        if let Err(error) = self.datapath.apply_expired_drain_timers() {
             tracing::warn!("ending drain windows failed, and will be tried again: {error}");
         }
         self.address_assigner
@@ -281,17 +304,17 @@ impl AgentState {
         self.publish_kubernetes_status();
         self.applied.trim_heap_if_idle();
         let detached = self.links.forget_removed_attachments(&self.datapath);
-        let dry_run_changed = self.run_next_dry_run_checks();
+        let dry_run_changed = self.self_test_next_batch_of_vips();
         // This node may have waited long enough for the other nodes, and may now allocate addresses
         // alone.
         let became_allocator =
-            self.address_assigner.is_waiting_for_allocator && self.is_address_allocator();
+            self.address_assigner.is_waiting_for_allocating_node && self.is_address_allocator();
         if became_allocator {
             self.assign_addresses();
         }
         let attached = self.links.attached_interfaces();
         self.forwarding_peers
-            .refresh_next_hop_neighbours(&self.datapath, &attached, &self.network)
+            .refresh_next_hop_neighbours(&self.datapath, &attached, &self.netlink)
             .await;
         // An error triggers a reconcile, which repeats the request and reports the error.
         let peers_changed = self.sync_peer_neighbours().await.unwrap_or(true);
@@ -299,18 +322,20 @@ impl AgentState {
         if self.pod_veths.is_scan_due() {
             self.sync_pod_veths().await;
         }
-        let needs_retry = self.applied.invalidate_if_capacity_retry_due()
+        let needs_retry = self.applied.force_recompile_if_capacity_retry_due()
             || !self.warnings.reconcile_failures.is_empty();
         if became_allocator
             || peers_changed
             || needs_retry
             || detached
-            || self.warnings.is_check_due()
+            || self.warnings.is_misconfiguration_check_due()
         {
             self.reconcile().await;
         } else if dry_run_changed
-            || self.election.has_disputes()
-            || self.conflict_detector.needs_recheck(&self.announcer)
+            || self.vip_election.has_vip_ownership_disputes()
+            || self
+                .address_conflict_detector
+                .is_conflict_recheck_due(&self.gratuitous_arp_announcer)
         {
             self.reconcile_announcements();
         }
@@ -326,9 +351,9 @@ impl AgentState {
             let effective_desired =
                 self.compute_effective_desired(&self.links.attached_interfaces());
             let is_applied = effective_desired.as_ref() == Some(&self.applied.desired);
-            self.source_state.status.is_current &= is_applied;
+            self.config_source.status.is_latest_config_applied &= is_applied;
         }
-        if let Some((applied_desired, node_facts)) = self.applied.admitted_inputs() {
+        if let Some((applied_desired, node_facts)) = self.applied.inputs_that_fit_in_maps() {
             let failures = self
                 .health_check_node_ports
                 .sync_servers(applied_desired, node_facts);
@@ -342,30 +367,32 @@ impl AgentState {
     }
 
     async fn reconcile_datapath(&mut self) -> anyhow::Result<()> {
-        let snapshot = self.netlink_cache.snapshot(&self.network).await?;
+        let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
         let previous_links = self.links.update_from_snapshot(&snapshot);
-        self.conflict_detector
-            .invalidate_changed_links(&previous_links, &self.links.by_index);
-        self.update_host_networks(&snapshot);
+        self.address_conflict_detector
+            .forget_probes_of_changed_links(&previous_links, &self.links.by_index);
+        self.cache_host_addresses_and_prefixes(&snapshot);
         self.select_interfaces(&snapshot).await?;
-        let failures = self.sync_attachments(&snapshot).into_iter();
+        let failures = self.sync_bpf_attachments(&snapshot).into_iter();
         self.warnings
             .reconcile_failures
             .extend(failures.map(|failure| failure.message));
         self.sync_pod_veths().await;
-        if self.gossip.view.is_isolated() && self.links.has_regained_carrier(&previous_links) {
-            self.gossip.restart_listening_period();
+        if self.gossip.membership_view.is_isolated()
+            && self.links.has_regained_carrier(&previous_links)
+        {
+            self.gossip.pause_announcing_to_discover_peers();
         }
-        let attached = self.links.attachments.values();
+        let attached = self.links.bpf_attachments.values();
         let attached = attached
-            .map(|attachment| (attachment.ifindex, attachment.native))
+            .map(|attachment| (attachment.ifindex, attachment.is_native_xdp))
             .collect();
         self.apply_desired_to_maps(&snapshot, &attached).await?;
-        self.sync_source_routing().await?;
-        let managed_neighbours = self.netlink_cache.managed_neighbours.as_ref();
+        self.sync_policy_routing_of_replies().await?;
+        let managed_neighbours = self.netlink_cache.installed_peer_neighbours.as_ref();
         if self
             .forwarding_peers
-            .managed_neighbours_changed(managed_neighbours, &self.gossip)
+            .neighbours_to_keep_resolved_changed(managed_neighbours, &self.gossip)
         {
             match self.sync_peer_neighbours().await {
                 Ok(true) => self.apply_desired_to_maps(&snapshot, &attached).await?,
@@ -380,8 +407,8 @@ impl AgentState {
 
     /// Makes the datapath route replies by their source address if a policy routing rule matches a
     /// VIP as the source.
-    async fn sync_source_routing(&mut self) -> anyhow::Result<()> {
-        let rule_sources = self.network.rule_source_prefixes().await?;
+    async fn sync_policy_routing_of_replies(&mut self) -> anyhow::Result<()> {
+        let rule_sources = self.netlink.rule_source_prefixes().await?;
         let mut frontends = self.datapath.addresses();
         let has_rule_for_vip = frontends.any(|(addr, usage)| {
             let ip = addr.to_ip();
@@ -394,11 +421,11 @@ impl AgentState {
 
     async fn sync_pod_veths(&mut self) {
         self.pod_veths
-            .sync_attachments(&self.links, &self.network, &mut self.datapath)
+            .sync_attachments(&self.links, &self.netlink, &mut self.datapath)
             .await;
     }
 
-    fn sync_attachments(&mut self, snapshot: &NetworkSnapshot) -> Vec<links::AttachFailure> {
+    fn sync_bpf_attachments(&mut self, snapshot: &NetworkSnapshot) -> Vec<links::AttachFailure> {
         self.links
             .sync_attachments(&self.options, &mut self.datapath, snapshot)
     }
@@ -406,12 +433,13 @@ impl AgentState {
     async fn sync_peer_neighbours(&mut self) -> Result<bool, lb_node::net::NetError> {
         let (gossip, netlink_cache) = (&mut self.gossip, &mut self.netlink_cache);
         self.forwarding_peers
-            .sync_managed_neighbours(gossip, netlink_cache, &self.network)
+            .keep_peer_neighbours_resolved(gossip, netlink_cache, &self.netlink)
             .await
     }
 
-    /// Compiles the effective desired state and writes it to the BPF maps. `attached` maps the
-    /// index of each attached interface to whether it runs native XDP.
+    /// Translates the desired state, after health checks and drains, into BPF map contents and
+    /// writes them. `attached` maps the index of each attached interface to whether it runs native
+    /// XDP.
     async fn apply_desired_to_maps(
         &mut self,
         snapshot: &NetworkSnapshot,
@@ -426,12 +454,12 @@ impl AgentState {
         let min_mtu = links.map(|link| link.mtu).min();
         let tunnel_mtu = min_mtu.filter(|_| self.forwarding_peers.has_tunneled_peers());
         self.datapath.set_mss_clamp(tunnel_mtu);
-        self.bgp.local_addresses = snapshot.preferred_addresses(client_facing.into_iter());
-        self.bgp.local_addresses_by_vrf = snapshot.vrf_addresses();
+        self.bgp.next_hop_candidates = snapshot.preferred_addresses(client_facing.into_iter());
+        self.bgp.next_hop_candidates_by_vrf = snapshot.vrf_addresses();
         let Some(effective_desired) = self.compute_effective_desired(&attached) else {
             let devices = self
                 .applied
-                .refresh_devices(&node_facts, &mut self.datapath);
+                .update_interface_map_entries(&node_facts, &mut self.datapath);
             return Ok(devices?);
         };
         let applied = &mut self.applied;
@@ -440,7 +468,7 @@ impl AgentState {
         if !applied.is_up_to_date(&effective_desired, &node_facts) {
             // A Kubernetes cluster has many users, so one Service that exceeds the maps' capacity
             // must not block the others.
-            let all_or_nothing = !matches!(self.options.source, Source::Cluster(_));
+            let all_or_nothing = !matches!(self.options.config_source, ConfigSource::Cluster(_));
             applied.compile_and_apply(
                 effective_desired,
                 node_facts,
@@ -449,8 +477,8 @@ impl AgentState {
             )?;
             stale_sockets::destroy_stale_udp_sockets(&mut self.datapath);
         }
-        self.source_state.mark_applied();
-        if !(only_endpoints_changed && self.warnings.defer_check_if_recent()) {
+        self.config_source.mark_pending_changes_applied();
+        if !(only_endpoints_changed && self.warnings.defer_misconfig_check_if_too_soon()) {
             let routes = (&self.links, &self.netlink_cache.backend_routes);
             self.warnings.check_misconfigurations(
                 &self.options,
@@ -463,8 +491,8 @@ impl AgentState {
         Ok(())
     }
 
-    /// Gathers the facts about this node that compiling needs: its interfaces, addresses, local
-    /// endpoints and peers.
+    /// Gathers the information about this node from which the BPF map contents are computed: its
+    /// interfaces, addresses, local endpoints and peers.
     async fn collect_node_facts(
         &mut self,
         snapshot: &NetworkSnapshot,
@@ -472,22 +500,22 @@ impl AgentState {
     ) -> anyhow::Result<NodeFacts> {
         let indices: BTreeSet<_> = attached.keys().copied().collect();
         let netlink_cache = &mut self.netlink_cache;
-        let endpoints = self.source_state.endpoint_ips_without_node();
+        let endpoints = self.config_source.endpoint_ips_without_node_name();
         netlink_cache
-            .routes_to_endpoints_without_node
-            .sync_addresses(&self.network, endpoints)
+            .routes_to_endpoints_without_node_name
+            .cache_routes_for_exactly(&self.netlink, endpoints)
             .await?;
-        let local = netlink_cache.routes_to_endpoints_without_node.iter();
+        let local = netlink_cache.routes_to_endpoints_without_node_name.iter();
         let local = local.filter(|(_, route)| is_local_endpoint(route, &indices));
         let local = local.map(|(ip, _)| ip).collect();
-        let desired_with_network_facts = self.source_state.desired_with_network_facts.as_ref();
+        let desired_with_network_facts = self.config_source.desired_with_network_facts.as_ref();
         // Forwarding to an on-link peer rewrites the Ethernet header, so L3 interfaces do not
         // qualify.
         let mut ethernet_interfaces = indices;
         ethernet_interfaces.retain(|index| self.links.is_client_facing(*index));
         for attachment in self
             .links
-            .attachments
+            .bpf_attachments
             .values()
             .filter(|attachment| attachment.is_l3)
         {
@@ -500,7 +528,7 @@ impl AgentState {
                 &self.gossip,
                 (&ethernet_interfaces, host_addresses),
                 netlink_cache,
-                &self.network,
+                &self.netlink,
             )
             .await?;
         let options = &self.options;
@@ -508,10 +536,11 @@ impl AgentState {
             snapshot.build_node_facts(&options.node_name, attached, local, &options.snat);
         self.links
             .add_fallback_snat_addresses(&mut node_facts, options);
-        self.forwarding_peers.add_to_node_facts(&mut node_facts);
-        node_facts.maglev_seed = options.datapath.seed;
-        node_facts.socket_lb_enabled = options.cgroup.is_some();
-        node_facts.shares_vips = options.gossip.is_some();
+        self.forwarding_peers
+            .copy_peer_reachability_into(&mut node_facts);
+        node_facts.maglev_seed = options.datapath.flow_hash_seed;
+        node_facts.socket_lb_enabled = options.socket_lb_cgroup.is_some();
+        node_facts.vips_can_move_between_nodes = options.gossip.is_some();
         let networks = &options.node_port_networks;
         node_facts.node_port_addresses = snapshot.global_addresses(networks);
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];

@@ -1,8 +1,9 @@
-//! Builds the packets for each round of path probes, sends them, and handles the results.
+//! Builds and sends the periodic path probes (test SYNs sent to each VIP along a client's path),
+//! and handles their results.
 
 use std::{net::IpAddr, sync::Arc};
 
-use lb_common::{Family, Mode, Protocol};
+use lb_common::{Family, ForwardingMode, Protocol};
 use lb_node::{
     datapath::FlowTables,
     net::Mac,
@@ -12,16 +13,19 @@ use lb_node::{
 use crate::agent::state::AgentState;
 
 impl AgentState {
-    /// Starts a round of path probes on a blocking thread, if one is due.
+    /// Starts sending the next batch of path probes (test SYNs to the VIPs) on a blocking thread,
+    /// if a batch is due.
     pub(crate) async fn start_path_probes_if_due(&mut self) {
         let announceable = self.announceable_vips();
-        if !self.path_prober.is_round_due(&announceable) {
+        if !self.path_prober.is_probe_round_due(&announceable) {
             return;
         }
-        let vips = self.path_prober.begin_round(&announceable);
+        let vips = self
+            .path_prober
+            .select_vips_for_next_probe_round(&announceable);
         let interfaces = self.links.client_facing_interfaces();
         // If the neighbour table cannot be read, skip this round. A later round tries again.
-        let Ok(neighbours) = self.network.resolved_neighbours(&interfaces).await else {
+        let Ok(neighbours) = self.netlink.resolved_neighbours(&interfaces).await else {
             return;
         };
         let probes = vips.into_iter().filter_map(|ip| {
@@ -43,10 +47,10 @@ impl AgentState {
         }
         let flow_tables = self.datapath.flow_tables();
         let round = tokio::task::spawn_blocking(move || send_path_probes(probes, &flow_tables));
-        self.path_prober.running_round = Some(round);
+        self.path_prober.probe_batch_in_flight = Some(round);
     }
 
-    /// Builds a path probe for a TCP service on the VIP `ip`, with the address of one of the
+    /// Builds a test SYN for a TCP service on the VIP `ip`, with the address of one of the
     /// `neighbours` as the client. Returns `None` if there is no suitable service or neighbour.
     fn build_path_probe(&self, ip: IpAddr, neighbours: &[(u32, IpAddr, Mac)]) -> Option<PathProbe> {
         let has_no_peers = self.forwarding_peers.on_link_addresses().next().is_none();
@@ -55,7 +59,8 @@ impl AgentState {
             let mut frontends = service.frontends.iter();
             let frontend = frontends.find(|frontend| frontend.addr.ip() == ip);
             // With DSR, the reply does not return through this node, so the probe could not see it.
-            let reply_returns_here = service.remote_mode != Mode::Dsr || has_no_peers;
+            let reply_returns_here =
+                service.remote_forwarding_mode != ForwardingMode::Dsr || has_no_peers;
             frontend.filter(|frontend| {
                 frontend.protocol == Protocol::Tcp
                     && service.has_usable_endpoint()
@@ -65,7 +70,7 @@ impl AgentState {
         let is_client = |client: &IpAddr| Family::of(*client) == Family::of(ip) && *client != ip;
         let interfaces: Vec<u32> = self
             .links
-            .interfaces_allowed_to_announce(ip)
+            .interfaces_allowed_to_announce_vip(ip)
             .map(|(_, index)| index)
             .collect();
         let clients = neighbours
@@ -73,19 +78,19 @@ impl AgentState {
             .filter(|(index, client, _)| interfaces.contains(index) && is_client(client));
         // Rotate through the neighbours, because a firewall may block one particular client.
         let count = clients.clone().count().max(1) as u64;
-        let position = (self.path_prober.round_count % count) as usize;
+        let position = (self.path_prober.probe_round_count % count) as usize;
         let &(index, client, mac) = { clients }.nth(position)?;
         let link = self.links.by_index.get(&index)?;
         Some(PathProbe {
             interface: (index, link.name.clone(), link.mac?),
-            client: (client, mac),
+            spoofed_client: (client, mac),
             source_port: 1,
             frontend: frontend.addr,
         })
     }
 
-    /// Records the results of a round of path probes, and updates the announcements if a VIP's
-    /// state changed.
+    /// Records which test SYNs of the last batch got a reply, and updates the announcements if a
+    /// VIP started or stopped failing.
     pub(crate) fn on_path_probe_results(&mut self, outcomes: Vec<(IpAddr, ProbeOutcome)>) {
         let services = self.applied.desired.services.values();
         let backends = services.flat_map(|service| service.endpoints.keys().copied());
@@ -96,7 +101,7 @@ impl AgentState {
             &self.links,
             &self.options.interfaces,
         );
-        if self.evaluate_path_probes() {
+        if self.update_vip_health_from_path_probes() {
             self.reconcile_announcements();
         }
     }

@@ -1,4 +1,4 @@
-//! Replies to the requests on the control socket. These modules extend `State`.
+//! Builds the agent's replies to the CLI's requests on the control socket.
 
 pub(super) mod owner_query;
 pub(super) mod problems;

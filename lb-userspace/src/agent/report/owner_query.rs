@@ -5,14 +5,14 @@ use std::{collections::BTreeMap, net::IpAddr};
 use crate::{
     agent::state::AgentState,
     control::{ElectionReport, GossipStatus, MemberStatus},
-    election::{self, MemberElectionState, NoOwnerReason},
+    election::{self, MemberElectionState, NoVipOwnerReason},
 };
 
 impl AgentState {
     /// Runs the election for one VIP and explains the result, for `naru owner`. The candidates are
     /// the given `nodes`, or the live members if `nodes` is `None`.
     pub(crate) fn explain_vip_owner(&self, ip: IpAddr, nodes: Option<&[String]>) -> ElectionReport {
-        let live_members = self.election.member_election_states(&self.gossip);
+        let live_members = self.vip_election.member_election_states(&self.gossip);
         let members: BTreeMap<String, MemberElectionState> = match nodes {
             None => live_members,
             Some(nodes) => {
@@ -24,12 +24,12 @@ impl AgentState {
             }
         };
         let announceable = self.announceable_vips();
-        let inputs = self.local_election_inputs(&announceable);
-        let group = inputs.vip_groups().remove(&ip);
+        let inputs = self.vip_election_inputs(&announceable);
+        let group = inputs.vip_failover_groups().remove(&ip);
         let context = inputs.election_context(&members);
         let mut owner = match &group {
             Some(group) => {
-                let mut outcome = election::elect_owner(group, &context);
+                let mut outcome = election::elect_vip_owner(group, &context);
                 let mut bgp_advertisements =
                     inputs
                         .desired_with_addresses
@@ -37,35 +37,37 @@ impl AgentState {
                         .flat_map(|desired_with_addresses| {
                             desired_with_addresses.bgp_advertisements_for(ip)
                         });
-                if outcome.winner == Err(NoOwnerReason::NotAdvertised)
+                if outcome.winner == Err(NoVipOwnerReason::NotAdvertised)
                     && bgp_advertisements.next().is_some()
                 {
-                    outcome.winner = Err(NoOwnerReason::BgpOnly);
+                    outcome.winner = Err(NoVipOwnerReason::BgpOnly);
                 }
                 ElectionReport::new(ip, Some(group), &outcome)
             }
             None => ElectionReport::new(
                 ip,
                 None,
-                &election::elect_owner(&election::VipGroup::from_address(ip), &context),
+                &election::elect_vip_owner(&election::VipGroup::from_address(ip), &context),
             ),
         };
         if nodes.is_none() {
             owner.clear_owner_unless_announcing();
             if let Some((_, reason)) = self.address_conflicts().find(|(address, _)| *address == ip)
             {
-                owner.explain_not_announcing(&self.options.node_name, reason);
+                owner.set_not_announcing_reason(&self.options.node_name, reason);
             }
             owner.add_offline_nodes(
                 context.nodes.keys(),
-                group.as_ref().map_or(ip, |group| group.election_key),
+                group
+                    .as_ref()
+                    .map_or(ip, |group| group.ip_hashed_for_election),
             );
         }
-        let reason = self.election.dry_run_checks.failure_reason(ip);
+        let reason = self.vip_election.dry_run_checks.failure_reason(ip);
         let reason = reason.or_else(|| self.path_prober.unreachable_reason(ip));
         let reason = reason
             .unwrap_or("all its backends are drained, unhealthy or gone; see `naru backends`");
-        owner.explain_unavailable(&self.options.node_name, reason);
+        owner.set_cannot_serve_vip_reason(&self.options.node_name, reason);
         owner
     }
 
@@ -73,26 +75,28 @@ impl AgentState {
     /// running, as on a standalone node.
     pub(crate) fn gossip_status(&self) -> Option<GossipStatus> {
         let membership = self.gossip.membership.as_ref()?;
-        let view = &self.gossip.view;
+        let view = &self.gossip.membership_view;
         let counters = membership.counters();
-        let statuses = self.election.member_election_states(&self.gossip);
+        let statuses = self.vip_election.member_election_states(&self.gossip);
         Some(GossipStatus {
             running: membership.is_running(),
-            converged: view.converged,
+            is_ready_for_elections: view.converged,
             members: view
                 .members
                 .iter()
                 .map(|(name, member)| {
                     // For this node, the local status is more accurate than the gossiped one.
-                    let status = statuses.get(name).unwrap_or(&member.state.election);
+                    let status = statuses
+                        .get(name)
+                        .unwrap_or(&member.state.vip_election_state);
                     (name.clone(), MemberStatus::new(member.address, status))
                 })
                 .collect(),
-            lost: view.lost.iter().cloned().collect(),
-            received: counters.received(),
-            sent: counters.sent(),
-            rejected: counters.rejected(),
-            oversized: counters.oversized(),
+            lost_members: view.failed_members.iter().cloned().collect(),
+            messages_received: counters.received(),
+            messages_sent: counters.sent(),
+            authentication_failures: counters.rejected(),
+            oversized_messages: counters.oversized(),
         })
     }
 }

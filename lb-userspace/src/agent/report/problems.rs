@@ -16,22 +16,25 @@ impl AgentState {
     /// Returns the warnings of all components, for `naru status`.
     pub(crate) fn collect_warnings(&self) -> Vec<String> {
         let failures = self.warnings.reconcile_failures.iter();
-        let failures = failures.chain(self.applied.capacity_errors.values());
+        let failures = failures.chain(self.applied.map_capacity_errors.values());
         let failures = failures.chain(&self.forwarding_peers.neighbour_refresh_error);
         let failures = failures.chain(&self.warnings.misconfigurations).cloned();
         let other_warnings = self
             .address_assigner
             .assignment_warnings()
-            .chain(self.stale_drain_warnings());
+            .chain(self.drained_but_missing_backend_warnings());
         let conflicts = self.address_conflicts().map(|(_, message)| message);
-        let ownerless = self.election.unannounced_vips.overdue_vips();
+        let ownerless = self
+            .vip_election
+            .unannounced_vips
+            .vips_unannounced_for_too_long();
         let conflicts = conflicts.chain(ownerless.map(|(_, reason)| reason.to_owned()));
         let probe_failures = self
             .path_prober
             .failing_vips()
             .map(|(_, reason)| reason.to_owned());
         let other_warnings = other_warnings
-            .chain(self.election.dispute_warnings())
+            .chain(self.vip_election.dispute_warnings())
             .chain(conflicts);
         let other_warnings = other_warnings
             .chain(probe_failures)
@@ -40,9 +43,9 @@ impl AgentState {
         failures.chain(other_warnings).chain(outages).collect()
     }
 
-    /// Returns a warning for each drain entry that matches no current backend. A forgotten entry
-    /// would unexpectedly drain the backend if it returned.
-    fn stale_drain_warnings(&self) -> impl Iterator<Item = String> {
+    /// Returns a warning for each backend that was drained with `naru drain` but no longer exists.
+    /// If it returned, it would unexpectedly still be drained.
+    fn drained_but_missing_backend_warnings(&self) -> impl Iterator<Item = String> {
         let stale = self.persisted.drained_backends.iter();
         let stale = stale.filter(|target| !target.matches_any_endpoint(&self.applied.desired));
         stale.map(|target| {
@@ -55,16 +58,19 @@ impl AgentState {
 
     /// Returns the problems that keep clients from being served: services without a backend, VIPs
     /// that do not answer, and BGP outages.
-    pub(crate) fn collect_client_problems(&self) -> Vec<Problem> {
+    pub(crate) fn collect_problems_affecting_clients(&self) -> Vec<Problem> {
         let services = self.applied.desired.services.iter();
         let unserved = services
             .filter(|(_, service)| service.protocol().is_some() && !service.has_usable_endpoint());
         let unserved = unserved.map(|(name, service)| Problem {
             kind: ProblemKind::NoBackend,
-            subject: name.to_string(),
+            affected_object: name.to_string(),
             message: self.explain_no_usable_backend(name, service),
         });
-        let ownerless = self.election.unannounced_vips.overdue_vips();
+        let ownerless = self
+            .vip_election
+            .unannounced_vips
+            .vips_unannounced_for_too_long();
         let ownerless = ownerless.map(|(ip, reason)| {
             let local_reason = self.path_prober.unreachable_reason(ip);
             let local_reason =
@@ -76,7 +82,7 @@ impl AgentState {
         });
         let probe_failures = self.path_prober.failing_vips();
         let probe_failures =
-            probe_failures.filter(|(ip, _)| self.election.claimed_vips.contains_key(ip));
+            probe_failures.filter(|(ip, _)| self.vip_election.vips_announced_here.contains_key(ip));
         let probe_failures = probe_failures.map(|(ip, reason)| (ip, reason.to_owned()));
         let unanswered = ownerless
             .chain(self.address_conflicts())
@@ -84,7 +90,7 @@ impl AgentState {
         let unanswered = unanswered.filter(|(ip, _)| self.vip_has_usable_backend(*ip));
         let unanswered = unanswered.map(|(ip, text)| Problem {
             kind: ProblemKind::VipUnanswered,
-            subject: ip.to_string(),
+            affected_object: ip.to_string(),
             message: text,
         });
         let outages = self
@@ -93,7 +99,7 @@ impl AgentState {
             .filter(|outage| outage.leaves_vip_unadvertised);
         let outages = outages.map(|outage| Problem {
             kind: ProblemKind::BgpSessionDown,
-            subject: outage.peer_name,
+            affected_object: outage.peer_name,
             message: outage.message,
         });
         unserved.chain(unanswered).chain(outages).collect()

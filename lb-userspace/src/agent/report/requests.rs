@@ -16,8 +16,8 @@ use crate::{
         state::AgentState,
     },
     control::{
-        AnnouncedVip, Backend, DrainResult, ExplainQuery, Explanation, Flow, Flows, Health, Reply,
-        Request, Service, Status, VerdictCount,
+        AnnouncedVip, Backend, DrainResult, ExplainQuery, Flow, FlowTableListing,
+        HealthCheckStatus, PacketTrace, Reply, Request, Service, Status, VerdictCount,
     },
 };
 
@@ -41,7 +41,7 @@ impl AgentState {
                 .datapath
                 .count_connections_by_backend()
                 .map(Reply::Connections),
-            Request::Explain(question) => return self.handle_explain_request(&question),
+            Request::Explain(question) => return self.handle_explain_packet_request(&question),
             Request::Drain { backend, undo } => {
                 let drained = self.handle_drain_request(&backend, undo).await;
                 return drained
@@ -53,43 +53,43 @@ impl AgentState {
 
     fn build_status_report(&self) -> Result<Status, DatapathError> {
         let verdicts = self.datapath.verdict_counts()?;
-        let mut source = self.source_state.status.clone();
-        source.age_secs = self
+        let mut source = self.config_source.status.clone();
+        source.config_age_secs = self
             .applied
             .applied_at
             .map(|since| since.elapsed().as_secs());
         Ok(Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             pid: std::process::id(),
-            uptime: self.gossip.agent_started_at.elapsed().as_secs(),
-            node: self.options.node_name.clone(),
-            abi: ABI_VERSION,
-            pin_dir: self.options.datapath.pin_dir.clone(),
-            attachments: self.links.attachments.values().cloned().collect(),
-            pod_interfaces: self
+            uptime_secs: self.gossip.agent_started_at.elapsed().as_secs(),
+            node_name: self.options.node_name.clone(),
+            map_abi_version: ABI_VERSION,
+            bpf_pin_dir: self.options.datapath.pin_dir.clone(),
+            attached_interfaces: self.links.bpf_attachments.values().cloned().collect(),
+            pod_interface_bypass_errors: self
                 .pod_veths
-                .bypass_blockers
+                .host_stack_bypass_blockers
                 .iter()
                 .map(|(name, blocker)| (name.clone(), blocker.map(str::to_owned)))
                 .collect(),
             missing_interfaces: self.links.missing_interfaces.clone(),
-            cgroup: self.options.cgroup.clone(),
-            service_proxy: (self.options.kube_proxy.as_ref())
+            socket_lb_cgroup: self.options.socket_lb_cgroup.clone(),
+            service_proxy: (self.options.kube_proxy_detector.as_ref())
                 .map(|handle| handle.status.borrow().clone()),
-            source,
-            service_count: self.applied.map_image.service_count(),
-            backend_count: self.applied.map_image.backends.len(),
+            config_source: source,
+            service_count: self.applied.bpf_map_contents.service_count(),
+            backend_count: self.applied.bpf_map_contents.backends.len(),
             gossip: self.gossip_status(),
-            announced: self.list_announced_vips()?,
+            announced_vips: self.list_announced_vips()?,
             bgp_sessions: self.bgp.session_statuses(),
             advertised_routes: self.bgp.advertised_vips.clone(),
-            drained: self
+            drained_backends: self
                 .persisted
                 .drained_backends
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
-            verdicts: verdicts
+            packet_verdict_counts: verdicts
                 .into_iter()
                 .map(|(hook, verdict, count)| VerdictCount {
                     hook: hook.name().to_owned(),
@@ -99,13 +99,13 @@ impl AgentState {
                 })
                 .collect(),
             warnings: self.collect_warnings(),
-            problems: self.collect_client_problems(),
+            problems: self.collect_problems_affecting_clients(),
         })
     }
 
     fn list_announced_vips(&self) -> Result<Vec<AnnouncedVip>, DatapathError> {
-        let counts = self.datapath.claim_counts()?;
-        let status = self.announcer.status(&counts);
+        let counts = self.datapath.arp_ndp_counters()?;
+        let status = self.gratuitous_arp_announcer.status(&counts);
         let announced = status.into_iter().map(|status| AnnouncedVip {
             vip: status.vip,
             interface: status.interface,
@@ -115,55 +115,66 @@ impl AgentState {
                 AnnounceState::Skipped(reason) => format!("silent: {reason}"),
                 AnnounceState::Failed(reason) => format!("failed: {reason}"),
             },
-            requests_received: status.requests_received,
-            responses_sent: status.responses_sent,
-            gratuitous_sent: status.gratuitous_sent,
-            conflicts: status.conflicts,
+            arp_ndp_requests_received: status.requests_received,
+            arp_ndp_replies_sent: status.responses_sent,
+            gratuitous_arp_ndp_sent: status.gratuitous_sent,
+            address_conflict_frames: status.conflicts,
         });
         Ok(announced.collect())
     }
 
     fn list_services(&self) -> Result<Vec<Service>, DatapathError> {
         let mut services = Vec::new();
-        for (&index, name) in &self.applied.map_image.service_names {
+        for (&index, name) in &self.applied.bpf_map_contents.service_names {
             let (Some(service), Some(table)) = (
                 self.applied.desired.services.get(name),
-                self.applied.map_image.services.get(&index),
+                self.applied
+                    .bpf_map_contents
+                    .lookup_table_by_service
+                    .get(&index),
             ) else {
                 continue;
             };
-            let slots = self.applied.map_image.slots_by_offset.get(&table.offset());
+            let slots = self
+                .applied
+                .bpf_map_contents
+                .lookup_slots_by_table_offset
+                .get(&table.first_slot_index());
             let mut active_backends: Vec<_> = slots
                 .filter(|_| !table.is_empty())
                 .into_iter()
                 .flat_map(|slots| slots.iter())
-                .map(|slot| slot.current())
+                .map(|slot| slot.current_backend())
                 .collect();
             active_backends.sort_unstable();
             active_backends.dedup();
-            let frontends = self.applied.map_image.frontends.iter();
+            let frontends = self.applied.bpf_map_contents.frontends.iter();
             services.push(Service {
                 name: name.to_string(),
                 frontends: frontends
-                    .filter(|(_, entry)| entry.service() == index)
+                    .filter(|(_, entry)| entry.service_index() == index)
                     .map(|(key, _)| format_frontend(key))
                     .collect(),
-                internal_frontends: self
+                in_cluster_frontends: self
                     .applied
-                    .map_image
-                    .socket_only_frontends(index)
+                    .bpf_map_contents
+                    .socket_lb_only_frontends(index)
                     // Omit the node port's loopback frontends, which the `node_port` field already
                     // implies.
                     .filter(|key| !key.addr.to_ip().is_loopback())
                     .map(format_frontend)
                     .collect(),
-                node_port: service.served_node_port().map(|node_port| node_port.port),
+                node_port: service
+                    .node_port_unless_left_to_kube_proxy()
+                    .map(|node_port| node_port.port),
                 algorithm: table.algorithm().name().to_owned(),
-                slot_count: table.len(),
+                backend_table_size: table.len(),
                 ready_backends: active_backends.len(),
-                external_policy: service.external_policy.name().to_owned(),
-                internal_policy: service.internal_policy.name().to_owned(),
-                session_affinity: service.affinity_timeout.map(|timeout| timeout.as_secs()),
+                external_traffic_policy: service.external_policy.name().to_owned(),
+                internal_traffic_policy: service.internal_policy.name().to_owned(),
+                session_affinity_timeout_secs: service
+                    .affinity_timeout
+                    .map(|timeout| timeout.as_secs()),
                 health_check: service.health_check.as_ref().map(ToString::to_string),
                 source_ranges: service
                     .source_ranges
@@ -174,14 +185,14 @@ impl AgentState {
                 traffic: self.datapath.service_stats(index)?.into(),
             });
         }
-        let desired_with_network_facts = self.source_state.desired_with_network_facts.as_ref();
+        let desired_with_network_facts = self.config_source.desired_with_network_facts.as_ref();
         self.address_assigner
             .report_services_without_address(desired_with_network_facts, &mut services);
         let key = |service: &Service| {
             (
                 service.name.clone(),
                 service.frontends.clone(),
-                service.internal_frontends.clone(),
+                service.in_cluster_frontends.clone(),
             )
         };
         services.sort_by_cached_key(key);
@@ -192,10 +203,14 @@ impl AgentState {
         // An endpoint can have several backend entries, if services reach it in different
         // forwarding modes.
         let mut entries_by_address: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        let backends = self.applied.map_image.backends.iter();
-        for (&index, entry) in backends
-            .filter(|(index, _)| !self.applied.map_image.superseded_backends.contains(*index))
-        {
+        let backends = self.applied.bpf_map_contents.backends.iter();
+        for (&index, entry) in backends.filter(|(index, _)| {
+            !self
+                .applied
+                .bpf_map_contents
+                .backends_kept_for_old_flows
+                .contains(*index)
+        }) {
             let key = (to_socket_addr(entry.addr, entry.port), entry.protocol);
             entries_by_address
                 .entry(key)
@@ -215,7 +230,7 @@ impl AgentState {
                     .flatten();
                 let mode = self
                     .forwarding_peers
-                    .mode_for_remote_endpoint(service, endpoint);
+                    .nat_or_dsr_for_remote_endpoint(service, endpoint);
                 let Some(&(index, entry)) = entries.max_by_key(|(_, entry)| entry.mode() == mode)
                 else {
                     continue;
@@ -225,7 +240,7 @@ impl AgentState {
                     address,
                     name: endpoint.name.clone(),
                     node: endpoint.node.clone(),
-                    mode: entry.mode().name().to_owned(),
+                    forwarding_mode: entry.mode().name().to_owned(),
                     weight: endpoint.weight,
                     condition: self
                         .endpoint_state_label(name, address, endpoint)
@@ -234,8 +249,8 @@ impl AgentState {
                         .backend_health
                         .tracker
                         .get(&(name.clone(), address))
-                        .map(|health| Health {
-                            state: match (health.healthy, health.checked) {
+                        .map(|health| HealthCheckStatus {
+                            state: match (health.healthy, health.has_been_checked) {
                                 (true, true) => "healthy",
                                 (true, false) => "unknown",
                                 (false, _) => "unhealthy",
@@ -288,10 +303,11 @@ impl AgentState {
         }
     }
 
-    fn list_flows(&self, limit: usize) -> Result<Flows, DatapathError> {
+    fn list_flows(&self, limit: usize) -> Result<FlowTableListing, DatapathError> {
         let (entries, more) = self.datapath.list_flows(limit)?;
         let clients = entries.into_iter();
-        let clients = clients.filter(|entry| !path_probe::is_probe_port(entry.tuple.src_port));
+        let clients = clients
+            .filter(|entry| !path_probe::is_reserved_for_synthetic_probes(entry.tuple.src_port));
         let mut flows: Vec<_> = clients
             .map(|entry| {
                 let tuple = entry.tuple;
@@ -303,7 +319,7 @@ impl AgentState {
                     client: to_socket_addr(tuple.src, tuple.src_port),
                     frontend: to_socket_addr(tuple.dst, tuple.dst_port),
                     backend: backend.map(|(addr, port)| to_socket_addr(addr, port)),
-                    snat: entry.snat.map(|(addr, port)| to_socket_addr(addr, port)),
+                    snat_source: entry.snat.map(|(addr, port)| to_socket_addr(addr, port)),
                     state: if entry.flow.backend == BackendId::PREVIOUS_OWNER {
                         Verdict::Returned.name().to_owned()
                     } else {
@@ -315,7 +331,7 @@ impl AgentState {
             })
             .collect();
         flows.sort_by_key(|flow| (flow.frontend, flow.client));
-        Ok(Flows {
+        Ok(FlowTableListing {
             flows,
             truncated: more,
         })
@@ -336,8 +352,8 @@ impl AgentState {
             }
             target
         } else {
-            let desired_with_network_facts = self.source_state.desired_with_network_facts.as_ref();
-            let target = target.resolve_backend(desired_with_network_facts.context(
+            let desired_with_network_facts = self.config_source.desired_with_network_facts.as_ref();
+            let target = target.validate_and_add_namespace(desired_with_network_facts.context(
                 "no valid configuration has been loaded, so there are no backends to show; see `naru \
                  status`",
             )?)?;
@@ -350,7 +366,7 @@ impl AgentState {
             self.persisted = persisted;
             tracing::info!("{}: {target}", if undo { "undrained" } else { "drained" });
             self.reconcile().await;
-            if self.source_state.desired_with_network_facts.is_some()
+            if self.config_source.desired_with_network_facts.is_some()
                 && self
                     .compute_effective_desired(&self.links.attached_interfaces())
                     .as_ref()
@@ -373,24 +389,24 @@ impl AgentState {
         };
         let mut services = self.applied.desired.services.values();
         Ok(DrainResult {
-            connections: backends.iter().map(count_for).collect(),
-            counts_incomplete: services.any(|service| {
+            connections_by_backend: backends.iter().map(count_for).collect(),
+            connection_counts_incomplete: services.any(|service| {
                 let mut drained = backends.iter();
                 service.algorithm.is_hash_based()
                     && drained.any(|address| service.endpoints.contains_key(address))
             }),
-            target: target.to_string(),
-            undone: undo,
-            backends,
+            requested_backend: target.to_string(),
+            is_undo: undo,
+            matching_backends: backends,
             services_without_backend,
         })
     }
 
-    fn handle_explain_request(&mut self, request: &ExplainQuery) -> Reply {
+    fn handle_explain_packet_request(&mut self, request: &ExplainQuery) -> Reply {
         let requested_interface = request.interface.as_deref();
         let Some(attachment) = self
             .links
-            .attachments
+            .bpf_attachments
             .values()
             .filter(|attachment| {
                 requested_interface.is_none_or(|name| name == attachment.interface)
@@ -398,7 +414,12 @@ impl AgentState {
             .min_by_key(|attachment| !self.links.is_client_facing(attachment.ifindex))
             .cloned()
         else {
-            let names: Vec<_> = self.links.attachments.keys().map(String::as_str).collect();
+            let names: Vec<_> = self
+                .links
+                .bpf_attachments
+                .keys()
+                .map(String::as_str)
+                .collect();
             return Reply::Failed(format!(
                 "Naru is not attached to {}; it is attached to: {}",
                 requested_interface.unwrap_or("any interface"),
@@ -410,37 +431,38 @@ impl AgentState {
             frontend: request.frontend,
             protocol: request.protocol,
             ifindex: attachment.ifindex,
-            mac: self
+            ingress_mac: self
                 .applied
-                .map_image
+                .bpf_map_contents
                 .devices
                 .get(&attachment.ifindex)
                 .map_or([0; 6], |device| device.mac),
         };
         match self.datapath.explain_packet(&test_packet) {
             Ok(explanation) => {
-                let explanation = self.build_explanation_reply(&attachment.interface, explanation);
+                let explanation =
+                    self.build_packet_explanation_reply(&attachment.interface, explanation);
                 Reply::Explain(Box::new(explanation))
             }
             Err(error) => Reply::Failed(error.to_string()),
         }
     }
 
-    fn build_explanation_reply(
+    fn build_packet_explanation_reply(
         &self,
         interface: &str,
-        explanation: lb_node::datapath::Explanation,
-    ) -> Explanation {
-        let name = explanation.service.map(|index| {
+        explanation: lb_node::datapath::DryRunResult,
+    ) -> PacketTrace {
+        let name = explanation.service_index.map(|index| {
             self.applied
-                .map_image
+                .bpf_map_contents
                 .service_names
                 .get(&index)
                 .map_or_else(|| format!("service #{index}"), ToString::to_string)
         });
         let egress = explanation.egress_ifindex.map(|index| {
             self.links
-                .attachments
+                .bpf_attachments
                 .values()
                 .find(|attachment| attachment.ifindex == index)
                 .map_or_else(
@@ -453,29 +475,29 @@ impl AgentState {
             self.path_prober
                 .backend_failure_reason(to_socket_addr(backend.addr, backend.port))
         });
-        Explanation {
+        PacketTrace {
             verdict: explanation.verdict.name().to_owned(),
             verdict_description: explanation.verdict.text().to_owned(),
             interface: interface.to_owned(),
             service: name,
-            slot: explanation.slot,
-            matched_flow_entry: explanation.from_flow,
+            backend_table_index: explanation.lookup_slot_index,
+            matched_flow_entry: explanation.matched_existing_flow,
             backend: backend.map(|backend| to_socket_addr(backend.addr, backend.port)),
-            mode: backend.map(|backend| backend.mode().name().to_owned()),
-            source: explanation
-                .rewritten
+            forwarding_mode: backend.map(|backend| backend.mode().name().to_owned()),
+            rewritten_source: explanation
+                .tuple_after_nat
                 .map(|tuple| to_socket_addr(tuple.src, tuple.src_port)),
-            destination: explanation
-                .rewritten
+            rewritten_destination: explanation
+                .tuple_after_nat
                 .map(|tuple| to_socket_addr(tuple.dst, tuple.dst_port)),
-            tunnel_endpoints: explanation.outer.map(|outer| {
+            tunnel_endpoints: explanation.outer_gue_tuple.map(|outer| {
                 [
                     to_socket_addr(outer.src, outer.src_port),
                     to_socket_addr(outer.dst, outer.dst_port),
                 ]
             }),
-            egress,
-            self_test_failure: probe_failure.map(str::to_owned),
+            egress_interface: egress,
+            backend_probe_failure: probe_failure.map(str::to_owned),
         }
     }
 }

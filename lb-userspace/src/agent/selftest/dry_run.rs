@@ -1,83 +1,88 @@
-//! Checks that the datapath works for each VIP, by running the dry-run copy of the BPF program on
-//! test packets.
+//! Checks that the datapath works for each VIP by a dry run: test packets go through a copy of the
+//! BPF program, and are not sent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-use lb_common::{Family, Verdict, verdict::Fate};
+use lb_common::{Family, Verdict, verdict::PacketAction};
 use lb_model::{DesiredState, Frontend, Service};
 use lb_node::datapath::{Datapath, TestPacket};
 
-use crate::agent::{apply::AppliedState, host::links::Links};
+use crate::agent::{apply::AppliedState, host::links::HostInterfaces};
 
-/// Number of consecutive failed dry runs after which a VIP is released. A brief problem with one
-/// slot's backend must not move the VIP.
+/// Number of consecutive failed runs of a VIP's test packets after which this node stops announcing
+/// the VIP. A brief problem with a single backend must not move the VIP.
 const MAX_CONSECUTIVE_FAILURES: u8 = 3;
 /// Maximum number of VIPs that are rechecked on each tick.
 const VIPS_CHECKED_PER_TICK: usize = 64;
 
 /// The results of dry-running the BPF program on test packets for each VIP.
 #[derive(Debug, Default)]
-pub(crate) struct DryRunChecks {
-    results_by_vip: BTreeMap<IpAddr, DryRunStatus>,
+pub(crate) struct VipDryRunChecks {
+    results_by_vip: BTreeMap<IpAddr, VipDryRunStatus>,
     /// The last VIP of the previous batch, after which the round-robin recheck continues.
     last_checked_vip: Option<IpAddr>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct DryRunStatus {
-    is_working: bool,
-    /// The number of dry runs that have failed since the last success.
+struct VipDryRunStatus {
+    is_vip_working: bool,
+    /// The number of times that the VIP's test packets have not been forwarded since the last
+    /// success.
     consecutive_failures: u8,
-    /// The reason why the last dry run failed, if it did.
+    /// The reason why the BPF program did not forward the VIP's last test packets, if it did not.
     failure_reason: Option<String>,
 }
 
-/// Builds test packets for VIPs and runs them through the dry-run BPF program.
-pub(crate) struct DryRunner<'a> {
-    /// The desired state with assigned addresses. `None` until the source has been valid once.
+/// Builds test packets for VIPs and runs them through a copy of the BPF program, without sending
+/// them.
+pub(crate) struct TestPacketRunner<'a> {
+    /// The desired state after Services have been assigned their addresses. `None` until a valid
+    /// configuration has been loaded.
     desired_with_addresses: Option<&'a DesiredState>,
     datapath: &'a mut Datapath,
     /// The index and MAC address of each client-facing interface.
     client_interfaces: Vec<(u32, [u8; 6])>,
 }
 
-impl DryRunChecks {
-    /// Returns whether a dry run for the VIP has succeeded, and has not failed repeatedly since.
-    pub(crate) fn is_working(&self, ip: IpAddr) -> bool {
+impl VipDryRunChecks {
+    /// Returns whether the BPF program has forwarded a test packet for the VIP, and has not failed
+    /// to do so repeatedly since.
+    pub(crate) fn is_vip_working(&self, ip: IpAddr) -> bool {
         self.results_by_vip
             .get(&ip)
-            .is_some_and(|status| status.is_working)
+            .is_some_and(|status| status.is_vip_working)
     }
 
-    /// Returns the reason why the VIP fails its dry run, or `None` if it counts as working.
+    /// Returns the reason why the BPF program does not forward test packets for the VIP, or `None`
+    /// if the VIP counts as working.
     pub(crate) fn failure_reason(&self, ip: IpAddr) -> Option<&str> {
         let status = self
             .results_by_vip
             .get(&ip)
-            .filter(|status| !status.is_working)?;
+            .filter(|status| !status.is_vip_working)?;
         status.failure_reason.as_deref()
     }
 
-    /// Runs dry runs for the `announceable` VIPs that are new or failing, and drops the results of
-    /// all VIPs that are no longer announceable.
+    /// Runs test packets through the BPF program for the `announceable` VIPs that are new or
+    /// failing. Discards the results of all VIPs that are no longer in that set.
     pub(crate) fn check_new_and_failing_vips(
         &mut self,
         announceable: &BTreeSet<IpAddr>,
-        runner: &mut DryRunner<'_>,
+        runner: &mut TestPacketRunner<'_>,
     ) {
         self.results_by_vip
             .retain(|ip, _| announceable.contains(ip));
-        let unverified = announceable.iter().filter(|ip| !self.is_working(**ip));
+        let unverified = announceable.iter().filter(|ip| !self.is_vip_working(**ip));
         let unverified = unverified.copied().collect();
         self.check_vips(unverified, runner);
     }
 
     /// Rechecks the next batch of VIPs in round-robin order. Returns whether any VIP changed
     /// between working and failing.
-    pub(crate) fn recheck_next_batch(&mut self, runner: &mut DryRunner<'_>) -> bool {
+    pub(crate) fn recheck_next_batch_of_vips(&mut self, runner: &mut TestPacketRunner<'_>) -> bool {
         let after = self.last_checked_vip;
         let later = self.results_by_vip.keys().filter(|ip| Some(**ip) > after);
         let earlier = self.results_by_vip.keys().filter(|ip| Some(**ip) <= after);
@@ -88,7 +93,7 @@ impl DryRunChecks {
             .collect();
         let working = |checks: &Self| -> Vec<bool> {
             let statuses = checks.results_by_vip.values();
-            statuses.map(|status| status.is_working).collect()
+            statuses.map(|status| status.is_vip_working).collect()
         };
         let before = working(self);
         self.last_checked_vip = batch.last().copied().or(after);
@@ -96,8 +101,8 @@ impl DryRunChecks {
         working(self) != before
     }
 
-    /// Runs a dry run for each of these VIPs and records the results.
-    fn check_vips(&mut self, addresses: Vec<IpAddr>, runner: &mut DryRunner<'_>) {
+    /// Runs test packets for each of these VIPs through the BPF program, and records the results.
+    fn check_vips(&mut self, addresses: Vec<IpAddr>, runner: &mut TestPacketRunner<'_>) {
         let mut packets = runner.build_test_packets(&addresses);
         for ip in addresses {
             let packets = packets
@@ -113,30 +118,32 @@ impl DryRunChecks {
     fn record_result(&mut self, ip: IpAddr, result: Result<(), String>) {
         let status = self.results_by_vip.entry(ip).or_default();
         let Err(reason) = result else {
-            *status = DryRunStatus {
-                is_working: true,
-                ..DryRunStatus::default()
+            *status = VipDryRunStatus {
+                is_vip_working: true,
+                ..VipDryRunStatus::default()
             };
             return;
         };
-        let was_working = status.is_working;
+        let was_working = status.is_vip_working;
         status.consecutive_failures = status.consecutive_failures.saturating_add(1);
-        status.is_working &= status.consecutive_failures < MAX_CONSECUTIVE_FAILURES;
-        if !status.is_working && (was_working || status.failure_reason.as_ref() != Some(&reason)) {
+        status.is_vip_working &= status.consecutive_failures < MAX_CONSECUTIVE_FAILURES;
+        if !status.is_vip_working
+            && (was_working || status.failure_reason.as_ref() != Some(&reason))
+        {
             tracing::warn!("{ip} is not announced by this node: {reason}");
         }
         status.failure_reason = Some(reason);
     }
 }
 
-impl<'a> DryRunner<'a> {
+impl<'a> TestPacketRunner<'a> {
     pub(crate) fn new(
         desired_with_addresses: Option<&'a DesiredState>,
         datapath: &'a mut Datapath,
-        links: &Links,
+        links: &HostInterfaces,
         applied: &AppliedState,
     ) -> Self {
-        let devices = &applied.map_image.devices;
+        let devices = &applied.bpf_map_contents.devices;
         let attached = links.client_facing_interfaces().into_iter();
         let interfaces = attached.filter_map(|index| Some((index, devices.get(&index)?.mac)));
         Self {
@@ -146,8 +153,9 @@ impl<'a> DryRunner<'a> {
         }
     }
 
-    /// Returns the test packets for each of these VIPs: one frontend per service on the VIP, with a
-    /// client address that the service allows. `None` if the source has never been valid.
+    /// Returns the test packets for each of these VIPs: one destination per service on the VIP,
+    /// with a client address that the service allows. `None` until a valid configuration has been
+    /// loaded.
     fn build_test_packets(
         &self,
         addresses: &[IpAddr],
@@ -180,7 +188,7 @@ impl<'a> DryRunner<'a> {
                     frontend: frontend.addr,
                     protocol: frontend.protocol,
                     ifindex,
-                    mac,
+                    ingress_mac: mac,
                 };
                 match self.datapath.explain_packet(&test_packet) {
                     Ok(explanation)
@@ -205,7 +213,7 @@ impl<'a> DryRunner<'a> {
 
 /// Returns whether a packet with this verdict is forwarded, either directly or by the TC program.
 fn is_forwarded(verdict: Verdict) -> bool {
-    verdict.fate() == Fate::Forward || verdict == Verdict::LeftToTc
+    verdict.fate() == PacketAction::Forward || verdict == Verdict::LeftToTc
 }
 
 /// Returns a client address for a test packet: one from the service's source ranges, or else one

@@ -11,131 +11,142 @@ use std::{
 use lb_common::path_probe::LAST_PORT;
 use lb_node::{
     net::LinkKind,
-    path_probe::{LastSeen, ProbeOutcome},
+    path_probe::{ProbeLastSeenAt, ProbeOutcome},
 };
 use tokio::task::JoinHandle;
 
 use crate::agent::host::{
     interfaces::{self, InterfaceSelector},
-    links::Links,
+    links::HostInterfaces,
 };
 
-/// Interval between rounds of path probes.
+/// Interval between rounds of path probes. In each round, test SYNs are sent to a batch of VIPs
+/// along a client's path.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between rounds of path probes while any VIP is failing, unverified or not yet probed.
+/// Interval between rounds of test SYNs while any VIP is failing, is recovering from a failure or
+/// has not been probed yet.
 const URGENT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of VIPs probed in one round.
 const MAX_VIPS_PER_ROUND: usize = 32;
-/// Number of probes per VIP and round. Several are sent in order to reach different backends.
+/// Number of test SYNs sent to a VIP each time it is probed. Several are sent in order to reach
+/// different backends.
 const PROBES_PER_VIP: u64 = 4;
 /// Number of consecutive rounds with lost probes after which a VIP counts as failing. One round is
 /// not enough, because firewall rules are updated in several steps.
 const LOSSY_ROUNDS_BEFORE_FAILING: u8 = 2;
-/// Number of failed rounds after which an owner releases a VIP that no client can reach. By then
-/// the other nodes have probed it too, so it does not move to a node with the same fault.
+/// Number of probe rounds with lost probes after which a node stops announcing a VIP that no client
+/// can reach. By then the other nodes have probed it too, so it does not move to a node with the
+/// same fault.
 const LOSSY_ROUNDS_BEFORE_RELEASE: u8 = LOSSY_ROUNDS_BEFORE_FAILING + 3;
-/// Number of successful rounds after which a VIP counts as verified, even if probes still reach new
-/// backends.
+/// Number of probe rounds without loss after which a VIP counts as recovered from a failure, even
+/// if each round still reaches backends that were not probed before.
 const MAX_VERIFICATION_ROUNDS: u8 = 10;
-/// Number of rounds for which a VIP stays degraded after a failure, even if the failing backend is
-/// removed, unless the VIP is verified sooner.
+/// Number of probe rounds after a failure during which elections prefer other nodes for the VIP,
+/// even if the failing backend is removed. The period ends early once probes confirm that the VIP
+/// works.
 const PROBATION_ROUNDS: u64 = 30;
 
-/// The path probe results gossiped by the other nodes.
+/// The results of path probes (test SYNs sent to each VIP) that the other nodes have gossiped.
 #[derive(Debug, Default)]
 pub(crate) struct PeerProbeResults {
     /// The VIPs whose path probes fail on at least one other node.
     pub(crate) failed_vips: BTreeSet<IpAddr>,
-    /// The VIPs that at least one other node has verified since a failure was reported.
+    /// The VIPs that at least one other node has probed successfully since a failure was reported.
     pub(crate) passed_vips: BTreeSet<IpAddr>,
 }
 
-/// The conclusions that this node draws from its own and its peers' path probe results.
+/// The VIPs that this node should avoid or must not announce, as concluded from its own and its
+/// peers' test SYNs, and the results to gossip.
 #[derive(Debug, Default)]
 pub(crate) struct ProbeEvaluation {
     /// The VIPs for which elections should prefer other nodes.
-    pub(crate) degraded_vips: BTreeSet<IpAddr>,
+    pub(crate) vips_better_served_by_other_nodes: BTreeSet<IpAddr>,
     /// The VIPs that this node must not announce.
-    pub(crate) failed_vips: BTreeSet<IpAddr>,
+    pub(crate) vips_not_to_announce: BTreeSet<IpAddr>,
     /// The results to gossip: whether each VIP passed its path probes.
     pub(crate) results_to_gossip: BTreeMap<IpAddr, bool>,
 }
 
-/// Schedules rounds of path probes, and tracks their results for each VIP.
+/// Periodically sends test SYNs to the VIPs along a client's path, in numbered rounds, and tracks
+/// the results for each VIP.
 #[derive(Default)]
 pub(crate) struct PathProber {
     state_by_vip: BTreeMap<IpAddr, VipProbeState>,
-    pub(crate) running_round: Option<JoinHandle<Vec<(IpAddr, ProbeOutcome)>>>,
+    pub(crate) probe_batch_in_flight: Option<JoinHandle<Vec<(IpAddr, ProbeOutcome)>>>,
     /// The start time of the last round of probes.
-    last_round_started_at: Option<Instant>,
-    pub(crate) round_count: u64,
+    last_probe_round_started_at: Option<Instant>,
+    pub(crate) probe_round_count: u64,
 }
 
 #[derive(Default)]
 struct VipProbeState {
-    /// The number of the last round in which this VIP was probed.
+    /// The sequence number of the last probe round (periodic batch of test SYNs) that included this
+    /// VIP.
     last_probed_round: u64,
-    /// Whether any probe got a reply in the VIP's last completed round.
+    /// Whether any test SYN got a reply the last time that this VIP was probed.
     replied_in_last_round: bool,
     /// The backends whose probes get no reply, by backend address.
     failing_backends: BTreeMap<SocketAddr, ProbeLoss>,
-    /// Whether another node reports a failure for this VIP. If so, this node probes it in every
-    /// round until it is verified.
+    /// Whether another node reports that its probes to this VIP fail. If so, this node probes the
+    /// VIP in every round until it has confirmed that the VIP works here.
     peer_reports_failure: bool,
-    /// The number of the last round in which the VIP counted as failing.
-    last_failed_round: Option<u64>,
-    /// The number of the round in which another node first reported that this VIP passed.
-    peer_passed_round: Option<u64>,
-    verification: VerificationProgress,
+    /// The sequence number of the last probe round (periodic batch of test SYNs) in which the VIP
+    /// counted as failing.
+    last_failed_probe_round: Option<u64>,
+    /// The sequence number of this node's probe round during which another node first reported that
+    /// its probes to this VIP succeed.
+    round_when_peer_reported_success: Option<u64>,
+    recovery_progress: VipRecoveryProgress,
 }
 
-/// Progress in verifying a VIP after a failure on this or another node, measured in rounds without
-/// a lost probe.
+/// Progress in confirming that a VIP works after its probes failed on this or another node,
+/// measured in probe rounds without a loss.
 #[derive(Default)]
-struct VerificationProgress {
-    successful_rounds: u8,
+struct VipRecoveryProgress {
+    probe_rounds_without_loss: u8,
     replying_backends: BTreeSet<SocketAddr>,
-    /// The number of backends that had replied before the latest round.
-    previous_backend_count: usize,
-    /// Whether the probes have probably reached every backend: a round found no new one, or the
-    /// round limit was reached.
-    is_verified: bool,
+    /// The number of backends that had replied to a probe before the latest probe round. If the
+    /// round adds none, all backends have probably been reached.
+    replying_backends_before_last_round: usize,
+    /// Whether probes have confirmed that the VIP works and have probably reached every backend: a
+    /// probe round reached no new backend, or `MAX_VERIFICATION_ROUNDS` rounds have succeeded.
+    is_recovery_confirmed: bool,
 }
 
 impl VipProbeState {
     fn is_failing(&self) -> bool {
         self.failing_backends
             .values()
-            .any(|loss| loss.lossy_rounds >= LOSSY_ROUNDS_BEFORE_FAILING)
+            .any(|loss| loss.rounds_with_lost_probes >= LOSSY_ROUNDS_BEFORE_FAILING)
     }
 
-    /// Returns whether the VIP has failed recently, on this node or on a peer, and probes have not
-    /// verified it since.
-    fn needs_verification(&self, round: u64) -> bool {
+    /// Returns whether probes to the VIP have failed recently, on this node or on a peer, and later
+    /// probes have not yet confirmed that it works here.
+    fn is_unconfirmed_after_failure(&self, round: u64) -> bool {
         let on_probation = self
-            .last_failed_round
+            .last_failed_probe_round
             .is_some_and(|failed_round| round < failed_round + PROBATION_ROUNDS);
-        (self.peer_reports_failure || on_probation) && !self.verification.is_verified
+        (self.peer_reports_failure || on_probation) && !self.recovery_progress.is_recovery_confirmed
     }
 
-    fn update_verification_after_round(&mut self, round: u64) {
+    fn update_recovery_after_probe_round(&mut self, round: u64) {
         if self.is_failing() {
-            self.last_failed_round = Some(round);
+            self.last_failed_probe_round = Some(round);
         }
-        let needs_verification = self.needs_verification(round);
-        let verification = &mut self.verification;
+        let needs_verification = self.is_unconfirmed_after_failure(round);
+        let verification = &mut self.recovery_progress;
         if !self.failing_backends.is_empty() {
-            *verification = VerificationProgress::default();
+            *verification = VipRecoveryProgress::default();
         } else if self.replied_in_last_round && needs_verification {
-            verification.successful_rounds += 1;
-            verification.is_verified = verification.replying_backends.len()
-                == verification.previous_backend_count
-                || verification.successful_rounds >= MAX_VERIFICATION_ROUNDS;
-            verification.previous_backend_count = verification.replying_backends.len();
+            verification.probe_rounds_without_loss += 1;
+            verification.is_recovery_confirmed = verification.replying_backends.len()
+                == verification.replying_backends_before_last_round
+                || verification.probe_rounds_without_loss >= MAX_VERIFICATION_ROUNDS;
+            verification.replying_backends_before_last_round = verification.replying_backends.len();
         }
-        if !needs_verification || verification.is_verified {
+        if !needs_verification || verification.is_recovery_confirmed {
             verification.replying_backends.clear();
-            verification.previous_backend_count = 0;
+            verification.replying_backends_before_last_round = 0;
         }
     }
 }
@@ -144,9 +155,9 @@ impl VipProbeState {
 #[derive(Default)]
 struct ProbeLoss {
     /// The number of rounds in which a probe to this backend was lost since its last reply.
-    lossy_rounds: u8,
+    rounds_with_lost_probes: u8,
     /// The number of the last round in which a probe to this backend was lost.
-    last_lossy_round: u64,
+    last_round_with_lost_probe: u64,
     /// A message that explains where the probes are lost, and how to fix that.
     reason: String,
     /// Whether the loss certainly affects all clients, and cannot be caused by the probe itself or
@@ -155,8 +166,8 @@ struct ProbeLoss {
 }
 
 impl PathProber {
-    /// Decides which VIPs are degraded or failed on this node. `peer_results` is `None` if there is
-    /// no other member.
+    /// Decides from the probe results for which VIPs elections should prefer other nodes, and which
+    /// VIPs this node must not announce. `peer_results` is `None` if there is no other node.
     ///
     /// An owner keeps a failing VIP until another node has passed the probes. A fault of the
     /// Service itself fails on every node, and moving the VIP would only break more connections.
@@ -177,51 +188,58 @@ impl PathProber {
             let peer_reports_failure =
                 peer_results.is_some_and(|peer_results| peer_results.failed_vips.contains(&ip));
             if peer_reports_failure && !vip_state.peer_reports_failure {
-                vip_state.verification = VerificationProgress::default();
+                vip_state.recovery_progress = VipRecoveryProgress::default();
             }
             vip_state.peer_reports_failure = peer_reports_failure;
             let peer_passed =
                 peer_results.is_some_and(|peer_results| peer_results.passed_vips.contains(&ip));
-            vip_state.peer_passed_round =
-                peer_passed.then(|| vip_state.peer_passed_round.unwrap_or(self.round_count));
+            vip_state.round_when_peer_reported_success = peer_passed.then(|| {
+                vip_state
+                    .round_when_peer_reported_success
+                    .unwrap_or(self.probe_round_count)
+            });
 
             let failing = vip_state.is_failing();
             let owns_with_peers = peer_results.is_some() && owns(ip);
             let is_degraded = if owns_with_peers {
                 // Count only losses after the peer's pass. An earlier loss may be due to a fault
                 // that has just been repaired.
-                let peer_passed_round = vip_state.peer_passed_round.unwrap_or(u64::MAX);
+                let peer_passed_round = vip_state
+                    .round_when_peer_reported_success
+                    .unwrap_or(u64::MAX);
                 failing
                     && vip_state
                         .failing_backends
                         .values()
-                        .any(|loss| loss.last_lossy_round > peer_passed_round)
+                        .any(|loss| loss.last_round_with_lost_probe > peer_passed_round)
             } else {
-                failing || vip_state.needs_verification(self.round_count)
+                failing || vip_state.is_unconfirmed_after_failure(self.probe_round_count)
             };
             let is_overdue = vip_state
                 .failing_backends
                 .values()
-                .any(|loss| loss.lossy_rounds >= LOSSY_ROUNDS_BEFORE_RELEASE);
+                .any(|loss| loss.rounds_with_lost_probes >= LOSSY_ROUNDS_BEFORE_RELEASE);
             if is_degraded {
-                evaluation.degraded_vips.insert(ip);
+                evaluation.vips_better_served_by_other_nodes.insert(ip);
             }
             if unreachable.contains(&ip) && (!owns_with_peers || is_degraded || is_overdue) {
-                evaluation.failed_vips.insert(ip);
+                evaluation.vips_not_to_announce.insert(ip);
             }
-            if failing || peer_reports_failure && vip_state.verification.is_verified {
+            if failing || peer_reports_failure && vip_state.recovery_progress.is_recovery_confirmed
+            {
                 evaluation.results_to_gossip.insert(ip, !failing);
             }
         }
         evaluation
     }
 
-    /// Returns whether a VIP must be probed in every round, because it is new, loses probes or
-    /// needs verification.
-    fn needs_urgent_probe(&self, ip: &IpAddr) -> bool {
+    /// Returns whether a VIP must be probed in every round, because it is new, loses probes or is
+    /// recovering from a failure.
+    fn must_probe_vip_every_round(&self, ip: &IpAddr) -> bool {
         let vip_state = self.state_by_vip.get(ip);
         vip_state.is_none_or(|vip_state| {
-            !vip_state.failing_backends.is_empty() || vip_state.needs_verification(self.round_count)
+            !vip_state.failing_backends.is_empty()
+                || vip_state.is_unconfirmed_after_failure(self.probe_round_count)
         })
     }
 
@@ -231,7 +249,7 @@ impl PathProber {
             let loss = vip_state
                 .failing_backends
                 .values()
-                .find(|loss| loss.lossy_rounds >= LOSSY_ROUNDS_BEFORE_FAILING)?;
+                .find(|loss| loss.rounds_with_lost_probes >= LOSSY_ROUNDS_BEFORE_FAILING)?;
             Some((*ip, loss.reason.as_str()))
         })
     }
@@ -267,53 +285,59 @@ impl PathProber {
     /// Waits for the running round of probes and returns its results. Never completes if no round
     /// is running. Cancel safe.
     pub(crate) async fn wait_for_round_results(&mut self) -> Vec<(IpAddr, ProbeOutcome)> {
-        let Some(round) = &mut self.running_round else {
+        let Some(round) = &mut self.probe_batch_in_flight else {
             return std::future::pending().await;
         };
         let outcomes = round.await.unwrap_or_else(|error| {
             tracing::error!("sending path probes: {error}");
             Vec::new()
         });
-        self.running_round = None;
+        self.probe_batch_in_flight = None;
         outcomes
     }
 
-    pub(crate) fn is_round_due(&self, announceable: &BTreeSet<IpAddr>) -> bool {
-        let is_routine = |ip| !self.needs_urgent_probe(ip);
+    pub(crate) fn is_probe_round_due(&self, announceable: &BTreeSet<IpAddr>) -> bool {
+        let is_routine = |ip| !self.must_probe_vip_every_round(ip);
         let interval = if announceable.iter().all(is_routine) {
             PROBE_INTERVAL
         } else {
             URGENT_PROBE_INTERVAL
         };
-        self.running_round.is_none()
+        self.probe_batch_in_flight.is_none()
             && self
-                .last_round_started_at
+                .last_probe_round_started_at
                 .is_none_or(|started_at| started_at.elapsed() >= interval)
     }
 
     /// Returns the source ports for this round's probes. They change with every round.
     pub(crate) fn source_ports(&self) -> impl Iterator<Item = u16> + use<> {
-        let first = self.round_count * PROBES_PER_VIP;
+        let first = self.probe_round_count * PROBES_PER_VIP;
         let last = u64::from(LAST_PORT);
         (first..first + PROBES_PER_VIP).map(move |n| 1 + (n % last) as u16)
     }
 
-    /// Starts a new round and returns the VIPs to probe in it: new and urgent VIPs first, then
-    /// those probed least recently.
-    pub(crate) fn begin_round(&mut self, announceable: &BTreeSet<IpAddr>) -> Vec<IpAddr> {
+    /// Starts a new probe round and returns the VIPs to probe in it: new, failing and recovering
+    /// VIPs first, then those probed least recently.
+    pub(crate) fn select_vips_for_next_probe_round(
+        &mut self,
+        announceable: &BTreeSet<IpAddr>,
+    ) -> Vec<IpAddr> {
         self.state_by_vip.retain(|ip, _| announceable.contains(ip));
         let mut vips: Vec<IpAddr> = announceable.iter().copied().collect();
         let priority = |ip: &IpAddr| {
-            self.state_by_vip
-                .get(ip)
-                .map(|vip_state| (!self.needs_urgent_probe(ip), vip_state.last_probed_round))
+            self.state_by_vip.get(ip).map(|vip_state| {
+                (
+                    !self.must_probe_vip_every_round(ip),
+                    vip_state.last_probed_round,
+                )
+            })
         };
         vips.sort_by_key(priority);
         vips.truncate(MAX_VIPS_PER_ROUND);
-        self.last_round_started_at = Some(Instant::now());
-        self.round_count += 1;
+        self.last_probe_round_started_at = Some(Instant::now());
+        self.probe_round_count += 1;
         for ip in &vips {
-            self.state_by_vip.entry(*ip).or_default().last_probed_round = self.round_count;
+            self.state_by_vip.entry(*ip).or_default().last_probed_round = self.probe_round_count;
         }
         vips
     }
@@ -324,7 +348,7 @@ impl PathProber {
         &mut self,
         outcomes: Vec<(IpAddr, ProbeOutcome)>,
         backends: &BTreeSet<SocketAddr>,
-        links: &Links,
+        links: &HostInterfaces,
         selectors: &[InterfaceSelector],
     ) {
         let tested: BTreeSet<IpAddr> = outcomes.iter().map(|(ip, _)| *ip).collect();
@@ -340,7 +364,10 @@ impl PathProber {
                 ProbeOutcome::Succeeded(backend) => {
                     vip_state.replied_in_last_round = true;
                     vip_state.failing_backends.remove(&backend);
-                    vip_state.verification.replying_backends.insert(backend);
+                    vip_state
+                        .recovery_progress
+                        .replying_backends
+                        .insert(backend);
                 }
                 ProbeOutcome::Inconclusive => {}
                 ProbeOutcome::Lost {
@@ -355,11 +382,13 @@ impl PathProber {
                         links,
                         selectors,
                     );
-                    loss.affects_all_clients = matches!(last_seen, LastSeen::ReplyLeftVia(_));
-                    if loss.last_lossy_round != self.round_count {
-                        loss.last_lossy_round = self.round_count;
-                        loss.lossy_rounds = loss.lossy_rounds.saturating_add(1);
-                        if loss.lossy_rounds == LOSSY_ROUNDS_BEFORE_FAILING {
+                    loss.affects_all_clients =
+                        matches!(last_seen, ProbeLastSeenAt::ReplyLeftVia(_));
+                    if loss.last_round_with_lost_probe != self.probe_round_count {
+                        loss.last_round_with_lost_probe = self.probe_round_count;
+                        loss.rounds_with_lost_probes =
+                            loss.rounds_with_lost_probes.saturating_add(1);
+                        if loss.rounds_with_lost_probes == LOSSY_ROUNDS_BEFORE_FAILING {
                             tracing::warn!("{}", loss.reason);
                         }
                     }
@@ -373,7 +402,7 @@ impl PathProber {
             self.state_by_vip
                 .entry(ip)
                 .or_default()
-                .update_verification_after_round(self.round_count);
+                .update_recovery_after_probe_round(self.probe_round_count);
         }
     }
 }
@@ -381,28 +410,28 @@ impl PathProber {
 /// Formats a message that explains where probes to a backend are lost, and how to fix that.
 fn describe_probe_loss(
     (ip, backend): (IpAddr, SocketAddr),
-    (last_seen, dropped_by): (LastSeen, Option<String>),
-    links: &Links,
+    (last_seen, dropped_by): (ProbeLastSeenAt, Option<String>),
+    links: &HostInterfaces,
     selectors: &[InterfaceSelector],
 ) -> String {
     let dropped_by = dropped_by.map_or_else(String::new, |dropper| format!(", by {dropper}"));
     let summary = format!("clients of {ip} get no answer from backend {backend}");
     match last_seen {
-        LastSeen::ProbeArrived => format!(
+        ProbeLastSeenAt::ProbeArrived => format!(
             "{summary}: this host drops their packets to it{dropped_by}; have its firewall accept what it \
              forwards to {}, see `nft list ruleset` or `iptables-save`",
             backend.ip()
         ),
-        LastSeen::ProbeForwarded => format!(
+        ProbeLastSeenAt::ProbeForwarded => format!(
             "{summary}, though it answers this host: a firewall behind this host drops their packets; \
              have it accept them, or look for a NetworkPolicy"
         ),
-        LastSeen::ReplyArrived => format!(
+        ProbeLastSeenAt::ReplyArrived => format!(
             "{summary}: this host drops its replies{dropped_by}; have its firewall accept what comes from {}, see \
              `nft list ruleset` or `iptables-save`",
             backend.ip()
         ),
-        LastSeen::ReplyLeftVia(index) => {
+        ProbeLastSeenAt::ReplyLeftVia(index) => {
             // The reply is also seen on the port of a bridge or bond, where attaching would not
             // help, so name the master device.
             let link = links.by_index.get(&index);
@@ -411,7 +440,7 @@ fn describe_probe_loss(
                 .filter(|master| master.kind != LinkKind::Vrf)
                 .or(link);
             let name = link.map_or("another", |link| &link.name);
-            let arguments = interfaces::arguments_to_add_interface(selectors, name);
+            let arguments = interfaces::suggest_flags_to_add_interface(selectors, name);
             format!(
                 "{summary}: its replies leave by interface {name}, which Naru is not attached to; add \
                  {arguments}, or correct the routes (`ip rule`, `ip route`)"

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use kube_core::{Selector, SelectorExt};
 use lb_model::{DesiredState, Labels, RouteAttributes, ServiceName};
 
-use crate::bgp::{RouteExport, SessionStatus, Speaker};
+use crate::bgp::{RoutesToAdvertise, SessionStatus, Speaker};
 
 /// Seconds for which a BGP session may be down, for example while it connects, before an outage is
 /// reported.
@@ -21,7 +21,8 @@ pub(crate) struct BgpOutage {
     pub(crate) peer_name: String,
     /// A message for the operator, with the cause and the remedy.
     pub(crate) message: String,
-    /// Whether a VIP meant for this peer is advertised over no other working session.
+    /// Whether the outage leaves a VIP without any route: the VIP should be advertised to this
+    /// peer, and no working session advertises it.
     pub(crate) leaves_vip_unadvertised: bool,
 }
 
@@ -31,15 +32,15 @@ pub(crate) struct BgpAdvertiser {
     speaker: Speaker,
     /// This node's candidate next-hop addresses: one per client-facing interface and address
     /// family, each with the interface index.
-    pub(crate) local_addresses: Vec<(u32, IpAddr)>,
+    pub(crate) next_hop_candidates: Vec<(u32, IpAddr)>,
     /// This node's candidate next-hop addresses in each VRF, by VRF name, each with the interface
     /// index.
-    pub(crate) local_addresses_by_vrf: BTreeMap<String, Vec<(u32, IpAddr)>>,
+    pub(crate) next_hop_candidates_by_vrf: BTreeMap<String, Vec<(u32, IpAddr)>>,
     /// The VIPs currently advertised, each with the names of the BGP peers that it is advertised
     /// to.
     pub(crate) advertised_vips: BTreeMap<IpAddr, BTreeSet<String>>,
-    /// The VIPs that this node has advertised or inherited from the previous agent, so that their
-    /// connections may have passed through it.
+    /// The VIPs that this node has advertised by BGP at some time, including before the agent
+    /// restarted. Their existing connections may have passed through this node.
     previously_advertised_vips: BTreeSet<IpAddr>,
 }
 
@@ -54,7 +55,10 @@ impl BgpAdvertiser {
 
     /// Records that `vips` are about to be advertised. Returns those advertised for the first time,
     /// whose existing connections have only passed through other nodes.
-    pub(crate) fn record_newly_advertised(&mut self, vips: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
+    pub(crate) fn record_newly_advertised_vips(
+        &mut self,
+        vips: &BTreeSet<IpAddr>,
+    ) -> BTreeSet<IpAddr> {
         let gained = vips
             .difference(&self.previously_advertised_vips)
             .copied()
@@ -73,7 +77,7 @@ impl BgpAdvertiser {
         allowed: &BTreeSet<IpAddr>,
     ) {
         let router_id = self
-            .local_addresses
+            .next_hop_candidates
             .iter()
             .find_map(|(_, address)| match address {
                 IpAddr::V4(ip) => Some(*ip),
@@ -111,10 +115,10 @@ impl BgpAdvertiser {
                 }
             };
             let addresses = match &peer.vrf {
-                None => Some(&self.local_addresses),
-                Some(vrf) => self.local_addresses_by_vrf.get(vrf),
+                None => Some(&self.next_hop_candidates),
+                Some(vrf) => self.next_hop_candidates_by_vrf.get(vrf),
             };
-            let advertisement = RouteExport {
+            let advertisement = RoutesToAdvertise {
                 routes,
                 default_router_id: router_id,
                 local_addresses: addresses.cloned(),
@@ -141,13 +145,13 @@ impl BgpAdvertiser {
             down.iter().map(|session| session.name.clone()).collect();
         down.into_iter().map(move |session| {
             let mut peers_per_vip = self.advertised_vips.values();
-            let cause = session.error.as_deref().unwrap_or("no answer");
+            let cause = session.last_error.as_deref().unwrap_or("no answer");
             BgpOutage {
                 leaves_vip_unadvertised: peers_per_vip.any(|peers| peers.contains(&session.name) && peers.is_subset(&down_peers)),
                 message: format!(
                     "BGP with {} ({}) is down, so it sends no clients to this node: {cause}; compare \
                      `naru bgp` with the router's configuration",
-                    session.name, session.address
+                    session.name, session.peer_address
                 ),
                 peer_name: session.name,
             }

@@ -14,12 +14,17 @@ use std::{
 
 use lb_model::DesiredState;
 use lb_node::{
-    announce::{self, AddressOwnerMonitor, AnnounceAbility, Announcer, Claims, OwnerChange},
+    announce::{
+        self, AddressOwnerChange, AddressOwnerMonitor, Announcer, InterfaceAnnounceSupport,
+        InterfacesByVip,
+    },
     net::{Link, Mac, NetworkSnapshot},
 };
 use tokio::task::JoinHandle;
 
-use crate::agent::{host::links::Links, peer::members::GossipState, source::SourceState};
+use crate::agent::{
+    host::links::HostInterfaces, peer::members::GossipState, source::ConfigSourceState,
+};
 
 /// Time after which an address that another host answered for is probed again.
 const REPROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,11 +35,11 @@ const MAX_ADDRESSES_PER_PROBE: usize = 256;
 /// State of address conflict detection: the VIPs that are free on the LAN, and the VIPs that other
 /// hosts answer for.
 #[derive(Default)]
-pub(crate) struct ConflictDetector {
+pub(crate) struct AddressConflictDetector {
     /// For each VIP, the interfaces on which it is known to be conflict-free: a probe got no reply,
     /// or a Naru node has held the VIP. A node that takes over a VIP therefore does not probe
     /// first.
-    conflict_free: Claims,
+    conflict_free_interfaces_by_vip: InterfacesByVip,
     /// The other hosts that answered a probe, by probed address.
     conflicting_hosts: BTreeMap<IpAddr, ConflictingHost>,
     /// The network and broadcast addresses of this host's IPv4 subnets, each with a description for
@@ -42,17 +47,19 @@ pub(crate) struct ConflictDetector {
     network_and_broadcast_addresses: BTreeMap<IpAddr, String>,
     /// All IP addresses configured on this host.
     host_addresses: BTreeSet<IpAddr>,
-    pending_probe: Option<PendingProbe>,
-    /// The VIPs that Services already had when this agent started announcing.
+    pending_probe: Option<PendingConflictProbe>,
+    /// The VIPs that Services already had when this agent started announcing. `None` before the
+    /// first VIP election.
     vips_at_startup: Option<BTreeSet<IpAddr>>,
     /// VIPs that this node announces while a program other than Naru on another node also answers
     /// for them, with that node's MAC address and name.
-    competing_announcers: BTreeMap<IpAddr, (Mac, String)>,
-    /// Polls the competing announcers, and the conflicting hosts that may be cluster nodes, to
-    /// detect when they stop answering.
-    release_monitor: AddressOwnerMonitor,
+    vips_also_answered_by_other_software: BTreeMap<IpAddr, (Mac, String)>,
+    /// Polls, by ARP or NDP, other cluster nodes on which other software such as MetalLB answers
+    /// for a VIP, to detect when they stop answering. Hosts that may be cluster nodes are polled
+    /// too.
+    conflicting_host_poller: AddressOwnerMonitor,
     /// VIPs that another node has just stopped answering for, with that node's name if it is known.
-    released_vips: BTreeMap<IpAddr, Option<String>>,
+    vips_released_by_other_nodes: BTreeMap<IpAddr, Option<String>>,
 }
 
 /// Another host that answered an ARP or NDP probe for a VIP.
@@ -60,49 +67,51 @@ pub(crate) struct ConflictDetector {
 struct ConflictingHost {
     mac: Mac,
     last_reply_at: Instant,
-    kind: HostKind,
+    kind: ConflictingHostKind,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum HostKind {
-    /// A cluster node with this name, on which a program other than a known Naru agent answers.
+enum ConflictingHostKind {
+    /// The host that answered is the cluster node with this name. The answer comes from a program
+    /// other than a known Naru agent, such as MetalLB.
     Node(String),
-    /// Possibly a cluster node: the MAC addresses of some nodes are not known yet.
+    /// The host that answered may be a cluster node: the MAC addresses of some nodes are not known
+    /// yet.
     Unidentified,
-    /// A machine outside the cluster, so no Service can have the address.
+    /// The host that answered is outside the cluster, so no Service can have the address.
     Foreign,
 }
 
 /// A batch of ARP and NDP conflict probes whose replies are still being collected.
-struct PendingProbe {
-    probed_vips: Claims,
+struct PendingConflictProbe {
+    probed_vips: InterfacesByVip,
     reply_task: JoinHandle<BTreeMap<IpAddr, Mac>>,
 }
 
 /// An event of address conflict detection, for the agent's main loop.
-pub(crate) enum ConflictEvent {
+pub(crate) enum AddressConflictEvent {
     /// A batch of probes has finished. `replies` has the MAC address that answered for each address
     /// in use.
     ProbeFinished {
-        probed_vips: Claims,
+        probed_vips: InterfacesByVip,
         replies: BTreeMap<IpAddr, Mac>,
     },
-    /// Monitored hosts have stopped answering for these VIPs.
-    HostsStoppedAnswering(BTreeMap<IpAddr, OwnerChange>),
+    /// Other hosts that were answering ARP or NDP for these VIPs have stopped.
+    HostsStoppedAnswering(BTreeMap<IpAddr, AddressOwnerChange>),
 }
 
-impl ConflictDetector {
-    /// Creates a detector that treats the VIPs claimed by this node's previous agent as
-    /// conflict-free.
-    pub(crate) fn new(inherited_claims: &Claims) -> Self {
+impl AddressConflictDetector {
+    /// Creates a detector that treats the VIPs that this node announced before the agent restarted
+    /// as conflict-free.
+    pub(crate) fn new(inherited_claims: &InterfacesByVip) -> Self {
         Self {
-            conflict_free: inherited_claims.clone(),
+            conflict_free_interfaces_by_vip: inherited_claims.clone(),
             ..Self::default()
         }
     }
 
     /// Waits until the pending probe finishes or a monitored host stops answering. Cancel safe.
-    pub(crate) async fn next_event(&mut self) -> ConflictEvent {
+    pub(crate) async fn next_event(&mut self) -> AddressConflictEvent {
         let probe_finished = async {
             match &mut self.pending_probe {
                 Some(probe) => (&mut probe.reply_task).await,
@@ -111,7 +120,7 @@ impl ConflictDetector {
         };
         let replies = tokio::select! {
             replies = probe_finished => replies,
-            departures = self.release_monitor.next_owner_changes() => return ConflictEvent::HostsStoppedAnswering(departures),
+            departures = self.conflicting_host_poller.next_owner_changes() => return AddressConflictEvent::HostsStoppedAnswering(departures),
         };
         let replies = replies.unwrap_or_else(|error| {
             tracing::error!("probing the LAN for an address: {error}");
@@ -122,7 +131,7 @@ impl ConflictDetector {
             .take()
             .map(|probe| probe.probed_vips)
             .unwrap_or_default();
-        ConflictEvent::ProbeFinished {
+        AddressConflictEvent::ProbeFinished {
             probed_vips,
             replies,
         }
@@ -130,7 +139,7 @@ impl ConflictDetector {
 
     /// Discards the probe results of links that went down, flapped or disappeared, because they may
     /// now be connected to another network.
-    pub(crate) fn invalidate_changed_links(
+    pub(crate) fn forget_probes_of_changed_links(
         &mut self,
         before: &BTreeMap<u32, Link>,
         current: &BTreeMap<u32, Link>,
@@ -148,7 +157,10 @@ impl ConflictDetector {
             .pending_probe
             .as_mut()
             .map(|probe| &mut probe.probed_vips);
-        for claims in probed_vips.into_iter().chain([&mut self.conflict_free]) {
+        for claims in probed_vips
+            .into_iter()
+            .chain([&mut self.conflict_free_interfaces_by_vip])
+        {
             claims.retain(|_, interfaces| {
                 interfaces.retain(|index| !changed.contains(index));
                 !interfaces.is_empty()
@@ -158,27 +170,28 @@ impl ConflictDetector {
 
     /// Returns the addresses that hosts outside the cluster use, each with the host's MAC address.
     /// No node may assign them.
-    pub(crate) fn foreign_hosts(&self) -> BTreeMap<IpAddr, String> {
+    pub(crate) fn addresses_used_outside_cluster(&self) -> BTreeMap<IpAddr, String> {
         let hosts = self.conflicting_hosts.iter();
         // If the address is conflict-free on some interface, a conflict on another is no reason to
         // take it from its service.
-        let hosts = hosts
-            .filter(|(ip, host)| host.is_outside_cluster() && !self.conflict_free.contains_key(ip));
+        let hosts = hosts.filter(|(ip, host)| {
+            host.is_outside_cluster() && !self.conflict_free_interfaces_by_vip.contains_key(ip)
+        });
         hosts
             .map(|(ip, host)| (*ip, host.mac.to_string()))
             .collect()
     }
 
-    /// Returns whether a conflicting address is due to be probed again, or the announcer has seen a
-    /// new conflict.
-    pub(crate) fn needs_recheck(&self, announcer: &Announcer) -> bool {
+    /// Returns whether an address that another host uses is due to be probed again, or another host
+    /// has newly been seen using one of this node's VIPs.
+    pub(crate) fn is_conflict_recheck_due(&self, announcer: &Announcer) -> bool {
         let mut hosts = self.conflicting_hosts.values();
         self.pending_probe.is_none() && hosts.any(ConflictingHost::needs_reprobe)
-            || announcer.has_conflicts()
+            || announcer.has_address_conflicts()
     }
 
     /// Caches the host's own addresses, and the network and broadcast addresses of its subnets.
-    pub(crate) fn update_host_networks(&mut self, snapshot: &NetworkSnapshot) {
+    pub(crate) fn cache_host_and_broadcast_addresses(&mut self, snapshot: &NetworkSnapshot) {
         self.network_and_broadcast_addresses = snapshot.network_and_broadcast_addresses();
         self.host_addresses = snapshot.host_addresses();
     }
@@ -192,44 +205,46 @@ impl ConflictDetector {
         gossip: &GossipState,
     ) -> bool {
         let other_members = gossip.other_members();
-        let gossiped = other_members.flat_map(|(_, member)| member.state.foreign_hosts.clone());
-        let in_use = gossiped.chain(self.foreign_hosts());
-        let in_use = in_use.map(|(ip, mac)| (ip, format_in_use_reason(&mac)));
+        let gossiped =
+            other_members.flat_map(|(_, member)| member.state.conflicting_host_mac_by_vip.clone());
+        let in_use = gossiped.chain(self.addresses_used_outside_cluster());
+        let in_use = in_use.map(|(ip, mac)| (ip, format_address_in_use_reason(&mac)));
         let unusable = in_use
             .chain(self.network_and_broadcast_addresses.clone())
             .collect();
-        let changed = desired_with_network_facts.unusable_addresses != unusable
+        let changed = desired_with_network_facts.unallocatable_addresses != unusable
             || desired_with_network_facts.host_addresses != self.host_addresses;
-        desired_with_network_facts.unusable_addresses = unusable;
+        desired_with_network_facts.unallocatable_addresses = unusable;
         desired_with_network_facts
             .host_addresses
             .clone_from(&self.host_addresses);
         changed
     }
 
-    /// Returns the subset of `claims` that is known to be conflict-free, and starts probing for the
-    /// rest.
+    /// Returns those of the VIPs that this node wants to announce (`claims`) that no other host is
+    /// known to use, and starts ARP or NDP probes for the rest.
     ///
     /// `announceable` has all VIPs that this node could announce. The addresses in `known_free`
     /// need no probe. `node_addresses` returns the other nodes' addresses, which are probed too in
     /// order to learn their MAC addresses.
-    pub(crate) fn filter_claims_and_probe<'a>(
+    pub(crate) fn keep_conflict_free_vips_and_probe_rest<'a>(
         &mut self,
-        mut claims: Claims,
+        mut claims: InterfacesByVip,
         announceable: &BTreeSet<IpAddr>,
         known_free: impl Iterator<Item = &'a IpAddr>,
-        links: &Links,
+        links: &HostInterfaces,
         node_addresses: impl FnOnce() -> BTreeMap<IpAddr, String>,
-    ) -> Claims {
+    ) -> InterfacesByVip {
         let client_interfaces = links.client_facing_interfaces();
         self.vips_at_startup
             .get_or_insert_with(|| announceable.clone());
-        self.conflict_free.retain(|ip, _| announceable.contains(ip));
+        self.conflict_free_interfaces_by_vip
+            .retain(|ip, _| announceable.contains(ip));
         for ip in known_free
             .copied()
             .chain(self.host_addresses.iter().copied())
         {
-            self.conflict_free
+            self.conflict_free_interfaces_by_vip
                 .entry(ip)
                 .or_default()
                 .extend(&client_interfaces);
@@ -237,7 +252,7 @@ impl ConflictDetector {
         // Only the node elected for a VIP waits for another node to release it.
         self.conflicting_hosts.retain(|ip, host| {
             let is_conflict_free = |interfaces| {
-                self.conflict_free
+                self.conflict_free_interfaces_by_vip
                     .get(ip)
                     .is_some_and(|free_interfaces| free_interfaces.is_superset(interfaces))
             };
@@ -247,11 +262,11 @@ impl ConflictDetector {
                     .is_some_and(|interfaces| !is_conflict_free(interfaces))
         });
         let conflicting_vips = self.conflicting_hosts.keys();
-        let mut to_probe: Claims = conflicting_vips
+        let mut to_probe: InterfacesByVip = conflicting_vips
             .map(|ip| (*ip, client_interfaces.clone()))
             .collect();
         claims.retain(|ip, interfaces| {
-            let free_interfaces = self.conflict_free.get(ip);
+            let free_interfaces = self.conflict_free_interfaces_by_vip.get(ip);
             let (free, unprobed) = std::mem::take(interfaces).into_iter().partition(|index| {
                 free_interfaces.is_some_and(|free_interfaces| free_interfaces.contains(index))
             });
@@ -262,12 +277,14 @@ impl ConflictDetector {
         to_probe.retain(|ip, interfaces| {
             let host = self.conflicting_hosts.get(ip);
             interfaces.retain(|index| {
-                AnnounceAbility::check(*ip, *index, &links.by_index) != AnnounceAbility::LinkDown
+                InterfaceAnnounceSupport::for_vip_on_interface(*ip, *index, &links.by_index)
+                    != InterfaceAnnounceSupport::LinkDown
             });
             !interfaces.is_empty() && host.is_none_or(ConflictingHost::needs_reprobe)
         });
         if self.pending_probe.is_none() && !to_probe.is_empty() {
-            let probed_vips: Claims = to_probe.into_iter().take(MAX_ADDRESSES_PER_PROBE).collect();
+            let probed_vips: InterfacesByVip =
+                to_probe.into_iter().take(MAX_ADDRESSES_PER_PROBE).collect();
             // Probe the nodes' own addresses too: the MAC address that answers identifies the node.
             let nodes = node_addresses().into_keys();
             let nodes = nodes.map(|ip| (ip, client_interfaces.clone()));
@@ -275,7 +292,7 @@ impl ConflictDetector {
             let links = links.by_index.clone();
             let probe = async move { announce::probe_for_conflicts(&targets, &links).await };
             let reply_task = tokio::spawn(probe);
-            self.pending_probe = Some(PendingProbe {
+            self.pending_probe = Some(PendingConflictProbe {
                 probed_vips,
                 reply_task,
             });
@@ -283,65 +300,66 @@ impl ConflictDetector {
         claims
     }
 
-    /// Records the `conflicts` caused by gossip members whose agent does not claim the VIP, which
-    /// means that another program answers there. Forgets the entries for VIPs that are no longer in
-    /// `claims`.
-    pub(crate) fn track_competing_announcers(
+    /// Records the VIPs for which other software, such as MetalLB, answers on another Naru node.
+    /// These are the `conflicts` whose MAC address belongs to a gossip member that does not
+    /// announce the VIP itself. Forgets VIPs that this node no longer announces (`claims`).
+    pub(crate) fn track_vips_answered_by_other_software(
         &mut self,
         conflicts: BTreeMap<IpAddr, Mac>,
-        claims: &Claims,
+        claims: &InterfacesByVip,
         gossip: &GossipState,
     ) {
         for (ip, mac) in conflicts {
             if let Some((node, member)) = gossip.member_with_mac(mac)
-                && !member.state.election.claimed_vips.contains(&ip)
+                && !member.state.vip_election_state.announced_vips.contains(&ip)
             {
-                self.competing_announcers.insert(ip, (mac, node.clone()));
+                self.vips_also_answered_by_other_software
+                    .insert(ip, (mac, node.clone()));
             }
         }
-        self.competing_announcers
+        self.vips_also_answered_by_other_software
             .retain(|ip, _| claims.contains_key(ip));
     }
 
-    /// Updates the polling of other nodes that answer for VIPs that this node is elected for.
-    /// Returns the VIPs released since the last call, each with the name of the node that had it,
-    /// if known.
-    pub(crate) fn monitor_and_take_released_vips(
+    /// Returns the VIPs that other nodes have stopped answering ARP or NDP for since the last call,
+    /// each with that node's name if known. Also updates the list of nodes that are polled to
+    /// detect this.
+    pub(crate) fn poll_other_nodes_and_take_released_vips(
         &mut self,
-        links: &Links,
+        links: &HostInterfaces,
     ) -> BTreeMap<IpAddr, Option<String>> {
         let nodes = self.conflicting_hosts.iter();
         let nodes = nodes.filter(|(_, host)| !host.is_outside_cluster());
         let nodes = nodes.map(|(ip, host)| (*ip, host.mac));
         let competitors = self
-            .competing_announcers
+            .vips_also_answered_by_other_software
             .iter()
             .map(|(ip, (mac, _))| (*ip, *mac));
         let targets = competitors.chain(nodes).collect();
-        self.release_monitor.set_targets(
+        self.conflicting_host_poller.set_targets(
             &targets,
             &links.client_facing_interfaces(),
             &links.by_index,
         );
-        std::mem::take(&mut self.released_vips)
+        std::mem::take(&mut self.vips_released_by_other_nodes)
     }
 
     /// Records the result of a finished probe, or the hosts that have stopped answering.
     pub(crate) fn record_event(
         &mut self,
-        event: ConflictEvent,
+        event: AddressConflictEvent,
         gossip: &GossipState,
-        source_state: &SourceState,
-        links: &Links,
+        source_state: &ConfigSourceState,
+        links: &HostInterfaces,
     ) {
         match event {
-            ConflictEvent::ProbeFinished {
+            AddressConflictEvent::ProbeFinished {
                 probed_vips,
                 replies,
             } => {
                 self.record_probe_replies(probed_vips, &replies, gossip, source_state);
             }
-            ConflictEvent::HostsStoppedAnswering(departures) => {
+            AddressConflictEvent::HostsStoppedAnswering(departures) => {
                 self.record_hosts_that_stopped_answering(departures, links);
             }
         }
@@ -349,36 +367,39 @@ impl ConflictDetector {
 
     fn record_hosts_that_stopped_answering(
         &mut self,
-        departures: BTreeMap<IpAddr, OwnerChange>,
-        links: &Links,
+        departures: BTreeMap<IpAddr, AddressOwnerChange>,
+        links: &HostInterfaces,
     ) {
         for (ip, departure) in departures {
-            let competitor = self.competing_announcers.remove(&ip).map(|(_, node)| node);
+            let competitor = self
+                .vips_also_answered_by_other_software
+                .remove(&ip)
+                .map(|(_, node)| node);
             let node = match self.conflicting_hosts.remove(&ip).map(|host| host.kind) {
-                Some(HostKind::Node(node)) => Some(node),
+                Some(ConflictingHostKind::Node(node)) => Some(node),
                 _ => competitor,
             };
             // A VIP that moved to another host is not marked free. It is probed like a new VIP,
             // which identifies that host.
-            if departure == OwnerChange::Released {
+            if departure == AddressOwnerChange::Released {
                 tracing::info!("{ip}: no other host answers for it any more");
-                self.conflict_free
+                self.conflict_free_interfaces_by_vip
                     .entry(ip)
                     .or_default()
                     .extend(links.client_facing_interfaces());
-                self.released_vips.insert(ip, node);
+                self.vips_released_by_other_nodes.insert(ip, node);
             }
         }
     }
 
     fn record_probe_replies(
         &mut self,
-        probed_vips: Claims,
+        probed_vips: InterfacesByVip,
         replies: &BTreeMap<IpAddr, Mac>,
         gossip: &GossipState,
-        source_state: &SourceState,
+        source_state: &ConfigSourceState,
     ) {
-        let expects_more_agents = gossip.expects_more_agents(source_state);
+        let expects_more_agents = gossip.may_have_agents_still_starting(source_state);
         let nodes = gossip.other_nodes_by_address(source_state);
         let nodes = nodes
             .iter()
@@ -389,7 +410,10 @@ impl ConflictDetector {
                 if self.conflicting_hosts.remove(&ip).is_some() {
                     tracing::info!("{ip}: no other host answers for it any more");
                 }
-                self.conflict_free.entry(ip).or_default().extend(interfaces);
+                self.conflict_free_interfaces_by_vip
+                    .entry(ip)
+                    .or_default()
+                    .extend(interfaces);
                 continue;
             };
             let member = gossip.member_with_mac(mac).map(|(name, _)| name);
@@ -398,18 +422,21 @@ impl ConflictDetector {
                 .as_ref()
                 .is_some_and(|vips| vips.contains(&ip));
             let kind = match member.or(nodes_by_mac.get(&mac).copied()) {
-                Some(node) => HostKind::Node(node.clone()),
+                Some(node) => ConflictingHostKind::Node(node.clone()),
                 // A node may not answer for its own address on this link, or may answer with
                 // another MAC address, so wait until its agent gossips its MAC addresses.
-                None if expects_more_agents && existed_at_startup => HostKind::Unidentified,
-                None => HostKind::Foreign,
+                None if expects_more_agents && existed_at_startup => {
+                    ConflictingHostKind::Unidentified
+                }
+                None => ConflictingHostKind::Foreign,
             };
             let host = ConflictingHost {
                 mac,
                 last_reply_at: Instant::now(),
                 kind,
             };
-            let message = host.conflict_message(ip, self.conflict_free.contains_key(&ip));
+            let message =
+                host.conflict_message(ip, self.conflict_free_interfaces_by_vip.contains_key(&ip));
             let previous = self.conflicting_hosts.insert(ip, host);
             if previous.is_none_or(|previous| previous.mac != mac) {
                 tracing::warn!("{message}");
@@ -423,8 +450,8 @@ impl ConflictDetector {
         &self,
         desired_with_addresses: &DesiredState,
     ) -> BTreeMap<IpAddr, String> {
-        let in_use = self.foreign_hosts().into_iter();
-        let in_use = in_use.map(|(ip, mac)| (ip, format_in_use_reason(&mac)));
+        let in_use = self.addresses_used_outside_cluster().into_iter();
+        let in_use = in_use.map(|(ip, mac)| (ip, format_address_in_use_reason(&mac)));
         let unusable = in_use.chain(self.network_and_broadcast_addresses.clone());
         unusable
             .filter(|(ip, _)| {
@@ -450,25 +477,26 @@ impl ConflictDetector {
         hosts.map(|(ip, host)| {
             (
                 *ip,
-                host.conflict_message(*ip, self.conflict_free.contains_key(ip)),
+                host.conflict_message(*ip, self.conflict_free_interfaces_by_vip.contains_key(ip)),
             )
         })
     }
 }
 
-fn format_in_use_reason(mac: &str) -> String {
+fn format_address_in_use_reason(mac: &str) -> String {
     format!("the host with the hardware address {mac} uses it")
 }
 
 impl ConflictingHost {
     fn is_outside_cluster(&self) -> bool {
-        self.kind == HostKind::Foreign
+        self.kind == ConflictingHostKind::Foreign
     }
 
-    /// Returns whether this host's address is due to be probed again. Cluster nodes are never due,
-    /// because the monitor polls them.
+    /// Returns whether the address that this host answered for is due to be probed again. Never
+    /// true for a cluster node, which is polled continuously instead.
     fn needs_reprobe(&self) -> bool {
-        !matches!(self.kind, HostKind::Node(_)) && self.last_reply_at.elapsed() >= REPROBE_INTERVAL
+        !matches!(self.kind, ConflictingHostKind::Node(_))
+            && self.last_reply_at.elapsed() >= REPROBE_INTERVAL
     }
 
     /// Formats a message that explains why this node does not announce `ip`, or not on every
@@ -480,11 +508,11 @@ impl ConflictingHost {
             false => "not announced",
         };
         match &self.kind {
-            HostKind::Node(node) => format!(
+            ConflictingHostKind::Node(node) => format!(
                 "{ip} is {status}: node {node} answers for it, but no agent there announces it; stop \
                  what does, such as MetalLB's speaker, or check gossip"
             ),
-            HostKind::Unidentified | HostKind::Foreign => format!(
+            ConflictingHostKind::Unidentified | ConflictingHostKind::Foreign => format!(
                 "{ip} is {status}: the host with the hardware address {mac} uses it; choose another \
                  address, or, if a router answers ARP for every address, start the agent with \
                  --no-conflict-detection"

@@ -1,9 +1,9 @@
 //! Decides which VIPs this node announces on the LAN, and records why it does not announce the
 //! others.
 //!
-//! The elected node claims a VIP once a dry run has shown that its datapath works, and once no
-//! other node announces the VIP. It releases the VIP as soon as another node is elected, or after
-//! several consecutive failed checks.
+//! The elected node starts announcing a VIP once its BPF program has forwarded a test packet for
+//! it, and once no other node announces the VIP. It releases the VIP as soon as another node is
+//! elected, or after several consecutive failed checks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,15 +12,15 @@ use std::{
 };
 
 use lb_model::{DesiredState, Labels, Node, TrafficPolicy};
-use lb_node::announce::{AnnounceAbility, Claims};
+use lb_node::announce::{InterfaceAnnounceSupport, InterfacesByVip};
 
 use super::unannounced::UnannouncedVips;
 use crate::{
     agent::{
         Options,
-        host::links::Links,
+        host::links::HostInterfaces,
         peer::{members::GossipState, reachability::ForwardingPeers},
-        selftest::dry_run::DryRunChecks,
+        selftest::dry_run::VipDryRunChecks,
     },
     election::{self, ElectionContext, MemberElectionState, VipGroup},
 };
@@ -28,25 +28,26 @@ use crate::{
 /// Time within which another node is expected to release a VIP after losing the election for it.
 const VIP_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// This node's state in the VIP elections: the VIPs that it claims, cannot serve, or disputes with
-/// other nodes.
+/// This node's state in the VIP elections: the VIPs that it announces, those that it cannot serve,
+/// and those that it has won but another node still announces.
 #[derive(Debug, Default)]
-pub(crate) struct ElectionState {
+pub(crate) struct VipElectionState {
     /// The VIPs that this node currently announces, each with its interfaces.
-    pub(crate) claimed_vips: Claims,
+    pub(crate) vips_announced_here: InterfacesByVip,
     /// The VIPs that this node is eligible for by configuration, but currently cannot serve.
-    unavailable_vips: BTreeSet<IpAddr>,
-    /// The VIPs whose path probes fail or are not yet verified on this node. Elections prefer other
-    /// nodes for them.
-    pub(crate) degraded_vips: BTreeSet<IpAddr>,
+    vips_this_node_cannot_serve: BTreeSet<IpAddr>,
+    /// The VIPs whose test SYNs fail on this node, or have not yet confirmed recovery from a
+    /// failure. Elections prefer other nodes for them.
+    pub(crate) vips_better_served_by_other_nodes: BTreeSet<IpAddr>,
     /// The VIPs that, according to path probes, no client can reach through this node. This node
     /// must not announce them.
-    pub(crate) failed_vips: BTreeSet<IpAddr>,
-    /// The path probe results that this node gossips: whether each VIP passed.
-    pub(crate) path_probe_results: BTreeMap<IpAddr, bool>,
-    pub(crate) dry_run_checks: DryRunChecks,
+    pub(crate) vips_unreachable_via_this_node: BTreeSet<IpAddr>,
+    /// Whether this node's path probes (test SYNs) to each VIP succeed. Gossiped to the other
+    /// nodes.
+    pub(crate) path_probe_passed_by_vip: BTreeMap<IpAddr, bool>,
+    pub(crate) dry_run_checks: VipDryRunChecks,
     /// The VIPs that this node is elected for but another node still announces.
-    contested_vips: BTreeMap<IpAddr, OwnershipDispute>,
+    won_vips_still_announced_elsewhere: BTreeMap<IpAddr, VipOwnershipDispute>,
     /// The VIPs that both this node and another node announce. Each is announced again when the
     /// other node stops.
     doubly_announced_vips: BTreeSet<IpAddr>,
@@ -57,11 +58,12 @@ pub(crate) struct ElectionState {
 }
 
 /// The parts of the agent's state that the VIP elections read.
-pub(crate) struct LocalElectionInputs<'a> {
+pub(crate) struct VipElectionInputs<'a> {
     pub(crate) options: &'a Options,
-    /// The desired state with assigned addresses. `None` until the source has been valid once.
+    /// The desired state after Services have been assigned their addresses. `None` until a valid
+    /// configuration has been loaded.
     pub(crate) desired_with_addresses: Option<&'a DesiredState>,
-    pub(crate) links: &'a Links,
+    pub(crate) links: &'a HostInterfaces,
     pub(crate) gossip: &'a GossipState,
     /// The VIPs that the BPF maps mark as eligible for announcement.
     pub(crate) announceable_vips: &'a BTreeSet<IpAddr>,
@@ -69,28 +71,28 @@ pub(crate) struct LocalElectionInputs<'a> {
 
 /// The combined result of all VIP elections for this node.
 #[derive(Debug, Default)]
-struct ElectionResults {
-    vips_to_claim: Claims,
-    contested_vips: BTreeMap<IpAddr, OwnershipDispute>,
+struct VipElectionResults {
+    vips_to_announce: InterfacesByVip,
+    won_vips_still_announced_elsewhere: BTreeMap<IpAddr, VipOwnershipDispute>,
     doubly_announced_vips: BTreeSet<IpAddr>,
 }
 
 /// A dispute over a VIP that this node is elected for while another node announces it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct OwnershipDispute {
+struct VipOwnershipDispute {
     started_at: Instant,
     other_node: String,
     /// Whether the other node has failed to release the VIP in time, which means that it computes a
     /// different election result.
-    is_overdue: bool,
+    is_release_by_other_node_overdue: bool,
 }
 
-/// An empty node list, used while the source has never been valid.
+/// An empty node list, used until a valid configuration has been loaded.
 static NO_NODES: BTreeMap<String, Node> = BTreeMap::new();
-/// An empty label set, used for a node that the source does not list.
+/// An empty label set, used for a node that the configuration does not list.
 static NO_LABELS: Labels = Labels::new();
 
-impl OwnershipDispute {
+impl VipOwnershipDispute {
     fn warning_message(&self, ip: IpAddr) -> String {
         let other_node = &self.other_node;
         format!(
@@ -100,7 +102,7 @@ impl OwnershipDispute {
     }
 }
 
-impl ElectionState {
+impl VipElectionState {
     /// Returns the VIPs that another node announces now or has announced before.
     pub(crate) fn vips_held_by_other_nodes(&self) -> impl Iterator<Item = &IpAddr> {
         self.last_remote_owners.keys()
@@ -108,7 +110,7 @@ impl ElectionState {
 
     /// Schedules every claimed VIP to be announced again after the next election.
     pub(crate) fn schedule_reannouncement(&mut self) {
-        self.doubly_announced_vips = self.claimed_vips.keys().copied().collect();
+        self.doubly_announced_vips = self.vips_announced_here.keys().copied().collect();
     }
 
     /// Returns the election state of every member by name, including the current state of this
@@ -117,29 +119,30 @@ impl ElectionState {
         &self,
         gossip: &GossipState,
     ) -> BTreeMap<String, MemberElectionState> {
-        let claims = self.claimed_vips.keys().copied().collect();
+        let claims = self.vips_announced_here.keys().copied().collect();
         gossip.member_election_states(
             claims,
-            self.unavailable_vips.clone(),
-            self.degraded_vips.clone(),
+            self.vips_this_node_cannot_serve.clone(),
+            self.vips_better_served_by_other_nodes.clone(),
         )
     }
 
-    /// Runs the election for every VIP. Returns the VIPs that this node should claim, and the
-    /// subset that must be announced again because another node has stopped announcing them too.
+    /// Elects an owner for every VIP. Returns the VIPs that this node should announce, and the
+    /// subset that needs a new gratuitous ARP because another node that also announced them has
+    /// stopped.
     pub(crate) fn run_elections(
         &mut self,
-        inputs: &LocalElectionInputs<'_>,
-    ) -> (Claims, BTreeSet<IpAddr>) {
+        inputs: &VipElectionInputs<'_>,
+    ) -> (InterfacesByVip, BTreeSet<IpAddr>) {
         let vip_groups = inputs
             .desired_with_addresses
             .map(election::vip_groups)
             .unwrap_or_default();
-        self.unavailable_vips = self.find_unavailable_vips(&vip_groups, inputs);
+        self.vips_this_node_cannot_serve = self.find_unavailable_vips(&vip_groups, inputs);
         if !(inputs.options.announce_vips && inputs.gossip.is_converged()) {
             return Default::default();
         }
-        let vip_groups = inputs.add_inherited_vips(vip_groups);
+        let vip_groups = inputs.add_vips_left_from_previous_run(vip_groups);
         let members = self.member_election_states(inputs.gossip);
         let winners = inputs.elect_owners(&vip_groups, &members);
         let context = inputs.election_context(&members);
@@ -159,50 +162,50 @@ impl ElectionState {
             &context,
             has_bgp_advertisement,
         );
-        let ElectionResults {
-            vips_to_claim,
-            contested_vips,
+        let VipElectionResults {
+            vips_to_announce,
+            won_vips_still_announced_elsewhere,
             doubly_announced_vips,
-        } = self.decide_claims(inputs, &vip_groups, &members, &winners);
+        } = self.decide_vips_to_announce(inputs, &vip_groups, &members, &winners);
         let reannounce = self
             .doubly_announced_vips
             .difference(&doubly_announced_vips);
         let reannounce = reannounce
-            .filter(|ip| vips_to_claim.contains_key(ip))
+            .filter(|ip| vips_to_announce.contains_key(ip))
             .copied()
             .collect();
-        for (ip, dispute) in contested_vips
+        for (ip, dispute) in won_vips_still_announced_elsewhere
             .iter()
-            .filter(|(_, dispute)| dispute.is_overdue)
+            .filter(|(_, dispute)| dispute.is_release_by_other_node_overdue)
         {
             if self
-                .contested_vips
+                .won_vips_still_announced_elsewhere
                 .get(ip)
-                .is_none_or(|previous| !previous.is_overdue)
+                .is_none_or(|previous| !previous.is_release_by_other_node_overdue)
             {
                 tracing::warn!("{}", dispute.warning_message(*ip));
             }
         }
-        self.contested_vips = contested_vips;
+        self.won_vips_still_announced_elsewhere = won_vips_still_announced_elsewhere;
         self.doubly_announced_vips = doubly_announced_vips;
-        (vips_to_claim, reannounce)
+        (vips_to_announce, reannounce)
     }
 
-    /// Decides which of the VIPs that this node has won it can claim now, and which are disputed by
-    /// other nodes.
-    fn decide_claims(
+    /// Decides which of the VIPs that this node has won it can announce now, and which other nodes
+    /// still announce.
+    fn decide_vips_to_announce(
         &self,
-        inputs: &LocalElectionInputs<'_>,
+        inputs: &VipElectionInputs<'_>,
         vip_groups: &BTreeMap<IpAddr, VipGroup<'_>>,
         members: &BTreeMap<String, MemberElectionState>,
         winners: &BTreeMap<IpAddr, String>,
-    ) -> ElectionResults {
+    ) -> VipElectionResults {
         let now = Instant::now();
-        let LocalElectionInputs {
+        let VipElectionInputs {
             options, gossip, ..
         } = inputs;
         let this_node = &options.node_name;
-        let mut results = ElectionResults::default();
+        let mut results = VipElectionResults::default();
         let nodes = inputs.election_context(members).nodes;
         for &ip in inputs.announceable_vips {
             // Skip a node's own IP address, because that node's kernel answers for it.
@@ -211,44 +214,46 @@ impl ElectionState {
             }
             let interfaces = inputs.announcement_interfaces(ip, vip_groups.get(&ip));
             if options.snat.dedicated_addresses.contains(&ip) {
-                results.vips_to_claim.insert(ip, interfaces);
+                results.vips_to_announce.insert(ip, interfaces);
                 continue;
             }
-            if gossip.is_leaving && !winners.contains_key(&ip) {
+            if gossip.is_shutting_down && !winners.contains_key(&ip) {
                 // No other node can take the VIP, so keep the claim for this node's next agent.
-                if let Some(interfaces) = self.claimed_vips.get(&ip) {
-                    results.vips_to_claim.insert(ip, interfaces.clone());
+                if let Some(interfaces) = self.vips_announced_here.get(&ip) {
+                    results.vips_to_announce.insert(ip, interfaces.clone());
                 }
                 continue;
             }
-            if winners.get(&ip) != Some(this_node) || !self.can_serve(ip) {
+            if winners.get(&ip) != Some(this_node) || !self.can_serve_vip(ip) {
                 continue;
             }
             let others = members.iter().filter(|(name, _)| *name != this_node);
-            let claimants = others.filter(|(_, status)| status.claimed_vips.contains(&ip));
+            let claimants = others.filter(|(_, status)| status.announced_vips.contains(&ip));
             let claimants: Vec<String> = claimants.map(|(name, _)| name.clone()).collect();
             if let Some(other_node) = claimants.first() {
-                let previous = self.contested_vips.get(&ip);
+                let previous = self.won_vips_still_announced_elsewhere.get(&ip);
                 let started_at = previous.map_or(now, |previous| previous.started_at);
-                let dispute = OwnershipDispute {
+                let dispute = VipOwnershipDispute {
                     started_at,
                     other_node: other_node.clone(),
-                    is_overdue: now - started_at >= VIP_RELEASE_TIMEOUT,
+                    is_release_by_other_node_overdue: now - started_at >= VIP_RELEASE_TIMEOUT,
                 };
                 // Nodes with different configurations may elect different owners. In that case the
                 // current announcer keeps the VIP. If there are several, the first in the hash
                 // ranking, which ignores policies, keeps it.
                 let contenders = claimants.iter().chain([this_node]).cloned();
-                let first = election::rank_by_hash(ip, contenders).next();
-                let must_release =
-                    dispute.is_overdue && first.is_none_or(|(name, _)| name != *this_node);
-                results.contested_vips.insert(ip, dispute);
-                if must_release || !self.claimed_vips.contains_key(&ip) {
+                let first = election::rank_nodes_by_hash(ip, contenders).next();
+                let must_release = dispute.is_release_by_other_node_overdue
+                    && first.is_none_or(|(name, _)| name != *this_node);
+                results
+                    .won_vips_still_announced_elsewhere
+                    .insert(ip, dispute);
+                if must_release || !self.vips_announced_here.contains_key(&ip) {
                     continue;
                 }
                 results.doubly_announced_vips.insert(ip);
             }
-            results.vips_to_claim.insert(ip, interfaces);
+            results.vips_to_announce.insert(ip, interfaces);
         }
         results
     }
@@ -257,14 +262,15 @@ impl ElectionState {
     /// that had it before. The datapath forwards connections that started on that node back to it.
     /// Nodes that are down are dropped.
     ///
-    /// `gained` has the VIPs that this node did not own, or did not own alone, before `claims`.
+    /// `claims` has the VIPs that this node announces from now on, and `gained` those of them that
+    /// it did not own, or did not own alone, until now.
     pub(crate) fn compute_previous_owners(
         &self,
         mut previous_owners: BTreeMap<IpAddr, IpAddr>,
-        claims: &Claims,
+        claims: &InterfacesByVip,
         gained: &BTreeSet<IpAddr>,
         peers: &ForwardingPeers,
-        inputs: &LocalElectionInputs<'_>,
+        inputs: &VipElectionInputs<'_>,
     ) -> BTreeMap<IpAddr, IpAddr> {
         let on_link = peers.on_link_addresses();
         let on_link = on_link.filter(|(name, _)| !inputs.gossip.is_node_down(name));
@@ -298,20 +304,20 @@ impl ElectionState {
         announceable: &BTreeSet<IpAddr>,
         gossip: &GossipState,
     ) {
-        let lost = &gossip.view.lost;
+        let lost = &gossip.membership_view.failed_members;
         self.last_remote_owners
             .retain(|ip, name| announceable.contains(ip) && !lost.contains(name));
         for (name, member) in gossip.other_members() {
-            let claims = member.state.election.claimed_vips.iter();
+            let claims = member.state.vip_election_state.announced_vips.iter();
             self.last_remote_owners
                 .extend(claims.map(|&ip| (ip, name.clone())));
         }
     }
 
-    /// Returns whether this node can serve the VIP: its dry-run check passes, and path probes have
-    /// not marked it as failed.
-    pub(crate) fn can_serve(&self, ip: IpAddr) -> bool {
-        self.dry_run_checks.is_working(ip) && !self.failed_vips.contains(&ip)
+    /// Returns whether this node can serve the VIP: the BPF program forwards its test packets, and
+    /// test SYNs through the real path have not shown it to be unreachable.
+    pub(crate) fn can_serve_vip(&self, ip: IpAddr) -> bool {
+        self.dry_run_checks.is_vip_working(ip) && !self.vips_unreachable_via_this_node.contains(&ip)
     }
 
     /// Returns the VIPs that this node is eligible for but cannot serve, because a check fails or
@@ -319,12 +325,12 @@ impl ElectionState {
     fn find_unavailable_vips(
         &self,
         vip_groups: &BTreeMap<IpAddr, VipGroup<'_>>,
-        inputs: &LocalElectionInputs<'_>,
+        inputs: &VipElectionInputs<'_>,
     ) -> BTreeSet<IpAddr> {
         let this_node = &inputs.options.node_name;
         let links = &inputs.links.by_index;
         let unavailable = vip_groups.iter().filter(|(ip, group)| {
-            let has_cluster_policy = group.policy == TrafficPolicy::Cluster;
+            let has_cluster_policy = group.external_traffic_policy == TrafficPolicy::Cluster;
             let eligible = group.has_serving_endpoint()
                 && (has_cluster_policy || group.has_serving_endpoint_on(this_node));
             let interfaces = inputs.announcement_interfaces(**ip, Some(group));
@@ -332,43 +338,46 @@ impl ElectionState {
                 .links
                 .interfaces_required_for_vip(**ip, interfaces)
                 .into_iter();
-            let has_usable_link = interfaces
-                .any(|index| AnnounceAbility::check(**ip, index, links) == AnnounceAbility::Ready);
-            eligible && !(has_usable_link && self.can_serve(**ip))
+            let has_usable_link = interfaces.any(|index| {
+                InterfaceAnnounceSupport::for_vip_on_interface(**ip, index, links)
+                    == InterfaceAnnounceSupport::Ready
+            });
+            eligible && !(has_usable_link && self.can_serve_vip(**ip))
         });
         unavailable.map(|(&ip, _)| ip).collect()
     }
 
-    /// Returns whether any VIP is disputed, in which case the elections must be repeated even if
-    /// nothing has changed.
-    pub(crate) fn has_disputes(&self) -> bool {
-        !self.contested_vips.is_empty()
+    /// Returns whether another node still announces a VIP that this node has won, in which case the
+    /// elections must be repeated even if nothing has changed.
+    pub(crate) fn has_vip_ownership_disputes(&self) -> bool {
+        !self.won_vips_still_announced_elsewhere.is_empty()
     }
 
     /// Returns a warning for each VIP that another node has failed to release in time.
     pub(crate) fn dispute_warnings(&self) -> impl Iterator<Item = String> {
         let overdue = self
-            .contested_vips
+            .won_vips_still_announced_elsewhere
             .iter()
-            .filter(|(_, dispute)| dispute.is_overdue);
+            .filter(|(_, dispute)| dispute.is_release_by_other_node_overdue);
         overdue.map(|(ip, dispute)| dispute.warning_message(*ip))
     }
 }
 
-impl<'a> LocalElectionInputs<'a> {
-    /// Returns the election group of every VIP. Includes the VIPs that the previous agent left in
-    /// the maps, so that they get an owner even without a valid source.
-    pub(crate) fn vip_groups(&self) -> BTreeMap<IpAddr, VipGroup<'a>> {
-        self.add_inherited_vips(
+impl<'a> VipElectionInputs<'a> {
+    /// Returns, for every VIP, the group of VIPs that fail over together with it. Includes the VIPs
+    /// left in the BPF maps from before the agent restarted, so that they get an owner even without
+    /// a valid configuration.
+    pub(crate) fn vip_failover_groups(&self) -> BTreeMap<IpAddr, VipGroup<'a>> {
+        self.add_vips_left_from_previous_run(
             self.desired_with_addresses
                 .map(election::vip_groups)
                 .unwrap_or_default(),
         )
     }
 
-    /// Adds a default election group for each announceable VIP that the source does not define,
-    /// except for SNAT addresses.
-    fn add_inherited_vips(
+    /// Adds a default failover group for each VIP that is in the BPF maps but not in the
+    /// configuration, so that it gets an owner. SNAT addresses are skipped.
+    fn add_vips_left_from_previous_run(
         &self,
         mut vip_groups: BTreeMap<IpAddr, VipGroup<'a>>,
     ) -> BTreeMap<IpAddr, VipGroup<'a>> {
@@ -394,13 +403,13 @@ impl<'a> LocalElectionInputs<'a> {
     ) -> BTreeMap<IpAddr, String> {
         let context = self.election_context(members);
         let elect = |(&ip, group): (&IpAddr, &VipGroup<'_>)| {
-            let winner = election::elect_owner(group, &context).winner.ok()?;
+            let winner = election::elect_vip_owner(group, &context).winner.ok()?;
             Some((ip, winner))
         };
         vip_groups.iter().filter_map(elect).collect()
     }
 
-    /// Builds the context for an election among `members`, adding the nodes of the source and the
+    /// Builds the input of a VIP election among `members`, adding the configured nodes and the
     /// election options.
     pub(crate) fn election_context<'b>(
         &self,
@@ -414,8 +423,8 @@ impl<'a> LocalElectionInputs<'a> {
             nodes: self
                 .desired_with_addresses
                 .map_or(&NO_NODES, |desired| &desired.nodes),
-            sticky: self.options.hold_down.is_some(),
-            ignore_exclude_label: self.options.ignore_exclude_label,
+            no_preempt: self.options.preemption_hold_down.is_some(),
+            ignore_exclude_from_lb_label: self.options.ignore_exclude_from_lb_label,
         }
     }
 
@@ -427,10 +436,10 @@ impl<'a> LocalElectionInputs<'a> {
             .and_then(|desired| desired.nodes.get(&self.options.node_name));
         let labels = node.map_or(&NO_LABELS, |node| &node.labels);
         let is_advertised_on = |interface: &str| {
-            group.is_none_or(|group| group.scope.allows_interface(labels, interface))
+            group.is_none_or(|group| group.announce_scope.allows_interface(labels, interface))
         };
         self.links
-            .interfaces_allowed_to_announce(ip)
+            .interfaces_allowed_to_announce_vip(ip)
             .filter_map(|(name, index)| is_advertised_on(name).then_some(index))
             .collect()
     }

@@ -29,11 +29,11 @@ impl UnannouncedVips {
     ) {
         let mut current = BTreeMap::new();
         let ownerless = vip_groups.iter().filter(|(ip, group)| {
-            let is_bgp_only = group.scope.is_empty() && has_bgp_advertisement(**ip);
+            let is_bgp_only = group.announce_scope.is_empty() && has_bgp_advertisement(**ip);
             !owners.contains_key(ip) && !group.service_names.is_empty() && !is_bgp_only
         });
         for (&ip, group) in ownerless {
-            let Some(reason) = election::elect_owner(group, context).explain_no_owner() else {
+            let Some(reason) = election::elect_vip_owner(group, context).explain_no_owner() else {
                 continue;
             };
             let services: Vec<&str> = group
@@ -55,7 +55,7 @@ impl UnannouncedVips {
     }
 
     /// Returns the VIPs that have had no owner for at least `REPORT_DELAY`, each with its message.
-    pub(crate) fn overdue_vips(&self) -> impl Iterator<Item = (IpAddr, &str)> {
+    pub(crate) fn vips_unannounced_for_too_long(&self) -> impl Iterator<Item = (IpAddr, &str)> {
         let entries = self.0.iter();
         let overdue = entries.filter(|(_, (since, _))| since.elapsed() >= REPORT_DELAY);
         overdue.map(|(ip, (_, reason))| (*ip, reason.as_str()))

@@ -32,7 +32,7 @@ use tokio::sync::watch;
 
 use self::session::{ControlPacket, PACKET_LEN, Session};
 
-/// UDP destination ports of single-hop and multihop BFD control packets, indexed by [`HopMode`].
+/// UDP destination ports of single-hop and multihop BFD control packets, indexed by [`BfdHopMode`].
 const CONTROL_PORTS: [u16; 2] = [3784, 4784];
 /// TTL of all sent packets. A received single-hop packet must still have this TTL, which proves
 /// that it passed no router (RFC 5881 section 5).
@@ -43,31 +43,35 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// it over within that time, so the peer sees no failure.
 const LINGER: Duration = Duration::from_secs(3);
 
-type SharedRegistry = Arc<Mutex<PeerRegistry>>;
+type SharedPeerRegistry = Arc<Mutex<PeerRegistry>>;
 
 /// The peers with which the BFD thread should run sessions.
 #[derive(Default)]
 struct PeerRegistry {
-    by_peer: BTreeMap<BfdPeer, Registration>,
+    requested_sessions: BTreeMap<BfdPeer, BfdSessionRequest>,
     /// Whether the BFD thread is running.
-    thread_running: bool,
-    /// The ID of the most recent registration.
-    last_id: u64,
+    bfd_thread_running: bool,
+    /// The ID of the most recent request for a BFD session. The next request gets a higher ID.
+    last_request_id: u64,
 }
 
+/// A request for the BFD thread to run a session with one peer: the session's parameters, and the
+/// channels for reporting its state.
 #[derive(Clone)]
-struct Registration {
-    /// A unique ID that distinguishes this registration from earlier ones for the same peer.
+struct BfdSessionRequest {
+    /// A unique ID that distinguishes this request for a BFD session from earlier requests for the
+    /// same peer.
     id: u64,
     profile: BfdConfig,
     local_ip: IpAddr,
-    hop_mode: HopMode,
-    up_sender: watch::Sender<bool>,
-    status: SharedStatus,
+    hop_mode: BfdHopMode,
+    is_up_sender: watch::Sender<bool>,
+    status: SharedBfdStatus,
 }
 
-impl Registration {
-    /// Returns the key of the socket that receives this peer's packets.
+impl BfdSessionRequest {
+    /// Returns the lookup key (hop mode, IP family and device) of the socket that receives this
+    /// peer's BFD packets.
     fn rx_socket_key(&self, peer: &BfdPeer) -> RxSocketKey {
         (self.hop_mode, peer.ip.is_ipv6(), peer.device.clone())
     }
@@ -75,7 +79,7 @@ impl Registration {
 
 /// Selects single-hop or multihop BFD.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum HopMode {
+pub enum BfdHopMode {
     /// The peer is on a directly connected link (RFC 5881).
     SingleHop = 0,
     /// The peer may be several IP hops away (RFC 5883).
@@ -108,22 +112,22 @@ pub struct BfdStatus {
 }
 
 /// A session's status, written by the BFD thread and read for status reports.
-pub type SharedStatus = Arc<Mutex<BfdStatus>>;
+pub type SharedBfdStatus = Arc<Mutex<BfdStatus>>;
 
 /// Runs BFD sessions in a background thread, which exists only while at least one peer is
 /// monitored.
 #[derive(Clone, Default)]
 pub struct BfdMonitor {
-    registry: SharedRegistry,
+    peer_registry: SharedPeerRegistry,
 }
 
 /// A handle that reports the failure of one BFD session. The session ends shortly after the handle
 /// is dropped.
 pub struct SessionHandle {
-    registry: SharedRegistry,
+    peer_registry: SharedPeerRegistry,
     peer: BfdPeer,
-    registration_id: u64,
-    up_receiver: watch::Receiver<bool>,
+    session_request_id: u64,
+    is_up_receiver: watch::Receiver<bool>,
     has_been_up: bool,
 }
 
@@ -143,39 +147,41 @@ impl BfdMonitor {
         &self,
         peer: BfdPeer,
         local_ip: IpAddr,
-        hop_mode: HopMode,
+        hop_mode: BfdHopMode,
         profile: BfdConfig,
-        status: &SharedStatus,
+        status: &SharedBfdStatus,
     ) -> io::Result<SessionHandle> {
         let (up_sender, receiver) = watch::channel(false);
         let id = {
-            let mut registry = lock_registry(&self.registry);
-            if !registry.thread_running {
+            let mut registry = lock_registry(&self.peer_registry);
+            if !registry.bfd_thread_running {
                 // The thread waits for the lock, so it finds the registration.
-                let shared = Arc::clone(&self.registry);
+                let shared = Arc::clone(&self.peer_registry);
                 thread::Builder::new()
                     .name("bfd".to_owned())
                     .spawn(move || run_bfd_thread(&shared))?;
-                registry.thread_running = true;
+                registry.bfd_thread_running = true;
             }
-            registry.last_id += 1;
-            let id = registry.last_id;
-            let registration = Registration {
+            registry.last_request_id += 1;
+            let id = registry.last_request_id;
+            let registration = BfdSessionRequest {
                 id,
                 profile,
                 local_ip,
                 hop_mode,
-                up_sender,
+                is_up_sender: up_sender,
                 status: Arc::clone(status),
             };
-            registry.by_peer.insert(peer.clone(), registration);
+            registry
+                .requested_sessions
+                .insert(peer.clone(), registration);
             id
         };
         Ok(SessionHandle {
-            registry: Arc::clone(&self.registry),
+            peer_registry: Arc::clone(&self.peer_registry),
             peer,
-            registration_id: id,
-            up_receiver: receiver,
+            session_request_id: id,
+            is_up_receiver: receiver,
             has_been_up: false,
         })
     }
@@ -187,9 +193,9 @@ impl SessionHandle {
         // Remember that the session was up, because this future may be cancelled between the two
         // waits.
         if !self.has_been_up {
-            self.has_been_up = self.up_receiver.wait_for(|up| *up).await.is_ok();
+            self.has_been_up = self.is_up_receiver.wait_for(|up| *up).await.is_ok();
         }
-        if !self.has_been_up || self.up_receiver.wait_for(|up| !up).await.is_err() {
+        if !self.has_been_up || self.is_up_receiver.wait_for(|up| !up).await.is_err() {
             // The BFD thread has dropped the session, so the peer's state is unknown.
             std::future::pending::<()>().await;
         }
@@ -198,33 +204,38 @@ impl SessionHandle {
 
 impl Drop for SessionHandle {
     fn drop(&mut self) {
-        let mut registry = lock_registry(&self.registry);
-        let is_own = |registration: &Registration| registration.id == self.registration_id;
-        if registry.by_peer.get(&self.peer).is_some_and(is_own) {
-            registry.by_peer.remove(&self.peer);
+        let mut registry = lock_registry(&self.peer_registry);
+        let is_own = |registration: &BfdSessionRequest| registration.id == self.session_request_id;
+        if registry
+            .requested_sessions
+            .get(&self.peer)
+            .is_some_and(is_own)
+        {
+            registry.requested_sessions.remove(&self.peer);
         }
     }
 }
 
-fn lock_registry(registry: &SharedRegistry) -> std::sync::MutexGuard<'_, PeerRegistry> {
+fn lock_registry(registry: &SharedPeerRegistry) -> std::sync::MutexGuard<'_, PeerRegistry> {
     registry.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Identifies a receive socket by its hop mode, whether it is IPv6, and the device that it is bound
 /// to.
-type RxSocketKey = (HopMode, bool, Option<String>);
+type RxSocketKey = (BfdHopMode, bool, Option<String>);
 
 /// A running BFD session with its transmit socket.
 struct ActiveSession {
     session: Session,
     tx_socket: Socket,
-    registration: Registration,
-    /// The time at which the session lost its registration and began to linger.
-    lingering_since: Option<Instant>,
+    request: BfdSessionRequest,
+    /// The time at which the BFD thread found that the session's handle had been dropped. The
+    /// session keeps running for `LINGER` after that. `None` while a handle exists.
+    handle_dropped_at: Option<Instant>,
 }
 
 /// Runs the BFD thread: starts, drives and stops sessions until none is left.
-fn run_bfd_thread(registry: &SharedRegistry) {
+fn run_bfd_thread(registry: &SharedPeerRegistry) {
     crate::thread_priority::raise_thread_priority();
     let mut sessions: BTreeMap<BfdPeer, ActiveSession> = BTreeMap::new();
     let mut rx_sockets: BTreeMap<RxSocketKey, Socket> = BTreeMap::new();
@@ -232,10 +243,10 @@ fn run_bfd_thread(registry: &SharedRegistry) {
         {
             let mut registry = lock_registry(registry);
             sessions.retain(|peer, active| {
-                let keep = active.sync_registration(registry.by_peer.get(peer));
+                let keep = active.adopt_request_or_expire(registry.requested_sessions.get(peer));
                 if !keep {
                     active.send_packet(&active.session.admin_down_packet());
-                    active.record_state(false);
+                    active.record_up_or_down(false);
                 }
                 keep
             });
@@ -244,17 +255,17 @@ fn run_bfd_thread(registry: &SharedRegistry) {
             rx_sockets.retain(|socket_key, _| {
                 sessions
                     .iter()
-                    .any(|(peer, active)| *socket_key == active.registration.rx_socket_key(peer))
+                    .any(|(peer, active)| *socket_key == active.request.rx_socket_key(peer))
             });
-            if registry.by_peer.is_empty() && sessions.is_empty() {
-                registry.thread_running = false;
+            if registry.requested_sessions.is_empty() && sessions.is_empty() {
+                registry.bfd_thread_running = false;
                 return;
             }
-            for (peer, registration) in &registry.by_peer {
+            for (peer, registration) in &registry.requested_sessions {
                 if sessions.contains_key(peer) {
                     continue;
                 }
-                match open_session(peer, registration, &mut rx_sockets) {
+                match open_bfd_session(peer, registration, &mut rx_sockets) {
                     Ok(active) => {
                         sessions.insert(peer.clone(), active);
                     }
@@ -269,7 +280,7 @@ fn run_bfd_thread(registry: &SharedRegistry) {
             if let Some(packet) = active.session.run_timers(now, jitter) {
                 active.send_packet(&packet);
             }
-            active.publish_state();
+            active.report_state_to_handle();
         }
         let deadline = sessions
             .values()
@@ -277,27 +288,27 @@ fn run_bfd_thread(registry: &SharedRegistry) {
         let deadline = deadline.min().map_or(POLL_INTERVAL, |deadline| {
             deadline.saturating_duration_since(now)
         });
-        poll_and_dispatch(&rx_sockets, deadline.min(POLL_INTERVAL), &mut sessions);
+        receive_and_dispatch_packets(&rx_sockets, deadline.min(POLL_INTERVAL), &mut sessions);
     }
 }
 
-fn open_session(
+fn open_bfd_session(
     peer: &BfdPeer,
-    registration: &Registration,
+    request: &BfdSessionRequest,
     rx_sockets: &mut BTreeMap<RxSocketKey, Socket>,
 ) -> io::Result<ActiveSession> {
-    let socket_key = registration.rx_socket_key(peer);
+    let socket_key = request.rx_socket_key(peer);
     let is_first = rx_sockets.is_empty();
     if let std::collections::btree_map::Entry::Vacant(vacant) = rx_sockets.entry(socket_key) {
         let rx_socket = open_rx_socket(vacant.key(), is_first)?;
         vacant.insert(rx_socket);
     }
-    let port = CONTROL_PORTS[registration.hop_mode as usize];
+    let port = CONTROL_PORTS[request.hop_mode as usize];
     let socket = new_udp_socket(peer.ip.is_ipv6(), peer.device.as_deref())?;
     // RFC 5881 requires a source port in the range 49152 to 65535.
     let mut ports = 49_152..=65_535;
     let bound = ports.find(|port| {
-        let from = SocketAddr::new(registration.local_ip, *port);
+        let from = SocketAddr::new(request.local_ip, *port);
         socket.bind(&from.into()).is_ok()
     });
     bound.ok_or(io::ErrorKind::AddrInUse)?;
@@ -308,15 +319,15 @@ fn open_session(
     socket.connect(&SocketAddr::new(peer.ip, port).into())?;
     let my_discriminator = RandomState::new().hash_one(peer) as u32 | 1;
     Ok(ActiveSession {
-        session: Session::new(registration.profile, my_discriminator, Instant::now()),
+        session: Session::new(request.profile, my_discriminator, Instant::now()),
         tx_socket: socket,
-        registration: registration.clone(),
-        lingering_since: None,
+        request: request.clone(),
+        handle_dropped_at: None,
     })
 }
 
-/// Opens the socket that receives the control packets of all peers with this key, together with
-/// each packet's TTL.
+/// Opens the UDP socket that receives the BFD control packets, each with its TTL, of all peers with
+/// the given hop mode, IP family and device.
 fn open_rx_socket((hop_mode, ipv6, device): &RxSocketKey, is_first: bool) -> io::Result<Socket> {
     let port = CONTROL_PORTS[*hop_mode as usize];
     let any: IpAddr = match ipv6 {
@@ -353,7 +364,7 @@ fn new_udp_socket(ipv6: bool, device: Option<&str>) -> io::Result<Socket> {
 }
 
 /// Waits up to `timeout` for control packets, and passes each one to its session.
-fn poll_and_dispatch(
+fn receive_and_dispatch_packets(
     rx_sockets: &BTreeMap<RxSocketKey, Socket>,
     timeout: Duration,
     sessions: &mut BTreeMap<BfdPeer, ActiveSession>,
@@ -375,17 +386,17 @@ fn poll_and_dispatch(
                 continue;
             };
             let min_ttl = match hop_mode {
-                HopMode::SingleHop => TTL,
-                HopMode::Multihop => active.registration.profile.minimum_ttl,
+                BfdHopMode::SingleHop => TTL,
+                BfdHopMode::Multihop => active.request.profile.minimum_ttl,
             };
-            if active.registration.hop_mode != *hop_mode || ttl < min_ttl {
+            if active.request.hop_mode != *hop_mode || ttl < min_ttl {
                 continue;
             }
             active.lock_status().packets_received += 1;
             if let Some(reply) = active.session.handle_packet(&packet, Instant::now()) {
                 active.send_packet(&reply);
             }
-            active.publish_state();
+            active.report_state_to_handle();
         }
     }
 }
@@ -419,27 +430,25 @@ fn receive_packet(rx_socket: &Socket) -> Option<(IpAddr, u8, ControlPacket)> {
 }
 
 impl ActiveSession {
-    /// Adopts the peer's current registration, and returns whether the session should keep running.
-    /// It stops if its parameters changed or its linger time expired.
-    fn sync_registration(&mut self, registration: Option<&Registration>) -> bool {
-        let Some(registration) = registration else {
+    /// Updates the BFD session from the current request for its peer, and returns whether the
+    /// session should keep running.
+    ///
+    /// Returns false if the requested parameters have changed, or if there has been no request for
+    /// `LINGER`.
+    fn adopt_request_or_expire(&mut self, request: Option<&BfdSessionRequest>) -> bool {
+        let Some(request) = request else {
             return self
-                .lingering_since
+                .handle_dropped_at
                 .get_or_insert_with(Instant::now)
                 .elapsed()
                 < LINGER;
         };
-        let parameters = |registration: &Registration| {
-            (
-                registration.profile,
-                registration.local_ip,
-                registration.hop_mode,
-            )
-        };
-        if parameters(registration) != parameters(&self.registration) {
+        let parameters =
+            |request: &BfdSessionRequest| (request.profile, request.local_ip, request.hop_mode);
+        if parameters(request) != parameters(&self.request) {
             return false;
         }
-        (self.registration, self.lingering_since) = (registration.clone(), None);
+        (self.request, self.handle_dropped_at) = (request.clone(), None);
         true
     }
 
@@ -451,12 +460,12 @@ impl ActiveSession {
     }
 
     fn lock_status(&self) -> std::sync::MutexGuard<'_, BfdStatus> {
-        let status = self.registration.status.lock();
+        let status = self.request.status.lock();
         status.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records whether the session is up, and counts the transition if the state changed.
-    fn record_state(&self, up: bool) {
+    fn record_up_or_down(&self, up: bool) {
         let mut status = self.lock_status();
         if status.up != up {
             status.up = up;
@@ -467,13 +476,13 @@ impl ActiveSession {
 
     /// Records the session's state and notifies its handle. A peer's AdminDown is not reported to
     /// the handle as a failure.
-    fn publish_state(&self) {
-        self.record_state(self.session.is_up());
+    fn report_state_to_handle(&self) {
+        self.record_up_or_down(self.session.is_up());
         if self.session.is_remote_admin_down() {
             return;
         }
         let up = self.session.is_up();
-        self.registration.up_sender.send_if_modified(|current| {
+        self.request.is_up_sender.send_if_modified(|current| {
             let changed = *current != up;
             *current = up;
             changed

@@ -60,7 +60,7 @@ pub(super) struct Session {
     /// The time at which the session goes down unless another packet arrives.
     detection_deadline: Option<Instant>,
     /// The time at which the next periodic packet is due.
-    next_tx: Instant,
+    next_tx_at: Instant,
     /// Whether a Poll Sequence is in progress, in which the peer confirms the new transmit
     /// interval.
     poll_pending: bool,
@@ -137,7 +137,7 @@ impl Session {
             remote_discriminator: 0,
             remote_min_rx_interval: Duration::ZERO,
             detection_deadline: None,
-            next_tx: now,
+            next_tx_at: now,
             poll_pending: false,
             remote_admin_down: false,
         }
@@ -165,7 +165,7 @@ impl Session {
     /// Returns the time of the next timer event: a periodic transmission or the detection timeout.
     pub(super) fn next_deadline(&self) -> Instant {
         self.detection_deadline
-            .map_or(self.next_tx, |deadline| deadline.min(self.next_tx))
+            .map_or(self.next_tx_at, |deadline| deadline.min(self.next_tx_at))
     }
 
     /// Processes a received packet. Returns a reply with the Final bit if the packet has the Poll
@@ -202,14 +202,14 @@ impl Session {
             | (SessionState::Init, SessionState::Init | SessionState::Up) => {
                 (self.state, self.diagnostic) = (SessionState::Up, Diagnostic::None);
                 // Start a Poll Sequence, because the transmit interval is shorter in the Up state.
-                (self.poll_pending, self.next_tx) = (true, now);
+                (self.poll_pending, self.next_tx_at) = (true, now);
             }
             _ => {}
         }
         // The peer may apply the shorter interval immediately, so bring the next transmission
         // forward.
-        self.next_tx = self
-            .next_tx
+        self.next_tx_at = self
+            .next_tx_at
             .min(now + self.desired_tx_interval().max(self.remote_min_rx_interval));
         packet.poll.then(|| ControlPacket {
             poll: false,
@@ -231,7 +231,7 @@ impl Session {
                 self.go_down(Diagnostic::DetectionTimeExpired);
             }
         }
-        if now < self.next_tx {
+        if now < self.next_tx_at {
             return None;
         }
         let interval = self.desired_tx_interval().max(self.remote_min_rx_interval);
@@ -241,7 +241,7 @@ impl Session {
         } else {
             100
         };
-        self.next_tx =
+        self.next_tx_at =
             now + interval * (min_percent + jitter % (max_percent - min_percent + 1)) / 100;
         // Send nothing while a passive session waits for its peer, or if the peer has asked for no
         // periodic packets.
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_come_up_and_go_down_after_three_missed_packets() {
+    fn bfd_sessions_come_up_and_then_go_down_after_three_missed_packets() {
         let start = Instant::now();
         let mut sides = [1, 2].map(|discriminator| Session::new(PROFILE, discriminator, start));
         let up = simulate(&mut sides, start, 3_000, true);

@@ -21,13 +21,13 @@ pub(super) struct SortOrder {
 }
 
 /// The UI state of `naru top`.
-pub(super) struct App {
+pub(super) struct TopUiState {
     /// The currently selected view.
     pub(super) view: View,
     /// The service to which the backends view is restricted, if any.
     pub(super) service_filter: Option<String>,
     /// The text that a row must contain to be shown.
-    pub(super) filter: String,
+    pub(super) filter_text: String,
     /// Whether key presses edit the filter text.
     pub(super) editing_filter: bool,
     /// Whether the display is paused, so that new samples are not shown.
@@ -35,57 +35,57 @@ pub(super) struct App {
     /// Whether the help overlay is shown.
     pub(super) show_help: bool,
     /// The data on the screen. While paused, it is older than the latest sample.
-    pub(super) displayed: Rc<Dashboard>,
+    pub(super) displayed_dashboard: Rc<Dashboard>,
     /// The current view's table, filtered and sorted.
     pub(super) table: ViewTable,
     /// The index of the selected row.
-    pub(super) cursor: usize,
+    pub(super) selected_row_index: usize,
     /// The index of the first visible row.
     pub(super) scroll_offset: usize,
     /// Number of rows that fit on the screen.
-    pub(super) page_rows: usize,
+    pub(super) rows_per_screen: usize,
     /// The error of the last request to the agent, if it failed.
     last_error: Option<String>,
-    latest: Rc<Dashboard>,
+    latest_dashboard: Rc<Dashboard>,
     election_report: Option<ElectionReport>,
-    interval: Duration,
-    sort_orders: [SortOrder; 4],
+    sample_interval: Duration,
+    sort_order_by_view: [SortOrder; 4],
     /// The key of the selected row in each view. `None` until the user selects a row.
-    selected_keys: [Option<String>; 4],
+    selected_row_key_by_view: [Option<String>; 4],
 }
 
 /// Indicates whether the UI keeps running after a key press.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum KeyOutcome {
-    /// Keep running.
+pub(super) enum KeyPressOutcome {
+    /// `naru top` keeps running after the key press.
     Continue,
     /// Exit `naru top`.
     Quit,
 }
 
-impl App {
+impl TopUiState {
     /// Creates the UI state from the first sample. `interval` is the expected time between samples.
     pub(super) fn new(view: View, first: Dashboard, interval: Duration) -> Self {
         let first = Rc::new(first);
         let mut app = Self {
             view,
             service_filter: None,
-            filter: String::new(),
+            filter_text: String::new(),
             editing_filter: false,
             paused: false,
             show_help: false,
             table: view.build_table(&first, None, None),
-            displayed: Rc::clone(&first),
-            cursor: 0,
+            displayed_dashboard: Rc::clone(&first),
+            selected_row_index: 0,
             scroll_offset: 0,
-            page_rows: 1,
+            rows_per_screen: 1,
             last_error: None,
-            latest: first,
+            latest_dashboard: first,
             election_report: None,
-            interval,
-            sort_orders: View::ALL
+            sample_interval: interval,
+            sort_order_by_view: View::ALL
                 .map(|view| SortOrder::default_for_column(view, view.default_sort_column())),
-            selected_keys: [const { None }; 4],
+            selected_row_key_by_view: [const { None }; 4],
         };
         app.rebuild_table();
         app
@@ -96,9 +96,10 @@ impl App {
         match update {
             PollUpdate::Sample(sample) => {
                 self.last_error = None;
-                self.latest = Rc::new(Dashboard::new(*sample, Some(&self.latest)));
+                self.latest_dashboard =
+                    Rc::new(Dashboard::new(*sample, Some(&self.latest_dashboard)));
                 if !self.paused {
-                    self.displayed = Rc::clone(&self.latest);
+                    self.displayed_dashboard = Rc::clone(&self.latest_dashboard);
                 }
             }
             PollUpdate::Election(report) => self.election_report = Some(report),
@@ -110,10 +111,11 @@ impl App {
     /// Returns a warning with the age of the data if the agent has failed to reply or its reply is
     /// overdue.
     pub(super) fn stale_data_warning(&self, now: Instant) -> Option<String> {
-        let age = now.saturating_duration_since(self.latest.sample.status.received_at);
+        let age =
+            now.saturating_duration_since(self.latest_dashboard.latest_sample.status.received_at);
         let reason = match &self.last_error {
             Some(reason) => reason,
-            None if age > 3 * self.interval + Duration::from_secs(1) => "no reply yet",
+            None if age > 3 * self.sample_interval + Duration::from_secs(1) => "no reply yet",
             None => return None,
         };
         Some(format!(
@@ -122,23 +124,24 @@ impl App {
         ))
     }
 
-    /// Returns the VIP selected in the owners view, whose election details should be fetched.
+    /// Returns the VIP that is selected in the table of VIP owners, so that its election details
+    /// can be fetched.
     pub(super) fn selected_vip(&self) -> Option<IpAddr> {
-        let row = self.table.rows.get(self.cursor);
+        let row = self.table.rows.get(self.selected_row_index);
         row.filter(|_| self.view == View::Owners)?.key.parse().ok()
     }
 
     /// Returns the sort order of the current view.
     pub(super) fn sort_order(&self) -> SortOrder {
-        self.sort_orders[self.view as usize]
+        self.sort_order_by_view[self.view as usize]
     }
 
     /// Handles a key press, and returns whether to continue or quit.
-    pub(super) fn handle_key(&mut self, key: KeyEvent) -> KeyOutcome {
+    pub(super) fn handle_key(&mut self, key: KeyEvent) -> KeyPressOutcome {
         if key.modifiers.contains(KeyModifiers::CONTROL) {
             return match key.code {
-                KeyCode::Char('c') => KeyOutcome::Quit,
-                _ => KeyOutcome::Continue,
+                KeyCode::Char('c') => KeyPressOutcome::Quit,
+                _ => KeyPressOutcome::Continue,
             };
         }
         if self.show_help {
@@ -148,19 +151,19 @@ impl App {
         } else {
             return self.handle_command_key(key.code);
         }
-        KeyOutcome::Continue
+        KeyPressOutcome::Continue
     }
 
     fn handle_filter_key(&mut self, key: KeyCode) {
         match key {
-            KeyCode::Char(letter) => self.filter.push(letter),
+            KeyCode::Char(letter) => self.filter_text.push(letter),
             KeyCode::Backspace => {
-                self.filter.pop();
+                self.filter_text.pop();
             }
             KeyCode::Enter => self.editing_filter = false,
             KeyCode::Esc => {
                 self.editing_filter = false;
-                self.filter.clear();
+                self.filter_text.clear();
             }
             KeyCode::Up | KeyCode::Down => {
                 self.editing_filter = false;
@@ -171,46 +174,50 @@ impl App {
         self.rebuild_table();
     }
 
-    fn handle_command_key(&mut self, key: KeyCode) -> KeyOutcome {
+    fn handle_command_key(&mut self, key: KeyCode) -> KeyPressOutcome {
         let last = self.table.rows.len().saturating_sub(1);
-        let page = self.page_rows.max(1);
+        let page = self.rows_per_screen.max(1);
         match key {
-            KeyCode::Char('q') => return KeyOutcome::Quit,
+            KeyCode::Char('q') => return KeyPressOutcome::Quit,
             // Esc goes back one level: it clears the filter, then leaves the service, then quits.
-            KeyCode::Esc if !self.filter.is_empty() => self.filter.clear(),
+            KeyCode::Esc if !self.filter_text.is_empty() => self.filter_text.clear(),
             KeyCode::Esc if self.service_filter.is_some() => self.switch_view(View::Services),
-            KeyCode::Esc => return KeyOutcome::Quit,
+            KeyCode::Esc => return KeyPressOutcome::Quit,
             KeyCode::Tab => self.cycle_view(1),
             KeyCode::BackTab => self.cycle_view(View::ALL.len() - 1),
             KeyCode::Char(digit @ '1'..='4') => {
                 self.switch_view(View::ALL[digit as usize - '1' as usize]);
             }
-            KeyCode::Up | KeyCode::Char('k') => self.select_row(self.cursor.saturating_sub(1)),
-            KeyCode::Down | KeyCode::Char('j') => self.select_row(last.min(self.cursor + 1)),
-            KeyCode::PageUp => self.select_row(self.cursor.saturating_sub(page)),
-            KeyCode::PageDown => self.select_row(last.min(self.cursor + page)),
+            KeyCode::Up | KeyCode::Char('k') => {
+                self.select_row(self.selected_row_index.saturating_sub(1))
+            }
+            KeyCode::Down | KeyCode::Char('j') => {
+                self.select_row(last.min(self.selected_row_index + 1))
+            }
+            KeyCode::PageUp => self.select_row(self.selected_row_index.saturating_sub(page)),
+            KeyCode::PageDown => self.select_row(last.min(self.selected_row_index + page)),
             KeyCode::Home => self.select_row(0),
             KeyCode::End => self.select_row(last),
-            KeyCode::Enter => self.open_selected_service(),
+            KeyCode::Enter => self.show_backends_of_selected_service(),
             KeyCode::Char('s') => {
                 let column = (self.sort_order().column + 1) % self.view.columns().len();
-                self.sort_orders[self.view as usize] =
+                self.sort_order_by_view[self.view as usize] =
                     SortOrder::default_for_column(self.view, column);
             }
             KeyCode::Char('r') => {
-                let sort = &mut self.sort_orders[self.view as usize];
+                let sort = &mut self.sort_order_by_view[self.view as usize];
                 sort.descending = !sort.descending;
             }
             KeyCode::Char('/') => self.editing_filter = true,
             KeyCode::Char('p' | ' ') => {
                 self.paused = !self.paused;
-                self.displayed = Rc::clone(&self.latest);
+                self.displayed_dashboard = Rc::clone(&self.latest_dashboard);
             }
             KeyCode::Char('?' | 'h') => self.show_help = true,
-            _ => return KeyOutcome::Continue,
+            _ => return KeyPressOutcome::Continue,
         }
         self.rebuild_table();
-        KeyOutcome::Continue
+        KeyPressOutcome::Continue
     }
 
     fn cycle_view(&mut self, steps: usize) {
@@ -220,13 +227,13 @@ impl App {
     fn switch_view(&mut self, view: View) {
         self.view = view;
         self.service_filter = None;
-        self.filter.clear();
-        (self.cursor, self.scroll_offset) = (0, 0);
+        self.filter_text.clear();
+        (self.selected_row_index, self.scroll_offset) = (0, 0);
     }
 
     /// Switches from the selected service to the list of its backends.
-    fn open_selected_service(&mut self) {
-        let Some(row) = self.table.rows.get(self.cursor) else {
+    fn show_backends_of_selected_service(&mut self) {
+        let Some(row) = self.table.rows.get(self.selected_row_index) else {
             return;
         };
         if self.view != View::Services {
@@ -235,31 +242,33 @@ impl App {
         let key = row.key.clone();
         let name = key.split(' ').next().map(str::to_owned);
         self.switch_view(View::Backends);
-        self.selected_keys[View::Services as usize] = Some(key);
-        self.selected_keys[View::Backends as usize] = None;
+        self.selected_row_key_by_view[View::Services as usize] = Some(key);
+        self.selected_row_key_by_view[View::Backends as usize] = None;
         self.service_filter = name;
     }
 
     fn select_row(&mut self, index: usize) {
-        self.cursor = index;
+        self.selected_row_index = index;
         let key = self.table.rows.get(index).map(|row| row.key.clone());
-        self.selected_keys[self.view as usize] = key;
+        self.selected_row_key_by_view[self.view as usize] = key;
     }
 
     /// Rebuilds the table, and keeps the selected row selected if it still exists.
     fn rebuild_table(&mut self) {
         let service = self.service_filter.as_deref();
-        self.table = self
-            .view
-            .build_table(&self.displayed, service, self.election_report.as_ref());
-        self.table.filter(&self.filter);
+        self.table = self.view.build_table(
+            &self.displayed_dashboard,
+            service,
+            self.election_report.as_ref(),
+        );
+        self.table.filter(&self.filter_text);
         let sort = self.sort_order();
         self.table.sort(sort.column, sort.descending);
-        let selected_key = self.selected_keys[self.view as usize].as_ref();
+        let selected_key = self.selected_row_key_by_view[self.view as usize].as_ref();
         let index =
             selected_key.and_then(|key| self.table.rows.iter().position(|row| row.key == *key));
         let last = self.table.rows.len().saturating_sub(1);
-        self.cursor = index.unwrap_or(self.cursor).min(last);
+        self.selected_row_index = index.unwrap_or(self.selected_row_index).min(last);
     }
 }
 

@@ -11,7 +11,7 @@ use ratatui::{
 };
 
 use super::{
-    app::App,
+    app::TopUiState,
     view_table::{Severity, truncate_middle},
     views::View,
 };
@@ -65,7 +65,12 @@ impl Palette {
 }
 
 /// Draws the whole screen from the current UI state.
-pub(super) fn draw_screen(frame: &mut Frame<'_>, app: &mut App, palette: Palette, now: Instant) {
+pub(super) fn draw_screen(
+    frame: &mut Frame<'_>,
+    app: &mut TopUiState,
+    palette: Palette,
+    now: Instant,
+) {
     let areas = Layout::vertical([
         Constraint::Length(4),
         Constraint::Length(1),
@@ -75,11 +80,11 @@ pub(super) fn draw_screen(frame: &mut Frame<'_>, app: &mut App, palette: Palette
     ]);
     let [header, tabs, table, detail, footer] = areas.areas(frame.area());
     frame.render_widget(header_text(app, palette, now, header.width), header);
-    frame.render_widget(tab_line(app), tabs);
-    app.page_rows = usize::from(table.height.saturating_sub(1));
+    frame.render_widget(view_tabs_line(app), tabs);
+    app.rows_per_screen = usize::from(table.height.saturating_sub(1));
     draw_table(frame, app, palette, table);
-    let selected = app.table.rows.get(app.cursor);
-    let detail_text = selected.map_or("", |row| row.detail.as_str());
+    let selected = app.table.rows.get(app.selected_row_index);
+    let detail_text = selected.map_or("", |row| row.text_when_selected.as_str());
     let detail_text = Paragraph::new(detail_text).wrap(Wrap { trim: true });
     frame.render_widget(detail_text.style(Modifier::DIM), detail);
     frame.render_widget(footer_line(app), footer);
@@ -88,7 +93,7 @@ pub(super) fn draw_screen(frame: &mut Frame<'_>, app: &mut App, palette: Palette
     }
 }
 
-fn header_text(app: &App, palette: Palette, now: Instant, width: u16) -> Text<'static> {
+fn header_text(app: &TopUiState, palette: Palette, now: Instant, width: u16) -> Text<'static> {
     let truncate = |line: &str| {
         let too_long = line.chars().count() > usize::from(width);
         let visible = line
@@ -96,14 +101,24 @@ fn header_text(app: &App, palette: Palette, now: Instant, width: u16) -> Text<'s
             .take(usize::from(width) - usize::from(too_long));
         visible.chain(too_long.then_some('…')).collect::<String>()
     };
-    let [agent, source, traffic] = app.displayed.header_lines();
-    let (alert, severity) = match (app.stale_data_warning(now), app.displayed.alert_line()) {
+    let [agent, source, traffic] = app.displayed_dashboard.header_lines();
+    let (alert, severity) = match (
+        app.stale_data_warning(now),
+        app.displayed_dashboard.alert_line(),
+    ) {
         (Some(warning), _) => (warning, Severity::Critical),
         (None, Some((alert, true))) => (alert, Severity::Critical),
         (None, Some((alert, false))) => (alert, Severity::Warning),
         (None, None) => (String::new(), Severity::Normal),
     };
-    let source_severity = match app.displayed.sample.status.value.source.is_current {
+    let source_severity = match app
+        .displayed_dashboard
+        .latest_sample
+        .status
+        .value
+        .config_source
+        .is_latest_config_applied
+    {
         true => Severity::Normal,
         false => Severity::Critical,
     };
@@ -115,7 +130,7 @@ fn header_text(app: &App, palette: Palette, now: Instant, width: u16) -> Text<'s
     ])
 }
 
-fn tab_line(app: &App) -> Line<'static> {
+fn view_tabs_line(app: &TopUiState) -> Line<'static> {
     let mut spans = Vec::new();
     for (number, view) in (1..).zip(View::ALL) {
         let style = match view == app.view {
@@ -130,16 +145,16 @@ fn tab_line(app: &App) -> Line<'static> {
     Line::from(spans)
 }
 
-fn draw_table(frame: &mut Frame<'_>, app: &mut App, palette: Palette, area: Rect) {
+fn draw_table(frame: &mut Frame<'_>, app: &mut TopUiState, palette: Palette, area: Rect) {
     // Scroll so that the selected row stays visible.
-    let min_offset = (app.cursor + 1).saturating_sub(app.page_rows.max(1));
-    let max_offset = app.table.rows.len().saturating_sub(app.page_rows);
+    let min_offset = (app.selected_row_index + 1).saturating_sub(app.rows_per_screen.max(1));
+    let max_offset = app.table.rows.len().saturating_sub(app.rows_per_screen);
     app.scroll_offset = app
         .scroll_offset
-        .clamp(min_offset, app.cursor.max(min_offset))
+        .clamp(min_offset, app.selected_row_index.max(min_offset))
         .min(max_offset);
     let (view_table, sort) = (&app.table, app.sort_order());
-    let columns = view_table.fit_columns(usize::from(area.width), sort.column);
+    let columns = view_table.fit_columns_to_width(usize::from(area.width), sort.column);
     let aligned = |index: usize, width: usize, text: String| {
         let is_numeric = view_table
             .columns
@@ -170,14 +185,14 @@ fn draw_table(frame: &mut Frame<'_>, app: &mut App, palette: Palette, area: Rect
         .iter()
         .enumerate()
         .skip(app.scroll_offset)
-        .take(app.page_rows);
+        .take(app.rows_per_screen);
     let rows = visible_rows.map(|(row_index, row)| {
         let cells = columns.iter().map(|&(index, width)| {
             let cell = row.cells.get(index).map(ToString::to_string);
             aligned(index, width, cell.unwrap_or_default())
         });
         let style = palette.style_for(row.severity);
-        Row::new(cells.collect::<Vec<_>>()).style(match row_index == app.cursor {
+        Row::new(cells.collect::<Vec<_>>()).style(match row_index == app.selected_row_index {
             true => style.add_modifier(Modifier::REVERSED),
             false => style,
         })
@@ -190,7 +205,7 @@ fn draw_table(frame: &mut Frame<'_>, app: &mut App, palette: Palette, area: Rect
     frame.render_widget(table, area);
     if view_table.rows.is_empty() && area.height > 1 {
         let below = Rect::new(area.x, area.y + 1, area.width, 1);
-        let placeholder = match (app.view, app.filter.is_empty()) {
+        let placeholder = match (app.view, app.filter_text.is_empty()) {
             (_, false) => "no row has this text; Esc shows all rows",
             (View::Services, true) => "no services",
             (View::Backends, true) => "no backends",
@@ -201,9 +216,12 @@ fn draw_table(frame: &mut Frame<'_>, app: &mut App, palette: Palette, area: Rect
     }
 }
 
-fn footer_line(app: &App) -> Line<'static> {
+fn footer_line(app: &TopUiState) -> Line<'static> {
     if app.editing_filter {
-        return Line::from(format!("/{}█   Enter keeps it, Esc shows all", app.filter));
+        return Line::from(format!(
+            "/{}█   Enter keeps it, Esc shows all",
+            app.filter_text
+        ));
     }
     let mut spans = Vec::new();
     if app.paused {
@@ -211,8 +229,8 @@ fn footer_line(app: &App) -> Line<'static> {
         spans.push(Span::styled("PAUSED", style));
         spans.push(Span::raw("  "));
     }
-    if !app.filter.is_empty() {
-        spans.push(Span::raw(format!("/{}  ", app.filter)));
+    if !app.filter_text.is_empty() {
+        spans.push(Span::raw(format!("/{}  ", app.filter_text)));
     }
     for (key, action) in KEY_HINTS {
         let bold = Style::new().add_modifier(Modifier::BOLD);
@@ -222,7 +240,7 @@ fn footer_line(app: &App) -> Line<'static> {
     let rows = app.table.rows.len();
     spans.push(Span::raw(match rows {
         0 => String::new(),
-        _ => format!("{}/{rows}", app.cursor + 1),
+        _ => format!("{}/{rows}", app.selected_row_index + 1),
     }));
     Line::from(spans)
 }

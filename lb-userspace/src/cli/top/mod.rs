@@ -28,7 +28,7 @@ use signal_hook::{
 };
 
 use self::{
-    app::{App, KeyOutcome},
+    app::{KeyPressOutcome, TopUiState},
     draw::Palette,
     views::View,
 };
@@ -80,7 +80,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 /// Fails if the first request to the agent fails, or if the terminal cannot be used.
 pub(super) fn run(args: &Args, run_dir: &Path) -> anyhow::Result<ExitCode> {
     if args.once {
-        print_once(args, run_dir)?;
+        print_one_interval(args, run_dir)?;
     } else if stdout().is_terminal() {
         run_interactive(args, run_dir)?;
     } else {
@@ -94,7 +94,7 @@ pub(super) fn run(args: &Args, run_dir: &Path) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_once(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
+fn print_one_interval(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
     let previous = Dashboard::new(poll::fetch_sample(run_dir)?, None);
     thread::sleep(args.interval);
     let dashboard = Dashboard::new(poll::fetch_sample(run_dir)?, Some(&previous));
@@ -105,7 +105,7 @@ fn print_once(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
         println!("{alert}");
     }
     println!();
-    let view_table = App::new(args.view, dashboard, args.interval).table;
+    let view_table = TopUiState::new(args.view, dashboard, args.interval).table;
     let header: Vec<&str> = view_table
         .columns
         .iter()
@@ -126,9 +126,9 @@ fn print_once(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
 
 /// A guard that restores the terminal when dropped. On a panic, ratatui's hook restores it before
 /// the message is printed.
-struct TerminalGuard;
+struct RestoreTerminalOnDrop;
 
-impl Drop for TerminalGuard {
+impl Drop for RestoreTerminalOnDrop {
     fn drop(&mut self) {
         // If this fails, the terminal is gone and there is nowhere to report the error.
         let _ = ratatui::try_restore();
@@ -142,7 +142,7 @@ fn run_interactive(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
         if signals.forever().next().is_some() {
             // Exit here instead of in the main loop, because waiting for a key never returns once
             // the terminal is gone.
-            drop(TerminalGuard);
+            drop(RestoreTerminalOnDrop);
             process::exit(0);
         }
     });
@@ -154,9 +154,9 @@ fn run_interactive(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
     let palette = Palette {
         use_colours: env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
     };
-    let _guard = TerminalGuard;
+    let _guard = RestoreTerminalOnDrop;
     let mut terminal = ratatui::try_init().context("the terminal cannot be used")?;
-    let mut app = App::new(args.view, first, args.interval);
+    let mut app = TopUiState::new(args.view, first, args.interval);
     let (mut requested_vip, mut drawn_at) = (None, None);
     loop {
         loop {
@@ -186,7 +186,7 @@ fn run_interactive(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
             drawn_at = None;
             if let Event::Key(key) = event::read().context("the terminal")?
                 && key.kind != KeyEventKind::Release
-                && app.handle_key(key) == KeyOutcome::Quit
+                && app.handle_key(key) == KeyPressOutcome::Quit
             {
                 return Ok(());
             }

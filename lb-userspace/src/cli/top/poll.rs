@@ -12,7 +12,7 @@ use crate::{
         ElectionReport, Reply, Request,
         client::{self, ClientError},
     },
-    observe::dashboard::{Sample, Timestamped, UNEXPECTED_REPLY},
+    observe::dashboard::{AgentSample, Timestamped, UNEXPECTED_REPLY},
 };
 
 /// Minimum idle time between samples, as a multiple of the time that the last sample took. It
@@ -22,7 +22,7 @@ const IDLE_FACTOR: u32 = 9;
 /// A message from the polling thread to the UI.
 pub(super) enum PollUpdate {
     /// A new sample of the agent's status and counters.
-    Sample(Box<Sample>),
+    Sample(Box<AgentSample>),
     /// The election result for the selected VIP.
     Election(ElectionReport),
     /// A request to the agent failed. Contains the error message.
@@ -33,10 +33,10 @@ pub(super) enum PollUpdate {
 ///
 /// # Errors
 /// Fails if the agent does not reply, or sends an unexpected reply.
-pub(super) fn fetch_sample(run_dir: &Path) -> Result<Sample, ClientError> {
+pub(super) fn fetch_sample(run_dir: &Path) -> Result<AgentSample, ClientError> {
     let [status, services, backends] =
-        Sample::REQUESTS.map(|request| send_timed_request(run_dir, &request));
-    Sample::from_replies([status?, services?, backends?]).map_err(ClientError::Failed)
+        AgentSample::REQUESTS.map(|request| send_timed_request(run_dir, &request));
+    AgentSample::from_replies([status?, services?, backends?]).map_err(ClientError::Failed)
 }
 
 fn send_timed_request(

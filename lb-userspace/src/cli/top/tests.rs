@@ -13,14 +13,14 @@ use ratatui::{
 use serde_json::{Value, json};
 
 use super::{
-    app::{App, KeyOutcome},
+    app::{KeyPressOutcome, TopUiState},
     draw::{Palette, draw_screen},
     poll::PollUpdate,
     views::View,
 };
 use crate::{
     control::ElectionReport,
-    observe::dashboard::{Dashboard, Sample, Timestamped},
+    observe::dashboard::{AgentSample, Dashboard, Timestamped},
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -28,12 +28,12 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// A `naru top` instance that is fed with synthetic samples and rendered to a test terminal.
 struct TestUi {
     start: Instant,
-    app: App,
+    app: TopUiState,
 }
 
 /// Builds the sample that an agent would return after `seconds` of constant traffic. The second
 /// node announces `peer_vips`.
-fn synthetic_sample(start: Instant, seconds: u64, peer_vips: &[&str]) -> Sample {
+fn synthetic_sample(start: Instant, seconds: u64, peer_vips: &[&str]) -> AgentSample {
     let traffic = |per_second: u64| {
         json!({
             "flows": 10 * per_second * seconds, "packets_in": 100 * per_second * seconds,
@@ -118,9 +118,9 @@ fn synthetic_sample(start: Instant, seconds: u64, peer_vips: &[&str]) -> Sample 
         count("xdp", "vip_port", 2),
     ]);
     let at = start + Duration::from_secs(seconds);
-    Sample {
+    AgentSample {
         status: timestamped_from_json(at, status),
-        verdicts: timestamped_from_json(at, verdicts),
+        verdict_counts: timestamped_from_json(at, verdicts),
         services: timestamped_from_json(at, services),
         backends: timestamped_from_json(at, backends),
     }
@@ -141,7 +141,7 @@ impl TestUi {
     fn new(view: View) -> Self {
         let start = Instant::now();
         let first = Dashboard::new(synthetic_sample(start, 1, &["192.168.56.9"]), None);
-        let app = App::new(view, first, INTERVAL);
+        let app = TopUiState::new(view, first, INTERVAL);
         Self { start, app }
     }
 
@@ -157,7 +157,7 @@ impl TestUi {
         self.app.apply_update(PollUpdate::Sample(Box::new(sample)));
     }
 
-    fn press_keys(&mut self, keys: &str) -> KeyOutcome {
+    fn press_keys(&mut self, keys: &str) -> KeyPressOutcome {
         let code = |name| match name {
             "Tab" => KeyCode::Tab,
             "Enter" => KeyCode::Enter,
@@ -166,7 +166,7 @@ impl TestUi {
             "Home" => KeyCode::Home,
             letter => KeyCode::Char(letter.chars().next().expect("a key")),
         };
-        let mut outcome = KeyOutcome::Continue;
+        let mut outcome = KeyPressOutcome::Continue;
         for name in keys.split(' ') {
             outcome = self
                 .app
@@ -176,7 +176,7 @@ impl TestUi {
     }
 
     fn selected_key(&self) -> &str {
-        let row = self.app.table.rows.get(self.app.cursor);
+        let row = self.app.table.rows.get(self.app.selected_row_index);
         row.map_or("", |row| &row.key)
     }
 
@@ -193,7 +193,7 @@ impl TestUi {
 }
 
 #[test]
-fn services_are_shown_with_rates_and_owners() {
+fn services_are_shown_with_traffic_rates_and_the_nodes_that_own_their_vips() {
     let mut ui = TestUi::new(View::Services);
     insta::assert_snapshot!("services-first", ui.render(80, 16, 1));
     ui.receive_sample(2, &["192.168.56.9"]);
@@ -212,17 +212,17 @@ fn enter_opens_the_backends_of_a_service_and_esc_returns() {
     assert_eq!(ui.selected_key(), "default/web:80 192.168.56.11:80/tcp");
     ui.press_keys("Enter");
     insta::assert_snapshot!("backends", ui.render(120, 16, 2));
-    assert_eq!(ui.press_keys("Esc"), KeyOutcome::Continue);
+    assert_eq!(ui.press_keys("Esc"), KeyPressOutcome::Continue);
     assert_eq!(ui.app.view, View::Services);
     ui.press_keys("j Enter");
     assert!(ui.app.table.rows.is_empty(), "default/mail:25 has none");
-    assert_eq!(ui.press_keys("Esc"), KeyOutcome::Continue);
+    assert_eq!(ui.press_keys("Esc"), KeyPressOutcome::Continue);
     assert_eq!(ui.selected_key(), "default/mail:25 192.168.56.9:25/tcp");
-    assert_eq!(ui.press_keys("Esc"), KeyOutcome::Quit);
+    assert_eq!(ui.press_keys("Esc"), KeyPressOutcome::Quit);
 }
 
 #[test]
-fn owners_view_shows_when_a_vip_loses_its_owner() {
+fn vip_table_shows_when_no_node_announces_a_vip_any_more() {
     let mut ui = TestUi::with_rates(View::Owners);
     assert_eq!(ui.app.selected_vip(), "192.168.56.9".parse().ok());
     ui.receive_sample(10, &[]);
@@ -237,7 +237,7 @@ fn owners_view_shows_when_a_vip_loses_its_owner() {
 }
 
 #[test]
-fn verdicts_view_describes_the_selected_verdict() {
+fn selecting_a_packet_verdict_row_shows_its_description() {
     let mut ui = TestUi::with_rates(View::Verdicts);
     ui.press_keys("End");
     insta::assert_snapshot!("verdicts", ui.render(80, 12, 2));
@@ -248,9 +248,9 @@ fn question_mark_opens_the_help_and_the_next_key_closes_it() {
     let mut ui = TestUi::with_rates(View::Services);
     ui.press_keys("?");
     insta::assert_snapshot!("help", ui.render(80, 24, 2));
-    assert_eq!(ui.press_keys("q"), KeyOutcome::Continue);
+    assert_eq!(ui.press_keys("q"), KeyPressOutcome::Continue);
     assert!(!ui.app.show_help);
-    assert_eq!(ui.press_keys("q"), KeyOutcome::Quit);
+    assert_eq!(ui.press_keys("q"), KeyPressOutcome::Quit);
 }
 
 #[test]
@@ -284,14 +284,14 @@ fn selected_row_is_preserved_across_sorting_and_filtering() {
     ui.press_keys("q Enter");
     assert!(ui.app.table.rows.is_empty(), "q was typed into the filter");
     assert!(ui.render(80, 10, 2).contains("/WEBq"));
-    assert_eq!(ui.press_keys("Esc"), KeyOutcome::Continue);
+    assert_eq!(ui.press_keys("Esc"), KeyPressOutcome::Continue);
     assert_eq!(names(&ui).len(), 3);
     assert_eq!(ui.selected_key(), selected);
     ui.press_keys("Tab Tab Tab Tab");
     assert_eq!(ui.selected_key(), selected);
     let key = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
     ui.press_keys("/");
-    assert_eq!(ui.app.handle_key(key), KeyOutcome::Quit);
+    assert_eq!(ui.app.handle_key(key), KeyPressOutcome::Quit);
 }
 
 #[test]
@@ -334,7 +334,7 @@ fn counters_that_were_reset_have_no_rate() {
     let mut after = synthetic_sample(start, 2, &[]);
     after.status.received_at = start + Duration::from_secs(101);
     for at in [
-        &mut after.verdicts.received_at,
+        &mut after.verdict_counts.received_at,
         &mut after.services.received_at,
         &mut after.backends.received_at,
     ] {
@@ -343,15 +343,22 @@ fn counters_that_were_reset_have_no_rate() {
     let dashboard = Dashboard::new(after, Some(&before));
     // Skip the first service, whose counters were zero before the reset too.
     assert!(dashboard.service_rates[1..].iter().all(Option::is_none));
-    assert!(dashboard.verdict_rates.iter().all(Option::is_none));
+    assert!(
+        dashboard
+            .packet_and_bit_rates_by_verdict
+            .iter()
+            .all(Option::is_none)
+    );
     assert_eq!(
-        dashboard.total_rates.map(|rates| rates.packets_in),
+        dashboard
+            .total_rates
+            .map(|rates| rates.packets_in_per_second),
         Some(0.0)
     );
     let owners: BTreeMap<_, _> = dashboard
-        .owners
+        .vip_owners
         .iter()
-        .map(|(ip, ownership)| (ip.to_string(), ownership.change_observed))
+        .map(|(ip, ownership)| (ip.to_string(), ownership.owner_change_observed))
         .collect();
     assert_eq!(
         owners,

@@ -3,7 +3,7 @@
 
 use std::{cmp::Ordering, fmt, net::IpAddr};
 
-use crate::observe::dashboard::format::{format_duration, format_si};
+use crate::observe::dashboard::format::{format_duration, format_with_si_prefix};
 
 /// Width to which text columns may be truncated before optional columns are hidden instead.
 const PREFERRED_MIN_TEXT_WIDTH: usize = 19;
@@ -16,29 +16,29 @@ pub(super) struct Column {
     pub(super) name: &'static str,
     /// Whether the column holds numbers, which are right-aligned.
     pub(super) is_numeric: bool,
-    /// Determines which columns are hidden on a narrow terminal: the highest rank first. Rank 0 is
-    /// never hidden.
-    pub(super) hide_rank: u8,
+    /// The priority with which the column is hidden if the terminal is too narrow. The highest
+    /// value is hidden first, and 0 is never hidden.
+    pub(super) hide_priority_when_narrow: u8,
 }
 
 impl Column {
     /// Creates a left-aligned text column.
-    pub(super) const fn text(name: &'static str, hide_rank: u8) -> Self {
+    pub(super) const fn text(name: &'static str, hide_priority_when_narrow: u8) -> Self {
         let is_numeric = false;
         Self {
             name,
             is_numeric,
-            hide_rank,
+            hide_priority_when_narrow,
         }
     }
 
     /// Creates a right-aligned numeric column.
-    pub(super) const fn numeric(name: &'static str, hide_rank: u8) -> Self {
+    pub(super) const fn numeric(name: &'static str, hide_priority_when_narrow: u8) -> Self {
         let is_numeric = true;
         Self {
             name,
             is_numeric,
-            hide_rank,
+            hide_priority_when_narrow,
         }
     }
 }
@@ -70,7 +70,7 @@ pub(super) enum Cell {
 /// The severity of a row, which selects its colour.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Severity {
-    /// Normal operation.
+    /// The row shows a normal state that needs no attention.
     #[default]
     Normal,
     /// An unusual state that deserves attention.
@@ -88,7 +88,7 @@ pub(super) struct Row {
     /// The row's severity, which selects its colour.
     pub(super) severity: Severity,
     /// Additional text, shown below the table while the row is selected.
-    pub(super) detail: String,
+    pub(super) text_when_selected: String,
 }
 
 /// The columns and rows of one view of `naru top`.
@@ -124,7 +124,11 @@ impl ViewTable {
     /// Selects the columns that fit into `width` characters, with one space between them. Returns
     /// the index and width of each. The heading of `sort_column` needs one more character for its
     /// arrow.
-    pub(super) fn fit_columns(&self, width: usize, sort_column: usize) -> Vec<(usize, usize)> {
+    pub(super) fn fit_columns_to_width(
+        &self,
+        width: usize,
+        sort_column: usize,
+    ) -> Vec<(usize, usize)> {
         let natural_width = |(index, column): (usize, &Column)| {
             let cells = self.rows.iter().filter_map(|row| row.cells.get(index));
             let widths = cells.map(|cell| cell.to_string().chars().count());
@@ -133,7 +137,11 @@ impl ViewTable {
         };
         let mut visible: Vec<(usize, usize)> =
             self.columns.iter().enumerate().map(natural_width).collect();
-        let hide_rank = |index: usize| self.columns.get(index).map_or(0, |column| column.hide_rank);
+        let hide_rank = |index: usize| {
+            self.columns
+                .get(index)
+                .map_or(0, |column| column.hide_priority_when_narrow)
+        };
         let is_text = |index: usize| {
             self.columns
                 .get(index)
@@ -192,7 +200,7 @@ impl fmt::Display for Cell {
             Self::Text(value) => f.write_str(value),
             Self::Ip(value) => value.fmt(f),
             Self::Count(value) => value.fmt(f),
-            Self::Rate(Some(value)) => f.write_str(&format_si(*value)),
+            Self::Rate(Some(value)) => f.write_str(&format_with_si_prefix(*value)),
             Self::Share(Some(value)) => write!(f, "{:.0}%", 100.0 * value),
             Self::Rate(None) | Self::Share(None) => f.write_str("-"),
             Self::CountOfTotal(count, total) => write!(f, "{count}/{total}"),
@@ -241,7 +249,7 @@ mod tests {
                 Cell::Rate(rate),
             ],
             severity: Severity::Normal,
-            detail: String::new(),
+            text_when_selected: String::new(),
         };
         ViewTable {
             columns: &COLUMNS,
@@ -269,21 +277,27 @@ mod tests {
     }
 
     #[test]
-    fn filter_is_case_insensitive() {
+    fn row_filter_is_case_insensitive() {
         let mut table = sample_table();
         table.filter("DEFAULT/D");
         assert_eq!(last_chars_of_keys(&table), "d");
     }
 
     #[test]
-    fn optional_columns_are_hidden_before_names_are_truncated_below_the_preferred_width() {
+    fn narrow_terminal_hides_optional_columns_rather_than_truncating_names_further() {
         let table = sample_table();
         // The natural widths are 29, 5, 4 and 4, plus the spaces between the columns.
-        assert_eq!(table.fit_columns(60, 2), [(0, 29), (1, 5), (2, 4), (3, 4)]);
-        assert_eq!(table.fit_columns(40, 2), [(0, 24), (1, 5), (2, 4), (3, 4)]);
-        assert_eq!(table.fit_columns(33, 2), [(0, 23), (2, 4), (3, 4)]);
-        assert_eq!(table.fit_columns(26, 2), [(0, 21), (2, 4)]);
-        assert_eq!(table.fit_columns(5, 2), [(0, 8), (2, 4)]);
+        assert_eq!(
+            table.fit_columns_to_width(60, 2),
+            [(0, 29), (1, 5), (2, 4), (3, 4)]
+        );
+        assert_eq!(
+            table.fit_columns_to_width(40, 2),
+            [(0, 24), (1, 5), (2, 4), (3, 4)]
+        );
+        assert_eq!(table.fit_columns_to_width(33, 2), [(0, 23), (2, 4), (3, 4)]);
+        assert_eq!(table.fit_columns_to_width(26, 2), [(0, 21), (2, 4)]);
+        assert_eq!(table.fit_columns_to_width(5, 2), [(0, 8), (2, 4)]);
     }
 
     #[test]

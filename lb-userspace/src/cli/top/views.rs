@@ -6,7 +6,7 @@ use std::{
 };
 
 use clap::ValueEnum;
-use lb_common::verdict::Fate;
+use lb_common::verdict::PacketAction;
 use lb_source::flags::Vip;
 
 use super::view_table::{Cell, Column, Row, Severity, ViewTable};
@@ -14,7 +14,7 @@ use crate::{
     cli::{election_report, show},
     control::{Backend, ElectionReport, Service},
     observe::dashboard::{
-        Dashboard, Rates, VipOwnership, service_key, service_vips, verdict_by_name,
+        Dashboard, TrafficRates, VipOwnership, service_key, service_vips, verdict_by_name,
     },
 };
 
@@ -123,8 +123,8 @@ impl View {
         let rows = match self {
             Self::Services => service_rows(dashboard),
             Self::Backends => backend_rows(dashboard, service),
-            Self::Owners => owner_rows(dashboard, election),
-            Self::Verdicts => verdict_rows(dashboard),
+            Self::Owners => vip_owner_rows(dashboard, election),
+            Self::Verdicts => packet_verdict_rows(dashboard),
         };
         let columns = self.columns();
         ViewTable { columns, rows }
@@ -133,11 +133,11 @@ impl View {
 
 fn service_rows(dashboard: &Dashboard) -> Vec<Row> {
     let mut backend_counts: HashMap<(&str, bool), usize> = HashMap::new();
-    for backend in &dashboard.sample.backends.value {
+    for backend in &dashboard.latest_sample.backends.value {
         let family = (backend.service.as_str(), backend.address.is_ipv6());
         *backend_counts.entry(family).or_default() += 1;
     }
-    let row = |(service, rates): (&Service, &Option<Rates>)| {
+    let row = |(service, rates): (&Service, &Option<TrafficRates>)| {
         let total = backend_counts.get(&(service.name.as_str(), is_ipv6_service(service)));
         // The slot table may still count backends that are being removed.
         let total = total
@@ -152,25 +152,25 @@ fn service_rows(dashboard: &Dashboard) -> Vec<Row> {
             key: service_key(service),
             cells: vec![
                 Cell::Text(service.name.clone()),
-                Cell::Text(format_main_frontend(service)),
-                Cell::Text(format_owners(service, dashboard)),
+                Cell::Text(format_frontend_summary(service)),
+                Cell::Text(format_vip_owner_nodes(service, dashboard)),
                 Cell::Text(service.algorithm.clone()),
                 Cell::CountOfTotal(service.ready_backends, total),
-                Cell::Rate(rates.map(|rates| rates.flows)),
-                Cell::Rate(rates.map(|rates| rates.packets_in)),
-                Cell::Rate(rates.map(|rates| rates.packets_out)),
-                Cell::Rate(rates.map(|rates| rates.bits_in)),
-                Cell::Rate(rates.map(|rates| rates.bits_out)),
+                Cell::Rate(rates.map(|rates| rates.new_flows_per_second)),
+                Cell::Rate(rates.map(|rates| rates.packets_in_per_second)),
+                Cell::Rate(rates.map(|rates| rates.packets_out_per_second)),
+                Cell::Rate(rates.map(|rates| rates.bits_in_per_second)),
+                Cell::Rate(rates.map(|rates| rates.bits_out_per_second)),
             ],
             severity: match service.ready_backends {
                 0 => Severity::Critical,
                 ready if ready < total => Severity::Warning,
                 _ => Severity::Normal,
             },
-            detail,
+            text_when_selected: detail,
         }
     };
-    let services = dashboard.sample.services.value.iter();
+    let services = dashboard.latest_sample.services.value.iter();
     services.zip(&dashboard.service_rates).map(row).collect()
 }
 
@@ -178,27 +178,29 @@ fn is_ipv6_service(service: &Service) -> bool {
     let first = service
         .frontends
         .first()
-        .or(service.internal_frontends.first());
+        .or(service.in_cluster_frontends.first());
     let first = first.and_then(|frontend| frontend.parse::<Vip>().ok());
     first.is_some_and(|Vip(frontend)| frontend.addr.is_ipv6())
 }
 
-/// Formats a service's main frontend without the default `/tcp`, followed by the number of further
-/// frontends.
-fn format_main_frontend(service: &Service) -> String {
-    let Some(first) = service.main_frontend() else {
+/// Formats one address and port of a service, preferably a VIP, followed by the number of its other
+/// frontends. The default `/tcp` is omitted.
+fn format_frontend_summary(service: &Service) -> String {
+    let Some(first) = service.frontend_for_display() else {
         return "-".to_owned();
     };
     let first = first.strip_suffix("/tcp").unwrap_or(first);
-    match service.frontends.len() + service.internal_frontends.len() {
+    match service.frontends.len() + service.in_cluster_frontends.len() {
         1 => first.to_owned(),
         count => format!("{first} +{}", count - 1),
     }
 }
 
-fn format_owners(service: &Service, dashboard: &Dashboard) -> String {
+fn format_vip_owner_nodes(service: &Service, dashboard: &Dashboard) -> String {
     let addresses = service_vips(service);
-    let owners = addresses.iter().filter_map(|ip| dashboard.owners.get(ip));
+    let owners = addresses
+        .iter()
+        .filter_map(|ip| dashboard.vip_owners.get(ip));
     let mut owners: Vec<&str> = owners
         .filter_map(|ownership| ownership.owner.as_deref())
         .collect();
@@ -213,7 +215,7 @@ fn format_owners(service: &Service, dashboard: &Dashboard) -> String {
 fn backend_rows(dashboard: &Dashboard, service: Option<&str>) -> Vec<Row> {
     let backends_with_rates = || {
         dashboard
-            .sample
+            .latest_sample
             .backends
             .value
             .iter()
@@ -221,13 +223,15 @@ fn backend_rows(dashboard: &Dashboard, service: Option<&str>) -> Vec<Row> {
     };
     let mut flows: HashMap<&str, f64> = HashMap::new();
     for (backend, rates) in backends_with_rates() {
-        *flows.entry(&backend.service).or_default() += rates.map_or(0.0, |rates| rates.flows);
+        *flows.entry(&backend.service).or_default() +=
+            rates.map_or(0.0, |rates| rates.new_flows_per_second);
     }
-    let row = |(backend, rates): (&Backend, &Option<Rates>)| {
+    let row = |(backend, rates): (&Backend, &Option<TrafficRates>)| {
         let service_flows = flows
             .get(backend.service.as_str())
             .filter(|total| **total > 0.0);
-        let share = rates.and_then(|rates| service_flows.map(|total| rates.flows / total));
+        let share =
+            rates.and_then(|rates| service_flows.map(|total| rates.new_flows_per_second / total));
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
         let address = backend.address.to_string();
         let health = backend.health.as_ref().map(show::format_health);
@@ -239,24 +243,24 @@ fn backend_rows(dashboard: &Dashboard, service: Option<&str>) -> Vec<Row> {
                 Cell::Text(backend.name.clone().unwrap_or_else(|| address.clone())),
                 Cell::Text(address.clone()),
                 Cell::Text(or_dash(&backend.node)),
-                Cell::Text(backend.mode.clone()),
+                Cell::Text(backend.forwarding_mode.clone()),
                 Cell::Text(backend.condition.clone()),
                 Cell::Count(backend.weight.into()),
                 Cell::Share(share),
-                Cell::Rate(rates.map(|rates| rates.flows)),
-                Cell::Rate(rates.map(|rates| rates.packets_in)),
-                Cell::Rate(rates.map(|rates| rates.packets_out)),
-                Cell::Rate(rates.map(|rates| rates.bits_in)),
-                Cell::Rate(rates.map(|rates| rates.bits_out)),
+                Cell::Rate(rates.map(|rates| rates.new_flows_per_second)),
+                Cell::Rate(rates.map(|rates| rates.packets_in_per_second)),
+                Cell::Rate(rates.map(|rates| rates.packets_out_per_second)),
+                Cell::Rate(rates.map(|rates| rates.bits_in_per_second)),
+                Cell::Rate(rates.map(|rates| rates.bits_out_per_second)),
             ],
             severity: match backend.condition.as_str() {
                 "ready" | "backup" => Severity::Normal,
                 "draining" | "drained" => Severity::Warning,
                 _ => Severity::Critical,
             },
-            detail: format!(
+            text_when_selected: format!(
                 "{} at {address} by {}, weight {}{health}",
-                backend.service, backend.mode, backend.weight
+                backend.service, backend.forwarding_mode, backend.weight
             ),
         }
     };
@@ -268,18 +272,18 @@ fn backend_rows(dashboard: &Dashboard, service: Option<&str>) -> Vec<Row> {
         .collect()
 }
 
-fn owner_rows(dashboard: &Dashboard, election: Option<&ElectionReport>) -> Vec<Row> {
+fn vip_owner_rows(dashboard: &Dashboard, election: Option<&ElectionReport>) -> Vec<Row> {
     let mut names: HashMap<IpAddr, Vec<&str>> = HashMap::new();
-    for service in &dashboard.sample.services.value {
+    for service in &dashboard.latest_sample.services.value {
         for ip in service_vips(service) {
             names.entry(ip).or_default().push(&service.name);
         }
     }
-    let status = &dashboard.sample.status;
+    let status = &dashboard.latest_sample.status;
     let row = |(ip, ownership): (&IpAddr, &VipOwnership)| {
         let local_claims = status
             .value
-            .announced
+            .announced_vips
             .iter()
             .filter(|claim| claim.vip == *ip);
         let mut seen = HashSet::new();
@@ -287,7 +291,9 @@ fn owner_rows(dashboard: &Dashboard, election: Option<&ElectionReport>) -> Vec<R
             .clone()
             .filter(|claim| seen.insert(&claim.state));
         let states: Vec<_> = states.map(|claim| claim.state.as_str()).collect();
-        let conflicts = local_claims.map(|claim| claim.conflicts).sum();
+        let conflicts = local_claims
+            .map(|claim| claim.address_conflict_frames)
+            .sum();
         let report = election.filter(|report| report.ip == *ip);
         Row {
             key: ip.to_string(),
@@ -311,9 +317,9 @@ fn owner_rows(dashboard: &Dashboard, election: Option<&ElectionReport>) -> Vec<R
                 Cell::Elapsed {
                     seconds: status
                         .received_at
-                        .saturating_duration_since(ownership.since)
+                        .saturating_duration_since(ownership.owner_first_seen_at)
                         .as_secs(),
-                    is_lower_bound: !ownership.change_observed,
+                    is_lower_bound: !ownership.owner_change_observed,
                 },
                 Cell::Count(conflicts),
             ],
@@ -322,30 +328,30 @@ fn owner_rows(dashboard: &Dashboard, election: Option<&ElectionReport>) -> Vec<R
                 (Some(_), 0) => Severity::Normal,
                 (Some(_), _) => Severity::Critical,
             },
-            detail: report.map_or_else(
+            text_when_selected: report.map_or_else(
                 || format!("{ip}: asking the agent"),
-                election_report::format_summary,
+                election_report::format_election_summary,
             ),
         }
     };
-    dashboard.owners.iter().map(row).collect()
+    dashboard.vip_owners.iter().map(row).collect()
 }
 
-fn verdict_rows(dashboard: &Dashboard) -> Vec<Row> {
+fn packet_verdict_rows(dashboard: &Dashboard) -> Vec<Row> {
     let counts = dashboard
-        .sample
-        .verdicts
+        .latest_sample
+        .verdict_counts
         .value
         .iter()
-        .zip(&dashboard.verdict_rates);
+        .zip(&dashboard.packet_and_bit_rates_by_verdict);
     let mut rows: Vec<Row> = counts
         .map(|(count, rates)| {
             let verdict = verdict_by_name(&count.verdict);
             let (fate, severity) = match verdict.map(|verdict| verdict.fate()) {
-                Some(Fate::Pass) => ("pass", Severity::Normal),
-                Some(Fate::Forward) => ("forward", Severity::Normal),
-                Some(Fate::Refuse) => ("refuse", Severity::Normal),
-                Some(Fate::Drop) => ("drop", Severity::Warning),
+                Some(PacketAction::Pass) => ("pass", Severity::Normal),
+                Some(PacketAction::Forward) => ("forward", Severity::Normal),
+                Some(PacketAction::Refuse) => ("refuse", Severity::Normal),
+                Some(PacketAction::Drop) => ("drop", Severity::Warning),
                 None => ("-", Severity::Normal),
             };
             let has_traffic = rates.is_some_and(|(packets, _)| packets > 0.0);
@@ -364,7 +370,8 @@ fn verdict_rows(dashboard: &Dashboard) -> Vec<Row> {
                 } else {
                     Severity::Normal
                 },
-                detail: verdict.map_or_else(String::new, |verdict| verdict.text().to_owned()),
+                text_when_selected: verdict
+                    .map_or_else(String::new, |verdict| verdict.text().to_owned()),
             }
         })
         .collect();

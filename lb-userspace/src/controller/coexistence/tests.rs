@@ -3,29 +3,29 @@
 use std::sync::Arc;
 
 use lb_source::{
-    Origin,
-    kubernetes::{Objects, Sourced, TranslateOptions, TranslationCache},
+    SourceLocation,
+    kubernetes::{KubernetesObjects, TranslateOptions, TranslationCache, WithOrigin},
 };
 use serde_json::{Value, json};
 
 use super::*;
 use crate::{
     controller::plan,
-    ipam::{self, Allocator},
+    ipam::{self, AddressAllocator},
 };
 
 /// Simulates the controller's reconcile loop against an API server with one Service.
 struct FakeCluster {
     service: Value,
     resource_version: u32,
-    ledger: Ledger,
-    tracker: ForeignWriteTracker,
+    ledger: AllocationLedger,
+    tracker: ForeignStatusWriteTracker,
     now: Instant,
 }
 
-fn cluster_objects<T: serde::de::DeserializeOwned>(value: &Value) -> Vec<Arc<Sourced<T>>> {
-    vec![Arc::new(Sourced {
-        origin: Origin::Cluster,
+fn cluster_objects<T: serde::de::DeserializeOwned>(value: &Value) -> Vec<Arc<WithOrigin<T>>> {
+    vec![Arc::new(WithOrigin {
+        origin: SourceLocation::Cluster,
         object: serde_json::from_value(value.clone()).unwrap(),
     })]
 }
@@ -49,8 +49,8 @@ impl FakeCluster {
         Self {
             service,
             resource_version: 0,
-            ledger: Ledger::default(),
-            tracker: ForeignWriteTracker::default(),
+            ledger: AllocationLedger::default(),
+            tracker: ForeignStatusWriteTracker::default(),
             now: Instant::now(),
         }
     }
@@ -75,25 +75,30 @@ impl FakeCluster {
             "metadata": { "namespace": "metallb-system", "name": "pool" },
             "spec": { "addresses": ["192.0.2.8-192.0.2.9", "2001:db8::8/127"] },
         });
-        let services: Vec<Arc<Sourced<Service>>> = cluster_objects(&self.service);
-        let objects = Objects {
+        let services: Vec<Arc<WithOrigin<Service>>> = cluster_objects(&self.service);
+        let objects = KubernetesObjects {
             services: services.clone(),
             pools: cluster_objects(&pool),
-            ..Objects::default()
+            ..KubernetesObjects::default()
         };
         let options = TranslateOptions {
-            pools_only: true,
+            allocate_only_from_pools: true,
             ..TranslateOptions::default()
         };
         let loaded =
             kubernetes::translate(objects, &options, &mut TranslationCache::default()).unwrap();
         let services = || services.iter().map(|service| &service.object);
-        self.tracker.observe_services(services(), &mut self.ledger);
-        let assignment = ipam::assign(&loaded.desired, &self.ledger, Allocator::Standalone);
-        let mut writes = plan::service_writes(services(), &assignment);
+        self.tracker
+            .record_service_statuses(services(), &mut self.ledger);
+        let assignment = ipam::assign_pool_addresses(
+            &loaded.desired,
+            &self.ledger,
+            AddressAllocator::Standalone,
+        );
+        let mut writes = plan::plan_service_status_writes(services(), &assignment);
         self.ledger = assignment.ledger;
         self.tracker
-            .postpone_contested_writes(&mut writes, self.now);
+            .postpone_writes_in_backoff(&mut writes, self.now);
         writes
     }
 
@@ -108,7 +113,7 @@ impl FakeCluster {
 }
 
 #[test]
-fn the_controller_that_writes_first_decides_the_address() {
+fn address_that_another_controller_writes_to_the_status_first_is_kept() {
     let mut cluster = FakeCluster::new(&["IPv4"]);
     // This write loses the race, and the API server rejects it.
     assert_eq!(cluster.plan_writes().len(), 1);

@@ -3,17 +3,17 @@
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use lb_model::DesiredState;
 use lb_source::{
-    LoadedSource, Origin,
-    kubernetes::{self, Objects, Sourced, TranslateOptions, TranslationCache},
+    LoadedSource, SourceLocation,
+    kubernetes::{self, KubernetesObjects, TranslateOptions, TranslationCache, WithOrigin},
 };
 use serde_json::{Value, json};
 
 use super::*;
-use crate::ipam::{Allocator, Ledger, assign};
+use crate::ipam::{AddressAllocator, AllocationLedger, assign_pool_addresses};
 
-fn cluster_object<T: serde::de::DeserializeOwned>(value: Value) -> Arc<Sourced<T>> {
-    Arc::new(Sourced {
-        origin: Origin::Cluster,
+fn cluster_object<T: serde::de::DeserializeOwned>(value: Value) -> Arc<WithOrigin<T>> {
+    Arc::new(WithOrigin {
+        origin: SourceLocation::Cluster,
         object: serde_json::from_value(value).unwrap(),
     })
 }
@@ -45,16 +45,16 @@ fn pool_json(addresses: &str) -> Value {
 
 /// Translates Services and pools into the desired state.
 fn desired_state(all_services: &[Service], pools: &[Value]) -> DesiredState {
-    let objects = Objects {
+    let objects = KubernetesObjects {
         services: all_services
             .iter()
             .map(|service| cluster_object(serde_json::to_value(service).unwrap()))
             .collect(),
         pools: pools.iter().cloned().map(cluster_object).collect(),
-        ..Objects::default()
+        ..KubernetesObjects::default()
     };
     let options = TranslateOptions {
-        pools_only: true,
+        allocate_only_from_pools: true,
         ..TranslateOptions::default()
     };
     let loaded = kubernetes::translate(objects, &options, &mut TranslationCache::default());
@@ -62,16 +62,16 @@ fn desired_state(all_services: &[Service], pools: &[Value]) -> DesiredState {
 }
 
 /// Computes the assignment as a newly started controller does, with an empty ledger.
-fn initial_assignment(all_services: &[Service], pools: &[Value]) -> Assignment {
-    assign(
+fn initial_assignment(all_services: &[Service], pools: &[Value]) -> AddressAssignment {
+    assign_pool_addresses(
         &desired_state(all_services, pools),
-        &Ledger::default(),
-        Allocator::Standalone,
+        &AllocationLedger::default(),
+        AddressAllocator::Standalone,
     )
 }
 
 fn planned_writes(all_services: &[Service], pools: &[Value]) -> Vec<StatusWrite> {
-    service_writes(
+    plan_service_status_writes(
         all_services.iter(),
         &initial_assignment(all_services, pools),
     )
@@ -110,7 +110,7 @@ fn address_and_pool_are_written_once_conditional_on_the_resource_version() {
     );
     assert_eq!(writes.len(), 1);
     assert_eq!(writes[0].patch["metadata"]["resourceVersion"], "7");
-    let event = writes[0].event.as_ref().unwrap();
+    let event = writes[0].event_on_success.as_ref().unwrap();
     assert_eq!(event.reason, "IPAllocated");
     assert!(event.note.contains("192.0.2.8"), "{}", event.note);
     let web = apply_patch(&web, &writes[0]);
@@ -124,7 +124,7 @@ fn address_and_pool_are_written_once_conditional_on_the_resource_version() {
         .unwrap();
     assert_eq!(ingress[0].ip.as_deref(), Some("192.0.2.8"));
     assert_eq!(ingress[0].ip_mode.as_deref(), Some("VIP"));
-    assert_eq!(annotated_pool(&web), Some("pool"));
+    assert_eq!(pool_name_from_annotation(&web), Some("pool"));
     // A second controller that reads the patched Service plans no writes.
     assert_eq!(
         planned_writes(&[web], &[pool_json("192.0.2.8-192.0.2.9")]),
@@ -133,7 +133,7 @@ fn address_and_pool_are_written_once_conditional_on_the_resource_version() {
 }
 
 #[test]
-fn service_keeps_its_status_address_regardless_of_name_order() {
+fn service_keeps_the_address_in_its_status_even_if_another_service_sorts_first() {
     let late = build_service("zz", |json| {
         json["spec"]["clusterIP"] = json!("10.96.0.11");
         json["status"]["loadBalancer"]["ingress"] = json!([{ "ip": "192.0.2.8", "ipMode": "VIP" }]);
@@ -154,12 +154,12 @@ fn failed_allocation_clears_the_status_and_publishes_one_event() {
     });
     let all_services = [stale];
     let assignment = initial_assignment(&all_services, &[]);
-    let writes = service_writes(all_services.iter(), &assignment);
+    let writes = plan_service_status_writes(all_services.iter(), &assignment);
     let cleared = apply_patch(&all_services[0], &writes[0]);
-    assert_eq!(annotated_pool(&cleared), None);
+    assert_eq!(pool_name_from_annotation(&cleared), None);
     assert_eq!(cleared.status.unwrap().load_balancer.unwrap().ingress, None);
     assert_eq!(
-        writes[0].event, None,
+        writes[0].event_on_success, None,
         "an allocation failure has its own Event"
     );
     let errors = allocation_errors(&assignment);
@@ -179,7 +179,7 @@ fn failed_allocation_clears_the_status_and_publishes_one_event() {
 fn each_invalid_object_gets_one_warning_event() {
     let value = |service: Service| serde_json::to_value(service).unwrap();
     let snapshot = ClusterSnapshot {
-        gateway_plan: Arc::default(),
+        gateway_evaluation: Arc::default(),
         load_result: Ok(LoadedSource::default()),
         services: vec![cluster_object(value(build_service("web", |_| {})))],
         pools: vec![cluster_object(pool_json("192.0.2.9-192.0.2.8"))],
@@ -191,9 +191,9 @@ fn each_invalid_object_gets_one_warning_event() {
             ..ObjectReference::default()
         }),
     };
-    let diagnostic = |object: &str, refused| Warning {
-        origin: Origin::Cluster,
-        object: object.to_owned(),
+    let diagnostic = |object: &str, refused| ConfigWarning {
+        origin: SourceLocation::Cluster,
+        object_name: object.to_owned(),
         message: format!("what is wrong with {object}"),
         object_rejected: refused,
     };
@@ -265,12 +265,17 @@ fn addresses_allocated_by_other_controllers_are_not_reused_or_cleared() {
     desired
         .address_requests
         .retain(|name, _| name.0 != "default/bb");
-    desired.foreign_addresses = foreign_addresses(all_services.iter(), |name| {
-        desired.address_requests.contains_key(name)
-    });
-    assert_eq!(desired.foreign_addresses.len(), 2);
-    let assigned = assign(&desired, &Ledger::default(), Allocator::Standalone);
-    let writes = service_writes(all_services.iter(), &assigned);
+    desired.unmanaged_service_addresses =
+        addresses_of_unmanaged_services(all_services.iter(), |name| {
+            desired.address_requests.contains_key(name)
+        });
+    assert_eq!(desired.unmanaged_service_addresses.len(), 2);
+    let assigned = assign_pool_addresses(
+        &desired,
+        &AllocationLedger::default(),
+        AddressAllocator::Standalone,
+    );
+    let writes = plan_service_status_writes(all_services.iter(), &assigned);
     assert_eq!(writes.len(), 1, "{writes:?}");
     assert!(writes[0].name == "cc" && writes[0].patch.to_string().contains("192.0.2.9"));
     // An explicit request for the address fails too. But a Service that already has it in its
@@ -282,14 +287,23 @@ fn addresses_allocated_by_other_controllers_are_not_reused_or_cleared() {
     with_request
         .address_requests
         .insert(cc.clone(), balancer.clone());
-    let errors = assign(&with_request, &Ledger::default(), Allocator::Standalone).errors;
+    let errors = assign_pool_addresses(
+        &with_request,
+        &AllocationLedger::default(),
+        AddressAllocator::Standalone,
+    )
+    .errors;
     assert!(
         matches!(errors[&cc], AllocationError::AddressInUse { .. }),
         "{errors:?}"
     );
     balancer.status_addresses = balancer.requested_addresses.clone();
     with_request.address_requests.insert(cc.clone(), balancer);
-    let retained = assign(&with_request, &Ledger::default(), Allocator::Standalone);
+    let retained = assign_pool_addresses(
+        &with_request,
+        &AllocationLedger::default(),
+        AddressAllocator::Standalone,
+    );
     assert!(
         retained.addresses.contains_key(&cc),
         "{:?}",
@@ -341,12 +355,15 @@ fn pool_status_reports_assigned_and_available_counts() {
     let pools = [pool_json("192.0.2.8-192.0.2.10")];
     let assignment = initial_assignment(&all_services, &pools);
     let mut object: IpAddressPool = serde_json::from_value(pools[0].clone()).unwrap();
-    let writes = pool_writes(std::iter::once(&object), &assignment);
+    let writes = plan_pool_status_writes(std::iter::once(&object), &assignment);
     let status = &writes[0].patch["status"];
     assert_eq!(
         (&status["assignedIPv4"], &status["availableIPv4"]),
         (&json!(1), &json!(2))
     );
     object.status = Some(status.clone());
-    assert_eq!(pool_writes(std::iter::once(&object), &assignment), []);
+    assert_eq!(
+        plan_pool_status_writes(std::iter::once(&object), &assignment),
+        []
+    );
 }

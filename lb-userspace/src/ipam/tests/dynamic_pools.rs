@@ -21,20 +21,20 @@ fn with_service_status(manifests: Manifests, ip: &str) -> Manifests {
 fn assign_with_dynamic_addresses(
     manifests: &Manifests,
     dynamic_addresses: Value,
-    ledger: &Ledger,
-    allocator: Allocator<'_>,
-) -> Assignment {
+    ledger: &AllocationLedger,
+    allocator: AddressAllocator<'_>,
+) -> AddressAssignment {
     let mut desired = manifests.to_desired();
     desired.dynamic_addresses = serde_json::from_value(dynamic_addresses).unwrap();
-    assign(&desired, ledger, allocator)
+    assign_pool_addresses(&desired, ledger, allocator)
 }
 
-fn assign_from_empty_ledger(manifests: &Manifests, dynamic_addresses: Value) -> Assignment {
+fn assign_from_empty_ledger(manifests: &Manifests, dynamic_addresses: Value) -> AddressAssignment {
     assign_with_dynamic_addresses(
         manifests,
         dynamic_addresses,
-        &Ledger::default(),
-        Allocator::Standalone,
+        &AllocationLedger::default(),
+        AddressAllocator::Standalone,
     )
 }
 
@@ -43,7 +43,7 @@ fn prefixes_json(prefixes: &[&str]) -> Value {
 }
 
 #[test]
-fn new_prefix_keeps_suffixes_and_the_old_prefix_is_still_served() {
+fn services_keep_their_host_part_in_a_new_ipv6_prefix_and_are_still_served_in_the_old_one() {
     let manifests = annotated_pool_manifests("prefix-from", "::100-::1ff").with_service("web");
     let without_prefix = assign_from_empty_ledger(&manifests, prefixes_json(&[]));
     assert!(addresses_or_error(&without_prefix, "web").contains("eth0"));
@@ -56,41 +56,48 @@ fn new_prefix_keeps_suffixes_and_the_old_prefix_is_still_served() {
         &manifests,
         both,
         &without_prefix.ledger,
-        Allocator::Standalone,
+        AddressAllocator::Standalone,
     );
     let all = ["web", "aaa", "dns"].map(|service| addresses_or_error(&assigned, service));
     assert_eq!(all, ["3fff:2::100", "3fff:2::101", "3fff:2::153"]);
-    let vip_groups = election::vip_groups(&assigned.desired);
+    let vip_groups = election::vip_groups(&assigned.desired_with_addresses);
     let old = &vip_groups[&"3fff:1::100".parse().unwrap()];
     assert_eq!(
-        (old.addresses.len(), &old.scope),
+        (old.addresses.len(), &old.announce_scope),
         (2, &AnnounceScope::SelectedBy(vec![]))
     );
     assert_eq!(
-        old.election_key.to_string(),
+        old.ip_hashed_for_election.to_string(),
         "::100",
         "the same node is elected"
     );
     let pool = &pool_usage(&assigned)[0];
     assert_eq!(
-        (pool.size.v6, pool.in_use.v6, pool.deprecated.len()),
+        (
+            pool.size.v6,
+            pool.in_use.v6,
+            pool.addresses_in_old_ipv6_prefixes.len()
+        ),
         (256, 3, 3)
     );
 }
 
 #[test]
-fn restarted_controller_recovers_the_suffix_from_the_service_status() {
+fn restarted_controller_recovers_the_ipv6_host_part_from_the_service_status() {
     let manifests = with_service_status(
         annotated_pool_manifests("prefix-from", "::100-::1ff"),
         "3fff:1::142",
     );
-    for allocator in [Allocator::Standalone, Allocator::ServiceStatus] {
+    for allocator in [
+        AddressAllocator::Standalone,
+        AddressAllocator::ServiceStatus,
+    ] {
         for (known_prefixes, expected) in [(&[][..], "3fff:1::142"), (&["3fff:2::"], "3fff:2::142")]
         {
             let assigned = assign_with_dynamic_addresses(
                 &manifests,
                 prefixes_json(known_prefixes),
-                &Ledger::default(),
+                &AllocationLedger::default(),
                 allocator,
             );
             assert_eq!(addresses_or_error(&assigned, "web"), expected);
@@ -99,7 +106,7 @@ fn restarted_controller_recovers_the_suffix_from_the_service_status() {
 }
 
 #[test]
-fn suffix_allocation_avoids_host_addresses_and_static_pools() {
+fn pool_with_a_dynamic_ipv6_prefix_avoids_host_addresses_and_static_pools() {
     let manifests = annotated_pool_manifests("prefix-from", "::100-::1ff").with_service("web");
     let mut desired = manifests.to_desired();
     desired.dynamic_addresses = serde_json::from_value(prefixes_json(&["3fff:1::"])).unwrap();
@@ -107,9 +114,13 @@ fn suffix_allocation_avoids_host_addresses_and_static_pools() {
         .host_addresses
         .insert("3fff:1::100".parse().unwrap());
     desired
-        .unusable_addresses
+        .unallocatable_addresses
         .insert("3fff:1::101".parse().unwrap(), String::new());
-    let assigned = assign(&desired, &Ledger::default(), Allocator::Standalone);
+    let assigned = assign_pool_addresses(
+        &desired,
+        &AllocationLedger::default(),
+        AddressAllocator::Standalone,
+    );
     assert_eq!(addresses_or_error(&assigned, "web"), "3fff:1::102");
     let manifests = manifests.with_pool("other", "addresses: ['3fff:1::/112']");
     assert!(
@@ -139,23 +150,27 @@ fn service_in_a_dhcp_pool_gets_only_its_leased_address() {
     for (outcome, allocator, expected) in [
         (
             json!({"Err": "now"}),
-            Allocator::OtherNode("nuc01"),
+            AddressAllocator::OtherNode("nuc01"),
             "waiting",
         ),
-        (json!({"Ok": "10.0.0.9"}), Allocator::Standalone, "10.0.0.9"),
         (
             json!({"Ok": "10.0.0.9"}),
-            Allocator::ServiceStatus,
+            AddressAllocator::Standalone,
+            "10.0.0.9",
+        ),
+        (
+            json!({"Ok": "10.0.0.9"}),
+            AddressAllocator::ServiceStatus,
             "the DHCP server gives",
         ),
         (
             json!({"Err": "now"}),
-            Allocator::Standalone,
+            AddressAllocator::Standalone,
             "it has no lease now",
         ),
         (
             json!({"Err": "now"}),
-            Allocator::ServiceStatus,
+            AddressAllocator::ServiceStatus,
             "it has no lease now",
         ),
     ] {
@@ -171,7 +186,7 @@ fn service_in_a_dhcp_pool_gets_only_its_leased_address() {
 }
 
 #[test]
-fn dhcp_clients_exist_only_where_needed_and_one_per_sharing_key() {
+fn dhcp_clients_exist_only_where_needed_and_services_that_share_an_ip_use_the_same_one() {
     let manifests = annotated_pool_manifests("dhcp", "10.0.0.0/24")
         .with_pool("later", "addresses: [10.1.0.0/24, 'fd00::/120']")
         .with_service("web")

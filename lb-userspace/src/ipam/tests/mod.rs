@@ -8,7 +8,7 @@ mod stability;
 use lb_model::{DesiredState, LoadBalancerName};
 use lb_source::manifest;
 
-use super::{Allocator, Assignment, Ledger, assign};
+use super::{AddressAllocator, AddressAssignment, AllocationLedger, assign_pool_addresses};
 
 /// A builder for test manifests, with one YAML document for each object.
 #[derive(Clone, Default)]
@@ -55,15 +55,19 @@ impl Manifests {
         loaded.unwrap_or_else(|error| panic!("{error}")).desired
     }
 
-    fn assign(&self, ledger: &Ledger) -> Assignment {
-        self.assign_with_allocator(ledger, Allocator::Standalone)
+    fn assign(&self, ledger: &AllocationLedger) -> AddressAssignment {
+        self.assign_with_allocator(ledger, AddressAllocator::Standalone)
     }
 
-    fn assign_with_allocator(&self, ledger: &Ledger, allocator: Allocator<'_>) -> Assignment {
+    fn assign_with_allocator(
+        &self,
+        ledger: &AllocationLedger,
+        allocator: AddressAllocator<'_>,
+    ) -> AddressAssignment {
         let desired = self.to_desired();
-        let assignment = assign(&desired, ledger, allocator);
-        if allocator == Allocator::Standalone {
-            let again = assign(&desired, &assignment.ledger, allocator);
+        let assignment = assign_pool_addresses(&desired, ledger, allocator);
+        if allocator == AddressAllocator::Standalone {
+            let again = assign_pool_addresses(&desired, &assignment.ledger, allocator);
             assert_eq!(
                 again.ledger, assignment.ledger,
                 "a second run changes nothing"
@@ -86,7 +90,7 @@ fn default_namespace_name(text: &str) -> LoadBalancerName {
 
 /// Returns a Service's addresses separated by spaces, or its allocation error message if it has
 /// none.
-fn addresses_or_error(assignment: &Assignment, service: &str) -> String {
+fn addresses_or_error(assignment: &AddressAssignment, service: &str) -> String {
     let name = default_namespace_name(service);
     match assignment.addresses.get(&name) {
         Some(addresses) => {

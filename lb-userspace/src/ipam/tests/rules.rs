@@ -8,10 +8,10 @@ use super::{
     Manifests, addresses_or_error, default_namespace_name, pool_annotation, sharing_key_annotation,
     tutorial_manifests,
 };
-use crate::ipam::{AllocationError, Allocator, Ledger, pool_usage};
+use crate::ipam::{AddressAllocator, AllocationError, AllocationLedger, pool_usage};
 
 #[test]
-fn requested_addresses_take_precedence_and_invalid_requests_get_a_reason() {
+fn requested_addresses_are_allocated_first_and_invalid_requests_get_an_error() {
     let ip = |ip: &str| format!(", loadBalancerIP: {ip}");
     let manifests = tutorial_manifests()
         .with_pool(
@@ -27,7 +27,7 @@ fn requested_addresses_take_precedence_and_invalid_requests_get_a_reason() {
         .with_custom_service("g", &pool_annotation("more"), "")
         .with_custom_service("h", &pool_annotation("most"), "")
         .with_custom_service("i", "", &ip("10.0.0.7"));
-    let assigned = manifests.assign(&Ledger::default());
+    let assigned = manifests.assign(&AllocationLedger::default());
     for (service, expected) in [
         ("a", "192.168.56.12"),
         ("b", "192.168.56.11"),
@@ -65,7 +65,7 @@ fn requested_addresses_take_precedence_and_invalid_requests_get_a_reason() {
 }
 
 #[test]
-fn restricted_pools_are_used_in_priority_order_and_exclude_other_services() {
+fn pools_with_service_allocation_are_used_by_priority_and_only_for_matching_services() {
     let manifests = Manifests::default()
         .with_pool("a-open", "addresses: [10.0.0.0/24]")
         .with_pool(
@@ -93,7 +93,7 @@ fn restricted_pools_are_used_in_priority_order_and_exclude_other_services() {
     for service in ["s1", "s2", "s3", "s4"] {
         manifests = manifests.with_custom_service(service, shop, "");
     }
-    let assigned = manifests.assign(&Ledger::default());
+    let assigned = manifests.assign(&AllocationLedger::default());
     let addresses_of = |service: &str| {
         let all = &assigned.addresses[&LoadBalancerName(format!("shop/{service}"))];
         all.iter().map(ToString::to_string).collect::<String>()
@@ -113,12 +113,14 @@ fn restricted_pools_are_used_in_priority_order_and_exclude_other_services() {
 fn error_names_the_pool_annotation_when_no_pool_has_auto_assign() {
     let manifests =
         Manifests::default().with_pool("shy", "addresses: [10.0.0.0/24], autoAssign: false");
-    let assigned = manifests.with_service("a").assign(&Ledger::default());
+    let assigned = manifests
+        .with_service("a")
+        .assign(&AllocationLedger::default());
     assert!(addresses_or_error(&assigned, "a").contains("metallb.io/address-pool"));
 }
 
 #[test]
-fn sharing_requires_the_same_key_distinct_ports_and_the_same_pods() {
+fn sharing_an_ip_requires_the_same_allow_shared_ip_key_distinct_ports_and_the_same_pods() {
     let port = |port: u16| format!(", ports: [{{port: {port}}}]");
     let local = |port: u16, app: &str| {
         format!(
@@ -140,7 +142,7 @@ fn sharing_requires_the_same_key_distinct_ports_and_the_same_pods() {
         .with_custom_service("g", &sharing_key_annotation("l"), &local(80, "web"))
         .with_custom_service("h", &sharing_key_annotation("l"), &local(81, "web"))
         .with_custom_service("i", &sharing_key_annotation("l"), &local(82, "api"));
-    let assigned = manifests.assign(&Ledger::default());
+    let assigned = manifests.assign(&AllocationLedger::default());
     let all = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
     let last = |service| {
         addresses_or_error(&assigned, service)
@@ -178,7 +180,7 @@ fn allocation_respects_ip_families_and_ip_family_policy() {
             "",
             &format!("{}, loadBalancerIP: fd00::5", policy("RequireDualStack")),
         );
-    let assigned = manifests.assign(&Ledger::default());
+    let assigned = manifests.assign(&AllocationLedger::default());
     assert_eq!(addresses_or_error(&assigned, "plain"), "10.0.0.1");
     assert_eq!(
         addresses_or_error(&assigned, "prefer"),
@@ -207,7 +209,7 @@ fn external_and_node_ips_are_not_allocated_and_do_not_evict_existing_allocations
         .with_object(node.to_owned())
         .with_service("a")
         .with_custom_service("b", "", ", loadBalancerIP: 192.168.56.11");
-    let assigned = manifests.assign(&Ledger::default());
+    let assigned = manifests.assign(&AllocationLedger::default());
     assert_eq!(addresses_or_error(&assigned, "a"), "192.168.56.13");
     assert_eq!(
         addresses_or_error(&assigned, "b"),
@@ -223,7 +225,7 @@ fn external_and_node_ips_are_not_allocated_and_do_not_evict_existing_allocations
     // An external IP that is added later does not evict the existing allocation.
     let before = tutorial_manifests()
         .with_service("a")
-        .assign(&Ledger::default());
+        .assign(&AllocationLedger::default());
     let after = tutorial_manifests()
         .with_service("a")
         .with_object(external_ip_service.to_owned())
@@ -236,11 +238,11 @@ fn external_and_node_ips_are_not_allocated_and_do_not_evict_existing_allocations
         .with_object(external_ip_service.to_owned());
     manifests.0[1].push_str("status: {loadBalancer: {ingress: [{ip: 192.168.56.11}]}}\n");
     assert_eq!(
-        addresses_or_error(&manifests.assign(&Ledger::default()), "a"),
+        addresses_or_error(&manifests.assign(&AllocationLedger::default()), "a"),
         "192.168.56.11"
     );
     let messages: Vec<_> = after
-        .displaced_frontends
+        .conflicting_frontends
         .iter()
         .map(ToString::to_string)
         .collect();
@@ -254,7 +256,7 @@ fn external_and_node_ips_are_not_allocated_and_do_not_evict_existing_allocations
     );
     assert!(
         !after
-            .desired
+            .desired_with_addresses
             .services
             .contains_key(&lb_model::ServiceName("default/other:80".into()))
     );
@@ -272,7 +274,7 @@ fn pool_usage_is_counted_per_family_and_shared_addresses_count_once() {
         .with_custom_service("a", &sharing_key_annotation("k"), &port(80))
         .with_custom_service("b", &sharing_key_annotation("k"), &port(81))
         .with_custom_service("c", "", ", ipFamilyPolicy: RequireDualStack");
-    let assigned = manifests.assign(&Ledger::default());
+    let assigned = manifests.assign(&AllocationLedger::default());
     let pools = pool_usage(&assigned);
     let first = &pools[0];
     assert_eq!((first.size.v4, first.size.v6), (2, u64::MAX));
@@ -293,7 +295,7 @@ fn pool_usage_is_counted_per_family_and_shared_addresses_count_once() {
 
 /// In Kubernetes, agents use the addresses that the controller has written to the Services' status.
 #[test]
-fn status_address_is_adopted_only_if_it_is_in_a_pool_and_not_in_use() {
+fn address_in_the_service_status_is_kept_only_if_it_is_in_a_pool_and_not_in_use() {
     let status = |ip: &str| format!("}}\nstatus: {{loadBalancer: {{ingress: [{{ip: {ip}}}]}}");
     let manifests = Manifests::default()
         .with_pool("lan", "addresses: [192.0.2.8-192.0.2.9]")
@@ -301,7 +303,10 @@ fn status_address_is_adopted_only_if_it_is_in_a_pool_and_not_in_use() {
         .with_custom_service("b", "", &status("192.0.2.9"))
         .with_custom_service("of-a-node", "", &status("198.51.100.1"))
         .with_service("waits");
-    let assignment = manifests.assign_with_allocator(&Ledger::default(), Allocator::ServiceStatus);
+    let assignment = manifests.assign_with_allocator(
+        &AllocationLedger::default(),
+        AddressAllocator::ServiceStatus,
+    );
     let allocated: Vec<_> = assignment
         .addresses
         .keys()
@@ -322,5 +327,5 @@ fn status_address_is_adopted_only_if_it_is_in_a_pool_and_not_in_use() {
         error_of("waits"),
         AllocationError::NotAssignedByController
     ));
-    assert!(assignment.changes.is_empty() && assignment.ledger == Ledger::default());
+    assert!(assignment.changes.is_empty() && assignment.ledger == AllocationLedger::default());
 }

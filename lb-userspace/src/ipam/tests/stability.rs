@@ -7,8 +7,8 @@ use super::{
     tutorial_manifests,
 };
 use crate::ipam::{
-    AllocationError, Allocator, Assignment, GossipedAllocations, Ledger, MAX_RELEASED_ENTRIES,
-    PeerAllocations,
+    AddressAllocator, AddressAssignment, AllocationError, AllocationLedger, GossipedAllocations,
+    MAX_RELEASED_ENTRIES, PeerAllocations,
 };
 
 #[test]
@@ -18,7 +18,7 @@ fn addresses_are_allocated_in_order_until_exhausted_and_freed_on_deletion() {
         .with_service("b")
         .with_service("c")
         .with_service("d");
-    let all = manifests.assign(&Ledger::default());
+    let all = manifests.assign(&AllocationLedger::default());
     for (service, address) in [("a", 11), ("b", 12), ("c", 13)] {
         assert_eq!(
             addresses_or_error(&all, service),
@@ -30,8 +30,8 @@ fn addresses_are_allocated_in_order_until_exhausted_and_freed_on_deletion() {
         "no IPv4 or IPv6 address is left in pool first; \
          add addresses, or remove Services that use them"
     );
-    let frontends = |assignment: &Assignment| {
-        let services = assignment.desired.services.iter();
+    let frontends = |assignment: &AddressAssignment| {
+        let services = assignment.desired_with_addresses.services.iter();
         let services = services.map(|(name, service)| {
             let frontends: Vec<_> = service.frontends.iter().map(ToString::to_string).collect();
             format!("{name} {}", frontends.join(" "))
@@ -55,7 +55,7 @@ fn addresses_are_allocated_in_order_until_exhausted_and_freed_on_deletion() {
 #[test]
 fn addresses_are_stable_and_a_recreated_service_gets_its_old_address() {
     let manifests = tutorial_manifests().with_service("m").with_service("n");
-    let first = manifests.assign(&Ledger::default());
+    let first = manifests.assign(&AllocationLedger::default());
     assert_eq!(addresses_or_error(&first, "n"), "192.168.56.12");
     // Remove one Service, and add another that sorts first by name.
     let second = manifests
@@ -80,7 +80,7 @@ fn addresses_are_stable_and_a_recreated_service_gets_its_old_address() {
 #[test]
 fn recreated_service_has_priority_over_a_new_service_for_its_old_address() {
     let manifests = tutorial_manifests().with_service("z");
-    let initial = manifests.assign(&Ledger::default());
+    let initial = manifests.assign(&AllocationLedger::default());
     let gone = tutorial_manifests().with_custom_service("y", "", ", loadBalancerIP: 192.168.56.12");
     let gone = gone.assign(&initial.ledger);
     let back = manifests.with_service("a").assign(&gone.ledger);
@@ -89,11 +89,11 @@ fn recreated_service_has_priority_over_a_new_service_for_its_old_address() {
 }
 
 #[test]
-fn changed_request_reallocates_and_an_invalid_request_leaves_no_address() {
+fn service_that_requests_another_address_gets_it_or_has_none_if_the_request_is_invalid() {
     let requesting = |ip: &str| {
         tutorial_manifests().with_custom_service("a", "", &format!(", loadBalancerIP: {ip}"))
     };
-    let first = requesting("192.168.56.12").assign(&Ledger::default());
+    let first = requesting("192.168.56.12").assign(&AllocationLedger::default());
     let second = requesting("192.168.56.13").assign(&first.ledger);
     assert_eq!(addresses_or_error(&second, "a"), "192.168.56.13");
     let messages: Vec<_> = second.changes.iter().map(ToString::to_string).collect();
@@ -109,7 +109,7 @@ fn changed_request_reallocates_and_an_invalid_request_leaves_no_address() {
         third.errors[&default_namespace_name("a")],
         AllocationError::NotInPool([192, 168, 56, 99].into())
     );
-    assert!(third.desired.services.is_empty());
+    assert!(third.desired_with_addresses.services.is_empty());
     // After the request is removed, the Service keeps its current address.
     let fourth = tutorial_manifests()
         .with_service("a")
@@ -124,13 +124,13 @@ fn prefer_dual_stack_service_gets_its_second_family_later_from_the_same_pool() {
     };
     let prefers = ", ipFamilyPolicy: PreferDualStack";
     let single_family = pool("10.0.0.0/31").with_custom_service("a", "", prefers);
-    let single_family = single_family.assign(&Ledger::default());
+    let single_family = single_family.assign(&AllocationLedger::default());
     assert_eq!(addresses_or_error(&single_family, "a"), "10.0.0.0");
     let stamp = single_family
         .ledger
         .get(&default_namespace_name("a"))
         .expect("a ledger entry")
-        .timestamp;
+        .lamport_timestamp;
     let manifests =
         pool("10.0.0.0/31, 'fd00::/127'").with_pool("second", "addresses: ['fd01::/64']");
     let both = manifests
@@ -141,7 +141,7 @@ fn prefer_dual_stack_service_gets_its_second_family_later_from_the_same_pool() {
         both.ledger
             .get(&default_namespace_name("a"))
             .expect("a ledger entry")
-            .timestamp,
+            .lamport_timestamp,
         stamp,
         "the allocation keeps its timestamp"
     );
@@ -159,7 +159,7 @@ fn service_keeps_the_address_in_its_status() {
     let status = |ip: &str| format!("status: {{loadBalancer: {{ingress: [{{ip: {ip}}}]}}}}\n");
     let mut manifests = tutorial_manifests().with_service("a").with_service("b");
     manifests.0[2].push_str(&status("192.168.56.11"));
-    let assigned = manifests.assign(&Ledger::default());
+    let assigned = manifests.assign(&AllocationLedger::default());
     assert_eq!(addresses_or_error(&assigned, "a"), "192.168.56.12");
     assert_eq!(addresses_or_error(&assigned, "b"), "192.168.56.11");
     // The ledger takes precedence over the status, and a status address outside the pools is
@@ -170,22 +170,22 @@ fn service_keeps_the_address_in_its_status() {
         "192.168.56.11"
     );
     assert_eq!(
-        addresses_or_error(&manifests.assign(&Ledger::default()), "b"),
+        addresses_or_error(&manifests.assign(&AllocationLedger::default()), "b"),
         "192.168.56.12"
     );
 }
 
 #[test]
-fn non_allocator_node_follows_the_ledger_and_waits_for_new_allocations() {
+fn node_that_does_not_allocate_uses_recorded_allocations_and_waits_for_new_ones() {
     let manifests = tutorial_manifests().with_service("a").with_service("b");
-    let leader = manifests.assign(&Ledger::default());
-    let follower = Allocator::OtherNode("nuc02");
-    let before = manifests.assign_with_allocator(&Ledger::default(), follower);
+    let leader = manifests.assign(&AllocationLedger::default());
+    let follower = AddressAllocator::OtherNode("nuc02");
+    let before = manifests.assign_with_allocator(&AllocationLedger::default(), follower);
     assert_eq!(
         addresses_or_error(&before, "a"),
         "waiting for nuc02 to assign an address"
     );
-    assert_eq!(before.ledger, Ledger::default());
+    assert_eq!(before.ledger, AllocationLedger::default());
     let after = manifests
         .clone()
         .with_service("c")
@@ -209,10 +209,10 @@ fn older_allocation_wins_when_two_services_got_the_same_address() {
         tutorial_manifests().with_service("b"),
     );
     // During a network partition, `b` gets the same address as `a`, at a later logical time.
-    let left = a.assign(&Ledger::default());
+    let left = a.assign(&AllocationLedger::default());
     let right = tutorial_manifests()
         .with_service("z")
-        .assign(&Ledger::default());
+        .assign(&AllocationLedger::default());
     let right = b
         .clone()
         .with_service("z")
@@ -228,7 +228,7 @@ fn older_allocation_wins_when_two_services_got_the_same_address() {
     let healed = manifests.assign(&merged);
     assert_eq!(addresses_or_error(&healed, "a"), "192.168.56.11");
     assert_eq!(addresses_or_error(&healed, "b"), "192.168.56.12");
-    let follower = manifests.assign_with_allocator(&merged, Allocator::OtherNode("nuc02"));
+    let follower = manifests.assign_with_allocator(&merged, AddressAllocator::OtherNode("nuc02"));
     assert_eq!(addresses_or_error(&follower, "a"), "192.168.56.11");
     assert!(addresses_or_error(&follower, "b").starts_with("waiting"));
 }
@@ -236,7 +236,7 @@ fn older_allocation_wins_when_two_services_got_the_same_address() {
 #[test]
 fn pool_changes_reallocate_only_invalid_addresses_and_report_the_reason() {
     let all = tutorial_manifests().with_service("a").with_service("b");
-    let first = all.assign(&Ledger::default());
+    let first = all.assign(&AllocationLedger::default());
     let shrunk = Manifests::default()
         .with_pool("first", "addresses: [192.168.56.12-192.168.56.13]")
         .with_service("a")
@@ -277,7 +277,7 @@ fn ledger_retains_a_bounded_number_of_released_allocations() {
     for n in 0..600 {
         manifests = manifests.with_service(&format!("s{n:04}"));
     }
-    let all = manifests.assign(&Ledger::default());
+    let all = manifests.assign(&AllocationLedger::default());
     let held: BTreeSet<_> = all.addresses.values().flatten().collect();
     assert_eq!(held.len(), 600);
     let none = Manifests::default().with_pool("first", "addresses: [10.0.0.0/16]");
@@ -301,10 +301,10 @@ fn ledger_retains_a_bounded_number_of_released_allocations() {
 }
 
 #[test]
-fn release_survives_a_merge_with_an_outdated_ledger() {
+fn released_address_stays_released_after_merging_outdated_allocations() {
     let before = tutorial_manifests()
         .with_service("a")
-        .assign(&Ledger::default())
+        .assign(&AllocationLedger::default())
         .ledger;
     let after = tutorial_manifests().assign(&before).ledger;
     let (mut late, mut early) = (before.clone(), after.clone());
@@ -324,7 +324,7 @@ fn reallocation_of_a_released_address_reaches_other_nodes_by_gossip() {
         tutorial_manifests().with_custom_service(name, "", &format!(", loadBalancerIP: {ip}"))
     };
     let before = requesting("red", "192.168.56.12")
-        .assign(&Ledger::default())
+        .assign(&AllocationLedger::default())
         .ledger;
     // `red` requests an address outside the pools, and then `blue` requests the old address of
     // `red`.
@@ -341,12 +341,12 @@ fn reallocation_of_a_released_address_reaches_other_nodes_by_gossip() {
     assert!(errors.is_empty(), "{errors:?}");
     let mut known = before;
     known.merge(from_peers.ledger());
-    let follower = both.assign_with_allocator(&known, Allocator::OtherNode("nuc01"));
+    let follower = both.assign_with_allocator(&known, AddressAllocator::OtherNode("nuc01"));
     assert_eq!(follower.addresses, after.addresses);
 }
 
 #[test]
-fn edited_service_loses_the_shared_address_in_a_sharing_conflict() {
+fn edited_service_loses_a_shared_address_when_the_edit_makes_sharing_impossible() {
     let dns = |name: &str, protocol: &str, policy: &str| {
         let spec = format!(
             ", loadBalancerIP: 192.168.56.12, ports: [{{port: 53, protocol: {protocol}}}], \
@@ -363,7 +363,7 @@ fn edited_service_loses_the_shared_address_in_a_sharing_conflict() {
     let second = dns("second", "TCP", "Cluster");
     let first =
         manifests([dns("first", "UDP", "Cluster"), second.clone()]).without_object("second");
-    let before = first.assign(&Ledger::default()).ledger;
+    let before = first.assign(&AllocationLedger::default()).ledger;
     let both = manifests([dns("first", "UDP", "Cluster"), second.clone()]).assign(&before);
     assert_eq!(addresses_or_error(&both, "second"), "192.168.56.12");
     let edited = manifests([dns("first", "UDP", "Local"), second]);
@@ -371,6 +371,6 @@ fn edited_service_loses_the_shared_address_in_a_sharing_conflict() {
     assert_eq!(addresses_or_error(&after, "second"), "192.168.56.12");
     assert!(addresses_or_error(&after, "first").contains("in use by default/second"));
     // A node that is not the allocator reaches the same result without waiting for the new ledger.
-    let follower = edited.assign_with_allocator(&both.ledger, Allocator::OtherNode("nuc01"));
+    let follower = edited.assign_with_allocator(&both.ledger, AddressAllocator::OtherNode("nuc01"));
     assert_eq!(follower.addresses, after.addresses);
 }

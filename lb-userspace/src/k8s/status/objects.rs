@@ -25,8 +25,9 @@ use super::{
 };
 use crate::k8s::errors::{is_forbidden_or_not_found, is_not_found};
 
-/// The differences between the two kinds of status object, ServiceL2Status and ServiceBGPStatus.
-pub(super) trait StatusKind:
+/// Abstracts over the two kinds of MetalLB status object, ServiceL2Status and ServiceBGPStatus, so
+/// that the same code maintains both.
+pub(super) trait StatusObjectKind:
     ResourceSpec + Clone + Debug + Default + DeserializeOwned
 {
     /// The protocol's name in MetalLB's Events: `layer2` or `bgp`.
@@ -39,61 +40,61 @@ pub(super) trait StatusKind:
     const LIST_FIELD: &'static str;
 
     /// Encodes an interface or peer name as an entry of the status list.
-    fn encode_list_entry(name: &str) -> Value;
+    fn encode_interface_or_peer_name(name: &str) -> Value;
     /// Extracts the interface or peer name from an entry of the status list.
-    fn decode_list_entry(entry: &Value) -> Option<&str>;
+    fn decode_interface_or_peer_name(entry: &Value) -> Option<&str>;
 }
 
-impl StatusKind for ServiceL2StatusSpec {
+impl StatusObjectKind for ServiceL2StatusSpec {
     const PROTOCOL: &'static str = "layer2";
     const NAME_PREFIX: &'static str = "l2";
     const SINGLE_ANNOUNCER: bool = true;
     const LIST_FIELD: &'static str = "interfaces";
 
-    fn encode_list_entry(name: &str) -> Value {
+    fn encode_interface_or_peer_name(name: &str) -> Value {
         json!({ "name": name })
     }
 
-    fn decode_list_entry(entry: &Value) -> Option<&str> {
+    fn decode_interface_or_peer_name(entry: &Value) -> Option<&str> {
         entry.get("name")?.as_str()
     }
 }
 
-impl StatusKind for ServiceBgpStatusSpec {
+impl StatusObjectKind for ServiceBgpStatusSpec {
     const PROTOCOL: &'static str = "bgp";
     const NAME_PREFIX: &'static str = "bgp";
     const SINGLE_ANNOUNCER: bool = false;
     const LIST_FIELD: &'static str = "peers";
 
-    fn encode_list_entry(name: &str) -> Value {
+    fn encode_interface_or_peer_name(name: &str) -> Value {
         name.into()
     }
 
-    fn decode_list_entry(entry: &Value) -> Option<&str> {
+    fn decode_interface_or_peer_name(entry: &Value) -> Option<&str> {
         entry.as_str()
     }
 }
 
 /// The interfaces or BGP peers in each Service's status object. `None` if the object exists but its
 /// status was never written.
-type WrittenStatuses = BTreeMap<LoadBalancerName, Option<BTreeSet<String>>>;
+type WrittenStatusByService = BTreeMap<LoadBalancerName, Option<BTreeSet<String>>>;
 
 /// The status objects of one kind that this node maintains.
 pub(super) struct StatusObjects<S> {
     pub(super) api: Api<MetalLbResource<S>>,
     /// The cached contents of this node's objects. `None` if they must be listed first, for example
     /// because an earlier agent may have written some.
-    pub(super) written: Option<WrittenStatuses>,
+    pub(super) written_status_cache: Option<WrittenStatusByService>,
     /// The Services for which a `nodeAssigned` Event has already been published.
-    event_published: BTreeSet<LoadBalancerName>,
+    services_with_node_assigned_event: BTreeSet<LoadBalancerName>,
 }
 
-impl<S: StatusKind> StatusObjects<S> {
+impl<S: StatusObjectKind> StatusObjects<S> {
     pub(super) fn new(events: &EventPublisher) -> Self {
         Self {
             api: Api::default_namespaced(events.client.clone()),
-            written: None,
-            event_published: BTreeSet::new(),
+            written_status_cache: None,
+            services_with_node_assigned_event: BTreeSet::new(),
         }
     }
 
@@ -104,22 +105,23 @@ impl<S: StatusKind> StatusObjects<S> {
         announced: &AnnouncedServices,
         events: &EventPublisher,
     ) -> kube::Result<()> {
-        let written = match self.written.take() {
+        let written = match self.written_status_cache.take() {
             Some(written) => written,
             None => match self.list_existing(&events.node).await {
                 Ok(existing) => existing,
                 // The CRD is not installed.
-                Err(error) if is_not_found(&error) => WrittenStatuses::new(),
+                Err(error) if is_not_found(&error) => WrittenStatusByService::new(),
                 // RBAC roles from before this kind existed forbid the list. That is harmless if
                 // there is nothing to write.
                 Err(error) if is_forbidden_or_not_found(&error) && announced.is_empty() => {
-                    WrittenStatuses::new()
+                    WrittenStatusByService::new()
                 }
                 Err(error) => return Err(error),
             },
         };
-        self.event_published.extend(written.keys().cloned());
-        self.event_published
+        self.services_with_node_assigned_event
+            .extend(written.keys().cloned());
+        self.services_with_node_assigned_event
             .retain(|name| announced.contains_key(name));
         let (mut updated, mut outcome) = (written.clone(), Ok(()));
         let withdrawn = written.keys().filter(|name| !announced.contains_key(*name));
@@ -138,18 +140,18 @@ impl<S: StatusKind> StatusObjects<S> {
             }
             match self.report_announcement(name, targets, events).await {
                 Ok(()) => {
-                    self.event_published.insert(name.clone());
+                    self.services_with_node_assigned_event.insert(name.clone());
                     updated.insert(name.clone(), Some(targets.clone()));
                 }
                 Err(error) => outcome = Err(error),
             }
         }
-        self.written = Some(updated);
+        self.written_status_cache = Some(updated);
         outcome
     }
 
     /// Lists this node's existing status objects, including those that an earlier agent wrote.
-    async fn list_existing(&self, node: &str) -> kube::Result<WrittenStatuses> {
+    async fn list_existing(&self, node: &str) -> kube::Result<WrittenStatusByService> {
         let on_this_node = ListParams::default().labels(&format!("{NODE_LABEL}={node}"));
         let objects = self.api.list(&on_this_node).await?;
         let written = objects.items.into_iter().filter_map(|status_object| {
@@ -163,7 +165,7 @@ impl<S: StatusKind> StatusObjects<S> {
                 let names = entries
                     .into_iter()
                     .flatten()
-                    .filter_map(S::decode_list_entry);
+                    .filter_map(S::decode_interface_or_peer_name);
                 names.map(str::to_owned).collect()
             });
             Some((LoadBalancerName(format!("{namespace}/{service}")), names))
@@ -182,7 +184,7 @@ impl<S: StatusKind> StatusObjects<S> {
         if lb_source::gateway::parse_gateway_name(name).is_none() {
             self.apply_status_object(name, targets, node).await?;
         }
-        if self.event_published.contains(name) {
+        if self.services_with_node_assigned_event.contains(name) {
             return Ok(());
         }
         let protocol = S::PROTOCOL;
@@ -216,7 +218,7 @@ impl<S: StatusKind> StatusObjects<S> {
         }));
         let entries: Vec<Value> = targets
             .iter()
-            .map(|target| S::encode_list_entry(target))
+            .map(|target| S::encode_interface_or_peer_name(target))
             .collect();
         let status = Patch::Apply(json!({
             "apiVersion": version,
@@ -275,7 +277,10 @@ impl<S: StatusKind> StatusObjects<S> {
 
 /// Returns the name of a node's status object for a Service: the kind's prefix and a hash of both
 /// names.
-pub(super) fn status_object_name<S: StatusKind>(node: &str, name: &LoadBalancerName) -> String {
+pub(super) fn status_object_name<S: StatusObjectKind>(
+    node: &str,
+    name: &LoadBalancerName,
+) -> String {
     let key = format!("{node}/{}", name.0);
     format!(
         "{}-{:016x}",

@@ -1,10 +1,10 @@
 //! Formats numbers, durations and states as human-readable text.
 
-use crate::control::SourceStatus;
+use crate::control::ConfigSourceStatus;
 
 /// Describes whether the source's configuration is applied or was rejected.
-pub(crate) fn format_source_state(source: &SourceStatus) -> String {
-    match (source.is_current, source.age_secs) {
+pub(crate) fn format_config_source_state(source: &ConfigSourceStatus) -> String {
+    match (source.is_latest_config_applied, source.config_age_secs) {
         (true, Some(age)) => format!("applied {} ago", format_duration(age)),
         (false, Some(_)) => "REFUSED where there is a problem; the last valid version stays in \
                              force"
@@ -31,7 +31,7 @@ pub(crate) fn format_duration(seconds: u64) -> String {
 
 /// Formats a number in at most five characters, with an SI prefix: `0`, `9.5`, `120`, `1.5k`,
 /// `98.1M`.
-pub(crate) fn format_si(value: f64) -> String {
+pub(crate) fn format_with_si_prefix(value: f64) -> String {
     if value == 0.0 {
         return "0".to_owned();
     }
@@ -67,7 +67,7 @@ mod tests {
             (4.2e15, "4200T"),
         ];
         for (value, text) in cases {
-            assert_eq!(format_si(value), text, "{value}");
+            assert_eq!(format_with_si_prefix(value), text, "{value}");
         }
     }
 }

@@ -12,13 +12,13 @@ use std::{
     time::Instant,
 };
 
-use lb_common::{Verdict, verdict::Fate};
+use lb_common::{Verdict, verdict::PacketAction};
 use lb_source::flags::Vip;
 
 use self::rates::rate_per_second;
 pub(crate) use self::{
-    rates::Rates,
-    sample::{Sample, Timestamped, UNEXPECTED_REPLY},
+    rates::TrafficRates,
+    sample::{AgentSample, Timestamped, UNEXPECTED_REPLY},
 };
 use crate::control::{Service, VerdictCount};
 
@@ -26,20 +26,21 @@ use crate::control::{Service, VerdictCount};
 /// previous sample.
 pub(crate) struct Dashboard {
     /// The latest sample from the agent.
-    pub(crate) sample: Sample,
-    /// The rates of each service, in the order of `sample.services`.
-    pub(crate) service_rates: Vec<Option<Rates>>,
-    /// The rates of each backend, in the order of `sample.backends`.
-    pub(crate) backend_rates: Vec<Option<Rates>>,
-    /// The packets and bits per second of each verdict, in the order of `sample.verdicts`.
-    pub(crate) verdict_rates: Vec<Option<(f64, f64)>>,
+    pub(crate) latest_sample: AgentSample,
+    /// The traffic rates of each service, in the order of `latest_sample.services`.
+    pub(crate) service_rates: Vec<Option<TrafficRates>>,
+    /// The traffic rates of each backend, in the order of `latest_sample.backends`.
+    pub(crate) backend_rates: Vec<Option<TrafficRates>>,
+    /// The packets and bits per second of each packet verdict, in the order of
+    /// `latest_sample.verdict_counts`.
+    pub(crate) packet_and_bit_rates_by_verdict: Vec<Option<(f64, f64)>>,
     /// The sum of the rates of all services. `None` for the first sample.
-    pub(crate) total_rates: Option<Rates>,
+    pub(crate) total_rates: Option<TrafficRates>,
     /// Dropped packets per second. `None` for the first sample.
-    pub(crate) drop_rate: Option<f64>,
+    pub(crate) dropped_packets_per_second: Option<f64>,
     /// The owner of every VIP that a service uses or a node announces. Node port addresses are
     /// excluded.
-    pub(crate) owners: BTreeMap<IpAddr, VipOwnership>,
+    pub(crate) vip_owners: BTreeMap<IpAddr, VipOwnership>,
 }
 
 /// The node that announces a VIP, and since when.
@@ -48,32 +49,36 @@ pub(crate) struct VipOwnership {
     /// The name of the announcing node. `None` if no node announces the VIP.
     pub(crate) owner: Option<String>,
     /// The time of the first sample that showed this owner.
-    pub(crate) since: Instant,
-    /// Whether the change of owner was observed at `since`. If false, the node may have owned the
-    /// VIP for longer.
-    pub(crate) change_observed: bool,
+    pub(crate) owner_first_seen_at: Instant,
+    /// Whether an earlier sample showed a different owner. If false, the node may have owned the
+    /// VIP since before `owner_first_seen_at`.
+    pub(crate) owner_change_observed: bool,
 }
 
 impl Dashboard {
     /// Builds the dashboard from a new sample, computing rates against the `previous` dashboard if
     /// there is one.
-    pub(crate) fn new(sample: Sample, previous: Option<&Self>) -> Self {
-        let old = previous.map(|dashboard| &dashboard.sample);
+    pub(crate) fn new(sample: AgentSample, previous: Option<&Self>) -> Self {
+        let old = previous.map(|dashboard| &dashboard.latest_sample);
         let service_rates = compute_rates(
             &sample.services,
             old.map(|sample| &sample.services),
             service_key,
-            |old, current, seconds| Rates::between(&old?.traffic, &current.traffic, seconds),
+            |old, current, seconds| {
+                TrafficRates::from_counter_readings(&old?.traffic, &current.traffic, seconds)
+            },
         );
         let backend_rates = compute_rates(
             &sample.backends,
             old.map(|sample| &sample.backends),
             |backend| (backend.service.clone(), backend.id.clone()),
-            |old, current, seconds| Rates::between(&old?.traffic, &current.traffic, seconds),
+            |old, current, seconds| {
+                TrafficRates::from_counter_readings(&old?.traffic, &current.traffic, seconds)
+            },
         );
         let verdict_rates = compute_rates(
-            &sample.verdicts,
-            old.map(|sample| &sample.verdicts),
+            &sample.verdict_counts,
+            old.map(|sample| &sample.verdict_counts),
             |count| (count.hook.clone(), count.verdict.clone()),
             // A verdict that is missing from the previous sample had a count of zero.
             |old, current, seconds| {
@@ -83,27 +88,29 @@ impl Dashboard {
             },
         );
         let dropped = |(count, rate): (&VerdictCount, &Option<(f64, f64)>)| {
-            let is_drop =
-                verdict_by_name(&count.verdict).is_some_and(|verdict| verdict.fate() == Fate::Drop);
+            let is_drop = verdict_by_name(&count.verdict)
+                .is_some_and(|verdict| verdict.fate() == PacketAction::Drop);
             rate.filter(|_| is_drop).map(|(packets, _)| packets)
         };
-        let counts_with_rates = sample.verdicts.value.iter().zip(&verdict_rates);
+        let counts_with_rates = sample.verdict_counts.value.iter().zip(&verdict_rates);
         Self {
-            total_rates: previous.map(|_| Rates::sum(service_rates.iter().flatten().copied())),
-            drop_rate: previous.map(|_| counts_with_rates.filter_map(dropped).sum()),
-            owners: track_owners(&sample, previous),
+            total_rates: previous
+                .map(|_| TrafficRates::sum(service_rates.iter().flatten().copied())),
+            dropped_packets_per_second: previous
+                .map(|_| counts_with_rates.filter_map(dropped).sum()),
+            vip_owners: track_vip_owners(&sample, previous),
             service_rates,
             backend_rates,
-            verdict_rates,
-            sample,
+            packet_and_bit_rates_by_verdict: verdict_rates,
+            latest_sample: sample,
         }
     }
 
     /// Returns warnings about conditions that may disrupt traffic: lost nodes, missing interfaces,
     /// and the agent's own warnings.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let status = &self.sample.status.value;
-        let lost = status.gossip.iter().flat_map(|gossip| &gossip.lost);
+        let status = &self.latest_sample.status.value;
+        let lost = status.gossip.iter().flat_map(|gossip| &gossip.lost_members);
         let lost = lost.map(|name| {
             format!(
                 "node {name} does not answer; check its power and its cables, and run `naru status` \
@@ -147,7 +154,7 @@ pub(crate) fn service_key(service: &Service) -> String {
     let first = service
         .frontends
         .first()
-        .or(service.internal_frontends.first());
+        .or(service.in_cluster_frontends.first());
     format!("{} {}", service.name, first.map_or("", String::as_str))
 }
 
@@ -172,14 +179,17 @@ pub(crate) fn service_vips(service: &Service) -> BTreeSet<IpAddr> {
         .collect()
 }
 
-fn track_owners(sample: &Sample, previous: Option<&Dashboard>) -> BTreeMap<IpAddr, VipOwnership> {
+fn track_vip_owners(
+    sample: &AgentSample,
+    previous: Option<&Dashboard>,
+) -> BTreeMap<IpAddr, VipOwnership> {
     let status = &sample.status.value;
     let mut owners: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
     let served = sample.services.value.iter().flat_map(service_vips);
     owners.extend(served.map(|ip| (ip, None)));
-    let local_claims = status.announced.iter();
+    let local_claims = status.announced_vips.iter();
     let local_claims = local_claims.filter(|claim| claim.state == "answering");
-    owners.extend(local_claims.map(|claim| (claim.vip, Some(status.node.clone()))));
+    owners.extend(local_claims.map(|claim| (claim.vip, Some(status.node_name.clone()))));
     for (node, member) in status.gossip.iter().flat_map(|gossip| &gossip.members) {
         owners.extend(
             member
@@ -189,12 +199,12 @@ fn track_owners(sample: &Sample, previous: Option<&Dashboard>) -> BTreeMap<IpAdd
         );
     }
     let with_history = |(ip, owner): (IpAddr, Option<String>)| {
-        let known = previous.and_then(|dashboard| dashboard.owners.get(&ip));
+        let known = previous.and_then(|dashboard| dashboard.vip_owners.get(&ip));
         let unchanged = known.filter(|ownership| ownership.owner == owner).cloned();
         let ownership = unchanged.unwrap_or(VipOwnership {
             owner,
-            since: sample.status.received_at,
-            change_observed: previous.is_some(),
+            owner_first_seen_at: sample.status.received_at,
+            owner_change_observed: previous.is_some(),
         });
         (ip, ownership)
     };

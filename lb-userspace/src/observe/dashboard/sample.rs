@@ -17,11 +17,12 @@ pub(crate) struct Timestamped<T> {
 }
 
 /// The agent's status and counters, fetched with consecutive requests.
-pub(crate) struct Sample {
-    /// The agent's status, without the verdict counters, which are moved to `verdicts`.
+pub(crate) struct AgentSample {
+    /// The agent's status, without the packet counters by verdict, which are moved to
+    /// `verdict_counts`.
     pub(crate) status: Timestamped<Box<Status>>,
     /// The packet and byte counters for each hook and verdict.
-    pub(crate) verdicts: Timestamped<Vec<VerdictCount>>,
+    pub(crate) verdict_counts: Timestamped<Vec<VerdictCount>>,
     /// All service ports, with their traffic counters.
     pub(crate) services: Timestamped<Vec<Service>>,
     /// All backends, with their traffic counters.
@@ -36,7 +37,7 @@ impl<T> Timestamped<T> {
     }
 }
 
-impl Sample {
+impl AgentSample {
     /// The requests that make up a sample, in the order in which they are sent.
     pub(crate) const REQUESTS: [Request; 3] =
         [Request::Status, Request::Services, Request::Backends];
@@ -53,9 +54,9 @@ impl Sample {
                 Reply::Services(service_list),
                 Reply::Backends(backend_list),
             ) => Ok(Self {
-                verdicts: Timestamped {
+                verdict_counts: Timestamped {
                     received_at: status.received_at,
-                    value: mem::take(&mut agent_status.verdicts),
+                    value: mem::take(&mut agent_status.packet_verdict_counts),
                 },
                 status: Timestamped {
                     received_at: status.received_at,

@@ -13,9 +13,9 @@ use crate::bgp::{SessionStatus, bfd::BfdStatus};
 
 /// A table of metric definitions: type, name suffix, help text, and a function that reads the
 /// value.
-type MetricTable<T> = &'static [(MetricKind, &'static str, &'static str, fn(&T) -> u64)];
+type MetricDefinitions<T> = &'static [(MetricKind, &'static str, &'static str, fn(&T) -> u64)];
 
-const BGP_METRICS: MetricTable<SessionStatus> = &[
+const BGP_METRICS: MetricDefinitions<SessionStatus> = &[
     (
         Gauge,
         "session_up",
@@ -32,56 +32,56 @@ const BGP_METRICS: MetricTable<SessionStatus> = &[
         Counter,
         "updates",
         "UPDATE messages to a router",
-        |session| session.messages.sent.updates,
+        |session| session.message_counts.sent.updates,
     ),
     (
         Gauge,
         "updates_total_received",
         "UPDATE messages from a router",
-        |session| session.messages.received.updates,
+        |session| session.message_counts.received.updates,
     ),
     (
         Gauge,
         "opens_sent",
         "OPEN messages to a router",
-        |session| session.messages.sent.opens,
+        |session| session.message_counts.sent.opens,
     ),
     (
         Gauge,
         "opens_received",
         "OPEN messages from a router",
-        |session| session.messages.received.opens,
+        |session| session.message_counts.received.opens,
     ),
     (
         Gauge,
         "keepalives_sent",
         "KEEPALIVE messages to a router",
-        |session| session.messages.sent.keepalives,
+        |session| session.message_counts.sent.keepalives,
     ),
     (
         Gauge,
         "keepalives_received",
         "KEEPALIVE messages from a router",
-        |session| session.messages.received.keepalives,
+        |session| session.message_counts.received.keepalives,
     ),
     (
         Gauge,
         "notifications_sent",
         "NOTIFICATION messages to a router",
-        |session| session.messages.sent.notifications,
+        |session| session.message_counts.sent.notifications,
     ),
     (Gauge, "total_sent", "All messages to a router", |session| {
-        session.messages.sent.total
+        session.message_counts.sent.total
     }),
     (
         Gauge,
         "total_received",
         "All messages from a router",
-        |session| session.messages.received.total,
+        |session| session.message_counts.received.total,
     ),
 ];
 
-const BFD_METRICS: MetricTable<BfdStatus> = &[
+const BFD_METRICS: MetricDefinitions<BfdStatus> = &[
     (
         Gauge,
         "session_up",
@@ -125,14 +125,21 @@ pub(super) fn encode_session_metrics(
     };
     for (kind, name, help, value) in BGP_METRICS {
         let rows = sessions.iter();
-        let rows = rows.map(|session| (labels(session, session.address.clone()), value(session)));
+        let rows = rows.map(|session| {
+            (
+                labels(session, session.peer_address.clone()),
+                value(session),
+            )
+        });
         encode_metric_family(encoder, *kind, &format!("metallb_bgp_{name}"), help, rows)?;
     }
     for (kind, name, help, value) in BFD_METRICS {
         let rows = sessions.iter().filter_map(|session| {
             // MetalLB includes the port in the `peer` label only for the BGP metrics.
-            let address = session.address.parse::<SocketAddr>();
-            let peer = address.map_or(session.address.clone(), |address| address.ip().to_string());
+            let address = session.peer_address.parse::<SocketAddr>();
+            let peer = address.map_or(session.peer_address.clone(), |address| {
+                address.ip().to_string()
+            });
             let labels = labels(session, peer);
             Some((labels, value(session.bfd.as_ref()?)))
         });

@@ -44,7 +44,7 @@ pub struct ControllerMetrics {
     pub is_leader: bool,
     /// Whether the latest configuration was applied in full. `None` until a valid configuration has
     /// been loaded.
-    pub config_is_current: Option<bool>,
+    pub is_latest_config_applied: Option<bool>,
     /// The usage of each pool. Only the leader reports it.
     pub pools: Vec<PoolUsage>,
     /// Number of Services without an address. Only the leader reports it.
@@ -118,14 +118,14 @@ fn sum_traffic_by_labels(
         sum.bytes_in = sum.bytes_in.saturating_add(traffic.bytes_in);
         sum.packets_out = sum.packets_out.saturating_add(traffic.packets_out);
         sum.bytes_out = sum.bytes_out.saturating_add(traffic.bytes_out);
-        sum.flows = sum.flows.saturating_add(traffic.flows);
+        sum.new_flows = sum.new_flows.saturating_add(traffic.new_flows);
     }
     totals
 }
 
 /// Encodes the five traffic counters as metrics. `scope` is the middle part of their names:
 /// `service` or `backend`.
-fn encode_traffic(
+fn encode_traffic_metrics(
     encoder: &mut DescriptorEncoder<'_>,
     scope: &str,
     totals: &BTreeMap<Labels, TrafficCounters>,
@@ -144,7 +144,7 @@ fn encode_traffic(
         ("sent_bytes", "Bytes to clients", |traffic| {
             traffic.bytes_out
         }),
-        ("flows", "New flows", |traffic| traffic.flows),
+        ("flows", "New flows", |traffic| traffic.new_flows),
     ];
     for (name, help, value) in metrics {
         let name = format!("naru_{scope}_{name}");
@@ -157,7 +157,7 @@ fn encode_traffic(
 }
 
 /// Encodes the pool usage metrics under MetalLB's metric names.
-fn encode_pools(encoder: &mut DescriptorEncoder<'_>, pools: &[PoolUsage]) -> fmt::Result {
+fn encode_pool_metrics(encoder: &mut DescriptorEncoder<'_>, pools: &[PoolUsage]) -> fmt::Result {
     let rows = |value: fn(&PoolUsage) -> u64| {
         let rows = pools.iter();
         rows.map(move |pool| (vec![("pool", pool.name.clone())], value(pool)))
@@ -213,7 +213,7 @@ impl Collector for AgentMetrics {
             pools,
             reconcile_durations,
         } = self;
-        let node = || ("node", status.node.clone());
+        let node = || ("node", status.node_name.clone());
         let build = vec![("version", status.version.clone()), node()];
         encode_metric_family(
             encoder,
@@ -222,7 +222,7 @@ impl Collector for AgentMetrics {
             "Version and node of this agent; always 1",
             [(build, 1)],
         )?;
-        let verdicts = || status.verdicts.iter();
+        let verdicts = || status.packet_verdict_counts.iter();
         let labels = |count: &VerdictCount| {
             let fate = Verdict::from_name(&count.verdict).map(|verdict| verdict.fate().name());
             vec![
@@ -239,7 +239,7 @@ impl Collector for AgentMetrics {
         encode_metric_family(encoder, MetricKind::Counter, "naru_bytes", help, bytes)?;
 
         let by_service = services.iter().map(|service| {
-            let frontend = service.main_frontend().cloned();
+            let frontend = service.frontend_for_display().cloned();
             let frontend = frontend.or_else(|| service.node_port.map(|port| format!("*:{port}")));
             let labels = vec![
                 ("service", service.name.clone()),
@@ -247,14 +247,15 @@ impl Collector for AgentMetrics {
             ];
             (labels, service.traffic)
         });
-        encode_traffic(encoder, "service", &sum_traffic_by_labels(by_service))?;
+        encode_traffic_metrics(encoder, "service", &sum_traffic_by_labels(by_service))?;
         let usable = services
             .iter()
             .map(|service| (service.name.clone(), service.ready_backends as u64));
         let usable: BTreeMap<String, u64> = usable.collect();
         let unserved = status.problems.iter();
         let unserved = unserved.filter(|problem| problem.kind == ProblemKind::NoBackend);
-        let unserved: BTreeSet<&String> = unserved.map(|problem| &problem.subject).collect();
+        let unserved: BTreeSet<&String> =
+            unserved.map(|problem| &problem.affected_object).collect();
         let without_backend = usable.keys().map(|name| {
             let is_unserved = u64::from(unserved.contains(name));
             (vec![("service", name.clone())], is_unserved)
@@ -291,7 +292,7 @@ impl Collector for AgentMetrics {
         let by_backend = unique_backends
             .values()
             .map(|backend| (backend_labels(backend), backend.traffic));
-        encode_traffic(encoder, "backend", &sum_traffic_by_labels(by_backend))?;
+        encode_traffic_metrics(encoder, "backend", &sum_traffic_by_labels(by_backend))?;
         let ready: BTreeMap<Labels, u64> = backends
             .iter()
             .map(|backend| {
@@ -309,7 +310,10 @@ impl Collector for AgentMetrics {
             ready,
         )?;
 
-        let by_layer2 = status.announced.iter().map(|claim| (claim.vip, "layer2"));
+        let by_layer2 = status
+            .announced_vips
+            .iter()
+            .map(|claim| (claim.vip, "layer2"));
         let by_bgp = status.advertised_routes.keys().map(|ip| (*ip, "bgp"));
         let announced = by_layer2.chain(by_bgp).flat_map(|(ip, protocol)| {
             let ip = ip.to_string();
@@ -318,7 +322,7 @@ impl Collector for AgentMetrics {
                 vec![
                     ("service", service.to_owned()),
                     ("protocol", protocol.to_owned()),
-                    ("node", status.node.clone()),
+                    ("node", status.node_name.clone()),
                     ("ip", ip.clone()),
                 ]
             };
@@ -335,27 +339,27 @@ impl Collector for AgentMetrics {
             help,
             announced,
         )?;
-        type FrameCountGetter = fn(&crate::control::AnnouncedVip) -> u64;
-        let frames: [(&str, &str, FrameCountGetter); 3] = [
+        type ArpNdpCounterGetter = fn(&crate::control::AnnouncedVip) -> u64;
+        let frames: [(&str, &str, ArpNdpCounterGetter); 3] = [
             (
                 "requests_received",
                 "ARP and NDP requests for an address",
-                |claim| claim.requests_received,
+                |claim| claim.arp_ndp_requests_received,
             ),
             (
                 "responses_sent",
                 "Replies to ARP and NDP requests for an address",
-                |claim| claim.responses_sent,
+                |claim| claim.arp_ndp_replies_sent,
             ),
             (
                 "gratuitous_sent",
                 "Unsolicited ARP and NDP frames for an address",
-                |claim| claim.gratuitous_sent,
+                |claim| claim.gratuitous_arp_ndp_sent,
             ),
         ];
         for (name, help, value) in frames {
             let mut by_ip: BTreeMap<String, u64> = BTreeMap::new();
-            for claim in &status.announced {
+            for claim in &status.announced_vips {
                 let sum = by_ip.entry(claim.vip.to_string()).or_default();
                 *sum = sum.saturating_add(value(claim));
             }
@@ -369,12 +373,12 @@ impl Collector for AgentMetrics {
         bgp::encode_session_metrics(encoder, &status.bgp_sessions)?;
 
         let answered = status
-            .announced
+            .announced_vips
             .iter()
             .map(|claim| (claim.vip.to_string(), 0));
         let unanswered = status.problems.iter();
         let unanswered = unanswered.filter(|problem| problem.kind == ProblemKind::VipUnanswered);
-        let unanswered = unanswered.map(|problem| (problem.subject.clone(), 1));
+        let unanswered = unanswered.map(|problem| (problem.affected_object.clone(), 1));
         let unanswered: BTreeMap<String, u64> = answered.chain(unanswered).collect();
         let unanswered = unanswered
             .into_iter()
@@ -395,15 +399,18 @@ impl Collector for AgentMetrics {
             encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
         reconcile_durations.encode(histogram_encoder)?;
 
-        let source = &status.source;
+        let source = &status.config_source;
         encode_config_status(
             encoder,
-            source.age_secs.is_some(),
-            !source.is_current || source.stale,
+            source.config_age_secs.is_some(),
+            !source.is_latest_config_applied || source.has_invalid_pool_or_advertisement,
         )?;
         let help = "Notes and warnings of `naru status`";
         let rows = [
-            (vec![("kind", "note".to_owned())], source.notes.len() as u64),
+            (
+                vec![("kind", "note".to_owned())],
+                source.non_fatal_diagnostics.len() as u64,
+            ),
             (
                 vec![("kind", "warning".to_owned())],
                 status.warnings.len() as u64,
@@ -412,7 +419,7 @@ impl Collector for AgentMetrics {
         encode_metric_family(encoder, MetricKind::Gauge, "naru_messages", help, rows)?;
         match pools.is_empty() {
             true => Ok(()),
-            false => encode_pools(encoder, pools),
+            false => encode_pool_metrics(encoder, pools),
         }
     }
 }
@@ -434,8 +441,8 @@ impl Collector for ControllerMetrics {
         }
         encode_config_status(
             encoder,
-            self.config_is_current.is_some(),
-            self.config_is_current == Some(false),
+            self.is_latest_config_applied.is_some(),
+            self.is_latest_config_applied == Some(false),
         )?;
         let help = "Services of type LoadBalancer without an address";
         let without_address = unlabelled(self.services_without_address as u64);
@@ -446,6 +453,6 @@ impl Collector for ControllerMetrics {
             help,
             without_address,
         )?;
-        encode_pools(encoder, &self.pools)
+        encode_pool_metrics(encoder, &self.pools)
     }
 }

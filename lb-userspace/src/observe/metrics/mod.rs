@@ -23,13 +23,13 @@ use crate::observe::{http, status_page::StatusPage};
 const OPEN_METRICS_CONTENT_TYPE: &str =
     "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Bucket boundaries of [`new_reconcile_histogram`], in seconds.
+/// Bucket boundaries of [`new_reconcile_duration_histogram`], in seconds.
 const RECONCILE_BUCKETS: [f64; 13] = [
     0.002, 0.005, 0.0075, 0.01, 0.015, 0.02, 0.03, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0,
 ];
 
 /// Creates the histogram of reconcile durations. Its clones share the same counters.
-pub fn new_reconcile_histogram() -> Histogram {
+pub fn new_reconcile_duration_histogram() -> Histogram {
     Histogram::new(RECONCILE_BUCKETS)
 }
 

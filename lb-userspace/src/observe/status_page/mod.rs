@@ -26,7 +26,7 @@ use self::services::ServiceQuery;
 use crate::{
     control::server::{self, PendingRequest},
     observe::{
-        dashboard::{Dashboard, Sample, Timestamped},
+        dashboard::{AgentSample, Dashboard, Timestamped},
         http,
     },
 };
@@ -52,7 +52,7 @@ const CACHE_EVICTION_DELAY: Duration = Duration::from_secs(30);
 /// The HTTP handler for an agent's status page.
 #[derive(Clone)]
 pub struct StatusPage {
-    requests: mpsc::Sender<PendingRequest>,
+    agent_request_sender: mpsc::Sender<PendingRequest>,
     cache: Arc<Mutex<Option<CachedDashboard>>>,
 }
 
@@ -68,7 +68,10 @@ impl StatusPage {
     /// Creates a status page that queries the agent through `requests`.
     pub fn new(requests: mpsc::Sender<PendingRequest>) -> Self {
         let cache = Arc::default();
-        Self { requests, cache }
+        Self {
+            agent_request_sender: requests,
+            cache,
+        }
     }
 
     /// Handles an HTTP request for the page. `local_addr` is the server's listening address, used
@@ -131,12 +134,12 @@ impl StatusPage {
         Ok(dashboard)
     }
 
-    async fn fetch_sample(&self) -> Result<Sample, String> {
-        let [status, services, backends] = Sample::REQUESTS;
+    async fn fetch_sample(&self) -> Result<AgentSample, String> {
+        let [status, services, backends] = AgentSample::REQUESTS;
         let send = async |request| {
-            Timestamped::now(server::dispatch_request(request, &self.requests).await)
+            Timestamped::now(server::dispatch_request(request, &self.agent_request_sender).await)
         };
-        Sample::from_replies([
+        AgentSample::from_replies([
             send(status).await,
             send(services).await,
             send(backends).await,
@@ -177,7 +180,7 @@ fn render_page(
     query: &ServiceQuery,
     local_addr: Option<SocketAddr>,
 ) -> Markup {
-    let node = &dashboard.sample.status.value.node;
+    let node = &dashboard.latest_sample.status.value.node_name;
     let alerts = overview::Alerts::new(dashboard);
     html! {
         (DOCTYPE)
@@ -200,10 +203,10 @@ fn render_page(
                 p #silence role="alert" hidden {}
                 main {
                     (alerts.render_section())
-                    (nodes::render_section(dashboard, local_addr))
+                    (nodes::render_nodes_section(dashboard, local_addr))
                     (overview::render_traffic(dashboard))
                     (overview::render_bgp_sessions(dashboard))
-                    (services::render_section(dashboard, query))
+                    (services::render_services_section(dashboard, query))
                     (overview::render_footer(dashboard))
                 }
                 script { (PreEscaped(SCRIPT)) }

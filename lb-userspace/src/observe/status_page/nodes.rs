@@ -25,31 +25,32 @@ const MAX_BACKEND_ICONS: usize = 12;
 #[derive(Default)]
 struct NodeSummary<'a> {
     /// The node's gossip state, such as `ready` or `lost`. `None` if no agent is known on the node.
-    state: Option<&'a str>,
+    gossip_state: Option<&'a str>,
     gossip_address: Option<SocketAddr>,
     announced_vips: Vec<IpAddr>,
     backends: BTreeMap<SocketAddr, &'a Backend>,
 }
 
 fn summarize_nodes(dashboard: &Dashboard) -> BTreeMap<&str, NodeSummary<'_>> {
-    let status = &dashboard.sample.status.value;
+    let status = &dashboard.latest_sample.status.value;
     let mut nodes: BTreeMap<&str, NodeSummary<'_>> = BTreeMap::new();
-    nodes.entry(&status.node).or_default().state = Some("ready");
+    nodes.entry(&status.node_name).or_default().gossip_state = Some("ready");
     if let Some(gossip) = &status.gossip {
         for (name, member) in &gossip.members {
             let node = nodes.entry(name).or_default();
-            (node.state, node.gossip_address) = (Some(member.state.as_str()), Some(member.address));
+            (node.gossip_state, node.gossip_address) =
+                (Some(member.state.as_str()), Some(member.address));
         }
-        for name in &gossip.lost {
-            nodes.entry(name).or_default().state = Some("lost");
+        for name in &gossip.lost_members {
+            nodes.entry(name).or_default().gossip_state = Some("lost");
         }
     }
-    for (ip, ownership) in &dashboard.owners {
+    for (ip, ownership) in &dashboard.vip_owners {
         if let Some(owner) = &ownership.owner {
             nodes.entry(owner).or_default().announced_vips.push(*ip);
         }
     }
-    for backend in &dashboard.sample.backends.value {
+    for backend in &dashboard.latest_sample.backends.value {
         if let Some(name) = &backend.node {
             let node = nodes.entry(name).or_default();
             node.backends.insert(backend.address, backend);
@@ -58,15 +59,18 @@ fn summarize_nodes(dashboard: &Dashboard) -> BTreeMap<&str, NodeSummary<'_>> {
     nodes
 }
 
-pub(super) fn render_section(dashboard: &Dashboard, local_addr: Option<SocketAddr>) -> Markup {
+pub(super) fn render_nodes_section(
+    dashboard: &Dashboard,
+    local_addr: Option<SocketAddr>,
+) -> Markup {
     let nodes = summarize_nodes(dashboard);
-    let local_node = dashboard.sample.status.value.node.as_str();
+    let local_node = dashboard.latest_sample.status.value.node_name.as_str();
     // Assume that all agents of a cluster run with the same flags, and so serve their pages on the
     // same port.
     let port = local_addr
         .filter(|address| !address.ip().is_loopback())
         .map(|address| address.port());
-    let no_vips_text = match dashboard.sample.status.value.bgp_sessions.is_empty() {
+    let no_vips_text = match dashboard.latest_sample.status.value.bgp_sessions.is_empty() {
         true => "no address",
         // This node does not know which VIPs other nodes advertise by BGP.
         false => "no address by ARP or NDP",
@@ -92,7 +96,7 @@ fn render_node_card(
     page_address: Option<SocketAddr>,
     no_vips_text: &str,
 ) -> Markup {
-    let (icon, state) = match node.state {
+    let (icon, state) = match node.gossip_state {
         Some(state @ "ready") => ("ready", state),
         Some("lost") => ("fails", "does not answer"),
         Some(state @ "leaving") => ("leaves", state),

@@ -5,8 +5,8 @@ use maud::{Markup, html};
 
 use super::render_icon;
 use crate::observe::dashboard::{
-    Dashboard, Rates,
-    format::{format_count, format_duration, format_si, format_source_state},
+    Dashboard, TrafficRates,
+    format::{format_config_source_state, format_count, format_duration, format_with_si_prefix},
 };
 
 /// Maximum number of messages shown for each severity.
@@ -16,18 +16,24 @@ const MAX_LISTED_MESSAGES: usize = 5;
 pub(super) struct Alerts<'a> {
     problems: Vec<&'a str>,
     warnings: Vec<String>,
-    notes: &'a [String],
+    config_diagnostics: &'a [String],
 }
 
 impl<'a> Alerts<'a> {
     pub(super) fn new(dashboard: &'a Dashboard) -> Self {
-        let status = &dashboard.sample.status.value;
+        let status = &dashboard.latest_sample.status.value;
         let problems = status
             .problems
             .iter()
             .map(|problem| problem.message.as_str());
         let problems: Vec<_> = problems
-            .chain(status.source.problems.iter().map(String::as_str))
+            .chain(
+                status
+                    .config_source
+                    .validation_errors
+                    .iter()
+                    .map(String::as_str),
+            )
             .collect();
         let mut warnings = dashboard.warnings();
         // Drop the warnings that a problem repeats at the start of its message.
@@ -35,7 +41,7 @@ impl<'a> Alerts<'a> {
         Self {
             problems,
             warnings,
-            notes: &status.source.notes,
+            config_diagnostics: &status.config_source.non_fatal_diagnostics,
         }
     }
 
@@ -62,10 +68,10 @@ impl<'a> Alerts<'a> {
                 div role="status" { h2 #alerts { (render_icon(icon)) (self.summary()) } }
                 (render_message_list("fails", &self.problems))
                 (render_message_list("warns", &self.warnings))
-                @if !self.notes.is_empty() {
+                @if !self.config_diagnostics.is_empty() {
                     details data-key="notes" {
-                        summary { (format_count(self.notes.len() as u64, "note")) " about the source" }
-                        (render_message_list("waits", self.notes))
+                        summary { (format_count(self.config_diagnostics.len() as u64, "note")) " about the source" }
+                        (render_message_list("waits", self.config_diagnostics))
                     }
                 }
             }
@@ -101,13 +107,13 @@ fn render_inline_code(text: &str) -> Markup {
 pub(super) fn format_rate(value: Option<f64>, unit: &str) -> String {
     value.map_or_else(
         || "–".to_owned(),
-        |rate| format!("{}\u{a0}{unit}/s", format_si(rate)),
+        |rate| format!("{}\u{a0}{unit}/s", format_with_si_prefix(rate)),
     )
 }
 
 /// Formats a bit rate such as `1.2 Mbit/s`.
 pub(super) fn format_bit_rate(value: Option<f64>) -> String {
-    let text = value.map_or_else(|| "–".to_owned(), format_si);
+    let text = value.map_or_else(|| "–".to_owned(), format_with_si_prefix);
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let prefix = text.get(digits.len()..).unwrap_or_default();
     format!("{digits}\u{a0}{prefix}bit/s")
@@ -115,13 +121,16 @@ pub(super) fn format_bit_rate(value: Option<f64>) -> String {
 
 /// Renders this node's total traffic rates. The page's script draws the history of each value.
 pub(super) fn render_traffic(dashboard: &Dashboard) -> Markup {
-    let rate = |select: fn(Rates) -> f64| dashboard.total_rates.map(select);
-    let (bits_in, bits_out) = (rate(|rates| rates.bits_in), rate(|rates| rates.bits_out));
-    let flows = rate(|rates| rates.flows);
+    let rate = |select: fn(TrafficRates) -> f64| dashboard.total_rates.map(select);
+    let (bits_in, bits_out) = (
+        rate(|rates| rates.bits_in_per_second),
+        rate(|rates| rates.bits_out_per_second),
+    );
+    let flows = rate(|rates| rates.new_flows_per_second);
     let packets = [
-        rate(|rates| rates.packets_in),
-        rate(|rates| rates.packets_out),
-        dashboard.drop_rate,
+        rate(|rates| rates.packets_in_per_second),
+        rate(|rates| rates.packets_out_per_second),
+        dashboard.dropped_packets_per_second,
     ];
     let [packets_in, packets_out, dropped] = packets.map(|rate| format_rate(rate, "packets"));
     let tiles = [
@@ -143,11 +152,16 @@ pub(super) fn render_traffic(dashboard: &Dashboard) -> Markup {
             format_rate(flows, "flows"),
             String::new(),
         ),
-        ("Dropped", dashboard.drop_rate, dropped, String::new()),
+        (
+            "Dropped",
+            dashboard.dropped_packets_per_second,
+            dropped,
+            String::new(),
+        ),
     ];
     html! {
         section aria-labelledby="traffic" {
-            h2 #traffic { "Traffic through " (dashboard.sample.status.value.node) }
+            h2 #traffic { "Traffic through " (dashboard.latest_sample.status.value.node_name) }
             dl.tiles {
                 @for (name, value, primary, secondary) in tiles {
                     div {
@@ -164,19 +178,19 @@ pub(super) fn render_traffic(dashboard: &Dashboard) -> Markup {
 
 /// Renders this node's BGP sessions, or nothing if there are none.
 pub(super) fn render_bgp_sessions(dashboard: &Dashboard) -> Markup {
-    let status = &dashboard.sample.status.value;
+    let status = &dashboard.latest_sample.status.value;
     html! {
         @if !status.bgp_sessions.is_empty() {
             section aria-labelledby="routers" {
-                h2 #routers { "Routers of " (status.node) " by BGP" }
+                h2 #routers { "Routers of " (status.node_name) " by BGP" }
                 ul.plain {
                     @for session in &status.bgp_sessions {
                         li {
                             (render_icon(if session.established { "ready" } else { "fails" }))
-                            strong { (session.name) } " " (session.address) ": "
+                            strong { (session.name) } " " (session.peer_address) ": "
                             (if session.established { "established" } else { "down" })
                             " for " (format_duration(session.state_age_secs)) ", " (format_count(session.advertised_routes as u64, "route"))
-                            @if let Some(error) = &session.error { "; " (error) }
+                            @if let Some(error) = &session.last_error { "; " (error) }
                         }
                     }
                 }
@@ -187,8 +201,8 @@ pub(super) fn render_bgp_sessions(dashboard: &Dashboard) -> Markup {
 
 /// Renders the footer with the agent's version, uptime, interfaces and configuration source.
 pub(super) fn render_footer(dashboard: &Dashboard) -> Markup {
-    let status = &dashboard.sample.status.value;
-    let devices = status.attachments.iter();
+    let status = &dashboard.latest_sample.status.value;
+    let devices = status.attached_interfaces.iter();
     let devices = devices.map(|attachment| {
         format!(
             ", {} (XDP: {})",
@@ -199,9 +213,9 @@ pub(super) fn render_footer(dashboard: &Dashboard) -> Markup {
     let now = Timestamp::now().strftime("%Y-%m-%d %H:%M:%S UTC");
     html! {
         footer {
-            p { "Naru " (status.version) " on " (status.node) ", up " (format_duration(status.uptime))
+            p { "Naru " (status.version) " on " (status.node_name) ", up " (format_duration(status.uptime_secs))
                 (devices.collect::<String>()) ". "
-                "Source: " (status.source.description) ", " (format_source_state(&status.source)) "." }
+                "Source: " (status.config_source.description) ", " (format_config_source_state(&status.config_source)) "." }
             p { "As of " time { (now.to_string()) } ". This page changes nothing. "
                 "On a node, " code { "naru top" } " and " code { "naru status" } " show more." }
         }

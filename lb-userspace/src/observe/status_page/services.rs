@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     control::{Backend, Service},
-    observe::dashboard::{Dashboard, Rates, format::format_count, service_vips},
+    observe::dashboard::{Dashboard, TrafficRates, format::format_count, service_vips},
 };
 
 /// Number of services on one page.
@@ -38,14 +38,14 @@ pub(super) struct ServiceQuery {
     page_index: usize,
 }
 
-/// The data for one row of the service table: all listings and backends that have the same service
-/// name.
+/// The data for one row of the service table: the agent's entries for one service name (two for a
+/// dual-stack service), and their backends.
 #[derive(Default)]
 struct ServiceRow<'a> {
-    ports: Vec<&'a Service>,
+    service_entries: Vec<&'a Service>,
     /// The summed rates of the service. `None` until two samples have been taken.
-    rates: Option<Rates>,
-    backends: Vec<(&'a Backend, Option<Rates>)>,
+    rates: Option<TrafficRates>,
+    backends: Vec<(&'a Backend, Option<TrafficRates>)>,
     /// Whether a problem prevents the service's clients from being served.
     has_problem: bool,
 }
@@ -108,16 +108,16 @@ impl<'a> ServiceRow<'a> {
     /// Builds the rows of all services, keyed by service name.
     fn build_all(dashboard: &'a Dashboard) -> BTreeMap<&'a str, Self> {
         let mut rows: BTreeMap<&str, Self> = BTreeMap::new();
-        let sample = &dashboard.sample;
+        let sample = &dashboard.latest_sample;
         let problem_subjects = sample.status.value.problems.iter();
         let problem_subjects: BTreeSet<&str> = problem_subjects
-            .map(|problem| problem.subject.as_str())
+            .map(|problem| problem.affected_object.as_str())
             .collect();
         for (service, rates) in sample.services.value.iter().zip(&dashboard.service_rates) {
             let row = rows.entry(&service.name).or_default();
-            row.ports.push(service);
+            row.service_entries.push(service);
             let rates = row.rates.into_iter().chain(*rates);
-            row.rates = Some(Rates::sum(rates)).filter(|_| dashboard.total_rates.is_some());
+            row.rates = Some(TrafficRates::sum(rates)).filter(|_| dashboard.total_rates.is_some());
             row.has_problem |= service.no_address_reason.is_some()
                 || problem_subjects.contains(service.name.as_str())
                 || service_vips(service)
@@ -137,8 +137,11 @@ impl<'a> ServiceRow<'a> {
     }
 
     /// Returns the service's VIP frontends, each with the node that announces it.
-    fn frontends_with_owners(&self, dashboard: &'a Dashboard) -> Vec<(&'a str, Option<&'a str>)> {
-        let vip_frontends = self.ports.iter().flat_map(|service| {
+    fn frontends_with_announcing_nodes(
+        &self,
+        dashboard: &'a Dashboard,
+    ) -> Vec<(&'a str, Option<&'a str>)> {
+        let vip_frontends = self.service_entries.iter().flat_map(|service| {
             let is_node_port =
                 |Vip(frontend): &Vip| Some(frontend.addr.port()) == service.node_port;
             let parsed = service.frontends.iter();
@@ -147,7 +150,7 @@ impl<'a> ServiceRow<'a> {
         });
         vip_frontends
             .map(|(text, Vip(frontend))| {
-                let ownership = dashboard.owners.get(&frontend.addr.ip());
+                let ownership = dashboard.vip_owners.get(&frontend.addr.ip());
                 let owner = ownership.and_then(|ownership| ownership.owner.as_deref());
                 (text.strip_suffix("/tcp").unwrap_or(text), owner)
             })
@@ -156,8 +159,9 @@ impl<'a> ServiceRow<'a> {
 
     /// Returns the service's bits per second, summed over both directions.
     fn total_bit_rate(&self) -> f64 {
-        self.rates
-            .map_or(0.0, |rates| rates.bits_in + rates.bits_out)
+        self.rates.map_or(0.0, |rates| {
+            rates.bits_in_per_second + rates.bits_out_per_second
+        })
     }
 
     fn failing_backend_count(&self) -> usize {
@@ -173,11 +177,14 @@ impl<'a> ServiceRow<'a> {
     fn matches_filter(&self, name: &str, filter: &str, dashboard: &Dashboard) -> bool {
         let contains = |text: &str| text.to_lowercase().contains(filter);
         let mut backends = self.backends.iter();
-        let mut frontends = self.ports.iter().flat_map(|service| &service.frontends);
+        let mut frontends = self
+            .service_entries
+            .iter()
+            .flat_map(|service| &service.frontends);
         contains(name)
             || frontends.any(|frontend| contains(frontend))
             || self
-                .frontends_with_owners(dashboard)
+                .frontends_with_announcing_nodes(dashboard)
                 .iter()
                 .any(|(_, owner)| owner.is_some_and(contains))
             || backends.any(|(backend, _)| {
@@ -188,8 +195,8 @@ impl<'a> ServiceRow<'a> {
     }
 }
 
-/// Returns the name of the icon for a backend's condition. `fails` sorts first alphabetically,
-/// which the callers rely on.
+/// Returns the name of the icon for a backend's condition. The name for a failing backend, `fails`,
+/// is alphabetically first, so callers sort by name to list failing backends first.
 pub(super) fn backend_icon(backend: &Backend) -> &'static str {
     match backend.condition.as_str() {
         "ready" => "ready",
@@ -199,7 +206,7 @@ pub(super) fn backend_icon(backend: &Backend) -> &'static str {
     }
 }
 
-pub(super) fn render_section(dashboard: &Dashboard, query: &ServiceQuery) -> Markup {
+pub(super) fn render_services_section(dashboard: &Dashboard, query: &ServiceQuery) -> Markup {
     let mut rows: Vec<_> = ServiceRow::build_all(dashboard).into_iter().collect();
     let total = rows.len();
     let filter = query.filter.to_lowercase();
@@ -226,8 +233,8 @@ pub(super) fn render_section(dashboard: &Dashboard, query: &ServiceQuery) -> Mar
     html! {
         section aria-labelledby="services" {
             h2 #services { "Services " span.soft { (format_count(total as u64, "port")) } }
-            @if total == 0 { (render_empty_hint(dashboard)) } @else {
-                (render_controls(query))
+            @if total == 0 { (render_no_services_hint(dashboard)) } @else {
+                (render_filter_and_sort_controls(query))
                 @if match_count == 0 { p { "None of them has “" (query.filter) "”. "
                     a href=(ServiceQuery::default().to_url()) { "Show all" } } }
                 @else { (render_table(page_rows, max_bit_rate, dashboard)) }
@@ -238,15 +245,15 @@ pub(super) fn render_section(dashboard: &Dashboard, query: &ServiceQuery) -> Mar
 }
 
 /// Renders the hint that is shown if there are no services.
-fn render_empty_hint(dashboard: &Dashboard) -> Markup {
-    let source = &dashboard.sample.status.value.source;
+fn render_no_services_hint(dashboard: &Dashboard) -> Markup {
+    let source = &dashboard.latest_sample.status.value.config_source;
     html! {
         p { "No services yet. Add one to the source (" (source.description) "), and it appears here. " code { "naru check" }
             " finds mistakes in files." }
     }
 }
 
-fn render_controls(query: &ServiceQuery) -> Markup {
+fn render_filter_and_sort_controls(query: &ServiceQuery) -> Markup {
     let order_link = |busiest_first: bool, name: &str| {
         let current = (query.busiest_first == busiest_first).then_some("true");
         html! { a href=(query.url_with_order_and_page(busiest_first, 0)) aria-current=[current] { (name) } }
@@ -293,7 +300,7 @@ fn render_table<'a>(
     max_bit_rate: f64,
     dashboard: &Dashboard,
 ) -> Markup {
-    let node = &dashboard.sample.status.value.node;
+    let node = &dashboard.latest_sample.status.value.node_name;
     html! {
         table role="table" aria-describedby="rates" {
             thead role="rowgroup" {
@@ -318,8 +325,8 @@ fn render_row(
     max_bit_rate: f64,
     dashboard: &Dashboard,
 ) -> Markup {
-    let frontends = row.frontends_with_owners(dashboard);
-    let local_node = dashboard.sample.status.value.node.as_str();
+    let frontends = row.frontends_with_announcing_nodes(dashboard);
+    let local_node = dashboard.latest_sample.status.value.node_name.as_str();
     // If another node receives the packets, name that node instead of showing a misleading zero.
     let remote_owner = frontends.iter().filter_map(|(_, owner)| *owner);
     let remote_owner = remote_owner.min_by_key(|owner| *owner != local_node);
@@ -329,18 +336,18 @@ fn render_row(
         tr role="row" data-key=(name) {
             th role="rowheader" scope="row" {
                 @if row.has_problem { (render_icon("fails")) } (name)
-                @for reason in row.ports.iter().filter_map(|service| service.no_address_reason.as_ref()) {
+                @for reason in row.service_entries.iter().filter_map(|service| service.no_address_reason.as_ref()) {
                     " " small { "has no address: " (reason) }
                 }
             }
-            td role="cell" { (render_frontends(row, &frontends, !dashboard.sample.status.value.bgp_sessions.is_empty())) }
+            td role="cell" { (render_frontends(row, &frontends, !dashboard.latest_sample.status.value.bgp_sessions.is_empty())) }
             td role="cell" { (render_backends(row)) }
             @if let Some(node) = remote_owner {
                 td.number.soft role="cell" colspan="2" { "counted on " (node) }
             } @else {
-                td.number role="cell" { (format_rate(row.rates.map(|rates| rates.flows), "flows")) }
+                td.number role="cell" { (format_rate(row.rates.map(|rates| rates.new_flows_per_second), "flows")) }
                 td.number role="cell" {
-                    (format_bit_rate(row.rates.map(|_| row.total_bit_rate()))) (render_bar(row.total_bit_rate() / max_bit_rate.max(1.0)))
+                    (format_bit_rate(row.rates.map(|_| row.total_bit_rate()))) (render_fraction_bar(row.total_bit_rate() / max_bit_rate.max(1.0)))
                 }
             }
         }
@@ -348,7 +355,7 @@ fn render_row(
 }
 
 /// Renders a horizontal bar for a fraction from 0 to 1.
-fn render_bar(share: f64) -> Markup {
+fn render_fraction_bar(share: f64) -> Markup {
     html! {
         svg.bar viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true" {
             rect width=(format!("{:.0}", 100.0 * share)) height="1" {}
@@ -362,11 +369,14 @@ fn render_frontends(
     has_bgp_peers: bool,
 ) -> Markup {
     let internal_frontend = row
-        .ports
+        .service_entries
         .iter()
-        .flat_map(|service| &service.internal_frontends)
+        .flat_map(|service| &service.in_cluster_frontends)
         .next();
-    let node_port = row.ports.iter().find_map(|service| service.node_port);
+    let node_port = row
+        .service_entries
+        .iter()
+        .find_map(|service| service.node_port);
     html! {
         @for (frontend, owner) in frontends.iter().take(2) {
             div {
@@ -409,7 +419,7 @@ fn render_backends(row: &ServiceRow<'_>) -> Markup {
         .backends
         .iter()
         .flat_map(|(_, rates)| rates)
-        .map(|rates| rates.flows)
+        .map(|rates| rates.new_flows_per_second)
         .sum();
     if total == 0 {
         return html! { span.soft { "no backends" } };
@@ -428,7 +438,7 @@ fn render_backends(row: &ServiceRow<'_>) -> Markup {
             }
             ul.river {
                 @for (backend, rates) in row.backends.iter().take(MAX_LISTED_BACKENDS) {
-                    li { (render_backend_item(backend, rates.filter(|_| flows > 0.0).map(|rates| rates.flows / flows))) }
+                    li { (render_backend_item(backend, rates.filter(|_| flows > 0.0).map(|rates| rates.new_flows_per_second / flows))) }
                 }
                 @if total > MAX_LISTED_BACKENDS { li { "and " (total - MAX_LISTED_BACKENDS) " more; " code { "naru backends" }
                     " lists all" } }

@@ -49,9 +49,9 @@ fn dashboard_with_services(services: usize) -> Dashboard {
             "mode": "nat", "weight": 1, "condition": "ready", "health": null, "id": number.to_string(),
         }))
     };
-    let sample = Sample {
+    let sample = AgentSample {
         status: timestamped_from_json(status),
-        verdicts: timestamped_from_json(json!([])),
+        verdict_counts: timestamped_from_json(json!([])),
         services: timestamped_from_json((0..services).map(service).collect()),
         backends: timestamped_from_json((0..5 * services).map(backend).collect()),
     };

@@ -9,7 +9,8 @@ use super::deploy_env::DeployEnv;
 use crate::harness::{naru_binary, wait_until};
 
 #[test]
-fn fallback_api_server_address_requires_a_certificate_for_the_configured_name() {
+fn agent_falls_back_to_a_saved_api_server_address_only_if_its_certificate_has_the_configured_name()
+{
     let env = DeployEnv::new();
     let kubeconfig = fs::read_to_string(env.control_plane.kubeconfig_path()).unwrap();
     let options = |server: &str| {

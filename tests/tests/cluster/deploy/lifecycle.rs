@@ -53,7 +53,7 @@ fn run_helm(kube: &KubeCluster, helm_args: &[&str]) {
 }
 
 #[test]
-fn restarts_keep_programs_attached_and_uninstall_detaches_them_but_keeps_pools() {
+fn restarts_keep_bpf_programs_attached_and_uninstall_detaches_them_but_keeps_address_pools() {
     let kube = &start_cluster(two_node_options());
     // The lab's Kustomize overlay of `deploy/`.
     let overlay = kube.lab().dir().join("naru").display().to_string();
@@ -126,7 +126,7 @@ fn restarts_keep_programs_attached_and_uninstall_detaches_them_but_keeps_pools()
 }
 
 #[test]
-fn deleting_a_namespace_without_pools_detaches_the_programs() {
+fn deleting_narus_namespace_detaches_the_bpf_programs_if_it_holds_no_address_pools() {
     let kube = &KubeCluster::start(two_node_options()).unwrap();
     wait_until("the namespace is deleted", || {
         // The admission policy denies the deletion until the API server has discovered the pool

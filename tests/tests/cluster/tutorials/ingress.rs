@@ -16,7 +16,7 @@ use crate::harness::{
 const INGRESS_VIP: &str = "192.168.56.12";
 
 #[test]
-fn e_ingress_behind_a_vip_serves_http_tls_and_tcp_during_rolling_updates() {
+fn tutorial_e_ingress_behind_a_vip_serves_http_tls_and_tcp_during_rolling_updates() {
     let kube = start_default_cluster();
     kube.install_coredns().unwrap();
     for (app, create) in [

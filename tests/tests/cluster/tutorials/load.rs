@@ -19,7 +19,7 @@ use crate::harness::{
 /// The Service requests a specific IP address. `ab` sends requests from outside the cluster, and
 /// the requests per pod are counted from the pod logs, as in the tutorial.
 #[test]
-fn d_service_gets_its_requested_ip_and_spreads_requests_evenly() {
+fn tutorial_d_service_gets_its_requested_ip_and_spreads_requests_evenly() {
     // The tutorial uses a kind cluster with Calico.
     let kube = start_cluster(KubeOptions {
         pod_network: PodNetwork::CalicoImitation,
@@ -66,7 +66,7 @@ spec:
 /// Runs three load generators at once, then kills a generator inside the cluster. The metrics show
 /// the agent's resource use and the flows per pod.
 #[test]
-fn g_concurrent_load_is_spread_evenly_and_counted_in_metrics() {
+fn tutorial_g_concurrent_load_is_spread_evenly_and_counted_in_metrics() {
     let kube = start_cluster_with_metrics();
     let create = "--image=nginx --replicas=3 --port=80";
     let ip = deploy_and_expose(&kube, "myapp", create, "--port=8080 --target-port=80");
@@ -135,7 +135,7 @@ spec:
 
 /// A HorizontalPodAutoscaler scales from 1 to 30 pods by CPU use, and back.
 #[test]
-fn h_autoscaling_from_1_to_30_pods_and_back_fails_no_request() {
+fn tutorial_h_autoscaling_from_1_to_30_pods_and_back_fails_no_request() {
     let kube = start_default_cluster();
     kube.install_metrics_server().unwrap();
     kube.apply_yaml(AUTOSCALED_MANIFEST).unwrap();

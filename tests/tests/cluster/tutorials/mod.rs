@@ -1,6 +1,6 @@
 //! Runs Kubernetes tutorials as written, with their manifests and `kubectl` commands, real clients,
-//! and continuous background requests. The walkthroughs are lettered A to I, and each test name
-//! starts with its letter.
+//! and continuous background requests. The tutorials are lettered A to I, and each test name starts
+//! with `tutorial_` and its letter.
 
 mod ingress;
 mod load;

@@ -10,7 +10,7 @@ use crate::harness::{
 };
 
 #[test]
-fn c_services_get_pool_addresses_until_the_pool_is_exhausted() {
+fn tutorial_c_services_get_pool_addresses_until_the_pool_is_exhausted() {
     let options = KubeOptions {
         controller_replicas: 2,
         ..default_options()

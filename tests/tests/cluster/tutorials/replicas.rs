@@ -10,7 +10,7 @@ use crate::harness::{
 
 /// With round robin, each of five pods answers exactly two of ten requests.
 #[test]
-fn a_five_replicas_share_requests_equally_and_survive_pod_and_node_loss() {
+fn tutorial_a_five_replicas_share_requests_equally_and_survive_pod_and_node_loss() {
     let kube = start_cluster(KubeOptions {
         topology: Topology::with_node_count(5),
         // The tutorial uses k3d, so this is the network setup of k3s.
@@ -61,7 +61,7 @@ fn a_five_replicas_share_requests_equally_and_survive_pod_and_node_loss() {
 
 /// Every node answers on the node port, and `kubectl expose` gets a port from the node port range.
 #[test]
-fn b_node_port_service_is_reachable_on_every_node() {
+fn tutorial_b_node_port_service_is_reachable_on_every_node() {
     let kube = start_default_cluster();
     let create = "create deployment np --image=nginx --replicas=1 --port=80";
     kubectl(&kube, create);

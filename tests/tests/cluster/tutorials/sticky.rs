@@ -7,7 +7,7 @@ use crate::harness::{
 
 /// A client sticks to one pod, and moves exactly once when that pod is deleted.
 #[test]
-fn i_session_affinity_keeps_a_client_on_one_pod_until_the_pod_is_deleted() {
+fn tutorial_i_session_affinity_keeps_a_client_on_one_pod_until_the_pod_is_deleted() {
     let kube = start_default_cluster();
     let url = deploy_nest_server(&kube, 3);
     let patch = r#"{"spec":{"sessionAffinity":"ClientIP","sessionAffinityConfig":{"clientIP":{"timeoutSeconds":600}}}}"#;

@@ -12,7 +12,7 @@ use crate::harness::{
 /// A cluster IP stays reachable from nodes and pods while its Deployment is scaled, updated and
 /// rolled back.
 #[test]
-fn f_rolling_update_and_rollback_behind_a_cluster_ip_fail_no_request() {
+fn tutorial_f_rolling_update_and_rollback_behind_a_cluster_ip_fail_no_request() {
     // The tutorial uses Flannel and kube-proxy. Here Naru replaces kube-proxy.
     let kube = start_cluster(KubeOptions {
         pod_network: PodNetwork::Flannel,

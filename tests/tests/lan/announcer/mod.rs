@@ -14,9 +14,12 @@ use std::{
 use lb_common::config::DEFAULT_SEED;
 use lb_model::DesiredState;
 use lb_node::{
-    announce::{self, AnnounceState, AnnounceStatus, Announcer, ClaimCounts, Claims, SkipReason},
+    announce::{
+        self, AnnounceState, AnnounceStatus, Announcer, ArpNdpCountersByVip, InterfacesByVip,
+        SkipReason,
+    },
     compile::compile,
-    datapath::{self, ArpDeadline, AttachMode, Attachment, Datapath},
+    datapath::{self, ArpResponderDeadline, AttachMode, Datapath, InterfaceAttachment},
     net::{Mac, NetlinkClient, SnatConfig},
 };
 use naru_tests::{
@@ -106,7 +109,7 @@ impl AnnouncerNode {
 
     fn claim_vips(&self, vips: &[[u8; 4]]) {
         self.announcer
-            .set_claims(claims_on_interface(vips, self.eth0_index));
+            .set_announced_vips(claims_on_interface(vips, self.eth0_index));
     }
 
     async fn wait_until_answering(&self) {
@@ -127,7 +130,7 @@ impl AnnouncerNode {
 
     /// Returns the announcer's status without the BPF program's counters.
     fn status(&self) -> Vec<AnnounceStatus> {
-        self.announcer.status(&ClaimCounts::new())
+        self.announcer.status(&ArpNdpCountersByVip::new())
     }
 
     /// Waits until the announcer's status satisfies `condition`. Panics after five seconds.
@@ -152,8 +155,8 @@ impl AnnouncerNode {
 /// The BPF program attached to the node's `eth0`, where it answers ARP and NDP requests.
 struct Responder {
     datapath: Datapath,
-    deadline: ArpDeadline,
-    _attachment: Attachment,
+    deadline: ArpResponderDeadline,
+    _attachment: InterfaceAttachment,
     pins: PinDirGuard,
 }
 
@@ -162,7 +165,7 @@ struct PinDirGuard(PathBuf);
 
 impl Drop for PinDirGuard {
     fn drop(&mut self) {
-        datapath::detach(&self.0).unwrap();
+        datapath::detach_and_unpin_all(&self.0).unwrap();
     }
 }
 
@@ -172,7 +175,7 @@ impl Responder {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = format!("naru-announce-{}-{number}", std::process::id());
         let pins = PinDirGuard(PathBuf::from("/sys/fs/bpf").join(name));
-        datapath::preflight(&pins.0).unwrap();
+        datapath::check_bpf_prerequisites(&pins.0).unwrap();
         let options = datapath::Options {
             pin_dir: pins.0.clone(),
             ..datapath::Options::default()
@@ -191,7 +194,7 @@ impl Responder {
         .unwrap();
         datapath.apply(&image).unwrap();
         let attachment = datapath.attach("eth0", node.eth0_index, Some(AttachMode::Generic));
-        let deadline = datapath.open_arp_deadline().unwrap();
+        let deadline = datapath.open_arp_responder_deadline().unwrap();
         deadline.renew(Duration::from_secs(60)).unwrap();
         Self {
             _attachment: attachment.unwrap(),
@@ -203,16 +206,16 @@ impl Responder {
 
     /// Sets the claims in the same order as the agent: first in the BPF program, then in the
     /// announcer.
-    async fn set_claims(&mut self, node: &AnnouncerNode, claims: Claims) {
+    async fn set_claims(&mut self, node: &AnnouncerNode, claims: InterfacesByVip) {
         let links = node.net.links().await.unwrap();
-        let answerable = announce::filter_answerable_claims(&claims, &links);
-        self.datapath.set_claims(&answerable).unwrap();
-        node.announcer.set_claims(claims);
+        let answerable = announce::filter_arp_ndp_capable_interfaces(&claims, &links);
+        self.datapath.set_arp_ndp_addresses(&answerable).unwrap();
+        node.announcer.set_announced_vips(claims);
     }
 
     /// Returns the status of the only claim, including the BPF program's counters.
     fn sole_claim_status(&self, node: &AnnouncerNode) -> AnnounceStatus {
-        let counts = self.datapath.claim_counts().unwrap();
+        let counts = self.datapath.arp_ndp_counters().unwrap();
         node.announcer.status(&counts)[0].clone()
     }
 
@@ -224,7 +227,7 @@ impl Responder {
     }
 }
 
-fn claims_on_interface(vips: &[[u8; 4]], index: u32) -> Claims {
+fn claims_on_interface(vips: &[[u8; 4]], index: u32) -> InterfacesByVip {
     vips.iter()
         .map(|&vip| (IpAddr::from(vip), BTreeSet::from([index])))
         .collect()
@@ -262,7 +265,7 @@ async fn collect_frames(tap: &ArpTap, time: Duration) -> Vec<Vec<u8>> {
 const SHORT_DELAY: Duration = Duration::from_millis(300);
 
 #[test]
-fn arp_is_answered_only_for_claimed_addresses() {
+fn arp_is_answered_only_for_vips_that_the_node_announces() {
     let lan = Lan::new();
     lan.node.block_on(|| async {
         let node = AnnouncerNode::start().await;
@@ -287,14 +290,14 @@ fn arp_is_answered_only_for_claimed_addresses() {
         assert_eq!(lan.run_arping(VIP).await, "", "the deadline has expired");
         responder.deadline.renew(Duration::from_secs(60)).unwrap();
         assert_eq!(lan.run_arping(VIP).await, node.mac.to_string());
-        responder.set_claims(&node, Claims::new()).await;
+        responder.set_claims(&node, InterfacesByVip::new()).await;
         assert_eq!(lan.run_arping(VIP).await, "", "released");
         responder.tear_down();
     });
 }
 
 #[test]
-fn a_new_claim_sends_five_rounds_of_gratuitous_arp() {
+fn starting_to_announce_a_vip_sends_five_rounds_of_gratuitous_arp() {
     let lan = Lan::new();
     let tap = lan.open_arp_tap();
     lan.node.block_on(|| async {
@@ -333,7 +336,8 @@ fn a_new_claim_sends_five_rounds_of_gratuitous_arp() {
 }
 
 #[test]
-fn gratuitous_arp_stops_on_release_and_restarts_on_a_new_claim_link_flap_or_mac_change() {
+fn gratuitous_arp_stops_when_a_vip_is_released_and_restarts_on_reacquisition_link_flap_or_mac_change()
+ {
     let lan = Lan::new();
     let tap = lan.open_arp_tap();
     lan.node.block_on(|| async {
@@ -392,11 +396,12 @@ fn gratuitous_arp_stops_on_release_and_restarts_on_a_new_claim_link_flap_or_mac_
 }
 
 #[test]
-fn the_announcer_tracks_an_interface_that_is_created_and_deleted() {
+fn a_vip_is_announced_on_an_interface_only_while_that_interface_exists_and_has_carrier() {
     let lan = Lan::new();
     lan.node.block_on(|| async {
         let node = AnnouncerNode::start().await;
-        node.announcer.set_claims(claims_on_interface(&[VIP], 77));
+        node.announcer
+            .set_announced_vips(claims_on_interface(&[VIP], 77));
         node.wait_until_skipped(SkipReason::NoSuchInterface).await;
         assert_eq!(node.status()[0].interface, "#77");
 
@@ -422,7 +427,7 @@ fn the_announcer_tracks_an_interface_that_is_created_and_deleted() {
 }
 
 #[test]
-fn conflicting_arp_from_another_host_is_counted_and_not_contested() {
+fn gratuitous_arp_for_the_vip_from_another_host_is_counted_as_a_conflict_and_not_answered() {
     let lan = Lan::new();
     let tap = lan.open_arp_tap();
     lan.node.block_on(|| async {
@@ -441,14 +446,15 @@ fn conflicting_arp_from_another_host_is_counted_and_not_contested() {
 }
 
 #[test]
-fn loopback_enslaved_and_noarp_interfaces_are_skipped_with_a_reason() {
+fn vips_are_not_announced_on_loopback_enslaved_or_noarp_interfaces_and_the_reason_is_reported() {
     let lan = Lan::new();
     lan.node.ip("link add br0 type bridge");
     lan.node.block_on(|| async {
         let node = AnnouncerNode::start().await;
         let snapshot = node.net.snapshot().await.unwrap();
         let lo = snapshot.link_named("lo").unwrap().index;
-        node.announcer.set_claims(claims_on_interface(&[VIP], lo));
+        node.announcer
+            .set_announced_vips(claims_on_interface(&[VIP], lo));
         node.wait_until_skipped(SkipReason::Loopback).await;
 
         let mut responder = Responder::start(&node).await;

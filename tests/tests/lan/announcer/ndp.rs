@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_node::announce::Claims;
+use lb_node::announce::InterfacesByVip;
 use naru_tests::wire::NdpTap;
 use tokio::time::sleep;
 
@@ -24,7 +24,7 @@ fn an_ipv6_vip_is_resolved_by_ndp_and_defended_against_duplicate_address_detecti
         responder
             .set_claims(
                 &node,
-                Claims::from([(VIP6.into(), [node.eth0_index].into())]),
+                InterfacesByVip::from([(VIP6.into(), [node.eth0_index].into())]),
             )
             .await;
         node.wait_until_answering().await;
@@ -62,7 +62,7 @@ fn an_ipv6_vip_is_resolved_by_ndp_and_defended_against_duplicate_address_detecti
 }
 
 #[test]
-fn an_ipv6_claim_is_advertised_and_its_solicited_node_group_stays_joined_while_needed() {
+fn an_ipv6_vip_is_advertised_by_ndp_and_its_solicited_node_group_stays_joined_while_needed() {
     let lan = Lan::new();
     let tap = NdpTap::open(&lan.client, "lan0");
     lan.node.block_on(|| async {
@@ -71,13 +71,13 @@ fn an_ipv6_claim_is_advertised_and_its_solicited_node_group_stays_joined_while_n
         // group.
         let same_group_vip = Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 0, 0x11);
         let interfaces = BTreeSet::from([node.eth0_index]);
-        let both = Claims::from([
+        let both = InterfacesByVip::from([
             (VIP6.into(), interfaces.clone()),
             (same_group_vip.into(), interfaces.clone()),
         ]);
         let group = "ff02::1:ff00:11";
         assert!(!lan.multicast_groups().await.contains(group));
-        node.announcer.set_claims(both);
+        node.announcer.set_announced_vips(both);
         node.wait_until_answering().await;
         sleep(Duration::from_millis(1500)).await;
         assert!(lan.multicast_groups().await.contains(group));
@@ -94,7 +94,7 @@ fn an_ipv6_claim_is_advertised_and_its_solicited_node_group_stays_joined_while_n
             }
         }
         node.announcer
-            .set_claims(Claims::from([(same_group_vip.into(), interfaces)]));
+            .set_announced_vips(InterfacesByVip::from([(same_group_vip.into(), interfaces)]));
         sleep(SHORT_DELAY).await;
         assert!(
             lan.multicast_groups().await.contains(group),
@@ -107,14 +107,14 @@ fn an_ipv6_claim_is_advertised_and_its_solicited_node_group_stays_joined_while_n
         lan.node.ip("link set far9 up");
         let later = BTreeSet::from([node.eth0_index, 99]);
         node.announcer
-            .set_claims(Claims::from([(same_group_vip.into(), later)]));
+            .set_announced_vips(InterfacesByVip::from([(same_group_vip.into(), later)]));
         lan.node.ip("link set eth9 up");
         node.wait_until_answering().await;
         sleep(SHORT_DELAY).await;
         let shown = command_output(&lan.node, "ip -6 maddr show dev eth9").await;
         assert!(shown.contains(group));
 
-        node.announcer.set_claims(Claims::new());
+        node.announcer.set_announced_vips(InterfacesByVip::new());
         sleep(SHORT_DELAY).await;
         assert!(
             !lan.multicast_groups().await.contains(group),
@@ -131,7 +131,7 @@ fn a_neighbour_advertisement_for_the_vip_from_another_host_counts_as_a_conflict(
         let node = AnnouncerNode::start().await;
         let interfaces = BTreeSet::from([node.eth0_index]);
         node.announcer
-            .set_claims(Claims::from([(VIP6.into(), interfaces)]));
+            .set_announced_vips(InterfacesByVip::from([(VIP6.into(), interfaces)]));
         node.wait_until_answering().await;
         sleep(SHORT_DELAY).await;
         // Replay the node's own advertisement with the other host's MAC address.
@@ -145,7 +145,7 @@ fn a_neighbour_advertisement_for_the_vip_from_another_host_counts_as_a_conflict(
 }
 
 #[test]
-fn thousands_of_claims_are_all_announced_and_their_ipv6_multicast_groups_joined() {
+fn thousands_of_vips_are_all_announced_and_their_ipv6_multicast_groups_joined() {
     let lan = Lan::new();
     lan.node.block_on(|| async {
         let node = AnnouncerNode::start().await;
@@ -154,14 +154,14 @@ fn thousands_of_claims_are_all_announced_and_their_ipv6_multicast_groups_joined(
         let before = joined(lan.multicast_groups().await);
         let v4 = (0..2000).map(|i| IpAddr::from((0xc612_0000_u32 + i).to_be_bytes()));
         let v6 = (1..=1000_u16).map(|i| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, i, i]));
-        let all: Claims = v4.chain(v6).map(|vip| (vip, interfaces.clone())).collect();
-        node.announcer.set_claims(all);
+        let all: InterfacesByVip = v4.chain(v6).map(|vip| (vip, interfaces.clone())).collect();
+        node.announcer.set_announced_vips(all);
         node.wait_for_status("every claim has been announced", |status| {
             status.len() == 3000 && status.iter().all(|claim| claim.gratuitous_sent >= 1)
         })
         .await;
         assert_eq!(joined(lan.multicast_groups().await), before + 1000);
-        node.announcer.set_claims(Claims::new());
+        node.announcer.set_announced_vips(InterfacesByVip::new());
         sleep(SHORT_DELAY).await;
         assert_eq!(joined(lan.multicast_groups().await), before);
     });

@@ -84,7 +84,7 @@ impl ModelState {
                 "DSR backend, stateless slot"
             });
             if packet.is_initial_syn() {
-                self.update_stats(frontend.service_index, id, |stats| stats.flows += 1);
+                self.update_stats(frontend.service_index, id, |stats| stats.flows_started += 1);
             }
             Flow {
                 backend_id: id,
@@ -174,8 +174,8 @@ impl ModelState {
         store_fragment_ports(self, packet, input.now);
         let bytes = packet.end_offset as u64;
         self.update_stats(frontend.service_index, flow.backend_id, |stats| {
-            stats.packets_in += 1;
-            stats.bytes_in += bytes;
+            stats.packets_from_clients += 1;
+            stats.bytes_from_clients += bytes;
         });
         Ok(decision)
     }

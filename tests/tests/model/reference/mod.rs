@@ -21,7 +21,7 @@ pub(crate) mod slots;
 mod snat;
 pub(crate) mod state;
 
-use lb_common::{Hook, Verdict, verdict::Fate};
+use lb_common::{Hook, Verdict, verdict::PacketAction};
 
 pub(crate) use state::ModelState;
 
@@ -175,7 +175,7 @@ fn unmodified_outcome(verdict: Verdict, frame: &[u8], counted_bytes: usize) -> O
     Outcome {
         verdict,
         action: match verdict.fate() {
-            Fate::Pass => HookAction::Pass,
+            PacketAction::Pass => HookAction::Pass,
             _ => HookAction::Drop,
         },
         output: ExpectedFrame::from_bytes(frame),
@@ -237,8 +237,8 @@ fn decide_ingress(
                 let decision = plan_nat_forward(input, packet, translated, Verdict::ReplyNat)?;
                 let bytes = packet.end_offset as u64;
                 state.update_stats(reply.service_index, reply.backend_id, |stats| {
-                    stats.packets_out += 1;
-                    stats.bytes_out += bytes;
+                    stats.packets_to_clients += 1;
+                    stats.bytes_to_clients += bytes;
                 });
                 store_fragment_ports(state, packet, input.now);
                 return Ok(decision);
@@ -347,8 +347,8 @@ fn decide_egress(state: &mut ModelState, input: &Input<'_>, packet: &mut Packet)
         };
     let bytes = packet.end_offset as u64;
     state.update_stats(service, backend, |stats| {
-        stats.packets_out += 1;
-        stats.bytes_out += bytes;
+        stats.packets_to_clients += 1;
+        stats.bytes_to_clients += bytes;
     });
     store_fragment_ports(state, packet, input.now);
     Ok((Verdict::ReplyLocal, Plan::RewriteAndPass(translated)))

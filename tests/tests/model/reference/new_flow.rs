@@ -8,7 +8,7 @@ use super::{
     entries::{AffinityEntry, ConnectionState, EvictPolicy, Flow, ReplyEntry},
     flows,
     parse::Packet,
-    slots::{ModelSlotTable, Slot, dsr_table_index},
+    slots::{ModelSlotTable, Slot, dsr_lookup_table_index},
     state::{Backend, FIRST_EPHEMERAL_PORT, FrontendEntry, ModelState, PATH_PROBE_PORTS},
 };
 use crate::{
@@ -66,7 +66,7 @@ impl ModelState {
             let current = hashed_slot.map(|slot| slot.current_backend);
             preferred = current.filter(|id| is_usable(self, id));
             if preferred.is_none() {
-                index = dsr_table_index(service);
+                index = dsr_lookup_table_index(service);
                 needs_entry = true;
                 table = match self.slot_tables.get(&index) {
                     Some(table) if !table.slots.is_empty() => table.clone(),
@@ -253,7 +253,7 @@ impl ModelState {
         // flow is new.
         if needs_entry || is_syn {
             self.update_stats(frontend.service_index, flow.backend_id, |stats| {
-                stats.flows += 1;
+                stats.flows_started += 1;
             });
         }
     }

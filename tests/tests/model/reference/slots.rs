@@ -173,7 +173,7 @@ impl ModelState {
 }
 
 /// Returns the index of a service's slot table for packets that peers forward by DSR.
-pub(super) const fn dsr_table_index(service: u32) -> u32 {
+pub(super) const fn dsr_lookup_table_index(service: u32) -> u32 {
     service + 65_536
 }
 

@@ -6,13 +6,13 @@ use std::{
     ops::RangeInclusive,
 };
 
-use lb_common::{Mode, Stats};
+use lb_common::{ForwardingMode, TrafficCounters};
 use lb_node::compile::image::MapImage;
 
 use super::{
     entries::{AffinityEntry, EvictPolicy, Flow, FragmentPorts, PodIpConnection, ReplyEntry},
     pod_ip::StatelessRevNat,
-    slots::{ModelSlotTable, dsr_table_index},
+    slots::{ModelSlotTable, dsr_lookup_table_index},
 };
 use crate::{
     node,
@@ -142,8 +142,8 @@ pub(crate) struct ModelState {
     pub(crate) affinity: BTreeMap<(u32, IpAddr), AffinityEntry>,
     /// The allowed client networks of each service that restricts its sources.
     source_ranges: BTreeMap<u32, Vec<(IpAddr, u8)>>,
-    pub(crate) service_stats: BTreeMap<u32, Stats>,
-    pub(crate) backend_stats: BTreeMap<u32, Stats>,
+    pub(crate) service_stats: BTreeMap<u32, TrafficCounters>,
+    pub(crate) backend_stats: BTreeMap<u32, TrafficCounters>,
     local_backend_ips: BTreeSet<IpAddr>,
     /// Hit counts of the coverage points: code paths that verdicts alone do not distinguish.
     pub(crate) coverage: BTreeMap<&'static str, u64>,
@@ -169,7 +169,7 @@ impl ModelState {
             let ip = backend.addr.to_ip();
             let local = node::is_host_address(ip) || node::is_local_pod(ip);
             let addr = SocketAddr::new(ip, backend.port.get());
-            let dsr = backend.mode() == Mode::Dsr;
+            let dsr = backend.mode() == ForwardingMode::Dsr;
             let dsr_peer = dsr.then(|| {
                 node::peer_hosting(ip)
                     .expect("a DSR backend must be on a peer")
@@ -187,10 +187,10 @@ impl ModelState {
                 is_local: local,
                 is_healthy,
                 accepts_new_flows: image
-                    .slots_by_offset
+                    .lookup_slots_by_table_offset
                     .values()
                     .flat_map(|slots| slots.iter())
-                    .any(|slot| slot.current() == backend.id),
+                    .any(|slot| slot.current_backend() == backend.id),
                 stateless_rev_nat: false,
                 dsr_peer,
             };
@@ -208,7 +208,7 @@ impl ModelState {
             .map(|(frontend, value)| {
                 let addr = SocketAddr::new(frontend.addr.to_ip(), frontend.port.get());
                 let model_entry = FrontendEntry {
-                    service_index: value.service(),
+                    service_index: value.service_index(),
                     needs_flow_entries: value.needs_flow_entries(),
                 };
                 ((addr, frontend.protocol), model_entry)
@@ -220,10 +220,14 @@ impl ModelState {
             expected_count,
             "the compiler lost a frontend"
         );
-        self.affinity_ticks = image.affinity_ticks.clone().into_iter().collect();
+        self.affinity_ticks = image
+            .affinity_timeout_by_service
+            .clone()
+            .into_iter()
+            .collect();
         let old_tables = std::mem::take(&mut self.slot_tables);
         self.load_agent_maps(snapshot);
-        let indices: Vec<u32> = image.services.keys().copied().collect();
+        let indices: Vec<u32> = image.lookup_table_by_service.keys().copied().collect();
         // Remove the affinity entries whose backend no longer accepts new flows of the service.
         let tables = &self.slot_tables;
         if indices
@@ -248,7 +252,7 @@ impl ModelState {
             carry_over_values(&self.round_robin_counters, indices.iter().copied());
         let services = indices
             .into_iter()
-            .filter(|&index| index < dsr_table_index(0));
+            .filter(|&index| index < dsr_lookup_table_index(0));
         self.service_stats = carry_over_values(&self.service_stats, services);
         self.backend_stats = carry_over_values(&self.backend_stats, self.backends.keys().copied());
     }
@@ -331,7 +335,12 @@ impl ModelState {
 
     /// Applies `add` to the counters of a service and of a backend, skipping either if it no longer
     /// exists.
-    pub(super) fn update_stats(&mut self, service: u32, backend: u32, add: impl Fn(&mut Stats)) {
+    pub(super) fn update_stats(
+        &mut self,
+        service: u32,
+        backend: u32,
+        add: impl Fn(&mut TrafficCounters),
+    ) {
         self.service_stats.get_mut(&service).map(&add);
         self.backend_stats.get_mut(&backend).map(&add);
     }

@@ -58,7 +58,7 @@ impl KernelCache {
         let mirror = &self.mirrors[series.arch as usize];
         if series == series::BUILT_FROM_SOURCE {
             if !dir.exists() {
-                setup::require(&[Task::Cross, Task::Linux])?;
+                setup::ensure_prerequisites(&[Task::Cross, Task::Linux])?;
                 mirror
                     .kernel_package_names()
                     .context("Debian's mirrors cannot be reached")?;
@@ -72,7 +72,7 @@ impl KernelCache {
             .map(|path| files::file_name(path))
             .collect();
         let cached = series.newest_package(cached.iter().map(String::as_str));
-        if let Some(cached) = cached.filter(|_| mirror.has_fresh_lists) {
+        if let Some(cached) = cached.filter(|_| mirror.has_fresh_package_lists) {
             return Kernel::open(series, dir.join(cached));
         }
         let Some(packages) = mirror.kernel_package_names() else {
@@ -94,7 +94,7 @@ impl KernelCache {
         if cached != Some(newest) {
             self.download_kernel(
                 series,
-                &series::component_packages(newest, packages),
+                &series::packages_of_kernel_image(newest, packages),
                 &dir.join(newest),
             )?;
             if let Some(old) = cached {

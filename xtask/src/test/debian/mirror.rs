@@ -24,7 +24,7 @@ pub(super) struct MirrorClient {
     dir: PathBuf,
     arch: Arch,
     /// Whether an earlier run updated the package lists less than a day ago.
-    pub(super) has_fresh_lists: bool,
+    pub(super) has_fresh_package_lists: bool,
     kernel_packages: OnceCell<Option<String>>,
 }
 
@@ -37,7 +37,7 @@ impl MirrorClient {
         Self {
             dir,
             arch,
-            has_fresh_lists: last_update
+            has_fresh_package_lists: last_update
                 .is_ok_and(|time| time.elapsed().is_ok_and(|age| age < MAX_LIST_AGE)),
             kernel_packages: OnceCell::new(),
         }

@@ -71,7 +71,10 @@ pub(in crate::test) fn apt_sources_list() -> String {
 
 /// Returns the packages in `available` that make up the kernel of `image_package`. Since Debian 14,
 /// a kernel is split into image, base, binary and modules packages.
-pub(in crate::test) fn component_packages(image_package: &str, available: &str) -> Vec<String> {
+pub(in crate::test) fn packages_of_kernel_image(
+    image_package: &str,
+    available: &str,
+) -> Vec<String> {
     let version = image_package
         .strip_prefix("linux-image-")
         .unwrap_or_default();
@@ -84,7 +87,7 @@ pub(in crate::test) fn component_packages(image_package: &str, available: &str) 
 
 /// Returns the series to test. `env_value` is the comma-separated value of `NARU_KERNELS`; if it is
 /// unset, `all` chooses between all series and the default ones.
-pub(in crate::test) fn select_series(
+pub(in crate::test) fn select_kernel_series(
     env_value: Option<&str>,
     all: bool,
 ) -> Result<Vec<KernelSeries>> {
@@ -179,7 +182,7 @@ mod tests {
     ];
 
     #[test]
-    fn newest_package_of_a_series_is_selected_by_numeric_version() {
+    fn newest_debian_package_of_a_kernel_series_is_selected_by_numeric_version() {
         let found = ALL.map(|series| series.newest_package(PACKAGES.into_iter()));
         let expected = [
             "linux-image-6.1.0-56-amd64",
@@ -203,17 +206,17 @@ mod tests {
             "linux-modules-7.2.13+deb14-amd64",
         ];
         let known = [single, split[0], split[1]].join("\n");
-        assert_eq!(component_packages(single, &known), [single]);
-        assert_eq!(component_packages(split[0], &known), split);
+        assert_eq!(packages_of_kernel_image(single, &known), [single]);
+        assert_eq!(packages_of_kernel_image(split[0], &known), split);
     }
 
     #[test]
-    fn series_are_selected_by_name_and_an_unknown_name_is_an_error() {
-        assert_eq!(select_series(None, true).unwrap(), ALL);
+    fn kernel_series_are_selected_by_name_and_an_unknown_name_is_an_error() {
+        assert_eq!(select_kernel_series(None, true).unwrap(), ALL);
         assert_eq!(
-            select_series(Some("6.12, 6.1"), false).unwrap(),
+            select_kernel_series(Some("6.12, 6.1"), false).unwrap(),
             [ALL[1], ALL[0]]
         );
-        assert!(select_series(Some("6.13"), false).is_err());
+        assert!(select_kernel_series(Some("6.13"), false).is_err());
     }
 }

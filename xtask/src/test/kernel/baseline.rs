@@ -23,21 +23,22 @@ const FILE_HEADER: &str = "\
 ";
 
 /// Returns the path of the committed baseline file.
-fn baseline_path() -> PathBuf {
+fn verifier_baseline_path() -> PathBuf {
     host::workspace_root().join("tests/verifier.txt")
 }
 
 /// Reads the baseline from `tests/verifier.txt`.
 pub(super) fn read_baseline() -> Result<VerifierBaseline> {
-    parse_baseline(&files::read(&baseline_path())?)
-        .with_context(|| baseline_path().display().to_string())
+    parse_baseline(&files::read(&verifier_baseline_path())?)
+        .with_context(|| verifier_baseline_path().display().to_string())
 }
 
 fn parse_baseline(text: &str) -> Result<VerifierBaseline> {
     let mut baseline = VerifierBaseline::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let words = line.split_once(' ');
-        let entry = words.and_then(|(series, rest)| Some((series, parse_program_count(rest)?)));
+        let entry = words
+            .and_then(|(series, rest)| Some((series, parse_program_and_instruction_count(rest)?)));
         let (series, (program, count)) = entry.with_context(|| {
             format!("`{line}` is not SERIES PROGRAM COUNT; run `cargo xtask verifier`")
         })?;
@@ -48,7 +49,7 @@ fn parse_baseline(text: &str) -> Result<VerifierBaseline> {
 }
 
 pub(super) fn write_baseline(baseline: &VerifierBaseline) -> Result<()> {
-    files::write(&baseline_path(), format_baseline(baseline))
+    files::write(&verifier_baseline_path(), format_baseline(baseline))
 }
 
 fn format_baseline(baseline: &VerifierBaseline) -> String {
@@ -62,7 +63,7 @@ fn format_baseline(baseline: &VerifierBaseline) -> String {
 }
 
 /// Parses `PROGRAM COUNT`, the format used both in the baseline file and in a guest's output.
-pub(super) fn parse_program_count(text: &str) -> Option<(String, u32)> {
+pub(super) fn parse_program_and_instruction_count(text: &str) -> Option<(String, u32)> {
     let (program, count) = text.trim().split_once(' ')?;
     Some((program.to_owned(), count.trim().parse().ok()?))
 }
@@ -99,7 +100,8 @@ mod tests {
     }
 
     #[test]
-    fn baseline_round_trips_through_text_and_malformed_lines_are_rejected() {
+    fn expected_verifier_instruction_counts_round_trip_through_text_and_malformed_lines_are_rejected()
+     {
         let mut baseline =
             VerifierBaseline::from([("6.1".to_owned(), single_count("naru_xdp", 123_456))]);
         baseline.insert("6.12".to_owned(), single_count("naru_tc_egress", 7));
@@ -112,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn instruction_count_may_differ_from_the_baseline_by_at_most_20_percent() {
+    fn verifier_instruction_count_may_differ_from_the_recorded_one_by_at_most_20_percent() {
         for (count, expected_differences) in [(80_000, 0), (120_000, 0), (79_999, 1), (120_001, 1)]
         {
             let differences =
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_missing_from_the_baseline_or_from_the_run_are_reported() {
+    fn bpf_programs_without_a_recorded_or_a_measured_verifier_instruction_count_are_reported() {
         assert_eq!(
             describe_differences(&single_count("a", 1), &single_count("b", 1)).len(),
             2

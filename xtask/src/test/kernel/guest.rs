@@ -56,7 +56,7 @@ pub(super) struct GuestJob {
 
 /// Boots `kernel`, runs `job`, and passes each output line to `on_line`. Unless the job finishes
 /// with every command successful, prints the end of the console log and fails.
-pub(super) fn run_job(
+pub(super) fn run_job_in_qemu_guest(
     kernel: &Kernel,
     job: &GuestJob,
     on_line: &mut dyn FnMut(&str),

@@ -27,7 +27,7 @@ use super::{
         series::{self, KernelSeries},
     },
     results::{LibtestParser, TestCounts, TestResults},
-    tier::Tier,
+    tier::TestTier,
 };
 use crate::{arch::Arch, host, setup};
 
@@ -44,18 +44,18 @@ const VERIFIER_TEST: (&[&str], &str) = (&["kernel"], "verifier");
 /// The number of guests that run in parallel.
 const PARALLEL_GUESTS: usize = 3;
 
-/// A function that creates the job for the guest of a given kernel.
-type JobFactory<'a> = dyn Fn(&Kernel) -> Result<GuestJob> + Sync + 'a;
+/// A function that returns the script and files to run in the QEMU guest that boots a given kernel.
+type GuestJobFactory<'a> = dyn Fn(&Kernel) -> Result<GuestJob> + Sync + 'a;
 
 /// The test results and verifier statistics from one kernel.
-struct KernelResult {
+struct KernelTestResult {
     series: KernelSeries,
     /// The label for output: the series name, followed by the kernel release once that is known.
     label: String,
     results: TestResults,
     elapsed: Duration,
     /// The number of instructions that the verifier processed for each program.
-    verifier_counts: InstructionCounts,
+    verifier_instruction_counts: InstructionCounts,
 }
 
 /// Returns the reason why this machine cannot run the tier even with all prerequisites installed,
@@ -77,19 +77,24 @@ pub(super) fn unsupported_reason() -> Option<&'static str> {
 /// Runs the `kernel` tier: each kernel loads the eBPF programs and runs the kernel-dependent tests.
 /// With `all`, each also runs every case of the `packet` tier. `test_args` is passed to the test
 /// binaries.
-pub(super) fn run_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
+pub(super) fn run_kernel_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
     let baseline = baseline::read_baseline()?;
     let binaries = GuestBinaries::build()?;
     let create_job = |kernel: &Kernel| {
         if kernel.series.arch == Arch::Arm64 {
             build_arm64_job(all, test_args)
         } else {
-            binaries.test_job(kernel, Tier::Kernel.listed_test_binaries(), all, test_args)
+            binaries.test_job(
+                kernel,
+                TestTier::Kernel.hardcoded_test_binary_names(),
+                all,
+                test_args,
+            )
         }
     };
     let env_value = env::var("NARU_KERNELS").ok();
     let mut kernel_results = run_on_kernels(
-        series::select_series(env_value.as_deref(), all)?,
+        series::select_kernel_series(env_value.as_deref(), all)?,
         &create_job,
     )?;
     for result in kernel_results
@@ -97,9 +102,9 @@ pub(super) fn run_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
         .filter(|result| result.series.arch == Arch::Amd64)
     {
         // A filtered run may have skipped the verifier test.
-        if test_args.is_empty() || !result.verifier_counts.is_empty() {
+        if test_args.is_empty() || !result.verifier_instruction_counts.is_empty() {
             let expected = baseline.get(result.series.name);
-            result.compare_with_baseline(expected.unwrap_or(&InstructionCounts::new()));
+            result.check_verifier_instruction_counts(expected.unwrap_or(&InstructionCounts::new()));
         }
     }
     Ok(summarize_kernel_results(kernel_results))
@@ -108,7 +113,7 @@ pub(super) fn run_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
 /// Runs `cargo xtask verifier`, which measures the verifier's instruction counts and rewrites
 /// `tests/verifier.txt`.
 pub(crate) fn update_verifier_baseline() -> Result<ExitCode> {
-    setup::require(Tier::Kernel.setup_tasks())?;
+    setup::ensure_prerequisites(TestTier::Kernel.setup_tasks())?;
     if let Some(reason) = unsupported_reason() {
         bail!(reason);
     }
@@ -127,7 +132,7 @@ pub(crate) fn update_verifier_baseline() -> Result<ExitCode> {
     {
         baseline.insert(
             result.series.name.to_owned(),
-            result.verifier_counts.clone(),
+            result.verifier_instruction_counts.clone(),
         );
     }
     let total = summarize_kernel_results(kernel_results);
@@ -143,8 +148,8 @@ pub(crate) fn update_verifier_baseline() -> Result<ExitCode> {
 /// series.
 fn run_on_kernels(
     selected: Vec<KernelSeries>,
-    create_job: &JobFactory<'_>,
-) -> Result<Vec<KernelResult>> {
+    create_job: &GuestJobFactory<'_>,
+) -> Result<Vec<KernelTestResult>> {
     let cache = KernelCache::open()?;
     // Downloads all kernels before booting any, so that a slow mirror shows up before the long test
     // run.
@@ -152,7 +157,7 @@ fn run_on_kernels(
         .iter()
         .map(|series| cache.ensure_kernel(*series))
         .collect();
-    let mut kernel_results: Vec<_> = selected.into_iter().map(KernelResult::new).collect();
+    let mut kernel_results: Vec<_> = selected.into_iter().map(KernelTestResult::new).collect();
     let queue = Mutex::new(kernel_results.iter_mut().zip(kernels));
     let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
     thread::scope(|scope| {
@@ -173,7 +178,7 @@ fn run_on_kernels(
 }
 
 /// Prints a summary line for each kernel, and returns the combined results.
-fn summarize_kernel_results(kernel_results: Vec<KernelResult>) -> TestResults {
+fn summarize_kernel_results(kernel_results: Vec<KernelTestResult>) -> TestResults {
     let mut total = TestResults::default();
     let kernel_count = kernel_results.len();
     println!();
@@ -197,31 +202,35 @@ fn summarize_kernel_results(kernel_results: Vec<KernelResult>) -> TestResults {
 
 // === impl KernelResult ===
 
-impl KernelResult {
+impl KernelTestResult {
     fn new(series: KernelSeries) -> Self {
         Self {
             series,
             label: series.name.to_owned(),
             results: TestCounts::ONE_FAILED.into(),
             elapsed: Duration::ZERO,
-            verifier_counts: InstructionCounts::new(),
+            verifier_instruction_counts: InstructionCounts::new(),
         }
     }
 
-    fn boot_and_run_tests(&mut self, kernel: &Kernel, create_job: &JobFactory<'_>) -> Result<()> {
+    fn boot_and_run_tests(
+        &mut self,
+        kernel: &Kernel,
+        create_job: &GuestJobFactory<'_>,
+    ) -> Result<()> {
         let series = kernel.series.name;
         self.label = format!("{series}: {}", kernel.release);
         println!("---- kernel {}", self.label);
         let job = create_job(kernel)?;
         let mut parser = LibtestParser::default();
         let started = Instant::now();
-        let guest_result = guest::run_job(kernel, &job, &mut |line| {
+        let guest_result = guest::run_job_in_qemu_guest(kernel, &job, &mut |line| {
             println!("{series:<13}| {line}");
             parser.parse_line(line);
             let program_count = line
                 .strip_prefix("verifier: ")
-                .and_then(baseline::parse_program_count);
-            self.verifier_counts.extend(program_count);
+                .and_then(baseline::parse_program_and_instruction_count);
+            self.verifier_instruction_counts.extend(program_count);
         });
         self.results = parser.finish(guest_result.is_ok());
         self.elapsed = started.elapsed();
@@ -230,8 +239,9 @@ impl KernelResult {
 
     /// Compares the verifier's instruction counts with the committed baseline, and records the
     /// comparison as one more test.
-    fn compare_with_baseline(&mut self, expected: &InstructionCounts) {
-        let differences = baseline::describe_differences(&self.verifier_counts, expected);
+    fn check_verifier_instruction_counts(&mut self, expected: &InstructionCounts) {
+        let differences =
+            baseline::describe_differences(&self.verifier_instruction_counts, expected);
         if differences.is_empty() {
             self.results.counts.passed += 1;
             return;
@@ -260,7 +270,7 @@ struct GuestBinaries {
 impl GuestBinaries {
     fn build() -> Result<Self> {
         let dir = host::build_debug_binaries()?;
-        let tests = build_tier_binaries(Tier::Kernel)?;
+        let tests = build_tier_binaries(TestTier::Kernel)?;
         Ok(Self {
             bin_dir: dir,
             test_binaries: tests,
@@ -343,7 +353,7 @@ fn build_arm64_job(all: bool, test_args: &[String]) -> Result<GuestJob> {
         ],
     };
     if all {
-        setup::require(&[setup::Task::Cross])?;
+        setup::ensure_prerequisites(&[setup::Task::Cross])?;
         job.host_files
             .push((Arch::Arm64.build_static_naru()?, "bin/naru"));
         job.script = format!("export {ALL_CASES_ENV_VAR}=1\n{}agent\n", job.script);

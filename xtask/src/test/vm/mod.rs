@@ -21,7 +21,7 @@ use super::{
     },
     lint,
     results::TestResults,
-    tier::Tier,
+    tier::TestTier,
 };
 use crate::{arch::Arch, files, host, package};
 
@@ -38,7 +38,7 @@ const MODULES: [&str; 7] = [
 ];
 
 /// Runs the `vm` tier. `test_args` is passed to the test binary.
-pub(super) fn run_tier(test_args: &[String]) -> Result<TestResults> {
+pub(super) fn run_vm_tier(test_args: &[String]) -> Result<TestResults> {
     let checks = lint::run_checks(checks::CHECKS);
     let cache = KernelCache::open()?;
     let kernel = cache.ensure_kernel(series::BOOKWORM)?;
@@ -48,7 +48,7 @@ pub(super) fn run_tier(test_args: &[String]) -> Result<TestResults> {
     let shared = create_shared_dir(&dir, &package)?;
     let initramfs = build_initramfs(&dir, &kernel)?;
 
-    let mut test = CargoTest::for_tier(Tier::Vm)?;
+    let mut test = CargoTest::for_tier(TestTier::Vm)?;
     test.set_env("NARU_VM_KERNEL", kernel.image_path())
         .set_env("NARU_VM_MODULES", kernel.modules_dir())
         .set_env("NARU_VM_RAMDISK", initramfs)

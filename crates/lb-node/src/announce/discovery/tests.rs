@@ -94,7 +94,7 @@ fn sender_is_parsed_from_requests_replies_solicitations_and_advertisements() {
 }
 
 #[test]
-fn malformed_frames_probes_and_frames_for_other_hosts_are_ignored() {
+fn arp_ndp_parser_ignores_malformed_frames_dad_probes_and_frames_for_other_hosts() {
     let cases: [Case; 21] = [
         ("to another host", Arp, &[(0, &[0x02, 0, 0, 0, 0, 0x0c])]),
         ("to a group", Arp, &[(0, &[0x01, 0, 0x5e, 0, 0, 1])]),
@@ -144,7 +144,7 @@ fn malformed_frames_probes_and_frames_for_other_hosts_are_ignored() {
 
 /// The request follows RFC 5227, section 2.3, and the reply RFC 5944, section 4.6.
 #[test]
-fn ipv4_is_announced_as_request_and_as_reply() {
+fn gratuitous_arp_is_sent_both_as_a_request_and_as_a_reply() {
     let announced = build_announcement(LOCAL_MAC, VIP.into());
     assert_eq!(
         announced,
@@ -153,7 +153,7 @@ fn ipv4_is_announced_as_request_and_as_reply() {
 }
 
 #[test]
-fn ipv6_is_announced_to_all_nodes() {
+fn unsolicited_neighbour_advertisement_goes_to_the_all_nodes_multicast_group() {
     let frames = build_announcement(LOCAL_MAC, VIP6.into());
     assert_eq!(frames.len(), 1);
     assert_eq!(frames[0][..56], ADVERTISEMENT[..56]);

@@ -3,7 +3,7 @@
 use imbl::{OrdMap, OrdSet};
 use lb_common::{Backend, Frontend, config::MAX_BACKENDS};
 
-use super::{dense_insertion_order, endpoint_key};
+use super::{endpoint_key, reorder_to_fill_btree_nodes};
 
 /// The lowest valid backend index. Index 0 means "no backend".
 const FIRST_INDEX: u32 = 1;
@@ -14,14 +14,14 @@ pub struct BackendTable {
     /// All entries, keyed by [`lb_common::BackendId::index`].
     by_index: OrdMap<u32, Backend>,
     /// The lowest backend index for each endpoint (address, port and protocol).
-    first_by_endpoint: OrdMap<Frontend, u32>,
+    lowest_index_by_endpoint: OrdMap<Frontend, u32>,
     /// The remaining backend indices of endpoints that have been reached by several forwarding
     /// paths. Usually empty.
-    additional_by_endpoint: OrdSet<(Frontend, u32)>,
-    /// The indices of the dead backends.
-    dead_indices: OrdSet<u32>,
+    other_indices_by_endpoint: OrdSet<(Frontend, u32)>,
+    /// The indices whose backend has been removed. Their entries stay in the map, marked as dead.
+    removed_backend_indices: OrdSet<u32>,
     /// The number of consecutive indices, starting at the lowest, that have an entry.
-    contiguous_len: u32,
+    gapless_index_count: u32,
 }
 
 impl BackendTable {
@@ -37,9 +37,9 @@ impl BackendTable {
 
     /// Returns the backends with this address, port and protocol, in index order.
     pub fn for_endpoint(&self, endpoint: Frontend) -> impl Iterator<Item = &Backend> {
-        let first = self.first_by_endpoint.get(&endpoint).copied();
+        let first = self.lowest_index_by_endpoint.get(&endpoint).copied();
         let additional = first
-            .and_then(|_| self.additional_indices(endpoint))
+            .and_then(|_| self.other_indices_of_endpoint(endpoint))
             .into_iter()
             .flatten();
         let indices = first.into_iter().chain(additional);
@@ -51,14 +51,14 @@ impl BackendTable {
         &self.by_index
     }
 
-    /// Returns the indices of the dead backends, in ascending order.
-    pub fn dead_indices(&self) -> impl Iterator<Item = u32> {
-        self.dead_indices.iter().copied()
+    /// Returns the indices whose backend has been removed, in ascending order.
+    pub fn removed_backend_indices(&self) -> impl Iterator<Item = u32> {
+        self.removed_backend_indices.iter().copied()
     }
 
     /// Returns the indices that no backend has ever had, in ascending order.
     pub fn never_used_indices(&self) -> impl Iterator<Item = u32> {
-        let indices = FIRST_INDEX + self.contiguous_len..MAX_BACKENDS as u32;
+        let indices = FIRST_INDEX + self.gapless_index_count..MAX_BACKENDS as u32;
         indices.filter(|index| !self.by_index.contains_key(index))
     }
 
@@ -73,56 +73,57 @@ impl BackendTable {
         }
         self.add_to_endpoint_index(endpoint_key(&backend), index);
         if backend.liveness == 0 {
-            self.dead_indices.insert(index);
+            self.removed_backend_indices.insert(index);
         } else if replaced.is_some_and(|replaced| replaced.liveness == 0) {
-            self.dead_indices.remove(&index);
+            self.removed_backend_indices.remove(&index);
         }
         if replaced.is_none() {
             while self
                 .by_index
-                .contains_key(&(FIRST_INDEX + self.contiguous_len))
+                .contains_key(&(FIRST_INDEX + self.gapless_index_count))
             {
-                self.contiguous_len += 1;
+                self.gapless_index_count += 1;
             }
         }
     }
 
     fn add_to_endpoint_index(&mut self, endpoint: Frontend, index: u32) {
         let first = self
-            .first_by_endpoint
+            .lowest_index_by_endpoint
             .get(&endpoint)
             .copied()
             .unwrap_or(index);
-        self.first_by_endpoint.insert(endpoint, first.min(index));
+        self.lowest_index_by_endpoint
+            .insert(endpoint, first.min(index));
         if first != index {
-            self.additional_by_endpoint
+            self.other_indices_by_endpoint
                 .insert((endpoint, first.max(index)));
         }
     }
 
     fn remove_from_endpoint_index(&mut self, endpoint: Frontend, index: u32) {
-        if self.first_by_endpoint.get(&endpoint) != Some(&index) {
-            self.additional_by_endpoint.remove(&(endpoint, index));
+        if self.lowest_index_by_endpoint.get(&endpoint) != Some(&index) {
+            self.other_indices_by_endpoint.remove(&(endpoint, index));
             return;
         }
         match self
-            .additional_indices(endpoint)
+            .other_indices_of_endpoint(endpoint)
             .and_then(|mut indices| indices.next())
         {
             Some(next) => {
-                self.additional_by_endpoint.remove(&(endpoint, next));
-                self.first_by_endpoint.insert(endpoint, next);
+                self.other_indices_by_endpoint.remove(&(endpoint, next));
+                self.lowest_index_by_endpoint.insert(endpoint, next);
             }
-            None => drop(self.first_by_endpoint.remove(&endpoint)),
+            None => drop(self.lowest_index_by_endpoint.remove(&endpoint)),
         }
     }
 
-    fn additional_indices(&self, endpoint: Frontend) -> Option<impl Iterator<Item = u32>> {
+    fn other_indices_of_endpoint(&self, endpoint: Frontend) -> Option<impl Iterator<Item = u32>> {
         let entries = || {
-            self.additional_by_endpoint
+            self.other_indices_by_endpoint
                 .range((endpoint, 0)..=(endpoint, u32::MAX))
         };
-        (!self.additional_by_endpoint.is_empty()).then(|| entries().map(|(_, index)| *index))
+        (!self.other_indices_by_endpoint.is_empty()).then(|| entries().map(|(_, index)| *index))
     }
 }
 
@@ -130,14 +131,14 @@ impl BackendTable {
 impl FromIterator<Backend> for BackendTable {
     fn from_iter<I: IntoIterator<Item = Backend>>(backends: I) -> Self {
         let mut table = Self::default();
-        dense_insertion_order(backends).for_each(|backend| table.insert(backend));
+        reorder_to_fill_btree_nodes(backends).for_each(|backend| table.insert(backend));
         table
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use lb_common::{Addr, BackendId, Mode, Port};
+    use lb_common::{Addr, BackendId, ForwardingMode, Port};
 
     use super::*;
 
@@ -151,37 +152,37 @@ mod tests {
             Backend::new(id, addr, Port::new(80), 6, mode)
         };
         let found = |table: &BackendTable, last| -> Vec<u32> {
-            let backends = table.for_endpoint(endpoint_key(&backend(0, last, Mode::Nat)));
+            let backends = table.for_endpoint(endpoint_key(&backend(0, last, ForwardingMode::Nat)));
             backends.map(|backend| backend.id.index()).collect()
         };
         let mut table: BackendTable = [
-            backend(7, 1, Mode::Nat),
-            backend(3, 1, Mode::Local),
-            backend(5, 2, Mode::Nat),
+            backend(7, 1, ForwardingMode::Nat),
+            backend(3, 1, ForwardingMode::Local),
+            backend(5, 2, ForwardingMode::Nat),
         ]
         .into_iter()
         .collect();
         assert_eq!((found(&table, 1), found(&table, 2)), (vec![3, 7], vec![5]));
-        table.insert(backend(3, 2, Mode::Nat));
+        table.insert(backend(3, 2, ForwardingMode::Nat));
         assert_eq!((found(&table, 1), found(&table, 2)), (vec![7], vec![3, 5]));
-        table.insert(backend(3, 2, Mode::Local));
+        table.insert(backend(3, 2, ForwardingMode::Local));
         assert_eq!(found(&table, 2), [3, 5], "no index is listed twice");
         assert!(found(&table, 3).is_empty());
     }
 
     #[test]
-    fn dead_and_never_used_indices_are_listed_separately() {
+    fn indices_of_removed_backends_are_listed_separately_from_never_used_indices() {
         let addr = Addr::from(std::net::Ipv4Addr::LOCALHOST);
         let backend = |index, alive| {
             let id = BackendId::new(index, 0);
-            let mut backend = Backend::new(id, addr, Port::new(80), 6, Mode::Nat);
+            let mut backend = Backend::new(id, addr, Port::new(80), 6, ForwardingMode::Nat);
             backend.liveness = alive;
             backend
         };
         let mut table = BackendTable::default();
         let free = |table: &BackendTable| -> (Vec<u32>, Vec<u32>) {
             (
-                table.dead_indices().collect(),
+                table.removed_backend_indices().collect(),
                 table.never_used_indices().take(3).collect(),
             )
         };

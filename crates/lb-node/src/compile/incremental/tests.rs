@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use lb_common::{Algorithm, Mode, Protocol, maglev};
+use lb_common::{Algorithm, ForwardingMode, Protocol, maglev};
 use lb_model::{Endpoint, EndpointCondition, Node, NodePort, TopologyHints, TrafficPolicy};
 use proptest::prelude::*;
 
@@ -93,7 +93,7 @@ fn arbitrary_service(n: u8) -> impl Strategy<Value = Service> {
     ];
     let kind = (
         prop_oneof![3 => Just(Algorithm::RoundRobin), 2 => Just(Algorithm::Maglev)],
-        prop::sample::select(vec![Mode::Nat, Mode::Dsr]),
+        prop::sample::select(vec![ForwardingMode::Nat, ForwardingMode::Dsr]),
         prop::sample::select(vec![Protocol::Tcp, Protocol::Udp]),
         prop::sample::select(policies.to_vec()),
     );
@@ -101,7 +101,7 @@ fn arbitrary_service(n: u8) -> impl Strategy<Value = Service> {
         let (algorithm, remote_mode, protocol, policies) = kind;
         let service = Service {
             algorithm,
-            remote_mode,
+            remote_forwarding_mode: remote_mode,
             external_policy: policies.0,
             internal_policy: policies.1,
             endpoints,
@@ -190,7 +190,7 @@ fn test_node_facts(local_pod_mask: u8) -> NodeFacts {
         local_endpoint_ips: local_pods.map(|n| [10, 0, 0, n].into()).collect(),
         host_addresses: [[192, 0, 2, 1].into()].into(),
         node_port_addresses: [[192, 0, 2, 1].into()].into(),
-        on_link_peers: [("met".to_owned(), [192, 168, 56, 102].into())].into(),
+        on_link_peer_addresses: [("met".to_owned(), [192, 168, 56, 102].into())].into(),
         socket_lb_enabled: true,
         ..NodeFacts::default()
     }
@@ -209,9 +209,9 @@ proptest! {
         for (changes, switch_mode, local_pod_mask, grace_period_ends) in steps {
             let count = services.len();
             let first = &mut services[changes[0].0 % count];
-            first.remote_mode = match (switch_mode, first.remote_mode) {
-                (true, Mode::Dsr) => Mode::Nat,
-                (true, _) => Mode::Dsr,
+            first.remote_forwarding_mode = match (switch_mode, first.remote_forwarding_mode) {
+                (true, ForwardingMode::Dsr) => ForwardingMode::Nat,
+                (true, _) => ForwardingMode::Dsr,
                 (false, same) => same,
             };
             for (n, change) in changes {
@@ -278,7 +278,8 @@ fn endpoint_changes_recompile_only_the_affected_services() {
     let affected_names = |change: &EndpointChange<'_>, current: &DesiredState| -> Vec<String> {
         let mut endpoint_counts = EndpointCounts::with_filter(|_| true);
         endpoint_counts.update(&current.services);
-        let affected = change.affected_state(current, &image, &live_state, &endpoint_counts);
+        let affected =
+            change.desired_state_to_recompile(current, &image, &live_state, &endpoint_counts);
         affected.services.keys().map(ToString::to_string).collect()
     };
     let mut cache = CompileCache::default();
@@ -326,13 +327,13 @@ fn endpoint_changes_recompile_only_the_affected_services() {
     let change = change_to(&emptied);
     assert_eq!(
         compiled(&change, &emptied),
-        Err(ScopeTooNarrow::NeedsFullCompile)
+        Err(WiderRecompileNeeded::NeedsFullCompile)
     );
 }
 
 /// A change to one endpoint can make other endpoints start or stop receiving new flows.
 #[test]
-fn scope_widens_when_a_change_activates_other_endpoints() {
+fn all_endpoints_of_a_service_are_recompiled_when_one_change_gives_others_new_flows() {
     let build_service = |first| {
         let pods = [
             local_pod(1, first),
@@ -360,8 +361,8 @@ fn scope_widens_when_a_change_activates_other_endpoints() {
     let mut cache = CompileCache::default();
     let current = (&current, &node_facts);
     let narrow = change.compile_and_merge(&image, current, &live_state, &mut cache);
-    assert_eq!(narrow, Err(ScopeTooNarrow::NeedsAllEndpoints));
-    let wide = change.with_all_endpoints();
+    assert_eq!(narrow, Err(WiderRecompileNeeded::NeedsAllEndpoints));
+    let wide = change.widen_to_all_service_endpoints();
     let wide = wide.compile_and_merge(&image, current, &live_state, &mut cache);
     let full_image = compile(current.0, current.1, &live_state).expect("fits");
     assert_eq!(wide, Ok(full_image));

@@ -31,7 +31,7 @@ fn test_node_facts() -> NodeFacts {
         node_name: "nuc01".into(),
         local_endpoint_ips: (0..10).map(|n| [10, 0, 0, n].into()).collect(),
         node_port_addresses: BTreeSet::from([[192, 0, 2, 1].into()]),
-        on_link_peers: BTreeMap::from([("nuc02".into(), [192, 168, 56, 102].into())]),
+        on_link_peer_addresses: BTreeMap::from([("nuc02".into(), [192, 168, 56, 102].into())]),
         socket_lb_enabled: true,
         ..NodeFacts::default()
     }
@@ -66,15 +66,15 @@ fn rev_nat_target(image: &MapImage, pod: &str) -> Option<String> {
     let backend = &image.backends[&entry.backend.index()];
     assert_eq!(backend.id, entry.backend);
     assert_eq!(
-        backend.stateless_rev_nat,
+        backend.stateless_rev_nat_enabled,
         u32::from(!entry.has_no_frontend())
     );
     if entry.has_no_frontend() {
         return None;
     }
-    let mut services = image.frontends.values().map(|value| value.service());
+    let mut services = image.frontends.values().map(|value| value.service_index());
     assert!(
-        services.any(|index| index == entry.service),
+        services.any(|index| index == entry.service_index),
         "the entry refers to a service without frontends"
     );
     Some(target.to_string())
@@ -88,7 +88,7 @@ fn needs_flow_entries(image: &MapImage, frontend: &str) -> bool {
 /// none.
 fn all_slots_need_flow_entries(image: &MapImage) -> Option<bool> {
     let slots = image
-        .slots_by_offset
+        .lookup_slots_by_table_offset
         .values()
         .flat_map(|slots| slots.iter());
     let mut slots = slots.map(|slot| slot.creates_flow_entries());
@@ -106,7 +106,7 @@ const SECOND_VIP: &str = "192.0.2.81:80";
 const THIRD_VIP: &str = "192.0.2.82:80";
 
 #[test]
-fn rev_nat_target_prefers_load_balancer_ip_then_external_ip_then_node_port() {
+fn stateless_reverse_nat_prefers_load_balancer_ip_then_external_ip_then_node_port() {
     let mut with_all_frontends = maglev_service(&[SECOND_VIP, THIRD_VIP], &[POD_A, REMOTE_POD]);
     with_all_frontends.external_ip_frontends = BTreeSet::from([tcp_frontend(VIP)]);
     with_all_frontends.node_port = Some(NodePort {
@@ -145,7 +145,7 @@ fn rev_nat_target_prefers_load_balancer_ip_then_external_ip_then_node_port() {
 }
 
 #[test]
-fn rev_nat_target_changes_only_when_its_frontend_is_removed() {
+fn stateless_reverse_nat_of_a_pod_keeps_its_frontend_until_that_frontend_is_removed() {
     let node_facts = test_node_facts();
     let first = compile_from_scratch(&[maglev_service(&[SECOND_VIP], &[POD_A])]);
     assert_eq!(rev_nat_target(&first, POD_A).as_deref(), Some(SECOND_VIP));
@@ -165,8 +165,8 @@ fn rev_nat_target_changes_only_when_its_frontend_is_removed() {
     ];
     let moved = compile_and_check_stable(&moved, &node_facts, &LiveMapState::from_image(&joined));
     assert_eq!(rev_nat_target(&moved, POD_A).as_deref(), Some(SECOND_VIP));
-    let counted = moved.stateless_rev_nat[&frontend_key(&tcp_frontend(POD_A))].service;
-    let served = moved.frontends[&frontend_key(&tcp_frontend(SECOND_VIP))].service();
+    let counted = moved.stateless_rev_nat[&frontend_key(&tcp_frontend(POD_A))].service_index;
+    let served = moved.frontends[&frontend_key(&tcp_frontend(SECOND_VIP))].service_index();
     assert_eq!(
         counted, served,
         "replies count for the frontend's new service"
@@ -185,7 +185,7 @@ fn rev_nat_target_changes_only_when_its_frontend_is_removed() {
 }
 
 #[test]
-fn rev_nat_target_is_kept_after_the_pod_leaves_the_service() {
+fn replies_of_a_pod_are_still_reverse_translated_after_it_leaves_the_service() {
     let second_service = maglev_service(&[SECOND_VIP], &[POD_A]);
     let before = compile_from_scratch(&[maglev_service(&[VIP], &[POD_A]), second_service.clone()]);
     assert_eq!(rev_nat_target(&before, POD_A).as_deref(), Some(VIP));
@@ -210,7 +210,7 @@ fn rev_nat_target_is_kept_after_the_pod_leaves_the_service() {
 }
 
 #[test]
-fn second_service_of_a_shared_pod_needs_flow_entries() {
+fn if_two_services_share_a_pod_the_second_needs_flow_entries_for_reverse_nat() {
     let image = compile_from_scratch(&[
         maglev_service(&[VIP], &[POD_A]),
         maglev_service(&[SECOND_VIP], &[POD_A, POD_B]),
@@ -227,7 +227,7 @@ fn second_service_of_a_shared_pod_needs_flow_entries() {
 }
 
 #[test]
-fn round_robin_and_affinity_services_set_no_rev_nat_target_and_do_not_block_other_services() {
+fn round_robin_and_affinity_services_leave_stateless_reverse_nat_of_a_pod_to_other_services() {
     let round_robin = Service {
         algorithm: Algorithm::RoundRobin,
         ..maglev_service(&[VIP], &[POD_A, POD_B])
@@ -259,7 +259,7 @@ fn round_robin_and_affinity_services_set_no_rev_nat_target_and_do_not_block_othe
 }
 
 #[test]
-fn local_udp_backends_have_no_rev_nat_target_and_need_flow_entries() {
+fn local_udp_backends_need_flow_entries_and_get_no_stateless_reverse_nat() {
     let udp = |addr: &str| lb_model::Frontend {
         protocol: Protocol::Udp,
         ..tcp_frontend(addr)
@@ -281,16 +281,16 @@ fn local_udp_backends_have_no_rev_nat_target_and_need_flow_entries() {
 fn all_flows_need_entries_if_nodes_sharing_a_vip_may_forward_differently() {
     let nat = maglev_service(&[VIP], &[POD_A]);
     let local_policy = Service {
-        remote_mode: Mode::Dsr,
+        remote_forwarding_mode: ForwardingMode::Dsr,
         external_policy: TrafficPolicy::Local,
         ..nat.clone()
     };
     let sharing_vips = NodeFacts {
-        shares_vips: true,
+        vips_can_move_between_nodes: true,
         ..test_node_facts()
     };
     let dsr = [Service {
-        remote_mode: Mode::Dsr,
+        remote_forwarding_mode: ForwardingMode::Dsr,
         ..nat.clone()
     }];
     let image = compile_and_check_stable(&dsr, &sharing_vips, &LiveMapState::default());
@@ -299,9 +299,11 @@ fn all_flows_need_entries_if_nodes_sharing_a_vip_may_forward_differently() {
         let services = [service];
         let image = compile_and_check_stable(&services, &sharing_vips, &LiveMapState::default());
         assert_eq!(rev_nat_target(&image, POD_A), None);
-        let packet_tables = image.frontends.values().map(|value| value.service());
-        let packet_tables = packet_tables.map(|index| image.services[&index].offset());
-        let mut slots = packet_tables.flat_map(|offset| image.slots_by_offset[&offset].iter());
+        let packet_tables = image.frontends.values().map(|value| value.service_index());
+        let packet_tables =
+            packet_tables.map(|index| image.lookup_table_by_service[&index].first_slot_index());
+        let mut slots =
+            packet_tables.flat_map(|offset| image.lookup_slots_by_table_offset[&offset].iter());
         assert!(slots.all(|slot| slot.creates_flow_entries()));
         // An existing target is kept, because older flows rely on it.
         let before = compile_from_scratch(&services);
@@ -313,7 +315,7 @@ fn all_flows_need_entries_if_nodes_sharing_a_vip_may_forward_differently() {
 }
 
 #[test]
-fn removed_backend_keeps_its_rev_nat_target_only_if_its_connections_are_kept() {
+fn removed_backend_keeps_its_reverse_nat_entry_only_if_its_connections_are_kept() {
     let before =
         LiveMapState::from_image(&compile_from_scratch(&[maglev_service(&[VIP], &[POD_A])]));
     let after = [maglev_service(&[VIP], &[POD_B])];
@@ -367,7 +369,7 @@ fn build_services(service_params: &[ServiceParams]) -> Vec<Service> {
             _ => {}
         }
         if *dsr {
-            service.remote_mode = Mode::Dsr;
+            service.remote_forwarding_mode = ForwardingMode::Dsr;
         }
         service
     };
@@ -380,7 +382,7 @@ proptest! {
         history in prop::collection::vec(arbitrary_service_params(), 1..4),
         shared in any::<bool>(),
     ) {
-        let node_facts = NodeFacts { shares_vips: shared, ..test_node_facts() };
+        let node_facts = NodeFacts { vips_can_move_between_nodes: shared, ..test_node_facts() };
         let mut live_state = LiveMapState::default();
         for service_params in history {
             let services = build_services(&service_params);
@@ -388,7 +390,7 @@ proptest! {
             for service in &services {
                 let can_be_stateless = service.algorithm == Algorithm::Maglev
                     && service.affinity_timeout.is_none()
-                    && (service.remote_mode == Mode::Dsr || !shared);
+                    && (service.remote_forwarding_mode == ForwardingMode::Dsr || !shared);
                 let local_pods = service.endpoints.keys();
                 let local_pods = local_pods.filter(|addr| node_facts.local_endpoint_ips.contains(&addr.ip()));
                 for pod in local_pods {

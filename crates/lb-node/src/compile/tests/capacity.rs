@@ -16,16 +16,16 @@ pub(super) fn large_maglev_services(numbers: impl Iterator<Item = u8>) -> Desire
     desired_from_numbered(&numbers.map(|n| (n, service(n))).collect())
 }
 
-fn degraded_names(admission: &Admission) -> Vec<&str> {
+fn degraded_names(admission: &MapCapacityAdmission) -> Vec<&str> {
     admission
-        .degraded
+        .services_over_capacity
         .keys()
         .map(|name| name.0.as_str())
         .collect()
 }
 
 #[test]
-fn service_whose_table_does_not_fit_falls_back_to_round_robin_and_displaces_no_other() {
+fn service_whose_maglev_table_does_not_fit_falls_back_to_round_robin_and_displaces_no_other() {
     let node_facts = NodeFacts::default();
     let cache = &mut CompileCache::default();
     let live_state = LiveMapState::default();
@@ -33,16 +33,20 @@ fn service_whose_table_does_not_fit_falls_back_to_round_robin_and_displaces_no_o
     let refused = compile(&first, &node_facts, &live_state);
     assert!(matches!(refused, Err(CompileError::SlotsExhausted { .. })));
     let (image, admission) =
-        compile_with_admission(None, (&first, &node_facts), &live_state, cache).unwrap();
+        compile_within_map_capacity(None, (&first, &node_facts), &live_state, cache).unwrap();
     assert_eq!(degraded_names(&admission), ["default/s32:80"]);
     assert!(
         admission
-            .degraded
+            .services_over_capacity
             .values()
             .all(|degradation| degradation.message.contains("by round robin"))
     );
     assert_eq!(image.frontends.len(), 32);
-    let mut lens: Vec<u32> = image.services.values().map(|table| table.len()).collect();
+    let mut lens: Vec<u32> = image
+        .lookup_table_by_service
+        .values()
+        .map(|table| table.len())
+        .collect();
     lens.sort_unstable();
     assert_eq!((lens[0], lens[1]), (1, maglev::DEFAULT_SLOTS));
 
@@ -51,7 +55,7 @@ fn service_whose_table_does_not_fit_falls_back_to_round_robin_and_displaces_no_o
     let more = large_maglev_services(0..=32);
     let previous = Some(((&admission, &node_facts), &image));
     let (image, admission) =
-        compile_with_admission(previous, (&more, &node_facts), &live_state, cache).unwrap();
+        compile_within_map_capacity(previous, (&more, &node_facts), &live_state, cache).unwrap();
     assert_eq!(
         degraded_names(&admission),
         ["default/s00:80", "default/s32:80"]
@@ -63,11 +67,11 @@ fn service_whose_table_does_not_fit_falls_back_to_round_robin_and_displaces_no_o
     let fewer = large_maglev_services(2..=32);
     let previous = Some(((&admission, &node_facts), &image));
     let (image, admission) =
-        compile_with_admission(previous, (&fewer, &node_facts), &live_state, cache).unwrap();
+        compile_within_map_capacity(previous, (&fewer, &node_facts), &live_state, cache).unwrap();
     assert_eq!(degraded_names(&admission), ["default/s32:80"]);
     let live_state = simulate_apply(&live_state, &image);
     let (image, admission) =
-        compile_with_admission(None, (&fewer, &node_facts), &live_state, cache).unwrap();
+        compile_within_map_capacity(None, (&fewer, &node_facts), &live_state, cache).unwrap();
     assert_eq!(
         (degraded_names(&admission).len(), image.frontends.len()),
         (0, 31)
@@ -76,7 +80,7 @@ fn service_whose_table_does_not_fit_falls_back_to_round_robin_and_displaces_no_o
 }
 
 #[test]
-fn too_many_source_ranges_degrade_only_the_offending_service() {
+fn only_the_service_with_too_many_source_ranges_loses_its_load_balancer_addresses() {
     let mut desired = large_maglev_services(1..=3);
     let many_ranges: Vec<IpNet> = (0..=MAX_SOURCE_RANGES as u32)
         .map(|n| Ipv4Net::new(Ipv4Addr::from(0x0a00_0000 + n), 32).unwrap())
@@ -90,10 +94,10 @@ fn too_many_source_ranges_degrade_only_the_offending_service() {
     let node_facts = NodeFacts::default();
     let (live_state, cache) = (LiveMapState::default(), &mut CompileCache::default());
     let (image, admission) =
-        compile_with_admission(None, (&desired, &node_facts), &live_state, cache).unwrap();
+        compile_within_map_capacity(None, (&desired, &node_facts), &live_state, cache).unwrap();
     assert_eq!(degraded_names(&admission), ["default/s02:80"]);
     assert!(
-        admission.degraded[&service_name(2)]
+        admission.services_over_capacity[&service_name(2)]
             .message
             .contains("not served at its")
     );
@@ -107,22 +111,25 @@ fn too_many_source_ranges_degrade_only_the_offending_service() {
     };
     set_source_ranges(&mut desired, 2, MAX_SOURCE_RANGES / 2 + 2);
     let (image, admission) =
-        compile_with_admission(None, (&desired, &node_facts), &live_state, cache).unwrap();
-    assert!(admission.degraded.is_empty());
+        compile_within_map_capacity(None, (&desired, &node_facts), &live_state, cache).unwrap();
+    assert!(admission.services_over_capacity.is_empty());
     let live_state = simulate_apply(&live_state, &image);
     set_source_ranges(&mut desired, 1, MAX_SOURCE_RANGES / 2);
     let previous = Some(((&admission, &node_facts), &image));
     let (image, admission) =
-        compile_with_admission(previous, (&desired, &node_facts), &live_state, cache).unwrap();
+        compile_within_map_capacity(previous, (&desired, &node_facts), &live_state, cache).unwrap();
     assert_eq!(degraded_names(&admission), ["default/s01:80"]);
     // A degraded service is retried only when its resource needs change.
     let live_state = simulate_apply(&live_state, &image);
     let previous = Some(((&admission, &node_facts), &image));
     let (_, unchanged) =
-        compile_with_admission(previous, (&desired, &node_facts), &live_state, cache).unwrap();
-    assert!(unchanged.carried_over && unchanged.degraded == admission.degraded);
+        compile_within_map_capacity(previous, (&desired, &node_facts), &live_state, cache).unwrap();
+    assert!(
+        unchanged.reuses_previous_fallbacks
+            && unchanged.services_over_capacity == admission.services_over_capacity
+    );
     set_source_ranges(&mut desired, 1, 10);
     let (_, reduced) =
-        compile_with_admission(previous, (&desired, &node_facts), &live_state, cache).unwrap();
-    assert!(!reduced.carried_over && reduced.degraded.is_empty());
+        compile_within_map_capacity(previous, (&desired, &node_facts), &live_state, cache).unwrap();
+    assert!(!reduced.reuses_previous_fallbacks && reduced.services_over_capacity.is_empty());
 }

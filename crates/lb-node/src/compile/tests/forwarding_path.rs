@@ -5,9 +5,9 @@ use lb_common::BackendId;
 use super::*;
 
 /// Returns a desired state with one service, whose only pod has the node name `node`.
-fn desired_with_pod_on(node: Option<&str>, remote_mode: Mode) -> DesiredState {
+fn desired_with_pod_on(node: Option<&str>, remote_mode: ForwardingMode) -> DesiredState {
     let mut service = Service {
-        remote_mode,
+        remote_forwarding_mode: remote_mode,
         ..simple_service(1)
     };
     for endpoint in service.endpoints.values_mut() {
@@ -17,7 +17,7 @@ fn desired_with_pod_on(node: Option<&str>, remote_mode: Mode) -> DesiredState {
 }
 
 #[test]
-fn backend_location_determines_its_forwarding_mode() {
+fn backend_uses_local_dsr_or_nat_forwarding_depending_on_the_node_it_runs_on() {
     let mut node_facts = NodeFacts {
         node_name: "nuc01".into(),
         ..NodeFacts::default()
@@ -26,38 +26,44 @@ fn backend_location_determines_its_forwarding_mode() {
         let image = compile(desired, node_facts, &LiveMapState::default()).expect("fits");
         image.backends[&1].mode()
     };
-    let without_node = desired_with_pod_on(None, Mode::Nat);
-    assert_eq!(mode(&without_node, &node_facts), Mode::Nat);
+    let without_node = desired_with_pod_on(None, ForwardingMode::Nat);
+    assert_eq!(mode(&without_node, &node_facts), ForwardingMode::Nat);
     node_facts.host_addresses.insert([10, 0, 0, 1].into());
-    assert_eq!(mode(&without_node, &node_facts), Mode::Local);
-    for remote_mode in [Mode::Nat, Mode::Dsr] {
+    assert_eq!(mode(&without_node, &node_facts), ForwardingMode::Local);
+    for remote_mode in [ForwardingMode::Nat, ForwardingMode::Dsr] {
         let local = desired_with_pod_on(Some("nuc01"), remote_mode);
-        assert_eq!(mode(&local, &node_facts), Mode::Local);
+        assert_eq!(mode(&local, &node_facts), ForwardingMode::Local);
         let remote = desired_with_pod_on(Some("nuc02"), remote_mode);
-        assert_eq!(mode(&remote, &node_facts), Mode::Nat, "not a peer");
+        assert_eq!(
+            mode(&remote, &node_facts),
+            ForwardingMode::Nat,
+            "not a peer"
+        );
     }
 
-    let desired = desired_with_pod_on(Some("nuc02"), Mode::Dsr);
+    let desired = desired_with_pod_on(Some("nuc02"), ForwardingMode::Dsr);
     let addr = [192, 168, 56, 102].into();
-    node_facts.on_link_peers.insert("nuc02".into(), addr);
-    assert_eq!(mode(&desired, &node_facts), Mode::Dsr);
+    node_facts
+        .on_link_peer_addresses
+        .insert("nuc02".into(), addr);
+    assert_eq!(mode(&desired, &node_facts), ForwardingMode::Dsr);
     let image = compile(&desired, &node_facts, &LiveMapState::default()).expect("fits");
-    assert_eq!(image.backends[&1].peer_addr.to_ip(), addr);
+    assert_eq!(image.backends[&1].dsr_node_addr.to_ip(), addr);
 }
 
 #[test]
-fn peer_without_bgp_dsr_support_gets_dsr_only_if_the_mode_is_explicit() {
+fn node_without_dsr_support_for_bgp_vips_is_reached_by_nat_unless_the_user_set_dsr() {
     let node_facts = NodeFacts {
-        on_link_peers: [("nuc02".to_owned(), [192, 168, 56, 102].into())].into(),
-        peers_without_bgp_dsr: ["nuc02".to_owned()].into(),
+        on_link_peer_addresses: [("nuc02".to_owned(), [192, 168, 56, 102].into())].into(),
+        peers_without_dsr_for_bgp_vips: ["nuc02".to_owned()].into(),
         ..NodeFacts::default()
     };
-    for (is_explicit, expected) in [(false, Mode::Nat), (true, Mode::Dsr)] {
-        let mut desired = desired_with_pod_on(Some("nuc02"), Mode::Dsr);
+    for (is_explicit, expected) in [(false, ForwardingMode::Nat), (true, ForwardingMode::Dsr)] {
+        let mut desired = desired_with_pod_on(Some("nuc02"), ForwardingMode::Dsr);
         let services = &mut desired.services;
         services.update_where(
             |_, _| true,
-            |_, service| service.explicit.mode = is_explicit,
+            |_, service| service.set_by_user.forwarding_mode_is_set = is_explicit,
         );
         let image = compile(&desired, &node_facts, &LiveMapState::default()).expect("fits");
         assert_eq!(image.backends[&1].mode(), expected);
@@ -66,14 +72,14 @@ fn peer_without_bgp_dsr_support_gets_dsr_only_if_the_mode_is_explicit() {
 
 #[test]
 fn dsr_to_a_routed_peer_needs_a_tunnel_address_of_the_same_family() {
-    let desired = desired_with_pod_on(Some("nuc04"), Mode::Dsr);
+    let desired = desired_with_pod_on(Some("nuc04"), ForwardingMode::Dsr);
     let [peer_v4, local_v4]: [IpAddr; 2] = [[10, 20, 0, 104].into(), [192, 168, 56, 101].into()];
     let [peer_v6, local_v6] =
         ["fd00:20::104", "fd00::165"].map(|text| text.parse::<IpAddr>().expect("valid"));
     let compile_with_tunnels = |address_pairs: &[(IpAddr, IpAddr)]| {
         let address_pairs = address_pairs.iter().copied().collect();
         let node_facts = NodeFacts {
-            tunnel_peers: [("nuc04".to_owned(), address_pairs)].into(),
+            tunnel_addresses_by_peer: [("nuc04".to_owned(), address_pairs)].into(),
             ..NodeFacts::default()
         };
         compile(&desired, &node_facts, &LiveMapState::default()).expect("fits")
@@ -81,37 +87,39 @@ fn dsr_to_a_routed_peer_needs_a_tunnel_address_of_the_same_family() {
     let image = compile_with_tunnels(&[(peer_v6, local_v6), (peer_v4, local_v4)]);
     let backend = image.backends[&1];
     assert_eq!(
-        (backend.mode(), backend.peer_addr.to_ip()),
-        (Mode::Dsr, peer_v4)
+        (backend.mode(), backend.dsr_node_addr.to_ip()),
+        (ForwardingMode::Dsr, peer_v4)
     );
     let peer_and_local = [peer_v4, local_v4].map(Addr::from);
     assert_eq!(
-        image.peers.get(&peer_and_local[0]),
+        image.local_address_by_tunnel_peer.get(&peer_and_local[0]),
         Some(&peer_and_local[1])
     );
     assert!(image.addresses[&peer_and_local[1]].contains(AddressRoles::TUNNEL));
     assert_eq!(
         compile_with_tunnels(&[(peer_v6, local_v6)]).backends[&1].mode(),
-        Mode::Nat
+        ForwardingMode::Nat
     );
 }
 
 #[test]
 fn existing_flows_keep_their_nat_backend_when_new_flows_switch_to_dsr() {
-    let mut desired = desired_with_pod_on(Some("nuc02"), Mode::Dsr);
+    let mut desired = desired_with_pod_on(Some("nuc02"), ForwardingMode::Dsr);
     let mut node_facts = NodeFacts::default();
     let without_peer = compile(&desired, &node_facts, &LiveMapState::default()).expect("fits");
     let backend_for_new_flows = |image: &MapImage| {
         let slots = image
-            .slots_by_offset
+            .lookup_slots_by_table_offset
             .values()
             .flat_map(|slots| slots.iter());
-        let ids: BTreeSet<_> = slots.map(|slot| slot.current()).collect();
+        let ids: BTreeSet<_> = slots.map(|slot| slot.current_backend()).collect();
         ids.into_iter().next().expect("one")
     };
     let old = backend_for_new_flows(&without_peer);
     let peer = [192, 168, 56, 102].into();
-    node_facts.on_link_peers.insert("nuc02".into(), peer);
+    node_facts
+        .on_link_peer_addresses
+        .insert("nuc02".into(), peer);
     let with_peer = compile(
         &desired,
         &node_facts,
@@ -122,10 +130,10 @@ fn existing_flows_keep_their_nat_backend_when_new_flows_switch_to_dsr() {
         let backend = with_peer.backends[&id.index()];
         (backend.mode(), backend.liveness, backend.accepts_new_flows)
     };
-    assert_eq!(mode(old), (Mode::Nat, Backend::ALIVE, 0));
+    assert_eq!(mode(old), (ForwardingMode::Nat, Backend::ALIVE, 0));
     assert_eq!(
         mode(backend_for_new_flows(&with_peer)),
-        (Mode::Dsr, Backend::ALIVE, 1)
+        (ForwardingMode::Dsr, Backend::ALIVE, 1)
     );
     let recompiled =
         compile(&desired, &node_facts, &LiveMapState::from_image(&with_peer)).expect("fits");
@@ -140,7 +148,7 @@ fn existing_flows_keep_their_nat_backend_when_new_flows_switch_to_dsr() {
 #[test]
 fn dsr_traffic_from_peers_uses_a_separate_table_of_local_backends() {
     let service = Service {
-        remote_mode: Mode::Dsr,
+        remote_forwarding_mode: ForwardingMode::Dsr,
         endpoints: (0..6)
             .map(|n| pod_endpoint(n, 1, EndpointCondition::Ready))
             .collect(),
@@ -150,7 +158,7 @@ fn dsr_traffic_from_peers_uses_a_separate_table_of_local_backends() {
     let node_facts = test_node_facts();
     let image = compile(&desired, &node_facts, &LiveMapState::default()).expect("fits");
     let lens = |image: &MapImage| -> Vec<_> {
-        let tables = image.services.iter();
+        let tables = image.lookup_table_by_service.iter();
         tables.map(|(&index, table)| (index, table.len())).collect()
     };
     assert_eq!(lens(&image), [(0, 6), (65_536, 4)], "pods 0 to 3 are local");

@@ -29,7 +29,7 @@ fn test_node_facts(socket_lb_enabled: bool) -> NodeFacts {
 /// addresses.
 fn describe_variants(service: &Service, socket_lb_enabled: bool) -> Vec<String> {
     let desired = desired_from_list(std::slice::from_ref(service));
-    let variants = split_into_variants(
+    let variants = split_services_by_family_and_policy(
         &desired,
         &test_node_facts(socket_lb_enabled),
         &LiveMapState::default(),
@@ -46,8 +46,8 @@ fn describe_variants(service: &Service, socket_lb_enabled: bool) -> Vec<String> 
         .values()
         .map(|variant| {
             let (packets, sockets) = (
-                addresses(&variant.packet_frontends),
-                addresses(&variant.socket_frontends),
+                addresses(&variant.external_frontends),
+                addresses(&variant.socket_lb_frontends),
             );
             format!("{} {packets:?} {sockets:?}", variant.policy.name())
         })
@@ -55,7 +55,7 @@ fn describe_variants(service: &Service, socket_lb_enabled: bool) -> Vec<String> 
 }
 
 #[test]
-fn a_service_has_one_variant_for_each_traffic_policy_in_use() {
+fn a_service_has_one_lookup_table_for_each_traffic_policy_in_use() {
     use TrafficPolicy::{Cluster, Local};
     let cases = [
         (
@@ -106,15 +106,24 @@ fn a_cluster_ip_can_be_an_external_ip_only_of_its_own_service() {
     };
     service.external_ip_frontends.clear();
     let desired = desired_from_list(&[service, conflicting]);
-    let clash = split_into_variants(&desired, &test_node_facts(true), &LiveMapState::default())
-        .err()
-        .map(|error| error.to_string());
+    let clash = split_services_by_family_and_policy(
+        &desired,
+        &test_node_facts(true),
+        &LiveMapState::default(),
+    )
+    .err()
+    .map(|error| error.to_string());
     let clash = clash.expect("refused");
     assert!(
         clash.starts_with("10.96.0.1:80/tcp is a frontend of both"),
         "{clash}"
     );
     assert!(
-        split_into_variants(&desired, &test_node_facts(false), &LiveMapState::default()).is_ok()
+        split_services_by_family_and_policy(
+            &desired,
+            &test_node_facts(false),
+            &LiveMapState::default()
+        )
+        .is_ok()
     );
 }

@@ -11,8 +11,8 @@ fn address(interface: u32, addr: &str) -> Address {
         prefix_len: 24,
         global: true,
         secondary: false,
-        usable: true,
-        created_centisecs: 0,
+        is_usable_as_source: true,
+        created_at_uptime_centisecs: 0,
     }
 }
 
@@ -37,7 +37,7 @@ fn preferred_source_is_the_first_usable_primary_global_address() {
         address(2, "fd00::4"),
     ];
     addresses[0].global = false;
-    addresses[1].usable = false;
+    addresses[1].is_usable_as_source = false;
     addresses[2].secondary = true;
     let snapshot = NetworkSnapshot {
         links: BTreeMap::new(),
@@ -86,8 +86,8 @@ fn node_facts_omit_attached_interfaces_that_no_longer_exist() {
     assert_eq!(node_facts.local_endpoint_ips, [ip("10.244.1.5")].into());
     let uplink = DeviceFacts {
         name: "eth0".to_owned(),
-        snat_v4: Some(Snat::shared(ip("192.168.56.1"), 1_024..=65_535)),
-        xdp_redirect: true,
+        snat_v4: Some(Snat::on_host_address(ip("192.168.56.1"), 1_024..=65_535)),
+        accepts_xdp_redirect: true,
         ..DeviceFacts::default()
     };
     assert_eq!(node_facts.devices, [(2, uplink)].into());
@@ -101,13 +101,13 @@ fn dedicated_snat_address_is_used_only_on_interfaces_in_its_subnet() {
     };
     let config = SnatConfig {
         dedicated_addresses: vec![ip("fd00::50"), ip("192.168.56.50")],
-        shared_ports: 50_000..=50_999,
+        ports_on_host_address: 50_000..=50_999,
     };
     let attached = BTreeMap::from([(2, true), (3, false)]);
     let devices = snapshot
         .build_node_facts("nuc01", &attached, BTreeSet::new(), &config)
         .devices;
-    let shared_with_host = Snat::shared(ip("10.244.1.0"), 50_000..=50_999);
+    let shared_with_host = Snat::on_host_address(ip("10.244.1.0"), 50_000..=50_999);
     let dedicated = Snat {
         addr: ip("192.168.56.50"),
         ports: 1_024..=65_535,
@@ -131,14 +131,14 @@ fn point_to_point_address_uses_the_local_end_not_the_peer() {
     ];
     let address = Address::from_message(&message).unwrap();
     assert_eq!(address.addr, ip("10.9.9.1"));
-    assert!(address.usable && address.global && !address.secondary);
+    assert!(address.is_usable_as_source && address.global && !address.secondary);
 
     message.attributes = vec![AddressAttribute::Flags(AddressFlags::Tentative)];
     assert_eq!(Address::from_message(&message), None);
     message
         .attributes
         .push(AddressAttribute::Address(ip("fe80::1")));
-    assert!(!Address::from_message(&message).unwrap().usable);
+    assert!(!Address::from_message(&message).unwrap().is_usable_as_source);
 }
 
 #[test]

@@ -125,7 +125,7 @@ fn an_invalid_service_keeps_its_last_valid_version_and_a_new_one_is_not_served()
         let warnings = after
             .warnings
             .iter()
-            .filter(move |warning| warning.object_rejected && warning.object == label);
+            .filter(move |warning| warning.object_rejected && warning.object_name == label);
         warnings
             .map(|warning| warning.message.clone())
             .collect::<Vec<_>>()
@@ -146,12 +146,12 @@ fn an_invalid_service_keeps_its_last_valid_version_and_a_new_one_is_not_served()
     assert!(
         after_fix
             .iter()
-            .all(|warning| warning.object != "Service default/a")
+            .all(|warning| warning.object_name != "Service default/a")
     );
 }
 
 #[test]
-fn an_invalid_pool_marks_the_configuration_as_rejected_but_an_invalid_service_does_not() {
+fn only_an_invalid_pool_and_not_an_invalid_service_is_reported_as_rejected_cluster_config() {
     let mut store = empty_store();
     store
         .pools
@@ -163,11 +163,13 @@ fn an_invalid_pool_marks_the_configuration_as_rejected_but_an_invalid_service_do
             .warnings
             .iter()
             .filter(|warning| warning.object_rejected);
-        rejected.map(|warning| warning.object.clone()).collect()
+        rejected
+            .map(|warning| warning.object_name.clone())
+            .collect()
     };
     let before = translate_store(&mut store);
     assert_eq!(rejected(&before), ["Service default/a"]);
-    assert!(!before.has_rejected_config());
+    assert!(!before.has_rejected_cluster_wide_object());
     store
         .pools
         .apply_event(apply_event(pool_json("lan", "192.0.2.9-192.0.2.8")));
@@ -176,14 +178,14 @@ fn an_invalid_pool_marks_the_configuration_as_rejected_but_an_invalid_service_do
         rejected(&after),
         ["IPAddressPool metallb-system/lan", "Service default/a"]
     );
-    assert!(after.has_rejected_config());
+    assert!(after.has_rejected_cluster_wide_object());
     assert_eq!(
         after.desired, before.desired,
         "the last valid pool stays applied"
     );
 }
 
-fn slice_event(service: &str, address: &str) -> WatchResult<CompactSlice> {
+fn slice_event(service: &str, address: &str) -> WatchResult<CompactEndpointSlice> {
     let object = json!({
         "metadata": {
             "name": format!("{service}-1"),
@@ -199,7 +201,7 @@ fn slice_event(service: &str, address: &str) -> WatchResult<CompactSlice> {
 
 /// Compares each step with a store that validates all objects every time.
 #[test]
-fn endpoint_changes_of_valid_services_stay_incremental_while_another_service_is_invalid() {
+fn an_invalid_service_does_not_force_full_retranslation_when_endpoints_of_others_change() {
     let (mut store, mut cache) = (empty_store(), TranslationCache::default());
     let mut reference = empty_store();
     let valid = || json!({});
@@ -230,7 +232,7 @@ fn endpoint_changes_of_valid_services_stay_incremental_while_another_service_is_
             };
         }
         reference.last_validation = None;
-        let all = store.objects_with_fallbacks(&FallbacksByLabel::new());
+        let all = store.objects_with_fallbacks(&FallbacksByObjectName::new());
         let incremental = store.translate_incrementally(&all, &mut cache);
         assert_eq!(incremental.is_some(), is_incremental, "step {step}");
         store.last_validation = incremental.map(|(_, validation)| validation);
@@ -244,7 +246,7 @@ fn endpoint_changes_of_valid_services_stay_incremental_while_another_service_is_
 }
 
 #[test]
-fn the_later_service_loses_an_address_conflict_regardless_of_its_name() {
+fn the_service_that_requests_an_address_second_loses_the_conflict_regardless_of_its_name() {
     let mut store = empty_store();
     store.services.apply_event(service_event("m", json!({}), A));
     let before = translate_store(&mut store);
@@ -273,7 +275,7 @@ fn the_later_service_loses_an_address_conflict_regardless_of_its_name() {
 }
 
 #[test]
-fn a_conflict_loser_stays_rejected_when_the_winner_is_updated_or_relisted() {
+fn a_service_that_lost_an_address_conflict_stays_rejected_when_the_winner_is_updated_or_relisted() {
     let mut store = empty_store();
     store.services.apply_event(service_event("m", json!({}), A));
     let before = translate_store(&mut store);
@@ -322,7 +324,7 @@ fn the_older_service_wins_an_address_conflict_after_a_restart() {
 #[test]
 fn a_service_that_was_never_valid_is_served_without_its_invalid_fields() {
     let mut store = synced_store(TranslateOptions {
-        pools_only: true,
+        allocate_only_from_pools: true,
         ..TranslateOptions::default()
     });
     let web = |ingress: Value| {
@@ -356,7 +358,7 @@ fn a_service_that_was_never_valid_is_served_without_its_invalid_fields() {
             && port.external_ip_frontends.is_empty()
     );
     assert!(loaded.desired.address_requests.is_empty());
-    let is_expected = |warning: &Warning| {
+    let is_expected = |warning: &ConfigWarning| {
         warning.object_rejected && warning.message.contains("its cluster IP, its node ports")
     };
     assert!(
@@ -470,7 +472,7 @@ fn config_map(range: &str) -> Value {
     })
 }
 
-fn config_map_event(config_map: Value) -> WatchResult<LegacyConfig> {
+fn config_map_event(config_map: Value) -> WatchResult<LegacyMetalLbConfig> {
     apply_event_with(config_map, |config_map: ConfigMap| config_map.into())
 }
 

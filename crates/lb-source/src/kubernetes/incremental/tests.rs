@@ -10,15 +10,15 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{Origin, kubernetes::translate};
+use crate::{SourceLocation, kubernetes::translate};
 
-fn from_json<T: DeserializeOwned>(value: Value) -> Arc<Sourced<T>> {
+fn from_json<T: DeserializeOwned>(value: Value) -> Arc<WithOrigin<T>> {
     from_json_with(value, |object| object)
 }
 
-fn from_json_with<K: DeserializeOwned, T>(value: Value, convert: fn(K) -> T) -> Arc<Sourced<T>> {
-    Arc::new(Sourced {
-        origin: Origin::Cluster,
+fn from_json_with<K: DeserializeOwned, T>(value: Value, convert: fn(K) -> T) -> Arc<WithOrigin<T>> {
+    Arc::new(WithOrigin {
+        origin: SourceLocation::Cluster,
         object: convert(serde_json::from_value(value).expect("an object")),
     })
 }
@@ -34,7 +34,7 @@ struct SliceParams {
     irregularity: u8,
 }
 
-fn build_slice(name: usize, params: &SliceParams) -> Arc<Sourced<CompactSlice>> {
+fn build_slice(name: usize, params: &SliceParams) -> Arc<WithOrigin<CompactEndpointSlice>> {
     let address = |n: u8| match params.irregularity {
         0 => "10.1.1".to_owned(),
         _ => format!("10.1.1.{n}"),
@@ -61,7 +61,7 @@ fn build_slice(name: usize, params: &SliceParams) -> Arc<Sourced<CompactSlice>> 
     from_json_with(slice, |slice: EndpointSlice| slice.into())
 }
 
-fn build_service(n: u8, port: u16, protocol: &str) -> Arc<Sourced<Service>> {
+fn build_service(n: u8, port: u16, protocol: &str) -> Arc<WithOrigin<Service>> {
     // Services 0 and 1 share an external IP.
     from_json(json!({
         "metadata": {"name": format!("web{n}")},
@@ -73,7 +73,7 @@ fn build_service(n: u8, port: u16, protocol: &str) -> Arc<Sourced<Service>> {
     }))
 }
 
-fn build_endpoints(n: u8) -> Arc<Sourced<Endpoints>> {
+fn build_endpoints(n: u8) -> Arc<WithOrigin<Endpoints>> {
     from_json(json!({
         "metadata": {"name": format!("web{n}")},
         "subsets": [{"addresses": [{"ip": format!("10.2.2.{n}")}], "ports": [{"port": 8080}]}],
@@ -117,9 +117,9 @@ proptest! {
         let mut slices = BTreeMap::new();
         // An SCTP node port exists only if all endpoints listen on that same port.
         let protocols = ["TCP", "SCTP", "UDP"];
-        let mut objects = Objects {
+        let mut objects = KubernetesObjects {
             services: (0..3).map(|n| build_service(n, 8080, protocols[usize::from(n)])).collect(),
-            ..Objects::default()
+            ..KubernetesObjects::default()
         };
         for event in events {
             match event {
@@ -151,19 +151,19 @@ proptest! {
 /// Ensures that the incremental path is used at all. Otherwise the property test above would pass
 /// trivially.
 #[test]
-fn an_endpoint_change_is_translated_incrementally_but_a_new_slice_is_not() {
+fn a_changed_endpoint_retranslates_only_its_service_but_a_new_slice_retranslates_everything() {
     let params = |service: u8, first: u8| SliceParams {
         service_index: service,
         first_host: first,
         endpoint_count: 3,
         irregularity: 4,
     };
-    let mut objects = Objects {
+    let mut objects = KubernetesObjects {
         services: (0..3).map(|n| build_service(n, 80, "TCP")).collect(),
         slices: (0..3)
             .map(|n| build_slice(n, &params(n as u8, 0)))
             .collect(),
-        ..Objects::default()
+        ..KubernetesObjects::default()
     };
     let (options, mut cache) = (TranslateOptions::default(), TranslationCache::default());
     assert!(cache.translate_incrementally(&objects, &options).is_none());

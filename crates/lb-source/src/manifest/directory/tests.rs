@@ -165,7 +165,7 @@ proptest! {
             if should_reload {
                 let fresh = load(dir.path());
                 prop_assert_eq!(&directory.load(), &fresh, "after {:?}", operation);
-                let incremental = by_events.load_strictly(&std::mem::take(&mut changes));
+                let incremental = by_events.load_failing_on_any_error(&std::mem::take(&mut changes));
                 prop_assert_eq!(&incremental, &fresh, "after notification of {:?}", operation);
             }
         }
@@ -253,7 +253,7 @@ fn a_change_that_preserves_size_and_mtime_is_detected() {
 }
 
 #[test]
-fn errors_match_a_fresh_load_and_clear_once_the_file_is_fixed() {
+fn a_reload_reports_the_same_errors_as_a_fresh_load_until_the_file_is_fixed() {
     let dir = tempfile::tempdir().expect("directory");
     let path_of = |name: &str| dir.path().join(name);
     fs::write(path_of("web.yaml"), manifest_text(0, 0)).expect("write");
@@ -292,7 +292,7 @@ fn reload_and_summarize(directory: &mut ManifestDirectory) -> (Vec<String>, Vec<
     let services = desired.services.iter();
     let services = services.flat_map(|(name, service)| {
         service
-            .fixed_frontends()
+            .frontends_except_node_port()
             .map(move |frontend| format!("{name} {frontend}"))
     });
     let rejected = warnings

@@ -20,9 +20,9 @@ use super::{
     },
 };
 use crate::{
-    Diagnostics, LoadedSource, ObjectReporter, Origin, RejectedSource, Warning,
-    documents::{self, Document},
-    object::{Sourced, is_valid_name},
+    ConfigWarning, Diagnostics, LoadedSource, ObjectDiagnostics, RejectedSource, SourceLocation,
+    documents::{self, YamlDocument},
+    object::{WithOrigin, is_valid_kubernetes_name},
     rules::ValidationError,
     yaml,
 };
@@ -32,19 +32,19 @@ const MAX_NAME_LEN: usize = 63;
 
 /// The custom resources that are equivalent to a legacy configuration.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Resources {
+pub(super) struct MetalLbResources {
     /// The BGPPeers, named `peer1`, `peer2` and so on.
-    pub(super) peers: Vec<Sourced<BgpPeer>>,
+    pub(super) peers: Vec<WithOrigin<BgpPeer>>,
     /// The IPAddressPools, named after the legacy pools.
-    pub(super) pools: Vec<Sourced<IpAddressPool>>,
+    pub(super) pools: Vec<WithOrigin<IpAddressPool>>,
     /// The BGPAdvertisements, named `bgpadvertisement1`, `bgpadvertisement2` and so on.
-    pub(super) bgp_advertisements: Vec<Sourced<BgpAdvertisement>>,
+    pub(super) bgp_advertisements: Vec<WithOrigin<BgpAdvertisement>>,
     /// The L2Advertisements, named `l2advertisement1`, `l2advertisement2` and so on.
-    pub(super) l2_advertisements: Vec<Sourced<L2Advertisement>>,
+    pub(super) l2_advertisements: Vec<WithOrigin<L2Advertisement>>,
     /// The BFDProfiles, named after the legacy profiles.
-    pub(super) bfd_profiles: Vec<Sourced<MetalLbResource<BfdProfile>>>,
+    pub(super) bfd_profiles: Vec<WithOrigin<MetalLbResource<BfdProfile>>>,
     /// The Community resources: one for each configuration, with all of its community aliases.
-    pub(super) communities: Vec<Sourced<Community>>,
+    pub(super) communities: Vec<WithOrigin<Community>>,
 }
 
 /// The result of converting a file with a legacy MetalLB configuration.
@@ -53,7 +53,7 @@ pub struct ConvertedFile {
     /// The custom resources as YAML, one document each.
     pub yaml: String,
     /// Warnings about objects in the input that were skipped.
-    pub warnings: Vec<Warning>,
+    pub warnings: Vec<ConfigWarning>,
 }
 
 /// Converts a file that contains legacy ConfigMaps, or only the `config` text of one, into custom
@@ -65,7 +65,7 @@ pub fn convert_file(name: &str, text: &str) -> Result<ConvertedFile, RejectedSou
     let file: Arc<str> = Arc::from(name);
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut diagnostics = Diagnostics::default();
-    let mut resources = Resources::default();
+    let mut resources = MetalLbResources::default();
     let mut found_config = false;
     for document in &documents::split_documents(text) {
         for (config_text, namespace) in extract_configs(&file, document, &mut diagnostics) {
@@ -76,12 +76,12 @@ pub fn convert_file(name: &str, text: &str) -> Result<ConvertedFile, RejectedSou
     if !found_config && diagnostics.problems.is_empty() {
         let message = "it has no MetalLB configuration";
         let remedy = "give the ConfigMap `config` of MetalLB, or the text in it";
-        diagnostics.add_problem(&Origin::at_line(&file, 0), "", message, remedy);
+        diagnostics.add_problem(&SourceLocation::at_line(&file, 0), "", message, remedy);
     }
     // Validate the generated resources, mainly their address ranges. Warnings, such as for a pool
     // that is not advertised, are discarded.
     let mut validation = Diagnostics::default();
-    let inputs = super::InputObjects {
+    let inputs = super::MetalLbInputObjects {
         pools: resources.pools.iter().collect(),
         l2_advertisements: resources.l2_advertisements.iter().collect(),
         ..Default::default()
@@ -91,7 +91,7 @@ pub fn convert_file(name: &str, text: &str) -> Result<ConvertedFile, RejectedSou
     let yaml = resources.to_yaml().unwrap_or_else(|error| {
         let message = format!("the result cannot be written as YAML: {error}");
         diagnostics.add_problem(
-            &Origin::at_line(&file, 0),
+            &SourceLocation::at_line(&file, 0),
             "",
             message,
             "simplify the configuration",
@@ -106,13 +106,14 @@ pub fn convert_file(name: &str, text: &str) -> Result<ConvertedFile, RejectedSou
 /// resources.
 fn extract_configs(
     file: &Arc<str>,
-    document: &Document<'_>,
+    document: &YamlDocument<'_>,
     diagnostics: &mut Diagnostics,
 ) -> Vec<(LegacyConfigText, String)> {
     let raw: Value = match yaml::parse(document.text, document.start_line) {
         Ok(raw) => raw,
         Err(error) => {
-            let origin = Origin::at_line(file, error.line.unwrap_or(document.content_line));
+            let origin =
+                SourceLocation::at_line(file, error.line.unwrap_or(document.first_content_line));
             diagnostics.add_problem(&origin, "", error.message, "correct the YAML");
             return Vec::new();
         }
@@ -120,20 +121,20 @@ fn extract_configs(
     if raw.get("kind").is_none() {
         let config_text = LegacyConfigText {
             text: document.text.to_owned(),
-            object_label: "MetalLB's configuration".to_owned(),
+            name_in_messages: "MetalLB's configuration".to_owned(),
             file: Arc::clone(file),
             first_line: document.start_line,
-            lines_match_file: true,
+            line_numbers_map_to_file: true,
         };
         return vec![(config_text, NAMESPACE.to_owned())];
     }
     let mut extract = |raw: &Value, text: (&str, u64)| {
-        extract_config_from_object(file, raw, text, document.content_line, diagnostics)
+        extract_config_from_object(file, raw, text, document.first_content_line, diagnostics)
     };
     match raw.get("items") {
         // The items' own line numbers are lost, so all are reported at the line of the List.
         Some(Value::Array(items)) => (items.iter())
-            .filter_map(|item| extract(item, (&item.to_string(), document.content_line)))
+            .filter_map(|item| extract(item, (&item.to_string(), document.first_content_line)))
             .collect(),
         _ => (extract(&raw, (document.text, document.start_line)).into_iter()).collect(),
     }
@@ -154,7 +155,7 @@ fn extract_config_from_object(
     let namespace = metadata("namespace").unwrap_or(NAMESPACE);
     let name = metadata("name").unwrap_or("?");
     if kind != "ConfigMap" {
-        let origin = Origin::at_line(file, content_line);
+        let origin = SourceLocation::at_line(file, content_line);
         let object = format!("{kind} {name}");
         diagnostics.warn(&origin, &object, "left out: it is not a ConfigMap");
         return None;
@@ -170,8 +171,8 @@ pub(super) fn convert_config(
     config_text: &LegacyConfigText,
     namespace: &str,
     diagnostics: &mut Diagnostics,
-) -> Resources {
-    let mut resources = Resources::default();
+) -> MetalLbResources {
+    let mut resources = MetalLbResources::default();
     let Some(config) = config_text.parse(diagnostics) else {
         return resources;
     };
@@ -182,8 +183,10 @@ pub(super) fn convert_config(
     let mut profile_names = BTreeSet::new();
     for profile in config.bfd_profiles {
         let builder = builder_at(Some(profile.referenced.line()));
-        let reporter = &mut diagnostics.reporter_for(&builder.origin, &config_text.object_label);
-        let Some(name) = reporter.ok_or_report(sanitize_name(&profile.value.name)) else {
+        let reporter =
+            &mut diagnostics.reporter_for(&builder.origin, &config_text.name_in_messages);
+        let Some(name) = reporter.ok_or_report(to_kubernetes_object_name(&profile.value.name))
+        else {
             continue;
         };
         if !profile_names.insert(name.clone()) {
@@ -195,14 +198,16 @@ pub(super) fn convert_config(
     }
     for (i, peer) in (1..).zip(config.peers) {
         let builder = builder_at(Some(peer.referenced.line()));
-        let reporter = &mut diagnostics.reporter_for(&builder.origin, &config_text.object_label);
+        let reporter =
+            &mut diagnostics.reporter_for(&builder.origin, &config_text.name_in_messages);
         let name = format!("peer{i}");
         let spec = peers::convert_peer(&name, peer.value, &profile_names, reporter);
         resources.peers.push(builder.build("BGPPeer", &name, spec));
     }
     for pool in config.address_pools {
         let builder = builder_at(Some(pool.referenced.line()));
-        let reporter = &mut diagnostics.reporter_for(&builder.origin, &config_text.object_label);
+        let reporter =
+            &mut diagnostics.reporter_for(&builder.origin, &config_text.name_in_messages);
         resources.add_pool(pool.value, &builder, reporter);
     }
     if !config.bgp_communities.is_empty() {
@@ -219,14 +224,14 @@ pub(super) fn convert_config(
 /// Builds the custom resources for one entry of the legacy configuration, with that entry's origin
 /// and the target namespace.
 struct ResourceBuilder<'a> {
-    origin: Origin,
+    origin: SourceLocation,
     namespace: &'a str,
 }
 
 impl ResourceBuilder<'_> {
     /// Builds a resource in the form that MetalLB's own converter produces, including the empty
     /// status.
-    fn build<S>(&self, kind: &str, name: &str, spec: S) -> Sourced<MetalLbResource<S>> {
+    fn build<S>(&self, kind: &str, name: &str, spec: S) -> WithOrigin<MetalLbResource<S>> {
         let version = match kind {
             "BGPPeer" => "v1beta2",
             _ => "v1beta1",
@@ -243,17 +248,17 @@ impl ResourceBuilder<'_> {
             status: Some(json!({})),
         };
         let origin = self.origin.clone();
-        Sourced { origin, object }
+        WithOrigin { origin, object }
     }
 }
 
 /// Converts a name from the legacy configuration into a valid Kubernetes object name.
-fn sanitize_name(legacy_name: &str) -> Result<String, ValidationError> {
+fn to_kubernetes_object_name(legacy_name: &str) -> Result<String, ValidationError> {
     let name = legacy_name.to_lowercase().replace('_', "-");
     let name = name.trim_start_matches(|character: char| !character.is_ascii_lowercase());
     let name: String = name.chars().take(MAX_NAME_LEN).collect();
     let name = name.trim_end_matches(['-', '.']);
-    if is_valid_name(name) {
+    if is_valid_kubernetes_name(name) {
         return Ok(name.to_owned());
     }
     let message = format!("`{legacy_name}` cannot be turned into a name that Kubernetes accepts");
@@ -263,18 +268,18 @@ fn sanitize_name(legacy_name: &str) -> Result<String, ValidationError> {
     ))
 }
 
-// === impl Resources ===
+// === impl MetalLbResources ===
 
-impl Resources {
+impl MetalLbResources {
     /// Adds the IPAddressPool for a legacy pool, along with its L2Advertisement or
     /// BGPAdvertisements.
     fn add_pool(
         &mut self,
         pool: legacy_format::AddressPool,
         builder: &ResourceBuilder<'_>,
-        reporter: &mut ObjectReporter<'_>,
+        reporter: &mut ObjectDiagnostics<'_>,
     ) {
-        let Some(name) = reporter.ok_or_report(sanitize_name(&pool.name)) else {
+        let Some(name) = reporter.ok_or_report(to_kubernetes_object_name(&pool.name)) else {
             return;
         };
         let pool_names = Some(vec![name.clone()]);
@@ -295,7 +300,7 @@ impl Resources {
             "bgp" => {
                 let mut legacy_advertisements = pool.bgp_advertisements;
                 if legacy_advertisements.is_empty() {
-                    legacy_advertisements.push(legacy_format::Advertisement::default());
+                    legacy_advertisements.push(legacy_format::LegacyBgpAdvertisement::default());
                 }
                 for legacy in legacy_advertisements {
                     let spec = BgpAdvertisementSpec {
@@ -341,7 +346,7 @@ impl Resources {
 
     /// Serializes the resources as YAML documents, omitting unset fields.
     fn to_yaml(&self) -> io::Result<String> {
-        fn to_json_values<T: Serialize>(objects: &[Sourced<T>]) -> io::Result<Vec<Value>> {
+        fn to_json_values<T: Serialize>(objects: &[WithOrigin<T>]) -> io::Result<Vec<Value>> {
             let objects = objects.iter().map(|resource| {
                 let mut value = serde_json::to_value(&resource.object)?;
                 remove_null_fields(&mut value);

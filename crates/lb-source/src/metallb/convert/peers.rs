@@ -7,13 +7,13 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement},
 };
 
-use super::sanitize_name;
+use super::to_kubernetes_object_name;
 use crate::{
-    ObjectReporter,
+    ObjectDiagnostics,
     metallb::{
         bgp::BgpPeerSpec,
         bgp_config::parse_go_duration,
-        legacy_format::{NodeSelector, Peer},
+        legacy_format::{LegacyBgpPeer, NodeSelector},
     },
 };
 
@@ -26,12 +26,13 @@ const MIN_HOLD_TIME: Duration = Duration::from_secs(3);
 /// existing BFD profiles.
 pub(super) fn convert_peer(
     peer_name: &str,
-    peer: Peer,
+    peer: LegacyBgpPeer,
     profiles: &BTreeSet<String>,
-    reporter: &mut ObjectReporter<'_>,
+    reporter: &mut ObjectDiagnostics<'_>,
 ) -> BgpPeerSpec {
     let bfd_profile = peer.bfd_profile.as_ref();
-    let bfd_profile = bfd_profile.and_then(|profile| reporter.ok_or_report(sanitize_name(profile)));
+    let bfd_profile =
+        bfd_profile.and_then(|profile| reporter.ok_or_report(to_kubernetes_object_name(profile)));
     let mut report_error =
         |message, remedy: &str| reporter.add_problem(format!("{peer_name}: {message}"), remedy);
     if let Some(profile) = bfd_profile

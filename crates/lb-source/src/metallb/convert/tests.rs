@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::convert_file;
-use crate::cases::parse_cases;
+use crate::cases::parse_test_case_table;
 
 const CONFIG: &str = "\
 peers:
@@ -60,7 +60,7 @@ fn convert_to_documents(text: &str) -> Vec<Value> {
 /// Returns the resources that `CONFIG` must convert to. The table lists version, kind, name and
 /// spec.
 fn expected_resources() -> Vec<Value> {
-    let objects = parse_cases(
+    let objects = parse_test_case_table(
         "v1beta2 | BGPPeer | peer1 | myASN: 64600, peerASN: 64601, peerAddress: 172.30.0.1, \
          holdTime: 1m30s, passwordSecret: {}
         v1beta2 | BGPPeer | peer2 | myASN: 64600, peerASN: 64601, peerAddress: 172.30.0.2, \
@@ -181,7 +181,7 @@ fn every_error_is_reported_with_its_line_in_the_file() {
     };
     let pool = "address-pools:\n- name: a\n  protocol: layer2\n  addresses: [10.0.0.0/8]\n  \
                 bgp-advertisements: []\n";
-    for [old, new, line, expected_message] in parse_cases(
+    for [old, new, line, expected_message] in parse_test_case_table(
         "layer2 | layer3 | 2 | pool a: protocol `layer3` does not exist; write layer2 or bgp
         name: a | name: '12' | 2 | `12` cannot be turned into a name that Kubernetes accepts; use
         10.0.0.0/8 | 10.0.0.0/99 | 2 | spec.addresses: `10.0.0.0/99` is neither a network
@@ -203,7 +203,7 @@ fn every_error_is_reported_with_its_line_in_the_file() {
     }
     let peer = "peers:\n- {my-asn: 1, peer-asn: 1, peer-address: 10.0.0.1}\n- my-asn: 1\n  \
                 peer-asn: 1\n  peer-address: 10.0.0.2\n";
-    for [extra_field, expected_message] in parse_cases(
+    for [extra_field, expected_message] in parse_test_case_table(
         "hold-time: 90 | hold-time: `90` is not a duration; write it as 90s
         hold-time: 2s | hold-time 2s is too short; write 0s for no limit, or at least 3s
         router-id: nuc01 | router-id `nuc01` is not an IP address; write it as

@@ -29,9 +29,12 @@ fn service_with_endpoints(conditions: &[EndpointCondition]) -> Service {
     }
 }
 
-fn build_state(vip_last_octets: &[u8], services: &[(&str, &[EndpointCondition])]) -> CurrentState {
+fn build_state(
+    vip_last_octets: &[u8],
+    services: &[(&str, &[EndpointCondition])],
+) -> CurrentVipsAndServices {
     let services = services.iter();
-    CurrentState {
+    CurrentVipsAndServices {
         announced_vips: vip_last_octets
             .iter()
             .map(|&n| [192, 0, 2, n].into())
@@ -74,7 +77,7 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn each_change_is_notified_once_and_arguments_are_not_shell_expanded() {
+async fn notify_program_runs_once_per_vip_or_service_change_without_shell_expansion_of_arguments() {
     let dir = tempfile::tempdir().unwrap();
     let (hook, output) = start_hook_with_script(dir.path(), r#"echo "$NARU_NODE $# $1 $2""#);
     let name = "-/$(id) `id`; id:80";
@@ -104,7 +107,7 @@ async fn each_change_is_notified_once_and_arguments_are_not_shell_expanded() {
 }
 
 #[tokio::test]
-async fn concurrent_runs_are_limited_and_reverted_changes_are_not_notified() {
+async fn notify_program_has_a_concurrency_limit_and_skips_changes_reverted_while_queued() {
     let dir = tempfile::tempdir().unwrap();
     let gate = dir.path().join("gate");
     let script = format!(

@@ -38,20 +38,22 @@ fn translate_with_options(
 #[test]
 fn cluster_ips_and_node_ports_are_not_served_while_kube_proxy_runs() {
     let pooled = TranslateOptions {
-        pools_only: true,
+        allocate_only_from_pools: true,
         ..TranslateOptions::default()
     };
     let (is_managed, port) = translate_with_options(pooled.clone(), None);
     let port = port.expect("a port");
     assert!(is_managed && port.cluster_ip_frontends.len() == 1 && port.node_port.is_some());
     let beside = TranslateOptions {
-        beside_kube_proxy: true,
+        coexists_with_kube_proxy: true,
         ..pooled
     };
     let (is_managed, port) = translate_with_options(beside, None);
     let port = port.expect("a port");
     assert!(
-        is_managed && port.cluster_ip_frontends.is_empty() && port.served_node_port().is_none()
+        is_managed
+            && port.cluster_ip_frontends.is_empty()
+            && port.node_port_unless_left_to_kube_proxy().is_none()
     );
     assert!(
         port.node_port.is_some(),
@@ -60,7 +62,7 @@ fn cluster_ips_and_node_ports_are_not_served_while_kube_proxy_runs() {
 }
 
 #[test]
-fn a_service_of_another_class_is_proxied_but_its_address_is_not_announced() {
+fn a_service_of_another_load_balancer_class_is_proxied_but_its_address_is_not_announced() {
     let (is_managed, port) =
         translate_with_options(TranslateOptions::default(), Some("example.org/other"));
     let port = port.expect("a port");
@@ -77,7 +79,7 @@ fn a_service_of_another_class_is_proxied_but_its_address_is_not_announced() {
         "the address with ipMode Proxy is skipped"
     );
     let beside = TranslateOptions {
-        beside_kube_proxy: true,
+        coexists_with_kube_proxy: true,
         ..TranslateOptions::default()
     };
     let (_, port) = translate_with_options(beside, Some("example.org/other"));
@@ -90,7 +92,7 @@ fn only_services_with_a_matching_load_balancer_class_get_an_address() {
     let is_managed = |configured: Option<&str>, class| {
         let options = TranslateOptions {
             load_balancer_class: configured.map(str::to_owned),
-            pools_only: true,
+            allocate_only_from_pools: true,
             ..TranslateOptions::default()
         };
         translate_with_options(options, class).0

@@ -5,7 +5,7 @@ use super::*;
 /// Returns a store with one LoadBalancer Service for each `(name, pool, allocated IP)`.
 fn store_with_allocations(services: &[(&str, &str, &str)]) -> ObjectStore {
     let mut store = synced_store(TranslateOptions {
-        pools_only: true,
+        allocate_only_from_pools: true,
         ..TranslateOptions::default()
     });
     for (name, pool, ip) in services {
@@ -60,7 +60,7 @@ fn a_pool_edit_that_causes_an_overlap_is_still_rejected_after_a_restart() {
             .iter()
             .find(|warning| warning.object_rejected)
             .expect("a warning");
-        assert!(rejection.object.ends_with("/a"), "{rejection}");
+        assert!(rejection.object_name.ends_with("/a"), "{rejection}");
         assert!(rejection.message.contains("/b"), "{rejection}");
     }
     // After a restart the last valid version is unknown, so the pool shrinks to its allocated
