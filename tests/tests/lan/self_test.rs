@@ -9,7 +9,7 @@ use naru_lab::{ArpProber, Cluster, Topology};
 
 use crate::{
     failover,
-    scene::{VIP, cluster_options, wait_with_timeout},
+    scene::{CLIENT_ADDRESS, VIP, cluster_options, wait_with_timeout},
 };
 
 /// Time allowed for detection: a healthy VIP is tested every ten seconds, and confirming a failure
@@ -55,5 +55,42 @@ fn a_vip_stays_on_its_node_while_all_nodes_drop_probes_to_their_pods_and_moves_t
         DETECTION_TIMEOUT,
         "the repaired node has the address",
         || cluster.probe_arp_responders(VIP).unwrap() == [repaired],
+    );
+}
+
+#[test]
+fn a_restarted_node_takes_its_vip_back_only_once_it_reaches_a_backend() {
+    let cluster = Cluster::start(Topology::three_nodes_five_pods(), &cluster_options()).unwrap();
+    let lab = cluster.lab();
+    let elected = failover::wait_for_stable_owner(&cluster);
+    let remote_pods = || lab.topology().pods.iter().filter(|pod| pod.node != elected);
+    for service in cluster.services() {
+        cluster
+            .manifests()
+            .write_endpoints(service, remote_pods())
+            .unwrap();
+    }
+    // As after a reboot, the pod network is not up, and the pods' addresses lead nowhere.
+    let agent = cluster.agent(&elected).unwrap();
+    agent.stop().unwrap();
+    let node = lab.netns(&elected);
+    for pod in remote_pods() {
+        node.run_ip_batch(&format!("route add {} via {CLIENT_ADDRESS}", pod.address))
+            .unwrap();
+    }
+    agent.restart().unwrap();
+    sleep(Duration::from_secs(4));
+    let responders = cluster.probe_arp_responders(VIP).unwrap();
+    assert_eq!(responders.len(), 1, "{responders:?}");
+    assert_ne!(responders[0], elected);
+
+    for pod in remote_pods() {
+        node.run_ip_batch(&format!("route delete {}", pod.address))
+            .unwrap();
+    }
+    wait_with_timeout(
+        DETECTION_TIMEOUT,
+        "the elected node has the VIP again",
+        || cluster.probe_arp_responders(VIP).unwrap() == [elected.as_str()],
     );
 }

@@ -154,7 +154,9 @@ impl AgentState {
     /// announce. Returns whether anything changed.
     pub(crate) fn update_vip_health_from_path_probes(&mut self) -> bool {
         let mut peer_results = None;
+        let mut announced_by_peers = BTreeSet::new();
         for (_, member) in self.gossip.other_members() {
+            announced_by_peers.extend(&member.state.vip_election_state.announced_vips);
             let peer_results: &mut PeerProbeResults = peer_results.get_or_insert_default();
             for (&ip, &passed) in &member.state.self_test_passed_by_vip {
                 match passed {
@@ -163,6 +165,8 @@ impl AgentState {
                 };
             }
         }
+        self.path_prober
+            .update_vips_awaiting_first_reply(&announced_by_peers, self.gossip.is_converged());
         let election_state = &mut self.vip_election;
         let evaluation = self
             .path_prober

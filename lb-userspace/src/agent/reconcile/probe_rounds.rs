@@ -28,20 +28,27 @@ impl AgentState {
         let Ok(neighbours) = self.netlink.resolved_neighbours(&interfaces).await else {
             return;
         };
-        let probes = vips.into_iter().filter_map(|ip| {
-            let probe = self.build_path_probe(ip, &neighbours)?;
-            let ports = self.path_prober.source_ports();
-            Some(ports.map(move |port| {
-                (
-                    ip,
-                    PathProbe {
-                        source_port: port,
-                        ..probe.clone()
-                    },
-                )
-            }))
-        });
-        let probes: Vec<(IpAddr, PathProbe)> = probes.flatten().collect();
+        // A node that has just started knows no neighbour until it has gossiped.
+        let expects_neighbours = neighbours.is_empty() && !self.gossip.is_converged();
+        let mut probes = Vec::new();
+        for ip in vips {
+            match self.build_path_probe(ip, &neighbours) {
+                Some(probe) => probes.extend(self.path_prober.source_ports().map(|source_port| {
+                    (
+                        ip,
+                        PathProbe {
+                            source_port,
+                            ..probe.clone()
+                        },
+                    )
+                })),
+                None if expects_neighbours => {}
+                None => self.path_prober.record_unprobeable_vip(ip),
+            }
+        }
+        if self.update_vip_health_from_path_probes() {
+            self.reconcile_announcements();
+        }
         if probes.is_empty() {
             return;
         }

@@ -45,6 +45,9 @@ const MAX_VERIFICATION_ROUNDS: u8 = 10;
 /// even if the failing backend is removed. The period ends early once probes confirm that the VIP
 /// works.
 const PROBATION_ROUNDS: u64 = 30;
+/// Maximum time for which a starting agent leaves a VIP with its current owner while no backend
+/// answers this node. After a reboot, the pod network may come up long after the agent.
+const MAX_PREEMPTION_DELAY: Duration = Duration::from_secs(120);
 
 /// The results of path probes (test SYNs sent to each VIP) that the other nodes have gossiped.
 #[derive(Debug, Default)]
@@ -76,6 +79,11 @@ pub(crate) struct PathProber {
     /// The start time of the last round of probes.
     last_probe_round_started_at: Option<Instant>,
     pub(crate) probe_round_count: u64,
+    /// The VIPs that other nodes announced when this agent joined, and for which it is still unknown
+    /// whether this node reaches any backend. Elections prefer other nodes for them.
+    vips_awaiting_first_reply: BTreeSet<IpAddr>,
+    /// The time at which gossip first converged.
+    joined_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -97,6 +105,8 @@ struct VipProbeState {
     /// its probes to this VIP succeed.
     round_when_peer_reported_success: Option<u64>,
     recovery_progress: VipRecoveryProgress,
+    /// Whether a probe has ever found a backend that answers this node, or the VIP cannot be probed.
+    is_first_probe_done: bool,
 }
 
 /// Progress in confirming that a VIP works after its probes failed on this or another node,
@@ -166,6 +176,35 @@ struct ProbeLoss {
 }
 
 impl PathProber {
+    /// Updates which of the VIPs that other nodes announce this agent must not take over yet. Only
+    /// VIPs that they announced before gossip first converged are held back.
+    pub(crate) fn update_vips_awaiting_first_reply(
+        &mut self,
+        announced_by_peers: &BTreeSet<IpAddr>,
+        is_gossip_converged: bool,
+    ) {
+        if self.joined_at.is_none() {
+            self.vips_awaiting_first_reply
+                .clone_from(announced_by_peers);
+            self.joined_at = is_gossip_converged.then(Instant::now);
+        }
+        let is_overdue = self
+            .joined_at
+            .is_some_and(|joined_at| joined_at.elapsed() >= MAX_PREEMPTION_DELAY);
+        self.vips_awaiting_first_reply.retain(|ip| {
+            let is_done = self
+                .state_by_vip
+                .get(ip)
+                .is_some_and(|state| state.is_first_probe_done);
+            announced_by_peers.contains(ip) && !is_done && !is_overdue
+        });
+    }
+
+    /// Records that no probe can be sent to a VIP, so that this node does not wait for a reply.
+    pub(crate) fn record_unprobeable_vip(&mut self, ip: IpAddr) {
+        self.state_by_vip.entry(ip).or_default().is_first_probe_done = true;
+    }
+
     /// Decides from the probe results for which VIPs elections should prefer other nodes, and which
     /// VIPs this node must not announce. `peer_results` is `None` if there is no other node.
     ///
@@ -184,6 +223,13 @@ impl PathProber {
             self.state_by_vip.entry(*ip).or_default();
         }
         let mut evaluation = ProbeEvaluation::default();
+        let awaiting = self
+            .vips_awaiting_first_reply
+            .iter()
+            .filter(|ip| !owns(**ip));
+        evaluation
+            .vips_better_served_by_other_nodes
+            .extend(awaiting);
         for (&ip, vip_state) in &mut self.state_by_vip {
             let peer_reports_failure =
                 peer_results.is_some_and(|peer_results| peer_results.failed_vips.contains(&ip));
@@ -239,6 +285,7 @@ impl PathProber {
         let vip_state = self.state_by_vip.get(ip);
         vip_state.is_none_or(|vip_state| {
             !vip_state.failing_backends.is_empty()
+                || self.vips_awaiting_first_reply.contains(ip)
                 || vip_state.is_unconfirmed_after_failure(self.probe_round_count)
         })
     }
@@ -360,6 +407,7 @@ impl PathProber {
         }
         for (ip, outcome) in outcomes {
             let vip_state = self.state_by_vip.entry(ip).or_default();
+            vip_state.is_first_probe_done |= !matches!(outcome, ProbeOutcome::Inconclusive);
             match outcome {
                 ProbeOutcome::Succeeded(backend) => {
                     vip_state.replied_in_last_round = true;

@@ -35,9 +35,16 @@ fn tutorial_a_five_replicas_share_requests_equally_and_survive_pod_and_node_loss
     assert!(!responding_pods(&kube, &url, 20).contains(&victim));
     assert_no_request_failed("A", requests);
 
-    // Power off a node other than the one that runs the API server.
+    // Power off a node other than the one that runs the API server. The VIP's owner is the hardest
+    // case, because it returns before its pod network does.
+    let owner = get_field(
+        &kube,
+        "servicel2statuses -n naru-system",
+        ".items[0].status.node",
+    );
     let listed = list_pods(&kube, "nest-server");
-    let (lost_pod, node) = listed.iter().find(|(_, node)| node != "nuc01").unwrap();
+    let candidates = listed.iter().filter(|(_, node)| node != "nuc01");
+    let (lost_pod, node) = candidates.max_by_key(|(_, node)| *node == owner).unwrap();
     kube.power_off(node).unwrap();
     wait_until("the pod is rescheduled on another node", || {
         let current_pods = list_pods(&kube, "nest-server");
