@@ -88,7 +88,7 @@ fn golden_control_socket_replies_survive_a_json_round_trip() {
 }
 
 #[test]
-fn golden_node_annotation_of_dynamic_addresses_survives_a_json_round_trip() {
+fn annotation_with_ipv6_prefixes_and_dhcp_leases_keeps_its_json_format() {
     assert_round_trip::<DynamicAddresses>("learned.json");
 }
 

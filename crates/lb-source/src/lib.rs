@@ -135,7 +135,7 @@ impl LoadedSource {
     pub fn rejected_file_object_warnings(&self) -> impl Iterator<Item = &ConfigWarning> {
         self.warnings
             .iter()
-            .filter(|warning| warning.is_about_rejected_file_object())
+            .filter(|warning| warning.concerns_rejected_manifest_object())
     }
 
     /// Returns whether a cluster-wide configuration object, such as an address pool, was rejected.
@@ -259,7 +259,7 @@ pub struct ConfigWarning {
 impl ConfigWarning {
     /// Returns whether the warning reports an invalid object in a manifest file. Callers treat this
     /// as an error, because the user can fix the file.
-    pub fn is_about_rejected_file_object(&self) -> bool {
+    pub fn concerns_rejected_manifest_object(&self) -> bool {
         self.object_rejected && matches!(self.origin, SourceLocation::File { .. })
     }
 }

@@ -27,7 +27,7 @@ pub fn is_known_client_of_local_backend(addr: &Addr) -> bool {
     block::read_element(&VIP_CLIENTS, index) == Some(fingerprint)
 }
 
-/// Returns the array index and the non-zero fingerprint for a client IP.
+/// Hashes a client IP to its index in the `VIP_CLIENTS` set and the non-zero fingerprint stored there.
 #[inline(always)]
 fn index_and_fingerprint(addr: &Addr) -> (u32, u32) {
     let hash = hash::addr_hash(addr);

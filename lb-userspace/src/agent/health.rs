@@ -49,7 +49,10 @@ impl BackendHealth {
         let (mut changed, mut needs_save) = (false, false);
         for observation in observations {
             // Skip results of a check that has since been removed.
-            let Some(check) = self.checker.check_config_if_task_is_current(&observation) else {
+            let Some(check) = self
+                .checker
+                .health_check_config_of_current_task(&observation)
+            else {
                 continue;
             };
             let key = observation.endpoint_key;

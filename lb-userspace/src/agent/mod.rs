@@ -93,9 +93,9 @@ pub struct Options {
     /// Settings for gossip with the nodes that share VIPs with this node. `None` if the node runs
     /// standalone.
     pub gossip: Option<GossipOptions>,
-    /// Disables preemption: a VIP stays on its current node while that node can serve it, and a
-    /// returning node takes no VIP for this long unless no other node can. With `None`, the elected
-    /// node takes its VIPs back immediately.
+    /// Set with `--no-preempt`, under which a VIP stays on any node that can serve it. For this long
+    /// after rejoining, a node takes only VIPs that no other node can announce. With `None`, the
+    /// elected node takes its VIPs back.
     pub preemption_hold_down: Option<Duration>,
     /// Whether nodes labelled `exclude-from-external-load-balancers` announce VIPs despite the
     /// label.

@@ -115,7 +115,7 @@ impl ConfigSourceState {
                 true => tracing::warn!("{text}"),
                 false => tracing::info!("{text}"),
             }
-            match diagnostic.is_about_rejected_file_object() {
+            match diagnostic.concerns_rejected_manifest_object() {
                 true => self.status.validation_errors.push(text),
                 false => self.status.non_fatal_diagnostics.push(text),
             }

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageCounts {
     /// Messages that this node sent to the peer.
-    pub sent: CountsByType,
+    pub sent: BgpMessageCountsByType,
     /// Messages that this node received from the peer.
-    pub received: CountsByType,
+    pub received: BgpMessageCountsByType,
 }
 
 /// BGP message counters for one direction, by message type.
@@ -18,7 +18,7 @@ pub struct MessageCounts {
     missing_docs,
     reason = "the fields are named after BGP's message types"
 )]
-pub struct CountsByType {
+pub struct BgpMessageCountsByType {
     pub opens: u64,
     pub updates: u64,
     pub notifications: u64,
@@ -27,7 +27,7 @@ pub struct CountsByType {
     pub total: u64,
 }
 
-impl CountsByType {
+impl BgpMessageCountsByType {
     /// Counts one message. `None` stands for a received UPDATE, which is not parsed.
     pub(super) fn count_message(&mut self, message: Option<&BgpMessage>) {
         self.total += 1;

@@ -101,7 +101,7 @@ impl CheckReport {
             || self.services_without_address().next().is_some()
     }
 
-    /// Checks whether the agent would accept the whole source.
+    /// Checks whether the agent would accept the checked configuration without errors.
     pub(crate) fn is_valid(&self) -> bool {
         self.load_result.is_ok() && self.compile_error.is_none()
     }

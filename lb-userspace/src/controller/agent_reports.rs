@@ -63,7 +63,7 @@ impl AgentReportPoller {
                 let metadata = || objects.items.iter().map(|object| &object.metadata);
                 self.reports = AgentReports {
                     unusable_addresses_by_node: metadata()
-                        .filter_map(status::parse_unusable_addresses)
+                        .filter_map(status::parse_unallocatable_addresses_annotation)
                         .collect(),
                     prefixes_and_dhcp_leases: metadata()
                         .find_map(status::parse_prefixes_and_dhcp_leases)

@@ -85,7 +85,10 @@ impl HealthChecker {
 
     /// Returns the health check that produced `result`, or `None` if its task has since been
     /// stopped or replaced.
-    pub fn check_config_if_task_is_current(&self, result: &CheckResult) -> Option<&HealthCheck> {
+    pub fn health_check_config_of_current_task(
+        &self,
+        result: &CheckResult,
+    ) -> Option<&HealthCheck> {
         let task = self.tasks.get(&result.endpoint_key)?;
         (task.id == result.task_id).then_some(&task.check)
     }
@@ -214,7 +217,11 @@ mod tests {
             let (port1_task, port2_task) = (task_id(&checker, 1), task_id(&checker, 2));
             let first = results.recv().await.expect("an observation");
             assert!(first.outcome.is_err());
-            assert!(checker.check_config_if_task_is_current(&first).is_some());
+            assert!(
+                checker
+                    .health_check_config_of_current_task(&first)
+                    .is_some()
+            );
 
             checker.sync_tasks(&desired_with_checks(&[2, 3], 20));
             assert_eq!(task_id(&checker, 2), port2_task);
@@ -229,7 +236,7 @@ mod tests {
             };
             assert!(
                 checker
-                    .check_config_if_task_is_current(&stale_result)
+                    .health_check_config_of_current_task(&stale_result)
                     .is_none()
             );
 

@@ -101,7 +101,7 @@ impl UninstallWatcher {
         match timeout(EXIT_CHECK_TIMEOUT, self.daemon_sets.list_metadata(&params)).await {
             Ok(Ok(list)) => {
                 let last = *self.daemon_set_state.borrow();
-                is_deleted(&next_watched_object_state(list.items.first(), last))
+                is_deleted(&deletion_state_after_watch_event(list.items.first(), last))
             }
             // The request was rejected, but an open watch may be about to deliver the deletion.
             Ok(Err(kube::Error::Api(_))) => {
@@ -117,7 +117,7 @@ impl UninstallWatcher {
     }
 }
 
-fn next_watched_object_state(
+fn deletion_state_after_watch_event(
     object: Option<&impl Resource>,
     last: WatchedObjectState,
 ) -> WatchedObjectState {
@@ -137,7 +137,7 @@ where
     tokio::spawn(async move {
         let fields = format!("metadata.name={name}");
         let update = |object: Option<&_>| {
-            sender.send_modify(|last| *last = next_watched_object_state(object, *last));
+            sender.send_modify(|last| *last = deletion_state_after_watch_event(object, *last));
         };
         let open = || async {
             let params = ListParams::default().fields(&fields);

@@ -81,7 +81,9 @@ pub fn parse_prefixes_and_dhcp_leases(object: &ObjectMeta) -> Option<DynamicAddr
 
 /// Parses the unusable addresses that an agent has reported in an object's annotation. Returns them
 /// with the name of the reporting node.
-pub fn parse_unusable_addresses(object: &ObjectMeta) -> Option<(String, BTreeMap<IpAddr, String>)> {
+pub fn parse_unallocatable_addresses_annotation(
+    object: &ObjectMeta,
+) -> Option<(String, BTreeMap<IpAddr, String>)> {
     let node = object.labels.as_ref()?.get(NODE_LABEL)?;
     let text = object.annotations.as_ref()?.get(UNUSABLE_KEY)?;
     Some((node.clone(), serde_json::from_str(text).ok()?))

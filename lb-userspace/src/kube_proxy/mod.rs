@@ -73,7 +73,7 @@ impl ServiceProxyStatus {
     }
 }
 
-/// The agent's handle to the decision whether Naru replaces kube-proxy.
+/// The agent's channels to the task that decides whether Naru replaces kube-proxy on this node.
 #[derive(Clone, Debug)]
 pub struct ServiceProxyHandle {
     /// The currently active service proxy, updated whenever the detection runs.

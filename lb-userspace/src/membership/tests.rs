@@ -218,7 +218,7 @@ fn permission_to_answer_arp_is_renewed_only_while_the_agent_acknowledges_members
 }
 
 #[test]
-fn membership_view_is_not_converged_until_a_requested_peer_rediscovery_ends() {
+fn gossip_is_not_converged_while_the_agent_waits_for_peers_to_reappear() {
     let a = TestNode::new("a", SECRET, &[]);
     a.wait_until("converged", |view| view.is_isolated());
     a.membership.request_peer_rediscovery();

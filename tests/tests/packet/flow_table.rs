@@ -42,13 +42,13 @@ fn flood_syn(n: u32) -> Packet {
 }
 
 pub(crate) fn register_tests() {
-    case("flow table cells: established local and NAT flows survive a SYN flood").register(|| {
+    case("flow table: established local and NAT flows survive a SYN flood").register(|| {
         assert_flows_survive_syn_flood(POD, ForwardLocal, TcEgress);
         assert_flows_survive_syn_flood(REMOTE, ForwardNat, Xdp);
     });
-    case("flow table cells: two CPUs racing with a sweep leak no entry and duplicate no flow")
+    case("flow table: two CPUs racing with a sweep leak no entry and duplicate no flow")
         .register(race_two_cpus_against_sweep);
-    case("flow table cells: entries locked by a killed agent are freed by sweeps").register(|| {
+    case("flow table: entries locked by a killed agent are freed by sweeps").register(|| {
         let mut node = node_with_small_tables(&[POD]);
         let clients = 0..40;
         clients
@@ -87,7 +87,7 @@ pub(crate) fn register_tests() {
         clients.for_each(|n| drop(node.send_and_get_pod(&V4.tcp_to_vip(n, SYN))));
         assert_eq!(node.datapath.open_flow_tables().iter().count(), 40);
     });
-    case("flow table cells: partly created tables are recreated at the new size").register(|| {
+    case("flow table: partly created tables are recreated at the new size").register(|| {
         let mut node = node_with_small_tables(&[POD]).restart_agent_after(|maps, options| {
             // Simulate an agent that was killed, or ran out of memory, between creating two maps.
             fs::remove_file(maps.join("FLOWS")).unwrap();

@@ -174,7 +174,7 @@ fn compile_full<'a>(
     // A service without frontends is unreachable, so it gets no variant and uses no map entries.
     let ServiceVariants {
         mut variants,
-        variant_by_packet_frontend,
+        service_variant_by_frontend,
         variant_by_socket_frontend,
     } = variants::split_services_by_family_and_policy(effective, node_facts, live_state)?;
     let service_indices = services::assign_service_indices(&variants, live_state)?;
@@ -203,12 +203,12 @@ fn compile_full<'a>(
     image.stateless_rev_nat =
         stateless_rev_nat::build_rev_nat_map_entries(&stateless_rev_nat::RevNatInputs {
             service_variants: &variants,
-            variant_by_packet_frontend: &variant_by_packet_frontend,
+            service_variant_by_frontend: &service_variant_by_frontend,
             service_indices: &service_indices,
             node_facts,
             live_state,
         });
-    for (frontend, variant_key) in variant_by_packet_frontend {
+    for (frontend, variant_key) in service_variant_by_frontend {
         let (index, service) = (
             service_indices[&variant_key],
             variants[&variant_key].service,

@@ -31,7 +31,8 @@ pub(super) fn supports_stateless_flows(mode: ForwardingMode, protocol: Protocol)
 /// back to when they have no flow entry.
 pub(super) struct RevNatInputs<'a> {
     pub(super) service_variants: &'a BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'a>>,
-    pub(super) variant_by_packet_frontend: &'a BTreeMap<lb_model::Frontend, ServiceFamilyPolicyKey>,
+    pub(super) service_variant_by_frontend:
+        &'a BTreeMap<lb_model::Frontend, ServiceFamilyPolicyKey>,
     pub(super) service_indices: &'a BTreeMap<ServiceFamilyPolicyKey, u32>,
     pub(super) node_facts: &'a NodeFacts,
     pub(super) live_state: &'a LiveMapState,
@@ -167,7 +168,7 @@ impl RevNatInputs<'_> {
             addr: SocketAddr::new(entry.addr.to_ip(), entry.port.get()),
             protocol: Protocol::from_number(backend_key.protocol)?,
         };
-        let owner = self.variant_by_packet_frontend.get(&frontend)?;
+        let owner = self.service_variant_by_frontend.get(&frontend)?;
         Some((entry.addr, entry.port, *self.service_indices.get(owner)?))
     }
 }

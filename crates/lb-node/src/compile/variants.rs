@@ -77,7 +77,7 @@ pub(super) enum ForwardingPath {
 pub(super) struct ServiceVariants<'a> {
     pub(super) variants: BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'a>>,
     /// The service variant that serves each frontend for packets from outside the node.
-    pub(super) variant_by_packet_frontend: VariantByFrontend,
+    pub(super) service_variant_by_frontend: VariantByFrontend,
     /// The service variant that serves each frontend for the node's own sockets.
     pub(super) variant_by_socket_frontend: VariantByFrontend,
 }
@@ -126,7 +126,7 @@ pub(super) fn split_services_by_family_and_policy<'a>(
     }
     Ok(ServiceVariants {
         variants,
-        variant_by_packet_frontend: packet_owners,
+        service_variant_by_frontend: packet_owners,
         variant_by_socket_frontend: socket_owners,
     })
 }

@@ -154,7 +154,7 @@ impl Datapath {
 // === impl ArpResponderDeadline ===
 
 impl ArpResponderDeadline {
-    /// Sets the deadline to `duration` from now, replacing any earlier value. The deadline stays in
+    /// Lets the BPF program answer ARP and NDP for `duration` from now. This deadline stays in
     /// effect after the process exits, and time spent in suspend counts towards it.
     ///
     /// # Errors

@@ -51,7 +51,7 @@ pub(super) struct DrainTimers {
     pub(super) stateless_rev_nat_pending_since: BTreeMap<u32, Instant>,
     /// Reverse NAT entries of removed local backends, by backend address, and the time of the
     /// removal.
-    rev_nat_backend_removed_at: BTreeMap<Frontend, Instant>,
+    removal_time_by_stateless_backend: BTreeMap<Frontend, Instant>,
     /// Counter of updates to the backend lookup tables, which lets the flow garbage collector
     /// detect that slots changed while it ran.
     slot_update_counter: Arc<AtomicU64>,
@@ -410,7 +410,7 @@ impl Datapath {
         let expiring = &mut self
             .cached_map_state
             .drain_timers
-            .rev_nat_backend_removed_at;
+            .removal_time_by_stateless_backend;
         expiring.retain(|addr, _| !image.stateless_rev_nat.contains_key(addr));
         for addr in removed_keys(&before.stateless_rev_nat, &image.stateless_rev_nat) {
             expiring.entry(addr).or_insert_with(Instant::now);
@@ -422,13 +422,13 @@ impl Datapath {
             &self
                 .cached_map_state
                 .drain_timers
-                .rev_nat_backend_removed_at,
+                .removal_time_by_stateless_backend,
             REV_NAT_GRACE_PERIOD,
         ) {
             self.maps.stateless_rev_nat.remove_keys(vec![addr])?;
             self.cached_map_state
                 .drain_timers
-                .rev_nat_backend_removed_at
+                .removal_time_by_stateless_backend
                 .remove(&addr);
             self.cached_map_state.address_filter_needs_rebuild = true;
         }

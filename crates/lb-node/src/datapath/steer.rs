@@ -48,7 +48,8 @@ impl Datapath {
 
 impl SkLookupListeners {
     /// Returns a listener that receives the connections to `address` until it is closed, even if
-    /// another socket listens there. It is bound to an ephemeral port of the loopback.
+    /// another socket listens there. It is bound to an ephemeral loopback port, to which an
+    /// `sk_lookup` program steers those connections.
     pub fn listen(&self, address: SocketAddr) -> io::Result<TcpListener> {
         let loopback: IpAddr = match address {
             SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),

@@ -192,7 +192,7 @@ impl<T: KubeObject> ObjectTable<T> {
     }
 
     /// Looks up an object by its kind and name, written as in `Service default/web`.
-    fn find_by_kind_and_name(&self, label: &str) -> Option<(&ObjectKey, &Arc<WithOrigin<T>>)> {
+    fn find_by_display_name(&self, label: &str) -> Option<(&ObjectKey, &Arc<WithOrigin<T>>)> {
         let name = label.strip_prefix(&*T::kind_name())?.strip_prefix(' ')?;
         let (namespace, name) = name.split_once('/').unwrap_or(("", name));
         self.objects.get_key_value(&ObjectKey {
@@ -203,7 +203,7 @@ impl<T: KubeObject> ObjectTable<T> {
 
     /// Returns whether the object named by `label`, such as `Service default/web`, exists.
     pub(super) fn contains(&self, label: &str) -> bool {
-        self.find_by_kind_and_name(label).is_some()
+        self.find_by_display_name(label).is_some()
     }
 
     /// Returns the objects to translate. Each invalid object is omitted or replaced by an earlier
@@ -273,7 +273,7 @@ impl<T: KubeObject> ObjectTable<T> {
         sanitize: impl FnOnce(&WithOrigin<T>) -> Option<T>,
     ) -> bool {
         let sanitized = self
-            .find_by_kind_and_name(label)
+            .find_by_display_name(label)
             .and_then(|(name, original)| {
                 let (origin, object) = (original.origin.clone(), sanitize(original)?);
                 Some((name.clone(), Arc::new(WithOrigin { origin, object })))
@@ -286,13 +286,13 @@ impl<T: KubeObject> ObjectTable<T> {
     /// Returns the time of the last spec change of the object named by `label`
     /// (`Kind namespace/name`).
     pub(super) fn last_modified(&self, label: &str) -> Option<&Time> {
-        self.find_by_kind_and_name(label)?.1.object.last_modified()
+        self.find_by_display_name(label)?.1.object.last_modified()
     }
 
     /// Returns whether the object named by `label` (`Kind namespace/name`) is unchanged since it
     /// last passed validation, or `None` if it never passed.
     pub(super) fn is_unchanged_since_last_valid(&self, label: &str) -> Option<bool> {
-        let (name, current) = self.find_by_kind_and_name(label)?;
+        let (name, current) = self.find_by_display_name(label)?;
         Some(Arc::ptr_eq(
             self.last_valid_version(name, current)?,
             current,

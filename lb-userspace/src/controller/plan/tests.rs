@@ -102,7 +102,7 @@ fn apply_patch(service: &Service, write: &StatusWrite) -> Service {
 }
 
 #[test]
-fn address_and_pool_are_written_once_conditional_on_the_resource_version() {
+fn service_status_gets_address_and_pool_in_one_patch_guarded_by_resource_version() {
     let web = build_service("web", |_| {});
     let writes = planned_writes(
         std::slice::from_ref(&web),

@@ -89,7 +89,7 @@ fn recreated_service_has_priority_over_a_new_service_for_its_old_address() {
 }
 
 #[test]
-fn service_that_requests_another_address_gets_it_or_has_none_if_the_request_is_invalid() {
+fn changing_load_balancer_ip_moves_a_service_to_that_ip_or_unassigns_it_if_invalid() {
     let requesting = |ip: &str| {
         tutorial_manifests().with_custom_service("a", "", &format!(", loadBalancerIP: {ip}"))
     };
