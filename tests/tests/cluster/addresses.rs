@@ -6,7 +6,8 @@ use std::{thread::sleep, time::Duration};
 use naru_lab::{KubeCluster, KubeOptions};
 
 use crate::harness::{
-    NODES, default_options, external_ip, kill_leader, kubectl, wait_for_external_ip, wait_until,
+    NODES, default_options, external_ip, kill_leader, kubectl, scale_deployment,
+    wait_for_external_ip, wait_for_responding_pods, wait_until,
 };
 
 /// Creates or updates an IPAddressPool, then waits so that the next change gets a later timestamp.
@@ -82,7 +83,10 @@ fn vip_allocations_survive_an_invalid_pool_edit_and_skip_addresses_used_by_other
     kubectl(&kube, &format!("label node --all {label}-"));
     wait_until("the Service is reachable again", is_served);
 
-    // Path probes use source ports below 10.
+    // The VIP's owner reports the failure, and only probes to its own pods pass its firewall. Path
+    // probes use source ports below 10.
+    scale_deployment(&kube, "web", 6);
+    wait_for_responding_pods(&kube, "http://192.168.56.16/", 6);
     let firewall = "add table ip broken
         add chain ip broken forward { type filter hook forward priority -10; }
         add rule ip broken forward tcp dport 80 tcp sport 1-9 drop";
