@@ -94,5 +94,6 @@ fn vip_allocations_survive_an_invalid_pool_edit_and_skip_addresses_used_by_other
         let netns = kube.lab().netns(node);
         netns.run_with_stdin("nft", &["-f", "-"], firewall).unwrap();
     }
-    wait_for_event(&kube, "web", "selfTestFailed", "drops their packets");
+    // The Services share their pods, so only the probes of the lowest VIP keep their source ports.
+    wait_for_event(&kube, "other", "selfTestFailed", "drops their packets");
 }
