@@ -151,7 +151,7 @@ mod tests {
             let cache_key = FrontendCacheKey::new(frontend);
             match table[cache_key.cache_index as usize].lookup(&cache_key) {
                 FrontendCacheLookup::Hit(entry) => {
-                    assert_eq!(entry.service_index(), service as u32)
+                    assert_eq!(entry.service_index(), service as u32);
                 }
                 FrontendCacheLookup::Collision => collisions += 1,
                 FrontendCacheLookup::Absent => panic!("{frontend:?} was not found"),

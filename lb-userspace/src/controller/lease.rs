@@ -164,7 +164,7 @@ impl ElectionLoop {
         if leader_until.send_replace(None).is_some() {
             match self.release_lease().await {
                 Ok(()) => {
-                    self.log_if_changed(format!("{} was released", self.lease_display_name()))
+                    self.log_if_changed(format!("{} was released", self.lease_display_name()));
                 }
                 Err(error) => {
                     self.log_if_changed(format!(

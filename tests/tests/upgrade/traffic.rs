@@ -44,9 +44,9 @@ impl Target {
             _ => Type::STREAM,
         };
         let socket = Socket::new(Domain::IPV4, kind, None)?;
-        if port != 0 {
-            socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into())?;
-        }
+        // Without `bind`, the kernel may use one port towards several targets. 4b4955e cannot serve
+        // two such connections that reach the same pod.
+        socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into())?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         socket.connect_timeout(&self.address.into(), TIMEOUT)?;
         let mut connection = Connection {

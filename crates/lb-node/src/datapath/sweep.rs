@@ -185,7 +185,7 @@ impl FlowGarbageCollector {
                 match (needed, *byte) {
                     (true, 0) => *byte = reply_filter::filter_byte_for_gc_epoch(epoch),
                     (false, stamp) if stamp != reply_filter::filter_byte_for_gc_epoch(epoch) => {
-                        *byte = 0
+                        *byte = 0;
                     }
                     _ => {}
                 }

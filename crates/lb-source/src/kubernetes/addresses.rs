@@ -130,7 +130,7 @@ pub(super) fn parse_addresses(
             (
                 addresses.serves_node_ports,
                 addresses.every_port_needs_node_port,
-            ) = (true, true)
+            ) = (true, true);
         }
         "ClusterIP" => {
             if external.is_empty() && cluster.is_empty() && !is_headless(spec) {

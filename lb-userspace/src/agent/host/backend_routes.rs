@@ -77,11 +77,11 @@ impl BackendRoutes {
         }
         match self.services_at_last_update {
             Some(_) => {
-                self.endpoint_changes_since_rebuild += on_other_nodes.len() + without_node.len()
+                self.endpoint_changes_since_rebuild += on_other_nodes.len() + without_node.len();
             }
             None => {
                 self.has_policy_rules_for_forwarding =
-                    network.has_policy_routing_for_forwarding().await?
+                    network.has_policy_routing_for_forwarding().await?;
             }
         }
         self.add_backends(on_other_nodes, true, network).await?;

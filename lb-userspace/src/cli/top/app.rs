@@ -189,10 +189,10 @@ impl TopUiState {
                 self.switch_view(View::ALL[digit as usize - '1' as usize]);
             }
             KeyCode::Up | KeyCode::Char('k') => {
-                self.select_row(self.selected_row_index.saturating_sub(1))
+                self.select_row(self.selected_row_index.saturating_sub(1));
             }
             KeyCode::Down | KeyCode::Char('j') => {
-                self.select_row(last.min(self.selected_row_index + 1))
+                self.select_row(last.min(self.selected_row_index + 1));
             }
             KeyCode::PageUp => self.select_row(self.selected_row_index.saturating_sub(page)),
             KeyCode::PageDown => self.select_row(last.min(self.selected_row_index + page)),
