@@ -47,7 +47,7 @@ pub const MAX_SERVICES: usize = 1 << 16;
 /// Capacity of the `SERVICES` map, in backend lookup tables. Each service has up to three: its main
 /// table, one for packets that other nodes forward here by DSR
 /// ([`crate::service::dsr_lookup_table_index`]), and the table it used before its last change
-/// ([`crate::service::previous_table_index`]).
+/// ([`crate::service::previous_maglev_table_index`]).
 pub const MAX_TABLES: usize = 3 * MAX_SERVICES;
 /// Number of round-robin counters in the `RR_COUNTERS` map. Each service has two: one for packets
 /// from clients and one for packets that other nodes forward here by DSR.

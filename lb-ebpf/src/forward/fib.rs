@@ -402,8 +402,8 @@ impl Context<'_> {
         if headers.has_vlan_tag() {
             return false;
         }
-        // SAFETY: only one word is read.
         let supports_redirect = || {
+            // SAFETY: only one word is read.
             unsafe { DEVICES.get(egress) }.is_some_and(|device| device.accepts_xdp_redirect != 0)
         };
         resolved && (egress == self.ifindex || supports_redirect())
