@@ -254,7 +254,6 @@ fn all_nodes_elect_the_same_vip_owner_and_that_node_answers_arp() {
             && elected.iter().all(|owner| *owner == elected[0])
             && elected[0].as_str().is_some_and(answers_arp)
     });
-    let initial_order = election_order(&nodes.query_owner("nuc01"));
 
     // Without an agent, `naru owner` computes the same order from the node names alone.
     let run_owner_offline = |args: &[&str]| {
@@ -262,7 +261,11 @@ fn all_nodes_elect_the_same_vip_owner_and_that_node_answers_arp() {
         run_and_parse_json(naru_command(&nodes.lab, "client", &args))
     };
     let offline = run_owner_offline(&["--nodes", "nuc01,nuc02,nuc03", "--offline"]);
-    assert_eq!(election_order(&offline), initial_order);
+    let initial_order = election_order(&offline);
+    // A node that has just joined ranks last until its first path probe is answered.
+    wait_until("the agent reports the same order", || {
+        election_order(&nodes.query_owner("nuc01")) == initial_order
+    });
     // It also computes the owner from manifests, here with an advertisement that prefers one node.
     let prefer = "\
 apiVersion: metallb.io/v1beta1

@@ -107,8 +107,12 @@ pub(crate) const REGRESSION_SCENARIOS: &[(&str, &str)] = &[
            90000000000000000050025c1c00000000",
     ),
     (
-        "dsr: a client on the backend's node is served by nat where the slot is settled",
         "dsr: a client on the backend's node is served by NAT even if the slot is stateless",
+        "services
+           maglev udp [fd00::b]:53 dsr > [fd00::66]:3001
+         tc-ingress uplink
+           02000000006502000001006686dd6100000000081140fd 00*15 fd 00*14 0b9c40003500
+           08695b",
     ),
     (
         "a new connection does not select its backend from the previous slot table",

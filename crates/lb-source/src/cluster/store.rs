@@ -436,7 +436,7 @@ impl ObjectStore {
             object_name: String::new(),
             message: format!(
                 "{kinds} objects cannot be watched: {}; the last answer of the API server stays in \
-                 force",
+                 effect",
                 error.unwrap_or_default()
             ),
             object_rejected: false,

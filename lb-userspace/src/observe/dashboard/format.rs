@@ -7,7 +7,7 @@ pub(crate) fn format_config_source_state(source: &ConfigSourceStatus) -> String 
     match (source.is_latest_config_applied, source.config_age_secs) {
         (true, Some(age)) => format!("applied {} ago", format_duration(age)),
         (false, Some(_)) => "REFUSED where there is a problem; the last valid version stays in \
-                             force"
+                             effect"
             .to_owned(),
         (_, None) => "REFUSED; the previous agent's settings stay in effect".to_owned(),
     }
