@@ -59,15 +59,29 @@ Examples:
     Scale(ScaleArgs),
     /// Measure the outage that clients see when a node, link or agent fails
     #[command(after_help = "\
-Builds a LAN with an agent on every node and injects each fault into the node that owns the
-VIP. Meanwhile a client sends a request every 10 ms over UDP, holds TCP connections open, and
-identifies the owner with ARP requests. A run takes about 15 s. Needs root, or sudo.
+takeover: pulls the cable of the VIP's owner while a client sends a request every millisecond, for Naru
+and keepalived in turns. A round takes about 35 s.
+faults: injects each fault into the VIP's owner. Meanwhile a client sends a request every 10 ms over UDP,
+holds TCP connections open, and identifies the owner with ARP requests. A run takes about 17 s.
+busy: loads all cores while the agents have the CPU request and the capabilities of their DaemonSet;
+not run by default.
+Needs root, or sudo.
 
 Examples:
-  cargo xtask bench failover                         each fault five times, three nodes
-  cargo xtask bench failover --runs 50 --only node-off
+  cargo xtask bench failover --part takeover         five rounds, about 3 minutes
+  cargo xtask bench failover --part faults --runs 50 --only node-off
+  cargo xtask bench failover --part busy             ten minutes
   cargo xtask bench failover --runs 5,node-off=50 --nodes 3,7 --busy 300 --write")]
     Failover(FailoverArgs),
+    /// Measure the traffic and the CPU time of idle agents in a large group
+    #[command(after_help = "\
+Builds a LAN with an agent on every node and a few VIPs, and sends no requests. Reads the counters of each
+node's interface and the CPU time of each agent. Needs root, or sudo.
+
+Examples:
+  cargo xtask bench gossip                           20 nodes, about 1 minute
+  cargo xtask bench gossip --nodes 5,50")]
+    Gossip(GossipArgs),
     /// Run forward, connect, update and scale in sequence
     #[command(after_help = "\
 If one fails or misses a target, the others still run and the exit code is 1. Needs root, or sudo.
@@ -257,7 +271,11 @@ pub(crate) enum ScalePart {
 /// Arguments of the `failover` benchmark.
 #[derive(Args)]
 pub(crate) struct FailoverArgs {
-    /// Number of runs per fault; NAME=N overrides the number for one fault
+    /// Run only these parts of the benchmark
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    #[arg(default_value = "takeover,faults", conflicts_with = "routed")]
+    pub(crate) part: Vec<FailoverPart>,
+    /// Number of runs per fault or candidate; NAME=N overrides the number for one fault
     #[arg(long, value_name = "N,NAME=N,…", value_delimiter = ',', default_value = "5",
           default_value_if("quick", "true", "1"), value_parser = parse_run_count)]
     pub(crate) runs: Vec<(Option<String>, u32)>,
@@ -265,15 +283,48 @@ pub(crate) struct FailoverArgs {
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "3",
           value_parser = clap::value_parser!(u8).range(2..=50))]
     pub(crate) nodes: Vec<u8>,
-    /// Also load all cores for this many seconds, and check that the VIP stays on its node
-    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
-    pub(crate) busy: u64,
+    /// Also run the part `busy`, for this many seconds [default with `--part busy`: 600]
+    #[arg(long, value_name = "SECONDS", conflicts_with = "routed")]
+    pub(crate) busy: Option<u64>,
     /// Keep all VIPs on the first node regardless of faults, to show the loss without failover
     #[arg(long)]
     pub(crate) static_owner: bool,
     /// Put each node in its own subnet and advertise the VIP to a router by BGP
     #[arg(long, conflicts_with = "static_owner")]
     pub(crate) routed: bool,
+    /// Measure this `naru` binary instead of the one that was built with the benchmark
+    #[arg(long, value_name = "FILE")]
+    pub(crate) naru: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
+}
+
+/// The parts of the `failover` benchmark, in the order in which they run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum FailoverPart {
+    /// Time without an answer after the owner's cable is pulled, compared with keepalived
+    Takeover,
+    /// Outage and broken connections for each kind of fault
+    Faults,
+    /// Broken connections and changes of owner while all cores are busy
+    Busy,
+}
+
+/// Arguments of the `gossip` benchmark.
+#[derive(Args)]
+pub(crate) struct GossipArgs {
+    /// Cluster sizes to measure, in nodes
+    #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "20",
+          default_value_if("quick", "true", "5"),
+          value_parser = clap::value_parser!(u8).range(4..=50))]
+    pub(crate) nodes: Vec<u8>,
+    /// Duration of the measurement at each size
+    #[arg(long, value_name = "N", default_value_t = 30, default_value_if("quick", "true", "5"),
+          value_parser = clap::value_parser!(u64).range(1..=3600))]
+    pub(crate) seconds: u64,
+    /// Measure this `naru` binary instead of the one that was built with the benchmark
+    #[arg(long, value_name = "FILE")]
+    pub(crate) naru: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) common: CommonArgs,
 }

@@ -8,6 +8,7 @@
 mod args;
 mod connect;
 mod failover;
+mod gossip;
 mod kind;
 mod kubeproxy;
 mod lan;
@@ -20,14 +21,18 @@ mod rounds;
 mod scale;
 mod update;
 
-use std::{env, path::PathBuf, process::ExitCode};
+use std::{
+    env,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
 use anyhow::{Context, Result};
 use clap::Parser;
 
 use crate::{
-    args::{Bench, CommonArgs},
-    report::Report,
+    args::Bench,
+    report::{Measurement, Report},
 };
 
 /// Runs Naru's benchmarks.
@@ -58,14 +63,13 @@ fn run_benchmarks(bench: Bench) -> Result<bool> {
         single => vec![single],
     };
     let (mut all_passed, mut rows) = (true, Vec::new());
-    for bench in &benches {
-        let (name, common) = bench.name_and_common_args();
+    for Measurement { name, common, run } in benches.iter().flat_map(list_measurements) {
         if common.write {
             // Fail now, not after a long measurement, if the documentation page cannot take the
             // results.
             report::read_docs_page(name, common)?;
         }
-        let outcome = run_benchmark(bench).and_then(|report| {
+        let outcome = run().and_then(|report| {
             let report = Report { name, ..report };
             rows.extend(report.json_rows());
             report.print_and_save_results(common)
@@ -83,15 +87,28 @@ fn run_benchmarks(bench: Bench) -> Result<bool> {
     Ok(all_passed)
 }
 
-fn run_benchmark(bench: &Bench) -> Result<Report> {
-    match bench {
-        Bench::Forward(args) => packets::run_forward_benchmark(args),
-        Bench::Connect(args) => connect::run_benchmark(args),
-        Bench::Update(args) => update::run_benchmark(args),
-        Bench::Scale(args) => scale::run_benchmark(args),
-        Bench::Failover(args) => failover::run_benchmark(args),
-        Bench::All(_) => Ok(Report::default()),
-    }
+/// Returns the measurements that the arguments of one benchmark select.
+fn list_measurements(bench: &Bench) -> Vec<Measurement<'_>> {
+    let single = match bench {
+        Bench::Forward(args) => Measurement::new("forward", &args.common, || {
+            packets::run_forward_benchmark(args)
+        }),
+        Bench::Connect(args) => {
+            Measurement::new("connect", &args.common, || connect::run_benchmark(args))
+        }
+        Bench::Update(args) => {
+            Measurement::new("update", &args.common, || update::run_benchmark(args))
+        }
+        Bench::Scale(args) => {
+            Measurement::new("scale", &args.common, || scale::run_benchmark(args))
+        }
+        Bench::Gossip(args) => {
+            Measurement::new("gossip", &args.common, || gossip::run_benchmark(args))
+        }
+        Bench::Failover(args) => return failover::list_measurements(args),
+        Bench::All(_) => return Vec::new(),
+    };
+    vec![single]
 }
 
 /// Parses the command line again with the subcommand `all` replaced by `name`, so that this
@@ -114,18 +131,12 @@ fn naru_binary_path() -> Result<PathBuf> {
     Ok(current_exe.with_file_name("naru"))
 }
 
-// === impl Bench ===
-
-impl Bench {
-    fn name_and_common_args(&self) -> (&'static str, &CommonArgs) {
-        match self {
-            Self::Forward(args) => ("forward", &args.common),
-            Self::Connect(args) => ("connect", &args.common),
-            Self::Update(args) => ("update", &args.common),
-            Self::Scale(args) => ("scale", &args.common),
-            Self::Failover(args) if args.routed => ("routed", &args.common),
-            Self::Failover(args) => ("failover", &args.common),
-            Self::All(common) => ("all", common),
-        }
+/// Returns the binary that `--naru` names, or else the one that was built with this program.
+fn select_naru_binary(option: Option<&Path>) -> Result<PathBuf> {
+    match option {
+        Some(path) => path
+            .canonicalize()
+            .with_context(|| format!("--naru {}", path.display())),
+        None => naru_binary_path(),
     }
 }

@@ -33,11 +33,32 @@ pub(crate) struct Report {
     pub(crate) performance_targets_met: Vec<(String, bool)>,
 }
 
+/// A benchmark, or a part of one that has its own tables in the documentation page.
+pub(crate) struct Measurement<'a> {
+    /// The name of the resulting [`Report`].
+    pub(crate) name: &'static str,
+    pub(crate) common: &'a CommonArgs,
+    pub(crate) run: Box<dyn FnOnce() -> Result<Report> + 'a>,
+}
+
 /// All rows that share a table title, arranged into columns.
 struct ResultTable<'a> {
     title: &'a str,
     column_headings: Vec<&'a str>,
     rows: Vec<Vec<&'a str>>,
+}
+
+// === impl Measurement ===
+
+impl<'a> Measurement<'a> {
+    pub(crate) fn new(
+        name: &'static str,
+        common: &'a CommonArgs,
+        run: impl FnOnce() -> Result<Report> + 'a,
+    ) -> Self {
+        let run = Box::new(run);
+        Self { name, common, run }
+    }
 }
 
 // === impl Row ===
@@ -148,7 +169,8 @@ impl Report {
                 write_output_file(&dir.join(name), svg)?;
             }
         }
-        if common.write {
+        // A part from which `--only` selected nothing keeps its tables.
+        if common.write && !self.rows.is_empty() {
             let (path, page) = read_docs_page(self.name, common)?;
             let charts = self.charts.iter();
             for (name, svg) in charts.filter(|(name, _)| page.contains(name.as_str())) {
@@ -281,7 +303,7 @@ pub(crate) fn read_docs_page(
     common: &CommonArgs,
 ) -> Result<(std::path::PathBuf, String)> {
     let file = match name {
-        "failover" | "routed" => "failover.md",
+        "takeover" | "failover" | "busy" | "routed" | "gossip" => "failover.md",
         _ => "measurements.md",
     };
     let path = common.docs.join(file);
@@ -300,15 +322,19 @@ fn replace_between_markers(page: &str, name: &str, text: &str) -> Result<String>
     parts.with_context(|| format!("the page has no `{begin}` … `{end}`"))
 }
 
-/// Returns the `cargo xtask bench` command line that reproduces this run.
+/// Returns the `cargo xtask bench` command line that reproduces this run, without the options that
+/// name paths of this machine.
 fn reproduction_command() -> String {
-    let arguments = std::env::args()
-        .skip(1)
-        .take_while(|argument| argument != "--docs");
-    let words = ["cargo xtask bench".to_owned()]
-        .into_iter()
-        .chain(arguments);
-    words.collect::<Vec<_>>().join(" ")
+    let mut words = vec!["cargo xtask bench".to_owned()];
+    let mut arguments = std::env::args().skip(1);
+    while let Some(argument) = arguments.next() {
+        match argument.split_once('=') {
+            Some(("--docs" | "--naru", _)) => {}
+            None if argument == "--docs" || argument == "--naru" => drop(arguments.next()),
+            _ => words.push(argument),
+        }
+    }
+    words.join(" ")
 }
 
 /// Describes the machine that runs the benchmark: core count, CPU model and kernel version.

@@ -9,10 +9,13 @@ use std::{
 use anyhow::{bail, ensure};
 use naru_lab::{
     BirdRouter, Cluster, ClusterOptions, ConnectionFate, Fault, PodKind, Protocol, ServiceSpec,
-    Topology, TrialMetrics, TrialPlan,
+    Topology, TrialPlan,
 };
 
-use super::{FaultInjectionResult, repetitions_for_fault, table};
+use super::{
+    table::{self, FaultRuns, TrialResult},
+    testbed::{repetitions_for_fault, select_faults},
+};
 use crate::{args::FailoverArgs, report::Report};
 
 /// Number of TCP connections kept open across each fault.
@@ -21,50 +24,48 @@ const OPEN_CONNECTIONS: usize = 1_000;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the routed failover benchmark, injecting each fault into a different node from run to run.
-pub(super) fn run_benchmark(args: &FailoverArgs, faults: &[Fault]) -> anyhow::Result<Report> {
-    let faults = faults.iter().filter(|fault| **fault != Fault::Partition);
-    let mut runs = Vec::new();
+pub(super) fn run_benchmark(args: &FailoverArgs) -> anyhow::Result<Report> {
+    let is_applicable = |fault: &Fault| {
+        !matches!(
+            fault,
+            Fault::Partition | Fault::ClockAhead | Fault::ClockBack
+        )
+    };
+    let mut report = Report::default();
+    let (mut recovered, mut total) = (0, 0);
     for &node_count in &args.nodes {
-        for &fault in faults.clone() {
+        for fault in select_faults(args).filter(is_applicable) {
             let (run_count, description) =
                 (repetitions_for_fault(args, fault), fault.descriptions()[0]);
+            let mut runs = FaultRuns::new(fault);
             for number in 1..=run_count {
                 let node = format!("nuc{:02}", 1 + number % u32::from(node_count));
-                let metrics = run_fault_in_new_cluster(node_count, fault, &node)?;
-                let (pause, line) = (
-                    metrics.longest_flow_gap_ms,
-                    table::format_failover_metrics(&metrics),
-                );
+                let trial = run_fault_in_new_cluster(args, node_count, fault, &node)?;
+                let (pause, line) = (trial.metrics.longest_flow_gap_ms, trial.format_line());
                 println!("  {number:>3}/{run_count} {description:<24} pause {pause} ms, {line}");
-                runs.push(FaultInjectionResult {
-                    fault_name: fault.name(),
-                    description,
-                    node_count,
-                    metrics,
-                });
+                recovered += u32::from(trial.metrics.recovered);
+                runs.injections.push(trial);
             }
+            total += run_count;
+            report.rows.push(table::bgp_failover_row(node_count, &runs));
         }
     }
-    let recovered = runs.iter().filter(|run| run.metrics.recovered).count();
-    let description = format!(
-        "{recovered} of {} runs ended with a working service",
-        runs.len()
-    );
-    Ok(Report {
-        rows: table::bgp_failover_table_rows(&runs),
-        performance_targets_met: vec![(description, recovered == runs.len())],
-        ..Report::default()
-    })
+    let description = format!("{recovered} of {total} runs ended with a working service");
+    report
+        .performance_targets_met
+        .push((description, recovered == total));
+    Ok(report)
 }
 
 /// Injects one fault into a newly built cluster. Clusters are not reused, because an earlier fault
 /// affects forwarding for a whole drain window (the period after a backend change in which existing
 /// flows keep their old backend).
 fn run_fault_in_new_cluster(
+    args: &FailoverArgs,
     node_count: u8,
     fault: Fault,
     node: &str,
-) -> anyhow::Result<TrialMetrics> {
+) -> anyhow::Result<TrialResult> {
     let mut topology = Topology::routed(node_count);
     topology.add_pods(
         "nest-server",
@@ -78,8 +79,8 @@ fn run_fault_in_new_cluster(
         name: "web-datagrams".to_owned(),
         ..tcp_service.clone().with_protocol(Protocol::Udp)
     };
-    let options =
-        ClusterOptions::new(crate::naru_binary_path()?).with_services([tcp_service, udp_service]);
+    let options = ClusterOptions::new(crate::select_naru_binary(args.naru.as_deref())?)
+        .with_services([tcp_service, udp_service]);
     let (options, initial_nodes) = match fault {
         Fault::NodeAdded => (options.without_node(node), node_count - 1),
         _ => (options, node_count),
@@ -106,7 +107,7 @@ fn run_fault_in_new_cluster(
     }
     drop(router);
     cluster.teardown()?;
-    Ok(recording.compute_metrics())
+    Ok(TrialResult::new(&recording))
 }
 
 /// Waits until the router has had `node_count` next hops for the VIP in ten consecutive checks, and

@@ -1,115 +1,171 @@
 //! Summarizes the metrics of failover runs as table rows and progress lines.
 
-use naru_lab::{ConnectionFate, TrialMetrics};
+use naru_lab::{ConnectionFate, Fault, TrialMetrics, TrialRecording};
 
-use super::FaultInjectionResult;
 use crate::report::Row;
 
-/// Formats the metrics of one run as a single line.
-pub(super) fn format_failover_metrics(metrics: &TrialMetrics) -> String {
-    let gap = metrics
-        .longest_gap_ms
-        .map_or("replies never resumed".to_owned(), |gap| {
-            format!("gap {gap} ms")
-        });
-    let mut line = format!(
-        "{gap}, lost {} of {}, unowned {} ms, two owners {} ms, connections {}",
-        metrics.lost_probes,
-        metrics.probes_after_fault,
-        metrics.no_owner_ms,
-        metrics.multiple_owners_ms,
-        format_broken_connections([metrics].into_iter())
-    );
-    if !metrics.recovered {
-        line.push_str(", DID NOT RECOVER");
-    }
-    line
+/// The outcome of one trial.
+pub(super) struct TrialResult {
+    pub(super) metrics: TrialMetrics,
+    /// The fate of each long-lived connection.
+    pub(super) connections: Vec<ConnectionOutcome>,
 }
 
-type MetricGetter = fn(&TrialMetrics) -> u64;
+/// The state of a long-lived connection at the end of a trial, as its client sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ConnectionOutcome {
+    Alive,
+    /// The connection is closed or silent, and its pod is off or unreachable.
+    PodGone,
+    /// The connection is open but silent, although its pod is reachable.
+    Stalled,
+    /// The connection is closed, although its pod is reachable.
+    Reset,
+}
+
+/// All trials of one fault in one cluster.
+pub(super) struct FaultRuns {
+    fault: Fault,
+    pub(super) injections: Vec<TrialResult>,
+    pub(super) recoveries: Vec<TrialResult>,
+}
 
 /// A table column: its heading, its JSON key, and the function that reads the metric.
-type Column = (&'static str, &'static str, MetricGetter);
+pub(super) type Column = (&'static str, &'static str, fn(&TrialMetrics) -> u64);
 
-const REQUEST_COLUMNS: [Column; 3] = [
-    // If replies never resumed, the gap counts as infinite.
-    ("longest gap, ms", "gap_ms", |metrics| {
-        metrics.longest_gap_ms.unwrap_or(u64::MAX)
-    }),
-    ("requests lost", "lost", |metrics| {
-        metrics.lost_probes as u64
-    }),
-    ("last loss after, ms", "lossy_ms", |metrics| {
-        metrics.time_to_last_loss_ms
-    }),
-];
-const OWNERSHIP_COLUMNS: [Column; 4] = [
-    ("without an owner, ms", "unowned_ms", |metrics| {
-        metrics.no_owner_ms
-    }),
-    ("two owners, ms", "two_owners_ms", |metrics| {
-        metrics.multiple_owners_ms
-    }),
-    ("one owner after, ms", "single_after_ms", |metrics| {
-        metrics.time_to_single_owner_ms
-    }),
-    ("changes of owner", "changes", |metrics| {
-        metrics.owner_changes as u64
-    }),
+/// If replies never resumed, the gap counts as infinite.
+pub(super) const LONGEST_GAP: Column = ("longest gap, ms", "gap_ms", |metrics| {
+    metrics.longest_gap_ms.unwrap_or(u64::MAX)
+});
+pub(super) const REQUESTS_LOST: Column = ("requests lost", "lost", |metrics| {
+    metrics.lost_probes as u64
+});
+pub(super) const OWNER_CHANGES: Column = ("changes of owner", "changes", |metrics| {
+    metrics.owner_changes as u64
+});
+const LAST_LOSS: Column = ("last loss after, ms", "lossy_ms", |metrics| {
+    metrics.time_to_last_loss_ms
+});
+const RECOVERY_COLUMNS: [Column; 2] = [
+    (
+        "recovery: longest gap, ms",
+        "recovery_gap_ms",
+        LONGEST_GAP.2,
+    ),
+    (
+        "recovery: two owners, ms",
+        "recovery_two_owners_ms",
+        |metrics| metrics.multiple_owners_ms,
+    ),
 ];
 
-/// Returns one row for the injection and one for the clearing of each fault, with the median and
-/// worst value of each metric.
-pub(super) fn layer2_failover_table_rows(runs: &[FaultInjectionResult]) -> Vec<Row> {
-    let columns = [&REQUEST_COLUMNS[..], &OWNERSHIP_COLUMNS].concat();
-    summarize_runs(runs, "What happens to the owner", &columns)
+// === impl TrialResult ===
+
+impl TrialResult {
+    pub(super) fn new(recording: &TrialRecording) -> Self {
+        let connections = recording.connections.iter();
+        let connections = connections.map(|(status, fate)| match fate {
+            ConnectionFate::Alive => ConnectionOutcome::Alive,
+            ConnectionFate::PodGone => ConnectionOutcome::PodGone,
+            _ if status.close_reason.is_none() => ConnectionOutcome::Stalled,
+            _ => ConnectionOutcome::Reset,
+        });
+        Self {
+            metrics: recording.compute_metrics(),
+            connections: connections.collect(),
+        }
+    }
+
+    /// Formats the trial as a single line.
+    pub(super) fn format_line(&self) -> String {
+        let metrics = &self.metrics;
+        let gap = metrics
+            .longest_gap_ms
+            .map_or("replies never resumed".to_owned(), |gap| {
+                format!("gap {gap} ms")
+            });
+        let mut line = format!(
+            "{gap}, lost {} of {}, unowned {} ms, two owners {} ms, connections {}",
+            metrics.lost_probes,
+            metrics.probes_after_fault,
+            metrics.no_owner_ms,
+            metrics.multiple_owners_ms,
+            format_broken_connections(std::slice::from_ref(self))
+        );
+        if !metrics.recovered {
+            line.push_str(", DID NOT RECOVER");
+        }
+        line
+    }
 }
 
-/// Returns the rows for the routed benchmark. These have no ownership columns, because a VIP
+// === impl FaultRuns ===
+
+impl FaultRuns {
+    pub(super) fn new(fault: Fault) -> Self {
+        Self {
+            fault,
+            injections: Vec::new(),
+            recoveries: Vec::new(),
+        }
+    }
+}
+
+/// Returns the row for one fault on a LAN and for the recovery from it.
+pub(super) fn layer2_failover_row(title: &str, runs: &FaultRuns) -> Row {
+    let row = Row::new(title, runs.fault.descriptions()[0]).with_number(
+        "runs",
+        "runs",
+        runs.injections.len() as f64,
+    );
+    let row = add_columns(row, &runs.injections, &[LONGEST_GAP, LAST_LOSS]).with_cell(
+        "connections broken",
+        format_broken_connections(&runs.injections),
+    );
+    add_columns(row, &runs.recoveries, &RECOVERY_COLUMNS).with_cell(
+        "recovery: connections broken",
+        format_broken_connections(&runs.recoveries),
+    )
+}
+
+/// Returns the row for one fault behind a router. It has no ownership columns, because a VIP
 /// advertised by BGP has no single owner.
-pub(super) fn bgp_failover_table_rows(runs: &[FaultInjectionResult]) -> Vec<Row> {
+pub(super) fn bgp_failover_row(node_count: u8, runs: &FaultRuns) -> Row {
     // The other nodes keep answering, so gaps occur only in individual flows.
     let pause: Column = ("longest pause of a flow, ms", "pause_ms", |metrics| {
         metrics.longest_flow_gap_ms
     });
-    summarize_runs(
-        runs,
+    let (name, description) = (runs.fault.name(), runs.fault.descriptions()[0]);
+    let row = Row::new(
         "What happens to a node",
-        &[pause, REQUEST_COLUMNS[1], REQUEST_COLUMNS[2]],
+        format!("{name}: {description}, {node_count} nodes"),
+    )
+    .with_number("runs", "runs", runs.injections.len() as f64);
+    add_columns(row, &runs.injections, &[pause, REQUESTS_LOST, LAST_LOSS]).with_cell(
+        "connections broken",
+        format_broken_connections(&runs.injections),
     )
 }
 
-fn summarize_runs(runs: &[FaultInjectionResult], title: &str, columns: &[Column]) -> Vec<Row> {
-    let mut keys: Vec<(&str, &str, u8)> = Vec::new();
-    for run in runs {
-        let key = (run.fault_name, run.description, run.node_count);
-        if !keys.contains(&key) {
-            keys.push(key);
-        }
-    }
-    let row = |(fault, description, node_count)| {
-        let is_in_group = |run: &&FaultInjectionResult| {
-            (run.fault_name, run.description, run.node_count) == (fault, description, node_count)
-        };
-        let group = runs.iter().filter(is_in_group);
-        let all_metrics: Vec<&TrialMetrics> = group.map(|run| &run.metrics).collect();
-        let mut row = Row::new(title, format!("{fault}: {description}, {node_count} nodes"))
-            .with_number("runs", "runs", all_metrics.len() as f64);
-        for &(column, json_key, get_metric) in columns {
-            let numbers: Vec<u64> = all_metrics
-                .iter()
-                .map(|metrics| get_metric(metrics))
-                .collect();
-            row = row
-                .with_cell(column, format_median_and_worst(numbers.clone()))
-                .with_json_value(json_key, numbers);
-        }
-        row.with_cell(
-            "connections broken",
-            format_broken_connections(all_metrics.iter().copied()),
-        )
-    };
-    keys.into_iter().map(row).collect()
+/// Adds the median and the worst value of each column's metric to `row`.
+pub(super) fn add_columns(row: Row, trials: &[TrialResult], columns: &[Column]) -> Row {
+    columns
+        .iter()
+        .fold(row, |row, &(heading, json_key, get_metric)| {
+            let numbers = trials.iter().map(|trial| get_metric(&trial.metrics));
+            add_median_and_worst(row, heading, json_key, numbers.collect())
+        })
+}
+
+/// Adds the median and the worst of `numbers` to the table, and all of them to the JSON output.
+pub(super) fn add_median_and_worst(
+    row: Row,
+    heading: &str,
+    json_key: &str,
+    numbers: Vec<u64>,
+) -> Row {
+    row.with_cell(heading, format_median_and_worst(numbers.clone()))
+        .with_json_value(json_key, numbers)
 }
 
 /// Formats the values as `median (worst)`, or as a single number if they are all equal.
@@ -129,42 +185,35 @@ fn format_median_and_worst(mut numbers: Vec<u64>) -> String {
     }
 }
 
-/// Formats the number of broken connections by cause, followed by the total number of connections.
-fn format_broken_connections<'a>(
-    all_metrics: impl Iterator<Item = &'a TrialMetrics> + Clone,
-) -> String {
-    let count = |fate: ConnectionFate| -> usize {
-        let count_in = |metrics: &'a TrialMetrics| metrics.connections_by_fate.get(&fate).copied();
-        all_metrics.clone().filter_map(count_in).sum()
-    };
-    let causes = [
-        (ConnectionFate::PodGone, "pod gone"),
-        (ConnectionFate::SlotChanged, "slot changed"),
-        (ConnectionFate::Unexplained, "unexplained"),
+/// Formats the number of broken connections by outcome, followed by the total number of
+/// connections.
+pub(super) fn format_broken_connections(trials: &[TrialResult]) -> String {
+    let connections = || trials.iter().flat_map(|trial| &trial.connections);
+    let names = [
+        (ConnectionOutcome::PodGone, "pod gone"),
+        (ConnectionOutcome::Stalled, "stalled"),
+        (ConnectionOutcome::Reset, "reset"),
     ];
-    let total: usize =
-        count(ConnectionFate::Alive) + causes.iter().map(|(fate, _)| count(*fate)).sum::<usize>();
-    let causes = causes.map(|(fate, name)| (count(fate), name));
-    let nonzero_causes = causes.iter().filter(|(number, _)| *number > 0);
-    let cause_texts: Vec<_> = nonzero_causes
-        .map(|(number, name)| format!("{number} {name}"))
-        .collect();
-    match cause_texts.is_empty() {
+    let counts = names.iter().filter_map(|(outcome, name)| {
+        let count = connections().filter(|other| *other == outcome).count();
+        (count > 0).then(|| format!("{count} {name}"))
+    });
+    let (counts, total): (Vec<_>, _) = (counts.collect(), connections().count());
+    match counts.is_empty() {
         true => format!("0 of {total}"),
-        false => format!("{} of {total}", cause_texts.join(", ")),
+        false => format!("{} of {total}", counts.join(", ")),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn node_off_run(gap: Option<u64>, broken: usize) -> FaultInjectionResult {
-        FaultInjectionResult {
-            fault_name: "node-off",
-            description: "node switched off",
-            node_count: 3,
+    fn trial(gap: Option<u64>, broken: &[ConnectionOutcome]) -> TrialResult {
+        let mut connections = broken.to_vec();
+        connections.resize(30, ConnectionOutcome::Alive);
+        TrialResult {
+            connections,
             metrics: TrialMetrics {
                 longest_flow_gap_ms: 0,
                 probes_after_fault: 500,
@@ -175,11 +224,7 @@ mod tests {
                 multiple_owners_ms: 0,
                 time_to_single_owner_ms: 0,
                 owner_changes: 1,
-                connections_by_fate: [
-                    (ConnectionFate::Alive, 30 - broken),
-                    (ConnectionFate::PodGone, broken),
-                ]
-                .into(),
+                connections_by_fate: [].into(),
                 recovered: true,
             },
         }
@@ -187,29 +232,30 @@ mod tests {
 
     #[test]
     fn a_failover_table_row_shows_the_median_and_worst_value_of_all_runs() {
-        let runs = [
-            node_off_run(Some(700), 4),
-            node_off_run(Some(900), 6),
-            node_off_run(Some(650), 0),
-        ];
-        let [row] = &layer2_failover_table_rows(&runs)[..] else {
-            panic!("one row")
+        let runs = FaultRuns {
+            fault: Fault::NodeOff,
+            injections: vec![
+                trial(Some(700), &[ConnectionOutcome::PodGone; 4]),
+                trial(
+                    Some(900),
+                    &[ConnectionOutcome::PodGone, ConnectionOutcome::Reset],
+                ),
+                trial(Some(650), &[]),
+            ],
+            recoveries: vec![trial(Some(12), &[])],
         };
-        let expected = "node-off: node switched off, 3 nodes: runs 3; longest gap, ms 700 (900); \
-                        requests lost 60; last loss after, ms 700; without an owner, ms 600; \
-                        two owners, ms 0; one owner after, ms 0; changes of owner 1; \
-                        connections broken 10 pod gone of 90";
-        assert_eq!(row.format_line(), expected);
+        let expected = "node switched off: runs 3; longest gap, ms 700 (900); \
+                        last loss after, ms 700; connections broken 5 pod gone, 1 reset of 90; \
+                        recovery: longest gap, ms 12; recovery: two owners, ms 0; \
+                        recovery: connections broken 0 of 30";
+        assert_eq!(layer2_failover_row("title", &runs).format_line(), expected);
     }
 
     #[test]
     fn a_failover_run_in_which_replies_never_resume_is_reported_as_an_infinite_outage() {
-        let runs = [node_off_run(Some(700), 0), node_off_run(None, 0)];
-        assert!(
-            layer2_failover_table_rows(&runs)[0]
-                .format_line()
-                .contains("(for ever)")
-        );
-        assert!(format_failover_metrics(&runs[1].metrics).starts_with("replies never resumed"));
+        let trials = [trial(Some(700), &[]), trial(None, &[])];
+        let row = add_columns(Row::new("title", "case"), &trials, &[LONGEST_GAP]);
+        assert!(row.format_line().contains("for ever"));
+        assert!(trials[1].format_line().starts_with("replies never resumed"));
     }
 }

@@ -28,6 +28,7 @@ pub struct AgentOptions {
     args: Vec<OsString>,
     environment: Vec<(OsString, OsString)>,
     discover_interfaces: bool,
+    launcher: Vec<String>,
 }
 
 impl AgentOptions {
@@ -42,6 +43,7 @@ impl AgentOptions {
             args: Vec::new(),
             environment: Vec::new(),
             discover_interfaces: false,
+            launcher: Vec::new(),
         }
     }
 
@@ -51,6 +53,12 @@ impl AgentOptions {
     pub fn with_interface_discovery(mut self) -> Self {
         self.discover_interfaces = true;
         self
+    }
+
+    /// Starts the agent through `launcher`, a command prefix that ends by executing its arguments.
+    #[must_use]
+    pub(crate) fn with_launcher(self, launcher: Vec<String>) -> Self {
+        Self { launcher, ..self }
     }
 
     /// Passes the directory of `manifests` to the agent with `--manifests`.
@@ -193,7 +201,9 @@ impl Agent {
             args, environment, ..
         } = &self.options;
         let has_option = |option: &str| args.iter().any(|arg| arg == option);
-        let mut command = self.cli_command(&["agent"]);
+        let mut command = self
+            .cli
+            .build_command_with_launcher(&self.options.launcher, &["agent"]);
         if !has_option("--node-name") {
             command.args(["--node-name", &self.node_name]);
         }

@@ -12,6 +12,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crate::agent::{Agent, AgentOptions};
+use crate::container_limits::ContainerLimits;
 use crate::error::{Error, Result};
 use crate::lab::Lab;
 use crate::manifests::{Manifests, Protocol, ServiceSpec, nodes_yaml};
@@ -34,6 +35,7 @@ pub struct ClusterOptions {
     agent_args: Vec<String>,
     fake_clocks: bool,
     absent_nodes: Vec<String>,
+    agent_limits: Option<ContainerLimits>,
 }
 
 /// Selects how the node that announces a VIP is chosen.
@@ -82,6 +84,7 @@ impl ClusterOptions {
             agent_args: Vec::new(),
             fake_clocks: false,
             absent_nodes: Vec::new(),
+            agent_limits: None,
         }
     }
 
@@ -117,6 +120,13 @@ impl ClusterOptions {
             fake_clocks,
             ..self
         }
+    }
+
+    /// Runs each agent with the CPU weight and the capabilities of a container.
+    #[must_use]
+    pub fn with_agent_limits(mut self, limits: ContainerLimits) -> Self {
+        self.agent_limits = Some(limits);
+        self
     }
 
     /// Keeps a node powered off and out of the manifests until [`Cluster::add_node`] adds it.
@@ -198,8 +208,13 @@ impl Cluster {
             if options.fake_clocks {
                 cluster.set_clock_offset(&node.name, 0)?;
             }
-            let options =
-                options.build_agent_options(&cluster.lab, &cluster.manifests, &key, &node.name);
+            let launcher = match &options.agent_limits {
+                Some(limits) => cluster.lab.create_launcher(&node.name, limits)?,
+                None => Vec::new(),
+            };
+            let options = options
+                .build_agent_options(&cluster.lab, &cluster.manifests, &key, &node.name)
+                .with_launcher(launcher);
             let agent = cluster.lab.start_agent(&node.name, options)?;
             cluster.agents.insert(node.name, agent);
         }

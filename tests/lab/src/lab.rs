@@ -11,6 +11,7 @@ use nix::unistd::geteuid;
 use crate::agent::{Agent, AgentOptions};
 use crate::cgroup::Cgroup;
 use crate::client::Client;
+use crate::container_limits::ContainerLimits;
 use crate::error::{Error, Result};
 use crate::interrupt;
 use crate::netns::NetNs;
@@ -132,6 +133,12 @@ impl Lab {
     /// Creates a cgroup v2 for the processes of a node.
     pub fn create_cgroup(&self, node: &str) -> Result<Cgroup> {
         Cgroup::create(&self.id.cgroup_name(node))
+    }
+
+    /// Creates a cgroup for the container `name`. Returns a command prefix that runs a program
+    /// within `limits`.
+    pub fn create_launcher(&self, name: &str, limits: &ContainerLimits) -> Result<Vec<String>> {
+        limits.create_launcher(&self.id.cgroup_name(&format!("{name}-container")))
     }
 
     /// Creates a node's cgroup in every hierarchy, as a kubelet requires.

@@ -21,6 +21,7 @@ mod cgroup;
 mod cleanup_lock;
 mod client;
 mod cluster;
+mod container_limits;
 mod controlplane;
 mod cpu_load;
 mod error;
@@ -59,6 +60,7 @@ pub use client::{Client, HttpClient, PodResponse, http_get};
 pub use cluster::{
     Cluster, ClusterOptions, MachineState, VipOwnership, can_fake_clocks, tutorial_services,
 };
+pub use container_limits::ContainerLimits;
 pub use controlplane::ControlPlane;
 pub use cpu_load::CpuBurners;
 pub use error::{Error, Result};

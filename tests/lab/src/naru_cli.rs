@@ -21,7 +21,24 @@ pub(crate) struct NaruCli {
 
 impl NaruCli {
     pub(crate) fn build_command<S: AsRef<OsStr>>(&self, args: &[S]) -> Command {
-        let mut command = self.namespace.command(&self.binary);
+        self.build_command_with_launcher(&[], args)
+    }
+
+    /// Builds a command in which `launcher`, a program with arguments, starts `naru`. An empty
+    /// launcher starts `naru` directly.
+    pub(crate) fn build_command_with_launcher<S: AsRef<OsStr>>(
+        &self,
+        launcher: &[String],
+        args: &[S],
+    ) -> Command {
+        let mut command = match launcher.split_first() {
+            Some((program, launcher_args)) => {
+                let mut command = self.namespace.command(program);
+                command.args(launcher_args).arg(&self.binary);
+                command
+            }
+            None => self.namespace.command(&self.binary),
+        };
         command.args(args).arg("--pin-dir").arg(&self.pin_dir);
         command.arg("--state-dir").arg(&self.state_dir);
         if self.run_dir != self.state_dir {

@@ -16,7 +16,7 @@ use crate::{
 /// Builds release binaries, and executes `naru-bench` as root with the user's arguments.
 pub(crate) fn run(bench: &Bench) -> Result<ExitCode> {
     let tasks: &[Task] = match bench {
-        Bench::Forward(_) | Bench::Failover(_) => &[Task::Build, Task::Lab],
+        Bench::Forward(_) | Bench::Gossip(_) => &[Task::Build, Task::Lab],
         _ => &[Task::Build, Task::Lab, Task::Bench],
     };
     setup::ensure_prerequisites(tasks)?;

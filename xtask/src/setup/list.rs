@@ -133,7 +133,9 @@ const REQUIRED_PROGRAMS: [(&[Task], &str); 16] = [
     ),
     (
         &[Task::Bench],
-        "haproxy             haproxy            benchmark against another load balancer",
+        "haproxy             haproxy            benchmark against another load balancer
+         keepalived          keepalived         compare failover times with VRRP
+         setpriv             util-linux         run agents with the capabilities of their pod",
     ),
 ];
 

@@ -1,0 +1,186 @@
+//! The `gossip` benchmark: measures the traffic and the CPU time of idle agents in a large group.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::Ipv4Addr;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use naru_lab::{
+    Agent, Cluster, ClusterOptions, PodKind, ServiceSpec, Topology, UPLINK, retry_until_ok,
+};
+use nix::time::{clock_getcpuclockid, clock_gettime};
+use nix::unistd::Pid;
+
+use crate::args::GossipArgs;
+use crate::report::{Report, Row};
+use crate::rounds::quantile;
+
+const VIP_COUNT: u8 = 3;
+/// Maximum time for all agents to know each other, and for each VIP to have an owner.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time between convergence and the measurement, in which the gratuitous ARPs and the spreading of
+/// state end.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+/// The targets for a node that owns no VIP.
+const MAX_KB_PER_SECOND: f64 = 10.0;
+const MAX_CPU_MS_PER_SECOND: f64 = 5.0;
+
+/// A reading of one node's counters.
+struct Counters {
+    read_at: Instant,
+    bytes_sent: u64,
+    agent_cpu_time: Duration,
+}
+
+/// The cost of one node during the measurement.
+struct NodeCost {
+    owns_vip: bool,
+    kb_per_second: f64,
+    cpu_ms_per_second: f64,
+}
+
+/// Runs the `gossip` benchmark at each cluster size.
+pub(crate) fn run_benchmark(args: &GossipArgs) -> Result<Report> {
+    let mut report = Report::default();
+    for &node_count in &args.nodes {
+        let costs = measure_idle_cluster(args, node_count)?;
+        let (owners, others): (Vec<_>, Vec<_>) = costs.into_iter().partition(|cost| cost.owns_vip);
+        let title = format!("An idle group of {node_count} nodes with {VIP_COUNT} virtual IPs");
+        report
+            .rows
+            .push(summarize_costs(Row::new(&title, "owns nothing"), &others));
+        report.rows.push(summarize_costs(
+            Row::new(&title, "owns an address"),
+            &owners,
+        ));
+        let description = format!(
+            "{node_count} nodes: a node that owns nothing sends at most {MAX_KB_PER_SECOND} kB/s \
+             and uses at most {MAX_CPU_MS_PER_SECOND} ms/s"
+        );
+        let is_met = others.iter().all(|cost| {
+            cost.kb_per_second <= MAX_KB_PER_SECOND
+                && cost.cpu_ms_per_second <= MAX_CPU_MS_PER_SECOND
+        });
+        report.performance_targets_met.push((description, is_met));
+    }
+    Ok(report)
+}
+
+fn measure_idle_cluster(args: &GossipArgs, node_count: u8) -> Result<Vec<NodeCost>> {
+    let mut topology = Topology::with_node_count(node_count);
+    topology.add_pods("nest-server", PodKind::Echo, 3000, 3);
+    let services = (0..VIP_COUNT).map(|index| {
+        let vip = Ipv4Addr::new(192, 168, 56, 11 + index);
+        ServiceSpec::new(&format!("web-{index}"), vip, 80, 3000)
+    });
+    let options = ClusterOptions::new(crate::select_naru_binary(args.naru.as_deref())?)
+        .with_services(services.collect::<Vec<_>>())
+        .with_agent_args(["--max-flows", "16384"]);
+    println!("{node_count} nodes: building the LAN and starting an agent on each …");
+    let cluster = Cluster::start(topology, &options)?;
+    retry_until_ok(CONVERGENCE_TIMEOUT, || {
+        check_membership(&cluster).and_then(|()| find_owners(&cluster))
+    })?;
+    sleep(SETTLE_TIME);
+
+    println!("{node_count} nodes: measuring for {} s …", args.seconds);
+    let read_all = || {
+        cluster
+            .agents()
+            .map(read_counters)
+            .collect::<Result<Vec<_>>>()
+    };
+    let owners = find_owners(&cluster)?;
+    let before = read_all()?;
+    sleep(Duration::from_secs(args.seconds));
+    let after = read_all()?;
+    check_membership(&cluster)?;
+    ensure!(
+        find_owners(&cluster)? == owners,
+        "a VIP moved during the measurement"
+    );
+
+    let readings = cluster.agents().zip(before.iter().zip(&after));
+    let costs = readings.map(|(agent, (before, after))| {
+        let seconds = (after.read_at - before.read_at).as_secs_f64();
+        let cpu_time = after.agent_cpu_time - before.agent_cpu_time;
+        NodeCost {
+            owns_vip: owners.contains(agent.node_name()),
+            kb_per_second: (after.bytes_sent - before.bytes_sent) as f64 / 1000.0 / seconds,
+            cpu_ms_per_second: cpu_time.as_secs_f64() * 1000.0 / seconds,
+        }
+    });
+    let costs = costs.collect();
+    cluster.teardown()?;
+    Ok(costs)
+}
+
+/// Checks that every agent lists every node as a live member.
+fn check_membership(cluster: &Cluster) -> Result<()> {
+    let node_count = cluster.agents().count();
+    for agent in cluster.agents() {
+        let status = agent.run_cli_json(&["status"])?;
+        let members = status["gossip"]["members"].as_object();
+        let known = members.map_or(0, serde_json::Map::len);
+        ensure!(
+            known == node_count,
+            "{} knows {known} of {node_count} nodes",
+            agent.node_name()
+        );
+    }
+    Ok(())
+}
+
+/// Returns the nodes that own a VIP. Fails unless exactly one node answers ARP for each VIP.
+fn find_owners(cluster: &Cluster) -> Result<BTreeSet<String>> {
+    let find_owner = |service: &ServiceSpec| match &cluster.probe_arp_responders(service.address)?[..]
+    {
+        [owner] => Ok(owner.clone()),
+        nodes => bail!("{} has no single owner: {nodes:?}", service.address),
+    };
+    cluster.services().iter().map(find_owner).collect()
+}
+
+/// Reads the bytes that a node's uplink has sent, and the CPU time of all threads of its agent.
+fn read_counters(agent: &Agent) -> Result<Counters> {
+    let node = agent.node_name();
+    let pid = agent
+        .pid()
+        .with_context(|| format!("the agent on {node} has exited"))?;
+    let path = format!("/proc/{pid}/net/dev");
+    let devices = fs::read_to_string(&path).with_context(|| path.clone())?;
+    // Eight receive counters precede the transmitted bytes.
+    let bytes_sent = devices.lines().find_map(|line| {
+        let counters = line.trim_start().strip_prefix(UPLINK)?.strip_prefix(':')?;
+        counters.split_whitespace().nth(8)?.parse().ok()
+    });
+    let cpu_time = clock_getcpuclockid(Pid::from_raw(pid.try_into()?)).and_then(clock_gettime);
+    Ok(Counters {
+        read_at: Instant::now(),
+        bytes_sent: bytes_sent.with_context(|| format!("{path} has no counters of {UPLINK}"))?,
+        agent_cpu_time: cpu_time
+            .with_context(|| format!("the CPU time of the agent on {node}"))?
+            .into(),
+    })
+}
+
+/// Adds the number of nodes, and the median and worst value of each cost, to `row`.
+fn summarize_costs(row: Row, costs: &[NodeCost]) -> Row {
+    let add_column = |row: Row, heading: &str, json_key: &str, get: fn(&NodeCost) -> f64| {
+        let values: Vec<f64> = costs.iter().map(get).collect();
+        let text = format!(
+            "{:.1} ({:.1})",
+            quantile(&values, 0.5),
+            quantile(&values, 1.0)
+        );
+        row.with_cell(heading, text)
+            .with_json_value(json_key, values)
+    };
+    let row = row.with_number("nodes", "nodes", costs.len() as f64);
+    let row = add_column(row, "sent, kB/s", "kb_per_s", |cost| cost.kb_per_second);
+    add_column(row, "CPU time, ms/s", "cpu_ms_per_s", |cost| {
+        cost.cpu_ms_per_second
+    })
+}
