@@ -227,6 +227,13 @@ pub struct TopologyHints {
     pub zones: BTreeSet<String>,
 }
 
+impl Endpoint {
+    /// Whether the endpoint can receive new flows, at least if its service has no better one.
+    pub fn is_usable(&self) -> bool {
+        self.weight > 0 && self.condition != EndpointCondition::Unhealthy
+    }
+}
+
 impl Default for Endpoint {
     /// Returns a ready endpoint with weight 1, and without a node, name or hints.
     fn default() -> Self {

@@ -12,7 +12,7 @@ use lb_common::{Algorithm, ForwardingMode, Protocol, maglev};
 
 #[cfg(doc)]
 use super::NodeFacts;
-use super::{Endpoint, EndpointCondition, Frontend, HealthCheck, NodePort, TrafficPolicy};
+use super::{Endpoint, Frontend, HealthCheck, NodePort, TrafficPolicy};
 
 /// One port of a service, with its frontends, load-balancing settings and endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -155,10 +155,7 @@ impl Service {
 
     /// Whether any endpoint can receive new flows.
     pub fn has_usable_endpoint(&self) -> bool {
-        let mut endpoints = self.endpoints.values();
-        endpoints.any(|endpoint| {
-            endpoint.weight > 0 && endpoint.condition != EndpointCondition::Unhealthy
-        })
+        self.endpoints.values().any(Endpoint::is_usable)
     }
 
     /// Whether packets from outside the node can reach the service, through a load balancer

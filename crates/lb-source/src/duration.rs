@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Parses a duration such as `500ms`, `1m30s` or `1.5h`, rounded to the microsecond.
-pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
+pub fn parse_duration(text: &str) -> Option<Duration> {
     let mut rest = text.trim();
     match rest {
         "" => return None,

@@ -9,7 +9,7 @@ mod cases;
 pub mod cluster;
 pub mod config;
 mod documents;
-mod duration;
+pub mod duration;
 pub mod flags;
 pub mod gateway;
 mod health;

@@ -39,7 +39,8 @@ use tokio::{
 };
 
 pub use self::{
-    host::interfaces::InterfaceSelector, peer::members::GossipOptions, persist::DEFAULT_STATE_DIR,
+    host::interfaces::InterfaceSelector, peer::gossip_options::GossipOptions,
+    persist::DEFAULT_STATE_DIR,
 };
 use self::{persist::PersistedState, state::AgentState};
 use crate::{
@@ -202,7 +203,7 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
         flowless_slots_tx,
     ));
     // Join gossip last: other nodes rely on a member as soon as it has joined.
-    state.join_gossip(prepared.gossip_options)?;
+    state.join_gossip(prepared.gossip_options).await?;
     notify_systemd(NotifyState::Ready);
     let mut reloading = false;
     let mut tick = interval(TICK_INTERVAL);
@@ -251,8 +252,7 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
                 tracing::debug!("{cleared} slots no longer need flow table lookups");
             }
             _ = tick.tick() => {
-                anyhow::ensure!(!state.gossip.has_gossip_thread_died(), "gossip has ended; restart the \
-                                                                   agent");
+                state.gossip.check_gossip_thread()?;
                 state.on_tick().await;
             }
             // A Kubernetes source is watched continuously and needs no reload.

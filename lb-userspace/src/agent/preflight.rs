@@ -1,7 +1,5 @@
 //! Startup checks that run before any program is attached or any map is pinned.
 
-use std::net::{IpAddr, SocketAddr};
-
 use anyhow::Context;
 use lb_node::{
     datapath::{self, DatapathError},
@@ -13,7 +11,7 @@ use tokio::net::TcpListener;
 
 use super::{Options, host::interfaces};
 use crate::{
-    membership::{self, GossipKey},
+    membership,
     observe::{http, metrics},
 };
 
@@ -101,21 +99,18 @@ fn build_gossip_options(
     let Some(gossip) = &options.gossip else {
         return Ok(None);
     };
-    let key = GossipKey::load(&gossip.key_file)?;
-    // The InternalIP of this node, preferring IPv4 over IPv6.
-    let internal_ip = || {
-        let nodes = &first_outcome.as_ref().ok()?.desired.nodes;
-        nodes.get(&options.node_name)?.addresses.first().copied()
-    };
-    let ip = gossip
-        .local_address
-        .or_else(internal_ip)
-        .or_else(|| default_gossip_address(snapshot, uplinks))
-        .context("cannot tell which address to gossip from; give --gossip-address")?;
+    let keys = gossip.load_keys()?;
+    let loaded = first_outcome.as_ref().ok();
+    let this_node = loaded.and_then(|loaded| loaded.desired.nodes.get(&options.node_name));
+    let internal_ip = this_node.and_then(|node| node.addresses.first().copied());
     let gossip = membership::Options {
         node_name: options.node_name.clone(),
-        gossip_address: SocketAddr::new(ip, gossip.port),
-        key,
+        gossip_address: gossip
+            .select_address(internal_ip, snapshot, uplinks)
+            .context("cannot tell which address to gossip from; give --gossip-address")?,
+        keys,
+        heartbeat_interval: gossip.heartbeat_interval,
+        max_members: membership::MAX_MEMBERS,
         rejoin_hold_down: options.preemption_hold_down.unwrap_or_default(),
         state_dir: options.state_dir.clone(),
     };
@@ -146,21 +141,4 @@ async fn find_uplinks<'a>(
     named.sort_by_key(|link| &link.name);
     links.extend(named);
     Ok(links)
-}
-
-/// Returns an address of the first uplink that has one. Without an uplink, returns an address only
-/// if exactly one NIC has one, because a wrong guess among several would persist until the next
-/// restart.
-fn default_gossip_address(snapshot: &NetworkSnapshot, uplinks: &[&Link]) -> Option<IpAddr> {
-    let address_of = |link: &Link| {
-        let v4 = snapshot.preferred_source_address(link.index, false);
-        v4.or_else(|| snapshot.preferred_source_address(link.index, true))
-    };
-    if !uplinks.is_empty() {
-        return uplinks.iter().copied().find_map(address_of);
-    }
-    let links = snapshot.links.values();
-    let nics = links.filter(|link| !link.is_tunnel() && snapshot.leads_off_host(link, false));
-    let mut addresses = nics.filter_map(address_of);
-    addresses.next().filter(|_| addresses.next().is_none())
 }

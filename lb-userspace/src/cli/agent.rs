@@ -141,7 +141,7 @@ pub(super) struct Args {
     #[arg(long)]
     no_conflict_detection: bool,
     /// Share the virtual IPs with other nodes by gossip. The file contains a secret key, which must
-    /// be identical on all nodes
+    /// be identical on all nodes. A key in FILE.second is accepted too, while the key is being changed
     #[arg(long, value_name = "FILE")]
     gossip_key: Option<PathBuf>,
     /// This node's address for gossip, over UDP [default: its InternalIP in the Node objects, or
@@ -151,6 +151,10 @@ pub(super) struct Args {
     /// Gossip address of another node; repeatable [default: those of the Node objects]
     #[arg(long, value_name = "IP[:PORT]", requires = "gossip_key", value_parser = parse_gossip_address)]
     join: Vec<SocketAddr>,
+    /// Interval at which this node pings the owners of the virtual IPs that it would take over, from
+    /// 5ms to 200ms. It takes over after three pings that neither the agent nor the kernel answers
+    #[arg(long, value_name = "DURATION", default_value = "50ms", requires = "gossip_key", value_parser = parse_heartbeat_interval)]
+    heartbeat_interval: Duration,
     /// Keep a virtual IP on its current owner, instead of moving it back when the preferred node
     /// returns
     #[arg(long)]
@@ -287,11 +291,15 @@ impl Args {
             notify_program: self.notify,
             gossip: self.gossip_key.map(|key| GossipOptions {
                 key_file: key,
-                local_address: self.gossip_address.map(|address| address.ip()),
+                local_address: self
+                    .gossip_address
+                    .map(|address| address.ip())
+                    .filter(|ip| !ip.is_unspecified()),
                 port: self
                     .gossip_address
                     .map_or(membership::DEFAULT_PORT, |address| address.port()),
                 seed_addresses: self.join,
+                heartbeat_interval: self.heartbeat_interval,
             }),
             preemption_hold_down: self.no_preempt.then(|| Duration::from_secs(self.hold_down)),
             ignore_exclude_from_lb_label: self.ignore_exclude_lb,
@@ -321,6 +329,13 @@ fn parse_absolute_path(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
     let absolute = path.is_absolute().then_some(path);
     absolute.ok_or_else(|| "write an absolute path, such as /etc/naru/notify".to_owned())
+}
+
+fn parse_heartbeat_interval(text: &str) -> Result<Duration, String> {
+    let allowed = Duration::from_millis(5)..=Duration::from_millis(200);
+    let interval = lb_source::duration::parse_duration(text);
+    let interval = interval.filter(|interval| allowed.contains(interval));
+    interval.ok_or_else(|| "write a duration from 5ms to 200ms, such as 10ms".to_owned())
 }
 
 fn parse_gossip_address(text: &str) -> Result<SocketAddr, String> {

@@ -321,7 +321,11 @@ fn print_gossip_members(gossip: &GossipStatus) {
         members.add_row([name, &address, &member.state, &announces.join(" ")]);
     }
     for name in &gossip.lost_members {
-        members.add_row([name, "-", "LOST", ""]);
+        let state = match gossip.unreachable_nodes.contains(name) {
+            true => "LOST",
+            false => "LOST (only its agent)",
+        };
+        members.add_row([name, "-", state, ""]);
     }
     print_table(&members);
     if !gossip.running {

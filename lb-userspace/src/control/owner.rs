@@ -65,15 +65,22 @@ pub struct GossipStatus {
     pub is_ready_for_elections: bool,
     /// The live members, including this node, by name.
     pub members: BTreeMap<String, MemberStatus>,
-    /// The names of members that stopped responding without announcing a shutdown.
+    /// The names of members whose agents stopped answering without announcing a shutdown.
     #[serde(rename = "lost")]
     pub lost_members: Vec<String>,
+    /// The names of the nodes whose kernels do not answer either. Their backends get no new flows,
+    /// unless they are a service's last.
+    #[serde(rename = "unreachable", default)]
+    pub unreachable_nodes: Vec<String>,
     /// Number of gossip messages received.
     #[serde(rename = "received")]
     pub messages_received: u64,
     /// Number of gossip messages sent.
     #[serde(rename = "sent")]
     pub messages_sent: u64,
+    /// Number of bytes in the gossip messages sent.
+    #[serde(rename = "sent_bytes", default)]
+    pub bytes_sent: u64,
     /// Number of datagrams that failed authentication, because they use a different key or are
     /// forged.
     #[serde(rename = "rejected")]

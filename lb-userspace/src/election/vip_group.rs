@@ -285,6 +285,14 @@ impl<'a> VipGroup<'a> {
             || ready.any(|endpoint| endpoint.node.as_deref().is_none_or(|name| name == node))
     }
 
+    /// Checks whether the group has serving endpoints, and all of them are on nodes for which
+    /// `is_selected` returns true.
+    pub fn has_serving_endpoints_only_on(&self, is_selected: impl Fn(&str) -> bool) -> bool {
+        let mut endpoints = self.serving_endpoints().peekable();
+        endpoints.peek().is_some()
+            && endpoints.all(|endpoint| endpoint.node.as_deref().is_some_and(&is_selected))
+    }
+
     fn serving_endpoints(&self) -> impl Iterator<Item = &'a Endpoint> {
         let services = self.service_specs.iter().flatten();
         let endpoints = services.flat_map(|service| service.endpoints.values());

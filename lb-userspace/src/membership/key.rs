@@ -25,6 +25,15 @@ const CREATE_KEY_HINT: &str = "make one with `openssl rand -base64 32 > FILE; ch
 #[derive(Clone)]
 pub struct GossipKey(Hmac<Sha256>);
 
+/// The keys of a node. Accepting a second one lets the nodes change their key one after another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GossipKeys {
+    /// The key that signs outgoing datagrams, and is accepted.
+    pub primary: GossipKey,
+    /// A key that is only accepted.
+    pub second: Option<GossipKey>,
+}
+
 /// An error from loading the gossip key file.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
@@ -54,6 +63,37 @@ pub enum KeyError {
         /// The key's length in bytes, without trailing whitespace.
         length: usize,
     },
+}
+
+// === impl GossipKeys ===
+
+impl GossipKeys {
+    /// Loads the keys from their files. A second key file that is missing or empty means no second
+    /// key.
+    pub fn load(primary: &Path, second: &Path) -> Result<Self, KeyError> {
+        let second = match GossipKey::load(second) {
+            Err(KeyError::TooShort { length: 0, .. }) => None,
+            Err(KeyError::Unreadable { source, .. })
+                if source.kind() == io::ErrorKind::NotFound =>
+            {
+                None
+            }
+            loaded => Some(loaded?),
+        };
+        let primary = GossipKey::load(primary)?;
+        Ok(Self { primary, second })
+    }
+
+    /// Computes the HMAC tag of a message.
+    pub(super) fn compute_tag(&self, message: &[u8]) -> [u8; TAG_LEN] {
+        self.primary.compute_tag(message)
+    }
+
+    /// Returns the message that follows the tag of a datagram, if either key has made that tag.
+    pub(super) fn verify_datagram<'a>(&self, datagram: &'a [u8]) -> Option<&'a [u8]> {
+        let mut keys = [&self.primary].into_iter().chain(&self.second);
+        keys.find_map(|key| key.verify_datagram(datagram))
+    }
 }
 
 // === impl GossipKey ===
@@ -94,7 +134,7 @@ impl GossipKey {
     }
 
     /// Computes the HMAC tag of a message.
-    pub(super) fn compute_tag(&self, message: &[u8]) -> [u8; TAG_LEN] {
+    fn compute_tag(&self, message: &[u8]) -> [u8; TAG_LEN] {
         let mut mac = self.0.clone();
         mac.update(message);
         mac.finalize().into_bytes().into()
@@ -102,13 +142,21 @@ impl GossipKey {
 
     /// Verifies the HMAC tag at the start of a datagram. Returns the message that follows, or
     /// `None` if the tag is invalid.
-    pub(super) fn verify_datagram<'a>(&self, datagram: &'a [u8]) -> Option<&'a [u8]> {
+    fn verify_datagram<'a>(&self, datagram: &'a [u8]) -> Option<&'a [u8]> {
         let (tag, message) = datagram.split_first_chunk::<TAG_LEN>()?;
         let mut mac = self.0.clone();
         mac.update(message);
         mac.verify_slice(tag).is_ok().then_some(message)
     }
 }
+
+impl PartialEq for GossipKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.compute_tag(&[]) == other.compute_tag(&[])
+    }
+}
+
+impl Eq for GossipKey {}
 
 impl std::fmt::Debug for GossipKey {
     /// Prints a placeholder, so that the secret never appears in logs.

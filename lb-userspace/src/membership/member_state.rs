@@ -22,6 +22,7 @@ const HELD_DOWN_KEY: &str = "held";
 /// The legacy gossip key for forwarding features. It is the only such key that an older release
 /// (commit dfde454) writes and reads.
 const TUNNELS_KEY: &str = "tunnels";
+const PINGS_KEY: &str = "pings";
 const FEATURE_PREFIX: &str = "feature/";
 const MAC_PREFIX: &str = "mac/";
 const UNAVAILABLE_VIP_PREFIX: &str = "withheld/";
@@ -48,6 +49,9 @@ pub struct MemberState {
     /// The member's readiness and the VIPs that it announces, as input to the election of each
     /// VIP's owner.
     pub vip_election_state: MemberElectionState,
+    /// Whether the member answers pings and protects its datagrams against replay. The releases
+    /// 4b4955e and dfde454 do not.
+    pub answers_pings: bool,
     /// The address allocations of Services that the member knows.
     pub address_allocations: GossipedAllocations,
     /// The VIPs that a host outside the gossip group answers ARP or NDP for, each with that host's
@@ -80,6 +84,9 @@ impl MemberState {
         }
         if self.vip_election_state.in_rejoin_hold_down {
             pairs.insert(HELD_DOWN_KEY.to_owned(), String::new());
+        }
+        if self.answers_pings {
+            pairs.insert(PINGS_KEY.to_owned(), String::new());
         }
         if self.forwarding_features.contains(ForwardingFeature::Gue) {
             pairs.insert(TUNNELS_KEY.to_owned(), String::new());
@@ -163,6 +170,7 @@ impl MemberState {
                 READY_KEY => election.starting = false,
                 LEAVING_KEY => election.leaving = true,
                 HELD_DOWN_KEY => election.in_rejoin_hold_down = true,
+                PINGS_KEY => state.answers_pings = true,
                 TUNNELS_KEY => tunnels = true,
                 _ => {
                     if let Some(ip) = key.strip_prefix(CLAIM_PREFIX) {
@@ -270,7 +278,7 @@ mod tests {
     proptest! {
         #[test]
         fn member_state_round_trips_through_gossip_key_values(
-            (leaving, held_down, starting) in any::<(bool, bool, bool)>(),
+            (leaving, held_down, starting, answers_pings) in any::<(bool, bool, bool, bool)>(),
             features in prop::collection::btree_set("gue|bgp-dsr|[a-z]{1,5}", 0..4).prop_map(ForwardingFeatures),
             macs in prop::collection::btree_set(any::<[u8; 6]>().prop_map(Mac), 0..3),
             claims in arb_addresses(),
@@ -283,7 +291,7 @@ mod tests {
             let election = MemberElectionState { starting, leaving, in_rejoin_hold_down: held_down, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
-            let state = MemberState { vip_election_state: election, address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, interface_ipv6_prefixes: prefixes, dhcp_leases: leases };
+            let state = MemberState { vip_election_state: election, answers_pings, address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, interface_ipv6_prefixes: prefixes, dhcp_leases: leases };
             prop_assert_eq!(round_trip(&state), state);
         }
 

@@ -1,16 +1,18 @@
 use std::{
-    net::UdpSocket,
+    net::{SocketAddr, UdpSocket},
+    path::Path,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use async_trait::async_trait;
 use chitchat::{
-    ChitchatConfig, ChitchatId, ChitchatMessage, FailureDetectorConfig, spawn_chitchat,
+    ChitchatConfig, ChitchatId, ChitchatMessage, Deserializable, FailureDetectorConfig,
+    Serializable, spawn_chitchat,
     transport::{Socket, Transport},
 };
 
-use super::{transport::AuthenticatedTransport, *};
+use super::*;
 use crate::election::MemberElectionState;
 
 const SECRET: &[u8] = b"a key for the tests of gossip";
@@ -43,18 +45,18 @@ impl TestNode {
     ) -> Self {
         let renewals = Arc::<AtomicU64>::default();
         let options = Options {
-            node_name: name.to_owned(),
-            gossip_address: address,
-            key: GossipKey::new(key),
-            rejoin_hold_down: Duration::ZERO,
-            state_dir: state_dir.path().to_path_buf(),
+            keys: keys_of(key, None),
+            ..member_options(name, address, state_dir.path())
         };
         let count = Arc::clone(&renewals);
         let renew = move || {
             count.fetch_add(1, Ordering::Relaxed);
         };
         let membership = Membership::start(options, renew).unwrap();
-        membership.set_seeds(seeds.iter().copied().collect());
+        membership.update_setting(
+            |settings| &mut settings.seeds,
+            seeds.iter().copied().collect(),
+        );
         Self {
             membership,
             renewals,
@@ -68,7 +70,7 @@ impl TestNode {
     }
 
     fn publish_election_state(&self, change: impl FnOnce(&mut MemberElectionState)) {
-        let mut state = MemberState::default();
+        let mut state = state_of_this_release();
         change(&mut state.vip_election_state);
         self.membership.publish_state(state);
     }
@@ -85,7 +87,7 @@ impl TestNode {
                 start.elapsed() < Duration::from_secs(10),
                 "{description}: {view:?}"
             );
-            std::thread::sleep(Duration::from_millis(5));
+            thread::sleep(Duration::from_millis(5));
         }
         start.elapsed()
     }
@@ -94,6 +96,32 @@ impl TestNode {
         self.wait_until(&format!("members are {names:?}"), |view| {
             view.members.keys().eq(names)
         })
+    }
+}
+
+fn state_of_this_release() -> MemberState {
+    MemberState {
+        answers_pings: true,
+        ..MemberState::default()
+    }
+}
+
+fn keys_of(primary: &[u8], second: Option<&[u8]>) -> GossipKeys {
+    GossipKeys {
+        primary: GossipKey::new(primary),
+        second: second.map(GossipKey::new),
+    }
+}
+
+fn member_options(name: &str, address: SocketAddr, state_dir: &Path) -> Options {
+    Options {
+        node_name: name.to_owned(),
+        gossip_address: address,
+        keys: keys_of(SECRET, None),
+        heartbeat_interval: Duration::from_millis(50),
+        max_members: MAX_MEMBERS,
+        rejoin_hold_down: Duration::ZERO,
+        state_dir: state_dir.to_path_buf(),
     }
 }
 
@@ -157,7 +185,7 @@ fn restarted_member_rejoins_with_fresh_state_and_is_not_reported_as_failed() {
         state_dir,
         ..
     } = b;
-    membership.stop();
+    membership.stop().unwrap();
     let b = TestNode::start_at("b", SECRET, &[a.address], address, state_dir);
     a.wait_until("b is back", |view| {
         let b = view.members.get("b");
@@ -177,7 +205,7 @@ fn datagrams_with_a_wrong_key_are_counted_and_ignored() {
     for length in (0..1500).step_by(100) {
         socket.send_to(&vec![0xa5; length], a.address).unwrap();
     }
-    std::thread::sleep(Duration::from_millis(1500));
+    thread::sleep(Duration::from_millis(1500));
     assert_eq!(a.member_names(), ["a"]);
     assert!(a.membership.counters().rejected() > 15);
     assert_eq!(a.membership.counters().received(), 0);
@@ -191,7 +219,7 @@ fn permission_to_answer_arp_is_renewed_only_while_the_agent_acknowledges_members
     let mut before = renewals();
     while !a.membership.view().converged {
         assert_eq!(before, 0);
-        std::thread::sleep(Duration::from_millis(5));
+        thread::sleep(Duration::from_millis(5));
         before = renewals();
     }
     let assert_renewed_after_ack = || {
@@ -209,9 +237,9 @@ fn permission_to_answer_arp_is_renewed_only_while_the_agent_acknowledges_members
         b.is_some_and(|member| !member.state.vip_election_state.starting)
     });
     // Renewal stops because the agent has not acknowledged the new view.
-    std::thread::sleep(Duration::from_millis(400));
+    thread::sleep(Duration::from_millis(400));
     let before = renewals();
-    std::thread::sleep(Duration::from_millis(300));
+    thread::sleep(Duration::from_millis(300));
     assert_eq!(renewals(), before);
     assert_renewed_after_ack();
     drop(b);
@@ -244,64 +272,148 @@ fn formerly_isolated_member_is_seen_as_starting_until_its_agent_acknowledges_the
     let starting =
         |view: &MembershipView| Some(view.members.get("a")?.state.vip_election_state.starting);
     // Only b has a seed, so b learns of a first.
-    b.membership.set_seeds([a.address].into());
+    b.membership
+        .update_setting(|settings| &mut settings.seeds, [a.address].into());
     b.wait_until("a is a member", |view| starting(view).is_some());
     assert_eq!(starting(&b.membership.view()), Some(true));
     a.wait_for_members(&["a", "b"]);
     // Until its agent acknowledges the view, a may still start a listening period.
-    std::thread::sleep(Duration::from_millis(150));
+    thread::sleep(Duration::from_millis(150));
     assert_eq!(starting(&b.membership.view()), Some(true));
     a.membership.acknowledge_view(a.membership.view().sequence);
     let took = b.wait_until("a is ready", |view| starting(view) == Some(false));
     assert!(took < Duration::from_millis(500), "{took:?}");
 }
 
-/// A transport that sends normally but drops all received messages while `drop_incoming` is set.
-/// Simulates a partition that heals in one direction first.
-struct SendOnlyTransport {
-    inner: AuthenticatedTransport,
+#[test]
+fn the_key_can_be_changed_in_three_steps_without_losing_a_member() {
+    const NEW_SECRET: &[u8] = b"the key that replaces the first";
+    let a = TestNode::new("a", SECRET, &[]);
+    let b = TestNode::new("b", SECRET, &[a.address]);
+    for node in [&a, &b] {
+        node.wait_for_members(&["a", "b"]);
+    }
+    for keys in [
+        keys_of(SECRET, Some(NEW_SECRET)),
+        keys_of(NEW_SECRET, Some(SECRET)),
+        keys_of(NEW_SECRET, None),
+    ] {
+        for node in [&a, &b] {
+            node.membership
+                .update_setting(|settings| &mut settings.keys, keys.clone());
+            let before = node.membership.counters().received();
+            node.wait_until("datagrams arrive", |_| {
+                node.membership.counters().received() > before + 3
+            });
+        }
+    }
+    for node in [&a, &b] {
+        assert_eq!(node.member_names(), ["a", "b"]);
+        assert_eq!(node.membership.counters().rejected(), 0);
+    }
+}
+
+#[test]
+fn a_member_that_moves_to_another_address_stays_one_member() {
+    let a = TestNode::new("a", SECRET, &[]);
+    let b = TestNode::new("b", SECRET, &[a.address]);
+    a.wait_for_members(&["a", "b"]);
+    let address = free_address();
+    b.membership
+        .update_setting(|settings| &mut settings.gossip_address, address);
+    for node in [&a, &b] {
+        node.wait_until("b is at its new address", |view| {
+            let b = view.members.get("b");
+            view.members.len() == 2
+                && view.failed_members.is_empty()
+                && b.is_some_and(|b| b.address == address)
+        });
+    }
+}
+
+#[test]
+fn a_full_group_refuses_a_new_member_with_a_clear_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let address = free_address();
+    let options = Options {
+        max_members: 2,
+        ..member_options("a", address, dir.path())
+    };
+    let a = Membership::start(options, || {}).unwrap();
+    let b = TestNode::new("b", SECRET, &[address]);
+    b.wait_for_members(&["a", "b"]);
+    let c = TestNode::new("c", SECRET, &[address]);
+    c.wait_until("c gives up", |_| !c.membership.is_running());
+    let error = c.membership.stop().unwrap_err().to_string();
+    assert!(error.contains("has reached the limit"), "{error}");
+    assert!(a.view().members.keys().eq(["a", "b"]));
+}
+
+#[tokio::test]
+async fn agents_exchange_messages_by_node_name() {
+    let mut a = TestNode::new("a", SECRET, &[]);
+    let mut b = TestNode::new("b", SECRET, &[a.address]);
+    for node in [&a, &b] {
+        node.wait_for_members(&["a", "b"]);
+    }
+    let (sender, _) = a.membership.open_peer_channel().unwrap();
+    let (_, mut receiver) = b.membership.open_peer_channel().unwrap();
+    let message_naming = |peer: &str| PeerMessage {
+        peer: peer.to_owned(),
+        payload: vec![7; MAX_PEER_PAYLOAD_LEN],
+    };
+    sender.send(message_naming("b")).await.unwrap();
+    assert_eq!(receiver.recv().await, Some(message_naming("a")));
+}
+
+/// The transport of the releases 4b4955e and dfde454: a tag and a chitchat message. It records what
+/// it sends, and drops what it receives while `drop_incoming` is set.
+#[derive(Clone, Default)]
+struct OlderReleaseTransport {
+    sent: Arc<std::sync::Mutex<Vec<Vec<u8>>>>,
     drop_incoming: Arc<AtomicBool>,
 }
 
-struct SendOnlySocket {
-    socket: Box<dyn Socket>,
-    drop_incoming: Arc<AtomicBool>,
-}
+struct OlderReleaseSocket(tokio::net::UdpSocket, OlderReleaseTransport);
 
 #[async_trait]
-impl Transport for SendOnlyTransport {
+impl Transport for OlderReleaseTransport {
     async fn open(&self, address: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        Ok(Box::new(SendOnlySocket {
-            socket: self.inner.open(address).await?,
-            drop_incoming: Arc::clone(&self.drop_incoming),
-        }))
+        let socket = tokio::net::UdpSocket::bind(address).await?;
+        Ok(Box::new(OlderReleaseSocket(socket, self.clone())))
     }
 }
 
 #[async_trait]
-impl Socket for SendOnlySocket {
+impl Socket for OlderReleaseSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        self.socket.send(to, message).await
+        let message = message.serialize_to_vec();
+        let datagram = [&keys_of(SECRET, None).compute_tag(&message)[..], &message].concat();
+        self.0.send_to(&datagram, to).await?;
+        self.1.sent.lock().unwrap().push(datagram);
+        Ok(())
     }
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
+        let mut buffer = vec![0; 65_536];
         loop {
-            let received = self.socket.recv().await?;
-            if !self.drop_incoming.load(Ordering::Relaxed) {
-                return Ok(received);
+            let (length, from) = self.0.recv_from(&mut buffer).await?;
+            if !self.1.drop_incoming.load(Ordering::Relaxed) {
+                let mut message = keys_of(SECRET, None)
+                    .verify_datagram(&buffer[..length])
+                    .unwrap();
+                // A message that the older release cannot read ends its gossip, and fails the test.
+                return Ok((from, ChitchatMessage::deserialize(&mut message)?));
             }
         }
     }
 }
 
-#[tokio::test]
-async fn member_that_sends_but_does_not_reply_stays_out_of_the_membership_view_until_it_replies() {
+#[test]
+fn an_older_release_is_a_member_only_while_it_replies_and_its_recorded_gossip_does_not_revive_it() {
     let a = TestNode::new("a", SECRET, &[]);
-    let drop_incoming = Arc::new(AtomicBool::new(true));
-    let transport = SendOnlyTransport {
-        inner: AuthenticatedTransport::new(GossipKey::new(SECRET), Arc::default()),
-        drop_incoming: Arc::clone(&drop_incoming),
-    };
+    let transport = OlderReleaseTransport::default();
+    transport.drop_incoming.store(true, Ordering::Relaxed);
     let address = free_address();
     let config = ChitchatConfig {
         chitchat_id: ChitchatId::new("b".to_owned(), 1, address),
@@ -314,34 +426,51 @@ async fn member_that_sends_but_does_not_reply_stays_out_of_the_membership_view_u
         extra_liveness_predicate: None,
         listen_addr: address,
     };
-    let b = spawn_chitchat(config, Vec::new(), &transport)
-        .await
+    let runtime = runtime::Runtime::new().unwrap();
+    let state = vec![("ready".to_owned(), String::new())];
+    let b = runtime
+        .block_on(spawn_chitchat(config, state, &transport))
         .unwrap();
-    let start = Instant::now();
-    let has_members = |names: &[&str]| a.member_names() == names;
-    while start.elapsed() < Duration::from_millis(1500) {
-        assert!(!has_members(&["a", "b"]), "after {:?}", start.elapsed());
-        // If a converged now, it would take the VIPs that b owns.
-        assert!(
-            !a.membership.view().converged,
-            "after {:?}",
-            start.elapsed()
-        );
-        tokio::time::sleep(Duration::from_millis(5)).await;
+    a.wait_until("b sends but does not reply", |view| {
+        view.failed_members.contains("b")
+    });
+    transport.drop_incoming.store(false, Ordering::Relaxed);
+    a.wait_for_members(&["a", "b"]);
+    assert!(
+        !a.membership.view().members["b"]
+            .state
+            .vip_election_state
+            .starting
+    );
+    // The older release needs the old pace.
+    let before = a.membership.counters().sent();
+    thread::sleep(Duration::from_secs(1));
+    assert!(a.membership.counters().sent() > before + 30);
+    assert_eq!(a.member_names(), ["a", "b"]);
+
+    runtime.block_on(b.shutdown()).unwrap();
+    let TestNode {
+        membership,
+        address: a_address,
+        state_dir,
+        ..
+    } = a;
+    membership.stop().unwrap();
+    let a = TestNode::start_at("a", SECRET, &[], a_address, state_dir);
+    a.wait_for_members(&["a"]);
+    let replayer = UdpSocket::bind(address).unwrap();
+    for datagram in transport.sent.lock().unwrap().iter() {
+        replayer.send_to(datagram, a_address).unwrap();
+        thread::sleep(Duration::from_millis(2));
+        assert_eq!(a.member_names(), ["a"]);
     }
-    drop_incoming.store(false, Ordering::Relaxed);
-    let unblocked_at = Instant::now();
-    while !has_members(&["a", "b"]) {
-        assert!(unblocked_at.elapsed() < Duration::from_millis(400));
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    b.shutdown().await.unwrap();
+    assert!(a.membership.counters().received() > 30);
 }
 
 #[test]
 fn two_thousand_address_allocations_reach_a_peer_without_oversized_gossip_messages() {
     let a = TestNode::new("a", SECRET, &[]);
-    let mut state = MemberState::default();
+    let mut state = state_of_this_release();
     for n in 0..2000 {
         let value = format!(
             "{{\"pool\":\"lan\",\"ips\":[\"10.{}.{}.{}\"],\"stamp\":{n}}}",

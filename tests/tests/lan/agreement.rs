@@ -185,7 +185,7 @@ fn nodes_allocate_the_same_addresses_regardless_of_the_order_they_see_services_i
     // The next allocating node knows the existing allocations.
     nodes.agents["nuc01"].kill().unwrap();
     let survivors = ["nuc02", "nuc03"];
-    // The nodes detect the failure independently, up to 0.2 s apart.
+    // The nodes detect the failure independently, a moment apart.
     for name in survivors {
         wait_until(&format!("{name} reports nuc01 as lost"), || {
             let status = cli_json(&nodes.agents[name], "status");
@@ -194,8 +194,8 @@ fn nodes_allocate_the_same_addresses_regardless_of_the_order_they_see_services_i
     }
     nodes.expose_from_pool(&survivors, "gamma");
     nodes.wait_for_frontend(&survivors, "gamma", 22);
-    // The pod on the lost node receives no requests.
-    nodes.assert_served_by_pods("beta", 20, 2);
+    // Only the agent is lost, so the pod on its node still receives requests.
+    nodes.assert_served_by_pods("beta", 20, 3);
     for name in survivors {
         nodes.manifests[name].remove_file("beta.yaml").unwrap();
     }

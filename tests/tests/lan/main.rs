@@ -61,6 +61,7 @@ mod sharing;
 mod sockets;
 mod speaker;
 mod status_page;
+mod suspicion;
 mod terminal;
 mod traffic_matrix;
 mod vxlan;

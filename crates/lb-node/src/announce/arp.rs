@@ -3,8 +3,19 @@
 use std::net::Ipv4Addr;
 
 use etherparse::{ArpEthIpv4Packet, ArpOperation, ArpPacket, EtherType, Ethernet2Header};
+use socket2::SockFilter;
 
 use crate::net::Mac;
+
+/// A socket filter that accepts only ARP replies.
+pub(super) const REPLY_FILTER: [SockFilter; 4] = [
+    // ldh [20]; jeq #2
+    SockFilter::new(0x28, 0, 0, 20),
+    SockFilter::new(0x15, 1, 0, ArpOperation::REPLY.0 as u32),
+    // reject, accept
+    SockFilter::new(0x06, 0, 0, 0),
+    SockFilter::new(0x06, 0, 0, u32::MAX),
+];
 
 /// Returns the sender's MAC and IP address from an ARP frame. See
 /// [`super::discovery::NeighbourProtocol::parse_sender`].
@@ -24,8 +35,11 @@ pub(super) fn parse_sender(own_mac: Mac, frame: &[u8]) -> Option<(Mac, Ipv4Addr)
 }
 
 pub(super) fn build_probe(own_mac: Mac, vip: Ipv4Addr) -> Vec<u8> {
-    let no_sender = Ipv4Addr::UNSPECIFIED;
-    build_frame(own_mac, ArpOperation::REQUEST, no_sender, Mac::ZERO, vip)
+    build_request(own_mac, Ipv4Addr::UNSPECIFIED, vip)
+}
+
+pub(super) fn build_request(own_mac: Mac, source: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
+    build_frame(own_mac, ArpOperation::REQUEST, source, Mac::ZERO, target)
 }
 
 /// Builds the two broadcast forms of a gratuitous ARP: a request, which every host understands (RFC

@@ -45,6 +45,14 @@ impl NeighbourProtocol {
         }
     }
 
+    /// Returns the EtherType and a socket filter that accepts only replies or advertisements.
+    pub(super) fn ether_type_and_reply_filter(self) -> (u16, &'static [SockFilter]) {
+        match self {
+            Self::Arp => (EtherType::ARP.0, &arp::REPLY_FILTER),
+            Self::Ndp => (EtherType::IPV6.0, &ndp::ADVERTISEMENT_FILTER),
+        }
+    }
+
     /// Returns the reason why the link's flags rule out this protocol, if they do.
     pub(super) fn unsupported_reason(self, link: &Link) -> Option<SkipReason> {
         match self {
@@ -73,6 +81,18 @@ pub(super) fn build_conflict_probe(own_mac: Mac, vip: IpAddr) -> Vec<u8> {
     match vip {
         IpAddr::V4(vip) => arp::build_probe(own_mac, vip),
         IpAddr::V6(vip) => ndp::build_probe(own_mac, vip),
+    }
+}
+
+/// Builds the request of ordinary address resolution. Returns an empty frame if the two addresses
+/// are of different families.
+pub(super) fn build_resolution_request(own_mac: Mac, source: IpAddr, target: IpAddr) -> Vec<u8> {
+    match (source, target) {
+        (IpAddr::V4(source), IpAddr::V4(target)) => arp::build_request(own_mac, source, target),
+        (IpAddr::V6(source), IpAddr::V6(target)) => {
+            ndp::build_solicitation(own_mac, source, target)
+        }
+        _ => Vec::new(),
     }
 }
 

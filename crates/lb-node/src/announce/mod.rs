@@ -19,6 +19,7 @@ mod arp;
 mod burst;
 mod discovery;
 mod groups;
+mod host_prober;
 mod monitor;
 mod ndp;
 mod prober;
@@ -40,6 +41,7 @@ pub(crate) use self::socket::LinkSocket;
 use self::status::AnnounceStatusTable;
 pub use self::{
     acd::probe_for_conflicts,
+    host_prober::{HostProber, LocalSubnet},
     monitor::{AddressOwnerChange, AddressOwnerMonitor},
     status::{AnnounceState, AnnounceStatus, SkipReason},
 };

@@ -42,6 +42,19 @@ pub(super) const FILTER: [SockFilter; 7] = [
     SockFilter::new(0x06, 0, 0, u32::MAX),
 ];
 
+/// A socket filter that accepts only neighbour advertisements.
+pub(super) const ADVERTISEMENT_FILTER: [SockFilter; 6] = [
+    // ldb [20]; jeq #58, else reject
+    SockFilter::new(0x30, 0, 0, 20),
+    SockFilter::new(0x15, 0, 2, IpNumber::IPV6_ICMP.0 as u32),
+    // ldb [54]; jeq #136
+    SockFilter::new(0x30, 0, 0, 54),
+    SockFilter::new(0x15, 1, 0, ADVERTISEMENT as u32),
+    // reject, accept
+    SockFilter::new(0x06, 0, 0, 0),
+    SockFilter::new(0x06, 0, 0, u32::MAX),
+];
+
 /// Returns the solicited-node multicast group of `vip` (RFC 4291, section 2.7.1). The interface
 /// must join it to receive solicitations for the address.
 pub(super) fn solicited_node_group(vip: Ipv6Addr) -> Ipv6Addr {

@@ -1,6 +1,9 @@
 //! Sends and receives raw Ethernet frames on one interface, through packet(7).
 
-use std::{io, os::fd::AsRawFd};
+use std::{
+    io::{self, Read},
+    os::fd::AsRawFd,
+};
 
 use nix::{
     errno::Errno,
@@ -70,6 +73,14 @@ impl LinkSocket {
                 return Ok(length);
             }
         }
+    }
+
+    /// Returns the next queued frame without waiting, or `None` if there is none. A pending error,
+    /// which says that the link has been down, is cleared.
+    pub(crate) fn receive_queued_frame<'a>(&self, buffer: &'a mut [u8]) -> Option<&'a [u8]> {
+        let mut socket = self.fd.get_ref();
+        let length = socket.read(buffer).or_else(|_| socket.read(buffer)).ok()?;
+        buffer.get(..length)
     }
 
     /// Sends a frame without waiting. Fails with `WouldBlock` if the queue is full.

@@ -248,22 +248,20 @@ impl NetlinkClient {
 
     /// Makes the kernel resolve these neighbours, given as (interface index, address), and keep
     /// them resolved (`ip neighbour … managed`, Linux 5.16). XDP can send only to resolved
-    /// neighbours. Returns each neighbour's state before the call.
+    /// neighbours.
     ///
     /// Permanent entries are left unchanged. Failed entries are retried at once, where the kernel
-    /// would wait five seconds. Neighbours for which `needs_probe` returns true are probed at once,
-    /// where the kernel would wait half a minute.
+    /// would wait five seconds.
     ///
     /// # Errors
     ///
     /// Fails if the kernel does not answer or rejects a request.
     pub async fn keep_neighbours_resolved(
         &self,
-        neighbours: BTreeSet<(u32, IpAddr)>,
-        needs_probe: impl Fn(&(u32, IpAddr)) -> bool,
-    ) -> Result<BTreeMap<(u32, IpAddr), NeighbourResolution>> {
+        neighbours: &BTreeSet<(u32, IpAddr)>,
+    ) -> Result<()> {
         if neighbours.is_empty() {
-            return Ok(BTreeMap::new());
+            return Ok(());
         }
         let entries = self
             .dump_neighbours(|entry| neighbours.contains(&entry.ifindex_and_ip))
@@ -273,35 +271,12 @@ impl NetlinkClient {
         });
         let already_managed: BTreeSet<_> =
             already_managed.map(|entry| entry.ifindex_and_ip).collect();
-        let request = |&(interface, ip): &(u32, IpAddr)| {
-            let request = self.handle.neighbours().add(interface, ip);
-            (format!("to resolve neighbour {ip}"), request.replace())
-        };
-        let manage_request = |key: &(u32, IpAddr)| {
-            let (description, request) = request(key);
-            (description, neighbour::with_managed_flag(request))
-        };
-        let resolved = entries
-            .iter()
-            .filter(|entry| entry.resolution == NeighbourResolution::Resolved);
-        let to_probe = resolved.filter(|entry| {
-            entry.is_managed_or_static && !entry.is_probing && needs_probe(&entry.ifindex_and_ip)
-        });
-        let probe_requests = to_probe.flat_map(|entry| {
-            let (description, probe) = request(&entry.ifindex_and_ip);
-            [
-                (description, neighbour::with_nud_probe_state(probe)),
-                manage_request(&entry.ifindex_and_ip),
-            ]
-        });
-        let missing = neighbours.difference(&already_managed).map(manage_request);
-        for (description, request) in probe_requests.chain(missing) {
-            await_reply(&description, request.execute()).await?;
+        for &(interface, ip) in neighbours.difference(&already_managed) {
+            let request = self.handle.neighbours().add(interface, ip).replace();
+            let request = neighbour::with_managed_flag(request);
+            await_reply(&format!("to resolve neighbour {ip}"), request.execute()).await?;
         }
-        Ok(entries
-            .iter()
-            .map(|entry| (entry.ifindex_and_ip, entry.resolution))
-            .collect())
+        Ok(())
     }
 
     /// Returns the resolved unicast neighbours on these interfaces, as (interface index, IP

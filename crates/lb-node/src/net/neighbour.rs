@@ -26,8 +26,6 @@ pub(super) struct NeighbourEntry {
     /// The interface index and the neighbour's IP address.
     pub(super) ifindex_and_ip: (u32, IpAddr),
     pub(super) resolution: NeighbourResolution,
-    /// Whether the kernel is probing the neighbour's reachability (`NUD_PROBE`).
-    pub(super) is_probing: bool,
     /// Whether the entry never expires, because it is static or managed by the kernel.
     pub(super) is_managed_or_static: bool,
     /// The neighbour's MAC address, if it is resolved.
@@ -65,18 +63,10 @@ pub(super) fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> 
     Some(NeighbourEntry {
         ifindex_and_ip: (header.ifindex, ip?),
         resolution: known,
-        is_probing: header.state == NeighbourState::Probe,
         is_managed_or_static: managed || is_static,
         mac: link,
         is_stale: header.state == NeighbourState::Stale,
     })
-}
-
-/// Changes a neighbour request so that the kernel probes the neighbour at once, and marks it as
-/// failed within three seconds if it does not answer. This clears the entry's managed flag.
-pub(super) fn with_nud_probe_state(mut request: NeighbourAddRequest) -> NeighbourAddRequest {
-    request.message_mut().header.state = NeighbourState::Probe;
-    request
 }
 
 /// Sets `NTF_USE` on a neighbour request. The kernel then acts as if it had sent a packet to the

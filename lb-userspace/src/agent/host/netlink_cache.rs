@@ -3,24 +3,11 @@
 //! Querying the kernel takes longer than processing most configuration changes: it needs several
 //! round trips, each of which can be delayed on a busy machine.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    sync::Arc,
-};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use lb_node::net::{NetError, NetlinkClient, NetworkSnapshot, RouteCache};
 
 use super::backend_routes::BackendRoutes;
-
-/// The peers whose neighbour entries the kernel is asked to keep resolved.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PeerNeighboursToKeepResolved {
-    /// The interface index and IP address of each on-link peer, by node name.
-    pub(crate) on_link_peers: BTreeMap<String, (u32, IpAddr)>,
-    /// The on-link peers that have left gossip and may be powered off by now.
-    pub(crate) peers_that_left_gossip: BTreeSet<(u32, IpAddr)>,
-}
 
 /// The links, addresses and routes cached from netlink queries.
 #[derive(Debug, Default)]
@@ -34,8 +21,9 @@ pub(crate) struct NetlinkCache {
     pub(crate) backend_routes: BackendRoutes,
     /// The routes to the other nodes and to BGP peers.
     pub(crate) routes_to_peers: RouteCache,
-    /// The peers whose neighbour entries the kernel was last asked to keep resolved.
-    pub(crate) installed_peer_neighbours: Option<PeerNeighboursToKeepResolved>,
+    /// The interface index and address of the peers whose neighbour entries the kernel was last
+    /// asked to keep resolved.
+    pub(crate) installed_peer_neighbours: Option<BTreeSet<(u32, IpAddr)>>,
 }
 
 impl NetlinkCache {

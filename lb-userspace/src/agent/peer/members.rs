@@ -4,21 +4,25 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
-    path::PathBuf,
     time::{Duration, Instant},
 };
 
 use lb_model::{DesiredState, Endpoint, EndpointCondition};
-use lb_node::{datapath::ArpResponderDeadline, net::Mac};
+use lb_node::{
+    announce::LocalSubnet,
+    datapath::ArpResponderDeadline,
+    net::{Link, Mac, NetworkSnapshot},
+};
 use lb_source::ConfigSource;
 
+use super::gossip_options::GossipOptions;
 use crate::{
     agent::{Options, persist::PersistedState, source::ConfigSourceState},
-    election::MemberElectionState,
+    election::{self, MemberElectionState},
     ipam::{AddressAllocator, AllocationLedger, GossipedAllocations, PeerAllocations},
     membership::{
         self, ANNOUNCE_LEASE, ForwardingFeature, ForwardingFeatures, Member, MemberState,
-        Membership, MembershipView,
+        Membership, MembershipError, MembershipView,
     },
 };
 
@@ -29,21 +33,6 @@ const ALLOCATE_ALONE_DELAY: Duration = Duration::from_secs(60);
 /// Time after this agent's start during which the other pods of a new DaemonSet are still expected
 /// to appear.
 const DAEMONSET_ROLLOUT_PERIOD: Duration = Duration::from_secs(120);
-
-/// Gossip settings, by which the nodes that share virtual IPs find and authenticate each other.
-#[derive(Clone, Debug)]
-pub struct GossipOptions {
-    /// Path of the file with the shared key that authenticates gossip messages.
-    pub key_file: PathBuf,
-    /// The local address for gossip. Defaults to the node's InternalIP, or else to an address of
-    /// the first uplink that has one.
-    pub local_address: Option<IpAddr>,
-    /// The UDP port for gossip, both on this node and on the other nodes that the configuration
-    /// lists.
-    pub port: u16,
-    /// Gossip seed addresses to contact in addition to the nodes that the configuration lists.
-    pub seed_addresses: Vec<SocketAddr>,
-}
 
 /// The kind of difference between the currently known peers and those in the state file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,13 +64,20 @@ pub(crate) struct GossipState {
     /// The features that each peer last advertised. A node's BPF program keeps forwarding while its
     /// agent is down, so an entry outlives the peer's membership.
     peer_features: BTreeMap<String, ForwardingFeatures>,
-    /// Peers that are not gossip members and answer neither ARP nor NDP. They left and were powered
-    /// off, or were already down when this agent started.
-    unresponsive_nodes: BTreeSet<String>,
+    /// The error of the last attempt to read the key files again, if it failed.
+    pub(crate) key_reload_error: Option<String>,
     /// The address allocations that the other members have published.
     peer_address_allocations: PeerAllocations,
     /// Whether this agent is shutting down.
     pub(crate) is_shutting_down: bool,
+}
+
+/// Describes a member whose kernel answers while its agent does not.
+fn describe_silent_member(name: &str) -> String {
+    format!(
+        "the agent on node {name} does not answer, but the node is up and its backends stay in use; \
+         check that agent, and that UDP on the gossip port passes between the nodes"
+    )
 }
 
 impl GossipState {
@@ -101,7 +97,7 @@ impl GossipState {
             membership_view: MembershipView::default(),
             known_peers: persisted.known_peers.clone(),
             peer_features: implied.chain(persisted.peer_features.clone()).collect(),
-            unresponsive_nodes: BTreeSet::new(),
+            key_reload_error: None,
             peer_address_allocations: PeerAllocations::default(),
             is_shutting_down: false,
         }
@@ -130,10 +126,77 @@ impl GossipState {
         Ok(())
     }
 
-    /// Returns whether the gossip thread has terminated unexpectedly.
-    pub(crate) fn has_gossip_thread_died(&self) -> bool {
-        let membership = self.membership.as_ref();
-        membership.is_some_and(|membership| !membership.is_running())
+    /// Returns the error with which the gossip thread has ended, if it has.
+    pub(crate) fn check_gossip_thread(&mut self) -> Result<(), MembershipError> {
+        let ended = self
+            .membership
+            .take_if(|membership| !membership.is_running());
+        ended.map_or(Ok(()), |membership| {
+            membership.stop().and(Err(MembershipError::Ended))
+        })
+    }
+
+    /// Reads the key files again, so that a change of the key needs no restart. If they are invalid,
+    /// the keys stay as they are.
+    pub(crate) fn reload_keys(&mut self) {
+        let (Some(membership), Some(options)) = (&self.membership, &self.options) else {
+            return;
+        };
+        let error = match options.load_keys() {
+            Ok(keys) => {
+                if membership.settings().keys != keys {
+                    let count = 1 + usize::from(keys.second.is_some());
+                    tracing::info!("the gossip keys have changed; accepting {count} now");
+                }
+                membership.update_setting(|settings| &mut settings.keys, keys);
+                None
+            }
+            Err(error) => Some(format!("{error}; gossip continues with the previous keys")),
+        };
+        if let Some(error) = error.as_ref().filter(|_| error != self.key_reload_error) {
+            tracing::warn!("{error}");
+        }
+        self.key_reload_error = error;
+    }
+
+    /// Passes the host's subnets to the gossip thread, and moves gossip to another address if the
+    /// host has lost the current one, or if its InternalIP has changed.
+    pub(crate) fn follow_host_addresses(
+        &self,
+        snapshot: &NetworkSnapshot,
+        uplinks: &[&Link],
+        source_state: &ConfigSourceState,
+    ) {
+        let (Some(membership), Some(options)) = (&self.membership, &self.options) else {
+            return;
+        };
+        let subnets = LocalSubnet::list_in_snapshot(snapshot);
+        membership.update_setting(|settings| &mut settings.local_subnets, subnets);
+        let this_node = source_state
+            .nodes()
+            .find(|(name, _)| self.is_this_node(name));
+        let internal_ip = this_node.and_then(|(_, node)| node.addresses.first().copied());
+        let current = membership.settings().gossip_address;
+        // An address of the other family would not reach the peers.
+        let is_better = |address: &SocketAddr| {
+            (address.is_ipv4() == current.is_ipv4() && *address != current)
+                && snapshot.has_address(address.ip())
+                && (!snapshot.has_address(current.ip()) || internal_ip == Some(address.ip()))
+        };
+        if let Some(address) = options
+            .select_address(internal_ip, snapshot, uplinks)
+            .filter(is_better)
+        {
+            tracing::info!("gossip moves from {} to {}", current.ip(), address.ip());
+            membership.update_setting(|settings| &mut settings.gossip_address, address);
+        }
+    }
+
+    /// Sets the owners that this node pings at the heartbeat interval.
+    pub(crate) fn watch_vip_owners(&self, owners: BTreeSet<String>) {
+        if let Some(membership) = &self.membership {
+            membership.update_setting(|settings| &mut settings.watched_owners, owners);
+        }
     }
 
     /// Sets the addresses that gossip contacts: the nodes that the configuration lists, the
@@ -153,7 +216,12 @@ impl GossipState {
             .values()
             .chain(&options.seed_addresses)
             .copied();
-        membership.set_seeds(from_source.chain(known_and_configured).collect());
+        let seeds = from_source.chain(known_and_configured).collect();
+        membership.update_setting(|settings| &mut settings.seeds, seeds);
+        membership.update_setting(
+            |settings| &mut settings.known_peers,
+            self.known_peers.clone(),
+        );
     }
 
     /// Returns whether this node is configured to run without gossip.
@@ -241,6 +309,23 @@ impl GossipState {
         others.find(|(_, member)| member.state.interface_macs.contains(&mac))
     }
 
+    /// Finds the member that has failed or left, and had an interface with this MAC address.
+    pub(crate) fn absent_member_with_mac(&self, mac: Mac) -> Option<&String> {
+        let mut absent = self.membership_view.absent_member_states.iter();
+        let found = absent.find(|(_, state)| state.interface_macs.contains(&mac));
+        found.map(|(name, _)| name)
+    }
+
+    /// Returns whether this node precedes `node` in the hash ranking for `vip`, which two nodes can
+    /// compute without talking to each other.
+    pub(crate) fn ranks_before_node(&self, node: &str, vip: IpAddr) -> bool {
+        let mut ranking =
+            election::rank_nodes_by_hash(vip, [node.to_owned(), self.node_name.clone()]);
+        ranking
+            .next()
+            .is_some_and(|(first, _)| self.is_this_node(&first))
+    }
+
     /// Returns whether a Kubernetes node may have an agent that has not yet started and gossiped
     /// its MAC addresses. True only during the rollout period after this agent's start.
     pub(crate) fn may_have_agents_still_starting(&self, source_state: &ConfigSourceState) -> bool {
@@ -300,10 +385,21 @@ impl GossipState {
                 tracing::info!("node {name} has joined");
             }
         }
+        let view = &self.membership_view;
+        for name in view.down_since_by_node.keys() {
+            if !previous_view.down_since_by_node.contains_key(name) {
+                tracing::warn!(
+                    "node {name} has disappeared: its backends take no new flows, unless they are a service's last"
+                );
+            }
+        }
+        for name in view.silent_members() {
+            if !previous_view.silent_members().any(|silent| silent == name) {
+                tracing::warn!("{}", describe_silent_member(name));
+            }
+        }
         for name in previous_view.members.keys() {
-            if self.membership_view.failed_members.contains(name) {
-                tracing::warn!("node {name} has disappeared: its backends take no new flows");
-            } else if !self.membership_view.members.contains_key(name) {
+            if !view.members.contains_key(name) && !view.failed_members.contains(name) {
                 tracing::info!("node {name} has left");
             }
         }
@@ -341,6 +437,7 @@ impl GossipState {
         }
         self.peer_features
             .retain(|name, _| self.known_peers.contains_key(name));
+        self.update_seeds(source_state);
     }
 
     /// Returns whether the peer `node` has advertised support for `feature`.
@@ -373,24 +470,49 @@ impl GossipState {
         change
     }
 
-    /// Replaces the set of nodes that answer neither ARP nor NDP, and logs the new entries. Returns
-    /// whether the set changed.
-    pub(crate) fn set_unresponsive_nodes(&mut self, unresponsive: BTreeSet<String>) -> bool {
-        for name in unresponsive.difference(&self.unresponsive_nodes) {
-            tracing::warn!("node {name} does not answer: its backends take no new flows");
-        }
-        std::mem::replace(&mut self.unresponsive_nodes, unresponsive) != self.unresponsive_nodes
-    }
-
-    /// Returns whether a node is considered down: gossip has declared it dead, or it answers
-    /// neither ARP nor NDP.
+    /// Returns whether neither the agent nor the kernel of a node answers.
     pub(crate) fn is_node_down(&self, node: &str) -> bool {
-        self.membership_view.failed_members.contains(node) || self.unresponsive_nodes.contains(node)
+        self.node_down_since(node).is_some()
     }
 
-    /// Marks the endpoints on nodes that are down as unhealthy, so that they get no new flows.
+    /// Returns the time since which neither the agent nor the kernel of a node has answered.
+    pub(crate) fn node_down_since(&self, node: &str) -> Option<Instant> {
+        self.membership_view.down_since_by_node.get(node).copied()
+    }
+
+    /// Returns whether a node outside this node's view may be answering for `vip`, so that this node
+    /// must ask the LAN before it announces the VIP on `interfaces`.
+    ///
+    /// That applies to the VIPs of a silent member, which may merely be cut off from gossip. A node
+    /// that hears nobody suspects itself, unless its peers' kernels have not answered on the very
+    /// link on which it would announce.
+    pub(crate) fn may_absent_node_answer_for(
+        &self,
+        vip: IpAddr,
+        interfaces: &BTreeSet<u32>,
+    ) -> bool {
+        let (view, Some(membership)) = (&self.membership_view, &self.membership) else {
+            return false;
+        };
+        let mut silent_members = view.silent_members();
+        if !view.is_isolated() {
+            return silent_members
+                .filter_map(|name| view.absent_member_states.get(name))
+                .any(|state| state.vip_election_state.announced_vips.contains(&vip));
+        }
+        let settings = membership.settings();
+        let mut subnets = settings.local_subnets.iter();
+        let probed_link =
+            subnets.find(|subnet| subnet.address.addr() == settings.gossip_address.ip());
+        let was_probed = |index: &u32| probed_link.is_some_and(|link| link.ifindex == *index);
+        silent_members.next().is_some()
+            || !view.failed_members.is_empty() && !interfaces.iter().all(was_probed)
+    }
+
+    /// Marks the endpoints on nodes that are down as unhealthy, so that they get no new flows. A
+    /// service that would have no endpoint left keeps them all, because this node may be wrong.
     pub(crate) fn exclude_endpoints_on_down_nodes(&self, effective_desired: &mut DesiredState) {
-        if self.membership_view.failed_members.is_empty() && self.unresponsive_nodes.is_empty() {
+        if self.membership_view.down_since_by_node.is_empty() {
             return;
         }
         let is_on_down_node = |endpoint: &Endpoint| {
@@ -399,8 +521,13 @@ impl GossipState {
                 .as_ref()
                 .is_some_and(|node| self.is_node_down(node))
         };
+        let remains_usable =
+            |endpoint: &Endpoint| endpoint.is_usable() && !is_on_down_node(endpoint);
         effective_desired.services.update_where(
-            |_, service| service.endpoints.values().any(is_on_down_node),
+            |_, service| {
+                service.endpoints.values().any(is_on_down_node)
+                    && service.endpoints.values().any(remains_usable)
+            },
             |_, service| {
                 for endpoint in service
                     .endpoints

@@ -1,4 +1,5 @@
 //! The other nodes: gossip membership, and how packets can be forwarded to them.
 
+pub(super) mod gossip_options;
 pub(super) mod members;
 pub(super) mod reachability;

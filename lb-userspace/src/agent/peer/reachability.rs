@@ -11,18 +11,11 @@ use lb_common::ForwardingMode;
 use lb_model::{DesiredState, Endpoint, NodeFacts, Service};
 use lb_node::{
     datapath::Datapath,
-    net::{NeighbourResolution, NetError, NetlinkClient, RouteKind},
+    net::{NetError, NetlinkClient, RouteKind},
 };
 
 use super::members::GossipState;
-use crate::{
-    agent::host::netlink_cache::{NetlinkCache, PeerNeighboursToKeepResolved},
-    membership::ForwardingFeature,
-};
-
-/// Time without an ARP or NDP reply after which a peer counts as down. It covers as many
-/// solicitations as the kernel sends before it gives up.
-const NEIGHBOUR_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::{agent::host::netlink_cache::NetlinkCache, membership::ForwardingFeature};
 
 /// Interval at which the datapath's next hops are marked as used in the kernel's neighbour table.
 /// An entry becomes stale after about 30 seconds.
@@ -40,9 +33,6 @@ pub(crate) struct ForwardingPeers {
     /// The GUE tunnel endpoints of each peer, by node name: a map from the peer's address to the
     /// local source address.
     pub(crate) gue_tunnels: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
-    /// For each on-link peer that is absent from gossip and whose neighbour entry is unresolved,
-    /// the time at which that was first seen. After a timeout the peer counts as down.
-    peer_mac_unconfirmed_since: BTreeMap<String, Instant>,
     /// The time at which the datapath's next hops were last marked as used in the kernel's
     /// neighbour table.
     neighbours_refreshed_at: Option<Instant>,
@@ -214,82 +204,14 @@ impl ForwardingPeers {
         self.neighbour_refresh_error = failure;
     }
 
-    /// Returns the on-link peers whose neighbour entries the kernel should keep resolved: all that
-    /// gossip has not declared dead.
-    fn neighbours_to_keep_resolved(&self, gossip: &GossipState) -> PeerNeighboursToKeepResolved {
-        let view = &gossip.membership_view;
-        let on_link = self.on_link_peers.iter();
-        let on_link = on_link.filter(|(name, _)| !view.failed_members.contains(*name));
-        let on_link: BTreeMap<_, _> = on_link
-            .map(|(name, peer)| (name.clone(), (peer.interface, peer.addr)))
-            .collect();
-        let departed = on_link
-            .iter()
-            .filter(|(name, _)| gossip.known_peers.contains_key(*name))
-            .filter(|(name, _)| !view.members.contains_key(*name))
-            .map(|(_, key)| *key);
-        PeerNeighboursToKeepResolved {
-            peers_that_left_gossip: departed.collect(),
-            on_link_peers: on_link,
-        }
-    }
-
-    /// Returns whether the peers whose neighbour entries the kernel should keep resolved differ
-    /// from those last `installed` in the kernel.
-    pub(crate) fn neighbours_to_keep_resolved_changed(
+    /// Returns the interface index and address of the on-link peers whose neighbour entries the
+    /// kernel should keep resolved: all that are not down.
+    pub(crate) fn neighbours_to_keep_resolved(
         &self,
-        installed: Option<&PeerNeighboursToKeepResolved>,
         gossip: &GossipState,
-    ) -> bool {
-        installed != Some(&self.neighbours_to_keep_resolved(gossip))
-    }
-
-    /// Asks the kernel to keep the MAC addresses of the on-link peers resolved, and detects the
-    /// peers that have stopped answering ARP or NDP. Returns whether the set of unresponsive peers
-    /// changed.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a netlink request fails. The caller should retry.
-    pub(crate) async fn keep_peer_neighbours_resolved(
-        &mut self,
-        gossip: &mut GossipState,
-        netlink_cache: &mut NetlinkCache,
-        network: &NetlinkClient,
-    ) -> Result<bool, NetError> {
-        let managed = self.neighbours_to_keep_resolved(gossip);
-        let PeerNeighboursToKeepResolved {
-            on_link_peers,
-            peers_that_left_gossip,
-        } = &managed;
-        let neighbours = on_link_peers.values().copied().collect();
-        let needs_probe = |key: &(u32, IpAddr)| peers_that_left_gossip.contains(key);
-        netlink_cache.installed_peer_neighbours = None;
-        let neighbour_states = network
-            .keep_neighbours_resolved(neighbours, needs_probe)
-            .await?;
-        netlink_cache.installed_peer_neighbours = Some(managed.clone());
-        let (now, members) = (Instant::now(), &gossip.membership_view.members);
-        let non_members = on_link_peers
-            .iter()
-            .filter(|(name, _)| !members.contains_key(*name));
-        let unconfirmed = non_members
-            .filter(|(_, key)| neighbour_states.get(key) != Some(&NeighbourResolution::Resolved));
-        self.peer_mac_unconfirmed_since = unconfirmed
-            .map(|(name, _)| {
-                (
-                    name,
-                    self.peer_mac_unconfirmed_since
-                        .get(name)
-                        .copied()
-                        .unwrap_or(now),
-                )
-            })
-            .map(|(name, since)| (name.clone(), since))
-            .collect();
-        let unresponsive = self.peer_mac_unconfirmed_since.iter();
-        let unresponsive =
-            unresponsive.filter(|(_, since)| now - **since >= NEIGHBOUR_REPLY_TIMEOUT);
-        Ok(gossip.set_unresponsive_nodes(unresponsive.map(|(name, _)| name.clone()).collect()))
+    ) -> BTreeSet<(u32, IpAddr)> {
+        let on_link = self.on_link_peers.iter();
+        let up = on_link.filter(|(name, _)| !gossip.is_node_down(name));
+        up.map(|(_, peer)| (peer.interface, peer.addr)).collect()
     }
 }

@@ -64,6 +64,8 @@ impl AgentState {
             announceable_vips: &announceable,
         };
         let (mut claims, mut reannounce) = self.vip_election.run_elections(&inputs);
+        self.gossip
+            .watch_vip_owners(self.vip_election.owners_to_watch.clone());
         // Conflict probes wait for gossip to converge. Before that, the link may not be forwarding
         // yet, and the lack of a reply would prove nothing.
         let may_announce = self.options.announce_vips && self.gossip.is_converged();
@@ -73,6 +75,9 @@ impl AgentState {
                 .vip_election
                 .vips_held_by_other_nodes()
                 .chain(snat_addresses);
+            let claimed_here = &self.vip_election.vips_announced_here;
+            self.address_conflict_detector
+                .distrust_vips_of_absent_nodes(&claims, claimed_here, &self.gossip);
             let node_addresses = || self.gossip.other_nodes_by_address(&self.config_source);
             claims = self
                 .address_conflict_detector
@@ -85,8 +90,10 @@ impl AgentState {
                 );
         }
         let conflicts = self.gratuitous_arp_announcer.take_address_conflicts();
-        self.address_conflict_detector
-            .track_vips_answered_by_other_software(conflicts, &claims, &self.gossip);
+        reannounce.extend(
+            self.address_conflict_detector
+                .resolve_conflicts_with_other_nodes(conflicts, &mut claims, &self.gossip),
+        );
         let released = self
             .address_conflict_detector
             .poll_other_nodes_and_take_released_vips(&self.links);
@@ -330,13 +337,15 @@ impl AgentState {
 
     /// Starts gossip and sets its seed addresses. Does nothing on a standalone node, where
     /// `options` is `None`.
-    pub(crate) fn join_gossip(
+    pub(crate) async fn join_gossip(
         &mut self,
         options: Option<membership::Options>,
     ) -> anyhow::Result<()> {
         if let Some(options) = options {
             self.gossip
                 .start_gossip(options, self.datapath.open_arp_responder_deadline()?)?;
+            let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
+            self.update_gossip_address(&snapshot);
             self.gossip.update_seeds(&self.config_source);
         }
         Ok(())
@@ -355,13 +364,14 @@ impl AgentState {
         let announceable = self.announceable_vips();
         self.vip_election
             .record_remote_owners(&announceable, &self.gossip);
-        let lost_nodes_changed =
-            previous_view.failed_members != self.gossip.membership_view.failed_members;
+        let (was_down, is_down) = (
+            &previous_view.down_since_by_node,
+            &self.gossip.membership_view.down_since_by_node,
+        );
+        let lost_nodes_changed = !was_down.keys().eq(is_down.keys());
         // If a lost node has returned, restore its endpoints and the routes to them before claiming
         // any VIP.
-        let lost_node_returned = !previous_view
-            .failed_members
-            .is_subset(&self.gossip.membership_view.failed_members);
+        let lost_node_returned = was_down.keys().any(|name| !is_down.contains_key(name));
         let forwarding_changed = self.persist_known_peers();
         if isolation_ended {
             self.reconcile_announcements();
@@ -373,8 +383,8 @@ impl AgentState {
             || self.address_allocator_among_members(&previous_view)
                 != self.address_allocator_among_members(&self.gossip.membership_view);
         let mut members = self.gossip.membership_view.members.keys();
-        if members.any(|name| !previous_view.members.contains_key(name)) {
-            // The new member may have announced the same VIPs on its side of a network partition.
+        if lost_node_returned || members.any(|name| !previous_view.members.contains_key(name)) {
+            // The other node may have announced the same VIPs on its side of a network partition.
             self.vip_election.schedule_reannouncement();
         }
         if reassign {
@@ -448,6 +458,7 @@ impl AgentState {
             .filter_map(|index| self.links.by_index.get(index));
         membership.publish_state(MemberState {
             vip_election_state: members.remove(&self.options.node_name).unwrap_or_default(),
+            answers_pings: true,
             address_allocations: GossipedAllocations::new(
                 &self.persisted.address_allocations,
                 is_in_source,
@@ -616,9 +627,7 @@ impl AgentState {
             self.gossip.membership_view = membership.view();
             self.reconcile_announcements();
         }
-        if let Some(membership) = self.gossip.membership.take() {
-            membership.stop();
-        }
+        self.gossip.membership = None;
         self.bgp.close_sessions().await;
     }
 
@@ -630,7 +639,9 @@ impl AgentState {
         let members = self.vip_election.member_election_states(&self.gossip);
         let successors = inputs.elect_owners(&inputs.vip_failover_groups(), &members);
         owned.iter().all(|ip| {
-            let successor = successors.get(ip).and_then(|name| members.get(name));
+            let successor = successors
+                .get(ip)
+                .and_then(|elected| members.get(&elected.winner));
             successor.is_none_or(|status| status.announced_vips.contains(ip))
         })
     }

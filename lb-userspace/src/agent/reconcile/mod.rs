@@ -274,13 +274,14 @@ impl AgentState {
     ) -> Option<DesiredState> {
         let mut effective_desired = self.address_assigner.desired_with_addresses()?.clone();
         health::mark_unhealthy_endpoints(&mut effective_desired, &self.backend_health.tracker);
-        self.gossip
-            .exclude_endpoints_on_down_nodes(&mut effective_desired);
         drain::set_drained_endpoint_weights_to_zero(
             &mut effective_desired,
             &self.persisted.drained_backends,
         );
         self.exclude_unreachable_backends(&mut effective_desired, attached);
+        // This comes last, because it must know which other endpoints remain.
+        self.gossip
+            .exclude_endpoints_on_down_nodes(&mut effective_desired);
         Some(effective_desired)
     }
 
@@ -289,6 +290,7 @@ impl AgentState {
     /// that another process has removed.
     pub(crate) async fn on_tick(&mut self) {
         self.renew_arp_responder_deadline();
+        self.gossip.reload_keys();
         self.healthz_server.record_heartbeat(
             self.config_source
                 .is_node_being_removed(&self.options.node_name),
@@ -317,7 +319,7 @@ impl AgentState {
             .refresh_next_hop_neighbours(&self.datapath, &attached, &self.netlink)
             .await;
         // An error triggers a reconcile, which repeats the request and reports the error.
-        let peers_changed = self.sync_peer_neighbours().await.unwrap_or(true);
+        let has_neighbour_sync_failed = self.sync_peer_neighbours().await.is_err();
         self.start_path_probes_if_due().await;
         if self.pod_veths.is_scan_due() {
             self.sync_pod_veths().await;
@@ -325,7 +327,7 @@ impl AgentState {
         let needs_retry = self.applied.force_recompile_if_capacity_retry_due()
             || !self.warnings.reconcile_failures.is_empty();
         if became_allocator
-            || peers_changed
+            || has_neighbour_sync_failed
             || needs_retry
             || detached
             || self.warnings.is_misconfiguration_check_due()
@@ -378,6 +380,7 @@ impl AgentState {
             .reconcile_failures
             .extend(failures.map(|failure| failure.message));
         self.sync_pod_veths().await;
+        self.update_gossip_address(&snapshot);
         if self.gossip.membership_view.is_isolated()
             && self.links.has_regained_carrier(&previous_links)
         {
@@ -389,18 +392,15 @@ impl AgentState {
             .collect();
         self.apply_desired_to_maps(&snapshot, &attached).await?;
         self.sync_policy_routing_of_replies().await?;
-        let managed_neighbours = self.netlink_cache.installed_peer_neighbours.as_ref();
-        if self
+        let neighbours = self
             .forwarding_peers
-            .neighbours_to_keep_resolved_changed(managed_neighbours, &self.gossip)
+            .neighbours_to_keep_resolved(&self.gossip);
+        if self.netlink_cache.installed_peer_neighbours != Some(neighbours)
+            && let Err(error) = self.sync_peer_neighbours().await
         {
-            match self.sync_peer_neighbours().await {
-                Ok(true) => self.apply_desired_to_maps(&snapshot, &attached).await?,
-                Ok(false) => {}
-                Err(error) => self.warnings.reconcile_failures.push(format!(
-                    "{error}; until then no packets are forwarded to that node by DSR"
-                )),
-            }
+            self.warnings.reconcile_failures.push(format!(
+                "{error}; until then no packets are forwarded to that node by DSR"
+            ));
         }
         Ok(())
     }
@@ -430,11 +430,28 @@ impl AgentState {
             .sync_attachments(&self.options, &mut self.datapath, snapshot)
     }
 
-    async fn sync_peer_neighbours(&mut self) -> Result<bool, lb_node::net::NetError> {
-        let (gossip, netlink_cache) = (&mut self.gossip, &mut self.netlink_cache);
-        self.forwarding_peers
-            .keep_peer_neighbours_resolved(gossip, netlink_cache, &self.netlink)
-            .await
+    /// Asks the kernel to keep the MAC addresses of the on-link peers resolved.
+    async fn sync_peer_neighbours(&mut self) -> Result<(), lb_node::net::NetError> {
+        let neighbours = self
+            .forwarding_peers
+            .neighbours_to_keep_resolved(&self.gossip);
+        self.netlink_cache.installed_peer_neighbours = None;
+        self.netlink.keep_neighbours_resolved(&neighbours).await?;
+        self.netlink_cache.installed_peer_neighbours = Some(neighbours);
+        Ok(())
+    }
+
+    /// Lets gossip follow the host's current addresses.
+    fn update_gossip_address(&self, snapshot: &NetworkSnapshot) {
+        let uplinks = self
+            .links
+            .client_facing_with_uplinks_first(&self.links.attached_interfaces());
+        let uplinks: Vec<_> = uplinks
+            .iter()
+            .filter_map(|index| snapshot.links.get(index))
+            .collect();
+        self.gossip
+            .follow_host_addresses(snapshot, &uplinks, &self.config_source);
     }
 
     /// Translates the desired state, after health checks and drains, into BPF map contents and

@@ -65,6 +65,9 @@ impl AgentState {
         }
         let reason = self.vip_election.dry_run_checks.failure_reason(ip);
         let reason = reason.or_else(|| self.path_prober.unreachable_reason(ip));
+        let is_cut_off = self.vip_election.is_cut_off_from_endpoints(ip);
+        let reason = reason.or(is_cut_off
+            .then_some("this node reaches no other node, and all its backends are on other nodes"));
         let reason = reason
             .unwrap_or("all its backends are drained, unhealthy or gone; see `naru backends`");
         owner.set_cannot_serve_vip_reason(&self.options.node_name, reason);
@@ -93,8 +96,10 @@ impl AgentState {
                 })
                 .collect(),
             lost_members: view.failed_members.iter().cloned().collect(),
+            unreachable_nodes: view.down_since_by_node.keys().cloned().collect(),
             messages_received: counters.received(),
             messages_sent: counters.sent(),
+            bytes_sent: counters.sent_bytes(),
             authentication_failures: counters.rejected(),
             oversized_messages: counters.oversized(),
         })

@@ -18,6 +18,7 @@ impl AgentState {
         let failures = self.warnings.reconcile_failures.iter();
         let failures = failures.chain(self.applied.map_capacity_errors.values());
         let failures = failures.chain(&self.forwarding_peers.neighbour_refresh_error);
+        let failures = failures.chain(&self.gossip.key_reload_error);
         let failures = failures.chain(&self.warnings.misconfigurations).cloned();
         let other_warnings = self
             .address_assigner

@@ -4,7 +4,7 @@
 //! A reply from a node of the cluster is not a conflict: MetalLB's speaker runs there during a
 //! migration. The Service keeps its address, and the elected node polls the speaker and takes over
 //! when it stops. If this node already announces the address, it continues, and repeats the
-//! announcement when the speaker stops.
+//! announcement when the speaker stops. A node that is cut off from gossip is treated alike.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,6 +32,10 @@ const REPROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// frames.
 const MAX_ADDRESSES_PER_PROBE: usize = 256;
 
+/// Time after which a node that has announced a VIP of this node is known to answer for it too. The
+/// poller would have given it up by then if it could send but not receive.
+const COMPETITOR_CONFIRMATION_DELAY: Duration = Duration::from_millis(800);
+
 /// State of address conflict detection: the VIPs that are free on the LAN, and the VIPs that other
 /// hosts answer for.
 #[derive(Default)]
@@ -51,15 +55,23 @@ pub(crate) struct AddressConflictDetector {
     /// The VIPs that Services already had when this agent started announcing. `None` before the
     /// first VIP election.
     vips_at_startup: Option<BTreeSet<IpAddr>>,
-    /// VIPs that this node announces while a program other than Naru on another node also answers
-    /// for them, with that node's MAC address and name.
-    vips_also_answered_by_other_software: BTreeMap<IpAddr, (Mac, String)>,
+    /// The VIPs that this node announces while another node answers for them outside the election.
+    competitors: BTreeMap<IpAddr, Competitor>,
+    /// The VIPs for which only a new probe counts, because an absent node may answer for them.
+    distrusted_vips: BTreeSet<IpAddr>,
     /// Polls, by ARP or NDP, other cluster nodes on which other software such as MetalLB answers
     /// for a VIP, to detect when they stop answering. Hosts that may be cluster nodes are polled
     /// too.
     conflicting_host_poller: AddressOwnerMonitor,
     /// VIPs that another node has just stopped answering for, with that node's name if it is known.
     vips_released_by_other_nodes: BTreeMap<IpAddr, Option<String>>,
+}
+
+/// Another node that answers for a VIP that this node announces.
+struct Competitor {
+    mac: Mac,
+    node: String,
+    since: Instant,
 }
 
 /// Another host that answered an ARP or NDP probe for a VIP.
@@ -183,11 +195,12 @@ impl AddressConflictDetector {
     }
 
     /// Returns whether an address that another host uses is due to be probed again, or another host
-    /// has newly been seen using one of this node's VIPs.
+    /// is using one of this node's VIPs.
     pub(crate) fn is_conflict_recheck_due(&self, announcer: &Announcer) -> bool {
         let mut hosts = self.conflicting_hosts.values();
         self.pending_probe.is_none() && hosts.any(ConflictingHost::needs_reprobe)
             || announcer.has_address_conflicts()
+            || !self.competitors.is_empty()
     }
 
     /// Caches the host's own addresses, and the network and broadcast addresses of its subnets.
@@ -241,6 +254,7 @@ impl AddressConflictDetector {
         self.conflict_free_interfaces_by_vip
             .retain(|ip, _| announceable.contains(ip));
         for ip in known_free
+            .filter(|ip| !self.distrusted_vips.contains(*ip))
             .copied()
             .chain(self.host_addresses.iter().copied())
         {
@@ -300,25 +314,98 @@ impl AddressConflictDetector {
         claims
     }
 
-    /// Records the VIPs for which other software, such as MetalLB, answers on another Naru node.
-    /// These are the `conflicts` whose MAC address belongs to a gossip member that does not
-    /// announce the VIP itself. Forgets VIPs that this node no longer announces (`claims`).
-    pub(crate) fn track_vips_answered_by_other_software(
+    /// Requires a new probe for each VIP that this node has won but does not announce yet, if a node
+    /// outside the membership view may answer for it.
+    pub(crate) fn distrust_vips_of_absent_nodes(
         &mut self,
-        conflicts: BTreeMap<IpAddr, Mac>,
-        claims: &InterfacesByVip,
+        won: &InterfacesByVip,
+        announced_here: &InterfacesByVip,
         gossip: &GossipState,
     ) {
+        let failed_members = &gossip.membership_view.failed_members;
+        let is_answered_by_failed_member = |ip| {
+            let kind = self.conflicting_hosts.get(ip).map(|host| &host.kind);
+            matches!(kind, Some(ConflictingHostKind::Node(node)) if failed_members.contains(node))
+        };
+        let distrusted = won.iter().filter(|(ip, interfaces)| {
+            !announced_here.contains_key(*ip)
+                && (is_answered_by_failed_member(*ip)
+                    || gossip.may_absent_node_answer_for(**ip, interfaces))
+        });
+        let distrusted: BTreeSet<IpAddr> = distrusted.map(|(ip, _)| *ip).collect();
+        for ip in distrusted.difference(&self.distrusted_vips) {
+            self.conflict_free_interfaces_by_vip.remove(ip);
+        }
+        self.distrusted_vips = distrusted;
+    }
+
+    /// Handles the `conflicts` in which another Naru node has announced a VIP of this node outside
+    /// the election. Returns the VIPs to announce again.
+    ///
+    /// On a live member, that is other software such as MetalLB, and this node keeps the VIP. An
+    /// absent member runs its own election. If it keeps answering, the first of the two nodes in the
+    /// hash ranking keeps the VIP, and the other removes it from its `claims`.
+    pub(crate) fn resolve_conflicts_with_other_nodes(
+        &mut self,
+        conflicts: BTreeMap<IpAddr, Mac>,
+        claims: &mut InterfacesByVip,
+        gossip: &GossipState,
+    ) -> BTreeSet<IpAddr> {
+        let mut reannounce = BTreeSet::new();
         for (ip, mac) in conflicts {
-            if let Some((node, member)) = gossip.member_with_mac(mac)
-                && !member.state.vip_election_state.announced_vips.contains(&ip)
+            let node = match gossip.member_with_mac(mac) {
+                Some((_, member))
+                    if member.state.vip_election_state.announced_vips.contains(&ip) =>
+                {
+                    None
+                }
+                Some((node, _)) => Some(node),
+                None => gossip.absent_member_with_mac(mac),
+            };
+            if let Some(node) = node
+                && self
+                    .competitors
+                    .get(&ip)
+                    .is_none_or(|known| known.mac != mac)
             {
-                self.vips_also_answered_by_other_software
-                    .insert(ip, (mac, node.clone()));
+                // An absent member learns of the conflict only from an announcement.
+                reannounce.extend(
+                    gossip
+                        .membership_view
+                        .failed_members
+                        .contains(node)
+                        .then_some(ip),
+                );
+                let competitor = Competitor {
+                    mac,
+                    node: node.clone(),
+                    since: Instant::now(),
+                };
+                self.competitors.insert(ip, competitor);
             }
         }
-        self.vips_also_answered_by_other_software
-            .retain(|ip, _| claims.contains_key(ip));
+        self.competitors.retain(|ip, _| claims.contains_key(ip));
+        let must_yield = |ip: &IpAddr, competitor: &mut Competitor| {
+            competitor.since.elapsed() >= COMPETITOR_CONFIRMATION_DELAY
+                && gossip
+                    .membership_view
+                    .failed_members
+                    .contains(&competitor.node)
+                && !gossip.ranks_before_node(&competitor.node, *ip)
+        };
+        for (ip, Competitor { mac, node, .. }) in self.competitors.extract_if(.., must_yield) {
+            let host = ConflictingHost {
+                mac,
+                last_reply_at: Instant::now(),
+                kind: ConflictingHostKind::Node(node),
+            };
+            tracing::warn!("{}", host.conflict_message(ip, false));
+            self.conflicting_hosts.insert(ip, host);
+            self.conflict_free_interfaces_by_vip.remove(&ip);
+            claims.remove(&ip);
+        }
+        reannounce.retain(|ip| claims.contains_key(ip));
+        reannounce
     }
 
     /// Returns the VIPs that other nodes have stopped answering ARP or NDP for since the last call,
@@ -332,9 +419,9 @@ impl AddressConflictDetector {
         let nodes = nodes.filter(|(_, host)| !host.is_outside_cluster());
         let nodes = nodes.map(|(ip, host)| (*ip, host.mac));
         let competitors = self
-            .vips_also_answered_by_other_software
+            .competitors
             .iter()
-            .map(|(ip, (mac, _))| (*ip, *mac));
+            .map(|(ip, competitor)| (*ip, competitor.mac));
         let targets = competitors.chain(nodes).collect();
         self.conflicting_host_poller.set_targets(
             &targets,
@@ -372,9 +459,9 @@ impl AddressConflictDetector {
     ) {
         for (ip, departure) in departures {
             let competitor = self
-                .vips_also_answered_by_other_software
+                .competitors
                 .remove(&ip)
-                .map(|(_, node)| node);
+                .map(|competitor| competitor.node);
             let node = match self.conflicting_hosts.remove(&ip).map(|host| host.kind) {
                 Some(ConflictingHostKind::Node(node)) => Some(node),
                 _ => competitor,
@@ -417,6 +504,7 @@ impl AddressConflictDetector {
                 continue;
             };
             let member = gossip.member_with_mac(mac).map(|(name, _)| name);
+            let member = member.or_else(|| gossip.absent_member_with_mac(mac));
             let existed_at_startup = self
                 .vips_at_startup
                 .as_ref()

@@ -53,6 +53,12 @@ pub(crate) struct VipElectionState {
     doubly_announced_vips: BTreeSet<IpAddr>,
     /// The VIPs that no node announces, with the reasons.
     pub(crate) unannounced_vips: UnannouncedVips,
+    /// For each VIP that has a winner, the eligible node that comes next in its election.
+    pub(crate) successor_by_vip: BTreeMap<IpAddr, String>,
+    /// The winners of the elections in which this node comes next.
+    pub(crate) owners_to_watch: BTreeSet<String>,
+    /// The VIPs whose endpoints are all on nodes that are down, while this node hears nobody.
+    vips_cut_off_from_endpoints: BTreeSet<IpAddr>,
     /// For each VIP, the name of the other node that most recently announced it.
     last_remote_owners: BTreeMap<IpAddr, String>,
 }
@@ -67,6 +73,12 @@ pub(crate) struct VipElectionInputs<'a> {
     pub(crate) gossip: &'a GossipState,
     /// The VIPs that the BPF maps mark as eligible for announcement.
     pub(crate) announceable_vips: &'a BTreeSet<IpAddr>,
+}
+
+/// The first two eligible nodes in the election of a VIP's owner.
+pub(crate) struct ElectedNodes {
+    pub(crate) winner: String,
+    successor: Option<String>,
 }
 
 /// The combined result of all VIP elections for this node.
@@ -138,13 +150,15 @@ impl VipElectionState {
             .desired_with_addresses
             .map(election::vip_groups)
             .unwrap_or_default();
+        self.vips_cut_off_from_endpoints = inputs.find_vips_cut_off_from_endpoints(&vip_groups);
         self.vips_this_node_cannot_serve = self.find_unavailable_vips(&vip_groups, inputs);
         if !(inputs.options.announce_vips && inputs.gossip.is_converged()) {
             return Default::default();
         }
         let vip_groups = inputs.add_vips_left_from_previous_run(vip_groups);
         let members = self.member_election_states(inputs.gossip);
-        let winners = inputs.elect_owners(&vip_groups, &members);
+        let winners =
+            self.record_successors(inputs.elect_owners(&vip_groups, &members), inputs.gossip);
         let context = inputs.election_context(&members);
         let has_bgp_advertisement = |ip: IpAddr| {
             let mut advertisements =
@@ -189,6 +203,29 @@ impl VipElectionState {
         self.won_vips_still_announced_elsewhere = won_vips_still_announced_elsewhere;
         self.doubly_announced_vips = doubly_announced_vips;
         (vips_to_announce, reannounce)
+    }
+
+    /// Stores the successor of each VIP and the owners that this node must watch. Returns the winners.
+    fn record_successors(
+        &mut self,
+        elected: BTreeMap<IpAddr, ElectedNodes>,
+        gossip: &GossipState,
+    ) -> BTreeMap<IpAddr, String> {
+        self.successor_by_vip.clear();
+        self.owners_to_watch.clear();
+        let mut winners = BTreeMap::new();
+        for (ip, ElectedNodes { winner, successor }) in elected {
+            if successor
+                .as_ref()
+                .is_some_and(|name| gossip.is_this_node(name))
+            {
+                self.owners_to_watch.insert(winner.clone());
+            }
+            self.successor_by_vip
+                .extend(successor.map(|name| (ip, name)));
+            winners.insert(ip, winner);
+        }
+        winners
     }
 
     /// Decides which of the VIPs that this node has won it can announce now, and which other nodes
@@ -314,10 +351,18 @@ impl VipElectionState {
         }
     }
 
-    /// Returns whether this node can serve the VIP: the BPF program forwards its test packets, and
-    /// test SYNs through the real path have not shown it to be unreachable.
+    /// Returns whether this node can serve the VIP: the BPF program forwards its test packets, test
+    /// SYNs through the real path have not shown it to be unreachable, and the node is not cut off
+    /// from all its endpoints.
     pub(crate) fn can_serve_vip(&self, ip: IpAddr) -> bool {
-        self.dry_run_checks.is_vip_working(ip) && !self.vips_unreachable_via_this_node.contains(&ip)
+        self.dry_run_checks.is_vip_working(ip)
+            && !self.vips_unreachable_via_this_node.contains(&ip)
+            && !self.is_cut_off_from_endpoints(ip)
+    }
+
+    /// Returns whether this node hears nobody, and all endpoints of the VIP are on nodes that are down.
+    pub(crate) fn is_cut_off_from_endpoints(&self, ip: IpAddr) -> bool {
+        self.vips_cut_off_from_endpoints.contains(&ip)
     }
 
     /// Returns the VIPs that this node is eligible for but cannot serve, because a check fails or
@@ -394,17 +439,37 @@ impl<'a> VipElectionInputs<'a> {
         vip_groups
     }
 
-    /// Runs the election for each VIP, and returns the winning node's name. VIPs without a winner
-    /// are omitted.
+    /// Returns the VIPs that an isolated node cannot serve, because all their endpoints are on nodes
+    /// that are down. The fault may be this node's own, and other nodes may reach the endpoints.
+    fn find_vips_cut_off_from_endpoints(
+        &self,
+        vip_groups: &BTreeMap<IpAddr, VipGroup<'_>>,
+    ) -> BTreeSet<IpAddr> {
+        if !self.gossip.membership_view.is_isolated() {
+            return BTreeSet::new();
+        }
+        let cut_off = vip_groups.iter().filter(|(_, group)| {
+            group.has_serving_endpoints_only_on(|node| self.gossip.is_node_down(node))
+        });
+        cut_off.map(|(&ip, _)| ip).collect()
+    }
+
+    /// Runs the election for each VIP. VIPs without a winner are omitted.
     pub(crate) fn elect_owners(
         &self,
         vip_groups: &BTreeMap<IpAddr, VipGroup<'_>>,
         members: &BTreeMap<String, MemberElectionState>,
-    ) -> BTreeMap<IpAddr, String> {
+    ) -> BTreeMap<IpAddr, ElectedNodes> {
         let context = self.election_context(members);
         let elect = |(&ip, group): (&IpAddr, &VipGroup<'_>)| {
-            let winner = election::elect_vip_owner(group, &context).winner.ok()?;
-            Some((ip, winner))
+            let outcome = election::elect_vip_owner(group, &context);
+            let second = outcome.candidates.into_iter().nth(1);
+            let successor = second.filter(|candidate| candidate.ineligible_reason.is_none());
+            let elected = ElectedNodes {
+                winner: outcome.winner.ok()?,
+                successor: successor.map(|candidate| candidate.node),
+            };
+            Some((ip, elected))
         };
         vip_groups.iter().filter_map(elect).collect()
     }

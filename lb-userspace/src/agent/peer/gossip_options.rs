@@ -1,0 +1,74 @@
+//! The gossip options of the command line, and the choice of the address and keys that follows from
+//! them.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    time::Duration,
+};
+
+use lb_node::net::{Link, NetworkSnapshot};
+
+use crate::membership::{GossipKeys, KeyError};
+
+/// The suffix that turns the name of the key file into that of the second key's file.
+const SECOND_KEY_SUFFIX: &str = ".second";
+
+/// Gossip settings, by which the nodes that share virtual IPs find and authenticate each other.
+#[derive(Clone, Debug)]
+pub struct GossipOptions {
+    /// Path of the file with the shared key that authenticates gossip messages.
+    pub key_file: PathBuf,
+    /// The local address for gossip. Defaults to the node's InternalIP, or else to an address of
+    /// the first uplink that has one.
+    pub local_address: Option<IpAddr>,
+    /// The UDP port for gossip, both on this node and on the other nodes that the configuration
+    /// lists.
+    pub port: u16,
+    /// Gossip seed addresses to contact in addition to the nodes that the configuration lists.
+    pub seed_addresses: Vec<SocketAddr>,
+    /// The interval between pings to the owner of a VIP for which this node is next in the election.
+    pub heartbeat_interval: Duration,
+}
+
+impl GossipOptions {
+    /// Reads the key, and the second key if its file exists.
+    pub(crate) fn load_keys(&self) -> Result<GossipKeys, KeyError> {
+        let mut second = self.key_file.clone().into_os_string();
+        second.push(SECOND_KEY_SUFFIX);
+        GossipKeys::load(&self.key_file, second.as_ref())
+    }
+
+    /// Chooses the address to gossip from. `internal_ip` is the first address in this node's Node
+    /// object, which may be out of date. `uplinks` are the client-facing
+    /// interfaces in order of preference.
+    pub(crate) fn select_address(
+        &self,
+        internal_ip: Option<IpAddr>,
+        snapshot: &NetworkSnapshot,
+        uplinks: &[&Link],
+    ) -> Option<SocketAddr> {
+        let ip = self
+            .local_address
+            .or(internal_ip.filter(|ip| snapshot.has_address(*ip)))
+            .or_else(|| find_uplink_address(snapshot, uplinks))
+            .or(internal_ip)?;
+        Some(SocketAddr::new(ip, self.port))
+    }
+}
+
+/// Returns an address of the first uplink that has one. Without an uplink, returns an address only
+/// if exactly one NIC has one, because a wrong guess among several would persist.
+fn find_uplink_address(snapshot: &NetworkSnapshot, uplinks: &[&Link]) -> Option<IpAddr> {
+    let address_of = |link: &Link| {
+        let v4 = snapshot.preferred_source_address(link.index, false);
+        v4.or_else(|| snapshot.preferred_source_address(link.index, true))
+    };
+    if !uplinks.is_empty() {
+        return uplinks.iter().copied().find_map(address_of);
+    }
+    let links = snapshot.links.values();
+    let nics = links.filter(|link| !link.is_tunnel() && snapshot.leads_off_host(link, false));
+    let mut addresses = nics.filter_map(address_of);
+    addresses.next().filter(|_| addresses.next().is_none())
+}

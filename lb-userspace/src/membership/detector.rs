@@ -1,0 +1,360 @@
+//! The failure detector. It decides from direct evidence whether each peer's agent runs, and if not,
+//! whether the peer's kernel is still up. It does no I/O.
+//!
+//! While all is well, a node pings only the owners of the VIPs that it would take over, and its
+//! neighbour in a ring of all members, so the cost does not grow with the group. After a missed
+//! answer it also asks other members to ping the peer, as SWIM does, and probes the peer's kernel.
+//! After three it reports the peer to all members, each of which then checks for itself.
+//!
+//! Silence is the sum of the waits for unanswered probes, not the time since the last answer. A
+//! delay of this node's own thread therefore never counts against a peer.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+/// Silence after which a peer's agent counts as stopped. It is longer than the announce lease.
+pub(super) const AGENT_TIMEOUT: Duration = Duration::from_millis(600);
+/// Silence of agent and kernel after which a peer counts as down, unless it is a watched owner.
+const NODE_TIMEOUT: Duration = Duration::from_millis(400);
+/// Number of missed heartbeats after which a watched owner counts as down, and after which any
+/// watched peer is reported to the other members.
+const MISSED_HEARTBEATS: u32 = 3;
+/// Time to wait for an answer before probing again, unless the peer is a watched owner.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between pings to the ring neighbour, and between probes of a peer that is not live.
+const SLOW_INTERVAL: Duration = Duration::from_millis(200);
+/// Number of peers that are not live up to which each is probed every [`SLOW_INTERVAL`]. With more,
+/// the interval grows, so that the total rate stays the same.
+const ABSENT_PEERS_AT_FULL_RATE: usize = 4;
+/// A peer that is down gets a kernel probe, and an absent one an indirect ping, only once in this
+/// many intervals. Switches with ARP inspection shut down a port at about 15 requests a second.
+const COSTLY_PROBE_DIVISOR: u32 = 5;
+
+/// The detector's verdict on a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PeerStatus {
+    /// The first probes are still under way.
+    Unknown,
+    /// The agent answers, directly or through another member.
+    Live,
+    /// The kernel answers, but the agent does not.
+    Silent,
+    /// Neither has answered since this time.
+    Down(Instant),
+}
+
+/// A message that the detector wants to be sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Probe {
+    /// A ping to the peer's agent.
+    Agent(SocketAddr),
+    /// A request to other members to ping the peer.
+    Indirect(SocketAddr),
+    /// ARP, NDP or an ICMP echo request to the peer's kernel.
+    Kernel(SocketAddr),
+    /// A report to all members that the peer does not answer.
+    Report(SocketAddr),
+}
+
+/// The reason for pinging a live peer regularly.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Watch {
+    /// The peer owns a VIP for which this node is next in the election.
+    Owner,
+    /// The peer follows this node in the ring of members.
+    RingNeighbour,
+}
+
+/// The state of the probes of all peers, by gossip address.
+pub(super) struct FailureDetector {
+    heartbeat_interval: Duration,
+    /// Whether a member runs an older release, whose timeout then applies to all peers.
+    pub(super) uses_timing_of_older_release: bool,
+    peers: BTreeMap<SocketAddr, Peer>,
+    last_datagram_at: Instant,
+    has_new_verdicts: bool,
+}
+
+struct Peer {
+    status: PeerStatus,
+    watch: Option<Watch>,
+    agent: ProbeSeries,
+    kernel: ProbeSeries,
+    has_kernel_ever_answered: bool,
+}
+
+/// The probes of one witness since its last answer.
+#[derive(Default)]
+struct ProbeSeries {
+    next_probe_at: Option<Instant>,
+    /// The send time of the probe that awaits an answer, and the time that it was given.
+    outstanding: Option<(Instant, Duration)>,
+    silence: Duration,
+    misses: u32,
+}
+
+// === impl FailureDetector ===
+
+impl FailureDetector {
+    pub(super) fn new(heartbeat_interval: Duration, now: Instant) -> Self {
+        Self {
+            heartbeat_interval,
+            uses_timing_of_older_release: false,
+            peers: BTreeMap::new(),
+            last_datagram_at: now,
+            has_new_verdicts: false,
+        }
+    }
+
+    /// Replaces the set of peers. New ones are probed at once.
+    pub(super) fn set_peers(&mut self, addresses: &BTreeSet<SocketAddr>, now: Instant) {
+        self.peers.retain(|address, _| addresses.contains(address));
+        for &address in addresses {
+            self.peers.entry(address).or_insert_with(|| Peer {
+                status: PeerStatus::Unknown,
+                watch: None,
+                agent: ProbeSeries {
+                    next_probe_at: Some(now),
+                    ..ProbeSeries::default()
+                },
+                kernel: ProbeSeries::default(),
+                has_kernel_ever_answered: false,
+            });
+        }
+    }
+
+    /// Replaces the set of peers that are pinged regularly.
+    pub(super) fn set_watches(&mut self, watches: &BTreeMap<SocketAddr, Watch>, now: Instant) {
+        for (address, peer) in &mut self.peers {
+            let watch = watches.get(address).copied();
+            if std::mem::replace(&mut peer.watch, watch) != watch && watch.is_some() {
+                peer.agent.start_probing(now);
+            }
+        }
+    }
+
+    pub(super) fn peer_status(&self, address: SocketAddr) -> PeerStatus {
+        let peer = self.peers.get(&address);
+        peer.map_or(PeerStatus::Unknown, |peer| peer.status)
+    }
+
+    /// Returns whether the peer's kernel is known to answer probes while it is up.
+    pub(super) fn has_kernel_ever_answered(&self, address: SocketAddr) -> bool {
+        let peer = self.peers.get(&address);
+        peer.is_some_and(|peer| peer.has_kernel_ever_answered)
+    }
+
+    /// Returns whether the status of a peer has changed since the last call.
+    pub(super) fn take_new_verdicts(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_verdicts)
+    }
+
+    /// Checks a peer now, because there is a sign that it has failed.
+    pub(super) fn suspect_peer(&mut self, address: SocketAddr, now: Instant) {
+        if let Some(peer) = self.peers.get_mut(&address) {
+            peer.agent.start_probing(now);
+        }
+    }
+
+    /// Notes an authenticated datagram. It proves nothing about its sender, which may be unable to
+    /// receive, but it is a reason to ping a sender that is not live.
+    pub(super) fn record_datagram(&mut self, sender: SocketAddr, now: Instant) {
+        self.last_datagram_at = now;
+        if let Some(peer) = self.peers.get_mut(&sender)
+            && peer.status != PeerStatus::Live
+            && let Some((sent_at, _)) = peer.agent.outstanding
+        {
+            let earliest = now.max(sent_at + RETRY_INTERVAL);
+            peer.agent.next_probe_at = peer.agent.next_probe_at.min(Some(earliest));
+        }
+    }
+
+    /// Notes that the peer's agent has answered a recent ping.
+    pub(super) fn record_agent_answer(&mut self, address: SocketAddr, now: Instant) {
+        let Some(peer) = self.peers.get_mut(&address) else {
+            return;
+        };
+        self.has_new_verdicts |= peer.status != PeerStatus::Live;
+        peer.status = PeerStatus::Live;
+        let pinged_at = peer.agent.outstanding.map_or(now, |(sent_at, _)| sent_at);
+        let next_probe_at = match (peer.watch, peer.agent.outstanding) {
+            (None, _) => None,
+            (Some(_), None) => peer.agent.next_probe_at,
+            (Some(Watch::Owner), _) => Some(pinged_at + self.heartbeat_interval),
+            (Some(Watch::RingNeighbour), _) => Some(pinged_at + SLOW_INTERVAL),
+        };
+        peer.agent = ProbeSeries {
+            next_probe_at,
+            ..ProbeSeries::default()
+        };
+        peer.kernel = ProbeSeries::default();
+    }
+
+    /// Notes that the kernels of `hosts` have answered.
+    pub(super) fn record_kernel_answers(&mut self, hosts: &BTreeSet<IpAddr>, now: Instant) {
+        let recheck_at = now + self.absent_peer_interval();
+        for (address, peer) in &mut self.peers {
+            if !hosts.contains(&address.ip()) || peer.kernel.outstanding.is_none() {
+                continue;
+            }
+            // After an outage of the network, give the agent time to answer as well.
+            if matches!(peer.status, PeerStatus::Down(_)) && peer.kernel.misses > 0 {
+                peer.agent.silence = Duration::ZERO;
+            }
+            peer.has_kernel_ever_answered = true;
+            peer.kernel = ProbeSeries {
+                next_probe_at: Some(recheck_at),
+                ..ProbeSeries::default()
+            };
+        }
+    }
+
+    /// Returns the time at which [`Self::poll_probes`] has work to do.
+    pub(super) fn next_probe_time(&self) -> Option<Instant> {
+        let peers = self.peers.values();
+        let times = peers.flat_map(|peer| [peer.agent.next_probe_at, peer.kernel.next_probe_at]);
+        times.flatten().min()
+    }
+
+    /// Returns whether a probe is about to count as missed. The answers of the kernels must then be
+    /// collected before [`Self::poll_probes`].
+    pub(super) fn has_overdue_answers(&self, now: Instant) -> bool {
+        self.peers.values().any(|peer| {
+            peer.kernel.is_due(now) || peer.agent.is_due(now) && peer.agent.outstanding.is_some()
+        })
+    }
+
+    /// Counts the missed answers, updates the verdicts, and returns the messages to send. All queued
+    /// answers must have been recorded.
+    pub(super) fn poll_probes(&mut self, now: Instant) -> Vec<Probe> {
+        let absent_interval = self.absent_peer_interval();
+        let mut probes = Vec::new();
+        for (&address, peer) in &mut self.peers {
+            let (retry_interval, node_timeout) = match peer.watch {
+                _ if self.uses_timing_of_older_release => (RETRY_INTERVAL, AGENT_TIMEOUT),
+                Some(Watch::Owner) => {
+                    let interval = self.heartbeat_interval;
+                    (interval, MISSED_HEARTBEATS * interval)
+                }
+                _ => (RETRY_INTERVAL, NODE_TIMEOUT),
+            };
+            let was_live = peer.status == PeerStatus::Live;
+            let is_ping_due = peer.agent.count_miss_if_due(now);
+            if peer.agent.misses > 0 {
+                peer.kernel.next_probe_at.get_or_insert(now);
+            }
+            let is_kernel_probe_due = peer.kernel.count_miss_if_due(now);
+            let status = peer.judge_status(node_timeout, retry_interval, now);
+            self.has_new_verdicts |= std::mem::replace(&mut peer.status, status) != status;
+            let is_absent = matches!(status, PeerStatus::Silent | PeerStatus::Down(_));
+            if is_ping_due {
+                let misses = peer.agent.misses;
+                let wait = if is_absent {
+                    absent_interval
+                } else {
+                    retry_interval
+                };
+                peer.agent.record_probe(now, wait);
+                probes.push(Probe::Agent(address));
+                if misses > 0 && (!is_absent || misses.is_multiple_of(COSTLY_PROBE_DIVISOR)) {
+                    probes.push(Probe::Indirect(address));
+                }
+                if was_live && peer.watch.is_some() && misses == MISSED_HEARTBEATS {
+                    probes.push(Probe::Report(address));
+                }
+            }
+            if is_kernel_probe_due {
+                let wait = match status {
+                    PeerStatus::Down(_) => COSTLY_PROBE_DIVISOR * absent_interval,
+                    _ => retry_interval,
+                };
+                peer.kernel.record_probe(now, wait);
+                probes.push(Probe::Kernel(address));
+            }
+        }
+        self.suspect_all_if_cut_off(now);
+        probes
+    }
+
+    /// Checks all peers if one does not answer and nobody else has sent anything, because no report
+    /// reaches a node that is cut off.
+    fn suspect_all_if_cut_off(&mut self, now: Instant) {
+        let is_failing = |peer: &Peer| peer.agent.misses >= MISSED_HEARTBEATS;
+        if now - self.last_datagram_at >= NODE_TIMEOUT && self.peers.values().any(is_failing) {
+            for peer in self.peers.values_mut() {
+                peer.agent.start_probing(now);
+            }
+        }
+    }
+
+    fn absent_peer_interval(&self) -> Duration {
+        let peers = self.peers.values();
+        let absent =
+            peers.filter(|peer| matches!(peer.status, PeerStatus::Silent | PeerStatus::Down(_)));
+        SLOW_INTERVAL * absent.count().div_ceil(ABSENT_PEERS_AT_FULL_RATE).max(1) as u32
+    }
+}
+
+// === impl Peer ===
+
+impl Peer {
+    /// Returns the status that follows from the silence so far. The kernel is first probed one
+    /// `retry_interval` after the agent.
+    fn judge_status(
+        &self,
+        node_timeout: Duration,
+        retry_interval: Duration,
+        now: Instant,
+    ) -> PeerStatus {
+        let is_kernel_silent = self.kernel.silence + retry_interval >= node_timeout;
+        match self.status {
+            PeerStatus::Down(_) if self.kernel.misses > 0 => self.status,
+            PeerStatus::Live | PeerStatus::Unknown | PeerStatus::Silent
+                if is_kernel_silent && self.agent.silence >= node_timeout =>
+            {
+                PeerStatus::Down(now)
+            }
+            _ if self.agent.silence >= AGENT_TIMEOUT.max(node_timeout) => PeerStatus::Silent,
+            unchanged => unchanged,
+        }
+    }
+}
+
+// === impl ProbeSeries ===
+
+impl ProbeSeries {
+    /// Schedules a probe for now, unless one awaits its answer.
+    fn start_probing(&mut self, now: Instant) {
+        if self.outstanding.is_none() {
+            self.next_probe_at = Some(now);
+        }
+    }
+
+    fn is_due(&self, now: Instant) -> bool {
+        self.next_probe_at.is_some_and(|time| time <= now)
+    }
+
+    /// Returns whether the next probe is due. If so, an outstanding probe counts as missed.
+    fn count_miss_if_due(&mut self, now: Instant) -> bool {
+        if self.is_due(now)
+            && let Some((sent_at, wait)) = self.outstanding.take()
+        {
+            self.silence += wait.min(now - sent_at);
+            self.misses = self.misses.saturating_add(1);
+        }
+        self.is_due(now)
+    }
+
+    fn record_probe(&mut self, now: Instant, wait: Duration) {
+        self.outstanding = Some((now, wait));
+        self.next_probe_at = Some(now + wait);
+    }
+}
+
+#[cfg(test)]
+mod tests;

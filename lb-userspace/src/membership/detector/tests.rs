@@ -1,0 +1,132 @@
+use super::*;
+
+const HEARTBEAT: Duration = Duration::from_millis(50);
+
+/// The witnesses of the peer that answer probes.
+#[derive(Clone, Copy)]
+enum Answering {
+    Agent,
+    AgentThroughOthers,
+    KernelOnly,
+    Nobody,
+}
+
+/// A detector with one live peer, on a simulated clock.
+struct Simulation {
+    detector: FailureDetector,
+    peer: SocketAddr,
+    now: Instant,
+    probes: Vec<Probe>,
+}
+
+impl Simulation {
+    fn new(watch: Option<Watch>) -> Self {
+        let (peer, now) = ("192.0.2.2:7947".parse().unwrap(), Instant::now());
+        let mut detector = FailureDetector::new(HEARTBEAT, now);
+        detector.set_peers(&[peer].into(), now);
+        detector.set_watches(&watch.map(|watch| (peer, watch)).into_iter().collect(), now);
+        let mut simulation = Self {
+            detector,
+            peer,
+            now,
+            probes: Vec::new(),
+        };
+        assert_eq!(simulation.run_for(1001, Answering::Agent), [(0, "live")]);
+        simulation.probes.clear();
+        simulation
+    }
+
+    /// Runs for `millis`, and returns each new verdict with its time in milliseconds.
+    fn run_for(&mut self, millis: u32, answering: Answering) -> Vec<(u32, &'static str)> {
+        let mut verdicts = Vec::new();
+        for elapsed in 0..millis {
+            for probe in self.detector.poll_probes(self.now) {
+                self.probes.push(probe);
+                match (probe, answering) {
+                    (Probe::Agent(_), Answering::Agent)
+                    | (Probe::Indirect(_), Answering::AgentThroughOthers) => {
+                        self.detector.record_datagram(self.peer, self.now);
+                        self.detector.record_agent_answer(self.peer, self.now);
+                    }
+                    (Probe::Kernel(_), Answering::KernelOnly) => {
+                        let hosts = [self.peer.ip()].into();
+                        self.detector.record_kernel_answers(&hosts, self.now);
+                    }
+                    _ => {}
+                }
+            }
+            if self.detector.take_new_verdicts() {
+                let verdict = match self.detector.peer_status(self.peer) {
+                    PeerStatus::Unknown => "unknown",
+                    PeerStatus::Live => "live",
+                    PeerStatus::Silent => "silent",
+                    PeerStatus::Down(_) => "down",
+                };
+                verdicts.push((elapsed + 1 - u32::from(elapsed == 0), verdict));
+            }
+            self.now += Duration::from_millis(1);
+        }
+        verdicts
+    }
+
+    fn count_probes(&self, kind: fn(SocketAddr) -> Probe) -> usize {
+        let probes = self.probes.iter();
+        probes.filter(|probe| **probe == kind(self.peer)).count()
+    }
+}
+
+#[test]
+fn a_dead_owner_is_down_after_four_heartbeat_intervals_at_most_and_is_reported_once() {
+    let mut simulation = Simulation::new(Some(Watch::Owner));
+    assert_eq!(simulation.run_for(5000, Answering::Nobody), [(200, "down")]);
+    assert_eq!(simulation.count_probes(Probe::Report), 1);
+}
+
+#[test]
+fn a_dead_owner_is_down_only_after_the_old_timeout_while_an_older_release_is_present() {
+    let mut simulation = Simulation::new(Some(Watch::Owner));
+    simulation.detector.uses_timing_of_older_release = true;
+    assert_eq!(simulation.run_for(2000, Answering::Nobody), [(650, "down")]);
+}
+
+#[test]
+fn a_peer_whose_kernel_answers_is_silent_but_not_down_until_the_kernel_stops_too() {
+    let mut simulation = Simulation::new(Some(Watch::Owner));
+    let verdicts = simulation.run_for(10_000, Answering::KernelOnly);
+    assert_eq!(verdicts, [(650, "silent")]);
+    assert!(simulation.count_probes(Probe::Kernel) <= 50);
+    let verdicts = simulation.run_for(1000, Answering::Nobody);
+    assert!(matches!(verdicts[..], [(..=300, "down")]), "{verdicts:?}");
+    let verdicts = simulation.run_for(3000, Answering::KernelOnly);
+    assert!(matches!(verdicts[..], [(400.., "silent")]), "{verdicts:?}");
+    let verdicts = simulation.run_for(1000, Answering::Agent);
+    assert!(matches!(verdicts[..], [(..=200, "live")]), "{verdicts:?}");
+}
+
+#[test]
+fn a_late_agent_and_one_that_only_others_reach_stay_live() {
+    let mut simulation = Simulation::new(Some(Watch::Owner));
+    assert_eq!(simulation.run_for(500, Answering::KernelOnly), []);
+    assert_eq!(simulation.run_for(500, Answering::Agent), []);
+    assert_eq!(simulation.run_for(5000, Answering::AgentThroughOthers), []);
+}
+
+#[test]
+fn a_pause_of_this_node_does_not_count_against_a_peer() {
+    let mut simulation = Simulation::new(Some(Watch::Owner));
+    assert_eq!(simulation.run_for(60, Answering::Nobody), []);
+    simulation.now += Duration::from_secs(10);
+    assert_eq!(simulation.run_for(1000, Answering::Agent), []);
+}
+
+#[test]
+fn a_peer_that_is_not_watched_is_probed_only_when_it_is_suspected() {
+    let mut simulation = Simulation::new(None);
+    assert_eq!(simulation.run_for(1000, Answering::Nobody), []);
+    assert_eq!(simulation.probes, []);
+    simulation
+        .detector
+        .suspect_peer(simulation.peer, simulation.now);
+    assert_eq!(simulation.run_for(1000, Answering::Nobody), [(401, "down")]);
+    assert_eq!(simulation.count_probes(Probe::Report), 0);
+}

@@ -1,0 +1,118 @@
+//! The settings of the gossip thread, and the errors that keep it from running.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    net::{SocketAddr, UdpSocket},
+    path::PathBuf,
+    time::Duration,
+};
+
+use lb_node::announce::LocalSubnet;
+use nix::unistd::{AccessFlags, access};
+
+use super::key::GossipKeys;
+
+/// Default UDP port for gossip.
+pub const DEFAULT_PORT: u16 = 7947;
+/// Maximum number of nodes in a gossip group. A digest of all members must fit into one datagram,
+/// and for some minutes after a restart a member has two entries in it.
+pub const MAX_MEMBERS: usize = 500;
+
+/// The settings with which this node joins the gossip group.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// This node's name, which must be unique among the members.
+    pub node_name: String,
+    /// The address that this node first listens on and advertises to its peers.
+    pub gossip_address: SocketAddr,
+    /// The shared keys that first authenticate gossip messages.
+    pub keys: GossipKeys,
+    /// The interval between pings to the owner of a VIP for which this node is next in the election.
+    pub heartbeat_interval: Duration,
+    /// The number of members from which this node refuses new ones.
+    pub max_members: usize,
+    /// The period after rejoining during which this node takes only VIPs that no other node can
+    /// announce.
+    pub rejoin_hold_down: Duration,
+    /// The directory that stores this node's generation number across restarts.
+    pub state_dir: PathBuf,
+}
+
+/// The settings that the agent updates while gossip runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LiveSettings {
+    /// The address to listen on and to advertise. A change makes this node join anew.
+    pub gossip_address: SocketAddr,
+    /// The shared keys that authenticate gossip messages.
+    pub keys: GossipKeys,
+    /// The addresses that are contacted to discover members that are not yet known.
+    pub seeds: BTreeSet<SocketAddr>,
+    /// The gossip address of each node that has ever been a member, by name. The kernels of these
+    /// nodes are probed while their agents do not answer.
+    pub known_peers: BTreeMap<String, SocketAddr>,
+    /// The names of the owners of the VIPs for which this node is next in the election.
+    pub watched_owners: BTreeSet<String>,
+    /// The subnets in which kernels are probed by ARP or NDP.
+    pub local_subnets: Vec<LocalSubnet>,
+}
+
+/// An error that prevents gossip from starting or continuing.
+#[derive(Debug, thiserror::Error)]
+pub enum MembershipError {
+    /// The gossip socket cannot be opened.
+    #[error(
+        "gossip on {address}: {reason}; choose an address of this host and a free port with \
+         --gossip-address IP[:PORT]"
+    )]
+    Socket {
+        /// The address that could not be bound.
+        address: SocketAddr,
+        /// The text of the underlying error.
+        reason: String,
+    },
+    /// The generation number, which increases with each restart, cannot be read or saved.
+    #[error(
+        "{path}: {source}; after a restart, other nodes would not accept this node's messages \
+         without it: give a writable directory with --state-dir"
+    )]
+    Generation {
+        /// The generation file or its directory.
+        path: PathBuf,
+        /// The underlying I/O error.
+        source: std::io::Error,
+    },
+    /// The gossip thread or its runtime cannot be created.
+    #[error("starting the gossip thread: {0}")]
+    Thread(#[from] std::io::Error),
+    /// A member has refused this node.
+    #[error(
+        "{refused_by} refuses this node, because its gossip group has reached the limit of \
+         {MAX_MEMBERS} nodes; start the agent here with --no-announce and without --gossip-key"
+    )]
+    GroupFull {
+        /// The gossip address of that member.
+        refused_by: SocketAddr,
+    },
+    /// The task that replicates the members' state has ended.
+    #[error("gossip has ended; restart the agent")]
+    Ended,
+}
+
+impl Options {
+    /// Checks that gossip can start: the address can be bound and the state directory is writable.
+    pub fn validate(&self) -> Result<(), MembershipError> {
+        let address = self.gossip_address;
+        if let Err(error) = UdpSocket::bind(address) {
+            let reason = error.to_string();
+            return Err(MembershipError::Socket { address, reason });
+        }
+        let dir = &self.state_dir;
+        fs::create_dir_all(dir)
+            .and_then(|()| Ok(access(dir, AccessFlags::W_OK)?))
+            .map_err(|source| MembershipError::Generation {
+                path: dir.clone(),
+                source,
+            })
+    }
+}

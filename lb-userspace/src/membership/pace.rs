@@ -1,0 +1,82 @@
+//! The pace of gossip. Rounds are fast while there is news and slow otherwise, as in the Trickle
+//! algorithm (RFC 6206). The slow interval grows with the digest, so that an idle node's traffic does
+//! not depend on the size of the group.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Interval between fast rounds. Older releases need this pace all the time, because they derive
+/// liveness from it.
+pub(super) const FAST_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of peers with which a fast round exchanges state. A slow round has one.
+const FAST_FANOUT: usize = 3;
+/// Number of fast rounds after a change.
+const FAST_ROUNDS: u8 = 3;
+const MIN_SLOW_INTERVAL: Duration = Duration::from_millis(500);
+const SLOW_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(10);
+/// Number of slow intervals after which the heartbeat of every live member has almost certainly
+/// been relayed to this node.
+const SLOW_ROUNDS_PER_HEARTBEAT: u32 = 12;
+/// The same number for fast intervals.
+const FAST_ROUNDS_PER_HEARTBEAT: u32 = 4;
+
+/// The schedule of the gossip rounds.
+pub(super) struct GossipPace {
+    last_round_at: Instant,
+    fast_rounds_left: u8,
+    pub(super) member_count: usize,
+    pub(super) is_always_fast: bool,
+}
+
+impl GossipPace {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            last_round_at: now,
+            fast_rounds_left: 0,
+            member_count: 1,
+            is_always_fast: false,
+        }
+    }
+
+    /// Makes the next rounds fast, because the state of a member has changed.
+    pub(super) fn record_news(&mut self) {
+        self.fast_rounds_left = FAST_ROUNDS;
+    }
+
+    pub(super) fn next_round_time(&self) -> Instant {
+        self.last_round_at
+            + if self.is_fast() {
+                FAST_INTERVAL
+            } else {
+                self.slow_interval()
+            }
+    }
+
+    /// Starts a round if one is due, and returns the number of peers to gossip with.
+    pub(super) fn start_round_if_due(&mut self, now: Instant) -> Option<usize> {
+        if now < self.next_round_time() {
+            return None;
+        }
+        let fanout = if self.is_fast() { FAST_FANOUT } else { 1 };
+        self.last_round_at = now;
+        self.fast_rounds_left = self.fast_rounds_left.saturating_sub(1);
+        Some(fanout)
+    }
+
+    /// Returns the time after which a member whose heartbeat has not advanced should be pinged.
+    pub(super) fn max_heartbeat_age(&self) -> Duration {
+        match self.is_always_fast {
+            true => FAST_ROUNDS_PER_HEARTBEAT * FAST_INTERVAL,
+            false => SLOW_ROUNDS_PER_HEARTBEAT * self.slow_interval(),
+        }
+    }
+
+    pub(super) fn slow_interval(&self) -> Duration {
+        MIN_SLOW_INTERVAL.max(SLOW_INTERVAL_PER_MEMBER * self.member_count as u32)
+    }
+
+    fn is_fast(&self) -> bool {
+        self.is_always_fast || self.fast_rounds_left > 0
+    }
+}

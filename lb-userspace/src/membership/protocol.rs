@@ -1,0 +1,549 @@
+//! One run of the gossip protocol under one member identity. It connects the socket, the replica and
+//! the failure detector: it handles the messages of peers, and sends probes and gossip when they are
+//! due.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{SocketAddr, UdpSocket},
+    sync::Arc,
+    time::Duration,
+};
+
+use chitchat::ChitchatId;
+use lb_node::announce::HostProber;
+use rand::seq::IteratorRandom;
+use tokio::{sync::mpsc, time::Instant};
+
+use super::{
+    detector::{FailureDetector, PeerStatus, Probe, Watch},
+    member_state::MemberState,
+    options::{LiveSettings, MembershipError, Options},
+    pace::GossipPace,
+    replica::{self, GENERATION_FILE, Replica},
+    roster::{Roster, RosterChange},
+    socket::{self, Freshness, GossipCounters, GossipSocket, Received},
+    view::{Member, MembershipView},
+    wire::{Control, Message, Responder},
+};
+
+/// Maximum length of the payload of a [`PeerMessage`], which then fits into the minimum IPv6 MTU.
+pub const MAX_PEER_PAYLOAD_LEN: usize = 1100;
+/// Maximum age of the ping that an answer may belong to.
+const MAX_ANSWER_AGE: Duration = Duration::from_secs(1);
+/// Maximum number of datagrams handled before timers are checked again.
+const MAX_DATAGRAMS_PER_BATCH: usize = 512;
+/// Number of members that are asked to ping a peer that does not answer.
+const INDIRECT_PINGS: usize = 2;
+/// Number of peers that receive a change of this node's state at once.
+const LOCAL_CHANGE_FANOUT: usize = 8;
+/// Interval between attempts to contact the seeds while this node knows no peer or is listening.
+const SEED_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Number of seeds that one member contacts in one attempt. A group shares this number.
+const SEEDS_PER_ATTEMPT: usize = 64;
+
+/// A datagram from or to the agent of another node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerMessage {
+    /// The name of the node that has sent the message, or that is to receive it.
+    pub peer: String,
+    /// The content, of at most [`MAX_PEER_PAYLOAD_LEN`] bytes.
+    pub payload: Vec<u8>,
+}
+
+/// A bound socket and the member identity that belongs to its address.
+pub(super) struct BoundIdentity {
+    socket: UdpSocket,
+    id: ChitchatId,
+}
+
+/// The state of the protocol.
+pub(super) struct Protocol {
+    socket: GossipSocket,
+    replica: Replica,
+    roster: Roster,
+    detector: FailureDetector,
+    host_prober: HostProber,
+    pace: GossipPace,
+    settings: LiveSettings,
+    max_members: usize,
+    /// The live members including this node, also while no view is published.
+    members: BTreeMap<String, Member>,
+    messages_from_peers: mpsc::Sender<PeerMessage>,
+    seeds_contacted_at: Option<Instant>,
+    /// This node's chitchat heartbeat at the start of the previous and the current half of
+    /// [`MAX_ANSWER_AGE`], and the start of the current half.
+    recent_heartbeats: ([u64; 2], Instant),
+    /// Whether the last batch of datagrams was cut short.
+    has_queued_datagrams: bool,
+    has_unscanned_gossip: bool,
+    has_changed: bool,
+}
+
+impl BoundIdentity {
+    /// Binds `address`, and takes the next generation number for it.
+    pub(super) fn bind(options: &Options, address: SocketAddr) -> Result<Self, MembershipError> {
+        let socket = socket::bind_udp_socket(address).map_err(|error| MembershipError::Socket {
+            address,
+            reason: error.to_string(),
+        })?;
+        let generation = replica::advance_generation(&options.state_dir).map_err(|source| {
+            let path = options.state_dir.join(GENERATION_FILE);
+            MembershipError::Generation { path, source }
+        })?;
+        let id = ChitchatId::new(options.node_name.clone(), generation, address);
+        Ok(Self { socket, id })
+    }
+}
+
+impl Protocol {
+    pub(super) async fn start(
+        BoundIdentity { socket, id }: BoundIdentity,
+        options: &Options,
+        settings: LiveSettings,
+        counters: Arc<GossipCounters>,
+        messages_from_peers: mpsc::Sender<PeerMessage>,
+    ) -> Result<Self, MembershipError> {
+        let now = Instant::now();
+        let replica = Replica::start(id.clone()).await.map_err(io::Error::other)?;
+        let mut protocol = Self {
+            socket: GossipSocket::new(socket, id.clone(), settings.keys.clone(), counters)?,
+            replica,
+            roster: Roster::new(id),
+            detector: FailureDetector::new(options.heartbeat_interval, now),
+            host_prober: HostProber::default(),
+            pace: GossipPace::new(now),
+            settings: settings.clone(),
+            max_members: options.max_members,
+            members: BTreeMap::new(),
+            messages_from_peers,
+            seeds_contacted_at: None,
+            recent_heartbeats: ([0; 2], now),
+            has_queued_datagrams: false,
+            has_unscanned_gossip: true,
+            has_changed: true,
+        };
+        protocol.apply_settings(settings, now);
+        Ok(protocol)
+    }
+
+    pub(super) const fn local_address(&self) -> SocketAddr {
+        self.roster.local_id.gossip_advertise_addr
+    }
+
+    pub(super) fn apply_settings(&mut self, settings: LiveSettings, now: Instant) {
+        if !settings.seeds.is_subset(&self.settings.seeds) {
+            self.seeds_contacted_at = None;
+        }
+        self.socket.keys = settings.keys.clone();
+        self.host_prober.set_subnets(&settings.local_subnets);
+        self.settings = settings;
+        self.update_probed_peers(now);
+        self.update_members(now);
+    }
+
+    /// Waits for a datagram, or sends a message that the replica has produced. Cancel safe.
+    pub(super) async fn wait_for_activity(&mut self) -> Result<(), MembershipError> {
+        tokio::select! {
+            outgoing = self.replica.outgoing.recv() => {
+                let (peer, gossip) = outgoing.ok_or(MembershipError::Ended)?;
+                self.socket.send_message(peer, &Message::Gossip(gossip));
+                self.send_queued_gossip();
+            }
+            ready = self.socket.wait_for_datagram() => ready?,
+        }
+        Ok(())
+    }
+
+    fn send_queued_gossip(&mut self) {
+        while let Ok((peer, gossip)) = self.replica.outgoing.try_recv() {
+            self.socket.send_message(peer, &Message::Gossip(gossip));
+        }
+    }
+
+    /// Returns the time at which [`Self::advance`] must run again.
+    pub(super) fn next_deadline(&self, now: Instant) -> Instant {
+        let round = self.pace.next_round_time();
+        let probe = self.detector.next_probe_time();
+        match self.has_queued_datagrams {
+            true => now,
+            false => probe.map_or(round, |probe| probe.min(round)),
+        }
+    }
+
+    /// Handles the queued datagrams, then sends the probes and the gossip that are due.
+    pub(super) async fn advance(&mut self, is_listening: bool) -> Result<(), MembershipError> {
+        // The time is taken first, so that every answer that has arrived by then is counted.
+        let now = Instant::now();
+        self.receive_datagrams(now).await?;
+        self.scan_replica(now).await;
+        if self.detector.has_overdue_answers(now) {
+            let responders = self.host_prober.take_responders();
+            self.detector.record_kernel_answers(&responders, now);
+        }
+        for probe in self.detector.poll_probes(now) {
+            self.send_probe(probe);
+        }
+        let has_new_verdicts = self.detector.take_new_verdicts();
+        let has_new_members = (has_new_verdicts || self.roster.has_unconfirmed_answers())
+            && self.roster.update_admitted_runs(&self.detector);
+        if has_new_verdicts || has_new_members {
+            self.roster.report_name_conflict();
+            self.update_members(now);
+        }
+        if let Some(fanout) = self.pace.start_round_if_due(now) {
+            self.gossip_with_random_peers(fanout);
+            for peer in self
+                .roster
+                .find_stale_peers(self.pace.max_heartbeat_age(), now)
+            {
+                self.detector.suspect_peer(peer, now);
+            }
+        }
+        self.contact_seeds_if_due(is_listening, now);
+        Ok(())
+    }
+
+    async fn receive_datagrams(&mut self, now: Instant) -> Result<(), MembershipError> {
+        self.has_queued_datagrams = true;
+        for _ in 0..MAX_DATAGRAMS_PER_BATCH {
+            match self.socket.receive_message() {
+                Ok(Some(received)) => self.handle_message(received, now).await?,
+                Ok(None) => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.has_queued_datagrams = false;
+                    break;
+                }
+                // An error of a UDP socket refers to an earlier datagram, or to a lack of memory.
+                Err(error) => tracing::debug!(%error, "receiving gossip"),
+            }
+        }
+        Ok(())
+    }
+
+    async fn handle_message(
+        &mut self,
+        Received {
+            sender,
+            message,
+            freshness,
+        }: Received,
+        now: Instant,
+    ) -> Result<(), MembershipError> {
+        self.detector.record_datagram(sender, now);
+        match message {
+            Message::Gossip(_) if self.is_group_full_for(sender) => {
+                if matches!(freshness, Freshness::EchoAge(_)) {
+                    self.socket.send_control(sender, Control::GroupFull);
+                }
+            }
+            Message::Gossip(gossip) => {
+                self.replica.process_message(sender, gossip).await;
+                self.send_queued_gossip();
+                self.has_unscanned_gossip = true;
+                if let Freshness::OlderRelease {
+                    echoed_heartbeat: Some(heartbeat),
+                } = freshness
+                {
+                    self.record_reply_of_older_release(sender, heartbeat, now)
+                        .await;
+                }
+            }
+            Message::Challenge => {
+                if !self.socket.resend_last_control(sender) {
+                    self.replica.start_exchange(sender);
+                }
+            }
+            Message::Control(control) => {
+                if matches!(freshness, Freshness::EchoAge(age) if age < MAX_ANSWER_AGE)
+                    || !matches!(control, Control::Ack { .. } | Control::RelayedAck { .. })
+                {
+                    self.handle_control(sender, control, now)?;
+                }
+            }
+            Message::Payload(payload) => {
+                let mut members = self.members.iter();
+                if let Some((name, _)) = members.find(|(_, member)| member.address == sender)
+                    && let Ok(slot) = self.messages_from_peers.try_reserve()
+                {
+                    let peer = name.clone();
+                    slot.send(PeerMessage { peer, payload });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_control(
+        &mut self,
+        sender: SocketAddr,
+        control: Control,
+        now: Instant,
+    ) -> Result<(), MembershipError> {
+        match control {
+            Control::Ping { requester } => {
+                if let Some(responder) = self.roster.local_responder() {
+                    self.socket.send_control(
+                        sender,
+                        Control::Ack {
+                            responder,
+                            requester,
+                        },
+                    );
+                }
+            }
+            Control::Ack {
+                responder,
+                requester,
+            } => {
+                if let Some(requester) = requester {
+                    let target = sender;
+                    self.socket
+                        .send_control(requester, Control::RelayedAck { responder, target });
+                }
+                self.record_answer(sender, responder, sender, now);
+            }
+            Control::PingRequest { target } => {
+                self.socket.send_control(
+                    target,
+                    Control::Ping {
+                        requester: Some(sender),
+                    },
+                );
+            }
+            Control::RelayedAck { responder, target } => {
+                self.record_answer(target, responder, sender, now);
+            }
+            Control::Suspect { target } => self.detector.suspect_peer(target, now),
+            Control::GroupFull if self.members.len() <= 1 => {
+                return Err(MembershipError::GroupFull { refused_by: sender });
+            }
+            Control::GroupFull => {}
+        }
+        Ok(())
+    }
+
+    /// Records that the agent at `peer` runs. If its state is newer than the replica's, fetches it
+    /// from the member that has delivered the answer.
+    fn record_answer(
+        &mut self,
+        peer: SocketAddr,
+        responder: Responder,
+        delivered_by: SocketAddr,
+        now: Instant,
+    ) {
+        if self.detector.peer_status(peer) != PeerStatus::Live {
+            self.host_prober.forget_mac_address(peer.ip());
+        }
+        self.detector.record_agent_answer(peer, now);
+        if !self.roster.record_answer(peer, responder, now) {
+            self.replica.start_exchange(delivered_by);
+        }
+    }
+
+    /// Counts a reply to gossip as the answer of an older release, which knows no pings. The reply
+    /// cannot be a replay if it contains a recent heartbeat of this node.
+    async fn record_reply_of_older_release(
+        &mut self,
+        peer: SocketAddr,
+        heartbeat: u64,
+        now: Instant,
+    ) {
+        self.scan_replica(now).await;
+        let ([oldest_recent_heartbeat, _], _) = self.recent_heartbeats;
+        if heartbeat >= oldest_recent_heartbeat
+            && let Some(responder) = self.roster.find_older_release_at(peer)
+        {
+            self.record_answer(peer, responder, peer, now);
+        }
+    }
+
+    /// Checks whether `sender` would be one member too many. Its gossip is then ignored, because it
+    /// would enter the digests of all members.
+    fn is_group_full_for(&self, sender: SocketAddr) -> bool {
+        self.members.len() >= self.max_members
+            && !self
+                .roster
+                .peer_addresses()
+                .any(|address| address == sender)
+    }
+
+    async fn scan_replica(&mut self, now: Instant) {
+        if !std::mem::take(&mut self.has_unscanned_gossip) {
+            return;
+        }
+        let ([_, latest_heartbeat], sampled_at) = self.recent_heartbeats;
+        if now - sampled_at >= MAX_ANSWER_AGE / 2 {
+            self.recent_heartbeats = ([latest_heartbeat, self.roster.local_heartbeat()], now);
+        }
+        let roster = &mut self.roster;
+        let change = self
+            .replica
+            .with_state(|chitchat| roster.scan_replica(chitchat, now))
+            .await;
+        if change == RosterChange::Runs {
+            self.update_probed_peers(now);
+        }
+        if change != RosterChange::None {
+            self.pace.record_news();
+            self.update_members(now);
+        }
+    }
+
+    fn update_probed_peers(&mut self, now: Instant) {
+        let known_peers = self.settings.known_peers.values().copied();
+        let mut addresses: BTreeSet<_> = self.roster.peer_addresses().chain(known_peers).collect();
+        addresses.remove(&self.local_address());
+        self.detector.set_peers(&addresses, now);
+        for address in addresses {
+            if let Err(error) = self.host_prober.open_socket_for(address.ip()) {
+                tracing::debug!(%address, %error, "cannot open a socket to probe the peer's kernel");
+            }
+        }
+    }
+
+    /// Updates the list of live members, and everything that is derived from it.
+    fn update_members(&mut self, now: Instant) {
+        self.has_changed = true;
+        self.members = self.roster.list_live_members();
+        let local_name = &*self.roster.local_id.node_id;
+        let peers = || self.members.iter().filter(|(name, _)| *name != local_name);
+        let has_older_release = peers().any(|(_, member)| !member.state.answers_pings);
+        self.detector.uses_timing_of_older_release = has_older_release;
+        self.pace.is_always_fast = has_older_release;
+        self.pace.member_count = self.members.len();
+        let ring_neighbour = peers().min_by_key(|(name, _)| name.as_str() < local_name);
+        let ring_neighbour =
+            ring_neighbour.map(|(_, member)| (member.address, Watch::RingNeighbour));
+        let owners = peers().filter(|(name, _)| self.settings.watched_owners.contains(*name));
+        let owners = owners.map(|(_, member)| (member.address, Watch::Owner));
+        let watches = ring_neighbour.into_iter().chain(owners).collect();
+        self.detector.set_watches(&watches, now);
+    }
+
+    fn send_probe(&mut self, probe: Probe) {
+        let local_address = self.local_address();
+        let members = self
+            .members
+            .values()
+            .filter(|member| member.state.answers_pings);
+        let members = members.map(|member| member.address);
+        let others = |target| members.filter(move |peer| ![target, local_address].contains(peer));
+        match probe {
+            Probe::Agent(peer) => match self.roster.does_peer_answer_pings(peer) {
+                Some(true) => self
+                    .socket
+                    .send_control(peer, Control::Ping { requester: None }),
+                Some(false) => self.replica.start_exchange(peer),
+                // The peer is contacted as a seed.
+                None => {}
+            },
+            Probe::Indirect(target) => {
+                if self.roster.does_peer_answer_pings(target) == Some(true) {
+                    for relay in others(target).sample(&mut rand::rng(), INDIRECT_PINGS) {
+                        self.socket
+                            .send_control(relay, Control::PingRequest { target });
+                    }
+                }
+            }
+            Probe::Kernel(peer) => {
+                if let Err(error) = self.host_prober.send_probe(peer.ip()) {
+                    tracing::debug!(%peer, %error, "cannot probe the peer's kernel");
+                }
+            }
+            Probe::Report(target) => {
+                for peer in others(target) {
+                    self.socket.send_control(peer, Control::Suspect { target });
+                }
+            }
+        }
+    }
+
+    fn gossip_with_random_peers(&self, count: usize) {
+        let peers = self.roster.admitted_addresses().into_iter();
+        for peer in peers.sample(&mut rand::rng(), count) {
+            self.replica.start_exchange(peer);
+        }
+    }
+
+    /// Starts exchanges with some seeds that the failure detector does not ping.
+    fn contact_seeds_if_due(&mut self, is_listening: bool, now: Instant) {
+        let interval = match is_listening || self.members.len() <= 1 {
+            true => SEED_RETRY_INTERVAL,
+            false => 2 * self.pace.slow_interval(),
+        };
+        if self
+            .seeds_contacted_at
+            .is_some_and(|time| now - time < interval)
+        {
+            return;
+        }
+        self.seeds_contacted_at = Some(now);
+        let pinged = self
+            .roster
+            .peer_addresses()
+            .chain([self.local_address()])
+            .collect();
+        let count = SEEDS_PER_ATTEMPT.div_ceil(self.members.len().max(1));
+        for &seed in self
+            .settings
+            .seeds
+            .difference(&pinged)
+            .sample(&mut rand::rng(), count)
+        {
+            self.replica.start_exchange(seed);
+        }
+    }
+
+    /// Writes this node's state to the replica, and passes a change on at once.
+    pub(super) async fn publish_local_state(&mut self, state: &MemberState) {
+        let write = |chitchat: &mut chitchat::Chitchat| {
+            state.write_to_gossip_state(chitchat.self_node_state())
+        };
+        if self.replica.with_state(write).await {
+            self.has_unscanned_gossip = true;
+            self.scan_replica(Instant::now()).await;
+            self.gossip_with_random_peers(LOCAL_CHANGE_FANOUT);
+        }
+    }
+
+    /// Sends a message of the agent, if its receiver is a live member of this release.
+    pub(super) fn send_peer_message(&mut self, PeerMessage { peer, payload }: PeerMessage) {
+        if let Some(member) = self.members.get(&peer)
+            && member.state.answers_pings
+        {
+            self.socket
+                .send_message(member.address, &Message::Payload(payload));
+        }
+    }
+
+    /// Pings all peers, because the verdicts on them may be out of date.
+    pub(super) fn recheck_all_peers(&mut self, now: Instant) {
+        for peer in self.roster.peer_addresses() {
+            self.detector.suspect_peer(peer, now);
+        }
+    }
+
+    pub(super) fn has_undecided_peers(&self) -> bool {
+        self.roster.has_undecided_peers(&self.detector)
+    }
+
+    /// Returns whether the view may have changed since the last call.
+    pub(super) fn take_view_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
+    }
+
+    pub(super) fn build_view(&self, previous: &MembershipView) -> MembershipView {
+        let is_kernel_probe_reliable = |address: SocketAddr| {
+            self.host_prober.is_on_link(address.ip())
+                || self.detector.has_kernel_ever_answered(address)
+        };
+        let known_peers = &self.settings.known_peers;
+        self.roster.build_view(
+            previous,
+            &self.detector,
+            known_peers,
+            is_kernel_probe_reliable,
+        )
+    }
+}

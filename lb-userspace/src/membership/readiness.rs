@@ -1,0 +1,213 @@
+//! Decides when this node may announce VIPs: it has listened to gossip long enough, and its agent
+//! keeps up with the membership. Only then is the announce lease renewed, which is the deadline until
+//! which the kernel program answers ARP and NDP.
+
+use std::time::Duration;
+
+use nix::time::{ClockId, clock_gettime};
+use tokio::time::Instant;
+
+/// Duration of the announce lease. It is shorter than the silence after which peers give up on an
+/// agent, so a node stops answering before another one starts.
+pub const ANNOUNCE_LEASE: Duration = Duration::from_millis(500);
+/// Maximum time between two renewals of the lease.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval of the checks while the end of a listening period or an acknowledgement is awaited.
+const TRANSITION_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Time to listen to gossip before the view counts as converged, after startup or after the process
+/// or machine was suspended.
+const STARTUP_LISTEN_PERIOD: Duration = Duration::from_millis(1000);
+/// Time to listen to gossip after a network partition heals. It is long enough to receive the full
+/// state of the members that are reachable again.
+const REJOIN_LISTEN_PERIOD: Duration = Duration::from_millis(500);
+/// The longest that a listening period is extended for peers that may be live.
+const MAX_LISTEN_PERIOD: Duration = Duration::from_secs(2);
+/// Time that the agent has to update its announced VIPs after a membership change.
+const VIEW_ACK_TIMEOUT: Duration = Duration::from_millis(250);
+/// Maximum time between heartbeats of the agent's main loop.
+const AGENT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The heartbeat and requests that the agent's main loop sends to the gossip thread.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct AgentSignals {
+    /// The sequence number of the last membership view for which the agent has updated the set of
+    /// VIPs that it announces.
+    pub(super) acked_view_sequence: u64,
+    /// A counter that increases with every iteration of the agent's main loop.
+    pub(super) main_loop_heartbeat: u64,
+    /// The number of times that the agent has asked for a new listening period.
+    pub(super) rediscovery_requests: u64,
+    /// Whether the gossip thread should shut down.
+    pub(super) stop: bool,
+}
+
+/// The corrections that the gossip thread makes to the election state that the agent publishes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ElectionOverrides {
+    /// Whether peers must not hand VIPs to this node.
+    pub(super) is_starting: bool,
+    /// Whether the kernel does not answer for the claimed VIPs, so that peers must not wait for them.
+    pub(super) hides_claims: bool,
+    pub(super) is_in_rejoin_hold_down: bool,
+}
+
+/// The listening periods, the agent's responsiveness and the lease.
+pub(super) struct Readiness {
+    /// The start and the length of the current listening period, during which no view is published.
+    listening_period: Option<(Instant, Duration)>,
+    signals: AgentSignals,
+    agent_heartbeat_at: Instant,
+    /// The time of the last update, and the total time for which the machine had been suspended.
+    last_update: (Instant, Duration),
+    last_view_sequence: u64,
+    /// The time since which the agent has had a view to acknowledge, and has acknowledged none.
+    acknowledgement_awaited_since: Instant,
+    /// The sequence number and the time of the first view that contained peers after this node was
+    /// alone.
+    first_view_after_rejoin: (u64, Instant),
+    is_only_member: bool,
+    rejoin_hold_down: Duration,
+    rejoin_hold_down_until: Instant,
+    lease_renewed_at: Option<Instant>,
+}
+
+impl Readiness {
+    pub(super) fn new(rejoin_hold_down: Duration, now: Instant) -> Self {
+        Self {
+            listening_period: Some((now, STARTUP_LISTEN_PERIOD)),
+            signals: AgentSignals::default(),
+            agent_heartbeat_at: now,
+            last_update: (now, read_total_suspend_time()),
+            last_view_sequence: 0,
+            acknowledgement_awaited_since: now,
+            first_view_after_rejoin: (0, now),
+            is_only_member: true,
+            rejoin_hold_down,
+            rejoin_hold_down_until: now,
+            lease_renewed_at: None,
+        }
+    }
+
+    /// Takes over the agent's signals. Starts a listening period if the agent asks for one, or if
+    /// this process was suspended for longer than the lease, because its view is then stale. Returns
+    /// whether a period has started.
+    pub(super) fn apply_signals(&mut self, signals: AgentSignals, now: Instant) -> bool {
+        let previous = std::mem::replace(&mut self.signals, signals);
+        if signals.main_loop_heartbeat != previous.main_loop_heartbeat {
+            self.agent_heartbeat_at = now;
+        }
+        if signals.acked_view_sequence != previous.acked_view_sequence {
+            self.acknowledgement_awaited_since = now;
+        }
+        let suspended = read_total_suspend_time();
+        let (updated_at, suspended_before) =
+            std::mem::replace(&mut self.last_update, (now, suspended));
+        let gap = now - updated_at + suspended.saturating_sub(suspended_before);
+        if gap > ANNOUNCE_LEASE {
+            let gap = gap.as_millis();
+            tracing::warn!(
+                "this process was suspended for {gap} ms; listening before answering for addresses"
+            );
+            self.restart_listening(now);
+        } else if signals.rediscovery_requests != previous.rediscovery_requests {
+            self.start_listening(REJOIN_LISTEN_PERIOD, now);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Starts a listening period like that at startup.
+    pub(super) fn restart_listening(&mut self, now: Instant) {
+        self.start_listening(STARTUP_LISTEN_PERIOD, now);
+    }
+
+    fn start_listening(&mut self, period: Duration, now: Instant) {
+        self.listening_period = Some((now, period));
+        self.is_only_member = true;
+    }
+
+    pub(super) const fn is_listening(&self) -> bool {
+        self.listening_period.is_some()
+    }
+
+    /// Ends the listening period if its time is up, and returns whether it did. The period is
+    /// extended while peers are undecided, because this node could otherwise take their VIPs.
+    pub(super) fn finish_listening_if_due(
+        &mut self,
+        has_undecided_peers: impl FnOnce() -> bool,
+        now: Instant,
+    ) -> bool {
+        let finished = self.listening_period.take_if(|(started_at, period)| {
+            let elapsed = now - *started_at;
+            elapsed >= MAX_LISTEN_PERIOD || elapsed >= *period && !has_undecided_peers()
+        });
+        finished.is_some()
+    }
+
+    pub(super) const fn rediscovery_requests(&self) -> u64 {
+        self.signals.rediscovery_requests
+    }
+
+    /// Notes the current view, which may be unchanged.
+    pub(super) fn record_view(&mut self, sequence: u64, is_only_member: bool, now: Instant) {
+        if std::mem::replace(&mut self.last_view_sequence, sequence)
+            == self.signals.acked_view_sequence
+        {
+            self.acknowledgement_awaited_since = now;
+        }
+        if std::mem::replace(&mut self.is_only_member, is_only_member) && !is_only_member {
+            self.first_view_after_rejoin = (sequence, now);
+            self.rejoin_hold_down_until = now + self.rejoin_hold_down;
+        }
+    }
+
+    pub(super) fn compute_election_overrides(&self, now: Instant) -> ElectionOverrides {
+        let is_lease_expired = self
+            .lease_renewed_at
+            .is_some_and(|time| now - time > ANNOUNCE_LEASE);
+        let hides_claims = self.is_listening() || is_lease_expired;
+        ElectionOverrides {
+            // An isolated node will start a listening period once it finds peers, because they went
+            // on without it.
+            is_starting: hides_claims || self.is_only_member || self.has_just_rejoined(now),
+            hides_claims,
+            is_in_rejoin_hold_down: now < self.rejoin_hold_down_until,
+        }
+    }
+
+    /// Checks whether this node has just found peers after being alone, and the agent has not
+    /// acknowledged that view yet. The agent may then still ask for a listening period.
+    fn has_just_rejoined(&self, now: Instant) -> bool {
+        let (sequence, since) = self.first_view_after_rejoin;
+        self.signals.acked_view_sequence < sequence && now - since < VIEW_ACK_TIMEOUT
+    }
+
+    /// Calls `renew_lease` if the view has converged, the agent has acknowledged it in time, and the
+    /// agent's main loop is making progress.
+    pub(super) fn renew_lease_if_ready(&mut self, renew_lease: impl FnOnce(), now: Instant) {
+        let is_acknowledged = self.signals.acked_view_sequence == self.last_view_sequence
+            || now - self.acknowledgement_awaited_since < VIEW_ACK_TIMEOUT;
+        if !self.is_listening()
+            && is_acknowledged
+            && now - self.agent_heartbeat_at < AGENT_HEARTBEAT_TIMEOUT
+        {
+            renew_lease();
+            self.lease_renewed_at = Some(now);
+        }
+    }
+
+    /// Returns the latest time at which the gossip loop must run again.
+    pub(super) fn next_check_time(&self, now: Instant) -> Instant {
+        match self.is_listening() || self.has_just_rejoined(now) {
+            true => now + TRANSITION_POLL_INTERVAL,
+            false => now + RENEWAL_INTERVAL,
+        }
+    }
+}
+
+/// Returns the time for which the machine has been suspended since it booted.
+fn read_total_suspend_time() -> Duration {
+    let read_clock = |clock| clock_gettime(clock).map_or(Duration::ZERO, Duration::from);
+    read_clock(ClockId::CLOCK_BOOTTIME).saturating_sub(read_clock(ClockId::CLOCK_MONOTONIC))
+}

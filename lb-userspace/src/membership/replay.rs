@@ -1,0 +1,124 @@
+//! Protection against replayed datagrams, without synchronised clocks or stored state.
+//!
+//! Each agent has a private clock that starts at a random value. A datagram carries the sender's
+//! time, and echoes the latest time that the sender has received from the receiver, as TCP
+//! timestamps do (RFC 7323). The echo proves that the datagram was made for this run of this agent.
+//! The pair of both times increases with every datagram of a sender, also across the sender's
+//! restarts, so each datagram is accepted only once.
+
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+use tokio::time::Instant;
+
+use super::wire::Trailer;
+
+/// Age from which an echo is refused. A peer that has been quiet for that long can be forgotten.
+const MAX_ECHO_AGE: Duration = Duration::from_secs(60 * 60);
+
+/// Stamps outgoing datagrams, and decides which incoming ones are fresh.
+pub(super) struct ReplayGuard {
+    local_address: SocketAddr,
+    started_at: Instant,
+    /// The value of the private clock at `started_at`. The clock counts microseconds.
+    clock_origin: u64,
+    last_sent_at: u64,
+    last_accepted_by_sender: BTreeMap<SocketAddr, Trailer>,
+}
+
+impl ReplayGuard {
+    pub(super) fn new(local_address: SocketAddr) -> Self {
+        let clock_origin = rand::random_range(1..1 << 62);
+        Self {
+            local_address,
+            started_at: Instant::now(),
+            clock_origin,
+            last_sent_at: clock_origin,
+            last_accepted_by_sender: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the trailer for the next datagram to `peer`.
+    pub(super) fn make_trailer(&mut self, peer: SocketAddr) -> Trailer {
+        self.last_sent_at = self.read_clock() + 1;
+        let last_accepted = self.last_accepted_by_sender.get(&peer);
+        Trailer {
+            sender: self.local_address,
+            sent_at: self.last_sent_at,
+            echo: last_accepted.map_or(0, |trailer| trailer.sent_at),
+        }
+    }
+
+    /// Accepts a datagram if it is fresh, and returns how long ago this agent sent the datagram that
+    /// it echoes. Returns `None` for a replay, and for a sender that does not know this agent's clock.
+    pub(super) fn accept_trailer(&mut self, trailer: Trailer) -> Option<Duration> {
+        let now = self.read_clock();
+        let age_of = |echo: u64| Some(Duration::from_micros(now.checked_sub(echo)?));
+        let is_recent = |echo: u64| age_of(echo).is_some_and(|age| age < MAX_ECHO_AGE);
+        if trailer.echo <= self.clock_origin || !is_recent(trailer.echo) {
+            return None;
+        }
+        let senders = &mut self.last_accepted_by_sender;
+        match senders.get(&trailer.sender) {
+            Some(last) if (trailer.echo, trailer.sent_at) <= (last.echo, last.sent_at) => {
+                return None;
+            }
+            Some(_) => {}
+            None => senders.retain(|_, last| is_recent(last.echo)),
+        }
+        senders.insert(trailer.sender, trailer);
+        age_of(trailer.echo)
+    }
+
+    fn read_clock(&self) -> u64 {
+        let elapsed = self.started_at.elapsed().as_micros() as u64;
+        self.last_sent_at.max(self.clock_origin + elapsed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn guard_on_port(port: u16) -> ReplayGuard {
+        ReplayGuard::new(([192, 0, 2, 1], port).into())
+    }
+
+    /// Lets `sender` learn the clock of `receiver` through a refused datagram and a challenge.
+    fn shake_hands(sender: &mut ReplayGuard, receiver: &mut ReplayGuard) {
+        let refused = sender.make_trailer(receiver.local_address);
+        assert_eq!(receiver.accept_trailer(refused), None);
+        let challenge = Trailer {
+            echo: refused.sent_at,
+            ..receiver.make_trailer(sender.local_address)
+        };
+        assert!(sender.accept_trailer(challenge).is_some());
+    }
+
+    #[test]
+    fn a_datagram_is_accepted_once_and_only_by_the_agent_that_it_was_made_for() {
+        let (mut a, mut b, mut c) = (guard_on_port(1), guard_on_port(2), guard_on_port(3));
+        shake_hands(&mut a, &mut b);
+        let recorded = a.make_trailer(b.local_address);
+        assert!(b.accept_trailer(recorded).is_some());
+        assert_eq!(b.accept_trailer(recorded), None);
+        assert_eq!(c.accept_trailer(recorded), None);
+        let mut restarted_b = guard_on_port(2);
+        assert_eq!(restarted_b.accept_trailer(recorded), None);
+    }
+
+    #[test]
+    fn a_restarted_sender_is_accepted_and_its_earlier_run_is_not() {
+        let mut b = guard_on_port(2);
+        let mut withheld = Vec::new();
+        // The clock of each run starts at random, so some runs start below the previous one.
+        for _ in 0..20 {
+            let mut a = guard_on_port(1);
+            shake_hands(&mut a, &mut b);
+            assert!(b.accept_trailer(a.make_trailer(b.local_address)).is_some());
+            for &trailer in &withheld {
+                assert_eq!(b.accept_trailer(trailer), None);
+            }
+            withheld.push(a.make_trailer(b.local_address));
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! This node's replica of the state of all members, which the chitchat crate keeps in step with the
+//! other replicas by the Scuttlebutt protocol.
+//!
+//! chitchat runs as a task on the gossip thread. It has no socket: the gossip loop passes messages
+//! to it, sends its replies, and tells it when and with whom to start an exchange.
+
+use std::{
+    fs,
+    net::SocketAddr,
+    path::Path,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use anyhow::Context;
+use async_trait::async_trait;
+use chitchat::{
+    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, FailureDetectorConfig,
+    spawn_chitchat,
+    transport::{Socket, Transport},
+};
+use nix::time::{ClockId, clock_gettime};
+use tokio::sync::{mpsc, oneshot};
+
+/// Name of the file in the state directory that stores this node's generation number.
+pub(super) const GENERATION_FILE: &str = "generation";
+/// Interval of chitchat's own rounds, in which it also forgets dead members and tombstones.
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(30);
+/// Time for which chitchat keeps a dead member. It gossips about it for half of that time. Each
+/// agent restart is a new member, so a long period would let a crash loop fill the datagrams.
+const DEAD_MEMBER_GRACE_PERIOD: Duration = Duration::from_secs(10 * 60);
+/// Time for which chitchat keeps the tombstones of deleted keys.
+const TOMBSTONE_GRACE_PERIOD: Duration = Duration::from_secs(60 * 60);
+
+type AddressedMessage = (SocketAddr, ChitchatMessage);
+/// A received message, and a sender that is dropped once chitchat has processed the message.
+type Delivery = (AddressedMessage, oneshot::Sender<()>);
+
+/// A running chitchat instance.
+pub(super) struct Replica {
+    chitchat: ChitchatHandle,
+    incoming: mpsc::UnboundedSender<Delivery>,
+    /// The messages that chitchat wants to send.
+    pub(super) outgoing: mpsc::UnboundedReceiver<AddressedMessage>,
+}
+
+/// chitchat's ends of the channels to the gossip loop.
+struct ChannelSocket {
+    incoming: mpsc::UnboundedReceiver<Delivery>,
+    outgoing: mpsc::UnboundedSender<AddressedMessage>,
+    delivery_in_progress: Option<oneshot::Sender<()>>,
+}
+
+/// A transport that hands out one prepared socket.
+struct ChannelTransport(Mutex<Option<ChannelSocket>>);
+
+/// Computes and saves the generation number for a new member identity. The number is stored on disk
+/// because the clock alone can go backwards.
+pub(super) fn advance_generation(state_dir: &Path) -> std::io::Result<u64> {
+    let path = state_dir.join(GENERATION_FILE);
+    let last: u64 = match fs::read_to_string(&path) {
+        Ok(text) => text.trim().parse().unwrap_or(0),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
+        Err(error) => return Err(error),
+    };
+    // Use the clock as a lower bound, so that losing the state directory does not reuse an old
+    // number.
+    let clock = clock_gettime(ClockId::CLOCK_REALTIME).map_or(0, |time| time.tv_sec() as u64);
+    let next = clock.max(last.saturating_add(1));
+    fs::create_dir_all(state_dir)?;
+    fs::write(&path, format!("{next}\n"))?;
+    Ok(next)
+}
+
+// === impl Replica ===
+
+impl Replica {
+    /// Starts chitchat as the member `id`.
+    pub(super) async fn start(id: ChitchatId) -> anyhow::Result<Self> {
+        let (incoming, incoming_receiver) = mpsc::unbounded_channel();
+        let (outgoing_sender, outgoing) = mpsc::unbounded_channel();
+        let transport = ChannelTransport(Mutex::new(Some(ChannelSocket {
+            incoming: incoming_receiver,
+            outgoing: outgoing_sender,
+            delivery_in_progress: None,
+        })));
+        let config = ChitchatConfig {
+            listen_addr: id.gossip_advertise_addr,
+            chitchat_id: id,
+            cluster_id: "naru".to_owned(),
+            gossip_interval: HOUSEKEEPING_INTERVAL,
+            seed_nodes: Vec::new(),
+            // This detector only decides when a member is forgotten. It waits for about a minute.
+            failure_detector_config: FailureDetectorConfig {
+                phi_threshold: 2.4,
+                sampling_window_size: 1,
+                max_interval: 2 * HOUSEKEEPING_INTERVAL,
+                initial_interval: HOUSEKEEPING_INTERVAL,
+                dead_node_grace_period: DEAD_MEMBER_GRACE_PERIOD,
+            },
+            marked_for_deletion_grace_period: TOMBSTONE_GRACE_PERIOD,
+            catchup_callback: None,
+            extra_liveness_predicate: None,
+        };
+        Ok(Self {
+            chitchat: spawn_chitchat(config, Vec::new(), &transport).await?,
+            incoming,
+            outgoing,
+        })
+    }
+
+    /// Passes a received message to chitchat, and waits until it has been processed.
+    pub(super) async fn process_message(&self, sender: SocketAddr, message: ChitchatMessage) {
+        let (processed, completion) = oneshot::channel();
+        // If chitchat has ended, the gossip loop learns that from the closed `outgoing` channel.
+        if self.incoming.send(((sender, message), processed)).is_ok() {
+            let _dropped = completion.await;
+        }
+    }
+
+    /// Starts an exchange of state with `peer`.
+    pub(super) fn start_exchange(&self, peer: SocketAddr) {
+        if let Err(error) = self.chitchat.gossip(peer) {
+            tracing::warn!("gossip with {peer}: {error:#}");
+        }
+    }
+
+    /// Calls `access` with the replicated state.
+    pub(super) async fn with_state<T>(&self, access: impl FnMut(&mut Chitchat) -> T) -> T {
+        self.chitchat.with_chitchat(access).await
+    }
+}
+
+impl Drop for Replica {
+    fn drop(&mut self) {
+        self.chitchat.abort();
+    }
+}
+
+#[async_trait]
+impl Transport for ChannelTransport {
+    async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
+        let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        Ok(Box::new(socket.context("the socket is already open")?))
+    }
+}
+
+#[async_trait]
+impl Socket for ChannelSocket {
+    async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
+        let sent = self.outgoing.send((to, message));
+        sent.ok().context("the gossip loop has ended")
+    }
+
+    async fn recv(&mut self) -> anyhow::Result<AddressedMessage> {
+        // chitchat asks for the next message only after it has processed the previous one.
+        self.delivery_in_progress = None;
+        let delivery = self.incoming.recv().await;
+        let (message, processed) = delivery.context("the gossip loop has ended")?;
+        self.delivery_in_progress = Some(processed);
+        Ok(message)
+    }
+}

@@ -1,0 +1,299 @@
+//! Combines the replicated state of the members with the verdicts of the failure detector into a
+//! membership view.
+//!
+//! chitchat identifies a run of an agent by name, generation and address, and keeps dead runs for
+//! some minutes. The detector knows only addresses. The answer to a ping tells which run is at an
+//! address now.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use chitchat::{Chitchat, ChitchatId};
+use tokio::time::Instant;
+
+use super::{
+    detector::{FailureDetector, PeerStatus},
+    member_state::MemberState,
+    view::{Member, MembershipView},
+    wire::{AgentToken, Responder},
+};
+
+/// All runs of agents that this node knows of, including its own.
+pub(super) struct Roster {
+    pub(super) local_id: ChitchatId,
+    runs: BTreeMap<ChitchatId, AgentRun>,
+    /// The last answer from each address whose run is not admitted yet, or has been replaced.
+    unconfirmed_answers: BTreeMap<SocketAddr, Responder>,
+    /// The run at each address that answers, once its current state has arrived. Before that, this
+    /// node would act on the state from before a partition.
+    admitted_runs: BTreeMap<SocketAddr, ChitchatId>,
+    /// The address of another node that uses this node's name. Stored so that the error is logged
+    /// only once.
+    peer_with_same_name: Option<SocketAddr>,
+}
+
+struct AgentRun {
+    token: AgentToken,
+    heartbeat: u64,
+    /// The time at which the heartbeat last advanced, or the run last answered a ping.
+    heard_at: Instant,
+    state_version: u64,
+    state: Arc<MemberState>,
+}
+
+/// The kind of change that a scan of the replica has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum RosterChange {
+    None,
+    /// The state of a run has changed.
+    State,
+    /// A run was added or forgotten.
+    Runs,
+}
+
+impl Roster {
+    pub(super) fn new(local_id: ChitchatId) -> Self {
+        Self {
+            local_id,
+            runs: BTreeMap::new(),
+            unconfirmed_answers: BTreeMap::new(),
+            admitted_runs: BTreeMap::new(),
+            peer_with_same_name: None,
+        }
+    }
+
+    /// Copies the heartbeats and the changed states from the replica.
+    pub(super) fn scan_replica(&mut self, chitchat: &Chitchat, now: Instant) -> RosterChange {
+        let mut change = RosterChange::None;
+        let node_states = chitchat.node_states();
+        for (id, node_state) in node_states {
+            if !self.runs.contains_key(id) {
+                change = RosterChange::Runs;
+                self.runs.insert(id.clone(), AgentRun::new(id, now));
+            }
+            let Some(run) = self.runs.get_mut(id) else {
+                continue;
+            };
+            let heartbeat = node_state.heartbeat().into();
+            if std::mem::replace(&mut run.heartbeat, heartbeat) != heartbeat {
+                run.heard_at = now;
+            }
+            if run.state_version != node_state.max_version() {
+                run.state_version = node_state.max_version();
+                run.state = Arc::new(MemberState::from_key_values(node_state.key_values()));
+                change = change.max(RosterChange::State);
+            }
+        }
+        if self.runs.len() > node_states.len() {
+            self.runs.retain(|id, _| node_states.contains_key(id));
+            self.admitted_runs
+                .retain(|_, id| node_states.contains_key(id));
+            change = RosterChange::Runs;
+        }
+        change
+    }
+
+    /// Returns the identity and the state version with which this node answers pings.
+    pub(super) fn local_responder(&self) -> Option<Responder> {
+        self.runs.get(&self.local_id).map(AgentRun::as_responder)
+    }
+
+    pub(super) fn local_heartbeat(&self) -> u64 {
+        self.runs.get(&self.local_id).map_or(0, |run| run.heartbeat)
+    }
+
+    /// Returns the addresses of all known runs, except this node's own address.
+    pub(super) fn peer_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        let addresses = self.runs.keys().map(|id| id.gossip_advertise_addr);
+        addresses.filter(|address| *address != self.local_id.gossip_advertise_addr)
+    }
+
+    /// Returns whether the agent at `address` understands pings, or `None` if no run is known there.
+    pub(super) fn does_peer_answer_pings(&self, address: SocketAddr) -> Option<bool> {
+        let run = self.find_latest_run_at(address)?;
+        Some(run.state.answers_pings)
+    }
+
+    /// Returns the run at `address` that was heard of most recently.
+    fn find_latest_run_at(&self, address: SocketAddr) -> Option<&AgentRun> {
+        let runs = self.runs.iter();
+        let runs = runs.filter(|(id, _)| id.gossip_advertise_addr == address);
+        let latest = runs.max_by_key(|(id, run)| (run.heard_at, id.generation_id));
+        latest.map(|(_, run)| run)
+    }
+
+    /// Returns the run of an older release at `address`, whose replies do not name their sender.
+    pub(super) fn find_older_release_at(&self, address: SocketAddr) -> Option<Responder> {
+        let run = self.find_latest_run_at(address)?;
+        (!run.state.answers_pings).then(|| run.as_responder())
+    }
+
+    /// Records the answer to a ping. Returns whether the replica already has the responder's current
+    /// state.
+    pub(super) fn record_answer(
+        &mut self,
+        address: SocketAddr,
+        responder: Responder,
+        now: Instant,
+    ) -> bool {
+        let mut runs = self.runs.iter_mut();
+        let run = runs.find(|(_, run)| run.token == responder.token);
+        let (is_admitted, has_current_state) = run.map_or((false, false), |(id, run)| {
+            run.heard_at = now;
+            let is_admitted = self.admitted_runs.get(&address) == Some(id);
+            (is_admitted, run.state_version >= responder.state_version)
+        });
+        if !is_admitted {
+            self.unconfirmed_answers.insert(address, responder);
+        }
+        has_current_state
+    }
+
+    /// Admits the runs that have answered and whose state has arrived, and removes those that no
+    /// longer answer. Returns whether the admitted runs have changed.
+    pub(super) fn update_admitted_runs(&mut self, detector: &FailureDetector) -> bool {
+        let is_live = |address: &SocketAddr| detector.peer_status(*address) == PeerStatus::Live;
+        let previous_count = self.admitted_runs.len();
+        self.admitted_runs.retain(|address, _| is_live(address));
+        let mut changed = self.admitted_runs.len() < previous_count;
+        self.unconfirmed_answers.retain(|address, responder| {
+            let mut runs = self.runs.iter();
+            let current = runs.find(|(_, run)| {
+                run.token == responder.token && run.state_version >= responder.state_version
+            });
+            if let Some((id, _)) = current.filter(|_| is_live(address)) {
+                self.admitted_runs.insert(*address, id.clone());
+                changed = true;
+            }
+            current.is_none() && is_live(address)
+        });
+        changed
+    }
+
+    pub(super) fn has_unconfirmed_answers(&self) -> bool {
+        !self.unconfirmed_answers.is_empty()
+    }
+
+    /// Returns whether a peer may be live although it is not admitted yet.
+    pub(super) fn has_undecided_peers(&self, detector: &FailureDetector) -> bool {
+        let is_unknown = |address| detector.peer_status(address) == PeerStatus::Unknown;
+        self.has_unconfirmed_answers() || self.peer_addresses().any(is_unknown)
+    }
+
+    /// Returns the addresses of the admitted runs of which nothing has been heard for `max_age`.
+    pub(super) fn find_stale_peers(&self, max_age: Duration, now: Instant) -> Vec<SocketAddr> {
+        let is_stale = |id| {
+            self.runs
+                .get(id)
+                .is_some_and(|run| now - run.heard_at > max_age)
+        };
+        let stale = self.admitted_runs.iter().filter(|(_, id)| is_stale(*id));
+        stale.map(|(address, _)| *address).collect()
+    }
+
+    /// Logs an error if another live node uses this node's name.
+    pub(super) fn report_name_conflict(&mut self) {
+        let name = &self.local_id.node_id;
+        let mut admitted = self.admitted_runs.iter();
+        let conflict = admitted.find(|(_, id)| id.node_id == *name);
+        let conflict = conflict.map(|(address, _)| *address);
+        if let Some(address) = conflict.filter(|_| conflict != self.peer_with_same_name) {
+            tracing::error!(
+                "{address} also uses the name {name}; start one of the two with --node-name"
+            );
+        }
+        self.peer_with_same_name = conflict;
+    }
+
+    /// Returns this node and the admitted runs by name. Of two runs with one name, the newer counts.
+    pub(super) fn list_live_members(&self) -> BTreeMap<String, Member> {
+        let mut ids: Vec<&ChitchatId> = self.admitted_runs.values().collect();
+        ids.sort_by_key(|id| id.generation_id);
+        let members = ids.into_iter().chain([&self.local_id]).filter_map(|id| {
+            let member = Member {
+                address: id.gossip_advertise_addr,
+                state: Arc::clone(&self.runs.get(id)?.state),
+            };
+            Some((id.node_id.to_string(), member))
+        });
+        members.collect()
+    }
+
+    /// Builds the view that follows `previous`.
+    ///
+    /// `known_peers` has the addresses of nodes that the replica may have forgotten, or never had.
+    /// `is_kernel_probe_reliable` tells whether the kernel at an address would answer if it were up.
+    /// Without that evidence, only a node that has failed counts as down: a firewall may drop ICMP.
+    pub(super) fn build_view(
+        &self,
+        previous: &MembershipView,
+        detector: &FailureDetector,
+        known_peers: &BTreeMap<String, SocketAddr>,
+        is_kernel_probe_reliable: impl Fn(SocketAddr) -> bool,
+    ) -> MembershipView {
+        let mut view = MembershipView {
+            converged: true,
+            members: self.list_live_members(),
+            ..MembershipView::default()
+        };
+        let known = known_peers.iter();
+        let mut absent: BTreeMap<&str, _> = known
+            .map(|(name, address)| (&**name, (*address, None)))
+            .collect();
+        // The runs of a node are ordered by generation, so the newest is inserted last.
+        for (id, run) in &self.runs {
+            absent.insert(&id.node_id, (id.gossip_advertise_addr, Some(&run.state)));
+        }
+        absent.retain(|name, _| !view.members.contains_key(*name));
+        for (name, (address, state)) in absent {
+            let status = detector.peer_status(address);
+            let is_absent = matches!(status, PeerStatus::Silent | PeerStatus::Down(_));
+            let has_failed = match state {
+                Some(state) if is_absent => !state.vip_election_state.leaving,
+                _ => previous.failed_members.contains(name),
+            };
+            let down_since = match status {
+                PeerStatus::Down(since) if has_failed || is_kernel_probe_reliable(address) => {
+                    Some(since.into_std())
+                }
+                _ => None,
+            };
+            let state = state.or_else(|| previous.absent_member_states.get(name));
+            view.failed_members
+                .extend(has_failed.then(|| name.to_owned()));
+            view.down_since_by_node
+                .extend(down_since.map(|since| (name.to_owned(), since)));
+            view.absent_member_states
+                .extend(state.map(|state| (name.to_owned(), Arc::clone(state))));
+        }
+        view
+    }
+
+    /// Returns the addresses of the admitted runs.
+    pub(super) fn admitted_addresses(&self) -> BTreeSet<SocketAddr> {
+        self.admitted_runs.keys().copied().collect()
+    }
+}
+
+impl AgentRun {
+    fn new(id: &ChitchatId, now: Instant) -> Self {
+        Self {
+            token: AgentToken::for_member(id),
+            heartbeat: 0,
+            heard_at: now,
+            state_version: 0,
+            state: Arc::new(MemberState::from_key_values(std::iter::empty())),
+        }
+    }
+
+    fn as_responder(&self) -> Responder {
+        Responder {
+            token: self.token,
+            state_version: self.state_version,
+        }
+    }
+}

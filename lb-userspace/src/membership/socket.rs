@@ -1,0 +1,266 @@
+//! The UDP socket on the gossip port. It authenticates every datagram, and passes on only those
+//! that are fresh.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{SocketAddr, UdpSocket},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use chitchat::{ChitchatId, ChitchatMessage};
+use nix::sys::socket::{
+    setsockopt,
+    sockopt::{RcvBuf, RcvBufForce, SndBuf, SndBufForce},
+};
+use tokio::io::unix::AsyncFd;
+
+use super::{
+    key::{GossipKeys, TAG_LEN},
+    replay::ReplayGuard,
+    wire::{self, Control, Envelope, MAX_DATAGRAM_LEN, Message, Trailer},
+};
+
+/// Size of the socket's send buffer. Datagrams for a powered-off node stay in the buffer until ARP
+/// times out after three seconds. Twenty such nodes would fill a default-sized buffer and block
+/// gossip to all other nodes.
+const SEND_BUFFER_BYTES: usize = 32 << 20;
+/// Size of the socket's receive buffer, which must hold the answers of all members at once.
+const RECEIVE_BUFFER_BYTES: usize = 2 << 20;
+
+/// Counters of received, sent and dropped gossip messages.
+#[derive(Debug, Default)]
+pub struct GossipCounters {
+    received: AtomicU64,
+    sent: AtomicU64,
+    sent_bytes: AtomicU64,
+    rejected: AtomicU64,
+    oversized: AtomicU64,
+}
+
+/// An authenticated message.
+pub(super) struct Received {
+    /// The sender's gossip address.
+    pub(super) sender: SocketAddr,
+    pub(super) message: Message,
+    pub(super) freshness: Freshness,
+}
+
+/// The evidence of when a message was sent.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Freshness {
+    /// The sender had received a datagram that this agent sent that long ago.
+    EchoAge(Duration),
+    /// The sender runs an older release, so the message may be a replay. A reply to gossip contains
+    /// this agent's chitchat heartbeat as the sender knew it.
+    OlderRelease { echoed_heartbeat: Option<u64> },
+}
+
+/// The socket of one run of the gossip protocol.
+pub(super) struct GossipSocket {
+    socket: AsyncFd<UdpSocket>,
+    local_id: ChitchatId,
+    pub(super) keys: GossipKeys,
+    replay_guard: ReplayGuard,
+    counters: Arc<GossipCounters>,
+    /// The peers whose last datagram had a trailer, and which therefore read compressed gossip.
+    peers_of_this_release: BTreeSet<SocketAddr>,
+    /// The last control message to each peer, which is sent again if the peer challenges it. A peer
+    /// has no entry if gossip was sent to it since.
+    last_control_by_peer: BTreeMap<SocketAddr, Control>,
+    buffer: Box<[u8]>,
+}
+
+// === impl GossipCounters ===
+
+impl GossipCounters {
+    /// Returns the number of valid messages received.
+    pub fn received(&self) -> u64 {
+        self.received.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of messages sent.
+    pub fn sent(&self) -> u64 {
+        self.sent.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of bytes sent, without UDP and IP headers.
+    pub fn sent_bytes(&self) -> u64 {
+        self.sent_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of datagrams that were dropped because their HMAC tag was invalid or
+    /// their message was malformed.
+    pub fn rejected(&self) -> u64 {
+        self.rejected.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of messages that were not sent because they do not fit into a datagram.
+    pub fn oversized(&self) -> u64 {
+        self.oversized.load(Ordering::Relaxed)
+    }
+
+    fn increment(counter: &AtomicU64) {
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Binds a non-blocking UDP socket with buffers that suit gossip.
+pub(super) fn bind_udp_socket(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind(address)?;
+    socket.set_nonblocking(true)?;
+    // Without CAP_NET_ADMIN, `net.core.wmem_max` and `rmem_max` are the limits.
+    setsockopt(&socket, SndBufForce, &SEND_BUFFER_BYTES)
+        .or_else(|_| setsockopt(&socket, SndBuf, &SEND_BUFFER_BYTES))?;
+    setsockopt(&socket, RcvBufForce, &RECEIVE_BUFFER_BYTES)
+        .or_else(|_| setsockopt(&socket, RcvBuf, &RECEIVE_BUFFER_BYTES))?;
+    Ok(socket)
+}
+
+// === impl GossipSocket ===
+
+impl GossipSocket {
+    /// Wraps a socket from [`bind_udp_socket`]. Must be called inside a tokio runtime.
+    pub(super) fn new(
+        socket: UdpSocket,
+        local_id: ChitchatId,
+        keys: GossipKeys,
+        counters: Arc<GossipCounters>,
+    ) -> io::Result<Self> {
+        #[allow(deprecated, reason = "its successor is an unsafe function")]
+        let socket = AsyncFd::with_interest(socket, tokio::io::Interest::READABLE)?;
+        Ok(Self {
+            socket,
+            replay_guard: ReplayGuard::new(local_id.gossip_advertise_addr),
+            local_id,
+            keys,
+            counters,
+            peers_of_this_release: BTreeSet::new(),
+            last_control_by_peer: BTreeMap::new(),
+            buffer: vec![0; MAX_DATAGRAM_LEN].into(),
+        })
+    }
+
+    /// Sends a message of the failure detector.
+    pub(super) fn send_control(&mut self, peer: SocketAddr, control: Control) {
+        self.send_message(peer, &Message::Control(control));
+    }
+
+    /// Sends a message without waiting. The message may be lost.
+    pub(super) fn send_message(&mut self, peer: SocketAddr, message: &Message) {
+        match message {
+            Message::Control(control) => drop(self.last_control_by_peer.insert(peer, *control)),
+            Message::Gossip(_) => drop(self.last_control_by_peer.remove(&peer)),
+            Message::Challenge | Message::Payload(_) => {}
+        }
+        let trailer = self.replay_guard.make_trailer(peer);
+        self.send_with_trailer(peer, message, trailer);
+    }
+
+    /// Sends the last control message to `peer` again. Returns false if the last message was gossip.
+    pub(super) fn resend_last_control(&mut self, peer: SocketAddr) -> bool {
+        let control = self.last_control_by_peer.get(&peer).copied();
+        control
+            .inspect(|control| self.send_control(peer, *control))
+            .is_some()
+    }
+
+    fn send_with_trailer(&self, peer: SocketAddr, message: &Message, trailer: Trailer) {
+        let mut datagram = vec![0; TAG_LEN];
+        let may_compress = self.peers_of_this_release.contains(&peer);
+        wire::encode_message(message, trailer, may_compress, &mut datagram);
+        if datagram.len() > MAX_DATAGRAM_LEN {
+            return GossipCounters::increment(&self.counters.oversized);
+        }
+        let tag = self.keys.compute_tag(&datagram[TAG_LEN..]);
+        datagram[..TAG_LEN].copy_from_slice(&tag);
+        match self.socket.get_ref().send_to(&datagram, peer) {
+            Ok(length) => {
+                GossipCounters::increment(&self.counters.sent);
+                let sent_bytes = &self.counters.sent_bytes;
+                sent_bytes.fetch_add(length as u64, Ordering::Relaxed);
+            }
+            // The link or the peer may be down, or the queue full. The next round sends again, and
+            // the failure detector handles a lasting outage.
+            Err(error) => tracing::debug!(%peer, %error, "gossip not sent"),
+        }
+    }
+
+    /// Waits until a datagram has arrived since the last call. Cancel safe.
+    pub(super) async fn wait_for_datagram(&self) -> io::Result<()> {
+        self.socket.readable().await?.clear_ready();
+        Ok(())
+    }
+
+    /// Reads one datagram without waiting. Returns `None` if it had to be dropped, and fails with
+    /// `WouldBlock` if none is queued.
+    pub(super) fn receive_message(&mut self) -> io::Result<Option<Received>> {
+        let (length, source) = self.socket.get_ref().recv_from(&mut self.buffer)?;
+        let buffer = std::mem::take(&mut self.buffer);
+        let opened = self.open_datagram(&buffer[..length], source);
+        self.buffer = buffer;
+        Ok(opened.unwrap_or_else(|error| {
+            tracing::debug!(%source, "ignoring a datagram: {error:#}");
+            GossipCounters::increment(&self.counters.rejected);
+            None
+        }))
+    }
+
+    fn open_datagram(
+        &mut self,
+        datagram: &[u8],
+        source: SocketAddr,
+    ) -> anyhow::Result<Option<Received>> {
+        let authentic = self.keys.verify_datagram(datagram);
+        let envelope =
+            Envelope::split_datagram(authentic.ok_or_else(|| anyhow::anyhow!("wrong tag"))?)?;
+        let (sender, echo_age) = match envelope.trailer {
+            Some(trailer) => {
+                let Some(age) = self.replay_guard.accept_trailer(trailer) else {
+                    if !envelope.is_challenge() {
+                        self.send_challenge(trailer);
+                    }
+                    return Ok(None);
+                };
+                self.peers_of_this_release.insert(trailer.sender);
+                (trailer.sender, Some(age))
+            }
+            None => {
+                self.peers_of_this_release.remove(&source);
+                (source, None)
+            }
+        };
+        let Some(message) = envelope.decode_message()? else {
+            return Ok(None);
+        };
+        GossipCounters::increment(&self.counters.received);
+        let is_reply = matches!(message, Message::Gossip(ChitchatMessage::SynAck { .. }));
+        let freshness = match echo_age {
+            Some(age) => Freshness::EchoAge(age),
+            None => Freshness::OlderRelease {
+                echoed_heartbeat: is_reply
+                    .then(|| envelope.find_heartbeat_in_digest(&self.local_id))
+                    .flatten(),
+            },
+        };
+        Ok(Some(Received {
+            sender,
+            message,
+            freshness,
+        }))
+    }
+
+    /// Sends this agent's clock to the sender of a refused datagram. If that was a replay, the real
+    /// sender drops the challenge as stale.
+    fn send_challenge(&mut self, refused: Trailer) {
+        let trailer = Trailer {
+            echo: refused.sent_at,
+            ..self.replay_guard.make_trailer(refused.sender)
+        };
+        self.send_with_trailer(refused.sender, &Message::Challenge, trailer);
+    }
+}

@@ -1,0 +1,55 @@
+//! The membership as the agent sees it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Instant,
+};
+
+use super::member_state::MemberState;
+
+/// A snapshot of the gossip membership, as this node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MembershipView {
+    /// The view's sequence number, with which the agent acknowledges the view.
+    pub sequence: u64,
+    /// Whether this node has listened to gossip long enough to know the live members. Until then it
+    /// announces no VIP.
+    pub converged: bool,
+    /// The members whose agents answer, including this node, by name.
+    pub members: BTreeMap<String, Member>,
+    /// The names of members whose agents stopped answering without announcing a shutdown.
+    pub failed_members: BTreeSet<String>,
+    /// The nodes whose kernels do not answer either, each with the time of that verdict. Such a node
+    /// may have failed or have left gracefully before.
+    pub down_since_by_node: BTreeMap<String, Instant>,
+    /// The last known state of the nodes that have failed or left, by name.
+    pub absent_member_states: BTreeMap<String, Arc<MemberState>>,
+    /// The number of the agent's requests to rediscover the peers that the gossip thread had
+    /// processed when it built this view.
+    pub(super) rediscovery_requests_handled: u64,
+}
+
+/// A live member of the gossip group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// The member's gossip address.
+    pub address: SocketAddr,
+    /// The state that the member publishes by gossip.
+    pub state: Arc<MemberState>,
+}
+
+impl MembershipView {
+    /// Checks whether the view has converged and contains no member other than this node.
+    pub fn is_isolated(&self) -> bool {
+        self.converged && self.members.len() <= 1
+    }
+
+    /// Returns the names of the failed members whose kernels still answer. Their agents have
+    /// stopped, or gossip does not get through.
+    pub fn silent_members(&self) -> impl Iterator<Item = &String> {
+        let failed = self.failed_members.iter();
+        failed.filter(|name| !self.down_since_by_node.contains_key(*name))
+    }
+}

@@ -1,0 +1,347 @@
+//! The format of the datagrams on the gossip port.
+//!
+//! ```text
+//! HMAC tag (32) │ body │ kind (1) │ sender │ sent_at (8) │ echo (8) │ trailer length (1) │ magic (4)
+//! ```
+//!
+//! The releases 4b4955e and dfde454 send only the tag and a chitchat message. They ignore the bytes
+//! after that message, so they also understand a datagram whose body is uncompressed gossip.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context, bail};
+use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable};
+use sha2::{Digest, Sha256};
+
+/// Maximum payload of a UDP datagram over IPv4, in bytes.
+pub(super) const MAX_DATAGRAM_LEN: usize = 65_507;
+/// The last bytes of a datagram that has a trailer. The last byte is the format's version.
+const MAGIC: [u8; 4] = *b"nru\x02";
+/// Length from which gossip is compressed. A digest shrinks to about a fifth.
+const MIN_COMPRESSED_LEN: usize = 400;
+/// The fastest regular compression level of zstd.
+const COMPRESSION_LEVEL: i32 = 1;
+
+/// The codes of the message kinds. Released codes never change.
+mod kind {
+    pub(super) const GOSSIP: u8 = 0;
+    pub(super) const COMPRESSED_GOSSIP: u8 = 1;
+    pub(super) const CHALLENGE: u8 = 2;
+    pub(super) const PING: u8 = 3;
+    pub(super) const ACK: u8 = 4;
+    pub(super) const PING_REQUEST: u8 = 5;
+    pub(super) const RELAYED_ACK: u8 = 6;
+    pub(super) const SUSPECT: u8 = 7;
+    pub(super) const GROUP_FULL: u8 = 8;
+    pub(super) const PAYLOAD: u8 = 9;
+}
+
+/// The content of a datagram.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Message {
+    /// A step of chitchat's exchange of members and their state.
+    Gossip(ChitchatMessage),
+    /// The reply to a datagram that was not provably fresh. Its trailer lets the sender try again.
+    Challenge,
+    Control(Control),
+    /// A message from one agent to another, which membership does not interpret.
+    Payload(Vec<u8>),
+}
+
+/// A message of the failure detector. Peers are named by their gossip addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Control {
+    /// Asks for an [`Self::Ack`]. `requester` is the member that has asked for this ping, if any.
+    Ping { requester: Option<SocketAddr> },
+    /// Answers a ping, and repeats its `requester`.
+    Ack {
+        responder: Responder,
+        requester: Option<SocketAddr>,
+    },
+    /// Asks the receiver to ping `target`, which the sender does not reach.
+    PingRequest { target: SocketAddr },
+    /// Reports that `target` has answered a requested ping.
+    RelayedAck {
+        responder: Responder,
+        target: SocketAddr,
+    },
+    /// Reports that `target` has stopped answering. The receiver checks that itself.
+    Suspect { target: SocketAddr },
+    /// Refuses a new member, because the group has reached its maximum size.
+    GroupFull,
+}
+
+/// The agent that has answered a ping.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Responder {
+    pub(super) token: AgentToken,
+    /// The version of the agent's gossiped state.
+    pub(super) state_version: u64,
+}
+
+/// A hash of a node's name and generation, which identifies one run of its agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct AgentToken(u64);
+
+/// The fields that name a datagram's sender and prove that the datagram is fresh.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Trailer {
+    /// The sender's gossip address. The tag does not cover the source in the IP header.
+    pub(super) sender: SocketAddr,
+    /// The time on the sender's clock.
+    pub(super) sent_at: u64,
+    /// The latest `sent_at` that the sender has accepted from the receiver, or 0.
+    pub(super) echo: u64,
+}
+
+/// An authenticated datagram whose body has not been decoded yet.
+pub(super) struct Envelope<'a> {
+    /// `None` if an older release has sent the datagram.
+    pub(super) trailer: Option<Trailer>,
+    kind: u8,
+    body: &'a [u8],
+}
+
+impl AgentToken {
+    pub(super) fn for_member(id: &ChitchatId) -> Self {
+        let digest: [u8; 32] = Sha256::digest(id.serialize_to_vec()).into();
+        let [a, b, c, d, e, f, g, h, ..] = digest;
+        Self(u64::from_le_bytes([a, b, c, d, e, f, g, h]))
+    }
+}
+
+/// Appends `message` and `trailer` to `datagram`. Only this release can read compressed gossip.
+pub(super) fn encode_message(
+    message: &Message,
+    trailer: Trailer,
+    may_compress: bool,
+    datagram: &mut Vec<u8>,
+) {
+    let kind = match message {
+        Message::Gossip(gossip) => {
+            let plain = gossip.serialize_to_vec();
+            let compressed = (may_compress && plain.len() >= MIN_COMPRESSED_LEN)
+                .then(|| zstd::bulk::compress(&plain, COMPRESSION_LEVEL).ok())
+                .flatten();
+            let (kind, body) = match compressed {
+                Some(compressed) if compressed.len() < plain.len() => {
+                    (kind::COMPRESSED_GOSSIP, compressed)
+                }
+                _ => (kind::GOSSIP, plain),
+            };
+            datagram.extend(body);
+            kind
+        }
+        Message::Challenge => kind::CHALLENGE,
+        Message::Control(control) => encode_control(*control, datagram),
+        Message::Payload(payload) => {
+            datagram.extend(payload);
+            kind::PAYLOAD
+        }
+    };
+    let trailer_start = datagram.len();
+    datagram.push(kind);
+    trailer.sender.serialize(datagram);
+    trailer.sent_at.serialize(datagram);
+    trailer.echo.serialize(datagram);
+    datagram.push((datagram.len() - trailer_start) as u8);
+    datagram.extend(MAGIC);
+}
+
+/// Appends the responder and the address that `control` has, and returns its kind.
+fn encode_control(control: Control, datagram: &mut Vec<u8>) -> u8 {
+    let (kind, responder, address) = match control {
+        Control::Ping { requester } => (kind::PING, None, requester),
+        Control::Ack {
+            responder,
+            requester,
+        } => (kind::ACK, Some(responder), requester),
+        Control::PingRequest { target } => (kind::PING_REQUEST, None, Some(target)),
+        Control::RelayedAck { responder, target } => {
+            (kind::RELAYED_ACK, Some(responder), Some(target))
+        }
+        Control::Suspect { target } => (kind::SUSPECT, None, Some(target)),
+        Control::GroupFull => (kind::GROUP_FULL, None, None),
+    };
+    if let Some(responder) = responder {
+        responder.token.0.serialize(datagram);
+        responder.state_version.serialize(datagram);
+    }
+    if let Some(address) = address {
+        address.serialize(datagram);
+    }
+    kind
+}
+
+impl<'a> Envelope<'a> {
+    /// Splits the bytes that follow the tag into body and trailer.
+    pub(super) fn split_datagram(bytes: &'a [u8]) -> anyhow::Result<Self> {
+        let Some(rest) = bytes.strip_suffix(&MAGIC) else {
+            return Ok(Self {
+                trailer: None,
+                kind: kind::GOSSIP,
+                body: bytes,
+            });
+        };
+        let (&trailer_len, rest) = rest.split_last().context("no trailer length")?;
+        let body_len = rest.len().checked_sub(trailer_len.into());
+        let (body, trailer) = rest.split_at(body_len.context("truncated trailer")?);
+        let (&kind, mut fields) = trailer.split_first().context("empty trailer")?;
+        let trailer = Trailer {
+            sender: SocketAddr::deserialize(&mut fields)?,
+            sent_at: u64::deserialize(&mut fields)?,
+            echo: u64::deserialize(&mut fields)?,
+        };
+        Ok(Self {
+            trailer: Some(trailer),
+            kind,
+            body,
+        })
+    }
+
+    pub(super) const fn is_challenge(&self) -> bool {
+        self.kind == kind::CHALLENGE
+    }
+
+    /// Decodes the body. Returns `None` for a kind of message that a later release has added.
+    pub(super) fn decode_message(&self) -> anyhow::Result<Option<Message>> {
+        let body = &mut { self.body };
+        let read_responder = |body: &mut &[u8]| {
+            anyhow::Ok(Responder {
+                token: AgentToken(u64::deserialize(body)?),
+                state_version: u64::deserialize(body)?,
+            })
+        };
+        let read_requester = |body: &mut &[u8]| {
+            let address = (!body.is_empty()).then(|| SocketAddr::deserialize(body));
+            address.transpose()
+        };
+        let control = match self.kind {
+            kind::GOSSIP => return decode_gossip(body).map(Some),
+            kind::COMPRESSED_GOSSIP => {
+                let plain = zstd::bulk::decompress(body, MAX_DATAGRAM_LEN)?;
+                return decode_gossip(&plain).map(Some);
+            }
+            kind::CHALLENGE => return Ok(Some(Message::Challenge)),
+            kind::PAYLOAD => return Ok(Some(Message::Payload(body.to_vec()))),
+            kind::PING => Control::Ping {
+                requester: read_requester(body)?,
+            },
+            kind::ACK => Control::Ack {
+                responder: read_responder(body)?,
+                requester: read_requester(body)?,
+            },
+            kind::PING_REQUEST => Control::PingRequest {
+                target: SocketAddr::deserialize(body)?,
+            },
+            kind::RELAYED_ACK => Control::RelayedAck {
+                responder: read_responder(body)?,
+                target: SocketAddr::deserialize(body)?,
+            },
+            kind::SUSPECT => Control::Suspect {
+                target: SocketAddr::deserialize(body)?,
+            },
+            kind::GROUP_FULL => Control::GroupFull,
+            _ => return Ok(None),
+        };
+        Ok(Some(Message::Control(control)))
+    }
+
+    /// Returns the heartbeat of `member` in the digest of an uncompressed gossip message. chitchat
+    /// keeps the entries of a digest private, so the member is searched in the encoded form.
+    pub(super) fn find_heartbeat_in_digest(&self, member: &ChitchatId) -> Option<u64> {
+        let id = member.serialize_to_vec();
+        let start = self.body.windows(id.len()).position(|bytes| bytes == id)?;
+        u64::deserialize(&mut self.body.get(start + id.len()..)?).ok()
+    }
+}
+
+fn decode_gossip(mut bytes: &[u8]) -> anyhow::Result<Message> {
+    // chitchat reads the type of a message without checking the length.
+    if bytes.len() < 4 {
+        bail!("truncated gossip message");
+    }
+    ChitchatMessage::deserialize(&mut bytes).map(Message::Gossip)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn encode_with_test_trailer(message: &Message) -> (Vec<u8>, Trailer) {
+        let trailer = Trailer {
+            sender: "192.0.2.1:7947".parse().unwrap(),
+            sent_at: 0x0102,
+            echo: 0x0304,
+        };
+        let mut datagram = Vec::new();
+        encode_message(message, trailer, true, &mut datagram);
+        (datagram, trailer)
+    }
+
+    #[test]
+    fn every_kind_of_message_keeps_its_encoding_and_survives_a_round_trip() {
+        let target: SocketAddr = "192.0.2.2:7947".parse().unwrap();
+        let responder = Responder {
+            token: AgentToken(5),
+            state_version: 6,
+        };
+        let requester = Some(target);
+        let controls = [
+            (Control::Ping { requester: None }, "03"),
+            (Control::Ping { requester }, "04c00002020b1f03"),
+            (
+                Control::Ack {
+                    responder,
+                    requester: None,
+                },
+                "0500000000000000060000000000000004",
+            ),
+            (Control::PingRequest { target }, "04c00002020b1f05"),
+            (
+                Control::RelayedAck { responder, target },
+                "0500000000000000060000000000000004c00002020b1f06",
+            ),
+            (Control::Suspect { target }, "04c00002020b1f07"),
+            (Control::GroupFull, "08"),
+        ];
+        let controls = controls.map(|(control, hex)| (Message::Control(control), hex));
+        let others = [
+            (Message::Gossip(ChitchatMessage::BadCluster), "53b0000300"),
+            (Message::Challenge, "02"),
+            (Message::Payload(vec![0xab]), "ab09"),
+        ];
+        for (message, body_and_kind) in controls.into_iter().chain(others) {
+            let (datagram, trailer) = encode_with_test_trailer(&message);
+            let hex: String = datagram.iter().map(|byte| format!("{byte:02x}")).collect();
+            let rest = "04c00002010b1f02010000000000000403000000000000186e727502";
+            assert_eq!(hex, format!("{body_and_kind}{rest}"));
+            let envelope = Envelope::split_datagram(&datagram).unwrap();
+            assert_eq!(envelope.trailer, Some(trailer));
+            assert_eq!(envelope.decode_message().unwrap(), Some(message));
+        }
+    }
+
+    #[test]
+    fn the_decoder_of_older_releases_reads_gossip_that_has_a_trailer() {
+        let (datagram, _) = encode_with_test_trailer(&Message::Gossip(ChitchatMessage::BadCluster));
+        let decoded = ChitchatMessage::deserialize(&mut &datagram[..]).unwrap();
+        assert_eq!(decoded, ChitchatMessage::BadCluster);
+    }
+
+    proptest! {
+        #[test]
+        fn decoding_an_arbitrary_body_of_any_kind_does_not_panic(
+            kind in 0..12_u8,
+            gossip_type in prop::option::of(0..4_u8),
+            bytes in prop::collection::vec(any::<u8>(), 0..64),
+        ) {
+            let header = gossip_type.into_iter().flat_map(|code| [0x53, 0xb0, 0, code]);
+            let body: Vec<u8> = header.chain(bytes).collect();
+            let _ = Envelope { trailer: None, kind, body: &body }.decode_message();
+            let _ = Envelope::split_datagram(&[&body[..], &MAGIC].concat());
+        }
+    }
+}
