@@ -260,7 +260,10 @@ fn gossip_is_not_converged_while_the_agent_waits_for_peers_to_reappear() {
     a.membership.request_peer_rediscovery();
     let starting = |view: &MembershipView| view.members["a"].state.vip_election_state.starting;
     b.wait_until("a listens", starting);
-    b.wait_until("a has listened", |view| !starting(view));
+    b.wait_until("a has listened", |view| {
+        a.membership.acknowledge_view(a.membership.view().sequence);
+        !starting(view)
+    });
 }
 
 #[test]
