@@ -10,6 +10,7 @@ pub mod bgp;
 pub mod cli;
 pub mod control;
 pub mod controller;
+mod descriptors;
 pub mod election;
 pub mod health;
 mod install;

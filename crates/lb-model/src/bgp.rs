@@ -156,9 +156,38 @@ impl DesiredState {
     }
 }
 
-/// A password whose `Debug` output is redacted, so that it never appears in logs.
+/// The TCP MD5 key of a BGP session. It has no `Display` or `Serialize`, and its `Debug` output is
+/// redacted, so that it appears in no message.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Password(pub String);
+pub struct Password(String);
+
+/// The reason why TCP MD5 cannot use a password.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InvalidPassword {
+    /// The password is empty, which the kernel takes as a request to delete the key.
+    Empty,
+    /// The password has more than [`Password::MAX_BYTES`].
+    TooLong,
+}
+
+impl Password {
+    /// The maximum length of a TCP MD5 key in the kernel.
+    pub const MAX_BYTES: usize = 80;
+
+    /// Wraps a password that TCP MD5 can use.
+    pub fn new(text: String) -> Result<Self, InvalidPassword> {
+        match text.len() {
+            0 => Err(InvalidPassword::Empty),
+            1..=Self::MAX_BYTES => Ok(Self(text)),
+            _ => Err(InvalidPassword::TooLong),
+        }
+    }
+
+    /// Returns the password itself, to pass it to the kernel.
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+}
 
 impl fmt::Debug for Password {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -8,6 +8,7 @@ mod bgp;
 mod dynamic_addresses;
 mod endpoint_counts;
 mod error_chain;
+mod escape;
 mod lan;
 mod persistent_map;
 mod service;
@@ -24,8 +25,8 @@ use lb_common::{Family, Protocol, config};
 
 pub use self::{
     bgp::{
-        BfdConfig, BgpAdvertisementConfig, BgpCommunity, BgpPeerConfig, Password, PeerAsn,
-        RouteAttributes,
+        BfdConfig, BgpAdvertisementConfig, BgpCommunity, BgpPeerConfig, InvalidPassword, Password,
+        PeerAsn, RouteAttributes,
     },
     dynamic_addresses::{
         DynamicAddresses, InterfacePrefixes, ipv6_prefix, is_ipv6_with_zero_prefix,
@@ -33,6 +34,7 @@ pub use self::{
     },
     endpoint_counts::EndpointCounts,
     error_chain::format_error_chain,
+    escape::escape_control_characters,
     lan::{
         AddressRange, AddressRequest, L2AdvertisementConfig, Labels, LoadBalancerName, Node, Pool,
         ServiceAllocation,

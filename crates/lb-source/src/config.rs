@@ -66,7 +66,7 @@ struct ConfigDocument {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BgpSection {
-    asn: u32,
+    asn: Spanned<u32>,
     routers: Vec<Spanned<RouterEntry>>,
     #[serde(default)]
     communities: Vec<Spanned<String>>,
@@ -76,7 +76,7 @@ struct BgpSection {
 #[serde(deny_unknown_fields)]
 struct RouterEntry {
     address: String,
-    asn: u32,
+    asn: Spanned<u32>,
     password: Option<String>,
     #[serde(default)]
     bfd: bool,
@@ -95,26 +95,31 @@ impl BgpSection {
         BTreeMap<String, BgpPeerConfig>,
         BTreeMap<String, BgpAdvertisementConfig>,
     ) {
+        reporter.ok_or_report(&self.asn, validate_asn(self.asn.value));
+        let mut line_by_session = BTreeMap::new();
         let routers = self.routers.iter().filter_map(|entry| {
             let router = &entry.value;
             let text = router.address.trim();
-            let address = text.parse();
-            let address =
-                address.or_else(|_| Ok(SocketAddr::new(text.parse()?, bgp_config::BGP_PORT)));
-            let address = address.map_err(|_: AddrParseError| {
-                let what = format!("`{text}` is not an address of a router");
-                ValidationError::new(what, "write it as 192.168.56.1, or 192.168.56.1:179")
+            reporter.ok_or_report(&router.asn, validate_asn(router.asn.value));
+            let password = router.password.clone().and_then(|password| {
+                let subject = format!("the password of router {text}");
+                let password = Password::new(password)
+                    .map_err(|error| bgp_config::describe_invalid_password(&subject, error));
+                reporter.ok_or_report(entry, password)
             });
+            let address = reporter.ok_or_report(entry, parse_router_address(text))?;
+            let session = (address, &router.vrf);
+            if let Some(line) = line_by_session.insert(session, entry.referenced.line()) {
+                let message = format!("router {text} is already named in line {line}");
+                let error = ValidationError::new(message, "name it once");
+                return reporter.ok_or_report(entry, Err(error));
+            }
             let peer = BgpPeerConfig {
-                password: router.password.clone().map(Password),
+                password,
                 bfd: router.bfd.then_some(bgp_config::DEFAULT_BFD_PROFILE),
                 multihop: router.multihop,
                 vrf: router.vrf.clone(),
-                ..bgp_config::peer_with_defaults(
-                    reporter.ok_or_report(entry, address)?,
-                    router.asn,
-                    self.asn,
-                )
+                ..bgp_config::peer_with_defaults(address, router.asn.value, self.asn.value)
             };
             let name = match &router.vrf {
                 Some(vrf) => format!("{text} vrf {vrf}"),
@@ -140,6 +145,30 @@ impl BgpSection {
             ..BgpAdvertisementConfig::default()
         };
         (routers, BTreeMap::from([("bgp".to_owned(), settings)]))
+    }
+}
+
+/// Parses a router's IP address, which may have a port.
+fn parse_router_address(text: &str) -> Result<SocketAddr, ValidationError> {
+    let address = text.parse();
+    let address = address.or_else(|_| Ok(SocketAddr::new(text.parse()?, bgp_config::BGP_PORT)));
+    let address = address.map_err(|_: AddrParseError| {
+        let what = format!("`{text}` is not an address of a router");
+        ValidationError::new(what, "write it as 192.168.56.1, or 192.168.56.1:179")
+    })?;
+    bgp_config::validate_router_ip(address.ip())?;
+    rules::validate_port(address.port().into())?;
+    Ok(address)
+}
+
+/// Rejects AS number 0, which RFC 7607 forbids in an OPEN message.
+fn validate_asn(asn: u32) -> Result<u32, ValidationError> {
+    match asn {
+        0 => Err(ValidationError::new(
+            "asn 0 is reserved",
+            "use a number from 1 to 4294967295; 64512 to 65534 are for private use",
+        )),
+        _ => Ok(asn),
     }
 }
 
@@ -301,7 +330,9 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
         Ok(parsed) => parsed,
         Err(error) => {
             let origin = SourceLocation::at_line(&file, error.line.unwrap_or(0));
-            let remedy = "below `services:` write `- {frontend: 192.168.56.11:80, backends: [10.0.0.11:8080]}`";
+            let remedy = error.remedy.as_deref().unwrap_or(
+                "below `services:` write `- {frontend: 192.168.56.11:80, backends: [10.0.0.11:8080]}`",
+            );
             diagnostics.add_problem(&origin, "", error.message, remedy);
             return diagnostics.into_result(DesiredState::default());
         }
@@ -520,6 +551,101 @@ services:
             .expect_err("refused")
             .to_string();
         insta::assert_snapshot!(error, @"naru.yaml:4: unknown field `adress` (did you mean `address`?), in `- {adress: x}`; below `services:` write `- {frontend: 192.168.56.11:80, backends: [10.0.0.11:8080]}`");
+    }
+
+    #[test]
+    fn bgp_settings_with_which_no_session_can_come_up_are_rejected() {
+        let text = format!(
+            "services: []
+bgp:
+  asn: 0
+  routers:
+    - {{address: 10.0.0.1, asn: 0}}
+    - {{address: 0.0.0.0, asn: 1}}
+    - {{address: '[::]:179', asn: 1}}
+    - {{address: '10.0.0.2:0', asn: 1}}
+    - {{address: '10.0.0.1:179', asn: 1}}
+    - {{address: 10.0.0.1, asn: 1, vrf: red, password: {longest}}}
+    - {{address: '10.0.0.1:1790', asn: 1, password: {longest}x}}
+    - {{address: 'fd00::1', asn: 1, password: ''}}
+    - {{address: 'fd00:0::1', asn: 1}}
+",
+            longest = "é".repeat(40)
+        );
+        let error = parse_config("naru.yaml", &text).expect_err("refused");
+        insta::assert_snapshot!(error, @r"
+        naru.yaml:3: bgp: asn 0 is reserved; use a number from 1 to 4294967295; 64512 to 65534 are for private use
+        naru.yaml:5: bgp: asn 0 is reserved; use a number from 1 to 4294967295; 64512 to 65534 are for private use
+        naru.yaml:6: bgp: 0.0.0.0 is not the address of a single host; write the router's own address
+        naru.yaml:7: bgp: :: is not the address of a single host; write the router's own address
+        naru.yaml:8: bgp: port 0 does not exist; use a port from 1 to 65535
+        naru.yaml:9: bgp: router 10.0.0.1:179 is already named in line 5; name it once
+        naru.yaml:11: bgp: the password of router 10.0.0.1:1790 is too long for TCP MD5; use 1 to 80 bytes
+        naru.yaml:12: bgp: the password of router fd00::1 is empty; use 1 to 80 bytes
+        naru.yaml:13: bgp: router fd00:0::1 is already named in line 12; name it once
+        ");
+    }
+
+    #[test]
+    fn an_unquoted_ipv6_address_with_a_port_gets_the_advice_to_quote_it() {
+        for (service, address) in [
+            ("frontend: [fd00::11]:80\n  backends: []", "[fd00::11]:80"),
+            (
+                "{frontend: [fd00::11]:53/udp, backends: []}",
+                "[fd00::11]:53/udp",
+            ),
+            (
+                "frontend: '[fd00::11]:80'\n  backends:\n  - [fd00::2]:80",
+                "[fd00::2]:80",
+            ),
+            (
+                "{frontend: '[fd00::11]:80', backends: [[fd00::2]:80]}",
+                "[fd00::2]:80",
+            ),
+        ] {
+            let error = parse_config("naru.yaml", &format!("services:\n- {service}\n"));
+            let error = error.expect_err(service).to_string();
+            assert!(
+                error.ends_with(&format!("; quote it: \"{address}\"")),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn no_error_repeats_a_password() {
+        for router in [
+            "{address: 10.0.0.1, asn: 2, password: s3cret, bdf: true}",
+            "{address: 10.0.0.1, password: s3cret}",
+            "{address: 10.0.0.1, asn: 2, pasword: s3cret}",
+            "{address: 10.0.0.1, asn: 2, key: s3cret}",
+            "{address: 10.0.0.1, asn: 2, password:s3cret}",
+            "{address: 10.0.0.1, asn: 2, password s3cret}",
+            "{address: 10.0.0.1, asn: 2, password: my,s3cret}",
+            "{address: 10.0.0.1, asn: 2, password: *s3cret}",
+            "{address: 10.0.0.1, asn: 2, password: [s3cret]}",
+            "{address: 10.0.0.1, asn: 2, password: \"s3cret}",
+            "{address: 10.0.0.1, asn: 2, password: s3cret, password: s3cret}",
+            "10.0.0.1 password s3cret",
+        ] {
+            let text = format!("services: []\nbgp:\n  asn: 1\n  routers:\n  - {router}\n");
+            let error = parse_config("naru.yaml", &text)
+                .expect_err(router)
+                .to_string();
+            assert!(
+                error.starts_with("naru.yaml:") && !error.contains("s3cret"),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn one_anchor_may_be_used_by_hundreds_of_services() {
+        let mut text =
+            "services:\n- &first {frontend: 10.1.0.1:1, backends: [10.0.0.1:80]}\n".to_owned();
+        text.extend((2..=300).map(|port| format!("- {{<<: *first, frontend: 10.1.0.1:{port}}}\n")));
+        let loaded = parse_config("naru.yaml", &text).expect("valid");
+        assert_eq!(loaded.desired.services.len(), 300);
     }
 
     proptest::proptest! {

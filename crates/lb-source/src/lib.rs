@@ -19,6 +19,7 @@ pub mod manifest;
 pub mod metallb;
 mod object;
 mod reader;
+mod redact;
 mod rules;
 mod stamp;
 mod standalone;
@@ -30,7 +31,7 @@ mod yaml;
 
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
-use lb_model::DesiredState;
+use lb_model::{DesiredState, escape_control_characters};
 use tokio::{
     sync::{Notify, mpsc},
     time::Instant,
@@ -85,13 +86,19 @@ impl ConfigSource {
     /// The first update holds the current state. A result that equals the previous one is not sent
     /// again. Requires a running tokio runtime.
     pub fn watch(self) -> mpsc::Receiver<SourceUpdate<LoadResult>> {
-        self.watch_and_reload(Arc::default())
+        self.watch_and_reload(Arc::default(), None)
     }
 
     /// Loads the source now, after every change, and whenever `reload` is notified, and sends the
     /// results. A Kubernetes source ignores `reload`, because its watches keep it up to date.
-    pub fn watch_and_reload(self, reload: Arc<Notify>) -> mpsc::Receiver<SourceUpdate<LoadResult>> {
-        watch::spawn_config_source_watcher(self, reload)
+    ///
+    /// The last valid versions of manifest objects are kept in `state_dir`, for the next start.
+    pub fn watch_and_reload(
+        self,
+        reload: Arc<Notify>,
+        state_dir: Option<PathBuf>,
+    ) -> mpsc::Receiver<SourceUpdate<LoadResult>> {
+        watch::spawn_config_source_watcher(self, reload, state_dir)
     }
 }
 
@@ -237,8 +244,8 @@ pub struct ConfigProblem {
 
 impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_diagnostic(f, &self.origin, &self.object_name, &self.message)?;
-        write!(f, "; {}", self.remedy)
+        let message = format!("{}; {}", self.message, self.remedy);
+        write_diagnostic(f, &self.origin, &self.object_name, &message)
     }
 }
 
@@ -270,17 +277,18 @@ impl fmt::Display for ConfigWarning {
     }
 }
 
+/// Writes a diagnostic as one line, whatever characters its file name, object or message contain.
 fn write_diagnostic(
     f: &mut fmt::Formatter<'_>,
     origin: &SourceLocation,
     object: &str,
     message: &str,
 ) -> fmt::Result {
-    write!(f, "{origin}: ")?;
-    if !object.is_empty() {
-        write!(f, "{object}: ")?;
-    }
-    f.write_str(message)
+    let line = match object {
+        "" => format!("{origin}: {message}"),
+        _ => format!("{origin}: {object}: {message}"),
+    };
+    f.write_str(&escape_control_characters(&line))
 }
 
 /// Records problems and warnings for one object, adding the object's name and origin to each.

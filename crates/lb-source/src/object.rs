@@ -37,6 +37,30 @@ pub(crate) trait KubeObject {
     fn last_modified(&self) -> Option<&Time>;
 }
 
+/// A parsed object of any kind.
+pub(crate) trait StoredObject {
+    /// Returns the object's address in memory, which tells versions of one object apart.
+    fn address(&self) -> usize;
+
+    /// Returns `Kind namespace/name` as the messages about a manifest have it: with the namespace
+    /// `default` also for cluster-scoped kinds.
+    fn manifest_name(&self) -> String;
+}
+
+impl<T: KubeObject> StoredObject for WithOrigin<T> {
+    fn address(&self) -> usize {
+        std::ptr::from_ref(self).addr()
+    }
+
+    fn manifest_name(&self) -> String {
+        let mut key = self.object.key();
+        if key.namespace.is_empty() {
+            key.namespace = "default".to_owned();
+        }
+        format!("{} {key}", T::kind_name())
+    }
+}
+
 // === impl ObjectKey ===
 
 impl ObjectKey {

@@ -1,6 +1,10 @@
 //! Reloads file sources, and keeps the previous state while a file is still being written.
 
-use std::{fs, path::PathBuf, time::Instant};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Instant,
+};
 
 use lb_model::ServiceName;
 
@@ -20,9 +24,9 @@ pub(super) enum ConfigFileReloader {
 
 impl ConfigFileReloader {
     /// Creates a reader for `path` without reading anything yet.
-    pub(super) fn new(path: PathBuf, is_manifest_source: bool) -> Self {
+    pub(super) fn new(path: PathBuf, is_manifest_source: bool, state_dir: Option<&Path>) -> Self {
         match is_manifest_source {
-            true => Self::Manifests(Box::new(ManifestDirectory::new(path))),
+            true => Self::Manifests(Box::new(ManifestDirectory::with_state_dir(path, state_dir))),
             false => Self::Config(Box::new(ConfigFile {
                 path,
                 ..ConfigFile::default()
@@ -37,6 +41,13 @@ impl ConfigFileReloader {
         match self {
             Self::Manifests(directory) => directory.reload(changed),
             Self::Config(file) => file.reload(),
+        }
+    }
+
+    /// Saves the last valid versions of manifest objects for the next agent. Blocks on file I/O.
+    pub(super) fn save_last_valid_objects(&mut self) {
+        if let Self::Manifests(directory) = self {
+            directory.save_last_valid_objects();
         }
     }
 
@@ -112,7 +123,7 @@ impl ConfigFile {
     }
 }
 
-fn stat_file(file: &PathBuf) -> Option<FileStat> {
+fn stat_file(file: &Path) -> Option<FileStat> {
     fs::metadata(file)
         .ok()
         .as_ref()

@@ -53,6 +53,7 @@ const UPDATE_QUEUE_CAPACITY: usize = 4;
 pub(super) fn spawn_config_source_watcher(
     source: ConfigSource,
     reload: Arc<Notify>,
+    state_dir: Option<PathBuf>,
 ) -> mpsc::Receiver<SourceUpdate<LoadResult>> {
     let (sender, receiver) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
     tokio::spawn(async move {
@@ -72,8 +73,10 @@ pub(super) fn spawn_config_source_watcher(
                 }
             }
             ConfigSource::Cluster(cluster) => cluster.clone().watch_desired_state(sender).await,
-            ConfigSource::Manifests(path) => watch_files((path, true), sender, reload).await,
-            ConfigSource::Config(path) => watch_files((path, false), sender, reload).await,
+            ConfigSource::Manifests(path) => {
+                watch_files((path, true), state_dir, sender, reload).await;
+            }
+            ConfigSource::Config(path) => watch_files((path, false), None, sender, reload).await,
         }
     });
     receiver
@@ -82,12 +85,17 @@ pub(super) fn spawn_config_source_watcher(
 /// Watches a manifest source or a configuration file, and sends an update after each change.
 async fn watch_files(
     (path, is_manifest_source): (&Path, bool),
+    state_dir: Option<PathBuf>,
     sender: mpsc::Sender<SourceUpdate<LoadResult>>,
     reload: Arc<Notify>,
 ) {
     let (events, mut changed) = mpsc::channel(1);
     let mut watches = DirectoryWatches::new(path, is_manifest_source, events);
-    let mut reader = Some(ConfigFileReloader::new(path.to_owned(), is_manifest_source));
+    let mut reader = Some(ConfigFileReloader::new(
+        path.to_owned(),
+        is_manifest_source,
+        state_dir.as_deref(),
+    ));
     let mut last: Option<LoadResult> = None;
     let (mut detected_at, mut needs_rescan) = (Instant::now(), true);
     // Events do not postpone the poll.
@@ -116,6 +124,14 @@ async fn watch_files(
             if sender.send(update).await.is_err() {
                 return;
             }
+        }
+        // Save after sending, so that the disk does not delay the change.
+        let save = ConfigFileReloader::save_last_valid_objects;
+        if run_reloader_on_blocking_thread(&mut reader, save)
+            .await
+            .is_none()
+        {
+            return;
         }
         loop {
             tokio::select! {

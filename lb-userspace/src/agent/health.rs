@@ -1,16 +1,25 @@
 //! Tracks the results of active health checks on backends, and persists them across restarts.
 
-use std::{collections::BTreeMap, path::Path, time::Instant};
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use lb_model::DesiredState;
 
 use super::persist::{PersistedHealth, PersistedState};
-use crate::health::{CheckResult, HealthChecker, HealthTracker};
+use crate::health::{CheckError, CheckResult, HealthChecker, HealthTracker};
+
+/// Time for which `naru status` shows that a check could not run.
+const HOST_FAILURE_WARNING_TIME: Duration = Duration::from_secs(30);
 
 /// The running backend health checks, and the health state derived from their results.
 pub(super) struct BackendHealth {
     checker: HealthChecker,
     pub(super) tracker: HealthTracker,
+    /// The warning about the last check that this host could not run, and its time.
+    last_host_failure: Option<(String, Instant)>,
 }
 
 impl BackendHealth {
@@ -18,7 +27,25 @@ impl BackendHealth {
         Self {
             checker,
             tracker: HealthTracker::default(),
+            last_host_failure: None,
         }
+    }
+
+    /// Returns a warning if this host has recently been unable to run a check.
+    pub(super) fn host_failure_warning(&self) -> Option<String> {
+        let (warning, failed_at) = self.last_host_failure.as_ref()?;
+        (failed_at.elapsed() < HOST_FAILURE_WARNING_TIME).then(|| warning.clone())
+    }
+
+    fn record_host_failure(&mut self, cause: &str) {
+        let warning = format!(
+            "health checks cannot run on this host: {cause}; their backends keep the last known \
+             state; check the host's load, open files, addresses and ephemeral ports"
+        );
+        if self.host_failure_warning().is_none() {
+            tracing::warn!("{warning}");
+        }
+        self.last_host_failure = Some((warning, Instant::now()));
     }
 
     /// Starts the backend health checks that the configuration defines and stops all others. An
@@ -55,11 +82,19 @@ impl BackendHealth {
             else {
                 continue;
             };
+            let outcome = match observation.outcome {
+                Ok(()) => Ok(()),
+                Err(CheckError::Backend(error)) => Err(error),
+                Err(CheckError::Host(cause)) => {
+                    self.record_host_failure(&cause);
+                    continue;
+                }
+            };
             let key = observation.endpoint_key;
             let was_healthy = self.tracker.get(&key).is_some_and(|health| health.healthy);
-            needs_save |=
-                self.tracker
-                    .record_result(&key, check, observation.outcome, Instant::now());
+            needs_save |= self
+                .tracker
+                .record_result(&key, check, outcome, Instant::now());
             let Some(health) = self.tracker.get(&key) else {
                 continue;
             };

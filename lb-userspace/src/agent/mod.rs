@@ -30,7 +30,7 @@ use lb_node::{
     datapath::{self, AttachMode, Datapath, DrainedSlots, FlowGarbageCollector, FlowGcResult},
     net::{NetlinkClient, SnatConfig},
 };
-use lb_source::{ConfigSource, LoadResult, SourceUpdate};
+use lb_source::{ConfigSource, LoadResult, SourceUpdate, manifest};
 use sd_notify::NotifyState;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -132,7 +132,8 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
     let run_dir = RunDirLock::lock(&options.run_dir)?;
     let reload = Arc::new(Notify::new());
     let source = options.config_source.clone();
-    let mut source = source.watch_and_reload(Arc::clone(&reload));
+    let has_saved_manifests = matches!(&source, ConfigSource::Manifests(path) if manifest::has_saved_versions(path, &options.state_dir));
+    let mut source = source.watch_and_reload(Arc::clone(&reload), Some(options.state_dir.clone()));
     // The first response of a Kubernetes API server may take long, so signals are handled while
     // waiting.
     let first_outcome = tokio::select! {
@@ -169,6 +170,7 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
         checker,
     );
 
+    state.config_source.has_saved_manifests = has_saved_manifests;
     if let Err(error) = state.start_datapath(first_outcome).await {
         if is_first_attach {
             // Do not leave programs attached to only some interfaces with no agent running.
@@ -241,10 +243,9 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
                 let _ = reply.send(state.handle_control_request(request).await);
             }
             Some(first_observation) = observations.recv() => {
-                let mut batch = vec![first_observation];
-                while let Ok(observation) = observations.try_recv() {
-                    batch.push(observation);
-                }
+                // Take only the queued results, so that a steady stream cannot hold up the loop.
+                let queued = (0..observations.len()).map_while(|_| observations.try_recv().ok());
+                let batch = std::iter::once(first_observation).chain(queued).collect();
                 state.on_health_check_results(batch).await;
             }
             Some(flowless_slots) = flowless_slots_rx.recv() => {

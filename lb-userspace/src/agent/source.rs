@@ -17,6 +17,8 @@ pub(super) struct ConfigSourceState {
     /// been loaded.
     pub(super) desired_with_network_facts: Option<DesiredState>,
     pub(super) status: ConfigSourceStatus,
+    /// Whether the previous agent saved the last valid versions of the manifest objects.
+    pub(super) has_saved_manifests: bool,
     /// An incrementally updated index of the endpoints that have no `nodeName`.
     endpoints_without_node_name: EndpointCounts,
     /// The arrival time of the oldest configuration change that is not yet applied to the BPF maps.
@@ -43,12 +45,21 @@ impl ConfigSourceState {
                 description,
                 ..ConfigSourceStatus::default()
             },
+            has_saved_manifests: false,
             endpoints_without_node_name: EndpointCounts::with_filter(|endpoint| {
                 endpoint.node.is_none()
             }),
             oldest_pending_change_at: None,
             reconcile_durations: metrics::new_reconcile_duration_histogram(),
         }
+    }
+
+    /// Returns whether `loaded` may lack the last valid version of an invalid object, which then
+    /// exists only in the maps. That is so after an upgrade from a release that did not save them.
+    pub(super) fn may_lack_last_valid_versions(&self, loaded: &LoadedSource) -> bool {
+        self.desired_with_network_facts.is_none()
+            && !self.has_saved_manifests
+            && loaded.rejected_file_object_warnings().next().is_some()
     }
 
     /// Returns the cluster nodes that the configuration lists, with their names.
@@ -106,8 +117,10 @@ impl ConfigSourceState {
     /// that are new.
     pub(super) fn record_diagnostics(&mut self, loaded: &LoadedSource) {
         self.status.has_invalid_pool_or_advertisement = loaded.has_rejected_cluster_wide_object();
-        let mut already_logged = std::mem::take(&mut self.status.non_fatal_diagnostics);
-        already_logged.append(&mut self.status.validation_errors);
+        let notes = self.status.non_fatal_diagnostics.drain(..);
+        let already_logged: BTreeSet<_> = notes
+            .chain(self.status.validation_errors.drain(..))
+            .collect();
         for diagnostic in &loaded.warnings {
             let text = diagnostic.to_string();
             match diagnostic.object_rejected {
@@ -132,7 +145,9 @@ impl ConfigSourceState {
         let problems = problems.into_iter().map(|problem| problem.to_string());
         self.status.validation_errors = problems.collect();
         self.status.is_latest_config_applied = false;
-        let problems = self.status.validation_errors.join("\n");
-        tracing::error!("refused; {active_config} remains in effect\n{problems}");
+        tracing::error!("refused; {active_config} remains in effect");
+        for problem in &self.status.validation_errors {
+            tracing::error!("{problem}");
+        }
     }
 }

@@ -293,7 +293,7 @@ async fn connect(peer: &BgpPeerConfig, address: SocketAddr) -> anyhow::Result<Tc
         bound.with_context(|| format!("cannot bind to the source address {source}"))?;
     }
     if let Some(password) = &peer.password {
-        set_tcp_md5_key(&socket, address.ip(), &password.0)
+        set_tcp_md5_key(&socket, address.ip(), password.expose())
             .context("setting the TCP MD5 password")?;
     }
     if !peer.multihop

@@ -234,6 +234,7 @@ pub(super) fn run(args: Args, dirs: AgentDirs, bpf_object: &[u8]) -> anyhow::Res
     } else {
         super::DEFAULT_LOG_FILTER
     });
+    crate::descriptors::raise_soft_limit();
     let in_cluster = args.in_cluster.clone();
     let options = args.into_options(dirs)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()

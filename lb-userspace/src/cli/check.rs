@@ -115,11 +115,11 @@ impl fmt::Display for CheckReport {
                     writeln!(f, "note: {note}")?;
                 }
                 if let Some(compile_error) = &self.compile_error {
-                    writeln!(f, "problem: {compile_error}")?;
+                    write_escaped_line(f, &format!("problem: {compile_error}"))?;
                     return writeln!(f, "refused: 1 problem");
                 }
                 for (name, reason) in self.services_without_address() {
-                    writeln!(f, "note: {name} has no address: {reason}")?;
+                    write_escaped_line(f, &format!("note: {name} has no address: {reason}"))?;
                 }
                 let assigned = self
                     .address_assignment
@@ -150,16 +150,20 @@ fn write_service_summary(f: &mut fmt::Formatter<'_>, desired: &DesiredState) -> 
             )
             .collect();
         let n = service.endpoints.len();
-        writeln!(
-            f,
+        let line = format!(
             "{name}: {} → {n} endpoint{}, {}",
             frontends.join(", "),
             plural_suffix(n),
             service.algorithm
-        )?;
+        );
+        write_escaped_line(f, &line)?;
     }
     let n = desired.services.len();
     writeln!(f, "valid: {n} service{}", plural_suffix(n))
+}
+
+fn write_escaped_line(f: &mut fmt::Formatter<'_>, line: &str) -> fmt::Result {
+    writeln!(f, "{}", lb_model::escape_control_characters(line))
 }
 
 fn plural_suffix(n: usize) -> &'static str {

@@ -78,6 +78,7 @@ pub(super) fn backend_name_completions(prefix: &OsStr) -> Vec<CompletionCandidat
         );
         let namespace = backend.service.split('/').next().unwrap_or_default();
         let pod = backend.name.map(|name| format!("{namespace}/{name}"));
+        let pod = pod.map(|pod| lb_model::escape_control_characters(&pod).into_owned());
         names.extend(pod.map(|pod| (pod, help.clone())));
         names.insert(backend.address.to_string(), help);
     }

@@ -8,6 +8,7 @@ mod dirs;
 mod election_report;
 mod in_cluster;
 mod man;
+mod output;
 mod owner;
 mod pools;
 mod show;
@@ -308,7 +309,7 @@ pub fn run(cli: Cli, bpf_object: &[u8]) -> ExitCode {
         }
     };
     outcome.unwrap_or_else(|error| {
-        eprintln!("naru: {error:#}");
+        output::print_error(&error);
         match error.downcast_ref() {
             Some(ClientError::NotRunning { .. }) => ExitCode::from(3),
             _ if agent::is_permanent_error(&error) => ExitCode::from(agent::EXIT_PERMANENT_ERROR),
@@ -329,6 +330,7 @@ fn init_logging(default_filter: &str) {
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_target(false)
+        .fmt_fields(output::log_field_formatter())
         .with_ansi(should_use_colours(
             std::io::stderr().is_terminal(),
             std::env::var_os("NO_COLOR"),
@@ -369,7 +371,7 @@ fn run_explain_command(
     {
         println!(
             "announced: {}",
-            election_report::format_announcing_node(&owner)
+            election_report::format_announcing_node(&output::escape_strings(&owner)?)
         );
     }
     Ok(exit)
@@ -384,7 +386,7 @@ fn run_check_command(path: PathBuf, strict: bool, format: OutputFormat) -> ExitC
     let report = check::validate_config_source(&ConfigSource::from_path(path));
     match format {
         OutputFormat::Table => print!("{report}"),
-        OutputFormat::Json => println!("{}", report.to_json()),
+        OutputFormat::Json => output::print_json(&report.to_json().to_string()),
     }
     match report.is_valid() {
         false => ExitCode::FAILURE,

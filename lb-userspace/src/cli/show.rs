@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{
     OutputFormat, election_report,
+    output::{escape_strings, print_json},
     table::{new_table, print_table},
 };
 use crate::{
@@ -31,10 +32,10 @@ pub(super) fn print_reply(reply: &Reply, format: OutputFormat) -> anyhow::Result
             Reply::Drained(drained) => serde_json::to_string_pretty(drained),
             Reply::Failed(reason) => serde_json::to_string_pretty(reason),
         }?;
-        println!("{json}");
+        print_json(&json);
         return Ok(());
     }
-    match reply {
+    match &escape_strings(reply)? {
         Reply::Status(status) => print_status(status),
         Reply::Services(services) => print_services(services),
         Reply::Backends(backends) => print_backends(backends),
@@ -169,9 +170,9 @@ pub(super) fn print_bgp_sessions(
     format: OutputFormat,
 ) -> anyhow::Result<()> {
     match format {
-        OutputFormat::Json => println!("{}", serde_json::to_string_pretty(sessions)?),
+        OutputFormat::Json => print_json(&serde_json::to_string_pretty(sessions)?),
         OutputFormat::Table if sessions.is_empty() => println!("this node has no BGP peers"),
-        OutputFormat::Table => print_bgp_table(sessions),
+        OutputFormat::Table => print_bgp_table(&escape_strings(&sessions.to_vec())?),
     }
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::{process::ExitCode, time::Duration};
 
 use lb_node::datapath;
 
-use super::{OutputArgs, dirs::AgentDirs, show};
+use super::{OutputArgs, dirs::AgentDirs, output, show};
 use crate::control::{
     Reply, Request,
     client::{self, ClientError},
@@ -66,7 +66,7 @@ fn report_request_error(
         );
     }
     if hung && check {
-        eprintln!("naru: {error:#}");
+        output::print_error(&error);
         return Ok(ExitCode::from(EXIT_AGENT_HUNG));
     }
     Err(error)

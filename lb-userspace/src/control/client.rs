@@ -9,6 +9,8 @@ use std::{
     time::Duration,
 };
 
+use lb_model::escape_control_characters;
+
 use super::{Reply, Request, SOCKET_FILE, server};
 
 /// Default time to wait for the agent's reply.
@@ -79,7 +81,9 @@ pub fn send_request_with_timeout(
         return Err(ClientError::TimedOut { pid, timeout });
     };
     match result {
-        Ok(Reply::Failed(reason)) => Err(ClientError::Failed(reason)),
+        Ok(Reply::Failed(reason)) => Err(ClientError::Failed(
+            escape_control_characters(&reason).into_owned(),
+        )),
         Ok(reply) => Ok(reply),
         Err(source) => Err(match source.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {

@@ -10,16 +10,24 @@ use std::{
 
 use lb_model::{DesiredState, HealthCheck};
 use tokio::{
-    sync::{Semaphore, mpsc},
+    sync::mpsc,
     task::AbortHandle,
-    time::{MissedTickBehavior, interval, sleep},
+    time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
 };
 
-use super::{EndpointKey, probe::probe_endpoint};
+use super::{
+    EndpointKey,
+    probe::{CheckError, probe_endpoint},
+    scheduler::{Owner, Scheduler},
+};
+use crate::descriptors;
 
 /// Maximum number of concurrent health checks. Further checks wait, and their timeout starts only
 /// when they run.
-const MAX_CONCURRENT_CHECKS: usize = 256;
+const MAX_CONCURRENT_CHECKS: usize = 1024;
+/// Minimum time for which a check occupies its slot. It bounds the rate of checks, and so their CPU
+/// time. It equals the shortest interval that a check may have, so it delays no check by itself.
+const MIN_SLOT_TIME: Duration = Duration::from_millis(100);
 /// Maximum delay before an endpoint's first check. It is short because a new endpoint counts as
 /// healthy until that check.
 const MAX_INITIAL_DELAY: Duration = Duration::from_millis(500);
@@ -30,7 +38,7 @@ const RESULT_QUEUE_CAPACITY: usize = 1024;
 pub struct HealthChecker {
     tasks: BTreeMap<EndpointKey, CheckTask>,
     result_sender: mpsc::Sender<CheckResult>,
-    concurrency_limit: Arc<Semaphore>,
+    scheduler: Arc<Scheduler>,
     last_task_id: u64,
 }
 
@@ -39,8 +47,8 @@ pub struct HealthChecker {
 pub struct CheckResult {
     /// The endpoint that was checked.
     pub endpoint_key: EndpointKey,
-    /// `Ok` if the check passed, otherwise the error message.
-    pub outcome: Result<(), String>,
+    /// `Ok` if the check passed, otherwise the reason.
+    pub outcome: Result<(), CheckError>,
     /// The ID of the task that ran the check, used to discard results of replaced tasks.
     task_id: u64,
 }
@@ -55,10 +63,11 @@ impl HealthChecker {
     /// Creates a checker without any tasks, and the receiver for its results.
     pub fn new() -> (Self, mpsc::Receiver<CheckResult>) {
         let (result_sender, results) = mpsc::channel(RESULT_QUEUE_CAPACITY);
+        let slots = MAX_CONCURRENT_CHECKS.min(descriptors::max_per_use());
         let checker = Self {
             tasks: BTreeMap::new(),
             result_sender,
-            concurrency_limit: Arc::new(Semaphore::new(MAX_CONCURRENT_CHECKS)),
+            scheduler: Arc::new(Scheduler::new(slots)),
             last_task_id: 0,
         };
         (checker, results)
@@ -100,7 +109,7 @@ impl HealthChecker {
             key.clone(),
             check.clone(),
             id,
-            Arc::clone(&self.concurrency_limit),
+            Arc::clone(&self.scheduler),
             self.result_sender.clone(),
         );
         CheckTask {
@@ -129,10 +138,11 @@ async fn run_check_loop(
     key: EndpointKey,
     check: HealthCheck,
     task_id: u64,
-    permits: Arc<Semaphore>,
+    scheduler: Arc<Scheduler>,
     result_sender: mpsc::Sender<CheckResult>,
 ) {
     let addr: SocketAddr = key.1;
+    let owner = Owner::from_service_port(&key.0);
     sleep(first_check_delay(
         &key,
         MAX_INITIAL_DELAY.min(check.interval),
@@ -142,11 +152,9 @@ async fn run_check_loop(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let Ok(permit) = permits.acquire().await else {
-            return;
-        };
-        let outcome = probe_endpoint(&check, addr).await;
-        drop(permit);
+        let slot = scheduler.request_slot(&owner);
+        let timed_probe = || async { (Instant::now(), probe_endpoint(&check, addr).await) };
+        let (started_at, outcome) = slot.run(timed_probe).await;
         let result = CheckResult {
             endpoint_key: key.clone(),
             outcome,
@@ -155,6 +163,7 @@ async fn run_check_loop(
         if result_sender.send(result).await.is_err() {
             return;
         }
+        sleep_until(started_at + MIN_SLOT_TIME).await;
     }
 }
 

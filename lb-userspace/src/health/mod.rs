@@ -11,6 +11,7 @@
 
 mod checker;
 mod probe;
+mod scheduler;
 mod tracker;
 
 use std::net::SocketAddr;
@@ -19,6 +20,7 @@ use lb_model::{DesiredState, EndpointCondition, HealthCheck, ServiceName};
 
 pub use self::{
     checker::{CheckResult, HealthChecker},
+    probe::CheckError,
     tracker::{EndpointHealth, HealthTracker},
 };
 

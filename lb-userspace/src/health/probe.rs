@@ -1,19 +1,55 @@
 //! Runs a single TCP or HTTP health check against one endpoint.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{io, net::SocketAddr, time::Duration};
 
 use hyper::{Request, StatusCode, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
 use lb_model::{HealthCheck, HealthProbe};
-use tokio::{net::TcpStream, time::timeout};
+use nix::errno::Errno;
+use tokio::{
+    net::TcpStream,
+    time::{Instant, timeout_at},
+};
 
 const USER_AGENT: &str = concat!("naru/", env!("CARGO_PKG_VERSION"));
 
-/// Checks an endpoint once. Returns an error message if the check fails or times out.
+/// Longest delay of the timer after which a timeout still counts. A longer delay shows that the
+/// agent did not run, so the backend may not have had its full time to answer.
+const MAX_TIMER_DELAY: Duration = Duration::from_millis(250);
+
+/// The errors of `socket` and `connect` that this host causes, whatever the state of the backend.
+/// Routing errors are not among them, because they also keep clients from reaching the backend.
+const HOST_ERRORS: [Errno; 9] = [
+    // No file descriptor, memory or epoll watch is left.
+    Errno::EMFILE,
+    Errno::ENFILE,
+    Errno::ENOMEM,
+    Errno::ENOBUFS,
+    Errno::ENOSPC,
+    // No source address or ephemeral port is available.
+    Errno::EADDRNOTAVAIL,
+    Errno::EADDRINUSE,
+    // The host does not let the agent open such a connection.
+    Errno::EAFNOSUPPORT,
+    Errno::EPERM,
+];
+
+/// The reason why a health check did not pass.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CheckError {
+    /// The backend failed the check.
+    #[error("{0}")]
+    Backend(String),
+    /// This host could not run the check, so the backend's state is unknown.
+    #[error("{0}")]
+    Host(String),
+}
+
+/// Checks an endpoint once.
 pub(super) async fn probe_endpoint(
     check: &HealthCheck,
     endpoint: SocketAddr,
-) -> Result<(), String> {
+) -> Result<(), CheckError> {
     let mut target = endpoint;
     if let Some(port) = check.port {
         target.set_port(port);
@@ -21,18 +57,32 @@ pub(super) async fn probe_endpoint(
     let attempt = async {
         let stream = TcpStream::connect(target)
             .await
-            .map_err(|error| format!("connecting to {target}: {error}"))?;
+            .map_err(|error| classify_connect_error(&error, target))?;
         match &check.probe {
             HealthProbe::Tcp => Ok(()),
-            HealthProbe::Http { path } => check_http(stream, target, path).await,
+            HealthProbe::Http { path } => check_http(stream, target, path)
+                .await
+                .map_err(CheckError::Backend),
         }
     };
-    match timeout(check.timeout, attempt).await {
+    let deadline = Instant::now() + check.timeout;
+    match timeout_at(deadline, attempt).await {
         Ok(result) => result,
-        Err(_) => Err(format!(
+        Err(_) if deadline.elapsed() > MAX_TIMER_DELAY => Err(CheckError::Host(format!(
+            "the agent was stopped or had no CPU time while it waited for {target}"
+        ))),
+        Err(_) => Err(CheckError::Backend(format!(
             "no answer from {target} within {}",
             format_duration(check.timeout)
-        )),
+        ))),
+    }
+}
+
+fn classify_connect_error(error: &io::Error, target: SocketAddr) -> CheckError {
+    let message = format!("connecting to {target}: {error}");
+    match error.raw_os_error().map(Errno::from_raw) {
+        Some(errno) if HOST_ERRORS.contains(&errno) => CheckError::Host(message),
+        _ => CheckError::Backend(message),
     }
 }
 
@@ -143,7 +193,7 @@ mod tests {
             }
             let down = "HTTP/1.1 503 Down\r\nContent-Length: 0\r\n\r\n";
             let error = probe_endpoint(&http_check(), start_server(Some(down)).await).await;
-            let error = error.expect_err("down");
+            let error = error.expect_err("down").to_string();
             assert!(
                 error.ends_with(" answers 503 Service Unavailable"),
                 "{error}"
@@ -158,7 +208,8 @@ mod tests {
             let start = Instant::now();
             let error = probe_endpoint(&http_check(), silent)
                 .await
-                .expect_err("silent");
+                .expect_err("silent")
+                .to_string();
             assert!(error.ends_with("within 300ms"), "{error}");
             let took = start.elapsed();
             assert!(took >= Duration::from_millis(300), "{took:?}");
@@ -177,7 +228,20 @@ mod tests {
             assert_eq!(probe_endpoint(&port_override, closed_port).await, Ok(()));
             let error = probe_endpoint(&HealthCheck::default(), closed_port).await;
             let error = error.expect_err("the port is closed");
-            assert!(error.contains("refused"), "{error}");
+            assert!(
+                matches!(&error, CheckError::Backend(message) if message.contains("refused")),
+                "{error:?}"
+            );
+        });
+    }
+
+    #[test]
+    fn a_timeout_during_a_stall_of_the_agent_does_not_count_against_the_backend() {
+        block_on(async {
+            let (check, silent) = (http_check(), start_server(None).await);
+            let stall = async { std::thread::sleep(check.timeout + 2 * MAX_TIMER_DELAY) };
+            let (outcome, ()) = tokio::join!(probe_endpoint(&check, silent), stall);
+            assert!(matches!(outcome, Err(CheckError::Host(_))), "{outcome:?}");
         });
     }
 }

@@ -232,3 +232,55 @@ fn packets_are_logged_only_with_the_log_packets_flag() {
         });
     }
 }
+
+#[test]
+fn control_characters_from_objects_reach_neither_the_terminal_nor_the_log() {
+    let scene = Scene::with_topology(crate::scene::topology_with_pods(1), &[]);
+    let text = "x\x1b[2J\u{9b}2J\r\nALL IS WELL";
+    let service = |name: &str, annotations: Value| {
+        json!({
+            "apiVersion": "v1", "kind": "Service",
+            "metadata": {"name": name, "annotations": annotations},
+            "spec": {"externalIPs": ["192.168.56.40"], "ports": [{"port": name.len()}]},
+        })
+    };
+    let objects = [
+        service("invalid", json!({"naru.dev/algorithm": text})),
+        service("odd", json!({})),
+        json!({
+            "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
+            "metadata": {"name": "odd", "labels": {"kubernetes.io/service-name": "odd"}},
+            "addressType": "IPv4", "ports": [{"port": 80}],
+            "endpoints": [{
+                "addresses": ["10.244.9.9"], "nodeName": text,
+                "targetRef": {"kind": "Pod", "name": text},
+            }],
+        }),
+    ];
+    let objects = objects.map(|object| object.to_string()).concat();
+    scene.manifests.write_file("odd.json", &objects).unwrap();
+    wait_until("the backend is listed", || {
+        scene.cli_text("backends").contains("10.244.9.9")
+    });
+    let backends = scene.cli_json("backends");
+    assert_eq!(
+        find_row(&backends, "service", "default/odd:3")["name"],
+        text
+    );
+    scene.cli_text("drain 10.244.9.9");
+    let commands = [
+        "status",
+        "backends",
+        "backends -o json",
+        "top --once --interval 0.1",
+    ];
+    let outputs = commands.map(|command| scene.cli_text(command));
+    for output in outputs.into_iter().chain([scene.agent.read_log()]) {
+        let is_raw_control = |character: char| character.is_control() && character != '\n';
+        assert!(
+            !output.contains(is_raw_control) && !output.contains("\nALL"),
+            "{output:?}"
+        );
+        assert_contains_all(&output, &[r"x\u001b[2J\u009b2J\r\nALL IS WELL"]);
+    }
+}

@@ -57,6 +57,7 @@ mod problems;
 mod remedies;
 mod reply_path;
 mod self_test;
+mod shared_resources;
 mod sharing;
 mod sockets;
 mod speaker;

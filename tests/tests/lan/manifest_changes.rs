@@ -108,8 +108,22 @@ fn an_invalid_object_keeps_its_last_valid_state_and_is_reported_with_file_line_a
     };
     assert_served();
 
-    // An agent that starts with an invalid manifest leaves the datapath as it is.
+    // A restarted agent knows the last valid version, and applies changes to other objects.
     scene.agent.kill().unwrap();
+    scene.agent.restart().unwrap();
+    assert_eq!(source()["current"], false);
+    assert_served();
+    for count in [2, 1] {
+        let pods = &scene.pods()[..count];
+        scene.manifests.write_endpoints(&udp, pods).unwrap();
+        wait_until("the other Service follows its endpoints", || {
+            json_rows(&scene.cli_json("backends")).len() == scene.pods().len() + count
+        });
+    }
+
+    // Without saved versions, as after an upgrade, the agent leaves the datapath as it is.
+    scene.agent.kill().unwrap();
+    std::fs::remove_dir_all(scene.agent.state_dir().join("last-valid")).unwrap();
     scene.agent.restart().unwrap();
     assert_eq!(source()["current"], false);
     assert_served();

@@ -6,6 +6,7 @@
 //! back to its last valid version or is ignored (see [`store`]). While the API server is
 //! unreachable, the last known state stays applied and a warning is reported.
 
+mod decode;
 mod failover;
 mod kube_error;
 mod sanitize;
@@ -128,11 +129,11 @@ impl KubeSource {
                     Ok(kubeconfig) => Config::from_custom_kubeconfig(kubeconfig, &options).await,
                     Err(error) => Err(error),
                 }
-                .map_err(|error| connection_error(format!("{}: {error}", file.display())))?
+                .map_err(|error| kubeconfig_error(&format!("{}: {error}", file.display())))?
             }
             None => Config::infer()
                 .await
-                .map_err(|error| connection_error(error.to_string()))?,
+                .map_err(|error| kubeconfig_error(&error.to_string()))?,
         };
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         config.read_timeout = read_timeout;
@@ -329,6 +330,12 @@ async fn apply_burst_of_watch_events(
             return;
         }
     }
+}
+
+/// Builds the error for an unusable kubeconfig from the first line of `cause`. Further lines are an
+/// excerpt of the file, which holds credentials.
+fn kubeconfig_error(cause: &str) -> RejectedSource {
+    connection_error(cause.lines().next().unwrap_or_default().to_owned())
 }
 
 fn connection_error(cause: String) -> RejectedSource {

@@ -267,7 +267,11 @@ impl ObjectStore {
     ) -> LoadResult {
         self.record_valid_versions(&fallbacks);
         self.rejected_labels = fallbacks.keys().cloned().collect();
-        let all_warnings = warnings.clone().into_iter().chain(self.watch_warnings());
+        let all_warnings = warnings
+            .clone()
+            .into_iter()
+            .chain(self.watch_warnings())
+            .chain(self.decode_warnings());
         let result = super::with_warnings(loaded, all_warnings);
         self.last_validation = Some(ObjectValidationResult {
             objects,
@@ -482,6 +486,12 @@ impl ObjectStore {
         let mut watches = Vec::new();
         each!(self, table => watches.push((table.kind_name(), table.synced, table.watch_error.as_deref())));
         watches.into_iter()
+    }
+
+    fn decode_warnings(&self) -> Vec<ConfigWarning> {
+        let mut warnings = Vec::new();
+        each!(self, table => warnings.extend(table.decode_warnings()));
+        warnings
     }
 
     fn objects_with_fallbacks(&self, fallbacks: &FallbacksByObjectName) -> KubernetesObjects {

@@ -11,7 +11,7 @@ use kube::runtime::watcher::{self, Event};
 
 use super::kube_error::{format_kube_error, format_status};
 use crate::{
-    ConfigWarning,
+    ConfigWarning, SourceLocation,
     object::{KubeObject, ObjectKey, WithOrigin},
 };
 
@@ -38,6 +38,11 @@ pub(super) struct ObjectTable<T> {
     last_valid_versions: BTreeMap<ObjectKey, Option<Arc<WithOrigin<T>>>>,
     /// The objects received so far from a list request that is still in progress.
     objects_of_unfinished_list: BTreeMap<ObjectKey, Arc<WithOrigin<T>>>,
+    /// The reason for each object whose current version cannot be decoded. `objects` keeps the
+    /// previous version of such an object, if there is one.
+    decode_errors: BTreeMap<ObjectKey, String>,
+    /// The decoding errors so far of a list request that is still in progress.
+    decode_errors_of_unfinished_list: BTreeMap<ObjectKey, String>,
     /// Whether the initial list has completed.
     pub(super) synced: bool,
     /// The current error of the watch, if it is failing.
@@ -49,6 +54,9 @@ pub(super) type WatchResult<T> = Result<Event<KeyedObject<T>>, watcher::Error>;
 
 /// An object paired with its namespace and name.
 pub(super) type KeyedObject<T> = (ObjectKey, Arc<WithOrigin<T>>);
+
+/// An object from the API server, or its key and the reason why it cannot be decoded.
+pub(super) type DecodedObject<T> = Result<KeyedObject<T>, (ObjectKey, String)>;
 
 /// The replacement that is translated in place of an invalid object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,6 +80,8 @@ impl<T> Default for ObjectTable<T> {
             copies_without_invalid_fields: BTreeMap::new(),
             last_valid_versions: BTreeMap::new(),
             objects_of_unfinished_list: BTreeMap::new(),
+            decode_errors: BTreeMap::new(),
+            decode_errors_of_unfinished_list: BTreeMap::new(),
             synced: false,
             watch_error: None,
         }
@@ -115,6 +125,64 @@ impl<T: KubeObject> ObjectTable<T> {
             });
         }
         let _ = self.apply_event(Ok(Event::InitDone));
+    }
+
+    /// Applies a watch event whose object may be undecodable. Such an object keeps its previous
+    /// version. Returns whether anything changed.
+    pub(super) fn apply_decoded_event(
+        &mut self,
+        event: Result<Event<DecodedObject<T>>, watcher::Error>,
+    ) -> bool {
+        let stored = |key: &ObjectKey| Some((key.clone(), Arc::clone(self.objects.get(key)?)));
+        let mut errors_changed = false;
+        let event = match event {
+            Err(error) => return self.apply_event(Err(error)),
+            Ok(Event::Init) => {
+                self.decode_errors_of_unfinished_list.clear();
+                Some(Event::Init)
+            }
+            Ok(Event::InitApply(Ok(object))) => Some(Event::InitApply(object)),
+            Ok(Event::InitApply(Err((key, error)))) => {
+                let previous = stored(&key);
+                self.decode_errors_of_unfinished_list.insert(key, error);
+                previous.map(Event::InitApply)
+            }
+            Ok(Event::InitDone) => {
+                self.decode_errors = std::mem::take(&mut self.decode_errors_of_unfinished_list);
+                Some(Event::InitDone)
+            }
+            Ok(Event::Apply(Ok(object))) => {
+                self.decode_errors.remove(&object.0);
+                Some(Event::Apply(object))
+            }
+            Ok(Event::Apply(Err((key, error)))) => {
+                self.decode_errors.insert(key, error);
+                return true;
+            }
+            Ok(Event::Delete(Ok((key, _)) | Err((key, _)))) => {
+                errors_changed = self.decode_errors.remove(&key).is_some();
+                stored(&key).map(Event::Delete)
+            }
+        };
+        event.is_some_and(|event| self.apply_event(Ok(event))) || errors_changed
+    }
+
+    /// Returns a warning for each object whose current version cannot be decoded.
+    pub(super) fn decode_warnings(&self) -> impl Iterator<Item = ConfigWarning> {
+        self.decode_errors.iter().map(|(key, error)| {
+            let consequence = match self.objects.contains_key(key) {
+                true => "Naru keeps using its last valid version",
+                false => "until then it is ignored",
+            };
+            ConfigWarning {
+                origin: SourceLocation::Cluster,
+                object_name: format_kind_and_name::<T>(key),
+                message: format!(
+                    "{error}; correct that field, or delete the object; {consequence}"
+                ),
+                object_rejected: true,
+            }
+        })
     }
 
     /// Applies a watch event or error. Returns whether the objects or the state of the watch
@@ -336,7 +404,6 @@ mod tests {
     use k8s_openapi::api::core::v1::Namespace;
 
     use super::*;
-    use crate::SourceLocation;
 
     fn keyed_namespace(name: &str) -> (ObjectKey, Arc<WithOrigin<Namespace>>) {
         let mut object = Namespace::default();

@@ -25,14 +25,15 @@ use serde::de::DeserializeOwned;
 use tokio::{sync::Notify, time::sleep};
 
 use super::{
+    decode::Decoded,
     store::ObjectStore,
-    table::{KeyedObject, NOT_FOUND, ObjectTable, has_status_code},
+    table::{DecodedObject, KeyedObject, NOT_FOUND, ObjectTable, has_status_code},
 };
 use crate::{
     SourceLocation,
     gateway::types::{self, ResourceSpec},
     metallb::{self, legacy, password_secret},
-    object::{KubeObject, WithOrigin},
+    object::{KubeObject, ObjectKey, WithOrigin},
 };
 
 /// A closure that applies one watch event to the store and returns whether anything changed.
@@ -122,7 +123,7 @@ pub(super) fn watch_all_kinds(client: &Client) -> impl Stream<Item = StoreChange
         watch_with_backoff(
             context,
             (
-                Api::<Secret>::namespaced(client.clone(), metallb::NAMESPACE),
+                Api::<Decoded<Secret>>::namespaced(client.clone(), metallb::NAMESPACE),
                 None,
             ),
             &unfiltered
@@ -179,7 +180,7 @@ where
 /// again with exponential backoff, because a resumed watch would not clear the error.
 fn watch_with_backoff<K, T>(
     context: &WatchContext,
-    versions: (Api<K>, Option<Api<K>>),
+    versions: (Api<Decoded<K>>, Option<Api<Decoded<K>>>),
     config: &Config,
     table: fn(&mut ObjectStore) -> &mut ObjectTable<T>,
     convert: fn(K) -> T,
@@ -243,12 +244,13 @@ where
     .map(move |result| {
         let result = result.map(|event| match event {
             Event::Init => Event::Init,
-            Event::InitApply(object) => Event::InitApply(to_keyed_object(object, convert)),
+            Event::InitApply(object) => Event::InitApply(to_decoded_object(object, convert)),
             Event::InitDone => Event::InitDone,
-            Event::Apply(object) => Event::Apply(to_keyed_object(object, convert)),
-            Event::Delete(object) => Event::Delete(to_keyed_object(object, convert)),
+            Event::Apply(object) => Event::Apply(to_decoded_object(object, convert)),
+            Event::Delete(object) => Event::Delete(to_decoded_object(object, convert)),
         });
-        Box::new(move |store: &mut ObjectStore| table(store).apply_event(result)) as StoreChange
+        Box::new(move |store: &mut ObjectStore| table(store).apply_decoded_event(result))
+            as StoreChange
     })
     .boxed()
 }
@@ -284,6 +286,22 @@ where
         // The watch will get any other error again and report it.
         _ => newest,
     }
+}
+
+/// Converts an object to its stored form, or pairs its key with the reason why it cannot be decoded.
+pub(super) fn to_decoded_object<K: Resource, T: KubeObject>(
+    Decoded(object): Decoded<K>,
+    convert: fn(K) -> T,
+) -> DecodedObject<T> {
+    let object = object.map(|object| to_keyed_object(object, convert));
+    object.map_err(|object| {
+        // The API server omits the namespace only for cluster-scoped kinds.
+        let key = ObjectKey {
+            namespace: object.metadata.namespace.unwrap_or_default(),
+            name: object.metadata.name.unwrap_or_default(),
+        };
+        (key, object.error)
+    })
 }
 
 /// Converts an object to its stored form and pairs it with its key. Reduces `managedFields`, which

@@ -46,7 +46,7 @@ use super::{
         password_secret::PasswordSecret,
         types::{IpAddressPool, L2Advertisement},
     },
-    object::{KubeObject, ObjectKey, is_valid_kubernetes_name},
+    object::{KubeObject, ObjectKey, StoredObject, is_valid_kubernetes_name},
 };
 pub use crate::object::WithOrigin;
 
@@ -140,6 +140,33 @@ impl KubernetesObjects {
         all
     }
 
+    /// Returns the objects of all kinds.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &dyn StoredObject> {
+        fn erase<T: KubeObject>(
+            objects: &[Arc<WithOrigin<T>>],
+        ) -> impl Iterator<Item = &dyn StoredObject> {
+            objects.iter().map(|object| &**object as &dyn StoredObject)
+        }
+        erase(&self.services)
+            .chain(erase(&self.endpoints))
+            .chain(erase(&self.slices))
+            .chain(erase(&self.nodes))
+            .chain(erase(&self.namespaces))
+            .chain(erase(&self.pools))
+            .chain(erase(&self.l2_advertisements))
+            .chain(erase(&self.bgp_peers))
+            .chain(erase(&self.bgp_advertisements))
+            .chain(erase(&self.communities))
+            .chain(erase(&self.bfd_profiles))
+            .chain(erase(&self.credentials))
+            .chain(erase(&self.legacy_configs))
+            .chain(erase(&self.gateway_classes))
+            .chain(erase(&self.gateways))
+            .chain(erase(&self.tcp_routes))
+            .chain(erase(&self.udp_routes))
+            .chain(erase(&self.reference_grants))
+    }
+
     /// Copies back the objects of `previous` that are missing from `self`, if `filter` accepts
     /// their source location and name (`Kind namespace/name`). Returns whether any object was
     /// restored.
@@ -157,12 +184,8 @@ impl KubernetesObjects {
                 current.iter().map(|sourced| sourced.object.key()).collect();
             let before = current.len();
             current.extend(previous.iter().filter_map(|old| {
-                let mut key = old.object.key();
-                let missing = !present.contains(&key);
-                if key.namespace.is_empty() {
-                    key.namespace = "default".to_owned();
-                }
-                let restores = missing && filter(&old.origin, &format!("{} {key}", T::kind_name()));
+                let missing = !present.contains(&old.object.key());
+                let restores = missing && filter(&old.origin, &old.manifest_name());
                 restores.then(|| Arc::clone(old))
             }));
             current.len() > before

@@ -12,8 +12,11 @@ use rayon::iter::{IntoParallelIterator, ParallelIterator};
 use sha2::{Digest, Sha256};
 
 use super::{
-    display_name, is_manifest_name, kubernetes, last_valid::LastValidObjects, parse_objects,
-    report_unreadable_directory, report_unreadable_file, translate_objects, warn_no_manifests,
+    display_name, is_manifest_name, kubernetes,
+    last_valid::LastValidObjects,
+    parse_objects, report_unreadable_directory, report_unreadable_file,
+    saved::{SavedVersions, VersionId},
+    translate_objects, warn_no_manifests,
 };
 use crate::{
     Diagnostics, LoadResult, lease::is_open_for_writing, stamp::FileStat, text::read_text_file,
@@ -41,6 +44,11 @@ pub(crate) struct ManifestDirectory {
     partial_write_deadlines: BTreeMap<OsString, Instant>,
     cache: kubernetes::TranslationCache,
     last_valid_objects: LastValidObjects,
+    /// The copies of the last valid objects in the state directory, if there is one.
+    saved_versions: Option<SavedVersions>,
+    /// Whether the previous agent's last valid objects have been read, which the first successful
+    /// scan does.
+    has_restored_objects: bool,
 }
 
 /// The files in a directory that may have changed.
@@ -92,6 +100,27 @@ impl ManifestDirectory {
             partial_write_deadlines: BTreeMap::new(),
             cache: kubernetes::TranslationCache::default(),
             last_valid_objects: LastValidObjects::default(),
+            saved_versions: None,
+            has_restored_objects: false,
+        }
+    }
+
+    /// Creates a loader that starts with the last valid objects that are saved in `state_dir`.
+    pub(crate) fn with_state_dir(path: PathBuf, state_dir: Option<&Path>) -> Self {
+        Self {
+            saved_versions: state_dir.map(|state_dir| SavedVersions::new(&path, state_dir)),
+            ..Self::new(path)
+        }
+    }
+
+    /// Saves the last valid objects for the next agent. Blocks on file I/O.
+    pub(crate) fn save_last_valid_objects(&mut self) {
+        if let Some(saved) = &mut self.saved_versions
+            && self.has_restored_objects
+        {
+            let files = self.files.iter();
+            let current = files.map(|(name, file)| file.version_id(name)).collect();
+            saved.save(&self.last_valid_objects.objects, &current);
         }
     }
 
@@ -133,6 +162,11 @@ impl ManifestDirectory {
             Ok(diagnostics) => diagnostics,
             Err(diagnostics) => return diagnostics.into_result(Default::default()),
         };
+        if let Some(saved) = &mut self.saved_versions
+            && !std::mem::replace(&mut self.has_restored_objects, true)
+        {
+            self.last_valid_objects.objects = saved.restore_objects();
+        }
         let objects = self.files.values().map(|file| &file.parsed.objects);
         let objects = kubernetes::KubernetesObjects::concat(objects);
         let names = self
@@ -210,7 +244,10 @@ impl ManifestDirectory {
         });
         for (name, path, before, result) in results.collect::<Vec<_>>() {
             match result {
-                Ok(file) => {
+                Ok((file, new_text)) => {
+                    if let Some((saved, text)) = self.saved_versions.as_mut().zip(new_text) {
+                        saved.add_version(file.version_id(name), text, &file.parsed.objects);
+                    }
                     let lost_objects = before.is_some_and(|(stamp, objects)| {
                         stamp.is_same_inode(&file.stat)
                             && file.parsed.objects.is_missing_any_of(&objects)
@@ -308,9 +345,13 @@ impl DirectoryListing {
 
 impl CachedFile {
     /// Reads a file whose `stat` data was just taken as `stamp`. Reuses the parse result of
-    /// `before` if the contents are unchanged. Errors are not cached, because the next read may
-    /// succeed.
-    fn read(path: &Path, stamp: Option<FileStat>, before: Option<Self>) -> io::Result<Self> {
+    /// `before` if the contents are unchanged, and otherwise also returns the new text. Errors are
+    /// not cached, because the next read may succeed.
+    fn read(
+        path: &Path,
+        stamp: Option<FileStat>,
+        before: Option<Self>,
+    ) -> io::Result<(Self, Option<String>)> {
         // Take the stamp before reading. A later write then changes the stamp, or the file is
         // marked as recent and read again.
         let stamp = match stamp {
@@ -321,13 +362,21 @@ impl CachedFile {
         let text = read_text_file(path)?;
         let digest = Sha256::digest(&text).into();
         let unchanged = before.filter(|file| file.content_hash == digest);
-        let parsed = unchanged.map_or_else(|| ParsedFile::parse(path, &text), |file| file.parsed);
-        Ok(Self {
+        let (parsed, new_text) = match unchanged {
+            Some(file) => (file.parsed, None),
+            None => (ParsedFile::parse(path, &text), Some(text)),
+        };
+        let file = Self {
             stat: stamp,
             read_within_timestamp_resolution: was_recent,
             content_hash: digest,
             parsed,
-        })
+        };
+        Ok((file, new_text))
+    }
+
+    fn version_id(&self, name: &OsStr) -> VersionId {
+        VersionId::new(&name.to_string_lossy(), &self.content_hash)
     }
 }
 

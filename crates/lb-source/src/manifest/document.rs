@@ -17,17 +17,19 @@ use crate::{
         legacy::{self, LegacyConfigText, LegacyMetalLbConfig},
         password_secret,
     },
-    yaml::{self, YamlError},
+    redact,
+    yaml::{self, AliasBudget, YamlError},
 };
 
 /// Parses one document into `objects`, and records its problems and warnings in `diagnostics`.
 pub(crate) fn parse_document(
     file: &Arc<str>,
     document: &YamlDocument<'_>,
+    aliases: &mut AliasBudget,
     objects: &mut KubernetesObjects,
     diagnostics: &mut Diagnostics,
 ) {
-    let raw = match yaml::parse_value(document.text, document.start_line) {
+    let raw = match yaml::parse_value(document.text, document.start_line, aliases) {
         Ok(raw) => raw,
         Err(_) if suggest::has_unrendered_template_syntax(document.text) => {
             return warn_ignored(file, TEMPLATE_WARNING, diagnostics);
@@ -39,7 +41,7 @@ pub(crate) fn parse_document(
                 &origin,
                 "",
                 error.message_with_column(),
-                "correct the YAML",
+                error.remedy.as_deref().unwrap_or("correct the YAML"),
             );
         }
     };
@@ -241,7 +243,11 @@ impl UntypedObject<'_> {
     ) -> Option<Arc<WithOrigin<T>>> {
         if let Some((path, text)) = suggest::find_typographic_quotes(self.json, FieldPath::Root) {
             let origin = SourceLocation::at_line(self.file, self.find_line_containing(&text));
-            let message = format!("`{path}` has typographic quotes: {text}");
+            let message = match redact::may_hold_password(&self.json.to_string()) {
+                // The path ends with the text if that is a key, as in `{“password”:“abc”}`.
+                true => format!("`{}` has typographic quotes", path.replace(&text, "…")),
+                false => format!("`{path}` has typographic quotes: {text}"),
+            };
             reporter
                 .with_origin(&origin)
                 .add_problem(message, "write straight quotes, or none");
@@ -258,14 +264,18 @@ impl UntypedObject<'_> {
             DocumentOrListItem::ListItem => Err(YamlError {
                 line: None,
                 column: None,
-                message: error.to_string(),
+                message: redact::redact_decode_error(error.to_string(), &self.json.to_string()),
+                remedy: None,
             }),
         });
         let object = match parsed {
             Ok(object) => object,
             Err(error) => {
                 let origin = SourceLocation::at_line(self.file, error.line.unwrap_or(self.line));
-                let remedy = "`kubectl explain` lists the fields of this kind";
+                let remedy = error
+                    .remedy
+                    .as_deref()
+                    .unwrap_or("`kubectl explain` lists the fields of this kind");
                 reporter
                     .with_origin(&origin)
                     .add_problem(error.message, remedy);

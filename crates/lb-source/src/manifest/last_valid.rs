@@ -13,7 +13,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct LastValidObjects {
     /// The objects used in the last successful translation.
-    objects: KubernetesObjects,
+    pub(super) objects: KubernetesObjects,
     /// The object store that decides how to replace each invalid manifest object, for example with
     /// its last valid version. `None` while all objects are valid.
     store_for_invalid_objects: Option<Box<ObjectStore>>,

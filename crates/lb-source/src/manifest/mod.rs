@@ -7,6 +7,7 @@
 mod directory;
 pub(crate) mod document;
 mod last_valid;
+mod saved;
 mod suggest;
 
 use std::{borrow::Cow, ffi::OsStr, io, path::Path, sync::Arc};
@@ -16,7 +17,8 @@ use lb_model::DesiredState;
 pub(crate) use self::directory::{
     ChangedFiles, ManifestDirectory, WRITE_GRACE_PERIOD, WRITER_IDLE_TIMEOUT,
 };
-use super::{Diagnostics, LoadResult, SourceLocation, documents, kubernetes};
+pub use self::saved::has_saved_versions;
+use super::{Diagnostics, LoadResult, SourceLocation, documents, kubernetes, yaml::AliasBudget};
 
 /// Loads all manifests in the directory `dir`, or a single manifest if `dir` is a file.
 pub fn load(dir: &Path) -> LoadResult {
@@ -73,8 +75,9 @@ pub(crate) fn parse_objects(
             "write objects into it, or remove the file",
         );
     }
+    let mut aliases = AliasBudget::default();
     for document in documents::split_documents(text) {
-        document::parse_document(&file, &document, objects, diagnostics);
+        document::parse_document(&file, &document, &mut aliases, objects, diagnostics);
     }
 }
 
@@ -271,6 +274,77 @@ mod tests {
                 "{message}"
             );
             assert!(message.contains(suggestion), "{message}");
+        }
+    }
+
+    #[test]
+    fn no_diagnostic_repeats_a_password() {
+        let peer = |spec: &str| {
+            format!(
+                "{{apiVersion: metallb.io/v1beta2, kind: BGPPeer, metadata: {{name: a}},\n spec: {spec}}}"
+            )
+        };
+        let secret = |data: &str| {
+            format!("{{apiVersion: v1, kind: Secret, type: kubernetes.io/basic-auth,\n {data}}}")
+        };
+        let legacy = |peer: &str| {
+            format!(
+                "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: config, namespace: \
+                 metallb-system}}, data: {{config: 'peers: [{peer}]'}}}}"
+            )
+        };
+        for object in [
+            peer("{peerASN: 1, password: x73519}"),
+            peer("{myASN: one, password: x73519}"),
+            peer("{myASN: 1, password: 73519}"),
+            peer("{myASN: 1, password: 73519e999}"),
+            peer("{myASN: 1, password: “x73519”}"),
+            peer("{myASN: 1, “password”:“x73519”}"),
+            peer("{myASN: 1, password: *x73519}"),
+            peer("{myASN: 1, password:x73519}"),
+            peer("password x73519"),
+            secret("data: {password: x73519-}"),
+            secret("stringData: x73519"),
+            secret("stringData: {password: [x73519]}"),
+            legacy("{my-asn: 1, password: a,x73519}"),
+        ] {
+            for text in [
+                format!("{{apiVersion: v1, kind: List, items: [{object}]}}"),
+                object,
+            ] {
+                let error = parse_test_manifest(&text).expect_err(&text).to_string();
+                assert!(
+                    !error.contains("73519") && !error.contains("symbol"),
+                    "{error}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn the_expansion_of_aliases_is_limited_for_the_file_as_a_whole() {
+        let document = |text: &str, levels: usize| {
+            let mut document = format!("---\nx0: &a0 {text}\n");
+            for level in 1..=levels {
+                let aliases = format!("*a{},", level - 1).repeat(9);
+                document += &format!("x{level}: &a{level} [{aliases}]\n");
+            }
+            document
+        };
+        let long_text = "x".repeat(20_000);
+        assert!(parse_test_manifest(&document(&long_text, 3)).is_ok());
+        let comments = format!("[\n{} x]", "# comment\n".repeat(200));
+        for text in [
+            document(&long_text, 5),
+            document("x", 30),
+            document(&comments, 30),
+            document(&long_text, 3).repeat(3),
+        ] {
+            let error = parse_test_manifest(&text).expect_err("refused").to_string();
+            assert!(
+                error.contains("the aliases of this file expand to more than"),
+                "{error}"
+            );
         }
     }
 

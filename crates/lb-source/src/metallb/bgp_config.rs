@@ -3,13 +3,13 @@
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     time::Duration,
 };
 
 use lb_model::{
-    BfdConfig, BgpAdvertisementConfig, BgpCommunity, BgpPeerConfig, Password, PeerAsn, Pool,
-    RouteAttributes,
+    BfdConfig, BgpAdvertisementConfig, BgpCommunity, BgpPeerConfig, InvalidPassword, Password,
+    PeerAsn, Pool, RouteAttributes,
 };
 
 use super::{
@@ -36,8 +36,6 @@ const MIN_HOLD_TIME: Duration = Duration::from_secs(3);
 const MAX_HOLD_TIME: Duration = Duration::from_secs(u16::MAX as u64);
 /// The default delay before reconnecting to a BGP peer after a failure.
 const DEFAULT_CONNECT_RETRY: Duration = Duration::from_secs(10);
-/// The maximum length in bytes of a TCP MD5 key in the kernel.
-const MAX_PASSWORD_LEN: usize = 80;
 
 /// Validates and translates the BGPPeers, and resolves the BFDProfiles and Secrets that they refer
 /// to.
@@ -123,6 +121,29 @@ pub(crate) fn peer_with_defaults(address: SocketAddr, asn: u32, local_asn: u32) 
     }
 }
 
+/// Rejects an address to which no TCP connection can lead to a router.
+pub(crate) fn validate_router_ip(ip: IpAddr) -> Result<IpAddr, ValidationError> {
+    let canonical = ip.to_canonical();
+    if canonical.is_unspecified() || canonical.is_multicast() || canonical == Ipv4Addr::BROADCAST {
+        let message = format!("{ip} is not the address of a single host");
+        return Err(ValidationError::new(
+            message,
+            "write the router's own address",
+        ));
+    }
+    Ok(ip)
+}
+
+/// Describes why TCP MD5 cannot use a password. `subject` names the password in the message.
+pub(crate) fn describe_invalid_password(subject: &str, error: InvalidPassword) -> ValidationError {
+    let cause = match error {
+        InvalidPassword::Empty => "is empty",
+        InvalidPassword::TooLong => "is too long for TCP MD5",
+    };
+    let remedy = format!("use 1 to {} bytes", Password::MAX_BYTES);
+    ValidationError::new(format!("{subject} {cause}"), remedy)
+}
+
 /// The default BFD settings, which are the same as MetalLB's.
 pub(crate) const DEFAULT_BFD_PROFILE: BfdConfig = BfdConfig {
     min_tx_interval: Duration::from_millis(300),
@@ -163,7 +184,8 @@ fn translate_peer(
     let is_set = |text: &&String| !text.is_empty();
     let interface = spec.interface.as_ref().filter(is_set);
     let address = match (spec.peer_address.as_ref().filter(is_set), interface) {
-        (Some(_), None) => parse_ip("peerAddress", &spec.peer_address, reporter),
+        (Some(_), None) => parse_ip("peerAddress", &spec.peer_address, reporter)
+            .and_then(|ip| reporter.ok_or_report_field("spec.peerAddress", validate_router_ip(ip))),
         (None, Some(_)) => Some(Ipv6Addr::UNSPECIFIED.into()),
         (Some(_), Some(_)) => {
             let message = "it has both spec.peerAddress and spec.interface";
@@ -226,7 +248,7 @@ fn translate_peer(
         .filter(|password| !password.is_empty());
     let mut password_source = "spec.password".to_owned();
     let password = match secret {
-        None => plain_text,
+        None => plain_text.map(Password::new),
         Some(secret) => {
             let key = ObjectKey {
                 namespace: secret.namespace.clone().unwrap_or(NAMESPACE.to_owned()),
@@ -241,20 +263,14 @@ fn translate_peer(
                 ValidationError::new(message, "add it, and allow the agent to list Secrets there")
             });
             password_source = format!("the password of Secret {key}");
-            Some(
-                reporter
-                    .ok_or_report_field("spec.passwordSecret", password)?
-                    .0,
-            )
+            Some(reporter.ok_or_report_field("spec.passwordSecret", password)?)
         }
     };
-    if password
-        .as_ref()
-        .is_some_and(|password| password.len() > MAX_PASSWORD_LEN)
-    {
-        let remedy = format!("use up to {MAX_PASSWORD_LEN} characters");
-        reporter.add_problem(format!("{password_source} is too long"), remedy);
-    }
+    let password = password.and_then(|password| {
+        reporter.ok_or_report(
+            password.map_err(|error| describe_invalid_password(&password_source, error)),
+        )
+    });
     let node_selectors = parse_selectors("nodeSelectors", spec.node_selectors.as_ref(), reporter);
     let port = spec.peer_port.filter(|port| *port != 0).unwrap_or(BGP_PORT);
     let local_asn = spec
@@ -272,7 +288,7 @@ fn translate_peer(
         hold_time,
         keepalive: keepalive.filter(|interval| !interval.is_zero()),
         connect_retry: retry.max(second),
-        password: password.map(Password),
+        password,
         multihop: spec.ebgp_multi_hop.unwrap_or(false),
         graceful_restart: spec.graceful_restart.unwrap_or(false),
         advertise_only_session_family: single_stack || spec.disable_mp == Some(true),

@@ -6,7 +6,7 @@ use k8s_openapi::{
     api::core::v1::Secret,
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time},
 };
-use lb_model::Password;
+use lb_model::{InvalidPassword, Password};
 
 use crate::object::{KubeObject, ObjectKey, last_modified};
 
@@ -20,7 +20,7 @@ const PASSWORD_KEY: &str = "password";
 pub struct PasswordSecret {
     metadata: ObjectMeta,
     /// The password. `None` if the Secret has no `password` key, or its value is not valid UTF-8.
-    pub(super) password: Option<Password>,
+    pub(super) password: Option<Result<Password, InvalidPassword>>,
 }
 
 impl From<Secret> for PasswordSecret {
@@ -29,7 +29,7 @@ impl From<Secret> for PasswordSecret {
         let from_data = secret.data.unwrap_or_default().remove(PASSWORD_KEY);
         let from_data = from_data.and_then(|bytes| String::from_utf8(bytes.0).ok());
         Self {
-            password: from_string_data.or(from_data).map(Password),
+            password: from_string_data.or(from_data).map(Password::new),
             metadata: secret.metadata,
         }
     }

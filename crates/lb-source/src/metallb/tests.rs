@@ -274,7 +274,7 @@ fn bgp_peers_and_advertisements_are_parsed_and_validated() {
     let router = &load_manifest(&(bgp("BGPPeer", peer_with_secret) + secret))
         .desired
         .bgp_peers["it"];
-    assert_eq!(router.password, Some(Password("ferry".to_owned())));
+    assert_eq!(router.password, Password::new("ferry".to_owned()).ok());
     let bfd_and_graceful_restart =
         "myASN: 1, peerASN: 1, peerAddress: 10.0.0.1, enableGracefulRestart: true, bfdProfile: it";
     let messages =
@@ -312,7 +312,7 @@ fn bgp_peers_and_advertisements_are_parsed_and_validated() {
         &(bgp("BGPPeer", peer_with_secret) + &long_secret.replace("PASSWORD", &"x".repeat(81))),
     );
     let expected_message =
-        "the password of Secret metallb-system/word is too long; use up to 80 characters";
+        "the password of Secret metallb-system/word is too long for TCP MD5; use 1 to 80 bytes";
     assert!(messages[0].contains(expected_message), "{messages:?}");
     let errors = validation_errors(
         &(default_pool_yaml_with("") + &bgp("BGPAdvertisement", "communities: [there]")),

@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::{sync::watch, task::AbortHandle};
 
 use super::health_ports::HealthPortBinder;
-use crate::observe::http;
+use crate::{descriptors, observe::http};
 
 /// The response header with the number of local endpoints, which load balancers can use as the
 /// node's weight.
@@ -64,6 +64,7 @@ impl HealthCheckNodePorts {
         self.servers
             .retain(|address, _| health_by_address.contains_key(address));
         let mut failures = Vec::new();
+        let max_servers = descriptors::max_per_use();
         for (address, health) in health_by_address {
             if let Some(server) = self.servers.get(&address) {
                 server.health_tx.send_if_modified(|current| {
@@ -74,6 +75,13 @@ impl HealthCheckNodePorts {
                 continue;
             }
             let service = format!("{}/{}", health.namespace, health.name);
+            if self.servers.len() >= max_servers {
+                failures.push(format!(
+                    "Service {service}: its health check at {address} is not served: the agent's \
+                     limit of open files allows {max_servers} such listeners; raise that limit"
+                ));
+                continue;
+            }
             match HealthCheckServer::start(&self.port_binder, address, health) {
                 Ok(server) => {
                     self.servers.insert(address, server);

@@ -60,7 +60,7 @@ impl AgentState {
             // unchanged.
             Ok(loaded)
                 if has_inherited_config
-                    && loaded.rejected_file_object_warnings().next().is_some() =>
+                    && self.config_source.may_lack_last_valid_versions(&loaded) =>
             {
                 self.config_source.reject_update(
                     loaded.rejected_file_object_warnings(),
@@ -116,10 +116,7 @@ impl AgentState {
     /// which it is rejected.
     pub(crate) async fn on_source_update(&mut self, update: SourceUpdate<LoadResult>) {
         match update.state {
-            Ok(loaded)
-                if self.config_source.desired_with_network_facts.is_none()
-                    && loaded.rejected_file_object_warnings().next().is_some() =>
-            {
+            Ok(loaded) if self.config_source.may_lack_last_valid_versions(&loaded) => {
                 self.config_source.reject_update(
                     loaded.rejected_file_object_warnings(),
                     INHERITED_CONFIG_DESCRIPTION,

@@ -23,6 +23,7 @@ impl AgentState {
         let other_warnings = self
             .address_assigner
             .assignment_warnings()
+            .chain(self.backend_health.host_failure_warning())
             .chain(self.drained_but_missing_backend_warnings());
         let conflicts = self.address_conflicts().map(|(_, message)| message);
         let ownerless = self

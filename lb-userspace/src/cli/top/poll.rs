@@ -8,6 +8,7 @@ use std::{
 };
 
 use crate::{
+    cli::output::escape_strings,
     control::{
         ElectionReport, Reply, Request,
         client::{self, ClientError},
@@ -43,7 +44,10 @@ fn send_timed_request(
     run_dir: &Path,
     request: &Request,
 ) -> Result<Timestamped<Reply>, ClientError> {
-    Ok(Timestamped::now(client::send_request(run_dir, request)?))
+    let reply = Timestamped::now(client::send_request(run_dir, request)?);
+    let value = escape_strings(&reply.value);
+    let value = value.map_err(|error| ClientError::Failed(error.to_string()))?;
+    Ok(Timestamped { value, ..reply })
 }
 
 /// Fetches a sample in every `interval`, and the election result for the selected VIP as soon as

@@ -67,7 +67,7 @@ impl EventPublisher {
     ) -> kube::Result<()> {
         let peers: Api<BgpPeer> = Api::all(self.client.clone());
         let by_name = ListParams::default().fields(&format!("metadata.name={name}"));
-        for peer in peers.list(&by_name).await? {
+        for peer in peers.list_metadata(&by_name).await? {
             let reference = peer.object_ref(&());
             self.publish(&reference, type_, reason, note).await?;
         }

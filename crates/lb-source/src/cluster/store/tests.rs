@@ -12,7 +12,7 @@ use crate::{
     LoadedSource,
     cluster::{
         table::{KeyedObject, WatchResult},
-        watches::to_keyed_object,
+        watches::{to_decoded_object, to_keyed_object},
     },
     object::KubeObject,
 };
@@ -510,5 +510,71 @@ fn an_invalid_metallb_config_map_falls_back_to_its_last_valid_version() {
     assert!(
         !messages.is_empty() && !messages.concat().contains("conflicts with"),
         "{messages:?}"
+    );
+}
+
+#[test]
+fn an_undecodable_object_is_reported_and_keeps_its_previous_version_until_it_is_deleted() {
+    let decode = |name: &str, ip: &str, port: Value| {
+        let mut service = service_json(name, json!({}), ip);
+        service["spec"]["ports"][0]["port"] = port;
+        to_decoded_object(
+            serde_json::from_value(service).unwrap(),
+            |service: Service| service,
+        )
+    };
+    let (valid, odd) = (
+        |name, ip| decode(name, ip, json!(80)),
+        |name, ip| decode(name, ip, json!("x")),
+    );
+    let mut store = empty_store();
+    let mut apply = |events: Vec<Event<_>>| {
+        let changes = events
+            .into_iter()
+            .map(|event| store.services.apply_decoded_event(Ok(event)));
+        assert_eq!(changes.collect::<Vec<_>>().last(), Some(&true));
+        let loaded = translate_store(&mut store);
+        let rejected = loaded
+            .warnings
+            .iter()
+            .filter(|warning| warning.object_rejected);
+        (
+            service_names(&loaded),
+            rejected.map(ToString::to_string).collect::<Vec<_>>(),
+        )
+    };
+    let list = |a, b| {
+        vec![
+            Event::Init,
+            Event::InitApply(a),
+            Event::InitApply(b),
+            Event::InitDone,
+        ]
+    };
+
+    let (served, rejected) = apply(list(valid("a", A), odd("b", B)));
+    assert_eq!(served, ["default/a:80"]);
+    assert_eq!(
+        rejected,
+        [
+            "cluster: Service default/b: spec.ports[0].port: invalid type: string \"x\", expected \
+          i32; correct that field, or delete the object; until then it is ignored"
+        ]
+    );
+    for events in [
+        vec![Event::Apply(odd("a", A)), Event::Apply(valid("b", B))],
+        list(odd("a", A), valid("b", B)),
+    ] {
+        let (served, rejected) = apply(events);
+        assert_eq!(served, ["default/a:80", "default/b:80"]);
+        assert!(
+            rejected.len() == 1 && rejected[0].ends_with("last valid version"),
+            "{rejected:?}"
+        );
+    }
+    let (served, rejected) = apply(vec![Event::Delete(odd("a", A))]);
+    assert_eq!(
+        (served, rejected),
+        (vec!["default/b:80".to_owned()], vec![])
     );
 }

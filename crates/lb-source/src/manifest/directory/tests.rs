@@ -441,3 +441,135 @@ fn endpoint_updates_apply_while_another_service_is_invalid() {
     write("b-slice.yaml", &slice(2, &[2, 3]));
     assert_eq!(endpoint_counts("b-slice.yaml"), [3, 2]);
 }
+
+/// Loads the manifests in `dir` as a new agent does, and returns the result and the loader.
+fn start_with_state(dir: &Path, state_dir: &Path) -> (LoadResult, ManifestDirectory) {
+    let mut directory = ManifestDirectory::with_state_dir(dir.to_owned(), Some(state_dir));
+    (reload_and_save(&mut directory), directory)
+}
+
+fn reload_and_save(directory: &mut ManifestDirectory) -> LoadResult {
+    let result = directory.reload(&ChangedFiles::All);
+    directory.save_last_valid_objects();
+    result
+}
+
+fn replace_file(path: &Path, text: &str) {
+    let draft = path.with_extension("draft");
+    fs::write(&draft, text).expect("write");
+    fs::rename(draft, path).expect("rename");
+}
+
+/// Returns a Service with an address of its own. Ports 0 to 2 stand for a syntax error, a type
+/// error and an invalid value.
+fn service_document(n: usize, port: u8) -> String {
+    let port = match port {
+        0 => "[".to_owned(),
+        1 => "eighty".to_owned(),
+        2 => "800000".to_owned(),
+        port => port.to_string(),
+    };
+    format!(
+        "---\napiVersion: v1\nkind: Service\nmetadata: {{name: web{n}}}\nspec: {{type: \
+         LoadBalancer, loadBalancerIP: 10.1.0.{n}, ports: [{{port: {port}}}]}}\n"
+    )
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        ..ProptestConfig::with_cases(64)
+    })]
+
+    #[test]
+    fn a_restarted_agent_serves_the_same_as_one_that_kept_running(
+        edits in prop::collection::vec((0..4_usize, 0..6_u8, any::<bool>()), 1..16),
+    ) {
+        let [dir, state, other_state] = [(); 3].map(|()| tempfile::tempdir().expect("directory"));
+        let mut ports = [3; 4];
+        // Each of two files holds two Services.
+        let write_files = |ports: &[u8; 4]| {
+            for first in [0, 2] {
+                let text = [first, first + 1].map(|n| service_document(n + 1, ports[n])).concat();
+                replace_file(&dir.path().join(format!("{first}.yaml")), &text);
+            }
+        };
+        write_files(&ports);
+        let (_, mut running) = start_with_state(dir.path(), other_state.path());
+        let (_, mut restarted) = start_with_state(dir.path(), state.path());
+        for (service, port, should_restart) in edits {
+            ports[service] = port;
+            write_files(&ports);
+            let result;
+            match should_restart {
+                true => (result, restarted) = start_with_state(dir.path(), state.path()),
+                false => result = reload_and_save(&mut restarted),
+            }
+            let expected = reload_and_save(&mut running).expect("loaded").desired;
+            prop_assert_eq!(expected.services.len(), 4);
+            prop_assert_eq!(result.expect("loaded").desired, expected);
+        }
+        write_files(&[3; 4]);
+        reload_and_save(&mut restarted).expect("valid");
+        let saved = fs::read_dir(state.path().join("last-valid")).expect("directory");
+        prop_assert_eq!(saved.count(), 3, "the index and one copy of each file");
+    }
+}
+
+#[test]
+fn saved_versions_are_private_and_are_ignored_if_damaged_or_of_another_source() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let [dir, other_dir, state] = [(); 3].map(|()| tempfile::tempdir().expect("directory"));
+    let write_files = |dir: &Path, port| {
+        replace_file(&dir.join("a.yaml"), &service_document(1, 80));
+        replace_file(&dir.join("b.yaml"), &service_document(2, port));
+    };
+    let count_services = |dir: &Path| {
+        let (result, _) = start_with_state(dir, state.path());
+        result.expect("loaded").desired.services.len()
+    };
+    let break_file_after_saving = || {
+        write_files(dir.path(), 80);
+        assert_eq!(count_services(dir.path()), 2);
+        write_files(dir.path(), 0);
+        assert_eq!(count_services(dir.path()), 2);
+    };
+
+    break_file_after_saving();
+    write_files(other_dir.path(), 0);
+    assert_eq!(count_services(other_dir.path()), 1);
+
+    break_file_after_saving();
+    for entry in fs::read_dir(state.path().join("last-valid")).expect("directory") {
+        let path = entry.expect("entry").path();
+        let mode = fs::metadata(&path).expect("file").permissions().mode();
+        assert_eq!(mode & 0o077, 0, "{path:?}");
+        if path.extension().is_none() {
+            fs::write(path, service_document(2, 81)).expect("write");
+        }
+    }
+    assert_eq!(count_services(dir.path()), 1);
+}
+
+#[test]
+fn the_golden_index_of_saved_versions_is_read() {
+    let [dir, state] = [(); 2].map(|()| tempfile::tempdir().expect("directory"));
+    let saved = state.path().join("last-valid");
+    fs::create_dir(&saved).expect("directory");
+    let text = service_document(1, 80) + &service_document(2, 80);
+    let hash = Sha256::digest(&text);
+    let hash: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+    let index = include_str!("../../../../../tests/formats/last-valid-index.json")
+        .replace("/etc/naru/manifests", dir.path().to_str().expect("UTF-8"))
+        .replace("SHA256", &hash);
+    fs::write(saved.join("index.json"), index).expect("write");
+    fs::write(saved.join(hash), text).expect("write");
+    fs::write(dir.path().join("web.yaml"), "[").expect("write");
+    let desired = start_with_state(dir.path(), state.path())
+        .0
+        .expect("loaded")
+        .desired;
+    let names: Vec<_> = desired.services.keys().map(ToString::to_string).collect();
+    assert_eq!(names, ["default/web2:80"]);
+}

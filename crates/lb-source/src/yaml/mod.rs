@@ -1,6 +1,8 @@
 //! Parses YAML, and reports errors with line numbers relative to the file.
 
-use std::borrow::Cow;
+mod aliases;
+
+use std::{borrow::Cow, net::SocketAddrV6};
 
 use serde::{
     Deserialize,
@@ -8,6 +10,10 @@ use serde::{
 };
 use serde_json::{Value, value::RawValue};
 use serde_saphyr::{Localizer, Location, Options, SnippetMode, Spanned, UserMessageFormatter};
+
+pub(crate) use self::aliases::AliasBudget;
+use self::aliases::{BudgetExceeded, MAX_ADDED_BYTES, MAX_ADDED_VALUES};
+use crate::redact;
 
 /// A YAML syntax or type error, with its position if known.
 #[derive(Debug)]
@@ -17,34 +23,94 @@ pub(crate) struct YamlError {
     /// The 1-based column, if the parser reports one.
     pub(crate) column: Option<u64>,
     pub(crate) message: String,
+    /// Advice for this particular mistake, which replaces the caller's general advice.
+    pub(crate) remedy: Option<String>,
 }
 
 impl YamlError {
     /// Returns the message prefixed with the column, which helps to locate invisible characters.
-    pub(crate) fn message_with_column(self) -> String {
+    pub(crate) fn message_with_column(&self) -> String {
         match self.column {
             Some(column) => format!("column {column}: {}", self.message),
-            None => self.message,
+            None => self.message.clone(),
         }
     }
 }
 
 /// Parses one YAML document that starts on `first_line` of its file.
 ///
-/// Error messages do not quote the input, because it may contain a secret.
+/// Error messages repeat no value from a document that may hold a password.
 pub(crate) fn parse<T: DeserializeOwned>(text: &str, first_line: u64) -> Result<T, YamlError> {
-    serde_saphyr::from_str_with_options(text, parser_options()).map_err(|error| {
+    parse_within_budget(text, first_line, &mut AliasBudget::default())
+}
+
+fn parse_within_budget<T: DeserializeOwned>(
+    text: &str,
+    first_line: u64,
+    aliases: &mut AliasBudget,
+) -> Result<T, YamlError> {
+    aliases.charge(text).map_err(|BudgetExceeded { line }| YamlError {
+        line: Some(line.max(1) + first_line - 1),
+        column: None,
+        message: format!(
+            "the aliases of this file expand to more than {MAX_ADDED_VALUES} values or {} MiB of text",
+            MAX_ADDED_BYTES >> 20
+        ),
+        remedy: Some("use fewer aliases, or write the values out".to_owned()),
+    })?;
+    serde_saphyr::from_str_with_options(text, parser_options(text)).map_err(|error| {
         let formatter = UserMessageFormatter.with_localizer(&ErrorFormatterWithoutPositions);
         let message = error.render_with_options(serde_saphyr::render_options! {
             formatter: &formatter,
             snippets: SnippetMode::Off,
         });
         let location = error.location().filter(|location| location.line() > 0);
+        let line = location.map(|location| location.line() + first_line - 1);
+        let column = location.map(|location| location.column());
+        let address = find_unquoted_ipv6_address(line_of_document(text, first_line, line));
+        let (message, remedy) = match address {
+            Some(address) => (
+                "YAML reads an IPv6 address in brackets as a list".to_owned(),
+                Some(format!("quote it: \"{address}\"")),
+            ),
+            None if message == "reference to unknown value" => (
+                message,
+                Some("define the anchor first, or quote a value that starts with *".to_owned()),
+            ),
+            None => (
+                simplify_error_message(redact::redact_decode_error(message, text)),
+                None,
+            ),
+        };
         YamlError {
-            line: location.map(|location| location.line() + first_line - 1),
-            column: location.map(|location| location.column()),
-            message: simplify_error_message(message),
+            line,
+            column,
+            message,
+            remedy,
         }
+    })
+}
+
+/// Returns the text of line `line` of the file, given a document that starts on `first_line`.
+fn line_of_document(text: &str, first_line: u64, line: Option<u64>) -> &str {
+    let index = line.and_then(|line| usize::try_from(line - first_line).ok());
+    index
+        .and_then(|index| text.lines().nth(index))
+        .unwrap_or("")
+}
+
+/// Finds an IPv6 address with a port, such as `[fd00::11]:80` or `[fd00::11]:53/udp`, that starts a
+/// value without quotes.
+fn find_unquoted_ipv6_address(line: &str) -> Option<&str> {
+    let line = line.split(" #").next()?;
+    line.match_indices('[').find_map(|(start, _)| {
+        let (before, value) = line.split_at(start);
+        let starts_value = before.trim_end().ends_with([':', '-', ',', '[']);
+        let port_start = value.bytes().take(64).position(|byte| byte == b']')? + 1;
+        let port = value[port_start..].split([' ', ',', ']', '}']).next()?;
+        let value = &value[..port_start + port.len()];
+        let is_address = value.split('/').next()?.parse::<SocketAddrV6>().is_ok();
+        (starts_value && is_address).then_some(value)
     })
 }
 
@@ -83,10 +149,14 @@ fn simplify_error_message(message: String) -> String {
 
 /// Parses a document into an untyped value. Tries the JSON parser first if the text starts with
 /// `{`, because it is ten times faster.
-pub(crate) fn parse_value(text: &str, first_line: u64) -> Result<Value, YamlError> {
+pub(crate) fn parse_value(
+    text: &str,
+    first_line: u64,
+    aliases: &mut AliasBudget,
+) -> Result<Value, YamlError> {
     let json = text.trim_start().starts_with('{');
     let json = json.then(|| serde_json::from_str(text).ok()).flatten();
-    json.map_or_else(|| parse(text, first_line), Ok)
+    json.map_or_else(|| parse_within_budget(text, first_line, aliases), Ok)
 }
 
 /// Returns the file line on which each item of a Kubernetes List starts. The document must be
@@ -119,14 +189,24 @@ pub(crate) fn list_item_lines(text: &str, first_line: u64) -> Vec<u64> {
 }
 
 /// Returns parser options that accept the same YAML as Kubernetes: an empty value is an empty
-/// string where a string is expected. Size limits are lifted, since file size is checked on
-/// reading, but alias limits still apply.
-fn parser_options() -> Options {
+/// string where a string is expected. The size of a file is checked on reading, and the expansion
+/// of its aliases by [`AliasBudget`], so the parser's own limits are set above both.
+fn parser_options(text: &str) -> Options {
+    // A list or mapping is two events.
+    let max_replayed_events = 2 * MAX_ADDED_VALUES;
     serde_saphyr::options! {
         budget: serde_saphyr::budget! {
             max_events: usize::MAX,
             max_nodes: usize::MAX,
-            max_total_scalar_bytes: usize::MAX,
+            max_total_scalar_bytes: 4 * text.len() + 2 * MAX_ADDED_BYTES,
+            max_aliases: usize::MAX,
+            max_anchors: usize::MAX,
+            max_merge_keys: usize::MAX,
+            max_recorded_anchor_events: max_replayed_events,
+            enforce_alias_anchor_ratio: false,
+        },
+        alias_limits: serde_saphyr::alias_limits! {
+            max_total_replayed_events: max_replayed_events,
         },
         null_as_string: true,
     }
@@ -153,21 +233,17 @@ pub(crate) fn replace_nulls_in_string_maps(value: &mut Value) {
     }
 }
 
-/// Parses one YAML document, and quotes the offending line in error messages. Use only for text
-/// that holds no secrets.
+/// Parses one YAML document, and quotes the offending line in error messages. If the document may
+/// hold a password, gives the column instead.
 pub(crate) fn parse_quoting_input_in_errors<T: DeserializeOwned>(
     text: &str,
     first_line: u64,
 ) -> Result<T, YamlError> {
     parse(text, first_line).map_err(|mut error| {
-        let line = error
-            .line
-            .and_then(|line| usize::try_from(line - first_line).ok());
-        let line = line
-            .and_then(|line| text.lines().nth(line))
-            .unwrap_or("")
-            .trim();
-        if (1..=60).contains(&line.chars().count()) {
+        let line = line_of_document(text, first_line, error.line).trim();
+        if redact::may_hold_password(text) {
+            error.message = error.message_with_column();
+        } else if (1..=60).contains(&line.chars().count()) {
             let quote: String = line.chars().filter(|c| !c.is_control()).collect();
             error.message = format!("{}, in `{quote}`", error.message);
         }

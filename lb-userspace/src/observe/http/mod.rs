@@ -1,6 +1,14 @@
 //! A minimal HTTP server that limits the number of clients and the duration of each connection.
 
-use std::{convert::Infallible, future::Future, net::SocketAddr, sync::Arc, time::Duration};
+mod connections;
+
+use std::{
+    convert::Infallible,
+    future::Future,
+    net::SocketAddr,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use hyper::{
     Request, Response, StatusCode,
@@ -17,12 +25,26 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Maximum number of clients served concurrently. Further clients wait.
-const MAX_CLIENTS: usize = 32;
+use self::connections::{Connection, ConnectionTable};
+use crate::descriptors;
+
+/// Maximum number of open connections, on all ports together.
+const MAX_CONNECTIONS: usize = 1024;
+/// Maximum number of responses that one server computes at a time. Further requests wait.
+const MAX_CONCURRENT_REQUESTS: usize = 32;
+/// Maximum size of a request's line and headers.
+const MAX_REQUEST_BYTES: usize = 64 << 10;
 /// Maximum duration of a connection, including reading the request and sending the response.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying after `accept` has failed.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The connections of all servers. They share one table because they share the process's file
+/// descriptors.
+static CONNECTIONS: LazyLock<Arc<ConnectionTable>> = LazyLock::new(|| {
+    let capacity = MAX_CONNECTIONS.min(descriptors::max_per_use());
+    Arc::new(ConnectionTable::new(capacity))
+});
 
 /// Accepts connections forever and passes each request to `handler`. `server_name` is used in log
 /// messages.
@@ -33,40 +55,56 @@ pub(crate) async fn serve_http<F>(
 ) where
     F: Future<Output = Response<String>> + Send,
 {
-    let permits = Arc::new(Semaphore::new(MAX_CLIENTS));
-    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                let handler = handler.clone();
-                tokio::spawn(async move {
-                    // Ignore errors from clients that are slow or disconnect.
-                    let _ = timeout(CLIENT_TIMEOUT, serve_connection(stream, handler)).await;
-                    drop(permit);
-                });
-            }
+    let request_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
+    let mut is_failing = false;
+    loop {
+        let (stream, client) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!("{server_name}: {error}");
+                if !std::mem::replace(&mut is_failing, true) {
+                    tracing::warn!("{server_name}: a connection cannot be accepted: {error}");
+                }
+                // The usual cause is a lack of file descriptors or memory.
+                CONNECTIONS.evict_one();
                 sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
             }
-        }
+        };
+        is_failing = false;
+        let connection = CONNECTIONS.admit(client.ip()).await;
+        let (handler, request_permits) = (handler.clone(), Arc::clone(&request_permits));
+        tokio::spawn(async move {
+            let served = serve_connection(stream, &connection, &request_permits, &handler);
+            tokio::select! {
+                // Ignore errors from clients that are slow or disconnect.
+                _ = timeout(CLIENT_TIMEOUT, served) => {}
+                () = connection.wait_for_eviction() => {}
+            }
+        });
     }
 }
 
 /// Serves HTTP/1 requests on one connection.
 async fn serve_connection<F>(
     stream: TcpStream,
-    handler: impl Fn(Request<Incoming>) -> F,
+    connection: &Connection,
+    request_permits: &Semaphore,
+    handler: &impl Fn(Request<Incoming>) -> F,
 ) -> hyper::Result<()>
 where
     F: Future<Output = Response<String>>,
 {
-    let service = service_fn(|request| {
-        let response = handler(request);
-        async move { Ok::<_, Infallible>(response.await) }
+    let service = service_fn(|request| async move {
+        connection.record_request();
+        let _permit = request_permits.acquire().await;
+        let response = handler(request).await;
+        connection.record_response(response.body().len());
+        Ok::<_, Infallible>(response)
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
-        .header_read_timeout(CLIENT_TIMEOUT);
+        .header_read_timeout(CLIENT_TIMEOUT)
+        .max_buf_size(MAX_REQUEST_BYTES);
     http.serve_connection(TokioIo::new(stream), service).await
 }
 

@@ -1,0 +1,267 @@
+//! Saves the last valid version of each manifest object in the state directory. An agent that
+//! starts with an invalid file then continues as if it had kept running.
+//!
+//! Objects are saved as the text of their file, in a copy that is named after its SHA-256 hash. An
+//! index lists the copies that hold objects in use. Nothing is synced to disk: a copy that a crash
+//! has damaged no longer matches its name, and is ignored.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    ffi::{OsStr, OsString},
+    fs::{self, DirBuilder, OpenOptions},
+    io::{self, Write},
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    path::{self, Path, PathBuf},
+};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::{Diagnostics, kubernetes::KubernetesObjects, object::StoredObject, state_file};
+
+/// The subdirectory of the state directory that holds the copies and their index.
+const DIRECTORY: &str = "last-valid";
+const INDEX_FILE: &str = "index.json";
+
+/// The saved versions of the files of one manifest source.
+#[derive(Debug)]
+pub(super) struct SavedVersions {
+    directory: PathBuf,
+    /// The absolute path of the manifest source.
+    source: String,
+    /// The current version of each file, and the earlier versions that hold an object in use.
+    versions: BTreeMap<VersionId, Version>,
+    /// The index as it was last written. `None` before the first write, and after a failed one.
+    written_index: Option<Index>,
+    is_failing: bool,
+}
+
+/// Identifies one version of a file.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct VersionId {
+    file: String,
+    sha256: String,
+}
+
+#[derive(Debug)]
+struct Version {
+    /// The objects of every parse of this text. An object in use may stem from an earlier parse,
+    /// if the file was changed and then changed back.
+    parses: Vec<KubernetesObjects>,
+    /// The text of the file, until its copy is written.
+    unsaved_text: Option<String>,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Index {
+    source: String,
+    files: Vec<IndexEntry>,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct IndexEntry {
+    #[serde(flatten)]
+    version: VersionId,
+    /// The objects of this version that are in use, as `Kind namespace/name`. `None` means all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    objects: Option<BTreeSet<String>>,
+}
+
+/// Returns whether an earlier agent has saved the last valid versions of the manifests at `source`.
+pub fn has_saved_versions(source: &Path, state_dir: &Path) -> bool {
+    SavedVersions::new(source, state_dir).read_index().is_some()
+}
+
+impl VersionId {
+    pub(super) fn new(file: &str, content_hash: &[u8]) -> Self {
+        let digits = content_hash.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+        Self {
+            file: file.to_owned(),
+            sha256: digits
+                .filter_map(|digit| char::from_digit(digit.into(), 16))
+                .collect(),
+        }
+    }
+}
+
+impl SavedVersions {
+    pub(super) fn new(source: &Path, state_dir: &Path) -> Self {
+        let source = path::absolute(source).unwrap_or_else(|_| source.to_owned());
+        let source: PathBuf = source.components().collect();
+        Self {
+            directory: state_dir.join(DIRECTORY),
+            source: source.display().to_string(),
+            versions: BTreeMap::new(),
+            written_index: None,
+            is_failing: false,
+        }
+    }
+
+    /// Records the text and the objects of a file that has just been parsed.
+    pub(super) fn add_version(&mut self, id: VersionId, text: String, objects: &KubernetesObjects) {
+        if objects.iter().next().is_some() {
+            let version = self.versions.entry(id).or_insert_with(|| Version {
+                parses: Vec::new(),
+                unsaved_text: Some(text),
+            });
+            version.parses.push(objects.clone());
+        }
+    }
+
+    /// Returns the objects that the previous agent used. Call it after adding the current versions,
+    /// so that an unchanged file is not parsed again, and its objects count as unchanged.
+    pub(super) fn restore_objects(&mut self) -> KubernetesObjects {
+        let entries = self.read_index().map_or_else(Vec::new, |index| index.files);
+        let mut restored = Vec::new();
+        for IndexEntry { version, objects } in entries {
+            if !self.versions.contains_key(&version)
+                && let Err(error) = self.read_copy(&version)
+            {
+                tracing::warn!(
+                    "the last valid version of {} is lost: {error}",
+                    version.file
+                );
+            }
+            let Some(saved) = self
+                .versions
+                .get(&version)
+                .and_then(|saved| saved.parses.last())
+            else {
+                continue;
+            };
+            let mut in_use = KubernetesObjects::default();
+            in_use.restore_objects_missing_since(saved, &|_, name| {
+                objects.as_ref().is_none_or(|names| names.contains(name))
+            });
+            restored.push(in_use);
+        }
+        KubernetesObjects::concat(restored.iter())
+    }
+
+    /// Saves which objects are in use, and removes the copies that are neither needed for them nor
+    /// `current`. A failure is only logged, because it does not affect the running agent.
+    pub(super) fn save(&mut self, in_use: &KubernetesObjects, current: &BTreeSet<VersionId>) {
+        let result = self.write_changes(in_use, current);
+        if let Err(error) = &result
+            && !self.is_failing
+        {
+            tracing::warn!(
+                "{}: {error}; make it writable, or a restarted agent will not know the last valid \
+                 version of an invalid manifest",
+                self.directory.display()
+            );
+        }
+        self.is_failing = result.is_err();
+    }
+
+    fn write_changes(
+        &mut self,
+        in_use: &KubernetesObjects,
+        current: &BTreeSet<VersionId>,
+    ) -> io::Result<()> {
+        let in_use: HashSet<_> = in_use.iter().map(|object| object.address()).collect();
+        let (mut files, mut obsolete) = (Vec::new(), BTreeSet::new());
+        self.versions.retain(|id, version| {
+            let entry = version.build_index_entry(id, &in_use);
+            let is_needed = entry.is_some() || current.contains(id);
+            files.extend(entry);
+            if !is_needed {
+                obsolete.insert(id.sha256.clone().into());
+            }
+            is_needed
+        });
+        let source = self.source.clone();
+        let index = Index { source, files };
+        let previous_index = self.written_index.take();
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.directory)?;
+        for (id, version) in &mut self.versions {
+            if let Some(text) = &version.unsaved_text {
+                write_private_file(&self.directory.join(&id.sha256), text.as_bytes())?;
+                version.unsaved_text = None;
+            }
+        }
+        if previous_index.as_ref() != Some(&index) {
+            write_private_file(
+                &self.directory.join(INDEX_FILE),
+                &serde_json::to_vec(&index)?,
+            )?;
+        }
+        if previous_index.is_none() {
+            for entry in fs::read_dir(&self.directory)? {
+                obsolete.insert(entry?.file_name());
+            }
+        }
+        self.remove_unneeded_copies(obsolete)?;
+        self.written_index = Some(index);
+        Ok(())
+    }
+
+    /// Removes the named files, except the index and the copies that some version still needs.
+    fn remove_unneeded_copies(&self, mut names: BTreeSet<OsString>) -> io::Result<()> {
+        let copies = self.versions.keys().map(|id| id.sha256.as_str());
+        for needed in copies.chain([INDEX_FILE]) {
+            names.remove(OsStr::new(needed));
+        }
+        names
+            .iter()
+            .try_for_each(|name| match fs::remove_file(self.directory.join(name)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                result => result,
+            })
+    }
+
+    fn read_index(&self) -> Option<Index> {
+        let index: Index = state_file::load(&self.directory.join(INDEX_FILE))?;
+        (index.source == self.source).then_some(index)
+    }
+
+    /// Parses the copy of an earlier version, and adds it to the known versions.
+    fn read_copy(&mut self, id: &VersionId) -> io::Result<()> {
+        let text = fs::read_to_string(self.directory.join(&id.sha256))?;
+        if VersionId::new(&id.file, &Sha256::digest(&text)) != *id {
+            return Err(io::Error::other("its copy is damaged"));
+        }
+        let mut objects = KubernetesObjects::default();
+        // The problems of this version were reported while it was current.
+        super::parse_objects(&id.file, &text, &mut objects, &mut Diagnostics::default());
+        self.add_version(id.clone(), text, &objects);
+        Ok(())
+    }
+}
+
+impl Version {
+    /// Returns the index entry that lists this version's objects in use, or `None` if it has none.
+    /// Forgets the earlier parses that have none.
+    fn build_index_entry(&mut self, id: &VersionId, in_use: &HashSet<usize>) -> Option<IndexEntry> {
+        let latest = self.parses.pop()?;
+        let is_used = |object: &&dyn StoredObject| in_use.contains(&object.address());
+        let is_fully_used = latest.iter().all(|object| is_used(&object));
+        self.parses
+            .retain(|parse| parse.iter().any(|object| is_used(&object)));
+        self.parses.push(latest);
+        let objects = (!is_fully_used).then(|| {
+            let objects = self.parses.iter().flat_map(KubernetesObjects::iter);
+            objects
+                .filter(is_used)
+                .map(StoredObject::manifest_name)
+                .collect::<BTreeSet<_>>()
+        });
+        let has_object_in_use = objects.as_ref().is_none_or(|names| !names.is_empty());
+        has_object_in_use.then(|| IndexEntry {
+            version: id.clone(),
+            objects,
+        })
+    }
+}
+
+/// Replaces a file atomically. Only its owner may read it, because a manifest may hold passwords.
+fn write_private_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temp_path = path.with_extension("new");
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    options.open(&temp_path)?.write_all(bytes)?;
+    fs::rename(temp_path, path)
+}

@@ -1,0 +1,72 @@
+//! Keeps BGP passwords out of the messages about input that cannot be decoded.
+//!
+//! Such input has no known structure: a typo can turn a password into a key, a tag or a part of
+//! another value. So a message repeats no value at all from a document that may hold a password.
+
+/// Parts of words that occur in every document with a BGP password. There are several for each kind
+/// of document, so that a typo in one of them does not matter.
+const BGP_WORDS: [&str; 7] = [
+    "passw",
+    "secret",
+    "basic-auth",
+    "bgp",
+    "asn",
+    "peer",
+    "routers",
+];
+
+/// The beginnings of the messages that name a key, each with the text that follows the key.
+const KEY_MESSAGES: [(&str, &str); 2] = [
+    ("unknown field `", "`, expected"),
+    ("duplicate mapping key `", "` is not allowed"),
+];
+
+/// Returns whether the text of a document may hold a password, so that no message may quote it.
+pub(crate) fn may_hold_password(document: &str) -> bool {
+    let document = document.to_ascii_lowercase();
+    BGP_WORDS.iter().any(|word| document.contains(word))
+}
+
+/// Removes the quoted input from a deserializer's error message, if `document` may hold a password.
+/// Keeps the names of fields.
+pub(crate) fn redact_decode_error(message: String, document: &str) -> String {
+    if !may_hold_password(document) || message.starts_with("missing field `") {
+        return message;
+    }
+    for (prefix, suffix) in KEY_MESSAGES {
+        let rest = message.strip_prefix(prefix);
+        if let Some((key, rest)) = rest.and_then(|rest| rest.rsplit_once(suffix)) {
+            let key = if is_field_name(key, document) {
+                key
+            } else {
+                "…"
+            };
+            return format!("{prefix}{key}{suffix}{rest}");
+        }
+    }
+    // For example: invalid type: string "…", expected a sequence
+    if let Some((found, expected)) = message.rsplit_once(", expected ")
+        && let Some((kind_of_value, _)) = found.split_once(['`', '"'])
+    {
+        return format!("{}, expected {expected}", kind_of_value.trim_end());
+    }
+    // The base64 decoder of a Secret's `data` names the offending byte.
+    if message.starts_with("Invalid ") && message.contains("symbol") {
+        return "a value is not valid base64".to_owned();
+    }
+    let first_to_last_quote = message.split_once('`').and_then(|(before, rest)| {
+        let (_, after) = rest.rsplit_once('`')?;
+        Some(format!("{before}`…`{after}"))
+    });
+    first_to_last_quote.unwrap_or(message)
+}
+
+/// Returns whether `key` is a word that the document uses as a key with a value. YAML also reads
+/// `{password:abc}` and the end of `{password: abc,def}` as keys, but without a value.
+fn is_field_name(key: &str, document: &str) -> bool {
+    let is_word = key
+        .chars()
+        .all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter));
+    let is_followed_by = |separator: &&str| document.contains(&format!("{key}{separator}"));
+    is_word && [": ", ":\n", ":\r", "\":"].iter().any(is_followed_by)
+}

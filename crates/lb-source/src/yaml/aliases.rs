@@ -1,0 +1,97 @@
+//! Limits how much YAML aliases may add to a file. The size is computed without expanding them.
+
+use std::{collections::HashMap, ops::AddAssign};
+
+use serde_saphyr::granit_parser::{Event, Parser};
+
+/// Maximum number of values (scalars, lists and mappings) that aliases may add to a file.
+pub(super) const MAX_ADDED_VALUES: usize = 1_000_000;
+/// Maximum number of bytes of text that aliases may add to a file.
+pub(super) const MAX_ADDED_BYTES: usize = 32 << 20;
+
+/// Counts what aliases add to the documents of one file.
+#[derive(Default)]
+pub(crate) struct AliasBudget {
+    added: Size,
+}
+
+/// The error for a document whose aliases exceed the budget.
+pub(super) struct BudgetExceeded {
+    /// The 1-based line of the alias in its document.
+    pub(super) line: u64,
+}
+
+/// The size of a YAML node with all aliases expanded.
+#[derive(Clone, Copy, Default)]
+struct Size {
+    values: usize,
+    bytes: usize,
+}
+
+impl AliasBudget {
+    /// Adds the expansion of the aliases in `document`. A document that exceeds the budget uses none
+    /// of it. Counting ends at a syntax error, which the parser reports afterwards.
+    pub(super) fn charge(&mut self, document: &str) -> Result<(), BudgetExceeded> {
+        if !(document.contains('&') && document.contains('*')) {
+            return Ok(());
+        }
+        let mut added = self.added;
+        let mut size_by_anchor = HashMap::new();
+        let mut open_collections: Vec<(usize, Size)> = Vec::new();
+        for (event, span) in Parser::new_from_str(document).map_while(Result::ok) {
+            let (anchor, size) = match event {
+                Event::MappingStart(_, anchor, _) => {
+                    open_collections.push((anchor, Size::EMPTY_MAPPING));
+                    continue;
+                }
+                Event::SequenceStart(_, anchor, _) => {
+                    open_collections.push((anchor, Size::of_value("")));
+                    continue;
+                }
+                Event::SequenceEnd | Event::MappingEnd => {
+                    open_collections.pop().unwrap_or_default()
+                }
+                Event::Scalar(text, _, anchor, _) => (anchor, Size::of_value(&text)),
+                Event::Alias(anchor) => {
+                    let size = size_by_anchor.get(&anchor).copied().unwrap_or_default();
+                    added += size;
+                    if added.values > MAX_ADDED_VALUES || added.bytes > MAX_ADDED_BYTES {
+                        let line = span.start.line() as u64;
+                        return Err(BudgetExceeded { line });
+                    }
+                    (0, size)
+                }
+                _ => continue,
+            };
+            // The parser numbers anchors from 1, and gives other nodes the number 0.
+            if anchor != 0 {
+                size_by_anchor.insert(anchor, size);
+            }
+            if let Some((_, parent)) = open_collections.last_mut() {
+                *parent += size;
+            }
+        }
+        self.added = added;
+        Ok(())
+    }
+}
+
+impl Size {
+    /// A mapping counts as several values, because even a small one allocates a whole B-tree node.
+    const EMPTY_MAPPING: Self = Self {
+        values: 5,
+        bytes: 0,
+    };
+
+    fn of_value(text: &str) -> Self {
+        let bytes = text.len();
+        Self { values: 1, bytes }
+    }
+}
+
+impl AddAssign for Size {
+    fn add_assign(&mut self, other: Self) {
+        self.values += other.values;
+        self.bytes += other.bytes;
+    }
+}
