@@ -1,6 +1,7 @@
 //! The part `takeover`: measures the time without an answer after the cable of a VIP's owner is
 //! pulled, for Naru and keepalived in turns.
 
+use std::fs::File;
 use std::net::SocketAddrV4;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -61,9 +62,7 @@ struct Outage {
 
 /// Measures every selected candidate once per round, at each cluster size.
 pub(super) fn run_benchmark(args: &FailoverArgs) -> anyhow::Result<Report> {
-    // Every unanswered request keeps a socket open for two seconds.
-    let (_, max_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, max_files, max_files).context("raising the file limit")?;
+    reserve_file_descriptors().context("reserving file descriptors")?;
     let service = ServiceSpec::nest_server();
     let frontend = SocketAddrV4::new(service.address, service.port);
     let round_count = repetitions_for_fault(args, Fault::CableUnplugged);
@@ -110,6 +109,16 @@ pub(super) fn run_benchmark(args: &FailoverArgs) -> anyhow::Result<Report> {
         }
     }
     Ok(report)
+}
+
+/// Makes room for the sockets of all unanswered requests, each of which stays open for two seconds.
+/// Growing the descriptor table waits for an RCU grace period, which would stall the client during
+/// an outage.
+fn reserve_file_descriptors() -> std::io::Result<()> {
+    let (_, max_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, max_files, max_files)?;
+    let files: std::io::Result<Vec<File>> = (0..2500).map(|_| File::open("/dev/null")).collect();
+    files.map(drop)
 }
 
 /// Pulls the cable of the VIP's owner under traffic, and plugs it in again once all requests are
