@@ -62,3 +62,26 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Pool {{ $labels.pool }} has less than a tenth of its addresses left."
+      - alert: NaruFlowTableNearlyFull
+        expr: naru_flow_table_established / naru_flow_table_max_flows >= 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Established connections fill over 80% of the flow table of {{ $labels.instance }}: raise --max-flows."
+      - alert: NaruSnatPortsNearlyExhausted
+        expr: naru_snat_ports_used / naru_snat_ports_max >= 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses over 80% of its SNAT ports to a backend: naru status names it."
+      - alert: NaruConnectionsEvicted
+        expr: increase(naru_flow_table_evictions_total{state="established"}[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The full flow table of {{ $labels.instance }} evicts idle established connections: raise --max-flows."
+      - alert: NaruNewConnectionsDropped
+        expr: sum by (instance, verdict) (rate(naru_packets_total{verdict=~"table_full|ports_exhausted"}[1m])) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} drops new connections ({{ $labels.verdict }}): naru status says what to do."

@@ -148,3 +148,45 @@ tests:
         exp_alerts:
           - exp_labels: {severity: info, pool: lan, instance: a}
             exp_annotations: {summary: 'Pool lan has less than a tenth of its addresses left.'}
+
+  - name: the flow table and the SNAT ports run out on one node
+    interval: 30s
+    input_series:
+      - {series: 'naru_flow_table_max_flows{instance="nuc01"}', values: '1000x20'}
+      - {series: 'naru_flow_table_established{instance="nuc01"}', values: '100x3 800x16'}
+      - {series: 'naru_flow_table_evictions_total{instance="nuc01", state="established"}', values: '0x3 5x16'}
+      - {series: 'naru_snat_ports_max{instance="nuc01"}', values: '100x20'}
+      - {series: 'naru_snat_ports_used{instance="nuc01"}', values: '10x3 90x16'}
+      - {series: 'naru_packets_total{instance="nuc01", hook="xdp", verdict="table_full"}', values: '0x3 9+9x16'}
+      # A SYN flood fills the table of this node and causes one race, which harms no connection.
+      - {series: 'naru_flow_table_max_flows{instance="nuc02"}', values: '1000x20'}
+      - {series: 'naru_flow_table_established{instance="nuc02"}', values: '799x20'}
+      - {series: 'naru_flow_table_evictions_total{instance="nuc02", state="syn-received"}', values: '0+9000x20'}
+      - {series: 'naru_snat_ports_max{instance="nuc02"}', values: '0x20'}
+      - {series: 'naru_snat_ports_used{instance="nuc02"}', values: '0x20'}
+      - {series: 'naru_packets_total{instance="nuc02", hook="xdp", verdict="table_full"}', values: '0x9 1x10'}
+    alert_rule_test:
+      - {alertname: NaruFlowTableNearlyFull, eval_time: 90s, exp_alerts: []}
+      - alertname: NaruFlowTableNearlyFull
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: nuc01}
+            exp_annotations: {summary: 'Established connections fill over 80% of the flow table of nuc01: raise --max-flows.'}
+      - {alertname: NaruSnatPortsNearlyExhausted, eval_time: 90s, exp_alerts: []}
+      - alertname: NaruSnatPortsNearlyExhausted
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: nuc01}
+            exp_annotations: {summary: 'nuc01 uses over 80% of its SNAT ports to a backend: naru status names it.'}
+      - {alertname: NaruConnectionsEvicted, eval_time: 90s, exp_alerts: []}
+      - alertname: NaruConnectionsEvicted
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: nuc01, state: established}
+            exp_annotations: {summary: 'The full flow table of nuc01 evicts idle established connections: raise --max-flows.'}
+      - {alertname: NaruNewConnectionsDropped, eval_time: 90s, exp_alerts: []}
+      - alertname: NaruNewConnectionsDropped
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: nuc01, verdict: table_full}
+            exp_annotations: {summary: 'nuc01 drops new connections (table_full): naru status says what to do.'}

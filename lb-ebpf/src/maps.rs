@@ -7,10 +7,11 @@ use aya_ebpf::{
 };
 use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedDevice, CachedFrontend,
-    CachedNextHop, ClientNextHop, Device, DirectToPodConnection, DryRunTrace, FlowBucket,
-    FlowTuples, Frontend, FrontendMapValue, HostStackConnection, NodePortState, ReplyBucket,
-    ServiceClient, SessionAffinityEntry, Slot, SlotTable, SocketKey, SocketTranslation,
-    StackBypassEntry, StatelessRevNat, TrafficCounters, Tuple, Verdict, VerdictCount,
+    CachedNextHop, ClientNextHop, Device, DirectToPodConnection, DryRunTrace, EvictionCounters,
+    FlowBucket, FlowTuples, Frontend, FrontendMapValue, HostStackConnection, NodePortState,
+    ReplyBucket, ServiceClient, SessionAffinityEntry, Slot, SlotTable, SocketKey,
+    SocketTranslation, StackBypassEntry, StatelessRevNat, TrafficCounters, Tuple, Verdict,
+    VerdictCount,
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_SEED, MAX_ADDRESSES, MAX_AFFINITY_CLIENTS,
         MAX_BACKENDS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS,
@@ -201,6 +202,9 @@ pub static VERDICTS: PerCpuArray<VerdictCount, { Verdict::COUNTERS }> = PerCpuAr
 pub static SERVICE_STATS: PerCpuArray<TrafficCounters, MAX_SERVICES> = PerCpuArray::new();
 #[btf_map]
 pub static BACKEND_STATS: PerCpuArray<TrafficCounters, MAX_BACKENDS> = PerCpuArray::new();
+/// The per-CPU counts of flows that were evicted from `FLOWS` before they expired.
+#[btf_map]
+pub static EVICTIONS: PerCpuArray<EvictionCounters, 1> = PerCpuArray::new();
 /// The per-CPU cache of the coarse clock for flow timeouts. Bits 0–31 hold the time in ticks of
 /// about one second, and bits 32–63 the low half of the jiffies counter when it was read.
 #[btf_map]

@@ -60,6 +60,38 @@ const STORED_TICK_BITS: u32 = 24;
 /// Mask of the low 24 bits of a tick, which are the bits that a flow entry stores.
 pub const TICK_MASK: u32 = u32::MAX >> (32 - STORED_TICK_BITS);
 
+/// Idle timeout in ticks of an established TCP connection. No other timeout is nearly as long.
+const ESTABLISHED_TIMEOUT: u32 = 86_400;
+/// Idle timeout in ticks of a UDP or SCTP flow that has had a reply.
+const REPLIED_DATAGRAM_TIMEOUT: u32 = 120;
+
+/// Idle time in ticks from which a full flow table may evict an established TCP connection. It is
+/// longer than the keepalive intervals of common applications. Entries of clients that vanished
+/// without a FIN would otherwise keep new flows out for a day.
+pub const TCP_ACTIVE_TICKS: u32 = 300;
+/// Idle time in ticks from which a full flow table may evict an established UDP or SCTP flow. It is
+/// short because nothing marks the end of such a flow, but longer than the interval at which replies
+/// restart the timeout, see [`next_timeout_refresh_tick`].
+pub const DATAGRAM_ACTIVE_TICKS: u32 = 20;
+
+/// Returns 1 if a flow in `state` with `ticks_left` until its expiry is established and active, so
+/// that it must not be evicted, and 0 otherwise. `ticks_left` is 0 for an expired flow.
+///
+/// The remaining lifetime stands in for the protocol, which a flow entry does not store. The code
+/// has no branch, because the verifier would follow it for each entry of a bucket. The BPF program
+/// passes an optimisation barrier as `opaque`, which keeps the compiler from adding one.
+#[inline(always)]
+pub fn is_active_branchless(state: FlowState, ticks_left: u32, opaque: impl Fn(u64) -> u64) -> u64 {
+    let is_active_tcp =
+        opaque(u64::from(ESTABLISHED_TIMEOUT - TCP_ACTIVE_TICKS).wrapping_sub(ticks_left.into()))
+            >> 63;
+    // The window of 32 ticks ends above the timeout, which allows for a CPU whose clock lags.
+    let outside_window =
+        ticks_left.wrapping_sub(REPLIED_DATAGRAM_TIMEOUT - DATAGRAM_ACTIVE_TICKS + 1) >> 5;
+    let mismatch = u32::from(state.difference_from_established()) | outside_window;
+    is_active_tcp | opaque(u64::from(mismatch).wrapping_sub(1)) >> 63
+}
+
 /// Idle timeout in ticks of a half-closed TCP connection. It is long because the other side may
 /// still have much data to send.
 pub(crate) const HALF_CLOSED_TIMEOUT: u32 = 3_600;
@@ -163,12 +195,12 @@ impl FlowState {
 
     /// Returns the state after a client packet with `tcp_flags` (0 for UDP), for a flow whose
     /// replies are not tracked, as with DSR. Any packet other than an initial SYN is taken as proof
-    /// that the backend has replied.
+    /// that the backend has replied. A UDP flow is confirmed only by its second datagram.
     #[inline(always)]
     #[must_use]
     pub const fn after_client_packet_replies_unseen(self, tcp_flags: u8) -> Self {
-        Self(self.0 | (is_not_initial_syn(tcp_flags) as u8 * Self::REPLIED.0))
-            .after_client_packet(tcp_flags)
+        let replied = is_not_initial_syn(tcp_flags) as u8 * Self::REPLIED.0;
+        Self(self.after_client_packet(tcp_flags).0 | replied)
     }
 
     #[inline(always)]
@@ -188,6 +220,21 @@ impl FlowState {
     #[inline(always)]
     pub const fn contains(self, other: Self) -> bool {
         self.0 & other.0 == other.0
+    }
+
+    /// Returns whether the flow is confirmed in both directions, and neither side has closed or
+    /// reset it.
+    pub const fn is_established(self) -> bool {
+        self.difference_from_established() == 0
+    }
+
+    /// Returns the flags in which this state differs from that of an established flow.
+    #[inline(always)]
+    const fn difference_from_established(self) -> u8 {
+        let assured = Self::REPLIED.0 | Self::CONFIRMED.0;
+        let closing =
+            Self::CLIENT_FIN.0 | Self::BACKEND_FIN.0 | Self::CLIENT_RST.0 | Self::BACKEND_RST.0;
+        self.0 & (assured | closing) ^ assured
     }
 
     /// Returns whether the most recent packet from either side was an RST.
@@ -232,9 +279,9 @@ impl FlowState {
                 HALF_CLOSED_TIMEOUT
             }
             (true, _) if self.is_closing() => 120,
-            (true, true) if self.contains(Self::CONFIRMED) => 86_400,
+            (true, true) if self.contains(Self::CONFIRMED) => ESTABLISHED_TIMEOUT,
             (true, _) => 60,
-            (false, true) => 120,
+            (false, true) => REPLIED_DATAGRAM_TIMEOUT,
             (false, false) => 30,
         }
     }
@@ -426,7 +473,10 @@ mod tests {
         assert!(!is_assured(unreplied) && !is_assured(answered));
         assert!(is_assured(answered.after_client_packet(0)));
         let one_way = FlowState::default().after_client_packet_replies_unseen(0);
-        assert!(is_assured(one_way), "replies are not tracked");
+        assert!(
+            !is_assured(one_way) && is_assured(one_way.after_client_packet_replies_unseen(0)),
+            "replies are not tracked"
+        );
         let syn_sent = FlowState::default().after_client_packet_replies_unseen(tcp_flag::SYN);
         assert!(
             !is_assured(syn_sent)
@@ -451,6 +501,25 @@ mod tests {
                     "{}",
                     state.name(tcp)
                 );
+            }
+        }
+    }
+
+    #[test]
+    fn only_an_established_flow_with_a_recent_packet_is_protected_from_eviction() {
+        for (tcp, active_ticks) in [(true, TCP_ACTIVE_TICKS), (false, DATAGRAM_ACTIVE_TICKS)] {
+            for state in (0..1 << 7).map(FlowState) {
+                let timeout = state.idle_timeout_ticks(tcp);
+                // An idle time of -1 occurs on a CPU whose clock lags.
+                for idle in (-1..400).filter(|idle| *idle <= timeout.cast_signed()) {
+                    let left = timeout.wrapping_add_signed(-idle);
+                    assert_eq!(
+                        is_active_branchless(state, left, |value| value) == 1,
+                        state.is_established() && idle < active_ticks.cast_signed(),
+                        "{state:?}, tcp {tcp}, idle for {idle} ticks"
+                    );
+                }
+                assert_eq!(is_active_branchless(state, 0, |value| value), 0, "expired");
             }
         }
     }

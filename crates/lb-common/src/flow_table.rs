@@ -166,8 +166,8 @@ const SECOND_HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Returns the number of buckets for a flow table that must hold `entries` flows.
 ///
-/// The table gets 50 % spare capacity, because a new flow evicts another if both of its buckets are
-/// full. At this load that happens to less than about one flow in ten million.
+/// The table gets 50 % spare capacity, because a new flow evicts another, or is dropped, if both of
+/// its buckets are full. At this load that happens to less than about one flow in ten million.
 pub const fn flow_bucket_count(entries: u32) -> u32 {
     let needed = (entries as u64 * 3 / 2).div_ceil(WAYS as u64);
     // Entry indices must fit into 32 bits.
@@ -176,6 +176,12 @@ pub const fn flow_bucket_count(entries: u32) -> u32 {
     } else {
         MAX_BUCKETS
     }
+}
+
+/// Returns the number of flows that a table with `buckets` buckets is sized for. This is the inverse
+/// of [`flow_bucket_count`].
+pub const fn max_flows_of_buckets(buckets: u32) -> u32 {
+    buckets.saturating_sub(1) * WAYS * 2 / 3
 }
 
 const MAX_BUCKETS: u32 = 1 << 24;
@@ -275,6 +281,8 @@ mod tests {
         for entries in [1, 3, 4, 1_000, 1 << 18, 1_000_000] {
             let capacity = flow_bucket_count(entries) * WAYS;
             assert!(capacity * 2 >= entries * 3 && capacity <= entries * 3 / 2 + 16);
+            let max_flows = max_flows_of_buckets(flow_bucket_count(entries));
+            assert!((entries..entries + 6).contains(&max_flows), "{entries}");
         }
         assert_eq!(flow_bucket_count(u32::MAX), MAX_BUCKETS);
     }

@@ -57,7 +57,7 @@ pub use service::{
 };
 pub use slot::Slot;
 pub use socket::{SocketKey, SocketTranslation};
-pub use stats::{TrafficCounters, VerdictCount};
+pub use stats::{EvictionCounters, TrafficCounters, VerdictCount};
 pub use trace::DryRunTrace;
 pub use verdict::{Hook, Verdict};
 

@@ -2,9 +2,9 @@
 
 use crate::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedNextHop, Device,
-    DirectToPodConnection, DryRunTrace, Frontend, FrontendMapValue, HostStackConnection,
-    NodePortState, ServiceClient, SessionAffinityEntry, Slot, SlotTable, SocketKey,
-    SocketTranslation, StatelessRevNat, TrafficCounters, Tuple, VerdictCount,
+    DirectToPodConnection, DryRunTrace, EvictionCounters, Frontend, FrontendMapValue,
+    HostStackConnection, NodePortState, ServiceClient, SessionAffinityEntry, Slot, SlotTable,
+    SocketKey, SocketTranslation, StatelessRevNat, TrafficCounters, Tuple, VerdictCount,
 };
 
 macro_rules! pod {
@@ -40,6 +40,7 @@ pod!(
     SocketKey,
     TrafficCounters,
     DryRunTrace,
+    EvictionCounters,
     Tuple,
     VerdictCount,
 );

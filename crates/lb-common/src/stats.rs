@@ -1,5 +1,7 @@
 //! Per-CPU traffic counters. The reader sums the copies of all CPUs.
 
+use crate::FlowState;
+
 /// Traffic counters of a service or backend, 40 bytes: the value of the maps `SERVICE_STATS` (key:
 /// service index) and `BACKEND_STATS` (key: [`crate::BackendId::index`]). Byte counts include the
 /// link-layer header.
@@ -49,5 +51,46 @@ impl core::ops::AddAssign for VerdictCount {
     fn add_assign(&mut self, other: Self) {
         self.packets = self.packets.wrapping_add(other.packets);
         self.bytes = self.bytes.wrapping_add(other.bytes);
+    }
+}
+
+/// The numbers of unexpired flows that were evicted from the full flow table, by protocol and
+/// state: the only value of the `EVICTIONS` map.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EvictionCounters([u64; 1 << u8::BITS]);
+
+impl EvictionCounters {
+    /// The bit of a counter's index that is set for TCP. The other bits hold the [`FlowState`].
+    const TCP: u8 = 1 << 7;
+
+    /// Counts one evicted flow.
+    #[inline(always)]
+    pub fn count(&mut self, state: FlowState, tcp: bool) {
+        let index = state.0 & !Self::TCP | (u8::from(tcp) * Self::TCP);
+        if let Some(count) = self.0.get_mut(usize::from(index)) {
+            *count += 1;
+        }
+    }
+
+    /// Iterates over the counters, each with the name of its state, see [`FlowState::name`]. Several
+    /// counters have the same name.
+    pub fn by_state_name(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let name = |index: u8| FlowState(index & !Self::TCP).name(index & Self::TCP != 0);
+        (0..=u8::MAX).map(name).zip(self.0)
+    }
+}
+
+impl Default for EvictionCounters {
+    fn default() -> Self {
+        Self([0; _])
+    }
+}
+
+impl core::ops::AddAssign for EvictionCounters {
+    fn add_assign(&mut self, other: Self) {
+        for (count, other) in self.0.iter_mut().zip(other.0) {
+            *count = count.wrapping_add(other);
+        }
     }
 }

@@ -134,7 +134,7 @@ verdicts! {
     Uncut = "uncut", Drop, "The packet exceeds the MTU of the egress interface, and its sender expects routers to fragment it (DF is not set). Naru leaves fragmentation to tunnel interfaces (VXLAN, Geneve). Raise the MTU of the egress interface.";
     PortsExhausted = "ports_exhausted", Drop, "No source port is free for a connection to the backend. There are too many connections from this node to one backend, or from one client to a local backend through several addresses.";
     TupleClash = "tuple_clash", Drop, "Two CPUs raced to create the same flow, or a flood left no space for the flow's reply entry. The client's retry will be served.";
-    TableFull = "table_full", Drop, "The flow entry could not be created, because other CPUs were inserting into the same buckets of the flow table. The client will retry. A steady rate indicates a bug: please report it.";
+    TableFull = "table_full", Drop, "A new flow was dropped, because its buckets in the flow table hold only active established connections. Raise --max-flows. A few such drops also occur when two CPUs take the same entry. The client will retry.";
     EmitFailed = "emit_failed", Drop, "A BPF helper failed to rewrite or send the packet. This is a bug: please report it.";
 }
 

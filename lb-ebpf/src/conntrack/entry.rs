@@ -2,7 +2,8 @@
 //! in `REPLIES` if its replies are tracked.
 
 use lb_common::{
-    BackendId, FlowState, FlowTuples, PackedTableEntry, Protocol, ReverseNatData, Tuple, Verdict,
+    BackendId, Flow, FlowState, FlowTuples, PackedTableEntry, Protocol, ReverseNatData, Tuple,
+    Verdict,
     flow::{
         MAX_TIMEOUT_TICKS, can_skip_timeout_refresh, eviction_threshold_ticks_left,
         next_timeout_refresh_tick, tick_forcing_timeout_refresh, ticks_left,
@@ -291,9 +292,13 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
         }
         None => {
             let now = scratch.classification.arrival_time_ticks;
-            table::allocate_entry(&FLOWS, &key, |first, second| {
+            let allocated = table::allocate_entry(&FLOWS, &key, |first, second| {
                 table::eviction_cost_by_remaining_lifetime(first, second, now)
-            })
+            });
+            if let Some(previous) = allocated {
+                count_eviction_if_live(previous, now);
+            }
+            allocated
         }
     };
     let flow_index = found.ok_or(Verdict::TableFull)?.index;
@@ -340,6 +345,18 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
         );
     }
     Ok(())
+}
+
+/// Counts an eviction if a newly allocated entry held a flow that had not expired.
+#[inline(always)]
+fn count_eviction_if_live(previous: TableEntrySnapshot, now: u32) {
+    let flow = Flow::from_entry(previous.entry);
+    if previous.entry.is_occupied()
+        && !flow.is_expired(now)
+        && let Some(tuples) = flow_tuples_at(previous.index)
+    {
+        counters::count_eviction(flow.state, tuples.original.protocol == Protocol::Tcp as u8);
+    }
 }
 
 /// Inserts [`Scratch::reply_tuple`] into `REPLIES` for the flow at `flow_index`. Returns the new

@@ -10,8 +10,8 @@
 //! sides of every branch.
 
 use lb_common::{
-    PackedTableEntry, ReverseNatData, Tuple,
-    flow::{MAX_TIMEOUT_BITS, ticks_left},
+    FlowState, PackedTableEntry, ReverseNatData, Tuple,
+    flow::{MAX_TIMEOUT_BITS, is_active_branchless, ticks_left},
     flow_table::{BucketLayout, HashedTuple, WAYS, reply_bucket_count},
 };
 
@@ -186,7 +186,7 @@ pub fn eviction_cost_free_entries_only(first_word: u64, _second_word: *const u64
 }
 
 /// Computes an eviction cost that grows with the flow's remaining lifetime, so that the flow
-/// closest to expiry is evicted first.
+/// closest to expiry is evicted first. An active established flow is not evictable.
 #[inline(always)]
 pub fn eviction_cost_by_remaining_lifetime(
     first_word: u64,
@@ -201,8 +201,11 @@ pub fn eviction_cost_by_remaining_lifetime(
     let expired_mask = 0_u32.wrapping_sub(expired as u32);
     let busy =
         !occupied_mask & hide_from_optimiser(first_word >> PackedTableEntry::FINGERPRINT_SHIFT & 1);
-    (occupied_mask & (COST_OCCUPIED + u64::from(remaining_ticks & !expired_mask)))
-        + busy * COST_NOT_EVICTABLE
+    let remaining_ticks = remaining_ticks & !expired_mask;
+    let state = FlowState(first_word as u8);
+    let active = occupied_mask & is_active_branchless(state, remaining_ticks, hide_from_optimiser);
+    (occupied_mask & (COST_OCCUPIED + u64::from(remaining_ticks)))
+        + hide_from_optimiser(busy | active) * COST_NOT_EVICTABLE
 }
 
 /// Writes the contents of a locked entry, which unlocks it and makes it visible to other CPUs.

@@ -16,7 +16,7 @@ use lb_common::{Hook, Verdict};
 
 use crate::{
     conntrack::{
-        entry, flow,
+        flow,
         host_flow::{self, HostPortTranslation},
         snat,
     },
@@ -434,7 +434,7 @@ stage! {
 stage! {
     /// Inserts the new flow into the flow table.
     insert_flow_entry -> () = naru_xdp_insert_flow_entry, naru_tc_insert_flow_entry,
-    |_frame, headers, scratch| entry::insert_flow_entry(headers, scratch)
+    |_frame, headers, scratch| new_flow::store_flow(headers, scratch)
 }
 
 stage! {

@@ -514,6 +514,22 @@ pub fn finish_new_flow(headers: &Headers, scratch: &mut Scratch) {
     );
 }
 
+/// Inserts the entry of a new flow. If the table is full, a Maglev flow whose replies need no entry
+/// continues without one, because its slot finds the backend again. Such a flow may be an
+/// established stateless connection that needs an entry only because its slot has changed.
+#[inline(always)]
+pub fn store_flow(headers: &Headers, scratch: &Scratch) -> Result<(), Verdict> {
+    match entry::insert_flow_entry(headers, scratch) {
+        Err(Verdict::TableFull)
+            if scratch.new_flow.tracked_directions == TrackedDirections::RequestsOnly as u32
+                && slots::lookup_slot_table(scratch.new_flow.service_index).is_hash_based() =>
+        {
+            Ok(())
+        }
+        inserted => inserted,
+    }
+}
+
 /// Returns whether the packet can be forwarded by DSR to the backend's node. Packets for node ports
 /// cannot, because that node does not know this node's node ports and would route them back. Nor
 /// can packets that came from that node.

@@ -1,12 +1,12 @@
 //! Packet, byte and flow counters. Most are per-CPU and need no atomic operations.
 
 use lb_common::{
-    ArpNdpCounters, ArpNdpResponderKey, BackendId, Hook, TrafficCounters, Verdict,
+    ArpNdpCounters, ArpNdpResponderKey, BackendId, FlowState, Hook, TrafficCounters, Verdict,
     config::REFUSALS_PER_SECOND,
 };
 
 use crate::{
-    maps::{BACKEND_STATS, CLAIMS, RATE_LIMITS, SERVICE_STATS, VERDICTS, is_dry_run},
+    maps::{BACKEND_STATS, CLAIMS, EVICTIONS, RATE_LIMITS, SERVICE_STATS, VERDICTS, is_dry_run},
     packet::headers::Headers,
     support::{atomic::fetch_add, trace},
 };
@@ -49,6 +49,15 @@ pub fn count_packet_to_client(service: u32, backend: BackendId, bytes: u64) {
 #[inline(always)]
 pub fn count_new_flow(service: u32, backend: BackendId) {
     update_service_and_backend_stats(service, backend, |stats| stats.flows_started += 1);
+}
+
+/// Counts a flow in `state` that was evicted from the full flow table.
+#[inline(always)]
+pub fn count_eviction(state: FlowState, is_tcp: bool) {
+    if let Some(counters) = EVICTIONS.get_ptr_mut(0) {
+        // SAFETY: the value is per-CPU.
+        unsafe { &mut *counters }.count(state, is_tcp);
+    }
 }
 
 /// Counts a new stateless flow if the packet is a TCP SYN. Without a flow entry, the start of any

@@ -20,8 +20,9 @@ use super::{
     health::BackendHealth,
     host::{links::HostInterfaces, netlink_cache::NetlinkCache, pods::PodVeths},
     monitor::{
-        health_node_port::HealthCheckNodePorts, health_ports::HealthPortBinder,
-        healthz::HealthzServer, notify::NotifyHook, warnings::Warnings,
+        flow_table::FlowTableMonitor, health_node_port::HealthCheckNodePorts,
+        health_ports::HealthPortBinder, healthz::HealthzServer, notify::NotifyHook,
+        warnings::Warnings,
     },
     peer::{members::GossipState, reachability::ForwardingPeers},
     persist::PersistedState,
@@ -69,6 +70,8 @@ pub(super) struct AgentState {
     pub(super) path_prober: PathProber,
     /// Reconcile failures and host misconfigurations, shown in `naru status`.
     pub(super) warnings: Warnings,
+    /// The usage of the flow table and of the SNAT ports.
+    pub(super) flow_table_monitor: FlowTableMonitor,
     /// The state that is saved to disk and reloaded after a restart.
     pub(super) persisted: PersistedState,
     pub(super) netlink: NetlinkClient,
@@ -138,6 +141,7 @@ impl AgentState {
             bgp: BgpAdvertiser::new(announceable_vips(&datapath)),
             path_prober: PathProber::default(),
             warnings: Warnings::default(),
+            flow_table_monitor: FlowTableMonitor::default(),
             persisted,
             netlink: network,
             datapath,

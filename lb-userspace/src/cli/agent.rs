@@ -174,8 +174,8 @@ pub(super) struct Args {
     #[arg(long)]
     ignore_exclude_lb: bool,
     /// Maximum number of entries in the flow table, at about 370 bytes each. If the table is full,
-    /// a new flow evicts the entry that would expire first. An existing table keeps its size until
-    /// `naru detach`
+    /// a new flow evicts an idle or unestablished one, or else is dropped. An existing table keeps its
+    /// size until `naru detach`
     #[arg(long, value_name = "N", default_value_t = config::DEFAULT_MAX_FLOWS as u32,
           value_parser = clap::value_parser!(u32).range(1024..=16_777_216))]
     max_flows: u32,

@@ -77,6 +77,15 @@ fn print_status(status: &Status) {
         status.bpf_pin_dir.display(),
         status.map_abi_version
     );
+    if let Some(table) = &status.flow_table {
+        println!(
+            "flow table: {} of {} entries, {} established, {} evicted",
+            table.entries,
+            table.max_flows,
+            table.established,
+            table.evicted_by_state.values().sum::<u64>()
+        );
+    }
     if let Some(cgroup) = &status.socket_lb_cgroup {
         println!("sockets: processes in {}", cgroup.display());
     }

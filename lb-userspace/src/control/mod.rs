@@ -153,6 +153,9 @@ pub struct Status {
     /// Number of backends programmed into the BPF maps.
     #[serde(rename = "backends")]
     pub backend_count: usize,
+    /// The usage of the flow table. `None` in the agent's first second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flow_table: Option<FlowTableStatus>,
     /// The status of gossip with the nodes that share the VIPs. `None` if gossip is not configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gossip: Option<GossipStatus>,
@@ -180,6 +183,40 @@ pub struct Status {
     #[serde(default)]
     #[serde(rename = "troubles")]
     pub problems: Vec<Problem>,
+}
+
+/// The usage of the flow table and of the SNAT ports, as of the agent's last scan.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct FlowTableStatus {
+    /// The number of flows that the table is sized for.
+    pub max_flows: u32,
+    /// Number of flows that have not expired.
+    pub entries: u32,
+    /// Number of established TCP connections, and of active established UDP and SCTP flows.
+    pub established: u32,
+    /// Number of flows that the full table has evicted since the agent started, by the flow's
+    /// state.
+    #[serde(rename = "evicted")]
+    pub evicted_by_state: BTreeMap<String, u64>,
+    /// The SNAT ports towards the backend that has the largest share of them in use. `None` if no
+    /// flow holds one.
+    #[serde(rename = "snat_ports")]
+    pub fullest_snat_ports: Option<SnatPortUsage>,
+}
+
+/// The usage of the SNAT ports of one source address towards one backend.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SnatPortUsage {
+    /// The SNAT address.
+    pub source: IpAddr,
+    /// The address and port of the backend.
+    pub backend: SocketAddr,
+    /// The transport protocol: `tcp`, `udp` or `sctp`.
+    pub protocol: String,
+    /// Number of ports that a new flow cannot take over.
+    pub used: u32,
+    /// Number of ports in the range.
+    pub max: u32,
 }
 
 /// A problem that prevents clients from being served.

@@ -39,6 +39,7 @@ mod endpoints;
 mod errors;
 mod external_access;
 mod failover;
+mod flow_limits;
 mod health;
 mod host_address;
 mod icmp_and_mtu;

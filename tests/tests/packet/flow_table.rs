@@ -1,7 +1,7 @@
 //! Tests the flow tables when they are full, after an agent crash, and under concurrent access.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     os::fd::{AsFd, AsRawFd},
     sync::atomic::{AtomicBool, AtomicU32, Ordering},
@@ -11,10 +11,11 @@ use std::{
 
 use aya::maps::Array;
 use lb_common::{
-    FlowBucket, PackedTableEntry, ReplyBucket, ReverseNatData,
+    Flow, FlowBucket, PackedTableEntry, ReplyBucket, ReverseNatData,
+    flow::{DATAGRAM_ACTIVE_TICKS, TCP_ACTIVE_TICKS},
     flow_table::{BucketLayout, WAYS, flow_bucket_count},
 };
-use lb_node::datapath::FlowTables;
+use lb_node::datapath::{FlowTableUsage, FlowTables};
 use nix::{
     sched::{CpuSet, sched_setaffinity},
     unistd::Pid,
@@ -45,6 +46,30 @@ pub(crate) fn register_tests() {
     case("flow table: established local and NAT flows survive a SYN flood").register(|| {
         assert_flows_survive_syn_flood(POD, ForwardLocal, TcEgress);
         assert_flows_survive_syn_flood(REMOTE, ForwardNat, Xdp);
+    });
+    case("flow table: when full, it keeps active connections and evicts idle ones").register(
+        || {
+            assert_only_idle_flows_are_evicted(true, TCP_ACTIVE_TICKS, "established");
+            assert_only_idle_flows_are_evicted(false, DATAGRAM_ACTIVE_TICKS, "replied");
+        },
+    );
+    case("flow table: when full, it still forwards Maglev flows by DSR").register(|| {
+        let mut node = node_with_small_tables(&[REMOTE]);
+        let nat_service = rr_service(&[WEB_VIP], &[REMOTE]);
+        let dsr_vip = "192.168.56.12:80";
+        let dsr_service = lb_model::Service {
+            algorithm: lb_common::Algorithm::Maglev,
+            // Session affinity makes every flow ask for an entry.
+            affinity_timeout: Some(Duration::from_secs(60)),
+            ..with_dsr(rr_service(&[dsr_vip], &[REMOTE]))
+        };
+        node.set_services(&[nat_service, dsr_service]);
+        fill_with_established_flows(&mut node, true);
+        for flags in [SYN, ACK] {
+            let segment = tcp(&V4.client_addr(0), dsr_vip, flags);
+            node.assert_verdict(Xdp, &segment, ForwardDsr);
+        }
+        assert!(evictions(&node).is_empty());
     });
     case("flow table: two CPUs racing with a sweep leak no entry and duplicate no flow")
         .register(race_two_cpus_against_sweep);
@@ -140,6 +165,12 @@ fn assert_flows_survive_syn_flood(backend: &str, verdict: Verdict, reply_hook: H
     );
     assert_eq!(flows, replies);
     assert_eq!(
+        evictions(&node).values().sum::<u64>(),
+        (3_060 - flows) as u64 - refused,
+        "every missing flow is counted"
+    );
+    assert!(!evictions(&node).contains_key("established"));
+    assert_eq!(
         node.datapath
             .open_flow_tables()
             .remove_reply_entries_without_flow(),
@@ -148,6 +179,87 @@ fn assert_flows_survive_syn_flood(backend: &str, verdict: Verdict, reply_hook: H
     for (n, source) in (0..).zip(&sources) {
         assert_eq!(send_segment(&mut node, n, ACK), *source, "connection {n}");
     }
+}
+
+/// Returns the eviction counters that are not zero, by state.
+fn evictions(node: &TestNode) -> BTreeMap<&'static str, u64> {
+    let mut counts = node.datapath.eviction_counts().unwrap();
+    counts.retain(|_, count| *count > 0);
+    counts
+}
+
+/// Establishes NAT flows until no entry is free. Returns a further packet of each flow, with the
+/// SNAT source that the backend must see.
+fn fill_with_established_flows(node: &mut TestNode, is_tcp: bool) -> Vec<(Packet, String)> {
+    let packet = |src: &str, dst: &str, flags| match is_tcp {
+        true => tcp(src, dst, flags),
+        false => udp(src, dst, b"data"),
+    };
+    let mut flows = Vec::new();
+    for port in 1_024..u16::MAX {
+        let client = format!("192.168.56.2:{port}");
+        let (source, _) = src_and_dst(&node.run_xdp_unchecked(&packet(&client, WEB_VIP, SYN)));
+        if source != client {
+            node.run_xdp_unchecked(&packet(REMOTE, &source, SYN | ACK));
+            node.run_xdp_unchecked(&packet(&client, WEB_VIP, ACK));
+            flows.push((packet(&client, WEB_VIP, ACK), source));
+        }
+        if flows.len() == TABLE_CAPACITY {
+            return flows;
+        }
+    }
+    panic!("only {} flows fit", flows.len());
+}
+
+/// Makes all flows look as if they had been idle for `ticks` longer.
+fn age_flows(node: &TestNode, ticks: u32) {
+    let mut table: Array<_, [u64; FLOW_BUCKET_WORDS]> = node.datapath.open_map("FLOWS");
+    for index in 0..table.len() {
+        let mut bucket = table.get(&index, 0).unwrap();
+        for words in bucket.as_chunks_mut::<2>().0 {
+            let mut flow = Flow::from_entry(PackedTableEntry(*words));
+            flow.expires_at_tick = flow.expires_at_tick.wrapping_sub(ticks);
+            *words = flow.to_entry(words[0]).0;
+        }
+        table.set(index, bucket, 0).unwrap();
+    }
+}
+
+fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &str) {
+    let frontends = [WEB_VIP, &format!("{WEB_VIP}/udp")];
+    let services = frontends.map(|frontend| rr_service(&[frontend], &[REMOTE]));
+    let mut node = TestNode::with_max_flows(&services, MAX_FLOWS);
+    let flows = fill_with_established_flows(&mut node, is_tcp);
+    let usage = FlowTableUsage::measure(&node.datapath.flow_tables()).unwrap();
+    let capacity = TABLE_CAPACITY as u32;
+    assert_eq!((usage.entries, usage.established), (capacity, capacity));
+    assert_eq!(Vec::from_iter(usage.snat_ports.into_values()), [capacity]);
+    let assert_forwarded = |node: &mut TestNode, flows: &[(Packet, String)]| {
+        for (packet, source) in flows {
+            assert_eq!(src_and_dst(&node.run_xdp_unchecked(packet)).0, *source);
+        }
+    };
+    let is_syn_dropped = |node: &mut TestNode, n| {
+        let syn = V4.tcp_to_vip(n, SYN);
+        node.run_xdp_unchecked(&syn) == syn.to_bytes()
+    };
+
+    assert_forwarded(&mut node, &flows);
+    age_flows(&node, active_ticks / 2);
+    let drops = |node: &TestNode| node.datapath.packets_with_verdict(TableFull).unwrap();
+    let drops_before = drops(&node);
+    assert!((0..50).all(|n| is_syn_dropped(&mut node, n)));
+    assert_eq!(drops(&node), drops_before + 50);
+    assert!(evictions(&node).is_empty());
+
+    // A tenth of the flows send again, and the others become idle.
+    let active = &flows[..flows.len() / 10];
+    assert_forwarded(&mut node, active);
+    age_flows(&node, active_ticks / 2);
+    assert!(!is_syn_dropped(&mut node, 0));
+    assert_eq!(evictions(&node), [(state, 1)].into());
+    (1..500).for_each(|n| _ = is_syn_dropped(&mut node, n));
+    assert_forwarded(&mut node, active);
 }
 
 fn race_two_cpus_against_sweep() {

@@ -115,6 +115,11 @@ impl FlowTables {
         (0..self.flows.capacity).filter_map(|index| self.read_flow(index))
     }
 
+    /// Returns the number of entries that the flow table has, including its spare capacity.
+    pub const fn capacity(&self) -> u32 {
+        self.flows.capacity
+    }
+
     /// Looks up a flow by the client's tuple. An expired flow is returned too.
     pub fn get(&self, client: &Tuple) -> Option<StoredFlow> {
         let buckets = self.flows.capacity / WAYS;

@@ -12,10 +12,10 @@ use aya::{
 };
 use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedDevice, CachedFrontend,
-    Device, DirectToPodConnection, DryRunTrace, FlowBucket, FlowTuples, Frontend, FrontendMapValue,
-    HostStackConnection, NodePortState, ReplyBucket, ServiceClient, SessionAffinityEntry,
-    SocketKey, SocketTranslation, StatelessRevNat, TrafficCounters, Tuple, VerdictCount, config,
-    filter, flow,
+    Device, DirectToPodConnection, DryRunTrace, EvictionCounters, FlowBucket, FlowTuples, Frontend,
+    FrontendMapValue, HostStackConnection, NodePortState, ReplyBucket, ServiceClient,
+    SessionAffinityEntry, SocketKey, SocketTranslation, StatelessRevNat, TrafficCounters, Tuple,
+    VerdictCount, config, filter, flow,
     flow_table::{self, WAYS, reply_bucket_count},
     reply_filter,
 };
@@ -137,6 +137,7 @@ pub(super) struct BpfMaps {
     pub(super) verdicts: NamedMap<PerCpuArray<MapData, VerdictCount>>,
     pub(super) service_stats: NamedMap<PerCpuArray<MapData, TrafficCounters>>,
     pub(super) backend_stats: NamedMap<PerCpuArray<MapData, TrafficCounters>>,
+    pub(super) evictions: NamedMap<PerCpuArray<MapData, EvictionCounters>>,
     pub(super) dry_run_trace: NamedMap<Array<MapData, DryRunTrace>>,
 }
 
@@ -331,6 +332,7 @@ impl BpfMaps {
             verdicts: NamedMap::take_from_object(ebpf, "VERDICTS")?,
             service_stats: NamedMap::take_from_object(ebpf, "SERVICE_STATS")?,
             backend_stats: NamedMap::take_from_object(ebpf, "BACKEND_STATS")?,
+            evictions: NamedMap::take_from_object(ebpf, "EVICTIONS")?,
             dry_run_trace: NamedMap::take_from_object(dry_run_ebpf, "TRACE")?,
         })
     }

@@ -17,6 +17,7 @@ mod diff;
 mod drain_window;
 mod explain;
 mod flow_maps;
+mod flow_usage;
 pub mod heap;
 mod host_flows;
 mod load;
@@ -55,6 +56,7 @@ pub use self::{
     drain_window::DrainedSlots,
     explain::{DryRunResult, ProgTestRunOutput, TestPacket},
     flow_maps::{FlowTables, StoredFlow},
+    flow_usage::{FlowTableUsage, SnatPortPool},
     load::adapt_object_to_kernel,
     offload::{StackBypassApprover, StackBypassMode},
     open::Datapath,

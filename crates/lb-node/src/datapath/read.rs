@@ -61,6 +61,23 @@ impl Datapath {
         Ok(counts)
     }
 
+    /// Returns the number of packets that got `verdict` at any hook.
+    pub fn packets_with_verdict(&self, verdict: Verdict) -> Result<u64> {
+        let indices = Hook::ALL.map(|hook| verdict.counter_index(hook));
+        let counts = indices.map(|index| self.maps.verdicts.sum_over_cpus(index));
+        counts.into_iter().map(|count| Ok(count?.packets)).sum()
+    }
+
+    /// Returns the numbers of flows that the full flow table has evicted since the programs were
+    /// loaded, by the name of the flow's state. Zero counts are included.
+    pub fn eviction_counts(&self) -> Result<BTreeMap<&'static str, u64>> {
+        let mut counts = BTreeMap::new();
+        for (state, count) in self.maps.evictions.sum_over_cpus(0)?.by_state_name() {
+            *counts.entry(state).or_default() += count;
+        }
+        Ok(counts)
+    }
+
     /// Returns the traffic counters of the service at `index`, summed over all CPUs.
     pub fn service_stats(&self, index: u32) -> Result<TrafficCounters> {
         self.maps.service_stats.sum_over_cpus(index)

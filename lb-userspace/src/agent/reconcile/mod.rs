@@ -302,6 +302,9 @@ impl AgentState {
         // tick.
         self.publish_kubernetes_status();
         self.applied.trim_heap_if_idle();
+        self.flow_table_monitor
+            .poll(&self.datapath, &self.applied.bpf_map_contents)
+            .await;
         let detached = self.links.forget_removed_attachments(&self.datapath);
         let dry_run_changed = self.self_test_next_batch_of_vips();
         // This node may have waited long enough for the other nodes, and may now allocate addresses

@@ -40,6 +40,7 @@ impl AgentState {
             .chain(conflicts);
         let other_warnings = other_warnings
             .chain(probe_failures)
+            .chain(self.flow_table_monitor.warnings())
             .chain(self.dhcp_leases.renewal_warnings());
         let outages = self.bgp.session_outages().map(|outage| outage.message);
         failures.chain(other_warnings).chain(outages).collect()

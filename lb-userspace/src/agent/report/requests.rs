@@ -79,6 +79,7 @@ impl AgentState {
             config_source: source,
             service_count: self.applied.bpf_map_contents.service_count(),
             backend_count: self.applied.bpf_map_contents.backends.len(),
+            flow_table: self.flow_table_monitor.status.clone(),
             gossip: self.gossip_status(),
             announced_vips: self.list_announced_vips()?,
             bgp_sessions: self.bgp.session_statuses(),

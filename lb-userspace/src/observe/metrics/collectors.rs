@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{
     bgp,
     family::{Labels, MetricKind, encode_metric_family},
+    flow_table,
 };
 use crate::{
     control::{
@@ -237,6 +238,10 @@ impl Collector for AgentMetrics {
         let bytes = verdicts().map(|count| (labels(count), count.bytes));
         let help = "Bytes by hook and verdict";
         encode_metric_family(encoder, MetricKind::Counter, "naru_bytes", help, bytes)?;
+
+        if let Some(table) = &status.flow_table {
+            flow_table::encode_usage_metrics(encoder, table)?;
+        }
 
         let by_service = services.iter().map(|service| {
             let frontend = service.frontend_for_display().cloned();

@@ -7,6 +7,7 @@
 mod bgp;
 mod collectors;
 mod family;
+mod flow_table;
 mod process;
 
 use std::{future::Future, net::SocketAddr};

@@ -40,9 +40,10 @@ impl ConnectionState {
 
     /// Returns the state after a client's packet on a flow whose replies are not tracked. Any
     /// packet except an initial SYN implies that the backend has replied.
-    pub(crate) fn after_client_packet_one_way(mut self, flags: u8) -> Self {
-        self.replied |= is_not_initial_syn(flags);
-        self.after_client_packet(flags)
+    pub(crate) fn after_client_packet_one_way(self, flags: u8) -> Self {
+        let mut state = self.after_client_packet(flags);
+        state.replied |= is_not_initial_syn(flags);
+        state
     }
 
     /// Returns whether the backend has replied and the client has sent a further packet, like

@@ -1,0 +1,231 @@
+//! Watches the flow table and the SNAT ports, and warns before they run out.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use lb_common::{Protocol, Verdict};
+use lb_node::{
+    compile::image::MapImage,
+    datapath::{Datapath, DatapathError, FlowTableUsage},
+};
+use tokio::task::JoinHandle;
+
+use crate::control::{FlowTableStatus, SnatPortUsage};
+
+/// The share of the flow table or of a SNAT port range, in percent, from which the agent warns. The
+/// alerts in `deploy/prometheus/rules.yaml` use the same value.
+const WARNING_PERCENT: u64 = 80;
+/// The number of table entries per second of the interval between scans. It bounds the CPU time that
+/// a large table costs.
+const ENTRIES_SCANNED_PER_SECOND: u32 = 1 << 16;
+/// The longest interval between scans.
+const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(30);
+/// Time for which a warning stays after the last drop or eviction.
+const LOSS_WARNING_PERIOD: Duration = Duration::from_secs(300);
+/// The state of a TCP connection whose eviction the operator must know of.
+const ESTABLISHED: &str = "established";
+/// The remedy for a full flow table.
+const TABLE_REMEDY: &str = "raise --max-flows, which takes effect after `naru detach` or a reboot";
+/// The remedy for exhausted SNAT ports.
+const PORTS_REMEDY: &str = "add backends, widen --snat-ports, or use mode dsr";
+
+/// Periodically scans the flow table on a blocking thread, and keeps the result and its warnings.
+#[derive(Default)]
+pub(crate) struct FlowTableMonitor {
+    /// The result of the last scan. `None` until the first scan has finished.
+    pub(crate) status: Option<FlowTableStatus>,
+    warnings: BTreeMap<Condition, String>,
+    running_scan: Option<JoinHandle<Result<FlowTableUsage, DatapathError>>>,
+    next_scan_at: Option<Instant>,
+    table_drops: RecentLosses,
+    port_drops: RecentLosses,
+    evicted_connections: RecentLosses,
+}
+
+/// The subject of a warning. It is logged when it arises, and not each time that its figures change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Condition {
+    ScanFailed,
+    TableNearlyFull,
+    NewFlowsDropped,
+    ConnectionsEvicted,
+    PortsNearlyExhausted,
+    PortsExhausted,
+}
+
+/// The growth of a counter since it was last constant for [`LOSS_WARNING_PERIOD`].
+#[derive(Default)]
+struct RecentLosses {
+    /// The last value of the counter. `None` at first, because a pinned counter includes the losses
+    /// under earlier agents.
+    total: Option<u64>,
+    recent: u64,
+    last_loss_at: Option<Instant>,
+}
+
+impl FlowTableMonitor {
+    /// Evaluates a scan that has finished, and starts the next one if it is due. `image` has the
+    /// SNAT port ranges.
+    pub(crate) async fn poll(&mut self, datapath: &Datapath, image: &MapImage) {
+        if let Some(scan) = self.running_scan.take_if(|scan| scan.is_finished()) {
+            let evaluated = async { anyhow::Ok(self.evaluate(&scan.await??, datapath, image)?) };
+            let warnings = evaluated.await.unwrap_or_else(|error| {
+                let message = format!("the usage of the flow table is unknown: {error}");
+                [(Condition::ScanFailed, message)].into()
+            });
+            for (condition, message) in &warnings {
+                if !self.warnings.contains_key(condition) {
+                    tracing::warn!("{message}");
+                }
+            }
+            self.warnings = warnings;
+        }
+        let now = Instant::now();
+        if self.running_scan.is_none() && self.next_scan_at.is_none_or(|due| due <= now) {
+            let tables = datapath.flow_tables();
+            let seconds = tables.capacity() / ENTRIES_SCANNED_PER_SECOND;
+            self.next_scan_at =
+                Some(now + Duration::from_secs(seconds.into()).min(MAX_SCAN_INTERVAL));
+            let scan = move || FlowTableUsage::measure(&tables);
+            self.running_scan = Some(tokio::task::spawn_blocking(scan));
+        }
+    }
+
+    /// Returns the current warnings, for `naru status`.
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
+        self.warnings.values().cloned()
+    }
+
+    /// Stores the result of a scan, reads the loss counters, and returns the warnings.
+    fn evaluate(
+        &mut self,
+        usage: &FlowTableUsage,
+        datapath: &Datapath,
+        image: &MapImage,
+    ) -> Result<BTreeMap<Condition, String>, DatapathError> {
+        let now = Instant::now();
+        let evictions = datapath.eviction_counts()?;
+        let evicted = evictions.get(ESTABLISHED).copied().unwrap_or_default();
+        let evicted = self.evicted_connections.update(evicted, now);
+        let table_drops = datapath.packets_with_verdict(Verdict::TableFull)?;
+        let table_drops = self.table_drops.update(table_drops, now);
+        let port_drops = datapath.packets_with_verdict(Verdict::PortsExhausted)?;
+        let port_drops = self.port_drops.update(port_drops, now);
+        let status = self.status.insert(FlowTableStatus {
+            max_flows: usage.max_flows,
+            entries: usage.entries,
+            established: usage.established,
+            evicted_by_state: evictions
+                .into_iter()
+                .map(|(state, count)| (state.to_owned(), count))
+                .collect(),
+            fullest_snat_ports: find_fullest_snat_ports(usage, image),
+        });
+
+        let mut warnings = BTreeMap::new();
+        let (established, max_flows) = (status.established, status.max_flows);
+        if is_nearly_full(established, max_flows) {
+            let message = format!(
+                "the flow table holds {established} established connections and is sized for \
+                 {max_flows}; new connections are dropped when it is full; {TABLE_REMEDY}"
+            );
+            warnings.insert(Condition::TableNearlyFull, message);
+        }
+        // Two CPUs that race for one entry cause the same verdict in a table with plenty of room.
+        let was_reported = self.warnings.contains_key(&Condition::NewFlowsDropped);
+        if table_drops > 0 && (was_reported || is_nearly_full(established, max_flows)) {
+            let message = format!(
+                "{table_drops} packets of new connections were dropped recently, because the flow \
+                 table was full (table_full); {TABLE_REMEDY}"
+            );
+            warnings.insert(Condition::NewFlowsDropped, message);
+        }
+        if evicted > 0 {
+            let message = format!(
+                "{evicted} idle established connections were evicted recently, because the flow \
+                 table was full; {TABLE_REMEDY}"
+            );
+            warnings.insert(Condition::ConnectionsEvicted, message);
+        }
+        let ports = status.fullest_snat_ports.as_ref();
+        if let Some(ports) = ports.filter(|ports| is_nearly_full(ports.used, ports.max)) {
+            let message = format!(
+                "{} of {} SNAT ports from {} to backend {}/{} are in use; new connections to it are \
+                 dropped when none is left; {PORTS_REMEDY}",
+                ports.used, ports.max, ports.source, ports.backend, ports.protocol
+            );
+            warnings.insert(Condition::PortsNearlyExhausted, message);
+        }
+        if port_drops > 0 {
+            let message = format!(
+                "{port_drops} packets of new connections were dropped recently, because no source \
+                 port to their backend was free (ports_exhausted); {PORTS_REMEDY}"
+            );
+            warnings.insert(Condition::PortsExhausted, message);
+        }
+        Ok(warnings)
+    }
+}
+
+impl RecentLosses {
+    /// Records the counter's value at time `now`, and returns the number of recent losses.
+    fn update(&mut self, total: u64, now: Instant) -> u64 {
+        let added = total.saturating_sub(self.total.replace(total).unwrap_or(total));
+        if added > 0 {
+            self.recent += added;
+            self.last_loss_at = Some(now);
+        } else if self
+            .last_loss_at
+            .is_some_and(|last_loss_at| now - last_loss_at >= LOSS_WARNING_PERIOD)
+        {
+            self.recent = 0;
+        }
+        self.recent
+    }
+}
+
+fn is_nearly_full(used: u32, max: u32) -> bool {
+    u64::from(used) * 100 >= u64::from(max) * WARNING_PERCENT
+}
+
+/// Returns the usage of the SNAT port pool with the largest share in use. Pools of addresses that
+/// new flows no longer get are skipped.
+fn find_fullest_snat_ports(usage: &FlowTableUsage, image: &MapImage) -> Option<SnatPortUsage> {
+    let devices = image.devices.values();
+    let sources = devices.flat_map(|device| [device.snat_v4, device.snat_v6]);
+    let port_counts: BTreeMap<_, u32> = sources
+        .map(|source| (source.addr.to_ip(), source.port_count.into()))
+        .collect();
+    let pools = usage.snat_ports.iter();
+    let pools =
+        pools.filter_map(|(pool, &used)| Some((pool, used, *port_counts.get(&pool.source)?)));
+    let (pool, used, max) = pools
+        .max_by_key(|&(pool, used, max)| ((u64::from(used) << 32).checked_div(max.into()), pool))?;
+    Some(SnatPortUsage {
+        source: pool.source,
+        backend: pool.backend,
+        protocol: Protocol::from_number(pool.protocol)?.name().to_owned(),
+        used,
+        max,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn losses_add_up_until_a_quiet_period_and_exclude_those_under_an_earlier_agent() {
+        let (mut losses, start) = (RecentLosses::default(), Instant::now());
+        let mut update =
+            |total, seconds| losses.update(total, start + Duration::from_secs(seconds));
+        assert_eq!(update(100, 0), 0);
+        assert_eq!(update(103, 1), 3);
+        assert_eq!(update(105, 200), 5);
+        assert_eq!(update(105, 499), 5);
+        assert_eq!(update(105, 500), 0);
+        assert_eq!(update(106, 501), 1);
+    }
+}

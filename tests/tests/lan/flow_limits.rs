@@ -1,0 +1,108 @@
+//! The warnings before the flow table or the SNAT ports run out, and what clients see when they do.
+
+use std::{net::TcpStream, process, time::Duration};
+
+use naru_lab::{AgentOptions, PodKind, Topology};
+
+use crate::{
+    probe,
+    scene::{self, NODE, Scene, VIP, naru_binary, wait_until},
+};
+
+/// Starts an agent with these arguments, and with one pod on another node as its backend.
+fn start_with_remote_pod(args: &[&str]) -> Scene {
+    // Each connection needs a file descriptor here and in the pod, which inherits the limit.
+    let pid = process::id().to_string();
+    let mut prlimit = process::Command::new("prlimit");
+    let raised = prlimit.args(["--nofile=4096:", "--pid", &pid]).status();
+    assert!(raised.unwrap().success());
+    let mut topology = Topology::three_nodes_no_pods();
+    topology.add_pods("nest-server", PodKind::Echo, 3000, 2);
+    topology.pods.retain(|pod| pod.node != NODE);
+    let (lab, manifests) = scene::build_lab(topology);
+    let options = AgentOptions::new(naru_binary()).with_manifests(&manifests);
+    let options = options.args(["--metrics", "127.0.0.1:7948"]).args(args);
+    let scene = Scene {
+        agent: lab.start_agent(NODE, options).unwrap(),
+        manifests,
+        lab,
+    };
+    wait_until("the VIP is announced", || {
+        !scene.announced_vips().is_empty()
+    });
+    scene
+}
+
+/// Opens up to `count` connections, and stops at the first that gets no answer.
+fn open_connections(scene: &Scene, count: usize) -> Vec<TcpStream> {
+    let (vip, timeout) = (probe::socket_addr(VIP, 80), Duration::from_millis(1500));
+    let connect = |_| {
+        let mut stream = probe::connect_in_current_netns(0, vip, timeout).ok()?;
+        probe::query_pod_name(&mut stream).unwrap();
+        Some(stream)
+    };
+    let client = scene.lab.netns("client");
+    let opened = client.run_inside(|| (0..count).map_while(connect).collect());
+    opened.unwrap()
+}
+
+/// Waits until `naru status` has a warning with this text, and asserts that the log has it too.
+fn wait_for_warning(scene: &Scene, text: &str) {
+    wait_until(text, || {
+        let status = scene.cli_text("status");
+        let mut lines = status.lines();
+        lines.any(|line| line.starts_with("WARNING") && line.contains(text))
+    });
+    assert!(scene.agent.read_log().contains(text));
+}
+
+fn wait_for_metric(scene: &Scene, name: &str, value: usize) {
+    wait_until(&format!("{name} is {value}"), || {
+        let curl = "curl -sS http://127.0.0.1:7948/metrics";
+        let metrics = scene.node().run_shell(curl).unwrap().replace("{}", "");
+        metrics.contains(&format!("\n{name} {value}\n"))
+    });
+}
+
+fn assert_all_answer(connections: &mut [TcpStream]) {
+    for connection in connections {
+        probe::query_pod_name(connection).unwrap();
+    }
+}
+
+#[test]
+fn a_filling_flow_table_is_reported_and_drops_new_connections_instead_of_established_ones() {
+    let scene = start_with_remote_pod(&["--max-flows", "1024"]);
+    let mut connections = open_connections(&scene, 800);
+    wait_for_metric(&scene, "naru_flow_table_established", 800);
+    assert_eq!(scene.status()["warnings"], serde_json::json!([]));
+
+    connections.extend(open_connections(&scene, 100));
+    assert_eq!(connections.len(), 900);
+    wait_for_warning(&scene, "established connections and is sized for 1024");
+
+    connections.extend(open_connections(&scene, 1_000));
+    assert!(connections.len() >= 1_024, "{}", connections.len());
+    wait_for_warning(&scene, "the flow table was full (table_full)");
+    assert_all_answer(&mut connections);
+    let evictions = "naru_flow_table_evictions_total{state=\"established\"}";
+    wait_for_metric(&scene, evictions, 0);
+
+    connections.clear();
+    wait_for_metric(&scene, "naru_flow_table_established", 0);
+    assert_eq!(open_connections(&scene, 100).len(), 100);
+}
+
+#[test]
+fn snat_ports_are_reported_before_and_when_they_run_out() {
+    let scene = start_with_remote_pod(&["--max-flows", "1024", "--snat-ports", "2000-2049"]);
+    let mut connections = open_connections(&scene, 40);
+    let backend = scene.pods()[0].address;
+    let usage = format!("40 of 50 SNAT ports from 192.168.56.101 to backend {backend}:3000/tcp");
+    wait_for_warning(&scene, &usage);
+    wait_for_metric(&scene, "naru_snat_ports_used", 40);
+
+    connections.extend(open_connections(&scene, 20));
+    wait_for_warning(&scene, "(ports_exhausted)");
+    assert_all_answer(&mut connections);
+}
