@@ -222,12 +222,16 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
                 }
                 None => anyhow::bail!("the watch of the source ended unexpectedly"),
             },
-            changes = network_events.next() => {
+            changes = network_events.next_or_carrier_loss(state.links.attached_interfaces_with_carrier()) => {
                 let changes = changes.context("watching for network changes")?;
                 state.datapath.invalidate_next_hops();
                 if changes.affects_links_addresses_or_routes() {
                     state.netlink_cache.invalidate();
                     network_changed_at.get_or_insert_with(Instant::now);
+                }
+                // Clients get no answer until another node takes over, so do not wait for the batch.
+                if changes.carrier_lost {
+                    state.reconcile().await;
                 }
             }
             () = wait_for_membership_change(&mut state.gossip.membership) => state.on_membership_change().await,

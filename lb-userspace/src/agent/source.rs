@@ -89,6 +89,12 @@ impl ConfigSourceState {
         self.endpoints_without_node_name.addresses().collect()
     }
 
+    /// Returns whether an endpoint without a `nodeName` had the address `ip` at the last call of
+    /// [`Self::endpoint_ips_without_node_name`].
+    pub(super) fn has_endpoint_without_node_name_at(&self, ip: IpAddr) -> bool {
+        self.endpoints_without_node_name.count_at_ip(ip) > 0
+    }
+
     /// Starts the reconcile latency timer at `arrived_at`, unless an earlier change is still
     /// pending.
     pub(super) fn mark_change_pending(&mut self, arrived_at: Instant) {

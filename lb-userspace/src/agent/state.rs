@@ -24,7 +24,7 @@ use super::{
         health_ports::HealthPortBinder, healthz::HealthzServer, notify::NotifyHook,
         warnings::Warnings,
     },
-    peer::{members::GossipState, reachability::ForwardingPeers},
+    peer::{addresses::NodeAddresses, members::GossipState, reachability::ForwardingPeers},
     persist::PersistedState,
     selftest::path_probe::PathProber,
     source::ConfigSourceState,
@@ -50,6 +50,8 @@ pub(super) struct AgentState {
     pub(super) backend_health: BackendHealth,
     /// The other Naru nodes, as known by gossip.
     pub(super) gossip: GossipState,
+    /// The IP addresses of the nodes' hosts.
+    pub(super) node_addresses: NodeAddresses,
     /// The nodes that packets can be forwarded to, on-link or by GUE.
     pub(super) forwarding_peers: ForwardingPeers,
     /// The host-side veths of the local pods.
@@ -131,6 +133,7 @@ impl AgentState {
             local_ipv6_prefixes: InterfacePrefixes::new(),
             backend_health: BackendHealth::new(checker),
             gossip: GossipState::new(&options, &persisted),
+            node_addresses: NodeAddresses::default(),
             forwarding_peers: ForwardingPeers::default(),
             pod_veths: PodVeths::default(),
             links: HostInterfaces::default(),

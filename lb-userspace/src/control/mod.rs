@@ -472,7 +472,8 @@ pub struct Backend {
     pub address: SocketAddr,
     /// The pod name, if the configuration source provides it.
     pub name: Option<String>,
-    /// The node that the backend runs on, if the configuration source provides it.
+    /// The node that the backend runs on, if the configuration source names it or the backend has
+    /// the address of another node.
     pub node: Option<String>,
     /// The forwarding mode: `local`, `nat` or `dsr`.
     #[serde(rename = "mode")]

@@ -109,13 +109,21 @@ impl ElectionReport {
     /// Creates the report from the outcome of the election for `ip`. `group` is `None` if no
     /// service has the address.
     pub fn new(ip: IpAddr, group: Option<&VipGroup<'_>>, outcome: &ElectionOutcome) -> Self {
+        let first = outcome.candidates.first();
+        let most_on_link = first.map_or(0, |candidate| candidate.on_link_vip_count);
+        let explain = |candidate: &election::VipOwnerCandidate| match candidate.ineligible_reason {
+            Some(reason) => Some(reason.to_string()),
+            None => (candidate.on_link_vip_count < most_on_link).then(|| {
+                "it has no interface in the address's subnet, and another node has".to_owned()
+            }),
+        };
         let candidate_status = |candidate: &election::VipOwnerCandidate| ElectionCandidateStatus {
             node: candidate.node.clone(),
             preference_weight: candidate.preference_weight,
             hash: first_four_bytes_as_hex(&candidate.tie_break_hash),
             is_announcing_vip: candidate.is_announcing,
             ineligible_reason: candidate.ineligible_reason,
-            not_announcing_reason: candidate.ineligible_reason.map(|reason| reason.to_string()),
+            not_announcing_reason: explain(candidate),
         };
         Self {
             ip,

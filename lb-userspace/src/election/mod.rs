@@ -5,6 +5,9 @@
 //! L2Advertisement selects are sorted by descending preference, then by the bytes of
 //! `sha256(node + "#" + address)`, and the first node wins. Removing any other node therefore
 //! changes nothing, and a new node takes over a VIP only if it sorts first.
+//!
+//! One rule precedes MetalLB's: a node with an interface in the VIP's subnet sorts before a node
+//! without one, whose announcements may reach no client.
 
 mod vip_group;
 
@@ -14,6 +17,7 @@ use std::{
     net::IpAddr,
 };
 
+use ipnet::IpNet;
 use lb_model::{Node, TrafficPolicy};
 use sha2::{Digest, Sha256};
 
@@ -21,6 +25,9 @@ pub use self::vip_group::{AnnounceScope, VipGroup, vip_groups};
 
 /// The Node label that excludes a node from announcing VIPs.
 pub const EXCLUDE_LB_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+/// The subnets of a node's attached interfaces, each with the interface's name.
+pub type InterfaceSubnets = BTreeSet<(String, IpNet)>;
 
 /// The part of a live member's gossiped state that elections use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,6 +47,8 @@ pub struct MemberElectionState {
     pub vips_failing_self_test: BTreeSet<IpAddr>,
     /// The VIPs that the member currently announces.
     pub announced_vips: BTreeSet<IpAddr>,
+    /// The member's subnets. `None` if it runs an older release, whose elections ignore subnets.
+    pub subnets: Option<InterfaceSubnets>,
 }
 
 /// The members, nodes and options that an election depends on.
@@ -117,6 +126,9 @@ pub struct VipOwnerCandidate {
     pub preference_weight: u32,
     /// The tie-breaker between equal preferences: `sha256(node + "#" + address)`.
     pub tie_break_hash: [u8; 32],
+    /// Number of VIPs in the group that the node can serve on an interface in their subnet. It is 0
+    /// for all nodes while an eligible member runs an older release.
+    pub on_link_vip_count: usize,
     /// Number of VIPs in the group that the node cannot serve.
     pub unservable_vip_count: usize,
     /// Whether the node's self-test (a probe of its own forwarding path) fails for any of the VIPs
@@ -147,6 +159,7 @@ pub fn elect_vip_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> E
         .iter()
         .map(|(name, member)| evaluate_candidate(group, context, name, member))
         .collect();
+    ignore_subnets_if_any_are_unknown(&mut candidates, context);
     exclude_last_resort_candidates(&mut candidates, context);
     candidates.sort_by_key(|candidate| candidate_sort_key(candidate, context.no_preempt));
     let first = candidates
@@ -254,6 +267,7 @@ impl fmt::Display for IneligibleReason {
 fn candidate_sort_key(candidate: &VipOwnerCandidate, no_preempt: bool) -> impl Ord + use<> {
     (
         candidate.ineligible_reason.is_some(),
+        std::cmp::Reverse(candidate.on_link_vip_count),
         candidate.unservable_vip_count,
         candidate.fails_vip_self_test,
         // Move the VIP to a node with a ready pod before the terminating pod is gone.
@@ -273,8 +287,19 @@ fn evaluate_candidate(
     let default_node = Node::default();
     let node = context.nodes.get(name).unwrap_or(&default_node);
     let preference = group.announce_scope.node_preference(&node.labels);
+    let is_on_link = |ip: &&IpAddr| {
+        let mut subnets = member.subnets.iter().flatten();
+        subnets.any(|(interface, subnet)| {
+            subnet.contains(*ip)
+                && group
+                    .announce_scope
+                    .allows_interface(&node.labels, interface)
+        })
+    };
+    let servable_vips = group.addresses.difference(&member.unservable_vips);
     VipOwnerCandidate {
         node: name.to_owned(),
+        on_link_vip_count: servable_vips.filter(is_on_link).count(),
         preference_weight: preference.unwrap_or_default(),
         tie_break_hash: tie_break_hash(name, group.ip_hashed_for_election),
         unservable_vip_count: group
@@ -324,9 +349,28 @@ fn find_ineligible_reason(
     }
 }
 
+/// Ranks the candidates without regard to subnets if an eligible one runs an older release. That
+/// node and a newer one could otherwise elect each other, and neither would announce the VIP.
+fn ignore_subnets_if_any_are_unknown(
+    candidates: &mut [VipOwnerCandidate],
+    context: &ElectionContext<'_>,
+) {
+    let is_unknown = |candidate: &VipOwnerCandidate| {
+        let member = context.members.get(&candidate.node);
+        candidate.ineligible_reason.is_none()
+            && member.is_some_and(|member| member.subnets.is_none())
+    };
+    if candidates.iter().any(is_unknown) {
+        for candidate in candidates {
+            candidate.on_link_vip_count = 0;
+        }
+    }
+}
+
 /// Marks candidates as ineligible if they fail their forwarding self-test or have only just
 /// rejoined (hold-down), provided that another eligible candidate remains. Hold-down does not apply
-/// to a node that already announces the VIP.
+/// to a node that already announces the VIP. A node outside the VIP's subnet is no alternative to one
+/// inside it.
 fn exclude_last_resort_candidates(
     candidates: &mut [VipOwnerCandidate],
     context: &ElectionContext<'_>,
@@ -341,10 +385,16 @@ fn exclude_last_resort_candidates(
             .then_some(IneligibleReason::Degraded)
             .or(held_down)
     };
+    let eligible = candidates.iter();
+    let mut eligible = eligible.filter(|candidate| candidate.ineligible_reason.is_none());
+    let on_link_counts = eligible
+        .clone()
+        .map(|candidate| candidate.on_link_vip_count);
+    let most_on_link = on_link_counts.max();
     let is_fully_eligible = |candidate: &VipOwnerCandidate| {
-        candidate.ineligible_reason.is_none() && fallback_reason(candidate).is_none()
+        Some(candidate.on_link_vip_count) == most_on_link && fallback_reason(candidate).is_none()
     };
-    if candidates.iter().any(is_fully_eligible) {
+    if eligible.any(is_fully_eligible) {
         for candidate in candidates {
             candidate.ineligible_reason = candidate
                 .ineligible_reason

@@ -130,6 +130,48 @@ fn vip_moves_to_the_next_candidate_when_a_node_becomes_ineligible() {
     assert_eq!(elect_winner(&labelled, &members), Ok("gamma".to_owned()));
 }
 
+/// Returns members that rank beta, alpha, gamma by hash, of which only `on_link` have an interface
+/// `eth1` in the subnet of the VIP.
+fn members_with_subnets(on_link: &[&str]) -> BTreeMap<String, MemberElectionState> {
+    let mut members = ready_members("alpha beta gamma");
+    for (name, member) in &mut members {
+        let subnet = match on_link.contains(&name.as_str()) {
+            true => "192.168.56.0/24",
+            false => "10.5.0.0/24",
+        };
+        member.subnets = Some([("eth1".to_owned(), subnet.parse().unwrap())].into());
+    }
+    members
+}
+
+#[test]
+fn a_node_outside_the_vips_subnet_wins_only_if_no_node_inside_it_is_eligible() {
+    let desired = desired_with_services([("web", service(&[VIP], &["gamma"]))]);
+    let winner = |members: &_| run_election(&desired, members, true).winner.unwrap();
+    assert_eq!(winner(&members_with_subnets(&[])), "beta");
+    assert_eq!(winner(&members_with_subnets(&["alpha", "gamma"])), "alpha");
+
+    let mut members = members_with_subnets(&["gamma"]);
+    members.get_mut("beta").unwrap().announced_vips = [ip(VIP)].into();
+    assert_eq!(winner(&members), "gamma", "despite --no-preempt");
+    members.get_mut("gamma").unwrap().in_rejoin_hold_down = true;
+    members.get_mut("gamma").unwrap().vips_failing_self_test = [ip(VIP)].into();
+    assert_eq!(winner(&members), "gamma", "even as a last resort");
+    members.get_mut("gamma").unwrap().unservable_vips = [ip(VIP)].into();
+    assert_eq!(winner(&members), "beta");
+}
+
+#[test]
+fn subnets_are_ignored_while_a_node_of_an_older_release_is_eligible() {
+    let desired = desired_with_services([("web", service(&[VIP], &["gamma"]))]);
+    let mut members = members_with_subnets(&["gamma"]);
+    members.get_mut("alpha").unwrap().subnets = None;
+    let seen_by_older_release = elect_winner(&desired, &ready_members("alpha beta gamma"));
+    assert_eq!(elect_winner(&desired, &members), seen_by_older_release);
+    members.get_mut("alpha").unwrap().leaving = true;
+    assert_eq!(elect_winner(&desired, &members), Ok("gamma".to_owned()));
+}
+
 #[test]
 fn no_node_is_elected_without_a_serving_endpoint() {
     let mut desired = desired_with_services([("web", service(&[VIP], &["gamma"]))]);

@@ -3,7 +3,7 @@
 use std::{
     cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use kube_core::{Selector, SelectorExt};
@@ -285,12 +285,17 @@ impl<'a> VipGroup<'a> {
             || ready.any(|endpoint| endpoint.node.as_deref().is_none_or(|name| name == node))
     }
 
-    /// Checks whether the group has serving endpoints, and all of them are on nodes for which
-    /// `is_selected` returns true.
-    pub fn has_serving_endpoints_only_on(&self, is_selected: impl Fn(&str) -> bool) -> bool {
-        let mut endpoints = self.serving_endpoints().peekable();
-        endpoints.peek().is_some()
-            && endpoints.all(|endpoint| endpoint.node.as_deref().is_some_and(&is_selected))
+    /// Checks whether the group has serving endpoints, and `predicate` holds for all of them.
+    pub fn has_only_serving_endpoints_where(
+        &self,
+        predicate: impl Fn(SocketAddr, &Endpoint) -> bool,
+    ) -> bool {
+        let services = self.service_specs.iter().flatten();
+        let mut serving = services
+            .flat_map(|service| &service.endpoints)
+            .filter(|(_, endpoint)| endpoint.condition != EndpointCondition::Unhealthy)
+            .peekable();
+        serving.peek().is_some() && serving.all(|(address, endpoint)| predicate(*address, endpoint))
     }
 
     fn serving_endpoints(&self) -> impl Iterator<Item = &'a Endpoint> {

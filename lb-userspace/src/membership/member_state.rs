@@ -25,6 +25,12 @@ const TUNNELS_KEY: &str = "tunnels";
 const PINGS_KEY: &str = "pings";
 const FEATURE_PREFIX: &str = "feature/";
 const MAC_PREFIX: &str = "mac/";
+/// Gossip key prefix for an IP address of the member's host.
+const ADDRESS_PREFIX: &str = "address/";
+/// Gossip key prefix for a subnet of the member, followed by `INTERFACE/CIDR`.
+const SUBNET_PREFIX: &str = "subnet/";
+/// The gossip key that is set if the member publishes its subnets, even if it has none.
+const SUBNETS_KEY: &str = "subnets";
 const UNAVAILABLE_VIP_PREFIX: &str = "withheld/";
 /// Gossip key prefix for VIPs that fail the member's self-test (a probe of its own forwarding
 /// path). Older releases ignore these keys and may still elect the member.
@@ -64,6 +70,8 @@ pub struct MemberState {
     pub forwarding_features: ForwardingFeatures,
     /// The MAC addresses of the member's attached interfaces.
     pub interface_macs: BTreeSet<Mac>,
+    /// The IP addresses of the member's host. A backend at one of them runs on that host.
+    pub host_addresses: BTreeSet<IpAddr>,
     /// The IPv6 prefixes of the member's interfaces that pools take their prefix from.
     pub interface_ipv6_prefixes: InterfacePrefixes,
     /// The DHCP leases that the member knows, by DHCP client name.
@@ -96,6 +104,17 @@ impl MemberState {
         let macs = self.interface_macs.iter();
         pairs.extend(macs.map(|mac| (format!("{MAC_PREFIX}{mac}"), String::new())));
         // Use one key per address, because a value must fit into a datagram.
+        let addresses = self.host_addresses.iter();
+        pairs.extend(addresses.map(|ip| (format!("{ADDRESS_PREFIX}{ip}"), String::new())));
+        if let Some(subnets) = &self.vip_election_state.subnets {
+            pairs.insert(SUBNETS_KEY.to_owned(), String::new());
+            for (interface, subnet) in subnets {
+                pairs.insert(
+                    format!("{SUBNET_PREFIX}{interface}/{subnet}"),
+                    String::new(),
+                );
+            }
+        }
         let unavailable_vips = self.vip_election_state.unservable_vips.iter();
         pairs.extend(
             unavailable_vips.map(|ip| (format!("{UNAVAILABLE_VIP_PREFIX}{ip}"), String::new())),
@@ -172,6 +191,7 @@ impl MemberState {
                 HELD_DOWN_KEY => election.in_rejoin_hold_down = true,
                 PINGS_KEY => state.answers_pings = true,
                 TUNNELS_KEY => tunnels = true,
+                SUBNETS_KEY => _ = election.subnets.get_or_insert_default(),
                 _ => {
                     if let Some(ip) = key.strip_prefix(CLAIM_PREFIX) {
                         election.announced_vips.extend(ip.parse::<IpAddr>().ok());
@@ -211,6 +231,14 @@ impl MemberState {
                         state.forwarding_features.0.insert(name.to_owned());
                     } else if let Some(mac) = key.strip_prefix(MAC_PREFIX) {
                         state.interface_macs.extend(Mac::parse(mac));
+                    } else if let Some(ip) = key.strip_prefix(ADDRESS_PREFIX) {
+                        state.host_addresses.extend(ip.parse::<IpAddr>().ok());
+                    } else if let Some(rest) = key.strip_prefix(SUBNET_PREFIX)
+                        && let Some((interface, subnet)) = rest.split_once('/')
+                        && let Ok(subnet) = subnet.parse()
+                    {
+                        let subnets = election.subnets.get_or_insert_default();
+                        subnets.insert((interface.to_owned(), subnet));
                     }
                 }
             }
@@ -281,23 +309,24 @@ mod tests {
             (leaving, held_down, starting, answers_pings) in any::<(bool, bool, bool, bool)>(),
             features in prop::collection::btree_set("gue|bgp-dsr|[a-z]{1,5}", 0..4).prop_map(ForwardingFeatures),
             macs in prop::collection::btree_set(any::<[u8; 6]>().prop_map(Mac), 0..3),
-            claims in arb_addresses(),
+            [claims, host_addresses] in [arb_addresses(), arb_addresses()],
+            subnets in prop::option::of(prop::collection::btree_set(("[a-z.]{1,5}", any::<IpAddr>().prop_map(ipnet::IpNet::from)), 0..3)),
             [unavailable_vips, degraded_vips] in [arb_addresses(), arb_addresses()],
             [wanted, unwanted] in [arb_allocations(), arb_allocations()],
             self_tests in prop::collection::btree_map(any::<IpAddr>(), any::<bool>(), 0..3),
             foreign_hosts in prop::collection::btree_map(any::<IpAddr>(), ".{0,20}", 0..3),
             prefixes in prop::collection::btree_map("[a-z]{1,5}", prop::collection::vec(any::<std::net::Ipv6Addr>(), 0..3), 0..3),
         ) {
-            let election = MemberElectionState { starting, leaving, in_rejoin_hold_down: held_down, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims };
+            let election = MemberElectionState { starting, leaving, in_rejoin_hold_down: held_down, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
-            let state = MemberState { vip_election_state: election, answers_pings, address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, interface_ipv6_prefixes: prefixes, dhcp_leases: leases };
+            let state = MemberState { vip_election_state: election, answers_pings, address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases };
             prop_assert_eq!(round_trip(&state), state);
         }
 
         #[test]
         fn decoding_arbitrary_key_values_does_not_panic(
-            pairs in prop::collection::vec(("(claim/|withheld/|allocation/|unwanted/|station/|prefixes/|lease/|feature/|mac/)?.{0,20}", ".{0,40}"), 0..8)
+            pairs in prop::collection::vec(("(claim/|withheld/|allocation/|unwanted/|station/|prefixes/|lease/|feature/|mac/|address/|subnet/)?.{0,20}", ".{0,40}"), 0..8)
         ) {
             MemberState::from_key_values(pairs.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         }

@@ -59,7 +59,7 @@ fn wait_for_warning(scene: &Scene, text: &str) {
 fn wait_for_metric(scene: &Scene, name: &str, value: usize) {
     wait_until(&format!("{name} is {value}"), || {
         let curl = "curl -sS http://127.0.0.1:7948/metrics";
-        let metrics = scene.node().run_shell(curl).unwrap().replace("{}", "");
+        let metrics = scene.node().run_shell(curl).unwrap();
         metrics.contains(&format!("\n{name} {value}\n"))
     });
 }

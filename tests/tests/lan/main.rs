@@ -42,6 +42,7 @@ mod failover;
 mod flow_limits;
 mod health;
 mod host_address;
+mod host_changes;
 mod icmp_and_mtu;
 mod interfaces;
 mod l3_interfaces;

@@ -1,15 +1,16 @@
 //! Netlink notifications about changed links, addresses, routes and neighbours.
 //!
-//! Only the type of each message is parsed. A notification indicates what to query again, and the
+//! Only the type of each message is parsed, and the flags of a link. A notification indicates what to query again, and the
 //! next [`super::NetlinkClient::snapshot`] provides the state. A message that is lost, or that the
 //! library cannot parse, therefore never hides a change.
 
-use std::{future::poll_fn, ops::BitOrAssign, time::Duration};
+use std::{collections::BTreeSet, future::poll_fn, ops::BitOrAssign, time::Duration};
 
 use nix::errno::Errno;
 use rtnetlink::{
     MulticastGroup,
     packet_core::NetlinkBuffer,
+    packet_route::link::LinkFlags,
     sys::{AsyncSocket, SocketAddr, TokioSocket, protocols::NETLINK_ROUTE},
 };
 use tokio::time::{Instant, timeout_at};
@@ -45,6 +46,8 @@ pub struct NetworkChanges {
     pub routes: bool,
     /// An ARP or NDP neighbour entry has changed.
     pub neighbours: bool,
+    /// A link that [`NetlinkEvents::next_or_carrier_loss`] watches has no carrier.
+    pub carrier_lost: bool,
 }
 
 /// A subscription to rtnetlink notifications. Unread notifications queue in the kernel's socket
@@ -65,6 +68,7 @@ impl NetworkChanges {
         addresses: true,
         routes: true,
         neighbours: true,
+        carrier_lost: false,
     };
 
     /// Whether links, addresses or routes have changed, so that a new snapshot is needed.
@@ -87,14 +91,18 @@ impl NetworkChanges {
         changes
     }
 
-    fn from_datagram(mut datagram: &[u8]) -> Self {
+    fn from_datagram(mut datagram: &[u8], watched_links: &BTreeSet<u32>) -> Self {
         let mut changes = Self::default();
         while !datagram.is_empty() {
             let Ok(message) = NetlinkBuffer::new_checked(datagram) else {
                 // The datagram is truncated, so any notification may have been lost.
                 return Self::ALL;
             };
-            changes |= Self::from_message_type(message.message_type());
+            let change = Self::from_message_type(message.message_type());
+            changes |= change;
+            changes.carrier_lost |= change.links
+                && index_of_link_without_carrier(message.payload())
+                    .is_some_and(|index| watched_links.contains(&index));
             // Messages are padded to four bytes, netlink(7).
             let length = (message.length() as usize).next_multiple_of(4);
             datagram = datagram.get(length..).unwrap_or_default();
@@ -113,7 +121,15 @@ impl BitOrAssign for NetworkChanges {
         self.addresses |= other.addresses;
         self.routes |= other.routes;
         self.neighbours |= other.neighbours;
+        self.carrier_lost |= other.carrier_lost;
     }
+}
+
+/// Returns the interface index in a `struct ifinfomsg`, if its flags show no carrier.
+fn index_of_link_without_carrier(payload: &[u8]) -> Option<u32> {
+    let [_, index, flags] = *payload.as_chunks().0.first_chunk()?;
+    let flags = LinkFlags::from_bits_retain(u32::from_ne_bytes(flags));
+    (!flags.contains(LinkFlags::LowerUp)).then_some(u32::from_ne_bytes(index))
 }
 
 // === impl NetlinkEvents ===
@@ -142,16 +158,28 @@ impl NetlinkEvents {
     ///
     /// Fails if the socket fails. The caller should then subscribe again.
     pub async fn next(&mut self) -> Result<NetworkChanges> {
+        self.next_or_carrier_loss(BTreeSet::new()).await
+    }
+
+    /// Waits for the next batch of changes like [`Self::next`], but ends the batch at once if one of
+    /// the `watched` links, given by index, loses its carrier.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket fails. The caller should then subscribe again.
+    pub async fn next_or_carrier_loss(&mut self, watched: BTreeSet<u32>) -> Result<NetworkChanges> {
         loop {
             let received = match self.pending_batch {
-                None => self.receive_datagram().await?,
-                Some((changes, due)) => match timeout_at(due, self.receive_datagram()).await {
-                    Ok(received) => received?,
-                    Err(_elapsed) => {
-                        self.pending_batch = None;
-                        return Ok(changes);
+                None => self.receive_datagram(&watched).await?,
+                Some((changes, due)) => {
+                    match timeout_at(due, self.receive_datagram(&watched)).await {
+                        Ok(received) => received?,
+                        Err(_elapsed) => {
+                            self.pending_batch = None;
+                            return Ok(changes);
+                        }
                     }
-                },
+                }
             };
             if !received.has_any_change() {
                 continue;
@@ -160,13 +188,18 @@ impl NetlinkEvents {
                 .pending_batch
                 .get_or_insert((NetworkChanges::default(), Instant::now() + BATCH_WINDOW));
             *changes |= received;
+            if changes.carrier_lost {
+                let changes = *changes;
+                self.pending_batch = None;
+                return Ok(changes);
+            }
         }
     }
 
-    async fn receive_datagram(&mut self) -> Result<NetworkChanges> {
+    async fn receive_datagram(&mut self, watched: &BTreeSet<u32>) -> Result<NetworkChanges> {
         self.buffer.clear();
         match poll_fn(|cx| self.socket.poll_recv(cx, &mut self.buffer)).await {
-            Ok(()) => Ok(NetworkChanges::from_datagram(&self.buffer)),
+            Ok(()) => Ok(NetworkChanges::from_datagram(&self.buffer, watched)),
             // The socket buffer overflowed, so notifications were lost.
             Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {
                 Ok(NetworkChanges::ALL)
@@ -182,6 +215,25 @@ mod tests {
 
     use super::*;
 
+    /// Parses a datagram while the link with index 7 is watched.
+    fn parse(datagram: &[u8]) -> NetworkChanges {
+        NetworkChanges::from_datagram(datagram, &[7].into())
+    }
+
+    #[test]
+    fn only_a_watched_link_without_carrier_is_reported_as_a_carrier_loss() {
+        let is_loss = |kind, index: u32, flags: LinkFlags| {
+            let mut message = netlink_message(kind, 16);
+            message[20..24].copy_from_slice(&index.to_ne_bytes());
+            message[24..28].copy_from_slice(&flags.bits().to_ne_bytes());
+            parse(&message).carrier_lost
+        };
+        assert!(is_loss(16, 7, LinkFlags::Up));
+        assert!(!is_loss(16, 7, LinkFlags::Up | LinkFlags::LowerUp));
+        assert!(!is_loss(16, 8, LinkFlags::Up));
+        assert!(!is_loss(20, 7, LinkFlags::Up), "an address message");
+    }
+
     fn netlink_message(kind: u16, payload: usize) -> Vec<u8> {
         let length = 16 + payload;
         let mut bytes = (length as u32).to_ne_bytes().to_vec();
@@ -196,19 +248,13 @@ mod tests {
             routes: true,
             ..NetworkChanges::default()
         };
-        assert_eq!(
-            NetworkChanges::from_datagram(&netlink_message(24, 12)),
-            routes
-        );
-        assert_eq!(
-            NetworkChanges::from_datagram(&netlink_message(3, 0)),
-            NetworkChanges::default()
-        );
+        assert_eq!(parse(&netlink_message(24, 12)), routes);
+        assert_eq!(parse(&netlink_message(3, 0)), NetworkChanges::default());
 
         let mut two = netlink_message(16, 5);
         two.extend(netlink_message(21, 8));
         assert_eq!(
-            NetworkChanges::from_datagram(&two),
+            parse(&two),
             NetworkChanges {
                 links: true,
                 addresses: true,
@@ -220,16 +266,13 @@ mod tests {
     #[test]
     fn a_truncated_netlink_datagram_marks_all_network_state_as_changed() {
         let bytes = netlink_message(24, 12);
-        assert_eq!(
-            NetworkChanges::from_datagram(&bytes[..20]),
-            NetworkChanges::ALL
-        );
+        assert_eq!(parse(&bytes[..20]), NetworkChanges::ALL);
     }
 
     proptest! {
         #[test]
         fn parsing_arbitrary_bytes_terminates_without_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            NetworkChanges::from_datagram(&bytes);
+            parse(&bytes);
         }
     }
 }

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use lb_common::Family;
 use lb_model::{NodeFacts, Snat};
 use lb_node::{
+    announce::InterfaceAnnounceSupport,
     datapath::{Datapath, DatapathError, InterfaceAttachment},
     net::{Link, LinkKind, NetworkSnapshot},
 };
@@ -18,7 +19,7 @@ use super::{
     discovery::{InterfaceDiscovery, InterfaceDiscoveryInputs, InterfaceRole},
     interfaces::InterfaceSelector,
 };
-use crate::agent::Options;
+use crate::{agent::Options, election::InterfaceSubnets};
 
 /// The host's network interfaces as of the last netlink snapshot, with their roles and BPF
 /// attachments.
@@ -49,6 +50,20 @@ pub(crate) struct AttachFailure {
     /// Whether the failure makes a starting agent exit. A failure to attach is fatal only on an
     /// uplink.
     pub(crate) is_fatal: bool,
+}
+
+/// The reason why this node's interfaces cannot bring clients to a VIP.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub(crate) enum LinkFault {
+    /// The interfaces that the VIP needs are down. The text names each with its state.
+    #[error("{0}")]
+    Down(String),
+    /// No attached interface may announce the VIP and supports ARP or NDP.
+    #[error(
+        "no interface can answer ARP or NDP for the address; compare --interface and the interfaces \
+         of the L2Advertisement with `naru status`"
+    )]
+    NoInterface,
 }
 
 impl HostInterfaces {
@@ -112,23 +127,80 @@ impl HostInterfaces {
             })
     }
 
-    /// Returns the interfaces of which at least one must be up for this node to serve the VIP `ip`.
-    /// These are all the `announcing` interfaces or, if some of those are not uplinks, only the
-    /// ones whose subnet contains `ip`, provided that there are any.
-    pub(crate) fn interfaces_required_for_vip(
+    /// Returns the interfaces of which at least one must be up for this node to serve the VIP `ip`:
+    /// those of the `announcing` interfaces whose subnet contains `ip`, or all if there is none.
+    fn interfaces_required_for_vip(&self, ip: IpAddr, announcing: BTreeSet<u32>) -> BTreeSet<u32> {
+        let is_uplink =
+            |index: &u32| self.roles_by_ifindex.get(index) == Some(&InterfaceRole::Uplink);
+        // An uplink without ARP or NDP, such as a tunnel, does not keep a VIP of its subnet from
+        // being announced on the other uplinks.
+        let are_all_uplinks = announcing.iter().all(is_uplink);
+        let is_exempt = |index: u32| {
+            are_all_uplinks
+                && self.announce_support(ip, index) == InterfaceAnnounceSupport::Unsupported
+        };
+        let on_link = self.interfaces_with_subnet_containing(ip);
+        let on_link = on_link.filter(|index| announcing.contains(index) && !is_exempt(*index));
+        let on_link: BTreeSet<u32> = on_link.collect();
+        if on_link.is_empty() {
+            announcing
+        } else {
+            on_link
+        }
+    }
+
+    fn announce_support(&self, ip: IpAddr, index: u32) -> InterfaceAnnounceSupport {
+        InterfaceAnnounceSupport::for_vip_on_interface(ip, index, &self.by_index)
+    }
+
+    /// Returns the reason why the `announcing` interfaces cannot bring clients to the VIP `ip`, or
+    /// `None` if they can.
+    pub(crate) fn find_link_fault(
         &self,
         ip: IpAddr,
-        mut announcing: BTreeSet<u32>,
-    ) -> BTreeSet<u32> {
-        let is_discovered =
-            |index: &u32| self.roles_by_ifindex.get(index) < Some(&InterfaceRole::Uplink);
-        if announcing.iter().any(is_discovered) {
-            let on_link: BTreeSet<u32> = self.interfaces_with_subnet_containing(ip).collect();
-            if !on_link.is_disjoint(&announcing) {
-                announcing.retain(|index| on_link.contains(index));
-            }
+        announcing: BTreeSet<u32>,
+    ) -> Option<LinkFault> {
+        let required = self.interfaces_required_for_vip(ip, announcing);
+        let has_support = |support| {
+            let indices = required.iter();
+            indices.filter(move |index| self.announce_support(ip, **index) == support)
+        };
+        if has_support(InterfaceAnnounceSupport::Ready)
+            .next()
+            .is_some()
+        {
+            return None;
         }
-        announcing
+        let down = has_support(InterfaceAnnounceSupport::LinkDown);
+        let down = down.filter_map(|index| self.by_index.get(index));
+        let down = down.map(|link| match link.up {
+            true => format!("interface {} has no carrier", link.name),
+            false => format!("interface {} is down", link.name),
+        });
+        let down: Vec<String> = down.collect();
+        Some(match down.is_empty() {
+            true => LinkFault::NoInterface,
+            false => LinkFault::Down(down.join(", ")),
+        })
+    }
+
+    /// Returns the subnets of the attached interfaces, for the elections.
+    pub(crate) fn attached_subnets(&self) -> InterfaceSubnets {
+        let attached = self.attached_interfaces();
+        let subnets = self.subnets.iter();
+        subnets
+            .filter(|(index, _)| attached.contains(index))
+            .filter_map(|(index, subnet)| {
+                Some((self.by_index.get(index)?.name.clone(), subnet.trunc()))
+            })
+            .collect()
+    }
+
+    /// Returns the indices of the attached interfaces that had a carrier in the last snapshot.
+    pub(crate) fn attached_interfaces_with_carrier(&self) -> BTreeSet<u32> {
+        let mut attached = self.attached_interfaces();
+        attached.retain(|index| self.by_index.get(index).is_some_and(|link| link.carrier));
+        attached
     }
 
     fn interfaces_with_subnet_containing(&self, ip: IpAddr) -> impl Iterator<Item = u32> {

@@ -562,6 +562,7 @@ impl GossipState {
             unservable_vips: unavailable,
             vips_failing_self_test: degraded,
             announced_vips: claims,
+            subnets: None,
         };
         members.insert(self.node_name.clone(), local_status);
         members

@@ -46,6 +46,9 @@ impl AgentState {
     /// VIPs, and of their previous owners, before anything is announced.
     pub(crate) fn reconcile_announcements(&mut self) {
         self.update_vip_health_from_path_probes();
+        self.vip_election.local_subnets = self.links.attached_subnets();
+        self.address_conflict_detector
+            .identify_members(&self.gossip);
         let announceable = self.announceable_vips();
         let mut runner = dry_run::TestPacketRunner::new(
             self.address_assigner.desired_with_addresses(),
@@ -61,6 +64,8 @@ impl AgentState {
             desired_with_addresses: self.address_assigner.desired_with_addresses(),
             links: &self.links,
             gossip: &self.gossip,
+            node_addresses: &self.node_addresses,
+            config_source: &self.config_source,
             announceable_vips: &announceable,
         };
         let (mut claims, mut reannounce) = self.vip_election.run_elections(&inputs);
@@ -296,6 +301,8 @@ impl AgentState {
             desired_with_addresses: self.address_assigner.desired_with_addresses(),
             links: &self.links,
             gossip: &self.gossip,
+            node_addresses: &self.node_addresses,
+            config_source: &self.config_source,
             announceable_vips: announceable,
         }
     }
@@ -469,6 +476,7 @@ impl AgentState {
             self_test_passed_by_vip: self.vip_election.path_probe_passed_by_vip.clone(),
             forwarding_features: ForwardingFeatures::supported_by_this_release(),
             interface_macs: macs.filter_map(|link| link.mac).collect(),
+            host_addresses: self.node_addresses.addresses_to_gossip.clone(),
             interface_ipv6_prefixes: prefixes.unwrap_or_default(),
             dhcp_leases: self.dhcp_leases.records_by_client.clone(),
         });

@@ -244,6 +244,7 @@ impl AgentState {
 
     fn cache_host_addresses_and_prefixes(&mut self, snapshot: &NetworkSnapshot) {
         self.local_ipv6_prefixes = snapshot.ipv6_prefixes();
+        self.node_addresses.record_host_addresses(snapshot);
         self.address_conflict_detector
             .cache_host_and_broadcast_addresses(snapshot);
         self.reassign_addresses_if_network_changed();
@@ -277,8 +278,11 @@ impl AgentState {
         );
         self.exclude_unreachable_backends(&mut effective_desired, attached);
         // This comes last, because it must know which other endpoints remain.
-        self.gossip
-            .exclude_endpoints_on_down_nodes(&mut effective_desired);
+        self.node_addresses
+            .find_endpoint_hosts(&self.gossip, &self.config_source)
+            .with_node_names(&mut effective_desired, |desired| {
+                self.gossip.exclude_endpoints_on_down_nodes(desired);
+            });
         Some(effective_desired)
     }
 
@@ -324,10 +328,14 @@ impl AgentState {
         if self.pod_veths.is_scan_due() {
             self.sync_pod_veths().await;
         }
+        let endpoint_hosts_changed = self
+            .node_addresses
+            .record_peer_addresses(&self.gossip, &self.config_source);
         let needs_retry = self.applied.force_recompile_if_capacity_retry_due()
             || !self.warnings.reconcile_failures.is_empty();
         if became_allocator
             || has_neighbour_sync_failed
+            || endpoint_hosts_changed
             || needs_retry
             || detached
             || self.warnings.is_misconfiguration_check_due()

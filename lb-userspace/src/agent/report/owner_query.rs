@@ -63,15 +63,25 @@ impl AgentState {
                     .map_or(ip, |group| group.ip_hashed_for_election),
             );
         }
-        let reason = self.vip_election.dry_run_checks.failure_reason(ip);
-        let reason = reason.or_else(|| self.path_prober.unreachable_reason(ip));
-        let is_cut_off = self.vip_election.is_cut_off_from_endpoints(ip);
-        let reason = reason.or(is_cut_off
-            .then_some("this node reaches no other node, and all its backends are on other nodes"));
-        let reason = reason
-            .unwrap_or("all its backends are drained, unhealthy or gone; see `naru backends`");
-        owner.set_cannot_serve_vip_reason(&self.options.node_name, reason);
+        let reason = self.explain_unservable_vip(ip).unwrap_or_else(|| {
+            "all its backends are drained, unhealthy or gone; see `naru backends`".to_owned()
+        });
+        owner.set_cannot_serve_vip_reason(&self.options.node_name, &reason);
         owner
+    }
+
+    /// Returns the fault of this node that keeps it from serving a VIP, if there is one. A fault of
+    /// an interface comes first, because it also makes the other checks fail.
+    fn explain_unservable_vip(&self, ip: IpAddr) -> Option<String> {
+        let link_fault = self.vip_election.link_faults.get(&ip);
+        link_fault.map(ToString::to_string).or_else(|| {
+            let reason = self.vip_election.dry_run_checks.failure_reason(ip);
+            let reason = reason.or_else(|| self.path_prober.unreachable_reason(ip));
+            let is_cut_off = self.vip_election.is_cut_off_from_endpoints(ip);
+            let cut_off =
+                "this node reaches no other node, and all its backends are on other nodes";
+            reason.or(is_cut_off.then_some(cut_off)).map(str::to_owned)
+        })
     }
 
     /// Returns the gossip members and message counters for `naru status`. `None` if gossip is not

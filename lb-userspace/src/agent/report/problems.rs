@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use lb_model::{Service, ServiceName};
 
 use crate::{
-    agent::state::AgentState,
+    agent::{peer::addresses::EndpointHosts, state::AgentState},
     control::{Problem, ProblemKind},
 };
 
@@ -37,6 +37,7 @@ impl AgentState {
             .map(|(_, reason)| reason.to_owned());
         let other_warnings = other_warnings
             .chain(self.vip_election.dispute_warnings())
+            .chain(self.vip_election.link_down_warnings())
             .chain(conflicts);
         let other_warnings = other_warnings
             .chain(probe_failures)
@@ -65,10 +66,13 @@ impl AgentState {
         let services = self.applied.desired.services.iter();
         let unserved = services
             .filter(|(_, service)| service.protocol().is_some() && !service.has_usable_endpoint());
+        let hosts = self
+            .node_addresses
+            .find_endpoint_hosts(&self.gossip, &self.config_source);
         let unserved = unserved.map(|(name, service)| Problem {
             kind: ProblemKind::NoBackend,
             affected_object: name.to_string(),
-            message: self.explain_no_usable_backend(name, service),
+            message: self.explain_no_usable_backend(name, service, &hosts),
         });
         let ownerless = self
             .vip_election
@@ -121,7 +125,12 @@ impl AgentState {
         })
     }
 
-    fn explain_no_usable_backend(&self, name: &ServiceName, service: &Service) -> String {
+    fn explain_no_usable_backend(
+        &self,
+        name: &ServiceName,
+        service: &Service,
+        hosts: &EndpointHosts,
+    ) -> String {
         let summary =
             format!("{name} has no backend that takes connections, so clients cannot connect");
         if service.endpoints.is_empty() {
@@ -144,7 +153,10 @@ impl AgentState {
                     }
                     let health = self.backend_health.tracker.get(&(name.clone(), address));
                     let error = health.and_then(|health| health.last_error.as_ref());
-                    match (self.endpoint_state_label(name, address, endpoint), error) {
+                    match (
+                        self.endpoint_state_label(name, address, endpoint, hosts),
+                        error,
+                    ) {
                         ("unhealthy", Some(error)) => format!("{address} is unhealthy ({error})"),
                         ("lost", _) => format!("{address} is on a node that does not answer"),
                         ("ready", _) => format!("{address} has weight 0"),

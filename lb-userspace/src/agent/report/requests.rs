@@ -13,6 +13,7 @@ use lb_node::{
 use crate::{
     agent::{
         drain::{self, DrainTarget},
+        peer::addresses::EndpointHosts,
         state::AgentState,
     },
     control::{
@@ -218,6 +219,9 @@ impl AgentState {
                 .or_default()
                 .push((index, entry));
         }
+        let hosts = self
+            .node_addresses
+            .find_endpoint_hosts(&self.gossip, &self.config_source);
         let mut backends = Vec::new();
         for (name, service) in self.applied.desired.services.iter() {
             let Some(protocol) = service.protocol() else {
@@ -240,11 +244,11 @@ impl AgentState {
                     service: name.to_string(),
                     address,
                     name: endpoint.name.clone(),
-                    node: endpoint.node.clone(),
+                    node: hosts.node_of(address, endpoint).cloned(),
                     forwarding_mode: entry.mode().name().to_owned(),
                     weight: endpoint.weight,
                     condition: self
-                        .endpoint_state_label(name, address, endpoint)
+                        .endpoint_state_label(name, address, endpoint, &hosts)
                         .to_owned(),
                     health: self
                         .backend_health
@@ -275,14 +279,14 @@ impl AgentState {
         service: &ServiceName,
         address: SocketAddr,
         endpoint: &Endpoint,
+        hosts: &EndpointHosts,
     ) -> &'static str {
         let mut drained = self.persisted.drained_backends.iter();
         if drained.any(|target| target.matches_endpoint(service, address, endpoint)) {
             return "drained";
         }
-        if endpoint
-            .node
-            .as_ref()
+        if hosts
+            .node_of(address, endpoint)
             .is_some_and(|node| self.gossip.is_node_down(node))
         {
             return "lost";

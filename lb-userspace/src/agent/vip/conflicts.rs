@@ -180,6 +180,16 @@ impl AddressConflictDetector {
         }
     }
 
+    /// Reclassifies the conflicting hosts that have since joined gossip. After all agents have
+    /// stopped, the last owner's BPF program still answers, and may do so before its agent returns.
+    pub(crate) fn identify_members(&mut self, gossip: &GossipState) {
+        for host in self.conflicting_hosts.values_mut() {
+            if let Some((node, _)) = gossip.member_with_mac(host.mac) {
+                host.kind = ConflictingHostKind::Node(node.clone());
+            }
+        }
+    }
+
     /// Returns the addresses that hosts outside the cluster use, each with the host's MAC address.
     /// No node may assign them.
     pub(crate) fn addresses_used_outside_cluster(&self) -> BTreeMap<IpAddr, String> {
@@ -263,14 +273,15 @@ impl AddressConflictDetector {
                 .or_default()
                 .extend(&client_interfaces);
         }
-        // Only the node elected for a VIP waits for another node to release it.
+        // Only the node elected for a VIP waits for another node to release it. An unknown host that
+        // answers for a VIP that a member holds is that member: older releases gossip no MAC address.
         self.conflicting_hosts.retain(|ip, host| {
             let is_conflict_free = |interfaces| {
                 self.conflict_free_interfaces_by_vip
                     .get(ip)
                     .is_some_and(|free_interfaces| free_interfaces.is_superset(interfaces))
             };
-            host.is_outside_cluster()
+            host.is_outside_cluster() && !self.conflict_free_interfaces_by_vip.contains_key(ip)
                 || claims
                     .get(ip)
                     .is_some_and(|interfaces| !is_conflict_free(interfaces))
@@ -503,7 +514,15 @@ impl AddressConflictDetector {
                     .extend(interfaces);
                 continue;
             };
-            let member = gossip.member_with_mac(mac).map(|(name, _)| name);
+            let member = gossip.member_with_mac(mac);
+            // The member claimed the VIP while the probe was under way.
+            if member
+                .is_some_and(|(_, peer)| peer.state.vip_election_state.announced_vips.contains(&ip))
+            {
+                self.conflicting_hosts.remove(&ip);
+                continue;
+            }
+            let member = member.map(|(name, _)| name);
             let member = member.or_else(|| gossip.absent_member_with_mac(mac));
             let existed_at_startup = self
                 .vips_at_startup

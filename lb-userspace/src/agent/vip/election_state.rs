@@ -12,17 +12,18 @@ use std::{
 };
 
 use lb_model::{DesiredState, Labels, Node, TrafficPolicy};
-use lb_node::announce::{InterfaceAnnounceSupport, InterfacesByVip};
+use lb_node::announce::InterfacesByVip;
 
 use super::unannounced::UnannouncedVips;
 use crate::{
     agent::{
         Options,
-        host::links::HostInterfaces,
-        peer::{members::GossipState, reachability::ForwardingPeers},
+        host::links::{HostInterfaces, LinkFault},
+        peer::{addresses::NodeAddresses, members::GossipState, reachability::ForwardingPeers},
         selftest::dry_run::VipDryRunChecks,
+        source::ConfigSourceState,
     },
-    election::{self, ElectionContext, MemberElectionState, VipGroup},
+    election::{self, ElectionContext, InterfaceSubnets, MemberElectionState, VipGroup},
 };
 
 /// Time within which another node is expected to release a VIP after losing the election for it.
@@ -36,6 +37,10 @@ pub(crate) struct VipElectionState {
     pub(crate) vips_announced_here: InterfacesByVip,
     /// The VIPs that this node is eligible for by configuration, but currently cannot serve.
     vips_this_node_cannot_serve: BTreeSet<IpAddr>,
+    /// The VIPs that this node cannot serve because of its interfaces, each with the fault.
+    pub(crate) link_faults: BTreeMap<IpAddr, LinkFault>,
+    /// The subnets of this node's attached interfaces. Gossiped to the other nodes.
+    pub(crate) local_subnets: InterfaceSubnets,
     /// The VIPs whose test SYNs fail on this node, or have not yet confirmed recovery from a
     /// failure. Elections prefer other nodes for them.
     pub(crate) vips_better_served_by_other_nodes: BTreeSet<IpAddr>,
@@ -71,6 +76,8 @@ pub(crate) struct VipElectionInputs<'a> {
     pub(crate) desired_with_addresses: Option<&'a DesiredState>,
     pub(crate) links: &'a HostInterfaces,
     pub(crate) gossip: &'a GossipState,
+    pub(crate) node_addresses: &'a NodeAddresses,
+    pub(in crate::agent) config_source: &'a ConfigSourceState,
     /// The VIPs that the BPF maps mark as eligible for announcement.
     pub(crate) announceable_vips: &'a BTreeSet<IpAddr>,
 }
@@ -132,11 +139,18 @@ impl VipElectionState {
         gossip: &GossipState,
     ) -> BTreeMap<String, MemberElectionState> {
         let claims = self.vips_announced_here.keys().copied().collect();
-        gossip.member_election_states(
+        let mut members = gossip.member_election_states(
             claims,
             self.vips_this_node_cannot_serve.clone(),
             self.vips_better_served_by_other_nodes.clone(),
-        )
+        );
+        if let Some((_, local)) = members
+            .iter_mut()
+            .find(|(name, _)| gossip.is_this_node(name))
+        {
+            local.subnets = Some(self.local_subnets.clone());
+        }
+        members
     }
 
     /// Elects an owner for every VIP. Returns the VIPs that this node should announce, and the
@@ -366,30 +380,51 @@ impl VipElectionState {
     }
 
     /// Returns the VIPs that this node is eligible for but cannot serve, because a check fails or
-    /// no required interface is up.
+    /// no required interface is up. Records the faults of the interfaces, and logs new ones.
     fn find_unavailable_vips(
-        &self,
+        &mut self,
         vip_groups: &BTreeMap<IpAddr, VipGroup<'_>>,
         inputs: &VipElectionInputs<'_>,
     ) -> BTreeSet<IpAddr> {
         let this_node = &inputs.options.node_name;
-        let links = &inputs.links.by_index;
-        let unavailable = vip_groups.iter().filter(|(ip, group)| {
+        let eligible = vip_groups.iter().filter(|(_, group)| {
             let has_cluster_policy = group.external_traffic_policy == TrafficPolicy::Cluster;
-            let eligible = group.has_serving_endpoint()
-                && (has_cluster_policy || group.has_serving_endpoint_on(this_node));
-            let interfaces = inputs.announcement_interfaces(**ip, Some(group));
-            let mut interfaces = inputs
-                .links
-                .interfaces_required_for_vip(**ip, interfaces)
-                .into_iter();
-            let has_usable_link = interfaces.any(|index| {
-                InterfaceAnnounceSupport::for_vip_on_interface(**ip, index, links)
-                    == InterfaceAnnounceSupport::Ready
-            });
-            eligible && !(has_usable_link && self.can_serve_vip(**ip))
+            group.has_serving_endpoint()
+                && (has_cluster_policy || group.has_serving_endpoint_on(this_node))
         });
-        unavailable.map(|(&ip, _)| ip).collect()
+        let link_faults = eligible.clone().filter_map(|(&ip, group)| {
+            let interfaces = inputs.announcement_interfaces(ip, Some(group));
+            Some((ip, inputs.links.find_link_fault(ip, interfaces)?))
+        });
+        let logged: BTreeSet<String> = self.link_down_warnings().collect();
+        self.link_faults = link_faults.collect();
+        for warning in self
+            .link_down_warnings()
+            .filter(|text| !logged.contains(text))
+        {
+            tracing::warn!("{warning}");
+        }
+        eligible
+            .map(|(&ip, _)| ip)
+            .filter(|ip| self.link_faults.contains_key(ip) || !self.can_serve_vip(*ip))
+            .collect()
+    }
+
+    /// Returns a warning for each interface that is down although VIPs need it.
+    pub(crate) fn link_down_warnings(&self) -> impl Iterator<Item = String> {
+        let mut vips_by_fault: BTreeMap<&String, (IpAddr, usize)> = BTreeMap::new();
+        for (&ip, fault) in &self.link_faults {
+            if let LinkFault::Down(fault) = fault {
+                vips_by_fault.entry(fault).or_insert((ip, 0)).1 += 1;
+            }
+        }
+        vips_by_fault.into_iter().map(|(fault, (ip, count))| {
+            let vips = match count {
+                1 => ip.to_string(),
+                _ => format!("{ip} and {} more", count - 1),
+            };
+            format!("{fault}, so this node cannot announce {vips}; check the cable and `ip link`")
+        })
     }
 
     /// Returns whether another node still announces a VIP that this node has won, in which case the
@@ -448,8 +483,14 @@ impl<'a> VipElectionInputs<'a> {
         if !self.gossip.membership_view.is_isolated() {
             return BTreeSet::new();
         }
+        let hosts = self
+            .node_addresses
+            .find_endpoint_hosts(self.gossip, self.config_source);
         let cut_off = vip_groups.iter().filter(|(_, group)| {
-            group.has_serving_endpoints_only_on(|node| self.gossip.is_node_down(node))
+            group.has_only_serving_endpoints_where(|address, endpoint| {
+                let node = hosts.node_of(address, endpoint);
+                node.is_some_and(|node| self.gossip.is_node_down(node))
+            })
         });
         cut_off.map(|(&ip, _)| ip).collect()
     }
