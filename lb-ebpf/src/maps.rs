@@ -15,9 +15,10 @@ use lb_common::{
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_SEED, MAX_ADDRESSES, MAX_AFFINITY_CLIENTS,
         MAX_BACKENDS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS,
-        MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PREVIOUS_OWNERS, MAX_REV_NAT_ENTRIES,
-        MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS, MAX_SOCKET_FRONTENDS, MAX_SOCKETS,
-        MAX_SOURCE_RANGES, MAX_TABLES, MAX_VIP_CLIENTS, OFFLOAD_REQUEST_RING_BYTES,
+        MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS,
+        MAX_REV_NAT_ENTRIES, MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS,
+        MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_VIP_CLIENTS,
+        OFFLOAD_REQUEST_RING_BYTES,
     },
     filter, flow, next_hop, offload, reply_filter,
 };
@@ -171,6 +172,10 @@ pub static CLAIMS: HashMap<ArpNdpResponderKey, ArpNdpCounters, MAX_CLAIMS, NO_PR
 /// Maps a VIP to the LAN address of the node that owned it before this one.
 #[btf_map(name = "FORMERS")]
 pub static PREVIOUS_OWNERS: HashMap<Addr, Addr, MAX_PREVIOUS_OWNERS, NO_PREALLOC> = HashMap::new();
+/// Maps a VIP that may be moving between nodes to the last tick in which its unknown connections
+/// must not be reset.
+#[btf_map]
+pub static RESET_HOLDS: HashMap<Addr, u32, MAX_RESET_HOLDS, NO_PREALLOC> = HashMap::new();
 /// The GUE tunnel peers. Maps another Naru node's address to the address by which that node knows
 /// this one.
 #[btf_map]

@@ -316,6 +316,24 @@ impl Tuple {
         Self::new(addr(0), port(a, b), addr(4), port(c, d), protocol)
     }
 
+    /// Encodes the tuple as its in-memory representation. The inverse of [`Self::from_words`].
+    pub fn to_words(&self) -> [u64; 5] {
+        let join = |first: u32, second: u32| {
+            let ([a, b, c, d], [e, f, g, h]) = (first.to_ne_bytes(), second.to_ne_bytes());
+            u64::from_ne_bytes([a, b, c, d, e, f, g, h])
+        };
+        let (src, dst) = (self.src.words(), self.dst.words());
+        let [a, b] = self.src_port.network_order().to_ne_bytes();
+        let [c, d] = self.dst_port.network_order().to_ne_bytes();
+        [
+            join(src[0], src[1]),
+            join(src[2], src[3]),
+            join(dst[0], dst[1]),
+            join(dst[2], dst[3]),
+            u64::from_ne_bytes([a, b, c, d, self.protocol, 0, 0, 0]),
+        ]
+    }
+
     /// Returns whether two tuples are equal, without branching. Branches are costly because the BPF
     /// verifier explores both sides of each.
     #[inline(always)]

@@ -15,7 +15,8 @@ impl BackendId {
     /// The id that means "no backend".
     pub const NONE: Self = Self(0);
     /// Pseudo backend id for flows that started on the node that held the VIP before this one, and
-    /// are forwarded back to that node. No entry of the `BACKENDS` map has this id.
+    /// are forwarded back to that node. No entry of the `BACKENDS` map has this id. If the
+    /// destination of the flow's translated tuple is not the VIP, it is the address of that node.
     pub const PREVIOUS_OWNER: Self = Self(1 << Self::INDEX_BITS);
     /// Pseudo id for flows that a client opened to a backend's own IP address instead of to a VIP.
     pub const POD_IP: Self = Self(2 << Self::INDEX_BITS);

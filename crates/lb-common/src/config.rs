@@ -97,6 +97,8 @@ pub const MAX_SOCKETS: usize = 1 << 16;
 /// Capacity of the `PREVIOUS_OWNERS` map, which holds the previous owner node of each VIP that has
 /// moved to this node.
 pub const MAX_PREVIOUS_OWNERS: usize = MAX_ADDRESSES;
+/// Capacity of the `RESET_HOLDS` map, which holds the VIPs that may be moving between nodes.
+pub const MAX_RESET_HOLDS: usize = MAX_ADDRESSES;
 /// Capacity of the `PEERS` map, which holds the addresses of other nodes that may send GUE packets.
 pub const MAX_PEERS: usize = 1 << 14;
 /// Capacity of the `CLAIMS` map: the number of (address, interface) pairs for which ARP or NDP can

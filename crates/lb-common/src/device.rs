@@ -100,6 +100,20 @@ impl SnatSource {
         port_count: 0,
     };
 
+    /// The first source port of flows whose source address is their VIP. The range ends at 65535.
+    /// Frontends on lower ports cannot be confused with replies, and so keep their fast path.
+    pub const FIRST_VIP_PORT: u16 = 1 << 15;
+
+    /// Returns the SNAT source of flows whose source address is their VIP.
+    #[inline(always)]
+    pub const fn on_vip(vip: Addr) -> Self {
+        Self {
+            addr: vip,
+            first_port: Self::FIRST_VIP_PORT,
+            port_count: u16::MAX - Self::FIRST_VIP_PORT + 1,
+        }
+    }
+
     /// Returns a SNAT source that keeps the client's address `addr` and changes only the port. It
     /// is used when a local backend could otherwise confuse the flow with another flow of the same
     /// client.

@@ -19,6 +19,13 @@ pub mod tcp_flag {
     pub const fn changes_tcp_state(flags: u8) -> bool {
         flags & (SYN | FIN | RST) != 0
     }
+
+    /// Returns whether RST is set without ACK. TCP sends that in response to a segment of a
+    /// connection that it does not know (RFC 9293 section 3.10.7.1). It refuses a SYN with ACK set.
+    #[inline(always)]
+    pub const fn resets_unknown_connection(flags: u8) -> bool {
+        flags & (RST | ACK) == RST
+    }
 }
 
 /// Returns whether a packet with these TCP flags (0 for UDP) can belong to an existing connection,
@@ -172,6 +179,9 @@ impl FlowState {
     /// The client has evidently received the backend's reply. For TCP, it has sent a packet other
     /// than the initial SYN. For UDP, it has sent a datagram after a reply.
     pub const CONFIRMED: Self = Self(1 << 6);
+    /// The entry was created from a TCP segment other than the initial SYN, so its backend was
+    /// inferred from a hash. An entry of another node that saw the SYN takes precedence.
+    pub const INFERRED: Self = Self(1 << 7);
 
     /// Returns the state after a packet from the client with `tcp_flags` (0 for UDP).
     #[inline(always)]

@@ -123,6 +123,19 @@ impl PackedTableEntry {
     }
 }
 
+/// Returns a bitmask of the occupied entries among the first 64 in `words`, which is a part of the
+/// memory-mapped `FLOWS` table.
+#[cfg(feature = "user")]
+pub fn occupied_flow_entries(words: &[core::sync::atomic::AtomicU64]) -> u64 {
+    let (mut mask, mut entry) = (0, 0);
+    while entry < u64::BITS as usize && entry * FlowBucket::WORD0_STRIDE < words.len() {
+        let word = &words[entry * FlowBucket::WORD0_STRIDE];
+        mask |= word.load(core::sync::atomic::Ordering::Relaxed) >> 63 << entry;
+        entry += 1;
+    }
+    mask
+}
+
 /// The values derived from a tuple's hash for a flow table lookup: its two candidate buckets and
 /// its fingerprint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

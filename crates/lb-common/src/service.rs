@@ -153,6 +153,14 @@ impl SessionAffinityEntry {
         BackendId(Self::BACKEND.get(self.0) as u32)
     }
 
+    /// Returns the number of ticks from `now` until the affinity expires, or 0 if it has.
+    pub const fn ticks_left(self, now: u32) -> u32 {
+        match self.is_expired(now) {
+            true => 0,
+            false => (Self::EXPIRES.get(self.0) as u32).wrapping_sub(now),
+        }
+    }
+
     /// Returns whether the affinity has expired at tick `now`.
     #[inline(always)]
     pub const fn is_expired(self, now: u32) -> bool {
@@ -181,6 +189,11 @@ impl AddressRoles {
     /// An address of this node that receives GUE packets from nodes on other subnets, see
     /// [`crate::tunnel`].
     pub const TUNNEL: Self = Self(1 << 5);
+    /// A VIP that is the source address of its own new `nat` flows, so that their replies follow
+    /// the VIP to another node.
+    pub const VIP_SNAT: Self = Self(1 << 6);
+    /// A VIP to which replies of `nat` flows may return, because it has or had [`Self::VIP_SNAT`].
+    pub const VIP_SNAT_REPLIES: Self = Self(1 << 7);
     /// The agent announces the address on the LAN by ARP or NDP. The BPF program ignores this flag.
     /// It is stored for the next agent process, which may have to start without a valid
     /// configuration.
@@ -194,6 +207,12 @@ impl AddressRoles {
     #[inline(always)]
     pub const fn contains(self, other: Self) -> bool {
         self.0 & other.0 == other.0
+    }
+
+    /// Returns whether a packet to the address may be the reply of a `nat` flow.
+    #[inline(always)]
+    pub const fn receives_snat_replies(self) -> bool {
+        self.0 & (Self::SNAT.0 | Self::VIP_SNAT_REPLIES.0) != 0
     }
 
     /// Returns these flags with those of `other` added.

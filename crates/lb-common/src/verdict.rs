@@ -115,7 +115,7 @@ verdicts! {
     ErrorDsr = "error_dsr", Forward, "An ICMP error about a reply, forwarded by DSR to the node of the backend that sent the reply.";
     ErrorReply = "error_reply", Forward, "An ICMP error about a client's packet, from the backend or a router on the path to it. Sent to the client from the VIP.";
     RefusalLimited = "refusal_limited", Drop, "The packet would have been rejected with RST or ICMP, but the rate limit for rejections was exceeded. The cause is a flood of packets to a service without backends.";
-    RefusalSuppressed = "refusal_suppressed", Drop, "The packet would have been rejected, but must not be answered: it is an RST, an ICMP error or a non-first fragment, has a multicast, broadcast or loopback source, or has more than 128 bytes of IP headers.";
+    RefusalSuppressed = "refusal_suppressed", Drop, "The packet would have been rejected, but must not be answered: it is an RST, an ICMP error or a non-first fragment, has a multicast, broadcast or loopback source, or has more than 128 bytes of IP headers. Also counts the resets of unknown connections that are held back for 30 seconds after a VIP has moved or a node has failed or returned, because another node may know the connection.";
     VipPort = "vip_port", Drop, "The packet is for a VIP, but no service uses its destination port. Check the client's destination port and the service's ports.";
     SourceDenied = "source_denied", Drop, "The source address is outside the service's loadBalancerSourceRanges. Add the client's network there if it should have access.";
     VipProtocol = "vip_protocol", Drop, "The packet is for a VIP, but Naru does not load-balance its protocol (GRE, for example).";

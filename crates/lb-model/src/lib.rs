@@ -40,7 +40,7 @@ pub use self::{
         ServiceAllocation,
     },
     persistent_map::PersistentMap,
-    service::{Service, UserSetFlags},
+    service::{Service, ServiceDefaults, SnatSourceKind, UserSetFlags},
 };
 
 /// The services, nodes, address pools and advertisements that Naru should serve.

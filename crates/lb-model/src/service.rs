@@ -12,7 +12,7 @@ use lb_common::{Algorithm, ForwardingMode, Protocol, maglev};
 
 #[cfg(doc)]
 use super::NodeFacts;
-use super::{Endpoint, Frontend, HealthCheck, NodePort, TrafficPolicy};
+use super::{DesiredState, Endpoint, Frontend, HealthCheck, NodePort, TrafficPolicy};
 
 /// One port of a service, with its frontends, load-balancing settings and endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +34,9 @@ pub struct Service {
     /// applies only to nodes in [`NodeFacts::on_link_peer_addresses`] or
     /// [`NodeFacts::tunnel_addresses_by_peer`].
     pub remote_forwarding_mode: ForwardingMode,
+    /// The source address of `nat` flows to [`Self::frontends`]. `None` if the user has not chosen
+    /// one, which means the node's address unless [`ServiceDefaults`] says otherwise.
+    pub snat_source: Option<SnatSourceKind>,
     /// Records whether the user set the load-balancing algorithm and the forwarding mode
     /// explicitly, so that defaults do not override them.
     pub set_by_user: UserSetFlags,
@@ -67,6 +70,69 @@ pub struct UserSetFlags {
     pub forwarding_mode_is_set: bool,
 }
 
+/// The address that `nat` flows have as their source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnatSourceKind {
+    /// An address of the node that forwards the flow.
+    Node,
+    /// The flow's VIP. The replies follow the VIP to another node.
+    Vip,
+}
+
+impl SnatSourceKind {
+    /// The hint shown to a user who has given an unknown name.
+    pub const UNKNOWN_NAME_HINT: &str = "write node or vip";
+
+    /// Returns the kind with the name that flags and annotations use, or `None` if it is unknown.
+    pub fn from_name(name: &str) -> Option<Self> {
+        match name {
+            "node" => Some(Self::Node),
+            "vip" => Some(Self::Vip),
+            _ => None,
+        }
+    }
+}
+
+/// The settings of the services that do not choose their own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ServiceDefaults {
+    /// The default of [`Service::remote_forwarding_mode`].
+    pub forwarding_mode: ForwardingMode,
+    /// The default of [`Service::snat_source`].
+    pub snat_source: SnatSourceKind,
+}
+
+impl DesiredState {
+    /// Fills in the settings that the user has left open, for the services that have a load balancer
+    /// address. Services that are advertised by BGP have their own defaults. They never use the VIP
+    /// as the SNAT source, because routers would send the replies to any node.
+    pub fn apply_service_defaults(&mut self, defaults: ServiceDefaults) {
+        self.default_bgp_services_to_dsr_and_maglev();
+        let changes = self.services.iter().filter_map(|(name, service)| {
+            let current = (service.remote_forwarding_mode, service.snat_source);
+            let (mut mode, mut snat_source) = current;
+            if service.frontends.is_empty() {
+                return None;
+            } else if !self.bgp_peers.is_empty() && self.is_advertised_by_bgp(service) {
+                snat_source = None;
+            } else {
+                if !service.set_by_user.forwarding_mode_is_set {
+                    mode = defaults.forwarding_mode;
+                }
+                if defaults.snat_source != SnatSourceKind::Node {
+                    snat_source.get_or_insert(defaults.snat_source);
+                }
+            }
+            ((mode, snat_source) != current).then(|| (name.clone(), (mode, snat_source)))
+        });
+        for (name, settings) in changes.collect::<Vec<_>>() {
+            if let Some(service) = self.services.get_mut(&name) {
+                (service.remote_forwarding_mode, service.snat_source) = settings;
+            }
+        }
+    }
+}
+
 impl Service {
     /// Returns the protocol of the service's frontends, or `None` if it has no frontend.
     pub fn protocol(&self) -> Option<Protocol> {
@@ -87,6 +153,7 @@ impl Service {
             algorithm,
             maglev_slots,
             remote_forwarding_mode,
+            snat_source,
             set_by_user,
             external_policy,
             internal_policy,
@@ -103,6 +170,7 @@ impl Service {
             && *algorithm == other.algorithm
             && *maglev_slots == other.maglev_slots
             && *remote_forwarding_mode == other.remote_forwarding_mode
+            && *snat_source == other.snat_source
             && *set_by_user == other.set_by_user
             && *external_policy == other.external_policy
             && *internal_policy == other.internal_policy
@@ -183,6 +251,7 @@ impl Default for Service {
             algorithm: Algorithm::default(),
             maglev_slots: maglev::DEFAULT_SLOTS,
             remote_forwarding_mode: ForwardingMode::Nat,
+            snat_source: None,
             set_by_user: UserSetFlags::default(),
             external_policy: TrafficPolicy::default(),
             internal_policy: TrafficPolicy::default(),

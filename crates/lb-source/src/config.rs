@@ -186,6 +186,7 @@ struct ServiceEntry {
     health_check: Option<HealthCheckEntry>,
     #[serde(rename = "mode")]
     forwarding_mode: Option<Spanned<String>>,
+    snat_source: Option<Spanned<String>>,
     backends: Vec<Spanned<BackendEntry>>,
 }
 
@@ -397,6 +398,9 @@ fn parse_service(
         let mode = reporter.ok_or_report(field, rules::parse_forwarding_mode(&field.value));
         parsed.remote_forwarding_mode = mode.unwrap_or(parsed.remote_forwarding_mode);
         parsed.set_by_user.forwarding_mode_is_set = true;
+    }
+    if let Some(field) = &service.snat_source {
+        parsed.snat_source = reporter.ok_or_report(field, rules::parse_snat_source(&field.value));
     }
     if let Some(field) = &service.maglev_slots {
         let slots = reporter.ok_or_report(field, rules::validate_maglev_table_size(field.value));

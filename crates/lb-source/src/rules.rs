@@ -7,7 +7,7 @@ use std::{
 
 use ipnet::IpNet;
 use lb_common::{Algorithm, ForwardingMode, Protocol, maglev};
-use lb_model::Frontend;
+use lb_model::{Frontend, SnatSourceKind};
 
 /// Maximum weight of an endpoint.
 pub(crate) const MAX_WEIGHT: u32 = 1_000;
@@ -252,6 +252,16 @@ pub(crate) fn parse_forwarding_mode(text: &str) -> Result<ForwardingMode, Valida
                 "write nat, or dsr if the other nodes run naru too",
             )
         })
+}
+
+/// Parses the choice of the source address of `nat` flows.
+pub(crate) fn parse_snat_source(text: &str) -> Result<SnatSourceKind, ValidationError> {
+    SnatSourceKind::from_name(text.trim()).ok_or_else(|| {
+        ValidationError::new(
+            format!("`{text}` is not a SNAT source"),
+            SnatSourceKind::UNKNOWN_NAME_HINT,
+        )
+    })
 }
 
 /// Validates that `slots` is one of the supported Maglev table sizes.

@@ -20,6 +20,13 @@ apiServer:
 # The interfaces to attach to, such as [eth0, flannel.1]. By default the agent finds them.
 interfaces: []
 
+# The defaults of LoadBalancer Services without the annotations naru.dev/mode and naru.dev/snat-source.
+# With mode dsr, or with the source vip, connections survive the loss of a node (docs/forwarding.md).
+# nat or dsr.
+defaultMode: nat
+# node or vip.
+defaultSnatSource: node
+
 # Serve only LoadBalancer Services of this class, such as naru.dev/naru. Use this to run beside
 # another load balancer.
 loadBalancerClass: ""

@@ -16,7 +16,7 @@ use crate::{
         table::{self, TableEntrySnapshot},
         vip_clients,
     },
-    maps::{BACKENDS, CLOCK, FLOWS, LEAVE_GONE, SNAT_ADDRS, is_dry_run},
+    maps::{BACKENDS, CLOCK, FLOWS, LEAVE_GONE, RESET_HOLDS, SNAT_ADDRS, is_dry_run},
     packet::{headers::Headers, view::hide_from_optimiser},
     support::{
         block, counters,
@@ -56,8 +56,18 @@ pub enum FlowLookup {
     BackendGone,
     /// The flow started on the node that previously owned the VIP.
     PreviousOwner,
+    /// The flow's entry names the node that serves it. Its address is in [`Scratch::route_dst`].
+    OtherNode,
     /// The flow has no entry, or its entry is no longer valid.
     NotFound,
+}
+
+/// Returns whether connections to `vip` that this node does not know must not be reset at tick
+/// `now`, because another node may still serve them.
+#[inline(always)]
+pub fn are_resets_held(vip: &Addr, now: u32) -> bool {
+    // SAFETY: the value is one word, so it cannot be torn.
+    unsafe { RESET_HOLDS.get(vip) }.is_some_and(|last_tick| !flow::has_expired(*last_tick, now))
 }
 
 /// Returns the backend with this ID, unless it has been removed or its index has been reused.
@@ -112,7 +122,11 @@ pub fn lookup_client_flow(
             headers.is_tcp(),
             now,
         );
-        return FlowLookup::PreviousOwner;
+        scratch.route_dst = tuples.translated.dst.copy_by_words();
+        return match scratch.route_dst.nonzero_if_different(&headers.tuple.dst) {
+            0 => FlowLookup::PreviousOwner,
+            _ => FlowLookup::OtherNode,
+        };
     }
     // A retransmitted SYN or a UDP datagram is better sent to another backend than to one that has
     // failed.
@@ -394,6 +408,8 @@ fn init_new_flow(
     let state =
         state_after_client_packet(FlowState::default(), headers.tcp_flags, replies_untracked);
     scratch.new_flow.flow = Flow::new(backend.id, now, state, headers.is_tcp());
+    let is_mid_connection = headers.is_tcp() & !headers.is_initial_syn();
+    scratch.new_flow.flow.state.0 |= u8::from(is_mid_connection) * FlowState::INFERRED.0;
 }
 
 /// Looks up and refreshes the flow of a backend's reply, and stores the tuple after reverse NAT in

@@ -2,7 +2,8 @@
 //! node.
 
 use lb_common::{
-    AddressRoles, Frontend, FrontendMapValue, Hook, NodePortState, Verdict, path_probe,
+    AddressRoles, Frontend, FrontendMapValue, Hook, NodePortState, Verdict, flow::tcp_flag,
+    path_probe,
 };
 
 use crate::{
@@ -77,7 +78,7 @@ pub fn classify_ingress(
             if !fragment::restore_ports_of_later_fragment(headers, now) {
                 return Err(verdict_when_no_service_matches(usage, Verdict::VipFragment));
             }
-            if usage.contains(AddressRoles::SNAT)
+            if usage.receives_snat_replies()
                 && can_rewrite
                 && !ctx.is_dsr_from_peer()
                 && let Some((service, backend)) =
@@ -215,6 +216,12 @@ pub fn classify_egress(
         scratch.translated = headers.tuple;
         scratch.translated.src = rev_nat.addr;
         scratch.translated.src_port = rev_nat.port;
+    }
+    // While a VIP moves, a hash may send a connection to the wrong backend for a moment.
+    if tcp_flag::resets_unknown_connection(headers.tcp_flags)
+        && flow::are_resets_held(&scratch.translated.src, now)
+    {
+        return Err(Verdict::RefusalSuppressed);
     }
     fragment::cache_ports_of_first_fragment(headers, now);
     Ok(SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::ReplyLocal))

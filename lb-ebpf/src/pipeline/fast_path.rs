@@ -8,6 +8,7 @@ use lb_common::{
     FrontendMapValue, Hook, Port, Verdict,
     device::{packed_dsr_source_mac, packed_mac_has_dsr_prefix},
     filter,
+    flow::tcp_flag,
     frontend_cache::{FrontendCacheKey, FrontendCacheLookup},
     next_hop, path_probe, tunnel,
 };
@@ -197,6 +198,11 @@ fn choose_backend_by_flow_entry(
         translated.src_port = flow.snat_port;
     }
     let is_nat = flow.state.contains(FlowState::NAT);
+    // A flow that was taken over from another node may need a new source address even though its
+    // backend is local.
+    if is_nat && mode == ForwardingMode::Local && flow.snat_addr_cache_index != 0 {
+        return None;
+    }
     let stateless_rev_nat =
         !is_nat && flow::uses_stateless_rev_nat(backend, frontend, &packet.tuple);
     let state = flow::state_after_client_packet(
@@ -394,8 +400,11 @@ fn reverse_nat_local_backend_reply<F: Frame>(
     packet: &FastPathPacket,
     decrement_ttl: bool,
 ) -> Option<()> {
-    // A SYN means that the backend is opening a connection of its own, as a client.
-    if packet.is_initial_syn() {
+    // Without ACK, a SYN means that the backend is opening a connection of its own, as a client,
+    // and an RST may have to be held back.
+    if packet.tcp_flags & (tcp_flag::SYN | tcp_flag::RST) != 0
+        && packet.tcp_flags & tcp_flag::ACK == 0
+    {
         return None;
     }
     let rev_nat = pod_ip::lookup_stateless_rev_nat(&packet.tuple)?;

@@ -104,6 +104,7 @@ fn plan_icmp_error_for_tracked_flow(
                 mode,
             );
             if flow.state.contains(FlowState::NAT) {
+                scratch.translated_icmp_quote.src = tuples.translated.src;
                 scratch.translated_icmp_quote.src_port = flow.snat_port;
             }
             scratch.translated_icmp_quote = scratch.translated_icmp_quote.reversed();

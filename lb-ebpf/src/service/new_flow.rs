@@ -86,6 +86,12 @@ pub fn lookup_flow(
                 FlowLookup::BackendGone if is_mid_connection => {
                     return Ok(plan_reset_or_port_unreachable(headers));
                 }
+                FlowLookup::OtherNode
+                    if is_mid_connection && try_prepare_forward_to_node(ctx, headers, scratch) =>
+                {
+                    return Ok(SlowPathStep::ForwardToPreviousOwner
+                        .into_plan_with_verdict(Verdict::Returned));
+                }
                 lookup
                     if is_mid_connection
                         && flow_started_on_previous_vip_owner(&lookup, hashed.slot)
@@ -121,8 +127,8 @@ fn flow_started_on_previous_vip_owner(lookup: &FlowLookup, slot: Slot) -> bool {
 }
 
 /// Decides to forward a packet to the node that owned the VIP before this one, whose address is in
-/// [`Scratch::route_dst`]. If that node is unreachable, its flow state is lost too, so the packet
-/// starts a new flow here.
+/// [`Scratch::route_dst`]. If that node is unreachable, the packet is handled here, like any
+/// other packet without a flow entry.
 #[inline(always)]
 pub fn forward_to_previous_owner(
     ctx: Context<'_>,
@@ -242,15 +248,22 @@ pub fn try_set_previous_vip_owner_as_dst(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> bool {
-    if ctx.is_dsr_from_peer() || ctx.times_forwarded_to_previous_owner() > 1 {
-        return false;
-    }
     // SAFETY: entries are replaced as a whole, and rarely. A torn read would name another node,
     // which refuses the packet.
     let Some(previous_owner) = (unsafe { PREVIOUS_OWNERS.get(&headers.tuple.dst) }) else {
         return false;
     };
     scratch.route_dst = *previous_owner;
+    try_prepare_forward_to_node(ctx, headers, scratch)
+}
+
+/// Prepares to forward the packet unchanged to the node at [`Scratch::route_dst`]. Returns false if
+/// other nodes have already forwarded it as often as allowed.
+#[inline(always)]
+fn try_prepare_forward_to_node(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) -> bool {
+    if ctx.is_dsr_from_peer() || ctx.times_forwarded_to_previous_owner() > 1 {
+        return false;
+    }
     scratch.translated = headers.tuple;
     scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
     true
@@ -334,6 +347,9 @@ pub fn select_slot(
         }
         if table.has_only_remote_backends() && !is_mid_connection {
             return Err(Verdict::NotHere);
+        }
+        if is_mid_connection && flow::are_resets_held(&headers.tuple.dst, arrival_time_ticks) {
+            return Err(Verdict::RefusalSuppressed);
         }
         return Ok(plan_reset_or_port_unreachable(headers));
     }
@@ -479,12 +495,19 @@ pub fn new_nat_or_dsr_flow(
         );
         ForwardingMode::Dsr
     } else {
+        // The backend would reset a connection that continues from a new source port.
+        if headers.is_tcp()
+            && !headers.is_initial_syn()
+            && flow::are_resets_held(&headers.tuple.dst, arrival_time_ticks)
+        {
+            return Err(Verdict::RefusalSuppressed);
+        }
         let source = select_snat_source(ctx, headers, backend, scratch)?;
         flow::prepare_nat_flow(
             headers,
             service,
             backend,
-            source,
+            &source,
             arrival_time_ticks,
             scratch,
         );
@@ -568,15 +591,15 @@ fn is_from_backend_node(
     Ok(is_resolved && ctx.view.load::<[u8; 6]>(6) == Some(scratch.fib.dmac))
 }
 
-/// Returns the SNAT address and port range for a new flow, taken from the interface that routes to
-/// the backend.
+/// Returns the SNAT address and port range for a new flow: those of the interface that routes to
+/// the backend, or the VIP itself if its services ask for that.
 #[inline(always)]
 fn select_snat_source(
     ctx: Context<'_>,
     headers: &Headers,
     backend: &Backend,
     scratch: &mut Scratch,
-) -> Result<&'static SnatSource, Verdict> {
+) -> Result<SnatSource, Verdict> {
     scratch.translated = headers.tuple;
     scratch.translated.src = Addr::UNSPECIFIED;
     scratch.translated.dst_port = backend.port;
@@ -590,5 +613,13 @@ fn select_snat_source(
     if source.addr.is_unspecified() {
         return Err(Verdict::NoDevice);
     }
-    Ok(source)
+    let roles = scratch.classification.dst_address_roles;
+    // A path probe's reply must return to this node even while another node owns the VIP.
+    if roles.contains(AddressRoles::VIP_SNAT)
+        && backend.mode() == ForwardingMode::Nat
+        && !path_probe::is_reserved_for_synthetic_probes(headers.tuple.src_port)
+    {
+        return Ok(SnatSource::on_vip(headers.tuple.dst));
+    }
+    Ok(*source)
 }

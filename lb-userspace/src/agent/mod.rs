@@ -15,6 +15,7 @@ mod peer;
 mod persist;
 mod preflight;
 mod reconcile;
+mod replication;
 mod report;
 mod selftest;
 mod source;
@@ -25,6 +26,7 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use ipnet::IpNet;
+use lb_model::ServiceDefaults;
 use lb_node::{
     announce::Announcer,
     datapath::{self, AttachMode, Datapath, DrainedSlots, FlowGarbageCollector, FlowGcResult},
@@ -109,6 +111,8 @@ pub struct Options {
     /// A program to run when this node gains or loses a VIP, or a service goes up or down
     /// (`--notify`).
     pub notify_program: Option<PathBuf>,
+    /// The settings of the services that do not choose their own.
+    pub service_defaults: ServiceDefaults,
     /// The source addresses and ports for SNAT of flows to backends on other nodes.
     pub snat: SnatConfig,
     /// Options for loading and pinning the BPF programs and maps.
@@ -206,6 +210,7 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
     ));
     // Join gossip last: other nodes rely on a member as soon as it has joined.
     state.join_gossip(prepared.gossip_options).await?;
+    state.start_flow_replication()?;
     notify_systemd(NotifyState::Ready);
     let mut reloading = false;
     let mut tick = interval(TICK_INTERVAL);

@@ -2,7 +2,11 @@
 //! passed to its methods. Logic that spans several components is in the `impl AgentState` blocks of
 //! other modules.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Instant,
+};
 
 use lb_common::AddressRoles;
 use lb_model::InterfacePrefixes;
@@ -26,10 +30,12 @@ use super::{
     },
     peer::{addresses::NodeAddresses, members::GossipState, reachability::ForwardingPeers},
     persist::PersistedState,
+    replication::FlowReplication,
     selftest::path_probe::PathProber,
     source::ConfigSourceState,
     vip::{
         bgp::BgpAdvertiser, conflicts::AddressConflictDetector, election_state::VipElectionState,
+        moves::VipMoves, snat_neighbours::SnatVipNeighbours,
     },
 };
 use crate::{health::HealthChecker, k8s::status::StatusWriter};
@@ -66,6 +72,15 @@ pub(super) struct AgentState {
     pub(super) address_conflict_detector: AddressConflictDetector,
     /// The results of the VIP elections, including the VIPs that this node announces.
     pub(super) vip_election: VipElectionState,
+    /// The nodes that each VIP has been on, where its connections may be.
+    pub(super) vip_moves: VipMoves,
+    /// The addresses of the VIPs' previous owners as the previous agent left them, until their
+    /// nodes are known.
+    pub(super) inherited_previous_owners: BTreeMap<IpAddr, IpAddr>,
+    /// Exchanges flow entries with other nodes. `None` without gossip.
+    pub(super) flow_replication: Option<FlowReplication>,
+    /// The neighbour entries of this node's VIPs that are SNAT sources.
+    pub(super) snat_vip_neighbours: SnatVipNeighbours,
     /// The BGP sessions, and the VIPs advertised over them.
     pub(super) bgp: BgpAdvertiser,
     /// Probes that check whether client traffic to each VIP reaches a backend and returns.
@@ -126,6 +141,15 @@ impl AgentState {
         });
         let port_binder =
             HealthPortBinder::new(options.kube_proxy_detector.as_ref(), &mut datapath);
+        let inherited_previous_owners = datapath.previous_vip_owners();
+        let mut vip_moves = VipMoves::default();
+        for &vip in datapath
+            .arp_ndp_addresses()
+            .keys()
+            .chain(inherited_previous_owners.keys())
+        {
+            vip_moves.record_earlier_ownership(vip, Instant::now());
+        }
         Self {
             config_source: ConfigSourceState::new(&options.config_source),
             address_assigner: AddressAssigner::default(),
@@ -141,6 +165,10 @@ impl AgentState {
             applied: AppliedState::from_pinned_maps(&datapath),
             address_conflict_detector: AddressConflictDetector::new(&datapath.arp_ndp_addresses()),
             vip_election: VipElectionState::default(),
+            vip_moves,
+            inherited_previous_owners,
+            flow_replication: None,
+            snat_vip_neighbours: SnatVipNeighbours::default(),
             bgp: BgpAdvertiser::new(announceable_vips(&datapath)),
             path_prober: PathProber::default(),
             warnings: Warnings::default(),

@@ -11,7 +11,8 @@ use std::{
 
 use anyhow::Context;
 use ipnet::IpNet;
-use lb_common::{Algorithm, config};
+use lb_common::{Algorithm, ForwardingMode, config};
+use lb_model::{ServiceDefaults, SnatSourceKind};
 use lb_node::{
     datapath::{
         self, AttachMode, DEFAULT_DRAIN_WINDOW, DatapathError, RemovedBackendPolicy,
@@ -179,6 +180,15 @@ pub(super) struct Args {
     #[arg(long, value_name = "N", default_value_t = config::DEFAULT_MAX_FLOWS as u32,
           value_parser = clap::value_parser!(u32).range(1024..=16_777_216))]
     max_flows: u32,
+    /// How packets reach backends on other nodes, for services with a virtual IP that do not choose
+    /// a mode: nat or dsr. dsr takes effect once all nodes have it
+    #[arg(long, value_name = "MODE", default_value = "nat", value_parser = parse_default_mode,
+          requires_if("dsr", "gossip_key"))]
+    default_mode: ForwardingMode,
+    /// Source address of flows in mode nat, for services that do not choose one: node, or vip, with
+    /// which connections survive the loss of the node that owns the virtual IP
+    #[arg(long, value_name = "SOURCE", default_value = "node", value_parser = parse_snat_source)]
+    default_snat_source: SnatSourceKind,
     /// Source address of flows to backends on other nodes (SNAT); repeatable. It has to be an unused
     /// address of the LAN [default: the interface's address]
     #[arg(long, value_name = "IP")]
@@ -304,6 +314,10 @@ impl Args {
             }),
             preemption_hold_down: self.no_preempt.then(|| Duration::from_secs(self.hold_down)),
             ignore_exclude_from_lb_label: self.ignore_exclude_lb,
+            service_defaults: ServiceDefaults {
+                forwarding_mode: self.default_mode,
+                snat_source: self.default_snat_source,
+            },
             snat: SnatConfig {
                 dedicated_addresses: self.snat_address,
                 ports_on_host_address: self.snat_ports,
@@ -324,6 +338,17 @@ impl Args {
 
 fn parse_algorithm(text: &str) -> Result<Algorithm, String> {
     Algorithm::from_name(text).ok_or_else(|| Algorithm::UNKNOWN_NAME_HINT.to_owned())
+}
+
+fn parse_default_mode(text: &str) -> Result<ForwardingMode, &'static str> {
+    let mut modes = [ForwardingMode::Nat, ForwardingMode::Dsr].into_iter();
+    modes
+        .find(|mode| mode.name() == text)
+        .ok_or("write nat or dsr")
+}
+
+fn parse_snat_source(text: &str) -> Result<SnatSourceKind, &'static str> {
+    SnatSourceKind::from_name(text).ok_or(SnatSourceKind::UNKNOWN_NAME_HINT)
 }
 
 fn parse_absolute_path(text: &str) -> Result<PathBuf, String> {

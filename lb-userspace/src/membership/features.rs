@@ -18,9 +18,13 @@ pub enum ForwardingFeature {
     /// it is advertised by BGP. An older release (commit 4b4955e) ignores BGP objects, and drops
     /// such frames.
     BgpDsr,
+    /// The node runs with `--default-mode dsr`, and so accepts DSR frames for Services that do not
+    /// choose a mode.
+    DefaultDsr,
 }
 
 impl ForwardingFeature {
+    /// The features that do not depend on the agent's flags.
     const ALL: [Self; 2] = [Self::Gue, Self::BgpDsr];
 
     /// Returns the name used in gossip and in `state.json`. Released names never change.
@@ -28,6 +32,7 @@ impl ForwardingFeature {
         match self {
             Self::Gue => "gue",
             Self::BgpDsr => "bgp-dsr",
+            Self::DefaultDsr => "default-dsr",
         }
     }
 }
@@ -49,6 +54,14 @@ impl ForwardingFeatures {
         [ForwardingFeature::Gue, ForwardingFeature::BgpDsr]
             .into_iter()
             .collect()
+    }
+
+    /// Returns these features, with `feature` added if `is_supported`.
+    #[must_use]
+    pub fn with(mut self, feature: ForwardingFeature, is_supported: bool) -> Self {
+        self.0
+            .extend(is_supported.then(|| feature.name().to_owned()));
+        self
     }
 
     /// Checks whether the node supports `feature`.

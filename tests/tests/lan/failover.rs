@@ -322,15 +322,7 @@ fn each_side_of_a_split_network_elects_one_vip_owner_and_one_remains_after_heali
     assert_eq!(split.compute_metrics().multiple_owners_ms, 0);
     let outcome = united.compute_metrics();
     assert!(outcome.time_to_single_owner_ms <= 2000, "{united:?}");
-    assert!(outcome.recovered && outcome.lost_probes == 0, "{outcome:?}");
-    // Known limitation (see docs/failover.md): both owners answer ARP for about 0.1 s after the
-    // partition heals. A connection can then reach the node that has no flow entry for it, and
-    // break.
-    let alive = outcome
-        .connections_by_fate
-        .get(&ConnectionFate::Alive)
-        .copied();
-    assert!(alive.is_some_and(|count| count >= 15), "{outcome:?}");
+    assert_nothing_lost(&united, 20);
 }
 
 /// The kernel queues datagrams for absent nodes until ARP fails. That must not delay gossip to the

@@ -49,6 +49,7 @@ mod l3_interfaces;
 mod lab;
 mod lab_up;
 mod manifest_changes;
+mod moving_connections;
 mod netlink;
 mod offload;
 mod outage_measurement;

@@ -125,5 +125,6 @@ pub(crate) fn to_model_state(state: FlowState) -> ConnectionState {
         backend_fin: has_flag(FlowState::BACKEND_FIN),
         client_rst: has_flag(FlowState::CLIENT_RST),
         backend_rst: has_flag(FlowState::BACKEND_RST),
+        inferred: has_flag(FlowState::INFERRED),
     }
 }

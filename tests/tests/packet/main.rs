@@ -46,6 +46,7 @@ mod prelude;
 mod programs;
 mod refuse;
 mod removed_backends;
+mod replicas;
 mod snat_ports;
 mod stateless_flows;
 mod stateless_rev_nat;
@@ -140,6 +141,7 @@ fn main() -> ExitCode {
         stateless_flows::register_tests();
         table_changes::register_tests();
         takeover::register_tests();
+        replicas::register_tests();
         stateless_rev_nat::register_tests();
         pod_ip::register_tests();
     }

@@ -38,7 +38,10 @@ use lb_common::{
     },
     service::dsr_lookup_table_index,
 };
-use lb_model::{DesiredState, DeviceFacts, EndpointCounts, NodeFacts, Service, ServiceName, Snat};
+use lb_model::{
+    DesiredState, DeviceFacts, EndpointCounts, NodeFacts, Service, ServiceName, Snat,
+    SnatSourceKind,
+};
 
 pub use self::{
     admission::{MapCapacityAdmission, OverCapacityOutcome, compile_within_map_capacity},
@@ -265,12 +268,16 @@ fn compile_full<'a>(
         if !image.lookup_table_by_service[&service_indices[variant_key]].is_empty() {
             flag_vips_as_announceable(&mut addresses, variant);
         }
+        flag_vips_as_snat_sources(&mut addresses, variant, live_state);
     }
     image.addresses = reorder_to_fill_btree_nodes(addresses).collect();
     let frontends = image.frontends.iter().map(|(frontend, entry)| {
         let usage = image.addresses.get(&frontend.addr);
         let is_source_address = usage.is_some_and(|usage| {
-            usage.contains(AddressRoles::SNAT) || usage.contains(AddressRoles::HOST)
+            usage.contains(AddressRoles::SNAT)
+                || usage.contains(AddressRoles::HOST)
+                || usage.contains(AddressRoles::VIP_SNAT_REPLIES)
+                    && frontend.port.get() >= SnatSource::FIRST_VIP_PORT
         });
         (
             *frontend,
@@ -483,6 +490,30 @@ fn flag_vips_as_announceable(
             && !usage.contains(AddressRoles::HOST)
         {
             *usage = usage.with(AddressRoles::ANNOUNCED);
+        }
+    }
+}
+
+/// Marks a service's load balancer addresses as the source of their own `nat` flows, if the service
+/// asks for that. After it stops asking, the replies of its existing flows are still accepted.
+fn flag_vips_as_snat_sources(
+    addresses: &mut BTreeMap<Addr, AddressRoles>,
+    variant: &ServiceVariant<'_>,
+    live_state: &LiveMapState,
+) {
+    let service = variant.service;
+    for frontend in variant.external_frontends.intersection(&service.frontends) {
+        let addr = frontend.addr.ip().into();
+        let roles = addresses.get_mut(&addr);
+        let Some(roles) = roles.filter(|roles| !roles.contains(AddressRoles::HOST)) else {
+            continue;
+        };
+        if service.snat_source == Some(SnatSourceKind::Vip) {
+            *roles = roles.with(AddressRoles::VIP_SNAT.with(AddressRoles::VIP_SNAT_REPLIES));
+        }
+        let live_roles = live_state.addresses.get(&addr);
+        if live_roles.is_some_and(|roles| roles.contains(AddressRoles::VIP_SNAT_REPLIES)) {
+            *roles = roles.with(AddressRoles::VIP_SNAT_REPLIES);
         }
     }
 }

@@ -143,6 +143,7 @@ fn format_address_flags(flags: AddressRoles) -> String {
         (AddressRoles::VIP, " vip"),
         (AddressRoles::HOST, " host"),
         (AddressRoles::SNAT, " snat"),
+        (AddressRoles::VIP_SNAT, " vip-snat"),
         (AddressRoles::LOCAL_BACKEND, " local-backend"),
         (AddressRoles::TUNNEL, " tunnel"),
         (AddressRoles::ANNOUNCED, " announced"),

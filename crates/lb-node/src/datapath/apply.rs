@@ -232,7 +232,7 @@ impl Datapath {
         };
         let before = &change.before;
         self.add_to_address_filter(change);
-        self.cache_snat_addresses(image);
+        self.cache_snat_addresses(change);
         let devices = changed_entries(&before.devices, &image.devices);
         applied.devices += self.maps.devices.insert_changed(devices)?;
         self.rebuild_device_cache();

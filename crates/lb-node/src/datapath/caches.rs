@@ -93,12 +93,18 @@ impl Datapath {
 
     /// Adds the SNAT addresses of `image` to the cache that flow entries refer to by index. An
     /// occupied cache entry is never overwritten, because existing flows may still use it.
-    pub(super) fn cache_snat_addresses(&self, image: &MapImage) {
+    pub(super) fn cache_snat_addresses(
+        &self,
+        MapContentsChange { before, image }: &MapContentsChange<'_>,
+    ) {
         let devices = image.devices.values();
-        for source in devices.flat_map(|device| [device.snat_v4, device.snat_v6]) {
-            let offset = 2 * usize::from(flow::snat_addr_cache_index(&source.addr));
-            let [a, b, c, d] = source.addr.words().map(u64::from);
-            let words = [a | b << 32, c | d << 32];
+        let device_addresses =
+            devices.flat_map(|device| [device.snat_v4.addr, device.snat_v6.addr]);
+        let changed = changed_entries(&before.addresses, &image.addresses).into_iter();
+        let vips = changed
+            .filter_map(|(addr, roles)| roles.contains(AddressRoles::VIP_SNAT).then_some(addr));
+        for addr in device_addresses.chain(vips) {
+            let (offset, words) = snat_cache_offset_and_words(&addr);
             let free = (0..2).all(|word| self.maps.snat_addr_cache.get(offset + word) == 0);
             for (word, &value) in words.iter().enumerate().filter(|_| free) {
                 self.maps.snat_addr_cache.set(offset + word, value);
@@ -123,6 +129,14 @@ impl Datapath {
         let epoch = &self.maps.next_hop_invalidation_counter;
         epoch.set(0, epoch.get(0).wrapping_add(1));
     }
+}
+
+/// Returns the position of an address in the SNAT address cache, in 64-bit words, and the words
+/// that represent the address there.
+pub(super) fn snat_cache_offset_and_words(addr: &Addr) -> (usize, [u64; 2]) {
+    let [a, b, c, d] = addr.words().map(u64::from);
+    let offset = 2 * usize::from(flow::snat_addr_cache_index(addr));
+    (offset, [a | b << 32, c | d << 32])
 }
 
 /// Returns whether any interface lacks native XDP. On such an interface, TC ingress must handle

@@ -1,6 +1,8 @@
 //! Userspace access to the flow tables, through memory shared with the BPF programs. See
 //! [`lb_common::flow_table`] for the layout.
 
+mod insert;
+
 use std::{
     collections::BTreeSet,
     fs,
@@ -12,12 +14,13 @@ use std::{
 
 use aya::maps::MapInfo;
 use lb_common::{
-    Addr, Flow, FlowBucket, FlowState, FlowTuples, PackedTableEntry, Port, ReplyBucket,
+    Addr, BackendId, Flow, FlowBucket, FlowState, FlowTuples, PackedTableEntry, Port, ReplyBucket,
     ReverseNatData, Tuple, flow,
-    flow_table::{BucketLayout, HashedTuple, WAYS, reply_bucket_count},
+    flow_table::{BucketLayout, HashedTuple, WAYS, occupied_flow_entries, reply_bucket_count},
 };
 use lb_model::format_error_chain;
 
+pub(super) use self::insert::NewFlow;
 use super::{DatapathError, Result, maps_dir, mmap_array::MmapArray};
 
 /// Size of a flow's entry in the `FLOW_TUPLES` map, in 64-bit words.
@@ -83,6 +86,12 @@ impl StoredFlow {
     pub fn snat_endpoint(&self) -> Option<(Addr, Port)> {
         let nat = self.flow.state.contains(FlowState::NAT);
         nat.then_some((self.tuple_after_nat.src, self.tuple_after_nat.src_port))
+    }
+
+    /// Returns the address of the other node that serves the flow, if the entry names one.
+    pub(super) fn serving_node(&self) -> Option<Addr> {
+        let node = self.tuple_after_nat.dst;
+        (self.flow.backend == BackendId::PREVIOUS_OWNER && node != self.tuple.dst).then_some(node)
     }
 
     /// Returns whether the flow keeps the client's address but has its source port remapped, which
@@ -230,7 +239,19 @@ impl FlowTables {
         orphans.count()
     }
 
-    fn read_flow(&self, index: u32) -> Option<StoredFlow> {
+    /// Returns a bitmask of the occupied entries among the 64 that start at index `first`.
+    pub(super) fn occupied_entries_from(&self, first: u32) -> u64 {
+        let [offset, _] = BucketTable::<FlowBucket>::word_offsets(first);
+        occupied_flow_entries(self.flows.words.words_from(offset))
+    }
+
+    /// Reads the two words of the flow table's entry at `index`, without the tuples.
+    pub(super) fn read_packed_entry(&self, index: u32) -> PackedTableEntry {
+        self.flows.read_entry(index)
+    }
+
+    /// Reads the flow at `index`, or returns `None` if the entry is free or locked.
+    pub(super) fn read_flow(&self, index: u32) -> Option<StoredFlow> {
         let raw_entry = self.flows.read_entry(index);
         if !raw_entry.is_occupied() {
             return None;

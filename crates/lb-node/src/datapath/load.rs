@@ -53,7 +53,7 @@ pub(super) const XDP_GENERIC: &str = "naru_xdp_generic";
 /// `None` for the flow tables, whose size the operator chooses.
 type PinnedMapSpec = (&'static str, usize, usize, Option<usize>);
 
-const PINNED_MAPS: [PinnedMapSpec; 38] = [
+const PINNED_MAPS: [PinnedMapSpec; 39] = [
     hash_map_spec::<Addr, AddressRoles>("ADDRESSES", config::MAX_ADDRESSES),
     hash_map_spec::<Frontend, FrontendMapValue>("FRONTENDS", config::MAX_FRONTENDS),
     array_map_spec::<[u64; CachedFrontend::WORDS]>("NEAR_FRONTENDS", 1),
@@ -82,6 +82,7 @@ const PINNED_MAPS: [PinnedMapSpec; 38] = [
     array_map_spec::<[Addr; flow::SNAT_ADDR_CACHE_LEN]>("NEAR_SOURCES", 1),
     hash_map_spec::<ArpNdpResponderKey, ArpNdpCounters>("CLAIMS", config::MAX_CLAIMS),
     hash_map_spec::<Addr, Addr>("FORMERS", config::MAX_PREVIOUS_OWNERS),
+    hash_map_spec::<Addr, u32>("RESET_HOLDS", config::MAX_RESET_HOLDS),
     hash_map_spec::<Addr, Addr>("PEERS", config::MAX_PEERS),
     array_map_spec::<u64>("LEASE", 1),
     flow_table_spec::<FlowBucket>("FLOWS"),

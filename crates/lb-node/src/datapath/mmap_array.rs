@@ -59,6 +59,22 @@ impl MmapArray {
         Some(unsafe { AtomicU64::from_ptr(self.map.as_mut_ptr().cast::<u64>().add(index)) })
     }
 
+    /// Returns the words from `index` to the end, or none if the index is out of range.
+    pub(super) fn words_from(&self, index: usize) -> &[AtomicU64] {
+        // SAFETY: the mapping has `len` words, is page-aligned and lives as long as `self`. All
+        // accesses through the slice are atomic.
+        let words = unsafe { std::slice::from_raw_parts(self.map.as_ptr().cast(), self.len) };
+        words.get(index..).unwrap_or_default()
+    }
+
+    /// Atomically replaces the word at `index` with the result of `change`, which may be called
+    /// several times.
+    pub(super) fn update(&self, index: usize, change: impl Fn(u64) -> u64) {
+        if let Some(word) = self.atomic_word(index) {
+            word.update(Ordering::AcqRel, Ordering::Acquire, change);
+        }
+    }
+
     /// Returns the word at `index`, or 0 if the index is out of range.
     pub(super) fn get(&self, index: usize) -> u64 {
         self.atomic_word(index)

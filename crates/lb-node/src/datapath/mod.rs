@@ -29,6 +29,8 @@ mod open;
 mod pins;
 mod preflight;
 mod read;
+mod replicas;
+mod reset_holds;
 mod socket;
 mod stale_sockets;
 mod steer;
@@ -62,6 +64,11 @@ pub use self::{
     open::Datapath,
     preflight::check_bpf_prerequisites,
     read::FlowEntry,
+    replicas::{
+        AffinityReplica, FlowReplica, FlowRoute, Replica, ReplicaExporter, ReplicaImporter,
+        ServiceSnapshot,
+    },
+    reset_holds::ResetHolds,
     stale_sockets::StaleUdpSocketFinder,
     steer::SkLookupListeners,
     sweep::{FlowGarbageCollector, FlowGcResult},

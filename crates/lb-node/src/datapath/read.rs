@@ -1,6 +1,6 @@
 //! Reads counters and flows from the BPF maps.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use lb_common::{
     Addr, AddressRoles, Backend, Flow, Hook, Port, Protocol, TrafficCounters, Tuple, Verdict,
@@ -34,6 +34,11 @@ pub(super) fn current_tick() -> Result<u32> {
     })?;
     let ns = time.tv_sec().cast_unsigned() * 1_000_000_000 + time.tv_nsec().cast_unsigned();
     Ok(ns_to_ticks(ns))
+}
+
+/// Converts a duration to whole ticks, rounding down.
+pub(super) fn duration_to_ticks(time: Duration) -> u32 {
+    ns_to_ticks(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
 }
 
 impl Datapath {

@@ -20,7 +20,7 @@ use lb_common::{
 use super::{
     Datapath, DrainedSlots, RemovedBackendPolicy, Result,
     drain_window::slot_range,
-    flow_maps::{FlowTables, LockedFlowTableEntry},
+    flow_maps::{FlowTables, LockedFlowTableEntry, StoredFlow},
     host_flows::HostConnectionMaps,
     maps_dir,
     mmap_array::MmapArray,
@@ -99,7 +99,7 @@ impl FlowGarbageCollector {
         let mut drained_candidates = self.slots_with_old_backend_flows(&frontends);
         for stored in self.flow_tables.iter() {
             let (tuple, flow) = (&stored.tuple, &stored.flow);
-            if self.is_expired_or_without_backend(tuple, flow, now) {
+            if self.is_expired_or_without_backend(&stored, now) {
                 result.expired_flows += usize::from(self.flow_tables.remove(&stored));
                 continue;
             }
@@ -199,10 +199,12 @@ impl FlowGarbageCollector {
         }
     }
 
-    fn is_expired_or_without_backend(&self, tuple: &Tuple, flow: &Flow, now: u32) -> bool {
+    fn is_expired_or_without_backend(&self, stored: &StoredFlow, now: u32) -> bool {
+        let (tuple, flow) = (&stored.tuple, &stored.flow);
         if flow.backend == BackendId::PREVIOUS_OWNER {
             return flow.is_expired(now)
-                || self.previous_owner_by_vip.map.get(&tuple.dst, 0).is_err();
+                || stored.serving_node().is_none()
+                    && self.previous_owner_by_vip.map.get(&tuple.dst, 0).is_err();
         }
         if flow.backend == BackendId::POD_IP {
             return flow.is_expired(now);

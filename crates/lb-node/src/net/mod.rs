@@ -313,6 +313,34 @@ impl NetlinkClient {
         Ok(neighbours)
     }
 
+    /// Sets the MAC address of a neighbour as if the neighbour had just answered. The entry ages
+    /// like any other, and a gratuitous ARP or unsolicited advertisement replaces it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel does not answer or rejects the request.
+    pub async fn set_reachable_neighbour(
+        &self,
+        interface: u32,
+        ip: IpAddr,
+        mac: Mac,
+    ) -> Result<()> {
+        let request = self.handle.neighbours().add(interface, ip).replace();
+        let request = neighbour::with_reachable_mac(request, mac.0);
+        await_reply(&format!("to set neighbour {ip}"), request.execute()).await
+    }
+
+    /// Makes the kernel forget the MAC address of a neighbour, and resolve it again when needed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel does not answer or rejects the request.
+    pub async fn invalidate_neighbour(&self, interface: u32, ip: IpAddr) -> Result<()> {
+        let request = self.handle.neighbours().add(interface, ip).replace();
+        let request = neighbour::with_nud_failed_state(request);
+        await_reply(&format!("to forget neighbour {ip}"), request.execute()).await
+    }
+
     /// Returns the entries of the kernel's neighbour table that satisfy `predicate`.
     async fn dump_neighbours(
         &self,

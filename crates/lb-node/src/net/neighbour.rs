@@ -86,3 +86,21 @@ pub(super) fn with_managed_flag(request: NeighbourAddRequest) -> NeighbourAddReq
     request.message_mut().attributes.push(flags);
     request
 }
+
+/// Changes a neighbour request so that it sets the MAC address, in the state `NUD_REACHABLE`.
+pub(super) fn with_reachable_mac(
+    mut request: NeighbourAddRequest,
+    mac: [u8; 6],
+) -> NeighbourAddRequest {
+    let message = request.message_mut();
+    message.header.state = NeighbourState::Reachable;
+    let mac = NeighbourAttribute::LinkLayerAddress(mac.to_vec());
+    message.attributes.push(mac);
+    request
+}
+
+/// Changes a neighbour request so that it sets the state `NUD_FAILED`, which has no MAC address.
+pub(super) fn with_nud_failed_state(mut request: NeighbourAddRequest) -> NeighbourAddRequest {
+    request.message_mut().header.state = NeighbourState::Failed;
+    request
+}

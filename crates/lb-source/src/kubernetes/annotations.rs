@@ -12,7 +12,7 @@ use crate::{
 
 pub(super) const PREFIX: &str = "naru.dev/";
 /// The Service annotations that Naru reads, each with its description in Markdown.
-pub const ANNOTATIONS: [(&str, &str); 9] = [
+pub const ANNOTATIONS: [(&str, &str); 10] = [
     (
         "naru.dev/algorithm",
         "`round-robin` or `maglev`, which chooses by a hash of addresses and ports. The default is \
@@ -30,8 +30,14 @@ pub const ANNOTATIONS: [(&str, &str); 9] = [
     ),
     (
         "naru.dev/mode",
-        "how packets reach pods on other nodes: `nat` or `dsr`. The default is `nat`, and `dsr` for \
-         addresses that are advertised by BGP",
+        "how packets reach pods on other nodes: `nat` or `dsr`. The default is that of \
+         `--default-mode`, and `dsr` for addresses that are advertised by BGP",
+    ),
+    (
+        "naru.dev/snat-source",
+        "the source address that pods see in mode `nat`: `node`, or `vip`, with which connections \
+         [survive the loss of a node](forwarding.md#connections-when-an-address-moves). The default \
+         is that of `--default-snat-source`",
     ),
     (
         "naru.dev/health-check",
@@ -121,6 +127,9 @@ pub(super) fn apply_annotations(
                 service.remote_forwarding_mode = mode;
                 service.set_by_user.forwarding_mode_is_set = true;
             }),
+            "snat-source" => {
+                rules::parse_snat_source(value).map(|source| service.snat_source = Some(source))
+            }
             "weights" => parse_weights(value).map(|parsed| weights = parsed),
             _ => Err(ValidationError::new(
                 "naru does not know this annotation",

@@ -48,6 +48,12 @@ spec:
             - --cgroup=/host/cgroup
             - --replace-kube-proxy={{ .Values.replaceKubeProxy | default false }}
             - --daemonset={{ .Release.Namespace }}/naru-agent
+            {{- if eq (.Values.defaultMode | default "nat") "dsr" }}
+            - --default-mode=dsr
+            {{- end }}
+            {{- if eq (.Values.defaultSnatSource | default "node") "vip" }}
+            - --default-snat-source=vip
+            {{- end }}
             {{- range .Values.interfaces }}
             - {{ printf "--interface=%s" . | quote }}
             {{- end }}

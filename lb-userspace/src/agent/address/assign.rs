@@ -2,12 +2,16 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use lb_model::{AddressRequest, DesiredState, LoadBalancerName, ServiceName};
+use lb_common::ForwardingMode;
+use lb_model::{AddressRequest, DesiredState, LoadBalancerName, ServiceDefaults, ServiceName};
 
 use crate::{
-    agent::{peer::members::GossipState, persist::PersistedState, source::ConfigSourceState},
+    agent::{
+        Options, peer::members::GossipState, persist::PersistedState, source::ConfigSourceState,
+    },
     control::{AddressPoolReport, Service},
     ipam::{self, AddressAllocator, AddressAssignment, AllocationError, DhcpClientConfig},
+    membership::ForwardingFeature,
 };
 
 /// Runs address assignment for LoadBalancer Services, caches the latest result and saves it to the
@@ -26,6 +30,8 @@ pub(crate) struct AddressAssigner {
     /// The error of the last attempt to save the state file, if it failed. Saving is retried while
     /// this is set.
     state_file_save_error: Option<String>,
+    /// A node that keeps `--default-mode dsr` from taking effect, because it lacks that flag.
+    peer_without_default_dsr: Option<String>,
     /// Whether this node leaves the allocation of new Service addresses to another node, as decided
     /// in the last non-incremental assignment.
     pub(crate) is_waiting_for_allocating_node: bool,
@@ -47,11 +53,12 @@ impl AddressAssigner {
         source_state: &ConfigSourceState,
         gossip: &GossipState,
         persisted: &mut PersistedState,
-        state_dir: &Path,
+        options: &Options,
     ) {
         let Some(desired_with_network_facts) = &source_state.desired_with_network_facts else {
             return;
         };
+        let defaults = self.select_service_defaults(options.service_defaults, gossip);
         let merged_ledger = gossip.merge_local_and_peer_allocations(&persisted.address_allocations);
         let allocator = gossip.select_address_allocator(&gossip.membership_view, source_state);
         let has_sole_allocator = matches!(
@@ -66,7 +73,7 @@ impl AddressAssigner {
         {
             assignment
                 .desired_with_addresses
-                .default_bgp_services_to_dsr_and_maglev();
+                .apply_service_defaults(defaults);
             previous_input.clone_from(desired_with_network_facts);
             return;
         }
@@ -79,7 +86,7 @@ impl AddressAssigner {
         }
         assignment
             .desired_with_addresses
-            .default_bgp_services_to_dsr_and_maglev();
+            .apply_service_defaults(defaults);
         let previous = self.latest_assignment.take().unwrap_or_default();
         for (interface, prefixes) in &desired_with_network_facts.dynamic_addresses.ipv6_prefixes {
             if previous
@@ -116,10 +123,27 @@ impl AddressAssigner {
         }
         if assignment.ledger != persisted.address_allocations {
             persisted.address_allocations = assignment.ledger.clone();
-            self.save_state_file(persisted, state_dir);
+            self.save_state_file(persisted, &options.state_dir);
         }
         self.dhcp_clients = ipam::required_dhcp_clients(&assignment);
         self.latest_assignment = Some(assignment);
+    }
+
+    /// Returns the defaults that are in effect. DSR is the default only if it is so on all nodes,
+    /// because a node drops DSR packets for a service that it has in mode `nat`.
+    fn select_service_defaults(
+        &mut self,
+        mut defaults: ServiceDefaults,
+        gossip: &GossipState,
+    ) -> ServiceDefaults {
+        self.peer_without_default_dsr = gossip
+            .first_peer_lacking(ForwardingFeature::DefaultDsr)
+            .filter(|_| defaults.forwarding_mode == ForwardingMode::Dsr)
+            .cloned();
+        if self.peer_without_default_dsr.is_some() {
+            defaults.forwarding_mode = ForwardingMode::Nat;
+        }
+        defaults
     }
 
     /// Saves the state file again if the last attempt failed.
@@ -164,7 +188,15 @@ impl AddressAssigner {
                 .map(ToString::to_string);
             refused.chain(incomplete).chain(displaced)
         });
-        assignment_warnings.chain(self.state_file_save_error.clone())
+        let default_mode = self.peer_without_default_dsr.iter().map(|node| {
+            format!(
+                "node {node} runs without --default-mode dsr, so the default mode stays nat; give \
+                 all nodes that flag"
+            )
+        });
+        assignment_warnings
+            .chain(default_mode)
+            .chain(self.state_file_save_error.clone())
     }
 
     /// Returns the address pools and their usage for `naru pools`. Fails if no valid configuration

@@ -446,6 +446,13 @@ impl GossipState {
         features.is_some_and(|features| features.contains(feature))
     }
 
+    /// Returns the first peer by name that has advertised its features, and `feature` is not among
+    /// them.
+    pub(crate) fn first_peer_lacking(&self, feature: ForwardingFeature) -> Option<&String> {
+        let mut peers = self.peer_features.iter();
+        peers.find_map(|(name, features)| (!features.contains(feature)).then_some(name))
+    }
+
     /// Copies the known peers and their features into the persisted state, and returns the kind of
     /// change. Does not write the file.
     pub(crate) fn copy_peers_to_persisted_state(

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use lb_common::ForwardingMode;
 use lb_model::{LoadBalancerName, Node, TrafficPolicy};
 use lb_node::announce::{self, InterfacesByVip};
 use tokio::time::{Instant, timeout_at};
@@ -114,22 +115,12 @@ impl AgentState {
             .keys()
             .filter(|ip| !previous_claims.contains_key(*ip));
         let mut gained: BTreeSet<IpAddr> = gained.chain(&reannounce).copied().collect();
-        let previous_owners = self.datapath.previous_vip_owners();
-        let mut previous_owners = self.vip_election.compute_previous_owners(
-            previous_owners,
-            &claims,
-            &gained,
-            &self.forwarding_peers,
-            &inputs,
-        );
-        for (ip, node) in released.iter().filter(|(ip, _)| claims.contains_key(*ip)) {
-            // The datapath of the releasing node holds the flow entries of the connections that
-            // started there.
-            let previous = node
-                .as_ref()
-                .and_then(|node| self.forwarding_peers.peer_address_for_forwarding(node, *ip));
-            previous_owners.extend(previous.map(|previous| (*ip, previous)));
-        }
+        // The datapath of the releasing node holds the flow entries of the connections that started
+        // there.
+        let released = released.iter().filter(|(ip, _)| claims.contains_key(*ip));
+        let mut previous_owners: BTreeMap<IpAddr, String> = released
+            .filter_map(|(ip, node)| Some((*ip, node.clone()?)))
+            .collect();
         let bgp_vips = self.vips_to_advertise_by_bgp(&announceable);
         for ip in self.bgp.record_newly_advertised_vips(&bgp_vips) {
             // Routers spread a VIP's connections over all advertising nodes, so any established
@@ -138,21 +129,16 @@ impl AgentState {
                 .gossip
                 .peers_neither_starting_nor_leaving()
                 .filter(|name| self.gossip.peer_supports(name, ForwardingFeature::BgpDsr))
-                .find_map(|name| self.forwarding_peers.peer_address_for_forwarding(name, ip));
+                .find(|name| {
+                    self.forwarding_peers
+                        .peer_address_for_forwarding(name, ip)
+                        .is_some()
+                });
             if let Some(established_peer) = established_peer.filter(|_| gained.insert(ip)) {
-                previous_owners.insert(ip, established_peer);
+                previous_owners.insert(ip, established_peer.clone());
             }
         }
-        if let Err(error) = self
-            .datapath
-            .set_previous_vip_owners(&previous_owners, &gained)
-        {
-            let failure = format!(
-                "{error}; connections that began at an address's previous node \
-                                   will break"
-            );
-            self.warnings.reconcile_failures.push(failure);
-        }
+        self.keep_connections_of_moving_vips(&claims, &gained, previous_owners);
         self.set_vips_answered_by_arp_and_ndp(claims, &reannounce);
         self.advertise_bgp_routes(&bgp_vips);
         self.publish_gossip_state();
@@ -387,6 +373,7 @@ impl AgentState {
         let convergence_changed = previous_view.converged != self.gossip.membership_view.converged;
         let reassign = convergence_changed
             || allocations_changed
+            || forwarding_changed
             || self.address_allocator_among_members(&previous_view)
                 != self.address_allocator_among_members(&self.gossip.membership_view);
         let mut members = self.gossip.membership_view.members.keys();
@@ -474,7 +461,10 @@ impl AgentState {
                 .address_conflict_detector
                 .addresses_used_outside_cluster(),
             self_test_passed_by_vip: self.vip_election.path_probe_passed_by_vip.clone(),
-            forwarding_features: ForwardingFeatures::supported_by_this_release(),
+            forwarding_features: ForwardingFeatures::supported_by_this_release().with(
+                ForwardingFeature::DefaultDsr,
+                self.options.service_defaults.forwarding_mode == ForwardingMode::Dsr,
+            ),
             interface_macs: macs.filter_map(|link| link.mac).collect(),
             host_addresses: self.node_addresses.addresses_to_gossip.clone(),
             interface_ipv6_prefixes: prefixes.unwrap_or_default(),
@@ -634,6 +624,9 @@ impl AgentState {
             }
             self.gossip.membership_view = membership.view();
             self.reconcile_announcements();
+        }
+        if let Some(replication) = &mut self.flow_replication {
+            replication.flush().await;
         }
         self.gossip.membership = None;
         self.bgp.close_sessions().await;

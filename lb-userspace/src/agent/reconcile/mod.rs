@@ -11,6 +11,7 @@
 
 mod announce;
 mod attach;
+mod connections;
 mod probe_rounds;
 
 use std::{
@@ -162,7 +163,7 @@ impl AgentState {
             &self.config_source,
             &self.gossip,
             &mut self.persisted,
-            &self.options.state_dir,
+            &self.options,
         );
     }
 
@@ -324,6 +325,7 @@ impl AgentState {
             .await;
         // An error triggers a reconcile, which repeats the request and reports the error.
         let has_neighbour_sync_failed = self.sync_peer_neighbours().await.is_err();
+        self.maintain_connections_of_moving_vips().await;
         self.start_path_probes_if_due().await;
         if self.pod_veths.is_scan_due() {
             self.sync_pod_veths().await;
@@ -414,14 +416,16 @@ impl AgentState {
     }
 
     /// Makes the datapath route replies by their source address if a policy routing rule matches a
-    /// VIP as the source.
+    /// VIP as the source. Replies to a VIP that is a SNAT source need the same second route lookup,
+    /// because the stack has routed them to the VIP and not to the client.
     async fn sync_policy_routing_of_replies(&mut self) -> anyhow::Result<()> {
         let rule_sources = self.netlink.rule_source_prefixes().await?;
         let mut frontends = self.datapath.addresses();
         let has_rule_for_vip = frontends.any(|(addr, usage)| {
             let ip = addr.to_ip();
-            usage.contains(AddressRoles::VIP)
-                && rule_sources.iter().any(|network| network.contains(&ip))
+            usage.contains(AddressRoles::VIP_SNAT_REPLIES)
+                || usage.contains(AddressRoles::VIP)
+                    && rule_sources.iter().any(|network| network.contains(&ip))
         });
         self.datapath.set_route_replies_by_vip(has_rule_for_vip);
         Ok(())

@@ -19,7 +19,7 @@ use crate::{
     agent::{
         Options,
         host::links::{HostInterfaces, LinkFault},
-        peer::{addresses::NodeAddresses, members::GossipState, reachability::ForwardingPeers},
+        peer::{addresses::NodeAddresses, members::GossipState},
         selftest::dry_run::VipDryRunChecks,
         source::ConfigSourceState,
     },
@@ -307,45 +307,6 @@ impl VipElectionState {
             results.vips_to_announce.insert(ip, interfaces);
         }
         results
-    }
-
-    /// Updates and returns `previous_owners`, which maps each VIP to the IP address of the node
-    /// that had it before. The datapath forwards connections that started on that node back to it.
-    /// Nodes that are down are dropped.
-    ///
-    /// `claims` has the VIPs that this node announces from now on, and `gained` those of them that
-    /// it did not own, or did not own alone, until now.
-    pub(crate) fn compute_previous_owners(
-        &self,
-        mut previous_owners: BTreeMap<IpAddr, IpAddr>,
-        claims: &InterfacesByVip,
-        gained: &BTreeSet<IpAddr>,
-        peers: &ForwardingPeers,
-        inputs: &VipElectionInputs<'_>,
-    ) -> BTreeMap<IpAddr, IpAddr> {
-        let on_link = peers.on_link_addresses();
-        let on_link = on_link.filter(|(name, _)| !inputs.gossip.is_node_down(name));
-        let on_link: BTreeMap<&String, IpAddr> = on_link.collect();
-        for ip in claims.keys().filter(|ip| gained.contains(ip)) {
-            if let Some(claimant) = self.last_remote_owners.get(ip) {
-                match on_link.get(claimant) {
-                    Some(addr) => previous_owners.insert(*ip, *addr),
-                    None => previous_owners.remove(ip),
-                };
-            }
-        }
-        // Entries outlive this node's claim, so that older connections can still be forwarded after
-        // it releases the VIP.
-        if inputs.desired_with_addresses.is_some() {
-            let tunneled = peers.gue_tunnels.iter();
-            let tunneled = tunneled.filter(|(name, _)| !inputs.gossip.is_node_down(name));
-            let tunneled = tunneled.flat_map(|(_, addresses)| addresses.keys().copied());
-            let peer_addresses: BTreeSet<IpAddr> = on_link.into_values().chain(tunneled).collect();
-            previous_owners.retain(|ip, node| {
-                inputs.announceable_vips.contains(ip) && peer_addresses.contains(node)
-            });
-        }
-        previous_owners
     }
 
     /// Records which other node announces each VIP. Drops the entries for VIPs that are no longer

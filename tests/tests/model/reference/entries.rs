@@ -21,6 +21,8 @@ pub(crate) struct ConnectionState {
     /// backend.
     pub(crate) client_rst: bool,
     pub(crate) backend_rst: bool,
+    /// Whether the entry was created by a TCP segment other than the initial SYN.
+    pub(crate) inferred: bool,
 }
 
 impl ConnectionState {

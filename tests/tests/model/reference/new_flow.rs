@@ -184,6 +184,7 @@ impl ModelState {
             state: ConnectionState::default().after_client_packet(packet.tcp_flags()),
             expiry_tick: 0,
         };
+        flow.state.inferred = packet.protocol == TCP && !packet.is_initial_syn();
         let uses_dsr = match backend.dsr_peer {
             Some(peer) => !flows::is_from_peer_node(input, packet, peer)?,
             None => false,

@@ -1,0 +1,312 @@
+//! Writes the replicas of other nodes into this node's maps.
+//!
+//! A flow that this node can continue by itself gets an ordinary entry. Any other TCP connection
+//! gets an entry that forwards its packets to the node that serves it.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+
+use aya::maps::{HashMap, MapData};
+use lb_common::{
+    Addr, AddressRoles, Backend, BackendId, Flow, FlowState, ForwardingMode, Frontend, Port,
+    ServiceClient, SessionAffinityEntry, Slot, Tuple, flow, hash, reply_filter,
+};
+
+use super::types::{AffinityReplica, FlowReplica, FlowRoute, Replica, ServiceSnapshot};
+use crate::datapath::{
+    Datapath, FlowTables, Result, StoredFlow, caches::snat_cache_offset_and_words,
+    drain_window::slot_range, flow_maps::NewFlow, maps_dir, mmap_array::MmapArray,
+    named_map::NamedMap, read::current_tick,
+};
+
+/// Number of attempts to insert a flow while packets change the same entries.
+const INSERT_ATTEMPTS: usize = 3;
+
+/// Writes replicas into the maps. It has its own map handles, so that it can run on another thread.
+pub struct ReplicaImporter {
+    flow_tables: Arc<FlowTables>,
+    affinity_map: NamedMap<HashMap<MapData, ServiceClient, SessionAffinityEntry>>,
+    slots: MmapArray,
+    slot_update_counter: Arc<AtomicU64>,
+    snat_addr_cache: MmapArray,
+    reply_filter: MmapArray,
+    reply_filter_epoch: MmapArray,
+    flow_hash_seed: u64,
+    services: ServiceSnapshot,
+}
+
+impl Datapath {
+    /// Creates an importer that writes into this datapath's maps.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a pinned map cannot be opened.
+    pub fn create_replica_importer(&self) -> Result<ReplicaImporter> {
+        let dir = &maps_dir(&self.options.pin_dir);
+        Ok(ReplicaImporter {
+            flow_tables: self.flow_tables(),
+            affinity_map: NamedMap::open_pinned(dir, "AFFINITY")?,
+            slots: MmapArray::open_pinned(dir, "SLOTS")?,
+            slot_update_counter: self.cached_map_state.drain_timers.slot_update_counter(),
+            snat_addr_cache: MmapArray::open_pinned(dir, "NEAR_SOURCES")?,
+            reply_filter: MmapArray::open_pinned(dir, "EXCEPTIONS")?,
+            reply_filter_epoch: MmapArray::open_pinned(dir, "ROUND")?,
+            flow_hash_seed: self.options.flow_hash_seed,
+            services: self.snapshot_services(),
+        })
+    }
+}
+
+impl ReplicaImporter {
+    /// Replaces the services against which replicas are interpreted.
+    pub fn set_services(&mut self, services: &ServiceSnapshot) {
+        self.services.clone_from(services);
+    }
+
+    /// Returns the number of flows and session affinities that the maps can hold.
+    pub fn capacity(&self) -> usize {
+        self.flow_tables.capacity() as usize + lb_common::config::MAX_AFFINITY_CLIENTS
+    }
+
+    /// Writes a replica into the maps, unless this node has a better entry or has no room. `origin`
+    /// is the address to which packets for the exporting node are forwarded, if it has one. Returns
+    /// whether the maps changed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the clock cannot be read or a session affinity cannot be written.
+    pub fn import(&mut self, replica: &Replica, origin: Option<Addr>) -> Result<bool> {
+        let now = current_tick()?;
+        match replica {
+            Replica::Flow(flow) => {
+                let new = self.build_flow(flow, origin, now);
+                Ok(new.is_some_and(|new| self.insert_flow(&new, flow, now)))
+            }
+            Replica::Affinity(affinity) => self.import_affinity(affinity, now),
+        }
+    }
+
+    /// Returns the entry with which this node continues the flow, or `None` if it needs none or
+    /// cannot continue.
+    fn build_flow(&self, replica: &FlowReplica, origin: Option<Addr>, now: u32) -> Option<NewFlow> {
+        let tuple = replica.tuple;
+        let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
+        let service_index = self.services.frontends.get(&frontend)?.service_index();
+        let with_mode = |mode: ForwardingMode| {
+            let mut backends = self.find_backends(replica.backend, tuple.protocol);
+            backends.find(|backend| backend.mode() == mode)
+        };
+        let last_packet = now.wrapping_sub(replica.idle_ticks);
+        let without_nat = |backend: BackendId, dst: Addr| NewFlow {
+            tuple,
+            translated: Tuple::new(tuple.src, tuple.src_port, dst, tuple.dst_port, 0),
+            flow: Flow::new(
+                backend,
+                last_packet,
+                FlowState(replica.state.0 & !FlowState::NAT.0),
+                replica.is_tcp(),
+            ),
+            service_index,
+        };
+        let by_dsr = || Some(without_nat(with_mode(ForwardingMode::Dsr)?.id, tuple.dst));
+        // A datagram is better sent to a new backend than to a node that may be gone.
+        let through =
+            |node: Addr| (replica.is_tcp()).then(|| without_nat(BackendId::PREVIOUS_OWNER, node));
+        match replica.route {
+            // This node has seen every packet of the flow, and has chosen the backend itself.
+            FlowRoute::Dsr(_) if with_mode(ForwardingMode::Local).is_some() => None,
+            FlowRoute::Dsr(node) => by_dsr().or_else(|| through(node)),
+            FlowRoute::Local => by_dsr().or_else(|| through(origin?)),
+            FlowRoute::NodeSnat => through(origin?),
+            FlowRoute::VipSnat(snat_port) => {
+                let modes = [
+                    ForwardingMode::Nat,
+                    ForwardingMode::Local,
+                    ForwardingMode::Dsr,
+                ];
+                let backend = modes.into_iter().find_map(with_mode)?;
+                let flow = Flow {
+                    snat_port,
+                    snat_addr_cache_index: self.snat_cache_index(tuple.dst, backend),
+                    ..Flow::new(
+                        backend.id,
+                        last_packet,
+                        FlowState(replica.state.0 | FlowState::NAT.0),
+                        replica.is_tcp(),
+                    )
+                };
+                let translated = Tuple::new(
+                    tuple.dst,
+                    snat_port,
+                    backend.addr,
+                    backend.port,
+                    tuple.protocol,
+                );
+                let accepts_replies = self
+                    .services
+                    .has_role(tuple.dst, AddressRoles::VIP_SNAT_REPLIES);
+                accepts_replies.then_some(NewFlow {
+                    tuple,
+                    translated,
+                    flow,
+                    service_index,
+                })
+            }
+        }
+    }
+
+    /// Returns the backends that exist for an endpoint, one for each way of reaching it.
+    fn find_backends(
+        &self,
+        (addr, port): (Addr, Port),
+        protocol: u8,
+    ) -> impl Iterator<Item = &Backend> {
+        let endpoint = Frontend::new(addr, port, protocol);
+        let backends = self.services.backends.for_endpoint(endpoint);
+        backends.filter(|backend| backend.liveness != 0)
+    }
+
+    /// Returns the [`Flow::snat_addr_cache_index`] of a flow with the source address `vip`. For a
+    /// local backend, a value other than 0 tells the fast path that the address is translated.
+    fn snat_cache_index(&self, vip: Addr, backend: &Backend) -> u8 {
+        let (offset, words) = snat_cache_offset_and_words(&vip);
+        let is_cached = [offset, offset + 1].map(|word| self.snat_addr_cache.get(word)) == words;
+        match is_cached || backend.mode() == ForwardingMode::Local {
+            true => flow::snat_addr_cache_index(&vip),
+            false => 0,
+        }
+    }
+
+    fn insert_flow(&self, new: &NewFlow, replica: &FlowReplica, now: u32) -> bool {
+        let tables = &self.flow_tables;
+        let reply = (new.translated.protocol != 0).then(|| new.translated.reversed());
+        for _ in 0..INSERT_ATTEMPTS {
+            let same_reply = reply.and_then(|reply| tables.get_by_reply(&reply));
+            let same_reply = same_reply.filter(|stored| stored.tuple != new.tuple);
+            let existing = [tables.get(&new.tuple), same_reply];
+            let mut existing = existing.iter().flatten();
+            if !existing
+                .clone()
+                .all(|stored| supersedes(replica, stored, now))
+            {
+                return false;
+            }
+            if let Some(reply) = &reply {
+                self.mark_reply_as_tracked(reply);
+            }
+            if existing.all(|stored| tables.remove(stored)) && tables.insert(new, now) {
+                self.force_flow_lookup(new);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Sets the byte of the reply filter that makes a local backend's `reply` look for its entry.
+    fn mark_reply_as_tracked(&self, reply: &Tuple) {
+        let hash = hash::tuple_hash(reply, self.flow_hash_seed);
+        let byte = reply_filter::filter_byte_index_for_hash(hash);
+        let stamp = reply_filter::filter_byte_for_gc_epoch(self.reply_filter_epoch.get(0) as u8);
+        self.reply_filter.update(byte / size_of::<u64>(), |word| {
+            let mut bytes = word.to_ne_bytes();
+            bytes[byte % size_of::<u64>()] = stamp;
+            u64::from_ne_bytes(bytes)
+        });
+    }
+
+    /// Makes the packets of the flow's Maglev slot consult the flow table, if they might not.
+    fn force_flow_lookup(&self, new: &NewFlow) {
+        let table = self.services.slot_tables.get(&new.service_index);
+        let Some(table) = table.filter(|table| table.is_hash_based() && !table.has_affinity())
+        else {
+            return;
+        };
+        let hash = hash::tuple_hash(&new.tuple, self.flow_hash_seed);
+        let index = (table.first_slot_index() + hash::reduce_to_range(hash, table.len())) as usize;
+        let slot = Slot(self.slots.get(index));
+        if table.is_empty()
+            || slot.creates_flow_entries()
+            || slot.current_backend() == new.flow.backend
+        {
+            return;
+        }
+        self.slots.update(index, |word| match Slot(word) {
+            slot if slot.is_stateless() => slot.with_old_backend_flows().0,
+            slot => slot.0,
+        });
+        // Invalidate any sweep in progress, so that it does not report the slot as drained.
+        self.slot_update_counter.fetch_add(1, Ordering::AcqRel);
+    }
+
+    fn import_affinity(&mut self, replica: &AffinityReplica, now: u32) -> Result<bool> {
+        let Some((service_index, backend)) = self.find_affinity_backend(replica) else {
+            return Ok(false);
+        };
+        let client = ServiceClient {
+            service_index,
+            addr: replica.client,
+        };
+        let is_local = |id: BackendId| {
+            let backend = self.services.backends.get(id.index());
+            backend.is_some_and(|backend| {
+                backend.exists_with_id(id) && backend.mode() == ForwardingMode::Local
+            })
+        };
+        let existing = self.affinity_map.map.get(&client, 0).ok();
+        let keeps_existing = existing.is_some_and(|existing| {
+            // With DSR, the backend's node chooses among its own backends.
+            !existing.is_expired(now)
+                && (existing.ticks_left(now) >= replica.ticks_left
+                    || existing.backend() != backend
+                        && is_local(existing.backend())
+                        && is_local(backend))
+        });
+        if !keeps_existing {
+            let affinity = SessionAffinityEntry::new(backend, now.wrapping_add(replica.ticks_left));
+            self.affinity_map.insert(client, affinity)?;
+        }
+        Ok(!keeps_existing)
+    }
+
+    /// Returns the index of the affinity's service, and the ID under which that service's slot
+    /// table has the backend.
+    fn find_affinity_backend(&self, replica: &AffinityReplica) -> Option<(u32, BackendId)> {
+        let service_index = self
+            .services
+            .frontends
+            .get(&replica.frontend)?
+            .service_index();
+        let table = self.services.slot_tables.get(&service_index)?;
+        let backends = self.find_backends(replica.backend, replica.frontend.protocol);
+        let usable = backends.filter(|backend| backend.accepts_new_flows != 0);
+        let ids: Vec<BackendId> = usable.map(|backend| backend.id).collect();
+        if ids.is_empty() || !table.has_affinity() {
+            return None;
+        }
+        let slots = slot_range(table).map(|index| Slot(self.slots.get(index as usize)));
+        let backend = slots
+            .map(Slot::current_backend)
+            .find(|id| ids.contains(id))?;
+        Some((service_index, backend))
+    }
+}
+
+/// Returns whether `replica` is better evidence of a flow's backend than the entry `stored`, which
+/// has the same client tuple or reply tuple.
+///
+/// An entry that was created by a SYN beats one that was inferred from a hash. Among the former,
+/// the one with the later packet wins: the other is left over from a connection whose end its node
+/// did not see.
+fn supersedes(replica: &FlowReplica, stored: &StoredFlow, now: u32) -> bool {
+    let is_inferred = |state: FlowState| state.contains(FlowState::INFERRED);
+    let names_no_node =
+        stored.flow.backend == BackendId::PREVIOUS_OWNER && stored.serving_node().is_none();
+    if stored.flow.is_expired(now) || names_no_node {
+        return true;
+    }
+    // The clocks of two nodes do not tick at the same moment.
+    let is_later = replica.idle_ticks + 1 < stored.flow.idle_ticks(now, replica.is_tcp());
+    !is_inferred(replica.state) && (is_inferred(stored.flow.state) || is_later)
+}

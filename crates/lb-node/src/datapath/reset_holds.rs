@@ -1,0 +1,60 @@
+//! Holds back the TCP resets of VIPs that may be moving between nodes.
+
+use std::time::Duration;
+
+use aya::maps::{HashMap, MapData};
+use lb_common::{Addr, flow};
+
+use super::{
+    Datapath, Result, maps_dir,
+    named_map::NamedMap,
+    read::{current_tick, duration_to_ticks},
+};
+
+/// Handle to the `RESET_HOLDS` map. It can be moved to another thread.
+pub struct ResetHolds {
+    last_tick_by_vip: NamedMap<HashMap<MapData, Addr, u32>>,
+}
+
+impl Datapath {
+    /// Opens a handle with which the resets of VIPs are held back.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the pinned map cannot be opened.
+    pub fn open_reset_holds(&self) -> Result<ResetHolds> {
+        let dir = maps_dir(&self.options.pin_dir);
+        Ok(ResetHolds {
+            last_tick_by_vip: NamedMap::open_pinned(&dir, "RESET_HOLDS")?,
+        })
+    }
+}
+
+impl ResetHolds {
+    /// Makes the BPF program drop, for about `duration` from now, what would reset a connection to
+    /// `vips` that this node or its backend does not know. The hold ends without the agent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the map is full or the clock cannot be read.
+    pub fn hold(&mut self, vips: impl IntoIterator<Item = Addr>, duration: Duration) -> Result<()> {
+        let last_tick = current_tick()?.wrapping_add(duration_to_ticks(duration));
+        vips.into_iter()
+            .try_for_each(|vip| self.last_tick_by_vip.insert(vip, last_tick))
+    }
+
+    /// Removes the holds that have ended.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the map or the clock cannot be read.
+    pub fn remove_expired(&mut self) -> Result<()> {
+        let now = current_tick()?;
+        let holds: std::result::Result<Vec<_>, _> = self.last_tick_by_vip.map.iter().collect();
+        let holds = self.last_tick_by_vip.add_map_name_to_error(holds)?;
+        let mut expired = holds
+            .iter()
+            .filter(|(_, last)| flow::has_expired(*last, now));
+        expired.try_for_each(|(vip, _)| self.last_tick_by_vip.remove(vip))
+    }
+}

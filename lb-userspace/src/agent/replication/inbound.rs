@@ -1,0 +1,145 @@
+//! Stores the replicas of peers, and writes those of this node's VIPs into the BPF maps.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    hash::{BuildHasher, RandomState},
+    time::{Duration, Instant},
+};
+
+use lb_common::Addr;
+use lb_node::datapath::{DatapathError, Replica, ReplicaImporter, ResetHolds, ServiceSnapshot};
+
+use super::{
+    plan::{RESET_HOLD_PERIOD, ReplicationPlan},
+    protocol::Update,
+    store::ReplicaStore,
+};
+
+/// Number of stored replicas that are looked at between two checks of the clock.
+const IMPORT_BATCH: usize = 128;
+
+/// The state that the agent and the replication thread share. The agent imports replicas itself
+/// when it gains a VIP, so that they are in the maps before the first packet arrives.
+pub(super) struct InboundReplicas {
+    store: ReplicaStore,
+    importer: ReplicaImporter,
+    reset_holds: ResetHolds,
+    owned_vips: BTreeSet<Addr>,
+    peer_addresses: BTreeMap<String, Addr>,
+    pending_imports: VecDeque<PendingImport>,
+    /// Whether an import has changed the maps since [`Self::take_has_imported`].
+    has_imported: bool,
+    has_warned_of_overflow: bool,
+}
+
+/// The part of a peer's stored replicas that is still to be imported for newly gained VIPs.
+struct PendingImport {
+    peer: String,
+    vips: BTreeSet<Addr>,
+    next_index: u32,
+}
+
+/// Returns a number that differs between calls and between processes.
+pub(super) fn random_id() -> u64 {
+    RandomState::new().hash_one(0_u8)
+}
+
+impl InboundReplicas {
+    pub(super) fn new(importer: ReplicaImporter, reset_holds: ResetHolds) -> Self {
+        Self {
+            store: ReplicaStore::new(importer.capacity()),
+            importer,
+            reset_holds,
+            owned_vips: BTreeSet::new(),
+            peer_addresses: BTreeMap::new(),
+            pending_imports: VecDeque::new(),
+            has_imported: false,
+            has_warned_of_overflow: false,
+        }
+    }
+
+    /// Adopts a plan, and schedules the import of the stored replicas of the VIPs that it adds.
+    pub(super) fn set_plan(&mut self, plan: &ReplicationPlan, services: &ServiceSnapshot) {
+        let gained: BTreeSet<Addr> = &plan.owned_vips - &self.owned_vips;
+        if !gained.is_empty() {
+            let imports = self.store.peer_names().map(|peer| PendingImport {
+                peer: peer.clone(),
+                vips: gained.clone(),
+                next_index: 0,
+            });
+            self.pending_imports.extend(imports);
+        }
+        self.owned_vips.clone_from(&plan.owned_vips);
+        self.peer_addresses.clone_from(&plan.peer_addresses);
+        self.importer.set_services(services);
+    }
+
+    /// Imports scheduled replicas for about `time_limit`. Returns whether some remain.
+    pub(super) fn import_pending(&mut self, time_limit: Duration) -> bool {
+        let started_at = Instant::now();
+        while started_at.elapsed() < time_limit
+            && let Some(mut pending) = self.pending_imports.pop_front()
+        {
+            let range = (pending.next_index, IMPORT_BATCH);
+            let (batch, next_index) =
+                self.store
+                    .read_batch(&pending.peer, &pending.vips, range, Instant::now());
+            self.import(&pending.peer, batch);
+            if let Some(next_index) = next_index {
+                pending.next_index = next_index;
+                self.pending_imports.push_back(pending);
+            }
+        }
+        !self.pending_imports.is_empty()
+    }
+
+    /// Stores a datagram's updates and imports those of this node's VIPs. Returns the epoch to
+    /// acknowledge the datagram with.
+    pub(super) fn receive(&mut self, peer: &str, session: u64, updates: &[Update]) -> u64 {
+        let receipt = self
+            .store
+            .apply((peer, session), updates, Instant::now(), random_id());
+        if receipt.has_overflowed && !std::mem::replace(&mut self.has_warned_of_overflow, true) {
+            tracing::warn!(
+                "the other nodes have more connections than this node can take over, so some \
+                 would break in a failover; raise --max-flows"
+            );
+        }
+        let replicas = updates.iter().filter_map(|(_, replica)| *replica);
+        self.import(
+            peer,
+            replicas.filter_map(|replica| replica.aged(Duration::ZERO)),
+        );
+        receipt.epoch
+    }
+
+    fn import(&mut self, peer: &str, replicas: impl IntoIterator<Item = Replica>) {
+        let origin = self.peer_addresses.get(peer).copied();
+        for replica in replicas {
+            if !self.owned_vips.contains(&replica.vip()) {
+                continue;
+            }
+            match self.importer.import(&replica, origin) {
+                Ok(has_changed) => self.has_imported |= has_changed,
+                Err(error) => return tracing::warn!("taking over connections of {peer}: {error}"),
+            }
+        }
+    }
+
+    /// Returns whether an import has changed the maps since the last call.
+    pub(super) fn take_has_imported(&mut self) -> bool {
+        std::mem::take(&mut self.has_imported)
+    }
+
+    /// Holds back the resets of unknown connections to `vips` for [`RESET_HOLD_PERIOD`].
+    pub(super) fn hold_resets(&mut self, vips: &BTreeSet<Addr>) -> Result<(), DatapathError> {
+        self.reset_holds
+            .hold(vips.iter().copied(), RESET_HOLD_PERIOD)
+    }
+
+    /// Drops the replicas of peers that have stopped sending, and the holds that have ended.
+    pub(super) fn remove_expired(&mut self) -> Result<(), DatapathError> {
+        self.store.remove_silent_peers(Instant::now());
+        self.reset_holds.remove_expired()
+    }
+}

@@ -1,0 +1,117 @@
+//! Replicates flow entries and session affinities, so that connections survive when their VIP moves.
+//!
+//! A node that owns a VIP, or has owned it, sends the VIP's entries to its owner and to the next
+//! node in its election. The recipient keeps them in memory, and writes them into its BPF maps once
+//! it owns the VIP.
+//!
+//! ```text
+//! maps ─► ReplicaExporter ─► OutboundStream ══ peer channel ══► ReplicaStore ─► ReplicaImporter ─► maps
+//!                                          ◄══ acknowledgements ══
+//! ```
+
+mod inbound;
+mod plan;
+mod protocol;
+mod store;
+mod stream;
+mod worker;
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+    thread,
+    time::Duration,
+};
+
+use anyhow::Context;
+use lb_common::Addr;
+use lb_node::datapath::{Datapath, DatapathError, ServiceSnapshot};
+use tokio::{
+    runtime,
+    sync::{mpsc, watch},
+    time::timeout,
+};
+
+pub(super) use self::plan::{RESET_HOLD_PERIOD, ReplicationPlan};
+use self::{
+    inbound::InboundReplicas,
+    worker::{Instructions, Worker, lock},
+};
+use crate::membership::{PeerMessage, PeerSender};
+
+/// Maximum time by which importing replicas delays the announcement of a VIP. The thread imports
+/// the rest, and the connections concerned lose packets until then.
+const IMPORT_TIME_LIMIT: Duration = Duration::from_millis(10);
+/// Maximum time that a stopping agent waits for its last entries to be acknowledged.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Handle to the replication thread, which ends when this is dropped.
+pub(super) struct FlowReplication {
+    inbound: Arc<Mutex<InboundReplicas>>,
+    instructions: watch::Sender<Instructions>,
+    flushed: watch::Receiver<bool>,
+}
+
+impl FlowReplication {
+    /// Starts the thread, which sends nothing until it has a plan.
+    pub(super) fn start(
+        datapath: &Datapath,
+        (outbox, inbox): (PeerSender, mpsc::Receiver<PeerMessage>),
+    ) -> anyhow::Result<Self> {
+        let inbound = InboundReplicas::new(
+            datapath.create_replica_importer()?,
+            datapath.open_reset_holds()?,
+        );
+        let inbound = Arc::new(Mutex::new(inbound));
+        let (instructions, instructions_rx) = watch::channel(Instructions::default());
+        let (flushed_tx, flushed) = watch::channel(false);
+        let exporter = datapath.create_replica_exporter()?;
+        let worker = Worker::new(exporter, Arc::clone(&inbound), outbox, flushed_tx);
+        let runtime = runtime::Builder::new_current_thread().enable_time().build();
+        let runtime = runtime.context("starting the runtime for flow replication")?;
+        thread::Builder::new()
+            .name("replication".to_owned())
+            .spawn(move || runtime.block_on(worker.run(instructions_rx, inbox)))
+            .context("starting the thread for flow replication")?;
+        Ok(Self {
+            inbound,
+            instructions,
+            flushed,
+        })
+    }
+
+    /// Holds back the resets of unknown connections to `vips` for [`RESET_HOLD_PERIOD`].
+    pub(super) fn hold_resets(&self, vips: &BTreeSet<Addr>) -> Result<(), DatapathError> {
+        match vips.is_empty() {
+            true => Ok(()),
+            false => lock(&self.inbound).hold_resets(vips),
+        }
+    }
+
+    /// Replaces the plan, and imports the stored replicas of the VIPs that this node has gained.
+    pub(super) fn set_plan(&self, plan: ReplicationPlan, services: ServiceSnapshot) {
+        self.instructions.send_if_modified(|current| {
+            if current.plan == plan && current.services == services {
+                return false;
+            }
+            let mut inbound = lock(&self.inbound);
+            inbound.set_plan(&plan, &services);
+            inbound.import_pending(IMPORT_TIME_LIMIT);
+            (current.plan, current.services) = (plan, services);
+            true
+        });
+    }
+
+    /// Sends the latest entries, and waits briefly until the recipients have them.
+    pub(super) async fn flush(&mut self) {
+        self.instructions
+            .send_modify(|current| current.is_flush_requested = true);
+        let flushed = self.flushed.wait_for(|is_flushed| *is_flushed);
+        if !matches!(timeout(FLUSH_TIMEOUT, flushed).await, Ok(Ok(_))) {
+            tracing::info!("not all nodes have confirmed the newest connections");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,28 @@
+//! The agent's instructions to the replication thread.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use lb_common::Addr;
+
+/// Time after a VIP has moved, or a node has failed or returned, during which unknown connections
+/// are not reset. A cable or a switch that is out for less than this breaks no connection.
+pub(crate) const RESET_HOLD_PERIOD: Duration = Duration::from_secs(30);
+
+/// The entries to send to each peer, and the VIPs for which to use the entries of peers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ReplicationPlan {
+    /// The VIPs that this node announces.
+    pub(crate) owned_vips: BTreeSet<Addr>,
+    /// The VIPs whose entries each peer gets, by node name.
+    pub(crate) vips_by_recipient: BTreeMap<String, BTreeSet<Addr>>,
+    /// Whether this node has recently released a VIP. It may then be the only one to know
+    /// connections whose handshake completes elsewhere.
+    pub(crate) includes_handshakes: bool,
+    /// The owner of each VIP that this node released at least [`RESET_HOLD_PERIOD`] ago.
+    pub(crate) owners_of_released_vips: BTreeMap<Addr, String>,
+    /// The address to which packets for each on-link peer are forwarded, by node name.
+    pub(crate) peer_addresses: BTreeMap<String, Addr>,
+}

@@ -1,0 +1,126 @@
+//! The receiving side of replication: the replicas that each peer has sent.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    time::{Duration, Instant},
+};
+
+use lb_common::Addr;
+use lb_node::datapath::Replica;
+
+use super::protocol::Update;
+
+/// Time without a datagram after which a peer's replicas are dropped. The VIPs of a peer that has
+/// failed have long moved by then.
+const PEER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The replicas of all peers. They are kept outside the BPF maps until this node owns their VIP.
+pub(super) struct ReplicaStore {
+    peers: BTreeMap<String, PeerReplicas>,
+    /// The maximum number of replicas of all peers together.
+    capacity: usize,
+}
+
+struct PeerReplicas {
+    epoch: u64,
+    heard_at: Instant,
+    /// The latest session of which the peer has sent all entries.
+    complete_session: Option<u64>,
+    by_index: BTreeMap<u32, StoredReplica>,
+}
+
+struct StoredReplica {
+    replica: Replica,
+    session: u64,
+    received_at: Instant,
+}
+
+/// The result of storing one datagram's updates.
+pub(super) struct Receipt {
+    /// The epoch to acknowledge the datagram with.
+    pub(super) epoch: u64,
+    /// Whether a replica was left out because the store is full.
+    pub(super) has_overflowed: bool,
+}
+
+impl ReplicaStore {
+    pub(super) const fn new(capacity: usize) -> Self {
+        Self {
+            peers: BTreeMap::new(),
+            capacity,
+        }
+    }
+
+    /// Stores the updates of one datagram. `new_epoch` is used if nothing is stored for the peer.
+    pub(super) fn apply(
+        &mut self,
+        (peer, session): (&str, u64),
+        updates: &[Update],
+        now: Instant,
+        new_epoch: u64,
+    ) -> Receipt {
+        let mut count: usize = self.peers.values().map(|peer| peer.by_index.len()).sum();
+        let peer = self.peers.entry(peer.to_owned()).or_insert(PeerReplicas {
+            epoch: new_epoch,
+            heard_at: now,
+            complete_session: None,
+            by_index: BTreeMap::new(),
+        });
+        peer.heard_at = now;
+        if updates.is_empty() && peer.complete_session.replace(session) != Some(session) {
+            peer.by_index.retain(|_, stored| stored.session == session);
+        }
+        let mut has_overflowed = false;
+        for &(index, replica) in updates {
+            let stored = replica.map(|replica| StoredReplica {
+                replica,
+                session,
+                received_at: now,
+            });
+            match (peer.by_index.entry(index), stored) {
+                (Entry::Occupied(mut entry), Some(stored)) => *entry.get_mut() = stored,
+                (Entry::Occupied(entry), None) => {
+                    entry.remove();
+                    count -= 1;
+                }
+                (Entry::Vacant(entry), Some(stored)) if count < self.capacity => {
+                    entry.insert(stored);
+                    count += 1;
+                }
+                (Entry::Vacant(_), stored) => has_overflowed |= stored.is_some(),
+            }
+        }
+        Receipt {
+            epoch: peer.epoch,
+            has_overflowed,
+        }
+    }
+
+    /// Returns the names of the peers that have sent replicas.
+    pub(super) fn peer_names(&self) -> impl Iterator<Item = &String> {
+        self.peers.keys()
+    }
+
+    /// Looks at up to `limit` replicas of a peer, from index `first` on. Returns those for `vips`
+    /// that have not expired, and the index at which to continue if there are more.
+    pub(super) fn read_batch(
+        &self,
+        peer: &str,
+        vips: &BTreeSet<Addr>,
+        (first, limit): (u32, usize),
+        now: Instant,
+    ) -> (Vec<Replica>, Option<u32>) {
+        let peer = self.peers.get(peer).into_iter();
+        let mut entries = peer.flat_map(|peer| peer.by_index.range(first..));
+        let batch = entries.by_ref().take(limit).map(|(_, stored)| stored);
+        let batch = batch.filter(|stored| vips.contains(&stored.replica.vip()));
+        let batch = batch.filter_map(|stored| stored.replica.aged(now - stored.received_at));
+        (batch.collect(), entries.next().map(|(index, _)| *index))
+    }
+
+    /// Drops the replicas of peers that have stopped sending.
+    pub(super) fn remove_silent_peers(&mut self, now: Instant) {
+        self.peers
+            .retain(|_, peer| now < peer.heard_at + PEER_TIMEOUT);
+    }
+}

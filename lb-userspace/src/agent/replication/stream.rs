@@ -1,0 +1,169 @@
+//! The sending side of replication to one peer.
+//!
+//! The stream remembers which entries the peer lacks, not their contents. An entry is read when it
+//! is sent, so a loss costs one more read, and memory is bounded by the size of the flow table.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use lb_node::datapath::Replica;
+
+use super::protocol::{self, DatagramId, MAX_UPDATE_LEN};
+use crate::membership::MAX_PEER_PAYLOAD_LEN;
+
+/// Maximum number of unacknowledged datagrams.
+const WINDOW: usize = 32;
+/// Time after which an unacknowledged datagram counts as lost.
+const ACK_TIMEOUT: Duration = Duration::from_millis(150);
+/// Interval at which a peer that has entries is asked whether it still has them.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct OutboundStream {
+    session: u64,
+    next_sequence: u32,
+    /// The peer's epoch in its latest acknowledgement.
+    peer_epoch: Option<u64>,
+    /// The indices whose entry the peer may have in another version, or may lack.
+    unsent: BTreeSet<u32>,
+    /// The index from which `unsent` is served next, so that busy entries do not starve others.
+    cursor: u32,
+    /// The indices for which the peer may have an entry.
+    sent: BTreeSet<u32>,
+    /// The time of sending and the indices of each unacknowledged datagram, by sequence number.
+    in_flight: BTreeMap<u32, (Instant, Vec<u32>)>,
+    /// Whether the latest datagram was lost. Only one is then in flight at a time.
+    is_backing_off: bool,
+    keepalive_sent_at: Option<Instant>,
+    /// Whether the peer has acknowledged a keepalive, which ends its entries of earlier sessions.
+    has_replaced_earlier_sessions: bool,
+}
+
+impl OutboundStream {
+    pub(super) const fn new(session: u64) -> Self {
+        Self {
+            session,
+            next_sequence: 0,
+            peer_epoch: None,
+            unsent: BTreeSet::new(),
+            cursor: 0,
+            sent: BTreeSet::new(),
+            in_flight: BTreeMap::new(),
+            is_backing_off: false,
+            keepalive_sent_at: None,
+            has_replaced_earlier_sessions: false,
+        }
+    }
+
+    /// Records that the entry at `index` has changed. `is_wanted` says whether the peer should have
+    /// the new entry.
+    pub(super) fn record_change(&mut self, index: u32, is_wanted: bool) {
+        if is_wanted || self.sent.contains(&index) {
+            self.unsent.insert(index);
+        }
+    }
+
+    /// Records whether the peer should have the unchanged entry at `index`.
+    pub(super) fn set_wanted(&mut self, index: u32, is_wanted: bool) {
+        if is_wanted != self.sent.contains(&index) {
+            self.unsent.insert(index);
+        }
+    }
+
+    /// Returns whether the peer has acknowledged every change.
+    pub(super) fn is_in_sync(&self) -> bool {
+        let mut in_flight = self.in_flight.values();
+        self.unsent.is_empty() && in_flight.all(|(_, indices)| indices.is_empty())
+    }
+
+    /// Returns whether a change could be sent now.
+    pub(super) fn has_sendable_changes(&self) -> bool {
+        !self.unsent.is_empty()
+            && self.in_flight.len() < if self.is_backing_off { 1 } else { WINDOW }
+    }
+
+    /// Returns the indices for which the peer may have an entry.
+    pub(super) fn sent_indices(&self) -> impl Iterator<Item = u32> {
+        self.sent.iter().copied()
+    }
+
+    pub(super) fn on_ack(&mut self, id: DatagramId, epoch: u64) {
+        if id.session != self.session {
+            return;
+        }
+        self.is_backing_off = false;
+        if let Some((_, indices)) = self.in_flight.remove(&id.sequence) {
+            self.has_replaced_earlier_sessions |= indices.is_empty();
+        }
+        if self
+            .peer_epoch
+            .replace(epoch)
+            .is_some_and(|known| known != epoch)
+        {
+            self.unsent.extend(&self.sent);
+        }
+    }
+
+    /// Returns the next datagram to send, if any. `read` returns the entry that the peer should
+    /// have at an index.
+    pub(super) fn next_datagram(
+        &mut self,
+        now: Instant,
+        read: impl Fn(u32) -> Option<Replica>,
+    ) -> Option<Vec<u8>> {
+        self.requeue_lost_datagrams(now);
+        if !self.has_sendable_changes() && !self.is_keepalive_due(now) {
+            return None;
+        }
+        let sequence = self.next_sequence;
+        self.next_sequence = sequence.wrapping_add(1);
+        let mut datagram = protocol::start_updates(DatagramId {
+            session: self.session,
+            sequence,
+        });
+        let mut indices = Vec::new();
+        while datagram.len() + MAX_UPDATE_LEN <= MAX_PEER_PAYLOAD_LEN
+            && let Some(index) = self.take_next_unsent()
+        {
+            let replica = read(index);
+            match replica {
+                Some(_) => self.sent.insert(index),
+                None => self.sent.remove(&index),
+            };
+            protocol::append_update(&mut datagram, &(index, replica));
+            indices.push(index);
+        }
+        if indices.is_empty() {
+            self.keepalive_sent_at = Some(now);
+        }
+        self.in_flight.insert(sequence, (now, indices));
+        Some(datagram)
+    }
+
+    fn take_next_unsent(&mut self) -> Option<u32> {
+        let after_cursor = self.unsent.range(self.cursor..).next();
+        self.cursor = *after_cursor.or_else(|| self.unsent.first())?;
+        self.unsent.take(&self.cursor)
+    }
+
+    fn is_keepalive_due(&self, now: Instant) -> bool {
+        self.unsent.is_empty()
+            && self.in_flight.is_empty()
+            && !(self.sent.is_empty() && self.has_replaced_earlier_sessions)
+            && self
+                .keepalive_sent_at
+                .is_none_or(|sent_at| now >= sent_at + KEEPALIVE_INTERVAL)
+    }
+
+    fn requeue_lost_datagrams(&mut self, now: Instant) {
+        self.in_flight.retain(|_, (sent_at, indices)| {
+            let is_lost = now >= *sent_at + ACK_TIMEOUT;
+            if is_lost {
+                self.unsent.extend(&*indices);
+                self.is_backing_off = true;
+            }
+            !is_lost
+        });
+    }
+}

@@ -1,0 +1,234 @@
+//! Runs a sender and a receiver against each other over a lossy channel.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use lb_common::{Addr, FlowState, Frontend, Port, Tuple};
+use lb_node::datapath::{AffinityReplica, FlowReplica, FlowRoute, Replica};
+use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+
+use super::{
+    protocol::{self, Datagram},
+    store::ReplicaStore,
+    stream::OutboundStream,
+};
+use crate::membership::MAX_PEER_PAYLOAD_LEN;
+
+const PEER: &str = "nuc01";
+const VIPS: [&str; 2] = ["192.168.56.11", "fd00::11"];
+
+fn addr(text: &str) -> Addr {
+    text.parse::<IpAddr>().unwrap().into()
+}
+
+/// Returns a replica that differs for every `number`, of each kind and family in turn.
+fn replica(number: u16) -> Replica {
+    let vip = addr(VIPS[usize::from(number % 2)]);
+    let port = Port::new(number);
+    let route = match number % 5 {
+        0 => FlowRoute::Local,
+        1 => FlowRoute::Dsr(addr("fd00::66")),
+        2 => FlowRoute::VipSnat(port),
+        3 => FlowRoute::NodeSnat,
+        _ => {
+            return Replica::Affinity(AffinityReplica {
+                frontend: Frontend::new(vip, Port::new(80), 6),
+                client: vip,
+                backend: (vip, port),
+                ticks_left: 10_800,
+            });
+        }
+    };
+    Replica::Flow(FlowReplica {
+        tuple: Tuple::new(vip, port, vip, Port::new(80), 6),
+        backend: (vip, Port::new(3000)),
+        route,
+        state: FlowState(FlowState::REPLIED.0 | FlowState::CONFIRMED.0),
+        idle_ticks: 7,
+    })
+}
+
+struct Pair {
+    table: BTreeMap<u32, Replica>,
+    stream: OutboundStream,
+    store: ReplicaStore,
+    now: Instant,
+    next_id: u64,
+}
+
+impl Pair {
+    fn new(capacity: usize) -> Self {
+        Self {
+            table: BTreeMap::new(),
+            stream: OutboundStream::new(0),
+            store: ReplicaStore::new(capacity),
+            now: Instant::now(),
+            next_id: 1,
+        }
+    }
+
+    fn set(&mut self, index: u32, replica: Option<Replica>) {
+        match replica {
+            Some(replica) => self.table.insert(index, replica),
+            None => self.table.remove(&index),
+        };
+        self.stream.record_change(index, replica.is_some());
+    }
+
+    /// Lets 100 ms pass and sends what is due. Two bits of `losses` per datagram say whether it and
+    /// its acknowledgement are lost. Returns the number of datagrams.
+    fn exchange(&mut self, mut losses: u64) -> usize {
+        self.now += Duration::from_millis(100);
+        let mut count = 0;
+        while let Some(datagram) = self
+            .stream
+            .next_datagram(self.now, |index| self.table.get(&index).copied())
+        {
+            assert!(datagram.len() <= MAX_PEER_PAYLOAD_LEN);
+            let Some(Datagram::Updates(id, updates)) = protocol::decode(&datagram) else {
+                panic!("{datagram:?}");
+            };
+            self.next_id += 1;
+            if losses & 1 == 0 {
+                let receipt =
+                    self.store
+                        .apply((PEER, id.session), &updates, self.now, self.next_id);
+                let ack = protocol::decode(&protocol::encode_ack(id, receipt.epoch));
+                if let (Some(Datagram::Ack(id, epoch)), 0) = (ack, losses & 2) {
+                    self.stream.on_ack(id, epoch);
+                }
+            }
+            (losses, count) = (losses.rotate_right(2), count + 1);
+        }
+        count
+    }
+
+    /// Returns the number that each stored replica was made from, in the order of the indices.
+    fn stored_numbers(&self) -> Vec<u16> {
+        let vips: BTreeSet<Addr> = VIPS.map(addr).into();
+        let (replicas, _) = self
+            .store
+            .read_batch(PEER, &vips, (0, usize::MAX), self.now);
+        replicas.iter().map(number_of).collect()
+    }
+}
+
+fn number_of(replica: &Replica) -> u16 {
+    match replica {
+        Replica::Flow(flow) => flow.tuple.src_port.get(),
+        Replica::Affinity(affinity) => affinity.backend.1.get(),
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Event {
+    Set(Vec<(u32, Option<u16>)>),
+    Exchange { losses: u64 },
+    RestartSender,
+    RestartReceiver,
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    prop_oneof![
+        4 => vec((0..100_u32, any::<Option<u16>>()), 0..80).prop_map(Event::Set),
+        6 => any::<u64>().prop_map(|losses| Event::Exchange { losses }),
+        1 => Just(Event::RestartSender),
+        1 => Just(Event::RestartReceiver),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 128,
+        rng_seed: RngSeed::Fixed(45),
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn receiver_ends_with_the_senders_entries_after_losses_and_restarts(events in vec(event(), 0..30)) {
+        let mut pair = Pair::new(1000);
+        for event in events {
+            match event {
+                Event::Set(changes) => {
+                    for (index, number) in changes {
+                        pair.set(index, number.map(replica));
+                    }
+                }
+                Event::Exchange { losses } => drop(pair.exchange(losses)),
+                Event::RestartSender => {
+                    pair.next_id += 1;
+                    pair.stream = OutboundStream::new(pair.next_id);
+                    pair.table.retain(|index, _| index % 2 == 0);
+                    for &index in pair.table.keys() {
+                        pair.stream.set_wanted(index, true);
+                    }
+                }
+                Event::RestartReceiver => pair.store = ReplicaStore::new(1000),
+            }
+        }
+        for _ in 0..25 {
+            pair.exchange(0);
+        }
+        let expected: Vec<u16> = pair.table.values().map(number_of).collect();
+        prop_assert_eq!(pair.stored_numbers(), expected);
+    }
+
+    #[test]
+    fn arbitrary_datagrams_do_not_panic_the_decoder(kind in 0..4_u8, rest in vec(0..20_u8, 0..120)) {
+        protocol::decode(&[&[kind], &rest[..]].concat());
+    }
+}
+
+#[test]
+fn every_kind_of_replica_survives_encoding() {
+    let id = protocol::DatagramId {
+        session: 1,
+        sequence: 2,
+    };
+    let updates = (0..10).map(|number| (u32::from(number), Some(replica(number))));
+    let updates: Vec<_> = updates.chain([(10, None)]).collect();
+    let mut datagram = protocol::start_updates(id);
+    for update in &updates {
+        let before = datagram.len();
+        protocol::append_update(&mut datagram, update);
+        assert!(datagram.len() - before <= protocol::MAX_UPDATE_LEN);
+    }
+    assert_eq!(
+        protocol::decode(&datagram),
+        Some(Datagram::Updates(id, updates))
+    );
+    assert_eq!(protocol::decode(&datagram[..datagram.len() - 1]), None);
+}
+
+#[test]
+fn unchanged_entries_cost_one_datagram_a_second_and_no_entries_cost_none() {
+    let mut pair = Pair::new(1000);
+    let count_in_ten_seconds = |pair: &mut Pair| (0..100).map(|_| pair.exchange(0)).sum::<usize>();
+    assert_eq!(count_in_ten_seconds(&mut pair), 1);
+    assert_eq!(count_in_ten_seconds(&mut pair), 0);
+    (0..500).for_each(|number| pair.set(number.into(), Some(replica(number))));
+    pair.exchange(0);
+    assert_eq!(count_in_ten_seconds(&mut pair), 10);
+}
+
+#[test]
+fn a_peer_that_does_not_answer_gets_one_datagram_at_a_time() {
+    let mut pair = Pair::new(1000);
+    (0..5000).for_each(|number| pair.set(number.into(), Some(replica(number))));
+    assert_eq!(pair.exchange(u64::MAX), 32);
+    assert_eq!((0..10).map(|_| pair.exchange(u64::MAX)).sum::<usize>(), 5);
+}
+
+#[test]
+fn the_store_is_bounded_and_forgets_a_silent_peer() {
+    let mut pair = Pair::new(10);
+    (0..50).for_each(|number| pair.set(number.into(), Some(replica(number))));
+    pair.exchange(0);
+    assert_eq!(pair.stored_numbers().len(), 10);
+    pair.store
+        .remove_silent_peers(pair.now + Duration::from_secs(60));
+    assert!(pair.stored_numbers().is_empty());
+}

@@ -1,0 +1,305 @@
+//! The replication thread: scans the flow table, sends the changes, and receives those of peers.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use lb_node::datapath::{
+    DatapathError, FlowReplica, FlowRoute, Replica, ReplicaExporter, ServiceSnapshot,
+};
+use tokio::{
+    sync::{mpsc, watch},
+    time::sleep,
+};
+
+use super::{
+    inbound::{InboundReplicas, random_id},
+    plan::{RESET_HOLD_PERIOD, ReplicationPlan},
+    protocol::{self, Datagram},
+    stream::OutboundStream,
+};
+use crate::membership::{PeerMessage, PeerSender};
+
+/// Interval between scans of the flow table. It bounds the age of a connection that a failover can
+/// break.
+const SCAN_INTERVAL: Duration = Duration::from_millis(350);
+/// Minimum pause after a scan, as a multiple of its duration. It bounds the CPU time for a large
+/// table.
+const SCAN_PAUSE_FACTOR: u32 = 4;
+/// Maximum time between two rounds of the loop while there are recipients.
+const POLL_INTERVAL: Duration = Duration::from_millis(175);
+/// Time between two rounds of the loop that shows that the agent was paused. After such a pause,
+/// another node may have owned this node's VIPs without this node ever learning of it.
+const PAUSE_THRESHOLD: Duration = Duration::from_millis(550);
+/// Interval of the work that is not urgent: removing what has expired or has been handed over.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
+/// The rate limit for updates, which share a thread with the heartbeats: 1,500 datagrams a second.
+const BURST_INTERVAL: Duration = Duration::from_millis(20);
+const DATAGRAMS_PER_BURST: u32 = 30;
+/// Time for which the thread imports replicas before it lets the agent at them.
+const IMPORT_SLICE: Duration = Duration::from_millis(2);
+
+/// The agent's latest instructions.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Instructions {
+    pub(super) plan: ReplicationPlan,
+    pub(super) services: ServiceSnapshot,
+    /// Whether the agent waits for all current entries to be acknowledged.
+    pub(super) is_flush_requested: bool,
+}
+
+pub(super) struct Worker {
+    exporter: ReplicaExporter,
+    inbound: Arc<Mutex<InboundReplicas>>,
+    outbox: PeerSender,
+    /// Set to true once a requested flush is complete.
+    flushed: watch::Sender<bool>,
+    instructions: Instructions,
+    streams: BTreeMap<String, OutboundStream>,
+    next_scan_at: Instant,
+    /// The earliest time of a scan that the agent's instructions ask for.
+    scan_allowed_at: Instant,
+    /// The number of forwarded packets before the last scan. `None` if the next scan must not be
+    /// skipped.
+    packets_at_last_scan: Option<u64>,
+    next_cleanup_at: Instant,
+    burst_started_at: Instant,
+    datagrams_in_burst: u32,
+}
+
+/// Locks the shared state. It stays consistent even if a thread has panicked, because it holds
+/// independent entries.
+pub(super) fn lock(inbound: &Mutex<InboundReplicas>) -> MutexGuard<'_, InboundReplicas> {
+    inbound.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Worker {
+    pub(super) fn new(
+        exporter: ReplicaExporter,
+        inbound: Arc<Mutex<InboundReplicas>>,
+        outbox: PeerSender,
+        flushed: watch::Sender<bool>,
+    ) -> Self {
+        let now = Instant::now();
+        Self {
+            exporter,
+            inbound,
+            outbox,
+            flushed,
+            instructions: Instructions::default(),
+            streams: BTreeMap::new(),
+            next_scan_at: now,
+            scan_allowed_at: now,
+            packets_at_last_scan: None,
+            next_cleanup_at: now,
+            burst_started_at: now,
+            datagrams_in_burst: 0,
+        }
+    }
+
+    /// Runs until the agent or gossip has stopped.
+    pub(super) async fn run(
+        mut self,
+        mut instructions: watch::Receiver<Instructions>,
+        mut inbox: mpsc::Receiver<PeerMessage>,
+    ) {
+        let (mut delay, mut woke_at) = (Duration::ZERO, Instant::now());
+        let mut last_error = None;
+        loop {
+            let mut messages = Vec::new();
+            let has_new_instructions = tokio::select! {
+                changed = instructions.changed() => match changed {
+                    Ok(()) => true,
+                    Err(_) => return,
+                },
+                count = inbox.recv_many(&mut messages, 256) => match count {
+                    0 => return,
+                    _ => false,
+                },
+                () = sleep(delay) => false,
+            };
+            let previous_wakeup = std::mem::replace(&mut woke_at, Instant::now());
+            let held = self.hold_resets_after_pause(woke_at - previous_wakeup);
+            if has_new_instructions {
+                let latest = instructions.borrow_and_update().clone();
+                self.follow(latest);
+            }
+            for message in messages {
+                self.on_message(message);
+            }
+            let is_importing = lock(&self.inbound).import_pending(IMPORT_SLICE);
+            let result = held.and(self.scan_if_due()).and(self.clean_up_if_due());
+            let error = result.err().map(|error| error.to_string());
+            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+                tracing::warn!("replicating connections: {error}; they may break in a failover");
+            }
+            last_error = error;
+            self.send_updates();
+            delay = match is_importing {
+                true => Duration::ZERO,
+                false => self.time_until_next_round(),
+            };
+        }
+    }
+
+    fn time_until_next_round(&self) -> Duration {
+        if self
+            .streams
+            .values()
+            .any(OutboundStream::has_sendable_changes)
+        {
+            BURST_INTERVAL
+        } else if self.streams.is_empty() {
+            CLEANUP_INTERVAL
+        } else {
+            POLL_INTERVAL.min(self.next_scan_at.saturating_duration_since(Instant::now()))
+        }
+    }
+
+    fn hold_resets_after_pause(&self, time_since_wakeup: Duration) -> Result<(), DatapathError> {
+        if self.streams.is_empty() || time_since_wakeup < PAUSE_THRESHOLD {
+            return Ok(());
+        }
+        lock(&self.inbound).hold_resets(&self.instructions.plan.owned_vips)
+    }
+
+    /// Adopts new instructions: opens and closes streams, and queues the entries of the VIPs that a
+    /// recipient has gained or lost.
+    fn follow(&mut self, instructions: Instructions) {
+        let previous = std::mem::replace(&mut self.instructions, instructions);
+        let Instructions { plan, services, .. } = &self.instructions;
+        self.exporter.set_services(services);
+        if *plan != previous.plan || self.instructions.is_flush_requested {
+            (self.next_scan_at, self.packets_at_last_scan) = (self.scan_allowed_at, None);
+        }
+        let recipients = &plan.vips_by_recipient;
+        self.streams.retain(|peer, _| recipients.contains_key(peer));
+        let changed = recipients
+            .iter()
+            .filter(|(peer, vips)| previous.plan.vips_by_recipient.get(*peer) != Some(vips));
+        for (peer, vips) in changed {
+            let stream = self.streams.entry(peer.clone());
+            let stream = stream.or_insert_with(|| OutboundStream::new(random_id()));
+            for index in self.exporter.indices() {
+                let vip = self.exporter.read(index).as_ref().map(Replica::vip);
+                stream.set_wanted(index, vip.is_some_and(|vip| vips.contains(&vip)));
+            }
+        }
+    }
+
+    fn on_message(&mut self, PeerMessage { peer, payload }: PeerMessage) {
+        match protocol::decode(&payload) {
+            Some(Datagram::Updates(id, updates)) => {
+                let epoch = lock(&self.inbound).receive(&peer, id.session, &updates);
+                send(&self.outbox, peer, protocol::encode_ack(id, epoch));
+            }
+            Some(Datagram::Ack(id, epoch)) => {
+                if let Some(stream) = self.streams.get_mut(&peer) {
+                    stream.on_ack(id, epoch);
+                }
+            }
+            None => tracing::debug!("ignoring an unknown message from node {peer}"),
+        }
+    }
+
+    fn scan_if_due(&mut self) -> Result<(), DatapathError> {
+        let started_at = Instant::now();
+        if self.streams.is_empty() || started_at < self.next_scan_at {
+            return Ok(());
+        }
+        self.next_scan_at = started_at + SCAN_INTERVAL;
+        let packets = Some(self.exporter.count_forwarded_packets()?);
+        if !lock(&self.inbound).take_has_imported() && packets == self.packets_at_last_scan {
+            return Ok(());
+        }
+        let plan = &self.instructions.plan;
+        self.packets_at_last_scan = None;
+        for index in self.exporter.scan(plan.includes_handshakes)? {
+            let vip = self.exporter.read(index).as_ref().map(Replica::vip);
+            // Both maps have the same keys.
+            for (stream, vips) in self
+                .streams
+                .values_mut()
+                .zip(plan.vips_by_recipient.values())
+            {
+                stream.record_change(index, vip.is_some_and(|vip| vips.contains(&vip)));
+            }
+        }
+        self.packets_at_last_scan = packets;
+        self.scan_allowed_at = Instant::now() + started_at.elapsed() * SCAN_PAUSE_FACTOR;
+        self.next_scan_at = self.next_scan_at.max(self.scan_allowed_at);
+        Ok(())
+    }
+
+    /// Sends datagrams to the recipients in turn, up to the rate limit.
+    fn send_updates(&mut self) {
+        let now = Instant::now();
+        if now >= self.burst_started_at + BURST_INTERVAL {
+            (self.burst_started_at, self.datagrams_in_burst) = (now, 0);
+        }
+        let mut is_sending = true;
+        while is_sending && self.datagrams_in_burst < DATAGRAMS_PER_BURST {
+            is_sending = false;
+            let recipients = &self.instructions.plan.vips_by_recipient;
+            for (stream, (peer, vips)) in self.streams.values_mut().zip(recipients) {
+                let is_wanted = |replica: &Replica| vips.contains(&replica.vip());
+                let read = |index| self.exporter.read(index).filter(is_wanted);
+                if let Some(datagram) = stream.next_datagram(now, read) {
+                    send(&self.outbox, peer.clone(), datagram);
+                    self.datagrams_in_burst += 1;
+                    is_sending = true;
+                }
+            }
+        }
+        let has_scanned = self.packets_at_last_scan.is_some();
+        let is_in_sync = |stream: &OutboundStream| has_scanned && stream.is_in_sync();
+        if self.instructions.is_flush_requested && self.streams.values().all(is_in_sync) {
+            self.flushed.send_replace(true);
+        }
+    }
+
+    fn clean_up_if_due(&mut self) -> Result<(), DatapathError> {
+        let now = Instant::now();
+        if now < self.next_cleanup_at {
+            return Ok(());
+        }
+        self.next_cleanup_at = now + CLEANUP_INTERVAL;
+        self.remove_handed_over_flows();
+        // Flows also end without a client's packet.
+        self.packets_at_last_scan = None;
+        lock(&self.inbound).remove_expired()
+    }
+
+    /// Removes the entries of flows that the new owner of their VIP continues without this node.
+    /// This node would never see them end.
+    fn remove_handed_over_flows(&self) {
+        let owners = &self.instructions.plan.owners_of_released_vips;
+        for (peer, stream) in &self.streams {
+            if !stream.is_in_sync() || !owners.values().any(|owner| owner == peer) {
+                continue;
+            }
+            let is_handed_over = |flow: &FlowReplica| {
+                owners.get(&flow.tuple.dst) == Some(peer)
+                    && match flow.route {
+                        FlowRoute::VipSnat(_) => true,
+                        FlowRoute::Dsr(_) => {
+                            u64::from(flow.idle_ticks) >= RESET_HOLD_PERIOD.as_secs()
+                        }
+                        FlowRoute::Local | FlowRoute::NodeSnat => false,
+                    }
+            };
+            for index in stream.sent_indices() {
+                self.exporter.remove_flow_if(index, is_handed_over);
+            }
+        }
+    }
+}
+
+fn send(outbox: &PeerSender, peer: String, payload: Vec<u8>) {
+    // A full queue is a loss like any other, which the missing acknowledgement reveals.
+    if let Err(error) = outbox.try_send(PeerMessage { peer, payload }) {
+        tracing::debug!("sending replicas: {error}");
+    }
+}

@@ -1,0 +1,49 @@
+//! Lets local backends reply to a VIP that this node owns and that is the source of `nat` flows.
+//!
+//! A flow that was taken over from another node may have its backend here. The stack routes that
+//! backend's replies to the VIP, and needs a MAC address for it before TC egress can translate
+//! them. No other node answers for the VIP, so the agent supplies one.
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use lb_node::net::{Mac, NetError, NetlinkClient};
+
+/// Interval at which the entries are confirmed. By default the kernel trusts one for at least 15 s.
+/// They are not permanent, so that the next owner's announcement replaces them without this agent.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The neighbour entries that the agent maintains for its own VIPs.
+#[derive(Debug, Default)]
+pub(crate) struct SnatVipNeighbours {
+    /// The last time at which each entry was written, by interface index and VIP.
+    written_at: BTreeMap<(u32, IpAddr), Instant>,
+}
+
+impl SnatVipNeighbours {
+    /// Writes the `desired` entries that are new or due, and invalidates the others.
+    pub(crate) async fn sync(
+        &mut self,
+        desired: &BTreeMap<(u32, IpAddr), Mac>,
+        netlink: &NetlinkClient,
+    ) -> Result<(), NetError> {
+        let released = self
+            .written_at
+            .extract_if(.., |key, _| !desired.contains_key(key));
+        let mut outcome = Ok(());
+        for ((interface, vip), _) in released.collect::<Vec<_>>() {
+            outcome = outcome.and(netlink.invalidate_neighbour(interface, vip).await);
+        }
+        for (&(interface, vip), &mac) in desired {
+            let written_at = self.written_at.get(&(interface, vip));
+            if written_at.is_none_or(|time| time.elapsed() >= REFRESH_INTERVAL) {
+                self.written_at.insert((interface, vip), Instant::now());
+                netlink.set_reachable_neighbour(interface, vip, mac).await?;
+            }
+        }
+        outcome
+    }
+}

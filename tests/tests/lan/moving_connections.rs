@@ -1,0 +1,274 @@
+//! Connections that are open while their VIP moves to another node.
+
+use std::{
+    io::{ErrorKind, Read, Write},
+    net::{SocketAddr, TcpStream},
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use naru_lab::{Algorithm, Cluster, Fault, LongLivedConnections, ServiceSpec, Topology};
+
+use crate::{
+    failover::wait_for_stable_owner,
+    scene::{
+        VIP, assert_connections_alive, cli_json, cluster_options, json_rows, wait_until,
+        wait_with_timeout,
+    },
+};
+
+/// The age from which a connection survives the loss of its VIP's owner.
+const REPLICATION_DELAY: Duration = Duration::from_secs(1);
+
+fn start_cluster(services: &[ServiceSpec], args: &[&str]) -> Cluster {
+    let options = cluster_options()
+        .with_services(services)
+        .with_agent_args(args.iter().copied());
+    let topology = Topology::three_nodes_five_pods().with_client("far");
+    let cluster = Cluster::start(topology, &options).unwrap();
+    wait_for_stable_owner(&cluster);
+    cluster
+}
+
+/// Returns a Service on the tutorial's VIP with the tutorial's pods.
+fn service_on_port(port: u16, annotations: &[(&str, &str)]) -> ServiceSpec {
+    let service = ServiceSpec::new(&format!("port-{port}"), VIP, port, 3000);
+    let annotations = annotations.iter();
+    annotations.fold(service, |service, (key, value)| {
+        service.with_annotation(key, value)
+    })
+}
+
+/// Opens ten connections to each Service, which reach every pod with round robin.
+fn open_connections(cluster: &Cluster) -> Vec<LongLivedConnections> {
+    open_connections_from(cluster, "client")
+}
+
+fn open_connections_from(cluster: &Cluster, client: &str) -> Vec<LongLivedConnections> {
+    let open = |service: &ServiceSpec| {
+        let frontend = SocketAddr::from((VIP, service.port));
+        LongLivedConnections::open(cluster.lab().netns(client), frontend, 10).unwrap()
+    };
+    cluster.services().iter().map(open).collect()
+}
+
+/// Asserts that all connections carry data, except those to pods on `lost_nodes`.
+#[track_caller]
+fn assert_all_alive(cluster: &Cluster, connections: &[LongLivedConnections], lost_nodes: &[&str]) {
+    let pods = cluster.lab().topology().pods.iter();
+    let lost = pods.filter(|pod| lost_nodes.contains(&pod.node.as_str()));
+    let lost: Vec<String> = lost.map(|pod| pod.name.clone()).collect();
+    // The second round needs data that the pod sent after it got the client's acknowledgement.
+    for _ in 0..2 {
+        for connections in connections {
+            assert_connections_alive(connections, &lost);
+        }
+        sleep(Duration::from_millis(200));
+    }
+}
+
+/// Waits until one node other than `earlier_owner` answers for the VIP, and returns its name.
+fn wait_for_other_owner(cluster: &Cluster, earlier_owner: &str) -> String {
+    wait_until("another node owns the address", || {
+        let owners = cluster.probe_arp_responders(VIP).unwrap();
+        owners.len() == 1 && owners[0] != earlier_owner
+    });
+    wait_for_stable_owner(cluster)
+}
+
+/// Waits until every node forwards to the pods of other nodes in `mode`, for the Service on port 80.
+fn wait_for_mode(cluster: &Cluster, mode: &str) {
+    wait_until("all nodes use the mode", || {
+        cluster.agents().all(|agent| {
+            let backends = cli_json(agent, "backends");
+            let rows = json_rows(&backends).iter();
+            let mut rows = rows.filter(|row| row["service"].to_string().contains("port-80"));
+            rows.all(|row| row["mode"] == mode || row["mode"] == "local")
+        })
+    });
+}
+
+#[test]
+fn connections_survive_when_one_owner_after_the_other_loses_power() {
+    let cluster = start_cluster(
+        &[
+            service_on_port(80, &[]),
+            service_on_port(81, &[]).with_algorithm(Algorithm::Maglev),
+            service_on_port(82, &[]).with_spec_field("sessionAffinity", "ClientIP"),
+            service_on_port(
+                83,
+                &[("naru.dev/mode", "nat"), ("naru.dev/snat-source", "vip")],
+            ),
+        ],
+        &["--default-mode", "dsr"],
+    );
+    wait_for_mode(&cluster, "dsr");
+    let first = wait_for_stable_owner(&cluster);
+    let connections = open_connections(&cluster);
+    sleep(REPLICATION_DELAY);
+    cluster.power_off(&first).unwrap();
+    let second = wait_for_other_owner(&cluster, &first);
+    assert_all_alive(&cluster, &connections, &[&first]);
+    sleep(REPLICATION_DELAY);
+    cluster.power_off(&second).unwrap();
+    wait_for_other_owner(&cluster, &second);
+    assert_all_alive(&cluster, &connections, &[&first, &second]);
+}
+
+#[test]
+fn a_client_keeps_its_session_affinity_when_the_owner_loses_power() {
+    let service = service_on_port(80, &[]).with_spec_field("sessionAffinity", "ClientIP");
+    let cluster = start_cluster(std::slice::from_ref(&service), &[]);
+    let (lab, owner) = (cluster.lab(), wait_for_stable_owner(&cluster));
+    // Bind the client to the pod that a new round robin would choose last.
+    let pods = lab.topology().pods.iter().filter(|pod| pod.node != owner);
+    let pod = pods.max_by_key(|pod| pod.address).unwrap();
+    let served_by = || {
+        let client = lab.client();
+        client
+            .get(&service.url("/"))
+            .ok()
+            .map(|response| response.pod)
+    };
+    let set_endpoints = |pods: &[naru_lab::PodSpec]| {
+        cluster.manifests().write_endpoints(&service, pods).unwrap();
+        wait_until("all nodes have the endpoints", || {
+            let count = |agent| json_rows(&cli_json(agent, "backends")).len();
+            cluster.agents().all(|agent| count(agent) == pods.len())
+        });
+    };
+    set_endpoints(std::slice::from_ref(pod));
+    assert_eq!(served_by().as_ref(), Some(&pod.name));
+    set_endpoints(&lab.topology().pods);
+    sleep(REPLICATION_DELAY);
+    cluster.power_off(&owner).unwrap();
+    wait_for_other_owner(&cluster, &owner);
+    assert_eq!(served_by().as_ref(), Some(&pod.name));
+}
+
+/// With the defaults, only the node that accepted a connection can serve it.
+#[test]
+fn no_connection_breaks_while_the_owner_is_paused_killed_or_cut_off_for_a_moment() {
+    let services = [
+        service_on_port(80, &[]),
+        service_on_port(81, &[]).with_algorithm(Algorithm::Maglev),
+        service_on_port(82, &[("naru.dev/mode", "dsr")]).with_algorithm(Algorithm::Maglev),
+    ];
+    let cluster = start_cluster(&services, &[]);
+    let owner = wait_for_stable_owner(&cluster);
+    let mut connections = open_connections(&cluster);
+    for fault in [
+        Fault::CableUnplugged,
+        Fault::AgentPaused,
+        Fault::Partition,
+        Fault::AgentKilled,
+    ] {
+        fault.inject(&cluster, &owner).unwrap();
+        wait_for_other_owner(&cluster, &owner);
+        if matches!(fault, Fault::AgentPaused | Fault::AgentKilled) {
+            assert_all_alive(&cluster, &connections, &[]);
+        }
+        connections.extend(open_connections(&cluster));
+        if fault == Fault::Partition {
+            wait_until("the owner has given up the other nodes' pods", || {
+                let status = cli_json(cluster.agent(&owner).unwrap(), "status");
+                json_rows(&status["gossip"]["unreachable"]).len() == 2
+            });
+            connections.extend(open_connections_from(&cluster, "far"));
+        }
+        fault.revert(&cluster, &owner).unwrap();
+        wait_until("the address returns", || {
+            cluster.probe_arp_responders(VIP).unwrap() == [owner.clone()]
+        });
+        assert_all_alive(&cluster, &connections, &[]);
+    }
+}
+
+/// The VIP moves A → B → C → B. The last two owners then name each other as the previous one.
+#[test]
+fn connections_reach_a_node_that_owned_the_vip_several_moves_ago() {
+    let cluster = start_cluster(&[service_on_port(80, &[])], &[]);
+    let first = wait_for_stable_owner(&cluster);
+    let mut connections = open_connections(&cluster);
+    sleep(REPLICATION_DELAY);
+    cluster.agent(&first).unwrap().stop().unwrap();
+    let second = wait_for_other_owner(&cluster, &first);
+    connections.extend(open_connections(&cluster));
+    cluster.agent(&second).unwrap().stop().unwrap();
+    let third = wait_for_other_owner(&cluster, &second);
+    connections.extend(open_connections(&cluster));
+    assert_all_alive(&cluster, &connections, &[]);
+    cluster.agent(&second).unwrap().restart().unwrap();
+    assert_eq!(wait_for_other_owner(&cluster, &third), second);
+    assert_all_alive(&cluster, &connections, &[]);
+    cluster.agent(&first).unwrap().restart().unwrap();
+    assert_eq!(wait_for_other_owner(&cluster, &second), first);
+    assert_all_alive(&cluster, &connections, &[]);
+}
+
+#[test]
+fn connections_with_the_vip_as_their_source_survive_a_restart_of_the_owners_agent() {
+    let cluster = start_cluster(
+        &[service_on_port(80, &[])],
+        &["--default-snat-source", "vip"],
+    );
+    let owner = wait_for_stable_owner(&cluster);
+    let mut connections = open_connections(&cluster);
+    let flows = cli_json(cluster.agent(&owner).unwrap(), "flows").to_string();
+    assert!(flows.contains(&format!("\"snat\":\"{VIP}:")), "{flows}");
+    cluster.agent(&owner).unwrap().stop().unwrap();
+    let successor = wait_for_other_owner(&cluster, &owner);
+    connections.extend(open_connections(&cluster));
+    assert_all_alive(&cluster, &connections, &[]);
+    cluster.agent(&owner).unwrap().restart().unwrap();
+    wait_for_other_owner(&cluster, &successor);
+    assert_all_alive(&cluster, &connections, &[]);
+}
+
+#[test]
+#[ignore = "takes long: cargo xtask test --all"]
+fn connections_that_died_with_the_owner_are_reset_after_half_a_minute() {
+    let cluster = start_cluster(&[service_on_port(80, &[])], &[]);
+    let owner = wait_for_stable_owner(&cluster);
+    let connect = || TcpStream::connect((VIP, 80));
+    let client = cluster.lab().netns("client");
+    let mut stream = client.run_inside(connect).unwrap().unwrap();
+    sleep(REPLICATION_DELAY);
+    cluster.power_off(&owner).unwrap();
+    let lost_at = Instant::now();
+    wait_for_other_owner(&cluster, &owner);
+    stream.write_all(b"GET / HTTP/1.1\r\n").unwrap();
+    // The client doubles the time between its retransmissions.
+    let timeout = Duration::from_secs(70);
+    stream.set_read_timeout(Some(timeout)).unwrap();
+    let error = stream.read(&mut [0]).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
+    assert!(lost_at.elapsed() > Duration::from_secs(28));
+}
+
+#[test]
+#[ignore = "takes long: cargo xtask test --all"]
+fn hundreds_of_connections_survive_a_power_loss_long_after_a_planned_move() {
+    let services = [
+        service_on_port(80, &[("naru.dev/mode", "dsr")]),
+        service_on_port(81, &[("naru.dev/snat-source", "vip")]),
+    ];
+    let cluster = start_cluster(&services, &[]);
+    wait_for_mode(&cluster, "dsr");
+    let first = wait_for_stable_owner(&cluster);
+    let client = cluster.lab().netns("client");
+    let open = |port| LongLivedConnections::open(client, (VIP, port).into(), 200).unwrap();
+    let connections = [80, 81].map(open);
+    cluster.agent(&first).unwrap().stop().unwrap();
+    let second = wait_for_other_owner(&cluster, &first);
+    cluster.agent(&first).unwrap().restart().unwrap();
+    wait_for_other_owner(&cluster, &second);
+    wait_with_timeout(Duration::from_secs(60), "the flows are handed over", || {
+        let flows = cli_json(cluster.agent(&second).unwrap(), "flows").to_string();
+        !flows.contains(&format!("\"snat\":\"{VIP}:"))
+    });
+    assert_all_alive(&cluster, &connections, &[]);
+    cluster.power_off(&first).unwrap();
+    wait_for_other_owner(&cluster, &first);
+    assert_all_alive(&cluster, &connections, &[&first]);
+}

@@ -1,0 +1,278 @@
+//! Tests what keeps connections alive when their VIP moves: replicas of flow entries, the VIP as the
+//! SNAT source, and resets that are held back.
+
+use std::{thread::sleep, time::Duration};
+
+use lb_common::{Addr, Algorithm, FlowState};
+use lb_model::{Service, SnatSourceKind};
+use lb_node::datapath::{FlowRoute, Replica, ReplicaExporter};
+
+use crate::prelude::*;
+
+/// Source MAC address of frames that this node forwards to another node that serves them.
+const OWN_FIRST_HOP_MAC: [u8; 6] = [0x6e, 0x61, 0x73, 0, 0, 0x65];
+
+fn with_vip_snat(service: Service) -> Service {
+    Service {
+        snat_source: Some(SnatSourceKind::Vip),
+        ..service
+    }
+}
+
+fn hold_resets(node: &TestNode, family: &FamilyAddrs, duration: Duration) {
+    let vip = Addr::from(parse_addr(family.vip).ip());
+    let mut holds = node.datapath.open_reset_holds().unwrap();
+    holds.hold([vip], duration).unwrap();
+}
+
+fn read_changes(exporter: &mut ReplicaExporter) -> Vec<Option<Replica>> {
+    let changed = exporter.scan(false).unwrap();
+    changed.iter().map(|index| exporter.read(*index)).collect()
+}
+
+/// Returns the replicas of all entries, and ends the node.
+fn export_all(node: TestNode) -> Vec<Replica> {
+    let mut exporter = node.datapath.create_replica_exporter().unwrap();
+    read_changes(&mut exporter).into_iter().flatten().collect()
+}
+
+/// Imports replicas that the peer nuc02 has sent. Returns the number that changed the maps.
+fn import_all(node: &TestNode, replicas: &[Replica]) -> usize {
+    let origin = Some(parse_addr(REMOTE).ip().into());
+    let mut importer = node.datapath.create_replica_importer().unwrap();
+    let imported = replicas
+        .iter()
+        .filter(|replica| importer.import(replica, origin).unwrap());
+    imported.count()
+}
+
+/// Opens connection `n` through a remote NAT backend. Returns the source that the backend sees.
+fn open_nat_connection(node: &mut TestNode, family: &FamilyAddrs, n: u16, backend: &str) -> String {
+    let source = node.assert_nat_forward(Xdp, &family.tcp_to_vip(n, SYN), backend);
+    let syn_ack = tcp(backend, &source, SYN | ACK);
+    node.assert_nat_reply(syn_ack, family.vip, &family.client_addr(n));
+    node.assert_nat_forward(Xdp, &family.tcp_to_vip(n, ACK), backend);
+    source
+}
+
+pub(crate) fn register_tests() {
+    case("replicas: DSR connections with round robin continue on a node with other backend IDs")
+        .register(check_dsr_connections);
+    case("replicas: NAT connections continue if their source is the VIP")
+        .register(check_vip_snat_connections);
+    case("replicas: a NAT connection from the VIP continues on its backend's node")
+        .register(check_vip_snat_to_local_backend);
+    case("replicas: a NAT connection from a node's address is forwarded to that node")
+        .register(check_node_snat_connections);
+    case("replicas: only open connections are exported, and only when they change")
+        .register(check_exported_changes);
+    case("replicas: a replica replaces an inferred or older entry, and no other")
+        .register(check_precedence);
+    case("replicas: session affinity continues on another node").register(check_affinity);
+    case("replicas: a held VIP resets no unknown connection until the hold ends")
+        .register(check_reset_holds);
+}
+
+fn check_dsr_connections() {
+    for family in FAMILIES {
+        let service = with_dsr(rr_service(&[family.vip], &family.remote_pods));
+        let mut owner = TestNode::new(std::slice::from_ref(&service));
+        let backends = send_on_all_flows(&mut owner, &family, SYN);
+        send_on_all_flows(&mut owner, &family, ACK);
+        let replicas = export_all(owner);
+        let other = rr_service(&[family.third_frontend], &family.local_pods);
+        let mut successor = TestNode::new(std::slice::from_ref(&other));
+        successor.set_services(&[other, service]);
+        assert_eq!(import_all(&successor, &replicas), usize::from(FLOW_COUNT));
+        assert_eq!(send_on_all_flows(&mut successor, &family, ACK), backends);
+        assert_eq!(import_all(&successor, &replicas), 0);
+        assert_eq!(export_all(successor).len(), usize::from(FLOW_COUNT));
+    }
+}
+
+fn check_vip_snat_connections() {
+    for family in FAMILIES {
+        let backend = family.remote_backend;
+        let services = [with_vip_snat(rr_service(&[family.vip], &[backend]))];
+        let mut owner = TestNode::new(&services);
+        let sources: Vec<String> = (0..FLOW_COUNT)
+            .map(|n| open_nat_connection(&mut owner, &family, n, backend))
+            .collect();
+        for source in sources.iter().map(|source| parse_addr(source)) {
+            assert!(source.ip() == parse_addr(family.vip).ip() && source.port() >= 32_768);
+        }
+        // A path probe's reply must not go to the VIP's owner.
+        let mut probe_source = parse_addr(&family.client_addr(0));
+        probe_source.set_port(1);
+        let probe = tcp(&probe_source.to_string(), family.vip, SYN);
+        let source = owner.assert_nat_forward(Xdp, &probe, backend);
+        assert_eq!(parse_addr(&source).ip(), parse_addr(family.node_ip).ip());
+        let replicas = export_all(owner);
+        let mut successor = TestNode::new(&services);
+        assert_eq!(import_all(&successor, &replicas), sources.len());
+        // Existing connections outlast the setting.
+        successor.set_services(&[rr_service(&[family.vip], &[backend])]);
+        for (n, source) in (0..).zip(&sources) {
+            for flags in [ACK, ACK, FIN | ACK] {
+                let reply = tcp(backend, source, flags);
+                successor.assert_nat_reply(reply, family.vip, &family.client_addr(n));
+                let request = family.tcp_to_vip(n, flags);
+                assert_eq!(
+                    &successor.assert_nat_forward(Xdp, &request, backend),
+                    source
+                );
+            }
+        }
+        assert_eq!(successor.sweep_flows().orphaned_reply_entries_removed, 0);
+    }
+}
+
+fn check_vip_snat_to_local_backend() {
+    for family in FAMILIES {
+        let (remote, pod) = (family.remote_backend, family.local_pods[0]);
+        let mut owner = TestNode::new(&[with_vip_snat(rr_service(&[family.vip], &[remote]))]);
+        let source = open_nat_connection(&mut owner, &family, 0, remote);
+        let mut replicas = export_all(owner);
+        let [Replica::Flow(flow)] = &mut replicas[..] else {
+            panic!("{replicas:?}");
+        };
+        flow.backend.0 = parse_addr(pod).ip().into();
+        let mut successor = TestNode::new(&[with_vip_snat(rr_service(&[family.vip], &[pod]))]);
+        assert_eq!(import_all(&successor, &replicas), 1);
+        for flags in [ACK, ACK, FIN | ACK] {
+            let request = family.tcp_to_vip(0, flags);
+            let translated = request.clone().with_src(&source).with_dst(pod);
+            successor.assert_output(Xdp, &request, ForwardLocal, &translated);
+            let reply = tcp(pod, &source, flags);
+            successor.assert_reverse_nat_to(&reply, family.vip, &family.client_addr(0));
+        }
+    }
+}
+
+fn check_node_snat_connections() {
+    for family in FAMILIES {
+        let services = [rr_service(&[family.vip], &[family.remote_backend])];
+        let mut owner = TestNode::new(&services);
+        open_nat_connection(&mut owner, &family, 0, family.remote_backend);
+        let replicas = export_all(owner);
+        let mut successor = TestNode::new(&services);
+        // The entry takes precedence over the VIP's previous owner, and outlasts it.
+        successor.take_over_from(Some("192.168.56.250"));
+        assert_eq!(import_all(&successor, &replicas), 1);
+        let packet = family.tcp_to_vip(0, ACK);
+        let forwarded = packet.clone().with_macs(OWN_FIRST_HOP_MAC, REMOTE_MAC);
+        successor.assert_output(Xdp, &packet, Returned, &forwarded);
+        successor.take_over_from(None);
+        assert_eq!(successor.sweep_flows().expired_flows, 0);
+        successor.assert_output(Xdp, &packet, Returned, &forwarded);
+        assert_eq!(export_all(successor), []);
+    }
+}
+
+fn check_exported_changes() {
+    let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[REMOTE])]);
+    let mut exporter = node.datapath.create_replica_exporter().unwrap();
+    node.assert_nat_forward(Xdp, &V4.tcp_to_vip(1, SYN), REMOTE);
+    assert_eq!(read_changes(&mut exporter), []);
+    open_nat_connection(&mut node, &V4, 0, REMOTE);
+    let changes = read_changes(&mut exporter);
+    assert!(
+        matches!(changes[..], [Some(Replica::Flow(flow))] if flow.route == FlowRoute::NodeSnat),
+        "{changes:?}"
+    );
+    let packets = exporter.count_forwarded_packets().unwrap();
+    node.assert_nat_forward(Xdp, &V4.tcp_to_vip(0, ACK), REMOTE);
+    assert_eq!(exporter.count_forwarded_packets().unwrap(), packets + 1);
+    assert_eq!(read_changes(&mut exporter), []);
+    node.assert_nat_forward(Xdp, &V4.tcp_to_vip(0, RST), REMOTE);
+    assert_eq!(read_changes(&mut exporter), [None]);
+    assert_eq!(exporter.scan(true).unwrap().len(), 1, "the open handshake");
+}
+
+fn check_precedence() {
+    let mut owner = TestNode::new(&[with_dsr(rr_service(&[WEB_VIP], &V4.remote_pods))]);
+    let backends = send_on_all_flows(&mut owner, &V4, SYN);
+    send_on_all_flows(&mut owner, &V4, ACK);
+    let replicas = export_all(owner);
+    let with_flows_changed = |state: FlowState, idle_ticks: u32| {
+        let mut replicas = replicas.clone();
+        for replica in &mut replicas {
+            if let Replica::Flow(flow) = replica {
+                (flow.state.0, flow.idle_ticks) = (flow.state.0 | state.0, idle_ticks);
+            }
+        }
+        replicas
+    };
+    let services = [maglev_service(&[WEB_VIP], &V4.remote_pods)];
+    let count = usize::from(FLOW_COUNT);
+    // The entries take effect even in slots that need no flow lookup otherwise.
+    let mut node = TestNode::with_shared_vips(&services).after_drain_window();
+    assert_ne!(send_on_all_flows(&mut node, &V4, ACK), backends);
+    let old = with_flows_changed(FlowState::NEW, 100);
+    assert_eq!(import_all(&node, &old), count);
+    assert_eq!(
+        import_all(&node, &with_flows_changed(FlowState::INFERRED, 0)),
+        0
+    );
+    assert_eq!(import_all(&node, &replicas), count);
+    assert_eq!(import_all(&node, &old), 0);
+    assert_eq!(send_on_all_flows(&mut node, &V4, ACK), backends);
+    drop(node);
+    // After a takeover from a node that is gone, the hash decides and entries are created.
+    let mut node = TestNode::with_shared_vips(&services);
+    node.take_over_from(Some("192.168.56.102"));
+    node.take_over_from(None);
+    assert_ne!(send_on_all_flows(&mut node, &V4, ACK), backends);
+    assert_eq!(node.flow_and_reply_counts().0, count);
+    assert_eq!(import_all(&node, &old), count);
+    assert_eq!(send_on_all_flows(&mut node, &V4, ACK), backends);
+}
+
+fn check_affinity() {
+    let services = [with_dsr(Service {
+        affinity_timeout: Some(Duration::from_secs(600)),
+        ..rr_service(&[WEB_VIP], &V4.remote_pods)
+    })];
+    let mut owner = TestNode::new(&services);
+    let clients = [2, 3].map(|host| tcp(&format!("192.168.56.{host}:40000"), WEB_VIP, SYN));
+    let backends = clients
+        .each_ref()
+        .map(|syn| owner.send_and_get_backend(syn));
+    assert_ne!(backends[0], backends[1]);
+    let replicas = export_all(owner);
+    let mut successor = TestNode::new(&services);
+    assert_eq!(import_all(&successor, &replicas), 2);
+    for (syn, backend) in clients.iter().zip(backends).rev() {
+        assert_eq!(successor.send_and_get_backend(syn), backend);
+    }
+}
+
+fn check_reset_holds() {
+    for family in FAMILIES {
+        let (pod, client) = (family.local_pods[0], family.client_addr(0));
+        let maglev_nat = Service {
+            algorithm: Algorithm::Maglev,
+            ..rr_service(&[family.second_frontend], &[family.remote_backend])
+        };
+        let mut node = TestNode::new(&[
+            rr_service(&[family.vip], &[pod]),
+            maglev_nat,
+            rr_service(&[family.third_frontend], &[family.remote_backend]),
+        ]);
+        hold_resets(&node, &family, Duration::from_secs(30));
+        let unknown = family.tcp_to_vip(1, ACK);
+        node.assert_verdict(Xdp, &unknown, RefusalSuppressed);
+        let needs_new_port = tcp(&client, family.second_frontend, ACK);
+        node.assert_verdict(Xdp, &needs_new_port, RefusalSuppressed);
+        node.assert_verdict(Xdp, &tcp(&client, family.third_frontend, ACK), RefusedReset);
+        // A backend may still refuse a new connection, but not disown an existing one.
+        node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN), pod);
+        node.assert_reverse_nat(&tcp(pod, &client, RST | ACK), family.vip);
+        node.assert_verdict(TcEgress, &tcp(pod, &client, RST), RefusalSuppressed);
+        hold_resets(&node, &family, Duration::ZERO);
+        // The hold lasts until the end of the current tick.
+        sleep(Duration::from_millis(1100));
+        node.assert_verdict(Xdp, &unknown, RefusedReset);
+        node.assert_reverse_nat(&tcp(pod, &client, RST), family.vip);
+    }
+}
