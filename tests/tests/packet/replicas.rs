@@ -158,7 +158,13 @@ fn check_node_snat_connections() {
         let mut successor = TestNode::new(&services);
         // The entry takes precedence over the VIP's previous owner, and outlasts it.
         successor.take_over_from(Some("192.168.56.250"));
-        assert_eq!(import_all(&successor, &replicas), 1);
+        let mut importer = successor.datapath.create_replica_importer().unwrap();
+        let [old, new] =
+            ["192.168.56.251:0", REMOTE].map(|node| Some(parse_addr(node).ip().into()));
+        assert!(importer.import(&replicas[0], old).unwrap());
+        assert!(!importer.import(&replicas[0], new).unwrap());
+        importer.record_node_address_change(old, new);
+        assert!(importer.import(&replicas[0], new).unwrap());
         let packet = family.tcp_to_vip(0, ACK);
         let forwarded = packet.clone().with_macs(OWN_FIRST_HOP_MAC, REMOTE_MAC);
         successor.assert_output(Xdp, &packet, Returned, &forwarded);

@@ -58,16 +58,25 @@ impl InboundReplicas {
         }
     }
 
-    /// Adopts a plan, and schedules the import of the stored replicas of the VIPs that it adds.
+    /// Adopts a plan, and schedules the import of the stored replicas of the VIPs that it adds,
+    /// and of the peers whose address it changes.
     pub(super) fn set_plan(&mut self, plan: &ReplicationPlan, services: &ServiceSnapshot) {
         let gained: BTreeSet<Addr> = &plan.owned_vips - &self.owned_vips;
-        if !gained.is_empty() {
-            let imports = self.store.peer_names().map(|peer| PendingImport {
-                peer: peer.clone(),
-                vips: gained.clone(),
-                next_index: 0,
-            });
-            self.pending_imports.extend(imports);
+        for peer in self.store.peer_names() {
+            let [old, new] =
+                [&self.peer_addresses, &plan.peer_addresses].map(|all| all.get(peer).copied());
+            let mut vips = &gained;
+            if old != new {
+                self.importer.record_node_address_change(old, new);
+                vips = &plan.owned_vips;
+            }
+            if !vips.is_empty() {
+                self.pending_imports.push_back(PendingImport {
+                    peer: peer.clone(),
+                    vips: vips.clone(),
+                    next_index: 0,
+                });
+            }
         }
         self.owned_vips.clone_from(&plan.owned_vips);
         self.peer_addresses.clone_from(&plan.peer_addresses);

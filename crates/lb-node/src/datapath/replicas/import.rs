@@ -3,9 +3,12 @@
 //! A flow that this node can continue by itself gets an ordinary entry. Any other TCP connection
 //! gets an entry that forwards its packets to the node that serves it.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use aya::maps::{HashMap, MapData};
@@ -35,6 +38,8 @@ pub struct ReplicaImporter {
     reply_filter_epoch: MmapArray,
     flow_hash_seed: u64,
     services: ServiceSnapshot,
+    /// The addresses that other nodes no longer have. Any replica replaces an entry that names one.
+    former_node_addresses: BTreeSet<Addr>,
 }
 
 impl Datapath {
@@ -55,6 +60,7 @@ impl Datapath {
             reply_filter_epoch: MmapArray::open_pinned(dir, "ROUND")?,
             flow_hash_seed: self.options.flow_hash_seed,
             services: self.snapshot_services(),
+            former_node_addresses: BTreeSet::new(),
         })
     }
 }
@@ -63,6 +69,13 @@ impl ReplicaImporter {
     /// Replaces the services against which replicas are interpreted.
     pub fn set_services(&mut self, services: &ServiceSnapshot) {
         self.services.clone_from(services);
+    }
+
+    /// Records that another node's address has changed, so that importing its replicas again
+    /// corrects the entries that forward to it. `None` means that it has no address on a shared link.
+    pub fn record_node_address_change(&mut self, old: Option<Addr>, new: Option<Addr>) {
+        self.former_node_addresses.extend(old);
+        self.former_node_addresses.retain(|addr| Some(*addr) != new);
     }
 
     /// Returns the number of flows and session affinities that the maps can hold.
@@ -182,6 +195,10 @@ impl ReplicaImporter {
     fn insert_flow(&self, new: &NewFlow, replica: &FlowReplica, now: u32) -> bool {
         let tables = &self.flow_tables;
         let reply = (new.translated.protocol != 0).then(|| new.translated.reversed());
+        let names_former_address = |stored: &StoredFlow| {
+            let node = stored.serving_node();
+            node.is_some_and(|node| self.former_node_addresses.contains(&node))
+        };
         for _ in 0..INSERT_ATTEMPTS {
             let same_reply = reply.and_then(|reply| tables.get_by_reply(&reply));
             let same_reply = same_reply.filter(|stored| stored.tuple != new.tuple);
@@ -189,7 +206,7 @@ impl ReplicaImporter {
             let mut existing = existing.iter().flatten();
             if !existing
                 .clone()
-                .all(|stored| supersedes(replica, stored, now))
+                .all(|stored| names_former_address(stored) || supersedes(replica, stored, now))
             {
                 return false;
             }
