@@ -261,6 +261,7 @@ async fn run_fake_agent(mut requests: mpsc::Receiver<PendingRequest>) {
                         "times_down": 0
                     }
                 }],
+                "flow_table": {"max_flows": 1, "entries": 1, "established": 1, "evicted": {"established": 1}},
                 "drained": [], "warnings": [],
                 "verdicts": [{"hook": "xdp", "verdict": "forwarded-local", "packets": 1, "bytes": 1}]
             })).expect("a status")),
