@@ -25,17 +25,18 @@ mod vip;
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context;
+use futures_util::FutureExt;
 use ipnet::IpNet;
 use lb_model::ServiceDefaults;
 use lb_node::{
     announce::Announcer,
     datapath::{self, AttachMode, Datapath, DrainedSlots, FlowGarbageCollector, FlowGcResult},
-    net::{NetlinkClient, SnatConfig},
+    net::{NetError, NetlinkClient, SnatConfig},
 };
 use lb_source::{ConfigSource, LoadResult, SourceUpdate, manifest};
 use sd_notify::NotifyState;
 use tokio::{
-    signal::unix::{SignalKind, signal},
+    signal::unix::{Signal, SignalKind, signal},
     sync::{Notify, mpsc},
     time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
 };
@@ -145,7 +146,15 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
-    let prepared = preflight::run_preflight_checks(&options, &network, &first_outcome).await?;
+    let prepared = loop {
+        match preflight::run_preflight_checks(&options, &network, &first_outcome).await {
+            Err(error) if is_netlink_timeout(&error) => tracing::warn!("{error:#}; trying again"),
+            outcome => break outcome?,
+        }
+        if is_stop_requested([&mut terminate, &mut interrupt]) {
+            return Ok(());
+        }
+    };
     let pin_dir = options.datapath.pin_dir.clone();
     let is_first_attach = !datapath::has_pinned_links(&pin_dir);
     let mut datapath = Datapath::open(object, options.datapath.clone())?;
@@ -175,7 +184,11 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
     );
 
     state.config_source.has_saved_manifests = has_saved_manifests;
-    if let Err(error) = state.start_datapath(first_outcome).await {
+    while let Err(error) = state.start_datapath(first_outcome.clone()).await {
+        if is_netlink_timeout(&error) && !is_stop_requested([&mut terminate, &mut interrupt]) {
+            tracing::warn!("{error:#}; trying again");
+            continue;
+        }
         if is_first_attach {
             // Do not leave programs attached to only some interfaces with no agent running.
             drop(state);
@@ -185,6 +198,7 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
         }
         return Err(error);
     }
+    drop(first_outcome);
     let (request_tx, mut request_rx) = mpsc::channel(MAX_CLIENTS);
     run_dir.serve_control_socket(request_tx.clone())?;
     if let Some(listener) = prepared.metrics_listener {
@@ -231,7 +245,7 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
                 let changes = changes.context("watching for network changes")?;
                 state.datapath.invalidate_next_hops();
                 if changes.affects_links_addresses_or_routes() {
-                    state.netlink_cache.invalidate();
+                    state.netlink_cache.invalidate(&state.netlink);
                     network_changed_at.get_or_insert_with(Instant::now);
                 }
                 // Clients get no answer until another node takes over, so do not wait for the batch.
@@ -285,6 +299,17 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
     }
     tracing::info!("stopping; the kernel keeps balancing until `naru detach`");
     Ok(())
+}
+
+/// Whether a startup step failed only because the kernel was too slow to answer.
+fn is_netlink_timeout(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(NetError::Timeout { .. }))
+}
+
+/// Whether one of the `signals` has arrived, without waiting for it.
+fn is_stop_requested(signals: [&mut Signal; 2]) -> bool {
+    let mut signals = signals.into_iter();
+    signals.any(|signal| signal.recv().now_or_never().is_some())
 }
 
 /// Sends a state notification to systemd, if the agent runs as a unit with `Type=notify`.

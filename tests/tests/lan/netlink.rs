@@ -29,6 +29,26 @@ fn create_node() -> (Netns, Netns) {
     (node, peer)
 }
 
+/// Returns the first address of `count` consecutive /24 subnets in `first_octet`.0.0.0/8.
+fn subnet_addresses(first_octet: u8, count: u16) -> Vec<IpAddr> {
+    let subnets = (0..count).map(u16::to_be_bytes);
+    subnets
+        .map(|[high, low]| IpAddr::from([first_octet, high, low, 0]))
+        .collect()
+}
+
+/// Adds a route for the /28 subnet of each destination.
+fn add_routes(node: &Netns, destinations: &[IpAddr], next_hop: &str) {
+    let mut batch = String::new();
+    for destination in destinations {
+        writeln!(batch, "route add {destination}/28 {next_hop}").unwrap();
+    }
+    let file = std::env::temp_dir().join(node.name());
+    std::fs::write(&file, batch).unwrap();
+    node.ip(&format!("-batch {}", file.display()));
+    std::fs::remove_file(&file).unwrap();
+}
+
 #[test]
 fn a_network_snapshot_lists_links_and_addresses() {
     let (node, _peer) = create_node();
@@ -195,6 +215,7 @@ fn netlink_changes_are_delivered_promptly_and_coalesced() {
         assert!(changes.addresses && !changes.links, "{changes:?}");
         assert!(started.elapsed() < Duration::from_millis(500));
 
+        net.route_to(parse_ip("2001:db8:5::1")).await.unwrap();
         node.ip("-6 route add 2001:db8:5::/64 dev eth0");
         let changes = events.next().await.unwrap();
         assert_eq!(
@@ -243,17 +264,12 @@ fn a_netlink_notification_is_not_lost_when_the_waiting_future_is_cancelled() {
 fn a_netlink_buffer_overflow_marks_all_network_state_as_changed_and_notifications_resume() {
     let (node, _peer) = create_node();
     node.block_on(|| async {
-        let mut events = NetlinkClient::open().unwrap().subscribe().unwrap();
+        let net = NetlinkClient::open().unwrap();
+        let mut events = net.subscribe().unwrap();
         // Generate far more notifications than the socket buffer holds, without reading them.
-        let mut batch = String::new();
-        for i in 0..4000 {
-            let (high, low) = (i / 256, i % 256);
-            writeln!(batch, "route add 10.{high}.{low}.0/28 dev eth0").unwrap();
-        }
-        let file = std::env::temp_dir().join(node.name());
-        std::fs::write(&file, batch).unwrap();
-        node.ip(&format!("-batch {}", file.display()));
-        std::fs::remove_file(&file).unwrap();
+        let destinations = subnet_addresses(10, 4000);
+        net.watch_routes_to(&destinations).unwrap();
+        add_routes(&node, &destinations, "dev eth0");
 
         assert_eq!(events.next().await.unwrap(), NetworkChanges::ALL);
         while timeout(Duration::from_millis(200), events.next())
@@ -280,5 +296,74 @@ fn concurrent_netlink_queries_from_several_tasks_all_succeed() {
             }
         };
         tokio::join!(query(net.clone()), query(net.clone()), query(net));
+    });
+}
+
+#[test]
+fn only_route_changes_that_cover_a_looked_up_destination_are_reported() {
+    let (node, _peer) = create_node();
+    node.block_on(|| async {
+        let net = NetlinkClient::open().unwrap();
+        let mut events = net.subscribe().unwrap();
+        // More scattered destinations than the socket filter has ranges.
+        let mut backends: BTreeSet<IpAddr> =
+            (0..200).map(|subnet| [100, subnet, 3, 7].into()).collect();
+        backends.insert(parse_ip("fd00:7::9"));
+        let mut routes = RouteCache::default();
+        let lookups = routes.cache_routes_for_exactly(&net, backends);
+        lookups.await.unwrap();
+        let mut has_route_changed = async || {
+            let mut changed = false;
+            while let Ok(changes) = timeout(Duration::from_millis(100), events.next()).await {
+                changed |= changes.unwrap().routes;
+            }
+            changed
+        };
+
+        // These would overflow the socket buffer unless the kernel discarded them.
+        add_routes(&node, &subnet_addresses(32, 4000), "via 192.0.2.2");
+        for prefix in [
+            "100.9.3.8/32",
+            "100.9.4.0/24",
+            "fd00:7:1::/48",
+            "fd00:8::/32",
+        ] {
+            node.ip(&format!("route add {prefix} dev eth0"));
+        }
+        assert!(!has_route_changed().await);
+
+        for change in [
+            "add 100.9.3.7/32 dev eth0",
+            "del 100.9.3.7/32 dev eth0",
+            "add blackhole 100.199.0.0/16",
+            "add 64.0.0.0/2 via 192.0.2.2 table 7",
+            "add default via 192.0.2.2",
+            "add fd00:7::/112 dev eth0",
+            "add fc00::/7 dev eth0",
+        ] {
+            node.ip(&format!("route {change}"));
+            assert!(has_route_changed().await, "{change}");
+        }
+    });
+}
+
+#[test]
+fn each_of_many_destinations_gets_its_own_route() {
+    let (node, _peer) = create_node();
+    let destinations = subnet_addresses(32, 900);
+    let (through_router, rest) = destinations.split_at(301);
+    let (on_link, unreachable) = rest.split_at(299);
+    add_routes(&node, through_router, "via 192.0.2.2");
+    add_routes(&node, on_link, "dev pod0");
+    node.block_on(|| async {
+        let (net, mut routes) = (NetlinkClient::open().unwrap(), RouteCache::default());
+        let lookups = routes.cache_routes_for_exactly(&net, destinations.iter().copied().collect());
+        lookups.await.unwrap();
+        assert_eq!(routes.iter().count(), destinations.len());
+        for (ip, route) in routes.iter() {
+            assert_eq!(route.gateway.is_some(), through_router.contains(&ip));
+            let is_unreachable = route.kind == RouteKind::Unreachable;
+            assert_eq!(is_unreachable, unreachable.contains(&ip), "{ip}");
+        }
     });
 }

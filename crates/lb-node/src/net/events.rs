@@ -1,27 +1,40 @@
 //! Netlink notifications about changed links, addresses, routes and neighbours.
 //!
-//! Only the type of each message is parsed, and the flags of a link. A notification indicates what to query again, and the
-//! next [`super::NetlinkClient::snapshot`] provides the state. A message that is lost, or that the
-//! library cannot parse, therefore never hides a change.
+//! Only the type of each message, the flags of a link and the prefix of a route are parsed. A
+//! notification indicates what to query again, and the next [`super::NetlinkClient::snapshot`]
+//! provides the state. A message that is lost, or that the library cannot parse, therefore never
+//! hides a change.
 
-use std::{collections::BTreeSet, future::poll_fn, ops::BitOrAssign, time::Duration};
+use std::{
+    collections::BTreeSet, future::poll_fn, net::IpAddr, ops::BitOrAssign, os::fd::AsFd, sync::Arc,
+    time::Duration,
+};
 
-use nix::errno::Errno;
+use ipnet::IpNet;
+use nix::{
+    errno::Errno,
+    libc::{RTA_DST, RTM_DELROUTE, RTM_NEWROUTE},
+};
 use rtnetlink::{
     MulticastGroup,
-    packet_core::NetlinkBuffer,
+    packet_core::{NetlinkBuffer, NlasIterator},
     packet_route::link::LinkFlags,
     sys::{AsyncSocket, SocketAddr, TokioSocket, protocols::NETLINK_ROUTE},
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::{NetError, Result};
+use super::{
+    error::{NetError, Result},
+    route_watch::RouteWatch,
+};
 
 /// The time for which notifications are batched after the first one. An interface that comes up
 /// causes a dozen messages within a few milliseconds.
 const BATCH_WINDOW: Duration = Duration::from_millis(20);
 /// The size of the largest netlink datagram that the kernel sends.
 const MAX_DATAGRAM_LEN: usize = 32 * 1024;
+/// The size of `struct rtmsg`, which precedes the attributes of a route.
+const ROUTE_HEADER_LEN: usize = 12;
 
 const GROUPS: [MulticastGroup; 9] = [
     MulticastGroup::Link,
@@ -42,7 +55,7 @@ pub struct NetworkChanges {
     pub links: bool,
     /// An IPv4 or IPv6 address was added, removed or changed.
     pub addresses: bool,
-    /// A route, routing rule or next-hop object of either family has changed.
+    /// A watched route, a routing rule or a next-hop object of either family has changed.
     pub routes: bool,
     /// An ARP or NDP neighbour entry has changed.
     pub neighbours: bool,
@@ -54,6 +67,9 @@ pub struct NetworkChanges {
 /// buffer, so memory use stays constant.
 pub struct NetlinkEvents {
     socket: TokioSocket,
+    /// A duplicate of `socket`, through which `route_watch` replaces the socket filter.
+    _filter_handle: Arc<socket2::Socket>,
+    route_watch: RouteWatch,
     buffer: Vec<u8>,
     /// The changes received but not yet returned, and the time at which to return them.
     pending_batch: Option<(NetworkChanges, Instant)>,
@@ -91,7 +107,11 @@ impl NetworkChanges {
         changes
     }
 
-    fn from_datagram(mut datagram: &[u8], watched_links: &BTreeSet<u32>) -> Self {
+    fn from_datagram(
+        mut datagram: &[u8],
+        watched_links: &BTreeSet<u32>,
+        route_watch: &RouteWatch,
+    ) -> Self {
         let mut changes = Self::default();
         while !datagram.is_empty() {
             let Ok(message) = NetlinkBuffer::new_checked(datagram) else {
@@ -99,7 +119,12 @@ impl NetworkChanges {
                 return Self::ALL;
             };
             let change = Self::from_message_type(message.message_type());
-            changes |= change;
+            let is_unwatched_route = matches!(message.message_type(), RTM_NEWROUTE | RTM_DELROUTE)
+                && parse_route_prefix(message.payload())
+                    .is_some_and(|prefix| !route_watch.has_destination_in(prefix));
+            if !is_unwatched_route {
+                changes |= change;
+            }
             changes.carrier_lost |= change.links
                 && index_of_link_without_carrier(message.payload())
                     .is_some_and(|index| watched_links.contains(&index));
@@ -113,6 +138,19 @@ impl NetworkChanges {
     fn has_any_change(self) -> bool {
         self.affects_links_addresses_or_routes() || self.neighbours
     }
+}
+
+/// Returns the destination prefix in the payload of a route message. Returns `None` for a default
+/// route, and for a message that cannot be parsed.
+fn parse_route_prefix(payload: &[u8]) -> Option<IpNet> {
+    let ([_, prefix_len, ..], attributes) = payload.split_first_chunk::<ROUTE_HEADER_LEN>()?;
+    let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
+    let destination = attributes.find(|attribute| attribute.kind() == RTA_DST)?;
+    let ip: IpAddr = match <[u8; 4]>::try_from(destination.value()) {
+        Ok(octets) => octets.into(),
+        Err(_) => <[u8; 16]>::try_from(destination.value()).ok()?.into(),
+    };
+    IpNet::new(ip, *prefix_len).ok().filter(|_| *prefix_len > 0)
 }
 
 impl BitOrAssign for NetworkChanges {
@@ -135,17 +173,24 @@ fn index_of_link_without_carrier(payload: &[u8]) -> Option<u32> {
 // === impl NetlinkEvents ===
 
 impl NetlinkEvents {
-    pub(super) fn open() -> Result<Self> {
+    pub(super) fn open(route_watch: RouteWatch) -> Result<Self> {
         let groups = GROUPS
             .iter()
             .fold(0, |mask, &group| mask | 1 << (group as u32 - 1));
         let mut socket = TokioSocket::new(NETLINK_ROUTE).map_err(NetError::Socket)?;
+        let duplicate = socket.socket_ref().as_fd().try_clone_to_owned();
+        let filter_handle = Arc::new(duplicate.map_err(NetError::Socket)?.into());
+        route_watch
+            .filter_socket(&filter_handle)
+            .map_err(NetError::Socket)?;
         socket
             .socket_mut()
             .bind(&SocketAddr::new(0, groups))
             .map_err(NetError::Socket)?;
         Ok(Self {
             socket,
+            _filter_handle: filter_handle,
+            route_watch,
             buffer: Vec::with_capacity(MAX_DATAGRAM_LEN),
             pending_batch: None,
         })
@@ -199,7 +244,11 @@ impl NetlinkEvents {
     async fn receive_datagram(&mut self, watched: &BTreeSet<u32>) -> Result<NetworkChanges> {
         self.buffer.clear();
         match poll_fn(|cx| self.socket.poll_recv(cx, &mut self.buffer)).await {
-            Ok(()) => Ok(NetworkChanges::from_datagram(&self.buffer, watched)),
+            Ok(()) => Ok(NetworkChanges::from_datagram(
+                &self.buffer,
+                watched,
+                &self.route_watch,
+            )),
             // The socket buffer overflowed, so notifications were lost.
             Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {
                 Ok(NetworkChanges::ALL)
@@ -217,7 +266,7 @@ mod tests {
 
     /// Parses a datagram while the link with index 7 is watched.
     fn parse(datagram: &[u8]) -> NetworkChanges {
-        NetworkChanges::from_datagram(datagram, &[7].into())
+        NetworkChanges::from_datagram(datagram, &[7].into(), &RouteWatch::default())
     }
 
     #[test]

@@ -5,13 +5,12 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use nix::errno::Errno;
 use rtnetlink::packet_route::{
     route::{RouteAttribute, RouteFlags, RouteMessage, RouteType},
     rule::RuleAttribute,
 };
 
-use super::{NetError, NetlinkClient, Result, collect_replies, route::Route};
+use super::{NetlinkClient, Result};
 
 /// Documentation addresses (RFC 5737, RFC 3849, RFC 9637), which normally match only the default route.
 /// Test networks do use them, so each family has alternatives.
@@ -83,20 +82,11 @@ impl NetlinkClient {
 
     /// Returns the unicast route that matches an address (`ip route get fibmatch`).
     async fn lookup_fib_entry(&self, destination: IpAddr) -> Result<Option<RouteMessage>> {
-        let mut request = Route::lookup_request(destination);
-        request.header.flags |= RouteFlags::FibMatch;
-        let description = format!("the route to {destination}");
-        match collect_replies(&description, self.handle.route().get(request).execute()).await {
-            Ok(entries) => {
-                let mut entries = entries.into_iter();
-                Ok(entries.find(|entry| entry.header.kind == RouteType::Unicast))
-            }
-            Err(NetError::Request {
-                source: rtnetlink::Error::NetlinkError(error),
-                ..
-            }) if Route::is_unreachable_errno(Errno::from_raw(-error.raw_code())) => Ok(None),
-            Err(error) => Err(error),
-        }
+        let answers = self
+            .query_routes(&[destination], RouteFlags::FibMatch)
+            .await?;
+        let mut entries = answers.into_iter().flatten();
+        Ok(entries.find(|entry| entry.header.kind == RouteType::Unicast))
     }
 }
 

@@ -7,43 +7,40 @@
 
 mod connections;
 mod conntrack;
+mod error;
 mod events;
 mod fib;
 mod mac;
 mod neighbour;
-mod prefixes;
+mod request;
 mod route;
 mod route_cache;
+mod route_lookup;
+mod route_watch;
 mod snapshot;
 mod sock_destroy;
 mod topology;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
     net::IpAddr,
-    sync::Arc,
-    time::Duration,
+    sync::{Arc, Mutex, PoisonError},
 };
 
-use futures_util::{Stream, TryStreamExt};
 use ipnet::IpNet;
-use nix::errno::Errno;
 use rtnetlink::{
-    IpVersion,
+    IpVersion, NeighbourAddRequest,
     packet_route::{
-        AddressFamily,
-        route::RouteMessage,
+        route::{RouteFlags, RouteMessage},
         rule::{RuleAttribute, RuleMessage},
         tc::TcAttribute,
     },
 };
-use tokio::{sync::Mutex, time::timeout};
 
-use self::prefixes::RoutePrefixes;
 pub use self::{
     connections::{Connection, visit_conntrack, visit_sockets},
     conntrack::set_conntrack_liberal,
+    error::NetError,
     events::{NetlinkEvents, NetworkChanges},
     mac::Mac,
     neighbour::NeighbourResolution,
@@ -53,50 +50,18 @@ pub use self::{
     sock_destroy::{ConnectedUdpSockets, destroy_udp_sockets},
 };
 
-/// The timeout for a netlink request. The kernel replies within microseconds, but the library drops
-/// replies that it cannot parse, which would leave the request waiting forever.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-
-type Result<T, E = NetError> = std::result::Result<T, E>;
-
-/// An error from a netlink query.
-#[derive(Debug, thiserror::Error)]
-pub enum NetError {
-    /// The netlink socket could not be opened, or it failed.
-    #[error("netlink socket: {0}; does this kernel or sandbox allow AF_NETLINK?")]
-    Socket(#[source] io::Error),
-    /// The kernel rejected a request.
-    #[error("asking the kernel for {description}: {source}")]
-    Request {
-        /// A description of the request, for the error message.
-        description: String,
-        /// The error that rtnetlink reported.
-        source: rtnetlink::Error,
-    },
-    /// The kernel did not reply in time.
-    #[error("asking the kernel for {description}: no answer within {REQUEST_TIMEOUT:?}")]
-    Timeout {
-        /// A description of the request, for the error message.
-        description: String,
-    },
-    /// No interface has the requested name.
-    #[error("there is no interface {name}; this host has: {}", known.join(", "))]
-    NoSuchInterface {
-        /// The requested interface name.
-        name: String,
-        /// The names of the existing interfaces, in index order.
-        known: Vec<String>,
-    },
-}
+use self::{
+    error::Result, request::RetryingConnection, route_lookup::RouteLookupSocket,
+    route_watch::RouteWatch,
+};
 
 /// An rtnetlink connection for querying links, addresses, routes and neighbours. Clones share the
 /// connection.
 #[derive(Clone)]
 pub struct NetlinkClient {
-    handle: rtnetlink::Handle,
-    /// Serializes dump requests. The kernel allows one dump at a time per socket, and fails a
-    /// second one with EBUSY.
-    dump_lock: Arc<Mutex<()>>,
+    connection: Arc<RetryingConnection>,
+    route_lookups: Arc<Mutex<RouteLookupSocket>>,
+    route_watch: RouteWatch,
 }
 
 // === impl NetlinkClient ===
@@ -109,21 +74,44 @@ impl NetlinkClient {
     ///
     /// Fails if the netlink socket cannot be opened.
     pub fn open() -> Result<Self> {
-        let (connection, handle, _) = rtnetlink::new_connection().map_err(NetError::Socket)?;
-        tokio::spawn(connection);
         Ok(Self {
-            handle,
-            dump_lock: Arc::default(),
+            connection: Arc::new(RetryingConnection::open()?),
+            route_lookups: Arc::new(Mutex::new(RouteLookupSocket::open()?)),
+            route_watch: RouteWatch::default(),
         })
     }
 
     /// Subscribes to network changes. To miss no change, subscribe before taking a snapshot.
     ///
+    /// A changed route is reported only if it is a default route, or covers a destination that this
+    /// client has looked up or was given in [`Self::watch_routes_to`].
+    ///
     /// # Errors
     ///
     /// Fails if the netlink socket cannot be opened.
     pub fn subscribe(&self) -> Result<NetlinkEvents> {
-        NetlinkEvents::open()
+        NetlinkEvents::open(self.route_watch.clone())
+    }
+
+    /// Makes the subscriptions report changes of the routes to `destinations`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel rejects the socket filter.
+    pub fn watch_routes_to(&self, destinations: &[IpAddr]) -> Result<()> {
+        let added = self.route_watch.add_destinations(destinations);
+        added.map_err(NetError::Socket)
+    }
+
+    /// Stops watching the routes to all destinations. Call it when the results of all lookups are
+    /// discarded.
+    pub fn unwatch_all_routes(&self) {
+        self.route_watch.clear_destinations();
+    }
+
+    /// Returns the number of destinations whose routes are watched.
+    pub fn count_watched_routes(&self) -> usize {
+        self.route_watch.count_destinations()
     }
 
     /// Returns all links and addresses, except the Service addresses that kube-proxy puts on
@@ -137,8 +125,10 @@ impl NetlinkClient {
     /// Fails if the kernel does not answer.
     pub async fn snapshot(&self) -> Result<NetworkSnapshot> {
         let links = self.links().await?;
-        let _dump_guard = self.dump_lock.lock().await;
-        let addresses = collect_replies("addresses", self.handle.address().get().execute()).await?;
+        let addresses = self
+            .connection
+            .dump("addresses", |handle| handle.address().get().execute())
+            .await?;
         let addresses = addresses.iter().filter_map(Address::from_message).collect();
         Ok(NetworkSnapshot { links, addresses }.without_ipvs_addresses())
     }
@@ -149,8 +139,10 @@ impl NetlinkClient {
     ///
     /// Fails if the kernel does not answer.
     pub async fn links(&self) -> Result<BTreeMap<u32, Link>> {
-        let _dump_guard = self.dump_lock.lock().await;
-        let links = collect_replies("links", self.handle.link().get().execute()).await?;
+        let links = self
+            .connection
+            .dump("links", |handle| handle.link().get().execute())
+            .await?;
         Ok(links
             .into_iter()
             .map(Link::from)
@@ -165,8 +157,10 @@ impl NetlinkClient {
     ///
     /// Fails if the kernel does not answer.
     pub async fn interfaces_with_tc_hooks(&self) -> Result<BTreeSet<u32>> {
-        let _dump_guard = self.dump_lock.lock().await;
-        let qdiscs = collect_replies("queues", self.handle.qdisc().get().execute()).await?;
+        let qdiscs = self
+            .connection
+            .dump("queues", |handle| handle.qdisc().get().execute())
+            .await?;
         let is_filter_qdisc = |attribute: &TcAttribute| matches!(attribute, TcAttribute::Kind(kind) if kind == "clsact" || kind == "ingress");
         let filtered = qdiscs
             .into_iter()
@@ -195,31 +189,14 @@ impl NetlinkClient {
     }
 
     async fn dump_rules(&self) -> Result<Vec<RuleMessage>> {
-        let _dump_guard = self.dump_lock.lock().await;
         let mut rules = Vec::new();
         for version in [IpVersion::V4, IpVersion::V6] {
-            let request = self.handle.rule().get(version);
-            rules.extend(collect_replies("routing rules", request.execute()).await?);
+            let dump = self.connection.dump("routing rules", |handle| {
+                handle.rule().get(version.clone()).execute()
+            });
+            rules.extend(dump.await?);
         }
         Ok(rules)
-    }
-
-    /// Returns the destination prefixes of all routes and routing rules.
-    async fn dump_route_prefixes(&self) -> Result<RoutePrefixes> {
-        let mut prefixes = RoutePrefixes::default();
-        self.dump_rules()
-            .await?
-            .iter()
-            .for_each(|rule| prefixes.add_rule(rule));
-        let _dump_guard = self.dump_lock.lock().await;
-        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            let mut request = RouteMessage::default();
-            request.header.address_family = family;
-            let routes =
-                collect_replies("routes", self.handle.route().get(request).execute()).await?;
-            routes.iter().for_each(|route| prefixes.add_route(route));
-        }
-        Ok(prefixes)
     }
 
     /// Looks up the route to `destination`, taking routing rules into account. If there is no
@@ -229,21 +206,31 @@ impl NetlinkClient {
     ///
     /// Fails if the kernel does not answer.
     pub async fn route_to(&self, destination: IpAddr) -> Result<Route> {
-        let description = format!("the route to {destination}");
-        let request = self.handle.route().get(Route::lookup_request(destination));
-        match collect_replies(&description, request.execute()).await {
-            Ok(answers) => Ok(answers
-                .into_iter()
-                .next()
-                .map_or(Route::UNREACHABLE, Route::from)),
-            Err(NetError::Request {
-                source: rtnetlink::Error::NetlinkError(error),
-                ..
-            }) if Route::is_unreachable_errno(Errno::from_raw(-error.raw_code())) => {
-                Ok(Route::UNREACHABLE)
-            }
-            Err(error) => Err(error),
-        }
+        let route = self.routes_to(&[destination]).await?.pop();
+        Ok(route.unwrap_or(Route::UNREACHABLE))
+    }
+
+    /// Looks up the route to each of `destinations`, as [`Self::route_to`] does.
+    async fn routes_to(&self, destinations: &[IpAddr]) -> Result<Vec<Route>> {
+        let answers = self.query_routes(destinations, RouteFlags::empty()).await?;
+        let routes = answers.into_iter();
+        Ok(routes
+            .map(|answer| answer.map_or(Route::UNREACHABLE, Route::from))
+            .collect())
+    }
+
+    /// Watches the routes to `destinations`, and returns the kernel's answer for each of them.
+    async fn query_routes(
+        &self,
+        destinations: &[IpAddr],
+        flags: RouteFlags,
+    ) -> Result<Vec<Option<RouteMessage>>> {
+        // The lookups never wait, so a long series must let other tasks run.
+        tokio::task::coop::consume_budget().await;
+        self.watch_routes_to(destinations)?;
+        let socket = self.route_lookups.lock();
+        let mut socket = socket.unwrap_or_else(PoisonError::into_inner);
+        socket.look_up(destinations, flags)
     }
 
     /// Makes the kernel resolve these neighbours, given as (interface index, address), and keep
@@ -271,10 +258,9 @@ impl NetlinkClient {
         });
         let already_managed: BTreeSet<_> =
             already_managed.map(|entry| entry.ifindex_and_ip).collect();
-        for &(interface, ip) in neighbours.difference(&already_managed) {
-            let request = self.handle.neighbours().add(interface, ip).replace();
-            let request = neighbour::with_managed_flag(request);
-            await_reply(&format!("to resolve neighbour {ip}"), request.execute()).await?;
+        for &missing in neighbours.difference(&already_managed) {
+            self.update_neighbour(missing, neighbour::with_managed_flag)
+                .await?;
         }
         Ok(())
     }
@@ -325,9 +311,8 @@ impl NetlinkClient {
         ip: IpAddr,
         mac: Mac,
     ) -> Result<()> {
-        let request = self.handle.neighbours().add(interface, ip).replace();
-        let request = neighbour::with_reachable_mac(request, mac.0);
-        await_reply(&format!("to set neighbour {ip}"), request.execute()).await
+        let change = |request| neighbour::with_reachable_mac(request, mac.0);
+        self.update_neighbour((interface, ip), change).await
     }
 
     /// Makes the kernel forget the MAC address of a neighbour, and resolve it again when needed.
@@ -336,9 +321,8 @@ impl NetlinkClient {
     ///
     /// Fails if the kernel does not answer or rejects the request.
     pub async fn invalidate_neighbour(&self, interface: u32, ip: IpAddr) -> Result<()> {
-        let request = self.handle.neighbours().add(interface, ip).replace();
-        let request = neighbour::with_nud_failed_state(request);
-        await_reply(&format!("to forget neighbour {ip}"), request.execute()).await
+        self.update_neighbour((interface, ip), neighbour::with_nud_failed_state)
+            .await
     }
 
     /// Returns the entries of the kernel's neighbour table that satisfy `predicate`.
@@ -346,9 +330,10 @@ impl NetlinkClient {
         &self,
         predicate: impl Fn(&neighbour::NeighbourEntry) -> bool,
     ) -> Result<Vec<neighbour::NeighbourEntry>> {
-        let _dump_guard = self.dump_lock.lock().await;
-        let messages =
-            collect_replies("neighbours", self.handle.neighbours().get().execute()).await?;
+        let messages = self
+            .connection
+            .dump("neighbours", |handle| handle.neighbours().get().execute())
+            .await?;
         let entries = messages.iter().filter_map(neighbour::parse_entry);
         Ok(entries.filter(predicate).collect())
     }
@@ -374,15 +359,8 @@ impl NetlinkClient {
         };
         let mut outcome = Ok(());
         for entry in self.dump_neighbours(is_used).await? {
-            let (interface, ip) = entry.ifindex_and_ip;
-            let request = self.handle.neighbours().add(interface, ip).replace();
-            let description = format!("to ask for neighbour {ip}");
-            match await_reply(
-                &description,
-                neighbour::with_ntf_use_flag(request).execute(),
-            )
-            .await
-            {
+            let update = self.update_neighbour(entry.ifindex_and_ip, neighbour::with_ntf_use_flag);
+            match update.await {
                 // After one timeout, the remaining requests would time out too.
                 Err(timed_out @ NetError::Timeout { .. }) => return Err(timed_out),
                 answer => outcome = outcome.and(answer),
@@ -390,27 +368,17 @@ impl NetlinkClient {
         }
         outcome
     }
-}
 
-async fn collect_replies<T>(
-    description: &str,
-    answers: impl Stream<Item = Result<T, rtnetlink::Error>>,
-) -> Result<Vec<T>> {
-    await_reply(description, answers.try_collect()).await
-}
-
-async fn await_reply<T>(
-    description: &str,
-    answer: impl Future<Output = Result<T, rtnetlink::Error>>,
-) -> Result<T> {
-    let description = || description.to_owned();
-    match timeout(REQUEST_TIMEOUT, answer).await {
-        Ok(answer) => answer.map_err(|source| NetError::Request {
-            description: description(),
-            source,
-        }),
-        Err(_elapsed) => Err(NetError::Timeout {
-            description: description(),
-        }),
+    /// Creates or replaces a neighbour entry, with the state and flags that `change` sets.
+    async fn update_neighbour(
+        &self,
+        (interface, ip): (u32, IpAddr),
+        change: impl Fn(NeighbourAddRequest) -> NeighbourAddRequest,
+    ) -> Result<()> {
+        let description = format!("an update of neighbour {ip}");
+        let request = self.connection.request(&description, |handle| {
+            change(handle.neighbours().add(interface, ip).replace()).execute()
+        });
+        request.await
     }
 }

@@ -123,7 +123,7 @@ impl From<RouteMessage> for Route {
     }
 }
 
-pub(super) fn to_ip(addr: &RouteAddress) -> Option<IpAddr> {
+fn to_ip(addr: &RouteAddress) -> Option<IpAddr> {
     match addr {
         RouteAddress::Inet(addr) => Some((*addr).into()),
         RouteAddress::Inet6(addr) => Some((*addr).into()),

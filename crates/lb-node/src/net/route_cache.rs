@@ -9,17 +9,10 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::{StreamExt, stream};
-use ipnet::IpNet;
+use super::{NetlinkClient, Result, Route};
 
-use super::{NetlinkClient, Result, Route, prefixes::RoutePrefixes};
-
-/// The number of concurrent route lookups. A netlink round trip takes longer than the lookup
-/// itself.
-const MAX_CONCURRENT_LOOKUPS: usize = 64;
-/// With more uncached addresses than this, all routes are dumped first, so that addresses that
-/// share a route need only one lookup.
-const MAX_INDIVIDUAL_LOOKUPS: usize = 256;
+/// The number of route lookups whose replies are held in memory at once.
+const LOOKUPS_PER_BATCH: usize = 256;
 
 /// A cache of the kernel's routes to a set of addresses.
 #[derive(Debug, Default)]
@@ -46,29 +39,11 @@ impl RouteCache {
         let uncached: Vec<_> = uncached
             .filter(|ip| !self.by_destination.contains_key(ip))
             .collect();
-        let prefixes = match uncached.len() {
-            0..=MAX_INDIVIDUAL_LOOKUPS => RoutePrefixes::default(),
-            // Dumping a table with a million routes may time out. Each address is then looked up
-            // separately.
-            _ => netlink.dump_route_prefixes().await.unwrap_or_default(),
-        };
-        let mut groups: BTreeMap<IpNet, Vec<IpAddr>> = BTreeMap::new();
-        for ip in uncached {
-            let prefix = prefixes
-                .longest_match_unless_multipath(ip)
-                .unwrap_or_else(|| ip.into());
-            groups.entry(prefix).or_default().push(ip);
-        }
-        let lookups = groups
-            .into_values()
-            .filter_map(|group| Some((*group.first()?, group)));
-        let lookups = lookups
-            .map(async |(representative, group)| (netlink.route_to(representative).await, group));
-        let mut answers = stream::iter(lookups).buffer_unordered(MAX_CONCURRENT_LOOKUPS);
-        while let Some((route, group)) = answers.next().await {
-            let route = self.intern(route?);
-            let entries = group.into_iter().map(|ip| (ip, Arc::clone(&route)));
-            self.by_destination.extend(entries);
+        for batch in uncached.chunks(LOOKUPS_PER_BATCH) {
+            for (&ip, route) in batch.iter().zip(netlink.routes_to(batch).await?) {
+                let route = self.intern(route);
+                self.by_destination.insert(ip, route);
+            }
         }
         Ok(())
     }

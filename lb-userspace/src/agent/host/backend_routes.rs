@@ -56,6 +56,7 @@ impl BackendRoutes {
         let previous_services = self.services_at_last_update.clone().unwrap_or_default();
         let empty = Service::default();
         let (mut on_other_nodes, mut without_node) = (BTreeSet::new(), BTreeSet::new());
+        let mut on_this_node = Vec::new();
         for (current, previous) in services.diff_values(&previous_services) {
             let Some(current) = current.filter(|service| service.is_externally_reachable()) else {
                 continue;
@@ -71,7 +72,11 @@ impl BackendRoutes {
                 match endpoint.map(|endpoint| endpoint.node.as_deref()) {
                     Some(None) => without_node.insert(address.ip()),
                     Some(Some(name)) if name != node_name => on_other_nodes.insert(address.ip()),
-                    _ => continue,
+                    Some(Some(_)) => {
+                        on_this_node.push(address.ip());
+                        continue;
+                    }
+                    None => continue,
                 };
             }
         }
@@ -84,6 +89,8 @@ impl BackendRoutes {
                     network.has_policy_routing_for_forwarding().await?;
             }
         }
+        // The datapath caches the next hops of local backends too.
+        network.watch_routes_to(&on_this_node)?;
         self.add_backends(on_other_nodes, true, network).await?;
         self.add_backends(without_node, false, network).await?;
         self.services_at_last_update = Some(services.clone());

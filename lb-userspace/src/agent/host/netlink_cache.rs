@@ -9,6 +9,9 @@ use lb_node::net::{NetError, NetlinkClient, NetworkSnapshot, RouteCache};
 
 use super::backend_routes::BackendRoutes;
 
+/// A number of watched routes well above the number of backends that the maps can hold.
+const MAX_WATCHED_ROUTES: usize = 4 * lb_common::config::MAX_BACKENDS;
+
 /// The links, addresses and routes cached from netlink queries.
 #[derive(Debug, Default)]
 pub(crate) struct NetlinkCache {
@@ -27,9 +30,18 @@ pub(crate) struct NetlinkCache {
 }
 
 impl NetlinkCache {
-    /// Clears the cache. Called when links, addresses, routes or routing rules change.
-    pub(crate) fn invalidate(&mut self) {
+    /// Clears the cache. Called when links, addresses, routing rules or watched routes change.
+    pub(crate) fn invalidate(&mut self, network: &NetlinkClient) {
         *self = Self::default();
+        network.unwatch_all_routes();
+    }
+
+    /// Clears the cache if the addresses of removed endpoints have piled up among the watched
+    /// routes, as they do on a node whose network never changes.
+    pub(crate) fn invalidate_if_oversized(&mut self, network: &NetlinkClient) {
+        if network.count_watched_routes() > MAX_WATCHED_ROUTES {
+            self.invalidate(network);
+        }
     }
 
     /// Returns the indices of the default routes' interfaces, from the cache or else from netlink.

@@ -92,7 +92,7 @@ impl AgentState {
             .attach_socket_programs(self.options.socket_lb_cgroup.as_deref())?;
         self.datapath.remove_maps_of_other_abi_versions()?;
         // Drop the cache, because netlink change events are not being processed yet.
-        self.netlink_cache.invalidate();
+        self.netlink_cache.invalidate(&self.netlink);
         self.reconcile().await;
         let attached = self.links.bpf_attachments.values();
         let attached = attached.map(|attachment| {
@@ -379,6 +379,7 @@ impl AgentState {
     }
 
     async fn reconcile_datapath(&mut self) -> anyhow::Result<()> {
+        self.netlink_cache.invalidate_if_oversized(&self.netlink);
         let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
         let previous_links = self.links.update_from_snapshot(&snapshot);
         self.address_conflict_detector

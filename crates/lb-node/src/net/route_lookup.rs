@@ -1,0 +1,107 @@
+//! Route lookups for single destinations (`ip route get`). Their cost does not depend on the size
+//! of the routing table, which is never dumped.
+
+use std::{io, net::IpAddr};
+
+use nix::{errno::Errno, libc::MSG_DONTWAIT};
+use rtnetlink::{
+    packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload},
+    packet_route::{
+        RouteNetlinkMessage,
+        route::{RouteFlags, RouteMessage},
+    },
+    sys::{Socket, protocols::NETLINK_ROUTE},
+};
+
+use super::{
+    error::{NetError, Result},
+    route::Route,
+};
+
+/// The number of requests in one datagram. Their replies, of up to 8 kB of kernel memory each, must
+/// fit into the socket's receive buffer.
+const LOOKUPS_PER_DATAGRAM: usize = 16;
+/// The size of the largest reply to a route lookup.
+const MAX_REPLY_LEN: usize = 8 * 1024;
+
+/// A netlink socket for route lookups. The kernel queues the replies before `send` returns, so a
+/// lookup neither waits nor times out.
+pub(super) struct RouteLookupSocket {
+    socket: Socket,
+    next_sequence_number: u32,
+}
+
+impl RouteLookupSocket {
+    pub(super) fn open() -> Result<Self> {
+        Ok(Self {
+            socket: Socket::new(NETLINK_ROUTE).map_err(NetError::Socket)?,
+            next_sequence_number: 0,
+        })
+    }
+
+    /// Returns the kernel's answer for each of `destinations`, or `None` where there is no route.
+    pub(super) fn look_up(
+        &mut self,
+        destinations: &[IpAddr],
+        flags: RouteFlags,
+    ) -> Result<Vec<Option<RouteMessage>>> {
+        let mut routes = Vec::with_capacity(destinations.len());
+        let mut buffer = Vec::with_capacity(MAX_REPLY_LEN);
+        for batch in destinations.chunks(LOOKUPS_PER_DATAGRAM) {
+            let mut sequence_number = self.next_sequence_number;
+            self.send_requests(batch, flags).map_err(NetError::Socket)?;
+            for destination in batch {
+                let reply = self.receive_reply(sequence_number, &mut buffer);
+                routes.push(match reply.map_err(NetError::Socket)? {
+                    NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)) => {
+                        Some(route)
+                    }
+                    NetlinkPayload::Error(error)
+                        if !Route::is_unreachable_errno(Errno::from_raw(-error.raw_code())) =>
+                    {
+                        return Err(NetError::Request {
+                            description: format!("the route to {destination}"),
+                            source: rtnetlink::Error::NetlinkError(error),
+                        });
+                    }
+                    _ => None,
+                });
+                sequence_number = sequence_number.wrapping_add(1);
+            }
+        }
+        Ok(routes)
+    }
+
+    fn send_requests(&mut self, destinations: &[IpAddr], flags: RouteFlags) -> io::Result<()> {
+        let mut datagram = Vec::new();
+        for &destination in destinations {
+            let mut route = Route::lookup_request(destination);
+            route.header.flags |= flags;
+            let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetRoute(route));
+            request.header.flags = NLM_F_REQUEST;
+            request.header.sequence_number = self.next_sequence_number;
+            self.next_sequence_number = self.next_sequence_number.wrapping_add(1);
+            request.finalize();
+            let start = datagram.len();
+            datagram.resize(start + request.buffer_len(), 0);
+            request.serialize(&mut datagram[start..]);
+        }
+        self.socket.send(&datagram, 0).map(drop)
+    }
+
+    /// Returns the reply with this sequence number. Skips the replies that a failed batch has left.
+    fn receive_reply(
+        &self,
+        sequence_number: u32,
+        buffer: &mut Vec<u8>,
+    ) -> io::Result<NetlinkPayload<RouteNetlinkMessage>> {
+        loop {
+            buffer.clear();
+            self.socket.recv(buffer, MSG_DONTWAIT)?;
+            let reply = NetlinkMessage::deserialize(buffer).map_err(io::Error::other)?;
+            if reply.header.sequence_number == sequence_number {
+                return Ok(reply.payload);
+            }
+        }
+    }
+}
