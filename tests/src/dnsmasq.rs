@@ -14,6 +14,12 @@ pub struct Dnsmasq<'a> {
 impl<'a> Dnsmasq<'a> {
     /// Starts dnsmasq with the DHCP range `FIRST,LAST`. The renewal time (T1) of its leases is 3 s.
     pub fn start(lab: &'a Lab, range: &str) -> Self {
+        Self::start_with_flags(lab, range, "--no-ping --dhcp-authoritative")
+    }
+
+    /// Starts dnsmasq as [`Self::start`] does, but with `flags` that say whether it pings an address
+    /// before it offers it, and whether it is authoritative.
+    pub fn start_with_flags(lab: &'a Lab, range: &str, flags: &str) -> Self {
         for node in &lab.topology().nodes {
             let ra_sysctls = [
                 ("ipv6/conf/eth0/accept_ra", "2"),
@@ -22,7 +28,7 @@ impl<'a> Dnsmasq<'a> {
             lab.netns(&node.name).set_sysctls(&ra_sysctls).unwrap();
         }
         let args = format!(
-            "--no-daemon --conf-file=/dev/null --port=0 --interface=eth0 --no-ping --dhcp-authoritative \
+            "--no-daemon --conf-file=/dev/null --port=0 --interface=eth0 {flags} \
              --dhcp-range={range},2m --dhcp-option=option:T1,3 \
              --enable-ra --ra-param=eth0,4 --dhcp-range=::,constructor:eth0,ra-only"
         );

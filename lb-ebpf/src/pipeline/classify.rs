@@ -2,8 +2,8 @@
 //! node.
 
 use lb_common::{
-    AddressRoles, Frontend, FrontendMapValue, Hook, NodePortState, Verdict, flow::tcp_flag,
-    path_probe,
+    AddressRoles, Frontend, FrontendMapValue, Hook, NodePortState, Port, Protocol, Tuple, Verdict,
+    flow::tcp_flag, path_probe,
 };
 
 use crate::{
@@ -129,6 +129,11 @@ pub fn classify_ingress(
                     }
                     return Ok(SlowPathStep::LookupFlow.into_intermediate_plan());
                 }
+                // A DHCP server answers a renewal by unicast to the VIP. The agent's packet socket
+                // gets the answer between XDP and TC ingress, which drops it.
+                if ctx.hook == Hook::Xdp && is_dhcp_reply(&headers.tuple) {
+                    return Err(verdict_when_no_service_matches(usage, Verdict::LeftToTc));
+                }
             }
             if ctx.hook != Hook::Xdp
                 && usage != AddressRoles::LOCAL_BACKEND
@@ -164,6 +169,13 @@ pub fn classify_ingress(
         usage,
         headers.payload_kind.drop_verdict_if_no_service(),
     ))
+}
+
+#[inline(always)]
+fn is_dhcp_reply(tuple: &Tuple) -> bool {
+    tuple.protocol == Protocol::Udp as u8
+        && tuple.src_port == Port::new(67)
+        && tuple.dst_port == Port::new(68)
 }
 
 /// Classifies an outgoing packet, and plans reverse NAT if it is a reply from a local backend.

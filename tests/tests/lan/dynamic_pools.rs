@@ -168,3 +168,57 @@ fn a_dhcp_vip_survives_node_failure_changes_with_the_servers_offer_and_is_releas
         server.leased_address("home-default-web").is_none()
     });
 }
+
+#[test]
+fn a_dhcp_vip_is_renewed_by_unicast_and_survives_a_second_server_and_a_server_that_forgets() {
+    let cluster = start_cluster(IpFamilies::Ipv4, "dhcp", "192.168.56.0/24");
+    let lab = cluster.lab();
+    let server = Dnsmasq::start(lab, "192.168.56.50,192.168.56.59");
+    let leased_address = |server: &Dnsmasq<'_>| server.leased_address("home-default-web");
+    wait_with_timeout(Duration::from_secs(30), "the Service has a lease", || {
+        leased_address(&server).is_some()
+    });
+    let vip = leased_address(&server).unwrap();
+    wait_for_service_address(&cluster, vip.into());
+    let count_grants = || -> usize {
+        let grant = format!("has {vip} from 192.168.56.1 ");
+        let logs = cluster.agents().map(|agent| agent.read_log());
+        logs.map(|log| log.matches(&grant).count()).sum()
+    };
+
+    // The second server refuses every request that it sees.
+    let switch = lab.netns("lan");
+    switch
+        .run_ip_batch("address add 192.168.56.2/24 dev br0")
+        .unwrap();
+    let args = "--no-daemon --conf-file=/dev/null --port=0 --interface=br0 --no-ping \
+                --dhcp-authoritative --dhcp-range=192.168.56.70,192.168.56.79,2m --leasefile-ro";
+    let args: Vec<&str> = args.split_whitespace().collect();
+    let log = lab.dir().join("second-server.log");
+    let second_server = switch.spawn_process("dnsmasq", &args, &log).unwrap();
+    let before = count_grants();
+    wait_until("the lease is renewed twice", || {
+        count_grants() >= before + 2
+    });
+    assert!(
+        !second_server.read_log().contains("DHCPREQUEST"),
+        "a renewal was broadcast"
+    );
+
+    // This server refuses a lease that it does not know, and finds the address in use by ping.
+    drop(server);
+    std::fs::remove_file(lab.dir().join("leases")).unwrap();
+    let server = Dnsmasq::start_with_flags(lab, "192.168.56.50,192.168.56.59", "");
+    wait_with_timeout(
+        Duration::from_secs(30),
+        "the server knows the lease again",
+        || leased_address(&server) == Some(vip),
+    );
+    assert!(server.count_logged_messages("DHCPNAK", vip) > 0);
+    assert!(second_server.read_log().contains("DHCPDISCOVER"));
+    assert!(is_served_at(&cluster, vip.into()));
+    for agent in cluster.agents() {
+        let log = agent.read_log();
+        assert!(!log.contains("refuses"), "{log}");
+    }
+}

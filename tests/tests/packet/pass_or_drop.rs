@@ -54,6 +54,13 @@ pub(crate) fn register_tests() {
             }
         },
     );
+    case("a DHCP reply to a VIP passes XDP for the agent, and is dropped at TC").register(|| {
+        let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[POD])]);
+        let reply = udp("192.168.56.1:67", "192.168.56.11:68", b"x");
+        node.assert_unchanged(Xdp, &reply, LeftToTc);
+        node.assert_unchanged(TcIngress, &reply, VipPort);
+        node.assert_unchanged(Xdp, &udp(CLIENT, "192.168.56.11:68", b"x"), VipPort);
+    });
     case("when the VIP is a host IP, only the service's port is load-balanced").register(|| {
         let host = "192.168.56.101:80";
         let mut node = TestNode::new(&[rr_service(&[host], &[POD])]);

@@ -9,7 +9,9 @@ use std::{
 };
 
 use lb_model::DesiredState;
-use lb_node::dhcp::{DhcpClient, DhcpError, GrantedLease, REQUEST_TIMEOUT_SECS, derive_client_mac};
+use lb_node::dhcp::{
+    DhcpClient, DhcpError, ExchangeOutcome, GrantedLease, LeaseGoal, LeaseTimers, derive_client_mac,
+};
 use tokio::task::JoinSet;
 
 use crate::{
@@ -19,15 +21,16 @@ use crate::{
 
 /// Maximum number of concurrent DHCP exchanges. Each one uses a socket.
 const MAX_CONCURRENT_EXCHANGES: usize = 16;
-/// Minimum and maximum delay in seconds between a failed DHCP exchange and the next attempt.
-const RETRY_DELAY_RANGE_SECS: (u64, u64) = (2, 60);
+/// Minimum and maximum delay in seconds before another attempt to acquire a lease. The delay
+/// doubles with each failure (RFC 2131, section 4.1).
+const RETRY_DELAY_RANGE_SECS: (u64, u64) = (2, 32);
 /// Seconds to wait after a DHCPDECLINE before requesting a new address (RFC 2131, section 3.1).
 const DECLINE_DELAY_SECS: u64 = 10;
 /// Seconds for which the lease record of a deleted Service is retained.
 const RECORD_RETENTION_SECS: u64 = 3600;
 
 /// The name of a DHCP client, and the result of its exchange with the server.
-pub(crate) type DhcpExchangeResult = (String, Result<GrantedLease, DhcpError>);
+pub(crate) type DhcpExchangeResult = (String, ExchangeOutcome);
 
 /// The DHCP leases of all Services, and the exchanges that this node runs to acquire and renew
 /// them.
@@ -44,8 +47,10 @@ struct LeaseRenewalState {
     interface: String,
     /// The time of the next exchange with the DHCP server. `None` while an exchange is running.
     next_exchange_at: Option<Instant>,
-    /// The expiry time of the lease, on the monotonic clock.
-    expires_at: Instant,
+    last_exchange_started_at: Instant,
+    timers: LeaseTimers,
+    /// The delay in seconds after the next failure to acquire a lease.
+    acquisition_backoff_secs: u64,
     /// The error of the last renewal attempt, if it failed.
     renewal_error: Option<String>,
 }
@@ -56,6 +61,25 @@ fn unix_time_secs() -> u64 {
 
 fn instant_after_secs(seconds: u64) -> Instant {
     Instant::now() + Duration::from_secs(seconds)
+}
+
+impl LeaseRenewalState {
+    /// Creates the state of a lease that this node has just become responsible for.
+    fn take_over(record: &DhcpLease) -> Self {
+        let lease_secs = record
+            .last_granted_lease
+            .map_or(0, |grant| grant.lease_secs);
+        let remaining = Duration::from_secs(record.remaining_seconds(unix_time_secs()));
+        let timers = LeaseTimers::inherit(lease_secs, remaining, Instant::now());
+        Self {
+            interface: String::new(),
+            next_exchange_at: Some(timers.renew_at),
+            last_exchange_started_at: timers.renew_at,
+            timers,
+            acquisition_backoff_secs: RETRY_DELAY_RANGE_SECS.0,
+            renewal_error: None,
+        }
+    }
 }
 
 impl DhcpLeases {
@@ -113,6 +137,7 @@ impl DhcpLeases {
         desired_with_network_facts: &DesiredState,
         gossip: &GossipState,
         links: &HostInterfaces,
+        is_announced_here: impl Fn(IpAddr) -> bool,
     ) {
         let open_client = |client: &str, interface: &str| {
             let link = links.by_index.values().find(|link| link.name == interface);
@@ -137,17 +162,9 @@ impl DhcpLeases {
             if !is_lease_managed_by_this_node(gossip, &request.interface, leased_address) {
                 continue;
             }
-            // A node that takes over a lease contacts the server at once, because its clock may
-            // differ from that of the node that wrote the record.
-            let mut lease =
-                previously_managed
-                    .remove(client)
-                    .unwrap_or_else(|| LeaseRenewalState {
-                        interface: String::new(),
-                        next_exchange_at: Some(Instant::now()),
-                        expires_at: instant_after_secs(record.remaining_seconds(unix_time_secs())),
-                        renewal_error: None,
-                    });
+            let mut lease = previously_managed
+                .remove(client)
+                .unwrap_or_else(|| LeaseRenewalState::take_over(&record));
             lease.interface.clone_from(&request.interface);
             if let Some(ip) = leased_address
                 .map(IpAddr::from)
@@ -173,7 +190,7 @@ impl DhcpLeases {
                 .is_some_and(|due| due <= Instant::now())
                 && self.running_exchanges.len() < MAX_CONCURRENT_EXCHANGES
             {
-                lease.next_exchange_at = None;
+                (lease.next_exchange_at, lease.last_exchange_started_at) = (None, Instant::now());
                 let (client, opened) = (client.clone(), open_client(client, &lease.interface));
                 let preferred_address = request
                     .requested_ip
@@ -184,15 +201,20 @@ impl DhcpLeases {
                         .contains_key(&(*ip).into())
                 });
                 let pool = request.pool.clone();
+                let goal = match record
+                    .last_granted_lease
+                    .filter(|_| leased_address.is_some())
+                {
+                    Some(grant) => LeaseGoal::Extend {
+                        lease: grant,
+                        timers: lease.timers,
+                        is_announced_here: is_announced_here(grant.address.into()),
+                    },
+                    None => LeaseGoal::Acquire(preferred_address),
+                };
                 let exchange = async move {
-                    match leased_address {
-                        Some(ip) => opened?.renew(ip).await,
-                        None => {
-                            opened?
-                                .acquire(preferred_address, |ip| pool.contains(ip.into()))
-                                .await
-                        }
-                    }
+                    let is_in_pool = |ip: Ipv4Addr| pool.contains(ip.into());
+                    opened?.run_exchange(goal, is_in_pool).await
                 };
                 self.running_exchanges
                     .spawn(async { (client, exchange.await) });
@@ -225,11 +247,11 @@ impl DhcpLeases {
             .unwrap_or_default();
         let failed_before = lease.renewal_error.take().is_some();
         let error = match outcome {
-            Ok(grant) => {
-                lease.next_exchange_at = Some(instant_after_secs(
-                    u64::from(grant.renew_after_secs).max(RETRY_DELAY_RANGE_SECS.0),
-                ));
-                lease.expires_at = instant_after_secs(grant.lease_secs.into());
+            Ok((grant, timers)) => {
+                let earliest = instant_after_secs(RETRY_DELAY_RANGE_SECS.0);
+                (lease.next_exchange_at, lease.timers) =
+                    (Some(timers.renew_at.max(earliest)), timers);
+                lease.acquisition_backoff_secs = RETRY_DELAY_RANGE_SECS.0;
                 let GrantedLease {
                     address,
                     server,
@@ -245,28 +267,28 @@ impl DhcpLeases {
             Err(error) => error,
         };
         let reason = format!("on {}: {error}", lease.interface);
-        let remaining_secs = lease
-            .expires_at
-            .saturating_duration_since(Instant::now())
-            .as_secs();
-        // The last renewal attempt must finish before the lease expires.
-        let spare_secs = remaining_secs.saturating_sub(REQUEST_TIMEOUT_SECS);
-        let can_retry_renewal =
-            spare_secs > RETRY_DELAY_RANGE_SECS.0 && !matches!(error, DhcpError::Refused(_));
-        lease.next_exchange_at = Some(instant_after_secs(RETRY_DELAY_RANGE_SECS.0));
-        if let Some(GrantedLease { address, .. }) = record
-            .granted_lease_unless_ended()
-            .filter(|_| can_retry_renewal)
+        let now = Instant::now();
+        let retry_at = lease.timers.retry_at(now, lease.last_exchange_started_at);
+        let retry_at = retry_at.filter(|_| !matches!(error, DhcpError::Refused(_)));
+        if let Some(GrantedLease { address, .. }) = record.granted_lease_unless_ended()
+            && retry_at.is_some()
         {
-            lease.next_exchange_at = Some(instant_after_secs(
-                (spare_secs / 2).clamp(RETRY_DELAY_RANGE_SECS.0, RETRY_DELAY_RANGE_SECS.1),
-            ));
+            lease.next_exchange_at = retry_at;
+            let remaining_secs = lease.timers.expires_at.duration_since(now).as_secs();
             let failure = format!("the lease of {address} ({client}) cannot be extended {reason}");
             if !failed_before {
                 tracing::warn!("{failure}; it ends in {remaining_secs} s");
             }
             lease.renewal_error = Some(failure);
-        } else if record.end_reason.as_ref() != Some(&reason) {
+            return;
+        }
+        lease.next_exchange_at = Some(instant_after_secs(lease.acquisition_backoff_secs));
+        // A local error has sent nothing, so it is no reason to back off.
+        if !matches!(error, DhcpError::Link(_)) {
+            lease.acquisition_backoff_secs =
+                (2 * lease.acquisition_backoff_secs).min(RETRY_DELAY_RANGE_SECS.1);
+        }
+        if record.end_reason.as_ref() != Some(&reason) {
             self.update_lease_record(&client, record.last_granted_lease, Some(reason));
         }
     }

@@ -233,6 +233,7 @@ impl AgentState {
                 desired_with_network_facts,
                 &self.gossip,
                 &self.links,
+                |ip| self.vip_election.vips_announced_here.contains_key(&ip),
             );
         }
         if self.persisted.dhcp_leases != self.dhcp_leases.records_by_client {

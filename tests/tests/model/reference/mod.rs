@@ -254,6 +254,12 @@ fn decide_ingress(
                 }
                 return state.decide_request(input, packet, entry, program_flows);
             }
+            let tuple = packet.tuple();
+            let is_dhcp_reply =
+                (packet.protocol, tuple.sport, tuple.dport) == (crate::wire::UDP, 67, 68);
+            if roles.is_vip && xdp && is_dhcp_reply {
+                return Err(no_service_verdict(roles, Verdict::LeftToTc));
+            }
             if roles.is_local_backend && is_first_hook {
                 if let Some(decision) = state.decide_pod_ip_packet(input, packet, program_flows)? {
                     return Ok(decision);

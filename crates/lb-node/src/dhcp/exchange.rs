@@ -1,0 +1,262 @@
+//! The DHCP client's state machine (RFC 2131 section 4.4) for one attempt to acquire or extend a
+//! lease. It takes replies and the current time, and does no I/O.
+//!
+//! It differs from the RFC where that would cost a Service its address:
+//!
+//! - Only the server that granted a lease can refuse it. A second server refuses every lease that
+//!   it does not know.
+//! - After a refusal or an unanswered broadcast, the client asks for the same address as a new
+//!   client, and gives it up only if that is refused too. A server may just have lost its records.
+
+use std::{
+    net::Ipv4Addr,
+    time::{Duration, Instant},
+};
+
+use super::{
+    error::DhcpError,
+    lease::{GrantedLease, LeaseTimers},
+    message::{ACK, DISCOVER, NAK, OFFER, REQUEST, Reply, Request},
+};
+
+/// The time to wait after the first transmission. It doubles with each retransmission, and is
+/// randomized by up to a second (section 4.1). A server may probe an address for 3 s before it
+/// offers it.
+const INITIAL_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The purpose of an exchange.
+#[derive(Clone, Copy, Debug)]
+pub enum LeaseGoal {
+    /// Acquire a lease, if possible for this address.
+    Acquire(Option<Ipv4Addr>),
+    /// Extend a lease.
+    Extend {
+        /// The lease to extend.
+        lease: GrantedLease,
+        /// The lease's current deadlines.
+        timers: LeaseTimers,
+        /// Whether this node answers ARP for the address. If not, it cannot receive the unicast
+        /// answer to a renewal, and confirms the lease as a rebooted client does.
+        is_announced_here: bool,
+    },
+}
+
+/// A new or extended lease with its deadlines, or the reason why there is none.
+pub type ExchangeOutcome = Result<(GrantedLease, LeaseTimers), DhcpError>;
+
+/// The next thing that the owner of an [`Exchange`] has to do.
+pub(super) enum Action<'a> {
+    /// Send a message to this server, or to all if it is `None`.
+    Send(Request<'a>, Option<Ipv4Addr>),
+    /// Pass replies to the exchange until this time.
+    Receive(Instant),
+    Finish(ExchangeOutcome),
+}
+
+/// The states of RFC 2131 in which a client waits for a reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Selecting,
+    /// Requesting the address from the server.
+    Requesting(Ipv4Addr, Ipv4Addr),
+    Renewing(GrantedLease),
+    Rebinding(GrantedLease),
+    Rebooting(GrantedLease),
+}
+
+/// One attempt to acquire or extend a lease.
+pub(super) struct Exchange<'a, F> {
+    /// The client's identity and the current transaction ID, which all messages share.
+    template: Request<'a>,
+    goal: LeaseGoal,
+    is_acceptable: F,
+    state: State,
+    /// The time at which the state was entered, from which a granted lease counts.
+    entered_at: Instant,
+    transmissions: u32,
+    timeout_at: Instant,
+    /// The state in which to request another address if the preferred one is not offered.
+    second_choice: Option<State>,
+    /// The error to report if no more replies arrive.
+    failure: DhcpError,
+    outcome: Option<ExchangeOutcome>,
+}
+
+impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
+    pub(super) fn new(
+        template: Request<'a>,
+        goal: LeaseGoal,
+        is_acceptable: F,
+        now: Instant,
+    ) -> Self {
+        let state = match goal {
+            LeaseGoal::Acquire(_) => State::Selecting,
+            LeaseGoal::Extend {
+                lease,
+                is_announced_here: false,
+                ..
+            } => State::Rebooting(lease),
+            LeaseGoal::Extend { lease, timers, .. } if now < timers.rebind_at => {
+                State::Renewing(lease)
+            }
+            LeaseGoal::Extend { lease, .. } => State::Rebinding(lease),
+        };
+        Self {
+            template,
+            goal,
+            is_acceptable,
+            state,
+            entered_at: now,
+            transmissions: 0,
+            timeout_at: now,
+            second_choice: None,
+            failure: DhcpError::Timeout,
+            outcome: None,
+        }
+    }
+
+    /// Runs the timers, and returns the next action. `jitter` is a random number.
+    pub(super) fn next_action(&mut self, now: Instant, jitter: u32) -> Action<'a> {
+        if let Some(outcome) = self.outcome.take() {
+            return Action::Finish(outcome);
+        }
+        let give_up_at = match (self.goal, self.state) {
+            (LeaseGoal::Acquire(_), _) => None,
+            (LeaseGoal::Extend { timers, .. }, State::Renewing(_)) => Some(timers.rebind_at),
+            (LeaseGoal::Extend { timers, .. }, _) => Some(timers.expires_at),
+        };
+        if give_up_at.is_some_and(|deadline| now >= deadline) {
+            return self.give_up();
+        }
+        if now < self.timeout_at {
+            return Action::Receive(
+                give_up_at.map_or(self.timeout_at, |at| at.min(self.timeout_at)),
+            );
+        }
+        match (self.second_choice.take(), self.state, self.transmissions) {
+            (Some(requesting), ..) => self.enter(requesting, now),
+            (None, State::Rebinding(_) | State::Rebooting(_), 1) => {
+                self.enter(State::Selecting, now);
+            }
+            (None, _, 2) => return self.give_up(),
+            _ => {}
+        }
+        let jitter = Duration::from_millis((jitter % 2001).into());
+        self.timeout_at =
+            now + INITIAL_TIMEOUT * (1 << self.transmissions) + jitter - Duration::from_secs(1);
+        self.transmissions += 1;
+        self.build_transmission()
+    }
+
+    /// Handles a UDP payload that arrived from `sender`.
+    pub(super) fn handle_reply(&mut self, payload: &[u8], sender: Ipv4Addr, now: Instant) {
+        let reply = Reply::parse(payload).filter(|reply| reply.answers(&self.template));
+        let Some(reply) = reply else { return };
+        let server = reply.server.unwrap_or(sender);
+        let (address, own_server) = match self.state {
+            State::Selecting if reply.message_type == OFFER => {
+                return self.handle_offer(reply.offered_address, server, now);
+            }
+            State::Selecting => return,
+            State::Requesting(address, server) => (address, server),
+            State::Renewing(lease) | State::Rebinding(lease) | State::Rebooting(lease) => {
+                (lease.address, lease.server)
+            }
+        };
+        let is_requesting = matches!(self.state, State::Requesting(..));
+        match (reply.message_type, reply.lease_secs) {
+            (NAK, _) if server == own_server && is_requesting => {
+                self.outcome = Some(Err(DhcpError::Refused(address)));
+            }
+            (NAK, _) if server == own_server => {
+                self.failure = DhcpError::Refused(address);
+                self.enter(State::Selecting, now);
+            }
+            (ACK, Some(lease_secs @ 1..))
+                if reply.offered_address == address && (server == own_server || !is_requesting) =>
+            {
+                let stages = (reply.renew_after_secs, reply.rebind_after_secs);
+                let timers = LeaseTimers::start(self.entered_at, lease_secs, stages);
+                let lease = GrantedLease {
+                    address,
+                    server,
+                    lease_secs,
+                    renew_after_secs: (timers.renew_at - self.entered_at).as_secs() as u32,
+                };
+                self.outcome = Some(Ok((lease, timers)));
+            }
+            _ => {}
+        }
+    }
+
+    fn handle_offer(&mut self, offered: Ipv4Addr, server: Ipv4Addr, now: Instant) {
+        match self.goal {
+            // A server that pings an address before it offers it gets an answer from the Service,
+            // and offers another one. It may still grant the old one.
+            LeaseGoal::Extend { lease, .. }
+                if offered == lease.address || server == lease.server =>
+            {
+                self.enter(State::Requesting(lease.address, server), now);
+            }
+            LeaseGoal::Extend { .. } => {}
+            LeaseGoal::Acquire(_) if !(self.is_acceptable)(offered) => {
+                self.failure = DhcpError::OfferOutsidePool(offered);
+            }
+            LeaseGoal::Acquire(preferred) => {
+                self.failure = DhcpError::Timeout;
+                let requesting = State::Requesting(offered, server);
+                match preferred.is_none_or(|preferred| preferred == offered) {
+                    true => self.enter(requesting, now),
+                    false => self.second_choice = self.second_choice.or(Some(requesting)),
+                }
+            }
+        }
+    }
+
+    fn enter(&mut self, state: State, now: Instant) {
+        if state == State::Selecting {
+            // Late replies to the previous transaction must not match the new one.
+            self.template.transaction_id = self.template.transaction_id.wrapping_add(1);
+        }
+        (self.state, self.transmissions, self.second_choice) = (state, 0, None);
+        (self.entered_at, self.timeout_at) = (now, now);
+    }
+
+    fn give_up(&mut self) -> Action<'a> {
+        Action::Finish(Err(std::mem::replace(
+            &mut self.failure,
+            DhcpError::Timeout,
+        )))
+    }
+
+    /// Builds the current state's message, with the fields of the table in section 4.3.6.
+    fn build_transmission(&self) -> Action<'a> {
+        let mut request = Request {
+            message_type: REQUEST,
+            ..self.template
+        };
+        let mut unicast_server = None;
+        match self.state {
+            State::Selecting => {
+                request.message_type = DISCOVER;
+                request.requested_address = match self.goal {
+                    LeaseGoal::Acquire(preferred) => preferred,
+                    LeaseGoal::Extend { lease, .. } => Some(lease.address),
+                };
+            }
+            State::Requesting(address, server) => {
+                (request.requested_address, request.server) = (Some(address), Some(server));
+            }
+            State::Renewing(lease) => {
+                (request.client_address, unicast_server) =
+                    (Some(lease.address), Some(lease.server));
+            }
+            State::Rebinding(lease) => request.client_address = Some(lease.address),
+            State::Rebooting(lease) => request.requested_address = Some(lease.address),
+        }
+        Action::Send(request, unicast_server)
+    }
+}
+
+#[cfg(test)]
+mod tests;

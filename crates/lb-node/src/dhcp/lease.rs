@@ -1,0 +1,83 @@
+//! A granted lease, and the times at which the client extends it (RFC 2131 section 4.4.5).
+
+use std::{
+    net::Ipv4Addr,
+    time::{Duration, Instant},
+};
+
+/// The minimum and maximum delay before another attempt to extend a lease.
+const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// The time that a node gets to confirm an inherited lease that has expired by its own clock.
+const TAKEOVER_GRACE: Duration = Duration::from_secs(10);
+
+/// A lease that a DHCP server has granted.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
+pub struct GrantedLease {
+    /// The leased address.
+    pub address: Ipv4Addr,
+    /// The address of the DHCP server that granted the lease.
+    pub server: Ipv4Addr,
+    /// The lease time, in seconds.
+    #[serde(rename = "seconds")]
+    pub lease_secs: u32,
+    /// The time until the lease should be renewed (T1), in seconds.
+    #[serde(rename = "renewal")]
+    pub renew_after_secs: u32,
+}
+
+/// The deadlines of a lease on the monotonic clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseTimers {
+    /// The time from which the client renews the lease with its server (T1).
+    pub renew_at: Instant,
+    /// The time from which the client asks any server (T2).
+    pub rebind_at: Instant,
+    /// The time at which the client must stop using the address.
+    pub expires_at: Instant,
+}
+
+impl LeaseTimers {
+    /// Computes the timers of a lease that was requested at `requested_at`. A T1 or T2 that is
+    /// missing or out of order gets its default: a half, or seven eighths, of the lease time.
+    pub(super) fn start(
+        requested_at: Instant,
+        lease_secs: u32,
+        (renew_after_secs, rebind_after_secs): (Option<u32>, Option<u32>),
+    ) -> Self {
+        let seconds = |count: u32| Duration::from_secs(count.into());
+        let lease = seconds(lease_secs);
+        let rebind = rebind_after_secs.map(seconds).filter(|t2| *t2 < lease);
+        let rebind = rebind.unwrap_or(lease * 7 / 8);
+        let renew = renew_after_secs.map(seconds).filter(|t1| *t1 < rebind);
+        Self {
+            renew_at: requested_at + renew.unwrap_or(rebind.min(lease / 2)),
+            rebind_at: requested_at + rebind,
+            expires_at: requested_at + lease,
+        }
+    }
+
+    /// Computes the timers of a lease that another agent has held. It is due for renewal at once,
+    /// because that agent's clock may differ.
+    pub fn inherit(lease_secs: u32, remaining: Duration, now: Instant) -> Self {
+        let rebinding_time = Duration::from_secs((lease_secs / 8).into());
+        Self {
+            renew_at: now,
+            rebind_at: now + remaining.saturating_sub(rebinding_time),
+            expires_at: now + remaining.max(TAKEOVER_GRACE),
+        }
+    }
+
+    /// Returns the time of the next attempt after one that failed: halfway to T2 or, after T2, to
+    /// the expiry. Returns `None` if the lease has expired.
+    pub fn retry_at(&self, now: Instant, attempt_started_at: Instant) -> Option<Instant> {
+        let next_stage_at = match attempt_started_at < self.rebind_at {
+            true => self.rebind_at,
+            false => self.expires_at,
+        };
+        let delay = next_stage_at.duration_since(now) / 2;
+        let delay = delay.clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1);
+        (now < self.expires_at).then(|| (now + delay).min(next_stage_at).max(now))
+    }
+}
