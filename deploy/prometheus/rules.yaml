@@ -42,6 +42,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has no BGP session with {{ $labels.peer }}: naru bgp says why."
+      - alert: NaruBfdSessionDown
+        expr: metallb_bfd_session_up == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no BFD session with {{ $labels.peer }}, so failover takes the BGP hold time: naru bgp says why."
       - alert: NaruAgentSilent
         # Matches targets that were agents in the last week. Scrapes fail for a hung agent and for a
         # missing one.

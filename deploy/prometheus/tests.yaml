@@ -104,6 +104,18 @@ tests:
             exp_annotations: {summary: 'nuc01 has no BGP session with 10.0.0.1:179: naru bgp says why.'}
       - {alertname: NaruBgpSessionDown, eval_time: 4m, exp_alerts: []}
 
+  - name: a BFD session never comes up, and another one does
+    interval: 30s
+    input_series:
+      - {series: 'metallb_bfd_session_up{instance="nuc01", peer="10.0.0.1"}', values: '0x8'}
+      - {series: 'metallb_bfd_session_up{instance="nuc02", peer="10.0.0.1"}', values: '0 1x7'}
+    alert_rule_test:
+      - alertname: NaruBfdSessionDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: nuc01, peer: 10.0.0.1}
+            exp_annotations: {summary: 'nuc01 has no BFD session with 10.0.0.1, so failover takes the BGP hold time: naru bgp says why.'}
+
   - name: an agent hangs, and a target that is no agent is away
     interval: 30s
     input_series:

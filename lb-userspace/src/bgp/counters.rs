@@ -1,7 +1,8 @@
 //! Counters of the messages that a BGP session has sent and received.
 
-use netgauze_bgp_pkt::BgpMessage;
 use serde::{Deserialize, Serialize};
+
+use super::parse::{KEEPALIVE, NOTIFICATION, OPEN, UPDATE};
 
 /// Counters of the BGP messages exchanged with one peer, accumulated over reconnects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,15 +29,14 @@ pub struct BgpMessageCountsByType {
 }
 
 impl BgpMessageCountsByType {
-    /// Counts one message. `None` stands for a received UPDATE, which is not parsed.
-    pub(super) fn count_message(&mut self, message: Option<&BgpMessage>) {
+    pub(super) fn count_message(&mut self, message_type: u8) {
         self.total += 1;
-        match message {
-            Some(BgpMessage::Open(_)) => self.opens += 1,
-            None | Some(BgpMessage::Update(_)) => self.updates += 1,
-            Some(BgpMessage::Notification(_)) => self.notifications += 1,
-            Some(BgpMessage::KeepAlive) => self.keepalives += 1,
-            Some(BgpMessage::RouteRefresh(_)) => {}
+        match message_type {
+            OPEN => self.opens += 1,
+            UPDATE => self.updates += 1,
+            NOTIFICATION => self.notifications += 1,
+            KEEPALIVE => self.keepalives += 1,
+            _ => {}
         }
     }
 }

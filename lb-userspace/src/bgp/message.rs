@@ -1,12 +1,11 @@
-//! Builds the BGP messages that this node sends, and parses the received messages that it needs.
+//! Builds the BGP messages that this node sends.
 
 use std::{
     collections::BTreeMap,
-    io,
     net::{IpAddr, Ipv4Addr},
 };
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use lb_model::{BgpCommunity, BgpPeerConfig, RouteAttributes};
 use netgauze_bgp_pkt::{
@@ -25,22 +24,21 @@ use netgauze_bgp_pkt::{
         PathAttributeValue,
     },
     update::BgpUpdateMessage,
-    wire::deserializer::BgpParsingContext,
 };
 use netgauze_iana::address_family::{AddressFamily, AddressType};
-use netgauze_parse_utils::{WritablePdu, reader::SliceReader, traits::ParseFromWithOneInput};
-use tokio::io::{AsyncRead, AsyncReadExt};
+use netgauze_parse_utils::WritablePdu;
+
+use super::{
+    notification::Notification,
+    parse::{HEADER_LEN, MARKER, MAX_MESSAGE_LEN, NOTIFICATION},
+};
 
 /// AS_TRANS, the placeholder for a 4-octet AS number in a 2-octet field (RFC 6793).
 const AS_TRANS: u16 = 23_456;
-/// Length of the BGP message header in bytes: marker, length and type.
-const HEADER_LEN: usize = 19;
-/// Maximum length of a BGP message in bytes (RFC 4271).
-const MAX_MESSAGE_LEN: usize = 4096;
-const TYPE_UPDATE: u8 = 2;
-/// Maximum number of prefixes in one UPDATE. This many fit into a message for either address
-/// family.
-const MAX_PREFIXES_PER_UPDATE: usize = 128;
+/// An upper bound of the bytes in an UPDATE that are neither prefixes nor communities.
+const MAX_UPDATE_OVERHEAD: usize = 192;
+/// The length of the longest encoded prefix, an IPv6 host route.
+const MAX_PREFIX_LEN: usize = 17;
 /// The LOCAL_PREF sent to iBGP peers if the advertisement does not set one.
 const DEFAULT_LOCAL_PREF: u32 = 100;
 /// The graceful restart time in seconds, for which a peer keeps the routes while the agent
@@ -68,30 +66,29 @@ impl SessionParams {
     }
 }
 
-/// Reads one BGP message from the stream. Returns `None` for an UPDATE, because received routes are
-/// ignored.
-pub(super) async fn read_message(
-    stream: &mut (impl AsyncRead + Unpin),
-) -> anyhow::Result<Option<BgpMessage>> {
-    let mut frame = vec![0; HEADER_LEN];
-    let result = stream.read_exact(&mut frame).await;
-    result.map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => anyhow::anyhow!("the router closed the connection"),
-        _ => error.into(),
-    })?;
-    let len = usize::from(u16::from_be_bytes([frame[16], frame[17]]));
-    ensure!(
-        (HEADER_LEN..=MAX_MESSAGE_LEN).contains(&len) && frame[..16] == [0xff; 16],
-        "the router sent data that is not a BGP message"
-    );
-    frame.resize(len, 0);
-    stream.read_exact(&mut frame[HEADER_LEN..]).await?;
-    if frame[18] == TYPE_UPDATE {
-        return Ok(None);
-    }
-    let mut context = BgpParsingContext::default();
-    let message = BgpMessage::parse(&mut SliceReader::new(&frame), &mut context);
-    message.map(Some).context("parsing the router's message")
+/// Returns the number of prefixes with these attributes that fit into one UPDATE.
+fn max_prefixes_per_update(attributes: &RouteAttributes) -> usize {
+    let lengths = attributes
+        .communities
+        .iter()
+        .map(|community| match community {
+            BgpCommunity::Standard(_) => 4,
+            BgpCommunity::Large(_) => 12,
+        });
+    (MAX_MESSAGE_LEN - MAX_UPDATE_OVERHEAD).saturating_sub(lengths.sum()) / MAX_PREFIX_LEN
+}
+
+/// Whether a route with these attributes fits into an UPDATE. Any other route must not be advertised
+/// (RFC 4271 section 9.2).
+pub(super) fn fits_into_update(attributes: &RouteAttributes) -> bool {
+    max_prefixes_per_update(attributes) > 0
+}
+
+/// Encodes a NOTIFICATION message in wire format.
+pub(super) fn encode_notification(notification: &Notification) -> Vec<u8> {
+    let Notification { code, data } = notification;
+    let length = ((HEADER_LEN + 2 + data.len()) as u16).to_be_bytes();
+    [&MARKER[..], &length, &[NOTIFICATION, code.0, code.1], data].concat()
 }
 
 /// Encodes a BGP message in wire format.
@@ -164,10 +161,11 @@ pub(super) fn build_updates(
     let mut messages = Vec::new();
     let withdrawn = advertised.keys().filter(|net| !desired.contains_key(net));
     let (v4, v6) = split_by_family(withdrawn);
-    for nets in v4.chunks(MAX_PREFIXES_PER_UPDATE) {
+    let per_update = max_prefixes_per_update(&RouteAttributes::default());
+    for nets in v4.chunks(per_update) {
         messages.push(update_message(nlri_v4(nets)?, [], []));
     }
-    for nets in v6.chunks(MAX_PREFIXES_PER_UPDATE) {
+    for nets in v6.chunks(per_update) {
         let nlri = nlri_v6(nets)?.into();
         let unreach = PathAttributeValue::MpUnreach(MpUnreach::Ipv6Unicast { nlri });
         messages.push(update_message([], [path_attribute(unreach)?], []));
@@ -180,10 +178,11 @@ pub(super) fn build_updates(
         changed_routes.entry(attributes).or_default().push(net);
     }
     for (attributes, nets) in changed_routes {
+        let per_update = max_prefixes_per_update(attributes).max(1);
         let common = common_path_attributes(attributes, params)?;
         let (v4, v6) = split_by_family(nets.into_iter());
         if let Some(next_hop) = params.next_hop_by_family[0] {
-            for nets in v4.chunks(MAX_PREFIXES_PER_UPDATE) {
+            for nets in v4.chunks(per_update) {
                 let (mut path_attributes, nlri) = (common.clone(), nlri_v4(nets)?);
                 if let IpAddr::V4(next_hop) = next_hop {
                     let next_hop = PathAttributeValue::NextHop(NextHop::new(next_hop));
@@ -201,7 +200,7 @@ pub(super) fn build_updates(
             }
         }
         if let Some(IpAddr::V6(next_hop_global)) = params.next_hop_by_family[1] {
-            for nets in v6.chunks(MAX_PREFIXES_PER_UPDATE) {
+            for nets in v6.chunks(per_update) {
                 let mut path_attributes = common.clone();
                 let reach = MpReach::Ipv6Unicast {
                     next_hop_global,
@@ -324,4 +323,42 @@ fn nlri_v6(nets: &[Ipv6Net]) -> anyhow::Result<Vec<Ipv6UnicastAddress>> {
         Ok(Ipv6UnicastAddress::new(None, unicast))
     });
     nlri.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv6Addr;
+
+    use super::*;
+
+    #[test]
+    fn no_update_exceeds_the_maximum_message_length() {
+        let params = SessionParams {
+            is_ibgp: false,
+            local_asn: 4_200_000_001,
+            four_octet_asn: false,
+            next_hop_by_family: [None, Some(Ipv6Addr::LOCALHOST.into())],
+        };
+        for large_communities in [0, 150, 323] {
+            let large = (0..large_communities).map(|value| BgpCommunity::Large([1, 2, value]));
+            let attributes = RouteAttributes {
+                local_pref: None,
+                as_path_prepends: 10,
+                communities: large.chain([BgpCommunity::Standard(7)]).collect(),
+            };
+            assert!(fits_into_update(&attributes));
+            let hosts = (0..300).map(|host| Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, host));
+            let routes = hosts.map(|host| (IpAddr::V6(host).into(), attributes.clone()));
+            let (routes, none) = (routes.collect(), BTreeMap::new());
+            let advertisements = build_updates(&none, &routes, &params).unwrap();
+            let withdrawals = build_updates(&routes, &none, &params).unwrap();
+            for update in advertisements.iter().chain(&withdrawals) {
+                assert!(encode_message(update).unwrap().len() <= MAX_MESSAGE_LEN);
+            }
+        }
+        assert!(!fits_into_update(&RouteAttributes {
+            communities: (0..1020).map(BgpCommunity::Standard).collect(),
+            ..RouteAttributes::default()
+        }));
+    }
 }

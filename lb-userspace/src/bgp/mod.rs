@@ -1,16 +1,20 @@
 //! A BGP speaker (RFC 4271) that advertises the VIPs that this node serves. Routes received from
 //! peers are ignored. Each session runs in its own task and gets its routes through a channel.
 //!
-//! Messages are encoded and parsed by `netgauze-bgp-pkt`. That project's speaker can receive routes
-//! but has no API to advertise them, so this module implements the few states that an actively
-//! opened session needs.
+//! OPEN and UPDATE messages are encoded by `netgauze-bgp-pkt`. That project's parser rejects address
+//! families that it does not know, and its speaker has no API to advertise routes, so this module
+//! implements both for an actively opened session.
 
 pub mod bfd;
 mod counters;
+mod fsm;
 mod message;
 mod neighbour;
+mod notification;
+mod parse;
 mod session;
 mod tcp_md5;
+mod transport;
 
 use std::{
     collections::BTreeMap,
@@ -24,23 +28,39 @@ use lb_model::{BgpPeerConfig, RouteAttributes};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
-use self::bfd::{BfdMonitor, BfdStatus};
-pub use self::counters::MessageCounts;
+use self::bfd::{BfdMonitor, BfdStatus, BfdStatusReader};
+pub use self::{
+    counters::MessageCounts,
+    notification::Notification,
+    parse::{PeerMessage, PeerOpen, parse_message},
+};
 
 /// Maximum time to wait for a session to shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The routes to advertise to one BGP peer, and the local addresses that the session needs to
 /// advertise them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutesToAdvertise {
     /// The prefixes to advertise, each with its path attributes.
     pub routes: BTreeMap<IpNet, RouteAttributes>,
-    /// This node's BGP identifier, used unless the peer's configuration sets one.
-    pub default_router_id: Option<Ipv4Addr>,
+    /// The IPv4 address of this node's uplink, which is its BGP identifier unless the peer's
+    /// configuration sets one.
+    pub uplink_ipv4_address: Option<Ipv4Addr>,
+    /// The BGP identifier for an IPv6 session if the uplink has no IPv4 address.
+    pub fallback_router_id: Ipv4Addr,
+    /// All addresses of this node, each with the prefix length of its subnet.
+    pub host_networks: Vec<IpNet>,
     /// This node's addresses in the peer's VRF, each with its interface index. They are the
     /// candidate next hops. `None` if the node has no such VRF.
     pub local_addresses: Option<Vec<(u32, IpAddr)>>,
+}
+
+impl RoutesToAdvertise {
+    fn has_host_address(&self, ip: IpAddr) -> bool {
+        let mut networks = self.host_networks.iter();
+        networks.any(|network| network.addr() == ip)
+    }
 }
 
 /// The status of one BGP session, as shown by `naru bgp`.
@@ -98,7 +118,8 @@ struct SessionState {
     advertised_routes: usize,
     last_error: Option<String>,
     message_counts: MessageCounts,
-    bfd_status: bfd::SharedBfdStatus,
+    /// The status of the BFD session. `None` until the addresses for one are known.
+    bfd_status: Option<BfdStatusReader>,
 }
 
 impl Speaker {
@@ -166,8 +187,8 @@ impl Speaker {
                 last_error: state.last_error.clone(),
                 message_counts: state.message_counts,
                 bfd: session.peer.bfd.map(|_| {
-                    let bfd_status = state.bfd_status.lock();
-                    *bfd_status.unwrap_or_else(PoisonError::into_inner)
+                    let reader = state.bfd_status.as_ref();
+                    reader.map(BfdStatusReader::read_status).unwrap_or_default()
                 }),
             }
         });
@@ -200,7 +221,7 @@ impl SessionTask {
             advertised_routes: 0,
             last_error: None,
             message_counts: MessageCounts::default(),
-            bfd_status: bfd::SharedBfdStatus::default(),
+            bfd_status: None,
         }));
         let (task_peer, task_state, bfd_monitor) =
             (peer.clone(), Arc::clone(&state), bfd_monitor.clone());

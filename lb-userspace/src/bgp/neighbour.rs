@@ -8,10 +8,12 @@ use std::{
 };
 
 use anyhow::{Context, bail};
+use nix::ifaddrs::getifaddrs;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::{
     net::UdpSocket,
-    time::{Instant, timeout, timeout_at},
+    task::JoinHandle,
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 /// Time to wait for a router advertisement. FRRouting sends one every ten seconds, and in reply to
@@ -19,23 +21,60 @@ use tokio::{
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between router solicitations.
 const SOLICITATION_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval between this node's router advertisements once the router is known.
+const ADVERTISEMENT_INTERVAL: Duration = Duration::from_secs(5);
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
 const ROUTER_SOLICITATION: [u8; 8] = [133, 0, 0, 0, 0, 0, 0, 0];
 /// An ICMPv6 router advertisement with a router lifetime of 0, so that no host uses this node as
 /// its default router.
 const ROUTER_ADVERTISEMENT: [u8; 16] = [134, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+/// The type and length of the source link-layer address option for Ethernet.
+const SOURCE_MAC_OPTION_HEADER: [u8; 2] = [1, 1];
 /// Neighbour discovery packets must have hop limit 255 (RFC 4861).
 const ND_HOP_LIMIT: u32 = 255;
 
-/// Discovers the link-local address of the router on `interface`.
-pub(super) async fn discover_router(interface: &str) -> anyhow::Result<Ipv6Addr> {
+/// A task that repeats this node's router advertisement until it is dropped. FRRouting replaces the
+/// MAC address in a neighbour's first advertisement by a guess, and takes it only from later ones.
+pub(super) struct Advertiser(JoinHandle<()>);
+
+impl Advertiser {
+    fn spawn(socket: UdpSocket, advertisement: Vec<u8>) -> Self {
+        Self(tokio::spawn(async move {
+            loop {
+                // The BGP session reports a link that has failed.
+                if let Err(error) = socket.send_to(&advertisement, (ALL_NODES, 0)).await {
+                    tracing::debug!("sending a router advertisement: {error}");
+                }
+                sleep(ADVERTISEMENT_INTERVAL).await;
+            }
+        }))
+    }
+}
+
+impl Drop for Advertiser {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Discovers the link-local address of the router on `interface`, and keeps advertising this node
+/// there.
+pub(super) async fn discover_router(interface: &str) -> anyhow::Result<(Ipv6Addr, Advertiser)> {
     let socket = open_icmpv6_socket(interface);
     let socket = socket.with_context(|| {
         format!("this node cannot peer on {interface}; correct spec.interface of the BGPPeer")
     })?;
-    match timeout(DISCOVERY_TIMEOUT, solicit_router(&socket)).await {
-        Ok(result) => result.with_context(|| format!("looking for a router on {interface}")),
+    let context = || format!("looking for a router on {interface}");
+    let option = build_source_mac_option(interface).with_context(context)?;
+    let advertisement = [&ROUTER_ADVERTISEMENT[..], &option].concat();
+    let solicitation = [&ROUTER_SOLICITATION[..], &option].concat();
+    let discovery = solicit_router(&socket, &advertisement, &solicitation);
+    match timeout(DISCOVERY_TIMEOUT, discovery).await {
+        Ok(router) => {
+            let router = router.with_context(context)?;
+            Ok((router, Advertiser::spawn(socket, advertisement)))
+        }
         Err(_) => bail!(
             "no router advertises itself on {interface}; FRRouting does with `neighbor INTERFACE \
              interface remote-as external`"
@@ -53,15 +92,28 @@ fn open_icmpv6_socket(interface: &str) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-async fn solicit_router(socket: &UdpSocket) -> io::Result<Ipv6Addr> {
+/// Builds the source link-layer address option, which is empty on a link without MAC addresses.
+/// Without it, FRRouting guesses the MAC address from the link-local address.
+fn build_source_mac_option(interface: &str) -> io::Result<Vec<u8>> {
+    let entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
+    let mut links = entries.filter_map(|entry| entry.address?.as_link_addr().copied());
+    let mac = links
+        .find(|link| link.halen() == 6)
+        .and_then(|link| link.addr());
+    Ok(mac.map_or_else(Vec::new, |mac| {
+        [&SOURCE_MAC_OPTION_HEADER[..], &mac].concat()
+    }))
+}
+
+async fn solicit_router(
+    socket: &UdpSocket,
+    advertisement: &[u8],
+    solicitation: &[u8],
+) -> io::Result<Ipv6Addr> {
     loop {
         // Advertise first, so that the router knows this node before it is solicited.
-        socket
-            .send_to(&ROUTER_ADVERTISEMENT, (ALL_NODES, 0))
-            .await?;
-        socket
-            .send_to(&ROUTER_SOLICITATION, (ALL_ROUTERS, 0))
-            .await?;
+        socket.send_to(advertisement, (ALL_NODES, 0)).await?;
+        socket.send_to(solicitation, (ALL_ROUTERS, 0)).await?;
         let deadline = Instant::now() + SOLICITATION_INTERVAL;
         if let Ok(result) = timeout_at(deadline, receive_router_advertisement(socket)).await {
             return result;

@@ -2,264 +2,373 @@
 
 use std::{
     collections::BTreeMap,
+    io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::{Arc, Mutex},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, bail, ensure};
-use futures_util::{Stream, StreamExt, stream};
+use anyhow::{anyhow, ensure};
 use ipnet::IpNet;
-use lb_model::{BgpPeerConfig, PeerAsn};
-use netgauze_bgp_pkt::{
-    BgpMessage,
-    notification::{BgpNotificationMessage, CeaseError, OpenMessageError},
-    open::BgpOpenMessage,
-};
-use socket2::SockRef;
+use lb_model::{BgpPeerConfig, PeerAsn, RouteAttributes};
+use netgauze_bgp_pkt::BgpMessage;
 use tokio::{
-    io::{AsyncRead, AsyncWriteExt},
-    net::{TcpSocket, TcpStream, tcp::OwnedWriteHalf},
     sync::watch,
-    time::{interval, sleep, sleep_until, timeout},
+    time::{sleep, sleep_until},
 };
 
 use super::{
     RoutesToAdvertise, SessionState,
     bfd::{BfdHopMode, BfdMonitor, BfdPeer, SessionHandle},
+    fsm::{SessionEnd, SessionFsm},
     lock_state,
     message::{self, SessionParams},
-    neighbour,
-    tcp_md5::set_tcp_md5_key,
+    neighbour::{self, Advertiser},
+    notification::{self, Notification},
+    parse::{HEADER_LEN, PeerMessage, PeerOpen},
+    transport::{self, Connection},
 };
 
-/// Timeout for connecting to the peer, for the OPEN exchange, and for each write.
-const IO_TIMEOUT: Duration = Duration::from_secs(10);
-/// A duration of about 34 years, used for timers that are disabled.
-const NEVER: Duration = Duration::from_secs(1 << 30);
+/// The interval at which a session that is down checks whether its source address has changed.
+const SOURCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-type MessageStream<'a> =
-    std::pin::Pin<&'a mut (dyn Stream<Item = anyhow::Result<Option<BgpMessage>>> + Send)>;
+/// The state of a peer's task that outlives its connections.
+struct PeerTask<'a> {
+    peer: &'a BgpPeerConfig,
+    export: watch::Receiver<RoutesToAdvertise>,
+    state: &'a Mutex<SessionState>,
+    bfd_monitor: &'a BfdMonitor,
+    /// The BFD session. It starts before BGP connects and continues while BGP is down, because a
+    /// router may wait for it (RFC 5882 section 4.1).
+    bfd_session: Option<SessionHandle>,
+    /// The sender of router advertisements to an unnumbered peer.
+    advertiser: Option<Advertiser>,
+    /// The peer's address in the last attempt, and this node's if it had a route there.
+    last_endpoints: Option<(SocketAddr, Option<IpAddr>)>,
+}
+
+/// The routes that the peer has received on the current connection.
+#[derive(Default)]
+struct AdjRibOut {
+    routes: BTreeMap<IpNet, RouteAttributes>,
+    /// The parameters with which they were encoded. `None` until the initial routes are sent.
+    params: Option<SessionParams>,
+}
 
 /// Keeps a BGP session with the peer running, reconnecting after failures, until `export`, the
 /// channel that delivers the routes to advertise, is closed.
 pub(super) async fn run_with_reconnect(
     peer: &BgpPeerConfig,
-    mut export: watch::Receiver<RoutesToAdvertise>,
+    export: watch::Receiver<RoutesToAdvertise>,
     state: &Mutex<SessionState>,
     bfd_monitor: &BfdMonitor,
 ) {
+    let shutdown = wait_for_shutdown(export.clone());
+    tokio::pin!(shutdown);
+    let mut task = PeerTask {
+        peer,
+        export,
+        state,
+        bfd_monitor,
+        bfd_session: None,
+        advertiser: None,
+        last_endpoints: None,
+    };
     loop {
-        let result = run_session(peer, &mut export, state, bfd_monitor).await;
-        let Err(error) = result else { return };
-        let text = format!("{error:#}");
-        {
-            let mut state = lock_state(state);
-            if state.established || state.last_error.as_ref() != Some(&text) {
-                tracing::warn!("BGP with {}: {text}", peer.display_address());
+        let connection = tokio::select! {
+            connection = task.connect() => connection,
+            () = &mut shutdown => return,
+        };
+        match connection {
+            Ok(mut connection) => {
+                let outcome = task.run_session(&mut connection).await;
+                // A NOTIFICATION would make a peer with graceful restart drop the routes.
+                let cease = Notification::new(notification::ADMINISTRATIVE_SHUTDOWN);
+                let Err(end) = outcome else {
+                    let cease = Some(cease).filter(|_| !peer.graceful_restart);
+                    return task.close(connection, cease).await;
+                };
+                task.record_failure(end.reason);
+                task.close(connection, end.notification).await;
             }
-            if state.established {
-                state.changed_at = Instant::now();
-            }
-            (state.established, state.advertised_routes, state.last_error) = (false, 0, Some(text));
+            Err(error) => task.record_failure(format!("{error:#}")),
         }
         tokio::select! {
-            () = sleep(peer.connect_retry) => {}
-            () = wait_for_shutdown(&mut export) => return,
+            () = task.wait_before_reconnecting() => {}
+            () = &mut shutdown => return,
         }
     }
 }
 
 /// Waits until the speaker closes the route channel, which requests a shutdown.
-async fn wait_for_shutdown(export: &mut watch::Receiver<RoutesToAdvertise>) {
+async fn wait_for_shutdown(mut export: watch::Receiver<RoutesToAdvertise>) {
     while export.changed().await.is_ok() {}
 }
 
-/// Connects to the peer and runs one session. Returns `Ok` after a requested shutdown, and an error
-/// if the session fails.
-async fn run_session(
-    peer: &BgpPeerConfig,
-    export: &mut watch::Receiver<RoutesToAdvertise>,
-    state: &Mutex<SessionState>,
-    bfd_monitor: &BfdMonitor,
-) -> anyhow::Result<()> {
-    if let Some(vrf) = &peer.vrf {
-        ensure!(
-            export.borrow().local_addresses.is_some(),
-            "this node has no VRF {vrf}; add it, or correct the router's vrf"
-        );
+impl From<io::Error> for SessionEnd {
+    fn from(error: io::Error) -> Self {
+        Self::close_silently(error.to_string())
     }
-    let address = tokio::select! {
-        address = resolve_peer_address(peer) => address?,
-        () = wait_for_shutdown(export) => return Ok(()),
-    };
-    let stream = tokio::select! {
-        stream = timeout(IO_TIMEOUT, connect(peer, address)) => stream.context("no answer")??,
-        () = wait_for_shutdown(export) => return Ok(()),
-    };
-    let local_ip = stream.local_addr()?.ip();
-    let router_id = match (peer.router_id, export.borrow().default_router_id, local_ip) {
-        (Some(router_id), ..)
-        | (None, Some(router_id), _)
-        | (None, None, IpAddr::V4(router_id)) => router_id,
-        _ => bail!("this node has no IPv4 address to use as its router ID; set spec.routerID"),
-    };
-    let (reader, writer) = stream.into_split();
-    let mut writer = MessageWriter {
-        stream: writer,
-        state,
-    };
-    let messages = stream::unfold((reader, state), read_and_count_message);
-    tokio::pin!(messages);
-    let mut messages: MessageStream<'_> = messages;
-    let handshake = timeout(
-        IO_TIMEOUT,
-        exchange_open_messages(peer, router_id, local_ip, &mut messages, &mut writer),
-    );
-    let open = tokio::select! {
-        open = handshake => open.context("the router does not open the session")??,
-        () = wait_for_shutdown(export) => return Ok(()),
-    };
-    // The negotiated hold time is the smaller of the two. Zero disables the hold timer and
-    // keepalives.
-    let hold_time = peer.hold_time.as_secs().min(open.hold_time().into());
-    let hold_time = Duration::from_secs(hold_time);
-    let max_keepalive = (hold_time / 3).max(Duration::from_secs(1));
-    let keepalive_interval = peer
-        .keepalive
-        .map_or(max_keepalive, |interval| interval.min(max_keepalive));
-    let mut keepalive_timer = interval(if hold_time.is_zero() {
-        NEVER
-    } else {
-        keepalive_interval
-    });
-    let hold_timeout = if hold_time.is_zero() {
-        NEVER
-    } else {
-        hold_time
-    };
-    let mut bfd_session = start_bfd_session(peer, address.ip(), local_ip, bfd_monitor, state)?;
-    let mut last_received = tokio::time::Instant::now();
-    let mut advertised = BTreeMap::new();
-    let mut previous_params: Option<SessionParams> = None;
-    {
-        let mut state = lock_state(state);
-        (state.established, state.changed_at, state.last_error) = (true, Instant::now(), None);
+}
+
+impl From<anyhow::Error> for SessionEnd {
+    fn from(error: anyhow::Error) -> Self {
+        Self::close_silently(format!("{error:#}"))
     }
-    tracing::info!("BGP with {} is established", peer.display_address());
-    loop {
-        let (desired, params) = {
-            let export = export.borrow_and_update();
-            let params = negotiate_session_params(peer, &open, local_ip, &export);
-            let has_next_hop = |net: &IpNet| params.next_hop(net).is_some();
-            let desired = export.routes.iter().filter(|(net, _)| has_next_hop(net));
-            let desired = desired.map(|(net, attributes)| (*net, attributes.clone()));
-            (desired.collect::<BTreeMap<_, _>>(), params)
+}
+
+impl PeerTask<'_> {
+    async fn connect(&mut self) -> anyhow::Result<Connection> {
+        let peer = self.peer;
+        if let Some(vrf) = &peer.vrf {
+            ensure!(
+                self.export.borrow().local_addresses.is_some(),
+                "this node has no VRF {vrf}; add it, or correct the router's vrf"
+            );
+        }
+        let mut address = peer.address;
+        if let Some(interface) = &peer.interface {
+            let (router, advertiser) = neighbour::discover_router(interface).await?;
+            address.set_ip(router.into());
+            self.advertiser = Some(advertiser);
+        }
+        let source = transport::select_source_address(peer, address);
+        self.last_endpoints = Some((address, source));
+        if let Some(source) = source {
+            self.start_bfd_session(address.ip(), source)?;
+        }
+        let connection = tokio::select! {
+            connection = Connection::open(peer, address) => connection?,
+            source = wait_for_new_source_address(peer, self.last_endpoints) => {
+                return Err(anyhow!("this node's address changed to {source}"));
+            }
         };
-        if let Some(previous_params) = &previous_params {
-            // Forget the routes whose next hop has changed, so that they are advertised again.
-            advertised.retain(|net, _| {
-                let next_hop = params.next_hop(net);
-                next_hop.is_none() || next_hop == previous_params.next_hop(net)
-            });
-        }
-        for update in message::build_updates(&advertised, &desired, &params)? {
-            writer.send(&update).await?;
-        }
-        advertised = desired;
-        lock_state(state).advertised_routes = advertised.len();
-        if previous_params.is_none() {
-            for end_of_rib in message::build_end_of_rib(&params)? {
-                writer.send(&end_of_rib).await?;
+        // With ECMP or policy routing, TCP can get another source address than the UDP probe.
+        self.start_bfd_session(address.ip(), connection.local_ip)?;
+        Ok(connection)
+    }
+
+    /// Waits for the connect retry time, or until a new attempt is likely to succeed.
+    async fn wait_before_reconnecting(&mut self) {
+        let bfd_recovery = async {
+            match &mut self.bfd_session {
+                Some(bfd_session) => bfd_session.wait_until_newly_up().await,
+                None => std::future::pending().await,
             }
-        }
-        previous_params = Some(params);
-        loop {
-            tokio::select! {
-                changed = export.changed() => match changed {
-                    Ok(()) => break,
-                    Err(_) => return close_session(peer, &mut writer).await,
-                },
-                message = messages.next() => {
-                    last_received = tokio::time::Instant::now();
-                    match message.context("the router closed the connection")?? {
-                        Some(BgpMessage::Notification(notification)) => bail!("{}", describe_notification(&notification)),
-                        // The peer requests all routes again (RFC 2918).
-                        Some(BgpMessage::RouteRefresh(_)) => {
-                            for update in message::build_updates(&BTreeMap::new(), &advertised, &params)? {
-                                writer.send(&update).await?;
-                            }
-                        }
-                        _ => {}
-                    }
-                }
-                () = wait_for_bfd_failure(&mut bfd_session) => bail!("the BFD session with the router went down"),
-                _ = keepalive_timer.tick() => writer.send(&BgpMessage::KeepAlive).await?,
-                () = sleep_until(last_received + hold_timeout) => {
-                    bail!("the hold timer expired: no message from the router for {hold_timeout:?}");
-                }
-            }
+        };
+        tokio::select! {
+            () = sleep(self.peer.connect_retry) => {}
+            _ = wait_for_new_source_address(self.peer, self.last_endpoints) => {}
+            () = bfd_recovery => {}
         }
     }
-}
 
-async fn read_and_count_message<R: AsyncRead + Unpin>(
-    (mut reader, state): (R, &Mutex<SessionState>),
-) -> Option<(
-    anyhow::Result<Option<BgpMessage>>,
-    (R, &Mutex<SessionState>),
-)> {
-    let message = message::read_message(&mut reader).await;
-    if let Ok(message) = &message {
-        lock_state(state)
-            .message_counts
-            .received
-            .count_message(message.as_ref());
-    }
-    Some((message, (reader, state)))
-}
-
-/// The write half of a session's TCP connection, which counts the messages it sends.
-struct MessageWriter<'a> {
-    stream: OwnedWriteHalf,
-    state: &'a Mutex<SessionState>,
-}
-
-impl MessageWriter<'_> {
-    async fn send(&mut self, message: &BgpMessage) -> anyhow::Result<()> {
-        let bytes = message::encode_message(message)?;
-        let sent = timeout(IO_TIMEOUT, self.stream.write_all(&bytes));
-        sent.await.context("sending to the router timed out")??;
-        lock_state(self.state)
-            .message_counts
-            .sent
-            .count_message(Some(message));
+    /// Starts the BFD session between these addresses, if BFD is configured and it does not run yet.
+    fn start_bfd_session(&mut self, peer_ip: IpAddr, local_ip: IpAddr) -> anyhow::Result<()> {
+        let peer = self.peer;
+        let bfd_peer = BfdPeer {
+            device: peer.bind_device().cloned(),
+            ip: peer_ip,
+            local_ip,
+        };
+        let running = self.bfd_session.as_ref();
+        let is_running = running.is_some_and(|session| *session.peer() == bfd_peer);
+        let Some(mut profile) = peer.bfd.filter(|_| !is_running) else {
+            return Ok(());
+        };
+        let is_shared_subnet =
+            |network: &IpNet| network.addr() == local_ip && network.contains(&peer_ip);
+        let is_on_link = self
+            .export
+            .borrow()
+            .host_networks
+            .iter()
+            .any(is_shared_subnet);
+        let is_ibgp = [PeerAsn::Internal, PeerAsn::Number(peer.local_asn)].contains(&peer.asn);
+        if is_on_link && !is_ibgp && !peer.multihop {
+            // The router is a neighbour, so packets that have passed another router are forged.
+            profile.minimum_ttl = u8::MAX;
+        }
+        // Routers differ in when they use multihop BFD: BIRD with every iBGP peer, FRRouting with a
+        // distant one and with TTL security. The router's packets decide.
+        let hop_modes: &[BfdHopMode] = match peer.interface {
+            Some(_) => &[BfdHopMode::SingleHop],
+            None => &[BfdHopMode::SingleHop, BfdHopMode::Multihop],
+        };
+        let started = self.bfd_monitor.start_session(bfd_peer, hop_modes, profile);
+        let bfd_session = started.map_err(|error| anyhow!("cannot start BFD: {error}"))?;
+        lock_state(self.state).bfd_status = Some(bfd_session.status_reader());
+        self.bfd_session = Some(bfd_session);
         Ok(())
     }
+
+    /// Runs a session on a new connection. Returns `Ok` if a shutdown is requested.
+    async fn run_session(&mut self, connection: &mut Connection) -> Result<(), SessionEnd> {
+        let (peer, local_ip) = (self.peer, connection.local_ip);
+        let router_id = select_router_id(peer, local_ip, &self.export.borrow());
+        let open = message::build_open(peer, router_id, local_ip.is_ipv6());
+        self.send(connection, &open).await?;
+        let mut fsm = SessionFsm::new(peer, router_id, Instant::now());
+        let mut adj_rib_out = AdjRibOut::default();
+        // The host's addresses can be older than the connection, so its source address counts as
+        // removed only if it has been among them.
+        let mut had_source_address = self.export.borrow().has_host_address(local_ip);
+        let mut needs_update = true;
+        loop {
+            if fsm.run_timers(Instant::now())? {
+                self.send(connection, &BgpMessage::KeepAlive).await?;
+            }
+            if let Some(open) = fsm.established_peer().filter(|_| needs_update) {
+                if adj_rib_out.params.is_none() {
+                    self.record_established();
+                }
+                self.send_updates(connection, &open, &mut adj_rib_out)
+                    .await?;
+                needs_update = false;
+            }
+            let is_established = adj_rib_out.params.is_some();
+            tokio::select! {
+                biased;
+                changed = self.export.changed() => {
+                    if changed.is_err() {
+                        return Ok(());
+                    }
+                    let has_source_address = self.export.borrow().has_host_address(local_ip);
+                    if had_source_address && !has_source_address {
+                        // Without a NOTIFICATION, the router would keep the dead next hop until its
+                        // hold timer expires.
+                        connection.allow_foreign_source_address()?;
+                        let reason = format!("this node no longer has the address {local_ip}");
+                        return Err(SessionEnd::notify_peer(notification::CONFIGURATION_CHANGE, reason));
+                    }
+                    (had_source_address, needs_update) = (has_source_address, true);
+                }
+                () = wait_for_bfd_failure(&mut self.bfd_session), if is_established => {
+                    let notification = Notification::new(notification::BFD_DOWN);
+                    return Err(SessionEnd {
+                        notification: Some(notification).filter(|_| !peer.graceful_restart),
+                        reason: "the BFD session with the router went down".to_owned(),
+                    });
+                }
+                received = connection.receive() => {
+                    let message = received?.map_err(|notification| SessionEnd {
+                        reason: format!("the router sent an invalid message: {notification}"),
+                        notification: Some(notification),
+                    })?;
+                    lock_state(self.state).message_counts.received.count_message(message.message_type());
+                    fsm.handle_message(&message, Instant::now())?;
+                    if let PeerMessage::RouteRefresh(families) = message {
+                        adj_rib_out.routes.retain(|net, _| !families[usize::from(net.addr().is_ipv6())]);
+                        needs_update = true;
+                    }
+                }
+                () = sleep_until_deadline(fsm.next_deadline()) => {}
+            }
+        }
+    }
+
+    /// Sends the UPDATE messages that give the peer the current routes.
+    async fn send_updates(
+        &self,
+        connection: &mut Connection,
+        open: &PeerOpen,
+        adj_rib_out: &mut AdjRibOut,
+    ) -> anyhow::Result<()> {
+        let export = self.export.borrow().clone();
+        let params = negotiate_session_params(self.peer, open, connection.local_ip, &export);
+        let mut desired = export.routes;
+        desired.retain(|net, attributes| {
+            let fits = message::fits_into_update(attributes);
+            if !fits {
+                tracing::warn!(
+                    "{net} has more communities than fit into a BGP message; remove some"
+                );
+            }
+            fits && params.next_hop(net).is_some()
+        });
+        if let Some(previous_params) = &adj_rib_out.params {
+            // Forget the routes whose next hop has changed, so that they are advertised again.
+            adj_rib_out.routes.retain(|net, _| {
+                !desired.contains_key(net) || params.next_hop(net) == previous_params.next_hop(net)
+            });
+        }
+        let mut updates = message::build_updates(&adj_rib_out.routes, &desired, &params)?;
+        if adj_rib_out.params.is_none() {
+            updates.extend(message::build_end_of_rib(&params)?);
+        }
+        for update in &updates {
+            self.send(connection, update).await?;
+        }
+        lock_state(self.state).advertised_routes = desired.len();
+        (adj_rib_out.routes, adj_rib_out.params) = (desired, Some(params));
+        Ok(())
+    }
+
+    async fn send(&self, connection: &mut Connection, message: &BgpMessage) -> anyhow::Result<()> {
+        let bytes = message::encode_message(message)?;
+        Ok(self.send_and_count(connection, &bytes).await?)
+    }
+
+    async fn send_and_count(&self, connection: &mut Connection, message: &[u8]) -> io::Result<()> {
+        connection.send(message).await?;
+        let sent = &mut lock_state(self.state).message_counts.sent;
+        sent.count_message(message[HEADER_LEN - 1]);
+        Ok(())
+    }
+
+    /// Closes a connection, after a NOTIFICATION if one is given.
+    async fn close(&self, mut connection: Connection, notification: Option<Notification>) {
+        let closing = async {
+            if let Some(notification) = notification {
+                let bytes = message::encode_notification(&notification);
+                self.send_and_count(&mut connection, &bytes).await?;
+            }
+            connection.close().await
+        };
+        // The connection has often failed already, for a reason that has been reported.
+        if let Err(error) = closing.await {
+            tracing::debug!("closing BGP with {}: {error}", self.peer.display_address());
+        }
+    }
+
+    fn record_established(&mut self) {
+        if let Some(bfd_session) = &mut self.bfd_session {
+            bfd_session.ignore_past_failures();
+        }
+        let mut state = lock_state(self.state);
+        (state.established, state.changed_at, state.last_error) = (true, Instant::now(), None);
+        tracing::info!("BGP with {} is established", self.peer.display_address());
+    }
+
+    fn record_failure(&self, reason: String) {
+        let mut state = lock_state(self.state);
+        if state.established || state.last_error.as_ref() != Some(&reason) {
+            tracing::warn!("BGP with {}: {reason}", self.peer.display_address());
+        }
+        if state.established {
+            state.changed_at = Instant::now();
+        }
+        (state.established, state.advertised_routes, state.last_error) = (false, 0, Some(reason));
+    }
 }
 
-/// Starts a BFD session with the peer, if BFD is configured for it.
-fn start_bfd_session(
+/// Waits until the route to the peer has another source address than in `endpoints`, and returns it.
+async fn wait_for_new_source_address(
     peer: &BgpPeerConfig,
-    address: IpAddr,
-    local_ip: IpAddr,
-    bfd_monitor: &BfdMonitor,
-    state: &Mutex<SessionState>,
-) -> anyhow::Result<Option<SessionHandle>> {
-    let hop_mode = match peer.multihop {
-        true => BfdHopMode::Multihop,
-        false => BfdHopMode::SingleHop,
+    endpoints: Option<(SocketAddr, Option<IpAddr>)>,
+) -> IpAddr {
+    let Some((address, previous)) = endpoints else {
+        return std::future::pending().await;
     };
-    let bfd_peer = BfdPeer {
-        device: peer.bind_device().cloned(),
-        ip: address,
-    };
-    let bfd_session = peer.bfd.map(|profile| {
-        let status = Arc::clone(&lock_state(state).bfd_status);
-        let bfd_session = bfd_monitor.start_session(bfd_peer, local_ip, hop_mode, profile, &status);
-        bfd_session.context("BFD")
-    });
-    bfd_session.transpose()
+    // With ECMP, the source address can differ from one lookup to the next.
+    let is_gone = || previous.is_none_or(|previous| !transport::is_host_address(previous));
+    loop {
+        sleep(SOURCE_CHECK_INTERVAL).await;
+        let source = transport::select_source_address(peer, address);
+        if let Some(source) = source.filter(|source| Some(*source) != previous && is_gone()) {
+            return source;
+        }
+    }
 }
 
 async fn wait_for_bfd_failure(bfd_session: &mut Option<SessionHandle>) {
@@ -269,172 +378,54 @@ async fn wait_for_bfd_failure(bfd_session: &mut Option<SessionHandle>) {
     }
 }
 
-/// Returns the peer's socket address. The address of an unnumbered peer is discovered on its
-/// interface.
-async fn resolve_peer_address(peer: &BgpPeerConfig) -> anyhow::Result<SocketAddr> {
-    let port = peer.address.port();
-    match &peer.interface {
-        Some(interface) => Ok((neighbour::discover_router(interface).await?, port).into()),
-        None => Ok(peer.address),
+async fn sleep_until_deadline(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline.into()).await,
+        None => std::future::pending().await,
     }
 }
 
-async fn connect(peer: &BgpPeerConfig, address: SocketAddr) -> anyhow::Result<TcpStream> {
-    let socket = match address.is_ipv4() {
-        true => TcpSocket::new_v4(),
-        false => TcpSocket::new_v6(),
-    }?;
-    if let Some(device) = peer.bind_device() {
-        let bound = socket.bind_device(Some(device.as_bytes()));
-        bound.with_context(|| format!("cannot bind to the device {device}"))?;
-    }
-    if let Some(source) = peer.source_address {
-        let bound = socket.bind(SocketAddr::new(source, 0));
-        bound.with_context(|| format!("cannot bind to the source address {source}"))?;
-    }
-    if let Some(password) = &peer.password {
-        set_tcp_md5_key(&socket, address.ip(), password.expose())
-            .context("setting the TCP MD5 password")?;
-    }
-    if !peer.multihop
-        && peer.asn != PeerAsn::Internal
-        && peer.asn != PeerAsn::Number(peer.local_asn)
-    {
-        let socket = SockRef::from(&socket);
-        match address.is_ipv4() {
-            true => socket.set_ttl_v4(1),
-            false => socket.set_unicast_hops_v6(1),
-        }?;
-    }
-    Ok(socket.connect(address).await?)
-}
-
-/// Exchanges OPEN and KEEPALIVE messages and checks the peer's AS number. Returns the peer's OPEN
-/// message.
-async fn exchange_open_messages(
+fn select_router_id(
     peer: &BgpPeerConfig,
-    router_id: Ipv4Addr,
     local_ip: IpAddr,
-    messages: &mut MessageStream<'_>,
-    writer: &mut MessageWriter<'_>,
-) -> anyhow::Result<BgpOpenMessage> {
-    writer
-        .send(&message::build_open(peer, router_id, local_ip.is_ipv6()))
-        .await?;
-    let open = match messages
-        .next()
-        .await
-        .context("the router sent no OPEN message")??
-    {
-        Some(BgpMessage::Open(open)) => open,
-        Some(BgpMessage::Notification(notification)) => {
-            bail!("{}", describe_notification(&notification))
-        }
-        _ => bail!("the router does not begin with an OPEN message"),
-    };
-    let asn = open.my_asn4();
-    let expected = match peer.asn {
-        PeerAsn::Number(number) => asn == number,
-        PeerAsn::Internal => asn == peer.local_asn,
-        PeerAsn::External => asn != peer.local_asn,
-    };
-    if !expected {
-        let value = Box::new([]);
-        let bad_peer_as =
-            BgpNotificationMessage::OpenMessageError(OpenMessageError::BadPeerAs { value });
-        writer.send(&BgpMessage::Notification(bad_peer_as)).await?;
-        bail!("the router is in autonomous system {asn}; correct the BGPPeer");
-    }
-    writer.send(&BgpMessage::KeepAlive).await?;
-    match messages
-        .next()
-        .await
-        .context("the router sent no KEEPALIVE message")??
-    {
-        Some(BgpMessage::KeepAlive) => Ok(open),
-        Some(BgpMessage::Notification(notification)) => {
-            bail!("{}", describe_notification(&notification))
-        }
-        _ => bail!("the router does not confirm the session"),
+    export: &RoutesToAdvertise,
+) -> Ipv4Addr {
+    match (peer.router_id.or(export.uplink_ipv4_address), local_ip) {
+        (Some(router_id), _) | (None, IpAddr::V4(router_id)) => router_id,
+        (None, IpAddr::V6(_)) => export.fallback_router_id,
     }
 }
 
 fn negotiate_session_params(
     peer: &BgpPeerConfig,
-    open: &BgpOpenMessage,
+    open: &PeerOpen,
     local_ip: IpAddr,
     export: &RoutesToAdvertise,
 ) -> SessionParams {
-    use netgauze_bgp_pkt::capabilities::BgpCapability as Capability;
-    use netgauze_iana::address_family::AddressType;
-
-    let capabilities = open.capabilities();
-    let supports_family = |address_type: AddressType| {
-        let mut families = capabilities
-            .iter()
-            .filter_map(|capability| match capability {
-                Capability::MultiProtocolExtensions(family) => Some(family.address_type()),
-                _ => None,
-            });
-        families.any(|family| family == address_type)
-    };
-    let lacks_multiprotocol = !capabilities
-        .iter()
-        .any(|capability| matches!(capability, Capability::MultiProtocolExtensions(_)));
-    let supports_extended_next_hop = capabilities
-        .iter()
-        .any(|capability| matches!(capability, Capability::ExtendedNextHopEncoding(_)));
+    let local_addresses = || export.local_addresses.iter().flatten();
+    let interface = local_addresses().find(|(_, ip)| *ip == local_ip);
+    let interface = interface.map(|(index, _)| *index);
     let next_hop = |ipv6: bool| {
-        let is_session_family = local_ip.is_ipv6() == ipv6;
-        let local_addresses = || export.local_addresses.iter().flatten();
-        let interface = local_addresses().find(|(_, ip)| *ip == local_ip);
-        let interface = interface.map(|(index, _)| *index);
-        let other_family_address = || {
-            let mut addresses = local_addresses();
-            addresses.find(|(index, ip)| {
+        if !open.unicast_families[usize::from(ipv6)] {
+            None
+        } else if local_ip.is_ipv6() == ipv6 {
+            Some(local_ip)
+        } else if peer.advertise_only_session_family {
+            None
+        } else if peer.interface.is_some() {
+            // An unnumbered link may have no IPv4 address, so use the IPv6 address (RFC 8950).
+            open.accepts_ipv6_next_hop_for_ipv4.then_some(local_ip)
+        } else {
+            let other_family_address = local_addresses().find(|(index, ip)| {
                 ip.is_ipv6() == ipv6 && interface.is_none_or(|ifindex| ifindex == *index)
-            })
-        };
-        match is_session_family {
-            true => Some(local_ip),
-            false if peer.advertise_only_session_family => None,
-            // An unnumbered link may have no IPv4 address, so use the IPv6 address as the next hop
-            // (RFC 8950).
-            false if peer.interface.is_some() => supports_extended_next_hop.then_some(local_ip),
-            false => other_family_address().map(|(_, ip)| *ip),
+            });
+            other_family_address.map(|(_, ip)| *ip)
         }
     };
     SessionParams {
-        is_ibgp: open.my_asn4() == peer.local_asn,
+        is_ibgp: open.asn == peer.local_asn,
         local_asn: peer.local_asn,
-        four_octet_asn: capabilities
-            .iter()
-            .any(|capability| matches!(capability, Capability::FourOctetAs(_))),
-        next_hop_by_family: [
-            // A peer without the multiprotocol capability supports only IPv4 unicast.
-            next_hop(false)
-                .filter(|_| lacks_multiprotocol || supports_family(AddressType::Ipv4Unicast)),
-            next_hop(true).filter(|_| supports_family(AddressType::Ipv6Unicast)),
-        ],
+        four_octet_asn: open.four_octet_asn,
+        next_hop_by_family: [next_hop(false), next_hop(true)],
     }
-}
-
-/// Shuts the session down. Sends a Cease NOTIFICATION unless graceful restart is enabled, because a
-/// NOTIFICATION makes the peer drop the routes.
-async fn close_session(peer: &BgpPeerConfig, writer: &mut MessageWriter<'_>) -> anyhow::Result<()> {
-    if !peer.graceful_restart {
-        let value = Box::new([]);
-        let cease =
-            BgpNotificationMessage::CeaseError(CeaseError::AdministrativeShutdown { value });
-        writer.send(&BgpMessage::Notification(cease)).await?;
-    }
-    Ok(writer.stream.shutdown().await?)
-}
-
-/// Formats a received NOTIFICATION as an error message.
-fn describe_notification(notification: &BgpNotificationMessage) -> String {
-    let text = format!("{notification:?}");
-    let error_names = text.split(['{', '[']).next().unwrap_or_default();
-    let error_names = error_names.replace(['(', ')'], " ");
-    format!("the router ended the session: {}", error_names.trim())
 }

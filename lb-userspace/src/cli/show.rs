@@ -187,7 +187,9 @@ pub(super) fn print_bgp_sessions(
 }
 
 fn print_bgp_table(sessions: &[SessionStatus]) {
-    let mut rows = new_table(&["ROUTER", "ADDRESS", "BGP", "ROUTES"], 3);
+    let has_bfd = sessions.iter().any(|session| session.bfd.is_some());
+    let columns = &["ROUTER", "ADDRESS", "BGP", "ROUTES", "BFD"][..4 + usize::from(has_bfd)];
+    let mut rows = new_table(columns, 3);
     for session in sessions {
         let state = if session.established {
             "established"
@@ -198,12 +200,19 @@ fn print_bgp_table(sessions: &[SessionStatus]) {
         let routes = session.advertised_routes.to_string();
         let vrf = session.vrf.as_ref().map(|vrf| format!(" vrf {vrf}"));
         let address = session.peer_address.clone() + &vrf.unwrap_or_default();
-        rows.add_row([&session.name, &address, &state, &routes]);
+        let bfd = session.bfd.as_ref().map_or("off".to_owned(), |bfd| {
+            let state = if bfd.up { "up" } else { "down" };
+            format!("{state} since {}", format_duration(bfd.state_age_secs))
+        });
+        rows.add_row(&[&session.name, &address, &state, &routes, &bfd][..columns.len()]);
     }
     print_table(&rows);
     for session in sessions {
         if let Some(error) = &session.last_error {
             println!("{}: {error}", session.name);
+        }
+        if let Some(error) = session.bfd.as_ref().and_then(|bfd| bfd.error.as_ref()) {
+            println!("{}: BFD: {error}", session.name);
         }
     }
 }

@@ -309,6 +309,12 @@ fn frrouting_learns_vip_routes_by_bgp() {
 }
 
 #[test]
+fn frrouting_with_ttl_security_learns_vip_routes_and_gets_multihop_bfd() {
+    let gtsm = " neighbor 192.168.56.101 ttl-security hops 1\n address-family";
+    assert_frrouting_learns_routes(&FRR_CONFIG.replace(" address-family", gtsm), "ferry");
+}
+
+#[test]
 fn frrouting_learns_vip_routes_by_bgp_unnumbered() {
     assert_frrouting_learns_routes(FRR_UNNUMBERED_CONFIG, "ferry, interface: eth0");
 }
@@ -317,6 +323,9 @@ fn frrouting_learns_vip_routes_by_bgp_unnumbered() {
 /// comes up, and that the routes have their attributes.
 fn assert_frrouting_learns_routes(config: &str, password: &str) {
     let lab = build_dual_stack_lab();
+    // Give the node a link-local address from which its MAC address cannot be guessed.
+    let link_local = "address flush dev eth0 scope link\naddress add fe80::101/64 dev eth0 nodad";
+    lab.netns(NODE).run_ip_batch(link_local).unwrap();
     // The daemons run as the user `frr`, which needs a writable directory.
     let run_dir = tempfile::tempdir().unwrap();
     let dir = run_dir.path().display();
@@ -358,6 +367,18 @@ fn assert_frrouting_learns_routes(config: &str, password: &str) {
     );
     let threads = scene.lab.netns(NODE).run_shell(&threads).unwrap();
     assert!(threads.contains("(bfd) -15"), "{threads}");
+    if config == FRR_UNNUMBERED_CONFIG {
+        // FRRouting has a neighbour entry for IPv4 routes over the link.
+        let mac = scene.node().mac_address("eth0").unwrap();
+        let mac = mac.map(|octet| format!("{octet:02x}")).join(":");
+        wait_until("the router knows the node's MAC address", || {
+            let entry = scene
+                .lab
+                .netns("client")
+                .run_shell("ip neighbour show 169.254.0.1");
+            entry.unwrap().contains(&mac)
+        });
+    }
     add_ipv6_service(&scene);
     for route in ["ipv4 unicast 10.99.7.0/32", "ipv6 unicast fd00:99::/128"] {
         let show = format!("vtysh --vty_socket {dir} -c 'show bgp {route}'");

@@ -26,6 +26,7 @@ mod announcing;
 mod backup;
 mod balancing;
 mod bgp;
+mod bgp_sessions;
 mod cluster_ips;
 mod command_line;
 mod conflicts;

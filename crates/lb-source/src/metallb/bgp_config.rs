@@ -83,7 +83,7 @@ fn translate_bfd_profile(
     let receive = number("receiveInterval", spec.receive_interval, 300, 10, 60_000);
     let transmit = number("transmitInterval", spec.transmit_interval, 300, 10, 60_000);
     let multiplier = number("detectMultiplier", spec.detect_multiplier, 3, 2, 255);
-    let minimum_ttl = number("minimumTtl", spec.minimum_ttl, 254, 1, 254);
+    let minimum_ttl = number("minimumTtl", spec.minimum_ttl, 1, 1, 254);
     if spec.echo_mode == Some(true) {
         reporter.warn(
             "spec.echoMode and spec.echoInterval are not supported, so failures are detected by control \
@@ -144,13 +144,13 @@ pub(crate) fn describe_invalid_password(subject: &str, error: InvalidPassword) -
     ValidationError::new(format!("{subject} {cause}"), remedy)
 }
 
-/// The default BFD settings, which are the same as MetalLB's.
+/// The default BFD settings. The timers are MetalLB's. A multihop peer may be at any distance.
 pub(crate) const DEFAULT_BFD_PROFILE: BfdConfig = BfdConfig {
     min_tx_interval: Duration::from_millis(300),
     min_rx_interval: Duration::from_millis(300),
     detect_multiplier: 3,
     passive: false,
-    minimum_ttl: 254,
+    minimum_ttl: 1,
 };
 
 fn translate_peer(

@@ -485,8 +485,8 @@ impl AgentState {
         let min_mtu = links.map(|link| link.mtu).min();
         let tunnel_mtu = min_mtu.filter(|_| self.forwarding_peers.has_tunneled_peers());
         self.datapath.set_mss_clamp(tunnel_mtu);
-        self.bgp.next_hop_candidates = snapshot.preferred_addresses(client_facing.into_iter());
-        self.bgp.next_hop_candidates_by_vrf = snapshot.vrf_addresses();
+        self.bgp
+            .update_host_addresses(snapshot, client_facing, &self.options.node_name);
         let Some(effective_desired) = self.compute_effective_desired(&attached) else {
             let devices = self
                 .applied

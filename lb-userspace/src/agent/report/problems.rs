@@ -44,6 +44,7 @@ impl AgentState {
             .chain(self.flow_table_monitor.warnings())
             .chain(self.dhcp_leases.renewal_warnings());
         let outages = self.bgp.session_outages().map(|outage| outage.message);
+        let outages = outages.chain(self.bgp.bfd_warnings());
         failures.chain(other_warnings).chain(outages).collect()
     }
 

@@ -3,17 +3,19 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr},
 };
 
 use ipnet::IpNet;
 use kube_core::{Selector, SelectorExt};
+use lb_common::hash::bytes_hash;
 use lb_model::{DesiredState, Labels, RouteAttributes, ServiceName};
+use lb_node::net::NetworkSnapshot;
 
 use crate::bgp::{RoutesToAdvertise, SessionStatus, Speaker};
 
-/// Seconds for which a BGP session may be down, for example while it connects, before an outage is
-/// reported.
+/// Seconds for which a BGP or BFD session may be down, for example while it connects, before an
+/// outage is reported.
 const OUTAGE_THRESHOLD_SECS: u64 = 5;
 
 /// A BGP session that has been down long enough to be reported.
@@ -32,10 +34,15 @@ pub(crate) struct BgpAdvertiser {
     speaker: Speaker,
     /// This node's candidate next-hop addresses: one per client-facing interface and address
     /// family, each with the interface index.
-    pub(crate) next_hop_candidates: Vec<(u32, IpAddr)>,
+    next_hop_candidates: Vec<(u32, IpAddr)>,
     /// This node's candidate next-hop addresses in each VRF, by VRF name, each with the interface
     /// index.
-    pub(crate) next_hop_candidates_by_vrf: BTreeMap<String, Vec<(u32, IpAddr)>>,
+    next_hop_candidates_by_vrf: BTreeMap<String, Vec<(u32, IpAddr)>>,
+    /// All addresses of this node, each with the prefix length of its subnet.
+    host_networks: Vec<IpNet>,
+    /// The global IPv4 addresses of the loopback interface.
+    loopback_addresses: Vec<Ipv4Addr>,
+    node_name_hash: u64,
     /// The VIPs currently advertised, each with the names of the BGP peers that it is advertised
     /// to.
     pub(crate) advertised_vips: BTreeMap<IpAddr, BTreeSet<String>>,
@@ -51,6 +58,42 @@ impl BgpAdvertiser {
             previously_advertised_vips: inherited_vips,
             ..Self::default()
         }
+    }
+
+    /// Records this node's addresses, from which next hops and the router ID are chosen.
+    /// `client_facing` lists interface indices in order of preference.
+    pub(crate) fn update_host_addresses(
+        &mut self,
+        snapshot: &NetworkSnapshot,
+        client_facing: Vec<u32>,
+        node_name: &str,
+    ) {
+        self.next_hop_candidates = snapshot.preferred_addresses(client_facing.into_iter());
+        self.next_hop_candidates_by_vrf = snapshot.vrf_addresses();
+        let addresses = snapshot.addresses.iter();
+        self.host_networks = addresses
+            .clone()
+            .filter_map(|address| IpNet::new(address.addr, address.prefix_len).ok())
+            .collect();
+        let on_loopback = addresses.filter(|address| {
+            let link = snapshot.links.get(&address.interface);
+            address.global && link.is_some_and(|link| link.loopback)
+        });
+        self.loopback_addresses = on_loopback
+            .filter_map(|address| as_ipv4(address.addr))
+            .collect();
+        self.node_name_hash = bytes_hash(node_name.as_bytes(), 0);
+    }
+
+    /// Returns the router ID for a node without IPv4 on its uplink: an address of the loopback, or
+    /// else a hash of the node's name. The addresses of other interfaces, such as `docker0`, are
+    /// often the same on all nodes, and so are `vips`.
+    fn derive_router_id(&self, vips: &BTreeSet<IpAddr>) -> Ipv4Addr {
+        let mut candidates = self.loopback_addresses.iter().copied();
+        let own = candidates.find(|ip| !ip.is_link_local() && !vips.contains(&IpAddr::V4(*ip)));
+        let [first, second, third, fourth, ..] = self.node_name_hash.to_be_bytes();
+        // Some routers accept only an identifier that looks like a unicast address.
+        own.unwrap_or(Ipv4Addr::new(1 + first % 126, second, third, fourth))
     }
 
     /// Records that `vips` are about to be advertised. Returns those advertised for the first time,
@@ -76,13 +119,8 @@ impl BgpAdvertiser {
         leaving: bool,
         allowed: &BTreeSet<IpAddr>,
     ) {
-        let router_id = self
-            .next_hop_candidates
-            .iter()
-            .find_map(|(_, address)| match address {
-                IpAddr::V4(ip) => Some(*ip),
-                IpAddr::V6(_) => None,
-            });
+        let mut next_hops = self.next_hop_candidates.iter();
+        let uplink_ipv4_address = next_hops.find_map(|(_, address)| as_ipv4(*address));
         let mut advertised: BTreeMap<IpAddr, BTreeSet<String>> = BTreeMap::new();
         let selected_peers = desired_with_addresses.bgp_peers.iter();
         let selected_peers =
@@ -120,7 +158,9 @@ impl BgpAdvertiser {
             };
             let advertisement = RoutesToAdvertise {
                 routes,
-                default_router_id: router_id,
+                uplink_ipv4_address,
+                fallback_router_id: self.derive_router_id(allowed),
+                host_networks: self.host_networks.clone(),
                 local_addresses: addresses.cloned(),
             };
             Some((name.clone(), (peer.clone(), advertisement)))
@@ -146,15 +186,33 @@ impl BgpAdvertiser {
         down.into_iter().map(move |session| {
             let mut peers_per_vip = self.advertised_vips.values();
             let cause = session.last_error.as_deref().unwrap_or("no answer");
+            let bfd_cause = session.bfd.and_then(|bfd| bfd.error);
+            let bfd_cause = bfd_cause.map_or_else(String::new, |cause| format!(". BFD is down too: {cause}"));
             BgpOutage {
                 leaves_vip_unadvertised: peers_per_vip.any(|peers| peers.contains(&session.name) && peers.is_subset(&down_peers)),
                 message: format!(
                     "BGP with {} ({}) is down, so it sends no clients to this node: {cause}; compare \
-                     `naru bgp` with the router's configuration",
+                     `naru bgp` with the router's configuration{bfd_cause}",
                     session.name, session.peer_address
                 ),
                 peer_name: session.name,
             }
+        })
+    }
+
+    /// Returns a warning for each established BGP session whose BFD session has been down for at
+    /// least `OUTAGE_THRESHOLD_SECS`.
+    pub(crate) fn bfd_warnings(&self) -> impl Iterator<Item = String> {
+        self.session_statuses().into_iter().filter_map(|session| {
+            let bfd = session.bfd.filter(|_| session.established)?;
+            let cause = bfd
+                .error
+                .filter(|_| bfd.state_age_secs >= OUTAGE_THRESHOLD_SECS)?;
+            Some(format!(
+                "BFD with {} ({}) is down, so the router would notice a failure of this node only \
+                 after the BGP hold time: {cause}",
+                session.name, session.peer_address
+            ))
         })
     }
 
@@ -207,6 +265,13 @@ fn routes_for_peer(
         }
     }
     (routes, vips)
+}
+
+fn as_ipv4(ip: IpAddr) -> Option<Ipv4Addr> {
+    match ip {
+        IpAddr::V4(ip) => Some(ip),
+        IpAddr::V6(_) => None,
+    }
 }
 
 /// Returns whether any selector matches `labels`. An empty list of selectors matches everything.

@@ -5,46 +5,18 @@ use std::time::{Duration, Instant};
 
 use lb_model::BfdConfig;
 
-/// Length of a BFD control packet without authentication, in bytes.
-pub(super) const PACKET_LEN: usize = 24;
-/// Minimum transmit interval while the session is not Up (RFC 5880 section 6.8.3).
+use super::packet::{ControlPacket, SessionState};
+
+/// Minimum transmit interval while the session is not Up (section 6.8.3).
 const SLOW_TX_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The state of a BFD session, with its wire value (RFC 5880 section 4.1).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SessionState {
-    /// The session is administratively disabled.
-    AdminDown = 0,
-    /// The session has just been created or has failed.
-    Down = 1,
-    /// Packets from the peer arrive, but the peer has not confirmed the other direction.
-    Init = 2,
-    /// Both systems receive each other's packets.
-    Up = 3,
-}
-
-/// The diagnostic code that gives the reason for the last state change (RFC 5880 section 4.1).
+/// The diagnostic code that gives the reason for the last state change (section 4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Diagnostic {
     None = 0,
     DetectionTimeExpired = 1,
     NeighborSignaledDown = 3,
-}
-
-/// A BFD control packet (RFC 5880 section 4.1).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ControlPacket {
-    diagnostic: u8,
-    state: SessionState,
-    /// The Poll bit, which requests a reply with the Final bit.
-    poll: bool,
-    /// The Final bit, set in the reply to a packet with the Poll bit.
-    is_final: bool,
-    detect_mult: u8,
-    my_discriminator: u32,
-    your_discriminator: u32,
-    desired_min_tx_interval: Duration,
-    required_min_rx_interval: Duration,
+    AdministrativelyDown = 7,
 }
 
 /// The state machine of one BFD session.
@@ -54,92 +26,30 @@ pub(super) struct Session {
     state: SessionState,
     diagnostic: Diagnostic,
     local_discriminator: u32,
-    remote_discriminator: u32,
-    /// The minimum interval at which the peer accepts packets (`bfd.RemoteMinRxInterval`).
-    remote_min_rx_interval: Duration,
-    /// The time at which the session goes down unless another packet arrives.
-    detection_deadline: Option<Instant>,
-    /// The time at which the next periodic packet is due.
-    next_tx_at: Instant,
+    /// The peer's last packet, and the time at which it expires unless another one arrives.
+    remote: Option<(ControlPacket, Instant)>,
+    /// The time of the last periodic packet, and the percentage of the transmit interval after which
+    /// the next one is due. `None` if a packet is due now.
+    last_tx: Option<(Instant, u32)>,
     /// Whether a Poll Sequence is in progress, in which the peer confirms the new transmit
     /// interval.
     poll_pending: bool,
-    /// Whether the peer's last packet had the state AdminDown.
-    remote_admin_down: bool,
-}
-
-impl ControlPacket {
-    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
-        let word = |offset: usize| {
-            let word = bytes.get(offset..offset + 4)?;
-            Some(u32::from_be_bytes(word.try_into().ok()?))
-        };
-        let [first, second, detect_mult, len] = word(0)?.to_be_bytes();
-        let state = match second >> 6 {
-            0 => SessionState::AdminDown,
-            1 => SessionState::Down,
-            2 => SessionState::Init,
-            _ => SessionState::Up,
-        };
-        // Reject packets with the Authentication Present bit (bit 2) or the Multipoint bit (bit 0),
-        // which are not supported.
-        let supported = first >> 5 == 1 && usize::from(len) == PACKET_LEN && second & 0b101 == 0;
-        let micros = |offset| word(offset).map(|value| Duration::from_micros(value.into()));
-        let packet = Self {
-            diagnostic: first & 0x1f,
-            state,
-            poll: second & 0x20 != 0,
-            is_final: second & 0x10 != 0,
-            detect_mult,
-            my_discriminator: word(4)?,
-            your_discriminator: word(8)?,
-            desired_min_tx_interval: micros(12)?,
-            required_min_rx_interval: micros(16)?,
-        };
-        (supported && bytes.len() >= PACKET_LEN && detect_mult != 0 && packet.my_discriminator != 0)
-            .then_some(packet)
-    }
-
-    pub(super) fn to_bytes(self) -> [u8; PACKET_LEN] {
-        let flags = u8::from(self.poll) << 5 | u8::from(self.is_final) << 4;
-        let micros = |interval: Duration| u32::try_from(interval.as_micros()).unwrap_or(u32::MAX);
-        let first = [
-            1 << 5 | self.diagnostic,
-            (self.state as u8) << 6 | flags,
-            self.detect_mult,
-            PACKET_LEN as u8,
-        ];
-        let words = [
-            u32::from_be_bytes(first),
-            self.my_discriminator,
-            self.your_discriminator,
-            micros(self.desired_min_tx_interval),
-            micros(self.required_min_rx_interval),
-            0,
-        ];
-        let mut bytes = [0; PACKET_LEN];
-        for (chunk, word) in bytes.chunks_exact_mut(4).zip(words) {
-            chunk.copy_from_slice(&word.to_be_bytes());
-        }
-        bytes
-    }
+    failures: u64,
 }
 
 impl Session {
     /// Creates a session in the Down state. `local_discriminator` must be nonzero and unique on
     /// this node.
-    pub(super) fn new(profile: BfdConfig, local_discriminator: u32, now: Instant) -> Self {
+    pub(super) fn new(profile: BfdConfig, local_discriminator: u32) -> Self {
         Self {
             profile,
             state: SessionState::Down,
             diagnostic: Diagnostic::None,
             local_discriminator,
-            remote_discriminator: 0,
-            remote_min_rx_interval: Duration::ZERO,
-            detection_deadline: None,
-            next_tx_at: now,
+            remote: None,
+            last_tx: None,
             poll_pending: false,
-            remote_admin_down: false,
+            failures: 0,
         }
     }
 
@@ -147,10 +57,20 @@ impl Session {
         self.state == SessionState::Up
     }
 
-    /// Checks whether the peer has administratively disabled the session, which does not indicate a
-    /// path failure.
-    pub(super) fn is_remote_admin_down(&self) -> bool {
-        self.remote_admin_down
+    /// Returns the peer's state, or `None` if it has been silent for the detection time.
+    pub(super) fn remote_state(&self) -> Option<SessionState> {
+        self.remote.map(|(packet, _)| packet.state)
+    }
+
+    /// Returns how often the session has left the Up state since the last call. A peer's AdminDown
+    /// does not count, because it says nothing about the path (RFC 5882 section 3.2).
+    pub(super) fn take_failure_count(&mut self) -> u64 {
+        std::mem::take(&mut self.failures)
+    }
+
+    /// Whether a packet belongs to another session, by its Your Discriminator field.
+    pub(super) fn is_for_other_session(&self, packet: &ControlPacket) -> bool {
+        ![0, self.local_discriminator].contains(&packet.your_discriminator)
     }
 
     /// Returns the AdminDown packet that tells the peer that the session is being shut down
@@ -158,14 +78,18 @@ impl Session {
     pub(super) fn admin_down_packet(&self) -> ControlPacket {
         ControlPacket {
             state: SessionState::AdminDown,
+            diagnostic: Diagnostic::AdministrativelyDown as u8,
             ..self.build_packet()
         }
     }
 
     /// Returns the time of the next timer event: a periodic transmission or the detection timeout.
-    pub(super) fn next_deadline(&self) -> Instant {
-        self.detection_deadline
-            .map_or(self.next_tx_at, |deadline| deadline.min(self.next_tx_at))
+    pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
+        let detection_deadline = self.remote.map(|(_, expires_at)| expires_at);
+        self.next_tx_at(now)
+            .into_iter()
+            .chain(detection_deadline)
+            .min()
     }
 
     /// Processes a received packet. Returns a reply with the Final bit if the packet has the Poll
@@ -175,42 +99,30 @@ impl Session {
         packet: &ControlPacket,
         now: Instant,
     ) -> Option<ControlPacket> {
-        let matches_discriminator = packet.your_discriminator == self.local_discriminator;
-        let is_initial_packet = packet.your_discriminator == 0
-            && matches!(packet.state, SessionState::Down | SessionState::AdminDown);
-        if !(matches_discriminator || is_initial_packet) {
+        if self.is_for_other_session(packet) {
             return None;
         }
-        (self.remote_discriminator, self.remote_min_rx_interval) =
-            (packet.my_discriminator, packet.required_min_rx_interval);
-        if packet.is_final {
-            self.poll_pending = false;
-        }
-        self.remote_admin_down = packet.state == SessionState::AdminDown;
-        let interval = self
-            .profile
-            .min_rx_interval
-            .max(packet.desired_min_tx_interval);
-        self.detection_deadline = Some(now + interval * packet.detect_mult.into());
+        self.poll_pending &= !packet.is_final;
+        let interval = packet.desired_min_tx_interval;
+        let detection_time = interval.max(self.profile.min_rx_interval) * packet.detect_mult.into();
+        self.remote = Some((*packet, now + detection_time));
         match (self.state, packet.state) {
-            (SessionState::Init | SessionState::Up, SessionState::AdminDown)
-            | (SessionState::Up, SessionState::Down) => {
-                self.go_down(Diagnostic::NeighborSignaledDown);
+            (SessionState::Init | SessionState::Up, SessionState::AdminDown) => {
+                self.change_state(SessionState::Down, Diagnostic::NeighborSignaledDown);
             }
-            (SessionState::Down, SessionState::Down) => self.state = SessionState::Init,
+            (SessionState::Up, SessionState::Down) => {
+                self.failures += 1;
+                self.change_state(SessionState::Down, Diagnostic::NeighborSignaledDown);
+            }
+            (SessionState::Down, SessionState::Down) => {
+                self.change_state(SessionState::Init, self.diagnostic);
+            }
             (SessionState::Down, SessionState::Init)
             | (SessionState::Init, SessionState::Init | SessionState::Up) => {
-                (self.state, self.diagnostic) = (SessionState::Up, Diagnostic::None);
-                // Start a Poll Sequence, because the transmit interval is shorter in the Up state.
-                (self.poll_pending, self.next_tx_at) = (true, now);
+                self.change_state(SessionState::Up, Diagnostic::None);
             }
             _ => {}
         }
-        // The peer may apply the shorter interval immediately, so bring the next transmission
-        // forward.
-        self.next_tx_at = self
-            .next_tx_at
-            .min(now + self.desired_tx_interval().max(self.remote_min_rx_interval));
         packet.poll.then(|| ControlPacket {
             poll: false,
             is_final: true,
@@ -219,39 +131,47 @@ impl Session {
     }
 
     /// Runs the session's timers, and returns a packet if one is due. `jitter` is a random number
-    /// that shortens the next interval, so that systems do not synchronize (RFC 5880 section
-    /// 6.8.7).
+    /// that shortens the next interval, so that systems do not synchronize (section 6.8.7).
     pub(super) fn run_timers(&mut self, now: Instant, jitter: u32) -> Option<ControlPacket> {
-        if self
-            .detection_deadline
-            .is_some_and(|deadline| deadline <= now)
-        {
-            (self.detection_deadline, self.remote_discriminator) = (None, 0);
-            if self.state != SessionState::Down {
-                self.go_down(Diagnostic::DetectionTimeExpired);
-            }
+        let expired = self.remote.take_if(|(_, expires_at)| *expires_at <= now);
+        if expired.is_some() && self.state != SessionState::Down {
+            self.failures += u64::from(self.is_up());
+            self.change_state(SessionState::Down, Diagnostic::DetectionTimeExpired);
         }
-        if now < self.next_tx_at {
-            return None;
-        }
-        let interval = self.desired_tx_interval().max(self.remote_min_rx_interval);
-        let min_percent = 75;
-        let max_percent = if self.profile.detect_multiplier == 1 {
-            90
-        } else {
-            100
+        self.next_tx_at(now).filter(|due| *due <= now)?;
+        let max_percent = match self.profile.detect_multiplier {
+            1 => 90,
+            _ => 100,
         };
-        self.next_tx_at =
-            now + interval * (min_percent + jitter % (max_percent - min_percent + 1)) / 100;
-        // Send nothing while a passive session waits for its peer, or if the peer has asked for no
-        // periodic packets.
-        let silent = self.remote_discriminator == 0 && self.profile.passive
-            || self.is_up() && self.remote_min_rx_interval.is_zero();
-        (!silent).then(|| self.build_packet())
+        self.last_tx = Some((now, 75 + jitter % (max_percent - 74)));
+        Some(self.build_packet())
     }
 
-    fn go_down(&mut self, diagnostic: Diagnostic) {
-        (self.state, self.diagnostic, self.poll_pending) = (SessionState::Down, diagnostic, false);
+    /// Returns the time of the next periodic packet, or `None` while none may be sent (section
+    /// 6.8.7).
+    fn next_tx_at(&self, now: Instant) -> Option<Instant> {
+        let mut interval = self.desired_tx_interval();
+        match self.remote {
+            None if self.profile.passive => return None,
+            None => {}
+            Some((remote, _)) => {
+                let both_up = self.is_up() && remote.state == SessionState::Up;
+                let is_on_demand = remote.demand && both_up && !self.poll_pending;
+                if is_on_demand || remote.required_min_rx_interval.is_zero() {
+                    return None;
+                }
+                interval = interval.max(remote.required_min_rx_interval);
+            }
+        }
+        let after_last = |(sent_at, percent)| sent_at + interval * percent / 100;
+        Some(self.last_tx.map_or(now, after_last))
+    }
+
+    /// Enters a state, and makes a packet due that tells the peer.
+    fn change_state(&mut self, state: SessionState, diagnostic: Diagnostic) {
+        (self.state, self.diagnostic, self.last_tx) = (state, diagnostic, None);
+        // The transmit interval is shorter in the Up state, which needs a Poll Sequence.
+        self.poll_pending = self.is_up();
     }
 
     fn desired_tx_interval(&self) -> Duration {
@@ -267,9 +187,10 @@ impl Session {
             state: self.state,
             poll: self.poll_pending,
             is_final: false,
+            demand: false,
             detect_mult: self.profile.detect_multiplier,
             my_discriminator: self.local_discriminator,
-            your_discriminator: self.remote_discriminator,
+            your_discriminator: self.remote.map_or(0, |(packet, _)| packet.my_discriminator),
             desired_min_tx_interval: self.desired_tx_interval(),
             required_min_rx_interval: self.profile.min_rx_interval,
         }
@@ -278,7 +199,8 @@ impl Session {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+
     use super::*;
 
     const PROFILE: BfdConfig = BfdConfig {
@@ -289,62 +211,172 @@ mod tests {
         minimum_ttl: 254,
     };
 
-    /// Runs both sessions for `millis` simulated milliseconds, and returns the end time. Packets
-    /// are delivered only if `link_up` is set.
-    fn simulate(sides: &mut [Session; 2], from: Instant, millis: u64, link_up: bool) -> Instant {
-        let mut now = from;
-        for _ in 0..millis {
-            now += Duration::from_millis(1);
-            for side in 0..2 {
-                let mut packet = sides[side].run_timers(now, 7);
-                let mut to = 1 - side;
-                while let Some(sent) = packet.filter(|_| link_up) {
-                    let parsed = ControlPacket::parse(&sent.to_bytes()).unwrap();
-                    assert_eq!(parsed, sent);
-                    packet = sides[to].handle_packet(&parsed, now);
-                    to = 1 - to;
+    /// Two sessions and the link between them, in simulated time.
+    struct Simulation {
+        sides: [Session; 2],
+        now: Instant,
+        /// The last periodic packet of each side, with its time.
+        last_periodic: [Option<(ControlPacket, Instant)>; 2],
+        jitter: u32,
+    }
+
+    impl Simulation {
+        fn new(profiles: [BfdConfig; 2]) -> Self {
+            Self {
+                sides: [Session::new(profiles[0], 1), Session::new(profiles[1], 2)],
+                now: Instant::now(),
+                last_periodic: [None; 2],
+                jitter: 0,
+            }
+        }
+
+        /// Runs both sessions, and checks every packet. `delivers` says whether the packets of each
+        /// side arrive.
+        fn run(&mut self, duration: Duration, delivers: [bool; 2]) {
+            let end = self.now + duration;
+            loop {
+                let deadlines = self.sides.iter().map(|side| side.next_deadline(self.now));
+                let Some(due) = deadlines.flatten().min().filter(|due| *due <= end) else {
+                    self.now = end;
+                    return;
+                };
+                self.now = self.now.max(due);
+                for side in 0..2 {
+                    self.jitter += 7;
+                    let mut packet = self.sides[side].run_timers(self.now, self.jitter);
+                    if let Some(periodic) = packet {
+                        self.check_periodic_packet(side, periodic);
+                    }
+                    if !self.sides[side].is_up() {
+                        self.last_periodic[side] = None;
+                    }
+                    let mut from = side;
+                    while let Some(sent) = packet.filter(|_| delivers[from]) {
+                        assert!(!(sent.poll && sent.is_final));
+                        assert_eq!(ControlPacket::parse(&sent.to_bytes()), Some(sent));
+                        from = 1 - from;
+                        packet = self.sides[from].handle_packet(&sent, self.now);
+                        assert_eq!(packet.is_some_and(|reply| reply.is_final), sent.poll);
+                    }
                 }
             }
         }
-        now
-    }
 
-    #[test]
-    fn bfd_sessions_come_up_and_then_go_down_after_three_missed_packets() {
-        let start = Instant::now();
-        let mut sides = [1, 2].map(|discriminator| Session::new(PROFILE, discriminator, start));
-        let up = simulate(&mut sides, start, 3_000, true);
-        assert!(sides.iter().all(Session::is_up));
-        let later = simulate(&mut sides, up, 200, false);
-        assert!(
-            sides.iter().all(Session::is_up),
-            "went down before the detection time"
-        );
-        let later = simulate(&mut sides, later, 110, false);
-        assert!(
-            !sides.iter().any(Session::is_up),
-            "still up after the detection time"
-        );
-        simulate(&mut sides, later, 4_000, true);
-        assert!(sides.iter().all(Session::is_up), "did not come up again");
-    }
-
-    #[test]
-    fn malformed_packets_and_packets_of_other_sessions_are_ignored() {
-        let now = Instant::now();
-        let mut session = Session::new(PROFILE, 5, now);
-        let good = Session::new(PROFILE, 6, now).build_packet();
-        for len in 0..PACKET_LEN {
-            assert_eq!(ControlPacket::parse(&good.to_bytes()[..len]), None);
+        fn check_periodic_packet(&mut self, side: usize, packet: ControlPacket) {
+            let (own, other) = (self.sides[side].profile, self.sides[1 - side].profile);
+            assert!(!own.passive || packet.your_discriminator != 0);
+            let is_up = packet.state == SessionState::Up;
+            assert!(is_up || packet.desired_min_tx_interval >= SLOW_TX_INTERVAL);
+            let previous = self.last_periodic[side].replace((packet, self.now));
+            if let Some((_, sent_at)) = previous.filter(|(old, _)| is_up && *old == packet) {
+                let interval = own.min_tx_interval.max(other.min_rx_interval);
+                let gap = self.now - sent_at;
+                assert!((interval * 3 / 4..=interval).contains(&gap), "{gap:?}");
+            }
         }
-        let mut signed = good.to_bytes();
-        signed[1] |= 0b100;
-        assert_eq!(ControlPacket::parse(&signed), None);
+
+        /// Returns the time for which `side` tolerates silence while the session is up.
+        fn detection_time(&self, side: usize) -> Duration {
+            let (own, other) = (self.sides[side].profile, self.sides[1 - side].profile);
+            own.min_rx_interval.max(other.min_tx_interval) * other.detect_multiplier.into()
+        }
+
+        fn up_sides(&self) -> [bool; 2] {
+            self.sides.each_ref().map(Session::is_up)
+        }
+    }
+
+    fn any_profile() -> impl Strategy<Value = BfdConfig> {
+        (50_u64..1500, 50_u64..1500, 2_u8..6).prop_map(|(tx, rx, detect_multiplier)| BfdConfig {
+            min_tx_interval: Duration::from_millis(tx),
+            min_rx_interval: Duration::from_millis(rx),
+            detect_multiplier,
+            ..PROFILE
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 200, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn sessions_recover_from_any_outages_and_then_detect_a_failure_in_time(
+            mut profiles in [any_profile(), any_profile()],
+            is_passive in any::<bool>(),
+            outages in vec((0_u64..5000, any::<[bool; 2]>()), 0..8),
+            deaf_side in 0_usize..2,
+        ) {
+            profiles[0].passive = is_passive;
+            let mut simulation = Simulation::new(profiles);
+            for (millis, delivers) in outages {
+                simulation.run(Duration::from_millis(millis), delivers);
+            }
+            simulation.run(Duration::from_secs(15), [true; 2]);
+            prop_assert_eq!(simulation.up_sides(), [true; 2]);
+            for side in &mut simulation.sides {
+                side.take_failure_count();
+            }
+            simulation.run(Duration::from_secs(10), [true; 2]);
+
+            // One direction fails. The side that still receives learns of it from the other one.
+            let delivers = [deaf_side == 0, deaf_side == 1];
+            let (_, last_heard) = simulation.last_periodic[1 - deaf_side].unwrap();
+            let remaining = last_heard + simulation.detection_time(deaf_side) - simulation.now;
+            simulation.run(remaining - Duration::from_nanos(1), delivers);
+            prop_assert_eq!(simulation.up_sides(), [true; 2]);
+            simulation.run(Duration::from_nanos(1), delivers);
+            prop_assert!(!simulation.sides[deaf_side].is_up());
+            simulation.run(simulation.detection_time(1 - deaf_side), delivers);
+            prop_assert_eq!(simulation.up_sides(), [false; 2]);
+            prop_assert_eq!(simulation.sides.each_mut().map(Session::take_failure_count), [1; 2]);
+        }
+    }
+
+    /// Returns a session that is up, a packet of its peer, and the current time.
+    fn session_that_is_up() -> (Session, ControlPacket, Instant) {
+        let mut simulation = Simulation::new([PROFILE; 2]);
+        simulation.run(Duration::from_secs(3), [true; 2]);
+        let [session, peer] = simulation.sides;
+        assert!(session.is_up());
+        (session, peer.build_packet(), simulation.now)
+    }
+
+    #[test]
+    fn disabling_and_enabling_bfd_at_the_peer_is_no_failure() {
+        let (mut session, packet, now) = session_that_is_up();
+        for state in [SessionState::AdminDown, SessionState::Down] {
+            session.handle_packet(&ControlPacket { state, ..packet }, now);
+            assert!(!session.is_up());
+        }
+        session.run_timers(now + Duration::from_secs(10), 0);
+        assert_eq!(session.take_failure_count(), 0);
+    }
+
+    #[test]
+    fn a_peer_can_stop_or_slow_down_periodic_packets() {
+        let changes: [fn(&mut ControlPacket); 3] = [
+            |packet| packet.demand = true,
+            |packet| packet.required_min_rx_interval = Duration::ZERO,
+            |packet| packet.required_min_rx_interval = Duration::from_secs(1),
+        ];
+        for change in changes {
+            let (mut session, mut packet, now) = session_that_is_up();
+            change(&mut packet);
+            session.handle_packet(&packet, now);
+            let later = now + Duration::from_millis(250);
+            assert_eq!(session.run_timers(later, 0), None, "{packet:?}");
+        }
+    }
+
+    #[test]
+    fn packets_of_other_sessions_are_ignored() {
+        let (mut session, packet, now) = session_that_is_up();
         let other_session = ControlPacket {
             your_discriminator: 7,
-            ..good
+            state: SessionState::Down,
+            poll: true,
+            ..packet
         };
         assert_eq!(session.handle_packet(&other_session, now), None);
-        assert_eq!(session.state, SessionState::Down);
+        assert!(session.is_up());
     }
 }

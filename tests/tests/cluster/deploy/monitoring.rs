@@ -39,7 +39,12 @@ const UNREACHABLE_BGP_PEER: &str = "\
 apiVersion: metallb.io/v1beta2
 kind: BGPPeer
 metadata: {name: absent, namespace: metallb-system}
-spec: {myASN: 64512, peerASN: 64513, peerAddress: 192.168.56.1}
+spec: {myASN: 64512, peerASN: 64513, peerAddress: 192.168.56.1, bfdProfile: default}
+---
+apiVersion: metallb.io/v1beta1
+kind: BFDProfile
+metadata: {name: default, namespace: metallb-system}
+spec: {}
 ---
 apiVersion: metallb.io/v1beta1
 kind: BGPAdvertisement
