@@ -21,6 +21,15 @@ fn main() -> io::Result<()> {
     for (name, line) in seed_control_messages() {
         write_seed(&root, "control", name, format!("{line}\n").as_bytes())?;
     }
+    for (target, seeds) in [
+        ("bgp", seed_bgp_streams()),
+        ("bfd", seed_bfd_packets()),
+        ("dhcp", seed_dhcp_replies()),
+    ] {
+        for (name, bytes) in seeds {
+            write_seed(&root, target, name, &bytes)?;
+        }
+    }
     Ok(())
 }
 
@@ -234,6 +243,86 @@ fn arp_request() -> Vec<u8> {
 
 fn icmp_message(icmp_type: u8, code: u8, body: &[u8]) -> Vec<u8> {
     [&[icmp_type, code, 0, 0, 0, 1, 0, 1], body].concat()
+}
+
+fn seed_bgp_streams() -> Vec<(&'static str, Vec<u8>)> {
+    let message =
+        |kind: u8, body: &[u8]| [&[0xff; 16], &[0, 19 + body.len() as u8, kind][..], body].concat();
+    let open =
+        |parameters: &[u8]| message(1, &[&[4, 0xfc, 1, 0, 90, 10, 0, 0, 1], parameters].concat());
+    // IPv4 unicast, SR policy, a 4-octet AS number and extended next hops.
+    let capabilities = [
+        1, 4, 0, 1, 0, 1, 1, 4, 0, 1, 0, 73, 65, 4, 0, 0, 0xfc, 1, 5, 6, 0, 1, 0, 1, 0, 2,
+    ];
+    let update = message(2, &[0, 2, 8, 10, 0, 4, 0x40, 1, 1, 0, 8, 11]);
+    vec![
+        ("open", open(&[&[28, 2, 26], &capabilities[..]].concat())),
+        (
+            "open-extended",
+            open(&[&[255, 255, 0, 29, 2, 0, 26], &capabilities[..]].concat()),
+        ),
+        ("session", [open(&[0]), message(4, &[]), update].concat()),
+        ("refresh", message(5, &[0, 2, 0, 1])),
+        ("shutdown", message(3, b"\x06\x02\x0bmaintenance")),
+    ]
+}
+
+fn seed_bfd_packets() -> Vec<(&'static str, Vec<u8>)> {
+    let packet = |flags: u8, your_discriminator: u8, trailer: &[u8]| {
+        let length = 24 + trailer.len() as u8;
+        let header = [
+            0x20,
+            flags,
+            3,
+            length,
+            0,
+            0,
+            0,
+            1,
+            0,
+            0,
+            0,
+            your_discriminator,
+        ];
+        [&header, &[0, 4, 0x93, 0xe0].repeat(3)[..], trailer].concat()
+    };
+    vec![
+        ("down", packet(0x40, 0, &[])),
+        ("init-padded", packet(0x80, 2, &[0; 8])),
+        ("up-poll", packet(0xe0, 2, &[])),
+        ("up-demand", packet(0xca, 2, &[])),
+        ("password", packet(0xc4, 2, b"\x01\x08\x01ferry")),
+    ]
+}
+
+fn seed_dhcp_replies() -> Vec<(&'static str, Vec<u8>)> {
+    let reply = |options: &[u8], file: &[u8]| {
+        let mut bytes = vec![
+            2, 1, 6, 0, 0, 0, 0, 7, 0, 0, 0x80, 0, 0, 0, 0, 0, 10, 0, 0, 50,
+        ];
+        bytes.resize(108, 0);
+        bytes.extend(file);
+        bytes.resize(236, 0);
+        [
+            &bytes[..],
+            &[99, 130, 83, 99, 54, 4, 10, 0, 0, 1],
+            options,
+            &[255],
+        ]
+        .concat()
+    };
+    let ack = [
+        53, 1, 5, 51, 4, 0, 0, 14, 16, 58, 4, 0, 0, 7, 8, 59, 4, 0, 0, 12, 78,
+    ];
+    vec![
+        ("offer", reply(&[53, 1, 2, 51, 4, 0, 0, 14, 16], &[])),
+        ("ack", reply(&ack, &[])),
+        ("nak", reply(b"\x35\x01\x06\x38\x0flease not found", &[])),
+        (
+            "overload",
+            reply(&[53, 1, 5, 52, 1, 1, 51, 2, 0, 0], &[51, 2, 14, 16, 255]),
+        ),
+    ]
 }
 
 /// Returns named requests and replies in the JSON line format of the control socket.

@@ -85,6 +85,7 @@ mod machine;
 mod manifests;
 mod properties;
 mod reference_parser;
+mod router_protocols;
 mod view;
 
 pub(crate) use machine::{EbpfContext, Global, btf_maps, helpers, macros, programs};
@@ -94,3 +95,4 @@ pub(crate) use aya_ebpf_bindings::bindings;
 pub use control::check_control_protocol;
 pub use manifests::check_manifest;
 pub use properties::check_packet;
+pub use router_protocols::{check_bfd_packet, check_bgp_stream, check_dhcp_reply};

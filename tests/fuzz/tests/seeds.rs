@@ -86,3 +86,18 @@ fn mutated_manifests_compile_or_are_rejected_without_panic() {
 fn mutated_control_socket_requests_are_answered_or_rejected_without_panic() {
     fuzz_with_seeds(naru_fuzz::check_control_protocol, "seeds/control", 20_000);
 }
+
+#[test]
+fn mutated_bgp_streams_are_parsed_or_answered_with_a_notification() {
+    fuzz_with_seeds(naru_fuzz::check_bgp_stream, "seeds/bgp", 50_000);
+}
+
+#[test]
+fn mutated_bfd_packets_are_accepted_exactly_if_rfc_5880_allows() {
+    fuzz_with_seeds(naru_fuzz::check_bfd_packet, "seeds/bfd", 50_000);
+}
+
+#[test]
+fn mutated_dhcp_replies_are_parsed_regardless_of_unknown_options() {
+    fuzz_with_seeds(naru_fuzz::check_dhcp_reply, "seeds/dhcp", 20_000);
+}

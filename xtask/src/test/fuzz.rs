@@ -19,6 +19,9 @@ pub(crate) const HELP: &str = "\
 packet      any frame through the kernel part's parser, rewriters and answers, on the host
 manifests   any text as Kubernetes YAML, through to what the maps would hold
 control     any bytes at the agent's control socket, and as its reply
+bgp         any bytes as the stream from a BGP peer
+bfd         any bytes as a BFD control packet
+dhcp        any bytes as a DHCP server's reply
 
 Each search begins with the inputs in tests/fuzz/seeds and with those that earlier searches found worth
 keeping, in target/fuzz/corpus. `cargo run -p naru-fuzz --example seeds` writes the seeds of packets
@@ -58,6 +61,9 @@ enum FuzzTarget {
     Packet,
     Manifests,
     Control,
+    Bgp,
+    Bfd,
+    Dhcp,
 }
 
 /// Runs `cargo xtask fuzz`.
@@ -133,6 +139,9 @@ impl FuzzTarget {
             Self::Packet => "tests/fuzz/seeds/packet",
             Self::Manifests => "lb-userspace/tests/golden",
             Self::Control => "tests/fuzz/seeds/control",
+            Self::Bgp => "tests/fuzz/seeds/bgp",
+            Self::Bfd => "tests/fuzz/seeds/bfd",
+            Self::Dhcp => "tests/fuzz/seeds/dhcp",
         }
     }
 
