@@ -318,6 +318,10 @@ pub(crate) struct GossipArgs {
           default_value_if("quick", "true", "5"),
           value_parser = clap::value_parser!(u8).range(4..=50))]
     pub(crate) nodes: Vec<u8>,
+    /// Size of a further group whose membership is only simulated; 0 for none
+    #[arg(long, value_name = "N", default_value_t = 250, default_value_if("quick", "true", "50"),
+          value_parser = parse_simulated_group_size)]
+    pub(crate) simulated: u16,
     /// Duration of the measurement at each size
     #[arg(long, value_name = "N", default_value_t = 30, default_value_if("quick", "true", "5"),
           value_parser = clap::value_parser!(u64).range(1..=3600))]
@@ -327,6 +331,13 @@ pub(crate) struct GossipArgs {
     pub(crate) naru: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) common: CommonArgs,
+}
+
+fn parse_simulated_group_size(text: &str) -> Result<u16, String> {
+    match text.parse::<u16>() {
+        Ok(size @ (0 | 10..=500)) => Ok(size),
+        _ => Err("0, or a number from 10 to 500".to_owned()),
+    }
 }
 
 fn parse_power_of_two(text: &str) -> Result<u32, String> {

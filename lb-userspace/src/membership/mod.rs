@@ -84,24 +84,29 @@ impl Membership {
         options: Options,
         renew_lease: impl FnMut() + Send + 'static,
     ) -> Result<Self, MembershipError> {
-        let identity = BoundIdentity::bind(&options, options.gossip_address)?;
-        let (mut membership, gossip_loop) = Self::with_gossip_loop(options, Box::new(renew_lease));
+        let (mut membership, gossip_task) = Self::with_gossip_task(options, renew_lease)?;
         let runtime = runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
         let thread = thread::Builder::new().name("gossip".to_owned());
         membership.thread = Some(thread.spawn(move || {
             crate::thread_priority::raise_thread_priority();
-            runtime.block_on(gossip_loop.run(identity))
+            runtime.block_on(gossip_task)
         })?);
         Ok(membership)
     }
 
-    /// Creates a handle, and the loop that it controls.
-    fn with_gossip_loop(
+    /// Creates a handle, and the task that [`Self::start`] runs in a thread of its own. A simulation
+    /// can run many such tasks in one thread.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the address is not local or is in use, or if the state directory is not writable.
+    pub fn with_gossip_task(
         options: Options,
-        renew_lease: Box<dyn FnMut() + Send>,
-    ) -> (Self, GossipLoop) {
+        renew_lease: impl FnMut() + Send + 'static,
+    ) -> Result<(Self, impl Future<Output = Result<(), MembershipError>>), MembershipError> {
+        let identity = BoundIdentity::bind(&options, options.gossip_address)?;
         let (view_sender, view) = watch::channel(MembershipView::default());
         let (peer_sender, messages_to_peers) = mpsc::channel(PEER_QUEUE_LEN);
         let (messages_from_peers, peer_receiver) = mpsc::channel(PEER_QUEUE_LEN);
@@ -136,9 +141,9 @@ impl Membership {
             agent_signals: membership.agent_signals.subscribe(),
             messages_from_peers,
             messages_to_peers,
-            renew_lease,
+            renew_lease: Box::new(renew_lease),
         };
-        (membership, gossip_loop)
+        Ok((membership, gossip_loop.run(identity)))
     }
 
     /// Returns the two ends of a datagram service to the agents of the other nodes, on the first
@@ -154,6 +159,11 @@ impl Membership {
         view.converged &=
             view.rediscovery_requests_handled == self.agent_signals.borrow().rediscovery_requests;
         view
+    }
+
+    /// Returns the sequence number of the current view.
+    pub fn view_sequence(&self) -> u64 {
+        self.view.borrow().sequence
     }
 
     /// Makes this node rediscover its peers by listening to gossip for half as long as at startup.

@@ -1,5 +1,7 @@
 //! The `gossip` benchmark: measures the traffic and the CPU time of idle agents in a large group.
 
+mod simulation;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::Ipv4Addr;
@@ -65,7 +67,38 @@ pub(crate) fn run_benchmark(args: &GossipArgs) -> Result<Report> {
         });
         report.performance_targets_met.push((description, is_met));
     }
+    if args.simulated > 0 {
+        add_simulated_group(args, &mut report)?;
+    }
     Ok(report)
+}
+
+fn add_simulated_group(args: &GossipArgs, report: &mut Report) -> Result<()> {
+    let node_count = usize::from(args.simulated);
+    println!("{node_count} nodes: simulating their membership …");
+    let duration = Duration::from_secs(args.seconds);
+    let group = simulation::simulate_group(node_count, VIP_COUNT.into(), duration)?;
+    let [median, worst] = [0.5, 1.0].map(|share| quantile(&group.kb_per_second, share));
+    let title =
+        format!("The membership of {node_count} simulated nodes with {VIP_COUNT} virtual IPs");
+    let row = Row::new(&title, "owns nothing")
+        .with_cell("sent, kB/s", format!("{median:.1} ({worst:.1})"))
+        .with_json_value("kb_per_s", group.kb_per_second)
+        .with_cell(
+            "mean CPU time, ms/s",
+            format!("{:.1}", group.cpu_ms_per_second),
+        )
+        .with_json_value("cpu_ms_per_s", group.cpu_ms_per_second)
+        .with_number(
+            "all know of a stopped agent after, ms",
+            "detection_ms",
+            group.detection_time.as_millis() as f64,
+        );
+    report.rows.push(row);
+    let is_met = worst <= MAX_KB_PER_SECOND && group.cpu_ms_per_second <= MAX_CPU_MS_PER_SECOND;
+    let description = format!("{node_count} simulated nodes: the same limits hold");
+    report.performance_targets_met.push((description, is_met));
+    Ok(())
 }
 
 fn measure_idle_cluster(args: &GossipArgs, node_count: u8) -> Result<Vec<NodeCost>> {
