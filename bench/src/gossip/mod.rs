@@ -36,9 +36,17 @@ struct Counters {
     agent_cpu_time: Duration,
 }
 
+/// A node's part in the elections, which decides whether it takes part in fast heartbeats.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Bystander,
+    Successor,
+    Owner,
+}
+
 /// The cost of one node during the measurement.
 struct NodeCost {
-    owns_vip: bool,
+    role: Role,
     kb_per_second: f64,
     cpu_ms_per_second: f64,
 }
@@ -48,20 +56,23 @@ pub(crate) fn run_benchmark(args: &GossipArgs) -> Result<Report> {
     let mut report = Report::default();
     for &node_count in &args.nodes {
         let costs = measure_idle_cluster(args, node_count)?;
-        let (owners, others): (Vec<_>, Vec<_>) = costs.into_iter().partition(|cost| cost.owns_vip);
         let title = format!("An idle group of {node_count} nodes with {VIP_COUNT} virtual IPs");
-        report
-            .rows
-            .push(summarize_costs(Row::new(&title, "owns nothing"), &others));
-        report.rows.push(summarize_costs(
-            Row::new(&title, "owns an address"),
-            &owners,
-        ));
+        let with_role = |role| costs.iter().filter(move |cost| cost.role == role);
+        for (role, name) in [
+            (Role::Bystander, "owns nothing"),
+            (Role::Successor, "owns nothing, but is a successor"),
+            (Role::Owner, "owns an address"),
+        ] {
+            let costs: Vec<_> = with_role(role).collect();
+            report.rows.extend(
+                (!costs.is_empty()).then(|| summarize_costs(Row::new(&title, name), &costs)),
+            );
+        }
         let description = format!(
-            "{node_count} nodes: a node that owns nothing sends at most {MAX_KB_PER_SECOND} kB/s \
-             and uses at most {MAX_CPU_MS_PER_SECOND} ms/s"
+            "{node_count} nodes: a node that is neither owner nor successor sends at most \
+             {MAX_KB_PER_SECOND} kB/s and uses at most {MAX_CPU_MS_PER_SECOND} ms/s"
         );
-        let is_met = others.iter().all(|cost| {
+        let is_met = with_role(Role::Bystander).all(|cost| {
             cost.kb_per_second <= MAX_KB_PER_SECOND
                 && cost.cpu_ms_per_second <= MAX_CPU_MS_PER_SECOND
         });
@@ -126,6 +137,7 @@ fn measure_idle_cluster(args: &GossipArgs, node_count: u8) -> Result<Vec<NodeCos
             .collect::<Result<Vec<_>>>()
     };
     let owners = find_owners(&cluster)?;
+    let successors = find_successors(&cluster)?;
     let before = read_all()?;
     sleep(Duration::from_secs(args.seconds));
     let after = read_all()?;
@@ -140,7 +152,11 @@ fn measure_idle_cluster(args: &GossipArgs, node_count: u8) -> Result<Vec<NodeCos
         let seconds = (after.read_at - before.read_at).as_secs_f64();
         let cpu_time = after.agent_cpu_time - before.agent_cpu_time;
         NodeCost {
-            owns_vip: owners.contains(agent.node_name()),
+            role: match agent.node_name() {
+                name if owners.contains(name) => Role::Owner,
+                name if successors.contains(name) => Role::Successor,
+                _ => Role::Bystander,
+            },
             kb_per_second: (after.bytes_sent - before.bytes_sent) as f64 / 1000.0 / seconds,
             cpu_ms_per_second: cpu_time.as_secs_f64() * 1000.0 / seconds,
         }
@@ -176,6 +192,20 @@ fn find_owners(cluster: &Cluster) -> Result<BTreeSet<String>> {
     cluster.services().iter().map(find_owner).collect()
 }
 
+/// Returns the nodes that come second in the election for a VIP.
+fn find_successors(cluster: &Cluster) -> Result<BTreeSet<String>> {
+    let agent = cluster
+        .agents()
+        .next()
+        .context("the cluster has no agent")?;
+    let find_successor = |service: &ServiceSpec| {
+        let election = agent.run_cli_json(&["owner", &service.address.to_string()])?;
+        let successor = election["order"][1]["node"].as_str().map(str::to_owned);
+        successor.with_context(|| format!("{} has no successor", service.address))
+    };
+    cluster.services().iter().map(find_successor).collect()
+}
+
 /// Reads the bytes that a node's uplink has sent, and the CPU time of all threads of its agent.
 fn read_counters(agent: &Agent) -> Result<Counters> {
     let node = agent.node_name();
@@ -200,9 +230,9 @@ fn read_counters(agent: &Agent) -> Result<Counters> {
 }
 
 /// Adds the number of nodes, and the median and worst value of each cost, to `row`.
-fn summarize_costs(row: Row, costs: &[NodeCost]) -> Row {
+fn summarize_costs(row: Row, costs: &[&NodeCost]) -> Row {
     let add_column = |row: Row, heading: &str, json_key: &str, get: fn(&NodeCost) -> f64| {
-        let values: Vec<f64> = costs.iter().map(get).collect();
+        let values: Vec<f64> = costs.iter().copied().map(get).collect();
         let text = format!(
             "{:.1} ({:.1})",
             quantile(&values, 0.5),

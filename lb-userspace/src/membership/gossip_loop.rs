@@ -63,9 +63,8 @@ impl GossipLoop {
             if readiness.compute_election_overrides(now) != overrides {
                 continue;
             }
-            let deadline = protocol
-                .next_deadline(now)
-                .min(readiness.next_check_time(now));
+            let next_check = stop_at.unwrap_or_else(|| readiness.next_check_time(now));
+            let deadline = protocol.next_deadline(now).min(next_check);
             tokio::select! {
                 result = protocol.wait_for_activity() => result?,
                 () = sleep_until(deadline) => {}

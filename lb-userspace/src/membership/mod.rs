@@ -213,9 +213,10 @@ impl Membership {
     /// this sequence number. Without this acknowledgement, the kernel soon stops answering ARP and
     /// NDP for them.
     pub fn acknowledge_view(&self, sequence: u64) {
-        self.agent_signals.send_modify(|signals| {
-            signals.acked_view_sequence = sequence;
+        // A mere heartbeat does not wake the gossip thread, which reads it in its next iteration.
+        self.agent_signals.send_if_modified(|signals| {
             signals.main_loop_heartbeat += 1;
+            std::mem::replace(&mut signals.acked_view_sequence, sequence) != sequence
         });
     }
 

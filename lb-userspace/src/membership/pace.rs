@@ -13,7 +13,7 @@ pub(super) const FAST_INTERVAL: Duration = Duration::from_millis(50);
 const FAST_FANOUT: usize = 3;
 /// Number of fast rounds after a change.
 const FAST_ROUNDS: u8 = 3;
-const MIN_SLOW_INTERVAL: Duration = Duration::from_millis(500);
+const MIN_SLOW_INTERVAL: Duration = Duration::from_secs(1);
 const SLOW_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(10);
 /// Number of slow intervals after which the heartbeat of every live member has almost certainly
 /// been relayed to this node.

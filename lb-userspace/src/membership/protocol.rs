@@ -470,7 +470,7 @@ impl Protocol {
     fn contact_seeds_if_due(&mut self, is_listening: bool, now: Instant) {
         let interval = match is_listening || self.members.len() <= 1 {
             true => SEED_RETRY_INTERVAL,
-            false => 2 * self.pace.slow_interval(),
+            false => self.pace.slow_interval(),
         };
         if self
             .seeds_contacted_at

@@ -10,8 +10,9 @@ use tokio::time::Instant;
 /// Duration of the announce lease. It is shorter than the silence after which peers give up on an
 /// agent, so a node stops answering before another one starts.
 pub const ANNOUNCE_LEASE: Duration = Duration::from_millis(500);
-/// Maximum time between two renewals of the lease.
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum time between two renewals of the lease. It is just longer than the interval between pings
+/// to the ring neighbour, so that an idle member does not wake up for the lease alone.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(210);
 /// Interval of the checks while the end of a listening period or an acknowledgement is awaited.
 const TRANSITION_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Time to listen to gossip before the view counts as converged, after startup or after the process

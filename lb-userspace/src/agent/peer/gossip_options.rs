@@ -2,7 +2,9 @@
 //! them.
 
 use std::{
+    fs,
     net::{IpAddr, SocketAddr},
+    os::unix::fs::MetadataExt,
     path::PathBuf,
     time::Duration,
 };
@@ -31,12 +33,34 @@ pub struct GossipOptions {
     pub heartbeat_interval: Duration,
 }
 
+/// The inode, the length and the time of the last change of each key file that exists.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct KeyFileStamps([Option<(u64, u64, i64, i64)>; 2]);
+
 impl GossipOptions {
     /// Reads the key, and the second key if its file exists.
     pub(crate) fn load_keys(&self) -> Result<GossipKeys, KeyError> {
-        let mut second = self.key_file.clone().into_os_string();
-        second.push(SECOND_KEY_SUFFIX);
-        GossipKeys::load(&self.key_file, second.as_ref())
+        GossipKeys::load(&self.key_file, &self.second_key_file())
+    }
+
+    /// Returns a value that changes whenever one of the key files does.
+    pub(crate) fn stat_key_files(&self) -> KeyFileStamps {
+        let stat = |path: &PathBuf| {
+            let metadata = fs::metadata(path).ok()?;
+            Some((
+                metadata.ino(),
+                metadata.len(),
+                metadata.ctime(),
+                metadata.ctime_nsec(),
+            ))
+        };
+        KeyFileStamps([&self.key_file, &self.second_key_file()].map(stat))
+    }
+
+    fn second_key_file(&self) -> PathBuf {
+        let mut path = self.key_file.clone().into_os_string();
+        path.push(SECOND_KEY_SUFFIX);
+        path.into()
     }
 
     /// Chooses the address to gossip from. `internal_ip` is the first address in this node's Node

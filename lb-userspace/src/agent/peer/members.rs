@@ -15,7 +15,7 @@ use lb_node::{
 };
 use lb_source::ConfigSource;
 
-use super::gossip_options::GossipOptions;
+use super::gossip_options::{GossipOptions, KeyFileStamps};
 use crate::{
     agent::{Options, persist::PersistedState, source::ConfigSourceState},
     election::{self, MemberElectionState},
@@ -64,6 +64,7 @@ pub(crate) struct GossipState {
     /// The features that each peer last advertised. A node's BPF program keeps forwarding while its
     /// agent is down, so an entry outlives the peer's membership.
     peer_features: BTreeMap<String, ForwardingFeatures>,
+    key_file_stamps: KeyFileStamps,
     /// The error of the last attempt to read the key files again, if it failed.
     pub(crate) key_reload_error: Option<String>,
     /// The address allocations that the other members have published.
@@ -97,6 +98,7 @@ impl GossipState {
             membership_view: MembershipView::default(),
             known_peers: persisted.known_peers.clone(),
             peer_features: implied.chain(persisted.peer_features.clone()).collect(),
+            key_file_stamps: KeyFileStamps::default(),
             key_reload_error: None,
             peer_address_allocations: PeerAllocations::default(),
             is_shutting_down: false,
@@ -136,12 +138,18 @@ impl GossipState {
         })
     }
 
-    /// Reads the key files again, so that a change of the key needs no restart. If they are invalid,
+    /// Reads changed key files again, so that a change of the key needs no restart. If they are invalid,
     /// the keys stay as they are.
     pub(crate) fn reload_keys(&mut self) {
         let (Some(membership), Some(options)) = (&self.membership, &self.options) else {
             return;
         };
+        let stamps = options.stat_key_files();
+        if std::mem::replace(&mut self.key_file_stamps, stamps) == self.key_file_stamps
+            && self.key_reload_error.is_none()
+        {
+            return;
+        }
         let error = match options.load_keys() {
             Ok(keys) => {
                 if membership.settings().keys != keys {
