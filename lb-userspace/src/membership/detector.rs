@@ -234,6 +234,7 @@ impl FailureDetector {
     pub(super) fn poll_probes(&mut self, now: Instant) -> Vec<Probe> {
         let absent_interval = self.absent_peer_interval();
         let mut probes = Vec::new();
+        let mut has_live_peer_gone_down = false;
         for (&address, peer) in &mut self.peers {
             let (retry_interval, node_timeout) = match peer.watch {
                 _ if self.uses_timing_of_older_release => (RETRY_INTERVAL, AGENT_TIMEOUT),
@@ -251,6 +252,7 @@ impl FailureDetector {
             let is_kernel_probe_due = peer.kernel.count_miss_if_due(now);
             let status = peer.judge_status(node_timeout, retry_interval, now);
             self.has_new_verdicts |= std::mem::replace(&mut peer.status, status) != status;
+            has_live_peer_gone_down |= was_live && matches!(status, PeerStatus::Down(_));
             let is_absent = matches!(status, PeerStatus::Silent | PeerStatus::Down(_));
             if is_ping_due {
                 let misses = peer.agent.misses;
@@ -277,19 +279,20 @@ impl FailureDetector {
                 probes.push(Probe::Kernel(address));
             }
         }
-        self.suspect_all_if_cut_off(now);
-        probes
-    }
-
-    /// Checks all peers if one does not answer and nobody else has sent anything, because no report
-    /// reaches a node that is cut off.
-    fn suspect_all_if_cut_off(&mut self, now: Instant) {
-        let is_failing = |peer: &Peer| peer.agent.misses >= MISSED_HEARTBEATS;
-        if now - self.last_datagram_at >= NODE_TIMEOUT && self.peers.values().any(is_failing) {
+        // The nodes of a rack fail together, and then the nodes that watch them are among them.
+        if has_live_peer_gone_down || self.is_cut_off(now) {
             for peer in self.peers.values_mut() {
                 peer.agent.start_probing(now);
             }
         }
+        probes
+    }
+
+    /// Returns whether a peer does not answer and nobody else has sent anything. No report about other
+    /// peers reaches a node that is cut off.
+    fn is_cut_off(&self, now: Instant) -> bool {
+        let is_failing = |peer: &Peer| peer.agent.misses >= MISSED_HEARTBEATS;
+        now - self.last_datagram_at >= NODE_TIMEOUT && self.peers.values().any(is_failing)
     }
 
     fn absent_peer_interval(&self) -> Duration {

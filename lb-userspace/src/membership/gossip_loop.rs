@@ -1,7 +1,7 @@
 //! The loop of the gossip thread. It runs the protocol, passes state and views between the protocol
 //! and the agent, and renews the announce lease.
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::{
     sync::{mpsc, watch},
@@ -17,6 +17,9 @@ use super::{
     socket::GossipCounters,
     view::MembershipView,
 };
+
+/// Interval between attempts to bind a new address, which may still be tentative.
+const REBIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The gossip thread's options, and its ends of the channels to the agent.
 pub(super) struct GossipLoop {
@@ -39,6 +42,7 @@ impl GossipLoop {
         // `None` if the local state must be published again.
         let mut published_overrides = None;
         let mut stop_at = None;
+        let mut next_rebind_at = Instant::now();
         loop {
             let now = Instant::now();
             let signals = *self.agent_signals.borrow_and_update();
@@ -72,12 +76,21 @@ impl GossipLoop {
                 Ok(()) = self.local_state.changed() => published_overrides = None,
                 Some(message) = self.messages_to_peers.recv() => protocol.send_peer_message(message),
                 Ok(()) = self.settings.changed() => {
-                    if let Some(restarted) = self.restart_on_new_address(&protocol).await {
+                    protocol.apply_settings(self.settings.borrow().clone(), Instant::now());
+                }
+            }
+            let address = self.settings.borrow().gossip_address;
+            if address != protocol.local_address() && next_rebind_at <= now {
+                // The address is part of a member's identity, so this node joins anew.
+                match self.restart_protocol_at(address).await {
+                    Ok(restarted) => {
                         protocol = restarted;
                         readiness.restart_listening(Instant::now());
                         published_overrides = None;
-                    } else {
-                        protocol.apply_settings(self.settings.borrow().clone(), Instant::now());
+                    }
+                    Err(error) => {
+                        tracing::error!("{error}; trying again");
+                        next_rebind_at = now + REBIND_RETRY_INTERVAL;
                     }
                 }
             }
@@ -93,20 +106,12 @@ impl GossipLoop {
         Protocol::start(identity, &self.options, settings, counters, inbox).await
     }
 
-    /// Joins the group anew if the agent has chosen another address, because the address is part of a
-    /// member's identity.
-    async fn restart_on_new_address(&mut self, protocol: &Protocol) -> Option<Protocol> {
-        let address = self.settings.borrow().gossip_address;
-        if address == protocol.local_address() {
-            return None;
-        }
-        let restarted = match BoundIdentity::bind(&self.options, address) {
-            Ok(identity) => self.start_protocol(identity).await,
-            Err(error) => Err(error),
-        };
-        restarted
-            .inspect_err(|error| tracing::error!("{error}"))
-            .ok()
+    async fn restart_protocol_at(
+        &mut self,
+        address: SocketAddr,
+    ) -> Result<Protocol, MembershipError> {
+        let identity = BoundIdentity::bind(&self.options, address)?;
+        self.start_protocol(identity).await
     }
 
     fn read_local_state(&mut self, overrides: ElectionOverrides) -> MemberState {

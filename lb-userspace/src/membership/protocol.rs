@@ -338,6 +338,7 @@ impl Protocol {
         self.detector.record_agent_answer(peer, now);
         if !self.roster.record_answer(peer, responder, now) {
             self.replica.start_exchange(delivered_by);
+            self.pace.record_news();
         }
     }
 
@@ -373,8 +374,11 @@ impl Protocol {
             return;
         }
         let ([_, latest_heartbeat], sampled_at) = self.recent_heartbeats;
-        if now - sampled_at >= MAX_ANSWER_AGE / 2 {
-            self.recent_heartbeats = ([latest_heartbeat, self.roster.local_heartbeat()], now);
+        let heartbeat = self.roster.local_heartbeat();
+        if now - sampled_at >= MAX_ANSWER_AGE {
+            self.recent_heartbeats = ([heartbeat; 2], now);
+        } else if now - sampled_at >= MAX_ANSWER_AGE / 2 {
+            self.recent_heartbeats = ([latest_heartbeat, heartbeat], now);
         }
         let roster = &mut self.roster;
         let change = self
@@ -383,6 +387,10 @@ impl Protocol {
             .await;
         if change == RosterChange::Runs {
             self.update_probed_peers(now);
+            // An agent can restart before any node has missed it.
+            for address in std::mem::take(&mut self.roster.addresses_of_new_runs) {
+                self.detector.suspect_peer(address, now);
+            }
         }
         if change != RosterChange::None {
             self.pace.record_news();
@@ -447,7 +455,8 @@ impl Protocol {
                 }
             }
             Probe::Kernel(peer) => {
-                if let Err(error) = self.host_prober.send_probe(peer.ip()) {
+                let macs = self.roster.find_mac_addresses(peer);
+                if let Err(error) = self.host_prober.send_probe(peer.ip(), macs) {
                     tracing::debug!(%peer, %error, "cannot probe the peer's kernel");
                 }
             }

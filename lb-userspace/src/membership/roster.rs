@@ -13,6 +13,7 @@ use std::{
 };
 
 use chitchat::{Chitchat, ChitchatId};
+use lb_node::net::Mac;
 use tokio::time::Instant;
 
 use super::{
@@ -31,6 +32,8 @@ pub(super) struct Roster {
     /// The run at each address that answers, once its current state has arrived. Before that, this
     /// node would act on the state from before a partition.
     admitted_runs: BTreeMap<SocketAddr, ChitchatId>,
+    /// The addresses at which a run has appeared that has not been pinged since.
+    pub(super) addresses_of_new_runs: BTreeSet<SocketAddr>,
     /// The address of another node that uses this node's name. Stored so that the error is logged
     /// only once.
     peer_with_same_name: Option<SocketAddr>,
@@ -62,6 +65,7 @@ impl Roster {
             runs: BTreeMap::new(),
             unconfirmed_answers: BTreeMap::new(),
             admitted_runs: BTreeMap::new(),
+            addresses_of_new_runs: BTreeSet::new(),
             peer_with_same_name: None,
         }
     }
@@ -73,6 +77,7 @@ impl Roster {
         for (id, node_state) in node_states {
             if !self.runs.contains_key(id) {
                 change = RosterChange::Runs;
+                self.addresses_of_new_runs.insert(id.gossip_advertise_addr);
                 self.runs.insert(id.clone(), AgentRun::new(id, now));
             }
             let Some(run) = self.runs.get_mut(id) else {
@@ -116,6 +121,12 @@ impl Roster {
     pub(super) fn does_peer_answer_pings(&self, address: SocketAddr) -> Option<bool> {
         let run = self.find_latest_run_at(address)?;
         Some(run.state.answers_pings)
+    }
+
+    /// Returns the MAC addresses that the agent at `address` has published.
+    pub(super) fn find_mac_addresses(&self, address: SocketAddr) -> Option<&BTreeSet<Mac>> {
+        let macs = &self.find_latest_run_at(address)?.state.interface_macs;
+        (!macs.is_empty()).then_some(macs)
     }
 
     /// Returns the run at `address` that was heard of most recently.
@@ -184,7 +195,8 @@ impl Roster {
         self.has_unconfirmed_answers() || self.peer_addresses().any(is_unknown)
     }
 
-    /// Returns the addresses of the admitted runs of which nothing has been heard for `max_age`.
+    /// Returns the addresses of the admitted runs of which nothing has been heard for `max_age`, and
+    /// of the runs whose state has not followed their answer.
     pub(super) fn find_stale_peers(&self, max_age: Duration, now: Instant) -> Vec<SocketAddr> {
         let is_stale = |id| {
             self.runs
@@ -192,7 +204,11 @@ impl Roster {
                 .is_some_and(|run| now - run.heard_at > max_age)
         };
         let stale = self.admitted_runs.iter().filter(|(_, id)| is_stale(*id));
-        stale.map(|(address, _)| *address).collect()
+        let stale = stale.map(|(address, _)| address);
+        stale
+            .chain(self.unconfirmed_answers.keys())
+            .copied()
+            .collect()
     }
 
     /// Logs an error if another live node uses this node's name.

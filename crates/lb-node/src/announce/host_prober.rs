@@ -85,7 +85,7 @@ impl HostProber {
         find_subnet(&self.subnets, host).is_some()
     }
 
-    /// Opens the socket for probing `host` ahead of time, because binding a packet socket can take
+    /// Opens the socket for probing an on-link `host` ahead of time, because binding a packet socket can take
     /// tens of milliseconds.
     ///
     /// # Errors
@@ -99,14 +99,6 @@ impl HostProber {
                 let socket = LinkSocket::open(&subnet.interface_name, subnet.ifindex, filter)?;
                 entry.insert((socket, subnet.mac));
             }
-        } else if let Entry::Vacant(entry) = self.echo_sockets.entry(Family::of(host)) {
-            let (domain, protocol) = match host {
-                IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4),
-                IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
-            };
-            let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
-            socket.set_nonblocking(true)?;
-            entry.insert(socket.into());
         }
         Ok(())
     }
@@ -116,27 +108,39 @@ impl HostProber {
     /// On a link, the probe is an ordinary request with this host's address as the sender: a
     /// conflict probe would make a booting host give up its address (RFC 5227, section 2.1.1). It
     /// is unicast once the MAC address is known, because switches with ARP suppression answer
-    /// broadcasts in the place of a dead host.
+    /// broadcasts in the place of a dead host. If that address is not among the `host_macs`, a proxy
+    /// has answered, and the host is asked by ICMP instead.
     ///
     /// # Errors
     ///
     /// Fails if the probe cannot be sent, for example because the link is down.
-    pub fn send_probe(&mut self, host: IpAddr) -> io::Result<()> {
+    pub fn send_probe(
+        &mut self,
+        host: IpAddr,
+        host_macs: Option<&BTreeSet<Mac>>,
+    ) -> io::Result<()> {
         self.open_socket_for(host)?;
+        let known_mac = *self.mac_by_probed_host.entry(host).or_default();
+        let is_proxied = known_mac
+            .zip(host_macs)
+            .is_some_and(|(mac, macs)| !macs.contains(&mac));
         let protocol = NeighbourProtocol::for_address(host);
-        if let Some(subnet) = find_subnet(&self.subnets, host)
+        if let Some(subnet) = find_subnet(&self.subnets, host).filter(|_| !is_proxied)
             && let Some((socket, _)) = self.link_sockets.get(&(subnet.ifindex, protocol))
         {
             let mut frame = build_resolution_request(subnet.mac, subnet.address.addr(), host);
-            let known_mac = *self.mac_by_probed_host.entry(host).or_default();
             if let (Some(Mac(mac)), Some(destination)) = (known_mac, frame.first_chunk_mut()) {
                 *destination = mac;
             }
-            socket.send(&frame)?;
-        } else if let Some(socket) = self.echo_sockets.get(&Family::of(host)) {
-            socket.send_to(&build_echo_request(host), (host, 0))?;
+            return socket.send(&frame);
         }
-        Ok(())
+        let socket = match self.echo_sockets.entry(Family::of(host)) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(open_icmp_socket(host)?),
+        };
+        socket
+            .send_to(&build_echo_request(host), (host, 0))
+            .map(drop)
     }
 
     /// Forgets the MAC address of `host`, so that the next probe finds a replaced network card.
@@ -180,6 +184,17 @@ fn find_subnet(subnets: &[LocalSubnet], host: IpAddr) -> Option<&LocalSubnet> {
         .iter()
         .filter(|subnet| subnet.address.contains(&host));
     containing.min_by_key(|subnet| std::cmp::Reverse(subnet.address.prefix_len()))
+}
+
+fn open_icmp_socket(host: IpAddr) -> io::Result<UdpSocket> {
+    let (domain, protocol) = match host {
+        IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4),
+        IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
+    };
+    let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
+    socket.set_nonblocking(true)?;
+    // The type of the standard library can receive into an initialised buffer.
+    Ok(socket.into())
 }
 
 fn build_echo_request(host: IpAddr) -> Vec<u8> {

@@ -64,6 +64,8 @@ pub(crate) struct GossipState {
     /// The features that each peer last advertised. A node's BPF program keeps forwarding while its
     /// agent is down, so an entry outlives the peer's membership.
     peer_features: BTreeMap<String, ForwardingFeatures>,
+    /// The address with which this agent joined gossip.
+    address_at_start: Option<IpAddr>,
     key_file_stamps: KeyFileStamps,
     /// The error of the last attempt to read the key files again, if it failed.
     pub(crate) key_reload_error: Option<String>,
@@ -98,6 +100,7 @@ impl GossipState {
             membership_view: MembershipView::default(),
             known_peers: persisted.known_peers.clone(),
             peer_features: implied.chain(persisted.peer_features.clone()).collect(),
+            address_at_start: None,
             key_file_stamps: KeyFileStamps::default(),
             key_reload_error: None,
             peer_address_allocations: PeerAllocations::default(),
@@ -113,6 +116,7 @@ impl GossipState {
         arp_deadline: ArpResponderDeadline,
     ) -> anyhow::Result<()> {
         let address = options.gossip_address;
+        self.address_at_start = Some(address.ip());
         let mut last_renewal_failed = false;
         let renew = move || {
             let renewed = arp_deadline.renew(ANNOUNCE_LEASE);
@@ -185,16 +189,22 @@ impl GossipState {
             .find(|(name, _)| self.is_this_node(name));
         let internal_ip = this_node.and_then(|(_, node)| node.addresses.first().copied());
         let current = membership.settings().gossip_address;
+        let selected = options.select_address(internal_ip, snapshot, uplinks);
+        // Peers are known to reach the address of the start, so return to it as soon as possible.
+        let preferred = [
+            options.local_address.or(internal_ip),
+            self.address_at_start,
+            Some(current.ip()),
+        ];
+        let mut candidates = preferred
+            .into_iter()
+            .chain([selected.map(|address| address.ip())])
+            .flatten();
         // An address of the other family would not reach the peers.
-        let is_better = |address: &SocketAddr| {
-            (address.is_ipv4() == current.is_ipv4() && *address != current)
-                && snapshot.has_address(address.ip())
-                && (!snapshot.has_address(current.ip()) || internal_ip == Some(address.ip()))
-        };
-        if let Some(address) = options
-            .select_address(internal_ip, snapshot, uplinks)
-            .filter(is_better)
-        {
+        let best =
+            candidates.find(|ip| ip.is_ipv4() == current.is_ipv4() && snapshot.has_address(*ip));
+        if let Some(ip) = best.filter(|ip| *ip != current.ip()) {
+            let address = SocketAddr::new(ip, current.port());
             tracing::info!("gossip moves from {} to {}", current.ip(), address.ip());
             membership.update_setting(|settings| &mut settings.gossip_address, address);
         }

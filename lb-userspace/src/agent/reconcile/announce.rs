@@ -98,7 +98,12 @@ impl AgentState {
         let conflicts = self.gratuitous_arp_announcer.take_address_conflicts();
         reannounce.extend(
             self.address_conflict_detector
-                .resolve_conflicts_with_other_nodes(conflicts, &mut claims, &self.gossip),
+                .resolve_conflicts_with_other_nodes(
+                    conflicts,
+                    &mut claims,
+                    &self.gossip,
+                    self.options.detect_address_conflicts,
+                ),
         );
         let released = self
             .address_conflict_detector

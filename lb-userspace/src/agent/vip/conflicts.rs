@@ -355,12 +355,14 @@ impl AddressConflictDetector {
     ///
     /// On a live member, that is other software such as MetalLB, and this node keeps the VIP. An
     /// absent member runs its own election. If it keeps answering, the first of the two nodes in the
-    /// hash ranking keeps the VIP, and the other removes it from its `claims`.
+    /// hash ranking keeps the VIP, and the other removes it from its `claims` if it
+    /// `may_yield`.
     pub(crate) fn resolve_conflicts_with_other_nodes(
         &mut self,
         conflicts: BTreeMap<IpAddr, Mac>,
         claims: &mut InterfacesByVip,
         gossip: &GossipState,
+        may_yield: bool,
     ) -> BTreeSet<IpAddr> {
         let mut reannounce = BTreeSet::new();
         for (ip, mac) in conflicts {
@@ -397,7 +399,8 @@ impl AddressConflictDetector {
         }
         self.competitors.retain(|ip, _| claims.contains_key(ip));
         let must_yield = |ip: &IpAddr, competitor: &mut Competitor| {
-            competitor.since.elapsed() >= COMPETITOR_CONFIRMATION_DELAY
+            may_yield
+                && competitor.since.elapsed() >= COMPETITOR_CONFIRMATION_DELAY
                 && gossip
                     .membership_view
                     .failed_members

@@ -130,3 +130,15 @@ fn a_peer_that_is_not_watched_is_probed_only_when_it_is_suspected() {
     assert_eq!(simulation.run_for(1000, Answering::Nobody), [(401, "down")]);
     assert_eq!(simulation.count_probes(Probe::Report), 0);
 }
+
+#[test]
+fn a_node_that_goes_down_causes_a_check_of_the_nodes_that_nobody_watches() {
+    let mut simulation = Simulation::new(Some(Watch::Owner));
+    let (detector, now) = (&mut simulation.detector, simulation.now);
+    let unwatched = "192.0.2.3:7947".parse().unwrap();
+    detector.set_peers(&[simulation.peer, unwatched].into(), now);
+    detector.poll_probes(now);
+    detector.record_agent_answer(unwatched, now);
+    simulation.run_for(210, Answering::Nobody);
+    assert!(simulation.probes.contains(&Probe::Agent(unwatched)));
+}
