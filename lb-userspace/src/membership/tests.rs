@@ -192,7 +192,9 @@ fn restarted_member_rejoins_with_fresh_state_and_is_not_reported_as_failed() {
         b.is_some_and(|member| !member.state.vip_election_state.leaving)
     });
     assert_eq!(a.membership.view().failed_members.len(), 0);
-    assert_eq!(b.wait_for_members(&["a", "b"]).as_secs(), 0);
+    // The previous run does not extend the listening period of one second.
+    let took = b.wait_for_members(&["a", "b"]);
+    assert!(took < Duration::from_millis(1500), "{took:?}");
 }
 
 #[test]
