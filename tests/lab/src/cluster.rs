@@ -66,6 +66,8 @@ pub struct Cluster {
     // Fields drop in declaration order, so the agents stop before the lab is removed.
     agents: BTreeMap<String, Agent>,
     machine_states: Mutex<BTreeMap<String, MachineState>>,
+    /// The lab's topology with the addresses that the nodes have now.
+    current_topology: Mutex<Topology>,
     manifests: Manifests,
     services: Vec<ServiceSpec>,
     lab: Lab,
@@ -193,6 +195,7 @@ impl Cluster {
         let mut cluster = Self {
             agents: BTreeMap::new(),
             machine_states: Mutex::default(),
+            current_topology: Mutex::new(lab.topology().clone()),
             manifests,
             services: options.services.clone(),
             lab,
@@ -360,6 +363,24 @@ impl Cluster {
         self.power_off(node)
     }
 
+    /// Returns the address that a node has on the LAN now.
+    pub fn node_address(&self, node: &str) -> Result<Ipv4Addr> {
+        self.lock_current_topology().machine_address(node)
+    }
+
+    /// Gives a node another IPv4 address on the LAN, as a new DHCP lease does. Then updates the pod
+    /// routes and the Node objects. Requires [`PodRoutes::Lan`] and a cluster without absent nodes.
+    pub fn change_node_address(&self, node: &str, address: Ipv4Addr) -> Result<()> {
+        let mut topology = self.lock_current_topology();
+        let changed = topology.nodes.iter_mut().find(|other| other.name == node);
+        let changed = changed.ok_or_else(|| Error::new(node, "is not a node"))?;
+        let old_address = std::mem::replace(&mut changed.address, address);
+        let changed = changed.clone();
+        self.lab
+            .replace_node_address(&topology, &changed, old_address)?;
+        self.manifests.write_nodes(&topology)
+    }
+
     /// Offsets the wall clock of a node's agent from the real time by `offset_secs` seconds.
     /// Requires [`ClusterOptions::with_fake_clocks`].
     pub fn set_clock_offset(&self, node: &str, offset_secs: i64) -> Result<()> {
@@ -389,8 +410,8 @@ impl Cluster {
 
     /// Writes the Node objects and EndpointSlices, omitting `absent_nodes` and their pods.
     fn write_nodes_and_endpoints(&self, absent_nodes: &[&str]) -> Result<()> {
-        let topology = self.lab.topology();
-        let nodes = nodes_yaml(topology, absent_nodes);
+        let topology = self.lock_current_topology();
+        let nodes = nodes_yaml(&topology, absent_nodes);
         self.manifests.write_file("nodes.yaml", &nodes)?;
         for service in &self.services {
             let pods = topology.pods_of_app("nest-server");
@@ -410,6 +431,11 @@ impl Cluster {
         let agent = self.agent(node)?;
         self.lock_machine_states().insert(node.to_owned(), state);
         Ok(agent)
+    }
+
+    fn lock_current_topology(&self) -> MutexGuard<'_, Topology> {
+        let topology = self.current_topology.lock();
+        topology.unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock_machine_states(&self) -> MutexGuard<'_, BTreeMap<String, MachineState>> {

@@ -70,6 +70,7 @@ pub use kubernetes::{
     DeployedAgent, KubeCluster, KubeOptions, KubeProxyMode, PodNetwork, PodReadyTimes,
 };
 pub use lab::Lab;
+pub use link_faults::PacketLoss;
 pub use load::{LoadGenerator, LoadOptions, RequestStats};
 pub use long_lived::{ConnectionStatus, LongLivedConnections};
 pub use manifests::{Algorithm, Endpoint, Manifests, Protocol, ServiceSpec};

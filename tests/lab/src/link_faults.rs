@@ -13,6 +13,21 @@ use crate::lab::Lab;
 /// table.
 const PARTITION_TABLE: &str = "split";
 
+/// The packets that the switch drops, and how many of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PacketLoss {
+    /// The machines whose packets to `receivers` are affected.
+    pub senders: Vec<String>,
+    /// The machines that miss packets from `senders`.
+    pub receivers: Vec<String>,
+    /// If true, packets from `receivers` to `senders` are affected too.
+    pub both_ways: bool,
+    /// The probability that an affected packet is dropped, in percent.
+    pub percent: u8,
+    /// If set, only UDP datagrams from or to this port are affected. Otherwise all frames are.
+    pub udp_port: Option<u16>,
+}
+
 impl Lab {
     /// Simulates unplugging a machine's cable: sets its switch port down, so both ends lose
     /// carrier.
@@ -90,6 +105,48 @@ impl Lab {
     /// Removes the partition that [`partition_network`](Self::partition_network) created.
     pub fn heal_partition(&self) -> Result<()> {
         self.replace_switch_table(PARTITION_TABLE, "")
+    }
+
+    /// Makes the switch drop packets while all links stay up. Losses with different `id`s add up.
+    pub fn start_packet_loss(&self, id: usize, loss: &PacketLoss) -> Result<()> {
+        let ports = |machines: &[String]| -> Result<String> {
+            let quoted = |machine: &String| Ok(format!("\"{}\"", self.switch_port_name(machine)?));
+            Ok(machines
+                .iter()
+                .map(quoted)
+                .collect::<Result<Vec<_>>>()?
+                .join(", "))
+        };
+        let (senders, receivers) = (ports(&loss.senders)?, ports(&loss.receivers)?);
+        let mut directions = vec![(&senders, &receivers)];
+        directions.extend(loss.both_ways.then_some((&receivers, &senders)));
+        // The matches are disjoint, so that no packet is drawn for twice.
+        let matches = match loss.udp_port {
+            Some(port) => vec![
+                format!("udp dport {port}"),
+                format!("udp sport {port} udp dport != {port}"),
+            ],
+            None => vec![String::new()],
+        };
+        let draw = match loss.percent {
+            100.. => String::new(),
+            percent => format!("numgen random mod 100 < {percent}"),
+        };
+        let mut rules = String::new();
+        for (from, to) in directions {
+            for packets in &matches {
+                let _ = writeln!(
+                    rules,
+                    "iifname {{ {from} }} oifname {{ {to} }} {packets} {draw} drop"
+                );
+            }
+        }
+        self.replace_switch_table(&format!("loss{id}"), &rules)
+    }
+
+    /// Ends the loss that [`start_packet_loss`](Self::start_packet_loss) started with this `id`.
+    pub fn end_packet_loss(&self, id: usize) -> Result<()> {
+        self.replace_switch_table(&format!("loss{id}"), "")
     }
 
     /// Atomically replaces an nftables table on the switch. Deletes the table if `rules` is empty.

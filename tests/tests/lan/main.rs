@@ -40,6 +40,7 @@ mod endpoints;
 mod errors;
 mod external_access;
 mod failover;
+mod fault_sequences;
 mod flow_limits;
 mod health;
 mod host_address;

@@ -19,7 +19,7 @@ use crate::error::Result;
 use crate::host_command::{run_with_stdin, system_command};
 use crate::ip_families::{to_lab_ipv6, to_lab_ipv6_subnet};
 use crate::netns::NetNs;
-use crate::topology::{Node, PodRoutes, UPLINK};
+use crate::topology::{Node, PodRoutes, Topology, UPLINK};
 use crate::xdp_pass;
 
 /// Creates all namespaces, links and routes of a lab. Does not start the pods' servers.
@@ -254,6 +254,32 @@ impl Lab {
         let others = self.topology().other_nodes(node);
         let routes: String = others.map(|other| self.pod_route_commands(other)).collect();
         self.netns(&node.name).run_ip_batch(&routes)
+    }
+
+    /// Replaces the IPv4 address `old_address` of `node` with the one that `node` now has in
+    /// `topology`, and updates the direct pod routes of all nodes, as a CNI plugin would.
+    pub(crate) fn replace_node_address(
+        &self,
+        topology: &Topology,
+        node: &Node,
+        old_address: Ipv4Addr,
+    ) -> Result<()> {
+        let (new_address, prefix) = (node.address, topology.lan_subnet.prefix_len());
+        let mut commands = format!(
+            "address del {old_address}/{prefix} dev {UPLINK}\n\
+             address add {new_address}/{prefix} broadcast + dev {UPLINK}\n"
+        );
+        // The kernel removes an interface's routes together with its last address.
+        commands.extend(
+            topology
+                .other_nodes(node)
+                .map(|other| self.pod_route_commands(other)),
+        );
+        self.netns(&node.name).run_ip_batch(&commands)?;
+        let routes = self.pod_route_commands(node);
+        topology
+            .other_nodes(node)
+            .try_for_each(|other| self.netns(&other.name).run_ip_batch(&routes))
     }
 
     /// Returns the `ip` batch commands that route a node's pod subnets through that node.
