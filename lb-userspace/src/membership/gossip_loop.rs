@@ -144,7 +144,7 @@ impl GossipLoop {
                 rediscovery_requests_handled: readiness.rediscovery_requests(),
                 ..protocol.build_view(view)
             };
-            let is_modified = next != *view;
+            let is_modified = has_listened || next != *view;
             *view = next;
             view.sequence += u64::from(is_modified);
             readiness.record_view(view.sequence, view.members.len() <= 1, now);

@@ -23,8 +23,11 @@ const STARTUP_LISTEN_PERIOD: Duration = Duration::from_millis(1000);
 const REJOIN_LISTEN_PERIOD: Duration = Duration::from_millis(500);
 /// The longest that a listening period is extended for peers that may be live.
 const MAX_LISTEN_PERIOD: Duration = Duration::from_secs(2);
-/// Time that the agent has to update its announced VIPs after a membership change.
-const VIEW_ACK_TIMEOUT: Duration = Duration::from_millis(250);
+/// Time that the agent has to update its announced VIPs after a membership change. Peers see its
+/// claims meanwhile and wait for them, so a late agent causes no second owner.
+const VIEW_ACK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that the agent has to ask for a listening period after it has found peers again.
+const REJOIN_ACK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum time between heartbeats of the agent's main loop.
 const AGENT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -61,6 +64,9 @@ pub(super) struct Readiness {
     /// The time of the last update, and the total time for which the machine had been suspended.
     last_update: (Instant, Duration),
     last_view_sequence: u64,
+    /// The sequence number of the first view after the last listening period, once it is published.
+    /// Until the agent has acknowledged it, the kernel has the claims from before that period.
+    first_view_after_listening: Option<u64>,
     /// The time since which the agent has had a view to acknowledge, and has acknowledged none.
     acknowledgement_awaited_since: Instant,
     /// The sequence number and the time of the first view that contained peers after this node was
@@ -80,6 +86,7 @@ impl Readiness {
             agent_heartbeat_at: now,
             last_update: (now, read_total_suspend_time()),
             last_view_sequence: 0,
+            first_view_after_listening: None,
             acknowledgement_awaited_since: now,
             first_view_after_rejoin: (0, now),
             is_only_member: true,
@@ -125,6 +132,7 @@ impl Readiness {
 
     fn start_listening(&mut self, period: Duration, now: Instant) {
         self.listening_period = Some((now, period));
+        self.first_view_after_listening = None;
         self.is_only_member = true;
     }
 
@@ -157,6 +165,7 @@ impl Readiness {
         {
             self.acknowledgement_awaited_since = now;
         }
+        self.first_view_after_listening.get_or_insert(sequence);
         if std::mem::replace(&mut self.is_only_member, is_only_member) && !is_only_member {
             self.first_view_after_rejoin = (sequence, now);
             self.rejoin_hold_down_until = now + self.rejoin_hold_down;
@@ -181,7 +190,7 @@ impl Readiness {
     /// acknowledged that view yet. The agent may then still ask for a listening period.
     fn has_just_rejoined(&self, now: Instant) -> bool {
         let (sequence, since) = self.first_view_after_rejoin;
-        self.signals.acked_view_sequence < sequence && now - since < VIEW_ACK_TIMEOUT
+        self.signals.acked_view_sequence < sequence && now - since < REJOIN_ACK_TIMEOUT
     }
 
     /// Calls `renew_lease` if the view has converged, the agent has acknowledged it in time, and the
@@ -189,7 +198,9 @@ impl Readiness {
     pub(super) fn renew_lease_if_ready(&mut self, renew_lease: impl FnOnce(), now: Instant) {
         let is_acknowledged = self.signals.acked_view_sequence == self.last_view_sequence
             || now - self.acknowledgement_awaited_since < VIEW_ACK_TIMEOUT;
-        if !self.is_listening()
+        if self
+            .first_view_after_listening
+            .is_some_and(|first| first <= self.signals.acked_view_sequence)
             && is_acknowledged
             && now - self.agent_heartbeat_at < AGENT_HEARTBEAT_TIMEOUT
         {

@@ -217,13 +217,10 @@ fn datagrams_with_a_wrong_key_are_counted_and_ignored() {
 fn permission_to_answer_arp_is_renewed_only_while_the_agent_acknowledges_membership_changes() {
     let a = TestNode::new("a", SECRET, &[]);
     let renewals = || a.renewals.load(Ordering::Relaxed);
-    // The lease is not renewed before the view has converged.
-    let mut before = renewals();
-    while !a.membership.view().converged {
-        assert_eq!(before, 0);
-        thread::sleep(Duration::from_millis(5));
-        before = renewals();
-    }
+    // The lease is not renewed before the agent has acknowledged a converged view.
+    a.wait_until("converged", |view| view.converged);
+    thread::sleep(Duration::from_millis(300));
+    assert_eq!(renewals(), 0);
     let assert_renewed_after_ack = || {
         a.membership.acknowledge_view(a.membership.view().sequence);
         let before = renewals();
@@ -239,7 +236,7 @@ fn permission_to_answer_arp_is_renewed_only_while_the_agent_acknowledges_members
         b.is_some_and(|member| !member.state.vip_election_state.starting)
     });
     // Renewal stops because the agent has not acknowledged the new view.
-    thread::sleep(Duration::from_millis(400));
+    thread::sleep(Duration::from_millis(2200));
     let before = renewals();
     thread::sleep(Duration::from_millis(300));
     assert_eq!(renewals(), before);
