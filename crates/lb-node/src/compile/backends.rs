@@ -5,12 +5,12 @@ use std::{
     net::SocketAddr,
 };
 
-use lb_common::{Backend, BackendId, ForwardingMode, Frontend, Port};
+use lb_common::{Backend, BackendId, Family, ForwardingMode, Frontend, Port};
 use lb_model::{EndpointCondition, Node};
 
 use super::{
     CompileError, Result,
-    image::LiveMapState,
+    image::{BackendTable, LiveMapState},
     variants::{ForwardingPath, ResolvedEndpoint, ServiceFamilyPolicyKey, ServiceVariant},
 };
 
@@ -37,11 +37,12 @@ pub(super) fn assign_backend_ids(
 ) -> Result<BackendsKeptForOldFlows> {
     let mut new_backends = BTreeMap::new();
     let mut with_other_path = Vec::new();
+    let live_table = follow_renumbered_nodes(&live_state.backends, variants, nodes);
     for variant in variants.values_mut() {
         let protocol = variant.protocol as u8;
         for endpoint in &mut variant.endpoints {
             let identity = BackendIdentity::from_endpoint(endpoint, protocol);
-            let live_backends = live_state.backends.for_endpoint(identity.endpoint_key());
+            let live_backends = live_table.for_endpoint(identity.endpoint_key());
             for backend in live_backends.filter(|backend| backend.liveness != 0) {
                 if BackendIdentity::from_backend(backend) != identity {
                     with_other_path.push(backend);
@@ -97,6 +98,47 @@ pub(super) fn assign_backend_ids(
         variants,
         nodes,
     ))
+}
+
+/// Returns `live_table` with each DSR backend whose node has changed its address pointing to the new
+/// address. The backend keeps its ID, and so its connections, which do not contain that address.
+fn follow_renumbered_nodes(
+    live_table: &BackendTable,
+    variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
+    nodes: &BTreeMap<String, Node>,
+) -> BackendTable {
+    let mut table = live_table.clone();
+    let node_addresses: HashSet<_> = nodes.values().flat_map(|node| &node.addresses).collect();
+    let has_stale_node_address = |backend: &Backend| {
+        backend.liveness != 0
+            && backend.mode() == ForwardingMode::Dsr
+            && !node_addresses.contains(&backend.dsr_node_addr.to_ip())
+    };
+    if !live_table.iter().any(has_stale_node_address) {
+        return table;
+    }
+    for variant in variants.values() {
+        for endpoint in &variant.endpoints {
+            let node = endpoint
+                .endpoint
+                .node
+                .as_ref()
+                .and_then(|name| nodes.get(name));
+            let key =
+                BackendIdentity::from_endpoint(endpoint, variant.protocol as u8).endpoint_key();
+            for backend in live_table
+                .for_endpoint(key)
+                .filter(|backend| has_stale_node_address(backend))
+            {
+                let family = backend.dsr_node_addr.family();
+                let mut addresses = node.into_iter().flat_map(|node| &node.addresses);
+                if let Some(&address) = addresses.find(|address| Family::of(**address) == family) {
+                    table.insert(backend.with_dsr_node_addr(address.into()));
+                }
+            }
+        }
+    }
+    table
 }
 
 /// Returns the indices of the `BACKENDS` map that are available for new backends, best first.

@@ -146,6 +146,24 @@ fn existing_flows_keep_their_nat_backend_when_new_flows_switch_to_dsr() {
 }
 
 #[test]
+fn a_dsr_backend_keeps_its_id_when_its_node_gets_another_address() {
+    let compile_with_node_at = |address: IpAddr, live_state: &LiveMapState| {
+        let mut desired = desired_with_pod_on(Some("nuc02"), ForwardingMode::Dsr);
+        desired.nodes.entry("nuc02".into()).or_default().addresses = [address].into();
+        let node_facts = NodeFacts {
+            on_link_peer_addresses: [("nuc02".to_owned(), address)].into(),
+            ..NodeFacts::default()
+        };
+        compile(&desired, &node_facts, live_state).expect("fits")
+    };
+    let before = compile_with_node_at([192, 168, 56, 102].into(), &LiveMapState::default());
+    let new_address: IpAddr = [192, 168, 56, 112].into();
+    let after = compile_with_node_at(new_address, &LiveMapState::from_image(&before));
+    let expected = before.backends[&1].with_dsr_node_addr(new_address.into());
+    assert_eq!(after.backends.values().collect::<Vec<_>>(), [&expected]);
+}
+
+#[test]
 fn dsr_traffic_from_peers_uses_a_separate_table_of_local_backends() {
     let service = Service {
         remote_forwarding_mode: ForwardingMode::Dsr,
