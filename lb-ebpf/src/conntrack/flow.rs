@@ -1,7 +1,7 @@
 //! Connection tracking: looks up the backend of an existing flow, prepares new flows, and matches
 //! replies to their flows.
 
-use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_ktime_get_coarse_ns};
+use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_ktime_get_boot_ns, bpf_ktime_get_coarse_ns};
 use lb_common::{
     Addr, Backend, BackendId, Flow, FlowState, FlowTuples, ForwardingMode, FrontendMapValue,
     Protocol, SnatSource, Tuple,
@@ -16,7 +16,7 @@ use crate::{
         table::{self, TableEntrySnapshot},
         vip_clients,
     },
-    maps::{BACKENDS, CLOCK, FLOWS, LEAVE_GONE, RESET_HOLDS, SNAT_ADDRS, is_dry_run},
+    maps::{ARP_DEADLINE, BACKENDS, CLOCK, FLOWS, LEAVE_GONE, RESET_HOLDS, SNAT_ADDRS, is_dry_run},
     packet::{headers::Headers, view::hide_from_optimiser},
     support::{
         block, counters,
@@ -67,7 +67,21 @@ pub enum FlowLookup {
 #[inline(always)]
 pub fn are_resets_held(vip: &Addr, now: u32) -> bool {
     // SAFETY: the value is one word, so it cannot be torn.
-    unsafe { RESET_HOLDS.get(vip) }.is_some_and(|last_tick| !flow::has_expired(*last_tick, now))
+    let last_tick = unsafe { RESET_HOLDS.get(vip) };
+    last_tick.is_some_and(|last_tick| !flow::has_expired(*last_tick, now))
+        || has_agent_just_stopped()
+}
+
+/// Returns whether the announce lease has expired recently. VIPs move then, and no agent is there to
+/// hold their resets. A deadline of 0 means that the node has no lease.
+#[inline(always)]
+fn has_agent_just_stopped() -> bool {
+    const HOLD_NS: u64 = 30_000_000_000;
+    // SAFETY: the helper takes no arguments.
+    let now = unsafe { bpf_ktime_get_boot_ns() };
+    ARP_DEADLINE
+        .get(0)
+        .is_some_and(|&deadline| deadline != 0 && now.wrapping_sub(deadline) < HOLD_NS)
 }
 
 /// Returns the backend with this ID, unless it has been removed or its index has been reused.

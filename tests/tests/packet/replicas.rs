@@ -279,6 +279,14 @@ fn check_reset_holds() {
         // The hold lasts until the end of the current tick.
         sleep(Duration::from_millis(1100));
         node.assert_verdict(Xdp, &unknown, RefusedReset);
+        // A node whose agent has just stopped holds the resets of all VIPs by itself.
+        let lease = node.datapath.open_arp_responder_deadline().unwrap();
+        lease.renew(Duration::ZERO).unwrap();
+        node.assert_verdict(Xdp, &unknown, RefusalSuppressed);
+        node.assert_verdict(TcEgress, &tcp(pod, &client, RST), RefusalSuppressed);
+        lease.renew(Duration::from_secs(10)).unwrap();
+        node.assert_verdict(Xdp, &unknown, RefusedReset);
+        lease.expire_now();
         node.assert_reverse_nat(&tcp(pod, &client, RST), family.vip);
     }
 }

@@ -657,15 +657,15 @@ impl AgentState {
     /// stops at once.
     pub(crate) fn set_arp_responder_deadline_at_exit(&self) {
         let remaining_vips = self.vip_election.vips_announced_here.len();
-        if remaining_vips == 0 {
-            return self.arp_responder_deadline.expire_now();
-        }
-        let grace_period = if self.gossip.is_standalone() {
-            STANDALONE_ARP_GRACE_PERIOD
-        } else {
-            CLUSTERED_ARP_GRACE_PERIOD
+        let grace_period = match (remaining_vips, self.gossip.is_standalone()) {
+            (0, true) => return self.arp_responder_deadline.expire_now(),
+            // The BPF program holds resets for a while after this deadline, as the VIPs have moved.
+            (0, false) => Duration::ZERO,
+            (_, true) => STANDALONE_ARP_GRACE_PERIOD,
+            (_, false) => CLUSTERED_ARP_GRACE_PERIOD,
         };
         match self.arp_responder_deadline.renew(grace_period) {
+            Ok(()) if remaining_vips == 0 => {}
             Ok(()) => tracing::info!(
                 "answering for {remaining_vips} addresses for another {grace_period:?}"
             ),
