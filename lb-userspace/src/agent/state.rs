@@ -28,7 +28,10 @@ use super::{
         health_ports::HealthPortBinder, healthz::HealthzServer, notify::NotifyHook,
         warnings::Warnings,
     },
-    peer::{addresses::NodeAddresses, members::GossipState, reachability::ForwardingPeers},
+    peer::{
+        addresses::NodeAddresses, exclusion::ExcludedNodes, members::GossipState,
+        reachability::ForwardingPeers,
+    },
     persist::PersistedState,
     replication::FlowReplication,
     selftest::path_probe::PathProber,
@@ -58,6 +61,8 @@ pub(super) struct AgentState {
     pub(super) gossip: GossipState,
     /// The IP addresses of the nodes' hosts.
     pub(super) node_addresses: NodeAddresses,
+    /// The nodes whose endpoints get no new flows.
+    pub(super) excluded_nodes: ExcludedNodes,
     /// The nodes that packets can be forwarded to, on-link or by GUE.
     pub(super) forwarding_peers: ForwardingPeers,
     /// The host-side veths of the local pods.
@@ -158,6 +163,7 @@ impl AgentState {
             backend_health: BackendHealth::new(checker),
             gossip: GossipState::new(&options, &persisted),
             node_addresses: NodeAddresses::default(),
+            excluded_nodes: ExcludedNodes::default(),
             forwarding_peers: ForwardingPeers::default(),
             pod_veths: PodVeths::default(),
             links: HostInterfaces::default(),

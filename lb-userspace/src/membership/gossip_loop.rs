@@ -126,7 +126,7 @@ impl GossipLoop {
     }
 
     /// Publishes a new view if anything has changed. During a listening period the agent keeps its
-    /// last view.
+    /// last view, marked as not converged.
     fn publish_view_if_changed(
         &self,
         protocol: &mut Protocol,
@@ -135,7 +135,15 @@ impl GossipLoop {
     ) {
         let has_listened =
             readiness.finish_listening_if_due(|| protocol.has_undecided_peers(), now);
-        if readiness.is_listening() || !(protocol.take_view_change() || has_listened) {
+        if readiness.is_listening() {
+            self.view.send_if_modified(|view| {
+                let was_converged = std::mem::take(&mut view.converged);
+                view.sequence += u64::from(was_converged);
+                was_converged
+            });
+            return;
+        }
+        if !(protocol.take_view_change() || has_listened) {
             return;
         }
         self.view.send_if_modified(|view| {

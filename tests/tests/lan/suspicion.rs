@@ -69,7 +69,7 @@ fn assert_kernel_tells_a_dead_agent_from_a_dead_node(topology: Topology) {
     wait_until("the node is unreachable", || {
         query_verdict(observer, suspect)[1]
     });
-    assert_eq!(conditions(), ["lost"; 2]);
+    wait_until("its backends are lost", || conditions() == ["lost"; 2]);
     cluster.replug_cable(suspect).unwrap();
     wait_until("the node is up again, without its agent", || {
         query_verdict(observer, suspect) == [true, false]

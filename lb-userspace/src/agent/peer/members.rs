@@ -7,7 +7,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_model::{DesiredState, Endpoint, EndpointCondition};
 use lb_node::{
     announce::LocalSubnet,
     datapath::ArpResponderDeadline,
@@ -34,6 +33,10 @@ const ALLOCATE_ALONE_DELAY: Duration = Duration::from_secs(60);
 /// to appear.
 const DAEMONSET_ROLLOUT_PERIOD: Duration = Duration::from_secs(120);
 
+/// Age up to which the agent acts on a view although a newer one is waiting. Without this allowance,
+/// a group whose state changes all the time would announce nothing.
+const MAX_VIEW_AGE: Duration = Duration::from_millis(100);
+
 /// The kind of difference between the currently known peers and those in the state file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KnownPeersChange {
@@ -58,6 +61,7 @@ pub(crate) struct GossipState {
     pub(crate) membership: Option<Membership>,
     /// The membership view as of the last change that the agent has processed.
     pub(crate) membership_view: MembershipView,
+    view_fetched_at: Instant,
     /// The gossip address of each peer seen so far, by node name, including peers loaded from the
     /// state file.
     pub(crate) known_peers: BTreeMap<String, SocketAddr>,
@@ -98,6 +102,7 @@ impl GossipState {
             agent_started_at: Instant::now(),
             membership: None,
             membership_view: MembershipView::default(),
+            view_fetched_at: Instant::now(),
             known_peers: persisted.known_peers.clone(),
             peer_features: implied.chain(persisted.peer_features.clone()).collect(),
             address_at_start: None,
@@ -384,6 +389,7 @@ impl GossipState {
     /// running.
     pub(crate) fn refresh_membership_view(&mut self) -> Option<(MembershipView, bool)> {
         let view = self.membership.as_ref()?.view();
+        self.view_fetched_at = Instant::now();
         let previous_view = std::mem::replace(&mut self.membership_view, view);
         // After isolation, listen before announcing: the first peer to reappear may not be the
         // VIPs' owner, and its current state may not have arrived yet.
@@ -497,12 +503,14 @@ impl GossipState {
 
     /// Returns whether neither the agent nor the kernel of a node answers.
     pub(crate) fn is_node_down(&self, node: &str) -> bool {
-        self.node_down_since(node).is_some()
+        self.membership_view.down_since_by_node.contains_key(node)
     }
 
-    /// Returns the time since which neither the agent nor the kernel of a node has answered.
-    pub(crate) fn node_down_since(&self, node: &str) -> Option<Instant> {
-        self.membership_view.down_since_by_node.get(node).copied()
+    /// Returns whether the gossip thread has published a newer view while the agent was busy.
+    pub(crate) fn is_view_outdated(&self) -> bool {
+        let latest = self.membership.as_ref().map(Membership::view_sequence);
+        latest.is_some_and(|sequence| sequence != self.membership_view.sequence)
+            && self.view_fetched_at.elapsed() > MAX_VIEW_AGE
     }
 
     /// Returns whether a node outside this node's view may be answering for `vip`, so that this node
@@ -532,37 +540,6 @@ impl GossipState {
         let was_probed = |index: &u32| probed_link.is_some_and(|link| link.ifindex == *index);
         silent_members.next().is_some()
             || !view.failed_members.is_empty() && !interfaces.iter().all(was_probed)
-    }
-
-    /// Marks the endpoints on nodes that are down as unhealthy, so that they get no new flows. A
-    /// service that would have no endpoint left keeps them all, because this node may be wrong.
-    pub(crate) fn exclude_endpoints_on_down_nodes(&self, effective_desired: &mut DesiredState) {
-        if self.membership_view.down_since_by_node.is_empty() {
-            return;
-        }
-        let is_on_down_node = |endpoint: &Endpoint| {
-            endpoint
-                .node
-                .as_ref()
-                .is_some_and(|node| self.is_node_down(node))
-        };
-        let remains_usable =
-            |endpoint: &Endpoint| endpoint.is_usable() && !is_on_down_node(endpoint);
-        effective_desired.services.update_where(
-            |_, service| {
-                service.endpoints.values().any(is_on_down_node)
-                    && service.endpoints.values().any(remains_usable)
-            },
-            |_, service| {
-                for endpoint in service
-                    .endpoints
-                    .values_mut()
-                    .filter(|endpoint| is_on_down_node(endpoint))
-                {
-                    endpoint.condition = EndpointCondition::Unhealthy;
-                }
-            },
-        );
     }
 
     /// Returns the input of the VIP elections for every gossip member, by name: the VIPs that it

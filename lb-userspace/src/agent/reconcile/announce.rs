@@ -95,6 +95,10 @@ impl AgentState {
                     node_addresses,
                 );
         }
+        if self.gossip.is_view_outdated() {
+            // The elections are about to be repeated, and may then have other winners.
+            claims.retain(|ip, _| self.vip_election.vips_announced_here.contains_key(ip));
+        }
         let conflicts = self.gratuitous_arp_announcer.take_address_conflicts();
         reannounce.extend(
             self.address_conflict_detector
@@ -339,10 +343,18 @@ impl AgentState {
         &mut self,
         options: Option<membership::Options>,
     ) -> anyhow::Result<()> {
-        if let Some(options) = options {
+        if let (Some(mut options), Some(gossip)) = (options, &self.options.gossip) {
+            self.netlink_cache.invalidate(&self.netlink);
+            let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
+            // The host may have got another address since the preflight checks.
+            if !snapshot.has_address(options.gossip_address.ip())
+                && let Some(address) =
+                    gossip.select_address(None, &snapshot, &self.list_uplinks(&snapshot))
+            {
+                options.gossip_address = address;
+            }
             self.gossip
                 .start_gossip(options, self.datapath.open_arp_responder_deadline()?)?;
-            let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
             self.update_gossip_address(&snapshot);
             self.gossip.update_seeds(&self.config_source);
         }
@@ -366,10 +378,11 @@ impl AgentState {
             &previous_view.down_since_by_node,
             &self.gossip.membership_view.down_since_by_node,
         );
-        let lost_nodes_changed = !was_down.keys().eq(is_down.keys());
+        let down_nodes_changed = !was_down.keys().eq(is_down.keys());
         // If a lost node has returned, restore its endpoints and the routes to them before claiming
         // any VIP.
         let lost_node_returned = was_down.keys().any(|name| !is_down.contains_key(name));
+        let lost_nodes_changed = self.update_excluded_nodes() || down_nodes_changed;
         let forwarding_changed = self.persist_known_peers();
         if isolation_ended {
             self.reconcile_announcements();

@@ -9,7 +9,11 @@ use std::{
 use lb_common::{Addr, AddressRoles};
 use lb_node::announce::InterfacesByVip;
 
-use crate::agent::{replication::FlowReplication, state::AgentState, vip::moves::ClusterView};
+use crate::agent::{
+    replication::{FlowReplication, RESET_HOLD_PERIOD},
+    state::AgentState,
+    vip::moves::ClusterView,
+};
 
 impl AgentState {
     /// Starts flow replication, if gossip is running.
@@ -17,6 +21,18 @@ impl AgentState {
         let membership = self.gossip.membership.as_mut();
         if let Some(channel) = membership.and_then(|membership| membership.open_peer_channel()) {
             self.flow_replication = Some(FlowReplication::start(&self.datapath, channel)?);
+        }
+        Ok(())
+    }
+
+    /// Holds the resets of all VIPs if this node has had peers. After a reboot, clients and other nodes
+    /// may still send it connections that another node serves.
+    pub(crate) fn hold_resets_at_startup(&self) -> anyhow::Result<()> {
+        if !self.gossip.is_standalone() && !self.gossip.known_peers.is_empty() {
+            let vips = self.announceable_vips().into_iter().map(Addr::from);
+            self.datapath
+                .open_reset_holds()?
+                .hold(vips, RESET_HOLD_PERIOD)?;
         }
         Ok(())
     }

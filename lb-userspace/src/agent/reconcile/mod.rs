@@ -17,13 +17,14 @@ mod probe_rounds;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    time::Instant,
 };
 
 use lb_common::AddressRoles;
 use lb_model::{DesiredState, DynamicAddresses, NodeFacts, Service};
 use lb_node::{
     datapath::heap,
-    net::{NetworkSnapshot, is_local_endpoint},
+    net::{Link, NetworkSnapshot, is_local_endpoint},
 };
 use lb_source::{ConfigSource, LoadResult, SourceUpdate};
 
@@ -84,6 +85,7 @@ impl AgentState {
             }
             self.warnings.record_startup_failure(format!("{error:#}"));
         }
+        self.hold_resets_at_startup()?;
         let failures = self.sync_bpf_attachments(&snapshot).into_iter();
         let failures = failures.filter_map(|failure| failure.is_fatal.then_some(failure.message));
         let failures: Vec<String> = failures.collect();
@@ -283,7 +285,7 @@ impl AgentState {
         self.node_addresses
             .find_endpoint_hosts(&self.gossip, &self.config_source)
             .with_node_names(&mut effective_desired, |desired| {
-                self.gossip.exclude_endpoints_on_down_nodes(desired);
+                self.excluded_nodes.mark_endpoints_unhealthy(desired);
             });
         Some(effective_desired)
     }
@@ -336,7 +338,8 @@ impl AgentState {
             .record_peer_addresses(&self.gossip, &self.config_source);
         let needs_retry = self.applied.force_recompile_if_capacity_retry_due()
             || !self.warnings.reconcile_failures.is_empty();
-        if became_allocator
+        if self.update_excluded_nodes()
+            || became_allocator
             || has_neighbour_sync_failed
             || endpoint_hosts_changed
             || needs_retry
@@ -398,6 +401,7 @@ impl AgentState {
         {
             self.gossip.pause_announcing_to_discover_peers();
         }
+        self.update_excluded_nodes();
         let attached = self.links.bpf_attachments.values();
         let attached = attached
             .map(|attachment| (attachment.ifindex, attachment.is_native_xdp))
@@ -455,17 +459,37 @@ impl AgentState {
         Ok(())
     }
 
+    /// Updates the nodes whose endpoints get no new flows, and returns whether they have changed.
+    fn update_excluded_nodes(&mut self) -> bool {
+        let mut uplinks = self.links.client_facing_interfaces().into_iter();
+        let has_carrier = uplinks.any(|index| {
+            self.links
+                .by_index
+                .get(&index)
+                .is_some_and(|link| link.carrier)
+        });
+        self.excluded_nodes
+            .follow_view(&self.gossip.membership_view, has_carrier, Instant::now())
+    }
+
     /// Lets gossip follow the host's current addresses.
     fn update_gossip_address(&self, snapshot: &NetworkSnapshot) {
-        let uplinks = self
+        self.gossip.follow_host_addresses(
+            snapshot,
+            &self.list_uplinks(snapshot),
+            &self.config_source,
+        );
+    }
+
+    /// Returns the attached client-facing interfaces, uplinks first.
+    fn list_uplinks<'a>(&self, snapshot: &'a NetworkSnapshot) -> Vec<&'a Link> {
+        let indices = self
             .links
             .client_facing_with_uplinks_first(&self.links.attached_interfaces());
-        let uplinks: Vec<_> = uplinks
+        indices
             .iter()
             .filter_map(|index| snapshot.links.get(index))
-            .collect();
-        self.gossip
-            .follow_host_addresses(snapshot, &uplinks, &self.config_source);
+            .collect()
     }
 
     /// Translates the desired state, after health checks and drains, into BPF map contents and

@@ -287,7 +287,7 @@ impl AgentState {
         }
         if hosts
             .node_of(address, endpoint)
-            .is_some_and(|node| self.gossip.is_node_down(node))
+            .is_some_and(|node| self.excluded_nodes.contains(node))
         {
             return "lost";
         }

@@ -1,0 +1,140 @@
+//! The nodes whose endpoints get no new flows, because the node is down or may still be booting.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use lb_model::{DesiredState, Endpoint, EndpointCondition};
+
+use crate::membership::MembershipView;
+
+/// The shortest outage that can be a reboot.
+const MIN_REBOOT_TIME: Duration = Duration::from_secs(2);
+/// Time for which a node stays excluded after such an outage, unless its agent answers. A booting
+/// kernel answers ARP long before Naru's programs are attached and the node's servers run.
+const BOOT_TIME: Duration = Duration::from_secs(60);
+
+/// The excluded nodes, by name.
+#[derive(Debug, Default)]
+pub(crate) struct ExcludedNodes(BTreeMap<String, Exclusion>);
+
+#[derive(Clone, Copy, Debug)]
+enum Exclusion {
+    DownSince(Instant),
+    BootingUntil(Instant),
+}
+
+impl ExcludedNodes {
+    /// Follows the verdicts of `view`. Returns whether the set of excluded nodes has changed.
+    ///
+    /// A node without a carrier, or whose view has not converged, excludes no further nodes. The
+    /// fault is its own, and changed tables would misdirect connections once it is back.
+    pub(crate) fn follow_view(
+        &mut self,
+        view: &MembershipView,
+        has_carrier: bool,
+        now: Instant,
+    ) -> bool {
+        let count_before = self.0.len();
+        self.0.retain(|name, exclusion| {
+            match (view.down_since_by_node.contains_key(name), *exclusion) {
+                _ if view.members.contains_key(name) => return false,
+                (true, _) => {}
+                (false, Exclusion::DownSince(since)) if now - since >= MIN_REBOOT_TIME => {
+                    *exclusion = Exclusion::BootingUntil(now + BOOT_TIME);
+                }
+                (false, Exclusion::DownSince(_)) => return false,
+                (false, Exclusion::BootingUntil(until)) => return now < until,
+            }
+            true
+        });
+        let mut has_changed = self.0.len() < count_before;
+        if has_carrier && view.converged {
+            for (name, &since) in &view.down_since_by_node {
+                has_changed |= self
+                    .0
+                    .insert(name.clone(), Exclusion::DownSince(since))
+                    .is_none();
+            }
+        }
+        has_changed
+    }
+
+    pub(crate) fn contains(&self, node: &str) -> bool {
+        self.0.contains_key(node)
+    }
+
+    /// Marks the endpoints on excluded nodes as unhealthy, so that they get no new flows. A service
+    /// that would have no endpoint left keeps them all, because this node may be wrong.
+    pub(crate) fn mark_endpoints_unhealthy(&self, effective_desired: &mut DesiredState) {
+        if self.0.is_empty() {
+            return;
+        }
+        let is_excluded = |endpoint: &Endpoint| {
+            endpoint
+                .node
+                .as_ref()
+                .is_some_and(|node| self.contains(node))
+        };
+        let remains_usable = |endpoint: &Endpoint| endpoint.is_usable() && !is_excluded(endpoint);
+        effective_desired.services.update_where(
+            |_, service| {
+                service.endpoints.values().any(is_excluded)
+                    && service.endpoints.values().any(remains_usable)
+            },
+            |_, service| {
+                for endpoint in service
+                    .endpoints
+                    .values_mut()
+                    .filter(|endpoint| is_excluded(endpoint))
+                {
+                    endpoint.condition = EndpointCondition::Unhealthy;
+                }
+            },
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns whether the node is excluded after each step. A step is a time in seconds, whether the
+    /// node is down, and whether this node has a carrier.
+    fn follow_steps(steps: &[(u64, bool, bool)]) -> Vec<bool> {
+        let (start, mut excluded) = (Instant::now(), ExcludedNodes::default());
+        let follow_step = |&(seconds, is_down, has_carrier): &(u64, bool, bool)| {
+            let mut view = MembershipView::default();
+            view.converged = true;
+            view.down_since_by_node
+                .extend(is_down.then(|| ("nuc02".to_owned(), start)));
+            excluded.follow_view(&view, has_carrier, start + Duration::from_secs(seconds));
+            excluded.contains("nuc02")
+        };
+        steps.iter().map(follow_step).collect()
+    }
+
+    #[test]
+    fn a_node_without_an_agent_returns_at_once_after_a_short_outage_and_later_after_a_long_one() {
+        assert_eq!(
+            follow_steps(&[(0, true, true), (1, false, true)]),
+            [true, false]
+        );
+        let steps = [
+            (0, true, true),
+            (30, false, true),
+            (89, false, true),
+            (90, false, true),
+        ];
+        assert_eq!(follow_steps(&steps), [true, true, true, false]);
+    }
+
+    #[test]
+    fn a_node_without_a_carrier_excludes_no_other_node() {
+        assert_eq!(
+            follow_steps(&[(0, true, false), (1, true, true)]),
+            [false, true]
+        );
+    }
+}
