@@ -2,9 +2,17 @@
 
 use crate::hash::bytes_hash;
 
-/// The supported Maglev table sizes. All are prime, so that a permutation with any skip value
-/// visits every slot.
+/// The Maglev table sizes that a user can request. All are prime, so that a permutation with any
+/// skip value visits every slot.
 pub const TABLE_SIZES: [u32; 4] = [1_021, 4_093, 16_381, 65_537];
+
+/// The prime sizes that a table gets only if there is no room for a larger one.
+const REDUCED_TABLE_SIZES: [u32; 2] = [61, 251];
+
+/// Returns all sizes that a Maglev table can have, in ascending order.
+pub fn all_table_sizes() -> impl DoubleEndedIterator<Item = u32> {
+    REDUCED_TABLE_SIZES.into_iter().chain(TABLE_SIZES)
+}
 
 /// The default number of slots in a service's Maglev table.
 pub const DEFAULT_SLOTS: u32 = 65_537;
@@ -37,13 +45,25 @@ impl MaglevPermutation {
             accumulated_weight: 0,
         }
     }
+
+    /// Gives the next free slot of the permutation to the backend `index`. `table` must have a slot
+    /// that is [`EMPTY`].
+    pub fn claim_next_slot(&mut self, table: &mut [u32], index: u32) {
+        let slots = table.len() as u32;
+        let mut slot = self.next_slot;
+        while table[slot as usize] != EMPTY {
+            slot = next_slot_in_permutation(slot, self.skip, slots);
+        }
+        table[slot as usize] = index;
+        self.next_slot = next_slot_in_permutation(slot, self.skip, slots);
+    }
 }
 
 /// Marks a slot that is not assigned to any backend.
 pub const EMPTY: u32 = u32::MAX;
 
 /// Populates a Maglev `table` with indices into `permutations`. The table's length must be one of
-/// the primes in [`TABLE_SIZES`].
+/// the primes in [`all_table_sizes`].
 ///
 /// In each round, every backend claims the next free slot of its permutation. Backends with a lower
 /// weight take part in proportionally fewer rounds. The order of `permutations` decides which
@@ -68,12 +88,7 @@ pub fn populate_maglev_table(table: &mut [u32], permutations: &mut [MaglevPermut
                 continue;
             }
             permutation.accumulated_weight -= u64::from(max_weight);
-            let mut slot = permutation.next_slot;
-            while table[slot as usize] != EMPTY {
-                slot = next_slot_in_permutation(slot, permutation.skip, slots);
-            }
-            table[slot as usize] = index as u32;
-            permutation.next_slot = next_slot_in_permutation(slot, permutation.skip, slots);
+            permutation.claim_next_slot(table, index as u32);
             filled += 1;
             if filled == slots {
                 return;

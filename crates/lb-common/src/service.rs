@@ -194,6 +194,9 @@ impl AddressRoles {
     pub const VIP_SNAT: Self = Self(1 << 6);
     /// A VIP to which replies of `nat` flows may return, because it has or had [`Self::VIP_SNAT`].
     pub const VIP_SNAT_REPLIES: Self = Self(1 << 7);
+    /// A VIP that is only an external IP. It may belong to a pod or another machine, so Naru
+    /// intercepts only the ports of services on it.
+    pub const EXTERNAL_IP: Self = Self(1 << 8);
     /// The agent announces the address on the LAN by ARP or NDP. The BPF program ignores this flag.
     /// It is stored for the next agent process, which may have to start without a valid
     /// configuration.
@@ -213,6 +216,12 @@ impl AddressRoles {
     #[inline(always)]
     pub const fn receives_snat_replies(self) -> bool {
         self.0 & (Self::SNAT.0 | Self::VIP_SNAT_REPLIES.0) != 0
+    }
+
+    /// Returns whether any flag of `other` is set.
+    #[inline(always)]
+    pub const fn intersects(self, other: Self) -> bool {
+        self.0 & other.0 != 0
     }
 
     /// Returns these flags with those of `other` added.

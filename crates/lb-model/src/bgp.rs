@@ -94,10 +94,9 @@ pub enum PeerAsn {
     External,
 }
 
-/// Maglev table sizes for services advertised by BGP, as (maximum number of services, slots per
-/// table). With more services than the last entry allows, the tables would not fit and Maglev is
-/// not made the default.
-const BGP_MAGLEV_TABLE_SIZES: [(usize, u32); 2] = [(192, 4_093), (768, 1_021)];
+/// The maximum size of a Maglev table where Maglev is only the default of BGP, and so applies to
+/// many services.
+const BGP_MAGLEV_SLOTS: u32 = 4_093;
 
 impl DesiredState {
     /// Makes DSR and Maglev the defaults for services advertised by BGP. ECMP may move a connection
@@ -112,17 +111,18 @@ impl DesiredState {
             .filter(|(_, service)| self.is_advertised_by_bgp(service))
             .map(|(name, _)| name.clone())
             .collect();
-        let table_size = BGP_MAGLEV_TABLE_SIZES
-            .iter()
-            .find(|(max_services, _)| advertised.len() <= *max_services);
         let ecmp_settings = |service: &Service| {
             let mode = match service.set_by_user.forwarding_mode_is_set {
                 true => service.remote_forwarding_mode,
                 false => ForwardingMode::Dsr,
             };
-            match table_size.filter(|_| !service.set_by_user.algorithm_is_set) {
-                Some((_, slots)) => (mode, Algorithm::Maglev, service.maglev_slots.min(*slots)),
-                None => (mode, service.algorithm, service.maglev_slots),
+            match service.set_by_user.algorithm_is_set {
+                true => (mode, service.algorithm, service.maglev_slots),
+                false => (
+                    mode,
+                    Algorithm::Maglev,
+                    service.maglev_slots.min(BGP_MAGLEV_SLOTS),
+                ),
             }
         };
         self.services.update_where(
@@ -306,9 +306,7 @@ mod tests {
             assert_eq!(mode, ForwardingMode::Dsr);
             (algorithm == Algorithm::Maglev).then_some(slots)
         };
-        let found = [1, 192, 193, 768, 769].map(slots);
-        let [large, small] = BGP_MAGLEV_TABLE_SIZES.map(|(_, slots)| Some(slots));
-        assert_eq!(found, [large, large, small, small, None]);
+        assert_eq!([1, 1_000].map(slots), [Some(BGP_MAGLEV_SLOTS); 2]);
         let all_explicit = UserSetFlags {
             algorithm_is_set: true,
             forwarding_mode_is_set: true,

@@ -10,6 +10,7 @@ mod endpoint_counts;
 mod error_chain;
 mod escape;
 mod lan;
+mod limits;
 mod persistent_map;
 mod service;
 
@@ -39,6 +40,10 @@ pub use self::{
         AddressRange, AddressRequest, L2AdvertisementConfig, Labels, LoadBalancerName, Node, Pool,
         ServiceAllocation,
     },
+    limits::{
+        MAX_BACKENDS_PER_SERVICE, MAX_FRONTENDS_PER_SERVICE, MAX_SLOTS_PER_SERVICE,
+        MAX_SOURCE_RANGES_PER_SERVICE, ServiceSize,
+    },
     persistent_map::PersistentMap,
     service::{Service, ServiceDefaults, SnatSourceKind, UserSetFlags},
 };
@@ -51,6 +56,9 @@ pub use self::{
 pub struct DesiredState {
     /// The services by name. The map is ordered, so equal input gives an equal order.
     pub services: PersistentMap<ServiceName, Service>,
+    /// The Services and Gateways that are not served because of their size, each with the cause and
+    /// the remedy. Their ports are not in [`Self::services`].
+    pub refused_services: BTreeMap<LoadBalancerName, String>,
     /// The nodes that [`Endpoint::node`] may refer to, by name.
     pub nodes: BTreeMap<String, Node>,
     /// The address requests of LoadBalancer Services that take addresses from [`Self::pools`] or
@@ -81,6 +89,19 @@ pub struct DesiredState {
 }
 
 impl DesiredState {
+    /// Iterates over the ports of the Service `owner`, as named by [`ServiceName::owner`].
+    pub fn ports_of<'a>(
+        &'a self,
+        owner: &'a str,
+    ) -> impl Iterator<Item = (&'a ServiceName, &'a Service)> {
+        let first = match owner.starts_with(NO_NAMESPACE) {
+            true => owner.to_owned(),
+            false => format!("{owner}:"),
+        };
+        let ports = self.services.iter_from(ServiceName(first));
+        ports.take_while(move |(name, _)| name.owner() == owner)
+    }
+
     /// Returns the BGP advertisements that cover `ip`.
     pub fn bgp_advertisements_for(
         &self,
@@ -102,6 +123,7 @@ impl DesiredState {
     ) -> Option<Vec<(&'a ServiceName, &'a Service, &'a Service)>> {
         let Self {
             services,
+            refused_services,
             nodes,
             address_requests,
             pools,
@@ -114,6 +136,7 @@ impl DesiredState {
             bgp_advertisements,
         } = self;
         let rest_is_equal = *nodes == other.nodes
+            && *refused_services == other.refused_services
             && *address_requests == other.address_requests
             && *pools == other.pools
             && *unmanaged_service_addresses == other.unmanaged_service_addresses
@@ -142,6 +165,20 @@ impl DesiredState {
 )]
 #[serde(transparent)]
 pub struct ServiceName(pub String);
+
+/// The start of the names of services that do not come from Kubernetes.
+const NO_NAMESPACE: &str = "-/";
+
+impl ServiceName {
+    /// Returns the name of the Service or Gateway that the port belongs to. A service that does not
+    /// come from Kubernetes is its own owner.
+    pub fn owner(&self) -> &str {
+        match self.0.split_once(':') {
+            Some((owner, _)) if !owner.starts_with(NO_NAMESPACE) => owner,
+            _ => &self.0,
+        }
+    }
+}
 
 impl std::fmt::Display for ServiceName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

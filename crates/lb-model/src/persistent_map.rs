@@ -32,6 +32,11 @@ impl<K: Ord, V> PersistentMap<K, V> {
         self.0.iter().map(|(key, value)| (key, &**value))
     }
 
+    /// Iterates in key order over the entries whose key is `first` or greater.
+    pub fn iter_from(&self, first: K) -> impl Iterator<Item = (&K, &V)> {
+        self.0.range(first..).map(|(key, value)| (key, &**value))
+    }
+
     /// Iterates over the keys in ascending order.
     pub fn keys(&self) -> impl Iterator<Item = &K> + Clone {
         self.0.iter().map(|(key, _)| key)

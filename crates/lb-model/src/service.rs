@@ -14,9 +14,14 @@ use lb_common::{Algorithm, ForwardingMode, Protocol, maglev};
 use super::NodeFacts;
 use super::{DesiredState, Endpoint, Frontend, HealthCheck, NodePort, TrafficPolicy};
 
+/// The default of [`Service::max_round_robin_slots`].
+const DEFAULT_MAX_ROUND_ROBIN_SLOTS: u32 = 4_096;
+
 /// One port of a service, with its frontends, load-balancing settings and endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
+    /// The creation time of the Service in seconds since the Unix epoch, if the source knows it.
+    pub created_at: Option<i64>,
     /// The load balancer frontends, whose addresses Naru announces. They all have the same
     /// protocol, and no other service has any of them.
     pub frontends: BTreeSet<Frontend>,
@@ -28,8 +33,11 @@ pub struct Service {
     pub node_port: Option<NodePort>,
     /// The algorithm that selects a backend for a new flow.
     pub algorithm: Algorithm,
-    /// The size of the Maglev table, which must be one of [`lb_common::maglev::TABLE_SIZES`].
+    /// The size of the Maglev table, which must be one of [`lb_common::maglev::all_table_sizes`].
     pub maglev_slots: u32,
+    /// The length of a round-robin table beyond which weights are scaled down. A table may always
+    /// have four slots per endpoint.
+    pub max_round_robin_slots: u32,
     /// The forwarding mode for endpoints on other nodes: [`ForwardingMode::Nat`] or [`ForwardingMode::Dsr`]. DSR
     /// applies only to nodes in [`NodeFacts::on_link_peer_addresses`] or
     /// [`NodeFacts::tunnel_addresses_by_peer`].
@@ -134,6 +142,11 @@ impl DesiredState {
 }
 
 impl Service {
+    /// Returns a key that sorts older Services first, and those of unknown age last.
+    pub fn age_rank(&self) -> i64 {
+        self.created_at.unwrap_or(i64::MAX)
+    }
+
     /// Returns the protocol of the service's frontends, or `None` if it has no frontend.
     pub fn protocol(&self) -> Option<Protocol> {
         let first = self
@@ -146,12 +159,14 @@ impl Service {
     /// Whether `other` is equal to `self`, ignoring the endpoints.
     pub fn eq_ignoring_endpoints(&self, other: &Self) -> bool {
         let Self {
+            created_at,
             frontends,
             external_ip_frontends,
             cluster_ip_frontends,
             node_port,
             algorithm,
             maglev_slots,
+            max_round_robin_slots,
             remote_forwarding_mode,
             snat_source,
             set_by_user,
@@ -163,12 +178,14 @@ impl Service {
             health_check_node_port,
             endpoints: _,
         } = self;
-        *frontends == other.frontends
+        *created_at == other.created_at
+            && *frontends == other.frontends
             && *external_ip_frontends == other.external_ip_frontends
             && *cluster_ip_frontends == other.cluster_ip_frontends
             && *node_port == other.node_port
             && *algorithm == other.algorithm
             && *maglev_slots == other.maglev_slots
+            && *max_round_robin_slots == other.max_round_robin_slots
             && *remote_forwarding_mode == other.remote_forwarding_mode
             && *snat_source == other.snat_source
             && *set_by_user == other.set_by_user
@@ -244,12 +261,14 @@ impl Default for Service {
     /// Returns a service with default settings, and without frontends or endpoints.
     fn default() -> Self {
         Self {
+            created_at: None,
             frontends: BTreeSet::new(),
             external_ip_frontends: BTreeSet::new(),
             cluster_ip_frontends: BTreeSet::new(),
             node_port: None,
             algorithm: Algorithm::default(),
             maglev_slots: maglev::DEFAULT_SLOTS,
+            max_round_robin_slots: DEFAULT_MAX_ROUND_ROBIN_SLOTS,
             remote_forwarding_mode: ForwardingMode::Nat,
             snat_source: None,
             set_by_user: UserSetFlags::default(),

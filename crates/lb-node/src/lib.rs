@@ -4,6 +4,7 @@
 //! Only [`datapath`] accesses BPF, and only it may use `unsafe`.
 #![deny(unsafe_code)]
 
+pub mod admission;
 pub mod announce;
 pub mod compile;
 pub mod datapath;

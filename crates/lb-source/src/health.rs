@@ -46,6 +46,9 @@ pub(crate) fn parse_health_check(text: &str) -> Result<HealthCheck, ValidationEr
     Ok(check)
 }
 
+/// Maximum length of the path of an HTTP check, which is copied for every port and endpoint.
+const MAX_PATH_BYTES: usize = 2_048;
+
 /// Parses the probe of a health check: `tcp` or `http:/path`.
 pub(crate) fn parse_health_probe(text: &str) -> Result<HealthProbe, ValidationError> {
     if text == "tcp" {
@@ -55,6 +58,10 @@ pub(crate) fn parse_health_probe(text: &str) -> Result<HealthProbe, ValidationEr
     let Some(path) = text.strip_prefix("http:") else {
         return Err(invalid(format!("`{text}` is not a kind of health check")));
     };
+    if path.len() > MAX_PATH_BYTES {
+        let remedy = format!("use at most {MAX_PATH_BYTES} bytes");
+        return Err(ValidationError::new("the path is too long", remedy));
+    }
     // Reject anything that is not a plain request path, such as `http://host/path`.
     let is_printable = path.bytes().all(|byte| byte.is_ascii_graphic());
     if !path.starts_with('/') || path.starts_with("//") || path.contains('#') || !is_printable {

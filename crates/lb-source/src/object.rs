@@ -110,6 +110,11 @@ pub(crate) fn last_modified(metadata: &ObjectMeta) -> Option<&Time> {
     changed.or(metadata.creation_timestamp.as_ref())
 }
 
+/// Returns when an object was created, in seconds since the Unix epoch.
+pub(crate) fn creation_time(metadata: &ObjectMeta) -> Option<i64> {
+    Some(metadata.creation_timestamp.as_ref()?.0.as_second())
+}
+
 /// Returns whether `text` has only characters that Kubernetes allows in names. Excluding `/` and
 /// `:` keeps `namespace/name:port` unambiguous.
 pub(crate) fn is_valid_kubernetes_name(text: &str) -> bool {

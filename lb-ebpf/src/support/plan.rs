@@ -83,13 +83,13 @@ impl SlowPathStep {
 }
 
 /// Returns the verdict for a packet to one of Naru's addresses that matches no service:
-/// `drop_verdict` for a VIP that is not also a host address, and otherwise a verdict that passes it
-/// to the stack.
+/// `drop_verdict` for a VIP that is neither a host address nor an external IP, and otherwise a
+/// verdict that passes it to the stack.
 #[inline(always)]
 pub fn verdict_when_no_service_matches(usage: AddressRoles, drop_verdict: Verdict) -> Verdict {
     if !usage.contains(AddressRoles::VIP) {
         Verdict::NotOurs
-    } else if usage.contains(AddressRoles::HOST) {
+    } else if usage.intersects(AddressRoles::HOST.with(AddressRoles::EXTERNAL_IP)) {
         Verdict::HostPort
     } else {
         drop_verdict

@@ -1,20 +1,20 @@
-//! The applied state: the contents of the BPF maps, the inputs from which they were compiled, and
-//! the services that did not fit.
+//! The applied state: the contents of the BPF maps, and the inputs from which they were compiled.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use lb_model::{DesiredState, NodeFacts, ServiceName};
 use lb_node::{
-    compile::{self, CompileError, MapCapacityAdmission, image::MapImage},
+    compile::{
+        self,
+        image::{MapImage, Shortage},
+    },
     datapath::{Datapath, DatapathError, heap},
 };
 
-/// Interval between attempts to add the services that did not fit into the BPF maps. By then, the
-/// map entries of deleted services and backends can be reused.
-const CAPACITY_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Bounds of the delay before services that lack map entries are compiled again. The first retry
+/// comes when freed entries have left their quarantine, and the delay then doubles.
+const MIN_SHORTAGE_RETRY_DELAY: Duration = Duration::from_secs(2);
+const MAX_SHORTAGE_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Time after the last translation of the configuration into BPF map contents at which freed heap
 /// memory is returned to the OS. Trimming sooner is wasteful, because the next update would need
 /// the memory again.
@@ -22,30 +22,21 @@ const HEAP_TRIM_DELAY: Duration = Duration::from_secs(1);
 
 /// The configuration that is currently applied to the BPF maps.
 pub(super) struct AppliedState {
-    /// The desired state that was last applied, after health checks and drains. Includes any
-    /// services that did not fit into the BPF maps.
+    /// The desired state that was last applied, after health checks and drains.
     pub(super) desired: DesiredState,
     pub(super) bpf_map_contents: MapImage,
-    /// The inputs from which the current BPF map contents were computed. Used to skip the
-    /// computation if nothing changed, and to do it incrementally if only endpoints did.
-    last_compile_inputs: Option<CompileInputs>,
+    /// The node facts from which, together with `desired`, the current BPF map contents were
+    /// computed. `None` if the next compile must not be skipped or done incrementally.
+    node_facts: Option<NodeFacts>,
     /// Cached intermediate results that speed up the next computation of the BPF map contents.
     compile_cache: compile::CompileCache,
-    /// An error message for each service that did not fit into the maps, fully or partly.
-    pub(super) map_capacity_errors: BTreeMap<ServiceName, String>,
+    /// The time at which a service last began to lack map entries.
+    shortage_began_at: Instant,
     /// The time at which this agent last applied a configuration to the maps.
     pub(super) applied_at: Option<Instant>,
     /// The time at which the BPF map contents were last computed. Cleared once the heap memory that
     /// this freed has been returned to the OS.
     heap_trim_pending_since: Option<Instant>,
-}
-
-struct CompileInputs {
-    node_facts: NodeFacts,
-    /// The requested services and endpoints, and the part of them that fitted into the BPF maps.
-    services_fitting_in_maps: MapCapacityAdmission,
-    /// The time at which the services were last checked against the maps' capacity from scratch.
-    map_capacity_checked_at: Instant,
 }
 
 impl AppliedState {
@@ -54,9 +45,9 @@ impl AppliedState {
         Self {
             desired: DesiredState::default(),
             bpf_map_contents: datapath.current_map_contents(),
-            last_compile_inputs: None,
+            node_facts: None,
             compile_cache: compile::CompileCache::default(),
-            map_capacity_errors: BTreeMap::new(),
+            shortage_began_at: Instant::now(),
             applied_at: None,
             heap_trim_pending_since: None,
         }
@@ -68,11 +59,7 @@ impl AppliedState {
         effective_desired: &DesiredState,
         node_facts: &NodeFacts,
     ) -> bool {
-        let same = |last: &CompileInputs| {
-            last.services_fitting_in_maps.requested_state == *effective_desired
-                && last.node_facts == *node_facts
-        };
-        self.last_compile_inputs.as_ref().is_some_and(same)
+        self.last_compile_inputs() == Some((effective_desired, node_facts))
     }
 
     /// Returns whether the given desired state and node information differ from the last applied
@@ -82,31 +69,34 @@ impl AppliedState {
         effective_desired: &DesiredState,
         node_facts: &NodeFacts,
     ) -> bool {
-        self.last_compile_inputs.as_ref().is_some_and(|last| {
-            last.node_facts.eq_ignoring_endpoints(node_facts)
+        self.node_facts.as_ref().is_some_and(|last| {
+            last.eq_ignoring_endpoints(node_facts)
                 && effective_desired
-                    .diff_if_only_endpoints_changed(&last.services_fitting_in_maps.requested_state)
+                    .diff_if_only_endpoints_changed(&self.desired)
                     .is_some_and(|changes| !changes.is_empty())
         })
     }
 
-    /// Translates the desired state into BPF map contents and writes them to the kernel. With
-    /// `all_or_nothing`, fails if any service exceeds the maps' capacity. Otherwise applies as much
-    /// as fits.
+    /// Translates the desired state into BPF map contents and writes them to the kernel.
     pub(super) fn compile_and_apply(
         &mut self,
         effective_desired: DesiredState,
         node_facts: NodeFacts,
-        all_or_nothing: bool,
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
         self.heap_trim_pending_since = Some(Instant::now());
-        let (image, inputs) = self.compile_bpf_map_contents(
-            &effective_desired,
-            node_facts,
-            all_or_nothing,
-            datapath,
-        )?;
+        let (in_use, cache) = (datapath.indices_in_use(), &mut self.compile_cache);
+        // Take the previous facts: if applying fails, the maps match neither the old nor the new
+        // inputs.
+        let image = match self.node_facts.take() {
+            Some(previous_facts) => compile::compile_incremental(
+                ((&self.desired, &previous_facts), &self.bpf_map_contents),
+                (&effective_desired, &node_facts),
+                &in_use,
+                cache,
+            )?,
+            None => compile::compile_with_cache(&effective_desired, &node_facts, &in_use, cache)?,
+        };
         let applied = datapath.apply(&image)?;
         if applied.total() > 0 {
             tracing::info!(
@@ -117,77 +107,37 @@ impl AppliedState {
                 applied.slots
             );
         }
+        let has_new_shortage = !image.shortages.is_subset(&self.bpf_map_contents.shortages);
         self.bpf_map_contents = image;
+        if has_new_shortage {
+            self.shortage_began_at = Instant::now();
+            for (_, _, message) in self.describe_shortages() {
+                tracing::warn!("{message}");
+            }
+        }
         self.desired = effective_desired;
-        self.last_compile_inputs = Some(inputs);
+        self.node_facts = Some(node_facts);
         self.applied_at = Some(Instant::now());
         Ok(())
     }
 
-    fn compile_bpf_map_contents(
-        &mut self,
-        effective_desired: &DesiredState,
-        node_facts: NodeFacts,
-        all_or_nothing: bool,
-        datapath: &mut Datapath,
-    ) -> Result<(MapImage, CompileInputs), CompileError> {
-        // Take the previous inputs: if applying fails, the maps match neither them nor the new
-        // ones.
-        let previous = self.last_compile_inputs.take();
-        let capacity_checked_at = previous.as_ref().map(|last| last.map_capacity_checked_at);
-        let in_use = datapath.indices_in_use();
-        let previous = previous.as_ref().map(|last| {
-            (
-                (&last.services_fitting_in_maps, &last.node_facts),
-                &self.bpf_map_contents,
-            )
-        });
-        let current = (effective_desired, &node_facts);
-        let (image, admitted) = if all_or_nothing {
-            let image = match previous {
-                Some(((admitted, previous_node_facts), image)) => {
-                    let previous = ((&admitted.admitted_state, previous_node_facts), image);
-                    compile::compile_incremental(
-                        previous,
-                        current,
-                        &in_use,
-                        &mut self.compile_cache,
-                    )?
-                }
-                None => compile::compile_with_cache(
-                    effective_desired,
-                    &node_facts,
-                    &in_use,
-                    &mut self.compile_cache,
-                )?,
+    /// Returns each kind of map entry that services lack, with the first such service and a message.
+    pub(super) fn describe_shortages(&self) -> Vec<(Shortage, &ServiceName, String)> {
+        let shortages: Vec<_> = self.bpf_map_contents.shortages.iter().collect();
+        let by_kind = shortages.chunk_by(|left, right| left.0 == right.0);
+        let described = by_kind.filter_map(|services| {
+            let (shortage, name) = services.first()?;
+            let subject = match services.len() - 1 {
+                0 => name.to_string(),
+                more => format!("{name} and {more} more"),
             };
-            (image, MapCapacityAdmission::admit_all(effective_desired))
-        } else {
-            compile::compile_within_map_capacity(
-                previous,
-                current,
-                &in_use,
-                &mut self.compile_cache,
-            )?
-        };
-        for (name, error) in &admitted.services_over_capacity {
-            if self.map_capacity_errors.get(name) != Some(&error.message) {
-                tracing::warn!("{}", error.message);
-            }
-        }
-        let errors = admitted.services_over_capacity.iter();
-        self.map_capacity_errors = errors
-            .map(|(name, error)| (name.clone(), error.message.clone()))
-            .collect();
-        let capacity_checked_at = capacity_checked_at
-            .filter(|_| admitted.reuses_previous_fallbacks)
-            .unwrap_or_else(Instant::now);
-        let inputs = CompileInputs {
-            node_facts,
-            services_fitting_in_maps: admitted,
-            map_capacity_checked_at: capacity_checked_at,
-        };
-        Ok((image, inputs))
+            Some((
+                *shortage,
+                name,
+                format!("{subject}: {}", shortage.describe()),
+            ))
+        });
+        described.collect()
     }
 
     /// Updates only the network interface entries in the BPF maps. Used until a valid configuration
@@ -202,28 +152,20 @@ impl AppliedState {
         datapath.apply(&self.bpf_map_contents).map(drop)
     }
 
-    /// Returns the part of the desired state that fitted into the BPF maps, and the node's
-    /// interfaces, addresses and peers at that time. `None` if the last apply failed or the maps
-    /// are due to be recomputed in full.
-    pub(super) fn inputs_that_fit_in_maps(&self) -> Option<(&DesiredState, &NodeFacts)> {
-        let inputs = self.last_compile_inputs.as_ref()?;
-        Some((
-            &inputs.services_fitting_in_maps.admitted_state,
-            &inputs.node_facts,
-        ))
+    /// Returns the desired state and the node facts that the maps were compiled from. `None` if the
+    /// last apply failed or the maps are due to be recomputed in full.
+    pub(super) fn last_compile_inputs(&self) -> Option<(&DesiredState, &NodeFacts)> {
+        Some((&self.desired, self.node_facts.as_ref()?))
     }
 
-    /// Forces the next reconcile to recompute the BPF maps in full if services that did not fit
-    /// into them are due for another attempt. Returns whether it did so.
-    pub(super) fn force_recompile_if_capacity_retry_due(&mut self) -> bool {
-        let is_retry_due = |last: &mut CompileInputs| {
-            !last
-                .services_fitting_in_maps
-                .services_over_capacity
-                .is_empty()
-                && last.map_capacity_checked_at.elapsed() > CAPACITY_RETRY_INTERVAL
-        };
-        self.last_compile_inputs.take_if(is_retry_due).is_some()
+    /// Forces the next reconcile to recompute the BPF maps in full if services that lack map
+    /// entries are due for another attempt. Returns whether it did so.
+    pub(super) fn force_recompile_if_shortage_retry_due(&mut self) -> bool {
+        let is_due = self.applied_at.is_some_and(|applied_at| {
+            let delay = applied_at.duration_since(self.shortage_began_at);
+            applied_at.elapsed() > delay.clamp(MIN_SHORTAGE_RETRY_DELAY, MAX_SHORTAGE_RETRY_DELAY)
+        });
+        is_due && !self.bpf_map_contents.shortages.is_empty() && self.node_facts.take().is_some()
     }
 
     /// Returns freed heap memory to the OS, once the BPF map contents have not been recomputed for

@@ -90,6 +90,8 @@ pub struct Options {
     /// Node ports are served on the host's addresses within these networks. If empty, they are
     /// served on all global addresses.
     pub node_port_networks: Vec<IpNet>,
+    /// External IPs are served only within these networks. If empty, all are served.
+    pub allowed_external_ips: Vec<IpNet>,
     /// Whether this node announces VIPs, which on the LAN means answering ARP and NDP for them.
     pub announce_vips: bool,
     /// Whether to probe the LAN for another host that uses a VIP before claiming that VIP.

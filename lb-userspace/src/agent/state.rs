@@ -152,7 +152,7 @@ impl AgentState {
         }
         Self {
             config_source: ConfigSourceState::new(&options.config_source),
-            address_assigner: AddressAssigner::default(),
+            address_assigner: AddressAssigner::new(&options.allowed_external_ips),
             dhcp_leases: DhcpLeases::new(persisted.dhcp_leases.clone()),
             local_ipv6_prefixes: InterfacePrefixes::new(),
             backend_health: BackendHealth::new(checker),

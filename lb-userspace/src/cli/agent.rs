@@ -119,6 +119,10 @@ pub(super) struct Args {
     /// global addresses of the host]
     #[arg(long, value_name = "CIDR")]
     node_port_addresses: Vec<IpNet>,
+    /// Serve the external IPs of Services only within this CIDR; repeatable. 0.0.0.0/32 allows none.
+    /// Use the same setting on all nodes [default: all addresses]
+    #[arg(long, value_name = "CIDR")]
+    allowed_external_ips: Vec<IpNet>,
     /// Serve a status page at http://IP:PORT/ and metrics for Prometheus at /metrics, to anyone who
     /// can reach that address
     #[arg(long, value_name = "IP:PORT")]
@@ -295,6 +299,7 @@ impl Args {
             state_dir: dirs.state_dir().to_owned(),
             run_dir: dirs.run_dir().to_owned(),
             node_port_networks: self.node_port_addresses,
+            allowed_external_ips: self.allowed_external_ips,
             announce_vips: !self.no_announce,
             detect_address_conflicts: !self.no_conflict_detection,
             metrics_address: self.metrics,

@@ -3,9 +3,9 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use lb_model::{DesiredState, LoadBalancerName, NodeFacts};
-use lb_node::compile::{self, CompileError, image};
-use lb_source::{ConfigSource, LoadResult};
+use lb_model::{DesiredState, LoadBalancerName};
+use lb_node::admission::Admission;
+use lb_source::{ConfigSource, LoadResult, LoadedSource};
 
 use crate::ipam::{self, AddressAllocator, AddressAssignment, AllocationLedger};
 
@@ -17,11 +17,11 @@ pub(crate) struct CheckReport {
     /// The addresses that the pools would assign, starting without earlier allocations. `None` if
     /// the source is invalid.
     pub address_assignment: Option<AddressAssignment>,
-    /// The reason why a valid source does not fit into the BPF maps, if it does not.
-    pub compile_error: Option<CompileError>,
+    /// The Services that would be served. Empty if the source is invalid.
+    pub admission: Admission,
 }
 
-/// Loads `source` and compiles it as if for a node with empty maps. Does not touch the kernel.
+/// Loads `source`, assigns addresses and admits its Services. Does not touch the kernel.
 pub(crate) fn validate_config_source(source: &ConfigSource) -> CheckReport {
     let load_result = source.load();
     let loaded = load_result.as_ref().ok();
@@ -36,23 +36,15 @@ pub(crate) fn validate_config_source(source: &ConfigSource) -> CheckReport {
             .default_bgp_services_to_dsr_and_maglev();
         assignment
     });
-    let compile_error = assignment.as_ref().and_then(|assignment| {
-        let nothing_in_use = image::LiveMapState::default();
-        let node_facts = NodeFacts {
-            socket_lb_enabled: true,
-            ..NodeFacts::default()
-        };
-        compile::compile(
-            &assignment.desired_with_addresses,
-            &node_facts,
-            &nothing_in_use,
-        )
-        .err()
-    });
+    let admission = assignment
+        .as_ref()
+        .map_or_else(Admission::default, |assignment| {
+            Admission::new(&assignment.desired_with_addresses, &[])
+        });
     CheckReport {
         load_result,
         address_assignment: assignment,
-        compile_error,
+        admission,
     }
 }
 
@@ -64,7 +56,7 @@ impl CheckReport {
         let (services, notes, mut problems) = match &self.load_result {
             Ok(loaded) => (
                 loaded.desired.services.len(),
-                loaded.warnings.iter().map(ToString::to_string).collect(),
+                self.notes(loaded).collect(),
                 Vec::new(),
             ),
             Err(rejected) => (
@@ -73,7 +65,7 @@ impl CheckReport {
                 rejected.problems.iter().map(ToString::to_string).collect(),
             ),
         };
-        problems.extend(self.compile_error.iter().map(ToString::to_string));
+        problems.extend(self.admission.refusals().map(|(_, message)| message));
         serde_json::json!({
             "valid": self.is_valid(),
             "services": services,
@@ -82,6 +74,14 @@ impl CheckReport {
             "addresses": self.address_assignment.as_ref().map(|assignment| &assignment.addresses),
             "without_address": self.services_without_address().collect::<BTreeMap<_, _>>(),
         })
+    }
+
+    fn notes(&self, loaded: &LoadedSource) -> impl Iterator<Item = String> {
+        let notes = loaded.warnings.iter().map(ToString::to_string);
+        let assignment = self.address_assignment.iter();
+        let displaced = assignment.flat_map(|assignment| &assignment.conflicting_frontends);
+        let notes = notes.chain(displaced.map(ToString::to_string));
+        notes.chain(self.admission.warnings.iter().cloned())
     }
 
     /// Returns the Services that would get no address, each with the reason.
@@ -97,13 +97,13 @@ impl CheckReport {
     /// would get no address.
     pub(crate) fn has_non_fatal_diagnostics(&self) -> bool {
         let loaded = self.load_result.as_ref();
-        loaded.is_ok_and(|loaded| !loaded.warnings.is_empty())
+        loaded.is_ok_and(|loaded| self.notes(loaded).next().is_some())
             || self.services_without_address().next().is_some()
     }
 
     /// Checks whether the agent would accept the checked configuration without errors.
     pub(crate) fn is_valid(&self) -> bool {
-        self.load_result.is_ok() && self.compile_error.is_none()
+        self.load_result.is_ok() && self.admission.refusals().next().is_none()
     }
 }
 
@@ -111,21 +111,20 @@ impl fmt::Display for CheckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.load_result {
             Ok(loaded) => {
-                for note in &loaded.warnings {
-                    writeln!(f, "note: {note}")?;
+                for note in self.notes(loaded) {
+                    write_escaped_line(f, &format!("note: {note}"))?;
                 }
-                if let Some(compile_error) = &self.compile_error {
-                    write_escaped_line(f, &format!("problem: {compile_error}"))?;
-                    return writeln!(f, "refused: 1 problem");
+                for (_, message) in self.admission.refusals() {
+                    write_escaped_line(f, &format!("problem: {message}"))?;
+                }
+                let n = self.admission.admitted.refused_services.len();
+                if n > 0 {
+                    return writeln!(f, "refused: {n} problem{}", plural_suffix(n));
                 }
                 for (name, reason) in self.services_without_address() {
                     write_escaped_line(f, &format!("note: {name} has no address: {reason}"))?;
                 }
-                let assigned = self
-                    .address_assignment
-                    .as_ref()
-                    .map(|assignment| &assignment.desired_with_addresses);
-                write_service_summary(f, assigned.unwrap_or(&loaded.desired))
+                write_service_summary(f, &self.admission.admitted)
             }
             Err(rejected) => {
                 for problem in &rejected.problems {
@@ -214,25 +213,51 @@ mod tests {
     }
 
     #[test]
-    fn configuration_that_exceeds_the_bpf_map_capacity_is_rejected() {
+    fn a_service_that_exceeds_a_limit_is_a_problem() {
         let dir = tempfile::tempdir().expect("directory");
-        let file = dir.path().join("naru.yaml");
-        let services = (0..33).map(|n| {
-            format!(
-                "- {{frontend: 10.1.0.1:{}, algorithm: maglev, backends: [10.0.0.1:80]}}\n",
-                n + 1
-            )
+        let ports =
+            (1..=100).map(|port| serde_json::json!({"name": format!("p{port}"), "port": port}));
+        let ips = (1..=100).map(|host| format!("10.1.0.{host}"));
+        let service = serde_json::json!({
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {"name": "large"},
+            "spec": {"ports": ports.collect::<Vec<_>>(), "externalIPs": ips.collect::<Vec<_>>()},
         });
-        let text: String = std::iter::once("services:\n".to_owned())
-            .chain(services)
-            .collect();
-        fs::write(&file, text).expect("write");
-        let report = validate_config_source(&ConfigSource::Config(file));
+        fs::write(dir.path().join("large.json"), service.to_string()).expect("write");
+        let report = validate_config_source(&ConfigSource::Manifests(dir.path().to_owned()));
         assert!(!report.is_valid());
-        assert!(
-            report.to_string().starts_with("problem: no room for"),
-            "{report}"
+        assert_eq!(
+            report.to_string(),
+            "problem: default/large is not served: it has 10000 frontends (ports × addresses), and \
+             the limit for one Service is 8192; make it smaller, or split it into several Services\n\
+             refused: 1 problem\n"
         );
+    }
+
+    #[test]
+    fn maglev_slots_are_reported_as_unused_only_if_bgp_does_not_make_maglev_the_default() {
+        let is_reported = |annotations: &str, other_objects: &str| {
+            let dir = tempfile::tempdir().expect("directory");
+            let text = format!(
+                "{{apiVersion: v1, kind: Service, metadata: {{name: web, annotations: \
+                 {{naru.dev/maglev-slots: '1021', {annotations}}}}}, spec: {{type: LoadBalancer, \
+                 ports: [{{port: 80}}]}}}}\n---\n\
+                 {{apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {{name: lan}}, \
+                 spec: {{addresses: [10.1.0.0/30]}}}}\n{other_objects}"
+            );
+            fs::write(dir.path().join("web.yaml"), text).expect("write");
+            let report = validate_config_source(&ConfigSource::Manifests(dir.path().to_owned()));
+            assert!(report.is_valid(), "{report}");
+            report.to_string().contains("maglev-slots has no effect")
+        };
+        let bgp = "---\n{apiVersion: metallb.io/v1beta2, kind: BGPPeer, metadata: {name: router}, \
+                   spec: {myASN: 1, peerASN: 2, peerAddress: 10.0.0.9}}\n---\n\
+                   {apiVersion: metallb.io/v1beta1, kind: BGPAdvertisement, metadata: {name: all}}\n";
+        assert!(is_reported("", ""));
+        assert!(!is_reported("naru.dev/algorithm: maglev", ""));
+        assert!(!is_reported("", bgp));
+        assert!(is_reported("naru.dev/algorithm: round-robin", bgp));
     }
 
     #[test]

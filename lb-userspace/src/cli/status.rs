@@ -19,9 +19,9 @@ const EXIT_AGENT_HUNG: u8 = 5;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Lines with TROUBLE come first: services without a working backend, and addresses that no node
-answers for. If the agent does not run or hangs, an error says so, and whether the kernel keeps
-balancing.
+Lines with TROUBLE come first: Services that exceed a limit, services without a working backend,
+and addresses that no node answers for. If the agent does not run or hangs, an error says so, and
+whether the kernel keeps balancing.
 
 Examples:
   naru status

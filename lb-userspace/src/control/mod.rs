@@ -244,6 +244,8 @@ pub enum ProblemKind {
     /// A BGP session is down, and this node advertises the affected routes to no other peer.
     #[serde(rename = "session-down")]
     BgpSessionDown,
+    /// A Service exceeds a limit, or the maps have no room for it.
+    OverLimit,
 }
 
 /// The result of a [`Request::Drain`].

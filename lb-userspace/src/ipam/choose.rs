@@ -59,7 +59,7 @@ impl<'a> AddressSelector<'a> {
     }
 
     /// Returns the subset of a Service's previous addresses that it may get back. Excludes
-    /// addresses that conflict with an existing external or cluster IP. An address from a pool
+    /// addresses that conflict with an existing cluster IP. An address from a pool
     /// without `autoAssign` is returned only if the Service still requests an address or pool, or
     /// has an address in its status.
     pub(super) fn reclaim_previous_addresses(
@@ -391,7 +391,7 @@ impl<'a> AddressSelector<'a> {
         {
             return Some(ip);
         }
-        for range in ranges {
+        for &range in &ranges {
             let begin = match self.in_use_up_to_by_range.get(range) {
                 Some(last) => match next_address(*last, range.last) {
                     Some(ip) => ip,
@@ -420,7 +420,13 @@ impl<'a> AddressSelector<'a> {
                 }
             }
         }
-        None
+        let mut reclaimable = ranges
+            .iter()
+            .flat_map(|range| in_use.reclaimable_addresses(range));
+        reclaimable.find(|&ip| {
+            !(pool.avoid_buggy_ips && ends_in_0_or_255(ip))
+                && in_use.error_if_ip_is_own_endpoint(request, ip).is_none()
+        })
     }
 }
 

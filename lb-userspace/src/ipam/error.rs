@@ -124,12 +124,12 @@ pub enum AllocationError {
         /// The reason why the two Services cannot share the address.
         reason: String,
     },
-    /// Another service uses the same address, port and protocol as an external or cluster IP.
-    #[error("{frontend} is an external or cluster IP of {owner}; request another address")]
+    /// Another service uses the same address, port and protocol as a cluster IP.
+    #[error("{frontend} is the cluster IP of {owner}; request another address")]
     StaticFrontendConflict {
         /// The conflicting address, port and protocol.
         frontend: Frontend,
-        /// The service that declares the external or cluster IP.
+        /// The service that has the cluster IP.
         owner: ServiceName,
     },
     /// The address and port would equal one of the Service's own endpoints, so packets would loop.

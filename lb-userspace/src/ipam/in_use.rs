@@ -15,50 +15,80 @@ use super::AllocationError;
 pub(super) struct AddressesInUse<'a> {
     desired: &'a DesiredState,
     services_by_address: BTreeMap<IpAddr, Vec<&'a LoadBalancerName>>,
-    /// The frontends that services declare themselves, without allocation: external and cluster
-    /// IPs.
-    external_and_cluster_ip_frontends: BTreeMap<Frontend, &'a ServiceName>,
+    /// The frontends on cluster IPs, each with its service.
+    cluster_ip_frontends: BTreeMap<Frontend, &'a ServiceName>,
     /// The addresses that automatic allocation skips, such as node addresses and external and
     /// cluster IPs.
     reserved: BTreeSet<IpAddr>,
+    /// The addresses that are reserved only because they are external IPs.
+    reclaimable: BTreeSet<IpAddr>,
 }
 
 impl<'a> AddressesInUse<'a> {
     pub(super) fn new(desired: &'a DesiredState) -> Self {
         let services = desired.services.iter();
-        let static_frontends: BTreeMap<_, _> = services
+        let cluster_ip_frontends = services
             .flat_map(|(name, service)| {
                 service
-                    .frontends_except_node_port()
+                    .cluster_ip_frontends
+                    .iter()
                     .map(move |frontend| (*frontend, name))
             })
             .collect();
+        let mut reserved = Self::assigned_addresses(desired);
+        let reclaimable: BTreeSet<_> = Self::external_ips(desired)
+            .filter(|ip| !reserved.contains(ip))
+            .collect();
+        reserved.extend(&reclaimable);
         Self {
             desired,
             services_by_address: BTreeMap::new(),
-            external_and_cluster_ip_frontends: static_frontends,
-            reserved: Self::reserved_addresses(desired),
+            cluster_ip_frontends,
+            reserved,
+            reclaimable,
         }
     }
 
-    /// Returns the addresses that automatic allocation must skip: those of nodes and other hosts,
-    /// external and cluster IPs, addresses allocated by other controllers, and unusable addresses.
+    /// Returns the addresses that automatic allocation skips: external IPs, and the addresses that
+    /// are assigned to something else.
     pub(super) fn reserved_addresses(desired: &DesiredState) -> BTreeSet<IpAddr> {
+        let mut reserved = Self::assigned_addresses(desired);
+        reserved.extend(Self::external_ips(desired));
+        reserved
+    }
+
+    fn external_ips(desired: &DesiredState) -> impl Iterator<Item = IpAddr> {
+        let frontends = desired
+            .services
+            .values()
+            .flat_map(|service| &service.external_ip_frontends);
+        frontends.map(|frontend| frontend.addr.ip())
+    }
+
+    /// Returns the addresses of nodes and other hosts, cluster IPs, addresses allocated by other
+    /// controllers, and unusable addresses.
+    fn assigned_addresses(desired: &DesiredState) -> BTreeSet<IpAddr> {
         let nodes = desired.nodes.values().flat_map(|node| &node.addresses);
         let services = desired.services.values();
-        let static_frontends = services.flat_map(|service| {
-            service
-                .external_ip_frontends
-                .union(&service.cluster_ip_frontends)
-        });
-        let static_ips = static_frontends.map(|frontend| frontend.addr.ip());
+        let cluster_ips = services.flat_map(|service| &service.cluster_ip_frontends);
+        let cluster_ips = cluster_ips.map(|frontend| frontend.addr.ip());
         let foreign = desired.unmanaged_service_addresses.keys().copied();
         let unusable = desired.unallocatable_addresses.keys().copied();
-        let reserved = nodes.copied().chain(static_ips).chain(foreign);
-        reserved
+        let assigned = nodes.copied().chain(cluster_ips).chain(foreign);
+        assigned
             .chain(unusable)
             .chain(desired.host_addresses.iter().copied())
             .collect()
+    }
+
+    /// Iterates over the unallocated addresses in `range` that only an external IP reserves. They
+    /// are allocated last, so that no user can exhaust a pool by listing its addresses.
+    pub(super) fn reclaimable_addresses(
+        &self,
+        range: &AddressRange,
+    ) -> impl Iterator<Item = IpAddr> {
+        let addresses = self.reclaimable.range(range.first..=range.last);
+        addresses.copied().filter(|ip| !self.is_allocated(*ip))
     }
 
     pub(super) fn mark_allocated(
@@ -132,7 +162,7 @@ impl<'a> AddressesInUse<'a> {
     }
 
     /// Returns an error if `ip` belongs to a Service that Naru does not manage, or is another
-    /// service's external or cluster IP on one of this Service's ports. An address that is already
+    /// service's cluster IP on one of this Service's ports. An address that is already
     /// in this Service's status never conflicts.
     pub(super) fn conflict_with_externally_assigned_ip(
         &self,
@@ -152,7 +182,7 @@ impl<'a> AddressesInUse<'a> {
         request.ports.values().find_map(|&(port, protocol)| {
             let addr = SocketAddr::new(ip, port);
             let frontend = Frontend { addr, protocol };
-            let owner = *self.external_and_cluster_ip_frontends.get(&frontend)?;
+            let owner = *self.cluster_ip_frontends.get(&frontend)?;
             let is_own_port = request.ports.contains_key(owner);
             (!is_own_port).then(|| AllocationError::StaticFrontendConflict {
                 frontend,

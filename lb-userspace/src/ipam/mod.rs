@@ -104,8 +104,8 @@ pub struct AddressAssignment {
 /// another Service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[error(
-    "{service}: its external or cluster IP {frontend} is not served, because another Service was \
-     given that address before; remove it, or give the other Service another address"
+    "{service}: its external or cluster IP {frontend} is not served, because another Service has \
+     that address from a pool; remove it, or give the other Service another address"
 )]
 pub struct ConflictingFrontend {
     /// The service that declares the external or cluster IP.

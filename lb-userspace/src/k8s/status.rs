@@ -1,6 +1,6 @@
 //! Reports to the Kubernetes API which Services this node announces, with one ServiceL2Status or
 //! ServiceBGPStatus for each, as MetalLB's speaker does. Publishes Events when this node starts to
-//! announce a Service, when a Service cannot be announced, and when a BGP session goes up or down.
+//! announce a Service, when a Service cannot be announced or exceeds a limit, and when a BGP session goes up or down.
 //!
 //! Failed writes are retried. Packet forwarding does not depend on them.
 
@@ -68,6 +68,8 @@ pub struct NodeStatusReport {
     /// The Services that fail this node's self-test (a probe of its own forwarding path), each with
     /// a description of where the packets are lost.
     pub forwarding_self_test_failures: BTreeMap<LoadBalancerName, String>,
+    /// The Services that exceed a limit, each with a message. Empty if another node reports them.
+    pub refusals: BTreeMap<LoadBalancerName, String>,
     /// The pool addresses that must not be allocated to any Service, each with the reason.
     pub unusable_addresses: BTreeMap<IpAddr, String>,
     /// The IPv6 prefixes and DHCP leases of all nodes. `None` if another node reports them.
@@ -130,6 +132,7 @@ async fn run_status_writer(
             bgp_sessions,
             announce_failures,
             forwarding_self_test_failures,
+            refusals,
             unusable_addresses,
             prefixes_and_dhcp_leases,
         } = status_updates
@@ -164,6 +167,8 @@ async fn run_status_writer(
                         .publish_failure_events("selfTestFailed", forwarding_self_test_failures)
                         .await,
                 );
+                let result =
+                    result.and(reporter.publish_failure_events("OverLimit", refusals).await);
                 let result =
                     result.and(reporter.report_unusable_addresses(unusable_addresses).await);
                 let result = result.and(

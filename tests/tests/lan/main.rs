@@ -67,6 +67,7 @@ mod sockets;
 mod speaker;
 mod status_page;
 mod suspicion;
+mod tenants;
 mod terminal;
 mod traffic_matrix;
 mod vxlan;

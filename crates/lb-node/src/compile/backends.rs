@@ -9,8 +9,7 @@ use lb_common::{Backend, BackendId, ForwardingMode, Frontend, Port};
 use lb_model::{EndpointCondition, Node};
 
 use super::{
-    CompileError, Result,
-    image::LiveMapState,
+    image::{LiveMapState, Shortage, Shortages},
     variants::{ForwardingPath, ResolvedEndpoint, ServiceFamilyPolicyKey, ServiceVariant},
 };
 
@@ -30,11 +29,13 @@ pub(super) struct BackendsKeptForOldFlows(BTreeMap<BackendIdentity, BackendId>);
 
 /// Assigns a backend ID to every endpoint, including draining ones. Returns the backends that only
 /// existing flows still need, because new flows reach their endpoint by another forwarding path.
+/// Removes the endpoints for which no index is free.
 pub(super) fn assign_backend_ids(
     variants: &mut BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     nodes: &BTreeMap<String, Node>,
     live_state: &LiveMapState,
-) -> Result<BackendsKeptForOldFlows> {
+    shortages: &mut Shortages,
+) -> BackendsKeptForOldFlows {
     let mut new_backends = BTreeMap::new();
     let mut with_other_path = Vec::new();
     for variant in variants.values_mut() {
@@ -54,13 +55,14 @@ pub(super) fn assign_backend_ids(
             }
         }
     }
-    let mut free_indices = free_backend_indices(live_state);
-    for (identity, id) in &mut new_backends {
-        let index = free_indices
-            .next()
-            .ok_or(CompileError::BackendIndicesExhausted {
-                backend: identity.addr,
-            })?;
+    let free_indices: Vec<u32> = free_backend_indices(live_state)
+        .take(new_backends.len())
+        .collect();
+    if free_indices.len() < new_backends.len() {
+        let kept = remove_excess_new_endpoints(variants, free_indices.len(), shortages);
+        new_backends.retain(|identity, _| kept.contains(identity));
+    }
+    for (id, index) in new_backends.values_mut().zip(free_indices) {
         *id = live_state.next_backend_id_at(index);
     }
     if !new_backends.is_empty() {
@@ -92,11 +94,33 @@ pub(super) fn assign_backend_ids(
             }
         }
     }
-    Ok(BackendsKeptForOldFlows::select_from_unused_backends(
-        &unreferenced,
-        variants,
-        nodes,
-    ))
+    BackendsKeptForOldFlows::select_from_unused_backends(&unreferenced, variants, nodes)
+}
+
+/// Removes endpoints without a backend ID until at most `free` new backends remain, and returns
+/// those. Small services come first, so that a large one whose endpoints change all the time cannot
+/// starve them.
+fn remove_excess_new_endpoints(
+    variants: &mut BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
+    free: usize,
+    shortages: &mut Shortages,
+) -> HashSet<BackendIdentity> {
+    let mut variants: Vec<_> = variants.values_mut().collect();
+    variants.sort_by_key(|variant| (variant.endpoints.len(), variant.service.age_rank()));
+    let mut kept = HashSet::new();
+    for variant in variants {
+        let (protocol, count_before) = (variant.protocol as u8, variant.endpoints.len());
+        variant.endpoints.retain(|endpoint| {
+            let identity = BackendIdentity::from_endpoint(endpoint, protocol);
+            !endpoint.backend_id.is_none()
+                || kept.contains(&identity)
+                || kept.len() < free && kept.insert(identity)
+        });
+        if variant.endpoints.len() < count_before {
+            shortages.insert((Shortage::Backends, variant.name.clone()));
+        }
+    }
+    kept
 }
 
 /// Returns the indices of the `BACKENDS` map that are available for new backends, best first.

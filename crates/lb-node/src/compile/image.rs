@@ -60,6 +60,52 @@ pub struct MapImage {
     pub devices: OrdMap<u32, Device>,
     /// The service name for each service index, for display.
     pub service_names: OrdMap<u32, ServiceName>,
+    /// The services that did not get all their entries. A later compile may find room for them.
+    pub shortages: Shortages,
+}
+
+/// The services that lack map entries, sorted by the kind of entry.
+pub type Shortages = BTreeSet<(Shortage, ServiceName)>;
+
+/// A kind of map entry that an admitted service lacks on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Shortage {
+    /// The service's table has another size than intended, because no free range is long enough.
+    TableSize,
+    /// The service has no table, because all slots are in use or were freed only recently.
+    Slots,
+    /// The service is missing, because all service indices are in use or were freed only recently.
+    ServiceIndices,
+    /// Endpoints are missing, because all backend indices are in use or were freed only recently.
+    Backends,
+    /// Endpoints are missing, because the node has too many local backends.
+    LocalBackends,
+    /// The node port is missing, because the node has too many addresses.
+    NodePorts,
+}
+
+impl Shortage {
+    /// Describes the effect on a service and the remedy, for the user.
+    pub const fn describe(self) -> &'static str {
+        match self {
+            Self::TableSize => "the slot table has a provisional size until slots become free",
+            Self::Slots => "clients are refused until slots become free",
+            Self::ServiceIndices => {
+                "it is not served until the entries of removed services become free"
+            }
+            Self::Backends => {
+                "some endpoints are not used until the entries of removed backends become free"
+            }
+            Self::LocalBackends => {
+                "some endpoints are not used, because this node has too many local backends; move \
+                 pods to other nodes, or use fewer ports"
+            }
+            Self::NodePorts => {
+                "the node port is not served, because this node has too many frontends; serve node \
+                 ports on fewer addresses with --node-port-addresses"
+            }
+        }
+    }
 }
 
 impl MapImage {
@@ -144,18 +190,18 @@ pub struct LiveMapState {
 }
 
 impl MapImage {
-    /// Returns the frontends through which only the node's own sockets reach `service`: cluster
-    /// IPs, and frontends whose packets go to another service index because the traffic policies
-    /// differ.
-    pub fn socket_lb_only_frontends(&self, service: u32) -> impl Iterator<Item = &Frontend> {
-        let socket_frontends = self.socket_lb_frontends.iter();
-        let of_service = socket_frontends.filter(move |(_, index)| **index == service);
-        of_service
-            .map(|(frontend, _)| frontend)
-            .filter(move |frontend| {
-                let entry = self.frontends.get(*frontend);
-                entry.is_none_or(|entry| entry.service_index() != service)
-            })
+    /// Returns, by service index, the frontends through which only the node's own sockets reach the
+    /// service: cluster IPs, and frontends whose packets go to another service index because the
+    /// traffic policies differ.
+    pub fn socket_lb_only_frontends(&self) -> BTreeMap<u32, Vec<&Frontend>> {
+        let mut by_service: BTreeMap<u32, Vec<_>> = BTreeMap::new();
+        for (frontend, &service) in &self.socket_lb_frontends {
+            let entry = self.frontends.get(frontend);
+            if entry.is_none_or(|entry| entry.service_index() != service) {
+                by_service.entry(service).or_default().push(frontend);
+            }
+        }
+        by_service
     }
 }
 

@@ -13,7 +13,7 @@ use std::{
 use imbl::OrdMap;
 use lb_common::{
     Addr, AddressRoles, Backend, Frontend, SlotTable,
-    config::{MAX_ADDRESSES, MAX_REV_NAT_ENTRIES, MAX_SERVICES},
+    config::{MAX_ADDRESSES, MAX_SERVICES},
     service::dsr_lookup_table_index,
 };
 use lb_model::{DesiredState, EndpointCounts, NodeFacts, PersistentMap, Service, ServiceName};
@@ -21,6 +21,7 @@ use lb_model::{DesiredState, EndpointCounts, NodeFacts, PersistentMap, Service, 
 use super::{
     CompileCache, Result, compile_full, compile_with_cache, frontend_key, image,
     image::{LiveMapState, MapImage},
+    shortage::MAX_LOCAL_BACKENDS,
     stateless_rev_nat,
 };
 
@@ -39,8 +40,9 @@ pub fn compile_incremental(
     live_state: &LiveMapState,
     cache: &mut CompileCache,
 ) -> Result<MapImage> {
-    if let Some(change) =
-        EndpointChange::between_states(previous, (effective, node_facts), live_state)
+    if image.shortages.is_empty()
+        && let Some(change) =
+            EndpointChange::between_states(previous, (effective, node_facts), live_state)
     {
         let current = (effective, node_facts);
         let mut result = change.compile_and_merge(image, current, live_state, cache);
@@ -176,6 +178,9 @@ impl<'a> EndpointChange<'a> {
         else {
             return Err(WiderRecompileNeeded::NeedsFullCompile);
         };
+        if !partial_image.shortages.is_empty() {
+            return Err(WiderRecompileNeeded::NeedsFullCompile);
+        }
         // When no endpoint is ready any more, other endpoints start to take new flows, which
         // changes their backend entries too.
         let services = variants.values();
@@ -269,7 +274,7 @@ impl<'a> EndpointChange<'a> {
     ) -> Option<MapImage> {
         // The services must keep their indices and frontends. Compiled on their own, they cannot
         // have fewer frontends than in a full compile: frontends do not depend on endpoints, and
-        // other services can only take node port frontends away.
+        // other services can only take frontends away.
         let ids_unchanged = partial_image
             .service_names
             .iter()
@@ -377,7 +382,7 @@ impl<'a> EndpointChange<'a> {
             }
         }
         let fits = merged.addresses.len() <= MAX_ADDRESSES
-            && merged.stateless_rev_nat.len() <= MAX_REV_NAT_ENTRIES;
+            && merged.stateless_rev_nat.len() <= MAX_LOCAL_BACKENDS;
         fits.then_some(merged)
     }
 }

@@ -4,9 +4,18 @@
 //! expensive part of compiling a service. The cache affects only the speed of a compile, never its
 //! output.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BinaryHeap},
+    net::SocketAddr,
+    sync::Arc,
+};
 
 use lb_common::maglev::{self, MaglevPermutation};
+
+/// The ratio of the largest to the mean weight beyond which a table is filled from a priority queue.
+/// Plain rounds visit this many endpoints for each slot that they fill.
+const MAX_WEIGHT_SKEW: u64 = 32;
 
 /// A cache of Maglev lookup tables.
 #[derive(Debug, Default)]
@@ -63,7 +72,7 @@ impl MaglevCache {
 fn build_table(endpoints: &[(SocketAddr, u32)], seed: u64, slots: u32) -> LookupTable {
     // The permutations need a prime size of at least three. Other sizes are rejected before they
     // get here.
-    if endpoints.is_empty() || !maglev::TABLE_SIZES.contains(&slots) {
+    if endpoints.is_empty() || !maglev::all_table_sizes().any(|size| size == slots) {
         return LookupTable::default();
     }
     let mut cursors: Vec<_> = endpoints
@@ -73,8 +82,45 @@ fn build_table(endpoints: &[(SocketAddr, u32)], seed: u64, slots: u32) -> Lookup
         })
         .collect();
     let mut table = vec![maglev::EMPTY; slots as usize];
-    maglev::populate_maglev_table(&mut table, &mut cursors);
+    let weights: Vec<u64> = endpoints
+        .iter()
+        .map(|(_, weight)| u64::from(*weight))
+        .collect();
+    let max_weight = weights.iter().copied().max().unwrap_or(1);
+    let mean_weight = weights.iter().sum::<u64>() / weights.len() as u64;
+    match max_weight > MAX_WEIGHT_SKEW * mean_weight {
+        true => populate_by_due_round(&mut table, &mut cursors, &weights, max_weight),
+        false => maglev::populate_maglev_table(&mut table, &mut cursors),
+    }
     table.into()
+}
+
+/// Fills `table` exactly as [`maglev::populate_maglev_table`] does, but visits an endpoint only in
+/// the rounds in which it claims a slot. Its `n`th claim is in round ⌈`n` · `max_weight` / weight⌉.
+fn populate_by_due_round(
+    table: &mut [u32],
+    permutations: &mut [MaglevPermutation],
+    weights: &[u64],
+    max_weight: u64,
+) {
+    let schedule = |position: usize, claim: u64| {
+        Reverse((
+            (claim * max_weight).div_ceil(weights[position]),
+            position,
+            claim,
+        ))
+    };
+    let mut due: BinaryHeap<_> = (0..weights.len())
+        .map(|position| schedule(position, 1))
+        .collect();
+    for _ in 0..table.len() {
+        let Some(mut next) = due.peek_mut() else {
+            return;
+        };
+        let Reverse((_, position, claim)) = *next;
+        permutations[position].claim_next_slot(table, position as u32);
+        *next = schedule(position, claim + 1);
+    }
 }
 
 #[cfg(test)]
@@ -141,6 +187,21 @@ mod tests {
         cache.begin_full_compile();
         let recompiled = table_pointers(&request_tables(&mut cache, &[(0, 3, 1), (1, 8, 1)]));
         assert_eq!(recompiled, [initial[0], last[0]], "nothing is built");
+    }
+
+    #[test]
+    fn a_table_with_skewed_weights_equals_the_table_from_plain_rounds() {
+        let mut endpoints = weighted_endpoints(200);
+        (endpoints[7].1, endpoints[90].1) = (1_000, 333);
+        let mut permutations: Vec<_> = endpoints
+            .iter()
+            .map(|(addr, weight)| {
+                MaglevPermutation::new(addr.to_string().as_bytes(), *weight, 1, 4_093)
+            })
+            .collect();
+        let mut expected = vec![maglev::EMPTY; 4_093];
+        maglev::populate_maglev_table(&mut expected, &mut permutations);
+        assert_eq!(*build_table(&endpoints, 1, 4_093), *expected);
     }
 
     #[test]

@@ -7,25 +7,25 @@
 //! A new object gets the lowest index that is neither live nor quarantined. A new backend reuses
 //! the index of a removed backend first, or last if connections to removed backends are kept.
 //!
+//! The desired state must have passed [`crate::admission`]. If entries are still short on this node,
+//! the image lacks them for single services and lists those in [`MapImage::shortages`].
+//!
 //! A dual-stack service becomes two services in the kernel, each with its own slot table. So does a
 //! service whose traffic policies for packets and for the node's sockets differ ([`variants`]).
 
-mod admission;
 mod backends;
 pub mod image;
 mod incremental;
 mod maglev;
 pub mod render;
 mod services;
+mod shortage;
 mod slots;
 mod stateless_rev_nat;
 mod topology;
 mod variants;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use imbl::OrdMap;
 use ipnet::IpNet;
@@ -34,7 +34,7 @@ use lb_common::{
     Port, Slot, SlotTable, SnatSource,
     config::{
         MAX_ADDRESSES, MAX_BACKENDS, MAX_DEVICES, MAX_FRONTENDS, MAX_PEERS, MAX_REV_NAT_ENTRIES,
-        MAX_SERVICES, MAX_SLOTS, MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES,
+        MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES,
     },
     service::dsr_lookup_table_index,
 };
@@ -43,17 +43,14 @@ use lb_model::{
     SnatSourceKind,
 };
 
-pub use self::{
-    admission::{MapCapacityAdmission, OverCapacityOutcome, compile_within_map_capacity},
-    incremental::compile_incremental,
-    variants::is_on_this_node,
-};
+pub(crate) use self::slots::max_round_robin_table_len;
 use self::{
-    image::{LiveMapState, MapImage, SourceRangeKey, reorder_to_fill_btree_nodes},
+    image::{LiveMapState, MapImage, Shortage, SourceRangeKey, reorder_to_fill_btree_nodes},
     maglev::MaglevCache,
-    slots::SlotAllocator,
+    slots::TableBuilder,
     variants::{ServiceFamilyPolicyKey, ServiceVariant, ServiceVariants},
 };
+pub use self::{incremental::compile_incremental, variants::is_on_this_node};
 
 /// Intermediate results that are kept from one computation of the BPF map contents to the next.
 /// They affect only its speed, never its output.
@@ -92,34 +89,6 @@ pub enum CompileError {
     /// lookup table refers to one backend and a backend has one protocol.
     #[error("{0} has frontends of several protocols; make a service for each protocol")]
     MixedProtocols(ServiceName),
-    /// The array that holds all services' backend lookup tables has no free range long enough for a
-    /// service's table.
-    #[error(
-        "no room for the {required} slots of {service}: there are {MAX_SLOTS} in total; use smaller \
-         tables for large services (annotation naru.dev/maglev-slots, or maglev_slots in a \
-         configuration file), or use round-robin"
-    )]
-    SlotsExhausted {
-        /// The first service whose table did not fit.
-        service: ServiceName,
-        /// The number of slots in the service's table.
-        required: u32,
-    },
-    /// Every service index is in use.
-    #[error(
-        "no service index left for {0}: the limit is {MAX_SERVICES} service ports; remove some"
-    )]
-    ServiceIndicesExhausted(ServiceName),
-    /// Every backend index is in use.
-    #[error(
-        "no backend index left for {backend}: the limit is {max} backends, including recently \
-         removed ones; remove some services or endpoints",
-        max = MAX_BACKENDS - 1
-    )]
-    BackendIndicesExhausted {
-        /// The first backend that could not get an index.
-        backend: SocketAddr,
-    },
     /// A map would need more entries than its capacity allows.
     #[error("{required} {resource}, but the limit is {max}; remove some services")]
     CapacityExceeded {
@@ -131,10 +100,6 @@ pub enum CompileError {
         max: usize,
     },
 }
-
-/// The name of `loadBalancerSourceRanges` entries in errors about a full map. Theirs is the only
-/// map capacity whose overflow can be blamed on a single service.
-const SOURCE_RANGES: &str = "source ranges";
 
 /// Computes the contents of every map from the `effective` state: the desired state with addresses
 /// assigned, and with health checks and drains applied.
@@ -177,14 +142,26 @@ fn compile_full<'a>(
     // A service without frontends is unreachable, so it gets no variant and uses no map entries.
     let ServiceVariants {
         mut variants,
-        service_variant_by_frontend,
-        variant_by_socket_frontend,
+        mut service_variant_by_frontend,
+        mut variant_by_socket_frontend,
+        mut shortages,
     } = variants::split_services_by_family_and_policy(effective, node_facts, live_state)?;
-    let service_indices = services::assign_service_indices(&variants, live_state)?;
-    let superseded = backends::assign_backend_ids(&mut variants, &effective.nodes, live_state)?;
+    let service_indices = services::assign_service_indices(&variants, live_state);
+    if service_indices.len() < variants.len() {
+        let has_index = |variant_key: &_| service_indices.contains_key(variant_key);
+        let unserved = variants.extract_if(.., |variant_key, _| !has_index(variant_key));
+        shortages
+            .extend(unserved.map(|(_, variant)| (Shortage::ServiceIndices, variant.name.clone())));
+        service_variant_by_frontend.retain(|_, variant_key| has_index(variant_key));
+        variant_by_socket_frontend.retain(|_, variant_key| has_index(variant_key));
+    }
+    shortage::remove_excess_local_endpoints(&mut variants, live_state, &mut shortages);
+    let superseded =
+        backends::assign_backend_ids(&mut variants, &effective.nodes, live_state, &mut shortages);
 
     let mut image = MapImage {
         backends_kept_for_old_flows: superseded.indices(),
+        shortages,
         ..MapImage::default()
     };
     let accepts_new_flows = build_backend_lookup_tables(
@@ -192,8 +169,8 @@ fn compile_full<'a>(
         &variants,
         &service_indices,
         node_facts,
-        (live_state, maglev_tables),
-    )?;
+        TableBuilder::new(live_state, node_facts, maglev_tables),
+    );
     let backends = backends::build_backend_map_entries(&variants, &superseded).into_iter();
     let backends = backends.map(|(index, mut backend)| {
         backend.accepts_new_flows = accepts_new_flows
@@ -263,11 +240,8 @@ fn compile_full<'a>(
         .collect();
     let mut addresses = compute_address_flags(&image, &packet_backend_ips, node_facts, live_state);
     for (variant_key, variant) in &variants {
-        // If no backend accepts new flows, leave the announcement to a node that has a usable
-        // backend.
-        if !image.lookup_table_by_service[&service_indices[variant_key]].is_empty() {
-            flag_vips_as_announceable(&mut addresses, variant);
-        }
+        let has_backend = !image.lookup_table_by_service[&service_indices[variant_key]].is_empty();
+        flag_load_balancer_addresses(&mut addresses, variant, has_backend);
         flag_vips_as_snat_sources(&mut addresses, variant, live_state);
     }
     image.addresses = reorder_to_fill_btree_nodes(addresses).collect();
@@ -296,7 +270,11 @@ fn compile_full<'a>(
         MAX_PEERS,
     )?;
     check_capacity("addresses", image.addresses.len(), MAX_ADDRESSES)?;
-    check_capacity(SOURCE_RANGES, image.source_ranges.len(), MAX_SOURCE_RANGES)?;
+    check_capacity(
+        "source ranges",
+        image.source_ranges.len(),
+        MAX_SOURCE_RANGES,
+    )?;
     check_capacity("frontends", image.frontends.len(), MAX_FRONTENDS)?;
     check_capacity(
         "frontends of sockets",
@@ -326,9 +304,8 @@ fn build_backend_lookup_tables(
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     service_indices: &BTreeMap<ServiceFamilyPolicyKey, u32>,
     node_facts: &NodeFacts,
-    (live_state, maglev_tables): (&LiveMapState, &mut MaglevCache),
-) -> Result<Vec<bool>> {
-    let mut allocator = SlotAllocator::new(live_state);
+    mut builder: TableBuilder<'_>,
+) -> Vec<bool> {
     let tables = variants.iter().flat_map(|(variant_key, variant)| {
         let index = service_indices[variant_key];
         let active = slots::endpoints_for_new_flows(variant);
@@ -358,50 +335,39 @@ fn build_backend_lookup_tables(
                     .with_conntrack_for_all_flows(hashed && !is_stateless)
             })
             .collect();
-        let lookup_table =
-            slots::build_lookup_table((variant, index), &active, node_facts, maglev_tables);
-        let slot_for = |&position: &u32| endpoint_slots.get(position as usize).copied();
-        let table: Vec<Slot> = lookup_table.iter().filter_map(slot_for).collect();
-        let len = table.len() as u32;
         let algorithm = variant.service.algorithm;
-        if len == 0 {
+        let built = builder.build_table((variant, index), &active, &mut image.shortages);
+        let Some((offset, lookup_table)) = built else {
             let empty_table = match variant.is_blocked_by_local_policy() {
                 true => SlotTable::empty_with_remote_backends(algorithm),
                 false => SlotTable::new(0, 0, algorithm),
             };
             image.lookup_table_by_service.insert(index, empty_table);
             continue;
+        };
+        let mut table = vec![Slot(0); lookup_table.len()];
+        let mut has_slot = vec![false; active.len()];
+        for (slot, &position) in table.iter_mut().zip(&*lookup_table) {
+            *slot = endpoint_slots[position as usize];
+            has_slot[position as usize] = true;
         }
-        let slots_exhausted = || CompileError::SlotsExhausted {
-            service: variant.name.clone(),
-            required: len,
-        };
-        let has_affinity = variant.service.affinity_timeout.is_some();
-        let reusable_offset = live_state
-            .lookup_table_by_service
-            .get(&index)
-            .filter(|live| live.len() == len && live.algorithm() == algorithm)
-            // Session affinity uses a different hash, which maps flows to different slots.
-            .filter(|live| live.has_affinity() == has_affinity)
-            .map(|live| live.first_slot_index());
-        let offset = match reusable_offset {
-            Some(offset) => offset,
-            None => allocator.allocate(len).ok_or_else(slots_exhausted)?,
-        };
-        let slot_table = SlotTable::new(offset, len, algorithm).with_affinity(has_affinity);
-        image.lookup_table_by_service.insert(index, slot_table);
-        for slot in &table {
-            if let Some(accepts) =
-                accepts_new_flows.get_mut(slot.current_backend().index() as usize)
-            {
+        for (endpoint, _) in active
+            .iter()
+            .zip(has_slot)
+            .filter(|(_, has_slot)| *has_slot)
+        {
+            if let Some(accepts) = accepts_new_flows.get_mut(endpoint.backend_id.index() as usize) {
                 *accepts = true;
             }
         }
+        let slot_table = SlotTable::new(offset, table.len() as u32, algorithm)
+            .with_affinity(variant.service.affinity_timeout.is_some());
+        image.lookup_table_by_service.insert(index, slot_table);
         image
             .lookup_slots_by_table_offset
             .insert(offset, table.into());
     }
-    Ok(accepts_new_flows)
+    accepts_new_flows
 }
 
 /// The address flags of a dedicated SNAT address. No host owns such an address, so Naru announces
@@ -431,16 +397,13 @@ fn compute_address_flags(
         let entry = addresses.entry(addr).or_default();
         *entry = entry.with(flags);
     };
-    for (frontend, entry) in &image.frontends {
-        add_flags(frontend.addr, AddressRoles::VIP);
-        if node_facts.host_addresses.contains(&frontend.addr.to_ip()) {
-            add_flags(frontend.addr, AddressRoles::HOST);
-            continue;
-        }
-        let table = image.lookup_table_by_service.get(&entry.service_index());
-        if table.is_some_and(|table| !table.is_empty()) {
-            add_flags(frontend.addr, AddressRoles::ANSWERS_PING);
-        }
+    for frontend in image.frontends.keys() {
+        // `flag_load_balancer_addresses` clears `EXTERNAL_IP` on the addresses that Naru owns.
+        let shared_with = match node_facts.host_addresses.contains(&frontend.addr.to_ip()) {
+            true => AddressRoles::HOST,
+            false => AddressRoles::EXTERNAL_IP,
+        };
+        add_flags(frontend.addr, AddressRoles::VIP.with(shared_with));
     }
     for facts in node_facts.devices.values() {
         for source in [&facts.snat_v4, &facts.snat_v6].into_iter().flatten() {
@@ -476,11 +439,12 @@ fn compute_address_flags(
     addresses
 }
 
-/// Marks a service's load balancer addresses as ones that this node may announce. Skips host
-/// addresses, which the kernel answers for, and external IPs, which something else routes here.
-fn flag_vips_as_announceable(
+/// Marks a service's load balancer addresses as Naru's own, except for host addresses, which the
+/// kernel answers for. Without a usable backend, the announcement is left to another node.
+fn flag_load_balancer_addresses(
     addresses: &mut BTreeMap<Addr, AddressRoles>,
     variant: &ServiceVariant<'_>,
+    has_backend: bool,
 ) {
     for frontend in variant
         .external_frontends
@@ -489,7 +453,12 @@ fn flag_vips_as_announceable(
         if let Some(usage) = addresses.get_mut(&frontend.addr.ip().into())
             && !usage.contains(AddressRoles::HOST)
         {
-            *usage = usage.with(AddressRoles::ANNOUNCED);
+            *usage = usage.without(AddressRoles::EXTERNAL_IP);
+            if has_backend {
+                *usage = usage
+                    .with(AddressRoles::ANNOUNCED)
+                    .with(AddressRoles::ANSWERS_PING);
+            }
         }
     }
 }

@@ -25,6 +25,7 @@ impl fmt::Display for MapImageDisplay<'_> {
             writeln!(f, "  {addr}{}", format_address_flags(*flags))?;
         }
         f.write_str("services\n")?;
+        let socket_frontends = image.socket_lb_only_frontends();
         for (index, table) in &image.lookup_table_by_service {
             let name = match index.checked_sub(MAX_SERVICES as u32) {
                 Some(service) => format!("DSR from peers to {service}"),
@@ -53,7 +54,7 @@ impl fmt::Display for MapImageDisplay<'_> {
                     socket_addr(&frontend.addr, frontend.port)
                 )?;
             }
-            for frontend in image.socket_lb_only_frontends(*index) {
+            for frontend in socket_frontends.get(index).into_iter().flatten() {
                 let addr = socket_addr(&frontend.addr, frontend.port);
                 writeln!(
                     f,
@@ -142,6 +143,7 @@ fn format_address_flags(flags: AddressRoles) -> String {
     let names = [
         (AddressRoles::VIP, " vip"),
         (AddressRoles::HOST, " host"),
+        (AddressRoles::EXTERNAL_IP, " external-ip"),
         (AddressRoles::SNAT, " snat"),
         (AddressRoles::VIP_SNAT, " vip-snat"),
         (AddressRoles::LOCAL_BACKEND, " local-backend"),

@@ -7,18 +7,19 @@ use lb_common::config::MAX_SERVICES;
 use lb_model::Frontend;
 
 use super::{
-    CompileError, Result, frontend_key,
+    frontend_key,
     image::LiveMapState,
     variants::{ServiceFamilyPolicyKey, ServiceVariant},
 };
 
 /// Assigns a `SERVICES` index to each service variant (one address family and traffic policy of a
 /// service): the index that its frontends already have, or else the lowest free one. Frontends for
-/// external packets take precedence over those for the node's own sockets.
+/// external packets take precedence over those for the node's own sockets. A variant is missing
+/// from the result if no index is free.
 pub(super) fn assign_service_indices(
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     live_state: &LiveMapState,
-) -> Result<BTreeMap<ServiceFamilyPolicyKey, u32>> {
+) -> BTreeMap<ServiceFamilyPolicyKey, u32> {
     let mut indices = BTreeMap::new();
     let mut taken = BTreeSet::new();
     let packet_index = |frontend: &_| Some(live_state.frontends.get(frontend)?.service_index());
@@ -44,7 +45,7 @@ pub(super) fn assign_service_indices(
         reuse_index(variant_key, &variant.socket_lb_frontends, &socket_index);
     }
     if indices.len() == variants.len() {
-        return Ok(indices);
+        return indices;
     }
     // A live or quarantined index is not free, even if this compile releases it.
     taken.extend(
@@ -57,13 +58,12 @@ pub(super) fn assign_service_indices(
     taken.extend(live_state.lookup_table_by_service.keys());
     taken.extend(&live_state.recently_freed_service_indices);
     let mut free = (0..MAX_SERVICES as u32).filter(|index| !taken.contains(index));
-    for (&variant_key, variant) in variants {
-        if let Entry::Vacant(entry) = indices.entry(variant_key) {
-            let index = free.next();
-            entry.insert(
-                index.ok_or_else(|| CompileError::ServiceIndicesExhausted(variant.name.clone()))?,
-            );
+    for &variant_key in variants.keys() {
+        if let Entry::Vacant(entry) = indices.entry(variant_key)
+            && let Some(index) = free.next()
+        {
+            entry.insert(index);
         }
     }
-    Ok(indices)
+    indices
 }

@@ -3,43 +3,120 @@
 
 use std::collections::BTreeMap;
 
-use lb_common::config::MAX_SLOTS;
+use lb_common::{config::MAX_SLOTS, maglev};
 use lb_model::{EndpointCondition, NodeFacts};
 
 use super::{
-    image::LiveMapState,
+    image::{LiveMapState, Shortage, Shortages},
     maglev::{LookupTable, MaglevCache},
     variants::{ResolvedEndpoint, ServiceVariant},
 };
 
-/// The maximum length of a round-robin table. Weights are scaled down to fit.
-///
-/// A service with very many endpoints may exceed this length, up to four slots per endpoint.
-pub(super) const MAX_ROUND_ROBIN_SLOTS: u64 = 4_096;
+/// The slots that resizing a Maglev table must leave free, for services that have no table yet.
+const SLOTS_KEPT_FROM_RESIZING: u32 = 1 << 15;
 
-/// Builds the Maglev or round-robin lookup table of the service with index `index`. Each slot holds
-/// a position in `active`, the endpoints that receive new flows.
-pub(super) fn build_lookup_table(
-    (variant, index): (&ServiceVariant<'_>, u32),
-    active: &[&ResolvedEndpoint<'_>],
-    node_facts: &NodeFacts,
-    maglev_tables: &mut MaglevCache,
-) -> LookupTable {
-    if variant.service.algorithm.is_hash_based() {
-        let weighted = active
-            .iter()
-            .map(|endpoint| (endpoint.addr, endpoint.endpoint.weight));
-        let (seed, slots) = (node_facts.maglev_seed, variant.service.maglev_slots);
-        return maglev_tables.get_or_build(index, weighted.collect(), seed, slots);
+/// Builds lookup tables, and finds a range of slots for each.
+pub(super) struct TableBuilder<'a> {
+    live_state: &'a LiveMapState,
+    maglev_seed: u64,
+    maglev_tables: &'a mut MaglevCache,
+    allocator: SlotAllocator,
+}
+
+impl<'a> TableBuilder<'a> {
+    pub(super) fn new(
+        live_state: &'a LiveMapState,
+        node_facts: &NodeFacts,
+        maglev_tables: &'a mut MaglevCache,
+    ) -> Self {
+        Self {
+            live_state,
+            maglev_seed: node_facts.maglev_seed,
+            maglev_tables,
+            allocator: SlotAllocator::new(live_state),
+        }
     }
-    let weights: Vec<_> = active
-        .iter()
-        .map(|endpoint| endpoint.endpoint.weight)
-        .collect();
-    round_robin_schedule(&weights)
-        .into_iter()
-        .map(|position| position as u32)
-        .collect()
+
+    /// Builds the Maglev or round-robin lookup table with index `index`, and returns it with its
+    /// offset. Each slot holds a position in `active`, the endpoints that receive new flows. Returns
+    /// `None` if there is no such endpoint or no free slot.
+    pub(super) fn build_table(
+        &mut self,
+        (variant, index): (&ServiceVariant<'_>, u32),
+        active: &[&ResolvedEndpoint<'_>],
+        shortages: &mut Shortages,
+    ) -> Option<(u32, LookupTable)> {
+        if active.is_empty() {
+            return None;
+        }
+        let service = variant.service;
+        let weights = active.iter().map(|endpoint| endpoint.endpoint.weight);
+        let schedule = (!service.algorithm.is_hash_based()).then(|| {
+            round_robin_schedule(
+                &weights.clone().collect::<Vec<_>>(),
+                service.max_round_robin_slots,
+            )
+        });
+        let wanted = schedule
+            .as_ref()
+            .map_or(service.maglev_slots, |schedule| schedule.len() as u32);
+        let Some((offset, len)) = self.place_table((variant, index), wanted) else {
+            shortages.insert((Shortage::Slots, variant.name.clone()));
+            return None;
+        };
+        if len != wanted {
+            shortages.insert((Shortage::TableSize, variant.name.clone()));
+        }
+        let table: LookupTable = match schedule {
+            Some(schedule) => {
+                let positions = schedule.iter().cycle().take(len as usize);
+                positions.map(|&position| position as u32).collect()
+            }
+            None => {
+                let weighted = active
+                    .iter()
+                    .map(|endpoint| endpoint.addr)
+                    .zip(weights)
+                    .collect();
+                self.maglev_tables
+                    .get_or_build(index, weighted, self.maglev_seed, len)
+            }
+        };
+        (!table.is_empty()).then_some((offset, table))
+    }
+
+    /// Returns the offset and length for a table of `wanted` slots. If no free range is that long,
+    /// the table keeps its present range, or else gets a shorter one.
+    fn place_table(
+        &mut self,
+        (variant, index): (&ServiceVariant<'_>, u32),
+        wanted: u32,
+    ) -> Option<(u32, u32)> {
+        let service = variant.service;
+        let live = self.live_state.lookup_table_by_service.get(&index);
+        let live = live
+            .filter(|live| !live.is_empty() && live.algorithm() == service.algorithm)
+            // Session affinity uses a different hash, which maps flows to different slots.
+            .filter(|live| live.has_affinity() == service.affinity_timeout.is_some())
+            .map(|live| (live.first_slot_index(), live.len()));
+        let is_maglev = service.algorithm.is_hash_based();
+        if let Some((_, live_len)) = live
+            && (live_len == wanted
+                || is_maglev && self.allocator.free_slots < wanted + SLOTS_KEPT_FROM_RESIZING)
+        {
+            return live;
+        }
+        let mut allocate = |len| Some((self.allocator.allocate(len)?, len));
+        allocate(wanted).or(live).or_else(|| match is_maglev {
+            true => maglev::all_table_sizes()
+                .rev()
+                .filter(|&len| len < wanted)
+                .find_map(allocate),
+            false => (1..=wanted.ilog2())
+                .map(|halvings| wanted >> halvings)
+                .find_map(allocate),
+        })
+    }
 }
 
 /// Returns the endpoints that receive new flows, sorted by address. All have weights above 0.
@@ -73,37 +150,84 @@ pub(super) fn endpoints_for_new_flows<'a>(
 /// Returns one full round of smooth weighted round robin, as in nginx, as positions in `weights`.
 ///
 /// In each step every endpoint gains its weight in credit. The endpoint with the most credit (the
-/// first, on a tie) is selected and loses the sum of all weights. Equal weights give plain round
-/// robin.
-pub(super) fn round_robin_schedule(weights: &[u32]) -> Vec<usize> {
-    let weights = scale_weights(weights);
+/// first, on a tie) is selected and loses the sum of all weights. Endpoints of equal weight
+/// therefore take turns, and each step only compares the next endpoint of each weight.
+fn round_robin_schedule(weights: &[u32], max_slots: u32) -> Vec<usize> {
+    struct WeightClass {
+        weight: i64,
+        positions: Vec<usize>,
+        /// The index in `positions` of the endpoint whose turn it is.
+        turn: usize,
+        /// The credit of that endpoint.
+        credit: i64,
+    }
+    let weights = scale_weights(weights, max_slots);
     let sum: i64 = weights.iter().sum();
     if sum == weights.len() as i64 {
         return (0..weights.len()).collect();
     }
-    let mut credit = vec![0; weights.len()];
+    let mut positions_by_weight: BTreeMap<i64, Vec<usize>> = BTreeMap::new();
+    for (position, &weight) in weights.iter().enumerate() {
+        positions_by_weight
+            .entry(weight)
+            .or_default()
+            .push(position);
+    }
+    let mut classes: Vec<_> = positions_by_weight
+        .into_iter()
+        .map(|(weight, positions)| WeightClass {
+            weight,
+            positions,
+            turn: 0,
+            credit: 0,
+        })
+        .collect();
     let mut schedule = Vec::with_capacity(sum as usize);
     for _ in 0..sum {
-        let mut best = 0;
-        for (i, weight) in weights.iter().enumerate() {
-            credit[i] += weight;
-            if credit[i] > credit[best] {
-                best = i;
+        let (mut best, mut best_credit, mut best_position) = (0, i64::MIN, 0);
+        for (index, class) in classes.iter_mut().enumerate() {
+            class.credit += class.weight;
+            if class.credit > best_credit
+                || class.credit == best_credit && class.positions[class.turn] < best_position
+            {
+                (best, best_credit, best_position) =
+                    (index, class.credit, class.positions[class.turn]);
             }
         }
-        credit[best] -= sum;
-        schedule.push(best);
+        schedule.push(best_position);
+        let class = &mut classes[best];
+        class.turn += 1;
+        if class.turn == class.positions.len() {
+            (class.turn, class.credit) = (0, class.credit - sum);
+        }
     }
     schedule
 }
 
+/// Returns an upper bound for the length of a round-robin table over any subset of the endpoints
+/// with these weights.
+pub(crate) fn max_round_robin_table_len(
+    weights: impl Iterator<Item = u32>,
+    max_slots: u32,
+) -> usize {
+    let (mut count, mut sum, mut divisor) = (0, 0, 0);
+    for weight in weights.map(u64::from) {
+        (count, sum, divisor) = (count + 1, sum + weight, gcd(divisor, weight));
+    }
+    (sum / divisor.max(1)).min(round_robin_limit(count, max_slots)) as usize
+}
+
+fn round_robin_limit(endpoints: u64, max_slots: u32) -> u64 {
+    u64::from(max_slots).max(4 * endpoints)
+}
+
 /// Reduces the weights to lowest terms, and scales them down if their sum exceeds the maximum table
 /// length.
-fn scale_weights(weights: &[u32]) -> Vec<i64> {
+fn scale_weights(weights: &[u32], max_slots: u32) -> Vec<i64> {
     let n = weights.len() as u64;
     let reduced = divide_by_gcd(weights.iter().copied().map(u64::from).collect());
     let sum: u64 = reduced.iter().sum();
-    let limit = MAX_ROUND_ROBIN_SLOTS.max(4 * n);
+    let limit = round_robin_limit(n, max_slots);
     let fitting = if sum > limit {
         // Reserve one slot per endpoint, so that no weight is rounded down to zero.
         let spare = limit - n;
@@ -132,15 +256,18 @@ fn gcd(a: u64, b: u64) -> u64 {
     if b == 0 { a } else { gcd(b, a % b) }
 }
 
-/// A first-fit allocator for the array that holds all services' backend lookup tables. It stores
-/// the free ranges as offset → length.
-pub(super) struct SlotAllocator(BTreeMap<u32, u32>);
+/// A first-fit allocator for the array that holds all services' backend lookup tables.
+struct SlotAllocator {
+    /// The free ranges, as offset → length.
+    gaps: BTreeMap<u32, u32>,
+    free_slots: u32,
+}
 
 impl SlotAllocator {
     /// Creates an allocator for the slots that are not in an existing lookup table and were not
     /// freed so recently that packets may still read them. Tables that this compile removes still
     /// count as existing.
-    pub(super) fn new(live_state: &LiveMapState) -> Self {
+    fn new(live_state: &LiveMapState) -> Self {
         let tables = live_state.lookup_table_by_service.values();
         let mut occupied: Vec<(u32, u32)> = tables
             .map(|table| (table.first_slot_index(), table.len()))
@@ -165,16 +292,18 @@ impl SlotAllocator {
         if end < capacity {
             gaps.insert(end, capacity - end);
         }
-        Self(gaps)
+        let free_slots = gaps.values().sum();
+        Self { gaps, free_slots }
     }
 
     /// Allocates `len` slots from the first free range that is long enough. Returns their offset.
-    pub(super) fn allocate(&mut self, len: u32) -> Option<u32> {
-        let (&first, &gap_len) = self.0.iter().find(|&(_, &gap_len)| gap_len >= len)?;
-        self.0.remove(&first);
+    fn allocate(&mut self, len: u32) -> Option<u32> {
+        let (&first, &gap_len) = self.gaps.iter().find(|&(_, &gap_len)| gap_len >= len)?;
+        self.gaps.remove(&first);
         if gap_len > len {
-            self.0.insert(first + len, gap_len - len);
+            self.gaps.insert(first + len, gap_len - len);
         }
+        self.free_slots -= len;
         Some(first)
     }
 }
@@ -184,6 +313,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    const MAX_ROUND_ROBIN_SLOTS: u32 = 4_096;
+
+    fn round_robin_schedule(weights: &[u32]) -> Vec<usize> {
+        super::round_robin_schedule(weights, MAX_ROUND_ROBIN_SLOTS)
+    }
 
     fn schedule_as_letters(weights: &[u32]) -> String {
         let letter = |position: usize| char::from(b'a' + position as u8);
@@ -219,6 +354,22 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn round_robin_schedule_always_picks_the_first_endpoint_with_the_most_credit(
+            weights in prop::collection::vec(1_i64..6, 1..20)
+        ) {
+            let as_u32: Vec<u32> = weights.iter().map(|&weight| weight as u32).collect();
+            let schedule = round_robin_schedule(&as_u32);
+            prop_assert_eq!(schedule.len(), max_round_robin_table_len(as_u32.into_iter(), MAX_ROUND_ROBIN_SLOTS));
+            let mut credits = vec![0; weights.len()];
+            for position in schedule {
+                credits.iter_mut().zip(&weights).for_each(|(credit, weight)| *credit += weight);
+                let most = credits.iter().max();
+                prop_assert_eq!(credits.iter().position(|credit| Some(credit) == most), Some(position));
+                credits[position] -= weights.iter().sum::<i64>();
+            }
+        }
+
         #[test]
         fn round_robin_schedule_matches_the_weights_exactly_and_spreads_picks_evenly(
             weights in prop::collection::vec(1_u32..40, 1..20)

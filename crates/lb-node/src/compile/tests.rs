@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeSet, HashSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use lb_common::{Algorithm, Backend, BackendId, Protocol, maglev};
@@ -11,8 +11,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-mod capacity;
 mod forwarding_path;
+mod shortages;
 
 /// The /24 networks of the test's load balancer addresses, cluster IPs and pods.
 const VIP_NET: [u8; 3] = [192, 0, 2];
@@ -379,12 +379,6 @@ fn frontends_split_from_one_service_into_two_get_distinct_service_indices() {
 
 #[test]
 fn compile_errors_name_the_service_and_the_remedy() {
-    let desired = capacity::large_maglev_services(0..33);
-    let error = compile(&desired, &test_node_facts(), &LiveMapState::default()).expect_err("full");
-    let text = error.to_string();
-    assert!(text.contains("65537 slots of default/s"), "{text}");
-    assert!(text.contains("naru.dev/maglev-slots"), "{text}");
-
     let mut twice = desired_from_numbered(&single_service(1));
     let service = twice.services[&service_name(1)].clone();
     twice.services.insert(service_name(0), service);

@@ -11,7 +11,9 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use lb_common::{BackendId, Family, ForwardingMode, NodePortState, Protocol};
+use lb_common::{
+    BackendId, Family, ForwardingMode, NodePortState, Protocol, config::MAX_FRONTENDS,
+};
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, Frontend, NodeFacts, Service, ServiceName,
     TrafficPolicy,
@@ -19,7 +21,7 @@ use lb_model::{
 
 use super::{
     CompileError, Result, frontend_key,
-    image::LiveMapState,
+    image::{LiveMapState, Shortage, Shortages},
     topology::{ClientLocality, ZONE_LABEL},
 };
 
@@ -80,6 +82,8 @@ pub(super) struct ServiceVariants<'a> {
     pub(super) service_variant_by_frontend: VariantByFrontend,
     /// The service variant that serves each frontend for the node's own sockets.
     pub(super) variant_by_socket_frontend: VariantByFrontend,
+    /// The services whose node ports have no room.
+    pub(super) shortages: Shortages,
 }
 
 type VariantByFrontend = BTreeMap<Frontend, ServiceFamilyPolicyKey>;
@@ -97,7 +101,9 @@ pub(super) fn split_services_by_family_and_policy<'a>(
     let zone = effective.nodes.get(&node_facts.node_name);
     let zone = zone.and_then(|node| node.labels.get(ZONE_LABEL));
     let zone = zone.map(String::as_str);
-    let packet_owners = map_external_frontends_to_services(&services, node_facts, live_state)?;
+    let mut shortages = Shortages::new();
+    let packet_owners =
+        map_external_frontends_to_services(&services, node_facts, live_state, &mut shortages)?;
     let socket_owners = map_socket_lb_frontends_to_services(&services, node_facts, &packet_owners)?;
     let mut variants = BTreeMap::new();
     let local_node = (node_facts, zone);
@@ -128,6 +134,7 @@ pub(super) fn split_services_by_family_and_policy<'a>(
         variants,
         service_variant_by_frontend: packet_owners,
         variant_by_socket_frontend: socket_owners,
+        shortages,
     })
 }
 
@@ -137,6 +144,7 @@ fn map_external_frontends_to_services(
     services: &ServiceList<'_>,
     node_facts: &NodeFacts,
     live_state: &LiveMapState,
+    shortages: &mut Shortages,
 ) -> Result<VariantByFrontend> {
     let mut owners = BTreeMap::new();
     let assign = |owners: &mut VariantByFrontend, frontend, position, service: &Service| {
@@ -148,17 +156,34 @@ fn map_external_frontends_to_services(
             assign(&mut owners, frontend, position, service)?;
         }
     }
-    // As with kube-proxy, a frontend with a fixed address takes precedence over another service's
-    // node port.
-    let fixed_frontends: BTreeSet<Frontend> = owners.keys().copied().collect();
-    for (position, (_, service)) in services.iter().enumerate() {
+    // A node port loses against a load balancer address, as with kube-proxy. It wins against
+    // another service's external IP, because any user can choose that.
+    let mut fixed_owners = owners.clone();
+    let mut by_age: Vec<_> = services.iter().enumerate().collect();
+    by_age.sort_by_key(|(_, (_, service))| service.age_rank());
+    for (position, &(name, service)) in by_age {
+        let is_served = service.node_port_unless_left_to_kube_proxy().is_some();
         for frontend in node_port_frontends(service, &node_facts.node_port_addresses) {
-            let drains = || live_state.frontends.contains_key(&frontend_key(&frontend));
-            if !fixed_frontends.contains(&frontend)
-                && (service.node_port_unless_left_to_kube_proxy().is_some() || drains())
+            if let Some(owner) = fixed_owners
+                .get(&frontend)
+                .map(|key| key.service_list_index)
             {
-                assign(&mut owners, frontend, position, service)?;
+                if !is_served
+                    || owner == position
+                    || services[owner].1.frontends.contains(&frontend)
+                {
+                    continue;
+                }
+                fixed_owners.remove(&frontend);
+                owners.remove(&frontend);
+            } else if !is_served && !live_state.frontends.contains_key(&frontend_key(&frontend)) {
+                continue;
             }
+            if owners.len() >= MAX_FRONTENDS {
+                shortages.insert((Shortage::NodePorts, name.clone()));
+                break;
+            }
+            assign(&mut owners, frontend, position, service)?;
         }
     }
     Ok(owners)

@@ -249,7 +249,12 @@ impl Datapath {
         // Write the stateless reverse NAT entries before any backend relies on them.
         let primaries = changed_entries(&before.stateless_rev_nat, &image.stateless_rev_nat);
         applied.backends += self.maps.stateless_rev_nat.insert_changed(primaries)?;
-        applied.source_ranges += self.add_source_ranges(change)?;
+        applied.source_ranges += self.add_source_ranges(change).or_else(|_| {
+            // The map may be too full for both old and new ranges. Removing ranges early only
+            // denies clients that are about to be denied anyway.
+            self.remove_source_ranges(change)?;
+            self.add_source_ranges(change)
+        })?;
         applied.services += self.set_affinity_timeouts(change)?;
         applied.slots += self.write_slots(change);
         applied.services += self.switch_service_lookup_tables(change)?;
@@ -407,7 +412,7 @@ impl Datapath {
             addresses.partition(|entry| maps.addresses.entries.contains_key(&entry.0));
         applied.addresses += maps.addresses.insert_changed(new)?;
         maps.node_ports
-            .insert_changed(changed_entries(&before.node_ports, &image.node_ports))?;
+            .insert_making_room(&before.node_ports, &image.node_ports)?;
         applied.frontends += maps
             .frontends
             .apply_diff(&before.frontends, &image.frontends)?;

@@ -146,8 +146,22 @@ impl<K: Pod + Ord, V: Pod + PartialEq> MirroredMap<K, V> {
         before: &OrdMap<K, V>,
         desired: &OrdMap<K, V>,
     ) -> Result<usize> {
-        Ok(self.insert_changed(changed_entries(before, desired))?
+        Ok(self.insert_making_room(before, desired)?
             + self.remove_keys(removed_keys(before, desired))?)
+    }
+
+    /// Writes the entries that are new or changed in `desired`. If the map is too full to hold the
+    /// old and the new entries together, removes the obsolete ones first.
+    pub(super) fn insert_making_room(
+        &mut self,
+        before: &OrdMap<K, V>,
+        desired: &OrdMap<K, V>,
+    ) -> Result<usize> {
+        self.insert_changed(changed_entries(before, desired))
+            .or_else(|_| {
+                self.remove_keys(removed_keys(before, desired))?;
+                self.insert_changed(changed_entries(before, desired))
+            })
     }
 
     /// Writes those of `entries` that the map does not already contain with the same value. Returns

@@ -11,7 +11,7 @@ use super::{
     types::{self, GROUP, GatewayAddress, RouteNamespaces},
 };
 use crate::{
-    object::{WithOrigin, is_valid_kubernetes_name},
+    object::{WithOrigin, creation_time, is_valid_kubernetes_name},
     rules,
 };
 
@@ -47,6 +47,7 @@ pub(super) fn validate_gateway(
     };
     Gateway {
         object: ObjectIdentityAndStatus::from_resource(sourced),
+        created_at: creation_time(metadata),
         accepted,
         annotations_valid: Ok(()),
         annotations: merged(&metadata.annotations, &spec.infrastructure.annotations),

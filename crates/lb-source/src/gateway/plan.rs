@@ -67,6 +67,8 @@ pub(crate) fn fail_condition<T>(
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Gateway {
     pub(crate) object: ObjectIdentityAndStatus,
+    /// The creation time in seconds since the Unix epoch.
+    pub(crate) created_at: Option<i64>,
     pub(crate) accepted: ConditionResult,
     /// The result of validating the Gateway's annotations.
     pub(crate) annotations_valid: ConditionResult,

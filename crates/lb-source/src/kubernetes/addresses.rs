@@ -25,6 +25,8 @@ pub(super) struct ServiceAddresses {
     /// `spec.externalIPs` and IPs assigned by another load balancer. Naru serves them but does not
     /// announce them.
     pub(super) external_ips: BTreeSet<IpAddr>,
+    /// The subset of `external_ips` that another load balancer has assigned.
+    pub(super) foreign_ips: BTreeSet<IpAddr>,
     /// `spec.clusterIPs`, which are served only to sockets on this node and in its pods.
     pub(super) cluster_ips: BTreeSet<IpAddr>,
     /// Whether Naru serves the node ports listed in the spec.
@@ -124,6 +126,7 @@ pub(super) fn parse_addresses(
                 // Naru enforces source ranges only on addresses that it allocates, so it does not
                 // serve these if ranges are set.
                 addresses.external_ips = address_request::ingress_ips_with_vip_mode(service);
+                addresses.foreign_ips.clone_from(&addresses.external_ips);
             }
         }
         "NodePort" => {
@@ -221,7 +224,7 @@ pub(super) fn parse_addresses(
 }
 
 /// Returns the cluster IPs of a Service. The list is empty for a headless Service.
-fn cluster_ips(spec: &ServiceSpec) -> Vec<&str> {
+pub(super) fn cluster_ips(spec: &ServiceSpec) -> Vec<&str> {
     let listed = spec.cluster_ips.as_deref().unwrap_or_default();
     // `clusterIP` repeats the first of `clusterIPs`, and is the only field in older manifests.
     let listed = match listed {

@@ -1,6 +1,9 @@
 //! Parses the `naru.dev/*` annotations of a Service.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use lb_common::Algorithm;
 use lb_model::Service;
@@ -26,7 +29,8 @@ pub const ANNOTATIONS: [(&str, &str); 10] = [
     (
         "naru.dev/maglev-slots",
         "size of the Maglev table: 1021, 4093, 16381 or 65537 (the default). \
-         At most 4093 where Maglev is only the default of [BGP](bgp.md)",
+         At most 4093 where Maglev is only the default of [BGP](bgp.md), and smaller \
+         [if slots are short](limits.md#maglev-tables)",
     ),
     (
         "naru.dev/mode",
@@ -85,20 +89,20 @@ impl EndpointWeights {
     }
 
     /// Returns the IPs and pod names in the annotation that match none of `endpoints`.
-    pub(super) fn keys_matching_no_endpoint(
+    pub(super) fn keys_matching_no_endpoint<'a>(
         &self,
-        endpoints: &[(IpAddr, Option<String>)],
+        endpoints: impl Iterator<Item = (IpAddr, Option<&'a str>)>,
     ) -> Vec<String> {
-        let endpoints = endpoints
-            .iter()
-            .map(|(address, name)| (address, name.as_ref()));
-        let (addresses, names): (Vec<_>, Vec<_>) = endpoints.unzip();
+        if *self == Self::default() {
+            return Vec::new();
+        }
+        let (addresses, names): (BTreeSet<_>, BTreeSet<_>) = endpoints.unzip();
         let by_address = self.by_address.keys();
         let by_address = by_address.filter(|ip| !addresses.contains(ip));
         let by_name = self
             .by_pod_name
             .keys()
-            .filter(|name| !names.contains(&Some(name)));
+            .filter(|name| !names.contains(&Some(name.as_str())));
         let by_address = by_address.map(IpAddr::to_string);
         by_address.chain(by_name.cloned()).collect()
     }
@@ -138,11 +142,23 @@ pub(super) fn apply_annotations(
         };
         reporter.ok_or_report_field(&format!("annotation {key}"), result);
     }
+    weights
+}
+
+/// Warns if a Service sets the size of a Maglev table that it cannot get. Maglev is the default for
+/// addresses that are advertised by BGP.
+pub(super) fn warn_of_unused_maglev_slots(
+    annotations: Option<&BTreeMap<String, String>>,
+    port: &Service,
+    may_be_advertised_by_bgp: bool,
+    reporter: &mut ObjectDiagnostics<'_>,
+) {
     let has_slots = annotations.is_some_and(|all| all.contains_key("naru.dev/maglev-slots"));
-    if has_slots && service.algorithm != Algorithm::Maglev {
+    let may_use_maglev = port.algorithm == Algorithm::Maglev
+        || may_be_advertised_by_bgp && !port.set_by_user.algorithm_is_set;
+    if has_slots && !may_use_maglev {
         reporter.warn("naru.dev/maglev-slots has no effect without `naru.dev/algorithm: maglev`");
     }
-    weights
 }
 
 fn parse_maglev_slots(value: &str) -> Result<u32, ValidationError> {
@@ -193,8 +209,11 @@ mod tests {
         assert_eq!(weight([10, 244, 1, 3], Some("pod-b")), 0);
         assert_eq!(weight([10, 244, 1, 3], Some("pod-c")), 1);
         assert_eq!(weight([10, 244, 1, 3], None), 1);
-        let endpoints = [(IpAddr::from([10, 244, 1, 2]), Some("pod-a".to_owned()))];
-        assert_eq!(weights.keys_matching_no_endpoint(&endpoints), ["pod-b"]);
+        let endpoints = [(IpAddr::from([10, 244, 1, 2]), Some("pod-a"))];
+        assert_eq!(
+            weights.keys_matching_no_endpoint(endpoints.into_iter()),
+            ["pod-b"]
+        );
     }
 
     #[test]

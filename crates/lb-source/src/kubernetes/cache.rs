@@ -9,7 +9,8 @@ use lb_model::ServiceName;
 
 use super::{
     KubernetesObjects, ObjectKey,
-    input::{ServiceTranslationInputs, TranslatedService},
+    external_ips::ExternalIpOwners,
+    input::{CachedServiceTranslation, ServiceTranslationInputs, TranslatedService},
 };
 use crate::{
     Diagnostics, LoadedSource,
@@ -29,15 +30,10 @@ pub struct TranslationCache {
     /// The served Gateway listeners, each with its backends and the diagnostics about their
     /// endpoints.
     pub(super) gateway_listeners: Vec<(ServiceName, Vec<Backend>, Diagnostics)>,
-}
-
-/// The cached translation of one Service, with the inputs that produced it.
-#[derive(Debug)]
-pub(super) struct CachedServiceTranslation {
-    pub(super) input: ServiceTranslationInputs,
-    pub(super) translated: TranslatedService,
-    /// The problems and warnings from translating the Service.
-    pub(super) diagnostics: Diagnostics,
+    /// The backends of all listeners of each accepted Gateway, and whether it is too large.
+    pub(super) gateway_backends: Vec<(Vec<Backend>, bool)>,
+    /// The owners of the external IP frontends after the last successful translation.
+    pub(super) external_ip_owners: ExternalIpOwners,
 }
 
 impl TranslationCache {

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use k8s_openapi::api::core::v1::{Endpoints, Service};
+use k8s_openapi::api::core::v1::{Endpoints, Service, ServicePort};
 use lb_common::Family;
 use lb_model::Endpoint;
 
@@ -83,14 +83,49 @@ impl<'a> EndpointIndex<'a> {
                 .map(|&slice| Arc::clone(slice))
                 .collect(),
             legacy_endpoints: legacy.map(|&endpoints| Arc::clone(endpoints)),
+            legacy_slices: legacy
+                .into_iter()
+                .flat_map(|endpoints| CompactEndpointSlice::from_endpoints(key, &endpoints.object))
+                .collect(),
             allocate_only_from_pools: pools_only,
         }
     }
 }
 
 impl ServiceTranslationInputs {
-    /// Collects the endpoints of one Service port, and warns about port names and weights that
-    /// match no endpoint.
+    fn all_slices(&self) -> impl Iterator<Item = &CompactEndpointSlice> {
+        let slices = self.slices.iter().map(|slice| &slice.object);
+        slices.chain(&self.legacy_slices)
+    }
+
+    /// Counts the endpoints that are listed for a Service port, ready or not, without building them.
+    pub(super) fn count_endpoints(&self, port: &ServicePort) -> usize {
+        let name = port.name.as_deref().unwrap_or_default();
+        let slices = self.all_slices();
+        slices
+            .map(|slice| slice.ports_named(name).len() * slice.endpoints.len())
+            .sum()
+    }
+
+    /// Warns about the weights that match no endpoint.
+    pub(super) fn warn_of_unused_weights(
+        &self,
+        weights: &EndpointWeights,
+        reporter: &mut ObjectDiagnostics<'_>,
+    ) {
+        let endpoints = self.all_slices().flat_map(|slice| &slice.endpoints);
+        let endpoints = endpoints.filter_map(|endpoint| {
+            let ip: IpAddr = endpoint.address.as_deref()?.trim().parse().ok()?;
+            Some((ip, endpoint.pod_name.as_deref()))
+        });
+        for unused in weights.keys_matching_no_endpoint(endpoints) {
+            reporter.warn(format!(
+                "naru.dev/weights: `{unused}` is not an endpoint of this Service now"
+            ));
+        }
+    }
+
+    /// Collects the endpoints of one Service port, and warns if no endpoint has that port.
     pub(super) fn collect_endpoints(
         &self,
         key: &ObjectKey,
@@ -102,11 +137,10 @@ impl ServiceTranslationInputs {
             port,
             weights,
             endpoints: BTreeMap::new(),
-            seen_endpoints: Vec::new(),
             has_matching_port: false,
-            all_slices_empty: true,
         };
-        for slice in &self.slices {
+        let has_port = |slice: &CompactEndpointSlice| !slice.ports_named(&port.name).is_empty();
+        for slice in self.slices.iter().filter(|slice| has_port(&slice.object)) {
             let object = format!("EndpointSlice {}", slice.object.key);
             let mut reporter = reporter.diagnostics.reporter_for(&slice.origin, &object);
             collector.add_slice(&slice.object, &mut reporter);
@@ -116,22 +150,17 @@ impl ServiceTranslationInputs {
             let mut reporter = reporter
                 .diagnostics
                 .reporter_for(&endpoints.origin, &object);
-            for slice in CompactEndpointSlice::from_endpoints(key, &endpoints.object) {
-                collector.add_slice(&slice, &mut reporter);
+            for slice in &self.legacy_slices {
+                collector.add_slice(slice, &mut reporter);
             }
         }
-        if !collector.has_matching_port && !collector.all_slices_empty {
+        if !collector.has_matching_port
+            && self.all_slices().any(|slice| !slice.endpoints.is_empty())
+        {
             reporter.warn(format!(
                 "no endpoint has a port named `{}` ({}), so port {} has no backend",
                 port.name, port.protocol, port.number
             ));
-        }
-        for unused in weights.keys_matching_no_endpoint(&collector.seen_endpoints) {
-            let message = format!(
-                "naru.dev/weights: `{unused}` is not an endpoint of this Service \
-                                now"
-            );
-            reporter.warn(message);
         }
         collector.endpoints
     }
@@ -142,19 +171,14 @@ struct EndpointCollector<'a> {
     port: &'a ParsedPort,
     weights: &'a EndpointWeights,
     endpoints: BTreeMap<SocketAddr, Endpoint>,
-    /// The IP and pod name of every endpoint encountered, including those that are not ready.
-    seen_endpoints: Vec<(IpAddr, Option<String>)>,
     /// Whether any slice has a port that matches the Service port.
     has_matching_port: bool,
-    /// Whether all slices added so far have no endpoints.
-    all_slices_empty: bool,
 }
 
 impl EndpointCollector<'_> {
     /// Adds the endpoints of one slice. An endpoint may be in several slices while it moves between
     /// them.
     fn add_slice(&mut self, slice: &CompactEndpointSlice, reporter: &mut ObjectDiagnostics<'_>) {
-        self.all_slices_empty &= slice.endpoints.is_empty();
         let family = match &*slice.address_type {
             "IPv4" => Some(Family::V4),
             "IPv6" => Some(Family::V6),
@@ -171,7 +195,7 @@ impl EndpointCollector<'_> {
                 return reporter.add_problem(message, "use addressType IPv4 or IPv6");
             }
         };
-        for port in &slice.ports {
+        for port in slice.ports_named(&self.port.name) {
             let Some(number) = reporter
                 .ok_or_report(self.port_number_if_matching(port))
                 .flatten()
@@ -206,14 +230,13 @@ impl EndpointCollector<'_> {
         }
     }
 
-    /// Returns the port number that the endpoints listen on, if `port` matches the Service port by
-    /// name and protocol.
+    /// Returns the port number that the endpoints listen on, if `port` has the Service port's
+    /// protocol.
     fn port_number_if_matching(
         &self,
         port: &slice::SlicePort,
     ) -> Result<Option<u16>, ValidationError> {
-        let is_named = port.name.as_deref().unwrap_or_default() == self.port.name;
-        if !is_named || rules::parse_protocol(port.protocol.as_deref())? != self.port.protocol {
+        if rules::parse_protocol(port.protocol.as_deref())? != self.port.protocol {
             return Ok(None);
         }
         match port.number {
@@ -224,8 +247,6 @@ impl EndpointCollector<'_> {
 
     fn add_endpoint(&mut self, addr: SocketAddr, listed: &slice::SliceEndpoint) {
         let name = listed.pod_name.as_deref();
-        self.seen_endpoints
-            .push((addr.ip(), name.map(str::to_owned)));
         let Some(condition) = listed.condition else {
             return;
         };

@@ -1,17 +1,17 @@
 //! Translates each Gateway into an address request and one service per listener.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use lb_common::Family;
-use lb_model::{AddressRequest, DesiredState, Endpoint, LoadBalancerName, ServiceName};
+use lb_model::{
+    AddressRequest, DesiredState, Endpoint, MAX_BACKENDS_PER_SERVICE, ServiceName, ServiceSize,
+};
 use num_integer::Integer;
 
 use super::{
-    ObjectKey, address_request, annotations,
-    cache::{CachedServiceTranslation, TranslationCache},
-    policies,
-    service::parse_port,
+    ObjectKey, address_request, annotations, cache::TranslationCache,
+    input::CachedServiceTranslation, policies, service::parse_port,
 };
 use crate::{
     Diagnostics,
@@ -28,22 +28,17 @@ const MAX_SCALED_WEIGHT: u128 = 1_000_000;
 const MAX_DENOMINATOR: u128 = 1 << 48;
 
 type Endpoints = BTreeMap<SocketAddr, Endpoint>;
-type TranslatedGateways = (
-    Vec<(LoadBalancerName, Arc<AddressRequest>)>,
-    Vec<(ServiceName, Arc<lb_model::Service>)>,
-);
 
 impl TranslationCache {
-    /// Translates the accepted Gateways into address requests and one service per listener, and
+    /// Adds an address request for each accepted Gateway and a service for each listener, and
     /// caches `plan`, their validation result. All Services must already be in the cache.
     pub(super) fn translate_gateways(
         &mut self,
         mut plan: GatewayEvaluation,
-        metallb_config: &MetalLbConfig,
-        pools_only: bool,
+        (metallb_config, pools_only): (&MetalLbConfig, bool),
+        desired: &mut DesiredState,
         diagnostics: &mut Diagnostics,
-    ) -> TranslatedGateways {
-        let (mut balancers, mut services) = TranslatedGateways::default();
+    ) {
         for gateway in &mut plan.gateways {
             let (mut balancer, template) = parse_gateway_settings(gateway);
             if gateway.accepted.is_ok() && !pools_only {
@@ -53,7 +48,27 @@ impl TranslationCache {
             if gateway.accepted.is_err() {
                 continue;
             }
-            for listener in &gateway.listeners {
+            let listeners = gateway.listeners.iter();
+            let listeners: Vec<_> = listeners
+                .filter(|listener| listener.accepted.is_ok())
+                .collect();
+            let backends = listeners.iter().flat_map(|listener| &listener.backends);
+            let backends: Vec<Backend> = backends.cloned().collect();
+            let size = ServiceSize {
+                frontends: listeners.len() * balancer.families.len().max(1),
+                backends: self.count_backend_endpoints(&backends),
+                source_ranges: listeners.len() * template.source_ranges.len(),
+            };
+            let checked = size.check_limits();
+            self.gateway_backends.push((backends, checked.is_err()));
+            if let Err(refusal) = checked {
+                gateway.accepted = fail_condition("Invalid", &refusal);
+                desired
+                    .refused_services
+                    .insert(gateway.load_balancer_name(), refusal);
+                continue;
+            }
+            for listener in listeners {
                 let Ok((port, protocol)) = listener.accepted else {
                     continue;
                 };
@@ -91,14 +106,25 @@ impl TranslationCache {
                     endpoint_diagnostics,
                 ));
                 balancer.ports.insert(name.clone(), (port, protocol));
-                services.push((name, Arc::new(service)));
+                desired.services.insert(name, service);
             }
             balancer.namespace_labels = metallb_config.namespace_labels(&balancer.namespace);
-            balancers.push((gateway.load_balancer_name(), Arc::new(balancer)));
+            desired
+                .address_requests
+                .insert(gateway.load_balancer_name(), balancer);
         }
         plan.report_failures(diagnostics);
-        self.gateway_evaluation = Arc::new(plan);
-        (balancers, services)
+        self.gateway_evaluation = plan.into();
+    }
+
+    /// Counts the endpoints of the Service ports that `backends` refer to, without building them.
+    fn count_backend_endpoints(&self, backends: &[Backend]) -> usize {
+        let counts = backends.iter().filter_map(|backend| {
+            let input = &self.entries.get(&backend.service)?.input;
+            let ports = input.service.object.spec.as_ref()?.ports.as_ref()?;
+            Some(input.count_endpoints(ports.get(backend.service_port_index)?))
+        });
+        counts.sum()
     }
 
     /// Updates the endpoints of listeners whose backend Services changed. Returns `None` if a full
@@ -108,6 +134,14 @@ impl TranslationCache {
         changed: impl Fn(&ObjectKey) -> bool,
         desired: &mut DesiredState,
     ) -> Option<()> {
+        for (backends, is_refused) in &self.gateway_backends {
+            if backends.iter().any(|backend| changed(&backend.service))
+                && (*is_refused
+                    || self.count_backend_endpoints(backends) > MAX_BACKENDS_PER_SERVICE)
+            {
+                return None;
+            }
+        }
         for (name, backends, before) in &self.gateway_listeners {
             if backends.iter().any(|backend| changed(&backend.service)) {
                 let mut diagnostics = Diagnostics::default();
@@ -133,7 +167,10 @@ fn parse_gateway_settings(gateway: &mut Gateway) -> (AddressRequest, lb_model::S
         type_: Some("LoadBalancer".to_owned()),
         ..ServiceSpec::default()
     };
-    let mut template = lb_model::Service::default();
+    let mut template = lb_model::Service {
+        created_at: gateway.created_at,
+        ..lb_model::Service::default()
+    };
     let (mut minor, mut fatal) = (Diagnostics::default(), Diagnostics::default());
 
     let reporter = &mut minor.reporter_for(&gateway.object.origin, "");

@@ -10,7 +10,9 @@ use std::{
 
 use super::{
     CompactEndpointSlice, KubernetesObjects, ObjectKey, TranslateOptions, TranslationCache,
-    WithOrigin, input::ServiceTranslationInputs, service,
+    WithOrigin,
+    input::{ServiceTranslationInputs, TranslatedService},
+    service,
 };
 use crate::{Diagnostics, LoadedSource};
 
@@ -51,6 +53,7 @@ impl TranslationCache {
                 service: Arc::clone(&entry.input.service),
                 slices,
                 legacy_endpoints: None,
+                legacy_slices: Vec::new(),
                 allocate_only_from_pools: pools_only,
             };
             let options = TranslateOptions {
@@ -58,20 +61,24 @@ impl TranslationCache {
                 ..options.clone()
             };
             let mut diagnostics = Diagnostics::default();
-            let ports = service::translate_service(key, &input, &options, &mut diagnostics).ports;
+            let TranslatedService { ports, refusal, .. } =
+                service::translate_service(key, &input, &options, &mut diagnostics);
             let mut pairs = entry.translated.ports.iter().zip(&ports);
             let only_endpoints_differ = entry.translated.ports.len() == ports.len()
                 && pairs.all(|(before, after)| {
                     before.0 == after.0 && before.1.eq_ignoring_endpoints(&after.1)
                 });
-            if !only_endpoints_differ || diagnostics != entry.diagnostics {
+            if !only_endpoints_differ
+                || diagnostics != entry.diagnostics
+                || refusal != entry.translated.refusal
+            {
                 return None;
             }
             for (name, port) in &ports {
-                loaded
-                    .desired
-                    .services
-                    .insert(name.clone(), Arc::clone(port));
+                loaded.desired.services.insert(
+                    name.clone(),
+                    self.external_ip_owners.remove_lost_frontends(key, port),
+                );
             }
             (entry.input, entry.translated.ports) = (input, ports);
         }

@@ -1,12 +1,13 @@
 //! The inputs and the output of translating one Service.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use lb_common::Protocol;
 use lb_model::ServiceName;
 
 use super::{CompactEndpointSlice, WithOrigin};
+use crate::Diagnostics;
 
 /// All objects and options that the translation of one Service depends on.
 #[derive(Debug)]
@@ -15,6 +16,8 @@ pub(super) struct ServiceTranslationInputs {
     pub(super) slices: Vec<Arc<WithOrigin<CompactEndpointSlice>>>,
     /// The Service's Endpoints object. Set only if it has no EndpointSlices.
     pub(super) legacy_endpoints: Option<Arc<WithOrigin<Endpoints>>>,
+    /// The subsets of `legacy_endpoints`, converted once for all ports.
+    pub(super) legacy_slices: Vec<CompactEndpointSlice>,
     /// Whether load balancer IPs are allocated from pools.
     pub(super) allocate_only_from_pools: bool,
 }
@@ -41,6 +44,19 @@ pub(super) struct TranslatedService {
     /// The request for load balancer IPs, if Naru is the Service's load balancer. The caller fills
     /// in the namespace labels.
     pub(super) address_request: Option<Arc<lb_model::AddressRequest>>,
+    /// The addresses that another load balancer has assigned. The ports have them as external IPs.
+    pub(super) foreign_ips: BTreeSet<IpAddr>,
+    /// The limit that the Service exceeds, if any. It then has no ports.
+    pub(super) refusal: Option<String>,
+}
+
+/// The cached translation of one Service, with the inputs that produced it.
+#[derive(Debug)]
+pub(super) struct CachedServiceTranslation {
+    pub(super) input: ServiceTranslationInputs,
+    pub(super) translated: TranslatedService,
+    /// The problems and warnings from translating the Service.
+    pub(super) diagnostics: Diagnostics,
 }
 
 impl PartialEq for ServiceTranslationInputs {

@@ -9,6 +9,7 @@ mod addresses;
 mod annotations;
 mod cache;
 mod endpoints;
+mod external_ips;
 mod gateways;
 mod incremental;
 mod input;
@@ -18,7 +19,7 @@ mod service;
 mod slice;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet, btree_map::Entry},
+    collections::{BTreeMap, HashSet, btree_map::Entry},
     fmt,
     sync::Arc,
 };
@@ -294,9 +295,12 @@ fn translate_all(
     let mut labels: BTreeMap<String, Labels> = BTreeMap::new();
     let mut owners: BTreeMap<ExclusiveFrontendOrNodePort, (ObjectKey, &SourceLocation)> =
         BTreeMap::new();
-    let (mut ports, mut balancers) = (Vec::new(), Vec::new());
+    let mut balancers = Vec::new();
+    let has_bgp =
+        !metallb_config.bgp_peers.is_empty() && !metallb_config.bgp_advertisements.is_empty();
     // Entries that are still valid are moved back from the old cache one by one.
     let mut old_cache = std::mem::take(cache);
+    cache.external_ip_owners = std::mem::take(&mut old_cache.external_ip_owners);
     let options = &TranslateOptions {
         allocate_only_from_pools: options.allocate_only_from_pools
             || !metallb_config.pools.is_empty(),
@@ -325,12 +329,18 @@ fn translate_all(
             }
             balancers.push((LoadBalancerName(key.to_string()), Arc::clone(balancer)));
         }
-        for (name, port) in &entry.translated.ports {
-            // Deduplicate, because an external IP may equal the cluster IP of the same Service.
-            let frontends: BTreeSet<_> = port
-                .frontends_except_node_port()
-                .map(|frontend| ExclusiveFrontendOrNodePort::Frontend(*frontend))
-                .collect();
+        if let Some((_, port)) = entry.translated.ports.first() {
+            annotations::warn_of_unused_maglev_slots(
+                service.object.metadata.annotations.as_ref(),
+                port,
+                has_bgp && entry.translated.address_request.is_some(),
+                &mut diagnostics.reporter_for(&service.origin, &format!("Service {key}")),
+            );
+        }
+        for (_, port) in &entry.translated.ports {
+            let frontends = port.frontends.union(&port.cluster_ip_frontends);
+            let frontends =
+                frontends.map(|frontend| ExclusiveFrontendOrNodePort::Frontend(*frontend));
             let node_port = port.node_port_unless_left_to_kube_proxy();
             let node_port = node_port.map(|node_port| {
                 ExclusiveFrontendOrNodePort::NodePort(node_port.port, node_port.protocol)
@@ -338,7 +348,7 @@ fn translate_all(
             let health_port = port
                 .health_check_node_port
                 .map(ExclusiveFrontendOrNodePort::HealthCheckPort);
-            for frontend in frontends.into_iter().chain(node_port).chain(health_port) {
+            for frontend in frontends.chain(node_port).chain(health_port) {
                 match owners.entry(frontend) {
                     Entry::Vacant(entry) => {
                         entry.insert((key.clone(), &service.origin));
@@ -365,25 +375,65 @@ fn translate_all(
                     }
                 }
             }
-            ports.push((name.clone(), Arc::clone(port)));
         }
     }
-    let (gateways, listeners) = cache.translate_gateways(
+    let mut desired = DesiredState {
+        address_requests: balancers.into_iter().collect(),
+        nodes,
+        ..DesiredState::default()
+    };
+    let external_ip_owners = add_service_ports(cache, &mut desired, &mut diagnostics);
+    cache.translate_gateways(
         plan,
-        &metallb_config,
-        options.allocate_only_from_pools,
+        (&metallb_config, options.allocate_only_from_pools),
+        &mut desired,
         &mut diagnostics,
     );
-    diagnostics.into_result(DesiredState {
-        services: ports.into_iter().chain(listeners).collect(),
-        nodes,
-        address_requests: balancers.into_iter().chain(gateways).collect(),
+    let loaded = diagnostics.into_result(DesiredState {
         pools: metallb_config.pools,
         l2_advertisements: metallb_config.l2_advertisements,
         bgp_peers: metallb_config.bgp_peers,
         bgp_advertisements: metallb_config.bgp_advertisements,
-        ..DesiredState::default()
-    })
+        ..desired
+    })?;
+    cache.external_ip_owners = external_ip_owners;
+    Ok(loaded)
+}
+
+/// Adds the ports of all translated Services to `desired`, without the external IP frontends that
+/// belong to other Services. Returns the owners of those frontends.
+fn add_service_ports(
+    cache: &TranslationCache,
+    desired: &mut DesiredState,
+    diagnostics: &mut Diagnostics,
+) -> external_ips::ExternalIpOwners {
+    let owners = cache
+        .external_ip_owners
+        .select_new_owners(&cache.entries, &desired.nodes);
+    for (key, entry) in &cache.entries {
+        let translated = &entry.translated;
+        let service_name = || LoadBalancerName(key.to_string());
+        if let Some(refusal) = &translated.refusal {
+            desired
+                .refused_services
+                .insert(service_name(), refusal.clone());
+        }
+        let foreign_ips = translated.foreign_ips.iter();
+        desired
+            .unmanaged_service_addresses
+            .extend(foreign_ips.map(|&ip| (ip, service_name())));
+        owners.report_lost_frontends(
+            (key, &entry.input.service.origin),
+            &translated.ports,
+            diagnostics,
+        );
+        for (name, port) in &translated.ports {
+            desired
+                .services
+                .insert(name.clone(), owners.remove_lost_frontends(key, port));
+        }
+    }
+    owners
 }
 
 fn evaluate_gateways(
@@ -404,7 +454,8 @@ fn evaluate_gateways(
     gateway::evaluate_gateway_objects(&inputs, diagnostics)
 }
 
-/// A frontend or node port that only one Service may use.
+/// A frontend or node port that only one Service may use. External IPs are not among them, because
+/// a conflict over one does not make a Service invalid.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum ExclusiveFrontendOrNodePort {
     Frontend(Frontend),

@@ -6,9 +6,12 @@ use std::{
     sync::Arc,
 };
 
-use k8s_openapi::{api::core::v1::ServicePort, apimachinery::pkg::util::intstr::IntOrString};
+use k8s_openapi::{
+    api::core::v1::{ServicePort, ServiceSpec},
+    apimachinery::pkg::util::intstr::IntOrString,
+};
 use lb_common::{Family, Protocol, maglev};
-use lb_model::{Frontend, NodePort, ServiceName, TrafficPolicy};
+use lb_model::{Frontend, NodePort, ServiceName, ServiceSize, TrafficPolicy};
 
 use super::{
     ObjectKey, TranslateOptions, WithOrigin,
@@ -17,7 +20,11 @@ use super::{
     input::{ParsedPort, ServiceTranslationInputs, TranslatedService},
     policies,
 };
-use crate::{Diagnostics, ObjectDiagnostics, health, object::is_valid_kubernetes_name, rules};
+use crate::{
+    Diagnostics, ObjectDiagnostics, health,
+    object::{self, is_valid_kubernetes_name},
+    rules,
+};
 
 /// Translates a Service into one service per port and an optional address request.
 pub(super) fn translate_service(
@@ -34,7 +41,10 @@ pub(super) fn translate_service(
         return TranslatedService::default();
     };
     // The settings shared by all ports of the Service.
-    let mut template = lb_model::Service::default();
+    let mut template = lb_model::Service {
+        created_at: object::creation_time(&object.metadata),
+        ..lb_model::Service::default()
+    };
     let weights = annotations::apply_annotations(
         object.metadata.annotations.as_ref(),
         &mut template,
@@ -52,7 +62,14 @@ pub(super) fn translate_service(
     if ports.is_empty() {
         reporter.add_problem("spec.ports is empty", "name at least one port");
     }
-    let mut seen_names = BTreeSet::new();
+    if let Err(refusal) = measure_service(spec, &addresses, &template, input).check_limits() {
+        return TranslatedService {
+            refusal: Some(refusal),
+            ..TranslatedService::default()
+        };
+    }
+    input.warn_of_unused_weights(&weights, reporter);
+    let (mut seen_names, mut seen_numbers) = (BTreeSet::new(), BTreeSet::new());
     let mut services = Vec::new();
     let mut balanced_ports = BTreeMap::new();
     for port in ports {
@@ -71,6 +88,11 @@ pub(super) fn translate_service(
                 _ => format!("two ports are called {name}"),
             };
             reporter.add_problem(message, "give each port a name of its own");
+            continue;
+        }
+        if !seen_numbers.insert((*number, port.protocol)) && !addresses.external_ips.is_empty() {
+            let message = format!("it has port {number}/{} twice", port.protocol);
+            reporter.add_problem(message, "remove one of the two");
             continue;
         }
         if addresses.every_port_needs_node_port && port.node_port.is_none() {
@@ -163,6 +185,32 @@ pub(super) fn translate_service(
     TranslatedService {
         ports: services,
         address_request: balancer,
+        foreign_ips: addresses.foreign_ips,
+        refusal: None,
+    }
+}
+
+/// Computes the size of a Service from its spec. Cluster IPs count even if kube-proxy serves them,
+/// so that all nodes get the same result.
+fn measure_service(
+    spec: &ServiceSpec,
+    addresses: &ServiceAddresses,
+    template: &lb_model::Service,
+    input: &ServiceTranslationInputs,
+) -> ServiceSize {
+    let ports = spec.ports.as_deref().unwrap_or_default();
+    let pool_ips = match &addresses.address_request {
+        Some(request) if addresses.allocates_ips_from_pool => request.families.len().max(1),
+        _ => 0,
+    };
+    let ips = pool_ips
+        + addresses.load_balancer_ips.len()
+        + addresses.external_ips.len()
+        + addresses::cluster_ips(spec).len();
+    ServiceSize {
+        frontends: ports.len() * ips.max(1),
+        backends: ports.iter().map(|port| input.count_endpoints(port)).sum(),
+        source_ranges: ports.len() * template.source_ranges.len(),
     }
 }
 
@@ -228,13 +276,19 @@ fn sctp_target_port_error(
 /// table is too small for the number of endpoints.
 fn validate_service(service: &lb_model::Service, reporter: &mut ObjectDiagnostics<'_>) {
     let family = |addr: &SocketAddr| Family::of(addr.ip());
-    for frontend in service.frontends_except_node_port() {
-        for &endpoint in service.endpoints.keys() {
+    let families: BTreeSet<Family> = service.endpoints.keys().map(family).collect();
+    // All frontends have the same port and protocol, so one of them stands for all, except where an
+    // endpoint equals a frontend.
+    for (position, frontend) in service.frontends_except_node_port().enumerate() {
+        let endpoints = match position {
+            0 => service.endpoints.range(..),
+            _ => service.endpoints.range(frontend.addr..=frontend.addr),
+        };
+        for (&endpoint, _) in endpoints {
             reporter.ok_or_report(rules::validate_endpoint_for_frontend(endpoint, frontend));
         }
         let required = family(&frontend.addr);
-        let mut endpoints = service.endpoints.keys();
-        if !service.endpoints.is_empty() && !endpoints.any(|addr| family(addr) == required) {
+        if !families.is_empty() && !families.contains(&required) {
             let message = format!("frontend {frontend} has no backend: no endpoint is {required}");
             reporter.warn(message);
         }

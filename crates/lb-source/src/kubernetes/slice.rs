@@ -26,7 +26,8 @@ pub struct CompactEndpointSlice {
     /// The owning Service, from the `kubernetes.io/service-name` label.
     pub(super) service: Option<ObjectKey>,
     pub(super) address_type: Box<str>,
-    pub(super) ports: Box<[SlicePort]>,
+    /// The ports, sorted by name.
+    ports: Box<[SlicePort]>,
     pub(super) endpoints: Box<[SliceEndpoint]>,
 }
 
@@ -45,6 +46,13 @@ impl KubeObject for CompactEndpointSlice {
 }
 
 impl CompactEndpointSlice {
+    /// Returns the ports called `name`, which is empty for an unnamed port.
+    pub(super) fn ports_named(&self, name: &str) -> &[SlicePort] {
+        let first = self.ports.partition_point(|port| port.name() < name);
+        let end = self.ports.partition_point(|port| port.name() <= name);
+        &self.ports[first..end]
+    }
+
     /// Converts a legacy Endpoints object into one slice per subset.
     pub(super) fn from_endpoints(
         key: &ObjectKey,
@@ -75,7 +83,7 @@ impl CompactEndpointSlice {
                 key: key.clone(),
                 service: None,
                 address_type: "".into(),
-                ports: ports.collect(),
+                ports: sort_ports_by_name(ports),
                 endpoints: endpoints.collect(),
             }
         })
@@ -85,9 +93,21 @@ impl CompactEndpointSlice {
 /// An entry of an EndpointSlice's `ports`.
 #[derive(Clone, Debug)]
 pub(super) struct SlicePort {
-    pub(super) name: Option<Box<str>>,
+    name: Option<Box<str>>,
     pub(super) protocol: Option<Box<str>>,
     pub(super) number: Option<i32>,
+}
+
+impl SlicePort {
+    fn name(&self) -> &str {
+        self.name.as_deref().unwrap_or_default()
+    }
+}
+
+fn sort_ports_by_name(ports: impl Iterator<Item = SlicePort>) -> Box<[SlicePort]> {
+    let mut ports: Box<[SlicePort]> = ports.collect();
+    ports.sort_by(|left, right| left.name().cmp(right.name()));
+    ports
 }
 
 /// An entry of an EndpointSlice's `endpoints`.
@@ -125,7 +145,7 @@ impl From<EndpointSlice> for CompactEndpointSlice {
             }),
             key,
             address_type: slice.address_type.into(),
-            ports: ports.collect(),
+            ports: sort_ports_by_name(ports),
             endpoints: endpoints.collect(),
         }
     }

@@ -1,9 +1,15 @@
-//! Assigns pool addresses to Services of type LoadBalancer, and persists the assignments.
+//! Assigns pool addresses to Services of type LoadBalancer, persists the assignments, and admits the
+//! Services that fit into the maps.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
+use ipnet::IpNet;
 use lb_common::ForwardingMode;
 use lb_model::{AddressRequest, DesiredState, LoadBalancerName, ServiceDefaults, ServiceName};
+use lb_node::admission::Admission;
 
 use crate::{
     agent::{
@@ -21,6 +27,8 @@ pub(crate) struct AddressAssigner {
     /// The latest result of assigning pool addresses to Services. `None` until a valid
     /// configuration has been loaded.
     pub(crate) latest_assignment: Option<AddressAssignment>,
+    /// The part of the latest assignment that is served.
+    pub(crate) admission: Admission,
     /// The DHCP clients that the assigned Services need, by client name.
     pub(crate) dhcp_clients: BTreeMap<String, DhcpClientConfig>,
     /// The desired state from which addresses were last assigned, cached for incremental updates.
@@ -38,12 +46,37 @@ pub(crate) struct AddressAssigner {
 }
 
 impl AddressAssigner {
-    /// Returns the desired state with assigned addresses, before health checks, drains and node
+    pub(crate) fn new(allowed_external_ips: &[IpNet]) -> Self {
+        Self {
+            admission: Admission::new(&DesiredState::default(), allowed_external_ips),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the admitted Services with their addresses, before health checks, drains and node
     /// failures are applied.
     pub(crate) fn desired_with_addresses(&self) -> Option<&DesiredState> {
         self.latest_assignment
             .as_ref()
-            .map(|assignment| &assignment.desired_with_addresses)
+            .map(|_| &self.admission.admitted)
+    }
+
+    /// Admits the Services of the latest assignment, and logs new refusals and warnings.
+    fn admit_services(&mut self) {
+        let Some(assignment) = &self.latest_assignment else {
+            return;
+        };
+        let refused_before = self.admission.admitted.refused_services.clone();
+        let warnings_before = self.admission.warnings.clone();
+        self.admission.update(&assignment.desired_with_addresses);
+        for (name, message) in self.admission.refusals() {
+            if !refused_before.contains_key(name) {
+                tracing::warn!("{message}");
+            }
+        }
+        for warning in self.admission.warnings.difference(&warnings_before) {
+            tracing::warn!("{warning}");
+        }
     }
 
     /// Assigns pool addresses to the configured Services, and saves changed assignments to the
@@ -75,6 +108,7 @@ impl AddressAssigner {
                 .desired_with_addresses
                 .apply_service_defaults(defaults);
             previous_input.clone_from(desired_with_network_facts);
+            self.admit_services();
             return;
         }
         self.is_waiting_for_allocating_node = matches!(allocator, AddressAllocator::OtherNode(_));
@@ -127,6 +161,19 @@ impl AddressAssigner {
         }
         self.dhcp_clients = ipam::required_dhcp_clients(&assignment);
         self.latest_assignment = Some(assignment);
+        self.admit_services();
+    }
+
+    /// Returns the refused Services for Events. All nodes refuse the same Services, so only one of
+    /// them is the reporter.
+    pub(crate) fn refusals_to_report(
+        &self,
+        is_reporter: bool,
+    ) -> BTreeMap<LoadBalancerName, String> {
+        let refusals = self.admission.refusals().filter(|_| is_reporter);
+        refusals
+            .map(|(name, message)| (name.clone(), message))
+            .collect()
     }
 
     /// Returns the defaults that are in effect. DSR is the default only if it is so on all nodes,
@@ -171,8 +218,8 @@ impl AddressAssigner {
     }
 
     /// Returns warnings about Services that have no address, lack the address of their second IP
-    /// family or have an external or cluster IP that is allocated to another Service, and about a
-    /// failure to save the assignments.
+    /// family or have an external or cluster IP that is allocated to another Service, about those
+    /// that admission has reduced, and about a failure to save the assignments.
     pub(crate) fn assignment_warnings(&self) -> impl Iterator<Item = String> {
         let assignment = self.latest_assignment.iter();
         let assignment_warnings = assignment.flat_map(|assignment| {
@@ -196,6 +243,7 @@ impl AddressAssigner {
         });
         assignment_warnings
             .chain(default_mode)
+            .chain(self.admission.warnings.iter().cloned())
             .chain(self.state_file_save_error.clone())
     }
 
@@ -234,16 +282,18 @@ impl AddressAssigner {
         let refused: BTreeMap<&ServiceName, String> = refused
             .flat_map(|(name, reason)| ports(name).map(move |port| (port, reason.to_string())))
             .collect();
-        for (name, reason) in refused {
-            let mut listed = false;
-            for row in services.iter_mut().filter(|row| row.name == name.0) {
+        let mut listed = BTreeSet::new();
+        for row in services.iter_mut() {
+            if let Some((&name, reason)) = refused.get_key_value(&ServiceName(row.name.clone())) {
                 row.no_address_reason = Some(reason.clone());
-                listed = true;
+                listed.insert(name);
             }
+        }
+        for (name, reason) in refused {
             if let Some(service) = desired_with_network_facts
                 .services
                 .get(name)
-                .filter(|_| !listed)
+                .filter(|_| !listed.contains(name))
             {
                 services.push(Service::new_without_address(name, service, reason));
             }

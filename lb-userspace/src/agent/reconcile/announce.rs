@@ -562,6 +562,7 @@ impl AgentState {
             bgp_sessions: sessions.collect(),
             announce_failures: failures.collect(),
             forwarding_self_test_failures: failed_path_probes.collect(),
+            refusals: self.address_assigner.refusals_to_report(is_reporter),
             unusable_addresses: self
                 .address_conflict_detector
                 .unusable_pool_addresses(&assignment.desired_with_addresses),

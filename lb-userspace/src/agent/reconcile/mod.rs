@@ -5,7 +5,7 @@
 //!
 //! - `desired_from_source`: as read from files, flags or the Kubernetes API.
 //! - `desired_with_network_facts`: with unusable addresses, IPv6 prefixes and DHCP leases added.
-//! - `desired_with_addresses`: with pool addresses assigned to LoadBalancer Services.
+//! - `desired_with_addresses`: with pool addresses assigned, and only the admitted Services.
 //! - `effective_desired`: with unhealthy, drained and unreachable backends excluded from new flows.
 //! - `applied_desired` (the field `applied.desired`): the effective state last written to the maps.
 
@@ -25,7 +25,7 @@ use lb_node::{
     datapath::heap,
     net::{NetworkSnapshot, is_local_endpoint},
 };
-use lb_source::{ConfigSource, LoadResult, SourceUpdate};
+use lb_source::{LoadResult, SourceUpdate};
 
 use super::{
     address::{dhcp, prefixes},
@@ -334,7 +334,7 @@ impl AgentState {
         let endpoint_hosts_changed = self
             .node_addresses
             .record_peer_addresses(&self.gossip, &self.config_source);
-        let needs_retry = self.applied.force_recompile_if_capacity_retry_due()
+        let needs_retry = self.applied.force_recompile_if_shortage_retry_due()
             || !self.warnings.reconcile_failures.is_empty();
         if became_allocator
             || has_neighbour_sync_failed
@@ -366,7 +366,7 @@ impl AgentState {
             let is_applied = effective_desired.as_ref() == Some(&self.applied.desired);
             self.config_source.status.is_latest_config_applied &= is_applied;
         }
-        if let Some((applied_desired, node_facts)) = self.applied.inputs_that_fit_in_maps() {
+        if let Some((applied_desired, node_facts)) = self.applied.last_compile_inputs() {
             let failures = self
                 .health_check_node_ports
                 .sync_servers(applied_desired, node_facts);
@@ -497,15 +497,7 @@ impl AgentState {
         let only_endpoints_changed =
             applied.differs_only_in_endpoints(&effective_desired, &node_facts);
         if !applied.is_up_to_date(&effective_desired, &node_facts) {
-            // A Kubernetes cluster has many users, so one Service that exceeds the maps' capacity
-            // must not block the others.
-            let all_or_nothing = !matches!(self.options.config_source, ConfigSource::Cluster(_));
-            applied.compile_and_apply(
-                effective_desired,
-                node_facts,
-                all_or_nothing,
-                &mut self.datapath,
-            )?;
+            applied.compile_and_apply(effective_desired, node_facts, &mut self.datapath)?;
             stale_sockets::destroy_stale_udp_sockets(&mut self.datapath);
         }
         self.config_source.mark_pending_changes_applied();

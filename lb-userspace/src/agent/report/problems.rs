@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use lb_model::{Service, ServiceName};
+use lb_node::compile::image::Shortage;
 
 use crate::{
     agent::{peer::addresses::EndpointHosts, state::AgentState},
@@ -16,7 +17,6 @@ impl AgentState {
     /// Returns the warnings of all components, for `naru status`.
     pub(crate) fn collect_warnings(&self) -> Vec<String> {
         let failures = self.warnings.reconcile_failures.iter();
-        let failures = failures.chain(self.applied.map_capacity_errors.values());
         let failures = failures.chain(&self.forwarding_peers.neighbour_refresh_error);
         let failures = failures.chain(&self.gossip.key_reload_error);
         let failures = failures.chain(&self.warnings.misconfigurations).cloned();
@@ -45,6 +45,8 @@ impl AgentState {
             .chain(self.dhcp_leases.renewal_warnings());
         let outages = self.bgp.session_outages().map(|outage| outage.message);
         let outages = outages.chain(self.bgp.bfd_warnings());
+        let shortages = self.applied.describe_shortages().into_iter();
+        let failures = failures.chain(shortages.map(|(_, _, message)| message));
         failures.chain(other_warnings).chain(outages).collect()
     }
 
@@ -61,8 +63,8 @@ impl AgentState {
         })
     }
 
-    /// Returns the problems that keep clients from being served: services without a backend, VIPs
-    /// that do not answer, and BGP outages.
+    /// Returns the problems that keep clients from being served: refused Services, services
+    /// without a backend, VIPs that do not answer, and BGP outages.
     pub(crate) fn collect_problems_affecting_clients(&self) -> Vec<Problem> {
         let services = self.applied.desired.services.iter();
         let unserved = services
@@ -110,7 +112,25 @@ impl AgentState {
             affected_object: outage.peer_name,
             message: outage.message,
         });
-        unserved.chain(unanswered).chain(outages).collect()
+        self.capacity_problems()
+            .chain(unserved)
+            .chain(unanswered)
+            .chain(outages)
+            .collect()
+    }
+
+    /// Returns a problem for each refused Service, and for each shortage that clients notice.
+    fn capacity_problems(&self) -> impl Iterator<Item = Problem> {
+        let refusals = self.address_assigner.admission.refusals();
+        let refusals = refusals.map(|(name, message)| (name.to_string(), message));
+        let shortages = self.applied.describe_shortages().into_iter();
+        let shortages = shortages.filter(|(shortage, ..)| *shortage != Shortage::TableSize);
+        let shortages = shortages.map(|(_, name, message)| (name.to_string(), message));
+        refusals.chain(shortages).map(|(name, message)| Problem {
+            kind: ProblemKind::OverLimit,
+            affected_object: name,
+            message,
+        })
     }
 
     /// Returns whether any service on the VIP has a usable backend. A VIP without one is not

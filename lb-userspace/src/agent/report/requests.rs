@@ -127,6 +127,16 @@ impl AgentState {
 
     fn list_services(&self) -> Result<Vec<Service>, DatapathError> {
         let mut services = Vec::new();
+        let mut frontends: BTreeMap<u32, Vec<String>> = BTreeMap::new();
+        for (key, entry) in &self.applied.bpf_map_contents.frontends {
+            frontends
+                .entry(entry.service_index())
+                .or_default()
+                .push(format_frontend(key));
+        }
+        // Counts the distinct backends of each table without sorting its slots.
+        let mut last_service_by_backend = vec![u32::MAX; lb_common::config::MAX_BACKENDS];
+        let mut socket_frontends = self.applied.bpf_map_contents.socket_lb_only_frontends();
         for (&index, name) in &self.applied.bpf_map_contents.service_names {
             let (Some(service), Some(table)) = (
                 self.applied.desired.services.get(name),
@@ -142,25 +152,21 @@ impl AgentState {
                 .bpf_map_contents
                 .lookup_slots_by_table_offset
                 .get(&table.first_slot_index());
-            let mut active_backends: Vec<_> = slots
-                .filter(|_| !table.is_empty())
-                .into_iter()
-                .flat_map(|slots| slots.iter())
-                .map(|slot| slot.current_backend())
-                .collect();
-            active_backends.sort_unstable();
-            active_backends.dedup();
-            let frontends = self.applied.bpf_map_contents.frontends.iter();
+            let slots = slots.filter(|_| !table.is_empty());
+            let mut active_backends = 0;
+            for slot in slots.map_or(&[][..], |slots| slots) {
+                let last_service =
+                    &mut last_service_by_backend[slot.current_backend().index() as usize];
+                active_backends += usize::from(*last_service != index);
+                *last_service = index;
+            }
             services.push(Service {
                 name: name.to_string(),
-                frontends: frontends
-                    .filter(|(_, entry)| entry.service_index() == index)
-                    .map(|(key, _)| format_frontend(key))
-                    .collect(),
-                in_cluster_frontends: self
-                    .applied
-                    .bpf_map_contents
-                    .socket_lb_only_frontends(index)
+                frontends: frontends.remove(&index).unwrap_or_default(),
+                in_cluster_frontends: socket_frontends
+                    .remove(&index)
+                    .into_iter()
+                    .flatten()
                     // Omit the node port's loopback frontends, which the `node_port` field already
                     // implies.
                     .filter(|key| !key.addr.to_ip().is_loopback())
@@ -171,7 +177,7 @@ impl AgentState {
                     .map(|node_port| node_port.port),
                 algorithm: table.algorithm().name().to_owned(),
                 backend_table_size: table.len(),
-                ready_backends: active_backends.len(),
+                ready_backends: active_backends,
                 external_traffic_policy: service.external_policy.name().to_owned(),
                 internal_traffic_policy: service.internal_policy.name().to_owned(),
                 session_affinity_timeout_secs: service

@@ -199,7 +199,7 @@ fn allocation_respects_ip_families_and_ip_family_policy() {
 }
 
 #[test]
-fn external_and_node_ips_are_not_allocated_and_do_not_evict_existing_allocations() {
+fn allocation_avoids_external_and_node_ips_but_always_wins_against_an_external_ip() {
     let external_ip_service = "apiVersion: v1\nkind: Service\nmetadata: {name: other}\nspec: {ports: [{port: 80}], \
                  externalIPs: [192.168.56.11]}\n";
     let node = "apiVersion: v1\nkind: Node\nmetadata: {name: nuc01}\nstatus: {addresses: \
@@ -211,16 +211,25 @@ fn external_and_node_ips_are_not_allocated_and_do_not_evict_existing_allocations
         .with_custom_service("b", "", ", loadBalancerIP: 192.168.56.11");
     let assigned = manifests.assign(&AllocationLedger::default());
     assert_eq!(addresses_or_error(&assigned, "a"), "192.168.56.13");
-    assert_eq!(
-        addresses_or_error(&assigned, "b"),
-        "192.168.56.11:80/tcp is an external or cluster IP of default/other:80; \
-         request another address"
-    );
+    assert_eq!(addresses_or_error(&assigned, "b"), "192.168.56.11");
+    assert_eq!(assigned.conflicting_frontends.len(), 1);
     let pools = pool_usage(&assigned);
     assert_eq!(
         (pools[0].size.v4, pools[0].in_use.v4, pools[0].free.v4),
-        (3, 1, 0)
+        (3, 2, 0)
     );
+
+    // Automatic allocation takes the external IP last, and never the node's address.
+    let assigned = tutorial_manifests()
+        .with_object(external_ip_service.to_owned())
+        .with_object(node.to_owned())
+        .with_service("a")
+        .with_service("b")
+        .with_service("c")
+        .assign(&AllocationLedger::default());
+    assert_eq!(addresses_or_error(&assigned, "a"), "192.168.56.13");
+    assert_eq!(addresses_or_error(&assigned, "b"), "192.168.56.11");
+    assert_eq!(assigned.errors.len(), 1);
 
     // An external IP that is added later does not evict the existing allocation.
     let before = tutorial_manifests()
@@ -250,7 +259,7 @@ fn external_and_node_ips_are_not_allocated_and_do_not_evict_existing_allocations
         messages,
         [
             "default/other:80: its external or cluster IP 192.168.56.11:80/tcp is not served, because \
-          another Service was given that address before; remove it, or give the other Service another \
+          another Service has that address from a pool; remove it, or give the other Service another \
           address"
         ]
     );

@@ -1,5 +1,5 @@
 # Node ports on each of the addresses of the node: of a NodePort, of a LoadBalancer, and
-# of one that does without. 30080 on 192.168.56.10 is what `given` has been given.
+# of one that does without. The external IP of `given` loses against node port 30080.
 apiVersion: v1
 kind: Service
 metadata: {name: plain}

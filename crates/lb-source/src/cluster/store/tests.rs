@@ -17,6 +17,7 @@ use crate::{
     object::KubeObject,
 };
 
+mod external_ips;
 mod options;
 mod pools;
 
@@ -242,82 +243,6 @@ fn an_invalid_service_does_not_force_full_retranslation_when_endpoints_of_others
         );
         assert_eq!(cached.desired, full.desired, "step {step}");
         assert_eq!(cached.warnings, full.warnings, "step {step}");
-    }
-}
-
-#[test]
-fn the_service_that_requests_an_address_second_loses_the_conflict_regardless_of_its_name() {
-    let mut store = empty_store();
-    store.services.apply_event(service_event("m", json!({}), A));
-    let before = translate_store(&mut store);
-    for newcomer in ["a", "z"] {
-        store
-            .services
-            .apply_event(service_event(newcomer, json!({}), A));
-        assert_eq!(
-            translate_store(&mut store).desired,
-            before.desired,
-            "{newcomer}"
-        );
-    }
-    // A valid Service that is edited to use the conflicting address keeps its previous address.
-    for address in [B, A] {
-        store
-            .services
-            .apply_event(service_event("b", json!({}), address));
-        let both = ["default/b:80", "default/m:80"];
-        assert_eq!(
-            service_names(&translate_store(&mut store)),
-            both,
-            "{address}"
-        );
-    }
-}
-
-#[test]
-fn a_service_that_lost_an_address_conflict_stays_rejected_when_the_winner_is_updated_or_relisted() {
-    let mut store = empty_store();
-    store.services.apply_event(service_event("m", json!({}), A));
-    let before = translate_store(&mut store);
-    // Service `a` was never valid, and Service `b` was valid at another address.
-    store.services.apply_event(service_event("b", json!({}), B));
-    translate_store(&mut store);
-    for name in ["a", "b"] {
-        store
-            .services
-            .apply_event(service_event(name, json!({}), A));
-    }
-    let both = ["default/b:80", "default/m:80"];
-    assert_eq!(service_names(&translate_store(&mut store)), both);
-    for time in 0..3 {
-        store
-            .services
-            .apply_event(service_event("m", json!({"touched": time.to_string()}), A));
-        assert_eq!(service_names(&translate_store(&mut store)), both, "touched");
-        store.services.apply_event(Ok(Event::Init));
-        for name in ["a", "b", "m"] {
-            let listed = with_event_type(service_event(name, json!({}), A), Event::InitApply);
-            store.services.apply_event(listed);
-        }
-        store.services.apply_event(Ok(Event::InitDone));
-        assert_eq!(service_names(&translate_store(&mut store)), both, "listed");
-    }
-    assert_eq!(translate_store(&mut store).desired.services.len(), 2);
-    assert_eq!(before.desired.services.len(), 1);
-}
-
-#[test]
-fn the_older_service_wins_an_address_conflict_after_a_restart() {
-    for [older, younger] in [["a", "m"], ["m", "a"]] {
-        let mut store = empty_store();
-        for (year, name) in [(2025, older), (2026, younger)] {
-            let service = with_timestamps(service_json(name, json!({}), A), year, year);
-            store.services.apply_event(apply_event(service));
-        }
-        assert_eq!(
-            service_names(&translate_store(&mut store)),
-            [format!("default/{older}:80")]
-        );
     }
 }
 

@@ -1,0 +1,58 @@
+//! The size limits of one Service, which keep it from using up the maps or the agent's time.
+
+use lb_common::maglev;
+
+/// Maximum number of frontends of one Service: its ports times its addresses.
+pub const MAX_FRONTENDS_PER_SERVICE: usize = 1 << 13;
+/// Maximum number of backends of one Service: its endpoints, summed over its ports.
+pub const MAX_BACKENDS_PER_SERVICE: usize = 1 << 15;
+/// Maximum number of source ranges of one Service, summed over its ports.
+pub const MAX_SOURCE_RANGES_PER_SERVICE: usize = 1 << 14;
+/// Maximum number of slots in all tables of one Service. Beyond it, the tables get smaller.
+pub const MAX_SLOTS_PER_SERVICE: usize = 8 * maglev::DEFAULT_SLOTS as usize;
+
+/// The size of a Service or Gateway with all its ports. A source computes it before it builds the
+/// ports, because each value is a product that can be far larger than the object.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ServiceSize {
+    /// The number of ports times the number of addresses. Node ports are not counted.
+    pub frontends: usize,
+    /// The number of endpoints, summed over all ports.
+    pub backends: usize,
+    /// The number of source ranges, summed over all ports.
+    pub source_ranges: usize,
+}
+
+impl ServiceSize {
+    /// Checks the size against the limits of one Service.
+    ///
+    /// # Errors
+    ///
+    /// Returns the exceeded limit and the remedy, as a message for the user.
+    pub fn check_limits(&self) -> Result<(), String> {
+        let limits = [
+            (
+                self.frontends,
+                MAX_FRONTENDS_PER_SERVICE,
+                "frontends (ports × addresses)",
+            ),
+            (
+                self.backends,
+                MAX_BACKENDS_PER_SERVICE,
+                "backends (ports × endpoints)",
+            ),
+            (
+                self.source_ranges,
+                MAX_SOURCE_RANGES_PER_SERVICE,
+                "source ranges (ports × ranges)",
+            ),
+        ];
+        match limits.into_iter().find(|(count, limit, _)| count > limit) {
+            None => Ok(()),
+            Some((count, limit, unit)) => Err(format!(
+                "it has {count} {unit}, and the limit for one Service is {limit}; make it smaller, \
+                 or split it into several Services"
+            )),
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Admission: decides which Services are served, and with which table sizes, before anything is
+//! built for them.
+//!
+//! Services are admitted one by one, oldest first, and each is judged only against those before it.
+//! A new Service therefore changes nothing for the existing ones, and an existing one can grow at
+//! the expense of the newest. The result depends only on the desired state, not on the node or on
+//! the maps' contents, so it is the same on every node and after a restart.
+
+mod budget;
+mod tables;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use ipnet::IpNet;
+use lb_model::{DesiredState, Frontend, LoadBalancerName, Service, ServiceName, ServiceSize};
+
+use self::{
+    budget::{Budget, Demand},
+    tables::TablePlan,
+};
+
+/// The ports of one Service.
+type Ports<'a> = [(&'a ServiceName, &'a Service)];
+
+/// The part of a desired state that is served.
+#[derive(Clone, Debug, Default)]
+pub struct Admission {
+    /// The state to serve. It lacks the ports of the Services in
+    /// [`DesiredState::refused_services`], and has the table sizes that fit.
+    pub admitted: DesiredState,
+    /// Messages about the Services that are served, but not as requested.
+    pub warnings: BTreeSet<String>,
+    /// The state that was passed in, to find the changes in the next one.
+    requested: DesiredState,
+    /// The networks that external IPs must be in. Empty allows all.
+    allowed_external_ips: Vec<IpNet>,
+    /// The total demand of the admitted Services. `None` if lack of room affected any decision.
+    unconstrained_demand: Option<Demand>,
+}
+
+impl Admission {
+    /// Admits the Services of `requested`, which must already have their addresses. External IPs
+    /// outside `allowed_external_ips` are not served, unless that list is empty.
+    pub fn new(requested: &DesiredState, allowed_external_ips: &[IpNet]) -> Self {
+        let mut admission = Self {
+            admitted: requested.clone(),
+            requested: requested.clone(),
+            allowed_external_ips: allowed_external_ips.to_vec(),
+            ..Self::default()
+        };
+        admission.remove_forbidden_external_ips();
+        let candidates = admission.admitted.services.clone();
+        let mut budget = Budget::new(candidates.values());
+        let mut frontends = HashSet::new();
+        for (owner, ports) in sort_by_precedence(candidates.iter()) {
+            match admit_service(&ports, &mut budget, &mut frontends) {
+                Ok(plan) => admission.apply_table_plan(owner, &ports, plan),
+                Err(reason) => admission.refuse_service(owner, &ports, reason),
+            }
+        }
+        admission.unconstrained_demand = budget.into_unconstrained_demand();
+        admission
+    }
+
+    /// Updates the admission for a new desired state, with the same result as [`Self::new`].
+    pub fn update(&mut self, requested: &DesiredState) {
+        if self.update_endpoints(requested).is_none() {
+            *self = Self::new(requested, &self.allowed_external_ips);
+        }
+    }
+
+    /// Takes over changed endpoints without visiting the other Services. Returns `None` if more has
+    /// changed, or if the change could affect any decision.
+    fn update_endpoints(&mut self, requested: &DesiredState) -> Option<()> {
+        let mut total = self.unconstrained_demand?;
+        let changes = requested.diff_if_only_endpoints_changed(&self.requested)?;
+        let owners: BTreeSet<&str> = changes.iter().map(|(name, ..)| name.owner()).collect();
+        for owner in owners {
+            let old_ports: Vec<_> = self.requested.ports_of(owner).collect();
+            let new_ports: Vec<_> = requested.ports_of(owner).collect();
+            let is_served_as_requested =
+                self.admitted.ports_of(owner).eq(old_ports.iter().copied());
+            let new_demand = Demand::new(&new_ports, TablePlan::AS_REQUESTED);
+            if !is_served_as_requested
+                || measure_service(&new_ports).check_limits().is_err()
+                || new_demand.exceeds_slots_per_service()
+            {
+                return None;
+            }
+            total = total.replace(Demand::new(&old_ports, TablePlan::AS_REQUESTED), new_demand);
+        }
+        if total.reaches_reserve() {
+            return None;
+        }
+        for (name, ..) in changes {
+            self.admitted
+                .services
+                .copy_entry_from(name, &requested.services);
+        }
+        self.requested = requested.clone();
+        self.unconstrained_demand = Some(total);
+        Some(())
+    }
+
+    fn remove_forbidden_external_ips(&mut self) {
+        let networks = &self.allowed_external_ips;
+        if networks.is_empty() {
+            return;
+        }
+        let is_forbidden = |frontend: &Frontend| {
+            !networks
+                .iter()
+                .any(|network| network.contains(&frontend.addr.ip()))
+        };
+        let mut forbidden_by_owner: BTreeMap<String, BTreeSet<_>> = BTreeMap::new();
+        self.admitted.services.update_where(
+            |_, port| port.external_ip_frontends.iter().any(is_forbidden),
+            |name, port| {
+                let removed = port.external_ip_frontends.extract_if(.., is_forbidden);
+                let forbidden = forbidden_by_owner
+                    .entry(name.owner().to_owned())
+                    .or_default();
+                forbidden.extend(removed.map(|frontend| frontend.addr.ip()));
+            },
+        );
+        for (owner, forbidden) in forbidden_by_owner {
+            let Some(first) = forbidden.first() else {
+                continue;
+            };
+            let subject = match forbidden.len() - 1 {
+                0 => format!("external IP {first} is"),
+                more => format!("external IPs {first} and {more} more are"),
+            };
+            self.warnings.insert(format!(
+                "{owner}: {subject} not served, because --allowed-external-ips does not allow it; \
+                 use an allowed address, or add the network to that option"
+            ));
+        }
+    }
+
+    fn apply_table_plan(&mut self, owner: &str, ports: &Ports<'_>, plan: TablePlan) {
+        for &(name, port) in ports {
+            let settings = plan.select_settings(port);
+            if settings.differ_from(port)
+                && let Some(admitted) = self.admitted.services.get_mut(name)
+            {
+                if let Some(effect) = settings.describe_effect(port) {
+                    self.warnings.insert(format!(
+                        "{owner} {effect}, because there is no room for larger slot tables; use \
+                         fewer ports, or remove other Services"
+                    ));
+                }
+                settings.apply_to(admitted);
+            }
+        }
+    }
+
+    fn refuse_service(&mut self, owner: &str, ports: &Ports<'_>, reason: String) {
+        for (name, _) in ports {
+            self.admitted.services.remove(name);
+        }
+        let owner = LoadBalancerName(owner.to_owned());
+        self.admitted.refused_services.insert(owner, reason);
+    }
+
+    /// Returns each refused Service with a message that gives the cause and the remedy.
+    pub fn refusals(&self) -> impl Iterator<Item = (&LoadBalancerName, String)> {
+        let refused = self.admitted.refused_services.iter();
+        refused.map(|(name, reason)| (name, format!("{name} is not served: {reason}")))
+    }
+}
+
+/// Groups ports by their Service, and sorts the Services by age. Among Services of equal or unknown
+/// age the smaller one comes first. Endpoints do not count there, so that scaling keeps the order.
+fn sort_by_precedence<'a>(
+    ports: impl Iterator<Item = (&'a ServiceName, &'a Service)>,
+) -> Vec<(&'a str, Vec<(&'a ServiceName, &'a Service)>)> {
+    let mut by_owner: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    for (name, port) in ports {
+        by_owner.entry(name.owner()).or_default().push((name, port));
+    }
+    let mut services: Vec<_> = by_owner.into_iter().collect();
+    services.sort_by_cached_key(|(_, ports)| {
+        let age = ports.first().map(|(_, port)| port.age_rank());
+        (age, ports.len(), measure_service(ports).frontends)
+    });
+    services
+}
+
+fn measure_service(ports: &Ports<'_>) -> ServiceSize {
+    let mut size = ServiceSize::default();
+    for (_, port) in ports {
+        size.frontends += port.frontends_except_node_port().count();
+        size.backends += port.endpoints.len();
+        size.source_ranges += port.source_ranges.len();
+    }
+    size
+}
+
+/// Reserves room and frontends for a Service. Returns the largest tables that fit, or the reason
+/// why the Service is refused.
+fn admit_service(
+    ports: &Ports<'_>,
+    budget: &mut Budget,
+    taken_frontends: &mut HashSet<Frontend>,
+) -> Result<TablePlan, String> {
+    measure_service(ports).check_limits()?;
+    // The source and address allocation resolve conflicts. One that they miss would fail the
+    // compile for all Services.
+    let mut frontends = HashSet::new();
+    for (_, port) in ports {
+        let distinct: BTreeSet<_> = port.frontends_except_node_port().collect();
+        for frontend in distinct {
+            if taken_frontends.contains(frontend) || !frontends.insert(*frontend) {
+                return Err(format!(
+                    "frontend {frontend} is already in use; give it another address or port"
+                ));
+            }
+        }
+    }
+    let plan = budget.reserve(ports).map_err(|resource| {
+        format!(
+            "the maps have no room for its {resource}, because older Services use it; make it \
+             smaller, or remove other Services"
+        )
+    })?;
+    taken_frontends.extend(frontends);
+    Ok(plan)
+}
+
+#[cfg(test)]
+mod tests;

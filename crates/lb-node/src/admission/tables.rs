@@ -1,0 +1,141 @@
+//! The slot tables that a Service needs, and the steps in which they shrink when room is short.
+
+use std::collections::BTreeSet;
+
+use lb_common::{Algorithm, Family, ForwardingMode, maglev};
+use lb_model::{Service, TrafficPolicy};
+
+use crate::compile::max_round_robin_table_len;
+
+/// The number of slots per endpoint below which a reduced Maglev table grows again.
+const MIN_SLOTS_PER_ENDPOINT: usize = 10;
+
+/// The choice of table sizes for all ports of a Service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct TablePlan {
+    /// The size to which Maglev tables are reduced. `None` replaces Maglev with round robin.
+    pub(super) maglev_slots: Option<u32>,
+    /// Whether weights are rounded, and reduced Maglev tables do not grow with their endpoints.
+    pub(super) is_minimal: bool,
+}
+
+/// The settings of a port that determine the size of its tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct TableSettings {
+    algorithm: Algorithm,
+    maglev_slots: u32,
+    max_round_robin_slots: u32,
+}
+
+/// The numbers of service indices and slot tables that a port needs for one address family.
+pub(super) struct TableCounts {
+    pub(super) variants: usize,
+    pub(super) tables: usize,
+}
+
+impl TablePlan {
+    pub(super) const AS_REQUESTED: Self = Self {
+        maglev_slots: Some(maglev::DEFAULT_SLOTS),
+        is_minimal: false,
+    };
+
+    pub(super) fn select_settings(self, port: &Service) -> TableSettings {
+        let mut settings = TableSettings::of(port);
+        match self.maglev_slots.filter(|_| port.algorithm.is_hash_based()) {
+            Some(slots) => {
+                let wanted = match self.is_minimal {
+                    true => 0,
+                    false => port.endpoints.len() * MIN_SLOTS_PER_ENDPOINT,
+                };
+                let mut sizes = maglev::all_table_sizes();
+                let size = sizes.find(|&size| size >= slots && size as usize >= wanted);
+                settings.maglev_slots = size.unwrap_or(u32::MAX).min(port.maglev_slots);
+            }
+            None => {
+                settings.algorithm = Algorithm::RoundRobin;
+                if self.is_minimal {
+                    settings.max_round_robin_slots = 0;
+                }
+            }
+        }
+        settings
+    }
+}
+
+impl TableSettings {
+    fn of(port: &Service) -> Self {
+        Self {
+            algorithm: port.algorithm,
+            maglev_slots: port.maglev_slots,
+            max_round_robin_slots: port.max_round_robin_slots,
+        }
+    }
+
+    pub(super) fn differ_from(self, port: &Service) -> bool {
+        self != Self::of(port)
+    }
+
+    pub(super) fn apply_to(self, port: &mut Service) {
+        port.algorithm = self.algorithm;
+        port.maglev_slots = self.maglev_slots;
+        port.max_round_robin_slots = self.max_round_robin_slots;
+    }
+
+    /// Returns an upper bound for the slots in all tables of `port`, on any node.
+    pub(super) fn count_slots(self, port: &Service) -> usize {
+        let slots_by_family = [Family::V4, Family::V6].map(|family| {
+            let tables = count_tables(port, family).tables;
+            if tables == 0 || self.algorithm.is_hash_based() {
+                return tables * self.maglev_slots as usize;
+            }
+            let endpoints = port.endpoints.iter();
+            let endpoints = endpoints.filter(|(addr, _)| Family::of(addr.ip()) == family);
+            let weights = endpoints.map(|(_, endpoint)| endpoint.weight);
+            tables * max_round_robin_table_len(weights, self.max_round_robin_slots)
+        });
+        slots_by_family.iter().sum()
+    }
+
+    /// Describes how clients notice that these settings replace those of `port`. Returns `None` if
+    /// they do not, as with a smaller Maglev table that still has enough slots.
+    pub(super) fn describe_effect(self, port: &Service) -> Option<&'static str> {
+        if self.algorithm != port.algorithm {
+            Some("uses round robin instead of Maglev")
+        } else if self.algorithm.is_hash_based() {
+            let wanted = port.endpoints.len() * MIN_SLOTS_PER_ENDPOINT;
+            ((self.maglev_slots as usize) < wanted).then_some("is balanced unevenly")
+        } else {
+            (self.count_slots(port) < Self::of(port).count_slots(port))
+                .then_some("has rounded weights")
+        }
+    }
+}
+
+/// Counts the variants and tables of `port` for one family, on a node that needs the most: one
+/// with socket-level load balancing and a local endpoint.
+pub(super) fn count_tables(port: &Service, family: Family) -> TableCounts {
+    let has_family = |frontends: &BTreeSet<lb_model::Frontend>| {
+        // IPv4 sorts before IPv6.
+        let ends = frontends.first().into_iter().chain(frontends.last());
+        ends.map(|frontend| Family::of(frontend.addr.ip()))
+            .any(|found| found == family)
+    };
+    let node_port = port.node_port.as_ref();
+    let is_external = has_family(&port.frontends)
+        || has_family(&port.external_ip_frontends)
+        || node_port.is_some_and(|node_port| node_port.families.contains(&family));
+    let policies = [
+        is_external.then_some(port.external_policy),
+        is_external.then_some(TrafficPolicy::Cluster),
+        has_family(&port.cluster_ip_frontends).then_some(port.internal_policy),
+    ];
+    let variants = [TrafficPolicy::Cluster, TrafficPolicy::Local].into_iter();
+    let variants = variants
+        .filter(|policy| policies.contains(&Some(*policy)))
+        .count();
+    let has_dsr_table = is_external && port.remote_forwarding_mode == ForwardingMode::Dsr;
+    TableCounts {
+        variants,
+        tables: variants + usize::from(has_dsr_table),
+    }
+}

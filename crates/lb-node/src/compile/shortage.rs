@@ -1,0 +1,58 @@
+//! Shortages of map entries that admission cannot foresee, because they depend on the node or on
+//! entries that are not reusable yet. A shortage affects single services, and never fails a compile.
+
+use std::collections::{BTreeMap, HashSet};
+
+use lb_common::config::MAX_REV_NAT_ENTRIES;
+use lb_model::Frontend;
+
+use super::{
+    frontend_key,
+    image::{LiveMapState, Shortage, Shortages},
+    variants::{ServiceFamilyPolicyKey, ServiceVariant},
+};
+
+/// Maximum number of backends on this node. The rest of `STATELESS_REV_NAT` is for the entries of
+/// removed backends, which stay for a while.
+pub(super) const MAX_LOCAL_BACKENDS: usize = MAX_REV_NAT_ENTRIES - MAX_REV_NAT_ENTRIES / 16;
+
+/// Removes the local endpoints that have no room in `STATELESS_REV_NAT`, from the newest services.
+pub(super) fn remove_excess_local_endpoints(
+    variants: &mut BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
+    live_state: &LiveMapState,
+    shortages: &mut Shortages,
+) {
+    let variants = variants.values_mut();
+    let mut variants: Vec<_> = variants
+        .filter(|variant| !variant.external_frontends.is_empty())
+        .collect();
+    let endpoints = variants.iter().flat_map(|variant| &variant.endpoints);
+    let count = endpoints.filter(|endpoint| endpoint.is_local()).count();
+    let mut free = MAX_REV_NAT_ENTRIES.saturating_sub(live_state.stateless_rev_nat.len());
+    if count <= free.min(MAX_LOCAL_BACKENDS) {
+        return;
+    }
+    variants.sort_by_key(|variant| (variant.service.age_rank(), variant.endpoints.len()));
+    let mut kept = HashSet::new();
+    for variant in variants {
+        let (protocol, count_before) = (variant.protocol, variant.endpoints.len());
+        variant.endpoints.retain(|endpoint| {
+            let key = frontend_key(&Frontend {
+                addr: endpoint.addr,
+                protocol,
+            });
+            if !endpoint.is_local() || kept.contains(&key) {
+                return true;
+            }
+            let is_new = !live_state.stateless_rev_nat.contains_key(&key);
+            if kept.len() == MAX_LOCAL_BACKENDS || is_new && free == 0 {
+                return false;
+            }
+            free -= usize::from(is_new);
+            kept.insert(key)
+        });
+        if variant.endpoints.len() < count_before {
+            shortages.insert((Shortage::LocalBackends, variant.name.clone()));
+        }
+    }
+}

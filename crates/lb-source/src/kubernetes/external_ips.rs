@@ -1,0 +1,217 @@
+//! Resolves conflicts over the frontends of external IPs.
+//!
+//! Any user may write any address into `spec.externalIPs`, so an external IP loses against every
+//! address that was assigned. Its Service gives up only the contested frontend.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use lb_common::Protocol;
+use lb_model::{Frontend, Node, Service, ServiceName};
+
+use super::{ObjectKey, addresses, input::CachedServiceTranslation, service::parse_port};
+use crate::{ConfigWarning, Diagnostics, SourceLocation, object::KubeObject};
+
+type TranslatedServices = BTreeMap<ObjectKey, CachedServiceTranslation>;
+
+/// The kind of a Service's claim to a frontend, strongest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum ClaimKind {
+    ClusterIp,
+    LoadBalancerIp,
+    NodePort,
+    ExternalIp,
+}
+
+/// A Service's claim to a frontend. The smallest claim wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Claim<'a> {
+    kind: ClaimKind,
+    /// Whether the frontend belonged to no Service or to another one in the last translation.
+    is_new: bool,
+    /// The time of the Service's last change, after a flag that sorts an unknown time last.
+    modified: (bool, Option<&'a Time>),
+    service: &'a ObjectKey,
+}
+
+/// The Service that is served at each frontend that any Service has as an external IP.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ExternalIpOwners(BTreeMap<Frontend, (ObjectKey, ClaimKind)>);
+
+impl ExternalIpOwners {
+    /// Selects the owner of each frontend. `self` holds the owners so far, which win against other
+    /// external IPs.
+    pub(super) fn select_new_owners(
+        &self,
+        services: &TranslatedServices,
+        nodes: &BTreeMap<String, Node>,
+    ) -> Self {
+        let mut winners: BTreeMap<Frontend, Claim<'_>> = BTreeMap::new();
+        let build_claim = |key, frontend: &Frontend, kind| {
+            let (service, entry) = services.get_key_value::<ObjectKey>(key)?;
+            let modified = entry.input.service.object.last_modified();
+            Some(Claim {
+                kind,
+                is_new: self
+                    .0
+                    .get(frontend)
+                    .is_none_or(|(owner, _)| owner != service),
+                modified: (modified.is_none(), modified),
+                service,
+            })
+        };
+        for (key, entry) in services {
+            let ports = entry.translated.ports.iter();
+            for frontend in ports.flat_map(|(_, port)| &port.external_ip_frontends) {
+                let kind = match entry.translated.foreign_ips.contains(&frontend.addr.ip()) {
+                    true => ClaimKind::LoadBalancerIp,
+                    false => ClaimKind::ExternalIp,
+                };
+                if let Some(claim) = build_claim(key, frontend, kind) {
+                    let winner = winners.entry(*frontend).or_insert(claim);
+                    *winner = claim.min(*winner);
+                }
+            }
+        }
+        if winners.is_empty() {
+            return Self::default();
+        }
+        let external_ips: BTreeSet<IpAddr> =
+            winners.keys().map(|frontend| frontend.addr.ip()).collect();
+        let node_ips = nodes.values().flat_map(|node| &node.addresses).copied();
+        let node_ips: Vec<IpAddr> = node_ips.filter(|ip| external_ips.contains(ip)).collect();
+        for (key, entry) in services {
+            for (frontend, kind) in list_assigned_frontends(entry, &external_ips, &node_ips) {
+                if let Some(winner) = winners.get_mut(&frontend)
+                    && let Some(claim) = build_claim(key, &frontend, kind)
+                {
+                    *winner = claim.min(*winner);
+                }
+            }
+        }
+        let winners = winners.into_iter();
+        Self(
+            winners
+                .map(|(frontend, claim)| (frontend, (claim.service.clone(), claim.kind)))
+                .collect(),
+        )
+    }
+
+    /// Returns a port of the Service `key` without the external IP frontends that it has lost.
+    pub(super) fn remove_lost_frontends(
+        &self,
+        key: &ObjectKey,
+        port: &Arc<Service>,
+    ) -> Arc<Service> {
+        let is_lost = |frontend: &Frontend| self.find_rival(key, frontend).is_some();
+        let mut port = Arc::clone(port);
+        if port.external_ip_frontends.iter().any(is_lost) {
+            Arc::make_mut(&mut port)
+                .external_ip_frontends
+                .retain(|frontend| !is_lost(frontend));
+        }
+        port
+    }
+
+    /// Adds one warning for the Service `key` if it has lost frontends.
+    pub(super) fn report_lost_frontends(
+        &self,
+        (key, origin): (&ObjectKey, &SourceLocation),
+        ports: &[(ServiceName, Arc<Service>)],
+        diagnostics: &mut Diagnostics,
+    ) {
+        let frontends = ports
+            .iter()
+            .flat_map(|(_, port)| &port.external_ip_frontends);
+        let mut lost =
+            frontends.filter_map(|frontend| Some((frontend, self.find_rival(key, frontend)?)));
+        let Some((frontend, (owner, kind))) = lost.next() else {
+            return;
+        };
+        let role = match kind {
+            ClaimKind::ClusterIp => "the cluster IP",
+            ClaimKind::LoadBalancerIp => "the load balancer IP",
+            ClaimKind::NodePort => "a node port",
+            ClaimKind::ExternalIp => "an external IP",
+        };
+        let others = match lost.count() {
+            0 => String::new(),
+            count => format!(", and {count} more of its frontends are also taken"),
+        };
+        diagnostics.warnings.push(ConfigWarning {
+            origin: origin.clone(),
+            object_name: format!("Service {key}"),
+            message: format!(
+                "it is not served at {frontend}, which is already taken as {role} of Service \
+                 {owner}{others}; use another external IP or port"
+            ),
+            // The controller publishes an Event for a rejection. In a file, a rejection would mark
+            // the whole configuration as not applied.
+            object_rejected: *origin == SourceLocation::Cluster,
+        });
+    }
+
+    fn find_rival(&self, key: &ObjectKey, frontend: &Frontend) -> Option<&(ObjectKey, ClaimKind)> {
+        self.0.get(frontend).filter(|(owner, _)| owner != key)
+    }
+}
+
+/// Lists the frontends that were assigned to a Service and could be external IPs of others. Cluster
+/// IPs and node ports come from the spec, because they are taken even if kube-proxy serves them.
+fn list_assigned_frontends(
+    entry: &CachedServiceTranslation,
+    external_ips: &BTreeSet<IpAddr>,
+    node_ips: &[IpAddr],
+) -> Vec<(Frontend, ClaimKind)> {
+    let ports = entry.translated.ports.iter();
+    let load_balancer = ports.flat_map(|(_, port)| &port.frontends);
+    let mut frontends: Vec<_> = load_balancer
+        .map(|frontend| (*frontend, ClaimKind::LoadBalancerIp))
+        .collect();
+    let Some(spec) = &entry.input.service.object.spec else {
+        return frontends;
+    };
+    let cluster_ips = addresses::cluster_ips(spec).into_iter();
+    let cluster_ips = cluster_ips.filter_map(|text| text.trim().parse().ok());
+    // A Service has at most one cluster IP of each family.
+    let cluster_ips: Vec<IpAddr> = cluster_ips
+        .take(2)
+        .filter(|ip| external_ips.contains(ip))
+        .collect();
+    let node_ips = match spec.type_.as_deref() {
+        Some("NodePort" | "LoadBalancer") => node_ips,
+        _ => &[],
+    };
+    if cluster_ips.is_empty() && node_ips.is_empty() {
+        return frontends;
+    }
+    let mut add = |ips: &[IpAddr], port: Option<u16>, protocol, kind| {
+        let addrs = ips
+            .iter()
+            .filter_map(|&ip| Some(SocketAddr::new(ip, port?)));
+        frontends.extend(addrs.map(|addr| (Frontend { addr, protocol }, kind)));
+    };
+    for port in spec
+        .ports
+        .iter()
+        .flatten()
+        .filter_map(|port| parse_port(port).ok())
+    {
+        add(
+            &cluster_ips,
+            Some(port.number),
+            port.protocol,
+            ClaimKind::ClusterIp,
+        );
+        add(node_ips, port.node_port, port.protocol, ClaimKind::NodePort);
+    }
+    let health_port = spec
+        .health_check_node_port
+        .and_then(|port| u16::try_from(port).ok());
+    add(node_ips, health_port, Protocol::Tcp, ClaimKind::NodePort);
+    frontends
+}
