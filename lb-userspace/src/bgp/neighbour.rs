@@ -3,13 +3,13 @@
 
 use std::{
     io,
-    net::{IpAddr, Ipv6Addr},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
     time::Duration,
 };
 
 use anyhow::{Context, bail};
 use nix::ifaddrs::getifaddrs;
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::{
     net::UdpSocket,
     task::JoinHandle,
@@ -21,8 +21,10 @@ use tokio::{
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between router solicitations.
 const SOLICITATION_INTERVAL: Duration = Duration::from_secs(3);
-/// Interval between this node's router advertisements once the router is known.
+/// Interval between the advertisements of a [`MacAdvertiser`].
 const ADVERTISEMENT_INTERVAL: Duration = Duration::from_secs(5);
+/// The source of those advertisements, from the discard-only prefix (RFC 6666).
+const MAC_ADVERTISEMENT_SOURCE: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
 const ROUTER_SOLICITATION: [u8; 8] = [133, 0, 0, 0, 0, 0, 0, 0];
@@ -34,13 +36,41 @@ const SOURCE_MAC_OPTION_HEADER: [u8; 2] = [1, 1];
 /// Neighbour discovery packets must have hop limit 255 (RFC 4861).
 const ND_HOP_LIMIT: u32 = 255;
 
-/// A task that repeats this node's router advertisement until it is dropped. FRRouting replaces the
-/// MAC address in a neighbour's first advertisement by a guess, and takes it only from later ones.
-pub(super) struct Advertiser(JoinHandle<()>);
+/// A task that tells FRRouting this node's MAC address, until it is dropped.
+///
+/// FRRouting derives the next hop of IPv4 routes from the link-local address as if that were an
+/// EUI-64. It reads the link-layer option only in a router advertisement whose source is not
+/// link-local, which every other receiver discards silently (RFC 4861 section 6.1.2).
+pub(super) struct MacAdvertiser(JoinHandle<()>);
 
-impl Advertiser {
-    fn spawn(socket: UdpSocket, advertisement: Vec<u8>) -> Self {
-        Self(tokio::spawn(async move {
+impl MacAdvertiser {
+    /// Starts the task, unless FRRouting's guess is right for `interface`.
+    fn spawn_if_needed(
+        interface: &str,
+        mac: [u8; 6],
+        advertisement: Vec<u8>,
+    ) -> io::Result<Option<Self>> {
+        let eui64 = [
+            mac[0] ^ 2,
+            mac[1],
+            mac[2],
+            0xff,
+            0xfe,
+            mac[3],
+            mac[4],
+            mac[5],
+        ];
+        let entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
+        let mut addresses =
+            entries.filter_map(|entry| Some(entry.address?.as_sockaddr_in6()?.ip()));
+        if addresses.all(|ip| !ip.is_unicast_link_local() || ip.octets().ends_with(&eui64)) {
+            return Ok(None);
+        }
+        let socket = open_icmpv6_socket(interface)?;
+        let options = SockRef::from(&socket);
+        options.set_freebind_v6(true)?;
+        options.bind(&SocketAddr::from((MAC_ADVERTISEMENT_SOURCE, 0)).into())?;
+        Ok(Some(Self(tokio::spawn(async move {
             loop {
                 // The BGP session reports a link that has failed.
                 if let Err(error) = socket.send_to(&advertisement, (ALL_NODES, 0)).await {
@@ -48,32 +78,40 @@ impl Advertiser {
                 }
                 sleep(ADVERTISEMENT_INTERVAL).await;
             }
-        }))
+        }))))
     }
 }
 
-impl Drop for Advertiser {
+impl Drop for MacAdvertiser {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-/// Discovers the link-local address of the router on `interface`, and keeps advertising this node
-/// there.
-pub(super) async fn discover_router(interface: &str) -> anyhow::Result<(Ipv6Addr, Advertiser)> {
+/// Discovers the link-local address of the router on `interface`.
+pub(super) async fn discover_router(
+    interface: &str,
+) -> anyhow::Result<(Ipv6Addr, Option<MacAdvertiser>)> {
     let socket = open_icmpv6_socket(interface);
     let socket = socket.with_context(|| {
         format!("this node cannot peer on {interface}; correct spec.interface of the BGPPeer")
     })?;
     let context = || format!("looking for a router on {interface}");
-    let option = build_source_mac_option(interface).with_context(context)?;
+    let mac = find_mac_address(interface).with_context(context)?;
+    let option = mac.map_or_else(Vec::new, |mac| {
+        [&SOURCE_MAC_OPTION_HEADER[..], &mac].concat()
+    });
     let advertisement = [&ROUTER_ADVERTISEMENT[..], &option].concat();
     let solicitation = [&ROUTER_SOLICITATION[..], &option].concat();
     let discovery = solicit_router(&socket, &advertisement, &solicitation);
     match timeout(DISCOVERY_TIMEOUT, discovery).await {
         Ok(router) => {
             let router = router.with_context(context)?;
-            Ok((router, Advertiser::spawn(socket, advertisement)))
+            let advertiser = mac.map_or(Ok(None), |mac| {
+                MacAdvertiser::spawn_if_needed(interface, mac, advertisement)
+            });
+            let context = || format!("advertising the MAC address of {interface}");
+            Ok((router, advertiser.with_context(context)?))
         }
         Err(_) => bail!(
             "no router advertises itself on {interface}; FRRouting does with `neighbor INTERFACE \
@@ -92,17 +130,12 @@ fn open_icmpv6_socket(interface: &str) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-/// Builds the source link-layer address option, which is empty on a link without MAC addresses.
-/// Without it, FRRouting guesses the MAC address from the link-local address.
-fn build_source_mac_option(interface: &str) -> io::Result<Vec<u8>> {
+fn find_mac_address(interface: &str) -> io::Result<Option<[u8; 6]>> {
     let entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
     let mut links = entries.filter_map(|entry| entry.address?.as_link_addr().copied());
-    let mac = links
+    Ok(links
         .find(|link| link.halen() == 6)
-        .and_then(|link| link.addr());
-    Ok(mac.map_or_else(Vec::new, |mac| {
-        [&SOURCE_MAC_OPTION_HEADER[..], &mac].concat()
-    }))
+        .and_then(|link| link.addr()))
 }
 
 async fn solicit_router(

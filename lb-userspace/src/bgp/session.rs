@@ -23,7 +23,7 @@ use super::{
     fsm::{SessionEnd, SessionFsm},
     lock_state,
     message::{self, SessionParams},
-    neighbour::{self, Advertiser},
+    neighbour::{self, MacAdvertiser},
     notification::{self, Notification},
     parse::{HEADER_LEN, PeerMessage, PeerOpen},
     transport::{self, Connection},
@@ -41,8 +41,8 @@ struct PeerTask<'a> {
     /// The BFD session. It starts before BGP connects and continues while BGP is down, because a
     /// router may wait for it (RFC 5882 section 4.1).
     bfd_session: Option<SessionHandle>,
-    /// The sender of router advertisements to an unnumbered peer.
-    advertiser: Option<Advertiser>,
+    /// The task that tells an unnumbered peer this node's MAC address.
+    advertiser: Option<MacAdvertiser>,
     /// The peer's address in the last attempt, and this node's if it had a route there.
     last_endpoints: Option<(SocketAddr, Option<IpAddr>)>,
 }
@@ -130,7 +130,7 @@ impl PeerTask<'_> {
         if let Some(interface) = &peer.interface {
             let (router, advertiser) = neighbour::discover_router(interface).await?;
             address.set_ip(router.into());
-            self.advertiser = Some(advertiser);
+            self.advertiser = advertiser;
         }
         let source = transport::select_source_address(peer, address);
         self.last_endpoints = Some((address, source));
