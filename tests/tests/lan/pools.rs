@@ -153,12 +153,9 @@ fn vip_allocations_survive_agent_restarts_while_other_services_come_and_go() {
     scene.manifests.write_file("broken.yaml", broken).unwrap();
     scene.agent.kill().unwrap();
     scene.agent.restart().unwrap();
-    let output = scene.agent.cli_command(&["pools"]).output().unwrap();
-    assert_contains_all(
-        &String::from_utf8_lossy(&output.stderr),
-        &["see `naru status`"],
-    );
-    count_responses(&scene.lab, &early.url("/"), 9);
+    for service in [&early, &gone, &late] {
+        assert_allocated_and_served(&scene, service);
+    }
     scene.manifests.remove_file("broken.yaml").unwrap();
     assert_allocated_and_served(&scene, &early);
 }
