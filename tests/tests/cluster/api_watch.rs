@@ -53,8 +53,6 @@ fn services_keep_working_while_the_api_server_is_down() {
     wait_for_responding_pods(&kube, &url, 3);
 
     // Agents that restart while the API server is down keep using the state of their predecessors.
-    // With round robin a connection survives two failovers of its VIP, and these restarts cause
-    // three, so the load starts afterwards.
     kube.control_plane().stop_api_server();
     for node in NODES {
         kube.agent(node).unwrap().restart().unwrap();
