@@ -18,7 +18,7 @@ const SLOW_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(10);
 /// Number of slow intervals after which the heartbeat of every live member has almost certainly
 /// been relayed to this node.
 const SLOW_ROUNDS_PER_HEARTBEAT: u32 = 12;
-/// The same number for fast intervals.
+/// Number of fast intervals after which the heartbeat of every live member should have been relayed.
 const FAST_ROUNDS_PER_HEARTBEAT: u32 = 4;
 
 /// The schedule of the gossip rounds.
