@@ -168,7 +168,7 @@ async fn wait_for_all_views(
     while !members
         .borrow()
         .iter()
-        .all(|member| condition(&member.membership.view()))
+        .all(|member| condition(&member.membership.current_view()))
     {
         ensure!(
             start.elapsed() < CONVERGENCE_TIMEOUT,
@@ -180,9 +180,9 @@ async fn wait_for_all_views(
 }
 
 fn count_bytes_on_the_wire(member: &SimulatedMember) -> u64 {
-    let counters = member.membership.counters();
+    let counters = member.membership.gossip_counters();
     let fragment_headers = counters.sent_bytes() / FRAGMENT_LEN * FRAGMENT_OVERHEAD;
-    counters.sent_bytes() + counters.sent() * DATAGRAM_OVERHEAD + fragment_headers
+    counters.sent_bytes() + counters.sent_messages() * DATAGRAM_OVERHEAD + fragment_headers
 }
 
 fn read_cpu_time() -> Result<Duration> {

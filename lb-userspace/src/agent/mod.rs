@@ -325,7 +325,7 @@ fn notify_systemd(state: NotifyState<'_>) {
 /// gossip.
 async fn wait_for_membership_change(membership: &mut Option<Membership>) {
     match membership {
-        Some(membership) => membership.changed().await,
+        Some(membership) => membership.wait_for_change().await,
         None => std::future::pending().await,
     }
 }

@@ -114,7 +114,7 @@ fn build_gossip_options(
         rejoin_hold_down: options.preemption_hold_down.unwrap_or_default(),
         state_dir: options.state_dir.clone(),
     };
-    gossip.validate()?;
+    gossip.check_address_and_state_dir()?;
     Ok(Some(gossip))
 }
 

@@ -217,7 +217,7 @@ mod tests {
         }
     }
 
-    fn open(asn: u32, router_id: Ipv4Addr, hold_time_secs: u16) -> PeerMessage {
+    fn build_peer_open(asn: u32, router_id: Ipv4Addr, hold_time_secs: u16) -> PeerMessage {
         PeerMessage::Open(PeerOpen {
             asn,
             hold_time_secs,
@@ -246,7 +246,7 @@ mod tests {
         ] {
             let (peer, now) = (peer_config(configured, 90, None), Instant::now());
             let mut fsm = SessionFsm::new(&peer, NODE_ID, now);
-            let outcome = fsm.handle_message(&open(asn, router_id, 90), now);
+            let outcome = fsm.handle_message(&build_peer_open(asn, router_id, 90), now);
             let code = outcome.err().and_then(notification_code);
             assert_eq!(code, expected, "{configured:?} {asn}");
         }
@@ -301,7 +301,7 @@ mod tests {
 
                 let message = match (choice, received) {
                     (0, _) => PeerMessage::Notification(Notification::new((6, 2))),
-                    (1, _) | (5.., 0) => open(7, NODE_ID, peer_hold),
+                    (1, _) | (5.., 0) => build_peer_open(7, NODE_ID, peer_hold),
                     (2, _) | (20.., 2..) => PeerMessage::Update,
                     (3, _) => PeerMessage::RouteRefresh([true, false]),
                     _ => PeerMessage::KeepAlive,

@@ -154,7 +154,7 @@ impl Speaker {
             let previous_task = obsolete.remove(&name).map(SessionTask::shut_down);
             self.sessions.insert(
                 name,
-                SessionTask::spawn(peer, export, previous_task, &self.bfd_monitor),
+                SessionTask::spawn_session(peer, export, previous_task, &self.bfd_monitor),
             );
         }
         for session in obsolete.into_values() {
@@ -173,7 +173,7 @@ impl Speaker {
     }
 
     /// Returns the status of every session.
-    pub fn status(&self) -> Vec<SessionStatus> {
+    pub fn list_session_statuses(&self) -> Vec<SessionStatus> {
         let sessions = self.sessions.iter();
         let status = sessions.map(|(name, session)| {
             let state = lock_state(&session.state);
@@ -197,7 +197,7 @@ impl Speaker {
 
     /// Shuts down all sessions. Peers with graceful restart get no NOTIFICATION, so they keep the
     /// routes.
-    pub async fn stop(&mut self) {
+    pub async fn stop_sessions(&mut self) {
         let sessions = std::mem::take(&mut self.sessions).into_values();
         let ending: Vec<_> = sessions.map(SessionTask::shut_down).collect();
         for task in ending {
@@ -208,7 +208,7 @@ impl Speaker {
 }
 
 impl SessionTask {
-    fn spawn(
+    fn spawn_session(
         peer: BgpPeerConfig,
         export: RoutesToAdvertise,
         previous_task: Option<JoinHandle<()>>,

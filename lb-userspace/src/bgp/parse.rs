@@ -220,14 +220,14 @@ mod tests {
 
     const IPV4_AND_AS_70000: [u8; 12] = [1, 4, 0, 1, 0, 1, 65, 4, 0, 1, 0x11, 0x70];
 
-    fn frame(message_type: u8, body: &[u8]) -> Vec<u8> {
+    fn encode_frame(message_type: u8, body: &[u8]) -> Vec<u8> {
         let length = ((HEADER_LEN + body.len()) as u16).to_be_bytes();
         [&MARKER[..], &length, &[message_type], body].concat()
     }
 
     /// Builds an OPEN message from AS 64513. `parameters` begins with their length.
-    fn open(parameters: &[u8]) -> Vec<u8> {
-        frame(
+    fn encode_open(parameters: &[u8]) -> Vec<u8> {
+        encode_frame(
             OPEN,
             &[&[4, 0xfc, 1, 0, 90, 10, 0, 0, 1], parameters].concat(),
         )
@@ -235,7 +235,7 @@ mod tests {
 
     fn open_with_capabilities(capabilities: &[u8]) -> Vec<u8> {
         let length = capabilities.len() as u8;
-        open(&[&[length + 2, 2, length], capabilities].concat())
+        encode_open(&[&[length + 2, 2, length], capabilities].concat())
     }
 
     fn parse_valid_open(bytes: &[u8]) -> PeerOpen {
@@ -265,7 +265,7 @@ mod tests {
         let long_list = [&IPV4_AND_AS_70000[..], &[200, 255], &[7; 255]].concat();
         for non_extended_len in [1, 255] {
             let header = [non_extended_len, 255, 1, 16, 2, 1, 13];
-            let bytes = open(&[&header[..], &long_list].concat());
+            let bytes = encode_open(&[&header[..], &long_list].concat());
             assert_eq!(parse_valid_open(&bytes), plain);
         }
     }
@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn ipv4_unicast_is_implied_only_without_the_multiprotocol_capability() {
         assert_eq!(
-            parse_valid_open(&open(&[0])).unicast_families,
+            parse_valid_open(&encode_open(&[0])).unicast_families,
             [true, false]
         );
         let only_mvpn = open_with_capabilities(&[1, 4, 0, 1, 0, 5]);
@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn each_invalid_message_gets_the_notification_of_rfc_4271() {
         let changed = |offset: usize, value: &[u8]| {
-            let mut bytes = open(&[0]);
+            let mut bytes = encode_open(&[0]);
             bytes[offset..offset + value.len()].copy_from_slice(value);
             bytes
         };
@@ -292,16 +292,16 @@ mod tests {
             (changed(16, &[0, 18]), (1, 2), &[0, 18]),
             (changed(16, &[16, 1]), (1, 2), &[16, 1]),
             (changed(16, &[0, 28]), (1, 2), &[0, 28]),
-            (frame(KEEPALIVE, &[0]), (1, 2), &[0, 20]),
-            (frame(UPDATE, &[0; 3]), (1, 2), &[0, 22]),
-            (frame(9, &[]), (1, 3), &[9]),
+            (encode_frame(KEEPALIVE, &[0]), (1, 2), &[0, 20]),
+            (encode_frame(UPDATE, &[0; 3]), (1, 2), &[0, 22]),
+            (encode_frame(9, &[]), (1, 3), &[9]),
             (changed(19, &[5]), (2, 1), &[0, 4]),
             (changed(22, &[0, 1]), (2, 6), &[]),
             (changed(22, &[0, 2]), (2, 6), &[]),
             (changed(24, &[0; 4]), (2, 3), &[]),
-            (open(&[2, 1, 0]), (2, 4), &[]),
+            (encode_open(&[2, 1, 0]), (2, 4), &[]),
             (open_with_capabilities(&[1, 4, 0]), (2, 0), &[]),
-            (frame(UPDATE, &[0, 0, 0, 1]), (3, 1), &[]),
+            (encode_frame(UPDATE, &[0, 0, 0, 1]), (3, 1), &[]),
         ];
         for (bytes, code, data) in cases {
             let expected = Notification::with_data(code, data);

@@ -76,7 +76,7 @@ pub(super) async fn run_with_reconnect(
     };
     loop {
         let connection = tokio::select! {
-            connection = task.connect() => connection,
+            connection = task.connect_to_peer() => connection,
             () = &mut shutdown => return,
         };
         match connection {
@@ -86,10 +86,10 @@ pub(super) async fn run_with_reconnect(
                 let cease = Notification::new(notification::ADMINISTRATIVE_SHUTDOWN);
                 let Err(end) = outcome else {
                     let cease = Some(cease).filter(|_| !peer.graceful_restart);
-                    return task.close(connection, cease).await;
+                    return task.close_connection(connection, cease).await;
                 };
                 task.record_failure(end.reason);
-                task.close(connection, end.notification).await;
+                task.close_connection(connection, end.notification).await;
             }
             Err(error) => task.record_failure(format!("{error:#}")),
         }
@@ -118,7 +118,7 @@ impl From<anyhow::Error> for SessionEnd {
 }
 
 impl PeerTask<'_> {
-    async fn connect(&mut self) -> anyhow::Result<Connection> {
+    async fn connect_to_peer(&mut self) -> anyhow::Result<Connection> {
         let peer = self.peer;
         if let Some(vrf) = &peer.vrf {
             ensure!(
@@ -138,7 +138,7 @@ impl PeerTask<'_> {
             self.start_bfd_session(address.ip(), source)?;
         }
         let connection = tokio::select! {
-            connection = Connection::open(peer, address) => connection?,
+            connection = Connection::connect_to_peer(peer, address) => connection?,
             source = wait_for_new_source_address(peer, self.last_endpoints) => {
                 return Err(anyhow!("this node's address changed to {source}"));
             }
@@ -172,7 +172,7 @@ impl PeerTask<'_> {
             local_ip,
         };
         let running = self.bfd_session.as_ref();
-        let is_running = running.is_some_and(|session| *session.peer() == bfd_peer);
+        let is_running = running.is_some_and(|session| *session.monitored_peer() == bfd_peer);
         let Some(mut profile) = peer.bfd.filter(|_| !is_running) else {
             return Ok(());
         };
@@ -207,7 +207,7 @@ impl PeerTask<'_> {
         let (peer, local_ip) = (self.peer, connection.local_ip);
         let router_id = select_router_id(peer, local_ip, &self.export.borrow());
         let open = message::build_open(peer, router_id, local_ip.is_ipv6());
-        self.send(connection, &open).await?;
+        self.send_message(connection, &open).await?;
         let mut fsm = SessionFsm::new(peer, router_id, Instant::now());
         let mut adj_rib_out = AdjRibOut::default();
         // The host's addresses can be older than the connection, so its source address counts as
@@ -216,7 +216,8 @@ impl PeerTask<'_> {
         let mut needs_update = true;
         loop {
             if fsm.run_timers(Instant::now())? {
-                self.send(connection, &BgpMessage::KeepAlive).await?;
+                self.send_message(connection, &BgpMessage::KeepAlive)
+                    .await?;
             }
             if let Some(open) = fsm.established_peer().filter(|_| needs_update) {
                 if adj_rib_out.params.is_none() {
@@ -250,7 +251,7 @@ impl PeerTask<'_> {
                         reason: "the BFD session with the router went down".to_owned(),
                     });
                 }
-                received = connection.receive() => {
+                received = connection.receive_message() => {
                     let message = received?.map_err(|notification| SessionEnd {
                         reason: format!("the router sent an invalid message: {notification}"),
                         notification: Some(notification),
@@ -297,33 +298,41 @@ impl PeerTask<'_> {
             updates.extend(message::build_end_of_rib(&params)?);
         }
         for update in &updates {
-            self.send(connection, update).await?;
+            self.send_message(connection, update).await?;
         }
         lock_state(self.state).advertised_routes = desired.len();
         (adj_rib_out.routes, adj_rib_out.params) = (desired, Some(params));
         Ok(())
     }
 
-    async fn send(&self, connection: &mut Connection, message: &BgpMessage) -> anyhow::Result<()> {
+    async fn send_message(
+        &self,
+        connection: &mut Connection,
+        message: &BgpMessage,
+    ) -> anyhow::Result<()> {
         let bytes = message::encode_message(message)?;
         Ok(self.send_and_count(connection, &bytes).await?)
     }
 
     async fn send_and_count(&self, connection: &mut Connection, message: &[u8]) -> io::Result<()> {
-        connection.send(message).await?;
+        connection.send_bytes(message).await?;
         let sent = &mut lock_state(self.state).message_counts.sent;
         sent.count_message(message[HEADER_LEN - 1]);
         Ok(())
     }
 
     /// Closes a connection, after a NOTIFICATION if one is given.
-    async fn close(&self, mut connection: Connection, notification: Option<Notification>) {
+    async fn close_connection(
+        &self,
+        mut connection: Connection,
+        notification: Option<Notification>,
+    ) {
         let closing = async {
             if let Some(notification) = notification {
                 let bytes = message::encode_notification(&notification);
                 self.send_and_count(&mut connection, &bytes).await?;
             }
-            connection.close().await
+            connection.close_gracefully().await
         };
         // The connection has often failed already, for a reason that has been reported.
         if let Err(error) = closing.await {

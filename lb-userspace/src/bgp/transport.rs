@@ -71,7 +71,10 @@ fn bind_to_device_and_source(socket: &Socket, peer: &BgpPeerConfig) -> anyhow::R
 }
 
 impl Connection {
-    pub(super) async fn open(peer: &BgpPeerConfig, address: SocketAddr) -> anyhow::Result<Self> {
+    pub(super) async fn connect_to_peer(
+        peer: &BgpPeerConfig,
+        address: SocketAddr,
+    ) -> anyhow::Result<Self> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         bind_to_device_and_source(&socket, peer)?;
         if let Some(password) = &peer.password {
@@ -95,7 +98,9 @@ impl Connection {
     }
 
     /// Waits for the next message. The inner error is the answer to an invalid one. Cancel safe.
-    pub(super) async fn receive(&mut self) -> io::Result<Result<PeerMessage, Notification>> {
+    pub(super) async fn receive_message(
+        &mut self,
+    ) -> io::Result<Result<PeerMessage, Notification>> {
         loop {
             match parse::parse_message(&self.received) {
                 Ok(Some((message, length))) => {
@@ -111,7 +116,7 @@ impl Connection {
         }
     }
 
-    pub(super) async fn send(&mut self, message: &[u8]) -> io::Result<()> {
+    pub(super) async fn send_bytes(&mut self, message: &[u8]) -> io::Result<()> {
         let sent = timeout(IO_TIMEOUT, self.stream.write_all(message)).await;
         sent.map_err(|_| io::Error::other("sending to the router timed out"))?
     }
@@ -127,7 +132,7 @@ impl Connection {
 
     /// Sends a FIN, and briefly discards what the peer still sends. Unread data would cause an RST,
     /// which can make the peer lose the last message.
-    pub(super) async fn close(mut self) -> io::Result<()> {
+    pub(super) async fn close_gracefully(mut self) -> io::Result<()> {
         self.stream.shutdown().await?;
         let mut sink = tokio::io::sink();
         let discarding = tokio::io::copy(&mut self.stream, &mut sink);

@@ -65,7 +65,7 @@ impl CheckReport {
                 rejected.problems.iter().map(ToString::to_string).collect(),
             ),
         };
-        problems.extend(self.admission.refusals().map(|(_, message)| message));
+        problems.extend(self.admission.list_refusals().map(|(_, message)| message));
         serde_json::json!({
             "valid": self.is_valid(),
             "services": services,
@@ -103,7 +103,7 @@ impl CheckReport {
 
     /// Checks whether the agent would accept the checked configuration without errors.
     pub(crate) fn is_valid(&self) -> bool {
-        self.load_result.is_ok() && self.admission.refusals().next().is_none()
+        self.load_result.is_ok() && self.admission.list_refusals().next().is_none()
     }
 }
 
@@ -114,7 +114,7 @@ impl fmt::Display for CheckReport {
                 for note in self.notes(loaded) {
                     write_escaped_line(f, &format!("note: {note}"))?;
                 }
-                for (_, message) in self.admission.refusals() {
+                for (_, message) in self.admission.list_refusals() {
                     write_escaped_line(f, &format!("problem: {message}"))?;
                 }
                 let n = self.admission.admitted.refused_services.len();

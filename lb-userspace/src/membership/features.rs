@@ -28,7 +28,7 @@ impl ForwardingFeature {
     const ALL: [Self; 2] = [Self::Gue, Self::BgpDsr];
 
     /// Returns the name used in gossip and in `state.json`. Released names never change.
-    const fn name(self) -> &'static str {
+    const fn gossip_name(self) -> &'static str {
         match self {
             Self::Gue => "gue",
             Self::BgpDsr => "bgp-dsr",
@@ -58,15 +58,15 @@ impl ForwardingFeatures {
 
     /// Returns these features, with `feature` added if `is_supported`.
     #[must_use]
-    pub fn with(mut self, feature: ForwardingFeature, is_supported: bool) -> Self {
+    pub fn with_feature(mut self, feature: ForwardingFeature, is_supported: bool) -> Self {
         self.0
-            .extend(is_supported.then(|| feature.name().to_owned()));
+            .extend(is_supported.then(|| feature.gossip_name().to_owned()));
         self
     }
 
     /// Checks whether the node supports `feature`.
     pub fn contains(&self, feature: ForwardingFeature) -> bool {
-        self.0.contains(feature.name())
+        self.0.contains(feature.gossip_name())
     }
 
     /// Checks whether the node has announced no feature at all.
@@ -77,7 +77,7 @@ impl ForwardingFeatures {
 
 impl FromIterator<ForwardingFeature> for ForwardingFeatures {
     fn from_iter<I: IntoIterator<Item = ForwardingFeature>>(features: I) -> Self {
-        let names = features.into_iter().map(ForwardingFeature::name);
+        let names = features.into_iter().map(ForwardingFeature::gossip_name);
         Self(names.map(str::to_owned).collect())
     }
 }

@@ -36,7 +36,10 @@ pub(super) struct GossipLoop {
 
 impl GossipLoop {
     /// Runs until the agent asks it to stop.
-    pub(super) async fn run(mut self, identity: BoundIdentity) -> Result<(), MembershipError> {
+    pub(super) async fn run_until_stopped(
+        mut self,
+        identity: BoundIdentity,
+    ) -> Result<(), MembershipError> {
         let mut readiness = Readiness::new(self.options.rejoin_hold_down, Instant::now());
         let mut protocol = self.start_protocol(identity).await?;
         // `None` if the local state must be published again.
@@ -56,7 +59,9 @@ impl GossipLoop {
                     .publish_local_state(&self.read_local_state(overrides))
                     .await;
             }
-            protocol.advance(readiness.is_listening()).await?;
+            protocol
+                .handle_datagrams_and_timers(readiness.is_listening())
+                .await?;
             self.publish_view_if_changed(&mut protocol, &mut readiness, now);
             if !signals.stop {
                 readiness.renew_lease_if_ready(&mut self.renew_lease, now);
@@ -103,14 +108,14 @@ impl GossipLoop {
     ) -> Result<Protocol, MembershipError> {
         let settings = self.settings.borrow().clone();
         let (counters, inbox) = (Arc::clone(&self.counters), self.messages_from_peers.clone());
-        Protocol::start(identity, &self.options, settings, counters, inbox).await
+        Protocol::start_with_identity(identity, &self.options, settings, counters, inbox).await
     }
 
     async fn restart_protocol_at(
         &mut self,
         address: SocketAddr,
     ) -> Result<Protocol, MembershipError> {
-        let identity = BoundIdentity::bind(&self.options, address)?;
+        let identity = BoundIdentity::bind_address(&self.options, address)?;
         self.start_protocol(identity).await
     }
 

@@ -70,8 +70,8 @@ pub enum KeyError {
 impl GossipKeys {
     /// Loads the keys from their files. A second key file that is missing or empty means no second
     /// key.
-    pub fn load(primary: &Path, second: &Path) -> Result<Self, KeyError> {
-        let second = match GossipKey::load(second) {
+    pub fn load_files(primary: &Path, second: &Path) -> Result<Self, KeyError> {
+        let second = match GossipKey::load_file(second) {
             Err(KeyError::TooShort { length: 0, .. }) => None,
             Err(KeyError::Unreadable { source, .. })
                 if source.kind() == io::ErrorKind::NotFound =>
@@ -80,7 +80,7 @@ impl GossipKeys {
             }
             loaded => Some(loaded?),
         };
-        let primary = GossipKey::load(primary)?;
+        let primary = GossipKey::load_file(primary)?;
         Ok(Self { primary, second })
     }
 
@@ -101,7 +101,7 @@ impl GossipKeys {
 impl GossipKey {
     /// Loads the key from a file that must be accessible only to its owner. Trailing whitespace is
     /// ignored.
-    pub fn load(path: &Path) -> Result<Self, KeyError> {
+    pub fn load_file(path: &Path) -> Result<Self, KeyError> {
         let unreadable = |source| KeyError::Unreadable {
             path: path.to_path_buf(),
             source,
@@ -176,7 +176,7 @@ mod tests {
         let load = |text: &str, mode: u32| {
             fs::write(&path, text).unwrap();
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
-            GossipKey::load(&path).map_err(|error| error.to_string())
+            GossipKey::load_file(&path).map_err(|error| error.to_string())
         };
         let secret = "0123456789abcdef";
         assert!(load(secret, 0o600).is_ok());
@@ -189,7 +189,7 @@ mod tests {
         );
         fs::remove_file(&path).unwrap();
         assert!(
-            GossipKey::load(&path)
+            GossipKey::load_file(&path)
                 .unwrap_err()
                 .to_string()
                 .contains("openssl rand")

@@ -80,7 +80,7 @@ impl Membership {
     /// # Errors
     ///
     /// Fails if the address is not local or is in use, or if the state directory is not writable.
-    pub fn start(
+    pub fn start_thread(
         options: Options,
         renew_lease: impl FnMut() + Send + 'static,
     ) -> Result<Self, MembershipError> {
@@ -96,7 +96,7 @@ impl Membership {
         Ok(membership)
     }
 
-    /// Creates a handle, and the task that [`Self::start`] runs in a thread of its own. A simulation
+    /// Creates a handle, and the task that [`Self::start_thread`] runs in a thread of its own. A simulation
     /// can run many such tasks in one thread.
     ///
     /// # Errors
@@ -106,7 +106,7 @@ impl Membership {
         options: Options,
         renew_lease: impl FnMut() + Send + 'static,
     ) -> Result<(Self, impl Future<Output = Result<(), MembershipError>>), MembershipError> {
-        let identity = BoundIdentity::bind(&options, options.gossip_address)?;
+        let identity = BoundIdentity::bind_address(&options, options.gossip_address)?;
         let (view_sender, view) = watch::channel(MembershipView::default());
         let (peer_sender, messages_to_peers) = mpsc::channel(PEER_QUEUE_LEN);
         let (messages_from_peers, peer_receiver) = mpsc::channel(PEER_QUEUE_LEN);
@@ -143,7 +143,7 @@ impl Membership {
             messages_to_peers,
             renew_lease: Box::new(renew_lease),
         };
-        Ok((membership, gossip_loop.run(identity)))
+        Ok((membership, gossip_loop.run_until_stopped(identity)))
     }
 
     /// Returns the two ends of a datagram service to the agents of the other nodes, on the first
@@ -154,7 +154,7 @@ impl Membership {
     }
 
     /// Returns the current membership view.
-    pub fn view(&self) -> MembershipView {
+    pub fn current_view(&self) -> MembershipView {
         let mut view = self.view.borrow().clone();
         view.converged &=
             view.rediscovery_requests_handled == self.agent_signals.borrow().rediscovery_requests;
@@ -175,7 +175,7 @@ impl Membership {
 
     /// Waits until a member joins, leaves or changes its state. Cancel safe. Never returns once the
     /// gossip thread has ended; see [`Self::is_running`].
-    pub async fn changed(&mut self) {
+    pub async fn wait_for_change(&mut self) {
         if self.view.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -191,7 +191,7 @@ impl Membership {
     }
 
     /// Returns the settings that can change while gossip runs.
-    pub fn settings(&self) -> watch::Ref<'_, LiveSettings> {
+    pub fn live_settings(&self) -> watch::Ref<'_, LiveSettings> {
         self.settings.borrow()
     }
 
@@ -221,7 +221,7 @@ impl Membership {
     }
 
     /// Returns the gossip message counters shown by `naru status`.
-    pub fn counters(&self) -> &GossipCounters {
+    pub fn gossip_counters(&self) -> &GossipCounters {
         &self.counters
     }
 
@@ -234,7 +234,7 @@ impl Membership {
 
     /// Stops the gossip thread, and returns the error with which it has ended, if any. The caller
     /// should first announce the shutdown through its [`MemberState`].
-    pub fn stop(mut self) -> Result<(), MembershipError> {
+    pub fn stop_gossip(mut self) -> Result<(), MembershipError> {
         self.stop_thread()
     }
 

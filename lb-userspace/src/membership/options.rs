@@ -101,7 +101,7 @@ pub enum MembershipError {
 
 impl Options {
     /// Checks that gossip can start: the address can be bound and the state directory is writable.
-    pub fn validate(&self) -> Result<(), MembershipError> {
+    pub fn check_address_and_state_dir(&self) -> Result<(), MembershipError> {
         let address = self.gossip_address;
         if let Err(error) = UdpSocket::bind(address) {
             let reason = error.to_string();

@@ -82,7 +82,10 @@ pub(super) struct Protocol {
 
 impl BoundIdentity {
     /// Binds `address`, and takes the next generation number for it.
-    pub(super) fn bind(options: &Options, address: SocketAddr) -> Result<Self, MembershipError> {
+    pub(super) fn bind_address(
+        options: &Options,
+        address: SocketAddr,
+    ) -> Result<Self, MembershipError> {
         let socket = socket::bind_udp_socket(address).map_err(|error| MembershipError::Socket {
             address,
             reason: error.to_string(),
@@ -97,7 +100,7 @@ impl BoundIdentity {
 }
 
 impl Protocol {
-    pub(super) async fn start(
+    pub(super) async fn start_with_identity(
         BoundIdentity { socket, id }: BoundIdentity,
         options: &Options,
         settings: LiveSettings,
@@ -105,7 +108,9 @@ impl Protocol {
         messages_from_peers: mpsc::Sender<PeerMessage>,
     ) -> Result<Self, MembershipError> {
         let now = Instant::now();
-        let replica = Replica::start(id.clone()).await.map_err(io::Error::other)?;
+        let replica = Replica::start_chitchat(id.clone())
+            .await
+            .map_err(io::Error::other)?;
         let mut protocol = Self {
             socket: GossipSocket::new(socket, id.clone(), settings.keys.clone(), counters)?,
             replica,
@@ -161,7 +166,7 @@ impl Protocol {
         }
     }
 
-    /// Returns the time at which [`Self::advance`] must run again.
+    /// Returns the time at which [`Self::handle_datagrams_and_timers`] must run again.
     pub(super) fn next_deadline(&self, now: Instant) -> Instant {
         let round = self.pace.next_round_time();
         let probe = self.detector.next_probe_time();
@@ -172,7 +177,10 @@ impl Protocol {
     }
 
     /// Handles the queued datagrams, then sends the probes and the gossip that are due.
-    pub(super) async fn advance(&mut self, is_listening: bool) -> Result<(), MembershipError> {
+    pub(super) async fn handle_datagrams_and_timers(
+        &mut self,
+        is_listening: bool,
+    ) -> Result<(), MembershipError> {
         // The time is taken first, so that every answer that has arrived by then is counted.
         let now = Instant::now();
         self.receive_datagrams(now).await?;

@@ -76,7 +76,7 @@ pub(super) fn advance_generation(state_dir: &Path) -> std::io::Result<u64> {
 
 impl Replica {
     /// Starts chitchat as the member `id`.
-    pub(super) async fn start(id: ChitchatId) -> anyhow::Result<Self> {
+    pub(super) async fn start_chitchat(id: ChitchatId) -> anyhow::Result<Self> {
         let (incoming, incoming_receiver) = mpsc::unbounded_channel();
         let (outgoing_sender, outgoing) = mpsc::unbounded_channel();
         let transport = ChannelTransport(Mutex::new(Some(ChannelSocket {

@@ -79,12 +79,12 @@ pub(super) struct GossipSocket {
 
 impl GossipCounters {
     /// Returns the number of valid messages received.
-    pub fn received(&self) -> u64 {
+    pub fn received_messages(&self) -> u64 {
         self.received.load(Ordering::Relaxed)
     }
 
     /// Returns the number of messages sent.
-    pub fn sent(&self) -> u64 {
+    pub fn sent_messages(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
 
@@ -95,16 +95,16 @@ impl GossipCounters {
 
     /// Returns the number of datagrams that were dropped because their HMAC tag was invalid or
     /// their message was malformed.
-    pub fn rejected(&self) -> u64 {
+    pub fn rejected_datagrams(&self) -> u64 {
         self.rejected.load(Ordering::Relaxed)
     }
 
     /// Returns the number of messages that were not sent because they do not fit into a datagram.
-    pub fn oversized(&self) -> u64 {
+    pub fn oversized_messages(&self) -> u64 {
         self.oversized.load(Ordering::Relaxed)
     }
 
-    fn increment(counter: &AtomicU64) {
+    fn increment_counter(counter: &AtomicU64) {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -174,13 +174,13 @@ impl GossipSocket {
         let may_compress = self.peers_of_this_release.contains(&peer);
         wire::encode_message(message, trailer, may_compress, &mut datagram);
         if datagram.len() > MAX_DATAGRAM_LEN {
-            return GossipCounters::increment(&self.counters.oversized);
+            return GossipCounters::increment_counter(&self.counters.oversized);
         }
         let tag = self.keys.compute_tag(&datagram[TAG_LEN..]);
         datagram[..TAG_LEN].copy_from_slice(&tag);
         match self.socket.get_ref().send_to(&datagram, peer) {
             Ok(length) => {
-                GossipCounters::increment(&self.counters.sent);
+                GossipCounters::increment_counter(&self.counters.sent);
                 let sent_bytes = &self.counters.sent_bytes;
                 sent_bytes.fetch_add(length as u64, Ordering::Relaxed);
             }
@@ -205,7 +205,7 @@ impl GossipSocket {
         self.buffer = buffer;
         Ok(opened.unwrap_or_else(|error| {
             tracing::debug!(%source, "ignoring a datagram: {error:#}");
-            GossipCounters::increment(&self.counters.rejected);
+            GossipCounters::increment_counter(&self.counters.rejected);
             None
         }))
     }
@@ -237,7 +237,7 @@ impl GossipSocket {
         let Some(message) = envelope.decode_message()? else {
             return Ok(None);
         };
-        GossipCounters::increment(&self.counters.received);
+        GossipCounters::increment_counter(&self.counters.received);
         let is_reply = matches!(message, Message::Gossip(ChitchatMessage::SynAck { .. }));
         let freshness = match echo_age {
             Some(age) => Freshness::EchoAge(age),

@@ -52,7 +52,7 @@ impl TestNode {
         let renew = move || {
             count.fetch_add(1, Ordering::Relaxed);
         };
-        let membership = Membership::start(options, renew).unwrap();
+        let membership = Membership::start_thread(options, renew).unwrap();
         membership.update_setting(
             |settings| &mut settings.seeds,
             seeds.iter().copied().collect(),
@@ -66,7 +66,7 @@ impl TestNode {
     }
 
     fn member_names(&self) -> Vec<String> {
-        self.membership.view().members.into_keys().collect()
+        self.membership.current_view().members.into_keys().collect()
     }
 
     fn publish_election_state(&self, change: impl FnOnce(&mut MemberElectionState)) {
@@ -81,8 +81,8 @@ impl TestNode {
         condition: impl Fn(&MembershipView) -> bool,
     ) -> Duration {
         let start = Instant::now();
-        while !condition(&self.membership.view()) {
-            let view = self.membership.view();
+        while !condition(&self.membership.current_view()) {
+            let view = self.membership.current_view();
             assert!(
                 start.elapsed() < Duration::from_secs(10),
                 "{description}: {view:?}"
@@ -167,7 +167,10 @@ fn members_discover_each_other_exchange_state_and_detect_failures() {
     });
     drop(b);
     a.wait_for_members(&["a"]);
-    assert_eq!(a.membership.view().failed_members, ["c".to_owned()].into());
+    assert_eq!(
+        a.membership.current_view().failed_members,
+        ["c".to_owned()].into()
+    );
 }
 
 #[test]
@@ -185,13 +188,13 @@ fn restarted_member_rejoins_with_fresh_state_and_is_not_reported_as_failed() {
         state_dir,
         ..
     } = b;
-    membership.stop().unwrap();
+    membership.stop_gossip().unwrap();
     let b = TestNode::start_at("b", SECRET, &[a.address], address, state_dir);
     a.wait_until("b is back", |view| {
         let b = view.members.get("b");
         b.is_some_and(|member| !member.state.vip_election_state.leaving)
     });
-    assert_eq!(a.membership.view().failed_members.len(), 0);
+    assert_eq!(a.membership.current_view().failed_members.len(), 0);
     // The previous run does not extend the listening period of one second.
     let took = b.wait_for_members(&["a", "b"]);
     assert!(took < Duration::from_millis(1500), "{took:?}");
@@ -209,8 +212,8 @@ fn datagrams_with_a_wrong_key_are_counted_and_ignored() {
     }
     thread::sleep(Duration::from_millis(1500));
     assert_eq!(a.member_names(), ["a"]);
-    assert!(a.membership.counters().rejected() > 15);
-    assert_eq!(a.membership.counters().received(), 0);
+    assert!(a.membership.gossip_counters().rejected_datagrams() > 15);
+    assert_eq!(a.membership.gossip_counters().received_messages(), 0);
 }
 
 #[test]
@@ -222,7 +225,8 @@ fn permission_to_answer_arp_is_renewed_only_while_the_agent_acknowledges_members
     thread::sleep(Duration::from_millis(300));
     assert_eq!(renewals(), 0);
     let assert_renewed_after_ack = || {
-        a.membership.acknowledge_view(a.membership.view().sequence);
+        a.membership
+            .acknowledge_view(a.membership.current_view().sequence);
         let before = renewals();
         a.wait_until("the lease is renewed repeatedly", |_| {
             renewals() >= before + 4
@@ -249,7 +253,7 @@ fn gossip_is_not_converged_while_the_agent_waits_for_peers_to_reappear() {
     let a = TestNode::new("a", SECRET, &[]);
     a.wait_until("converged", |view| view.is_isolated());
     a.membership.request_peer_rediscovery();
-    assert!(!a.membership.view().converged);
+    assert!(!a.membership.current_view().converged);
     // Peers see a listening node as starting.
     let b = TestNode::new("b", SECRET, &[a.address]);
     let took = a.wait_until("converged again", |view| view.converged);
@@ -260,7 +264,8 @@ fn gossip_is_not_converged_while_the_agent_waits_for_peers_to_reappear() {
     let starting = |view: &MembershipView| view.members["a"].state.vip_election_state.starting;
     b.wait_until("a listens", starting);
     b.wait_until("a has listened", |view| {
-        a.membership.acknowledge_view(a.membership.view().sequence);
+        a.membership
+            .acknowledge_view(a.membership.current_view().sequence);
         !starting(view)
     });
 }
@@ -277,12 +282,13 @@ fn formerly_isolated_member_is_seen_as_starting_until_its_agent_acknowledges_the
     b.membership
         .update_setting(|settings| &mut settings.seeds, [a.address].into());
     b.wait_until("a is a member", |view| starting(view).is_some());
-    assert_eq!(starting(&b.membership.view()), Some(true));
+    assert_eq!(starting(&b.membership.current_view()), Some(true));
     a.wait_for_members(&["a", "b"]);
     // Until its agent acknowledges the view, a may still start a listening period.
     thread::sleep(Duration::from_millis(150));
-    assert_eq!(starting(&b.membership.view()), Some(true));
-    a.membership.acknowledge_view(a.membership.view().sequence);
+    assert_eq!(starting(&b.membership.current_view()), Some(true));
+    a.membership
+        .acknowledge_view(a.membership.current_view().sequence);
     let took = b.wait_until("a is ready", |view| starting(view) == Some(false));
     assert!(took < Duration::from_millis(500), "{took:?}");
 }
@@ -303,15 +309,15 @@ fn the_key_can_be_changed_in_three_steps_without_losing_a_member() {
         for node in [&a, &b] {
             node.membership
                 .update_setting(|settings| &mut settings.keys, keys.clone());
-            let before = node.membership.counters().received();
+            let before = node.membership.gossip_counters().received_messages();
             node.wait_until("datagrams arrive", |_| {
-                node.membership.counters().received() > before + 3
+                node.membership.gossip_counters().received_messages() > before + 3
             });
         }
     }
     for node in [&a, &b] {
         assert_eq!(node.member_names(), ["a", "b"]);
-        assert_eq!(node.membership.counters().rejected(), 0);
+        assert_eq!(node.membership.gossip_counters().rejected_datagrams(), 0);
     }
 }
 
@@ -341,14 +347,14 @@ fn a_full_group_refuses_a_new_member_with_a_clear_error() {
         max_members: 2,
         ..member_options("a", address, dir.path())
     };
-    let a = Membership::start(options, || {}).unwrap();
+    let a = Membership::start_thread(options, || {}).unwrap();
     let b = TestNode::new("b", SECRET, &[address]);
     b.wait_for_members(&["a", "b"]);
     let c = TestNode::new("c", SECRET, &[address]);
     c.wait_until("c gives up", |_| !c.membership.is_running());
-    let error = c.membership.stop().unwrap_err().to_string();
+    let error = c.membership.stop_gossip().unwrap_err().to_string();
     assert!(error.contains("has reached the limit"), "{error}");
-    assert!(a.view().members.keys().eq(["a", "b"]));
+    assert!(a.current_view().members.keys().eq(["a", "b"]));
 }
 
 #[tokio::test]
@@ -439,15 +445,15 @@ fn an_older_release_is_a_member_only_while_it_replies_and_its_recorded_gossip_do
     transport.drop_incoming.store(false, Ordering::Relaxed);
     a.wait_for_members(&["a", "b"]);
     assert!(
-        !a.membership.view().members["b"]
+        !a.membership.current_view().members["b"]
             .state
             .vip_election_state
             .starting
     );
     // The older release needs the old pace.
-    let before = a.membership.counters().sent();
+    let before = a.membership.gossip_counters().sent_messages();
     thread::sleep(Duration::from_secs(1));
-    assert!(a.membership.counters().sent() > before + 30);
+    assert!(a.membership.gossip_counters().sent_messages() > before + 30);
     assert_eq!(a.member_names(), ["a", "b"]);
 
     runtime.block_on(b.shutdown()).unwrap();
@@ -457,7 +463,7 @@ fn an_older_release_is_a_member_only_while_it_replies_and_its_recorded_gossip_do
         state_dir,
         ..
     } = a;
-    membership.stop().unwrap();
+    membership.stop_gossip().unwrap();
     let a = TestNode::start_at("a", SECRET, &[], a_address, state_dir);
     a.wait_for_members(&["a"]);
     let replayer = UdpSocket::bind(address).unwrap();
@@ -466,7 +472,7 @@ fn an_older_release_is_a_member_only_while_it_replies_and_its_recorded_gossip_do
         thread::sleep(Duration::from_millis(2));
         assert_eq!(a.member_names(), ["a"]);
     }
-    assert!(a.membership.counters().received() > 30);
+    assert!(a.membership.gossip_counters().received_messages() > 30);
 }
 
 #[test]
@@ -491,5 +497,5 @@ fn two_thousand_address_allocations_reach_a_peer_without_oversized_gossip_messag
         let a = view.members.get("a");
         a.is_some_and(|member| member.state.address_allocations == state.address_allocations)
     });
-    assert_eq!(a.membership.counters().oversized(), 0);
+    assert_eq!(a.membership.gossip_counters().oversized_messages(), 0);
 }

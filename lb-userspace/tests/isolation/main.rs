@@ -71,7 +71,7 @@ impl Agent {
         let mut desired = assignment.desired_with_addresses;
         desired.default_bgp_services_to_dsr_and_maglev();
         self.ledger = assignment.ledger;
-        self.admission.update(&desired);
+        self.admission.update_desired_state(&desired);
         let node_ip = NODE_IP.parse().expect("an address");
         let node_facts = NodeFacts {
             node_name: "base".to_owned(),

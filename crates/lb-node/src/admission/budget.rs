@@ -49,7 +49,7 @@ impl Resource {
         Self::Slots,
     ];
 
-    const fn name(self) -> &'static str {
+    const fn display_name(self) -> &'static str {
         match self {
             Self::ExternalFrontends => "frontends",
             Self::InternalFrontends => "cluster IPs",
@@ -60,7 +60,7 @@ impl Resource {
         }
     }
 
-    const fn capacity(self) -> usize {
+    const fn max_entries(self) -> usize {
         match self {
             Self::ExternalFrontends => config::MAX_FRONTENDS,
             // Sockets also reach every external frontend.
@@ -76,13 +76,13 @@ impl Resource {
     /// Returns the usage at which the reserve begins. The last eighth is only for small Services,
     /// so that a few large ones cannot lock them out.
     const fn reserve_start(self) -> usize {
-        self.capacity() - self.capacity() / 8
+        self.max_entries() - self.max_entries() / 8
     }
 
     /// Returns the total usage up to which a Service that needs `count` entries is admitted.
-    const fn ceiling(self, count: usize) -> usize {
-        match count <= self.capacity().div_ceil(256) {
-            true => self.capacity(),
+    const fn max_usage_for(self, count: usize) -> usize {
+        match count <= self.max_entries().div_ceil(256) {
+            true => self.max_entries(),
             false => self.reserve_start(),
         }
     }
@@ -131,7 +131,7 @@ impl Demand {
     }
 
     /// Returns the total after a Service's part of it has changed from `old` to `new`.
-    pub(super) fn replace(self, old: Self, new: Self) -> Self {
+    pub(super) fn replace_part(self, old: Self, new: Self) -> Self {
         Self(Resource::ALL.map(|resource| {
             (self.get(resource) + new.get(resource)).saturating_sub(old.get(resource))
         }))
@@ -178,7 +178,7 @@ impl Budget {
 
     /// Reserves the entries for the ports of a Service, with the largest tables that fit. Returns
     /// the name of the exhausted resource if none do.
-    pub(super) fn reserve(
+    pub(super) fn reserve_entries(
         &mut self,
         ports: &[(&ServiceName, &Service)],
     ) -> Result<TablePlan, &'static str> {
@@ -197,7 +197,7 @@ impl Budget {
                     demand.0[Resource::Backends as usize] = new_backends.len();
                 }
                 let Some(resource) = self.find_exhausted_resource(&demand) else {
-                    self.used = self.used.replace(Demand::default(), demand);
+                    self.used = self.used.replace_part(Demand::default(), demand);
                     self.maglev_slots += maglev_total;
                     if let Some(backends) = &mut self.backends {
                         backends.extend(new_backends.into_iter().flatten());
@@ -206,11 +206,11 @@ impl Budget {
                 };
                 self.was_short_of_room = true;
                 if resource != Resource::Slots {
-                    return Err(resource.name());
+                    return Err(resource.display_name());
                 }
             }
         }
-        Err(Resource::Slots.name())
+        Err(Resource::Slots.display_name())
     }
 
     /// Lists the Maglev table sizes that a Service may get, largest first, each with the slots that
@@ -256,7 +256,7 @@ impl Budget {
     fn find_exhausted_resource(&self, demand: &Demand) -> Option<Resource> {
         Resource::ALL.into_iter().find(|&resource| {
             let count = demand.get(resource);
-            self.used.get(resource) + count > resource.ceiling(count)
+            self.used.get(resource) + count > resource.max_usage_for(count)
         })
     }
 

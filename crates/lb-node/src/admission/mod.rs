@@ -63,7 +63,7 @@ impl Admission {
     }
 
     /// Updates the admission for a new desired state, with the same result as [`Self::new`].
-    pub fn update(&mut self, requested: &DesiredState) {
+    pub fn update_desired_state(&mut self, requested: &DesiredState) {
         if self.update_endpoints(requested).is_none() {
             *self = Self::new(requested, &self.allowed_external_ips);
         }
@@ -87,7 +87,8 @@ impl Admission {
             {
                 return None;
             }
-            total = total.replace(Demand::new(&old_ports, TablePlan::AS_REQUESTED), new_demand);
+            total =
+                total.replace_part(Demand::new(&old_ports, TablePlan::AS_REQUESTED), new_demand);
         }
         if total.reaches_reserve() {
             return None;
@@ -164,7 +165,7 @@ impl Admission {
     }
 
     /// Returns each refused Service with a message that gives the cause and the remedy.
-    pub fn refusals(&self) -> impl Iterator<Item = (&LoadBalancerName, String)> {
+    pub fn list_refusals(&self) -> impl Iterator<Item = (&LoadBalancerName, String)> {
         let refused = self.admitted.refused_services.iter();
         refused.map(|(name, reason)| (name, format!("{name} is not served: {reason}")))
     }
@@ -218,7 +219,7 @@ fn admit_service(
             }
         }
     }
-    let plan = budget.reserve(ports).map_err(|resource| {
+    let plan = budget.reserve_entries(ports).map_err(|resource| {
         format!(
             "the maps have no room for its {resource}, because older Services use it; make it \
              smaller, or remove other Services"

@@ -40,7 +40,7 @@ impl TablePlan {
     };
 
     pub(super) fn select_settings(self, port: &Service) -> TableSettings {
-        let mut settings = TableSettings::of(port);
+        let mut settings = TableSettings::from_port(port);
         match self.maglev_slots.filter(|_| port.algorithm.is_hash_based()) {
             Some(slots) => {
                 let wanted = match self.is_minimal {
@@ -63,7 +63,7 @@ impl TablePlan {
 }
 
 impl TableSettings {
-    fn of(port: &Service) -> Self {
+    fn from_port(port: &Service) -> Self {
         Self {
             algorithm: port.algorithm,
             maglev_slots: port.maglev_slots,
@@ -72,7 +72,7 @@ impl TableSettings {
     }
 
     pub(super) fn differ_from(self, port: &Service) -> bool {
-        self != Self::of(port)
+        self != Self::from_port(port)
     }
 
     pub(super) fn apply_to(self, port: &mut Service) {
@@ -105,7 +105,7 @@ impl TableSettings {
             let wanted = port.endpoints.len() * MIN_SLOTS_PER_ENDPOINT;
             ((self.maglev_slots as usize) < wanted).then_some("is balanced unevenly")
         } else {
-            (self.count_slots(port) < Self::of(port).count_slots(port))
+            (self.count_slots(port) < Self::from_port(port).count_slots(port))
                 .then_some("has rounded weights")
         }
     }

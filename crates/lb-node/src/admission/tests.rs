@@ -16,7 +16,7 @@ fn tcp_frontend(ip: impl Into<std::net::IpAddr>, port: u16) -> Frontend {
 }
 
 /// Names Service number `age` so that older Services sort last.
-fn owner(age: u16) -> String {
+fn format_owner(age: u16) -> String {
     format!("default/s{:05}", u16::MAX - age)
 }
 
@@ -31,13 +31,14 @@ fn add_service(state: &mut DesiredState, age: u16, (ports, pods): (u16, u16), te
             .insert(tcp_frontend([192, 0, high, low], port));
         let addrs = (1..=pods).map(|pod| SocketAddr::from(([10, high, low, port as u8], pod)));
         service.endpoints = addrs.map(|addr| (addr, Endpoint::default())).collect();
-        state
-            .services
-            .insert(ServiceName(format!("{}:{port}", owner(age))), service);
+        state.services.insert(
+            ServiceName(format!("{}:{port}", format_owner(age))),
+            service,
+        );
     }
 }
 
-fn maglev() -> Service {
+fn build_maglev_service() -> Service {
     Service {
         algorithm: Algorithm::Maglev,
         ..Service::default()
@@ -48,12 +49,12 @@ fn first_port(admission: &Admission, age: u16) -> Option<&Service> {
     admission
         .admitted
         .services
-        .get(&ServiceName(format!("{}:1", owner(age))))
+        .get(&ServiceName(format!("{}:1", format_owner(age))))
 }
 
-fn refused(admission: &Admission) -> Vec<String> {
+fn list_refused_names(admission: &Admission) -> Vec<String> {
     admission
-        .refusals()
+        .list_refusals()
         .map(|(name, _)| name.0.clone())
         .collect()
 }
@@ -63,7 +64,7 @@ fn a_thousand_maglev_ports_fit_and_later_ones_never_resize_earlier_ones() {
     let mut state = DesiredState::default();
     let mut sizes = Vec::new();
     for age in 0..1_000 {
-        add_service(&mut state, age, (1, 3), &maglev());
+        add_service(&mut state, age, (1, 3), &build_maglev_service());
         if [7, 31, 200, 999].contains(&age) {
             let admission = Admission::new(&state, &[]);
             let ports = (0..=age).map(|age| first_port(&admission, age).unwrap());
@@ -101,7 +102,7 @@ fn a_thousand_dual_stack_dsr_ports_keep_maglev_and_compile_without_a_shortage() 
         let template = Service {
             frontends: [tcp_frontend([0xfd00, 0, 0, 0, 0, 0, 1, age], 1)].into(),
             remote_forwarding_mode: ForwardingMode::Dsr,
-            ..maglev()
+            ..build_maglev_service()
         };
         add_service(&mut state, age, (1, 0), &template);
     }
@@ -126,19 +127,19 @@ fn a_thousand_dual_stack_dsr_ports_keep_maglev_and_compile_without_a_shortage() 
 #[test]
 fn tables_shrink_before_a_service_is_refused() {
     let mut state = DesiredState::default();
-    add_service(&mut state, 0, (1_000, 1), &maglev());
+    add_service(&mut state, 0, (1_000, 1), &build_maglev_service());
     let two_policies = Service {
         external_policy: TrafficPolicy::Local,
-        ..maglev()
+        ..build_maglev_service()
     };
     add_service(&mut state, 1, (8_000, 1), &two_policies);
     add_service(&mut state, 2, (1_000, 2), &Service::default());
     state.services.update_where(
-        |name, _| name.owner() == owner(2),
+        |name, _| name.owner() == format_owner(2),
         |_, port| port.endpoints.values_mut().next().unwrap().weight = 1_000,
     );
     let admission = Admission::new(&state, &[]);
-    assert!(refused(&admission).is_empty());
+    assert!(list_refused_names(&admission).is_empty());
     assert_eq!(first_port(&admission, 0).unwrap().maglev_slots, 251);
     let effects = admission
         .warnings
@@ -147,8 +148,8 @@ fn tables_shrink_before_a_service_is_refused() {
     assert_eq!(
         effects.collect::<Vec<_>>(),
         [
-            owner(2) + " has rounded weights",
-            owner(1) + " uses round robin instead of Maglev"
+            format_owner(2) + " has rounded weights",
+            format_owner(1) + " uses round robin instead of Maglev"
         ]
     );
     let image = compile(
@@ -163,12 +164,12 @@ fn tables_shrink_before_a_service_is_refused() {
 fn a_reduced_maglev_table_grows_with_its_endpoints_without_resizing_others() {
     let mut state = DesiredState::default();
     for age in 0..400 {
-        add_service(&mut state, age, (1, 1), &maglev());
+        add_service(&mut state, age, (1, 1), &build_maglev_service());
     }
     let mut admission = Admission::new(&state, &[]);
     let before = admission.admitted.clone();
-    add_service(&mut state, 350, (1, 300), &maglev());
-    admission.update(&state);
+    add_service(&mut state, 350, (1, 300), &build_maglev_service());
+    admission.update_desired_state(&state);
     assert_eq!(first_port(&admission, 350).unwrap().maglev_slots, 4_093);
     assert_eq!(
         admission
@@ -193,16 +194,19 @@ fn full_maps_refuse_the_newest_large_service_and_leave_room_for_small_and_older_
     }
     add_service(&mut state, 5, (1, 500), &template);
     let mut admission = Admission::new(&state, &[]);
-    assert_eq!(refused(&admission), [owner(4)]);
+    assert_eq!(list_refused_names(&admission), [format_owner(4)]);
     assert!(
         admission
-            .refusals()
+            .list_refusals()
             .all(|(_, message)| message.contains("no room for its backends"))
     );
 
     add_service(&mut state, 0, (1, 30_000), &template);
-    admission.update(&state);
-    assert_eq!(refused(&admission), [owner(4), owner(3)]);
+    admission.update_desired_state(&state);
+    assert_eq!(
+        list_refused_names(&admission),
+        [format_owner(4), format_owner(3)]
+    );
     assert!(first_port(&admission, 0).is_some() && first_port(&admission, 5).is_some());
 }
 
@@ -217,7 +221,7 @@ fn backends_that_services_share_are_counted_once() {
     state
         .services
         .update_where(|_, _| true, |_, port| port.endpoints = endpoints.clone());
-    assert!(refused(&Admission::new(&state, &[])).is_empty());
+    assert!(list_refused_names(&Admission::new(&state, &[])).is_empty());
 }
 
 #[test]
@@ -239,11 +243,11 @@ fn an_update_of_endpoints_gives_the_same_result_as_a_fresh_admission() {
             is_incremental,
             "{pods}"
         );
-        admission.update(&state);
+        admission.update_desired_state(&state);
         let fresh = Admission::new(&state, &[]);
         assert!(admission.admitted == fresh.admitted, "{pods}");
         assert_eq!(admission.unconstrained_demand, fresh.unconstrained_demand);
-        assert_eq!(refused(&admission).len(), refusals);
+        assert_eq!(list_refused_names(&admission).len(), refusals);
     }
 }
 
@@ -256,5 +260,8 @@ fn the_newer_of_two_services_with_the_same_frontend_is_refused() {
     };
     add_service(&mut state, 0, (1, 1), &template);
     add_service(&mut state, 1, (1, 1), &template);
-    assert_eq!(refused(&Admission::new(&state, &[])), [owner(1)]);
+    assert_eq!(
+        list_refused_names(&Admission::new(&state, &[])),
+        [format_owner(1)]
+    );
 }

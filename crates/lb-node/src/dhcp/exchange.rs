@@ -134,9 +134,9 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
             );
         }
         match (self.second_choice.take(), self.state, self.transmissions) {
-            (Some(requesting), ..) => self.enter(requesting, now),
+            (Some(requesting), ..) => self.enter_state(requesting, now),
             (None, State::Rebinding(_) | State::Rebooting(_), 1) => {
-                self.enter(State::Selecting, now);
+                self.enter_state(State::Selecting, now);
             }
             (None, _, 2) => return self.give_up(),
             _ => {}
@@ -150,7 +150,7 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
 
     /// Handles a UDP payload that arrived from `sender`.
     pub(super) fn handle_reply(&mut self, payload: &[u8], sender: Ipv4Addr, now: Instant) {
-        let reply = Reply::parse(payload).filter(|reply| reply.answers(&self.template));
+        let reply = Reply::parse(payload).filter(|reply| reply.is_answer_to(&self.template));
         let Some(reply) = reply else { return };
         let server = reply.server.unwrap_or(sender);
         let (address, own_server) = match self.state {
@@ -170,13 +170,13 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
             }
             (NAK, _) if server == own_server => {
                 self.failure = DhcpError::Refused(address);
-                self.enter(State::Selecting, now);
+                self.enter_state(State::Selecting, now);
             }
             (ACK, Some(lease_secs @ 1..))
                 if reply.offered_address == address && (server == own_server || !is_requesting) =>
             {
                 let stages = (reply.renew_after_secs, reply.rebind_after_secs);
-                let timers = LeaseTimers::start(self.entered_at, lease_secs, stages);
+                let timers = LeaseTimers::for_granted_lease(self.entered_at, lease_secs, stages);
                 let lease = GrantedLease {
                     address,
                     server,
@@ -196,7 +196,7 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
             LeaseGoal::Extend { lease, .. }
                 if offered == lease.address || server == lease.server =>
             {
-                self.enter(State::Requesting(lease.address, server), now);
+                self.enter_state(State::Requesting(lease.address, server), now);
             }
             LeaseGoal::Extend { .. } => {}
             LeaseGoal::Acquire(_) if !(self.is_acceptable)(offered) => {
@@ -206,14 +206,14 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
                 self.failure = DhcpError::Timeout;
                 let requesting = State::Requesting(offered, server);
                 match preferred.is_none_or(|preferred| preferred == offered) {
-                    true => self.enter(requesting, now),
+                    true => self.enter_state(requesting, now),
                     false => self.second_choice = self.second_choice.or(Some(requesting)),
                 }
             }
         }
     }
 
-    fn enter(&mut self, state: State, now: Instant) {
+    fn enter_state(&mut self, state: State, now: Instant) {
         if state == State::Selecting {
             // Late replies to the previous transaction must not match the new one.
             self.template.transaction_id = self.template.transaction_id.wrapping_add(1);

@@ -41,7 +41,7 @@ pub struct LeaseTimers {
 impl LeaseTimers {
     /// Computes the timers of a lease that was requested at `requested_at`. A T1 or T2 that is
     /// missing or out of order gets its default: a half, or seven eighths, of the lease time.
-    pub(super) fn start(
+    pub(super) fn for_granted_lease(
         requested_at: Instant,
         lease_secs: u32,
         (renew_after_secs, rebind_after_secs): (Option<u32>, Option<u32>),
@@ -60,7 +60,7 @@ impl LeaseTimers {
 
     /// Computes the timers of a lease that another agent has held. It is due for renewal at once,
     /// because that agent's clock may differ.
-    pub fn inherit(lease_secs: u32, remaining: Duration, now: Instant) -> Self {
+    pub fn for_inherited_lease(lease_secs: u32, remaining: Duration, now: Instant) -> Self {
         let rebinding_time = Duration::from_secs((lease_secs / 8).into());
         Self {
             renew_at: now,

@@ -138,7 +138,7 @@ impl Reply {
         })
     }
 
-    pub(super) fn answers(&self, request: &Request<'_>) -> bool {
+    pub(super) fn is_answer_to(&self, request: &Request<'_>) -> bool {
         (self.transaction_id, self.client_mac) == (request.transaction_id, request.client_mac)
     }
 }
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn dhcp_parser_rejects_replies_to_other_requests_and_ignores_truncated_options() {
         let request = Request::new([2, 0, 0, 0, 0, 1], "web", 7);
-        let parse = |bytes: &[u8]| Reply::parse(bytes).filter(|reply| reply.answers(&request));
+        let parse = |bytes: &[u8]| Reply::parse(bytes).filter(|reply| reply.is_answer_to(&request));
         assert_eq!(parse(&request.to_bytes()), None, "a request is not a reply");
         let options = [0, 53, 1, 5, 0, 0, 51, 4, 0, 0, 1, 0, 255, 58, 4, 0, 0, 0, 1];
         let bytes = reply_to(&request, &options);

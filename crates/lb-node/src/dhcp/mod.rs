@@ -80,7 +80,7 @@ pub fn derive_client_mac(name: &str) -> Mac {
 
 impl DhcpClient {
     /// Opens the DHCP client called `name` on `link`. Needs CAP_NET_RAW.
-    pub fn open(name: &str, link: &Link) -> Result<Self, DhcpError> {
+    pub fn open_on_link(name: &str, link: &Link) -> Result<Self, DhcpError> {
         let host = name.replace(|character: char| !character.is_ascii_alphanumeric(), "-");
         Ok(Self {
             // A socket for all protocols gets frames before TC ingress, which drops a unicast reply
@@ -114,7 +114,7 @@ impl DhcpClient {
         let mut frame = [0; 1518];
         loop {
             match exchange.next_action(Instant::now(), random_number()) {
-                Action::Send(request, server) => self.send(&request, server)?,
+                Action::Send(request, server) => self.send_request(&request, server)?,
                 Action::Receive(until) => {
                     let received = timeout_at(until.into(), self.socket.receive(&mut frame)).await;
                     if let Ok(length) = received
@@ -141,7 +141,7 @@ impl DhcpClient {
             server: Some(lease.server),
             ..self.start_transaction()
         };
-        Ok(self.send(&request, (!in_use).then_some(lease.server))?)
+        Ok(self.send_request(&request, (!in_use).then_some(lease.server))?)
     }
 
     fn start_transaction(&self) -> Request<'_> {
@@ -149,7 +149,7 @@ impl DhcpClient {
     }
 
     /// Sends a message to `server`, or broadcasts it.
-    fn send(&self, request: &Request<'_>, server: Option<Ipv4Addr>) -> io::Result<()> {
+    fn send_request(&self, request: &Request<'_>, server: Option<Ipv4Addr>) -> io::Result<()> {
         let source = request.client_address.unwrap_or(Ipv4Addr::UNSPECIFIED);
         let destination = server.unwrap_or(Ipv4Addr::BROADCAST);
         let mut packet = Vec::new();

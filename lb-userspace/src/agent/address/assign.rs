@@ -68,8 +68,9 @@ impl AddressAssigner {
         };
         let refused_before = self.admission.admitted.refused_services.clone();
         let warnings_before = self.admission.warnings.clone();
-        self.admission.update(&assignment.desired_with_addresses);
-        for (name, message) in self.admission.refusals() {
+        self.admission
+            .update_desired_state(&assignment.desired_with_addresses);
+        for (name, message) in self.admission.list_refusals() {
             if !refused_before.contains_key(name) {
                 tracing::warn!("{message}");
             }
@@ -170,7 +171,7 @@ impl AddressAssigner {
         &self,
         is_reporter: bool,
     ) -> BTreeMap<LoadBalancerName, String> {
-        let refusals = self.admission.refusals().filter(|_| is_reporter);
+        let refusals = self.admission.list_refusals().filter(|_| is_reporter);
         refusals
             .map(|(name, message)| (name.clone(), message))
             .collect()

@@ -70,7 +70,7 @@ impl LeaseRenewalState {
             .last_granted_lease
             .map_or(0, |grant| grant.lease_secs);
         let remaining = Duration::from_secs(record.remaining_seconds(unix_time_secs()));
-        let timers = LeaseTimers::inherit(lease_secs, remaining, Instant::now());
+        let timers = LeaseTimers::for_inherited_lease(lease_secs, remaining, Instant::now());
         Self {
             interface: String::new(),
             next_exchange_at: Some(timers.renew_at),
@@ -142,7 +142,7 @@ impl DhcpLeases {
         let open_client = |client: &str, interface: &str| {
             let link = links.by_index.values().find(|link| link.name == interface);
             let missing = || std::io::Error::other("no node has this interface");
-            DhcpClient::open(client, link.ok_or_else(missing)?)
+            DhcpClient::open_on_link(client, link.ok_or_else(missing)?)
         };
         let mut previously_managed = std::mem::take(&mut self.leases_renewed_by_this_node);
         for (client, lease) in

@@ -40,7 +40,7 @@ pub(crate) struct KeyFileStamps([Option<(u64, u64, i64, i64)>; 2]);
 impl GossipOptions {
     /// Reads the key, and the second key if its file exists.
     pub(crate) fn load_keys(&self) -> Result<GossipKeys, KeyError> {
-        GossipKeys::load(&self.key_file, &self.second_key_file())
+        GossipKeys::load_files(&self.key_file, &self.second_key_file())
     }
 
     /// Returns a value that changes whenever one of the key files does.

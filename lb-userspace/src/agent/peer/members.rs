@@ -132,7 +132,7 @@ impl GossipState {
             }
             last_renewal_failed = renewed.is_err();
         };
-        self.membership = Some(Membership::start(options, renew)?);
+        self.membership = Some(Membership::start_thread(options, renew)?);
         tracing::info!("gossip on {}, port {}", address.ip(), address.port());
         Ok(())
     }
@@ -143,7 +143,7 @@ impl GossipState {
             .membership
             .take_if(|membership| !membership.is_running());
         ended.map_or(Ok(()), |membership| {
-            membership.stop().and(Err(MembershipError::Ended))
+            membership.stop_gossip().and(Err(MembershipError::Ended))
         })
     }
 
@@ -161,7 +161,7 @@ impl GossipState {
         }
         let error = match options.load_keys() {
             Ok(keys) => {
-                if membership.settings().keys != keys {
+                if membership.live_settings().keys != keys {
                     let count = 1 + usize::from(keys.second.is_some());
                     tracing::info!("the gossip keys have changed; accepting {count} now");
                 }
@@ -193,7 +193,7 @@ impl GossipState {
             .nodes()
             .find(|(name, _)| self.is_this_node(name));
         let internal_ip = this_node.and_then(|(_, node)| node.addresses.first().copied());
-        let current = membership.settings().gossip_address;
+        let current = membership.live_settings().gossip_address;
         let selected = options.select_address(internal_ip, snapshot, uplinks);
         // Peers are known to reach the address of the start, so return to it as soon as possible.
         let preferred = [
@@ -380,7 +380,7 @@ impl GossipState {
         if let Some(membership) = &self.membership {
             tracing::info!("listening for other nodes before answering for addresses");
             membership.request_peer_rediscovery();
-            self.membership_view = membership.view();
+            self.membership_view = membership.current_view();
         }
     }
 
@@ -388,7 +388,7 @@ impl GossipState {
     /// whether this node was isolated and now has a peer again. Returns `None` if gossip is not
     /// running.
     pub(crate) fn refresh_membership_view(&mut self) -> Option<(MembershipView, bool)> {
-        let view = self.membership.as_ref()?.view();
+        let view = self.membership.as_ref()?.current_view();
         self.view_fetched_at = Instant::now();
         let previous_view = std::mem::replace(&mut self.membership_view, view);
         // After isolation, listen before announcing: the first peer to reappear may not be the
@@ -533,7 +533,7 @@ impl GossipState {
                 .filter_map(|name| view.absent_member_states.get(name))
                 .any(|state| state.vip_election_state.announced_vips.contains(&vip));
         }
-        let settings = membership.settings();
+        let settings = membership.live_settings();
         let mut subnets = settings.local_subnets.iter();
         let probed_link =
             subnets.find(|subnet| subnet.address.addr() == settings.gossip_address.ip());

@@ -479,7 +479,7 @@ impl AgentState {
                 .address_conflict_detector
                 .addresses_used_outside_cluster(),
             self_test_passed_by_vip: self.vip_election.path_probe_passed_by_vip.clone(),
-            forwarding_features: ForwardingFeatures::supported_by_this_release().with(
+            forwarding_features: ForwardingFeatures::supported_by_this_release().with_feature(
                 ForwardingFeature::DefaultDsr,
                 self.options.service_defaults.forwarding_mode == ForwardingMode::Dsr,
             ),
@@ -637,15 +637,18 @@ impl AgentState {
             let Some(membership) = &mut self.gossip.membership else {
                 break;
             };
-            if timeout_at(deadline, membership.changed()).await.is_err() {
+            if timeout_at(deadline, membership.wait_for_change())
+                .await
+                .is_err()
+            {
                 tracing::warn!("other nodes did not take over all addresses in time");
                 break;
             }
-            self.gossip.membership_view = membership.view();
+            self.gossip.membership_view = membership.current_view();
             self.reconcile_announcements();
         }
         if let Some(replication) = &mut self.flow_replication {
-            replication.flush().await;
+            replication.flush_replicas().await;
         }
         self.gossip.membership = None;
         self.bgp.close_sessions().await;

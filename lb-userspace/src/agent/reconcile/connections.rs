@@ -20,7 +20,7 @@ impl AgentState {
     pub(crate) fn start_flow_replication(&mut self) -> anyhow::Result<()> {
         let membership = self.gossip.membership.as_mut();
         if let Some(channel) = membership.and_then(|membership| membership.open_peer_channel()) {
-            self.flow_replication = Some(FlowReplication::start(&self.datapath, channel)?);
+            self.flow_replication = Some(FlowReplication::start_thread(&self.datapath, channel)?);
         }
         Ok(())
     }

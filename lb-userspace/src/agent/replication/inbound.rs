@@ -93,7 +93,7 @@ impl InboundReplicas {
             let (batch, next_index) =
                 self.store
                     .read_batch(&pending.peer, &pending.vips, range, Instant::now());
-            self.import(&pending.peer, batch);
+            self.import_replicas(&pending.peer, batch);
             if let Some(next_index) = next_index {
                 pending.next_index = next_index;
                 self.pending_imports.push_back(pending);
@@ -104,10 +104,10 @@ impl InboundReplicas {
 
     /// Stores a datagram's updates and imports those of this node's VIPs. Returns the epoch to
     /// acknowledge the datagram with.
-    pub(super) fn receive(&mut self, peer: &str, session: u64, updates: &[Update]) -> u64 {
-        let receipt = self
-            .store
-            .apply((peer, session), updates, Instant::now(), random_id());
+    pub(super) fn receive_updates(&mut self, peer: &str, session: u64, updates: &[Update]) -> u64 {
+        let receipt =
+            self.store
+                .apply_updates((peer, session), updates, Instant::now(), random_id());
         if receipt.has_overflowed && !std::mem::replace(&mut self.has_warned_of_overflow, true) {
             tracing::warn!(
                 "the other nodes have more connections than this node can take over, so some \
@@ -115,14 +115,14 @@ impl InboundReplicas {
             );
         }
         let replicas = updates.iter().filter_map(|(_, replica)| *replica);
-        self.import(
+        self.import_replicas(
             peer,
             replicas.filter_map(|replica| replica.aged(Duration::ZERO)),
         );
         receipt.epoch
     }
 
-    fn import(&mut self, peer: &str, replicas: impl IntoIterator<Item = Replica>) {
+    fn import_replicas(&mut self, peer: &str, replicas: impl IntoIterator<Item = Replica>) {
         let origin = self.peer_addresses.get(peer).copied();
         for replica in replicas {
             if !self.owned_vips.contains(&replica.vip()) {

@@ -35,7 +35,7 @@ use tokio::{
 pub(super) use self::plan::{RESET_HOLD_PERIOD, ReplicationPlan};
 use self::{
     inbound::InboundReplicas,
-    worker::{Instructions, Worker, lock},
+    worker::{Instructions, Worker, lock_inbound},
 };
 use crate::membership::{PeerMessage, PeerSender};
 
@@ -54,7 +54,7 @@ pub(super) struct FlowReplication {
 
 impl FlowReplication {
     /// Starts the thread, which sends nothing until it has a plan.
-    pub(super) fn start(
+    pub(super) fn start_thread(
         datapath: &Datapath,
         (outbox, inbox): (PeerSender, mpsc::Receiver<PeerMessage>),
     ) -> anyhow::Result<Self> {
@@ -71,7 +71,7 @@ impl FlowReplication {
         let runtime = runtime.context("starting the runtime for flow replication")?;
         thread::Builder::new()
             .name("replication".to_owned())
-            .spawn(move || runtime.block_on(worker.run(instructions_rx, inbox)))
+            .spawn(move || runtime.block_on(worker.run_until_stopped(instructions_rx, inbox)))
             .context("starting the thread for flow replication")?;
         Ok(Self {
             inbound,
@@ -84,7 +84,7 @@ impl FlowReplication {
     pub(super) fn hold_resets(&self, vips: &BTreeSet<Addr>) -> Result<(), DatapathError> {
         match vips.is_empty() {
             true => Ok(()),
-            false => lock(&self.inbound).hold_resets(vips),
+            false => lock_inbound(&self.inbound).hold_resets(vips),
         }
     }
 
@@ -94,7 +94,7 @@ impl FlowReplication {
             if current.plan == plan && current.services == services {
                 return false;
             }
-            let mut inbound = lock(&self.inbound);
+            let mut inbound = lock_inbound(&self.inbound);
             inbound.set_plan(&plan, &services);
             inbound.import_pending(IMPORT_TIME_LIMIT);
             (current.plan, current.services) = (plan, services);
@@ -103,7 +103,7 @@ impl FlowReplication {
     }
 
     /// Sends the latest entries, and waits briefly until the recipients have them.
-    pub(super) async fn flush(&mut self) {
+    pub(super) async fn flush_replicas(&mut self) {
         self.instructions
             .send_modify(|current| current.is_flush_requested = true);
         let flushed = self.flushed.wait_for(|is_flushed| *is_flushed);

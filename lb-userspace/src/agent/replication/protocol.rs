@@ -115,7 +115,7 @@ fn append_endpoint(out: &mut Vec<u8>, (addr, port): (Addr, Port)) {
 }
 
 /// Decodes a datagram. Returns `None` if it is malformed or of an unknown type.
-pub(super) fn decode(payload: &[u8]) -> Option<Datagram> {
+pub(super) fn decode_datagram(payload: &[u8]) -> Option<Datagram> {
     let mut reader = Reader(payload);
     let [kind] = reader.read_bytes()?;
     let id = DatagramId {

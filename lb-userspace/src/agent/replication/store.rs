@@ -52,7 +52,7 @@ impl ReplicaStore {
     }
 
     /// Stores the updates of one datagram. `new_epoch` is used if nothing is stored for the peer.
-    pub(super) fn apply(
+    pub(super) fn apply_updates(
         &mut self,
         (peer, session): (&str, u64),
         updates: &[Update],

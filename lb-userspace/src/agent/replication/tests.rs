@@ -20,17 +20,17 @@ use crate::membership::MAX_PEER_PAYLOAD_LEN;
 const PEER: &str = "nuc01";
 const VIPS: [&str; 2] = ["192.168.56.11", "fd00::11"];
 
-fn addr(text: &str) -> Addr {
+fn parse_addr(text: &str) -> Addr {
     text.parse::<IpAddr>().unwrap().into()
 }
 
 /// Returns a replica that differs for every `number`, of each kind and family in turn.
-fn replica(number: u16) -> Replica {
-    let vip = addr(VIPS[usize::from(number % 2)]);
+fn build_replica(number: u16) -> Replica {
+    let vip = parse_addr(VIPS[usize::from(number % 2)]);
     let port = Port::new(number);
     let route = match number % 5 {
         0 => FlowRoute::Local,
-        1 => FlowRoute::Dsr(addr("fd00::66")),
+        1 => FlowRoute::Dsr(parse_addr("fd00::66")),
         2 => FlowRoute::VipSnat(port),
         3 => FlowRoute::NodeSnat,
         _ => {
@@ -70,7 +70,7 @@ impl Pair {
         }
     }
 
-    fn set(&mut self, index: u32, replica: Option<Replica>) {
+    fn set_entry(&mut self, index: u32, replica: Option<Replica>) {
         match replica {
             Some(replica) => self.table.insert(index, replica),
             None => self.table.remove(&index),
@@ -80,7 +80,7 @@ impl Pair {
 
     /// Lets 100 ms pass and sends what is due. Two bits of `losses` per datagram say whether it and
     /// its acknowledgement are lost. Returns the number of datagrams.
-    fn exchange(&mut self, mut losses: u64) -> usize {
+    fn exchange_datagrams(&mut self, mut losses: u64) -> usize {
         self.now += Duration::from_millis(100);
         let mut count = 0;
         while let Some(datagram) = self
@@ -88,15 +88,15 @@ impl Pair {
             .next_datagram(self.now, |index| self.table.get(&index).copied())
         {
             assert!(datagram.len() <= MAX_PEER_PAYLOAD_LEN);
-            let Some(Datagram::Updates(id, updates)) = protocol::decode(&datagram) else {
+            let Some(Datagram::Updates(id, updates)) = protocol::decode_datagram(&datagram) else {
                 panic!("{datagram:?}");
             };
             self.next_id += 1;
             if losses & 1 == 0 {
                 let receipt =
                     self.store
-                        .apply((PEER, id.session), &updates, self.now, self.next_id);
-                let ack = protocol::decode(&protocol::encode_ack(id, receipt.epoch));
+                        .apply_updates((PEER, id.session), &updates, self.now, self.next_id);
+                let ack = protocol::decode_datagram(&protocol::encode_ack(id, receipt.epoch));
                 if let (Some(Datagram::Ack(id, epoch)), 0) = (ack, losses & 2) {
                     self.stream.on_ack(id, epoch);
                 }
@@ -108,7 +108,7 @@ impl Pair {
 
     /// Returns the number that each stored replica was made from, in the order of the indices.
     fn stored_numbers(&self) -> Vec<u16> {
-        let vips: BTreeSet<Addr> = VIPS.map(addr).into();
+        let vips: BTreeSet<Addr> = VIPS.map(parse_addr).into();
         let (replicas, _) = self
             .store
             .read_batch(PEER, &vips, (0, usize::MAX), self.now);
@@ -131,7 +131,7 @@ enum Event {
     RestartReceiver,
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn any_event() -> impl Strategy<Value = Event> {
     prop_oneof![
         4 => vec((0..100_u32, any::<Option<u16>>()), 0..80).prop_map(Event::Set),
         6 => any::<u64>().prop_map(|losses| Event::Exchange { losses }),
@@ -148,16 +148,16 @@ proptest! {
     })]
 
     #[test]
-    fn receiver_ends_with_the_senders_entries_after_losses_and_restarts(events in vec(event(), 0..30)) {
+    fn receiver_ends_with_the_senders_entries_after_losses_and_restarts(events in vec(any_event(), 0..30)) {
         let mut pair = Pair::new(1000);
         for event in events {
             match event {
                 Event::Set(changes) => {
                     for (index, number) in changes {
-                        pair.set(index, number.map(replica));
+                        pair.set_entry(index, number.map(build_replica));
                     }
                 }
-                Event::Exchange { losses } => drop(pair.exchange(losses)),
+                Event::Exchange { losses } => drop(pair.exchange_datagrams(losses)),
                 Event::RestartSender => {
                     pair.next_id += 1;
                     pair.stream = OutboundStream::new(pair.next_id);
@@ -170,7 +170,7 @@ proptest! {
             }
         }
         for _ in 0..25 {
-            pair.exchange(0);
+            pair.exchange_datagrams(0);
         }
         let expected: Vec<u16> = pair.table.values().map(number_of).collect();
         prop_assert_eq!(pair.stored_numbers(), expected);
@@ -178,7 +178,7 @@ proptest! {
 
     #[test]
     fn arbitrary_datagrams_do_not_panic_the_decoder(kind in 0..4_u8, rest in vec(0..20_u8, 0..120)) {
-        protocol::decode(&[&[kind], &rest[..]].concat());
+        protocol::decode_datagram(&[&[kind], &rest[..]].concat());
     }
 }
 
@@ -188,7 +188,7 @@ fn every_kind_of_replica_survives_encoding() {
         session: 1,
         sequence: 2,
     };
-    let updates = (0..10).map(|number| (u32::from(number), Some(replica(number))));
+    let updates = (0..10).map(|number| (u32::from(number), Some(build_replica(number))));
     let updates: Vec<_> = updates.chain([(10, None)]).collect();
     let mut datagram = protocol::start_updates(id);
     for update in &updates {
@@ -197,36 +197,45 @@ fn every_kind_of_replica_survives_encoding() {
         assert!(datagram.len() - before <= protocol::MAX_UPDATE_LEN);
     }
     assert_eq!(
-        protocol::decode(&datagram),
+        protocol::decode_datagram(&datagram),
         Some(Datagram::Updates(id, updates))
     );
-    assert_eq!(protocol::decode(&datagram[..datagram.len() - 1]), None);
+    assert_eq!(
+        protocol::decode_datagram(&datagram[..datagram.len() - 1]),
+        None
+    );
 }
 
 #[test]
 fn unchanged_entries_cost_one_datagram_a_second_and_no_entries_cost_none() {
     let mut pair = Pair::new(1000);
-    let count_in_ten_seconds = |pair: &mut Pair| (0..100).map(|_| pair.exchange(0)).sum::<usize>();
+    let count_in_ten_seconds =
+        |pair: &mut Pair| (0..100).map(|_| pair.exchange_datagrams(0)).sum::<usize>();
     assert_eq!(count_in_ten_seconds(&mut pair), 1);
     assert_eq!(count_in_ten_seconds(&mut pair), 0);
-    (0..500).for_each(|number| pair.set(number.into(), Some(replica(number))));
-    pair.exchange(0);
+    (0..500).for_each(|number| pair.set_entry(number.into(), Some(build_replica(number))));
+    pair.exchange_datagrams(0);
     assert_eq!(count_in_ten_seconds(&mut pair), 10);
 }
 
 #[test]
 fn a_peer_that_does_not_answer_gets_one_datagram_at_a_time() {
     let mut pair = Pair::new(1000);
-    (0..5000).for_each(|number| pair.set(number.into(), Some(replica(number))));
-    assert_eq!(pair.exchange(u64::MAX), 32);
-    assert_eq!((0..10).map(|_| pair.exchange(u64::MAX)).sum::<usize>(), 5);
+    (0..5000).for_each(|number| pair.set_entry(number.into(), Some(build_replica(number))));
+    assert_eq!(pair.exchange_datagrams(u64::MAX), 32);
+    assert_eq!(
+        (0..10)
+            .map(|_| pair.exchange_datagrams(u64::MAX))
+            .sum::<usize>(),
+        5
+    );
 }
 
 #[test]
 fn the_store_is_bounded_and_forgets_a_silent_peer() {
     let mut pair = Pair::new(10);
-    (0..50).for_each(|number| pair.set(number.into(), Some(replica(number))));
-    pair.exchange(0);
+    (0..50).for_each(|number| pair.set_entry(number.into(), Some(build_replica(number))));
+    pair.exchange_datagrams(0);
     assert_eq!(pair.stored_numbers().len(), 10);
     pair.store
         .remove_silent_peers(pair.now + Duration::from_secs(60));

@@ -71,7 +71,7 @@ pub(super) struct Worker {
 
 /// Locks the shared state. It stays consistent even if a thread has panicked, because it holds
 /// independent entries.
-pub(super) fn lock(inbound: &Mutex<InboundReplicas>) -> MutexGuard<'_, InboundReplicas> {
+pub(super) fn lock_inbound(inbound: &Mutex<InboundReplicas>) -> MutexGuard<'_, InboundReplicas> {
     inbound.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -100,7 +100,7 @@ impl Worker {
     }
 
     /// Runs until the agent or gossip has stopped.
-    pub(super) async fn run(
+    pub(super) async fn run_until_stopped(
         mut self,
         mut instructions: watch::Receiver<Instructions>,
         mut inbox: mpsc::Receiver<PeerMessage>,
@@ -124,12 +124,12 @@ impl Worker {
             let held = self.hold_resets_after_pause(woke_at - previous_wakeup);
             if has_new_instructions {
                 let latest = instructions.borrow_and_update().clone();
-                self.follow(latest);
+                self.adopt_instructions(latest);
             }
             for message in messages {
                 self.on_message(message);
             }
-            let is_importing = lock(&self.inbound).import_pending(IMPORT_SLICE);
+            let is_importing = lock_inbound(&self.inbound).import_pending(IMPORT_SLICE);
             let result = held.and(self.scan_if_due()).and(self.clean_up_if_due());
             let error = result.err().map(|error| error.to_string());
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
@@ -162,12 +162,12 @@ impl Worker {
         if self.streams.is_empty() || time_since_wakeup < PAUSE_THRESHOLD {
             return Ok(());
         }
-        lock(&self.inbound).hold_resets(&self.instructions.plan.owned_vips)
+        lock_inbound(&self.inbound).hold_resets(&self.instructions.plan.owned_vips)
     }
 
     /// Adopts new instructions: opens and closes streams, and queues the entries of the VIPs that a
     /// recipient has gained or lost.
-    fn follow(&mut self, instructions: Instructions) {
+    fn adopt_instructions(&mut self, instructions: Instructions) {
         let previous = std::mem::replace(&mut self.instructions, instructions);
         let Instructions { plan, services, .. } = &self.instructions;
         self.exporter.set_services(services);
@@ -190,10 +190,11 @@ impl Worker {
     }
 
     fn on_message(&mut self, PeerMessage { peer, payload }: PeerMessage) {
-        match protocol::decode(&payload) {
+        match protocol::decode_datagram(&payload) {
             Some(Datagram::Updates(id, updates)) => {
-                let epoch = lock(&self.inbound).receive(&peer, id.session, &updates);
-                send(&self.outbox, peer, protocol::encode_ack(id, epoch));
+                let epoch =
+                    lock_inbound(&self.inbound).receive_updates(&peer, id.session, &updates);
+                send_to_peer(&self.outbox, peer, protocol::encode_ack(id, epoch));
             }
             Some(Datagram::Ack(id, epoch)) => {
                 if let Some(stream) = self.streams.get_mut(&peer) {
@@ -211,7 +212,8 @@ impl Worker {
         }
         self.next_scan_at = started_at + SCAN_INTERVAL;
         let packets = Some(self.exporter.count_forwarded_packets()?);
-        if !lock(&self.inbound).take_has_imported() && packets == self.packets_at_last_scan {
+        if !lock_inbound(&self.inbound).take_has_imported() && packets == self.packets_at_last_scan
+        {
             return Ok(());
         }
         let plan = &self.instructions.plan;
@@ -247,7 +249,7 @@ impl Worker {
                 let is_wanted = |replica: &Replica| vips.contains(&replica.vip());
                 let read = |index| self.exporter.read(index).filter(is_wanted);
                 if let Some(datagram) = stream.next_datagram(now, read) {
-                    send(&self.outbox, peer.clone(), datagram);
+                    send_to_peer(&self.outbox, peer.clone(), datagram);
                     self.datagrams_in_burst += 1;
                     is_sending = true;
                 }
@@ -269,7 +271,7 @@ impl Worker {
         self.remove_handed_over_flows();
         // Flows also end without a client's packet.
         self.packets_at_last_scan = None;
-        lock(&self.inbound).remove_expired()
+        lock_inbound(&self.inbound).remove_expired()
     }
 
     /// Removes the entries of flows that the new owner of their VIP continues without this node.
@@ -297,7 +299,7 @@ impl Worker {
     }
 }
 
-fn send(outbox: &PeerSender, peer: String, payload: Vec<u8>) {
+fn send_to_peer(outbox: &PeerSender, peer: String, payload: Vec<u8>) {
     // A full queue is a loss like any other, which the missing acknowledgement reveals.
     if let Err(error) = outbox.try_send(PeerMessage { peer, payload }) {
         tracing::debug!("sending replicas: {error}");

@@ -89,7 +89,7 @@ impl AgentState {
     pub(crate) fn gossip_status(&self) -> Option<GossipStatus> {
         let membership = self.gossip.membership.as_ref()?;
         let view = &self.gossip.membership_view;
-        let counters = membership.counters();
+        let counters = membership.gossip_counters();
         let statuses = self.vip_election.member_election_states(&self.gossip);
         Some(GossipStatus {
             running: membership.is_running(),
@@ -107,11 +107,11 @@ impl AgentState {
                 .collect(),
             lost_members: view.failed_members.iter().cloned().collect(),
             unreachable_nodes: view.down_since_by_node.keys().cloned().collect(),
-            messages_received: counters.received(),
-            messages_sent: counters.sent(),
+            messages_received: counters.received_messages(),
+            messages_sent: counters.sent_messages(),
             bytes_sent: counters.sent_bytes(),
-            authentication_failures: counters.rejected(),
-            oversized_messages: counters.oversized(),
+            authentication_failures: counters.rejected_datagrams(),
+            oversized_messages: counters.oversized_messages(),
         })
     }
 }

@@ -121,7 +121,7 @@ impl AgentState {
 
     /// Returns a problem for each refused Service, and for each shortage that clients notice.
     fn capacity_problems(&self) -> impl Iterator<Item = Problem> {
-        let refusals = self.address_assigner.admission.refusals();
+        let refusals = self.address_assigner.admission.list_refusals();
         let refusals = refusals.map(|(name, message)| (name.to_string(), message));
         let shortages = self.applied.describe_shortages().into_iter();
         let shortages = shortages.filter(|(shortage, ..)| *shortage != Shortage::TableSize);

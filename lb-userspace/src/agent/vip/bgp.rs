@@ -172,7 +172,7 @@ impl BgpAdvertiser {
 
     /// Returns the state of each BGP session.
     pub(crate) fn session_statuses(&self) -> Vec<SessionStatus> {
-        self.speaker.status()
+        self.speaker.list_session_statuses()
     }
 
     /// Returns the BGP sessions that have been down for at least `OUTAGE_THRESHOLD_SECS`.
@@ -218,7 +218,7 @@ impl BgpAdvertiser {
 
     /// Closes all BGP sessions.
     pub(crate) async fn close_sessions(&mut self) {
-        self.speaker.stop().await;
+        self.speaker.stop_sessions().await;
     }
 }
 

@@ -92,7 +92,7 @@ impl SessionDriver {
 
     /// Handles the queued packets, and then the timers. In this order, a thread that was delayed does
     /// not take the peer for dead.
-    pub(super) fn step(&mut self) -> SessionEvents {
+    pub(super) fn handle_packets_and_timers(&mut self) -> SessionEvents {
         let now = Instant::now();
         for index in 0..self.ports.len() {
             if !self.session.is_up() {
@@ -102,7 +102,7 @@ impl SessionDriver {
         }
         let jitter = RandomState::new().hash_one(()) as u32;
         if let Some(packet) = self.session.run_timers(now, jitter) {
-            self.send(&packet);
+            self.send_packet(&packet);
         }
         if self.session.remote_state().is_none() {
             self.peer_hop_mode = None;
@@ -131,7 +131,7 @@ impl SessionDriver {
     /// Tells the peer that the session ends deliberately, and closes the sockets.
     pub(super) fn shut_down(&mut self) {
         if self.peer_hop_mode.is_some() {
-            self.send(&self.session.admin_down_packet());
+            self.send_packet(&self.session.admin_down_packet());
         }
         self.ports.clear();
     }
@@ -165,7 +165,10 @@ impl SessionDriver {
     fn receive_packets(&mut self, port_index: usize, now: Instant) {
         for _ in 0..MAX_DATAGRAMS_PER_STEP {
             let port = &mut self.ports[port_index];
-            let Some((ttl, packet)) = port.sockets.as_ref().and_then(ControlSockets::receive)
+            let Some((ttl, packet)) = port
+                .sockets
+                .as_ref()
+                .and_then(ControlSockets::receive_packet)
             else {
                 return;
             };
@@ -180,19 +183,19 @@ impl SessionDriver {
                 if now < port.ready_at && packet.state == SessionState::Up {
                     let problem = "another program on this node has a BFD session with the router; \
                                    stop it, or give Naru another sourceAddress";
-                    port.close(problem.to_owned(), now + OTHER_DAEMON_RETRY_DELAY);
+                    port.close_sockets(problem.to_owned(), now + OTHER_DAEMON_RETRY_DELAY);
                 }
                 continue;
             }
             (port.ready_at, self.peer_hop_mode) = (now, Some(port.hop_mode));
             self.events.packets_received += 1;
             if let Some(reply) = self.session.handle_packet(&packet, now) {
-                self.send(&reply);
+                self.send_packet(&reply);
             }
         }
     }
 
-    fn send(&mut self, packet: &ControlPacket) {
+    fn send_packet(&mut self, packet: &ControlPacket) {
         let now = Instant::now();
         // Another daemon may have a session on a port that is not ready. A router that finds
         // sessions by address alone would take packets on the other port for part of that session.
@@ -204,12 +207,12 @@ impl SessionDriver {
             let is_candidate = self.peer_hop_mode.is_none_or(|mode| mode == port.hop_mode);
             let sockets = port.sockets.as_ref();
             let sockets = sockets.filter(|_| is_candidate);
-            match sockets.map(|sockets| sockets.send(packet)) {
+            match sockets.map(|sockets| sockets.send_packet(packet)) {
                 Some(Ok(())) => self.events.packets_sent += 1,
                 // The sockets may be bound to a device that has been deleted and created again.
                 Some(Err(error)) if !self.session.is_up() => {
                     let problem = format!("cannot send BFD packets: {error}; check the route");
-                    port.close(problem, now + REOPEN_DELAY);
+                    port.close_sockets(problem, now + REOPEN_DELAY);
                 }
                 // While the session is up, an error is like the loss of a packet.
                 Some(Err(_)) | None => {}
@@ -223,7 +226,7 @@ impl ControlPort {
         if self.sockets.is_some() || now < self.ready_at {
             return;
         }
-        match ControlSockets::open(peer, self.hop_mode) {
+        match ControlSockets::open_for_peer(peer, self.hop_mode) {
             Ok(sockets) => {
                 if sockets.is_port_shared {
                     self.ready_at = now + LISTEN_TIME;
@@ -239,12 +242,12 @@ impl ControlPort {
                     ),
                     _ => format!("cannot open UDP port {port} on {}: {error}", peer.local_ip),
                 };
-                self.close(problem, now + REOPEN_DELAY);
+                self.close_sockets(problem, now + REOPEN_DELAY);
             }
         }
     }
 
-    fn close(&mut self, problem: String, reopen_at: Instant) {
+    fn close_sockets(&mut self, problem: String, reopen_at: Instant) {
         (self.sockets, self.problem, self.ready_at) = (None, Some(problem), reopen_at);
     }
 

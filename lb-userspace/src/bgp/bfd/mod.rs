@@ -111,7 +111,7 @@ impl BfdMonitor {
     ) -> io::Result<SessionHandle> {
         let hop_modes = hop_modes.to_vec();
         let settings = SessionSettings { profile, hop_modes };
-        let mut registry = lock(&self.registry);
+        let mut registry = lock_ignoring_poison(&self.registry);
         let mut session = match registry.sessions.remove(&peer) {
             Some(running) => running,
             None => {
@@ -147,8 +147,8 @@ impl BfdMonitor {
         let (mut last_used_at, mut changed_at) = (Instant::now(), Instant::now());
         let mut logged_error = None;
         loop {
-            let events = driver.step();
-            let mut registry = lock(&self.registry);
+            let events = driver.handle_packets_and_timers();
+            let mut registry = lock_ignoring_poison(&self.registry);
             let Some(session) = registry.sessions.get(peer) else {
                 return;
             };
@@ -201,7 +201,7 @@ impl RegisteredSession {
         events: &SessionEvents,
         changed_at: &mut Instant,
     ) -> BfdStatus {
-        let mut status = lock(&self.status.0);
+        let mut status = lock_ignoring_poison(&self.status.0);
         if status.up != driver.is_up() {
             (status.up, *changed_at) = (driver.is_up(), Instant::now());
             status.times_up += u64::from(driver.is_up());
@@ -224,13 +224,13 @@ impl RegisteredSession {
 impl BfdStatusReader {
     /// Returns the session's current status.
     pub fn read_status(&self) -> BfdStatus {
-        lock(&self.0).clone()
+        lock_ignoring_poison(&self.0).clone()
     }
 }
 
 impl SessionHandle {
     /// Returns the addresses and the device of the session.
-    pub fn peer(&self) -> &BfdPeer {
+    pub fn monitored_peer(&self) -> &BfdPeer {
         &self.peer
     }
 
@@ -266,6 +266,6 @@ impl SessionHandle {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -232,7 +232,7 @@ mod tests {
 
         /// Runs both sessions, and checks every packet. `delivers` says whether the packets of each
         /// side arrive.
-        fn run(&mut self, duration: Duration, delivers: [bool; 2]) {
+        fn run_sessions(&mut self, duration: Duration, delivers: [bool; 2]) {
             let end = self.now + duration;
             loop {
                 let deadlines = self.sides.iter().map(|side| side.next_deadline(self.now));
@@ -308,24 +308,24 @@ mod tests {
             profiles[0].passive = is_passive;
             let mut simulation = Simulation::new(profiles);
             for (millis, delivers) in outages {
-                simulation.run(Duration::from_millis(millis), delivers);
+                simulation.run_sessions(Duration::from_millis(millis), delivers);
             }
-            simulation.run(Duration::from_secs(15), [true; 2]);
+            simulation.run_sessions(Duration::from_secs(15), [true; 2]);
             prop_assert_eq!(simulation.up_sides(), [true; 2]);
             for side in &mut simulation.sides {
                 side.take_failure_count();
             }
-            simulation.run(Duration::from_secs(10), [true; 2]);
+            simulation.run_sessions(Duration::from_secs(10), [true; 2]);
 
             // One direction fails. The side that still receives learns of it from the other one.
             let delivers = [deaf_side == 0, deaf_side == 1];
             let (_, last_heard) = simulation.last_periodic[1 - deaf_side].unwrap();
             let remaining = last_heard + simulation.detection_time(deaf_side) - simulation.now;
-            simulation.run(remaining - Duration::from_nanos(1), delivers);
+            simulation.run_sessions(remaining - Duration::from_nanos(1), delivers);
             prop_assert_eq!(simulation.up_sides(), [true; 2]);
-            simulation.run(Duration::from_nanos(1), delivers);
+            simulation.run_sessions(Duration::from_nanos(1), delivers);
             prop_assert!(!simulation.sides[deaf_side].is_up());
-            simulation.run(simulation.detection_time(1 - deaf_side), delivers);
+            simulation.run_sessions(simulation.detection_time(1 - deaf_side), delivers);
             prop_assert_eq!(simulation.up_sides(), [false; 2]);
             prop_assert_eq!(simulation.sides.each_mut().map(Session::take_failure_count), [1; 2]);
         }
@@ -334,7 +334,7 @@ mod tests {
     /// Returns a session that is up, a packet of its peer, and the current time.
     fn session_that_is_up() -> (Session, ControlPacket, Instant) {
         let mut simulation = Simulation::new([PROFILE; 2]);
-        simulation.run(Duration::from_secs(3), [true; 2]);
+        simulation.run_sessions(Duration::from_secs(3), [true; 2]);
         let [session, peer] = simulation.sides;
         assert!(session.is_up());
         (session, peer.build_packet(), simulation.now)

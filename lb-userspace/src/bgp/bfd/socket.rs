@@ -62,7 +62,7 @@ pub(super) struct ControlSockets {
 
 impl ControlSockets {
     /// Opens the sockets. Fails with `AddrInUse` if another program holds the port exclusively.
-    pub(super) fn open(peer: &BfdPeer, hop_mode: BfdHopMode) -> io::Result<Self> {
+    pub(super) fn open_for_peer(peer: &BfdPeer, hop_mode: BfdHopMode) -> io::Result<Self> {
         let port = hop_mode as u16;
         let (rx, tx) = (open_udp_socket(peer)?, open_udp_socket(peer)?);
         if peer.ip.is_ipv4() {
@@ -97,7 +97,7 @@ impl ControlSockets {
         })
     }
 
-    pub(super) fn send(&self, packet: &ControlPacket) -> io::Result<()> {
+    pub(super) fn send_packet(&self, packet: &ControlPacket) -> io::Result<()> {
         let sent = self
             .tx
             .send_to(&packet.to_bytes(), &self.destination.into());
@@ -106,7 +106,7 @@ impl ControlSockets {
 
     /// Reads one datagram. Returns its TTL, and its control packet if it is valid. Returns `None` if
     /// no datagram is queued.
-    pub(super) fn receive(&self) -> Option<(u8, Option<ControlPacket>)> {
+    pub(super) fn receive_packet(&self) -> Option<(u8, Option<ControlPacket>)> {
         // The packet's length field has one octet.
         let mut bytes = [0; u8::MAX as usize];
         let mut parts = [IoSliceMut::new(&mut bytes)];

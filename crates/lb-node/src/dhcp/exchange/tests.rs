@@ -31,7 +31,7 @@ enum Server {
 
 impl Server {
     /// Returns the type and the address of the server's reply.
-    fn answer(self, id: Ipv4Addr, request: &Request<'_>) -> Option<(u8, Ipv4Addr)> {
+    fn answer_request(self, id: Ipv4Addr, request: &Request<'_>) -> Option<(u8, Ipv4Addr)> {
         let wanted = request.client_address.or(request.requested_address);
         let is_selected = request.server == Some(id);
         let nak = Some((NAK, Ipv4Addr::UNSPECIFIED));
@@ -107,7 +107,7 @@ impl Lan {
                 (OWN_SERVER, self.own_server),
             ] {
                 let is_addressed = destination.is_none_or(|destination| destination == id);
-                if let Some(answer) = server.answer(id, &request).filter(|_| is_addressed) {
+                if let Some(answer) = server.answer_request(id, &request).filter(|_| is_addressed) {
                     exchange.handle_reply(&encode_reply(&request, id, answer), id, self.now);
                 }
             }
@@ -152,7 +152,7 @@ proptest! {
     ) {
         let mut lan = Lan::new(own_server, second_server);
         lan.losses = vec![true; lost_messages];
-        let timers = LeaseTimers::start(lan.now, lease_secs, (None, None));
+        let timers = LeaseTimers::for_granted_lease(lan.now, lease_secs, (None, None));
         match (own_server, lan.extend_lease(timers, is_announced_here)) {
             (Server::Absent, Err(DhcpError::Timeout)) => prop_assert_eq!(lan.now, timers.expires_at),
             (Server::Renumbered, Err(DhcpError::Refused(ADDRESS))) => {}
@@ -183,7 +183,7 @@ proptest! {
         stages in vec(proptest::option::of(prop_oneof![0_u32..100, any::<u32>()]), 2),
     ) {
         let now = Instant::now();
-        let timers = LeaseTimers::start(now, lease_secs, (stages[0], stages[1]));
+        let timers = LeaseTimers::for_granted_lease(now, lease_secs, (stages[0], stages[1]));
         prop_assert!(timers.renew_at <= timers.rebind_at && timers.rebind_at < timers.expires_at);
         prop_assert_eq!((timers.expires_at - now).as_secs(), u64::from(lease_secs));
     }
@@ -192,7 +192,7 @@ proptest! {
 #[test]
 fn a_server_that_takes_over_a_lease_while_rebinding_becomes_its_server() {
     let mut lan = Lan::new(Server::Absent, Server::Healthy);
-    let timers = LeaseTimers::start(lan.now, 600, (Some(100), Some(200)));
+    let timers = LeaseTimers::for_granted_lease(lan.now, 600, (Some(100), Some(200)));
     let (lease, new_timers) = lan.extend_lease(timers, true).unwrap();
     assert_eq!((lease.server, lan.now), (SECOND_SERVER, timers.rebind_at));
     assert_eq!(new_timers.expires_at - lan.now, Duration::from_secs(600));
