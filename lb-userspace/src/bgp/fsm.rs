@@ -104,8 +104,9 @@ impl<'a> SessionFsm<'a> {
             }
             (State::OpenSent, PeerMessage::Open(open)) => {
                 self.check_peer_identity(open)?;
-                let proposed = Duration::from_secs(open.hold_time_secs.into());
-                self.hold_time = self.peer.hold_time.min(proposed);
+                // Both OPEN messages carry whole seconds.
+                let own_secs = self.peer.hold_time.as_secs();
+                self.hold_time = Duration::from_secs(own_secs.min(open.hold_time_secs.into()));
                 self.next_keepalive_at = Some(now);
                 State::OpenConfirm(*open)
             }
@@ -261,10 +262,12 @@ mod tests {
         fn a_session_follows_rfc_4271_for_any_order_and_timing_of_messages(
             own_hold in select(vec![0_u16, 3, 10, 90]),
             peer_hold in select(vec![0_u16, 3, 9, 180]),
+            extra_millis in select(vec![0_u64, 900]),
             keepalive in proptest::option::of(1_u64..40),
             steps in vec((prop_oneof![9 => 0_u64..2_900, 1 => 0_u64..100_000], 0_u8..40), 1..30),
         ) {
-            let peer = peer_config(PeerAsn::External, own_hold.into(), keepalive);
+            let mut peer = peer_config(PeerAsn::External, own_hold.into(), keepalive);
+            peer.hold_time += Duration::from_millis(extra_millis);
             let hold = Duration::from_secs(own_hold.min(peer_hold).into());
             let mut now = Instant::now();
             let mut fsm = SessionFsm::new(&peer, NODE_ID, now);

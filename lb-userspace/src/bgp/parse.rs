@@ -114,8 +114,6 @@ pub fn parse_message(stream: &[u8]) -> Result<Option<(PeerMessage, usize)>, Noti
         (NOTIFICATION, [code, subcode, data @ ..]) => {
             PeerMessage::Notification(Notification::with_data((*code, *subcode), data))
         }
-        // An error in a NOTIFICATION is never answered (section 6.4).
-        (NOTIFICATION, _) => PeerMessage::Notification(Notification::new((0, 0))),
         (KEEPALIVE, []) => PeerMessage::KeepAlive,
         (ROUTE_REFRESH, [_, _, _, _, ..]) => PeerMessage::RouteRefresh(unicast_families(body)),
         _ => return Err(bad_length()),
@@ -287,13 +285,14 @@ mod tests {
             bytes[offset..offset + value.len()].copy_from_slice(value);
             bytes
         };
-        let cases: [(_, _, &[u8]); 14] = [
+        let cases: [(_, _, &[u8]); 15] = [
             (changed(3, &[0]), (1, 1), &[]),
             (changed(16, &[0, 18]), (1, 2), &[0, 18]),
             (changed(16, &[16, 1]), (1, 2), &[16, 1]),
             (changed(16, &[0, 28]), (1, 2), &[0, 28]),
             (encode_frame(KEEPALIVE, &[0]), (1, 2), &[0, 20]),
             (encode_frame(UPDATE, &[0; 3]), (1, 2), &[0, 22]),
+            (encode_frame(NOTIFICATION, &[6]), (1, 2), &[0, 20]),
             (encode_frame(9, &[]), (1, 3), &[9]),
             (changed(19, &[5]), (2, 1), &[0, 4]),
             (changed(22, &[0, 1]), (2, 6), &[]),

@@ -53,6 +53,30 @@ struct AdjRibOut {
     routes: BTreeMap<IpNet, RouteAttributes>,
     /// The parameters with which they were encoded. `None` until the initial routes are sent.
     params: Option<SessionParams>,
+    /// Whether the peer has asked for the IPv4 and the IPv6 routes again (RFC 2918).
+    refresh_requests: [bool; 2],
+}
+
+impl AdjRibOut {
+    fn record_refresh_request(&mut self, families: [bool; 2]) {
+        self.refresh_requests = [0, 1].map(|index| self.refresh_requests[index] || families[index]);
+    }
+
+    /// Forgets the `desired` routes that must be advertised again, because the peer has asked for
+    /// them or their next hop has changed. The others stay, so that they are withdrawn.
+    fn forget_routes_to_resend(
+        &mut self,
+        desired: &BTreeMap<IpNet, RouteAttributes>,
+        params: &SessionParams,
+    ) {
+        let refresh_requests = std::mem::take(&mut self.refresh_requests);
+        let previous_params = self.params.unwrap_or(*params);
+        self.routes.retain(|net, _| {
+            let needs_resend = refresh_requests[usize::from(net.addr().is_ipv6())]
+                || params.next_hop(net) != previous_params.next_hop(net);
+            !(needs_resend && desired.contains_key(net))
+        });
+    }
 }
 
 /// Keeps a BGP session with the peer running, reconnecting after failures, until `export`, the
@@ -205,7 +229,7 @@ impl PeerTask<'_> {
     /// Runs a session on a new connection. Returns `Ok` if a shutdown is requested.
     async fn run_session(&mut self, connection: &mut Connection) -> Result<(), SessionEnd> {
         let (peer, local_ip) = (self.peer, connection.local_ip);
-        let router_id = select_router_id(peer, local_ip, &self.export.borrow());
+        let router_id = select_router_id(peer.router_id, local_ip, &self.export.borrow());
         let open = message::build_open(peer, router_id, local_ip.is_ipv6());
         self.send_message(connection, &open).await?;
         let mut fsm = SessionFsm::new(peer, router_id, Instant::now());
@@ -259,7 +283,7 @@ impl PeerTask<'_> {
                     lock_state(self.state).message_counts.received.count_message(message.message_type());
                     fsm.handle_message(&message, Instant::now())?;
                     if let PeerMessage::RouteRefresh(families) = message {
-                        adj_rib_out.routes.retain(|net, _| !families[usize::from(net.addr().is_ipv6())]);
+                        adj_rib_out.record_refresh_request(families);
                         needs_update = true;
                     }
                 }
@@ -287,12 +311,7 @@ impl PeerTask<'_> {
             }
             fits && params.next_hop(net).is_some()
         });
-        if let Some(previous_params) = &adj_rib_out.params {
-            // Forget the routes whose next hop has changed, so that they are advertised again.
-            adj_rib_out.routes.retain(|net, _| {
-                !desired.contains_key(net) || params.next_hop(net) == previous_params.next_hop(net)
-            });
-        }
+        adj_rib_out.forget_routes_to_resend(&desired, &params);
         let mut updates = message::build_updates(&adj_rib_out.routes, &desired, &params)?;
         if adj_rib_out.params.is_none() {
             updates.extend(message::build_end_of_rib(&params)?);
@@ -395,11 +414,13 @@ async fn sleep_until_deadline(deadline: Option<Instant>) {
 }
 
 fn select_router_id(
-    peer: &BgpPeerConfig,
+    configured: Option<Ipv4Addr>,
     local_ip: IpAddr,
     export: &RoutesToAdvertise,
 ) -> Ipv4Addr {
-    match (peer.router_id.or(export.uplink_ipv4_address), local_ip) {
+    // Routers refuse the BGP identifier 0 (RFC 4271 section 6.2).
+    let configured = configured.filter(|router_id| !router_id.is_unspecified());
+    match (configured.or(export.uplink_ipv4_address), local_ip) {
         (Some(router_id), _) | (None, IpAddr::V4(router_id)) => router_id,
         (None, IpAddr::V6(_)) => export.fallback_router_id,
     }
@@ -436,5 +457,55 @@ fn negotiate_session_params(
         local_asn: peer.local_asn,
         four_octet_asn: open.four_octet_asn,
         next_hop_by_family: [next_hop(false), next_hop(true)],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 101);
+
+    #[test]
+    fn a_route_that_ends_just_after_a_refresh_request_is_withdrawn() {
+        let build_routes = |nets: &[&str]| -> BTreeMap<IpNet, RouteAttributes> {
+            let nets = nets.iter().map(|net| net.parse().unwrap());
+            nets.map(|net| (net, RouteAttributes::default())).collect()
+        };
+        let (ended, kept, ipv6) = ("10.99.7.1/32", "10.99.7.2/32", "fd00::1/128");
+        let params = SessionParams {
+            is_ibgp: false,
+            local_asn: 64_512,
+            four_octet_asn: true,
+            next_hop_by_family: [Some(NODE.into()), "fd00::101".parse().ok()],
+        };
+        let mut adj_rib_out = AdjRibOut {
+            routes: build_routes(&[ended, kept, ipv6]),
+            params: Some(params),
+            ..AdjRibOut::default()
+        };
+        let desired = build_routes(&[kept, ipv6]);
+        adj_rib_out.record_refresh_request([true, false]);
+        adj_rib_out.forget_routes_to_resend(&desired, &params);
+        assert_eq!(adj_rib_out.routes, build_routes(&[ended, ipv6]));
+        assert_eq!(adj_rib_out.refresh_requests, [false; 2]);
+    }
+
+    #[test]
+    fn a_configured_router_id_of_zero_counts_as_not_set() {
+        let export = RoutesToAdvertise {
+            routes: BTreeMap::new(),
+            uplink_ipv4_address: Some(NODE),
+            fallback_router_id: Ipv4Addr::new(1, 2, 3, 4),
+            host_networks: Vec::new(),
+            local_addresses: None,
+        };
+        let other = Ipv4Addr::new(10, 9, 8, 7);
+        for (configured, expected) in [(Ipv4Addr::UNSPECIFIED, NODE), (other, other)] {
+            assert_eq!(
+                select_router_id(Some(configured), NODE.into(), &export),
+                expected
+            );
+        }
     }
 }
