@@ -62,6 +62,8 @@ pub(super) struct SessionDriver {
 struct ControlPort {
     hop_mode: BfdHopMode,
     sockets: Option<ControlSockets>,
+    /// The source port of the sockets that were opened last.
+    source_port: Option<u16>,
     /// The time from which the sockets may be opened or, if they are open, used for sending.
     ready_at: Instant,
     /// The last problem on this port, with its remedy.
@@ -73,6 +75,7 @@ impl SessionDriver {
         let ports = settings.hop_modes.iter().map(|&hop_mode| ControlPort {
             hop_mode,
             sockets: None,
+            source_port: None,
             ready_at: Instant::now(),
             problem: None,
         });
@@ -226,8 +229,9 @@ impl ControlPort {
         if self.sockets.is_some() || now < self.ready_at {
             return;
         }
-        match ControlSockets::open_for_peer(peer, self.hop_mode) {
+        match ControlSockets::open_for_peer(peer, self.hop_mode, self.source_port) {
             Ok(sockets) => {
+                self.source_port = Some(sockets.source_port);
                 if sockets.is_port_shared {
                     self.ready_at = now + LISTEN_TIME;
                 }
@@ -275,5 +279,47 @@ impl ControlPort {
             _ => None,
         };
         packet.filter(|_| self.problem.is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+
+    use super::*;
+
+    #[test]
+    fn a_session_keeps_its_source_port_when_its_sockets_are_opened_again() {
+        let peer = BfdPeer {
+            device: None,
+            ip: [127, 58, 81, 1].into(),
+            local_ip: [127, 58, 81, 2].into(),
+        };
+        let router = UdpSocket::bind((peer.ip, BfdHopMode::SingleHop as u16)).unwrap();
+        router
+            .set_read_timeout(Some(Duration::from_secs(10)))
+            .unwrap();
+        let profile = BfdConfig {
+            min_tx_interval: Duration::from_millis(100),
+            min_rx_interval: Duration::from_millis(100),
+            detect_multiplier: 3,
+            passive: false,
+            minimum_ttl: 1,
+        };
+        let hop_modes = vec![BfdHopMode::SingleHop];
+        let mut driver =
+            SessionDriver::new(peer.clone(), SessionSettings { profile, hop_modes }, 1);
+        let mut reopen_and_read_source = || {
+            driver.ports[0].close_sockets(String::new(), Instant::now());
+            driver.ports[0].open_if_due(&peer, Instant::now());
+            driver.send_packet(&driver.session.admin_down_packet());
+            router.recv_from(&mut [0; 64]).unwrap().1
+        };
+        // Another session holds the first free source port, and ends.
+        let other_session =
+            ControlSockets::open_for_peer(&peer, BfdHopMode::Multihop, None).unwrap();
+        let source = reopen_and_read_source();
+        drop(other_session);
+        assert_eq!(reopen_and_read_source(), source);
     }
 }

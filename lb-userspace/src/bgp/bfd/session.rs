@@ -169,9 +169,10 @@ impl Session {
 
     /// Enters a state, and makes a packet due that tells the peer.
     fn change_state(&mut self, state: SessionState, diagnostic: Diagnostic) {
+        // The Up state has its own transmit interval, and each change of that interval needs a Poll
+        // Sequence (section 6.8.3).
+        self.poll_pending |= self.is_up() != (state == SessionState::Up);
         (self.state, self.diagnostic, self.last_tx) = (state, diagnostic, None);
-        // The transmit interval is shorter in the Up state, which needs a Poll Sequence.
-        self.poll_pending = self.is_up();
     }
 
     fn desired_tx_interval(&self) -> Duration {
@@ -364,6 +365,23 @@ mod tests {
             session.handle_packet(&packet, now);
             let later = now + Duration::from_millis(250);
             assert_eq!(session.run_timers(later, 0), None, "{packet:?}");
+        }
+    }
+
+    #[test]
+    fn a_session_that_fails_polls_until_the_peer_confirms_the_slow_interval() {
+        let (mut session, mut packet, now) = session_that_is_up();
+        let later = now + Duration::from_secs(1);
+        let down = session.run_timers(later, 0).unwrap();
+        assert_eq!(
+            (down.state, down.desired_min_tx_interval),
+            (SessionState::Down, SLOW_TX_INTERVAL)
+        );
+        assert!(down.poll);
+        packet.state = SessionState::Down;
+        for is_final in [false, true] {
+            session.handle_packet(&ControlPacket { is_final, ..packet }, later);
+            assert_eq!(session.build_packet().poll, !is_final);
         }
     }
 

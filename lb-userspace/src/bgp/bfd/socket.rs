@@ -58,11 +58,17 @@ pub(super) struct ControlSockets {
     destination: SocketAddr,
     /// Whether another socket had the port first.
     pub(super) is_port_shared: bool,
+    pub(super) source_port: u16,
 }
 
 impl ControlSockets {
     /// Opens the sockets. Fails with `AddrInUse` if another program holds the port exclusively.
-    pub(super) fn open_for_peer(peer: &BfdPeer, hop_mode: BfdHopMode) -> io::Result<Self> {
+    /// The session's `previous_source_port` is kept if it is free (RFC 5881 section 4).
+    pub(super) fn open_for_peer(
+        peer: &BfdPeer,
+        hop_mode: BfdHopMode,
+        previous_source_port: Option<u16>,
+    ) -> io::Result<Self> {
         let port = hop_mode as u16;
         let (rx, tx) = (open_udp_socket(peer)?, open_udp_socket(peer)?);
         if peer.ip.is_ipv4() {
@@ -86,14 +92,18 @@ impl ControlSockets {
         }
         // Port 0 matches every source port.
         rx.connect(&SocketAddr::new(peer.ip, 0).into())?;
-        let mut attempts = SOURCE_PORTS.map(|source_port| bind(&tx, source_port));
-        let bound = attempts.find(|outcome| !is_in_use(outcome));
-        bound.unwrap_or_else(|| Err(io::Error::other("no source port is free")))?;
+        let candidates = previous_source_port.into_iter().chain(SOURCE_PORTS);
+        let mut attempts = candidates.map(|source_port| (source_port, bind(&tx, source_port)));
+        let attempt = attempts.find(|(_, outcome)| !is_in_use(outcome));
+        let (source_port, bound) =
+            attempt.ok_or_else(|| io::Error::other("no source port is free"))?;
+        bound?;
         Ok(Self {
             rx,
             tx,
             destination: SocketAddr::new(peer.ip, port),
             is_port_shared,
+            source_port,
         })
     }
 
