@@ -40,19 +40,27 @@ pub struct LeaseTimers {
 
 impl LeaseTimers {
     /// Computes the timers of a lease that was requested at `requested_at`. A T1 or T2 that is
-    /// missing or out of order gets its default: a half, or seven eighths, of the lease time.
+    /// missing, zero or out of order gets its default: a half, or seven eighths, of the lease time.
     pub(super) fn for_granted_lease(
         requested_at: Instant,
         lease_secs: u32,
         (renew_after_secs, rebind_after_secs): (Option<u32>, Option<u32>),
     ) -> Self {
-        let seconds = |count: u32| Duration::from_secs(count.into());
-        let lease = seconds(lease_secs);
-        let rebind = rebind_after_secs.map(seconds).filter(|t2| *t2 < lease);
-        let rebind = rebind.unwrap_or(lease * 7 / 8);
-        let renew = renew_after_secs.map(seconds).filter(|t1| *t1 < rebind);
+        let lease = Duration::from_secs(lease_secs.into());
+        let accept_before = |secs: Option<u32>, limit: Duration| {
+            let time = Duration::from_secs(secs?.into());
+            (!time.is_zero() && time < limit).then_some(time)
+        };
+        let rebind = accept_before(rebind_after_secs, lease).unwrap_or(lease * 7 / 8);
+        // T1 must precede T2, also if the server has set an early T2.
+        let default_renew = if lease / 2 < rebind {
+            lease / 2
+        } else {
+            rebind / 2
+        };
+        let renew = accept_before(renew_after_secs, rebind).unwrap_or(default_renew);
         Self {
-            renew_at: requested_at + renew.unwrap_or(rebind.min(lease / 2)),
+            renew_at: requested_at + renew,
             rebind_at: requested_at + rebind,
             expires_at: requested_at + lease,
         }

@@ -102,22 +102,7 @@ impl DhcpLeases {
             .other_members()
             .flat_map(|(_, member)| &member.state.dhcp_leases)
         {
-            if self
-                .records_by_client
-                .get(client)
-                .is_none_or(|local| remote > local)
-            {
-                self.records_by_client
-                    .insert(client.clone(), remote.clone());
-                // If another node has ended the lease, request a new one soon.
-                let lease = self
-                    .leases_renewed_by_this_node
-                    .get_mut(client)
-                    .filter(|_| remote.end_reason.is_some());
-                if let Some(due) = lease.and_then(|lease| lease.next_exchange_at.as_mut()) {
-                    *due = instant_after_secs(RETRY_DELAY_RANGE_SECS.0).min(*due);
-                }
-            }
+            self.adopt_record_if_newer(client, remote);
         }
         let now = unix_time_secs();
         self.records_by_client.retain(|client, record| {
@@ -127,6 +112,28 @@ impl DhcpLeases {
                 || needed_clients.contains_key(client)
                 || now.abs_diff(record.written_at_unix_secs) < RECORD_RETENTION_SECS
         });
+    }
+
+    fn adopt_record_if_newer(&mut self, client: &str, remote: &DhcpLease) {
+        if self.records_by_client.get(client) >= Some(remote) {
+            return;
+        }
+        self.records_by_client
+            .insert(client.to_owned(), remote.clone());
+        let Some(lease) = self.leases_renewed_by_this_node.get_mut(client) else {
+            return;
+        };
+        let latest_exchange_at = match remote.granted_lease_unless_ended() {
+            // Another node has extended the lease, so this node's deadlines no longer apply.
+            Some(_) => {
+                lease.timers = LeaseRenewalState::take_over(remote).timers;
+                lease.timers.rebind_at
+            }
+            None => instant_after_secs(RETRY_DELAY_RANGE_SECS.0),
+        };
+        lease.next_exchange_at = lease
+            .next_exchange_at
+            .map(|due| due.min(latest_exchange_at));
     }
 
     /// Maintains the leases that this node manages: starts the acquisitions and renewals that are
@@ -156,7 +163,7 @@ impl DhcpLeases {
                 .get(client)
                 .cloned()
                 .unwrap_or_default();
-            let mut leased_address = record
+            let leased_address = record
                 .granted_lease_unless_ended()
                 .map(|grant| grant.address);
             if !is_lease_managed_by_this_node(gossip, &request.interface, leased_address) {
@@ -177,51 +184,83 @@ impl DhcpLeases {
                         open_client(client, &lease.interface),
                         conflict_reason,
                     );
-                    (leased_address, lease.next_exchange_at) = (
-                        None,
-                        Some(instant_after_secs(
-                            conflict_reason.map_or(0, |_| DECLINE_DELAY_SECS),
-                        )),
-                    );
+                    let delay_secs = conflict_reason.map_or(0, |_| DECLINE_DELAY_SECS);
+                    lease.next_exchange_at = Some(instant_after_secs(delay_secs));
                 }
-            }
-            if lease
-                .next_exchange_at
-                .is_some_and(|due| due <= Instant::now())
-                && self.running_exchanges.len() < MAX_CONCURRENT_EXCHANGES
-            {
-                (lease.next_exchange_at, lease.last_exchange_started_at) = (None, Instant::now());
-                let (client, opened) = (client.clone(), open_client(client, &lease.interface));
-                let preferred_address = request
-                    .requested_ip
-                    .or(record.last_granted_lease.map(|grant| grant.address));
-                let preferred_address = preferred_address.filter(|ip| {
-                    !desired_with_network_facts
-                        .unallocatable_addresses
-                        .contains_key(&(*ip).into())
-                });
-                let pool = request.pool.clone();
-                let goal = match record
-                    .last_granted_lease
-                    .filter(|_| leased_address.is_some())
-                {
-                    Some(grant) => LeaseGoal::Extend {
-                        lease: grant,
-                        timers: lease.timers,
-                        is_announced_here: is_announced_here(grant.address.into()),
-                    },
-                    None => LeaseGoal::Acquire(preferred_address),
-                };
-                let exchange = async move {
-                    let is_in_pool = |ip: Ipv4Addr| pool.contains(ip.into());
-                    opened?.run_exchange(goal, is_in_pool).await
-                };
-                self.running_exchanges
-                    .spawn(async { (client, exchange.await) });
             }
             self.leases_renewed_by_this_node
                 .insert(client.clone(), lease);
         }
+        let now = Instant::now();
+        self.end_expired_leases(now);
+        let free_slots = MAX_CONCURRENT_EXCHANGES.saturating_sub(self.running_exchanges.len());
+        for client in self.list_due_clients(now).into_iter().take(free_slots) {
+            let lease = self.leases_renewed_by_this_node.get_mut(&client);
+            let Some((lease, request)) = lease.zip(needed_clients.get(&client)) else {
+                continue;
+            };
+            (lease.next_exchange_at, lease.last_exchange_started_at) = (None, now);
+            let record = self.records_by_client.get(&client);
+            let goal = match record.and_then(DhcpLease::granted_lease_unless_ended) {
+                Some(grant) => LeaseGoal::Extend {
+                    lease: grant,
+                    timers: lease.timers,
+                    is_announced_here: is_announced_here(grant.address.into()),
+                },
+                None => {
+                    let last_grant = record.and_then(|record| record.last_granted_lease);
+                    let preferred = request
+                        .requested_ip
+                        .or(last_grant.map(|grant| grant.address));
+                    let unusable = &desired_with_network_facts.unallocatable_addresses;
+                    LeaseGoal::Acquire(preferred.filter(|ip| !unusable.contains_key(&(*ip).into())))
+                }
+            };
+            let (opened, pool) = (open_client(&client, &lease.interface), request.pool.clone());
+            let exchange = async move {
+                let is_in_pool = |ip: Ipv4Addr| pool.contains(ip.into());
+                opened?.run_exchange(goal, is_in_pool).await
+            };
+            self.running_exchanges
+                .spawn(async { (client, exchange.await) });
+        }
+    }
+
+    fn has_granted_lease(&self, client: &str) -> bool {
+        let record = self.records_by_client.get(client);
+        record
+            .and_then(DhcpLease::granted_lease_unless_ended)
+            .is_some()
+    }
+
+    /// Ends the leases that have expired while they waited for an exchange (RFC 2131, section 4.4.5).
+    /// A running exchange ends its lease itself.
+    fn end_expired_leases(&mut self, now: Instant) {
+        let leases = self.leases_renewed_by_this_node.iter();
+        let expired = leases.filter(|(client, lease)| {
+            lease.next_exchange_at.is_some()
+                && lease.timers.expires_at <= now
+                && self.has_granted_lease(client)
+        });
+        let expired: Vec<String> = expired.map(|(client, _)| client.clone()).collect();
+        for client in expired {
+            self.record_exchange_result((client, Err(DhcpError::Timeout)));
+        }
+    }
+
+    /// Lists the clients whose exchange is due: first those with a lease to lose, and among equals the
+    /// one that has waited longest. Unanswered clients can keep all exchanges busy.
+    fn list_due_clients(&self, now: Instant) -> Vec<String> {
+        let leases = self.leases_renewed_by_this_node.iter();
+        let due_clients = leases.filter_map(|(client, lease)| {
+            let due = lease.next_exchange_at.filter(|due| *due <= now)?;
+            Some((!self.has_granted_lease(client), due, client))
+        });
+        let ordered: BTreeSet<_> = due_clients.collect();
+        ordered
+            .into_iter()
+            .map(|(.., client)| client.clone())
+            .collect()
     }
 
     /// Waits for the next DHCP exchange to finish. Never completes if none is running. Cancel safe.
@@ -368,3 +407,6 @@ fn is_lease_managed_by_this_node(
         )
     })
 }
+
+#[cfg(test)]
+mod tests;

@@ -180,11 +180,12 @@ proptest! {
     #[test]
     fn timers_are_in_order_whatever_the_server_sends(
         lease_secs in prop_oneof![1_u32..100, any::<u32>(), Just(u32::MAX)],
-        stages in vec(proptest::option::of(prop_oneof![0_u32..100, any::<u32>()]), 2),
+        stages in vec(proptest::option::of(prop_oneof![Just(0), 0_u32..100, any::<u32>()]), 2),
     ) {
         let now = Instant::now();
         let timers = LeaseTimers::for_granted_lease(now, lease_secs, (stages[0], stages[1]));
-        prop_assert!(timers.renew_at <= timers.rebind_at && timers.rebind_at < timers.expires_at);
+        prop_assert!(now < timers.renew_at && timers.renew_at < timers.rebind_at);
+        prop_assert!(timers.rebind_at < timers.expires_at);
         prop_assert_eq!((timers.expires_at - now).as_secs(), u64::from(lease_secs));
     }
 }
