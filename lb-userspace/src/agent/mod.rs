@@ -43,7 +43,7 @@ use tokio::{
 
 pub use self::{
     host::interfaces::InterfaceSelector, peer::gossip_options::GossipOptions,
-    persist::DEFAULT_STATE_DIR,
+    persist::DEFAULT_STATE_DIR, replication::protocol as replication_protocol,
 };
 use self::{persist::PersistedState, state::AgentState};
 use crate::{

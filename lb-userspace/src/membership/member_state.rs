@@ -82,7 +82,7 @@ pub struct MemberState {
 
 impl MemberState {
     /// Encodes the state as gossip keys and values.
-    fn to_key_values(&self) -> BTreeMap<String, String> {
+    pub fn to_key_values(&self) -> BTreeMap<String, String> {
         let mut pairs = BTreeMap::new();
         if !self.vip_election_state.starting {
             pairs.insert(READY_KEY.to_owned(), String::new());
@@ -179,7 +179,7 @@ impl MemberState {
 
     /// Decodes a member's state from its gossip keys and values. Unknown keys and unparsable
     /// values, which a later release may send, are ignored.
-    pub(super) fn from_key_values<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
+    pub fn from_key_values<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let mut state = Self::default();
         state.vip_election_state.starting = true;
         let mut tunnels = false;

@@ -28,7 +28,7 @@ mod replica;
 mod roster;
 mod socket;
 mod view;
-mod wire;
+pub mod wire;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -38,11 +38,12 @@ mod kind {
 
 /// The content of a datagram.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Message {
+pub enum Message {
     /// A step of chitchat's exchange of members and their state.
     Gossip(ChitchatMessage),
     /// The reply to a datagram that was not provably fresh. Its trailer lets the sender try again.
     Challenge,
+    /// A message of the failure detector.
     Control(Control),
     /// A message from one agent to another, which membership does not interpret.
     Payload(Vec<u8>),
@@ -50,7 +51,8 @@ pub(super) enum Message {
 
 /// A message of the failure detector. Peers are named by their gossip addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Control {
+#[allow(missing_docs, reason = "each variant describes its fields")]
+pub enum Control {
     /// Asks for an [`Self::Ack`]. `requester` is the member that has asked for this ping, if any.
     Ping { requester: Option<SocketAddr> },
     /// Answers a ping, and repeats its `requester`.
@@ -73,7 +75,7 @@ pub(super) enum Control {
 
 /// The agent that has answered a ping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Responder {
+pub struct Responder {
     pub(super) token: AgentToken,
     /// The version of the agent's gossiped state.
     pub(super) state_version: u64,
@@ -85,7 +87,7 @@ pub(super) struct AgentToken(u64);
 
 /// The fields that name a datagram's sender and prove that the datagram is fresh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Trailer {
+pub struct Trailer {
     /// The sender's gossip address. The tag does not cover the source in the IP header.
     pub(super) sender: SocketAddr,
     /// The time on the sender's clock.
@@ -95,9 +97,9 @@ pub(super) struct Trailer {
 }
 
 /// An authenticated datagram whose body has not been decoded yet.
-pub(super) struct Envelope<'a> {
+pub struct Envelope<'a> {
     /// `None` if an older release has sent the datagram.
-    pub(super) trailer: Option<Trailer>,
+    pub trailer: Option<Trailer>,
     kind: u8,
     body: &'a [u8],
 }
@@ -111,7 +113,7 @@ impl AgentToken {
 }
 
 /// Appends `message` and `trailer` to `datagram`. Only this release can read compressed gossip.
-pub(super) fn encode_message(
+pub fn encode_message(
     message: &Message,
     trailer: Trailer,
     may_compress: bool,
@@ -175,7 +177,7 @@ fn encode_control(control: Control, datagram: &mut Vec<u8>) -> u8 {
 
 impl<'a> Envelope<'a> {
     /// Splits the bytes that follow the tag into body and trailer.
-    pub(super) fn split_datagram(bytes: &'a [u8]) -> anyhow::Result<Self> {
+    pub fn split_datagram(bytes: &'a [u8]) -> anyhow::Result<Self> {
         let Some(rest) = bytes.strip_suffix(&MAGIC) else {
             return Ok(Self {
                 trailer: None,
@@ -204,7 +206,7 @@ impl<'a> Envelope<'a> {
     }
 
     /// Decodes the body. Returns `None` for a kind of message that a later release has added.
-    pub(super) fn decode_message(&self) -> anyhow::Result<Option<Message>> {
+    pub fn decode_message(&self) -> anyhow::Result<Option<Message>> {
         let body = &mut { self.body };
         let read_responder = |body: &mut &[u8]| {
             anyhow::Ok(Responder {

@@ -25,6 +25,9 @@ fn main() -> io::Result<()> {
         ("bgp", seed_bgp_streams()),
         ("bfd", seed_bfd_packets()),
         ("dhcp", seed_dhcp_replies()),
+        ("gossip", seed_gossip_datagrams()),
+        ("gossip", seed_replication_datagrams()),
+        ("gossip", seed_member_states()),
     ] {
         for (name, bytes) in seeds {
             write_seed(&root, target, name, &bytes)?;
@@ -322,6 +325,138 @@ fn seed_dhcp_replies() -> Vec<(&'static str, Vec<u8>)> {
             "overload",
             reply(&[53, 1, 5, 52, 1, 1, 51, 2, 0, 0], &[51, 2, 14, 16, 255]),
         ),
+    ]
+}
+
+/// Returns datagrams of the gossip port, without their HMAC tags.
+fn seed_gossip_datagrams() -> Vec<(&'static str, Vec<u8>)> {
+    let address: &[u8] = &[4, 192, 0, 2, 1, 0x0b, 0x1f];
+    let address_v6 = [&[6, 0xfd][..], &[0; 14], &[1, 0x0b, 0x1f]].concat();
+    let number = |value: u64| value.to_le_bytes().to_vec();
+    let string = |text: &str| [&[text.len() as u8, 0], text.as_bytes()].concat();
+    let add_trailer = |kind: u8, body: &[u8]| {
+        [
+            body,
+            &[kind],
+            address,
+            &number(7),
+            &number(9),
+            b"\x18nru\x02",
+        ]
+        .concat()
+    };
+    let chitchat = |kind: u8, body: &[u8]| [&[0x53, 0xb0, 0, kind], body].concat();
+    // A zstd frame with one raw block.
+    let zstd_frame = |plain: &[u8]| {
+        let block_header = ((plain.len() as u32) << 3 | 1).to_le_bytes();
+        [
+            &[0x28, 0xb5, 0x2f, 0xfd, 0x20, plain.len() as u8],
+            &block_header[..3],
+            plain,
+        ]
+        .concat()
+    };
+    let member = [string("nuc01"), number(1), address.to_vec()].concat();
+    let digest = [vec![1, 0], member.clone(), number(5), number(0), number(1)].concat();
+    let member_header = [vec![0], member, number(0), number(0)].concat();
+    let key_value = [vec![1], string("ready"), string(""), number(1), vec![0]].concat();
+    let operations = [member_header, key_value].concat();
+    let delta =
+        |block_type: u8, block: &[u8]| [&[block_type, block.len() as u8, 0], block, &[0]].concat();
+    let syn = chitchat(0, &[digest.clone(), string("naru")].concat());
+    let syn_ack = chitchat(1, &[digest, delta(2, &operations)].concat());
+    let ack = chitchat(2, &delta(1, &zstd_frame(&operations)));
+    let responder = [number(5), number(6)].concat();
+    vec![
+        ("syn", add_trailer(0, &syn)),
+        ("syn-compressed", add_trailer(1, &zstd_frame(&syn))),
+        ("syn-ack-older-release", syn_ack),
+        ("ack-compressed-delta", add_trailer(0, &ack)),
+        ("challenge", add_trailer(2, &[])),
+        ("ping", add_trailer(3, &[])),
+        ("ping-ack", add_trailer(4, &[&responder, address].concat())),
+        ("ping-request", add_trailer(5, &address_v6)),
+        (
+            "relayed-ack",
+            add_trailer(6, &[&responder, address].concat()),
+        ),
+        ("suspect", add_trailer(7, address)),
+        ("group-full", add_trailer(8, &[])),
+        ("payload", add_trailer(9, &[1; 13])),
+    ]
+}
+
+fn seed_replication_datagrams() -> Vec<(&'static str, Vec<u8>)> {
+    let ipv4: &[u8] = &[4, 192, 168, 56, 11];
+    let ipv6: &[u8] = &[&[16, 0xfd][..], &[0; 14], &[11]].concat();
+    let datagram = |kind: u8, body: &[&[u8]]| {
+        [
+            vec![kind, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2],
+            body.concat(),
+        ]
+        .concat()
+    };
+    let flow = |kind: u8, address: &[u8], route: &[u8]| {
+        let endpoints = [address, &[0, 80]].concat().repeat(3);
+        [
+            &[0, 0, 0, kind, kind],
+            &endpoints[..],
+            &[TCP, 3, 0, 0, 0, 7],
+            route,
+        ]
+        .concat()
+    };
+    let endpoints = [ipv4, &[0, 80]].concat().repeat(2);
+    let affinity = [&[0, 0, 0, 5, 5], ipv4, &endpoints, &[UDP, 0, 0, 42, 48]].concat();
+    let removal = [0, 0, 0, 6, 0];
+    vec![
+        (
+            "replicas-v4",
+            datagram(
+                1,
+                &[&flow(1, ipv4, &[]), &flow(3, ipv4, &[0xee, 0x48]), &removal],
+            ),
+        ),
+        (
+            "replicas-v6",
+            datagram(1, &[&flow(2, ipv6, ipv6), &flow(4, ipv6, &[])]),
+        ),
+        ("replicas-affinity", datagram(1, &[&affinity])),
+        ("replicas-ack", datagram(2, &[&[3; 8]])),
+    ]
+}
+
+/// Returns the states of members, with a gossip key and its value on each line.
+fn seed_member_states() -> Vec<(&'static str, Vec<u8>)> {
+    let state = |lines: &[&str]| format!("ready\n{}\n", lines.join("\n")).into_bytes();
+    let host = [
+        "pings",
+        "tunnels",
+        "feature/gue",
+        "mac/02:00:00:00:00:01",
+        "address/192.0.2.1",
+        "subnets",
+        "subnet/eth0/192.0.2.0/24",
+        r#"prefixes/eth0 ["2001:db8::"]"#,
+    ];
+    let election = [
+        "leaving",
+        "held",
+        "claim/192.0.2.10",
+        "withheld/fd00::11",
+        "doubted/192.0.2.12",
+        "selftest/192.0.2.12 passed",
+        "station/192.0.2.15 02:00:00:00:00:02",
+    ];
+    let addresses = [
+        r#"lease/lan/web {"generation":3,"since":9,"grant":{"address":"192.0.2.20","renewal":30,"seconds":60,"server":"192.0.2.254"}}"#,
+        r#"allocation/default/web {"generation":1,"stamp":2,"addresses":["192.0.2.10"],"pool":"lan","released":false}"#,
+        r#"unwanted/default/db {"generation":1,"stamp":3,"addresses":[],"pool":"lan","released":true}"#,
+    ];
+    vec![
+        ("state-host", state(&host)),
+        ("state-election", state(&election)),
+        ("state-addresses", state(&addresses)),
     ]
 }
 

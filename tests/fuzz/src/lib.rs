@@ -81,6 +81,7 @@ mod atomic;
 mod checksums;
 mod control;
 mod error_responses;
+mod gossip;
 mod machine;
 mod manifests;
 mod properties;
@@ -93,6 +94,7 @@ pub(crate) use machine::{EbpfContext, Global, btf_maps, helpers, macros, program
 pub(crate) use aya_ebpf_bindings::bindings;
 
 pub use control::check_control_protocol;
+pub use gossip::check_gossip_input;
 pub use manifests::check_manifest;
 pub use properties::check_packet;
 pub use router_protocols::{check_bfd_packet, check_bgp_stream, check_dhcp_reply};

@@ -9,6 +9,7 @@ use std::{
 };
 
 use fastrand::Rng;
+use naru::{agent::replication_protocol, membership::wire::Envelope};
 
 /// Runs a fuzz target on every seed in `seed_dir`, and then on `mutations` mutated seeds.
 fn fuzz_with_seeds(target: fn(&[u8]), seed_dir: &str, mutations: usize) {
@@ -100,4 +101,22 @@ fn mutated_bfd_packets_are_accepted_exactly_if_rfc_5880_allows() {
 #[test]
 fn mutated_dhcp_replies_are_parsed_regardless_of_unknown_options() {
     fuzz_with_seeds(naru_fuzz::check_dhcp_reply, "seeds/dhcp", 20_000);
+}
+
+#[test]
+fn mutated_gossip_is_rejected_or_survives_a_round_trip() {
+    fuzz_with_seeds(naru_fuzz::check_gossip_input, "seeds/gossip", 30_000);
+}
+
+#[test]
+fn every_gossip_seed_is_valid_input() {
+    let seeds = read_seeds(&Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds/gossip"));
+    for seed in seeds {
+        let message =
+            Envelope::split_datagram(&seed).and_then(|envelope| envelope.decode_message());
+        let is_valid = matches!(message, Ok(Some(_)))
+            || replication_protocol::decode_datagram(&seed).is_some()
+            || seed.starts_with(b"ready\n");
+        assert!(is_valid, "{}", seed.escape_ascii());
+    }
 }

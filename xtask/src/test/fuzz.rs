@@ -22,6 +22,7 @@ control     any bytes at the agent's control socket, and as its reply
 bgp         any bytes as the stream from a BGP peer
 bfd         any bytes as a BFD control packet
 dhcp        any bytes as a DHCP server's reply
+gossip      any bytes as a gossip datagram, a member's state and a datagram of flow replication
 
 Each search begins with the inputs in tests/fuzz/seeds and with those that earlier searches found worth
 keeping, in target/fuzz/corpus. `cargo run -p naru-fuzz --example seeds` writes the seeds of packets
@@ -64,6 +65,7 @@ enum FuzzTarget {
     Bgp,
     Bfd,
     Dhcp,
+    Gossip,
 }
 
 /// Runs `cargo xtask fuzz`.
@@ -142,6 +144,7 @@ impl FuzzTarget {
             Self::Bgp => "tests/fuzz/seeds/bgp",
             Self::Bfd => "tests/fuzz/seeds/bfd",
             Self::Dhcp => "tests/fuzz/seeds/dhcp",
+            Self::Gossip => "tests/fuzz/seeds/gossip",
         }
     }
 

@@ -11,7 +11,7 @@
 
 mod inbound;
 mod plan;
-mod protocol;
+pub mod protocol;
 mod store;
 mod stream;
 mod worker;

@@ -25,21 +25,23 @@ const NODE_SNAT_FLOW: u8 = 4;
 const AFFINITY: u8 = 5;
 
 /// The encoded length of the longest entry, an IPv6 flow with DSR.
-pub(super) const MAX_UPDATE_LEN: usize = 4 + 1 + 3 * (17 + 2) + 1 + 1 + 4 + 17;
+pub const MAX_UPDATE_LEN: usize = 4 + 1 + 3 * (17 + 2) + 1 + 1 + 4 + 17;
 
 /// Identifies a datagram of updates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct DatagramId {
+pub struct DatagramId {
     /// A random number that the sender draws whenever it starts to send all its entries.
-    pub(super) session: u64,
-    pub(super) sequence: u32,
+    pub session: u64,
+    /// The number of the datagram in its session.
+    pub sequence: u32,
 }
 
 /// The new content of the sender's entry at an index, or `None` if the entry has ended.
-pub(super) type Update = (u32, Option<Replica>);
+pub type Update = (u32, Option<Replica>);
 
+/// The content of a datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Datagram {
+pub enum Datagram {
     /// Changed entries. An empty list means that the receiver has all entries of the session.
     Updates(DatagramId, Vec<Update>),
     /// Confirms a datagram of updates. The number is the receiver's epoch, which changes whenever it
@@ -48,11 +50,12 @@ pub(super) enum Datagram {
 }
 
 /// Returns the start of a datagram of updates, which [`append_update`] continues.
-pub(super) fn start_updates(id: DatagramId) -> Vec<u8> {
+pub fn start_updates(id: DatagramId) -> Vec<u8> {
     encode_header(UPDATES, id)
 }
 
-pub(super) fn encode_ack(id: DatagramId, epoch: u64) -> Vec<u8> {
+/// Returns the acknowledgement of a datagram of updates.
+pub fn encode_ack(id: DatagramId, epoch: u64) -> Vec<u8> {
     let mut out = encode_header(ACK, id);
     out.extend(epoch.to_be_bytes());
     out
@@ -65,7 +68,8 @@ fn encode_header(kind: u8, id: DatagramId) -> Vec<u8> {
     out
 }
 
-pub(super) fn append_update(out: &mut Vec<u8>, (index, replica): &Update) {
+/// Appends an entry to a datagram of updates.
+pub fn append_update(out: &mut Vec<u8>, (index, replica): &Update) {
     out.extend(index.to_be_bytes());
     match replica {
         None => out.push(REMOVED),
@@ -115,7 +119,7 @@ fn append_endpoint(out: &mut Vec<u8>, (addr, port): (Addr, Port)) {
 }
 
 /// Decodes a datagram. Returns `None` if it is malformed or of an unknown type.
-pub(super) fn decode_datagram(payload: &[u8]) -> Option<Datagram> {
+pub fn decode_datagram(payload: &[u8]) -> Option<Datagram> {
     let mut reader = Reader(payload);
     let [kind] = reader.read_bytes()?;
     let id = DatagramId {
