@@ -10,6 +10,7 @@
 
 mod conntrack;
 mod forward;
+mod internal;
 mod maps;
 mod packet;
 mod pipeline;
@@ -28,6 +29,7 @@ use aya_log_ebpf::debug;
 use lb_common::{Addr, Family, Hook, Verdict, verdict::PacketAction};
 
 use crate::{
+    maps::INTERNAL_CLIENTS,
     packet::{
         frame::{Frame, TcIndexFlag},
         headers::Headers,
@@ -35,7 +37,7 @@ use crate::{
         tc::TcFrame,
         xdp::XdpFrame,
     },
-    pipeline::{classify, emit, fast_path, slow_path, stage},
+    pipeline::{classify, emit, fast_path, internal_path, slow_path, stage},
     respond::{arp_ndp, probe},
     support::{
         counters,
@@ -126,6 +128,11 @@ extern "C" fn naru_tc_l3_egress_slow_path(raw: *mut __sk_buff) -> i32 {
 #[classifier]
 fn naru_tc_egress(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::<true>::from_ethernet(ctx);
+    if INTERNAL_CLIENTS.load() != 0
+        && let Some(action) = internal_path::divert_packet_for_cluster_ip(frame.context())
+    {
+        return action;
+    }
     let action = match stage::try_fast_tc_egress(frame.context()) {
         Some(action) => action,
         None => match naru_tc_slow_path_egress(frame.context().raw.cast()) {
@@ -151,20 +158,33 @@ extern "C" fn naru_tc_slow_path_egress(raw: *mut __sk_buff) -> i32 {
     run_slow_path(frame)
 }
 
-/// TC ingress entry point on the host side of a pod's veth pair. Lets the pod's replies bypass the
-/// host stack.
+/// TC ingress entry point on the host side of a pod's veth pair, and on the node veth. Lets the
+/// pod's replies bypass the host stack, and translates its packets for services.
 #[classifier]
 fn naru_tc_from_pod(ctx: TcContext) -> i32 {
-    let frame = &mut TcFrame::<true>::from_ethernet(ctx);
-    fast_path::redirect_from_pod(frame).unwrap_or(TcFrame::<true>::PASS)
+    let frame = &mut TcFrame::<false>::from_ethernet(ctx);
+    if let Some(action) = stage::try_redirect_from_pod(frame.context()) {
+        return action;
+    }
+    match INTERNAL_CLIENTS.load() {
+        0 => TcFrame::<false>::PASS,
+        _ => internal_path::translate_sent_packet(frame),
+    }
 }
 
-/// TC egress entry point on the host side of a pod's veth pair. Learns from packets that the host
-/// stack delivers to the pod, so that later packets can bypass the stack.
+/// TC egress entry point on the host side of a pod's veth pair, and on the node veth. Applies
+/// reverse NAT to the replies of services. Learns from all other packets that the host stack
+/// delivers to the pod, so that later ones can bypass the stack, and with it this program.
 #[classifier]
 fn naru_tc_to_pod(ctx: TcContext) -> i32 {
-    let _ = fast_path::learn_path_to_pod(TcFrame::<true>::from_ethernet(ctx).context());
-    TcFrame::<true>::PASS
+    let frame = &mut TcFrame::<false>::from_ethernet(ctx);
+    if INTERNAL_CLIENTS.load() != 0
+        && let Some(action) = internal_path::translate_packet_to_pod(frame)
+    {
+        return action;
+    }
+    stage::learn_path_to_pod(frame.context());
+    TcFrame::<false>::PASS
 }
 
 #[inline(always)]

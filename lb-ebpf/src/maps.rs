@@ -9,14 +9,14 @@ use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedDevice, CachedFrontend,
     CachedNextHop, ClientNextHop, Device, DirectToPodConnection, DryRunTrace, EvictionCounters,
     FlowBucket, FlowTuples, Frontend, FrontendMapValue, HostStackConnection, NodePortState,
-    ReplyBucket, ServiceClient, SessionAffinityEntry, Slot, SlotTable, SocketKey,
+    PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry, Slot, SlotTable, SocketKey,
     SocketTranslation, StackBypassEntry, StatelessRevNat, TrafficCounters, Tuple, Verdict,
     VerdictCount,
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_SEED, MAX_ADDRESSES, MAX_AFFINITY_CLIENTS,
-        MAX_BACKENDS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS,
-        MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS,
-        MAX_REV_NAT_ENTRIES, MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS,
+        MAX_ALIASES, MAX_BACKENDS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS,
+        MAX_HOST_FLOWS, MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PODS, MAX_PREVIOUS_OWNERS,
+        MAX_RESET_HOLDS, MAX_REV_NAT_ENTRIES, MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS,
         MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_VIP_CLIENTS,
         OFFLOAD_REQUEST_RING_BYTES,
     },
@@ -49,11 +49,30 @@ pub static FRONTEND_CACHE: SingleValueArray<CachedFrontend, { CachedFrontend::LE
 #[btf_map]
 pub static NODE_PORTS: HashMap<Frontend, NodePortState, MAX_FRONTENDS, NO_PREALLOC> =
     HashMap::new();
-/// Maps a frontend to its service index for socket-level load balancing. Contains cluster IPs as
-/// well as all external frontends.
+/// Maps a frontend to its service index for pods and the node's own processes. Contains cluster IPs
+/// as well as all external frontends.
 #[btf_map(name = "INTERNAL")]
 pub static SOCKET_FRONTENDS: HashMap<Frontend, u32, MAX_SOCKET_FRONTENDS, NO_PREALLOC> =
     HashMap::new();
+/// The cluster IPs among the addresses in `SOCKET_FRONTENDS`. The value is unused.
+#[btf_map]
+pub static CLUSTER_IPS: HashMap<Addr, u8, MAX_SOCKET_FRONTENDS, NO_PREALLOC> = HashMap::new();
+/// Maps an alias to the frontend address that it stands for.
+#[btf_map]
+pub static ALIASES: HashMap<Addr, Addr, MAX_ALIASES, NO_PREALLOC> = HashMap::new();
+/// The interface indices of the node veth, as a [`lb_common::internal::NodeVeth`].
+#[btf_map]
+pub static NODE_VETH: Array<u64, 1, MMAPABLE> = Array::new();
+/// The pod veths that have Naru's programs, keyed by interface index.
+#[btf_map]
+pub static POD_VETHS: HashMap<u32, PodVeth, MAX_PODS, NO_PREALLOC> = HashMap::new();
+/// The pods that have the TC programs, as a [`lb_common::internal::PodCoverage`].
+#[btf_map]
+pub static POD_COVERAGE: Array<u64, 1, MMAPABLE> = Array::new();
+/// The time of the first socket call in each pod's network namespace, keyed by its cookie, in
+/// nanoseconds of `CLOCK_MONOTONIC`.
+#[btf_map]
+pub static POD_NETNS: LruHashMap<u64, u64, MAX_PODS> = LruHashMap::new();
 /// The location within `SLOTS` of each service's backend selection table (Maglev or round-robin).
 #[btf_map]
 pub static SERVICES: SingleValueArray<SlotTable, MAX_TABLES> = SingleValueArray::new();
@@ -70,11 +89,8 @@ pub static AFFINITY_TICKS: Array<u32, MAX_SERVICES> = Array::new();
 #[btf_map]
 pub static AFFINITY: LruHashMap<ServiceClient, SessionAffinityEntry, MAX_AFFINITY_CLIENTS> =
     LruHashMap::new();
-/// The service address that each socket asked for before it was redirected to a backend, keyed by
-/// socket cookie and backend address.
-///
-/// Unconnected UDP sockets have a second entry, keyed by the service address, that keeps them on
-/// one backend.
+/// The frontends of the sockets that an earlier release has connected to a backend, keyed by socket
+/// cookie and backend address. The program only reads it.
 #[btf_map]
 pub static SOCKETS: LruHashMap<SocketKey, SocketTranslation, MAX_SOCKETS> = LruHashMap::new();
 /// The allowed client networks of services that have source ranges. The value is unused.
@@ -140,8 +156,7 @@ pub static NEXT_HOP_EPOCH: Array<u64, 1, MMAPABLE> = Array::new();
 /// direction.
 #[btf_map]
 pub static OFFLOADS: SingleValueArray<StackBypassEntry, { offload::LEN }> = SingleValueArray::new();
-/// The number of pod veth interfaces that have Naru's programs attached. While it is 0, no packet
-/// bypasses the host stack.
+/// The number of pod veths whose packets may bypass the host stack.
 #[btf_map(name = "PODS")]
 pub static POD_VETH_COUNT: Array<u64, 1, MMAPABLE> = Array::new();
 /// A ring buffer in which the program asks the agent to approve that a TCP flow's packets skip the
@@ -231,6 +246,9 @@ pub static FAST: Global<u8> = Global::new(0);
 /// 1 if flows of local pods may bypass the host stack.
 #[unsafe(no_mangle)]
 pub static OFFLOAD: Global<u8> = Global::new(0);
+/// 1 if the packets of pods and of the node's own processes are translated.
+#[unsafe(no_mangle)]
+pub static INTERNAL_CLIENTS: Global<u8> = Global::new(0);
 /// 1 if established TCP flows keep using a backend after it has been removed.
 #[unsafe(no_mangle)]
 pub static LEAVE_GONE: Global<u8> = Global::new(0);

@@ -367,6 +367,15 @@ impl Tuple {
         differs == 0
     }
 
+    /// Returns a copy that is made field by field. A plain assignment between two map values
+    /// compiles to a call of `memmove`, which in BPF is a loop over single bytes.
+    #[inline(always)]
+    #[must_use]
+    pub const fn copy_by_words(&self) -> Self {
+        let (src, dst) = (self.src.copy_by_words(), self.dst.copy_by_words());
+        Self::new(src, self.src_port, dst, self.dst_port, self.protocol)
+    }
+
     /// Returns the tuple of the opposite direction, with source and destination swapped.
     #[inline(always)]
     #[must_use]

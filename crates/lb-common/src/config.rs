@@ -13,6 +13,9 @@ pub const FAST_PATH: &str = "FAST";
 /// Name of the `u8` global that lets flows of local pods bypass the host's network stack, see
 /// [`crate::offload`].
 pub const OFFLOAD: &str = "OFFLOAD";
+/// Name of the `u8` global that is 1 if the packets of pods and of the node's own processes are
+/// translated, see [`crate::internal`].
+pub const SERVES_INTERNAL_CLIENTS: &str = "INTERNAL_CLIENTS";
 /// Name of the `u8` global that is 1 if TCP flows keep being forwarded to a removed backend instead
 /// of being reset.
 pub const FORWARD_TO_REMOVED_BACKENDS: &str = "LEAVE_GONE";
@@ -91,9 +94,12 @@ pub const OFFLOAD_REQUEST_RING_BYTES: usize = 1 << 16;
 /// Capacity of the `SOCKET_FRONTENDS` map, which holds the frontends that are translated at the
 /// socket level: all external frontends plus the cluster IPs.
 pub const MAX_SOCKET_FRONTENDS: usize = 1 << 17;
-/// Maximum number of local sockets whose original destination is remembered for socket-level
-/// translation.
+/// Capacity of the `SOCKETS` map.
 pub const MAX_SOCKETS: usize = 1 << 16;
+/// Capacity of the `ALIASES` map: the number of frontend addresses that can have an alias.
+pub const MAX_ALIASES: usize = 1 << 14;
+/// Capacity of the `POD_VETHS` and `POD_NETNS` maps, which have an entry for each pod of the node.
+pub const MAX_PODS: usize = 1 << 12;
 /// Capacity of the `PREVIOUS_OWNERS` map, which holds the previous owner node of each VIP that has
 /// moved to this node.
 pub const MAX_PREVIOUS_OWNERS: usize = MAX_ADDRESSES;

@@ -49,7 +49,7 @@ pub struct ReverseNatData {
     pub client_tuple: Tuple,
     /// The backend that sends the replies.
     pub backend: BackendId,
-    /// Index of the flow's service, used to update the service's counters.
+    /// Index of the flow's service, for its counters, tagged with the flow's [`crate::FlowOrigin`].
     pub service_index: u32,
 }
 
@@ -219,7 +219,7 @@ pub struct FlowTuples {
     /// The tuple after NAT, as the backend receives it. Its protocol is 0 if the flow's replies are
     /// not tracked.
     pub translated: Tuple,
-    /// Index of the flow's service, used to update the service's counters.
+    /// Index of the flow's service, for its counters, tagged with the flow's [`crate::FlowOrigin`].
     pub service_index: u32,
     /// Index of the flow's reverse entry in the `REPLIES` table, or [`Self::NO_INDEX`] if it has
     /// none.

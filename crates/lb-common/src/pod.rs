@@ -3,8 +3,8 @@
 use crate::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedNextHop, Device,
     DirectToPodConnection, DryRunTrace, EvictionCounters, Frontend, FrontendMapValue,
-    HostStackConnection, NodePortState, ServiceClient, SessionAffinityEntry, Slot, SlotTable,
-    SocketKey, SocketTranslation, StatelessRevNat, TrafficCounters, Tuple, VerdictCount,
+    HostStackConnection, NodePortState, PodVeth, ServiceClient, SessionAffinityEntry, Slot,
+    SlotTable, SocketKey, SocketTranslation, StatelessRevNat, TrafficCounters, Tuple, VerdictCount,
 };
 
 macro_rules! pod {
@@ -33,6 +33,7 @@ pod!(
     CachedNextHop,
     HostStackConnection,
     NodePortState,
+    PodVeth,
     SocketTranslation,
     StatelessRevNat,
     Slot,

@@ -1,14 +1,7 @@
 //! Map types for socket-level load balancing, which translates the destination in the socket calls
 //! of the node's own processes.
 
-use crate::{Addr, BackendId, Port, addr::Family};
-
-/// Returns the address that a UDP socket is connected to while its service has no backend. It is a
-/// closed loopback port, so the kernel rejects each datagram, which matches kube-proxy's behaviour.
-#[inline(always)]
-pub const fn closed_loopback_addr_and_port(family: Family) -> (Addr, Port) {
-    (Addr::loopback(family), Port::new(1))
-}
+use crate::{Addr, BackendId, Port};
 
 /// A socket and one of its remote addresses: the key of the `SOCKETS` map, 32 bytes.
 #[repr(C)]
@@ -38,7 +31,7 @@ impl SocketKey {
 }
 
 /// The frontend that an application specified in a socket call, and the backend chosen for it: the
-/// value of the `SOCKETS` map, 24 bytes.
+/// value of the `SOCKET_PEERS` and `SOCKETS` maps, 24 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SocketTranslation {

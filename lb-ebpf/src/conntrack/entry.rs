@@ -2,8 +2,8 @@
 //! in `REPLIES` if its replies are tracked.
 
 use lb_common::{
-    BackendId, Flow, FlowState, FlowTuples, PackedTableEntry, Protocol, ReverseNatData, Tuple,
-    Verdict,
+    BackendId, Flow, FlowOrigin, FlowState, FlowTuples, PackedTableEntry, Protocol, ReverseNatData,
+    Tuple, Verdict,
     flow::{
         MAX_TIMEOUT_TICKS, can_skip_timeout_refresh, eviction_threshold_ticks_left,
         next_timeout_refresh_tick, tick_forcing_timeout_refresh, ticks_left,
@@ -309,8 +309,8 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
     let tuples = unsafe { &mut *tuples };
     // Remove the reply entry of the flow that previously used this index.
     remove_reply_entry(tuples.reply_entry_index, flow_index);
-    tuples.original = headers.tuple;
-    tuples.translated = scratch.translated;
+    tuples.original = headers.tuple.copy_by_words();
+    tuples.translated = scratch.translated.copy_by_words();
     tuples.service_index = scratch.new_flow.service_index;
     tuples.reply_entry_index = FlowTuples::NO_INDEX;
     if scratch.new_flow.tracked_directions == TrackedDirections::RequestsAndReplies as u32 {
@@ -339,10 +339,8 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
         return Err(Verdict::TupleClash);
     }
     if scratch.new_flow.flow.backend != BackendId::PREVIOUS_OWNER {
-        counters::count_new_flow(
-            scratch.new_flow.service_index,
-            scratch.new_flow.flow.backend,
-        );
+        let (_, service) = FlowOrigin::split_service_index(scratch.new_flow.service_index);
+        counters::count_new_flow(service, scratch.new_flow.flow.backend);
     }
     Ok(())
 }
@@ -375,7 +373,7 @@ fn insert_reply_entry(
     // SAFETY: a map value outlives the program run, and this CPU has locked the entry.
     let reply = unsafe { &mut *reply_data_ptr(reply_index)? };
     reply.hash = key.hash;
-    reply.client_tuple = *client_tuple;
+    reply.client_tuple = client_tuple.copy_by_words();
     reply.backend = scratch.new_flow.flow.backend;
     reply.service_index = scratch.new_flow.service_index;
     let first_word = key.fingerprint

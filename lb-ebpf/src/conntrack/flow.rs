@@ -237,7 +237,7 @@ pub fn write_dnat_tuple(
     backend: &Backend,
     mode: ForwardingMode,
 ) {
-    *translated = *client;
+    *translated = client.copy_by_words();
     if mode != ForwardingMode::Dsr {
         translated.dst = backend.addr.copy_by_words();
         translated.dst_port = backend.port;
@@ -304,6 +304,25 @@ pub fn try_prepare_flow_to_local_backend(
         counters::count_new_flow_if_syn(headers, frontend.service_index(), backend.id);
     }
     true
+}
+
+/// Prepares a new flow that gets only DNAT, and marks it for insertion into the flow table. Returns
+/// false if another flow has the same tuple after DNAT.
+#[inline(always)]
+pub fn try_prepare_dnat_flow(
+    headers: &Headers,
+    service: u32,
+    backend: &Backend,
+    now: u32,
+    scratch: &mut Scratch,
+) -> bool {
+    init_new_flow(headers, backend, false, now, scratch);
+    scratch
+        .new_flow
+        .mark_for_flow_table_insertion(TrackedDirections::RequestsAndReplies, service);
+    let translated = &mut scratch.translated;
+    write_dnat_tuple(translated, &headers.tuple, backend, ForwardingMode::Local);
+    entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch)
 }
 
 /// Prepares a new flow that is forwarded by direct server return, and marks it for insertion into
@@ -435,6 +454,17 @@ pub fn lookup_reply_flow(
     translated: &mut Tuple,
 ) -> Option<(u32, BackendId)> {
     let reply_entry = entry::find_reply_entry(&headers.tuple)?;
+    refresh_flow_of_reply(&reply_entry, headers, now, translated)
+}
+
+/// Refreshes the flow of a reply that has matched `reply_entry`, as [`lookup_reply_flow`] does.
+#[inline(always)]
+pub fn refresh_flow_of_reply(
+    reply_entry: &entry::ReverseNatMatch,
+    headers: &Headers,
+    now: u32,
+    translated: &mut Tuple,
+) -> Option<(u32, BackendId)> {
     let flags = headers.tcp_flags;
     if !reply_entry.was_timeout_recently_refreshed(now) || tcp_flag::changes_tcp_state(flags) {
         let (found, tuples) = entry::find_flow_by_reply(&headers.tuple)?;

@@ -3,4 +3,5 @@
 pub mod fib;
 pub mod gue;
 pub mod next_hop_cache;
+pub mod node_veth;
 pub mod offload;

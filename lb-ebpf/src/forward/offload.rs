@@ -11,16 +11,23 @@ use lb_common::{
 
 use crate::{
     forward::next_hop_cache,
-    maps::{BYPASS_REQUESTS, DEVICES, HASH_SECRET, OFFLOAD, OFFLOADS, POD_VETH_COUNT},
+    maps::{BYPASS_REQUESTS, DEVICES, HASH_SECRET, OFFLOAD, OFFLOADS, POD_VETH_COUNT, POD_VETHS},
     packet::{frame::Context, headers::Headers, protocol::ETH_HEADER_LEN, simple::FastPathPacket},
     support::block,
 };
 
 /// Returns whether pod traffic may skip the host's network stack: the feature is enabled, and at
-/// least one pod's veth has Naru's programs attached.
+/// least one pod's veth allows it.
 #[inline(always)]
 pub fn is_host_stack_bypass_enabled() -> bool {
     OFFLOAD.load() != 0 && POD_VETH_COUNT.get(0).is_some_and(|count| *count != 0)
+}
+
+/// Returns whether the pod veth on which the program runs allows its packets to skip the stack.
+#[inline(always)]
+pub fn may_pod_bypass_stack(ctx: Context<'_>) -> bool {
+    // SAFETY: only one word is read.
+    unsafe { POD_VETHS.get(ctx.ifindex) }.is_some_and(|veth| veth.may_bypass_stack != 0)
 }
 
 /// Returns the hash of a tuple and a pointer to its entry in `OFFLOADS`. Each direction of a flow
@@ -105,10 +112,18 @@ pub fn learn_bypass_next_hop(ctx: Context<'_>, headers: &Headers, to_pod: bool) 
 /// connection has not been allowed to bypass the stack yet.
 #[inline(always)]
 pub fn clear_bypass_entry_on_syn(packet: &FastPathPacket) {
-    if !is_host_stack_bypass_enabled() || packet.tcp_flags & tcp_flag::SYN == 0 {
+    if packet.tcp_flags & tcp_flag::SYN != 0 {
+        clear_bypass_entry(&packet.tuple);
+    }
+}
+
+/// Makes the packets with this tuple go through the host stack again.
+#[inline(always)]
+pub fn clear_bypass_entry(tuple: &Tuple) {
+    if !is_host_stack_bypass_enabled() {
         return;
     }
-    if let Some((key, entry_ptr)) = locate_bypass_cache_entry(&packet.tuple) {
+    if let Some((key, entry_ptr)) = locate_bypass_cache_entry(tuple) {
         // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
         if unsafe { entry_ptr.read_volatile() }.belongs_to_flow(key) {
             // SAFETY: the pointer is to a map value, and readers detect a half-written entry.

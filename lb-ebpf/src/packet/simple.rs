@@ -107,6 +107,17 @@ pub fn parse_ip_header(ctx: Context<'_>) -> Option<FastPathIpHeader> {
         .then_some(network)
 }
 
+/// Returns the destination address of any IP packet without VLAN tags.
+#[inline(always)]
+pub fn read_destination(view: PacketView<'_>) -> Option<Addr> {
+    let offset = |family| ETH_HEADER_LEN + address_offsets(family).1;
+    match view.load::<u16>(12)? {
+        ETHERTYPE_IPV4 => view.load(offset(Family::V4)).map(Addr::from_v4_word),
+        ETHERTYPE_IPV6 => view.load(offset(Family::V6)).map(Addr::from_words),
+        _ => None,
+    }
+}
+
 /// Parses the ports and flags of a TCP or UDP header. Returns `None` if the header is truncated or
 /// its length is invalid.
 #[inline(always)]

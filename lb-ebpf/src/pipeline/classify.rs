@@ -2,8 +2,8 @@
 //! node.
 
 use lb_common::{
-    AddressRoles, Frontend, FrontendMapValue, Hook, NodePortState, Port, Protocol, Tuple, Verdict,
-    flow::tcp_flag, path_probe,
+    AddressRoles, FlowOrigin, Frontend, FrontendMapValue, Hook, NodePortState, Port, Protocol,
+    Tuple, Verdict, flow::tcp_flag, path_probe,
 };
 
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
     service::affinity,
     support::{
         counters,
-        plan::{PacketPlan, SlowPathStep, verdict_when_no_service_matches},
+        plan::{PacketPlan, SlowPathStep, plan_return_to_client, verdict_when_no_service_matches},
         scratch::{IngressClassification, Scratch, StatsDirection, TrackedDirections},
         trace,
     },
@@ -81,21 +81,20 @@ pub fn classify_ingress(
             if usage.receives_snat_replies()
                 && can_rewrite
                 && !ctx.is_dsr_from_peer()
-                && let Some((service, backend)) =
+                && let Some((tagged_service, backend)) =
                     flow::lookup_reply_flow(headers, now, &mut scratch.translated)
             {
                 if path_probe::is_reserved_for_synthetic_probes(scratch.translated.dst_port) {
                     return Err(Verdict::EchoReply);
                 }
+                let (origin, service) = FlowOrigin::split_service_index(tagged_service);
                 scratch.route_dst = scratch.translated.dst;
                 scratch.pending_stats.set_service_and_backend(
                     StatsDirection::Reply,
                     service,
                     backend,
                 );
-                return Ok(
-                    SlowPathStep::RewriteAndForward.into_plan_with_verdict(Verdict::ReplyNat)
-                );
+                return plan_return_to_client(ctx.hook, origin, Verdict::ReplyNat);
             }
             if usage.contains(AddressRoles::VIP) {
                 let frontend = Frontend::new(

@@ -4,7 +4,7 @@
 use lb_common::{ForwardingMode, Hook, Verdict};
 
 use crate::{
-    forward::{fib, gue, next_hop_cache},
+    forward::{fib, gue, next_hop_cache, node_veth},
     packet::{
         frame::Frame,
         headers::{Headers, PayloadKind},
@@ -37,7 +37,9 @@ pub fn execute_plan<F: Frame>(
         fib::route_response_to_client(frame.context(), headers, scratch)?;
     }
     match plan.next_step {
-        SlowPathStep::RewriteAndPass | SlowPathStep::RewriteAndForward => {
+        SlowPathStep::RewriteAndPass
+        | SlowPathStep::RewriteAndForward
+        | SlowPathStep::RewriteAndDeliverToNode => {
             let decrement_ttl = plan.next_step == SlowPathStep::RewriteAndForward;
             scratch.rev_nat_applied = (F::HOOK == Hook::TcEgress).into();
             if headers.payload_kind == PayloadKind::IcmpError {
@@ -48,6 +50,12 @@ pub fn execute_plan<F: Frame>(
                 if F::HOOK == Hook::TcEgress {
                     gue::clamp_mss_for_tunnel(frame, headers);
                 }
+            }
+            if F::HOOK == Hook::TcIngress && plan.next_step == SlowPathStep::RewriteAndDeliverToNode
+            {
+                frame.pop_vlan_tags(headers)?;
+                *action = node_veth::deliver_to_stack(frame)?;
+                return Ok(plan.verdict);
             }
             if !decrement_ttl {
                 *action = F::PASS;

@@ -4,7 +4,7 @@
 
 use aya_ebpf::{bindings::xdp_action, programs::TcContext};
 use lb_common::{
-    Addr, Backend, BackendId, CachedDevice, Flow, FlowState, ForwardingMode, Frontend,
+    Addr, Backend, BackendId, CachedDevice, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend,
     FrontendMapValue, Hook, Port, Verdict,
     device::{packed_dsr_source_mac, packed_mac_has_dsr_prefix},
     filter,
@@ -239,6 +239,10 @@ fn reverse_nat_remote_backend_reply(
         return None;
     }
     let reply_entry = entry::find_reply_entry(&packet.tuple)?;
+    let (origin, _) = FlowOrigin::split_service_index(reply_entry.rev_nat_data.service_index);
+    if origin != FlowOrigin::External {
+        return None;
+    }
     let now = flow::flow_clock_now();
     if !reply_entry.was_timeout_recently_refreshed(now) {
         let (found, _) = entry::find_flow_by_reply(&packet.tuple)?;
@@ -448,6 +452,9 @@ pub fn redirect_from_pod<F: Frame>(frame: &mut F) -> Option<i32> {
         return None;
     }
     let next_hop = offload::lookup_bypass_next_hop(frame.context(), &packet)?;
+    if !offload::may_pod_bypass_stack(frame.context()) {
+        return None;
+    }
     reverse_nat_local_backend_reply(frame, &packet, true)?;
     let scratch = Scratch::for_hook(F::HOOK).ok()?;
     scratch.dst_and_src_macs = [next_hop.dst_mac, next_hop.src_mac].map(|mac| {
@@ -466,7 +473,7 @@ pub fn learn_path_to_pod(ctx: Context<'_>) -> Option<()> {
     let packet = parse_local_backend_packet(ctx, |network| network.dst)?;
     if packet.changes_tcp_state() {
         offload::clear_bypass_entry_on_syn(&packet);
-    } else if offload::is_from_attached_interface(ctx) {
+    } else if offload::is_from_attached_interface(ctx) && offload::may_pod_bypass_stack(ctx) {
         let headers = Headers::for_hook(Hook::TcEgress).ok()?;
         packet.copy_to_headers(headers);
         offload::learn_bypass_next_hop(ctx, headers, true)?;

@@ -3,6 +3,7 @@
 pub mod classify;
 pub mod emit;
 pub mod fast_path;
+pub mod internal_path;
 pub mod pod_ip_ingress;
 pub mod slow_path;
 pub mod stage;

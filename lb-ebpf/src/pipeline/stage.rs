@@ -45,7 +45,7 @@ const NO_RESULT: u32 = 0xff;
 /// Packs a pipeline stage's result into the integer that a global BPF function can return: the
 /// verdict in bits 0–7 and the next step in bits 8–15.
 #[inline(always)]
-fn encode_outcome(outcome: Result<PacketPlan, Verdict>) -> u32 {
+pub fn encode_outcome(outcome: Result<PacketPlan, Verdict>) -> u32 {
     match outcome {
         Ok(PacketPlan { next_step, verdict }) => (next_step as u32) << 8 | verdict as u32,
         Err(verdict) => NO_RESULT << 8 | verdict as u32,
@@ -53,7 +53,7 @@ fn encode_outcome(outcome: Result<PacketPlan, Verdict>) -> u32 {
 }
 
 #[inline(always)]
-fn decode_outcome(encoded: u32) -> Result<PacketPlan, Verdict> {
+pub fn decode_outcome(encoded: u32) -> Result<PacketPlan, Verdict> {
     let verdict = encoded & 0xff;
     if verdict >= Verdict::COUNT as u32 {
         return Err(Verdict::EmitFailed);
@@ -97,7 +97,7 @@ fn decode_status(encoded: u32) -> Result<(), Verdict> {
 /// Makes the context pointer appear used. The compiler would otherwise omit the argument, but the
 /// verifier requires it.
 #[inline(always)]
-fn mark_as_used<T>(raw: *mut T) -> *mut T {
+pub fn mark_as_used<T>(raw: *mut T) -> *mut T {
     let mut raw = raw;
     // SAFETY: the instruction copies a register onto itself.
     unsafe { core::arch::asm!("{0} = {0}", inout(reg) raw, options(nostack)) };
@@ -215,6 +215,41 @@ pub fn try_redirect_to_pod(ctx: Context<'_>) -> Option<i32> {
 extern "C" fn naru_tc_redirect_to_pod(raw: *mut __sk_buff) -> u32 {
     let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
     fast_path::redirect_to_pod(frame).map_or(NO_RESULT, |action| action as u32)
+}
+
+/// Redirects a pod's reply to an external client straight to the uplink. Returns the TC action, or
+/// `None` if the packet must go through the host stack.
+#[inline(always)]
+pub fn try_redirect_from_pod(ctx: Context<'_>) -> Option<i32> {
+    if !offload::is_host_stack_bypass_enabled() {
+        return None;
+    }
+    let action = naru_tc_redirect_from_pod(ctx.raw.cast());
+    (action != NO_RESULT).then_some(action as i32)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_tc_redirect_from_pod(raw: *mut __sk_buff) -> u32 {
+    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+    fast_path::redirect_from_pod(frame).map_or(NO_RESULT, |action| action as u32)
+}
+
+/// Learns the next hop of a packet that the host stack delivers to a pod, for host bypass.
+#[inline(always)]
+pub fn learn_path_to_pod(ctx: Context<'_>) {
+    if offload::is_host_stack_bypass_enabled() {
+        naru_tc_learn_path_to_pod(ctx.raw.cast());
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_tc_learn_path_to_pod(raw: *mut __sk_buff) -> u32 {
+    let frame = TcFrame::<true>::from_ethernet(TcContext::new(raw));
+    fast_path::learn_path_to_pod(frame.context())
+        .is_some()
+        .into()
 }
 
 /// Runs the TC egress fast path if it is enabled. Returns the TC action, or `None` if the packet
@@ -521,14 +556,15 @@ fn write_control_packet<F: Frame>(
         SlowPathStep::SendEchoReply => icmp::write_echo_reply(frame, headers),
         SlowPathStep::Refuse => refuse::write_reset_or_port_unreachable(frame, headers),
         SlowPathStep::SendPacketTooBig => refuse::write_packet_too_big(frame, headers, scratch),
-        SlowPathStep::RewriteAndPass | SlowPathStep::RewriteAndForward => {
-            icmp::translate_icmp_error(
-                frame,
-                headers,
-                scratch,
-                step == SlowPathStep::RewriteAndForward,
-            )
-        }
+        SlowPathStep::RewriteAndPass
+        | SlowPathStep::RewriteAndForward
+        | SlowPathStep::RewriteAndReflect
+        | SlowPathStep::RewriteAndDeliverToNode => icmp::translate_icmp_error(
+            frame,
+            headers,
+            scratch,
+            step == SlowPathStep::RewriteAndForward,
+        ),
         _ => Ok(()),
     }
 }

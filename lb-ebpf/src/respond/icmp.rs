@@ -5,8 +5,8 @@
 //! and the quoted headers are translated.
 
 use lb_common::{
-    Addr, AddressRoles, BackendId, Family, Flow, FlowState, ForwardingMode, Protocol, Tuple,
-    Verdict, checksum::ChecksumDelta,
+    Addr, AddressRoles, BackendId, Family, Flow, FlowOrigin, FlowState, ForwardingMode, Protocol,
+    Tuple, Verdict, checksum::ChecksumDelta,
 };
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     },
     service::{new_flow, slots},
     support::{
-        plan::{PacketPlan, SlowPathStep, verdict_when_no_service_matches},
+        plan::{PacketPlan, SlowPathStep, plan_return_to_client, verdict_when_no_service_matches},
         scratch::Scratch,
     },
 };
@@ -127,9 +127,8 @@ fn plan_icmp_error_for_tracked_flow(
     scratch.translated.src = tuples.original.dst;
     scratch.translated.dst = tuples.original.src;
     scratch.route_dst = tuples.original.src;
-    Ok(Some(
-        SlowPathStep::RewriteAndForward.into_plan_with_verdict(Verdict::ErrorReply),
-    ))
+    let (origin, _) = FlowOrigin::split_service_index(tuples.service_index);
+    plan_return_to_client(ctx.hook, origin, Verdict::ErrorReply).map(Some)
 }
 
 /// Decides how to translate an ICMP error about a flow that has no flow entry, whose backend

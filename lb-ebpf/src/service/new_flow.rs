@@ -174,7 +174,7 @@ fn plan_forward_to_backend(backend: &Backend, mode: u32, scratch: &mut Scratch) 
 
 /// Returns the action that refuses a packet with a TCP reset or an ICMP port unreachable error.
 #[inline(always)]
-fn plan_reset_or_port_unreachable(headers: &Headers) -> PacketPlan {
+pub fn plan_reset_or_port_unreachable(headers: &Headers) -> PacketPlan {
     SlowPathStep::Refuse.into_plan_with_verdict(if headers.is_tcp() {
         Verdict::RefusedReset
     } else {
@@ -419,7 +419,7 @@ pub fn new_local_flow(headers: &Headers, scratch: &mut Scratch) -> Result<Packet
 /// Returns the backend for a new flow: the override from session affinity or a recent table change
 /// if there is one, and otherwise the backend in the selected Maglev or round-robin slot.
 #[inline(always)]
-fn resolve_selected_backend(
+pub fn resolve_selected_backend(
     table: SlotTable,
     selection: &BackendSelection,
 ) -> Option<&'static Backend> {
@@ -594,7 +594,7 @@ fn is_from_backend_node(
 /// Returns the SNAT address and port range for a new flow: those of the interface that routes to
 /// the backend, or the VIP itself if its services ask for that.
 #[inline(always)]
-fn select_snat_source(
+pub fn select_snat_source(
     ctx: Context<'_>,
     headers: &Headers,
     backend: &Backend,

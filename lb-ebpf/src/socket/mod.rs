@@ -1,5 +1,4 @@
 //! Programs that act on the sockets of the node and its pods.
 
-pub mod source_ranges;
 pub mod steer;
 pub mod translate;

@@ -1,28 +1,37 @@
-//! Socket-level load balancing for clients on the node and in its pods. The destination is
-//! translated once, at `connect`, so their packets need no translation on the uplink.
+//! The socket programs, for clients whose packets pass no pod veth with Naru's programs: the node's
+//! own processes, and pods that have started while the agent was down.
 //!
-//! An unconnected UDP socket passes an address with every datagram. Each datagram goes to the same
-//! backend as the previous one, and replies are reported as coming from the frontend.
+//! A TCP socket is connected straight to a backend. A UDP socket must follow its Service, and source
+//! ranges need the source address of a packet. These sockets get the frontend's alias instead, which
+//! leads their packets to the node veth. The application always sees the frontend as its peer.
 
 use aya_ebpf::{
     EbpfContext,
+    btf_maps::SkStorage,
     helpers::generated::{
-        bpf_get_netns_cookie, bpf_get_prandom_u32, bpf_get_socket_cookie, bpf_set_retval,
+        bpf_get_netns_cookie, bpf_get_prandom_u32, bpf_get_socket_cookie, bpf_ktime_get_ns,
+        bpf_set_retval,
     },
-    macros::cgroup_sock_addr,
+    macros::{btf_map, cgroup_sock_addr},
     programs::SockAddrContext,
 };
 use lb_common::{
-    Addr, Backend, BackendId, Family, Frontend, Port, Protocol, SocketKey, SocketTranslation, hash,
-    socket,
+    Addr, Backend, Family, Frontend, Port, Protocol, SocketKey, SocketTranslation, hash,
+    internal::PodCoverage,
 };
 
 use crate::{
     conntrack::flow,
-    maps::{NODE, SOCKET_FRONTENDS, SOCKETS},
+    forward::node_veth,
+    internal::frontend::{self, FrontendKind},
+    maps::{NODE, POD_COVERAGE, POD_NETNS, SOCKETS},
     service::{affinity, slots},
     support::counters,
 };
+
+/// The frontend of each TCP socket that is connected straight to a backend.
+#[btf_map]
+static SOCKET_PEERS: SkStorage<SocketTranslation> = SkStorage::new();
 
 /// Number of slots tried when selecting a backend. A backend may be removed after its slot was
 /// read.
@@ -52,12 +61,12 @@ fn naru_connect6(ctx: SockAddrContext) -> i32 {
 
 #[cgroup_sock_addr(sendmsg4)]
 fn naru_sendmsg4(ctx: SockAddrContext) -> i32 {
-    SockAddrSyscall::new(ctx, Family::V4).handle_sendmsg()
+    SockAddrSyscall::new(ctx, Family::V4).translate_destination(false)
 }
 
 #[cgroup_sock_addr(sendmsg6)]
 fn naru_sendmsg6(ctx: SockAddrContext) -> i32 {
-    SockAddrSyscall::new(ctx, Family::V6).handle_sendmsg()
+    SockAddrSyscall::new(ctx, Family::V6).translate_destination(false)
 }
 
 #[cgroup_sock_addr(recvmsg4)]
@@ -72,12 +81,12 @@ fn naru_recvmsg6(ctx: SockAddrContext) -> i32 {
 
 #[cgroup_sock_addr(getpeername4)]
 fn naru_getpeername4(ctx: SockAddrContext) -> i32 {
-    SockAddrSyscall::new(ctx, Family::V4).report_frontend_as_peer()
+    SockAddrSyscall::new(ctx, Family::V4).handle_getpeername()
 }
 
 #[cgroup_sock_addr(getpeername6)]
 fn naru_getpeername6(ctx: SockAddrContext) -> i32 {
-    SockAddrSyscall::new(ctx, Family::V6).report_frontend_as_peer()
+    SockAddrSyscall::new(ctx, Family::V6).handle_getpeername()
 }
 
 impl SockAddrSyscall {
@@ -147,15 +156,26 @@ impl SockAddrSyscall {
         unsafe { bpf_get_netns_cookie(self.ctx.as_ptr()) }
     }
 
-    /// Returns the index of the service that has this address and port as a frontend.
+    /// Returns whether the socket is in a pod whose veth has the TC programs.
+    ///
+    /// A socket program cannot see interfaces, so it compares the time of the namespace's first
+    /// call with the agent's report.
     #[inline(always)]
-    fn lookup_service(&self, addr: &Addr, port: Port) -> Option<u32> {
-        // In a pod, the loopback address is the pod's own and does not reach node ports.
-        if *addr == Addr::loopback(addr.family()) && self.netns_cookie() != NODE.load() {
-            return None;
+    fn is_in_covered_pod(&self) -> bool {
+        let cookie = self.netns_cookie();
+        if cookie == NODE.load() {
+            return false;
         }
+        let coverage = PodCoverage(POD_COVERAGE.get(0).copied().unwrap_or_default());
+        // SAFETY: the helper takes no arguments.
+        let now = unsafe { bpf_ktime_get_ns() };
         // SAFETY: the value is one word, so it cannot be torn.
-        unsafe { SOCKET_FRONTENDS.get(Frontend::new(*addr, port, self.ip_protocol())) }.copied()
+        if let Some(&first_seen) = unsafe { POD_NETNS.get(cookie) } {
+            return coverage.covers_pod(first_seen, now);
+        }
+        // If the insert fails, the next call repeats it.
+        let _ = POD_NETNS.insert(cookie, now, 0);
+        coverage.covers_pod(now, now)
     }
 
     /// Selects a backend for a new flow. Session affinity identifies the client by its network
@@ -206,78 +226,80 @@ impl SockAddrSyscall {
         DENY
     }
 
-    /// Redirects the socket call from the frontend `addr` and `port` to a backend.
     #[inline(always)]
-    fn redirect_to_backend(&self, backend: &Backend, addr: Addr, port: Port) -> i32 {
-        self.set_destination(
-            (backend.addr, backend.port),
-            &SocketTranslation::new(addr, port, backend.id),
-        )
+    fn handle_connect(&self) -> i32 {
+        // SAFETY: the pointer is this program's context. Only a socket that is connected for the
+        // second time has a value to delete.
+        let _ = unsafe { SOCKET_PEERS.delete((*self.ctx.sock_addr).__bindgen_anon_1.sk) };
+        self.translate_destination(self.ip_protocol() == Protocol::Tcp as u8)
     }
 
-    /// Rewrites the call's destination, and stores the `original` frontend so that `recvmsg` and
-    /// `getpeername` can report it.
+    /// Replaces a frontend in the destination of the call with a backend or with its alias.
     #[inline(always)]
-    fn set_destination(&self, (addr, port): (Addr, Port), original: &SocketTranslation) -> i32 {
-        // If the insert fails, the call still succeeds, but the application sees the translated
-        // address.
-        let _ = SOCKETS.insert(&self.socket_map_key(addr, port), original, 0);
-        self.set_peer_address(&addr, port);
+    fn translate_destination(&self, is_tcp: bool) -> i32 {
+        if self.is_in_covered_pod() {
+            return ALLOW;
+        }
+        let (addr, port) = self.peer_address();
+        let frontend = Frontend::new(addr, port, self.ip_protocol());
+        let Some((service, kind)) = frontend::lookup_internal_service(&frontend) else {
+            return ALLOW;
+        };
+        let has_source_ranges = match kind {
+            FrontendKind::External(value) => value.has_source_ranges(),
+            // In a pod, the loopback address is the pod's own and does not reach node ports.
+            FrontendKind::Loopback if self.netns_cookie() != NODE.load() => return ALLOW,
+            FrontendKind::ClusterIp if frontend::has_bound_socket(self.ctx.as_ptr(), &frontend) => {
+                return ALLOW;
+            }
+            FrontendKind::Loopback | FrontendKind::ClusterIp => false,
+        };
+        // A traffic policy that leaves this node without backends drops packets instead of refusing.
+        let is_dropped = slots::lookup_slot_table(service).has_only_remote_backends();
+        if is_tcp && !has_source_ranges && !is_dropped {
+            return self.connect_to_backend(&frontend, service);
+        }
+        if node_veth::read_node_veth().stack_end != 0
+            && let Some(alias) = frontend::assign_alias(&frontend.addr)
+        {
+            self.set_peer_address(&alias, port);
+        }
         ALLOW
     }
 
     #[inline(always)]
-    fn handle_connect(&self) -> i32 {
-        let (addr, port) = self.peer_address();
-        let Some(service) = self.lookup_service(&addr, port) else {
-            return ALLOW;
+    fn connect_to_backend(&self, frontend: &Frontend, service: u32) -> i32 {
+        let Some(backend) = self.select_backend(service) else {
+            return self.fail_with_econnrefused();
         };
-        match self.select_backend(service) {
-            Some(backend) => self.redirect_to_backend(backend, addr, port),
-            None if self.ip_protocol() == Protocol::Udp as u8 => {
-                let peer = SocketTranslation::new(addr, port, BackendId::NONE);
-                self.set_destination(socket::closed_loopback_addr_and_port(addr.family()), &peer)
+        let mut peer = SocketTranslation::new(frontend.addr, frontend.port, backend.id);
+        // SAFETY: the context has a socket. Without memory for the value, the call still succeeds,
+        // but `getpeername` reports the backend.
+        unsafe { SOCKET_PEERS.get_or_insert_ptr_mut(&self.ctx, Some(&mut peer)) };
+        self.set_peer_address(&backend.addr, backend.port);
+        ALLOW
+    }
+
+    #[inline(always)]
+    fn handle_getpeername(&self) -> i32 {
+        // SAFETY: the context has a socket, and only `connect` writes its value.
+        match unsafe { SOCKET_PEERS.get_ptr_mut(&self.ctx).as_ref() } {
+            Some(peer) => {
+                self.set_peer_address(&peer.addr, peer.port);
+                ALLOW
             }
-            None => self.fail_with_econnrefused(),
+            None => self.report_frontend_as_peer(),
         }
     }
 
-    #[inline(always)]
-    fn handle_sendmsg(&self) -> i32 {
-        let (addr, port) = self.peer_address();
-        let Some(service) = self.lookup_service(&addr, port) else {
-            return ALLOW;
-        };
-        let frontend_key = self.socket_map_key(addr, port);
-        // SAFETY: only this socket writes the entry.
-        let last_backend = unsafe { SOCKETS.get(&frontend_key) }.map(|peer| peer.backend);
-        let last_backend = last_backend
-            .and_then(flow::lookup_backend)
-            .filter(|backend| backend.accepts_new_flows != 0);
-        let backend = match last_backend {
-            Some(backend) => backend,
-            None => {
-                let Some(backend) = self.select_backend(service) else {
-                    return self.fail_with_econnrefused();
-                };
-                let _ = SOCKETS.insert(
-                    &frontend_key,
-                    &SocketTranslation::new(addr, port, backend.id),
-                    0,
-                );
-                backend
-            }
-        };
-        self.redirect_to_backend(backend, addr, port)
-    }
-
-    /// Replaces a backend's address with the original frontend's in the result of `recvmsg` or
-    /// `getpeername`.
+    /// Replaces an alias with its frontend address in the result of `recvmsg` or `getpeername`.
     #[inline(always)]
     fn report_frontend_as_peer(&self) -> i32 {
         let (addr, port) = self.peer_address();
-        // SAFETY: only this socket writes the entry.
-        if let Some(peer) = unsafe { SOCKETS.get(&self.socket_map_key(addr, port)) } {
+        if let Some(frontend_addr) = frontend::resolve_alias(&addr) {
+            self.set_peer_address(frontend_addr, port);
+        // SAFETY: no program writes the entries.
+        } else if let Some(peer) = unsafe { SOCKETS.get(&self.socket_map_key(addr, port)) } {
             self.set_peer_address(&peer.addr, peer.port);
         }
         ALLOW

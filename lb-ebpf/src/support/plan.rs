@@ -1,6 +1,6 @@
 //! The plan that each slow path stage returns to say what happens to the packet next.
 
-use lb_common::{AddressRoles, Verdict};
+use lb_common::{AddressRoles, FlowOrigin, Hook, Verdict};
 
 /// The next processing step for a packet, and the verdict to count if that step is the last.
 #[derive(Clone, Copy)]
@@ -18,6 +18,10 @@ pub struct PacketPlan {
 pub enum SlowPathStep {
     /// Look up the flow of a client's packet to find its backend.
     LookupFlow,
+    /// Look up the flow of a packet from a pod or the node, which may be a backend's reply.
+    LookupReply,
+    /// Find the service for a packet from a pod or the node that belongs to no flow.
+    MatchFrontend,
     /// Handle a packet addressed directly to a local backend's pod IP, leaving it unchanged if
     /// possible.
     HandlePodIp,
@@ -36,6 +40,11 @@ pub enum SlowPathStep {
     RewriteAndPass,
     /// Rewrite the packet to its translated tuple and forward it to the next hop.
     RewriteAndForward,
+    /// Rewrite the packet to its translated tuple and send it back to the pod that it came from.
+    RewriteAndReflect,
+    /// Rewrite the packet to its translated tuple and deliver it to the host stack through the node
+    /// veth.
+    RewriteAndDeliverToNode,
     /// Forward the packet unchanged to another Naru node, for direct server return.
     ForwardDsr,
     /// Encapsulate the packet in GUE and send it to a Naru node behind a router.
@@ -80,6 +89,24 @@ impl SlowPathStep {
             verdict,
         }
     }
+}
+
+/// Returns the plan for a packet that arrives from a remote backend, or from a router on the way to
+/// it, for the client of a flow with this `origin`.
+#[inline(always)]
+pub fn plan_return_to_client(
+    hook: Hook,
+    origin: FlowOrigin,
+    verdict: Verdict,
+) -> Result<PacketPlan, Verdict> {
+    let step = match origin {
+        FlowOrigin::External => SlowPathStep::RewriteAndForward,
+        // The pod's veth applies reverse NAT.
+        FlowOrigin::Pod => return Err(Verdict::NotOurs),
+        FlowOrigin::Node if hook == Hook::Xdp => return Err(Verdict::LeftToTc),
+        FlowOrigin::Node => SlowPathStep::RewriteAndDeliverToNode,
+    };
+    Ok(step.into_plan_with_verdict(verdict))
 }
 
 /// Returns the verdict for a packet to one of Naru's addresses that matches no service:

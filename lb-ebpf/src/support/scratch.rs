@@ -3,8 +3,8 @@
 
 use aya_ebpf::{bindings::bpf_fib_lookup, btf_maps::PerCpuArray, macros::btf_map};
 use lb_common::{
-    Addr, AddressRoles, ArpNdpResponderKey, BackendId, Flow, FrontendMapValue, Hook, NodePortState,
-    Port, Tuple, Verdict, hash,
+    Addr, AddressRoles, ArpNdpResponderKey, BackendId, Flow, Frontend, FrontendMapValue, Hook,
+    NodePortState, Port, SnatSource, Tuple, Verdict, hash,
 };
 
 use crate::{
@@ -58,6 +58,20 @@ pub struct Scratch {
     pub dst_and_src_macs: [[u8; 6]; 2],
     /// The parameters and result of `bpf_fib_lookup`.
     pub fib: bpf_fib_lookup,
+    /// The state of the stages for pods and the node's own processes.
+    pub internal: InternalClient,
+}
+
+/// The facts about a packet that a pod or one of the node's own processes has sent.
+pub struct InternalClient {
+    /// The veth that the packet came from: a [`lb_common::FlowOrigin`] as its discriminant.
+    pub origin: u32,
+    /// 1 if the packet's flow cannot keep its source port.
+    pub needs_other_port: u32,
+    /// The packet's destination, with an alias replaced by the address that it stands for.
+    pub frontend: Frontend,
+    /// The source address and port range of a new flow that cannot keep its own.
+    pub source: SnatSource,
 }
 
 /// The facts that ingress classification has gathered about a packet to one of Naru's addresses.
@@ -99,7 +113,7 @@ pub struct NewFlow {
     pub flow: Flow,
     /// The directions in which the flow is tracked: a [`TrackedDirections`] as its discriminant.
     pub tracked_directions: u32,
-    /// Index of the service that the flow belongs to.
+    /// Index of the service that the flow belongs to, tagged with its [`lb_common::FlowOrigin`].
     pub service_index: u32,
     /// Index in `FLOWS` of an older flow that has the same reply tuple and must be evicted, or
     /// `u32::MAX` if there is none.

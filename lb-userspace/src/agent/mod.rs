@@ -76,7 +76,8 @@ pub struct Options {
     pub interfaces: Vec<InterfaceSelector>,
     /// The XDP attach mode to use on the interfaces.
     pub attach_mode: AttachMode,
-    /// The cgroup whose processes get socket-level load balancing. `None` disables that feature.
+    /// The cgroup whose processes reach services from the node. With `None`, neither they nor the
+    /// pods are served.
     pub socket_lb_cgroup: Option<PathBuf>,
     /// Handle to the task that detects whether kube-proxy runs on this node. `None` if the source
     /// is not a Kubernetes cluster.
@@ -253,6 +254,8 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
                 // Clients get no answer until another node takes over, so do not wait for the batch.
                 if changes.carrier_lost {
                     state.reconcile().await;
+                } else if changes.links {
+                    state.on_link_change().await;
                 }
             }
             () = wait_for_membership_change(&mut state.gossip.membership) => state.on_membership_change().await,
@@ -294,6 +297,7 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
         }
     }
     notify_systemd(NotifyState::Stopping);
+    state.datapath.stop_covering_new_pods();
     state.hand_over_vips_and_leave_cluster().await;
     state.set_arp_responder_deadline_at_exit();
     if let Some(hook) = state.notify_hook.take() {

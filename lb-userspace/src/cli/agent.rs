@@ -108,8 +108,8 @@ pub(super) struct Args {
     /// connections that the stack has accepted, or always through the stack
     #[arg(long, value_name = "WAY", default_value = "auto")]
     local_path: StackBypassMode,
-    /// Also load-balance the connections of local processes and pods in this cgroup (version 2), at
-    /// the socket level. Use /sys/fs/cgroup for all processes, also on a host with hybrid cgroups
+    /// Also serve this node's pods, and its own processes in this cgroup (version 2), at cluster IPs
+    /// and all other frontends. Use /sys/fs/cgroup for all processes, also with hybrid cgroups
     #[arg(long, value_name = "DIR")]
     cgroup: Option<PathBuf>,
     /// This node's name in Kubernetes [default: the host's name]
@@ -335,6 +335,7 @@ impl Args {
                 connection_drain_period: Duration::from_secs(self.drain_window),
                 tc_attach_mode: self.tc,
                 stack_bypass_mode: self.local_path,
+                serves_internal_clients: self.cgroup.is_some(),
                 log_packets: self.log_packets,
             },
         })

@@ -1,5 +1,4 @@
-//! Helpers for clients on the node and in its pods, which are served by socket-level load balancing
-//! (cgroup hooks).
+//! Helpers for clients on the node and in its pods, which an agent with `--cgroup` serves.
 
 use std::net::Ipv4Addr;
 
@@ -15,10 +14,15 @@ pub struct CgroupScene {
 
 impl CgroupScene {
     pub fn new() -> Self {
-        let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
+        Self::with_topology(Topology::three_nodes_five_pods(), &[])
+    }
+
+    /// Starts a scene with the given topology and extra agent arguments.
+    pub fn with_topology(topology: Topology, args: &[&str]) -> Self {
+        let (lab, manifests) = scene::build_lab(topology);
         let cgroup = lab.create_cgroup(NODE).unwrap();
         let path = cgroup.path().display().to_string();
-        let scene = Scene::start_agent(lab, manifests, &["--cgroup", &path]);
+        let scene = Scene::start_agent(lab, manifests, &[&["--cgroup", &path], args].concat());
         Self { scene, cgroup }
     }
 

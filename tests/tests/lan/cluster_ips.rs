@@ -1,4 +1,4 @@
-//! Cluster IPs, which are reachable only from sockets of the node and its pods, and the effect of
+//! Cluster IPs, which are reachable only from the node and its pods, and the effect of
 //! the internal and external traffic policies on those clients.
 
 use std::{io::ErrorKind, net::Ipv4Addr, time::Duration};
@@ -10,8 +10,8 @@ use crate::{
     cgroup::CgroupScene,
     probe,
     scene::{
-        NODE_ADDRESS, NetNs, Scene, TCP_SERVICE, URL, VIP, assert_round_robin, assert_same_pods,
-        find_row, json_rows, wait_until,
+        CLIENT_ADDRESS, NODE_ADDRESS, NetNs, Scene, TCP_SERVICE, URL, VIP, assert_round_robin,
+        assert_same_pods, find_row, json_rows, wait_until,
     },
 };
 
@@ -82,8 +82,8 @@ fn a_cluster_ip_is_reachable_from_the_node_and_its_pods_but_not_from_the_lan() {
     let timeout = Duration::from_millis(500);
     probe::expect_failure(|| probe::connect_with_timeout(client, 0, frontend, timeout));
     assert!(scene.verdict_count("xdp", "not_ours") > before);
-    let flows = scene.cli_json("flows");
-    assert!(json_rows(&flows["flows"]).is_empty(), "{flows}");
+    let flows = scene.cli_json("flows").to_string();
+    assert!(!flows.contains(&format!("\"{CLIENT_ADDRESS}:")), "{flows}");
 
     let listed = format!("{CLUSTER_IP}:80/tcp");
     let services = scene.cli_json("services");
@@ -162,14 +162,16 @@ fn internal_traffic_policy_local_restricts_a_cluster_ip_to_local_pods() {
     assert_same_pods(&scene.tcp_responders(20_000..20_010), scene.pods());
 
     // A terminating endpoint that still serves is used as a last resort. Without any local
-    // endpoint, clients are refused.
+    // endpoint, packets are dropped, as by kube-proxy.
     let [node, pod] = &machines;
     let terminating = Endpoint::from(&local_pods[0]).into_terminating();
     scene.set_endpoints(remote_pods.iter().map(Endpoint::from).chain([terminating]));
     assert_same_pods(&fixture.responding_pods(node, CLUSTER_IP), &local_pods[..1]);
     scene.set_endpoints(&remote_pods);
+    let curl = format!("curl -sS --max-time 1 http://{CLUSTER_IP}/");
     for machine in &machines {
-        assert_refused(&fixture, machine, CLUSTER_IP);
+        let error = fixture.run_shell(machine, &curl).unwrap_err().to_string();
+        assert!(error.contains("exit status: 28"), "{error}");
     }
     assert_same_pods(&fixture.responding_pods(pod, VIP), &remote_pods);
     scene.set_endpoints(scene.pods());

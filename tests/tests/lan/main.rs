@@ -47,6 +47,8 @@ mod host_address;
 mod host_changes;
 mod icmp_and_mtu;
 mod interfaces;
+mod internal_clients;
+mod internal_scene;
 mod l3_interfaces;
 mod lab;
 mod lab_up;

@@ -12,6 +12,7 @@ pub(crate) fn register_tests() {
         let mut ebpf = EbpfLoader::new()
             .override_global(config::FAST_PATH, &1_u8, true)
             .override_global(config::OFFLOAD, &1_u8, true)
+            .override_global(config::SERVES_INTERNAL_CLIENTS, &1_u8, true)
             .override_global("AYA_LOG_LEVEL", &0_u8, true)
             .load(&adapt_object_to_kernel(lb_object::OBJECT).unwrap())
             .unwrap();
@@ -21,7 +22,6 @@ pub(crate) fn register_tests() {
                 Program::Xdp(program) => program.load(),
                 Program::SchedClassifier(program) => program.load(),
                 Program::CgroupSockAddr(program) => program.load(),
-                Program::CgroupSkb(program) => program.load(),
                 Program::SkLookup(program) => program.load(),
                 _ => panic!("{name} has an unexpected program type"),
             };

@@ -41,11 +41,6 @@ pub(super) struct CachedMapState {
     last_applied_map_contents: Option<MapImage>,
     /// Whether the address filter may still have bits set for addresses that are no longer in use.
     pub(super) address_filter_needs_rebuild: bool,
-    /// Backends removed since the last call of [`Datapath::take_stale_udp_socket_finder`].
-    pub(super) removed_backends: Vec<Backend>,
-    /// Indices of the services that have gone from no backend to at least one since the last call
-    /// of `Datapath::take_stale_udp_socket_finder`.
-    pub(super) services_that_regained_backends: BTreeSet<u32>,
     backend_indices_freed_at: BTreeMap<u32, Instant>,
     service_indices_freed_at: BTreeMap<u32, Instant>,
     slot_ranges_freed_at: Vec<(SlotTable, Instant)>,
@@ -263,8 +258,12 @@ impl Datapath {
         let internal = &mut self.maps.socket_lb_frontends;
         applied.frontends +=
             internal.apply_diff(&before.socket_lb_frontends, &image.socket_lb_frontends)?;
+        if before.socket_lb_frontends != image.socket_lb_frontends
+            || before.frontends != image.frontends
+        {
+            self.sync_cluster_ips()?;
+        }
         applied.source_ranges += self.remove_source_ranges(change)?;
-        self.attach_or_detach_source_range_filter(false)?;
         applied.services += self.remove_services(change);
         self.remove_stale_affinities(change, &applied)?;
         applied.backends += self.remove_backends(change)?;
@@ -319,11 +318,6 @@ impl Datapath {
                 .lookup_table_by_index
                 .get(&index)
                 .copied();
-            if !table.is_empty() && old.is_none_or(SlotTable::is_empty) {
-                self.cached_map_state
-                    .services_that_regained_backends
-                    .insert(index);
-            }
             if old == Some(table) {
                 continue;
             }
@@ -457,7 +451,6 @@ impl Datapath {
                 continue;
             };
             self.set_backend(dead)?;
-            self.cached_map_state.removed_backends.push(dead);
             self.cached_map_state
                 .backend_indices_freed_at
                 .insert(index, Instant::now());

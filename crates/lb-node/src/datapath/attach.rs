@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     Datapath, DatapathError, Result,
     load::{LINKS_DIR, TC_EGRESS, TC_INGRESS, XDP, load_xdp_program},
-    offload::is_pod_veth_link_kind,
-    pins::{device_is_gone, find_errno, open_pinned_link},
+    pins::{device_is_gone, find_errno, open_pinned_link, parse_interface_pin},
+    pod_veths::is_pod_veth_link_kind,
     tc::TcMechanism,
     unpin,
 };
@@ -137,10 +137,7 @@ impl Datapath {
         let mut pins = Vec::new();
         for entry in fs::read_dir(&dir).map_err(DatapathError::from_io_error(&dir))? {
             let path = entry.map_err(DatapathError::from_io_error(&dir))?.path();
-            if let Some(name) = path.file_name().and_then(|name| name.to_str())
-                && let Some((kind, index)) = name.split_once('@')
-                && let Ok(index) = index.parse()
-            {
+            if let Some((kind, index)) = parse_interface_pin(&path) {
                 pins.push((kind.to_owned(), index, path));
             }
         }

@@ -14,8 +14,8 @@ use lb_model::format_error_chain;
 use nix::{errno::Errno, net::if_::if_indextoname};
 
 use super::{
-    load::{TC_EGRESS, TC_INGRESS},
-    pins::{find_errno, remove_pin},
+    load::{TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD},
+    pins::{find_errno, parse_interface_pin, remove_pin},
 };
 
 /// Priority of Naru's filters. They run before filters with a default priority (tc counts down from
@@ -65,13 +65,13 @@ pub(super) fn attach_filter(
 /// Returns the ifindex and direction of the clsact filter that `pin` represents, or `None` for any
 /// other pin.
 pub(super) fn parse_filter_pin(pin: &Path) -> Option<(u32, TcAttachType)> {
-    let (kind, index) = pin.file_name()?.to_str()?.split_once('@')?;
+    let (kind, index) = parse_interface_pin(pin)?;
     let direction = match kind.strip_suffix(FILTER_PIN_SUFFIX)? {
-        TC_EGRESS => TcAttachType::Egress,
-        TC_INGRESS => TcAttachType::Ingress,
+        TC_EGRESS | TC_TO_POD => TcAttachType::Egress,
+        TC_INGRESS | TC_FROM_POD => TcAttachType::Ingress,
         _ => return None,
     };
-    Some((index.parse().ok()?, direction))
+    Some((index, direction))
 }
 
 /// Deletes Naru's clsact filter from an interface. It is not an error if the filter or the

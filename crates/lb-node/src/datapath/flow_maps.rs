@@ -14,8 +14,8 @@ use std::{
 
 use aya::maps::MapInfo;
 use lb_common::{
-    Addr, BackendId, Flow, FlowBucket, FlowState, FlowTuples, PackedTableEntry, Port, ReplyBucket,
-    ReverseNatData, Tuple, flow,
+    Addr, BackendId, Flow, FlowBucket, FlowOrigin, FlowState, FlowTuples, PackedTableEntry, Port,
+    ReplyBucket, ReverseNatData, Tuple, flow,
     flow_table::{BucketLayout, HashedTuple, WAYS, occupied_flow_entries, reply_bucket_count},
 };
 use lb_model::format_error_chain;
@@ -69,6 +69,8 @@ pub struct StoredFlow {
     pub flow: Flow,
     /// Index of the flow's service.
     pub service_index: u32,
+    /// The kind of client that has opened the flow.
+    pub origin: FlowOrigin,
 }
 
 /// Identifies a table entry that a writer has locked, by table and index.
@@ -263,7 +265,8 @@ impl FlowTables {
             Tuple::from_words(words)
         };
         let translated = tuple(1);
-        let [service, reply_index] = self.read_service_and_reply_index(index);
+        let [tagged_service, reply_index] = self.read_service_and_reply_index(index);
+        let (origin, service_index) = FlowOrigin::split_service_index(tagged_service);
         let reply_entry = self.replies.read_entry(reply_index);
         let has_reply_entry = reply_entry.is_occupied() && reply_entry.0[1] as u32 == index;
         let stored = StoredFlow {
@@ -274,7 +277,8 @@ impl FlowTables {
             next_timeout_refresh_tick: reply_entry.0[0] as u32 & flow::TICK_MASK,
             tuple_after_nat: translated,
             flow: Flow::from_entry(raw_entry),
-            service_index: service,
+            service_index,
+            origin,
         };
         // Discard the result if the entry was reused for another flow while it was being read.
         let fingerprint = self.flows.read_entry(index).0[0] & PackedTableEntry::FINGERPRINT_MASK;

@@ -13,7 +13,7 @@ use aya::{
 use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedDevice, CachedFrontend,
     Device, DirectToPodConnection, DryRunTrace, EvictionCounters, FlowBucket, FlowTuples, Frontend,
-    FrontendMapValue, HostStackConnection, NodePortState, ReplyBucket, ServiceClient,
+    FrontendMapValue, HostStackConnection, NodePortState, PodVeth, ReplyBucket, ServiceClient,
     SessionAffinityEntry, SocketKey, SocketTranslation, StatelessRevNat, TrafficCounters, Tuple,
     VerdictCount, config, filter, flow,
     flow_table::{self, WAYS, reply_bucket_count},
@@ -53,7 +53,7 @@ pub(super) const XDP_GENERIC: &str = "naru_xdp_generic";
 /// `None` for the flow tables, whose size the operator chooses.
 type PinnedMapSpec = (&'static str, usize, usize, Option<usize>);
 
-const PINNED_MAPS: [PinnedMapSpec; 39] = [
+const PINNED_MAPS: [PinnedMapSpec; 43] = [
     hash_map_spec::<Addr, AddressRoles>("ADDRESSES", config::MAX_ADDRESSES),
     hash_map_spec::<Frontend, FrontendMapValue>("FRONTENDS", config::MAX_FRONTENDS),
     array_map_spec::<[u64; CachedFrontend::WORDS]>("NEAR_FRONTENDS", 1),
@@ -65,6 +65,10 @@ const PINNED_MAPS: [PinnedMapSpec; 39] = [
     array_map_spec::<u32>("AFFINITY_TICKS", config::MAX_SERVICES),
     hash_map_spec::<ServiceClient, SessionAffinityEntry>("AFFINITY", config::MAX_AFFINITY_CLIENTS),
     hash_map_spec::<SocketKey, SocketTranslation>("SOCKETS", config::MAX_SOCKETS),
+    hash_map_spec::<u32, SocketTranslation>("SOCKET_PEERS", 0),
+    hash_map_spec::<Addr, Addr>("ALIASES", config::MAX_ALIASES),
+    array_map_spec::<u64>("NODE_VETH", 1),
+    hash_map_spec::<u64, u64>("POD_NETNS", config::MAX_PODS),
     hash_map_spec::<Key<ServiceClient>, u32>("SOURCES", config::MAX_SOURCE_RANGES),
     array_map_spec::<Backend>("BACKENDS", config::MAX_BACKENDS),
     hash_map_spec::<Frontend, StatelessRevNat>("PRIMARIES", config::MAX_REV_NAT_ENTRIES),
@@ -114,6 +118,10 @@ pub(super) struct BpfMaps {
     pub(super) frontend_cache: MmapArray,
     pub(super) node_ports: MirroredMap<Frontend, NodePortState>,
     pub(super) socket_lb_frontends: MirroredMap<Frontend, u32>,
+    pub(super) cluster_ips: MirroredMap<Addr, u8>,
+    pub(super) pod_veths: MirroredMap<u32, PodVeth>,
+    pub(super) node_veth: MmapArray,
+    pub(super) pod_coverage: MmapArray,
     pub(super) source_ranges: NamedMap<LpmTrie<MapData, ServiceClient, u32>>,
     pub(super) affinity: NamedMap<HashMap<MapData, ServiceClient, SessionAffinityEntry>>,
     pub(super) affinity_timeouts: NamedMap<Array<MapData, u32>>,
@@ -221,6 +229,7 @@ pub(super) fn load_object(
     let dry_run = u8::from(dry_run);
     let forward_to_removed =
         u8::from(options.removed_backend_policy == RemovedBackendPolicy::Leave);
+    let internal_clients = u8::from(options.serves_internal_clients);
     let log_level = if options.log_packets { u8::MAX } else { 0 };
     let pinned = flow_maps::pinned_bucket_count(dir)?;
     let buckets = pinned.unwrap_or_else(|| flow_table::flow_bucket_count(options.max_flows));
@@ -236,6 +245,7 @@ pub(super) fn load_object(
             &forward_to_removed,
             true,
         )
+        .override_global(config::SERVES_INTERNAL_CLIENTS, &internal_clients, true)
         .override_global(config::BUCKETS, &buckets, true)
         .override_global(config::SEED, &options.flow_hash_seed, true)
         .override_global(config::NODE_NETNS_COOKIE, &node_netns, true)
@@ -314,12 +324,16 @@ impl BpfMaps {
             route_replies_by_vip_flag: mmap_array("POLICY_ROUTING")?,
             tunnel_mss_limits: mmap_array("TUNNEL_MSS")?,
             attached_pod_count: mmap_array("PODS")?,
+            node_veth: mmap_array("NODE_VETH")?,
+            pod_coverage: mmap_array("POD_COVERAGE")?,
             backend_next_hops: mmap_array("HOPS")?,
             client_next_hops: mmap_array("CLIENT_HOPS")?,
             addresses: MirroredMap::take_from_object(ebpf, "ADDRESSES")?,
             frontends: MirroredMap::take_from_object(ebpf, "FRONTENDS")?,
             node_ports: MirroredMap::take_from_object(ebpf, "NODE_PORTS")?,
             socket_lb_frontends: MirroredMap::take_from_object(ebpf, "INTERNAL")?,
+            cluster_ips: MirroredMap::take_from_object(ebpf, "CLUSTER_IPS")?,
+            pod_veths: MirroredMap::take_from_object(ebpf, "POD_VETHS")?,
             stateless_rev_nat: MirroredMap::take_from_object(ebpf, "PRIMARIES")?,
             devices: MirroredMap::take_from_object(ebpf, "DEVICES")?,
             previous_owner_by_vip: MirroredMap::take_from_object(ebpf, "FORMERS")?,

@@ -27,12 +27,12 @@ mod next_hops;
 mod offload;
 mod open;
 mod pins;
+mod pod_veths;
 mod preflight;
 mod read;
 mod replicas;
 mod reset_holds;
 mod socket;
-mod stale_sockets;
 mod steer;
 mod sweep;
 mod tc;
@@ -69,7 +69,6 @@ pub use self::{
         ServiceSnapshot,
     },
     reset_holds::ResetHolds,
-    stale_sockets::StaleUdpSocketFinder,
     steer::SkLookupListeners,
     sweep::{FlowGarbageCollector, FlowGcResult},
     tc::{RequestedTcMechanism, TcMechanism},
@@ -103,6 +102,8 @@ pub struct Options {
     pub tc_attach_mode: RequestedTcMechanism,
     /// Selects whether packets to and from local pods may bypass the host's network stack.
     pub stack_bypass_mode: StackBypassMode,
+    /// Whether the packets of pods and of the node's own processes are translated.
+    pub serves_internal_clients: bool,
     /// Whether to log every packet that belongs to a service, for debugging.
     pub log_packets: bool,
 }
@@ -138,6 +139,7 @@ impl Default for Options {
             connection_drain_period: DEFAULT_DRAIN_WINDOW,
             tc_attach_mode: RequestedTcMechanism::Auto,
             stack_bypass_mode: StackBypassMode::Auto,
+            serves_internal_clients: false,
             log_packets: false,
         }
     }
@@ -225,6 +227,11 @@ pub enum DatapathError {
         path: PathBuf,
         frontend: std::net::SocketAddr,
     },
+    #[error(
+        "changing the veth pair naru-node and naru-peer failed: {0}; processes of the node need it \
+         to reach Services over UDP, so load the kernel module veth"
+    )]
+    NodeVeth(io::Error),
     #[error("the dry run failed: {reason}")]
     TestRun { reason: String },
 }
@@ -295,11 +302,13 @@ pub fn detach_and_unpin_all(pin_dir: &Path) -> Result<Vec<String>> {
         return Ok(removed);
     }
     let _lock = lock_pin_dir(pin_dir)?;
+    let node_veth = pod_veths::find_own_node_veth(pin_dir);
     // Detach the links first, because an attached program keeps using the maps.
     let links = pin_dir.join(load::LINKS_DIR);
     for pin in fs::read_dir(&links).into_iter().flatten().flatten() {
         unpin::detach_pinned(&pin.path())?;
     }
+    node_veth.map_or(Ok(()), pod_veths::delete_node_veth)?;
     remove_tree(&links, &mut removed)?;
     for entry in fs::read_dir(pin_dir).map_err(DatapathError::from_io_error(pin_dir))? {
         let path = entry.map_err(DatapathError::from_io_error(pin_dir))?.path();

@@ -1,16 +1,11 @@
 //! Lets packets to and from local pods bypass the host's network stack, see [`lb_common::offload`].
-//! Attaches the programs to pod veths and approves individual connections.
+//! Approves individual connections.
 #![allow(
     unsafe_code,
     reason = "tuples are read as raw bytes from a ring buffer"
 )]
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    net::SocketAddr,
-    ptr,
-};
+use std::{io, net::SocketAddr, ptr};
 
 use aya::{
     maps::{Map, MapData, RingBuf},
@@ -22,20 +17,10 @@ use serde::{Deserialize, Serialize};
 use tokio::io::unix::AsyncFd;
 
 use super::{
-    Datapath, DatapathError, Options, Result,
-    load::{TC_FROM_POD, TC_TO_POD, find_program, load_error},
-    maps_dir,
-    mmap_array::MmapArray,
-    tc::{TcMechanism, attach_tcx_link},
+    Datapath, DatapathError, Options, Result, maps_dir, mmap_array::MmapArray, tc::TcMechanism,
 };
 use crate::net;
 
-/// The programs for the host end of a pod's veth pair, in attach order. The program for replies
-/// comes first.
-const POD_PROGRAMS: [(&str, TcAttachType); 2] = [
-    (TC_FROM_POD, TcAttachType::Ingress),
-    (TC_TO_POD, TcAttachType::Egress),
-];
 /// The prefix of the names of all of Naru's BPF programs.
 const PROGRAM_NAME_PREFIX: &str = "naru_";
 
@@ -63,14 +48,9 @@ pub struct StackBypassApprover {
     flow_hash_secret: u64,
 }
 
-/// Returns whether a link pin of this kind belongs to a program on a pod's veth.
-pub(super) fn is_pod_veth_link_kind(kind: &str) -> bool {
-    POD_PROGRAMS.iter().any(|(name, _)| *name == kind)
-}
-
 impl Options {
-    /// Returns whether packets may bypass the host's stack. This requires TCX, because a clsact
-    /// filter would conflict with the CNI plugin's filters on pod veths.
+    /// Returns whether packets may bypass the host's stack. This requires TCX, because Naru
+    /// cannot tell its own clsact qdisc from one that holds other software's filters.
     pub(super) fn is_stack_bypass_enabled(&self) -> bool {
         self.stack_bypass_mode != StackBypassMode::Stack
             && self.tc_attach_mode.resolve_for_kernel() == TcMechanism::Tcx
@@ -78,51 +58,14 @@ impl Options {
 }
 
 impl Datapath {
-    /// Attaches the programs to the host ends of the given pod veths (ifindex → name) and detaches
-    /// them from all other pods. Returns the veths that were skipped because they have other
-    /// software's programs, which must see every packet.
-    pub fn attach_to_pod_veths(&mut self, veths: &BTreeMap<u32, String>) -> Result<BTreeSet<u32>> {
-        let mut skipped = BTreeSet::new();
-        let veths = veths
-            .iter()
-            .filter(|_| self.options.is_stack_bypass_enabled());
-        let veths: BTreeMap<u32, &String> = veths.map(|(index, name)| (*index, name)).collect();
-        for (&index, name) in &veths {
-            if !self.bypasses_stack_despite_foreign_tc() && has_third_party_tcx_programs(name) {
-                skipped.insert(index);
-            }
-        }
-        let should_attach = |index| veths.contains_key(&index) && !skipped.contains(&index);
-        self.detach_matching_links(|kind, index| {
-            is_pod_veth_link_kind(kind) && !should_attach(index)
-        })?;
-        for (&index, name) in veths.iter().filter(|(index, _)| should_attach(**index)) {
-            for (program_name, direction) in POD_PROGRAMS {
-                let pin = self.link_pin_path(program_name, index);
-                if self.pod_veths.contains(&index) && pin.exists() {
-                    continue;
-                }
-                let classifier: &mut SchedClassifier = find_program(&mut self.ebpf, program_name)?;
-                if classifier.fd().is_err() {
-                    classifier.load().map_err(load_error(program_name))?;
-                }
-                attach_tcx_link(classifier, name, direction, &pin).map_err(|reason| {
-                    DatapathError::Attach {
-                        interface: name.to_string(),
-                        program: program_name,
-                        reason,
-                    }
-                })?;
-            }
-        }
-        self.pod_veths = veths
-            .into_keys()
-            .filter(|index| !skipped.contains(index))
-            .collect();
-        self.maps
-            .attached_pod_count
-            .set(0, self.pod_veths.len() as u64);
-        Ok(skipped)
+    /// Returns whether packets to and from local pods may bypass the host's stack.
+    pub fn is_stack_bypass_enabled(&self) -> bool {
+        self.options.is_stack_bypass_enabled()
+    }
+
+    /// Returns whether other software has TCX programs on a pod's veth.
+    pub fn has_foreign_tcx_programs(&self, veth: &net::Link) -> bool {
+        has_third_party_tcx_programs(&veth.name)
     }
 
     /// Returns whether packets bypass the stack even on pod veths that have a qdisc or other
@@ -165,16 +108,18 @@ impl Datapath {
 /// Returns whether other software has TCX programs on an interface. Also returns true if the
 /// interface no longer exists.
 fn has_third_party_tcx_programs(interface: &str) -> bool {
-    POD_PROGRAMS.iter().any(|(_, direction)| {
-        let Ok((_, programs)) = SchedClassifier::query_tcx(interface, *direction) else {
-            return true;
-        };
-        let is_naru_program =
-            |name: Option<&str>| name.is_some_and(|name| name.starts_with(PROGRAM_NAME_PREFIX));
-        !programs
-            .iter()
-            .all(|program| is_naru_program(program.name_as_str()))
-    })
+    [TcAttachType::Ingress, TcAttachType::Egress]
+        .iter()
+        .any(|direction| {
+            let Ok((_, programs)) = SchedClassifier::query_tcx(interface, *direction) else {
+                return true;
+            };
+            let is_naru_program =
+                |name: Option<&str>| name.is_some_and(|name| name.starts_with(PROGRAM_NAME_PREFIX));
+            !programs
+                .iter()
+                .all(|program| is_naru_program(program.name_as_str()))
+        })
 }
 
 impl StackBypassApprover {

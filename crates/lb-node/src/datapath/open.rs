@@ -1,6 +1,6 @@
 //! Opens the datapath, either creating it or reusing the maps that a previous agent has pinned.
 
-use std::{collections::BTreeSet, fs, panic::resume_unwind, path::PathBuf, sync::Arc, thread};
+use std::{collections::BTreeSet, fs, panic::resume_unwind, sync::Arc, thread};
 
 use aya::{Ebpf, programs::SchedClassifier};
 use lb_model::format_error_chain;
@@ -13,8 +13,9 @@ use super::{
     host_flows::HostConnectionMaps,
     is_maps_dir,
     load::{
-        BpfMaps, LINKS_DIR, TC_EGRESS, TC_INGRESS, adapt_object_to_kernel, check_pinned_maps,
-        find_program, init_hash_secret, load_error, load_object, load_xdp_program,
+        BpfMaps, LINKS_DIR, TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, adapt_object_to_kernel,
+        check_pinned_maps, find_program, init_hash_secret, load_error, load_object,
+        load_xdp_program,
     },
     lock_pin_dir, maps_dir, remove_tree,
 };
@@ -29,10 +30,8 @@ pub struct Datapath {
     pub(super) flow_tables: Arc<FlowTables>,
     pub(super) host_connection_maps: HostConnectionMaps,
     pub(super) cached_map_state: CachedMapState,
-    /// Interface indices of the pod veths (host ends) that the programs are attached to.
-    pub(super) pod_veths: BTreeSet<u32>,
-    /// The cgroup that the socket programs are attached to, if any.
-    pub(super) cgroup: Option<PathBuf>,
+    /// Interface indices of the veths to which this agent has attached its own programs.
+    pub(super) veths_with_own_programs: BTreeSet<u32>,
     _lock: PinDirLock,
 }
 
@@ -66,7 +65,9 @@ impl Datapath {
         thread::scope(|scope| {
             let dry_run_loader =
                 scope.spawn(|| load_xdp_program(&mut dry_run_ebpf, true).map(drop));
-            for name in [TC_EGRESS, TC_INGRESS] {
+            let veth_programs = [TC_TO_POD, TC_FROM_POD].into_iter();
+            let veth_programs = veth_programs.filter(|_| options.serves_internal_clients);
+            for name in [TC_EGRESS, TC_INGRESS].into_iter().chain(veth_programs) {
                 let classifier: &mut SchedClassifier = find_program(&mut ebpf, name)?;
                 classifier.load().map_err(load_error(name))?;
             }
@@ -92,15 +93,20 @@ impl Datapath {
             flow_tables,
             host_connection_maps: HostConnectionMaps::open(&dir)?,
             cached_map_state: live,
-            pod_veths: BTreeSet::new(),
-            cgroup: None,
+            veths_with_own_programs: BTreeSet::new(),
             _lock: lock,
         };
         datapath.prune_address_filter();
+        datapath.sync_cluster_ips()?;
         datapath.rebuild_device_cache();
         datapath.rebuild_frontend_cache(None);
         datapath.force_flow_lookup_for_all_replies()?;
         Ok(datapath)
+    }
+
+    /// Returns whether the packets of pods and of the node's own processes are translated.
+    pub fn serves_internal_clients(&self) -> bool {
+        self.options.serves_internal_clients
     }
 
     /// Removes the pinned maps of other ABI versions. Call it once all links run this version's

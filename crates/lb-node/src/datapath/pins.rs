@@ -8,6 +8,17 @@ use aya::programs::{
 };
 use nix::errno::Errno;
 
+/// Precedes the interface index in the pin name of a clsact filter on a veth. It hides the pin from
+/// earlier releases, which would take the veth for an interface that leads to backends.
+pub(super) const POD_FILTER_INDEX_PREFIX: &str = "veth";
+
+/// Splits the name of an interface's pin into its kind and the interface index.
+pub(super) fn parse_interface_pin(pin: &Path) -> Option<(&str, u32)> {
+    let (kind, index) = pin.file_name()?.to_str()?.split_once('@')?;
+    let index = index.trim_start_matches(POD_FILTER_INDEX_PREFIX);
+    Some((kind, index.parse().ok()?))
+}
+
 /// Opens the link pinned at `path`. Returns `None` if no such pin exists.
 pub(super) fn open_pinned_link(path: &Path) -> Result<Option<PinnedLink>, LinkError> {
     match PinnedLink::from_pin(path) {

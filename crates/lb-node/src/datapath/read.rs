@@ -28,12 +28,16 @@ pub struct FlowEntry {
 
 /// Returns the current time in ticks, the unit of flow timeouts (about one second).
 pub(super) fn current_tick() -> Result<u32> {
+    monotonic_now_ns().map(ns_to_ticks)
+}
+
+/// Returns the time of `CLOCK_MONOTONIC` in nanoseconds.
+pub(super) fn monotonic_now_ns() -> Result<u64> {
     let time = clock_gettime(ClockId::CLOCK_MONOTONIC).map_err(|error| DatapathError::Map {
         map: "FLOWS",
         reason: format!("clock_gettime: {error}"),
     })?;
-    let ns = time.tv_sec().cast_unsigned() * 1_000_000_000 + time.tv_nsec().cast_unsigned();
-    Ok(ns_to_ticks(ns))
+    Ok(time.tv_sec().cast_unsigned() * 1_000_000_000 + time.tv_nsec().cast_unsigned())
 }
 
 /// Converts a duration to whole ticks, rounding down.

@@ -10,7 +10,7 @@ use std::{
 };
 
 use aya::programs::{
-    CgroupAttachMode, CgroupSkb, CgroupSkbAttachType, CgroupSockAddr, ProgramError,
+    CgroupAttachMode, CgroupSockAddr, ProgramError,
     links::{FdLink, LinkError},
 };
 use lb_model::format_error_chain;
@@ -40,8 +40,8 @@ const SOCKET_PROGRAMS: [&str; 8] = [
 /// name.
 const CONNECT4: &str = "naru_connect4";
 
-/// Name of the cgroup egress program that enforces source ranges for the node's own sockets.
-const SOURCE_RANGE_PROGRAM: &str = "naru_guard";
+/// Name of a cgroup egress program of earlier releases, whose link an upgrade must remove.
+const OBSOLETE_PROGRAM: &str = "naru_guard";
 
 impl Datapath {
     /// Attaches the socket programs to a cgroup (version 2), replacing those of a previous agent.
@@ -51,7 +51,7 @@ impl Datapath {
     /// has translated is not a frontend for the other.
     pub fn attach_socket_programs(&mut self, cgroup: Option<&Path>) -> Result<()> {
         let Some(path) = cgroup else {
-            let mut all = SOCKET_PROGRAMS.iter().chain([&SOURCE_RANGE_PROGRAM]);
+            let mut all = SOCKET_PROGRAMS.iter().chain([&OBSOLETE_PROGRAM]);
             return all.try_for_each(|name| unpin::detach_and_remove(&self.socket_pin_path(name)));
         };
         let cgroup = File::open(path).map_err(DatapathError::from_io_error(path))?;
@@ -68,8 +68,7 @@ impl Datapath {
             let link = id.and_then(|id| socket.take_link(id));
             self.replace_link(path, name, link)?;
         }
-        self.cgroup = Some(path.to_owned());
-        self.attach_or_detach_source_range_filter(true)
+        unpin::detach_and_remove(&self.socket_pin_path(OBSOLETE_PROGRAM))
     }
 
     /// Fails if another agent translates one of this agent's frontends on the cgroup, because the
@@ -136,33 +135,6 @@ impl Datapath {
             .map_err(failed)?;
         unpin::detach_and_remove(&pin)?;
         fs::rename(&temporary_pin, &pin).map_err(DatapathError::from_io_error(&pin))
-    }
-
-    /// Attaches the program that enforces source ranges for local sockets while any service has
-    /// such ranges, and detaches it otherwise, because it adds a small cost to every packet. With
-    /// `replace`, an existing link is replaced too.
-    pub(super) fn attach_or_detach_source_range_filter(&mut self, replace: bool) -> Result<()> {
-        let Some(path) = self.cgroup.clone() else {
-            return Ok(());
-        };
-        let pin = self.socket_pin_path(SOURCE_RANGE_PROGRAM);
-        match (
-            self.cached_map_state.source_ranges.is_empty(),
-            pin.exists() && !replace,
-        ) {
-            (true, _) => return unpin::detach_and_remove(&pin),
-            (false, true) => return Ok(()),
-            (false, false) => {}
-        }
-        let cgroup = File::open(&path).map_err(DatapathError::from_io_error(&path))?;
-        let guard: &mut CgroupSkb = find_program(&mut self.ebpf, SOURCE_RANGE_PROGRAM)?;
-        if guard.fd().is_err() {
-            guard.load().map_err(load_error(SOURCE_RANGE_PROGRAM))?;
-        }
-        let (egress, mode) = (CgroupSkbAttachType::Egress, CgroupAttachMode::Single);
-        let id = guard.attach(&cgroup, egress, mode);
-        let link = id.and_then(|id| guard.take_link(id));
-        self.replace_link(&path, SOURCE_RANGE_PROGRAM, link)
     }
 
     fn socket_pin_path(&self, name: &str) -> PathBuf {

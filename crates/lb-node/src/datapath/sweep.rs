@@ -12,9 +12,9 @@ use std::{
 
 use aya::maps::{Array, HashMap, MapData};
 use lb_common::{
-    Addr, Backend, BackendId, DirectToPodConnection, Flow, FlowState, ForwardingMode, Frontend,
-    FrontendMapValue, Slot, SlotTable, Tuple, config::MAX_SERVICES, device::MIN_STATELESS_PORT,
-    hash, reply_filter,
+    Addr, Backend, BackendId, DirectToPodConnection, Flow, FlowOrigin, FlowState, ForwardingMode,
+    Frontend, FrontendMapValue, Slot, SlotTable, Tuple, config::MAX_SERVICES,
+    device::MIN_STATELESS_PORT, hash, reply_filter,
 };
 
 use super::{
@@ -103,7 +103,11 @@ impl FlowGarbageCollector {
                 result.expired_flows += usize::from(self.flow_tables.remove(&stored));
                 continue;
             }
-            let Some((entry, index)) = self.find_frontend_and_slot(&frontends, tuple) else {
+            // The flows of internal clients always need their entries.
+            let slot_of_flow = self.find_frontend_and_slot(&frontends, tuple);
+            let Some((entry, index)) =
+                slot_of_flow.filter(|_| stored.origin == FlowOrigin::External)
+            else {
                 continue;
             };
             let slot = self.read_slot(index);
@@ -206,7 +210,9 @@ impl FlowGarbageCollector {
                 || stored.serving_node().is_none()
                     && self.previous_owner_by_vip.map.get(&tuple.dst, 0).is_err();
         }
-        if flow.backend == BackendId::POD_IP {
+        // An internal client needs the entry to get a reset, or to go on while kube-proxy serves the
+        // frontend again.
+        if flow.backend == BackendId::POD_IP || stored.origin != FlowOrigin::External {
             return flow.is_expired(now);
         }
         let backend = self.backends.get(flow.backend.index());

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use aya::programs::{
-    SchedClassifier,
+    LinkOrder, SchedClassifier,
     links::FdLink,
     tc::{SchedClassifierLink, TcAttachOptions, TcAttachType},
 };
@@ -84,7 +84,9 @@ impl Datapath {
                 classifier.load().map_err(load_error(program_name))?;
             }
             match kind {
-                TcMechanism::Tcx => attach_tcx_link(classifier, interface, direction, &pin),
+                TcMechanism::Tcx => {
+                    attach_tcx_link(classifier, interface, (direction, false), &pin)
+                }
                 TcMechanism::Clsact => {
                     clsact::attach_filter(classifier, interface, direction, &pin)
                 }
@@ -119,7 +121,7 @@ impl TcMechanism {
         }
     }
 
-    fn other_mechanism(self) -> Self {
+    pub(super) fn other_mechanism(self) -> Self {
         match self {
             Self::Tcx => Self::Clsact,
             Self::Clsact => Self::Tcx,
@@ -128,11 +130,11 @@ impl TcMechanism {
 }
 
 /// Attaches `classifier` with a TCX link pinned at `pin`. If a link is already pinned there,
-/// replaces its program instead.
+/// replaces its program instead. A new link goes before or after those of other software.
 pub(super) fn attach_tcx_link(
     classifier: &mut SchedClassifier,
     interface: &str,
-    direction: TcAttachType,
+    (direction, runs_first): (TcAttachType, bool),
     pin: &Path,
 ) -> Result<(), String> {
     if let Some(old) = open_pinned_link(pin).map_err(format_error_chain)? {
@@ -145,7 +147,10 @@ pub(super) fn attach_tcx_link(
             Err(error) => return Err(format_error_chain(&error)),
         }
     }
-    let options = TcAttachOptions::TcxOrder(Default::default());
+    let options = TcAttachOptions::TcxOrder(match runs_first {
+        true => LinkOrder::first(),
+        false => LinkOrder::last(),
+    });
     let id = classifier
         .attach_with_options(interface, direction, options)
         .map_err(format_error_chain)?;

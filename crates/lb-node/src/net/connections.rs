@@ -12,10 +12,13 @@ use rtnetlink::{
         ErrorBuffer, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer,
         NlasIterator,
     },
-    sys::{Socket, SocketAddr as NetlinkAddr, protocols::NETLINK_NETFILTER},
+    sys::{
+        Socket, SocketAddr as NetlinkAddr,
+        protocols::{NETLINK_NETFILTER, NETLINK_SOCK_DIAG},
+    },
 };
 
-use super::sock_destroy::query_sock_diag;
+use super::blocking_request::send_blocking_request;
 
 /// The number of conntrack entries in this network namespace. The file is missing without conntrack.
 const CONNTRACK_COUNT: &str = "/proc/sys/net/netfilter/nf_conntrack_count";
@@ -111,10 +114,12 @@ pub fn visit_sockets(mut visit: impl FnMut(Connection)) -> io::Result<()> {
                 states: StateFlags::ESTABLISHED | StateFlags::CLOSE_WAIT | StateFlags::FIN_WAIT2,
                 socket_id,
             });
-            let responses = match query_sock_diag(NLM_F_REQUEST | NLM_F_DUMP, request) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                responses => responses?,
-            };
+            let responses =
+                match send_blocking_request(NETLINK_SOCK_DIAG, NLM_F_REQUEST | NLM_F_DUMP, request)
+                {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                    responses => responses?,
+                };
             for response in responses {
                 let SockDiagMessage::InetResponse(response) = response else {
                     continue;

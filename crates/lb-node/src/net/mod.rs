@@ -5,6 +5,7 @@
 //! [`is_local_endpoint`]). The namespace is that of the thread that calls [`NetlinkClient::open`]
 //! or [`NetlinkClient::subscribe`].
 
+mod blocking_request;
 mod connections;
 mod conntrack;
 mod error;
@@ -12,13 +13,13 @@ mod events;
 mod fib;
 mod mac;
 mod neighbour;
+mod node_veth;
 mod request;
 mod route;
 mod route_cache;
 mod route_lookup;
 mod route_watch;
 mod snapshot;
-mod sock_destroy;
 mod topology;
 
 use std::{
@@ -44,10 +45,10 @@ pub use self::{
     events::{NetlinkEvents, NetworkChanges},
     mac::Mac,
     neighbour::NeighbourResolution,
+    node_veth::{AliasRoute, configure_node_veth, delete_node_veth, find_node_veth},
     route::{Route, RouteKind, is_local_endpoint},
     route_cache::RouteCache,
     snapshot::{Address, Link, LinkKind, NetworkSnapshot, SnatConfig},
-    sock_destroy::{ConnectedUdpSockets, destroy_udp_sockets},
 };
 
 use self::{
@@ -62,6 +63,15 @@ pub struct NetlinkClient {
     connection: Arc<RetryingConnection>,
     route_lookups: Arc<Mutex<RouteLookupSocket>>,
     route_watch: RouteWatch,
+}
+
+/// A qdisc that holds TC filters. An interface has at most one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FilterQdisc {
+    /// Holds filters for both directions.
+    Clsact,
+    /// Holds filters for incoming packets only.
+    Ingress,
 }
 
 // === impl NetlinkClient ===
@@ -150,22 +160,26 @@ impl NetlinkClient {
             .collect())
     }
 
-    /// Returns the indices of the interfaces that have a `clsact` or `ingress` qdisc, and so may
-    /// have TC filters.
+    /// Returns the qdisc for TC filters of each interface that has one, by interface index.
     ///
     /// # Errors
     ///
     /// Fails if the kernel does not answer.
-    pub async fn interfaces_with_tc_hooks(&self) -> Result<BTreeSet<u32>> {
+    pub async fn filter_qdiscs(&self) -> Result<BTreeMap<u32, FilterQdisc>> {
         let qdiscs = self
             .connection
             .dump("queues", |handle| handle.qdisc().get().execute())
             .await?;
-        let is_filter_qdisc = |attribute: &TcAttribute| matches!(attribute, TcAttribute::Kind(kind) if kind == "clsact" || kind == "ingress");
-        let filtered = qdiscs
-            .into_iter()
-            .filter(|qdisc| qdisc.attributes.iter().any(is_filter_qdisc));
-        Ok(filtered.map(|qdisc| qdisc.header.index as u32).collect())
+        let parse_kind = |attribute: &TcAttribute| match attribute {
+            TcAttribute::Kind(kind) if kind == "clsact" => Some(FilterQdisc::Clsact),
+            TcAttribute::Kind(kind) if kind == "ingress" => Some(FilterQdisc::Ingress),
+            _ => None,
+        };
+        let by_interface = qdiscs.into_iter().filter_map(|qdisc| {
+            let kind = qdisc.attributes.iter().find_map(parse_kind)?;
+            Some((qdisc.header.index as u32, kind))
+        });
+        Ok(by_interface.collect())
     }
 
     /// Returns the source prefixes that policy routing rules match on.

@@ -4,7 +4,10 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::snapshot::{Link, LinkKind, NetworkSnapshot};
+use super::{
+    node_veth::is_node_veth_name,
+    snapshot::{Link, LinkKind, NetworkSnapshot},
+};
 
 /// Dummy interfaces on which an IPVS proxy (kube-proxy, kube-router) puts every Service address, so
 /// that the kernel delivers their packets to IPVS. These addresses do not belong to the node.
@@ -23,6 +26,11 @@ impl Link {
     /// Whether the interface can neither receive from nor send to anything but this host.
     pub fn is_host_only(&self) -> bool {
         self.loopback || matches!(self.kind, LinkKind::Dummy | LinkKind::Vrf) || self.is_ipvs()
+    }
+
+    /// Whether the interface is an end of Naru's own node veth.
+    pub fn is_node_veth(&self) -> bool {
+        self.kind == LinkKind::Veth && is_node_veth_name(&self.name)
     }
 
     /// Whether an IPVS proxy keeps Service addresses on the interface.

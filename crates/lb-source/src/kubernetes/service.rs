@@ -10,7 +10,7 @@ use k8s_openapi::{
     api::core::v1::{ServicePort, ServiceSpec},
     apimachinery::pkg::util::intstr::IntOrString,
 };
-use lb_common::{Family, Protocol, maglev};
+use lb_common::{Family, maglev};
 use lb_model::{Frontend, NodePort, ServiceName, ServiceSize, TrafficPolicy};
 
 use super::{
@@ -116,9 +116,9 @@ pub(super) fn translate_service(
         let served = lb_model::Service {
             frontends: frontends_for(&addresses.load_balancer_ips),
             external_ip_frontends: frontends_for(&addresses.external_ips),
-            cluster_ip_frontends: match port.protocol {
-                Protocol::Sctp => BTreeSet::new(),
-                Protocol::Tcp | Protocol::Udp => frontends_for(&addresses.cluster_ips),
+            cluster_ip_frontends: match can_forward_to_all_targets(port.number, &port, &endpoints) {
+                true => frontends_for(&addresses.cluster_ips),
+                false => BTreeSet::new(),
             },
             node_port: build_node_port(&port, &addresses, &endpoints),
             endpoints,
@@ -136,10 +136,10 @@ pub(super) fn translate_service(
                 "port {number} has no node port: over SCTP a node port has to equal the targetPort"
             ));
         }
-        if port.protocol == Protocol::Sctp && !addresses.cluster_ips.is_empty() {
+        if served.cluster_ip_frontends.is_empty() && !addresses.cluster_ips.is_empty() {
             reporter.warn(format!(
-                "port {number} is not served at its cluster IP: Naru does not translate SCTP \
-                 sockets"
+                "port {number} is not served at its cluster IP: over SCTP the port has to equal the \
+                 targetPort"
             ));
         }
         if served.protocol().is_none() && !addresses.allocates_ips_from_pool {
@@ -224,11 +224,7 @@ fn build_node_port(
     let number = port
         .node_port
         .filter(|_| addresses.serves_node_ports || addresses.node_ports_left_to_kube_proxy)?;
-    let mut targets = endpoints
-        .keys()
-        .map(SocketAddr::port)
-        .chain(port.target_port);
-    if !targets.all(|target| rules::can_forward_between_ports(port.protocol, number, target)) {
+    if !can_forward_to_all_targets(number, port, endpoints) {
         return None;
     }
     let mut families = addresses.families.clone();
@@ -244,6 +240,17 @@ fn build_node_port(
         families,
         left_to_kube_proxy: addresses.node_ports_left_to_kube_proxy,
     })
+}
+
+/// Returns whether packets for the port `from` can be sent to the target port of every endpoint.
+fn can_forward_to_all_targets(
+    from: u16,
+    port: &ParsedPort,
+    endpoints: &BTreeMap<SocketAddr, lb_model::Endpoint>,
+) -> bool {
+    let targets = endpoints.keys().map(SocketAddr::port);
+    let mut targets = targets.chain(port.target_port);
+    targets.all(|target| rules::can_forward_between_ports(port.protocol, from, target))
 }
 
 /// Returns an error if an SCTP port has a different `targetPort`, since SCTP ports cannot be

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use lb_common::{Family, ForwardingMode};
+use lb_common::{Family, ForwardingMode, Protocol};
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, PersistentMap, Service, ServiceName, TrafficPolicy,
 };
@@ -42,14 +42,19 @@ pub(crate) struct BackendRoutes {
 }
 
 impl BackendRoutes {
-    /// Looks up the routes to the endpoints that are new in `services`. Skips services that have
-    /// only cluster IPs, because socket-level load balancing needs no attached interface.
+    /// Looks up the routes to the endpoints that are new in `services`. Skips services whose
+    /// replies need no attached interface.
     pub(crate) async fn look_up_routes_to_new_endpoints(
         &mut self,
         services: &PersistentMap<ServiceName, Service>,
-        node_name: &str,
+        (node_name, serves_internal_clients): (&str, bool),
         network: &NetlinkClient,
     ) -> Result<(), NetError> {
+        // The node's own TCP sockets connect straight to a backend, but its other flows use SNAT.
+        let uses_snat = |service: &&Service| {
+            service.is_externally_reachable()
+                || serves_internal_clients && service.protocol() != Some(Protocol::Tcp)
+        };
         if self.endpoint_changes_since_rebuild > MAX_CHANGES_BEFORE_REBUILD {
             *self = Self::default();
         }
@@ -58,7 +63,7 @@ impl BackendRoutes {
         let (mut on_other_nodes, mut without_node) = (BTreeSet::new(), BTreeSet::new());
         let mut on_this_node = Vec::new();
         for (current, previous) in services.diff_values(&previous_services) {
-            let Some(current) = current.filter(|service| service.is_externally_reachable()) else {
+            let Some(current) = current.filter(uses_snat) else {
                 continue;
             };
             let frontends = current
@@ -67,7 +72,7 @@ impl BackendRoutes {
                 .chain(&current.external_ip_frontends);
             self.frontend_ips
                 .extend(frontends.map(|frontend| frontend.addr.ip()));
-            let previous = previous.filter(|service| service.is_externally_reachable());
+            let previous = previous.filter(uses_snat);
             for (address, endpoint, _) in current.diff_endpoints(previous.unwrap_or(&empty)) {
                 match endpoint.map(|endpoint| endpoint.node.as_deref()) {
                     Some(None) => without_node.insert(address.ip()),
@@ -141,7 +146,7 @@ impl BackendRoutes {
     /// programs (one not in `attached`), so that they get no new flows.
     ///
     /// A service keeps such endpoints if it has no other usable endpoint of that address family.
-    /// The VIP self-tests then report the cause, and the node's own sockets still reach them.
+    /// The VIP self-tests then report the cause, and pods still reach them.
     pub(crate) fn exclude_unreachable_backends(
         &self,
         effective_desired: &mut DesiredState,

@@ -44,6 +44,9 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
     pub(crate) interfaces_to_bgp_peers: BTreeSet<u32>,
     /// The interface names in the L2Advertisements that select this node.
     pub(crate) interfaces_in_l2_advertisements: BTreeSet<&'a str>,
+    /// Whether the node's own processes are served. They need the tunnels to backends, whichever
+    /// interfaces `--interface` names for external clients.
+    pub(crate) serves_internal_clients: bool,
 }
 
 /// The interfaces discovered so far, with their roles.
@@ -93,8 +96,13 @@ impl InterfaceDiscovery {
         snapshot: &NetworkSnapshot,
         inputs: &InterfaceDiscoveryInputs<'_>,
     ) -> BTreeMap<u32, InterfaceRole> {
+        self.roles_by_ifindex
+            .retain(|index, _| snapshot.links.contains_key(index));
         if interfaces::is_discovery_enabled(selectors) {
             self.discover_interfaces(snapshot, inputs);
+            self.discover_interfaces_to_backends(snapshot, inputs, |_| true);
+        } else if inputs.serves_internal_clients {
+            self.discover_interfaces_to_backends(snapshot, inputs, Link::is_tunnel);
         }
         let mut roles = self.roles_by_ifindex.clone();
         for link in interfaces::matching_links(selectors, snapshot) {
@@ -132,8 +140,6 @@ impl InterfaceDiscovery {
         snapshot: &NetworkSnapshot,
         inputs: &InterfaceDiscoveryInputs<'_>,
     ) {
-        self.roles_by_ifindex
-            .retain(|index, _| snapshot.links.contains_key(index));
         let link_at = |index: &u32| {
             let link = snapshot.links.get(index);
             link.filter(|link| !link.is_host_only())
@@ -186,9 +192,19 @@ impl InterfaceDiscovery {
             }
         }
         self.discover_interfaces_in_vip_subnets(snapshot, &inputs.backend_routes.frontend_ips);
+    }
+
+    fn discover_interfaces_to_backends(
+        &mut self,
+        snapshot: &NetworkSnapshot,
+        inputs: &InterfaceDiscoveryInputs<'_>,
+        is_eligible: impl Fn(&Link) -> bool,
+    ) {
         for group in &inputs.backend_routes.backends_grouped_by_route {
-            for link in group.egress_interfaces.iter().filter_map(link_at) {
-                if snapshot.leads_off_host(link, group.route.gateway.is_some()) {
+            let interfaces = group.egress_interfaces.iter();
+            for link in interfaces.filter_map(|index| snapshot.links.get(index)) {
+                if is_eligible(link) && snapshot.leads_off_host(link, group.route.gateway.is_some())
+                {
                     self.ensure_interface_has_role(
                         link,
                         InterfaceRole::BackendsOnly,

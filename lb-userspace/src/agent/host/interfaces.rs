@@ -31,7 +31,7 @@ impl InterfaceSelector {
             Some(pattern) => {
                 let is_standalone_ethernet =
                     link.mac.is_some() && !link.loopback && link.master.is_none();
-                is_standalone_ethernet && pattern.matches(&link.name)
+                is_standalone_ethernet && !link.is_node_veth() && pattern.matches(&link.name)
             }
         }
     }

@@ -7,4 +7,3 @@ pub(super) mod interfaces;
 pub(super) mod links;
 pub(super) mod netlink_cache;
 pub(super) mod pods;
-pub(super) mod stale_sockets;

@@ -1,18 +1,30 @@
-//! Attaches programs to the host side of pod veth pairs, so that pod traffic can bypass the host's
-//! network stack.
+//! Keeps the programs attached to the host side of pod veth pairs, where they translate the pods'
+//! packets for services and let traffic bypass the host's network stack. Also maintains the node
+//! veth, which does the same translation for the node's own processes.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     time::{Duration, Instant},
 };
 
-use lb_node::{datapath::Datapath, net::NetlinkClient};
+use lb_common::PodVeth;
+use lb_node::{
+    datapath::{Datapath, TcMechanism},
+    net::{self, AliasRoute, FilterQdisc, Link, LinkKind, NetlinkClient, NetworkSnapshot},
+};
 
 use super::links::HostInterfaces;
 
 /// Interval between scans of the pod veths. Polling is needed because no notification arrives when
-/// another program attaches beside Naru's.
+/// another program attaches beside Naru's, or deletes a route of the node veth.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
+/// The age that a veth must have before it gets a clsact qdisc. The `bandwidth` CNI plugin adds an
+/// ingress qdisc to a new veth, and fails if a clsact qdisc is there.
+const CLSACT_MIN_VETH_AGE: Duration = Duration::from_secs(1);
+/// The longest time until a new veth has its clsact filters, which the next tick attaches.
+const CLSACT_ATTACH_DELAY: Duration = Duration::from_secs(3);
+/// The smallest MTU that IPv6 allows.
+const MIN_MTU: u32 = 1280;
 
 /// The host-side veths of the local pods, as of the last scan.
 #[derive(Default)]
@@ -20,68 +32,217 @@ pub(crate) struct PodVeths {
     /// For each veth by name, the reason why its packets cannot bypass the host's stack, or `None`
     /// if they can.
     pub(crate) host_stack_bypass_blockers: BTreeMap<String, Option<&'static str>>,
+    /// The reasons why pods or the node's own processes lack the TC programs.
+    pub(crate) problems: Vec<String>,
+    /// The time at which each veth may get the programs, by interface index.
+    attach_times: BTreeMap<u32, Instant>,
+    /// Whether every veth whose time has come has the programs.
+    are_all_attached: bool,
+    /// The routes of the node veth, while it is set up.
+    alias_routes: Option<Vec<AliasRoute>>,
+    next_full_scan_at: Option<Instant>,
     last_scan_at: Option<Instant>,
 }
 
+/// The state of the host from which the pod veths are selected.
+#[derive(Clone, Copy)]
+pub(crate) struct PodVethInputs<'a> {
+    pub(crate) snapshot: &'a NetworkSnapshot,
+    pub(crate) links: &'a HostInterfaces,
+    /// The interfaces of the default routes.
+    pub(crate) default_route_interfaces: &'a [u32],
+}
+
 impl PodVeths {
+    /// Returns whether the periodic scan is due, or a veth is waiting for the programs.
     pub(crate) fn is_scan_due(&self) -> bool {
-        self.last_scan_at
-            .is_none_or(|last_scan_at| last_scan_at.elapsed() >= SCAN_INTERVAL)
+        let mut attach_times = self.attach_times.values();
+        self.is_full_scan_due() || attach_times.any(|time| Some(*time) > self.last_scan_at)
     }
 
-    /// Attaches to the pod veths the BPF programs that let pod traffic bypass the host's network
-    /// stack, except where a qdisc, a TC filter or another BPF program needs to see every packet.
+    fn is_full_scan_due(&self) -> bool {
+        self.next_full_scan_at
+            .is_none_or(|time| time <= Instant::now())
+    }
+
+    /// Attaches the programs to the pod veths and the node veth, and detaches them where they are
+    /// no longer needed.
     pub(crate) async fn sync_attachments(
         &mut self,
-        links: &HostInterfaces,
+        inputs: PodVethInputs<'_>,
         network: &NetlinkClient,
         datapath: &mut Datapath,
     ) {
-        self.last_scan_at = Some(Instant::now());
-        match scan_and_attach_pod_veths(links, network, datapath).await {
-            Ok(bypass_blockers) => self.host_stack_bypass_blockers = bypass_blockers,
-            // A veth may have disappeared during the scan. The kernel reports that, which triggers
-            // another scan.
-            Err(error) => tracing::debug!("attaching to pod veths: {error}"),
+        let previous_problems = std::mem::take(&mut self.problems);
+        if self.is_full_scan_due() {
+            self.next_full_scan_at = Some(Instant::now() + SCAN_INTERVAL);
+            self.alias_routes = None;
         }
+        if let Err(error) = self.sync_node_veth(inputs, datapath) {
+            self.problems.push(error.to_string());
+        }
+        if let Err(error) = self.attach_to_pod_veths(inputs, network, datapath).await {
+            self.are_all_attached = false;
+            self.problems
+                .push(format!("attaching to the veths of pods failed: {error:#}"));
+        }
+        self.report_coverage(datapath);
+        for problem in &self.problems {
+            if !previous_problems.contains(problem) {
+                tracing::warn!("{problem}");
+            }
+        }
+    }
+
+    /// Reports to the socket programs which pods they must serve. Call it on every tick.
+    pub(crate) fn report_coverage(&self, datapath: &Datapath) {
+        let attach_delay = match datapath.tc_mechanism() {
+            TcMechanism::Tcx => Duration::ZERO,
+            TcMechanism::Clsact => CLSACT_ATTACH_DELAY,
+        };
+        let attach_delay = self.are_all_attached.then_some(attach_delay);
+        if let Err(error) = datapath.report_pod_coverage(attach_delay) {
+            tracing::warn!("{error}; new pods are served at the socket");
+        }
+    }
+
+    fn sync_node_veth(
+        &mut self,
+        inputs: PodVethInputs<'_>,
+        datapath: &mut Datapath,
+    ) -> anyhow::Result<()> {
+        if !datapath.serves_internal_clients() {
+            return Ok(datapath.remove_node_veth()?);
+        }
+        let routes = select_alias_routes(inputs);
+        let ends = inputs.snapshot.links.values();
+        let is_intact = net::find_node_veth().is_some()
+            && ends.filter(|link| link.is_node_veth()).all(|link| link.up);
+        if !is_intact || self.alias_routes.as_ref() != Some(&routes) {
+            self.alias_routes = None;
+            datapath.set_up_node_veth(&routes)?;
+            self.alias_routes = Some(routes);
+        }
+        Ok(())
+    }
+
+    async fn attach_to_pod_veths(
+        &mut self,
+        inputs: PodVethInputs<'_>,
+        network: &NetlinkClient,
+        datapath: &mut Datapath,
+    ) -> anyhow::Result<()> {
+        let pods: Vec<&Link> = select_pod_veths(inputs).collect();
+        let uses_clsact = datapath.tc_mechanism() == TcMechanism::Clsact;
+        let translates = datapath.serves_internal_clients();
+        let now = Instant::now();
+        let is_first_scan = self.last_scan_at.replace(now).is_none();
+        let attach_time = match uses_clsact && translates && !is_first_scan {
+            true => now + CLSACT_MIN_VETH_AGE,
+            false => now,
+        };
+        let known_times = std::mem::take(&mut self.attach_times);
+        self.attach_times = pods
+            .iter()
+            .map(|link| {
+                (
+                    link.index,
+                    *known_times.get(&link.index).unwrap_or(&attach_time),
+                )
+            })
+            .collect();
+        let qdiscs = match pods.is_empty() {
+            true => BTreeMap::new(),
+            false => network.filter_qdiscs().await?,
+        };
+        self.are_all_attached = true;
+        self.host_stack_bypass_blockers.clear();
+        let mut veths = BTreeMap::new();
+        for link in pods {
+            let qdisc = qdiscs.get(&link.index);
+            let blocker = find_bypass_blocker(link, qdisc.is_some() && !uses_clsact, datapath);
+            self.host_stack_bypass_blockers
+                .insert(link.name.clone(), blocker);
+            let may_bypass_stack = blocker.is_none() && datapath.is_stack_bypass_enabled();
+            if translates && uses_clsact && qdisc == Some(&FilterQdisc::Ingress) {
+                self.are_all_attached = false;
+                self.problems.push(format!(
+                    "the veth {} has an ingress qdisc, which leaves no room for Naru's clsact \
+                     filters, so all pods of this node are served at the socket; use Linux 6.6 or \
+                     newer, or remove the pod's bandwidth limit",
+                    link.name
+                ));
+            } else if (translates || may_bypass_stack) && self.attach_times[&link.index] <= now {
+                let master = link
+                    .master
+                    .and_then(|index| inputs.snapshot.links.get(&index));
+                let bridge = master.filter(|master| master.kind == LinkKind::Bridge);
+                let veth = PodVeth {
+                    bridge: bridge.map_or(0, |bridge| bridge.index),
+                    may_bypass_stack: may_bypass_stack.into(),
+                };
+                veths.insert(link.index, veth);
+            }
+        }
+        let failures = datapath.attach_to_pod_veths(&veths)?;
+        self.are_all_attached &= failures.is_empty();
+        self.problems
+            .extend(failures.iter().map(ToString::to_string));
+        Ok(())
     }
 }
 
-async fn scan_and_attach_pod_veths(
-    links: &HostInterfaces,
-    network: &NetlinkClient,
-    datapath: &mut Datapath,
-) -> anyhow::Result<BTreeMap<String, Option<&'static str>>> {
-    let attached = links.attached_interfaces();
-    let pods = links.by_index.values();
-    let pods = pods
-        .filter(|link| link.is_veth_to_other_netns && link.up && !attached.contains(&link.index));
-    let pods: Vec<_> = pods.collect();
-    let with_tc_filters = match pods.is_empty() {
-        true => BTreeSet::new(),
-        false => network.interfaces_with_tc_hooks().await?,
+/// Returns the veths that lead to pods. A veth that Naru uses as an interface, or that connects the
+/// bridge of the default route, leads to other machines.
+fn select_pod_veths(inputs: PodVethInputs<'_>) -> impl Iterator<Item = &Link> {
+    inputs.snapshot.links.values().filter(move |link| {
+        let mut interfaces = inputs.links.interfaces_selected_for_attachment();
+        let is_uplink_port = link
+            .master
+            .is_some_and(|master| inputs.default_route_interfaces.contains(&master));
+        link.is_veth_to_other_netns
+            && link.up
+            && !is_uplink_port
+            && !interfaces.any(|index| index == link.index)
+    })
+}
+
+/// Returns the reason why other software must see every packet of a veth, if there is one.
+fn find_bypass_blocker(
+    link: &Link,
+    has_foreign_filters: bool,
+    datapath: &Datapath,
+) -> Option<&'static str> {
+    if datapath.bypasses_stack_despite_foreign_tc() {
+        None
+    } else if link.has_qdisc {
+        Some("a queue limits its rate")
+    } else if has_foreign_filters {
+        Some("other TC filters are attached")
+    } else if datapath.is_stack_bypass_enabled() && datapath.has_foreign_tcx_programs(link) {
+        Some("other BPF programs are attached")
+    } else {
+        None
+    }
+}
+
+/// Returns a route to the aliases for each family in which the node has an address. Its source is
+/// the address of the first uplink, by which source ranges judge the node.
+fn select_alias_routes(inputs: PodVethInputs<'_>) -> Vec<AliasRoute> {
+    let PodVethInputs {
+        snapshot, links, ..
+    } = inputs;
+    let selected = links.interfaces_selected_for_attachment().collect();
+    let uplinks = links.client_facing_with_uplinks_first(&selected);
+    let towards_backends = selected
+        .iter()
+        .filter_map(|index| snapshot.links.get(index));
+    let mtus = towards_backends.chain(select_pod_veths(inputs));
+    let mtu = mtus.map(|link| link.mtu).min().unwrap_or(0).max(MIN_MTU);
+    let find_source = |is_ipv6| {
+        let mut interfaces = uplinks.iter().chain(snapshot.links.keys());
+        interfaces.find_map(|index| snapshot.preferred_source_address(*index, is_ipv6))
     };
-    let mut bypass_blockers = BTreeMap::new();
-    let mut eligible = BTreeMap::new();
-    for link in pods {
-        let reason = if datapath.bypasses_stack_despite_foreign_tc() {
-            None
-        } else if link.has_qdisc {
-            Some("a queue limits its rate")
-        } else if with_tc_filters.contains(&link.index) {
-            Some("other TC filters are attached")
-        } else {
-            None
-        };
-        if reason.is_none() {
-            eligible.insert(link.index, link.name.clone());
-        }
-        bypass_blockers.insert(link.name.clone(), reason);
-    }
-    for index in datapath.attach_to_pod_veths(&eligible)? {
-        if let Some(name) = eligible.get(&index) {
-            bypass_blockers.insert(name.clone(), Some("other BPF programs are attached"));
-        }
-    }
-    Ok(bypass_blockers)
+    let sources = [false, true].into_iter().filter_map(find_source);
+    sources.map(|source| AliasRoute { source, mtu }).collect()
 }

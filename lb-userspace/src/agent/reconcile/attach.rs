@@ -79,7 +79,10 @@ impl AgentState {
             backends
                 .look_up_routes_to_new_endpoints(
                     &desired_with_addresses.services,
-                    &self.options.node_name,
+                    (
+                        &self.options.node_name,
+                        self.datapath.serves_internal_clients(),
+                    ),
                     network,
                 )
                 .await?;
@@ -139,6 +142,7 @@ impl AgentState {
             node_addresses: node.addresses.clone(),
             interfaces_to_bgp_peers: bgp_interfaces,
             interfaces_in_l2_advertisements: advertised.collect(),
+            serves_internal_clients: self.datapath.serves_internal_clients(),
         };
         self.links
             .select_interfaces_to_attach(&self.options.interfaces, snapshot, &inputs);

@@ -31,7 +31,7 @@ use lb_source::{LoadResult, SourceUpdate};
 use super::{
     address::{dhcp, prefixes},
     drain,
-    host::{links, stale_sockets},
+    host::{links, pods::PodVethInputs},
     preflight::invalid_configuration_error,
     state::AgentState,
 };
@@ -90,6 +90,8 @@ impl AgentState {
         let failures = failures.filter_map(|failure| failure.is_fatal.then_some(failure.message));
         let failures: Vec<String> = failures.collect();
         anyhow::ensure!(failures.is_empty(), failures.join("\n"));
+        // The socket programs leave the pods to the programs on their veths, so those come first.
+        self.sync_pod_veths().await?;
         self.datapath
             .attach_socket_programs(self.options.socket_lb_cgroup.as_deref())?;
         self.datapath.remove_maps_of_other_abi_versions()?;
@@ -330,9 +332,9 @@ impl AgentState {
         let has_neighbour_sync_failed = self.sync_peer_neighbours().await.is_err();
         self.maintain_connections_of_moving_vips().await;
         self.start_path_probes_if_due().await;
-        if self.pod_veths.is_scan_due() {
-            self.sync_pod_veths().await;
-        }
+        let has_veth_scan_failed =
+            self.pod_veths.is_scan_due() && self.sync_pod_veths().await.is_err();
+        self.pod_veths.report_coverage(&self.datapath);
         let endpoint_hosts_changed = self
             .node_addresses
             .record_peer_addresses(&self.gossip, &self.config_source);
@@ -341,6 +343,7 @@ impl AgentState {
         if self.update_excluded_nodes()
             || became_allocator
             || has_neighbour_sync_failed
+            || has_veth_scan_failed
             || endpoint_hosts_changed
             || needs_retry
             || detached
@@ -394,7 +397,7 @@ impl AgentState {
         self.warnings
             .reconcile_failures
             .extend(failures.map(|failure| failure.message));
-        self.sync_pod_veths().await;
+        self.sync_pod_veths().await?;
         self.update_gossip_address(&snapshot);
         if self.gossip.membership_view.is_isolated()
             && self.links.has_regained_carrier(&previous_links)
@@ -437,10 +440,29 @@ impl AgentState {
         Ok(())
     }
 
-    async fn sync_pod_veths(&mut self) {
+    /// Attaches the programs to new pod veths ahead of the next reconcile, because a pod's first
+    /// connection may follow within milliseconds.
+    pub(crate) async fn on_link_change(&mut self) {
+        if self.datapath.serves_internal_clients()
+            && let Err(error) = self.sync_pod_veths().await
+        {
+            tracing::warn!("{error}; new pods get the programs with the next attempt");
+        }
+    }
+
+    async fn sync_pod_veths(&mut self) -> Result<(), lb_node::net::NetError> {
+        let (netlink_cache, netlink) = (&mut self.netlink_cache, &self.netlink);
+        let snapshot = netlink_cache.snapshot(netlink).await?;
+        let default_route_interfaces = netlink_cache.default_route_interfaces(netlink).await?;
+        let inputs = PodVethInputs {
+            snapshot: &snapshot,
+            links: &self.links,
+            default_route_interfaces: &default_route_interfaces,
+        };
         self.pod_veths
-            .sync_attachments(&self.links, &self.netlink, &mut self.datapath)
+            .sync_attachments(inputs, netlink, &mut self.datapath)
             .await;
+        Ok(())
     }
 
     fn sync_bpf_attachments(&mut self, snapshot: &NetworkSnapshot) -> Vec<links::AttachFailure> {
@@ -522,7 +544,6 @@ impl AgentState {
             applied.differs_only_in_endpoints(&effective_desired, &node_facts);
         if !applied.is_up_to_date(&effective_desired, &node_facts) {
             applied.compile_and_apply(effective_desired, node_facts, &mut self.datapath)?;
-            stale_sockets::destroy_stale_udp_sockets(&mut self.datapath);
         }
         self.config_source.mark_pending_changes_applied();
         if !(only_endpoints_changed && self.warnings.defer_misconfig_check_if_too_soon()) {

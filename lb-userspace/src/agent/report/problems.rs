@@ -19,6 +19,7 @@ impl AgentState {
         let failures = self.warnings.reconcile_failures.iter();
         let failures = failures.chain(&self.forwarding_peers.neighbour_refresh_error);
         let failures = failures.chain(&self.gossip.key_reload_error);
+        let failures = failures.chain(&self.pod_veths.problems);
         let failures = failures.chain(&self.warnings.misconfigurations).cloned();
         let other_warnings = self
             .address_assigner

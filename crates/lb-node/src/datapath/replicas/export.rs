@@ -12,7 +12,7 @@ use std::{
 
 use aya::maps::{self, Array, MapData, PerCpuArray};
 use lb_common::{
-    AddressRoles, Backend, BackendId, Flow, FlowState, ForwardingMode, Frontend, Hook,
+    AddressRoles, Backend, BackendId, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend, Hook,
     PackedTableEntry, Protocol, ServiceClient, SessionAffinityEntry, Verdict, VerdictCount,
     config::MAX_AFFINITY_CLIENTS,
     flow::{self, TICK_MASK},
@@ -262,7 +262,10 @@ impl ReplicaExporter {
         let stored = self.flow_tables.read_flow(index).filter(|_| version != 0)?;
         let (tuple, flow) = (stored.tuple, stored.flow);
         let is_tcp = tuple.protocol == Protocol::Tcp as u8;
-        if flow.state.is_closed() || path_probe::is_reserved_for_synthetic_probes(tuple.src_port) {
+        if stored.origin != FlowOrigin::External
+            || flow.state.is_closed()
+            || path_probe::is_reserved_for_synthetic_probes(tuple.src_port)
+        {
             return None;
         }
         let backend = self.find_backend(flow.backend)?;

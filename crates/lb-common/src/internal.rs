@@ -1,0 +1,205 @@
+//! Map types for internal clients: the node's pods and its own processes.
+//!
+//! A pod's packets are translated on the host side of its veth pair. The node's own processes have
+//! no such pair, so the agent creates one, the *node veth*. Socket programs send their packets
+//! there by replacing a frontend's address with an *alias*, which is routed to the node veth.
+
+use crate::{Addr, Family, bits::BitField, hash};
+
+/// The place at which the first packet of a flow entered the kernel program.
+#[repr(u32)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlowOrigin {
+    /// An interface that leads to other machines.
+    External = 0,
+    /// The veth of a pod.
+    Pod = 1,
+    /// The node veth.
+    Node = 2,
+}
+
+impl FlowOrigin {
+    const SERVICE: BitField = BitField::from_low_bits(30);
+    const ORIGIN: BitField = Self::SERVICE.next_field(2);
+
+    /// Returns the origin with this discriminant.
+    #[inline(always)]
+    pub const fn from_number(number: u32) -> Self {
+        match number {
+            0 => Self::External,
+            1 => Self::Pod,
+            _ => Self::Node,
+        }
+    }
+
+    /// Stores the origin in the top bits of a service index, as the flow tables hold it.
+    #[inline(always)]
+    pub const fn tag_service_index(self, service: u32) -> u32 {
+        Self::ORIGIN.with_value(service as u64, self as u64) as u32
+    }
+
+    /// Splits a service index from the flow tables into the flow's origin and the plain index.
+    #[inline(always)]
+    pub const fn split_service_index(tagged: u32) -> (Self, u32) {
+        (
+            Self::from_number(Self::ORIGIN.get(tagged as u64) as u32),
+            Self::SERVICE.get(tagged as u64) as u32,
+        )
+    }
+}
+
+/// The number of host bits of the alias prefixes.
+pub const ALIAS_HOST_BITS: u8 = 16;
+/// The number of aliases that may stand for one address. The first one that is free is used.
+pub const ALIAS_CANDIDATES: u32 = 4;
+const ALIAS_HOST_MASK: u32 = (1 << ALIAS_HOST_BITS) - 1;
+
+/// Returns the first address of the prefix that is routed to the node veth: 247.78.0.0/16, which is
+/// reserved (RFC 1112), or 100::6e61:0/112, which is for discarding (RFC 6666). Neither appears on
+/// a wire.
+#[inline(always)]
+pub const fn alias_prefix(family: Family) -> Addr {
+    match family {
+        Family::V4 => Addr::from_v4_word(u32::from_ne_bytes([247, 78, 0, 0])),
+        Family::V6 => Addr::from_words([0x0100_0000_u32.to_be(), 0, 0, 0x6e61_0000_u32.to_be()]),
+    }
+}
+
+#[inline(always)]
+const fn address_in_alias_prefix(family: Family, host: u32) -> Addr {
+    let [a, b, c, d] = alias_prefix(family).words();
+    Addr::from_words([a, b, c, d | (host & ALIAS_HOST_MASK).to_be()])
+}
+
+/// Returns whether `addr` is in the alias prefix of its family.
+#[inline(always)]
+pub const fn is_alias(addr: &Addr) -> bool {
+    let [a, b, c, d] = addr.words();
+    let network = Addr::from_words([a, b, c, d & (!ALIAS_HOST_MASK).to_be()]);
+    network.nonzero_if_different(&alias_prefix(addr.family())) == 0
+}
+
+/// Returns the alias to try for the frontend address `addr` at this attempt. Aliases are odd.
+#[inline(always)]
+pub const fn candidate_alias(addr: &Addr, attempt: u32) -> Addr {
+    let host = (hash::addr_hash(addr) >> 48) as u32 + 2 * attempt;
+    address_in_alias_prefix(addr.family(), host | 1)
+}
+
+/// Returns the source address of a flow from the node to a backend that is the node itself. Replies
+/// to it are routed to the node veth, whereas replies to a local address would pass no hook.
+#[inline(always)]
+pub const fn node_hairpin_source(family: Family) -> Addr {
+    address_in_alias_prefix(family, 2)
+}
+
+/// The MAC address of both ends of the node veth. It is locally administered.
+pub const NODE_VETH_MAC: [u8; 6] = [0x0a, b'n', b'a', b'r', b'u', 0];
+
+/// The interface indices of the node veth: the value of the `NODE_VETH` map, one word. Both are 0
+/// while there is none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeVeth {
+    /// The end to which the aliases are routed, and on which the stack receives the replies.
+    pub stack_end: u32,
+    /// The end that translates the packets, like the host side of a pod's veth.
+    pub translating_end: u32,
+}
+
+impl NodeVeth {
+    /// Decodes the map value.
+    #[inline(always)]
+    pub const fn from_word(word: u64) -> Self {
+        Self {
+            stack_end: word as u32,
+            translating_end: (word >> 32) as u32,
+        }
+    }
+
+    /// Encodes the map value.
+    pub const fn to_word(self) -> u64 {
+        self.stack_end as u64 | (self.translating_end as u64) << 32
+    }
+}
+
+/// The host side of a pod's veth: the value of the `POD_VETHS` map (key: interface index).
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PodVeth {
+    /// The index of the bridge that the veth is a port of, or 0.
+    pub bridge: u32,
+    /// 1 if packets of this pod may bypass the host stack, see [`crate::offload`].
+    pub may_bypass_stack: u32,
+}
+
+/// The agent's report on which pods have the TC programs: the value of the `POD_COVERAGE` map, one
+/// word. Socket programs serve the other pods, such as those that start while the agent is down.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PodCoverage(pub u64);
+
+impl PodCoverage {
+    /// The report that no pod is known to have the programs.
+    pub const NONE: Self = Self(0);
+    const ATTACHES_AT_ONCE: u64 = 1;
+    /// The age at which a report no longer vouches for new pods. The agent reports every second.
+    const MAX_AGE_NS: u64 = 2_000_000_000;
+
+    /// Reports that every pod that existed at `monotonic_ns` has the programs. With
+    /// `attaches_at_once`, the agent also promises them to new pods.
+    pub const fn new(monotonic_ns: u64, attaches_at_once: bool) -> Self {
+        Self(monotonic_ns & !Self::ATTACHES_AT_ONCE | attaches_at_once as u64)
+    }
+
+    /// Returns the report without the promise to new pods.
+    #[must_use]
+    pub const fn without_new_pods(self) -> Self {
+        Self::new(self.0, false)
+    }
+
+    /// Returns whether a pod that was first seen at `first_seen_ns` has the programs at `now_ns`.
+    #[inline(always)]
+    pub const fn covers_pod(self, first_seen_ns: u64, now_ns: u64) -> bool {
+        first_seen_ns < self.0
+            || self.0 & Self::ATTACHES_AT_ONCE != 0 && now_ns < self.0 + Self::MAX_AGE_NS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use core::net::IpAddr;
+
+    use super::*;
+
+    fn parse_addr(text: &str) -> Addr {
+        text.parse::<IpAddr>().unwrap().into()
+    }
+
+    #[test]
+    fn aliases_stay_in_the_prefix_of_their_family_and_avoid_the_hairpin_source() {
+        assert_eq!(alias_prefix(Family::V4), parse_addr("247.78.0.0"));
+        assert_eq!(alias_prefix(Family::V6), parse_addr("100::6e61:0"));
+        for host in 0..=u16::MAX {
+            let [high, low] = host.to_be_bytes();
+            for text in [format!("10.96.{high}.{low}"), format!("fd00::{host:x}")] {
+                let addr = parse_addr(&text);
+                let alias = candidate_alias(&addr, ALIAS_CANDIDATES - 1);
+                assert!(is_alias(&alias) && !is_alias(&addr), "{text}");
+                assert_eq!(alias.family(), addr.family());
+                assert_ne!(alias, node_hairpin_source(addr.family()));
+            }
+        }
+    }
+
+    #[test]
+    fn a_new_pod_is_covered_only_while_the_agent_keeps_reporting() {
+        const SECOND: u64 = 1_000_000_000;
+        let report = PodCoverage::new(10 * SECOND, true);
+        assert!(report.covers_pod(9 * SECOND, 100 * SECOND));
+        assert!(report.covers_pod(11 * SECOND, 11 * SECOND));
+        assert!(!report.covers_pod(11 * SECOND, 13 * SECOND));
+        let at_exit = report.without_new_pods();
+        assert!(!at_exit.covers_pod(11 * SECOND, 11 * SECOND));
+        assert!(!PodCoverage::NONE.covers_pod(SECOND, SECOND));
+    }
+}

@@ -1,0 +1,143 @@
+//! Creates and deletes the node veth, through which the node's own processes reach services. See
+//! [`lb_common::internal`].
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr},
+};
+
+use lb_common::{
+    Family,
+    internal::{ALIAS_HOST_BITS, NODE_VETH_MAC, NodeVeth, alias_prefix},
+};
+use nix::net::if_::if_nametoindex;
+use rtnetlink::{
+    AddressMessageBuilder, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder,
+    packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST},
+    packet_route::{
+        RouteNetlinkMessage,
+        address::AddressScope,
+        link::{AfSpecInet, AfSpecUnspec, InetDevConf, InfoData, InfoVeth, LinkAttribute},
+        route::{RouteAttribute, RouteMetric, RouteScope},
+    },
+    sys::protocols::NETLINK_ROUTE,
+};
+
+use super::blocking_request::send_blocking_request;
+
+/// The name of the end to which the aliases are routed.
+const STACK_END: &str = "naru-node";
+/// The name of the end that translates the packets.
+const TRANSLATING_END: &str = "naru-peer";
+/// The MTU of both ends. It admits any reply, whereas the routes limit the size of requests.
+const DEVICE_MTU: u32 = 65_535;
+/// An address for the stack's end, because the reverse path filter is always strict on an interface
+/// without one. Programs that look for the node's address ignore loopback addresses.
+const STACK_END_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 78, 0, 1);
+/// The value of `rp_filter` that accepts any source for which there is a route.
+const LOOSE_REVERSE_PATH_FILTER: i32 = 2;
+
+/// A route from the node to the aliases of one family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AliasRoute {
+    /// The source address of the node's packets.
+    pub source: IpAddr,
+    /// The size of the largest packet that reaches every backend.
+    pub mtu: u32,
+}
+
+/// Returns whether `name` is that of an end of the node veth.
+pub(super) fn is_node_veth_name(name: &str) -> bool {
+    [STACK_END, TRANSLATING_END].contains(&name)
+}
+
+/// Returns the node veth of this network namespace, if there is one.
+pub fn find_node_veth() -> Option<NodeVeth> {
+    Some(NodeVeth {
+        stack_end: if_nametoindex(STACK_END).ok()?,
+        translating_end: if_nametoindex(TRANSLATING_END).ok()?,
+    })
+}
+
+/// Creates the node veth unless it exists, brings it up, and sets its routes.
+///
+/// # Errors
+///
+/// Fails if the kernel rejects a request, for example because it has no veth driver.
+pub fn configure_node_veth(routes: &[AliasRoute]) -> io::Result<NodeVeth> {
+    if find_node_veth().is_none() {
+        create_veth_pair()?;
+    }
+    let veth = find_node_veth().ok_or(io::ErrorKind::NotFound)?;
+    // The FIB lookups of the kernel program need forwarding on the interface of a packet.
+    let mut settings = InetDevConf::default();
+    settings.forwarding = 1;
+    settings.rp_filter = LOOSE_REVERSE_PATH_FILTER;
+    let settings = AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)]);
+    for index in [veth.stack_end, veth.translating_end] {
+        let link = LinkUnspec::new_with_index(index)
+            .up()
+            .append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![settings.clone()]));
+        send_route_request(0, RouteNetlinkMessage::SetLink(link.build()))?;
+    }
+    let mut address = AddressMessageBuilder::<Ipv4Addr>::new()
+        .index(veth.stack_end)
+        .address(STACK_END_ADDRESS, 32)
+        .build();
+    address.header.scope = AddressScope::Host;
+    send_route_request(
+        NLM_F_CREATE | NLM_F_REPLACE,
+        RouteNetlinkMessage::NewAddress(address),
+    )?;
+    for route in routes {
+        replace_alias_route(route, veth.stack_end)?;
+    }
+    Ok(veth)
+}
+
+/// Deletes the node veth, and its routes with it.
+///
+/// # Errors
+///
+/// Fails if the kernel rejects the request.
+pub fn delete_node_veth(veth: NodeVeth) -> io::Result<()> {
+    let link = LinkUnspec::new_with_index(veth.stack_end).build();
+    send_route_request(0, RouteNetlinkMessage::DelLink(link))
+}
+
+fn create_veth_pair() -> io::Result<()> {
+    // Without ARP, an interface addresses its frames to its own MAC address, which the peer shares.
+    fn add_settings<T>(end: LinkMessageBuilder<T>) -> LinkMessageBuilder<T> {
+        let end = end.address(NODE_VETH_MAC.to_vec()).mtu(DEVICE_MTU);
+        end.arp(false).multicast(false)
+    }
+    let peer = add_settings(LinkUnspec::new_with_name(TRANSLATING_END)).build();
+    let pair = add_settings(LinkVeth::new(STACK_END, TRANSLATING_END))
+        .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
+    send_route_request(
+        NLM_F_CREATE | NLM_F_EXCL,
+        RouteNetlinkMessage::NewLink(pair.build()),
+    )
+}
+
+fn replace_alias_route(route: &AliasRoute, interface: u32) -> io::Result<()> {
+    let prefix = alias_prefix(Family::of(route.source)).to_ip();
+    let address_bits = if prefix.is_ipv4() { 32 } else { 128 };
+    let mut message = RouteMessageBuilder::<IpAddr>::new()
+        .destination_prefix(prefix, address_bits - ALIAS_HOST_BITS)
+        .and_then(|message| message.pref_source(route.source))
+        .map_err(io::Error::other)?
+        .output_interface(interface)
+        .scope(RouteScope::Link)
+        .build();
+    let metrics = RouteAttribute::Metrics(vec![RouteMetric::Mtu(route.mtu)]);
+    message.attributes.push(metrics);
+    send_route_request(
+        NLM_F_CREATE | NLM_F_REPLACE,
+        RouteNetlinkMessage::NewRoute(message),
+    )
+}
+
+fn send_route_request(flags: u16, message: RouteNetlinkMessage) -> io::Result<()> {
+    send_blocking_request(NETLINK_ROUTE, NLM_F_REQUEST | NLM_F_ACK | flags, message).map(drop)
+}

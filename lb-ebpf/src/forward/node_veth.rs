@@ -1,0 +1,37 @@
+//! Sends packets through the node veth, see [`lb_common::internal`].
+
+use lb_common::{
+    Verdict,
+    internal::{NODE_VETH_MAC, NodeVeth},
+};
+
+use crate::{maps::NODE_VETH, packet::frame::Frame, support::scratch::Scratch};
+
+/// Returns the interface indices of the node veth.
+#[inline(always)]
+pub fn read_node_veth() -> NodeVeth {
+    NodeVeth::from_word(NODE_VETH.get(0).copied().unwrap_or_default())
+}
+
+/// Delivers the packet to the host stack through the node veth. Conntrack and the reverse path
+/// filter expect replies to the node's flows there. Returns the TC action.
+#[inline(always)]
+pub fn deliver_to_stack<F: Frame>(frame: &mut F) -> Result<i32, Verdict> {
+    send_from_end(frame, read_node_veth().translating_end)
+}
+
+/// Sends the packet through the node veth to be translated. Returns the TC action.
+#[inline(always)]
+pub fn divert_to_translation<F: Frame>(frame: &mut F) -> Result<i32, Verdict> {
+    send_from_end(frame, read_node_veth().stack_end)
+}
+
+#[inline(always)]
+fn send_from_end<F: Frame>(frame: &mut F, ifindex: u32) -> Result<i32, Verdict> {
+    if ifindex == 0 {
+        return Err(Verdict::NoDevice);
+    }
+    let macs = &mut Scratch::for_hook(F::HOOK)?.dst_and_src_macs;
+    *macs = [NODE_VETH_MAC; 2];
+    frame.send_with_macs(ifindex, macs)
+}

@@ -1,0 +1,83 @@
+//! Chooses how a translated packet of an internal flow travels on.
+
+use aya_ebpf::helpers::generated::bpf_skb_change_type;
+use lb_common::{FlowOrigin, ForwardingMode, Tuple, Verdict, internal};
+
+use crate::{
+    forward::fib::{self, FibResult},
+    maps::POD_VETHS,
+    packet::{frame::Frame, headers::Headers},
+    support::{
+        plan::{PacketPlan, SlowPathStep},
+        scratch::Scratch,
+    },
+};
+
+/// `PACKET_OTHERHOST`: the frame is addressed to another machine.
+const PACKET_OTHERHOST: u32 = 3;
+
+/// Returns the plan for a packet from the client of the flow whose tuple is `original`. Its
+/// translated addresses must be in [`Scratch::translated`].
+#[inline(always)]
+pub fn plan_delivery_to_backend(original: &Tuple, scratch: &mut Scratch) -> PacketPlan {
+    let source = &scratch.translated.src;
+    let step = if scratch.internal.origin == FlowOrigin::Pod as u32 {
+        match source.nonzero_if_different(&original.src) {
+            0 => SlowPathStep::RewriteAndPass,
+            _ => SlowPathStep::RewriteAndReflect,
+        }
+    } else if internal::is_alias(source) {
+        SlowPathStep::RewriteAndDeliverToNode
+    } else {
+        SlowPathStep::RewriteAndForward
+    };
+    scratch.route_dst = scratch.translated.dst.copy_by_words();
+    step.into_intermediate_plan()
+}
+
+/// Returns the plan for a packet that the backend of a flow sends through its own veth. Only the
+/// flows of the node and those of a pod to itself get reverse NAT there. Other replies get it on
+/// the interface through which they leave.
+#[inline(always)]
+pub fn plan_delivery_to_client(
+    origin: FlowOrigin,
+    original: &Tuple,
+    reply: &Tuple,
+) -> Result<PacketPlan, Verdict> {
+    let step = match origin {
+        FlowOrigin::Node => SlowPathStep::RewriteAndDeliverToNode,
+        FlowOrigin::Pod if reply.dst.nonzero_if_different(&original.src) != 0 => {
+            SlowPathStep::RewriteAndReflect
+        }
+        FlowOrigin::Pod | FlowOrigin::External => return Err(Verdict::NotOurs),
+    };
+    Ok(step.into_intermediate_plan())
+}
+
+/// Addresses the frame to the backend if that is on the same bridge as the client. The node would
+/// otherwise route the packet back into the bridge and send ICMP redirects, and conntrack would miss
+/// the replies, which are bridged.
+#[inline(always)]
+pub fn address_frame_to_bridged_backend<F: Frame>(
+    frame: &mut F,
+    headers: &mut Headers,
+    scratch: &mut Scratch,
+) -> Result<(), Verdict> {
+    if scratch.forwarding_mode != ForwardingMode::Local as u32 {
+        return Ok(());
+    }
+    let mut ctx = frame.context();
+    // SAFETY: only one word is read.
+    let bridge = unsafe { POD_VETHS.get(ctx.ifindex) }.map_or(0, |veth| veth.bridge);
+    if bridge == 0 {
+        return Ok(());
+    }
+    ctx.ifindex = bridge;
+    let route = fib::lookup_route(ctx, headers, scratch, 0);
+    if route != Ok(FibResult::Resolved) || scratch.fib.ifindex != bridge {
+        return Ok(());
+    }
+    // SAFETY: the helper gets this program's context. It fails only for another packet type.
+    unsafe { bpf_skb_change_type(ctx.raw.cast(), PACKET_OTHERHOST) };
+    frame.write_bytes_at(0, scratch.fib.dmac)
+}

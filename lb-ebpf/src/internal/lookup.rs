@@ -1,0 +1,229 @@
+//! Stages that match a packet or an ICMP error to an existing flow of an internal client.
+
+use lb_common::{
+    BackendId, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend, Protocol, Tuple, Verdict,
+    flow::tcp_flag,
+};
+
+use crate::{
+    conntrack::{
+        entry,
+        flow::{self, backend_for_established_flow, lookup_healthy_backend},
+        fragment, table,
+    },
+    internal::{delivery, frontend},
+    maps::{FLOWS, LEAVE_GONE, SOCKET_FRONTENDS},
+    packet::headers::{Headers, PayloadKind},
+    support::{
+        plan::{PacketPlan, SlowPathStep},
+        scratch::{Scratch, StatsDirection},
+    },
+};
+
+/// Looks up the flow of a packet that a pod or the node has sent as a client.
+#[inline(always)]
+pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
+    let now = start_packet(scratch);
+    if headers.payload_kind == PayloadKind::IcmpError {
+        return Ok(SlowPathStep::LookupQuotedFlow.into_intermediate_plan());
+    }
+    if headers.payload_kind != PayloadKind::Ports
+        || !fragment::restore_ports_of_later_fragment(headers, now)
+    {
+        return Err(Verdict::NotOurs);
+    }
+    let Some((found, tuples)) = entry::find_flow_entry(&headers.tuple) else {
+        return Ok(SlowPathStep::LookupReply.into_intermediate_plan());
+    };
+    let start_again = Ok(SlowPathStep::MatchFrontend.into_intermediate_plan());
+    let flow = Flow::from_entry(found.entry);
+    let (origin, service) = FlowOrigin::split_service_index(tuples.service_index);
+    scratch.translated = tuples.translated.copy_by_words();
+    if flow.is_expired(now)
+        || headers.is_initial_syn() && flow.state.is_closing()
+        || !table::is_fingerprint_unchanged(&FLOWS, found)
+    {
+        return start_again;
+    }
+    // A flow that a pod opened before its veth had the programs continues through the node veth.
+    if origin as u32 != scratch.internal.origin {
+        return Err(Verdict::NotOurs);
+    }
+    let may_move = headers.is_initial_syn() || !headers.is_tcp();
+    let backend = match headers.is_initial_syn() || headers.tuple.protocol == Protocol::Udp as u8 {
+        true => lookup_healthy_backend(flow.backend),
+        false => backend_for_established_flow(flow.backend, headers.tuple.protocol),
+    };
+    if let Some(backend) = backend {
+        scratch.forwarding_mode = backend.mode.into();
+        scratch
+            .pending_stats
+            .set_service_and_backend(StatsDirection::Request, service, backend.id);
+    } else if flow.backend != BackendId::POD_IP {
+        if may_move {
+            return start_again;
+        }
+        // If the frontend is gone too, Naru has handed the Service back to kube-proxy or the
+        // Service was deleted. The pod may be alive then, and keeps its connections.
+        if LEAVE_GONE.load() == 0 && is_still_served(&headers.tuple) {
+            let state = FlowState(flow.state.0 | FlowState::BACKEND_RST.0);
+            flow::update_flow_state_and_timeout(found, state, true, now);
+            return Ok(SlowPathStep::Refuse.into_plan_with_verdict(Verdict::RefusedReset));
+        }
+    }
+    if headers.is_initial_syn() {
+        scratch.reply_tuple = scratch.translated.copy_by_words().reversed();
+        // `lookup_reply_to_pod` has found that another connection uses the reply tuple.
+        if entry::find_reply_entry(&scratch.reply_tuple).is_none() {
+            scratch.internal.needs_other_port = 1;
+            return start_again;
+        }
+    }
+    let state = flow.state.after_client_packet(headers.tcp_flags);
+    flow::update_flow_state_and_timeout(found, state, headers.is_tcp(), now);
+    Ok(delivery::plan_delivery_to_backend(&headers.tuple, scratch))
+}
+
+/// Resets the scratch memory for a new packet, and returns the current tick.
+#[inline(always)]
+fn start_packet(scratch: &mut Scratch) -> u32 {
+    let now = flow::flow_clock_now();
+    scratch.classification.arrival_time_ticks = now;
+    scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
+    scratch.forwarding_mode = ForwardingMode::Nat as u32;
+    scratch.internal.needs_other_port = 0;
+    now
+}
+
+/// Returns whether the destination of a client's packet is a frontend or the alias of one.
+#[inline(always)]
+fn is_still_served(client: &Tuple) -> bool {
+    let addr = frontend::resolve_alias(&client.dst).unwrap_or(&client.dst);
+    let frontend = Frontend::new(addr.copy_by_words(), client.dst_port, client.protocol);
+    SOCKET_FRONTENDS.get_ptr(frontend).is_some()
+}
+
+/// Looks up the flow of a packet that a pod or the node has sent as a backend.
+#[inline(always)]
+pub fn lookup_reply_from_backend(
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    let Some(reply_entry) = entry::find_reply_entry(&headers.tuple) else {
+        // Conntrack may know the connection, from the time when kube-proxy served the frontend.
+        let is_mid_connection = headers.is_tcp() && !headers.is_initial_syn();
+        if is_mid_connection && scratch.internal.origin == FlowOrigin::Pod as u32 {
+            return Err(Verdict::NotOurs);
+        }
+        return Ok(SlowPathStep::MatchFrontend.into_intermediate_plan());
+    };
+    let reply = reply_entry.rev_nat_data;
+    let (origin, _) = FlowOrigin::split_service_index(reply.service_index);
+    let plan = delivery::plan_delivery_to_client(origin, &reply.client_tuple, &headers.tuple)?;
+    prepare_reverse_nat(&reply_entry, headers, scratch)?;
+    Ok(plan)
+}
+
+/// Looks up the flow of a packet that is about to enter a pod, and plans reverse NAT if the pod is
+/// the flow's client.
+#[inline(always)]
+pub fn lookup_reply_to_pod(
+    headers: &mut Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    let now = start_packet(scratch);
+    if headers.payload_kind == PayloadKind::IcmpError {
+        scratch.reply_tuple = headers.icmp_quoted_tuple.reversed();
+        return match prepare_icmp_error_to_client(headers, scratch)? {
+            FlowOrigin::Pod => Ok(SlowPathStep::RewriteAndPass.into_intermediate_plan()),
+            FlowOrigin::Node | FlowOrigin::External => Err(Verdict::NotOurs),
+        };
+    }
+    if headers.payload_kind != PayloadKind::Ports
+        || !fragment::restore_ports_of_later_fragment(headers, now)
+    {
+        return Err(Verdict::NotOurs);
+    }
+    let reply_entry = entry::find_reply_entry(&headers.tuple).ok_or(Verdict::NotOurs)?;
+    let (origin, _) = FlowOrigin::split_service_index(reply_entry.rev_nat_data.service_index);
+    if origin != FlowOrigin::Pod {
+        return Err(Verdict::NotOurs);
+    }
+    let answers_syn = headers.tcp_flags & (tcp_flag::SYN | tcp_flag::RST) != 0;
+    if headers.is_tcp() && !answers_syn && !reply_entry.was_timeout_recently_refreshed(now) {
+        release_tuple_if_unanswered(&headers.tuple)?;
+    }
+    prepare_reverse_nat(&reply_entry, headers, scratch)?;
+    Ok(SlowPathStep::RewriteAndPass.into_intermediate_plan())
+}
+
+/// Removes the reply entry of a flow whose SYN is unanswered, and then returns `Err`.
+///
+/// Call it for a segment that cannot answer a SYN. It belongs to a connection that the pod has
+/// opened directly to the backend from the same port, which has no flow entry. The retransmitted
+/// SYN then gets another source port.
+#[inline(always)]
+fn release_tuple_if_unanswered(reply: &Tuple) -> Result<(), Verdict> {
+    let (found, tuples) = entry::find_flow_by_reply(reply).ok_or(Verdict::NotOurs)?;
+    let state = Flow::from_entry(found.entry).state;
+    if state.contains(FlowState::REPLIED) {
+        return Ok(());
+    }
+    entry::remove_reply_entry(tuples.reply_entry_index, found.index);
+    Err(Verdict::NotOurs)
+}
+
+#[inline(always)]
+fn prepare_reverse_nat(
+    reply_entry: &entry::ReverseNatMatch,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<(), Verdict> {
+    let now = scratch.classification.arrival_time_ticks;
+    let (tagged_service, backend) =
+        flow::refresh_flow_of_reply(reply_entry, headers, now, &mut scratch.translated)
+            .ok_or(Verdict::NotOurs)?;
+    let (_, service) = FlowOrigin::split_service_index(tagged_service);
+    scratch
+        .pending_stats
+        .set_service_and_backend(StatsDirection::Reply, service, backend);
+    Ok(())
+}
+
+/// Plans the translation of an ICMP error that a pod or the node has sent, either as a client about
+/// a reply or as a backend about a request.
+#[inline(always)]
+pub fn lookup_quoted_flow(headers: &Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
+    scratch.reply_tuple = headers.icmp_quoted_tuple.reversed();
+    let Some((_, tuples)) = entry::find_flow_entry(&scratch.reply_tuple) else {
+        let origin = prepare_icmp_error_to_client(headers, scratch)?;
+        let original = &scratch.translated_icmp_quote;
+        return delivery::plan_delivery_to_client(origin, original, &scratch.reply_tuple);
+    };
+    if FlowOrigin::split_service_index(tuples.service_index).0 as u32 != scratch.internal.origin {
+        return Err(Verdict::NotOurs);
+    }
+    scratch.translated_icmp_quote = tuples.translated.reversed();
+    scratch.translated = headers.tuple;
+    scratch.translated.src = tuples.translated.src;
+    scratch.translated.dst = tuples.translated.dst;
+    Ok(delivery::plan_delivery_to_backend(
+        &tuples.original,
+        scratch,
+    ))
+}
+
+/// Prepares the translation of an ICMP error about a request, whose reversed tuple must be in
+/// [`Scratch::reply_tuple`]. Returns the origin of the request's flow.
+#[inline(always)]
+fn prepare_icmp_error_to_client(
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<FlowOrigin, Verdict> {
+    let (_, tuples) = entry::find_flow_by_reply(&scratch.reply_tuple).ok_or(Verdict::NotOurs)?;
+    scratch.translated_icmp_quote = tuples.original;
+    scratch.translated = headers.tuple;
+    scratch.translated.src = tuples.original.dst;
+    scratch.translated.dst = tuples.original.src;
+    Ok(FlowOrigin::split_service_index(tuples.service_index).0)
+}

@@ -1,0 +1,10 @@
+//! Translation of the packets of internal clients, see [`lb_common::internal`].
+//!
+//! A pod's flow gets DNAT before the bridge, routing and netfilter see its packets, and reverse NAT
+//! after they have seen the replies. NetworkPolicies therefore see both pods' addresses. A flow of
+//! the node has been routed already, so it is forwarded with SNAT, like that of an external client.
+
+pub mod delivery;
+pub mod frontend;
+pub mod lookup;
+pub mod new_flow;

@@ -1,0 +1,201 @@
+//! Stages that create the flow of an internal client.
+
+use lb_common::{
+    Addr, AddressRoles, Backend, BackendId, FlowOrigin, ForwardingMode, Frontend, FrontendMapValue,
+    NodePortState, SnatSource, Verdict, internal,
+};
+
+use crate::{
+    conntrack::{
+        entry::{self, EvictPolicy},
+        flow,
+    },
+    internal::{
+        delivery,
+        frontend::{self, FrontendKind},
+    },
+    maps::BACKENDS,
+    packet::{
+        frame::Context,
+        headers::{FragmentKind, Headers},
+    },
+    service::{affinity, new_flow, slots},
+    support::{
+        plan::{PacketPlan, SlowPathStep},
+        scratch::{Scratch, StatsDirection},
+    },
+};
+
+/// Finds the service for a packet that belongs to no flow, and checks that the client may use it.
+#[inline(always)]
+pub fn match_frontend(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    let tuple = &headers.tuple;
+    let is_from_pod = scratch.internal.origin == FlowOrigin::Pod as u32;
+    if headers.fragment_kind == FragmentKind::Later {
+        return Err(Verdict::NotOurs);
+    }
+    if headers.is_tcp() && !headers.is_initial_syn() {
+        // A segment for a cluster IP is not reset. It may belong to a connection that kube-proxy's
+        // rules translate, and be one that conntrack regards as invalid.
+        return match !is_from_pod && internal::is_alias(&tuple.dst) {
+            true => Ok(new_flow::plan_reset_or_port_unreachable(headers)),
+            false => Err(Verdict::NotOurs),
+        };
+    }
+    let addr = frontend::resolve_alias(&tuple.dst).unwrap_or(&tuple.dst);
+    scratch.internal.frontend = Frontend::new(addr.copy_by_words(), tuple.dst_port, tuple.protocol);
+    let scratch = scratch.with_compiler_barrier();
+    let Some((service, kind)) = frontend::lookup_internal_service(&scratch.internal.frontend)
+    else {
+        return Ok(match is_from_pod {
+            true => SlowPathStep::HandlePodIp.into_intermediate_plan(),
+            false => new_flow::plan_reset_or_port_unreachable(headers),
+        });
+    };
+    match kind {
+        FrontendKind::External(value) => {
+            if value.has_source_ranges()
+                && !affinity::is_source_allowed(tuple.src, value.service_index())
+            {
+                return Err(Verdict::SourceDenied);
+            }
+        }
+        FrontendKind::Loopback if is_from_pod => return Err(Verdict::SourceDenied),
+        FrontendKind::ClusterIp
+            if is_from_pod
+                && !internal::is_alias(&tuple.dst)
+                && frontend::has_bound_socket(ctx.raw, &scratch.internal.frontend) =>
+        {
+            return Err(Verdict::NotOurs);
+        }
+        FrontendKind::Loopback | FrontendKind::ClusterIp => {}
+    }
+    set_matched_frontend(FrontendMapValue::new(service, false), scratch);
+    Ok(SlowPathStep::SelectSlot.into_intermediate_plan())
+}
+
+#[inline(always)]
+fn set_matched_frontend(frontend: FrontendMapValue, scratch: &mut Scratch) {
+    let classification = &mut scratch.classification;
+    classification.frontend = frontend;
+    classification.dst_address_roles = AddressRoles::default();
+    classification.node_port = NodePortState::NONE;
+    classification.is_dsr_from_peer_node = 0;
+}
+
+/// Handles a pod's SYN or datagram that is not for a frontend. It passes unchanged, unless a flow to
+/// a service has the same tuple after DNAT. It then gets a flow with another source port.
+#[inline(always)]
+pub fn handle_direct_packet(
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    let now = scratch.classification.arrival_time_ticks;
+    scratch.translated = headers.tuple.copy_by_words();
+    if entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch) {
+        entry::evict_conflicting_flow(scratch);
+        return Err(Verdict::NotOurs);
+    }
+    set_matched_frontend(FrontendMapValue::NONE, scratch);
+    scratch.selection.slot_table_index = FrontendMapValue::NONE.service_index();
+    scratch.selection.sticky_backend_override = BackendId::POD_IP;
+    set_source_with_other_port(&headers.tuple.src, scratch);
+    Ok(SlowPathStep::NewNatOrDsrFlow.into_intermediate_plan())
+}
+
+/// Resolves the selected backend, and prepares the flow if it can keep its source address and port.
+/// Otherwise chooses the source for [`prepare_snat_flow`].
+#[inline(always)]
+pub fn prepare_dnat_flow(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    let tuple = &headers.tuple;
+    let service = scratch.classification.frontend.service_index();
+    let now = scratch.classification.arrival_time_ticks;
+    let table = slots::lookup_slot_table(scratch.selection.slot_table_index);
+    // The backend may have been removed after the slot was read.
+    let backend =
+        new_flow::resolve_selected_backend(table, &scratch.selection).ok_or(Verdict::TupleClash)?;
+    scratch.selection.sticky_backend_override = backend.id;
+    scratch.forwarding_mode = backend.mode.into();
+    scratch
+        .pending_stats
+        .set_service_and_backend(StatsDirection::Request, service, backend.id);
+    let is_hairpin = backend.addr.nonzero_if_different(&tuple.src) == 0;
+    let tagged_service = FlowOrigin::Pod.tag_service_index(service);
+    if scratch.internal.origin == FlowOrigin::Node as u32 {
+        select_source_of_node_flow(ctx, headers, backend, is_hairpin, scratch)?;
+    } else if is_hairpin {
+        // A pod would not send the reply to its own address through its veth.
+        set_source_with_other_port(&tuple.dst, scratch);
+    } else if scratch.internal.needs_other_port == 0
+        && flow::try_prepare_dnat_flow(headers, tagged_service, backend, now, scratch)
+    {
+        return Ok(delivery::plan_delivery_to_backend(tuple, scratch));
+    } else {
+        set_source_with_other_port(&tuple.src, scratch);
+    }
+    Ok(SlowPathStep::NewNatOrDsrFlow.into_intermediate_plan())
+}
+
+/// Chooses the source of a flow of the node. Its replies must pass one of Naru's programs, and must
+/// not be confused with replies to the same socket from the backend's own address.
+#[inline(always)]
+fn select_source_of_node_flow(
+    ctx: Context<'_>,
+    headers: &Headers,
+    backend: &Backend,
+    is_hairpin: bool,
+    scratch: &mut Scratch,
+) -> Result<(), Verdict> {
+    let is_local = backend.mode() == ForwardingMode::Local;
+    let hairpin_source = internal::node_hairpin_source(headers.tuple.family());
+    set_source_with_other_port(&hairpin_source, scratch);
+    if is_hairpin {
+        return Ok(());
+    }
+    match new_flow::select_snat_source(ctx, headers, backend, scratch) {
+        Ok(source) => scratch.internal.source = source,
+        Err(Verdict::NoDevice) if is_local => {
+            set_source_with_other_port(&headers.tuple.src, scratch);
+        }
+        // The FIB lookup fails for a local address. For any other, the stack reports the error.
+        Err(Verdict::NoRoute) => {}
+        Err(Verdict::ForwardingOff) if is_local => {}
+        Err(verdict) => return Err(verdict),
+    }
+    Ok(())
+}
+
+#[inline(always)]
+fn set_source_with_other_port(addr: &Addr, scratch: &mut Scratch) {
+    scratch.internal.source = SnatSource::remapping_port_only(addr.copy_by_words());
+}
+
+/// Prepares a flow from the chosen source to the chosen backend, and starts the search for its
+/// source port.
+#[inline(always)]
+pub fn prepare_snat_flow(headers: &Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
+    let tuple = &headers.tuple;
+    let backend_id = scratch.selection.sticky_backend_override;
+    let mode = ForwardingMode::Local;
+    let direct_backend = Backend::new(backend_id, tuple.dst, tuple.dst_port, tuple.protocol, mode);
+    let backend = match BACKENDS.get(backend_id.index()) {
+        _ if backend_id == BackendId::POD_IP => &direct_backend,
+        Some(backend) if backend.has_id(backend_id) => backend,
+        _ => return Err(Verdict::TupleClash),
+    };
+    let service = scratch.classification.frontend.service_index();
+    let service = FlowOrigin::from_number(scratch.internal.origin).tag_service_index(service);
+    let now = scratch.classification.arrival_time_ticks;
+    let source = scratch.internal.source;
+    flow::prepare_nat_flow(headers, service, backend, &source, now, scratch);
+    let scratch = scratch.with_compiler_barrier();
+    Ok(delivery::plan_delivery_to_backend(tuple, scratch))
+}

@@ -1,0 +1,281 @@
+//! The order of the stages for packets of internal clients, and the execution of their plan.
+//!
+//! Both directions use the stages and the scratch memory of TC ingress. That is safe because a TC
+//! program runs with softirqs disabled, and redirects a packet only after it has returned.
+
+use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use lb_common::{FlowOrigin, Hook, Verdict, verdict::PacketAction};
+
+use crate::{
+    conntrack::fragment,
+    forward::{node_veth, offload},
+    internal::{delivery, frontend, lookup, new_flow},
+    packet::{
+        frame::{Context, Frame, TcIndexFlag},
+        headers::{Headers, PayloadKind},
+        simple,
+        tc::TcFrame,
+    },
+    pipeline::stage::{self, decode_outcome, encode_outcome, mark_as_used},
+    support::{
+        counters,
+        plan::{PacketPlan, SlowPathStep},
+        scratch::Scratch,
+    },
+};
+
+type VethFrame = TcFrame<false>;
+const HOOK: Hook = VethFrame::HOOK;
+
+/// Defines a stage that runs only at TC: a global BPF function and its inline wrapper. See
+/// [`stage`] for the reason.
+macro_rules! veth_stage {
+    ($name:ident = $function:ident, |$frame:ident, $headers:ident, $scratch:ident| $body:expr) => {
+        #[inline(always)]
+        fn $name(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
+            decode_outcome($function(ctx.raw.cast()))
+        }
+
+        #[unsafe(no_mangle)]
+        #[inline(never)]
+        extern "C" fn $function(raw: *mut __sk_buff) -> u32 {
+            let $frame = &mut VethFrame::from_ethernet(TcContext::new(mark_as_used(raw)));
+            let (Ok($headers), Ok($scratch)) = (Headers::for_hook(HOOK), Scratch::for_hook(HOOK))
+            else {
+                return encode_outcome(Err(Verdict::EmitFailed));
+            };
+            encode_outcome($body)
+        }
+    };
+}
+
+veth_stage!(
+    parse_simple_packet = naru_veth_parse_simple_packet,
+    |frame, headers, _scratch| copy_simple_headers(frame.context(), headers)
+);
+veth_stage!(
+    lookup_request = naru_veth_lookup_request,
+    |_frame, headers, scratch| lookup::lookup_request(headers, scratch)
+);
+veth_stage!(
+    lookup_reply = naru_veth_lookup_reply,
+    |_frame, headers, scratch| lookup::lookup_reply_from_backend(headers, scratch)
+);
+veth_stage!(
+    lookup_quoted_flow = naru_veth_lookup_quoted_flow,
+    |_frame, headers, scratch| lookup::lookup_quoted_flow(headers, scratch)
+);
+veth_stage!(
+    lookup_reply_to_pod = naru_veth_lookup_reply_to_pod,
+    |_frame, headers, scratch| lookup::lookup_reply_to_pod(headers, scratch)
+);
+veth_stage!(
+    match_frontend = naru_veth_match_frontend,
+    |frame, headers, scratch| new_flow::match_frontend(frame.context(), headers, scratch)
+);
+veth_stage!(
+    handle_direct_packet = naru_veth_handle_direct_packet,
+    |_frame, headers, scratch| new_flow::handle_direct_packet(headers, scratch)
+);
+veth_stage!(
+    prepare_dnat_flow = naru_veth_prepare_dnat_flow,
+    |frame, headers, scratch| new_flow::prepare_dnat_flow(frame.context(), headers, scratch)
+);
+veth_stage!(
+    prepare_snat_flow = naru_veth_prepare_snat_flow,
+    |_frame, headers, scratch| new_flow::prepare_snat_flow(headers, scratch)
+);
+veth_stage!(
+    bridge_to_backend = naru_veth_bridge_to_backend,
+    |frame, headers, scratch| {
+        delivery::address_frame_to_bridged_backend(frame, headers, scratch)
+            .map(|()| SlowPathStep::RewriteAndPass.into_intermediate_plan())
+    }
+);
+
+/// Translates a packet that a pod or the node has sent into its veth, and returns the TC action.
+#[inline(always)]
+pub fn translate_sent_packet(frame: &mut VethFrame) -> i32 {
+    let origin = match frame.context().ifindex == node_veth::read_node_veth().translating_end {
+        true => FlowOrigin::Node,
+        false => FlowOrigin::Pod,
+    };
+    // Initialised on every path, because the verifier rejects code that might read it
+    // uninitialised.
+    let mut action = VethFrame::DROP;
+    match plan_and_send_packet(frame, origin, &mut action) {
+        Ok(()) => action,
+        Err(verdict) if verdict.fate() != PacketAction::Pass => count_and_drop(frame, verdict),
+        Err(_) if origin == FlowOrigin::Pod => VethFrame::PASS,
+        // The stack would route the packet into the node veth again.
+        Err(_) => VethFrame::DROP,
+    }
+}
+
+#[inline(always)]
+fn plan_and_send_packet(
+    frame: &mut VethFrame,
+    origin: FlowOrigin,
+    action: &mut i32,
+) -> Result<(), Verdict> {
+    Scratch::for_hook(HOOK)?.internal.origin = origin as u32;
+    // Only the slow parser reads the fields that forwarding needs.
+    parse_packet(frame, origin == FlowOrigin::Pod)?;
+    let plan = plan_sent_packet(frame.context())?;
+    if matches!(
+        plan.next_step,
+        SlowPathStep::Refuse | SlowPathStep::SendPacketTooBig
+    ) {
+        let (headers, scratch) = (Headers::for_hook(HOOK)?, Scratch::for_hook(HOOK)?);
+        stage::build_control_packet(frame, headers, scratch, plan)?;
+        counters::count_verdict(HOOK, plan.verdict, Headers::for_hook(HOOK)?.frame_len());
+        *action = frame.send_out_of_ingress_interface();
+        return Ok(());
+    }
+    rewrite_packet(frame, plan)?;
+    *action = match plan.next_step {
+        SlowPathStep::RewriteAndForward => {
+            let egress = Scratch::for_hook(HOOK)?.fib.ifindex;
+            frame.send_to_next_hop(egress, [[0; 6]; 2])?
+        }
+        SlowPathStep::RewriteAndDeliverToNode => node_veth::deliver_to_stack(frame)?,
+        SlowPathStep::RewriteAndReflect => {
+            let macs: Option<[[u8; 6]; 2]> = frame.context().view.load(0);
+            let [dst, src] = macs.ok_or(Verdict::EmitFailed)?;
+            frame.write_bytes_at(0, [src, dst])?;
+            frame.send_out_of_ingress_interface()
+        }
+        _ => bridge_to_backend(frame.context()).map(|_| VethFrame::PASS)?,
+    };
+    Ok(())
+}
+
+#[inline(always)]
+fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
+    let mut plan = lookup_request(ctx)?;
+    if plan.next_step == SlowPathStep::LookupReply {
+        plan = lookup_reply(ctx)?;
+    } else if plan.next_step == SlowPathStep::LookupQuotedFlow {
+        plan = lookup_quoted_flow(ctx)?;
+    }
+    if plan.next_step == SlowPathStep::MatchFrontend {
+        plan = match_frontend(ctx)?;
+    }
+    if plan.next_step == SlowPathStep::HandlePodIp {
+        plan = handle_direct_packet(ctx)?;
+    } else if plan.next_step == SlowPathStep::SelectSlot {
+        plan = stage::select_slot(ctx)?;
+    }
+    let is_new_flow = matches!(
+        plan.next_step,
+        SlowPathStep::NewLocalFlow | SlowPathStep::NewNatOrDsrFlow
+    );
+    if is_new_flow {
+        Scratch::for_hook(HOOK)?.port_search.port_count = 0;
+        if plan.next_step == SlowPathStep::NewLocalFlow {
+            plan = prepare_dnat_flow(ctx)?;
+        }
+        if plan.next_step == SlowPathStep::NewNatOrDsrFlow {
+            plan = prepare_snat_flow(ctx)?;
+            stage::alloc_snat_port(ctx)?;
+        }
+        stage::finish_new_flow(ctx)?;
+        stage::insert_flow_entry(ctx)?;
+        // Replies that bypass the stack would miss their reverse NAT on the pod's veth.
+        offload::clear_bypass_entry(&Scratch::for_hook(HOOK)?.reply_tuple);
+    }
+    if plan.next_step == SlowPathStep::RewriteAndForward {
+        plan = stage::resolve_next_hop(ctx, plan)?;
+    }
+    Ok(plan)
+}
+
+/// Applies reverse NAT to a packet that is about to enter a pod. Returns the TC action, or `None` if
+/// the packet is not a reply to the pod from a service.
+#[inline(always)]
+pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
+    // The alias prefixes are routed, so other machines could reach them through this node.
+    if frame.context().ifindex == node_veth::read_node_veth().stack_end {
+        return Some(match offload::is_from_attached_interface(frame.context()) {
+            true => count_and_drop(frame, Verdict::SourceDenied),
+            false => VethFrame::PASS,
+        });
+    }
+    match apply_reverse_nat(frame) {
+        Ok(()) => Some(VethFrame::PASS),
+        Err(verdict) if verdict.fate() == PacketAction::Pass => None,
+        Err(verdict) => Some(count_and_drop(frame, verdict)),
+    }
+}
+
+#[inline(always)]
+fn apply_reverse_nat(frame: &mut VethFrame) -> Result<(), Verdict> {
+    parse_packet(frame, true)?;
+    lookup_reply_to_pod(frame.context())?;
+    rewrite_packet(frame, SlowPathStep::RewriteAndPass.into_intermediate_plan())
+}
+
+/// Diverts a packet that is about to leave the node for a cluster IP to the node veth. Returns the
+/// TC action, or `None` for any other packet.
+///
+/// Such a packet has passed neither a socket program nor a pod's veth. It comes from an SCTP socket,
+/// from a UDP socket that is older than its Service, or from an interface without the programs.
+#[inline(always)]
+pub fn divert_packet_for_cluster_ip(ctx: Context<'_>) -> Option<i32> {
+    let action = naru_tc_divert_cluster_ip(ctx.raw.cast());
+    (action != VethFrame::PASS).then_some(action)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_tc_divert_cluster_ip(raw: *mut __sk_buff) -> i32 {
+    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+    let ctx = frame.context();
+    let is_diverted = simple::read_destination(ctx.view)
+        .is_some_and(|dst| frontend::is_cluster_ip(&dst))
+        && !ctx.has_flag(TcIndexFlag::SkipHostTracking)
+        && !offload::is_from_attached_interface(ctx);
+    match is_diverted {
+        true => node_veth::divert_to_translation(frame).unwrap_or(VethFrame::PASS),
+        false => VethFrame::PASS,
+    }
+}
+
+/// Parses the packet's headers into scratch memory, with the fast path's parser if `may_be_simple`
+/// is set and the packet allows it.
+#[inline(always)]
+fn parse_packet(frame: &mut VethFrame, may_be_simple: bool) -> Result<(), Verdict> {
+    if may_be_simple && parse_simple_packet(frame.context()).is_ok() {
+        return Ok(());
+    }
+    frame.pull_headers();
+    stage::parse_frame(frame.context())
+}
+
+#[inline(always)]
+fn copy_simple_headers(ctx: Context<'_>, headers: &mut Headers) -> Result<PacketPlan, Verdict> {
+    let network = simple::parse_ip_header(ctx).ok_or(Verdict::Unparsed)?;
+    let packet = simple::parse_l4_header(ctx.view, &network).ok_or(Verdict::Unparsed)?;
+    packet.copy_to_headers(headers);
+    (headers.payload_kind, headers.tos) = (PayloadKind::Ports, packet.tos);
+    Ok(SlowPathStep::LookupFlow.into_intermediate_plan())
+}
+
+/// Rewrites the packet to [`Scratch::translated`], and counts it for its service and backend.
+#[inline(always)]
+fn rewrite_packet(frame: &mut VethFrame, plan: PacketPlan) -> Result<(), Verdict> {
+    let (headers, scratch) = (Headers::for_hook(HOOK)?, Scratch::for_hook(HOOK)?);
+    if headers.payload_kind == PayloadKind::IcmpError {
+        return stage::build_control_packet(frame, headers, scratch, plan);
+    }
+    fragment::cache_ports_of_first_fragment(headers, scratch.classification.arrival_time_ticks);
+    scratch.pending_stats.add_to_counters(headers);
+    let decrement_ttl = plan.next_step == SlowPathStep::RewriteAndForward;
+    stage::rewrite_packet(frame, headers, scratch, decrement_ttl)
+}
+
+#[inline(always)]
+fn count_and_drop(frame: &VethFrame, verdict: Verdict) -> i32 {
+    counters::count_verdict(HOOK, verdict, frame.context().frame_len() as u64);
+    VethFrame::DROP
+}
