@@ -9,7 +9,7 @@ pub(crate) const FOCUS: &str = r"\[sig-network\] (Services?|LoadBalancers|Networ
 pub(crate) const EXCLUDED: [(&str, &str); 6] = [
     (
         r"\[Feature:SCTPConnectivity\]|sctp|SCTP",
-        "the kernel runs no BPF hook when an SCTP socket connects, so cluster IPs cannot be served",
+        "they need a kernel with SCTP and use a targetPort that differs from the port, which Naru cannot translate over SCTP",
     ),
     (
         r"\[Disruptive\]|\[Feature:Networking-Performance\]",

@@ -45,7 +45,7 @@ const GUEST_ENV_VAR: &str = "NARU_KERNEL_GUEST";
 type TestCase = (&'static str, fn() -> Result<(), Failed>);
 
 /// The default tests, ordered so that tests which share an agent run consecutively.
-const TEST_CASES: [TestCase; 11] = [
+const TEST_CASES: [TestCase; 12] = [
     (
         "native XDP on a NIC balances TCP and UDP round robin",
         nic::native_xdp_balances_round_robin,
@@ -83,7 +83,11 @@ const TEST_CASES: [TestCase; 11] = [
         sctp::sctp_through_bond_keeps_checksum,
     ),
     (
-        "socket-level load balancing serves clients on the node and in its pods",
+        "SCTP associations of a pod are balanced and keep a valid checksum",
+        sctp::sctp_from_pod_keeps_checksum,
+    ),
+    (
+        "clients on the node and in its pods are served",
         sockets::socket_lb_serves_node_and_pod_clients,
     ),
     (

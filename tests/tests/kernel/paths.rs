@@ -67,7 +67,7 @@ pub(crate) fn agent_config_yaml() -> String {
     let mut text = format!("bgp: {{asn: 65011, routers: [{BGP_PEER}]}}\nservices:\n");
     for path in ALL {
         let backends = path.backends.map(|(_, address)| address).join(", ");
-        // Give one VIP source ranges, so that the program which enforces them is loaded too.
+        // Give one VIP source ranges, so that they are enforced on every kernel.
         let ranges = match path.vip == BOND.vip {
             true => "source_ranges: [0.0.0.0/0], ",
             false => "",

@@ -58,6 +58,21 @@ pub(crate) fn sctp_through_bond_keeps_checksum() -> Result<(), Failed> {
     Ok(())
 }
 
+pub(crate) fn sctp_from_pod_keeps_checksum() -> Result<(), Failed> {
+    let network = crate::test_network();
+    let _agent = node_agent::agent_on_all_devices(network);
+    start_echo_servers(network);
+    let errors = checksum_error_counts(network);
+    // The pod is one of the two backends, so one association leads back to it.
+    let request = |_| send_echo_request(SCTP_BACKENDS[0].1, paths::NIC.vip);
+    let mut backends: Vec<_> =
+        run_in_netns(network.first_pod_netns(), || (0..2).map(request).collect());
+    backends.sort();
+    assert_eq!(backends, SCTP_BACKENDS.map(|(name, _)| name));
+    assert_eq!(checksum_error_counts(network), errors);
+    Ok(())
+}
+
 /// Opens four associations over `path`. Asserts that they alternate between the backends without
 /// checksum errors, and that `hook` forwards those for the remote backend.
 fn assert_associations_are_balanced(

@@ -13,6 +13,7 @@
 mod formats;
 mod testbed;
 mod traffic;
+mod translated_sockets;
 
 mod commands;
 mod group;

@@ -14,6 +14,7 @@ use crate::{
         UpgradeTestbed, assigned_addresses, json_rows, pool_service, wait_for, wait_until_equal,
     },
     traffic::{Target, Traffic},
+    translated_sockets::TranslatedSockets,
 };
 
 const NODE: &str = "nuc01";
@@ -70,6 +71,10 @@ pub fn upgrade_and_downgrade(release: Release) {
     });
 
     let mut traffic = vec![Traffic::start(client, &targets)];
+    let local_pod = lab.topology().pods.iter().find(|pod| pod.node == NODE);
+    let mut translated_sockets = [NODE, &local_pod.unwrap().name]
+        .map(|machine| TranslatedSockets::open(lab.netns(machine), &cgroup, &targets))
+        .into_iter();
     let (assigned, backends) = (assigned_addresses(&agent), list_backends(&agent));
     assert!(backends.iter().any(|backend| backend.contains("\"nat\"")));
     let old_schema = output_schema(&testbed, &agent, &targets[1], &drained);
@@ -97,6 +102,10 @@ pub fn upgrade_and_downgrade(release: Release) {
         for traffic in &mut traffic {
             traffic.assert_no_broken_connections(step, may_reset);
         }
+        // Only the first upgrade meets sockets that the release has translated.
+        translated_sockets
+            .by_ref()
+            .for_each(TranslatedSockets::assert_still_working);
         let curl = format!("curl -fsS --noproxy '*' --max-time 5 http://{CLUSTER_IP}/");
         cgroup
             .run_script(lab.netns(NODE).command("sh"), &curl)
