@@ -63,7 +63,7 @@ pub static ALIASES: HashMap<Addr, Addr, MAX_ALIASES, NO_PREALLOC> = HashMap::new
 /// The interface indices of the node veth, as a [`lb_common::internal::NodeVeth`].
 #[btf_map]
 pub static NODE_VETH: Array<u64, 1, MMAPABLE> = Array::new();
-/// The pod veths that have Naru's programs, keyed by interface index.
+/// The pod veths that have Naru's programs, and their bridges, keyed by interface index.
 #[btf_map]
 pub static POD_VETHS: HashMap<u32, PodVeth, MAX_PODS, NO_PREALLOC> = HashMap::new();
 /// The pods that have the TC programs, as a [`lb_common::internal::PodCoverage`].

@@ -86,8 +86,8 @@ pub const fn candidate_alias(addr: &Addr, attempt: u32) -> Addr {
     address_in_alias_prefix(addr.family(), host | 1)
 }
 
-/// Returns the source address of a flow from the node to a backend that is the node itself. Replies
-/// to it are routed to the node veth, whereas replies to a local address would pass no hook.
+/// Returns the source address of a flow from the node to a backend whose replies would otherwise
+/// pass no program, such as the node itself. Replies to this address are routed to the node veth.
 #[inline(always)]
 pub const fn node_hairpin_source(family: Family) -> Addr {
     address_in_alias_prefix(family, 2)

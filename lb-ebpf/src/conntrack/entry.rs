@@ -264,6 +264,16 @@ pub fn evict_conflicting_flow(scratch: &Scratch) {
     }
 }
 
+/// Removes the flow of a client's tuple, together with its reply entry.
+#[inline(always)]
+pub fn remove_flow(client: &Tuple, scratch: &mut Scratch) {
+    if let Some((found, tuples)) = find_flow_entry(client) {
+        scratch.new_flow.flow_index_to_evict = found.index;
+        scratch.new_flow.reply_index_to_evict = tuples.reply_entry_index;
+        evict_conflicting_flow(scratch);
+    }
+}
+
 /// Removes the entry at `reply_index` from `REPLIES` if it still belongs to the flow at
 /// `flow_index`.
 #[inline(always)]
@@ -366,7 +376,10 @@ fn insert_reply_entry(
     client_tuple: &Tuple,
     scratch: &Scratch,
 ) -> Option<u32> {
-    reply_filter::mark_reply_as_tracked(&scratch.reply_tuple);
+    // The programs on veths do not consult the filter.
+    if FlowOrigin::split_service_index(scratch.new_flow.service_index).0 == FlowOrigin::External {
+        reply_filter::mark_reply_as_tracked(&scratch.reply_tuple);
+    }
     let key = table::reply_key(&scratch.reply_tuple);
     let reply_index =
         table::allocate_entry(&REPLIES, &key, table::eviction_cost_free_entries_only)?.index;

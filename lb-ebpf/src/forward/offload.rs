@@ -135,10 +135,8 @@ pub fn clear_bypass_entry(tuple: &Tuple) {
 /// Returns whether the packet entered the node through an interface that Naru is attached to.
 #[inline(always)]
 pub fn is_from_attached_interface(ctx: Context<'_>) -> bool {
-    // SAFETY: `raw` is this program's context, which is an `__sk_buff` at TC.
-    let ifindex = unsafe { (*ctx.raw.cast::<__sk_buff>()).ingress_ifindex };
     // SAFETY: the value is not read.
-    unsafe { DEVICES.get(ifindex) }.is_some()
+    unsafe { DEVICES.get(ctx.ingress_ifindex()) }.is_some()
 }
 
 /// Redirects the frame to the pod side of the veth pair `ifindex`, and returns the TC action.

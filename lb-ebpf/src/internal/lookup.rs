@@ -14,6 +14,7 @@ use crate::{
     internal::{delivery, frontend},
     maps::{FLOWS, LEAVE_GONE, SOCKET_FRONTENDS},
     packet::headers::{Headers, PayloadKind},
+    service::slots,
     support::{
         plan::{PacketPlan, SlowPathStep},
         scratch::{Scratch, StatsDirection},
@@ -65,7 +66,7 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
         }
         // If the frontend is gone too, Naru has handed the Service back to kube-proxy or the
         // Service was deleted. The pod may be alive then, and keeps its connections.
-        if LEAVE_GONE.load() == 0 && is_still_served(&headers.tuple) {
+        if LEAVE_GONE.load() == 0 && lookup_current_service(&headers.tuple).is_some() {
             let state = FlowState(flow.state.0 | FlowState::BACKEND_RST.0);
             flow::update_flow_state_and_timeout(found, state, true, now);
             return Ok(SlowPathStep::Refuse.into_plan_with_verdict(Verdict::RefusedReset));
@@ -81,7 +82,29 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
     }
     let state = flow.state.after_client_packet(headers.tcp_flags);
     flow::update_flow_state_and_timeout(found, state, headers.is_tcp(), now);
+    let is_udp = headers.tuple.protocol == Protocol::Udp as u8;
+    if is_udp && flow.backend != BackendId::POD_IP && flow.idle_ticks(now, false) != 0 {
+        return Ok(SlowPathStep::RecheckService.into_intermediate_plan());
+    }
     Ok(delivery::plan_delivery_to_backend(&headers.tuple, scratch))
+}
+
+/// Starts a UDP flow again if its backend has left its service. The backend then still exists if
+/// another service has it. This runs once per tick.
+#[inline(always)]
+pub fn recheck_service(headers: &Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
+    let backend_id = scratch.pending_stats.backend;
+    // A draining backend is in no table, and keeps its flows.
+    let is_draining =
+        flow::lookup_backend(backend_id).is_some_and(|backend| backend.accepts_new_flows == 0);
+    let is_current = lookup_current_service(&headers.tuple).is_some_and(|service| {
+        is_draining || slots::may_table_hold_backend(slots::lookup_slot_table(service), backend_id)
+    });
+    if is_current {
+        return Ok(delivery::plan_delivery_to_backend(&headers.tuple, scratch));
+    }
+    entry::remove_flow(&headers.tuple, scratch);
+    Ok(SlowPathStep::MatchFrontend.into_intermediate_plan())
 }
 
 /// Resets the scratch memory for a new packet, and returns the current tick.
@@ -95,12 +118,13 @@ fn start_packet(scratch: &mut Scratch) -> u32 {
     now
 }
 
-/// Returns whether the destination of a client's packet is a frontend or the alias of one.
+/// Returns the service whose frontend, or its alias, is now the destination of a client's packet.
 #[inline(always)]
-fn is_still_served(client: &Tuple) -> bool {
+fn lookup_current_service(client: &Tuple) -> Option<u32> {
     let addr = frontend::resolve_alias(&client.dst).unwrap_or(&client.dst);
     let frontend = Frontend::new(addr.copy_by_words(), client.dst_port, client.protocol);
-    SOCKET_FRONTENDS.get_ptr(frontend).is_some()
+    // SAFETY: the value is one word, so it cannot be torn.
+    unsafe { SOCKET_FRONTENDS.get(frontend) }.copied()
 }
 
 /// Looks up the flow of a packet that a pod or the node has sent as a backend.

@@ -14,9 +14,9 @@ use crate::{
         delivery,
         frontend::{self, FrontendKind},
     },
-    maps::BACKENDS,
+    maps::{BACKENDS, POD_VETHS},
     packet::{
-        frame::Context,
+        frame::{Context, TcIndexFlag},
         headers::{FragmentKind, Headers},
     },
     service::{affinity, new_flow, slots},
@@ -56,15 +56,17 @@ pub fn match_frontend(
             false => new_flow::plan_reset_or_port_unreachable(headers),
         });
     };
+    // The source of a forwarded packet may be the node's, in place of the client's.
+    let is_forwarded = !is_from_pod && ctx.has_flag(TcIndexFlag::Forwarded);
     match kind {
         FrontendKind::External(value) => {
             if value.has_source_ranges()
-                && !affinity::is_source_allowed(tuple.src, value.service_index())
+                && (is_forwarded || !affinity::is_source_allowed(tuple.src, value.service_index()))
             {
                 return Err(Verdict::SourceDenied);
             }
         }
-        FrontendKind::Loopback if is_from_pod => return Err(Verdict::SourceDenied),
+        FrontendKind::Loopback if is_from_pod || is_forwarded => return Err(Verdict::SourceDenied),
         FrontendKind::ClusterIp
             if is_from_pod
                 && !internal::is_alias(&tuple.dst)
@@ -133,7 +135,8 @@ pub fn prepare_dnat_flow(
         select_source_of_node_flow(ctx, headers, backend, is_hairpin, scratch)?;
     } else if is_hairpin {
         // A pod would not send the reply to its own address through its veth.
-        set_source_with_other_port(&tuple.dst, scratch);
+        let frontend_addr = scratch.internal.frontend.addr.copy_by_words();
+        set_source_with_other_port(&frontend_addr, scratch);
     } else if scratch.internal.needs_other_port == 0
         && flow::try_prepare_dnat_flow(headers, tagged_service, backend, now, scratch)
     {
@@ -162,12 +165,12 @@ fn select_source_of_node_flow(
     }
     match new_flow::select_snat_source(ctx, headers, backend, scratch) {
         Ok(source) => scratch.internal.source = source,
-        Err(Verdict::NoDevice) if is_local => {
+        Err(Verdict::NoDevice) if is_local && POD_VETHS.get_ptr(scratch.fib.ifindex).is_some() => {
             set_source_with_other_port(&headers.tuple.src, scratch);
         }
         // The FIB lookup fails for a local address. For any other, the stack reports the error.
         Err(Verdict::NoRoute) => {}
-        Err(Verdict::ForwardingOff) if is_local => {}
+        Err(Verdict::NoDevice | Verdict::ForwardingOff) if is_local => {}
         Err(verdict) => return Err(verdict),
     }
     Ok(())

@@ -46,6 +46,8 @@ pub enum TcIndexFlag {
     /// TC ingress of a lower device has already undone the port translation of this packet, which
     /// belongs to one of the host's own connections.
     HostPortRestored = 1 << 14,
+    /// The node has forwarded this packet into the node veth. It may have masqueraded the source.
+    Forwarded = 1 << 13,
 }
 
 /// A packet at an XDP or TC hook, with the operations to modify and send it.
@@ -243,12 +245,14 @@ impl Context<'_> {
         self.hook != Hook::Xdp && flags() & flag as u32 != 0
     }
 
-    /// Sets `flag` in the packet's `tc_index`, and clears the other [`TcIndexFlag`], so that only
+    /// Sets `flag` in the packet's `tc_index`, and clears the other flags, so that only
     /// one is set at a time. Does nothing at XDP.
     #[inline(always)]
     pub fn set_flag(&self, flag: TcIndexFlag) {
         self.update_tc_index(
-            TcIndexFlag::SkipHostTracking as u32 | TcIndexFlag::HostPortRestored as u32,
+            TcIndexFlag::SkipHostTracking as u32
+                | TcIndexFlag::HostPortRestored as u32
+                | TcIndexFlag::Forwarded as u32,
             flag as u32,
         );
     }
@@ -269,6 +273,14 @@ impl Context<'_> {
                 flags.write_volatile(flags.read_volatile() & !clear_mask | set_mask);
             }
         }
+    }
+
+    /// Returns the interface on which the packet entered the host, or 0 if the host created it. TC
+    /// only.
+    #[inline(always)]
+    pub fn ingress_ifindex(&self) -> u32 {
+        // SAFETY: `raw` is this program's context, which is an `__sk_buff` at TC.
+        unsafe { (*self.raw.cast::<__sk_buff>()).ingress_ifindex }
     }
 
     /// Returns whether the program runs at TC and the packet is not a GSO or GRO aggregate.

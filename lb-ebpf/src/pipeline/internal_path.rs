@@ -58,6 +58,10 @@ veth_stage!(
     |_frame, headers, scratch| lookup::lookup_request(headers, scratch)
 );
 veth_stage!(
+    recheck_service = naru_veth_recheck_service,
+    |_frame, headers, scratch| lookup::recheck_service(headers, scratch)
+);
+veth_stage!(
     lookup_reply = naru_veth_lookup_reply,
     |_frame, headers, scratch| lookup::lookup_reply_from_backend(headers, scratch)
 );
@@ -155,6 +159,8 @@ fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
     let mut plan = lookup_request(ctx)?;
     if plan.next_step == SlowPathStep::LookupReply {
         plan = lookup_reply(ctx)?;
+    } else if plan.next_step == SlowPathStep::RecheckService {
+        plan = recheck_service(ctx)?;
     } else if plan.next_step == SlowPathStep::LookupQuotedFlow {
         plan = lookup_quoted_flow(ctx)?;
     }
@@ -196,6 +202,9 @@ fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
 pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
     // The alias prefixes are routed, so other machines could reach them through this node.
     if frame.context().ifindex == node_veth::read_node_veth().stack_end {
+        if frame.context().ingress_ifindex() != 0 {
+            frame.context().set_flag(TcIndexFlag::Forwarded);
+        }
         return Some(match offload::is_from_attached_interface(frame.context()) {
             true => count_and_drop(frame, Verdict::SourceDenied),
             false => VethFrame::PASS,

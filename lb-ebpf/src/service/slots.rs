@@ -2,8 +2,8 @@
 //! the slot to a backend.
 
 use lb_common::{
-    Addr, Backend, ForwardingMode, Frontend, FrontendMapValue, Port, Protocol, Slot, SlotTable,
-    Tuple, hash, service::previous_maglev_table_index,
+    Addr, Backend, BackendId, ForwardingMode, Frontend, FrontendMapValue, Port, Protocol, Slot,
+    SlotTable, Tuple, hash, service::previous_maglev_table_index,
 };
 
 use crate::{
@@ -81,6 +81,17 @@ pub fn read_backend_slot(table: SlotTable, index: u32) -> Option<Slot> {
         return None;
     }
     block::read_element(&SLOTS, table.first_slot_index() + index)
+}
+
+/// Returns whether a slot of `table` names `backend`. Returns true for a table that is too long to
+/// search.
+#[inline(always)]
+pub fn may_table_hold_backend(table: SlotTable, backend: BackendId) -> bool {
+    const MAX_SEARCHED_SLOTS: u32 = 64;
+    table.len() > MAX_SEARCHED_SLOTS
+        || (0..MAX_SEARCHED_SLOTS)
+            .map_while(|index| read_backend_slot(table, index))
+            .any(|slot| slot.current_backend() == backend)
 }
 
 /// Returns the backend on which a flow without an entry started, if that may differ from the slot's

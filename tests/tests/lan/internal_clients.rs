@@ -2,11 +2,13 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use naru_lab::{IpFamilies, Topology};
+use naru_lab::{IpFamilies, Protocol, ServiceSpec, Topology};
 
 use crate::{
     internal_scene::{CLUSTER_IP, InternalScene, NODE_PORT, TARGET_PORT},
-    scene::{NODE, NODE_ADDRESS, NetNs, PodSpec, TUNNEL_ADDRESS, wait_until},
+    scene::{
+        NODE, NODE_ADDRESS, NetNs, PodSpec, TCP_SERVICE, TUNNEL_ADDRESS, URL, json_rows, wait_until,
+    },
 };
 
 /// Starts a lab whose pod network masquerades and drops invalid packets. Returns it with a client
@@ -287,8 +289,14 @@ fn open_sockets_follow_the_changes_of_their_service() {
     let open_both = format!(
         "{connect}; tcp = new(TCP, to); print(ask(udp).split()[0], ask(tcp, to).split()[0])"
     );
-    let ask_both = "print(ask(udp).split()[0], ask(tcp).split()[0])";
+    let ask_both = "time.sleep(1.2); print(ask(udp).split()[0], ask(tcp).split()[0])";
     let answers = |udp: &str, tcp: &str| format!("{udp} {tcp}");
+    // The old backend stays in the maps, because another Service has it.
+    let other = ServiceSpec::new("other", Ipv4Addr::new(192, 168, 56, 12), 80, TARGET_PORT);
+    let other = other.with_protocol(Protocol::Udp);
+    let manifests = &lab.fixture.scene.manifests;
+    manifests.write_endpoints(&other, [&old]).unwrap();
+    manifests.write_service(&other).unwrap();
     for machine in [pod, node] {
         // The socket is older than its Service.
         let steps = [&*connect, "print(ask(udp).split()[0])"];
@@ -333,6 +341,11 @@ print(\"{CLUSTER_IP}:80\" in subprocess.getoutput(\"ss -Htn\"))"
     );
     // The agent's next report covers the pod that it has now seen.
     std::thread::sleep(std::time::Duration::from_millis(1500));
+    // The ranges admit the node, as which the pod network masquerades the new pod.
+    scene.update_services(
+        |service| service.with_spec_field("loadBalancerSourceRanges", "[192.168.56.0/24]"),
+        |row| row["name"] != TCP_SERVICE || !json_rows(&row["source_ranges"]).is_empty(),
+    );
     scene.agent.stop().unwrap();
     assert_eq!(lab.run_client(running_pod, &program), ["True"]);
 
@@ -352,6 +365,8 @@ print(\"{CLUSTER_IP}:80\" in subprocess.getoutput(\"ss -Htn\"))"
         ("ipv4/neigh/cni0/proxy_delay", "0"),
     ];
     node.set_sysctls(&proxy_arp).unwrap();
+    let curl = format!("curl -sS --max-time 0.5 {URL}");
+    lab.fixture.run_shell(late_pod, &curl).unwrap_err();
     let open_sockets = format!(
         "targets = [(\"{CLUSTER_IP}\", 80), (\"{NODE_ADDRESS}\", {NODE_PORT})]
 sockets = [(kind, new(kind, to), to) for kind in (TCP, UDP) for to in targets]

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use crate::{
     cgroup::CgroupScene,
-    scene::{NetNs, json_rows, wait_until},
+    scene::{NetNs, json_rows, string_field, wait_until},
 };
 
 /// The IPv4 cluster IP of the Service.
@@ -164,7 +164,10 @@ impl InternalScene {
         wait_until("the Service is applied", || {
             let backends = self.fixture.scene.cli_json("backends");
             let mut rows = json_rows(&backends).iter();
-            rows.any(|row| row["address"] == address) == is_listed
+            let is_backend = |row: &serde_json::Value| {
+                row["address"] == address && string_field(row, "service").contains("/probe:")
+            };
+            rows.any(is_backend) == is_listed
         });
     }
 

@@ -85,6 +85,8 @@ pub(crate) fn clear_map(map: &MapInfo) {
         // Keep read-only data, the ring buffers to userspace and the random hash secret.
         _ if name.contains(".rodata")
             || ["AYA_LOGS", "BYPASS_REQUESTS", "SECRET"].contains(&name) => {}
+        // Packet tests have no sockets.
+        MapType::SkStorage => {}
         MapType::Hash | MapType::LruHash | MapType::LpmTrie => clear_hash_map(fd, map.key_size()),
         MapType::Array if map.value_size() as usize > MMAP_CHUNK_BYTES => {
             clear_mmapped_array(fd, map.value_size());

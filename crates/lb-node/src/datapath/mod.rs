@@ -229,7 +229,8 @@ pub enum DatapathError {
     },
     #[error(
         "changing the veth pair naru-node and naru-peer failed: {0}; processes of the node need it \
-         to reach Services over UDP, so load the kernel module veth"
+         to reach Services over UDP, so load the kernel module veth, and allow IPv6 on new \
+         interfaces if the node has IPv6"
     )]
     NodeVeth(io::Error),
     #[error("the dry run failed: {reason}")]

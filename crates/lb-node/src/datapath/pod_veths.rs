@@ -69,11 +69,15 @@ impl Datapath {
 
     /// Creates the node veth with these routes, or repairs it, and attaches the programs to it.
     pub fn set_up_node_veth(&mut self, routes: &[net::AliasRoute]) -> Result<()> {
-        let veth = net::configure_node_veth(routes).map_err(DatapathError::NodeVeth)?;
+        let veth = net::configure_node_veth().map_err(DatapathError::NodeVeth)?;
         self.attach_to_veth(veth.stack_end, &VETH_PROGRAMS[..1])?;
         self.attach_to_veth(veth.translating_end, &VETH_PROGRAMS[1..])?;
         self.maps.node_veth.set(0, veth.to_word());
-        Ok(())
+        // The IPv4 route comes first, so that it exists even if IPv6 is disabled on new interfaces.
+        let mut routes = routes.iter();
+        routes
+            .try_for_each(|route| net::replace_alias_route(route, veth))
+            .map_err(DatapathError::NodeVeth)
     }
 
     /// Deletes the node veth that an earlier agent has left, if any.
@@ -98,7 +102,9 @@ impl Datapath {
         })?;
         self.veths_with_own_programs
             .retain(|index| kept.contains(index));
-        let entries: OrdMap<u32, PodVeth> = veths.clone().into();
+        let mut entries: OrdMap<u32, PodVeth> = veths.clone().into();
+        let bridges = veths.values().filter(|veth| veth.bridge != 0);
+        entries.extend(bridges.map(|veth| (veth.bridge, PodVeth::default())));
         let before = self.maps.pod_veths.entries.clone();
         self.maps.pod_veths.apply_diff(&before, &entries)?;
         let failures = veths.keys().filter_map(|&index| {

@@ -172,7 +172,9 @@ impl FlowGarbageCollector {
             .map
             .keys()
             .filter_map(Result::ok);
-        let flow_replies = self.flow_tables.iter().flat_map(|stored| {
+        let flows = self.flow_tables.iter();
+        let external_flows = flows.filter(|stored| stored.origin == FlowOrigin::External);
+        let flow_replies = external_flows.flat_map(|stored| {
             let remapped = stored.has_remapped_client_port().then_some(stored.tuple);
             [stored.reply_tuple, remapped].into_iter().flatten()
         });

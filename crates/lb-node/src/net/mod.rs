@@ -45,7 +45,9 @@ pub use self::{
     events::{NetlinkEvents, NetworkChanges},
     mac::Mac,
     neighbour::NeighbourResolution,
-    node_veth::{AliasRoute, configure_node_veth, delete_node_veth, find_node_veth},
+    node_veth::{
+        AliasRoute, configure_node_veth, delete_node_veth, find_node_veth, replace_alias_route,
+    },
     route::{Route, RouteKind, is_local_endpoint},
     route_cache::RouteCache,
     snapshot::{Address, Link, LinkKind, NetworkSnapshot, SnatConfig},

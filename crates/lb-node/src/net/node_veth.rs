@@ -59,12 +59,12 @@ pub fn find_node_veth() -> Option<NodeVeth> {
     })
 }
 
-/// Creates the node veth unless it exists, brings it up, and sets its routes.
+/// Creates the node veth unless it exists, and brings it up.
 ///
 /// # Errors
 ///
 /// Fails if the kernel rejects a request, for example because it has no veth driver.
-pub fn configure_node_veth(routes: &[AliasRoute]) -> io::Result<NodeVeth> {
+pub fn configure_node_veth() -> io::Result<NodeVeth> {
     if find_node_veth().is_none() {
         create_veth_pair()?;
     }
@@ -89,9 +89,6 @@ pub fn configure_node_veth(routes: &[AliasRoute]) -> io::Result<NodeVeth> {
         NLM_F_CREATE | NLM_F_REPLACE,
         RouteNetlinkMessage::NewAddress(address),
     )?;
-    for route in routes {
-        replace_alias_route(route, veth.stack_end)?;
-    }
     Ok(veth)
 }
 
@@ -120,14 +117,19 @@ fn create_veth_pair() -> io::Result<()> {
     )
 }
 
-fn replace_alias_route(route: &AliasRoute, interface: u32) -> io::Result<()> {
+/// Adds `route` through the node veth, or replaces the existing route of its family.
+///
+/// # Errors
+///
+/// Fails if the kernel rejects the request.
+pub fn replace_alias_route(route: &AliasRoute, veth: NodeVeth) -> io::Result<()> {
     let prefix = alias_prefix(Family::of(route.source)).to_ip();
     let address_bits = if prefix.is_ipv4() { 32 } else { 128 };
     let mut message = RouteMessageBuilder::<IpAddr>::new()
         .destination_prefix(prefix, address_bits - ALIAS_HOST_BITS)
         .and_then(|message| message.pref_source(route.source))
         .map_err(io::Error::other)?
-        .output_interface(interface)
+        .output_interface(veth.stack_end)
         .scope(RouteScope::Link)
         .build();
     let metrics = RouteAttribute::Metrics(vec![RouteMetric::Mtu(route.mtu)]);

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::PodVeth;
+use lb_common::{Family, PodVeth, internal};
 use lb_node::{
     datapath::{Datapath, TcMechanism},
     net::{self, AliasRoute, FilterQdisc, Link, LinkKind, NetlinkClient, NetworkSnapshot},
@@ -16,13 +16,16 @@ use lb_node::{
 use super::links::HostInterfaces;
 
 /// Interval between scans of the pod veths. Polling is needed because no notification arrives when
-/// another program attaches beside Naru's, or deletes a route of the node veth.
+/// another program attaches beside Naru's.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// The age that a veth must have before it gets a clsact qdisc. The `bandwidth` CNI plugin adds an
 /// ingress qdisc to a new veth, and fails if a clsact qdisc is there.
 const CLSACT_MIN_VETH_AGE: Duration = Duration::from_secs(1);
 /// The longest time until a new veth has its clsact filters, which the next tick attaches.
 const CLSACT_ATTACH_DELAY: Duration = Duration::from_secs(3);
+/// Interfaces that show that Cilium or Calico's eBPF mode runs the pod network. They deliver replies
+/// past the programs of a veth, so their pods are served at the socket.
+const BPF_CNI_INTERFACES: [&str; 2] = ["cilium_host", "bpfin.cali"];
 /// The smallest MTU that IPv6 allows.
 const MIN_MTU: u32 = 1280;
 
@@ -40,7 +43,6 @@ pub(crate) struct PodVeths {
     are_all_attached: bool,
     /// The routes of the node veth, while it is set up.
     alias_routes: Option<Vec<AliasRoute>>,
-    next_full_scan_at: Option<Instant>,
     last_scan_at: Option<Instant>,
 }
 
@@ -56,13 +58,13 @@ pub(crate) struct PodVethInputs<'a> {
 impl PodVeths {
     /// Returns whether the periodic scan is due, or a veth is waiting for the programs.
     pub(crate) fn is_scan_due(&self) -> bool {
-        let mut attach_times = self.attach_times.values();
-        self.is_full_scan_due() || attach_times.any(|time| Some(*time) > self.last_scan_at)
+        let is_old = |time: Instant| time.elapsed() >= SCAN_INTERVAL;
+        self.last_scan_at.is_none_or(is_old) || self.is_any_veth_waiting()
     }
 
-    fn is_full_scan_due(&self) -> bool {
-        self.next_full_scan_at
-            .is_none_or(|time| time <= Instant::now())
+    fn is_any_veth_waiting(&self) -> bool {
+        let mut attach_times = self.attach_times.values();
+        attach_times.any(|time| Some(*time) > self.last_scan_at)
     }
 
     /// Attaches the programs to the pod veths and the node veth, and detaches them where they are
@@ -74,11 +76,7 @@ impl PodVeths {
         datapath: &mut Datapath,
     ) {
         let previous_problems = std::mem::take(&mut self.problems);
-        if self.is_full_scan_due() {
-            self.next_full_scan_at = Some(Instant::now() + SCAN_INTERVAL);
-            self.alias_routes = None;
-        }
-        if let Err(error) = self.sync_node_veth(inputs, datapath) {
+        if let Err(error) = self.sync_node_veth(inputs, network, datapath).await {
             self.problems.push(error.to_string());
         }
         if let Err(error) = self.attach_to_pod_veths(inputs, network, datapath).await {
@@ -96,9 +94,9 @@ impl PodVeths {
 
     /// Reports to the socket programs which pods they must serve. Call it on every tick.
     pub(crate) fn report_coverage(&self, datapath: &Datapath) {
-        let attach_delay = match datapath.tc_mechanism() {
-            TcMechanism::Tcx => Duration::ZERO,
-            TcMechanism::Clsact => CLSACT_ATTACH_DELAY,
+        let attach_delay = match self.is_any_veth_waiting() {
+            true => CLSACT_ATTACH_DELAY,
+            false => Duration::ZERO,
         };
         let attach_delay = self.are_all_attached.then_some(attach_delay);
         if let Err(error) = datapath.report_pod_coverage(attach_delay) {
@@ -106,18 +104,25 @@ impl PodVeths {
         }
     }
 
-    fn sync_node_veth(
+    async fn sync_node_veth(
         &mut self,
         inputs: PodVethInputs<'_>,
+        network: &NetlinkClient,
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
         if !datapath.serves_internal_clients() {
             return Ok(datapath.remove_node_veth()?);
         }
         let routes = select_alias_routes(inputs);
+        let stack_end = net::find_node_veth().map(|veth| veth.stack_end);
         let ends = inputs.snapshot.links.values();
-        let is_intact = net::find_node_veth().is_some()
-            && ends.filter(|link| link.is_node_veth()).all(|link| link.up);
+        let mut is_intact =
+            stack_end.is_some() && ends.filter(|link| link.is_node_veth()).all(|link| link.up);
+        for route in &routes {
+            // The lookup also subscribes to changes of the route.
+            let alias = internal::node_hairpin_source(Family::of(route.source));
+            is_intact &= network.route_to(alias.to_ip()).await?.egress_ifindex == stack_end;
+        }
         if !is_intact || self.alias_routes.as_ref() != Some(&routes) {
             self.alias_routes = None;
             datapath.set_up_node_veth(&routes)?;
@@ -134,7 +139,9 @@ impl PodVeths {
     ) -> anyhow::Result<()> {
         let pods: Vec<&Link> = select_pod_veths(inputs).collect();
         let uses_clsact = datapath.tc_mechanism() == TcMechanism::Clsact;
-        let translates = datapath.serves_internal_clients();
+        let mut links = inputs.snapshot.links.values();
+        let translates = datapath.serves_internal_clients()
+            && !links.any(|link| BPF_CNI_INTERFACES.contains(&link.name.as_str()));
         let now = Instant::now();
         let is_first_scan = self.last_scan_at.replace(now).is_none();
         let attach_time = match uses_clsact && translates && !is_first_scan {
@@ -155,7 +162,7 @@ impl PodVeths {
             true => BTreeMap::new(),
             false => network.filter_qdiscs().await?,
         };
-        self.are_all_attached = true;
+        self.are_all_attached = translates;
         self.host_stack_bypass_blockers.clear();
         let mut veths = BTreeMap::new();
         for link in pods {
@@ -192,14 +199,17 @@ impl PodVeths {
     }
 }
 
-/// Returns the veths that lead to pods. A veth that Naru uses as an interface, or that connects the
-/// bridge of the default route, leads to other machines.
+/// Returns the veths that lead to pods. A veth leads to other machines if Naru uses it as an
+/// interface, or if it is a port of the default route's bridge and that has no other uplink.
 fn select_pod_veths(inputs: PodVethInputs<'_>) -> impl Iterator<Item = &Link> {
-    inputs.snapshot.links.values().filter(move |link| {
+    let snapshot = inputs.snapshot;
+    snapshot.links.values().filter(move |link| {
         let mut interfaces = inputs.links.interfaces_selected_for_attachment();
-        let is_uplink_port = link
-            .master
-            .is_some_and(|master| inputs.default_route_interfaces.contains(&master));
+        let master = link.master.and_then(|index| snapshot.links.get(&index));
+        let is_uplink_port = master.is_some_and(|master| {
+            inputs.default_route_interfaces.contains(&master.index)
+                && (master.kind != LinkKind::Bridge || !snapshot.leads_off_host(master, false))
+        });
         link.is_veth_to_other_netns
             && link.up
             && !is_uplink_port
