@@ -198,7 +198,7 @@ spec:
               # The last two are needed to close connected UDP sockets of pods whose backend is gone.
               add: [BPF, PERFMON, NET_ADMIN, NET_RAW, SYS_ADMIN, SYS_PTRACE]
           resources:
-            # The BPF maps are charged to the pod too: about 180 MiB, plus 8 MiB per CPU.
+            # The BPF maps are charged to the pod too: about 193 MiB, plus 0.4 MB per possible CPU.
             requests: {cpu: 50m, memory: 256Mi}
           volumeMounts:
             - {name: bpf, mountPath: /sys/fs/bpf}

@@ -21,6 +21,7 @@ use lb_common::{
         OFFLOAD_REQUEST_RING_BYTES,
     },
     filter, flow, next_hop, offload, reply_filter,
+    stats::{CounterId, CounterOwner},
 };
 
 /// `BPF_F_NO_PREALLOC`: allocate memory only for entries that exist.
@@ -218,10 +219,17 @@ pub static HASH_SECRET: Array<u64, 1, MMAPABLE> = Array::new();
 pub static FRAGMENTS: LruHashMap<Tuple, u64, MAX_FRAGMENTED> = LruHashMap::new();
 #[btf_map]
 pub static VERDICTS: PerCpuArray<VerdictCount, { Verdict::COUNTERS }> = PerCpuArray::new();
+/// The traffic of each service and backend that is not counted in `CPU_TRAFFIC`, by [`CounterId`].
 #[btf_map]
-pub static SERVICE_STATS: PerCpuArray<TrafficCounters, MAX_SERVICES> = PerCpuArray::new();
+pub static TRAFFIC: Array<TrafficCounters, { CounterId::SHARED_LEN }, MMAPABLE> = Array::new();
+/// The traffic of the services and backends that `TRAFFIC_OWNERS` names.
 #[btf_map]
-pub static BACKEND_STATS: PerCpuArray<TrafficCounters, MAX_BACKENDS> = PerCpuArray::new();
+pub static CPU_TRAFFIC: PerCpuArray<TrafficCounters, { CounterId::PER_CPU_LEN }> =
+    PerCpuArray::new();
+/// The service or backend that counts in each entry of `CPU_TRAFFIC`.
+#[btf_map]
+pub static TRAFFIC_OWNERS: SingleValueArray<CounterOwner, { CounterId::PER_CPU_LEN }> =
+    SingleValueArray::new();
 /// The per-CPU counts of flows that were evicted from `FLOWS` before they expired.
 #[btf_map]
 pub static EVICTIONS: PerCpuArray<EvictionCounters, 1> = PerCpuArray::new();

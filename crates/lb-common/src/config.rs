@@ -45,7 +45,7 @@ pub const REFUSALS_PER_SECOND: u32 = 10_000;
 pub const MAX_ADDRESSES: usize = 1 << 17;
 /// Maximum number of frontends (address, port and protocol): the capacity of the `FRONTENDS` map.
 pub const MAX_FRONTENDS: usize = 1 << 16;
-/// Maximum number of services: the capacity of the `SERVICE_STATS` map.
+/// Maximum number of services.
 pub const MAX_SERVICES: usize = 1 << 16;
 /// Capacity of the `SERVICES` map, in backend lookup tables. Each service has up to three: its main
 /// table, one for packets that other nodes forward here by DSR
@@ -58,7 +58,7 @@ pub const MAX_ROUND_ROBIN_COUNTERS: usize = 2 * MAX_SERVICES;
 /// Total number of slots in the backend lookup tables of all services: the capacity of the `SLOTS`
 /// map.
 pub const MAX_SLOTS: usize = 1 << 21;
-/// Maximum number of backends: the capacity of the `BACKENDS` and `BACKEND_STATS` maps.
+/// Maximum number of backends: the capacity of the `BACKENDS` map.
 pub const MAX_BACKENDS: usize = 1 << 17;
 /// Capacity of the stateless reverse NAT map `STATELESS_REV_NAT`. It has one entry per local
 /// backend, including removed backends that still have connections.

@@ -1,10 +1,18 @@
-//! Per-CPU traffic counters. The reader sums the copies of all CPUs.
+//! Packet, byte and flow counters.
+//!
+//! The kernel allocates a per-CPU map for every possible CPU, so one with an entry for each possible
+//! service and backend would be too large. Each service and backend has an entry in the shared map
+//! `TRAFFIC` instead, which needs atomic operations. Its [`CounterId`] also selects an entry in the
+//! small per-CPU map `CPU_TRAFFIC`. The programs count there if `TRAFFIC_OWNERS` names it as the
+//! [`CounterOwner`] of that entry. A counter's value is the sum of both entries.
+//!
+//! Initially the lowest indices own the per-CPU entries. The agent hands an entry over to another
+//! counter that is much busier.
 
-use crate::FlowState;
+use crate::{FlowState, config};
 
-/// Traffic counters of a service or backend, 40 bytes: the value of the maps `SERVICE_STATS` (key:
-/// service index) and `BACKEND_STATS` (key: [`crate::BackendId::index`]). Byte counts include the
-/// link-layer header.
+/// Traffic counters of a service or backend, 40 bytes: the value of the maps `TRAFFIC` and
+/// `CPU_TRAFFIC`. Byte counts include the link-layer header.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TrafficCounters {
@@ -20,6 +28,40 @@ pub struct TrafficCounters {
     pub flows_started: u64,
 }
 
+impl TrafficCounters {
+    /// The size of the counters in 64-bit words.
+    pub const WORDS: usize = size_of::<Self>() / size_of::<u64>();
+
+    /// Returns the fields in memory order.
+    pub const fn to_words(self) -> [u64; Self::WORDS] {
+        [
+            self.packets_from_clients,
+            self.bytes_from_clients,
+            self.packets_to_clients,
+            self.bytes_to_clients,
+            self.flows_started,
+        ]
+    }
+
+    /// Creates the counters from their fields in memory order.
+    pub const fn from_words(words: [u64; Self::WORDS]) -> Self {
+        Self {
+            packets_from_clients: words[0],
+            bytes_from_clients: words[1],
+            packets_to_clients: words[2],
+            bytes_to_clients: words[3],
+            flows_started: words[4],
+        }
+    }
+
+    /// Returns how often the programs have updated the counters: once per packet and new flow.
+    pub const fn update_count(self) -> u64 {
+        self.packets_from_clients
+            .wrapping_add(self.packets_to_clients)
+            .wrapping_add(self.flows_started)
+    }
+}
+
 impl core::ops::AddAssign for TrafficCounters {
     fn add_assign(&mut self, other: Self) {
         self.packets_from_clients = self
@@ -33,6 +75,88 @@ impl core::ops::AddAssign for TrafficCounters {
             .wrapping_add(other.packets_to_clients);
         self.bytes_to_clients = self.bytes_to_clients.wrapping_add(other.bytes_to_clients);
         self.flows_started = self.flows_started.wrapping_add(other.flows_started);
+    }
+}
+
+/// Identifies the traffic counters of a service or backend: the key of the `TRAFFIC` map. Services
+/// have the even IDs and backends the odd ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CounterId(pub u32);
+
+impl CounterId {
+    /// Number of entries in the `TRAFFIC` map.
+    pub const SHARED_LEN: usize = 2 * config::MAX_BACKENDS;
+    /// Number of entries in the `CPU_TRAFFIC` and `TRAFFIC_OWNERS` maps. They take 320 KiB for each
+    /// possible CPU.
+    pub const PER_CPU_LEN: usize = 1 << 13;
+
+    /// Returns the ID of the service at `index`.
+    #[inline(always)]
+    pub const fn of_service(index: u32) -> Self {
+        Self(index << 1)
+    }
+
+    /// Returns the ID of the backend at `index`, see [`crate::BackendId::index`].
+    #[inline(always)]
+    pub const fn of_backend(index: u32) -> Self {
+        Self(index << 1 | 1)
+    }
+
+    /// Returns whether the ID belongs to a backend and not to a service.
+    pub const fn is_backend(self) -> bool {
+        self.0 & 1 != 0
+    }
+
+    /// Returns the index of the service or backend.
+    pub const fn index(self) -> u32 {
+        self.0 >> 1
+    }
+
+    /// Returns the key of the entry in `CPU_TRAFFIC` that this counter can own.
+    #[inline(always)]
+    pub const fn per_cpu_index(self) -> u32 {
+        self.0 % Self::PER_CPU_LEN as u32
+    }
+
+    /// Returns the value of `TRAFFIC_OWNERS` that lets this counter use its per-CPU entry.
+    #[inline(always)]
+    pub const fn as_owner(self) -> CounterOwner {
+        CounterOwner((self.0 / Self::PER_CPU_LEN as u32) as u64)
+    }
+}
+
+const _: () = assert!(config::MAX_SERVICES <= config::MAX_BACKENDS);
+
+/// The counter whose counts an entry of `CPU_TRAFFIC` holds: an element of `TRAFFIC_OWNERS`.
+///
+/// Bits 0–31 hold the owner's ID divided by [`CounterId::PER_CPU_LEN`]. Bit 63 is set while the
+/// entry is closed for a handover, and bits 32–62 then name the successor in the same way. A closed
+/// entry matches no [`CounterId::as_owner`], so the programs leave it alone.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CounterOwner(pub u64);
+
+impl CounterOwner {
+    const CLOSED: u64 = 1 << 63;
+
+    /// Returns the ID of the owner of the entry at `per_cpu_index`, also while it is closed.
+    pub const fn counter_id(self, per_cpu_index: u32) -> CounterId {
+        let first_id = (self.0 as u32).wrapping_mul(CounterId::PER_CPU_LEN as u32);
+        CounterId(first_id | per_cpu_index)
+    }
+
+    /// Returns the value that closes the entry and names its next owner.
+    #[must_use]
+    pub const fn closed_for_handover_to(self, successor: CounterId) -> Self {
+        Self(Self::CLOSED | successor.as_owner().0 << 32 | self.0 as u32 as u64)
+    }
+
+    /// Returns the value that opens a closed entry for its next owner, or `None` if it is open.
+    pub const fn successor(self) -> Option<Self> {
+        match self.0 & Self::CLOSED {
+            0 => None,
+            _ => Some(Self((self.0 & !Self::CLOSED) >> 32)),
+        }
     }
 }
 

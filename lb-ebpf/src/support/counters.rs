@@ -2,13 +2,15 @@
 
 use lb_common::{
     ArpNdpCounters, ArpNdpResponderKey, BackendId, FlowState, Hook, TrafficCounters, Verdict,
-    config::REFUSALS_PER_SECOND,
+    config::REFUSALS_PER_SECOND, stats::CounterId,
 };
 
 use crate::{
-    maps::{BACKEND_STATS, CLAIMS, EVICTIONS, RATE_LIMITS, SERVICE_STATS, VERDICTS, is_dry_run},
+    maps::{
+        CLAIMS, CPU_TRAFFIC, EVICTIONS, RATE_LIMITS, TRAFFIC, TRAFFIC_OWNERS, VERDICTS, is_dry_run,
+    },
     packet::headers::Headers,
-    support::{atomic::fetch_add, trace},
+    support::{atomic::fetch_add, block, trace},
 };
 
 /// Counts a packet under its hook and verdict. A dry run writes the verdict to the trace instead.
@@ -30,25 +32,19 @@ pub fn count_verdict(hook: Hook, verdict: Verdict, bytes: u64) {
 /// Adds a packet from a client to the service and backend counters.
 #[inline(always)]
 pub fn count_packet_from_client(service: u32, backend: BackendId, bytes: u64) {
-    update_service_and_backend_stats(service, backend, |stats| {
-        stats.packets_from_clients += 1;
-        stats.bytes_from_clients += bytes;
-    });
+    count_traffic(service, backend, Traffic::FromClient { bytes });
 }
 
 /// Adds a packet to a client to the service and backend counters.
 #[inline(always)]
 pub fn count_packet_to_client(service: u32, backend: BackendId, bytes: u64) {
-    update_service_and_backend_stats(service, backend, |stats| {
-        stats.packets_to_clients += 1;
-        stats.bytes_to_clients += bytes;
-    });
+    count_traffic(service, backend, Traffic::ToClient { bytes });
 }
 
 /// Adds a new flow to the service and backend counters.
 #[inline(always)]
 pub fn count_new_flow(service: u32, backend: BackendId) {
-    update_service_and_backend_stats(service, backend, |stats| stats.flows_started += 1);
+    count_traffic(service, backend, Traffic::NewFlow);
 }
 
 /// Counts a flow in `state` that was evicted from the full flow table.
@@ -91,22 +87,60 @@ pub fn count_arp_ndp_response(claim: &ArpNdpResponderKey) {
     }
 }
 
+/// An event that is counted for a service and a backend.
+#[derive(Clone, Copy)]
+enum Traffic {
+    FromClient { bytes: u64 },
+    ToClient { bytes: u64 },
+    NewFlow,
+}
+
 #[inline(always)]
-fn update_service_and_backend_stats(
-    service: u32,
-    backend: BackendId,
-    update: impl Fn(&mut TrafficCounters),
-) {
-    if is_dry_run() {
-        return;
+fn count_traffic(service: u32, backend: BackendId, traffic: Traffic) {
+    if !is_dry_run() {
+        update_counter(CounterId::of_service(service), traffic);
+        update_counter(CounterId::of_backend(backend.index()), traffic);
     }
-    if let Some(stats) = SERVICE_STATS.get_ptr_mut(service) {
-        // SAFETY: the value is per-CPU, and the programs of one hook do not nest.
-        update(unsafe { &mut *stats });
+}
+
+/// Counts `traffic` in the counter's per-CPU entry if it owns one, and otherwise in its shared
+/// entry. See [`lb_common::stats`].
+#[inline(always)]
+fn update_counter(id: CounterId, traffic: Traffic) {
+    if block::read_element(&TRAFFIC_OWNERS, id.per_cpu_index()) == Some(id.as_owner()) {
+        if let Some(counters) = CPU_TRAFFIC.get_ptr_mut(id.per_cpu_index()) {
+            add_traffic::<false>(counters, traffic);
+        }
+    } else if let Some(counters) = TRAFFIC.get_ptr_mut(id.0) {
+        add_traffic::<true>(counters, traffic);
     }
-    if let Some(stats) = BACKEND_STATS.get_ptr_mut(backend.index()) {
-        // SAFETY: the value is per-CPU, and the programs of one hook do not nest.
-        update(unsafe { &mut *stats });
+}
+
+#[inline(always)]
+fn add_traffic<const SHARED: bool>(counters: *mut TrafficCounters, traffic: Traffic) {
+    // SAFETY: the pointer is to a map value.
+    unsafe {
+        match traffic {
+            Traffic::FromClient { bytes } => {
+                add_to_word::<SHARED>(&raw mut (*counters).packets_from_clients, 1);
+                add_to_word::<SHARED>(&raw mut (*counters).bytes_from_clients, bytes);
+            }
+            Traffic::ToClient { bytes } => {
+                add_to_word::<SHARED>(&raw mut (*counters).packets_to_clients, 1);
+                add_to_word::<SHARED>(&raw mut (*counters).bytes_to_clients, bytes);
+            }
+            Traffic::NewFlow => add_to_word::<SHARED>(&raw mut (*counters).flows_started, 1),
+        }
+    }
+}
+
+#[inline(always)]
+fn add_to_word<const SHARED: bool>(word: *mut u64, amount: u64) {
+    if SHARED {
+        fetch_add(word, amount);
+    } else {
+        // SAFETY: the word is per-CPU, and the programs of one hook do not nest.
+        unsafe { *word += amount };
     }
 }
 

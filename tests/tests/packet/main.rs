@@ -25,6 +25,7 @@ mod clients;
 mod collisions;
 #[path = "../common/mod.rs"]
 mod common;
+mod counters;
 mod dsr;
 mod failed_updates;
 mod fixtures;
@@ -131,6 +132,7 @@ fn main() -> ExitCode {
         flow_table::register_tests();
         clients::register_tests();
         collisions::register_tests();
+        counters::register_tests();
         pass_or_drop::register_tests();
         nat_fast_path::register_tests();
         frontend_cache::register_tests();

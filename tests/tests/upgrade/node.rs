@@ -90,7 +90,9 @@ pub fn upgrade_and_downgrade(release: Release) {
         if !is_upgrade && !release.connections_survive_downgrade {
             traffic.clear();
         }
+        let packets_before = count_service_packets(&agent);
         agent.restart_with(options(&program)).unwrap();
+        let packets = count_service_packets(&agent);
         assert_eq!(assigned_addresses(&agent), assigned, "{step}");
         wait_until_equal(step, &backends, || list_backends(&agent));
         // Connections opened under this version must also survive the next step.
@@ -119,6 +121,7 @@ pub fn upgrade_and_downgrade(release: Release) {
         let current_maps = pinned_map_ids(&agent);
         let replaced = maps
             .iter()
+            .filter(|(pin, _)| !is_legacy_counter_map(pin))
             .filter(|(pin, id)| current_maps.get(*pin) != Some(id));
         assert_eq!(
             replaced.collect::<Vec<_>>(),
@@ -126,6 +129,9 @@ pub fn upgrade_and_downgrade(release: Release) {
             "{step}: maps were replaced"
         );
         if is_upgrade {
+            let mut pins = current_maps.keys();
+            assert_eq!(pins.find(|pin| is_legacy_counter_map(pin)), None, "{step}");
+            assert!(packets >= packets_before, "{step}: counters were reset");
             let new_schema = output_schema(&testbed, &agent, &targets[1], &drained);
             let lost: Vec<_> = old_schema.difference(&new_schema).collect();
             assert!(lost.is_empty(), "{step}: lost {lost:#?}");
@@ -163,6 +169,18 @@ fn node_port_and_pod_targets(testbed: &UpgradeTestbed) -> [Target; 2] {
         address: address.into(),
         protocol: Protocol::Tcp,
     })
+}
+
+/// Returns whether `pin` is one of the large per-CPU counter maps, which an upgrade removes.
+fn is_legacy_counter_map(pin: &Path) -> bool {
+    pin.ends_with("SERVICE_STATS") || pin.ends_with("BACKEND_STATS")
+}
+
+/// Returns the number of packets that clients have sent to all services.
+fn count_service_packets(agent: &Agent) -> u64 {
+    let services = agent.run_cli_json(&["services"]).unwrap();
+    let rows = json_rows(&services).iter();
+    rows.map(|row| row["packets_in"].as_u64().unwrap()).sum()
 }
 
 fn list_backends(agent: &Agent) -> BTreeSet<String> {

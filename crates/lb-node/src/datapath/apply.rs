@@ -11,6 +11,7 @@ use imbl::{OrdMap, OrdSet};
 use lb_common::{
     ArpNdpResponderKey, Backend, BackendId, Slot, SlotTable, config,
     service::{dsr_lookup_table_index, previous_maglev_table_index},
+    stats::CounterId,
 };
 
 use super::{
@@ -293,7 +294,7 @@ impl Datapath {
                 continue;
             }
             if live.is_none_or(|live| live.id != backend.id) {
-                self.maps.backend_stats.reset_counters(index)?;
+                self.reset_traffic_counter(CounterId::of_backend(index))?;
             }
             self.set_backend(backend)?;
             count += 1;
@@ -323,7 +324,7 @@ impl Datapath {
             }
             if old.is_none() {
                 if index < config::MAX_SERVICES as u32 {
-                    self.maps.service_stats.reset_counters(index)?;
+                    self.reset_traffic_counter(CounterId::of_service(index))?;
                     // Clear any tables that a killed agent left behind for the previous service at
                     // this index.
                     for extra_table in [

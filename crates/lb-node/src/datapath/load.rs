@@ -18,6 +18,7 @@ use lb_common::{
     VerdictCount, config, filter, flow,
     flow_table::{self, WAYS, reply_bucket_count},
     reply_filter,
+    stats::CounterId,
 };
 use lb_model::format_error_chain;
 
@@ -26,6 +27,7 @@ use super::{
     mmap_array::MmapArray,
     named_map::{MirroredMap, NamedMap},
     preflight::kernel_version,
+    traffic::TrafficMaps,
 };
 
 /// Name of the subdirectory of the pin directory that holds the pinned links. It has no ABI
@@ -53,7 +55,7 @@ pub(super) const XDP_GENERIC: &str = "naru_xdp_generic";
 /// `None` for the flow tables, whose size the operator chooses.
 type PinnedMapSpec = (&'static str, usize, usize, Option<usize>);
 
-const PINNED_MAPS: [PinnedMapSpec; 43] = [
+const PINNED_MAPS: [PinnedMapSpec; 44] = [
     hash_map_spec::<Addr, AddressRoles>("ADDRESSES", config::MAX_ADDRESSES),
     hash_map_spec::<Frontend, FrontendMapValue>("FRONTENDS", config::MAX_FRONTENDS),
     array_map_spec::<[u64; CachedFrontend::WORDS]>("NEAR_FRONTENDS", 1),
@@ -95,8 +97,9 @@ const PINNED_MAPS: [PinnedMapSpec; 43] = [
     array_map_spec::<u64>("SECRET", 1),
     hash_map_spec::<Tuple, u64>("FRAGMENTS", config::MAX_FRAGMENTED),
     array_map_spec::<VerdictCount>("VERDICTS", lb_common::Verdict::COUNTERS),
-    array_map_spec::<TrafficCounters>("SERVICE_STATS", config::MAX_SERVICES),
-    array_map_spec::<TrafficCounters>("BACKEND_STATS", config::MAX_BACKENDS),
+    array_map_spec::<TrafficCounters>("TRAFFIC", CounterId::SHARED_LEN),
+    array_map_spec::<TrafficCounters>("CPU_TRAFFIC", CounterId::PER_CPU_LEN),
+    array_map_spec::<[u64; CounterId::PER_CPU_LEN]>("TRAFFIC_OWNERS", 1),
 ];
 
 const fn hash_map_spec<K, V>(name: &'static str, capacity: usize) -> PinnedMapSpec {
@@ -144,8 +147,7 @@ pub(super) struct BpfMaps {
     pub(super) previous_owner_by_vip: MirroredMap<Addr, Addr>,
     pub(super) local_addr_by_tunnel_peer: MirroredMap<Addr, Addr>,
     pub(super) verdicts: NamedMap<PerCpuArray<MapData, VerdictCount>>,
-    pub(super) service_stats: NamedMap<PerCpuArray<MapData, TrafficCounters>>,
-    pub(super) backend_stats: NamedMap<PerCpuArray<MapData, TrafficCounters>>,
+    pub(super) traffic: TrafficMaps,
     pub(super) evictions: NamedMap<PerCpuArray<MapData, EvictionCounters>>,
     pub(super) dry_run_trace: NamedMap<Array<MapData, DryRunTrace>>,
 }
@@ -307,12 +309,7 @@ pub(super) fn check_pinned_maps(dir: &Path) -> Result<()> {
 
 impl BpfMaps {
     pub(super) fn take_from_objects(ebpf: &mut Ebpf, dry_run_ebpf: &mut Ebpf) -> Result<Self> {
-        let mut mmap_array = |name| match ebpf.take_map(name) {
-            Some(aya::maps::Map::Array(data)) => MmapArray::new(name, data),
-            _ => Err(DatapathError::MissingFromObject {
-                what: format!("array map {name}"),
-            }),
-        };
+        let mut mmap_array = |name| MmapArray::take_from_object(ebpf, name);
         Ok(Self {
             frontend_cache: mmap_array("NEAR_FRONTENDS")?,
             service_table_descriptors: mmap_array("SERVICES")?,
@@ -345,8 +342,7 @@ impl BpfMaps {
             backends: NamedMap::take_from_object(ebpf, "BACKENDS")?,
             arp_ndp_responder: NamedMap::take_from_object(ebpf, "CLAIMS")?,
             verdicts: NamedMap::take_from_object(ebpf, "VERDICTS")?,
-            service_stats: NamedMap::take_from_object(ebpf, "SERVICE_STATS")?,
-            backend_stats: NamedMap::take_from_object(ebpf, "BACKEND_STATS")?,
+            traffic: TrafficMaps::take_from_object(ebpf)?,
             evictions: NamedMap::take_from_object(ebpf, "EVICTIONS")?,
             dry_run_trace: NamedMap::take_from_object(dry_run_ebpf, "TRACE")?,
         })

@@ -7,7 +7,10 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use aya::maps::MapData;
+use aya::{
+    Ebpf,
+    maps::{Map, MapData},
+};
 use memmap2::{MmapOptions, MmapRaw};
 
 use super::{DatapathError, Result};
@@ -40,6 +43,16 @@ impl MmapArray {
             len: bytes / size_of::<u64>(),
             _data: data,
         })
+    }
+
+    /// Takes ownership of the array map `name` from a loaded BPF object and maps it into memory.
+    pub(super) fn take_from_object(ebpf: &mut Ebpf, name: &'static str) -> Result<Self> {
+        match ebpf.take_map(name) {
+            Some(Map::Array(data)) => Self::new(name, data),
+            _ => Err(DatapathError::MissingFromObject {
+                what: format!("array map {name}"),
+            }),
+        }
     }
 
     /// Opens the array map `name` that is pinned in `dir` and maps it into memory.

@@ -13,6 +13,7 @@ mod cgroup;
 mod claims;
 mod clients;
 mod clsact;
+mod counters;
 mod diff;
 mod drain_window;
 mod explain;
@@ -20,6 +21,7 @@ mod flow_maps;
 mod flow_usage;
 pub mod heap;
 mod host_flows;
+mod legacy_traffic;
 mod load;
 mod mmap_array;
 mod named_map;
@@ -36,6 +38,7 @@ mod socket;
 mod steer;
 mod sweep;
 mod tc;
+mod traffic;
 mod unpin;
 
 use std::{

@@ -12,6 +12,7 @@ use super::{
     flow_maps::{self, FlowTables},
     host_flows::HostConnectionMaps,
     is_maps_dir,
+    legacy_traffic::LegacyTrafficMaps,
     load::{
         BpfMaps, LINKS_DIR, TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, adapt_object_to_kernel,
         check_pinned_maps, find_program, init_hash_secret, load_error, load_object,
@@ -27,6 +28,8 @@ pub struct Datapath {
     /// The dry-run copy of the XDP program, which shares the pinned maps.
     pub(super) dry_run_ebpf: Ebpf,
     pub(super) maps: BpfMaps,
+    /// The counters of the release that ran before this agent, until they have been taken over.
+    pub(super) legacy_traffic: Option<LegacyTrafficMaps>,
     pub(super) flow_tables: Arc<FlowTables>,
     pub(super) host_connection_maps: HostConnectionMaps,
     pub(super) cached_map_state: CachedMapState,
@@ -48,6 +51,7 @@ impl Datapath {
         create_private_dir(&dir)?;
         create_private_dir(&options.pin_dir.join(LINKS_DIR))?;
         check_pinned_maps(&dir)?;
+        let legacy_traffic = LegacyTrafficMaps::open_if_pinned(&dir)?;
         let maps_are_new = !dir.join("BACKENDS").exists();
         let flow_tables_are_new = flow_maps::pinned_bucket_count(&dir)?.is_none();
         if flow_tables_are_new {
@@ -90,6 +94,7 @@ impl Datapath {
             ebpf,
             dry_run_ebpf,
             maps,
+            legacy_traffic,
             flow_tables,
             host_connection_maps: HostConnectionMaps::open(&dir)?,
             cached_map_state: live,

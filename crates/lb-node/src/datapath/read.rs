@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use lb_common::{
-    Addr, AddressRoles, Backend, Flow, Hook, Port, Protocol, TrafficCounters, Tuple, Verdict,
-    VerdictCount, flow::ns_to_ticks,
+    Addr, AddressRoles, Backend, Flow, Hook, Port, Protocol, Tuple, Verdict, VerdictCount,
+    flow::ns_to_ticks,
 };
 use nix::time::{ClockId, clock_gettime};
 
@@ -85,16 +85,6 @@ impl Datapath {
             *counts.entry(state).or_default() += count;
         }
         Ok(counts)
-    }
-
-    /// Returns the traffic counters of the service at `index`, summed over all CPUs.
-    pub fn service_stats(&self, index: u32) -> Result<TrafficCounters> {
-        self.maps.service_stats.sum_over_cpus(index)
-    }
-
-    /// Returns the traffic counters of the backend at `index`, summed over all CPUs.
-    pub fn backend_stats(&self, index: u32) -> Result<TrafficCounters> {
-        self.maps.backend_stats.sum_over_cpus(index)
     }
 
     /// Counts the open connections of each backend, by backend address. Stateless flows have no

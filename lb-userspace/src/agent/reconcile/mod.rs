@@ -98,6 +98,8 @@ impl AgentState {
         // Drop the cache, because netlink change events are not being processed yet.
         self.netlink_cache.invalidate(&self.netlink);
         self.reconcile().await;
+        // The reconcile has replaced the last programs of the previous agent, those on pod veths.
+        self.datapath.take_over_legacy_counters()?;
         let attached = self.links.bpf_attachments.values();
         let attached = attached.map(|attachment| {
             format!(
@@ -304,6 +306,9 @@ impl AgentState {
         );
         if let Err(error) = self.datapath.apply_expired_drain_timers() {
             tracing::warn!("ending drain windows failed, and will be tried again: {error}");
+        }
+        if let Err(error) = self.datapath.reassign_per_cpu_counters(Instant::now()) {
+            tracing::warn!("reassigning per-CPU counters failed, and will be tried again: {error}");
         }
         self.address_assigner
             .retry_failed_save(&self.persisted, &self.options.state_dir);

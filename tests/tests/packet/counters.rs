@@ -1,0 +1,183 @@
+//! Tests the traffic counters of more services than have per-CPU entries, and their takeover from a
+//! release with one per-CPU entry for every service.
+
+use std::{
+    path::Path,
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use aya::maps::{Array, MapData, MapInfo, PerCpuArray, PerCpuValues};
+use lb_common::{
+    TrafficCounters,
+    config::{MAX_BACKENDS, MAX_SERVICES},
+    stats::CounterId,
+};
+
+use crate::prelude::*;
+
+/// The lowest service index that initially has no per-CPU entry. It competes with index 0.
+const FIRST_SHARED_SERVICE: u32 = CounterId::PER_CPU_LEN as u32 / 2;
+/// The number of packets in a round that makes a service busy.
+const BUSY: u64 = 1500;
+/// The length of a TCP segment without payload, with its link header.
+const SEGMENT_LEN: u64 = 54;
+
+/// A connection to a service with a single backend, and the number of packets sent on it.
+struct CountedFlow {
+    service: u32,
+    backend: u32,
+    frontend: String,
+    packets: u64,
+}
+
+impl CountedFlow {
+    /// Opens a connection to the one of `frontends` that has the service index `service`.
+    fn open(node: &mut TestNode, frontends: &[String], service: u32) -> Self {
+        let (frontend, backend) = frontends
+            .iter()
+            .find_map(|frontend| {
+                let syn = tcp(CLIENT, frontend, SYN).to_bytes();
+                let explained = node.datapath.explain_frame(&syn, node.ingress_ifindex);
+                let explained = explained.unwrap();
+                (explained.service_index == Some(service)).then_some((frontend, explained.backend))
+            })
+            .unwrap();
+        node.run_xdp_unchecked(&tcp(CLIENT, frontend, SYN));
+        Self {
+            service,
+            backend: backend.unwrap().id.index(),
+            frontend: frontend.clone(),
+            packets: 1,
+        }
+    }
+
+    /// Sends `count` segments, and asserts that the service and its backend have counted every
+    /// packet of the connection.
+    #[track_caller]
+    fn send_and_assert_totals(&mut self, node: &mut TestNode, count: u64) {
+        let segment = tcp(CLIENT, &self.frontend, ACK).to_bytes();
+        for _ in 0..count {
+            node.run_xdp_unchecked(&segment);
+        }
+        self.packets += count;
+        let expected = TrafficCounters {
+            packets_from_clients: self.packets,
+            bytes_from_clients: self.packets * SEGMENT_LEN,
+            flows_started: 1,
+            ..TrafficCounters::default()
+        };
+        assert_eq!(node.datapath.service_stats(self.service).unwrap(), expected);
+        assert_eq!(node.datapath.backend_stats(self.backend).unwrap(), expected);
+    }
+
+    /// Sends a segment, and returns whether the service counted it in its shared entry.
+    fn uses_shared_counter(&mut self, node: &mut TestNode) -> bool {
+        let shared: Array<_, TrafficCounters> = node.datapath.open_map("TRAFFIC");
+        let id = CounterId::of_service(self.service);
+        let before = shared.get(&id.0, 0).unwrap();
+        self.send_and_assert_totals(node, 1);
+        shared.get(&id.0, 0).unwrap() != before
+    }
+}
+
+/// Runs rounds of the reassignment of per-CPU counters. Before each, every flow sends its number of
+/// packets.
+fn run_rounds(
+    node: &mut TestNode,
+    clock: &mut Instant,
+    rounds: u32,
+    mut flows: [(&mut CountedFlow, u64); 2],
+) {
+    for _ in 0..rounds {
+        for (flow, count) in &mut flows {
+            flow.send_and_assert_totals(node, *count);
+        }
+        *clock = (*clock).max(Instant::now()) + Duration::from_secs(2);
+        node.datapath.reassign_per_cpu_counters(*clock).unwrap();
+    }
+}
+
+/// Pins a counter map as the releases create it, in which every CPU has counted `packets` for the
+/// first indices. Returns the map's ID.
+fn pin_legacy_map(pin: &Path, capacity: usize, packets: u64) -> u32 {
+    let mut map = PerCpuArray::<MapData, TrafficCounters>::create(capacity as u32, 0).unwrap();
+    let counters = TrafficCounters {
+        packets_from_clients: packets,
+        ..TrafficCounters::default()
+    };
+    for index in 0..4 {
+        let values = vec![counters; aya::util::nr_cpus().unwrap()];
+        map.set(index, PerCpuValues::try_from(values).unwrap(), 0)
+            .unwrap();
+    }
+    map.pin(pin).unwrap();
+    MapInfo::from_pin(pin).unwrap().id()
+}
+
+pub(crate) fn register_tests() {
+    case("counters: a busy service takes over a per-CPU entry, and all totals stay exact")
+        .register(|| {
+            let ports = (0..=FIRST_SHARED_SERVICE).map(|number| 1000 + number);
+            let frontends = ports.clone().map(|port| format!("192.168.56.11:{port}"));
+            let frontends: Vec<_> = frontends.collect();
+            let services = frontends.iter().zip(ports);
+            let services = services
+                .map(|(frontend, port)| rr_service(&[frontend], &[&format!("10.244.1.2:{port}")]));
+            let mut node = TestNode::new(&services.collect::<Vec<_>>());
+            let low = &mut CountedFlow::open(&mut node, &frontends, 0);
+            let high = &mut CountedFlow::open(&mut node, &frontends, FIRST_SHARED_SERVICE);
+            let clock = &mut Instant::now();
+
+            run_rounds(&mut node, clock, 4, [(low, BUSY), (high, BUSY)]);
+            assert!(!low.uses_shared_counter(&mut node), "as busy as the other");
+            assert!(high.uses_shared_counter(&mut node));
+
+            run_rounds(&mut node, clock, 1, [(low, 10), (high, BUSY)]);
+            assert!(low.uses_shared_counter(&mut node), "the entry is closed");
+            assert!(high.uses_shared_counter(&mut node), "the entry is closed");
+
+            let mut node = node.restart_agent();
+            run_rounds(&mut node, clock, 1, [(low, 10), (high, BUSY)]);
+            assert!(low.uses_shared_counter(&mut node));
+            assert!(!high.uses_shared_counter(&mut node));
+
+            run_rounds(&mut node, clock, 3, [(low, BUSY), (high, 10)]);
+            assert!(!low.uses_shared_counter(&mut node));
+            assert!(high.uses_shared_counter(&mut node));
+        });
+    case("counters: an upgrade takes over the counts of a release and frees its maps").register(
+        || {
+            let first = rr_service(&[WEB_VIP], &[POD]);
+            let mut node = TestNode::new(std::slice::from_ref(&first));
+            // This packet is counted before a downgrade, whose agent starts from zero.
+            node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);
+            let mut legacy_ids = Vec::new();
+            let mut node = node.restart_agent_after(|dir, _| {
+                legacy_ids.push(pin_legacy_map(
+                    &dir.join("SERVICE_STATS"),
+                    MAX_SERVICES,
+                    100,
+                ));
+                legacy_ids.push(pin_legacy_map(&dir.join("BACKEND_STATS"), MAX_BACKENDS, 10));
+            });
+            // The new service and backend get indices that the release has used for others.
+            node.set_services(&[first, rr_service(&[V4.third_frontend], &[PODS[1]])]);
+            node.assert_dnat_to_pod(&V4.tcp_to_vip(0, ACK), POD);
+            node.datapath.take_over_legacy_counters().unwrap();
+
+            let node = node.restart_agent();
+            let cpus = aya::util::nr_cpus().unwrap() as u64;
+            let services = [0, 1].map(|index| node.datapath.service_stats(index).unwrap());
+            let backends = [1, 2].map(|index| node.datapath.backend_stats(index).unwrap());
+            let packets = |counters: TrafficCounters| counters.packets_from_clients;
+            assert_eq!(services.map(packets), [100 * cpus + 1, 0]);
+            assert_eq!(backends.map(packets), [10 * cpus + 1, 0]);
+            let deadline = Instant::now() + Duration::from_secs(30);
+            while legacy_ids.iter().any(|id| MapInfo::from_id(*id).is_ok()) {
+                assert!(Instant::now() < deadline, "the release's maps still exist");
+                sleep(Duration::from_millis(10));
+            }
+        },
+    );
+}
