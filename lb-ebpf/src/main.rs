@@ -37,7 +37,7 @@ use crate::{
         tc::TcFrame,
         xdp::XdpFrame,
     },
-    pipeline::{classify, emit, fast_path, internal_path, slow_path, stage},
+    pipeline::{classify, emit, fast_path, internal_path, slow_path, stage, vlan},
     respond::{arp_ndp, probe},
     support::{
         counters,
@@ -66,6 +66,9 @@ fn run_xdp(ctx: XdpContext) -> u32 {
     if let Some(action) = stage::try_fast_xdp(raw) {
         return action;
     }
+    if vlan::handle_tag_at_xdp(raw) {
+        return XdpFrame::PASS as u32;
+    }
     let frame = &mut XdpFrame::new(ctx);
     if stage::decap(frame.context()).is_ok()
         && let Some(action) = stage::try_fast_xdp(raw)
@@ -82,6 +85,9 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::<false>::from_ethernet(ctx);
     // Tags survive a veth pair, so the packet may still carry those of the sending node.
     frame.context().clear_flag(TcIndexFlag::SkipHostTracking);
+    if vlan::is_left_to_vlan_device(frame.context(), Hook::TcIngress) {
+        return TcFrame::<false>::PASS;
+    }
     if let Some(action) = stage::try_fast_tc_ingress(frame.context()) {
         return action;
     }
@@ -128,6 +134,9 @@ extern "C" fn naru_tc_l3_egress_slow_path(raw: *mut __sk_buff) -> i32 {
 #[classifier]
 fn naru_tc_egress(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::<true>::from_ethernet(ctx);
+    if vlan::is_left_to_vlan_device(frame.context(), Hook::TcEgress) {
+        return TcFrame::<true>::PASS;
+    }
     if INTERNAL_CLIENTS.load() != 0
         && let Some(action) = internal_path::divert_packet_for_cluster_ip(frame.context())
     {

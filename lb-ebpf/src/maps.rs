@@ -14,11 +14,11 @@ use lb_common::{
     VerdictCount,
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_SEED, MAX_ADDRESSES, MAX_AFFINITY_CLIENTS,
-        MAX_ALIASES, MAX_BACKENDS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS,
-        MAX_HOST_FLOWS, MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PODS, MAX_PREVIOUS_OWNERS,
-        MAX_RESET_HOLDS, MAX_REV_NAT_ENTRIES, MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS,
-        MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_VIP_CLIENTS,
-        OFFLOAD_REQUEST_RING_BYTES,
+        MAX_ALIASES, MAX_ATTACHED_VLANS, MAX_BACKENDS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED,
+        MAX_FRONTENDS, MAX_HOST_FLOWS, MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PODS,
+        MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS, MAX_REV_NAT_ENTRIES, MAX_ROUND_ROBIN_COUNTERS,
+        MAX_SERVICES, MAX_SLOTS, MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES,
+        MAX_VIP_CLIENTS, OFFLOAD_REQUEST_RING_BYTES,
     },
     filter, flow, next_hop, offload, reply_filter,
     stats::{CounterId, CounterOwner},
@@ -130,6 +130,10 @@ pub static VIP_CLIENTS: SingleValueArray<u32, MAX_VIP_CLIENTS> = SingleValueArra
 /// The interfaces that the programs are attached to, keyed by interface index.
 #[btf_map]
 pub static DEVICES: HashMap<u32, Device, MAX_DEVICES> = HashMap::new();
+/// The VLANs that lead to an attached interface, keyed by [`lb_common::vlan::attached_vlan_key`].
+/// The value is unused.
+#[btf_map]
+pub static ATTACHED_VLANS: HashMap<u64, u32, MAX_ATTACHED_VLANS, NO_PREALLOC> = HashMap::new();
 /// A Bloom filter per hook that lets packets with unrelated addresses skip all hash map lookups.
 #[btf_map(name = "FILTER")]
 pub static ADDRESS_FILTER: SingleValueArray<u64, { filter::LEN }> = SingleValueArray::new();

@@ -74,6 +74,8 @@ pub const MAX_HOST_FLOWS: usize = 1 << 17;
 pub const MAX_VIP_CLIENTS: usize = 1 << 16;
 /// Maximum number of interfaces that Naru can attach to: the capacity of the `DEVICES` map.
 pub const MAX_DEVICES: usize = 256;
+/// Capacity of the `ATTACHED_VLANS` map. An attached interface may be on top of several VLANs.
+pub const MAX_ATTACHED_VLANS: usize = 1 << 12;
 /// Default capacity of the flow table, in flows.
 pub const DEFAULT_MAX_FLOWS: usize = 1 << 18;
 /// Number of buckets in the `FLOWS` table at the default flow capacity.

@@ -39,6 +39,7 @@ pub mod stats;
 pub mod trace;
 pub mod tunnel;
 pub mod verdict;
+pub mod vlan;
 
 pub use addr::{Addr, Family, Port, Protocol, Tuple};
 pub use backend::{Backend, BackendId, ForwardingMode};

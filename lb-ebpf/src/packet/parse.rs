@@ -7,16 +7,14 @@ use crate::packet::{
     frame::Context,
     headers::{FragmentKind, Headers, PayloadKind},
     protocol::{
-        ETHERTYPE_IPV4, ETHERTYPE_IPV6, IPV4_FRAGMENT_OFFSET_MASK, IPV4_HEADER_LEN,
-        IPV4_MORE_FRAGMENTS, IPV6_FRAGMENT_OFFSET_MASK, IPV6_HEADER_LEN, IPV6_MORE_FRAGMENTS,
-        next_header,
+        ETHERTYPE_IPV4, ETHERTYPE_IPV6, ETHERTYPE_QINQ, ETHERTYPE_VLAN, IPV4_FRAGMENT_OFFSET_MASK,
+        IPV4_HEADER_LEN, IPV4_MORE_FRAGMENTS, IPV6_FRAGMENT_OFFSET_MASK, IPV6_HEADER_LEN,
+        IPV6_MORE_FRAGMENTS, VLAN_TAG_LEN, next_header,
     },
     transport,
     view::PacketView,
 };
 
-const ETHERTYPE_VLAN: u16 = 0x8100_u16.to_be();
-const ETHERTYPE_QINQ: u16 = 0x88a8_u16.to_be();
 /// Maximum number of VLAN tags that are parsed: two, as in 802.1ad (QinQ).
 const MAX_VLAN_TAGS: usize = 2;
 /// Maximum number of IPv6 extension headers that are parsed.
@@ -40,7 +38,7 @@ pub fn parse_frame(ctx: Context<'_>, headers: &mut Headers) -> Result<(), Verdic
             break;
         }
         ethertype = view.load(l3 + 2).ok_or(Verdict::Truncated)?;
-        l3 += 4;
+        l3 += VLAN_TAG_LEN;
     }
     let family = match ethertype {
         ETHERTYPE_IPV4 => {

@@ -5,6 +5,8 @@ use lb_common::{Addr, Family, Protocol, Tuple};
 
 /// Length of an Ethernet header.
 pub const ETH_HEADER_LEN: usize = 14;
+/// Length of a VLAN tag in bytes.
+pub const VLAN_TAG_LEN: usize = 4;
 /// Length of an IPv4 header without options.
 pub const IPV4_HEADER_LEN: usize = 20;
 /// Length of an IPv6 header without extension headers.
@@ -29,6 +31,8 @@ pub const ICMP_HEADER_LEN: usize = 8;
 
 pub const ETHERTYPE_IPV4: u16 = 0x0800_u16.to_be();
 pub const ETHERTYPE_IPV6: u16 = 0x86dd_u16.to_be();
+pub const ETHERTYPE_VLAN: u16 = 0x8100_u16.to_be();
+pub const ETHERTYPE_QINQ: u16 = 0x88a8_u16.to_be();
 
 /// The IPv4 More Fragments flag (RFC 791), in network byte order.
 pub const IPV4_MORE_FRAGMENTS: u16 = 0x2000_u16.to_be();

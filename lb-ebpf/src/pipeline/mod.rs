@@ -7,3 +7,4 @@ pub mod internal_path;
 pub mod pod_ip_ingress;
 pub mod slow_path;
 pub mod stage;
+pub mod vlan;

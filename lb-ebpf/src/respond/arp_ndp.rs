@@ -10,7 +10,10 @@ use crate::{
     packet::{
         frame::{Context, Frame},
         headers::Headers,
-        protocol::{ETH_HEADER_LEN, ICMPV6, IPV6_HEADER_LEN, is_unicast, pseudo_header_sum},
+        protocol::{
+            ETH_HEADER_LEN, ETHERTYPE_IPV6, ICMPV6, IPV6_HEADER_LEN, VLAN_TAG_LEN, is_unicast,
+            pseudo_header_sum,
+        },
         view::PacketView,
     },
     support::{
@@ -75,6 +78,33 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     write_arp_reply(frame, scratch)?;
     counters::count_arp_ndp_response(&scratch.arp_ndp_target);
     Ok(())
+}
+
+/// Returns whether a frame with one VLAN tag is an ARP request or neighbour solicitation for a VIP
+/// that this node announces on the interface. It does not validate the request.
+#[inline(always)]
+pub fn is_tagged_request_for_vip(ctx: Context<'_>, scratch: &mut Scratch) -> bool {
+    let Some(addr) = read_target_of_tagged_request(ctx.view) else {
+        return false;
+    };
+    scratch.arp_ndp_target.addr = addr;
+    scratch.arp_ndp_target.ifindex = ctx.ifindex;
+    CLAIMS.get_ptr(&scratch.arp_ndp_target).is_some()
+}
+
+#[inline(always)]
+fn read_target_of_tagged_request(view: PacketView<'_>) -> Option<Addr> {
+    let [ethertype, _, _, _, operation]: [u16; 5] = view.load(VLAN_TAG_LEN + 12)?;
+    if ethertype == ARP_PREFIX[0] && operation == ARP_REQUEST {
+        let target = view.load(VLAN_TAG_LEN + ARP_TARGET_IP_OFFSET)?;
+        return Some(Addr::from_v4_word(target));
+    }
+    let next_header: u8 = view.load(VLAN_TAG_LEN + ETH_HEADER_LEN + 6)?;
+    let [first, _, a, b, c, d]: [u32; 6] = view.load(VLAN_TAG_LEN + ICMPV6_OFFSET)?;
+    let [icmp_type, code, ..] = first.to_ne_bytes();
+    let is_solicitation =
+        ethertype == ETHERTYPE_IPV6 && next_header == ICMPV6 && [icmp_type, code] == SOLICITATION;
+    is_solicitation.then_some(Addr::from_words([a, b, c, d]))
 }
 
 /// Parses an ARP request, and returns `None` if it must not be answered. Stores the target IP in

@@ -1,4 +1,4 @@
-//! Tests load balancing by TC on devices without native XDP: a VLAN, a bond and tunnels.
+//! Tests load balancing by TC on devices without native XDP: a bond and tunnels.
 
 use std::{
     net::Ipv4Addr,
@@ -9,6 +9,7 @@ use std::{
 
 use libtest_mimic::Failed;
 use naru_lab::HttpClient;
+use naru_tests::ip;
 
 use crate::{
     network::{self, TestNetwork, active_bond_member, run_in_netns},
@@ -21,10 +22,6 @@ use crate::{
 const LOAD_DURATION: Duration = Duration::from_secs(2);
 /// Upper bound for the time that the bond takes to fail over to its other link.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
-
-pub(crate) fn vlan_balances_round_robin() -> Result<(), Failed> {
-    assert_tc_balances_round_robin(&paths::VLAN, &crate::test_network().vlan_device)
-}
 
 pub(crate) fn bond_balances_round_robin() -> Result<(), Failed> {
     assert_tc_balances_round_robin(&paths::BOND, network::BOND_DEVICE)
@@ -47,7 +44,7 @@ pub(crate) fn ipip_balances_round_robin() -> Result<(), Failed> {
 }
 
 /// Asserts that TC on `device` balances TCP and UDP round robin over the local and remote backends.
-fn assert_tc_balances_round_robin(path: &TestPath, device: &str) -> Result<(), Failed> {
+pub(crate) fn assert_tc_balances_round_robin(path: &TestPath, device: &str) -> Result<(), Failed> {
     let network = crate::test_network();
     let agent = node_agent::agent_on_all_devices(network);
     let attachment = agent.attachment_status(device);
@@ -85,12 +82,13 @@ pub(crate) fn bond_failover_loses_no_request() -> Result<(), Failed> {
     let vip_url = format!("http://{}/", paths::BOND.vip);
     let direct_url = format!("http://{backend_ip}:{port}/");
     let stop = AtomicBool::new(false);
+    let failed_link = active_bond_member();
     let (lost_via_vip, lost_direct) = thread::scope(|scope| {
         let (stop, stop_guard) = (&stop, StopOnDrop(&stop));
         let spawn_load = |url| scope.spawn(move || send_requests_until_stopped(network, url, stop));
         let (vip_load, direct_load) = (spawn_load(&vip_url), spawn_load(&direct_url));
         thread::sleep(LOAD_DURATION);
-        let failed_link = network.fail_active_bond_link();
+        ip(&format!("link set {failed_link} down"));
         let deadline = Instant::now() + FAILOVER_TIMEOUT;
         while active_bond_member() == failed_link && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(20));
@@ -105,7 +103,7 @@ pub(crate) fn bond_failover_loses_no_request() -> Result<(), Failed> {
         );
         result
     });
-    network.restore_bond_links();
+    ip(&format!("link set {failed_link} up"));
     network.client_netns.ip(&format!("route delete {route}"));
     assert_eq!(lost_direct, 0, "direct requests to the backend were lost");
     assert_eq!(lost_via_vip, 0, "requests to the VIP were lost");

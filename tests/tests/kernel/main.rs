@@ -2,7 +2,7 @@
 //! verifier's instruction counts. `cargo xtask test kernel` runs this program and the packet tests
 //! in virtual machines with several kernel versions.
 //!
-//! The VM has four NICs on two hubs, and no connection to the host's network:
+//! The VM has seven NICs on three hubs, and no connection to the host's network:
 //!
 //! ```text
 //!  root namespace: the node                          namespace: the client
@@ -10,8 +10,12 @@
 //!  pod b ─┴─ pods (10.245.1.1/24)
 //!            eth0    192.168.57.101/24 ──── hub ──── eth1    192.168.57.1/24
 //!            └ flannel.1  10.245.1.0 ─── VXLAN ───── └ flannel.1  10.245.2.0
-//!            eth2.7  192.168.58.101/24 ──── hub ──── eth3.7  192.168.58.1/24
-//!            bond1   192.168.59.101/24 ── 2 veths ── switch  192.168.59.1/24
+//!            eth2    192.168.62.101/24 ──── hub ──── eth3    192.168.62.1/24
+//!            └ eth2.v     192.168.58.101/24 ─ VLAN ─ └ eth3.v     192.168.58.1/24
+//!  eth4, 5 ─ bond1   192.168.59.101/24 ──── hub ──── eth6    192.168.59.1/24
+//!            └ bond1.v    192.168.63.101/24 ─ VLAN ─ └ eth6.v     192.168.63.1/24
+//!            br0     192.168.65.101/24 ─── veth ──── cable   192.168.65.1/24
+//!            └ br0.v      192.168.64.101/24 ─ VLAN ─ └ cable.v    192.168.64.1/24
 //!  VRF red ─ leaf    192.168.61.101/24 ─── veth ──── spine   192.168.61.1/24
 //! ```
 //!
@@ -20,6 +24,7 @@
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 mod devices;
+mod memory;
 mod network;
 mod nic;
 mod node_agent;
@@ -28,6 +33,7 @@ mod requests;
 mod sctp;
 mod sockets;
 mod verifier;
+mod vlans;
 mod vrf;
 
 use std::{process::ExitCode, sync::OnceLock};
@@ -45,7 +51,7 @@ const GUEST_ENV_VAR: &str = "NARU_KERNEL_GUEST";
 type TestCase = (&'static str, fn() -> Result<(), Failed>);
 
 /// The default tests, ordered so that tests which share an agent run consecutively.
-const TEST_CASES: [TestCase; 12] = [
+const TEST_CASES: [TestCase; 17] = [
     (
         "native XDP on a NIC balances TCP and UDP round robin",
         nic::native_xdp_balances_round_robin,
@@ -55,8 +61,20 @@ const TEST_CASES: [TestCase; 12] = [
         verifier::programs_stay_below_instruction_limit,
     ),
     (
-        "TC on a VLAN device balances TCP and UDP round robin",
-        devices::vlan_balances_round_robin,
+        "the agent takes at most 0.5 MB of kernel memory for each possible CPU",
+        memory::per_cpu_memory_stays_below_limit,
+    ),
+    (
+        "a VLAN and its parent NIC with native XDP both balance round robin",
+        vlans::vlan_and_native_parent_balance_round_robin,
+    ),
+    (
+        "a VLAN on an attached bond balances round robin",
+        vlans::vlan_on_bond_balances_round_robin,
+    ),
+    (
+        "a VLAN on an attached VLAN-aware bridge balances round robin",
+        vlans::vlan_on_bridge_balances_round_robin,
     ),
     (
         "TC on a bond device balances TCP and UDP round robin",
@@ -93,6 +111,14 @@ const TEST_CASES: [TestCase; 12] = [
     (
         "a BGP peer in a VRF learns the VIP route and establishes BFD",
         vrf::bgp_peer_in_vrf_learns_vip_route,
+    ),
+    (
+        "a VLAN that Naru is not attached to gets no ARP reply for its parent's VIP",
+        vlans::unattached_vlan_gets_no_arp_reply,
+    ),
+    (
+        "a VLAN that is created after the agent has started balances round robin",
+        vlans::vlan_created_later_balances_round_robin,
     ),
 ];
 

@@ -19,16 +19,19 @@ pub(crate) const EMULATION_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) const BOND_DEVICE: &str = "bond1";
 pub(crate) const VXLAN_DEVICE: &str = "flannel.1";
 pub(crate) const IPIP_DEVICE: &str = "ipip1";
-/// Client-side ends of the bond's two veth pairs, in the same order as `BOND_MEMBERS`.
-const SWITCH_PORTS: [&str; 2] = ["port0", "port1"];
-const BOND_MEMBERS: [&str; 2] = ["cable0", "cable1"];
+/// Name of the node's VLAN-aware bridge.
+pub(crate) const BRIDGE_DEVICE: &str = "br0";
+/// The VLAN ID that all VLAN devices start with.
+const VLAN_ID: u16 = 7;
 
 /// The VM's test network, with backend servers that run until the VM shuts down.
 pub(crate) struct TestNetwork {
     /// Name of the node's primary NIC.
     pub(crate) uplink: String,
-    /// Name of the node's VLAN device on its second NIC.
-    pub(crate) vlan_device: String,
+    /// Name of the node's second NIC, which carries a VLAN beside its untagged network.
+    pub(crate) trunk: String,
+    /// Name of the client's NIC on the same hub as [`Self::trunk`].
+    pub(crate) client_trunk: String,
     pub(crate) client_netns: Netns,
     pod_namespaces: Vec<Netns>,
     _servers: Vec<Child>,
@@ -38,21 +41,28 @@ pub(crate) struct TestNetwork {
 
 impl TestNetwork {
     pub(crate) fn new() -> Self {
-        let [uplink, client_nic, trunk, client_trunk] = find_virtio_nics();
+        let [
+            uplink,
+            client_nic,
+            trunk,
+            client_trunk,
+            bond_ports @ ..,
+            client_bond_nic,
+        ] = find_virtio_nics();
         let client = Netns::new("client");
-        for device in [&client_nic, &client_trunk] {
+        for device in [&client_nic, &client_trunk, &client_bond_nic] {
             ip(&format!("link set {device} netns {}", client.name()));
         }
         fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
         configure_link(&client, 57, &uplink, &client_nic);
-        let [vlan, client_vlan] = [
-            create_vlan(None, &trunk),
-            create_vlan(Some(&client), &client_trunk),
-        ];
-        configure_link(&client, 58, &vlan, &client_vlan);
-        create_bond(&client);
-        configure_link(&client, 59, BOND_DEVICE, "switch");
-        disable_tx_offloads(&client, "switch");
+        configure_link(&client, 62, &trunk, &client_trunk);
+        create_vlan(&client, 58, VLAN_ID, [&trunk, &client_trunk]);
+        create_bond(&bond_ports);
+        configure_link(&client, 59, BOND_DEVICE, &client_bond_nic);
+        create_vlan(&client, 63, VLAN_ID, [BOND_DEVICE, &client_bond_nic]);
+        create_vlan_aware_bridge(&client);
+        configure_link(&client, 65, BRIDGE_DEVICE, "cable");
+        create_vlan(&client, 64, VLAN_ID, [BRIDGE_DEVICE, "cable"]);
         create_vxlan_tunnel(&client, &uplink, &client_nic);
         create_ipip_tunnel(&client);
         let pods = create_pods();
@@ -77,7 +87,8 @@ impl TestNetwork {
         }
         Self {
             uplink,
-            vlan_device: vlan,
+            trunk,
+            client_trunk,
             client_netns: client,
             pod_namespaces: pods,
             _servers: servers,
@@ -89,22 +100,18 @@ impl TestNetwork {
         &self.pod_namespaces[0]
     }
 
-    /// Takes the bond's active link down at the client's end. Returns the name of that bond member.
-    pub(crate) fn fail_active_bond_link(&self) -> String {
-        let active = active_bond_member();
-        let index = BOND_MEMBERS.iter().position(|name| *name == active);
-        let port = SWITCH_PORTS
-            [index.unwrap_or_else(|| panic!("the bond has no active member: {active:?}"))];
-        self.client_netns.ip(&format!("link set {port} down"));
-        active
+    /// Deletes the VLAN on the second NIC at both ends, and creates it again with the VLAN ID `id`.
+    pub(crate) fn recreate_trunk_vlan(&self, id: u16) {
+        let client = &self.client_netns;
+        ip(&format!("link delete {}", vlan_name(&self.trunk)));
+        client.ip(&format!("link delete {}", vlan_name(&self.client_trunk)));
+        create_vlan(client, 58, id, [&self.trunk, &self.client_trunk]);
     }
+}
 
-    /// Brings all of the bond's links up again.
-    pub(crate) fn restore_bond_links(&self) {
-        for port in SWITCH_PORTS {
-            self.client_netns.ip(&format!("link set {port} up"));
-        }
-    }
+/// Returns the name of the VLAN device on `parent`.
+pub(crate) fn vlan_name(parent: &str) -> String {
+    format!("{parent}.v")
 }
 
 /// Returns the name of the bond's active member interface.
@@ -115,7 +122,7 @@ pub(crate) fn active_bond_member() -> String {
 
 /// Assigns addresses in 192.168.`subnet`.0/24 to both ends of a link and brings them up: .1 for the
 /// client, .102 for the remote backend and .101 for the node.
-fn configure_link(client: &Netns, subnet: u8, node_end: &str, client_end: &str) {
+pub(crate) fn configure_link(client: &Netns, subnet: u8, node_end: &str, client_end: &str) {
     for host in [1, 102] {
         client.ip(&format!(
             "address add 192.168.{subnet}.{host}/24 dev {client_end}"
@@ -128,52 +135,50 @@ fn configure_link(client: &Netns, subnet: u8, node_end: &str, client_end: &str) 
     ip(&format!("link set {node_end} up"));
 }
 
-/// Creates VLAN 7 on `nic`, in `namespace` or else in the root namespace. Returns the device's
-/// name.
-fn create_vlan(namespace: Option<&Netns>, nic: &str) -> String {
-    let name = format!("{nic}.7");
-    for arguments in [
-        format!("link set {nic} up"),
-        format!("link add link {nic} name {name} type vlan id 7"),
-    ] {
-        match namespace {
-            Some(namespace) => namespace.ip(&arguments),
-            None => ip(&arguments),
-        }
-    }
-    name
+/// Creates the VLAN `id` on the node's and the client's end of a link, with addresses in `subnet` as
+/// [`configure_link`] assigns them.
+fn create_vlan(client: &Netns, subnet: u8, id: u16, [node_end, client_end]: [&str; 2]) {
+    let add = |parent| {
+        format!(
+            "link add link {parent} name {} type vlan id {id}",
+            vlan_name(parent)
+        )
+    };
+    ip(&add(node_end));
+    client.ip(&add(client_end));
+    configure_link(client, subnet, &vlan_name(node_end), &vlan_name(client_end));
 }
 
-/// Creates the node's active-backup bond of two veth pairs that end in a bridge in the client
-/// namespace.
-fn create_bond(client: &Netns) {
-    client.ip("link add switch type bridge forward_delay 0");
+/// Creates the node's active-backup bond. Its ports share a hub, so the inactive port receives
+/// every frame too.
+fn create_bond(ports: &[String]) {
     ip(&format!(
         "link add {BOND_DEVICE} type bond mode active-backup miimon 100"
     ));
-    for (node_end, client_end) in BOND_MEMBERS.into_iter().zip(SWITCH_PORTS) {
-        ip(&format!(
-            "link add {node_end} type veth peer name {client_end} netns {}",
-            client.name()
-        ));
-        ip(&format!("link set {node_end} master {BOND_DEVICE}"));
-        client.ip(&format!("link set {client_end} master switch up"));
+    for port in ports {
+        ip(&format!("link set {port} master {BOND_DEVICE}"));
     }
 }
 
-/// Disables checksum and segmentation offload on a device, so that it sends frames as they would
-/// appear on a physical link.
-///
-/// SCTP needs this. Generic XDP linearises an SCTP GSO packet, which loses its segment boundaries.
-/// Segmenting it afterwards can panic the kernel, whichever XDP program is attached.
-fn disable_tx_offloads(namespace: &Netns, device: &str) {
-    let status = Command::new("ip")
-        .args(["netns", "exec", namespace.name(), "ethtool", "-K", device])
-        .args(["tx", "off", "gso", "off", "tx-sctp-segmentation", "off"])
-        .stdout(Stdio::null())
-        .status()
-        .expect("ip; install iproute2");
-    assert!(status.success(), "ethtool -K {device}: {status}");
+/// Creates a bridge with VLAN filtering, whose port leads to the device `cable` of the client. The
+/// port and the bridge itself are tagged members of the test VLAN.
+fn create_vlan_aware_bridge(client: &Netns) {
+    ip(&format!(
+        "link add {BRIDGE_DEVICE} type bridge vlan_filtering 1 forward_delay 0"
+    ));
+    ip(&format!(
+        "link add port type veth peer name cable netns {}",
+        client.name()
+    ));
+    ip(&format!("link set port master {BRIDGE_DEVICE} up"));
+    for member in [&["port"][..], &[BRIDGE_DEVICE, "self"]] {
+        let status = Command::new("bridge")
+            .args(["vlan", "add", "vid", &VLAN_ID.to_string(), "dev"])
+            .args(member)
+            .status()
+            .expect("bridge; install iproute2");
+        assert!(status.success(), "bridge vlan add {member:?}: {status}");
+    }
 }
 
 /// Creates a Flannel-style VXLAN tunnel between the node and the client namespace, with a backend
@@ -237,9 +242,9 @@ fn attach_pod_to_bridge(pod: &Netns, name: &str) {
     pod.ip("link set eth0 up");
 }
 
-/// Returns the names of the VM's four virtio-net NICs, sorted by MAC address. The first two share
-/// one hub and the last two the other.
-fn find_virtio_nics() -> [String; 4] {
+/// Returns the names of the VM's seven virtio-net NICs, sorted by MAC address. Two share the first
+/// hub, two the second and three the third.
+fn find_virtio_nics() -> [String; 7] {
     let entries = fs::read_dir("/sys/class/net").unwrap();
     let mut nics: Vec<_> = entries
         .map(|entry| entry.unwrap().path())
@@ -259,7 +264,7 @@ fn find_virtio_nics() -> [String; 4] {
     let names: Vec<_> = nics.into_iter().map(|(_, name)| name).collect();
     names
         .try_into()
-        .unwrap_or_else(|found| panic!("four virtio-net NICs are needed, found: {found:?}"))
+        .unwrap_or_else(|found| panic!("seven virtio-net NICs are needed, found: {found:?}"))
 }
 
 /// Starts a backend server that listens on `address` in `namespace`.

@@ -5,7 +5,7 @@ use libtest_mimic::Failed;
 use crate::{
     network::{self, TestNetwork},
     node_agent::{self, NodeAgent},
-    paths::NIC,
+    paths::{NIC, TestPath},
     requests,
 };
 
@@ -17,20 +17,28 @@ pub(crate) fn generic_xdp_balances_round_robin() -> Result<(), Failed> {
     let attachment = agent.attachment_status(&network.uplink);
     assert_eq!(attachment["native"], false, "{}", agent.read_log());
     assert_eq!(attachment["tc"], "clsact", "{}", agent.read_log());
-    assert_balances_round_robin(network, &agent);
+    assert_balances_round_robin(network, &NIC, &agent);
     assert!(agent.packet_count("tc-ingress", "forward_nat") >= 8);
     Ok(())
 }
 
 pub(crate) fn native_xdp_balances_round_robin() -> Result<(), Failed> {
+    assert_native_xdp_balances_round_robin(&NIC, &crate::test_network().uplink)
+}
+
+/// Asserts that native XDP on `nic` balances TCP and UDP round robin over the backends of `path`.
+pub(crate) fn assert_native_xdp_balances_round_robin(
+    path: &TestPath,
+    nic: &str,
+) -> Result<(), Failed> {
     let network = crate::test_network();
     let agent = node_agent::agent_on_all_devices(network);
-    let attachment = agent.attachment_status(&network.uplink);
+    let attachment = agent.attachment_status(nic);
     assert_eq!(attachment["native"], true, "{}", agent.read_log());
     let tc = network::expected_tc_attach_mode();
     assert_eq!(attachment["tc"], tc, "{}", agent.read_log());
     let before = agent.packet_count("xdp", "forward_nat");
-    assert_balances_round_robin(network, &agent);
+    assert_balances_round_robin(network, path, &agent);
     let forwarded = agent.packet_count("xdp", "forward_nat") - before;
     // Four TCP connections and four UDP queries go to the remote backend through the same NIC.
     assert!(
@@ -41,12 +49,12 @@ pub(crate) fn native_xdp_balances_round_robin() -> Result<(), Failed> {
     Ok(())
 }
 
-fn assert_balances_round_robin(network: &TestNetwork, agent: &NodeAgent) {
+fn assert_balances_round_robin(network: &TestNetwork, path: &TestPath, agent: &NodeAgent) {
     // Warm up: the first packet to an unresolved neighbour waits for ARP, and advances the
     // round-robin counter.
-    requests::send_tcp_requests(network, &NIC, 1);
-    requests::assert_round_robin(&NIC, &requests::send_tcp_requests(network, &NIC, 12));
-    requests::assert_round_robin(&NIC, &requests::send_udp_queries(network, &NIC, 12));
+    requests::send_tcp_requests(network, path, 1);
+    requests::assert_round_robin(path, &requests::send_tcp_requests(network, path, 12));
+    requests::assert_round_robin(path, &requests::send_udp_queries(network, path, 12));
     assert!(agent.packet_count("tc-egress", "reply_local") >= 16);
     agent.assert_no_unexpected_warnings();
 }

@@ -27,6 +27,8 @@ const LOG_FILE: &str = "/run/naru-kernel.log";
 const CONFIG_FILE: &str = "/run/naru-kernel.yaml";
 /// The cgroup whose processes get socket-level load balancing.
 pub(crate) const CGROUP: &str = "/sys/fs/cgroup/node";
+/// The cgroup that the agent's memory is charged to, as it is to its pod in a cluster.
+const MEMORY_CGROUP: &str = "/sys/fs/cgroup/agent";
 
 /// The running agent. Tests share it where possible, because loading its programs is slow on an
 /// emulated CPU.
@@ -69,10 +71,13 @@ pub(crate) fn agent_on_all_devices(network: &TestNetwork) -> AgentGuard {
     fs::write(CONFIG_FILE, paths::agent_config_yaml()).unwrap();
     fs::create_dir_all(CGROUP).unwrap();
     let mut args = vec!["--config", CONFIG_FILE, "--cgroup", CGROUP];
+    let all_vlans = network::vlan_name("*");
     for name in [
         &network.uplink,
-        &network.vlan_device,
+        &network.trunk,
         network::BOND_DEVICE,
+        network::BRIDGE_DEVICE,
+        &all_vlans,
         network::VXLAN_DEVICE,
         network::IPIP_DEVICE,
     ] {
@@ -125,6 +130,8 @@ impl NodeAgent {
     fn start(args: Vec<String>) -> Self {
         fs::create_dir_all(STATE_DIR).unwrap();
         let log = File::create(LOG_FILE).unwrap();
+        fs::write("/sys/fs/cgroup/cgroup.subtree_control", "+memory").unwrap();
+        fs::create_dir_all(MEMORY_CGROUP).unwrap();
         let process = naru_command()
             .args(["agent", "--max-flows", "16384"])
             .args(&args)
@@ -133,6 +140,12 @@ impl NodeAgent {
             .stderr(log)
             .spawn()
             .unwrap();
+        // The agent creates its maps much later than this write moves it.
+        fs::write(
+            format!("{MEMORY_CGROUP}/cgroup.procs"),
+            process.id().to_string(),
+        )
+        .unwrap();
         let mut agent = Self { args, process };
         let deadline = Instant::now() + EMULATION_TIMEOUT;
         loop {
@@ -180,6 +193,14 @@ impl NodeAgent {
         rows.iter()
             .find(|row| row["hook"] == hook && row["verdict"] == verdict)
             .map_or(0, |row| row["packets"].as_u64().unwrap())
+    }
+
+    /// Returns the number of bytes of the type `key` in `memory.stat` of the agent's cgroup.
+    pub(crate) fn read_memory_stat(&self, key: &str) -> u64 {
+        let stat = fs::read_to_string(format!("{MEMORY_CGROUP}/memory.stat")).unwrap();
+        let mut rows = stat.lines().filter_map(|line| line.split_once(' '));
+        let (_, bytes) = rows.find(|(name, _)| *name == key).unwrap();
+        bytes.parse().unwrap()
     }
 
     /// Returns the agent's log output so far.

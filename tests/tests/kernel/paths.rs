@@ -18,12 +18,27 @@ pub(crate) const NIC: TestPath = test_path(
     Ipv4Addr::new(192, 168, 57, 11),
     ("far", "192.168.57.102:3000"),
 );
+/// The path through the second NIC, without a VLAN tag.
+pub(crate) const TRUNK: TestPath = test_path(
+    Ipv4Addr::new(192, 168, 62, 11),
+    ("far-trunk", "192.168.62.102:3000"),
+);
 /// The path through a VLAN on the second NIC.
 pub(crate) const VLAN: TestPath = test_path(
     Ipv4Addr::new(192, 168, 58, 11),
     ("far-vlan", "192.168.58.102:3000"),
 );
-/// The path through a bond of two veth pairs.
+/// The path through a VLAN on the bond.
+pub(crate) const BOND_VLAN: TestPath = test_path(
+    Ipv4Addr::new(192, 168, 63, 11),
+    ("far-bond-vlan", "192.168.63.102:3000"),
+);
+/// The path through a VLAN on a VLAN-aware bridge.
+pub(crate) const BRIDGE_VLAN: TestPath = test_path(
+    Ipv4Addr::new(192, 168, 64, 11),
+    ("far-bridge-vlan", "192.168.64.102:3000"),
+);
+/// The path through a bond of two NICs.
 pub(crate) const BOND: TestPath = test_path(
     Ipv4Addr::new(192, 168, 59, 11),
     ("far-bond", "192.168.59.102:3000"),
@@ -38,7 +53,16 @@ pub(crate) const IPIP: TestPath = test_path(
     Ipv4Addr::new(192, 168, 60, 11),
     ("far-ipip", "192.168.60.102:3000"),
 );
-pub(crate) const ALL: [&TestPath; 5] = [&NIC, &VLAN, &BOND, &VXLAN, &IPIP];
+pub(crate) const ALL: [&TestPath; 8] = [
+    &NIC,
+    &TRUNK,
+    &VLAN,
+    &BOND,
+    &BOND_VLAN,
+    &BRIDGE_VLAN,
+    &VXLAN,
+    &IPIP,
+];
 
 /// Frontend and backend port of the SCTP services on the VIPs of [`NIC`] and [`BOND`].
 pub(crate) const SCTP_PORT: u16 = 90;

@@ -73,4 +73,5 @@ mod suspicion;
 mod tenants;
 mod terminal;
 mod traffic_matrix;
+mod vlan_offload;
 mod vxlan;

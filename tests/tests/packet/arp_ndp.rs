@@ -146,6 +146,21 @@ pub(crate) fn register_tests() {
         }
         assert_eq!(arp_ndp_counters(&node), [(6, 6), (0, 0)]);
     });
+    case("ARP and NDP: a request with a priority tag (VLAN 0) is answered untagged").register(
+        || {
+            let (mut node, _lease) = node_with_claimed_vips();
+            let add_tag =
+                |frame: Vec<u8>| [&frame[..12], &[0x81, 0, 0xa0, 0], &frame[12..]].concat();
+            let mut request = arp_request();
+            let reply = arp_reply(&request, NODE_MAC);
+            node.assert_output(Xdp, &add_tag(request.to_bytes()), ArpAnswered, &reply);
+            let solicitation = add_tag(valid_solicitation().to_packet().to_bytes());
+            let advertisement = neighbour_advertisement(CLIENT_MAC, CLIENT6, 0x40);
+            node.assert_output(Xdp, &solicitation, NdpAnswered, &advertisement);
+            request.target_ip = [192, 168, 56, 12];
+            node.assert_xdp_unchanged("another address", &add_tag(request.to_bytes()), NotIp);
+        },
+    );
     case("ARP: anything but a valid request for a claimed VIP passes to the stack").register(
         || {
             let (mut node, _lease) = node_with_claimed_vips();

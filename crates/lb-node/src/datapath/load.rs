@@ -134,6 +134,7 @@ pub(super) struct BpfMaps {
     pub(super) backends: NamedMap<Array<MapData, Backend>>,
     pub(super) stateless_rev_nat: MirroredMap<Frontend, StatelessRevNat>,
     pub(super) devices: MirroredMap<u32, Device>,
+    pub(super) attached_vlans: MirroredMap<u64, u32>,
     pub(super) address_bloom_filter: MmapArray,
     pub(super) device_cache: MmapArray,
     pub(super) snat_addr_cache: MmapArray,
@@ -185,7 +186,7 @@ pub(super) fn load_error(
 /// Returns the cookie of this thread's network namespace, or 0 if the kernel does not report it. No
 /// namespace has the cookie 0.
 #[allow(unsafe_code, reason = "no crate wraps this socket option")]
-fn netns_cookie() -> u64 {
+pub(super) fn netns_cookie() -> u64 {
     let mut cookie = 0_u64;
     let mut length = size_of::<u64>() as u32;
     let Ok(socket) = UnixDatagram::unbound() else {
@@ -333,6 +334,7 @@ impl BpfMaps {
             pod_veths: MirroredMap::take_from_object(ebpf, "POD_VETHS")?,
             stateless_rev_nat: MirroredMap::take_from_object(ebpf, "PRIMARIES")?,
             devices: MirroredMap::take_from_object(ebpf, "DEVICES")?,
+            attached_vlans: MirroredMap::take_from_object(ebpf, "ATTACHED_VLANS")?,
             previous_owner_by_vip: MirroredMap::take_from_object(ebpf, "FORMERS")?,
             local_addr_by_tunnel_peer: MirroredMap::take_from_object(ebpf, "PEERS")?,
             source_ranges: NamedMap::take_from_object(ebpf, "SOURCES")?,

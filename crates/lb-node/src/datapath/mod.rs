@@ -16,6 +16,7 @@ mod clsact;
 mod counters;
 mod diff;
 mod drain_window;
+mod ethtool;
 mod explain;
 mod flow_maps;
 mod flow_usage;
@@ -40,8 +41,10 @@ mod sweep;
 mod tc;
 mod traffic;
 mod unpin;
+mod vlan;
 
 use std::{
+    collections::BTreeSet,
     fs::{self, DirBuilder},
     io,
     os::unix::fs::DirBuilderExt,
@@ -236,6 +239,15 @@ pub enum DatapathError {
          interfaces if the node has IPv6"
     )]
     NodeVeth(io::Error),
+    #[error(
+        "{interface}: turning rx-vlan-offload {state} failed: {source}; set it with `ethtool -K \
+         NAME rxvlan {state}`"
+    )]
+    VlanStripping {
+        interface: String,
+        state: &'static str,
+        source: io::Error,
+    },
     #[error("the dry run failed: {reason}")]
     TestRun { reason: String },
 }
@@ -320,6 +332,7 @@ pub fn detach_and_unpin_all(pin_dir: &Path) -> Result<Vec<String>> {
             remove_tree(&path, &mut removed)?;
         }
     }
+    vlan::restore_vlan_stripping(pin_dir, &BTreeSet::new())?;
     match fs::remove_dir(pin_dir) {
         // The directory also holds another program's pins.
         Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}

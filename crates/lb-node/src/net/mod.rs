@@ -21,6 +21,7 @@ mod route_lookup;
 mod route_watch;
 mod snapshot;
 mod topology;
+mod vlans;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -12,7 +12,7 @@ use lb_model::{DeviceFacts, InterfacePrefixes, NodeFacts, Snat, ipv6_prefix};
 use rtnetlink::packet_route::{
     address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope},
     link::{
-        InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType,
+        InfoData, InfoKind, InfoVlan, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType,
         LinkMessage, LinkXdp, XdpAttached,
     },
 };
@@ -57,6 +57,11 @@ pub struct Link {
     pub kind: LinkKind,
     /// The index of the bridge, bond or VRF that this interface is a port of.
     pub master: Option<u32>,
+    /// The index of the interface that a [`LinkKind::Stacked`] device is on top of, if that is in
+    /// this namespace.
+    pub parent: Option<u32>,
+    /// The VLAN ID of a VLAN device.
+    pub vlan_id: Option<u16>,
     /// Whether a native or generic XDP program is attached, which prevents attaching another.
     pub has_xdp_program: bool,
     /// Whether this is a veth whose peer is in another network namespace, usually a pod's.
@@ -351,7 +356,9 @@ impl From<LinkMessage> for Link {
                 LinkAttribute::IfName(name) => link.name = name,
                 LinkAttribute::Mtu(mtu) => link.mtu = mtu,
                 LinkAttribute::Controller(index) if index != 0 => link.master = Some(index),
+                LinkAttribute::Link(index) => link.parent = Some(index),
                 LinkAttribute::LinkInfo(infos) => {
+                    link.vlan_id = infos.iter().find_map(find_vlan_id);
                     link.kind = LinkKind::from_link_info(&infos);
                     link.is_vxlan_with_static_peers = infos.iter().any(is_vxlan_with_static_peers);
                 }
@@ -366,8 +373,20 @@ impl From<LinkMessage> for Link {
             }
         }
         link.is_veth_to_other_netns = peer_in_other_netns && link.kind == LinkKind::Veth;
+        let has_local_parent = link.kind == LinkKind::Stacked && !peer_in_other_netns;
+        link.parent = link.parent.filter(|_| has_local_parent);
         link
     }
+}
+
+fn find_vlan_id(info: &LinkInfo) -> Option<u16> {
+    let LinkInfo::Data(InfoData::Vlan(settings)) = info else {
+        return None;
+    };
+    settings.iter().find_map(|setting| match setting {
+        InfoVlan::Id(id) => Some(*id),
+        _ => None,
+    })
 }
 
 fn is_vxlan_with_static_peers(info: &LinkInfo) -> bool {

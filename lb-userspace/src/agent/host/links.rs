@@ -10,7 +10,7 @@ use lb_common::Family;
 use lb_model::{NodeFacts, Snat};
 use lb_node::{
     announce::InterfaceAnnounceSupport,
-    datapath::{Datapath, DatapathError, InterfaceAttachment},
+    datapath::{AttachMode, Datapath, DatapathError, InterfaceAttachment},
     net::{Link, LinkKind, NetworkSnapshot},
 };
 
@@ -42,6 +42,8 @@ pub(crate) struct HostInterfaces {
     /// SNAT addresses for interfaces that have no address of their own, taken from the preferred
     /// source of their routes.
     fallback_snat_addresses: BTreeMap<(u32, Family), IpAddr>,
+    /// The interfaces that have been reported as stripping VLAN tags under `--attach native`.
+    reported_vlan_strippers: BTreeSet<u32>,
 }
 
 /// A failure to attach the BPF programs to an interface, or to detach them.
@@ -50,6 +52,15 @@ pub(crate) struct AttachFailure {
     /// Whether the failure makes a starting agent exit. A failure to attach is fatal only on an
     /// uplink.
     pub(crate) is_fatal: bool,
+}
+
+impl AttachFailure {
+    fn non_fatal(error: impl ToString) -> Self {
+        Self {
+            message: error.to_string(),
+            is_fatal: false,
+        }
+    }
 }
 
 /// The reason why this node's interfaces cannot bring clients to a VIP.
@@ -362,6 +373,13 @@ impl HostInterfaces {
                 is_fatal: true,
             }),
         }
+        let vlans = snapshot.find_vlans_leading_to(self.interfaces_selected_for_attachment());
+        failures.extend(
+            datapath
+                .set_attached_vlans(&vlans)
+                .err()
+                .map(AttachFailure::non_fatal),
+        );
         // Attach to backend-only interfaces first, because replies need reverse NAT from the first
         // request on.
         let mut selected: Vec<u32> = self.interfaces_selected_for_attachment().collect();
@@ -373,30 +391,95 @@ impl HostInterfaces {
             if self.bpf_attachments.contains_key(&link.name) {
                 continue;
             }
-            let mut outcome = self.attach_interface(options, datapath, link);
+            let mut outcome = self.attach_interface(options.attach_mode, datapath, link);
             if matches!(outcome, Err(DatapathError::XdpAlreadyAttached { .. }))
                 && !link.has_xdp_program
             {
-                outcome =
-                    self.attach_below_attached_upper_device(options, datapath, link, snapshot);
+                outcome = self.attach_below_attached_upper_device(
+                    options.attach_mode,
+                    datapath,
+                    link,
+                    snapshot,
+                );
             }
             failures.extend(outcome.err().map(|error| AttachFailure {
                 message: error.to_string(),
                 is_fatal: self.roles_by_ifindex.get(&link.index) == Some(&InterfaceRole::Uplink),
             }));
         }
+        let errors = self.sync_vlan_stripping(options.attach_mode, datapath, snapshot);
+        failures.extend(errors.into_iter().map(AttachFailure::non_fatal));
         failures
+    }
+
+    /// Keeps the stripping of VLAN tags off on the interfaces with native XDP, and restores it on
+    /// all others. It runs after attaching, because some drivers without native XDP reset the card
+    /// for this change.
+    fn sync_vlan_stripping(
+        &mut self,
+        requested: AttachMode,
+        datapath: &mut Datapath,
+        snapshot: &NetworkSnapshot,
+    ) -> Vec<DatapathError> {
+        let mut errors = Vec::new();
+        let native = self.interfaces_with_native_xdp();
+        for link in native.iter().filter_map(|index| snapshot.links.get(index)) {
+            match datapath.disable_vlan_stripping(&link.name, link.index) {
+                Ok(false) if snapshot.carries_vlans(link) => {
+                    let outcome = self.handle_stripped_vlans(requested, datapath, link, snapshot);
+                    errors.extend(outcome.err());
+                }
+                outcome => errors.extend(outcome.err()),
+            }
+        }
+        // An interface that failed to attach may still run the previous agent's native program.
+        let attached = self.attached_interfaces();
+        let mut keep = self.interfaces_with_native_xdp();
+        let selected = self.interfaces_selected_for_attachment();
+        keep.extend(selected.filter(|index| !attached.contains(index)));
+        errors.extend(datapath.restore_vlan_stripping_except(&keep).err());
+        errors
+    }
+
+    fn interfaces_with_native_xdp(&self) -> BTreeSet<u32> {
+        let attachments = self.bpf_attachments.values();
+        let native = attachments.filter(|attachment| attachment.is_native_xdp);
+        native.map(|attachment| attachment.ifindex).collect()
+    }
+
+    /// Switches an interface whose driver always strips VLAN tags to generic XDP, where a reply
+    /// keeps the tag of its request. Only warns if the operator has `requested` native XDP.
+    fn handle_stripped_vlans(
+        &mut self,
+        requested: AttachMode,
+        datapath: &mut Datapath,
+        link: &Link,
+        snapshot: &NetworkSnapshot,
+    ) -> Result<(), DatapathError> {
+        let problem = "carries VLANs, and its driver hides their tags from native XDP";
+        if requested == AttachMode::Native {
+            if self.reported_vlan_strippers.insert(link.index) {
+                tracing::warn!(
+                    "{} {problem}, so clients in a VLAN may get no answer; use --attach auto",
+                    link.name
+                );
+            }
+            return Ok(());
+        }
+        tracing::info!("{} {problem}: using generic XDP", link.name);
+        self.bpf_attachments.remove(&link.name);
+        self.attach_below_attached_upper_device(AttachMode::Generic, datapath, link, snapshot)
     }
 
     fn attach_interface(
         &mut self,
-        options: &Options,
+        requested: AttachMode,
         datapath: &mut Datapath,
         link: &Link,
     ) -> Result<(), DatapathError> {
         let role = self.roles_by_ifindex.get(&link.index).copied();
         let mode = attach_mode::select_xdp_mode(
-            options.attach_mode,
+            requested,
             link,
             role.unwrap_or(InterfaceRole::BackendsOnly),
         )?;
@@ -411,7 +494,7 @@ impl HostInterfaces {
     /// which stay attached.
     fn attach_below_attached_upper_device(
         &mut self,
-        options: &Options,
+        requested: AttachMode,
         datapath: &mut Datapath,
         link: &Link,
         snapshot: &NetworkSnapshot,
@@ -426,10 +509,10 @@ impl HostInterfaces {
                 detached_uppers.push(upper);
             }
         }
-        let mut outcome = self.attach_interface(options, datapath, link);
+        let mut outcome = self.attach_interface(requested, datapath, link);
         for upper in detached_uppers {
             self.bpf_attachments.remove(&upper.name);
-            outcome = outcome.and(self.attach_interface(options, datapath, upper));
+            outcome = outcome.and(self.attach_interface(requested, datapath, upper));
         }
         outcome
     }

@@ -11,8 +11,9 @@ pub(super) fn randomise_headers(rng: &mut Rng, spec: &mut FrameSpec, fragment_id
     if rng.percent_chance(8) {
         let tags = rng.choose(&[1, 1, 1, 2, 2, 3]);
         let tpids = [0x8100, 0x8100, 0x88a8];
+        // The VLAN ID is never 0, because the model does not cover priority tags.
         spec.vlan_tags = (0..tags)
-            .map(|_| (rng.choose(&tpids), rng.next_u16()))
+            .map(|_| (rng.choose(&tpids), rng.next_u16() | 1))
             .collect();
     }
     if rng.percent_chance(8) {

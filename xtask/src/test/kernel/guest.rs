@@ -1,6 +1,7 @@
 //! Runs one QEMU guest: configures its devices, streams its output, and detects a hang or failure.
 
 use std::{
+    env,
     fs::File,
     io::{BufRead, BufReader, Read},
     path::{Path, PathBuf},
@@ -125,7 +126,11 @@ pub(super) fn run_job_in_qemu_guest(
 
 /// The QEMU hub that each NIC connects to, indexed by NIC number. That number is also the last
 /// digit of the NIC's MAC address.
-const NIC_HUBS: [u8; 4] = [0, 0, 1, 1];
+const NIC_HUBS: [u8; 7] = [0, 0, 1, 1, 2, 2, 2];
+
+/// The number of possible CPUs of an x86-64 guest, unless `NARU_POSSIBLE_CPUS` sets it. The kernel
+/// allocates per-CPU maps for all of them, although only one is present.
+const DEFAULT_POSSIBLE_CPUS: &str = "4";
 
 /// Adds the QEMU arguments that both architectures share, including two serial channels: one for
 /// the kernel console and one for test output.
@@ -160,12 +165,15 @@ fn arm64_qemu_command() -> Command {
 }
 
 /// Returns the QEMU command for an x86-64 guest. It has read-only access to the host's file system,
-/// and two NICs on each of two isolated hubs.
+/// and NICs on three isolated hubs.
 fn amd64_qemu_command() -> Command {
     let mut qemu = Command::new("qemu-system-x86_64");
+    let possible_cpus = env::var("NARU_POSSIBLE_CPUS");
+    let possible_cpus = possible_cpus.as_deref().unwrap_or(DEFAULT_POSSIBLE_CPUS);
     // Newer CPU models are slower to emulate. A second vCPU would spin while the host has
     // descheduled the first.
-    qemu.args(["-machine", "q35", "-cpu", "Nehalem", "-smp", "1"])
+    qemu.args(["-machine", "q35", "-cpu", "Nehalem"])
+        .args(["-smp", &format!("1,maxcpus={possible_cpus}")])
         .args(["-device", "isa-serial,chardev=tests,index=1"])
         .args(["-append", &format!("console=ttyS0 {KERNEL_CMDLINE}")])
         .args([

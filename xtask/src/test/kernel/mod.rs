@@ -35,7 +35,8 @@ pub(crate) const HELP: &str = "\
 Boots each x86-64 kernel of the tier `kernel`, loads the programs, and writes the verifier's instruction
 counts to tests/verifier.txt, for you to review and commit.
 
-NARU_KERNELS=6.1,newest-arm64 chooses the kernels of `cargo xtask test kernel`.";
+NARU_KERNELS=6.1,newest-arm64 chooses the kernels of `cargo xtask test kernel`.
+NARU_POSSIBLE_CPUS=128 sets the number of possible CPUs of its x86-64 guests.";
 
 /// The test binary and the name filter that select the verifier test, which only loads the eBPF
 /// programs.

@@ -1,0 +1,102 @@
+//! The handling of VLAN tags that precedes all other stages.
+//!
+//! A frame of a VLAN passes the hooks of both the parent and the VLAN device. If Naru is attached to
+//! both, the parent must leave the frame alone: after its DNAT, the VLAN device would take the
+//! packet for one that the client has addressed to the pod.
+
+use aya_ebpf::{
+    bindings::{__sk_buff, xdp_md},
+    helpers::generated::bpf_xdp_adjust_head,
+    programs::XdpContext,
+};
+use lb_common::{
+    Hook, Verdict,
+    vlan::{ID_MASK, attached_vlan_key},
+};
+
+use crate::{
+    maps::ATTACHED_VLANS,
+    packet::{
+        frame::{Context, Frame},
+        protocol::{ETHERTYPE_QINQ, ETHERTYPE_VLAN, VLAN_TAG_LEN},
+        xdp::XdpFrame,
+    },
+    respond::arp_ndp,
+    support::{counters, scratch::Scratch},
+};
+
+/// Handles the outer VLAN tag of a frame at XDP, if it has one. Returns whether the frame has been
+/// counted and must pass on to a VLAN device.
+#[inline(always)]
+pub fn handle_tag_at_xdp(raw: *mut xdp_md) -> bool {
+    naru_xdp_vlan_tag(raw) != 0
+}
+
+/// Returns whether a packet at TC belongs to a VLAN device that Naru is attached to, and counts it
+/// if so. The kernel keeps the outer tag beside the packet there.
+#[inline(always)]
+pub fn is_left_to_vlan_device(ctx: Context<'_>, hook: Hook) -> bool {
+    let skb = ctx.raw.cast::<__sk_buff>();
+    // SAFETY: `raw` is this program's context, which is an `__sk_buff` at TC.
+    let has_tag = unsafe { (*skb).vlan_present } != 0;
+    has_tag && naru_tc_vlan_tag(skb, (hook == Hook::TcEgress).into()) != 0
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_xdp_vlan_tag(raw: *mut xdp_md) -> u32 {
+    let frame = &mut XdpFrame::new(XdpContext::new(raw));
+    let ctx = frame.context();
+    let Some([ETHERTYPE_VLAN | ETHERTYPE_QINQ, control]) = ctx.view.load::<[u16; 2]>(12) else {
+        return 0;
+    };
+    let id = u16::from_be(control) & ID_MASK;
+    if id == 0 {
+        let _ = untag_request_for_vip(frame);
+        return 0;
+    }
+    if !is_vlan_attached(ctx.ifindex, id) {
+        return 0;
+    }
+    counters::count_verdict(Hook::Xdp, Verdict::NotOurs, ctx.frame_len() as u64);
+    1
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_tc_vlan_tag(raw: *mut __sk_buff, is_egress: u32) -> u32 {
+    // SAFETY: `raw` is this program's context.
+    let (ifindex, control, len) = unsafe { ((*raw).ifindex, (*raw).vlan_tci, (*raw).len) };
+    if !is_vlan_attached(ifindex, control as u16 & ID_MASK) {
+        return 0;
+    }
+    let hook = match is_egress {
+        0 => Hook::TcIngress,
+        _ => Hook::TcEgress,
+    };
+    counters::count_verdict(hook, Verdict::NotOurs, len.into());
+    1
+}
+
+#[inline(always)]
+fn is_vlan_attached(parent: u32, id: u16) -> bool {
+    let key = attached_vlan_key(parent, id);
+    ATTACHED_VLANS.get_ptr(key).is_some()
+}
+
+/// Removes the priority tag (VLAN ID 0) from an ARP request or neighbour solicitation for a VIP that
+/// this node announces. Such a frame belongs to the untagged network, and the responder reads only
+/// untagged frames. Returns `None` for any other frame, which stays unchanged.
+#[inline(always)]
+fn untag_request_for_vip(frame: &mut XdpFrame) -> Option<()> {
+    let (ctx, scratch) = (frame.context(), Scratch::for_hook(Hook::Xdp).ok()?);
+    if !arp_ndp::is_tagged_request_for_vip(ctx, scratch) {
+        return None;
+    }
+    let macs: [u32; 3] = ctx.view.load(0)?;
+    // SAFETY: the helper gets this program's context, and no packet view is used afterwards.
+    if unsafe { bpf_xdp_adjust_head(ctx.raw.cast(), VLAN_TAG_LEN as i32) } != 0 {
+        return None;
+    }
+    frame.write_bytes_at(0, macs).ok()
+}
