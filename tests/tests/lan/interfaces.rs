@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use naru_lab::UPLINK;
+use naru_lab::{Topology, UPLINK};
 use serde_json::json;
 
 use crate::{
@@ -74,6 +74,16 @@ fn a_deleted_and_recreated_uplink_is_reattached_and_serves_again() {
     // A restarted agent also works with the recreated interface.
     scene.agent.restart().unwrap();
     scene.assert_service_recovers(22_000);
+}
+
+#[test]
+fn detach_succeeds_after_an_interface_with_clsact_filters_was_deleted() {
+    let scene = Scene::with_topology(Topology::three_nodes_no_pods(), &["--tc", "clsact"]);
+    scene.agent.stop().unwrap();
+    let delete = format!("link delete {UPLINK}");
+    scene.node().run_ip_batch(&delete).unwrap();
+    scene.agent.detach().unwrap();
+    assert!(!scene.agent.pin_dir().exists());
 }
 
 #[test]

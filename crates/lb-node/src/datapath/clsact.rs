@@ -77,9 +77,11 @@ pub(super) fn parse_filter_pin(pin: &Path) -> Option<(u32, TcAttachType)> {
 /// Deletes Naru's clsact filter from an interface. It is not an error if the filter or the
 /// interface is already gone. The qdisc is kept, because other software may have filters on it.
 pub(super) fn delete_filter(ifindex: u32, direction: TcAttachType) -> Result<(), String> {
-    let Ok(name) = if_indextoname(ifindex) else {
+    // nix returns an empty name instead of an error for an index that does not exist.
+    let name = if_indextoname(ifindex).unwrap_or_default();
+    if name.is_empty() {
         return Ok(());
-    };
+    }
     let name = name.to_string_lossy();
     let link = SchedClassifierLink::attached(&name, direction, PRIORITY, HANDLE, None)
         .map_err(format_error_chain)?;
