@@ -28,11 +28,13 @@ Examples:
     #[command(after_help = "\
 Builds a LAN with a node for each balancer (none, kube-proxy's rules for nftables, HAProxy, Naru)
 and nginx as the pods. wrk sends requests through each in turn: over keep-alive connections, and over
-a new connection per request. Needs root, or sudo.
+a new connection per request. That is the part `outside`. In the part `pods` the client is a pod that
+asks a cluster IP, with 10 and with 10,000 Services. Needs root, or sudo.
 
 Examples:
-  cargo xtask bench connect                          about 10 minutes
-  cargo xtask bench connect --only local             only pods on the balancer's node")]
+  cargo xtask bench connect                          about 13 minutes
+  cargo xtask bench connect --only local             only pods on the balancer's node
+  cargo xtask bench connect --part pods              only clients in pods, about 3 minutes")]
     Connect(ConnectArgs),
     /// Measure how quickly endpoint changes take effect, and their cost in memory and lost traffic
     #[command(after_help = "\
@@ -155,6 +157,10 @@ pub(crate) struct ForwardArgs {
 /// Arguments of the `connect` benchmark.
 #[derive(Args)]
 pub(crate) struct ConnectArgs {
+    /// Run only these parts of the benchmark
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    #[arg(default_value = "outside,pods")]
+    pub(crate) part: Vec<ConnectPart>,
     /// Number of rounds; each round measures every candidate once
     #[arg(long, value_name = "N", default_value_t = 7, default_value_if("quick", "true", "2"),
           value_parser = clap::value_parser!(u32).range(1..))]
@@ -169,6 +175,15 @@ pub(crate) struct ConnectArgs {
     pub(crate) connections: u16,
     #[command(flatten)]
     pub(crate) common: CommonArgs,
+}
+
+/// The parts of the `connect` benchmark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ConnectPart {
+    /// Requests from a client outside the cluster to a virtual IP
+    Outside,
+    /// Requests from a pod to a cluster IP, and the cost for a pod's other packets
+    Pods,
 }
 
 /// Arguments of the `update` benchmark.

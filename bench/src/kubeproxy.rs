@@ -1,4 +1,4 @@
-//! Generates the rules that kube-proxy installs for LoadBalancer Services in its `nftables` and
+//! Generates the rules that kube-proxy installs for Services in its `nftables` and
 //! `iptables` modes. The rules use conntrack, and a packet mark requests masquerading where needed.
 
 use std::net::SocketAddr;
@@ -30,10 +30,8 @@ impl Service {
 /// keyed by address, protocol and port, one chain per service that picks a random pod, and one DNAT
 /// chain per pod.
 pub(crate) fn nftables_ruleset(services: &[Service]) -> String {
-    let (ip, addr) = match services.iter().all(|service| service.vip.is_ipv4()) {
-        true => ("ip", "ipv4_addr"),
-        false => ("ip6", "ipv6_addr"),
-    };
+    let is_ipv4 = services.iter().all(|service| service.vip.is_ipv4());
+    let ip = if is_ipv4 { "ip" } else { "ip6" };
     let (mut chains, mut elements) = (String::new(), Vec::new());
     for service in services {
         let (vip, port) = (service.vip.ip(), service.vip.port());
@@ -67,6 +65,42 @@ pub(crate) fn nftables_ruleset(services: &[Service]) -> String {
         chains += &format!("chain external-{port} {{\n{rules}\n}}\n");
         elements.push(format!("{vip} . tcp . {port} : goto external-{port}"));
     }
+    format_nftables_table(is_ipv4, &chains, &elements)
+}
+
+/// Returns kube-proxy's nftables ruleset for IPv4 Services of type ClusterIP, each given by its
+/// frontend and its only endpoint. The random choice among endpoints is therefore left out.
+pub(crate) fn nftables_ruleset_for_cluster_ips(services: &[(SocketAddr, SocketAddr)]) -> String {
+    let (mut chains, mut elements, mut cluster_ips) = (String::new(), Vec::new(), Vec::new());
+    for (number, (frontend, pod)) in services.iter().enumerate() {
+        let (cluster_ip, port, pod_ip) = (frontend.ip(), frontend.port(), pod.ip());
+        chains += &format!(
+            "chain endpoint-{number} {{
+               ip saddr {pod_ip} jump mark-for-masquerade
+               meta l4proto tcp dnat to {pod}
+             }}
+             chain service-{number} {{
+               ip daddr {cluster_ip} tcp dport {port} ip saddr != 10.244.0.0/16 jump mark-for-masquerade
+               goto endpoint-{number}
+             }}\n"
+        );
+        elements.push(format!(
+            "{cluster_ip} . tcp . {port} : goto service-{number}"
+        ));
+        cluster_ips.push(cluster_ip.to_string());
+    }
+    let table = format_nftables_table(true, &chains, &elements);
+    let cluster_ips = cluster_ips.join(", ");
+    format!("{table}\nadd element ip kube-proxy cluster-ips {{ {cluster_ips} }}\n")
+}
+
+/// Returns kube-proxy's table with its base chains, the chains of the Services, and the `elements`
+/// of the verdict map that leads to them.
+fn format_nftables_table(is_ipv4: bool, chains: &str, elements: &[String]) -> String {
+    let (ip, addr) = match is_ipv4 {
+        true => ("ip", "ipv4_addr"),
+        false => ("ip6", "ipv6_addr"),
+    };
     let elements = elements.join(", ");
     format!(
         "table {ip} kube-proxy {{

@@ -93,9 +93,7 @@ fn list_measurements(bench: &Bench) -> Vec<Measurement<'_>> {
         Bench::Forward(args) => Measurement::new("forward", &args.common, || {
             packets::run_forward_benchmark(args)
         }),
-        Bench::Connect(args) => {
-            Measurement::new("connect", &args.common, || connect::run_benchmark(args))
-        }
+        Bench::Connect(args) => return connect::list_measurements(args),
         Bench::Update(args) => {
             Measurement::new("update", &args.common, || update::run_benchmark(args))
         }

@@ -1,6 +1,9 @@
 //! Measures candidates in interleaved rounds, and computes statistics over the samples.
 
-use std::io::{IsTerminal, Write};
+use std::{
+    fmt,
+    io::{IsTerminal, Write},
+};
 
 use anyhow::Result;
 
@@ -76,13 +79,20 @@ pub(crate) fn half_interquartile_range(values: &[f64]) -> f64 {
     (quantile(values, 0.75) - quantile(values, 0.25)) / 2.0
 }
 
-/// The ratio of a measurement to a baseline: the median over all rounds and its 95 % confidence
-/// interval. With fewer than six rounds, the interval spans all samples.
+/// The median over all rounds and its 95 % confidence interval. With fewer than six rounds, the
+/// interval spans all samples.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct RatioToBaseline {
+pub(crate) struct MedianWithInterval {
     pub(crate) median: f64,
     pub(crate) confidence_interval_low: f64,
     pub(crate) confidence_interval_high: f64,
+}
+
+impl fmt::Display for MedianWithInterval {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (low, high) = (self.confidence_interval_low, self.confidence_interval_high);
+        write!(f, "{:.2} ({low:.2}–{high:.2})", self.median)
+    }
 }
 
 /// Divides each value by the baseline of the same round. Returns the median ratio with its
@@ -90,27 +100,32 @@ pub(crate) struct RatioToBaseline {
 pub(crate) fn median_ratio_to_baseline(
     values: &[f64],
     baseline: &[f64],
-) -> Option<RatioToBaseline> {
+) -> Option<MedianWithInterval> {
     let rounds = values.iter().zip(baseline);
-    let mut ratios: Vec<f64> = rounds.map(|(value, baseline)| value / baseline).collect();
-    ratios.sort_by(f64::total_cmp);
-    // Each ratio is below the true median with probability 1/2. `cumulative` is the binomial
-    // probability that at most `skip` ratios are below it.
-    let count = ratios.len() as f64;
-    let (mut skip, mut probability) = (0, 0.5_f64.powf(count));
-    let mut cumulative = probability;
+    median_with_interval(rounds.map(|(value, baseline)| value / baseline).collect())
+}
+
+/// Returns the median of `values` with its confidence interval, or `None` if there are none.
+pub(crate) fn median_with_interval(mut values: Vec<f64>) -> Option<MedianWithInterval> {
+    values.sort_by(f64::total_cmp);
+    // Each value is below the true median with probability 1/2. `cumulative` is the binomial
+    // probability that at most `skip` values are below it.
+    let count = values.len() as f64;
+    // The probability is kept as a logarithm, because it underflows with a thousand values.
+    let (mut skip, mut log_probability) = (0, -count);
+    let mut cumulative = log_probability.exp2();
     loop {
-        probability *= (count - skip as f64) / (skip as f64 + 1.0);
-        cumulative += probability;
+        log_probability += ((count - skip as f64) / (skip as f64 + 1.0)).log2();
+        cumulative += log_probability.exp2();
         if cumulative > 0.025 {
             break;
         }
         skip += 1;
     }
-    Some(RatioToBaseline {
-        median: median(&ratios),
-        confidence_interval_low: *ratios.get(skip)?,
-        confidence_interval_high: *ratios.iter().rev().nth(skip)?,
+    Some(MedianWithInterval {
+        median: median(&values),
+        confidence_interval_low: *values.get(skip)?,
+        confidence_interval_high: *values.iter().rev().nth(skip)?,
     })
 }
 
@@ -182,5 +197,6 @@ mod tests {
         assert_eq!(interval(5), (1.0, 5.0));
         assert_eq!(interval(8), (1.0, 8.0));
         assert_eq!(interval(10), (2.0, 9.0));
+        assert_eq!(interval(2000), (956.0, 1045.0));
     }
 }

@@ -128,10 +128,7 @@ pub(super) fn measure_uplink_to_pod_time(
         let Some(ratio) = median_ratio_to_baseline(times, &forwarded) else {
             continue;
         };
-        let ratio_text = format!(
-            "{:.2} ({:.2}–{:.2})",
-            ratio.median, ratio.confidence_interval_low, ratio.confidence_interval_high
-        );
+        let ratio_text = ratio.to_string();
         let row = Row::new(title, kind.name()).with_number("ns", "ns", median(times).round());
         report
             .rows

@@ -2,6 +2,7 @@
 
 mod cpu_time;
 mod datagram;
+mod pods;
 mod testbed;
 mod wrk;
 
@@ -15,11 +16,11 @@ use self::{
     wrk::{HttpWorkload, WrkResult},
 };
 use crate::{
-    args::ConnectArgs,
+    args::{ConnectArgs, ConnectPart},
     kind::{ForwarderKind, name_matches_all_filters},
     plot::{Bar, Chart},
-    report::{Report, Row},
-    rounds::{self, RatioToBaseline, median, median_ratio_to_baseline},
+    report::{Measurement, Report, Row},
+    rounds::{self, median, median_ratio_to_baseline},
 };
 
 /// A workload and node setup that all candidates are measured with, and its performance target.
@@ -83,9 +84,17 @@ struct RoundResult {
     cpu_us_per_request: f64,
 }
 
-/// Runs the `connect` benchmark: measures every selected candidate in each scenario and forwarding
-/// mode.
-pub(crate) fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
+/// Returns the parts of the benchmark that the arguments select.
+pub(crate) fn list_measurements(args: &ConnectArgs) -> Vec<Measurement<'_>> {
+    let build_measurement = |part: &ConnectPart| match part {
+        ConnectPart::Outside => Measurement::new("connect", &args.common, || run_benchmark(args)),
+        ConnectPart::Pods => Measurement::new("pods", &args.common, || pods::run_benchmark(args)),
+    };
+    args.part.iter().map(build_measurement).collect()
+}
+
+/// Runs the part `outside`: measures every selected candidate in each scenario and forwarding mode.
+fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
     let cases_by_mode = [
         ForwardingMode::Local,
         ForwardingMode::Nat,
@@ -210,7 +219,8 @@ fn measure_case(
     let script = testbed.work_dir().join("wrk.lua");
     let target = testbed.target_address(case)?;
     let meter = CpuMeter::start(testbed.server_pids())?;
-    let wrk_result = wrk::run_wrk(testbed.client_namespace(), target, workload, args, &script)?;
+    let run = |arguments: &[String]| Ok(testbed.client_namespace().run("wrk", arguments)?);
+    let wrk_result = wrk::run_wrk(run, target, workload, args, &script)?;
     let cpu_us = meter.stop()?.as_secs_f64() * 1e6;
     Ok(RoundResult {
         wrk_result,
@@ -238,12 +248,6 @@ fn add_result_rows(
         )
     };
     let rate = |result: &RoundResult| result.wrk_result.requests_per_second;
-    let format_ratio = |ratio: RatioToBaseline| {
-        format!(
-            "{:.2} ({:.2}–{:.2})",
-            ratio.median, ratio.confidence_interval_low, ratio.confidence_interval_high
-        )
-    };
     let mut bars = Vec::new();
     for (case, case_results) in cases
         .iter()
@@ -273,7 +277,7 @@ fn add_result_rows(
             );
         if let Some(ratio) = ratio_to(case_results, ForwarderKind::KernelForwarding, rate) {
             row = row
-                .with_cell("× no balancer", format_ratio(ratio))
+                .with_cell("× no balancer", ratio.to_string())
                 .with_json_value("ratio", ratio.median)
                 .with_json_value("ratio_low", ratio.confidence_interval_low)
                 .with_json_value("ratio_high", ratio.confidence_interval_high);
@@ -285,7 +289,7 @@ fn add_result_rows(
                 ratio.confidence_interval_high,
             ));
             if name.starts_with("naru") {
-                let description = format!("{name}, {title}: {} × no balancer", format_ratio(ratio));
+                let description = format!("{name}, {title}: {ratio} × no balancer");
                 let description = format!(
                     "{description}, target at least {}",
                     scenario.min_request_rate_vs_baseline
@@ -305,7 +309,7 @@ fn add_result_rows(
             result.cpu_us_per_request
         }) {
             row = row
-                .with_cell("× its CPU", format_ratio(ratio))
+                .with_cell("× its CPU", ratio.to_string())
                 .with_json_value("cpu_ratio", ratio.median);
         }
         let errors = case_results
@@ -320,11 +324,8 @@ fn add_result_rows(
                 scenario.workload == HttpWorkload::ConnectionPerRequest && name.starts_with("naru")
             });
             if let Some(ratio) = ratio {
-                let description = format!(
-                    "{name}, new connections: {} × {}",
-                    format_ratio(ratio),
-                    competitor.name()
-                );
+                let description =
+                    format!("{name}, new connections: {ratio} × {}", competitor.name());
                 report
                     .performance_targets_met
                     .push((description, ratio.median > 1.0));

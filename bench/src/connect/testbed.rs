@@ -45,7 +45,7 @@ const REMOTE_SERVICE_PORT: u16 = 81;
 const POD_ANYCAST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
 /// Flannel's masquerade rules: pod-to-pod traffic keeps its source address, and other traffic from
 /// pods gets the node's address.
-const FLANNEL_RULES: &str = "table ip flannel {
+pub(super) const FLANNEL_RULES: &str = "table ip flannel {
   chain postrouting {
     type nat hook postrouting priority 100
     ip saddr 10.244.0.0/16 ip daddr 10.244.0.0/16 return

@@ -3,7 +3,7 @@
 use std::{fs, net::SocketAddr, path::Path};
 
 use anyhow::{Context, Result, ensure};
-use naru_lab::{BULK_PATH, NetNs};
+use naru_lab::BULK_PATH;
 use serde::Deserialize;
 
 use crate::args::ConnectArgs;
@@ -57,8 +57,9 @@ end
 "#;
 
 /// Runs wrk against `target`, with the duration and number of connections from `args`.
+/// `run_in_client` starts wrk with the given arguments, and returns its output.
 pub(super) fn run_wrk(
-    client: &NetNs,
+    run_in_client: impl FnOnce(&[String]) -> Result<String>,
     target: SocketAddr,
     workload: HttpWorkload,
     args: &ConnectArgs,
@@ -79,7 +80,7 @@ pub(super) fn run_wrk(
     if workload == HttpWorkload::ConnectionPerRequest {
         wrk_args.push("-HConnection: close".to_owned());
     }
-    let wrk_result = parse_wrk_output(&client.run("wrk", &wrk_args)?)?;
+    let wrk_result = parse_wrk_output(&run_in_client(&wrk_args)?)?;
     ensure!(
         wrk_result.requests_per_second > 0.0,
         "wrk got no response from {target}"

@@ -29,7 +29,7 @@ use crate::{
     plot::{Bar, Chart},
     report::{Report, Row},
     rounds::{
-        self, RatioToBaseline, half_interquartile_range, median, median_ratio_to_baseline,
+        self, MedianWithInterval, half_interquartile_range, median, median_ratio_to_baseline,
         print_progress, print_warning,
     },
 };
@@ -263,7 +263,7 @@ fn add_config_size_rows(
     } = samples;
     let mut bars = Vec::new();
     for ((kind, size), candidate_times) in configs.iter().zip(ns_per_packet) {
-        let Some(RatioToBaseline {
+        let Some(MedianWithInterval {
             median: middle,
             confidence_interval_low,
             confidence_interval_high,
