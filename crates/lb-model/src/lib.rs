@@ -296,8 +296,8 @@ pub enum EndpointCondition {
     /// The endpoint is terminating but still serving. It keeps its existing flows and, as with
     /// kube-proxy, receives new flows only if there is no ready or backup endpoint.
     Draining,
-    /// The endpoint failed its health check, or its node is unreachable. It keeps its existing
-    /// flows and receives no new flows.
+    /// The endpoint is not ready, failed its health check, or its node is unreachable. It keeps its
+    /// existing flows and receives no new flows.
     Unhealthy,
 }
 

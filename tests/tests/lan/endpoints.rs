@@ -69,6 +69,25 @@ fn a_removed_dead_pod_gets_no_requests_and_connections_to_other_pods_survive() {
 }
 
 #[test]
+fn a_pod_that_fails_its_readiness_probe_keeps_its_connections_and_gets_no_other_traffic() {
+    let scene = Scene::new();
+    let victims = [true, false].map(|local| scene.first_pod(local).name);
+    let mut streams = victims.each_ref().map(|pod| connect_to_pod(&scene, pod));
+    scene.udp_responders(20_000..20_005);
+    scene.set_endpoints(scene.pods().iter().map(|pod| Endpoint {
+        ready: !victims.contains(&pod.name),
+        serving: !victims.contains(&pod.name),
+        ..pod.into()
+    }));
+
+    for (stream, pod) in streams.iter_mut().zip(&victims) {
+        assert_eq!(probe::query_pod_name(stream).unwrap(), *pod);
+        assert!(!scene.count_responses(10).contains_key(pod));
+        assert!(!scene.udp_responders(20_000..20_005).contains(pod));
+    }
+}
+
+#[test]
 fn a_terminating_pod_gets_no_new_connections_and_keeps_existing_ones_until_it_is_removed() {
     let scene = Scene::new();
     let open = scene.hold_connections(2 * scene.pods().len());

@@ -212,7 +212,11 @@ impl Scene {
             self.manifests.write_endpoints(&service, endpoints).unwrap();
         }
         let state = |endpoint: &Endpoint| {
-            let condition = if endpoint.ready { "ready" } else { "draining" };
+            let condition = match (endpoint.ready, endpoint.serving) {
+                (true, _) => "ready",
+                (false, true) => "draining",
+                (false, false) => "unhealthy",
+            };
             (endpoint.address.to_string(), condition.to_owned())
         };
         let expected = endpoints

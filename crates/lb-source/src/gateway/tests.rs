@@ -55,9 +55,13 @@ fn tcp_listener_weights(loaded: &LoadedSource) -> String {
     let mut services = loaded.desired.services.iter();
     let found = services.find(|entry| entry.0.0 == "default/gateway/edge:tcp");
     found.map_or("not served".to_owned(), |(_, service)| {
+        let usable = service
+            .endpoints
+            .values()
+            .filter(|endpoint| endpoint.condition != lb_model::EndpointCondition::Unhealthy);
         format!(
             "{:?}",
-            Vec::from_iter(service.endpoints.values().map(|endpoint| endpoint.weight))
+            Vec::from_iter(usable.map(|endpoint| endpoint.weight))
         )
     })
 }

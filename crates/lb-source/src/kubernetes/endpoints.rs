@@ -247,9 +247,7 @@ impl EndpointCollector<'_> {
 
     fn add_endpoint(&mut self, addr: SocketAddr, listed: &slice::SliceEndpoint) {
         let name = listed.pod_name.as_deref();
-        let Some(condition) = listed.condition else {
-            return;
-        };
+        let condition = listed.condition;
         // If an endpoint is listed twice, prefer the entry that allows new flows.
         let before = self.endpoints.get(&addr);
         if before.is_none_or(|before| condition < before.condition) {

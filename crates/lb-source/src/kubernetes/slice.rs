@@ -65,20 +65,25 @@ impl CompactEndpointSlice {
                 protocol: port.protocol.as_deref().map(Into::into),
                 number: Some(port.port),
             });
-            let endpoints = subset
-                .addresses
-                .iter()
-                .flatten()
-                .map(|address| SliceEndpoint {
-                    address: Some(address.ip.as_str().into()),
-                    has_extra_addresses: false,
-                    condition: Some(EndpointCondition::Ready),
-                    node: address.node_name.as_deref().map(Into::into),
-                    hints: None,
-                    pod_name: (address.target_ref.as_ref())
-                        .and_then(|target| target.name.as_deref())
-                        .map(Into::into),
-                });
+            let endpoints = [
+                (&subset.addresses, EndpointCondition::Ready),
+                (&subset.not_ready_addresses, EndpointCondition::Unhealthy),
+            ];
+            let endpoints = endpoints.into_iter().flat_map(|(addresses, condition)| {
+                addresses
+                    .iter()
+                    .flatten()
+                    .map(move |address| SliceEndpoint {
+                        address: Some(address.ip.as_str().into()),
+                        has_extra_addresses: false,
+                        condition,
+                        node: address.node_name.as_deref().map(Into::into),
+                        hints: None,
+                        pod_name: (address.target_ref.as_ref())
+                            .and_then(|target| target.name.as_deref())
+                            .map(Into::into),
+                    })
+            });
             Self {
                 key: key.clone(),
                 service: None,
@@ -117,8 +122,7 @@ pub(super) struct SliceEndpoint {
     pub(super) address: Option<Box<str>>,
     /// Whether the endpoint lists further addresses, which are ignored.
     pub(super) has_extra_addresses: bool,
-    /// Whether the endpoint is ready or draining. `None` means that it must not receive traffic.
-    pub(super) condition: Option<EndpointCondition>,
+    pub(super) condition: EndpointCondition,
     pub(super) node: Option<Arc<str>>,
     /// The name of the endpoint's pod, from `targetRef`.
     pub(super) pod_name: Option<Box<str>>,
@@ -193,21 +197,19 @@ fn convert_topology_hints(hints: EndpointHints) -> TopologyHints {
     }
 }
 
-/// Maps discovery/v1 `EndpointConditions` to ready or draining, or to `None` if the endpoint must
-/// not receive traffic.
-fn convert_endpoint_conditions(
-    conditions: Option<&EndpointConditions>,
-) -> Option<EndpointCondition> {
+/// Maps discovery/v1 `EndpointConditions` to ready, draining or unhealthy. An endpoint that does not
+/// serve stays a backend, because a failed readiness probe must not end its connections.
+fn convert_endpoint_conditions(conditions: Option<&EndpointConditions>) -> EndpointCondition {
     let ready = conditions.and_then(|flags| flags.ready).unwrap_or(true);
     let serving = conditions.and_then(|flags| flags.serving).unwrap_or(true);
     let terminating = conditions
         .and_then(|flags| flags.terminating)
         .unwrap_or(false);
     if ready {
-        Some(EndpointCondition::Ready)
+        EndpointCondition::Ready
     } else if serving && terminating {
-        Some(EndpointCondition::Draining)
+        EndpointCondition::Draining
     } else {
-        None
+        EndpointCondition::Unhealthy
     }
 }
