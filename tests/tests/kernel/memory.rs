@@ -1,20 +1,32 @@
 //! Tests the kernel memory that the agent takes for each possible CPU. The VM has several possible
 //! CPUs, of which one is present.
 
+use aya::maps::{MapType, loaded_maps};
 use libtest_mimic::Failed;
 
 use crate::node_agent;
 
 const LIMIT_BYTES_PER_CPU: u64 = 500_000;
 
+/// Checks two figures. The growth of the per-CPU allocator includes all overhead, but is too low if
+/// earlier tests have left free pages there. The size of the per-CPU maps is always exact.
 pub(crate) fn per_cpu_memory_stays_below_limit() -> Result<(), Failed> {
     let agent = node_agent::agent_on_all_devices(crate::test_network());
     let cpus = aya::util::nr_cpus().unwrap() as u64;
     assert!(cpus > 1, "the VM has only one possible CPU");
-    let bytes_per_cpu = agent.read_memory_stat("percpu") / cpus;
-    let total = agent.read_memory_stat("kernel");
-    println!("\n{bytes_per_cpu} bytes for each of {cpus} possible CPUs, {total} bytes in all");
-    // The lower bound shows that the figure includes the agent's maps.
-    assert!((100_000..=LIMIT_BYTES_PER_CPU).contains(&bytes_per_cpu));
+    let allocated = node_agent::read_per_cpu_bytes();
+    let growth = allocated.saturating_sub(agent.per_cpu_bytes_before_start) / cpus;
+    let mut map_bytes = 0;
+    for map in loaded_maps() {
+        let map = map?;
+        if let MapType::PerCpuArray | MapType::PerCpuHash | MapType::LruPerCpuHash =
+            map.map_type()?
+        {
+            map_bytes += u64::from(map.value_size().next_multiple_of(8) * map.max_entries());
+        }
+    }
+    println!("\nfor each of {cpus} possible CPUs: {growth} bytes allocated, {map_bytes} in maps");
+    assert!(growth <= LIMIT_BYTES_PER_CPU);
+    assert!((1..=LIMIT_BYTES_PER_CPU).contains(&map_bytes));
     Ok(())
 }

@@ -27,8 +27,6 @@ const LOG_FILE: &str = "/run/naru-kernel.log";
 const CONFIG_FILE: &str = "/run/naru-kernel.yaml";
 /// The cgroup whose processes get socket-level load balancing.
 pub(crate) const CGROUP: &str = "/sys/fs/cgroup/node";
-/// The cgroup that the agent's memory is charged to, as it is to its pod in a cluster.
-const MEMORY_CGROUP: &str = "/sys/fs/cgroup/agent";
 
 /// The running agent. Tests share it where possible, because loading its programs is slow on an
 /// emulated CPU.
@@ -38,6 +36,8 @@ static RUNNING_AGENT: Mutex<Option<NodeAgent>> = Mutex::new(None);
 pub(crate) struct NodeAgent {
     args: Vec<String>,
     process: Child,
+    /// The result of [`read_per_cpu_bytes`] before the agent started.
+    pub(crate) per_cpu_bytes_before_start: u64,
 }
 
 /// Exclusive access to the running agent. Only one agent runs at a time.
@@ -130,8 +130,7 @@ impl NodeAgent {
     fn start(args: Vec<String>) -> Self {
         fs::create_dir_all(STATE_DIR).unwrap();
         let log = File::create(LOG_FILE).unwrap();
-        fs::write("/sys/fs/cgroup/cgroup.subtree_control", "+memory").unwrap();
-        fs::create_dir_all(MEMORY_CGROUP).unwrap();
+        let per_cpu_bytes_before_start = read_per_cpu_bytes();
         let process = naru_command()
             .args(["agent", "--max-flows", "16384"])
             .args(&args)
@@ -140,13 +139,11 @@ impl NodeAgent {
             .stderr(log)
             .spawn()
             .unwrap();
-        // The agent creates its maps much later than this write moves it.
-        fs::write(
-            format!("{MEMORY_CGROUP}/cgroup.procs"),
-            process.id().to_string(),
-        )
-        .unwrap();
-        let mut agent = Self { args, process };
+        let mut agent = Self {
+            args,
+            process,
+            per_cpu_bytes_before_start,
+        };
         let deadline = Instant::now() + EMULATION_TIMEOUT;
         loop {
             let claimed = request_status()
@@ -195,14 +192,6 @@ impl NodeAgent {
             .map_or(0, |row| row["packets"].as_u64().unwrap())
     }
 
-    /// Returns the number of bytes of the type `key` in `memory.stat` of the agent's cgroup.
-    pub(crate) fn read_memory_stat(&self, key: &str) -> u64 {
-        let stat = fs::read_to_string(format!("{MEMORY_CGROUP}/memory.stat")).unwrap();
-        let mut rows = stat.lines().filter_map(|line| line.split_once(' '));
-        let (_, bytes) = rows.find(|(name, _)| *name == key).unwrap();
-        bytes.parse().unwrap()
-    }
-
     /// Returns the agent's log output so far.
     pub(crate) fn read_log(&self) -> String {
         fs::read_to_string(LOG_FILE).unwrap_or_default()
@@ -228,6 +217,16 @@ impl Drop for NodeAgent {
         let _ = self.process.wait();
         let _ = naru_command().arg("detach").output();
     }
+}
+
+/// Returns the memory that the kernel's per-CPU allocator holds for all possible CPUs.
+pub(crate) fn read_per_cpu_bytes() -> u64 {
+    let meminfo = fs::read_to_string("/proc/meminfo").unwrap();
+    let line = meminfo
+        .lines()
+        .find_map(|line| line.strip_prefix("Percpu:"));
+    let kibibytes = line.unwrap().trim().trim_end_matches(" kB");
+    kibibytes.parse::<u64>().unwrap() * 1024
 }
 
 fn naru_command() -> Command {
