@@ -1,5 +1,5 @@
-//! Runs the tiers `cluster`, `conformance` and `gateway`, which need a Kubernetes control plane and
-//! the container image.
+//! Runs the tiers `cluster`, `conformance`, `differential` and `gateway`, which need Kubernetes'
+//! own programs.
 
 use std::{collections::BTreeMap, fs, io::ErrorKind};
 
@@ -21,6 +21,15 @@ pub(super) fn run_conformance_tier(test_args: &[String]) -> Result<TestResults> 
         with_cluster_env(CargoTest::for_tier(TestTier::Conformance)?.with_root_privileges())?;
     test.set_env("NARU_CONFORMANCE", program)
         .set_env("NARU_KUBERNETES", version);
+    test.run_tests(test_args)
+}
+
+/// Compares Naru with the real kube-proxy (the `differential` tier).
+pub(super) fn run_differential_tier(test_args: &[String]) -> Result<TestResults> {
+    let control_plane_dir = controlplane::ensure_control_plane_binaries()?;
+    let mut test = CargoTest::for_tier(TestTier::Differential)?.with_root_privileges();
+    test.set_binary_dir(&host::build_debug_binaries()?)
+        .set_env("NARU_CONTROLPLANE", control_plane_dir);
     test.run_tests(test_args)
 }
 

@@ -50,6 +50,7 @@ The tier cluster runs only if it is named. Its first run builds a control plane 
 modules, which takes ten minutes of one core. To use other programs, name their directory in
 KUBEBUILDER_ASSETS. The tier conformance runs Kubernetes' own network tests in the same way. Its options:
 `cargo xtask test conformance -- --help`. The tier gateway tests the Gateway API in the same way.
+The tier differential compares Naru with the kube-proxy of that control plane.
 
 The tier upgrade runs only if it is named. Its first run builds the released commits from the git
 history, and keeps the programs in ~/.cache/naru/releases.

@@ -51,6 +51,7 @@ impl TestTier {
             }
             Self::Cluster => cluster::run_cluster_tier(test_args),
             Self::Conformance => cluster::run_conformance_tier(test_args),
+            Self::Differential => cluster::run_differential_tier(test_args),
             Self::Gateway => cluster::run_gateway_tier(test_args),
             Self::Upgrade => {
                 let bin_dir = host::build_debug_binaries()?;

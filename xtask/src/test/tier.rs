@@ -26,6 +26,8 @@ pub(crate) enum TestTier {
     Cluster,
     /// Kubernetes' upstream network e2e tests, with Naru replacing kube-proxy
     Conformance,
+    /// Random Services and traffic, compared between Naru and the real kube-proxy
+    Differential,
     /// Gateway API tests in a cluster, including the upstream conformance suite
     Gateway,
     /// Upgrades from the released versions, and downgrades to them
@@ -66,6 +68,7 @@ impl TestTier {
             Self::Browser => 90,
             Self::Cluster => 1200,
             Self::Conformance => 7200,
+            Self::Differential => 300,
             Self::Gateway => 900,
             Self::Upgrade => 900,
             Self::Fuzz => 300,
@@ -84,6 +87,7 @@ impl TestTier {
             Self::Cluster | Self::Conformance | Self::Gateway => {
                 &[Task::Build, Task::Lab, Task::ControlPlane, Task::Image]
             }
+            Self::Differential => &[Task::Build, Task::Lab, Task::ControlPlane],
             Self::Fuzz => &[Task::Build, Task::Fuzz],
             Self::Kernel => &[Task::Build, Task::Kernel],
             Self::Vm => &[Task::Build, Task::Package, Task::Vm],
@@ -98,6 +102,7 @@ impl TestTier {
                 | Self::Browser
                 | Self::Cluster
                 | Self::Conformance
+                | Self::Differential
                 | Self::Gateway
                 | Self::Upgrade
                 | Self::Kernel
@@ -114,6 +119,7 @@ impl TestTier {
             Self::Browser => &["browser"],
             Self::Cluster => &["cluster"],
             Self::Conformance => &["conformance"],
+            Self::Differential => &["differential"],
             Self::Gateway => &["gateway"],
             Self::Upgrade => &["upgrade"],
             Self::Kernel => &["packet", "kernel"],
