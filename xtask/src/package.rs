@@ -15,8 +15,8 @@ use crate::{
 
 pub(crate) const HELP: &str = "\
 Builds the agent and packs it with its systemd service, completions, manual pages, examples and
-documentation: target/debian/naru_VERSION_ARCH.deb. It needs this host's Debian release or a newer one.
-A package for the other architecture contains a static binary, which needs no libraries.
+documentation: target/debian/naru_VERSION_ARCH.deb. The binary is statically linked, so it also runs
+on other distributions: target/ARCH-unknown-linux-musl/release/naru.
 docs/install.md explains how to install it; vagrant/ installs it in virtual machines.
 
 Examples:
@@ -50,18 +50,14 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 
 /// Builds `naru` and its Debian package, and returns the path of the package.
 pub(crate) fn build_package(arch: Arch) -> Result<PathBuf> {
-    let mut deb = host::cargo_command("deb");
-    if arch == Arch::HOST {
-        let bin_dir = host::build_release_binaries(&["naru"])?;
-        generate_completions_and_man_pages(&bin_dir, &bin_dir)?;
-    } else {
-        generate_completions_and_man_pages(
-            &host::build_debug_binaries()?,
-            &arch.build_static_naru()?.with_file_name(""),
-        )?;
-        deb.args(["--target", arch.musl_target(), "--no-strip"]);
-    }
-    let output = deb
+    let static_dir = arch.build_static_naru()?.with_file_name("");
+    let runnable_dir = match arch == Arch::HOST {
+        true => static_dir.clone(),
+        false => host::build_debug_binaries()?,
+    };
+    generate_completions_and_man_pages(&runnable_dir, &static_dir)?;
+    let output = host::cargo_command("deb")
+        .args(["--target", arch.musl_target(), "--no-strip"])
         .args(["--package", "naru", "--no-build"])
         .stderr(Stdio::inherit())
         .output()

@@ -32,7 +32,7 @@ pub(super) static PREREQUISITES: LazyLock<Vec<Prerequisite>> = LazyLock::new(|| 
 
 /// The required programs, grouped by the tasks that need them. Each line holds the program's name,
 /// the packages that provide it, and its purpose.
-const REQUIRED_PROGRAMS: [(&[Task], &str); 16] = [
+const REQUIRED_PROGRAMS: [(&[Task], &str); 17] = [
     (
         &[Task::Build],
         "cc                  gcc,libc6-dev      build what the agent links to
@@ -97,9 +97,12 @@ const REQUIRED_PROGRAMS: [(&[Task], &str); 16] = [
          cargo-deb           cargo-deb@3.8.0    build the Debian package",
     ),
     (
+        &[Task::Package, Task::Image],
+        "musl-gcc            musl-tools         link a static binary",
+    ),
+    (
         &[Task::Image],
-        "musl-gcc            musl-tools         link a static binary
-         buildah             buildah            build the container image",
+        "buildah             buildah            build the container image",
     ),
     (
         &[Task::Vm],
@@ -222,7 +225,7 @@ const OTHER_PREREQUISITES: [Prerequisite; 14] = [
     Prerequisite {
         name: "Rust for musl",
         purpose: "build a static binary",
-        needed_by: &[Task::Image],
+        needed_by: &[Task::Package, Task::Image],
         install_method: InstallMethod::Custom(
             || detect_rust_target(Arch::HOST),
             || InstallPlan::from_rustup_args(&["target", "add", Arch::HOST.musl_target()]),
