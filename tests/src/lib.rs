@@ -8,6 +8,7 @@ mod bird;
 mod dnsmasq;
 pub mod trials;
 pub mod wire;
+pub mod xdp;
 
 use std::{
     fs::File,

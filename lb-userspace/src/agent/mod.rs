@@ -22,7 +22,12 @@ mod source;
 mod state;
 mod vip;
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use anyhow::Context;
 use futures_util::FutureExt;
@@ -42,8 +47,10 @@ use tokio::{
 };
 
 pub use self::{
-    host::interfaces::InterfaceSelector, peer::gossip_options::GossipOptions,
-    persist::DEFAULT_STATE_DIR, replication::protocol as replication_protocol,
+    host::{attach_turns::StaggerAttach, interfaces::InterfaceSelector},
+    peer::gossip_options::GossipOptions,
+    persist::DEFAULT_STATE_DIR,
+    replication::protocol as replication_protocol,
 };
 use self::{persist::PersistedState, state::AgentState};
 use crate::{
@@ -76,6 +83,8 @@ pub struct Options {
     pub interfaces: Vec<InterfaceSelector>,
     /// The XDP attach mode to use on the interfaces.
     pub attach_mode: AttachMode,
+    /// Selects the interfaces whose first attachment waits for this node's turn.
+    pub stagger_attach: StaggerAttach,
     /// The cgroup whose processes reach services from the node. With `None`, neither they nor the
     /// pods are served.
     pub socket_lb_cgroup: Option<PathBuf>,
@@ -161,6 +170,19 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
     let pin_dir = options.datapath.pin_dir.clone();
     let is_first_attach = !datapath::has_pinned_links(&pin_dir);
     let mut datapath = Datapath::open(object, options.datapath.clone())?;
+    // A node without an uplink can serve nothing, so it waits before it joins the others. Any other
+    // interface that must wait is attached by a later reconcile.
+    if let Some((uplink, turn)) = prepared.uplink_turn.as_ref().filter(|_| is_first_attach) {
+        let delay = turn.compute_startup_delay(SystemTime::now());
+        if !delay.is_zero() {
+            tracing::info!("{}: {delay:.0?} from now", turn.describe_wait(uplink));
+        }
+        tokio::select! {
+            () = sleep(delay) => {}
+            _ = terminate.recv() => return Ok(()),
+            _ = interrupt.recv() => return Ok(()),
+        }
+    }
     forward_bpf_log_records(&mut datapath)?;
     let mut network_events = network.subscribe()?;
     let announcer = Announcer::start(network.clone())?;

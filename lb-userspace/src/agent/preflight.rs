@@ -9,7 +9,10 @@ use lb_source::{LoadResult, RejectedSource};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use tokio::net::TcpListener;
 
-use super::{Options, host::interfaces};
+use super::{
+    Options,
+    host::{attach_turns::AttachTurn, interfaces},
+};
 use crate::{
     membership,
     observe::{http, metrics},
@@ -23,6 +26,8 @@ pub(super) struct StartupResources {
     pub(super) healthz_listener: Option<TcpListener>,
     /// The validated settings for joining gossip. `None` on a standalone node.
     pub(super) gossip_options: Option<membership::Options>,
+    /// The name of an uplink whose first attachment resets its link, and the turn to await for it.
+    pub(super) uplink_turn: Option<(String, AttachTurn)>,
 }
 
 /// Validates the options against this host and checks the result of the first configuration load.
@@ -54,6 +59,7 @@ pub(super) async fn run_preflight_checks(
         }
     }
     if let Some(path) = &options.socket_lb_cgroup {
+        datapath::check_socket_lb_prerequisites()?;
         let filesystem_type = statfs(path).map(|stats| stats.filesystem_type());
         let cause = match filesystem_type {
             Ok(CGROUP2_SUPER_MAGIC) => None,
@@ -77,7 +83,13 @@ pub(super) async fn run_preflight_checks(
         Some(address) => Some(http::bind_listener("--healthz", address).await?),
         None => None,
     };
+    let desired = first_outcome.as_ref().ok().map(|loaded| &loaded.desired);
+    let uplink_turn = uplinks.iter().find_map(|link| {
+        let turn = AttachTurn::find_for_link(options, desired, link)?;
+        Some((link.name.clone(), turn))
+    });
     Ok(StartupResources {
+        uplink_turn,
         metrics_listener: metrics,
         healthz_listener: healthz,
         gossip_options: gossip,

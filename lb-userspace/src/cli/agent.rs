@@ -28,7 +28,7 @@ use lb_source::{
 
 use super::{dirs::AgentDirs, in_cluster};
 use crate::{
-    agent::{GossipOptions, InterfaceSelector, Options},
+    agent::{GossipOptions, InterfaceSelector, Options, StaggerAttach},
     membership,
 };
 
@@ -100,6 +100,10 @@ pub(super) struct Args {
     /// slower), or the best available (auto). Tunnels never use native XDP
     #[arg(long, value_name = "MODE", default_value = "auto")]
     attach: AttachMode,
+    /// Let the nodes take turns at the first attachment of native XDP, for which some drivers reset
+    /// the link. A node waits up to 40 seconds
+    #[arg(long, value_name = "WHEN", default_value = "auto")]
+    stagger_attach: StaggerAttach,
     /// The TC attach mode: BPF links (tcx, kernel 6.6 and newer), filters (clsact), or the best
     /// available (auto)
     #[arg(long, value_name = "MODE", default_value = "auto")]
@@ -293,6 +297,7 @@ impl Args {
             config_source: source,
             interfaces: self.interface,
             attach_mode: self.attach,
+            stagger_attach: self.stagger_attach,
             socket_lb_cgroup: self.cgroup.as_deref().map(datapath::find_cgroup2),
             kube_proxy_detector: None,
             node_name: node,

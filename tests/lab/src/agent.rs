@@ -57,7 +57,7 @@ impl AgentOptions {
 
     /// Starts the agent through `launcher`, a command prefix that ends by executing its arguments.
     #[must_use]
-    pub(crate) fn with_launcher(self, launcher: Vec<String>) -> Self {
+    pub fn with_launcher(self, launcher: Vec<String>) -> Self {
         Self { launcher, ..self }
     }
 

@@ -16,6 +16,7 @@ mod traffic;
 mod translated_sockets;
 
 mod commands;
+mod dispatcher;
 mod group;
 mod node;
 
@@ -53,6 +54,11 @@ macro_rules! test_against {
             #[test]
             fn single_node_keeps_serving_and_keeps_its_state_across_upgrade_and_downgrade() {
                 node::upgrade_and_downgrade($release);
+            }
+
+            #[test]
+            fn only_a_change_from_or_to_the_release_gives_the_driver_a_program() {
+                dispatcher::count_driver_attachments($release);
             }
 
             #[test]

@@ -1,20 +1,29 @@
 //! Attaches the BPF programs to interfaces. The links are pinned, so that they outlive the agent.
 
-use std::{collections::BTreeSet, fs, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+};
 
-use aya::programs::{XdpMode, links::FdLink, xdp::XdpLink};
+use aya::programs::{Xdp, XdpMode, links::FdLink, xdp::XdpLink};
 use lb_model::format_error_chain;
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Datapath, DatapathError, Result,
-    load::{LINKS_DIR, TC_EGRESS, TC_INGRESS, XDP, load_xdp_program},
+    dispatcher::DispatcherPins,
+    drivers::ResettingDriver,
+    load::{LINKS_DIR, TC_EGRESS, TC_INGRESS, XDP, load_error, load_xdp_program},
     pins::{device_is_gone, find_errno, open_pinned_link, parse_interface_pin},
     pod_veths::is_pod_veth_link_kind,
     tc::TcMechanism,
     unpin,
 };
+
+/// The kind in the name of a native XDP link's pin.
+const NATIVE_XDP_LINK: &str = "xdp-native";
 
 /// The XDP attach mode that the operator requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -95,7 +104,7 @@ impl Datapath {
         })
     }
 
-    /// Returns whether all links of `attachment` are still pinned.
+    /// Returns whether all links of `attachment`, and its XDP dispatcher, are still pinned.
     pub fn is_attached(&self, attachment: &InterfaceAttachment) -> bool {
         let index = attachment.ifindex;
         let tc = |name| {
@@ -104,7 +113,13 @@ impl Datapath {
         };
         let xdp =
             || attachment.is_l3 || self.xdp_pin_path(index, attachment.is_native_xdp).exists();
-        tc(TC_EGRESS) && tc(TC_INGRESS) && xdp()
+        let dispatcher = || !attachment.is_native_xdp || self.dispatcher_pins(index).are_complete();
+        tc(TC_EGRESS) && tc(TC_INGRESS) && xdp() && dispatcher()
+    }
+
+    /// Returns the path at which the XDP dispatcher of an interface with native XDP is pinned.
+    pub fn dispatcher_pin_path(&self, ifindex: u32) -> PathBuf {
+        self.dispatcher_pins(ifindex).dispatcher
     }
 
     /// Detaches the programs from every interface whose index is not in `keep`, including
@@ -154,6 +169,9 @@ impl Datapath {
         for (kind, index, path) in self.interface_pins()? {
             if should_detach(&kind, index) {
                 unpin::detach_and_remove(&path)?;
+                if kind == NATIVE_XDP_LINK {
+                    self.dispatcher_pins(index).remove_pins()?;
+                }
                 detached.insert(index);
             }
         }
@@ -171,100 +189,166 @@ impl Datapath {
 
     /// Attaches the XDP program. Returns true if it runs in native mode and false for generic mode.
     fn attach_xdp(&mut self, interface: &str, ifindex: u32, mode: AttachMode) -> Result<bool> {
-        let native_choices: &[bool] = match mode {
-            AttachMode::Auto => &[true, false],
-            AttachMode::Native => &[true],
-            AttachMode::Generic => &[false],
-        };
-        // A previous agent's link cannot switch between native and generic mode. Reuse it if its
-        // mode is acceptable, and remove it otherwise.
-        for native in [true, false] {
-            if !native_choices.contains(&native) {
-                unpin::detach_and_remove(&self.xdp_pin_path(ifindex, native))?;
-            } else if self.reuse_xdp_link(interface, ifindex, native)? {
-                return Ok(native);
+        let native_pin = self.xdp_pin_path(ifindex, true);
+        let generic_pin = self.xdp_pin_path(ifindex, false);
+        // A previous agent's link cannot switch between native and generic mode. It is reused if
+        // its mode is acceptable, and removed otherwise.
+        let tries_native = match mode {
+            AttachMode::Auto if generic_pin.exists() => {
+                let program = load_xdp_program(&mut self.ebpf, false)?;
+                if update_xdp_link(program, interface, &generic_pin)? {
+                    return Ok(false);
+                }
+                true
             }
-        }
-        for &native in native_choices {
-            match self.create_xdp_link(interface, ifindex, native) {
-                Err(DatapathError::NoNativeXdp { reason, .. })
-                    if mode == AttachMode::Auto && native =>
-                {
+            AttachMode::Auto | AttachMode::Native => true,
+            AttachMode::Generic => false,
+        };
+        if tries_native {
+            unpin::detach_and_remove(&generic_pin)?;
+            let attached = self.attach_native_xdp(interface, ifindex);
+            if !native_pin.exists() {
+                self.dispatcher_pins(ifindex).remove_pins()?;
+            }
+            match attached {
+                Err(DatapathError::NoNativeXdp { reason, .. }) if mode == AttachMode::Auto => {
                     tracing::info!(
                         "{interface}: its driver has no native XDP ({reason}); using generic XDP"
                     );
                 }
-                attached => return attached.map(|()| native),
+                attached => return attached.map(|()| true),
             }
         }
-        unreachable!("the last XDP mode to try always returns")
+        unpin::detach_and_remove(&native_pin)?;
+        self.dispatcher_pins(ifindex).remove_pins()?;
+        // Generic XDP needs no dispatcher, because replacing its program does not involve the
+        // driver.
+        let program = load_xdp_program(&mut self.ebpf, false)?;
+        if !update_xdp_link(program, interface, &generic_pin)? {
+            create_xdp_link(program, interface, ifindex, false, &generic_pin)?;
+        }
+        Ok(false)
+    }
+
+    /// Installs the XDP program behind the interface's dispatcher. The driver is involved only if it
+    /// does not run that dispatcher yet.
+    fn attach_native_xdp(&mut self, interface: &str, ifindex: u32) -> Result<()> {
+        let (pin, dispatcher_pins) = (
+            self.xdp_pin_path(ifindex, true),
+            self.dispatcher_pins(ifindex),
+        );
+        let program = load_xdp_program(&mut self.ebpf, true)?.fd();
+        let mut dispatcher = dispatcher_pins.install_program(program.map_err(load_error(XDP))?)?;
+        let driver = ResettingDriver::find_for_interface(interface);
+        let dispatcher_id = dispatcher.info().map_err(load_error(XDP))?.id();
+        if read_linked_program_id(interface, &pin)?.is_some_and(|id| id != dispatcher_id) {
+            let action = "replacing the driver's XDP program with the dispatcher";
+            let driver = driver.filter(|driver| driver.resets_on_replacement);
+            log_driver_attachment(interface, action, driver);
+        }
+        // The kernel does not call the driver if the link already has this program. The update also
+        // reveals a link whose device is gone.
+        if update_xdp_link(&mut dispatcher, interface, &pin)? {
+            return Ok(());
+        }
+        log_driver_attachment(interface, "attaching the XDP dispatcher", driver);
+        create_xdp_link(&mut dispatcher, interface, ifindex, true, &pin)
     }
 
     fn xdp_pin_path(&self, ifindex: u32, native: bool) -> PathBuf {
-        let kind = if native { "xdp-native" } else { "xdp-generic" };
+        let kind = if native {
+            NATIVE_XDP_LINK
+        } else {
+            "xdp-generic"
+        };
         self.link_pin_path(kind, ifindex)
     }
 
-    /// Replaces the program behind a previous agent's XDP link. Returns false if there is no such
-    /// link or its device is gone.
-    fn reuse_xdp_link(&mut self, interface: &str, ifindex: u32, native: bool) -> Result<bool> {
-        let pin = self.xdp_pin_path(ifindex, native);
-        let failed = |reason| xdp_attach_error(interface, reason);
-        let Some(old) = open_pinned_link(&pin)
-            .map_err(format_error_chain)
-            .map_err(failed)?
-        else {
-            return Ok(false);
-        };
-        let link = XdpLink::try_from(FdLink::from(old));
-        let link = link.map_err(format_error_chain).map_err(failed)?;
-        let xdp = load_xdp_program(&mut self.ebpf, native)?;
-        match xdp.attach_to_link(link) {
-            Ok(_) => Ok(true),
-            Err(error) if device_is_gone(&error) => {
-                fs::remove_file(&pin).map_err(DatapathError::from_io_error(&pin))?;
-                Ok(false)
-            }
-            Err(error) => Err(failed(format_error_chain(error))),
-        }
+    fn dispatcher_pins(&self, ifindex: u32) -> DispatcherPins {
+        DispatcherPins::for_interface(&self.options.pin_dir, ifindex)
     }
+}
 
-    fn create_xdp_link(&mut self, interface: &str, ifindex: u32, native: bool) -> Result<()> {
-        let failed = |reason| xdp_attach_error(interface, reason);
-        let unsupported = |reason| DatapathError::NoNativeXdp {
-            interface: interface.to_owned(),
-            reason,
-        };
-        let pin = self.xdp_pin_path(ifindex, native);
-        let xdp = load_xdp_program(&mut self.ebpf, native)?;
-        let mode = if native {
-            XdpMode::Driver
-        } else {
-            XdpMode::Skb
-        };
-        let id = xdp.attach_to_if_index(ifindex, mode);
-        let id = id.map_err(|error| match find_errno(&error) {
-            Some(Errno::EBUSY | Errno::EEXIST) => DatapathError::XdpAlreadyAttached {
-                interface: interface.to_owned(),
-            },
-            // Drivers report missing support with many errnos: EINVAL, ERANGE, ENOSPC, or ENOMEM
-            // when they run out of queues. Only a permission error or a missing interface would
-            // also fail in generic mode.
-            Some(Errno::EPERM | Errno::EACCES | Errno::ENODEV) => failed(format_error_chain(error)),
-            _ if native => unsupported(format_error_chain(error)),
-            _ => failed(format_error_chain(error)),
-        })?;
-        let link = xdp
-            .take_link(id)
-            .map_err(format_error_chain)
-            .map_err(failed)?;
-        // aya falls back to netlink if the kernel rejects a link. A netlink attachment cannot be
-        // pinned and would end with the agent, so it is dropped, which detaches it.
-        let link = FdLink::try_from(link)
-            .map_err(|_| unsupported("the kernel refuses an XDP link".into()))?;
-        link.pin(&pin).map_err(format_error_chain).map_err(failed)?;
-        Ok(())
+/// Logs that a driver is about to get an XDP program, with a warning if it will reset the link.
+fn log_driver_attachment(interface: &str, action: &str, driver: Option<ResettingDriver>) {
+    match driver {
+        Some(ResettingDriver { name, .. }) => tracing::warn!(
+            "{interface}: {action}; the driver {name} resets the device for this, and the link may \
+             be down for some seconds. Restarts and upgrades will not repeat it"
+        ),
+        None => tracing::info!("{interface}: {action}"),
     }
+}
+
+/// Returns the ID of the program behind the XDP link that is pinned at `pin`, if there is one.
+fn read_linked_program_id(interface: &str, pin: &Path) -> Result<Option<u32>> {
+    open_pinned_link(pin)
+        .and_then(|link| link.map(|link| FdLink::from(link).info()).transpose())
+        .map(|info| info.map(|info| info.program_id()))
+        .map_err(|error| xdp_attach_error(interface, format_error_chain(error)))
+}
+
+/// Replaces the program behind a previous agent's XDP link. Returns false if there is no such link
+/// or its device is gone.
+fn update_xdp_link(program: &mut Xdp, interface: &str, pin: &Path) -> Result<bool> {
+    let failed = |reason| xdp_attach_error(interface, reason);
+    let Some(old) = open_pinned_link(pin)
+        .map_err(format_error_chain)
+        .map_err(failed)?
+    else {
+        return Ok(false);
+    };
+    let link = XdpLink::try_from(FdLink::from(old));
+    let link = link.map_err(format_error_chain).map_err(failed)?;
+    match program.attach_to_link(link) {
+        Ok(_) => Ok(true),
+        Err(error) if device_is_gone(&error) => {
+            fs::remove_file(pin).map_err(DatapathError::from_io_error(pin))?;
+            Ok(false)
+        }
+        Err(error) => Err(failed(format_error_chain(error))),
+    }
+}
+
+fn create_xdp_link(
+    program: &mut Xdp,
+    interface: &str,
+    ifindex: u32,
+    native: bool,
+    pin: &Path,
+) -> Result<()> {
+    let failed = |reason| xdp_attach_error(interface, reason);
+    let unsupported = |reason| DatapathError::NoNativeXdp {
+        interface: interface.to_owned(),
+        reason,
+    };
+    let mode = if native {
+        XdpMode::Driver
+    } else {
+        XdpMode::Skb
+    };
+    let id = program.attach_to_if_index(ifindex, mode);
+    let id = id.map_err(|error| match find_errno(&error) {
+        Some(Errno::EBUSY | Errno::EEXIST) => DatapathError::XdpAlreadyAttached {
+            interface: interface.to_owned(),
+        },
+        // Drivers report missing support with many errnos: EINVAL, ERANGE, ENOSPC, or ENOMEM when
+        // they run out of queues. Only a permission error or a missing interface would also fail in
+        // generic mode.
+        Some(Errno::EPERM | Errno::EACCES | Errno::ENODEV) => failed(format_error_chain(error)),
+        _ if native => unsupported(format_error_chain(error)),
+        _ => failed(format_error_chain(error)),
+    })?;
+    let link = program
+        .take_link(id)
+        .map_err(format_error_chain)
+        .map_err(failed)?;
+    // aya falls back to netlink if the kernel rejects a link. A netlink attachment cannot be pinned
+    // and would end with the agent, so it is dropped, which detaches it.
+    let link =
+        FdLink::try_from(link).map_err(|_| unsupported("the kernel refuses an XDP link".into()))?;
+    link.pin(pin).map_err(format_error_chain).map_err(failed)?;
+    Ok(())
 }
 
 fn xdp_attach_error(interface: &str, reason: String) -> DatapathError {

@@ -13,9 +13,33 @@ use object::{
 const CONTEXT_TYPE_NAMES: [&[u8]; 3] = [b"xdp_md\0", b"__sk_buff\0", b"bpf_sock_addr\0"];
 const CONTEXT_TAG: &[u8] = b"arg:ctx\0";
 
+const BTF_MAGIC_AND_VERSION: u32 = 0x0001_eb9f;
+const BTF_KIND_INT: u32 = 1;
 const BTF_KIND_PTR: u32 = 2;
+const BTF_KIND_STRUCT: u32 = 4;
 const BTF_KIND_FUNC: u32 = 12;
+const BTF_KIND_FUNC_PROTO: u32 = 13;
 const BTF_KIND_DECL_TAG: u32 = 17;
+const BTF_FUNC_GLOBAL: u32 = 1;
+
+/// The type IDs of the two functions in [`build_probe_btf`].
+pub(super) const PROBE_FUNCTION_IDS: [u32; 2] = [5, 6];
+
+/// Builds the BTF of two global functions of the type `int (struct xdp_md *ctx)`, for probing how
+/// the verifier recognises a context argument.
+pub(super) fn build_probe_btf() -> Vec<u8> {
+    let names = b"\0int\0xdp_md\0ctx\0entry\0callee\0";
+    let (int, xdp_md, ctx, entry, callee) = (1, 5, 12, 16, 22);
+    let types: [&[u32]; 6] = [
+        &[int, BTF_KIND_INT << 24, 4, 32],
+        &[xdp_md, BTF_KIND_STRUCT << 24, 24],
+        &[0, BTF_KIND_PTR << 24, 2],
+        &[0, BTF_KIND_FUNC_PROTO << 24 | 1, 1, ctx, 3],
+        &[entry, BTF_KIND_FUNC << 24 | BTF_FUNC_GLOBAL, 4],
+        &[callee, BTF_KIND_FUNC << 24 | BTF_FUNC_GLOBAL, 4],
+    ];
+    encode_btf(&types.concat(), names)
+}
 
 /// Returns a copy of the ELF object in which each function's context argument has the BTF tag
 /// `arg:ctx`. Returns `None` if the object cannot be parsed.
@@ -39,7 +63,8 @@ pub(super) fn add_arg_ctx_btf_tags(object: &[u8]) -> Option<Vec<u8>> {
     Some(object)
 }
 
-fn add_context_tags_to_btf(btf: &[u8]) -> Option<Vec<u8>> {
+/// Returns a copy of `btf` in which each function's context argument has the tag `arg:ctx`.
+pub(super) fn add_context_tags_to_btf(btf: &[u8]) -> Option<Vec<u8>> {
     let words = btf
         .as_chunks()
         .0
@@ -47,7 +72,7 @@ fn add_context_tags_to_btf(btf: &[u8]) -> Option<Vec<u8>> {
         .map(|bytes| u32::from_le_bytes(*bytes));
     let words: Vec<u32> = words.collect();
     let [
-        magic,
+        BTF_MAGIC_AND_VERSION,
         24,
         0,
         length,
@@ -85,20 +110,16 @@ fn add_context_tags_to_btf(btf: &[u8]) -> Option<Vec<u8>> {
         }
     }
     type_words.append(&mut tags);
-    let length = 4 * type_words.len() as u32;
-    let header = [
-        magic,
-        24,
-        0,
-        length,
-        length,
-        names_length + CONTEXT_TAG.len() as u32,
-    ];
-    let bytes = header
-        .into_iter()
-        .chain(type_words)
-        .flat_map(u32::to_le_bytes);
-    Some(bytes.chain([names, CONTEXT_TAG].concat()).collect())
+    Some(encode_btf(&type_words, &[names, CONTEXT_TAG].concat()))
+}
+
+/// Joins a type section and a string section under a BTF header.
+fn encode_btf(type_words: &[u32], names: &[u8]) -> Vec<u8> {
+    let (length, names_length) = (4 * type_words.len() as u32, names.len() as u32);
+    let header = [BTF_MAGIC_AND_VERSION, 24, 0, length, length, names_length];
+    let words = header.iter().chain(type_words);
+    let bytes = words.flat_map(|word| word.to_le_bytes());
+    bytes.chain(names.iter().copied()).collect()
 }
 
 /// Splits the BTF type section into one slice per type: name, kind and count, size or target type,

@@ -23,10 +23,9 @@ use lb_common::{
 use lb_model::format_error_chain;
 
 use super::{
-    DatapathError, Options, RemovedBackendPolicy, Result, btf, flow_maps,
+    DatapathError, Options, RemovedBackendPolicy, Result, btf, features, flow_maps,
     mmap_array::MmapArray,
     named_map::{MirroredMap, NamedMap},
-    preflight::kernel_version,
     traffic::TrafficMaps,
 };
 
@@ -205,20 +204,14 @@ pub(super) fn netns_cookie() -> u64 {
     if status == 0 { cookie } else { 0 }
 }
 
-/// Returns the BPF object adapted to the running kernel. On Linux 6.8 and newer, context arguments
-/// are tagged, see [`btf`].
+/// Returns the BPF object adapted to the running kernel. Context arguments are tagged if the kernel
+/// accepts that, see [`btf`].
 pub fn adapt_object_to_kernel(object: &[u8]) -> Result<Vec<u8>> {
-    if kernel_version() >= (6, 8) {
-        let what = "type information".to_owned();
-        return btf::add_arg_ctx_btf_tags(object).ok_or(DatapathError::MissingFromObject { what });
+    if !features::accepts_context_tags() {
+        return Ok(object.to_vec());
     }
-    if !Path::new("/sys/kernel/btf/vmlinux").exists() {
-        tracing::warn!(
-            "this kernel shows no BTF and may refuse the programs; use Linux 6.8 or newer, or a \
-             kernel with CONFIG_DEBUG_INFO_BTF"
-        );
-    }
-    Ok(object.to_vec())
+    let what = "type information".to_owned();
+    btf::add_arg_ctx_btf_tags(object).ok_or(DatapathError::MissingFromObject { what })
 }
 
 pub(super) fn load_object(

@@ -1,9 +1,9 @@
 //! Loads and attaches the BPF programs, and reads and writes their maps. No other module of the
 //! agent uses BPF.
 //!
-//! All objects are pinned below [`Options::pin_dir`] and outlive the process: maps in `v<ABI>/` and
-//! links in `links/`. Opening the datapath reuses the existing pins, so a restart is an ordinary
-//! reconcile, and an upgrade replaces the programs behind live links.
+//! All objects are pinned below [`Options::pin_dir`] and outlive the process: maps in `v<ABI>/`,
+//! links in `links/` and XDP dispatchers in `v0/`. Opening the datapath reuses the existing pins, so
+//! a restart is an ordinary reconcile, and an upgrade replaces the programs behind live links.
 
 mod apply;
 mod attach;
@@ -15,9 +15,12 @@ mod clients;
 mod clsact;
 mod counters;
 mod diff;
+mod dispatcher;
 mod drain_window;
+mod drivers;
 mod ethtool;
 mod explain;
+mod features;
 mod flow_maps;
 mod flow_usage;
 pub mod heap;
@@ -38,6 +41,7 @@ mod reset_holds;
 mod socket;
 mod steer;
 mod sweep;
+mod syscall;
 mod tc;
 mod traffic;
 mod unpin;
@@ -62,13 +66,14 @@ pub use self::{
     claims::ArpResponderDeadline,
     diff::MapWriteCounts,
     drain_window::DrainedSlots,
+    drivers::ResettingDriver,
     explain::{DryRunResult, ProgTestRunOutput, TestPacket},
     flow_maps::{FlowTables, StoredFlow},
     flow_usage::{FlowTableUsage, SnatPortPool},
     load::adapt_object_to_kernel,
     offload::{StackBypassApprover, StackBypassMode},
     open::Datapath,
-    preflight::check_bpf_prerequisites,
+    preflight::{check_bpf_prerequisites, check_socket_lb_prerequisites},
     read::FlowEntry,
     replicas::{
         AffinityReplica, FlowReplica, FlowRoute, Replica, ReplicaExporter, ReplicaImporter,
@@ -162,14 +167,10 @@ pub enum DatapathError {
     )]
     Privileges { missing: String },
     #[error(
-        "this kernel ({release}) cannot load Naru's programs: {what}; use a kernel of 6.1 or newer \
-         built with {config}"
+        "this kernel ({release}) cannot load Naru's programs: it lacks {missing}; use Linux 6.1 or \
+         newer, or a kernel with these features backported"
     )]
-    Kernel {
-        release: String,
-        what: String,
-        config: &'static str,
-    },
+    Kernel { release: String, missing: String },
     #[error(
         "{path} is not on a BPF file system ({reason}); mount one: mount -t bpf bpf /sys/fs/bpf"
     )]
@@ -291,7 +292,7 @@ fn maps_dir(pin_dir: &Path) -> PathBuf {
 }
 
 /// Returns whether `path` is a directory named `v<number>`, which holds the pinned maps of one ABI
-/// version.
+/// version, or the XDP dispatchers.
 fn is_maps_dir(path: &Path) -> bool {
     path.is_dir()
         && path

@@ -9,6 +9,7 @@ use super::{
     DatapathError, Options, PinDirLock, Result,
     apply::CachedMapState,
     create_private_dir,
+    dispatcher::DISPATCHERS_DIR,
     flow_maps::{self, FlowTables},
     host_flows::HostConnectionMaps,
     is_maps_dir,
@@ -121,7 +122,7 @@ impl Datapath {
         let dir = &self.options.pin_dir;
         for entry in fs::read_dir(dir).map_err(DatapathError::from_io_error(dir))? {
             let path = entry.map_err(DatapathError::from_io_error(dir))?.path();
-            if path != own && is_maps_dir(&path) {
+            if path != own && !path.ends_with(DISPATCHERS_DIR) && is_maps_dir(&path) {
                 remove_tree(&path, &mut Vec::new())?;
                 tracing::info!("removed {}, maps of another version", path.display());
             }

@@ -8,7 +8,7 @@ use std::{
 
 use nix::{mount::MsFlags, sys::statfs};
 
-use super::{DatapathError, Result};
+use super::{DatapathError, Result, features};
 
 /// The required capabilities, each with its bit number in `CapEff`
 /// (include/uapi/linux/capability.h).
@@ -54,43 +54,35 @@ fn check_privileges() -> Result<()> {
 }
 
 fn check_kernel() -> Result<()> {
-    let release = read_kernel_release();
-    let make_error = |what: &str, config| {
-        Err(DatapathError::Kernel {
-            release: release.trim().to_owned(),
-            what: what.to_owned(),
-            config,
-        })
-    };
     if !Path::new("/proc/sys/kernel/unprivileged_bpf_disabled").exists() {
-        return make_error("it has no BPF system call", "CONFIG_BPF_SYSCALL");
+        return reject_kernel("the BPF system call (CONFIG_BPF_SYSCALL)".to_owned());
     }
     if aya::features().btf().is_none() {
-        return make_error(
-            "it does not accept BTF type information",
-            "CONFIG_DEBUG_INFO_BTF",
-        );
+        return reject_kernel("BTF type information (BPF_BTF_LOAD)".to_owned());
     }
-    if kernel_version() < (6, 1) {
-        return make_error(
-            "6.1 is the oldest version that is tested",
-            "CONFIG_NET_CLS_BPF",
-        );
+    let missing = features::list_missing_features(features::FOR_FORWARDING);
+    if missing.is_empty() {
+        return Ok(());
     }
-    Ok(())
+    reject_kernel(missing.join(", "))
 }
 
-/// Returns the running kernel's major and minor version, or zeros if they cannot be read.
-pub(super) fn kernel_version() -> (u32, u32) {
-    let release = read_kernel_release();
-    let mut numbers = release
-        .split(['.', '-'])
-        .map(|part| part.parse().unwrap_or(0));
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
+/// Checks that the kernel has the features that socket-level load balancing needs.
+pub fn check_socket_lb_prerequisites() -> Result<()> {
+    let missing = features::list_missing_features(features::FOR_SOCKETS);
+    if missing.is_empty() {
+        return Ok(());
+    }
+    reject_kernel(format!("{}, which --cgroup needs", missing.join(", ")))
 }
 
-fn read_kernel_release() -> String {
-    fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default()
+fn reject_kernel(missing: String) -> Result<()> {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease");
+    let release = release.as_deref().map_or("unknown release", str::trim);
+    Err(DatapathError::Kernel {
+        release: release.to_owned(),
+        missing,
+    })
 }
 
 fn ensure_bpffs_mounted(pin_dir: &Path) -> Result<()> {

@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use super::{
     Datapath, DatapathError, Result,
     clsact::{self, FILTER_PIN_SUFFIX},
+    features,
     load::{TC_EGRESS, TC_EGRESS_L3, TC_INGRESS, TC_INGRESS_L3, find_program, load_error},
     pins::{device_is_gone, open_pinned_link, remove_pin},
-    preflight::kernel_version,
     unpin,
 };
 
@@ -50,7 +50,7 @@ impl RequestedTcMechanism {
         match self {
             Self::Tcx => TcMechanism::Tcx,
             Self::Clsact => TcMechanism::Clsact,
-            Self::Auto if kernel_version() >= (6, 6) => TcMechanism::Tcx,
+            Self::Auto if features::has_tcx() => TcMechanism::Tcx,
             Self::Auto => TcMechanism::Clsact,
         }
     }
@@ -84,6 +84,9 @@ impl Datapath {
                 classifier.load().map_err(load_error(program_name))?;
             }
             match kind {
+                TcMechanism::Tcx if !features::has_tcx() => {
+                    Err("this kernel lacks TCX; use --tc auto".to_owned())
+                }
                 TcMechanism::Tcx => {
                     attach_tcx_link(classifier, interface, (direction, false), &pin)
                 }

@@ -7,7 +7,7 @@ use std::{
 
 use ipnet::IpNet;
 use lb_common::Family;
-use lb_model::{NodeFacts, Snat};
+use lb_model::{DesiredState, NodeFacts, Snat};
 use lb_node::{
     announce::InterfaceAnnounceSupport,
     datapath::{AttachMode, Datapath, DatapathError, InterfaceAttachment},
@@ -16,6 +16,7 @@ use lb_node::{
 
 use super::{
     attach_mode,
+    attach_turns::AttachTurn,
     discovery::{InterfaceDiscovery, InterfaceDiscoveryInputs, InterfaceRole},
     interfaces::InterfaceSelector,
 };
@@ -345,6 +346,7 @@ impl HostInterfaces {
     pub(crate) fn sync_attachments(
         &mut self,
         options: &Options,
+        desired: Option<&DesiredState>,
         datapath: &mut Datapath,
         snapshot: &NetworkSnapshot,
     ) -> Vec<AttachFailure> {
@@ -389,6 +391,14 @@ impl HostInterfaces {
             .filter_map(|index| snapshot.links.get(index))
         {
             if self.bpf_attachments.contains_key(&link.name) {
+                continue;
+            }
+            let turn = AttachTurn::find_for_link(options, desired, link);
+            if let Some(turn) = turn.filter(|turn| !turn.is_open()) {
+                failures.push(AttachFailure {
+                    message: turn.describe_wait(&link.name),
+                    is_fatal: false,
+                });
                 continue;
             }
             let mut outcome = self.attach_interface(options.attach_mode, datapath, link);

@@ -1,6 +1,7 @@
 //! This node's network: its interfaces, its routes, the pods' veth pairs, and its sockets.
 
 pub(super) mod attach_mode;
+pub(super) mod attach_turns;
 pub(super) mod backend_routes;
 pub(super) mod discovery;
 pub(super) mod interfaces;

@@ -471,8 +471,9 @@ impl AgentState {
     }
 
     fn sync_bpf_attachments(&mut self, snapshot: &NetworkSnapshot) -> Vec<links::AttachFailure> {
+        let desired = self.config_source.desired_with_network_facts.as_ref();
         self.links
-            .sync_attachments(&self.options, &mut self.datapath, snapshot)
+            .sync_attachments(&self.options, desired, &mut self.datapath, snapshot)
     }
 
     /// Asks the kernel to keep the MAC addresses of the on-link peers resolved.

@@ -1,0 +1,131 @@
+//! The `bpf(2)` commands that aya does not offer, and the instruction format of the few programs
+//! that are not compiled from `lb-ebpf`.
+#![allow(unsafe_code, reason = "system calls")]
+
+use std::{
+    ffi::CString,
+    io,
+    os::{
+        fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd},
+        unix::ffi::OsStrExt,
+    },
+    path::Path,
+};
+
+use aya_obj::generated::{
+    BPF_F_XDP_HAS_FRAGS, bpf_attach_type, bpf_attr, bpf_cmd, bpf_func_info, bpf_insn, bpf_prog_type,
+};
+use nix::libc;
+
+/// The opcodes of RFC 9669 that the dispatcher and the feature probes use.
+pub(super) mod opcode {
+    /// `dst = imm64`. The next instruction, which has the opcode 0, holds the upper 32 bits.
+    pub(crate) const LOAD_IMM64: u8 = 0x18;
+    /// `dst = *(u32 *)(src + offset)`
+    pub(crate) const LOAD_U32: u8 = 0x61;
+    /// `*(u64 *)(dst + offset) = src`
+    pub(crate) const STORE_U64: u8 = 0x7b;
+    /// The atomic operation `imm` on `*(u64 *)(dst + offset)`.
+    pub(crate) const ATOMIC_U64: u8 = 0xdb;
+    /// `dst = imm`
+    pub(crate) const MOVE_IMM: u8 = 0xb7;
+    pub(crate) const CALL: u8 = 0x85;
+    pub(crate) const EXIT: u8 = 0x95;
+}
+
+/// Encodes one instruction. `dst` and `src` are register numbers.
+pub(super) fn encode_instruction(code: u8, dst: u8, src: u8, offset: i16, imm: i32) -> bpf_insn {
+    bpf_insn {
+        code,
+        _bitfield_align_1: [],
+        _bitfield_1: bpf_insn::new_bitfield_1(dst, src),
+        off: offset,
+        imm,
+    }
+}
+
+/// An XDP program to load from its instructions.
+#[derive(Default)]
+pub(super) struct XdpProgramSpec<'a> {
+    /// The name that bpftool shows. The kernel keeps 15 bytes.
+    pub(super) name: &'a str,
+    pub(super) instructions: &'a [bpf_insn],
+    /// Whether the program accepts packets of several buffers.
+    pub(super) has_frags: bool,
+    /// The loaded BTF, and the offset and type of each function.
+    pub(super) functions: Option<(BorrowedFd<'a>, &'a [bpf_func_info])>,
+}
+
+/// Loads an XDP program.
+pub(super) fn load_xdp_instructions(spec: &XdpProgramSpec<'_>) -> io::Result<OwnedFd> {
+    let mut attr = create_zeroed_attr();
+    // SAFETY: every bit pattern is valid for this member of the union.
+    let load = unsafe { &mut attr.__bindgen_anon_3 };
+    load.prog_type = bpf_prog_type::BPF_PROG_TYPE_XDP as u32;
+    load.expected_attach_type = bpf_attach_type::BPF_XDP as u32;
+    load.insns = spec.instructions.as_ptr() as u64;
+    load.insn_cnt = spec.instructions.len() as u32;
+    load.license = c"Dual MIT/GPL".as_ptr() as u64;
+    if spec.has_frags {
+        load.prog_flags = BPF_F_XDP_HAS_FRAGS;
+    }
+    for (target, byte) in load.prog_name[..15].iter_mut().zip(spec.name.bytes()) {
+        *target = byte as libc::c_char;
+    }
+    if let Some((btf, functions)) = spec.functions {
+        load.prog_btf_fd = btf.as_raw_fd() as u32;
+        load.func_info = functions.as_ptr() as u64;
+        load.func_info_cnt = functions.len() as u32;
+        load.func_info_rec_size = size_of::<bpf_func_info>() as u32;
+    }
+    // SAFETY: `spec` outlives the call, which returns a new file descriptor.
+    unsafe { call_bpf(bpf_cmd::BPF_PROG_LOAD, &mut attr).map(|fd| OwnedFd::from_raw_fd(fd)) }
+}
+
+/// Loads type information in the BTF format.
+pub(super) fn load_btf(btf: &[u8]) -> io::Result<OwnedFd> {
+    let mut attr = create_zeroed_attr();
+    attr.__bindgen_anon_7.btf = btf.as_ptr() as u64;
+    attr.__bindgen_anon_7.btf_size = btf.len() as u32;
+    // SAFETY: `btf` outlives the call, which returns a new file descriptor.
+    unsafe { call_bpf(bpf_cmd::BPF_BTF_LOAD, &mut attr).map(|fd| OwnedFd::from_raw_fd(fd)) }
+}
+
+/// Pins a program, map or link at `pin`.
+pub(super) fn pin_object(object: BorrowedFd<'_>, pin: &Path) -> io::Result<()> {
+    let path = CString::new(pin.as_os_str().as_bytes())?;
+    let mut attr = create_zeroed_attr();
+    attr.__bindgen_anon_4.pathname = path.as_ptr() as u64;
+    attr.__bindgen_anon_4.bpf_fd = object.as_raw_fd() as u32;
+    // SAFETY: `path` outlives the call.
+    unsafe { call_bpf(bpf_cmd::BPF_OBJ_PIN, &mut attr) }.map(drop)
+}
+
+/// Runs `BPF_PROG_QUERY` for the TCX ingress hook of an interface, without asking for any result.
+pub(super) fn query_tcx_ingress(ifindex: u32) -> io::Result<()> {
+    let mut attr = create_zeroed_attr();
+    attr.query.__bindgen_anon_1.target_ifindex = ifindex;
+    attr.query.attach_type = bpf_attach_type::BPF_TCX_INGRESS as u32;
+    // SAFETY: the attribute holds no pointer.
+    unsafe { call_bpf(bpf_cmd::BPF_PROG_QUERY, &mut attr) }.map(drop)
+}
+
+fn create_zeroed_attr() -> bpf_attr {
+    // SAFETY: the union consists of integers.
+    unsafe { std::mem::zeroed() }
+}
+
+/// Calls `bpf(2)`, and returns its non-negative result.
+///
+/// # Safety
+///
+/// All pointers in the member of `attr` that `command` uses must be valid.
+unsafe fn call_bpf(command: bpf_cmd, attr: &mut bpf_attr) -> io::Result<libc::c_int> {
+    let (command, attr) = (command as libc::c_int, &raw mut *attr);
+    // SAFETY: the caller guarantees that `attr` is valid for `command`.
+    let result = unsafe { libc::syscall(libc::SYS_bpf, command, attr, size_of::<bpf_attr>()) };
+    if result < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(result as libc::c_int)
+}

@@ -1,0 +1,167 @@
+//! Keeps the nodes from resetting their network cards at the same moment.
+//!
+//! With some drivers, the first attachment of native XDP takes the link down. A DaemonSet starts on
+//! all nodes at once, and so does the attachment to the interface that leads to a new backend. So
+//! the nodes take turns by the wall clock, which needs no agreement: they have not met yet.
+
+use std::time::{Duration, SystemTime};
+
+use lb_model::DesiredState;
+use lb_node::{
+    datapath::{AttachMode, ResettingDriver},
+    net::{Link, LinkKind},
+};
+
+use crate::agent::Options;
+
+/// The time from the start of one turn to the start of the next.
+const TURN_LENGTH: Duration = Duration::from_secs(10);
+/// The first part of a turn, in which a node may attach. The rest is left for its link to return.
+const ATTACH_WINDOW: Duration = Duration::from_secs(4);
+/// The largest number of turns, which limits the wait. In a larger cluster, nodes share a turn.
+const MAX_TURNS: usize = 4;
+
+/// Selects the interfaces whose first attachment waits for this node's turn.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum StaggerAttach {
+    /// Wait if the interface's driver is known to reset the link.
+    #[default]
+    Auto,
+    /// Wait with any driver.
+    Always,
+    /// Attach at once.
+    Never,
+}
+
+/// A node's place in the cycle of turns, which starts at the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AttachTurn {
+    index: u32,
+    count: u32,
+}
+
+impl AttachTurn {
+    /// Returns the turn that this node must await before it attaches to `link`, or `None` if the
+    /// attachment disturbs nothing or there are no other nodes.
+    pub(crate) fn find_for_link(
+        options: &Options,
+        desired: Option<&DesiredState>,
+        link: &Link,
+    ) -> Option<Self> {
+        let tries_native_xdp = match link.kind {
+            LinkKind::Other => options.attach_mode != AttachMode::Generic,
+            LinkKind::Veth => options.attach_mode == AttachMode::Native,
+            _ => false,
+        };
+        // An interface that has a program is being taken over from a previous agent, and waiting
+        // would interrupt its traffic.
+        if !tries_native_xdp || link.mac.is_none() || !link.carrier || link.has_xdp_program {
+            return None;
+        }
+        let must_wait = match options.stagger_attach {
+            StaggerAttach::Auto => ResettingDriver::find_for_interface(&link.name).is_some(),
+            StaggerAttach::Always => true,
+            StaggerAttach::Never => false,
+        };
+        if !must_wait {
+            return None;
+        }
+        let nodes = desired.iter().flat_map(|desired| desired.nodes.keys());
+        let nodes: Vec<&str> = nodes.map(String::as_str).collect();
+        Self::assign_to_node(&options.node_name, &nodes, options.gossip.is_some())
+    }
+
+    /// Deals the turns out to the nodes in the order of their names.
+    fn assign_to_node(name: &str, nodes: &[&str], has_gossip: bool) -> Option<Self> {
+        let (position, count) = match nodes.contains(&name) {
+            true if nodes.len() == 1 => return None,
+            true => (
+                nodes.iter().filter(|other| **other < name).count(),
+                nodes.len().min(MAX_TURNS),
+            ),
+            // The other nodes are unknown. The sum differs for names that end in consecutive digits.
+            false if has_gossip => (name.bytes().map(usize::from).sum(), MAX_TURNS),
+            false => return None,
+        };
+        Some(Self {
+            index: (position % count) as u32,
+            count: count as u32,
+        })
+    }
+
+    /// Returns whether the node may attach now.
+    pub(crate) fn is_open(self) -> bool {
+        self.measure_time_since_start(SystemTime::now()) < ATTACH_WINDOW
+    }
+
+    /// Returns the time from `now` until a starting agent may go on. It needs the second half of the
+    /// window to fill the maps.
+    pub(crate) fn compute_startup_delay(self, now: SystemTime) -> Duration {
+        match self.measure_time_since_start(now) {
+            elapsed if elapsed < ATTACH_WINDOW / 2 => Duration::ZERO,
+            elapsed => (TURN_LENGTH * self.count).saturating_sub(elapsed),
+        }
+    }
+
+    /// Returns the message for the log and `naru status` while `interface` waits for this turn.
+    pub(crate) fn describe_wait(self, interface: &str) -> String {
+        format!(
+            "{interface}: attaching native XDP resets the link, so this node waits for its turn, \
+             which comes every {} s (--stagger-attach never attaches at once)",
+            (TURN_LENGTH * self.count).as_secs()
+        )
+    }
+
+    fn measure_time_since_start(self, now: SystemTime) -> Duration {
+        let since_epoch = now.duration_since(SystemTime::UNIX_EPOCH);
+        let shifted = since_epoch.unwrap_or_default() + TURN_LENGTH * (self.count - self.index);
+        let cycle = TURN_LENGTH * self.count;
+        Duration::from_millis((shifted.as_millis() % cycle.as_millis()) as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn up_to_four_nodes_attach_at_least_six_seconds_apart_whenever_they_start() {
+        let names = ["nuc01", "nuc02", "nuc03", "nuc04"];
+        // Without a list of nodes, the names alone decide.
+        for (count, known) in [(2, 2), (3, 3), (4, 4), (4, 0)] {
+            let mut attach_times = Vec::new();
+            for name in &names[..count] {
+                let turn = AttachTurn::assign_to_node(name, &names[..known], true).unwrap();
+                for start in (0..100).map(|step| Duration::from_millis(step * 700)) {
+                    let now = SystemTime::UNIX_EPOCH + start;
+                    let delay = turn.compute_startup_delay(now);
+                    assert!(delay <= Duration::from_secs(38), "{delay:?}");
+                    assert!(turn.measure_time_since_start(now + delay) < ATTACH_WINDOW);
+                    attach_times.push((name, start + delay));
+                }
+            }
+            for (name, time) in &attach_times {
+                let mut others = attach_times.iter().filter(|(other, _)| other != name);
+                assert!(others.all(|(_, other)| other.abs_diff(*time).as_secs() >= 6));
+            }
+        }
+    }
+
+    #[test]
+    fn a_large_cluster_is_divided_evenly() {
+        let names: Vec<String> = (0..100).map(|number| format!("node{number}")).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let mut nodes_per_turn = [0; MAX_TURNS];
+        for name in &names {
+            let turn = AttachTurn::assign_to_node(name, &names, true).unwrap();
+            nodes_per_turn[turn.index as usize] += 1;
+        }
+        assert_eq!(nodes_per_turn, [25; MAX_TURNS]);
+    }
+
+    #[test]
+    fn a_single_node_does_not_wait() {
+        assert_eq!(AttachTurn::assign_to_node("nuc01", &["nuc01"], true), None);
+        assert_eq!(AttachTurn::assign_to_node("nuc01", &[], false), None);
+    }
+}
