@@ -304,6 +304,34 @@ impl ForwarderUnderTest {
         Ok(time - stub_time)
     }
 
+    /// Measures the XDP program with and without its dispatcher, in turns. Returns the first time as
+    /// a percentage of the second, both minus the time of a stub program.
+    pub(crate) fn compare_dispatcher_with_program(
+        &mut self,
+        flows: u32,
+        count: u32,
+    ) -> Result<f64> {
+        let frames = self.client_frames(64, false)?.with_random_flows(flows);
+        let node = self.naru_datapath.as_mut();
+        let node = node.context("the candidate has no BPF program")?;
+        let uplink = self.namespace.uplink_ifindex;
+        let (program, dispatcher) = (node.program_fd(Hook::Xdp)?, node.dispatcher_fd(uplink)?);
+        let stub = self.generator.baseline_program_fd(STUB_TX)?;
+        self.namespace.enter()?;
+        let mut measure = |program| {
+            let generator = &mut self.generator;
+            generator.time_with_bpf_prog_test_run(Hook::Xdp, program, &frames, uplink, count)
+        };
+        let (stub_time, _) = measure(&stub)?;
+        let (program_time, expected_action) = measure(&program)?;
+        let (dispatcher_time, action) = measure(&dispatcher)?;
+        ensure!(
+            action == expected_action,
+            "the dispatcher returned action {action}, expected {expected_action}"
+        );
+        Ok(100.0 * (dispatcher_time - stub_time) / (program_time - stub_time))
+    }
+
     /// Circulates `count` frames through the candidate and checks that they arrive. Returns the
     /// nanoseconds per frame.
     fn time_frames_in_veth_loop(

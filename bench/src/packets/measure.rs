@@ -6,13 +6,15 @@ use lb_common::{Family, ForwardingMode, Hook};
 use super::candidate::{ForwarderUnderTest, TrafficDirection};
 use crate::kind::ForwarderKind;
 
-/// A kind of per-packet measurement. Each yields nanoseconds per packet.
+/// A kind of per-packet measurement. All but one yield nanoseconds per packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PacketTimeMeasurement {
     /// The full packet path for established flows, with the given frame size on the wire in bytes.
     FullPath(TrafficDirection, usize),
     /// Naru's BPF program in isolation, minus the time of a stub program.
     ProgramOnly(Hook, TrafficDirection),
+    /// Naru's XDP program behind its dispatcher, as a percentage of the program alone.
+    Dispatcher,
     /// The full packet path for the first packet of new flows.
     NewFlows,
 }
@@ -34,6 +36,7 @@ impl PacketTimeMeasurement {
         let mut all: Vec<Self> = path(forward).chain(path(reply)).collect();
         all.extend([
             Self::ProgramOnly(Hook::Xdp, forward),
+            Self::Dispatcher,
             Self::ProgramOnly(Hook::Xdp, reply),
             Self::ProgramOnly(Hook::TcIngress, forward),
             Self::ProgramOnly(Hook::TcEgress, reply),
@@ -46,7 +49,7 @@ impl PacketTimeMeasurement {
         match self {
             Self::FullPath(TrafficDirection::Forward, _) | Self::NewFlows => true,
             Self::FullPath(TrafficDirection::Reply, _) => kind.forwards_replies(),
-            Self::ProgramOnly(Hook::Xdp, TrafficDirection::Forward) => {
+            Self::ProgramOnly(Hook::Xdp, TrafficDirection::Forward) | Self::Dispatcher => {
                 matches!(kind, ForwarderKind::Naru(..) | ForwarderKind::NaruNonVip)
             }
             Self::ProgramOnly(Hook::Xdp, TrafficDirection::Reply) => {
@@ -75,6 +78,7 @@ impl PacketTimeMeasurement {
             Self::ProgramOnly(hook, direction) => {
                 candidate.time_bpf_program(hook, direction, flows, packets)
             }
+            Self::Dispatcher => candidate.compare_dispatcher_with_program(flows, packets),
             Self::NewFlows => candidate.time_new_flows(NEW_FLOWS_PER_ROUND),
         }
     }
@@ -89,7 +93,7 @@ impl PacketTimeMeasurement {
             Self::FullPath(TrafficDirection::Reply, size) => {
                 Some(format!("reply-{family}-{size}.svg"))
             }
-            Self::ProgramOnly(..) | Self::NewFlows => None,
+            Self::ProgramOnly(..) | Self::Dispatcher | Self::NewFlows => None,
         }
     }
 
@@ -113,6 +117,9 @@ impl PacketTimeMeasurement {
                 };
                 let towards = towards(direction);
                 format!("The program alone at {hook}, {towards}: {family}")
+            }
+            Self::Dispatcher => {
+                format!("The XDP program with its dispatcher, in % of the program alone: {family}")
             }
             Self::NewFlows => format!("The whole path, first packets of flows: {family}, 64 bytes"),
         }

@@ -149,6 +149,10 @@ fn add_candidate_rows(
         ns_per_packet.get(index)
     };
     let is_full_path = matches!(measurement, PacketTimeMeasurement::FullPath(..));
+    let unit = match measurement {
+        PacketTimeMeasurement::Dispatcher => "percent",
+        _ => "ns",
+    };
     let mut bars = Vec::new();
     for (kind, candidate_times) in kinds
         .iter()
@@ -180,8 +184,8 @@ fn add_candidate_rows(
         let mut row = Row::new(measurement.table_title(family), kind.name())
             .with_cell(format_flow_count(flows), text)
             .with_json_value("flows", flows)
-            .with_json_value("ns", ns)
-            .with_json_value("spread_ns", spread_ns);
+            .with_json_value(unit, ns)
+            .with_json_value(&format!("spread_{unit}"), spread_ns);
         for (baseline, ratio) in baselines {
             if let Some(ratio) = ratio {
                 row = row.with_json_value(&format!("ratio_to_{baseline}"), ratio);

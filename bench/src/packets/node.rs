@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use aya::programs::ProgramFd;
+use aya::programs::{ProgramFd, ProgramInfo};
 use lb_common::{Algorithm, Family, ForwardingMode, Hook, Protocol, maglev};
 use lb_model::{
     DesiredState, DeviceFacts, Endpoint, EndpointCondition, Frontend, NodeFacts, Service,
@@ -97,6 +97,11 @@ impl NaruNode {
     /// Returns the file descriptor of Naru's program for `hook`.
     pub(crate) fn program_fd(&mut self, hook: Hook) -> Result<ProgramFd> {
         Ok(self.datapath.program_fd(hook)?)
+    }
+
+    /// Returns the file descriptor of the XDP dispatcher of the interface `ifindex`.
+    pub(crate) fn dispatcher_fd(&self, ifindex: u32) -> Result<ProgramFd> {
+        Ok(ProgramInfo::from_pin(self.datapath.dispatcher_pin_path(ifindex))?.fd()?)
     }
 }
 
