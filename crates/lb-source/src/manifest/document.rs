@@ -55,6 +55,9 @@ pub(crate) fn parse_document(
     object.parse_by_kind(objects, diagnostics);
 }
 
+/// The label of objects that belong to another service proxy, whatever its value. The watches of the
+/// API server exclude them by a label selector.
+const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 const TEMPLATE_WARNING: &str = "ignored: it is a template; give Naru the rendered YAML, for example from \
                         `helm template`";
 const NOT_AN_OBJECT_WARNING: &str = "ignored: it is not a Kubernetes object";
@@ -110,6 +113,13 @@ impl UntypedObject<'_> {
         let reporter = &mut diagnostics.reporter_for(&origin, &name);
         let group = version.split_once('/').map(|(group, _)| group);
         match (version, kind) {
+            ("v1", "Service" | "Endpoints") | ("discovery.k8s.io/v1", "EndpointSlice")
+                if self.has_label(PROXY_NAME_LABEL) =>
+            {
+                reporter.warn(format!(
+                    "ignored: the label {PROXY_NAME_LABEL} leaves it to another service proxy"
+                ));
+            }
             ("v1", "Service") => objects.services.extend(self.deserialize(reporter)),
             ("v1", "Endpoints") => objects.endpoints.extend(self.deserialize(reporter)),
             ("discovery.k8s.io/v1", "EndpointSlice") => {
@@ -194,6 +204,10 @@ impl UntypedObject<'_> {
         let field = |key: &str| self.json.get("metadata")?.get(key)?.as_str();
         let (namespace, name) = (field("namespace"), field("name"));
         format!("{}/{}", namespace.unwrap_or("default"), name.unwrap_or("?"))
+    }
+
+    fn has_label(&self, name: &str) -> bool {
+        self.json["metadata"]["labels"].get(name).is_some()
     }
 
     /// Returns whether the object has the namespace and name of MetalLB's legacy ConfigMap.
