@@ -27,8 +27,10 @@ pub struct Service {
     pub frontends: BTreeSet<Frontend>,
     /// Frontends on external IPs, which something other than Naru routes to this node.
     pub external_ip_frontends: BTreeSet<Frontend>,
-    /// Frontends on cluster IPs, which only sockets of the node and its pods can reach.
+    /// Frontends on cluster IPs, which the node's processes and its pods can reach.
     pub cluster_ip_frontends: BTreeSet<Frontend>,
+    /// Whether [`Self::cluster_ip_frontends`] also serve packets that a router sends to the node.
+    pub has_routed_cluster_ips: bool,
     /// The node port, which adds a frontend on each of the node's addresses.
     pub node_port: Option<NodePort>,
     /// The algorithm that selects a backend for a new flow.
@@ -139,6 +141,16 @@ impl DesiredState {
             }
         }
     }
+
+    /// Makes all cluster IPs serve packets that a router sends to the node.
+    pub fn enable_routed_cluster_ips(&mut self) {
+        self.services.update_where(
+            |_, service| {
+                !service.has_routed_cluster_ips && !service.cluster_ip_frontends.is_empty()
+            },
+            |_, service| service.has_routed_cluster_ips = true,
+        );
+    }
 }
 
 impl Service {
@@ -163,6 +175,7 @@ impl Service {
             frontends,
             external_ip_frontends,
             cluster_ip_frontends,
+            has_routed_cluster_ips,
             node_port,
             algorithm,
             maglev_slots,
@@ -182,6 +195,7 @@ impl Service {
             && *frontends == other.frontends
             && *external_ip_frontends == other.external_ip_frontends
             && *cluster_ip_frontends == other.cluster_ip_frontends
+            && *has_routed_cluster_ips == other.has_routed_cluster_ips
             && *node_port == other.node_port
             && *algorithm == other.algorithm
             && *maglev_slots == other.maglev_slots
@@ -201,6 +215,21 @@ impl Service {
     pub fn frontends_except_node_port(&self) -> impl Iterator<Item = &Frontend> {
         let packet_frontends = self.frontends.union(&self.external_ip_frontends);
         packet_frontends.chain(&self.cluster_ip_frontends)
+    }
+
+    /// Returns the frontends on cluster IPs that serve packets from outside the node. A cluster IP
+    /// that the service also has as a load balancer address or an external IP is served as that.
+    pub fn routed_cluster_ip_frontends(&self) -> impl Iterator<Item = &Frontend> {
+        self.cluster_ip_frontends.iter().filter(|frontend| {
+            self.has_routed_cluster_ips
+                && !self.frontends.contains(frontend)
+                && !self.external_ip_frontends.contains(frontend)
+        })
+    }
+
+    /// Returns whether `frontend` is one of [`Self::routed_cluster_ip_frontends`].
+    pub fn is_routed_cluster_ip(&self, frontend: &Frontend) -> bool {
+        self.routed_cluster_ip_frontends().contains(frontend)
     }
 
     /// Returns each endpoint that differs between the two services, as (address, endpoint in
@@ -244,10 +273,11 @@ impl Service {
     }
 
     /// Whether packets from outside the node can reach the service, through a load balancer
-    /// address, an external IP or a node port.
+    /// address, an external IP, a node port or a routed cluster IP.
     pub fn is_externally_reachable(&self) -> bool {
         !(self.frontends.is_empty() && self.external_ip_frontends.is_empty())
             || self.node_port_unless_left_to_kube_proxy().is_some()
+            || self.routed_cluster_ip_frontends().next().is_some()
     }
 
     /// Returns the service's node port, unless kube-proxy serves it.
@@ -265,6 +295,7 @@ impl Default for Service {
             frontends: BTreeSet::new(),
             external_ip_frontends: BTreeSet::new(),
             cluster_ip_frontends: BTreeSet::new(),
+            has_routed_cluster_ips: false,
             node_port: None,
             algorithm: Algorithm::default(),
             maglev_slots: maglev::DEFAULT_SLOTS,

@@ -11,6 +11,10 @@ imagePullSecrets: []
 # where neither kube-proxy nor another replacement runs.
 replaceKubeProxy: auto
 
+# Whether Naru also serves cluster IPs for packets that a router sends to a node. Every host that can
+# route packets to a node then reaches all Services (docs/forwarding.md).
+routedClusterIPs: false
+
 # The API server's own address. Needed only for a first start without kube-proxy, if the API server
 # has an unusual port (docs/kube-proxy.md).
 apiServer:

@@ -554,7 +554,7 @@ pub fn store_flow(headers: &Headers, scratch: &Scratch) -> Result<(), Verdict> {
 }
 
 /// Returns whether the packet can be forwarded by DSR to the backend's node. Packets for node ports
-/// cannot, because that node does not know this node's node ports and would route them back. Nor
+/// and cluster IPs cannot, because that node may not serve them and would route them back. Nor
 /// can packets that came from that node.
 #[inline(always)]
 fn may_use_dsr(
@@ -563,7 +563,9 @@ fn may_use_dsr(
     backend: &Backend,
     scratch: &mut Scratch,
 ) -> Result<bool, Verdict> {
+    let roles = scratch.classification.dst_address_roles;
     Ok(scratch.classification.node_port == NodePortState::NONE
+        && !roles.contains(AddressRoles::CLUSTER_IP)
         && !is_from_backend_node(ctx, headers, backend, scratch)?)
 }
 

@@ -102,6 +102,8 @@ pub struct Options {
     pub node_port_networks: Vec<IpNet>,
     /// External IPs are served only within these networks. If empty, all are served.
     pub allowed_external_ips: Vec<IpNet>,
+    /// Whether cluster IPs are also served for packets that a router sends to this node.
+    pub serve_routed_cluster_ips: bool,
     /// Whether this node announces VIPs, which on the LAN means answering ARP and NDP for them.
     pub announce_vips: bool,
     /// Whether to probe the LAN for another host that uses a VIP before claiming that VIP.

@@ -116,6 +116,10 @@ pub(super) struct Args {
     /// and all other frontends. Use /sys/fs/cgroup for all processes, also with hybrid cgroups
     #[arg(long, value_name = "DIR")]
     cgroup: Option<PathBuf>,
+    /// Also serve cluster IPs for packets that a router sends to this node, as kube-proxy does.
+    /// Every host that can route packets to the node then reaches all Services
+    #[arg(long, requires = "cgroup")]
+    routed_cluster_ips: bool,
     /// This node's name in Kubernetes [default: the host's name]
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
@@ -305,6 +309,7 @@ impl Args {
             run_dir: dirs.run_dir().to_owned(),
             node_port_networks: self.node_port_addresses,
             allowed_external_ips: self.allowed_external_ips,
+            serve_routed_cluster_ips: self.routed_cluster_ips,
             announce_vips: !self.no_announce,
             detect_address_conflicts: !self.no_conflict_detection,
             metrics_address: self.metrics,

@@ -127,6 +127,9 @@ fn helm_chart_and_kustomize_render_the_same_objects() {
     let replacing_kube_proxy = env.render_chart("replaceKubeProxy: true");
     assert!(replacing_kube_proxy.contains("--replace-kube-proxy=true"));
 
+    let routed = env.render_chart("routedClusterIPs: true");
+    assert!(routed.contains("--routed-cluster-ips"));
+
     assert_helm_values_are_applied(&env, &env.parse_objects(&customized));
     assert_naru_check_accepts(&env, &[("chart", &chart), ("kustomized", &plain)]);
 }

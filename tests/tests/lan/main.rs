@@ -65,6 +65,7 @@ mod port_collisions;
 mod problems;
 mod remedies;
 mod reply_path;
+mod routed_cluster_ips;
 mod self_test;
 mod shared_resources;
 mod sharing;

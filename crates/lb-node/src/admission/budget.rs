@@ -104,6 +104,7 @@ impl Demand {
                 .map_or(0, |node_port| node_port.families.len());
             let external = port.frontends.len()
                 + port.external_ip_frontends.len()
+                + port.routed_cluster_ip_frontends().count()
                 + node_ports * ADDRESSES_PER_NODE_PORT;
             add(Resource::ExternalFrontends, external);
             add(

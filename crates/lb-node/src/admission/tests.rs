@@ -211,6 +211,30 @@ fn full_maps_refuse_the_newest_large_service_and_leave_room_for_small_and_older_
 }
 
 #[test]
+fn routed_cluster_ips_count_as_frontends_for_packets() {
+    let mut state = DesiredState::default();
+    for age in 0..8 {
+        add_service(&mut state, age, (4_000, 0), &Service::default());
+    }
+    state.services.update_where(
+        |_, _| true,
+        |_, port| {
+            let ip = [10, 96, 0, port.age_rank() as u8];
+            let frontends = port.frontends.iter();
+            port.cluster_ip_frontends = frontends
+                .map(|frontend| tcp_frontend(ip, frontend.addr.port()))
+                .collect();
+        },
+    );
+    assert!(list_refused_names(&Admission::new(&state, &[])).is_empty());
+    state.enable_routed_cluster_ips();
+    assert_eq!(
+        list_refused_names(&Admission::new(&state, &[])),
+        [format_owner(7)]
+    );
+}
+
+#[test]
 fn backends_that_services_share_are_counted_once() {
     let mut state = DesiredState::default();
     add_service(&mut state, 0, (1, 30_000), &Service::default());

@@ -202,9 +202,13 @@ fn compile_full<'a>(
         }
         let has_source_ranges = is_load_balancer_frontend
             && source_ranges(service, variant_key.family).next().is_some();
+        // Only the slow path keeps a cluster IP from using DSR. The flag for replies selects it.
+        let needs_slow_path = service.remote_forwarding_mode == ForwardingMode::Dsr
+            && service.is_routed_cluster_ip(&frontend);
         image.frontends.insert(
             frontend_key(&frontend),
-            FrontendMapValue::new(index, has_source_ranges),
+            FrontendMapValue::new(index, has_source_ranges)
+                .with_receives_snat_or_host_replies(needs_slow_path),
         );
     }
     stateless_rev_nat::flag_backends_with_stateless_rev_nat(&mut image);
@@ -218,7 +222,7 @@ fn compile_full<'a>(
         image
             .service_names
             .insert(service_indices[variant_key], variant.name.clone());
-        if !variant.external_frontends.is_empty() {
+        if variant.frontends_with_external_policy().next().is_some() {
             let ranges = source_ranges(variant.service, variant_key.family);
             let networks =
                 ranges.map(|&net| SourceRangeKey::new(service_indices[variant_key], net));
@@ -243,6 +247,7 @@ fn compile_full<'a>(
         let has_backend = !image.lookup_table_by_service[&service_indices[variant_key]].is_empty();
         flag_load_balancer_addresses(&mut addresses, variant, has_backend);
         flag_vips_as_snat_sources(&mut addresses, variant, live_state);
+        flag_routed_cluster_ips(&mut addresses, variant.service);
     }
     image.addresses = reorder_to_fill_btree_nodes(addresses).collect();
     let frontends = image.frontends.iter().map(|(frontend, entry)| {
@@ -253,10 +258,10 @@ fn compile_full<'a>(
                 || usage.contains(AddressRoles::VIP_SNAT_REPLIES)
                     && frontend.port.get() >= SnatSource::FIRST_VIP_PORT
         });
-        (
-            *frontend,
-            entry.with_receives_snat_or_host_replies(is_source_address),
-        )
+        match is_source_address {
+            true => (*frontend, entry.with_receives_snat_or_host_replies(true)),
+            false => (*frontend, *entry),
+        }
     });
     image.frontends = reorder_to_fill_btree_nodes(frontends).collect();
     image.devices = build_device_map(node_facts);
@@ -483,6 +488,15 @@ fn flag_vips_as_snat_sources(
         let live_roles = live_state.addresses.get(&addr);
         if live_roles.is_some_and(|roles| roles.contains(AddressRoles::VIP_SNAT_REPLIES)) {
             *roles = roles.with(AddressRoles::VIP_SNAT_REPLIES);
+        }
+    }
+}
+
+/// Marks the cluster IPs of a service that serve packets from outside the node.
+fn flag_routed_cluster_ips(addresses: &mut BTreeMap<Addr, AddressRoles>, service: &Service) {
+    for frontend in service.routed_cluster_ip_frontends() {
+        if let Some(roles) = addresses.get_mut(&frontend.addr.ip().into()) {
+            *roles = roles.with(AddressRoles::CLUSTER_IP);
         }
     }
 }

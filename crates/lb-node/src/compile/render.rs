@@ -144,6 +144,7 @@ fn format_address_flags(flags: AddressRoles) -> String {
         (AddressRoles::VIP, " vip"),
         (AddressRoles::HOST, " host"),
         (AddressRoles::EXTERNAL_IP, " external-ip"),
+        (AddressRoles::CLUSTER_IP, " cluster-ip"),
         (AddressRoles::SNAT, " snat"),
         (AddressRoles::VIP_SNAT, " vip-snat"),
         (AddressRoles::LOCAL_BACKEND, " local-backend"),

@@ -44,7 +44,7 @@ pub(super) struct RevNatInputs<'a> {
 /// A backend keeps its target as long as that frontend exists, even after the backend has left the
 /// frontend's service, because existing flows rely on it. A new target is the first frontend of a
 /// service that can work without flow entries. Load balancer addresses come first, then external
-/// IPs, then node ports.
+/// IPs, then node ports. A routed cluster IP is never chosen, so its flows have entries.
 pub(super) fn build_rev_nat_map_entries(
     inputs: &RevNatInputs<'_>,
 ) -> OrdMap<Frontend, StatelessRevNat> {
@@ -149,7 +149,7 @@ impl RevNatInputs<'_> {
             let is_external_ip = variant.service.external_ip_frontends.contains(frontend);
             (!is_load_balancer, !is_external_ip, **frontend)
         };
-        let first = variant.external_frontends.iter().min_by_key(rank)?;
+        let first = variant.frontends_with_external_policy().min_by_key(rank)?;
         Some((*first, *self.service_indices.get(variant_key)?))
     }
 

@@ -1,10 +1,9 @@
 //! Splits services into variants. A variant has its own slot table and consists of the frontends of
 //! one family and one traffic policy, with the endpoints of that family.
 //!
-//! Packets from outside follow the external traffic policy. Sockets of the node and its pods follow
-//! the internal policy for cluster IPs. Through any other frontend they reach all endpoints,
-//! because the external policy does not apply to them. A service therefore has at most two slot
-//! tables per family.
+//! Cluster IPs follow the internal traffic policy. At any other frontend, packets from outside follow
+//! the external policy, and sockets of the node and its pods reach all endpoints. A service
+//! therefore has at most two slot tables per family.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -155,6 +154,10 @@ fn map_external_frontends_to_services(
         for &frontend in service.frontends.union(&service.external_ip_frontends) {
             assign(&mut owners, frontend, position, service)?;
         }
+        for &frontend in service.routed_cluster_ip_frontends() {
+            let policy = service.internal_policy;
+            assign_frontend_to_service(&mut owners, frontend, (services, position), policy)?;
+        }
     }
     // A node port loses against a load balancer address, as with kube-proxy. It wins against
     // another service's external IP, because any user can choose that.
@@ -299,7 +302,10 @@ fn build_service_variant<'a>(
 /// Returns whether `frontend` is the service's node port and, if so, whether Naru serves it or only
 /// forwards its existing flows because kube-proxy has taken it over.
 pub(super) fn node_port_state_of_frontend(service: &Service, frontend: &Frontend) -> NodePortState {
-    if service.frontends.contains(frontend) || service.external_ip_frontends.contains(frontend) {
+    if service.frontends.contains(frontend)
+        || service.external_ip_frontends.contains(frontend)
+        || service.is_routed_cluster_ip(frontend)
+    {
         NodePortState::NONE
     } else if service.node_port_unless_left_to_kube_proxy().is_some() {
         NodePortState::SERVED
@@ -325,6 +331,13 @@ fn node_port_frontends<'a>(
 }
 
 impl ServiceVariant<'_> {
+    /// Returns the frontends for packets from outside that the external traffic policy applies to:
+    /// all except routed cluster IPs.
+    pub(super) fn frontends_with_external_policy(&self) -> impl Iterator<Item = &Frontend> {
+        let frontends = self.external_frontends.iter();
+        frontends.filter(|frontend| !self.service.is_routed_cluster_ip(frontend))
+    }
+
     /// Returns the endpoints that the traffic policy and topology hints allow to receive new flows.
     pub(super) fn eligible_endpoints(&self) -> impl Iterator<Item = &ResolvedEndpoint<'_>> {
         let endpoints = self.endpoints.iter();
@@ -365,7 +378,7 @@ impl ServiceVariant<'_> {
         active: &[&'b ResolvedEndpoint<'b>],
     ) -> Vec<&'b ResolvedEndpoint<'b>> {
         if self.service.remote_forwarding_mode != ForwardingMode::Dsr
-            || self.external_frontends.is_empty()
+            || self.frontends_with_external_policy().next().is_none()
         {
             return Vec::new();
         }

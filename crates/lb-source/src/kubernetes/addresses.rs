@@ -27,7 +27,7 @@ pub(super) struct ServiceAddresses {
     pub(super) external_ips: BTreeSet<IpAddr>,
     /// The subset of `external_ips` that another load balancer has assigned.
     pub(super) foreign_ips: BTreeSet<IpAddr>,
-    /// `spec.clusterIPs`, which are served only to sockets on this node and in its pods.
+    /// `spec.clusterIPs`, unless they are left to kube-proxy.
     pub(super) cluster_ips: BTreeSet<IpAddr>,
     /// Whether Naru serves the node ports listed in the spec.
     pub(super) serves_node_ports: bool,

@@ -48,6 +48,9 @@ spec:
             - --cgroup=/host/cgroup
             - --replace-kube-proxy={{ .Values.replaceKubeProxy | default false }}
             - --daemonset={{ .Release.Namespace }}/naru-agent
+            {{- if .Values.routedClusterIPs }}
+            - --routed-cluster-ips
+            {{- end }}
             {{- if eq (.Values.defaultMode | default "nat") "dsr" }}
             - --default-mode=dsr
             {{- end }}

@@ -93,6 +93,12 @@ impl AddressAssigner {
             return;
         };
         let defaults = self.select_service_defaults(options.service_defaults, gossip);
+        let apply_options = |desired: &mut DesiredState| {
+            desired.apply_service_defaults(defaults);
+            if options.serve_routed_cluster_ips {
+                desired.enable_routed_cluster_ips();
+            }
+        };
         let merged_ledger = gossip.merge_local_and_peer_allocations(&persisted.address_allocations);
         let allocator = gossip.select_address_allocator(&gossip.membership_view, source_state);
         let has_sole_allocator = matches!(
@@ -105,9 +111,7 @@ impl AddressAssigner {
             && assignment.ledger == merged_ledger
             && assignment.try_update_endpoints(previous_input, desired_with_network_facts)
         {
-            assignment
-                .desired_with_addresses
-                .apply_service_defaults(defaults);
+            apply_options(&mut assignment.desired_with_addresses);
             previous_input.clone_from(desired_with_network_facts);
             self.admit_services();
             return;
@@ -119,9 +123,7 @@ impl AddressAssigner {
         for change in &assignment.changes {
             tracing::info!("{change}");
         }
-        assignment
-            .desired_with_addresses
-            .apply_service_defaults(defaults);
+        apply_options(&mut assignment.desired_with_addresses);
         let previous = self.latest_assignment.take().unwrap_or_default();
         for (interface, prefixes) in &desired_with_network_facts.dynamic_addresses.ipv6_prefixes {
             if previous

@@ -109,7 +109,7 @@ fn arbitrary_service(n: u8) -> impl Strategy<Value = Service> {
         };
         with_frontends(n, protocol, extra_frontends, service)
     };
-    (kind, any::<[bool; 2]>(), arbitrary_pods()).prop_map(build_service)
+    (kind, any::<[bool; 3]>(), arbitrary_pods()).prop_map(build_service)
 }
 
 /// Gives `service` the frontends for service number `n`. Each pair of services shares an address,
@@ -117,7 +117,7 @@ fn arbitrary_service(n: u8) -> impl Strategy<Value = Service> {
 fn with_frontends(
     n: u8,
     protocol: Protocol,
-    [cluster, node_port]: [bool; 2],
+    [cluster, routed, node_port]: [bool; 3],
     service: Service,
 ) -> Service {
     let frontend_at = |ip: [u8; 4]| lb_model::Frontend {
@@ -129,6 +129,7 @@ fn with_frontends(
         cluster_ip_frontends: (cluster.then(|| frontend_at([10, 96, 0, n])))
             .into_iter()
             .collect(),
+        has_routed_cluster_ips: routed,
         node_port: node_port.then(|| NodePort {
             port: 30000 + u16::from(n),
             protocol,
@@ -256,7 +257,7 @@ fn endpoint_changes_recompile_only_the_affected_services() {
         let pods = pods
             .iter()
             .map(|&ip| local_pod(ip, EndpointCondition::Ready));
-        with_frontends(n, Protocol::Tcp, [true, true], service_with_pods(pods))
+        with_frontends(n, Protocol::Tcp, [true, false, true], service_with_pods(pods))
     };
     let node_facts = test_node_facts(0b111);
     let previous = desired_with_nodes(&[
@@ -342,7 +343,7 @@ fn all_endpoints_of_a_service_are_recompiled_when_one_change_gives_others_new_fl
         with_frontends(
             0,
             Protocol::Tcp,
-            [false, false],
+            [false; 3],
             service_with_pods(pods.into_iter()),
         )
     };

@@ -3,7 +3,10 @@
 use std::net::IpAddr;
 
 use super::*;
-use crate::compile::tests::{desired_from_list, tcp_frontend};
+use crate::compile::{
+    compile,
+    tests::{desired_from_list, tcp_frontend},
+};
 
 fn service_with_policies(
     external_policy: TrafficPolicy,
@@ -89,6 +92,28 @@ fn a_service_has_one_lookup_table_for_each_traffic_policy_in_use() {
             "no sockets are served"
         );
     }
+}
+
+#[test]
+fn a_routed_cluster_ip_adds_no_source_ranges_and_no_table_for_dsr() {
+    let local = Endpoint {
+        node: Some(NodeFacts::default().node_name),
+        ..Endpoint::default()
+    };
+    let mut desired = desired_from_list(&[Service {
+        remote_forwarding_mode: ForwardingMode::Dsr,
+        source_ranges: vec!["203.0.113.0/24".parse().unwrap()],
+        endpoints: [("10.0.0.1:80".parse().unwrap(), local)].into(),
+        ..service_with_policies(TrafficPolicy::Local, TrafficPolicy::Cluster)
+    }]);
+    let count_entries = |desired: &DesiredState| {
+        let image = compile(desired, &test_node_facts(true), &LiveMapState::default()).unwrap();
+        let tables = image.lookup_table_by_service.len();
+        (image.frontends.len(), image.source_ranges.len(), tables)
+    };
+    assert_eq!(count_entries(&desired), (1, 1, 3));
+    desired.enable_routed_cluster_ips();
+    assert_eq!(count_entries(&desired), (2, 1, 3));
 }
 
 #[test]
