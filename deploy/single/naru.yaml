@@ -161,8 +161,6 @@ spec:
     spec:
       serviceAccountName: naru-agent
       hostNetwork: true
-      # To find kube-proxy's process, and the network namespaces of pods.
-      hostPID: true
       priorityClassName: system-node-critical
       tolerations:
         - operator: Exists
@@ -195,8 +193,7 @@ spec:
             seLinuxOptions: {type: spc_t, level: s0}
             capabilities:
               drop: [ALL]
-              # The last two are needed to close connected UDP sockets of pods whose backend is gone.
-              add: [BPF, PERFMON, NET_ADMIN, NET_RAW, SYS_ADMIN, SYS_PTRACE]
+              add: [BPF, PERFMON, NET_ADMIN, NET_RAW]
           resources:
             # The BPF maps are charged to the pod too: about 193 MiB, plus 0.4 MB per possible CPU.
             requests: {cpu: 50m, memory: 256Mi}

@@ -18,8 +18,6 @@ for authority in "${authorities[@]}"; do
     [[ ! -f $authority ]] || break
 done
 
-install -D -m 0644 /usr/share/doc/naru/examples/sockets.conf \
-    /etc/systemd/system/naru.service.d/sockets.conf
 install -m 0755 "$PROVISION/follow-cluster.sh" /usr/local/bin/naru-follow-cluster
 install -d -m 0700 /etc/naru/cluster
 (umask 077 && cat >/etc/naru/cluster/kubeconfig) <<END

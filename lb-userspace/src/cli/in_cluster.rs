@@ -78,6 +78,7 @@ pub(super) async fn run_agent(
         name: options.node_name.clone(),
         state_dir: options.state_dir.clone(),
         cgroup: options.socket_lb_cgroup.clone().unwrap_or_else(root_cgroup),
+        pin_dir: pin_dir.clone(),
         agent_listen_ports: bound.map(SocketAddr::port).collect(),
         naru_bpf_programs_attached: datapath::has_pinned_links(&pin_dir),
     };

@@ -16,7 +16,7 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::Pod;
-use kube::{Api, ResourceExt, api::ListParams};
+use kube::{Api, Client, ResourceExt, api::ListParams};
 use lb_source::{
     cluster::{KubeSource, format_kube_error},
     state_file,
@@ -41,6 +41,12 @@ const DETECTION_INTERVAL: Duration = Duration::from_secs(1);
 /// running.
 const POD_LIST_INTERVAL: Duration = Duration::from_secs(3);
 const API_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for the API server's version. It is short, because the request delays each check until
+/// one succeeds.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The labels that may name kube-proxy's Pod. kubeadm sets the first, and distributions with static
+/// Pods set the second.
+const POD_NAME_LABELS: [&str; 4] = ["k8s-app", "component", "app", "app.kubernetes.io/name"];
 
 /// The values of `--replace-kube-proxy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
@@ -88,6 +94,8 @@ pub(crate) struct ProxyDetectionContext {
     pub(crate) state_dir: PathBuf,
     /// The cgroup2 directory to which another proxy would attach its BPF socket programs.
     pub(crate) cgroup: PathBuf,
+    /// The agent's pin directory, by which its own socket programs are recognized.
+    pub(crate) pin_dir: PathBuf,
     /// The ports that the agent itself binds, which must not be mistaken for kube-proxy's.
     pub(crate) agent_listen_ports: Vec<u16>,
     /// Whether an earlier agent's BPF programs are still attached.
@@ -124,18 +132,21 @@ pub(crate) async fn start_service_proxy_selection(
         cluster.kube_proxy_coexistence = Some(watch::channel(active_proxy != ServiceProxy::Naru).1);
         return watch::channel(describe(active_proxy, reason.to_owned())).1;
     }
+    let stored = state_file::load::<PersistedServiceProxy>(&file).map(|stored| stored.active_proxy);
+    let resumes = node.naru_bpf_programs_attached && stored == Some(ServiceProxy::Naru);
     let mut observer = ServiceProxyObserver {
         detector: Arc::new(Mutex::new(ServiceProxyDetector::new(
             node.cgroup,
+            node.pin_dir,
             node.agent_listen_ports,
+            resumes,
         ))),
         cluster: cluster.clone(),
         node: node.name,
-        pods: None,
+        client: None,
+        is_k3s: None,
         warned_about_rbac: false,
     };
-    let stored = state_file::load::<PersistedServiceProxy>(&file).map(|stored| stored.active_proxy);
-    let resumes = node.naru_bpf_programs_attached && stored == Some(ServiceProxy::Naru);
     let observation = observer.check_for_other_proxy(resumes).await;
     let mut role =
         ServiceProxySelection::at_startup(stored, node.naru_bpf_programs_attached, &observation);
@@ -201,7 +212,9 @@ struct ServiceProxyObserver {
     detector: Arc<Mutex<ServiceProxyDetector>>,
     cluster: KubeSource,
     node: String,
-    pods: Option<Api<Pod>>,
+    client: Option<Client>,
+    /// Whether the cluster is k3s. `None` until the API server has reported its version.
+    is_k3s: Option<bool>,
     warned_about_rbac: bool,
 }
 
@@ -216,7 +229,12 @@ impl ServiceProxyObserver {
             detector.detect(naru_serves)
         });
         match detected.await {
-            Ok(Some(detected_proxy)) => OtherProxyState::Running(detected_proxy),
+            Ok(Some(mut detected)) => {
+                if detected.proxy == ServiceProxy::KubeProxy && self.check_for_k3s().await {
+                    detected.proxy = ServiceProxy::K3s;
+                }
+                OtherProxyState::Running(detected)
+            }
             Ok(None) if naru_serves => OtherProxyState::Absent,
             Ok(None) => {
                 let listed = timeout(API_TIMEOUT, self.find_kube_proxy_pod()).await;
@@ -226,25 +244,40 @@ impl ServiceProxyObserver {
         }
     }
 
-    /// Looks for a kube-proxy Pod on this node. Does not log an unreachable API server, because the
+    /// Returns the API client. Its users do not log an unreachable API server, because the
     /// Kubernetes source does.
-    async fn find_kube_proxy_pod(&mut self) -> OtherProxyState {
-        if self.pods.is_none() {
-            let client = self.cluster.client().await.ok();
-            self.pods = client.map(|client| Api::namespaced(client, "kube-system"));
+    async fn get_client(&mut self) -> Option<Client> {
+        if self.client.is_none() {
+            self.client = self.cluster.client().await.ok();
         }
-        let Some(pods) = &self.pods else {
+        self.client.clone()
+    }
+
+    /// Returns whether the API server has reported a version of k3s, such as `v1.33.4+k3s1`.
+    async fn check_for_k3s(&mut self) -> bool {
+        if self.is_k3s.is_none()
+            && let Some(client) = self.get_client().await
+            && let Ok(Ok(version)) = timeout(VERSION_TIMEOUT, client.apiserver_version()).await
+        {
+            self.is_k3s = Some(version.git_version.contains("k3s"));
+        }
+        self.is_k3s == Some(true)
+    }
+
+    /// Looks for a kube-proxy Pod on this node.
+    async fn find_kube_proxy_pod(&mut self) -> OtherProxyState {
+        let Some(client) = self.get_client().await else {
             return OtherProxyState::Unknown;
         };
+        let pods = Api::<Pod>::namespaced(client, "kube-system");
         let node = &self.node;
         let fields = format!("spec.nodeName={node},status.phase!=Failed,status.phase!=Succeeded");
         let from_cache = ListParams::default().fields(&fields).match_any();
         match pods.list_metadata(&from_cache).await {
             Ok(list) => {
-                // kubeadm sets the label `k8s-app`; distributions with static Pods set `component`.
                 let found = list.items.iter().find(|pod| {
                     let value = |label| pod.labels().get(label).map(String::as_str);
-                    [value("k8s-app"), value("component")].contains(&Some("kube-proxy"))
+                    POD_NAME_LABELS.map(value).contains(&Some("kube-proxy"))
                 });
                 found.map_or(OtherProxyState::Absent, |pod| {
                     OtherProxyState::PodScheduled(pod.name_any())

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 /// The time allowed for a starting proxy to program its rules, if it does not report its first
 /// sync.
 const WARM_UP: Duration = Duration::from_secs(5);
+/// The interface on which kube-router's service proxy puts the cluster IPs. It outlives kube-router.
+pub(super) const KUBE_ROUTER_INTERFACE: &str = "kube-dummy-if";
 
 /// A program that serves cluster IPs and node ports. The serialized names are stored on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,12 +121,16 @@ impl ServiceProxySelection {
                 )
             }
             (active_proxy, OtherProxyState::Running(DetectedProxy { proxy, .. })) => {
-                // Do not mistake k3s for a plain kube-proxy: its process is detected slightly later
-                // than its ports.
+                // Do not mistake k3s for a plain kube-proxy while its API server does not answer.
                 if (active_proxy, *proxy) != (ServiceProxy::K3s, ServiceProxy::KubeProxy) {
                     self.active_proxy = *proxy;
                 }
-                "it runs on this node".to_owned()
+                match proxy {
+                    ServiceProxy::KubeRouter => {
+                        format!("its interface {KUBE_ROUTER_INTERFACE} is on this node")
+                    }
+                    _ => "it runs on this node".to_owned(),
+                }
             }
             (ServiceProxy::Naru, _) => "no other service proxy runs on this node".to_owned(),
             (_, OtherProxyState::PodScheduled(pod)) => {

@@ -3,7 +3,7 @@
 
 use std::{fs, os::unix::fs::symlink};
 
-use lb_node::datapath::CgroupConnectPrograms;
+use lb_node::datapath::has_third_party_connect_programs;
 use naru_lab::AgentOptions;
 
 use crate::{
@@ -22,8 +22,6 @@ fn cgroup_v2_is_found_in_the_unified_subdirectory_of_a_hybrid_hierarchy() {
 
     let status = scene.agent.run_cli_json(&["status"]).unwrap();
     assert!(string_field(&status, "cgroup").ends_with("hybrid/unified"));
-    let mut programs = CgroupConnectPrograms::new(cgroup.path().to_owned());
-    assert_eq!(programs.program_names().unwrap(), ["naru_connect4"]);
     let fixture = CgroupScene { scene, cgroup };
     assert_eq!(
         fixture
@@ -44,13 +42,15 @@ fn a_second_agent_on_the_same_cgroup_is_refused_only_if_it_serves_the_same_addre
         .unwrap_err()
         .to_string();
     assert_contains_all(&refusal, &["another naru agent", cgroup, "--cgroup"]);
-    let mut programs = CgroupConnectPrograms::new(cgroup.into());
-    assert_eq!(programs.program_names().unwrap(), ["naru_connect4"]);
+    let has_other_programs =
+        || has_third_party_connect_programs(fixture.cgroup.path(), scene.agent.pin_dir()).unwrap();
+    assert!(!has_other_programs());
 
     let other_vip = AgentOptions::new(scene::naru_binary())
         .args(["--vip=192.168.56.12:80", "--backend=10.244.2.2:3000"])
         .args(["--max-flows=16384", "--cgroup", cgroup]);
     let second = scene.lab.start_agent("nuc02", other_vip).unwrap();
     assert_contains_all(&second.read_log(), &["another naru agent also serves"]);
+    assert!(has_other_programs());
     assert_eq!(fixture.curl_ten_times(scene.lab.netns(NODE), URL).len(), 10);
 }

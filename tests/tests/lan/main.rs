@@ -62,6 +62,7 @@ mod outage_measurement;
 mod path_probe;
 mod pools;
 mod port_collisions;
+mod privileges;
 mod problems;
 mod remedies;
 mod reply_path;

@@ -14,7 +14,7 @@ use aya::{
 use lb_common::Frontend;
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
-use super::unpin;
+use super::{load::LINKS_DIR, pins::read_pinned_program_id, unpin};
 
 /// Resolves `path` to a cgroup2 directory. On a hybrid host `/sys/fs/cgroup` is a tmpfs with
 /// cgroup2 mounted directly below it, usually at `unified`. Any other path is returned unchanged.
@@ -30,38 +30,19 @@ pub fn find_cgroup2(path: &Path) -> PathBuf {
     found.unwrap_or_else(|| path.to_owned())
 }
 
-/// A cached list of the BPF programs that run when a process in a cgroup calls `connect` on an IPv4
-/// socket.
-#[derive(Debug)]
-pub struct CgroupConnectPrograms {
-    cgroup: PathBuf,
-    ids: Vec<u32>,
-    names: Vec<String>,
-}
-
-impl CgroupConnectPrograms {
-    /// Creates an empty list for the cgroup2 directory `cgroup`. It is filled on first use.
-    pub fn new(cgroup: PathBuf) -> Self {
-        Self {
-            cgroup,
-            ids: Vec::new(),
-            names: Vec::new(),
+/// Returns whether a process in `cgroup` runs a BPF program in `connect` on an IPv4 socket, other than
+/// those of the agent that uses `pin_dir`.
+pub fn has_third_party_connect_programs(cgroup: &Path, pin_dir: &Path) -> io::Result<bool> {
+    let mut ids = unpin::query_connect4_program_ids(&File::open(cgroup)?, true)?;
+    // The directory is missing before the first start. The names of links on interfaces contain `@`.
+    let pins = fs::read_dir(pin_dir.join(LINKS_DIR)).into_iter().flatten();
+    for pin in pins.flatten() {
+        if !pin.file_name().to_string_lossy().contains('@') {
+            let own_id = read_pinned_program_id(&pin.path());
+            ids.retain(|&id| Some(id) != own_id);
         }
     }
-
-    /// Returns the names of the currently attached programs, which the kernel truncates to 15
-    /// bytes. Names are looked up only when the program ids change, because the lookup walks all
-    /// programs on the host.
-    pub fn program_names(&mut self) -> io::Result<&[String]> {
-        let ids = unpin::query_connect4_program_ids(&File::open(&self.cgroup)?, true)?;
-        if ids != self.ids {
-            let programs = find_programs_by_id(&ids).into_iter();
-            let names = programs.filter_map(|program| program.name_as_str().map(str::to_owned));
-            self.names = names.collect();
-            self.ids = ids;
-        }
-        Ok(&self.names)
-    }
+    Ok(!ids.is_empty())
 }
 
 /// Looks up loaded BPF programs by id. Returns nothing without `CAP_SYS_ADMIN`.

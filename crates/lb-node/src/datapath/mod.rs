@@ -62,7 +62,7 @@ use nix::fcntl::{Flock, FlockArg};
 
 pub use self::{
     attach::{AttachMode, InterfaceAttachment},
-    cgroup::{CgroupConnectPrograms, find_cgroup2},
+    cgroup::{find_cgroup2, has_third_party_connect_programs},
     claims::ArpResponderDeadline,
     diff::MapWriteCounts,
     drain_window::DrainedSlots,

@@ -7,22 +7,17 @@
 
 use std::{io, net::SocketAddr, ptr};
 
-use aya::{
-    maps::{Map, MapData, RingBuf},
-    programs::{SchedClassifier, tc::TcAttachType},
-};
+use aya::maps::{Map, MapData, RingBuf};
 use lb_common::{StackBypassEntry, Tuple, hash, offload};
 use lb_model::format_error_chain;
 use serde::{Deserialize, Serialize};
 use tokio::io::unix::AsyncFd;
 
 use super::{
-    Datapath, DatapathError, Options, Result, maps_dir, mmap_array::MmapArray, tc::TcMechanism,
+    Datapath, DatapathError, Options, Result, maps_dir, mmap_array::MmapArray,
+    pod_veths::VETH_PROGRAMS, tc::TcMechanism,
 };
 use crate::net;
-
-/// The prefix of the names of all of Naru's BPF programs.
-const PROGRAM_NAME_PREFIX: &str = "naru_";
 
 /// Selects whether packets to and from local pods may bypass the kernel's network stack.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -65,7 +60,7 @@ impl Datapath {
 
     /// Returns whether other software has TCX programs on a pod's veth.
     pub fn has_foreign_tcx_programs(&self, veth: &net::Link) -> bool {
-        has_third_party_tcx_programs(&veth.name)
+        self.has_third_party_tcx_programs(veth.index, &VETH_PROGRAMS)
     }
 
     /// Returns whether packets bypass the stack even on pod veths that have a qdisc or other
@@ -103,23 +98,6 @@ impl Datapath {
                 .get(0),
         }))
     }
-}
-
-/// Returns whether other software has TCX programs on an interface. Also returns true if the
-/// interface no longer exists.
-fn has_third_party_tcx_programs(interface: &str) -> bool {
-    [TcAttachType::Ingress, TcAttachType::Egress]
-        .iter()
-        .any(|direction| {
-            let Ok((_, programs)) = SchedClassifier::query_tcx(interface, *direction) else {
-                return true;
-            };
-            let is_naru_program =
-                |name: Option<&str>| name.is_some_and(|name| name.starts_with(PROGRAM_NAME_PREFIX));
-            !programs
-                .iter()
-                .all(|program| is_naru_program(program.name_as_str()))
-        })
 }
 
 impl StackBypassApprover {

@@ -4,7 +4,7 @@ use std::{error::Error, fs, io, path::Path};
 
 use aya::programs::{
     ProgramError,
-    links::{LinkError, PinnedLink},
+    links::{FdLink, LinkError, PinnedLink},
 };
 use nix::errno::Errno;
 
@@ -28,6 +28,13 @@ pub(super) fn open_pinned_link(path: &Path) -> Result<Option<PinnedLink>, LinkEr
         }
         Err(error) => Err(error),
     }
+}
+
+/// Returns the id of the program behind the link pinned at `path`, or `None` if no link can be opened
+/// there. Unlike opening a program by its id, this does not need `CAP_SYS_ADMIN`.
+pub(super) fn read_pinned_program_id(path: &Path) -> Option<u32> {
+    let link = FdLink::from(open_pinned_link(path).ok()??);
+    Some(link.info().ok()?.program_id())
 }
 
 /// Returns whether `error` means that a link's interface no longer exists (`ENOLINK`).

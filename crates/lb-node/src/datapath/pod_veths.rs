@@ -26,7 +26,7 @@ use super::{
 use crate::net;
 
 /// The programs for a veth, in attach order. Reverse NAT must work before the first DNAT.
-const VETH_PROGRAMS: [(&str, TcAttachType); 2] = [
+pub(super) const VETH_PROGRAMS: [(&str, TcAttachType); 2] = [
     (TC_TO_POD, TcAttachType::Egress),
     (TC_FROM_POD, TcAttachType::Ingress),
 ];

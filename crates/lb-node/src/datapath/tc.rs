@@ -16,7 +16,7 @@ use super::{
     clsact::{self, FILTER_PIN_SUFFIX},
     features,
     load::{TC_EGRESS, TC_EGRESS_L3, TC_INGRESS, TC_INGRESS_L3, find_program, load_error},
-    pins::{device_is_gone, open_pinned_link, remove_pin},
+    pins::{device_is_gone, open_pinned_link, read_pinned_program_id, remove_pin},
     unpin,
 };
 
@@ -100,6 +100,23 @@ impl Datapath {
             unpin::detach_and_remove(&other_kind_pin)?;
         }
         Ok(kind)
+    }
+
+    /// Returns whether an interface has TCX programs other than those of Naru's links for
+    /// `own_programs`, in the directions of these. Also returns true if the interface no longer exists.
+    pub(super) fn has_third_party_tcx_programs(
+        &self,
+        ifindex: u32,
+        own_programs: &[(&str, TcAttachType)],
+    ) -> bool {
+        let own_ids: Vec<u32> = own_programs
+            .iter()
+            .filter_map(|(name, _)| read_pinned_program_id(&self.link_pin_path(name, ifindex)))
+            .collect();
+        !own_programs.iter().all(|&(_, direction)| {
+            unpin::query_tcx_program_ids(ifindex, direction)
+                .is_ok_and(|ids| ids.iter().all(|id| own_ids.contains(id)))
+        })
     }
 
     /// Returns the pin path of a TC program's TCX link or clsact filter.

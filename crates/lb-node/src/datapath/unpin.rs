@@ -2,7 +2,7 @@
 //!
 //! The kernel detaches a link only some time after its last pin is removed. Until then, packets
 //! still run through the program and the hook stays occupied. `BPF_LINK_DETACH` (Linux 5.9) avoids
-//! that delay. This module also lists a cgroup's socket programs with `BPF_PROG_QUERY`.
+//! that delay. This module also lists attached programs with `BPF_PROG_QUERY`.
 #![allow(unsafe_code, reason = "system calls")]
 
 use std::{
@@ -15,6 +15,7 @@ use std::{
     path::Path,
 };
 
+use aya::programs::tc::TcAttachType;
 use nix::libc;
 
 use super::{DatapathError, Result, clsact};
@@ -28,13 +29,17 @@ const LINK_DETACH: libc::c_int = 34;
 const PROG_QUERY: libc::c_int = 16;
 /// The attach type `BPF_CGROUP_INET4_CONNECT`.
 const INET4_CONNECT: u32 = 10;
+/// The attach type `BPF_TCX_INGRESS`.
+const TCX_INGRESS: u32 = 46;
+/// The attach type `BPF_TCX_EGRESS`.
+const TCX_EGRESS: u32 = 47;
 
 /// The part of `union bpf_attr` for [`PROG_QUERY`]. Newer kernels also write the fields after
 /// `prog_cnt`.
 #[repr(C)]
 #[derive(Default)]
 struct ProgQueryAttr {
-    target_fd: u32,
+    target_fd_or_ifindex: u32,
     attach_type: u32,
     query_flags: u32,
     attach_flags: u32,
@@ -80,12 +85,25 @@ pub(super) fn query_connect4_program_ids(
     cgroup: &fs::File,
     inherited: bool,
 ) -> io::Result<Vec<u32>> {
+    // The flag 1 is BPF_F_QUERY_EFFECTIVE.
+    query_program_ids(cgroup.as_raw_fd() as u32, INET4_CONNECT, inherited.into())
+}
+
+/// Returns the ids of the TCX programs of an interface in one direction.
+pub(super) fn query_tcx_program_ids(ifindex: u32, direction: TcAttachType) -> io::Result<Vec<u32>> {
+    let attach_type = match direction {
+        TcAttachType::Ingress => TCX_INGRESS,
+        _ => TCX_EGRESS,
+    };
+    query_program_ids(ifindex, attach_type, 0)
+}
+
+fn query_program_ids(target: u32, attach_type: u32, query_flags: u32) -> io::Result<Vec<u32>> {
     let mut ids = vec![0_u32; 256];
     let mut query = ProgQueryAttr {
-        target_fd: cgroup.as_raw_fd() as u32,
-        attach_type: INET4_CONNECT,
-        // BPF_F_QUERY_EFFECTIVE
-        query_flags: inherited.into(),
+        target_fd_or_ifindex: target,
+        attach_type,
+        query_flags,
         prog_ids: ids.as_mut_ptr() as u64,
         prog_cnt: ids.len() as u32,
         ..ProgQueryAttr::default()

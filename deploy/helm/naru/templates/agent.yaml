@@ -21,8 +21,6 @@ spec:
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
       hostNetwork: true
-      # To find kube-proxy's process, and the network namespaces of pods.
-      hostPID: true
       priorityClassName: system-node-critical
       {{- with .Values.agent.nodeSelector }}
       nodeSelector: {{- toYaml . | nindent 8 }}
@@ -89,8 +87,7 @@ spec:
             seLinuxOptions: {type: spc_t, level: s0}
             capabilities:
               drop: [ALL]
-              # The last two are needed to close connected UDP sockets of pods whose backend is gone.
-              add: [BPF, PERFMON, NET_ADMIN, NET_RAW, SYS_ADMIN, SYS_PTRACE]
+              add: [BPF, PERFMON, NET_ADMIN, NET_RAW]
           resources: {{- toYaml .Values.agent.resources | nindent 12 }}
           volumeMounts:
             - {name: bpf, mountPath: /sys/fs/bpf}
