@@ -27,6 +27,8 @@ pub struct Service {
     pub frontends: BTreeSet<Frontend>,
     /// Frontends on external IPs, which something other than Naru routes to this node.
     pub external_ip_frontends: BTreeSet<Frontend>,
+    /// The external IPs that another load balancer has assigned to the service.
+    pub foreign_load_balancer_ips: BTreeSet<IpAddr>,
     /// Frontends on cluster IPs, which the node's processes and its pods can reach.
     pub cluster_ip_frontends: BTreeSet<Frontend>,
     /// Whether [`Self::cluster_ip_frontends`] also serve packets that a router sends to the node.
@@ -58,7 +60,8 @@ pub struct Service {
     /// The session affinity timeout: how long an idle client stays bound to its backend. `None`
     /// disables session affinity.
     pub affinity_timeout: Option<Duration>,
-    /// The client networks that may use [`Self::frontends`], sorted. Empty allows all clients.
+    /// The client networks that may use [`Self::frontends`] and
+    /// [`Self::foreign_load_balancer_ips`], sorted. Empty allows all clients.
     pub source_ranges: Vec<IpNet>,
     /// The active health check for the endpoints, if one is configured.
     pub health_check: Option<HealthCheck>,
@@ -174,6 +177,7 @@ impl Service {
             created_at,
             frontends,
             external_ip_frontends,
+            foreign_load_balancer_ips,
             cluster_ip_frontends,
             has_routed_cluster_ips,
             node_port,
@@ -194,6 +198,7 @@ impl Service {
         *created_at == other.created_at
             && *frontends == other.frontends
             && *external_ip_frontends == other.external_ip_frontends
+            && *foreign_load_balancer_ips == other.foreign_load_balancer_ips
             && *cluster_ip_frontends == other.cluster_ip_frontends
             && *has_routed_cluster_ips == other.has_routed_cluster_ips
             && *node_port == other.node_port
@@ -294,6 +299,7 @@ impl Default for Service {
             created_at: None,
             frontends: BTreeSet::new(),
             external_ip_frontends: BTreeSet::new(),
+            foreign_load_balancer_ips: BTreeSet::new(),
             cluster_ip_frontends: BTreeSet::new(),
             has_routed_cluster_ips: false,
             node_port: None,

@@ -195,7 +195,9 @@ fn compile_full<'a>(
         );
         // As with kube-proxy, source ranges apply only to load balancer addresses, and only the
         // ranges of the same family count.
-        let is_load_balancer_frontend = service.frontends.contains(&frontend);
+        let is_load_balancer_frontend = service.frontends.contains(&frontend)
+            || service.external_ip_frontends.contains(&frontend)
+                && (service.foreign_load_balancer_ips).contains(&frontend.addr.ip());
         let node_port = variants::node_port_state_of_frontend(service, &frontend);
         if node_port != NodePortState::NONE {
             image.node_ports.insert(frontend_key(&frontend), node_port);

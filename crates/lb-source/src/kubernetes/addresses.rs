@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use lb_common::Family;
 use lb_model::AddressRequest;
 
-use super::{LOAD_BALANCER_CLASS, TranslateOptions, address_request, input::ParsedPort, policies};
+use super::{LOAD_BALANCER_CLASS, TranslateOptions, address_request, input::ParsedPort};
 use crate::{ObjectDiagnostics, rules};
 
 /// The `clusterIP` value of a headless Service, whose clients find the endpoints through DNS.
@@ -122,9 +122,7 @@ pub(super) fn parse_addresses(
             addresses.serves_node_ports = true;
             if options.coexists_with_kube_proxy {
                 external = &[];
-            } else if !policies::has_source_ranges(service, spec) {
-                // Naru enforces source ranges only on addresses that it allocates, so it does not
-                // serve these if ranges are set.
+            } else {
                 addresses.external_ips = address_request::ingress_ips_with_vip_mode(service);
                 addresses.foreign_ips.clone_from(&addresses.external_ips);
             }

@@ -79,15 +79,6 @@ pub(crate) fn has_valid_source_ranges(service: &WithOrigin<Service>) -> bool {
     diagnostics.problems.is_empty()
 }
 
-/// Returns whether the Service restricts its clients with source ranges, in the spec or by
-/// annotation.
-pub(super) fn has_source_ranges(service: &Service, spec: &ServiceSpec) -> bool {
-    let annotations = service.metadata.annotations.as_ref();
-    let annotated = annotations.is_some_and(|all| all.contains_key(SOURCE_RANGES_ANNOTATION));
-    let ranges = spec.load_balancer_source_ranges.as_deref();
-    annotated || !ranges.unwrap_or_default().is_empty()
-}
-
 /// Parses the client networks that may use the load balancer IPs. An empty list allows all clients.
 fn parse_source_ranges(
     service: &Service,

@@ -57,6 +57,7 @@ pub(super) fn translate_service(
     template.health_check_node_port = template
         .health_check_node_port
         .filter(|_| !options.coexists_with_kube_proxy);
+    template.foreign_load_balancer_ips = addresses.foreign_ips.clone();
 
     let ports = spec.ports.as_deref().unwrap_or_default();
     if ports.is_empty() {

@@ -5,6 +5,7 @@ metadata: {name: diameter}
 spec:
   type: LoadBalancer
   loadBalancerIP: 192.168.56.11
+  clusterIP: 10.96.0.38
   ports: [{port: 3868, protocol: SCTP, nodePort: 30868}]
 ---
 apiVersion: v1
