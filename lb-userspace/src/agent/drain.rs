@@ -165,7 +165,7 @@ pub(super) fn set_drained_endpoint_weights_to_zero(
 }
 
 /// Returns the addresses of the backends that `target` matches, and the names of their services in
-/// which every endpoint now has weight 0.
+/// which no endpoint takes new flows now.
 pub(super) fn summarize_drain(
     applied_desired: &DesiredState,
     target: &DrainTarget,
@@ -175,13 +175,7 @@ pub(super) fn summarize_drain(
     for (name, addr, endpoint) in all_endpoints(applied_desired) {
         if target.matches_endpoint(name, addr, endpoint) {
             matched.insert(addr);
-            let service_endpoints = applied_desired.services[name].endpoints.values();
-            services.insert(
-                name,
-                service_endpoints
-                    .map(|endpoint| endpoint.weight)
-                    .all(|weight| weight == 0),
-            );
+            services.insert(name, !applied_desired.services[name].has_usable_endpoint());
         }
     }
     let empty = services.into_iter().filter(|(_, empty)| *empty);

@@ -256,7 +256,13 @@ fn listener_endpoints(
 
 /// Divides each backend's weight among its endpoints, so that the number of endpoints does not
 /// affect the backend's share.
-fn split_backend_weights_over_endpoints(backends: Vec<(u32, Endpoints)>) -> Endpoints {
+fn split_backend_weights_over_endpoints(mut backends: Vec<(u32, Endpoints)>) -> Endpoints {
+    let endpoints = backends
+        .iter_mut()
+        .flat_map(|(_, endpoints)| endpoints.values_mut());
+    for endpoint in endpoints.filter(|endpoint| !endpoint.is_usable()) {
+        endpoint.weight = 0;
+    }
     // A slot table holds endpoints of only one IP family and one condition, so sum each group
     // separately.
     let group =
@@ -276,7 +282,10 @@ fn split_backend_weights_over_endpoints(backends: Vec<(u32, Endpoints)>) -> Endp
         for (addr, endpoint) in endpoints {
             let sum = sums[&group(n, &addr, &endpoint)].max(1);
             let share = u128::from(weight) * u128::from(endpoint.weight) * denominator / sum;
-            shares.entry(addr).or_insert((0, endpoint)).0 += share;
+            let condition = endpoint.condition;
+            let (total, merged) = shares.entry(addr).or_insert((0, endpoint));
+            *total += share;
+            merged.condition = merged.condition.min(condition);
         }
     }
     let share_values = || shares.values().map(|entry| entry.0);

@@ -65,6 +65,24 @@ impl ExcludedNodes {
         self.0.contains_key(node)
     }
 
+    /// Removes the endpoints on excluded nodes that the source reports as not ready, which resets
+    /// their connections. Kubernetes lists the pods of a dead node for as long as its Node exists.
+    /// Call it before health checks mark endpoints as unhealthy.
+    pub(crate) fn remove_unready_endpoints(&self, desired: &mut DesiredState) {
+        if self.0.is_empty() {
+            return;
+        }
+        let is_gone = |endpoint: &Endpoint| {
+            let node = endpoint.node.as_ref();
+            endpoint.condition == EndpointCondition::Unhealthy
+                && node.is_some_and(|node| self.contains(node))
+        };
+        desired.services.update_where(
+            |_, service| service.endpoints.values().any(is_gone),
+            |_, service| service.endpoints.retain(|_, endpoint| !is_gone(endpoint)),
+        );
+    }
+
     /// Marks the endpoints on excluded nodes as unhealthy, so that they get no new flows. A service
     /// that would have no endpoint left keeps them all, because this node may be wrong.
     pub(crate) fn mark_endpoints_unhealthy(&self, effective_desired: &mut DesiredState) {
@@ -128,6 +146,30 @@ mod tests {
             (90, false, true),
         ];
         assert_eq!(follow_steps(&steps), [true, true, true, false]);
+    }
+
+    #[test]
+    fn an_endpoint_is_removed_only_if_it_is_not_ready_and_its_node_is_down() {
+        use EndpointCondition::{Ready, Unhealthy};
+        let cases = [("down", Ready), ("down", Unhealthy), ("up", Unhealthy)];
+        let endpoints = (1..).zip(cases).map(|(port, (node, condition))| {
+            let endpoint = Endpoint {
+                node: Some(node.to_owned()),
+                condition,
+                ..Endpoint::default()
+            };
+            (([10, 0, 0, 1], port).into(), endpoint)
+        });
+        let service = lb_model::Service {
+            endpoints: endpoints.collect(),
+            ..lb_model::Service::default()
+        };
+        let (mut desired, name) = (DesiredState::default(), lb_model::ServiceName("web".into()));
+        desired.services.insert(name.clone(), service);
+        let down = ("down".to_owned(), Exclusion::DownSince(Instant::now()));
+        ExcludedNodes([down].into()).remove_unready_endpoints(&mut desired);
+        let remaining = desired.services[&name].endpoints.keys();
+        assert!(remaining.map(|addr| addr.port()).eq([1, 3]));
     }
 
     #[test]

@@ -279,6 +279,8 @@ impl AgentState {
         attached: &BTreeSet<u32>,
     ) -> Option<DesiredState> {
         let mut effective_desired = self.address_assigner.desired_with_addresses()?.clone();
+        self.excluded_nodes
+            .remove_unready_endpoints(&mut effective_desired);
         health::mark_unhealthy_endpoints(&mut effective_desired, &self.backend_health.tracker);
         drain::set_drained_endpoint_weights_to_zero(
             &mut effective_desired,
