@@ -257,7 +257,12 @@ fn endpoint_changes_recompile_only_the_affected_services() {
         let pods = pods
             .iter()
             .map(|&ip| local_pod(ip, EndpointCondition::Ready));
-        with_frontends(n, Protocol::Tcp, [true, false, true], service_with_pods(pods))
+        with_frontends(
+            n,
+            Protocol::Tcp,
+            [true, false, true],
+            service_with_pods(pods),
+        )
     };
     let node_facts = test_node_facts(0b111);
     let previous = desired_with_nodes(&[
