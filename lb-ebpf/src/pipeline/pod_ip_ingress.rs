@@ -40,8 +40,8 @@ pub fn handle_pod_ip_packet(
 /// packet can pass unchanged.
 ///
 /// A client that also reaches pods through a VIP could use the same source port both ways, and the
-/// pod could not tell the connections apart. Most VIP connections have no flow entry to check
-/// against, so the new direct connections of such a client always get a different source port.
+/// pod could not tell the connections apart. With stateless reverse NAT, VIP connections have no
+/// reply entry to check against, so the client's new direct connections always get another port.
 #[inline(always)]
 fn plan_source_port_rewrite_to_pod(
     headers: &Headers,
@@ -52,18 +52,22 @@ fn plan_source_port_rewrite_to_pod(
         return None;
     }
     let reply = headers.tuple.reversed();
-    pod_ip::lookup_stateless_rev_nat(&reply)?;
+    let rev_nat = pod_ip::lookup_stateless_rev_nat(&reply)?;
     if lookup_port_translated_pod_connection(headers, now, scratch) {
         scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
         return Some(SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::ForwardLocal));
     }
     scratch.translated = headers.tuple;
-    let passes_unchanged = if headers.is_tcp() {
-        !headers.is_initial_syn() || pod_ip::has_live_direct_pod_connection(&reply, now)
-    } else {
-        // All non-TCP flows through a frontend have flow entries, so a collision can be looked up.
-        entry::is_reply_tuple_available(headers, now, EvictPolicy::Closed as u32, scratch)
-    };
+    if headers.is_tcp()
+        && (!headers.is_initial_syn() || pod_ip::has_live_direct_pod_connection(&reply, now))
+    {
+        return None;
+    }
+    // A translated connection ends when the pod leaves its last service, so avoid needless ones.
+    let may_collide_unseen = headers.is_tcp() && pod_ip::is_stateless_rev_nat_active(rev_nat);
+    let evict_policy = EvictPolicy::ExpiredOrReset as u32;
+    let passes_unchanged =
+        !may_collide_unseen && entry::is_reply_tuple_available(headers, now, evict_policy, scratch);
     if passes_unchanged {
         return None;
     }

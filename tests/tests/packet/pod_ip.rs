@@ -168,6 +168,17 @@ pub(crate) fn register_tests() {
             }
         }
     });
+    case("pod IP: a VIP's client keeps its port while every VIP connection has a flow").register(
+        || {
+            for family in FAMILIES {
+                let pod = family.local_pods[0];
+                // Stateless reverse NAT is off during the drain window.
+                let mut node = TestNode::new(&family.maglev_services(&[pod]));
+                node.assert_backend(&family.tcp_to_vip(0, SYN), pod);
+                assert_inbound_passes(&mut node, Xdp, &family, 1, SYN);
+            }
+        },
+    );
     case("pod IP: only TCP to a backend's port is tracked, and never by a dry run").register(
         || {
             let services =

@@ -86,10 +86,19 @@ impl ModelState {
         let mut flow = if let Some(flow) = existing {
             *flow
         } else {
-            let conflicts = match tcp {
-                true => packet.is_initial_syn() && !self.has_open_pod_ip_connection(&reply, now),
-                false => self.is_reply_tuple_in_use(&reply, &tuple, EvictPolicy::Closed, now),
-            };
+            let is_stateless = self
+                .stateless_rev_nat_entry(&reply)
+                .is_some_and(|rev_nat| rev_nat.enabled && rev_nat.frontend.is_some());
+            let is_new =
+                !tcp || packet.is_initial_syn() && !self.has_open_pod_ip_connection(&reply, now);
+            let conflicts = is_new
+                && (tcp && is_stateless
+                    || self.is_reply_tuple_in_use(
+                        &reply,
+                        &tuple,
+                        EvictPolicy::ExpiredOrReset,
+                        now,
+                    ));
             if !conflicts {
                 return Ok(None);
             }
