@@ -12,14 +12,39 @@ use crate::{
         fragment, table,
     },
     internal::{delivery, frontend},
-    maps::{FLOWS, LEAVE_GONE, SOCKET_FRONTENDS},
-    packet::headers::{Headers, PayloadKind},
+    maps::{FLOWS, LEAVE_GONE, REPLIES, SOCKET_FRONTENDS},
+    packet::{
+        headers::{Headers, PayloadKind},
+        simple::FastPathPacket,
+    },
     service::slots,
     support::{
         plan::{PacketPlan, SlowPathStep},
         scratch::{Scratch, StatsDirection},
     },
 };
+
+/// Returns false if a packet from a pod certainly needs no translation.
+#[inline(always)]
+pub fn may_translate_sent(packet: &FastPathPacket) -> bool {
+    let tuple = &packet.tuple;
+    let may_start_flow = !packet.is_tcp() || packet.is_initial_syn();
+    table::find_entry(&FLOWS, &table::flow_key(tuple)).is_some()
+        || has_reply_entry(tuple)
+        || may_start_flow
+            && (lookup_current_service(tuple).is_some() || has_reply_entry(&tuple.reversed()))
+}
+
+/// Returns false if a packet to a pod is certainly not the reply of a service.
+#[inline(always)]
+pub fn may_be_reply(packet: &FastPathPacket) -> bool {
+    has_reply_entry(&packet.tuple)
+}
+
+#[inline(always)]
+fn has_reply_entry(tuple: &Tuple) -> bool {
+    table::find_entry(&REPLIES, &table::reply_key(tuple)).is_some()
+}
 
 /// Looks up the flow of a packet that a pod or the node has sent as a client.
 #[inline(always)]

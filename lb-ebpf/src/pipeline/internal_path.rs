@@ -13,7 +13,7 @@ use crate::{
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::{Headers, PayloadKind},
-        simple,
+        simple::{self, FastPathPacket},
         tc::TcFrame,
     },
     pipeline::stage::{self, decode_outcome, encode_outcome, mark_as_used},
@@ -50,8 +50,12 @@ macro_rules! veth_stage {
 }
 
 veth_stage!(
-    parse_simple_packet = naru_veth_parse_simple_packet,
-    |frame, headers, _scratch| copy_simple_headers(frame.context(), headers)
+    screen_sent_packet = naru_veth_screen_sent_packet,
+    |frame, headers, _scratch| screen_packet(frame.context(), headers, lookup::may_translate_sent)
+);
+veth_stage!(
+    screen_packet_to_pod = naru_veth_screen_packet_to_pod,
+    |frame, headers, _scratch| screen_packet(frame.context(), headers, lookup::may_be_reply)
 );
 veth_stage!(
     lookup_request = naru_veth_lookup_request,
@@ -122,9 +126,11 @@ fn plan_and_send_packet(
     origin: FlowOrigin,
     action: &mut i32,
 ) -> Result<(), Verdict> {
-    Scratch::for_hook(HOOK)?.internal.origin = origin as u32;
     // Only the slow parser reads the fields that forwarding needs.
-    parse_packet(frame, origin == FlowOrigin::Pod)?;
+    if origin == FlowOrigin::Node || needs_slow_parser(screen_sent_packet(frame.context()))? {
+        parse_any_packet(frame)?;
+    }
+    Scratch::for_hook(HOOK)?.internal.origin = origin as u32;
     let plan = plan_sent_packet(frame.context())?;
     if matches!(
         plan.next_step,
@@ -219,7 +225,9 @@ pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
 
 #[inline(always)]
 fn apply_reverse_nat(frame: &mut VethFrame) -> Result<(), Verdict> {
-    parse_packet(frame, true)?;
+    if needs_slow_parser(screen_packet_to_pod(frame.context()))? {
+        parse_any_packet(frame)?;
+    }
     lookup_reply_to_pod(frame.context())?;
     rewrite_packet(frame, SlowPathStep::RewriteAndPass.into_intermediate_plan())
 }
@@ -250,24 +258,38 @@ extern "C" fn naru_tc_divert_cluster_ip(raw: *mut __sk_buff) -> i32 {
     }
 }
 
-/// Parses the packet's headers into scratch memory, with the fast path's parser if `may_be_simple`
-/// is set and the packet allows it.
+/// Parses a simple packet into `headers` if its tuple `may_be_ours`. This is all that happens to
+/// most packets that are not for a service.
 #[inline(always)]
-fn parse_packet(frame: &mut VethFrame, may_be_simple: bool) -> Result<(), Verdict> {
-    if may_be_simple && parse_simple_packet(frame.context()).is_ok() {
-        return Ok(());
-    }
-    frame.pull_headers();
-    stage::parse_frame(frame.context())
-}
-
-#[inline(always)]
-fn copy_simple_headers(ctx: Context<'_>, headers: &mut Headers) -> Result<PacketPlan, Verdict> {
+fn screen_packet(
+    ctx: Context<'_>,
+    headers: &mut Headers,
+    may_be_ours: impl Fn(&FastPathPacket) -> bool,
+) -> Result<PacketPlan, Verdict> {
     let network = simple::parse_ip_header(ctx).ok_or(Verdict::Unparsed)?;
     let packet = simple::parse_l4_header(ctx.view, &network).ok_or(Verdict::Unparsed)?;
+    if !may_be_ours(&packet) {
+        return Err(Verdict::NotOurs);
+    }
     packet.copy_to_headers(headers);
     (headers.payload_kind, headers.tos) = (PayloadKind::Ports, packet.tos);
     Ok(SlowPathStep::LookupFlow.into_intermediate_plan())
+}
+
+/// Returns whether [`screen_packet`] could not parse the packet, or `Err` if it has ruled it out.
+#[inline(always)]
+fn needs_slow_parser(screened: Result<PacketPlan, Verdict>) -> Result<bool, Verdict> {
+    match screened {
+        Ok(_) => Ok(false),
+        Err(Verdict::Unparsed) => Ok(true),
+        Err(verdict) => Err(verdict),
+    }
+}
+
+#[inline(always)]
+fn parse_any_packet(frame: &mut VethFrame) -> Result<(), Verdict> {
+    frame.pull_headers();
+    stage::parse_frame(frame.context())
 }
 
 /// Rewrites the packet to [`Scratch::translated`], and counts it for its service and backend.
