@@ -105,7 +105,7 @@ pub fn has_bound_socket(ctx: *mut c_void, frontend: &Frontend) -> bool {
             return false;
         }
         // The lookup matches the frontend's address or the wildcard address, which is all zeros.
-        let bound_address = (&raw const (*socket).src_ip4).read_volatile() * u32::from(is_v4)
+        let bound_address = ((&raw const (*socket).src_ip4).read_volatile() * u32::from(is_v4))
             | (&raw const (*socket).src_ip6[0]).read_volatile();
         bpf_sk_release(socket.cast());
         bound_address != 0
