@@ -327,13 +327,13 @@ pub fn detach_and_unpin_all(pin_dir: &Path) -> Result<Vec<String>> {
     }
     node_veth.map_or(Ok(()), pod_veths::delete_node_veth)?;
     remove_tree(&links, &mut removed)?;
+    vlan::restore_vlan_stripping(pin_dir, &BTreeSet::new())?;
     for entry in fs::read_dir(pin_dir).map_err(DatapathError::from_io_error(pin_dir))? {
         let path = entry.map_err(DatapathError::from_io_error(pin_dir))?.path();
         if is_maps_dir(&path) {
             remove_tree(&path, &mut removed)?;
         }
     }
-    vlan::restore_vlan_stripping(pin_dir, &BTreeSet::new())?;
     match fs::remove_dir(pin_dir) {
         // The directory also holds another program's pins.
         Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}

@@ -22,7 +22,8 @@ use super::{
 const STRIPPING_FEATURES: [&str; 2] = ["rx-vlan-hw-parse", "rx-vlan-stag-hw-parse"];
 /// The subdirectory of the pin directory that records the features which Naru has turned off. A BPF
 /// file system has no regular files, so each is an empty directory `FEATURE@IFINDEX@NETNS_COOKIE`.
-const RECORDS_DIR: &str = "vlan-stripping";
+/// It is beside the dispatchers, where the `naru detach` of a release removes it.
+const RECORDS_DIR: &str = "v0/vlan-stripping";
 
 impl Datapath {
     /// Makes the programs on each parent interface leave the frames of these VLANs to the programs
