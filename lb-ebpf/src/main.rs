@@ -175,10 +175,11 @@ fn naru_tc_from_pod(ctx: TcContext) -> i32 {
     if let Some(action) = stage::try_redirect_from_pod(frame.context()) {
         return action;
     }
-    match INTERNAL_CLIENTS.load() {
-        0 => TcFrame::<false>::PASS,
-        _ => internal_path::translate_sent_packet(frame),
+    // A container that sends tagged frames into a bridge is a client of that VLAN, not a pod.
+    if INTERNAL_CLIENTS.load() == 0 || vlan::has_tag_at_tc(frame.context()) {
+        return TcFrame::<false>::PASS;
     }
+    internal_path::translate_sent_packet(frame)
 }
 
 /// TC egress entry point on the host side of a pod's veth pair, and on the node veth. Applies
