@@ -1,5 +1,5 @@
 //! Tests the kernel memory that the agent takes for each possible CPU. The VM has several possible
-//! CPUs, of which one is present.
+//! CPUs, of which one is online.
 
 use aya::maps::{MapType, loaded_maps};
 use libtest_mimic::Failed;

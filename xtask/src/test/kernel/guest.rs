@@ -129,7 +129,7 @@ pub(super) fn run_job_in_qemu_guest(
 const NIC_HUBS: [u8; 7] = [0, 0, 1, 1, 2, 2, 2];
 
 /// The number of possible CPUs of an x86-64 guest, unless `NARU_POSSIBLE_CPUS` sets it. The kernel
-/// allocates per-CPU maps for all of them, although only one is present.
+/// allocates per-CPU maps for all of them, although only one is online.
 const DEFAULT_POSSIBLE_CPUS: &str = "4";
 
 /// Adds the QEMU arguments that both architectures share, including two serial channels: one for
@@ -170,12 +170,14 @@ fn amd64_qemu_command() -> Command {
     let mut qemu = Command::new("qemu-system-x86_64");
     let possible_cpus = env::var("NARU_POSSIBLE_CPUS");
     let possible_cpus = possible_cpus.as_deref().unwrap_or(DEFAULT_POSSIBLE_CPUS);
-    // Newer CPU models are slower to emulate. A second vCPU would spin while the host has
-    // descheduled the first.
+    // Newer CPU models are slower to emulate. A second online vCPU would spin while the host has
+    // descheduled the first. It is present, because new kernels count no absent CPU of QEMU as
+    // possible.
+    let cmdline = format!("console=ttyS0 maxcpus=1 {KERNEL_CMDLINE}");
     qemu.args(["-machine", "q35", "-cpu", "Nehalem"])
-        .args(["-smp", &format!("1,maxcpus={possible_cpus}")])
+        .args(["-smp", &format!("2,maxcpus={possible_cpus}")])
         .args(["-device", "isa-serial,chardev=tests,index=1"])
-        .args(["-append", &format!("console=ttyS0 {KERNEL_CMDLINE}")])
+        .args(["-append", &cmdline])
         .args([
             "-virtfs",
             "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap",
