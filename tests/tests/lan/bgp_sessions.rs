@@ -278,7 +278,13 @@ fn the_router_has_only_the_new_next_hop_soon_after_the_hosts_address_changes() {
     scene.node().run_ip_batch(change).unwrap();
     wait_for_only_next_hop("192.168.56.111");
 
-    // The host can also be without an address for a while.
+    // The host can also be without an address for a while. The router's ACKs do not reach a removed
+    // address, so TCP would retransmit an unacknowledged UPDATE instead of the NOTIFICATION.
+    wait_until("the router has acknowledged the UPDATE", || {
+        let sockets = "ss -Htni state established src 192.168.56.111 dport = :179";
+        let socket = scene.node().run_shell(sockets).unwrap();
+        !socket.is_empty() && !socket.contains("unacked:")
+    });
     scene
         .node()
         .run_ip_batch("address del 192.168.56.111/24 dev eth0")
