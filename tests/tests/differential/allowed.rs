@@ -6,7 +6,7 @@ use crate::{
     compare::{Difference, Fate, Reach, Source},
     machine::{LAN_SUBNET, Machine, format_subnet},
     scenario::{Frontend, Probe},
-    service::{Port, Service},
+    service::{EndpointState, Port, Service},
     worker::{Failure, SocketKind},
 };
 
@@ -24,7 +24,7 @@ pub(crate) struct Finding<'a> {
 /// The identifier of a known difference, and the function that recognizes it.
 type AllowedDifference = (&'static str, fn(&Finding<'_>) -> bool);
 
-pub(crate) const ALLOWED_DIFFERENCES: [AllowedDifference; 13] = [
+pub(crate) const ALLOWED_DIFFERENCES: [AllowedDifference; 15] = [
     ("routed-cluster-ip", is_routed_cluster_ip),
     ("node-port-addresses", is_node_port_on_other_address),
     ("no-masquerade", is_masquerade_omitted),
@@ -37,6 +37,11 @@ pub(crate) const ALLOWED_DIFFERENCES: [AllowedDifference; 13] = [
     ("removed-frontend", is_removed_frontend),
     ("source-range-change", is_excluded_by_new_source_ranges),
     ("shared-backend", is_udp_flow_on_shared_backend),
+    (
+        "shared-terminating",
+        is_udp_flow_leaving_terminating_backend,
+    ),
+    ("udp-local-policy", is_udp_flow_following_new_local_policy),
     ("udp-without-endpoints", is_udp_flow_without_endpoints),
 ];
 
@@ -195,6 +200,22 @@ fn is_excluded_by_new_source_ranges(finding: &Finding<'_>) -> bool {
         && matches!(finding.find_broken_socket(), Some((_, Failure::Timeout)))
 }
 
+/// Returns the states that a UDP flow's endpoint has now in every Service with its target port.
+fn find_states_of_backend(finding: &Finding<'_>, endpoint: Machine) -> Vec<EndpointState> {
+    let target_port = finding.previous.ports[finding.probe.port_index].target_port;
+    let has_target_port = |port: &Port| {
+        port.is_listed && (port.protocol, port.target_port) == (Protocol::Udp, target_port)
+    };
+    let services = finding.all_services.iter().filter(|service| {
+        !service.is_deleted
+            && service.families.contains(&finding.probe.family)
+            && service.ports.iter().any(has_target_port)
+    });
+    services
+        .filter_map(|service| service.endpoints.get(&endpoint).copied())
+        .collect()
+}
+
 fn is_udp_flow_on_shared_backend(finding: &Finding<'_>) -> bool {
     let Difference::OpenSocket {
         endpoint,
@@ -204,23 +225,52 @@ fn is_udp_flow_on_shared_backend(finding: &Finding<'_>) -> bool {
     else {
         return false;
     };
-    let (family, index) = (finding.probe.family, finding.probe.port_index);
-    let target_port = finding.previous.ports[index].target_port;
-    let uses_backend = |service: &Service, port: &Port| {
-        !service.is_deleted
-            && service.families.contains(&family)
-            && service
-                .endpoints
-                .get(&endpoint)
-                .is_some_and(|state| state.is_serving())
-            && port.is_listed
-            && (port.protocol, port.target_port) == (Protocol::Udp, target_port)
+    let index = finding.probe.port_index;
+    let (service, port) = (finding.service, &finding.service.ports[index]);
+    let state = service.endpoints.get(&endpoint);
+    let is_still_endpoint = finding.probe.is_frontend_of(service)
+        && state.is_some_and(|state| state.is_serving())
+        && port.target_port == finding.previous.ports[index].target_port;
+    let keeps_flow = |state: &EndpointState| match finding.probe.is_from_other_machine() {
+        true => state.is_serving(),
+        false => *state == EndpointState::TerminatingServing,
     };
-    let mut services = finding.all_services.iter();
     finding.probe.socket_kind != SocketKind::Tcp
-        && finding.probe.is_from_other_machine()
-        && !uses_backend(finding.service, &finding.service.ports[index])
-        && services.any(|service| service.ports.iter().any(|port| uses_backend(service, port)))
+        && !is_still_endpoint
+        && find_states_of_backend(finding, endpoint)
+            .iter()
+            .any(keeps_flow)
+}
+
+/// Returns the endpoint of an internal client's UDP flow that only kube-proxy leaves in place.
+fn find_restarted_udp_flow(finding: &Finding<'_>) -> Option<Machine> {
+    let probe = finding.probe;
+    match finding.difference {
+        Difference::OpenSocket {
+            endpoint,
+            kube_proxy: Fate::Stays,
+            naru: Fate::Moves | Fate::Fails(Failure::Timeout),
+        } if probe.socket_kind != SocketKind::Tcp && !probe.is_from_other_machine() => {
+            Some(endpoint)
+        }
+        _ => None,
+    }
+}
+
+fn is_udp_flow_leaving_terminating_backend(finding: &Finding<'_>) -> bool {
+    find_restarted_udp_flow(finding).is_some_and(|endpoint| {
+        finding.service.endpoints.get(&endpoint) == Some(&EndpointState::TerminatingServing)
+            && find_states_of_backend(finding, endpoint).contains(&EndpointState::Ready)
+            && finding.find_broken_socket().is_none()
+    })
+}
+
+fn is_udp_flow_following_new_local_policy(finding: &Finding<'_>) -> bool {
+    finding.probe.frontend == Frontend::ClusterIp
+        && finding.service.is_internal_policy_local
+        && !finding.previous.is_internal_policy_local
+        && find_restarted_udp_flow(finding)
+            .is_some_and(|endpoint| endpoint.node() != finding.probe.client.node())
 }
 
 fn is_udp_flow_without_endpoints(finding: &Finding<'_>) -> bool {
