@@ -200,8 +200,11 @@ fn is_excluded_by_new_source_ranges(finding: &Finding<'_>) -> bool {
         && matches!(finding.find_broken_socket(), Some((_, Failure::Timeout)))
 }
 
-/// Returns the states that a UDP flow's endpoint has now in every Service with its target port.
-fn find_states_of_backend(finding: &Finding<'_>, endpoint: Machine) -> Vec<EndpointState> {
+/// Returns every Service that lists a UDP flow's endpoint and target port, with the state there.
+fn find_uses_of_backend<'a>(
+    finding: &Finding<'a>,
+    endpoint: Machine,
+) -> Vec<(&'a Service, EndpointState)> {
     let target_port = finding.previous.ports[finding.probe.port_index].target_port;
     let has_target_port = |port: &Port| {
         port.is_listed && (port.protocol, port.target_port) == (Protocol::Udp, target_port)
@@ -212,7 +215,7 @@ fn find_states_of_backend(finding: &Finding<'_>, endpoint: Machine) -> Vec<Endpo
             && service.ports.iter().any(has_target_port)
     });
     services
-        .filter_map(|service| service.endpoints.get(&endpoint).copied())
+        .filter_map(|service| Some((*service, *service.endpoints.get(&endpoint)?)))
         .collect()
 }
 
@@ -231,14 +234,16 @@ fn is_udp_flow_on_shared_backend(finding: &Finding<'_>) -> bool {
     let is_still_endpoint = finding.probe.is_frontend_of(service)
         && state.is_some_and(|state| state.is_serving())
         && port.target_port == finding.previous.ports[index].target_port;
-    let keeps_flow = |state: &EndpointState| match finding.probe.is_from_other_machine() {
-        true => state.is_serving(),
-        false => *state == EndpointState::TerminatingServing,
+    let is_remote = endpoint.node() != finding.probe.client.node();
+    let keeps_flow = |(other, state): (&Service, EndpointState)| {
+        let may_get_no_new_flows =
+            state != EndpointState::Ready || other.is_internal_policy_local && is_remote;
+        state.is_serving() && (may_get_no_new_flows || finding.probe.is_from_other_machine())
     };
     finding.probe.socket_kind != SocketKind::Tcp
         && !is_still_endpoint
-        && find_states_of_backend(finding, endpoint)
-            .iter()
+        && find_uses_of_backend(finding, endpoint)
+            .into_iter()
             .any(keeps_flow)
 }
 
@@ -258,9 +263,20 @@ fn find_restarted_udp_flow(finding: &Finding<'_>) -> Option<Machine> {
 }
 
 fn is_udp_flow_leaving_terminating_backend(finding: &Finding<'_>) -> bool {
+    // A terminating endpoint gets new flows where a Service or its local policy has no ready one.
+    let may_get_new_flows = |(other, state): (&Service, EndpointState)| {
+        let has_local_policy = other.is_external_policy_local || other.is_internal_policy_local;
+        let has_ready = other
+            .endpoints
+            .values()
+            .any(|state| *state == EndpointState::Ready);
+        state == EndpointState::Ready || state.is_serving() && (has_local_policy || !has_ready)
+    };
     find_restarted_udp_flow(finding).is_some_and(|endpoint| {
         finding.service.endpoints.get(&endpoint) == Some(&EndpointState::TerminatingServing)
-            && find_states_of_backend(finding, endpoint).contains(&EndpointState::Ready)
+            && find_uses_of_backend(finding, endpoint)
+                .into_iter()
+                .any(may_get_new_flows)
             && finding.find_broken_socket().is_none()
     })
 }
