@@ -36,7 +36,7 @@ pub(crate) type Reach = BTreeSet<Result<Backend, Failure>>;
 /// The outcome of a request on a socket that was opened before a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// The same endpoint answers on the same target port.
+    /// The backend that answered before the change still answers, on the same target port.
     Stays,
     /// Another backend answers, which new sockets may also get.
     Moves,
