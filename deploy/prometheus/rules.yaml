@@ -91,3 +91,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} drops new connections ({{ $labels.verdict }}): naru status says what to do."
+      - alert: NaruSynFlood
+        expr: sum by (instance) (rate(naru_packets_total{verdict="syn_flood"}[1m])) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Half-open connections pile up on {{ $labels.instance }}, so new ones take a second longer: look for a flood, or for backends that do not answer."

@@ -177,6 +177,7 @@ tests:
       - {series: 'naru_snat_ports_max{instance="nuc02"}', values: '0x20'}
       - {series: 'naru_snat_ports_used{instance="nuc02"}', values: '0x20'}
       - {series: 'naru_packets_total{instance="nuc02", hook="xdp", verdict="table_full"}', values: '0x9 1x10'}
+      - {series: 'naru_packets_total{instance="nuc01", hook="xdp", verdict="syn_flood"}', values: '0+9000x20'}
     alert_rule_test:
       - {alertname: NaruFlowTableNearlyFull, eval_time: 90s, exp_alerts: []}
       - alertname: NaruFlowTableNearlyFull
@@ -202,3 +203,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: nuc01, verdict: table_full}
             exp_annotations: {summary: 'nuc01 drops new connections (table_full): naru status says what to do.'}
+      - {alertname: NaruSynFlood, eval_time: 90s, exp_alerts: []}
+      - alertname: NaruSynFlood
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: nuc01}
+            exp_annotations: {summary: 'Half-open connections pile up on nuc01, so new ones take a second longer: look for a flood, or for backends that do not answer.'}

@@ -21,7 +21,7 @@ mod support;
 
 use aya_ebpf::{
     EbpfContext,
-    bindings::__sk_buff,
+    bindings::{__sk_buff, xdp_md},
     macros::{classifier, xdp},
     programs::{TcContext, XdpContext},
 };
@@ -37,7 +37,11 @@ use crate::{
         tc::TcFrame,
         xdp::XdpFrame,
     },
-    pipeline::{classify, emit, fast_path, internal_path, slow_path, stage, vlan},
+    pipeline::{
+        classify, emit, fast_path, internal_path, slow_path,
+        stage::{self, SlowPathEntry},
+        vlan,
+    },
     respond::{arp_ndp, probe},
     support::{
         counters,
@@ -63,19 +67,31 @@ fn naru_xdp_generic(ctx: XdpContext) -> u32 {
 #[inline(always)]
 fn run_xdp(ctx: XdpContext) -> u32 {
     let raw = ctx.as_ptr().cast();
-    if let Some(action) = stage::try_fast_xdp(raw) {
-        return action;
+    let mut outcome = stage::try_fast_xdp(raw);
+    if outcome == Err(SlowPathEntry::Parse) {
+        if vlan::handle_tag_at_xdp(raw) {
+            return XdpFrame::PASS as u32;
+        }
+        if stage::decap(XdpFrame::new(ctx).context()).is_ok() {
+            outcome = stage::try_fast_xdp(raw);
+        }
     }
-    if vlan::handle_tag_at_xdp(raw) {
-        return XdpFrame::PASS as u32;
+    match outcome {
+        Ok(action) => action,
+        Err(entry) => naru_xdp_slow_path(raw, entry as u32) as u32,
     }
-    let frame = &mut XdpFrame::new(ctx);
-    if stage::decap(frame.context()).is_ok()
-        && let Some(action) = stage::try_fast_xdp(raw)
-    {
-        return action;
-    }
-    run_slow_path(frame) as u32
+}
+
+/// Runs the slow path of XDP from `entry`, the discriminant of a [`SlowPathEntry`]. It is a separate
+/// function so that its stack usage does not add to that of the fast path.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_xdp_slow_path(raw: *mut xdp_md, entry: u32) -> i32 {
+    let entry = match entry == SlowPathEntry::SelectSlot as u32 {
+        true => SlowPathEntry::SelectSlot,
+        false => SlowPathEntry::Parse,
+    };
+    run_slow_path(&mut XdpFrame::new(XdpContext::new(raw)), entry)
 }
 
 /// TC ingress entry point on Ethernet interfaces. Handles the packets that XDP could not rewrite or
@@ -93,7 +109,7 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
     }
     frame.pull_headers();
     let _ = stage::decap(frame.context());
-    run_slow_path(frame)
+    run_slow_path(frame, SlowPathEntry::Parse)
 }
 
 /// TC ingress entry point on L3 interfaces (no link header, such as WireGuard or PPP). Handles all
@@ -107,7 +123,7 @@ fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
     }
     let frame = &mut TcFrame::<false>::from_l3_device(ctx);
     let _ = stage::decap(frame.context());
-    run_slow_path(frame)
+    run_slow_path(frame, SlowPathEntry::Parse)
 }
 
 /// TC egress entry point on L3 interfaces (no link header).
@@ -126,7 +142,10 @@ fn naru_tc_egress_ip(ctx: TcContext) -> i32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_tc_l3_egress_slow_path(raw: *mut __sk_buff) -> i32 {
-    run_slow_path(&mut TcFrame::<true>::from_l3_device(TcContext::new(raw)))
+    run_slow_path(
+        &mut TcFrame::<true>::from_l3_device(TcContext::new(raw)),
+        SlowPathEntry::Parse,
+    )
 }
 
 /// TC egress entry point on Ethernet interfaces. Applies reverse NAT to replies from local
@@ -164,7 +183,7 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
 extern "C" fn naru_tc_slow_path_egress(raw: *mut __sk_buff) -> i32 {
     let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
     frame.pull_headers();
-    run_slow_path(frame)
+    run_slow_path(frame, SlowPathEntry::Parse)
 }
 
 /// TC ingress entry point on the host side of a pod's veth pair, and on the node veth. Lets the
@@ -198,14 +217,18 @@ fn naru_tc_to_pod(ctx: TcContext) -> i32 {
 }
 
 #[inline(always)]
-fn run_slow_path<F: Frame>(frame: &mut F) -> i32 {
+fn run_slow_path<F: Frame>(frame: &mut F, entry: SlowPathEntry) -> i32 {
     let len = frame.context().view.len() as u64;
-    match parse_headers(frame) {
+    let parsed = match entry {
+        SlowPathEntry::Parse => parse_headers(frame),
+        SlowPathEntry::SelectSlot => Ok(()),
+    };
+    match parsed {
         Ok(()) => {
             // Initialised on every path, because the verifier rejects code that might read it
             // uninitialised.
             let mut action = F::DROP;
-            let verdict = match decide_and_send_packet(frame, &mut action) {
+            let verdict = match decide_and_send_packet(frame, entry, &mut action) {
                 Ok(verdict) => verdict,
                 Err(verdict) => {
                     action = pass_or_drop_action::<F>(verdict);
@@ -270,9 +293,13 @@ fn pass_or_drop_action<F: Frame>(verdict: Verdict) -> i32 {
 /// Decides whether to forward, rewrite or answer the packet, and does so. Returns the verdict (the
 /// outcome to count), as `Err` if the packet is not sent.
 #[inline(always)]
-fn decide_and_send_packet<F: Frame>(frame: &mut F, action: &mut i32) -> Result<Verdict, Verdict> {
+fn decide_and_send_packet<F: Frame>(
+    frame: &mut F,
+    entry: SlowPathEntry,
+    action: &mut i32,
+) -> Result<Verdict, Verdict> {
     let plan = match F::HOOK {
-        Hook::Xdp | Hook::TcIngress => slow_path::plan_ingress(frame.context())?,
+        Hook::Xdp | Hook::TcIngress => slow_path::plan_ingress(frame.context(), entry)?,
         Hook::TcEgress => classify::classify_egress(
             frame.context(),
             Headers::for_hook(F::HOOK)?,

@@ -13,15 +13,17 @@ use lb_common::{
     SocketTranslation, StackBypassEntry, StatelessRevNat, TrafficCounters, Tuple, Verdict,
     VerdictCount,
     config::{
-        DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_SEED, MAX_ADDRESSES, MAX_AFFINITY_CLIENTS,
-        MAX_ALIASES, MAX_ATTACHED_VLANS, MAX_BACKENDS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED,
-        MAX_FRONTENDS, MAX_HOST_FLOWS, MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PODS,
-        MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS, MAX_REV_NAT_ENTRIES, MAX_ROUND_ROBIN_COUNTERS,
-        MAX_SERVICES, MAX_SLOTS, MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES,
-        MAX_VIP_CLIENTS, OFFLOAD_REQUEST_RING_BYTES,
+        DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_HALF_OPEN_LIMIT, DEFAULT_SEED,
+        MAX_ADDRESSES, MAX_AFFINITY_CLIENTS, MAX_ALIASES, MAX_ATTACHED_VLANS, MAX_BACKENDS,
+        MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS, MAX_PEERS,
+        MAX_POD_IP_CONNECTIONS, MAX_PODS, MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS,
+        MAX_REV_NAT_ENTRIES, MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS,
+        MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_VIP_CLIENTS,
+        OFFLOAD_REQUEST_RING_BYTES,
     },
     filter, flow, next_hop, offload, reply_filter,
     stats::{CounterId, CounterOwner},
+    syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns, HALF_OPEN_COUNTERS, HalfOpenGrowth},
 };
 
 /// `BPF_F_NO_PREALLOC`: allocate memory only for entries that exist.
@@ -221,8 +223,13 @@ pub static HASH_SECRET: Array<u64, 1, MMAPABLE> = Array::new();
 /// hold the source port, bits 16–31 the destination port, and bits 32–63 the expiry tick.
 #[btf_map]
 pub static FRAGMENTS: LruHashMap<Tuple, u64, MAX_FRAGMENTED> = LruHashMap::new();
+/// The per-CPU counters for each hook and verdict.
 #[btf_map]
 pub static VERDICTS: PerCpuArray<VerdictCount, { Verdict::COUNTERS }> = PerCpuArray::new();
+/// The counters of the verdicts for which `VERDICTS` has no room.
+#[btf_map]
+pub static LATER_VERDICTS: PerCpuArray<VerdictCount, { Verdict::LATER_COUNTERS }> =
+    PerCpuArray::new();
 /// The traffic of each service and backend that is not counted in `CPU_TRAFFIC`, by [`CounterId`].
 #[btf_map]
 pub static TRAFFIC: Array<TrafficCounters, { CounterId::SHARED_LEN }, MMAPABLE> = Array::new();
@@ -245,6 +252,13 @@ pub static CLOCK: PerCpuArray<u64, 1> = PerCpuArray::new();
 /// (about one second), and bits 0–31 the number of responses sent in it.
 #[btf_map]
 pub static RATE_LIMITS: PerCpuArray<u64, 2> = PerCpuArray::new();
+/// The growth of each service's half-open flows in the current tick.
+#[btf_map]
+pub static HALF_OPEN: SingleValueArray<HalfOpenGrowth, HALF_OPEN_COUNTERS> =
+    SingleValueArray::new();
+/// The fingerprints of the SYNs that the flood defence has dropped most recently.
+#[btf_map]
+pub static DROPPED_SYNS: Array<DroppedSyns, DROPPED_SYN_BUCKETS> = Array::new();
 /// The result of the last dry run, which `naru explain` reads.
 #[btf_map]
 pub static TRACE: Array<DryRunTrace, 1> = Array::new();
@@ -267,6 +281,10 @@ pub static LEAVE_GONE: Global<u8> = Global::new(0);
 /// 1 if the CPU may reorder memory reads, as arm64 does and x86 does not.
 #[unsafe(no_mangle)]
 pub static WEAK_ORDER: Global<u8> = Global::new(1);
+/// The growth of a service's half-open flows within a tick from which SYNs must be retransmitted.
+/// 0 disables the flood defence.
+#[unsafe(no_mangle)]
+pub static HALF_OPEN_LIMIT: Global<u32> = Global::new(DEFAULT_HALF_OPEN_LIMIT);
 /// The seed of the flow hash that selects Maglev slots. It must be the same on all nodes.
 #[unsafe(no_mangle)]
 pub static SEED: Global<u64> = Global::new(DEFAULT_SEED);

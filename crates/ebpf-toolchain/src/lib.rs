@@ -232,6 +232,8 @@ fn encoded_rustflags(linker: &Path) -> OsString {
     // BTF is needed to describe the maps. BPF ISA v3 provides the atomic fetch instructions (kernel
     // 5.12).
     flags.push("\x1f-Clink-arg=--btf\x1f-Cdebuginfo=2\x1f-Ctarget-cpu=v3");
+    // By default the linker turns every `memmove` and `memset` into a call of a loop over bytes.
+    flags.push("\x1f-Clink-arg=--disable-expand-memcpy-in-order");
     flags
 }
 

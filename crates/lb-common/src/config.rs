@@ -21,6 +21,8 @@ pub const SERVES_INTERNAL_CLIENTS: &str = "INTERNAL_CLIENTS";
 pub const FORWARD_TO_REMOVED_BACKENDS: &str = "LEAVE_GONE";
 /// Name of the `u32` global that holds the number of buckets in the `FLOWS` table.
 pub const BUCKETS: &str = "BUCKETS";
+/// Name of the `u32` global that holds the limit of the SYN flood defence, see [`crate::syn_flood`].
+pub const HALF_OPEN_LIMIT: &str = "HALF_OPEN_LIMIT";
 /// Name of the `u64` global that holds the seed of the flow hash.
 pub const SEED: &str = "SEED";
 /// Name of the `u64` global that holds the cookie of the node's network namespace. Only sockets in
@@ -36,6 +38,11 @@ pub const DEFAULT_SEED: u64 = 0x6e61_7275_0000_0001;
 /// The default SNAT port range: all unprivileged ports, as with netfilter's masquerading. See
 /// [`crate::host_flow`] for how they are shared with the host's own connections.
 pub const DEFAULT_SNAT_PORTS: core::ops::RangeInclusive<u16> = 1_024..=65_535;
+
+/// The default number by which a service's half-open flows may grow within a tick, before SYNs must
+/// be retransmitted. Real clients reach it only if that many connect within one round-trip time, or
+/// if the backends do not answer.
+pub const DEFAULT_HALF_OPEN_LIMIT: u32 = 8_192;
 
 /// Rate limit for the TCP RSTs and ICMP unreachable errors that reject packets, per CPU and second.
 pub const REFUSALS_PER_SECOND: u32 = 10_000;

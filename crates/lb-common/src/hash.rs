@@ -39,6 +39,12 @@ pub const fn tuple_hash(tuple: &Tuple, seed: u64) -> u64 {
     finalize_hash(h)
 }
 
+/// Returns a hash of the input of `hash`, followed by `word`.
+#[inline(always)]
+pub const fn hash_with_word(hash: u64, word: u64) -> u64 {
+    finalize_hash(mix_word_into_hash(hash, word))
+}
+
 /// Returns an unkeyed hash of an address, for tables whose contents only this node chooses. Use the
 /// upper bits of the result: the multiplication carries the address's last byte only into the top
 /// byte.

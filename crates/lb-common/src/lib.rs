@@ -36,6 +36,7 @@ pub mod service;
 pub mod slot;
 pub mod socket;
 pub mod stats;
+pub mod syn_flood;
 pub mod trace;
 pub mod tunnel;
 pub mod verdict;

@@ -136,18 +136,34 @@ verdicts! {
     TupleClash = "tuple_clash", Drop, "Two CPUs raced to create the same flow, or a flood left no space for the flow's reply entry. The client's retry will be served.";
     TableFull = "table_full", Drop, "A new flow was dropped, because its buckets in the flow table hold only active established connections. Raise --max-flows. A few such drops also occur when two CPUs take the same entry. The client will retry.";
     EmitFailed = "emit_failed", Drop, "A BPF helper failed to rewrite or send the packet. This is a bug: please report it.";
+    SynFlood = "syn_flood", Drop, "A SYN was dropped, because half-open connections to its service pile up. A real client retransmits it after a second, and is then served. The cause is a SYN flood, or backends that do not answer. See --half-open-limit.";
 }
 
 impl Verdict {
     /// Number of variants of `Verdict`.
     pub const COUNT: usize = Self::ALL.len();
-    /// Number of counters in the `VERDICTS` map: one for each combination of verdict and hook.
-    pub const COUNTERS: usize = Self::COUNT * Hook::ALL.len();
+    /// Number of verdicts that are counted in the `VERDICTS` map. Its layout depends on this number,
+    /// so later verdicts are counted in `LATER_VERDICTS`.
+    const FIRST_LATER: u32 = Self::EmitFailed as u32 + 1;
+    /// Number of counters in the `VERDICTS` map: one for each of its verdicts at each hook.
+    pub const COUNTERS: usize = Self::FIRST_LATER as usize * Hook::ALL.len();
+    /// Number of counters in the `LATER_VERDICTS` map, which has room for new verdicts.
+    pub const LATER_COUNTERS: usize = 32 * Hook::ALL.len();
 
-    /// Returns the index in the `VERDICTS` map of this verdict's counter at `hook`.
+    /// Returns whether the verdict is counted in `LATER_VERDICTS` instead of `VERDICTS`.
+    #[inline(always)]
+    pub const fn is_later(self) -> bool {
+        self as u32 >= Self::FIRST_LATER
+    }
+
+    /// Returns the index of this verdict's counter at `hook`, in the map that [`Self::is_later`]
+    /// selects.
     #[inline(always)]
     pub const fn counter_index(self, hook: Hook) -> u32 {
-        hook as u32 * Self::COUNT as u32 + self as u32
+        match self.is_later() {
+            true => (self as u32 - Self::FIRST_LATER) * Hook::ALL.len() as u32 + hook as u32,
+            false => hook as u32 * Self::FIRST_LATER + self as u32,
+        }
     }
 
     /// Returns the verdict with this discriminant, or `None` if it is out of range.

@@ -49,13 +49,7 @@ pub struct ReverseNatMatch {
 #[inline(always)]
 pub fn find_reply_entry(tuple: &Tuple) -> Option<ReverseNatMatch> {
     let key = table::reply_key(tuple);
-    // Prefetch the two most likely entries while the fingerprints are being loaded.
-    for bucket in [key.first_bucket, key.second_bucket] {
-        if let Some(reply) = reply_data_ptr(table::preferred_entry_index(&key, bucket)) {
-            // SAFETY: the pointer is to a map value.
-            let _ = unsafe { (&raw const (*reply).hash).read_volatile() };
-        }
-    }
+    prefetch_likely_reply_data(&key);
     let found = table::find_entry(&REPLIES, &key)?;
     // SAFETY: a map value outlives the program run. Another CPU may overwrite it when the entry is
     // reused, so readers check the entry again afterwards.
@@ -65,6 +59,39 @@ pub fn find_reply_entry(tuple: &Tuple) -> Option<ReverseNatMatch> {
         entry_snapshot: found,
         rev_nat_data: reply,
     })
+}
+
+/// Prefetches the reverse NAT data of the two entries that `key` is most likely to have, so that they
+/// arrive together with the fingerprints.
+#[inline(always)]
+fn prefetch_likely_reply_data(key: &HashedTuple) {
+    for bucket in [key.first_bucket, key.second_bucket] {
+        if let Some(reply) = reply_data_ptr(table::preferred_entry_index(key, bucket)) {
+            // SAFETY: the pointer is to a map value.
+            let _ = unsafe { (&raw const (*reply).hash).read_volatile() };
+        }
+    }
+}
+
+/// Prefetches the memory that the insertion of a flow from `client` to [`Scratch::translated`] will
+/// use. The insertion would otherwise wait for three cache misses, one after the other. The buckets
+/// in `FLOWS` are in the cache since the lookup.
+#[inline(always)]
+pub fn prefetch_for_insertion(client: &Tuple, scratch: &Scratch) {
+    let free_index = table::find_free_entry(&FLOWS, &table::flow_key(client));
+    let tuples = FLOW_TUPLES.get_ptr(free_index.unwrap_or_default());
+    let key = table::reply_key(&scratch.translated.reversed());
+    if let Some(tuples) = tuples {
+        // SAFETY: the pointer is to a map value. Its first and last field are read, because it spans
+        // at least two cache lines.
+        unsafe {
+            let _ = tuples.cast::<u64>().read_volatile();
+            let _ = (&raw const (*tuples).reply_entry_index).read_volatile();
+        }
+    }
+    prefetch_likely_reply_data(&key);
+    table::prefetch_bucket(&REPLIES, key.first_bucket);
+    table::prefetch_bucket(&REPLIES, key.second_bucket);
 }
 
 impl ReverseNatMatch {
@@ -195,6 +222,9 @@ pub fn is_reply_tuple_available(
     let in_use =
         (1 - evictable) | (1 - (word >> 63)) & (word >> PackedTableEntry::FINGERPRINT_SHIFT);
     if !is_same_client & (in_use & 1 != 0) {
+        let both_fins = FlowState(FlowState::CLIENT_FIN.0 | FlowState::BACKEND_FIN.0);
+        scratch.port_search.closed_flows_met +=
+            u32::from(FlowState(word as u8).contains(both_fins));
         return false;
     }
     scratch.new_flow.flow_index_to_evict = found.index;
@@ -290,7 +320,7 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
     }
     evict_conflicting_flow(scratch);
     let key = table::flow_key(&headers.tuple);
-    let found = match table::find_entry(&FLOWS, &key) {
+    let locked_index = match table::find_entry(&FLOWS, &key) {
         Some(found) => {
             // If a different tuple has the same fingerprint, the new flow cannot be inserted.
             let is_same_tuple = flow_tuples_at(found.index)
@@ -298,20 +328,11 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
             if !is_same_tuple {
                 return Err(Verdict::TupleClash);
             }
-            table::try_lock_entry(&FLOWS, found).then_some(found)
+            table::try_lock_entry(&FLOWS, found).then_some(found.index)
         }
-        None => {
-            let now = scratch.classification.arrival_time_ticks;
-            let allocated = table::allocate_entry(&FLOWS, &key, |first, second| {
-                table::eviction_cost_by_remaining_lifetime(first, second, now)
-            });
-            if let Some(previous) = allocated {
-                count_eviction_if_live(previous, now);
-            }
-            allocated
-        }
+        None => allocate_flow_entry(&key, scratch.classification.arrival_time_ticks),
     };
-    let flow_index = found.ok_or(Verdict::TableFull)?.index;
+    let flow_index = locked_index.ok_or(Verdict::TableFull)?;
     let tuples = FLOW_TUPLES
         .get_ptr_mut(flow_index)
         .ok_or(Verdict::TableFull)?;
@@ -355,6 +376,17 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
     Ok(())
 }
 
+/// Locks an entry of `FLOWS` for a new key and returns its index. If no entry is free, evicts a flow.
+#[inline(always)]
+fn allocate_flow_entry(key: &HashedTuple, now: u32) -> Option<u32> {
+    if let Some(index) = table::find_free_entry(&FLOWS, key) {
+        return table::try_lock_free_entry(&FLOWS, index).then_some(index);
+    }
+    let previous = table::lock_flow_to_evict(key, now)?;
+    count_eviction_if_live(previous, now);
+    Some(previous.index)
+}
+
 /// Counts an eviction if a newly allocated entry held a flow that had not expired.
 #[inline(always)]
 fn count_eviction_if_live(previous: TableEntrySnapshot, now: u32) {
@@ -381,8 +413,10 @@ fn insert_reply_entry(
         reply_filter::mark_reply_as_tracked(&scratch.reply_tuple);
     }
     let key = table::reply_key(&scratch.reply_tuple);
-    let reply_index =
-        table::allocate_entry(&REPLIES, &key, table::eviction_cost_free_entries_only)?.index;
+    let reply_index = table::find_free_entry(&REPLIES, &key)?;
+    if !table::try_lock_free_entry(&REPLIES, reply_index) {
+        return None;
+    }
     // SAFETY: a map value outlives the program run, and this CPU has locked the entry.
     let reply = unsafe { &mut *reply_data_ptr(reply_index)? };
     reply.hash = key.hash;

@@ -3,7 +3,7 @@
 
 use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_ktime_get_boot_ns, bpf_ktime_get_coarse_ns};
 use lb_common::{
-    Addr, Backend, BackendId, Flow, FlowState, FlowTuples, ForwardingMode, FrontendMapValue,
+    Addr, Backend, BackendId, Flow, FlowState, FlowTuples, ForwardingMode, FrontendMapValue, Port,
     Protocol, SnatSource, Tuple,
     device::MIN_STATELESS_PORT,
     flow::{self, ns_to_ticks, tcp_flag},
@@ -12,7 +12,7 @@ use lb_common::{
 use crate::{
     conntrack::{
         entry::{self, EvictPolicy},
-        pod_ip, reply_filter, snat,
+        pod_ip, reply_filter, snat, syn_flood,
         table::{self, TableEntrySnapshot},
         vip_clients,
     },
@@ -172,6 +172,10 @@ pub fn lookup_client_flow(
         headers.tcp_flags,
         mode == ForwardingMode::Dsr || stateless_rev_nat,
     );
+    if headers.is_tcp() {
+        let service = scratch.classification.frontend.service_index();
+        syn_flood::count_completed_handshake(service, flow.state, state, now);
+    }
     update_flow_state_and_timeout(found, state, headers.is_tcp(), now);
     scratch.forwarding_mode = mode as u32;
     FlowLookup::Live(backend)
@@ -277,6 +281,9 @@ pub fn try_prepare_flow_to_local_backend(
         backend,
         ForwardingMode::Local,
     );
+    if !stateless_rev_nat {
+        entry::prefetch_for_insertion(client, scratch);
+    }
     // Do not reuse the tuple of another flow's closed connection. The backend's socket may be in
     // TIME_WAIT and ignore the SYN, which would delay the client by a second.
     let free =
@@ -398,6 +405,9 @@ pub fn prepare_nat_flow(
         // UDP has no TIME_WAIT, and its ports should stay hard to guess (RFC 6056).
         snat::prefer_least_recently_used_port(backend.id, &mut scratch.port_search);
     }
+    let scratch = scratch.with_compiler_barrier();
+    scratch.translated.src_port = Port::new(scratch.port_search.port_to_try_first as u16);
+    entry::prefetch_for_insertion(&headers.tuple, scratch);
 }
 
 /// Returns the index of an SNAT address in `SNAT_ADDRS`, or 0 if another address occupies that

@@ -7,5 +7,6 @@ pub mod host_flow;
 pub mod pod_ip;
 pub mod reply_filter;
 pub mod snat;
+pub mod syn_flood;
 pub mod table;
 pub mod vip_clients;

@@ -21,6 +21,10 @@ use crate::{
 /// Number of source ports tried before a flow is refused. With 50,000 of the default 64,512 ports
 /// in use, fewer than one flow in a billion is refused.
 pub const MAX_PORT_ATTEMPTS: u32 = 96;
+/// If this many initial attempts all meet a closed connection, the port of the first one is taken.
+/// At more than 1,000 connections a second to one backend, closed connections hold all ports, and
+/// each further attempt would cost three cache misses in vain.
+const CLOSED_FLOWS_BEFORE_EVICTING: u32 = 3;
 /// Number of initial attempts that accept only an unused port. Later attempts also evict closed
 /// flows, although the backend's socket may be in TIME_WAIT, and idle flows that are not assured.
 const ATTEMPTS_BEFORE_EVICTING: u32 = 18;
@@ -52,14 +56,20 @@ pub fn try_snat_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> 
     let now = scratch.classification.arrival_time_ticks;
     // SCTP's checksum covers the ports, so the source port cannot change.
     let is_sctp = headers.tuple.protocol == Protocol::Sctp as u8;
+    // A small range is searched completely first.
+    let evicts_closed = attempt == CLOSED_FLOWS_BEFORE_EVICTING
+        && scratch.port_search.closed_flows_met == CLOSED_FLOWS_BEFORE_EVICTING
+        && scratch.port_search.port_count >= ATTEMPTS_BEFORE_EVICTING;
     scratch.translated.src_port = if is_sctp {
         headers.tuple.src_port
-    } else if attempt == 0 || attempt == ATTEMPTS_BEFORE_EVICTING {
+    } else if attempt == 0 || evicts_closed || attempt == ATTEMPTS_BEFORE_EVICTING {
         Port::new(scratch.port_search.port_to_try_first as u16)
     } else {
         scratch.port_search.next_port()
     };
-    let evict_policy = if attempt < ATTEMPTS_BEFORE_EVICTING || is_sctp {
+    let evict_policy = if evicts_closed && !is_sctp {
+        EvictPolicy::Closed
+    } else if attempt < ATTEMPTS_BEFORE_EVICTING || is_sctp {
         EvictPolicy::ExpiredOrReset
     } else if attempt < ATTEMPTS_BEFORE_EVICTING_ACTIVE {
         EvictPolicy::IdleUnassured

@@ -16,16 +16,13 @@ use lb_common::{
 };
 
 use crate::{
-    maps::{BUCKETS, BucketTable, HASH_SECRET, WEAK_ORDER},
+    maps::{BUCKETS, BucketTable, FLOWS, HASH_SECRET, WEAK_ORDER},
     packet::view::hide_from_optimiser,
     support::atomic::{compare_and_swap, fetch_add},
 };
 
 /// The eviction cost of an entry that must not be evicted.
 const COST_NOT_EVICTABLE: u64 = 1 << 40;
-/// The base eviction cost of an entry that holds a flow. The flow's remaining lifetime in ticks is
-/// added to it.
-const COST_OCCUPIED: u64 = 16;
 /// Number of bits needed to identify one entry among the two candidate buckets.
 const CANDIDATE_BITS: u32 = 4;
 
@@ -117,22 +114,44 @@ pub fn is_fingerprint_unchanged<B: BucketLayout>(
     (first_word ^ found.entry.0[0]) & PackedTableEntry::FINGERPRINT_MASK == 0
 }
 
-/// Locks an entry for a new key: a free entry, or else the one with the lowest eviction cost. The
-/// entry is left as [`PackedTableEntry::BUSY`], and its previous contents are returned.
-///
-/// If both buckets have free entries, the emptier bucket is used, because preferring the first
-/// would fill both sooner. Among flows that expire in the same tick the victim is arbitrary,
-/// because the newest may be a real client whose reply is about to arrive.
+/// Returns the index of a free entry for a new key, or `None` if both of its buckets are full. The
+/// emptier bucket is used, because preferring the first would fill both sooner.
 #[inline(always)]
-pub fn allocate_entry<B: BucketLayout>(
+pub fn find_free_entry<B: BucketLayout>(
     table: &'static BucketTable<B>,
     key: &HashedTuple,
-    eviction_cost: impl Fn(u64, *const u64) -> u64 + Copy,
-) -> Option<TableEntrySnapshot> {
+) -> Option<u32> {
+    let rank = |bucket: u32, is_second: u64| {
+        let used = used_entries_bitmask(table, bucket)?;
+        Some(count_bits(used) << 41 | is_second << 40 | u64::from(bucket) << WAYS | u64::from(used))
+    };
+    let emptier = branchless_min(rank(key.first_bucket, 0)?, rank(key.second_bucket, 1)?);
+    let (bucket, free) = ((emptier >> WAYS) as u32, !emptier as u8);
+    if free == 0 {
+        return None;
+    }
+    let start_way = start_position_in_bucket(key) % WAYS;
+    let distance = lowest_set_bit(u32::from(free) * 0x0101 >> start_way & 0xff);
+    Some(bucket.wrapping_mul(WAYS) + (start_way + distance) % WAYS)
+}
+
+/// Locks the entry at `index` if it is still free.
+#[inline(always)]
+pub fn try_lock_free_entry<B: BucketLayout>(table: &'static BucketTable<B>, index: u32) -> bool {
+    let entry = PackedTableEntry([PackedTableEntry::FREE, 0]);
+    try_lock_entry(table, TableEntrySnapshot { index, entry })
+}
+
+/// Locks the entry of the flow that is closest to expiry in the buckets of `key`, and returns its
+/// previous contents. An active established flow is never chosen.
+///
+/// Among flows that expire in the same tick the victim is arbitrary, because the newest may be a
+/// real client whose reply is about to arrive.
+#[inline(always)]
+pub fn lock_flow_to_evict(key: &HashedTuple, now: u32) -> Option<TableEntrySnapshot> {
     let start_way = start_position_in_bucket(key);
-    let first = find_cheapest_entry_to_evict(table, key.first_bucket, eviction_cost, start_way)?;
-    let second = find_cheapest_entry_to_evict(table, key.second_bucket, eviction_cost, start_way)?
-        | u64::from(WAYS);
+    let first = find_cheapest_flow_to_evict(key.first_bucket, start_way, now)?;
+    let second = find_cheapest_flow_to_evict(key.second_bucket, start_way, now)? | u64::from(WAYS);
     let cheapest = branchless_min(first, second);
     let (cost, candidate) = (cheapest >> CANDIDATE_BITS, cheapest as u32 & (2 * WAYS - 1));
     if cost >= COST_NOT_EVICTABLE {
@@ -144,12 +163,11 @@ pub fn allocate_entry<B: BucketLayout>(
     let index = bucket.wrapping_mul(WAYS) + candidate.wrapping_add(start_way) % WAYS;
     let found = TableEntrySnapshot {
         index,
-        entry: read_entry(table, index)?,
+        entry: read_entry(&FLOWS, index)?,
     };
     // Another CPU may have changed the entry in the meantime.
-    let current_cost = eviction_cost(found.entry.0[0], &raw const found.entry.0[1]);
-    let is_unchanged = current_cost == cost || current_cost == 0 && cost < COST_OCCUPIED;
-    (is_unchanged && try_lock_entry(table, found)).then_some(found)
+    let is_still_cheapest = eviction_cost(found.entry, now) <= cost;
+    (is_still_cheapest && try_lock_entry(&FLOWS, found)).then_some(found)
 }
 
 /// Returns the position in a bucket at which the search for `key` starts. It breaks ties between
@@ -159,7 +177,7 @@ const fn start_position_in_bucket(key: &HashedTuple) -> u32 {
     (key.fingerprint >> PackedTableEntry::FINGERPRINT_SHIFT) as u32
 }
 
-/// Returns the index of the entry that [`allocate_entry`] picks for `key` in `bucket` if that entry
+/// Returns the index of the entry that [`find_free_entry`] picks for `key` in `bucket` if that entry
 /// is free.
 #[inline(always)]
 pub const fn preferred_entry_index(key: &HashedTuple, bucket: u32) -> u32 {
@@ -177,25 +195,13 @@ pub fn try_lock_entry<B: BucketLayout>(
         .is_some_and(|[first, _]| compare_and_swap(first, found.entry.0[0], PackedTableEntry::BUSY))
 }
 
-/// Computes an eviction cost that allows only free entries to be allocated.
-#[inline(always)]
-pub fn eviction_cost_free_entries_only(first_word: u64, _second_word: *const u64) -> u64 {
-    (hide_from_optimiser(first_word >> 63)
-        | hide_from_optimiser(first_word >> PackedTableEntry::FINGERPRINT_SHIFT & 1))
-        * COST_NOT_EVICTABLE
-}
-
 /// Computes an eviction cost that grows with the flow's remaining lifetime, so that the flow
 /// closest to expiry is evicted first. An active established flow is not evictable.
 #[inline(always)]
-pub fn eviction_cost_by_remaining_lifetime(
-    first_word: u64,
-    second_word: *const u64,
-    now: u32,
-) -> u64 {
+fn eviction_cost(entry: PackedTableEntry, now: u32) -> u64 {
+    let PackedTableEntry([first_word, second_word]) = entry;
     let occupied_mask = 0_u64.wrapping_sub(hide_from_optimiser(first_word >> 63));
-    // SAFETY: an aligned word in a map value.
-    let remaining_ticks = ticks_left((unsafe { second_word.read_volatile() } >> 40) as u32, now);
+    let remaining_ticks = ticks_left((second_word >> 40) as u32, now);
     // 1 if any of the seven upper bits is set, which means that the flow has expired.
     let expired = hide_from_optimiser((u64::from(remaining_ticks >> MAX_TIMEOUT_BITS) + 127) >> 7);
     let expired_mask = 0_u32.wrapping_sub(expired as u32);
@@ -204,7 +210,7 @@ pub fn eviction_cost_by_remaining_lifetime(
     let remaining_ticks = remaining_ticks & !expired_mask;
     let state = FlowState(first_word as u8);
     let active = occupied_mask & is_active_branchless(state, remaining_ticks, hide_from_optimiser);
-    (occupied_mask & (COST_OCCUPIED + u64::from(remaining_ticks)))
+    (occupied_mask & (1 + u64::from(remaining_ticks)))
         + hide_from_optimiser(busy | active) * COST_NOT_EVICTABLE
 }
 
@@ -316,7 +322,7 @@ fn entry_word_ptrs<B: BucketLayout>(
 
 /// Prefetches a bucket's fingerprints into the CPU cache by loading them and ignoring the result.
 #[inline(always)]
-fn prefetch_bucket<B: BucketLayout>(table: &'static BucketTable<B>, bucket: u32) {
+pub fn prefetch_bucket<B: BucketLayout>(table: &'static BucketTable<B>, bucket: u32) {
     if let Some(words) = table.get_ptr_mut(bucket) {
         // SAFETY: both words are within the bucket. The middle fingerprint is loaded as well
         // because the fingerprints may span two cache lines.
@@ -372,33 +378,45 @@ const fn lowest_set_bit(mask: u32) -> u32 {
     POSITION_TABLE >> (4 * (lowest.wrapping_mul(DE_BRUIJN) >> 5 & 7)) & 7
 }
 
-/// Finds the entry with the lowest eviction cost in a bucket. Returns the cost in bits 4 and up,
-/// and the entry's position relative to `start_way` in bits 0–2. The cost of a free entry is the
-/// number of occupied entries in its bucket.
+/// Returns a bitmask of the entries in `bucket` that are occupied or locked.
 #[inline(always)]
-fn find_cheapest_entry_to_evict<B: BucketLayout>(
+fn used_entries_bitmask<B: BucketLayout>(
     table: &'static BucketTable<B>,
     bucket: u32,
-    eviction_cost: impl Fn(u64, *const u64) -> u64 + Copy,
-    start_way: u32,
-) -> Option<u64> {
+) -> Option<u8> {
     let words: *mut u64 = table.get_ptr_mut(bucket)?.cast();
-    // SAFETY: the word is within the bucket.
-    let read_first_word = |way: usize| unsafe { words.add(way * B::WORD0_STRIDE).read_volatile() };
-    let mut occupied = 0;
-    let mut cheapest = u64::MAX >> 1;
-    for way in 0..WAYS as usize {
-        occupied += hide_from_optimiser(read_first_word(way) >> 63);
-    }
-    for way in 0..WAYS as usize {
-        let first = read_first_word(way);
+    let mut used = 0;
+    for way in 0..WAYS {
         // SAFETY: the word is within the bucket.
-        let second = unsafe { words.add(B::WORD1_OFFSET + way * B::WORD1_STRIDE) };
-        let cost_if_free = hide_from_optimiser(first >> 63).wrapping_sub(1) & occupied;
-        let position = (way as u32).wrapping_sub(start_way) % WAYS;
+        let word = unsafe { words.add(way as usize * B::WORD0_STRIDE).read_volatile() };
+        // Branch-free test for non-zero: negating sets the top bit unless the value was 0.
+        let fingerprint = hide_from_optimiser(word >> PackedTableEntry::FINGERPRINT_SHIFT);
+        used |= fingerprint.wrapping_neg() >> 63 << way;
+    }
+    Some(used as u8)
+}
+
+/// Returns the number of set bits. BPF has no instruction for that.
+#[inline(always)]
+const fn count_bits(mask: u8) -> u64 {
+    // The first product puts each bit into a nibble of its own, and the second adds up the nibbles.
+    ((mask as u32).wrapping_mul(0x0804_0201) >> 3 & 0x1111_1111).wrapping_mul(0x1111_1111) as u64
+        >> 28
+}
+
+/// Finds the flow with the lowest eviction cost in a bucket. Returns the cost in bits 4 and up, and
+/// the entry's position relative to `start_way` in bits 0–2.
+#[inline(always)]
+fn find_cheapest_flow_to_evict(bucket: u32, start_way: u32, now: u32) -> Option<u64> {
+    let entries: *mut PackedTableEntry = FLOWS.get_ptr_mut(bucket)?.cast();
+    let mut cheapest = u64::MAX >> 1;
+    for way in 0..WAYS {
+        // SAFETY: the entry is within the bucket. The caller reads its choice again.
+        let entry = unsafe { entries.add(way as usize).read() };
+        let position = way.wrapping_sub(start_way) % WAYS;
         cheapest = branchless_min(
             cheapest,
-            (eviction_cost(first, second) + cost_if_free) << CANDIDATE_BITS | u64::from(position),
+            eviction_cost(entry, now) << CANDIDATE_BITS | u64::from(position),
         );
     }
     Some(cheapest)

@@ -1,8 +1,8 @@
-//! The next-hop cache, which lets the fast path reuse the results of recent FIB lookups.
+//! The next-hop cache, which lets packets at XDP reuse the results of recent FIB lookups.
 
 use aya_ebpf::helpers::generated::bpf_jiffies64;
 use lb_common::{
-    BackendId, CachedNextHop, ClientNextHop, ForwardingMode, Hook, device::pack_mac, hash,
+    BackendId, CachedNextHop, ClientNextHop, ForwardingMode, Hook, Verdict, device::pack_mac, hash,
     next_hop, tunnel::encap_overhead,
 };
 
@@ -10,7 +10,11 @@ use crate::{
     forward::fib::{self, FibResult},
     maps::{BACKEND_NEXT_HOPS, BACKENDS, CLIENT_NEXT_HOPS, FAST, HASH_SECRET, NEXT_HOP_EPOCH},
     packet::{frame::Context, headers::Headers, protocol::ETH_HEADER_LEN, simple::FastPathPacket},
-    support::{block, scratch::Scratch},
+    support::{
+        block,
+        plan::{PacketPlan, SlowPathStep},
+        scratch::Scratch,
+    },
 };
 
 /// Returns the current cache generation. A cached next hop is valid only if it was stored in this
@@ -26,20 +30,41 @@ pub fn next_hop_cache_generation() -> u32 {
     next_hop::next_hop_cache_generation((jiffies >> 8) as u32, epoch)
 }
 
+/// Resolves the next hop of a slow path packet as [`fib::resolve_next_hop`] does. At XDP, the next
+/// hop of a `nat` backend comes from the cache if possible, and that of any backend is cached.
+#[inline(always)]
+pub fn resolve_next_hop(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+    plan: PacketPlan,
+) -> Result<PacketPlan, Verdict> {
+    if plan.verdict == Verdict::ForwardNat
+        && let Some(mac) = nat_backend_next_hop_mac(ctx, headers, scratch.pending_stats.backend)
+        && let Some(own_mac) = ctx.view.load(0)
+    {
+        let [a, b, c, d, e, f, ..] = mac.to_le_bytes();
+        let fib = &mut scratch.fib;
+        (fib.ifindex, fib.dmac, fib.smac) = (ctx.ifindex, [a, b, c, d, e, f], own_mac);
+        return Ok(plan);
+    }
+    let plan = fib::resolve_next_hop(ctx, headers, scratch, plan)?;
+    let mode = match plan.verdict {
+        Verdict::ForwardNat if ctx.hook == Hook::Xdp => ForwardingMode::Nat,
+        Verdict::ForwardDsr if ctx.hook == Hook::Xdp => ForwardingMode::Dsr,
+        _ => return Ok(plan),
+    };
+    let tunnel_flag = match plan.next_step {
+        SlowPathStep::Encapsulate => next_hop::NEEDS_ENCAP,
+        _ => 0,
+    };
+    cache_next_hop(ctx.ifindex, mode, scratch, tunnel_flag);
+    Ok(plan)
+}
+
 /// Caches the result of the last FIB lookup as the next hop of the current packet's backend. Does
 /// nothing unless the packet's forwarding `mode` is also the backend's configured mode, because NAT
 /// and DSR may use different next hops.
-#[inline(always)]
-pub fn cache_backend_next_hop(ifindex: u32, mode: ForwardingMode, scratch: &Scratch) {
-    cache_next_hop(ifindex, mode, scratch, 0);
-}
-
-/// Caches the next hop of a `dsr` backend that is reached through the GUE tunnel.
-#[inline(always)]
-pub fn cache_tunnel_next_hop(ifindex: u32, scratch: &Scratch) {
-    cache_next_hop(ifindex, ForwardingMode::Dsr, scratch, next_hop::NEEDS_ENCAP);
-}
-
 #[inline(always)]
 fn cache_next_hop(ifindex: u32, mode: ForwardingMode, scratch: &Scratch, tunnel_flag: u64) {
     let backend_index = scratch.pending_stats.backend.index();
@@ -82,6 +107,28 @@ pub fn backend_next_hop_mac(
         next_hop_cache_generation(),
         ctx.ifindex,
         len,
+    )
+}
+
+/// Returns the cached next-hop MAC address for a slow path packet to a backend in mode `nat`, if XDP
+/// can send the packet there through its ingress interface.
+#[inline(always)]
+pub fn nat_backend_next_hop_mac(
+    ctx: Context<'_>,
+    headers: &Headers,
+    backend_id: BackendId,
+) -> Option<u64> {
+    if ctx.hook != Hook::Xdp
+        || FAST.load() == 0
+        || headers.has_vlan_tag()
+        || BACKENDS.get(backend_id.index())?.mode() != ForwardingMode::Nat
+    {
+        return None;
+    }
+    block::read_element(&BACKEND_NEXT_HOPS, backend_id.index())?.mac_if_valid(
+        next_hop_cache_generation(),
+        ctx.ifindex,
+        headers.ip_len,
     )
 }
 

@@ -7,9 +7,9 @@ use crate::packet::{
     frame::Context,
     headers::{FragmentKind, Headers, PayloadKind},
     protocol::{
-        ETHERTYPE_IPV4, ETHERTYPE_IPV6, ETHERTYPE_QINQ, ETHERTYPE_VLAN, IPV4_FRAGMENT_OFFSET_MASK,
-        IPV4_HEADER_LEN, IPV4_MORE_FRAGMENTS, IPV6_FRAGMENT_OFFSET_MASK, IPV6_HEADER_LEN,
-        IPV6_MORE_FRAGMENTS, VLAN_TAG_LEN, next_header,
+        ETHERTYPE_IPV4, ETHERTYPE_IPV6, ETHERTYPE_QINQ, ETHERTYPE_VLAN, IPV4_DONT_FRAGMENT,
+        IPV4_FRAGMENT_OFFSET_MASK, IPV4_HEADER_LEN, IPV4_MORE_FRAGMENTS, IPV6_FRAGMENT_OFFSET_MASK,
+        IPV6_HEADER_LEN, IPV6_MORE_FRAGMENTS, VLAN_TAG_LEN, next_header,
     },
     transport,
     view::PacketView,
@@ -21,8 +21,7 @@ const MAX_VLAN_TAGS: usize = 2;
 const MAX_EXTENSION_HEADERS: usize = 4;
 /// Maximum total length of the IPv6 extension headers, in bytes.
 const MAX_EXTENSION_BYTES: usize = 256;
-/// The IPv4 Don't Fragment flag, in network byte order.
-const IPV4_DONT_FRAGMENT: u16 = 0x4000_u16.to_be();
+
 /// Parses a frame's headers into `headers`. `Err` holds the verdict for a frame that cannot be
 /// parsed.
 #[inline(always)]

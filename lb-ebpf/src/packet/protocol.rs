@@ -36,6 +36,8 @@ pub const ETHERTYPE_QINQ: u16 = 0x88a8_u16.to_be();
 
 /// The IPv4 More Fragments flag (RFC 791), in network byte order.
 pub const IPV4_MORE_FRAGMENTS: u16 = 0x2000_u16.to_be();
+/// The IPv4 Don't Fragment flag, in network byte order.
+pub const IPV4_DONT_FRAGMENT: u16 = 0x4000_u16.to_be();
 /// Mask of the IPv4 fragment offset field, in network byte order.
 pub const IPV4_FRAGMENT_OFFSET_MASK: u16 = 0x1fff_u16.to_be();
 /// The More Fragments flag of the IPv6 fragment header (RFC 8200 section 4.5), in network byte

@@ -9,7 +9,7 @@ use crate::packet::{
     frame::Context,
     headers::Headers,
     protocol::{
-        ETH_HEADER_LEN, ETHERTYPE_IPV4, ETHERTYPE_IPV6, IPV4_CHECKSUM_OFFSET,
+        ETH_HEADER_LEN, ETHERTYPE_IPV4, ETHERTYPE_IPV6, IPV4_CHECKSUM_OFFSET, IPV4_DONT_FRAGMENT,
         IPV4_FRAGMENT_OFFSET_MASK, IPV4_HEADER_LEN, IPV4_MORE_FRAGMENTS, IPV4_TTL_OFFSET,
         IPV6_HEADER_LEN, IPV6_HOP_LIMIT_OFFSET, TCP_HEADER_LEN, UDP_HEADER_LEN, address_offsets,
         checksum_offset_in_l4_header,
@@ -185,6 +185,14 @@ impl FastPathPacket {
     #[inline(always)]
     pub const fn is_tcp(&self) -> bool {
         self.tuple.protocol == Protocol::Tcp as u8
+    }
+
+    /// Returns whether routers must not fragment the packet: the DF bit for IPv4, and always true for
+    /// IPv6.
+    #[inline(always)]
+    pub fn forbids_fragmentation(&self, view: PacketView<'_>) -> bool {
+        let flags: u16 = view.load(ETH_HEADER_LEN + 6).unwrap_or_default();
+        self.tuple.family() == Family::V6 || flags & IPV4_DONT_FRAGMENT != 0
     }
 
     /// Copies the parsed fields into `headers`, for code that is shared with the slow path.

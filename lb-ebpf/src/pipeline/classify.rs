@@ -14,6 +14,7 @@ use crate::{
         frame::{Context, TcIndexFlag},
         headers::{FragmentKind, Headers, PayloadKind},
         protocol::is_unicast,
+        simple::FastPathPacket,
     },
     respond::{arp_ndp, icmp},
     service::affinity,
@@ -168,6 +169,38 @@ pub fn classify_ingress(
         usage,
         headers.payload_kind.drop_verdict_if_no_service(),
     ))
+}
+
+/// Stores what the stages up to `lookup_flow` would have found out about the first packet of a flow,
+/// so that the slow path can begin with the selection of a slot. The XDP fast path must have matched
+/// the packet to `frontend`, which needs no further checks.
+#[inline(always)]
+pub fn classify_first_packet(
+    ctx: Context<'_>,
+    packet: &FastPathPacket,
+    frontend: FrontendMapValue,
+    now: u32,
+) -> Option<()> {
+    let (headers, scratch) = (
+        Headers::for_hook(Hook::Xdp).ok()?,
+        Scratch::for_hook(Hook::Xdp).ok()?,
+    );
+    packet.copy_to_headers(headers);
+    headers.payload_kind = PayloadKind::Ports;
+    headers.tos = packet.tos;
+    headers.dont_fragment = packet.forbids_fragmentation(ctx.view);
+    scratch.new_flow.tracked_directions = TrackedDirections::Untracked as u32;
+    scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
+    scratch.classification = IngressClassification {
+        frontend,
+        // SAFETY: the value is one word, so it cannot be torn.
+        dst_address_roles: *unsafe { ADDRESSES.get(&headers.tuple.dst) }?,
+        node_port: NodePortState::NONE,
+        arrival_time_ticks: now,
+        next_hop_cache_generation: next_hop_cache::next_hop_cache_generation(),
+        is_dsr_from_peer_node: ctx.is_dsr_from_peer().into(),
+    };
+    Some(())
 }
 
 #[inline(always)]

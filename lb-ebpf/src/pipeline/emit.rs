@@ -1,10 +1,10 @@
 //! The last stage of the slow path, which carries out the earlier stages' decision: the packet is
 //! rewritten and sent, or turned into a response to its sender.
 
-use lb_common::{ForwardingMode, Hook, Verdict};
+use lb_common::{Hook, Verdict};
 
 use crate::{
-    forward::{fib, gue, next_hop_cache, node_veth},
+    forward::{fib, gue, node_veth},
     packet::{
         frame::Frame,
         headers::{Headers, PayloadKind},
@@ -67,13 +67,6 @@ pub fn execute_plan<F: Frame>(
             frame.pop_vlan_tags(headers)?;
             let macs = [scratch.fib.dmac, scratch.fib.smac];
             *action = frame.send_to_next_hop(scratch.fib.ifindex, macs)?;
-            if F::HOOK == Hook::Xdp && plan.verdict == Verdict::ForwardNat {
-                next_hop_cache::cache_backend_next_hop(
-                    frame.context().ifindex,
-                    ForwardingMode::Nat,
-                    scratch,
-                );
-            }
             return Ok(plan.verdict);
         }
         SlowPathStep::Encapsulate | SlowPathStep::FragmentAndEncapsulate => {
@@ -85,22 +78,12 @@ pub fn execute_plan<F: Frame>(
             stage::encap(frame.context())?;
             *action = frame
                 .send_to_next_hop(scratch.fib.ifindex, [scratch.fib.dmac, scratch.fib.smac])?;
-            if F::HOOK == Hook::Xdp && plan.verdict == Verdict::ForwardDsr {
-                next_hop_cache::cache_tunnel_next_hop(frame.context().ifindex, scratch);
-            }
             return Ok(plan.verdict);
         }
         SlowPathStep::ForwardDsr | SlowPathStep::ForwardToPreviousOwner => {
             frame.pop_vlan_tags(headers)?;
             scratch.dst_and_src_macs = [scratch.fib.dmac, scratch.fib.smac];
             *action = frame.send_with_macs(scratch.fib.ifindex, &scratch.dst_and_src_macs)?;
-            if F::HOOK == Hook::Xdp && plan.verdict == Verdict::ForwardDsr {
-                next_hop_cache::cache_backend_next_hop(
-                    frame.context().ifindex,
-                    ForwardingMode::Dsr,
-                    scratch,
-                );
-            }
             return Ok(plan.verdict);
         }
         _ => stage::build_control_packet(frame, headers, scratch, plan)?,

@@ -1,11 +1,11 @@
-//! The fast path. Handles packets that are not for a service, and packets of established flows that
-//! need only a slot or flow table lookup. All other packets take the slow path, which must give the
-//! same result.
+//! The fast path. Handles packets that are not for a service, and packets of known flows that need
+//! only a slot or flow table lookup. All other packets take the slow path, which must give the same
+//! result. The first packet of a flow skips the stages whose work the fast path has done.
 
 use aya_ebpf::{bindings::xdp_action, programs::TcContext};
 use lb_common::{
     Addr, Backend, BackendId, CachedDevice, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend,
-    FrontendMapValue, Hook, Port, Verdict,
+    FrontendMapValue, Hook, Port, Slot, Verdict,
     device::{packed_dsr_source_mac, packed_mac_has_dsr_prefix},
     filter,
     flow::tcp_flag,
@@ -14,7 +14,10 @@ use lb_common::{
 };
 
 use crate::{
-    conntrack::{entry, flow, host_flow, pod_ip, reply_filter, table},
+    conntrack::{
+        entry, flow, host_flow, pod_ip, reply_filter, syn_flood,
+        table::{self, TableEntrySnapshot},
+    },
     forward::{fib, next_hop_cache, offload},
     maps::{ADDRESS_FILTER, DEVICE_CACHE, FLOWS, FRONTEND_CACHE, FRONTENDS, SNAT_ADDRS},
     packet::{
@@ -23,12 +26,16 @@ use crate::{
         simple::{FastPathIpHeader, FastPathPacket, parse_ip_header, parse_l4_header},
         view::PacketView,
     },
+    pipeline::classify,
     service::slots,
     support::{block, counters, scratch::Scratch},
 };
 
 /// A pseudo-action of the XDP fast path: the caller must run [`encap_and_transmit`] next.
 pub const ACTION_ENCAP: u32 = 0xfe;
+/// A pseudo-action of the XDP fast path: the packet starts a flow. It is parsed and classified, and
+/// the slow path must continue with the selection of a slot.
+pub const ACTION_NEW_FLOW: u32 = 0xfd;
 
 /// The backend and forwarding mode that the fast path has chosen for a packet.
 struct ForwardingDecision {
@@ -65,9 +72,34 @@ pub fn fast_xdp(ctx: Context<'_>) -> Option<u32> {
     if !frontend_value.skips_source_range_and_reply_checks() {
         return None;
     }
-    let decision = match choose_backend_by_maglev_hash(&packet, frontend_value) {
+    let slot_table = slots::lookup_slot_table(frontend_value.service_index());
+    let slot = slots::maglev_slot_for_tuple(tuple, slot_table).slot;
+    let decision = match choose_backend_by_maglev_hash(&packet, frontend_value, slot) {
         Some(decision) => decision,
-        None => choose_backend_by_flow_entry(&packet, frontend_value)?,
+        None => {
+            let now = flow::flow_clock_now();
+            if packet.is_initial_syn() {
+                if host_flow::may_be_adopted_from_conntrack(tuple) {
+                    return None;
+                }
+                let service = frontend_value.service_index();
+                if syn_flood::must_await_retransmission(
+                    ctx.view,
+                    packet.l4_offset,
+                    tuple,
+                    service,
+                    now,
+                ) {
+                    let bytes = packet.ip_packet_end_offset as u64;
+                    counters::count_verdict(Hook::Xdp, Verdict::SynFlood, bytes);
+                    return Some(xdp_action::XDP_DROP);
+                }
+            }
+            let Some(found) = find_flow_to_continue(&packet, now) else {
+                return hand_over_first_packet(ctx, &packet, frontend_value, now);
+            };
+            choose_backend_by_flow_entry(&packet, frontend_value, slot, found, now)?
+        }
     };
     let ForwardingDecision {
         backend_id,
@@ -133,15 +165,12 @@ fn lookup_frontend(frontend: &Frontend) -> Option<FrontendMapValue> {
 fn choose_backend_by_maglev_hash(
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
+    slot: Slot,
 ) -> Option<ForwardingDecision> {
-    let hashed = slots::maglev_slot_for_tuple(
-        &packet.tuple,
-        slots::lookup_slot_table(frontend.service_index()),
-    );
-    if !hashed.slot.is_stateless() || host_flow::may_be_adopted_from_conntrack(&packet.tuple) {
+    if !slot.is_stateless() || host_flow::may_be_adopted_from_conntrack(&packet.tuple) {
         return None;
     }
-    let backend_id = hashed.slot.current_backend();
+    let backend_id = slot.current_backend();
     let backend = flow::lookup_backend(backend_id)?;
     let mode = backend.mode();
     let is_stateless = match mode {
@@ -164,23 +193,51 @@ fn choose_backend_by_maglev_hash(
     })
 }
 
-/// Chooses the backend from the packet's flow entry and refreshes the entry's timeout. Returns
-/// `None` if there is no live entry or the packet would change the flow's state. In `nat` mode,
-/// stores the translated tuple in [`Scratch::translated`].
+/// Returns the entry of the flow that a client's packet continues. A SYN does not continue a
+/// connection that is closing.
+#[inline(always)]
+fn find_flow_to_continue(packet: &FastPathPacket, now: u32) -> Option<TableEntrySnapshot> {
+    let found = table::find_entry(&FLOWS, &table::flow_key(&packet.tuple))?;
+    let flow = Flow::from_entry(found.entry);
+    let has_ended = flow.is_expired(now) || packet.is_initial_syn() && flow.state.is_closing();
+    (!has_ended).then_some(found)
+}
+
+/// Prepares the creation of a flow for a packet that continues none. Returns [`ACTION_NEW_FLOW`], or
+/// `None` if the packet may belong to a connection that another node or netfilter knows.
+#[inline(always)]
+fn hand_over_first_packet(
+    ctx: Context<'_>,
+    packet: &FastPathPacket,
+    frontend: FrontendMapValue,
+    now: u32,
+) -> Option<u32> {
+    let starts_flow = match packet.is_tcp() {
+        true => packet.is_initial_syn(),
+        false => !host_flow::may_be_adopted_from_conntrack(&packet.tuple),
+    };
+    if !starts_flow {
+        return None;
+    }
+    classify::classify_first_packet(ctx, packet, frontend, now)?;
+    Some(ACTION_NEW_FLOW)
+}
+
+/// Chooses the backend from the packet's flow entry, and updates the entry's state and timeout. In
+/// `nat` mode, stores the translated tuple in [`Scratch::translated`].
 #[inline(always)]
 fn choose_backend_by_flow_entry(
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
+    slot: Slot,
+    found: TableEntrySnapshot,
+    now: u32,
 ) -> Option<ForwardingDecision> {
-    if packet.changes_tcp_state() {
+    // A retransmitted SYN may need another backend.
+    if packet.is_initial_syn() {
         return None;
     }
-    let now = flow::flow_clock_now();
-    let found = table::find_entry(&FLOWS, &table::flow_key(&packet.tuple))?;
     let flow = Flow::from_entry(found.entry);
-    if flow.is_expired(now) || flow.state.is_closing() {
-        return None;
-    }
     let backend = match packet.is_tcp() {
         true => flow::lookup_backend(flow.backend)?,
         false => flow::lookup_healthy_backend(flow.backend)?,
@@ -205,13 +262,20 @@ fn choose_backend_by_flow_entry(
     }
     let stateless_rev_nat =
         !is_nat && flow::uses_stateless_rev_nat(backend, frontend, &packet.tuple);
-    let state = flow::state_after_client_packet(
-        flow.state,
-        packet.tcp_flags,
-        mode == ForwardingMode::Dsr || stateless_rev_nat,
-    );
+    let replies_untracked = mode == ForwardingMode::Dsr || stateless_rev_nat;
+    let state = flow::state_after_client_packet(flow.state, packet.tcp_flags, replies_untracked);
     if state != flow.state {
-        return None;
+        // The packet may still fall back to the slow path, which applies it to the flow again. That
+        // changes nothing, unless it has no flags: two such packets confirm a flow, and one does not.
+        let counts_twice = packet.tcp_flags == 0 && !flow.state.contains(FlowState::REPLIED);
+        // The slow path may ignore the entry, which remains from a time when the slot had entries.
+        let may_be_leftover = slot.is_stateless() && !is_nat;
+        if counts_twice || may_be_leftover {
+            return None;
+        }
+    }
+    if packet.is_tcp() {
+        syn_flood::count_completed_handshake(frontend.service_index(), flow.state, state, now);
     }
     flow::update_flow_state_and_timeout(found, state, packet.is_tcp(), now);
     Some(ForwardingDecision {
@@ -235,7 +299,7 @@ fn reverse_nat_remote_backend_reply(
     own_mac: u64,
 ) -> Option<u32> {
     let is_gue = packet.tuple.dst_port == tunnel::PORT;
-    if packet.changes_tcp_state() || is_gue || packed_mac_has_dsr_prefix(read_mac(ctx.view, 6)?) {
+    if is_gue || packed_mac_has_dsr_prefix(read_mac(ctx.view, 6)?) {
         return None;
     }
     let reply_entry = entry::find_reply_entry(&packet.tuple)?;
@@ -244,11 +308,11 @@ fn reverse_nat_remote_backend_reply(
         return None;
     }
     let now = flow::flow_clock_now();
-    if !reply_entry.was_timeout_recently_refreshed(now) {
+    if !reply_entry.was_timeout_recently_refreshed(now) || packet.changes_tcp_state() {
         let (found, _) = entry::find_flow_by_reply(&packet.tuple)?;
         let flow = Flow::from_entry(found.entry);
         let state = flow.state.after_backend_packet(packet.tcp_flags);
-        if flow.is_expired(now) || flow.state.is_closing() || state != flow.state {
+        if flow.is_expired(now) || !flow.state.contains(FlowState::NAT) {
             return None;
         }
         if flow::update_flow_state_and_timeout(found, state, packet.is_tcp(), now) {

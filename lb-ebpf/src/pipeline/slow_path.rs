@@ -8,7 +8,7 @@ use crate::{
         frame::Context,
         headers::{Headers, PayloadKind},
     },
-    pipeline::stage,
+    pipeline::stage::{self, SlowPathEntry},
     support::{
         plan::{PacketPlan, SlowPathStep},
         scratch::{Scratch, TrackedDirections},
@@ -18,8 +18,11 @@ use crate::{
 /// Runs the slow path stages for an incoming packet, and returns their decision on how to rewrite,
 /// forward or answer it.
 #[inline(always)]
-pub fn plan_ingress(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
-    let mut plan = stage::classify_ingress(ctx)?;
+pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan, Verdict> {
+    let mut plan = match entry {
+        SlowPathEntry::Parse => stage::classify_ingress(ctx)?,
+        SlowPathEntry::SelectSlot => SlowPathStep::SelectSlot.into_intermediate_plan(),
+    };
     if plan.next_step == SlowPathStep::LookupFlow {
         plan = stage::lookup_flow(ctx)?;
     } else if plan.next_step == SlowPathStep::HandlePodIp {

@@ -20,7 +20,7 @@ use crate::{
         host_flow::{self, HostPortTranslation},
         snat,
     },
-    forward::{fib, gue, offload},
+    forward::{fib, gue, next_hop_cache, offload},
     maps::FAST,
     packet::{
         frame::{Context, Frame, TcIndexFlag},
@@ -148,17 +148,27 @@ macro_rules! stage {
     };
 }
 
-/// Runs the XDP fast path if it is enabled. Returns the XDP action, or `None` if the packet needs
-/// the slow path.
+/// The stage with which a packet enters the slow path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum SlowPathEntry {
+    /// Nothing is known about the packet.
+    Parse,
+    /// The fast path has parsed and classified the packet, which starts a flow.
+    SelectSlot,
+}
+
+/// Runs the XDP fast path if it is enabled. Returns the XDP action, or `Err` if the packet needs the
+/// slow path.
 #[inline(always)]
-pub fn try_fast_xdp(raw: *mut xdp_md) -> Option<u32> {
+pub fn try_fast_xdp(raw: *mut xdp_md) -> Result<u32, SlowPathEntry> {
     if FAST.load() == 0 {
-        return None;
+        return Err(SlowPathEntry::Parse);
     }
     match naru_xdp_fast_path(raw) {
-        NO_RESULT => None,
-        fast_path::ACTION_ENCAP => Some(naru_xdp_fast_path_encap(raw)),
-        action => Some(action),
+        NO_RESULT => Err(SlowPathEntry::Parse),
+        fast_path::ACTION_NEW_FLOW => Err(SlowPathEntry::SelectSlot),
+        fast_path::ACTION_ENCAP => Ok(naru_xdp_fast_path_encap(raw)),
+        action => Ok(action),
     }
 }
 
@@ -501,7 +511,7 @@ stage! {
     /// intended [`PacketPlan`], encoded as an integer.
     next_hop_stage = naru_xdp_resolve_next_hop, naru_tc_resolve_next_hop,
     |frame, headers, scratch, plan| {
-        decode_outcome(plan).and_then(|plan| fib::resolve_next_hop(frame.context(), headers, scratch, plan))
+        decode_outcome(plan).and_then(|plan| next_hop_cache::resolve_next_hop(frame.context(), headers, scratch, plan))
     }
 }
 

@@ -1,17 +1,20 @@
 //! Slow path stages that find the backend for a client's packet and create new flows.
 
 use lb_common::{
-    Addr, AddressRoles, Backend, BackendId, ForwardingMode, NodePortState, Slot, SlotTable,
-    SnatSource, Tuple, Verdict, path_probe, service::dsr_lookup_table_index,
+    Addr, AddressRoles, Backend, BackendId, ForwardingMode, Hook, NodePortState, Slot, SlotTable,
+    SnatSource, Tuple, Verdict, config::MAX_SERVICES, path_probe, service::dsr_lookup_table_index,
 };
 
 use crate::{
     conntrack::{
         entry,
         flow::{self, FlowLookup},
-        reply_filter,
+        reply_filter, syn_flood,
     },
-    forward::fib::{self, FibResult},
+    forward::{
+        fib::{self, FibResult},
+        next_hop_cache,
+    },
     maps::{BACKENDS, DEVICES, PREVIOUS_OWNERS},
     packet::{
         frame::Context,
@@ -66,6 +69,7 @@ pub fn lookup_flow(
         Some(backend) if !may_have_nat_entry => {
             prepare_forward_without_flow_entry(headers, hashed, backend, scratch)
         }
+        _ if is_syn_held_back(ctx, headers, scratch) => return Err(Verdict::SynFlood),
         _ => {
             match flow::lookup_client_flow(headers, arrival_time_ticks, may_have_nat_entry, scratch)
             {
@@ -114,6 +118,23 @@ pub fn lookup_flow(
         scratch.forwarding_mode,
         scratch.with_compiler_barrier(),
     ))
+}
+
+/// Returns whether the packet is a SYN that the flood defence drops. The agent does not retransmit
+/// its path probes, which enter at TC.
+#[inline(always)]
+fn is_syn_held_back(ctx: Context<'_>, headers: &Headers, scratch: &Scratch) -> bool {
+    let is_probe = ctx.hook != Hook::Xdp
+        && path_probe::is_reserved_for_synthetic_probes(headers.tuple.src_port);
+    headers.is_initial_syn()
+        && !is_probe
+        && syn_flood::must_await_retransmission(
+            ctx.view,
+            headers.l4_offset(),
+            &headers.tuple,
+            scratch.classification.frontend.service_index(),
+            scratch.classification.arrival_time_ticks,
+        )
 }
 
 /// Returns whether an established connection is assumed to have started on the node that owned the
@@ -542,6 +563,11 @@ pub fn finish_new_flow(headers: &Headers, scratch: &mut Scratch) {
 /// established stateless connection that needs an entry only because its slot has changed.
 #[inline(always)]
 pub fn store_flow(headers: &Headers, scratch: &Scratch) -> Result<(), Verdict> {
+    // The index is out of range for the flows of internal clients, and for those to a pod IP.
+    let service = scratch.new_flow.service_index;
+    if headers.is_initial_syn() && service < MAX_SERVICES as u32 {
+        syn_flood::count_half_open_flow(service, scratch.classification.arrival_time_ticks);
+    }
     match entry::insert_flow_entry(headers, scratch) {
         Err(Verdict::TableFull)
             if scratch.new_flow.tracked_directions == TrackedDirections::RequestsOnly as u32
@@ -602,11 +628,15 @@ pub fn select_snat_source(
     backend: &Backend,
     scratch: &mut Scratch,
 ) -> Result<SnatSource, Verdict> {
-    scratch.translated = headers.tuple;
-    scratch.translated.src = Addr::UNSPECIFIED;
-    scratch.translated.dst_port = backend.port;
-    scratch.route_dst = backend.addr;
-    fib::lookup_route(ctx, headers, scratch, 0)?;
+    if next_hop_cache::nat_backend_next_hop_mac(ctx, headers, backend.id).is_some() {
+        scratch.fib.ifindex = ctx.ifindex;
+    } else {
+        scratch.translated = headers.tuple;
+        scratch.translated.src = Addr::UNSPECIFIED;
+        scratch.translated.dst_port = backend.port;
+        scratch.route_dst = backend.addr;
+        fib::lookup_route(ctx, headers, scratch, 0)?;
+    }
     // SAFETY: the agent replaces the value as a whole, and rarely. After a torn read, the backend's
     // network would reject the flow rather than misdirect it.
     let source = unsafe { DEVICES.get(scratch.fib.ifindex) }

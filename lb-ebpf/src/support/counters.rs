@@ -7,7 +7,8 @@ use lb_common::{
 
 use crate::{
     maps::{
-        CLAIMS, CPU_TRAFFIC, EVICTIONS, RATE_LIMITS, TRAFFIC, TRAFFIC_OWNERS, VERDICTS, is_dry_run,
+        CLAIMS, CPU_TRAFFIC, EVICTIONS, LATER_VERDICTS, RATE_LIMITS, TRAFFIC, TRAFFIC_OWNERS,
+        VERDICTS, is_dry_run,
     },
     packet::headers::Headers,
     support::{atomic::fetch_add, block, trace},
@@ -20,7 +21,11 @@ pub fn count_verdict(hook: Hook, verdict: Verdict, bytes: u64) {
         trace::trace_verdict(verdict);
         return;
     }
-    if let Some(count) = VERDICTS.get_ptr_mut(verdict.counter_index(hook)) {
+    let count = match verdict.is_later() {
+        true => LATER_VERDICTS.get_ptr_mut(verdict.counter_index(hook)),
+        false => VERDICTS.get_ptr_mut(verdict.counter_index(hook)),
+    };
+    if let Some(count) = count {
         // SAFETY: the value is per-CPU, and the programs of one hook do not nest.
         unsafe {
             (*count).packets += 1;

@@ -133,6 +133,8 @@ pub struct SnatPortSearch {
     pub offset_in_port_range: u32,
     /// The distance between two consecutive ports that the search tries.
     pub stride: u32,
+    /// Number of ports tried so far that a closed TCP connection holds.
+    pub closed_flows_met: u32,
     /// 1 if the flow's backend is on this node. The allocated source port must then also avoid the
     /// ports of connections made directly to that backend's pod IP.
     pub backend_is_local: u32,
@@ -201,6 +203,7 @@ impl SnatPortSearch {
         let hash = hash::tuple_hash(tuple, SEED.load());
         self.first_port = first.into();
         self.port_count = count.into();
+        self.closed_flows_met = 0;
         self.offset_in_port_range = hash::reduce_to_range(hash, self.port_count);
         self.port_to_try_first = self.first_port + self.offset_in_port_range;
         // The stride is up to half the range, so that the searches of two flows diverge after a

@@ -192,6 +192,10 @@ pub(super) struct Args {
     #[arg(long, value_name = "N", default_value_t = config::DEFAULT_MAX_FLOWS as u32,
           value_parser = clap::value_parser!(u32).range(1024..=16_777_216))]
     max_flows: u32,
+    /// Defend a service against a SYN flood once its half-open connections grow by this many within
+    /// a second: a new connection then starts when its client retransmits the SYN. 0 turns this off
+    #[arg(long, value_name = "N", default_value_t = config::DEFAULT_HALF_OPEN_LIMIT)]
+    half_open_limit: u32,
     /// How packets reach backends on other nodes, for services with a virtual IP that do not choose
     /// a mode: nat or dsr. dsr takes effect once all nodes have it
     #[arg(long, value_name = "MODE", default_value = "nat", value_parser = parse_default_mode,
@@ -340,6 +344,7 @@ impl Args {
             datapath: datapath::Options {
                 pin_dir: dirs.pin_dir,
                 max_flows: self.max_flows,
+                half_open_limit: self.half_open_limit,
                 flow_hash_seed: self.seed,
                 removed_backend_policy: self.gone_flows,
                 connection_drain_period: Duration::from_secs(self.drain_window),

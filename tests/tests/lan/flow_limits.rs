@@ -1,8 +1,17 @@
-//! The warnings before the flow table or the SNAT ports run out, and what clients see when they do.
+//! The warnings before the flow table or the SNAT ports run out, and what clients see when they do
+//! and during a SYN flood.
 
-use std::{net::TcpStream, process, time::Duration};
+use std::{
+    net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream},
+    process,
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::{Duration, Instant},
+};
 
+use etherparse::PacketBuilder;
 use naru_lab::{AgentOptions, PodKind, Topology};
+use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::{
     probe,
@@ -105,4 +114,53 @@ fn snat_ports_are_reported_before_and_when_they_run_out() {
     connections.extend(open_connections(&scene, 20));
     wait_for_warning(&scene, "(ports_exhausted)");
     assert_all_answer(&mut connections);
+}
+
+/// Sends about 2,000 SYNs a second to `vip` from addresses that no machine has, until `is_done` is
+/// set or a minute has passed.
+fn send_spoofed_syns(vip: SocketAddrV4, is_done: &AtomicBool) {
+    let raw_with_ip_header = Protocol::from(nix::libc::IPPROTO_RAW);
+    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(raw_with_ip_header)).unwrap();
+    socket.connect(&SocketAddr::V4(vip).into()).unwrap();
+    let (start, mut random) = (Instant::now(), fastrand::Rng::with_seed(1));
+    while !is_done.load(Ordering::Relaxed) && start.elapsed() < Duration::from_secs(60) {
+        for _ in 0..20 {
+            let source = Ipv4Addr::new(198, 18, random.u8(..), random.u8(..));
+            let ip = PacketBuilder::ipv4(source.octets(), vip.ip().octets(), 64);
+            let syn = ip.tcp(random.u16(1024..), vip.port(), random.u32(..), u16::MAX);
+            let mut packet = Vec::new();
+            syn.syn().write(&mut packet, &[]).unwrap();
+            socket.send(&packet).unwrap();
+        }
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn during_a_syn_flood_real_clients_connect_and_the_flood_is_reported() {
+    let scene = start_with_remote_pod(&["--max-flows", "1024", "--half-open-limit", "20"]);
+    let mut connections = open_connections(&scene, 100);
+    assert_eq!(connections.len(), 100);
+    assert_eq!(scene.status()["warnings"], serde_json::json!([]));
+    let SocketAddr::V4(vip) = probe::socket_addr(VIP, 80) else {
+        panic!("the VIP is an IPv4 address");
+    };
+    let (client, is_done) = (scene.lab.netns("client"), AtomicBool::new(false));
+    let connect = || {
+        // The time allows for a second retransmission, which a busy machine may need.
+        let connect = || probe::connect_in_current_netns(0, vip.into(), Duration::from_secs(5));
+        client.run_inside(connect).unwrap().unwrap()
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            client
+                .run_inside(|| send_spoofed_syns(vip, &is_done))
+                .unwrap()
+        });
+        wait_for_warning(&scene, "half-open connections piled up (syn_flood)");
+        let clients: Vec<_> = (0..20).map(|_| scope.spawn(connect)).collect();
+        connections.extend(clients.into_iter().map(|client| client.join().unwrap()));
+        assert_all_answer(&mut connections);
+        is_done.store(true, Ordering::Relaxed);
+    });
 }

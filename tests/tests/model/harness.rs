@@ -28,11 +28,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// A run of at least this many packets must produce every reachable verdict and coverage point.
 const FULL_COVERAGE_PACKETS: u64 = 200_000;
 
-/// Verdicts that this test cannot produce: it stays below the refusal rate limit, the tables never
-/// fill up, BPF helpers do not fail, and the ARP/NDP responder's deadline never expires.
-const UNREACHABLE_VERDICTS: [Verdict; 4] = [
+/// Verdicts that this test cannot produce: it stays below the refusal rate limit, the SYN flood
+/// defence is off, the tables never fill up, BPF helpers do not fail, and the ARP/NDP responder's
+/// deadline never expires.
+const UNREACHABLE_VERDICTS: [Verdict; 5] = [
     Verdict::ClaimExpired,
     Verdict::RefusalLimited,
+    Verdict::SynFlood,
     Verdict::TableFull,
     Verdict::EmitFailed,
 ];

@@ -80,6 +80,8 @@ impl LoadedProgram {
                 pin_dir: pin_dir.0.clone(),
                 // Keep the flow table small, because it may be read in full after every packet.
                 max_flows: 1 << 10,
+                // The model has no SYN flood defence.
+                half_open_limit: 0,
                 flow_hash_seed: FLOW_HASH_SEED,
                 // With a zero window, the drain window ends exactly when a scenario step ends it.
                 connection_drain_period: Duration::ZERO,

@@ -51,6 +51,7 @@ mod replicas;
 mod snat_ports;
 mod stateless_flows;
 mod stateless_rev_nat;
+mod syn_flood;
 mod table_changes;
 mod takeover;
 mod test_node;
@@ -137,6 +138,7 @@ fn main() -> ExitCode {
         nat_fast_path::register_tests();
         frontend_cache::register_tests();
         snat_ports::register_tests();
+        syn_flood::register_tests();
         flow_state::register_tests();
         removed_backends::register_tests();
         failed_updates::register_tests();

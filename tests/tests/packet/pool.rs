@@ -18,7 +18,7 @@ use std::{
 
 use aya::maps::{Map, MapData, MapError, MapInfo, PerCpuArray, PerCpuValues};
 use lb_common::config::REFUSALS_PER_SECOND;
-use lb_node::datapath::{Datapath, FlowTables, Options, RemovedBackendPolicy};
+use lb_node::datapath::{Datapath, FlowTables, Options};
 
 use crate::{clear_maps, common::program::PinDir};
 
@@ -41,16 +41,29 @@ pub(crate) const DEFAULT_MAX_FLOWS: u32 = 1 << 11;
 
 /// Returns a datapath with empty maps and the given options. Reuses one from the pool if possible,
 /// and otherwise loads a new one.
-pub(crate) fn acquire_datapath(gone_flows: RemovedBackendPolicy, max_flows: u32) -> PooledDatapath {
+pub(crate) fn acquire_datapath(configure: impl FnOnce(&mut Options)) -> PooledDatapath {
+    let mut options = Options {
+        max_flows: DEFAULT_MAX_FLOWS,
+        // Tests send SYNs without completing their handshakes.
+        half_open_limit: 0,
+        // Tests end the drain window explicitly.
+        connection_drain_period: Duration::ZERO,
+        ..Options::default()
+    };
+    configure(&mut options);
+    let pool_key = |options: &Options| {
+        (
+            options.removed_backend_policy,
+            options.max_flows,
+            options.half_open_limit,
+        )
+    };
     let mut idle = IDLE_DATAPATHS
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
-    let index = idle.iter().position(|loaded| {
-        (
-            loaded.options.removed_backend_policy,
-            loaded.options.max_flows,
-        ) == (gone_flows, max_flows)
-    });
+    let index = idle
+        .iter()
+        .position(|loaded| pool_key(&loaded.options) == pool_key(&options));
     let found = index.map(|index| idle.swap_remove(index));
     drop(idle);
     let loaded = match found {
@@ -58,7 +71,7 @@ pub(crate) fn acquire_datapath(gone_flows: RemovedBackendPolicy, max_flows: u32)
             loaded.reset();
             loaded
         }
-        None => LoadedDatapath::new(gone_flows, max_flows),
+        None => LoadedDatapath::new(options),
     };
     PooledDatapath(Some(loaded))
 }
@@ -74,17 +87,13 @@ pub(crate) fn unload_all() {
 // === impl LoadedDatapath ===
 
 impl LoadedDatapath {
-    fn new(gone_flows: RemovedBackendPolicy, max_flows: u32) -> Self {
+    fn new(options: Options) -> Self {
         static NEXT_ID: AtomicU32 = AtomicU32::new(0);
         // Create the cleanup guard first, because a failed load leaves its maps pinned.
         let pins = PinDir::new("packet", NEXT_ID.fetch_add(1, Ordering::Relaxed));
         let options = Options {
             pin_dir: pins.0.clone(),
-            max_flows,
-            removed_backend_policy: gone_flows,
-            // Tests end the drain window explicitly.
-            connection_drain_period: Duration::ZERO,
-            ..Options::default()
+            ..options
         };
         Self {
             datapath: Datapath::open(lb_object::OBJECT, options.clone()).unwrap(),

@@ -94,6 +94,23 @@ pub(crate) fn register_tests() {
         assert_eq!(establish_nat_flow(&mut node, 5), sources[1]);
         node.assert_unchanged(Xdp, &V4.tcp_to_vip(6, SYN), PortsExhausted);
     });
+    case("SNAT: if closed connections hold all ports, they are reused oldest first").register(
+        || {
+            const PORTS: u16 = 32;
+            let source = Snat::on_host_address([192, 168, 56, 101].into(), 61_001..=61_000 + PORTS);
+            let mut node = TestNode::with_snat(&[rr_service(&[WEB_VIP], &[REMOTE])], source);
+            let open_and_close = |n| {
+                let source = establish_nat_flow(&mut node, n);
+                node.assert_nat_reply(tcp(REMOTE, &source, FIN | ACK), WEB_VIP, &V4.client_addr(n));
+                send_client_segment(&mut node, n, FIN | ACK);
+                source
+            };
+            let sources: Vec<_> = (0..2 * PORTS).map(open_and_close).collect();
+            let (first_use, second_use) = sources.split_at(PORTS.into());
+            assert_eq!(BTreeSet::from_iter(first_use).len(), usize::from(PORTS));
+            assert_eq!(first_use, second_use);
+        },
+    );
     case("SNAT: a SYN flood evicts half-open flows but not established ones").register(|| {
         let mut node = node_with_four_snat_ports(WEB_VIP);
         let established = establish_nat_flow(&mut node, 0);

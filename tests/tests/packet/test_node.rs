@@ -131,7 +131,9 @@ impl TestNode {
     /// Creates a node with `--gone-flows leave`: connections keep using removed backends.
     pub(crate) fn with_gone_flows_leave(services: &[Service]) -> Self {
         Self::from_datapath(
-            pool::acquire_datapath(RemovedBackendPolicy::Leave, pool::DEFAULT_MAX_FLOWS),
+            pool::acquire_datapath(|options| {
+                options.removed_backend_policy = RemovedBackendPolicy::Leave
+            }),
             services,
         )
     }
@@ -139,7 +141,15 @@ impl TestNode {
     /// Creates a node whose flow tables are sized for `max_flows` flows.
     pub(crate) fn with_max_flows(services: &[Service], max_flows: u32) -> Self {
         Self::from_datapath(
-            pool::acquire_datapath(RemovedBackendPolicy::Reset, max_flows),
+            pool::acquire_datapath(|options| options.max_flows = max_flows),
+            services,
+        )
+    }
+
+    /// Creates a node with this `--half-open-limit`. All other nodes have no SYN flood defence.
+    pub(crate) fn with_half_open_limit(services: &[Service], limit: u32) -> Self {
+        Self::from_datapath(
+            pool::acquire_datapath(|options| options.half_open_limit = limit),
             services,
         )
     }

@@ -54,7 +54,7 @@ pub(super) const XDP_GENERIC: &str = "naru_xdp_generic";
 /// `None` for the flow tables, whose size the operator chooses.
 type PinnedMapSpec = (&'static str, usize, usize, Option<usize>);
 
-const PINNED_MAPS: [PinnedMapSpec; 44] = [
+const PINNED_MAPS: [PinnedMapSpec; 45] = [
     hash_map_spec::<Addr, AddressRoles>("ADDRESSES", config::MAX_ADDRESSES),
     hash_map_spec::<Frontend, FrontendMapValue>("FRONTENDS", config::MAX_FRONTENDS),
     array_map_spec::<[u64; CachedFrontend::WORDS]>("NEAR_FRONTENDS", 1),
@@ -96,6 +96,7 @@ const PINNED_MAPS: [PinnedMapSpec; 44] = [
     array_map_spec::<u64>("SECRET", 1),
     hash_map_spec::<Tuple, u64>("FRAGMENTS", config::MAX_FRAGMENTED),
     array_map_spec::<VerdictCount>("VERDICTS", lb_common::Verdict::COUNTERS),
+    array_map_spec::<VerdictCount>("LATER_VERDICTS", lb_common::Verdict::LATER_COUNTERS),
     array_map_spec::<TrafficCounters>("TRAFFIC", CounterId::SHARED_LEN),
     array_map_spec::<TrafficCounters>("CPU_TRAFFIC", CounterId::PER_CPU_LEN),
     array_map_spec::<[u64; CounterId::PER_CPU_LEN]>("TRAFFIC_OWNERS", 1),
@@ -147,6 +148,7 @@ pub(super) struct BpfMaps {
     pub(super) previous_owner_by_vip: MirroredMap<Addr, Addr>,
     pub(super) local_addr_by_tunnel_peer: MirroredMap<Addr, Addr>,
     pub(super) verdicts: NamedMap<PerCpuArray<MapData, VerdictCount>>,
+    pub(super) later_verdicts: NamedMap<PerCpuArray<MapData, VerdictCount>>,
     pub(super) traffic: TrafficMaps,
     pub(super) evictions: NamedMap<PerCpuArray<MapData, EvictionCounters>>,
     pub(super) dry_run_trace: NamedMap<Array<MapData, DryRunTrace>>,
@@ -243,10 +245,14 @@ pub(super) fn load_object(
         )
         .override_global(config::SERVES_INTERNAL_CLIENTS, &internal_clients, true)
         .override_global(config::BUCKETS, &buckets, true)
+        .override_global(config::HALF_OPEN_LIMIT, &options.half_open_limit, true)
         .override_global(config::SEED, &options.flow_hash_seed, true)
         .override_global(config::NODE_NETNS_COOKIE, &node_netns, true)
         .override_global(config::WEAK_MEMORY_ORDER, &weak_order, true)
         .override_global("AYA_LOG_LEVEL", &log_level, true);
+    if dry_run == 1 || options.half_open_limit == 0 {
+        loader.map_max_entries("DROPPED_SYNS", 1);
+    }
     for (name, _, _, capacity) in PINNED_MAPS {
         loader.map_pin_path(name, dir.join(name));
         if capacity.is_none() {
@@ -337,6 +343,7 @@ impl BpfMaps {
             backends: NamedMap::take_from_object(ebpf, "BACKENDS")?,
             arp_ndp_responder: NamedMap::take_from_object(ebpf, "CLAIMS")?,
             verdicts: NamedMap::take_from_object(ebpf, "VERDICTS")?,
+            later_verdicts: NamedMap::take_from_object(ebpf, "LATER_VERDICTS")?,
             traffic: TrafficMaps::take_from_object(ebpf)?,
             evictions: NamedMap::take_from_object(ebpf, "EVICTIONS")?,
             dry_run_trace: NamedMap::take_from_object(dry_run_ebpf, "TRACE")?,

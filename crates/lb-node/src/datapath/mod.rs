@@ -100,6 +100,9 @@ pub struct Options {
     /// Capacity of the flow tables, in flows. It applies only when the tables are created; existing
     /// pinned tables keep their size.
     pub max_flows: u32,
+    /// The growth of a service's half-open flows within a tick from which SYNs must be
+    /// retransmitted. 0 disables the SYN flood defence.
+    pub half_open_limit: u32,
     /// Seed of the flow hash and of the Maglev tables. It must be the same on all nodes of the
     /// cluster.
     pub flow_hash_seed: u64,
@@ -145,6 +148,7 @@ impl Default for Options {
         Self {
             pin_dir: DEFAULT_PIN_DIR.into(),
             max_flows: lb_common::config::DEFAULT_MAX_FLOWS as u32,
+            half_open_limit: lb_common::config::DEFAULT_HALF_OPEN_LIMIT,
             flow_hash_seed: lb_common::config::DEFAULT_SEED,
             removed_backend_policy: RemovedBackendPolicy::Reset,
             connection_drain_period: DEFAULT_DRAIN_WINDOW,

@@ -58,10 +58,7 @@ impl Datapath {
         let mut counts = Vec::new();
         for hook in Hook::ALL {
             for &verdict in Verdict::ALL {
-                let total = self
-                    .maps
-                    .verdicts
-                    .sum_over_cpus(verdict.counter_index(hook))?;
+                let total = self.read_verdict_count(hook, verdict)?;
                 if total.packets > 0 {
                     counts.push((hook, verdict, total));
                 }
@@ -72,9 +69,16 @@ impl Datapath {
 
     /// Returns the number of packets that got `verdict` at any hook.
     pub fn packets_with_verdict(&self, verdict: Verdict) -> Result<u64> {
-        let indices = Hook::ALL.map(|hook| verdict.counter_index(hook));
-        let counts = indices.map(|index| self.maps.verdicts.sum_over_cpus(index));
+        let counts = Hook::ALL.map(|hook| self.read_verdict_count(hook, verdict));
         counts.into_iter().map(|count| Ok(count?.packets)).sum()
+    }
+
+    fn read_verdict_count(&self, hook: Hook, verdict: Verdict) -> Result<VerdictCount> {
+        let map = match verdict.is_later() {
+            true => &self.maps.later_verdicts,
+            false => &self.maps.verdicts,
+        };
+        map.sum_over_cpus(verdict.counter_index(hook))
     }
 
     /// Returns the numbers of flows that the full flow table has evicted since the programs were

@@ -41,6 +41,7 @@ pub(crate) struct FlowTableMonitor {
     next_scan_at: Option<Instant>,
     table_drops: RecentLosses,
     port_drops: RecentLosses,
+    flood_drops: RecentLosses,
     evicted_connections: RecentLosses,
 }
 
@@ -53,6 +54,7 @@ enum Condition {
     ConnectionsEvicted,
     PortsNearlyExhausted,
     PortsExhausted,
+    SynFlood,
 }
 
 /// The growth of a counter since it was last constant for [`LOSS_WARNING_PERIOD`].
@@ -113,6 +115,8 @@ impl FlowTableMonitor {
         let table_drops = self.table_drops.update(table_drops, now);
         let port_drops = datapath.packets_with_verdict(Verdict::PortsExhausted)?;
         let port_drops = self.port_drops.update(port_drops, now);
+        let flood_drops = datapath.packets_with_verdict(Verdict::SynFlood)?;
+        let flood_drops = self.flood_drops.update(flood_drops, now);
         let status = self.status.insert(FlowTableStatus {
             max_flows: usage.max_flows,
             entries: usage.entries,
@@ -164,6 +168,14 @@ impl FlowTableMonitor {
                  port to their backend was free (ports_exhausted); {PORTS_REMEDY}"
             );
             warnings.insert(Condition::PortsExhausted, message);
+        }
+        if flood_drops > 0 {
+            let message = format!(
+                "{flood_drops} SYNs were dropped recently, because half-open connections piled up \
+                 (syn_flood); new connections to that service take a second longer; look for a \
+                 flood or for backends that do not answer, or raise --half-open-limit"
+            );
+            warnings.insert(Condition::SynFlood, message);
         }
         Ok(warnings)
     }

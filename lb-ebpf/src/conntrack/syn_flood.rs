@@ -1,0 +1,94 @@
+//! The SYN flood defence: while a service's half-open flows pile up, only a retransmitted SYN may
+//! start a flow. [`lb_common::syn_flood`] describes the method.
+
+use lb_common::{
+    FlowState, Tuple,
+    syn_flood::{HALF_OPEN_COUNTERS, HalfOpenGrowth, SynKey},
+};
+
+use crate::{
+    conntrack::table,
+    maps::{DROPPED_SYNS, HALF_OPEN, HALF_OPEN_LIMIT, is_dry_run},
+    packet::view::PacketView,
+    support::{atomic::fetch_add, block},
+};
+
+/// Offset of the sequence number in the TCP header.
+const SEQUENCE_NUMBER_OFFSET: usize = 4;
+
+/// Returns whether a SYN for `service` must be dropped until its client retransmits it, and
+/// remembers the SYN if so. Its TCP header is at `l4_offset`.
+#[inline(always)]
+pub fn must_await_retransmission(
+    view: PacketView<'_>,
+    l4_offset: usize,
+    tuple: &Tuple,
+    service: u32,
+    now: u32,
+) -> bool {
+    let is_flooded = half_open_counter(service).is_some_and(|counter| {
+        // SAFETY: the pointer is to one word of a map value.
+        unsafe { counter.read_volatile() }.has_reached(HALF_OPEN_LIMIT.load(), now)
+    });
+    if !is_flooded {
+        return false;
+    }
+    let sequence_number = view.load(l4_offset + SEQUENCE_NUMBER_OFFSET);
+    let key = SynKey::new(
+        tuple,
+        sequence_number.unwrap_or_default(),
+        table::hash_secret(),
+    );
+    let Some(bucket) = DROPPED_SYNS.get_ptr_mut(key.bucket) else {
+        return false;
+    };
+    // SAFETY: the pointer is to one word of a map value.
+    let dropped = unsafe { bucket.read_volatile() };
+    if dropped.contains(key) {
+        return false;
+    }
+    // SAFETY: the word is stored atomically. If two CPUs race, one SYN is forgotten, and its client
+    // has to retransmit it twice.
+    unsafe { bucket.write_volatile(dropped.with(key)) };
+    true
+}
+
+/// Counts a flow that a SYN has started.
+#[inline(always)]
+pub fn count_half_open_flow(service: u32, now: u32) {
+    add_to_half_open_counter(service, now, 1);
+}
+
+/// Counts a completed handshake if a client's TCP segment takes its flow from state `before` to
+/// `after`.
+#[inline(always)]
+pub fn count_completed_handshake(service: u32, before: FlowState, after: FlowState, now: u32) {
+    if (before.0 ^ after.0) & FlowState::CONFIRMED.0 != 0 {
+        add_to_half_open_counter(service, now, -1);
+    }
+}
+
+#[inline(always)]
+fn add_to_half_open_counter(service: u32, now: u32, flows: i64) {
+    let Some(counter) = half_open_counter(service) else {
+        return;
+    };
+    // SAFETY: the pointer is to one word of a map value. CPUs that race to restart the counter lose
+    // a few counts.
+    unsafe {
+        if counter.read_volatile().is_outdated(now) {
+            counter.write_volatile(HalfOpenGrowth::starting_at(now));
+        }
+    }
+    fetch_add(counter.cast(), flows.cast_unsigned());
+}
+
+/// Returns the counter of a service, or `None` if the defence is off. It is off in dry runs, so
+/// that a flood does not make the agent's self-test fail.
+#[inline(always)]
+fn half_open_counter(service: u32) -> Option<*mut HalfOpenGrowth> {
+    if is_dry_run() || HALF_OPEN_LIMIT.load() == 0 {
+        return None;
+    }
+    block::element_ptr(&HALF_OPEN, service % HALF_OPEN_COUNTERS as u32)
+}
