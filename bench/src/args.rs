@@ -1,7 +1,7 @@
 //! Command-line arguments of all benchmarks. `cargo xtask bench` also compiles this file, so that
 //! it can validate the arguments and print help before building anything.
 
-use std::{fmt, path::PathBuf, str::FromStr};
+use std::{fmt, net::SocketAddr, path::PathBuf, str::FromStr};
 
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -10,31 +10,29 @@ use clap::{Args, Subcommand, ValueEnum};
 pub(crate) enum Bench {
     /// Measure the CPU time per packet, compared with kernel forwarding and kube-proxy
     #[command(after_help = "\
-Sends the same frames through every candidate on one core, in network namespaces, and counts those that
-arrive: bare XDP_TX, kernel forwarding, kube-proxy's rules for nftables and iptables, and Naru in
-each mode. Needs root, or sudo.
+Sends the same frames through every candidate on one core, in network namespaces: bare XDP_TX, Naru,
+kube-proxy's rules for nftables and iptables, and kernel forwarding. Needs root, or sudo.
 
-kube-proxy's rules need net.netfilter.nf_conntrack_max above the number of flows. If it is lower,
-their table cells stay empty.
+kube-proxy's rules are left out where the flows exceed net.netfilter.nf_conntrack_max.
+Only the measured packets run on the last core, so `perf record -C CORE` profiles them.
 
 Examples:
-  cargo xtask bench forward                          about 15 minutes
-  cargo xtask bench forward --quick                  a first look, about 1 minute
-  cargo xtask bench forward --only maglev-local,kernel --flows 131072
-  cargo xtask bench forward --family 4,6 --size 64,1400 --flows 1,4194304")]
+  cargo xtask bench forward                          about 5 minutes
+  cargo xtask bench forward --part first --table empty --only round-robin-nat
+  cargo xtask bench forward --part established --family 4,6 --size 64,1400 --flows 4194304")]
     Forward(ForwardArgs),
     /// Measure connections and requests per second, compared with other load balancers and with
     /// plain routing
     #[command(after_help = "\
-Builds a LAN with a node for each balancer (none, kube-proxy's rules for nftables, HAProxy, Naru)
-and nginx as the pods. wrk sends requests through each in turn: over keep-alive connections, and over
-a new connection per request. That is the part `outside`. In the part `pods` the client is a pod that
-asks a cluster IP, with 10 and with 10,000 Services. Needs root, or sudo.
+Builds a LAN with a node for each balancer (none, Naru, kube-proxy's rules for nftables, HAProxy)
+and nginx as the pods. A client sends requests through each in turn: over keep-alive connections, over
+a new connection per request, and for large answers. That is the part `outside`. In the part `pods` the
+client is a pod that asks a cluster IP, with 10 and with 10,000 Services. Needs root, or sudo.
 
 Examples:
-  cargo xtask bench connect                          about 13 minutes
-  cargo xtask bench connect --only local             only pods on the balancer's node
-  cargo xtask bench connect --part pods              only clients in pods, about 3 minutes")]
+  cargo xtask bench connect                          about 4 minutes
+  cargo xtask bench connect --part outside --only local-pods --workload connection
+  cargo xtask bench connect --part pods              only clients in pods")]
     Connect(ConnectArgs),
     /// Measure how quickly endpoint changes take effect, and their cost in memory and lost traffic
     #[command(after_help = "\
@@ -50,14 +48,13 @@ Examples:
     /// Measure the cost of many services and the effect of a SYN flood
     #[command(after_help = "\
 packets: CPU time per packet to one of ten services, with up to 10,000 services configured.
-flood: 1,000 connections send ten requests per second each during a SYN flood.
-memory: memory used by the agent and its maps, as in `update --part scale`; not run by default.
+flood: established and new connections during a SYN flood that takes half of their core.
 Needs root, or sudo.
 
 Examples:
-  cargo xtask bench scale                            about 15 minutes
+  cargo xtask bench scale                            about 4 minutes
   cargo xtask bench scale --part packets --only maglev-dsr --sizes 10x10,10000x10
-  cargo xtask bench scale --part flood --only nat --only drain --seconds 10")]
+  cargo xtask bench scale --part flood --only round-robin-nat --seconds 30")]
     Scale(ScaleArgs),
     /// Measure the outage that clients see when a node, link or agent fails
     #[command(after_help = "\
@@ -89,9 +86,25 @@ Examples:
 If one fails or misses a target, the others still run and the exit code is 1. Needs root, or sudo.
 
 Examples:
-  cargo xtask bench all --quick                      smoke test, about 10 minutes
-  cargo xtask bench all --write                      writes docs/measurements.md, about 45 minutes")]
+  cargo xtask bench all --quick                      smoke test, about 6 minutes
+  cargo xtask bench all --write                      writes docs/measurements.md, about 20 minutes")]
     All(CommonArgs),
+    /// Send the requests of the `connect` benchmark: one batch for each line of the standard input
+    #[command(hide = true)]
+    HttpClient(HttpClientArgs),
+}
+
+/// The conditions on which the candidates of a table stop taking turns.
+#[derive(Args, Clone, Copy)]
+pub(crate) struct PrecisionArgs {
+    /// Repeat until the 95 % confidence interval of every ratio is within this many percent. A ratio
+    /// whose interval is not within 5 % is marked with †
+    #[arg(long, value_name = "PERCENT", default_value_t = 1.0)]
+    pub(crate) precision: f64,
+    /// Stop repeating the measurements of a table after this many seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 10, default_value_if("quick", "true", "1"),
+          value_parser = clap::value_parser!(u64).range(1..=3600))]
+    pub(crate) time_limit: u64,
 }
 
 /// Arguments shared by all benchmarks.
@@ -129,29 +142,55 @@ pub(crate) struct ServiceAndBackendCounts {
 /// Arguments of the `forward` benchmark.
 #[derive(Args)]
 pub(crate) struct ForwardArgs {
-    /// Number of rounds; each round measures every candidate once
-    #[arg(long, value_name = "N", default_value_t = 7, default_value_if("quick", "true", "2"),
-          value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) rounds: u32,
-    /// Flow counts to measure, each a power of two
-    #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "1,1024,131072,1048576",
-          default_value_if("quick", "true", "1,1024"), value_parser = parse_power_of_two)]
+    /// Run only these parts of the benchmark
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    #[arg(default_value = "established,first,flood")]
+    pub(crate) part: Vec<ForwardPart>,
+    /// For `--part established`: flow counts to measure, each a power of two from 1024
+    #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "1024,65536,1048576",
+          default_value_if("quick", "true", "1024"), value_parser = parse_flow_count)]
     pub(crate) flows: Vec<u32>,
-    /// Number of packets per candidate and round
-    #[arg(long, value_name = "N", default_value_t = 1 << 19,
-          default_value_if("quick", "true", "65536"),
-          value_parser = clap::value_parser!(u32).range(4096..))]
-    pub(crate) packets: u32,
+    /// For `--part first`: states of the flow table to measure
+    #[arg(
+        long,
+        value_name = "STATE,…",
+        value_delimiter = ',',
+        default_value = "empty,full",
+        default_value_if("quick", "true", "empty")
+    )]
+    pub(crate) table: Vec<FlowTableState>,
     /// IP versions to measure: 4, 6, or both
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "4",
           value_parser = clap::value_parser!(u8).range(4..=6))]
     pub(crate) family: Vec<u8>,
-    /// Frame sizes on the wire, in bytes
+    /// For `--part established`: frame sizes on the wire, in bytes
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "64",
           value_parser = clap::value_parser!(u16).range(64..=1518))]
     pub(crate) size: Vec<u16>,
     #[command(flatten)]
+    pub(crate) precision: PrecisionArgs,
+    #[command(flatten)]
     pub(crate) common: CommonArgs,
+}
+
+/// The parts of the `forward` benchmark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ForwardPart {
+    /// Packets of established flows, in both directions
+    Established,
+    /// SYNs of connections that complete their handshake
+    First,
+    /// SYNs from spoofed sources, whether they are forwarded or dropped
+    Flood,
+}
+
+/// The state of the flow table into which first packets insert their flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum FlowTableState {
+    /// Closed flows are removed, as at a low rate of connections
+    Empty,
+    /// Each new flow evicts a closed one, as at a high rate of connections
+    Full,
 }
 
 /// Arguments of the `connect` benchmark.
@@ -161,20 +200,32 @@ pub(crate) struct ConnectArgs {
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     #[arg(default_value = "outside,pods")]
     pub(crate) part: Vec<ConnectPart>,
-    /// Number of rounds; each round measures every candidate once
-    #[arg(long, value_name = "N", default_value_t = 7, default_value_if("quick", "true", "2"),
-          value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) rounds: u32,
-    /// Duration of one wrk run, per candidate, workload and round
-    #[arg(long, value_name = "N", default_value_t = 2, default_value_if("quick", "true", "1"),
-          value_parser = clap::value_parser!(u32).range(1..=600))]
-    pub(crate) seconds: u32,
-    /// Number of concurrent client connections
-    #[arg(long, value_name = "N", default_value_t = 32,
-          value_parser = clap::value_parser!(u16).range(2..=10_000))]
-    pub(crate) connections: u16,
+    /// Measure only these workloads
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    #[arg(default_value = "keep-alive,connection,bulk")]
+    pub(crate) workload: Vec<HttpWorkload>,
+    #[command(flatten)]
+    pub(crate) precision: PrecisionArgs,
     #[command(flatten)]
     pub(crate) common: CommonArgs,
+}
+
+/// The pattern in which the HTTP client uses its connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum HttpWorkload {
+    /// Small requests over keep-alive connections
+    KeepAlive,
+    /// A new connection for every request
+    Connection,
+    /// Requests for a large answer
+    Bulk,
+}
+
+/// Arguments of the HTTP client that the `connect` benchmark starts.
+#[derive(Args)]
+pub(crate) struct HttpClientArgs {
+    pub(crate) target: SocketAddr,
+    pub(crate) workload: HttpWorkload,
 }
 
 /// The parts of the `connect` benchmark.
@@ -234,28 +285,11 @@ pub(crate) struct ScaleArgs {
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     #[arg(default_value = "packets,flood")]
     pub(crate) part: Vec<ScalePart>,
-    /// For `--part packets`: number of rounds; each round measures every configuration size once
-    #[arg(long, value_name = "N", default_value_t = 7, default_value_if("quick", "true", "2"),
-          value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) rounds: u32,
     /// For `--part packets`: configuration sizes (services x backends per service); the first is
     /// the baseline
     #[arg(long, value_name = "SERVICESxBACKENDS,…", value_delimiter = ',')]
     #[arg(default_value = "10x10,1000x10,10000x10,10x1000")]
     pub(crate) sizes: Vec<ServiceAndBackendCounts>,
-    /// For `--part packets`: flow counts to measure, each a power of two
-    #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "1024",
-          value_parser = parse_power_of_two)]
-    pub(crate) flows: Vec<u32>,
-    /// For `--part packets`: IP versions to measure: 4, 6, or both
-    #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "4",
-          value_parser = clap::value_parser!(u8).range(4..=6))]
-    pub(crate) family: Vec<u8>,
-    /// For `--part memory`: configuration sizes (services x backends per service)
-    #[arg(long, value_name = "SERVICESxBACKENDS,…", value_delimiter = ',')]
-    #[arg(default_value = "10x10,1000x10,10000x10")]
-    #[arg(default_value_if("quick", "true", "10x10,1000x10"))]
-    pub(crate) memory: Vec<ServiceAndBackendCounts>,
     /// For `--part flood`: number of established connections
     #[arg(long, value_name = "N", default_value_t = 1_000,
           value_parser = clap::value_parser!(u16).range(1..=20_000))]
@@ -264,10 +298,8 @@ pub(crate) struct ScaleArgs {
     #[arg(long, value_name = "N", default_value_t = 10, default_value_if("quick", "true", "3"),
           value_parser = clap::value_parser!(u64).range(1..=600))]
     pub(crate) seconds: u64,
-    /// For `--part flood`: duration of the baseline period before each SYN flood, in seconds
-    #[arg(long, value_name = "N", default_value_t = 3, default_value_if("quick", "true", "1"),
-          value_parser = clap::value_parser!(u64).range(1..=600))]
-    pub(crate) quiet: u64,
+    #[command(flatten)]
+    pub(crate) precision: PrecisionArgs,
     #[command(flatten)]
     pub(crate) common: CommonArgs,
 }
@@ -277,9 +309,7 @@ pub(crate) struct ScaleArgs {
 pub(crate) enum ScalePart {
     /// CPU time per packet with many services
     Packets,
-    /// Memory used by the agent and its BPF maps
-    Memory,
-    /// Latency and loss of established connections during a SYN flood
+    /// Established and new connections during a SYN flood
     Flood,
 }
 
@@ -355,10 +385,10 @@ fn parse_simulated_group_size(text: &str) -> Result<u16, String> {
     }
 }
 
-fn parse_power_of_two(text: &str) -> Result<u32, String> {
+fn parse_flow_count(text: &str) -> Result<u32, String> {
     match text.parse::<u32>() {
-        Ok(number) if number.is_power_of_two() => Ok(number),
-        _ => Err("a power of two".to_owned()),
+        Ok(number) if number.is_power_of_two() && number >= 1024 => Ok(number),
+        _ => Err("a power of two, at least 1024".to_owned()),
     }
 }
 

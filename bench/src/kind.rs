@@ -9,9 +9,6 @@ pub(crate) enum ForwarderKind {
     /// An XDP program that returns `XDP_TX` for every frame, measured as the lower bound of the
     /// per-packet time.
     XdpTx,
-    /// No forwarder at all: generated frames only cross a veth pair, which measures the frame
-    /// generator's own cost.
-    GeneratorOnly,
     /// Plain kernel IP forwarding, without load balancing.
     KernelForwarding,
     /// Kernel IP forwarding behind an XDP program that passes every frame.
@@ -24,6 +21,8 @@ pub(crate) enum ForwarderKind {
     Haproxy,
     /// Naru with the given load-balancing algorithm and forwarding mode.
     Naru(Algorithm, ForwardingMode),
+    /// Naru with round robin, local pods and `--local-path stack`.
+    NaruWithoutBypass,
     /// Naru, receiving packets that are not addressed to a VIP.
     NaruNonVip,
 }
@@ -31,11 +30,15 @@ pub(crate) enum ForwarderKind {
 // === impl CandidateKind ===
 
 impl ForwarderKind {
+    /// Naru with its default settings and pods on another node.
+    pub(crate) const DEFAULT_REMOTE: Self = Self::Naru(Algorithm::RoundRobin, ForwardingMode::Nat);
+    /// Naru with its default settings and pods on its own node.
+    pub(crate) const DEFAULT_LOCAL: Self = Self::Naru(Algorithm::RoundRobin, ForwardingMode::Local);
+
     /// Returns the candidate's name as used in tables, in JSON and by `--only`.
     pub(crate) fn name(self) -> String {
         let name = match self {
             Self::XdpTx => "xdp_tx",
-            Self::GeneratorOnly => "generator",
             Self::KernelForwarding => "kernel-forwarding",
             Self::KernelWithXdpPass => "kernel-empty-xdp",
             Self::Nftables => "nftables",
@@ -44,16 +47,10 @@ impl ForwarderKind {
             Self::Naru(algorithm, mode) => {
                 return format!("naru-{}-{}", algorithm.name(), mode.name());
             }
+            Self::NaruWithoutBypass => "naru-round-robin-local-stack",
             Self::NaruNonVip => "naru-no-vip",
         };
         name.to_owned()
-    }
-
-    /// Returns a Naru candidate for every combination of algorithm and one of `modes`.
-    pub(crate) fn naru_variants(modes: &[ForwardingMode]) -> impl Iterator<Item = Self> {
-        let algorithms = [Algorithm::Maglev, Algorithm::RoundRobin].into_iter();
-        algorithms
-            .flat_map(move |algorithm| modes.iter().map(move |mode| Self::Naru(algorithm, *mode)))
     }
 }
 
@@ -71,16 +68,14 @@ mod tests {
     #[test]
     fn a_benchmark_candidate_runs_only_if_its_name_matches_each_filter_of_the_only_flag() {
         let only = ["local,nat", "maglev"].map(str::to_owned);
-        let modes = [
-            ForwardingMode::Local,
-            ForwardingMode::Nat,
-            ForwardingMode::Dsr,
+        let mut names = vec![
+            "maglev-local",
+            "maglev-dsr",
+            "maglev-nat",
+            "round-robin-nat",
         ];
-        let names = ForwarderKind::naru_variants(&modes).map(ForwarderKind::name);
-        let selected: Vec<String> = names
-            .filter(|name| name_matches_all_filters(&only, name))
-            .collect();
-        assert_eq!(selected, ["naru-maglev-local", "naru-maglev-nat"]);
+        names.retain(|name| name_matches_all_filters(&only, name));
+        assert_eq!(names, ["maglev-local", "maglev-nat"]);
         assert!(name_matches_all_filters(&[], "nftables"));
     }
 }

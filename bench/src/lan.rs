@@ -19,10 +19,6 @@ pub(crate) const REMOTE_NODE: &str = "far";
 pub(crate) const REMOTE_DSR_NODE: &str = "far-naru";
 /// The port on which the pods listen.
 pub(crate) const POD_PORT: u16 = 80;
-/// The frontend port of the UDP service.
-pub(crate) const UDP_SERVICE_PORT: u16 = 90;
-/// A dedicated SNAT address, which provides 64,512 source ports per pod.
-const SNAT_ADDRESS: &str = "192.168.56.60";
 
 /// Returns a LAN topology with the named nodes and `pods_per_node` HTTP pods on each.
 pub(crate) fn topology_with_http_pods(nodes: &[&str], pods_per_node: usize) -> Topology {
@@ -58,8 +54,8 @@ pub(crate) fn service_spec(
     port: u16,
 ) -> ServiceSpec {
     let name = format!("{}-{}", mode.name(), algorithm.name());
-    // Each algorithm gets its own target port, because a pod's sockets stay in TIME_WAIT for a
-    // minute after the previous candidate's run.
+    // Each algorithm gets its own target port, because only one frontend of a backend can have
+    // flows without an entry.
     let target = POD_PORT + u16::from(algorithm == Algorithm::Maglev);
     let service = ServiceSpec::new(&name, vip, port, target).with_algorithm(algorithm);
     match mode {
@@ -68,13 +64,12 @@ pub(crate) fn service_spec(
     }
 }
 
-/// Returns the agent options for `node`. Only the balancing node announces VIPs and has a SNAT
-/// address.
+/// Returns the agent options for `node`. The node that only receives DSR traffic announces no VIP.
 pub(crate) fn agent_options(naru: &Path, manifests: &Manifests, node: &str) -> AgentOptions {
     let options = AgentOptions::new(naru).with_manifests(manifests);
     match node {
-        NARU_NODE => options.args(["--snat-address", SNAT_ADDRESS]),
-        _ => options.arg("--no-announce"),
+        REMOTE_DSR_NODE => options.arg("--no-announce"),
+        _ => options,
     }
 }
 
@@ -98,6 +93,24 @@ pub(crate) fn check_backends_use_expected_mode(agent: &Agent) -> Result<()> {
     Ok(())
 }
 
+/// Returns the total length of the nginx response that begins with `start`. Returns `None` if its
+/// header is incomplete or its status is not 200.
+pub(crate) fn parse_response_length(start: &[u8]) -> Option<usize> {
+    const MAX_HEADER_LEN: usize = 512;
+    let text = str::from_utf8(&start[..start.len().min(MAX_HEADER_LEN)]).ok()?;
+    let (mut header_len, mut body_len) = (0, None);
+    text.strip_prefix("HTTP/1.1 200")?;
+    for line in text.split_inclusive('\n') {
+        header_len += line.len();
+        if let Some(value) = line.strip_prefix("Content-Length: ") {
+            body_len = value.trim_ascii_end().parse::<usize>().ok();
+        } else if line == "\r\n" {
+            return Some(header_len + body_len?);
+        }
+    }
+    None
+}
+
 /// Calls `attempt` every 10 ms until it succeeds. Returns the last error once `timeout` has passed.
 pub(crate) fn retry_until_ok<T>(
     timeout: Duration,
@@ -110,5 +123,21 @@ pub(crate) fn retry_until_ok<T>(
             return outcome;
         }
         sleep(Duration::from_millis(10));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn response_length_is_known_once_the_header_of_a_successful_response_is_complete() {
+        let response = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nweb\n";
+        for end in 0..=response.len() {
+            let expected = (end >= response.len() - 4).then_some(response.len());
+            assert_eq!(parse_response_length(&response[..end]), expected);
+        }
+        let refusal = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n";
+        assert_eq!(parse_response_length(refusal), None);
     }
 }

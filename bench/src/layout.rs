@@ -5,7 +5,9 @@
 #[allow(dead_code, unreachable_pub, reason = "the generator compiles it too")]
 mod shared;
 
-pub(crate) use self::shared::{CaptureConfig, CapturedFrame, GeneratorConfig};
+pub(crate) use self::shared::{
+    CaptureConfig, CapturedFrame, FRAMES_IN_FLIGHT, GeneratorConfig, MAX_TIMED_LAPS,
+};
 
 // SAFETY: `repr(C)` over integers, without padding. Any bit pattern is valid.
 unsafe impl aya::Pod for GeneratorConfig {}

@@ -7,6 +7,7 @@
 
 mod args;
 mod connect;
+mod cores;
 mod failover;
 mod gossip;
 mod kind;
@@ -60,6 +61,7 @@ fn run_benchmarks(bench: Bench) -> Result<bool> {
         Bench::All(_) => ["forward", "connect", "update", "scale"]
             .map(parse_args_for_benchmark)
             .into(),
+        Bench::HttpClient(args) => return connect::client::serve_batches(&args).map(|()| true),
         single => vec![single],
     };
     let (mut all_passed, mut rows) = (true, Vec::new());
@@ -90,21 +92,17 @@ fn run_benchmarks(bench: Bench) -> Result<bool> {
 /// Returns the measurements that the arguments of one benchmark select.
 fn list_measurements(bench: &Bench) -> Vec<Measurement<'_>> {
     let single = match bench {
-        Bench::Forward(args) => Measurement::new("forward", &args.common, || {
-            packets::run_forward_benchmark(args)
-        }),
+        Bench::Forward(args) => return packets::forward::list_measurements(args),
         Bench::Connect(args) => return connect::list_measurements(args),
         Bench::Update(args) => {
             Measurement::new("update", &args.common, || update::run_benchmark(args))
         }
-        Bench::Scale(args) => {
-            Measurement::new("scale", &args.common, || scale::run_benchmark(args))
-        }
+        Bench::Scale(args) => return scale::list_measurements(args),
         Bench::Gossip(args) => {
             Measurement::new("gossip", &args.common, || gossip::run_benchmark(args))
         }
         Bench::Failover(args) => return failover::list_measurements(args),
-        Bench::All(_) => return Vec::new(),
+        Bench::All(_) | Bench::HttpClient(_) => return Vec::new(),
     };
     vec![single]
 }

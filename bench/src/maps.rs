@@ -10,10 +10,13 @@ use anyhow::{Context, Result};
 use aya::maps::MapData;
 use lb_node::datapath::FlowTables;
 
-/// Returns the total number of entries in the flow table and the reply table.
-pub(crate) fn count_flow_entries(pin_dir: &Path) -> Result<usize> {
+/// Returns the number of flow entries whose frontend has this port.
+pub(crate) fn count_flows_to_port(pin_dir: &Path, port: u16) -> Result<usize> {
     let tables = FlowTables::open(pin_dir)?;
-    Ok(tables.iter().count() + tables.reply_tuples().count())
+    let flows = tables.iter();
+    Ok(flows
+        .filter(|flow| flow.tuple.dst_port.get() == port)
+        .count())
 }
 
 /// Returns the memory, in bytes, that the kernel accounts to all maps pinned under `pin_dir`.
@@ -29,8 +32,8 @@ pub(crate) fn pinned_maps_memory_bytes(pin_dir: &Path) -> Result<u64> {
         {
             continue;
         }
-        for pin in list_directory(&dir)? {
-            bytes += map_memory_bytes(&pin).with_context(|| pin.display().to_string())?;
+        for pin in list_directory(&dir)?.iter().filter(|pin| pin.is_file()) {
+            bytes += map_memory_bytes(pin).with_context(|| pin.display().to_string())?;
         }
     }
     Ok(bytes)

@@ -4,6 +4,8 @@ use anyhow::anyhow;
 use plotters::coord::ranged1d::{AsRangedCoord, ValueFormatter};
 use plotters::prelude::*;
 
+use crate::rounds::MedianWithInterval;
+
 const CHART_WIDTH: u32 = 960;
 /// Height of one bar including its padding, in pixels.
 const ROW_HEIGHT: u32 = 26;
@@ -45,6 +47,15 @@ impl Bar {
             error_bar_low: low,
             error_bar_high: high,
         }
+    }
+
+    /// Returns a bar whose error bar is the confidence interval of `ratio`.
+    pub(crate) fn of_ratio(label: impl Into<String>, ratio: MedianWithInterval) -> Self {
+        let (low, high) = (
+            ratio.confidence_interval_low,
+            ratio.confidence_interval_high,
+        );
+        Self::new(label, ratio.median, low, high)
     }
 }
 
@@ -97,7 +108,7 @@ impl Chart<'_> {
             .margin(12)
             .margin_right(28)
             .x_label_area_size(42)
-            .y_label_area_size(230)
+            .y_label_area_size(300)
             .build_cartesian_2d(axis, (0..count - 1).into_segmented())?;
         let label = |position: &SegmentValue<i32>| match position {
             // The first bar is drawn at the top.

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use comfy_table::{CellAlignment, Table, presets};
 use serde_json::{Map, Value};
 
-use crate::{args::CommonArgs, plot::Chart};
+use crate::{args::CommonArgs, plot::Chart, rounds::MedianWithInterval};
 
 /// A table row, or part of one: rows with the same table title and case name are merged into one
 /// line.
@@ -92,6 +92,24 @@ impl Row {
     pub(crate) fn with_number(self, column: &str, key: &str, value: f64) -> Self {
         self.with_json_value(key, value)
             .with_cell(column, format_number(value))
+    }
+
+    /// Adds a ratio with its confidence interval to the table, under `column`, and to the JSON
+    /// output, under `key`, `key_low` and `key_high`. Leaves the cell empty without a ratio.
+    #[must_use]
+    pub(crate) fn with_ratio(
+        self,
+        column: &str,
+        key: &str,
+        ratio: Option<MedianWithInterval>,
+    ) -> Self {
+        let Some(ratio) = ratio else {
+            return self.with_cell(column, "");
+        };
+        self.with_cell(column, ratio.to_string())
+            .with_json_value(key, ratio.median)
+            .with_json_value(&format!("{key}_low"), ratio.confidence_interval_low)
+            .with_json_value(&format!("{key}_high"), ratio.confidence_interval_high)
     }
 
     /// Adds the cell "`count` of `total`" to the table, and `count` to the JSON output under `key`.
@@ -200,6 +218,20 @@ impl Report {
                 object.extend(row.json_values.clone());
                 object.into()
             })
+    }
+
+    /// Records whether `ratio`, which is described by `subject`, is at most `limit`.
+    pub(crate) fn check_at_most(&mut self, subject: &str, ratio: MedianWithInterval, limit: f64) {
+        let description = format!("{subject}: {ratio}, target at most {limit}");
+        self.performance_targets_met
+            .push((description, ratio.median <= limit));
+    }
+
+    /// Records whether `ratio`, which is described by `subject`, is at least `limit`.
+    pub(crate) fn check_at_least(&mut self, subject: &str, ratio: MedianWithInterval, limit: f64) {
+        let description = format!("{subject}: {ratio}, target at least {limit}");
+        self.performance_targets_met
+            .push((description, ratio.median >= limit));
     }
 
     /// Renders `chart` and adds it to the report under the file name `name`, unless it has no bars.

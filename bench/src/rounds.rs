@@ -3,44 +3,67 @@
 use std::{
     fmt,
     io::{IsTerminal, Write},
+    time::{Duration, Instant},
 };
 
 use anyhow::Result;
 
-/// Measures every candidate once per round. Returns the samples of each candidate in round order. A
-/// candidate that fails is reported, is skipped from then on and has no samples.
-pub(crate) fn measure_interleaved<C, T>(
+use crate::args::PrecisionArgs;
+
+/// Number of rounds between two checks of the precision.
+const ROUNDS_PER_CHECK: usize = 20;
+/// The fewest samples whose range contains the median with 95 % confidence.
+const MIN_ROUNDS: usize = 6;
+/// The largest relative distance from a ratio to the ends of its interval that is printed without
+/// [`IMPRECISE_MARK`].
+const MAX_RELATIVE_ERROR: f64 = 0.05;
+const IMPRECISE_MARK: &str = " †";
+
+/// Measures every candidate once per round, until the ratio of any two has the requested precision
+/// or the time is up. Returns the samples of each candidate in round order.
+///
+/// A sample should take only milliseconds, so that all samples of a round see the machine at the
+/// same speed. A candidate that fails is reported, is skipped from then on and has no samples.
+pub(crate) fn measure_until_precise<C>(
     label: &str,
-    rounds: u32,
+    args: PrecisionArgs,
     candidates: &mut [C],
-    mut measure: impl FnMut(&mut C) -> Result<T>,
-) -> Vec<Vec<T>> {
-    let mut samples: Vec<Option<Vec<T>>> = candidates.iter().map(|_| Some(Vec::new())).collect();
-    for round in 0..rounds {
-        print_progress(&format!("{label}: round {} of {rounds}", round + 1));
-        let mut order: Vec<_> = candidates.iter_mut().zip(&mut samples).collect();
-        // Vary the order, so that no candidate always inherits the CPU temperature and cache state
-        // of the same predecessor.
-        let first = round as usize % order.len().max(1);
-        order.rotate_left(first);
-        if round % 2 == 1 {
-            order.reverse();
-        }
-        for (candidate, samples) in order {
-            let Some(earlier_samples) = samples else {
-                continue;
-            };
-            match measure(candidate) {
-                Ok(value) => earlier_samples.push(value),
+    mut measure: impl FnMut(&mut C) -> Result<f64>,
+) -> Vec<Vec<f64>> {
+    print_progress(label);
+    let (start, time_limit) = (Instant::now(), Duration::from_secs(args.time_limit));
+    let mut samples = vec![Vec::new(); candidates.len()];
+    let mut order: Vec<usize> = (0..candidates.len()).collect();
+    for round in 1.. {
+        // No candidate should always inherit the cache state of the same predecessor.
+        fastrand::shuffle(&mut order);
+        order.retain(|&index| {
+            let sample = measure(&mut candidates[index]);
+            match &sample {
+                Ok(value) => samples[index].push(*value),
                 Err(error) => {
                     print_warning(&format!("{label}: candidate skipped: {error:#}"));
-                    *samples = None;
+                    samples[index].clear();
                 }
             }
+            sample.is_ok()
+        });
+        if round >= MIN_ROUNDS && start.elapsed() >= time_limit
+            || round % ROUNDS_PER_CHECK == 0 && are_all_ratios_within(&samples, args.precision)
+        {
+            break;
         }
     }
     print_progress("");
-    samples.into_iter().map(Option::unwrap_or_default).collect()
+    samples
+}
+
+fn are_all_ratios_within(samples: &[Vec<f64>], percent: f64) -> bool {
+    samples.iter().enumerate().all(|(index, values)| {
+        let baselines = samples[..index].iter();
+        let mut ratios = baselines.filter_map(|base| median_ratio_to_baseline(values, base));
+        ratios.all(|ratio| ratio.relative_error() * 100.0 <= percent)
+    })
 }
 
 /// Prints a progress message to stderr. On a terminal, the next message overwrites it.
@@ -74,11 +97,6 @@ pub(crate) fn median(values: &[f64]) -> f64 {
     quantile(values, 0.5)
 }
 
-/// Returns half the interquartile range of `values`.
-pub(crate) fn half_interquartile_range(values: &[f64]) -> f64 {
-    (quantile(values, 0.75) - quantile(values, 0.25)) / 2.0
-}
-
 /// The median over all rounds and its 95 % confidence interval. With fewer than six rounds, the
 /// interval spans all samples.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -88,10 +106,26 @@ pub(crate) struct MedianWithInterval {
     pub(crate) confidence_interval_high: f64,
 }
 
+impl MedianWithInterval {
+    /// Returns the distance from the median to the farther end of the interval, as a fraction of the
+    /// median.
+    fn relative_error(self) -> f64 {
+        let below = self.median - self.confidence_interval_low;
+        below.max(self.confidence_interval_high - self.median) / self.median
+    }
+}
+
 impl fmt::Display for MedianWithInterval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (low, high) = (self.confidence_interval_low, self.confidence_interval_high);
-        write!(f, "{:.2} ({low:.2}–{high:.2})", self.median)
+        let digits = if self.median < 1.5 { 3 } else { 2 };
+        let is_precise = self.relative_error() <= MAX_RELATIVE_ERROR;
+        let mark = if is_precise { "" } else { IMPRECISE_MARK };
+        write!(
+            f,
+            "{:.digits$} ({low:.digits$}–{high:.digits$}){mark}",
+            self.median
+        )
     }
 }
 
@@ -134,37 +168,45 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
+    const FIVE_PERCENT: PrecisionArgs = PrecisionArgs {
+        precision: 5.0,
+        time_limit: 3600,
+    };
+
     #[test]
-    fn each_benchmark_candidate_runs_once_per_round_and_all_samples_of_a_failing_one_are_discarded()
-    {
-        let mut run_counts = [0, 0, 0];
-        let mut total_runs = 0;
-        let samples = measure_interleaved("test", 4, &mut run_counts, |run_count| {
-            total_runs += 1;
-            *run_count += 1;
-            anyhow::ensure!(total_runs != 5, "broken");
-            Ok(*run_count)
+    fn each_candidate_runs_once_per_round_and_all_samples_of_a_failing_one_are_discarded() {
+        let mut runs_left = [usize::MAX, 3, usize::MAX];
+        let samples = measure_until_precise("test", FIVE_PERCENT, &mut runs_left, |runs_left| {
+            *runs_left -= 1;
+            anyhow::ensure!(*runs_left > 0, "broken");
+            Ok(1.0)
         });
-        let complete = samples
-            .iter()
-            .filter(|values| **values == [1, 2, 3, 4])
-            .count();
-        assert_eq!(
-            (
-                complete,
-                samples.iter().filter(|values| values.is_empty()).count()
-            ),
-            (2, 1)
-        );
+        let counts: Vec<usize> = samples.iter().map(Vec::len).collect();
+        assert_eq!(counts, [ROUNDS_PER_CHECK, 0, ROUNDS_PER_CHECK]);
     }
 
     #[test]
-    fn median_and_interquartile_range_are_unaffected_by_an_outlier() {
+    fn noisy_candidates_are_repeated_until_their_ratio_is_precise_or_else_marked() {
+        let measure_ratio = |args| {
+            let mut generators = [1, 2].map(fastrand::Rng::with_seed);
+            let samples =
+                measure_until_precise("test", args, &mut generators, |rng| Ok(1.0 + rng.f64()));
+            let ratio = median_ratio_to_baseline(&samples[1], &samples[0]).unwrap();
+            (samples[0].len(), ratio.to_string())
+        };
+        let (rounds, ratio) = measure_ratio(FIVE_PERCENT);
+        assert!(rounds > ROUNDS_PER_CHECK && !ratio.ends_with(IMPRECISE_MARK));
+        let (rounds, ratio) = measure_ratio(PrecisionArgs {
+            time_limit: 0,
+            ..FIVE_PERCENT
+        });
+        assert!(rounds == MIN_ROUNDS && ratio.ends_with(IMPRECISE_MARK));
+    }
+
+    #[test]
+    fn median_is_unaffected_by_an_outlier() {
         let values = [4.0, 1.0, 2.0, 3.0, 100.0];
-        assert_eq!(
-            (median(&values), half_interquartile_range(&values)),
-            (3.0, 1.0)
-        );
+        assert_eq!(median(&values), 3.0);
         assert_eq!((median(&[1.0, 2.0]), median(&[])), (1.5, 0.0));
         assert_eq!(quantile(&values, 1.0), 100.0);
     }

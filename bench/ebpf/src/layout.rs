@@ -1,6 +1,14 @@
 //! Map values that configure the benchmark's frame generator and hold the frames captured by its
 //! sink.
 
+/// Number of frames in circulation. One UDP GSO send can carry this many segments of any length.
+pub const FRAMES_IN_FLIGHT: u32 = 32;
+/// Capacity of the `TIMES` map, which gets the time of each lap of the circulating frames. Must
+/// be a power of two.
+pub const MAX_TIMED_LAPS: usize = 1 << 9;
+/// A factor that scatters consecutive numbers. Being odd, it permutes them modulo any power of two.
+const ODD_MULTIPLIER: u32 = 0x9e37_79b1;
+
 /// Configuration of the benchmark's frame generator: the value of the `PLAN` map, 136 bytes.
 ///
 /// Each frame is the template with different addresses and client port. Flow `n` uses the first
@@ -11,8 +19,8 @@
 pub struct GeneratorConfig {
     /// The number of flows minus one. The number of flows is a power of two.
     pub flow_mask: u32,
-    /// The order in which flows are generated: [`Self::RANDOM`], [`Self::SEQUENTIAL`] or
-    /// [`Self::REPLIES`].
+    /// The order in which flows are generated: [`Self::RANDOM`], [`Self::SEQUENTIAL`],
+    /// [`Self::REPLIES`] or [`Self::SCATTERED`].
     pub flow_order: u32,
     /// Number of frames generated so far. Not counted if the flow order is random.
     pub frames_generated: u32,
@@ -59,6 +67,9 @@ impl GeneratorConfig {
     /// Value of [`Self::flow_order`]: frames are replies to the captured frames, in the order of
     /// the `SEEN` map.
     pub const REPLIES: u32 = 2;
+    /// Value of [`Self::flow_order`]: flows are in order, but their sources are scattered over the
+    /// addresses of a /10 and 1,024 ports. No source repeats within 2³² flows.
+    pub const SCATTERED: u32 = 3;
 
     /// Returns the source address, destination address and source port of flow `n`, in host byte
     /// order. Each address is represented by its last four bytes.
@@ -68,12 +79,14 @@ impl GeneratorConfig {
             0 | 1 => self.first_destination,
             count => self.first_destination + n % count,
         };
-        let port = (self.first_port + n % Self::PORTS_PER_ADDRESS) as u16;
-        (
-            self.first_source + n / Self::PORTS_PER_ADDRESS,
-            destination,
-            port,
-        )
+        let (host, port) = if self.flow_order == Self::SCATTERED {
+            let scattered = n.wrapping_mul(ODD_MULTIPLIER);
+            (scattered >> 10, scattered % (1 << 10))
+        } else {
+            (n / Self::PORTS_PER_ADDRESS, n % Self::PORTS_PER_ADDRESS)
+        };
+        let port = (self.first_port + port) as u16;
+        (self.first_source + host, destination, port)
     }
 }
 
@@ -117,9 +130,9 @@ impl CaptureConfig {
 
     /// Returns the index in the `SEEN` map for the next captured frame. Consecutive frames are
     /// stored far apart, so that replies generated in map order access the flow table in random
-    /// order. Multiplying by an odd factor visits each index exactly once.
+    /// order.
     #[inline(always)]
     pub const fn next_capture_index(&self) -> u32 {
-        self.frames_captured.wrapping_mul(0x9e37_79b1) & self.flow_mask
+        self.frames_captured.wrapping_mul(ODD_MULTIPLIER) & self.flow_mask
     }
 }

@@ -4,9 +4,8 @@
 //! of one of the node's veth devices. There `bench_next` counts the frame, overwrites its headers
 //! with those of the next flow, and sends it back to the candidate.
 //!
-//! A single program is measured with repeated `BPF_PROG_TEST_RUN` runs instead. Each run sees the
-//! frame as the previous run left it, so `bench_generate` rewrites all headers and then tail-calls
-//! the candidate.
+//! A frame that the candidate drops does not come back. For floods, the frames therefore circulate
+//! on a veth pair of their own, where `bench_flood` sends a copy of each to the candidate.
 #![no_std]
 #![no_main]
 #![feature(asm_experimental_arch)]
@@ -18,15 +17,15 @@ mod layout;
 mod packet;
 
 use aya_ebpf::{
-    bindings::{TC_ACT_OK, TC_ACT_SHOT, xdp_action},
-    btf_maps::{Array, PerCpuArray, ProgramArray},
+    bindings::{BPF_F_BROADCAST, xdp_action},
+    btf_maps::{Array, DevMap, PerCpuArray},
     helpers::generated::{bpf_get_prandom_u32, bpf_ktime_get_ns, bpf_redirect},
-    macros::{btf_map, classifier, xdp},
-    programs::{TcContext, XdpContext},
+    macros::{btf_map, xdp},
+    programs::XdpContext,
 };
 
 use crate::{
-    layout::{CaptureConfig, CapturedFrame, GeneratorConfig},
+    layout::{CaptureConfig, CapturedFrame, FRAMES_IN_FLIGHT, GeneratorConfig, MAX_TIMED_LAPS},
     packet::PacketView,
 };
 
@@ -37,20 +36,8 @@ const IPV6: u16 = 0x86dd_u16.to_be();
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// Number of frames generated between two timestamps in `TIMES`. It equals the number of frames in
-/// circulation, so each interval covers one full round.
-const FRAMES_PER_TIMESTAMP: u32 = 32;
-/// Capacity of `TIMES` in timestamps. Must be a power of two.
-const MAX_TIMESTAMPS: usize = 1 << 14;
-
 #[btf_map]
 static PLAN: Array<GeneratorConfig, 1> = Array::new();
-/// The XDP program under test, as a tail-call target.
-#[btf_map]
-static CANDIDATE: ProgramArray<1> = ProgramArray::new();
-/// The TC program under test, as a tail-call target.
-#[btf_map]
-static CLASSIFIER: ProgramArray<1> = ProgramArray::new();
 /// Number of TCP frames that have reached the sink, per CPU.
 #[btf_map]
 static ARRIVED: PerCpuArray<u64, 1> = PerCpuArray::new();
@@ -60,9 +47,16 @@ static LEFT: Array<u32, 1> = Array::new();
 /// Index of the interface through which frames are sent to the program under test.
 #[btf_map]
 static ENTRY: Array<u32, 1> = Array::new();
-/// Timestamps in nanoseconds, indexed by the number of rounds that remained when each was taken.
+/// Number of frames still to be generated for a flood.
 #[btf_map]
-static TIMES: Array<[u64; MAX_TIMESTAMPS], 1> = Array::new();
+static FLOOD_LEFT: Array<u32, 1> = Array::new();
+/// The interfaces of a flood: the one on which its frames circulate, and the one to the candidate.
+#[btf_map]
+static FLOOD_DEVICES: DevMap<2> = DevMap::new();
+/// The nanoseconds of each lap, indexed by the number of laps that remained after it. While a lap
+/// is being timed, its element holds the start time.
+#[btf_map]
+static TIMES: Array<[u64; MAX_TIMED_LAPS], 1> = Array::new();
 #[btf_map]
 static WATCH: Array<CaptureConfig, 1> = Array::new();
 /// Addresses and ports of the frames that reached the sink, one entry per flow.
@@ -71,28 +65,53 @@ static SEEN: Array<CapturedFrame, 1> = Array::new();
 #[btf_map]
 static LAST: Array<CapturedFrame, 1> = Array::new();
 
-/// Generates a frame and tail-calls the XDP program under test.
-#[xdp(frags)]
-fn bench_generate(ctx: XdpContext) -> u32 {
+/// Generates a frame of a flood, and sends it through all `FLOOD_DEVICES`.
+#[xdp]
+fn bench_flood(ctx: XdpContext) -> u32 {
     // SAFETY: the pointers come from this program's context, and no helper moves the packet.
     let view = unsafe { PacketView::new(ctx.data(), ctx.data_end()) };
-    if generate_frame(view).is_some() {
-        // SAFETY: no live value needs to be dropped if the tail call does not return.
-        unsafe { CANDIDATE.tail_call(&ctx, 0) };
-    }
-    xdp_action::XDP_ABORTED
+    generate_flood_frame(view).unwrap_or(xdp_action::XDP_DROP)
 }
 
-/// Generates a frame and tail-calls the TC program under test.
-#[classifier]
-fn bench_generate_tc(ctx: TcContext) -> i32 {
-    // SAFETY: the pointers come from this program's context, and no helper moves the packet.
-    let view = unsafe { PacketView::new(ctx.data(), ctx.data_end()) };
-    if generate_frame(view).is_some() {
-        // SAFETY: no live value needs to be dropped if the tail call does not return.
-        unsafe { CLASSIFIER.tail_call(&ctx, 0) };
+/// Times only the gap between two laps, in which the candidate processes the copies.
+#[inline(always)]
+fn generate_flood_frame(view: PacketView<'_>) -> Option<u32> {
+    // SAFETY: the benchmark runs on one CPU.
+    let remaining = unsafe { &mut *FLOOD_LEFT.get_ptr_mut(0)? };
+    if *remaining == 0 {
+        return None;
     }
-    TC_ACT_SHOT
+    if *remaining % FRAMES_IN_FLIGHT == 0 {
+        stop_lap_timer(*remaining)?;
+    }
+    *remaining -= 1;
+    generate_frame(view)?;
+    if *remaining % FRAMES_IN_FLIGHT == 0 {
+        start_lap_timer(*remaining)?;
+    }
+    FLOOD_DEVICES.redirect(0, BPF_F_BROADCAST.into()).ok()
+}
+
+/// Starts timing the lap that ends when `remaining` frames are left.
+#[inline(always)]
+fn start_lap_timer(remaining: u32) -> Option<()> {
+    // SAFETY: the benchmark runs on one CPU, and the helper takes no arguments.
+    unsafe { (*TIMES.get_ptr_mut(0)?)[lap_index(remaining)] = bpf_ktime_get_ns() };
+    Some(())
+}
+
+#[inline(always)]
+fn stop_lap_timer(remaining: u32) -> Option<()> {
+    // SAFETY: the benchmark runs on one CPU.
+    let time = unsafe { &mut (*TIMES.get_ptr_mut(0)?)[lap_index(remaining)] };
+    // SAFETY: the helper takes no arguments.
+    *time = unsafe { bpf_ktime_get_ns() }.wrapping_sub(*time);
+    Some(())
+}
+
+#[inline(always)]
+fn lap_index(remaining: u32) -> usize {
+    (remaining / FRAMES_IN_FLIGHT) as usize & (MAX_TIMED_LAPS - 1)
 }
 
 /// Sends every frame back out of the interface that received it.
@@ -105,12 +124,6 @@ fn bench_tx(_: XdpContext) -> u32 {
 #[xdp(frags)]
 fn bench_pass(_: XdpContext) -> u32 {
     xdp_action::XDP_PASS
-}
-
-/// Accepts every packet at TC without changing it.
-#[classifier]
-fn bench_pass_tc(_: TcContext) -> i32 {
-    TC_ACT_OK
 }
 
 /// Counts a frame that has reached the sink, and sends the next frame through the interface in
@@ -146,11 +159,9 @@ fn count_and_recycle_frame(ctx: &XdpContext, view: PacketView<'_>) -> Option<u32
     if *remaining == 0 {
         return None;
     }
-    if *remaining % FRAMES_PER_TIMESTAMP == 0 {
-        let times = TIMES.get_ptr_mut(0)?;
-        let step = (*remaining / FRAMES_PER_TIMESTAMP) as usize & (MAX_TIMESTAMPS - 1);
-        // SAFETY: the benchmark runs on one CPU, and the helper takes no arguments.
-        unsafe { (*times)[step] = bpf_ktime_get_ns() };
+    if *remaining % FRAMES_IN_FLIGHT == 0 {
+        stop_lap_timer(*remaining)?;
+        start_lap_timer(*remaining - FRAMES_IN_FLIGHT)?;
     }
     *remaining -= 1;
     generate_frame(view)?;

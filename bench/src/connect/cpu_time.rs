@@ -5,65 +5,59 @@
 //! that process. CPU time is far less sensitive to other load on the machine than request rates
 //! are.
 
-use std::fs;
-use std::time::Duration;
+use std::{fs, process::Command, time::Duration};
 
-use anyhow::Context;
-use nix::sys::resource::{UsageWho, getrusage};
-use nix::sys::time::TimeVal;
-use nix::time::{clock_getcpuclockid, clock_gettime};
-use nix::unistd::Pid;
+use anyhow::{Context, Result, ensure};
+use nix::{
+    time::{clock_getcpuclockid, clock_gettime},
+    unistd::Pid,
+};
 
-/// Measures the CPU time that the servers and the client use during one wrk run.
+use crate::cores::{Cores, pin_task};
+
+/// Reads the CPU time of a set of processes and of the `ksoftirqd` threads.
 pub(super) struct CpuMeter {
-    server_pids: Vec<u32>,
-    cpu_time_at_start: Duration,
+    pids: Vec<u32>,
 }
-
-// === impl CpuMeter ===
 
 impl CpuMeter {
-    /// Starts measuring the CPU time of the given server processes and of the `ksoftirqd` threads.
-    pub(super) fn start(server_pids: Vec<u32>) -> anyhow::Result<Self> {
-        let mut server_pids = server_pids;
-        server_pids.extend(ksoftirqd_pids()?);
-        let cpu_time_at_start = total_cpu_time(&server_pids)?;
-        Ok(Self {
-            server_pids,
-            cpu_time_at_start,
-        })
+    pub(super) fn new(mut pids: Vec<u32>) -> Result<Self> {
+        pids.extend(ksoftirqd_pids()?);
+        Ok(Self { pids })
     }
 
-    /// Returns the CPU time used since `start`. The client process must have exited, or its time is
-    /// not counted.
-    pub(super) fn stop(self) -> anyhow::Result<Duration> {
-        Ok(total_cpu_time(&self.server_pids)?.saturating_sub(self.cpu_time_at_start))
+    /// Returns the total CPU time that the processes have used so far.
+    pub(super) fn read(&self) -> Result<Duration> {
+        let read_one = |pid: &u32| {
+            let time = clock_getcpuclockid(Pid::from_raw((*pid).try_into()?))
+                .and_then(clock_gettime)
+                .with_context(|| format!("process {pid}: cannot read its CPU time"))?;
+            Ok(Duration::from(time))
+        };
+        self.pids.iter().map(read_one).sum()
     }
 }
 
-/// Returns the total CPU time used so far by the given processes, including their exited threads,
-/// and by all exited children of this process.
-fn total_cpu_time(server_pids: &[u32]) -> anyhow::Result<Duration> {
-    let children = getrusage(UsageWho::RUSAGE_CHILDREN)?;
-    let mut sum =
-        timeval_to_duration(children.user_time()) + timeval_to_duration(children.system_time());
-    for server_pid in server_pids {
-        let pid = Pid::from_raw((*server_pid).try_into().context("invalid process ID")?);
-        let cpu_time = clock_getcpuclockid(pid)
-            .and_then(clock_gettime)
-            .with_context(|| format!("process {server_pid}: cannot read its CPU time"))?;
-        sum += Duration::from(cpu_time);
+/// Moves single-threaded processes to the measured core, with the policy `SCHED_BATCH`. Each then
+/// runs until it blocks, so that the number of context switches does not depend on timing.
+pub(super) fn share_core_without_preemption(pids: &[u32]) -> Result<()> {
+    let core = Cores::select()?.measured;
+    for &pid in pids {
+        pin_task(pid, core)?;
+        let mut chrt = Command::new("chrt");
+        let status = chrt
+            .args(["--batch", "--pid", "0", &pid.to_string()])
+            .status();
+        ensure!(
+            status.context("chrt")?.success(),
+            "chrt failed for process {pid}"
+        );
     }
-    Ok(sum)
-}
-
-fn timeval_to_duration(value: TimeVal) -> Duration {
-    let seconds = Duration::from_secs(value.tv_sec().unsigned_abs());
-    seconds + Duration::from_micros(value.tv_usec().unsigned_abs())
+    Ok(())
 }
 
 /// Returns the PIDs of the `ksoftirqd` threads, one per core.
-fn ksoftirqd_pids() -> anyhow::Result<Vec<u32>> {
+fn ksoftirqd_pids() -> Result<Vec<u32>> {
     let mut threads = Vec::new();
     for entry in fs::read_dir("/proc").context("/proc")? {
         let entry = entry.context("/proc")?;
@@ -86,7 +80,8 @@ mod tests {
 
     #[test]
     fn cpu_time_includes_threads_that_have_exited() {
-        let meter = CpuMeter::start(vec![std::process::id()]).unwrap();
+        let meter = CpuMeter::new(vec![std::process::id()]).unwrap();
+        let before = meter.read().unwrap();
         let work = || {
             let until = Instant::now() + Duration::from_millis(50);
             while Instant::now() < until {
@@ -94,14 +89,14 @@ mod tests {
             }
         };
         std::thread::spawn(work).join().unwrap();
-        assert!(meter.stop().unwrap() > Duration::from_millis(1));
+        assert!(meter.read().unwrap() - before > Duration::from_millis(1));
     }
 
     #[test]
     fn measuring_an_exited_process_fails_with_its_pid_in_the_error() {
         let mut child = std::process::Command::new("true").spawn().unwrap();
         child.wait().unwrap();
-        let error = CpuMeter::start(vec![child.id()]).err().unwrap();
+        let error = CpuMeter::new(vec![child.id()]).unwrap().read().unwrap_err();
         assert!(format!("{error:#}").contains(&format!("process {}", child.id())));
     }
 }

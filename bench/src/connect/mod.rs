@@ -1,88 +1,87 @@
-//! The `connect` benchmark: connections and HTTP requests per second, through real sockets.
+//! The `connect` benchmark: the CPU time of HTTP requests and connections, through real sockets.
 
+pub(crate) mod client;
 mod cpu_time;
-mod datagram;
 mod pods;
 mod testbed;
-mod wrk;
 
 use anyhow::{Context, Result, ensure};
-use lb_common::ForwardingMode;
-use naru_lab::BULK_BYTES;
+use lb_common::{Algorithm, ForwardingMode};
 
 use self::{
-    cpu_time::CpuMeter,
-    testbed::Testbed,
-    wrk::{HttpWorkload, WrkResult},
+    client::ClientProcess,
+    testbed::{BenchCase, Testbed},
 };
 use crate::{
-    args::{ConnectArgs, ConnectPart},
+    args::{ConnectArgs, ConnectPart, HttpWorkload},
     kind::{ForwarderKind, name_matches_all_filters},
     plot::{Bar, Chart},
     report::{Measurement, Report, Row},
     rounds::{self, median, median_ratio_to_baseline},
 };
 
-/// A workload and node setup that all candidates are measured with, and its performance target.
+/// A placement of the pods, and the candidates that are compared in it.
 struct Scenario {
-    workload: HttpWorkload,
+    /// The word by which `--only` selects the scenario.
+    name: &'static str,
+    title: &'static str,
+    has_local_pods: bool,
     /// Whether the nodes have Flannel's masquerade rules. Once installed, the rules stay for all
     /// later scenarios.
     has_flannel_rules: bool,
-    title: &'static str,
-    /// Naru's target: the minimum ratio of its request rate to the rate without a load balancer.
-    min_request_rate_vs_baseline: f64,
-    chart_file: Option<&'static str>,
+    /// The candidates: first the baseline, and then Naru with its default settings.
+    candidates: &'static [ForwarderKind],
 }
 
-const SCENARIOS: [Scenario; 4] = [
+const STATELESS_LOCAL: ForwarderKind =
+    ForwarderKind::Naru(Algorithm::Maglev, ForwardingMode::Local);
+const SCENARIOS: [Scenario; 3] = [
     Scenario {
-        workload: HttpWorkload::KeepAlive,
+        name: "local-pods",
+        title: "pods on the balancer's node",
+        has_local_pods: true,
         has_flannel_rules: false,
-        title: "Requests over keep-alive connections",
-        min_request_rate_vs_baseline: 1.05,
-        chart_file: Some("connect-keep-alive.svg"),
+        candidates: &[
+            ForwarderKind::KernelForwarding,
+            ForwarderKind::DEFAULT_LOCAL,
+            ForwarderKind::Nftables,
+            ForwarderKind::Haproxy,
+            ForwarderKind::KernelWithXdpPass,
+            ForwarderKind::NaruWithoutBypass,
+            STATELESS_LOCAL,
+        ],
     },
     Scenario {
-        workload: HttpWorkload::ConnectionPerRequest,
+        name: "remote-pods",
+        title: "pods on another node",
+        has_local_pods: false,
         has_flannel_rules: false,
-        title: "Requests over one connection each",
-        min_request_rate_vs_baseline: 0.95,
-        chart_file: Some("connect-connection.svg"),
+        candidates: &[
+            ForwarderKind::KernelForwarding,
+            ForwarderKind::DEFAULT_REMOTE,
+            ForwarderKind::Nftables,
+            ForwarderKind::Haproxy,
+            ForwarderKind::Naru(Algorithm::Maglev, ForwardingMode::Dsr),
+        ],
     },
     Scenario {
-        workload: HttpWorkload::BulkDownload,
-        has_flannel_rules: false,
-        title: "Answers of 4 MiB",
-        min_request_rate_vs_baseline: 1.0,
-        chart_file: None,
-    },
-    Scenario {
-        workload: HttpWorkload::KeepAlive,
+        name: "flannel",
+        title: "pods on the balancer's node, with Flannel's rules",
+        has_local_pods: true,
         has_flannel_rules: true,
-        title: "Requests over keep-alive connections, on nodes with Flannel's rules",
-        min_request_rate_vs_baseline: 1.2,
-        chart_file: None,
+        candidates: &[
+            ForwarderKind::KernelForwarding,
+            ForwarderKind::DEFAULT_LOCAL,
+            ForwarderKind::Nftables,
+            ForwarderKind::NaruWithoutBypass,
+            STATELESS_LOCAL,
+        ],
     },
 ];
 
-/// Number of backend pods per service.
-const PODS_PER_SERVICE: usize = 2;
-
-/// One benchmark case: the load balancer to measure, and the forwarding mode, which determines the
-/// node on which the backend pods run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct BenchCase {
-    forwarding_mode: ForwardingMode,
-    forwarder: ForwarderKind,
-}
-
-/// The measurements of one case in one round.
-struct RoundResult {
-    wrk_result: WrkResult,
-    /// CPU time per request, in microseconds.
-    cpu_us_per_request: f64,
-}
+/// The target for Naru's default settings: its requests per CPU second, relative to no load
+/// balancer and to nftables.
+const MIN_RATE_RATIO: f64 = 1.0;
 
 /// Returns the parts of the benchmark that the arguments select.
 pub(crate) fn list_measurements(args: &ConnectArgs) -> Vec<Measurement<'_>> {
@@ -93,242 +92,111 @@ pub(crate) fn list_measurements(args: &ConnectArgs) -> Vec<Measurement<'_>> {
     args.part.iter().map(build_measurement).collect()
 }
 
-/// Runs the part `outside`: measures every selected candidate in each scenario and forwarding mode.
+/// Runs the part `outside`: measures every selected candidate in each scenario and workload.
 fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
-    let cases_by_mode = [
-        ForwardingMode::Local,
-        ForwardingMode::Nat,
-        ForwardingMode::Dsr,
-    ]
-    .map(|mode| select_cases(args, mode));
-    ensure!(
-        cases_by_mode.iter().any(|cases| !cases.is_empty()),
-        "no candidate matches --only"
+    let mut selected = Vec::from_iter(
+        SCENARIOS
+            .iter()
+            .map(|scenario| (scenario, scenario.select_cases(args))),
     );
+    selected.retain(|(_, cases)| cases.len() > 1);
+    ensure!(!selected.is_empty(), "no candidate matches --only");
     println!("building the LAN, a node for each balancer …");
-    let testbed = Testbed::build(&crate::naru_binary_path()?, PODS_PER_SERVICE)?;
-    for &case in cases_by_mode.iter().flatten() {
-        testbed.prepare_routes_and_conntrack(case)?;
-        testbed.wait_until_serving(case)?;
-    }
-    let mut report = Report::default();
-    if cases_by_mode[0]
-        .iter()
-        .any(|case| matches!(case.forwarder, ForwarderKind::Naru(..)))
-    {
-        datagram::measure_uplink_to_pod_time(&testbed, args.rounds, &mut report)?;
-    }
-    for scenario in SCENARIOS {
+    let testbed = Testbed::build(&crate::naru_binary_path()?)?;
+    let (mut report, mut bars) = (Report::default(), Vec::new());
+    for (scenario, cases) in selected {
         if scenario.has_flannel_rules {
             testbed.install_flannel_rules()?;
         }
-        let mut bars = Vec::new();
-        for mut cases in cases_by_mode
-            .iter()
-            .filter(|cases| !cases.is_empty())
-            .cloned()
-        {
-            if scenario.has_flannel_rules {
-                cases.retain(|case| {
-                    case.forwarding_mode == ForwardingMode::Local
-                        && scenario.runs_with_flannel_rules(case.forwarder)
-                });
-            }
-            let Some(first) = cases.first() else { continue };
-            let title = format!(
-                "{}: {}",
-                scenario.title,
-                describe_mode(first.forwarding_mode)
-            );
-            let results = rounds::measure_interleaved(&title, args.rounds, &mut cases, |case| {
-                let result = measure_case(args, &testbed, *case, scenario.workload);
-                result.with_context(|| case.forwarder.name())
-            });
-            bars.extend(add_result_rows(
-                &mut report,
+        for &workload in &args.workload {
+            let title = format!("{}: {}", workload.title(), scenario.title);
+            let start = |case: &BenchCase| {
+                let client = testbed.start_client(*case, workload);
+                client.with_context(|| format!("{title}: {}", case.forwarder.name()))
+            };
+            let mut clients = cases.iter().map(start).collect::<Result<Vec<_>>>()?;
+            let times = rounds::measure_until_precise(
                 &title,
-                &scenario,
-                &cases,
-                &results,
-            ));
-        }
-        let chart = Chart {
-            title: scenario.title,
-            axis_label: "request rate relative to no load balancer on the same path",
-            performance_target: Some(scenario.min_request_rate_vs_baseline),
-            bars: &bars,
-            ..Chart::default()
-        };
-        if let Some(picture) = scenario.chart_file {
-            report.add_chart(picture, &chart)?;
+                args.precision,
+                &mut clients,
+                ClientProcess::time_requests,
+            );
+            let kinds = cases.iter().map(|case| case.forwarder);
+            let samples = Vec::from_iter(kinds.zip(times));
+            let new_bars = add_table(&mut report, &title, scenario, &samples);
+            if !scenario.has_flannel_rules {
+                bars.extend(new_bars.into_iter().map(|bar| (workload, bar)));
+            }
         }
     }
     testbed.teardown()?;
+    for (workload, file) in [
+        (HttpWorkload::KeepAlive, "connect-keep-alive.svg"),
+        (HttpWorkload::Connection, "connect-connection.svg"),
+    ] {
+        let own_bars = bars.iter().filter(|(measured, _)| *measured == workload);
+        let chart = Chart {
+            title: workload.title(),
+            axis_label: "requests per CPU second relative to no load balancer",
+            performance_target: Some(MIN_RATE_RATIO),
+            bars: &Vec::from_iter(own_bars.map(|(_, bar)| bar.clone())),
+            ..Chart::default()
+        };
+        report.add_chart(file, &chart)?;
+    }
     Ok(report)
 }
 
-/// Returns the cases to measure in a forwarding mode, starting with the baseline. Returns none if
-/// `--only` selects no candidate in that mode.
-fn select_cases(args: &ConnectArgs, mode: ForwardingMode) -> Vec<BenchCase> {
-    let mut kinds = vec![ForwarderKind::KernelWithXdpPass];
-    if mode != ForwardingMode::Dsr {
-        // Only Naru supports DSR.
-        kinds.extend([ForwarderKind::Nftables, ForwarderKind::Haproxy]);
-    }
-    kinds.extend(ForwarderKind::naru_variants(&[mode]));
-    kinds.retain(|kind| {
-        name_matches_all_filters(&args.common.only, &format!("{} {mode}", kind.name()))
-    });
-    if !kinds.is_empty() {
-        kinds.insert(0, ForwarderKind::KernelForwarding);
-    }
-    kinds
-        .into_iter()
-        .map(|kind| BenchCase {
-            forwarding_mode: mode,
-            forwarder: kind,
-        })
-        .collect()
-}
-
-fn describe_mode(mode: ForwardingMode) -> &'static str {
-    match mode {
-        ForwardingMode::Local => "pods on the balancer's node",
-        ForwardingMode::Nat => "pods on another node, answers through the balancer",
-        ForwardingMode::Dsr => "pods on another node, answers straight to the client",
-    }
-}
-
 impl Scenario {
-    /// Returns whether `kind` is measured in the scenario with Flannel's rules.
-    fn runs_with_flannel_rules(&self, kind: ForwarderKind) -> bool {
-        matches!(
-            kind,
-            ForwarderKind::KernelForwarding | ForwarderKind::Nftables | ForwarderKind::Naru(..)
-        )
+    /// Returns the baseline, followed by the cases that `--only` selects.
+    fn select_cases(&self, args: &ConnectArgs) -> Vec<BenchCase> {
+        let selected = self.candidates.iter().filter(|kind| {
+            let name = format!("{} {}", kind.name(), self.name);
+            **kind == ForwarderKind::KernelForwarding
+                || name_matches_all_filters(&args.common.only, &name)
+        });
+        let cases = selected.map(|&forwarder| BenchCase {
+            has_local_pods: self.has_local_pods,
+            forwarder,
+        });
+        cases.collect()
     }
 }
 
-fn measure_case(
-    args: &ConnectArgs,
-    testbed: &Testbed,
-    case: BenchCase,
-    workload: HttpWorkload,
-) -> Result<RoundResult> {
-    testbed.prepare_routes_and_conntrack(case)?;
-    let script = testbed.work_dir().join("wrk.lua");
-    let target = testbed.target_address(case)?;
-    let meter = CpuMeter::start(testbed.server_pids())?;
-    let run = |arguments: &[String]| Ok(testbed.client_namespace().run("wrk", arguments)?);
-    let wrk_result = wrk::run_wrk(run, target, workload, args, &script)?;
-    let cpu_us = meter.stop()?.as_secs_f64() * 1e6;
-    Ok(RoundResult {
-        wrk_result,
-        cpu_us_per_request: cpu_us / wrk_result.requests,
-    })
-}
-
-/// Adds the rows and target checks of one table to the report. Returns the rate ratios as chart
-/// bars.
-fn add_result_rows(
+/// Adds the rows and target checks of one table, from each candidate's microseconds per request.
+/// Returns the rate ratios as chart bars.
+fn add_table(
     report: &mut Report,
     title: &str,
     scenario: &Scenario,
-    cases: &[BenchCase],
-    results: &[Vec<RoundResult>],
+    samples: &[(ForwarderKind, Vec<f64>)],
 ) -> Vec<Bar> {
-    let values = |results: &[RoundResult], field: fn(&RoundResult) -> f64| {
-        results.iter().map(field).collect::<Vec<_>>()
-    };
-    let ratio_to = |case_results: &[RoundResult], kind, field| {
-        let index = cases.iter().position(|case| case.forwarder == kind)?;
-        median_ratio_to_baseline(
-            &values(case_results, field),
-            &values(&results[index], field),
-        )
-    };
-    let rate = |result: &RoundResult| result.wrk_result.requests_per_second;
-    let mut bars = Vec::new();
-    for (case, case_results) in cases
-        .iter()
-        .zip(results)
-        .filter(|(_, case_results)| !case_results.is_empty())
-    {
-        let median_of = |field| median(&values(case_results, field));
-        let name = case.forwarder.name();
-        let row = Row::new(title, &name);
-        let row = match scenario.workload {
-            HttpWorkload::BulkDownload => {
-                let gigabits = median_of(rate) * BULK_BYTES as f64 * 8.0 / 1e9;
-                row.with_number("Gbit/s", "gigabits_per_second", gigabits)
-            }
-            _ => row.with_number("requests/s", "requests_per_second", median_of(rate).round()),
+    let (mut bars, default_naru) = (Vec::new(), scenario.candidates[1]);
+    for (kind, times) in samples.iter().filter(|(_, times)| !times.is_empty()) {
+        // The ratio of the rates is the inverse of the ratio of the times.
+        let rate_ratio_to = |baseline| {
+            let (_, baseline_times) = samples.iter().find(|(other, _)| *other == baseline)?;
+            median_ratio_to_baseline(baseline_times, times).filter(|_| *kind != baseline)
         };
-        let mut row = row
-            .with_number(
-                "p50, ms",
-                "p50_ms",
-                median_of(|result| result.wrk_result.p50_latency_us / 1e3),
-            )
-            .with_number(
-                "p99, ms",
-                "p99_ms",
-                median_of(|result| result.wrk_result.p99_latency_us / 1e3),
+        let name = kind.name();
+        let to_baseline = rate_ratio_to(ForwarderKind::KernelForwarding);
+        let to_nftables = rate_ratio_to(ForwarderKind::Nftables);
+        let row = Row::new(title, &name)
+            .with_number("CPU, µs", "cpu_us", median(times))
+            .with_json_value("rounds", times.len())
+            .with_ratio("× no balancer", "ratio", to_baseline)
+            .with_ratio("× nftables", "ratio_to_nftables", to_nftables)
+            .with_ratio(
+                "× Naru's default",
+                "ratio_to_default",
+                rate_ratio_to(default_naru),
             );
-        if let Some(ratio) = ratio_to(case_results, ForwarderKind::KernelForwarding, rate) {
-            row = row
-                .with_cell("× no balancer", ratio.to_string())
-                .with_json_value("ratio", ratio.median)
-                .with_json_value("ratio_low", ratio.confidence_interval_low)
-                .with_json_value("ratio_high", ratio.confidence_interval_high);
-            let label = format!("{name}, {}", case.forwarding_mode);
-            bars.push(Bar::new(
-                label,
-                ratio.median,
-                ratio.confidence_interval_low,
-                ratio.confidence_interval_high,
-            ));
-            if name.starts_with("naru") {
-                let description = format!("{name}, {title}: {ratio} × no balancer");
-                let description = format!(
-                    "{description}, target at least {}",
-                    scenario.min_request_rate_vs_baseline
-                );
-                report.performance_targets_met.push((
-                    description,
-                    ratio.median >= scenario.min_request_rate_vs_baseline,
-                ));
-            }
-        }
-        row = row.with_number(
-            "CPU, µs",
-            "cpu_us",
-            median_of(|result| result.cpu_us_per_request),
-        );
-        if let Some(ratio) = ratio_to(case_results, ForwarderKind::KernelForwarding, |result| {
-            result.cpu_us_per_request
-        }) {
-            row = row
-                .with_cell("× its CPU", ratio.to_string())
-                .with_json_value("cpu_ratio", ratio.median);
-        }
-        let errors = case_results
-            .iter()
-            .map(|result| result.wrk_result.errors)
-            .sum::<u64>();
-        report
-            .rows
-            .push(row.with_number("errors", "errors", errors as f64));
-        for competitor in [ForwarderKind::Nftables, ForwarderKind::Haproxy] {
-            let ratio = ratio_to(case_results, competitor, rate).filter(|_| {
-                scenario.workload == HttpWorkload::ConnectionPerRequest && name.starts_with("naru")
-            });
-            if let Some(ratio) = ratio {
-                let description =
-                    format!("{name}, new connections: {ratio} × {}", competitor.name());
-                report
-                    .performance_targets_met
-                    .push((description, ratio.median > 1.0));
+        report.rows.push(row);
+        let label = format!("{name}, {}", scenario.name);
+        bars.extend(to_baseline.map(|ratio| Bar::of_ratio(label, ratio)));
+        for (baseline, ratio) in [("no balancer", to_baseline), ("nftables", to_nftables)] {
+            if let Some(ratio) = ratio.filter(|_| *kind == default_naru) {
+                report.check_at_least(&format!("{title}, × {baseline}"), ratio, MIN_RATE_RATIO);
             }
         }
     }

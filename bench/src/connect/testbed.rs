@@ -7,42 +7,50 @@
 //! |---|---|
 //! | `plain`, `passing` | kernel forwarding; `passing` has a pass-all XDP program on its uplink |
 //! | `nftables`, `haproxy`, `naru` | load balancers |
+//! | `naru-stack` | Naru with `--local-path stack` |
 //! | `far` | hosts remote pods |
 //! | `far-naru` | hosts remote pods, and runs Naru to receive DSR traffic |
 
 use std::{
     fs,
     net::{Ipv4Addr, SocketAddr},
-    path::{Path, PathBuf},
+    path::Path,
+    thread::sleep,
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
 use lb_common::{Algorithm, ForwardingMode};
-use naru_lab::{Agent, Lab, Manifests, NetNs, Process, Protocol, ServiceSpec, UPLINK};
+use naru_lab::{Agent, Lab, Manifests, NetNs, Process, UPLINK};
 
-use super::BenchCase;
+use super::client::ClientProcess;
 use crate::{
+    args::HttpWorkload,
+    cores::{Cores, run_on_core},
     kind::ForwarderKind,
     kubeproxy::{self, Service},
-    lan::{self, NARU_NODE, POD_PORT, REMOTE_DSR_NODE, REMOTE_NODE, UDP_SERVICE_PORT},
+    lan::{self, NARU_NODE, POD_PORT, REMOTE_DSR_NODE, REMOTE_NODE},
+    maps,
 };
 
-const NODES: [&str; 7] = [
+const NARU_STACK_NODE: &str = "naru-stack";
+const NODES: [&str; 8] = [
     "plain",
     "passing",
     "nftables",
     "haproxy",
     NARU_NODE,
+    NARU_STACK_NODE,
     REMOTE_NODE,
     REMOTE_DSR_NODE,
 ];
+const PODS_PER_NODE: usize = 2;
+/// Time until a drain window of one second has ended. Maglev flows to local pods have entries until
+/// then.
+const DRAIN_WINDOW_WAIT: Duration = Duration::from_secs(3);
 const HAPROXY_LOG: &str = "haproxy.log";
 /// Frontend port of the nftables and HAProxy services whose pods are on another node.
 const REMOTE_SERVICE_PORT: u16 = 81;
-/// An anycast address on all pods, used by the cases without a load balancer. ECMP routes spread
-/// its connections over the pods, as a load balancer would.
-const POD_ANYCAST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
 /// Flannel's masquerade rules: pod-to-pod traffic keeps its source address, and other traffic from
 /// pods gets the node's address.
 pub(super) const FLANNEL_RULES: &str = "table ip flannel {
@@ -53,6 +61,15 @@ pub(super) const FLANNEL_RULES: &str = "table ip flannel {
   }
 }
 ";
+/// The sysctls of the servers' namespaces.
+pub(super) const SERVER_SYSCTLS: [(&str, &str); 3] = [
+    // One client soon reuses its ports, and a SYN that meets TIME_WAIT may be delayed for a second.
+    ("ipv4/tcp_max_tw_buckets", "0"),
+    // Above 60 s, FIN_WAIT2 needs no TIME_WAIT bucket, so that the client's FIN gets an ACK.
+    ("ipv4/tcp_fin_timeout", "120"),
+    // Connections are idle during the turns of other candidates.
+    ("ipv4/tcp_slow_start_after_idle", "0"),
+];
 /// The sysctl that passes bridged frames to netfilter. Not every kernel has it.
 const BRIDGE_NETFILTER_SYSCTL: &str = "bridge/bridge-nf-call-iptables";
 /// Maximum time for a load balancer to answer its first request after it starts.
@@ -66,137 +83,109 @@ const OFFLOADS: [&str; 5] = [
     "generic-receive-offload",
 ];
 
+/// A load balancer, and the place of its pods.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BenchCase {
+    pub(super) has_local_pods: bool,
+    pub(super) forwarder: ForwarderKind,
+}
+
 /// The lab LAN with all candidates running. Dropping it stops them and removes the LAN.
 pub(super) struct Testbed {
     // Fields drop in order: agents and servers must stop before the lab is removed.
-    _agents: Vec<Agent>,
+    agents: Vec<Agent>,
     haproxy: Process,
     lab: Lab,
+}
+
+// === impl BenchCase ===
+
+impl BenchCase {
+    fn pod_node(self) -> &'static str {
+        match self.forwarder {
+            ForwarderKind::Naru(_, mode) => lan::backend_node_for_mode(mode),
+            kind if self.has_local_pods => node_name_for(kind),
+            _ => REMOTE_NODE,
+        }
+    }
 }
 
 // === impl Testbed ===
 
 impl Testbed {
-    /// Builds the LAN with `pods_per_node` pods on each node, and starts all load balancers.
-    pub(super) fn build(naru: &Path, pods_per_node: usize) -> Result<Self> {
-        let lab = Lab::build(lan::topology_with_http_pods(&NODES, pods_per_node))?;
+    /// Builds the LAN and starts all load balancers.
+    pub(super) fn build(naru: &Path) -> Result<Self> {
+        let lab = Lab::build(lan::topology_with_http_pods(&NODES, PODS_PER_NODE))?;
         tune_sysctls(&lab)?;
         set_up_pod_anycast(&lab)?;
         let haproxy = start_nftables_and_haproxy(&lab)?;
-        let agents = start_agents(&lab, naru)?;
+        let agents = run_on_core(Cores::select()?.other, || start_agents(&lab, naru))?;
         lab.attach_xdp_pass("passing", UPLINK)?;
         let testbed = Self {
-            _agents: agents,
+            agents,
             haproxy,
             lab,
         };
         testbed.check_nic_offloads_match()?;
+        sleep(DRAIN_WINDOW_WAIT);
         Ok(testbed)
     }
 
-    /// Returns the client's network namespace.
-    pub(super) fn client_namespace(&self) -> &NetNs {
-        self.lab.netns("client")
-    }
-
-    /// Returns the network namespace of the node that runs the candidate.
-    pub(super) fn node_namespace(&self, kind: ForwarderKind) -> &NetNs {
-        self.lab.netns(node_name_for(kind))
-    }
-
-    /// Returns the network namespaces of the pods on the nodes of these candidates.
-    pub(super) fn pod_namespaces(&self, kinds: &[ForwarderKind]) -> Vec<&NetNs> {
-        let pods = kinds
-            .iter()
-            .flat_map(|kind| lan::pods_on_node(&self.lab, node_name_for(*kind)));
-        pods.map(|pod| self.lab.netns(&pod.name)).collect()
-    }
-
-    /// Returns the PIDs of the pods' servers and of HAProxy.
-    pub(super) fn server_pids(&self) -> Vec<u32> {
-        let pods = self.lab.pods().iter().filter_map(|pod| pod.pid());
-        pods.chain(self.haproxy.pid()).collect()
-    }
-
-    /// Returns the lab's directory for temporary files.
-    pub(super) fn work_dir(&self) -> PathBuf {
-        self.lab.dir()
+    /// Starts a client that sends its requests through the case's candidate, and warms it up.
+    pub(super) fn start_client(
+        &self,
+        case: BenchCase,
+        workload: HttpWorkload,
+    ) -> Result<ClientProcess> {
+        self.wait_until_serving(case)?;
+        let pods = lan::pods_on_node(&self.lab, case.pod_node());
+        let mut servers = Vec::from_iter(pods.filter_map(|pod| self.lab.pod(&pod.name).pid()));
+        if case.forwarder == ForwarderKind::Haproxy {
+            servers.extend(self.haproxy.pid());
+        }
+        let (namespace, target) = (self.lab.netns("client"), self.target_address(case)?);
+        let mut client = ClientProcess::start(namespace, target, workload, servers)?;
+        client.warm_up()?;
+        if case.forwarder == ForwarderKind::Naru(Algorithm::Maglev, ForwardingMode::Local) {
+            let agent = self
+                .agents
+                .iter()
+                .find(|agent| agent.node_name() == NARU_NODE);
+            let entries =
+                maps::count_flows_to_port(agent.context("no agent")?.pin_dir(), target.port())?;
+            ensure!(entries == 0, "{entries} Maglev flows have an entry");
+        }
+        Ok(client)
     }
 
     /// Returns the address to send requests to: the candidate's VIP, or the pods' anycast address
     /// if there is no load balancer.
-    pub(super) fn target_address(&self, case: BenchCase) -> Result<SocketAddr> {
+    fn target_address(&self, case: BenchCase) -> Result<SocketAddr> {
         let vip = vip_for_node(&self.lab, node_name_for(case.forwarder))?;
         Ok(match case.forwarder {
             ForwarderKind::Naru(algorithm, mode) => (vip, service_port(mode, algorithm)).into(),
-            ForwarderKind::Nftables | ForwarderKind::Haproxy
-                if case.forwarding_mode == ForwardingMode::Local =>
-            {
-                (vip, POD_PORT).into()
+            ForwarderKind::KernelForwarding | ForwarderKind::KernelWithXdpPass => {
+                (pod_anycast_address(&self.lab, case.pod_node())?, POD_PORT).into()
             }
-            ForwarderKind::Nftables | ForwarderKind::Haproxy => (vip, REMOTE_SERVICE_PORT).into(),
-            _ => (POD_ANYCAST_ADDRESS, POD_PORT).into(),
+            _ if case.has_local_pods => (vip, POD_PORT).into(),
+            _ => (vip, REMOTE_SERVICE_PORT).into(),
         })
     }
 
-    /// Prepares a measurement: routes traffic along the case's path for the kernel candidates, and
-    /// flushes conntrack entries of earlier runs for nftables.
-    pub(super) fn prepare_routes_and_conntrack(&self, case: BenchCase) -> Result<()> {
-        let BenchCase {
-            forwarding_mode,
-            forwarder,
-        } = case;
-        let node = node_name_for(forwarder);
-        if matches!(
-            forwarder,
-            ForwarderKind::KernelForwarding | ForwarderKind::KernelWithXdpPass
-        ) {
-            let topology = self.lab.topology();
-            let router = topology.machine_address(node)?;
-            let client = topology.machine_address("client")?;
-            let forward_next_hop = match forwarding_mode {
-                ForwardingMode::Local => multipath_next_hops(&self.lab, node),
-                ForwardingMode::Nat | ForwardingMode::Dsr => {
-                    format!("via {}", topology.machine_address(REMOTE_NODE)?)
-                }
-            };
-            let return_next_hop = match forwarding_mode {
-                ForwardingMode::Nat => format!("via {router} dev {UPLINK}"),
-                ForwardingMode::Local | ForwardingMode::Dsr => format!("dev {UPLINK}"),
-            };
-            for (machine, to, next_hop) in [
-                ("client", POD_ANYCAST_ADDRESS, format!("via {router}")),
-                (node, POD_ANYCAST_ADDRESS, forward_next_hop),
-                (REMOTE_NODE, client, return_next_hop),
-            ] {
-                let line = format!("route replace {to} {next_hop}\n");
-                self.lab.netns(machine).run_ip_batch(&line)?;
-            }
-        }
-        if forwarder == ForwarderKind::Nftables {
-            self.lab.netns(node).run("conntrack", &["-F"])?;
-        }
-        Ok(())
-    }
-
     /// Waits until an HTTP request through the case's candidate succeeds.
-    pub(super) fn wait_until_serving(&self, case: BenchCase) -> Result<()> {
+    fn wait_until_serving(&self, case: BenchCase) -> Result<()> {
         let url = format!("http://{}/", self.target_address(case)?);
         let response = lan::retry_until_ok(STARTUP_TIMEOUT, || Ok(self.lab.client().get(&url)?));
-        response.map(drop).with_context(|| {
-            let log = match case.forwarder {
-                ForwarderKind::Haproxy => fs::read_to_string(self.work_dir().join(HAPROXY_LOG)),
-                _ => Ok(String::new()),
-            };
-            let log = log.unwrap_or_default();
-            format!("{}, {}: {log}", case.forwarder.name(), case.forwarding_mode)
+        response.map(drop).with_context(|| match case.forwarder {
+            ForwarderKind::Haproxy => self.haproxy.read_log(),
+            _ => "no answer".to_owned(),
         })
     }
 
     /// Installs Flannel's masquerade rules on the nodes, which makes the kernel track every
     /// connection.
     pub(super) fn install_flannel_rules(&self) -> Result<()> {
-        for node in ["plain", "nftables", NARU_NODE] {
+        for node in ["plain", "nftables", NARU_NODE, NARU_STACK_NODE] {
             self.lab
                 .netns(node)
                 .run_with_stdin("nft", &["-f", "-"], FLANNEL_RULES)?;
@@ -207,7 +196,7 @@ impl Testbed {
     /// Stops the agents and HAProxy, and removes the LAN.
     pub(super) fn teardown(self) -> Result<()> {
         let Self {
-            _agents: agents,
+            agents,
             haproxy,
             lab,
         } = self;
@@ -248,6 +237,7 @@ fn node_name_for(kind: ForwarderKind) -> &'static str {
         ForwarderKind::Nftables => "nftables",
         ForwarderKind::Haproxy => "haproxy",
         ForwarderKind::Naru(..) => NARU_NODE,
+        ForwarderKind::NaruWithoutBypass => NARU_STACK_NODE,
         _ => "plain",
     }
 }
@@ -273,13 +263,18 @@ fn multipath_next_hops(lab: &Lab, node: &str) -> String {
     hops.collect()
 }
 
-/// Sets sysctls for the benchmark: a wide ephemeral port range and TIME_WAIT reuse for high
-/// connection rates, no ICMP redirects, and no netfilter on the LAN bridge.
+/// Sets sysctls for the benchmark: those of the pods, no ICMP redirects, and no netfilter on the LAN
+/// bridge.
 fn tune_sysctls(lab: &Lab) -> Result<()> {
+    for pod in lab.pods() {
+        pod.namespace().set_sysctls(&SERVER_SYSCTLS)?;
+    }
+    lab.netns("haproxy").set_sysctls(&SERVER_SYSCTLS)?;
+    // Linux's default range. Maglev flows from lower ports have entries.
+    let client_ports = [("ipv4/ip_local_port_range", "32768 60999")];
+    lab.netns("client").set_sysctls(&client_ports)?;
     for machine in NODES.into_iter().chain(["client"]) {
         lab.netns(machine).set_sysctls(&[
-            ("ipv4/ip_local_port_range", "1024 65000"),
-            ("ipv4/tcp_tw_reuse", "1"),
             ("ipv4/conf/all/send_redirects", "0"),
             ("ipv4/conf/default/send_redirects", "0"),
             ("ipv4/conf/eth0/send_redirects", "0"),
@@ -297,20 +292,42 @@ fn tune_sysctls(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Adds the anycast address to all pods, and ECMP routes to it, hashed by address and port, to
-/// their nodes.
+/// Returns the address that all pods of `node` share in the cases without a load balancer.
+fn pod_anycast_address(lab: &Lab, node: &str) -> Result<Ipv4Addr> {
+    let [.., host] = lab.topology().machine_address(node)?.octets();
+    Ok(Ipv4Addr::new(10, 99, 0, host))
+}
+
+/// Routes the anycast addresses by ECMP, which spreads connections over the pods as a load balancer
+/// would. The packets of the remote pods pass the node `plain` in both directions.
 fn set_up_pod_anycast(lab: &Lab) -> Result<()> {
-    for pod in lab.pods() {
-        let line = format!("address add {POD_ANYCAST_ADDRESS}/32 dev lo\n");
-        pod.namespace().run_ip_batch(&line)?;
-    }
-    for node in ["plain", "passing", REMOTE_NODE] {
+    let add_route = |machine, to: Ipv4Addr, next_hop| -> Result<()> {
+        let next_hop = lab.topology().machine_address(next_hop)?;
+        let line = format!("route add {to} via {next_hop}\n");
+        Ok(lab.netns(machine).run_ip_batch(&line)?)
+    };
+    for (node, router) in [
+        ("plain", "plain"),
+        ("passing", "passing"),
+        (REMOTE_NODE, "plain"),
+    ] {
+        let address = pod_anycast_address(lab, node)?;
+        for pod in lan::pods_on_node(lab, node) {
+            let line = format!("address add {address}/32 dev lo\n");
+            lab.netns(&pod.name).run_ip_batch(&line)?;
+        }
         let namespace = lab.netns(node);
         namespace.set_sysctls(&[("ipv4/fib_multipath_hash_policy", "1")])?;
         let hops = multipath_next_hops(lab, node);
-        namespace.run_ip_batch(&format!("route add {POD_ANYCAST_ADDRESS}{hops}\n"))?;
+        namespace.run_ip_batch(&format!("route add {address}{hops}\n"))?;
+        add_route("client", address, router)?;
     }
-    Ok(())
+    add_route("plain", pod_anycast_address(lab, REMOTE_NODE)?, REMOTE_NODE)?;
+    add_route(
+        REMOTE_NODE,
+        lab.topology().machine_address("client")?,
+        "plain",
+    )
 }
 
 /// Installs kube-proxy's nftables rules and starts HAProxy. Both VIPs are ordinary addresses on the
@@ -347,18 +364,17 @@ fn start_nftables_and_haproxy(lab: &Lab) -> Result<Process> {
 /// Returns an HAProxy configuration in TCP mode, which terminates the client's connection and opens
 /// its own to the pod.
 fn haproxy_config(services: &[Service]) -> String {
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut text = format!(
+    let mut text = String::from(
         "global
     maxconn 4000
-    nbthread {threads}
+    nbthread 1
 defaults
     mode tcp
     balance roundrobin
     timeout connect 5s
     timeout client 60s
     timeout server 60s
-"
+",
     );
     for Service { vip, pods, .. } in services {
         text += &format!("listen service-{}\n    bind {vip}\n", vip.port());
@@ -369,33 +385,47 @@ defaults
     text
 }
 
-/// Starts Naru on the balancing node and on the DSR backend node, with one service per forwarding
-/// mode and algorithm.
+/// Starts Naru on the balancing nodes and on the DSR backend node, with a service for each of its
+/// candidates.
 fn start_agents(lab: &Lab, naru: &Path) -> Result<Vec<Agent>> {
-    let manifests = Manifests::create(lab.dir().join("manifests"))?;
-    manifests.write_nodes(lab.topology())?;
-    let vip = vip_for_node(lab, NARU_NODE)?;
-    for mode in [
-        ForwardingMode::Local,
-        ForwardingMode::Nat,
-        ForwardingMode::Dsr,
-    ] {
-        for algorithm in [Algorithm::RoundRobin, Algorithm::Maglev] {
+    let all_services = [
+        (Algorithm::RoundRobin, ForwardingMode::Local),
+        (Algorithm::RoundRobin, ForwardingMode::Nat),
+        (Algorithm::Maglev, ForwardingMode::Local),
+        (Algorithm::Maglev, ForwardingMode::Dsr),
+    ];
+    let write_manifests = |balancer: &str, services: &[(Algorithm, ForwardingMode)]| {
+        let manifests = Manifests::create(lab.dir().join(format!("manifests-{balancer}")))?;
+        manifests.write_nodes(lab.topology())?;
+        let vip = vip_for_node(lab, balancer)?;
+        for &(algorithm, mode) in services {
             let service = lan::service_spec(mode, algorithm, vip, service_port(mode, algorithm));
+            let pod_node = match mode {
+                ForwardingMode::Local => balancer,
+                _ => lan::backend_node_for_mode(mode),
+            };
             manifests.write_service(&service)?;
-            manifests.write_endpoints(
-                &service,
-                lan::pods_on_node(lab, lan::backend_node_for_mode(mode)),
-            )?;
+            manifests.write_endpoints(&service, lan::pods_on_node(lab, pod_node))?;
         }
-    }
-    let udp_service = ServiceSpec::new("local-datagrams", vip, UDP_SERVICE_PORT, POD_PORT)
-        .with_protocol(Protocol::Udp);
-    manifests.write_service(&udp_service)?;
-    manifests.write_endpoints(&udp_service, lan::pods_on_node(lab, NARU_NODE))?;
-    let start = |node| lab.start_agent(node, lan::agent_options(naru, &manifests, node));
-    let agents = vec![start(REMOTE_DSR_NODE)?, start(NARU_NODE)?];
-    lan::check_backends_use_expected_mode(&agents[1])?;
+        anyhow::Ok(manifests)
+    };
+    let manifests = write_manifests(NARU_NODE, &all_services)?;
+    let stack_manifests = write_manifests(NARU_STACK_NODE, &all_services[..3])?;
+    let start = |node, manifests, local_path| {
+        let options = lan::agent_options(naru, manifests, node);
+        lab.start_agent(
+            node,
+            options.args(["--drain-window", "1", "--local-path", local_path]),
+        )
+    };
+    let agents = vec![
+        start(REMOTE_DSR_NODE, &manifests, "auto")?,
+        start(NARU_NODE, &manifests, "auto")?,
+        start(NARU_STACK_NODE, &stack_manifests, "stack")?,
+    ];
+    agents[1..]
+        .iter()
+        .try_for_each(lan::check_backends_use_expected_mode)?;
     Ok(agents)
 }
 

@@ -1,23 +1,38 @@
 //! A candidate of the per-packet benchmarks, set up in its own network namespace.
 
-use anyhow::{Context, Result, ensure};
-use lb_common::{Algorithm, Family, ForwardingMode, Hook};
+use anyhow::{Result, ensure};
+use lb_common::{Algorithm, Family, ForwardingMode, config::DEFAULT_MAX_FLOWS};
 
 use super::{
-    count_backends_with_traffic, count_services_with_traffic,
-    frames::{FrameSpec, PacketDestinations},
-    generator::{
-        FrameGenerator, SINK_PROGRAM, STUB_PASS, STUB_PASS_TC, STUB_TX, TCX_NEXT, XDP_ABORTED,
-        XDP_PASS, XDP_TX,
-    },
+    frames::{FrameSpec, PacketDestinations, Segment},
+    generator::{FrameGenerator, SINK_PROGRAM, STUB_PASS, STUB_TX},
     net::{
         self, CLIENT_SUBNET, DEFAULT_BACKEND_COUNT, LOCAL_POD_SUBNET, NON_SERVICE_POD_SUBNET,
-        POD_PORT, REMOTE_POD_SUBNET, SERVICE_PORT, Subnet,
+        POD_PORT, REMOTE_POD_SUBNET, SERVICE_PORT, Subnet, count_backends_with_traffic,
+        count_services_with_traffic,
     },
     netns::{NodeNamespace, run_with_stdin},
     node::{NaruNode, NodeSpec},
 };
-use crate::{args::ServiceAndBackendCounts, kind::ForwarderKind, kubeproxy, layout::CaptureConfig};
+use crate::{
+    args::ServiceAndBackendCounts,
+    cores::{Cores, pin_this_thread},
+    kind::ForwarderKind,
+    kubeproxy,
+    layout::CaptureConfig,
+};
+
+/// Number of connections that are opened together. No more are ever half-open, so that a defence
+/// against SYN floods has no reason to act.
+const HANDSHAKES_PER_BATCH: u32 = 1 << 10;
+/// Number of timed packets in a sample of established flows or of a flood.
+const PACKETS_PER_SAMPLE: u32 = 1 << 13;
+/// Maximum number of packets that refill the CPU caches before a sample of established flows.
+const MAX_WARM_UP_PACKETS: u32 = 1 << 16;
+/// Number of new flows that are sure to fill a flow table of the default size.
+const FLOWS_TO_FILL_TABLE: u32 = 2 * DEFAULT_MAX_FLOWS as u32;
+/// Size on the wire, in bytes, of all frames but the measured ones of established flows.
+const MIN_FRAME_SIZE: usize = 64;
 
 /// The direction of the measured packets: from client to backend, or the replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,12 +41,6 @@ pub(crate) enum TrafficDirection {
     Reply,
 }
 
-/// The first flow number used to measure new flows. It lies above the numbers of all established
-/// flows.
-const NEW_FLOW_RANGE_START: u32 = 1 << 24;
-/// The exclusive upper limit of the flow numbers used to measure new flows.
-const NEW_FLOW_RANGE_END: u32 = 1 << 30;
-
 /// The address family, configuration size and flow capacity with which a candidate is set up.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ForwarderConfig {
@@ -39,25 +48,28 @@ pub(crate) struct ForwarderConfig {
     pub(crate) size: ServiceAndBackendCounts,
     /// Maximum number of established flows whose packets are measured.
     pub(crate) max_established_flows: u32,
-    /// Number of additional flows that send only their first packet.
-    pub(crate) single_packet_flow_count: u32,
+    pub(crate) cores: Cores,
 }
 
 /// A forwarding implementation under test, with its network namespace and frame generator.
 pub(crate) struct ForwarderUnderTest {
     pub(crate) kind: ForwarderKind,
+    pub(crate) size: ServiceAndBackendCounts,
     family: Family,
-    size: ServiceAndBackendCounts,
+    cores: Cores,
     namespace: NodeNamespace,
     generator: FrameGenerator,
     naru_datapath: Option<NaruNode>,
     /// Number of flows established so far.
     established_flows: u32,
-    /// The next unused flow number for measuring new flows.
-    next_unused_flow_number: u32,
+    /// The flow number with which the next sample starts, so that it finds no flow of the previous
+    /// sample in the CPU caches.
+    next_flow_number: u32,
+    /// The share of the SYNs that were forwarded in the last sample of a flood.
+    pub(crate) forwarded_share_of_flood: f64,
 }
 
-// === impl Candidate ===
+// === impl ForwarderUnderTest ===
 
 impl ForwarderUnderTest {
     /// Creates a network namespace and sets up the candidate and the frame generator in it.
@@ -66,14 +78,14 @@ impl ForwarderUnderTest {
             family,
             size,
             max_established_flows,
-            single_packet_flow_count,
+            cores,
         } = config;
         let pods = match kind {
             ForwarderKind::Naru(_, ForwardingMode::Local) => count_backends_with_traffic(size),
             _ => DEFAULT_BACKEND_COUNT,
         };
         let namespace = NodeNamespace::create_and_enter(pods)?;
-        let mut generator = FrameGenerator::load(max_established_flows)?;
+        let mut generator = FrameGenerator::load(max_established_flows.max(HANDSHAKES_PER_BATCH))?;
         for veth_peer in namespace.veth_peer_ifindices {
             generator.attach_xdp(SINK_PROGRAM, veth_peer)?;
         }
@@ -108,16 +120,15 @@ impl ForwarderUnderTest {
             }
             _ => {}
         }
-        let flows = max_established_flows + single_packet_flow_count;
         // Add headroom: a flow refused by a full table would distort the comparison.
-        let flow_capacity = (flows + flows / 8).max(1 << 17);
+        let max_flows = (max_established_flows / 8 * 9).max(DEFAULT_MAX_FLOWS as u32);
         let naru_settings = match kind {
-            ForwarderKind::Naru(algorithm, mode) => Some((algorithm, mode, flow_capacity)),
-            ForwarderKind::NaruNonVip => Some((Algorithm::Maglev, ForwardingMode::Local, 1 << 17)),
+            ForwarderKind::Naru(algorithm, mode) => Some((algorithm, mode)),
+            ForwarderKind::NaruNonVip => Some((Algorithm::RoundRobin, ForwardingMode::Local)),
             _ => None,
         };
         let name = format!("{}-{size}", kind.name());
-        let naru = naru_settings.map(|(algorithm, mode, max_flows)| {
+        let naru = naru_settings.map(|(algorithm, mode)| {
             let spec = NodeSpec {
                 algorithm,
                 mode,
@@ -140,56 +151,174 @@ impl ForwarderUnderTest {
         namespace.disable_gro()?;
         Ok(Self {
             kind,
-            family,
             size,
+            family,
+            cores,
             namespace,
             generator,
             naru_datapath: naru,
             established_flows: 0,
-            next_unused_flow_number: NEW_FLOW_RANGE_START,
+            next_flow_number: 0,
+            forwarded_share_of_flood: 0.0,
         })
     }
 
-    /// Establishes flows until there are `flows` of them. Checks that they reach a backend and that
-    /// replies come from the VIP.
+    /// Establishes flows until there are `flows` of them, and checks that they reach a backend.
     pub(crate) fn establish_flows(&mut self, flows: u32) -> Result<()> {
-        if self.kind.uses_conntrack() {
-            let path = "/proc/sys/net/netfilter/nf_conntrack_max";
-            let text = std::fs::read_to_string(path).context(path)?;
-            let max: u32 = text.trim().parse().context(path)?;
-            ensure!(flows < max, "net.netfilter.nf_conntrack_max is {max}");
-        }
-        if self.naru_datapath.is_some() && flows > self.established_flows {
-            let syn_frames = self
-                .client_frames(64, true)?
-                .with_sequential_flows(flows, self.established_flows);
-            let count = flows - self.established_flows;
-            self.time_frames_in_veth_loop(TrafficDirection::Forward, &syn_frames, count)?;
+        while self.kind.tracks_flows() && self.established_flows < flows {
+            let first = self.established_flows;
+            let select_flows = |frames: FrameSpec| frames.with_sequential_flows(1 << 31, first);
+            self.time_syns(select_flows)?;
+            self.complete_handshakes(select_flows)?;
+            self.established_flows += HANDSHAKES_PER_BATCH;
         }
         self.established_flows = self.established_flows.max(flows);
+        let acks = self.client_frames(MIN_FRAME_SIZE, Segment::Ack)?;
+        self.circulate_and_capture(&acks.with_sequential_flows(flows, 0), flows)?;
+        self.check_flows_reach_backends(flows)
+    }
+
+    /// Sends a reply on each of `flows` flows, and checks that replies come from the VIP. Naru
+    /// refreshes a flow's timeout for one reply a minute, which the samples should not all be.
+    pub(crate) fn reply_to_all_flows(&mut self, flows: u32) -> Result<()> {
         self.generator
-            .set_capture_mode(CaptureConfig::ALL_FRAMES, flows, false)?;
-        let ack_frames = self
-            .client_frames(64, false)?
-            .with_sequential_flows(flows, 0);
-        self.time_frames_in_veth_loop(TrafficDirection::Forward, &ack_frames, flows)?;
-        if self.kind == ForwarderKind::GeneratorOnly {
-            return Ok(());
-        }
-        self.check_flows_reach_backends(flows)?;
-        if self.kind.forwards_replies() {
-            self.generator
-                .set_capture_mode(CaptureConfig::LAST_FRAME, flows, true)?;
-            let replies = self.reply_frames(64)?.with_sequential_flows(flows, 0);
-            self.time_frames_in_veth_loop(TrafficDirection::Reply, &replies, flows)?;
-            let from = u32::from_be(self.generator.read_last_frame()?.source);
-            ensure!(
-                !self.kind.performs_dnat() || self.is_vip(from),
-                "{from:08x} is not the VIP"
-            );
-        }
+            .set_capture_mode(CaptureConfig::LAST_FRAME, flows, true)?;
+        let replies = self.reply_frames(MIN_FRAME_SIZE, Segment::Ack)?;
+        let replies = replies.with_sequential_flows(flows, 0);
+        self.circulate(TrafficDirection::Reply, &replies, flows)?;
+        let from = u32::from_be(self.generator.read_last_frame()?.source);
+        ensure!(
+            !self.kind.tracks_flows() || self.is_vip(from),
+            "{from:08x} is not the VIP"
+        );
         self.generator
             .set_capture_mode(CaptureConfig::COUNT_ONLY, flows, false)
+    }
+
+    /// Takes a sample of the packets of `flows` established flows. Returns the nanoseconds per
+    /// packet.
+    pub(crate) fn time_established_flows(
+        &mut self,
+        direction: TrafficDirection,
+        frame_size: usize,
+        flows: u32,
+    ) -> Result<f64> {
+        let frames = match direction {
+            TrafficDirection::Forward => self.client_frames(frame_size, Segment::Ack)?,
+            TrafficDirection::Reply => self.reply_frames(frame_size, Segment::Ack)?,
+        };
+        self.run_on_measured_core(|this| {
+            if this.kind.tracks_flows() {
+                let count = flows.min(MAX_WARM_UP_PACKETS);
+                let warm_up = frames.with_sequential_flows(flows, this.take_flow_numbers(count));
+                this.circulate(direction, &warm_up, count)?;
+            }
+            let timed = match direction {
+                TrafficDirection::Forward => frames.with_random_flows(flows),
+                // The captured flows are already stored in random order.
+                TrafficDirection::Reply => {
+                    frames.with_sequential_flows(flows, this.take_flow_numbers(PACKETS_PER_SAMPLE))
+                }
+            };
+            this.circulate(direction, &timed, PACKETS_PER_SAMPLE)
+        })
+    }
+
+    /// Opens a batch of connections and resets them. Returns the nanoseconds per SYN. The entries of
+    /// the connections are then removed, unless `keeps_entries` is set.
+    pub(crate) fn time_first_packets(&mut self, keeps_entries: bool) -> Result<f64> {
+        let first = self.take_flow_numbers(HANDSHAKES_PER_BATCH);
+        let select_flows = |frames: FrameSpec| frames.with_scattered_flows(first);
+        let time = self.run_on_measured_core(|this| this.time_syns(select_flows))?;
+        self.check_flows_reach_backends(HANDSHAKES_PER_BATCH)?;
+        if !self.kind.tracks_flows() {
+            return Ok(time);
+        }
+        self.complete_handshakes(select_flows)?;
+        let resets = select_flows(self.client_frames(MIN_FRAME_SIZE, Segment::Reset)?);
+        self.circulate(TrafficDirection::Forward, &resets, HANDSHAKES_PER_BATCH)?;
+        match &self.naru_datapath {
+            _ if keeps_entries => {}
+            Some(naru) => {
+                let numbers = (0..HANDSHAKES_PER_BATCH).map(|offset| first.wrapping_add(offset));
+                naru.remove_flows(numbers.map(|number| resets.client_tuple(self.family, number)))?;
+            }
+            None => run_with_stdin("conntrack", &["-F"], "")?,
+        }
+        Ok(time)
+    }
+
+    /// Fills Naru's flow table with reset connections. Conntrack's table is left as it is, because
+    /// conntrack would refuse new flows rather than evict those.
+    pub(crate) fn fill_table_with_closed_flows(&mut self) -> Result<()> {
+        if self.naru_datapath.is_some() && self.kind.tracks_flows() {
+            for _ in 0..FLOWS_TO_FILL_TABLE / HANDSHAKES_PER_BATCH {
+                self.time_first_packets(true)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends enough SYNs to fill the flow table or to trigger a defence.
+    pub(crate) fn start_flood(&mut self) -> Result<()> {
+        self.namespace.enter()?;
+        let [uplink_peer, _] = self.namespace.veth_peer_ifindices;
+        self.generator.create_flood_loop(uplink_peer)?;
+        if self.kind.tracks_flows() {
+            self.send_spoofed_syns(FLOWS_TO_FILL_TABLE)?;
+        }
+        Ok(())
+    }
+
+    /// Takes a sample of a SYN flood. Returns the nanoseconds per SYN, forwarded or not.
+    pub(crate) fn time_flood_packets(&mut self) -> Result<f64> {
+        let count = 2 * PACKETS_PER_SAMPLE;
+        let before = self.generator.count_arrived_frames()?;
+        let time = self.run_on_measured_core(|this| this.send_spoofed_syns(count))?;
+        let arrived = self.generator.count_arrived_frames()? - before;
+        self.forwarded_share_of_flood = arrived as f64 / f64::from(count);
+        Ok(time)
+    }
+
+    fn send_spoofed_syns(&mut self, count: u32) -> Result<f64> {
+        self.namespace.enter()?;
+        let syns = self.client_frames(MIN_FRAME_SIZE, Segment::Syn)?;
+        let syns = syns.with_scattered_flows(self.take_flow_numbers(count));
+        self.generator.send_flood(&syns, count)
+    }
+
+    /// Runs `work` on the measured core. All else runs on the other core, so that a profile of the
+    /// measured core shows only the measured kind of packets.
+    fn run_on_measured_core(&mut self, work: impl FnOnce(&mut Self) -> Result<f64>) -> Result<f64> {
+        pin_this_thread(self.cores.measured)?;
+        let time = work(self);
+        pin_this_thread(self.cores.other)?;
+        time
+    }
+
+    /// Returns the first of the next `count` flow numbers.
+    const fn take_flow_numbers(&mut self, count: u32) -> u32 {
+        let first = self.next_flow_number;
+        self.next_flow_number = first.wrapping_add(count);
+        first
+    }
+
+    /// Sends the SYNs of a batch of connections. Returns the nanoseconds per SYN.
+    fn time_syns(&mut self, select_flows: impl Fn(FrameSpec) -> FrameSpec) -> Result<f64> {
+        let syns = select_flows(self.client_frames(MIN_FRAME_SIZE, Segment::Syn)?);
+        self.circulate_and_capture(&syns, HANDSHAKES_PER_BATCH)
+    }
+
+    /// Sends the SYN-ACKs and ACKs that follow [`Self::time_syns`].
+    fn complete_handshakes(&mut self, select_flows: impl Fn(FrameSpec) -> FrameSpec) -> Result<()> {
+        if self.kind.forwards_replies() {
+            let replies = self.reply_frames(MIN_FRAME_SIZE, Segment::SynAck)?;
+            let replies = replies.with_sequential_flows(HANDSHAKES_PER_BATCH, 0);
+            self.circulate(TrafficDirection::Reply, &replies, HANDSHAKES_PER_BATCH)?;
+        }
+        let acks = select_flows(self.client_frames(MIN_FRAME_SIZE, Segment::Ack)?);
+        self.circulate(TrafficDirection::Forward, &acks, HANDSHAKES_PER_BATCH)?;
+        Ok(())
     }
 
     /// Checks that at least 99 % of a sample of flows reach a backend. Counting frames is not
@@ -214,35 +343,6 @@ impl ForwarderUnderTest {
         Ok(())
     }
 
-    /// Sends `count` frames of established flows through the full packet path. Returns the
-    /// nanoseconds per frame.
-    pub(crate) fn time_end_to_end_forwarding(
-        &mut self,
-        direction: TrafficDirection,
-        frame_size: usize,
-        flows: u32,
-        count: u32,
-    ) -> Result<f64> {
-        let frames = match direction {
-            TrafficDirection::Forward => self.client_frames(frame_size, false)?,
-            TrafficDirection::Reply => self.reply_frames(frame_size)?,
-        };
-        self.time_frames_in_veth_loop(direction, &frames.with_random_flows(flows), count)
-    }
-
-    /// Sends the first packets of `count` new flows through the full packet path. Returns the
-    /// nanoseconds per packet.
-    pub(crate) fn time_new_flows(&mut self, count: u32) -> Result<f64> {
-        let first = self.next_unused_flow_number;
-        let end = first.saturating_add(count);
-        ensure!(end <= NEW_FLOW_RANGE_END, "flow numbers are exhausted");
-        self.next_unused_flow_number = end;
-        let frames = self
-            .client_frames(64, true)?
-            .with_sequential_flows(NEW_FLOW_RANGE_END, first);
-        self.time_frames_in_veth_loop(TrafficDirection::Forward, &frames, count)
-    }
-
     fn is_vip(&self, low_bits: u32) -> bool {
         net::is_vip(
             self.family,
@@ -251,90 +351,20 @@ impl ForwarderUnderTest {
         )
     }
 
-    /// Measures Naru's BPF program at `hook` in isolation. Returns its nanoseconds per frame minus
-    /// those of a stub program.
-    pub(crate) fn time_bpf_program(
-        &mut self,
-        hook: Hook,
-        direction: TrafficDirection,
-        flows: u32,
-        count: u32,
-    ) -> Result<f64> {
-        let frames = match (hook, direction) {
-            // TC ingress sees the frames after XDP has rewritten their destination.
-            (Hook::TcIngress, _) if self.kind.performs_dnat() => FrameSpec::client_packets(
-                self.family,
-                64,
-                PacketDestinations::Hosts(LOCAL_POD_SUBNET, POD_PORT),
-                false,
-            ),
-            (_, TrafficDirection::Forward) => self.client_frames(64, false),
-            (_, TrafficDirection::Reply) => self.reply_frames(64),
-        };
-        let frames = frames?.with_random_flows(flows);
-        let (stub, expected_action) = match (hook, self.kind) {
-            (Hook::TcIngress | Hook::TcEgress, _) => (STUB_PASS_TC, TCX_NEXT),
-            (
-                Hook::Xdp,
-                ForwarderKind::Naru(_, ForwardingMode::Local) | ForwarderKind::NaruNonVip,
-            ) => (STUB_TX, XDP_PASS),
-            (Hook::Xdp, _) => (STUB_TX, XDP_TX),
-        };
-        let program = self
-            .naru_datapath
-            .as_mut()
-            .context("the candidate has no BPF program")?
-            .program_fd(hook)?;
-        self.namespace.enter()?;
-        let uplink = self.namespace.uplink_ifindex;
-        let stub = self.generator.baseline_program_fd(stub)?;
-        let mut measure = |program| {
-            let generator = &mut self.generator;
-            generator.time_with_bpf_prog_test_run(hook, program, &frames, uplink, count)
-        };
-        let (stub_time, _) = measure(&stub)?;
-        let (time, action) = measure(&program)?;
-        // A rejection is shorter than the original frame, so the generator cannot write the next
-        // frame into the buffer and aborts.
-        ensure!(action != XDP_ABORTED, "the program rejected a frame");
-        ensure!(
-            action == expected_action,
-            "the program returned action {action}, expected {expected_action}"
-        );
-        Ok(time - stub_time)
-    }
-
-    /// Measures the XDP program with and without its dispatcher, in turns. Returns the first time as
-    /// a percentage of the second, both minus the time of a stub program.
-    pub(crate) fn compare_dispatcher_with_program(
-        &mut self,
-        flows: u32,
-        count: u32,
-    ) -> Result<f64> {
-        let frames = self.client_frames(64, false)?.with_random_flows(flows);
-        let node = self.naru_datapath.as_mut();
-        let node = node.context("the candidate has no BPF program")?;
-        let uplink = self.namespace.uplink_ifindex;
-        let (program, dispatcher) = (node.program_fd(Hook::Xdp)?, node.dispatcher_fd(uplink)?);
-        let stub = self.generator.baseline_program_fd(STUB_TX)?;
-        self.namespace.enter()?;
-        let mut measure = |program| {
-            let generator = &mut self.generator;
-            generator.time_with_bpf_prog_test_run(Hook::Xdp, program, &frames, uplink, count)
-        };
-        let (stub_time, _) = measure(&stub)?;
-        let (program_time, expected_action) = measure(&program)?;
-        let (dispatcher_time, action) = measure(&dispatcher)?;
-        ensure!(
-            action == expected_action,
-            "the dispatcher returned action {action}, expected {expected_action}"
-        );
-        Ok(100.0 * (dispatcher_time - stub_time) / (program_time - stub_time))
+    /// Circulates one client packet for each of `flows` flows, and captures where they arrive.
+    /// Returns the nanoseconds per frame.
+    fn circulate_and_capture(&mut self, frames: &FrameSpec, flows: u32) -> Result<f64> {
+        self.generator
+            .set_capture_mode(CaptureConfig::ALL_FRAMES, flows, false)?;
+        let time = self.circulate(TrafficDirection::Forward, frames, flows)?;
+        self.generator
+            .set_capture_mode(CaptureConfig::COUNT_ONLY, flows, false)?;
+        Ok(time)
     }
 
     /// Circulates `count` frames through the candidate and checks that they arrive. Returns the
     /// nanoseconds per frame.
-    fn time_frames_in_veth_loop(
+    fn circulate(
         &mut self,
         direction: TrafficDirection,
         frames: &FrameSpec,
@@ -342,54 +372,44 @@ impl ForwarderUnderTest {
     ) -> Result<f64> {
         self.namespace.enter()?;
         let [uplink_peer, pods_peer] = self.namespace.veth_peer_ifindices;
-        let tx_ifindex = if self.kind == ForwarderKind::GeneratorOnly {
-            // Send from the uplink directly to its veth peer, bypassing the candidate.
-            self.namespace.uplink_ifindex
-        } else if direction == TrafficDirection::Reply && self.kind.has_replies_from_local_pods() {
-            pods_peer
-        } else {
-            uplink_peer
-        };
+        let is_from_pods = direction == TrafficDirection::Reply && self.kind.has_local_pods();
+        let tx_ifindex = if is_from_pods { pods_peer } else { uplink_peer };
         self.generator
             .time_frames_in_veth_loop(self.family, frames, tx_ifindex, count)
     }
 
-    fn client_frames(&self, frame_size: usize, syn: bool) -> Result<FrameSpec> {
+    fn client_frames(&self, frame_size: usize, segment: Segment) -> Result<FrameSpec> {
         let to = match self.kind {
             ForwarderKind::KernelForwarding | ForwarderKind::NaruNonVip => {
-                PacketDestinations::Hosts(NON_SERVICE_POD_SUBNET, SERVICE_PORT)
+                PacketDestinations::Hosts(NON_SERVICE_POD_SUBNET)
             }
             _ => PacketDestinations::Services(count_services_with_traffic(self.size)),
         };
-        FrameSpec::client_packets(self.family, frame_size, to, syn)
+        FrameSpec::client_packets(self.family, frame_size, to, segment)
     }
 
-    fn reply_frames(&self, frame_size: usize) -> Result<FrameSpec> {
+    fn reply_frames(&self, frame_size: usize, segment: Segment) -> Result<FrameSpec> {
         let family = self.family;
-        let port = if self.kind.performs_dnat() {
+        let port = if self.kind.tracks_flows() {
             POD_PORT
         } else {
             SERVICE_PORT
         };
         let from = self.kind.destination_subnet().unwrap_or(net::LAN_SUBNET);
         let to = match self.kind {
-            ForwarderKind::Naru(_, ForwardingMode::Nat) => net::snat_address(family),
+            ForwarderKind::Naru(_, ForwardingMode::Nat) => net::node_address(family),
             _ => CLIENT_SUBNET.host_address(family, 0),
         };
-        FrameSpec::reply_packets(
-            family,
-            frame_size,
-            (from.first_pod_address(family), port),
-            to,
-        )
+        let from = (from.first_pod_address(family), port);
+        FrameSpec::reply_packets(family, frame_size, from, to, segment)
     }
 }
 
-// === impl CandidateKind ===
+// === impl ForwarderKind ===
 
 impl ForwarderKind {
     /// Returns whether the candidate creates a conntrack entry for every connection.
-    const fn uses_conntrack(self) -> bool {
+    pub(crate) const fn uses_conntrack(self) -> bool {
         matches!(self, Self::Nftables | Self::Iptables)
     }
 
@@ -408,20 +428,16 @@ impl ForwarderKind {
 
     /// Returns whether replies pass through the candidate. With DSR they bypass it.
     pub(crate) const fn forwards_replies(self) -> bool {
-        !matches!(
-            self,
-            Self::GeneratorOnly | Self::Naru(_, ForwardingMode::Dsr)
-        )
+        !matches!(self, Self::Naru(_, ForwardingMode::Dsr))
     }
 
-    /// Returns whether replies come from pods on this node and are sent out by the network stack.
-    const fn has_replies_from_local_pods(self) -> bool {
+    /// Returns whether the pods are on this node, so that packets go through the network stack.
+    pub(crate) const fn has_local_pods(self) -> bool {
         self.forwards_replies() && !matches!(self, Self::XdpTx | Self::Naru(_, ForwardingMode::Nat))
     }
 
-    /// Returns whether the candidate translates the VIP to a backend address.
-    const fn performs_dnat(self) -> bool {
-        self.destination_subnet().is_some()
-            && !matches!(self, Self::KernelForwarding | Self::NaruNonVip)
+    /// Returns whether the candidate is a load balancer, which may keep state for each flow.
+    const fn tracks_flows(self) -> bool {
+        self.uses_conntrack() || matches!(self, Self::Naru(..))
     }
 }

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
 use etherparse::PacketBuilder;
-use lb_common::Family;
+use lb_common::{Family, Port, Protocol, Tuple};
 
 use super::net::{
     CLIENT_SUBNET, DEFAULT_BACKEND_COUNT, ETHERNET_HEADER_LEN, NEIGHBOUR_MAC, NODE_MAC,
-    SERVICE_PORT, Subnet, first_vip, low_32_bits, transport_header_offset,
+    SERVICE_PORT, Subnet, first_vip, low_32_bits, transport_header_offset, with_low_32_bits,
 };
 use crate::layout::GeneratorConfig;
 
@@ -28,27 +28,43 @@ pub(crate) struct FrameSpec {
 pub(crate) enum PacketDestinations {
     /// The VIPs of this many services, assigned to flows in rotation.
     Services(u32),
-    /// Hosts of a subnet at the given port, assigned to flows in rotation.
-    Hosts(Subnet, u16),
+    /// Hosts of a subnet, assigned to flows in rotation.
+    Hosts(Subnet),
+}
+
+/// The kind of a generated TCP segment. Its sequence numbers fit the handshake before it, as
+/// conntrack requires.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Segment {
+    Syn,
+    SynAck,
+    Ack,
+    Reset,
 }
 
 impl FrameSpec {
-    /// Describes client packets: SYNs if `syn` is set, otherwise ACKs. `wire_size` is the frame
-    /// size on the wire in bytes; it is increased if the headers need more.
+    /// Describes client packets. `wire_size` is the frame size on the wire in bytes; it is
+    /// increased if the headers need more.
     pub(crate) fn client_packets(
         family: Family,
         wire_size: usize,
         to: PacketDestinations,
-        syn: bool,
+        segment: Segment,
     ) -> Result<Self> {
-        let (first, port, destinations) = match to {
-            PacketDestinations::Services(count) => (first_vip(family), SERVICE_PORT, count),
-            PacketDestinations::Hosts(net, port) => {
-                (net.first_pod_address(family), port, DEFAULT_BACKEND_COUNT)
+        let (first, destinations) = match to {
+            PacketDestinations::Services(count) => (first_vip(family), count),
+            PacketDestinations::Hosts(net) => {
+                (net.first_pod_address(family), DEFAULT_BACKEND_COUNT)
             }
         };
         let client = CLIENT_SUBNET.host_address(family, 0);
-        let mut frames = Self::new(family, wire_size, (client, 0), (first, port), syn)?;
+        let mut frames = Self::new(
+            family,
+            wire_size,
+            (client, 0),
+            (first, SERVICE_PORT),
+            segment,
+        )?;
         frames.generator_config.port_offset = transport_header_offset(family) as u32;
         frames.generator_config.first_source = low_32_bits(client);
         // Stay above the low source ports, which clients rarely use; see `MIN_STATELESS_PORT`.
@@ -65,8 +81,9 @@ impl FrameSpec {
         wire_size: usize,
         from: (IpAddr, u16),
         to: IpAddr,
+        segment: Segment,
     ) -> Result<Self> {
-        let mut frames = Self::new(family, wire_size, from, (to, 0), false)?;
+        let mut frames = Self::new(family, wire_size, from, (to, 0), segment)?;
         frames.generator_config.port_offset = transport_header_offset(family) as u32 + 2;
         frames.generator_config.flow_order = GeneratorConfig::REPLIES;
         Ok(frames)
@@ -83,10 +100,42 @@ impl FrameSpec {
         self
     }
 
-    /// Sets the number of flows. Client packets keep their default order, which picks flows at
-    /// random.
+    /// Gives every frame a source of its own, starting at flow number `first_flow`.
+    pub(crate) fn with_scattered_flows(mut self, first_flow: u32) -> Self {
+        self.generator_config.flow_mask = u32::MAX;
+        self.generator_config.frames_generated = first_flow;
+        self.generator_config.flow_order = GeneratorConfig::SCATTERED;
+        self
+    }
+
+    /// Makes each client packet belong to a random one of `flows` flows.
     pub(crate) fn with_random_flows(mut self, flows: u32) -> Self {
         self.generator_config.flow_mask = flows - 1;
+        self
+    }
+
+    /// Returns the tuple of the client packets of flow `number`.
+    pub(crate) fn client_tuple(&self, family: Family, number: u32) -> Tuple {
+        let (source, destination, port) = self.generator_config.flow_endpoints(number);
+        let source = with_low_32_bits(CLIENT_SUBNET.host_address(family, 0), source);
+        let destination = with_low_32_bits(first_vip(family), destination);
+        let (port, service_port) = (Port::new(port), Port::new(SERVICE_PORT));
+        let protocol = Protocol::Tcp as u8;
+        Tuple::new(
+            source.into(),
+            port,
+            destination.into(),
+            service_port,
+            protocol,
+        )
+    }
+
+    /// Addresses the frames to `mac` instead of [`NODE_MAC`].
+    pub(crate) fn with_destination_mac(mut self, mac: [u8; 6]) -> Self {
+        let [first, second, ..] = &mut self.generator_config.template;
+        let [.., source_0, source_1] = second.to_ne_bytes();
+        *first = u32::from_ne_bytes([mac[0], mac[1], mac[2], mac[3]]);
+        *second = u32::from_ne_bytes([mac[4], mac[5], source_0, source_1]);
         self
     }
 
@@ -95,7 +144,7 @@ impl FrameSpec {
         wire_size: usize,
         from: (IpAddr, u16),
         to: (IpAddr, u16),
-        syn: bool,
+        segment: Segment,
     ) -> Result<Self> {
         let headers_len = transport_header_offset(family) + 20;
         let len = (wire_size - FCS_LEN).max(headers_len.next_multiple_of(4));
@@ -111,8 +160,13 @@ impl FrameSpec {
             }
             (from, to) => anyhow::bail!("{from} and {to} are of two families"),
         };
-        let tcp = ip.tcp(from.1, to.1, 1, 65_535);
-        let tcp = if syn { tcp.syn() } else { tcp.ack(1) };
+        let tcp = |sequence_number| ip.tcp(from.1, to.1, sequence_number, 65_535);
+        let tcp = match segment {
+            Segment::Syn => tcp(0).syn(),
+            Segment::SynAck => tcp(0).syn().ack(1),
+            Segment::Ack => tcp(1).ack(1),
+            Segment::Reset => tcp(1).rst(),
+        };
         let mut bytes = Vec::with_capacity(len);
         tcp.write(&mut bytes, &vec![0; len - headers_len])?;
         ensure!(
@@ -184,9 +238,13 @@ mod tests {
     #[test]
     fn checksums_completed_from_partial_sums_match_those_of_the_full_frame() {
         for family in [Family::V4, Family::V6] {
-            let frames =
-                FrameSpec::client_packets(family, 1400, PacketDestinations::Services(1), false)
-                    .unwrap();
+            let frames = FrameSpec::client_packets(
+                family,
+                1400,
+                PacketDestinations::Services(1),
+                Segment::Ack,
+            )
+            .unwrap();
             let generator_config = frames.generator_config;
             let (source, destination, port) = generator_config.flow_endpoints(40_000);
             assert_eq!(
@@ -225,7 +283,7 @@ mod tests {
     #[test]
     fn a_64_byte_frame_is_enlarged_if_its_headers_do_not_fit() {
         let len = |family| {
-            FrameSpec::client_packets(family, 64, PacketDestinations::Services(1), true)
+            FrameSpec::client_packets(family, 64, PacketDestinations::Services(1), Segment::Syn)
                 .unwrap()
                 .frame_len
         };

@@ -4,6 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use lb_common::Family;
 
+use crate::args::ServiceAndBackendCounts;
+
+/// Maximum number of services that receive traffic. Any further services are configured but idle.
+const MAX_ACTIVE_SERVICES: u32 = 10;
 /// The default number of backends per service, and the number of destination hosts for non-VIP
 /// traffic.
 pub(crate) const DEFAULT_BACKEND_COUNT: u32 = 100;
@@ -72,6 +76,17 @@ impl Subnet {
     }
 }
 
+/// Returns the number of services that receive traffic. These are the first services of the
+/// configuration.
+pub(crate) fn count_services_with_traffic(size: ServiceAndBackendCounts) -> u32 {
+    size.services.min(MAX_ACTIVE_SERVICES)
+}
+
+/// Returns the total number of backends of the services that receive traffic.
+pub(crate) fn count_backends_with_traffic(size: ServiceAndBackendCounts) -> u32 {
+    count_services_with_traffic(size) * size.backends_per_service
+}
+
 /// Returns the VIP of the first service.
 pub(crate) fn first_vip(family: Family) -> IpAddr {
     vip_of_service(family, 0)
@@ -104,16 +119,21 @@ pub(crate) fn peer_node_address(family: Family) -> IpAddr {
     LAN_SUBNET.host_address(family, 102)
 }
 
-/// Returns the dedicated SNAT address that flows use in `nat` mode.
-pub(crate) fn snat_address(family: Family) -> IpAddr {
-    LAN_SUBNET.host_address(family, 250)
-}
-
 /// Returns the last four bytes of an IP address as an integer.
 pub(crate) fn low_32_bits(addr: IpAddr) -> u32 {
     match addr {
         IpAddr::V4(addr) => u32::from(addr),
         IpAddr::V6(addr) => u128::from(addr) as u32,
+    }
+}
+
+/// Returns `addr` with `low_bits` as its last four bytes.
+pub(crate) fn with_low_32_bits(addr: IpAddr, low_bits: u32) -> IpAddr {
+    match addr {
+        IpAddr::V4(_) => Ipv4Addr::from(low_bits).into(),
+        IpAddr::V6(addr) => {
+            Ipv6Addr::from(u128::from(addr) >> 32 << 32 | u128::from(low_bits)).into()
+        }
     }
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct NodeNamespace {
 }
 
 /// The sysctls that are set in each candidate's namespace.
-const SYSCTLS: [(&str, &str); 8] = [
+const SYSCTLS: [(&str, &str); 9] = [
     ("net/ipv4/conf/all/forwarding", "1"),
     ("net/ipv6/conf/all/forwarding", "1"),
     // Disable reverse-path filtering and its second route lookup, as on a node whose clients can be
@@ -46,6 +46,8 @@ const SYSCTLS: [(&str, &str); 8] = [
     ("net/ipv6/conf/default/accept_dad", "0"),
     // On real hardware, the NIC has already verified the checksum.
     ("net/netfilter/nf_conntrack_checksum", "0"),
+    // Reset connections must not fill the table.
+    ("net/netfilter/nf_conntrack_tcp_timeout_close", "1"),
     // Conntrack entries must not expire while other candidates are being measured.
     (
         "net/netfilter/nf_conntrack_tcp_timeout_max_retrans",

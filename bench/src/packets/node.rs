@@ -7,23 +7,21 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result};
-use aya::programs::{ProgramFd, ProgramInfo};
-use lb_common::{Algorithm, Family, ForwardingMode, Hook, Protocol, maglev};
+use anyhow::{Context, Result, ensure};
+use lb_common::{Algorithm, Family, ForwardingMode, Protocol, Tuple, config, maglev};
 use lb_model::{
     DesiredState, DeviceFacts, Endpoint, EndpointCondition, Frontend, NodeFacts, Service,
     ServiceName, Snat,
 };
 use lb_node::{
     compile::compile,
-    datapath::{self, AttachMode, Datapath, Options},
+    datapath::{self, AttachMode, Datapath, FlowTables, Options},
 };
 
 use super::{
-    count_services_with_traffic,
     net::{
         self, IDLE_VIP_SUBNET, LOCAL_POD_SUBNET, NODE_MAC, POD_PORT, REMOTE_POD_SUBNET,
-        SERVICE_PORT,
+        SERVICE_PORT, count_services_with_traffic,
     },
     netns::{NodeNamespace, UPLINK},
 };
@@ -94,14 +92,13 @@ impl NaruNode {
         Ok(node)
     }
 
-    /// Returns the file descriptor of Naru's program for `hook`.
-    pub(crate) fn program_fd(&mut self, hook: Hook) -> Result<ProgramFd> {
-        Ok(self.datapath.program_fd(hook)?)
-    }
-
-    /// Returns the file descriptor of the XDP dispatcher of the interface `ifindex`.
-    pub(crate) fn dispatcher_fd(&self, ifindex: u32) -> Result<ProgramFd> {
-        Ok(ProgramInfo::from_pin(self.datapath.dispatcher_pin_path(ifindex))?.fd()?)
+    /// Removes the entries of these flows, as the agent does once they have expired.
+    pub(crate) fn remove_flows(&self, clients: impl Iterator<Item = Tuple>) -> Result<()> {
+        let tables = FlowTables::open(&self.pin_dir)?;
+        for flow in clients.filter_map(|client| tables.get(&client)) {
+            ensure!(tables.remove(&flow), "an idle flow has changed");
+        }
+        Ok(())
     }
 }
 
@@ -188,7 +185,10 @@ fn generate_service(spec: &NodeSpec, number: u32) -> Service {
 }
 
 fn node_facts(uplink_ifindex: u32, family: Family) -> NodeFacts {
-    let snat = |family| Some(Snat::on_dedicated_address(net::snat_address(family)));
+    let snat = |family| {
+        let address = net::node_address(family);
+        Some(Snat::on_host_address(address, config::DEFAULT_SNAT_PORTS))
+    };
     let uplink_facts = DeviceFacts {
         name: UPLINK.to_owned(),
         snat_v4: snat(Family::V4),

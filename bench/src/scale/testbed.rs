@@ -6,7 +6,7 @@
 //! | `far` | hosts remote pods |
 //! | `far-naru` | hosts remote pods, and runs Naru to receive DSR traffic |
 //! | `client` | sends the legitimate requests |
-//! | `outside` | sends the flood, and discards the replies to its spoofed sources |
+//! | `outside` | discards the replies to the flood's spoofed sources |
 
 use std::{
     net::{Ipv4Addr, SocketAddrV4},
@@ -16,16 +16,19 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use lb_common::ForwardingMode;
+use lb_common::{Algorithm, ForwardingMode};
 use naru_lab::{Agent, Endpoint, Lab, Manifests, ServiceSpec};
 
-use super::{NodeStateDuringSynFlood, SynFloodCase};
-use crate::lan::{self, NARU_NODE, REMOTE_DSR_NODE, REMOTE_NODE};
+use crate::{
+    kind::ForwarderKind,
+    lan::{self, NARU_NODE, REMOTE_DSR_NODE, REMOTE_NODE},
+};
 
 const NODES: [&str; 3] = [NARU_NODE, REMOTE_NODE, REMOTE_DSR_NODE];
-pub(super) const FLOOD_SENDER: &str = "outside";
+const REPLY_SINK: &str = "outside";
 /// A prefix that covers all spoofed source addresses of the flood.
 const SPOOFED_SOURCE_PREFIX: &str = "10.64.0.0/10";
+/// The frontend of the service, to which the frame generator addresses its frames.
 pub(super) const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 168, 56, 11), 80);
 /// Number of pods on each node.
 const PODS_PER_NODE: usize = 4;
@@ -49,6 +52,26 @@ const CONNTRACK_RULES: &str = "table ip scale {
     }
 }";
 
+/// The state of the nodes during a SYN flood.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NodeState {
+    /// No endpoint has changed recently, so no existing flow has to be kept on a previous backend.
+    Steady,
+    /// An endpoint was added just before the flood, so the whole flood falls within the drain
+    /// window (the period in which existing flows keep their old backend).
+    DrainWindowOpen,
+    /// The nodes use conntrack and drop packets in state `invalid`.
+    Conntrack,
+}
+
+/// One SYN flood scenario: Naru's algorithm and forwarding mode, and the state of the nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SynFloodCase {
+    algorithm: Algorithm,
+    mode: ForwardingMode,
+    pub(super) node_state: NodeState,
+}
+
 /// A service deployed for one flood case, with the agents that serve it. Dropping it stops the
 /// agents.
 pub(super) struct DeployedService<'a> {
@@ -58,22 +81,48 @@ pub(super) struct DeployedService<'a> {
     service: ServiceSpec,
     /// The running agents: first the DSR backend node's, if the case has one, and last the
     /// balancing node's.
-    pub(super) agents: Vec<Agent>,
+    agents: Vec<Agent>,
 }
 
-/// Builds the LAN and routes the spoofed source prefix to the flood sender.
+/// Builds the LAN and routes the spoofed source prefix to the machine that discards it.
 pub(super) fn build_lab() -> Result<Lab> {
     let lab =
-        Lab::build(lan::topology_with_http_pods(&NODES, PODS_PER_NODE).with_client(FLOOD_SENDER))?;
-    let outside = lab.topology().machine_address(FLOOD_SENDER)?;
-    // Disable forwarding, so that the flood sender drops the replies to spoofed sources.
-    lab.netns(FLOOD_SENDER)
+        Lab::build(lan::topology_with_http_pods(&NODES, PODS_PER_NODE).with_client(REPLY_SINK))?;
+    let outside = lab.topology().machine_address(REPLY_SINK)?;
+    // Disable forwarding, so that the replies to spoofed sources are dropped.
+    lab.netns(REPLY_SINK)
         .set_sysctls(&[("ipv4/ip_forward", "0")])?;
     for node in NODES {
         let line = format!("route add {SPOOFED_SOURCE_PREFIX} via {outside}\n");
         lab.netns(node).run_ip_batch(&line)?;
     }
     Ok(lab)
+}
+
+// === impl SynFloodCase ===
+
+impl SynFloodCase {
+    pub(super) const fn new(
+        algorithm: Algorithm,
+        mode: ForwardingMode,
+        node_state: NodeState,
+    ) -> Self {
+        Self {
+            algorithm,
+            mode,
+            node_state,
+        }
+    }
+
+    pub(super) fn name(self) -> String {
+        let name = ForwarderKind::Naru(self.algorithm, self.mode).name();
+        let condition = match self.node_state {
+            NodeState::Steady => "plain",
+            NodeState::DrainWindowOpen => "drain window open",
+            NodeState::Conntrack => "conntrack",
+        };
+        format!("{name}, {condition}")
+    }
 }
 
 // === impl DeployedService ===
@@ -87,7 +136,7 @@ impl<'a> DeployedService<'a> {
         manifests.write_nodes(lab.topology())?;
         let service = lan::service_spec(case.mode, case.algorithm, *VIP.ip(), VIP.port());
         manifests.write_service(&service)?;
-        if case.node_state == NodeStateDuringSynFlood::Conntrack {
+        if case.node_state == NodeState::Conntrack {
             for node in NODES {
                 lab.netns(node)
                     .run_with_stdin("nft", &["-f", "-"], CONNTRACK_RULES)?;
@@ -118,7 +167,7 @@ impl<'a> DeployedService<'a> {
             deployment.agents.push(agent);
         }
         sleep(INITIAL_DRAIN_WAIT);
-        if case.node_state == NodeStateDuringSynFlood::DrainWindowOpen {
+        if case.node_state == NodeState::DrainWindowOpen {
             for agent in &mut deployment.agents {
                 let options = options(&deployment.manifests, agent.node_name(), LONG_DRAIN_WINDOW);
                 agent.restart_with(options)?;
@@ -173,7 +222,7 @@ impl<'a> DeployedService<'a> {
         for agent in &self.agents {
             agent.detach()?;
         }
-        if self.flood_case.node_state == NodeStateDuringSynFlood::Conntrack {
+        if self.flood_case.node_state == NodeState::Conntrack {
             for node in NODES {
                 let namespace = self.lab.netns(node);
                 // The flood's conntrack entries would not affect later cases, but they use memory.

@@ -94,20 +94,6 @@ pub(crate) fn run_benchmark(args: &UpdateArgs) -> Result<Report> {
     Ok(report)
 }
 
-/// Measures the agent's startup time, update latency and memory use at each configuration size, on
-/// a newly built LAN.
-pub(crate) fn measure_agent_by_service_count(
-    report: &mut Report,
-    sizes: &[ServiceAndBackendCounts],
-    changes: u32,
-) -> Result<()> {
-    let testbed = Testbed::build(0)?;
-    add_rows_per_service_count(report, &testbed, sizes, changes)?;
-    testbed.lab.teardown()?;
-    check_performance_targets(report);
-    Ok(())
-}
-
 fn add_rows_per_service_count(
     report: &mut Report,
     testbed: &Testbed,

@@ -15,13 +15,14 @@ use naru_lab::NetNs;
 
 use super::testbed::{Candidate, Proxy, Testbed};
 use crate::{
+    args::PrecisionArgs,
+    cores::{Cores, run_on_core},
     report::{Report, Row},
-    rounds::{median, median_with_interval},
+    rounds::{measure_until_precise, median, median_with_interval},
 };
 
 const TITLE: &str = "From a pod: datagrams to another pod's own address";
-const TURNS_PER_ROUND: u32 = 30;
-const DATAGRAMS_PER_BURST: u32 = 2000;
+const DATAGRAMS_PER_BURST: u32 = 500;
 /// Naru's target: the most that it may add to a packet, in nanoseconds.
 const MAX_ADDED_NS: f64 = 50.0;
 
@@ -29,22 +30,22 @@ const MAX_ADDED_NS: f64 = 50.0;
 pub(super) fn measure_time_per_packet(
     testbed: &Testbed,
     candidates: &[Candidate],
-    rounds: u32,
+    precision: PrecisionArgs,
     report: &mut Report,
 ) -> Result<()> {
-    let mut flows = Vec::new();
-    for &candidate in candidates {
-        let sockets = open_flow(testbed, candidate).with_context(|| candidate.name())?;
-        flows.push((sockets, Vec::new()));
-    }
-    for turn in 0..(rounds * TURNS_PER_ROUND) as usize {
-        for position in 0..flows.len() {
-            let ([sender, _], times) = &mut flows[(turn + position) % candidates.len()];
-            times.push(time_burst(sender)?);
-        }
-    }
-    let (_, baseline) = flows.first().context("no baseline")?;
-    for (&candidate, (_, times)) in candidates.iter().zip(&flows) {
+    let open =
+        |candidate: &Candidate| open_flow(testbed, *candidate).with_context(|| candidate.name());
+    let mut flows = candidates.iter().map(open).collect::<Result<Vec<_>>>()?;
+    let samples = run_on_core(Cores::select()?.measured, || {
+        Ok(measure_until_precise(
+            TITLE,
+            precision,
+            &mut flows,
+            |[sender, _]| time_burst(sender),
+        ))
+    })?;
+    let baseline = samples.first().context("no baseline")?;
+    for (&candidate, times) in candidates.iter().zip(&samples) {
         let turns = times.iter().zip(baseline);
         let differences = turns.map(|(time, baseline)| time - baseline).collect();
         let added = median_with_interval(differences).context("no burst was measured")?;

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddr},
-    path::{Path, PathBuf},
+    path::Path,
     time::Duration,
 };
 
@@ -13,7 +13,12 @@ use naru_lab::{Agent, AgentOptions, Cgroup, Lab, Manifests, NetNs};
 use serde_json::json;
 
 use crate::{
-    connect::testbed::FLANNEL_RULES,
+    args::HttpWorkload,
+    connect::{
+        client::ClientProcess,
+        testbed::{FLANNEL_RULES, SERVER_SYSCTLS},
+    },
+    cores::{Cores, run_on_core},
     kubeproxy,
     lan::{self, POD_PORT},
 };
@@ -87,19 +92,22 @@ impl Testbed {
                 let node = self.lab.netns(&name);
                 node.run_with_stdin("nft", &["-f", "-"], &rules)?;
             } else {
-                let manifests = Manifests::create(self.work_dir().join(format!("{name}-files")))?;
+                let manifests = Manifests::create(self.lab.dir().join(format!("{name}-files")))?;
                 manifests.write_file("services.json", &format_manifests(&services))?;
                 let options = AgentOptions::new(naru)
                     .with_manifests(&manifests)
                     .args(["--no-announce", "--cgroup"])
                     .arg(cgroup.path());
-                self.agents.push(self.lab.start_agent(&name, options)?);
+                let start = || Ok(self.lab.start_agent(&name, options)?);
+                self.agents
+                    .push(run_on_core(Cores::select()?.other, start)?);
             }
         }
         self.cgroups.insert(candidate, cgroup);
-        let url = format!("http://{}/", self.target_address(candidate)?);
-        let arguments = ["-fsSm1".to_owned(), url];
-        let request = || self.run_in_client_pod(candidate, "curl", &arguments);
+        let script = format!("curl -fsSm1 http://{}/", self.target_address(candidate)?);
+        let client_pod = self.find_client_pod(candidate)?.0;
+        let request =
+            || Ok(self.cgroups[&candidate].run_script(client_pod.command("sh"), &script)?);
         lan::retry_until_ok(STARTUP_TIMEOUT, request).map(drop)
     }
 
@@ -111,10 +119,10 @@ impl Testbed {
         // kube-proxy needs this to see the replies of a pod on the same bridge.
         node.set_sysctls(&[("bridge/bridge-nf-call-iptables", "1")])
             .context("the benchmark needs the module br_netfilter")?;
-        Ok(self.find_client_pod(candidate)?.0.set_sysctls(&[
-            ("ipv4/ip_local_port_range", "1024 65000"),
-            ("ipv4/tcp_tw_reuse", "1"),
-        ])?)
+        Ok(self
+            .find_server_pod(candidate)?
+            .0
+            .set_sysctls(&SERVER_SYSCTLS)?)
     }
 
     /// Returns the network namespace and the address of the candidate's client pod.
@@ -135,36 +143,34 @@ impl Testbed {
     }
 
     /// Returns the address to which the client pod sends its requests.
-    pub(super) fn target_address(&self, candidate: Candidate) -> Result<SocketAddr> {
+    fn target_address(&self, candidate: Candidate) -> Result<SocketAddr> {
         Ok(match candidate {
             Candidate::Direct => (self.find_server_pod(candidate)?.1, POD_PORT).into(),
             Candidate::Service(..) => (CLUSTER_IP, POD_PORT).into(),
         })
     }
 
-    /// Runs a program in the client pod, and in its node's cgroup so that the socket programs run as
-    /// for a real pod. Returns the program's output.
-    pub(super) fn run_in_client_pod(
+    /// Starts a client in the client pod, and warms it up. It runs in its node's cgroup, so that the
+    /// socket programs run as for a real pod.
+    pub(super) fn start_client(
         &self,
         candidate: Candidate,
-        program: &str,
-        arguments: &[String],
-    ) -> Result<String> {
+        workload: HttpWorkload,
+    ) -> Result<ClientProcess> {
+        let node = candidate.name();
+        let pods = lan::pods_on_node(&self.lab, &node);
+        let servers = pods
+            .filter_map(|pod| self.lab.pod(&pod.name).pid())
+            .collect();
+        let (namespace, target) = (
+            self.find_client_pod(candidate)?.0,
+            self.target_address(candidate)?,
+        );
+        let mut client = ClientProcess::start(namespace, target, workload, servers)?;
         let cgroup = self.cgroups.get(&candidate).context("no cgroup")?;
-        let shell = self.find_client_pod(candidate)?.0.command("sh");
-        let script = format!("exec {program} '{}'", arguments.join("' '"));
-        Ok(cgroup.run_script(shell, &script)?)
-    }
-
-    /// Deletes the conntrack entries of earlier runs, which would fill the machine's table.
-    pub(super) fn flush_conntrack(&self, candidate: Candidate) -> Result<()> {
-        let node = self.lab.netns(&candidate.name());
-        Ok(node.run("conntrack", &["-F"]).map(drop)?)
-    }
-
-    /// Returns the lab's directory for temporary files.
-    pub(super) fn work_dir(&self) -> PathBuf {
-        self.lab.dir()
+        cgroup.add_process(client.pid())?;
+        client.warm_up()?;
+        Ok(client)
     }
 
     /// Stops the agents and removes the lab.

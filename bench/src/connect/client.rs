@@ -1,0 +1,173 @@
+//! The HTTP client of the `connect` benchmark. It is a process of its own, so that it can be in a
+//! pod's cgroup. It keeps its connections open between batches of requests, and a batch takes only
+//! milliseconds, so that candidates can take short turns.
+
+use std::{
+    env,
+    io::{self, BufRead, BufReader, Lines, Read, Write},
+    net::{SocketAddr, TcpStream},
+    process::{Child, ChildStdout, Command, Stdio},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
+use naru_lab::{BULK_PATH, NetNs};
+
+use super::cpu_time::{CpuMeter, share_core_without_preemption};
+use crate::{
+    args::{HttpClientArgs, HttpWorkload},
+    lan::parse_response_length,
+};
+
+/// Time after which a connection attempt or a request counts as failed.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of batches before the first sample. Naru lets a connection bypass the stack only after 16
+/// packets.
+const WARM_UP_BATCHES: u32 = 4;
+
+/// A running client process, and the servers that work for its requests.
+pub(super) struct ClientProcess {
+    child: Child,
+    output: Lines<BufReader<ChildStdout>>,
+    workload: HttpWorkload,
+    meter: CpuMeter,
+}
+
+// === impl HttpWorkload ===
+
+impl HttpWorkload {
+    /// Returns the number of concurrent connections, and of requests that each sends in a batch.
+    const fn connections_and_requests(self) -> (u32, u32) {
+        match self {
+            Self::KeepAlive => (32, 8),
+            Self::Connection => (32, 2),
+            Self::Bulk => (1, 1),
+        }
+    }
+
+    pub(super) const fn title(self) -> &'static str {
+        match self {
+            Self::KeepAlive => "Requests over keep-alive connections",
+            Self::Connection => "Requests over one connection each",
+            Self::Bulk => "Answers of 4 MiB",
+        }
+    }
+}
+
+// === impl ClientProcess ===
+
+impl ClientProcess {
+    /// Starts a client in `namespace`, on the core of the servers. It connects at the first batch.
+    pub(super) fn start(
+        namespace: &NetNs,
+        target: SocketAddr,
+        workload: HttpWorkload,
+        server_pids: Vec<u32>,
+    ) -> Result<Self> {
+        let workload_name = workload.to_possible_value().context("a hidden workload")?;
+        let mut command: Command = namespace.command(env::current_exe()?);
+        command.args(["http-client", &target.to_string(), workload_name.get_name()]);
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut child = child.context("starting the HTTP client")?;
+        let output = BufReader::new(child.stdout.take().context("no pipe")?).lines();
+        let pids = [server_pids, vec![child.id()]].concat();
+        share_core_without_preemption(&pids)?;
+        Ok(Self {
+            child,
+            output,
+            workload,
+            meter: CpuMeter::new(pids)?,
+        })
+    }
+
+    pub(super) fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Opens the connections and brings them into their steady state.
+    pub(super) fn warm_up(&mut self) -> Result<()> {
+        (0..WARM_UP_BATCHES).try_for_each(|_| self.run_batch())
+    }
+
+    /// Runs a batch that refills the CPU caches, and then a timed one. Returns the CPU time per
+    /// request in microseconds.
+    pub(super) fn time_requests(&mut self) -> Result<f64> {
+        if self.workload != HttpWorkload::Bulk {
+            self.run_batch()?;
+        }
+        let before = self.meter.read()?;
+        self.run_batch()?;
+        let time = self.meter.read()?.saturating_sub(before);
+        let (connections, requests) = self.workload.connections_and_requests();
+        Ok(time.as_secs_f64() * 1e6 / f64::from(connections * requests))
+    }
+
+    fn run_batch(&mut self) -> Result<()> {
+        let input = self.child.stdin.as_mut().context("no pipe")?;
+        input.write_all(b"\n").context("the HTTP client")?;
+        self.output.next().context("the HTTP client has failed")??;
+        Ok(())
+    }
+}
+
+impl Drop for ClientProcess {
+    fn drop(&mut self) {
+        // Waiting closes the client's input, at whose end it exits.
+        if let Err(error) = self.child.wait() {
+            eprintln!("naru-bench: waiting for the HTTP client: {error}");
+        }
+    }
+}
+
+/// Runs in the client process. Sends a batch of requests for each line of the standard input, and
+/// then prints a line. All connections send a request before the first reads its answer.
+pub(crate) fn serve_batches(args: &HttpClientArgs) -> Result<()> {
+    let HttpClientArgs { target, workload } = *args;
+    let (path, connection) = match workload {
+        HttpWorkload::KeepAlive => ("/", "keep-alive"),
+        HttpWorkload::Connection => ("/", "close"),
+        HttpWorkload::Bulk => (BULK_PATH, "keep-alive"),
+    };
+    let request = format!("GET {path} HTTP/1.1\r\nHost: lab\r\nConnection: {connection}\r\n\r\n");
+    let (connections, requests) = workload.connections_and_requests();
+    let (mut streams, mut buffer) = (Vec::new(), vec![0; 1 << 18]);
+    for line in io::stdin().lines() {
+        line?;
+        for _ in 0..requests {
+            while streams.len() < connections as usize {
+                let stream = TcpStream::connect_timeout(&target, TIMEOUT);
+                let stream = stream.with_context(|| format!("connecting to {target}"))?;
+                stream.set_read_timeout(Some(TIMEOUT))?;
+                streams.push(stream);
+            }
+            for stream in &mut streams {
+                stream.write_all(request.as_bytes())?;
+            }
+            for stream in &mut streams {
+                read_response(stream, &mut buffer).with_context(|| format!("asking {target}"))?;
+            }
+            if workload == HttpWorkload::Connection {
+                // Wait for the server's FIN, so that the same side always closes first.
+                for mut stream in streams.drain(..) {
+                    ensure!(stream.read(&mut buffer)? == 0, "{target} sent too much");
+                }
+            }
+        }
+        println!();
+    }
+    Ok(())
+}
+
+/// Reads and discards a response whose header arrives in one segment.
+fn read_response(stream: &mut TcpStream, buffer: &mut [u8]) -> Result<()> {
+    let mut received = stream.read(buffer)?;
+    let length =
+        parse_response_length(&buffer[..received]).context("no response with status 200")?;
+    while received < length {
+        let count = stream.read(buffer)?;
+        ensure!(count > 0, "the response is incomplete");
+        received += count;
+    }
+    Ok(())
+}
