@@ -121,11 +121,10 @@ pub fn find_free_entry<B: BucketLayout>(
     table: &'static BucketTable<B>,
     key: &HashedTuple,
 ) -> Option<u32> {
-    let rank = |bucket: u32, is_second: u64| {
-        let used = used_entries_bitmask(table, bucket)?;
-        Some(count_bits(used) << 41 | is_second << 40 | u64::from(bucket) << WAYS | u64::from(used))
-    };
-    let emptier = branchless_min(rank(key.first_bucket, 0)?, rank(key.second_bucket, 1)?);
+    let emptier = branchless_min(
+        rank_bucket(table, key.first_bucket, false)?,
+        rank_bucket(table, key.second_bucket, true)?,
+    );
     let (bucket, free) = ((emptier >> WAYS) as u32, !emptier as u8);
     if free == 0 {
         return None;
@@ -133,6 +132,19 @@ pub fn find_free_entry<B: BucketLayout>(
     let start_way = start_position_in_bucket(key) % WAYS;
     let distance = lowest_set_bit(u32::from(free) * 0x0101 >> start_way & 0xff);
     Some(bucket.wrapping_mul(WAYS) + (start_way + distance) % WAYS)
+}
+
+/// Returns a number that orders buckets by their used entries, and a key's first bucket before its
+/// second. Bits 8–39 hold the bucket's index, and bits 0–7 the bitmask of its used entries.
+#[inline(always)]
+fn rank_bucket<B: BucketLayout>(
+    table: &'static BucketTable<B>,
+    bucket: u32,
+    is_second: bool,
+) -> Option<u64> {
+    let used = used_entries_bitmask(table, bucket)?;
+    let order = count_bits(used) << 1 | u64::from(is_second);
+    Some(order << (u32::BITS + WAYS) | u64::from(bucket) << WAYS | u64::from(used))
 }
 
 /// Locks the entry at `index` if it is still free.
