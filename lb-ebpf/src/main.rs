@@ -87,8 +87,8 @@ fn run_xdp(ctx: XdpContext) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_xdp_slow_path(raw: *mut xdp_md, entry: u32) -> i32 {
-    let entry = match entry == SlowPathEntry::SelectSlot as u32 {
-        true => SlowPathEntry::SelectSlot,
+    let entry = match entry == SlowPathEntry::LookupFlow as u32 {
+        true => SlowPathEntry::LookupFlow,
         false => SlowPathEntry::Parse,
     };
     run_slow_path(&mut XdpFrame::new(XdpContext::new(raw)), entry)
@@ -221,7 +221,7 @@ fn run_slow_path<F: Frame>(frame: &mut F, entry: SlowPathEntry) -> i32 {
     let len = frame.context().view.len() as u64;
     let parsed = match entry {
         SlowPathEntry::Parse => parse_headers(frame),
-        SlowPathEntry::SelectSlot => Ok(()),
+        SlowPathEntry::LookupFlow => Ok(()),
     };
     match parsed {
         Ok(()) => {

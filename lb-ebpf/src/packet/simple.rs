@@ -239,7 +239,8 @@ impl FastPathPacket {
         backend: &Backend,
     ) -> bool {
         let tuple = &self.tuple;
-        let address_delta = ChecksumDelta::NONE.replace_addr(&tuple.dst, &self.with_own_family(&backend.addr));
+        let address_delta =
+            ChecksumDelta::NONE.replace_addr(&tuple.dst, &self.with_own_family(&backend.addr));
         let (_, dst) = address_offsets(tuple.family());
         let tuple_delta = address_delta
             .replace_port(tuple.src_port, client_port)

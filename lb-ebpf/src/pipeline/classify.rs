@@ -171,15 +171,13 @@ pub fn classify_ingress(
     ))
 }
 
-/// Stores what the stages up to `lookup_flow` would have found out about the first packet of a flow,
-/// so that the slow path can begin with the selection of a slot. The XDP fast path must have matched
-/// the packet to `frontend`, which needs no further checks.
+/// Stores the results of the parser and of [`classify_ingress`] for a packet that the XDP fast path
+/// has matched to `frontend`. The frontend must need no check of source ranges or for replies.
 #[inline(always)]
-pub fn classify_first_packet(
+pub fn classify_packet_to_frontend(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
-    now: u32,
 ) -> Option<()> {
     let (headers, scratch) = (
         Headers::for_hook(Hook::Xdp).ok()?,
@@ -196,7 +194,7 @@ pub fn classify_first_packet(
         // SAFETY: the value is one word, so it cannot be torn.
         dst_address_roles: *unsafe { ADDRESSES.get(&headers.tuple.dst) }?,
         node_port: NodePortState::NONE,
-        arrival_time_ticks: now,
+        arrival_time_ticks: flow::flow_clock_now(),
         next_hop_cache_generation: next_hop_cache::next_hop_cache_generation(),
         is_dsr_from_peer_node: ctx.is_dsr_from_peer().into(),
     };

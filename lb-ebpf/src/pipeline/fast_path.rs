@@ -1,11 +1,11 @@
-//! The fast path. Handles packets that are not for a service, and packets of known flows that need
-//! only a slot or flow table lookup. All other packets take the slow path, which must give the same
-//! result. The first packet of a flow skips the stages whose work the fast path has done.
+//! The fast path. Handles packets that are not for a service, and packets of established flows
+//! that need only a slot or flow table lookup. All other packets take the slow path, which must
+//! give the same result. A simple packet for a service skips the stages whose work is already done.
 
 use aya_ebpf::{bindings::xdp_action, programs::TcContext};
 use lb_common::{
-    Addr, Backend, BackendId, CachedDevice, Family, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend,
-    FrontendMapValue, Hook, Port, Slot, Verdict,
+    Addr, Backend, BackendId, CachedDevice, Family, Flow, FlowOrigin, FlowState, ForwardingMode,
+    Frontend, FrontendMapValue, Hook, Port, Verdict,
     device::{packed_dsr_source_mac, packed_mac_has_dsr_prefix},
     filter,
     flow::tcp_flag,
@@ -14,16 +14,16 @@ use lb_common::{
 };
 
 use crate::{
-    conntrack::{
-        entry, flow, host_flow, pod_ip, reply_filter, syn_flood,
-        table::{self, TableEntrySnapshot},
-    },
+    conntrack::{entry, flow, host_flow, pod_ip, reply_filter, syn_flood, table},
     forward::{fib, next_hop_cache, offload},
     maps::{ADDRESS_FILTER, DEVICE_CACHE, FLOWS, FRONTEND_CACHE, FRONTENDS, SNAT_ADDRS},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
-        simple::{FastPathIpHeader, FastPathPacket, parse_ip_header, parse_ip_header_of_family, parse_l4_header},
+        simple::{
+            FastPathIpHeader, FastPathPacket, parse_ip_header, parse_ip_header_of_family,
+            parse_l4_header,
+        },
         view::PacketView,
     },
     pipeline::classify,
@@ -33,9 +33,9 @@ use crate::{
 
 /// A pseudo-action of the XDP fast path: the caller must run [`encap_and_transmit`] next.
 pub const ACTION_ENCAP: u32 = 0xfe;
-/// A pseudo-action of the XDP fast path: the packet starts a flow. It is parsed and classified, and
-/// the slow path must continue with the selection of a slot.
-pub const ACTION_NEW_FLOW: u32 = 0xfd;
+/// A pseudo-action of the XDP fast path: the packet is for a service. It is parsed and classified,
+/// and the slow path must continue with the lookup of its flow.
+pub const ACTION_LOOKUP_FLOW: u32 = 0xfd;
 
 /// The backend and forwarding mode that the fast path has chosen for a packet.
 struct ForwardingDecision {
@@ -72,34 +72,13 @@ pub fn fast_xdp(ctx: Context<'_>, family: Family) -> Option<u32> {
     if !frontend_value.skips_source_range_and_reply_checks() {
         return None;
     }
-    let slot_table = slots::lookup_slot_table(frontend_value.service_index());
-    let slot = slots::maglev_slot_for_tuple(tuple, slot_table).slot;
-    let decision = match choose_backend_by_maglev_hash(&packet, frontend_value, slot) {
+    let decision = match choose_backend_by_maglev_hash(&packet, frontend_value) {
         Some(decision) => decision,
-        None => {
-            let now = flow::flow_clock_now();
-            if packet.is_initial_syn() {
-                if host_flow::may_be_adopted_from_conntrack(tuple) {
-                    return None;
-                }
-                let service = frontend_value.service_index();
-                if syn_flood::must_await_retransmission(
-                    ctx.view,
-                    packet.l4_offset,
-                    tuple,
-                    service,
-                    now,
-                ) {
-                    let bytes = packet.ip_packet_end_offset as u64;
-                    counters::count_verdict(Hook::Xdp, Verdict::SynFlood, bytes);
-                    return Some(xdp_action::XDP_DROP);
-                }
-            }
-            let Some(found) = find_flow_to_continue(&packet, now) else {
-                return hand_over_first_packet(ctx, &packet, frontend_value, now);
-            };
-            choose_backend_by_flow_entry(&packet, frontend_value, slot, found, now)?
-        }
+        None if packet.is_initial_syn() => return screen_syn(ctx, &packet, frontend_value),
+        None => match choose_backend_by_flow_entry(&packet, frontend_value) {
+            Some(decision) => decision,
+            None => return hand_over_to_slow_path(ctx, &packet, frontend_value),
+        },
     };
     let ForwardingDecision {
         backend_id,
@@ -165,8 +144,9 @@ fn lookup_frontend(frontend: &Frontend) -> Option<FrontendMapValue> {
 fn choose_backend_by_maglev_hash(
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
-    slot: Slot,
 ) -> Option<ForwardingDecision> {
+    let table = slots::lookup_slot_table(frontend.service_index());
+    let slot = slots::maglev_slot_for_tuple(&packet.tuple, table).slot;
     if !slot.is_stateless() || host_flow::may_be_adopted_from_conntrack(&packet.tuple) {
         return None;
     }
@@ -193,51 +173,55 @@ fn choose_backend_by_maglev_hash(
     })
 }
 
-/// Returns the entry of the flow that a client's packet continues. A SYN does not continue a
-/// connection that is closing.
+/// Drops a SYN if the flood defence requires that, and otherwise hands it over to the slow path.
 #[inline(always)]
-fn find_flow_to_continue(packet: &FastPathPacket, now: u32) -> Option<TableEntrySnapshot> {
-    let found = table::find_entry(&FLOWS, &table::flow_key(&packet.tuple))?;
-    let flow = Flow::from_entry(found.entry);
-    let has_ended = flow.is_expired(now) || packet.is_initial_syn() && flow.state.is_closing();
-    (!has_ended).then_some(found)
-}
-
-/// Prepares the creation of a flow for a packet that continues none. Returns [`ACTION_NEW_FLOW`], or
-/// `None` if the packet may belong to a connection that another node or netfilter knows.
-#[inline(always)]
-fn hand_over_first_packet(
+fn screen_syn(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
-    now: u32,
 ) -> Option<u32> {
-    let starts_flow = match packet.is_tcp() {
-        true => packet.is_initial_syn(),
-        false => !host_flow::may_be_adopted_from_conntrack(&packet.tuple),
-    };
-    if !starts_flow {
-        return None;
+    let (service, now) = (frontend.service_index(), flow::flow_clock_now());
+    if syn_flood::must_await_retransmission(ctx.view, packet.l4_offset, &packet.tuple, service, now)
+    {
+        let bytes = packet.ip_packet_end_offset as u64;
+        counters::count_verdict(Hook::Xdp, Verdict::SynFlood, bytes);
+        return Some(xdp_action::XDP_DROP);
     }
-    classify::classify_first_packet(ctx, packet, frontend, now)?;
-    Some(ACTION_NEW_FLOW)
+    hand_over_to_slow_path(ctx, packet, frontend)
 }
 
-/// Chooses the backend from the packet's flow entry, and updates the entry's state and timeout. In
-/// `nat` mode, stores the translated tuple in [`Scratch::translated`].
+/// Stores the headers and the classification of a client's packet for the slow path. Returns
+/// [`ACTION_LOOKUP_FLOW`], or `None` if netfilter may know the packet's connection.
+#[inline(always)]
+fn hand_over_to_slow_path(
+    ctx: Context<'_>,
+    packet: &FastPathPacket,
+    frontend: FrontendMapValue,
+) -> Option<u32> {
+    if host_flow::may_be_adopted_from_conntrack(&packet.tuple) {
+        return None;
+    }
+    classify::classify_packet_to_frontend(ctx, packet, frontend)?;
+    Some(ACTION_LOOKUP_FLOW)
+}
+
+/// Chooses the backend from the packet's flow entry and refreshes the entry's timeout. Returns
+/// `None` if there is no live entry or the packet would change the flow's state. In `nat` mode,
+/// stores the translated tuple in [`Scratch::translated`].
 #[inline(always)]
 fn choose_backend_by_flow_entry(
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
-    slot: Slot,
-    found: TableEntrySnapshot,
-    now: u32,
 ) -> Option<ForwardingDecision> {
-    // A retransmitted SYN may need another backend.
-    if packet.is_initial_syn() {
+    if packet.changes_tcp_state() {
         return None;
     }
+    let now = flow::flow_clock_now();
+    let found = table::find_entry(&FLOWS, &table::flow_key(&packet.tuple))?;
     let flow = Flow::from_entry(found.entry);
+    if flow.is_expired(now) || flow.state.is_closing() {
+        return None;
+    }
     let backend = match packet.is_tcp() {
         true => flow::lookup_backend(flow.backend)?,
         false => flow::lookup_healthy_backend(flow.backend)?,
@@ -262,20 +246,13 @@ fn choose_backend_by_flow_entry(
     }
     let stateless_rev_nat =
         !is_nat && flow::uses_stateless_rev_nat(backend, frontend, &packet.tuple);
-    let replies_untracked = mode == ForwardingMode::Dsr || stateless_rev_nat;
-    let state = flow::state_after_client_packet(flow.state, packet.tcp_flags, replies_untracked);
+    let state = flow::state_after_client_packet(
+        flow.state,
+        packet.tcp_flags,
+        mode == ForwardingMode::Dsr || stateless_rev_nat,
+    );
     if state != flow.state {
-        // The packet may still fall back to the slow path, which applies it to the flow again. That
-        // changes nothing, unless it has no flags: two such packets confirm a flow, and one does not.
-        let counts_twice = packet.tcp_flags == 0 && !flow.state.contains(FlowState::REPLIED);
-        // The slow path may ignore the entry, which remains from a time when the slot had entries.
-        let may_be_leftover = slot.is_stateless() && !is_nat;
-        if counts_twice || may_be_leftover {
-            return None;
-        }
-    }
-    if packet.is_tcp() {
-        syn_flood::count_completed_handshake(frontend.service_index(), flow.state, state, now);
+        return None;
     }
     flow::update_flow_state_and_timeout(found, state, packet.is_tcp(), now);
     Some(ForwardingDecision {

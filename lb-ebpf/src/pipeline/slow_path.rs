@@ -21,7 +21,7 @@ use crate::{
 pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan, Verdict> {
     let mut plan = match entry {
         SlowPathEntry::Parse => stage::classify_ingress(ctx)?,
-        SlowPathEntry::SelectSlot => SlowPathStep::SelectSlot.into_intermediate_plan(),
+        SlowPathEntry::LookupFlow => SlowPathStep::LookupFlow.into_intermediate_plan(),
     };
     if plan.next_step == SlowPathStep::LookupFlow {
         plan = stage::lookup_flow(ctx)?;

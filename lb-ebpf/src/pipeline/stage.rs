@@ -153,8 +153,8 @@ macro_rules! stage {
 pub enum SlowPathEntry {
     /// Nothing is known about the packet.
     Parse,
-    /// The fast path has parsed and classified the packet, which starts a flow.
-    SelectSlot,
+    /// The fast path has parsed and classified the packet, which is for a service.
+    LookupFlow,
 }
 
 /// Runs the XDP fast path if it is enabled. Returns the XDP action, or `Err` if the packet needs the
@@ -172,7 +172,7 @@ pub fn try_fast_xdp(raw: *mut xdp_md) -> Result<u32, SlowPathEntry> {
     };
     match action {
         NO_RESULT => Err(SlowPathEntry::Parse),
-        fast_path::ACTION_NEW_FLOW => Err(SlowPathEntry::SelectSlot),
+        fast_path::ACTION_LOOKUP_FLOW => Err(SlowPathEntry::LookupFlow),
         fast_path::ACTION_ENCAP => Ok(naru_xdp_fast_path_encap(raw)),
         action => Ok(action),
     }
