@@ -54,25 +54,9 @@ pub struct FastPathPacket {
 /// error must be classified by the packet that it quotes.
 #[inline(always)]
 pub fn parse_ip_header(ctx: Context<'_>) -> Option<FastPathIpHeader> {
-    parse_ip_header_of_family(ctx, read_family(ctx.view)?)
-}
-
-/// Returns the address family of an IP packet without VLAN tags.
-#[inline(always)]
-pub fn read_family(view: PacketView<'_>) -> Option<Family> {
-    match view.load::<u16>(12)? {
-        ETHERTYPE_IPV4 => Some(Family::V4),
-        ETHERTYPE_IPV6 => Some(Family::V6),
-        _ => None,
-    }
-}
-
-/// Parses the IP header as [`parse_ip_header`] does, given the result of [`read_family`].
-#[inline(always)]
-pub fn parse_ip_header_of_family(ctx: Context<'_>, family: Family) -> Option<FastPathIpHeader> {
     let view = ctx.view;
-    let network = match family {
-        Family::V4 => {
+    let network = match view.load::<u16>(12)? {
+        ETHERTYPE_IPV4 => {
             let words: [u32; 5] = view.load(ETH_HEADER_LEN)?;
             let [version, tos, high, low] = words[0].to_ne_bytes();
             let [_, _, fragment_high, fragment_low] = words[1].to_ne_bytes();
@@ -92,7 +76,7 @@ pub fn parse_ip_header_of_family(ctx: Context<'_>, family: Family) -> Option<Fas
                 ip_packet_end_offset: ETH_HEADER_LEN + usize::from(u16::from_be_bytes([high, low])),
             }
         }
-        Family::V6 => {
+        ETHERTYPE_IPV6 => {
             let words: [u32; 10] = view.load(ETH_HEADER_LEN)?;
             let [version, ..] = words[0].to_ne_bytes();
             let [high, low, protocol, ttl] = words[1].to_ne_bytes();
@@ -113,6 +97,7 @@ pub fn parse_ip_header_of_family(ctx: Context<'_>, family: Family) -> Option<Fas
                 ip_packet_end_offset: end,
             }
         }
+        _ => return None,
     };
     let is_tcp_or_udp =
         network.protocol == Protocol::Tcp as u8 || network.protocol == Protocol::Udp as u8;
@@ -239,8 +224,7 @@ impl FastPathPacket {
         backend: &Backend,
     ) -> bool {
         let tuple = &self.tuple;
-        let address_delta =
-            ChecksumDelta::NONE.replace_addr(&tuple.dst, &self.with_own_family(&backend.addr));
+        let address_delta = ChecksumDelta::NONE.replace_addr(&tuple.dst, &backend.addr);
         let (_, dst) = address_offsets(tuple.family());
         let tuple_delta = address_delta
             .replace_port(tuple.src_port, client_port)
@@ -267,8 +251,8 @@ impl FastPathPacket {
     pub fn rewrite_and_decrement_ttl(&self, view: PacketView<'_>, to: &Tuple) -> bool {
         let from = &self.tuple;
         let address_delta = ChecksumDelta::NONE
-            .replace_addr(&from.src, &self.with_own_family(&to.src))
-            .replace_addr(&from.dst, &self.with_own_family(&to.dst));
+            .replace_addr(&from.src, &to.src)
+            .replace_addr(&from.dst, &to.dst);
         let tuple_delta = address_delta
             .replace_port(from.src_port, to.src_port)
             .replace_port(from.dst_port, to.dst_port);
@@ -297,16 +281,6 @@ impl FastPathPacket {
                 self.l4_offset,
                 [to.src_port.network_order(), to.dst_port.network_order()],
             )
-    }
-
-    /// Returns `addr`, which must be of the packet's family, in a form that lets the compiler leave
-    /// out the constant words of an IPv4 address.
-    #[inline(always)]
-    const fn with_own_family(&self, addr: &Addr) -> Addr {
-        match self.tuple.family() {
-            Family::V4 => Addr::from_v4_word(addr.v4_word()),
-            Family::V6 => *addr,
-        }
     }
 
     /// Applies an incremental update to the IPv4 header checksum.

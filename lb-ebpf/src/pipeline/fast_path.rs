@@ -4,8 +4,8 @@
 
 use aya_ebpf::{bindings::xdp_action, programs::TcContext};
 use lb_common::{
-    Addr, Backend, BackendId, CachedDevice, Family, Flow, FlowOrigin, FlowState, ForwardingMode,
-    Frontend, FrontendMapValue, Hook, Port, Verdict,
+    Addr, Backend, BackendId, CachedDevice, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend,
+    FrontendMapValue, Hook, Port, Verdict,
     device::{packed_dsr_source_mac, packed_mac_has_dsr_prefix},
     filter,
     flow::tcp_flag,
@@ -20,10 +20,7 @@ use crate::{
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
-        simple::{
-            FastPathIpHeader, FastPathPacket, parse_ip_header, parse_ip_header_of_family,
-            parse_l4_header,
-        },
+        simple::{FastPathIpHeader, FastPathPacket, parse_ip_header, parse_l4_header},
         view::PacketView,
     },
     pipeline::classify,
@@ -46,10 +43,10 @@ struct ForwardingDecision {
     client_port: Port,
 }
 
-/// Runs the XDP fast path for a packet of `family`. Returns the XDP action, or `None` if the packet needs the slow path.
+/// Runs the XDP fast path. Returns the XDP action, or `None` if the packet needs the slow path.
 #[inline(always)]
-pub fn fast_xdp(ctx: Context<'_>, family: Family) -> Option<u32> {
-    let network = parse_ip_header_of_family(ctx, family)?;
+pub fn fast_xdp(ctx: Context<'_>) -> Option<u32> {
+    let network = parse_ip_header(ctx)?;
     if is_ruled_out_by_address_filter(Hook::Xdp, &network.dst) {
         counters::count_verdict(
             Hook::Xdp,

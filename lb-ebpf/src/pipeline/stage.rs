@@ -12,7 +12,7 @@ use aya_ebpf::{
     bindings::{__sk_buff, xdp_action, xdp_md},
     programs::{TcContext, XdpContext},
 };
-use lb_common::{Family, Hook, Verdict};
+use lb_common::{Hook, Verdict};
 
 use crate::{
     conntrack::{
@@ -25,7 +25,7 @@ use crate::{
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
-        parse, simple,
+        parse,
         tc::TcFrame,
         xdp::XdpFrame,
     },
@@ -164,13 +164,7 @@ pub fn try_fast_xdp(raw: *mut xdp_md) -> Result<u32, SlowPathEntry> {
     if FAST.load() == 0 {
         return Err(SlowPathEntry::Parse);
     }
-    let frame = XdpFrame::new(XdpContext::new(raw));
-    let action = match simple::read_family(frame.context().view) {
-        Some(Family::V4) => naru_xdp_fast_path_v4(raw),
-        Some(Family::V6) => naru_xdp_fast_path_v6(raw),
-        None => NO_RESULT,
-    };
-    match action {
+    match naru_xdp_fast_path(raw) {
         NO_RESULT => Err(SlowPathEntry::Parse),
         fast_path::ACTION_LOOKUP_FLOW => Err(SlowPathEntry::LookupFlow),
         fast_path::ACTION_ENCAP => Ok(naru_xdp_fast_path_encap(raw)),
@@ -187,20 +181,11 @@ extern "C" fn naru_xdp_fast_path_encap(raw: *mut xdp_md) -> u32 {
     fast_path::encap_and_transmit(frame).unwrap_or(xdp_action::XDP_DROP)
 }
 
-/// Runs the XDP fast path for IPv4. The path is compiled once for each family, because three of the
-/// four words of an IPv4 address are constants that then need no registers and no arithmetic.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_xdp_fast_path_v4(raw: *mut xdp_md) -> u32 {
+extern "C" fn naru_xdp_fast_path(raw: *mut xdp_md) -> u32 {
     let frame = XdpFrame::new(XdpContext::new(raw));
-    fast_path::fast_xdp(frame.context(), Family::V4).unwrap_or(NO_RESULT)
-}
-
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_xdp_fast_path_v6(raw: *mut xdp_md) -> u32 {
-    let frame = XdpFrame::new(XdpContext::new(raw));
-    fast_path::fast_xdp(frame.context(), Family::V6).unwrap_or(NO_RESULT)
+    fast_path::fast_xdp(frame.context()).unwrap_or(NO_RESULT)
 }
 
 /// Runs the TC ingress fast path if it is enabled. Returns the TC action, or `None` if the packet
