@@ -6,7 +6,8 @@
 mod shared;
 
 pub(crate) use self::shared::{
-    CaptureConfig, CapturedFrame, FRAMES_IN_FLIGHT, GeneratorConfig, MAX_TIMED_LAPS,
+    CaptureConfig, CapturedFrame, FLOOD_FRAMES_IN_FLIGHT, FRAMES_IN_FLIGHT, GeneratorConfig,
+    MAX_TIMED_LAPS,
 };
 
 // SAFETY: `repr(C)` over integers, without padding. Any bit pattern is valid.

@@ -3,6 +3,9 @@
 
 /// Number of frames in circulation. One UDP GSO send can carry this many segments of any length.
 pub const FRAMES_IN_FLIGHT: u32 = 32;
+/// Number of frames in circulation during a flood. With more, the kernel would flush its bulk queue
+/// in the middle of a lap, and the same NAPI poll would go on with the next lap.
+pub const FLOOD_FRAMES_IN_FLIGHT: u32 = 16;
 /// Capacity of the `TIMES` map, which gets the time of each lap of the circulating frames. Must
 /// be a power of two.
 pub const MAX_TIMED_LAPS: usize = 1 << 9;

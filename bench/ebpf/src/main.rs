@@ -25,7 +25,10 @@ use aya_ebpf::{
 };
 
 use crate::{
-    layout::{CaptureConfig, CapturedFrame, FRAMES_IN_FLIGHT, GeneratorConfig, MAX_TIMED_LAPS},
+    layout::{
+        CaptureConfig, CapturedFrame, FLOOD_FRAMES_IN_FLIGHT, FRAMES_IN_FLIGHT, GeneratorConfig,
+        MAX_TIMED_LAPS,
+    },
     packet::PacketView,
 };
 
@@ -81,37 +84,37 @@ fn generate_flood_frame(view: PacketView<'_>) -> Option<u32> {
     if *remaining == 0 {
         return None;
     }
-    if *remaining % FRAMES_IN_FLIGHT == 0 {
-        stop_lap_timer(*remaining)?;
+    if *remaining % FLOOD_FRAMES_IN_FLIGHT == 0 {
+        stop_lap_timer(*remaining / FLOOD_FRAMES_IN_FLIGHT)?;
     }
     *remaining -= 1;
     generate_frame(view)?;
-    if *remaining % FRAMES_IN_FLIGHT == 0 {
-        start_lap_timer(*remaining)?;
+    if *remaining % FLOOD_FRAMES_IN_FLIGHT == 0 {
+        start_lap_timer(*remaining / FLOOD_FRAMES_IN_FLIGHT)?;
     }
     FLOOD_DEVICES.redirect(0, BPF_F_BROADCAST.into()).ok()
 }
 
-/// Starts timing the lap that ends when `remaining` frames are left.
+/// Starts timing the lap after which `laps_left` remain.
 #[inline(always)]
-fn start_lap_timer(remaining: u32) -> Option<()> {
+fn start_lap_timer(laps_left: u32) -> Option<()> {
     // SAFETY: the benchmark runs on one CPU, and the helper takes no arguments.
-    unsafe { (*TIMES.get_ptr_mut(0)?)[lap_index(remaining)] = bpf_ktime_get_ns() };
+    unsafe { (*TIMES.get_ptr_mut(0)?)[lap_index(laps_left)] = bpf_ktime_get_ns() };
     Some(())
 }
 
 #[inline(always)]
-fn stop_lap_timer(remaining: u32) -> Option<()> {
+fn stop_lap_timer(laps_left: u32) -> Option<()> {
     // SAFETY: the benchmark runs on one CPU.
-    let time = unsafe { &mut (*TIMES.get_ptr_mut(0)?)[lap_index(remaining)] };
+    let time = unsafe { &mut (*TIMES.get_ptr_mut(0)?)[lap_index(laps_left)] };
     // SAFETY: the helper takes no arguments.
     *time = unsafe { bpf_ktime_get_ns() }.wrapping_sub(*time);
     Some(())
 }
 
 #[inline(always)]
-fn lap_index(remaining: u32) -> usize {
-    (remaining / FRAMES_IN_FLIGHT) as usize & (MAX_TIMED_LAPS - 1)
+fn lap_index(laps_left: u32) -> usize {
+    laps_left as usize & (MAX_TIMED_LAPS - 1)
 }
 
 /// Sends every frame back out of the interface that received it.
@@ -160,8 +163,8 @@ fn count_and_recycle_frame(ctx: &XdpContext, view: PacketView<'_>) -> Option<u32
         return None;
     }
     if *remaining % FRAMES_IN_FLIGHT == 0 {
-        stop_lap_timer(*remaining)?;
-        start_lap_timer(*remaining - FRAMES_IN_FLIGHT)?;
+        stop_lap_timer(*remaining / FRAMES_IN_FLIGHT)?;
+        start_lap_timer(*remaining / FRAMES_IN_FLIGHT - 1)?;
     }
     *remaining -= 1;
     generate_frame(view)?;

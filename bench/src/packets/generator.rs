@@ -20,7 +20,10 @@ use nix::{
 
 use super::{frames::FrameSpec, net, netns::run_with_stdin};
 use crate::{
-    layout::{CaptureConfig, CapturedFrame, FRAMES_IN_FLIGHT, GeneratorConfig, MAX_TIMED_LAPS},
+    layout::{
+        CaptureConfig, CapturedFrame, FLOOD_FRAMES_IN_FLIGHT, FRAMES_IN_FLIGHT, GeneratorConfig,
+        MAX_TIMED_LAPS,
+    },
     rounds::median,
 };
 
@@ -119,7 +122,7 @@ impl FrameGenerator {
         let before = self.count_arrived_frames()?;
         self.frames_left_to_send.set(0, count, 0)?;
         let uplink = [net::node_address(family), net::router_address(family)];
-        send_initial_frames(uplink, frames.frame_len)?;
+        send_initial_frames(uplink, frames.frame_len, FRAMES_IN_FLIGHT)?;
         let (mut arrived, mut last_progress) = (0, Instant::now());
         while arrived < u64::from(count) && last_progress.elapsed() < STALL_TIMEOUT {
             let total = self.count_arrived_frames()? - before;
@@ -135,7 +138,7 @@ impl FrameGenerator {
         // queue.
         let enough = u64::from(count) - u64::from(count) / 100;
         ensure!(arrived >= enough, "{arrived} of {count} frames arrived");
-        self.read_time_per_frame(count)
+        self.read_time_per_frame(count, FRAMES_IN_FLIGHT)
     }
 
     /// Creates the veth pair for floods in the calling thread's network namespace. Their frames will
@@ -163,9 +166,9 @@ impl FrameGenerator {
     /// The kernel polls every queue once per lap, so that none overflows.
     pub(crate) fn send_flood(&mut self, frames: &FrameSpec, count: u32) -> Result<f64> {
         self.config.set(0, frames.generator_config, 0)?;
-        let mut left = count - count % FRAMES_IN_FLIGHT;
+        let mut left = count - count % FLOOD_FRAMES_IN_FLIGHT;
         self.flood_frames_left.set(0, left, 0)?;
-        send_initial_frames(FLOOD_LOOP, frames.frame_len)?;
+        send_initial_frames(FLOOD_LOOP, frames.frame_len, FLOOD_FRAMES_IN_FLIGHT)?;
         let mut last_progress = Instant::now();
         while left > 0 {
             ensure!(
@@ -178,17 +181,17 @@ impl FrameGenerator {
                 (left, last_progress) = (now_left, Instant::now());
             }
         }
-        self.read_time_per_frame(count)
+        self.read_time_per_frame(count, FLOOD_FRAMES_IN_FLIGHT)
     }
 
     /// Returns the median time per frame in the last laps of a run of `count` frames. A lap takes
     /// microseconds, so the median is CPU time: it leaves out the laps that were interrupted.
-    fn read_time_per_frame(&self, count: u32) -> Result<f64> {
-        let laps = ((count / FRAMES_IN_FLIGHT) as usize).min(MAX_TIMED_LAPS);
+    fn read_time_per_frame(&self, count: u32, frames_per_lap: u32) -> Result<f64> {
+        let laps = ((count / frames_per_lap) as usize).min(MAX_TIMED_LAPS);
         // The timer of the last lap is never stopped.
         let times = self.lap_times.get(&0, 0)?;
         let times = Vec::from_iter(times.iter().take(laps).skip(1).map(|time| *time as f64));
-        Ok(median(&times) / f64::from(FRAMES_IN_FLIGHT))
+        Ok(median(&times) / f64::from(frames_per_lap))
     }
 
     /// Returns the number of frames that have arrived at the generator's receiving XDP program
@@ -230,7 +233,7 @@ impl FrameGenerator {
 /// Sends the UDP datagrams that become the first circulating frames to a veth's peer. Each
 /// has the length of a frame. A single GSO send emits them all; otherwise the first frame would
 /// already saturate this core.
-fn send_initial_frames([from, to]: [IpAddr; 2], frame_len: usize) -> Result<()> {
+fn send_initial_frames([from, to]: [IpAddr; 2], frame_len: usize, count: u32) -> Result<()> {
     let family = if from.is_ipv4() {
         Family::V4
     } else {
@@ -240,7 +243,7 @@ fn send_initial_frames([from, to]: [IpAddr; 2], frame_len: usize) -> Result<()> 
     let socket = UdpSocket::bind(SocketAddr::new(from, 0)).context("binding a UDP socket")?;
     setsockopt(&socket, UdpGsoSegment, &payload.try_into()?).context("setting UDP_SEGMENT")?;
     let to = SocketAddr::new(to, DISCARD_PORT);
-    let sent = socket.send_to(&vec![0; payload * FRAMES_IN_FLIGHT as usize], to);
+    let sent = socket.send_to(&vec![0; payload * count as usize], to);
     sent.context("sending the seed datagrams")?;
     Ok(())
 }

@@ -36,6 +36,11 @@ pub(super) fn measure_endpoint_switch_latency(
     let (agent, _) = testbed.start_agent(naru, &manifests, 1)?;
     let measure = || -> Result<_> {
         let to = (service.address, service.port).into();
+        // The VIP is announced shortly after the service is applied. Use a separate prober until
+        // then, so that these losses are not counted.
+        let mut early_prober = Prober::new(to, SourceSocketPolicy::NewPerRequest);
+        early_prober.probe_until(|_| true)?;
+        early_prober.finish_and_count_lost();
         let mut prober = Prober::new(to, SourceSocketPolicy::NewPerRequest);
         prober.probe_until(|_| true)?;
         ensure!(
