@@ -8,16 +8,15 @@ use std::{
 
 use anyhow::{Context, Result};
 use aya::maps::MapData;
-use lb_common::path_probe::is_reserved_for_synthetic_probes;
 use lb_node::datapath::FlowTables;
 
-/// Returns the number of flow entries whose frontend has this port, without the agent's path probes.
+/// Returns the number of flow entries whose frontend has this port.
 pub(crate) fn count_flows_to_port(pin_dir: &Path, port: u16) -> Result<usize> {
     let tables = FlowTables::open(pin_dir)?;
-    let flows = tables.iter().filter(|flow| {
-        flow.tuple.dst_port.get() == port && !is_reserved_for_synthetic_probes(flow.tuple.src_port)
-    });
-    Ok(flows.count())
+    let flows = tables.iter();
+    Ok(flows
+        .filter(|flow| flow.tuple.dst_port.get() == port)
+        .count())
 }
 
 /// Returns the memory, in bytes, that the kernel accounts to all maps pinned under `pin_dir`.

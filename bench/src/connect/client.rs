@@ -6,7 +6,7 @@ use std::{
     env,
     io::{self, BufRead, BufReader, Lines, Read, Write},
     net::{SocketAddr, TcpStream},
-    process::{Child, ChildStdout, Command, Stdio},
+    process::{Child, ChildStdout, Stdio},
     time::Duration,
 };
 
@@ -24,7 +24,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of batches before the first sample. Naru lets a connection bypass the stack only after 16
 /// packets.
-const WARM_UP_BATCHES: u32 = 4;
+const WARM_UP_BATCHES: u32 = 16;
 
 /// A running client process, and the servers that work for its requests.
 pub(super) struct ClientProcess {
@@ -40,8 +40,8 @@ impl HttpWorkload {
     /// Returns the number of concurrent connections, and of requests that each sends in a batch.
     const fn connections_and_requests(self) -> (u32, u32) {
         match self {
-            Self::KeepAlive => (32, 8),
-            Self::Connection => (32, 2),
+            Self::KeepAlive => (32, 2),
+            Self::Connection => (16, 1),
             Self::Bulk => (1, 1),
         }
     }
@@ -66,7 +66,7 @@ impl ClientProcess {
         server_pids: Vec<u32>,
     ) -> Result<Self> {
         let workload_name = workload.to_possible_value().context("a hidden workload")?;
-        let mut command: Command = namespace.command(env::current_exe()?);
+        let mut command = namespace.command(env::current_exe()?);
         command.args(["http-client", &target.to_string(), workload_name.get_name()]);
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = child.context("starting the HTTP client")?;

@@ -33,8 +33,6 @@ struct Scenario {
     candidates: &'static [ForwarderKind],
 }
 
-const STATELESS_LOCAL: ForwarderKind =
-    ForwarderKind::Naru(Algorithm::Maglev, ForwardingMode::Local);
 const SCENARIOS: [Scenario; 3] = [
     Scenario {
         name: "local-pods",
@@ -48,7 +46,7 @@ const SCENARIOS: [Scenario; 3] = [
             ForwarderKind::Haproxy,
             ForwarderKind::KernelWithXdpPass,
             ForwarderKind::NaruWithoutBypass,
-            STATELESS_LOCAL,
+            ForwarderKind::STATELESS_LOCAL,
         ],
     },
     Scenario {
@@ -74,7 +72,7 @@ const SCENARIOS: [Scenario; 3] = [
             ForwarderKind::DEFAULT_LOCAL,
             ForwarderKind::Nftables,
             ForwarderKind::NaruWithoutBypass,
-            STATELESS_LOCAL,
+            ForwarderKind::STATELESS_LOCAL,
         ],
     },
 ];

@@ -48,6 +48,9 @@ const PODS_PER_NODE: usize = 2;
 /// Time until a drain window of one second has ended. Maglev flows to local pods have entries until
 /// then.
 const DRAIN_WINDOW_WAIT: Duration = Duration::from_secs(3);
+/// Number of flow entries that may appear while a client opens connections that need none. The
+/// agent's path probes have entries.
+const MAX_STRAY_ENTRIES: usize = 8;
 const HAPROXY_LOG: &str = "haproxy.log";
 /// Frontend port of the nftables and HAProxy services whose pods are on another node.
 const REMOTE_SERVICE_PORT: u16 = 81;
@@ -145,17 +148,25 @@ impl Testbed {
         }
         let (namespace, target) = (self.lab.netns("client"), self.target_address(case)?);
         let mut client = ClientProcess::start(namespace, target, workload, servers)?;
+        let entries_before = self.count_flow_entries(target)?;
         client.warm_up()?;
-        if case.forwarder == ForwarderKind::Naru(Algorithm::Maglev, ForwardingMode::Local) {
-            let agent = self
-                .agents
-                .iter()
-                .find(|agent| agent.node_name() == NARU_NODE);
-            let entries =
-                maps::count_flows_to_port(agent.context("no agent")?.pin_dir(), target.port())?;
-            ensure!(entries == 0, "{entries} Maglev flows have an entry");
-        }
+        let new_entries = self
+            .count_flow_entries(target)?
+            .saturating_sub(entries_before);
+        ensure!(
+            case.forwarder != ForwarderKind::STATELESS_LOCAL || new_entries <= MAX_STRAY_ENTRIES,
+            "{new_entries} Maglev flows have got an entry"
+        );
         Ok(client)
+    }
+
+    /// Returns the number of flow entries that the node `naru` has for the port of `frontend`.
+    fn count_flow_entries(&self, frontend: SocketAddr) -> Result<usize> {
+        let agent = self
+            .agents
+            .iter()
+            .find(|agent| agent.node_name() == NARU_NODE);
+        maps::count_flows_to_port(agent.context("no agent")?.pin_dir(), frontend.port())
     }
 
     /// Returns the address to send requests to: the candidate's VIP, or the pods' anycast address

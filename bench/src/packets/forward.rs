@@ -28,7 +28,7 @@ const CANDIDATES: [ForwarderKind; 10] = [
     ForwarderKind::NaruNonVip,
     ForwarderKind::Naru(Algorithm::RoundRobin, ForwardingMode::Dsr),
     ForwarderKind::Naru(Algorithm::Maglev, ForwardingMode::Dsr),
-    ForwarderKind::Naru(Algorithm::Maglev, ForwardingMode::Local),
+    ForwarderKind::STATELESS_LOCAL,
 ];
 
 // The targets for Naru's default settings, as multiples of the time of `xdp_tx` or nftables.
