@@ -5,12 +5,14 @@ mod cpu_time;
 mod pods;
 mod testbed;
 
+use std::thread::sleep;
+
 use anyhow::{Context, Result, ensure};
 use lb_common::{Algorithm, ForwardingMode};
 
 use self::{
     client::ClientProcess,
-    testbed::{BenchCase, Testbed},
+    testbed::{BenchCase, FIRST_SWEEP_WAIT, Testbed},
 };
 use crate::{
     args::{ConnectArgs, ConnectPart, HttpWorkload},
@@ -101,6 +103,10 @@ fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
     ensure!(!selected.is_empty(), "no candidate matches --only");
     println!("building the LAN, a node for each balancer …");
     let testbed = Testbed::build(&crate::naru_binary_path()?)?;
+    let mut all_cases = selected.iter().flat_map(|(_, cases)| cases);
+    if all_cases.any(|case| matches!(case.forwarder, ForwarderKind::Naru(Algorithm::Maglev, _))) {
+        sleep(FIRST_SWEEP_WAIT);
+    }
     let (mut report, mut bars) = (Report::default(), Vec::new());
     for (scenario, cases) in selected {
         if scenario.has_flannel_rules {

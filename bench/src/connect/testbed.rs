@@ -15,7 +15,6 @@ use std::{
     fs,
     net::{Ipv4Addr, SocketAddr},
     path::Path,
-    thread::sleep,
     time::Duration,
 };
 
@@ -45,9 +44,9 @@ const NODES: [&str; 8] = [
     REMOTE_DSR_NODE,
 ];
 const PODS_PER_NODE: usize = 2;
-/// Time until a drain window of one second has ended. Maglev flows to local pods have entries until
-/// then.
-const DRAIN_WINDOW_WAIT: Duration = Duration::from_secs(3);
+/// Time until the agents' first sweep has ended. On a node that has just gained a VIP, the packets
+/// of Maglev flows take the slow path until then.
+pub(super) const FIRST_SWEEP_WAIT: Duration = Duration::from_secs(32);
 /// Number of flow entries that may appear while a client opens connections that need none. The
 /// agent's path probes have entries.
 const MAX_STRAY_ENTRIES: usize = 8;
@@ -130,7 +129,6 @@ impl Testbed {
             lab,
         };
         testbed.check_nic_offloads_match()?;
-        sleep(DRAIN_WINDOW_WAIT);
         Ok(testbed)
     }
 
@@ -422,6 +420,7 @@ fn start_agents(lab: &Lab, naru: &Path) -> Result<Vec<Agent>> {
     };
     let manifests = write_manifests(NARU_NODE, &all_services)?;
     let stack_manifests = write_manifests(NARU_STACK_NODE, &all_services[..3])?;
+    // Maglev flows to a new local backend have entries during its first drain window.
     let start = |node, manifests, local_path| {
         let options = lan::agent_options(naru, manifests, node);
         lab.start_agent(
