@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn measuring_an_exited_process_fails_with_its_pid_in_the_error() {
-        let mut child = std::process::Command::new("true").spawn().unwrap();
+        let mut child = Command::new("true").spawn().unwrap();
         child.wait().unwrap();
         let error = CpuMeter::new(vec![child.id()]).unwrap().read().unwrap_err();
         assert!(format!("{error:#}").contains(&format!("process {}", child.id())));
