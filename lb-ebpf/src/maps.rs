@@ -1,4 +1,7 @@
 //! The BPF maps and load-time constants of the program. `lb-common` defines their keys and values.
+//!
+//! A declaration gives a map's largest capacity. The agent creates the large maps smaller, and
+//! replaces them when they fill up.
 
 use aya_ebpf::{
     Global,
@@ -80,6 +83,7 @@ pub static POD_NETNS: LruHashMap<u64, u64, MAX_PODS> = LruHashMap::new();
 #[btf_map]
 pub static SERVICES: SingleValueArray<SlotTable, MAX_TABLES> = SingleValueArray::new();
 /// The entries (slots) of all services' Maglev and round-robin tables. Each slot names a backend.
+/// The value holds only [`SLOT_COUNT`] elements.
 #[btf_map]
 pub static SLOTS: SingleValueArray<Slot, MAX_SLOTS> = SingleValueArray::new();
 /// The number of flows that each round-robin table has started, which determines its next slot.
@@ -216,6 +220,9 @@ pub static FLOW_TUPLES: Array<FlowTuples, DEFAULT_FLOW_ENTRIES, MMAPABLE> = Arra
 /// packets.
 #[btf_map]
 pub static REPLIES: BucketTable<ReplyBucket> = BucketTable::new();
+/// A flag that is non-zero while the agent switches the programs to flow tables of another size.
+#[btf_map]
+pub static INSERTS_PAUSED: Array<u64, 1, MMAPABLE> = Array::new();
 /// The random hash key of `FLOWS` and `REPLIES`, generated when the maps are created.
 #[btf_map(name = "SECRET")]
 pub static HASH_SECRET: Array<u64, 1, MMAPABLE> = Array::new();
@@ -296,6 +303,16 @@ pub static NODE: Global<u64> = Global::new(0);
 /// The number of buckets in `FLOWS`.
 #[unsafe(no_mangle)]
 pub static BUCKETS: Global<u32> = Global::new(DEFAULT_BUCKETS as u32);
+/// The number of slots in `SLOTS`.
+#[unsafe(no_mangle)]
+pub static SLOT_COUNT: Global<u64> = Global::new(MAX_SLOTS as u64);
+
+/// Returns whether no flow entry may be created now. Every insertion must check this, because the
+/// programs that use the next flow tables would not find the entry.
+#[inline(always)]
+pub fn are_inserts_paused() -> bool {
+    INSERTS_PAUSED.get(0).is_some_and(|&flag| flag != 0)
+}
 
 /// Returns whether this is the dry-run copy of the program, which `naru explain` runs.
 #[inline(always)]

@@ -21,6 +21,8 @@ pub const SERVES_INTERNAL_CLIENTS: &str = "INTERNAL_CLIENTS";
 pub const FORWARD_TO_REMOVED_BACKENDS: &str = "LEAVE_GONE";
 /// Name of the `u32` global that holds the number of buckets in the `FLOWS` table.
 pub const BUCKETS: &str = "BUCKETS";
+/// Name of the `u64` global that holds the number of slots in the `SLOTS` map.
+pub const SLOT_COUNT: &str = "SLOT_COUNT";
 /// Name of the `u32` global that holds the limit of the SYN flood defence, see [`crate::syn_flood`].
 pub const HALF_OPEN_LIMIT: &str = "HALF_OPEN_LIMIT";
 /// Name of the `u64` global that holds the seed of the flow hash.
@@ -83,8 +85,10 @@ pub const MAX_VIP_CLIENTS: usize = 1 << 16;
 pub const MAX_DEVICES: usize = 256;
 /// Capacity of the `ATTACHED_VLANS` map. An attached interface may be on top of several VLANs.
 pub const MAX_ATTACHED_VLANS: usize = 1 << 12;
-/// Default capacity of the flow table, in flows.
+/// Default limit of the flow table, in flows.
 pub const DEFAULT_MAX_FLOWS: usize = 1 << 18;
+/// Capacity in flows of a flow table that grows with need, until it has grown.
+pub const INITIAL_FLOWS: usize = 20_000;
 /// Number of buckets in the `FLOWS` table at the default flow capacity.
 pub const DEFAULT_BUCKETS: usize = flow_table::flow_bucket_count(DEFAULT_MAX_FLOWS as u32) as usize;
 /// Number of flow entries in all buckets at the default flow capacity. This is the default size of

@@ -67,6 +67,10 @@ pub use verdict::{Hook, Verdict};
 
 /// Version of the layout and meaning of all pinned maps.
 ///
-/// Maps are pinned in a directory named after this number, and maps of another version are never
-/// reused. Increment it whenever a type in this crate that is stored in a map changes.
-pub const ABI_VERSION: u32 = 10;
+/// Maps are pinned in a directory named after this number. Increment it whenever a type in this
+/// crate that is stored in a map changes.
+pub const ABI_VERSION: u32 = 11;
+/// The version that has the layout of [`ABI_VERSION`], but requires the largest capacity of every
+/// map except the flow tables. Maps that qualify are pinned under this number, so that the releases
+/// that know only this version can take them over.
+pub const FULL_CAPACITY_ABI_VERSION: u32 = 10;

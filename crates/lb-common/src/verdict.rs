@@ -133,7 +133,7 @@ verdicts! {
     TooBig = "too_big", Refuse, "The packet exceeds the MTU of the next hop. Naru reported this to the sender by ICMP, so that it sends smaller packets. A few for each new path are normal.";
     Uncut = "uncut", Drop, "The packet exceeds the MTU of the egress interface, and its sender expects routers to fragment it (DF is not set). Naru leaves fragmentation to tunnel interfaces (VXLAN, Geneve). Raise the MTU of the egress interface.";
     PortsExhausted = "ports_exhausted", Drop, "No source port is free for a connection to the backend. There are too many connections from this node to one backend, or from one client to a local backend through several addresses.";
-    TupleClash = "tuple_clash", Drop, "Two CPUs raced to create the same flow, or a flood left no space for the flow's reply entry. The client's retry will be served.";
+    TupleClash = "tuple_clash", Drop, "Two CPUs raced to create the same flow, a flood left no space for the flow's reply entry, or the flow table was being resized. The client's retry will be served.";
     TableFull = "table_full", Drop, "A new flow was dropped, because its buckets in the flow table hold only active established connections. Raise --max-flows. A few such drops also occur when two CPUs take the same entry. The client will retry.";
     EmitFailed = "emit_failed", Drop, "A BPF helper failed to rewrite or send the packet. This is a bug: please report it.";
     SynFlood = "syn_flood", Drop, "A SYN was dropped, because half-open connections to its service pile up. A real client retransmits it after a second, and is then served. The cause is a SYN flood, or backends that do not answer. See --half-open-limit.";

@@ -16,7 +16,7 @@ use crate::{
         reply_filter,
         table::{self, TableEntrySnapshot},
     },
-    maps::{FLOW_TUPLES, FLOWS, REPLIES, is_dry_run},
+    maps::{FLOW_TUPLES, FLOWS, REPLIES, are_inserts_paused, is_dry_run},
     packet::{headers::Headers, view::hide_from_optimiser},
     support::{
         counters,
@@ -317,6 +317,9 @@ pub fn remove_reply_entry(reply_index: u32, flow_index: u32) {
 pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Verdict> {
     if is_dry_run() {
         return Ok(());
+    }
+    if are_inserts_paused() {
+        return Err(Verdict::TupleClash);
     }
     evict_conflicting_flow(scratch);
     let key = table::flow_key(&headers.tuple);

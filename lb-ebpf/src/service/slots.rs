@@ -8,7 +8,7 @@ use lb_common::{
 
 use crate::{
     conntrack::flow,
-    maps::{FRONTENDS, RR_COUNTERS, SEED, SERVICES, SLOTS, is_dry_run},
+    maps::{FRONTENDS, RR_COUNTERS, SEED, SERVICES, is_dry_run},
     packet::headers::Headers,
     support::{atomic, block},
 };
@@ -80,7 +80,7 @@ pub fn read_backend_slot(table: SlotTable, index: u32) -> Option<Slot> {
     if index >= table.len() {
         return None;
     }
-    block::read_element(&SLOTS, table.first_slot_index() + index)
+    block::read_slot(table.first_slot_index() + index)
 }
 
 /// Returns whether a slot of `table` names `backend`. Returns true for a table that is too long to

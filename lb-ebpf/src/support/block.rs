@@ -5,7 +5,12 @@
 //! store. Here the map key is always 0, and the index is added to a base address that is already
 //! known.
 
-use crate::{maps::SingleValueArray, packet::view::hide_from_optimiser};
+use lb_common::Slot;
+
+use crate::{
+    maps::{SLOT_COUNT, SLOTS, SingleValueArray},
+    packet::view::hide_from_optimiser,
+};
 
 /// Returns a pointer to the element at `index`, or `None` if the index is out of bounds.
 #[inline(always)]
@@ -13,10 +18,19 @@ pub fn element_ptr<T, const N: usize>(
     array: &SingleValueArray<T, N>,
     index: u32,
 ) -> Option<*mut T> {
+    element_ptr_below(array, index, N as u64)
+}
+
+#[inline(always)]
+fn element_ptr_below<T, const N: usize>(
+    array: &SingleValueArray<T, N>,
+    index: u32,
+    len: u64,
+) -> Option<*mut T> {
     let first = array.get_ptr_mut(0)?.cast::<T>();
     let index = hide_from_optimiser(index.into());
     // SAFETY: the index is within the map value, which the verifier also checks.
-    (index < N as u64).then(|| unsafe { first.add(index as usize) })
+    (index < len).then(|| unsafe { first.add(index as usize) })
 }
 
 /// Returns a copy of the element at `index`, or `None` if the index is out of bounds.
@@ -29,4 +43,11 @@ pub fn read_element<T: Copy, const N: usize>(
     // detect a torn read (next hops, cached frontends) or never change once they are referenced
     // (SNAT addresses).
     element_ptr(array, index).map(|entry| unsafe { *entry })
+}
+
+/// Returns the slot at `index` in `SLOTS`, whose length is known only at load time.
+#[inline(always)]
+pub fn read_slot(index: u32) -> Option<Slot> {
+    // SAFETY: a slot is one word, and any bit pattern is valid.
+    element_ptr_below(&SLOTS, index, SLOT_COUNT.load()).map(|slot| unsafe { *slot })
 }

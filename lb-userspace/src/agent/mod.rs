@@ -35,7 +35,9 @@ use ipnet::IpNet;
 use lb_model::ServiceDefaults;
 use lb_node::{
     announce::Announcer,
-    datapath::{self, AttachMode, Datapath, DrainedSlots, FlowGarbageCollector, FlowGcResult},
+    datapath::{
+        self, AttachMode, Datapath, DrainedSlots, FlowGarbageCollector, FlowGcResult, MapGroup,
+    },
     net::{NetError, NetlinkClient, SnatConfig},
 };
 use lb_source::{ConfigSource, LoadResult, SourceUpdate, manifest};
@@ -142,7 +144,7 @@ pub struct Options {
 /// Fails if the agent cannot start: missing privileges, an unsupported kernel, unusable interfaces,
 /// or an invalid source when no previous agent has left a configuration in the maps. Most later
 /// errors are only logged and shown in `naru status`.
-pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
+pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
     let mut hangup = signal(SignalKind::hangup()).context("SIGHUP")?;
@@ -171,7 +173,12 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
     };
     let pin_dir = options.datapath.pin_dir.clone();
     let is_first_attach = !datapath::has_pinned_links(&pin_dir);
-    let mut datapath = Datapath::open(object, options.datapath.clone())?;
+    let mut datapath_options = options.datapath.clone();
+    if let Ok(loaded) = &first_outcome {
+        let outgrown = MapGroup::outgrown_by_services(&loaded.desired);
+        datapath_options.preallocated.extend(outgrown);
+    }
+    let mut datapath = Datapath::open(object, datapath_options)?;
     // A node without an uplink can serve nothing, so it waits before it joins the others. Any other
     // interface that must wait is attached by a later reconcile.
     if let Some((uplink, turn)) = prepared.uplink_turn.as_ref().filter(|_| is_first_attach) {
@@ -257,6 +264,7 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
     let mut tick = interval(TICK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut network_changed_at = None;
+    let mut next_map_check_at = Instant::now();
     loop {
         tokio::select! {
             update = recv_latest_config_update(&mut source) => match update {
@@ -303,6 +311,10 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
             Some(flowless_slots) = flowless_slots_rx.recv() => {
                 let cleared = state.datapath.mark_slots_stateless(&flowless_slots);
                 tracing::debug!("{cleared} slots no longer need flow table lookups");
+            }
+            () = sleep_until(next_map_check_at) => {
+                let delay = state.datapath.resize_maps_if_needed();
+                next_map_check_at = Instant::now() + delay;
             }
             _ = tick.tick() => {
                 state.gossip.check_gossip_thread()?;

@@ -186,12 +186,15 @@ pub(super) struct Args {
     /// nodes. Use the same setting on all nodes
     #[arg(long)]
     ignore_exclude_lb: bool,
-    /// Maximum number of entries in the flow table, at about 370 bytes each. If the table is full,
-    /// a new flow evicts an idle or unestablished one, or else is dropped. An existing table keeps its
-    /// size until `naru detach`
-    #[arg(long, value_name = "N", default_value_t = config::DEFAULT_MAX_FLOWS as u32,
-          value_parser = clap::value_parser!(u32).range(1024..=16_777_216))]
-    max_flows: u32,
+    /// Number of entries in the flow table, at about 370 bytes each. Without this option, the table
+    /// starts small and grows with need. If the table is full, a new flow evicts an idle or
+    /// unestablished one, or else is dropped. A restart with another value keeps the connections
+    /// [default: 262144]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1024..=16_777_216))]
+    max_flows: Option<u32>,
+    /// Give all BPF maps their largest size at once, instead of letting them grow with need
+    #[arg(long)]
+    preallocate_maps: bool,
     /// Defend a service against a SYN flood once its half-open connections grow by this many within
     /// a second: a new connection then starts when its client retransmits the SYN. 0 turns this off
     #[arg(long, value_name = "N", default_value_t = config::DEFAULT_HALF_OPEN_LIMIT)]
@@ -253,7 +256,11 @@ pub(super) fn is_permanent_error(error: &anyhow::Error) -> bool {
     env::var_os("NOTIFY_SOCKET").is_some() && (host_unsupported || error.is::<NoSourceError>())
 }
 
-pub(super) fn run(args: Args, dirs: AgentDirs, bpf_object: &[u8]) -> anyhow::Result<ExitCode> {
+pub(super) fn run(
+    args: Args,
+    dirs: AgentDirs,
+    bpf_object: &'static [u8],
+) -> anyhow::Result<ExitCode> {
     let log_packets = args.log_packets;
     super::init_logging(if log_packets {
         "debug"
@@ -343,7 +350,12 @@ impl Args {
             },
             datapath: datapath::Options {
                 pin_dir: dirs.pin_dir,
-                max_flows: self.max_flows,
+                max_flows: self.max_flows.unwrap_or(config::DEFAULT_MAX_FLOWS as u32),
+                preallocated: match (self.preallocate_maps, self.max_flows) {
+                    (true, _) => datapath::MapGroup::ALL.into(),
+                    (false, Some(_)) => [datapath::MapGroup::Flows].into(),
+                    (false, None) => [].into(),
+                },
                 half_open_limit: self.half_open_limit,
                 flow_hash_seed: self.seed,
                 removed_backend_policy: self.gone_flows,

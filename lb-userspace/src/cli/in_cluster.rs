@@ -47,7 +47,7 @@ pub(super) struct Args {
 pub(super) async fn run_agent(
     args: Args,
     mut options: Options,
-    bpf_object: &[u8],
+    bpf_object: &'static [u8],
 ) -> anyhow::Result<()> {
     let ConfigSource::Cluster(cluster) = &mut options.config_source else {
         return agent::run(options, bpf_object).await;

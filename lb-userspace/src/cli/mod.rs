@@ -241,7 +241,7 @@ Examples:
 
 /// Runs the selected subcommand and returns its exit status. Errors are printed to standard error.
 /// `bpf_object` is the compiled kernel program.
-pub fn run(cli: Cli, bpf_object: &[u8]) -> ExitCode {
+pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
     let is_long_running = match &cli.command {
         Command::Agent(_) | Command::Controller(_) => true,
         Command::Top(args) => !args.once,

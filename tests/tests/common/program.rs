@@ -46,7 +46,7 @@ impl PinDir {
 
     /// Returns the directory of the pinned maps, which is named after the ABI version.
     pub(crate) fn maps_dir(&self) -> PathBuf {
-        self.0.join(format!("v{}", lb_common::ABI_VERSION))
+        datapath::maps_dir(&self.0)
     }
 
     pub(crate) fn open_map_data(&self, name: &str) -> MapData {

@@ -55,6 +55,7 @@ mod l3_interfaces;
 mod lab;
 mod lab_up;
 mod manifest_changes;
+mod map_growth;
 mod moving_connections;
 mod netlink;
 mod offload;

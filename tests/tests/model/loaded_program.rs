@@ -15,7 +15,7 @@ use lb_common::{
 use lb_model::{DesiredState, NodeFacts, ServiceName};
 use lb_node::{
     compile::{compile, image::MapImage},
-    datapath::{Datapath, FlowTables, Options},
+    datapath::{Datapath, FlowTables, MapGroup, Options},
 };
 use nix::time::{ClockId, clock_gettime};
 
@@ -80,6 +80,8 @@ impl LoadedProgram {
                 pin_dir: pin_dir.0.clone(),
                 // Keep the flow table small, because it may be read in full after every packet.
                 max_flows: 1 << 10,
+                // The handles below would not follow a resize.
+                preallocated: MapGroup::ALL.into(),
                 // The model has no SYN flood defence.
                 half_open_limit: 0,
                 flow_hash_seed: FLOW_HASH_SEED,

@@ -48,6 +48,7 @@ mod programs;
 mod refuse;
 mod removed_backends;
 mod replicas;
+mod resize;
 mod snat_ports;
 mod stateless_flows;
 mod stateless_rev_nat;
@@ -131,6 +132,7 @@ fn main() -> ExitCode {
         icmp_errors::register_tests();
         arp_ndp::register_tests();
         flow_table::register_tests();
+        resize::register_tests();
         clients::register_tests();
         collisions::register_tests();
         counters::register_tests();

@@ -18,7 +18,7 @@ use std::{
 
 use aya::maps::{Map, MapData, MapError, MapInfo, PerCpuArray, PerCpuValues};
 use lb_common::config::REFUSALS_PER_SECOND;
-use lb_node::datapath::{Datapath, FlowTables, Options};
+use lb_node::datapath::{Datapath, FlowTables, MapGroup, Options};
 
 use crate::{clear_maps, common::program::PinDir};
 
@@ -93,6 +93,8 @@ impl LoadedDatapath {
         let pins = PinDir::new("packet", NEXT_ID.fetch_add(1, Ordering::Relaxed));
         let options = Options {
             pin_dir: pins.0.clone(),
+            // Each test gets maps of the same size, whichever tests have run before it.
+            preallocated: MapGroup::ALL.into(),
             ..options
         };
         Self {

@@ -21,7 +21,7 @@ fn with_vip_snat(service: Service) -> Service {
 
 fn hold_resets(node: &TestNode, family: &FamilyAddrs, duration: Duration) {
     let vip = Addr::from(parse_addr(family.vip).ip());
-    let mut holds = node.datapath.open_reset_holds().unwrap();
+    let mut holds = node.datapath.open_reset_holds();
     holds.hold([vip], duration).unwrap();
 }
 

@@ -18,6 +18,7 @@ mod translated_sockets;
 mod commands;
 mod dispatcher;
 mod group;
+mod map_sizes;
 mod node;
 
 use std::path::PathBuf;
@@ -54,6 +55,16 @@ macro_rules! test_against {
             #[test]
             fn single_node_keeps_serving_and_keeps_its_state_across_upgrade_and_downgrade() {
                 node::upgrade_and_downgrade($release);
+            }
+
+            #[test]
+            fn upgrade_with_another_max_flows_keeps_all_connections() {
+                map_sizes::upgrade_with_another_max_flows($release);
+            }
+
+            #[test]
+            fn downgrade_from_small_maps_serves_and_keeps_connections_after_preallocation() {
+                map_sizes::downgrade_from_small_maps($release);
             }
 
             #[test]

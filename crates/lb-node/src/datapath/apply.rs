@@ -220,7 +220,10 @@ impl Datapath {
     /// New entries are written before anything refers to them, in the order devices, backends,
     /// slots, services, frontends, addresses. Old entries are removed in the reverse order, once
     /// nothing refers to them.
+    ///
+    /// If the maps are too small for `image`, they grow first, which takes as long as a start.
     pub fn apply(&mut self, image: &MapImage) -> Result<MapWriteCounts> {
+        self.make_room_for_image(image)?;
         let mut applied = MapWriteCounts::default();
         let before = self.cached_map_state.last_applied_map_contents.take();
         let change = &MapContentsChange {

@@ -23,7 +23,9 @@ use super::{
 };
 
 /// The kind in the name of a native XDP link's pin.
-const NATIVE_XDP_LINK: &str = "xdp-native";
+pub(super) const NATIVE_XDP_LINK: &str = "xdp-native";
+/// The kind in the name of a generic XDP link's pin.
+pub(super) const GENERIC_XDP_LINK: &str = "xdp-generic";
 
 /// The XDP attach mode that the operator requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -259,7 +261,7 @@ impl Datapath {
         let kind = if native {
             NATIVE_XDP_LINK
         } else {
-            "xdp-generic"
+            GENERIC_XDP_LINK
         };
         self.link_pin_path(kind, ifindex)
     }

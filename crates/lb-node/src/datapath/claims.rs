@@ -51,6 +51,7 @@ impl Datapath {
             interfaces.map(move |&ifindex| ArpNdpResponderKey { addr, ifindex })
         });
         let desired: BTreeSet<ArpNdpResponderKey> = desired.collect();
+        self.make_room(&[("CLAIMS", desired.len())])?;
         let before = self.cached_map_state.arp_ndp_responder_keys.clone();
         for claim in before.difference(&desired) {
             self.maps.arp_ndp_responder.remove(claim)?;
@@ -110,6 +111,7 @@ impl Datapath {
         previous_owners: &BTreeMap<IpAddr, IpAddr>,
         gained: &BTreeSet<IpAddr>,
     ) -> Result<()> {
+        self.make_room(&[("FORMERS", previous_owners.len())])?;
         let (known, unknown): (BTreeSet<_>, BTreeSet<_>) = gained
             .iter()
             .partition(|ip| previous_owners.contains_key(ip));

@@ -23,10 +23,10 @@ use aya_obj::{
     generated::{BPF_PSEUDO_MAP_FD, bpf_func_id, bpf_insn, bpf_map_type},
     programs::XdpAttachType,
 };
-use lb_model::format_error_chain;
 
 use super::{
     DatapathError, Result, create_private_dir,
+    pins::describe_pin_error,
     syscall::{self, XdpProgramSpec, encode_instruction, opcode},
 };
 
@@ -89,7 +89,8 @@ impl DispatcherPins {
         Ok(())
     }
 
-    fn replace_program(&self, program: &ProgramFd) -> Result<Xdp> {
+    /// Makes the existing dispatcher call `program`, and returns the dispatcher.
+    pub(super) fn replace_program(&self, program: &ProgramFd) -> Result<Xdp> {
         MapData::from_pin(&self.program_array)
             .and_then(|array| ProgramArray::try_from(Map::ProgramArray(array)))
             .and_then(|mut array| array.set(0, program, 0))
@@ -138,10 +139,4 @@ fn assemble_dispatcher(array: RawFd) -> [bpf_insn; 6] {
         encode_instruction(opcode::MOVE_IMM, 0, 0, 0, XDP_PASS),
         encode_instruction(opcode::EXIT, 0, 0, 0, 0),
     ]
-}
-
-fn describe_pin_error<E: std::error::Error + 'static>(
-    pin: &Path,
-) -> impl FnOnce(E) -> DatapathError {
-    move |error| DatapathError::from_io_error(pin)(io::Error::other(format_error_chain(error)))
 }

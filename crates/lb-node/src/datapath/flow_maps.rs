@@ -1,6 +1,7 @@
 //! Userspace access to the flow tables, through memory shared with the BPF programs. See
 //! [`lb_common::flow_table`] for the layout.
 
+mod copy;
 mod insert;
 
 use std::{
@@ -20,7 +21,7 @@ use lb_common::{
 };
 use lb_model::format_error_chain;
 
-pub(super) use self::insert::NewFlow;
+pub(super) use self::{copy::FlowTableCopy, insert::NewFlow};
 use super::{DatapathError, Result, maps_dir, mmap_array::MmapArray};
 
 /// Size of a flow's entry in the `FLOW_TUPLES` map, in 64-bit words.
@@ -34,6 +35,8 @@ const WORD1: usize = 1;
 /// A number of ticks greater than any timeout. Subtracting it from a flow's expiry makes the flow
 /// expired.
 const FORCE_EXPIRY_TICKS: u32 = 1 << 20;
+/// The number of entries from which the number of flows is estimated.
+const SAMPLED_ENTRIES: u32 = 1 << 11;
 
 /// Memory-mapped access to a datapath's connection tracking tables: `FLOWS`, `FLOW_TUPLES` and
 /// `REPLIES`.
@@ -108,16 +111,35 @@ impl FlowTables {
     /// Opens and memory-maps the flow tables pinned below `pin_dir`.
     pub fn open(pin_dir: &Path) -> Result<Self> {
         let dir = maps_dir(pin_dir);
+        Self::open_in(&dir, &dir)
+    }
+
+    /// Opens the flow tables pinned in `dir`, with the hash key that is pinned in `secret_dir`.
+    pub(super) fn open_in(dir: &Path, secret_dir: &Path) -> Result<Self> {
         let buckets =
-            pinned_bucket_count(&dir)?.ok_or_else(|| DatapathError::MissingFromObject {
+            pinned_bucket_count(dir)?.ok_or_else(|| DatapathError::MissingFromObject {
                 what: format!("map FLOWS below {}", dir.display()),
             })?;
         Ok(Self {
-            flows: BucketTable::open(&dir, "FLOWS", buckets)?,
-            tuples: MmapArray::open_pinned(&dir, "ENDS")?,
-            replies: BucketTable::open(&dir, "REPLIES", reply_bucket_count(buckets))?,
-            hash_secret: MmapArray::open_pinned(&dir, "SECRET")?,
+            flows: BucketTable::open(dir, "FLOWS", buckets)?,
+            tuples: MmapArray::open_pinned(dir, "ENDS")?,
+            replies: BucketTable::open(dir, "REPLIES", reply_bucket_count(buckets))?,
+            hash_secret: MmapArray::open_pinned(secret_dir, "SECRET")?,
         })
+    }
+
+    /// Estimates the number of flows that have not expired at tick `now` from the first entries.
+    /// The hash spreads the flows evenly.
+    pub(super) fn estimate_flow_count(&self, now: u32) -> u32 {
+        let sample_len = self.flows.capacity.min(SAMPLED_ENTRIES);
+        let chunks = (0..sample_len).step_by(u64::BITS as usize);
+        let occupied = chunks.flat_map(|first| {
+            set_bits(self.occupied_entries_from(first)).map(move |bit| first + bit)
+        });
+        let is_live =
+            |index: &u32| !Flow::from_entry(self.flows.read_entry(*index)).is_expired(now);
+        let live = occupied.filter(is_live).count() as u64;
+        (live * u64::from(self.flows.capacity) / u64::from(sample_len)) as u32
     }
 
     /// Iterates over all stored flows, including expired ones. The BPF programs may add and remove
@@ -384,4 +406,13 @@ pub(super) fn pinned_bucket_count(dir: &Path) -> Result<Option<u32>> {
 /// hasher.
 pub(super) fn random_secret() -> u64 {
     RandomState::new().hash_one(0_u64) | 1
+}
+
+/// Returns the positions of the bits that are set in `mask`, lowest first.
+pub(super) fn set_bits(mut mask: u64) -> impl Iterator<Item = u32> {
+    std::iter::from_fn(move || {
+        let bit = (mask != 0).then(|| mask.trailing_zeros())?;
+        mask &= mask - 1;
+        Some(bit)
+    })
 }

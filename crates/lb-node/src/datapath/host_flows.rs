@@ -25,26 +25,26 @@ pub(super) struct HostConnectionMaps {
 impl HostConnectionMaps {
     /// Opens the maps that are pinned in `dir`.
     pub(super) fn open(dir: &Path) -> Result<Self> {
+        Self::open_in(|_| dir)
+    }
+
+    /// Opens each map in the directory that `find_dir` returns for its name.
+    pub(super) fn open_in<'a>(find_dir: impl Fn(&'static str) -> &'a Path) -> Result<Self> {
         Ok(Self {
-            flows: NamedMap::open_pinned(dir, "HOST_FLOWS")?,
-            remapped_ports: NamedMap::open_pinned(dir, "HOST_PORTS")?,
-            conntrack_import_counter: MmapArray::open_pinned(dir, "ADOPTIONS")?,
+            flows: NamedMap::open_pinned(find_dir("HOST_FLOWS"), "HOST_FLOWS")?,
+            remapped_ports: NamedMap::open_pinned(find_dir("HOST_PORTS"), "HOST_PORTS")?,
+            conntrack_import_counter: MmapArray::open_pinned(find_dir("ADOPTIONS"), "ADOPTIONS")?,
         })
     }
 
-    /// Adds entries for the host's existing connections that use an address or a frontend of
-    /// `image`. Returns whether netfilter carries any connection to a frontend.
+    /// Adds entries for existing connections of the host, each given by its inbound tuple and
+    /// whether it is established. Returns whether any of them goes to a frontend of `image`.
     fn import_existing_connections(
         &mut self,
+        found: Vec<(Tuple, bool)>,
         image: &MapImage,
         flow_tables: &FlowTables,
     ) -> Result<bool> {
-        let mut found = Vec::new();
-        let mut collect = |connection: Connection| {
-            let tuples = inbound_tuples(&connection, image);
-            found.extend(tuples.map(|inbound| (inbound, connection.established)));
-        };
-        let listed = net::visit_conntrack(&mut collect).and(net::visit_sockets(&mut collect));
         let now = current_tick()?;
         let mut to_frontends = false;
         for (inbound, established) in found {
@@ -61,10 +61,6 @@ impl HostConnectionMaps {
             self.conntrack_import_counter
                 .set(0, self.conntrack_import_counter.get(0) + 1);
         }
-        listed.map_err(|error| DatapathError::Map {
-            map: "HOST_FLOWS",
-            reason: format!("listing the host's connections: {error}"),
-        })?;
         Ok(to_frontends)
     }
 
@@ -140,9 +136,7 @@ impl Datapath {
     /// Returns whether netfilter carries any connection to a frontend. A failure must not keep
     /// Services from working, so it is only logged.
     pub(super) fn import_existing_host_connections(&mut self, image: &MapImage) -> bool {
-        let adopted = self
-            .host_connection_maps
-            .import_existing_connections(image, &self.flow_tables);
+        let adopted = self.try_import_existing_host_connections(image);
         adopted.unwrap_or_else(|error| {
             tracing::warn!(
                 "{error}; connections that were open before Naru served their address may break \
@@ -150,6 +144,24 @@ impl Datapath {
             );
             false
         })
+    }
+
+    fn try_import_existing_host_connections(&mut self, image: &MapImage) -> Result<bool> {
+        let mut found = Vec::new();
+        let mut collect = |connection: Connection| {
+            let tuples = inbound_tuples(&connection, image);
+            found.extend(tuples.map(|inbound| (inbound, connection.established)));
+        };
+        let listed = net::visit_conntrack(&mut collect).and(net::visit_sockets(&mut collect));
+        // Half of the map stays for the entries that it has already.
+        let made_room = self.make_room(&[("HOST_FLOWS", 2 * found.len())]);
+        let maps = &mut self.host_connection_maps;
+        let to_frontends = maps.import_existing_connections(found, image, &self.flow_tables)?;
+        listed.map_err(|error| DatapathError::Map {
+            map: "HOST_FLOWS",
+            reason: format!("listing the host's connections: {error}"),
+        })?;
+        made_room.map(|()| to_frontends)
     }
 }
 

@@ -2,30 +2,35 @@
 
 use std::{
     os::{fd::AsRawFd, unix::net::UnixDatagram},
-    path::Path,
+    panic::resume_unwind,
+    path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
+    thread,
 };
 
 use aya::{
     Ebpf, EbpfLoader,
     maps::{Array, HashMap, LpmTrie, MapData, PerCpuArray, lpm_trie::Key},
-    programs::{Program, Xdp},
+    programs::{Program, ProgramError, Xdp},
 };
+use aya_obj::generated::{BPF_F_MMAPABLE, bpf_map_type};
 use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedDevice, CachedFrontend,
     Device, DirectToPodConnection, DryRunTrace, EvictionCounters, FlowBucket, FlowTuples, Frontend,
     FrontendMapValue, HostStackConnection, NodePortState, PodVeth, ReplyBucket, ServiceClient,
     SessionAffinityEntry, SocketKey, SocketTranslation, StatelessRevNat, TrafficCounters, Tuple,
-    VerdictCount, config, filter, flow,
-    flow_table::{self, WAYS, reply_bucket_count},
-    reply_filter,
-    stats::CounterId,
+    VerdictCount, config, filter, flow, reply_filter, stats::CounterId,
 };
 use lb_model::format_error_chain;
 
 use super::{
-    DatapathError, Options, RemovedBackendPolicy, Result, btf, features, flow_maps,
+    DatapathError, Options, RemovedBackendPolicy, Result, btf,
+    capacity::{Capacities, SLOTS},
+    features, flow_maps,
+    map_dirs::{self, maps_dir},
     mmap_array::MmapArray,
     named_map::{MirroredMap, NamedMap},
+    pins::describe_pin_error,
     traffic::TrafficMaps,
 };
 
@@ -49,9 +54,17 @@ pub(super) const TC_TO_POD: &str = "naru_tc_to_pod";
 pub(super) const XDP: &str = "naru_xdp";
 /// Name of the XDP program for generic mode, used on interfaces whose driver does not support XDP.
 pub(super) const XDP_GENERIC: &str = "naru_xdp_generic";
+/// Name of the `sk_lookup` program.
+pub(super) const STEER: &str = "naru_steer";
 
-/// The expected shape of a pinned map: name, key size, value size and capacity. The capacity is
-/// `None` for the flow tables, whose size the operator chooses.
+/// The maps of a single agent that the dry-run copy shares, because they are large and it does not
+/// write them.
+const SHARED_WITH_DRY_RUN: [&str; 4] = ["CLUSTER_IPS", "DROPPED_SYNS", "HOPS", "OFFLOADS"];
+/// The largest number of threads that verify programs. Only as many programs take long to verify.
+const MAX_LOADER_THREADS: usize = 6;
+
+/// The expected shape of a pinned map: name, key size, value size and largest capacity. The capacity
+/// is `None` for the flow tables, whose size the operator chooses.
 type PinnedMapSpec = (&'static str, usize, usize, Option<usize>);
 
 const PINNED_MAPS: [PinnedMapSpec; 45] = [
@@ -114,7 +127,8 @@ const fn flow_table_spec<V>(name: &'static str) -> PinnedMapSpec {
     (name, size_of::<u32>(), size_of::<V>(), None)
 }
 
-/// Handles to the BPF maps that the agent reads and writes.
+/// Handles to the BPF maps that the agent reads and writes. Each [`MirroredMap`] must be listed in
+/// [`Self::take_mirrors_from`].
 pub(super) struct BpfMaps {
     pub(super) addresses: MirroredMap<Addr, AddressRoles>,
     pub(super) frontends: MirroredMap<Frontend, FrontendMapValue>,
@@ -152,6 +166,7 @@ pub(super) struct BpfMaps {
     pub(super) traffic: TrafficMaps,
     pub(super) evictions: NamedMap<PerCpuArray<MapData, EvictionCounters>>,
     pub(super) dry_run_trace: NamedMap<Array<MapData, DryRunTrace>>,
+    pub(super) inserts_paused: MmapArray,
 }
 
 /// Returns the XDP program for native or generic mode, loading it into the kernel on first use.
@@ -175,9 +190,7 @@ where
         })
 }
 
-pub(super) fn load_error(
-    program: &'static str,
-) -> impl FnOnce(aya::programs::ProgramError) -> DatapathError {
+pub(super) fn load_error(program: &str) -> impl FnOnce(ProgramError) -> DatapathError {
     move |error| DatapathError::Load {
         program: program.into(),
         reason: format_error_chain(&error),
@@ -216,28 +229,37 @@ pub fn adapt_object_to_kernel(object: &[u8]) -> Result<Vec<u8>> {
     btf::add_arg_ctx_btf_tags(object).ok_or(DatapathError::MissingFromObject { what })
 }
 
-pub(super) fn load_object(
+/// Loads the object and its dry-run copy, without verifying any program. Maps that are not pinned
+/// yet are created with `capacities`. Those named in `staged` are pinned in the staging directory.
+pub(super) fn load_objects(
     object: &[u8],
     options: &Options,
-    dir: &Path,
-    dry_run: bool,
-) -> Result<Ebpf> {
-    let fast = u8::from(!dry_run && !options.log_packets);
+    capacities: &Capacities,
+    staged: &[&str],
+) -> Result<(Ebpf, Ebpf)> {
+    let object = &adapt_object_to_kernel(object)?;
+    let own_dir = map_dirs::agent_maps_dir(&options.pin_dir);
+    let pin_path = |name: &str| match staged.contains(&name) {
+        true => map_dirs::staging_dir(&options.pin_dir).join(name),
+        false => final_pin_path(&options.pin_dir, name),
+    };
+    let slot_count = u64::from(capacities.get(SLOTS));
+    create_slots_map(&pin_path(SLOTS), capacities.get(SLOTS))?;
+    let fast = u8::from(!options.log_packets);
     let offload = u8::from(fast == 1 && options.is_stack_bypass_enabled());
-    let dry_run = u8::from(dry_run);
     let forward_to_removed =
         u8::from(options.removed_backend_policy == RemovedBackendPolicy::Leave);
     let internal_clients = u8::from(options.serves_internal_clients);
     let log_level = if options.log_packets { u8::MAX } else { 0 };
-    let pinned = flow_maps::pinned_bucket_count(dir)?;
-    let buckets = pinned.unwrap_or_else(|| flow_table::flow_bucket_count(options.max_flows));
+    let buckets = capacities.flow_buckets();
     let node_netns = netns_cookie();
     let weak_order = u8::from(!cfg!(target_arch = "x86_64"));
+    let own_maps = map_dirs::list_pins(&own_dir)?;
+    // One loader serves both copies, because each new one parses the kernel's BTF. The programs
+    // access no kernel type, so nothing is relocated against it.
     let mut loader = EbpfLoader::new();
     loader
-        .override_global(config::DRY_RUN, &dry_run, true)
-        .override_global(config::FAST_PATH, &fast, true)
-        .override_global(config::OFFLOAD, &offload, true)
+        .btf(None)
         .override_global(
             config::FORWARD_TO_REMOVED_BACKENDS,
             &forward_to_removed,
@@ -245,29 +267,113 @@ pub(super) fn load_object(
         )
         .override_global(config::SERVES_INTERNAL_CLIENTS, &internal_clients, true)
         .override_global(config::BUCKETS, &buckets, true)
+        .override_global(config::SLOT_COUNT, &slot_count, true)
         .override_global(config::HALF_OPEN_LIMIT, &options.half_open_limit, true)
         .override_global(config::SEED, &options.flow_hash_seed, true)
         .override_global(config::NODE_NETNS_COOKIE, &node_netns, true)
         .override_global(config::WEAK_MEMORY_ORDER, &weak_order, true)
         .override_global("AYA_LOG_LEVEL", &log_level, true);
-    if dry_run == 1 || options.half_open_limit == 0 {
+    for (name, capacity) in capacities.iter().filter(|(name, _)| *name != SLOTS) {
+        loader.map_max_entries(name, capacity);
+    }
+    if options.half_open_limit == 0 {
         loader.map_max_entries("DROPPED_SYNS", 1);
     }
-    for (name, _, _, capacity) in PINNED_MAPS {
-        loader.map_pin_path(name, dir.join(name));
-        if capacity.is_none() {
-            let entries = match name {
-                "ENDS" => buckets * WAYS,
-                "REPLIES" => reply_bucket_count(buckets),
-                _ => buckets,
-            };
-            loader.map_max_entries(name, entries);
-        }
+    let pinned = PINNED_MAPS.iter().map(|(name, ..)| *name);
+    for name in pinned.chain(SHARED_WITH_DRY_RUN) {
+        loader.map_pin_path(name, pin_path(name));
     }
-    loader.load(object).map_err(|error| DatapathError::Load {
+    let describe_error = |error| DatapathError::Load {
         program: "object".into(),
         reason: format_error_chain(&error),
+    };
+    let dry_run_ebpf = loader
+        .override_global(config::DRY_RUN, &1_u8, true)
+        .override_global(config::FAST_PATH, &0_u8, true)
+        .override_global(config::OFFLOAD, &0_u8, true)
+        .load(object)
+        .map_err(describe_error)?;
+    for name in &own_maps {
+        loader.map_pin_path(name, pin_path(name));
+    }
+    let ebpf = loader
+        .override_global(config::DRY_RUN, &0_u8, true)
+        .override_global(config::FAST_PATH, &fast, true)
+        .override_global(config::OFFLOAD, &offload, true)
+        .load(object)
+        .map_err(describe_error)?;
+    // The maps of ELF sections, such as `.rodata`, hold the constants of one load.
+    for (name, map) in ebpf.maps().filter(|(name, _)| !name.starts_with('.')) {
+        let pin = pin_path(name);
+        if !pin.exists() {
+            map.pin(&pin).map_err(describe_pin_error(&pin))?;
+        }
+    }
+    Ok((ebpf, dry_run_ebpf))
+}
+
+/// Returns the path at which the map `name` is pinned while it is in use.
+pub(super) fn final_pin_path(pin_dir: &Path, name: &str) -> PathBuf {
+    match PINNED_MAPS.iter().any(|(pinned, ..)| *pinned == name) {
+        true => maps_dir(pin_dir).join(name),
+        false => map_dirs::agent_maps_dir(pin_dir).join(name),
+    }
+}
+
+/// Creates and pins `SLOTS` unless it exists. Its capacity is the size of its value, which aya's
+/// loader cannot change.
+fn create_slots_map(pin: &Path, slot_count: u32) -> Result<()> {
+    if pin.exists() {
+        return Ok(());
+    }
+    let (array, bytes) = (bpf_map_type::BPF_MAP_TYPE_ARRAY as u32, slot_count * 8);
+    let definition = aya_obj::Map::new_from_params(array, 4, bytes, 1, BPF_F_MMAPABLE);
+    let map =
+        MapData::create(definition, SLOTS, None).map_err(DatapathError::from_map_error(SLOTS))?;
+    map.pin(pin).map_err(describe_pin_error(pin))
+}
+
+/// Verifies the programs `names` and the dry-run XDP program, on several threads. Verification takes
+/// most of the time of a start.
+pub(super) fn load_programs(
+    ebpf: &mut Ebpf,
+    dry_run_ebpf: &mut Ebpf,
+    names: &[impl AsRef<str>],
+) -> Result<()> {
+    let position = |name: &str| names.iter().position(|wanted| wanted.as_ref() == name);
+    let programs = ebpf.programs_mut();
+    let mut programs: Vec<_> = programs
+        .filter(|(name, _)| position(name).is_some())
+        .collect();
+    programs.sort_by_key(|(name, _)| position(name));
+    let dry_run = dry_run_ebpf.programs_mut().filter(|(name, _)| *name == XDP);
+    let queue = Mutex::new(dry_run.chain(programs).collect::<Vec<_>>().into_iter());
+    let take_next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let load_queued = || {
+        std::iter::from_fn(take_next).try_for_each(|(name, program)| load_program(name, program))
+    };
+    let threads = thread::available_parallelism().map_or(1, usize::from);
+    thread::scope(|scope| {
+        let others = (1..threads.min(MAX_LOADER_THREADS)).map(|_| scope.spawn(load_queued));
+        let others: Vec<_> = others.collect();
+        others.into_iter().fold(load_queued(), |result, other| {
+            result.and(other.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        })
     })
+}
+
+/// Loads an XDP, TC or cgroup program into the kernel, unless it is there already.
+pub(super) fn load_program(name: &str, program: &mut Program) -> Result<()> {
+    if program.fd().is_ok() {
+        return Ok(());
+    }
+    let loaded = match program {
+        Program::Xdp(program) => program.load(),
+        Program::SchedClassifier(program) => program.load(),
+        Program::CgroupSockAddr(program) => program.load(),
+        _ => Err(ProgramError::UnexpectedProgramType),
+    };
+    loaded.map_err(load_error(name))
 }
 
 /// Generates the random hash key of the flow tables, unless one already exists. The key keeps
@@ -281,7 +387,7 @@ pub(super) fn init_hash_secret(dir: &Path) -> Result<()> {
 }
 
 /// Checks that each pinned map has the expected key size, value size and capacity, because aya
-/// reuses pinned maps without checking them.
+/// reuses pinned maps without checking them. A map that grows may be smaller.
 pub(super) fn check_pinned_maps(dir: &Path) -> Result<()> {
     for (name, key_size, value_size, capacity) in PINNED_MAPS {
         let path = dir.join(name);
@@ -292,7 +398,16 @@ pub(super) fn check_pinned_maps(dir: &Path) -> Result<()> {
             map: name,
             reason: format_error_chain(&error),
         })?;
-        let capacity = capacity.unwrap_or(info.max_entries() as usize);
+        let (found_value_size, found_capacity) =
+            (info.value_size() as usize, info.max_entries() as usize);
+        let (value_size, capacity) = match capacity {
+            None => (value_size, found_capacity),
+            Some(capacity) if name == SLOTS => (value_size.min(found_value_size), capacity),
+            Some(capacity) if Capacities::can_grow(name) => {
+                (value_size, capacity.min(found_capacity))
+            }
+            Some(capacity) => (value_size, capacity),
+        };
         let shape = |key, value, capacity| format!("{key}→{value} bytes × {capacity}");
         let found = shape(info.key_size(), info.value_size(), info.max_entries());
         let expected = shape(key_size as u32, value_size as u32, capacity as u32);
@@ -325,6 +440,7 @@ impl BpfMaps {
             pod_coverage: mmap_array("POD_COVERAGE")?,
             backend_next_hops: mmap_array("HOPS")?,
             client_next_hops: mmap_array("CLIENT_HOPS")?,
+            inserts_paused: mmap_array("INSERTS_PAUSED")?,
             addresses: MirroredMap::take_from_object(ebpf, "ADDRESSES")?,
             frontends: MirroredMap::take_from_object(ebpf, "FRONTENDS")?,
             node_ports: MirroredMap::take_from_object(ebpf, "NODE_PORTS")?,
@@ -348,6 +464,21 @@ impl BpfMaps {
             evictions: NamedMap::take_from_object(ebpf, "EVICTIONS")?,
             dry_run_trace: NamedMap::take_from_object(dry_run_ebpf, "TRACE")?,
         })
+    }
+
+    /// Takes over the in-memory copies of `previous`, whose maps have the same contents.
+    pub(super) fn take_mirrors_from(&mut self, previous: Self) {
+        self.addresses.entries = previous.addresses.entries;
+        self.frontends.entries = previous.frontends.entries;
+        self.node_ports.entries = previous.node_ports.entries;
+        self.socket_lb_frontends.entries = previous.socket_lb_frontends.entries;
+        self.cluster_ips.entries = previous.cluster_ips.entries;
+        self.pod_veths.entries = previous.pod_veths.entries;
+        self.stateless_rev_nat.entries = previous.stateless_rev_nat.entries;
+        self.devices.entries = previous.devices.entries;
+        self.attached_vlans.entries = previous.attached_vlans.entries;
+        self.previous_owner_by_vip.entries = previous.previous_owner_by_vip.entries;
+        self.local_addr_by_tunnel_peer.entries = previous.local_addr_by_tunnel_peer.entries;
     }
 
     /// Reloads from the kernel every BPF hash map of which the agent keeps an in-memory copy.

@@ -2,13 +2,15 @@
 //! agent uses BPF.
 //!
 //! All objects are pinned below [`Options::pin_dir`] and outlive the process: maps in `v<ABI>/`,
-//! links in `links/` and XDP dispatchers in `v0/`. Opening the datapath reuses the existing pins, so
-//! a restart is an ordinary reconcile, and an upgrade replaces the programs behind live links.
+//! links in `links/` and XDP dispatchers in `v0/`; see also [`map_dirs`]. Opening the datapath reuses
+//! the existing pins, so a restart is an ordinary reconcile, and an upgrade replaces the programs
+//! behind live links.
 
 mod apply;
 mod attach;
 mod btf;
 mod caches;
+mod capacity;
 mod cgroup;
 mod claims;
 mod clients;
@@ -27,6 +29,8 @@ pub mod heap;
 mod host_flows;
 mod legacy_traffic;
 mod load;
+mod map_dirs;
+mod map_generation;
 mod mmap_array;
 mod named_map;
 mod next_hops;
@@ -38,6 +42,7 @@ mod preflight;
 mod read;
 mod replicas;
 mod reset_holds;
+mod resize;
 mod socket;
 mod steer;
 mod sweep;
@@ -56,12 +61,13 @@ use std::{
     time::Duration,
 };
 
-use lb_common::{ABI_VERSION, Backend, Flow, Protocol, Tuple};
+use lb_common::{Backend, Flow, Protocol, Tuple};
 use lb_model::format_error_chain;
 use nix::fcntl::{Flock, FlockArg};
 
 pub use self::{
     attach::{AttachMode, InterfaceAttachment},
+    capacity::MapGroup,
     cgroup::{find_cgroup2, has_third_party_connect_programs},
     claims::ArpResponderDeadline,
     diff::MapWriteCounts,
@@ -71,6 +77,7 @@ pub use self::{
     flow_maps::{FlowTables, StoredFlow},
     flow_usage::{FlowTableUsage, SnatPortPool},
     load::adapt_object_to_kernel,
+    map_dirs::maps_dir,
     offload::{StackBypassApprover, StackBypassMode},
     open::Datapath,
     preflight::{check_bpf_prerequisites, check_socket_lb_prerequisites},
@@ -97,9 +104,11 @@ pub const DEFAULT_DRAIN_WINDOW: Duration = Duration::from_secs(300);
 pub struct Options {
     /// Directory on a BPF file system in which maps and links are pinned.
     pub pin_dir: PathBuf,
-    /// Capacity of the flow tables, in flows. It applies only when the tables are created; existing
-    /// pinned tables keep their size.
+    /// The number of flows up to which the flow tables grow.
     pub max_flows: u32,
+    /// The maps that get their largest capacity without waiting for need. With
+    /// [`MapGroup::Flows`], flow tables that are larger than `max_flows` also shrink.
+    pub preallocated: BTreeSet<MapGroup>,
     /// The growth of a service's half-open flows within a tick from which SYNs must be
     /// retransmitted. 0 disables the SYN flood defence.
     pub half_open_limit: u32,
@@ -148,6 +157,7 @@ impl Default for Options {
         Self {
             pin_dir: DEFAULT_PIN_DIR.into(),
             max_flows: lb_common::config::DEFAULT_MAX_FLOWS as u32,
+            preallocated: [MapGroup::Flows].into(),
             half_open_limit: lb_common::config::DEFAULT_HALF_OPEN_LIMIT,
             flow_hash_seed: lb_common::config::DEFAULT_SEED,
             removed_backend_policy: RemovedBackendPolicy::Reset,
@@ -291,12 +301,8 @@ fn lock_pin_dir(pin_dir: &Path) -> Result<PinDirLock> {
     })
 }
 
-fn maps_dir(pin_dir: &Path) -> PathBuf {
-    pin_dir.join(format!("v{ABI_VERSION}"))
-}
-
 /// Returns whether `path` is a directory named `v<number>`, which holds the pinned maps of one ABI
-/// version, or the XDP dispatchers.
+/// version, the XDP dispatchers, or the other maps that [`map_dirs`] lists.
 fn is_maps_dir(path: &Path) -> bool {
     path.is_dir()
         && path

@@ -1,13 +1,18 @@
 //! Opens the datapath, either creating it or reusing the maps that a previous agent has pinned.
 
-use std::{collections::BTreeSet, fs, panic::resume_unwind, sync::Arc, thread};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    sync::Arc,
+};
 
-use aya::{Ebpf, programs::SchedClassifier};
+use aya::{Ebpf, programs::sk_lookup::SkLookupLink};
 use lb_model::format_error_chain;
 
 use super::{
     DatapathError, Options, PinDirLock, Result,
     apply::CachedMapState,
+    capacity::Capacities,
     create_private_dir,
     dispatcher::DISPATCHERS_DIR,
     flow_maps::{self, FlowTables},
@@ -15,16 +20,22 @@ use super::{
     is_maps_dir,
     legacy_traffic::LegacyTrafficMaps,
     load::{
-        BpfMaps, LINKS_DIR, TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, adapt_object_to_kernel,
-        check_pinned_maps, find_program, init_hash_secret, load_error, load_object,
-        load_xdp_program,
+        BpfMaps, LINKS_DIR, TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps,
+        final_pin_path, init_hash_secret, load_objects, load_programs,
     },
-    lock_pin_dir, maps_dir, remove_tree,
+    lock_pin_dir,
+    map_dirs::{self, maps_dir},
+    map_generation::MapGeneration,
+    remove_tree,
+    resize::ResizeState,
+    socket::SOCKET_PROGRAMS,
 };
 
 /// The loaded BPF programs and their maps.
 pub struct Datapath {
     pub(super) options: Options,
+    /// The compiled object, from which the programs are loaded again for maps of another size.
+    pub(super) object: &'static [u8],
     pub(super) ebpf: Ebpf,
     /// The dry-run copy of the XDP program, which shares the pinned maps.
     pub(super) dry_run_ebpf: Ebpf,
@@ -36,18 +47,25 @@ pub struct Datapath {
     pub(super) cached_map_state: CachedMapState,
     /// Interface indices of the veths to which this agent has attached its own programs.
     pub(super) veths_with_own_programs: BTreeSet<u32>,
+    /// Whether each interface that has this agent's TC programs is a layer 3 interface, by index.
+    pub(super) is_l3_by_interface: BTreeMap<u32, bool>,
+    /// The link of the `sk_lookup` program, which must outlast a replacement of `ebpf`.
+    pub(super) sk_lookup_link: Option<SkLookupLink>,
+    pub(super) capacities: Capacities,
+    pub(super) map_generation: MapGeneration,
+    pub(super) resize: ResizeState,
     _lock: PinDirLock,
 }
 
 impl Datapath {
     /// Loads the programs without attaching them. Maps pinned below `options.pin_dir` are reused,
-    /// and missing ones are created.
+    /// and missing ones are created. Reused maps keep their size until [`Self::resize_maps_if_needed`].
     ///
     /// `object` is the compiled BPF object, `lb_object::OBJECT`. Call
     /// [`super::check_bpf_prerequisites`] first.
-    pub fn open(object: &[u8], options: Options) -> Result<Self> {
-        let object = &adapt_object_to_kernel(object)?;
+    pub fn open(object: &'static [u8], options: Options) -> Result<Self> {
         let lock = lock_pin_dir(&options.pin_dir)?;
+        map_dirs::clean_up_after_previous_agent(&options.pin_dir, final_pin_path)?;
         let dir = maps_dir(&options.pin_dir);
         create_private_dir(&dir)?;
         create_private_dir(&options.pin_dir.join(LINKS_DIR))?;
@@ -59,29 +77,24 @@ impl Datapath {
             // Remove leftovers of a start that failed halfway, which may have a different size.
             flow_maps::unpin_flow_tables(&dir)?;
         }
-        let loaded = load_object(object, &options, &dir, false);
+        let capacities = Capacities::read_or_choose(&options)?;
+        let loaded = load_objects(object, &options, &capacities, &[]);
         if flow_tables_are_new && loaded.is_err() {
             // Otherwise the next start would reuse their size and need as much memory again.
             flow_maps::unpin_flow_tables(&dir)?;
         }
-        let mut ebpf = loaded?;
-        let mut dry_run_ebpf = load_object(object, &options, &dir, true)?;
-        // Verification takes most of the startup time, so load the programs on two threads.
-        thread::scope(|scope| {
-            let dry_run_loader =
-                scope.spawn(|| load_xdp_program(&mut dry_run_ebpf, true).map(drop));
-            let veth_programs = [TC_TO_POD, TC_FROM_POD].into_iter();
-            let veth_programs = veth_programs.filter(|_| options.serves_internal_clients);
-            for name in [TC_EGRESS, TC_INGRESS].into_iter().chain(veth_programs) {
-                let classifier: &mut SchedClassifier = find_program(&mut ebpf, name)?;
-                classifier.load().map_err(load_error(name))?;
-            }
-            // The program for generic XDP is loaded later, when an interface needs it.
-            load_xdp_program(&mut ebpf, true)?;
-            dry_run_loader
-                .join()
-                .unwrap_or_else(|panic| resume_unwind(panic))
-        })?;
+        let (mut ebpf, mut dry_run_ebpf) = loaded?;
+        if capacities.are_known_to_releases() {
+            map_dirs::move_to_full_capacity_abi(&options.pin_dir)?;
+        }
+        let dir = maps_dir(&options.pin_dir);
+        // The programs for generic XDP and layer 3 are loaded later, when an interface needs them.
+        let mut programs = vec![XDP, TC_INGRESS, TC_EGRESS];
+        if options.serves_internal_clients {
+            programs.extend([TC_FROM_POD, TC_TO_POD]);
+            programs.extend(SOCKET_PROGRAMS);
+        }
+        load_programs(&mut ebpf, &mut dry_run_ebpf, &programs)?;
         let mut maps = BpfMaps::take_from_objects(&mut ebpf, &mut dry_run_ebpf)?;
         let flow_tables = Arc::new(FlowTables::open(&options.pin_dir)?);
         init_hash_secret(&dir)?;
@@ -92,6 +105,7 @@ impl Datapath {
         };
         let mut datapath = Self {
             options,
+            object,
             ebpf,
             dry_run_ebpf,
             maps,
@@ -100,6 +114,11 @@ impl Datapath {
             host_connection_maps: HostConnectionMaps::open(&dir)?,
             cached_map_state: live,
             veths_with_own_programs: BTreeSet::new(),
+            is_l3_by_interface: BTreeMap::new(),
+            sk_lookup_link: None,
+            capacities,
+            map_generation: MapGeneration::default(),
+            resize: ResizeState::default(),
             _lock: lock,
         };
         datapath.prune_address_filter();
@@ -115,14 +134,24 @@ impl Datapath {
         self.options.serves_internal_clients
     }
 
+    /// Returns the ABI version under which the maps are pinned.
+    pub fn map_abi_version(&self) -> u32 {
+        map_dirs::pinned_abi_version(&self.options.pin_dir)
+    }
+
     /// Removes the pinned maps of other ABI versions. Call it once all links run this version's
     /// programs, so that nothing reads the old maps.
     pub fn remove_maps_of_other_abi_versions(&self) -> Result<()> {
-        let own = maps_dir(&self.options.pin_dir);
         let dir = &self.options.pin_dir;
+        let own = [
+            maps_dir(dir),
+            map_dirs::agent_maps_dir(dir),
+            map_dirs::staging_dir(dir),
+            dir.join(DISPATCHERS_DIR),
+        ];
         for entry in fs::read_dir(dir).map_err(DatapathError::from_io_error(dir))? {
             let path = entry.map_err(DatapathError::from_io_error(dir))?.path();
-            if path != own && !path.ends_with(DISPATCHERS_DIR) && is_maps_dir(&path) {
+            if !own.contains(&path) && is_maps_dir(&path) {
                 remove_tree(&path, &mut Vec::new())?;
                 tracing::info!("removed {}, maps of another version", path.display());
             }

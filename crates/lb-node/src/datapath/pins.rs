@@ -6,7 +6,10 @@ use aya::programs::{
     ProgramError,
     links::{FdLink, LinkError, PinnedLink},
 };
+use lb_model::format_error_chain;
 use nix::errno::Errno;
+
+use super::DatapathError;
 
 /// Precedes the interface index in the pin name of a clsact filter on a veth. It hides the pin from
 /// earlier releases, which would take the veth for an interface that leads to backends.
@@ -60,4 +63,11 @@ pub(super) fn find_errno(error: &(dyn Error + 'static)) -> Option<Errno> {
 /// Deletes the pin at the given path. The error message includes the path.
 pub(super) fn remove_pin(pin: &Path) -> Result<(), String> {
     fs::remove_file(pin).map_err(|error| format!("{}: {error}", pin.display()))
+}
+
+/// Returns a function that converts an error of aya into one that names the pin.
+pub(super) fn describe_pin_error<E: Error + 'static>(
+    pin: &Path,
+) -> impl FnOnce(E) -> DatapathError {
+    move |error| DatapathError::from_io_error(pin)(io::Error::other(format_error_chain(error)))
 }

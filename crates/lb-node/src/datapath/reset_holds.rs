@@ -1,32 +1,31 @@
 //! Holds back the TCP resets of VIPs that may be moving between nodes.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use aya::maps::{HashMap, MapData};
 use lb_common::{Addr, flow};
 
 use super::{
-    Datapath, Result, maps_dir,
+    Datapath, Result,
+    map_generation::MapGeneration,
+    maps_dir,
     named_map::NamedMap,
     read::{current_tick, duration_to_ticks},
 };
 
 /// Handle to the `RESET_HOLDS` map. It can be moved to another thread.
 pub struct ResetHolds {
-    last_tick_by_vip: NamedMap<HashMap<MapData, Addr, u32>>,
+    pin_dir: PathBuf,
+    map_generation: MapGeneration,
 }
 
 impl Datapath {
     /// Opens a handle with which the resets of VIPs are held back.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the pinned map cannot be opened.
-    pub fn open_reset_holds(&self) -> Result<ResetHolds> {
-        let dir = maps_dir(&self.options.pin_dir);
-        Ok(ResetHolds {
-            last_tick_by_vip: NamedMap::open_pinned(&dir, "RESET_HOLDS")?,
-        })
+    pub fn open_reset_holds(&self) -> ResetHolds {
+        ResetHolds {
+            pin_dir: self.options.pin_dir.clone(),
+            map_generation: self.map_generation.clone(),
+        }
     }
 }
 
@@ -39,8 +38,10 @@ impl ResetHolds {
     /// Fails if the map is full or the clock cannot be read.
     pub fn hold(&mut self, vips: impl IntoIterator<Item = Addr>, duration: Duration) -> Result<()> {
         let last_tick = current_tick()?.wrapping_add(duration_to_ticks(duration));
+        let _generation = self.map_generation.prevent_replacement();
+        let mut last_tick_by_vip = self.open_map()?;
         vips.into_iter()
-            .try_for_each(|vip| self.last_tick_by_vip.insert(vip, last_tick))
+            .try_for_each(|vip| last_tick_by_vip.insert(vip, last_tick))
     }
 
     /// Removes the holds that have ended.
@@ -50,11 +51,18 @@ impl ResetHolds {
     /// Fails if the map or the clock cannot be read.
     pub fn remove_expired(&mut self) -> Result<()> {
         let now = current_tick()?;
-        let holds: std::result::Result<Vec<_>, _> = self.last_tick_by_vip.map.iter().collect();
-        let holds = self.last_tick_by_vip.add_map_name_to_error(holds)?;
+        let _generation = self.map_generation.prevent_replacement();
+        let mut last_tick_by_vip = self.open_map()?;
+        let holds: std::result::Result<Vec<_>, _> = last_tick_by_vip.map.iter().collect();
+        let holds = last_tick_by_vip.add_map_name_to_error(holds)?;
         let mut expired = holds
             .iter()
             .filter(|(_, last)| flow::has_expired(*last, now));
-        expired.try_for_each(|(vip, _)| self.last_tick_by_vip.remove(vip))
+        expired.try_for_each(|(vip, _)| last_tick_by_vip.remove(vip))
+    }
+
+    /// Opens the map for one operation, because a resize may replace it between two.
+    fn open_map(&self) -> Result<NamedMap<HashMap<MapData, Addr, u32>>> {
+        NamedMap::open_pinned(&maps_dir(&self.pin_dir), "RESET_HOLDS")
     }
 }

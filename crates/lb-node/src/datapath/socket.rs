@@ -25,7 +25,7 @@ use super::{
 
 /// The socket programs, in attach order. Those that translate addresses back come first, because
 /// they do nothing until a destination has been translated.
-const SOCKET_PROGRAMS: [&str; 8] = [
+pub(super) const SOCKET_PROGRAMS: [&str; 8] = [
     "naru_getpeername4",
     "naru_getpeername6",
     "naru_recvmsg4",

@@ -20,11 +20,10 @@ use lb_model::format_error_chain;
 
 use super::{
     Datapath, DatapathError, Result,
-    load::{find_program, load_error},
+    load::{STEER, find_program, load_error},
     named_map::NamedMap,
 };
 
-const PROGRAM: &str = "naru_steer";
 const NAMESPACE: &str = "/proc/thread-self/ns/net";
 
 /// Opens TCP listeners that receive a port's connections through an `sk_lookup` program, so that
@@ -38,9 +37,10 @@ impl Datapath {
     pub fn attach_sk_lookup_program(&mut self) -> Result<SkLookupListeners> {
         let path = Path::new(NAMESPACE);
         let namespace = File::open(path).map_err(DatapathError::from_io_error(path))?;
-        let steer: &mut SkLookup = find_program(&mut self.ebpf, PROGRAM)?;
-        steer.load().map_err(load_error(PROGRAM))?;
-        steer.attach(&namespace).map_err(load_error(PROGRAM))?;
+        let steer: &mut SkLookup = find_program(&mut self.ebpf, STEER)?;
+        steer.load().map_err(load_error(STEER))?;
+        let link = steer.attach(&namespace).and_then(|id| steer.take_link(id));
+        self.sk_lookup_link = Some(link.map_err(load_error(STEER))?);
         let listeners = NamedMap::take_from_object(&mut self.ebpf, "LISTENERS")?;
         Ok(SkLookupListeners(Arc::new(Mutex::new(listeners))))
     }

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -22,6 +23,7 @@ use super::{
     drain_window::slot_range,
     flow_maps::{FlowTables, LockedFlowTableEntry, StoredFlow},
     host_flows::HostConnectionMaps,
+    map_generation::MapGeneration,
     maps_dir,
     mmap_array::MmapArray,
     named_map::NamedMap,
@@ -47,6 +49,10 @@ pub struct FlowGcResult {
 /// Garbage collector for the flow tables. It has its own map handles so that it can run on another
 /// thread, because walking millions of entries takes about a second.
 pub struct FlowGarbageCollector {
+    pin_dir: PathBuf,
+    map_generation: MapGeneration,
+    /// The generation of the maps to which the handles refer.
+    opened_generation: u64,
     flow_tables: Arc<FlowTables>,
     /// The table entries that were locked at the previous sweep.
     entries_locked_at_last_pass: BTreeSet<LockedFlowTableEntry>,
@@ -69,6 +75,9 @@ impl Datapath {
     pub fn create_flow_garbage_collector(&self) -> Result<FlowGarbageCollector> {
         let dir = &maps_dir(&self.options.pin_dir);
         Ok(FlowGarbageCollector {
+            pin_dir: self.options.pin_dir.clone(),
+            map_generation: self.map_generation.clone(),
+            opened_generation: *self.map_generation.prevent_replacement(),
             flow_tables: self.flow_tables.clone(),
             entries_locked_at_last_pass: BTreeSet::new(),
             direct_to_pod_connections: NamedMap::open_pinned(dir, "DIRECT")?,
@@ -91,6 +100,12 @@ impl FlowGarbageCollector {
     /// Runs one garbage collection pass. It removes expired flows, redundant flow entries, orphaned
     /// reply entries and expired host and pod IP connections, and then rebuilds the reply filter.
     pub fn sweep(&mut self) -> Result<FlowGcResult> {
+        let map_generation = self.map_generation.clone();
+        let generation = map_generation.prevent_replacement();
+        if *generation != self.opened_generation {
+            self.reopen_growing_maps()?;
+            self.opened_generation = *generation;
+        }
         let now = current_tick()?;
         let mut result = FlowGcResult::default();
         result.drained_slots.slot_update_count_at_scan =
@@ -134,6 +149,19 @@ impl FlowGarbageCollector {
             .remove_expired(now, |frontend| frontends.contains_key(frontend))?;
         self.rebuild_tracked_reply_bloom_filter();
         Ok(result)
+    }
+
+    fn reopen_growing_maps(&mut self) -> Result<()> {
+        let dir = &maps_dir(&self.pin_dir);
+        self.flow_tables = Arc::new(FlowTables::open(&self.pin_dir)?);
+        self.entries_locked_at_last_pass.clear();
+        self.direct_to_pod_connections = NamedMap::open_pinned(dir, "DIRECT")?;
+        self.host_connection_maps = HostConnectionMaps::open(dir)?;
+        self.frontends = NamedMap::open_pinned(dir, "FRONTENDS")?;
+        self.backends = NamedMap::open_pinned(dir, "BACKENDS")?;
+        self.previous_owner_by_vip = NamedMap::open_pinned(dir, "FORMERS")?;
+        self.backend_lookup_slots = MmapArray::open_pinned(dir, "SLOTS")?;
+        Ok(())
     }
 
     /// Removes expired connections to backends' own IP addresses. They accumulate, because every

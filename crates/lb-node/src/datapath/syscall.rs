@@ -101,6 +101,16 @@ pub(super) fn pin_object(object: BorrowedFd<'_>, pin: &Path) -> io::Result<()> {
     unsafe { call_bpf(bpf_cmd::BPF_OBJ_PIN, &mut attr) }.map(drop)
 }
 
+/// Replaces the program behind an XDP, TCX or cgroup link. Each packet runs either the previous
+/// program or this one.
+pub(super) fn update_link(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
+    let mut attr = create_zeroed_attr();
+    attr.link_update.link_fd = link.as_raw_fd() as u32;
+    attr.link_update.__bindgen_anon_1.new_prog_fd = program.as_raw_fd() as u32;
+    // SAFETY: the attribute holds no pointer.
+    unsafe { call_bpf(bpf_cmd::BPF_LINK_UPDATE, &mut attr) }.map(drop)
+}
+
 /// Runs `BPF_PROG_QUERY` for the TCX ingress hook of an interface, without asking for any result.
 pub(super) fn query_tcx_ingress(ifindex: u32) -> io::Result<()> {
     let mut attr = create_zeroed_attr();
@@ -110,7 +120,7 @@ pub(super) fn query_tcx_ingress(ifindex: u32) -> io::Result<()> {
     unsafe { call_bpf(bpf_cmd::BPF_PROG_QUERY, &mut attr) }.map(drop)
 }
 
-fn create_zeroed_attr() -> bpf_attr {
+pub(super) fn create_zeroed_attr() -> bpf_attr {
     // SAFETY: the union consists of integers.
     unsafe { std::mem::zeroed() }
 }
@@ -120,7 +130,7 @@ fn create_zeroed_attr() -> bpf_attr {
 /// # Safety
 ///
 /// All pointers in the member of `attr` that `command` uses must be valid.
-unsafe fn call_bpf(command: bpf_cmd, attr: &mut bpf_attr) -> io::Result<libc::c_int> {
+pub(super) unsafe fn call_bpf(command: bpf_cmd, attr: &mut bpf_attr) -> io::Result<libc::c_int> {
     let (command, attr) = (command as libc::c_int, &raw mut *attr);
     // SAFETY: the caller guarantees that `attr` is valid for `command`.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, attr, size_of::<bpf_attr>()) };

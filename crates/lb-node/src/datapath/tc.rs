@@ -67,6 +67,7 @@ impl Datapath {
         is_l3: bool,
     ) -> Result<TcMechanism> {
         let kind = self.options.tc_attach_mode.resolve_for_kernel();
+        self.is_l3_by_interface.insert(ifindex, is_l3);
         for (name, l3_name, direction) in [
             (TC_EGRESS, TC_EGRESS_L3, TcAttachType::Egress),
             (TC_INGRESS, TC_INGRESS_L3, TcAttachType::Ingress),

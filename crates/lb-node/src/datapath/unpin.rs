@@ -124,7 +124,8 @@ fn query_program_ids(target: u32, attach_type: u32, query_flags: u32) -> io::Res
     Ok(ids)
 }
 
-fn open_pinned_object(pin: &Path) -> io::Result<OwnedFd> {
+/// Opens the program, map or link that is pinned at `pin`.
+pub(super) fn open_pinned_object(pin: &Path) -> io::Result<OwnedFd> {
     let path = CString::new(pin.as_os_str().as_bytes())?;
     let attr = ObjGetAttr {
         pathname: path.as_ptr() as u64,

@@ -27,7 +27,7 @@ const LOSS_WARNING_PERIOD: Duration = Duration::from_secs(300);
 /// The state of a TCP connection whose eviction the operator must know of.
 const ESTABLISHED: &str = "established";
 /// The remedy for a full flow table.
-const TABLE_REMEDY: &str = "raise --max-flows, which takes effect after `naru detach` or a reboot";
+const TABLE_REMEDY: &str = "restart the agent with a higher --max-flows";
 /// The remedy for exhausted SNAT ports.
 const PORTS_REMEDY: &str = "add backends, widen --snat-ports, or use mode dsr";
 
@@ -49,6 +49,7 @@ pub(crate) struct FlowTableMonitor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Condition {
     ScanFailed,
+    ResizeFailed,
     TableNearlyFull,
     NewFlowsDropped,
     ConnectionsEvicted,
@@ -118,7 +119,7 @@ impl FlowTableMonitor {
         let flood_drops = datapath.packets_with_verdict(Verdict::SynFlood)?;
         let flood_drops = self.flood_drops.update(flood_drops, now);
         let status = self.status.insert(FlowTableStatus {
-            max_flows: usage.max_flows,
+            max_flows: usage.max_flows.max(datapath.max_flows()),
             entries: usage.entries,
             established: usage.established,
             evicted_by_state: evictions
@@ -129,6 +130,9 @@ impl FlowTableMonitor {
         });
 
         let mut warnings = BTreeMap::new();
+        if let Some(message) = datapath.last_resize_failure() {
+            warnings.insert(Condition::ResizeFailed, message.to_owned());
+        }
         let (established, max_flows) = (status.established, status.max_flows);
         if is_nearly_full(established, max_flows) {
             let message = format!(

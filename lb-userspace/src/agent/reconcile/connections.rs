@@ -31,7 +31,7 @@ impl AgentState {
         if !self.gossip.is_standalone() && !self.gossip.known_peers.is_empty() {
             let vips = self.announceable_vips().into_iter().map(Addr::from);
             self.datapath
-                .open_reset_holds()?
+                .open_reset_holds()
                 .hold(vips, RESET_HOLD_PERIOD)?;
         }
         Ok(())

@@ -114,6 +114,8 @@ impl InboundReplicas {
                  would break in a failover; raise --max-flows"
             );
         }
+        self.importer
+            .reserve_room_for_replicas(self.store.count_replicas());
         let replicas = updates.iter().filter_map(|(_, replica)| *replica);
         self.import_replicas(
             peer,
@@ -146,9 +148,13 @@ impl InboundReplicas {
             .hold(vips.iter().copied(), RESET_HOLD_PERIOD)
     }
 
-    /// Drops the replicas of peers that have stopped sending, and the holds that have ended.
+    /// Drops the replicas of peers that have stopped sending, the holds that have ended, and the
+    /// handles of replaced maps.
     pub(super) fn remove_expired(&mut self) -> Result<(), DatapathError> {
         self.store.remove_silent_peers(Instant::now());
+        self.importer
+            .reserve_room_for_replicas(self.store.count_replicas());
+        self.importer.reopen_replaced_maps()?;
         self.reset_holds.remove_expired()
     }
 }

@@ -59,7 +59,7 @@ impl ReplicaStore {
         now: Instant,
         new_epoch: u64,
     ) -> Receipt {
-        let mut count: usize = self.peers.values().map(|peer| peer.by_index.len()).sum();
+        let mut count = self.count_replicas();
         let peer = self.peers.entry(peer.to_owned()).or_insert(PeerReplicas {
             epoch: new_epoch,
             heard_at: now,
@@ -94,6 +94,11 @@ impl ReplicaStore {
             epoch: peer.epoch,
             has_overflowed,
         }
+    }
+
+    /// Returns the number of replicas of all peers together.
+    pub(super) fn count_replicas(&self) -> usize {
+        self.peers.values().map(|peer| peer.by_index.len()).sum()
     }
 
     /// Returns the names of the peers that have sent replicas.

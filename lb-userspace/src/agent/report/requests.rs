@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use anyhow::Context;
-use lb_common::{ABI_VERSION, Addr, BackendId, Port, Protocol, Verdict, path_probe};
+use lb_common::{Addr, BackendId, Port, Protocol, Verdict, path_probe};
 use lb_model::{Endpoint, EndpointCondition, ServiceName};
 use lb_node::{
     announce::AnnounceState,
@@ -64,7 +64,7 @@ impl AgentState {
             pid: std::process::id(),
             uptime_secs: self.gossip.agent_started_at.elapsed().as_secs(),
             node_name: self.options.node_name.clone(),
-            map_abi_version: ABI_VERSION,
+            map_abi_version: self.datapath.map_abi_version(),
             bpf_pin_dir: self.options.datapath.pin_dir.clone(),
             attached_interfaces: self.links.bpf_attachments.values().cloned().collect(),
             pod_interface_bypass_errors: self

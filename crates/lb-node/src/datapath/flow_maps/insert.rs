@@ -8,7 +8,7 @@ use lb_common::{
 use super::{BucketTable, FLOW_TUPLES_WORDS, FlowTables, StoredFlow, WORD0, WORD1};
 
 /// A flow that is about to be inserted.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::datapath) struct NewFlow {
     /// The tuple as sent by the client.
     pub(in crate::datapath) tuple: Tuple,
@@ -29,8 +29,9 @@ impl FlowTables {
     }
 
     /// Inserts a flow into a free entry, or in place of a flow that has expired at tick `now`.
-    /// Returns false if there is no such entry, or if another flow has one of the same tuples.
-    pub(in crate::datapath) fn insert(&self, new: &NewFlow, now: u32) -> bool {
+    /// Returns its index, or `None` if there is no such entry or another flow has one of the same
+    /// tuples.
+    pub(in crate::datapath) fn insert(&self, new: &NewFlow, now: u32) -> Option<u32> {
         let key = self.flows.hash_tuple(&new.tuple, self.hash_secret.get(0));
         let lock_expired_entry = || {
             let flows = candidate_indices(key).filter_map(|index| self.read_flow(index));
@@ -38,15 +39,19 @@ impl FlowTables {
             expired.find(|stored| self.remove(stored))?;
             self.flows.lock_free_entry(key)
         };
-        let Some(index) = self.flows.lock_free_entry(key).or_else(lock_expired_entry) else {
-            return false;
-        };
+        if self.flows.indices_with_fingerprint(key).next().is_some() {
+            return None;
+        }
+        let index = self
+            .flows
+            .lock_free_entry(key)
+            .or_else(lock_expired_entry)?;
         self.remove_reply_entry(self.read_service_and_reply_index(index)[1], index);
         self.write_tuples(index, new, FlowTuples::NO_INDEX);
         if new.translated.protocol != 0 {
             let Some(reply_index) = self.insert_reply_entry(index, key, new, now) else {
                 self.flows.free_entry(index);
-                return false;
+                return None;
             };
             self.write_tuples(index, new, reply_index);
         }
@@ -55,11 +60,10 @@ impl FlowTables {
         // If a packet creates the same flow at once, at least one writer sees the other's entry.
         if self.flows.indices_with_fingerprint(key).count() > 1 {
             // The removal fails only if a packet has just changed the entry, which is then in use.
-            return !self
-                .read_flow(index)
-                .is_some_and(|stored| self.remove(&stored));
+            let own = self.read_flow(index);
+            return (!own.is_some_and(|stored| self.remove(&stored))).then_some(index);
         }
-        true
+        Some(index)
     }
 
     fn write_tuples(&self, index: u32, new: &NewFlow, reply_index: u32) {

@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    iter,
+    path::PathBuf,
     sync::Arc,
 };
 
@@ -21,11 +21,16 @@ use lb_common::{
 
 use super::types::{AffinityReplica, FlowReplica, FlowRoute, Replica, ServiceSnapshot};
 use crate::datapath::{
-    Datapath, FlowTables, Result, maps_dir, named_map::NamedMap, read::current_tick,
+    Datapath, FlowTables, Result, flow_maps::set_bits, map_generation::MapGeneration, maps_dir,
+    named_map::NamedMap, read::current_tick,
 };
 
 /// Reads replicas from the maps. It has its own map handles, so that it can run on another thread.
 pub struct ReplicaExporter {
+    pin_dir: PathBuf,
+    map_generation: MapGeneration,
+    /// The generation of the maps to which the handles refer.
+    opened_generation: u64,
     flow_tables: Arc<FlowTables>,
     backends: NamedMap<Array<MapData, Backend>>,
     affinity_map: NamedMap<maps::HashMap<MapData, ServiceClient, SessionAffinityEntry>>,
@@ -36,7 +41,7 @@ pub struct ReplicaExporter {
     /// Whether the services have changed since `affinity_frontends` was computed.
     affinity_frontends_are_stale: bool,
     /// The [`FlowVersion`] of each entry of the flow table at the last scan, or 0 if it is not
-    /// exported.
+    /// exported. It is as long as the table can get, so that the indices of the affinities stay.
     flow_versions: Vec<u64>,
     /// One bit for each element of `flow_versions` that is not 0.
     exported_flows: Vec<u64>,
@@ -115,8 +120,11 @@ impl Datapath {
     /// Fails if a pinned map cannot be opened.
     pub fn create_replica_exporter(&self) -> Result<ReplicaExporter> {
         let dir = &maps_dir(&self.options.pin_dir);
-        let capacity = self.flow_tables.capacity() as usize;
+        let capacity = self.largest_flow_entry_count() as usize;
         Ok(ReplicaExporter {
+            pin_dir: self.options.pin_dir.clone(),
+            map_generation: self.map_generation.clone(),
+            opened_generation: *self.map_generation.prevent_replacement(),
             flow_tables: self.flow_tables(),
             backends: NamedMap::open_pinned(dir, "BACKENDS")?,
             affinity_map: NamedMap::open_pinned(dir, "AFFINITY")?,
@@ -172,6 +180,7 @@ impl ReplicaExporter {
     /// Fails if the clock or the session affinities cannot be read. The next scan then reports the
     /// changes.
     pub fn scan(&mut self, includes_handshakes: bool) -> Result<Vec<u32>> {
+        self.reopen_replaced_maps()?;
         self.now = current_tick()?;
         let mut changed = self.scan_affinities()?;
         for (chunk, exported) in self.exported_flows.iter_mut().enumerate() {
@@ -203,6 +212,24 @@ impl ReplicaExporter {
             }
         }
         Ok(changed)
+    }
+
+    /// Follows a resize, which frees the old maps. The flows then have other indices, which the next
+    /// scan reports as changes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a pinned map cannot be opened.
+    pub fn reopen_replaced_maps(&mut self) -> Result<()> {
+        let generation = self.map_generation.prevent_replacement();
+        if *generation != self.opened_generation {
+            let dir = &maps_dir(&self.pin_dir);
+            self.flow_tables = Arc::new(FlowTables::open(&self.pin_dir)?);
+            self.backends = NamedMap::open_pinned(dir, "BACKENDS")?;
+            self.affinity_map = NamedMap::open_pinned(dir, "AFFINITY")?;
+            self.opened_generation = *generation;
+        }
+        Ok(())
     }
 
     fn scan_affinities(&mut self) -> Result<Vec<u32>> {
@@ -330,13 +357,4 @@ fn find_affinity_frontends(services: &ServiceSnapshot) -> BTreeMap<u32, Frontend
     with_affinity
         .map(|(frontend, value)| (value.service_index(), *frontend))
         .collect()
-}
-
-/// Returns the positions of the bits that are set in `mask`, lowest first.
-fn set_bits(mut mask: u64) -> impl Iterator<Item = u32> {
-    iter::from_fn(move || {
-        let bit = (mask != 0).then(|| mask.trailing_zeros())?;
-        mask &= mask - 1;
-        Some(bit)
-    })
 }

@@ -5,9 +5,10 @@
 
 use std::{
     collections::BTreeSet,
+    path::PathBuf,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
 };
 
@@ -20,8 +21,8 @@ use lb_common::{
 use super::types::{AffinityReplica, FlowReplica, FlowRoute, Replica, ServiceSnapshot};
 use crate::datapath::{
     Datapath, FlowTables, Result, StoredFlow, caches::snat_cache_offset_and_words,
-    drain_window::slot_range, flow_maps::NewFlow, maps_dir, mmap_array::MmapArray,
-    named_map::NamedMap, read::current_tick,
+    drain_window::slot_range, flow_maps::NewFlow, map_generation::MapGeneration, maps_dir,
+    mmap_array::MmapArray, named_map::NamedMap, read::current_tick,
 };
 
 /// Number of attempts to insert a flow while packets change the same entries.
@@ -29,6 +30,13 @@ const INSERT_ATTEMPTS: usize = 3;
 
 /// Writes replicas into the maps. It has its own map handles, so that it can run on another thread.
 pub struct ReplicaImporter {
+    pin_dir: PathBuf,
+    map_generation: MapGeneration,
+    /// The generation of the maps to which the handles refer.
+    opened_generation: u64,
+    /// The number of entries that the flow table can grow to.
+    largest_flow_entry_count: u32,
+    stored_replica_count: Arc<AtomicUsize>,
     flow_tables: Arc<FlowTables>,
     affinity_map: NamedMap<HashMap<MapData, ServiceClient, SessionAffinityEntry>>,
     slots: MmapArray,
@@ -51,6 +59,11 @@ impl Datapath {
     pub fn create_replica_importer(&self) -> Result<ReplicaImporter> {
         let dir = &maps_dir(&self.options.pin_dir);
         Ok(ReplicaImporter {
+            pin_dir: self.options.pin_dir.clone(),
+            map_generation: self.map_generation.clone(),
+            opened_generation: *self.map_generation.prevent_replacement(),
+            largest_flow_entry_count: self.largest_flow_entry_count(),
+            stored_replica_count: Arc::clone(&self.resize.stored_replica_count),
             flow_tables: self.flow_tables(),
             affinity_map: NamedMap::open_pinned(dir, "AFFINITY")?,
             slots: MmapArray::open_pinned(dir, "SLOTS")?,
@@ -78,9 +91,14 @@ impl ReplicaImporter {
         self.former_node_addresses.retain(|addr| Some(*addr) != new);
     }
 
-    /// Returns the number of flows and session affinities that the maps can hold.
+    /// Returns the number of flows and session affinities that the maps can grow to hold.
     pub fn capacity(&self) -> usize {
-        self.flow_tables.capacity() as usize + lb_common::config::MAX_AFFINITY_CLIENTS
+        self.largest_flow_entry_count as usize + lb_common::config::MAX_AFFINITY_CLIENTS
+    }
+
+    /// Records how many replicas a failover may import, so that the maps grow before it happens.
+    pub fn reserve_room_for_replicas(&self, count: usize) {
+        self.stored_replica_count.store(count, Ordering::Relaxed);
     }
 
     /// Writes a replica into the maps, unless this node has a better entry or has no room. `origin`
@@ -91,6 +109,9 @@ impl ReplicaImporter {
     ///
     /// Fails if the clock cannot be read or a session affinity cannot be written.
     pub fn import(&mut self, replica: &Replica, origin: Option<Addr>) -> Result<bool> {
+        let map_generation = self.map_generation.clone();
+        let generation = map_generation.prevent_replacement();
+        self.open_maps_of_generation(*generation)?;
         let now = current_tick()?;
         match replica {
             Replica::Flow(flow) => {
@@ -99,6 +120,28 @@ impl ReplicaImporter {
             }
             Replica::Affinity(affinity) => self.import_affinity(affinity, now),
         }
+    }
+
+    /// Follows a resize, which frees the old maps.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a pinned map cannot be opened.
+    pub fn reopen_replaced_maps(&mut self) -> Result<()> {
+        let map_generation = self.map_generation.clone();
+        let generation = map_generation.prevent_replacement();
+        self.open_maps_of_generation(*generation)
+    }
+
+    fn open_maps_of_generation(&mut self, generation: u64) -> Result<()> {
+        if generation != self.opened_generation {
+            let dir = &maps_dir(&self.pin_dir);
+            self.flow_tables = Arc::new(FlowTables::open(&self.pin_dir)?);
+            self.affinity_map = NamedMap::open_pinned(dir, "AFFINITY")?;
+            self.slots = MmapArray::open_pinned(dir, "SLOTS")?;
+            self.opened_generation = generation;
+        }
+        Ok(())
     }
 
     /// Returns the entry with which this node continues the flow, or `None` if it needs none or
@@ -213,7 +256,7 @@ impl ReplicaImporter {
             if let Some(reply) = &reply {
                 self.mark_reply_as_tracked(reply);
             }
-            if existing.all(|stored| tables.remove(stored)) && tables.insert(new, now) {
+            if existing.all(|stored| tables.remove(stored)) && tables.insert(new, now).is_some() {
                 self.force_flow_lookup(new);
                 return true;
             }

@@ -1,0 +1,138 @@
+//! Decides which maps need another size.
+
+use std::{collections::BTreeSet, sync::atomic::Ordering};
+
+use lb_common::{
+    config::MAX_SERVICES,
+    flow_table::{WAYS, flow_bucket_count, max_flows_of_buckets},
+    stats::CounterId,
+};
+
+use super::raw_map::RawMap;
+use crate::{
+    compile::image::MapImage,
+    datapath::{
+        Datapath, Result,
+        capacity::{MapGroup, SLOTS},
+        maps_dir,
+        read::current_tick,
+    },
+};
+
+/// The maps that packets fill grow when one in this many entries is in use. The rest takes the new
+/// connections that arrive until the larger maps are ready.
+const TRAFFIC_HEADROOM: usize = 4;
+/// The LRU maps of [`MapGroup::Connections`].
+const LRU_MAPS: [&str; 3] = ["HOST_FLOWS", "DIRECT", "AFFINITY"];
+
+impl Datapath {
+    /// Returns the number of flows for which the flow table is sized once it has grown.
+    pub fn max_flows(&self) -> u32 {
+        max_flows_of_buckets(flow_bucket_count(self.options.max_flows))
+    }
+
+    /// Returns a number of entries that the flow table does not exceed under this agent.
+    pub(in crate::datapath) fn largest_flow_entry_count(&self) -> u32 {
+        let limit = flow_bucket_count(self.options.max_flows) * WAYS;
+        limit.max(self.flow_tables.capacity())
+    }
+
+    /// Lets the maps grow now if they cannot hold the current contents and `image` together. Has
+    /// them grow in the background if they will be three quarters full.
+    pub(in crate::datapath) fn make_room_for_image(&mut self, image: &MapImage) -> Result<()> {
+        let mut services = image.lookup_table_by_service.range(..MAX_SERVICES as u32);
+        let last_service = services.next_back().map_or(0, |(index, _)| *index);
+        let last_backend = image.backends.get_max().map_or(0, |(index, _)| *index);
+        let last_table = image.lookup_slots_by_table_offset.get_max();
+        let last_counter = CounterId::of_service(last_service).0 as usize;
+        let maps = &self.maps;
+        let internal = maps.socket_lb_frontends.entries.len() + image.socket_lb_frontends.len();
+        let primaries = maps.stateless_rev_nat.entries.len() + image.stateless_rev_nat.len();
+        // The other maps of the group have an entry for some of the keys of one of these.
+        self.make_room(&[
+            (
+                "ADDRESSES",
+                maps.addresses.entries.len() + image.addresses.len(),
+            ),
+            (
+                "FRONTENDS",
+                maps.frontends.entries.len() + image.frontends.len(),
+            ),
+            ("INTERNAL", internal),
+            ("PRIMARIES", primaries),
+            ("BACKENDS", last_backend as usize + 1),
+            ("TRAFFIC", last_counter + 1),
+            (
+                SLOTS,
+                last_table.map_or(0, |(offset, slots)| *offset as usize + slots.len()),
+            ),
+        ])
+    }
+
+    /// Lets the maps grow now if one has fewer entries than `demands` gives for its name. Has them
+    /// grow in the background if it will be three quarters full.
+    pub(in crate::datapath) fn make_room(&mut self, demands: &[(&str, usize)]) -> Result<()> {
+        let mut too_small = BTreeSet::new();
+        for &(name, demand) in demands {
+            let group = MapGroup::of_map(name);
+            let group = group.filter(|group| !self.capacities.is_full_size(*group));
+            let capacity = self.capacities.get(name) as usize;
+            too_small.extend(group.filter(|_| demand > capacity));
+            let is_nearly_full = demand > capacity / 4 * 3;
+            self.options
+                .preallocated
+                .extend(group.filter(|_| is_nearly_full));
+        }
+        self.grow_maps_now(too_small)
+    }
+
+    /// Returns the groups that are to be resized to their limits.
+    pub(super) fn find_groups_to_resize(&self) -> Result<BTreeSet<MapGroup>> {
+        let mut groups = self.options.preallocated.clone();
+        groups.retain(|group| !self.capacities.is_full_size(*group));
+        let replicas = self.resize.stored_replica_count.load(Ordering::Relaxed);
+        if self.needs_other_flow_table(replicas)? {
+            groups.insert(MapGroup::Flows);
+        }
+        if !self.capacities.is_full_size(MapGroup::Connections)
+            && self.are_lru_maps_filling_up(replicas)?
+        {
+            groups.insert(MapGroup::Connections);
+        }
+        Ok(groups)
+    }
+
+    fn needs_other_flow_table(&self, replicas: usize) -> Result<bool> {
+        let buckets = self.capacities.flow_buckets();
+        let limit = flow_bucket_count(self.options.max_flows);
+        let is_preallocated = self.options.preallocated.contains(&MapGroup::Flows);
+        if buckets == limit || buckets > limit && !is_preallocated {
+            return Ok(false);
+        }
+        let flows = self.flow_tables.estimate_flow_count(current_tick()?) as usize;
+        Ok(match buckets < limit {
+            true => {
+                let size = max_flows_of_buckets(buckets) as usize;
+                is_preallocated || flows + replicas > size / TRAFFIC_HEADROOM
+            }
+            false => flows <= self.options.max_flows as usize,
+        })
+    }
+
+    fn are_lru_maps_filling_up(&self, replicas: usize) -> Result<bool> {
+        let dir = maps_dir(&self.options.pin_dir);
+        for name in LRU_MAPS {
+            let map = RawMap::open(name, &dir.join(name))?;
+            if !map
+                .read_entries(map.capacity / TRAFFIC_HEADROOM)?
+                .is_complete
+            {
+                return Ok(true);
+            }
+        }
+        // Any replica may be a session affinity.
+        let mut tables = self.cached_map_state.lookup_table_by_index.values();
+        Ok(replicas > self.capacities.get("AFFINITY") as usize / 2
+            && tables.any(|table| table.has_affinity()))
+    }
+}

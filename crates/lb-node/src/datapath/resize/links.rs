@@ -1,0 +1,108 @@
+//! Switches every pinned link to the programs of another loaded object.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    os::fd::AsFd,
+    path::{Path, PathBuf},
+};
+
+use aya::{Ebpf, programs::Program};
+use nix::{errno::Errno, net::if_::if_indextoname};
+
+use crate::datapath::{
+    DatapathError, Result,
+    attach::{GENERIC_XDP_LINK, NATIVE_XDP_LINK},
+    clsact::{self, FILTER_PIN_SUFFIX},
+    dispatcher::DispatcherPins,
+    load::{
+        LINKS_DIR, TC_EGRESS, TC_EGRESS_L3, TC_INGRESS, TC_INGRESS_L3, XDP, XDP_GENERIC,
+        find_program, load_error, load_program,
+    },
+    map_dirs::list_pins,
+    pins::parse_interface_pin,
+    syscall, unpin,
+};
+
+/// A pinned link or clsact filter, and the name of the program that it runs.
+pub(super) struct AttachedProgram {
+    pin: PathBuf,
+    program: String,
+}
+
+/// Lists the links below `pin_dir` whose program `ebpf` has, and loads those programs.
+/// `is_l3_by_interface` may lack the interfaces that still have the programs of an earlier agent.
+pub(super) fn list_links_and_load_programs(
+    pin_dir: &Path,
+    is_l3_by_interface: &BTreeMap<u32, bool>,
+    ebpf: &mut Ebpf,
+) -> Result<Vec<AttachedProgram>> {
+    let dir = pin_dir.join(LINKS_DIR);
+    let is_l3 = |ifindex: u32| {
+        let has_link = |kind| dir.join(format!("{kind}@{ifindex}")).exists();
+        let known = is_l3_by_interface.get(&ifindex).copied();
+        known.unwrap_or_else(|| !has_link(NATIVE_XDP_LINK) && !has_link(GENERIC_XDP_LINK))
+    };
+    let mut links = Vec::new();
+    for name in list_pins(&dir)? {
+        let pin = dir.join(&name);
+        let program = match parse_interface_pin(&pin) {
+            None => &name,
+            Some((kind, ifindex)) => match kind.trim_end_matches(FILTER_PIN_SUFFIX) {
+                NATIVE_XDP_LINK => XDP,
+                GENERIC_XDP_LINK => XDP_GENERIC,
+                TC_EGRESS if is_l3(ifindex) => TC_EGRESS_L3,
+                TC_INGRESS if is_l3(ifindex) => TC_INGRESS_L3,
+                program => program,
+            },
+        };
+        if let Some(found) = ebpf.program_mut(program) {
+            load_program(program, found)?;
+            let program = program.to_owned();
+            links.push(AttachedProgram { pin, program });
+        }
+    }
+    Ok(links)
+}
+
+/// Switches all `links` to the programs of `ebpf`, and returns the first failure.
+pub(super) fn switch_links(
+    pin_dir: &Path,
+    links: &[AttachedProgram],
+    ebpf: &mut Ebpf,
+) -> Result<()> {
+    let results = links.iter().map(|link| link.switch_to(pin_dir, ebpf));
+    let results: Vec<Result<()>> = results.collect();
+    results.into_iter().collect()
+}
+
+impl AttachedProgram {
+    /// Replaces the program. It is not an error if the interface or cgroup is gone.
+    fn switch_to(&self, pin_dir: &Path, ebpf: &mut Ebpf) -> Result<()> {
+        let Self { pin, program } = self;
+        if let Some((ifindex, direction)) = clsact::parse_filter_pin(pin) {
+            let classifier = find_program(ebpf, program)?;
+            // nix returns an empty name instead of an error for an index that does not exist.
+            let find_name = || if_indextoname(ifindex).unwrap_or_default();
+            let name = find_name();
+            return match clsact::attach_filter(classifier, &name.to_string_lossy(), direction, pin)
+            {
+                Err(reason) if !find_name().is_empty() => {
+                    Err(DatapathError::from_io_error(pin)(io::Error::other(reason)))
+                }
+                _ => Ok(()),
+            };
+        }
+        let loaded: &mut Program = find_program(ebpf, program)?;
+        let fd = loaded.fd().map_err(load_error(program))?;
+        if let Some((NATIVE_XDP_LINK, ifindex)) = parse_interface_pin(pin) {
+            let dispatcher = DispatcherPins::for_interface(pin_dir, ifindex);
+            return dispatcher.replace_program(fd).map(drop);
+        }
+        let link = unpin::open_pinned_object(pin);
+        match link.and_then(|link| syscall::update_link(link.as_fd(), fd.as_fd())) {
+            Err(error) if error.raw_os_error() == Some(Errno::ENOLINK as i32) => Ok(()),
+            updated => updated.map_err(DatapathError::from_io_error(pin)),
+        }
+    }
+}

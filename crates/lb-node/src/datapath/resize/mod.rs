@@ -1,0 +1,241 @@
+//! Replaces maps by maps of another size while traffic flows.
+//!
+//! A program is bound to its maps when it is loaded, so a resize loads all programs again:
+//!
+//! 1. A thread creates the new maps in the staging directory, copies the entries and verifies the
+//!    programs. The maps that keep their size are shared.
+//! 2. The agent locks out its other threads, and copies what has changed.
+//! 3. If the flow tables are among the maps, the programs stop creating flows, and the agent copies
+//!    the last ones. Both tables then have all flows, so a request and its reply may pass programs
+//!    of either kind.
+//! 4. One rename commits the staged maps. The agent switches every link, and ends the pause.
+//! 5. The agent merges what the old programs have written in the meantime.
+//!
+//! If the agent dies before the commit, the next one discards the staged maps, and afterwards it
+//! adopts them. No flow is lost either way, because the pause lasts until that agent has attached
+//! its own programs.
+
+mod demand;
+mod links;
+mod map_copy;
+mod raw_map;
+mod staged;
+
+use std::{
+    collections::BTreeSet,
+    panic::resume_unwind,
+    path::PathBuf,
+    sync::{Arc, atomic::AtomicUsize},
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use self::staged::{ResizePlan, StagedDatapath};
+use super::{
+    Datapath, DatapathError, Result,
+    capacity::MapGroup,
+    heap,
+    load::{STEER, final_pin_path},
+    map_dirs,
+};
+
+/// Interval between two checks of how full the maps are.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between two checks of whether the staged maps are ready.
+const STAGING_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time after a failed resize until the next attempt.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Time to wait for running BPF programs to finish. It is longer than any single run.
+const PROGRAM_RUN_GRACE_PERIOD: Duration = Duration::from_millis(20);
+
+/// The progress of resizing.
+#[derive(Default)]
+pub(super) struct ResizeState {
+    /// The number of other nodes' entries that a failover may import.
+    pub(super) stored_replica_count: Arc<AtomicUsize>,
+    staging: Option<StagingThread>,
+    /// Whether a link still runs a program that uses replaced maps.
+    has_stale_links: bool,
+    /// The time and the description of the last attempt, if it failed.
+    failure: Option<(Instant, String)>,
+}
+
+/// The thread that stages maps. Dropping it waits for the thread and discards what is still staged.
+struct StagingThread {
+    pin_dir: PathBuf,
+    groups: BTreeSet<MapGroup>,
+    thread: Option<JoinHandle<Result<StagedDatapath>>>,
+}
+
+impl Drop for StagingThread {
+    fn drop(&mut self) {
+        drop(self.thread.take().map(JoinHandle::join));
+        if let Err(error) = map_dirs::discard_staged_maps(&self.pin_dir) {
+            tracing::warn!("{error}; the next agent removes these unused maps");
+        }
+    }
+}
+
+impl Datapath {
+    /// Starts or finishes a resize of the maps that are filling up, or whose size differs from the
+    /// options. Returns the time after which to call it again. The slow part of a resize runs on
+    /// another thread.
+    pub fn resize_maps_if_needed(&mut self) -> Duration {
+        if let Err(error) = self.advance_resize() {
+            let message = format!(
+                "resizing the BPF maps failed, and will be tried again: {error}; check the agent's \
+                 memory limit and --max-flows"
+            );
+            self.resize.failure = Some((Instant::now(), message));
+        }
+        match self.is_resizing_maps() {
+            true => STAGING_POLL_INTERVAL,
+            false => CHECK_INTERVAL,
+        }
+    }
+
+    /// Returns whether a resize has begun and is not finished.
+    pub fn is_resizing_maps(&self) -> bool {
+        self.resize.staging.is_some()
+    }
+
+    /// Returns a warning if the last attempt to resize maps has failed.
+    pub fn last_resize_failure(&self) -> Option<&str> {
+        let failure = self.resize.failure.as_ref();
+        failure.map(|(_, message)| message.as_str())
+    }
+
+    /// Gives `groups` their largest size before it returns.
+    fn grow_maps_now(&mut self, mut groups: BTreeSet<MapGroup>) -> Result<()> {
+        if groups.is_empty() {
+            return Ok(());
+        }
+        // A flow table that cannot shrink must not hold up a change of the services.
+        if let Err(error) = self.finish_resize() {
+            tracing::warn!("resizing the BPF maps failed, and will be tried again: {error}");
+        }
+        groups.retain(|group| !self.capacities.is_full_size(*group));
+        self.start_resize(groups)?;
+        self.finish_resize()
+    }
+
+    fn advance_resize(&mut self) -> Result<()> {
+        if let Some(staging) = &self.resize.staging {
+            let is_staged = staging.thread.as_ref().is_none_or(JoinHandle::is_finished);
+            // A sweep of the flow table would keep the caller waiting.
+            return match is_staged && !self.map_generation.is_in_use() {
+                true => self.finish_resize(),
+                false => Ok(()),
+            };
+        }
+        if self.resize.has_stale_links {
+            let pin_dir = &self.options.pin_dir;
+            let is_l3 = &self.is_l3_by_interface;
+            let links = links::list_links_and_load_programs(pin_dir, is_l3, &mut self.ebpf)?;
+            links::switch_links(pin_dir, &links, &mut self.ebpf)?;
+            (self.resize.has_stale_links, self.resize.failure) = (false, None);
+        }
+        let failure = self.resize.failure.as_ref();
+        if failure.is_some_and(|(failed_at, _)| failed_at.elapsed() < RETRY_DELAY) {
+            return Ok(());
+        }
+        let groups = self.find_groups_to_resize()?;
+        if groups.is_empty() {
+            self.resize.failure = None;
+        }
+        self.start_resize(groups)
+    }
+
+    /// Starts the thread that stages the maps of `groups`, if there are any.
+    fn start_resize(&mut self, groups: BTreeSet<MapGroup>) -> Result<()> {
+        if groups.is_empty() {
+            return Ok(());
+        }
+        let loaded = self.ebpf.programs();
+        let loaded = loaded.filter(|(name, program)| program.fd().is_ok() && *name != STEER);
+        let plan = ResizePlan {
+            object: self.object,
+            options: self.options.clone(),
+            current: self.capacities.clone(),
+            resized: self
+                .capacities
+                .with_limits_for(&groups, self.options.max_flows),
+            flow_tables: self.flow_tables(),
+            programs: loaded.map(|(name, _)| name.to_owned()).collect(),
+        };
+        let pin_dir = self.options.pin_dir.clone();
+        map_dirs::discard_staged_maps(&pin_dir)?;
+        let thread = thread::Builder::new().name("resize".to_owned());
+        let thread = thread.spawn(|| plan.stage_maps());
+        self.resize.staging = Some(StagingThread {
+            thread: Some(thread.map_err(DatapathError::from_io_error(&pin_dir))?),
+            pin_dir,
+            groups,
+        });
+        Ok(())
+    }
+
+    /// Waits for the staging thread, if there is one, and switches to its maps.
+    fn finish_resize(&mut self) -> Result<()> {
+        let Some(mut staging) = self.resize.staging.take() else {
+            return Ok(());
+        };
+        let Some(thread) = staging.thread.take() else {
+            return Ok(());
+        };
+        let staged = thread.join().unwrap_or_else(|panic| resume_unwind(panic))?;
+        let pause = self.switch_to_staged_maps(staged)?;
+        self.resize.failure = None;
+        let names: Vec<_> = staging
+            .groups
+            .iter()
+            .map(|group| group.description())
+            .collect();
+        let pause = pause.map(|pause| format!("; new flows were dropped for {pause:.1?}"));
+        tracing::info!("resized {}{}", names.join(", "), pause.unwrap_or_default());
+        heap::trim_heap();
+        Ok(())
+    }
+
+    /// Performs steps 2 to 5 of a resize. Returns the length of the pause, if there was one.
+    fn switch_to_staged_maps(&mut self, mut staged: StagedDatapath) -> Result<Option<Duration>> {
+        let pin_dir = &self.options.pin_dir.clone();
+        let is_l3 = &self.is_l3_by_interface;
+        let links = links::list_links_and_load_programs(pin_dir, is_l3, &mut staged.ebpf)?;
+        let map_generation = self.map_generation.clone();
+        let mut generation = map_generation.lock_for_replacement();
+        let mut copies = staged.copies;
+        copies.copy_all_changes(false)?;
+        // Each pass leaves less for the next, which shortens the pause.
+        copies.copy_urgent_flow_changes()?;
+
+        let paused_at = copies.flows.is_some().then(Instant::now);
+        self.maps.inserts_paused.set(0, paused_at.is_some().into());
+        let committed = copies
+            .complete_flow_copy()
+            .and_then(|()| map_dirs::commit_staged_maps(pin_dir));
+        let switched = committed.map(|()| links::switch_links(pin_dir, &links, &mut staged.ebpf));
+        self.maps.inserts_paused.set(0, 0);
+        let pause = paused_at.map(|paused_at| paused_at.elapsed());
+        let switched = switched?;
+
+        let merged = copies.copy_urgent_flow_changes().and_then(|_| {
+            copies.copy_all_changes(true)?;
+            thread::sleep(PROGRAM_RUN_GRACE_PERIOD);
+            copies.copy_all_changes(true)
+        });
+        *generation += 1;
+        self.resize.has_stale_links = switched.is_err();
+        let previous_maps = std::mem::replace(&mut self.maps, staged.maps);
+        self.maps.take_mirrors_from(previous_maps);
+        (self.ebpf, self.dry_run_ebpf) = (staged.ebpf, staged.dry_run_ebpf);
+        self.flow_tables = staged.flow_tables;
+        self.host_connection_maps = staged.host_connection_maps;
+        self.capacities = staged.capacities;
+        map_dirs::move_committed_maps(pin_dir, final_pin_path)?;
+        if self.capacities.are_known_to_releases() {
+            map_dirs::move_to_full_capacity_abi(pin_dir)?;
+        }
+        switched.and(merged).map(|()| pause)
+    }
+}

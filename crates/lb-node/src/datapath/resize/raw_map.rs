@@ -1,0 +1,141 @@
+//! Reads and writes a hash map or array as bytes, whatever its types.
+#![allow(unsafe_code, reason = "system calls")]
+
+use std::{
+    io,
+    os::fd::{AsFd, AsRawFd},
+    path::Path,
+};
+
+use aya::maps::{MapData, MapType};
+use aya_obj::generated::bpf_cmd;
+
+use crate::datapath::{
+    DatapathError, Result,
+    syscall::{call_bpf, create_zeroed_attr},
+};
+
+/// A map that is not per-CPU.
+pub(super) struct RawMap {
+    name: &'static str,
+    data: MapData,
+    pub(super) map_type: MapType,
+    pub(super) capacity: usize,
+    key_size: usize,
+    value_size: usize,
+}
+
+/// The keys and values of a map, each in one buffer.
+pub(super) struct RawEntries {
+    keys: Vec<u8>,
+    values: Vec<u8>,
+    sizes: (usize, usize),
+    /// Whether the map has no further entries.
+    pub(super) is_complete: bool,
+}
+
+impl RawEntries {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let keys = self.keys.chunks(self.sizes.0);
+        keys.zip(self.values.chunks(self.sizes.1))
+    }
+}
+
+impl RawMap {
+    pub(super) fn open(name: &'static str, pin: &Path) -> Result<Self> {
+        let open = || {
+            let data = MapData::from_pin(pin)?;
+            let info = data.info()?;
+            Ok(Self {
+                name,
+                data,
+                map_type: info.map_type()?,
+                capacity: info.max_entries() as usize,
+                key_size: info.key_size() as usize,
+                value_size: info.value_size() as usize,
+            })
+        };
+        open().map_err(DatapathError::from_map_error(name))
+    }
+
+    /// Reads up to `limit` entries in one system call. Unlike an iteration by key, this does not
+    /// start again when an entry is deleted.
+    pub(super) fn read_entries(&self, limit: usize) -> Result<RawEntries> {
+        let mut keys = vec![0; limit * self.key_size];
+        let mut values = vec![0; limit * self.value_size];
+        let mut position = vec![0_u8; self.key_size.max(size_of::<u64>())];
+        let mut attr = create_zeroed_attr();
+        attr.batch.map_fd = self.data.fd().as_fd().as_raw_fd() as u32;
+        attr.batch.out_batch = position.as_mut_ptr() as u64;
+        attr.batch.keys = keys.as_mut_ptr() as u64;
+        attr.batch.values = values.as_mut_ptr() as u64;
+        attr.batch.count = limit as u32;
+        // SAFETY: the buffers have room for a position and for `count` keys and values.
+        let read = unsafe { call_bpf(bpf_cmd::BPF_MAP_LOOKUP_BATCH, &mut attr) };
+        let is_complete = !self.check_found(read)?;
+        // SAFETY: the member consists of integers.
+        let count = unsafe { attr.batch.count } as usize;
+        keys.truncate(count * self.key_size);
+        values.truncate(count * self.value_size);
+        Ok(RawEntries {
+            keys,
+            values,
+            sizes: (self.key_size, self.value_size),
+            is_complete,
+        })
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        let (is_found, value) = self.run_command(bpf_cmd::BPF_MAP_LOOKUP_ELEM, key, Some(&[]))?;
+        Ok(is_found.then_some(value))
+    }
+
+    /// Stores an entry. A short `value` is padded with zeros.
+    pub(super) fn set(&self, key: &[u8], value: &[u8]) -> Result<()> {
+        self.run_command(bpf_cmd::BPF_MAP_UPDATE_ELEM, key, Some(value))
+            .map(drop)
+    }
+
+    pub(super) fn remove(&self, key: &[u8]) -> Result<()> {
+        self.run_command(bpf_cmd::BPF_MAP_DELETE_ELEM, key, None)
+            .map(drop)
+    }
+
+    /// Runs a command on one entry. Returns whether the key was found, and the value afterwards.
+    fn run_command(
+        &self,
+        command: bpf_cmd,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<(bool, Vec<u8>)> {
+        let key = pad_with_zeros(key, self.key_size);
+        let mut value = value.map(|value| pad_with_zeros(value, self.value_size));
+        let mut attr = create_zeroed_attr();
+        attr.__bindgen_anon_2.map_fd = self.data.fd().as_fd().as_raw_fd() as u32;
+        attr.__bindgen_anon_2.key = key.as_ptr() as u64;
+        if let Some(value) = &mut value {
+            attr.__bindgen_anon_2.__bindgen_anon_1.value = value.as_mut_ptr() as u64;
+        }
+        // SAFETY: both buffers have the sizes of the map's key and value.
+        let result = unsafe { call_bpf(command, &mut attr) };
+        Ok((self.check_found(result)?, value.unwrap_or_default()))
+    }
+
+    /// Returns false for `ENOENT`, and an error that names the map for any other failure.
+    fn check_found<T>(&self, result: io::Result<T>) -> Result<bool> {
+        match result {
+            Ok(_) => Ok(true),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(DatapathError::Map {
+                map: self.name,
+                reason: error.to_string(),
+            }),
+        }
+    }
+}
+
+fn pad_with_zeros(bytes: &[u8], size: usize) -> Vec<u8> {
+    let (mut padded, len) = (vec![0; size], bytes.len().min(size));
+    padded[..len].copy_from_slice(&bytes[..len]);
+    padded
+}

@@ -1,0 +1,129 @@
+//! Tests the resizing of the flow tables, and an agent that dies in the middle of it.
+
+use std::{collections::BTreeMap, fs, thread::sleep, time::Duration};
+
+use aya::maps::Array;
+use lb_common::flow_table::{WAYS, flow_bucket_count};
+use lb_node::datapath::MapGroup;
+
+use crate::prelude::*;
+
+const SMALL: u32 = 300;
+const LARGE: u32 = 5_000;
+
+/// The source and destination after NAT of each open connection, by the number of its client.
+type Connections = BTreeMap<u16, (String, String)>;
+
+fn start_node(max_flows: u32) -> TestNode {
+    let service = rr_service(&[WEB_VIP], &[REMOTE, "192.168.56.102:3001"]);
+    TestNode::with_max_flows(&[service], max_flows)
+}
+
+fn client_address(client: u16) -> String {
+    format!("192.168.56.1:{}", 2_000 + client)
+}
+
+fn send_segment(node: &mut TestNode, client: u16, flags: u8) -> (String, String) {
+    src_and_dst(&node.run_xdp_unchecked(&tcp(&client_address(client), WEB_VIP, flags)))
+}
+
+fn open_connection(node: &mut TestNode, connections: &mut Connections, client: u16) {
+    connections.insert(client, send_segment(node, client, SYN));
+}
+
+/// Asserts that each connection is translated as before in both directions, and that there is no
+/// other flow.
+fn assert_connections_continue(node: &mut TestNode, connections: &Connections) {
+    let count = connections.len();
+    assert_eq!(node.flow_and_reply_counts(), (count, count));
+    for (&client, (source, backend)) in connections {
+        let reply = tcp(backend, source, SYN | ACK);
+        let translated = src_and_dst(&node.run_xdp_unchecked(&reply));
+        assert_eq!(translated, (WEB_VIP.to_owned(), client_address(client)));
+        assert_eq!(send_segment(node, client, ACK), connections[&client]);
+    }
+    // This also compares the verdict with that of the dry-run program, which must know the flow.
+    let segment = tcp(&client_address(0), WEB_VIP, ACK);
+    assert_eq!(
+        node.send_and_get_addrs(&segment, ForwardNat),
+        connections[&0]
+    );
+}
+
+fn has_size(node: &TestNode, max_flows: u32) -> bool {
+    node.datapath.open_flow_tables().capacity() == flow_bucket_count(max_flows) * WAYS
+}
+
+pub(crate) fn register_tests() {
+    case("resize: during the switch, new flows are dropped and others continue").register(|| {
+        let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[REMOTE])]);
+        let translated = send_segment(&mut node, 0, SYN);
+        let mut is_paused: Array<_, u64> = node.datapath.open_map("../v1/INSERTS_PAUSED");
+        is_paused.set(0, 1, 0).unwrap();
+        assert_eq!(send_segment(&mut node, 0, ACK), translated);
+        send_segment(&mut node, 1, SYN);
+        assert_eq!(node.datapath.packets_with_verdict(TupleClash).unwrap(), 1);
+        assert_eq!(node.flow_and_reply_counts(), (1, 1));
+    });
+    case("resize: flows that start, restart or end during the copy arrive as they are").register(
+        || {
+            let (mut node, mut connections) = (start_node(SMALL), Connections::new());
+            (0..50).for_each(|client| open_connection(&mut node, &mut connections, client));
+            let mut node = node.restart_agent_after(|_, options| {
+                options.max_flows = LARGE;
+                options.preallocated.remove(&MapGroup::Flows);
+            });
+            let mut sweeper = node.datapath.create_flow_garbage_collector().unwrap();
+            let mut exporter = node.datapath.create_replica_exporter().unwrap();
+            node.datapath.resize_maps_if_needed();
+            assert!(!node.datapath.is_resizing_maps());
+            // With the flows of other nodes, the table would be more than a quarter full.
+            let importer = node.datapath.create_replica_importer().unwrap();
+            importer.reserve_room_for_replicas(50);
+            node.datapath.resize_maps_if_needed();
+            assert!(node.datapath.is_resizing_maps() && has_size(&node, SMALL));
+            for client in (0..50).cycle() {
+                // A new connection from the same port gets another backend or SNAT port.
+                send_segment(&mut node, client, RST);
+                open_connection(&mut node, &mut connections, client);
+                if !connections.contains_key(&(100 + client)) {
+                    open_connection(&mut node, &mut connections, 100 + client);
+                }
+                node.datapath.resize_maps_if_needed();
+                if !node.datapath.is_resizing_maps() {
+                    break;
+                }
+                sleep(Duration::from_millis(10));
+            }
+            assert_eq!(node.datapath.last_resize_failure(), None);
+            assert!(has_size(&node, LARGE));
+            (200..1_000).for_each(|client| open_connection(&mut node, &mut connections, client));
+            assert_connections_continue(&mut node, &connections);
+
+            // The exporter and the collector were created for the old tables.
+            assert_eq!(exporter.scan(true).unwrap().len(), connections.len());
+            node.set_services(&[]);
+            assert_eq!(sweeper.sweep().unwrap().expired_flows, connections.len());
+        },
+    );
+    case("resize: a table that is too full stays, and a half-done switch is completed").register(
+        || {
+            let (mut node, mut connections) = (start_node(LARGE), Connections::new());
+            (0..1_000).for_each(|client| open_connection(&mut node, &mut connections, client));
+            let mut node = node.restart_agent_after(|maps, options| {
+                // The agent was killed after it had moved FLOWS out of the committed directory.
+                let committed = options.pin_dir.join("v3");
+                fs::create_dir(&committed).unwrap();
+                for name in ["ENDS", "REPLIES"] {
+                    fs::rename(maps.join(name), committed.join(name)).unwrap();
+                }
+                options.max_flows = SMALL;
+            });
+            node.datapath.resize_maps_if_needed();
+            assert!(!node.datapath.is_resizing_maps() && has_size(&node, LARGE));
+            assert_connections_continue(&mut node, &connections);
+            // The pool must not hand out this datapath as a small one.
+            drop(node.restart_agent_after(|_, options| options.max_flows = LARGE));
+        },
+    );
+}
