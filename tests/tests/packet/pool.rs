@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use aya::maps::{Map, MapData, MapError, MapInfo, PerCpuArray, PerCpuValues};
+use aya::maps::{Map, MapError, MapInfo, PerCpuArray, PerCpuValues};
 use lb_common::config::REFUSALS_PER_SECOND;
 use lb_node::datapath::{Datapath, FlowTables, MapGroup, Options};
 
@@ -161,13 +161,15 @@ impl PooledDatapath {
         self.loaded_datapath().pins.open_map(name)
     }
 
+    /// Opens the map called `name` among those that each agent creates anew.
+    pub(crate) fn open_agent_map<M: TryFrom<Map, Error = MapError>>(&self, name: &str) -> M {
+        self.open_map(&format!("../v1/{name}"))
+    }
+
     /// Sets each CPU's rate limiter so that only `remaining` more refusals may be sent in the
     /// second of the latest refusal. Slow machines would never reach the limit otherwise.
     pub(crate) fn set_remaining_refusals(&self, remaining: u32) {
-        let mut maps = self.loaded_datapath().all_maps().into_iter();
-        let map = maps.find(|map| map.name_as_str() == Some("RATE_LIMITS"));
-        let map = Map::from_map_data(MapData::from_id(map.unwrap().id()).unwrap()).unwrap();
-        let mut sent: PerCpuArray<_, u64> = map.try_into().unwrap();
+        let mut sent: PerCpuArray<_, u64> = self.open_agent_map("RATE_LIMITS");
         let per_cpu = sent.get(&0, 0).unwrap();
         let second = per_cpu.iter().map(|sent| sent >> 32).max().unwrap();
         let value = second << 32 | u64::from(REFUSALS_PER_SECOND - remaining);

@@ -58,7 +58,7 @@ pub(crate) fn register_tests() {
     case("resize: during the switch, new flows are dropped and others continue").register(|| {
         let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[REMOTE])]);
         let translated = send_segment(&mut node, 0, SYN);
-        let mut is_paused: Array<_, u64> = node.datapath.open_map("../v1/INSERTS_PAUSED");
+        let mut is_paused: Array<_, u64> = node.datapath.open_agent_map("INSERTS_PAUSED");
         is_paused.set(0, 1, 0).unwrap();
         assert_eq!(send_segment(&mut node, 0, ACK), translated);
         send_segment(&mut node, 1, SYN);
