@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result};
 
-use crate::{BuildOutcome, GENERATOR_OBJECT, TOOLCHAIN_ENV_VAR, Toolchain};
+use crate::{BuildOutcome, GENERATOR_OBJECT, TOOLCHAIN_ENV_VAR, Toolchain, strip::strip_dwarf};
 
 /// The source paths of the eBPF objects, relative to the workspace root. A change to any of them
 /// triggers a rebuild.
@@ -59,7 +59,10 @@ fn try_embed_object(object: &str) -> Result<()> {
     let outcome = Toolchain::find()?.build_program(&crate_dir, &shared_target_dir(&out), object)?;
     let text = match outcome {
         BuildOutcome::Object(elf) => {
-            let copy = fs::copy(&elf, out.join(object));
+            let bytes = fs::read(&elf).with_context(|| format!("cannot read {}", elf.display()))?;
+            let stripped = strip_dwarf(&bytes)
+                .with_context(|| format!("{} is no ELF object; remove it", elf.display()))?;
+            let copy = fs::write(out.join(object), stripped);
             copy.with_context(|| format!("cannot copy {} to {}", elf.display(), out.display()))?;
             format!(
                 "/// The compiled eBPF object file.\npub static OBJECT: &[u8] = \

@@ -7,6 +7,7 @@
 mod embed;
 mod env;
 mod probe;
+mod strip;
 
 use std::{
     ffi::{OsStr, OsString},

@@ -26,6 +26,17 @@ fn bpf_program_names_match_the_golden_file() {
 }
 
 #[test]
+fn the_embedded_object_has_btf_but_no_dwarf() {
+    let elf = object::File::parse(lb_object::OBJECT).expect("the object is an ELF file");
+    let size_of = |name| {
+        elf.section_by_name(name)
+            .map_or(0, |section| section.size())
+    };
+    assert!(size_of(".BTF") > 0 && size_of(".BTF.ext") > 0);
+    assert_eq!(size_of(".debug_info") + size_of(".rel.debug_info"), 0);
+}
+
+#[test]
 fn bpf_object_defines_every_map_in_the_golden_list_of_pinned_maps() {
     let maps = list_symbols(SymbolKind::Data, |section| section.ends_with("maps"));
     for name in include_str!("../../../tests/formats/pinned-maps.txt").lines() {
