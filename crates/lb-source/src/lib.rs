@@ -10,6 +10,7 @@ pub mod cluster;
 pub mod config;
 mod documents;
 pub mod duration;
+mod erased;
 pub mod flags;
 pub mod gateway;
 mod health;

@@ -14,7 +14,7 @@ use serde::{
 };
 use serde_json::{Map, Value};
 
-use crate::redact;
+use crate::{erased::Erased, redact};
 
 /// The depth below which values are skipped. No field that Naru reads is that deep, and serde_json
 /// fails at 128 levels, unless it skips them.
@@ -37,7 +37,8 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Decoded<K> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let json = ShallowValue(MAX_DEPTH).deserialize(deserializer)?;
         // Tracking the path is slower, so only a failed object is decoded with it.
-        let object = K::deserialize(&json).or_else(|_| serde_path_to_error::deserialize(&json));
+        let object = K::deserialize(&json)
+            .or_else(|_| serde_path_to_error::deserialize(&json).map(|Erased(object)| object));
         Ok(Self(object.map_err(|error| {
             let field = |name: &str| json["metadata"][name].as_str().map(str::to_owned);
             let cause = redact::redact_decode_error(error.inner().to_string(), &json.to_string());

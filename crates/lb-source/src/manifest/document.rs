@@ -267,9 +267,8 @@ impl UntypedObject<'_> {
                 .add_problem(message, "write straight quotes, or none");
             return None;
         }
-        let mut raw = self.json.clone();
-        yaml::replace_nulls_in_string_maps(&mut raw);
-        let parsed = K::deserialize(raw).or_else(|error| match self.read_from {
+        let raw = yaml::replace_nulls_in_string_maps(self.json);
+        let parsed = K::deserialize(&*raw).or_else(|error| match self.read_from {
             // Parse again from the text. That gives the line of the error, and accepts values that
             // fail only as JSON, such as a number where a string is expected.
             DocumentOrListItem::Document(document) => {

@@ -1,6 +1,7 @@
 //! Parses YAML, and reports errors with line numbers relative to the file.
 
 mod aliases;
+mod block;
 
 use std::{borrow::Cow, net::SocketAddrV6};
 
@@ -13,7 +14,7 @@ use serde_saphyr::{Localizer, Location, Options, SnippetMode, Spanned, UserMessa
 
 pub(crate) use self::aliases::AliasBudget;
 use self::aliases::{BudgetExceeded, MAX_ADDED_BYTES, MAX_ADDED_VALUES};
-use crate::redact;
+use crate::{erased::Erased, redact};
 
 /// A YAML syntax or type error, with its position if known.
 #[derive(Debug)]
@@ -41,7 +42,8 @@ impl YamlError {
 ///
 /// Error messages repeat no value from a document that may hold a password.
 pub(crate) fn parse<T: DeserializeOwned>(text: &str, first_line: u64) -> Result<T, YamlError> {
-    parse_within_budget(text, first_line, &mut AliasBudget::default())
+    let parsed = parse_within_budget(text, first_line, &mut AliasBudget::default());
+    parsed.map(|Erased(value)| value)
 }
 
 fn parse_within_budget<T: DeserializeOwned>(
@@ -49,46 +51,55 @@ fn parse_within_budget<T: DeserializeOwned>(
     first_line: u64,
     aliases: &mut AliasBudget,
 ) -> Result<T, YamlError> {
-    aliases.charge(text).map_err(|BudgetExceeded { line }| YamlError {
-        line: Some(line.max(1) + first_line - 1),
+    aliases
+        .charge(text)
+        .map_err(|exceeded| describe_exceeded_budget(&exceeded, first_line))?;
+    serde_saphyr::from_str_with_options(text, parser_options(text))
+        .map_err(|error| describe_parser_error(&error, text, first_line))
+}
+
+fn describe_exceeded_budget(exceeded: &BudgetExceeded, first_line: u64) -> YamlError {
+    YamlError {
+        line: Some(exceeded.line.max(1) + first_line - 1),
         column: None,
         message: format!(
             "the aliases of this file expand to more than {MAX_ADDED_VALUES} values or {} MiB of text",
             MAX_ADDED_BYTES >> 20
         ),
         remedy: Some("use fewer aliases, or write the values out".to_owned()),
-    })?;
-    serde_saphyr::from_str_with_options(text, parser_options(text)).map_err(|error| {
-        let formatter = UserMessageFormatter.with_localizer(&ErrorFormatterWithoutPositions);
-        let message = error.render_with_options(serde_saphyr::render_options! {
-            formatter: &formatter,
-            snippets: SnippetMode::Off,
-        });
-        let location = error.location().filter(|location| location.line() > 0);
-        let line = location.map(|location| location.line() + first_line - 1);
-        let column = location.map(|location| location.column());
-        let address = find_unquoted_ipv6_address(line_of_document(text, first_line, line));
-        let (message, remedy) = match address {
-            Some(address) => (
-                "YAML reads an IPv6 address in brackets as a list".to_owned(),
-                Some(format!("quote it: \"{address}\"")),
-            ),
-            None if message == "reference to unknown value" => (
-                message,
-                Some("define the anchor first, or quote a value that starts with *".to_owned()),
-            ),
-            None => (
-                simplify_error_message(redact::redact_decode_error(message, text)),
-                None,
-            ),
-        };
-        YamlError {
-            line,
-            column,
+    }
+}
+
+fn describe_parser_error(error: &serde_saphyr::Error, text: &str, first_line: u64) -> YamlError {
+    let formatter = UserMessageFormatter.with_localizer(&ErrorFormatterWithoutPositions);
+    let message = error.render_with_options(serde_saphyr::render_options! {
+        formatter: &formatter,
+        snippets: SnippetMode::Off,
+    });
+    let location = error.location().filter(|location| location.line() > 0);
+    let line = location.map(|location| location.line() + first_line - 1);
+    let column = location.map(|location| location.column());
+    let address = find_unquoted_ipv6_address(line_of_document(text, first_line, line));
+    let (message, remedy) = match address {
+        Some(address) => (
+            "YAML reads an IPv6 address in brackets as a list".to_owned(),
+            Some(format!("quote it: \"{address}\"")),
+        ),
+        None if message == "reference to unknown value" => (
             message,
-            remedy,
-        }
-    })
+            Some("define the anchor first, or quote a value that starts with *".to_owned()),
+        ),
+        None => (
+            simplify_error_message(redact::redact_decode_error(message, text)),
+            None,
+        ),
+    };
+    YamlError {
+        line,
+        column,
+        message,
+        remedy,
+    }
 }
 
 /// Returns the text of line `line` of the file, given a document that starts on `first_line`.
@@ -147,16 +158,18 @@ fn simplify_error_message(message: String) -> String {
     }
 }
 
-/// Parses a document into an untyped value. Tries the JSON parser first if the text starts with
-/// `{`, because it is ten times faster.
+/// Parses a document into an untyped value. Tries the JSON parser or the parser for simple block
+/// style first, because they are several times faster.
 pub(crate) fn parse_value(
     text: &str,
     first_line: u64,
     aliases: &mut AliasBudget,
 ) -> Result<Value, YamlError> {
-    let json = text.trim_start().starts_with('{');
-    let json = json.then(|| serde_json::from_str(text).ok()).flatten();
-    json.map_or_else(|| parse_within_budget(text, first_line, aliases), Ok)
+    let value = match text.trim_start().starts_with('{') {
+        true => serde_json::from_str(text).ok(),
+        false => block::parse_simple_document(text),
+    };
+    value.map_or_else(|| parse_within_budget(text, first_line, aliases), Ok)
 }
 
 /// Returns the file line on which each item of a Kubernetes List starts. The document must be
@@ -214,7 +227,23 @@ fn parser_options(text: &str) -> Options {
 
 /// Replaces null values in labels, annotations, selectors and `data` with empty strings, as
 /// [`parse`] does when it reads them from text.
-pub(crate) fn replace_nulls_in_string_maps(value: &mut Value) {
+pub(crate) fn replace_nulls_in_string_maps(value: &Value) -> Cow<'_, Value> {
+    let mut value = Cow::Borrowed(value);
+    if contains_null(&value) {
+        replace_nulls_in_place(value.to_mut());
+    }
+    value
+}
+
+fn contains_null(value: &Value) -> bool {
+    match value {
+        Value::Object(fields) => fields.values().any(contains_null),
+        Value::Array(items) => items.iter().any(contains_null),
+        _ => value.is_null(),
+    }
+}
+
+fn replace_nulls_in_place(value: &mut Value) {
     const STRING_MAP_KEYS: [&str; 5] = ["annotations", "labels", "matchLabels", "selector", "data"];
     match value {
         Value::Object(fields) => {
@@ -224,11 +253,11 @@ pub(crate) fn replace_nulls_in_string_maps(value: &mut Value) {
                         let empty = entries.values_mut().filter(|entry| entry.is_null());
                         empty.for_each(|entry| *entry = Value::String(String::new()));
                     }
-                    _ => replace_nulls_in_string_maps(value),
+                    _ => replace_nulls_in_place(value),
                 }
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(replace_nulls_in_string_maps),
+        Value::Array(items) => items.iter_mut().for_each(replace_nulls_in_place),
         _ => {}
     }
 }
