@@ -11,7 +11,9 @@ use lb_model::ServiceName;
 use super::{
     LoadResult, LoadedSource, config,
     lease::is_open_for_writing,
-    manifest::{ChangedFiles, ManifestDirectory, WRITE_GRACE_PERIOD, WRITER_IDLE_TIMEOUT},
+    manifest::{
+        ChangedFiles, DirectoryListing, ManifestDirectory, WRITE_GRACE_PERIOD, WRITER_IDLE_TIMEOUT,
+    },
     stamp::FileStat,
 };
 
@@ -44,10 +46,12 @@ impl ConfigFileReloader {
         }
     }
 
-    /// Saves the last valid versions of manifest objects for the next agent. Blocks on file I/O.
-    pub(super) fn save_last_valid_objects(&mut self) {
-        if let Self::Manifests(directory) = self {
-            directory.save_last_valid_objects();
+    /// Returns a job that saves the last valid versions of manifest objects for the next agent, if
+    /// there are any. The job blocks on file I/O.
+    pub(super) fn prepare_save(&mut self) -> Option<impl FnOnce() + use<>> {
+        match self {
+            Self::Manifests(directory) => directory.prepare_save(),
+            Self::Config(_) => None,
         }
     }
 
@@ -59,11 +63,23 @@ impl ConfigFileReloader {
         }
     }
 
-    /// Returns whether the files may have changed since the last load. Blocks on file I/O.
-    pub(super) fn may_have_changed(&self) -> bool {
+    /// Returns a job that lists a manifest directory for [`Self::find_changes`]. The job blocks on
+    /// file I/O.
+    pub(super) fn prepare_poll(&self) -> impl FnOnce() -> DirectoryListing + use<> {
+        let list_files = match self {
+            Self::Manifests(directory) => Some(directory.prepare_poll()),
+            Self::Config(_) => None,
+        };
+        move || list_files.map(|list| list()).unwrap_or_default()
+    }
+
+    /// Returns the files that may have changed since the last load, if any. Blocks on file I/O.
+    pub(super) fn find_changes(&self, polled: &DirectoryListing) -> Option<ChangedFiles> {
         match self {
-            Self::Manifests(directory) => directory.may_have_changed(),
-            Self::Config(file) => stat_file(&file.path) != file.stat_at_last_read,
+            Self::Manifests(directory) => directory.find_changes(polled),
+            Self::Config(file) => {
+                (stat_file(&file.path) != file.stat_at_last_read).then_some(ChangedFiles::All)
+            }
         }
     }
 }

@@ -9,6 +9,8 @@
 //! per file and detects changes that inotify misses: a symlink target in another directory, a
 //! network file system, a recreated directory, or an exhausted watch limit. An unnecessary reload
 //! is cheap, because only changed files are read and unchanged results are not sent.
+//!
+//! Polling and saving the last valid versions take time for each file, so they run beside reloads.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,6 +27,7 @@ use notify::{
 };
 use tokio::{
     sync::{Notify, mpsc},
+    task::JoinSet,
     time::{Instant, sleep_until, timeout_at},
 };
 
@@ -91,22 +94,20 @@ async fn watch_files(
 ) {
     let (events, mut changed) = mpsc::channel(1);
     let mut watches = DirectoryWatches::new(path, is_manifest_source, events);
-    let mut reader = Some(ConfigFileReloader::new(
-        path.to_owned(),
-        is_manifest_source,
-        state_dir.as_deref(),
-    ));
+    let reader = ConfigFileReloader::new(path.to_owned(), is_manifest_source, state_dir.as_deref());
+    let mut reader = Some(reader);
     let mut last: Option<LoadResult> = None;
-    let (mut detected_at, mut needs_rescan) = (Instant::now(), true);
+    let (mut detected_at, mut changed_files) = (Instant::now(), ChangedFiles::All);
     // Events do not postpone the poll.
     let mut next_poll = detected_at + POLL_INTERVAL;
+    // Each set holds at most one job.
+    let (mut polls, mut saves) = (JoinSet::new(), JoinSet::new());
     loop {
         // Set up the watches before reading, so that a concurrent change produces an event.
-        needs_rescan |= watches.watch_recreated_directories();
-        let mut changed_files = watches.take_changed_files();
-        if needs_rescan {
+        if watches.watch_recreated_directories() {
             changed_files = ChangedFiles::All;
         }
+        changed_files.merge(watches.take_changed_files());
         let load = move |reader: &mut ConfigFileReloader| {
             (reader.reload(&changed_files), reader.next_reload_at())
         };
@@ -125,45 +126,48 @@ async fn watch_files(
                 return;
             }
         }
-        // Save after sending, so that the disk does not delay the change.
-        let save = ConfigFileReloader::save_last_valid_objects;
-        if run_reloader_on_blocking_thread(&mut reader, save)
-            .await
-            .is_none()
-        {
-            return;
-        }
-        loop {
+        let mut needs_save = true;
+        (detected_at, changed_files) = loop {
+            if saves.is_empty()
+                && std::mem::take(&mut needs_save)
+                && let Some(save) = reader.as_mut().and_then(ConfigFileReloader::prepare_save)
+            {
+                saves.spawn_blocking(save);
+            }
             tokio::select! {
                 _ = sender.closed() => return,
                 () = reload.notified() => {
-                    (detected_at, needs_rescan, last) = (Instant::now(), true, None);
-                    break;
+                    last = None;
+                    break (Instant::now(), ChangedFiles::All);
                 }
                 _ = changed.recv() => {
-                    (detected_at, needs_rescan) = (Instant::now(), false);
+                    let first_event_at = Instant::now();
                     debounce_events(&mut changed).await;
-                    break;
+                    break (first_event_at, ChangedFiles::default());
                 }
-                () = sleep_until(reload_at) => {
-                    (detected_at, needs_rescan) = (Instant::now(), false);
-                    break;
+                () = sleep_until(reload_at) => break (Instant::now(), ChangedFiles::default()),
+                Some(saved) = saves.join_next() => if saved.is_err() {
+                    return;
+                },
+                () = sleep_until(next_poll), if polls.is_empty() => {
+                    let Some(poll) = reader.as_ref().map(ConfigFileReloader::prepare_poll) else {
+                        return;
+                    };
+                    let start = Instant::now();
+                    polls.spawn_blocking(move || (poll(), start.elapsed()));
                 }
-                () = sleep_until(next_poll) => {
-                    let poll_start = Instant::now();
-                    let poll_result = run_reloader_on_blocking_thread(&mut reader, |reader| reader.may_have_changed()).await;
-                    next_poll = Instant::now() + POLL_INTERVAL.max(poll_start.elapsed() * POLL_COST_FACTOR);
-                    match poll_result {
-                        Some(false) => {}
-                        Some(true) => {
-                            (detected_at, needs_rescan) = (Instant::now(), true);
-                            break;
-                        }
+                Some(polled) = polls.join_next() => {
+                    let Ok((listing, cost)) = polled else { return };
+                    next_poll = Instant::now() + POLL_INTERVAL.max(cost * POLL_COST_FACTOR);
+                    let compare = move |reader: &mut ConfigFileReloader| reader.find_changes(&listing);
+                    match run_reloader_on_blocking_thread(&mut reader, compare).await {
+                        Some(Some(changes)) => break (Instant::now(), changes),
+                        Some(None) => {}
                         None => return,
                     }
                 }
             }
-        }
+        };
     }
 }
 

@@ -248,13 +248,11 @@ impl ObjectStore {
         {
             return None;
         }
-        let loaded = match invalid_object_fallbacks.is_empty() {
-            true => cache.translate_incrementally(objects, &self.options),
-            false => cache.translate_incrementally(
-                &self.objects_with_fallbacks(invalid_object_fallbacks),
-                &self.options,
-            ),
+        let effective = match invalid_object_fallbacks.is_empty() {
+            true => objects.clone(),
+            false => self.objects_with_fallbacks(invalid_object_fallbacks),
         };
+        let loaded = cache.translate_incrementally(effective, &self.options);
         Some((loaded?, last))
     }
 

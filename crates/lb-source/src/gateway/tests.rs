@@ -168,7 +168,7 @@ fn incremental_listener_updates_match_a_full_translation() {
             parse_edited_manifest("[10.244.1.3]", "[10.244.1.3], conditions: {ready: false}")
                 .slices;
         let incremental = cache
-            .translate_incrementally(&objects, &options)
+            .translate_incrementally(objects.clone(), &options)
             .expect("incremental translation");
         assert_eq!(tcp_listener_weights(&incremental), "[3, 1]");
         assert_eq!(

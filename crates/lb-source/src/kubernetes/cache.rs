@@ -23,7 +23,7 @@ use crate::{
 pub struct TranslationCache {
     pub(super) entries: BTreeMap<ObjectKey, CachedServiceTranslation>,
     /// The input and output of the last successful translation.
-    pub(super) last_translation: Option<(KubernetesObjects, LoadedSource)>,
+    pub(super) last_translation: Option<(Arc<KubernetesObjects>, LoadedSource)>,
     /// The Gateways and routes that were accepted or rejected when all objects were last
     /// translated.
     pub(crate) gateway_evaluation: Arc<GatewayEvaluation>,

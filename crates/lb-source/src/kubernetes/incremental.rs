@@ -21,9 +21,10 @@ impl TranslationCache {
     /// translation is required.
     pub(crate) fn translate_incrementally(
         &mut self,
-        objects: &KubernetesObjects,
+        objects: impl Into<Arc<KubernetesObjects>>,
         options: &TranslateOptions,
     ) -> Option<LoadedSource> {
+        let objects = &objects.into();
         let (before, mut loaded) = self.last_translation.take()?;
         let (previous, changed) = before.old_and_new_changed_endpoint_slices(objects)?;
         let replaced: HashSet<_> = previous.iter().map(Arc::as_ptr).collect();
@@ -83,7 +84,7 @@ impl TranslationCache {
             (entry.input, entry.translated.ports) = (input, ports);
         }
         self.update_listener_endpoints(|key| affected.contains_key(key), &mut loaded.desired)?;
-        self.last_translation = Some((objects.clone(), loaded.clone()));
+        self.last_translation = Some((Arc::clone(objects), loaded.clone()));
         Some(loaded)
     }
 }

@@ -233,11 +233,12 @@ impl KubernetesObjects {
 /// Translates the objects into the desired state. `cache` holds the previous results, so that
 /// unchanged Services are not translated again. It must have been built with the same `options`.
 pub fn translate(
-    objects: KubernetesObjects,
+    objects: impl Into<Arc<KubernetesObjects>>,
     options: &TranslateOptions,
     cache: &mut TranslationCache,
 ) -> LoadResult {
-    if let Some(loaded) = cache.translate_incrementally(&objects, options) {
+    let objects = objects.into();
+    if let Some(loaded) = cache.translate_incrementally(Arc::clone(&objects), options) {
         return Ok(loaded);
     }
     let loaded = translate_all(&objects, options, cache)?;

@@ -5,9 +5,11 @@ use std::{
     ffi::{OsStr, OsString},
     fs, io,
     path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
+use itertools::Itertools;
 use rayon::iter::{IntoParallelIterator, ParallelIterator};
 use sha2::{Digest, Sha256};
 
@@ -15,7 +17,7 @@ use super::{
     display_name, is_manifest_name, kubernetes,
     last_valid::LastValidObjects,
     parse_objects, report_unreadable_directory, report_unreadable_file,
-    saved::{SavedVersions, VersionId},
+    saved::{FileContents, SaveQueue},
     translate_objects, warn_no_manifests,
 };
 use crate::{
@@ -39,13 +41,16 @@ pub(crate) struct ManifestDirectory {
     listing: DirectoryListing,
     /// The parsed files, keyed by file name.
     files: BTreeMap<OsString, CachedFile>,
+    /// The files that every scan examines again: they were unreadable, open for writing, or read
+    /// within the resolution of their timestamps.
+    unsettled_files: BTreeSet<OsString>,
     /// Files that may be only partially written, each with the time until which objects that
     /// disappeared from it are kept.
     partial_write_deadlines: BTreeMap<OsString, Instant>,
     cache: kubernetes::TranslationCache,
     last_valid_objects: LastValidObjects,
     /// The copies of the last valid objects in the state directory, if there is one.
-    saved_versions: Option<SavedVersions>,
+    save_queue: Option<SaveQueue>,
     /// Whether the previous agent's last valid objects have been read, which the first successful
     /// scan does.
     has_restored_objects: bool,
@@ -62,7 +67,7 @@ pub(crate) enum ChangedFiles {
 
 /// The `stat` data of a directory and its manifest files. An entry is `None` if `stat` failed.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct DirectoryListing {
+pub(crate) struct DirectoryListing {
     directory_stat: Option<FileStat>,
     files: BTreeMap<OsString, Option<FileStat>>,
 }
@@ -97,10 +102,11 @@ impl ManifestDirectory {
             only_file_to_read: only,
             listing: DirectoryListing::default(),
             files: BTreeMap::new(),
+            unsettled_files: BTreeSet::new(),
             partial_write_deadlines: BTreeMap::new(),
             cache: kubernetes::TranslationCache::default(),
             last_valid_objects: LastValidObjects::default(),
-            saved_versions: None,
+            save_queue: None,
             has_restored_objects: false,
         }
     }
@@ -108,32 +114,48 @@ impl ManifestDirectory {
     /// Creates a loader that starts with the last valid objects that are saved in `state_dir`.
     pub(crate) fn with_state_dir(path: PathBuf, state_dir: Option<&Path>) -> Self {
         Self {
-            saved_versions: state_dir.map(|state_dir| SavedVersions::new(&path, state_dir)),
+            save_queue: state_dir.map(|state_dir| SaveQueue::new(&path, state_dir)),
             ..Self::new(path)
         }
     }
 
-    /// Saves the last valid objects for the next agent. Blocks on file I/O.
-    pub(crate) fn save_last_valid_objects(&mut self) {
-        if let Some(saved) = &mut self.saved_versions
-            && self.has_restored_objects
-        {
-            let files = self.files.iter();
-            let current = files.map(|(name, file)| file.version_id(name)).collect();
-            saved.save(&self.last_valid_objects.objects, &current);
-        }
+    /// Returns a job that saves the last valid objects for the next agent, or `None` if there is
+    /// nothing to save. The job blocks on file I/O, and may run during reloads.
+    pub(crate) fn prepare_save(&mut self) -> Option<impl FnOnce() + use<>> {
+        let queue = self.save_queue.as_mut();
+        let queue = queue.filter(|_| self.has_restored_objects)?;
+        Some(queue.prepare_save(Arc::clone(&self.last_valid_objects.objects)))
     }
 
-    /// Returns whether the `stat` data has changed since the last scan, or a file must be reread
-    /// because its timestamps were too recent to trust.
-    pub(crate) fn may_have_changed(&self) -> bool {
+    /// Returns a job that takes the `stat` data of all files, for [`Self::find_changes`]. The job
+    /// blocks on file I/O, and may run during reloads.
+    pub(crate) fn prepare_poll(&self) -> impl FnOnce() -> DirectoryListing + use<> {
+        let (path, only) = (self.path.clone(), self.only_file_to_read.clone());
+        // The reload reports why the directory cannot be listed.
+        move || DirectoryListing::read(&path, only.as_deref()).unwrap_or_default()
+    }
+
+    /// Returns the files whose `stat` data in `polled` differs from the last scan. Returns `None` if
+    /// nothing differs, and no file must be reread because its timestamps were too recent to trust.
+    pub(crate) fn find_changes(&self, polled: &DirectoryListing) -> Option<ChangedFiles> {
         let now = SystemTime::now();
         let needs_reread = |file: &CachedFile| {
             file.read_within_timestamp_resolution
                 && !file.stat.changed_within_timestamp_resolution(now)
         };
-        self.files.values().any(needs_reread)
-            || self.list_files().unwrap_or_default() != self.listing
+        let unsettled = self.unsettled_files.iter();
+        let mut unsettled = unsettled.filter_map(|name| self.files.get(name));
+        if *polled == self.listing && !unsettled.any(needs_reread) {
+            return None;
+        }
+        if polled.directory_stat.is_none() {
+            return Some(ChangedFiles::All);
+        }
+        let pairs = polled.files.iter();
+        let pairs = pairs.merge_join_by(&self.listing.files, |new, old| new.0.cmp(old.0));
+        let changed = pairs.filter(|pair| pair.as_ref().both().is_none_or(|(new, old)| new != old));
+        let names = changed.map(|pair| pair.into_left().0.clone());
+        Some(ChangedFiles::Only(names.collect()))
     }
 
     /// Returns when the wait for a partially written file ends. A reload is due then, even without
@@ -162,10 +184,10 @@ impl ManifestDirectory {
             Ok(diagnostics) => diagnostics,
             Err(diagnostics) => return diagnostics.into_result(Default::default()),
         };
-        if let Some(saved) = &mut self.saved_versions
+        if let Some(queue) = &mut self.save_queue
             && !std::mem::replace(&mut self.has_restored_objects, true)
         {
-            self.last_valid_objects.objects = saved.restore_objects();
+            self.last_valid_objects.objects = Arc::new(queue.restore_objects());
         }
         let objects = self.files.values().map(|file| &file.parsed.objects);
         let objects = kubernetes::KubernetesObjects::concat(objects);
@@ -190,74 +212,68 @@ impl ManifestDirectory {
         skip_open: bool,
     ) -> Result<Diagnostics, Diagnostics> {
         let mut diagnostics = Diagnostics::default();
-        match changes {
-            ChangedFiles::Only(names) if self.listing.directory_stat.is_some() => {
-                let names = names.iter().chain(self.partial_write_deadlines.keys());
-                self.listing.refresh(&self.path, names);
-            }
-            _ => {
-                // Clear the listing first, so that a failure forces a full listing next time.
-                self.listing = DirectoryListing::default();
-                self.listing = self.list_files().map_err(|error| {
-                    report_unreadable_directory(&self.path, &error, &mut diagnostics);
-                    std::mem::take(&mut diagnostics)
-                })?;
-            }
-        }
+        let mut candidates = self.refresh_listing(changes).map_err(|error| {
+            report_unreadable_directory(&self.path, &error, &mut diagnostics);
+            std::mem::take(&mut diagnostics)
+        })?;
+        candidates.append(&mut self.unsettled_files);
         if self.listing.files.is_empty() {
             warn_no_manifests(&self.path, &mut diagnostics);
         }
         let now = Instant::now();
         self.partial_write_deadlines.retain(|_, until| *until > now);
         let until = now + WRITE_GRACE_PERIOD;
-        let (listing, grace_deadlines) = (&self.listing, &mut self.partial_write_deadlines);
-        self.files.retain(|name, _| {
-            let exists = listing.files.contains_key(name);
-            if !exists {
-                grace_deadlines.insert(name.clone(), until);
-            }
-            exists
-        });
         let mut changed = Vec::new();
-        for (name, stamp) in &self.listing.files {
-            let is_unchanged = |file: &CachedFile| {
-                !file.read_within_timestamp_resolution && Some(file.stat) == *stamp
+        for name in candidates {
+            let Some(&stamp) = self.listing.files.get(&name) else {
+                if self.files.remove(&name).is_some() {
+                    self.record_change(&name, None);
+                    self.partial_write_deadlines.insert(name, until);
+                }
+                continue;
             };
-            if self.files.get(name).is_some_and(is_unchanged) {
+            let is_unchanged = |file: &CachedFile| {
+                !file.read_within_timestamp_resolution && Some(file.stat) == stamp
+            };
+            if self.files.get(&name).is_some_and(is_unchanged) {
                 continue;
             }
-            let path = self.path.join(name);
-            let skip_open = skip_open && self.files.contains_key(name);
+            let path = self.path.join(&name);
+            let skip_open = skip_open && self.files.contains_key(&name);
             let is_idle = stamp.is_some_and(|stamp| stamp.is_unchanged_for(WRITER_IDLE_TIMEOUT));
             if skip_open && !is_idle && is_open_for_writing(&path) == Some(true) {
                 self.partial_write_deadlines.insert(name.clone(), until);
+                self.unsettled_files.insert(name);
                 continue;
             }
-            changed.push((name, path, *stamp, self.files.remove(name)));
+            let cached = self.files.remove(&name);
+            changed.push((name, path, stamp, cached));
         }
         let results = changed.into_par_iter().map(|(name, path, stamp, cached)| {
             let before = cached
                 .as_ref()
                 .map(|file| (file.stat, file.parsed.objects.clone()));
             let result = CachedFile::read(&path, stamp, cached);
-            (name, path, before, result)
-        });
-        for (name, path, before, result) in results.collect::<Vec<_>>() {
-            match result {
-                Ok((file, new_text)) => {
-                    if let Some((saved, text)) = self.saved_versions.as_mut().zip(new_text) {
-                        saved.add_version(file.version_id(name), text, &file.parsed.objects);
-                    }
-                    let lost_objects = before.is_some_and(|(stamp, objects)| {
+            let lost_objects =
+                before
+                    .zip(result.as_ref().ok())
+                    .is_some_and(|((stamp, objects), (file, _))| {
                         stamp.is_same_inode(&file.stat)
                             && file.parsed.objects.is_missing_any_of(&objects)
                     });
-                    if lost_objects {
-                        self.partial_write_deadlines.insert(name.clone(), until);
-                    }
-                    self.files.insert(name.clone(), file);
+            (name, path, lost_objects, result)
+        });
+        for (name, path, lost_objects, result) in results.collect::<Vec<_>>() {
+            if lost_objects {
+                self.partial_write_deadlines.insert(name.clone(), until);
+            }
+            match result {
+                Ok((file, new_text)) => self.store_file(name, file, new_text),
+                Err(error) => {
+                    report_unreadable_file(&path, &error, &mut diagnostics);
+                    self.record_change(&name, None);
+                    self.unsettled_files.insert(name);
                 }
-                Err(error) => report_unreadable_file(&path, &error, &mut diagnostics),
             }
         }
         for file in self.files.values() {
@@ -266,8 +282,48 @@ impl ManifestDirectory {
         Ok(diagnostics)
     }
 
-    fn list_files(&self) -> io::Result<DirectoryListing> {
-        DirectoryListing::read(&self.path, self.only_file_to_read.as_deref())
+    /// Updates the `stat` data of the files that may have changed, and returns their names.
+    fn refresh_listing(&mut self, changes: &ChangedFiles) -> io::Result<BTreeSet<OsString>> {
+        match changes {
+            ChangedFiles::Only(names) if self.listing.directory_stat.is_some() => {
+                let names = names.iter().chain(self.partial_write_deadlines.keys());
+                self.listing.refresh(&self.path, names.clone());
+                Ok(names.cloned().collect())
+            }
+            _ => {
+                // Clear the listing first, so that a failure forces a full listing next time.
+                self.listing = DirectoryListing::default();
+                self.listing =
+                    DirectoryListing::read(&self.path, self.only_file_to_read.as_deref())?;
+                let names = self.listing.files.keys().chain(self.files.keys());
+                Ok(names.cloned().collect())
+            }
+        }
+    }
+
+    /// Caches a file that has just been read. `new_text` is its text, if that has changed.
+    fn store_file(&mut self, name: OsString, file: CachedFile, new_text: Option<String>) {
+        if let Some(text) = new_text {
+            let (hash, objects) = (file.content_hash, file.parsed.objects.clone());
+            self.record_change(
+                &name,
+                Some(FileContents {
+                    hash,
+                    text,
+                    objects,
+                }),
+            );
+        }
+        if file.read_within_timestamp_resolution {
+            self.unsettled_files.insert(name.clone());
+        }
+        self.files.insert(name, file);
+    }
+
+    fn record_change(&mut self, name: &OsStr, contents: Option<FileContents>) {
+        if let Some(queue) = &mut self.save_queue {
+            queue.record_change(name, contents);
+        }
     }
 }
 
@@ -373,10 +429,6 @@ impl CachedFile {
             parsed,
         };
         Ok((file, new_text))
-    }
-
-    fn version_id(&self, name: &OsStr) -> VersionId {
-        VersionId::new(&name.to_string_lossy(), &self.content_hash)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Substitutes last valid versions for invalid manifest objects, so that one invalid object does
 //! not affect the others.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
     ConfigProblem, ConfigWarning, Diagnostics, LoadResult, RejectedSource, SourceLocation,
@@ -13,7 +13,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct LastValidObjects {
     /// The objects used in the last successful translation.
-    pub(super) objects: KubernetesObjects,
+    pub(super) objects: Arc<KubernetesObjects>,
     /// The object store that decides how to replace each invalid manifest object, for example with
     /// its last valid version. `None` while all objects are valid.
     store_for_invalid_objects: Option<Box<ObjectStore>>,
@@ -57,26 +57,30 @@ impl LastValidObjects {
         diagnostics
             .warnings
             .extend(problems.into_iter().map(to_rejection_warning));
-        let loaded =
-            match kubernetes::translate(objects.clone(), &TranslateOptions::default(), cache) {
-                Ok(loaded) => {
-                    self.objects = objects;
-                    self.store_for_invalid_objects = None;
-                    loaded
-                }
-                Err(_) => {
-                    let store = self.store_for_invalid_objects.get_or_insert_with(|| {
-                        let mut store = ObjectStore::new(TranslateOptions::default());
-                        store.replace_all(&self.objects);
-                        store.mark_all_valid();
-                        Box::new(store)
-                    });
-                    diagnostics.warnings.extend(store.replace_all(&objects));
-                    let loaded = store.translate(cache)?;
-                    self.objects = store.valid_objects_and_fallbacks();
-                    loaded
-                }
-            };
+        let objects = Arc::new(objects);
+        let loaded = match kubernetes::translate(
+            Arc::clone(&objects),
+            &TranslateOptions::default(),
+            cache,
+        ) {
+            Ok(loaded) => {
+                self.objects = objects;
+                self.store_for_invalid_objects = None;
+                loaded
+            }
+            Err(_) => {
+                let store = self.store_for_invalid_objects.get_or_insert_with(|| {
+                    let mut store = ObjectStore::new(TranslateOptions::default());
+                    store.replace_all(&self.objects);
+                    store.mark_all_valid();
+                    Box::new(store)
+                });
+                diagnostics.warnings.extend(store.replace_all(&objects));
+                let loaded = store.translate(cache)?;
+                self.objects = Arc::new(store.valid_objects_and_fallbacks());
+                loaded
+            }
+        };
         diagnostics.warnings.extend(loaded.warnings);
         diagnostics.into_result(loaded.desired)
     }

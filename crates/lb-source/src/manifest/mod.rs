@@ -15,7 +15,7 @@ use std::{borrow::Cow, ffi::OsStr, io, path::Path, sync::Arc};
 use lb_model::DesiredState;
 
 pub(crate) use self::directory::{
-    ChangedFiles, ManifestDirectory, WRITE_GRACE_PERIOD, WRITER_IDLE_TIMEOUT,
+    ChangedFiles, DirectoryListing, ManifestDirectory, WRITE_GRACE_PERIOD, WRITER_IDLE_TIMEOUT,
 };
 pub use self::saved::has_saved_versions;
 use super::{Diagnostics, LoadResult, SourceLocation, documents, kubernetes, yaml::AliasBudget};

@@ -6,12 +6,14 @@
 //! has damaged no longer matches its name, and is ignored.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet, HashSet},
     ffi::{OsStr, OsString},
     fs::{self, DirBuilder, OpenOptions},
     io::{self, Write},
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{self, Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use serde::{Deserialize, Serialize};
@@ -23,22 +25,38 @@ use crate::{Diagnostics, kubernetes::KubernetesObjects, object::StoredObject, st
 const DIRECTORY: &str = "last-valid";
 const INDEX_FILE: &str = "index.json";
 
+/// Queues the changes of the files, so that a reload need not wait for a save in progress.
+#[derive(Debug)]
+pub(super) struct SaveQueue {
+    saved_versions: Arc<Mutex<SavedVersions>>,
+    /// The changed files in order, each with its new contents, or `None` if it has none any more.
+    changes: Vec<(String, Option<FileContents>)>,
+}
+
+/// One version of a file, as it was parsed.
+#[derive(Debug)]
+pub(super) struct FileContents {
+    pub(super) hash: [u8; 32],
+    pub(super) text: String,
+    pub(super) objects: KubernetesObjects,
+}
+
 /// The saved versions of the files of one manifest source.
 #[derive(Debug)]
-pub(super) struct SavedVersions {
+struct SavedVersions {
     directory: PathBuf,
     /// The absolute path of the manifest source.
     source: String,
     /// The current version of each file, and the earlier versions that hold an object in use.
     versions: BTreeMap<VersionId, Version>,
     /// The index as it was last written. `None` before the first write, and after a failed one.
-    written_index: Option<Index>,
+    written_index: Option<Vec<u8>>,
     is_failing: bool,
 }
 
 /// Identifies one version of a file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct VersionId {
+struct VersionId {
     file: String,
     sha256: String,
 }
@@ -50,18 +68,20 @@ struct Version {
     parses: Vec<KubernetesObjects>,
     /// The text of the file, until its copy is written.
     unsaved_text: Option<String>,
+    /// Whether the file has this text now.
+    is_current: bool,
 }
 
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Index {
+#[derive(Debug, Serialize, Deserialize)]
+struct Index<'a> {
     source: String,
-    files: Vec<IndexEntry>,
+    files: Vec<IndexEntry<'a>>,
 }
 
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct IndexEntry {
+#[derive(Debug, Serialize, Deserialize)]
+struct IndexEntry<'a> {
     #[serde(flatten)]
-    version: VersionId,
+    version: Cow<'a, VersionId>,
     /// The objects of this version that are in use, as `Kind namespace/name`. `None` means all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     objects: Option<BTreeSet<String>>,
@@ -73,7 +93,7 @@ pub fn has_saved_versions(source: &Path, state_dir: &Path) -> bool {
 }
 
 impl VersionId {
-    pub(super) fn new(file: &str, content_hash: &[u8]) -> Self {
+    fn new(file: &str, content_hash: &[u8]) -> Self {
         let digits = content_hash.iter().flat_map(|byte| [byte >> 4, byte & 15]);
         Self {
             file: file.to_owned(),
@@ -84,8 +104,57 @@ impl VersionId {
     }
 }
 
-impl SavedVersions {
+impl SaveQueue {
     pub(super) fn new(source: &Path, state_dir: &Path) -> Self {
+        Self {
+            saved_versions: Arc::new(Mutex::new(SavedVersions::new(source, state_dir))),
+            changes: Vec::new(),
+        }
+    }
+
+    /// Records that a file has just been parsed, or with `None` that it is missing or unreadable.
+    pub(super) fn record_change(&mut self, file: &OsStr, contents: Option<FileContents>) {
+        self.changes
+            .push((file.to_string_lossy().into_owned(), contents));
+    }
+
+    /// Returns the objects that the previous agent used. Call it after recording the current files,
+    /// so that an unchanged file is not parsed again, and its objects count as unchanged.
+    pub(super) fn restore_objects(&mut self) -> KubernetesObjects {
+        let changes = std::mem::take(&mut self.changes);
+        lock_and_update(&self.saved_versions, changes).restore_objects()
+    }
+
+    /// Returns a job that saves the recorded changes, and that the objects `in_use` are in use. It
+    /// blocks on file I/O. Jobs must run in the order of their creation.
+    pub(super) fn prepare_save(&mut self, in_use: Arc<KubernetesObjects>) -> impl FnOnce() + use<> {
+        let saved_versions = Arc::clone(&self.saved_versions);
+        let changes = std::mem::take(&mut self.changes);
+        move || lock_and_update(&saved_versions, changes).save(&in_use)
+    }
+}
+
+fn lock_and_update(
+    saved_versions: &Mutex<SavedVersions>,
+    changes: Vec<(String, Option<FileContents>)>,
+) -> MutexGuard<'_, SavedVersions> {
+    let mut saved = saved_versions
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    for (file, contents) in changes {
+        let versions = saved.versions.range_mut(VersionId::new(&file, &[])..);
+        for (_, version) in versions.take_while(|(id, _)| id.file == file) {
+            version.is_current = false;
+        }
+        if let Some(contents) = contents {
+            saved.add_version(&file, contents, true);
+        }
+    }
+    saved
+}
+
+impl SavedVersions {
+    fn new(source: &Path, state_dir: &Path) -> Self {
         let source = path::absolute(source).unwrap_or_else(|_| source.to_owned());
         let source: PathBuf = source.components().collect();
         Self {
@@ -97,24 +166,24 @@ impl SavedVersions {
         }
     }
 
-    /// Records the text and the objects of a file that has just been parsed.
-    pub(super) fn add_version(&mut self, id: VersionId, text: String, objects: &KubernetesObjects) {
-        if objects.iter().next().is_some() {
+    fn add_version(&mut self, file: &str, contents: FileContents, is_current: bool) {
+        if contents.objects.iter().next().is_some() {
+            let id = VersionId::new(file, &contents.hash);
             let version = self.versions.entry(id).or_insert_with(|| Version {
-                parses: Vec::new(),
-                unsaved_text: Some(text),
+                parses: Vec::with_capacity(1),
+                unsaved_text: Some(contents.text),
+                is_current,
             });
-            version.parses.push(objects.clone());
+            version.parses.push(contents.objects);
+            version.is_current = is_current;
         }
     }
 
-    /// Returns the objects that the previous agent used. Call it after adding the current versions,
-    /// so that an unchanged file is not parsed again, and its objects count as unchanged.
-    pub(super) fn restore_objects(&mut self) -> KubernetesObjects {
+    fn restore_objects(&mut self) -> KubernetesObjects {
         let entries = self.read_index().map_or_else(Vec::new, |index| index.files);
         let mut restored = Vec::new();
         for IndexEntry { version, objects } in entries {
-            if !self.versions.contains_key(&version)
+            if !self.versions.contains_key(&*version)
                 && let Err(error) = self.read_copy(&version)
             {
                 tracing::warn!(
@@ -124,7 +193,7 @@ impl SavedVersions {
             }
             let Some(saved) = self
                 .versions
-                .get(&version)
+                .get(&*version)
                 .and_then(|saved| saved.parses.last())
             else {
                 continue;
@@ -139,9 +208,9 @@ impl SavedVersions {
     }
 
     /// Saves which objects are in use, and removes the copies that are neither needed for them nor
-    /// `current`. A failure is only logged, because it does not affect the running agent.
-    pub(super) fn save(&mut self, in_use: &KubernetesObjects, current: &BTreeSet<VersionId>) {
-        let result = self.write_changes(in_use, current);
+    /// current. A failure is only logged, because it does not affect the running agent.
+    fn save(&mut self, in_use: &KubernetesObjects) {
+        let result = self.write_changes(in_use);
         if let Err(error) = &result
             && !self.is_failing
         {
@@ -154,40 +223,39 @@ impl SavedVersions {
         self.is_failing = result.is_err();
     }
 
-    fn write_changes(
-        &mut self,
-        in_use: &KubernetesObjects,
-        current: &BTreeSet<VersionId>,
-    ) -> io::Result<()> {
+    fn write_changes(&mut self, in_use: &KubernetesObjects) -> io::Result<()> {
         let in_use: HashSet<_> = in_use.iter().map(|object| object.address()).collect();
-        let (mut files, mut obsolete) = (Vec::new(), BTreeSet::new());
-        self.versions.retain(|id, version| {
-            let entry = version.build_index_entry(id, &in_use);
-            let is_needed = entry.is_some() || current.contains(id);
-            files.extend(entry);
-            if !is_needed {
-                obsolete.insert(id.sha256.clone().into());
+        let (mut files, mut unneeded) = (Vec::new(), Vec::new());
+        for (id, version) in &mut self.versions {
+            match version.build_index_entry(id, &in_use) {
+                None if !version.is_current => unneeded.push(id.clone()),
+                entry => files.extend(entry),
             }
-            is_needed
-        });
-        let source = self.source.clone();
-        let index = Index { source, files };
+        }
         let previous_index = self.written_index.take();
+        let source = self.source.clone();
+        let index = serde_json::to_vec(&Index { source, files })?;
+        let mut obsolete = BTreeSet::new();
+        for id in unneeded {
+            self.versions.remove(&id);
+            obsolete.insert(id.sha256.into());
+        }
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&self.directory)?;
         for (id, version) in &mut self.versions {
             if let Some(text) = &version.unsaved_text {
-                write_private_file(&self.directory.join(&id.sha256), text.as_bytes())?;
+                // After a restart most copies exist, and reading one is cheaper than replacing it.
+                let path = self.directory.join(&id.sha256);
+                if !fs::read(&path).is_ok_and(|copy| copy == text.as_bytes()) {
+                    write_private_file(&path, text.as_bytes())?;
+                }
                 version.unsaved_text = None;
             }
         }
         if previous_index.as_ref() != Some(&index) {
-            write_private_file(
-                &self.directory.join(INDEX_FILE),
-                &serde_json::to_vec(&index)?,
-            )?;
+            write_private_file(&self.directory.join(INDEX_FILE), &index)?;
         }
         if previous_index.is_none() {
             for entry in fs::read_dir(&self.directory)? {
@@ -213,21 +281,30 @@ impl SavedVersions {
             })
     }
 
-    fn read_index(&self) -> Option<Index> {
-        let index: Index = state_file::load(&self.directory.join(INDEX_FILE))?;
+    fn read_index(&self) -> Option<Index<'static>> {
+        let index: Index<'_> = state_file::load(&self.directory.join(INDEX_FILE))?;
         (index.source == self.source).then_some(index)
     }
 
     /// Parses the copy of an earlier version, and adds it to the known versions.
     fn read_copy(&mut self, id: &VersionId) -> io::Result<()> {
         let text = fs::read_to_string(self.directory.join(&id.sha256))?;
-        if VersionId::new(&id.file, &Sha256::digest(&text)) != *id {
+        let hash: [u8; 32] = Sha256::digest(&text).into();
+        if VersionId::new(&id.file, &hash) != *id {
             return Err(io::Error::other("its copy is damaged"));
         }
         let mut objects = KubernetesObjects::default();
         // The problems of this version were reported while it was current.
         super::parse_objects(&id.file, &text, &mut objects, &mut Diagnostics::default());
-        self.add_version(id.clone(), text, &objects);
+        self.add_version(
+            &id.file,
+            FileContents {
+                hash,
+                text,
+                objects,
+            },
+            false,
+        );
         Ok(())
     }
 }
@@ -235,7 +312,11 @@ impl SavedVersions {
 impl Version {
     /// Returns the index entry that lists this version's objects in use, or `None` if it has none.
     /// Forgets the earlier parses that have none.
-    fn build_index_entry(&mut self, id: &VersionId, in_use: &HashSet<usize>) -> Option<IndexEntry> {
+    fn build_index_entry<'a>(
+        &mut self,
+        id: &'a VersionId,
+        in_use: &HashSet<usize>,
+    ) -> Option<IndexEntry<'a>> {
         let latest = self.parses.pop()?;
         let is_used = |object: &&dyn StoredObject| in_use.contains(&object.address());
         let is_fully_used = latest.iter().all(|object| is_used(&object));
@@ -251,7 +332,7 @@ impl Version {
         });
         let has_object_in_use = objects.as_ref().is_none_or(|names| !names.is_empty());
         has_object_in_use.then(|| IndexEntry {
-            version: id.clone(),
+            version: Cow::Borrowed(id),
             objects,
         })
     }

@@ -166,19 +166,25 @@ fn a_changed_endpoint_retranslates_only_its_service_but_a_new_slice_retranslates
         ..KubernetesObjects::default()
     };
     let (options, mut cache) = (TranslateOptions::default(), TranslationCache::default());
-    assert!(cache.translate_incrementally(&objects, &options).is_none());
+    assert!(
+        cache
+            .translate_incrementally(objects.clone(), &options)
+            .is_none()
+    );
     // Keep one Service, because all three use the same node port.
     objects.services.truncate(1);
     let before = translate(objects.clone(), &options, &mut cache).expect("valid");
     objects.slices[0] = build_slice(0, &params(0, 2));
     let after = cache
-        .translate_incrementally(&objects, &options)
+        .translate_incrementally(objects.clone(), &options)
         .expect("only endpoints changed");
     assert_ne!(after.desired, before.desired);
     let mut more = objects.clone();
     more.slices.push(build_slice(3, &params(0, 5)));
     assert!(
-        cache.translate_incrementally(&more, &options).is_none(),
+        cache
+            .translate_incrementally(more.clone(), &options)
+            .is_none(),
         "a slice was added"
     );
 }

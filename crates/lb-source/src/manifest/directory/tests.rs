@@ -157,6 +157,7 @@ proptest! {
         let dir = tempfile::tempdir().expect("directory");
         let mut directory = ManifestDirectory::new(dir.path().to_owned());
         let mut by_events = ManifestDirectory::new(dir.path().to_owned());
+        let mut by_polling = ManifestDirectory::new(dir.path().to_owned());
         let (mut versions, mut changes) = (0, ChangedFiles::All);
         for (operation, should_reload) in operations {
             changes.merge(reported_changes(&operation, dir.path()));
@@ -167,10 +168,17 @@ proptest! {
                 prop_assert_eq!(&directory.load(), &fresh, "after {:?}", operation);
                 let incremental = by_events.load_failing_on_any_error(&std::mem::take(&mut changes));
                 prop_assert_eq!(&incremental, &fresh, "after notification of {:?}", operation);
+                let polled = poll(&by_polling).unwrap_or_default();
+                let incremental = by_polling.load_failing_on_any_error(&polled);
+                prop_assert_eq!(&incremental, &fresh, "after a poll for {:?}", operation);
             }
         }
         prop_assert_eq!(directory.load(), load(dir.path()));
     }
+}
+
+fn poll(directory: &ManifestDirectory) -> Option<ChangedFiles> {
+    directory.find_changes(&directory.prepare_poll()())
 }
 
 /// Loads a directory, and reloads it once its timestamps are old enough to be trusted.
@@ -178,16 +186,16 @@ fn load_with_trusted_timestamps(dir: &Path) -> ManifestDirectory {
     let mut directory = ManifestDirectory::new(dir.to_owned());
     directory.load().expect("valid");
     assert!(
-        !directory.may_have_changed(),
+        poll(&directory).is_none(),
         "no reload is due while the timestamps are recent"
     );
     sleep(Duration::from_millis(150));
     assert!(
-        directory.may_have_changed(),
+        poll(&directory).is_some(),
         "recently written files must be read again"
     );
     directory.load().expect("valid");
-    assert!(!directory.may_have_changed());
+    assert!(poll(&directory).is_none());
     directory
 }
 
@@ -196,7 +204,7 @@ fn service_pointers(directory: &ManifestDirectory) -> Vec<*const ()> {
     let files = directory.files.values();
     let services = files.flat_map(|file| &file.parsed.objects.services);
     services
-        .map(|service| std::sync::Arc::as_ptr(service).cast())
+        .map(|service| Arc::as_ptr(service).cast())
         .collect()
 }
 
@@ -212,7 +220,8 @@ fn only_changed_files_are_parsed_again() {
     let LoadedSource { desired, .. } = directory.load().expect("valid");
 
     fs::write(path_of(1), manifest_text(1, 1)).expect("write");
-    assert!(directory.may_have_changed());
+    let changed = ChangedFiles::Only(["1.yaml".into()].into());
+    assert_eq!(poll(&directory), Some(changed));
     let after = directory.load().expect("valid").desired;
     let now = service_pointers(&directory);
     assert_eq!((now[0], now[2]), (before[0], before[2]));
@@ -450,7 +459,7 @@ fn start_with_state(dir: &Path, state_dir: &Path) -> (LoadResult, ManifestDirect
 
 fn reload_and_save(directory: &mut ManifestDirectory) -> LoadResult {
     let result = directory.reload(&ChangedFiles::All);
-    directory.save_last_valid_objects();
+    directory.prepare_save().expect("a state directory")();
     result
 }
 
