@@ -138,22 +138,17 @@ fn follow_renumbered_nodes(
             && backend.mode() == ForwardingMode::Dsr
             && !node_addresses.contains(&backend.dsr_node_addr.to_ip())
     };
-    if !live_table.iter().any(has_stale_node_address) {
-        return table;
-    }
+    // Search from the endpoints, because an incremental compile has few of them.
     for variant in variants.values() {
         for endpoint in &variant.endpoints {
-            let node = endpoint
-                .endpoint
-                .node
-                .as_ref()
-                .and_then(|name| nodes.get(name));
             let key =
                 BackendIdentity::from_endpoint(endpoint, variant.protocol as u8).endpoint_key();
             for backend in live_table
                 .for_endpoint(key)
                 .filter(|backend| has_stale_node_address(backend))
             {
+                let node = endpoint.endpoint.node.as_ref();
+                let node = node.and_then(|name| nodes.get(name));
                 let family = backend.dsr_node_addr.family();
                 let mut addresses = node.into_iter().flat_map(|node| &node.addresses);
                 if let Some(&address) = addresses.find(|address| Family::of(**address) == family) {

@@ -124,6 +124,8 @@ pub fn compile_with_cache(
     cache: &mut CompileCache,
 ) -> Result<MapImage> {
     cache.maglev_tables.begin_full_compile();
+    // Count here, so that the next incremental compile visits only the services that it changes.
+    cache.endpoint_counts.update(&effective.services);
     compile_full(effective, node_facts, live_state, &mut cache.maglev_tables)
         .map(|(image, _)| image)
 }

@@ -42,6 +42,11 @@ pub(crate) struct BackendRoutes {
 }
 
 impl BackendRoutes {
+    /// Returns whether the routes have been looked up since the cache was last emptied.
+    pub(crate) fn is_filled(&self) -> bool {
+        self.services_at_last_update.is_some()
+    }
+
     /// Looks up the routes to the endpoints that are new in `services`. Skips services whose
     /// replies need no attached interface.
     pub(crate) async fn look_up_routes_to_new_endpoints(

@@ -56,12 +56,15 @@ impl Warnings {
         self.is_misconfiguration_check_deferred
     }
 
-    /// Returns whether a misconfiguration check is due: the minimum interval has elapsed, and a
-    /// check was deferred or a sysctl has changed.
-    pub(crate) fn is_misconfiguration_check_due(&self) -> bool {
-        self.has_min_time_between_checks_elapsed()
-            && (self.is_misconfiguration_check_deferred
-                || self.sysctls_at_last_check.has_any_changed())
+    /// Returns whether a check was deferred, and the minimum interval has elapsed.
+    pub(crate) fn is_deferred_check_due(&self) -> bool {
+        self.is_misconfiguration_check_deferred && self.has_min_time_between_checks_elapsed()
+    }
+
+    /// Returns whether a sysctl has changed since the last check, and the minimum interval has
+    /// elapsed.
+    pub(crate) fn is_check_of_changed_sysctl_due(&self) -> bool {
+        self.has_min_time_between_checks_elapsed() && self.sysctls_at_last_check.has_any_changed()
     }
 
     /// Logs and records a failure to apply the configuration at startup, after which the previous
@@ -192,12 +195,14 @@ fn check_ip_forwarding(
     warnings: &mut BTreeSet<String>,
 ) {
     let host_addresses = snapshot.host_addresses();
-    let backends = image.backends.values().map(|backend| backend.addr.to_ip());
-    let families: BTreeSet<Family> = backends
-        .filter(|addr| !host_addresses.contains(addr))
-        .map(Family::of)
-        .collect();
-    for family in families {
+    let needs_forwarding = |family: &Family| {
+        let mut addresses = image.backends.values().map(|backend| backend.addr);
+        addresses.any(|addr| addr.family() == *family && !host_addresses.contains(&addr.to_ip()))
+    };
+    for family in [Family::V4, Family::V6]
+        .into_iter()
+        .filter(needs_forwarding)
+    {
         let directory = family.name().to_lowercase();
         for Link { name, .. } in image
             .devices
@@ -289,21 +294,7 @@ fn check_dsr_fallback_to_nat(
     runs_naru: impl Fn(&str) -> Option<bool>,
     warnings: &mut BTreeSet<String>,
 ) {
-    let backends = image.backends.iter();
-    let backends =
-        backends.filter(|(index, _)| !image.backends_kept_for_old_flows.contains(*index));
-    let address_of = |backend: &Backend| (backend.addr.to_ip(), backend.port.get());
-    let (nat, non_nat): (Vec<_>, Vec<_>) = backends
-        .map(|(_, backend)| backend)
-        .partition(|backend| backend.mode() == ForwardingMode::Nat);
-    // A NAT entry may belong to another service, so ignore backends that also have an entry in
-    // another mode.
-    let non_nat: BTreeSet<_> = non_nat.into_iter().map(address_of).collect();
-    let nat = nat
-        .into_iter()
-        .map(address_of)
-        .filter(|address| !non_nat.contains(address));
-    let nat: BTreeSet<_> = nat.collect();
+    let nat = LazyCell::new(|| find_backends_reached_only_by_nat(image));
     let services = applied_desired.services.iter();
     for (name, service) in
         services.filter(|(_, service)| service.remote_forwarding_mode == ForwardingMode::Dsr)
@@ -339,6 +330,22 @@ fn check_dsr_fallback_to_nat(
             });
         }
     }
+}
+
+/// Returns the address and port of each backend whose new flows all use NAT.
+fn find_backends_reached_only_by_nat(image: &MapImage) -> BTreeSet<(IpAddr, u16)> {
+    let backends = image.backends.iter();
+    let backends =
+        backends.filter(|(index, _)| !image.backends_kept_for_old_flows.contains(*index));
+    let address_of = |backend: &Backend| (backend.addr.to_ip(), backend.port.get());
+    let (nat, non_nat): (Vec<_>, Vec<_>) = backends
+        .map(|(_, backend)| backend)
+        .partition(|backend| backend.mode() == ForwardingMode::Nat);
+    // A NAT entry may belong to another service, so ignore backends that also have an entry in
+    // another mode.
+    let non_nat: BTreeSet<_> = non_nat.into_iter().map(address_of).collect();
+    let nat = nat.into_iter().map(address_of);
+    nat.filter(|address| !non_nat.contains(address)).collect()
 }
 
 /// Returns a warning for each service that is advertised by BGP but explicitly uses NAT or round

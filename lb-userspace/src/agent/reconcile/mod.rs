@@ -347,6 +347,8 @@ impl AgentState {
             .record_peer_addresses(&self.gossip, &self.config_source);
         let needs_retry = self.applied.force_recompile_if_shortage_retry_due()
             || !self.warnings.reconcile_failures.is_empty();
+        let sysctl_changed = self.warnings.is_check_of_changed_sysctl_due();
+        let has_check_failed = self.run_deferred_check_if_due().await.is_err();
         if self.update_excluded_nodes()
             || became_allocator
             || has_neighbour_sync_failed
@@ -354,7 +356,8 @@ impl AgentState {
             || endpoint_hosts_changed
             || needs_retry
             || detached
-            || self.warnings.is_misconfiguration_check_due()
+            || sysctl_changed
+            || has_check_failed
         {
             self.reconcile().await;
         } else if dry_run_changed
@@ -555,16 +558,31 @@ impl AgentState {
         }
         self.config_source.mark_pending_changes_applied();
         if !(only_endpoints_changed && self.warnings.defer_misconfig_check_if_too_soon()) {
-            let routes = (&self.links, &self.netlink_cache.backend_routes);
-            self.warnings.check_misconfigurations(
-                &self.options,
-                &self.applied,
-                &self.gossip,
-                snapshot,
-                routes,
-            );
+            self.check_misconfigurations(snapshot);
         }
         Ok(())
+    }
+
+    /// Runs the misconfiguration check that endpoint changes have deferred. A whole reconcile would
+    /// delay the next change for longer.
+    async fn run_deferred_check_if_due(&mut self) -> Result<(), lb_node::net::NetError> {
+        // A network change empties the cache of routes. Its reconcile then fills it and checks.
+        if self.warnings.is_deferred_check_due() && self.netlink_cache.backend_routes.is_filled() {
+            let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
+            self.check_misconfigurations(&snapshot);
+        }
+        Ok(())
+    }
+
+    fn check_misconfigurations(&mut self, snapshot: &NetworkSnapshot) {
+        let routes = (&self.links, &self.netlink_cache.backend_routes);
+        self.warnings.check_misconfigurations(
+            &self.options,
+            &self.applied,
+            &self.gossip,
+            snapshot,
+            routes,
+        );
     }
 
     /// Gathers the information about this node from which the BPF map contents are computed: its

@@ -1,7 +1,7 @@
 //! Builds and sends the periodic path probes (test SYNs sent to each VIP along a client's path),
 //! and handles their results.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use lb_common::{Family, ForwardingMode, Protocol};
 use lb_node::{
@@ -101,10 +101,11 @@ impl AgentState {
     pub(crate) fn on_path_probe_results(&mut self, outcomes: Vec<(IpAddr, ProbeOutcome)>) {
         let services = self.applied.desired.services.values();
         let backends = services.flat_map(|service| service.endpoints.keys().copied());
-        let backends = backends.collect();
+        // The set is needed only while some backend loses probes.
+        let backends = LazyCell::new(|| backends.collect::<BTreeSet<_>>());
         self.path_prober.record_round_results(
             outcomes,
-            &backends,
+            move |backend| backends.contains(backend),
             &self.links,
             &self.options.interfaces,
         );

@@ -103,6 +103,9 @@ impl VipDryRunChecks {
 
     /// Runs test packets for each of these VIPs through the BPF program, and records the results.
     fn check_vips(&mut self, addresses: Vec<IpAddr>, runner: &mut TestPacketRunner<'_>) {
+        if addresses.is_empty() {
+            return;
+        }
         let mut packets = runner.build_test_packets(&addresses);
         for ip in addresses {
             let packets = packets

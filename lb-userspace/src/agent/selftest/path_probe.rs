@@ -389,12 +389,12 @@ impl PathProber {
         vips
     }
 
-    /// Records the results of a round of probes, and drops the loss records of backends that are no
-    /// longer in `backends`.
+    /// Records the results of a round of probes, and drops the loss records of backends for which
+    /// `is_backend` no longer holds.
     pub(crate) fn record_round_results(
         &mut self,
         outcomes: Vec<(IpAddr, ProbeOutcome)>,
-        backends: &BTreeSet<SocketAddr>,
+        is_backend: impl Fn(&SocketAddr) -> bool,
         links: &HostInterfaces,
         selectors: &[InterfaceSelector],
     ) {
@@ -444,7 +444,7 @@ impl PathProber {
             }
             vip_state
                 .failing_backends
-                .retain(|backend, _| backends.contains(backend));
+                .retain(|backend, _| is_backend(backend));
         }
         for ip in tested {
             self.state_by_vip
