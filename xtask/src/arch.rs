@@ -6,6 +6,9 @@ use anyhow::Result;
 
 use crate::host;
 
+/// The Cargo profile of packages and images.
+pub(crate) const DIST_PROFILE: &str = "dist";
+
 /// A CPU architecture, under the name that Debian and container images use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(crate) enum Arch {
@@ -63,14 +66,17 @@ impl Arch {
         cargo
     }
 
-    /// Builds a static release binary of `naru` for this architecture, and returns its path.
+    /// Builds the static `naru` of packages and images for this architecture, and returns its path.
     pub(crate) fn build_static_naru(self) -> Result<PathBuf> {
-        host::run_command(
-            self.cargo_command("build")
-                .args(["--release", "-p", "naru"]),
-        )?;
+        host::run_command(self.cargo_command("build").args([
+            "--profile",
+            DIST_PROFILE,
+            "-p",
+            "naru",
+        ]))?;
         Ok(host::target_dir()
             .join(self.musl_target())
-            .join("release/naru"))
+            .join(DIST_PROFILE)
+            .join("naru"))
     }
 }

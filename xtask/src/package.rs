@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 use crate::{
-    arch::Arch,
+    arch::{Arch, DIST_PROFILE},
     files, host,
     setup::{self, Task},
 };
@@ -16,7 +16,7 @@ use crate::{
 pub(crate) const HELP: &str = "\
 Builds the agent and packs it with its systemd service, completions, manual pages, examples and
 documentation: target/debian/naru_VERSION_ARCH.deb. The binary is statically linked, so it also runs
-on other distributions: target/ARCH-unknown-linux-musl/release/naru.
+on other distributions: target/ARCH-unknown-linux-musl/dist/naru.
 docs/install.md explains how to install it; vagrant/ installs it in virtual machines.
 
 Examples:
@@ -58,7 +58,7 @@ pub(crate) fn build_package(arch: Arch) -> Result<PathBuf> {
     generate_completions_and_man_pages(&runnable_dir, &static_dir)?;
     let output = host::cargo_command("deb")
         .args(["--target", arch.musl_target(), "--no-strip"])
-        .args(["--package", "naru", "--no-build"])
+        .args(["--package", "naru", "--no-build", "--profile", DIST_PROFILE])
         .stderr(Stdio::inherit())
         .output()
         .context("cannot run `cargo deb`")?;
