@@ -155,7 +155,7 @@ fn during_a_syn_flood_real_clients_connect_and_the_flood_is_reported() {
         scope.spawn(|| {
             client
                 .run_inside(|| send_spoofed_syns(vip, &is_done))
-                .unwrap()
+                .unwrap();
         });
         wait_for_warning(&scene, "half-open connections piled up (syn_flood)");
         let clients: Vec<_> = (0..20).map(|_| scope.spawn(connect)).collect();

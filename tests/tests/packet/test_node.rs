@@ -132,7 +132,7 @@ impl TestNode {
     pub(crate) fn with_gone_flows_leave(services: &[Service]) -> Self {
         Self::from_datapath(
             pool::acquire_datapath(|options| {
-                options.removed_backend_policy = RemovedBackendPolicy::Leave
+                options.removed_backend_policy = RemovedBackendPolicy::Leave;
             }),
             services,
         )
