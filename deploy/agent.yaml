@@ -51,7 +51,7 @@ spec:
               drop: [ALL]
               add: [BPF, PERFMON, NET_ADMIN, NET_RAW]
           resources:
-            # The BPF maps are charged to the pod too: 32 to 196 MiB, plus 0.4 MB per possible CPU.
+            # The BPF maps are charged to the pod too: 117 to 196 MiB, plus 0.4 MB per possible CPU.
             requests: {cpu: 50m, memory: 256Mi}
           volumeMounts:
             - {name: bpf, mountPath: /sys/fs/bpf}

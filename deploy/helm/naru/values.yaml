@@ -65,7 +65,7 @@ metrics:
 agent:
   # Additional flags for `naru agent`.
   args: []
-  # The BPF maps are charged to the pod too: 32 to 196 MiB, plus 0.4 MB per possible CPU.
+  # The BPF maps are charged to the pod too: 117 to 196 MiB, plus 0.4 MB per possible CPU.
   resources:
     requests: {cpu: 50m, memory: 256Mi}
   nodeSelector: {}

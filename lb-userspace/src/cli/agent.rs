@@ -186,12 +186,16 @@ pub(super) struct Args {
     /// nodes. Use the same setting on all nodes
     #[arg(long)]
     ignore_exclude_lb: bool,
-    /// Number of entries in the flow table, at about 370 bytes each. Without this option, the table
-    /// starts small and grows with need. If the table is full, a new flow evicts an idle or
-    /// unestablished one, or else is dropped. A restart with another value keeps the connections
-    /// [default: 262144]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1024..=16_777_216))]
-    max_flows: Option<u32>,
+    /// Number of entries in the flow table, at about 370 bytes each. If the table is full, a new
+    /// flow evicts an idle or unestablished one, or else is dropped. A restart with another value
+    /// keeps the connections
+    #[arg(long, value_name = "N", default_value_t = config::DEFAULT_MAX_FLOWS as u32,
+          value_parser = clap::value_parser!(u32).range(1024..=16_777_216))]
+    max_flows: u32,
+    /// Save memory: start with a small flow table, and let it grow to --max-flows with need. New
+    /// flows are dropped for a moment when it grows
+    #[arg(long, conflicts_with = "preallocate_maps")]
+    grow_flow_table: bool,
     /// Give all BPF maps their largest size at once, instead of letting them grow with need
     #[arg(long)]
     preallocate_maps: bool,
@@ -350,11 +354,11 @@ impl Args {
             },
             datapath: datapath::Options {
                 pin_dir: dirs.pin_dir,
-                max_flows: self.max_flows.unwrap_or(config::DEFAULT_MAX_FLOWS as u32),
-                preallocated: match (self.preallocate_maps, self.max_flows) {
+                max_flows: self.max_flows,
+                preallocated: match (self.preallocate_maps, self.grow_flow_table) {
                     (true, _) => datapath::MapGroup::ALL.into(),
-                    (false, Some(_)) => [datapath::MapGroup::Flows].into(),
-                    (false, None) => [].into(),
+                    (false, false) => [datapath::MapGroup::Flows].into(),
+                    (false, true) => [].into(),
                 },
                 half_open_limit: self.half_open_limit,
                 flow_hash_seed: self.seed,

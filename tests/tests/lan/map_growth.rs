@@ -152,7 +152,8 @@ fn maps_start_below_32_mib_and_grow_without_breaking_a_connection() {
     }
     let cgroup = lab.create_cgroup(NODE).unwrap();
     let options = AgentOptions::new(naru_binary()).with_manifests(&manifests);
-    let options = options.arg("--cgroup").arg(cgroup.path());
+    let options = options.args(["--grow-flow-table", "--cgroup"]);
+    let options = options.arg(cgroup.path());
     let scene = Scene {
         agent: lab.start_agent(NODE, options).unwrap(),
         manifests,
