@@ -331,7 +331,7 @@ impl Version {
                 .collect::<BTreeSet<_>>()
         });
         let has_object_in_use = objects.as_ref().is_none_or(|names| !names.is_empty());
-        has_object_in_use.then(|| IndexEntry {
+        has_object_in_use.then_some(IndexEntry {
             version: Cow::Borrowed(id),
             objects,
         })
