@@ -130,7 +130,8 @@ pub fn find_free_entry<B: BucketLayout>(
         return None;
     }
     let start_way = start_position_in_bucket(key) % WAYS;
-    let distance = lowest_set_bit(u32::from(free) * 0x0101 >> start_way & 0xff);
+    // Two copies of the mask side by side turn the shift into a rotation.
+    let distance = lowest_set_bit((u32::from(free) * 0x0101) >> start_way & 0xff);
     Some(bucket.wrapping_mul(WAYS) + (start_way + distance) % WAYS)
 }
 
