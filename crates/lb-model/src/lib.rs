@@ -6,9 +6,12 @@
 
 mod bgp;
 mod dynamic_addresses;
+mod endpoint;
 mod endpoint_counts;
 mod error_chain;
 mod escape;
+mod frontend;
+mod health_check;
 mod lan;
 mod limits;
 mod persistent_map;
@@ -16,13 +19,11 @@ mod service;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     ops::RangeInclusive,
-    sync::Arc,
-    time::Duration,
 };
 
-use lb_common::{Family, Protocol, config};
+use lb_common::config;
 
 pub use self::{
     bgp::{
@@ -33,9 +34,12 @@ pub use self::{
         DynamicAddresses, InterfacePrefixes, ipv6_prefix, is_ipv6_with_zero_prefix,
         with_ipv6_prefix,
     },
+    endpoint::*,
     endpoint_counts::EndpointCounts,
     error_chain::format_error_chain,
     escape::escape_control_characters,
+    frontend::*,
+    health_check::*,
     lan::{
         AddressRange, AddressRequest, L2AdvertisementConfig, Labels, LoadBalancerName, Node, Pool,
         ServiceAllocation,
@@ -45,7 +49,7 @@ pub use self::{
         MAX_SOURCE_RANGES_PER_SERVICE, ServiceSize,
     },
     persistent_map::PersistentMap,
-    service::{Service, ServiceDefaults, SnatSourceKind, UserSetFlags},
+    service::*,
 };
 
 /// The services, nodes, address pools and advertisements that Naru should serve.
@@ -183,180 +187,6 @@ impl ServiceName {
 impl std::fmt::Display for ServiceName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
-    }
-}
-
-/// A service's node port: a port that is served on the node's own addresses.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodePort {
-    /// The port number, served on each of [`NodeFacts::node_port_addresses`].
-    pub port: u16,
-    /// The transport protocol of the port.
-    pub protocol: Protocol,
-    /// The address families that the port is served on.
-    pub families: BTreeSet<Family>,
-    /// Whether kube-proxy serves this port. If Naru served it until now, Naru keeps forwarding its
-    /// existing flows, because kube-proxy does not know them.
-    pub left_to_kube_proxy: bool,
-}
-
-impl std::fmt::Display for NodePort {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "node port {}/{}", self.port, self.protocol)
-    }
-}
-
-/// A Kubernetes traffic policy, which selects the endpoints that receive new flows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TrafficPolicy {
-    /// Endpoints on all nodes receive new flows.
-    #[default]
-    Cluster,
-    /// Only endpoints on the node that the client reached receive new flows.
-    Local,
-}
-
-impl TrafficPolicy {
-    /// Returns the name that Kubernetes uses: `Cluster` or `Local`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Cluster => "Cluster",
-            Self::Local => "Local",
-        }
-    }
-}
-
-/// The address, port and protocol that clients connect to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Frontend {
-    /// The virtual IP and port.
-    pub addr: SocketAddr,
-    /// The transport protocol.
-    pub protocol: Protocol,
-}
-
-impl std::fmt::Display for Frontend {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.addr, self.protocol)
-    }
-}
-
-/// One endpoint of a service.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Endpoint {
-    /// The endpoint's share of new flows, relative to the service's other endpoints. With weight 0
-    /// it receives no new flows.
-    pub weight: u32,
-    /// The endpoint's readiness, which decides whether it receives new flows.
-    pub condition: EndpointCondition,
-    /// The name of the node that the endpoint runs on, if the source provides it.
-    pub node: Option<String>,
-    /// The endpoint's display name (the pod's name), if the source provides it.
-    pub name: Option<String>,
-    /// The endpoint's topology hints, if the source provides any.
-    pub hints: Option<Arc<TopologyHints>>,
-}
-
-/// Kubernetes topology hints: the nodes and zones whose clients should use an endpoint.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TopologyHints {
-    /// The names of the nodes that should use the endpoint (`forNodes`).
-    pub nodes: BTreeSet<String>,
-    /// The names of the zones that should use the endpoint (`forZones`).
-    pub zones: BTreeSet<String>,
-}
-
-impl Endpoint {
-    /// Whether the endpoint can receive new flows, at least if its service has no better one.
-    pub fn is_usable(&self) -> bool {
-        self.weight > 0 && self.condition != EndpointCondition::Unhealthy
-    }
-}
-
-impl Default for Endpoint {
-    /// Returns a ready endpoint with weight 1, and without a node, name or hints.
-    fn default() -> Self {
-        Self {
-            weight: 1,
-            condition: EndpointCondition::Ready,
-            node: None,
-            name: None,
-            hints: None,
-        }
-    }
-}
-
-/// The readiness of an endpoint, which decides whether it receives new flows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum EndpointCondition {
-    /// The endpoint receives new flows.
-    Ready,
-    /// The endpoint is a backup server: it receives new flows only if no endpoint is ready.
-    Backup,
-    /// The endpoint is terminating but still serving. It keeps its existing flows and, as with
-    /// kube-proxy, receives new flows only if there is no ready or backup endpoint.
-    Draining,
-    /// The endpoint is not ready, failed its health check, or its node is unreachable. It keeps its
-    /// existing flows and receives no new flows.
-    Unhealthy,
-}
-
-/// The settings of the active health check for a service's endpoints.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HealthCheck {
-    /// The type of probe to send.
-    pub probe: HealthProbe,
-    /// The port to probe. `None` means the endpoint's own port.
-    pub port: Option<u16>,
-    /// The time from the start of one check to the start of the next.
-    pub interval: Duration,
-    /// The time after which an unanswered check counts as failed.
-    pub timeout: Duration,
-    /// The number of consecutive successful checks that make an endpoint healthy again.
-    pub rise: u32,
-    /// The number of consecutive failed checks that make an endpoint unhealthy.
-    pub fall: u32,
-}
-
-/// The type of probe that a health check sends.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum HealthProbe {
-    /// A TCP connection attempt, which succeeds if the endpoint accepts it.
-    #[default]
-    Tcp,
-    /// An HTTP GET request, which succeeds if the response status is 200 to 399.
-    Http {
-        /// The path and query string of the request.
-        path: String,
-    },
-}
-
-impl Default for HealthCheck {
-    /// Returns HAProxy's defaults, with a timeout of half the interval.
-    fn default() -> Self {
-        Self {
-            probe: HealthProbe::default(),
-            port: None,
-            interval: Duration::from_secs(2),
-            timeout: Duration::from_secs(1),
-            rise: 2,
-            fall: 3,
-        }
-    }
-}
-
-impl std::fmt::Display for HealthCheck {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.probe {
-            HealthProbe::Tcp => f.write_str("tcp")?,
-            HealthProbe::Http { path } => write!(f, "http:{path}")?,
-        }
-        if let Some(port) = self.port {
-            write!(f, " port={port}")?;
-        }
-        let (interval, timeout) = (self.interval.as_millis(), self.timeout.as_millis());
-        write!(f, " interval={interval}ms timeout={timeout}ms")?;
-        write!(f, " rise={} fall={}", self.rise, self.fall)
     }
 }
 

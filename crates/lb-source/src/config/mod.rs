@@ -29,29 +29,28 @@
 //!   communities: ['64512:7']         # optional
 //! ```
 
+mod bgp;
+mod diagnostics;
+mod health_check;
+mod service;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
-    net::{AddrParseError, SocketAddr},
     path::Path,
     sync::Arc,
 };
 
-use lb_model::{
-    BgpAdvertisementConfig, BgpPeerConfig, DesiredState, HealthCheck, Node, Password,
-    RouteAttributes, Service,
-};
-use serde::{
-    Deserialize, Deserializer,
-    de::{self, MapAccess, Visitor, value::MapAccessDeserializer},
-};
+use lb_model::{DesiredState, Node};
+use serde::Deserialize;
 use serde_saphyr::Spanned;
 
-use super::{
-    Diagnostics, LoadResult, SourceLocation, health,
-    metallb::bgp_config,
-    rules::{self, ValidationError},
-    standalone, text, yaml,
+use self::{
+    bgp::BgpSection,
+    diagnostics::ConfigEntryDiagnostics,
+    service::{ServiceEntry, parse_service},
+};
+use crate::{
+    Diagnostics, LoadResult, SourceLocation, rules::ValidationError, standalone, text, yaml,
 };
 
 #[derive(Deserialize)]
@@ -61,249 +60,6 @@ struct ConfigDocument {
     #[serde(default)]
     nodes: BTreeMap<String, Spanned<String>>,
     bgp: Option<BgpSection>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct BgpSection {
-    asn: Spanned<u32>,
-    routers: Vec<Spanned<RouterEntry>>,
-    #[serde(default)]
-    communities: Vec<Spanned<String>>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RouterEntry {
-    address: String,
-    asn: Spanned<u32>,
-    password: Option<String>,
-    #[serde(default)]
-    bfd: bool,
-    #[serde(default)]
-    multihop: bool,
-    vrf: Option<String>,
-}
-
-impl BgpSection {
-    /// Converts the configuration file's `bgp` section into BGP peers and route advertisement
-    /// settings, each keyed by name.
-    fn translate(
-        &self,
-        reporter: &mut ConfigEntryDiagnostics<'_>,
-    ) -> (
-        BTreeMap<String, BgpPeerConfig>,
-        BTreeMap<String, BgpAdvertisementConfig>,
-    ) {
-        reporter.ok_or_report(&self.asn, validate_asn(self.asn.value));
-        let mut line_by_session = BTreeMap::new();
-        let routers = self.routers.iter().filter_map(|entry| {
-            let router = &entry.value;
-            let text = router.address.trim();
-            reporter.ok_or_report(&router.asn, validate_asn(router.asn.value));
-            let password = router.password.clone().and_then(|password| {
-                let subject = format!("the password of router {text}");
-                let password = Password::new(password)
-                    .map_err(|error| bgp_config::describe_invalid_password(&subject, error));
-                reporter.ok_or_report(entry, password)
-            });
-            let address = reporter.ok_or_report(entry, parse_router_address(text))?;
-            let session = (address, &router.vrf);
-            if let Some(line) = line_by_session.insert(session, entry.referenced.line()) {
-                let message = format!("router {text} is already named in line {line}");
-                let error = ValidationError::new(message, "name it once");
-                return reporter.ok_or_report(entry, Err(error));
-            }
-            let peer = BgpPeerConfig {
-                password,
-                bfd: router.bfd.then_some(bgp_config::DEFAULT_BFD_PROFILE),
-                multihop: router.multihop,
-                vrf: router.vrf.clone(),
-                ..bgp_config::peer_with_defaults(address, router.asn.value, self.asn.value)
-            };
-            let name = match &router.vrf {
-                Some(vrf) => format!("{text} vrf {vrf}"),
-                None => text.to_owned(),
-            };
-            Some((name, peer))
-        });
-        let routers = routers.collect();
-        let communities = self.communities.iter().filter_map(|entry| {
-            let community = bgp_config::parse_community(&entry.value).ok_or_else(|| {
-                let what = format!("`{}` is not a community", entry.value);
-                ValidationError::new(what, "write it as 64512:7, or large:64512:1:2")
-            });
-            reporter.ok_or_report(entry, community)
-        });
-        let settings = BgpAdvertisementConfig {
-            covers_addresses_outside_pools: true,
-            aggregation_lengths: [32, 128],
-            attributes: RouteAttributes {
-                communities: communities.collect(),
-                ..RouteAttributes::default()
-            },
-            ..BgpAdvertisementConfig::default()
-        };
-        (routers, BTreeMap::from([("bgp".to_owned(), settings)]))
-    }
-}
-
-/// Parses a router's IP address, which may have a port.
-fn parse_router_address(text: &str) -> Result<SocketAddr, ValidationError> {
-    let address = text.parse();
-    let address = address.or_else(|_| Ok(SocketAddr::new(text.parse()?, bgp_config::BGP_PORT)));
-    let address = address.map_err(|_: AddrParseError| {
-        let what = format!("`{text}` is not an address of a router");
-        ValidationError::new(what, "write it as 192.168.56.1, or 192.168.56.1:179")
-    })?;
-    bgp_config::validate_router_ip(address.ip())?;
-    rules::validate_port(address.port().into())?;
-    Ok(address)
-}
-
-/// Rejects AS number 0, which RFC 7607 forbids in an OPEN message.
-fn validate_asn(asn: u32) -> Result<u32, ValidationError> {
-    match asn {
-        0 => Err(ValidationError::new(
-            "asn 0 is reserved",
-            "use a number from 1 to 4294967295; 64512 to 65534 are for private use",
-        )),
-        _ => Ok(asn),
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ServiceEntry {
-    name: Option<String>,
-    frontend: Spanned<String>,
-    algorithm: Option<Spanned<String>>,
-    maglev_slots: Option<Spanned<u32>>,
-    session_affinity: Option<Spanned<i64>>,
-    #[serde(default)]
-    source_ranges: Vec<Spanned<String>>,
-    #[serde(alias = "healthCheck")]
-    health_check: Option<HealthCheckEntry>,
-    #[serde(rename = "mode")]
-    forwarding_mode: Option<Spanned<String>>,
-    snat_source: Option<Spanned<String>>,
-    backends: Vec<Spanned<BackendEntry>>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct HealthCheckEntry {
-    check: Spanned<String>,
-    interval: Option<Spanned<String>>,
-    timeout: Option<Spanned<String>>,
-    rise: Option<Spanned<u32>>,
-    fall: Option<Spanned<u32>>,
-    port: Option<Spanned<u32>>,
-}
-
-/// Records the validation errors of one entry of the configuration file, such as a service, with
-/// their line numbers.
-struct ConfigEntryDiagnostics<'a> {
-    file: &'a Arc<str>,
-    object_name: &'a str,
-    diagnostics: &'a mut Diagnostics,
-}
-
-impl ConfigEntryDiagnostics<'_> {
-    fn ok_or_report<T, R>(
-        &mut self,
-        spanned: &Spanned<T>,
-        result: Result<R, ValidationError>,
-    ) -> Option<R> {
-        let origin = SourceLocation::at_line(self.file, spanned.referenced.line());
-        self.diagnostics
-            .reporter_for(&origin, self.object_name)
-            .ok_or_report(result)
-    }
-}
-
-impl HealthCheckEntry {
-    fn translate(&self, frontend: &str, reporter: &mut ConfigEntryDiagnostics<'_>) -> HealthCheck {
-        let mut check = HealthCheck::default();
-        let probe =
-            reporter.ok_or_report(&self.check, health::parse_health_probe(&self.check.value));
-        check.probe = probe.unwrap_or_default();
-        for (key, text) in [("interval", &self.interval), ("timeout", &self.timeout)] {
-            if let Some(text) = text {
-                reporter.ok_or_report(
-                    text,
-                    health::set_health_check_option(&mut check, key, &text.value),
-                );
-            }
-        }
-        let numbers = [
-            ("rise", &self.rise),
-            ("fall", &self.fall),
-            ("port", &self.port),
-        ];
-        for (key, number) in numbers {
-            if let Some(number) = number {
-                reporter.ok_or_report(
-                    number,
-                    health::set_health_check_option(&mut check, key, &number.value.to_string()),
-                );
-            }
-        }
-        if let Ok(frontend) = rules::parse_frontend(frontend) {
-            reporter.ok_or_report(
-                &self.check,
-                health::require_tcp_port_for_health_check(&check, frontend.protocol),
-            );
-        }
-        check
-    }
-}
-
-/// A backend in the configuration file: either `10.0.0.11:8080`, or a YAML mapping with the address
-/// and options.
-#[derive(Deserialize)]
-#[serde(remote = "Self", deny_unknown_fields)]
-struct BackendEntry {
-    address: String,
-    #[serde(default = "default_backend_weight")]
-    weight: u32,
-    node: Option<String>,
-    #[serde(default)]
-    backup: bool,
-}
-
-fn default_backend_weight() -> u32 {
-    1
-}
-
-// An untagged enum would report every error as "matches no variant".
-impl<'de> Deserialize<'de> for BackendEntry {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct BackendVisitor;
-
-        impl<'de> Visitor<'de> for BackendVisitor {
-            type Value = BackendEntry;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("10.0.0.11:8080, or a mapping with address and weight")
-            }
-
-            fn visit_str<E: de::Error>(self, address: &str) -> Result<BackendEntry, E> {
-                Ok(BackendEntry {
-                    address: address.to_owned(),
-                    weight: 1,
-                    node: None,
-                    backup: false,
-                })
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<BackendEntry, A::Error> {
-                BackendEntry::deserialize(MapAccessDeserializer::new(map))
-            }
-        }
-
-        deserializer.deserialize_any(BackendVisitor)
-    }
 }
 
 /// Loads and validates the configuration file at `path`.
@@ -374,82 +130,6 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
     Ok(loaded)
 }
 
-/// Parses one service of the file. Returns `None` if its frontend is invalid.
-fn parse_service(
-    file: &Arc<str>,
-    service: Spanned<ServiceEntry>,
-    diagnostics: &mut Diagnostics,
-) -> Option<standalone::ServiceDefinition> {
-    let origin = SourceLocation::at_line(file, service.referenced.line());
-    let service = service.value;
-    let name = service.name.as_ref().unwrap_or(&service.frontend.value);
-    let reporter = &mut ConfigEntryDiagnostics {
-        file,
-        object_name: &format!("service {name}"),
-        diagnostics,
-    };
-    let mut parsed = Service::default();
-    if let Some(field) = &service.algorithm {
-        let algorithm = reporter.ok_or_report(field, rules::parse_algorithm(&field.value));
-        parsed.algorithm = algorithm.unwrap_or_default();
-        parsed.set_by_user.algorithm_is_set = true;
-    }
-    if let Some(field) = &service.forwarding_mode {
-        let mode = reporter.ok_or_report(field, rules::parse_forwarding_mode(&field.value));
-        parsed.remote_forwarding_mode = mode.unwrap_or(parsed.remote_forwarding_mode);
-        parsed.set_by_user.forwarding_mode_is_set = true;
-    }
-    if let Some(field) = &service.snat_source {
-        parsed.snat_source = reporter.ok_or_report(field, rules::parse_snat_source(&field.value));
-    }
-    if let Some(field) = &service.maglev_slots {
-        let slots = reporter.ok_or_report(field, rules::validate_maglev_table_size(field.value));
-        parsed.maglev_slots = slots.unwrap_or(parsed.maglev_slots);
-    }
-    if let Some(field) = &service.session_affinity {
-        parsed.affinity_timeout =
-            reporter.ok_or_report(field, rules::validate_affinity_timeout(field.value));
-    }
-    let ranges = service.source_ranges.iter();
-    let ranges =
-        ranges.filter_map(|range| reporter.ok_or_report(range, rules::parse_cidr(&range.value)));
-    parsed.source_ranges = rules::normalize_cidrs(ranges.collect());
-    let check = service.health_check.as_ref();
-    parsed.health_check = check.map(|check| check.translate(&service.frontend.value, reporter));
-    let backends = service.backends.iter().filter_map(|entry| {
-        let backend = &entry.value;
-        let weight = rules::parse_weight(&backend.weight.to_string());
-        let addr = rules::parse_backend(&backend.address);
-        let (addr, weight) =
-            reporter.ok_or_report(entry, addr.and_then(|addr| Ok((addr, weight?))))?;
-        let endpoint = standalone::new_endpoint(weight, backend.backup, backend.node.clone());
-        Some((
-            SourceLocation::at_line(file, entry.referenced.line()),
-            addr,
-            endpoint,
-        ))
-    });
-    let backends = backends.collect();
-    if service
-        .name
-        .as_ref()
-        .is_some_and(|name| name.trim().is_empty())
-    {
-        let error = ValidationError::new("its name is empty", "write one, or leave it out");
-        reporter.ok_or_report(&service.frontend, Err::<(), _>(error));
-    }
-    Some(standalone::ServiceDefinition {
-        origin,
-        frontend: reporter.ok_or_report(
-            &service.frontend,
-            rules::parse_frontend(&service.frontend.value),
-        )?,
-        name: service.name,
-        settings: parsed,
-        backends,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use lb_common::Algorithm;
@@ -459,7 +139,7 @@ mod tests {
 
     #[test]
     fn the_example_in_the_module_documentation_parses() {
-        let example: String = include_str!("config.rs")
+        let example: String = include_str!("mod.rs")
             .lines()
             .skip_while(|line| *line != "//! ```yaml")
             .skip(1)

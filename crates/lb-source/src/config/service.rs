@@ -1,0 +1,158 @@
+//! Parses a service of the configuration file.
+
+use std::{fmt, sync::Arc};
+
+use lb_model::Service;
+use serde::{
+    Deserialize, Deserializer,
+    de::{self, MapAccess, Visitor, value::MapAccessDeserializer},
+};
+use serde_saphyr::Spanned;
+
+use super::{diagnostics::ConfigEntryDiagnostics, health_check::HealthCheckEntry};
+use crate::{
+    Diagnostics, SourceLocation,
+    rules::{self, ValidationError},
+    standalone,
+};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ServiceEntry {
+    name: Option<String>,
+    frontend: Spanned<String>,
+    algorithm: Option<Spanned<String>>,
+    maglev_slots: Option<Spanned<u32>>,
+    session_affinity: Option<Spanned<i64>>,
+    #[serde(default)]
+    source_ranges: Vec<Spanned<String>>,
+    #[serde(alias = "healthCheck")]
+    health_check: Option<HealthCheckEntry>,
+    #[serde(rename = "mode")]
+    forwarding_mode: Option<Spanned<String>>,
+    snat_source: Option<Spanned<String>>,
+    backends: Vec<Spanned<BackendEntry>>,
+}
+
+/// A backend in the configuration file: either `10.0.0.11:8080`, or a YAML mapping with the address
+/// and options.
+#[derive(Deserialize)]
+#[serde(remote = "Self", deny_unknown_fields)]
+struct BackendEntry {
+    address: String,
+    #[serde(default = "default_backend_weight")]
+    weight: u32,
+    node: Option<String>,
+    #[serde(default)]
+    backup: bool,
+}
+
+fn default_backend_weight() -> u32 {
+    1
+}
+
+// An untagged enum would report every error as "matches no variant".
+impl<'de> Deserialize<'de> for BackendEntry {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct BackendVisitor;
+
+        impl<'de> Visitor<'de> for BackendVisitor {
+            type Value = BackendEntry;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("10.0.0.11:8080, or a mapping with address and weight")
+            }
+
+            fn visit_str<E: de::Error>(self, address: &str) -> Result<BackendEntry, E> {
+                Ok(BackendEntry {
+                    address: address.to_owned(),
+                    weight: 1,
+                    node: None,
+                    backup: false,
+                })
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<BackendEntry, A::Error> {
+                BackendEntry::deserialize(MapAccessDeserializer::new(map))
+            }
+        }
+
+        deserializer.deserialize_any(BackendVisitor)
+    }
+}
+
+/// Parses one service of the file. Returns `None` if its frontend is invalid.
+pub(super) fn parse_service(
+    file: &Arc<str>,
+    service: Spanned<ServiceEntry>,
+    diagnostics: &mut Diagnostics,
+) -> Option<standalone::ServiceDefinition> {
+    let origin = SourceLocation::at_line(file, service.referenced.line());
+    let service = service.value;
+    let name = service.name.as_ref().unwrap_or(&service.frontend.value);
+    let reporter = &mut ConfigEntryDiagnostics {
+        file,
+        object_name: &format!("service {name}"),
+        diagnostics,
+    };
+    let mut parsed = Service::default();
+    if let Some(field) = &service.algorithm {
+        let algorithm = reporter.ok_or_report(field, rules::parse_algorithm(&field.value));
+        parsed.algorithm = algorithm.unwrap_or_default();
+        parsed.set_by_user.algorithm_is_set = true;
+    }
+    if let Some(field) = &service.forwarding_mode {
+        let mode = reporter.ok_or_report(field, rules::parse_forwarding_mode(&field.value));
+        parsed.remote_forwarding_mode = mode.unwrap_or(parsed.remote_forwarding_mode);
+        parsed.set_by_user.forwarding_mode_is_set = true;
+    }
+    if let Some(field) = &service.snat_source {
+        parsed.snat_source = reporter.ok_or_report(field, rules::parse_snat_source(&field.value));
+    }
+    if let Some(field) = &service.maglev_slots {
+        let slots = reporter.ok_or_report(field, rules::validate_maglev_table_size(field.value));
+        parsed.maglev_slots = slots.unwrap_or(parsed.maglev_slots);
+    }
+    if let Some(field) = &service.session_affinity {
+        parsed.affinity_timeout =
+            reporter.ok_or_report(field, rules::validate_affinity_timeout(field.value));
+    }
+    let ranges = service.source_ranges.iter();
+    let ranges =
+        ranges.filter_map(|range| reporter.ok_or_report(range, rules::parse_cidr(&range.value)));
+    parsed.source_ranges = rules::normalize_cidrs(ranges.collect());
+    let check = service.health_check.as_ref();
+    parsed.health_check = check.map(|check| check.translate(&service.frontend.value, reporter));
+    let backends = service.backends.iter().filter_map(|entry| {
+        let backend = &entry.value;
+        let weight = rules::parse_weight(&backend.weight.to_string());
+        let addr = rules::parse_backend(&backend.address);
+        let (addr, weight) =
+            reporter.ok_or_report(entry, addr.and_then(|addr| Ok((addr, weight?))))?;
+        let endpoint = standalone::new_endpoint(weight, backend.backup, backend.node.clone());
+        Some((
+            SourceLocation::at_line(file, entry.referenced.line()),
+            addr,
+            endpoint,
+        ))
+    });
+    let backends = backends.collect();
+    if service
+        .name
+        .as_ref()
+        .is_some_and(|name| name.trim().is_empty())
+    {
+        let error = ValidationError::new("its name is empty", "write one, or leave it out");
+        reporter.ok_or_report(&service.frontend, Err::<(), _>(error));
+    }
+    Some(standalone::ServiceDefinition {
+        origin,
+        frontend: reporter.ok_or_report(
+            &service.frontend,
+            rules::parse_frontend(&service.frontend.value),
+        )?,
+        name: service.name,
+        settings: parsed,
+        backends,
+    })
+}

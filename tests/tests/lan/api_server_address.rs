@@ -1,0 +1,1 @@
+//! Tests the address of the API server.

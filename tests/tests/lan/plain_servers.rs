@@ -1,0 +1,1 @@
+//! Tests backends that do not run Naru.
