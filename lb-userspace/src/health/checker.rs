@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use lb_model::{DesiredState, HealthCheck};
+use lb_model::{DesiredState, HealthCheck, HealthProbe};
 use tokio::{
     sync::mpsc,
     task::AbortHandle,
@@ -17,7 +17,8 @@ use tokio::{
 
 use super::{
     EndpointKey,
-    probe::{CheckError, probe_endpoint},
+    error::CheckError,
+    probe::probe_endpoint,
     scheduler::{Owner, Scheduler},
 };
 use crate::descriptors;
@@ -25,12 +26,17 @@ use crate::descriptors;
 /// Maximum number of concurrent health checks. Further checks wait, and their timeout starts only
 /// when they run.
 const MAX_CONCURRENT_CHECKS: usize = 1024;
+/// Maximum number of concurrent HTTPS and command checks. They have slots of their own, because a
+/// TLS handshake or a new process takes far more CPU time than a TCP connection.
+const MAX_CONCURRENT_COSTLY_CHECKS: usize = 128;
 /// Minimum time for which a check occupies its slot. It bounds the rate of checks, and so their CPU
 /// time. It equals the shortest interval that a check may have, so it delays no check by itself.
 const MIN_SLOT_TIME: Duration = Duration::from_millis(100);
 /// Maximum delay before an endpoint's first check. It is short because a new endpoint counts as
 /// healthy until that check.
 const MAX_INITIAL_DELAY: Duration = Duration::from_millis(500);
+/// Maximum time for which dropping the checker waits until its commands are killed.
+const MAX_ABORT_WAIT: Duration = Duration::from_millis(500);
 /// Capacity of the channel that carries check results to the agent.
 const RESULT_QUEUE_CAPACITY: usize = 1024;
 
@@ -39,6 +45,7 @@ pub struct HealthChecker {
     tasks: BTreeMap<EndpointKey, CheckTask>,
     result_sender: mpsc::Sender<CheckResult>,
     scheduler: Arc<Scheduler>,
+    costly_scheduler: Arc<Scheduler>,
     last_task_id: u64,
 }
 
@@ -63,11 +70,17 @@ impl HealthChecker {
     /// Creates a checker without any tasks, and the receiver for its results.
     pub fn new() -> (Self, mpsc::Receiver<CheckResult>) {
         let (result_sender, results) = mpsc::channel(RESULT_QUEUE_CAPACITY);
-        let slots = MAX_CONCURRENT_CHECKS.min(descriptors::max_per_use());
+        let descriptors = descriptors::max_per_use();
+        // A command holds two descriptors: its pipe and its pidfd.
+        let costly_slots = (descriptors / 8).clamp(1, MAX_CONCURRENT_COSTLY_CHECKS);
+        let slots = descriptors
+            .saturating_sub(2 * costly_slots)
+            .clamp(1, MAX_CONCURRENT_CHECKS);
         let checker = Self {
             tasks: BTreeMap::new(),
             result_sender,
             scheduler: Arc::new(Scheduler::new(slots)),
+            costly_scheduler: Arc::new(Scheduler::new(costly_slots)),
             last_task_id: 0,
         };
         (checker, results)
@@ -105,11 +118,16 @@ impl HealthChecker {
     fn spawn_task(&mut self, key: &EndpointKey, check: &HealthCheck) -> CheckTask {
         self.last_task_id += 1;
         let id = self.last_task_id;
+        let scheduler = match &check.probe {
+            HealthProbe::Http(http) if http.tls.is_some() => &self.costly_scheduler,
+            HealthProbe::Command(_) => &self.costly_scheduler,
+            HealthProbe::Tcp | HealthProbe::Http(_) | HealthProbe::Dns(_) => &self.scheduler,
+        };
         let task = run_check_loop(
             key.clone(),
             check.clone(),
             id,
-            Arc::clone(&self.scheduler),
+            Arc::clone(scheduler),
             self.result_sender.clone(),
         );
         CheckTask {
@@ -122,8 +140,17 @@ impl HealthChecker {
 
 impl Drop for HealthChecker {
     fn drop(&mut self) {
-        let tasks = std::mem::take(&mut self.tasks);
-        tasks.into_values().for_each(|old| abort_task(Some(old)));
+        let tasks = self.tasks.values();
+        tasks.for_each(|task| task.abort_handle.abort());
+        // A command is killed when a worker thread drops its task. An exiting agent waits for that,
+        // because nothing else would end the command.
+        let runs_command = |task: &CheckTask| {
+            matches!(task.check.probe, HealthProbe::Command(_)) && !task.abort_handle.is_finished()
+        };
+        let deadline = Instant::now() + MAX_ABORT_WAIT;
+        while self.tasks.values().any(runs_command) && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 }
 

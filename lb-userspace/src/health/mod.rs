@@ -10,8 +10,13 @@
 //! visible, and clients that have an alternative can use it.
 
 mod checker;
+mod command;
+mod dns;
+mod error;
+mod http;
 mod probe;
 mod scheduler;
+mod tls;
 mod tracker;
 
 use std::net::SocketAddr;
@@ -20,7 +25,7 @@ use lb_model::{DesiredState, EndpointCondition, HealthCheck, ServiceName};
 
 pub use self::{
     checker::{CheckResult, HealthChecker},
-    probe::CheckError,
+    error::CheckError,
     tracker::{EndpointHealth, HealthTracker},
 };
 

@@ -1,51 +1,20 @@
-//! Runs a single TCP or HTTP health check against one endpoint.
+//! Runs a single health check against one endpoint, within its timeout.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
-use hyper::{Request, StatusCode, client::conn::http1, header};
-use hyper_util::rt::TokioIo;
-use lb_model::{HealthCheck, HealthProbe};
-use nix::errno::Errno;
+use lb_model::{HealthCheck, HealthProbe, HttpProbe};
 use tokio::{
     net::TcpStream,
     time::{Instant, timeout_at},
 };
 
-const USER_AGENT: &str = concat!("naru/", env!("CARGO_PKG_VERSION"));
+use super::{command, dns, error::CheckError, http, tls};
 
 /// Longest delay of the timer after which a timeout still counts. A longer delay shows that the
 /// agent did not run, so the backend may not have had its full time to answer.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(250);
 
-/// The errors of `socket` and `connect` that this host causes, whatever the state of the backend.
-/// Routing errors are not among them, because they also keep clients from reaching the backend.
-const HOST_ERRORS: [Errno; 9] = [
-    // No file descriptor, memory or epoll watch is left.
-    Errno::EMFILE,
-    Errno::ENFILE,
-    Errno::ENOMEM,
-    Errno::ENOBUFS,
-    Errno::ENOSPC,
-    // No source address or ephemeral port is available.
-    Errno::EADDRNOTAVAIL,
-    Errno::EADDRINUSE,
-    // The host does not let the agent open such a connection.
-    Errno::EAFNOSUPPORT,
-    Errno::EPERM,
-];
-
-/// The reason why a health check did not pass.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CheckError {
-    /// The backend failed the check.
-    #[error("{0}")]
-    Backend(String),
-    /// This host could not run the check, so the backend's state is unknown.
-    #[error("{0}")]
-    Host(String),
-}
-
-/// Checks an endpoint once.
+/// Checks an endpoint once. Dropping the future closes the connection or kills the command.
 pub(super) async fn probe_endpoint(
     check: &HealthCheck,
     endpoint: SocketAddr,
@@ -55,14 +24,15 @@ pub(super) async fn probe_endpoint(
         target.set_port(port);
     }
     let attempt = async {
-        let stream = TcpStream::connect(target)
-            .await
-            .map_err(|error| classify_connect_error(&error, target))?;
         match &check.probe {
-            HealthProbe::Tcp => Ok(()),
-            HealthProbe::Http { path } => check_http(stream, target, path)
-                .await
-                .map_err(CheckError::Backend),
+            HealthProbe::Tcp => connect(target).await.map(drop),
+            // The state of a TLS connection takes kilobytes, which the box saves in every other task.
+            HealthProbe::Http(probe) => Box::pin(check_http(probe, target)).await,
+            HealthProbe::Dns(probe) if probe.over_tcp => {
+                dns::query_over_tcp(connect(target).await?, probe, target).await
+            }
+            HealthProbe::Dns(probe) => dns::query_over_udp(probe, target).await,
+            HealthProbe::Command(probe) => command::run_command(probe, target).await,
         }
     };
     let deadline = Instant::now() + check.timeout;
@@ -71,55 +41,34 @@ pub(super) async fn probe_endpoint(
         Err(_) if deadline.elapsed() > MAX_TIMER_DELAY => Err(CheckError::Host(format!(
             "the agent was stopped or had no CPU time while it waited for {target}"
         ))),
-        Err(_) => Err(CheckError::Backend(format!(
-            "no answer from {target} within {}",
-            format_duration(check.timeout)
-        ))),
+        Err(_) => Err(CheckError::Backend(match &check.probe {
+            HealthProbe::Command(probe) => {
+                let program = probe.program.display();
+                format!("{program} was killed after {:?}", check.timeout)
+            }
+            _ => format!("no answer from {target} within {:?}", check.timeout),
+        })),
     }
 }
 
-fn classify_connect_error(error: &io::Error, target: SocketAddr) -> CheckError {
-    let message = format!("connecting to {target}: {error}");
-    match error.raw_os_error().map(Errno::from_raw) {
-        Some(errno) if HOST_ERRORS.contains(&errno) => CheckError::Host(message),
-        _ => CheckError::Backend(message),
-    }
+async fn connect(target: SocketAddr) -> Result<TcpStream, CheckError> {
+    let stream = TcpStream::connect(target).await;
+    stream
+        .map_err(|error| CheckError::from_socket_error(&format!("connecting to {target}"), &error))
 }
 
-/// Sends an HTTP GET request and checks only the response status. 2xx and 3xx pass.
-async fn check_http(stream: TcpStream, target: SocketAddr, path: &str) -> Result<(), String> {
-    let http_error = |error: hyper::Error| format!("HTTP with {target}: {error}");
-    let request = Request::get(path)
-        .header(header::HOST, target.to_string())
-        .header(header::USER_AGENT, USER_AGENT)
-        .header(header::CONNECTION, "close")
-        .body(String::new())
-        .map_err(|error| format!("HTTP with {target}: {error}"))?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(http_error)?;
-    let mut pending_response = std::pin::pin!(sender.send_request(request));
-    // The connection future must be polled to drive the request. It is dropped when this function
-    // returns.
-    let response = tokio::select! {
-        response = &mut pending_response => response,
-        _ = connection => pending_response.await,
+async fn check_http(probe: &HttpProbe, target: SocketAddr) -> Result<(), CheckError> {
+    let outcome = match &probe.tls {
+        None => http::check_response(connect(target).await?, probe, target).await,
+        Some(settings) => {
+            let config = tls::load_client_config(settings).await;
+            let config = config.map_err(CheckError::Host)?;
+            let server_name = probe.server_name.as_deref();
+            let stream = tls::handshake(config, connect(target).await?, server_name, target).await;
+            http::check_response(stream.map_err(CheckError::Backend)?, probe, target).await
+        }
     };
-    match response.map_err(http_error)?.status() {
-        status if status.is_success() || status.is_redirection() => Ok(()),
-        status => Err(format!("{target} answers {}", format_status(status))),
-    }
-}
-
-fn format_status(status: StatusCode) -> String {
-    match status.canonical_reason() {
-        Some(reason) => format!("{} {reason}", status.as_u16()),
-        None => status.as_u16().to_string(),
-    }
-}
-
-fn format_duration(duration: Duration) -> String {
-    format!("{duration:?}")
+    outcome.map_err(CheckError::Backend)
 }
 
 #[cfg(test)]
@@ -159,9 +108,7 @@ mod tests {
 
     fn http_check() -> HealthCheck {
         HealthCheck {
-            probe: HealthProbe::Http {
-                path: "/up?x=1".to_owned(),
-            },
+            probe: HealthProbe::Http(HttpProbe::new("/up?x=1").into()),
             timeout: Duration::from_millis(300),
             ..HealthCheck::default()
         }

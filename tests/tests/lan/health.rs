@@ -1,5 +1,7 @@
 //! Active health checks of backends, and the health endpoints that the agent serves for the node.
 
+mod probes;
+
 use std::{
     io::ErrorKind,
     net::TcpListener,

@@ -1,40 +1,139 @@
 //! Parses a health check of the configuration file.
+//!
+//! Only the host's administrator writes this file, so only its checks may name files and programs.
 
-use lb_model::HealthCheck;
-use serde::Deserialize;
+use std::{fmt, path::PathBuf, sync::Arc};
+
+use lb_model::{CommandProbe, HealthCheck, HealthProbe, ProbeClientCertificate, ProbeTrust};
+use nix::unistd::{AccessFlags, access};
+use rustls::pki_types::{PrivateKeyDer, pem::PemObject};
+use serde::{
+    Deserialize, Deserializer,
+    de::{self, SeqAccess, Visitor, value::SeqAccessDeserializer},
+};
 use serde_saphyr::Spanned;
 
 use super::diagnostics::ConfigEntryDiagnostics;
-use crate::{health, rules};
+use crate::{
+    health,
+    rules::{self, ValidationError},
+    text,
+};
+
+const COMMAND_EXAMPLE: &str =
+    "write a list, as in `command: [/usr/bin/pg_isready, -h, $(NARU_BACKEND_ADDRESS)]`";
+
+#[derive(Deserialize)]
+#[serde(transparent)]
+pub(super) struct HealthCheckEntry(Spanned<HealthCheckFields>);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct HealthCheckEntry {
-    check: Spanned<String>,
+struct HealthCheckFields {
+    check: Option<Spanned<String>>,
+    command: Option<Spanned<ScalarOrList>>,
     interval: Option<Spanned<String>>,
     timeout: Option<Spanned<String>>,
     rise: Option<Spanned<u32>>,
     fall: Option<Spanned<u32>>,
     port: Option<Spanned<u32>>,
+    status: Option<Spanned<ScalarOrList>>,
+    body: Option<Spanned<String>>,
+    server_name: Option<Spanned<String>>,
+    verify: Option<Spanned<bool>>,
+    ca: Option<Spanned<String>>,
+    ca_file: Option<Spanned<String>>,
+    client_cert_file: Option<Spanned<String>>,
+    client_key_file: Option<Spanned<String>>,
+    #[serde(rename = "type")]
+    record_type: Option<Spanned<String>>,
+    transport: Option<Spanned<String>>,
+}
+
+/// A YAML sequence of scalars, or a single scalar in place of a sequence of one.
+struct ScalarOrList(Vec<String>);
+
+impl<'de> Deserialize<'de> for ScalarOrList {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct ListVisitor;
+
+        impl<'de> Visitor<'de> for ListVisitor {
+            type Value = Vec<String>;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a value or a list of values")
+            }
+
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<Self::Value, E> {
+                Ok(vec![text.to_owned()])
+            }
+
+            fn visit_u64<E: de::Error>(self, number: u64) -> Result<Self::Value, E> {
+                Ok(vec![number.to_string()])
+            }
+
+            fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<Self::Value, A::Error> {
+                Vec::deserialize(SeqAccessDeserializer::new(list))
+            }
+        }
+
+        deserializer.deserialize_any(ListVisitor).map(Self)
+    }
 }
 
 impl HealthCheckEntry {
+    /// Parses the check and reports its errors. If `frontend` is valid, the check must also suit
+    /// its protocol.
     pub(super) fn translate(
         &self,
         frontend: &str,
         reporter: &mut ConfigEntryDiagnostics<'_>,
     ) -> HealthCheck {
-        let mut check = HealthCheck::default();
-        let probe =
-            reporter.ok_or_report(&self.check, health::parse_health_probe(&self.check.value));
-        check.probe = probe.unwrap_or_default();
-        for (key, text) in [("interval", &self.interval), ("timeout", &self.timeout)] {
-            if let Some(text) = text {
-                reporter.ok_or_report(
-                    text,
-                    health::set_health_check_option(&mut check, key, &text.value),
-                );
+        let fields = &self.0.value;
+        let probe = match (&fields.check, &fields.command) {
+            (Some(kind), None) => {
+                reporter.ok_or_report(kind, health::parse_health_probe(&kind.value))
             }
+            (None, Some(command)) => {
+                reporter.ok_or_report(command, parse_command(&command.value.0))
+            }
+            _ => {
+                let error = ValidationError::new(
+                    "a health check needs exactly one of the fields `check` and `command`",
+                    "write `check: tcp`, or `command: [/path/to/program, argument]`",
+                );
+                reporter.ok_or_report(&self.0, Err(error))
+            }
+        };
+        let has_valid_probe = probe.is_some();
+        let mut check = HealthCheck {
+            probe: probe.unwrap_or_default(),
+            ..HealthCheck::default()
+        };
+        fields.set_common_options(&mut check, reporter);
+        if !has_valid_probe {
+            return check;
+        }
+        fields.set_probe_options(&mut check, reporter);
+        fields.set_tls_options(&mut check, reporter);
+        if let (Some(kind), Ok(frontend)) = (&fields.check, rules::parse_frontend(frontend)) {
+            reporter.ok_or_report(
+                kind,
+                health::require_tcp_port_for_health_check(&check, frontend.protocol),
+            );
+        }
+        check
+    }
+}
+
+impl HealthCheckFields {
+    fn set_common_options(
+        &self,
+        check: &mut HealthCheck,
+        reporter: &mut ConfigEntryDiagnostics<'_>,
+    ) {
+        for (key, text) in [("interval", &self.interval), ("timeout", &self.timeout)] {
+            set_option(check, key, text.as_ref(), reporter);
         }
         let numbers = [
             ("rise", &self.rise),
@@ -42,19 +141,244 @@ impl HealthCheckEntry {
             ("port", &self.port),
         ];
         for (key, number) in numbers {
-            if let Some(number) = number {
-                reporter.ok_or_report(
-                    number,
-                    health::set_health_check_option(&mut check, key, &number.value.to_string()),
-                );
-            }
+            set_option(check, key, number.as_ref(), reporter);
         }
-        if let Ok(frontend) = rules::parse_frontend(frontend) {
+    }
+
+    fn set_probe_options(
+        &self,
+        check: &mut HealthCheck,
+        reporter: &mut ConfigEntryDiagnostics<'_>,
+    ) {
+        if let Some(status) = &self.status {
+            let list = status.value.0.join(",");
             reporter.ok_or_report(
-                &self.check,
-                health::require_tcp_port_for_health_check(&check, frontend.protocol),
+                status,
+                health::set_health_check_option(check, "status", &list),
             );
         }
-        check
+        let texts = [
+            ("body", &self.body),
+            ("server_name", &self.server_name),
+            ("type", &self.record_type),
+            ("transport", &self.transport),
+        ];
+        for (key, text) in texts {
+            set_option(check, key, text.as_ref(), reporter);
+        }
+    }
+
+    fn set_tls_options(&self, check: &mut HealthCheck, reporter: &mut ConfigEntryDiagnostics<'_>) {
+        let unverified = self.verify.as_ref().filter(|verify| !verify.value);
+        set_option(check, "verify", unverified, reporter);
+        set_option(check, "ca", self.ca.as_ref(), reporter);
+        if let Some(file) = &self.ca_file {
+            let result = health::require_tls(check, "ca_file").and_then(|tls| {
+                tls.trust = ProbeTrust::CaFile(validate_certificate_file("ca_file", &file.value)?);
+                Ok(())
+            });
+            reporter.ok_or_report(file, result);
+        }
+        if let Some(kind) = &self.check {
+            let options = [
+                unverified.is_some(),
+                self.ca.is_some(),
+                self.ca_file.is_some(),
+            ];
+            let given = options.into_iter().filter(|is_given| *is_given).count();
+            let choices = "`ca_file: /path/to/ca.crt`, or `verify: false`";
+            reporter.ok_or_report(
+                kind,
+                health::require_one_trust_option(check, given, choices),
+            );
+        }
+        if let Some(file) = self
+            .client_cert_file
+            .as_ref()
+            .or(self.client_key_file.as_ref())
+        {
+            reporter.ok_or_report(file, self.set_client_certificate(check));
+        }
+    }
+
+    fn set_client_certificate(&self, check: &mut HealthCheck) -> Result<(), ValidationError> {
+        let (Some(cert_file), Some(key_file)) = (&self.client_cert_file, &self.client_key_file)
+        else {
+            return Err(ValidationError::new(
+                "a client certificate needs client_cert_file and client_key_file",
+                "give both; they may name the same file",
+            ));
+        };
+        let tls = health::require_tls(check, "client_cert_file")?;
+        let is_key = |pem: &[u8]| PrivateKeyDer::from_pem_slice(pem).is_ok();
+        let key = "unencrypted private key";
+        tls.client_certificate = Some(ProbeClientCertificate {
+            cert_file: validate_certificate_file("client_cert_file", &cert_file.value)?,
+            key_file: validate_pem_file("client_key_file", &key_file.value, key, is_key)?,
+        });
+        Ok(())
+    }
+}
+
+/// Sets an option that annotations have too, if the file gives it.
+fn set_option<T: ToString>(
+    check: &mut HealthCheck,
+    key: &str,
+    field: Option<&Spanned<T>>,
+    reporter: &mut ConfigEntryDiagnostics<'_>,
+) {
+    if let Some(field) = field {
+        let result = health::set_health_check_option(check, key, &field.value.to_string());
+        reporter.ok_or_report(field, result);
+    }
+}
+
+fn validate_certificate_file(key: &str, path: &str) -> Result<PathBuf, ValidationError> {
+    validate_pem_file(key, path, "certificate", health::has_pem_certificate)
+}
+
+/// Checks that the file of the field `key` is readable and has the `expected` content. The agent
+/// reads it again for every check, so that a renewed certificate needs no reload.
+fn validate_pem_file(
+    key: &str,
+    path: &str,
+    expected: &str,
+    has_expected_content: fn(&[u8]) -> bool,
+) -> Result<PathBuf, ValidationError> {
+    let file = PathBuf::from(path);
+    let fault = match file.is_absolute().then(|| text::read_text_file(&file)) {
+        Some(Ok(pem)) if has_expected_content(pem.as_bytes()) => return Ok(file),
+        Some(Ok(_)) => format!("holds no {expected}"),
+        Some(Err(error)) => format!("cannot be read: {error}"),
+        None => "is not an absolute path".to_owned(),
+    };
+    Err(ValidationError::new(
+        format!("{key} `{path}` {fault}"),
+        "give the absolute path of a PEM file that naru may read",
+    ))
+}
+
+/// Parses the program and the arguments of a command. Errors do not repeat the arguments, which may
+/// hold a password.
+fn parse_command(words: &[String]) -> Result<HealthProbe, ValidationError> {
+    let Some((name, arguments)) = words.split_first() else {
+        return Err(ValidationError::new("command is empty", COMMAND_EXAMPLE));
+    };
+    let program = PathBuf::from(name);
+    if name.contains(char::is_whitespace) && !program.exists() {
+        let message = "command runs without a shell, so it is not split at spaces";
+        return Err(ValidationError::new(message, COMMAND_EXAMPLE));
+    }
+    let fault = match access(&program, AccessFlags::X_OK) {
+        _ if !program.is_absolute() => Some("it is not an absolute path"),
+        Err(errno) => Some(errno.desc()),
+        Ok(()) => (!program.is_file()).then_some("it is not a regular file"),
+    };
+    if let Some(fault) = fault {
+        return Err(ValidationError::new(
+            format!("command `{name}` cannot be run: {fault}"),
+            "give the absolute path of an executable file",
+        ));
+    }
+    if arguments.iter().any(|argument| argument.contains('\0')) {
+        let message = "an argument of command contains a NUL character";
+        return Err(ValidationError::new(message, "remove it"));
+    }
+    Ok(HealthProbe::Command(Arc::new(CommandProbe {
+        program,
+        arguments: arguments.to_vec(),
+    })))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::{cases::parse_test_case_table, config, health::TEST_CERTIFICATE};
+
+    /// Loads a file whose only service has the check `fields`, in which `DIR` holds `ca.crt` and
+    /// `client.key`.
+    fn load_check(fields: &str) -> Result<HealthCheck, String> {
+        let dir = tempfile::tempdir().unwrap();
+        let dir_name = dir.path().to_str().unwrap();
+        let key = "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n";
+        let fields = fields.replace("DIR", dir_name);
+        let text = format!(
+            "services:\n- frontend: 10.1.0.1:80\n  backends: []\n  health_check: {{{fields}}}\n"
+        );
+        for (name, content) in [
+            ("ca.crt", TEST_CERTIFICATE),
+            ("client.key", key),
+            ("naru.yaml", &text),
+        ] {
+            fs::write(dir.path().join(name), content).unwrap();
+        }
+        let loaded = config::load(&dir.path().join("naru.yaml"));
+        let loaded = loaded.map_err(|error| error.to_string().replace(dir_name, "DIR"))?;
+        let service = loaded.desired.services.values().next().unwrap();
+        Ok(service.health_check.clone().unwrap())
+    }
+
+    #[test]
+    fn the_fields_of_every_kind_of_check_are_read() {
+        for [fields, expected] in parse_test_case_table(
+            "check: 'http:/', status: 204, body: 1 | http:/ status=204 body='1'
+            check: 'http:/', status: [200, 300-399], body: true | status=200,300-399 body='true'
+            check: 'http:/', status: '200, 401' | http:/ status=200,401
+            check: 'https:/', verify: false, server_name: web | https:/ verify=false server_name=web
+            check: 'https:/', verify: true, ca_file: DIR/ca.crt | /ca.crt interval
+            check: 'https:/', verify: false, client_cert_file: DIR/ca.crt, client_key_file: DIR/client.key | client_cert_file=/
+            check: 'dns:example.com', type: AAAA, transport: tcp | dns:example.com type=AAAA transport=tcp
+            command: /bin/true | command:/bin/true interval
+            command: [/bin/true, s3cret] | command:/bin/true interval",
+        ) {
+            let shown = load_check(fields).expect(fields).to_string();
+            assert!(shown.contains(expected), "{fields}: {shown}");
+        }
+    }
+
+    #[test]
+    fn the_arguments_of_a_command_are_kept_as_written() {
+        let check =
+            load_check("command: [/bin/true, -p, 010, 1.50, no, 'a b', $(NARU_BACKEND_PORT)]");
+        let HealthProbe::Command(command) = check.unwrap().probe else {
+            panic!("not a command");
+        };
+        assert_eq!(
+            command.arguments,
+            ["-p", "010", "1.50", "no", "a b", "$(NARU_BACKEND_PORT)"]
+        );
+    }
+
+    #[test]
+    fn errors_name_the_line_the_field_and_the_remedy() {
+        for [fields, expected] in parse_test_case_table(
+            "rise: 1 | needs exactly one of the fields `check` and `command`; write `check: tcp`
+            check: tcp, command: [/bin/true] | needs exactly one of the fields
+            check: 'command:/bin/true' | write `command: [/path/to/program, argument]`
+            command: [] | command is empty; write a list
+            command: /bin/true --all | without a shell, so it is not split at spaces; write a list
+            command: [true] | command `true` cannot be run: it is not an absolute path; give
+            command: [DIR/none] | command `DIR/none` cannot be run: No such file
+            command: [DIR/ca.crt] | cannot be run: Permission denied
+            command: [DIR] | cannot be run: it is not a regular file
+            command: [/bin/true, \"\\0\"] | contains a NUL character
+            command: [/bin/true], status: 200 | status applies only to http and https checks
+            check: 'https:/' | needs a CA to verify the server; add `ca_file: /path/to/ca.crt`, or
+            check: 'https:/', verify: true | needs a CA
+            check: 'https:/', verify: false, ca_file: DIR/ca.crt | keep only one
+            check: 'http:/', ca_file: DIR/ca.crt | ca_file applies only to https checks
+            check: 'https:/', ca_file: ca.crt | ca_file `ca.crt` is not an absolute path; give
+            check: 'https:/', ca_file: DIR/none | ca_file `DIR/none` cannot be read: No such file
+            check: 'https:/', ca_file: DIR/client.key | holds no certificate
+            check: 'https:/', verify: false, client_key_file: DIR/client.key | give both
+            check: 'https:/', verify: false, client_cert_file: DIR/ca.crt, client_key_file: DIR/ca.crt | client_key_file `DIR/ca.crt` holds no unencrypted private key",
+        ) {
+            let error = load_check(fields).expect_err(fields);
+            assert!(error.starts_with("DIR/naru.yaml:4: "), "{fields}: {error}");
+            assert!(error.contains(expected), "{fields}: {error}");
+            assert_eq!(error.lines().count(), 1, "{fields}: {error}");
+        }
     }
 }

@@ -1,0 +1,165 @@
+//! Sends the request of an HTTP check, and compares the response with the expected one.
+
+use std::{
+    error::Error,
+    future::poll_fn,
+    net::{Ipv6Addr, SocketAddr},
+    pin::{Pin, pin},
+};
+
+use hyper::{
+    Request, StatusCode,
+    body::{Body, Incoming},
+    client::conn::http1,
+    header,
+};
+use hyper_util::rt::TokioIo;
+use lb_model::HttpProbe;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+const USER_AGENT: &str = concat!("naru/", env!("CARGO_PKG_VERSION"));
+
+/// Number of bytes at the start of a body in which the expected text is searched.
+const MAX_SEARCHED_BYTES: usize = 64 << 10;
+
+/// Sends a GET request on `stream`, and checks the status and the body of the response.
+///
+/// No error repeats the body: the author of an annotation could otherwise read pages that only the
+/// node can reach.
+pub(super) async fn check_response(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    probe: &HttpProbe,
+    target: SocketAddr,
+) -> Result<(), String> {
+    let http_error = |error: hyper::Error| match error.source() {
+        Some(cause) => format!("HTTP with {target}: {error}: {cause}"),
+        None => format!("HTTP with {target}: {error}"),
+    };
+    let host = match &probe.server_name {
+        Some(name) if name.parse::<Ipv6Addr>().is_ok() => format!("[{name}]"),
+        Some(name) => name.clone(),
+        None => target.to_string(),
+    };
+    let request = Request::get(&probe.path)
+        .header(header::HOST, host)
+        .header(header::USER_AGENT, USER_AGENT)
+        .header(header::CONNECTION, "close")
+        .body(String::new())
+        .map_err(|error| format!("HTTP with {target}: {error}"))?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(http_error)?;
+    let pending_response = sender.send_request(request);
+    let mut exchange = pin!(async {
+        let response = pending_response.await.map_err(http_error)?;
+        check_status(response.status(), probe, target)?;
+        let Some(text) = &probe.body else {
+            return Ok(());
+        };
+        let is_found = search_body(response.into_body(), text).await;
+        match is_found.map_err(http_error)? {
+            true => Ok(()),
+            false => Err(format!("{target} answers without `{text}` in the body")),
+        }
+    });
+    // The connection future must be polled to drive the request. It is dropped when this function
+    // returns.
+    tokio::select! {
+        outcome = &mut exchange => outcome,
+        closed = connection => exchange.await.map_err(|error| closed.err().map_or(error, http_error)),
+    }
+}
+
+fn check_status(status: StatusCode, probe: &HttpProbe, target: SocketAddr) -> Result<(), String> {
+    let code = status.as_u16();
+    if probe.statuses.iter().any(|range| range.contains(&code)) {
+        return Ok(());
+    }
+    let answer = match status.canonical_reason() {
+        Some(reason) => format!("{target} answers {code} {reason}"),
+        None => format!("{target} answers {code}"),
+    };
+    match probe.statuses == [HttpProbe::DEFAULT_STATUSES] {
+        true => Err(answer),
+        false => Err(format!("{answer} instead of {}", probe.format_statuses())),
+    }
+}
+
+/// Reads `body` until it has contained `text`, has ended, or has reached [`MAX_SEARCHED_BYTES`].
+/// Returns whether it contained the text.
+async fn search_body(mut body: Incoming, text: &str) -> hyper::Result<bool> {
+    let (mut window, mut remaining) = (Vec::new(), MAX_SEARCHED_BYTES);
+    while remaining > 0
+        && let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await
+    {
+        let data = frame?.into_data().unwrap_or_default();
+        let data = &data[..data.len().min(remaining)];
+        remaining -= data.len();
+        window.extend_from_slice(data);
+        if String::from_utf8_lossy(&window).contains(text) {
+            return Ok(true);
+        }
+        // The text may continue in the next frame.
+        window.drain(..window.len().saturating_sub(text.len()));
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    /// Checks a server that sends `response` in pieces of 100 bytes, and then closes.
+    async fn check(probe: &HttpProbe, response: &str) -> Result<(), String> {
+        let (client, mut server) = duplex(100);
+        let response = response.to_owned();
+        tokio::spawn(async move {
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                request.push(server.read_u8().await?);
+            }
+            server.write_all(response.as_bytes()).await
+        });
+        check_response(client, probe, ([10, 0, 0, 1], 80).into()).await
+    }
+
+    #[tokio::test]
+    async fn only_the_listed_statuses_pass() {
+        let probe = HttpProbe {
+            statuses: vec![204..=204, 401..=403],
+            ..HttpProbe::new("/")
+        };
+        assert_eq!(check(&probe, "HTTP/1.1 403 No\r\n\r\n").await, Ok(()));
+        assert_eq!(
+            check(&probe, "HTTP/1.1 200 Fine\r\n\r\n")
+                .await
+                .unwrap_err(),
+            "10.0.0.1:80 answers 200 OK instead of 204,401-403"
+        );
+    }
+
+    #[tokio::test]
+    async fn the_text_is_found_across_frames_but_only_near_the_start_of_the_body() {
+        let probe = HttpProbe {
+            body: Some("état ok".to_owned()),
+            ..HttpProbe::new("/")
+        };
+        let after = |padding| format!("HTTP/1.1 200 OK\r\n\r\n{}état ok.", "x".repeat(padding));
+        for padding in (0..100).chain([MAX_SEARCHED_BYTES - 8]) {
+            assert_eq!(check(&probe, &after(padding)).await, Ok(()), "{padding}");
+        }
+        assert_eq!(
+            check(&probe, &after(MAX_SEARCHED_BYTES - 7))
+                .await
+                .unwrap_err(),
+            "10.0.0.1:80 answers without `état ok` in the body"
+        );
+        let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n\
+                       5\r\nétat\r\n3\r\n ok\r\n0\r\n\r\n";
+        assert_eq!(check(&probe, chunked).await, Ok(()));
+        let failed = "HTTP/1.1 500 Oops\r\n\r\nétat ok";
+        assert!(check(&probe, failed).await.is_err());
+    }
+}

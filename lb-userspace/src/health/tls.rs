@@ -1,0 +1,250 @@
+//! Opens the TLS connection of an HTTPS check.
+
+use std::{io, net::SocketAddr, path::Path, sync::Arc};
+
+use lb_model::{ProbeClientCertificate, ProbeTls, ProbeTrust};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    client::{
+        WebPkiServerVerifier,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_name,
+    },
+    crypto::{CryptoProvider, ring},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
+    server::ParsedCertificate,
+};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsConnector, client::TlsStream};
+
+use super::error::shorten_foreign_text;
+
+/// Verifies a server against the certificates that a check trusts, or accepts any server.
+#[derive(Debug)]
+struct ServerVerifier {
+    /// The verifier of certificate chains. `None` turns verification off.
+    web_pki: Option<Arc<WebPkiServerVerifier>>,
+    trusted: Vec<CertificateDer<'static>>,
+    schemes: Vec<SignatureScheme>,
+}
+
+/// Builds the client configuration for one check. The files are read each time, so that a renewed
+/// certificate applies at once.
+pub(super) async fn load_client_config(settings: &ProbeTls) -> Result<ClientConfig, String> {
+    let provider = Arc::new(ring::default_provider());
+    let verifier = match &settings.trust {
+        ProbeTrust::Unverified => ServerVerifier::accepting_any_server(&provider),
+        ProbeTrust::CaPem(pem) => {
+            ServerVerifier::trusting(pem, &provider).map_err(|error| format!("ca: {error}"))?
+        }
+        ProbeTrust::CaFile(path) => {
+            load_pem_file("ca_file", path, |pem| {
+                ServerVerifier::trusting(pem, &provider)
+            })
+            .await?
+        }
+    };
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|error| format!("TLS: {error}"))?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
+    let Some(ProbeClientCertificate {
+        cert_file,
+        key_file,
+    }) = &settings.client_certificate
+    else {
+        return Ok(builder.with_no_client_auth());
+    };
+    let chain = load_pem_file("client_cert_file", cert_file, parse_certificates).await?;
+    let parse_key = |pem: &[u8]| Ok(PrivateKeyDer::from_pem_slice(pem)?);
+    let key = load_pem_file("client_key_file", key_file, parse_key).await?;
+    builder.with_client_auth_cert(chain, key).map_err(|error| {
+        let (cert_file, key_file) = (cert_file.display(), key_file.display());
+        format!(
+            "client_cert_file {cert_file} cannot be used with client_key_file {key_file}: {error}; \
+             give an X.509 v3 certificate and its key"
+        )
+    })
+}
+
+async fn load_pem_file<T>(
+    field: &str,
+    path: &Path,
+    parse: impl FnOnce(&[u8]) -> anyhow::Result<T>,
+) -> Result<T, String> {
+    let pem = tokio::fs::read(path).await.map_err(anyhow::Error::from);
+    pem.and_then(|pem| parse(&pem)).map_err(|error| {
+        let path = path.display();
+        format!("{field} {path} cannot be used: {error}; put a readable PEM file there")
+    })
+}
+
+fn parse_certificates(pem: &[u8]) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    Ok(CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?)
+}
+
+/// Runs the TLS handshake on `stream`. Without a `server_name`, the certificate must name the
+/// target's IP address.
+pub(super) async fn handshake(
+    config: ClientConfig,
+    stream: TcpStream,
+    server_name: Option<&str>,
+    target: SocketAddr,
+) -> Result<TlsStream<TcpStream>, String> {
+    let name = match server_name {
+        Some(name) => ServerName::try_from(name.to_owned())
+            .map_err(|error| format!("server_name {name}: {error}"))?,
+        None => target.ip().into(),
+    };
+    let connect = async {
+        // Nagle's algorithm would hold the request until the handshake's last record is acknowledged.
+        stream.set_nodelay(true)?;
+        TlsConnector::from(Arc::new(config))
+            .connect(name, stream)
+            .await
+    };
+    connect.await.map_err(|error| {
+        // The error may list the names in the server's certificate.
+        let cause = shorten_foreign_text(&error.to_string());
+        format!("TLS with {target}: {cause}{}", suggest_remedy(&error))
+    })
+}
+
+fn suggest_remedy(error: &io::Error) -> &'static str {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(Error::InvalidCertificate(cause)) => match cause {
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+                "; set server_name to a name in the certificate"
+            }
+            CertificateError::UnknownIssuer
+            | CertificateError::BadSignature
+            | CertificateError::Other(_) => "; give the check the CA that signed the certificate",
+            _ => "",
+        },
+        Some(Error::InvalidMessage(_)) => "; if the server does not use TLS, use an http check",
+        _ => "",
+    }
+}
+
+// === impl ServerVerifier ===
+
+impl ServerVerifier {
+    fn accepting_any_server(provider: &CryptoProvider) -> Self {
+        Self {
+            web_pki: None,
+            trusted: Vec::new(),
+            schemes: provider
+                .signature_verification_algorithms
+                .supported_schemes(),
+        }
+    }
+
+    fn trusting(pem: &[u8], provider: &Arc<CryptoProvider>) -> anyhow::Result<Self> {
+        let trusted = parse_certificates(pem)?;
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(trusted.iter().cloned());
+        let web_pki = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone());
+        Ok(Self {
+            web_pki: Some(web_pki.build()?),
+            trusted,
+            ..Self::accepting_any_server(provider)
+        })
+    }
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let Some(web_pki) = &self.web_pki else {
+            return Ok(ServerCertVerified::assertion());
+        };
+        match web_pki.verify_server_cert(certificate, intermediates, name, ocsp_response, now) {
+            // `openssl req -x509` marks a self-signed certificate as a CA, and webpki refuses a CA
+            // as a server. It has checked the validity period by then, but not the name.
+            Err(Error::InvalidCertificate(CertificateError::Other(_)))
+                if self.trusted.contains(certificate) =>
+            {
+                verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
+                Ok(ServerCertVerified::assertion())
+            }
+            result => result,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        match &self.web_pki {
+            Some(web_pki) => web_pki.verify_tls12_signature(message, certificate, signature),
+            None => Ok(HandshakeSignatureValid::assertion()),
+        }
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        match &self.web_pki {
+            Some(web_pki) => web_pki.verify_tls13_signature(message, certificate, signature),
+            None => Ok(HandshakeSignatureValid::assertion()),
+        }
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.schemes.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// A certificate for `web.test` from `openssl req -x509`, valid from December 2026 to 2036.
+    const SELF_SIGNED: &str = "\
+-----BEGIN CERTIFICATE-----
+MIIBkTCCATagAwIBAgIUBNoD0S0RGWKjWFoNkg5W843uuTswCgYIKoZIzj0EAwIw
+EzERMA8GA1UEAwwId2ViLnRlc3QwHhcNMjYxMjI2MTYwNDIxWhcNMzYxMjIzMTYw
+NDIxWjATMREwDwYDVQQDDAh3ZWIudGVzdDBZMBMGByqGSM49AgEGCCqGSM49AwEH
+A0IABBZSKlqni12wiWH/ord8iw28/1Yf1/P670QwnhOFTlzJj84ndMaUXCzIAcvm
+LRmS/raYNPjVNn+rtmhT/QT0ghGjaDBmMB0GA1UdDgQWBBTV5gc5VP/b6iaztn0o
+oDxXjTjUTTAfBgNVHSMEGDAWgBTV5gc5VP/b6iaztn0ooDxXjTjUTTAPBgNVHRMB
+Af8EBTADAQH/MBMGA1UdEQQMMAqCCHdlYi50ZXN0MAoGCCqGSM49BAMCA0kAMEYC
+IQCElOxAzfioRj0aLC/Ilgnx0ioNH5iz1cZSTvgYMRNzOwIhAMkU0GIkQxEAvqPL
+ksdefix1XbxXuU3Zq/me3sQ5CyJZ
+-----END CERTIFICATE-----
+";
+
+    #[test]
+    fn a_trusted_self_signed_certificate_must_be_valid_and_name_the_server() {
+        let provider = Arc::new(ring::default_provider());
+        let mut verifier = ServerVerifier::trusting(SELF_SIGNED.as_bytes(), &provider).unwrap();
+        let certificate = verifier.trusted[0].clone();
+        let is_accepted = |verifier: &ServerVerifier, name: &'static str, year: u64| {
+            let now = UnixTime::since_unix_epoch(Duration::from_hours((year - 1970) * 365 * 24));
+            let name = name.try_into().unwrap();
+            verifier
+                .verify_server_cert(&certificate, &[], &name, &[], now)
+                .is_ok()
+        };
+        assert!(is_accepted(&verifier, "web.test", 2030));
+        assert!(!is_accepted(&verifier, "other.test", 2030));
+        assert!(!is_accepted(&verifier, "web.test", 2020));
+        assert!(!is_accepted(&verifier, "web.test", 2040));
+        verifier.trusted.clear();
+        assert!(!is_accepted(&verifier, "web.test", 2030));
+    }
+}
