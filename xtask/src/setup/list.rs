@@ -54,6 +54,7 @@ const REQUIRED_PROGRAMS: [(&[Task], &str); 17] = [
          dig                 bind9-dnsutils     query the lab's pods over UDP
          wrk                 wrk                generate load on the lab's services
          ab                  apache2-utils      generate load on the lab's services
+         openssl             openssl            create certificates for the lab's servers
          curl                curl               query the lab's pods over TCP
          arping              iputils-arping     check which node answers ARP for a virtual IP
          ping                iputils-ping       check connectivity in the lab's network
@@ -122,8 +123,7 @@ const REQUIRED_PROGRAMS: [(&[Task], &str); 17] = [
          wget                wget               fetch pages from containers
          prometheus          prometheus         read metrics, and check the rules
          psql                postgresql         test database sessions through a load balancer
-         hey                 hey                generate load on a cluster's services
-         openssl             openssl            create certificates for Ingress objects",
+         hey                 hey                generate load on a cluster's services",
     ),
     (
         &[Task::Browser],
