@@ -34,6 +34,17 @@ Examples:
   cargo xtask bench connect --part outside --only local-pods --workload connection
   cargo xtask bench connect --part pods              only clients in pods")]
     Connect(ConnectArgs),
+    /// Measure the latency of requests if one backend is slow: round robin, least connections, and
+    /// HAProxy's leastconn
+    #[command(after_help = "\
+Four backends serve eight requests at a time each. A request takes 5 ms on average, and longer on one of
+them. Requests arrive at random times, each on a new connection, whether or not earlier ones are answered.
+Needs root, or sudo.
+
+Examples:
+  cargo xtask bench slow-backend                     about 80 seconds
+  cargo xtask bench slow-backend --slowdown 20 --rate 2000 --turn 5000 --time-limit 120")]
+    SlowBackend(SlowBackendArgs),
     /// Measure how quickly endpoint changes take effect, and their cost in memory and lost traffic
     #[command(after_help = "\
 Runs the agent on a directory of manifests, changes EndpointSlices, and uses a client's requests to
@@ -235,6 +246,29 @@ pub(crate) enum ConnectPart {
     Outside,
     /// Requests from a pod to a cluster IP, and the cost for a pod's other packets
     Pods,
+}
+
+/// Arguments of the `slow-backend` benchmark.
+#[derive(Args)]
+pub(crate) struct SlowBackendArgs {
+    /// Factors by which the slow backend takes longer; each gets a table
+    #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "5,10",
+          default_value_if("quick", "true", "5"), value_parser = clap::value_parser!(u8).range(1..=50))]
+    pub(crate) slowdown: Vec<u8>,
+    /// Requests per second
+    #[arg(long, value_name = "N", default_value_t = 1_000,
+          value_parser = clap::value_parser!(u32).range(100..=4_000))]
+    pub(crate) rate: u32,
+    /// Time for which a candidate is measured in each round
+    #[arg(long, value_name = "MILLISECONDS", default_value_t = 1_000, default_value_if("quick", "true", "200"),
+          value_parser = clap::value_parser!(u64).range(100..=5_000))]
+    pub(crate) turn: u64,
+    /// Start no further round of a table after this many seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 34, default_value_if("quick", "true", "1"),
+          value_parser = clap::value_parser!(u64).range(1..=3600))]
+    pub(crate) time_limit: u64,
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
 }
 
 /// Arguments of the `update` benchmark.

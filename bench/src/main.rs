@@ -94,6 +94,9 @@ fn list_measurements(bench: &Bench) -> Vec<Measurement<'_>> {
     let single = match bench {
         Bench::Forward(args) => return packets::forward::list_measurements(args),
         Bench::Connect(args) => return connect::list_measurements(args),
+        Bench::SlowBackend(args) => Measurement::new("slow-backend", &args.common, || {
+            connect::slow_backend::run_benchmark(args)
+        }),
         Bench::Update(args) => {
             Measurement::new("update", &args.common, || update::run_benchmark(args))
         }

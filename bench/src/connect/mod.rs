@@ -3,6 +3,7 @@
 pub(crate) mod client;
 mod cpu_time;
 mod pods;
+pub(crate) mod slow_backend;
 mod testbed;
 
 use std::thread::sleep;

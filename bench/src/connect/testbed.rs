@@ -75,7 +75,7 @@ pub(super) const SERVER_SYSCTLS: [(&str, &str); 3] = [
 /// The sysctl that passes bridged frames to netfilter. Not every kernel has it.
 const BRIDGE_NETFILTER_SYSCTL: &str = "bridge/bridge-nf-call-iptables";
 /// Maximum time for a load balancer to answer its first request after it starts.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Offload features that must be the same on all uplinks, as named by `ethtool -k`.
 const OFFLOADS: [&str; 5] = [
     "rx-checksumming",
@@ -252,7 +252,7 @@ fn node_name_for(kind: ForwarderKind) -> &'static str {
 }
 
 /// Returns the VIP of the load balancer on `node`: the node's own address minus 90.
-fn vip_for_node(lab: &Lab, node: &str) -> Result<Ipv4Addr> {
+pub(super) fn vip_for_node(lab: &Lab, node: &str) -> Result<Ipv4Addr> {
     let node_address = u32::from(lab.topology().machine_address(node)?);
     Ok(Ipv4Addr::from(node_address - 90))
 }
@@ -274,7 +274,7 @@ fn multipath_next_hops(lab: &Lab, node: &str) -> String {
 
 /// Sets sysctls for the benchmark: those of the pods, no ICMP redirects, and no netfilter on the LAN
 /// bridge.
-fn tune_sysctls(lab: &Lab) -> Result<()> {
+pub(super) fn tune_sysctls(lab: &Lab) -> Result<()> {
     for pod in lab.pods() {
         pod.namespace().set_sysctls(&SERVER_SYSCTLS)?;
     }
@@ -282,7 +282,8 @@ fn tune_sysctls(lab: &Lab) -> Result<()> {
     // Linux's default range. Maglev flows from lower ports have entries.
     let client_ports = [("ipv4/ip_local_port_range", "32768 60999")];
     lab.netns("client").set_sysctls(&client_ports)?;
-    for machine in NODES.into_iter().chain(["client"]) {
+    let nodes = lab.topology().nodes.iter().map(|node| node.name.as_str());
+    for machine in nodes.chain(["client"]) {
         lab.netns(machine).set_sysctls(&[
             ("ipv4/conf/all/send_redirects", "0"),
             ("ipv4/conf/default/send_redirects", "0"),
@@ -361,9 +362,13 @@ fn start_nftables_and_haproxy(lab: &Lab) -> Result<Process> {
     let rules = kubeproxy::nftables_ruleset(&services("nftables")?);
     lab.netns("nftables")
         .run_with_stdin("nft", &["-f", "-"], &rules)?;
+    start_haproxy(lab, "roundrobin", &services("haproxy")?)
+}
 
+/// Starts HAProxy on its node, which must have the addresses of the services.
+pub(super) fn start_haproxy(lab: &Lab, algorithm: &str, services: &[Service]) -> Result<Process> {
     let config = lab.dir().join("haproxy.cfg");
-    let text = haproxy_config(&services("haproxy")?);
+    let text = haproxy_config(algorithm, services);
     fs::write(&config, text).with_context(|| config.display().to_string())?;
     let args = [Path::new("-db"), Path::new("-f"), &config];
     let log = lab.dir().join(HAPROXY_LOG);
@@ -372,14 +377,14 @@ fn start_nftables_and_haproxy(lab: &Lab) -> Result<Process> {
 
 /// Returns an HAProxy configuration in TCP mode, which terminates the client's connection and opens
 /// its own to the pod.
-fn haproxy_config(services: &[Service]) -> String {
-    let mut text = String::from(
+fn haproxy_config(algorithm: &str, services: &[Service]) -> String {
+    let mut text = format!(
         "global
     maxconn 4000
     nbthread 1
 defaults
     mode tcp
-    balance roundrobin
+    balance {algorithm}
     timeout connect 5s
     timeout client 60s
     timeout server 60s
@@ -447,11 +452,14 @@ mod tests {
     #[test]
     fn haproxy_config_binds_the_vip_and_lists_the_pods() {
         let pods = ["10.244.1.2:80", "10.244.1.3:80"].map(|pod| pod.parse().unwrap());
-        let text = haproxy_config(&[Service {
-            vip: "192.168.56.11:80".parse().unwrap(),
-            pods: pods.into(),
-            has_local_traffic_policy: true,
-        }]);
+        let text = haproxy_config(
+            "roundrobin",
+            &[Service {
+                vip: "192.168.56.11:80".parse().unwrap(),
+                pods: pods.into(),
+                has_local_traffic_policy: true,
+            }],
+        );
         assert!(text.contains("    bind 192.168.56.11:80\n"), "{text}");
         assert!(text.contains("    server pod1 10.244.1.3:80\n"), "{text}");
     }
