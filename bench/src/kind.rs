@@ -34,8 +34,6 @@ impl ForwarderKind {
     pub(crate) const DEFAULT_REMOTE: Self = Self::Naru(Algorithm::RoundRobin, ForwardingMode::Nat);
     /// Naru with its default settings and pods on its own node.
     pub(crate) const DEFAULT_LOCAL: Self = Self::Naru(Algorithm::RoundRobin, ForwardingMode::Local);
-    /// Naru with pods on its own node, and flows that need no entry.
-    pub(crate) const STATELESS_LOCAL: Self = Self::Naru(Algorithm::Maglev, ForwardingMode::Local);
 
     /// Returns the candidate's name as used in tables, in JSON and by `--only`.
     pub(crate) fn name(self) -> String {

@@ -54,10 +54,7 @@ pub(crate) fn service_spec(
     port: u16,
 ) -> ServiceSpec {
     let name = format!("{}-{}", mode.name(), algorithm.name());
-    // Each algorithm gets its own target port, because only one frontend of a backend can have
-    // flows without an entry.
-    let target = POD_PORT + u16::from(algorithm == Algorithm::Maglev);
-    let service = ServiceSpec::new(&name, vip, port, target).with_algorithm(algorithm);
+    let service = ServiceSpec::new(&name, vip, port, POD_PORT).with_algorithm(algorithm);
     match mode {
         ForwardingMode::Dsr => service.with_annotation("naru.dev/mode", "dsr"),
         ForwardingMode::Local | ForwardingMode::Nat => service,

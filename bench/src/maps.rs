@@ -1,4 +1,4 @@
-//! Measures the memory use of an agent's pinned BPF maps and counts their flow entries.
+//! Measures the memory use of an agent's pinned BPF maps.
 
 use std::{
     fs,
@@ -8,16 +8,6 @@ use std::{
 
 use anyhow::{Context, Result};
 use aya::maps::MapData;
-use lb_node::datapath::FlowTables;
-
-/// Returns the number of flow entries whose frontend has this port.
-pub(crate) fn count_flows_to_port(pin_dir: &Path, port: u16) -> Result<usize> {
-    let tables = FlowTables::open(pin_dir)?;
-    let flows = tables.iter();
-    Ok(flows
-        .filter(|flow| flow.tuple.dst_port.get() == port)
-        .count())
-}
 
 /// Returns the memory, in bytes, that the kernel accounts to all maps pinned under `pin_dir`.
 pub(crate) fn pinned_maps_memory_bytes(pin_dir: &Path) -> Result<u64> {

@@ -11,20 +11,19 @@ use aya_ebpf::{
 use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedDevice, CachedFrontend,
     CachedNextHop, ClientNextHop, Device, DirectToPodConnection, DryRunTrace, EvictionCounters,
-    FlowBucket, FlowTuples, Frontend, FrontendMapValue, HostStackConnection, NodePortState,
-    PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry, Slot, SlotTable, SocketKey,
-    SocketTranslation, StackBypassEntry, StatelessRevNat, TrafficCounters, Tuple, Verdict,
-    VerdictCount,
+    FlowBucket, FlowTuples, Frontend, FrontendMapValue, HostStackConnection, LocalBackend,
+    NodePortState, PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry, Slot, SlotTable,
+    SocketKey, SocketTranslation, StackBypassEntry, TrafficCounters, Tuple, Verdict, VerdictCount,
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_HALF_OPEN_LIMIT, DEFAULT_SEED,
         MAX_ADDRESSES, MAX_AFFINITY_CLIENTS, MAX_ALIASES, MAX_ATTACHED_VLANS, MAX_BACKENDS,
-        MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS, MAX_PEERS,
-        MAX_POD_IP_CONNECTIONS, MAX_PODS, MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS,
-        MAX_REV_NAT_ENTRIES, MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS,
-        MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_VIP_CLIENTS,
+        MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS,
+        MAX_LOCAL_BACKEND_ENTRIES, MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PODS,
+        MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS, MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS,
+        MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES,
         OFFLOAD_REQUEST_RING_BYTES,
     },
-    filter, flow, next_hop, offload, reply_filter,
+    filter, flow, next_hop, offload,
     stats::{CounterId, CounterOwner},
     syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns, HALF_OPEN_COUNTERS, HalfOpenGrowth},
 };
@@ -106,10 +105,10 @@ pub static SOURCE_RANGES: LpmTrie<ServiceClient, u32, MAX_SOURCE_RANGES> = LpmTr
 /// All backends, by index. The map is mmapable only because that aligns each entry to a cache line.
 #[btf_map]
 pub static BACKENDS: Array<Backend, MAX_BACKENDS, MMAPABLE> = Array::new();
-/// Maps a local backend's address, port and protocol to the VIP and port that reverse NAT writes as
-/// the source of its replies when they have no flow entry.
+/// The backends on this node that packets from outside can reach, keyed by address, port and
+/// protocol. Only their packets may need reverse NAT at TC egress.
 #[btf_map(name = "PRIMARIES")]
-pub static STATELESS_REV_NAT: HashMap<Frontend, StatelessRevNat, MAX_REV_NAT_ENTRIES, NO_PREALLOC> =
+pub static LOCAL_BACKENDS: HashMap<Frontend, LocalBackend, MAX_LOCAL_BACKEND_ENTRIES, NO_PREALLOC> =
     HashMap::new();
 /// TCP connections made directly to a local backend's pod IP, keyed by the reply tuple.
 #[btf_map(name = "DIRECT")]
@@ -129,10 +128,6 @@ pub static ADOPTIONS: Array<u64, 1, MMAPABLE> = Array::new();
 /// try, so that ports are reused as late as possible.
 #[btf_map]
 pub static PORT_CURSORS: Array<u64, MAX_BACKENDS> = Array::new();
-/// The client IPs that have reached a pod on this node through a service address, indexed by
-/// address hash. A colliding client overwrites the earlier one.
-#[btf_map(name = "VISITORS")]
-pub static VIP_CLIENTS: SingleValueArray<u32, MAX_VIP_CLIENTS> = SingleValueArray::new();
 /// The interfaces that the programs are attached to, keyed by interface index.
 #[btf_map]
 pub static DEVICES: HashMap<u32, Device, MAX_DEVICES> = HashMap::new();
@@ -182,14 +177,6 @@ pub static POLICY_ROUTING: Array<u64, 1, MMAPABLE> = Array::new();
 /// MSS clamping.
 #[btf_map]
 pub static TUNNEL_MSS: Array<u64, 1, MMAPABLE> = Array::new();
-/// A filter that lets most backend replies skip the connection lookups: one byte per 5-tuple hash,
-/// which is zero if no tracked connection has such a reply tuple.
-#[btf_map(name = "EXCEPTIONS")]
-pub static REPLY_FILTER: Array<[u8; reply_filter::LEN], 1, MMAPABLE> = Array::new();
-/// The number of the current garbage collection pass over `REPLY_FILTER`. The agent advances it
-/// before each sweep for stale marks.
-#[btf_map(name = "ROUND")]
-pub static REPLY_FILTER_EPOCH: Array<u64, 1, MMAPABLE> = Array::new();
 /// The addresses for which the program answers ARP and NDP, per interface, with request and
 /// response counters.
 #[btf_map]

@@ -48,7 +48,6 @@ const SCENARIOS: [Scenario; 3] = [
             ForwarderKind::Haproxy,
             ForwarderKind::KernelWithXdpPass,
             ForwarderKind::NaruWithoutBypass,
-            ForwarderKind::STATELESS_LOCAL,
         ],
     },
     Scenario {
@@ -74,7 +73,6 @@ const SCENARIOS: [Scenario; 3] = [
             ForwarderKind::DEFAULT_LOCAL,
             ForwarderKind::Nftables,
             ForwarderKind::NaruWithoutBypass,
-            ForwarderKind::STATELESS_LOCAL,
         ],
     },
 ];

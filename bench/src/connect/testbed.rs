@@ -29,7 +29,6 @@ use crate::{
     kind::ForwarderKind,
     kubeproxy::{self, Service},
     lan::{self, NARU_NODE, POD_PORT, REMOTE_DSR_NODE, REMOTE_NODE},
-    maps,
 };
 
 const NARU_STACK_NODE: &str = "naru-stack";
@@ -47,9 +46,6 @@ const PODS_PER_NODE: usize = 2;
 /// Time until the agents' first sweep has ended. On a node that has just gained a VIP, the packets
 /// of Maglev flows take the slow path until then.
 pub(super) const FIRST_SWEEP_WAIT: Duration = Duration::from_secs(32);
-/// Number of flow entries that may appear while a client opens connections that need none. The
-/// agent's path probes have entries.
-const MAX_STRAY_ENTRIES: usize = 8;
 const HAPROXY_LOG: &str = "haproxy.log";
 /// Frontend port of the nftables and HAProxy services whose pods are on another node.
 const REMOTE_SERVICE_PORT: u16 = 81;
@@ -146,25 +142,8 @@ impl Testbed {
         }
         let (namespace, target) = (self.lab.netns("client"), self.target_address(case)?);
         let mut client = ClientProcess::start(namespace, target, workload, servers)?;
-        let entries_before = self.count_flow_entries(target)?;
         client.warm_up()?;
-        let new_entries = self
-            .count_flow_entries(target)?
-            .saturating_sub(entries_before);
-        ensure!(
-            case.forwarder != ForwarderKind::STATELESS_LOCAL || new_entries <= MAX_STRAY_ENTRIES,
-            "{new_entries} Maglev flows have got an entry"
-        );
         Ok(client)
-    }
-
-    /// Returns the number of flow entries that the node `naru` has for the port of `frontend`.
-    fn count_flow_entries(&self, frontend: SocketAddr) -> Result<usize> {
-        let agent = self
-            .agents
-            .iter()
-            .find(|agent| agent.node_name() == NARU_NODE);
-        maps::count_flows_to_port(agent.context("no agent")?.pin_dir(), frontend.port())
     }
 
     /// Returns the address to send requests to: the candidate's VIP, or the pods' anycast address

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The candidates in the order of the tables. The first is the baseline.
-const CANDIDATES: [ForwarderKind; 10] = [
+const CANDIDATES: [ForwarderKind; 9] = [
     ForwarderKind::XdpTx,
     ForwarderKind::DEFAULT_REMOTE,
     ForwarderKind::DEFAULT_LOCAL,
@@ -28,7 +28,6 @@ const CANDIDATES: [ForwarderKind; 10] = [
     ForwarderKind::NaruNonVip,
     ForwarderKind::Naru(Algorithm::RoundRobin, ForwardingMode::Dsr),
     ForwarderKind::Naru(Algorithm::Maglev, ForwardingMode::Dsr),
-    ForwarderKind::STATELESS_LOCAL,
 ];
 
 // The targets for Naru's default settings, as multiples of the time of `xdp_tx` or nftables.

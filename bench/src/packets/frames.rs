@@ -67,7 +67,7 @@ impl FrameSpec {
         )?;
         frames.generator_config.port_offset = transport_header_offset(family) as u32;
         frames.generator_config.first_source = low_32_bits(client);
-        // Stay above the low source ports, which clients rarely use; see `MIN_STATELESS_PORT`.
+        // Use Linux's ephemeral ports, as real clients do.
         frames.generator_config.first_port = 1 << 15;
         frames.generator_config.first_destination = low_32_bits(first);
         frames.generator_config.destination_count = destinations;

@@ -104,8 +104,8 @@ impl core::fmt::Display for ForwardingMode {
 /// Value of the `BACKENDS` map (key: [`BackendId::index`]), 64 bytes.
 ///
 /// Writing the value is not atomic, so the agent changes it only while no slot refers to it. The
-/// exceptions are `liveness`, `accepts_new_flows` and `stateless_rev_nat_enabled`, which are one
-/// word each, and `dsr_node_addr`, where a torn read loses one packet. The index of a removed backend is reused only after a grace period.
+/// exceptions are `liveness` and `accepts_new_flows`, which are one word each, and `dsr_node_addr`,
+/// where a torn read loses one packet. The index of a removed backend is reused only after a grace period.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Backend {
@@ -125,10 +125,8 @@ pub struct Backend {
     /// 1 while the backend appears in a service's backend lookup table, so that it receives new
     /// flows; otherwise 0.
     pub accepts_new_flows: u32,
-    /// 1 if the backend's replies are reverse-NATed without a flow entry, using the
-    /// `STATELESS_REV_NAT` map. This is set for a local backend once it has existed long enough for
-    /// all connections to its own IP address to be tracked.
-    pub stateless_rev_nat_enabled: u32,
+    /// Always 0. The releases forward without a flow entry to a local backend that has 1 here.
+    reserved: u32,
     /// In `dsr` mode, the IP address of the node that hosts the backend. Unspecified in other
     /// modes.
     pub dsr_node_addr: Addr,
@@ -163,7 +161,7 @@ impl Backend {
             id,
             liveness: Self::ALIVE,
             accepts_new_flows: 0,
-            stateless_rev_nat_enabled: 0,
+            reserved: 0,
             dsr_node_addr: Addr::UNSPECIFIED,
             pad: [0; 3],
         }

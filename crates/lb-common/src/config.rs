@@ -69,18 +69,15 @@ pub const MAX_ROUND_ROBIN_COUNTERS: usize = 2 * MAX_SERVICES;
 pub const MAX_SLOTS: usize = 1 << 21;
 /// Maximum number of backends: the capacity of the `BACKENDS` map.
 pub const MAX_BACKENDS: usize = 1 << 17;
-/// Capacity of the stateless reverse NAT map `STATELESS_REV_NAT`. It has one entry per local
-/// backend, including removed backends that still have connections.
-pub const MAX_REV_NAT_ENTRIES: usize = 1 << 16;
+/// Capacity of the `LOCAL_BACKENDS` map. It has one entry per local backend,
+/// including removed backends that still have connections.
+pub const MAX_LOCAL_BACKEND_ENTRIES: usize = 1 << 16;
 /// Maximum number of tracked connections that go to a local backend's own IP address instead of a
 /// VIP: the capacity of the `POD_IP_FLOWS` map.
 pub const MAX_POD_IP_CONNECTIONS: usize = 1 << 16;
 /// Capacity of the `HOST_FLOWS` and `HOST_PORTS` maps, which track the host's own connections. It
 /// equals the smallest conntrack table size that kube-proxy configures.
 pub const MAX_HOST_FLOWS: usize = 1 << 17;
-/// Capacity of the `VIP_CLIENTS` map, a lossy set of the client IPs that have reached a local
-/// backend through a VIP.
-pub const MAX_VIP_CLIENTS: usize = 1 << 16;
 /// Maximum number of interfaces that Naru can attach to: the capacity of the `DEVICES` map.
 pub const MAX_DEVICES: usize = 256;
 /// Capacity of the `ATTACHED_VLANS` map. An attached interface may be on top of several VLANs.

@@ -122,17 +122,14 @@ impl SnatSource {
         Self {
             addr,
             first_port: 1024,
-            port_count: MIN_STATELESS_PORT - 1024,
+            port_count: FIRST_EPHEMERAL_PORT - 1024,
         }
     }
 }
 
-/// The lowest client port whose flows to a backend on this node may be forwarded without connection
-/// tracking. Linux's ephemeral ports start here, so few clients use lower ports.
-///
-/// Flows from lower ports are always tracked. The flow table therefore shows which of those ports
-/// are free when a client's source port must be remapped.
-pub const MIN_STATELESS_PORT: u16 = 1 << 15;
+/// The start of Linux's ephemeral ports. A client's port is remapped to a lower one, which the
+/// client is unlikely to use itself.
+pub const FIRST_EPHEMERAL_PORT: u16 = 1 << 15;
 
 impl Device {
     /// Creates a non-tunnel device with zeroed padding.

@@ -12,7 +12,7 @@ const WORDS_PER_HOOK: u32 = 1 << 10;
 /// - XDP tests the destination against all addresses in the `ADDRESSES` map.
 /// - TC ingress tests the same addresses, except those used only by local backends, which XDP has
 ///   already handled.
-/// - TC egress tests the source against the local backends in the `STATELESS_REV_NAT` map.
+/// - TC egress tests the source against the local backends in the `LOCAL_BACKENDS` map.
 pub const LEN: usize = Hook::ALL.len() * WORDS_PER_HOOK as usize;
 
 /// Returns the position of an address's bit in the filter of `hook`, as the index of a word and a

@@ -23,6 +23,7 @@ pub mod frontend_cache;
 pub mod hash;
 pub mod host_flow;
 pub mod internal;
+pub mod local_backend;
 pub mod maglev;
 pub mod next_hop;
 pub mod offload;
@@ -30,8 +31,6 @@ pub mod path_probe;
 #[cfg(feature = "user")]
 mod pod;
 pub mod pod_ip;
-pub mod reply_filter;
-pub mod rev_nat;
 pub mod service;
 pub mod slot;
 pub mod socket;
@@ -51,10 +50,10 @@ pub use flow_table::{FlowBucket, FlowTuples, PackedTableEntry, ReplyBucket, Reve
 pub use frontend_cache::CachedFrontend;
 pub use host_flow::{HostStackConnection, NodePortState};
 pub use internal::{FlowOrigin, PodVeth};
+pub use local_backend::LocalBackend;
 pub use next_hop::{CachedNextHop, ClientNextHop};
 pub use offload::StackBypassEntry;
 pub use pod_ip::DirectToPodConnection;
-pub use rev_nat::StatelessRevNat;
 pub use service::{
     AddressRoles, Algorithm, Frontend, FrontendMapValue, ServiceClient, SessionAffinityEntry,
     SlotTable,

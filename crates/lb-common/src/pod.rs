@@ -3,8 +3,8 @@
 use crate::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedNextHop, Device,
     DirectToPodConnection, DryRunTrace, EvictionCounters, Frontend, FrontendMapValue,
-    HostStackConnection, NodePortState, PodVeth, ServiceClient, SessionAffinityEntry, Slot,
-    SlotTable, SocketKey, SocketTranslation, StatelessRevNat, TrafficCounters, Tuple, VerdictCount,
+    HostStackConnection, LocalBackend, NodePortState, PodVeth, ServiceClient, SessionAffinityEntry,
+    Slot, SlotTable, SocketKey, SocketTranslation, TrafficCounters, Tuple, VerdictCount,
 };
 
 macro_rules! pod {
@@ -35,7 +35,7 @@ pod!(
     NodePortState,
     PodVeth,
     SocketTranslation,
-    StatelessRevNat,
+    LocalBackend,
     Slot,
     SlotTable,
     SocketKey,

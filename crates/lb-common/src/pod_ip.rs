@@ -1,5 +1,5 @@
 //! Tracks connections that go directly to a local backend's own IP address instead of to a VIP.
-//! Their replies must not be reverse-NATed.
+//! A flow through a VIP must not reach the backend with the same tuple.
 
 use crate::{
     FlowState,

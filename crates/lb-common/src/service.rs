@@ -43,16 +43,15 @@ impl FrontendMapValue {
     /// Flag: the frontend's address is also the source address of SNAT flows or of the host's own
     /// connections.
     const RECEIVES_REPLIES: BitField = Self::SERVICE.next_field(1);
-    /// Flag: every flow to this frontend needs a flow entry, because stateless reverse NAT does not
-    /// map replies to this frontend.
-    const NEEDS_FLOW_ENTRIES: BitField = Self::RECEIVES_REPLIES.next_field(1);
+    /// A flag of the releases. It is ignored, and may be set until the agent rewrites the value.
+    const RESERVED: BitField = Self::RECEIVES_REPLIES.next_field(1);
     /// Flag: only clients within the service's source ranges (map `SOURCE_RANGES`) may use this
     /// frontend.
-    const HAS_SOURCE_RANGES: BitField = Self::NEEDS_FLOW_ENTRIES.next_field(1);
+    const HAS_SOURCE_RANGES: BitField = Self::RESERVED.next_field(1);
 
     /// Placeholder for flows that go to a backend's own IP address instead of a frontend. They
     /// always have flow entries and are not counted for any service.
-    pub const NONE: Self = Self(Self::SERVICE.max_value() as u32).with_needs_flow_entries(true);
+    pub const NONE: Self = Self(Self::SERVICE.max_value() as u32);
 
     /// Creates the value for a frontend of the service with index `service`.
     #[inline(always)]
@@ -65,24 +64,10 @@ impl FrontendMapValue {
         Self(flag.with_value(self.0 as u64, set as u64) as u32)
     }
 
-    /// Returns a copy with the flag set or cleared that makes every flow to the frontend need a
-    /// flow entry.
-    #[inline(always)]
-    #[must_use]
-    pub const fn with_needs_flow_entries(self, needed: bool) -> Self {
-        self.with_flag(Self::NEEDS_FLOW_ENTRIES, needed)
-    }
-
     /// Returns the index of the frontend's service.
     #[inline(always)]
     pub const fn service_index(self) -> u32 {
         Self::SERVICE.get(self.0 as u64) as u32
-    }
-
-    /// Returns whether every flow to this frontend needs a flow entry and a reply entry.
-    #[inline(always)]
-    pub const fn needs_flow_entries(self) -> bool {
-        Self::NEEDS_FLOW_ENTRIES.is_nonzero(self.0 as u64)
     }
 
     /// Returns a copy with the flag set or cleared that says packets to this frontend may be

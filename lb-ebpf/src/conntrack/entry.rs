@@ -12,10 +12,7 @@ use lb_common::{
 };
 
 use crate::{
-    conntrack::{
-        reply_filter,
-        table::{self, TableEntrySnapshot},
-    },
+    conntrack::table::{self, TableEntrySnapshot},
     maps::{FLOW_TUPLES, FLOWS, REPLIES, are_inserts_paused, is_dry_run},
     packet::{headers::Headers, view::hide_from_optimiser},
     support::{
@@ -411,10 +408,6 @@ fn insert_reply_entry(
     client_tuple: &Tuple,
     scratch: &Scratch,
 ) -> Option<u32> {
-    // The programs on veths do not consult the filter.
-    if FlowOrigin::split_service_index(scratch.new_flow.service_index).0 == FlowOrigin::External {
-        reply_filter::mark_reply_as_tracked(&scratch.reply_tuple);
-    }
     let key = table::reply_key(&scratch.reply_tuple);
     let reply_index = table::find_free_entry(&REPLIES, &key)?;
     if !table::try_lock_free_entry(&REPLIES, reply_index) {

@@ -3,18 +3,17 @@
 
 use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_ktime_get_boot_ns, bpf_ktime_get_coarse_ns};
 use lb_common::{
-    Addr, Backend, BackendId, Flow, FlowState, FlowTuples, ForwardingMode, FrontendMapValue, Port,
-    Protocol, SnatSource, Tuple,
-    device::MIN_STATELESS_PORT,
+    Addr, Backend, BackendId, Flow, FlowState, FlowTuples, ForwardingMode, Port, Protocol,
+    SnatSource, Tuple,
+    device::FIRST_EPHEMERAL_PORT,
     flow::{self, ns_to_ticks, tcp_flag},
 };
 
 use crate::{
     conntrack::{
         entry::{self, EvictPolicy},
-        pod_ip, reply_filter, snat, syn_flood,
+        pod_ip, snat, syn_flood,
         table::{self, TableEntrySnapshot},
-        vip_clients,
     },
     maps::{ARP_DEADLINE, BACKENDS, CLOCK, FLOWS, LEAVE_GONE, RESET_HOLDS, SNAT_ADDRS, is_dry_run},
     packet::{headers::Headers, view::hide_from_optimiser},
@@ -110,20 +109,14 @@ pub fn backend_for_established_flow(id: BackendId, protocol: u8) -> Option<&'sta
     })
 }
 
-/// Looks up the flow of a client's packet and refreshes its timeout. With `nat_only`, ignores flows
-/// whose source port is not translated.
+/// Looks up the flow of a client's packet and refreshes its timeout.
 #[inline(always)]
-pub fn lookup_client_flow(
-    headers: &Headers,
-    now: u32,
-    nat_only: bool,
-    scratch: &mut Scratch,
-) -> FlowLookup {
+pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) -> FlowLookup {
     let Some((found, tuples)) = entry::find_flow_entry(&headers.tuple) else {
         return FlowLookup::NotFound;
     };
     let flow = Flow::from_entry(found.entry);
-    if flow.is_expired(now) || nat_only && !flow.state.contains(FlowState::NAT) {
+    if flow.is_expired(now) {
         return FlowLookup::NotFound;
     }
     if headers.is_initial_syn() && flow.state.is_closing() {
@@ -165,13 +158,8 @@ pub fn lookup_client_flow(
     } else {
         write_dnat_tuple(&mut scratch.translated, &headers.tuple, backend, mode);
     }
-    let stateless_rev_nat =
-        !is_nat && uses_stateless_rev_nat(backend, scratch.classification.frontend, &headers.tuple);
-    let state = state_after_client_packet(
-        flow.state,
-        headers.tcp_flags,
-        mode == ForwardingMode::Dsr || stateless_rev_nat,
-    );
+    let state =
+        state_after_client_packet(flow.state, headers.tcp_flags, mode == ForwardingMode::Dsr);
     if headers.is_tcp() {
         let service = scratch.classification.frontend.service_index();
         syn_flood::count_completed_handshake(service, flow.state, state, now);
@@ -204,21 +192,8 @@ pub fn forwarding_mode_of_flow(backend: &Backend, state: FlowState) -> Forwardin
     }
 }
 
-/// Returns whether a local backend's replies to this client and frontend can get reverse NAT
-/// without a flow entry.
-#[inline(always)]
-pub fn uses_stateless_rev_nat(
-    backend: &Backend,
-    frontend: FrontendMapValue,
-    client: &Tuple,
-) -> bool {
-    backend.stateless_rev_nat_enabled != 0
-        && !frontend.needs_flow_entries()
-        && client.src_port.get() >= MIN_STATELESS_PORT
-}
-
 /// Returns a flow's state after a packet from its client. `replies_untracked` is true if replies
-/// never update the flow, as with DSR and stateless reverse NAT.
+/// never update the flow, as with DSR.
 #[inline(always)]
 pub fn state_after_client_packet(
     state: FlowState,
@@ -248,69 +223,22 @@ pub fn write_dnat_tuple(
     }
 }
 
-/// Prepares DNAT for a flow without a flow entry whose backend is on this node, and stores the
-/// tuple after DNAT in [`Scratch::translated`]. The flow is marked for insertion into the flow
-/// table if `needs_flow_entry` is set or reverse NAT requires an entry.
+/// Prepares a new flow from outside to a backend on this node, as [`try_prepare_dnat_flow`] does.
 ///
-/// Returns false if the source port must be translated too: the client may be using the same port
-/// towards the same backend through another service address or the pod IP, and the backend could
-/// not tell the two connections apart.
+/// Returns false if the source port must be translated too: the client uses the same port towards
+/// the same backend through another service address or the pod IP, and the backend could not
+/// distinguish the two connections.
 #[inline(always)]
 pub fn try_prepare_flow_to_local_backend(
     headers: &Headers,
-    frontend: FrontendMapValue,
+    service: u32,
     backend: &Backend,
-    needs_flow_entry: bool,
     now: u32,
     scratch: &mut Scratch,
 ) -> bool {
-    let client = &headers.tuple;
-    let stateless_rev_nat = uses_stateless_rev_nat(backend, frontend, client);
-    vip_clients::record_client_of_local_backend(&client.src);
-    // Flows from this port to the backend's stateless frontend have no entry, so a collision would
-    // go unnoticed.
-    let may_collide_with_stateless =
-        backend.stateless_rev_nat_enabled != 0 && client.src_port.get() >= MIN_STATELESS_PORT;
-    if headers.is_initial_syn() && frontend.needs_flow_entries() && may_collide_with_stateless {
-        return false;
-    }
-    init_new_flow(headers, backend, stateless_rev_nat, now, scratch);
-    write_dnat_tuple(
-        &mut scratch.translated,
-        client,
-        backend,
-        ForwardingMode::Local,
-    );
-    if !stateless_rev_nat {
-        entry::prefetch_for_insertion(client, scratch);
-    }
-    // Do not reuse the tuple of another flow's closed connection. The backend's socket may be in
-    // TIME_WAIT and ignore the SYN, which would delay the client by a second.
-    let free =
-        entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch);
-    if !free
-        || headers.is_initial_syn()
-            && pod_ip::has_live_direct_pod_connection(&scratch.reply_tuple, now)
-    {
-        return false;
-    }
-    if stateless_rev_nat {
-        pod_ip::remove_direct_pod_connection(&scratch.reply_tuple);
-    }
-    if needs_flow_entry || !stateless_rev_nat {
-        let directions = if stateless_rev_nat {
-            TrackedDirections::RequestsOnly
-        } else {
-            TrackedDirections::RequestsAndReplies
-        };
-        scratch
-            .new_flow
-            .mark_for_flow_table_insertion(directions, frontend.service_index());
-    } else {
-        entry::evict_conflicting_flow(scratch);
-        counters::count_new_flow_if_syn(headers, frontend.service_index(), backend.id);
-    }
-    true
+    try_prepare_dnat_flow(headers, service, backend, now, scratch)
+        && !(headers.is_initial_syn()
+            && pod_ip::has_live_direct_pod_connection(&scratch.reply_tuple, now))
 }
 
 /// Prepares a new flow that gets only DNAT, and marks it for insertion into the flow table. Returns
@@ -329,6 +257,9 @@ pub fn try_prepare_dnat_flow(
         .mark_for_flow_table_insertion(TrackedDirections::RequestsAndReplies, service);
     let translated = &mut scratch.translated;
     write_dnat_tuple(translated, &headers.tuple, backend, ForwardingMode::Local);
+    entry::prefetch_for_insertion(&headers.tuple, scratch);
+    // Do not reuse the tuple of another flow's closed connection. The backend's socket may be in
+    // TIME_WAIT and ignore the SYN, which would delay the client by a second.
     entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch)
 }
 
@@ -382,9 +313,7 @@ pub fn prepare_nat_flow(
     );
     scratch.translated.src = source.addr;
     let backend_is_local = backend.mode() == ForwardingMode::Local;
-    if backend_is_local {
-        reply_filter::mark_reply_as_tracked(&headers.tuple);
-    } else {
+    if !backend_is_local {
         scratch.new_flow.flow.snat_addr_cache_index = snat_addr_index(&source.addr);
     }
     scratch.port_search.backend_is_local = backend_is_local.into();
@@ -396,7 +325,7 @@ pub fn prepare_nat_flow(
         // port then matches the sequence numbers of the backend's TIME_WAIT socket, which a
         // connection from another port would not.
         let mut offset =
-            u32::from(headers.tuple.src_port.get()) & u32::from(MIN_STATELESS_PORT - 1);
+            u32::from(headers.tuple.src_port.get()) & u32::from(FIRST_EPHEMERAL_PORT - 1);
         if offset >= scratch.port_search.port_count {
             offset -= scratch.port_search.port_count;
         }

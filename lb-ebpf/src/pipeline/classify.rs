@@ -7,7 +7,7 @@ use lb_common::{
 };
 
 use crate::{
-    conntrack::{flow, fragment, host_flow, pod_ip},
+    conntrack::{flow, fragment, host_flow, local_backend, pod_ip},
     forward::next_hop_cache,
     maps::{ADDRESSES, FRONTENDS, NODE_PORTS},
     packet::{
@@ -229,7 +229,7 @@ pub fn classify_egress(
     {
         return Err(Verdict::NotOurs);
     }
-    let Some(rev_nat) = pod_ip::lookup_stateless_rev_nat(&headers.tuple) else {
+    let Some(source) = local_backend::lookup_source(&headers.tuple) else {
         scratch.may_be_hosts_own_connection = (headers.fragment_kind != FragmentKind::Later).into();
         return Err(Verdict::NotOurs);
     };
@@ -240,24 +240,15 @@ pub fn classify_egress(
         }
         counters::count_packet_to_client(service, backend, headers.frame_len());
     } else {
-        if !pod_ip::is_stateless_rev_nat_active(rev_nat)
-            || pod_ip::has_direct_pod_connection(&headers.tuple)
+        // A SYN opens a connection of the backend itself, from a port that it also serves.
+        if headers.is_initial_syn()
+            || !local_backend::is_inherited_connection(source, &headers.tuple)
         {
             return Err(Verdict::NotOurs);
         }
-        if headers.is_initial_syn() {
-            // The backend is opening a connection as a client, from a port that it also serves.
-            pod_ip::update_direct_pod_connection(&headers.tuple, headers.tcp_flags, now);
-            return Err(Verdict::NotOurs);
-        }
-        counters::count_packet_to_client(
-            rev_nat.service_index,
-            rev_nat.backend,
-            headers.frame_len(),
-        );
         scratch.translated = headers.tuple;
-        scratch.translated.src = rev_nat.addr;
-        scratch.translated.src_port = rev_nat.port;
+        scratch.translated.src = source.inherited_addr;
+        scratch.translated.src_port = source.inherited_port;
     }
     // While a VIP moves, a hash may send a connection to the wrong backend for a moment.
     if tcp_flag::resets_unknown_connection(headers.tcp_flags)

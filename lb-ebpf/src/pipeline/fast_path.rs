@@ -14,7 +14,7 @@ use lb_common::{
 };
 
 use crate::{
-    conntrack::{entry, flow, host_flow, pod_ip, reply_filter, syn_flood, table},
+    conntrack::{entry, flow, host_flow, local_backend, syn_flood, table},
     forward::{fib, next_hop_cache, offload},
     maps::{ADDRESS_FILTER, DEVICE_CACHE, FLOWS, FRONTEND_CACHE, FRONTENDS, SNAT_ADDRS},
     packet::{
@@ -72,7 +72,7 @@ pub fn fast_xdp(ctx: Context<'_>) -> Option<u32> {
     let decision = match choose_backend_by_maglev_hash(&packet, frontend_value) {
         Some(decision) => decision,
         None if packet.is_initial_syn() => return screen_syn(ctx, &packet, frontend_value),
-        None => match choose_backend_by_flow_entry(&packet, frontend_value) {
+        None => match choose_backend_by_flow_entry(&packet) {
             Some(decision) => decision,
             None => return hand_over_to_slow_path(ctx, &packet, frontend_value),
         },
@@ -150,19 +150,7 @@ fn choose_backend_by_maglev_hash(
     let backend_id = slot.current_backend();
     let backend = flow::lookup_backend(backend_id)?;
     let mode = backend.mode();
-    let is_stateless = match mode {
-        ForwardingMode::Dsr => true,
-        // If the reply filter matches, use the flow table, even though the match may come from
-        // another flow.
-        ForwardingMode::Local => {
-            packet.is_tcp()
-                && !packet.is_initial_syn()
-                && flow::uses_stateless_rev_nat(backend, frontend, &packet.tuple)
-                && !reply_filter::may_be_tracked_reply(&packet.tuple)
-        }
-        ForwardingMode::Nat => false,
-    };
-    is_stateless.then_some(ForwardingDecision {
+    (mode == ForwardingMode::Dsr).then_some(ForwardingDecision {
         backend_id,
         backend,
         mode,
@@ -206,10 +194,7 @@ fn hand_over_to_slow_path(
 /// `None` if there is no live entry or the packet would change the flow's state. In `nat` mode,
 /// stores the translated tuple in [`Scratch::translated`].
 #[inline(always)]
-fn choose_backend_by_flow_entry(
-    packet: &FastPathPacket,
-    frontend: FrontendMapValue,
-) -> Option<ForwardingDecision> {
+fn choose_backend_by_flow_entry(packet: &FastPathPacket) -> Option<ForwardingDecision> {
     if packet.changes_tcp_state() {
         return None;
     }
@@ -241,13 +226,8 @@ fn choose_backend_by_flow_entry(
     if is_nat && mode == ForwardingMode::Local && flow.snat_addr_cache_index != 0 {
         return None;
     }
-    let stateless_rev_nat =
-        !is_nat && flow::uses_stateless_rev_nat(backend, frontend, &packet.tuple);
-    let state = flow::state_after_client_packet(
-        flow.state,
-        packet.tcp_flags,
-        mode == ForwardingMode::Dsr || stateless_rev_nat,
-    );
+    let state =
+        flow::state_after_client_packet(flow.state, packet.tcp_flags, mode == ForwardingMode::Dsr);
     if state != flow.state {
         return None;
     }
@@ -278,7 +258,8 @@ fn reverse_nat_remote_backend_reply(
     }
     let reply_entry = entry::find_reply_entry(&packet.tuple)?;
     let (origin, _) = FlowOrigin::split_service_index(reply_entry.rev_nat_data.service_index);
-    if origin != FlowOrigin::External {
+    let client_port = reply_entry.rev_nat_data.client_tuple.src_port;
+    if origin != FlowOrigin::External || path_probe::is_reserved_for_synthetic_probes(client_port) {
         return None;
     }
     let now = flow::flow_clock_now();
@@ -449,21 +430,13 @@ fn reverse_nat_local_backend_reply<F: Frame>(
     {
         return None;
     }
-    let rev_nat = pod_ip::lookup_stateless_rev_nat(&packet.tuple)?;
+    local_backend::lookup_source(&packet.tuple)?;
     let headers = Headers::for_hook(F::HOOK).ok()?;
     packet.copy_to_headers(headers);
-    let (mut service, mut backend) = (rev_nat.service_index, rev_nat.backend);
     let mut translated = packet.tuple;
-    if reply_filter::may_be_tracked_reply(&packet.tuple) {
-        (service, backend) =
-            flow::lookup_reply_flow(headers, flow::flow_clock_now(), &mut translated)?;
-        if path_probe::is_reserved_for_synthetic_probes(translated.dst_port) {
-            return None;
-        }
-    } else if packet.is_tcp() && pod_ip::is_stateless_rev_nat_active(rev_nat) {
-        translated.src = rev_nat.addr;
-        translated.src_port = rev_nat.port;
-    } else {
+    let (service, backend) =
+        flow::lookup_reply_flow(headers, flow::flow_clock_now(), &mut translated)?;
+    if path_probe::is_reserved_for_synthetic_probes(translated.dst_port) {
         return None;
     }
     // If the source remained the pod IP, TC egress of the uplink would mistake the packet for

@@ -1,13 +1,13 @@
 //! Handling of client packets addressed directly to a local backend's pod IP. They pass unchanged,
-//! unless the client may have a service connection with the same ports; then their source port is
+//! unless the client has a service connection with the same ports; then their source port is
 //! translated.
 
-use lb_common::{BackendId, Flow, FrontendMapValue, Verdict};
+use lb_common::{BackendId, Flow, FlowOrigin, FrontendMapValue, Verdict};
 
 use crate::{
     conntrack::{
         entry::{self, EvictPolicy},
-        flow, pod_ip, table, vip_clients,
+        flow, local_backend, pod_ip, table,
     },
     maps::FLOWS,
     packet::headers::Headers,
@@ -40,19 +40,15 @@ pub fn handle_pod_ip_packet(
 /// packet can pass unchanged.
 ///
 /// A client that also reaches pods through a VIP could use the same source port both ways, and the
-/// pod could not tell the connections apart. With stateless reverse NAT, VIP connections have no
-/// reply entry to check against, so the client's new direct connections always get another port.
+/// pod could not distinguish the connections.
 #[inline(always)]
 fn plan_source_port_rewrite_to_pod(
     headers: &Headers,
     now: u32,
     scratch: &mut Scratch,
 ) -> Option<PacketPlan> {
-    if !vip_clients::is_known_client_of_local_backend(&headers.tuple.src) {
-        return None;
-    }
     let reply = headers.tuple.reversed();
-    let rev_nat = pod_ip::lookup_stateless_rev_nat(&reply)?;
+    local_backend::lookup_source(&reply)?;
     if lookup_port_translated_pod_connection(headers, now, scratch) {
         scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
         return Some(SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::ForwardLocal));
@@ -63,12 +59,15 @@ fn plan_source_port_rewrite_to_pod(
     {
         return None;
     }
-    // A translated connection ends when the pod leaves its last service, so avoid needless ones.
-    let may_collide_unseen = headers.is_tcp() && pod_ip::is_stateless_rev_nat_active(rev_nat);
-    let evict_policy = EvictPolicy::ExpiredOrReset as u32;
-    let passes_unchanged =
-        !may_collide_unseen && entry::is_reply_tuple_available(headers, now, evict_policy, scratch);
-    if passes_unchanged {
+    if entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch) {
+        return None;
+    }
+    // The packet may be that very flow's, translated on a pod's veth or by another node.
+    let (_, other) = entry::find_flow_by_reply(&scratch.reply_tuple)?;
+    let (origin, _) = FlowOrigin::split_service_index(other.service_index);
+    if origin != FlowOrigin::External
+        || other.original.src.nonzero_if_different(&headers.tuple.src) != 0
+    {
         return None;
     }
     scratch.classification.frontend = FrontendMapValue::NONE;

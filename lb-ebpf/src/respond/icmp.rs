@@ -10,7 +10,7 @@ use lb_common::{
 };
 
 use crate::{
-    conntrack::{entry, flow, host_flow, pod_ip},
+    conntrack::{entry, flow, host_flow},
     packet::{
         frame::{Context, Frame},
         headers::Headers,
@@ -172,20 +172,8 @@ pub fn plan_outbound_icmp_error(
 ) -> Result<PacketPlan, Verdict> {
     scratch.reply_tuple = headers.icmp_quoted_tuple.reversed();
     scratch.translated = headers.tuple;
-    if let Some((_, tuples)) = entry::find_flow_by_reply(&scratch.reply_tuple) {
-        scratch.translated_icmp_quote = tuples.original;
-    } else {
-        let rev_nat =
-            pod_ip::lookup_stateless_rev_nat(&scratch.reply_tuple).ok_or(Verdict::NotOurs)?;
-        if !pod_ip::is_stateless_rev_nat_active(rev_nat)
-            || pod_ip::has_direct_pod_connection(&scratch.reply_tuple)
-        {
-            return Err(Verdict::NotOurs);
-        }
-        scratch.translated_icmp_quote = headers.icmp_quoted_tuple;
-        scratch.translated_icmp_quote.dst = rev_nat.addr;
-        scratch.translated_icmp_quote.dst_port = rev_nat.port;
-    }
+    let (_, tuples) = entry::find_flow_by_reply(&scratch.reply_tuple).ok_or(Verdict::NotOurs)?;
+    scratch.translated_icmp_quote = tuples.original;
     scratch.translated.src = scratch.translated_icmp_quote.dst;
     Ok(SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::ErrorReply))
 }

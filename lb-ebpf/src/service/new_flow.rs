@@ -9,7 +9,7 @@ use crate::{
     conntrack::{
         entry,
         flow::{self, FlowLookup},
-        reply_filter, syn_flood,
+        syn_flood,
     },
     forward::{
         fib::{self, FibResult},
@@ -61,18 +61,11 @@ pub fn lookup_flow(
     );
     let is_mid_connection = headers.is_tcp() && !headers.is_initial_syn();
     let stateless_backend = find_backend_without_flow_entry(ctx, headers, hashed, scratch)?;
-    // The flow may still have a translated source port, in which case it has a flow entry.
-    let is_local = |backend: &&Backend| backend.mode() == ForwardingMode::Local;
-    let may_have_nat_entry = stateless_backend.filter(is_local).is_some()
-        && reply_filter::may_be_tracked_reply(&headers.tuple);
     let backend = match stateless_backend {
-        Some(backend) if !may_have_nat_entry => {
-            prepare_forward_without_flow_entry(headers, hashed, backend, scratch)
-        }
-        _ if is_syn_held_back(ctx, headers, scratch) => return Err(Verdict::SynFlood),
-        _ => {
-            match flow::lookup_client_flow(headers, arrival_time_ticks, may_have_nat_entry, scratch)
-            {
+        Some(backend) => prepare_forward_without_flow_entry(headers, hashed, backend, scratch),
+        None if is_syn_held_back(ctx, headers, scratch) => return Err(Verdict::SynFlood),
+        None => {
+            match flow::lookup_client_flow(headers, arrival_time_ticks, scratch) {
                 FlowLookup::Live(backend)
                     if is_dsr_from_peer_node == 0
                         || scratch.forwarding_mode == ForwardingMode::Local as u32 =>
@@ -80,12 +73,6 @@ pub fn lookup_flow(
                     trace::trace_flow_table_hit(backend.id);
                     backend
                 }
-                _ if may_have_nat_entry => match stateless_backend {
-                    Some(backend) => {
-                        prepare_forward_without_flow_entry(headers, hashed, backend, scratch)
-                    }
-                    None => return Ok(SlowPathStep::SelectSlot.into_intermediate_plan()),
-                },
                 // A TCP connection whose backend is gone cannot continue on another backend.
                 FlowLookup::BackendGone if is_mid_connection => {
                     return Ok(plan_reset_or_port_unreachable(headers));
@@ -204,8 +191,8 @@ pub fn plan_reset_or_port_unreachable(headers: &Headers) -> PacketPlan {
 }
 
 /// Returns the backend if the Maglev hash alone determines it, so that the packet can be forwarded
-/// without a flow entry. This requires that the backend of the hashed slot has not changed
-/// recently.
+/// without a flow entry. This requires mode `dsr`, and that the backend of the hashed slot has
+/// not changed recently.
 #[inline(always)]
 fn find_backend_without_flow_entry(
     ctx: Context<'_>,
@@ -213,34 +200,19 @@ fn find_backend_without_flow_entry(
     hashed: BackendSlotWithIndex,
     scratch: &mut Scratch,
 ) -> Result<Option<&'static Backend>, Verdict> {
-    let IngressClassification {
-        frontend,
-        is_dsr_from_peer_node,
-        ..
-    } = scratch.classification;
-    if !hashed.slot.is_stateless() {
+    if !hashed.slot.is_stateless() || scratch.classification.is_dsr_from_peer_node != 0 {
         return Ok(None);
     }
     let Some(backend) = flow::lookup_backend(hashed.slot.current_backend()) else {
         return Ok(None);
     };
-    let mode = backend.mode();
-    let is_stateless = match mode {
-        // A SYN takes the new-flow path, which clears any state left by an earlier connection.
-        ForwardingMode::Local => {
-            !headers.is_initial_syn()
-                && flow::uses_stateless_rev_nat(backend, frontend, &headers.tuple)
-        }
-        ForwardingMode::Dsr => {
-            is_dsr_from_peer_node == 0 && may_use_dsr(ctx, headers, backend, scratch)?
-        }
-        ForwardingMode::Nat => false,
-    };
+    let is_stateless =
+        backend.mode() == ForwardingMode::Dsr && may_use_dsr(ctx, headers, backend, scratch)?;
     Ok(is_stateless.then_some(backend))
 }
 
 /// Prepares to forward a packet to the backend that its Maglev hash selects, without a flow entry.
-/// Stores the tuple after NAT and the forwarding mode in `scratch`.
+/// Stores the unchanged tuple and the forwarding mode in `scratch`.
 #[inline(always)]
 fn prepare_forward_without_flow_entry(
     headers: &Headers,
@@ -248,15 +220,14 @@ fn prepare_forward_without_flow_entry(
     backend: &'static Backend,
     scratch: &mut Scratch,
 ) -> &'static Backend {
-    let mode = backend.mode();
     trace::trace_selected_slot(hashed.index, backend.id);
     counters::count_new_flow_if_syn(
         headers,
         scratch.classification.frontend.service_index(),
         backend.id,
     );
-    flow::write_dnat_tuple(&mut scratch.translated, &headers.tuple, backend, mode);
-    scratch.forwarding_mode = mode as u32;
+    scratch.translated = headers.tuple.copy_by_words();
+    scratch.forwarding_mode = ForwardingMode::Dsr as u32;
     backend
 }
 
@@ -405,7 +376,6 @@ pub fn new_local_flow(headers: &Headers, scratch: &mut Scratch) -> Result<Packet
     } = scratch.classification;
     let service = frontend.service_index();
     let table = slots::lookup_slot_table(scratch.selection.slot_table_index);
-    let needs_flow_entry = scratch.selection.needs_flow_entry != 0;
     // The backend may have been removed after the slot was read.
     let backend = resolve_selected_backend(table, &scratch.with_compiler_barrier().selection)
         .ok_or(Verdict::TupleClash)?;
@@ -413,9 +383,8 @@ pub fn new_local_flow(headers: &Headers, scratch: &mut Scratch) -> Result<Packet
     if backend.mode() == ForwardingMode::Local
         && flow::try_prepare_flow_to_local_backend(
             headers,
-            frontend,
+            service,
             backend,
-            needs_flow_entry,
             arrival_time_ticks,
             scratch,
         )

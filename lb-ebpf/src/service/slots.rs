@@ -2,8 +2,8 @@
 //! the slot to a backend.
 
 use lb_common::{
-    Addr, Backend, BackendId, ForwardingMode, Frontend, FrontendMapValue, Port, Protocol, Slot,
-    SlotTable, Tuple, hash, service::previous_maglev_table_index,
+    Addr, Backend, BackendId, ForwardingMode, Frontend, FrontendMapValue, Port, Slot, SlotTable,
+    Tuple, hash, service::previous_maglev_table_index,
 };
 
 use crate::{
@@ -137,7 +137,5 @@ pub fn backend_of_stateless_flow(tuple: &Tuple) -> Option<&'static Backend> {
     let entry: FrontendMapValue = *(unsafe { FRONTENDS.get(frontend) }?);
     let slot = maglev_slot_for_tuple(tuple, lookup_slot_table(entry.service_index())).slot;
     let backend = flow::backend_for_established_flow(slot.previous_backend(), tuple.protocol)?;
-    let is_tcp = tuple.protocol == Protocol::Tcp as u8;
-    let stateless_rev_nat = is_tcp && flow::uses_stateless_rev_nat(backend, entry, tuple);
-    (backend.mode() == ForwardingMode::Dsr || stateless_rev_nat).then_some(backend)
+    (backend.mode() == ForwardingMode::Dsr).then_some(backend)
 }

@@ -3,9 +3,9 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use aya::maps::{Array, HashMap, MapData};
+use aya::maps::{HashMap, MapData};
 use lb_common::{
-    Backend, BackendId, Frontend, Slot, SlotTable, StatelessRevNat,
+    BackendId, Frontend, LocalBackend, Slot, SlotTable,
     config::{MAX_SLOTS, MAX_TABLES},
 };
 use lb_node::compile::image::MapImage;
@@ -13,7 +13,6 @@ use lb_node::compile::image::MapImage;
 use crate::{
     common::program::PinDir,
     reference::{
-        pod_ip,
         slots::{ModelSlotTable, previous_table_index},
         state::AgentMapSnapshot,
     },
@@ -24,12 +23,9 @@ use crate::{
 pub(crate) struct AgentMaps {
     services: MmapArray,
     slots: MmapArray,
-    backends: Array<MapData, Backend>,
-    stateless_rev_nat: HashMap<MapData, Frontend, StatelessRevNat>,
+    local_backends: HashMap<MapData, Frontend, LocalBackend>,
     /// The indices in `SERVICES` of the slot tables that may be in use.
     table_indices: BTreeSet<u32>,
-    /// The indices in `BACKENDS` that are in use.
-    backend_indices: BTreeSet<u32>,
 }
 
 impl AgentMaps {
@@ -37,21 +33,18 @@ impl AgentMaps {
         Self {
             services: MmapArray::open(pin_dir, "SERVICES", MAX_TABLES),
             slots: MmapArray::open(pin_dir, "SLOTS", MAX_SLOTS),
-            backends: pin_dir.open_map("BACKENDS"),
-            stateless_rev_nat: pin_dir.open_map("PRIMARIES"),
+            local_backends: pin_dir.open_map("PRIMARIES"),
             table_indices: BTreeSet::new(),
-            backend_indices: BTreeSet::new(),
         }
     }
 
-    /// Records which table and backend indices the compiled `image` uses.
+    /// Records which table indices the compiled `image` uses.
     pub(crate) fn track_indices(&mut self, image: &MapImage) {
         let indices = image.lookup_table_by_service.keys();
         self.table_indices = indices
             .flat_map(|&index| [index, previous_table_index(index)])
             .filter(|&index| (index as usize) < MAX_TABLES)
             .collect();
-        self.backend_indices = image.backends.keys().copied().collect();
     }
 
     pub(crate) fn snapshot(&self) -> AgentMapSnapshot {
@@ -63,31 +56,16 @@ impl AgentMaps {
             (index < previous_table_index(0) || word != 0)
                 .then(|| (index, ModelSlotTable::from_words(word, slots)))
         });
-        let backends = self.backend_indices.iter().map(|index| {
-            let backend = self.backends.get(index, 0);
-            backend.expect("cannot read BACKENDS")
-        });
-        let rev_nat_entries = self.stateless_rev_nat.iter().map(|entry| {
-            let (backend_key, rev_nat) = entry.expect("cannot read PRIMARIES");
-            let addr = SocketAddr::new(backend_key.addr.to_ip(), backend_key.port.get());
-            let frontend = SocketAddr::new(rev_nat.addr.to_ip(), rev_nat.port.get());
-            let backend = self.backends.get(&rev_nat.backend.index(), 0);
-            let backend = backend.expect("cannot read BACKENDS");
-            let model_entry = pod_ip::StatelessRevNat {
-                enabled: backend.has_id(rev_nat.backend) && backend.stateless_rev_nat_enabled != 0,
-                frontend: (!rev_nat.addr.is_unspecified()).then_some(frontend),
-                backend_id: rev_nat.backend.0,
-                service_index: rev_nat.service_index,
-            };
-            ((addr, backend_key.protocol), model_entry)
+        let local_backends = self.local_backends.keys().map(|key| {
+            let key = key.expect("cannot read PRIMARIES");
+            (
+                SocketAddr::new(key.addr.to_ip(), key.port.get()),
+                key.protocol,
+            )
         });
         AgentMapSnapshot {
             slot_tables: tables.collect(),
-            stateless_rev_nat: rev_nat_entries.collect(),
-            stateless_rev_nat_backends: backends
-                .filter(|backend| backend.stateless_rev_nat_enabled != 0)
-                .map(|backend| backend.id.0)
-                .collect(),
+            local_backends: local_backends.collect(),
         }
     }
 

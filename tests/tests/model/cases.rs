@@ -87,7 +87,7 @@ pub(crate) const REGRESSION_SCENARIOS: &[(&str, &str)] = &[
            3500000000000000005018798400000000",
     ),
     (
-        "a connection that a backend opens from its service port is exempt from stateless reverse NAT",
+        "a connection that a backend opens from its service port gets no reverse NAT",
         "services
            maglev tcp [fd00::b]:8080 dsr > [fd00:1::2]:3000
          tc-egress uplink
@@ -98,7 +98,7 @@ pub(crate) const REGRESSION_SCENARIOS: &[(&str, &str)] = &[
            b89c40000000000000000050103edb00000000",
     ),
     (
-        "a flow through a frontend without stateless reverse NAT gets flow entries",
+        "a flow to a draining local backend gets flow entries",
         "services
            maglev tcp 192.168.56.12:8080 192.168.56.11:8080 dsr > 10.244.1.3:3000=drain
          window
@@ -127,10 +127,10 @@ pub(crate) const REGRESSION_SCENARIOS: &[(&str, &str)] = &[
     (
         "a stateless connection keeps its backend after a table change and after the drain window",
         "services
-           maglev tcp 192.168.56.11:8080 > 10.244.1.3:3000
+           maglev tcp 192.168.56.11:8080 dsr > 192.168.56.102:3000
          window
          services
-           maglev tcp 192.168.56.11:8080 > 10.244.1.3:3000=0
+           maglev tcp 192.168.56.11:8080 dsr > 192.168.56.102:3000=0
          tc-ingress uplink
            0200000000650200000000010800450000280000000040068973c0a83801c0a8380b9c421f
            90000000000000000050105c0f00000000
@@ -142,7 +142,7 @@ pub(crate) const REGRESSION_SCENARIOS: &[(&str, &str)] = &[
     (
         "a connection opened before a VIP takeover still goes to the previous owner after the drain window",
         "services
-           maglev tcp 192.168.56.12:8080 dsr > 10.244.1.3:3000
+           maglev tcp 192.168.56.12:8080 dsr > 192.168.56.102:3000
          window
          take-over
          tc-ingress uplink
@@ -156,10 +156,10 @@ pub(crate) const REGRESSION_SCENARIOS: &[(&str, &str)] = &[
     (
         "flow entries override a changed slot until a scan makes the slot stateless",
         "services
-           maglev tcp 192.168.56.11:8080 > 10.244.1.3:3000
+           maglev tcp 192.168.56.11:8080 dsr > 192.168.56.102:3000
          window
          services
-           maglev tcp 192.168.56.11:8080 > 10.244.1.3:3000=0 10.244.1.4:3000
+           maglev tcp 192.168.56.11:8080 dsr > 192.168.56.102:3000=0 192.168.56.102:3001
          tc-ingress uplink
            0200000000650200000000010800450000280000000040068973c0a83801c0a8380b9c421f
            90000000000000000050105c0f00000000

@@ -10,7 +10,6 @@ use std::{
 
 use lb_common::{
     Hook, ServiceClient, SessionAffinityEntry, TrafficCounters, Tuple as Key, Verdict,
-    config::MAX_VIP_CLIENTS,
 };
 use lb_model::{DesiredState, NodeFacts, ServiceName};
 use lb_node::{
@@ -36,17 +35,14 @@ use crate::{
     scenario::Service,
     setup::to_desired_service,
     tables::{
-        MmapArray, PinnedHashMap, clear_map, open_hash_map, read_all_entries, to_map_key,
-        to_model_flow, to_model_state, to_model_tuple,
+        PinnedHashMap, clear_map, open_hash_map, read_all_entries, to_map_key, to_model_flow,
+        to_model_state, to_model_tuple,
     },
     wire::Tuple,
 };
 
 /// Packet and byte counts, keyed by hook and verdict.
 pub(crate) type VerdictCounters = BTreeMap<(Hook, Verdict), (u64, u64)>;
-
-/// The number of 64-bit words in the `VISITORS` map, the set of clients that have used a VIP.
-const VIP_CLIENT_WORDS: usize = MAX_VIP_CLIENTS / 2;
 
 /// The loaded BPF program, with handles to the maps that the tests inspect.
 pub(crate) struct LoadedProgram {
@@ -56,7 +52,6 @@ pub(crate) struct LoadedProgram {
     host_flows: PinnedHashMap<Key, lb_common::HostStackConnection>,
     fragments: PinnedHashMap<Key, u64>,
     affinity: PinnedHashMap<ServiceClient, SessionAffinityEntry>,
-    vip_clients: MmapArray,
     agent_maps: AgentMaps,
     previous_owners: BTreeMap<IpAddr, IpAddr>,
     node_facts: NodeFacts,
@@ -103,7 +98,6 @@ impl LoadedProgram {
             host_flows: open_hash_map(&pin_dir, "HOST_FLOWS"),
             fragments: open_hash_map(&pin_dir, "FRAGMENTS"),
             affinity: open_hash_map(&pin_dir, "AFFINITY"),
-            vip_clients: MmapArray::open(&pin_dir, "VISITORS", VIP_CLIENT_WORDS),
             agent_maps: AgentMaps::open(&pin_dir),
             previous_owners: BTreeMap::new(),
             node_facts: NodeFacts {
@@ -133,9 +127,6 @@ impl LoadedProgram {
         clear_map(&self.pod_ip_connections);
         clear_map(&self.fragments);
         clear_map(&self.affinity);
-        for word in 0..VIP_CLIENT_WORDS {
-            self.vip_clients.set(word as u32, 0);
-        }
     }
 
     /// Compiles `services`, writes them to the maps and returns the compiled map image.

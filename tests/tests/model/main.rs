@@ -7,7 +7,7 @@
 //!
 //! Besides packets, a scenario contains service changes, ends of drain windows, and flow table
 //! scans that make slots stateless. The model takes the maps that the agent writes ([`agent_maps`])
-//! as given: the backends in each slot and the targets of stateless reverse NAT. It checks how the
+//! as given: the backends in each slot and the set of local backends. It checks how the
 //! program uses those maps, including that stateless flows get no flow entry.
 //!
 //! A failing scenario is minimised, printed in the format of [`cases`], and written to the build

@@ -18,7 +18,7 @@ pub(crate) enum Step {
     /// Replaces the whole set of services.
     SetServices(Vec<Service>),
     /// Ends the drain window of all changes. Slots forget their previous backends, services drop
-    /// their previous tables, and new backends switch to stateless reverse NAT.
+    /// their previous tables.
     EndDrainWindow,
     /// Simulates a flow table scan, which clears the stale-entries flag of every slot.
     ScanFlowTable,

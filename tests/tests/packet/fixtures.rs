@@ -44,7 +44,7 @@ pub(crate) struct FamilyAddrs {
     /// This node's IP address on the pod network.
     pub(crate) bridge_ip: &'static str,
     /// Backends in pods on the remote node nuc02.
-    pub(crate) remote_pods: [&'static str; 2],
+    pub(crate) remote_pods: [&'static str; 3],
     /// A backend on the host address of the remote node nuc02.
     pub(crate) remote_backend: &'static str,
     /// This node's IP address on the uplink, which is also its SNAT address.
@@ -61,7 +61,7 @@ pub(crate) const V4: FamilyAddrs = FamilyAddrs {
     third_frontend: "192.168.56.12:80",
     local_pods: [PODS[0], PODS[1], PODS[2]],
     bridge_ip: "10.244.1.1",
-    remote_pods: ["10.244.2.2:3000", "10.244.2.3:3000"],
+    remote_pods: ["10.244.2.2:3000", "10.244.2.3:3000", "10.244.2.4:3000"],
     remote_backend: REMOTE,
     node_ip: "192.168.56.101",
     low_mtu_backend: "10.5.0.9:80",
@@ -75,7 +75,7 @@ pub(crate) const V6: FamilyAddrs = FamilyAddrs {
     third_frontend: "[fd00::12]:80",
     local_pods: ["[fd00:1::2]:3000", "[fd00:1::3]:3000", "[fd00:1::4]:3000"],
     bridge_ip: "fd00:1::101",
-    remote_pods: ["[fd00:2::2]:3000", "[fd00:2::3]:3000"],
+    remote_pods: ["[fd00:2::2]:3000", "[fd00:2::3]:3000", "[fd00:2::4]:3000"],
     remote_backend: "[fd00::66]:3000",
     node_ip: "[fd00::165]",
     low_mtu_backend: "[fd00:5::9]:80",

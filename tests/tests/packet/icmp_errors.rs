@@ -139,8 +139,6 @@ pub(crate) fn register_tests() {
         },
     );
     case("ICMP error without a flow is dropped at a VIP and passed at a host IP").register(|| {
-        // Flows to a second frontend always have a flow entry, so a missing entry means that there
-        // is no flow.
         let mut node = TestNode::new(&[maglev_service(&[WEB_VIP, V4.second_frontend], &[POD])])
             .after_drain_window();
         node.assert_unchanged(
@@ -150,33 +148,35 @@ pub(crate) fn register_tests() {
         );
         let error = icmp_error_about_reply(&V4, 0, V4.second_frontend);
         node.assert_unchanged(Xdp, &error, VipError);
-        let (_, source) =
-            node.assert_dnat_with_new_src_port(&V4.tcp_to_vip(0, SYN).with_dst(V4.second_frontend));
-        let sent = tcp(POD, &source, ACK).with_payload(&[7; 60]).ip_bytes();
+        node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN).with_dst(V4.second_frontend), POD);
+        let sent = tcp(POD, CLIENT, ACK).with_payload(&[7; 60]).ip_bytes();
         let out = icmp_error(CLIENT, POD, IcmpError::TooBig(1280), &sent);
         node.assert_output(Xdp, &error, ErrorLocal, &out);
     });
-    case("ICMP error about a stateless flow goes to the slot's previous backend").register(|| {
-        for family in FAMILIES {
-            let [a, b, _] = family.local_pods;
-            let mut node = stateless_node(&family, a);
-            node.set_services(&family.maglev_services(&[&format!("{a}!"), b]));
-            let error = |n| icmp_error_about_reply(&family, n, family.vip);
-            node.assert_output(
-                Xdp,
-                &error(0),
-                ErrorLocal,
-                &icmp_error_about_reply(&family, 0, a),
-            );
-            node.assert_dnat_to_pod(&family.tcp_to_vip(1, SYN), b);
-            node.assert_output(
-                Xdp,
-                &error(1),
-                ErrorLocal,
-                &icmp_error_about_reply(&family, 1, b),
-            );
-        }
-    });
+    case("ICMP error about a local Maglev flow goes to its backend after a change").register(
+        || {
+            for family in FAMILIES {
+                let [a, b, _] = family.local_pods;
+                let mut node = stateless_node(&family, a);
+                node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN), a);
+                node.set_services(&family.maglev_services(&[&format!("{a}!"), b]));
+                let error = |n| icmp_error_about_reply(&family, n, family.vip);
+                node.assert_output(
+                    Xdp,
+                    &error(0),
+                    ErrorLocal,
+                    &icmp_error_about_reply(&family, 0, a),
+                );
+                node.assert_dnat_to_pod(&family.tcp_to_vip(1, SYN), b);
+                node.assert_output(
+                    Xdp,
+                    &error(1),
+                    ErrorLocal,
+                    &icmp_error_about_reply(&family, 1, b),
+                );
+            }
+        },
+    );
     case("ICMP error about a stateless flow is forwarded by DSR at most once").register(|| {
         for family in FAMILIES {
             let mut node = stateless_node(&family, family.remote_pods[0]);
@@ -187,12 +187,9 @@ pub(crate) fn register_tests() {
             // An error that a peer has forwarded is delivered to the local pod.
             let pod = family.local_pods[0];
             let out = from_dsr_peer(icmp_error_about_reply(&family, 0, pod));
-            stateless_node(&family, pod).assert_output(
-                Xdp,
-                &from_dsr_peer(error),
-                ErrorLocal,
-                &out,
-            );
+            let mut node = stateless_node(&family, pod);
+            node.assert_backend(&from_dsr_peer(family.tcp_to_vip(0, SYN)), pod);
+            node.assert_output(Xdp, &from_dsr_peer(error), ErrorLocal, &out);
         }
     });
     case("a packet that exceeds the MTU towards the backend gets ICMP too big").register(|| {

@@ -38,6 +38,7 @@ mod frontend_cache;
 mod host_flows;
 mod icmp_errors;
 mod ipv6;
+mod local_backends;
 mod nat_fast_path;
 mod next_hop_cache;
 mod pass_or_drop;
@@ -51,7 +52,6 @@ mod replicas;
 mod resize;
 mod snat_ports;
 mod stateless_flows;
-mod stateless_rev_nat;
 mod syn_flood;
 mod table_changes;
 mod takeover;
@@ -148,7 +148,7 @@ fn main() -> ExitCode {
         table_changes::register_tests();
         takeover::register_tests();
         replicas::register_tests();
-        stateless_rev_nat::register_tests();
+        local_backends::register_tests();
         pod_ip::register_tests();
     }
     let code = trials::run_trials(

@@ -84,6 +84,15 @@ fn colliding_snat_addresses() -> [IpAddr; 2] {
 }
 
 pub(crate) fn register_tests() {
+    case("NAT: the reply to a path probe does not leave the node").register(|| {
+        let mut node = V4.round_robin_node(&[REMOTE]);
+        for (port, flags) in [(1, SYN | ACK), (2, RST | ACK), (3, ACK)] {
+            let probe = tcp(&format!("192.168.56.1:{port}"), WEB_VIP, SYN);
+            let source = node.assert_nat_forward(Xdp, &probe, REMOTE);
+            let reply = tcp(REMOTE, &source, flags);
+            node.assert_verdict_and_action(Xdp, &reply, EchoReply, HookAction::Drop);
+        }
+    });
     case("NAT fast path: packets are forwarded without reading the flow tuples map").register(
         || {
             let mut node = V4.round_robin_node(&[REMOTE]);

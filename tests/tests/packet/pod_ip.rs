@@ -82,11 +82,6 @@ pub(crate) fn register_tests() {
                 assert_port_translated_flow(&mut node, &family.tcp_to_vip(0, ACK));
                 node.send_and_get_backend(&family.tcp_to_vip(0, RST));
                 node.assert_backend(&family.tcp_to_vip(0, SYN), pod);
-                assert_eq!(
-                    node.pod_ip_flow_count(),
-                    0,
-                    "a SYN to the VIP removes the ended pod IP flow"
-                );
                 assert_replies_from_frontend(&mut node, pod, &family.client_addr(0), family.vip);
             }
         });
@@ -152,33 +147,29 @@ pub(crate) fn register_tests() {
             assert_inbound_passes(&mut node, Xdp, &family, 0, ACK);
             assert_outbound_passes(&mut node, &family, 0, ACK);
             node.set_services(&family.maglev_services(&[pod]));
-            // The flow is not tracked yet, but stateless reverse NAT is off during the drain
-            // window.
             assert_outbound_passes(&mut node, &family, 0, ACK | PSH);
-            // A packet from the client during the window makes the flow tracked.
+            // A packet from the client makes the flow tracked.
             assert_inbound_passes(&mut node, Xdp, &family, 0, ACK);
-            // New connections to the VIP get reverse NAT. They need a flow entry only during the
-            // window.
+            // New connections to the VIP get reverse NAT.
             for n in [1, 2] {
                 assert_outbound_passes(&mut node, &family, 0, ACK | PSH);
                 node.send_and_get_backend(&family.tcp_to_vip(n, SYN));
                 assert_replies_from_frontend(&mut node, pod, &family.client_addr(n), family.vip);
-                assert_eq!(node.flow_and_reply_counts(), (1, 1));
+                assert_eq!(node.flow_and_reply_counts(), (n.into(), n.into()));
                 node.end_drain_window();
             }
         }
     });
-    case("pod IP: a VIP's client keeps its port while every VIP connection has a flow").register(
-        || {
+    case("pod IP: a VIP's client keeps its port unless it uses that port through the VIP")
+        .register(|| {
             for family in FAMILIES {
                 let pod = family.local_pods[0];
-                // Stateless reverse NAT is off during the drain window.
                 let mut node = TestNode::new(&family.maglev_services(&[pod]));
                 node.assert_backend(&family.tcp_to_vip(0, SYN), pod);
                 assert_inbound_passes(&mut node, Xdp, &family, 1, SYN);
+                assert_port_translated_flow(&mut node, &family.tcp_to_vip(0, SYN).with_dst(pod));
             }
-        },
-    );
+        });
     case("pod IP: only TCP to a backend's port is tracked, and never by a dry run").register(
         || {
             let services =

@@ -12,11 +12,7 @@ pub(crate) fn register_tests() {
     case("stateless: all packets of a connection reach one backend without an entry").register(
         || {
             for family in FAMILIES {
-                let backends = [
-                    family.local_pods[0],
-                    family.remote_pods[0],
-                    family.remote_pods[1],
-                ];
+                let backends = family.remote_pods;
                 let mut node =
                     TestNode::new(&family.maglev_services(&backends)).after_drain_window();
                 let initial_backends = send_on_all_flows(&mut node, &family, SYN);
@@ -83,7 +79,7 @@ pub(crate) fn register_tests() {
     );
     case("two backend changes in one drain window: connections keep their backend").register(
         || {
-            let [a, b, c] = V4.local_pods;
+            let [a, b, c] = V4.remote_pods;
             let [draining_a, draining_b] = &[a, b].map(|pod| format!("{pod}!"));
             // The second change either builds on the first one or reverts it.
             for (after, third) in [(&[draining_a, draining_b, c][..], c), (&[a, draining_b], a)] {
@@ -103,7 +99,7 @@ pub(crate) fn register_tests() {
         },
     );
     case("backend change: a SYN on a closed flow's tuple goes to the new backend").register(|| {
-        let [a, b, _] = V4.local_pods;
+        let [a, b, _] = V4.remote_pods;
         let mut node = TestNode::new(&V4.maglev_services(&[a])).after_drain_window();
         node.assert_backend(&V4.tcp_to_vip(0, SYN), a);
         node.set_services(&V4.maglev_services(&[&format!("{a}!"), b]));
@@ -130,7 +126,7 @@ pub(crate) fn register_tests() {
     );
     case("backend removed: a stateless flow goes to the new pod, a tracked flow is reset")
         .register(|| {
-            let [a, b, c] = V4.local_pods;
+            let [a, b, c] = V4.remote_pods;
             let mut node = TestNode::new(&V4.maglev_services(&[a])).after_drain_window();
             node.assert_backend(&V4.tcp_to_vip(0, SYN), a);
             node.set_services(&V4.maglev_services(&[b]));
@@ -142,7 +138,7 @@ pub(crate) fn register_tests() {
     case("gone-flows leave: a stateless flow keeps its removed pod and gets an entry").register(
         || {
             for family in FAMILIES {
-                let [a, b, _] = family.local_pods;
+                let [a, b, _] = family.remote_pods;
                 let mut node = TestNode::with_gone_flows_leave(&family.maglev_services(&[a]))
                     .after_drain_window();
                 node.assert_backend(&family.tcp_to_vip(0, SYN), a);
@@ -150,7 +146,6 @@ pub(crate) fn register_tests() {
                 for _ in 0..2 {
                     node.assert_backend(&family.tcp_to_vip(0, ACK), a);
                     assert_eq!(node.flow_and_reply_counts().0, 1);
-                    assert_replies_from_frontend(&mut node, a, &family.client_addr(0), family.vip);
                     node.end_drain_window();
                 }
                 node.assert_backend(&family.tcp_to_vip(1, ACK), b);
@@ -159,7 +154,7 @@ pub(crate) fn register_tests() {
     );
     case("backend change: a UDP flow keeps its backend only if that backend is ready").register(
         || {
-            let [a, b] = V4.remote_pods;
+            let [a, b, _] = V4.remote_pods;
             let services =
                 |backends: &[&str]| [maglev_service(&[&format!("{WEB_VIP}/udp")], backends)];
             let query = |n| udp(&V4.client_addr(n), WEB_VIP, b"query");
@@ -189,11 +184,11 @@ pub(crate) fn register_tests() {
 }
 
 fn assert_active_flows_survive_backend_change(family: &FamilyAddrs) {
-    let ([a, b, c], [remote_a, remote_b]) = (family.local_pods, family.remote_pods);
-    let mut node = TestNode::new(&family.maglev_services(&[a, b, remote_a])).after_drain_window();
+    let [a, b, c] = family.remote_pods;
+    let mut node = TestNode::new(&family.maglev_services(&[a, b])).after_drain_window();
     let initial_backends = send_on_all_flows(&mut node, family, SYN);
     assert_eq!(node.flow_and_reply_counts(), (0, 0));
-    node.set_services(&family.maglev_services(&[&format!("{a}!"), b, c, remote_a, remote_b]));
+    node.set_services(&family.maglev_services(&[&format!("{a}!"), b, c]));
     let flows: Vec<_> = (0..).zip(initial_backends).collect();
     let flows = flows.into_iter().map(|(n, original)| {
         let current = node.dry_run_backend(&family.tcp_to_vip(n, SYN));

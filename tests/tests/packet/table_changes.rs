@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use lb_common::{Algorithm, ForwardingMode};
-use lb_model::{Service, TrafficPolicy};
+use lb_common::Algorithm;
+use lb_model::Service;
 
 use crate::prelude::*;
 
-/// Returns a Maglev service with two local and two remote pods.
+/// Returns a Maglev service with a local and three remote pods.
 fn base_service(family: &FamilyAddrs) -> Service {
-    let backends = [&family.local_pods[..2], &family.remote_pods].concat();
+    let backends = [&family.local_pods[..1], &family.remote_pods].concat();
     maglev_service(&[family.vip], &backends)
 }
 
@@ -50,7 +50,9 @@ fn assert_flows_survive_table_change(variant: fn(&FamilyAddrs) -> Service) {
     for (family, wait_for_window) in [(V4, false), (V6, false), (V4, true)] {
         let mut node = TestNode::new(&[base_service(&family)]).after_drain_window();
         let initial_backends = send_on_all_flows(&mut node, &family, SYN);
-        assert_eq!(node.flow_and_reply_counts(), (0, 0));
+        let is_local = |backend: &&String| *backend == family.local_pods[0];
+        let local_flows = initial_backends.iter().filter(is_local).count();
+        assert_eq!(node.flow_and_reply_counts(), (local_flows, local_flows));
         for build_service in [variant, base_service] {
             node.set_services(&[build_service(&family)]);
             assert_eq!(send_on_all_flows(&mut node, &family, ACK), initial_backends);
@@ -83,9 +85,13 @@ pub(crate) fn register_tests() {
         .register(|| assert_flows_survive_table_change(service_with_affinity));
     case("slot table replaced: a connection idle for the drain window loses its backend").register(
         || {
-            let mut node = TestNode::new(&[base_service(&V4)]).after_drain_window();
+            let [service] = V4.maglev_services(&V4.remote_pods);
+            let mut node = TestNode::new(std::slice::from_ref(&service)).after_drain_window();
             send_on_all_flows(&mut node, &V4, SYN);
-            node.set_services(&[service_with_larger_table(&V4)]);
+            node.set_services(&[Service {
+                maglev_slots: 4093,
+                ..service
+            }]);
             node.end_drain_window();
             let new_backends =
                 (0..FLOW_COUNT).map(|n| node.dry_run_backend(&V4.tcp_to_vip(n, SYN)));
@@ -98,7 +104,7 @@ pub(crate) fn register_tests() {
     );
     case("sweep: a slot becomes stateless once no flow entry names another backend").register(
         || {
-            let [a, b, c] = V4.local_pods;
+            let [a, b, c] = V4.remote_pods;
             let draining = &format!("{a}!");
             let mut node = TestNode::new(&V4.maglev_services(&[a])).after_drain_window();
             assert_eq!(node.datapath.count_stateless_slots(), (1021, 1021));
@@ -141,35 +147,28 @@ pub(crate) fn register_tests() {
             assert_eq!(node.flow_and_reply_counts(), (0, 0));
         },
     );
-    case("agent restart: flows from before a change keep their pod and reverse NAT").register(
-        || {
-            for family in FAMILIES {
-                let [a, b, _] = family.local_pods;
-                let mut node = TestNode::new(&family.maglev_services(&[a])).after_drain_window();
-                (0..4).for_each(|n| node.assert_backend(&family.tcp_to_vip(n, SYN), a));
-                // Stateless reverse NAT still works after the restart.
-                let mut node = node.restart_agent();
-                assert_replies_from_frontend(&mut node, a, &family.client_addr(0), family.vip);
-                node.assert_backend(&family.tcp_to_vip(0, ACK), a);
-                assert_eq!(node.flow_and_reply_counts(), (0, 0));
-                let after = family.maglev_services(&[&format!("{a}!"), b]);
-                node.set_services(&after);
-                node.assert_backend(&family.tcp_to_vip(1, ACK), a);
-                let mut node = node.restart_agent();
-                assert_eq!(node.set_services(&after).total(), 0);
-                (0..3).for_each(|n| node.assert_backend(&family.tcp_to_vip(n, ACK), a));
-                node.assert_backend(&family.tcp_to_vip(9, SYN), b);
-                node.end_drain_window();
-                (0..3).for_each(|n| node.assert_backend(&family.tcp_to_vip(n, ACK), a));
-                // This flow was idle for the whole drain window, so it moves to the new pod.
-                node.assert_backend(&family.tcp_to_vip(3, ACK), b);
-                assert_eq!(node.flow_and_reply_counts().0, 4);
-                (0..3).for_each(|n| {
-                    assert_replies_from_frontend(&mut node, a, &family.client_addr(n), family.vip);
-                });
-            }
-        },
-    );
+    case("agent restart: flows from before a change keep their pod").register(|| {
+        for family in FAMILIES {
+            let [a, b, _] = family.remote_pods;
+            let mut node = TestNode::new(&family.maglev_services(&[a])).after_drain_window();
+            (0..4).for_each(|n| node.assert_backend(&family.tcp_to_vip(n, SYN), a));
+            let mut node = node.restart_agent();
+            node.assert_backend(&family.tcp_to_vip(0, ACK), a);
+            assert_eq!(node.flow_and_reply_counts(), (0, 0));
+            let after = family.maglev_services(&[&format!("{a}!"), b]);
+            node.set_services(&after);
+            node.assert_backend(&family.tcp_to_vip(1, ACK), a);
+            let mut node = node.restart_agent();
+            assert_eq!(node.set_services(&after).total(), 0);
+            (0..3).for_each(|n| node.assert_backend(&family.tcp_to_vip(n, ACK), a));
+            node.assert_backend(&family.tcp_to_vip(9, SYN), b);
+            node.end_drain_window();
+            (0..3).for_each(|n| node.assert_backend(&family.tcp_to_vip(n, ACK), a));
+            // This flow was idle for the whole drain window, so it moves to the new pod.
+            node.assert_backend(&family.tcp_to_vip(3, ACK), b);
+            assert_eq!(node.flow_and_reply_counts().0, 4);
+        }
+    });
     case("agent restart: connections still use the service's previous slot table").register(|| {
         for family in FAMILIES {
             let mut node = TestNode::new(&[base_service(&family)]).after_drain_window();
@@ -189,15 +188,16 @@ pub(crate) fn register_tests() {
             assert_eq!(send_on_all_flows(&mut node, &family, ACK), initial_backends);
         }
     });
-    case("DSR from a peer: a flow gets an entry only if its pod differs from its slot's").register(
+    case("DSR from a peer: a flow goes to a local pod, which is its slot's if possible").register(
         || {
             for family in FAMILIES {
-                let mut node = TestNode::new(&[base_service(&family)]).after_drain_window();
-                let mut entries = 0;
+                let pods = [&family.local_pods[..2], &family.remote_pods[..2]].concat();
+                let mut node = TestNode::new(&family.maglev_services(&pods)).after_drain_window();
+                let mut redirected = 0;
                 for n in 0..FLOW_COUNT {
                     let slot_backend = node.dry_run_backend(&family.tcp_to_vip(n, SYN));
                     let is_local = family.local_pods.contains(&&slot_backend[..]);
-                    entries += usize::from(!is_local);
+                    redirected += usize::from(!is_local);
                     let pod = node.send_and_get_backend(&from_dsr_peer(family.tcp_to_vip(n, SYN)));
                     assert!(
                         family.local_pods.contains(&&pod[..]),
@@ -212,8 +212,11 @@ pub(crate) fn register_tests() {
                         family.vip,
                     );
                 }
-                assert!(entries > 0 && entries < FLOW_COUNT.into());
-                assert_eq!(node.flow_and_reply_counts(), (entries, 0));
+                assert!(redirected > 0 && redirected < FLOW_COUNT.into());
+                assert_eq!(
+                    node.flow_and_reply_counts(),
+                    (FLOW_COUNT.into(), FLOW_COUNT.into())
+                );
             }
         },
     );
@@ -221,36 +224,13 @@ pub(crate) fn register_tests() {
         || {
             let [a, b, _] = V4.local_pods;
             let mut node = TestNode::new(&V4.maglev_services(&[a])).after_drain_window();
+            for n in 0..FLOW_COUNT {
+                node.assert_backend(&from_dsr_peer(V4.tcp_to_vip(n, SYN)), a);
+            }
             node.set_services(&V4.maglev_services(&[&format!("{a}!"), b, V4.remote_pods[0]]));
             for n in 0..FLOW_COUNT {
                 node.assert_backend(&from_dsr_peer(V4.tcp_to_vip(n, ACK)), a);
                 node.assert_backend(&from_dsr_peer(V4.tcp_to_vip(FLOW_COUNT + n, SYN)), b);
-            }
-        },
-    );
-    case("shared VIPs: flows that other nodes cannot derive from the hash get an entry").register(
-        || {
-            let dsr = maglev_service(&[WEB_VIP], &V4.local_pods);
-            let nat = Service {
-                remote_forwarding_mode: ForwardingMode::Nat,
-                ..dsr.clone()
-            };
-            let local_policy = Service {
-                external_policy: TrafficPolicy::Local,
-                ..dsr.clone()
-            };
-            let flows = usize::from(FLOW_COUNT);
-            for (service, entries) in [(nat, flows), (local_policy, flows), (dsr, 0)] {
-                // On a single node no other node can choose differently, so no entries are needed.
-                for (new_node, entries) in [
-                    (TestNode::with_shared_vips as fn(&[_]) -> _, entries),
-                    (TestNode::new, 0),
-                ] {
-                    let mut node = new_node(std::slice::from_ref(&service)).after_drain_window();
-                    let initial_backends = send_on_all_flows(&mut node, &V4, SYN);
-                    assert_eq!(send_on_all_flows(&mut node, &V4, ACK), initial_backends);
-                    assert_eq!(node.flow_and_reply_counts(), (entries, entries));
-                }
             }
         },
     );

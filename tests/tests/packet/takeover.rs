@@ -32,6 +32,11 @@ fn standby_node(family: &FamilyAddrs) -> TestNode {
     TestNode::with_shared_vips(&[maglev_service(&[family.vip], &backends)]).after_drain_window()
 }
 
+/// Returns a standby node whose backends are all remote, so that all its flows can be stateless.
+fn standby_node_without_pods(family: &FamilyAddrs) -> TestNode {
+    TestNode::with_shared_vips(&family.maglev_services(&family.remote_pods)).after_drain_window()
+}
+
 pub(crate) fn register_tests() {
     case("takeover: an unknown connection is forwarded to the VIP's previous owner").register(
         || {
@@ -90,7 +95,7 @@ pub(crate) fn register_tests() {
     case("takeover: old connections stay on the previous owner, new ones stay local").register(
         || {
             for family in FAMILIES {
-                let mut node = standby_node(&family);
+                let mut node = standby_node_without_pods(&family);
                 node.take_over_from(PREVIOUS_OWNER);
                 assert_eq!(node.datapath.count_stateless_slots(), (0, 1021));
                 for _ in 0..2 {
@@ -138,7 +143,7 @@ pub(crate) fn register_tests() {
     );
     case("takeover: if the previous owner dies, its flows continue by Maglev hash").register(
         || {
-            let mut node = standby_node(&V4);
+            let mut node = standby_node_without_pods(&V4);
             let initial_backends = send_on_all_flows(&mut node, &V4, SYN);
             node.take_over_from(PREVIOUS_OWNER);
             assert_sent_to_previous_owner(&mut node, &V4, 0);

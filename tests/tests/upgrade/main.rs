@@ -20,6 +20,7 @@ mod dispatcher;
 mod group;
 mod map_sizes;
 mod node;
+mod stateless_connections;
 
 use std::path::PathBuf;
 
@@ -55,6 +56,11 @@ macro_rules! test_against {
             #[test]
             fn single_node_keeps_serving_and_keeps_its_state_across_upgrade_and_downgrade() {
                 node::upgrade_and_downgrade($release);
+            }
+
+            #[test]
+            fn a_local_backend_can_send_first_on_a_connection_that_has_no_flow_entry() {
+                stateless_connections::assert_backend_can_send_first($release);
             }
 
             #[test]

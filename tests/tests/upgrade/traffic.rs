@@ -19,7 +19,7 @@ const CONNECTIONS_PER_TARGET: usize = 12;
 const TIMEOUT: Duration = Duration::from_secs(5);
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The next client port below 32768. Naru always keeps a flow entry for such ports, so half of the
+/// The next client port below 32768. The releases always keep a flow entry for such ports, so half of the
 /// connections use them. The lab reserves the ports from 20000 up, so no other connection uses
 /// them.
 static NEXT_LOW_PORT: AtomicU16 = AtomicU16::new(20_000);

@@ -11,7 +11,7 @@ use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, Device, Family, Frontend, FrontendMapValue,
-    NodePortState, ServiceClient, Slot, SlotTable, StatelessRevNat, config::MAX_SERVICES,
+    LocalBackend, NodePortState, ServiceClient, Slot, SlotTable, config::MAX_SERVICES,
 };
 use lb_model::ServiceName;
 
@@ -47,9 +47,8 @@ pub struct MapImage {
     pub lookup_slots_by_table_offset: OrdMap<u32, Arc<[Slot]>>,
     /// The `BACKENDS` map, keyed by [`BackendId::index`].
     pub backends: OrdMap<u32, Backend>,
-    /// The `STATELESS_REV_NAT` map: for each local backend (address and port), the frontend that
-    /// its replies are translated back to when they have no flow entry.
-    pub stateless_rev_nat: OrdMap<Frontend, StatelessRevNat>,
+    /// The `LOCAL_BACKENDS` map: the backends whose replies may need reverse NAT on this node.
+    pub local_backends: OrdMap<Frontend, LocalBackend>,
     /// The indices of the backends that only existing flows use, because new flows reach the same
     /// endpoint by a different forwarding path.
     pub backends_kept_for_old_flows: BTreeSet<u32>,
@@ -172,9 +171,8 @@ pub struct LiveMapState {
     /// Every `BACKENDS` entry that was ever written. Entries of removed backends are included,
     /// because they record how often each index has been reused (its generation).
     pub backends: BackendTable,
-    /// The stateless reverse-NAT entries of local backends, keyed by the backend's address and
-    /// port.
-    pub stateless_rev_nat: OrdMap<Frontend, StatelessRevNat>,
+    /// The entries of the `LOCAL_BACKENDS` map.
+    pub local_backends: OrdMap<Frontend, LocalBackend>,
     /// Backend indices that were freed so recently that a packet may still be reading their
     /// entries.
     pub recently_freed_backend_indices: BTreeSet<u32>,
@@ -237,7 +235,7 @@ impl LiveMapState {
             socket_lb_frontends: image.socket_lb_frontends.clone(),
             lookup_table_by_service: image.lookup_table_by_service.clone(),
             backends: image.backends.values().copied().collect(),
-            stateless_rev_nat: image.stateless_rev_nat.clone(),
+            local_backends: image.local_backends.clone(),
             ..Self::default()
         }
     }

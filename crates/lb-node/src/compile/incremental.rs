@@ -22,7 +22,6 @@ use super::{
     CompileCache, Result, compile_full, compile_with_cache, frontend_key, image,
     image::{LiveMapState, MapImage},
     shortage::MAX_LOCAL_BACKENDS,
-    stateless_rev_nat,
 };
 
 /// Returns the same image as [`compile_with_cache`], but recompiles only the services whose
@@ -171,8 +170,7 @@ impl<'a> EndpointChange<'a> {
         } = cache;
         maglev_tables.begin_incremental_compile();
         endpoint_counts.update(&effective.services);
-        let affected =
-            self.desired_state_to_recompile(effective, image, live_state, endpoint_counts);
+        let affected = self.desired_state_to_recompile(effective, endpoint_counts);
         let Ok((partial_image, variants)) =
             compile_full(&affected, node_facts, live_state, maglev_tables)
         else {
@@ -196,43 +194,22 @@ impl<'a> EndpointChange<'a> {
             new_backend.is_none_or(|backend| self.includes_backend(backend))
                 || new_backend == image.backends.get(&index)
         });
-        let Some(mut merged) = self.merge_into_image(image, partial_image, live_state) else {
+        let Some(merged) = self.merge_into_image(image, partial_image, live_state) else {
             return Err(WiderRecompileNeeded::NeedsFullCompile);
         };
         if !others_unchanged {
             return Err(WiderRecompileNeeded::NeedsAllEndpoints);
         }
-        stateless_rev_nat::flag_frontends_needing_flow_entries(&mut merged, &variants);
         Ok(merged)
     }
 
-    /// Returns the part of the desired state that must be recompiled: the changed services, the
-    /// services with endpoints at the same IP addresses, and the services whose frontends the
-    /// changed endpoints' replies are translated back to when they have no flow entry. An endpoint
-    /// may already have left such a service, so these frontends come from `live_state`, which keeps
-    /// them for longer than `image` does.
+    /// Returns the part of the desired state that must be recompiled: the changed services, and the
+    /// services with endpoints at the same IP addresses.
     fn desired_state_to_recompile(
         &self,
         effective: &DesiredState,
-        image: &MapImage,
-        live_state: &LiveMapState,
         endpoint_counts: &EndpointCounts,
     ) -> DesiredState {
-        let rev_nat_entries = self.endpoints.iter();
-        let rev_nat_entries = rev_nat_entries.filter_map(|endpoint| {
-            Some((
-                live_state.stateless_rev_nat.get(endpoint)?,
-                endpoint.protocol,
-            ))
-        });
-        let owners = rev_nat_entries.filter_map(|(target, protocol)| {
-            let frontend = Frontend::new(target.addr, target.port, protocol);
-            image
-                .service_names
-                .get(&image.frontends.get(&frontend)?.service_index())
-        });
-        let names = self.services.keys().copied().chain(owners);
-        let names: BTreeSet<&ServiceName> = names.collect();
         let count_in_changed = |ip: IpAddr| {
             self.services
                 .values()
@@ -242,12 +219,12 @@ impl<'a> EndpointChange<'a> {
         let services =
             if addresses.any(|&ip| endpoint_counts.count_at_ip(ip) > count_in_changed(ip).sum()) {
                 let is_affected = |name: &ServiceName, service: &Service| {
-                    names.contains(name) || service.has_endpoint_at_any(&self.addresses)
+                    self.services.contains_key(name) || service.has_endpoint_at_any(&self.addresses)
                 };
                 effective.services.filtered(is_affected)
             } else {
                 let mut selected = PersistentMap::<ServiceName, _>::default();
-                for name in &names {
+                for name in self.services.keys() {
                     selected.copy_entry_from(name, &effective.services);
                 }
                 selected
@@ -336,7 +313,7 @@ impl<'a> EndpointChange<'a> {
                     merged.backends.remove(&index);
                 }
             }
-            merged.stateless_rev_nat.remove(&endpoint);
+            merged.local_backends.remove(&endpoint);
         }
         for (index, backend) in partial_image
             .backends
@@ -348,10 +325,10 @@ impl<'a> EndpointChange<'a> {
             }
             merged.backends.insert(index, backend);
         }
-        let rev_nat_entries = partial_image.stateless_rev_nat.into_iter();
+        let local_backends = partial_image.local_backends.into_iter();
         merged
-            .stateless_rev_nat
-            .extend(rev_nat_entries.filter(|(endpoint, _)| self.endpoints.contains(endpoint)));
+            .local_backends
+            .extend(local_backends.filter(|(endpoint, _)| self.endpoints.contains(endpoint)));
         for (frontend, entry) in partial_image.frontends {
             if merged.frontends.get(&frontend) != Some(&entry) {
                 merged.frontends.insert(frontend, entry);
@@ -382,7 +359,7 @@ impl<'a> EndpointChange<'a> {
             }
         }
         let fits = merged.addresses.len() <= MAX_ADDRESSES
-            && merged.stateless_rev_nat.len() <= MAX_LOCAL_BACKENDS;
+            && merged.local_backends.len() <= MAX_LOCAL_BACKENDS;
         fits.then_some(merged)
     }
 }

@@ -16,12 +16,12 @@
 mod backends;
 pub mod image;
 mod incremental;
+mod local_backends;
 mod maglev;
 pub mod render;
 mod services;
 mod shortage;
 mod slots;
-mod stateless_rev_nat;
 mod topology;
 mod variants;
 
@@ -33,8 +33,8 @@ use lb_common::{
     Addr, AddressRoles, Device, Family, ForwardingMode, Frontend, FrontendMapValue, NodePortState,
     Port, Slot, SlotTable, SnatSource,
     config::{
-        MAX_ADDRESSES, MAX_BACKENDS, MAX_DEVICES, MAX_FRONTENDS, MAX_PEERS, MAX_REV_NAT_ENTRIES,
-        MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES,
+        MAX_ADDRESSES, MAX_BACKENDS, MAX_DEVICES, MAX_FRONTENDS, MAX_LOCAL_BACKEND_ENTRIES,
+        MAX_PEERS, MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES,
     },
     service::dsr_lookup_table_index,
 };
@@ -182,14 +182,7 @@ fn compile_full<'a>(
         (index, backend)
     });
     image.backends = reorder_to_fill_btree_nodes(backends).collect();
-    image.stateless_rev_nat =
-        stateless_rev_nat::build_rev_nat_map_entries(&stateless_rev_nat::RevNatInputs {
-            service_variants: &variants,
-            service_variant_by_frontend: &service_variant_by_frontend,
-            service_indices: &service_indices,
-            node_facts,
-            live_state,
-        });
+    image.local_backends = local_backends::compile_local_backends(&variants, live_state);
     for (frontend, variant_key) in service_variant_by_frontend {
         let (index, service) = (
             service_indices[&variant_key],
@@ -215,8 +208,6 @@ fn compile_full<'a>(
                 .with_receives_snat_or_host_replies(needs_slow_path),
         );
     }
-    stateless_rev_nat::flag_backends_with_stateless_rev_nat(&mut image);
-    stateless_rev_nat::flag_frontends_needing_flow_entries(&mut image, &variants);
     for (frontend, variant_key) in variant_by_socket_frontend {
         image
             .socket_lb_frontends
@@ -293,8 +284,8 @@ fn compile_full<'a>(
     check_capacity("interfaces", image.devices.len(), MAX_DEVICES)?;
     check_capacity(
         "local backends",
-        image.stateless_rev_nat.len(),
-        MAX_REV_NAT_ENTRIES,
+        image.local_backends.len(),
+        MAX_LOCAL_BACKEND_ENTRIES,
     )?;
     Ok((image, variants))
 }
@@ -336,10 +327,7 @@ fn build_backend_lookup_tables(
             .iter()
             .map(|endpoint| {
                 let is_stateless = can_be_stateless
-                    && stateless_rev_nat::supports_stateless_flows(
-                        endpoint.forwarding_mode(),
-                        variant.protocol,
-                    );
+                    && slots::is_found_again_by_hash(endpoint.forwarding_mode(), variant.protocol);
                 Slot::stateless(endpoint.backend_id)
                     .with_conntrack_for_all_flows(hashed && !is_stateless)
             })

@@ -43,14 +43,9 @@ impl fmt::Display for MapImageDisplay<'_> {
                 } else {
                     ""
                 };
-                let recorded = if entry.needs_flow_entries() {
-                    " recorded"
-                } else {
-                    ""
-                };
                 writeln!(
                     f,
-                    "    frontend {}/{protocol}{guarded}{recorded}",
+                    "    frontend {}/{protocol}{guarded}",
                     socket_addr(&frontend.addr, frontend.port)
                 )?;
             }
@@ -85,11 +80,6 @@ impl fmt::Display for MapImageDisplay<'_> {
             write!(f, "  {} {addr}/{protocol} {}", backend.id, backend.mode())?;
             if !backend.dsr_node_addr.is_unspecified() {
                 write!(f, " by {}", backend.dsr_node_addr)?;
-            }
-            for rev_nat in image.stateless_rev_nat.values() {
-                if rev_nat.backend == backend.id && !rev_nat.has_no_frontend() {
-                    write!(f, " as {}", socket_addr(&rev_nat.addr, rev_nat.port))?;
-                }
             }
             f.write_char('\n')?;
         }

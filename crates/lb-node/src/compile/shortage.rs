@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use lb_common::config::MAX_REV_NAT_ENTRIES;
+use lb_common::config::MAX_LOCAL_BACKEND_ENTRIES;
 use lb_model::Frontend;
 
 use super::{
@@ -12,11 +12,12 @@ use super::{
     variants::{ServiceFamilyPolicyKey, ServiceVariant},
 };
 
-/// Maximum number of backends on this node. The rest of `STATELESS_REV_NAT` is for the entries of
+/// Maximum number of backends on this node. The rest of `LOCAL_BACKENDS` is for the entries of
 /// removed backends, which stay for a while.
-pub(super) const MAX_LOCAL_BACKENDS: usize = MAX_REV_NAT_ENTRIES - MAX_REV_NAT_ENTRIES / 16;
+pub(super) const MAX_LOCAL_BACKENDS: usize =
+    MAX_LOCAL_BACKEND_ENTRIES - MAX_LOCAL_BACKEND_ENTRIES / 16;
 
-/// Removes the local endpoints that have no room in `STATELESS_REV_NAT`, from the newest services.
+/// Removes the local endpoints that have no room in `LOCAL_BACKENDS`, from the newest services.
 pub(super) fn remove_excess_local_endpoints(
     variants: &mut BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     live_state: &LiveMapState,
@@ -28,7 +29,7 @@ pub(super) fn remove_excess_local_endpoints(
         .collect();
     let endpoints = variants.iter().flat_map(|variant| &variant.endpoints);
     let count = endpoints.filter(|endpoint| endpoint.is_local()).count();
-    let mut free = MAX_REV_NAT_ENTRIES.saturating_sub(live_state.stateless_rev_nat.len());
+    let mut free = MAX_LOCAL_BACKEND_ENTRIES.saturating_sub(live_state.local_backends.len());
     if count <= free.min(MAX_LOCAL_BACKENDS) {
         return;
     }
@@ -44,7 +45,7 @@ pub(super) fn remove_excess_local_endpoints(
             if !endpoint.is_local() || kept.contains(&key) {
                 return true;
             }
-            let is_new = !live_state.stateless_rev_nat.contains_key(&key);
+            let is_new = !live_state.local_backends.contains_key(&key);
             if kept.len() == MAX_LOCAL_BACKENDS || is_new && free == 0 {
                 return false;
             }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use lb_common::{config::MAX_SLOTS, maglev};
+use lb_common::{ForwardingMode, Protocol, config::MAX_SLOTS, maglev};
 use lb_model::{EndpointCondition, NodeFacts};
 
 use super::{
@@ -116,6 +116,17 @@ impl<'a> TableBuilder<'a> {
                 .map(|halvings| wanted >> halvings)
                 .find_map(allocate),
         })
+    }
+}
+
+/// Returns whether a flow that has no entry on this node can continue on the backend that its hash
+/// selects. A local TCP flow gets an entry again with its next packet. Its slot drains like the
+/// stateless slots by which other nodes reach the same backend.
+pub(super) fn is_found_again_by_hash(mode: ForwardingMode, protocol: Protocol) -> bool {
+    match mode {
+        ForwardingMode::Local => protocol == Protocol::Tcp,
+        ForwardingMode::Dsr => true,
+        ForwardingMode::Nat => false,
     }
 }
 

@@ -153,8 +153,8 @@ pub(super) fn simulate_apply(before: &LiveMapState, image: &MapImage) -> LiveMap
         }
     }
     // The reverse-NAT entries of removed backends stay for a few seconds.
-    for (&addr, &entry) in &before.stateless_rev_nat {
-        after.stateless_rev_nat.entry(addr).or_insert(entry);
+    for (&addr, &entry) in &before.local_backends {
+        after.local_backends.entry(addr).or_insert(entry);
     }
     after
 }

@@ -104,7 +104,7 @@ impl Datapath {
     pub fn reset_cached_state(&mut self) {
         self.cached_map_state = CachedMapState::default();
         self.record_applied_map_contents(&MapImage::default());
-        self.maps.stateless_rev_nat.entries.clear();
+        self.maps.local_backends.entries.clear();
         self.maps.devices.entries.clear();
         self.maps.attached_vlans.entries.clear();
         self.maps.previous_owner_by_vip.entries.clear();
@@ -131,7 +131,7 @@ impl Datapath {
             recently_freed_slot_ranges: reserved
                 .map(|table| (table.first_slot_index(), table.len()))
                 .collect(),
-            stateless_rev_nat: self.maps.stateless_rev_nat.entries.clone(),
+            local_backends: self.maps.local_backends.entries.clone(),
             keeps_removed_backend_flows: self.options.removed_backend_policy
                 == RemovedBackendPolicy::Leave,
         }
@@ -173,7 +173,7 @@ impl Datapath {
             source_ranges: self.cached_map_state.source_ranges.clone(),
             lookup_table_by_service: self.cached_map_state.lookup_table_by_index.clone(),
             backends: self.cached_map_state.backends.by_index().clone(),
-            stateless_rev_nat: self.maps.stateless_rev_nat.entries.clone(),
+            local_backends: self.maps.local_backends.entries.clone(),
             devices: self.maps.devices.entries.clone(),
             local_address_by_tunnel_peer: self.maps.local_addr_by_tunnel_peer.entries.clone(),
             ..MapImage::default()
@@ -201,10 +201,10 @@ impl Datapath {
             .lookup_table_by_index
             .clone_from(&image.lookup_table_by_service);
         // The map has extra entries for a few seconds after a backend is removed.
-        if maps.stateless_rev_nat.entries.len() == image.stateless_rev_nat.len() {
-            maps.stateless_rev_nat
+        if maps.local_backends.entries.len() == image.local_backends.len() {
+            maps.local_backends
                 .entries
-                .clone_from(&image.stateless_rev_nat);
+                .clone_from(&image.local_backends);
         }
         cached_map_state.last_applied_map_contents = Some(image.clone());
     }
@@ -246,9 +246,9 @@ impl Datapath {
             // Invalidate before any slot points to the new backends.
             self.invalidate_next_hops();
         }
-        // Write the stateless reverse NAT entries before any backend relies on them.
-        let primaries = changed_entries(&before.stateless_rev_nat, &image.stateless_rev_nat);
-        applied.backends += self.maps.stateless_rev_nat.insert_changed(primaries)?;
+        // Enable reverse NAT for a local backend before it gets a flow.
+        let local_backends = changed_entries(&before.local_backends, &image.local_backends);
+        applied.backends += self.maps.local_backends.insert_changed(local_backends)?;
         applied.source_ranges += self.add_source_ranges(change).or_else(|_| {
             // The map may be too full for both old and new ranges. Removing ranges early only
             // denies clients that are about to be denied anyway.
@@ -286,14 +286,12 @@ impl Datapath {
     }
 
     fn add_backends(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {
-        self.cancel_unneeded_rev_nat_timers(change.image);
         let backends = changed_entries(&change.before.backends, &change.image.backends);
         let mut count = 0;
         // The order does not matter to the BPF programs, because no slot points to these backends
         // yet.
         for (index, backend) in reorder_to_fill_btree_nodes(backends) {
             let live = self.cached_map_state.backends.get(index).copied();
-            let backend = self.defer_stateless_rev_nat(&backend);
             if live == Some(backend) {
                 continue;
             }
@@ -306,7 +304,7 @@ impl Datapath {
         Ok(count)
     }
 
-    pub(super) fn set_backend(&mut self, backend: Backend) -> Result<()> {
+    fn set_backend(&mut self, backend: Backend) -> Result<()> {
         self.maps.backends.set(backend.id.index(), backend)?;
         self.cached_map_state.backends.insert(backend);
         Ok(())
@@ -459,11 +457,6 @@ impl Datapath {
             self.cached_map_state
                 .backend_indices_freed_at
                 .insert(index, Instant::now());
-            // A backend that reuses this index must wait for a full drain window of its own.
-            self.cached_map_state
-                .drain_timers
-                .stateless_rev_nat_pending_since
-                .remove(&index);
             count += 1;
         }
         Ok(count)

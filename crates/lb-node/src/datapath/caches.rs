@@ -4,14 +4,12 @@
 use imbl::OrdMap;
 use lb_common::{
     Addr, AddressRoles, CachedDevice, CachedFrontend, Device, Frontend, Hook, filter, flow,
-    frontend_cache::FrontendCacheKey, reply_filter,
+    frontend_cache::FrontendCacheKey,
 };
 
 use super::{
-    Datapath, Result,
+    Datapath,
     diff::{MapContentsChange, changed_entries},
-    maps_dir,
-    mmap_array::MmapArray,
 };
 use crate::compile::image::MapImage;
 
@@ -29,9 +27,9 @@ impl Datapath {
             true => changed_entries(&OrdMap::new(), &image.addresses),
             false => changed_entries(&before.addresses, &image.addresses),
         };
-        let rev_nat_entries = changed_entries(&before.stateless_rev_nat, &image.stateless_rev_nat);
+        let local_backends = changed_entries(&before.local_backends, &image.local_backends);
         let uses = addresses.iter().map(|(addr, usage)| (addr, *usage));
-        let backends = rev_nat_entries.iter().map(|(backend, _)| backend);
+        let backends = local_backends.iter().map(|(backend, _)| backend);
         for (index, bit) in address_filter_bits(
             uses,
             backends,
@@ -53,7 +51,7 @@ impl Datapath {
         let mut words = vec![0; filter::LEN];
         let uses = self.maps.addresses.entries.iter();
         let uses = uses.map(|(addr, usage)| (addr, *usage));
-        let backends = self.maps.stateless_rev_nat.entries.keys();
+        let backends = self.maps.local_backends.entries.keys();
         let devices = self.maps.devices.entries.values();
         for (index, bit) in
             address_filter_bits(uses, backends, any_device_lacks_native_xdp(devices))
@@ -112,17 +110,6 @@ impl Datapath {
         }
     }
 
-    /// Sets every byte of the filter that lets backend replies skip the flow table lookup, so that
-    /// all replies are looked up until the next garbage collection pass. This is needed at startup,
-    /// because the previous agent may have used a different hash seed.
-    pub(super) fn force_flow_lookup_for_all_replies(&self) -> Result<()> {
-        let words = MmapArray::open_pinned(&maps_dir(&self.options.pin_dir), "EXCEPTIONS")?;
-        let stamps = [reply_filter::filter_byte_for_gc_epoch(0); size_of::<u64>()];
-        let stamps = u64::from_ne_bytes(stamps);
-        words.copy_from_slice(&vec![stamps; reply_filter::LEN / size_of::<u64>()]);
-        Ok(())
-    }
-
     /// Invalidates the next-hop caches. Call it when routes, neighbours or interfaces may have
     /// changed.
     pub fn invalidate_next_hops(&mut self) {
@@ -146,10 +133,10 @@ fn any_device_lacks_native_xdp<'a>(mut devices: impl Iterator<Item = &'a Device>
 }
 
 /// Returns the address filter bits, as word index and mask, that admit packets to `addresses` and
-/// replies from the backends in `rev_nat_entries`.
+/// replies from the backends in `local_backends`.
 fn address_filter_bits<'a>(
     addresses: impl Iterator<Item = (&'a Addr, AddressRoles)>,
-    rev_nat_entries: impl Iterator<Item = &'a Frontend>,
+    local_backends: impl Iterator<Item = &'a Frontend>,
     lacks_native_xdp: bool,
 ) -> impl Iterator<Item = (usize, u64)> {
     let inbound = addresses.flat_map(move |(addr, usage)| {
@@ -157,7 +144,7 @@ fn address_filter_bits<'a>(
         let tc_ingress = needs_tc_ingress.then_some((Hook::TcIngress, addr));
         [Some((Hook::Xdp, addr)), tc_ingress]
     });
-    let outbound = rev_nat_entries.map(|backend| Some((Hook::TcEgress, &backend.addr)));
+    let outbound = local_backends.map(|backend| Some((Hook::TcEgress, &backend.addr)));
     inbound.chain(outbound).flatten().map(|(hook, addr)| {
         let (index, bit) = filter::bloom_filter_word_and_mask(hook, addr);
         (index as usize, bit)

@@ -56,7 +56,7 @@ const GROWING_MAPS: [(&str, MapGroup, usize); 18] = {
         ("BACKENDS", Services, config::MAX_BACKENDS),
         ("PORT_CURSORS", Services, config::MAX_BACKENDS),
         ("TRAFFIC", Services, CounterId::SHARED_LEN),
-        ("PRIMARIES", Services, config::MAX_REV_NAT_ENTRIES),
+        ("PRIMARIES", Services, config::MAX_LOCAL_BACKEND_ENTRIES),
         ("CLAIMS", Services, config::MAX_CLAIMS),
         ("FORMERS", Services, config::MAX_PREVIOUS_OWNERS),
         ("RESET_HOLDS", Services, config::MAX_RESET_HOLDS),

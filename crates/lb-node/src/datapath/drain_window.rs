@@ -6,8 +6,6 @@
 //! - A service whose table is replaced or emptied keeps its previous table for one window.
 //! - When a VIP moves here, flows without an entry are attributed to its previous owner for one
 //!   window.
-//! - A new local backend gets stateless reverse NAT only after one window, by which time the
-//!   connections to its own IP address are tracked.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +19,7 @@ use std::{
 
 use imbl::OrdMap;
 use lb_common::{
-    Addr, Backend, BackendId, ForwardingMode, Frontend, Slot, SlotTable, config::MAX_SERVICES,
+    Addr, BackendId, ForwardingMode, Frontend, Slot, SlotTable, config::MAX_SERVICES,
     service::previous_maglev_table_index,
 };
 
@@ -30,7 +28,6 @@ use super::{
     diff::{MapContentsChange, changed_entries, removed_keys},
     load::BpfMaps,
 };
-use crate::compile::image::MapImage;
 
 /// Time for which a removed backend's replies are still reverse-NATed, to cover packets in flight.
 const REV_NAT_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -46,12 +43,9 @@ pub(super) struct DrainTimers {
     /// The previous slot table of each service, by service index, and the time when it was
     /// replaced.
     replaced_lookup_tables: BTreeMap<u32, (SlotTable, Instant)>,
-    /// Local backends that are waiting for stateless reverse NAT, by backend index, and the time
-    /// when their reverse NAT entry was written.
-    pub(super) stateless_rev_nat_pending_since: BTreeMap<u32, Instant>,
     /// Reverse NAT entries of removed local backends, by backend address, and the time of the
     /// removal.
-    removal_time_by_stateless_backend: BTreeMap<Frontend, Instant>,
+    removal_time_by_local_backend: BTreeMap<Frontend, Instant>,
     /// Counter of updates to the backend lookup tables, which lets the flow garbage collector
     /// detect that slots changed while it ran.
     slot_update_counter: Arc<AtomicU64>,
@@ -368,39 +362,6 @@ impl Datapath {
         }
     }
 
-    /// Cancels the timers that would enable stateless reverse NAT for backends that no longer need
-    /// it in the desired map contents `image`.
-    pub(super) fn cancel_unneeded_rev_nat_timers(&mut self, image: &MapImage) {
-        let pending = &mut self
-            .cached_map_state
-            .drain_timers
-            .stateless_rev_nat_pending_since;
-        pending.retain(|index, _| {
-            let desired = image.backends.get(index);
-            desired.is_none_or(|backend| backend.stateless_rev_nat_enabled != 0)
-        });
-    }
-
-    /// Returns the value to write for the `desired` backend. If stateless reverse NAT is requested
-    /// but not yet active, it stays disabled and its timer is started.
-    pub(super) fn defer_stateless_rev_nat(&mut self, desired: &Backend) -> Backend {
-        let index = desired.id.index();
-        let live = self.cached_map_state.backends.get(index);
-        let is_active =
-            live.is_some_and(|live| live.id == desired.id && live.stateless_rev_nat_enabled != 0);
-        if is_active || desired.stateless_rev_nat_enabled == 0 {
-            return *desired;
-        }
-        let pending = &mut self
-            .cached_map_state
-            .drain_timers
-            .stateless_rev_nat_pending_since;
-        pending.entry(index).or_insert_with(Instant::now);
-        let mut deferred = *desired;
-        deferred.stateless_rev_nat_enabled = 0;
-        deferred
-    }
-
     /// Schedules the removal of removed backends' reverse NAT entries. They stay for a grace
     /// period, to cover replies in flight.
     pub(super) fn schedule_rev_nat_removal(
@@ -410,9 +371,9 @@ impl Datapath {
         let expiring = &mut self
             .cached_map_state
             .drain_timers
-            .removal_time_by_stateless_backend;
-        expiring.retain(|addr, _| !image.stateless_rev_nat.contains_key(addr));
-        for addr in removed_keys(&before.stateless_rev_nat, &image.stateless_rev_nat) {
+            .removal_time_by_local_backend;
+        expiring.retain(|addr, _| !image.local_backends.contains_key(addr));
+        for addr in removed_keys(&before.local_backends, &image.local_backends) {
             expiring.entry(addr).or_insert_with(Instant::now);
         }
     }
@@ -422,13 +383,13 @@ impl Datapath {
             &self
                 .cached_map_state
                 .drain_timers
-                .removal_time_by_stateless_backend,
+                .removal_time_by_local_backend,
             REV_NAT_GRACE_PERIOD,
         ) {
-            self.maps.stateless_rev_nat.remove_keys(vec![addr])?;
+            self.maps.local_backends.remove_keys(vec![addr])?;
             self.cached_map_state
                 .drain_timers
-                .removal_time_by_stateless_backend
+                .removal_time_by_local_backend
                 .remove(&addr);
             self.cached_map_state.address_filter_needs_rebuild = true;
         }
@@ -466,22 +427,6 @@ impl Datapath {
         for index in expired {
             self.finish_draining_old_lookup_table(index);
             self.release_old_lookup_table(index);
-        }
-        for index in expired_timers(
-            &self
-                .cached_map_state
-                .drain_timers
-                .stateless_rev_nat_pending_since,
-            window,
-        ) {
-            if let Some(mut backend) = self.cached_map_state.backends.get(index).copied() {
-                backend.stateless_rev_nat_enabled = 1;
-                self.set_backend(backend)?;
-            }
-            self.cached_map_state
-                .drain_timers
-                .stateless_rev_nat_pending_since
-                .remove(&index);
         }
         Ok(())
     }

@@ -179,7 +179,7 @@ fn inbound_tuples(connection: &Connection, image: &MapImage) -> impl Iterator<It
     let to_shared_address = (usage.contains(AddressRoles::SNAT)
         || usage.contains(AddressRoles::HOST))
         && !image
-            .stateless_rev_nat
+            .local_backends
             .contains_key(&destination_as_frontend(&reply));
     let tuples = [
         to_frontend.then_some(original),

@@ -17,9 +17,9 @@ use aya_obj::generated::{BPF_F_MMAPABLE, bpf_map_type};
 use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedDevice, CachedFrontend,
     Device, DirectToPodConnection, DryRunTrace, EvictionCounters, FlowBucket, FlowTuples, Frontend,
-    FrontendMapValue, HostStackConnection, NodePortState, PodVeth, ReplyBucket, ServiceClient,
-    SessionAffinityEntry, SocketKey, SocketTranslation, StatelessRevNat, TrafficCounters, Tuple,
-    VerdictCount, config, filter, flow, reply_filter, stats::CounterId,
+    FrontendMapValue, HostStackConnection, LocalBackend, NodePortState, PodVeth, ReplyBucket,
+    ServiceClient, SessionAffinityEntry, SocketKey, SocketTranslation, TrafficCounters, Tuple,
+    VerdictCount, config, filter, flow, stats::CounterId,
 };
 use lb_model::format_error_chain;
 
@@ -67,7 +67,7 @@ const MAX_LOADER_THREADS: usize = 6;
 /// is `None` for the flow tables, whose size the operator chooses.
 type PinnedMapSpec = (&'static str, usize, usize, Option<usize>);
 
-const PINNED_MAPS: [PinnedMapSpec; 45] = [
+const PINNED_MAPS: [PinnedMapSpec; 42] = [
     hash_map_spec::<Addr, AddressRoles>("ADDRESSES", config::MAX_ADDRESSES),
     hash_map_spec::<Frontend, FrontendMapValue>("FRONTENDS", config::MAX_FRONTENDS),
     array_map_spec::<[u64; CachedFrontend::WORDS]>("NEAR_FRONTENDS", 1),
@@ -85,16 +85,13 @@ const PINNED_MAPS: [PinnedMapSpec; 45] = [
     hash_map_spec::<u64, u64>("POD_NETNS", config::MAX_PODS),
     hash_map_spec::<Key<ServiceClient>, u32>("SOURCES", config::MAX_SOURCE_RANGES),
     array_map_spec::<Backend>("BACKENDS", config::MAX_BACKENDS),
-    hash_map_spec::<Frontend, StatelessRevNat>("PRIMARIES", config::MAX_REV_NAT_ENTRIES),
+    hash_map_spec::<Frontend, LocalBackend>("PRIMARIES", config::MAX_LOCAL_BACKEND_ENTRIES),
     hash_map_spec::<Tuple, DirectToPodConnection>("DIRECT", config::MAX_POD_IP_CONNECTIONS),
     hash_map_spec::<Tuple, HostStackConnection>("HOST_FLOWS", config::MAX_HOST_FLOWS),
     hash_map_spec::<Tuple, u16>("HOST_PORTS", config::MAX_HOST_FLOWS),
     array_map_spec::<u64>("ADOPTIONS", 1),
     array_map_spec::<u64>("PORT_CURSORS", config::MAX_BACKENDS),
-    array_map_spec::<[u32; config::MAX_VIP_CLIENTS]>("VISITORS", 1),
     hash_map_spec::<u32, Device>("DEVICES", config::MAX_DEVICES),
-    array_map_spec::<[u8; reply_filter::LEN]>("EXCEPTIONS", 1),
-    array_map_spec::<u64>("ROUND", 1),
     array_map_spec::<[u64; filter::LEN]>("FILTER", 1),
     array_map_spec::<[CachedDevice; CachedDevice::LEN]>("NEAR", 1),
     array_map_spec::<[Addr; flow::SNAT_ADDR_CACHE_LEN]>("NEAR_SOURCES", 1),
@@ -146,7 +143,7 @@ pub(super) struct BpfMaps {
     pub(super) backend_lookup_slots: MmapArray,
     pub(super) round_robin_counters: NamedMap<Array<MapData, u64>>,
     pub(super) backends: NamedMap<Array<MapData, Backend>>,
-    pub(super) stateless_rev_nat: MirroredMap<Frontend, StatelessRevNat>,
+    pub(super) local_backends: MirroredMap<Frontend, LocalBackend>,
     pub(super) devices: MirroredMap<u32, Device>,
     pub(super) attached_vlans: MirroredMap<u64, u32>,
     pub(super) address_bloom_filter: MmapArray,
@@ -447,7 +444,7 @@ impl BpfMaps {
             socket_lb_frontends: MirroredMap::take_from_object(ebpf, "INTERNAL")?,
             cluster_ips: MirroredMap::take_from_object(ebpf, "CLUSTER_IPS")?,
             pod_veths: MirroredMap::take_from_object(ebpf, "POD_VETHS")?,
-            stateless_rev_nat: MirroredMap::take_from_object(ebpf, "PRIMARIES")?,
+            local_backends: MirroredMap::take_from_object(ebpf, "PRIMARIES")?,
             devices: MirroredMap::take_from_object(ebpf, "DEVICES")?,
             attached_vlans: MirroredMap::take_from_object(ebpf, "ATTACHED_VLANS")?,
             previous_owner_by_vip: MirroredMap::take_from_object(ebpf, "FORMERS")?,
@@ -474,7 +471,7 @@ impl BpfMaps {
         self.socket_lb_frontends.entries = previous.socket_lb_frontends.entries;
         self.cluster_ips.entries = previous.cluster_ips.entries;
         self.pod_veths.entries = previous.pod_veths.entries;
-        self.stateless_rev_nat.entries = previous.stateless_rev_nat.entries;
+        self.local_backends.entries = previous.local_backends.entries;
         self.devices.entries = previous.devices.entries;
         self.attached_vlans.entries = previous.attached_vlans.entries;
         self.previous_owner_by_vip.entries = previous.previous_owner_by_vip.entries;
@@ -487,7 +484,7 @@ impl BpfMaps {
         self.frontends.read_from_kernel()?;
         self.node_ports.read_from_kernel()?;
         self.socket_lb_frontends.read_from_kernel()?;
-        self.stateless_rev_nat.read_from_kernel()?;
+        self.local_backends.read_from_kernel()?;
         self.devices.read_from_kernel()?;
         self.local_addr_by_tunnel_peer.read_from_kernel()?;
         self.previous_owner_by_vip.read_from_kernel()

@@ -125,7 +125,6 @@ impl Datapath {
         datapath.sync_cluster_ips()?;
         datapath.rebuild_device_cache();
         datapath.rebuild_frontend_cache(None);
-        datapath.force_flow_lookup_for_all_replies()?;
         Ok(datapath)
     }
 

@@ -7,15 +7,12 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    thread::sleep,
-    time::Duration,
 };
 
 use aya::maps::{Array, HashMap, MapData};
 use lb_common::{
     Addr, Backend, BackendId, DirectToPodConnection, Flow, FlowOrigin, FlowState, ForwardingMode,
-    Frontend, FrontendMapValue, Slot, SlotTable, Tuple, config::MAX_SERVICES,
-    device::MIN_STATELESS_PORT, hash, reply_filter,
+    Frontend, FrontendMapValue, Slot, SlotTable, Tuple, config::MAX_SERVICES, hash,
 };
 
 use super::{
@@ -29,9 +26,6 @@ use super::{
     named_map::NamedMap,
     read::current_tick,
 };
-
-/// Time to wait for running BPF programs to finish. It is longer than any single run.
-const PROGRAM_RUN_GRACE_PERIOD: Duration = Duration::from_millis(20);
 
 /// The result of one garbage collection pass over the flow tables.
 #[derive(Debug, Default)]
@@ -58,8 +52,6 @@ pub struct FlowGarbageCollector {
     entries_locked_at_last_pass: BTreeSet<LockedFlowTableEntry>,
     direct_to_pod_connections: NamedMap<HashMap<MapData, Tuple, DirectToPodConnection>>,
     host_connection_maps: HostConnectionMaps,
-    tracked_reply_bloom_filter: MmapArray,
-    bloom_filter_gc_epoch: MmapArray,
     frontends: NamedMap<HashMap<MapData, Frontend, FrontendMapValue>>,
     backends: NamedMap<Array<MapData, Backend>>,
     previous_owner_by_vip: NamedMap<HashMap<MapData, Addr, Addr>>,
@@ -82,8 +74,6 @@ impl Datapath {
             entries_locked_at_last_pass: BTreeSet::new(),
             direct_to_pod_connections: NamedMap::open_pinned(dir, "DIRECT")?,
             host_connection_maps: HostConnectionMaps::open(dir)?,
-            tracked_reply_bloom_filter: MmapArray::open_pinned(dir, "EXCEPTIONS")?,
-            bloom_filter_gc_epoch: MmapArray::open_pinned(dir, "ROUND")?,
             frontends: NamedMap::open_pinned(dir, "FRONTENDS")?,
             backends: NamedMap::open_pinned(dir, "BACKENDS")?,
             previous_owner_by_vip: NamedMap::open_pinned(dir, "FORMERS")?,
@@ -98,7 +88,7 @@ impl Datapath {
 
 impl FlowGarbageCollector {
     /// Runs one garbage collection pass. It removes expired flows, redundant flow entries, orphaned
-    /// reply entries and expired host and pod IP connections, and then rebuilds the reply filter.
+    /// reply entries and expired host and pod IP connections.
     pub fn sweep(&mut self) -> Result<FlowGcResult> {
         let map_generation = self.map_generation.clone();
         let generation = map_generation.prevent_replacement();
@@ -119,17 +109,15 @@ impl FlowGarbageCollector {
                 continue;
             }
             // The flows of internal clients always need their entries.
-            let slot_of_flow = self.find_frontend_and_slot(&frontends, tuple);
-            let Some((entry, index)) =
-                slot_of_flow.filter(|_| stored.origin == FlowOrigin::External)
-            else {
+            let slot_of_flow = self.find_slot(&frontends, tuple);
+            let Some(index) = slot_of_flow.filter(|_| stored.origin == FlowOrigin::External) else {
                 continue;
             };
             let slot = self.read_slot(index);
             if slot.current_backend() != flow.backend {
                 drained_candidates.remove(&index);
             } else if !slot.creates_flow_entries()
-                && self.is_flow_entry_redundant(entry, tuple, flow)
+                && self.is_flow_entry_redundant(flow)
                 // If a slot has changed during the sweep, the entry may be needed to keep the flow
                 // on its backend.
                 && self.slot_update_counter.load(Ordering::Acquire) == result.drained_slots.slot_update_count_at_scan
@@ -147,7 +135,6 @@ impl FlowGarbageCollector {
         self.remove_expired_pod_ip_connections(now)?;
         self.host_connection_maps
             .remove_expired(now, |frontend| frontends.contains_key(frontend))?;
-        self.rebuild_tracked_reply_bloom_filter();
         Ok(result)
     }
 
@@ -184,55 +171,6 @@ impl FlowGarbageCollector {
         Ok(())
     }
 
-    /// Rebuilds the Bloom filter that tells the BPF program which replies may have a flow entry:
-    /// starts a new garbage collection epoch and clears the bytes that no entry needs.
-    ///
-    /// Also sets the bytes that are needed but clear, which happens if a BPF program stalled
-    /// between setting the byte and storing the entry.
-    fn rebuild_tracked_reply_bloom_filter(&self) {
-        let epoch = reply_filter::next_gc_epoch(self.bloom_filter_gc_epoch.get(0) as u8);
-        self.bloom_filter_gc_epoch.set(0, epoch.into());
-        // Wait until the entries that were marked in the previous epoch have been stored.
-        sleep(PROGRAM_RUN_GRACE_PERIOD);
-        let mut needed = vec![false; reply_filter::LEN];
-        let pod_ip_replies = self
-            .direct_to_pod_connections
-            .map
-            .keys()
-            .filter_map(Result::ok);
-        let flows = self.flow_tables.iter();
-        let external_flows = flows.filter(|stored| stored.origin == FlowOrigin::External);
-        let flow_replies = external_flows.flat_map(|stored| {
-            let remapped = stored.has_remapped_client_port().then_some(stored.tuple);
-            [stored.reply_tuple, remapped].into_iter().flatten()
-        });
-        for reply in flow_replies.chain(pod_ip_replies) {
-            needed[reply_filter::filter_byte_index_for_hash(hash::tuple_hash(
-                &reply,
-                self.flow_hash_seed,
-            ))] = true;
-        }
-        for (index, needed) in needed.chunks(size_of::<u64>()).enumerate() {
-            let old = self.tracked_reply_bloom_filter.get(index);
-            let mut bytes = old.to_ne_bytes();
-            for (byte, needed) in bytes.iter_mut().zip(needed) {
-                match (needed, *byte) {
-                    (true, 0) => *byte = reply_filter::filter_byte_for_gc_epoch(epoch),
-                    (false, stamp) if stamp != reply_filter::filter_byte_for_gc_epoch(epoch) => {
-                        *byte = 0;
-                    }
-                    _ => {}
-                }
-            }
-            // The swap fails if a BPF program has set a byte meanwhile, which preserves that byte.
-            let _ = self.tracked_reply_bloom_filter.compare_and_swap(
-                index,
-                old,
-                u64::from_ne_bytes(bytes),
-            );
-        }
-    }
-
     fn is_expired_or_without_backend(&self, stored: &StoredFlow, now: u32) -> bool {
         let (tuple, flow) = (&stored.tuple, &stored.flow);
         if flow.backend == BackendId::PREVIOUS_OWNER {
@@ -255,26 +193,10 @@ impl FlowGarbageCollector {
 
     /// Returns whether a flow that uses its slot's current backend would be forwarded the same way
     /// without its flow entry.
-    fn is_flow_entry_redundant(
-        &self,
-        entry: FrontendMapValue,
-        client: &Tuple,
-        flow: &Flow,
-    ) -> bool {
-        let Ok(backend) = self.backends.get(flow.backend.index()) else {
-            return false;
-        };
-        let can_be_stateless = match backend.mode() {
-            ForwardingMode::Local => {
-                let is_low_port = client.src_port.get() < MIN_STATELESS_PORT;
-                backend.stateless_rev_nat_enabled != 0
-                    && !entry.needs_flow_entries()
-                    && !is_low_port
-            }
-            ForwardingMode::Dsr => true,
-            ForwardingMode::Nat => false,
-        };
-        can_be_stateless && !flow.state.contains(FlowState::NAT)
+    fn is_flow_entry_redundant(&self, flow: &Flow) -> bool {
+        let backend = self.backends.get(flow.backend.index());
+        backend.is_ok_and(|backend| backend.mode() == ForwardingMode::Dsr)
+            && !flow.state.contains(FlowState::NAT)
     }
 
     fn read_frontends(&self) -> BTreeMap<Frontend, FrontendMapValue> {
@@ -313,20 +235,16 @@ impl FlowGarbageCollector {
             .collect()
     }
 
-    /// Returns the value of the frontend that a flow is addressed to, and the index of the flow's
-    /// slot in the `SLOTS` map.
-    fn find_frontend_and_slot(
+    /// Returns the index of a flow's slot in the `SLOTS` map.
+    fn find_slot(
         &self,
         frontends: &BTreeMap<Frontend, FrontendMapValue>,
         tuple: &Tuple,
-    ) -> Option<(FrontendMapValue, u32)> {
+    ) -> Option<u32> {
         let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
         let entry = *frontends.get(&frontend)?;
         let table = self.lookup_table_if_hash_based(entry.service_index())?;
         let hash = hash::tuple_hash(tuple, self.flow_hash_seed);
-        Some((
-            entry,
-            table.first_slot_index() + hash::reduce_to_range(hash, table.len()),
-        ))
+        Some(table.first_slot_index() + hash::reduce_to_range(hash, table.len()))
     }
 }

@@ -105,19 +105,11 @@ pub(super) fn decide_egress_icmp_error(
     quote: QuotedPacket,
 ) -> Decision {
     let key = quote.tuple.reversed();
-    let quoted = match state.replies.get(&key) {
-        Some(reply) => reply.client_tuple,
-        None => {
-            let (frontend, _) = state
-                .stateless_rev_nat_target(&key)
-                .ok_or(Verdict::NotOurs)?;
-            Tuple {
-                dst: frontend.ip(),
-                dport: frontend.port(),
-                ..quote.tuple
-            }
-        }
-    };
+    let quoted = state
+        .replies
+        .get(&key)
+        .ok_or(Verdict::NotOurs)?
+        .client_tuple;
     let mut outer = packet.tuple();
     outer.src = quoted.dst;
     let plan = Plan::TranslateIcmpError(outer, quote, quoted, None);

@@ -74,15 +74,8 @@ impl ModelState {
         }
         let tuple = packet.tuple();
         let hashed_slot = self.lookup_slot(frontend.service_index, &tuple);
-        let flow = if let Some(id) =
-            self.find_stateless_backend(input, packet, frontend, hashed_slot)?
-        {
-            let local = self.backends[&id].is_local;
-            self.record_coverage(if local {
-                "local backend, stateless slot"
-            } else {
-                "DSR backend, stateless slot"
-            });
+        let flow = if let Some(id) = self.find_stateless_backend(input, packet, hashed_slot)? {
+            self.record_coverage("DSR backend, stateless slot");
             if packet.is_initial_syn() {
                 self.update_stats(frontend.service_index, id, |stats| stats.flows_started += 1);
             }
@@ -181,12 +174,11 @@ impl ModelState {
     }
 
     /// Returns the backend if the packet can be forwarded statelessly, by its slot alone. A flow
-    /// entry for the packet is then ignored, unless it remaps the source port for a local backend.
+    /// entry for the packet is then ignored.
     fn find_stateless_backend(
         &mut self,
         input: &Input<'_>,
         packet: &Packet,
-        frontend: FrontendEntry,
         hashed_slot: Option<Slot>,
     ) -> Result<Option<u32>, EarlyExit> {
         let Some(id) = hashed_slot
@@ -199,18 +191,6 @@ impl ModelState {
             return Ok(None);
         };
         let is_stateless = match backend.dsr_peer {
-            // A SYN is not handled statelessly, because it may conflict with leftover state of an
-            // earlier connection.
-            _ if backend.is_local => {
-                let tuple = packet.tuple();
-                // An entry that remaps the source port stays valid as long as its backend exists.
-                let remapped_flow = self.flows.get(&tuple).filter(|flow| flow.snat.is_some());
-                let has_remapped_port =
-                    remapped_flow.is_some_and(|flow| self.backends.contains_key(&flow.backend_id));
-                !packet.is_initial_syn()
-                    && self.check_stateless_rev_nat(&backend, frontend, &tuple)
-                    && !has_remapped_port
-            }
             Some(peer) if !input.is_dsr_from_peer() => {
                 let from_backend_node = is_from_peer_node(input, packet, peer)?;
                 if from_backend_node {
@@ -221,22 +201,6 @@ impl ModelState {
             _ => false,
         };
         Ok(is_stateless.then_some(id))
-    }
-
-    /// Returns whether a local backend's replies to this client and frontend use stateless reverse
-    /// NAT, and records a coverage point if not.
-    fn check_stateless_rev_nat(
-        &mut self,
-        backend: &Backend,
-        frontend: FrontendEntry,
-        client: &Tuple,
-    ) -> bool {
-        if !backend.stateless_rev_nat {
-            self.record_coverage("stateless slot, stateless reverse NAT not enabled");
-        } else if frontend.needs_flow_entries {
-            self.record_coverage("stateless slot, frontend needs flow entries");
-        }
-        backend.uses_stateless_rev_nat(frontend, client)
     }
 
     /// Looks up and refreshes the flow entry of a client's packet. Returns `None` if the packet
@@ -267,15 +231,7 @@ impl ModelState {
             return (tcp && !packet.is_initial_syn()).then_some(FlowLookup::BackendRemoved);
         };
         let is_usable = !input.is_dsr_from_peer() || backend.is_local;
-        let frontend = self
-            .frontends
-            .get(&(SocketAddr::new(tuple.dst, tuple.dport), tuple.protocol));
-        // Replies that use stateless reverse NAT do not update the flow entry, so only the client's
-        // direction is tracked.
-        let stateless_rev_nat =
-            frontend.is_some_and(|frontend| backend.uses_stateless_rev_nat(*frontend, &tuple));
-        let stateless_rev_nat = stateless_rev_nat && flow.snat.is_none();
-        flow.state = match stateless_rev_nat || is_dsr(backend, &flow) {
+        flow.state = match is_dsr(backend, &flow) {
             true => flow.state.after_client_packet_one_way(packet.tcp_flags()),
             false => flow.state.after_client_packet(packet.tcp_flags()),
         };
@@ -291,10 +247,7 @@ impl ModelState {
         let frontend = self.frontends.get(&(destination, client.protocol))?;
         let slot = self.lookup_slot(frontend.service_index, client)?;
         let backend = self.backends.get(&slot.previous_backend)?;
-        let stateless_rev_nat =
-            client.protocol == TCP && backend.uses_stateless_rev_nat(*frontend, client);
-        let is_stateless = stateless_rev_nat || backend.dsr_peer.is_some();
-        is_stateless.then_some(*backend)
+        backend.dsr_peer.is_some().then_some(*backend)
     }
 }
 

@@ -317,40 +317,20 @@ fn decide_egress(state: &mut ModelState, input: &Input<'_>, packet: &mut Packet)
         return Err(Verdict::NotOurs.into());
     }
     let tuple = packet.tuple();
-    state
-        .stateless_rev_nat_entry(&tuple)
+    if !state.is_from_local_backend(&tuple) {
+        return Err(Verdict::NotOurs.into());
+    }
+    if state.pod_ip_connections.contains_key(&tuple) {
+        state.record_coverage("reply on a pod IP connection");
+    }
+    let reply = state
+        .lookup_and_refresh_reply(packet, input.now)
         .ok_or(Verdict::NotOurs)?;
-    let (translated, service, backend) =
-        if let Some(reply) = state.lookup_and_refresh_reply(packet, input.now) {
-            if PATH_PROBE_PORTS.contains(&reply.client_tuple.sport) {
-                return Err(Verdict::EchoReply.into());
-            }
-            (
-                reply.client_tuple.reversed(),
-                reply.service_index,
-                reply.backend_id,
-            )
-        } else {
-            if state.pod_ip_connections.contains_key(&tuple) {
-                state.record_coverage("reply on a pod IP connection");
-            }
-            let (frontend, rev_nat) = state
-                .stateless_rev_nat_target(&tuple)
-                .ok_or(Verdict::NotOurs)?;
-            if packet.is_initial_syn() {
-                state.record_coverage("connection opened by a backend");
-                // The backend is opening a connection of its own from its service port.
-                state.update_pod_ip_connection(tuple, packet, input.now);
-                return Err(Verdict::NotOurs.into());
-            }
-            state.record_coverage("reply by stateless reverse NAT");
-            let translated = Tuple {
-                src: frontend.ip(),
-                sport: frontend.port(),
-                ..tuple
-            };
-            (translated, rev_nat.service_index, rev_nat.backend_id)
-        };
+    if PATH_PROBE_PORTS.contains(&reply.client_tuple.sport) {
+        return Err(Verdict::EchoReply.into());
+    }
+    let translated = reply.client_tuple.reversed();
+    let (service, backend) = (reply.service_index, reply.backend_id);
     let bytes = packet.end_offset as u64;
     state.update_stats(service, backend, |stats| {
         stats.packets_to_clients += 1;

@@ -9,7 +9,7 @@ use super::{
     flows,
     parse::Packet,
     slots::{ModelSlotTable, Slot, dsr_lookup_table_index},
-    state::{Backend, FIRST_EPHEMERAL_PORT, FrontendEntry, ModelState, PATH_PROBE_PORTS},
+    state::{Backend, FrontendEntry, ModelState, PATH_PROBE_PORTS},
 };
 use crate::{
     node,
@@ -100,7 +100,7 @@ impl ModelState {
         if input.is_dsr_from_peer() && !backend.is_local {
             return Err(Verdict::NotHere.into());
         }
-        let flow = self.build_new_flow(input, packet, frontend, (id, &backend), program_flows)?;
+        let flow = self.build_new_flow(input, packet, (id, &backend), program_flows)?;
         self.insert_entries_if_needed(
             frontend,
             &tuple,
@@ -150,21 +150,10 @@ impl ModelState {
 
     /// Returns whether a local backend could confuse the packet with another flow if the client's
     /// source port stayed unchanged.
-    fn has_tuple_conflict(
-        &self,
-        input: &Input<'_>,
-        packet: &Packet,
-        frontend: FrontendEntry,
-        backend: &Backend,
-    ) -> bool {
+    fn has_tuple_conflict(&self, input: &Input<'_>, packet: &Packet, backend: &Backend) -> bool {
         let tuple = packet.tuple();
         let reply = tuple_after_dnat(backend, &tuple).reversed();
-        // Most connections through the frontend that uses stateless reverse NAT have no entry, so a
-        // conflict with them cannot be ruled out.
-        let may_be_stateless = backend.stateless_rev_nat && tuple.sport >= FIRST_EPHEMERAL_PORT;
-        packet.is_initial_syn()
-            && (frontend.needs_flow_entries && may_be_stateless
-                || self.has_open_pod_ip_connection(&reply, input.now))
+        packet.is_initial_syn() && self.has_open_pod_ip_connection(&reply, input.now)
             || self.is_reply_tuple_in_use(&reply, &tuple, EvictPolicy::ExpiredOrReset, input.now)
     }
 
@@ -174,7 +163,6 @@ impl ModelState {
         &mut self,
         input: &Input<'_>,
         packet: &Packet,
-        frontend: FrontendEntry,
         (id, backend): (u32, &Backend),
         program_flows: ProgramFlowLookup<'_>,
     ) -> Result<Flow, EarlyExit> {
@@ -189,18 +177,13 @@ impl ModelState {
             Some(peer) => !flows::is_from_peer_node(input, packet, peer)?,
             None => false,
         };
-        if backend.is_local {
-            self.vip_clients.insert(packet.src);
-            if self.has_tuple_conflict(input, packet, frontend, backend) {
-                self.record_coverage("source port remapped, through a frontend");
-                let translated = tuple_after_dnat(backend, &packet.tuple());
-                let port = self.resolve_remapped_port(input, packet, &translated, program_flows)?;
-                flow.snat = Some((packet.src, port));
-            }
+        if backend.is_local && self.has_tuple_conflict(input, packet, backend) {
+            self.record_coverage("source port remapped, through a frontend");
+            let translated = tuple_after_dnat(backend, &packet.tuple());
+            let port = self.resolve_remapped_port(input, packet, &translated, program_flows)?;
+            flow.snat = Some((packet.src, port));
         }
-        let stateless_rev_nat =
-            flow.snat.is_none() && backend.uses_stateless_rev_nat(frontend, &packet.tuple());
-        if uses_dsr || stateless_rev_nat {
+        if uses_dsr {
             flow.state = flow.state.after_client_packet_one_way(packet.tcp_flags());
         }
         if !uses_dsr && !backend.is_local {
@@ -225,29 +208,18 @@ impl ModelState {
         if backend.is_local || flow.snat.is_some() {
             let reply = self.tuple_at_backend(tuple, &backend, flow).reversed();
             self.evict_reply_owner(&reply);
-            if flow.snat.is_none() && backend.uses_stateless_rev_nat(frontend, tuple) {
-                self.record_coverage(if needs_entry {
-                    "new tracked flow with stateless reverse NAT"
-                } else {
-                    "new stateless flow to a local backend"
-                });
-                if self.pod_ip_connections.remove(&reply).is_some() {
-                    self.record_coverage("new flow replaces a pod IP connection");
-                }
-            } else {
-                needs_entry = true;
-                let reply_entry = ReplyEntry {
-                    client_tuple: *tuple,
-                    backend_id: flow.backend_id,
-                    service_index: frontend.service_index,
-                    skip_refresh_until: ReplyEntry::expired_refresh_deadline(now),
-                };
-                reverse_entry = Some((reply, reply_entry));
-            }
+            needs_entry = true;
+            let reply_entry = ReplyEntry {
+                client_tuple: *tuple,
+                backend_id: flow.backend_id,
+                service_index: frontend.service_index,
+                skip_refresh_until: ReplyEntry::expired_refresh_deadline(now),
+            };
+            reverse_entry = Some((reply, reply_entry));
         }
         if needs_entry {
             self.insert_flow(*tuple, *flow, reverse_entry);
-        } else if !backend.is_local {
+        } else {
             self.record_coverage("new stateless DSR flow");
         }
         // A stateless flow is counted only on a TCP SYN, because no other packet shows that the

@@ -1,5 +1,4 @@
-//! Models stateless reverse NAT for local backends, and the connections to a backend's own IP
-//! address that must be exempt from it.
+//! Models the connections to a local backend's own IP address.
 
 use std::net::SocketAddr;
 
@@ -18,41 +17,11 @@ use crate::wire::{SYN, TCP, Tuple};
 /// The service index in the reply entry of a connection that used no frontend.
 const NO_SERVICE: u32 = (1 << 29) - 1;
 
-/// The stateless reverse-NAT entry of a local backend: the source to write into replies that have
-/// no reply entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct StatelessRevNat {
-    /// The frontend that becomes the source of replies. `None` means that every flow needs a reply
-    /// entry.
-    pub(crate) frontend: Option<SocketAddr>,
-    pub(crate) backend_id: u32,
-    /// Whether stateless reverse NAT is already enabled for the backend.
-    pub(crate) enabled: bool,
-    pub(crate) service_index: u32,
-}
-
 impl ModelState {
-    /// Returns the stateless reverse-NAT entry of the backend that sent a packet with this tuple.
-    pub(super) fn stateless_rev_nat_entry(&self, reply: &Tuple) -> Option<StatelessRevNat> {
+    /// Returns whether a packet with this tuple comes from a local backend.
+    pub(super) fn is_from_local_backend(&self, reply: &Tuple) -> bool {
         let addr = SocketAddr::new(reply.src, reply.sport);
-        self.stateless_rev_nat.get(&(addr, reply.protocol)).copied()
-    }
-
-    /// Returns the frontend and entry to use for stateless reverse NAT of a reply. Returns `None`
-    /// if stateless reverse NAT does not apply, for example on a connection to the backend's own
-    /// address.
-    pub(super) fn stateless_rev_nat_target(
-        &self,
-        reply: &Tuple,
-    ) -> Option<(SocketAddr, StatelessRevNat)> {
-        let rev_nat = self.stateless_rev_nat_entry(reply)?;
-        let frontend = rev_nat.frontend?;
-        // Stateless reverse NAT is enabled only after the connections to the backend's own address
-        // have been learned.
-        if !rev_nat.enabled {
-            return None;
-        }
-        (!self.pod_ip_connections.contains_key(reply)).then_some((frontend, rev_nat))
+        self.local_backends.contains(&(addr, reply.protocol))
     }
 
     /// Returns whether a connection to a backend's own address may still be open on this reply
@@ -66,7 +35,7 @@ impl ModelState {
 
     /// Decides whether a packet to a backend's own address needs a different source port. Returns
     /// `None` if the packet passes unchanged. A client that also uses frontends may already have a
-    /// stateless connection with the same tuple at the backend.
+    /// connection with the same tuple at the backend.
     pub(super) fn decide_pod_ip_packet(
         &mut self,
         input: &Input<'_>,
@@ -75,8 +44,7 @@ impl ModelState {
     ) -> Result<Option<(Verdict, Plan)>, EarlyExit> {
         let (tuple, tcp, now) = (packet.tuple(), packet.protocol == TCP, input.now);
         let reply = tuple.reversed();
-        if !self.vip_clients.contains(&packet.src) || self.stateless_rev_nat_entry(&reply).is_none()
-        {
+        if !self.is_from_local_backend(&reply) {
             return Ok(None);
         }
         let existing = self.flows.get(&tuple).filter(|flow| {
@@ -86,19 +54,13 @@ impl ModelState {
         let mut flow = if let Some(flow) = existing {
             *flow
         } else {
-            let is_stateless = self
-                .stateless_rev_nat_entry(&reply)
-                .is_some_and(|rev_nat| rev_nat.enabled && rev_nat.frontend.is_some());
             let is_new =
                 !tcp || packet.is_initial_syn() && !self.has_open_pod_ip_connection(&reply, now);
             let conflicts = is_new
-                && (tcp && is_stateless
-                    || self.is_reply_tuple_in_use(
-                        &reply,
-                        &tuple,
-                        EvictPolicy::ExpiredOrReset,
-                        now,
-                    ));
+                && self.is_reply_tuple_in_use(&reply, &tuple, EvictPolicy::ExpiredOrReset, now)
+                && self
+                    .reply_tuple_owner(&reply)
+                    .is_some_and(|owner| owner.src == tuple.src);
             if !conflicts {
                 return Ok(None);
             }
@@ -136,11 +98,11 @@ impl ModelState {
         )))
     }
 
-    /// Tracks a client's TCP packet to a local backend's own address, so that the replies are
-    /// exempt from stateless reverse NAT.
+    /// Tracks a client's TCP packet to a local backend's own address, so that no flow through a
+    /// frontend takes its tuple.
     pub(super) fn track_pod_ip_packet(&mut self, packet: &Packet, now: u32) {
         let reply = packet.tuple().reversed();
-        let is_local_backend = self.stateless_rev_nat_entry(&reply).is_some();
+        let is_local_backend = self.is_from_local_backend(&reply);
         if packet.protocol == TCP
             && packet.fragment != FragmentPosition::NonFirst
             && is_local_backend
@@ -149,9 +111,8 @@ impl ModelState {
         }
     }
 
-    /// Creates or refreshes the entry of a connection that uses no frontend. `packet` comes from
-    /// the side that opened the connection.
-    pub(super) fn update_pod_ip_connection(&mut self, reply: Tuple, packet: &Packet, now: u32) {
+    /// Creates or refreshes the entry of a connection that uses no frontend.
+    fn update_pod_ip_connection(&mut self, reply: Tuple, packet: &Packet, now: u32) {
         let previous = self
             .pod_ip_connections
             .get(&reply)

@@ -11,7 +11,6 @@ use lb_node::compile::image::MapImage;
 
 use super::{
     entries::{AffinityEntry, EvictPolicy, Flow, FragmentPorts, PodIpConnection, ReplyEntry},
-    pod_ip::StatelessRevNat,
     slots::{ModelSlotTable, dsr_lookup_table_index},
 };
 use crate::{
@@ -40,19 +39,14 @@ pub(super) const PATH_PROBE_PORTS: RangeInclusive<u16> = 1..=9;
 pub(crate) struct AgentMapSnapshot {
     /// The slot tables in use, keyed by index. Includes the DSR tables and the previous tables.
     pub(crate) slot_tables: BTreeMap<u32, ModelSlotTable>,
-    /// The stateless reverse-NAT entries, keyed by the local backend's address and protocol.
-    pub(crate) stateless_rev_nat: BTreeMap<(SocketAddr, u8), StatelessRevNat>,
-    /// The IDs of the backends for which stateless reverse NAT is enabled.
-    pub(crate) stateless_rev_nat_backends: BTreeSet<u32>,
+    /// The address and protocol of each local backend.
+    pub(crate) local_backends: BTreeSet<(SocketAddr, u8)>,
 }
 
-/// The result of a frontend lookup: the service, and whether its flows need entries.
+/// The result of a frontend lookup.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FrontendEntry {
     pub(crate) service_index: u32,
-    /// Whether this frontend's flows need flow entries, because stateless reverse NAT would give
-    /// their replies the source of another frontend.
-    pub(crate) needs_flow_entries: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -64,22 +58,9 @@ pub(crate) struct Backend {
     pub(crate) is_healthy: bool,
     /// Whether any slot sends new flows to the backend.
     pub(crate) accepts_new_flows: bool,
-    /// Whether the backend's replies are reverse-NATed without a reply entry.
-    pub(crate) stateless_rev_nat: bool,
     /// The address of the peer to which packets are forwarded by DSR. `None` for local and `nat`
     /// backends.
     pub(crate) dsr_peer: Option<IpAddr>,
-}
-
-impl Backend {
-    /// Returns whether the backend's replies to this client through this frontend use stateless
-    /// reverse NAT.
-    pub(super) fn uses_stateless_rev_nat(&self, frontend: FrontendEntry, client: &Tuple) -> bool {
-        self.is_local
-            && self.stateless_rev_nat
-            && !frontend.needs_flow_entries
-            && client.sport >= FIRST_EPHEMERAL_PORT
-    }
 }
 
 /// The roles that an IP address has in the datapath. An address can have several roles.
@@ -125,7 +106,7 @@ pub(crate) const COVERAGE_POINTS: [&str; 21] = [
 pub(crate) struct ModelState {
     pub(crate) frontends: BTreeMap<(SocketAddr, u8), FrontendEntry>,
     pub(crate) slot_tables: BTreeMap<u32, ModelSlotTable>,
-    pub(super) stateless_rev_nat: BTreeMap<(SocketAddr, u8), StatelessRevNat>,
+    pub(super) local_backends: BTreeSet<(SocketAddr, u8)>,
     /// The session affinity timeout in ticks, keyed by service index.
     pub(super) affinity_ticks: BTreeMap<u32, u32>,
     /// The round-robin counters: the number of flows started so far, keyed by slot table index.
@@ -135,8 +116,6 @@ pub(crate) struct ModelState {
     pub(crate) flows: BTreeMap<Tuple, Flow>,
     pub(crate) replies: BTreeMap<Tuple, ReplyEntry>,
     pub(crate) pod_ip_connections: BTreeMap<Tuple, PodIpConnection>,
-    /// The clients that have reached a local backend through a frontend.
-    pub(super) vip_clients: BTreeSet<IpAddr>,
     pub(crate) fragments: BTreeMap<Tuple, FragmentPorts>,
     /// The session affinity entries, keyed by service index and client address.
     pub(crate) affinity: BTreeMap<(u32, IpAddr), AffinityEntry>,
@@ -191,7 +170,6 @@ impl ModelState {
                     .values()
                     .flat_map(|slots| slots.iter())
                     .any(|slot| slot.current_backend() == backend.id),
-                stateless_rev_nat: false,
                 dsr_peer,
             };
             backends.insert(backend.id.0, model_backend);
@@ -209,7 +187,6 @@ impl ModelState {
                 let addr = SocketAddr::new(frontend.addr.to_ip(), frontend.port.get());
                 let model_entry = FrontendEntry {
                     service_index: value.service_index(),
-                    needs_flow_entries: value.needs_flow_entries(),
                 };
                 ((addr, frontend.protocol), model_entry)
             })
@@ -260,10 +237,7 @@ impl ModelState {
     /// Updates the model with the current contents of the agent's maps.
     pub(crate) fn load_agent_maps(&mut self, snapshot: AgentMapSnapshot) {
         self.slot_tables = snapshot.slot_tables;
-        self.stateless_rev_nat = snapshot.stateless_rev_nat;
-        for (id, backend) in &mut self.backends {
-            backend.stateless_rev_nat = snapshot.stateless_rev_nat_backends.contains(id);
-        }
+        self.local_backends = snapshot.local_backends;
     }
 
     /// Returns the roles of an address, or `None` if the program ignores the address.

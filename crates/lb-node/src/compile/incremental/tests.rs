@@ -226,7 +226,7 @@ proptest! {
             prop_assert_eq!(&incremental_image.expect("fits"), &full_image);
             live_state = simulate_apply(&live_state, &full_image);
             if grace_period_ends {
-                live_state.stateless_rev_nat.clone_from(&full_image.stateless_rev_nat);
+                live_state.local_backends.clone_from(&full_image.local_backends);
             }
             (previous, node_facts, image) = (current, current_facts, full_image);
         }

@@ -15,7 +15,7 @@ use std::{
 use aya::maps::{HashMap, MapData};
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, Flow, FlowState, ForwardingMode, Frontend, Port,
-    ServiceClient, SessionAffinityEntry, Slot, Tuple, flow, hash, reply_filter,
+    ServiceClient, SessionAffinityEntry, Slot, Tuple, flow, hash,
 };
 
 use super::types::{AffinityReplica, FlowReplica, FlowRoute, Replica, ServiceSnapshot};
@@ -42,8 +42,6 @@ pub struct ReplicaImporter {
     slots: MmapArray,
     slot_update_counter: Arc<AtomicU64>,
     snat_addr_cache: MmapArray,
-    reply_filter: MmapArray,
-    reply_filter_epoch: MmapArray,
     flow_hash_seed: u64,
     services: ServiceSnapshot,
     /// The addresses that other nodes no longer have. Any replica replaces an entry that names one.
@@ -69,8 +67,6 @@ impl Datapath {
             slots: MmapArray::open_pinned(dir, "SLOTS")?,
             slot_update_counter: self.cached_map_state.drain_timers.slot_update_counter(),
             snat_addr_cache: MmapArray::open_pinned(dir, "NEAR_SOURCES")?,
-            reply_filter: MmapArray::open_pinned(dir, "EXCEPTIONS")?,
-            reply_filter_epoch: MmapArray::open_pinned(dir, "ROUND")?,
             flow_hash_seed: self.options.flow_hash_seed,
             services: self.snapshot_services(),
             former_node_addresses: BTreeSet::new(),
@@ -253,27 +249,12 @@ impl ReplicaImporter {
             {
                 return false;
             }
-            if let Some(reply) = &reply {
-                self.mark_reply_as_tracked(reply);
-            }
             if existing.all(|stored| tables.remove(stored)) && tables.insert(new, now).is_some() {
                 self.force_flow_lookup(new);
                 return true;
             }
         }
         false
-    }
-
-    /// Sets the byte of the reply filter that makes a local backend's `reply` look for its entry.
-    fn mark_reply_as_tracked(&self, reply: &Tuple) {
-        let hash = hash::tuple_hash(reply, self.flow_hash_seed);
-        let byte = reply_filter::filter_byte_index_for_hash(hash);
-        let stamp = reply_filter::filter_byte_for_gc_epoch(self.reply_filter_epoch.get(0) as u8);
-        self.reply_filter.update(byte / size_of::<u64>(), |word| {
-            let mut bytes = word.to_ne_bytes();
-            bytes[byte % size_of::<u64>()] = stamp;
-            u64::from_ne_bytes(bytes)
-        });
     }
 
     /// Makes the packets of the flow's Maglev slot consult the flow table, if they might not.

@@ -47,7 +47,7 @@ impl Datapath {
         let last_counter = CounterId::of_service(last_service).0 as usize;
         let maps = &self.maps;
         let internal = maps.socket_lb_frontends.entries.len() + image.socket_lb_frontends.len();
-        let primaries = maps.stateless_rev_nat.entries.len() + image.stateless_rev_nat.len();
+        let local_backends = maps.local_backends.entries.len() + image.local_backends.len();
         // The other maps of the group have an entry for some of the keys of one of these.
         self.make_room(&[
             (
@@ -59,7 +59,7 @@ impl Datapath {
                 maps.frontends.entries.len() + image.frontends.len(),
             ),
             ("INTERNAL", internal),
-            ("PRIMARIES", primaries),
+            ("PRIMARIES", local_backends),
             ("BACKENDS", last_backend as usize + 1),
             ("TRAFFIC", last_counter + 1),
             (

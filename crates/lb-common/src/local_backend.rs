@@ -1,0 +1,37 @@
+//! The backends on this node whose replies may need reverse NAT.
+
+use crate::{Addr, BackendId, Port};
+
+/// The value of the `LOCAL_BACKENDS` map, 28 bytes. The key is the backend's address, port and
+/// protocol, laid out as a [`crate::Frontend`].
+///
+/// The releases forward some TCP connections to a local backend without a flow entry, and store the
+/// frontend of those connections here. Such a connection gets its entry with the client's next
+/// packet. Until then, its replies need the inherited frontend, which lasts as long as the backend.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LocalBackend {
+    /// The address of the inherited frontend. Unspecified if there is none.
+    pub inherited_addr: Addr,
+    /// The port of the inherited frontend.
+    pub inherited_port: Port,
+    pad: u16,
+    /// The backend's id.
+    pub backend: BackendId,
+    /// The releases store a service index here.
+    reserved: u32,
+}
+
+impl LocalBackend {
+    /// Returns a copy for the backend with the id `backend`.
+    #[must_use]
+    pub const fn with_id(self, backend: BackendId) -> Self {
+        Self { backend, ..self }
+    }
+
+    /// Returns whether an earlier release may have left connections without a flow entry.
+    #[inline(always)]
+    pub const fn has_inherited_frontend(&self) -> bool {
+        !self.inherited_addr.is_unspecified()
+    }
+}
