@@ -128,6 +128,9 @@ pub static ADOPTIONS: Array<u64, 1, MMAPABLE> = Array::new();
 /// try, so that ports are reused as late as possible.
 #[btf_map]
 pub static PORT_CURSORS: Array<u64, MAX_BACKENDS> = Array::new();
+/// The [`lb_common::OpenFlows`] of each backend of a service with the algorithm `least-connections`.
+#[btf_map]
+pub static OPEN_FLOWS: Array<u64, MAX_BACKENDS, MMAPABLE> = Array::new();
 /// The interfaces that the programs are attached to, keyed by interface index.
 #[btf_map]
 pub static DEVICES: HashMap<u32, Device, MAX_DEVICES> = HashMap::new();

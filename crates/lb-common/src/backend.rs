@@ -104,8 +104,8 @@ impl core::fmt::Display for ForwardingMode {
 /// Value of the `BACKENDS` map (key: [`BackendId::index`]), 64 bytes.
 ///
 /// Writing the value is not atomic, so the agent changes it only while no slot refers to it. The
-/// exceptions are `liveness` and `accepts_new_flows`, which are one word each, and `dsr_node_addr`,
-/// where a torn read loses one packet. The index of a removed backend is reused only after a grace period.
+/// exceptions are `liveness`, `accepts_new_flows` and `least_connections_weight`, which are one word
+/// each, and `dsr_node_addr`, where a torn read loses one packet. The index of a removed backend is reused only after a grace period.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Backend {
@@ -130,7 +130,10 @@ pub struct Backend {
     /// In `dsr` mode, the IP address of the node that hosts the backend. Unspecified in other
     /// modes.
     pub dsr_node_addr: Addr,
-    pad: [u32; 3],
+    pad: [u32; 2],
+    /// The weight by which the algorithm `least-connections` divides the backend's open flows. It
+    /// is 0 if no service selects the backend that way, and its flows are then not counted.
+    pub least_connections_weight: u32,
 }
 
 const _: () = assert!(
@@ -163,7 +166,8 @@ impl Backend {
             accepts_new_flows: 0,
             reserved: 0,
             dsr_node_addr: Addr::UNSPECIFIED,
-            pad: [0; 3],
+            pad: [0; 2],
+            least_connections_weight: 0,
         }
     }
 

@@ -27,6 +27,7 @@ pub mod local_backend;
 pub mod maglev;
 pub mod next_hop;
 pub mod offload;
+mod open_flows;
 pub mod path_probe;
 #[cfg(feature = "user")]
 mod pod;
@@ -53,6 +54,7 @@ pub use internal::{FlowOrigin, PodVeth};
 pub use local_backend::LocalBackend;
 pub use next_hop::{CachedNextHop, ClientNextHop};
 pub use offload::StackBypassEntry;
+pub use open_flows::OpenFlows;
 pub use pod_ip::DirectToPodConnection;
 pub use service::{
     AddressRoles, Algorithm, Frontend, FrontendMapValue, ServiceClient, SessionAffinityEntry,

@@ -237,20 +237,24 @@ pub enum Algorithm {
     RoundRobin = 0,
     /// Picks a slot by the hash of the 5-tuple, from a Maglev consistent-hashing table (NSDI'16).
     Maglev = 1,
+    /// Picks the backend with the fewest open flows for its weight, among those of the next slots
+    /// of a round-robin table.
+    LeastConnections = 2,
 }
 
 impl Algorithm {
     /// All algorithms, indexed by their discriminants.
-    pub const ALL: [Self; 2] = [Self::RoundRobin, Self::Maglev];
+    pub const ALL: [Self; 3] = [Self::RoundRobin, Self::Maglev, Self::LeastConnections];
 
     /// The hint shown to a user who has given an unknown algorithm name.
-    pub const UNKNOWN_NAME_HINT: &str = "write round-robin or maglev";
+    pub const UNKNOWN_NAME_HINT: &str = "write round-robin, maglev or least-connections";
 
-    /// Returns the name used in flags, annotations and CLI tables: `round-robin` or `maglev`.
+    /// Returns the name used in flags, annotations and CLI tables.
     pub const fn name(self) -> &'static str {
         match self {
             Self::RoundRobin => "round-robin",
             Self::Maglev => "maglev",
+            Self::LeastConnections => "least-connections",
         }
     }
 
@@ -380,6 +384,12 @@ impl SlotTable {
         Self::HASH_BASED.is_nonzero(self.0)
     }
 
+    /// Returns whether the algorithm is [`Algorithm::LeastConnections`].
+    #[inline(always)]
+    pub const fn selects_by_open_flows(self) -> bool {
+        Self::ALGORITHM.get(self.0) == Algorithm::LeastConnections as u64 >> 1
+    }
+
     /// Returns the table's load-balancing algorithm. An unknown algorithm, written by a newer
     /// version, is treated as round robin.
     #[inline(always)]
@@ -438,25 +448,18 @@ mod tests {
     #[test]
     fn service_index_and_flags_round_trip_through_the_packed_frontend_map_value() {
         let entry = FrontendMapValue::new(MAX_SERVICES as u32, true);
-        assert_eq!(
-            (
-                entry.service_index(),
-                entry.has_source_ranges(),
-                entry.needs_flow_entries()
-            ),
-            (MAX_SERVICES as u32, true, false)
-        );
-        let entry = entry
-            .with_needs_flow_entries(true)
-            .with_receives_snat_or_host_replies(true);
-        assert_eq!(entry.0, 7 << 29 | MAX_SERVICES as u32);
+        let entry = entry.with_receives_snat_or_host_replies(true);
+        assert_eq!(entry.0, 5 << 29 | MAX_SERVICES as u32);
+        assert!(entry.has_source_ranges() && entry.service_index() == MAX_SERVICES as u32);
+        let plain = FrontendMapValue::new(1, false);
         assert!(
-            !FrontendMapValue::new(1, false)
+            !plain
                 .with_receives_snat_or_host_replies(true)
                 .skips_source_range_and_reply_checks()
-                && FrontendMapValue::new(1, false)
-                    .with_needs_flow_entries(true)
-                    .skips_source_range_and_reply_checks()
+        );
+        let of_release = FrontendMapValue(plain.0 | 1 << 30);
+        assert!(
+            of_release.skips_source_range_and_reply_checks() && of_release.service_index() == 1
         );
     }
 }

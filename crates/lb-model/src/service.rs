@@ -37,6 +37,9 @@ pub struct Service {
     pub node_port: Option<NodePort>,
     /// The algorithm that selects a backend for a new flow.
     pub algorithm: Algorithm,
+    /// The time over which the weight of an endpoint rises to its full value, after the endpoint
+    /// has begun to receive new flows.
+    pub slow_start: Option<Duration>,
     /// The size of the Maglev table, which must be one of [`lb_common::maglev::all_table_sizes`].
     pub maglev_slots: u32,
     /// The length of a round-robin table beyond which weights are scaled down. A table may always
@@ -182,6 +185,7 @@ impl Service {
             has_routed_cluster_ips,
             node_port,
             algorithm,
+            slow_start,
             maglev_slots,
             max_round_robin_slots,
             remote_forwarding_mode,
@@ -203,6 +207,7 @@ impl Service {
             && *has_routed_cluster_ips == other.has_routed_cluster_ips
             && *node_port == other.node_port
             && *algorithm == other.algorithm
+            && *slow_start == other.slow_start
             && *maglev_slots == other.maglev_slots
             && *max_round_robin_slots == other.max_round_robin_slots
             && *remote_forwarding_mode == other.remote_forwarding_mode
@@ -304,6 +309,7 @@ impl Default for Service {
             has_routed_cluster_ips: false,
             node_port: None,
             algorithm: Algorithm::default(),
+            slow_start: None,
             maglev_slots: maglev::DEFAULT_SLOTS,
             max_round_robin_slots: DEFAULT_MAX_ROUND_ROBIN_SLOTS,
             remote_forwarding_mode: ForwardingMode::Nat,

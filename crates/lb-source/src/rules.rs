@@ -254,6 +254,20 @@ pub(crate) fn parse_forwarding_mode(text: &str) -> Result<ForwardingMode, Valida
         })
 }
 
+/// Parses the duration of a slow start.
+pub(crate) fn parse_slow_start(text: &str) -> Result<Duration, ValidationError> {
+    let allowed = Duration::from_secs(1)..=Duration::from_secs(3600);
+    let duration = crate::duration::parse_duration(text);
+    duration
+        .filter(|duration| allowed.contains(duration))
+        .ok_or_else(|| {
+            ValidationError::new(
+                format!("`{text}` is not a duration of a slow start"),
+                "write a duration from 1s to 1h, such as 30s",
+            )
+        })
+}
+
 /// Parses the choice of the source address of `nat` flows.
 pub(crate) fn parse_snat_source(text: &str) -> Result<SnatSourceKind, ValidationError> {
     SnatSourceKind::from_name(text.trim()).ok_or_else(|| {

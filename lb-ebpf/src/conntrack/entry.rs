@@ -12,7 +12,10 @@ use lb_common::{
 };
 
 use crate::{
-    conntrack::table::{self, TableEntrySnapshot},
+    conntrack::{
+        open_flows,
+        table::{self, TableEntrySnapshot},
+    },
     maps::{FLOW_TUPLES, FLOWS, REPLIES, are_inserts_paused, is_dry_run},
     packet::{headers::Headers, view::hide_from_optimiser},
     support::{
@@ -372,6 +375,7 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
     if scratch.new_flow.flow.backend != BackendId::PREVIOUS_OWNER {
         let (_, service) = FlowOrigin::split_service_index(scratch.new_flow.service_index);
         counters::count_new_flow(service, scratch.new_flow.flow.backend);
+        open_flows::count_inserted_flow(scratch.new_flow.flow.backend, scratch.new_flow.flow.state);
     }
     Ok(())
 }

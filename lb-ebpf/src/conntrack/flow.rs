@@ -12,7 +12,7 @@ use lb_common::{
 use crate::{
     conntrack::{
         entry::{self, EvictPolicy},
-        pod_ip, snat, syn_flood,
+        open_flows, pod_ip, snat, syn_flood,
         table::{self, TableEntrySnapshot},
     },
     maps::{ARP_DEADLINE, BACKENDS, CLOCK, FLOWS, LEAVE_GONE, RESET_HOLDS, SNAT_ADDRS, is_dry_run},
@@ -178,8 +178,15 @@ pub fn update_flow_state_and_timeout(
     is_tcp: bool,
     now: u32,
 ) -> bool {
-    let flow = Flow::from_entry(found.entry).with_timeout_restarted(now, state, is_tcp);
-    !is_dry_run() && table::try_update_entry(&FLOWS, found, flow.to_entry(found.entry.0[0]))
+    let before = Flow::from_entry(found.entry);
+    let entry = before
+        .with_timeout_restarted(now, state, is_tcp)
+        .to_entry(found.entry.0[0]);
+    if is_dry_run() || !table::try_update_entry(&FLOWS, found, entry) {
+        return false;
+    }
+    open_flows::count_state_change(before.backend, before.state, state);
+    true
 }
 
 /// Returns the forwarding mode of a flow. A flow that was created with NAT keeps using `nat` even

@@ -5,6 +5,7 @@ pub mod flow;
 pub mod fragment;
 pub mod host_flow;
 pub mod local_backend;
+pub mod open_flows;
 pub mod pod_ip;
 pub mod snat;
 pub mod syn_flood;

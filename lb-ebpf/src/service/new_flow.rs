@@ -21,7 +21,7 @@ use crate::{
         headers::{FragmentKind, Headers, PayloadKind},
     },
     service::{
-        affinity,
+        affinity, least_connections,
         slots::{self, BackendSlotWithIndex},
     },
     support::{
@@ -355,7 +355,13 @@ pub fn select_slot(
             let port = u32::from(headers.tuple.src_port.get());
             arrival_time_ticks.wrapping_add(port) % table.len().max(1)
         }
-        None if is_round_robin => slots::next_round_robin_slot(table_index, table),
+        None if is_round_robin => {
+            let next = slots::next_round_robin_slot(table_index, table);
+            match table.selects_by_open_flows() {
+                true => least_connections::select_least_loaded_slot(table, next),
+                false => next,
+            }
+        }
         None => slots::maglev_slot_for_tuple(&headers.tuple, table).index,
     };
     selection.sticky_backend_override = preferred.map_or(BackendId::NONE, |backend| backend.id);

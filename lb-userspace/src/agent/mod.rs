@@ -18,6 +18,7 @@ mod reconcile;
 mod replication;
 mod report;
 mod selftest;
+mod slow_start;
 mod source;
 mod state;
 mod vip;

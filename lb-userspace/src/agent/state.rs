@@ -35,6 +35,7 @@ use super::{
     persist::PersistedState,
     replication::FlowReplication,
     selftest::path_probe::PathProber,
+    slow_start::SlowStarts,
     source::ConfigSourceState,
     vip::{
         bgp::BgpAdvertiser, conflicts::AddressConflictDetector, election_state::VipElectionState,
@@ -61,6 +62,8 @@ pub(super) struct AgentState {
     pub(super) gossip: GossipState,
     /// The IP addresses of the nodes' hosts.
     pub(super) node_addresses: NodeAddresses,
+    /// The endpoints whose weights are still rising.
+    pub(super) slow_starts: SlowStarts,
     /// The nodes whose endpoints get no new flows.
     pub(super) excluded_nodes: ExcludedNodes,
     /// The nodes that packets can be forwarded to, on-link or by GUE.
@@ -163,6 +166,7 @@ impl AgentState {
             backend_health: BackendHealth::new(checker),
             gossip: GossipState::new(&options, &persisted),
             node_addresses: NodeAddresses::default(),
+            slow_starts: SlowStarts::default(),
             excluded_nodes: ExcludedNodes::default(),
             forwarding_peers: ForwardingPeers::default(),
             pod_veths: PodVeths::default(),

@@ -56,6 +56,7 @@ mod kernel_features;
 mod l3_interfaces;
 mod lab;
 mod lab_up;
+mod least_connections;
 mod manifest_changes;
 mod map_growth;
 mod moving_connections;

@@ -38,6 +38,7 @@ mod frontend_cache;
 mod host_flows;
 mod icmp_errors;
 mod ipv6;
+mod least_connections;
 mod local_backends;
 mod nat_fast_path;
 mod next_hop_cache;
@@ -149,6 +150,7 @@ fn main() -> ExitCode {
         takeover::register_tests();
         replicas::register_tests();
         local_backends::register_tests();
+        least_connections::register_tests();
         pod_ip::register_tests();
     }
     let code = trials::run_trials(

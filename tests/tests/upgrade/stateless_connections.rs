@@ -52,7 +52,7 @@ pub fn assert_backend_can_send_first(release: Release) {
         let (server, _) = listener.accept().unwrap();
         let address = client.local_addr().unwrap().to_string();
         let flows = agent.run_cli_json(&["flows"]).unwrap();
-        match json_rows(&flows)
+        match json_rows(&flows["flows"])
             .iter()
             .find(|flow| flow.to_string().contains(&address))
         {

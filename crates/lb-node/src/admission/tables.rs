@@ -52,7 +52,9 @@ impl TablePlan {
                 settings.maglev_slots = size.unwrap_or(u32::MAX).min(port.maglev_slots);
             }
             None => {
-                settings.algorithm = Algorithm::RoundRobin;
+                if port.algorithm.is_hash_based() {
+                    settings.algorithm = Algorithm::RoundRobin;
+                }
                 if self.is_minimal {
                     settings.max_round_robin_slots = 0;
                 }

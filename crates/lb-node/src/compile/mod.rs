@@ -174,7 +174,12 @@ fn compile_full<'a>(
         TableBuilder::new(live_state, node_facts, maglev_tables),
     );
     let backends = backends::build_backend_map_entries(&variants, &superseded).into_iter();
+    let least_connections_weights = slots::find_least_connections_weights(variants.values());
     let backends = backends.map(|(index, mut backend)| {
+        backend.least_connections_weight = least_connections_weights
+            .get(&backend.id)
+            .copied()
+            .unwrap_or_default();
         backend.accepts_new_flows = accepts_new_flows
             .get(index as usize)
             .is_some_and(|accepts| *accepts)

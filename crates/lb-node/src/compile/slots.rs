@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use lb_common::{ForwardingMode, Protocol, config::MAX_SLOTS, maglev};
+use lb_common::{Algorithm, BackendId, ForwardingMode, Protocol, config::MAX_SLOTS, maglev};
 use lb_model::{EndpointCondition, NodeFacts};
 
 use super::{
@@ -128,6 +128,24 @@ pub(super) fn is_found_again_by_hash(mode: ForwardingMode, protocol: Protocol) -
         ForwardingMode::Dsr => true,
         ForwardingMode::Nat => false,
     }
+}
+
+/// Returns the weight of each backend of the services with the algorithm `least-connections`. A
+/// backend of several gets the highest. The flows of one with weight 0 are still counted, for when
+/// it returns.
+pub(super) fn find_least_connections_weights<'a>(
+    variants: impl Iterator<Item = &'a ServiceVariant<'a>>,
+) -> BTreeMap<BackendId, u32> {
+    let mut weights = BTreeMap::new();
+    for variant in
+        variants.filter(|variant| variant.service.algorithm == Algorithm::LeastConnections)
+    {
+        for endpoint in &variant.endpoints {
+            let weight = weights.entry(endpoint.backend_id).or_insert(1);
+            *weight = endpoint.endpoint.weight.max(*weight);
+        }
+    }
+    weights
 }
 
 /// Returns the endpoints that receive new flows, sorted by address. All have weights above 0.

@@ -368,6 +368,8 @@ impl ServiceVariant<'_> {
             && endpoints.all(|endpoint| endpoint.endpoint.hints.is_none());
         self.service.algorithm.is_hash_based()
             && self.service.affinity_timeout.is_none()
+            // Each node raises the weight of a new backend by its own clock.
+            && self.service.slow_start.is_none()
             && (all_nodes_agree || !node_facts.vips_can_move_between_nodes)
     }
 

@@ -297,6 +297,7 @@ impl Datapath {
             }
             if live.is_none_or(|live| live.id != backend.id) {
                 self.reset_traffic_counter(CounterId::of_backend(index))?;
+                self.maps.open_flow_counters.set(index as usize, 0);
             }
             self.set_backend(backend)?;
             count += 1;

@@ -41,7 +41,7 @@ pub enum MapGroup {
 }
 
 /// The growing maps other than the flow tables, each with its group and largest capacity.
-const GROWING_MAPS: [(&str, MapGroup, usize); 18] = {
+const GROWING_MAPS: [(&str, MapGroup, usize); 19] = {
     use MapGroup::{Connections, Services, Slots, SocketsOfReleases};
     [
         ("HOST_FLOWS", Connections, config::MAX_HOST_FLOWS),
@@ -55,6 +55,7 @@ const GROWING_MAPS: [(&str, MapGroup, usize); 18] = {
         ("CLUSTER_IPS", Services, config::MAX_SOCKET_FRONTENDS),
         ("BACKENDS", Services, config::MAX_BACKENDS),
         ("PORT_CURSORS", Services, config::MAX_BACKENDS),
+        ("OPEN_FLOWS", Services, config::MAX_BACKENDS),
         ("TRAFFIC", Services, CounterId::SHARED_LEN),
         ("PRIMARIES", Services, config::MAX_LOCAL_BACKEND_ENTRIES),
         ("CLAIMS", Services, config::MAX_CLAIMS),

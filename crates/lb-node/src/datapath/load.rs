@@ -67,7 +67,7 @@ const MAX_LOADER_THREADS: usize = 6;
 /// is `None` for the flow tables, whose size the operator chooses.
 type PinnedMapSpec = (&'static str, usize, usize, Option<usize>);
 
-const PINNED_MAPS: [PinnedMapSpec; 42] = [
+const PINNED_MAPS: [PinnedMapSpec; 43] = [
     hash_map_spec::<Addr, AddressRoles>("ADDRESSES", config::MAX_ADDRESSES),
     hash_map_spec::<Frontend, FrontendMapValue>("FRONTENDS", config::MAX_FRONTENDS),
     array_map_spec::<[u64; CachedFrontend::WORDS]>("NEAR_FRONTENDS", 1),
@@ -91,6 +91,7 @@ const PINNED_MAPS: [PinnedMapSpec; 42] = [
     hash_map_spec::<Tuple, u16>("HOST_PORTS", config::MAX_HOST_FLOWS),
     array_map_spec::<u64>("ADOPTIONS", 1),
     array_map_spec::<u64>("PORT_CURSORS", config::MAX_BACKENDS),
+    array_map_spec::<u64>("OPEN_FLOWS", config::MAX_BACKENDS),
     hash_map_spec::<u32, Device>("DEVICES", config::MAX_DEVICES),
     array_map_spec::<[u64; filter::LEN]>("FILTER", 1),
     array_map_spec::<[CachedDevice; CachedDevice::LEN]>("NEAR", 1),
@@ -141,6 +142,7 @@ pub(super) struct BpfMaps {
     pub(super) affinity_timeouts: NamedMap<Array<MapData, u32>>,
     pub(super) service_table_descriptors: MmapArray,
     pub(super) backend_lookup_slots: MmapArray,
+    pub(super) open_flow_counters: MmapArray,
     pub(super) round_robin_counters: NamedMap<Array<MapData, u64>>,
     pub(super) backends: NamedMap<Array<MapData, Backend>>,
     pub(super) local_backends: MirroredMap<Frontend, LocalBackend>,
@@ -452,6 +454,7 @@ impl BpfMaps {
             source_ranges: NamedMap::take_from_object(ebpf, "SOURCES")?,
             affinity: NamedMap::take_from_object(ebpf, "AFFINITY")?,
             affinity_timeouts: NamedMap::take_from_object(ebpf, "AFFINITY_TICKS")?,
+            open_flow_counters: MmapArray::take_from_object(ebpf, "OPEN_FLOWS")?,
             round_robin_counters: NamedMap::take_from_object(ebpf, "TURNS")?,
             backends: NamedMap::take_from_object(ebpf, "BACKENDS")?,
             arp_ndp_responder: NamedMap::take_from_object(ebpf, "CLAIMS")?,

@@ -36,6 +36,7 @@ mod named_map;
 mod next_hops;
 mod offload;
 mod open;
+mod open_flows;
 mod pins;
 mod pod_veths;
 mod preflight;

@@ -24,6 +24,7 @@ use super::{
     maps_dir,
     mmap_array::MmapArray,
     named_map::NamedMap,
+    open_flows::OpenFlowScan,
     read::current_tick,
 };
 
@@ -102,12 +103,18 @@ impl FlowGarbageCollector {
             self.slot_update_counter.load(Ordering::Acquire);
         let frontends = self.read_frontends();
         let mut drained_candidates = self.slots_with_old_backend_flows(&frontends);
+        let counted_backends = self.find_backends_with_counted_flows();
+        let mut open_flows = OpenFlowScan::start(&maps_dir(&self.pin_dir), &counted_backends)?;
         for stored in self.flow_tables.iter() {
             let (tuple, flow) = (&stored.tuple, &stored.flow);
             if self.is_expired_or_without_backend(&stored, now) {
-                result.expired_flows += usize::from(self.flow_tables.remove(&stored));
+                if self.flow_tables.remove(&stored) {
+                    result.expired_flows += 1;
+                    open_flows.record_removed_flow(flow);
+                }
                 continue;
             }
+            open_flows.record_kept_flow(flow);
             // The flows of internal clients always need their entries.
             let slot_of_flow = self.find_slot(&frontends, tuple);
             let Some(index) = slot_of_flow.filter(|_| stored.origin == FlowOrigin::External) else {
@@ -126,6 +133,7 @@ impl FlowGarbageCollector {
                     usize::from(self.flow_tables.remove(&stored));
             }
         }
+        open_flows.correct_counters();
         let slots = drained_candidates.into_iter();
         result.drained_slots.slots = slots.map(|index| (index, self.read_slot(index))).collect();
         result.orphaned_reply_entries_removed =
@@ -197,6 +205,18 @@ impl FlowGarbageCollector {
         let backend = self.backends.get(flow.backend.index());
         backend.is_ok_and(|backend| backend.mode() == ForwardingMode::Dsr)
             && !flow.state.contains(FlowState::NAT)
+    }
+
+    /// Returns the backends in the slot tables of the algorithm `least-connections`.
+    fn find_backends_with_counted_flows(&self) -> BTreeSet<BackendId> {
+        let tables =
+            (0..MAX_SERVICES).map(|service| SlotTable(self.service_table_descriptors.get(service)));
+        let slots = tables
+            .filter(|table| table.selects_by_open_flows())
+            .flat_map(|table| slot_range(&table));
+        slots
+            .map(|index| self.read_slot(index).current_backend())
+            .collect()
     }
 
     fn read_frontends(&self) -> BTreeMap<Frontend, FrontendMapValue> {

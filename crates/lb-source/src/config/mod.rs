@@ -4,7 +4,8 @@
 //! services:
 //!   - name: web                      # optional
 //!     frontend: 192.168.56.11:80     # …:53/udp
-//!     algorithm: maglev              # or round-robin, the default without `bgp`
+//!     algorithm: maglev              # or least-connections, or round-robin, the default without `bgp`
+//!     slow_start: 30s                # optional: the time for a new backend to reach its weight
 //!     maglev_slots: 65537            # optional
 //!     session_affinity: 3600         # optional: affinity timeout in seconds
 //!     source_ranges: [10.0.0.0/8]    # optional: the allowed client networks
@@ -202,7 +203,7 @@ services:
         insta::assert_snapshot!(error, @r"
         naru.yaml:3: service 192.168.56.11:80: an affinity of 0 seconds is out of range; use a number from 1 to 86400
         naru.yaml:4: service 192.168.56.11:80: `10.0.0.1` is not a network; write it as 10.0.0.1/32
-        naru.yaml:5: service 192.168.56.11:80: `fastest` is not an algorithm; write round-robin or maglev
+        naru.yaml:5: service 192.168.56.11:80: `fastest` is not an algorithm; write round-robin, maglev or least-connections
         naru.yaml:7: service 192.168.56.11:80: 10.0.0.11: the port is missing; write 10.0.0.11:8080
         naru.yaml:8: service 192.168.56.11:80: `2000` is not a weight; use a number from 0 (takes no new flows) to 1000
         naru.yaml:10: service 192.168.56.11:53/udp: 100 is not a valid size of a Maglev table; use one of 1021, 4093, 16381, 65537

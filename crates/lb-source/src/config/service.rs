@@ -22,6 +22,7 @@ pub(super) struct ServiceEntry {
     name: Option<String>,
     frontend: Spanned<String>,
     algorithm: Option<Spanned<String>>,
+    slow_start: Option<Spanned<String>>,
     maglev_slots: Option<Spanned<u32>>,
     session_affinity: Option<Spanned<i64>>,
     #[serde(default)]
@@ -108,6 +109,9 @@ pub(super) fn parse_service(
     }
     if let Some(field) = &service.snat_source {
         parsed.snat_source = reporter.ok_or_report(field, rules::parse_snat_source(&field.value));
+    }
+    if let Some(field) = &service.slow_start {
+        parsed.slow_start = reporter.ok_or_report(field, rules::parse_slow_start(&field.value));
     }
     if let Some(field) = &service.maglev_slots {
         let slots = reporter.ok_or_report(field, rules::validate_maglev_table_size(field.value));

@@ -15,11 +15,15 @@ use crate::{
 
 pub(super) const PREFIX: &str = "naru.dev/";
 /// The Service annotations that Naru reads, each with its description in Markdown.
-pub const ANNOTATIONS: [(&str, &str); 10] = [
+pub const ANNOTATIONS: [(&str, &str); 11] = [
     (
         "naru.dev/algorithm",
-        "`round-robin` or `maglev`, which chooses by a hash of addresses and ports. The default is \
+        "`round-robin`, `least-connections` or `maglev`: see [algorithms](algorithms.md). The default is \
          `round-robin`, and `maglev` for addresses that are advertised by BGP",
+    ),
+    (
+        "naru.dev/slow-start",
+        "the time in which a new endpoint [reaches its full weight](algorithms.md#slow-start), as in `30s`",
     ),
     (
         "naru.dev/weights",
@@ -123,6 +127,9 @@ pub(super) fn apply_annotations(
                 service.algorithm = algorithm;
                 service.set_by_user.algorithm_is_set = true;
             }),
+            "slow-start" => {
+                rules::parse_slow_start(value).map(|duration| service.slow_start = Some(duration))
+            }
             "maglev-slots" => parse_maglev_slots(value).map(|slots| service.maglev_slots = slots),
             "health-check" => {
                 health::parse_health_check(value).map(|check| service.health_check = Some(check))

@@ -287,13 +287,26 @@ impl AgentState {
             &self.persisted.drained_backends,
         );
         self.exclude_unreachable_backends(&mut effective_desired, attached);
-        // This comes last, because it must know which other endpoints remain.
+        // This comes after the other exclusions, because it must know which other endpoints remain.
         self.node_addresses
             .find_endpoint_hosts(&self.gossip, &self.config_source)
             .with_node_names(&mut effective_desired, |desired| {
                 self.excluded_nodes.mark_endpoints_unhealthy(desired);
             });
+        self.slow_starts.scale_weights(&mut effective_desired);
         Some(effective_desired)
+    }
+
+    /// Advances the slow starts, and returns the effective desired state with their weights.
+    fn advance_slow_starts(&mut self, attached: &BTreeSet<u32>) -> Option<DesiredState> {
+        let effective_desired = self.compute_effective_desired(attached)?;
+        match self
+            .slow_starts
+            .update_steps(&effective_desired, Instant::now())
+        {
+            true => self.compute_effective_desired(attached),
+            false => Some(effective_desired),
+        }
     }
 
     /// Performs the agent's periodic work: renews DHCP leases and the deadline for answering ARP
@@ -358,6 +371,7 @@ impl AgentState {
             || detached
             || sysctl_changed
             || has_check_failed
+            || self.slow_starts.is_step_due(Instant::now())
         {
             self.reconcile().await;
         } else if dry_run_changed
@@ -544,7 +558,7 @@ impl AgentState {
         self.datapath.set_mss_clamp(tunnel_mtu);
         self.bgp
             .update_host_addresses(snapshot, client_facing, &self.options.node_name);
-        let Some(effective_desired) = self.compute_effective_desired(&attached) else {
+        let Some(effective_desired) = self.advance_slow_starts(&attached) else {
             let devices = self
                 .applied
                 .update_interface_map_entries(&node_facts, &mut self.datapath);

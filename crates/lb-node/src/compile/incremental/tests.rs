@@ -284,8 +284,7 @@ fn endpoint_changes_recompile_only_the_affected_services() {
     let affected_names = |change: &EndpointChange<'_>, current: &DesiredState| -> Vec<String> {
         let mut endpoint_counts = EndpointCounts::with_filter(|_| true);
         endpoint_counts.update(&current.services);
-        let affected =
-            change.desired_state_to_recompile(current, &image, &live_state, &endpoint_counts);
+        let affected = change.desired_state_to_recompile(current, &endpoint_counts);
         affected.services.keys().map(ToString::to_string).collect()
     };
     let mut cache = CompileCache::default();

@@ -1,0 +1,72 @@
+//! The number of open flows of a backend, by which the algorithm `least-connections` selects.
+
+/// An entry of the `OPEN_FLOWS` map (index: [`crate::BackendId::index`]). The low half counts the
+/// flows that have opened, and the high half those that have closed. Both wrap around.
+///
+/// The program does not count a flow whose entry is evicted or replaced while it is open, so the
+/// agent corrects the counters after each scan of the flow table.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OpenFlows(pub u64);
+
+impl OpenFlows {
+    /// The amount to add to an entry when a flow opens.
+    pub const ONE_OPENED: u64 = 1;
+    /// The amount to add to an entry when a flow closes.
+    pub const ONE_CLOSED: u64 = 1 << 32;
+
+    #[inline(always)]
+    const fn opened(self) -> u32 {
+        self.0 as u32
+    }
+
+    #[inline(always)]
+    const fn closed(self) -> u32 {
+        (self.0 >> 32) as u32
+    }
+
+    /// Returns the number of open flows. It is negative if flows have closed that had opened before
+    /// the backend's flows were counted.
+    #[inline(always)]
+    pub const fn count(self) -> i32 {
+        self.opened().wrapping_sub(self.closed()).cast_signed()
+    }
+
+    /// Returns the entry, corrected by a scan that began when the entry was `before` and that found
+    /// `found` open flows. The scan may or may not have seen the flows that opened or closed
+    /// meanwhile, so the count moves to the nearest value that agrees with it.
+    #[must_use]
+    pub fn corrected_by_scan(self, before: Self, found: u32) -> Self {
+        let opened = self.opened().wrapping_sub(before.opened());
+        let closed = self.closed().wrapping_sub(before.closed());
+        let possible =
+            i64::from(found.saturating_sub(closed))..=i64::from(found) + i64::from(opened);
+        let count = i64::from(self.count()).clamp(*possible.start(), *possible.end());
+        let closed = self.opened().wrapping_sub(count as u32);
+        Self(u64::from(closed) << 32 | u64::from(self.opened()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn counters(opened: u64, closed: u64) -> OpenFlows {
+        OpenFlows(opened * OpenFlows::ONE_OPENED + closed * OpenFlows::ONE_CLOSED)
+    }
+
+    #[test]
+    fn a_scan_of_an_idle_backend_sets_the_count() {
+        for idle in [counters(9, 2), counters(2, 9)] {
+            assert_eq!(idle.corrected_by_scan(idle, 4).count(), 4);
+        }
+    }
+
+    #[test]
+    fn a_scan_of_a_busy_backend_changes_only_an_impossible_count() {
+        let (before, after) = (counters(100, 90), counters(105, 93));
+        for (found, count) in [(7, 12), (15, 12), (2, 7), (20, 17)] {
+            assert_eq!(after.corrected_by_scan(before, found).count(), count);
+        }
+    }
+}

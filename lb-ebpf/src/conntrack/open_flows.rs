@@ -1,0 +1,47 @@
+//! Counts the open flows of the backends that the algorithm `least-connections` selects.
+
+use lb_common::{BackendId, FlowState, OpenFlows};
+
+use crate::{
+    maps::{BACKENDS, OPEN_FLOWS},
+    support::atomic::fetch_add,
+};
+
+/// Counts a new flow entry in `state`.
+#[inline(always)]
+pub fn count_inserted_flow(backend: BackendId, state: FlowState) {
+    if !state.is_closing() {
+        add_to_counter(backend, OpenFlows::ONE_OPENED);
+    }
+}
+
+/// Counts a flow that closes with its first FIN or RST, or that continues after an RST.
+#[inline(always)]
+pub fn count_state_change(backend: BackendId, before: FlowState, after: FlowState) {
+    if before.is_closing() != after.is_closing() {
+        let amount = match after.is_closing() {
+            true => OpenFlows::ONE_CLOSED,
+            false => OpenFlows::ONE_OPENED,
+        };
+        add_to_counter(backend, amount);
+    }
+}
+
+#[inline(always)]
+fn add_to_counter(id: BackendId, amount: u64) {
+    let is_counted = BACKENDS
+        .get(id.index())
+        .is_some_and(|backend| backend.least_connections_weight != 0 && backend.has_id(id));
+    if is_counted && let Some(counter) = OPEN_FLOWS.get_ptr_mut(id.index()) {
+        fetch_add(counter, amount);
+    }
+}
+
+/// Returns a number that grows with the open flows of a backend, divided by its weight.
+#[inline(always)]
+pub fn read_load(id: BackendId) -> Option<u64> {
+    const FRACTION_BITS: u32 = 24;
+    let weight = BACKENDS.get(id.index())?.least_connections_weight;
+    let open_flows = OpenFlows(*OPEN_FLOWS.get(id.index())?).count().max(0);
+    (u64::from(open_flows.cast_unsigned()) << FRACTION_BITS).checked_div(weight.into())
+}

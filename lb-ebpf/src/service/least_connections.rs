@@ -1,0 +1,43 @@
+//! The algorithm `least-connections`.
+
+use lb_common::SlotTable;
+
+use crate::{conntrack::open_flows, service::slots};
+
+/// The number of consecutive slots whose backends are compared. It bounds the time for a new flow.
+const COMPARED_SLOTS: u32 = 32;
+
+/// Returns the slot whose backend has the lowest load, among those from `first` on. The earliest
+/// slot wins a tie, so idle backends take turns as in weighted round robin.
+#[inline(always)]
+pub fn select_least_loaded_slot(table: SlotTable, first: u32) -> u32 {
+    naru_select_least_loaded_slot(table.0, first)
+}
+
+/// A global function, so that the verifier checks the loop once for all callers.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32) -> u32 {
+    let table = SlotTable(table);
+    let (mut best, mut best_load) = (first, u64::MAX);
+    for distance in 0..COMPARED_SLOTS.min(table.len()) {
+        let Some(index) = first.wrapping_add(distance).checked_rem(table.len()) else {
+            break;
+        };
+        let load = naru_read_load_of_slot(table.0, index);
+        if load < best_load {
+            (best, best_load) = (index, load);
+        }
+    }
+    best
+}
+
+/// Returns the load of a slot's backend. It is a global function, so that its branches do not
+/// multiply in the loop.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_read_load_of_slot(table: u64, index: u32) -> u64 {
+    let slot = slots::read_backend_slot(SlotTable(table), index);
+    slot.and_then(|slot| open_flows::read_load(slot.current_backend()))
+        .unwrap_or(u64::MAX)
+}
