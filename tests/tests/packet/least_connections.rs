@@ -30,10 +30,7 @@ pub(crate) fn register_tests() {
         .register(|| {
             for family in FAMILIES {
                 for pods in [family.local_pods, family.remote_pods] {
-                    let service = Service {
-                        remote_forwarding_mode: ForwardingMode::Dsr,
-                        ..rr_service(&[family.vip], &pods)
-                    };
+                    let service = with_dsr(rr_service(&[family.vip], &pods));
                     let mut node = TestNode::new(&[least_connections(service)]);
                     let busy = node.send_and_get_backend(&family.tcp_to_vip(0, SYN));
                     for (n, end) in (1..13).zip([FIN | ACK, RST].into_iter().cycle()) {
