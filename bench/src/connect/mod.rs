@@ -49,7 +49,6 @@ const SCENARIOS: [Scenario; 3] = [
             ForwarderKind::Haproxy,
             ForwarderKind::KernelWithXdpPass,
             ForwarderKind::NaruWithoutBypass,
-            ForwarderKind::STATELESS_LOCAL,
         ],
     },
     Scenario {
@@ -75,7 +74,6 @@ const SCENARIOS: [Scenario; 3] = [
             ForwarderKind::DEFAULT_LOCAL,
             ForwarderKind::Nftables,
             ForwarderKind::NaruWithoutBypass,
-            ForwarderKind::STATELESS_LOCAL,
         ],
     },
 ];

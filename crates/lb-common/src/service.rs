@@ -43,16 +43,15 @@ impl FrontendMapValue {
     /// Flag: the frontend's address is also the source address of SNAT flows or of the host's own
     /// connections.
     const RECEIVES_REPLIES: BitField = Self::SERVICE.next_field(1);
-    /// Flag: every flow to this frontend needs a flow entry, because stateless reverse NAT does not
-    /// map replies to this frontend.
-    const NEEDS_FLOW_ENTRIES: BitField = Self::RECEIVES_REPLIES.next_field(1);
+    /// A flag of the releases. It is ignored, and may be set until the agent rewrites the value.
+    const RESERVED: BitField = Self::RECEIVES_REPLIES.next_field(1);
     /// Flag: only clients within the service's source ranges (map `SOURCE_RANGES`) may use this
     /// frontend.
-    const HAS_SOURCE_RANGES: BitField = Self::NEEDS_FLOW_ENTRIES.next_field(1);
+    const HAS_SOURCE_RANGES: BitField = Self::RESERVED.next_field(1);
 
     /// Placeholder for flows that go to a backend's own IP address instead of a frontend. They
     /// always have flow entries and are not counted for any service.
-    pub const NONE: Self = Self(Self::SERVICE.max_value() as u32).with_needs_flow_entries(true);
+    pub const NONE: Self = Self(Self::SERVICE.max_value() as u32);
 
     /// Creates the value for a frontend of the service with index `service`.
     #[inline(always)]
@@ -65,24 +64,10 @@ impl FrontendMapValue {
         Self(flag.with_value(self.0 as u64, set as u64) as u32)
     }
 
-    /// Returns a copy with the flag set or cleared that makes every flow to the frontend need a
-    /// flow entry.
-    #[inline(always)]
-    #[must_use]
-    pub const fn with_needs_flow_entries(self, needed: bool) -> Self {
-        self.with_flag(Self::NEEDS_FLOW_ENTRIES, needed)
-    }
-
     /// Returns the index of the frontend's service.
     #[inline(always)]
     pub const fn service_index(self) -> u32 {
         Self::SERVICE.get(self.0 as u64) as u32
-    }
-
-    /// Returns whether every flow to this frontend needs a flow entry and a reply entry.
-    #[inline(always)]
-    pub const fn needs_flow_entries(self) -> bool {
-        Self::NEEDS_FLOW_ENTRIES.is_nonzero(self.0 as u64)
     }
 
     /// Returns a copy with the flag set or cleared that says packets to this frontend may be
@@ -252,20 +237,24 @@ pub enum Algorithm {
     RoundRobin = 0,
     /// Picks a slot by the hash of the 5-tuple, from a Maglev consistent-hashing table (NSDI'16).
     Maglev = 1,
+    /// Picks the backend with the fewest open flows for its weight, among those of the next slots
+    /// of a round-robin table.
+    LeastConnections = 2,
 }
 
 impl Algorithm {
     /// All algorithms, indexed by their discriminants.
-    pub const ALL: [Self; 2] = [Self::RoundRobin, Self::Maglev];
+    pub const ALL: [Self; 3] = [Self::RoundRobin, Self::Maglev, Self::LeastConnections];
 
     /// The hint shown to a user who has given an unknown algorithm name.
-    pub const UNKNOWN_NAME_HINT: &str = "write round-robin or maglev";
+    pub const UNKNOWN_NAME_HINT: &str = "write round-robin, maglev or least-connections";
 
-    /// Returns the name used in flags, annotations and CLI tables: `round-robin` or `maglev`.
+    /// Returns the name used in flags, annotations and CLI tables.
     pub const fn name(self) -> &'static str {
         match self {
             Self::RoundRobin => "round-robin",
             Self::Maglev => "maglev",
+            Self::LeastConnections => "least-connections",
         }
     }
 
@@ -395,6 +384,12 @@ impl SlotTable {
         Self::HASH_BASED.is_nonzero(self.0)
     }
 
+    /// Returns whether the algorithm is [`Algorithm::LeastConnections`].
+    #[inline(always)]
+    pub const fn selects_by_open_flows(self) -> bool {
+        Self::ALGORITHM.get(self.0) == Algorithm::LeastConnections as u64 >> 1
+    }
+
     /// Returns the table's load-balancing algorithm. An unknown algorithm, written by a newer
     /// version, is treated as round robin.
     #[inline(always)]
@@ -453,25 +448,18 @@ mod tests {
     #[test]
     fn service_index_and_flags_round_trip_through_the_packed_frontend_map_value() {
         let entry = FrontendMapValue::new(MAX_SERVICES as u32, true);
-        assert_eq!(
-            (
-                entry.service_index(),
-                entry.has_source_ranges(),
-                entry.needs_flow_entries()
-            ),
-            (MAX_SERVICES as u32, true, false)
-        );
-        let entry = entry
-            .with_needs_flow_entries(true)
-            .with_receives_snat_or_host_replies(true);
-        assert_eq!(entry.0, 7 << 29 | MAX_SERVICES as u32);
+        let entry = entry.with_receives_snat_or_host_replies(true);
+        assert_eq!(entry.0, 5 << 29 | MAX_SERVICES as u32);
+        assert!(entry.has_source_ranges() && entry.service_index() == MAX_SERVICES as u32);
+        let plain = FrontendMapValue::new(1, false);
         assert!(
-            !FrontendMapValue::new(1, false)
+            !plain
                 .with_receives_snat_or_host_replies(true)
                 .skips_source_range_and_reply_checks()
-                && FrontendMapValue::new(1, false)
-                    .with_needs_flow_entries(true)
-                    .skips_source_range_and_reply_checks()
+        );
+        let of_release = FrontendMapValue(plain.0 | 1 << 30);
+        assert!(
+            of_release.skips_source_range_and_reply_checks() && of_release.service_index() == 1
         );
     }
 }

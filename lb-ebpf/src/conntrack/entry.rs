@@ -13,7 +13,7 @@ use lb_common::{
 
 use crate::{
     conntrack::{
-        reply_filter,
+        open_flows,
         table::{self, TableEntrySnapshot},
     },
     maps::{FLOW_TUPLES, FLOWS, REPLIES, are_inserts_paused, is_dry_run},
@@ -375,6 +375,7 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
     if scratch.new_flow.flow.backend != BackendId::PREVIOUS_OWNER {
         let (_, service) = FlowOrigin::split_service_index(scratch.new_flow.service_index);
         counters::count_new_flow(service, scratch.new_flow.flow.backend);
+        open_flows::count_inserted_flow(scratch.new_flow.flow.backend, scratch.new_flow.flow.state);
     }
     Ok(())
 }
@@ -411,10 +412,6 @@ fn insert_reply_entry(
     client_tuple: &Tuple,
     scratch: &Scratch,
 ) -> Option<u32> {
-    // The programs on veths do not consult the filter.
-    if FlowOrigin::split_service_index(scratch.new_flow.service_index).0 == FlowOrigin::External {
-        reply_filter::mark_reply_as_tracked(&scratch.reply_tuple);
-    }
     let key = table::reply_key(&scratch.reply_tuple);
     let reply_index = table::find_free_entry(&REPLIES, &key)?;
     if !table::try_lock_free_entry(&REPLIES, reply_index) {

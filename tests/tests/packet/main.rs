@@ -38,6 +38,8 @@ mod frontend_cache;
 mod host_flows;
 mod icmp_errors;
 mod ipv6;
+mod least_connections;
+mod local_backends;
 mod nat_fast_path;
 mod next_hop_cache;
 mod pass_or_drop;
@@ -51,7 +53,6 @@ mod replicas;
 mod resize;
 mod snat_ports;
 mod stateless_flows;
-mod stateless_rev_nat;
 mod syn_flood;
 mod table_changes;
 mod takeover;
@@ -148,7 +149,8 @@ fn main() -> ExitCode {
         table_changes::register_tests();
         takeover::register_tests();
         replicas::register_tests();
-        stateless_rev_nat::register_tests();
+        local_backends::register_tests();
+        least_connections::register_tests();
         pod_ip::register_tests();
     }
     let code = trials::run_trials(

@@ -226,7 +226,7 @@ proptest! {
             prop_assert_eq!(&incremental_image.expect("fits"), &full_image);
             live_state = simulate_apply(&live_state, &full_image);
             if grace_period_ends {
-                live_state.stateless_rev_nat.clone_from(&full_image.stateless_rev_nat);
+                live_state.local_backends.clone_from(&full_image.local_backends);
             }
             (previous, node_facts, image) = (current, current_facts, full_image);
         }
@@ -284,8 +284,7 @@ fn endpoint_changes_recompile_only_the_affected_services() {
     let affected_names = |change: &EndpointChange<'_>, current: &DesiredState| -> Vec<String> {
         let mut endpoint_counts = EndpointCounts::with_filter(|_| true);
         endpoint_counts.update(&current.services);
-        let affected =
-            change.desired_state_to_recompile(current, &image, &live_state, &endpoint_counts);
+        let affected = change.desired_state_to_recompile(current, &endpoint_counts);
         affected.services.keys().map(ToString::to_string).collect()
     };
     let mut cache = CompileCache::default();
