@@ -45,10 +45,13 @@ pub(super) async fn run_command(
     let mut output = Vec::new();
     let status = run_until_exit(build_command(probe, target), &mut output).await;
     let status = status.map_err(|error| {
-        CheckError::Host(format!(
-            "command {program} cannot be run: {error}; it must be a binary, or a script whose #! \
-             line names an interpreter"
-        ))
+        let remedy = match Errno::from_io_error(&error) {
+            Some(Errno::NOENT | Errno::NOEXEC | Errno::ACCESS) => {
+                "; it must be an executable binary, or a script whose #! line names an interpreter"
+            }
+            _ => "",
+        };
+        CheckError::Host(format!("command {program} cannot be run: {error}{remedy}"))
     })?;
     let failure = match status.map(|status| (status.exit_status(), status.terminating_signal())) {
         Some((Some(0), _)) => return Ok(()),
