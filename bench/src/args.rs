@@ -43,7 +43,7 @@ Needs root, or sudo.
 
 Examples:
   cargo xtask bench slow-backend                     about 80 seconds
-  cargo xtask bench slow-backend --slowdown 20 --rate 2000 --turn 5000 --time-limit 120")]
+  cargo xtask bench slow-backend --slowdown 3 --rate 2000 --turn 5000 --time-limit 120")]
     SlowBackend(SlowBackendArgs),
     /// Measure how quickly endpoint changes take effect, and their cost in memory and lost traffic
     #[command(after_help = "\

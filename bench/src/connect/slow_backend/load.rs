@@ -3,12 +3,12 @@
 use std::{
     iter,
     net::SocketAddr,
-    panic::resume_unwind,
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result};
+use tokio::runtime;
 
 use super::server::send_request;
 
@@ -16,6 +16,9 @@ use super::server::send_request;
 const MEAN_SERVICE_TIME: Duration = Duration::from_millis(5);
 /// Time at the start of a turn whose requests fill the queues and are not measured.
 const WARM_UP: Duration = Duration::from_millis(200);
+/// Number of client threads. It exceeds the number of requests in the longest turn, so that none
+/// waits for a thread.
+const MAX_OPEN_REQUESTS: usize = 32_768;
 
 /// The requests of one turn.
 #[derive(Clone, Copy)]
@@ -44,29 +47,29 @@ impl Load {
     /// Sends the requests that `seed` determines, each from its own thread, and waits for all of
     /// them. Returns the responses to those after the warm-up.
     pub(super) fn send(self, target: SocketAddr, seed: u64) -> Result<Vec<Response>> {
-        let start = Instant::now();
-        thread::scope(|scope| {
-            let mut pending = Vec::new();
-            for request in self.schedule_requests(seed) {
-                let due = start + request.arrival;
-                thread::sleep(due.saturating_duration_since(Instant::now()));
-                let sender = thread::Builder::new().spawn_scoped(scope, move || {
-                    let is_slow = send_request(target, request.service_time, self.slowdown);
-                    anyhow::Ok(Response {
-                        is_from_slow_backend: is_slow
-                            .with_context(|| format!("asking {target}"))?,
-                        latency: due.elapsed(),
-                    })
-                });
-                pending.push((request.arrival, sender.context("starting a client thread")?));
-            }
-            let mut responses = Vec::new();
-            for (arrival, sender) in pending {
-                let response = sender.join().unwrap_or_else(|panic| resume_unwind(panic))?;
-                responses.extend((arrival >= WARM_UP).then_some(response));
-            }
-            Ok(responses)
-        })
+        // The blocking pool reuses idle threads. New ones inherit this thread's network namespace.
+        let pool = runtime::Builder::new_current_thread()
+            .max_blocking_threads(MAX_OPEN_REQUESTS)
+            .build()?;
+        let (start, mut pending) = (Instant::now(), Vec::new());
+        for request in self.schedule_requests(seed) {
+            let due = start + request.arrival;
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            let sender = pool.spawn_blocking(move || {
+                let is_slow = send_request(target, request.service_time, self.slowdown);
+                anyhow::Ok(Response {
+                    is_from_slow_backend: is_slow.with_context(|| format!("asking {target}"))?,
+                    latency: due.elapsed(),
+                })
+            });
+            pending.push((request.arrival, sender));
+        }
+        let mut responses = Vec::new();
+        for (arrival, sender) in pending {
+            let response = pool.block_on(sender)??;
+            responses.extend((arrival >= WARM_UP).then_some(response));
+        }
+        Ok(responses)
     }
 
     /// Draws Poisson arrivals with exponentially distributed service times.
