@@ -10,6 +10,7 @@ mod endpoint;
 mod endpoint_counts;
 mod error_chain;
 mod escape;
+mod floating;
 mod frontend;
 mod health_check;
 mod lan;
@@ -38,6 +39,7 @@ pub use self::{
     endpoint_counts::EndpointCounts,
     error_chain::format_error_chain,
     escape::escape_control_characters,
+    floating::{FloatingGroup, FloatingPriority},
     frontend::*,
     health_check::*,
     lan::{
@@ -90,6 +92,8 @@ pub struct DesiredState {
     /// The BGP advertisements, by name. They select the addresses that are advertised to the BGP
     /// peers.
     pub bgp_advertisements: BTreeMap<String, BgpAdvertisementConfig>,
+    /// The floating addresses, in groups that move together.
+    pub floating_groups: Vec<FloatingGroup>,
 }
 
 impl DesiredState {
@@ -138,6 +142,7 @@ impl DesiredState {
             l2_advertisements,
             bgp_peers,
             bgp_advertisements,
+            floating_groups,
         } = self;
         let rest_is_equal = *nodes == other.nodes
             && *refused_services == other.refused_services
@@ -149,7 +154,8 @@ impl DesiredState {
             && *dynamic_addresses == other.dynamic_addresses
             && *l2_advertisements == other.l2_advertisements
             && *bgp_peers == other.bgp_peers
-            && *bgp_advertisements == other.bgp_advertisements;
+            && *bgp_advertisements == other.bgp_advertisements
+            && *floating_groups == other.floating_groups;
         let changes = services
             .diff_if_same_keys(&other.services)
             .filter(|_| rest_is_equal)?;

@@ -8,6 +8,7 @@
 mod address;
 mod apply;
 mod drain;
+mod floating;
 mod health;
 mod host;
 mod monitor;
@@ -48,13 +49,13 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
 };
 
+use self::{floating::FloatingAddresses, persist::PersistedState, state::AgentState};
 pub use self::{
     host::{attach_turns::StaggerAttach, interfaces::InterfaceSelector},
     peer::gossip_options::GossipOptions,
     persist::DEFAULT_STATE_DIR,
     replication::protocol as replication_protocol,
 };
-use self::{persist::PersistedState, state::AgentState};
 use crate::{
     control::server::{MAX_CLIENTS, RunDirLock},
     health::HealthChecker,
@@ -203,19 +204,17 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
         );
     }
     let (checker, mut observations) = HealthChecker::new();
-    let arp_deadline = datapath.open_arp_responder_deadline()?;
+    let loaded = first_outcome.as_ref().ok();
+    let (floating, mut floating_check_results) = FloatingAddresses::start(
+        loaded.map_or(&[], |loaded| &loaded.desired.floating_groups),
+        datapath.open_arp_responder_deadline()?,
+    )?;
     if let Some(offload_requests) = datapath.take_stack_bypass_approver()? {
         tokio::spawn(offload_requests.serve());
     }
     let mut state = AgentState::new(
-        options,
-        datapath,
-        arp_deadline,
-        network,
-        announcer,
-        persisted,
-        checker,
-    );
+        options, datapath, network, announcer, persisted, checker, floating,
+    )?;
 
     state.config_source.has_saved_manifests = has_saved_manifests;
     while let Err(error) = state.start_datapath(first_outcome.clone()).await {
@@ -308,6 +307,11 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
                 let batch = std::iter::once(first_observation).chain(queued).collect();
                 state.on_health_check_results(batch).await;
             }
+            Some(result) = floating_check_results.recv() => {
+                if state.floating.checks.record_result(result) {
+                    state.reconcile_announcements();
+                }
+            }
             Some(flowless_slots) = flowless_slots_rx.recv() => {
                 let cleared = state.datapath.mark_slots_stateless(&flowless_slots);
                 tracing::debug!("{cleared} slots no longer need flow table lookups");
@@ -336,6 +340,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     state.datapath.stop_covering_new_pods();
     state.hand_over_vips_and_leave_cluster().await;
     state.set_arp_responder_deadline_at_exit();
+    state.floating.installer.renew_lifetimes();
     if let Some(hook) = state.notify_hook.take() {
         hook.shut_down().await;
     }

@@ -21,6 +21,7 @@ use super::{
     Options,
     address::{assign::AddressAssigner, dhcp::DhcpLeases},
     apply::AppliedState,
+    floating::FloatingAddresses,
     health::BackendHealth,
     host::{links::HostInterfaces, netlink_cache::NetlinkCache, pods::PodVeths},
     monitor::{
@@ -77,6 +78,8 @@ pub(super) struct AgentState {
     pub(super) address_conflict_detector: AddressConflictDetector,
     /// The results of the VIP elections, including the VIPs that this node announces.
     pub(super) vip_election: VipElectionState,
+    /// The floating addresses, with their checks.
+    pub(super) floating: FloatingAddresses,
     /// The nodes that each VIP has been on, where its connections may be.
     pub(super) vip_moves: VipMoves,
     /// The addresses of the VIPs' previous owners as the previous agent left them, until their
@@ -124,15 +127,19 @@ pub(super) fn announceable_vips(datapath: &Datapath) -> BTreeSet<IpAddr> {
 impl AgentState {
     /// Creates the initial state from the pinned BPF maps and the state file, before any
     /// configuration is applied.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the map of the announce lease cannot be opened.
     pub(super) fn new(
         options: Options,
         mut datapath: Datapath,
-        arp_deadline: ArpResponderDeadline,
         network: NetlinkClient,
         announcer: Announcer,
         persisted: PersistedState,
         checker: HealthChecker,
-    ) -> Self {
+        floating: FloatingAddresses,
+    ) -> anyhow::Result<Self> {
         let kubernetes_status_writer = match &options.config_source {
             ConfigSource::Cluster(cluster) => Some(StatusWriter::start(
                 cluster.clone(),
@@ -141,7 +148,9 @@ impl AgentState {
             _ => None,
         };
         let notify_hook = options.notify_program.clone().map(|program| {
-            let inherited_vips = datapath.arp_ndp_addresses().into_keys().collect();
+            // The previous agent may have lost a floating address without reporting it.
+            let inherited_vips = datapath.arp_ndp_addresses().into_keys();
+            let inherited_vips = inherited_vips.chain(floating.configured_ips()).collect();
             NotifyHook::start(program, options.node_name.clone(), inherited_vips)
         });
         let port_binder =
@@ -155,7 +164,11 @@ impl AgentState {
         {
             vip_moves.record_earlier_ownership(vip, Instant::now());
         }
-        Self {
+        let mut inherited_claims = datapath.arp_ndp_addresses();
+        for held in floating.installer.list_addresses() {
+            inherited_claims.insert(held.address.addr(), [held.ifindex].into());
+        }
+        Ok(Self {
             config_source: ConfigSourceState::new(&options.config_source),
             address_assigner: AddressAssigner::new(&options.allowed_external_ips),
             dhcp_leases: DhcpLeases::new(persisted.dhcp_leases.clone()),
@@ -169,8 +182,9 @@ impl AgentState {
             links: HostInterfaces::default(),
             netlink_cache: NetlinkCache::default(),
             applied: AppliedState::from_pinned_maps(&datapath),
-            address_conflict_detector: AddressConflictDetector::new(&datapath.arp_ndp_addresses()),
+            address_conflict_detector: AddressConflictDetector::new(&inherited_claims),
             vip_election: VipElectionState::default(),
+            floating,
             vip_moves,
             inherited_previous_owners,
             flow_replication: None,
@@ -181,14 +195,14 @@ impl AgentState {
             flow_table_monitor: FlowTableMonitor::default(),
             persisted,
             netlink: network,
+            arp_responder_deadline: datapath.open_arp_responder_deadline()?,
             datapath,
-            arp_responder_deadline: arp_deadline,
             gratuitous_arp_announcer: announcer,
             health_check_node_ports: HealthCheckNodePorts::new(port_binder.clone()),
             healthz_server: HealthzServer::new(port_binder, options.kube_proxy_detector.clone()),
             kubernetes_status_writer,
             notify_hook,
             options,
-        }
+        })
     }
 }

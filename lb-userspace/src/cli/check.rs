@@ -157,8 +157,22 @@ fn write_service_summary(f: &mut fmt::Formatter<'_>, desired: &DesiredState) -> 
         );
         write_escaped_line(f, &line)?;
     }
+    for group in &desired.floating_groups {
+        let addresses: Vec<String> = group.ips().map(|ip| ip.to_string()).collect();
+        let (addresses, n) = (addresses.join(", "), group.health_checks.len());
+        writeln!(
+            f,
+            "floating: {addresses}, {n} health check{}",
+            plural_suffix(n)
+        )?;
+    }
     let n = desired.services.len();
-    writeln!(f, "valid: {n} service{}", plural_suffix(n))
+    write!(f, "valid: {n} service{}", plural_suffix(n))?;
+    match desired.floating_ips().count() {
+        0 => writeln!(f),
+        1 => writeln!(f, ", 1 floating address"),
+        count => writeln!(f, ", {count} floating addresses"),
+    }
 }
 
 fn write_escaped_line(f: &mut fmt::Formatter<'_>, line: &str) -> fmt::Result {

@@ -63,14 +63,18 @@ pub(super) fn print_election_report(report: &ElectionReport) {
             .collect();
         println!("stay together: {}", addresses.join(", "));
     }
-    if report.services.is_empty() {
-        println!("no known service has this address");
-    } else {
+    if !report.services.is_empty() {
         println!("services: {}", report.services.join(", "));
+    } else if !report.is_floating {
+        println!("no known service has this address");
     }
+    let preference = match report.is_floating {
+        true => "PRIORITY",
+        false => "PREFERENCE",
+    };
     println!();
     let mut rows = new_table(
-        &["RANK", "NODE", "PREFERENCE", "HASH", "ANNOUNCES", "WHY NOT"],
+        &["RANK", "NODE", preference, "HASH", "ANNOUNCES", "WHY NOT"],
         9,
     );
     for (rank, candidate) in (1..).zip(&report.candidates) {

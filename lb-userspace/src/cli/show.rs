@@ -10,8 +10,8 @@ use super::{
 use crate::{
     bgp::SessionStatus,
     control::{
-        AddressPoolReport, Backend, DrainResult, FlowTableListing, GossipStatus, HealthCheckStatus,
-        PacketTrace, Reply, Service, Status, TrafficCounters,
+        AddressPoolReport, Backend, DrainResult, FloatingAddressStatus, FlowTableListing,
+        GossipStatus, HealthCheckStatus, PacketTrace, Reply, Service, Status, TrafficCounters,
     },
     ipam::{AddressCount, PoolUsage},
     observe::dashboard::format::{format_config_source_state, format_count, format_duration},
@@ -129,6 +129,10 @@ fn print_status(status: &Status) {
     if let Some(gossip) = &status.gossip {
         print_gossip_members(gossip);
     }
+    if !status.floating_addresses.is_empty() {
+        println!();
+        print_floating_addresses(&status.floating_addresses);
+    }
     if !status.announced_vips.is_empty() {
         println!();
         let header = &[
@@ -171,6 +175,23 @@ fn print_status(status: &Status) {
         }
         print_table(&verdicts);
     }
+}
+
+fn print_floating_addresses(addresses: &[FloatingAddressStatus]) {
+    let mut rows = new_table(&["FLOATING ADDRESS", "OWNER", "PRIORITY", "THIS NODE"], 9);
+    for entry in addresses {
+        let candidacy = match &entry.ineligible_reason {
+            Some(reason) => format!("not eligible: {reason}"),
+            None => format!("eligible on {}", entry.interface.as_deref().unwrap_or("-")),
+        };
+        rows.add_row([
+            entry.address.to_string(),
+            entry.owner.as_deref().unwrap_or("-").to_owned(),
+            entry.priority.to_string(),
+            candidacy,
+        ]);
+    }
+    print_table(&rows);
 }
 
 /// Prints the status of the BGP sessions in the given output format.

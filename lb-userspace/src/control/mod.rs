@@ -19,7 +19,9 @@ use lb_model::{LoadBalancerName, ServiceName};
 use lb_node::datapath::InterfaceAttachment;
 use serde::{Deserialize, Serialize};
 
-pub use self::owner::{ElectionCandidateStatus, ElectionReport, GossipStatus, MemberStatus};
+pub use self::owner::{
+    ElectionCandidateStatus, ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus,
+};
 use crate::{
     bgp::SessionStatus,
     ipam::{self, AddressAssignment, PoolUsage},
@@ -162,6 +164,9 @@ pub struct Status {
     /// The VIPs for which this node answers ARP and NDP requests.
     #[serde(rename = "announced")]
     pub announced_vips: Vec<AnnouncedVip>,
+    /// The floating addresses in this node's configuration.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub floating_addresses: Vec<FloatingAddressStatus>,
     /// The status of this node's session with each BGP peer.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "routers")]

@@ -22,6 +22,10 @@ pub struct ElectionReport {
     /// The services that use this VIP or one that fails over with it. Empty if no service has the
     /// address.
     pub services: Vec<String>,
+    /// Whether the address is a floating address.
+    #[serde(rename = "floating", default)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_floating: bool,
     /// The node that announces the VIP, if any.
     #[serde(rename = "owner")]
     pub owner_node: Option<String>,
@@ -38,7 +42,8 @@ pub struct ElectionReport {
 pub struct ElectionCandidateStatus {
     /// The node's name.
     pub node: String,
-    /// The sum of the preference weights that L2Advertisements give the node.
+    /// The sum of the preference weights that L2Advertisements give the node, or its priority for a
+    /// floating address.
     #[serde(rename = "preference")]
     pub preference_weight: u32,
     /// The tie-breaker between equal preferences: the first four bytes of `sha256(node#address)`,
@@ -53,6 +58,22 @@ pub struct ElectionCandidateStatus {
     /// A human-readable explanation of why the node is ineligible or does not announce the VIP.
     #[serde(rename = "why")]
     pub not_announcing_reason: Option<String>,
+}
+
+/// The owner of a floating address, and this node's candidacy for it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct FloatingAddressStatus {
+    /// The floating address.
+    pub address: IpAddr,
+    /// The node that has the address, if any.
+    pub owner: Option<String>,
+    /// This node's priority.
+    pub priority: u32,
+    /// The interface on which this node has or would have the address. `None` if it is ineligible.
+    pub interface: Option<String>,
+    /// The reason why this node cannot have the address. `None` if it is eligible.
+    #[serde(rename = "why")]
+    pub ineligible_reason: Option<String>,
 }
 
 /// The status of gossip: the known members and the message counters.
@@ -134,6 +155,7 @@ impl ElectionReport {
                 .flat_map(|group| &group.service_names)
                 .map(ToString::to_string)
                 .collect(),
+            is_floating: group.is_some_and(|group| group.is_floating),
             owner_node: outcome.winner.clone().ok(),
             no_owner_reason: outcome.winner.clone().err(),
             candidates: outcome.candidates.iter().map(candidate_status).collect(),
@@ -153,7 +175,7 @@ impl ElectionReport {
             .is_some_and(|node| !announces(node))
         {
             self.owner_node = None;
-            self.no_owner_reason = Some(match self.services.is_empty() {
+            self.no_owner_reason = Some(match self.services.is_empty() && !self.is_floating {
                 true => NoVipOwnerReason::NoService,
                 false => NoVipOwnerReason::NotYetAnnounced,
             });

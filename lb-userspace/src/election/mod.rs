@@ -49,6 +49,8 @@ pub struct MemberElectionState {
     pub announced_vips: BTreeSet<IpAddr>,
     /// The member's subnets. `None` if it runs an older release, whose elections ignore subnets.
     pub subnets: Option<InterfaceSubnets>,
+    /// The floating addresses in the member's configuration, each with the member's priority.
+    pub floating_priorities: BTreeMap<IpAddr, u32>,
 }
 
 /// The members, nodes and options that an election depends on.
@@ -102,6 +104,8 @@ pub enum IneligibleReason {
     ExcludedByLabel,
     /// No L2Advertisement selects the node.
     NotSelected,
+    /// The address is a floating address, and the node's configuration does not have it.
+    NotConfigured,
     /// The traffic policy is `Local`, and the node has no serving endpoint.
     NoLocalEndpoint,
     /// The node reports that it cannot serve the VIP.
@@ -122,7 +126,8 @@ pub enum IneligibleReason {
 pub struct VipOwnerCandidate {
     /// The node's name.
     pub node: String,
-    /// The sum of the preference weights that L2Advertisements give the node.
+    /// The sum of the preference weights that L2Advertisements give the node, or its priority for
+    /// floating addresses.
     pub preference_weight: u32,
     /// The tie-breaker between equal preferences: `sha256(node + "#" + address)`.
     pub tie_break_hash: [u8; 32],
@@ -246,6 +251,7 @@ impl fmt::Display for IneligibleReason {
                  remove the label, or start all agents with --ignore-exclude-lb"
             }
             Self::NotSelected => "no L2Advertisement of the pool selects it",
+            Self::NotConfigured => "its configuration does not have this floating address",
             Self::NoLocalEndpoint => {
                 "externalTrafficPolicy is Local, and it has no serving endpoint"
             }
@@ -286,7 +292,13 @@ fn evaluate_candidate(
 ) -> VipOwnerCandidate {
     let default_node = Node::default();
     let node = context.nodes.get(name).unwrap_or(&default_node);
-    let preference = group.announce_scope.node_preference(&node.labels);
+    let preference = match group.is_floating {
+        true => group
+            .addresses
+            .iter()
+            .find_map(|ip| member.floating_priorities.get(ip).copied()),
+        false => group.announce_scope.node_preference(&node.labels),
+    };
     let is_on_link = |ip: &&IpAddr| {
         let mut subnets = member.subnets.iter().flatten();
         subnets.any(|(interface, subnet)| {
@@ -338,11 +350,15 @@ fn find_ineligible_reason(
         Some(IneligibleReason::NetworkUnavailable)
     } else if excluded && !context.ignore_exclude_from_lb_label {
         Some(IneligibleReason::ExcludedByLabel)
+    } else if !selected && group.is_floating {
+        Some(IneligibleReason::NotConfigured)
     } else if !selected {
         Some(IneligibleReason::NotSelected)
     } else if local && !group.has_serving_endpoint_on(name) {
         Some(IneligibleReason::NoLocalEndpoint)
-    } else if group.addresses.is_subset(&member.unservable_vips) {
+    } else if group.addresses.is_subset(&member.unservable_vips)
+        || group.is_floating && !group.addresses.is_disjoint(&member.unservable_vips)
+    {
         Some(IneligibleReason::VipUnavailable)
     } else {
         None

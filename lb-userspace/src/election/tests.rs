@@ -491,3 +491,49 @@ fn error_suggests_the_ignore_exclude_lb_flag_when_all_nodes_have_the_exclude_lab
     assert_eq!(elected.winner, Ok("cp".to_owned()));
     assert_eq!(elected.explain_no_owner(), None);
 }
+
+#[test]
+fn floating_address_goes_to_the_highest_priority_among_members_that_have_it_and_can_serve_it() {
+    let addresses = [ip(VIP), ip("fd00::11")];
+    let desired = DesiredState {
+        floating_groups: vec![lb_model::FloatingGroup {
+            addresses: addresses.map(IpNet::from).into(),
+            ..Default::default()
+        }],
+        ..DesiredState::default()
+    };
+    let member = |priority: Option<u32>, unservable_vips: &[IpAddr]| MemberElectionState {
+        floating_priorities: addresses
+            .iter()
+            .filter_map(|ip| Some((*ip, priority?)))
+            .collect(),
+        unservable_vips: unservable_vips.iter().copied().collect(),
+        ..MemberElectionState::default()
+    };
+    let members = [
+        ("faulty", member(Some(200), &addresses[1..])),
+        ("high", member(Some(150), &[])),
+        ("low", member(Some(0), &[])),
+        ("released", member(None, &[])),
+    ];
+    let context = ElectionContext {
+        members: &members.map(|(name, state)| (name.to_owned(), state)).into(),
+        nodes: &desired.nodes,
+        no_preempt: false,
+        ignore_exclude_from_lb_label: false,
+    };
+    for group in vip_groups(&desired).values() {
+        let candidates = elect_vip_owner(group, &context).candidates;
+        let order = candidates.iter();
+        let order = order.map(|candidate| (candidate.node.as_str(), candidate.ineligible_reason));
+        assert_eq!(
+            order.collect::<Vec<_>>(),
+            [
+                ("high", None),
+                ("low", None),
+                ("released", Some(IneligibleReason::NotConfigured)),
+                ("faulty", Some(IneligibleReason::VipUnavailable)),
+            ]
+        );
+    }
+}

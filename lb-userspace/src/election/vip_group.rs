@@ -13,11 +13,12 @@ use lb_model::{
 };
 
 /// VIPs that fail over together: the addresses of a dual-stack service, and of all services that
-/// share an address with it.
+/// share an address with it, or a group of floating addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VipGroup<'a> {
     /// The address that is hashed to rank the nodes. For a single Service, this is the first
-    /// address in its status. Otherwise it is the group's lowest address, IPv4 before IPv6.
+    /// address in its status, and for floating addresses the first in the configuration.
+    /// Otherwise it is the group's lowest address, IPv4 before IPv6.
     pub ip_hashed_for_election: IpAddr,
     /// All VIPs in the group.
     pub addresses: BTreeSet<IpAddr>,
@@ -28,6 +29,9 @@ pub struct VipGroup<'a> {
     /// The group's external traffic policy: `Local` only if every service in the group uses
     /// `Local`.
     pub external_traffic_policy: TrafficPolicy,
+    /// Whether the addresses are floating addresses. Only the members that publish a priority for
+    /// them are candidates, whatever the state of the services on them.
+    pub is_floating: bool,
     /// The definitions of the group's services. `None` if only the address is known.
     service_specs: Option<Vec<&'a Service>>,
     /// The nodes that have a serving endpoint, computed on first use. `None` stands for an endpoint
@@ -91,6 +95,19 @@ pub fn vip_groups(desired: &DesiredState) -> BTreeMap<IpAddr, VipGroup<'_>> {
         let last = addresses.pop_last();
         groups_by_ip.extend(addresses.into_iter().map(|ip| (ip, group.clone())));
         groups_by_ip.extend(last.map(|ip| (ip, group)));
+    }
+    for floating in &desired.floating_groups {
+        let Some(first_ip) = floating.ips().next() else {
+            continue;
+        };
+        let replaced = floating.ips().filter_map(|ip| groups_by_ip.remove(&ip));
+        let group = VipGroup {
+            addresses: floating.ips().collect(),
+            service_names: replaced.flat_map(|group| group.service_names).collect(),
+            is_floating: true,
+            ..VipGroup::from_address(first_ip)
+        };
+        groups_by_ip.extend(floating.ips().map(|ip| (ip, group.clone())));
     }
     groups_by_ip
 }
@@ -217,6 +234,7 @@ impl<'a> VipGroup<'a> {
             service_names: BTreeSet::from([name]),
             announce_scope: AnnounceScope::Everywhere,
             external_traffic_policy: service.external_policy,
+            is_floating: false,
             service_specs: Some(vec![service]),
             endpoint_nodes: OnceCell::new(),
             addresses,
@@ -232,6 +250,7 @@ impl<'a> VipGroup<'a> {
             service_names: BTreeSet::new(),
             announce_scope: AnnounceScope::Everywhere,
             external_traffic_policy: TrafficPolicy::Cluster,
+            is_floating: false,
             service_specs: None,
             endpoint_nodes: OnceCell::new(),
         }

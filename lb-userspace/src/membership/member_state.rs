@@ -41,6 +41,9 @@ const SELF_TEST_PREFIX: &str = "selftest/";
 const PASSED: &str = "passed";
 const FAILED: &str = "failed";
 const CLAIM_PREFIX: &str = "claim/";
+/// Gossip key prefix for a floating address in the member's configuration. The value is the member's
+/// priority. Older releases publish none, and so are never elected for such an address.
+const FLOATING_PREFIX: &str = "floating/";
 const ALLOCATION_PREFIX: &str = "allocation/";
 /// Key prefix for allocations of Services that are not in the member's configuration. They need a
 /// separate prefix because older releases treat every `allocation/` key as in use.
@@ -123,6 +126,9 @@ impl MemberState {
         pairs.extend(degraded_vips.map(|ip| (format!("{DEGRADED_VIP_PREFIX}{ip}"), String::new())));
         let claims = self.vip_election_state.announced_vips.iter();
         pairs.extend(claims.map(|ip| (format!("{CLAIM_PREFIX}{ip}"), String::new())));
+        for (ip, priority) in &self.vip_election_state.floating_priorities {
+            pairs.insert(format!("{FLOATING_PREFIX}{ip}"), priority.to_string());
+        }
         for (ip, &passed) in &self.self_test_passed_by_vip {
             let result = if passed { PASSED } else { FAILED };
             pairs.insert(format!("{SELF_TEST_PREFIX}{ip}"), result.to_owned());
@@ -201,6 +207,9 @@ impl MemberState {
                         election
                             .vips_failing_self_test
                             .extend(ip.parse::<IpAddr>().ok());
+                    } else if let Some(ip) = key.strip_prefix(FLOATING_PREFIX) {
+                        let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<u32>().ok());
+                        election.floating_priorities.extend(entry);
                     } else if let Some(name) = key.strip_prefix(ALLOCATION_PREFIX) {
                         let wanted = &mut state.address_allocations.of_configured_services;
                         wanted.insert(name.to_owned(), value.to_owned());
@@ -313,11 +322,11 @@ mod tests {
             subnets in prop::option::of(prop::collection::btree_set(("[a-z.]{1,5}", any::<IpAddr>().prop_map(ipnet::IpNet::from)), 0..3)),
             [unavailable_vips, degraded_vips] in [arb_addresses(), arb_addresses()],
             [wanted, unwanted] in [arb_allocations(), arb_allocations()],
-            self_tests in prop::collection::btree_map(any::<IpAddr>(), any::<bool>(), 0..3),
+            (self_tests, floating_priorities) in (prop::collection::btree_map(any::<IpAddr>(), any::<bool>(), 0..3), prop::collection::btree_map(any::<IpAddr>(), any::<u32>(), 0..3)),
             foreign_hosts in prop::collection::btree_map(any::<IpAddr>(), ".{0,20}", 0..3),
             prefixes in prop::collection::btree_map("[a-z]{1,5}", prop::collection::vec(any::<std::net::Ipv6Addr>(), 0..3), 0..3),
         ) {
-            let election = MemberElectionState { starting, leaving, in_rejoin_hold_down: held_down, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets };
+            let election = MemberElectionState { starting, leaving, in_rejoin_hold_down: held_down, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, floating_priorities };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
             let state = MemberState { vip_election_state: election, answers_pings, address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases };
@@ -326,7 +335,7 @@ mod tests {
 
         #[test]
         fn decoding_arbitrary_key_values_does_not_panic(
-            pairs in prop::collection::vec(("(claim/|withheld/|allocation/|unwanted/|station/|prefixes/|lease/|feature/|mac/|address/|subnet/)?.{0,20}", ".{0,40}"), 0..8)
+            pairs in prop::collection::vec(("(claim/|withheld/|allocation/|unwanted/|station/|prefixes/|lease/|feature/|mac/|address/|subnet/|floating/)?.{0,20}", ".{0,40}"), 0..8)
         ) {
             MemberState::from_key_values(pairs.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         }

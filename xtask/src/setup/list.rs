@@ -32,7 +32,7 @@ pub(super) static PREREQUISITES: LazyLock<Vec<Prerequisite>> = LazyLock::new(|| 
 
 /// The required programs, grouped by the tasks that need them. Each line holds the program's name,
 /// the packages that provide it, and its purpose.
-const REQUIRED_PROGRAMS: [(&[Task], &str); 17] = [
+const REQUIRED_PROGRAMS: [(&[Task], &str); 18] = [
     (
         &[Task::Build],
         "cc                  gcc,libc6-dev      build what the agent links to
@@ -121,7 +121,6 @@ const REQUIRED_PROGRAMS: [(&[Task], &str); 17] = [
          nc.openbsd          netcat-openbsd     connect to ports from containers
          wget                wget               fetch pages from containers
          prometheus          prometheus         read metrics, and check the rules
-         psql                postgresql         test database sessions through a load balancer
          hey                 hey                generate load on a cluster's services
          openssl             openssl            create certificates for Ingress objects",
     ),
@@ -131,14 +130,18 @@ const REQUIRED_PROGRAMS: [(&[Task], &str); 17] = [
          chromedriver        chromium-driver    test the status page",
     ),
     (
-        &[Task::Bench, Task::ControlPlane],
-        "nginx               nginx              serve HTTP from pods",
+        &[Task::Lab, Task::Bench, Task::ControlPlane],
+        "nginx               nginx              serve HTTP from pods and hosts
+         setpriv             util-linux         run agents and servers with fewer privileges",
+    ),
+    (
+        &[Task::Lab, Task::ControlPlane],
+        "psql                postgresql         test database sessions through a virtual IP",
     ),
     (
         &[Task::Bench],
         "haproxy             haproxy            benchmark against another load balancer
-         keepalived          keepalived         compare failover times with VRRP
-         setpriv             util-linux         run agents with the capabilities of their pod",
+         keepalived          keepalived         compare failover times with VRRP",
     ),
 ];
 

@@ -97,11 +97,11 @@ pub(super) fn build_resolution_request(own_mac: Mac, source: IpAddr, target: IpA
 }
 
 /// Builds the frames that announce a VIP once: gratuitous ARP for IPv4, or an unsolicited neighbour
-/// advertisement for IPv6.
-pub(super) fn build_announcement(own_mac: Mac, vip: IpAddr) -> Vec<Vec<u8>> {
+/// advertisement for IPv6, which says whether the sender `is_router`.
+pub(super) fn build_announcement(own_mac: Mac, vip: IpAddr, is_router: bool) -> Vec<Vec<u8>> {
     match vip {
         IpAddr::V4(vip) => arp::build_announcement(own_mac, vip).into(),
-        IpAddr::V6(vip) => vec![ndp::build_announcement(own_mac, vip)],
+        IpAddr::V6(vip) => vec![ndp::build_announcement(own_mac, vip, is_router)],
     }
 }
 

@@ -103,6 +103,8 @@ pub struct Announcer {
 /// status.
 struct AnnouncerSharedState {
     vips_to_announce: watch::Sender<InterfacesByVip>,
+    /// The IPv6 addresses that are announced as those of a router.
+    router_addresses: watch::Sender<BTreeSet<IpAddr>>,
     status_table: Mutex<AnnounceStatusTable>,
 }
 
@@ -119,6 +121,7 @@ impl Announcer {
         let events = netlink.subscribe()?;
         let shared = Arc::new(AnnouncerSharedState {
             vips_to_announce: watch::Sender::new(InterfacesByVip::new()),
+            router_addresses: watch::Sender::default(),
             status_table: Mutex::default(),
         });
         let supervisor = tokio::spawn(supervisor::supervise_interface_announcers(
@@ -147,6 +150,11 @@ impl Announcer {
         self.shared_state
             .lock_status_table()
             .retain_counters_of_announced_vips(&claims);
+    }
+
+    /// Sets the IPv6 addresses whose advertisements have the Router flag from now on.
+    pub fn set_router_addresses(&self, addresses: BTreeSet<IpAddr>) {
+        self.shared_state.router_addresses.send_replace(addresses);
     }
 
     /// Repeats the gratuitous ARP or NDP announcements for those `addresses` that this node answers

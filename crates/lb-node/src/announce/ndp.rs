@@ -18,6 +18,9 @@ const OPT_SOURCE_LINK_ADDR: u8 = 1;
 const OPT_TARGET_LINK_ADDR: u8 = 2;
 /// The Override flag of an advertisement, which makes neighbours replace their cached MAC address.
 const OVERRIDE_FLAG: u8 = 0x20;
+/// The Router flag of an advertisement. Without it, hosts remove the address from their default
+/// routers (RFC 4861, section 7.2.5).
+const ROUTER_FLAG: u8 = 0x80;
 /// Neighbour discovery packets must have hop limit 255, which proves that no router has forwarded
 /// them.
 const REQUIRED_HOP_LIMIT: u8 = 255;
@@ -122,9 +125,10 @@ pub(super) fn build_solicitation(own_mac: Mac, source: Ipv6Addr, target: Ipv6Add
 }
 
 /// Builds an unsolicited neighbour advertisement to all nodes (RFC 4861, section 7.2.6).
-pub(super) fn build_announcement(own_mac: Mac, vip: Ipv6Addr) -> Vec<u8> {
+pub(super) fn build_announcement(own_mac: Mac, vip: Ipv6Addr, is_router: bool) -> Vec<u8> {
     let body = [&vip.octets()[..], &[OPT_TARGET_LINK_ADDR, 1], &own_mac.0].concat();
-    build_frame(own_mac, ALL_NODES, vip, ADVERTISEMENT, OVERRIDE_FLAG, &body)
+    let flags = OVERRIDE_FLAG | if is_router { ROUTER_FLAG } else { 0 };
+    build_frame(own_mac, ALL_NODES, vip, ADVERTISEMENT, flags, &body)
 }
 
 /// Builds an Ethernet frame with an ICMPv6 message to the multicast address `to`.

@@ -176,7 +176,9 @@ impl InterfaceAnnouncer {
             if !is_due || !is_announced_on_interface(&claims, vip, self.ifindex) {
                 continue;
             }
-            match send_announcement(self.mac, &self.socket, vip, &claimed.counters) {
+            let is_router = self.shared_state.router_addresses.borrow().contains(&vip);
+            let frames = build_announcement(self.mac, vip, is_router);
+            match send_announcement(frames, &self.socket, &claimed.counters) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     claimed.announcement_schedule.schedule_retry(now);
                 }
@@ -237,14 +239,13 @@ fn is_announced_on_interface(claims: &InterfacesByVip, vip: IpAddr, index: u32) 
         .is_some_and(|ifindices| ifindices.contains(&index))
 }
 
-/// Sends the gratuitous ARP frames or the unsolicited neighbour advertisement for `vip` once.
+/// Sends the gratuitous ARP frames or the unsolicited neighbour advertisement for a VIP once.
 fn send_announcement(
-    mac: Mac,
+    frames: Vec<Vec<u8>>,
     socket: &LinkSocket,
-    vip: IpAddr,
     counters: &VipAnnounceCounters,
 ) -> io::Result<()> {
-    for frame in build_announcement(mac, vip) {
+    for frame in frames {
         socket.send(&frame)?;
         counters.gratuitous_sent.fetch_add(1, Relaxed);
     }

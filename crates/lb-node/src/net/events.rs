@@ -1,7 +1,7 @@
 //! Netlink notifications about changed links, addresses, routes and neighbours.
 //!
-//! Only the type of each message, the flags of a link and the prefix of a route are parsed. A
-//! notification indicates what to query again, and the next [`super::NetlinkClient::snapshot`]
+//! Only the type of each message, the flags of a link, the prefix of a route and the creator of an
+//! address are parsed. A notification indicates what to query again, and the next [`super::NetlinkClient::snapshot`]
 //! provides the state. A message that is lost, or that the library cannot parse, therefore never
 //! hides a change.
 
@@ -13,7 +13,7 @@ use std::{
 use ipnet::IpNet;
 use nix::{
     errno::Errno,
-    libc::{RTA_DST, RTM_DELROUTE, RTM_NEWROUTE},
+    libc::{RTA_DST, RTM_DELROUTE, RTM_NEWADDR, RTM_NEWROUTE},
 };
 use rtnetlink::{
     MulticastGroup,
@@ -25,6 +25,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     error::{NetError, Result},
+    floating::is_floating_payload,
     route_watch::RouteWatch,
 };
 
@@ -122,7 +123,10 @@ impl NetworkChanges {
             let is_unwatched_route = matches!(message.message_type(), RTM_NEWROUTE | RTM_DELROUTE)
                 && parse_route_prefix(message.payload())
                     .is_some_and(|prefix| !route_watch.has_destination_in(prefix));
-            if !is_unwatched_route {
+            // A floating address is renewed every second, and is in no snapshot.
+            let is_renewal =
+                message.message_type() == RTM_NEWADDR && is_floating_payload(message.payload());
+            if !is_unwatched_route && !is_renewal {
                 changes |= change;
             }
             changes.carrier_lost |= change.links

@@ -11,6 +11,7 @@ mod conntrack;
 mod error;
 mod events;
 mod fib;
+mod floating;
 mod mac;
 mod neighbour;
 mod node_veth;
@@ -44,6 +45,7 @@ pub use self::{
     conntrack::set_conntrack_liberal,
     error::NetError,
     events::{NetlinkEvents, NetworkChanges},
+    floating::FloatingAddress,
     mac::Mac,
     neighbour::NeighbourResolution,
     node_veth::{
@@ -127,8 +129,8 @@ impl NetlinkClient {
         self.route_watch.count_destinations()
     }
 
-    /// Returns all links and addresses, except the Service addresses that kube-proxy puts on
-    /// `kube-ipvs0`.
+    /// Returns all links and addresses, except Naru's floating addresses and the Service addresses
+    /// that kube-proxy puts on `kube-ipvs0`.
     ///
     /// Links and addresses are dumped separately, so a concurrent change may show in only one of
     /// them. That change also causes an event, and the next snapshot is consistent.
@@ -142,7 +144,10 @@ impl NetlinkClient {
             .connection
             .dump("addresses", |handle| handle.address().get().execute())
             .await?;
-        let addresses = addresses.iter().filter_map(Address::from_message).collect();
+        let own_addresses = addresses
+            .iter()
+            .filter(|message| !floating::is_floating(message));
+        let addresses = own_addresses.filter_map(Address::from_message).collect();
         Ok(NetworkSnapshot { links, addresses }.without_ipvs_addresses())
     }
 

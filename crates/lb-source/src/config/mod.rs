@@ -20,6 +20,12 @@
 //!       - 10.0.0.11:8080
 //!       - {address: 10.0.0.12:8080, weight: 2, node: nuc02}
 //!       - {address: 10.0.0.13:8080, backup: true}  # used while no other backend is left
+//! floating_addresses:                # optional: addresses that one host at a time has
+//!   - addresses: [192.168.56.12, 'fd00::12']
+//!     interface: eth0                # optional: for addresses outside the host's subnets
+//!     priority: {nuc01: 2, nuc02: 1} # optional; or a number, which is this host's priority
+//!     health_checks:                 # optional: checks of this host
+//!       - {check: tcp, port: 5432}
 //! nodes:                             # optional: the naru nodes on the same LAN
 //!   nuc02: 192.168.56.102
 //! bgp:                               # optional: BGP peers to advertise the VIPs to
@@ -31,6 +37,7 @@
 
 mod bgp;
 mod diagnostics;
+mod floating;
 mod health_check;
 mod service;
 
@@ -41,25 +48,50 @@ use std::{
 };
 
 use lb_model::{DesiredState, Node};
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use serde_saphyr::Spanned;
 
 use self::{
     bgp::BgpSection,
     diagnostics::ConfigEntryDiagnostics,
+    floating::{FloatingEntry, parse_floating_groups},
     service::{ServiceEntry, parse_service},
 };
 use crate::{
     Diagnostics, LoadResult, SourceLocation, rules::ValidationError, standalone, text, yaml,
 };
 
+const SERVICE_EXAMPLE: &str =
+    "below `services:` write `- {frontend: 192.168.56.11:80, backends: [10.0.0.11:8080]}`";
+const FLOATING_EXAMPLE: &str = "below `floating_addresses:` write `- {addresses: [192.168.56.11], \
+                                priority: 100, health_checks: [{check: tcp, port: 80}]}`";
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ConfigDocument {
-    services: Vec<Spanned<ServiceEntry>>,
+    #[serde(default, deserialize_with = "deserialize_present")]
+    services: Option<Vec<Spanned<ServiceEntry>>>,
+    floating_addresses: Option<Vec<FloatingEntry>>,
     #[serde(default)]
     nodes: BTreeMap<String, Spanned<String>>,
     bgp: Option<BgpSection>,
+}
+
+/// Deserializes a field that is present as `Some`, even if it has no value.
+fn deserialize_present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
+}
+
+/// Returns an example of the section of `text` that contains `line`, as the remedy for a syntax error.
+fn suggest_section_syntax(text: &str, line: u64) -> &'static str {
+    let lines_up_to_error = text.lines().zip(1..=line).map(|(text, _)| text);
+    let section_starts = lines_up_to_error.filter(|text| text.starts_with(char::is_alphabetic));
+    match section_starts.last() {
+        Some(start) if start.starts_with("floating") => FLOATING_EXAMPLE,
+        _ => SERVICE_EXAMPLE,
+    }
 }
 
 /// Loads and validates the configuration file at `path`.
@@ -86,14 +118,23 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
     let parsed: ConfigDocument = match yaml::parse_quoting_input_in_errors(text, 1) {
         Ok(parsed) => parsed,
         Err(error) => {
-            let origin = SourceLocation::at_line(&file, error.line.unwrap_or(0));
-            let remedy = error.remedy.as_deref().unwrap_or(
-                "below `services:` write `- {frontend: 192.168.56.11:80, backends: [10.0.0.11:8080]}`",
-            );
+            let line = error.line.unwrap_or(0);
+            let origin = SourceLocation::at_line(&file, line);
+            let remedy = error.remedy.as_deref();
+            let remedy = remedy.unwrap_or_else(|| suggest_section_syntax(text, line));
             diagnostics.add_problem(&origin, "", error.message, remedy);
             return diagnostics.into_result(DesiredState::default());
         }
     };
+    // A writer that truncates the file first leaves it empty for a moment.
+    if parsed.services.is_none() && parsed.floating_addresses.is_none() {
+        diagnostics.add_problem(
+            &SourceLocation::whole_file(&file),
+            "",
+            "the file has neither `services` nor `floating_addresses`",
+            SERVICE_EXAMPLE,
+        );
+    }
     let nodes = parsed.nodes.into_iter().filter_map(|(name, address)| {
         let ip = address.value.trim().parse().map_err(|_| {
             let what = format!("`{}` is not an IP address", address.value);
@@ -114,9 +155,11 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
         Some((name, node))
     });
     let nodes = nodes.collect();
-    let services = parsed.services.into_iter();
+    let services = parsed.services.into_iter().flatten();
     let entries = services.filter_map(|service| parse_service(&file, service, &mut diagnostics));
     let entries = entries.collect();
+    let floating_entries = parsed.floating_addresses.unwrap_or_default();
+    let floating_groups = parse_floating_groups(&file, floating_entries, &nodes, &mut diagnostics);
     let (routers, routes) = match &parsed.bgp {
         Some(bgp) => bgp.translate(&mut ConfigEntryDiagnostics {
             file: &file,
@@ -127,6 +170,7 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
     };
     let mut loaded = standalone::build_desired_state(entries, nodes, diagnostics)?;
     (loaded.desired.bgp_peers, loaded.desired.bgp_advertisements) = (routers, routes);
+    loaded.desired.floating_groups = floating_groups;
     Ok(loaded)
 }
 
@@ -221,6 +265,69 @@ services:
         }
         let empty = parse_config("naru.yaml", "services: []\n").expect("valid");
         assert!(empty.desired.services.is_empty());
+    }
+
+    #[test]
+    fn floating_addresses_need_no_services() {
+        let text = "floating_addresses:
+- {addresses: [192.168.56.11/24, 'fd00::11'], priority: {db1: 2}}
+- {addresses: ['fe80::1/64'], interface: eth1, priority: 7}";
+        let desired = parse_config("naru.yaml", text).expect("valid").desired;
+        let groups = desired.floating_groups.iter().map(|group| {
+            let priorities = ["db1", "db2"].map(|node| group.priority_of(node));
+            format!("{:?} {priorities:?}", group.addresses)
+        });
+        assert_eq!(
+            groups.collect::<Vec<_>>(),
+            [
+                "[192.168.56.11/24, fd00::11/128] [2, 0]",
+                "[fe80::1/128] [7, 7]"
+            ]
+        );
+    }
+
+    #[test]
+    fn errors_of_floating_addresses_name_the_field_and_the_remedy() {
+        let text = "\
+nodes: {db1: 192.168.56.101}
+floating_addresses:
+  - addresses: []
+  - addresses:
+      - 192.168.56.11
+      - 192.168.56.11/24
+      - 192.168.56.12/33
+      - 192.168.56.101
+      - 224.0.0.18
+      - fe80::1
+      - db
+    health_checks:
+      - {check: tcp}
+";
+        let error = parse_config("naru.yaml", text).expect_err("refused");
+        insta::assert_snapshot!(error, @r"
+        naru.yaml:3: floating_addresses: `addresses` is empty; write `addresses: [192.168.56.11]`, or remove the entry
+        naru.yaml:6: floating_addresses: 192.168.56.11 is already in `addresses` in line 5; list it once
+        naru.yaml:7: floating_addresses: `192.168.56.12/33` in `addresses` has an invalid prefix length; use a number from 1 to 32, or write 192.168.56.12 alone
+        naru.yaml:8: floating_addresses: 192.168.56.101 in `addresses` is the address of node db1; use an address that no host has
+        naru.yaml:9: floating_addresses: in `addresses`, 224.0.0.18 is a multicast address and cannot be a virtual IP; use a unicast address of the network that the clients reach
+        naru.yaml:10: floating_addresses: fe80::1 in `addresses` is link-local, so its interface is unknown; add `interface: eth0` to the entry
+        naru.yaml:11: floating_addresses: in `addresses`, `db` is not an IP address; write it as 192.168.56.11
+        naru.yaml:13: floating_addresses: a check in `health_checks` has no `port`; add the port of the server on this host, as in `port: 5432`
+        ");
+        for (entry, expected) in [
+            ("{address: 192.168.56.11}", "did you mean `addresses`?"),
+            (
+                "{addresses: [10.0.0.1], priority: -1}",
+                "`priority` is invalid",
+            ),
+        ] {
+            let error = parse_config("naru.yaml", &format!("floating_addresses:\n- {entry}\n"));
+            let error = error.expect_err(entry).to_string();
+            assert!(
+                error.contains(expected) && error.ends_with(FLOATING_EXAMPLE),
+                "{error}"
+            );
+        }
     }
 
     #[test]

@@ -518,7 +518,7 @@ impl GossipState {
     ///
     /// That applies to the VIPs of a silent member, which may merely be cut off from gossip. A node
     /// that hears nobody suspects itself, unless its peers' kernels have not answered on the very
-    /// link on which it would announce.
+    /// link on which it would announce. A floating address also outlives an agent that has left.
     pub(crate) fn may_absent_node_answer_for(
         &self,
         vip: IpAddr,
@@ -527,6 +527,15 @@ impl GossipState {
         let (view, Some(membership)) = (&self.membership_view, &self.membership) else {
             return false;
         };
+        let mut absent_members = view.absent_member_states.iter();
+        if absent_members.any(|(name, state)| {
+            let state = &state.vip_election_state;
+            state.floating_priorities.contains_key(&vip)
+                && state.announced_vips.contains(&vip)
+                && !self.is_node_down(name)
+        }) {
+            return true;
+        }
         let mut silent_members = view.silent_members();
         if !view.is_isolated() {
             return silent_members
@@ -565,6 +574,7 @@ impl GossipState {
             vips_failing_self_test: degraded,
             announced_vips: claims,
             subnets: None,
+            floating_priorities: BTreeMap::new(),
         };
         members.insert(self.node_name.clone(), local_status);
         members

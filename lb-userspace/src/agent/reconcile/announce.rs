@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use lb_common::ForwardingMode;
+use lb_common::{AddressRoles, ForwardingMode};
 use lb_model::{LoadBalancerName, Node, TrafficPolicy};
 use lb_node::announce::{self, InterfacesByVip};
 use tokio::time::{Instant, timeout_at};
@@ -60,6 +60,11 @@ impl AgentState {
         self.vip_election
             .dry_run_checks
             .check_new_and_failing_vips(&announceable, &mut runner);
+        self.vip_election.floating_candidacies = self
+            .floating
+            .evaluate_candidacies(&self.options, &self.links);
+        let mut electable = announceable.clone();
+        electable.extend(self.floating.configured_ips());
         let inputs = VipElectionInputs {
             options: &self.options,
             desired_with_addresses: self.address_assigner.desired_with_addresses(),
@@ -67,7 +72,7 @@ impl AgentState {
             gossip: &self.gossip,
             node_addresses: &self.node_addresses,
             config_source: &self.config_source,
-            announceable_vips: &announceable,
+            announceable_vips: &electable,
         };
         let (mut claims, mut reannounce) = self.vip_election.run_elections(&inputs);
         self.gossip
@@ -89,7 +94,7 @@ impl AgentState {
                 .address_conflict_detector
                 .keep_conflict_free_vips_and_probe_rest(
                     claims,
-                    &announceable,
+                    &electable,
                     known_free,
                     &self.links,
                     node_addresses,
@@ -148,6 +153,14 @@ impl AgentState {
             }
         }
         self.keep_connections_of_moving_vips(&claims, &gained, previous_owners);
+        // A floating address must be usable before it is announced, and gone before gossip releases it.
+        if self.floating.install_claimed_addresses(
+            &claims,
+            &self.vip_election.floating_candidacies,
+            self.gossip.is_converged(),
+        ) {
+            return self.reconcile_announcements();
+        }
         self.set_vips_answered_by_arp_and_ndp(claims, &reannounce);
         self.advertise_bgp_routes(&bgp_vips);
         self.publish_gossip_state();
@@ -204,13 +217,20 @@ impl AgentState {
         mut claims: InterfacesByVip,
         reannounce: &BTreeSet<IpAddr>,
     ) {
-        let answerable = announce::filter_arp_ndp_capable_interfaces(&claims, &self.links.by_index);
+        let is_floating = |ip: &IpAddr| self.vip_election.floating_candidacies.contains_key(ip);
+        let mut answerable =
+            announce::filter_arp_ndp_capable_interfaces(&claims, &self.links.by_index);
+        // The stack answers for floating addresses.
+        answerable.retain(|ip, _| !is_floating(ip));
         let result = self.datapath.set_arp_ndp_addresses(&answerable);
         if let Err(error) = &result {
             let failure = format!("claiming addresses: {error}");
             self.warnings.reconcile_failures.push(failure);
-            claims = self.datapath.arp_ndp_addresses();
+            claims.retain(|ip, _| is_floating(ip));
+            claims.extend(self.datapath.arp_ndp_addresses());
         }
+        self.gratuitous_arp_announcer
+            .set_router_addresses(self.floating.list_router_addresses().collect());
         self.vip_election.vips_announced_here.clone_from(&claims);
         self.gratuitous_arp_announcer.set_announced_vips(claims);
         if result.is_ok() {
@@ -281,8 +301,28 @@ impl AgentState {
     }
 
     /// Returns the VIPs that the BPF maps mark as eligible for announcement.
+    ///
+    /// An address of the host has no such mark. A VIP that has become one while this node announces
+    /// it is eligible too, or a `--notify` program that adds it to an interface would make it flap.
     pub(crate) fn announceable_vips(&self) -> BTreeSet<IpAddr> {
-        announceable_vips(&self.datapath)
+        let mut announceable = announceable_vips(&self.datapath);
+        let roles_by_address = &self.applied.bpf_map_contents.addresses;
+        let claimed = self.datapath.arp_ndp_addresses().into_keys();
+        announceable.extend(claimed.filter(|&ip| {
+            let roles = roles_by_address.get(&ip.into());
+            roles.is_some_and(|roles| roles.contains(AddressRoles::HOST))
+                && !self.vip_election.floating_candidacies.contains_key(&ip)
+                && self.vip_has_usable_backend(ip)
+        }));
+        announceable
+    }
+
+    /// Returns the addresses that this node elects an owner for: the announceable VIPs and the
+    /// floating addresses.
+    pub(crate) fn list_electable_addresses(&self) -> BTreeSet<IpAddr> {
+        let mut addresses = self.announceable_vips();
+        addresses.extend(self.floating.configured_ips());
+        addresses
     }
 
     /// Collects the current inputs of the VIP elections. `announceable` has the VIPs that this node
@@ -320,7 +360,7 @@ impl AgentState {
     /// each with a message for the operator.
     pub(crate) fn address_conflicts(&self) -> impl Iterator<Item = (IpAddr, String)> {
         self.address_conflict_detector
-            .conflict_messages(|| self.announceable_vips())
+            .conflict_messages(|| self.list_electable_addresses())
     }
 
     /// Returns whether this node is currently responsible for allocating pool addresses.
@@ -371,9 +411,9 @@ impl AgentState {
         let allocations_changed = self
             .gossip
             .merge_gossiped_address_allocations(&previous_view);
-        let announceable = self.announceable_vips();
+        let electable = self.list_electable_addresses();
         self.vip_election
-            .record_remote_owners(&announceable, &self.gossip);
+            .record_remote_owners(&electable, &self.gossip);
         let (was_down, is_down) = (
             &previous_view.down_since_by_node,
             &self.gossip.membership_view.down_since_by_node,
@@ -617,8 +657,11 @@ impl AgentState {
         };
         let claimed = self.vip_election.vips_announced_here.keys().copied();
         let snat_addresses = &self.options.snat.dedicated_addresses;
-        let claimed = claimed.filter(|ip| !snat_addresses.contains(ip)).collect();
-        hook.update_state(claimed, &self.applied.desired.services);
+        let claimed = claimed.filter(|ip| !snat_addresses.contains(ip));
+        // The previous agent's floating addresses are on their interfaces before the first election.
+        let held = self.floating.installer.list_addresses().into_iter();
+        let claimed = claimed.chain(held.map(|held| held.address.addr()));
+        hook.update_state(claimed.collect(), &self.applied.desired.services);
     }
 
     /// Shuts down gracefully: waits briefly for other nodes to take over this node's VIPs, then
@@ -657,8 +700,8 @@ impl AgentState {
     /// Returns whether each VIP that this stopping node `owned` is now announced by the node
     /// elected to take it over, or has no such node.
     fn is_failover_complete(&self, owned: &BTreeSet<IpAddr>) -> bool {
-        let announceable = self.announceable_vips();
-        let inputs = self.vip_election_inputs(&announceable);
+        let electable = self.list_electable_addresses();
+        let inputs = self.vip_election_inputs(&electable);
         let members = self.vip_election.member_election_states(&self.gossip);
         let successors = inputs.elect_owners(&inputs.vip_failover_groups(), &members);
         owned.iter().all(|ip| {

@@ -86,6 +86,8 @@ impl AgentState {
                     network,
                 )
                 .await?;
+            let floating_ips = desired_with_addresses.floating_ips();
+            backends.frontend_ips.extend(floating_ips);
         } else {
             // The source has never been valid, so use the backends that the previous agent left in
             // the maps.

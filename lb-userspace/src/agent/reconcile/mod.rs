@@ -158,6 +158,8 @@ impl AgentState {
             self.backend_health
                 .sync_checks(&desired_from_source, &mut self.persisted, state_dir);
         }
+        self.floating
+            .set_groups(&desired_from_source.floating_groups);
         self.config_source.desired_with_network_facts = Some(desired_from_source);
         self.gossip.update_seeds(&self.config_source);
         self.assign_addresses();
@@ -399,6 +401,7 @@ impl AgentState {
         self.netlink_cache.invalidate_if_oversized(&self.netlink);
         let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
         let previous_links = self.links.update_from_snapshot(&snapshot);
+        self.floating.set_snapshot(&snapshot);
         self.address_conflict_detector
             .forget_probes_of_changed_links(&previous_links, &self.links.by_index);
         self.cache_host_addresses_and_prefixes(&snapshot);
@@ -628,6 +631,15 @@ impl AgentState {
         let options = &self.options;
         let mut node_facts =
             snapshot.build_node_facts(&options.node_name, attached, local, &options.snat);
+        // Services on a floating address take only their own ports, as on an address of the host.
+        let floating_ips = self.floating.configured_ips();
+        let floating_frontends = floating_ips.filter(|ip| {
+            let services = desired_with_network_facts.iter();
+            let services = services.flat_map(|desired| desired.services.values());
+            let mut frontends = services.flat_map(|service| &service.frontends);
+            frontends.any(|frontend| frontend.addr.ip() == *ip)
+        });
+        node_facts.host_addresses.extend(floating_frontends);
         self.links
             .add_fallback_snat_addresses(&mut node_facts, options);
         self.forwarding_peers

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use crate::{
     agent::state::AgentState,
-    control::{ElectionReport, GossipStatus, MemberStatus},
+    control::{ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus},
     election::{self, MemberElectionState, NoVipOwnerReason},
 };
 
@@ -23,8 +23,8 @@ impl AgentState {
                     .collect()
             }
         };
-        let announceable = self.announceable_vips();
-        let inputs = self.vip_election_inputs(&announceable);
+        let electable = self.list_electable_addresses();
+        let inputs = self.vip_election_inputs(&electable);
         let group = inputs.vip_failover_groups().remove(&ip);
         let context = inputs.election_context(&members);
         let mut owner = match &group {
@@ -73,6 +73,9 @@ impl AgentState {
     /// Returns the fault of this node that keeps it from serving a VIP, if there is one. A fault of
     /// an interface comes first, because it also makes the other checks fail.
     fn explain_unservable_vip(&self, ip: IpAddr) -> Option<String> {
+        if let Some(candidacy) = self.vip_election.floating_candidacies.get(&ip) {
+            return candidacy.placement.clone().err();
+        }
         let link_fault = self.vip_election.link_faults.get(&ip);
         link_fault.map(ToString::to_string).or_else(|| {
             let reason = self.vip_election.dry_run_checks.failure_reason(ip);
@@ -82,6 +85,28 @@ impl AgentState {
                 "this node reaches no other node, and all its backends are on other nodes";
             reason.or(is_cut_off.then_some(cut_off)).map(str::to_owned)
         })
+    }
+
+    /// Returns the owner of each floating address and this node's candidacy, for `naru status`.
+    pub(crate) fn list_floating_addresses(&self) -> Vec<FloatingAddressStatus> {
+        let members = self.vip_election.member_election_states(&self.gossip);
+        let candidacies = self.vip_election.floating_candidacies.iter();
+        let statuses = candidacies.map(|(&address, candidacy)| {
+            let mut members = members.iter();
+            let owner = members.find(|(_, member)| member.announced_vips.contains(&address));
+            let placement = candidacy.placement.as_ref();
+            let link = placement
+                .ok()
+                .and_then(|placement| self.links.by_index.get(&placement.ifindex));
+            FloatingAddressStatus {
+                address,
+                owner: owner.map(|(name, _)| name.clone()),
+                priority: candidacy.priority,
+                interface: link.map(|link| link.name.clone()),
+                ineligible_reason: placement.err().cloned(),
+            }
+        });
+        statuses.collect()
     }
 
     /// Returns the gossip members and message counters for `naru status`. `None` if gossip is not

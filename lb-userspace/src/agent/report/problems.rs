@@ -39,6 +39,8 @@ impl AgentState {
         let other_warnings = other_warnings
             .chain(self.vip_election.dispute_warnings())
             .chain(self.vip_election.link_down_warnings())
+            .chain(self.floating.foreign_address_warnings())
+            .chain(self.floating.installer.renewal_error())
             .chain(conflicts);
         let other_warnings = other_warnings
             .chain(probe_failures)
@@ -98,7 +100,10 @@ impl AgentState {
         let unanswered = ownerless
             .chain(self.address_conflicts())
             .chain(probe_failures);
-        let unanswered = unanswered.filter(|(ip, _)| self.vip_has_usable_backend(*ip));
+        let unanswered = unanswered.filter(|(ip, _)| {
+            self.vip_election.floating_candidacies.contains_key(ip)
+                || self.vip_has_usable_backend(*ip)
+        });
         let unanswered = unanswered.map(|(ip, text)| Problem {
             kind: ProblemKind::VipUnanswered,
             affected_object: ip.to_string(),
@@ -136,7 +141,7 @@ impl AgentState {
 
     /// Returns whether any service on the VIP has a usable backend. A VIP without one is not
     /// announced, and the problem is reported for its services instead.
-    fn vip_has_usable_backend(&self, ip: IpAddr) -> bool {
+    pub(crate) fn vip_has_usable_backend(&self, ip: IpAddr) -> bool {
         let mut services = self.applied.desired.services.values();
         services.any(|service| {
             service.has_usable_endpoint()

@@ -83,6 +83,7 @@ impl AgentState {
             flow_table: self.flow_table_monitor.status.clone(),
             gossip: self.gossip_status(),
             announced_vips: self.list_announced_vips()?,
+            floating_addresses: self.list_floating_addresses(),
             bgp_sessions: self.bgp.session_statuses(),
             advertised_routes: self.bgp.advertised_vips.clone(),
             drained_backends: self

@@ -18,6 +18,7 @@ use super::unannounced::UnannouncedVips;
 use crate::{
     agent::{
         Options,
+        floating::Candidacies,
         host::links::{HostInterfaces, LinkFault},
         peer::{addresses::NodeAddresses, members::GossipState},
         selftest::dry_run::VipDryRunChecks,
@@ -39,6 +40,8 @@ pub(crate) struct VipElectionState {
     vips_this_node_cannot_serve: BTreeSet<IpAddr>,
     /// The VIPs that this node cannot serve because of its interfaces, each with the fault.
     pub(crate) link_faults: BTreeMap<IpAddr, LinkFault>,
+    /// This node's priority and eligibility for each floating address.
+    pub(crate) floating_candidacies: Candidacies,
     /// The subnets of this node's attached interfaces. Gossiped to the other nodes.
     pub(crate) local_subnets: InterfaceSubnets,
     /// The VIPs whose test SYNs fail on this node, or have not yet confirmed recovery from a
@@ -78,7 +81,7 @@ pub(crate) struct VipElectionInputs<'a> {
     pub(crate) gossip: &'a GossipState,
     pub(crate) node_addresses: &'a NodeAddresses,
     pub(in crate::agent) config_source: &'a ConfigSourceState,
-    /// The VIPs that the BPF maps mark as eligible for announcement.
+    /// The floating addresses, and the VIPs that the BPF maps mark as eligible for announcement.
     pub(crate) announceable_vips: &'a BTreeSet<IpAddr>,
 }
 
@@ -149,6 +152,10 @@ impl VipElectionState {
             .find(|(name, _)| gossip.is_this_node(name))
         {
             local.subnets = Some(self.local_subnets.clone());
+            let candidacies = self.floating_candidacies.iter();
+            local.floating_priorities = candidacies
+                .map(|(&ip, candidacy)| (ip, candidacy.priority))
+                .collect();
         }
         members
     }
@@ -263,7 +270,13 @@ impl VipElectionState {
             if nodes.values().any(|node| node.addresses.contains(&ip)) {
                 continue;
             }
-            let interfaces = inputs.announcement_interfaces(ip, vip_groups.get(&ip));
+            let interfaces = match self.floating_candidacies.get(&ip) {
+                Some(candidacy) => {
+                    let placement = candidacy.placement.iter();
+                    placement.map(|placement| placement.ifindex).collect()
+                }
+                None => inputs.announcement_interfaces(ip, vip_groups.get(&ip)),
+            };
             if options.snat.dedicated_addresses.contains(&ip) {
                 results.vips_to_announce.insert(ip, interfaces);
                 continue;
@@ -328,8 +341,11 @@ impl VipElectionState {
 
     /// Returns whether this node can serve the VIP: the BPF program forwards its test packets, test
     /// SYNs through the real path have not shown it to be unreachable, and the node is not cut off
-    /// from all its endpoints.
+    /// from all its endpoints. For a floating address, only this node's candidacy counts.
     pub(crate) fn can_serve_vip(&self, ip: IpAddr) -> bool {
+        if let Some(candidacy) = self.floating_candidacies.get(&ip) {
+            return candidacy.placement.is_ok();
+        }
         self.dry_run_checks.is_vip_working(ip)
             && !self.vips_unreachable_via_this_node.contains(&ip)
             && !self.is_cut_off_from_endpoints(ip)
@@ -353,7 +369,8 @@ impl VipElectionState {
             group.has_serving_endpoint()
                 && (has_cluster_policy || group.has_serving_endpoint_on(this_node))
         });
-        let link_faults = eligible.clone().filter_map(|(&ip, group)| {
+        let service_vips = eligible.clone().filter(|(_, group)| !group.is_floating);
+        let link_faults = service_vips.filter_map(|(&ip, group)| {
             let interfaces = inputs.announcement_interfaces(ip, Some(group));
             Some((ip, inputs.links.find_link_fault(ip, interfaces)?))
         });

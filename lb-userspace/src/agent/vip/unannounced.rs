@@ -30,7 +30,8 @@ impl UnannouncedVips {
         let mut current = BTreeMap::new();
         let ownerless = vip_groups.iter().filter(|(ip, group)| {
             let is_bgp_only = group.announce_scope.is_empty() && has_bgp_advertisement(**ip);
-            !owners.contains_key(ip) && !group.service_names.is_empty() && !is_bgp_only
+            let is_configured = group.is_floating || !group.service_names.is_empty();
+            !owners.contains_key(ip) && is_configured && !is_bgp_only
         });
         for (&ip, group) in ownerless {
             let Some(reason) = election::elect_vip_owner(group, context).explain_no_owner() else {
@@ -41,14 +42,14 @@ impl UnannouncedVips {
                 .iter()
                 .map(|name| name.0.as_str())
                 .collect();
-            let service_names = services.join(", ");
+            let subject = match group.is_floating {
+                true => format!("the floating address {ip}"),
+                false => format!("{ip} of {}", services.join(", ")),
+            };
             let since = self.0.get(&ip).map_or_else(Instant::now, |entry| entry.0);
             current.insert(
                 ip,
-                (
-                    since,
-                    format!("no node announces {ip} of {service_names}: {reason}"),
-                ),
+                (since, format!("no node announces {subject}: {reason}")),
             );
         }
         self.0 = current;

@@ -145,7 +145,7 @@ fn arp_ndp_parser_ignores_malformed_frames_dad_probes_and_frames_for_other_hosts
 /// The request follows RFC 5227, section 2.3, and the reply RFC 5944, section 4.6.
 #[test]
 fn gratuitous_arp_is_sent_both_as_a_request_and_as_a_reply() {
-    let announced = build_announcement(LOCAL_MAC, VIP.into());
+    let announced = build_announcement(LOCAL_MAC, VIP.into(), false);
     assert_eq!(
         announced,
         [arp_frame(1, Mac::ZERO, VIP), arp_frame(2, LOCAL_MAC, VIP)]
@@ -154,7 +154,7 @@ fn gratuitous_arp_is_sent_both_as_a_request_and_as_a_reply() {
 
 #[test]
 fn unsolicited_neighbour_advertisement_goes_to_the_all_nodes_multicast_group() {
-    let frames = build_announcement(LOCAL_MAC, VIP6.into());
+    let frames = build_announcement(LOCAL_MAC, VIP6.into(), false);
     assert_eq!(frames.len(), 1);
     assert_eq!(frames[0][..56], ADVERTISEMENT[..56]);
     assert_eq!(frames[0][58..], ADVERTISEMENT[58..]);

@@ -1,0 +1,153 @@
+//! Adds floating addresses to interfaces, and removes them.
+//!
+//! Each address has a lifetime, so the kernel removes it if the agent stops renewing it. It is marked
+//! with [`NARU_PROTOCOL`], by which snapshots and events tell it from the host's own addresses.
+
+use std::{io, net::IpAddr, time::Duration};
+
+use ipnet::IpNet;
+use nix::errno::Errno;
+use rtnetlink::{
+    packet_core::{
+        NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NlasIterator,
+    },
+    packet_route::{
+        AddressFamily, RouteNetlinkMessage,
+        address::{AddressAttribute, AddressFlags, AddressMessage, CacheInfo},
+    },
+    sys::protocols::NETLINK_ROUTE,
+};
+
+use super::blocking_request::send_blocking_request;
+
+/// The attribute that names the creator of an address (Linux 5.18).
+const IFA_PROTO: u16 = 11;
+/// Naru's value of [`IFA_PROTO`]. The kernel's own values end at 3.
+const NARU_PROTOCOL: u8 = 78;
+/// The size of `struct ifaddrmsg`, which precedes the attributes of an address.
+const ADDRESS_HEADER_LEN: usize = 8;
+
+/// A floating address on an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FloatingAddress {
+    /// The address and its prefix length. A prefix shorter than the address adds an on-link route.
+    pub address: IpNet,
+    /// The index of the interface.
+    pub ifindex: u32,
+}
+
+impl FloatingAddress {
+    /// Returns the floating addresses that are on the interfaces of this network namespace.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel rejects the request.
+    pub fn list_installed() -> io::Result<Vec<Self>> {
+        let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+        let answers = send_blocking_request(NETLINK_ROUTE, NLM_F_REQUEST | NLM_F_DUMP, request)?;
+        let addresses = answers.iter().filter_map(|answer| match answer {
+            RouteNetlinkMessage::NewAddress(message) if is_floating(message) => {
+                Self::from_message(message)
+            }
+            _ => None,
+        });
+        Ok(addresses.collect())
+    }
+
+    /// Adds the address for `lifetime`, in whole seconds.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the interface has the address already, or the kernel rejects it.
+    pub fn install(self, lifetime: Duration) -> io::Result<()> {
+        self.send_new_address(NLM_F_EXCL, lifetime)
+    }
+
+    /// Restarts the lifetime of the address, and adds the address again if it is gone.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel rejects the address.
+    pub fn renew(self, lifetime: Duration) -> io::Result<()> {
+        self.send_new_address(NLM_F_REPLACE, lifetime)
+    }
+
+    /// Removes the address. It is not an error if the address or its interface is gone.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel rejects the request.
+    pub fn remove(self) -> io::Result<()> {
+        let request = RouteNetlinkMessage::DelAddress(self.build_message());
+        let outcome = send_blocking_request(NETLINK_ROUTE, NLM_F_REQUEST | NLM_F_ACK, request);
+        outcome
+            .map(drop)
+            .or_else(|error| match error.raw_os_error().map(Errno::from_raw) {
+                Some(Errno::EADDRNOTAVAIL | Errno::ENODEV | Errno::ENXIO) => Ok(()),
+                _ => Err(error),
+            })
+    }
+
+    fn send_new_address(self, flags: u16, lifetime: Duration) -> io::Result<()> {
+        let mut message = self.build_message();
+        let mut lifetimes = CacheInfo::default();
+        lifetimes.ifa_valid = u32::try_from(lifetime.as_secs()).map_err(io::Error::other)?;
+        let mut address_flags = AddressFlags::empty();
+        match self.address {
+            IpNet::V4(_) => lifetimes.ifa_preferred = lifetimes.ifa_valid,
+            // The preferred lifetime stays 0, so that the host's own connections do not take the
+            // address as their source (RFC 6724, rule 3). The agent has done the conflict detection.
+            IpNet::V6(_) => address_flags |= AddressFlags::Nodad,
+        }
+        if self.address.prefix_len() == self.address.max_prefix_len() {
+            address_flags |= AddressFlags::Noprefixroute;
+        }
+        message.attributes.extend([
+            AddressAttribute::CacheInfo(lifetimes),
+            AddressAttribute::Flags(address_flags),
+            AddressAttribute::Protocol(NARU_PROTOCOL.into()),
+        ]);
+        let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | flags;
+        let request = RouteNetlinkMessage::NewAddress(message);
+        send_blocking_request(NETLINK_ROUTE, flags, request).map(drop)
+    }
+
+    fn build_message(self) -> AddressMessage {
+        let ip = self.address.addr();
+        let mut message = AddressMessage::default();
+        message.header.family = match ip {
+            IpAddr::V4(_) => AddressFamily::Inet,
+            IpAddr::V6(_) => AddressFamily::Inet6,
+        };
+        message.header.prefix_len = self.address.prefix_len();
+        message.header.index = self.ifindex;
+        message.attributes = vec![AddressAttribute::Local(ip), AddressAttribute::Address(ip)];
+        message
+    }
+
+    fn from_message(message: &AddressMessage) -> Option<Self> {
+        let mut attributes = message.attributes.iter();
+        let ip = attributes.find_map(|attribute| match attribute {
+            AddressAttribute::Address(ip) => Some(*ip),
+            _ => None,
+        })?;
+        Some(Self {
+            address: IpNet::new(ip, message.header.prefix_len).ok()?,
+            ifindex: message.header.index,
+        })
+    }
+}
+
+/// Returns whether Naru has added the address in `message`.
+pub(super) fn is_floating(message: &AddressMessage) -> bool {
+    let marker = AddressAttribute::Protocol(NARU_PROTOCOL.into());
+    message.attributes.contains(&marker)
+}
+
+/// Returns whether Naru has added the address in the unparsed payload of an address message.
+pub(super) fn is_floating_payload(payload: &[u8]) -> bool {
+    let attributes = payload.get(ADDRESS_HEADER_LEN..).unwrap_or_default();
+    let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
+    attributes
+        .any(|attribute| attribute.kind() == IFA_PROTO && attribute.value() == [NARU_PROTOCOL])
+}
