@@ -41,3 +41,12 @@ services:
 # {address: "10.0.0.53:53", node: nuc02}
 #nodes:
 #  nuc02: 192.0.2.102
+
+# Addresses that one host at a time has on an interface, for servers on these hosts. With this
+# list, `services` is optional.
+#floating_addresses:
+#  - addresses: [192.0.2.11]
+#    # The host with the highest priority whose checks pass gets the addresses.
+#    priority: {nuc01: 150, nuc02: 100}
+#    health_checks:
+#      - {check: tcp, port: 5432}

@@ -24,6 +24,7 @@ use std::{
     process::ExitCode,
 };
 
+use anyhow::Context;
 use clap::{Parser, Subcommand, ValueEnum};
 use clap_complete::{ArgValueCompleter, Shell};
 use lb_common::Protocol;
@@ -408,8 +409,22 @@ fn run_detach_command(run_dir: &Path, pin_dir: &Path) -> anyhow::Result<ExitCode
             pin_dir.display(),
             removed.join(", ")
         );
+        remove_floating_addresses()?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Removes the floating addresses that a stopped agent has left until their lifetimes end.
+fn remove_floating_addresses() -> anyhow::Result<()> {
+    let installed = lb_node::net::FloatingAddress::list_installed();
+    for floating in installed.context("listing floating addresses")? {
+        let ip = floating.address.addr();
+        floating
+            .remove()
+            .with_context(|| format!("removing {ip}; it stays until its lifetime ends"))?;
+        println!("removed the floating address {ip}");
+    }
+    Ok(())
 }
 
 #[cfg(test)]
