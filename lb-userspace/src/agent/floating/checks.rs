@@ -86,6 +86,12 @@ impl FloatingChecks {
         has_changed
     }
 
+    /// Returns a warning for each check that this host could not run the last time.
+    pub(crate) fn host_error_warnings(&self) -> impl Iterator<Item = String> {
+        let errors = self.host_errors.iter();
+        errors.map(|((name, _), cause)| format!("{name} cannot run, and keeps its state: {cause}"))
+    }
+
     /// Describes the first check of `group` that this host does not pass. A check without a result
     /// passes only if the group `is_held` here, so that a restart or a new check moves no address.
     pub(super) fn find_failure(&self, group: &FloatingGroup, is_held: bool) -> Option<String> {

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use lb_common::{AddressRoles, ForwardingMode};
+use lb_common::{Addr, AddressRoles, ForwardingMode};
 use lb_model::{LoadBalancerName, Node, TrafficPolicy};
 use lb_node::announce::{self, InterfacesByVip};
 use tokio::time::{Instant, timeout_at};
@@ -309,7 +309,7 @@ impl AgentState {
         let roles_by_address = &self.applied.bpf_map_contents.addresses;
         let claimed = self.datapath.arp_ndp_addresses().into_keys();
         announceable.extend(claimed.filter(|&ip| {
-            let roles = roles_by_address.get(&ip.into());
+            let roles = roles_by_address.get(&Addr::from(ip));
             roles.is_some_and(|roles| roles.contains(AddressRoles::HOST))
                 && !self.vip_election.floating_candidacies.contains_key(&ip)
                 && self.vip_has_usable_backend(ip)
