@@ -318,7 +318,9 @@ fn evaluate_candidate(
             .addresses
             .intersection(&member.unservable_vips)
             .count(),
-        fails_vip_self_test: !member.vips_failing_self_test.is_disjoint(&group.addresses),
+        // Self-tests probe services, and so never pass for a floating address without one.
+        fails_vip_self_test: !group.is_floating
+            && !member.vips_failing_self_test.is_disjoint(&group.addresses),
         is_announcing: !member.announced_vips.is_disjoint(&group.addresses),
         lacks_ready_local_endpoint: group.external_traffic_policy == TrafficPolicy::Local
             && !group.has_ready_endpoint_on(name),

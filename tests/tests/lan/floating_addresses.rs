@@ -12,8 +12,8 @@ use std::{
 use naru_lab::{Agent, AgentOptions, ArpProber, IpFamilies, Lab, Process, Topology};
 
 use crate::scene::{
-    CLIENT_ADDRESS, NODE_ADDRESS, VIP, assert_contains_all, cli_json, find_row, naru_binary,
-    wait_until,
+    CLIENT_ADDRESS, NODE_ADDRESS, VIP, assert_contains_all, cli_json, find_row, json_rows,
+    naru_binary, wait_until,
 };
 
 const HOSTS: [&str; 2] = ["nuc01", "nuc02"];
@@ -265,6 +265,9 @@ services: [{{frontend: '{VIP}:81', backends: ['192.168.56.102:8080']}}]"
     wait_until("each move is reported", || {
         read_events(&lab, "nuc02", VIP6).ends_with(&expected)
     });
+    first.kill().unwrap();
+    first.restart().unwrap();
+    wait_until_served_by(&lab, "nuc01");
 }
 
 /// Returns the path of a program of Debian's PostgreSQL, most of which are not in `PATH`.
@@ -344,12 +347,24 @@ fn with_no_preempt_a_database_that_comes_back_does_not_take_the_address() {
     stop_postgres(&first_database);
     wait_for_owner("nuc02");
     let first_database = start_postgres(&lab, "nuc01");
-    wait_until("both agents know that nuc01 is eligible again", || {
-        [&first, &second].iter().all(|agent| {
-            let report = cli_json(agent, &format!("owner {VIP}"));
-            find_row(&report["order"], "node", "nuc01")["objection"].is_null()
-        })
+    let wait_until_both_are_eligible = || {
+        wait_until("both agents know that both hosts are eligible", || {
+            [&first, &second].iter().all(|agent| {
+                let report = cli_json(agent, &format!("owner {VIP}"));
+                let candidates = json_rows(&report["order"]).iter();
+                candidates.filter(|row| row["objection"].is_null()).count() == 2
+            })
+        });
+    };
+    wait_until_both_are_eligible();
+
+    // The owner listens for a moment when its only peer returns, and keeps the address meanwhile.
+    lab.unplug_cable("nuc01").unwrap();
+    wait_until("the owner is alone", || {
+        second.read_log().contains("nuc01 has disappeared")
     });
+    lab.replug_cable("nuc01").unwrap();
+    wait_until_both_are_eligible();
     assert!(is_served_by("nuc02"));
     let report = cli_json(&first, &format!("owner {VIP}"));
     assert_eq!(report["owner"], "nuc02", "{report:#}");

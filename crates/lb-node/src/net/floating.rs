@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use nix::errno::Errno;
 use rtnetlink::{
     packet_core::{
-        NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NlasIterator,
+        NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, NLM_F_REQUEST, NlasIterator,
     },
     packet_route::{
         AddressFamily, RouteNetlinkMessage,
@@ -54,24 +54,6 @@ impl FloatingAddress {
         Ok(addresses.collect())
     }
 
-    /// Adds the address for `lifetime`, in whole seconds.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the interface has the address already, or the kernel rejects it.
-    pub fn install(self, lifetime: Duration) -> io::Result<()> {
-        self.send_new_address(NLM_F_EXCL, lifetime)
-    }
-
-    /// Restarts the lifetime of the address, and adds the address again if it is gone.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the kernel rejects the address.
-    pub fn renew(self, lifetime: Duration) -> io::Result<()> {
-        self.send_new_address(NLM_F_REPLACE, lifetime)
-    }
-
     /// Removes the address. It is not an error if the address or its interface is gone.
     ///
     /// # Errors
@@ -88,7 +70,12 @@ impl FloatingAddress {
             })
     }
 
-    fn send_new_address(self, flags: u16, lifetime: Duration) -> io::Result<()> {
+    /// Adds the address for `lifetime`, in whole seconds, or restarts its lifetime.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel rejects the address.
+    pub fn install(self, lifetime: Duration) -> io::Result<()> {
         let mut message = self.build_message();
         let mut lifetimes = CacheInfo::default();
         lifetimes.ifa_valid = u32::try_from(lifetime.as_secs()).map_err(io::Error::other)?;
@@ -107,7 +94,7 @@ impl FloatingAddress {
             AddressAttribute::Flags(address_flags),
             AddressAttribute::Protocol(NARU_PROTOCOL.into()),
         ]);
-        let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | flags;
+        let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
         let request = RouteNetlinkMessage::NewAddress(message);
         send_blocking_request(NETLINK_ROUTE, flags, request).map(drop)
     }

@@ -27,8 +27,8 @@ pub(crate) struct AddressInstaller(Arc<Mutex<HeldAddresses>>);
 struct HeldAddresses {
     addresses: BTreeSet<FloatingAddress>,
     lease: ArpResponderDeadline,
-    /// The error of the last renewal, if it failed.
-    renewal_error: Option<String>,
+    /// Whether a renewal has failed since the agent last asked.
+    has_renewal_failed: bool,
 }
 
 impl AddressInstaller {
@@ -46,7 +46,7 @@ impl AddressInstaller {
         let held = Arc::new(Mutex::new(HeldAddresses {
             addresses: inherited.into_iter().collect(),
             lease,
-            renewal_error: None,
+            has_renewal_failed: false,
         }));
         let weak = Arc::downgrade(&held);
         let thread = thread::Builder::new().name("floating".to_owned());
@@ -67,9 +67,9 @@ impl AddressInstaller {
         lock(&self.0).addresses.clone()
     }
 
-    /// Returns the error of the last renewal, if it failed.
-    pub(crate) fn renewal_error(&self) -> Option<String> {
-        lock(&self.0).renewal_error.clone()
+    /// Returns whether an address was lost since the last call, because its renewal failed.
+    pub(crate) fn take_renewal_failure(&self) -> bool {
+        std::mem::take(&mut lock(&self.0).has_renewal_failed)
     }
 
     /// Renews the lifetimes at once, so that they follow a changed lease.
@@ -106,24 +106,22 @@ impl AddressInstaller {
 }
 
 impl HeldAddresses {
+    /// Renews the lifetimes while the lease lasts, and gives up the addresses that the kernel rejects.
     fn renew_lifetimes(&mut self) {
-        let error = self.renew_while_lease_lasts().err();
-        let error = error.map(|error| format!("{error:#}; trying again"));
-        if let Some(error) = error.as_ref().filter(|_| error != self.renewal_error) {
-            tracing::error!("{error}");
-        }
-        self.renewal_error = error;
-    }
-
-    fn renew_while_lease_lasts(&self) -> anyhow::Result<()> {
-        let remaining = self.lease.remaining()?;
-        let mut outcome = Ok(());
-        for held in self.addresses.iter().filter(|_| !remaining.is_zero()) {
-            let renewed = held.renew(remaining.max(MIN_LIFETIME));
-            let describe = || format!("renewing the floating address {}", held.address.addr());
-            outcome = outcome.and(renewed.with_context(describe));
-        }
-        outcome
+        let lifetime = match self.lease.remaining() {
+            Ok(Duration::ZERO) => return,
+            Ok(remaining) => remaining.max(MIN_LIFETIME),
+            Err(error) => return tracing::error!("{error}; the floating addresses will expire"),
+        };
+        self.addresses.retain(|held| {
+            let Err(error) = held.install(lifetime) else {
+                return true;
+            };
+            let ip = held.address.addr();
+            tracing::warn!("renewing the floating address {ip}: {error}");
+            self.has_renewal_failed = true;
+            false
+        });
     }
 }
 

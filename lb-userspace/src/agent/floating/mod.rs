@@ -18,7 +18,7 @@ use lb_node::{
 use tokio::sync::mpsc;
 
 use self::{checks::FloatingChecks, installer::AddressInstaller};
-use super::{Options, host::links::HostInterfaces};
+use super::{Options, host::links::HostInterfaces, peer::members::GossipState};
 use crate::health::{CheckResult, HealthChecker};
 
 /// This node's candidacy for a floating address.
@@ -37,8 +37,6 @@ pub(crate) struct FloatingAddresses {
     groups: Vec<FloatingGroup>,
     pub(super) checks: FloatingChecks,
     pub(super) installer: AddressInstaller,
-    /// Whether gossip has converged since the start. Until then, the previous agent's addresses stay.
-    has_taken_part_in_election: bool,
     /// The host's links and own addresses as of the last reconcile.
     snapshot: Arc<NetworkSnapshot>,
     /// The addresses that the kernel has rejected, each with the reason. This node stays ineligible
@@ -59,7 +57,6 @@ impl FloatingAddresses {
             groups: Vec::new(),
             checks: FloatingChecks::new(checker),
             installer: AddressInstaller::start_thread(&configured, lease)?,
-            has_taken_part_in_election: false,
             snapshot: Arc::default(),
             rejections: BTreeMap::new(),
         };
@@ -123,6 +120,18 @@ impl FloatingAddresses {
         candidacies
     }
 
+    /// Returns the addresses that this host has and no other member announces, as claims.
+    pub(super) fn list_undisputed_claims(&self, gossip: &GossipState) -> InterfacesByVip {
+        let held = self.installer.list_addresses().into_iter();
+        let mut claims: InterfacesByVip = held
+            .map(|held| (held.address.addr(), [held.ifindex].into()))
+            .collect();
+        for (_, member) in gossip.other_members() {
+            claims.retain(|ip, _| !member.state.vip_election_state.announced_vips.contains(ip));
+        }
+        claims
+    }
+
     /// Puts the floating addresses among `claims` on their interfaces, and removes all others. An
     /// address that the host has by other means is left as it is.
     ///
@@ -131,12 +140,7 @@ impl FloatingAddresses {
         &mut self,
         claims: &InterfacesByVip,
         candidacies: &Candidacies,
-        is_gossip_converged: bool,
     ) -> bool {
-        self.has_taken_part_in_election |= is_gossip_converged;
-        if !self.has_taken_part_in_election {
-            return false;
-        }
         let claimed = candidacies.iter().filter(|(ip, _)| {
             claims.contains_key(ip)
                 && (self.installer.holds(**ip) || !self.snapshot.has_address(**ip))

@@ -75,6 +75,9 @@ pub(crate) struct GossipState {
     pub(crate) key_reload_error: Option<String>,
     /// The address allocations that the other members have published.
     peer_address_allocations: PeerAllocations,
+    /// Whether this node listens to gossip because it has just started or was isolated. It is false
+    /// in the listening period after a suspension, in which other nodes have taken over.
+    pub(crate) is_discovering_peers: bool,
     /// Whether this agent is shutting down.
     pub(crate) is_shutting_down: bool,
 }
@@ -109,6 +112,7 @@ impl GossipState {
             key_file_stamps: KeyFileStamps::default(),
             key_reload_error: None,
             peer_address_allocations: PeerAllocations::default(),
+            is_discovering_peers: options.gossip.is_some(),
             is_shutting_down: false,
         }
     }
@@ -380,6 +384,7 @@ impl GossipState {
         if let Some(membership) = &self.membership {
             tracing::info!("listening for other nodes before answering for addresses");
             membership.request_peer_rediscovery();
+            self.is_discovering_peers = true;
             self.membership_view = membership.current_view();
         }
     }
@@ -399,6 +404,7 @@ impl GossipState {
         if isolation_ended {
             self.pause_announcing_to_discover_peers();
         }
+        self.is_discovering_peers &= !self.membership_view.converged;
         self.log_membership_changes(&previous_view);
         Some((previous_view, isolation_ended))
     }
@@ -518,7 +524,7 @@ impl GossipState {
     ///
     /// That applies to the VIPs of a silent member, which may merely be cut off from gossip. A node
     /// that hears nobody suspects itself, unless its peers' kernels have not answered on the very
-    /// link on which it would announce. A floating address also outlives an agent that has left.
+    /// link on which it would announce.
     pub(crate) fn may_absent_node_answer_for(
         &self,
         vip: IpAddr,
@@ -527,13 +533,7 @@ impl GossipState {
         let (view, Some(membership)) = (&self.membership_view, &self.membership) else {
             return false;
         };
-        let mut absent_members = view.absent_member_states.iter();
-        if absent_members.any(|(name, state)| {
-            let state = &state.vip_election_state;
-            state.floating_priorities.contains_key(&vip)
-                && state.announced_vips.contains(&vip)
-                && !self.is_node_down(name)
-        }) {
+        if self.may_other_host_have_floating_address(vip) {
             return true;
         }
         let mut silent_members = view.silent_members();
@@ -549,6 +549,20 @@ impl GossipState {
         let was_probed = |index: &u32| probed_link.is_some_and(|link| link.ifindex == *index);
         silent_members.next().is_some()
             || !view.failed_members.is_empty() && !interfaces.iter().all(was_probed)
+    }
+
+    /// Returns whether another host may have the floating address `ip` without a claim in gossip. An
+    /// address outlives its agent, and a member hides its claims while it listens or hangs.
+    fn may_other_host_have_floating_address(&self, ip: IpAddr) -> bool {
+        let mut live = self.other_members();
+        let mut absent = self.membership_view.absent_member_states.iter();
+        live.any(|(_, member)| {
+            let state = &member.state.vip_election_state;
+            state.starting && state.floating_priorities.contains_key(&ip)
+        }) || absent.any(|(name, state)| {
+            let state = &state.vip_election_state;
+            state.floating_priorities.contains_key(&ip) && !self.is_node_down(name)
+        })
     }
 
     /// Returns the input of the VIP elections for every gossip member, by name: the VIPs that it

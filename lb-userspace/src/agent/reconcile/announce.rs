@@ -63,6 +63,11 @@ impl AgentState {
         self.vip_election.floating_candidacies = self
             .floating
             .evaluate_candidacies(&self.options, &self.links);
+        if self.gossip.is_converged() {
+            // An address that stayed through a listening period still counts for `--no-preempt`.
+            let claims = self.floating.list_undisputed_claims(&self.gossip);
+            self.vip_election.vips_announced_here.extend(claims);
+        }
         let mut electable = announceable.clone();
         electable.extend(self.floating.configured_ips());
         let inputs = VipElectionInputs {
@@ -154,11 +159,13 @@ impl AgentState {
         }
         self.keep_connections_of_moving_vips(&claims, &gained, previous_owners);
         // A floating address must be usable before it is announced, and gone before gossip releases it.
-        if self.floating.install_claimed_addresses(
-            &claims,
-            &self.vip_election.floating_candidacies,
-            self.gossip.is_converged(),
-        ) {
+        // It stays while this node looks for its peers, because removing it would interrupt its servers.
+        let candidacies = &self.vip_election.floating_candidacies;
+        if !self.gossip.is_discovering_peers
+            && self
+                .floating
+                .install_claimed_addresses(&claims, candidacies)
+        {
             return self.reconcile_announcements();
         }
         self.set_vips_answered_by_arp_and_ndp(claims, &reannounce);
@@ -658,7 +665,7 @@ impl AgentState {
         let claimed = self.vip_election.vips_announced_here.keys().copied();
         let snat_addresses = &self.options.snat.dedicated_addresses;
         let claimed = claimed.filter(|ip| !snat_addresses.contains(ip));
-        // The previous agent's floating addresses are on their interfaces before the first election.
+        // Floating addresses stay on their interfaces while this node looks for its peers.
         let held = self.floating.installer.list_addresses().into_iter();
         let claimed = claimed.chain(held.map(|held| held.address.addr()));
         hook.update_state(claimed.collect(), &self.applied.desired.services);

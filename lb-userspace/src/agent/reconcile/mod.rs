@@ -363,6 +363,7 @@ impl AgentState {
         {
             self.reconcile().await;
         } else if dry_run_changed
+            || self.floating.installer.take_renewal_failure()
             || self.vip_election.has_vip_ownership_disputes()
             || self
                 .address_conflict_detector

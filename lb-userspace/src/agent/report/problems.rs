@@ -41,7 +41,6 @@ impl AgentState {
             .chain(self.vip_election.link_down_warnings())
             .chain(self.floating.foreign_address_warnings())
             .chain(self.floating.checks.host_error_warnings())
-            .chain(self.floating.installer.renewal_error())
             .chain(conflicts);
         let other_warnings = other_warnings
             .chain(probe_failures)

@@ -620,7 +620,7 @@ impl ConflictingHost {
         match &self.kind {
             ConflictingHostKind::Node(node) => format!(
                 "{ip} is {status}: node {node} answers for it, but no agent there announces it; stop \
-                 what does, such as MetalLB's speaker, or check gossip"
+                 what does, such as MetalLB's speaker or keepalived, or check gossip"
             ),
             ConflictingHostKind::Unidentified | ConflictingHostKind::Foreign => format!(
                 "{ip} is {status}: the host with the hardware address {mac} uses it; choose another \
