@@ -390,7 +390,8 @@ fn addresses_on_an_interface_do_not_flap_and_survive_a_crash_until_naru_detach()
     let config = format!(
         "services: [{{frontend: '{VIP}:80', backends: ['{NODE_ADDRESS}:8080']}}]
 floating_addresses:
-- {{addresses: [{floating}, {foreign}], health_checks: [{{check: tcp, port: 8080}}]}}
+- {{addresses: [{floating}], health_checks: [{{check: tcp, port: 8080}}]}}
+- {{addresses: [{foreign}]}}
 - {{addresses: [198.51.100.5]}}
 "
     );
@@ -399,6 +400,7 @@ floating_addresses:
         "case \"$1 $2\" in
          'address-gained {VIP}') ip address add $2/32 dev eth0;;
          'address-lost {VIP}') ip address del $2/32 dev eth0;;
+         'address-gained {floating}') ip address add $2/24 dev eth0;;
          esac"
     );
     let options = configure_agent(&lab, &(config.clone() + &outside_subnets), &add_and_remove);
@@ -412,7 +414,7 @@ floating_addresses:
     assert_contains_all(
         &agent.run_cli(&["status"]).unwrap(),
         &[
-            "another program has put the floating address 192.168.56.13 on an interface",
+            "not eligible: another program has put the floating address 192.168.56.13",
             "no interface is in the subnet of 198.51.100.5; add `interface`",
         ],
     );
@@ -441,6 +443,8 @@ floating_addresses:
         ["address-lost", "address-gained"]
     );
 
+    let remove_copy = format!("address del {floating}/24 dev eth0\n");
+    lab.netns(host).run_ip_batch(&remove_copy).unwrap();
     assert!(has_address(&lab, host, floating));
     agent.detach().unwrap();
     assert!(!has_address(&lab, host, floating));

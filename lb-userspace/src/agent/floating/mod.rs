@@ -97,8 +97,15 @@ impl FloatingAddresses {
         for group in &self.groups {
             let is_held = group.ips().any(|ip| self.installer.holds(ip));
             let placements = group.addresses.iter().map(|&address| {
-                let rejection = self.rejections.get(&address.addr()).cloned();
-                rejection.map_or(Ok(()), Err)?;
+                let ip = address.addr();
+                if let Some(rejection) = self.rejections.get(&ip) {
+                    return Err(rejection.clone());
+                }
+                // After a claim of this host, the next owner would not probe for the other program's
+                // copy. The owner stays eligible, or a `--notify` program that adds one would make it flap.
+                if self.snapshot.has_address(ip) && !self.installer.holds(ip) {
+                    return Err(describe_foreign_address(ip));
+                }
                 let interface = group.interface.as_deref();
                 placement::place_address(address, interface, &self.snapshot, links, options)
             });
@@ -132,8 +139,7 @@ impl FloatingAddresses {
         claims
     }
 
-    /// Puts the floating addresses among `claims` on their interfaces, and removes all others. An
-    /// address that the host has by other means is left as it is.
+    /// Puts the floating addresses among `claims` on their interfaces, and removes all others.
     ///
     /// Returns whether the kernel has rejected an address, which calls for a new election.
     pub(super) fn install_claimed_addresses(
@@ -141,10 +147,7 @@ impl FloatingAddresses {
         claims: &InterfacesByVip,
         candidacies: &Candidacies,
     ) -> bool {
-        let claimed = candidacies.iter().filter(|(ip, _)| {
-            claims.contains_key(ip)
-                && (self.installer.holds(**ip) || !self.snapshot.has_address(**ip))
-        });
+        let claimed = candidacies.iter().filter(|(ip, _)| claims.contains_key(ip));
         let claimed = claimed.filter_map(|(_, candidacy)| candidacy.placement.clone().ok());
         let failures = self.installer.set_addresses(&claimed.collect());
         for (ip, error) in &failures {
@@ -176,11 +179,13 @@ impl FloatingAddresses {
         let foreign = self
             .configured_ips()
             .filter(|ip| self.snapshot.has_address(*ip));
-        foreign.map(|ip| {
-            format!(
-                "another program has put the floating address {ip} on an interface, so Naru cannot \
-                 move it; remove it there with `ip address del`, and stop what adds it"
-            )
-        })
+        foreign.map(describe_foreign_address)
     }
+}
+
+fn describe_foreign_address(ip: IpAddr) -> String {
+    format!(
+        "another program has put the floating address {ip} on an interface, so Naru cannot move it; \
+         remove it there with `ip address del`, and stop what adds it"
+    )
 }
