@@ -243,7 +243,7 @@ fn run_slow_path<F: Frame>(frame: &mut F, entry: SlowPathEntry) -> i32 {
         }
         Err(mut verdict) => {
             let mut action = pass_or_drop_action::<F>(verdict);
-            if F::HOOK == Hook::Xdp && verdict == Verdict::NotIp {
+            if verdict == Verdict::NotIp && arp_ndp::answers_at_hook(F::HOOK) {
                 verdict = match arp_ndp::answer_arp_request(frame) {
                     Ok(()) => {
                         action = frame.send_out_of_ingress_interface();

@@ -282,6 +282,10 @@ pub static OFFLOAD: Global<u8> = Global::new(0);
 /// 1 if the packets of pods and of the node's own processes are translated.
 #[unsafe(no_mangle)]
 pub static INTERNAL_CLIENTS: Global<u8> = Global::new(0);
+/// 1 if the programs serve the address of a Kubernetes API server. They then run only at TC, behind
+/// those of another agent.
+#[unsafe(no_mangle)]
+pub static SERVES_API_SERVER: Global<u8> = Global::new(0);
 /// 1 if established TCP flows keep using a backend after it has been removed.
 #[unsafe(no_mangle)]
 pub static LEAVE_GONE: Global<u8> = Global::new(0);

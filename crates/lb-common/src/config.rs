@@ -16,6 +16,9 @@ pub const OFFLOAD: &str = "OFFLOAD";
 /// Name of the `u8` global that is 1 if the packets of pods and of the node's own processes are
 /// translated, see [`crate::internal`].
 pub const SERVES_INTERNAL_CLIENTS: &str = "INTERNAL_CLIENTS";
+/// Name of the `u8` global that is 1 if the programs serve the address of a Kubernetes API server.
+/// They then run only at TC, behind those of another agent.
+pub const SERVES_API_SERVER: &str = "SERVES_API_SERVER";
 /// Name of the `u8` global that is 1 if TCP flows keep being forwarded to a removed backend instead
 /// of being reset.
 pub const FORWARD_TO_REMOVED_BACKENDS: &str = "LEAVE_GONE";

@@ -11,7 +11,7 @@ use lb_common::{
 
 use crate::{
     conntrack::entry::{self, EvictPolicy},
-    maps::{ADDRESSES, ADOPTIONS, FRONTENDS, HOST_FLOWS, HOST_PORTS, is_dry_run},
+    maps::{ADDRESSES, ADOPTIONS, FRONTENDS, HOST_FLOWS, HOST_PORTS, SERVES_API_SERVER, is_dry_run},
     packet::{
         frame::{Context, TcIndexFlag},
         headers::Headers,
@@ -144,6 +144,10 @@ pub fn track_outbound_host_packet(
 /// translated.
 #[inline(always)]
 fn track_connection_served_by_host(headers: &Headers, now: u32, scratch: &mut Scratch) {
+    // The only SYN-ACKs from the API server's address are those with which the agent provokes resets.
+    if SERVES_API_SERVER.load() != 0 {
+        return;
+    }
     scratch.reply_tuple = headers.tuple.reversed();
     if let Some((found, _)) = entry::find_flow_entry(&scratch.reply_tuple) {
         let flow = Flow::from_entry(found.entry);

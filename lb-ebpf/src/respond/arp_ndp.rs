@@ -1,12 +1,11 @@
 //! The ARP and NDP responder. Answers ARP requests (RFC 826) and neighbour solicitations (RFC 4861)
-//! at XDP for the VIPs that this node announces. It stops answering if the agent fails to renew a
-//! deadline.
+//! for the VIPs that this node announces. It stops answering if the agent fails to renew a deadline.
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_boot_ns;
 use lb_common::{Addr, ArpNdpResponderKey, Family, Hook, Verdict, checksum};
 
 use crate::{
-    maps::{ARP_DEADLINE, CLAIMS, DEVICES},
+    maps::{ARP_DEADLINE, CLAIMS, DEVICES, SERVES_API_SERVER},
     packet::{
         frame::{Context, Frame},
         headers::Headers,
@@ -66,6 +65,13 @@ const FLAG_OVERRIDE: u8 = 0x20;
 const ALL_NODES: [u32; 4] = [0xff02_0000_u32.to_be(), 0, 0, 1_u32.to_be()];
 /// The multicast MAC address that corresponds to `ff02::1`.
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
+
+/// Returns whether requests are answered at `hook`: at XDP, or at TC ingress if XDP is left to another
+/// agent.
+#[inline(always)]
+pub fn answers_at_hook(hook: Hook) -> bool {
+    hook == Hook::Xdp || hook == Hook::TcIngress && SERVES_API_SERVER.load() != 0
+}
 
 /// Turns a non-IP frame into an ARP reply if it is an ARP request for a VIP that this node
 /// announces. `Err` holds the verdict for a frame that is not answered.
@@ -155,7 +161,7 @@ pub fn plan_ndp_response(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
-    if ctx.hook != Hook::Xdp || !parse_solicitation(ctx.view, headers, scratch) {
+    if !answers_at_hook(ctx.hook) || !parse_solicitation(ctx.view, headers, scratch) {
         return Err(Verdict::NotOurs);
     }
     let [_, a, b, c] = scratch.arp_ndp_target.addr.words()[3].to_ne_bytes();
@@ -282,7 +288,7 @@ pub fn write_neighbour_advertisement<F: Frame>(
     frame: &mut F,
     scratch: &Scratch,
 ) -> Result<(), Verdict> {
-    if F::HOOK != Hook::Xdp {
+    if !answers_at_hook(F::HOOK) {
         return Err(Verdict::EmitFailed);
     }
     const LEN: usize = NDP_MESSAGE_LEN + OPTION_UNIT;

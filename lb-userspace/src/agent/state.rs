@@ -22,7 +22,10 @@ use super::{
     address::{assign::AddressAssigner, dhcp::DhcpLeases},
     apply::AppliedState,
     health::BackendHealth,
-    host::{links::HostInterfaces, netlink_cache::NetlinkCache, pods::PodVeths},
+    host::{
+        links::HostInterfaces, netlink_cache::NetlinkCache, pods::PodVeths,
+        resets::ConnectionResetter,
+    },
     monitor::{
         flow_table::FlowTableMonitor, health_node_port::HealthCheckNodePorts,
         health_ports::HealthPortBinder, healthz::HealthzServer, notify::NotifyHook,
@@ -57,6 +60,8 @@ pub(super) struct AgentState {
     pub(super) local_ipv6_prefixes: InterfacePrefixes,
     /// The backend health checks and their results.
     pub(super) backend_health: BackendHealth,
+    /// Resets the connections to unhealthy API servers.
+    pub(super) connection_resetter: ConnectionResetter,
     /// The other Naru nodes, as known by gossip.
     pub(super) gossip: GossipState,
     /// The IP addresses of the nodes' hosts.
@@ -161,6 +166,7 @@ impl AgentState {
             dhcp_leases: DhcpLeases::new(persisted.dhcp_leases.clone()),
             local_ipv6_prefixes: InterfacePrefixes::new(),
             backend_health: BackendHealth::new(checker),
+            connection_resetter: ConnectionResetter::default(),
             gossip: GossipState::new(&options, &persisted),
             node_addresses: NodeAddresses::default(),
             excluded_nodes: ExcludedNodes::default(),

@@ -28,4 +28,18 @@ pub(crate) fn register_tests() {
             loaded.expect(name);
         }
     });
+    case("the verifier accepts the TC programs for the address of an API server").register(|| {
+        let mut ebpf = EbpfLoader::new()
+            .override_global(config::FAST_PATH, &1_u8, true)
+            .override_global(config::SERVES_API_SERVER, &1_u8, true)
+            .override_global("AYA_LOG_LEVEL", &0_u8, true)
+            .load(&adapt_object_to_kernel(lb_object::OBJECT).unwrap())
+            .unwrap();
+        for name in ["naru_tc_ingress", "naru_tc_egress"] {
+            let Some(Program::SchedClassifier(program)) = ebpf.program_mut(name) else {
+                panic!("{name} is not a TC program");
+            };
+            program.load().expect(name);
+        }
+    });
 }

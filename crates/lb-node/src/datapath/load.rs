@@ -250,6 +250,7 @@ pub(super) fn load_objects(
     let forward_to_removed =
         u8::from(options.removed_backend_policy == RemovedBackendPolicy::Leave);
     let internal_clients = u8::from(options.serves_internal_clients);
+    let api_server = u8::from(options.serves_api_server);
     let log_level = if options.log_packets { u8::MAX } else { 0 };
     let buckets = capacities.flow_buckets();
     let node_netns = netns_cookie();
@@ -266,6 +267,7 @@ pub(super) fn load_objects(
             true,
         )
         .override_global(config::SERVES_INTERNAL_CLIENTS, &internal_clients, true)
+        .override_global(config::SERVES_API_SERVER, &api_server, true)
         .override_global(config::BUCKETS, &buckets, true)
         .override_global(config::SLOT_COUNT, &slot_count, true)
         .override_global(config::HALF_OPEN_LIMIT, &options.half_open_limit, true)

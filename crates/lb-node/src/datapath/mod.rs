@@ -24,6 +24,7 @@ mod ethtool;
 mod explain;
 mod features;
 mod flow_maps;
+mod flow_removal;
 mod flow_usage;
 pub mod heap;
 mod host_flows;
@@ -68,7 +69,7 @@ use nix::fcntl::{Flock, FlockArg};
 pub use self::{
     attach::{AttachMode, InterfaceAttachment},
     capacity::MapGroup,
-    cgroup::{find_cgroup2, has_third_party_connect_programs},
+    cgroup::{API_SERVER_PIN_DIR_SUFFIX, find_cgroup2, has_third_party_connect_programs},
     claims::ArpResponderDeadline,
     diff::MapWriteCounts,
     drain_window::DrainedSlots,
@@ -127,6 +128,9 @@ pub struct Options {
     pub stack_bypass_mode: StackBypassMode,
     /// Whether the packets of pods and of the node's own processes are translated.
     pub serves_internal_clients: bool,
+    /// Whether the datapath serves the address of a Kubernetes API server. It then leaves XDP to
+    /// another agent, runs behind that agent's TC programs, and never holds back resets.
+    pub serves_api_server: bool,
     /// Whether to log every packet that belongs to a service, for debugging.
     pub log_packets: bool,
 }
@@ -165,6 +169,7 @@ impl Default for Options {
             tc_attach_mode: RequestedTcMechanism::Auto,
             stack_bypass_mode: StackBypassMode::Auto,
             serves_internal_clients: false,
+            serves_api_server: false,
             log_packets: false,
         }
     }

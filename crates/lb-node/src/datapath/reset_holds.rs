@@ -17,6 +17,9 @@ use super::{
 pub struct ResetHolds {
     pin_dir: PathBuf,
     map_generation: MapGeneration,
+    /// False for the address of an API server, whose clients reconnect at once but wait long for a
+    /// silent connection.
+    is_enabled: bool,
 }
 
 impl Datapath {
@@ -25,6 +28,7 @@ impl Datapath {
         ResetHolds {
             pin_dir: self.options.pin_dir.clone(),
             map_generation: self.map_generation.clone(),
+            is_enabled: !self.options.serves_api_server,
         }
     }
 }
@@ -37,6 +41,9 @@ impl ResetHolds {
     ///
     /// Fails if the map is full or the clock cannot be read.
     pub fn hold(&mut self, vips: impl IntoIterator<Item = Addr>, duration: Duration) -> Result<()> {
+        if !self.is_enabled {
+            return Ok(());
+        }
         let last_tick = current_tick()?.wrapping_add(duration_to_ticks(duration));
         let _generation = self.map_generation.prevent_replacement();
         let mut last_tick_by_vip = self.open_map()?;

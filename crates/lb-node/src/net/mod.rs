@@ -5,6 +5,7 @@
 //! [`is_local_endpoint`]). The namespace is that of the thread that calls [`NetlinkClient::open`]
 //! or [`NetlinkClient::subscribe`].
 
+mod abort;
 mod blocking_request;
 mod connections;
 mod conntrack;
@@ -40,6 +41,7 @@ use rtnetlink::{
 };
 
 pub use self::{
+    abort::{abort_sockets_to, provoke_challenge_acks},
     connections::{Connection, visit_conntrack, visit_sockets},
     conntrack::set_conntrack_liberal,
     error::NetError,

@@ -149,6 +149,8 @@ impl AgentState {
         }
         self.keep_connections_of_moving_vips(&claims, &gained, previous_owners);
         self.set_vips_answered_by_arp_and_ndp(claims, &reannounce);
+        self.connection_resetter
+            .reset_connections(&self.backend_health.tracker, &self.datapath);
         self.advertise_bgp_routes(&bgp_vips);
         self.publish_gossip_state();
         self.renew_arp_responder_deadline();

@@ -338,6 +338,8 @@ impl AgentState {
         // An error triggers a reconcile, which repeats the request and reports the error.
         let has_neighbour_sync_failed = self.sync_peer_neighbours().await.is_err();
         self.maintain_connections_of_moving_vips().await;
+        self.connection_resetter
+            .reset_connections(&self.backend_health.tracker, &self.datapath);
         self.start_path_probes_if_due().await;
         let has_veth_scan_failed =
             self.pod_veths.is_scan_due() && self.sync_pod_veths().await.is_err();
