@@ -49,11 +49,27 @@ pub(super) async fn run_preflight_checks(
             link.name
         );
     }
+    if options.datapath.has_links_of_other_kind_of_agent()? {
+        anyhow::bail!(
+            "{} holds the programs of an agent {} --api-server; give this agent its own --pin-dir, \
+             or remove them with `naru detach`",
+            options.datapath.pin_dir.display(),
+            if options.datapath.serves_api_server {
+                "without"
+            } else {
+                "with"
+            },
+        );
+    }
     if !datapath::has_pinned_links(&options.datapath.pin_dir) {
         if let Err(rejected) = first_outcome {
             return Err(invalid_configuration_error(rejected));
         }
-        if let Some(link) = uplinks.iter().find(|link| link.has_xdp_program) {
+        let needs_xdp = !options.datapath.serves_api_server;
+        if let Some(link) = uplinks
+            .iter()
+            .find(|link| needs_xdp && link.has_xdp_program)
+        {
             let interface = link.name.clone();
             return Err(DatapathError::XdpAlreadyAttached { interface }.into());
         }

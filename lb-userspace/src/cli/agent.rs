@@ -26,7 +26,7 @@ use lb_source::{
     flags::{Backend, ServiceFlags, Vip},
 };
 
-use super::{dirs::AgentDirs, in_cluster};
+use super::{api_server, dirs::AgentDirs, in_cluster};
 use crate::{
     agent::{GossipOptions, InterfaceSelector, Options, StaggerAttach},
     membership,
@@ -59,6 +59,12 @@ pub(super) struct Args {
     /// Serve the services in this configuration file
     #[arg(long, value_name = "FILE", group = "source")]
     config: Option<PathBuf>,
+    /// The --config has the address of a Kubernetes API server: run beside this node's other agent,
+    /// without XDP, and reset the connections to unhealthy servers. `naru api-server-manifest` prints
+    /// a pod with this option
+    #[arg(long, requires = "config",
+          conflicts_with_all = ["manifests", "kubernetes", "vip", "attach", "tc", "local_path"])]
+    api_server: bool,
     /// Serve the Services of a Kubernetes cluster, read from its API server
     #[arg(long, group = "source")]
     kubernetes: bool,
@@ -120,7 +126,8 @@ pub(super) struct Args {
     /// Every host that can route packets to the node then reaches all Services
     #[arg(long, requires = "cgroup")]
     routed_cluster_ips: bool,
-    /// This node's name in Kubernetes [default: the host's name]
+    /// This node's name in Kubernetes [default: the host's name; with --api-server, the entry of
+    /// `nodes` that has an address of this host]
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
     /// Serve node ports only on the host's addresses within this CIDR; repeatable [default: all
@@ -306,16 +313,22 @@ impl Args {
         };
         let node = match self.node_name {
             Some(name) => name,
+            None if self.api_server => api_server::find_own_node_name(&source)?,
             None => nix::unistd::gethostname()
                 .context("the host's name cannot be read; give --node-name")?
                 .to_string_lossy()
                 // kubelet also lower-cases the host name to get the node name.
                 .to_lowercase(),
         };
+        let (attach_mode, tc_attach_mode) = match self.api_server {
+            // With `Generic`, the agent never waits for its turn to attach.
+            true => (AttachMode::Generic, RequestedTcMechanism::Clsact),
+            false => (self.attach, self.tc),
+        };
         Ok(Options {
             config_source: source,
             interfaces: self.interface,
-            attach_mode: self.attach,
+            attach_mode,
             stagger_attach: self.stagger_attach,
             socket_lb_cgroup: self.cgroup.as_deref().map(datapath::find_cgroup2),
             kube_proxy_detector: None,
@@ -364,9 +377,12 @@ impl Args {
                 flow_hash_seed: self.seed,
                 removed_backend_policy: self.gone_flows,
                 connection_drain_period: Duration::from_secs(self.drain_window),
-                tc_attach_mode: self.tc,
+                tc_attach_mode,
                 stack_bypass_mode: self.local_path,
-                serves_internal_clients: self.cgroup.is_some(),
+                // The node veth and the pods' veths belong to the other agent. TCP needs neither,
+                // because the socket programs connect it straight to a backend.
+                serves_internal_clients: self.cgroup.is_some() && !self.api_server,
+                serves_api_server: self.api_server,
                 log_packets: self.log_packets,
             },
         })

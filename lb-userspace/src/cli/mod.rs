@@ -1,6 +1,7 @@
 //! The `naru` command line: argument parsing, dispatch to the subcommands, and output.
 
 mod agent;
+mod api_server;
 mod check;
 mod complete;
 mod controller;
@@ -223,6 +224,8 @@ Examples:
     /// MetalLB
     #[command(after_help = "Example:\n  naru crds | kubectl apply -f -")]
     Crds,
+    /// Print a static pod for kubeadm, or a manifest for k3s, that serves the API server's address
+    ApiServerManifest(api_server::Args),
     /// Remove Naru's programs and maps from the kernel; stop the agent first
     Detach,
     /// Print completions for a shell
@@ -271,6 +274,7 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
         Command::Owner(args) => owner::run(args, run_dir),
         Command::Convert { file } => pools::convert_configmap(&file),
         Command::Crds => print_crds(),
+        Command::ApiServerManifest(args) => api_server::print_manifest(args),
         Command::Detach => run_detach_command(run_dir, &cli.dirs.pin_dir),
         Command::Completions { shell } => complete::print_completion_setup_script(shell),
         Command::Man { dir } => man::write_man_pages(&dir),

@@ -1,5 +1,6 @@
-//! The steps of installation and removal that manifests cannot express.
+//! The steps of installation and removal that fixed manifests cannot express.
 
+pub(crate) mod api_server;
 pub(crate) mod crds;
 pub(crate) mod gossip_key;
 pub(crate) mod removal;

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    fmt::Display,
     fs,
     path::{Path, PathBuf},
 };
@@ -12,11 +13,14 @@ use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Datapath, DatapathError, Result,
+    Datapath, DatapathError, Options, Result,
     dispatcher::DispatcherPins,
     drivers::ResettingDriver,
     load::{LINKS_DIR, TC_EGRESS, TC_INGRESS, XDP, load_error, load_xdp_program},
-    pins::{device_is_gone, find_errno, open_pinned_link, parse_interface_pin},
+    map_dirs::list_pins,
+    pins::{
+        device_is_gone, find_errno, is_api_server_filter_pin, open_pinned_link, parse_interface_pin,
+    },
     pod_veths::is_pod_veth_link_kind,
     tc::TcMechanism,
     unpin,
@@ -61,12 +65,16 @@ pub struct InterfaceAttachment {
     #[serde(default)]
     #[serde(rename = "ip")]
     pub is_l3: bool,
+    /// Whether XDP is left to another agent, because this one serves the address of an API server.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "tc_only")]
+    pub is_tc_only: bool,
 }
 
 impl InterfaceAttachment {
     /// Returns the XDP mode for display: `native`, `generic` or `no`.
     pub fn xdp_mode_name(&self) -> &'static str {
-        match (self.is_l3, self.is_native_xdp) {
+        match (self.is_l3 || self.is_tc_only, self.is_native_xdp) {
             (true, _) => "no",
             (false, true) => "native",
             (false, false) => "generic",
@@ -74,7 +82,24 @@ impl InterfaceAttachment {
     }
 }
 
+impl Options {
+    /// Returns whether the pin directory has links of an agent that differs from this one in
+    /// [`Self::serves_api_server`]. Taking them over would remove that agent's services.
+    pub fn has_links_of_other_kind_of_agent(&self) -> Result<bool> {
+        let names = list_pins(&self.pin_dir.join(LINKS_DIR))?;
+        let pins = names.iter().map(Path::new);
+        Ok(pins
+            .filter(|pin| parse_interface_pin(pin).is_some())
+            .any(|pin| is_api_server_filter_pin(pin) != self.serves_api_server))
+    }
+}
+
 impl Datapath {
+    /// Returns [`Options::serves_api_server`].
+    pub fn serves_api_server(&self) -> bool {
+        self.options.serves_api_server
+    }
+
     /// Attaches the programs to an interface, or replaces those of a previous agent without losing
     /// a packet. The program for replies is attached first. `mode` is `None` for a layer 3
     /// interface, which gets no XDP program.
@@ -84,12 +109,13 @@ impl Datapath {
         ifindex: u32,
         mode: Option<AttachMode>,
     ) -> Result<InterfaceAttachment> {
+        let (is_l3, is_tc_only) = (mode.is_none(), self.options.serves_api_server);
+        let mode = mode.filter(|_| !is_tc_only);
         if let Some(mode) = mode {
             // Load the XDP program before replacing anything, so that old and new programs run side
             // by side as briefly as possible.
             load_xdp_program(&mut self.ebpf, mode != AttachMode::Generic)?;
         }
-        let is_l3 = mode.is_none();
         let tc = self.attach_classifiers(interface, ifindex, is_l3)?;
         // From now on TC egress tracks the host's new connections; adopt the existing ones.
         self.import_existing_host_connections(&self.map_contents_for_diff());
@@ -103,6 +129,7 @@ impl Datapath {
             is_native_xdp: native,
             tc_mechanism: tc,
             is_l3,
+            is_tc_only,
         })
     }
 
@@ -113,8 +140,11 @@ impl Datapath {
             self.tc_pin_path(name, index, attachment.tc_mechanism)
                 .exists()
         };
-        let xdp =
-            || attachment.is_l3 || self.xdp_pin_path(index, attachment.is_native_xdp).exists();
+        let xdp = || {
+            attachment.is_l3
+                || attachment.is_tc_only
+                || self.xdp_pin_path(index, attachment.is_native_xdp).exists()
+        };
         let dispatcher = || !attachment.is_native_xdp || self.dispatcher_pins(index).are_complete();
         tc(TC_EGRESS) && tc(TC_INGRESS) && xdp() && dispatcher()
     }
@@ -182,7 +212,7 @@ impl Datapath {
 
     /// Returns the pin path of an interface's link. The path contains the ifindex, because an
     /// interface name can be reassigned to another device.
-    pub(super) fn link_pin_path(&self, kind: &str, ifindex: u32) -> PathBuf {
+    pub(super) fn link_pin_path(&self, kind: &str, ifindex: impl Display) -> PathBuf {
         self.options
             .pin_dir
             .join(LINKS_DIR)

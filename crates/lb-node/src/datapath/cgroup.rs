@@ -16,6 +16,9 @@ use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
 use super::{load::LINKS_DIR, pins::read_pinned_program_id, unpin};
 
+/// Turns the pin directory of a node's agent into that of the agent for the API server's address.
+pub const API_SERVER_PIN_DIR_SUFFIX: &str = "-api-server";
+
 /// Resolves `path` to a cgroup2 directory. On a hybrid host `/sys/fs/cgroup` is a tmpfs with
 /// cgroup2 mounted directly below it, usually at `unified`. Any other path is returned unchanged.
 pub fn find_cgroup2(path: &Path) -> PathBuf {
@@ -31,12 +34,14 @@ pub fn find_cgroup2(path: &Path) -> PathBuf {
 }
 
 /// Returns whether a process in `cgroup` runs a BPF program in `connect` on an IPv4 socket, other than
-/// those of the agent that uses `pin_dir`.
+/// those of the agent that uses `pin_dir`, and of the agent for the API server beside it.
 pub fn has_third_party_connect_programs(cgroup: &Path, pin_dir: &Path) -> io::Result<bool> {
     let mut ids = unpin::query_connect4_program_ids(&File::open(cgroup)?, true)?;
-    // The directory is missing before the first start. The names of links on interfaces contain `@`.
-    let pins = fs::read_dir(pin_dir.join(LINKS_DIR)).into_iter().flatten();
-    for pin in pins.flatten() {
+    let mut api_server_pin_dir = pin_dir.components().as_path().as_os_str().to_owned();
+    api_server_pin_dir.push(API_SERVER_PIN_DIR_SUFFIX);
+    let dirs = [pin_dir, Path::new(&api_server_pin_dir)].map(|dir| dir.join(LINKS_DIR));
+    // A directory is missing before the first start. The names of links on interfaces contain `@`.
+    for pin in dirs.iter().flat_map(fs::read_dir).flatten().flatten() {
         if !pin.file_name().to_string_lossy().contains('@') {
             let own_id = read_pinned_program_id(&pin.path());
             ids.retain(|&id| Some(id) != own_id);

@@ -1,4 +1,5 @@
-//! Attaches the TC programs as filters of the `clsact` qdisc, for kernels without TCX.
+//! Attaches the TC programs as filters of the `clsact` qdisc, for kernels without TCX, and for the
+//! address of an API server.
 //!
 //! A filter persists on its own and cannot be pinned. Its program is pinned instead, under a name
 //! with a special suffix, so that the next agent and `naru detach` can find the filter.
@@ -15,12 +16,16 @@ use nix::{errno::Errno, net::if_::if_indextoname};
 
 use super::{
     load::{TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD},
-    pins::{find_errno, parse_interface_pin, remove_pin},
+    pins::{find_errno, is_api_server_filter_pin, parse_interface_pin, remove_pin},
 };
 
 /// Priority of Naru's filters. They run before filters with a default priority (tc counts down from
 /// 49152) and after filters that explicitly ask to be first.
 const PRIORITY: u16 = 10;
+/// Priority of the filters for the address of an API server. The kernel runs all TCX programs before
+/// any filter, so these follow the other agent's programs, whichever agent has started first. That
+/// order matters at egress, where only the first program tracks the host's connections.
+const API_SERVER_PRIORITY: u16 = PRIORITY + 1;
 /// The handle of Naru's filters: `naru` in ASCII.
 const HANDLE: TcHandle = TcHandle::new(0x6e61, 0x7275);
 /// Suffix that marks a pin as representing a clsact filter instead of a link.
@@ -40,12 +45,13 @@ pub(super) fn attach_filter(
         }
         _ => {}
     }
-    let existing = SchedClassifierLink::attached(interface, direction, PRIORITY, HANDLE, None)
+    let priority = select_priority(pin);
+    let existing = SchedClassifierLink::attached(interface, direction, priority, HANDLE, None)
         .map_err(format_error_chain)?;
     let id = match classifier.attach_to_link(existing) {
         Err(error) if find_errno(&error) == Some(Errno::ENOENT) => {
             let options = TcAttachOptions::Netlink(NlOptions {
-                priority: PRIORITY,
+                priority,
                 handle: HANDLE,
                 classid: None,
             });
@@ -62,6 +68,13 @@ pub(super) fn attach_filter(
     classifier.pin(pin).map_err(format_error_chain)
 }
 
+fn select_priority(pin: &Path) -> u16 {
+    match is_api_server_filter_pin(pin) {
+        true => API_SERVER_PRIORITY,
+        false => PRIORITY,
+    }
+}
+
 /// Returns the ifindex and direction of the clsact filter that `pin` represents, or `None` for any
 /// other pin.
 pub(super) fn parse_filter_pin(pin: &Path) -> Option<(u32, TcAttachType)> {
@@ -74,16 +87,20 @@ pub(super) fn parse_filter_pin(pin: &Path) -> Option<(u32, TcAttachType)> {
     Some((index, direction))
 }
 
-/// Deletes Naru's clsact filter from an interface. It is not an error if the filter or the
+/// Deletes the clsact filter that `pin` represents. It is not an error if the filter or the
 /// interface is already gone. The qdisc is kept, because other software may have filters on it.
-pub(super) fn delete_filter(ifindex: u32, direction: TcAttachType) -> Result<(), String> {
+pub(super) fn delete_filter(
+    pin: &Path,
+    ifindex: u32,
+    direction: TcAttachType,
+) -> Result<(), String> {
     // nix returns an empty name instead of an error for an index that does not exist.
     let name = if_indextoname(ifindex).unwrap_or_default();
     if name.is_empty() {
         return Ok(());
     }
     let name = name.to_string_lossy();
-    let link = SchedClassifierLink::attached(&name, direction, PRIORITY, HANDLE, None)
+    let link = SchedClassifierLink::attached(&name, direction, select_priority(pin), HANDLE, None)
         .map_err(format_error_chain)?;
     match link.detach() {
         // The filter, or the whole qdisc, is already gone.

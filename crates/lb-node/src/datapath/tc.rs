@@ -16,7 +16,10 @@ use super::{
     clsact::{self, FILTER_PIN_SUFFIX},
     features,
     load::{TC_EGRESS, TC_EGRESS_L3, TC_INGRESS, TC_INGRESS_L3, find_program, load_error},
-    pins::{device_is_gone, open_pinned_link, read_pinned_program_id, remove_pin},
+    pins::{
+        API_SERVER_FILTER_INDEX_PREFIX, device_is_gone, open_pinned_link, read_pinned_program_id,
+        remove_pin,
+    },
     unpin,
 };
 
@@ -124,6 +127,10 @@ impl Datapath {
     pub(super) fn tc_pin_path(&self, name: &str, ifindex: u32, kind: TcMechanism) -> PathBuf {
         match kind {
             TcMechanism::Tcx => self.link_pin_path(name, ifindex),
+            TcMechanism::Clsact if self.options.serves_api_server => {
+                let index = format!("{API_SERVER_FILTER_INDEX_PREFIX}{ifindex}");
+                self.link_pin_path(&format!("{name}{FILTER_PIN_SUFFIX}"), index)
+            }
             TcMechanism::Clsact => {
                 self.link_pin_path(&format!("{name}{FILTER_PIN_SUFFIX}"), ifindex)
             }

@@ -69,7 +69,7 @@ pub(super) fn detach_and_remove(pin: &Path) -> Result<()> {
 /// not an error if the interface no longer exists.
 pub(super) fn detach_pinned(pin: &Path) -> Result<()> {
     if let Some((ifindex, direction)) = clsact::parse_filter_pin(pin) {
-        return clsact::delete_filter(ifindex, direction)
+        return clsact::delete_filter(pin, ifindex, direction)
             .map_err(|reason| DatapathError::from_io_error(pin)(io::Error::other(reason)));
     }
     let link = open_pinned_object(pin).map_err(DatapathError::from_io_error(pin))?;

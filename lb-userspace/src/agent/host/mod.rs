@@ -8,3 +8,4 @@ pub(super) mod interfaces;
 pub(super) mod links;
 pub(super) mod netlink_cache;
 pub(super) mod pods;
+pub(super) mod resets;
