@@ -204,7 +204,7 @@ impl Agent {
         let mut command = self
             .cli
             .build_command_with_launcher(&self.options.launcher, &["agent"]);
-        if !has_option("--node-name") {
+        if !has_option("--node-name") && !has_option("--api-server") {
             command.args(["--node-name", &self.node_name]);
         }
         if !self.options.discover_interfaces && !has_option("--interface") {

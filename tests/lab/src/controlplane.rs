@@ -45,6 +45,7 @@ pub struct ControlPlane {
     address: IpAddr,
     families: IpFamilies,
     data_dir: PathBuf,
+    etcd_url: String,
     /// The kube-controller-manager, kube-scheduler and kube-apiserver processes, in the order in
     /// which they are killed.
     processes: Mutex<Vec<Process>>,
@@ -68,6 +69,22 @@ impl ControlPlane {
         dir: &Path,
     ) -> Result<Self> {
         let address = families.primary_address(address);
+        let etcd = Ipv4Addr::LOCALHOST;
+        let control_plane =
+            Self::start_etcd(binary_dir, namespace, (address, etcd), families, dir)?;
+        control_plane.start_api_server()?;
+        Ok(control_plane)
+    }
+
+    /// Writes the credentials for the API server at `address`, and starts only etcd, at
+    /// `etcd_address`.
+    pub(crate) fn start_etcd(
+        binary_dir: &Path,
+        namespace: NetNs,
+        (address, etcd_address): (IpAddr, Ipv4Addr),
+        families: IpFamilies,
+        dir: &Path,
+    ) -> Result<Self> {
         fs::create_dir_all(dir).map_err(Error::io(dir.display()))?;
         write_admin_credentials(dir, address)?;
         let files = dir.display();
@@ -76,18 +93,40 @@ impl ControlPlane {
              openssl req -x509 -newkey rsa:2048 -nodes -days 30 -subj /CN=front-proxy \
                  -keyout {files}/{FRONT_PROXY}.key -out {files}/{FRONT_PROXY}.crt 2>&1"
         ))?;
-        let args = format!("--data-dir {files}/etcd --log-level=warn");
-        let control_plane = Self {
+        let etcd_url = format!("http://{etcd_address}:2379");
+        let args = format!(
+            "--data-dir {files}/etcd --log-level=warn --listen-client-urls {etcd_url} \
+             --advertise-client-urls {etcd_url}"
+        );
+        Ok(Self {
             _etcd: spawn_component(binary_dir, &namespace, dir, "etcd", &args)?,
             binary_dir: binary_dir.to_owned(),
             namespace,
             address,
             families,
             data_dir: dir.to_owned(),
+            etcd_url,
             processes: Mutex::default(),
-        };
-        control_plane.start_api_server()?;
-        Ok(control_plane)
+        })
+    }
+
+    /// Writes `ca.crt` and `sa.key` as kubeadm names them, and one certificate for API servers at
+    /// all of `addresses`. Returns their directory.
+    pub(crate) fn write_shared_certificates(&self, addresses: &[IpAddr]) -> Result<&Path> {
+        let names: String = addresses.iter().map(|ip| format!("IP:{ip},")).collect();
+        let new_certificate =
+            "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30";
+        self.namespace.run_shell(&format!(
+            "cd {}
+             cp -p {SIGNING_KEY} sa.key
+             {new_certificate} -subj /CN=ca -keyout ca.key -out ca.crt
+             {new_certificate} -subj /CN=kube-apiserver -keyout apiserver.key -out apiserver.crt \
+                 -CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE \
+                 -addext subjectAltName={names}IP:10.96.0.1,DNS:kubernetes.default.svc
+             cat ca.crt >> apiserver.crt",
+            self.data_dir.display()
+        ))?;
+        Ok(&self.data_dir)
     }
 
     /// Returns the path of the cluster administrator's kubeconfig.
@@ -125,19 +164,33 @@ impl ControlPlane {
     /// Starts the API server, waits until it is ready, then starts the controller manager and the
     /// scheduler.
     pub fn start_api_server(&self) -> Result<()> {
-        let (address, dir) = (self.address, self.data_dir.display());
+        let server = self.spawn_api_server(&self.namespace, self.address, "kube-apiserver.log")?;
+        self.wait_for_api_server(&server, self.address)?;
+        self.start_controllers(Some(server))
+    }
+
+    /// Waits until the API server at `address` is ready.
+    pub(crate) fn wait_for_api_server(&self, server: &Process, address: IpAddr) -> Result<()> {
+        let url = format!(
+            "--server=https://{}",
+            SocketAddr::from((address, API_SERVER_PORT))
+        );
+        server.wait_ready(START_TIMEOUT, || {
+            self.kubectl(&[&url, "get", "--raw=/readyz"]).map(drop)
+        })
+    }
+
+    /// Spawns an API server at `address` of `namespace`. `log` is the name of its log file.
+    pub(crate) fn spawn_api_server(
+        &self,
+        namespace: &NetNs,
+        address: IpAddr,
+        log: &str,
+    ) -> Result<Process> {
+        let (etcd_url, dir) = (&self.etcd_url, self.data_dir.display());
         let services = join_with_commas(&self.families.map_subnet(SERVICE_CIDR));
-        let spawn = |name, args: &str| {
-            spawn_component(
-                &self.binary_dir,
-                &self.namespace,
-                &self.data_dir,
-                name,
-                args,
-            )
-        };
         let server = format!(
-            "--etcd-servers=http://127.0.0.1:2379 --bind-address {address} \
+            "--etcd-servers={etcd_url} --bind-address {address} \
              --advertise-address {address} --secure-port {API_SERVER_PORT} --cert-dir {dir} \
              --token-auth-file {dir}/tokens.csv --authorization-mode=RBAC --allow-privileged \
              --service-cluster-ip-range {services} \
@@ -157,11 +210,23 @@ impl ControlPlane {
         // The API server cannot reach cluster IPs, so it connects directly to the endpoints of
         // aggregated APIs. On shutdown it does not wait for requests in flight.
         let server = server + " --enable-aggregator-routing=true --shutdown-delay-duration=0s";
-        let server = spawn("kube-apiserver", &server)?;
-        server.wait_ready(START_TIMEOUT, || {
-            self.kubectl(&["get", "--raw=/readyz"]).map(drop)
-        })?;
+        let program = self.binary_dir.join("kube-apiserver").display().to_string();
+        let args: Vec<&str> = server.split(' ').collect();
+        namespace.spawn_process(&program, &args, &self.data_dir.join(log))
+    }
 
+    /// Starts the controller manager and the scheduler, which are killed together with `server`.
+    pub(crate) fn start_controllers(&self, server: Option<Process>) -> Result<()> {
+        let dir = self.data_dir.display();
+        let spawn = |name, args: &str| {
+            spawn_component(
+                &self.binary_dir,
+                &self.namespace,
+                &self.data_dir,
+                name,
+                args,
+            )
+        };
         let scheduler = format!("--kubeconfig {dir}/admin.kubeconfig --leader-elect=false");
         // Short periods make the HorizontalPodAutoscaler react within seconds.
         let controllers = format!(
@@ -173,11 +238,8 @@ impl ControlPlane {
              --horizontal-pod-autoscaler-initial-readiness-delay=1s"
         );
         let controllers = spawn("kube-controller-manager", &controllers)?;
-        self.replace_processes(vec![
-            controllers,
-            spawn("kube-scheduler", &scheduler)?,
-            server,
-        ]);
+        let processes = [controllers, spawn("kube-scheduler", &scheduler)?];
+        self.replace_processes(processes.into_iter().chain(server).collect());
         Ok(())
     }
 

@@ -130,6 +130,14 @@ impl Lab {
         Agent::start(node, self.netns(node).clone(), pin_dir, state_dir, options)
     }
 
+    /// Starts an agent with `--api-server` beside the node's other agent, and waits until it is ready.
+    pub fn start_api_server_agent(&self, node: &str, options: AgentOptions) -> Result<Agent> {
+        let name = format!("{node}-api-server");
+        let (pin_dir, state_dir) = (self.id.pin_dir(&name), self.dir().join(&name));
+        let options = options.with_interface_discovery().arg("--api-server");
+        Agent::start(node, self.netns(node).clone(), pin_dir, state_dir, options)
+    }
+
     /// Creates a cgroup v2 for the processes of a node.
     pub fn create_cgroup(&self, node: &str) -> Result<Cgroup> {
         Cgroup::create(&self.id.cgroup_name(node))

@@ -15,6 +15,7 @@
 mod harness;
 
 mod addresses;
+mod api_server_address;
 mod api_watch;
 mod bgp;
 mod deploy;

@@ -4,6 +4,7 @@
 use std::{
     fs::{self, File},
     io,
+    net::SocketAddr,
     path::{Path, PathBuf},
 };
 
@@ -14,10 +15,18 @@ use aya::{
 use lb_common::Frontend;
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
-use super::{load::LINKS_DIR, pins::read_pinned_program_id, unpin};
+use super::{Datapath, load::LINKS_DIR, pins::read_pinned_program_id, unpin};
 
 /// Turns the pin directory of a node's agent into that of the agent for the API server's address.
 pub const API_SERVER_PIN_DIR_SUFFIX: &str = "-api-server";
+
+impl Datapath {
+    /// Returns the frontends that the socket programs translate.
+    pub fn socket_frontends(&self) -> impl Iterator<Item = SocketAddr> {
+        let frontends = self.maps.socket_lb_frontends.entries.keys();
+        frontends.map(|frontend| SocketAddr::new(frontend.addr.to_ip(), frontend.port.get()))
+    }
+}
 
 /// Resolves `path` to a cgroup2 directory. On a hybrid host `/sys/fs/cgroup` is a tmpfs with
 /// cgroup2 mounted directly below it, usually at `unified`. Any other path is returned unchanged.

@@ -22,29 +22,33 @@ const ATTEMPT_DELAYS: [Duration; 3] = [
 /// Resets the connections of clients on the LAN and of this node's processes.
 #[derive(Default)]
 pub(crate) struct ConnectionResetter {
-    /// The unhealthy backends at the last call. This node's sockets to a backend are aborted only
-    /// once, because later ones, such as those of the health checks, have chosen it on purpose.
-    known_unhealthy: BTreeSet<SocketAddr>,
+    /// The peers whose sockets on this node have been aborted. That happens only once, because later
+    /// sockets, such as those of the health checks, have chosen their peer on purpose.
+    aborted_peers: BTreeSet<SocketAddr>,
 }
 
 impl ConnectionResetter {
     /// Resets the connections to the unhealthy backends, unless no other backend is left. Call it
     /// after the maps have been updated, and again whenever replicas may have been imported.
     pub(crate) fn reset_connections(&mut self, tracker: &HealthTracker, datapath: &Datapath) {
-        if !datapath.serves_api_server() {
+        let mut checked = tracker.checked_endpoints();
+        if !datapath.serves_api_server() || !checked.any(|(_, healthy)| healthy) {
+            self.aborted_peers.clear();
             return;
         }
-        let has_healthy_backend = tracker.checked_endpoints().any(|(_, healthy)| healthy);
         let unhealthy = tracker.unhealthy_endpoints().map(|(_, address)| *address);
-        let unhealthy: BTreeSet<SocketAddr> = unhealthy.filter(|_| has_healthy_backend).collect();
-        let newly_unhealthy = &unhealthy - &self.known_unhealthy;
+        let unhealthy: BTreeSet<SocketAddr> = unhealthy.collect();
         if !unhealthy.is_empty() {
             reset_forwarded_connections(&unhealthy, datapath);
         }
-        if !newly_unhealthy.is_empty() {
-            abort_local_sockets(&newly_unhealthy);
+        // The kubelet starts before this agent, and connects to the VIP over the LAN. Such a socket
+        // would hang once this node owns the VIP, because a node does not answer its own ARP requests.
+        let peers: BTreeSet<SocketAddr> = datapath.socket_frontends().chain(unhealthy).collect();
+        let new_peers = &peers - &self.aborted_peers;
+        if !new_peers.is_empty() {
+            abort_local_sockets(&new_peers);
         }
-        self.known_unhealthy = unhealthy;
+        self.aborted_peers = peers;
     }
 }
 
@@ -73,14 +77,15 @@ async fn make_clients_send(flows: Vec<Tuple>) {
     }
 }
 
-/// Aborts the sockets that the cgroup programs have connected straight to `backends`.
-fn abort_local_sockets(backends: &BTreeSet<SocketAddr>) {
-    match net::abort_sockets_to(backends) {
+/// Aborts this node's sockets to `peers`. They have no flow entry, because the socket programs
+/// connect them straight to a backend.
+fn abort_local_sockets(peers: &BTreeSet<SocketAddr>) {
+    match net::abort_sockets_to(peers) {
         Ok(0) => {}
-        Ok(count) => tracing::info!("aborted {count} sockets of this node to unhealthy backends"),
+        Ok(count) => tracing::info!("aborted {count} sockets of this node to {peers:?}"),
         Err(error) => tracing::warn!(
-            "aborting this node's sockets to unhealthy backends failed: {error}; they stay open \
-             until they time out; use a kernel with CONFIG_INET_DIAG_DESTROY"
+            "aborting this node's sockets to {peers:?} failed: {error}; they stay open until they \
+             time out; use a kernel with CONFIG_INET_DIAG_DESTROY"
         ),
     }
 }

@@ -2,6 +2,7 @@
 //! installed from the manifests in `deploy/`.
 
 mod addons;
+mod api_servers;
 mod client;
 mod deployed;
 mod endpoints;
@@ -9,9 +10,9 @@ mod networking;
 mod node;
 mod objects;
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf, sync::Arc, time::Duration};
 
-use self::node::KubeNode;
+use self::{api_servers::ControlPlaneNode, node::KubeNode};
 pub use self::{
     deployed::DeployedAgent,
     endpoints::PodReadyTimes,
@@ -62,6 +63,9 @@ pub struct KubeOptions {
     pub agent_args: Vec<String>,
     /// Additional command-line arguments for each controller.
     pub controller_args: Vec<String>,
+    /// If set, every node runs an API server and the static pod of `naru api-server-manifest`, and
+    /// all kubeconfigs name this address. etcd and the controllers then run on the first client.
+    pub api_server_vip: Option<Ipv4Addr>,
 }
 
 /// A running Kubernetes cluster in the lab. Dropping this value removes the cluster.
@@ -70,6 +74,8 @@ pub struct KubeCluster {
     // Fields drop in declaration order: the nodes stop first, and the lab is removed last.
     nodes: BTreeMap<String, KubeNode>,
     agents: BTreeMap<String, DeployedAgent>,
+    /// Empty without [`KubeOptions::api_server_vip`].
+    control_plane_nodes: BTreeMap<String, ControlPlaneNode>,
     _registries: Vec<BackgroundTask<()>>,
     control_plane: ControlPlane,
     options: KubeOptions,
@@ -96,6 +102,7 @@ impl KubeOptions {
             controller_replicas: 1,
             agent_args: Vec::new(),
             controller_args: Vec::new(),
+            api_server_vip: None,
         }
     }
 }
@@ -109,8 +116,17 @@ impl KubeCluster {
         let nodes = lab.topology().nodes.clone();
         let (first, dir) = (lab.netns(&nodes[0].name), lab.dir().join("controlplane"));
         let (binary_dir, families) = (&options.binary_dir, lab.topology().ip_families);
-        let control_plane =
-            ControlPlane::start(binary_dir, first.clone(), nodes[0].address, families, &dir)?;
+        let control_plane = match options.api_server_vip {
+            Some(vip) => {
+                let client = &lab.topology().clients[0];
+                let namespace = lab.netns(&client.name).clone();
+                let addresses = (vip.into(), client.address);
+                ControlPlane::start_etcd(binary_dir, namespace, addresses, families, &dir)?
+            }
+            None => {
+                ControlPlane::start(binary_dir, first.clone(), nodes[0].address, families, &dir)?
+            }
+        };
         let images = ImageSources {
             lab_binary: lab.lab_binary().to_owned(),
             kubernetes_binary_dir: binary_dir.clone(),
@@ -123,6 +139,7 @@ impl KubeCluster {
         let mut kube = Self {
             nodes: BTreeMap::new(),
             agents: BTreeMap::new(),
+            control_plane_nodes: BTreeMap::new(),
             _registries: registries.collect(),
             control_plane,
             options,
@@ -144,6 +161,9 @@ impl KubeCluster {
             let agent = DeployedAgent::new(naru, machine.cgroup().clone());
             kube.agents.insert(name.clone(), agent);
             kube.nodes.insert(name.clone(), machine);
+        }
+        if let Some(vip) = kube.options.api_server_vip {
+            kube.start_api_servers_behind_vip(vip)?;
         }
         for machine in kube.nodes.values() {
             kube.wait_for_node_ready(machine)?;
@@ -209,6 +229,9 @@ impl KubeCluster {
         let machine = get_for_node(&self.nodes, node)?;
         self.lab.unplug_cable(node)?;
         machine.kill()?;
+        if let Some(control_plane_node) = self.control_plane_nodes.get(node) {
+            control_plane_node.power_off()?;
+        }
         self.agent(node)?.detach()
     }
 
@@ -233,11 +256,12 @@ impl KubeCluster {
     pub fn teardown(self) -> Result<()> {
         let Self {
             nodes,
+            control_plane_nodes,
             control_plane,
             lab,
             ..
         } = self;
-        drop((nodes, control_plane));
+        drop((nodes, control_plane_nodes, control_plane));
         lab.teardown()
     }
 

@@ -32,6 +32,8 @@ const PLUGINS: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
 const PLUGIN_DIR: &str = "/usr/lib/cni";
 /// The path at which the node's cgroup is mounted on the node, for use as a `hostPath` volume.
 pub(super) const NODE_CGROUP_PATH: &str = "/run/cgroup";
+/// The directory from which the kubelet reads static pods.
+const STATIC_POD_DIR: &str = "/var/lib/kubelet/manifests";
 /// The pod MTU with VXLAN: the LAN's 1,500 bytes minus 50 bytes of encapsulation.
 const VXLAN_MTU: u32 = 1450;
 
@@ -94,8 +96,9 @@ impl KubeNode {
         );
         let hosts = format!("server = \"{registry}\"\n[host.\"{registry}\"]\n");
         machine.write_file("var/lib/registries/_default/hosts.toml", &hosts)?;
-        let tmp = machine.disk_dir.join("var/tmp");
-        fs::create_dir_all(&tmp).map_err(Error::io(tmp.display()))?;
+        for dir in ["/var/tmp", STATIC_POD_DIR].map(|dir| machine.host_path(dir)) {
+            fs::create_dir_all(&dir).map_err(Error::io(dir.display()))?;
+        }
         let run = machine.disk_dir.join("var/run");
         symlink("/run", &run).map_err(Error::io(run.display()))?;
         Ok(machine)
@@ -141,6 +144,11 @@ impl KubeNode {
         self.cgroup.remove_kubelet_cgroups()
     }
 
+    /// Makes the kubelet run the pod in `manifest`.
+    pub(super) fn add_static_pod(&self, name: &str, manifest: &str) -> Result<()> {
+        self.write_file(&format!("{STATIC_POD_DIR}/{name}.yaml"), manifest)
+    }
+
     pub(super) fn name(&self) -> &str {
         &self.spec.name
     }
@@ -180,6 +188,7 @@ impl KubeNode {
             "registryPullQPS": 0,
             "resolvConf": "",
             "serializeImagePulls": false,
+            "staticPodPath": STATIC_POD_DIR,
             "volumePluginDir": "/var/lib/kubelet/volume-plugins",
         });
         config.to_string()
