@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use lb_node::datapath::has_third_party_connect_programs;
 use naru_lab::{Agent, AgentOptions, Cgroup, IpFamilies, Lab, Topology};
 
 use crate::{
@@ -154,8 +155,8 @@ fn start_nodes(lab: &Lab) -> [ControlPlaneNode; 2] {
 
 fn wait_until_settled(nodes: &[ControlPlaneNode; 2]) {
     let knows_all = |node: &ControlPlaneNode| {
-        let owner = node.agent.run_cli_json(&["status"]).unwrap();
-        let members = owner["gossip"]["members"].as_object().unwrap().values();
+        let status = node.agent.run_cli_json(&["status"]).unwrap();
+        let members = status["gossip"]["members"].as_object().unwrap().values();
         members.filter(|member| member["state"] == "ready").count() == 2
             && (
                 node.count_backends("healthy"),
@@ -190,17 +191,17 @@ fn two_agents_share_a_node_and_either_can_be_removed_first() {
     let (lab, manifests) = scene::build_lab(scene::topology_with_pods(3));
     let nodes = start_nodes(&lab);
     let node = nodes.iter().find(|node| node.name == NODE).unwrap();
-    let mut streams = NODES.map(|node| connect_to_server_on(&lab, node));
-    let mut assert_api_is_served = || {
+    let streams = NODES.map(|node| connect_to_server_on(&lab, node));
+    let assert_connections_continue = |streams: [TcpStream; 2]| {
         lab.netns("client").run_ip_batch("neigh flush all").unwrap();
-        for (stream, node) in streams.iter_mut().zip(NODES) {
-            assert_eq!(probe::query_pod_name(stream).unwrap(), node);
+        for (mut stream, node) in streams.into_iter().zip(NODES) {
+            assert_eq!(probe::query_pod_name(&mut stream).unwrap(), node);
         }
     };
     // The other agent uses clsact filters too, which are the ones that could collide.
     let options = scene::agent_options(&manifests).args(["--tc", "clsact", "--cgroup"]);
     let options = options.arg(node.cgroup.path());
-    let other_agent = lab.start_agent(NODE, options.clone()).unwrap();
+    let other_agent = lab.start_agent(NODE, options).unwrap();
     let assert_service_is_served = || {
         lab.netns("client").run_ip_batch("neigh flush all").unwrap();
         let frontend = probe::socket_addr(VIP, 80);
@@ -212,7 +213,9 @@ fn two_agents_share_a_node_and_either_can_be_removed_first() {
         other_agent.run_cli_json(&["status"]).unwrap()["announced"][0].is_object()
     });
     assert_service_is_served();
-    assert_api_is_served();
+    assert_connections_continue(streams);
+    // Beside Cilium, a foreign program would make the other agent leave the cluster IPs alone.
+    assert!(!has_third_party_connect_programs(node.cgroup.path(), other_agent.pin_dir()).unwrap());
     let curl = format!(
         "for n in 1 2; do curl -sSf -m 3 http://{}/; done",
         api_address(&lab)
@@ -235,7 +238,7 @@ fn two_agents_share_a_node_and_either_can_be_removed_first() {
     node.agent.restart().unwrap();
     assert_ends_while_idle(early_socket, ErrorKind::ConnectionAborted);
     wait_until_settled(&nodes);
-    let mut streams = NODES.map(|node| connect_to_server_on(&lab, node));
+    let streams = NODES.map(|node| connect_to_server_on(&lab, node));
     assert_service_is_served();
 
     other_agent.stop().unwrap();
@@ -246,10 +249,11 @@ fn two_agents_share_a_node_and_either_can_be_removed_first() {
         error.contains("give this agent its own --pin-dir"),
         "{error}"
     );
+    let on_unlisted_host = lab.start_api_server_agent("client", write_agent_files(&lab));
+    let error = on_unlisted_host.unwrap_err().to_string();
+    assert!(error.contains("with this node as a --server"), "{error}");
     other_agent.detach().unwrap();
-    for (stream, node) in streams.iter_mut().zip(NODES) {
-        assert_eq!(probe::query_pod_name(stream).unwrap(), node);
-    }
+    assert_connections_continue(streams);
     node.run_script(&lab, NODE, &curl);
 }
 
@@ -273,7 +277,7 @@ fn assert_idle_clients_are_reset(families: IpFamilies) {
 
     let [mut to_owner, to_other] = [owner, other].map(|node| connect_to_server_on(lab, node.name));
     // Round robin gives each server one of the two watches. curl exits with 56 if its connection is
-    // aborted, and is killed otherwise.
+    // aborted.
     let watches = format!(
         "cd {}
          for n in 1 2; do curl -sN -m 15 -o watch$n http://{}/watch & eval pid$n=$!; done
