@@ -116,7 +116,7 @@ fn main() -> ExitCode {
     let helper_tests_only =
         env::var_os("NARU_KERNEL_GUEST").is_some() && !naru_tests::runs_all_cases();
     let is_arm64 = cfg!(target_arch = "aarch64");
-    if is_arm64 {
+    if is_arm64 || naru_tests::runs_all_cases() {
         programs::register_tests();
     }
     // BPF helpers do not depend on the CPU architecture, so an arm64 VM can skip these tests.

@@ -1,5 +1,5 @@
-//! Loads the BPF programs that no other packet test uses. On x86-64, the agent in the `kernel`
-//! tests loads them instead.
+//! Loads the BPF programs that no other packet test uses. On x86-64 this needs `--all`, because the
+//! agents of the `kernel` and `lan` tests load them.
 
 use aya::{EbpfLoader, programs::Program};
 use lb_common::config;
