@@ -85,13 +85,13 @@ fn find_owner(kube: &KubeCluster) -> &'static str {
     NODES.into_iter().find(announces).expect("an owner")
 }
 
-/// Returns whether the agent of `node` considers the API server of `server_node` healthy.
+/// Returns whether the agent of `node` considers the API server of `server_node` healthy. It reads
+/// the log, because `naru backends` is too slow on a busy machine to tell when that has changed.
 fn is_healthy(kube: &KubeCluster, node: &str, server_node: &str) -> bool {
-    let agent = kube.api_server_agent(node).unwrap();
-    let backends = agent.run_cli_json(&["backends"]).unwrap();
-    let mut backends = backends.as_array().unwrap().iter();
-    let backend = backends.find(|backend| backend["address"] == server_of(kube, server_node));
-    backend.unwrap()["health"]["state"] == "healthy"
+    let log = kube.read_api_server_agent_log(node).unwrap();
+    let server = server_of(kube, server_node);
+    let last_change = |change| log.rfind(&format!("{server} is {change}"));
+    last_change("healthy again") >= last_change("unhealthy")
 }
 
 fn wait_until_all_are_healthy(kube: &KubeCluster) {
@@ -162,7 +162,7 @@ fn wait_until_noticed(kube: &KubeCluster, victim: &str, injected_at: Instant) ->
                 "{node} has not noticed"
             );
             unnoticed_at = asked_at;
-            sleep(Duration::from_millis(50));
+            sleep(Duration::from_millis(10));
         }
     }
     unnoticed_at

@@ -1,6 +1,7 @@
 //! Runs an API server on every node, behind the address that Naru's static pod serves.
 
 use std::{
+    fs,
     net::{IpAddr, Ipv4Addr},
     path::Path,
     sync::{Mutex, MutexGuard, PoisonError},
@@ -96,6 +97,22 @@ impl KubeCluster {
     /// Returns the agent of the static pod on a node.
     pub fn api_server_agent(&self, node: &str) -> Result<&DeployedAgent> {
         Ok(&get_for_node(&self.control_plane_nodes, node)?.agent)
+    }
+
+    /// Returns the log of the static pod on a node. It needs no API server.
+    pub fn read_api_server_agent_log(&self, node: &str) -> Result<String> {
+        let dir = get_for_node(&self.nodes, node)?.host_path("/var/log/pods");
+        let mut pods = fs::read_dir(&dir)
+            .map_err(Error::io(dir.display()))?
+            .flatten();
+        let pod = pods.find(|pod| {
+            pod.file_name()
+                .to_string_lossy()
+                .contains("naru-api-server")
+        });
+        let pod = pod.ok_or_else(|| Error::new(node, "has no static pod"))?;
+        let log = pod.path().join("agent/0.log");
+        fs::read_to_string(&log).map_err(Error::io(log.display()))
     }
 
     /// Starts the API server of a node, and waits until it is ready.
