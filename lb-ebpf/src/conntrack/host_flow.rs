@@ -11,7 +11,9 @@ use lb_common::{
 
 use crate::{
     conntrack::entry::{self, EvictPolicy},
-    maps::{ADDRESSES, ADOPTIONS, FRONTENDS, HOST_FLOWS, HOST_PORTS, SERVES_API_SERVER, is_dry_run},
+    maps::{
+        ADDRESSES, ADOPTIONS, FRONTENDS, HOST_FLOWS, HOST_PORTS, SERVES_API_SERVER, is_dry_run,
+    },
     packet::{
         frame::{Context, TcIndexFlag},
         headers::Headers,
