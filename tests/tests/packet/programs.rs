@@ -1,5 +1,5 @@
-//! Loads the BPF programs that no other packet test uses. On x86-64, the agent in the `kernel`
-//! tests loads them instead.
+//! Loads the BPF programs that no other packet test uses. On x86-64 this needs `--all`, because the
+//! agents of the `kernel` and `lan` tests load them.
 
 use aya::{EbpfLoader, programs::Program};
 use lb_common::config;
@@ -26,6 +26,20 @@ pub(crate) fn register_tests() {
                 _ => panic!("{name} has an unexpected program type"),
             };
             loaded.expect(name);
+        }
+    });
+    case("the verifier accepts the TC programs for the address of an API server").register(|| {
+        let mut ebpf = EbpfLoader::new()
+            .override_global(config::FAST_PATH, &1_u8, true)
+            .override_global(config::SERVES_API_SERVER, &1_u8, true)
+            .override_global("AYA_LOG_LEVEL", &0_u8, true)
+            .load(&adapt_object_to_kernel(lb_object::OBJECT).unwrap())
+            .unwrap();
+        for name in ["naru_tc_ingress", "naru_tc_egress"] {
+            let Some(Program::SchedClassifier(program)) = ebpf.program_mut(name) else {
+                panic!("{name} is not a TC program");
+            };
+            program.load().expect(name);
         }
     });
 }

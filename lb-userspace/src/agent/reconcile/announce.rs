@@ -169,6 +169,8 @@ impl AgentState {
             return self.reconcile_announcements();
         }
         self.set_vips_answered_by_arp_and_ndp(claims, &reannounce);
+        self.connection_resetter
+            .reset_connections(&self.backend_health.tracker, &self.datapath);
         self.advertise_bgp_routes(&bgp_vips);
         self.publish_gossip_state();
         self.renew_arp_responder_deadline();
