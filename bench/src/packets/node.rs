@@ -167,6 +167,7 @@ fn generate_service(spec: &NodeSpec, number: u32) -> Service {
         frontends: BTreeSet::from([Frontend {
             addr: SocketAddr::new(addr, SERVICE_PORT),
             protocol: Protocol::Tcp,
+            last_port: None,
         }]),
         algorithm: if is_active {
             spec.algorithm

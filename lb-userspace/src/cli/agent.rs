@@ -82,7 +82,8 @@ pub(super) struct Args {
     )]
     vip: Vec<Vip>,
     /// A backend server of the --vip; repeatable. A backup gets flows only while no other server is
-    /// available
+    /// available. With IP:*, the server gets the port that the client asked for, as a --vip with a
+    /// port range (IP:FIRST-LAST) needs
     #[arg(long, value_name = "IP:PORT[=WEIGHT|=backup]", requires = "vip")]
     backend: Vec<Backend>,
     /// The load-balancing algorithm that selects the backend for a new flow to a --vip

@@ -36,10 +36,7 @@ fn service(addresses: &[&str], endpoint_nodes: &[&str]) -> Service {
     Service {
         frontends: addresses
             .iter()
-            .map(|text| Frontend {
-                addr: (ip(text), 80).into(),
-                protocol: lb_common::Protocol::Tcp,
-            })
+            .map(|text| Frontend::new((ip(text), 80).into(), lb_common::Protocol::Tcp))
             .collect(),
         endpoints: (1..)
             .zip(endpoint_nodes)
@@ -264,7 +261,7 @@ fn desired_with_pool(
         external_policy: TrafficPolicy::Cluster,
         ports: BTreeMap::from([(
             ServiceName("default/web:80".to_owned()),
-            (80, lb_common::Protocol::Tcp),
+            lb_model::FrontendPorts::single(80, lb_common::Protocol::Tcp),
         )]),
     };
     desired

@@ -195,10 +195,7 @@ impl Lan {
             };
             (name, node)
         });
-        let frontend = lb_model::Frontend {
-            addr: SocketAddr::new(VIP.into(), PORT),
-            protocol: Protocol::Tcp,
-        };
+        let frontend = lb_model::Frontend::new(SocketAddr::new(VIP.into(), PORT), Protocol::Tcp);
         let service = Service {
             frontends: BTreeSet::from([frontend]),
             algorithm: Algorithm::Maglev,

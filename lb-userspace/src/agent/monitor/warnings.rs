@@ -368,11 +368,34 @@ fn warn_of_services_broken_by_ecmp(applied_desired: &DesiredState) -> impl Itera
     })
 }
 
-/// Returns the IP addresses of the backends that are reached in NAT mode.
-fn nat_backend_addresses(image: &MapImage) -> BTreeSet<IpAddr> {
+/// Returns the IP addresses of the remote backends that are not reached through a peer.
+fn routed_backend_addresses(image: &MapImage) -> BTreeSet<IpAddr> {
     let backends = image.backends.values();
-    let nat = backends.filter(|backend| backend.mode() == ForwardingMode::Nat);
-    nat.map(|backend| backend.addr.to_ip()).collect()
+    let routed = backends.filter(|backend| backend.is_reached_by_own_route());
+    routed.map(|backend| backend.addr.to_ip()).collect()
+}
+
+/// Returns a warning for each service in mode `direct` that has a backend behind a router.
+fn warn_of_direct_backends_behind_routers<'a>(
+    applied_desired: &'a DesiredState,
+    backend_routes: &'a BackendRoutes,
+) -> impl Iterator<Item = String> + 'a {
+    let is_behind_router = |addr: &&SocketAddr| {
+        let mut groups = backend_routes.backends_grouped_by_route.iter();
+        groups.any(|group| {
+            let has_backend = !group.on_other_node && group.backend_addresses.contains(&addr.ip());
+            has_backend && group.route.gateway.is_some()
+        })
+    };
+    let services = applied_desired.services.iter();
+    let direct = services.filter(|(_, service)| service.uses_direct_routing());
+    direct.filter_map(move |(name, service)| {
+        let backend = service.endpoints.keys().find(is_behind_router)?.ip();
+        Some(format!(
+            "{name} has mode direct, but backend {backend} is behind a router, so it is reached by \
+             nat and does not see the client's address; put it on a LAN of this node, or use mode nat"
+        ))
+    })
 }
 
 /// Warns of backends that no attached interface leads to.
@@ -384,8 +407,12 @@ fn check_backend_routes(
     (links, backend_routes): (&HostInterfaces, &BackendRoutes),
     warnings: &mut BTreeSet<String>,
 ) {
+    warnings.extend(warn_of_direct_backends_behind_routers(
+        applied_desired,
+        backend_routes,
+    ));
     // Both collections are built lazily, because they are needed only if there is a warning.
-    let nat_backends = LazyCell::new(|| nat_backend_addresses(image));
+    let routed_backends = LazyCell::new(|| routed_backend_addresses(image));
     let nodes = LazyCell::new(|| -> BTreeMap<IpAddr, &str> {
         let endpoints = applied_desired
             .services
@@ -411,7 +438,7 @@ fn check_backend_routes(
             && link.is_some_and(|link| !snapshot.leads_off_host(link, false));
         // Emit one warning per cause, because thousands of backends may be behind one interface.
         let mut by_node: BTreeMap<Option<&str>, (IpAddr, usize)> = BTreeMap::new();
-        for addr in group.backend_addresses.intersection(&nat_backends) {
+        for addr in group.backend_addresses.intersection(&routed_backends) {
             let node = nodes.get(addr).copied().filter(|_| is_routed_locally);
             by_node.entry(node).or_insert((*addr, 0)).1 += 1;
         }

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kube_core::{Selector, SelectorExt};
-use lb_common::ForwardingMode;
 use lb_model::{DesiredState, Node};
 use lb_node::{
     datapath::AttachMode,
@@ -90,7 +89,7 @@ impl AgentState {
             // The source has never been valid, so use the backends that the previous agent left in
             // the maps.
             let backends = self.applied.bpf_map_contents.backends.values();
-            let remote = backends.filter(|backend| backend.mode() == ForwardingMode::Nat);
+            let remote = backends.filter(|backend| backend.is_reached_by_own_route());
             let remote = remote.map(|backend| backend.addr.to_ip()).collect();
             netlink_cache
                 .backend_routes

@@ -66,8 +66,8 @@ impl AgentState {
             let mut frontends = service.frontends.iter();
             let frontend = frontends.find(|frontend| frontend.addr.ip() == ip);
             // With DSR, the reply does not return through this node, so the probe could not see it.
-            let reply_returns_here =
-                service.remote_forwarding_mode != ForwardingMode::Dsr || has_no_peers;
+            let reply_returns_here = service.remote_forwarding_mode != ForwardingMode::Dsr
+                || has_no_peers && !service.has_plain_servers;
             frontend.filter(|frontend| {
                 frontend.protocol == Protocol::Tcp
                     && service.has_usable_endpoint()
@@ -105,7 +105,10 @@ impl AgentState {
         let backends = LazyCell::new(|| backends.collect::<BTreeSet<_>>());
         self.path_prober.record_round_results(
             outcomes,
-            move |backend| backends.contains(backend),
+            // The endpoints of a port range have the port 0.
+            move |backend| {
+                backends.contains(backend) || backends.contains(&(backend.ip(), 0).into())
+            },
             &self.links,
             &self.options.interfaces,
         );

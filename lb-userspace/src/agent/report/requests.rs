@@ -132,7 +132,7 @@ impl AgentState {
             frontends
                 .entry(entry.service_index())
                 .or_default()
-                .push(format_frontend(key));
+                .push(self.applied.bpf_map_contents.format_frontend(key));
         }
         // Counts the distinct backends of each table without sorting its slots.
         let mut last_service_by_backend = vec![u32::MAX; lb_common::config::MAX_BACKENDS];
@@ -170,7 +170,7 @@ impl AgentState {
                     // Omit the node port's loopback frontends, which the `node_port` field already
                     // implies.
                     .filter(|key| !key.addr.to_ip().is_loopback())
-                    .map(format_frontend)
+                    .map(|key| self.applied.bpf_map_contents.format_frontend(key))
                     .collect(),
                 node_port: service
                     .node_port_unless_left_to_kube_proxy()
@@ -242,8 +242,10 @@ impl AgentState {
                 let mode = self
                     .forwarding_peers
                     .nat_or_dsr_for_remote_endpoint(service, endpoint);
-                let Some(&(index, entry)) = entries.max_by_key(|(_, entry)| entry.mode() == mode)
-                else {
+                let is_plain = service.is_plain_server(endpoint);
+                let Some(&(index, entry)) = entries.max_by_key(|(_, entry)| {
+                    (entry.is_plain_server() == is_plain, entry.mode() == mode)
+                }) else {
                     continue;
                 };
                 backends.push(Backend {
@@ -251,7 +253,7 @@ impl AgentState {
                     address,
                     name: endpoint.name.clone(),
                     node: hosts.node_of(address, endpoint).cloned(),
-                    forwarding_mode: entry.mode().name().to_owned(),
+                    forwarding_mode: entry.mode_name().to_owned(),
                     weight: endpoint.weight,
                     condition: self
                         .endpoint_state_label(name, address, endpoint, &hosts)
@@ -323,7 +325,9 @@ impl AgentState {
             .map(|entry| {
                 let tuple = entry.tuple;
                 let direct = entry.flow.backend == BackendId::POD_IP;
-                let backend = entry.backend.map(|backend| (backend.addr, backend.port));
+                let backend = entry.backend;
+                let backend =
+                    backend.map(|backend| (backend.addr, backend.port_for(tuple.dst_port)));
                 let backend = backend.or(direct.then_some((tuple.dst, tuple.dst_port)));
                 Flow {
                     protocol: protocol_name(tuple.protocol),
@@ -494,7 +498,7 @@ impl AgentState {
             backend_table_index: explanation.lookup_slot_index,
             matched_flow_entry: explanation.matched_existing_flow,
             backend: backend.map(|backend| to_socket_addr(backend.addr, backend.port)),
-            forwarding_mode: backend.map(|backend| backend.mode().name().to_owned()),
+            forwarding_mode: backend.map(|backend| backend.mode_name().to_owned()),
             rewritten_source: explanation
                 .tuple_after_nat
                 .map(|tuple| to_socket_addr(tuple.src, tuple.src_port)),
@@ -515,11 +519,6 @@ impl AgentState {
 
 fn to_socket_addr(addr: Addr, port: Port) -> SocketAddr {
     SocketAddr::new(addr.to_ip(), port.get())
-}
-
-fn format_frontend(frontend: &lb_common::Frontend) -> String {
-    let addr = to_socket_addr(frontend.addr, frontend.port);
-    format!("{addr}/{}", protocol_name(frontend.protocol))
 }
 
 fn protocol_name(number: u8) -> String {

@@ -18,10 +18,7 @@ fn service_with_endpoints(conditions: &[EndpointCondition]) -> Service {
         };
         (([10, 0, 0, n], 80).into(), endpoint)
     });
-    let frontend = Frontend {
-        addr: ([192, 0, 2, 1], 80).into(),
-        protocol: lb_common::Protocol::Tcp,
-    };
+    let frontend = Frontend::new(([192, 0, 2, 1], 80).into(), lb_common::Protocol::Tcp);
     Service {
         frontends: [frontend].into(),
         endpoints: endpoints.collect(),
