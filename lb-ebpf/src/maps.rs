@@ -15,16 +15,19 @@ use lb_common::{
     PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry, Slot, SlotTable, SocketKey,
     SocketTranslation, StackBypassEntry, StatelessRevNat, TrafficCounters, Tuple, Verdict,
     VerdictCount,
+    affinity_link::ServiceBackend,
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_HALF_OPEN_LIMIT, DEFAULT_SEED,
-        MAX_ADDRESSES, MAX_AFFINITY_CLIENTS, MAX_ALIASES, MAX_ATTACHED_VLANS, MAX_BACKENDS,
-        MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS, MAX_PEERS,
-        MAX_POD_IP_CONNECTIONS, MAX_PODS, MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS,
-        MAX_REV_NAT_ENTRIES, MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS,
-        MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_VIP_CLIENTS,
-        OFFLOAD_REQUEST_RING_BYTES,
+        MAX_ADDRESSES, MAX_ADDRESSES_WITH_RANGES, MAX_AFFINITY_CLIENTS, MAX_AFFINITY_LINKS,
+        MAX_ALIASES, MAX_ATTACHED_VLANS, MAX_BACKENDS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED,
+        MAX_FRONTENDS, MAX_HOST_FLOWS, MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PODS,
+        MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS, MAX_REV_NAT_ENTRIES, MAX_ROUND_ROBIN_COUNTERS,
+        MAX_SERVICES, MAX_SLOTS, MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES,
+        MAX_VIP_CLIENTS, OFFLOAD_REQUEST_RING_BYTES,
     },
-    filter, flow, next_hop, offload, reply_filter,
+    filter, flow, next_hop, offload,
+    port_range::PortRanges,
+    reply_filter,
     stats::{CounterId, CounterOwner},
     syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns, HALF_OPEN_COUNTERS, HalfOpenGrowth},
 };
@@ -51,6 +54,10 @@ pub static FRONTENDS: HashMap<Frontend, FrontendMapValue, MAX_FRONTENDS, NO_PREA
 #[btf_map(name = "NEAR_FRONTENDS")]
 pub static FRONTEND_CACHE: SingleValueArray<CachedFrontend, { CachedFrontend::LEN }> =
     SingleValueArray::new();
+/// The port ranges of each address and protocol.
+#[btf_map]
+pub static PORT_RANGES: HashMap<Frontend, PortRanges, MAX_ADDRESSES_WITH_RANGES, NO_PREALLOC> =
+    HashMap::new();
 /// The frontends that are node ports.
 #[btf_map]
 pub static NODE_PORTS: HashMap<Frontend, NodePortState, MAX_FRONTENDS, NO_PREALLOC> =
@@ -89,7 +96,17 @@ pub static SLOTS: SingleValueArray<Slot, MAX_SLOTS> = SingleValueArray::new();
 /// The number of flows that each round-robin table has started, which determines its next slot.
 #[btf_map(name = "TURNS")]
 pub static RR_COUNTERS: Array<u64, MAX_ROUND_ROBIN_COUNTERS> = Array::new();
-/// The session affinity timeout of each service, in ticks of about one second.
+/// Leads from a backend of one port to the same server's backend of the next port that shares the
+/// session affinity.
+#[btf_map]
+pub static AFFINITY_LINKS: HashMap<
+    ServiceBackend,
+    ServiceBackend,
+    MAX_AFFINITY_LINKS,
+    NO_PREALLOC,
+> = HashMap::new();
+/// The session affinity timeout of each service, in ticks of about one second, and the flag
+/// [`lb_common::affinity_link::HAS_LINKS`].
 #[btf_map]
 pub static AFFINITY_TICKS: Array<u32, MAX_SERVICES> = Array::new();
 /// The backend of each client of a service with session affinity.

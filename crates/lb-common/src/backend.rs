@@ -111,7 +111,7 @@ impl core::fmt::Display for ForwardingMode {
 pub struct Backend {
     /// The endpoint's address.
     pub addr: Addr,
-    /// The endpoint's port.
+    /// The endpoint's port, or 0 if the backend gets the port that the client has asked for.
     pub port: Port,
     /// IANA protocol number, see [`crate::Protocol`].
     pub protocol: u8,
@@ -129,10 +129,13 @@ pub struct Backend {
     /// `STATELESS_REV_NAT` map. This is set for a local backend once it has existed long enough for
     /// all connections to its own IP address to be tracked.
     pub stateless_rev_nat_enabled: u32,
-    /// In `dsr` mode, the IP address of the node that hosts the backend. Unspecified in other
-    /// modes.
+    /// In `dsr` mode, the IP address of the node that hosts the backend, or of the plain server
+    /// itself. Unspecified in other modes.
     pub dsr_node_addr: Addr,
-    pad: [u32; 3],
+    /// 1 if the backend is another machine that runs no Naru and sees the client's address. In mode
+    /// `dsr` it has the VIP itself, and in mode `local` this node is its gateway.
+    is_plain_server: u32,
+    pad: [u32; 2],
 }
 
 const _: () = assert!(
@@ -165,7 +168,48 @@ impl Backend {
             accepts_new_flows: 0,
             stateless_rev_nat_enabled: 0,
             dsr_node_addr: Addr::UNSPECIFIED,
-            pad: [0; 3],
+            is_plain_server: 0,
+            pad: [0; 2],
+        }
+    }
+
+    /// Returns a copy that is marked as a plain server.
+    #[must_use]
+    pub const fn marked_as_plain_server(self) -> Self {
+        Self {
+            is_plain_server: 1,
+            ..self
+        }
+    }
+
+    /// Returns whether the backend is another machine that runs no Naru and sees the client's
+    /// address.
+    #[inline(always)]
+    pub const fn is_plain_server(&self) -> bool {
+        self.is_plain_server != 0
+    }
+
+    /// Returns whether the backend is on another machine, and packets follow the route to its own
+    /// address rather than to a peer.
+    pub const fn is_reached_by_own_route(&self) -> bool {
+        self.is_plain_server() || matches!(self.mode(), ForwardingMode::Nat)
+    }
+
+    /// Returns the name of the mode as the user knows it: `local`, `nat`, `dsr`, `direct` or `dnat`.
+    pub const fn mode_name(&self) -> &'static str {
+        match (self.is_plain_server(), self.mode()) {
+            (true, ForwardingMode::Dsr) => "direct",
+            (true, ForwardingMode::Local) => "dnat",
+            (_, mode) => mode.name(),
+        }
+    }
+
+    /// Returns the port on which the backend receives a packet that the client sent to `requested`.
+    #[inline(always)]
+    pub const fn port_for(&self, requested: Port) -> Port {
+        match self.port.network_order() {
+            0 => requested,
+            _ => self.port,
         }
     }
 

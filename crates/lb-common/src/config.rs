@@ -54,6 +54,11 @@ pub const REFUSALS_PER_SECOND: u32 = 10_000;
 pub const MAX_ADDRESSES: usize = 1 << 17;
 /// Maximum number of frontends (address, port and protocol): the capacity of the `FRONTENDS` map.
 pub const MAX_FRONTENDS: usize = 1 << 16;
+/// Capacity of the `PORT_RANGES` map: the number of (address, protocol) pairs with port ranges.
+pub const MAX_ADDRESSES_WITH_RANGES: usize = 1 << 12;
+/// Capacity of the `AFFINITY_LINKS` map: the number of backends, summed over all ports that share a
+/// session affinity.
+pub const MAX_AFFINITY_LINKS: usize = 1 << 14;
 /// Maximum number of services.
 pub const MAX_SERVICES: usize = 1 << 16;
 /// Capacity of the `SERVICES` map, in backend lookup tables. Each service has up to three: its main

@@ -10,6 +10,7 @@
 #![cfg_attr(not(test), no_std)]
 
 pub mod addr;
+pub mod affinity_link;
 pub mod backend;
 mod bits;
 pub mod checksum;
@@ -30,6 +31,7 @@ pub mod path_probe;
 #[cfg(feature = "user")]
 mod pod;
 pub mod pod_ip;
+pub mod port_range;
 pub mod reply_filter;
 pub mod rev_nat;
 pub mod service;

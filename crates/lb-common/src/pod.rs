@@ -19,6 +19,11 @@ macro_rules! pod {
 }
 
 pod!(
+    crate::affinity_link::ServiceBackend,
+    crate::port_range::PortRanges
+);
+
+pod!(
     Addr,
     AddressRoles,
     SessionAffinityEntry,

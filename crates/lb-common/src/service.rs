@@ -16,19 +16,32 @@ pub struct Frontend {
     pub port: Port,
     /// IANA protocol number, see [`crate::Protocol`].
     pub protocol: u8,
-    pad: u8,
+    /// 1 if `port` is the first port of a range, see [`crate::port_range`].
+    is_range: u8,
 }
 
 impl Frontend {
-    /// Creates a frontend with zeroed padding, as required for a map key.
+    /// Creates the key of a frontend with a single port.
     #[inline(always)]
     pub const fn new(addr: Addr, port: Port, protocol: u8) -> Self {
         Self {
             addr,
             port,
             protocol,
-            pad: 0,
+            is_range: 0,
         }
+    }
+
+    /// Makes this the key of the port range that starts at `first`, on the same address and protocol.
+    #[inline(always)]
+    pub const fn set_range_start(&mut self, first: u16) {
+        (self.port, self.is_range) = (Port::new(first), 1);
+    }
+
+    /// Returns whether this is the key of a port range.
+    #[inline(always)]
+    pub const fn is_range(&self) -> bool {
+        self.is_range != 0
     }
 }
 

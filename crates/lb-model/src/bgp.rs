@@ -262,10 +262,10 @@ mod tests {
 
     fn advertised_state(service_count: u16, explicit: UserSetFlags) -> DesiredState {
         let service = |n: u16| {
-            let frontend = Frontend {
-                addr: SocketAddr::from(([10, 99, 7, 0], 1 + n)),
-                protocol: lb_common::Protocol::Tcp,
-            };
+            let frontend = Frontend::new(
+                SocketAddr::from(([10, 99, 7, 0], 1 + n)),
+                lb_common::Protocol::Tcp,
+            );
             let service = Service {
                 frontends: [frontend].into(),
                 set_by_user: explicit,

@@ -1,6 +1,10 @@
 //! The addresses and ports on which clients reach a service.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    ops::RangeInclusive,
+};
 
 use lb_common::{Family, Protocol};
 
@@ -47,17 +51,118 @@ impl TrafficPolicy {
     }
 }
 
-/// The address, port and protocol that clients connect to.
+/// The address, port or port range, and protocol that clients connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Frontend {
-    /// The virtual IP and port.
+    /// The virtual IP, and the port or the first port of the range.
     pub addr: SocketAddr,
     /// The transport protocol.
     pub protocol: Protocol,
+    /// The last port of the range, or `None` for a single port. A single port takes precedence over
+    /// a range that contains it.
+    pub last_port: Option<u16>,
+}
+
+impl Frontend {
+    /// Creates a frontend with a single port.
+    pub const fn new(addr: SocketAddr, protocol: Protocol) -> Self {
+        Self {
+            addr,
+            protocol,
+            last_port: None,
+        }
+    }
+
+    /// Returns the frontend without its IP address.
+    pub const fn ports(&self) -> FrontendPorts {
+        FrontendPorts {
+            first: self.addr.port(),
+            protocol: self.protocol,
+            last: self.last_port,
+        }
+    }
+
+    /// Returns whether the frontend is a port range.
+    pub const fn is_range(&self) -> bool {
+        self.last_port.is_some()
+    }
+
+    /// Returns the lowest and the highest single port that this frontend covers, for a search in an
+    /// ordered collection. Ports of other protocols sort between them.
+    pub fn single_port_bounds(&self) -> RangeInclusive<Self> {
+        let (first, last) = self.ports().numbers().into_inner();
+        let at_port = |port| Self::new(SocketAddr::new(self.addr.ip(), port), self.protocol);
+        at_port(first)..=at_port(last)
+    }
+
+    /// Returns whether the two frontends have a port of the same address in common.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.addr.ip() == other.addr.ip() && self.ports().overlaps(other.ports())
+    }
 }
 
 impl std::fmt::Display for Frontend {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.addr, self.protocol)
+        match self.last_port {
+            None => write!(f, "{}/{}", self.addr, self.protocol),
+            Some(last) => write!(f, "{}-{last}/{}", self.addr, self.protocol),
+        }
+    }
+}
+
+/// The port or port range of a [`Frontend`], with its protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FrontendPorts {
+    /// The port, or the first port of the range.
+    pub first: u16,
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The last port of the range, or `None` for a single port.
+    pub last: Option<u16>,
+}
+
+impl FrontendPorts {
+    /// Creates a single port.
+    pub const fn single(port: u16, protocol: Protocol) -> Self {
+        Self {
+            first: port,
+            protocol,
+            last: None,
+        }
+    }
+
+    /// Returns the frontend with these ports on `ip`.
+    pub const fn at(self, ip: IpAddr) -> Frontend {
+        Frontend {
+            addr: SocketAddr::new(ip, self.first),
+            protocol: self.protocol,
+            last_port: self.last,
+        }
+    }
+
+    /// Returns the port numbers.
+    pub fn numbers(self) -> RangeInclusive<u16> {
+        self.first..=self.last.unwrap_or(self.first)
+    }
+
+    /// Returns whether the two have a port of the same protocol in common.
+    pub fn overlaps(self, other: Self) -> bool {
+        self.protocol == other.protocol
+            && (self.numbers().contains(&other.first) || other.numbers().contains(&self.first))
+    }
+
+    /// Returns whether the two cannot be on one address, because neither takes precedence on their
+    /// common ports.
+    pub fn conflicts_with(self, other: Self) -> bool {
+        self.last.is_some() == other.last.is_some() && self.overlaps(other)
+    }
+}
+
+impl std::fmt::Display for FrontendPorts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.last {
+            None => write!(f, "{}/{}", self.first, self.protocol),
+            Some(last) => write!(f, "{}-{last}/{}", self.first, self.protocol),
+        }
     }
 }

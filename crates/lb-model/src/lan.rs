@@ -9,9 +9,9 @@ use std::{
 };
 
 use kube_core::Selector;
-use lb_common::{Family, Protocol};
+use lb_common::Family;
 
-use super::{ServiceName, TrafficPolicy};
+use super::{FrontendPorts, ServiceName, TrafficPolicy};
 
 /// The labels of a Kubernetes object.
 pub type Labels = BTreeMap<String, String>;
@@ -159,5 +159,5 @@ pub struct AddressRequest {
     /// The Service's `externalTrafficPolicy`.
     pub external_policy: TrafficPolicy,
     /// The Service's ports, keyed by their names in [`super::DesiredState::services`].
-    pub ports: BTreeMap<ServiceName, (u16, Protocol)>,
+    pub ports: BTreeMap<ServiceName, FrontendPorts>,
 }

@@ -46,6 +46,10 @@ pub struct Service {
     /// applies only to nodes in [`NodeFacts::on_link_peer_addresses`] or
     /// [`NodeFacts::tunnel_addresses_by_peer`].
     pub remote_forwarding_mode: ForwardingMode,
+    /// Whether the endpoints without a node are plain servers, which see the client's address. They
+    /// are reached by direct routing if [`Self::remote_forwarding_mode`] is DSR. Otherwise this node
+    /// is their gateway, and translates only the destination.
+    pub has_plain_servers: bool,
     /// The source address of `nat` flows to [`Self::frontends`]. `None` if the user has not chosen
     /// one, which means the node's address unless [`ServiceDefaults`] says otherwise.
     pub snat_source: Option<SnatSourceKind>,
@@ -60,6 +64,9 @@ pub struct Service {
     /// The session affinity timeout: how long an idle client stays bound to its backend. `None`
     /// disables session affinity.
     pub affinity_timeout: Option<Duration>,
+    /// The name that all ports have in common whose clients stay with one server across the ports.
+    /// It applies only with [`Self::affinity_timeout`].
+    pub affinity_group: Option<String>,
     /// The client networks that may use [`Self::frontends`] and
     /// [`Self::foreign_load_balancer_ips`], sorted. Empty allows all clients.
     pub source_ranges: Vec<IpNet>,
@@ -69,7 +76,8 @@ pub struct Service {
     /// balancers whether it has local endpoints. All ports of a Service have the same value.
     pub health_check_node_port: Option<u16>,
     /// The endpoints, by address and port. An endpoint serves only frontends of its own family. If
-    /// there are none, clients are refused.
+    /// there are none, clients are refused. The endpoints of a port range have the port 0, and get
+    /// the port that the client has asked for.
     pub endpoints: BTreeMap<SocketAddr, Endpoint>,
 }
 
@@ -185,11 +193,13 @@ impl Service {
             maglev_slots,
             max_round_robin_slots,
             remote_forwarding_mode,
+            has_plain_servers,
             snat_source,
             set_by_user,
             external_policy,
             internal_policy,
             affinity_timeout,
+            affinity_group,
             source_ranges,
             health_check,
             health_check_node_port,
@@ -206,11 +216,13 @@ impl Service {
             && *maglev_slots == other.maglev_slots
             && *max_round_robin_slots == other.max_round_robin_slots
             && *remote_forwarding_mode == other.remote_forwarding_mode
+            && *has_plain_servers == other.has_plain_servers
             && *snat_source == other.snat_source
             && *set_by_user == other.set_by_user
             && *external_policy == other.external_policy
             && *internal_policy == other.internal_policy
             && *affinity_timeout == other.affinity_timeout
+            && *affinity_group == other.affinity_group
             && *source_ranges == other.source_ranges
             && *health_check == other.health_check
             && *health_check_node_port == other.health_check_node_port
@@ -272,6 +284,16 @@ impl Service {
             .any(|&ip| self.endpoints_at(ip).next().is_some())
     }
 
+    /// Whether `endpoint` is a plain server, unless it is on this node.
+    pub fn is_plain_server(&self, endpoint: &Endpoint) -> bool {
+        self.has_plain_servers && endpoint.node.is_none()
+    }
+
+    /// Whether the service is in mode `direct`.
+    pub fn uses_direct_routing(&self) -> bool {
+        self.has_plain_servers && self.remote_forwarding_mode == ForwardingMode::Dsr
+    }
+
     /// Whether any endpoint can receive new flows.
     pub fn has_usable_endpoint(&self) -> bool {
         self.endpoints.values().any(Endpoint::is_usable)
@@ -307,11 +329,13 @@ impl Default for Service {
             maglev_slots: maglev::DEFAULT_SLOTS,
             max_round_robin_slots: DEFAULT_MAX_ROUND_ROBIN_SLOTS,
             remote_forwarding_mode: ForwardingMode::Nat,
+            has_plain_servers: false,
             snat_source: None,
             set_by_user: UserSetFlags::default(),
             external_policy: TrafficPolicy::default(),
             internal_policy: TrafficPolicy::default(),
             affinity_timeout: None,
+            affinity_group: None,
             source_ranges: Vec::new(),
             health_check: None,
             health_check_node_port: None,

@@ -18,11 +18,11 @@ pub struct ServiceFlags {
     pub algorithm: Algorithm,
 }
 
-/// The value of `--vip`: `IP:PORT`, `IP:PORT/tcp` or `IP:PORT/udp`.
+/// The value of `--vip`: `IP:PORT` or `IP:FIRST-LAST`, optionally followed by a protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Vip(pub Frontend);
 
-/// The value of `--backend`: `IP:PORT`, `IP:PORT=WEIGHT`, or `IP:PORT=backup`.
+/// The value of `--backend`: `IP:PORT`, `IP:PORT=WEIGHT`, or `IP:PORT=backup`. The port may be `*`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backend {
     /// The IP address and port that the backend listens on.
@@ -82,7 +82,7 @@ impl ServiceFlags {
         let entry = |vip: &Vip| standalone::ServiceDefinition {
             origin: SourceLocation::CommandLine,
             name: None,
-            frontend: vip.0,
+            frontends: vec![vip.0],
             settings: Service {
                 algorithm: self.algorithm,
                 ..Service::default()

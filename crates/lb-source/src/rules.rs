@@ -6,9 +6,11 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_common::{Algorithm, ForwardingMode, Protocol, maglev};
-use lb_model::{Frontend, SnatSourceKind};
+use lb_common::{Algorithm, ForwardingMode, Protocol, affinity_link::MAX_LINKED_PORTS, maglev};
+use lb_model::{Endpoint, Frontend, FrontendPorts, Service, SnatSourceKind};
 
+/// The notation for all ports of a frontend, and for a backend that gets the port of the client.
+const ALL_PORTS: &str = "*";
 /// Maximum weight of an endpoint.
 pub(crate) const MAX_WEIGHT: u32 = 1_000;
 /// Maximum session affinity timeout in seconds: one day, as in Kubernetes.
@@ -27,6 +29,11 @@ impl ValidationError {
             message: message.into(),
             remedy: remedy.into(),
         }
+    }
+
+    /// Puts the whole value in front of a message about one of its parts.
+    fn quoting(self, text: &str) -> Self {
+        Self::new(format!("`{text}`: {}", self.message), self.remedy)
     }
 }
 
@@ -154,7 +161,11 @@ pub(crate) fn parse_protocol(text: Option<&str>) -> Result<Protocol, ValidationE
 
 /// Splits `IP:PORT` into the unparsed IP address and the port. Error messages show `example` as the
 /// correct form.
-fn split_ip_and_port(text: &str, example: &str) -> Result<(String, u16), ValidationError> {
+fn split_ip_and_port<P>(
+    text: &str,
+    example: &str,
+    parse_port: impl FnOnce(&str) -> Result<P, ValidationError>,
+) -> Result<(String, P), ValidationError> {
     let remedy = || format!("write it as {example}");
     let (ip, port) = match text.rsplit_once(':') {
         // A bare IPv6 address has colons, but no port.
@@ -179,16 +190,7 @@ fn split_ip_and_port(text: &str, example: &str) -> Result<(String, u16), Validat
             });
         }
     };
-    let port = port
-        .parse::<u16>()
-        .ok()
-        .filter(|&port| port > 0)
-        .ok_or_else(|| {
-            ValidationError::new(
-                format!("`{text}`: `{port}` is not a port"),
-                "use a port from 1 to 65535",
-            )
-        })?;
+    let port = parse_port(port).map_err(|error| error.quoting(text))?;
     let ip = ip.trim_start_matches('[').trim_end_matches(']');
     if ip.is_empty() {
         return Err(ValidationError::new(
@@ -206,31 +208,109 @@ fn parse_unbracketed_ipv6(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip.parse().ok()?, port))
 }
 
-/// Parses a frontend: `IP:PORT`, optionally followed by `/tcp`, `/udp` or `/sctp`.
-pub(crate) fn parse_frontend(text: &str) -> Result<Frontend, ValidationError> {
-    let (addr, protocol) = match text.split_once('/') {
-        None | Some((_, "tcp" | "TCP")) => (text, Protocol::Tcp),
-        Some((_, "udp" | "UDP")) => (text, Protocol::Udp),
-        Some((_, "sctp" | "SCTP")) => (text, Protocol::Sctp),
-        Some((_, other)) => {
-            return Err(ValidationError::new(
-                format!("`{text}`: `{other}` is not a protocol that naru balances"),
-                "end it with /tcp, /udp or /sctp",
-            ));
-        }
-    };
-    let addr = addr.split('/').next().unwrap_or_default();
-    let (ip, port) = split_ip_and_port(addr, "192.168.56.11:80")?;
-    Ok(Frontend {
-        addr: SocketAddr::new(parse_vip(&ip)?, port),
-        protocol,
+fn parse_port_number(text: &str) -> Result<u16, ValidationError> {
+    let port = text.parse().ok().filter(|&port| port > 0);
+    port.ok_or_else(|| {
+        ValidationError::new(
+            format!("`{text}` is not a port"),
+            "use a port from 1 to 65535",
+        )
     })
 }
 
-/// Parses a backend address in the form `IP:PORT`.
+/// Parses `PORT`, `FIRST-LAST` or `*` into the first port, and the last one of a range.
+fn parse_port_or_range(text: &str) -> Result<(u16, Option<u16>), ValidationError> {
+    if text == ALL_PORTS {
+        return Ok((1, Some(u16::MAX)));
+    }
+    let ends = text.split_once('-');
+    let Some((first, last)) = ends.filter(|(first, last)| !first.is_empty() && !last.is_empty())
+    else {
+        return Ok((parse_port_number(text)?, None));
+    };
+    match (parse_port_number(first)?, parse_port_number(last)?) {
+        (first, last) if first < last => Ok((first, Some(last))),
+        _ => Err(ValidationError::new(
+            format!("the port range {text} does not end above its first port"),
+            "write the lower port first, as in 10000-20000, or a single port",
+        )),
+    }
+}
+
+/// Splits `/tcp`, `/udp` or `/sctp` off `text`. Without one, `*` stands for all protocols, and any
+/// other port for TCP.
+fn split_protocols(text: &str) -> Result<(&str, &'static [Protocol]), ValidationError> {
+    match text.split_once('/') {
+        None if text.ends_with(ALL_PORTS) => {
+            Ok((text, &[Protocol::Tcp, Protocol::Udp, Protocol::Sctp]))
+        }
+        None => Ok((text, &[Protocol::Tcp])),
+        Some((rest, "tcp" | "TCP")) => Ok((rest, &[Protocol::Tcp])),
+        Some((rest, "udp" | "UDP")) => Ok((rest, &[Protocol::Udp])),
+        Some((rest, "sctp" | "SCTP")) => Ok((rest, &[Protocol::Sctp])),
+        Some((_, other)) => Err(ValidationError::new(
+            format!("`{text}`: `{other}` is not a protocol that naru balances"),
+            "end it with /tcp, /udp or /sctp",
+        )),
+    }
+}
+
+/// Parses `PORT`, `FIRST-LAST` or `*`, optionally followed by a protocol, into one value for each
+/// protocol.
+pub(crate) fn parse_ports(text: &str) -> Result<Vec<FrontendPorts>, ValidationError> {
+    let (ports, protocols) = split_protocols(text)?;
+    let (first, last) = parse_port_or_range(ports)?;
+    let with_protocol = |&protocol| FrontendPorts {
+        first,
+        protocol,
+        last,
+    };
+    Ok(protocols.iter().map(with_protocol).collect())
+}
+
+/// Parses `IP:PORT`, `IP:FIRST-LAST` or `IP:*`, optionally followed by a protocol, into one frontend
+/// for each protocol.
+pub(crate) fn parse_frontends(text: &str) -> Result<Vec<Frontend>, ValidationError> {
+    let (addr, protocols) = split_protocols(text)?;
+    let (ip, (first, last)) = split_ip_and_port(addr, "192.168.56.11:80", parse_port_or_range)?;
+    let ip = parse_vip(&ip)?;
+    let with_protocol = |&protocol| {
+        FrontendPorts {
+            first,
+            protocol,
+            last,
+        }
+        .at(ip)
+    };
+    Ok(protocols.iter().map(with_protocol).collect())
+}
+
+/// Parses a frontend of one protocol, in one of the forms of [`parse_frontends`].
+pub(crate) fn parse_frontend(text: &str) -> Result<Frontend, ValidationError> {
+    match parse_frontends(text)?[..] {
+        [frontend] => Ok(frontend),
+        _ => Err(ValidationError::new(
+            format!("`{text}` stands for several protocols"),
+            "end it with /tcp, /udp or /sctp",
+        )),
+    }
+}
+
+/// Parses a backend address in the form `IP:PORT`, or `IP:*`, which gives the port 0.
 pub(crate) fn parse_backend(text: &str) -> Result<SocketAddr, ValidationError> {
-    let (ip, port) = split_ip_and_port(text, "10.0.0.11:8080")?;
+    let (ip, port) = split_ip_and_port(text, "10.0.0.11:8080", |port| match port {
+        ALL_PORTS => Ok(0),
+        _ => parse_port_number(port),
+    })?;
     Ok(SocketAddr::new(parse_endpoint_ip(&ip)?, port))
+}
+
+/// Parses a backend address like [`parse_backend`], and takes an IP address alone as `IP:*`.
+pub(crate) fn parse_backend_with_optional_port(text: &str) -> Result<SocketAddr, ValidationError> {
+    match text.trim().parse::<IpAddr>() {
+        Ok(_) => Ok(SocketAddr::new(parse_endpoint_ip(text)?, 0)),
+        Err(_) => parse_backend(text),
+    }
 }
 
 /// Parses the name of a load-balancing algorithm.
@@ -241,17 +321,66 @@ pub(crate) fn parse_algorithm(text: &str) -> Result<Algorithm, ValidationError> 
     })
 }
 
-/// Parses the forwarding mode for backends on other nodes: `nat` or `dsr`.
-pub(crate) fn parse_forwarding_mode(text: &str) -> Result<ForwardingMode, ValidationError> {
-    [ForwardingMode::Nat, ForwardingMode::Dsr]
-        .into_iter()
-        .find(|mode| mode.name() == text.trim())
-        .ok_or_else(|| {
-            ValidationError::new(
+/// Sets the forwarding mode of `service` for backends on other machines: `nat`, `dsr`, `direct` or
+/// `dnat`.
+pub(crate) fn set_forwarding_mode(
+    service: &mut Service,
+    text: &str,
+) -> Result<(), ValidationError> {
+    (service.remote_forwarding_mode, service.has_plain_servers) = match text.trim() {
+        "nat" => (ForwardingMode::Nat, false),
+        "dsr" => (ForwardingMode::Dsr, false),
+        "direct" => (ForwardingMode::Dsr, true),
+        "dnat" => (ForwardingMode::Nat, true),
+        _ => {
+            return Err(ValidationError::new(
                 format!("`{text}` is not a forwarding mode"),
-                "write nat, or dsr if the other nodes run naru too",
-            )
-        })
+                "write nat, dsr if the other nodes run naru too, or direct or dnat for plain servers",
+            ));
+        }
+    };
+    service.set_by_user.forwarding_mode_is_set = true;
+    Ok(())
+}
+
+/// Rejects a plain server in mode `direct` whose port differs from the frontend port `from`.
+pub(crate) fn reject_direct_port_rewrite(
+    service: &Service,
+    (addr, endpoint): (&SocketAddr, &Endpoint),
+    from: u16,
+) -> Result<(), ValidationError> {
+    let is_direct = service.uses_direct_routing() && service.is_plain_server(endpoint);
+    if !is_direct || [0, from].contains(&addr.port()) {
+        return Ok(());
+    }
+    Err(ValidationError::new(
+        format!("endpoint {addr} is not on port {from}: mode direct changes only the MAC address"),
+        format!("let it listen on port {from}, or use mode dnat or nat"),
+    ))
+}
+
+/// Rejects a health check of a port range that names no port, because the endpoints have none.
+pub(crate) fn require_port_for_health_check_of_range(
+    service: &Service,
+) -> Result<(), ValidationError> {
+    match &service.health_check {
+        Some(check) if check.port.is_none() => Err(ValidationError::new(
+            "the health check of a port range needs a port",
+            "set its `port` to one that the servers listen on",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Rejects a session affinity that would span more ports than the datapath links.
+pub(crate) fn validate_ports_of_affinity(count: usize) -> Result<(), ValidationError> {
+    if count <= MAX_LINKED_PORTS {
+        return Ok(());
+    }
+    Err(ValidationError::new(
+        format!("the session affinity spans {count} ports, and the limit is {MAX_LINKED_PORTS}"),
+        "use port ranges in place of single ports",
+    ))
 }
 
 /// Parses the choice of the source address of `nat` flows.
@@ -299,6 +428,9 @@ pub(crate) fn validate_endpoint_for_frontend(
     endpoint: SocketAddr,
     frontend: &Frontend,
 ) -> Result<(), ValidationError> {
+    if frontend.is_range() {
+        return validate_endpoint_for_range(endpoint, frontend.addr.ip());
+    }
     if endpoint == frontend.addr {
         return Err(ValidationError::new(
             format!("endpoint {endpoint} is the service's own frontend, so packets would loop"),
@@ -306,6 +438,26 @@ pub(crate) fn validate_endpoint_for_frontend(
         ));
     }
     reject_sctp_port_rewrite(endpoint, frontend.addr.port(), frontend.protocol)
+}
+
+fn validate_endpoint_for_range(endpoint: SocketAddr, vip: IpAddr) -> Result<(), ValidationError> {
+    if endpoint.port() != 0 {
+        let text = endpoint.to_string();
+        let host = text.rsplit_once(':').map_or(&*text, |(host, _)| host);
+        return Err(ValidationError::new(
+            format!(
+                "backend {endpoint} has a port, but a port range keeps the port that the client asked for"
+            ),
+            format!("write {host}:{ALL_PORTS}"),
+        ));
+    }
+    if endpoint.ip() == vip {
+        return Err(ValidationError::new(
+            format!("endpoint {vip} is the address of the port range, so packets would loop"),
+            "give the endpoint another address",
+        ));
+    }
+    Ok(())
 }
 
 /// Rejects an SCTP endpoint whose port differs from the frontend port `from`.

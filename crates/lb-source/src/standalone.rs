@@ -5,10 +5,15 @@ use std::{
     net::SocketAddr,
 };
 
-use lb_common::Protocol;
-use lb_model::{DesiredState, Endpoint, EndpointCondition, Frontend, Node, Service, ServiceName};
+use lb_common::port_range::PortRanges;
+use lb_model::{
+    DesiredState, Endpoint, EndpointCondition, Frontend, FrontendPorts, Node, Service, ServiceName,
+};
 
-use super::{Diagnostics, LoadResult, SourceLocation, rules};
+use super::{
+    Diagnostics, LoadResult, SourceLocation,
+    rules::{self, ValidationError},
+};
 
 /// A service as the user defined it, with its addresses already parsed.
 #[derive(Clone, Debug)]
@@ -16,11 +21,12 @@ pub(super) struct ServiceDefinition {
     pub(super) origin: SourceLocation,
     /// The service's name. If `None`, the frontend's IP address is used as the name.
     pub(super) name: Option<String>,
-    pub(super) frontend: Frontend,
+    /// The frontends, each of which becomes a [`Service`].
+    pub(super) frontends: Vec<Frontend>,
     /// The service's settings other than name, frontend and backends, such as its algorithm and
     /// health check.
     pub(super) settings: Service,
-    /// The backends, each with the location of its definition.
+    /// The backends, each with the location of its definition. The port 0 stands for the client's.
     pub(super) backends: Vec<(SourceLocation, SocketAddr, Endpoint)>,
 }
 
@@ -41,16 +47,100 @@ pub(super) fn new_endpoint(weight: u32, backup: bool, node: Option<String>) -> E
 }
 
 impl ServiceDefinition {
-    /// Returns the service's name as `-/NAME:PORT`, where `-` stands for the absent Kubernetes
-    /// namespace. Appends the protocol unless it is TCP, since protocols can share a port.
-    fn service_name(&self) -> ServiceName {
-        let ip = self.frontend.addr.ip().to_string();
+    /// Returns the name of the service for one frontend as `-/NAME:PORT`, where `-` stands for the
+    /// absent Kubernetes namespace. Appends the protocol unless it is TCP, since protocols can share
+    /// a port.
+    fn service_name(&self, frontend: &Frontend) -> ServiceName {
+        let ip = frontend.addr.ip().to_string();
         let name = self.name.as_deref().unwrap_or(&ip);
-        let port = self.frontend.addr.port();
-        ServiceName(match self.frontend.protocol {
-            Protocol::Tcp => format!("-/{name}:{port}"),
-            other => format!("-/{name}:{port}/{other}"),
-        })
+        let ports = frontend.ports().to_string();
+        ServiceName(format!("-/{name}:{}", ports.trim_end_matches("/tcp")))
+    }
+
+    /// Builds the service for one frontend. A backend without a port gets that of the frontend.
+    fn build_service(&self, frontend: Frontend, diagnostics: &mut Diagnostics) -> Service {
+        let object = format!("service {frontend}");
+        let mut service = self.settings.clone();
+        service.frontends = BTreeSet::from([frontend]);
+        if let ([first, _, ..], Some(_)) = (&self.frontends[..], service.affinity_timeout) {
+            service.affinity_group = Some(self.service_name(first).0);
+        }
+        for (origin, addr, endpoint) in &self.backends {
+            let (mut addr, port) = (*addr, frontend.addr.port());
+            if addr.port() == 0 && !frontend.is_range() {
+                addr.set_port(port);
+            }
+            let mut reporter = diagnostics.reporter_for(origin, &object);
+            let checked = rules::validate_endpoint_for_frontend(addr, &frontend).and_then(|()| {
+                rules::reject_direct_port_rewrite(&service, (&addr, endpoint), port)
+            });
+            reporter.ok_or_report(checked);
+            if service.endpoints.insert(addr, endpoint.clone()).is_some() {
+                let message = format!("backend {addr} is named twice");
+                reporter.add_problem(
+                    message,
+                    "name it once, with a larger weight if it is to get more flows",
+                );
+            }
+        }
+        let mut reporter = diagnostics.reporter_for(&self.origin, &object);
+        if service.endpoints.is_empty() {
+            reporter.warn("it has no backends, so clients are refused");
+        }
+        service
+    }
+}
+
+/// The frontends that are taken, each with the location of its definition.
+#[derive(Default)]
+struct TakenFrontends(BTreeMap<Frontend, SourceLocation>);
+
+impl TakenFrontends {
+    fn try_take(
+        &mut self,
+        frontend: Frontend,
+        origin: &SourceLocation,
+    ) -> Result<(), ValidationError> {
+        if let Some(first_origin) = self.0.get(&frontend) {
+            return Err(ValidationError::new(
+                format!("this frontend is already taken at {first_origin}"),
+                "give one of the two another address or port",
+            ));
+        }
+        if frontend.is_range() {
+            self.check_room_for_range(&frontend)?;
+        }
+        self.0.insert(frontend, origin.clone());
+        Ok(())
+    }
+
+    fn check_room_for_range(&self, range: &Frontend) -> Result<(), ValidationError> {
+        let all_ports = FrontendPorts {
+            first: 0,
+            last: Some(u16::MAX),
+            ..range.ports()
+        }
+        .at(range.addr.ip());
+        let later = self.0.range(all_ports..);
+        let on_address = later.take_while(|(other, _)| other.addr.ip() == range.addr.ip());
+        let mut ranges =
+            on_address.filter(|(other, _)| other.is_range() && other.overlaps(&all_ports));
+        if ranges.clone().count() >= PortRanges::CAPACITY {
+            return Err(ValidationError::new(
+                format!(
+                    "its address has more than {} port ranges",
+                    PortRanges::CAPACITY
+                ),
+                "merge ranges, or use another address",
+            ));
+        }
+        match ranges.find(|(other, _)| other.overlaps(range)) {
+            None => Ok(()),
+            Some((other, origin)) => Err(ValidationError::new(
+                format!("this frontend overlaps the port range {other} at {origin}"),
+                "narrow one of the two ranges; only a single port may be inside a range",
+            )),
+        }
     }
 }
 
@@ -65,39 +155,24 @@ pub(super) fn build_desired_state(
         nodes,
         ..DesiredState::default()
     };
-    let mut owners: BTreeMap<Frontend, SourceLocation> = BTreeMap::new();
-    for entry in entries {
-        let object = format!("service {}", entry.frontend);
-        let name = entry.service_name();
-        if let Some(first_origin) = owners.insert(entry.frontend, entry.origin.clone()) {
-            diagnostics
-                .reporter_for(&entry.origin, &object)
-                .add_problem(
-                    format!("this frontend is already taken at {first_origin}"),
-                    "give one of the two another address or port",
-                );
-            continue;
-        }
-        let mut service = entry.settings;
-        service.frontends = BTreeSet::from([entry.frontend]);
-        for (origin, addr, endpoint) in entry.backends {
-            let mut reporter = diagnostics.reporter_for(&origin, &object);
-            reporter.ok_or_report(rules::validate_endpoint_for_frontend(addr, &entry.frontend));
-            if service.endpoints.insert(addr, endpoint).is_some() {
-                let message = format!("backend {addr} is named twice");
-                reporter.add_problem(
-                    message,
-                    "name it once, with a larger weight if it is to get more flows",
-                );
+    let mut taken = TakenFrontends::default();
+    for entry in &entries {
+        for &frontend in &entry.frontends {
+            let object = format!("service {frontend}");
+            let mut reporter = diagnostics.reporter_for(&entry.origin, &object);
+            if reporter
+                .ok_or_report(taken.try_take(frontend, &entry.origin))
+                .is_none()
+            {
+                continue;
             }
-        }
-        let mut reporter = diagnostics.reporter_for(&entry.origin, &object);
-        if service.endpoints.is_empty() {
-            reporter.warn("it has no backends, so clients are refused");
-        }
-        if desired.services.insert(name.clone(), service).is_some() {
-            let message = format!("two services are called {name}");
-            reporter.add_problem(message, "give each a name of its own");
+            let name = entry.service_name(&frontend);
+            let service = entry.build_service(frontend, &mut diagnostics);
+            if desired.services.insert(name.clone(), service).is_some() {
+                let message = format!("two services are called {name}");
+                let mut reporter = diagnostics.reporter_for(&entry.origin, &object);
+                reporter.add_problem(message, "give each a name of its own");
+            }
         }
     }
     diagnostics.into_result(desired)

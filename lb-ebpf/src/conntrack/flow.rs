@@ -244,7 +244,7 @@ pub fn write_dnat_tuple(
     *translated = client.copy_by_words();
     if mode != ForwardingMode::Dsr {
         translated.dst = backend.addr.copy_by_words();
-        translated.dst_port = backend.port;
+        translated.dst_port = backend.port_for(client.dst_port);
     }
 }
 

@@ -59,6 +59,12 @@ fn lookup_host_flow(inbound: &Tuple, now: u32) -> Option<HostFlowEntry> {
     (!flow.is_expired(now)).then_some(HostFlowEntry { value_ptr, flow })
 }
 
+/// Returns whether the host has a tracked connection that receives on the tuple `inbound`.
+#[inline(always)]
+pub fn has_host_flow(inbound: &Tuple, now: u32) -> bool {
+    lookup_host_flow(inbound, now).is_some()
+}
+
 #[inline(always)]
 fn remove_host_flow(inbound: &Tuple) {
     if !is_dry_run() {

@@ -4,6 +4,7 @@ pub mod entry;
 pub mod flow;
 pub mod fragment;
 pub mod host_flow;
+pub mod host_socket;
 pub mod pod_ip;
 pub mod reply_filter;
 pub mod snat;

@@ -5,7 +5,7 @@ use aya_ebpf::{
         BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH,
         BPF_FIB_LKUP_RET_SUCCESS, bpf_fib_lookup as FibParams,
     },
-    helpers::generated::bpf_fib_lookup,
+    helpers::generated::{bpf_fib_lookup, bpf_redirect_neigh},
 };
 use lb_common::{
     Device, Family, Hook, Port, Verdict,
@@ -14,9 +14,9 @@ use lb_common::{
 };
 
 use crate::{
-    maps::{DEVICES, POLICY_ROUTING, is_dry_run},
+    maps::{BACKENDS, DEVICES, POLICY_ROUTING, is_dry_run},
     packet::{
-        frame::{Context, Frame},
+        frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
         protocol::IPV4_HEADER_LEN,
         simple,
@@ -183,6 +183,14 @@ pub fn resolve_next_hop(
         scratch.times_forwarded_to_previous_owner = 0;
         return plan_encapsulation(ctx, headers, scratch, plan.verdict);
     }
+    // The agent keeps the neighbour entries of its peers alive, but not those of plain servers.
+    if fib_result != FibResult::Resolved
+        && plan.verdict == Verdict::ForwardDsr
+        && (BACKENDS.get(scratch.pending_stats.backend.index()))
+            .is_some_and(|backend| backend.is_plain_server())
+    {
+        return Ok(SlowPathStep::ForwardToUnresolvedServer.into_plan_with_verdict(plan.verdict));
+    }
     scratch.fib.smac = egress_device_to_peer_node(scratch, fib_result)?.dsr_source_mac();
     Ok(plan)
 }
@@ -296,6 +304,20 @@ pub fn route_response_to_client(
     }
     scratch.fib.__bindgen_anon_1.mtu_result = mtu;
     Ok(())
+}
+
+/// Sends the packet to the next hop of the last FIB lookup, and lets the kernel resolve its MAC
+/// address. Returns the TC action.
+#[inline(always)]
+pub fn send_to_unresolved_next_hop(ctx: Context<'_>, scratch: &mut Scratch) -> i32 {
+    let Scratch { fib, neighbour, .. } = scratch;
+    neighbour.nh_family = fib.family.into();
+    // SAFETY: any bit pattern is valid for this union field. An IPv4 address is its first word.
+    let [a, b, c, d] = unsafe { fib.__bindgen_anon_4.ipv6_dst };
+    neighbour.__bindgen_anon_1.ipv6_nh = [a, b, c, d];
+    ctx.set_flag(TcIndexFlag::SkipHostTracking);
+    // SAFETY: the helper gets a struct of the stated size.
+    unsafe { bpf_redirect_neigh(fib.ifindex, neighbour, size_of_val(neighbour) as i32, 0) as i32 }
 }
 
 /// Returns whether any policy routing rule matches a frontend address as the source.

@@ -2,13 +2,14 @@
 
 use core::ffi::c_void;
 
-use aya_ebpf::{
-    bindings::{BPF_F_CURRENT_NETNS, BPF_NOEXIST, bpf_sock_tuple},
-    helpers::generated::{bpf_sk_lookup_tcp, bpf_sk_lookup_udp, bpf_sk_release},
-};
-use lb_common::{Addr, Family, Frontend, FrontendMapValue, Protocol, internal};
+use aya_ebpf::bindings::BPF_NOEXIST;
+use lb_common::{Addr, AddressRoles, Frontend, FrontendMapValue, Port, Tuple, internal};
 
-use crate::maps::{ALIASES, CLUSTER_IPS, FRONTENDS, SOCKET_FRONTENDS};
+use crate::{
+    conntrack::host_socket,
+    maps::{ADDRESSES, ALIASES, CLUSTER_IPS, FRONTENDS, SOCKET_FRONTENDS},
+    service::port_range,
+};
 
 /// The kind of address that a frontend has.
 #[derive(Clone, Copy)]
@@ -21,12 +22,35 @@ pub enum FrontendKind {
     External(FrontendMapValue),
 }
 
-/// Returns the index of the service that internal clients reach at `frontend`, and the kind of the
-/// frontend.
+/// Returns the index of the service that internal clients reach at `key`. If a port range serves it,
+/// `key` becomes the key of that range.
 #[inline(always)]
-pub fn lookup_internal_service(frontend: &Frontend) -> Option<(u32, FrontendKind)> {
+pub fn lookup_service_index(key: &mut Frontend) -> Option<u32> {
+    // SAFETY: the values are one word, so they cannot be torn.
+    unsafe {
+        match SOCKET_FRONTENDS.get(&*key) {
+            Some(service) => Some(*service),
+            None => (SOCKET_FRONTENDS.get(port_range::resolve_range_key(key)?)).copied(),
+        }
+    }
+}
+
+/// Returns whether `key` is that of a port range on one of the host's addresses, which yields to the
+/// host's own sockets.
+#[inline(always)]
+pub fn is_range_on_host(key: &Frontend) -> bool {
     // SAFETY: the value is one word, so it cannot be torn.
-    let service = *unsafe { SOCKET_FRONTENDS.get(frontend) }?;
+    key.is_range()
+        && unsafe { ADDRESSES.get(&key.addr) }
+            .is_some_and(|roles| roles.contains(AddressRoles::HOST))
+}
+
+/// Returns the index of the service that internal clients reach at `frontend`, and the kind of the
+/// frontend. If a port range serves it, `frontend` becomes the key of that range.
+#[inline(always)]
+pub fn lookup_internal_service(frontend: &mut Frontend) -> Option<(u32, FrontendKind)> {
+    let service = lookup_service_index(frontend)?;
+    let frontend = &*frontend;
     let loopback = Addr::loopback(frontend.addr.family());
     // SAFETY: the value is one word, so it cannot be torn.
     let kind = match unsafe { FRONTENDS.get(frontend) } {
@@ -74,40 +98,11 @@ pub fn assign_alias(addr: &Addr) -> Option<Addr> {
     None
 }
 
-/// Returns whether a socket in the network namespace of `ctx` is bound to exactly this frontend.
+/// Returns whether a socket in the network namespace of `ctx` is bound to exactly this address and port.
 /// NodeLocal DNSCache takes over the cluster IP of the DNS Service in this way.
 #[inline(always)]
-pub fn has_bound_socket(ctx: *mut c_void, frontend: &Frontend) -> bool {
-    let [a, b, c, d] = frontend.addr.words();
-    let [high, low] = frontend.port.network_order().to_ne_bytes();
-    let ports = u32::from_ne_bytes([0, 1, high, low]);
-    // The layout of `bpf_sock_tuple`. Any source will do, so it repeats the destination.
-    let mut tuple = [a, b, c, d, a, b, c, d, ports];
-    let is_v4 = frontend.addr.family() == Family::V4;
-    let mut len = size_of_val(&tuple);
-    if is_v4 {
-        (tuple[0], tuple[1], tuple[2]) = (d, d, ports);
-        len = 3 * size_of::<u32>();
-    }
-    let (tuple, netns) = (
-        (&raw mut tuple).cast::<bpf_sock_tuple>(),
-        BPF_F_CURRENT_NETNS as u64,
-    );
-    // SAFETY: the helpers get this program's context and `len` readable bytes. The socket is read
-    // only before it is released, one word at a time as the verifier requires.
-    unsafe {
-        let socket = match Protocol::from_number(frontend.protocol) {
-            Some(Protocol::Tcp) => bpf_sk_lookup_tcp(ctx, tuple, len as u32, netns, 0),
-            Some(Protocol::Udp) => bpf_sk_lookup_udp(ctx, tuple, len as u32, netns, 0),
-            _ => return false,
-        };
-        if socket.is_null() {
-            return false;
-        }
-        // The lookup matches the frontend's address or the wildcard address, which is all zeros.
-        let bound_address = ((&raw const (*socket).src_ip4).read_volatile() * u32::from(is_v4))
-            | (&raw const (*socket).src_ip6[0]).read_volatile();
-        bpf_sk_release(socket.cast());
-        bound_address != 0
-    }
+pub fn has_bound_socket(ctx: *mut c_void, addr: &Addr, port: Port, protocol: u8) -> bool {
+    // Any source will do.
+    let inbound = Tuple::new(*addr, Port::new(1), *addr, port, protocol);
+    host_socket::find_receiving_socket(ctx, &inbound).is_some_and(|socket| !socket.is_wildcard)
 }

@@ -12,7 +12,7 @@ use crate::{
         fragment, table,
     },
     internal::{delivery, frontend},
-    maps::{FLOWS, LEAVE_GONE, REPLIES, SOCKET_FRONTENDS},
+    maps::{FLOWS, LEAVE_GONE, REPLIES},
     packet::{
         headers::{Headers, PayloadKind},
         simple::FastPathPacket,
@@ -147,9 +147,8 @@ fn start_packet(scratch: &mut Scratch) -> u32 {
 #[inline(always)]
 fn lookup_current_service(client: &Tuple) -> Option<u32> {
     let addr = frontend::resolve_alias(&client.dst).unwrap_or(&client.dst);
-    let frontend = Frontend::new(addr.copy_by_words(), client.dst_port, client.protocol);
-    // SAFETY: the value is one word, so it cannot be torn.
-    unsafe { SOCKET_FRONTENDS.get(frontend) }.copied()
+    let key = &mut Frontend::new(addr.copy_by_words(), client.dst_port, client.protocol);
+    frontend::lookup_service_index(key)
 }
 
 /// Looks up the flow of a packet that a pod or the node has sent as a backend.

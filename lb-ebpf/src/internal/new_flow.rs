@@ -19,7 +19,7 @@ use crate::{
         frame::{Context, TcIndexFlag},
         headers::{FragmentKind, Headers},
     },
-    service::{affinity, new_flow, slots},
+    service::{affinity, new_flow, port_range, slots},
     support::{
         plan::{PacketPlan, SlowPathStep},
         scratch::{Scratch, StatsDirection},
@@ -49,13 +49,20 @@ pub fn match_frontend(
     let addr = frontend::resolve_alias(&tuple.dst).unwrap_or(&tuple.dst);
     scratch.internal.frontend = Frontend::new(addr.copy_by_words(), tuple.dst_port, tuple.protocol);
     let scratch = scratch.with_compiler_barrier();
-    let Some((service, kind)) = frontend::lookup_internal_service(&scratch.internal.frontend)
+    let Some((service, kind)) = frontend::lookup_internal_service(&mut scratch.internal.frontend)
     else {
         return Ok(match is_from_pod {
             true => SlowPathStep::HandlePodIp.into_intermediate_plan(),
             false => new_flow::plan_reset_or_port_unreachable(headers),
         });
     };
+    // The socket programs have made this check for the packets to an alias.
+    if frontend::is_range_on_host(&scratch.internal.frontend)
+        && !internal::is_alias(&tuple.dst)
+        && port_range::is_for_host(ctx.raw, headers, scratch.classification.arrival_time_ticks)
+    {
+        return Err(Verdict::NotOurs);
+    }
     // The source of a forwarded packet may be the node's, in place of the client's.
     let is_forwarded = !is_from_pod && ctx.has_flag(TcIndexFlag::Forwarded);
     match kind {
@@ -70,7 +77,12 @@ pub fn match_frontend(
         FrontendKind::ClusterIp
             if is_from_pod
                 && !internal::is_alias(&tuple.dst)
-                && frontend::has_bound_socket(ctx.raw, &scratch.internal.frontend) =>
+                && frontend::has_bound_socket(
+                    ctx.raw,
+                    &tuple.dst,
+                    tuple.dst_port,
+                    tuple.protocol,
+                ) =>
         {
             return Err(Verdict::NotOurs);
         }

@@ -224,11 +224,12 @@ impl FastPathPacket {
         backend: &Backend,
     ) -> bool {
         let tuple = &self.tuple;
+        let backend_port = backend.port_for(tuple.dst_port);
         let address_delta = ChecksumDelta::NONE.replace_addr(&tuple.dst, &backend.addr);
         let (_, dst) = address_offsets(tuple.family());
         let tuple_delta = address_delta
             .replace_port(tuple.src_port, client_port)
-            .replace_port(tuple.dst_port, backend.port);
+            .replace_port(tuple.dst_port, backend_port);
         let mut written = self.update_l4_checksum(view, tuple_delta);
         match tuple.family() {
             Family::V4 => {
@@ -240,7 +241,7 @@ impl FastPathPacket {
         written
             & view.store(
                 self.l4_offset,
-                [client_port.network_order(), backend.port.network_order()],
+                [client_port.network_order(), backend_port.network_order()],
             )
     }
 

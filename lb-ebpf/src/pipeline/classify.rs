@@ -17,7 +17,7 @@ use crate::{
         simple::FastPathPacket,
     },
     respond::{arp_ndp, icmp},
-    service::affinity,
+    service::{affinity, port_range},
     support::{
         counters,
         plan::{PacketPlan, SlowPathStep, plan_return_to_client, verdict_when_no_service_matches},
@@ -98,13 +98,17 @@ pub fn classify_ingress(
                 return plan_return_to_client(ctx.hook, origin, Verdict::ReplyNat);
             }
             if usage.contains(AddressRoles::VIP) {
-                let frontend = Frontend::new(
+                let frontend = &mut Frontend::new(
                     headers.tuple.dst,
                     headers.tuple.dst_port,
                     headers.tuple.protocol,
                 );
                 // SAFETY: the value is one word, so it cannot be torn.
-                if let Some(entry) = unsafe { FRONTENDS.get(frontend) } {
+                let entry = match unsafe { FRONTENDS.get(&*frontend) } {
+                    Some(entry) => Some(*entry),
+                    None => match_port_range(ctx, headers, frontend, can_rewrite, scratch)?,
+                };
+                if let Some(entry) = entry {
                     if let Some(plan) =
                         host_flow::track_inbound_host_packet(ctx, headers, true, scratch)
                     {
@@ -120,10 +124,10 @@ pub fn classify_ingress(
                     if !can_rewrite {
                         return Err(Verdict::LeftToTc);
                     }
-                    scratch.classification.frontend = *entry;
+                    scratch.classification.frontend = entry;
                     if usage.contains(AddressRoles::HOST)
                         // SAFETY: the value is one word, so it cannot be torn.
-                        && let Some(node_port) = unsafe { NODE_PORTS.get(frontend) }
+                        && let Some(node_port) = unsafe { NODE_PORTS.get(&*frontend) }
                     {
                         scratch.classification.node_port = *node_port;
                     }
@@ -171,6 +175,29 @@ pub fn classify_ingress(
     ))
 }
 
+/// Returns the port range that serves a packet whose own port is no frontend, and overwrites `key`.
+#[inline(always)]
+fn match_port_range(
+    ctx: Context<'_>,
+    headers: &Headers,
+    key: &mut Frontend,
+    can_rewrite: bool,
+    scratch: &Scratch,
+) -> Result<Option<FrontendMapValue>, Verdict> {
+    let range = port_range::lookup_range(key);
+    if range.is_none() || is_dhcp_reply(&headers.tuple) {
+        return Ok(None);
+    }
+    // The packet may be the reply of a `nat` flow, for which this hook has not checked.
+    if !can_rewrite {
+        return Err(Verdict::LeftToTc);
+    }
+    let classification = &scratch.classification;
+    let is_for_host = (classification.dst_address_roles).contains(AddressRoles::HOST)
+        && port_range::is_for_host(ctx.raw, headers, classification.arrival_time_ticks);
+    Ok(range.filter(|_| !is_for_host))
+}
+
 /// Stores the results of the parser and of [`classify_ingress`] for a packet that the XDP fast path
 /// has matched to `frontend`. The frontend must need no check of source ranges or for replies.
 #[inline(always)]
@@ -201,8 +228,9 @@ pub fn classify_packet_to_frontend(
     Some(())
 }
 
+/// Returns whether the packet is a DHCP server's answer, which the agent needs to renew a VIP.
 #[inline(always)]
-fn is_dhcp_reply(tuple: &Tuple) -> bool {
+pub fn is_dhcp_reply(tuple: &Tuple) -> bool {
     tuple.protocol == Protocol::Udp as u8
         && tuple.src_port == Port::new(67)
         && tuple.dst_port == Port::new(68)

@@ -86,6 +86,11 @@ pub fn execute_plan<F: Frame>(
             *action = frame.send_with_macs(scratch.fib.ifindex, &scratch.dst_and_src_macs)?;
             return Ok(plan.verdict);
         }
+        SlowPathStep::ForwardToUnresolvedServer if F::HOOK == Hook::TcIngress => {
+            frame.pop_vlan_tags(headers)?;
+            *action = fib::send_to_unresolved_next_hop(frame.context(), scratch);
+            return Ok(plan.verdict);
+        }
         _ => stage::build_control_packet(frame, headers, scratch, plan)?,
     }
     *action = if needs_route_to_client {

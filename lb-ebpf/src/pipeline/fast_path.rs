@@ -24,7 +24,7 @@ use crate::{
         view::PacketView,
     },
     pipeline::classify,
-    service::slots,
+    service::{port_range, slots},
     support::{block, counters, scratch::Scratch},
 };
 
@@ -62,9 +62,16 @@ pub fn fast_xdp(ctx: Context<'_>) -> Option<u32> {
         return None;
     }
     let tuple = &packet.tuple;
-    let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
-    let Some(frontend_value) = lookup_frontend(&frontend) else {
-        return reverse_nat_remote_backend_reply(ctx, &packet, own_mac);
+    let frontend = &mut Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
+    let frontend_value = match lookup_frontend(frontend) {
+        Some(value) => value,
+        None if tuple.dst_port == tunnel::PORT => return None,
+        // Ranges come last, so that they cost the replies of other services nothing.
+        None => match entry::find_reply_entry(tuple) {
+            Some(reply) => return reverse_nat_remote_backend_reply(ctx, &packet, &reply, own_mac),
+            None if classify::is_dhcp_reply(tuple) => return None,
+            None => port_range::lookup_range(frontend)?,
+        },
     };
     if !frontend_value.skips_source_range_and_reply_checks() {
         return None;
@@ -270,13 +277,12 @@ fn choose_backend_by_flow_entry(
 fn reverse_nat_remote_backend_reply(
     ctx: Context<'_>,
     packet: &FastPathPacket,
+    reply_entry: &entry::ReverseNatMatch,
     own_mac: u64,
 ) -> Option<u32> {
-    let is_gue = packet.tuple.dst_port == tunnel::PORT;
-    if is_gue || packed_mac_has_dsr_prefix(read_mac(ctx.view, 6)?) {
+    if packed_mac_has_dsr_prefix(read_mac(ctx.view, 6)?) {
         return None;
     }
-    let reply_entry = entry::find_reply_entry(&packet.tuple)?;
     let (origin, _) = FlowOrigin::split_service_index(reply_entry.rev_nat_data.service_index);
     if origin != FlowOrigin::External {
         return None;

@@ -1,11 +1,14 @@
 //! Per-client service rules: allowed source ranges and session affinity.
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
-use lb_common::{Addr, Backend, BackendId, ServiceClient, SessionAffinityEntry, SlotTable};
+use lb_common::{
+    Addr, Backend, BackendId, ServiceClient, SessionAffinityEntry, SlotTable,
+    affinity_link::{HAS_LINKS, MAX_LINKED_PORTS, ServiceBackend},
+};
 
 use crate::{
     conntrack::flow,
-    maps::{AFFINITY, AFFINITY_TICKS, SOURCE_RANGES, is_dry_run},
+    maps::{AFFINITY, AFFINITY_LINKS, AFFINITY_TICKS, SOURCE_RANGES, is_dry_run},
 };
 
 /// Returns whether a client address is in one of the service's allowed source ranges.
@@ -47,21 +50,35 @@ pub fn lookup_affinity(
     flow::lookup_backend(affinity.backend()).filter(|backend| backend.accepts_new_flows != 0)
 }
 
-/// Records the backend of a client's new flow, if the service has session affinity.
+/// Records the backend of a client's new flow, if the service has session affinity. If that spans
+/// several ports, records the same server for each of them.
 #[inline(always)]
 pub fn update_affinity(addr: Addr, service: u32, table: SlotTable, backend: BackendId, now: u32) {
     if !table.has_affinity() || is_dry_run() {
         return;
     }
-    let ticks = AFFINITY_TICKS.get(service).copied().unwrap_or(0);
-    let affinity = SessionAffinityEntry::new(backend, now.wrapping_add(ticks));
-    // If the insert fails, the client's next flow is balanced without affinity.
-    let _ = AFFINITY.insert(
-        &ServiceClient {
-            service_index: service,
-            addr,
-        },
-        &affinity,
-        0,
-    );
+    let setting = AFFINITY_TICKS.get(service).copied().unwrap_or(0);
+    let expires = now.wrapping_add(setting & !HAS_LINKS);
+    let mut client = ServiceClient {
+        service_index: service,
+        addr,
+    };
+    let mut member = ServiceBackend {
+        service_index: service,
+        backend,
+    };
+    for _ in 0..MAX_LINKED_PORTS {
+        client.service_index = member.service_index;
+        let affinity = SessionAffinityEntry::new(member.backend, expires);
+        // If the insert fails, the client's next flow is balanced without affinity.
+        let _ = AFFINITY.insert(&client, &affinity, 0);
+        if setting & HAS_LINKS == 0 {
+            return;
+        }
+        // SAFETY: the agent replaces the value as a whole.
+        match unsafe { AFFINITY_LINKS.get(&member) } {
+            Some(next) if next.service_index != service => member = *next,
+            _ => return,
+        }
+    }
 }

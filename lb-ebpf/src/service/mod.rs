@@ -2,4 +2,5 @@
 
 pub mod affinity;
 pub mod new_flow;
+pub mod port_range;
 pub mod slots;

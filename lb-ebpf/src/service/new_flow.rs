@@ -581,7 +581,7 @@ pub fn store_flow(headers: &Headers, scratch: &Scratch) -> Result<(), Verdict> {
 
 /// Returns whether the packet can be forwarded by DSR to the backend's node. Packets for node ports
 /// and cluster IPs cannot, because that node may not serve them and would route them back. Nor
-/// can packets that came from that node.
+/// can packets that came from that node, or that would need a tunnel to a plain server.
 #[inline(always)]
 fn may_use_dsr(
     ctx: Context<'_>,
@@ -592,7 +592,9 @@ fn may_use_dsr(
     let roles = scratch.classification.dst_address_roles;
     Ok(scratch.classification.node_port == NodePortState::NONE
         && !roles.contains(AddressRoles::CLUSTER_IP)
-        && !is_from_backend_node(ctx, headers, backend, scratch)?)
+        && !is_from_backend_node(ctx, headers, backend, scratch)?
+        // The check above has looked up the route.
+        && !(backend.is_plain_server() && fib::is_via_gateway(scratch)))
 }
 
 /// Returns whether the packet came from the node that hosts the backend. With DSR, the reply would
@@ -633,7 +635,7 @@ pub fn select_snat_source(
     } else {
         scratch.translated = headers.tuple;
         scratch.translated.src = Addr::UNSPECIFIED;
-        scratch.translated.dst_port = backend.port;
+        scratch.translated.dst_port = backend.port_for(headers.tuple.dst_port);
         scratch.route_dst = backend.addr;
         fib::lookup_route(ctx, headers, scratch, 0)?;
     }

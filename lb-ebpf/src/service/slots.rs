@@ -10,6 +10,7 @@ use crate::{
     conntrack::flow,
     maps::{FRONTENDS, RR_COUNTERS, SEED, SERVICES, is_dry_run},
     packet::headers::Headers,
+    service::port_range,
     support::{atomic, block},
 };
 
@@ -132,9 +133,12 @@ pub fn find_backend_before_table_change(
 /// an entry.
 #[inline(always)]
 pub fn backend_of_stateless_flow(tuple: &Tuple) -> Option<&'static Backend> {
-    let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
+    let frontend = &mut Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
     // SAFETY: the value is one word, so it cannot be torn.
-    let entry: FrontendMapValue = *(unsafe { FRONTENDS.get(frontend) }?);
+    let entry: FrontendMapValue = match unsafe { FRONTENDS.get(&*frontend) } {
+        Some(entry) => *entry,
+        None => port_range::lookup_range(frontend)?,
+    };
     let slot = maglev_slot_for_tuple(tuple, lookup_slot_table(entry.service_index())).slot;
     let backend = flow::backend_for_established_flow(slot.previous_backend(), tuple.protocol)?;
     let is_tcp = tuple.protocol == Protocol::Tcp as u8;

@@ -16,12 +16,12 @@ use aya_ebpf::{
     programs::SockAddrContext,
 };
 use lb_common::{
-    Addr, Backend, Family, Frontend, Port, Protocol, SocketKey, SocketTranslation, hash,
+    Addr, Backend, Family, Frontend, Port, Protocol, SocketKey, SocketTranslation, Tuple, hash,
     internal::PodCoverage,
 };
 
 use crate::{
-    conntrack::flow,
+    conntrack::{flow, host_socket},
     forward::node_veth,
     internal::frontend::{self, FrontendKind},
     maps::{NODE, POD_COVERAGE, POD_NETNS, SOCKETS},
@@ -241,15 +241,21 @@ impl SockAddrSyscall {
             return ALLOW;
         }
         let (addr, port) = self.peer_address();
-        let frontend = Frontend::new(addr, port, self.ip_protocol());
-        let Some((service, kind)) = frontend::lookup_internal_service(&frontend) else {
+        let protocol = self.ip_protocol();
+        let key = &mut Frontend::new(addr, port, protocol);
+        let Some((service, kind)) = frontend::lookup_internal_service(key) else {
             return ALLOW;
         };
+        if frontend::is_range_on_host(key) && self.may_reach_socket_of_host(&addr, port) {
+            return ALLOW;
+        }
         let has_source_ranges = match kind {
             FrontendKind::External(value) => value.has_source_ranges(),
             // In a pod, the loopback address is the pod's own and does not reach node ports.
             FrontendKind::Loopback if self.netns_cookie() != NODE.load() => return ALLOW,
-            FrontendKind::ClusterIp if frontend::has_bound_socket(self.ctx.as_ptr(), &frontend) => {
+            FrontendKind::ClusterIp
+                if frontend::has_bound_socket(self.ctx.as_ptr(), &addr, port, protocol) =>
+            {
                 return ALLOW;
             }
             FrontendKind::Loopback | FrontendKind::ClusterIp => false,
@@ -257,26 +263,44 @@ impl SockAddrSyscall {
         // A traffic policy that leaves this node without backends drops packets instead of refusing.
         let is_dropped = slots::lookup_slot_table(service).has_only_remote_backends();
         if is_tcp && !has_source_ranges && !is_dropped {
-            return self.connect_to_backend(&frontend, service);
+            return self.connect_to_backend(&addr, port, service);
         }
         if node_veth::read_node_veth().stack_end != 0
-            && let Some(alias) = frontend::assign_alias(&frontend.addr)
+            && let Some(alias) = frontend::assign_alias(&addr)
         {
             self.set_peer_address(&alias, port);
         }
         ALLOW
     }
 
+    /// Returns whether a socket of the host may receive what this socket sends to a host address. The
+    /// host's sockets are not visible from a pod.
     #[inline(always)]
-    fn connect_to_backend(&self, frontend: &Frontend, service: u32) -> i32 {
+    fn may_reach_socket_of_host(&self, addr: &Addr, port: Port) -> bool {
+        // SAFETY: the pointer is this program's context, which has a socket.
+        let own_port = unsafe { (*(*self.ctx.sock_addr).__bindgen_anon_1.sk).src_port };
+        // The source of a packet to a local address is that address.
+        let inbound = Tuple::new(
+            *addr,
+            Port::new(own_port as u16),
+            *addr,
+            port,
+            self.ip_protocol(),
+        );
+        self.netns_cookie() != NODE.load()
+            || host_socket::find_receiving_socket(self.ctx.as_ptr(), &inbound).is_some()
+    }
+
+    #[inline(always)]
+    fn connect_to_backend(&self, addr: &Addr, port: Port, service: u32) -> i32 {
         let Some(backend) = self.select_backend(service) else {
             return self.fail_with_econnrefused();
         };
-        let mut peer = SocketTranslation::new(frontend.addr, frontend.port, backend.id);
+        let mut peer = SocketTranslation::new(*addr, port, backend.id);
         // SAFETY: the context has a socket. Without memory for the value, the call still succeeds,
         // but `getpeername` reports the backend.
         unsafe { SOCKET_PEERS.get_or_insert_ptr_mut(&self.ctx, Some(&mut peer)) };
-        self.set_peer_address(&backend.addr, backend.port);
+        self.set_peer_address(&backend.addr, backend.port_for(port));
         ALLOW
     }
 

@@ -47,8 +47,10 @@ pub enum SlowPathStep {
     /// Rewrite the packet to its translated tuple and deliver it to the host stack through the node
     /// veth.
     RewriteAndDeliverToNode,
-    /// Forward the packet unchanged to another Naru node, for direct server return.
+    /// Forward the packet unchanged to another Naru node or a plain server, for direct server return.
     ForwardDsr,
+    /// Forward the packet unchanged to a plain server whose MAC address the kernel must resolve.
+    ForwardToUnresolvedServer,
     /// Encapsulate the packet in GUE and send it to a Naru node behind a router.
     Encapsulate,
     /// Split an IPv4 packet into two fragments that fit the tunnel, and encapsulate each in GUE.

@@ -1,7 +1,11 @@
 //! Per-CPU scratch memory for one program run. Holds the state that would not fit on BPF's 512-byte
 //! stack.
 
-use aya_ebpf::{bindings::bpf_fib_lookup, btf_maps::PerCpuArray, macros::btf_map};
+use aya_ebpf::{
+    bindings::{bpf_fib_lookup, bpf_redir_neigh},
+    btf_maps::PerCpuArray,
+    macros::btf_map,
+};
 use lb_common::{
     Addr, AddressRoles, ArpNdpResponderKey, BackendId, Flow, Frontend, FrontendMapValue, Hook,
     NodePortState, Port, SnatSource, Tuple, Verdict, hash,
@@ -58,6 +62,8 @@ pub struct Scratch {
     pub dst_and_src_macs: [[u8; 6]; 2],
     /// The parameters and result of `bpf_fib_lookup`.
     pub fib: bpf_fib_lookup,
+    /// The parameters of `bpf_redirect_neigh`.
+    pub neighbour: bpf_redir_neigh,
     /// The state of the stages for pods and the node's own processes.
     pub internal: InternalClient,
 }

@@ -179,9 +179,8 @@ impl<'a> AddressesInUse<'a> {
                 reason: "that Service belongs to another load balancer, or is not valid".to_owned(),
             });
         }
-        request.ports.values().find_map(|&(port, protocol)| {
-            let addr = SocketAddr::new(ip, port);
-            let frontend = Frontend { addr, protocol };
+        request.ports.values().find_map(|ports| {
+            let frontend = ports.at(ip);
             let owner = *self.cluster_ip_frontends.get(&frontend)?;
             let is_own_port = request.ports.contains_key(owner);
             (!is_own_port).then(|| AllocationError::StaticFrontendConflict {
@@ -198,8 +197,9 @@ impl<'a> AddressesInUse<'a> {
         request: &AddressRequest,
         ip: IpAddr,
     ) -> Option<AllocationError> {
-        request.ports.iter().find_map(|(name, &(port, _))| {
-            let addr = SocketAddr::new(ip, port);
+        request.ports.iter().find_map(|(name, ports)| {
+            // The endpoints of a port range have the port 0.
+            let addr = SocketAddr::new(ip, ports.last.map_or(ports.first, |_| 0));
             let service = self.desired.services.get(name)?;
             let is_own_endpoint = service.endpoints.contains_key(&addr);
             is_own_endpoint.then_some(AllocationError::EndpointLoop(addr))
@@ -218,10 +218,7 @@ pub(super) fn serialize_ip_sharing_settings(request: &AddressRequest) -> String 
         ..
     } = request;
     let ports: BTreeSet<_> = ports.values().collect();
-    let ports = ports
-        .iter()
-        .map(|(port, protocol)| format!("{port}/{protocol}"));
-    let ports: Vec<_> = ports.collect();
+    let ports: Vec<_> = ports.iter().map(ToString::to_string).collect();
     let key = ip_sharing_key.as_deref().unwrap_or_default();
     format!("{key} {pod_selector_key} {}", ports.join(","))
 }
@@ -244,12 +241,12 @@ pub(super) fn reason_cannot_share(
                    address";
         return Some(reason.to_owned());
     }
-    let mut ports = first.ports.values();
-    let common_port = ports.find(|port| {
-        second
-            .ports
-            .values()
-            .any(|second_port| second_port == *port)
-    });
-    common_port.map(|(port, protocol)| format!("both have port {port}/{protocol}"))
+    first.ports.values().find_map(|ports| {
+        let mut others = second.ports.values();
+        let other = others.find(|other| other.conflicts_with(*ports))?;
+        Some(match ports.last {
+            None => format!("both have port {ports}"),
+            Some(_) => format!("their port ranges {ports} and {other} overlap"),
+        })
+    })
 }

@@ -56,8 +56,10 @@ fn arb_address_request() -> impl Strategy<Value = (LoadBalancerName, AddressRequ
     (0..8_u8, families, requested, key, any::<bool>(), 80..83_u16).prop_map(
         |(number, families, requested, sharing_key, one_family_will_do, port)| {
             let name = format!("ns/s{number}");
-            let ports =
-                BTreeMap::from([(ServiceName(format!("{name}:{port}")), (port, Protocol::Tcp))]);
+            let ports = BTreeMap::from([(
+                ServiceName(format!("{name}:{port}")),
+                lb_model::FrontendPorts::single(port, Protocol::Tcp),
+            )]);
             let request = AddressRequest {
                 namespace: "ns".into(),
                 namespace_labels: Labels::new(),

@@ -469,18 +469,15 @@ impl<'a> AllocationRun<'a> {
             let mut allocated = BTreeSet::new();
             for (name, addresses) in &served {
                 let request = self.desired.address_requests.get(name);
-                for (port, &(number, protocol)) in request.iter().flat_map(|request| &request.ports)
-                {
-                    let frontends = addresses.iter().map(|ip| Frontend {
-                        addr: SocketAddr::new(*ip, number),
-                        protocol,
-                    });
+                for (port, numbers) in request.iter().flat_map(|request| &request.ports) {
+                    let frontends = addresses.iter().map(|ip| numbers.at(*ip));
                     if let Some(service) = desired.services.get_mut(port) {
                         service.frontends.extend(frontends);
                         allocated.extend(service.frontends.iter().copied());
                     }
                 }
             }
+            allocated.extend(find_external_ips_in_ranges(&desired, &allocated));
             desired.services.update_where(
                 |_, service| {
                     let mut static_frontends = service
@@ -506,6 +503,31 @@ impl<'a> AllocationRun<'a> {
             changes: self.changes,
         }
     }
+}
+
+/// Returns the frontends on external IPs that are inside an `allocated` port range. Any user can
+/// choose an external IP, so it must not take a port from the range.
+fn find_external_ips_in_ranges(
+    desired: &DesiredState,
+    allocated: &BTreeSet<Frontend>,
+) -> Vec<Frontend> {
+    let mut ranges = allocated
+        .iter()
+        .filter(|frontend| frontend.is_range())
+        .peekable();
+    if ranges.peek().is_none() {
+        return Vec::new();
+    }
+    let services = desired.services.values();
+    let external: BTreeSet<Frontend> = services
+        .flat_map(|service| &service.external_ip_frontends)
+        .copied()
+        .collect();
+    let inside = ranges.flat_map(|range| {
+        let candidates = external.range(range.single_port_bounds());
+        candidates.filter(|frontend| frontend.overlaps(range))
+    });
+    inside.copied().collect()
 }
 
 /// Removes a service's external and cluster IPs that collide with frontends allocated to other

@@ -53,7 +53,7 @@ impl fmt::Debug for Manifests {
         for (name, request) in self.0.address_requests.iter() {
             let (requested, key) = (&request.requested_addresses, &request.ip_sharing_key);
             let (ports, either) = (request.ports.values(), request.prefer_dual_stack);
-            let ports: Vec<_> = ports.map(|(port, _)| port).collect();
+            let ports: Vec<_> = ports.map(|ports| ports.first).collect();
             let families = &request.families;
             write!(
                 f,

@@ -20,7 +20,7 @@ pub(crate) fn to_desired_service(service: &Service) -> lb_model::Service {
     let frontends = service
         .frontends
         .iter()
-        .map(|&addr| Frontend { addr, protocol });
+        .map(|&addr| Frontend::new(addr, protocol));
     let endpoint = |backend: &Backend| -> (SocketAddr, Endpoint) {
         let endpoint = Endpoint {
             weight: match backend.state {

@@ -41,8 +41,10 @@ mod ipv6;
 mod nat_fast_path;
 mod next_hop_cache;
 mod pass_or_drop;
+mod plain_servers;
 mod pod_ip;
 mod pool;
+mod port_ranges;
 mod prelude;
 mod programs;
 mod refuse;
@@ -148,6 +150,8 @@ fn main() -> ExitCode {
         table_changes::register_tests();
         takeover::register_tests();
         replicas::register_tests();
+        port_ranges::register_tests();
+        plain_servers::register_tests();
         stateless_rev_nat::register_tests();
         pod_ip::register_tests();
     }

@@ -31,13 +31,13 @@ fn read_changes(exporter: &mut ReplicaExporter) -> Vec<Option<Replica>> {
 }
 
 /// Returns the replicas of all entries, and ends the node.
-fn export_all(node: TestNode) -> Vec<Replica> {
+pub(crate) fn export_all(node: TestNode) -> Vec<Replica> {
     let mut exporter = node.datapath.create_replica_exporter().unwrap();
     read_changes(&mut exporter).into_iter().flatten().collect()
 }
 
 /// Imports replicas that the peer nuc02 has sent. Returns the number that changed the maps.
-fn import_all(node: &TestNode, replicas: &[Replica]) -> usize {
+pub(crate) fn import_all(node: &TestNode, replicas: &[Replica]) -> usize {
     let origin = Some(parse_addr(REMOTE).ip().into());
     let mut importer = node.datapath.create_replica_importer().unwrap();
     let imported = replicas

@@ -88,9 +88,14 @@ pub(crate) fn parse_frontend(text: &str) -> Frontend {
         Some((addr, "sctp")) => (addr, Protocol::Sctp),
         _ => (text, Protocol::Tcp),
     };
+    let (addr, last_port) = match addr.split_once('-') {
+        Some((addr, last)) => (addr, Some(last.parse().unwrap())),
+        None => (addr, None),
+    };
     Frontend {
         addr: addr.parse().unwrap(),
         protocol,
+        last_port,
     }
 }
 

@@ -9,10 +9,7 @@ use super::*;
 use crate::compile::{compile, image::LiveMapState};
 
 fn tcp_frontend(ip: impl Into<std::net::IpAddr>, port: u16) -> Frontend {
-    Frontend {
-        addr: SocketAddr::new(ip.into(), port),
-        protocol: Protocol::Tcp,
-    }
+    Frontend::new(SocketAddr::new(ip.into(), port), Protocol::Tcp)
 }
 
 /// Names Service number `age` so that older Services sort last.

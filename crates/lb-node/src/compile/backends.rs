@@ -136,6 +136,7 @@ fn follow_renumbered_nodes(
     let has_stale_node_address = |backend: &Backend| {
         backend.liveness != 0
             && backend.mode() == ForwardingMode::Dsr
+            && !backend.is_plain_server()
             && !node_addresses.contains(&backend.dsr_node_addr.to_ip())
     };
     // Search from the endpoints, because an incremental compile has few of them.
@@ -247,6 +248,8 @@ impl BackendIdentity {
             addr: SocketAddr::new(backend.addr.to_ip(), backend.port.get()),
             protocol: backend.protocol,
             forwarding_path: match backend.mode() {
+                ForwardingMode::Local if backend.is_plain_server() => ForwardingPath::Dnat,
+                ForwardingMode::Dsr if backend.is_plain_server() => ForwardingPath::Direct,
                 ForwardingMode::Local => ForwardingPath::Local,
                 ForwardingMode::Nat => ForwardingPath::Nat,
                 ForwardingMode::Dsr => ForwardingPath::Dsr(backend.dsr_node_addr.to_ip()),
@@ -263,6 +266,10 @@ impl BackendIdentity {
             ForwardingPath::Dsr(via) => {
                 with_mode(ForwardingMode::Dsr).with_dsr_node_addr(via.into())
             }
+            ForwardingPath::Direct => with_mode(ForwardingMode::Dsr)
+                .with_dsr_node_addr(addr)
+                .marked_as_plain_server(),
+            ForwardingPath::Dnat => with_mode(ForwardingMode::Local).marked_as_plain_server(),
         };
         backend.liveness = Backend::ALIVE;
         backend
@@ -310,7 +317,10 @@ impl BackendsKeptForOldFlows {
                         ForwardingPath::Dsr(via) => {
                             node.is_some_and(|node| node.addresses.contains(&via))
                         }
-                        ForwardingPath::Local | ForwardingPath::Nat => true,
+                        ForwardingPath::Local
+                        | ForwardingPath::Nat
+                        | ForwardingPath::Direct
+                        | ForwardingPath::Dnat => true,
                     };
                     leads_to_endpoint.then_some((*identity, *id))
                 }));

@@ -4,6 +4,7 @@ mod backends;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::Arc,
 };
 
@@ -11,7 +12,8 @@ use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, Device, Family, Frontend, FrontendMapValue,
-    NodePortState, ServiceClient, Slot, SlotTable, StatelessRevNat, config::MAX_SERVICES,
+    NodePortState, Protocol, ServiceClient, Slot, SlotTable, StatelessRevNat,
+    affinity_link::ServiceBackend, config::MAX_SERVICES, port_range::PortRanges,
 };
 use lb_model::ServiceName;
 
@@ -27,6 +29,11 @@ pub struct MapImage {
     pub addresses: OrdMap<Addr, AddressRoles>,
     /// The `FRONTENDS` map: the service index and flags of each frontend.
     pub frontends: OrdMap<Frontend, FrontendMapValue>,
+    /// The `PORT_RANGES` map: the port ranges of each address and protocol.
+    pub port_ranges: OrdMap<Frontend, PortRanges>,
+    /// The `AFFINITY_LINKS` map: the next backend of the same server, among the ports that share a
+    /// session affinity.
+    pub affinity_links: OrdMap<ServiceBackend, ServiceBackend>,
     /// The `NODE_PORTS` map: the frontends that are node ports.
     pub node_ports: OrdMap<Frontend, NodePortState>,
     /// The `SOCKET_FRONTENDS` map: the service index of each frontend that the node's own sockets
@@ -82,6 +89,10 @@ pub enum Shortage {
     LocalBackends,
     /// The node port is missing, because the node has too many addresses.
     NodePorts,
+    /// The port range is missing, because it overlaps another or `PORT_RANGES` has no room.
+    PortRanges,
+    /// The session affinity does not span the ports, because `AFFINITY_LINKS` has no room.
+    AffinityLinks,
 }
 
 impl Shortage {
@@ -104,6 +115,14 @@ impl Shortage {
                 "the node port is not served, because this node has too many frontends; serve node \
                  ports on fewer addresses with --node-port-addresses"
             }
+            Self::PortRanges => {
+                "the port range is not served, because it overlaps another range of its address, or \
+                 there are too many ranges; merge ranges, or use another address"
+            }
+            Self::AffinityLinks => {
+                "the session affinity applies to each port separately, because too many backends \
+                 share one across ports; use port ranges in place of single ports"
+            }
         }
     }
 }
@@ -115,6 +134,41 @@ impl MapImage {
             .range(..MAX_SERVICES as u32)
             .count()
     }
+
+    /// Formats a key of [`Self::frontends`] or [`Self::socket_lb_frontends`] as `IP:PORT/PROTOCOL` or
+    /// `IP:FIRST-LAST/PROTOCOL`.
+    pub fn format_frontend(&self, key: &Frontend) -> String {
+        let addr = SocketAddr::new(key.addr.to_ip(), key.port.get());
+        let protocol = Protocol::from_number(key.protocol).map_or("?", Protocol::name);
+        let ranges = self.port_ranges.get(&key.port_ranges_key());
+        match ranges
+            .filter(|_| key.is_range())
+            .and_then(|ranges| ranges.find(key.port))
+        {
+            Some(range) => format!("{addr}-{}/{protocol}", range.last),
+            None => format!("{addr}/{protocol}"),
+        }
+    }
+
+    /// Returns the frontend that serves packets to `destination`: its own, or else a port range.
+    pub fn lookup_frontend(&self, destination: &Frontend) -> Option<FrontendMapValue> {
+        lookup_frontend(&self.frontends, &self.port_ranges, destination)
+    }
+}
+
+/// Looks up the destination of a packet in the contents of `FRONTENDS` and `PORT_RANGES`, as the
+/// kernel program does.
+pub(crate) fn lookup_frontend(
+    frontends: &OrdMap<Frontend, FrontendMapValue>,
+    port_ranges: &OrdMap<Frontend, PortRanges>,
+    destination: &Frontend,
+) -> Option<FrontendMapValue> {
+    let in_range = || {
+        let mut key = destination.port_ranges_key();
+        key.set_range_start(port_ranges.get(&key)?.find(destination.port)?.first);
+        frontends.get(&key)
+    };
+    frontends.get(destination).or_else(in_range).copied()
 }
 
 /// A client network that may use a service: a key of the `SOURCE_RANGES` LPM trie.

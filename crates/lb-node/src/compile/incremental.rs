@@ -126,18 +126,22 @@ impl<'a> EndpointChange<'a> {
     }
 
     /// Adds a service, as [previous version, current version], with its changed endpoints. Returns
-    /// `None` if the service has no frontend and therefore no protocol.
+    /// `None` if the service has no frontend and therefore no protocol, or if its backends are
+    /// linked with those of other services.
     fn add_service(
         &mut self,
         name: &'a ServiceName,
         versions: [&'a Service; 2],
         endpoints: impl Iterator<Item = &'a SocketAddr>,
     ) -> Option<()> {
+        if versions[0].affinity_group.is_some() {
+            return None;
+        }
         // Both versions have the same frontends.
         let protocol = versions[0].protocol()?;
         for &addr in endpoints {
             self.addresses.insert(addr.ip());
-            let endpoint = frontend_key(&lb_model::Frontend { addr, protocol });
+            let endpoint = frontend_key(&lb_model::Frontend::new(addr, protocol));
             self.endpoints.insert(endpoint);
         }
         self.services.insert(name, versions);

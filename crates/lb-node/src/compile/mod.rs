@@ -13,10 +13,12 @@
 //! A dual-stack service becomes two services in the kernel, each with its own slot table. So does a
 //! service whose traffic policies for packets and for the node's sockets differ ([`variants`]).
 
+mod affinity_links;
 mod backends;
 pub mod image;
 mod incremental;
 mod maglev;
+mod port_ranges;
 pub mod render;
 mod services;
 mod shortage;
@@ -146,6 +148,7 @@ fn compile_full<'a>(
         mut variants,
         mut service_variant_by_frontend,
         mut variant_by_socket_frontend,
+        port_ranges,
         mut shortages,
     } = variants::split_services_by_family_and_policy(effective, node_facts, live_state)?;
     let service_indices = services::assign_service_indices(&variants, live_state);
@@ -163,6 +166,7 @@ fn compile_full<'a>(
 
     let mut image = MapImage {
         backends_kept_for_old_flows: superseded.indices(),
+        port_ranges: port_ranges.into_map_entries(),
         shortages,
         ..MapImage::default()
     };
@@ -239,6 +243,7 @@ fn compile_full<'a>(
             );
         }
     }
+    affinity_links::link_backends_across_ports(&mut image, &variants, &service_indices);
     let packet_variants = variants
         .values()
         .filter(|variant| !variant.external_frontends.is_empty());
@@ -539,11 +544,12 @@ fn duration_to_bpf_clock_ticks(time: std::time::Duration) -> u32 {
 
 /// Returns the BPF map key for a frontend.
 fn frontend_key(frontend: &lb_model::Frontend) -> Frontend {
-    Frontend::new(
-        frontend.addr.ip().into(),
-        Port::new(frontend.addr.port()),
-        frontend.protocol as u8,
-    )
+    let (addr, port) = (frontend.addr.ip().into(), frontend.addr.port());
+    let mut key = Frontend::new(addr, Port::new(port), frontend.protocol as u8);
+    if frontend.is_range() {
+        key.set_range_start(port);
+    }
+    key
 }
 
 fn check_capacity(resource: &'static str, required: usize, max: usize) -> Result<()> {

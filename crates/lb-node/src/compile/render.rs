@@ -5,7 +5,9 @@ use std::{
     fmt::{self, Write},
 };
 
-use lb_common::{Addr, AddressRoles, BackendId, Protocol, Slot, config::MAX_SERVICES};
+use lb_common::{
+    Addr, AddressRoles, BackendId, Protocol, Slot, affinity_link::HAS_LINKS, config::MAX_SERVICES,
+};
 
 use super::image::MapImage;
 
@@ -37,7 +39,7 @@ impl fmt::Display for MapImageDisplay<'_> {
             let frontends = image.frontends.iter();
             for (frontend, entry) in frontends.filter(|(_, entry)| entry.service_index() == *index)
             {
-                let protocol = protocol_name(frontend.protocol);
+                let frontend = image.format_frontend(frontend);
                 let guarded = if entry.has_source_ranges() {
                     " guarded"
                 } else {
@@ -48,19 +50,10 @@ impl fmt::Display for MapImageDisplay<'_> {
                 } else {
                     ""
                 };
-                writeln!(
-                    f,
-                    "    frontend {}/{protocol}{guarded}{recorded}",
-                    socket_addr(&frontend.addr, frontend.port)
-                )?;
+                writeln!(f, "    frontend {frontend}{guarded}{recorded}")?;
             }
             for frontend in socket_frontends.get(index).into_iter().flatten() {
-                let addr = socket_addr(&frontend.addr, frontend.port);
-                writeln!(
-                    f,
-                    "    internal {addr}/{}",
-                    protocol_name(frontend.protocol)
-                )?;
+                writeln!(f, "    internal {}", image.format_frontend(frontend))?;
             }
             for network in &image.source_ranges {
                 if network.service_and_network.service_index == *index {
@@ -68,7 +61,13 @@ impl fmt::Display for MapImageDisplay<'_> {
                 }
             }
             if let Some(ticks) = image.affinity_timeout_by_service.get(index) {
-                writeln!(f, "    affinity {ticks} ticks")?;
+                writeln!(f, "    affinity {} ticks", ticks & !HAS_LINKS)?;
+            }
+            for (member, next) in &image.affinity_links {
+                if member.service_index == *index {
+                    let (backend, service) = (member.backend, next.service_index);
+                    writeln!(f, "    link {backend} to {} of {service}", next.backend)?;
+                }
             }
             match image
                 .lookup_slots_by_table_offset
@@ -82,7 +81,12 @@ impl fmt::Display for MapImageDisplay<'_> {
         for backend in image.backends.values() {
             let addr = socket_addr(&backend.addr, backend.port);
             let protocol = protocol_name(backend.protocol);
-            write!(f, "  {} {addr}/{protocol} {}", backend.id, backend.mode())?;
+            write!(
+                f,
+                "  {} {addr}/{protocol} {}",
+                backend.id,
+                backend.mode_name()
+            )?;
             if !backend.dsr_node_addr.is_unspecified() {
                 write!(f, " by {}", backend.dsr_node_addr)?;
             }

@@ -37,10 +37,7 @@ pub(super) fn remove_excess_local_endpoints(
     for variant in variants {
         let (protocol, count_before) = (variant.protocol, variant.endpoints.len());
         variant.endpoints.retain(|endpoint| {
-            let key = frontend_key(&Frontend {
-                addr: endpoint.addr,
-                protocol,
-            });
+            let key = frontend_key(&Frontend::new(endpoint.addr, protocol));
             if !endpoint.is_local() || kept.contains(&key) {
                 return true;
             }

@@ -73,11 +73,13 @@ impl<'a> TableBuilder<'a> {
                 positions.map(|&position| position as u32).collect()
             }
             None => {
-                let weighted = active
-                    .iter()
-                    .map(|endpoint| endpoint.addr)
-                    .zip(weights)
-                    .collect();
+                // The ports of one affinity get equal tables, so that a client's hash selects the
+                // same server on a node that has seen only one of its flows.
+                let names = active.iter().map(|endpoint| match service.affinity_group {
+                    Some(_) => (endpoint.addr.ip(), 0).into(),
+                    None => endpoint.addr,
+                });
+                let weighted = names.zip(weights).collect();
                 self.maglev_tables
                     .get_or_build(index, weighted, self.maglev_seed, len)
             }

@@ -68,7 +68,7 @@ pub(super) fn build_rev_nat_map_entries(
         local_backends.extend(local_endpoints(variant).map(|endpoint| {
             let addr = endpoint.addr;
             (
-                frontend_key(&lb_model::Frontend { addr, protocol }),
+                frontend_key(&lb_model::Frontend::new(addr, protocol)),
                 position,
                 endpoint.backend_id,
             )
@@ -164,10 +164,10 @@ impl RevNatInputs<'_> {
         if entry.has_no_frontend() {
             return None;
         }
-        let frontend = lb_model::Frontend {
-            addr: SocketAddr::new(entry.addr.to_ip(), entry.port.get()),
-            protocol: Protocol::from_number(backend_key.protocol)?,
-        };
+        let frontend = lb_model::Frontend::new(
+            SocketAddr::new(entry.addr.to_ip(), entry.port.get()),
+            Protocol::from_number(backend_key.protocol)?,
+        );
         let owner = self.service_variant_by_frontend.get(&frontend)?;
         Some((entry.addr, entry.port, *self.service_indices.get(owner)?))
     }
@@ -205,7 +205,7 @@ pub(super) fn flag_frontends_needing_flow_entries(
         let targets: BTreeSet<(Addr, Port)> = local_endpoints(variant)
             .filter_map(|endpoint| {
                 let (addr, protocol) = (endpoint.addr, variant.protocol);
-                let backend_key = frontend_key(&lb_model::Frontend { addr, protocol });
+                let backend_key = frontend_key(&lb_model::Frontend::new(addr, protocol));
                 let entry = image
                     .stateless_rev_nat
                     .get(&backend_key)

@@ -35,10 +35,8 @@ fn pod_endpoint(ip: u8, weight: u32, condition: EndpointCondition) -> (SocketAdd
 /// Gives `service` a load balancer address and a cluster IP for each last address byte in `ips`.
 fn with_frontends(ips: &BTreeSet<u8>, protocol: Protocol, service: Service) -> Service {
     let frontends = |net| {
-        let frontend = move |&ip: &u8| lb_model::Frontend {
-            addr: addr_in_network(net, ip, 80),
-            protocol,
-        };
+        let frontend =
+            move |&ip: &u8| lb_model::Frontend::new(addr_in_network(net, ip, 80), protocol);
         ips.iter().map(frontend).collect()
     };
     Service {
@@ -81,10 +79,7 @@ fn service_name(n: u8) -> ServiceName {
 
 /// Parses an address such as `192.0.2.1:80` into a TCP frontend.
 pub(super) fn tcp_frontend(addr: &str) -> lb_model::Frontend {
-    lb_model::Frontend {
-        addr: addr.parse().expect("address"),
-        protocol: Protocol::Tcp,
-    }
+    lb_model::Frontend::new(addr.parse().expect("address"), Protocol::Tcp)
 }
 
 /// Builds a desired state in which each service is named after its position in the slice.

@@ -21,6 +21,7 @@ use lb_model::{
 use super::{
     CompileError, Result, frontend_key,
     image::{LiveMapState, Shortage, Shortages},
+    port_ranges::PortRangeTable,
     topology::{ClientLocality, ZONE_LABEL},
 };
 
@@ -64,13 +65,18 @@ pub(super) struct ResolvedEndpoint<'a> {
     pub(super) backend_id: BackendId,
 }
 
-/// The path by which packets reach a backend: local delivery, NAT, or DSR through a peer.
+/// The path by which packets reach a backend: local delivery, NAT, DSR through a peer, or one of
+/// the two ways to a plain server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum ForwardingPath {
     Local,
     Nat,
     /// Direct server return through the peer node with this address.
     Dsr(IpAddr),
+    /// Direct routing to a plain server that has the VIP.
+    Direct,
+    /// NAT of the destination alone, to a plain server whose gateway is this node.
+    Dnat,
 }
 
 /// All services that clients can reach, split into one variant per address family and traffic
@@ -81,7 +87,9 @@ pub(super) struct ServiceVariants<'a> {
     pub(super) service_variant_by_frontend: VariantByFrontend,
     /// The service variant that serves each frontend for the node's own sockets.
     pub(super) variant_by_socket_frontend: VariantByFrontend,
-    /// The services whose node ports have no room.
+    /// The port ranges among these frontends.
+    pub(super) port_ranges: PortRangeTable,
+    /// The services whose node ports or port ranges have no room.
     pub(super) shortages: Shortages,
 }
 
@@ -101,9 +109,12 @@ pub(super) fn split_services_by_family_and_policy<'a>(
     let zone = zone.and_then(|node| node.labels.get(ZONE_LABEL));
     let zone = zone.map(String::as_str);
     let mut shortages = Shortages::new();
-    let packet_owners =
+    let mut packet_owners =
         map_external_frontends_to_services(&services, node_facts, live_state, &mut shortages)?;
-    let socket_owners = map_socket_lb_frontends_to_services(&services, node_facts, &packet_owners)?;
+    let mut socket_owners =
+        map_socket_lb_frontends_to_services(&services, node_facts, &packet_owners)?;
+    let owners = [&mut packet_owners, &mut socket_owners];
+    let port_ranges = select_port_ranges(&services, owners, &mut shortages);
     let mut variants = BTreeMap::new();
     let local_node = (node_facts, zone);
     for (&frontend, &variant_key) in &packet_owners {
@@ -133,8 +144,34 @@ pub(super) fn split_services_by_family_and_policy<'a>(
         variants,
         service_variant_by_frontend: packet_owners,
         variant_by_socket_frontend: socket_owners,
+        port_ranges,
         shortages,
     })
+}
+
+/// Collects the port ranges of `owners`, oldest Service first, and removes those that cannot be
+/// served.
+fn select_port_ranges(
+    services: &ServiceList<'_>,
+    mut owners: [&mut VariantByFrontend; 2],
+    shortages: &mut Shortages,
+) -> PortRangeTable {
+    let frontends = owners.iter().flat_map(|owners| owners.iter());
+    let ranges = frontends.filter(|(frontend, _)| frontend.is_range());
+    let by_age = ranges.map(|(frontend, owner)| {
+        let (name, service) = services[owner.service_list_index];
+        (service.age_rank(), name, *frontend)
+    });
+    let mut table = PortRangeTable::default();
+    for (_, name, frontend) in by_age.collect::<BTreeSet<_>>() {
+        if !table.try_insert(&frontend_key(&frontend), &frontend) {
+            shortages.insert((Shortage::PortRanges, name.clone()));
+            for owners in &mut owners {
+                owners.remove(&frontend);
+            }
+        }
+    }
+    table
 }
 
 /// Maps each frontend for packets from outside the node to the service, address family and traffic
@@ -323,10 +360,7 @@ fn node_port_frontends<'a>(
         let addresses = addresses.iter();
         addresses
             .filter(|&&ip| node_port.families.contains(&Family::of(ip)))
-            .map(|&ip| Frontend {
-                addr: SocketAddr::new(ip, node_port.port),
-                protocol: node_port.protocol,
-            })
+            .map(|&ip| Frontend::new(SocketAddr::new(ip, node_port.port), node_port.protocol))
     })
 }
 
@@ -401,9 +435,9 @@ impl ResolvedEndpoint<'_> {
     /// Returns the forwarding mode of the endpoint's backend.
     pub(super) fn forwarding_mode(&self) -> ForwardingMode {
         match self.forwarding_path {
-            ForwardingPath::Local => ForwardingMode::Local,
+            ForwardingPath::Local | ForwardingPath::Dnat => ForwardingMode::Local,
             ForwardingPath::Nat => ForwardingMode::Nat,
-            ForwardingPath::Dsr(_) => ForwardingMode::Dsr,
+            ForwardingPath::Dsr(_) | ForwardingPath::Direct => ForwardingMode::Dsr,
         }
     }
 }
@@ -418,6 +452,12 @@ fn select_forwarding_path(
         return ForwardingPath::Local;
     }
     let uses_dsr = service.remote_forwarding_mode == ForwardingMode::Dsr;
+    if service.is_plain_server(endpoint) {
+        return match uses_dsr {
+            true => ForwardingPath::Direct,
+            false => ForwardingPath::Dnat,
+        };
+    }
     let accepts_dsr = |node: &&String| {
         service.set_by_user.forwarding_mode_is_set
             || !node_facts.peers_without_dsr_for_bgp_vips.contains(*node)

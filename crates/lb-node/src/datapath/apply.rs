@@ -168,6 +168,8 @@ impl Datapath {
         MapImage {
             addresses: self.maps.addresses.entries.clone(),
             frontends: self.maps.frontends.entries.clone(),
+            port_ranges: self.maps.port_ranges.entries.clone(),
+            affinity_links: self.maps.affinity_links.entries.clone(),
             node_ports: self.maps.node_ports.entries.clone(),
             socket_lb_frontends: self.maps.socket_lb_frontends.entries.clone(),
             source_ranges: self.cached_map_state.source_ranges.clone(),
@@ -190,6 +192,8 @@ impl Datapath {
         } = self;
         maps.addresses.entries.clone_from(&image.addresses);
         maps.frontends.entries.clone_from(&image.frontends);
+        maps.port_ranges.entries.clone_from(&image.port_ranges);
+        (maps.affinity_links.entries).clone_from(&image.affinity_links);
         maps.node_ports.entries.clone_from(&image.node_ports);
         maps.socket_lb_frontends
             .entries
@@ -256,6 +260,8 @@ impl Datapath {
             self.add_source_ranges(change)
         })?;
         applied.services += self.set_affinity_timeouts(change)?;
+        let links = &mut self.maps.affinity_links;
+        applied.services += links.apply_diff(&before.affinity_links, &image.affinity_links)?;
         applied.slots += self.write_slots(change);
         applied.services += self.switch_service_lookup_tables(change)?;
         self.update_frontends(change, &mut applied)?;
@@ -376,13 +382,14 @@ impl Datapath {
         applied: &mut MapWriteCounts,
     ) -> Result<()> {
         let MapContentsChange { before, image } = change;
-        if before.frontends == image.frontends {
+        if before.frontends == image.frontends && before.port_ranges == image.port_ranges {
             return self.write_frontends_and_addresses(change, applied);
         }
         let is_new = |(frontend, _): &(_, _)| !before.frontends.contains_key(frontend);
         let adds_frontends = changed_entries(&before.frontends, &image.frontends)
             .iter()
-            .any(is_new);
+            .any(is_new)
+            || !changed_entries(&before.port_ranges, &image.port_ranges).is_empty();
         let takes_over_from_netfilter =
             adds_frontends && self.import_existing_host_connections(image);
         self.rebuild_frontend_cache(Some(change.image));
@@ -412,9 +419,14 @@ impl Datapath {
         applied.addresses += maps.addresses.insert_changed(new)?;
         maps.node_ports
             .insert_making_room(&before.node_ports, &image.node_ports)?;
+        // A range whose first port changes has another key, which must exist before it is referred to.
         applied.frontends += maps
             .frontends
-            .apply_diff(&before.frontends, &image.frontends)?;
+            .insert_making_room(&before.frontends, &image.frontends)?;
+        applied.frontends +=
+            (maps.port_ranges).apply_diff(&before.port_ranges, &image.port_ranges)?;
+        applied.frontends +=
+            (maps.frontends).remove_keys(removed_keys(&before.frontends, &image.frontends))?;
         maps.node_ports
             .remove_keys(removed_keys(&before.node_ports, &image.node_ports))?;
         applied.addresses += maps.addresses.insert_changed(changed)?;

@@ -63,12 +63,14 @@ impl Datapath {
         self.maps.address_bloom_filter.copy_from_slice(&words);
     }
 
-    /// Rebuilds the frontend cache from the current frontends. If `image` is about to be applied,
-    /// caches only the frontends that it leaves unchanged.
+    /// Rebuilds the frontend cache from the current frontends with a single port. If `image` is about
+    /// to be applied, caches only the frontends that it leaves unchanged.
     pub(super) fn rebuild_frontend_cache(&mut self, image: Option<&MapImage>) {
         let mut cache = vec![CachedFrontend::default().0; CachedFrontend::LEN];
         for (frontend, &entry) in &self.maps.frontends.entries {
-            if image.is_none_or(|image| image.frontends.get(frontend) == Some(&entry)) {
+            let is_unchanged =
+                image.is_none_or(|image| image.frontends.get(frontend) == Some(&entry));
+            if is_unchanged && !frontend.is_range() {
                 let cache_key = FrontendCacheKey::new(frontend);
                 let mut cached = CachedFrontend(cache[cache_key.cache_index as usize]);
                 cached.insert(&cache_key, entry);

@@ -38,7 +38,7 @@ pub struct DryRunResult {
     pub service_index: Option<u32>,
     /// Index of the consulted slot within the service's table, if a slot was consulted.
     pub lookup_slot_index: Option<u32>,
-    /// The backend that would receive the packet, if any.
+    /// The backend that would receive the packet, if any, with the port on which it would.
     pub backend: Option<Backend>,
     /// Whether the backend came from an existing flow table entry instead of being chosen by the
     /// load-balancing algorithm.
@@ -73,7 +73,10 @@ impl Datapath {
             verdict,
             service_index: trace.service_index_plus_one.checked_sub(1),
             lookup_slot_index: trace.slot_index_plus_one.checked_sub(1),
-            backend: backend.copied(),
+            backend: backend.copied().map(|mut backend| {
+                backend.port = backend.port_for(trace.tuple_before_nat.dst_port);
+                backend
+            }),
             matched_existing_flow: trace.matched_existing_flow != 0,
             tuple_after_nat: Some(trace.tuple_after_nat).filter(|to| *to != Tuple::default()),
             outer_gue_tuple: Some(trace.outer_gue_tuple).filter(|outer| *outer != Tuple::default()),

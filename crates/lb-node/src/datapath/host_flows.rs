@@ -52,8 +52,8 @@ impl HostConnectionMaps {
             // flows by now.
             if flow_tables.get(&inbound).is_none() {
                 to_frontends |= image
-                    .frontends
-                    .contains_key(&destination_as_frontend(&inbound));
+                    .lookup_frontend(&destination_as_frontend(&inbound))
+                    .is_some();
                 self.insert_if_untracked(inbound, established, now)?;
             }
         }
@@ -173,8 +173,8 @@ fn inbound_tuples(connection: &Connection, image: &MapImage) -> impl Iterator<It
     let is_dnat = destination_as_frontend(&original) != destination_as_frontend(&reply.reversed());
     let to_frontend = is_dnat
         && image
-            .frontends
-            .contains_key(&destination_as_frontend(&original));
+            .lookup_frontend(&destination_as_frontend(&original))
+            .is_some();
     let usage = image.addresses.get(&reply.dst).copied().unwrap_or_default();
     let to_shared_address = (usage.contains(AddressRoles::SNAT)
         || usage.contains(AddressRoles::HOST))

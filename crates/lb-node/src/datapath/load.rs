@@ -19,7 +19,8 @@ use lb_common::{
     Device, DirectToPodConnection, DryRunTrace, EvictionCounters, FlowBucket, FlowTuples, Frontend,
     FrontendMapValue, HostStackConnection, NodePortState, PodVeth, ReplyBucket, ServiceClient,
     SessionAffinityEntry, SocketKey, SocketTranslation, StatelessRevNat, TrafficCounters, Tuple,
-    VerdictCount, config, filter, flow, reply_filter, stats::CounterId,
+    VerdictCount, affinity_link::ServiceBackend, config, filter, flow, port_range::PortRanges,
+    reply_filter, stats::CounterId,
 };
 use lb_model::format_error_chain;
 
@@ -67,10 +68,12 @@ const MAX_LOADER_THREADS: usize = 6;
 /// is `None` for the flow tables, whose size the operator chooses.
 type PinnedMapSpec = (&'static str, usize, usize, Option<usize>);
 
-const PINNED_MAPS: [PinnedMapSpec; 45] = [
+const PINNED_MAPS: [PinnedMapSpec; 47] = [
     hash_map_spec::<Addr, AddressRoles>("ADDRESSES", config::MAX_ADDRESSES),
     hash_map_spec::<Frontend, FrontendMapValue>("FRONTENDS", config::MAX_FRONTENDS),
     array_map_spec::<[u64; CachedFrontend::WORDS]>("NEAR_FRONTENDS", 1),
+    hash_map_spec::<Frontend, PortRanges>("PORT_RANGES", config::MAX_ADDRESSES_WITH_RANGES),
+    hash_map_spec::<ServiceBackend, ServiceBackend>("AFFINITY_LINKS", config::MAX_AFFINITY_LINKS),
     hash_map_spec::<Frontend, NodePortState>("NODE_PORTS", config::MAX_FRONTENDS),
     hash_map_spec::<Frontend, u32>("INTERNAL", config::MAX_SOCKET_FRONTENDS),
     array_map_spec::<[u64; config::MAX_TABLES]>("SERVICES", 1),
@@ -133,6 +136,8 @@ pub(super) struct BpfMaps {
     pub(super) addresses: MirroredMap<Addr, AddressRoles>,
     pub(super) frontends: MirroredMap<Frontend, FrontendMapValue>,
     pub(super) frontend_cache: MmapArray,
+    pub(super) port_ranges: MirroredMap<Frontend, PortRanges>,
+    pub(super) affinity_links: MirroredMap<ServiceBackend, ServiceBackend>,
     pub(super) node_ports: MirroredMap<Frontend, NodePortState>,
     pub(super) socket_lb_frontends: MirroredMap<Frontend, u32>,
     pub(super) cluster_ips: MirroredMap<Addr, u8>,
@@ -443,6 +448,8 @@ impl BpfMaps {
             inserts_paused: mmap_array("INSERTS_PAUSED")?,
             addresses: MirroredMap::take_from_object(ebpf, "ADDRESSES")?,
             frontends: MirroredMap::take_from_object(ebpf, "FRONTENDS")?,
+            port_ranges: MirroredMap::take_from_object(ebpf, "PORT_RANGES")?,
+            affinity_links: MirroredMap::take_from_object(ebpf, "AFFINITY_LINKS")?,
             node_ports: MirroredMap::take_from_object(ebpf, "NODE_PORTS")?,
             socket_lb_frontends: MirroredMap::take_from_object(ebpf, "INTERNAL")?,
             cluster_ips: MirroredMap::take_from_object(ebpf, "CLUSTER_IPS")?,
@@ -470,6 +477,8 @@ impl BpfMaps {
     pub(super) fn take_mirrors_from(&mut self, previous: Self) {
         self.addresses.entries = previous.addresses.entries;
         self.frontends.entries = previous.frontends.entries;
+        self.port_ranges.entries = previous.port_ranges.entries;
+        self.affinity_links.entries = previous.affinity_links.entries;
         self.node_ports.entries = previous.node_ports.entries;
         self.socket_lb_frontends.entries = previous.socket_lb_frontends.entries;
         self.cluster_ips.entries = previous.cluster_ips.entries;
@@ -485,6 +494,8 @@ impl BpfMaps {
     pub(super) fn reload_cached_hash_maps(&mut self) -> Result<()> {
         self.addresses.read_from_kernel()?;
         self.frontends.read_from_kernel()?;
+        self.port_ranges.read_from_kernel()?;
+        self.affinity_links.read_from_kernel()?;
         self.node_ports.read_from_kernel()?;
         self.socket_lb_frontends.read_from_kernel()?;
         self.stateless_rev_nat.read_from_kernel()?;

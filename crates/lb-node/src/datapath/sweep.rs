@@ -1,7 +1,7 @@
 //! Garbage collection of the flow tables, which runs on its own thread.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     path::PathBuf,
     sync::{
         Arc,
@@ -15,7 +15,7 @@ use aya::maps::{Array, HashMap, MapData};
 use lb_common::{
     Addr, Backend, BackendId, DirectToPodConnection, Flow, FlowOrigin, FlowState, ForwardingMode,
     Frontend, FrontendMapValue, Slot, SlotTable, Tuple, config::MAX_SERVICES,
-    device::MIN_STATELESS_PORT, hash, reply_filter,
+    device::MIN_STATELESS_PORT, hash, port_range::PortRanges, reply_filter,
 };
 
 use super::{
@@ -29,6 +29,7 @@ use super::{
     named_map::NamedMap,
     read::current_tick,
 };
+use crate::compile::image::MapImage;
 
 /// Time to wait for running BPF programs to finish. It is longer than any single run.
 const PROGRAM_RUN_GRACE_PERIOD: Duration = Duration::from_millis(20);
@@ -61,6 +62,7 @@ pub struct FlowGarbageCollector {
     tracked_reply_bloom_filter: MmapArray,
     bloom_filter_gc_epoch: MmapArray,
     frontends: NamedMap<HashMap<MapData, Frontend, FrontendMapValue>>,
+    port_ranges: NamedMap<HashMap<MapData, Frontend, PortRanges>>,
     backends: NamedMap<Array<MapData, Backend>>,
     previous_owner_by_vip: NamedMap<HashMap<MapData, Addr, Addr>>,
     service_table_descriptors: MmapArray,
@@ -85,6 +87,7 @@ impl Datapath {
             tracked_reply_bloom_filter: MmapArray::open_pinned(dir, "EXCEPTIONS")?,
             bloom_filter_gc_epoch: MmapArray::open_pinned(dir, "ROUND")?,
             frontends: NamedMap::open_pinned(dir, "FRONTENDS")?,
+            port_ranges: NamedMap::open_pinned(dir, "PORT_RANGES")?,
             backends: NamedMap::open_pinned(dir, "BACKENDS")?,
             previous_owner_by_vip: NamedMap::open_pinned(dir, "FORMERS")?,
             service_table_descriptors: MmapArray::open_pinned(dir, "SERVICES")?,
@@ -145,8 +148,9 @@ impl FlowGarbageCollector {
         self.flow_tables
             .free_abandoned_locks(&mut self.entries_locked_at_last_pass);
         self.remove_expired_pod_ip_connections(now)?;
-        self.host_connection_maps
-            .remove_expired(now, |frontend| frontends.contains_key(frontend))?;
+        self.host_connection_maps.remove_expired(now, |frontend| {
+            frontends.lookup_frontend(frontend).is_some()
+        })?;
         self.rebuild_tracked_reply_bloom_filter();
         Ok(result)
     }
@@ -277,8 +281,13 @@ impl FlowGarbageCollector {
         can_be_stateless && !flow.state.contains(FlowState::NAT)
     }
 
-    fn read_frontends(&self) -> BTreeMap<Frontend, FrontendMapValue> {
-        self.frontends.map.iter().filter_map(Result::ok).collect()
+    /// Returns an image that has only the frontends and their port ranges.
+    fn read_frontends(&self) -> MapImage {
+        MapImage {
+            frontends: self.frontends.map.iter().filter_map(Result::ok).collect(),
+            port_ranges: self.port_ranges.map.iter().filter_map(Result::ok).collect(),
+            ..MapImage::default()
+        }
     }
 
     fn read_slot(&self, index: u32) -> Slot {
@@ -295,11 +304,9 @@ impl FlowGarbageCollector {
 
     /// Returns the indices of all lookup table slots that are flagged as possibly having flow
     /// entries that point to an earlier backend.
-    fn slots_with_old_backend_flows(
-        &self,
-        frontends: &BTreeMap<Frontend, FrontendMapValue>,
-    ) -> BTreeSet<u32> {
-        let services: BTreeSet<u32> = frontends
+    fn slots_with_old_backend_flows(&self, image: &MapImage) -> BTreeSet<u32> {
+        let services: BTreeSet<u32> = image
+            .frontends
             .values()
             .map(|entry| entry.service_index())
             .collect();
@@ -317,11 +324,11 @@ impl FlowGarbageCollector {
     /// slot in the `SLOTS` map.
     fn find_frontend_and_slot(
         &self,
-        frontends: &BTreeMap<Frontend, FrontendMapValue>,
+        image: &MapImage,
         tuple: &Tuple,
     ) -> Option<(FrontendMapValue, u32)> {
         let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
-        let entry = *frontends.get(&frontend)?;
+        let entry = image.lookup_frontend(&frontend)?;
         let table = self.lookup_table_if_hash_based(entry.service_index())?;
         let hash = hash::tuple_hash(tuple, self.flow_hash_seed);
         Some((

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use lb_model::Service;
+use lb_model::{Frontend, Service};
 use serde::{
     Deserialize, Deserializer,
     de::{self, MapAccess, Visitor, value::MapAccessDeserializer},
@@ -20,7 +20,9 @@ use crate::{
 #[serde(deny_unknown_fields)]
 pub(super) struct ServiceEntry {
     name: Option<String>,
-    frontend: Spanned<String>,
+    frontend: Option<Spanned<String>>,
+    #[serde(default)]
+    frontends: Vec<Spanned<String>>,
     algorithm: Option<Spanned<String>>,
     maglev_slots: Option<Spanned<u32>>,
     session_affinity: Option<Spanned<i64>>,
@@ -81,7 +83,7 @@ impl<'de> Deserialize<'de> for BackendEntry {
     }
 }
 
-/// Parses one service of the file. Returns `None` if its frontend is invalid.
+/// Parses one service of the file. Returns `None` if one of its frontends is invalid.
 pub(super) fn parse_service(
     file: &Arc<str>,
     service: Spanned<ServiceEntry>,
@@ -89,12 +91,34 @@ pub(super) fn parse_service(
 ) -> Option<standalone::ServiceDefinition> {
     let origin = SourceLocation::at_line(file, service.referenced.line());
     let service = service.value;
-    let name = service.name.as_ref().unwrap_or(&service.frontend.value);
+    let frontend_fields: Vec<_> = service.frontend.iter().chain(&service.frontends).collect();
+    let Some(&first_frontend) = frontend_fields.first() else {
+        let object = format!("service {}", service.name.as_deref().unwrap_or("?"));
+        diagnostics.add_problem(
+            &origin,
+            &object,
+            "missing field `frontend`",
+            "write `frontend: 192.168.56.11:80`, or a list as `frontends`",
+        );
+        return None;
+    };
+    let name = service.name.as_ref().unwrap_or(&first_frontend.value);
     let reporter = &mut ConfigEntryDiagnostics {
         file,
         object_name: &format!("service {name}"),
         diagnostics,
     };
+    let parsed_frontends = frontend_fields
+        .iter()
+        .map(|field| rules::parse_frontends(&field.value));
+    let parsed_frontends: Vec<_> = parsed_frontends.collect();
+    let frontends: Vec<Frontend> = parsed_frontends
+        .iter()
+        .flatten()
+        .flatten()
+        .copied()
+        .collect();
+    let has_range = frontends.iter().any(Frontend::is_range);
     let mut parsed = Service::default();
     if let Some(field) = &service.algorithm {
         let algorithm = reporter.ok_or_report(field, rules::parse_algorithm(&field.value));
@@ -102,9 +126,7 @@ pub(super) fn parse_service(
         parsed.set_by_user.algorithm_is_set = true;
     }
     if let Some(field) = &service.forwarding_mode {
-        let mode = reporter.ok_or_report(field, rules::parse_forwarding_mode(&field.value));
-        parsed.remote_forwarding_mode = mode.unwrap_or(parsed.remote_forwarding_mode);
-        parsed.set_by_user.forwarding_mode_is_set = true;
+        reporter.ok_or_report(field, rules::set_forwarding_mode(&mut parsed, &field.value));
     }
     if let Some(field) = &service.snat_source {
         parsed.snat_source = reporter.ok_or_report(field, rules::parse_snat_source(&field.value));
@@ -116,17 +138,31 @@ pub(super) fn parse_service(
     if let Some(field) = &service.session_affinity {
         parsed.affinity_timeout =
             reporter.ok_or_report(field, rules::validate_affinity_timeout(field.value));
+        reporter.ok_or_report(field, rules::validate_ports_of_affinity(frontends.len()));
     }
     let ranges = service.source_ranges.iter();
     let ranges =
         ranges.filter_map(|range| reporter.ok_or_report(range, rules::parse_cidr(&range.value)));
     parsed.source_ranges = rules::normalize_cidrs(ranges.collect());
     let check = service.health_check.as_ref();
-    parsed.health_check = check.map(|check| check.translate(&service.frontend.value, reporter));
+    // A frontend of another protocol than TCP asks more of a check.
+    let checked = frontends.iter().max_by_key(|frontend| frontend.protocol);
+    let checked = checked.map(ToString::to_string).unwrap_or_default();
+    parsed.health_check = check.map(|check| check.translate(&checked, reporter));
+    if has_range {
+        let result = rules::require_port_for_health_check_of_range(&parsed);
+        reporter.ok_or_report(first_frontend, result);
+    }
+    // With a single frontend port, a backend without a port is more likely a mistake.
+    let has_single_port = frontend_fields.len() == 1 && !has_range;
+    let parse_backend = match has_single_port && !frontends.is_empty() {
+        true => rules::parse_backend,
+        false => rules::parse_backend_with_optional_port,
+    };
     let backends = service.backends.iter().filter_map(|entry| {
         let backend = &entry.value;
         let weight = rules::parse_weight(&backend.weight.to_string());
-        let addr = rules::parse_backend(&backend.address);
+        let addr = parse_backend(&backend.address);
         let (addr, weight) =
             reporter.ok_or_report(entry, addr.and_then(|addr| Ok((addr, weight?))))?;
         let endpoint = standalone::new_endpoint(weight, backend.backup, backend.node.clone());
@@ -143,16 +179,23 @@ pub(super) fn parse_service(
         .is_some_and(|name| name.trim().is_empty())
     {
         let error = ValidationError::new("its name is empty", "write one, or leave it out");
-        reporter.ok_or_report(&service.frontend, Err::<(), _>(error));
+        reporter.ok_or_report(first_frontend, Err::<(), _>(error));
     }
-    Some(standalone::ServiceDefinition {
+    let results = frontend_fields.iter().zip(parsed_frontends);
+    let invalid = results.filter_map(|(field, result)| {
+        reporter
+            .ok_or_report(field, result)
+            .is_none()
+            .then_some(field)
+    });
+    (invalid.count() == 0).then(|| standalone::ServiceDefinition {
         origin,
-        frontend: reporter.ok_or_report(
-            &service.frontend,
-            rules::parse_frontend(&service.frontend.value),
-        )?,
+        frontends,
         name: service.name,
         settings: parsed,
         backends,
     })
 }
+
+#[cfg(test)]
+mod tests;

@@ -14,8 +14,10 @@ use crate::{
 };
 
 pub(super) const PREFIX: &str = "naru.dev/";
+pub(super) const PORT_RANGES: &str = "naru.dev/port-ranges";
+pub(super) const AFFINITY_SCOPE: &str = "naru.dev/affinity-scope";
 /// The Service annotations that Naru reads, each with its description in Markdown.
-pub const ANNOTATIONS: [(&str, &str); 10] = [
+pub const ANNOTATIONS: [(&str, &str); 12] = [
     (
         "naru.dev/algorithm",
         "`round-robin` or `maglev`, which chooses by a hash of addresses and ports. The default is \
@@ -35,7 +37,18 @@ pub const ANNOTATIONS: [(&str, &str); 10] = [
     (
         "naru.dev/mode",
         "how packets reach pods on other nodes: `nat` or `dsr`. The default is that of \
-         `--default-mode`, and `dsr` for addresses that are advertised by BGP",
+         `--default-mode`, and `dsr` for addresses that are advertised by BGP. `direct` and `dnat` are \
+         for [plain servers](forwarding.md#plain-servers): endpoints without a `nodeName`",
+    ),
+    (
+        PORT_RANGES,
+        "[port ranges](forwarding.md#port-ranges) to serve in addition to `spec.ports`, as in \
+         `10000-20000/udp,30000-30100/tcp`, or `*` for all ports",
+    ),
+    (
+        AFFINITY_SCOPE,
+        "`service` if `sessionAffinity: ClientIP` is to keep a client on one pod across all ports, \
+         or `port`. The default is `service` with `naru.dev/port-ranges`, and `port` otherwise",
     ),
     (
         "naru.dev/snat-source",
@@ -127,10 +140,9 @@ pub(super) fn apply_annotations(
             "health-check" => {
                 health::parse_health_check(value).map(|check| service.health_check = Some(check))
             }
-            "mode" => rules::parse_forwarding_mode(value).map(|mode| {
-                service.remote_forwarding_mode = mode;
-                service.set_by_user.forwarding_mode_is_set = true;
-            }),
+            "mode" => rules::set_forwarding_mode(service, value),
+            // These concern the ports as a whole, and are not part of the template.
+            _ if key == PORT_RANGES || key == AFFINITY_SCOPE => Ok(()),
             "snat-source" => {
                 rules::parse_snat_source(value).map(|source| service.snat_source = Some(source))
             }

@@ -85,11 +85,13 @@ impl ExternalIpOwners {
         let node_ips = nodes.values().flat_map(|node| &node.addresses).copied();
         let node_ips: Vec<IpAddr> = node_ips.filter(|ip| external_ips.contains(ip)).collect();
         for (key, entry) in services {
-            for (frontend, kind) in list_assigned_frontends(entry, &external_ips, &node_ips) {
-                if let Some(winner) = winners.get_mut(&frontend)
-                    && let Some(claim) = build_claim(key, &frontend, kind)
-                {
-                    *winner = claim.min(*winner);
+            for (assigned, kind) in list_assigned_frontends(entry, &external_ips, &node_ips) {
+                for (frontend, winner) in winners.range_mut(assigned.single_port_bounds()) {
+                    if frontend.protocol == assigned.protocol
+                        && let Some(claim) = build_claim(key, frontend, kind)
+                    {
+                        *winner = claim.min(*winner);
+                    }
                 }
             }
         }
@@ -172,6 +174,10 @@ fn list_assigned_frontends(
     let mut frontends: Vec<_> = load_balancer
         .map(|frontend| (*frontend, ClaimKind::LoadBalancerIp))
         .collect();
+    let ports = entry.translated.ports.iter();
+    let on_cluster_ips = ports.flat_map(|(_, port)| &port.cluster_ip_frontends);
+    let ranges = on_cluster_ips.filter(|frontend| frontend.is_range());
+    frontends.extend(ranges.map(|range| (*range, ClaimKind::ClusterIp)));
     let Some(spec) = &entry.input.service.object.spec else {
         return frontends;
     };
@@ -193,7 +199,7 @@ fn list_assigned_frontends(
         let addrs = ips
             .iter()
             .filter_map(|&ip| Some(SocketAddr::new(ip, port?)));
-        frontends.extend(addrs.map(|addr| (Frontend { addr, protocol }, kind)));
+        frontends.extend(addrs.map(|addr| (Frontend::new(addr, protocol), kind)));
     };
     for port in spec
         .ports

@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use lb_common::Family;
 use lb_model::{
-    AddressRequest, DesiredState, Endpoint, MAX_BACKENDS_PER_SERVICE, ServiceName, ServiceSize,
+    AddressRequest, DesiredState, Endpoint, FrontendPorts, MAX_BACKENDS_PER_SERVICE, ServiceName,
+    ServiceSize,
 };
 use num_integer::Integer;
 
@@ -105,7 +106,9 @@ impl TranslationCache {
                     listener.backends.clone(),
                     endpoint_diagnostics,
                 ));
-                balancer.ports.insert(name.clone(), (port, protocol));
+                balancer
+                    .ports
+                    .insert(name.clone(), FrontendPorts::single(port, protocol));
                 desired.services.insert(name, service);
             }
             balancer.namespace_labels = metallb_config.namespace_labels(&balancer.namespace);
@@ -181,6 +184,12 @@ fn parse_gateway_settings(gateway: &mut Gateway) -> (AddressRequest, lb_model::S
             "naru.dev/weights has no effect on a Gateway",
             "set it on the backend's Service",
         );
+    }
+    for key in [annotations::PORT_RANGES, annotations::AFFINITY_SCOPE] {
+        if gateway.annotations.contains_key(key) {
+            let message = format!("{key} has no effect on a Gateway");
+            reporter.add_problem(message, "use a Service of type LoadBalancer");
+        }
     }
     // Errors below are fatal: ignoring them would admit all clients or allocate an unintended
     // address.

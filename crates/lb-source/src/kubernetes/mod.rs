@@ -15,6 +15,7 @@ mod incremental;
 mod input;
 mod nodes;
 mod policies;
+mod port_ranges;
 mod service;
 mod slice;
 
@@ -350,6 +351,16 @@ fn translate_all(
                 .health_check_node_port
                 .map(ExclusiveFrontendOrNodePort::HealthCheckPort);
             for frontend in frontends.chain(node_port).chain(health_port) {
+                if let Some((other, (owner, origin))) = find_overlapping_range(&owners, &frontend) {
+                    diagnostics.add_conflict(
+                        &service.origin,
+                        &format!("Service {key}"),
+                        &format!("Service {owner}"),
+                        format!("{frontend} overlaps {other} of Service {owner} ({origin})"),
+                        "narrow one of the two ranges in naru.dev/port-ranges",
+                    );
+                    continue;
+                }
                 match owners.entry(frontend) {
                     Entry::Vacant(entry) => {
                         entry.insert((key.clone(), &service.origin));
@@ -472,6 +483,27 @@ impl fmt::Display for ExclusiveFrontendOrNodePort {
             Self::HealthCheckPort(port) => write!(f, "health check node port {port}"),
         }
     }
+}
+
+/// Returns the entry of a port range that overlaps `claim`, if that is a port range too.
+fn find_overlapping_range<'a, V>(
+    owners: &'a BTreeMap<ExclusiveFrontendOrNodePort, V>,
+    claim: &ExclusiveFrontendOrNodePort,
+) -> Option<(&'a ExclusiveFrontendOrNodePort, &'a V)> {
+    use ExclusiveFrontendOrNodePort::Frontend as Key;
+    let range = match claim {
+        Key(frontend) if frontend.is_range() => frontend,
+        _ => return None,
+    };
+    let at_port = |port| {
+        Key(Frontend {
+            addr: (range.addr.ip(), port).into(),
+            ..*range
+        })
+    };
+    let mut on_address = owners.range(at_port(0)..=at_port(u16::MAX));
+    on_address
+        .find(|(other, _)| matches!(other, Key(other) if other.is_range() && other.overlaps(range)))
 }
 
 /// Indexes the objects of one kind by namespace and name, which gives a deterministic order.

@@ -11,14 +11,14 @@ use k8s_openapi::{
     apimachinery::pkg::util::intstr::IntOrString,
 };
 use lb_common::{Family, maglev};
-use lb_model::{Frontend, NodePort, ServiceName, ServiceSize, TrafficPolicy};
+use lb_model::{Frontend, FrontendPorts, NodePort, ServiceName, ServiceSize, TrafficPolicy};
 
 use super::{
     ObjectKey, TranslateOptions, WithOrigin,
     addresses::{self, ServiceAddresses},
     annotations,
     input::{ParsedPort, ServiceTranslationInputs, TranslatedService},
-    policies,
+    policies, port_ranges,
 };
 use crate::{
     Diagnostics, ObjectDiagnostics, health,
@@ -50,6 +50,8 @@ pub(super) fn translate_service(
         &mut template,
         reporter,
     );
+    let annotations = object.metadata.annotations.as_ref();
+    let ranges = port_ranges::parse_port_ranges(annotations, reporter);
     let Some(addresses) = addresses::parse_addresses(object, spec, options, reporter) else {
         return TranslatedService::default();
     };
@@ -63,7 +65,11 @@ pub(super) fn translate_service(
     if ports.is_empty() {
         reporter.add_problem("spec.ports is empty", "name at least one port");
     }
-    if let Err(refusal) = measure_service(spec, &addresses, &template, input).check_limits() {
+    if port_ranges::affinity_spans_ports(annotations, &template, (ports.len(), &ranges), reporter) {
+        template.affinity_group = Some(key.to_string());
+    }
+    let size = measure_service((spec, ranges.len()), &addresses, &template, input);
+    if let Err(refusal) = size.check_limits() {
         return TranslatedService {
             refusal: Some(refusal),
             ..TranslatedService::default()
@@ -72,7 +78,6 @@ pub(super) fn translate_service(
     input.warn_of_unused_weights(&weights, reporter);
     let (mut seen_names, mut seen_numbers) = (BTreeSet::new(), BTreeSet::new());
     let mut services = Vec::new();
-    let mut balanced_ports = BTreeMap::new();
     for port in ports {
         let Some(port) = reporter.ok_or_report(parse_port(port)) else {
             continue;
@@ -107,12 +112,9 @@ pub(super) fn translate_service(
             continue;
         }
         let endpoints = input.collect_endpoints(key, &port, &weights, reporter);
+        let frontend_port = FrontendPorts::single(port.number, port.protocol);
         let frontends_for = |ips: &BTreeSet<IpAddr>| -> BTreeSet<Frontend> {
-            let frontend = |&ip| Frontend {
-                addr: SocketAddr::new(ip, port.number),
-                protocol: port.protocol,
-            };
-            ips.iter().map(frontend).collect()
+            ips.iter().map(|&ip| frontend_port.at(ip)).collect()
         };
         let served = lb_model::Service {
             frontends: frontends_for(&addresses.load_balancer_ips),
@@ -151,6 +153,10 @@ pub(super) fn translate_service(
             reporter.ok_or_report_field("annotation naru.dev/health-check", result);
         }
         validate_service(&served, reporter);
+        for endpoint in &served.endpoints {
+            let result = rules::reject_direct_port_rewrite(&served, endpoint, *number);
+            reporter.ok_or_report_field("annotation naru.dev/mode", result);
+        }
         if addresses.allocates_ips_from_pool {
             // The frontend is not allocated yet, so only the endpoint ports can be validated.
             for &endpoint in served.endpoints.keys() {
@@ -165,9 +171,30 @@ pub(super) fn translate_service(
             "" => ServiceName(format!("{key}:{number}")),
             _ => ServiceName(format!("{key}:{name}")),
         };
-        balanced_ports.insert(name.clone(), (*number, port.protocol));
-        services.push((name, Arc::new(served)));
+        services.push((name, Arc::new(served), frontend_port));
     }
+    let port_count = services.len();
+    if !ranges.is_empty() {
+        let result = rules::require_port_for_health_check_of_range(&template);
+        reporter.ok_or_report_field("annotation naru.dev/health-check", result);
+    }
+    for range in ranges {
+        let ports = &services[..port_count];
+        let served = port_ranges::build_range_service(range, &template, &addresses, ports);
+        if served.protocol().is_some() || addresses.allocates_ips_from_pool {
+            validate_service(&served, reporter);
+            services.push((
+                ServiceName(format!("{key}:{range}")),
+                Arc::new(served),
+                range,
+            ));
+        }
+    }
+    let balanced_ports = services
+        .iter()
+        .map(|(name, _, ports)| (name.clone(), *ports));
+    let balanced_ports: BTreeMap<_, _> = balanced_ports.collect();
+    let services = services.into_iter().map(|(name, served, _)| (name, served));
     let balancer = addresses
         .address_request
         .filter(|_| !balanced_ports.is_empty());
@@ -184,17 +211,17 @@ pub(super) fn translate_service(
         Arc::new(request)
     });
     TranslatedService {
-        ports: services,
+        ports: services.collect(),
         address_request: balancer,
         foreign_ips: addresses.foreign_ips,
         refusal: None,
     }
 }
 
-/// Computes the size of a Service from its spec. Cluster IPs count even if kube-proxy serves them,
+/// Computes the size of a Service from its spec and its number of port ranges. Cluster IPs count even if kube-proxy serves them,
 /// so that all nodes get the same result.
 fn measure_service(
-    spec: &ServiceSpec,
+    (spec, range_count): (&ServiceSpec, usize),
     addresses: &ServiceAddresses,
     template: &lb_model::Service,
     input: &ServiceTranslationInputs,
@@ -208,10 +235,12 @@ fn measure_service(
         + addresses.load_balancer_ips.len()
         + addresses.external_ips.len()
         + addresses::cluster_ips(spec).len();
+    let endpoint_counts = ports.iter().map(|port| input.count_endpoints(port));
+    let endpoints_of_range = endpoint_counts.clone().max().unwrap_or_default();
     ServiceSize {
-        frontends: ports.len() * ips.max(1),
-        backends: ports.iter().map(|port| input.count_endpoints(port)).sum(),
-        source_ranges: ports.len() * template.source_ranges.len(),
+        frontends: (ports.len() + range_count) * ips.max(1),
+        backends: endpoint_counts.sum::<usize>() + range_count * endpoints_of_range,
+        source_ranges: (ports.len() + range_count) * template.source_ranges.len(),
     }
 }
 
@@ -290,6 +319,9 @@ fn validate_service(service: &lb_model::Service, reporter: &mut ObjectDiagnostic
     for (position, frontend) in service.frontends_except_node_port().enumerate() {
         let endpoints = match position {
             0 => service.endpoints.range(..),
+            _ if frontend.is_range() => service
+                .endpoints
+                .range(SocketAddr::new(frontend.addr.ip(), 0)..=frontend.addr),
             _ => service.endpoints.range(frontend.addr..=frontend.addr),
         };
         for (&endpoint, _) in endpoints {

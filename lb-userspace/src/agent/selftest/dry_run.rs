@@ -2,6 +2,7 @@
 //! BPF program, and are not sent.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
@@ -165,13 +166,25 @@ impl<'a> TestPacketRunner<'a> {
     ) -> Option<BTreeMap<IpAddr, Vec<(Frontend, SocketAddr)>>> {
         let vips: BTreeSet<&IpAddr> = addresses.iter().collect();
         let mut packets: BTreeMap<IpAddr, Vec<_>> = BTreeMap::new();
-        for service in self.desired_with_addresses?.services.values() {
+        let services = &self.desired_with_addresses?.services;
+        let frontends = services.values().flat_map(|service| &service.frontends);
+        let frontends = LazyCell::new(|| frontends.collect::<BTreeSet<_>>());
+        for service in services.values() {
             let mut previous_ip = None;
             for frontend in &service.frontends {
                 let ip = frontend.addr.ip();
                 // One port per VIP and service is enough.
                 if vips.contains(&ip) && previous_ip.replace(ip) != Some(ip) {
-                    let packet = (*frontend, test_client_address(service, ip));
+                    // A single port inside a range belongs to another service.
+                    let ports = frontend.ports().numbers();
+                    let mut destinations =
+                        ports.map(|port| Frontend::new((ip, port).into(), frontend.protocol));
+                    let destination =
+                        destinations.find(|port| port == frontend || !frontends.contains(port));
+                    let packet = (
+                        destination.unwrap_or(*frontend),
+                        test_client_address(service, ip),
+                    );
                     packets.entry(ip).or_default().push(packet);
                 }
             }

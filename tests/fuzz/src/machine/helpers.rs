@@ -15,7 +15,7 @@ pub mod generated {
     use super::super::MockFrame;
     use crate::bindings::{
         __sk_buff, BPF_F_HDR_FIELD_MASK, BPF_F_MARK_MANGLED_0, bpf_fib_lookup as FibParams,
-        bpf_redir_neigh as NextHop, xdp_md,
+        bpf_redir_neigh as NextHop, bpf_sock as Socket, bpf_sock_tuple as SocketTuple, xdp_md,
     };
 
     const EINVAL: c_long = -22;
@@ -189,6 +189,22 @@ pub mod generated {
     }
 
     pub unsafe fn bpf_clone_redirect(_: *mut __sk_buff, _: u32, _: u64) -> c_long {
+        EINVAL
+    }
+
+    pub unsafe fn bpf_sk_lookup_tcp(
+        _: *mut c_void,
+        _: *mut SocketTuple,
+        _: u32,
+        _: u64,
+        _: u64,
+    ) -> *mut Socket {
+        std::ptr::null_mut()
+    }
+
+    pub use self::bpf_sk_lookup_tcp as bpf_sk_lookup_udp;
+
+    pub unsafe fn bpf_sk_release(_: *mut c_void) -> c_long {
         EINVAL
     }
 

@@ -120,10 +120,8 @@ fn with_frontends(
     [cluster, routed, node_port]: [bool; 3],
     service: Service,
 ) -> Service {
-    let frontend_at = |ip: [u8; 4]| lb_model::Frontend {
-        addr: SocketAddr::from((ip, 80 + u16::from(n))),
-        protocol,
-    };
+    let frontend_at =
+        |ip: [u8; 4]| lb_model::Frontend::new(SocketAddr::from((ip, 80 + u16::from(n))), protocol);
     Service {
         frontends: [frontend_at([192, 0, 2, n / 2])].into(),
         cluster_ip_frontends: (cluster.then(|| frontend_at([10, 96, 0, n])))

@@ -318,8 +318,9 @@ impl ReplicaExporter {
     fn read_affinity(&self, position: usize) -> Option<AffinityReplica> {
         let (client, affinity) = (*self.affinities.get(position)?)?;
         let backend = self.find_backend(affinity.backend())?;
+        let key = self.affinity_frontends.get(&client.service_index)?;
         Some(AffinityReplica {
-            frontend: *self.affinity_frontends.get(&client.service_index)?,
+            frontend: Frontend::new(key.addr, key.port, key.protocol),
             client: client.addr,
             backend: (backend.addr, backend.port),
             ticks_left: affinity.ticks_left(self.now),

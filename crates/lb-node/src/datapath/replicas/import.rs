@@ -19,6 +19,7 @@ use lb_common::{
 };
 
 use super::types::{AffinityReplica, FlowReplica, FlowRoute, Replica, ServiceSnapshot};
+use crate::compile::image;
 use crate::datapath::{
     Datapath, FlowTables, Result, StoredFlow, caches::snat_cache_offset_and_words,
     drain_window::slot_range, flow_maps::NewFlow, map_generation::MapGeneration, maps_dir,
@@ -149,7 +150,8 @@ impl ReplicaImporter {
     fn build_flow(&self, replica: &FlowReplica, origin: Option<Addr>, now: u32) -> Option<NewFlow> {
         let tuple = replica.tuple;
         let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
-        let service_index = self.services.frontends.get(&frontend)?.service_index();
+        let (frontends, ranges) = (&self.services.frontends, &self.services.port_ranges);
+        let service_index = image::lookup_frontend(frontends, ranges, &frontend)?.service_index();
         let with_mode = |mode: ForwardingMode| {
             let mut backends = self.find_backends(replica.backend, tuple.protocol);
             backends.find(|backend| backend.mode() == mode)
@@ -167,6 +169,23 @@ impl ReplicaImporter {
             service_index,
         };
         let by_dsr = || Some(without_nat(with_mode(ForwardingMode::Dsr)?.id, tuple.dst));
+        // The replies of a plain server follow its gateway address to this node. A replica does not
+        // say which source port a flow was given after a collision.
+        let by_dnat = || {
+            let backend = with_mode(ForwardingMode::Local)?;
+            let port = backend.port_for(tuple.dst_port);
+            let keeps_source = !replica.state.contains(FlowState::NAT);
+            (backend.is_plain_server() && keeps_source).then(|| NewFlow {
+                translated: Tuple::new(
+                    tuple.src,
+                    tuple.src_port,
+                    backend.addr,
+                    port,
+                    tuple.protocol,
+                ),
+                ..without_nat(backend.id, tuple.dst)
+            })
+        };
         // A datagram is better sent to a new backend than to a node that may be gone.
         let through =
             |node: Addr| (replica.is_tcp()).then(|| without_nat(BackendId::PREVIOUS_OWNER, node));
@@ -174,7 +193,7 @@ impl ReplicaImporter {
             // This node has seen every packet of the flow, and has chosen the backend itself.
             FlowRoute::Dsr(_) if with_mode(ForwardingMode::Local).is_some() => None,
             FlowRoute::Dsr(node) => by_dsr().or_else(|| through(node)),
-            FlowRoute::Local => by_dsr().or_else(|| through(origin?)),
+            FlowRoute::Local => by_dnat().or_else(by_dsr).or_else(|| through(origin?)),
             FlowRoute::NodeSnat => through(origin?),
             FlowRoute::VipSnat(snat_port) => {
                 let modes = [
@@ -197,7 +216,7 @@ impl ReplicaImporter {
                     tuple.dst,
                     snat_port,
                     backend.addr,
-                    backend.port,
+                    backend.port_for(tuple.dst_port),
                     tuple.protocol,
                 );
                 let accepts_replies = self
@@ -311,7 +330,9 @@ impl ReplicaImporter {
         let is_local = |id: BackendId| {
             let backend = self.services.backends.get(id.index());
             backend.is_some_and(|backend| {
-                backend.exists_with_id(id) && backend.mode() == ForwardingMode::Local
+                backend.exists_with_id(id)
+                    && backend.mode() == ForwardingMode::Local
+                    && !backend.is_plain_server()
             })
         };
         let existing = self.affinity_map.map.get(&client, 0).ok();
@@ -333,11 +354,11 @@ impl ReplicaImporter {
     /// Returns the index of the affinity's service, and the ID under which that service's slot
     /// table has the backend.
     fn find_affinity_backend(&self, replica: &AffinityReplica) -> Option<(u32, BackendId)> {
-        let service_index = self
-            .services
-            .frontends
-            .get(&replica.frontend)?
-            .service_index();
+        let mut key = replica.frontend;
+        if replica.backend.1 == Port::default() {
+            key.set_range_start(key.port.get());
+        }
+        let service_index = self.services.frontends.get(&key)?.service_index();
         let table = self.services.slot_tables.get(&service_index)?;
         let backends = self.find_backends(replica.backend, replica.frontend.protocol);
         let usable = backends.filter(|backend| backend.accepts_new_flows != 0);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use imbl::OrdMap;
 use lb_common::{
     Addr, AddressRoles, FlowState, Frontend, FrontendMapValue, Port, Protocol, SlotTable, Tuple,
+    port_range::PortRanges,
 };
 
 use crate::{
@@ -26,7 +27,8 @@ pub enum Replica {
 pub struct FlowReplica {
     /// The tuple as sent by the client.
     pub tuple: Tuple,
-    /// The address and port of the backend.
+    /// The address and port of the backend. The port is 0 for a port range, and releases without
+    /// ranges therefore find no such backend.
     pub backend: (Addr, Port),
     /// The way in which the exporting node reaches the backend.
     pub route: FlowRoute,
@@ -52,7 +54,7 @@ pub enum FlowRoute {
 /// A client's session affinity, independent of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AffinityReplica {
-    /// A frontend of the service.
+    /// A frontend of the service. It is the first port of a range if the backend has the port 0.
     pub frontend: Frontend,
     /// The client's address.
     pub client: Addr,
@@ -99,6 +101,7 @@ impl FlowReplica {
 pub struct ServiceSnapshot {
     pub(super) addresses: OrdMap<Addr, AddressRoles>,
     pub(super) frontends: OrdMap<Frontend, FrontendMapValue>,
+    pub(super) port_ranges: OrdMap<Frontend, PortRanges>,
     pub(super) slot_tables: OrdMap<u32, SlotTable>,
     pub(super) backends: BackendTable,
 }
@@ -117,6 +120,7 @@ impl Datapath {
         ServiceSnapshot {
             addresses: self.maps.addresses.entries.clone(),
             frontends: self.maps.frontends.entries.clone(),
+            port_ranges: self.maps.port_ranges.entries.clone(),
             slot_tables: self.cached_map_state.lookup_table_by_index.clone(),
             backends: self.cached_map_state.backends.clone(),
         }

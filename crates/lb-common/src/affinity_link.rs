@@ -1,0 +1,23 @@
+//! Session affinity that spans the ports of a service.
+//!
+//! Each port is a service of its own in the maps, with its own backend for the same server.
+//! `AFFINITY_LINKS` joins these backends in a ring, and a new flow writes its client's affinity for
+//! every member of the ring. Reading, expiring and replicating an affinity needs no link.
+
+use crate::BackendId;
+
+/// Maximum number of ports and port ranges that one session affinity spans.
+pub const MAX_LINKED_PORTS: usize = 16;
+
+/// The flag in a value of `AFFINITY_TICKS` that says that the service's backends have links.
+pub const HAS_LINKS: u32 = 1 << 31;
+
+/// A backend of one service: the key and the value of the `AFFINITY_LINKS` map, 8 bytes.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ServiceBackend {
+    /// The service's index.
+    pub service_index: u32,
+    /// The backend through which that service reaches the server.
+    pub backend: BackendId,
+}

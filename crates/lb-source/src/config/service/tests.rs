@@ -1,0 +1,56 @@
+//! Tests port ranges, lists of frontends and the modes for plain servers.
+
+use itertools::Itertools;
+
+use crate::{ConfigSource, LoadResult};
+
+fn load_services(services: &str) -> LoadResult {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("naru.yaml");
+    std::fs::write(&file, format!("services:\n{services}")).unwrap();
+    ConfigSource::Config(file).load()
+}
+
+#[test]
+fn each_frontend_becomes_a_service_whose_backends_get_the_clients_port() {
+    let loaded = load_services(
+        "- {name: sip, frontends: [10.1.0.1:5060, 10.1.0.1:10000-20000/udp], session_affinity: 60, backends: [10.0.0.1]}
+- {frontend: '[fd00::11]:*', backends: ['fd00::1', '[fd00::2]:*']}
+- {frontend: 10.1.0.1:10000/udp, backends: [10.0.0.2:53]}",
+    );
+    let services = loaded.unwrap().desired.services;
+    let lines = services.iter().map(|(name, service)| {
+        let (frontends, endpoints) = (
+            service.frontends.iter().join(" "),
+            service.endpoints.keys().join(" "),
+        );
+        format!(
+            "{name}: {frontends} to {endpoints}, {:?}",
+            service.affinity_group
+        )
+    });
+    insta::assert_snapshot!(lines.format("\n").to_string());
+}
+
+#[test]
+fn an_invalid_range_or_mode_is_reported_with_its_remedy() {
+    let many_ports = (1..=17).map(|port| format!("10.1.0.9:{port}")).join(", ");
+    let many_ranges = (1..=65).map(|n| format!("10.1.0.10:{n}0-{n}9")).join(", ");
+    let error = load_services(&format!(
+        "- {{frontend: 10.1.0.1:100-200, backends: [10.0.0.1]}}
+- {{frontend: 10.1.0.1:*/tcp, backends: [10.0.0.1]}}
+- {{frontend: 10.1.0.2:200-100, backends: [10.0.0.1]}}
+- {{frontend: 10.1.0.2:0-100, backends: [10.0.0.1]}}
+- {{frontend: 10.1.0.3:100-200, backends: [10.0.0.1:80]}}
+- {{frontend: 10.1.0.4:100-200, backends: [10.1.0.4]}}
+- {{frontend: 10.1.0.5:100-200, health_check: {{check: tcp}}, backends: [10.0.0.1]}}
+- {{frontend: 10.1.0.6:80, mode: direct, backends: [10.0.0.1:8080]}}
+- {{frontend: 10.1.0.7:80, mode: dr, backends: [10.0.0.1:80]}}
+- {{name: web, backends: [10.0.0.1:80]}}
+- {{frontends: [{many_ports}], session_affinity: 60, backends: [10.0.0.1]}}
+- {{frontends: [{many_ranges}], backends: [10.0.0.1]}}"
+    ));
+    let text = error.unwrap_err().to_string();
+    let path = &text[..text.find("naru.yaml").unwrap()];
+    insta::assert_snapshot!(text.replace(path, ""));
+}

@@ -1,0 +1,52 @@
+//! Finds the port range of a packet whose own port is no frontend, see [`lb_common::port_range`].
+
+use core::ffi::c_void;
+
+use lb_common::{Flow, Frontend, FrontendMapValue};
+
+use crate::{
+    conntrack::{entry, host_flow, host_socket},
+    maps::{FRONTENDS, PORT_RANGES},
+    packet::{headers::Headers, view::hide_from_optimiser},
+};
+
+/// Replaces `key` with the key of the range that contains its port, or returns `None` if there is
+/// none. The key is reused, because the callers have no stack space for a second one.
+#[inline(always)]
+pub fn resolve_range_key(key: &mut Frontend) -> Option<&Frontend> {
+    let port = key.port;
+    *key = key.port_ranges_key();
+    // SAFETY: the agent replaces the value as a whole, and rarely. After a torn read, one packet
+    // would match no range or a neighbouring one.
+    let ranges = unsafe { PORT_RANGES.get(&*key) }?;
+    key.set_range_start(ranges.find_branchless(port, hide_from_optimiser)?.first);
+    Some(key)
+}
+
+/// Returns the value in `FRONTENDS` of the range that contains the port of `key`, and overwrites
+/// `key`.
+#[inline(always)]
+pub fn lookup_range(key: &mut Frontend) -> Option<FrontendMapValue> {
+    // SAFETY: the value is one word, so it cannot be torn.
+    unsafe { FRONTENDS.get(resolve_range_key(key)?) }.copied()
+}
+
+/// Returns whether a packet to a range on one of the host's addresses is the host's own. It is if a
+/// socket of the host would receive it, or if it answers a connection that netfilter has masqueraded.
+/// A flow to the range continues even if a socket is bound to its port later.
+#[inline(always)]
+pub fn is_for_host(ctx: *mut c_void, headers: &Headers, now: u32) -> bool {
+    if !headers.is_initial_syn() {
+        if host_flow::has_host_flow(&headers.tuple, now) {
+            return true;
+        }
+        if let Some((found, _)) = entry::find_flow_entry(&headers.tuple)
+            && let flow = Flow::from_entry(found.entry)
+            && !flow.is_expired(now)
+            && !flow.state.is_closed()
+        {
+            return false;
+        }
+    }
+    host_socket::find_receiving_socket(ctx, &headers.tuple).is_some()
+}
