@@ -194,6 +194,8 @@ fn check_host_address() {
             range_service(family.node_ip, "1-65535", &[pod]),
             range_service(family.node_ip, "1-65535/udp", &[pod]),
             rr_service(&[family.vip], &[server]),
+            // The host is also the backend of a range, as a pod with `hostNetwork` is.
+            range_service(family.third_frontend, "10000-20000", &[family.node_ip]),
         ]);
         let wildcard = if parse_addr(pod).is_ipv4() {
             "0.0.0.0:22"
@@ -220,6 +222,9 @@ fn check_host_address() {
         let source = node.assert_nat_forward(Xdp, &family.tcp_to_vip(0, SYN), server);
         node.assert_nat_reply(tcp(server, &source, SYN | ACK), family.vip, &client);
         node.assert_dnat_to_pod(&tcp(&client, &host(23), SYN), &at_port(pod, 23));
+        let vip = at_port(family.third_frontend, 15_000);
+        node.assert_dnat_to_pod(&tcp(&client, &vip, SYN), &host(15_000));
+        node.assert_reverse_nat(&tcp(&host(15_000), &client, SYN | ACK), &vip);
         // A socket that is bound later gets only new flows.
         let datagram = udp(&client, &host(54), b"rtp");
         node.assert_dnat_to_pod(&datagram, &at_port(pod, 54));

@@ -45,12 +45,7 @@ impl fmt::Display for MapImageDisplay<'_> {
                 } else {
                     ""
                 };
-                let recorded = if entry.needs_flow_entries() {
-                    " recorded"
-                } else {
-                    ""
-                };
-                writeln!(f, "    frontend {frontend}{guarded}{recorded}")?;
+                writeln!(f, "    frontend {frontend}{guarded}")?;
             }
             for frontend in socket_frontends.get(index).into_iter().flatten() {
                 writeln!(f, "    internal {}", image.format_frontend(frontend))?;
@@ -89,11 +84,6 @@ impl fmt::Display for MapImageDisplay<'_> {
             )?;
             if !backend.dsr_node_addr.is_unspecified() {
                 write!(f, " by {}", backend.dsr_node_addr)?;
-            }
-            for rev_nat in image.stateless_rev_nat.values() {
-                if rev_nat.backend == backend.id && !rev_nat.has_no_frontend() {
-                    write!(f, " as {}", socket_addr(&rev_nat.addr, rev_nat.port))?;
-                }
             }
             f.write_char('\n')?;
         }

@@ -1,0 +1,34 @@
+//! Recognises the packets of backends on this node.
+
+use lb_common::{Frontend, LocalBackend, Port, Tuple};
+
+use crate::maps::{BACKENDS, LOCAL_BACKENDS, POD_IP_FLOWS};
+
+/// Looks up the local backend that is the source of `reply`: the one with its port, or else that of
+/// a port range.
+#[inline(always)]
+pub fn lookup_source(reply: &Tuple) -> Option<&'static LocalBackend> {
+    let mut key = Frontend::new(reply.src, reply.src_port, reply.protocol);
+    // SAFETY: entries are replaced atomically, never modified in place.
+    if let Some(backend) = unsafe { LOCAL_BACKENDS.get(&key) } {
+        return Some(backend);
+    }
+    key.port = Port::new(0);
+    // SAFETY: entries are replaced atomically, never modified in place.
+    unsafe { LOCAL_BACKENDS.get(&key) }
+}
+
+/// Returns whether `backend` serves a port range. Any packet from its address then matches it, also
+/// those of its own connections.
+#[inline(always)]
+pub fn serves_port_range(backend: &LocalBackend) -> bool {
+    (BACKENDS.get(backend.backend.index())).is_some_and(|backend| backend.port == Port::new(0))
+}
+
+/// Returns whether a `reply` without a flow entry belongs to a connection that an earlier release
+/// forwarded to `backend` from its inherited frontend.
+#[inline(always)]
+pub fn is_inherited_connection(backend: &LocalBackend, reply: &Tuple) -> bool {
+    // SAFETY: the value is not read.
+    backend.has_inherited_frontend() && unsafe { POD_IP_FLOWS.get(reply) }.is_none()
+}
