@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
 };
 
 use lb_model::{AddressRequest, DesiredState, Frontend, LoadBalancerName, Service, ServiceName};

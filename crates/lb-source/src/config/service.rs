@@ -188,7 +188,7 @@ pub(super) fn parse_service(
             .is_none()
             .then_some(field)
     });
-    (invalid.count() == 0).then(|| standalone::ServiceDefinition {
+    (invalid.count() == 0).then_some(standalone::ServiceDefinition {
         origin,
         frontends,
         name: service.name,
