@@ -6,6 +6,7 @@ pub mod fragment;
 pub mod host_flow;
 pub mod host_socket;
 pub mod local_backend;
+pub mod open_flows;
 pub mod pod_ip;
 pub mod snat;
 pub mod syn_flood;
