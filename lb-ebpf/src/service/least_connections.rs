@@ -2,7 +2,7 @@
 
 use lb_common::SlotTable;
 
-use crate::{conntrack::open_flows, service::slots};
+use crate::{conntrack::open_flows, packet::view::hide_from_optimiser, service::slots};
 
 /// The number of consecutive slots whose backends are compared. It bounds the time for a new flow.
 const COMPARED_SLOTS: u32 = 32;
@@ -20,8 +20,12 @@ pub fn select_least_loaded_slot(table: SlotTable, first: u32) -> u32 {
 extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32) -> u32 {
     let table = SlotTable(table);
     let (mut best, mut best_load) = (first, u64::MAX);
-    for distance in 0..COMPARED_SLOTS.min(table.len()) {
-        let Some(index) = first.wrapping_add(distance).checked_rem(table.len()) else {
+    for distance in 0..u64::from(COMPARED_SLOTS) {
+        // The compiler must not fold this into the loop's bound, which Linux 6.1 then loses.
+        if hide_from_optimiser(distance) >= table.len().into() {
+            break;
+        }
+        let Some(index) = first.wrapping_add(distance as u32).checked_rem(table.len()) else {
             break;
         };
         let load = naru_read_load_of_slot(table.0, index);
