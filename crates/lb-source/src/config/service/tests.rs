@@ -1,8 +1,12 @@
 //! Tests port ranges, lists of frontends and the modes for plain servers.
 
 use itertools::Itertools;
+use lb_common::Algorithm;
 
-use crate::{ConfigSource, LoadResult};
+use crate::{
+    ConfigSource, LoadResult,
+    flags::{ServiceFlags, Vip},
+};
 
 fn load_services(services: &str) -> LoadResult {
     let dir = tempfile::tempdir().unwrap();
@@ -53,4 +57,22 @@ fn an_invalid_range_or_mode_is_reported_with_its_remedy() {
     let text = error.unwrap_err().to_string();
     let path = &text[..text.find("naru.yaml").unwrap()];
     insta::assert_snapshot!(text.replace(path, ""));
+}
+
+#[test]
+fn flags_take_a_range_of_one_protocol() {
+    let flags = ServiceFlags {
+        vips: vec!["10.1.0.1:*/udp".parse().unwrap()],
+        backends: vec!["10.0.0.1:*=2".parse().unwrap()],
+        algorithm: Algorithm::default(),
+    };
+    let services = flags.load().unwrap().desired.services;
+    let (name, service) = services.iter().next().unwrap();
+    assert_eq!(name.0, "-/10.1.0.1:1-65535/udp");
+    assert_eq!(service.endpoints.keys().join(" "), "10.0.0.1:0");
+    let error = "10.1.0.1:*".parse::<Vip>().unwrap_err().to_string();
+    assert!(
+        error.ends_with("end it with /tcp, /udp or /sctp"),
+        "{error}"
+    );
 }
