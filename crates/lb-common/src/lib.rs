@@ -10,6 +10,7 @@
 #![cfg_attr(not(test), no_std)]
 
 pub mod addr;
+pub mod affinity_link;
 pub mod backend;
 mod bits;
 pub mod checksum;
@@ -32,6 +33,7 @@ pub mod path_probe;
 #[cfg(feature = "user")]
 mod pod;
 pub mod pod_ip;
+pub mod port_range;
 pub mod service;
 pub mod slot;
 pub mod socket;

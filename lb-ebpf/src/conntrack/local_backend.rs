@@ -1,15 +1,28 @@
 //! Recognises the packets of backends on this node.
 
-use lb_common::{Frontend, LocalBackend, Tuple};
+use lb_common::{Frontend, LocalBackend, Port, Tuple};
 
-use crate::maps::{LOCAL_BACKENDS, POD_IP_FLOWS};
+use crate::maps::{BACKENDS, LOCAL_BACKENDS, POD_IP_FLOWS};
 
-/// Looks up the local backend that is the source of `reply`.
+/// Looks up the local backend that is the source of `reply`: the one with its port, or else that of
+/// a port range.
 #[inline(always)]
 pub fn lookup_source(reply: &Tuple) -> Option<&'static LocalBackend> {
-    let backend = Frontend::new(reply.src, reply.src_port, reply.protocol);
+    let mut key = Frontend::new(reply.src, reply.src_port, reply.protocol);
     // SAFETY: entries are replaced atomically, never modified in place.
-    unsafe { LOCAL_BACKENDS.get(backend) }
+    if let Some(backend) = unsafe { LOCAL_BACKENDS.get(&key) } {
+        return Some(backend);
+    }
+    key.port = Port::new(0);
+    // SAFETY: entries are replaced atomically, never modified in place.
+    unsafe { LOCAL_BACKENDS.get(&key) }
+}
+
+/// Returns whether `backend` serves a port range. Any packet from its address then matches it, also
+/// those of its own connections.
+#[inline(always)]
+pub fn serves_port_range(backend: &LocalBackend) -> bool {
+    (BACKENDS.get(backend.backend.index())).is_some_and(|backend| backend.port == Port::new(0))
 }
 
 /// Returns whether a `reply` without a flow entry belongs to a connection that an earlier release

@@ -3,4 +3,5 @@
 pub mod affinity;
 pub mod least_connections;
 pub mod new_flow;
+pub mod port_range;
 pub mod slots;

@@ -25,11 +25,11 @@ pub(super) fn compile_local_backends(
         let endpoints = variant.endpoints.iter();
         backends.extend(
             endpoints
-                .filter(|endpoint| endpoint.is_local())
+                .filter(|endpoint| endpoint.forwarding_mode() == ForwardingMode::Local)
                 .map(|endpoint| {
                     let (addr, protocol) = (endpoint.addr, variant.protocol);
                     (
-                        frontend_key(&lb_model::Frontend { addr, protocol }),
+                        frontend_key(&lb_model::Frontend::new(addr, protocol)),
                         endpoint.backend_id,
                     )
                 }),

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use lb_common::config::MAX_LOCAL_BACKEND_ENTRIES;
+use lb_common::{ForwardingMode, config::MAX_LOCAL_BACKEND_ENTRIES};
 use lb_model::Frontend;
 
 use super::{
@@ -28,7 +28,9 @@ pub(super) fn remove_excess_local_endpoints(
         .filter(|variant| !variant.external_frontends.is_empty())
         .collect();
     let endpoints = variants.iter().flat_map(|variant| &variant.endpoints);
-    let count = endpoints.filter(|endpoint| endpoint.is_local()).count();
+    let count = endpoints
+        .filter(|endpoint| endpoint.forwarding_mode() == ForwardingMode::Local)
+        .count();
     let mut free = MAX_LOCAL_BACKEND_ENTRIES.saturating_sub(live_state.local_backends.len());
     if count <= free.min(MAX_LOCAL_BACKENDS) {
         return;
@@ -38,11 +40,8 @@ pub(super) fn remove_excess_local_endpoints(
     for variant in variants {
         let (protocol, count_before) = (variant.protocol, variant.endpoints.len());
         variant.endpoints.retain(|endpoint| {
-            let key = frontend_key(&Frontend {
-                addr: endpoint.addr,
-                protocol,
-            });
-            if !endpoint.is_local() || kept.contains(&key) {
+            let key = frontend_key(&Frontend::new(endpoint.addr, protocol));
+            if endpoint.forwarding_mode() != ForwardingMode::Local || kept.contains(&key) {
                 return true;
             }
             let is_new = !live_state.local_backends.contains_key(&key);

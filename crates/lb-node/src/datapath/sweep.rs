@@ -1,7 +1,7 @@
 //! Garbage collection of the flow tables, which runs on its own thread.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     path::PathBuf,
     sync::{
         Arc,
@@ -13,6 +13,7 @@ use aya::maps::{Array, HashMap, MapData};
 use lb_common::{
     Addr, Backend, BackendId, DirectToPodConnection, Flow, FlowOrigin, FlowState, ForwardingMode,
     Frontend, FrontendMapValue, Slot, SlotTable, Tuple, config::MAX_SERVICES, hash,
+    port_range::PortRanges,
 };
 
 use super::{
@@ -27,6 +28,7 @@ use super::{
     open_flows::OpenFlowScan,
     read::current_tick,
 };
+use crate::compile::image::MapImage;
 
 /// The result of one garbage collection pass over the flow tables.
 #[derive(Debug, Default)]
@@ -54,6 +56,7 @@ pub struct FlowGarbageCollector {
     direct_to_pod_connections: NamedMap<HashMap<MapData, Tuple, DirectToPodConnection>>,
     host_connection_maps: HostConnectionMaps,
     frontends: NamedMap<HashMap<MapData, Frontend, FrontendMapValue>>,
+    port_ranges: NamedMap<HashMap<MapData, Frontend, PortRanges>>,
     backends: NamedMap<Array<MapData, Backend>>,
     previous_owner_by_vip: NamedMap<HashMap<MapData, Addr, Addr>>,
     service_table_descriptors: MmapArray,
@@ -76,6 +79,7 @@ impl Datapath {
             direct_to_pod_connections: NamedMap::open_pinned(dir, "DIRECT")?,
             host_connection_maps: HostConnectionMaps::open(dir)?,
             frontends: NamedMap::open_pinned(dir, "FRONTENDS")?,
+            port_ranges: NamedMap::open_pinned(dir, "PORT_RANGES")?,
             backends: NamedMap::open_pinned(dir, "BACKENDS")?,
             previous_owner_by_vip: NamedMap::open_pinned(dir, "FORMERS")?,
             service_table_descriptors: MmapArray::open_pinned(dir, "SERVICES")?,
@@ -141,8 +145,9 @@ impl FlowGarbageCollector {
         self.flow_tables
             .free_abandoned_locks(&mut self.entries_locked_at_last_pass);
         self.remove_expired_pod_ip_connections(now)?;
-        self.host_connection_maps
-            .remove_expired(now, |frontend| frontends.contains_key(frontend))?;
+        self.host_connection_maps.remove_expired(now, |frontend| {
+            frontends.lookup_frontend(frontend).is_some()
+        })?;
         Ok(result)
     }
 
@@ -219,8 +224,13 @@ impl FlowGarbageCollector {
             .collect()
     }
 
-    fn read_frontends(&self) -> BTreeMap<Frontend, FrontendMapValue> {
-        self.frontends.map.iter().filter_map(Result::ok).collect()
+    /// Returns an image that has only the frontends and their port ranges.
+    fn read_frontends(&self) -> MapImage {
+        MapImage {
+            frontends: self.frontends.map.iter().filter_map(Result::ok).collect(),
+            port_ranges: self.port_ranges.map.iter().filter_map(Result::ok).collect(),
+            ..MapImage::default()
+        }
     }
 
     fn read_slot(&self, index: u32) -> Slot {
@@ -237,11 +247,9 @@ impl FlowGarbageCollector {
 
     /// Returns the indices of all lookup table slots that are flagged as possibly having flow
     /// entries that point to an earlier backend.
-    fn slots_with_old_backend_flows(
-        &self,
-        frontends: &BTreeMap<Frontend, FrontendMapValue>,
-    ) -> BTreeSet<u32> {
-        let services: BTreeSet<u32> = frontends
+    fn slots_with_old_backend_flows(&self, image: &MapImage) -> BTreeSet<u32> {
+        let services: BTreeSet<u32> = image
+            .frontends
             .values()
             .map(|entry| entry.service_index())
             .collect();
@@ -256,13 +264,9 @@ impl FlowGarbageCollector {
     }
 
     /// Returns the index of a flow's slot in the `SLOTS` map.
-    fn find_slot(
-        &self,
-        frontends: &BTreeMap<Frontend, FrontendMapValue>,
-        tuple: &Tuple,
-    ) -> Option<u32> {
+    fn find_slot(&self, image: &MapImage, tuple: &Tuple) -> Option<u32> {
         let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
-        let entry = *frontends.get(&frontend)?;
+        let entry = image.lookup_frontend(&frontend)?;
         let table = self.lookup_table_if_hash_based(entry.service_index())?;
         let hash = hash::tuple_hash(tuple, self.flow_hash_seed);
         Some(table.first_slot_index() + hash::reduce_to_range(hash, table.len()))
