@@ -565,11 +565,13 @@ fn may_use_dsr(
     scratch: &mut Scratch,
 ) -> Result<bool, Verdict> {
     let roles = scratch.classification.dst_address_roles;
-    Ok(scratch.classification.node_port == NodePortState::NONE
-        && !roles.contains(AddressRoles::CLUSTER_IP)
-        && !is_from_backend_node(ctx, headers, backend, scratch)?
-        // The check above has looked up the route.
-        && !(backend.is_plain_server() && fib::is_via_gateway(scratch)))
+    let node_may_serve = scratch.classification.node_port == NodePortState::NONE
+        && !roles.contains(AddressRoles::CLUSTER_IP);
+    if !node_may_serve || is_from_backend_node(ctx, headers, backend, scratch)? {
+        return Ok(false);
+    }
+    // The check above has looked up the route.
+    Ok(!(backend.is_plain_server() && fib::is_via_gateway(scratch)))
 }
 
 /// Returns whether the packet came from the node that hosts the backend. With DSR, the reply would
