@@ -125,8 +125,9 @@ pub struct Backend {
     /// 1 while the backend appears in a service's backend lookup table, so that it receives new
     /// flows; otherwise 0.
     pub accepts_new_flows: u32,
-    /// Always 0. The releases forward without a flow entry to a local backend that has 1 here.
-    reserved: u32,
+    /// 1 if an earlier release has written the value, and forwards to this local backend without
+    /// flow entries. See [`crate::LocalBackend`].
+    pub had_stateless_flows: u32,
     /// In `dsr` mode, the IP address of the node that hosts the backend, or of the plain server
     /// itself. Unspecified in other modes.
     pub dsr_node_addr: Addr,
@@ -167,7 +168,7 @@ impl Backend {
             id,
             liveness: Self::ALIVE,
             accepts_new_flows: 0,
-            reserved: 0,
+            had_stateless_flows: 0,
             dsr_node_addr: Addr::UNSPECIFIED,
             is_plain_server: 0,
             pad: 0,

@@ -1,6 +1,6 @@
 //! The backends on this node whose replies may need reverse NAT.
 
-use crate::{Addr, BackendId, Port};
+use crate::{Addr, Backend, BackendId, Port};
 
 /// The value of the `LOCAL_BACKENDS` map, 28 bytes. The key is the backend's address, port and
 /// protocol, laid out as a [`crate::Frontend`].
@@ -15,7 +15,8 @@ pub struct LocalBackend {
     pub inherited_addr: Addr,
     /// The port of the inherited frontend.
     pub inherited_port: Port,
-    pad: u16,
+    /// 1 once the agent has found that the release has used the inherited frontend.
+    is_confirmed: u16,
     /// The backend's id.
     pub backend: BackendId,
     /// The releases store a service index here.
@@ -23,10 +24,23 @@ pub struct LocalBackend {
 }
 
 impl LocalBackend {
-    /// Returns a copy for the backend with the id `backend`.
+    /// Returns the value that follows this one, for the backend `id`. `live` is the backend that this
+    /// value names. A frontend that the release has chosen but not used is dropped.
     #[must_use]
-    pub const fn with_id(self, backend: BackendId) -> Self {
-        Self { backend, ..self }
+    pub fn carried_over(self, id: BackendId, live: Option<&Backend>) -> Self {
+        let was_used =
+            self.is_confirmed != 0 || live.is_some_and(|live| live.had_stateless_flows != 0);
+        let kept = match was_used {
+            true => Self {
+                is_confirmed: 1,
+                ..self
+            },
+            false => Self::default(),
+        };
+        Self {
+            backend: id,
+            ..kept
+        }
     }
 
     /// Returns whether an earlier release may have left connections without a flow entry.

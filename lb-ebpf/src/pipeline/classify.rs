@@ -268,8 +268,8 @@ pub fn classify_egress(
         }
         counters::count_packet_to_client(service, backend, headers.frame_len());
     } else {
-        // A SYN opens a connection of the backend itself, from a port that it also serves.
-        if headers.is_initial_syn()
+        // An inherited connection is already established.
+        if headers.tcp_flags & tcp_flag::SYN != 0
             || !local_backend::is_inherited_connection(source, &headers.tuple)
         {
             // The backend may be the host itself.

@@ -40,8 +40,13 @@ pub(super) fn compile_local_backends(
     // Insert one at a time, because a bulk build would briefly need twice the memory.
     let mut entries = OrdMap::new();
     for (key, id) in reorder_to_fill_btree_nodes(backends) {
-        let live = live_state.local_backends.get(&key).copied();
-        entries.insert(key, live.unwrap_or_default().with_id(id));
+        let live = live_state
+            .local_backends
+            .get(&key)
+            .copied()
+            .unwrap_or_default();
+        let live_backend = live_state.backends.get(live.backend.index());
+        entries.insert(key, live.carried_over(id, live_backend));
     }
     if live_state.keeps_removed_backend_flows {
         for (&key, &entry) in &live_state.local_backends {
