@@ -20,7 +20,7 @@ const EXTERNAL_IP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
 const NODE_PORT: u16 = 30_080;
 
 /// Starts a scene with one pod behind two VIPs, an external IP and a node port. The first VIP uses
-/// Maglev, so its flows can be stateless.
+/// Maglev, and the second round robin.
 ///
 /// Also returns all five addresses that reach the pod, starting with the pod's own.
 fn start_scene(protocol: Protocol, attach: &str) -> (Scene, [SocketAddr; 5]) {
@@ -38,7 +38,7 @@ fn start_scene(protocol: Protocol, attach: &str) -> (Scene, [SocketAddr; 5]) {
         manifests.write_service(&service).unwrap();
         manifests.write_endpoints(&service, [&pod]).unwrap();
     }
-    let scene = Scene::start_agent(lab, manifests, &["--drain-window", "1", "--attach", attach]);
+    let scene = Scene::start_agent(lab, manifests, &["--attach", attach]);
     let client = scene.lab.netns("client");
     for address in [EXTERNAL_IP, pod.address] {
         let route = format!("route add {address} via {NODE_ADDRESS}");
@@ -71,12 +71,10 @@ fn connections_from_one_port_to_one_pod_via_different_addresses_do_not_collide_w
 
 fn assert_connections_coexist(attach: &str) {
     let (scene, destinations) = start_scene(Protocol::Tcp, attach);
-    wait_until("connections to the first VIP need no flow entry", || {
-        let client = scene.connect().local_addr().unwrap().to_string();
-        let flows = scene.cli_json("flows");
-        !json_rows(&flows["flows"])
-            .iter()
-            .any(|flow| flow["client"] == client)
+    wait_until("all addresses are served", || {
+        let is_served = |to| TcpStream::connect_timeout(to, Duration::from_secs(1)).is_ok();
+        let all_served = || destinations.iter().all(is_served);
+        scene.lab.netns("client").run_inside(all_served).unwrap()
     });
     // Five connections per port. None may hang, even among the 100,000 of a full run.
     let ports = if naru_tests::runs_all_cases() {
@@ -85,7 +83,7 @@ fn assert_connections_coexist(attach: &str) {
         400
     };
     let hung = scene.lab.netns("client").run_inside(|| {
-        let mut hung = 0;
+        let mut hung = Vec::new();
         let mut previous: Vec<TcpStream> = Vec::new();
         for n in 0..ports {
             // Include ports outside the usual ephemeral range.
@@ -96,7 +94,9 @@ fn assert_connections_coexist(attach: &str) {
                 match probe::connect_in_current_netns(port, destination, Duration::from_millis(900))
                 {
                     Ok(stream) => open.push(stream),
-                    Err(error) if error.kind() == io::ErrorKind::TimedOut => hung += 1,
+                    Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                        hung.push((port, destination))
+                    }
                     Err(error) => panic!("{port} to {destination}: {error}"),
                 }
             }
@@ -117,7 +117,7 @@ fn assert_connections_coexist(attach: &str) {
         }
         hung
     });
-    assert_eq!(hung.unwrap(), 0, "of {} connections", u32::from(ports) * 5);
+    assert_eq!(hung.unwrap(), [], "of {} connections", u32::from(ports) * 5);
 }
 
 #[test]

@@ -56,12 +56,15 @@ impl ModelState {
         } else {
             let is_new =
                 !tcp || packet.is_initial_syn() && !self.has_open_pod_ip_connection(&reply, now);
-            let conflicts = is_new
-                && self.is_reply_tuple_in_use(&reply, &tuple, EvictPolicy::ExpiredOrReset, now)
-                && self
-                    .reply_tuple_owner(&reply)
-                    .is_some_and(|owner| owner.src == tuple.src);
-            if !conflicts {
+            if !is_new {
+                return Ok(None);
+            }
+            if !self.is_reply_tuple_in_use(&reply, &tuple, EvictPolicy::ExpiredOrReset, now) {
+                self.evict_reply_owner(&reply);
+                return Ok(None);
+            }
+            let owner = self.reply_tuple_owner(&reply);
+            if owner.is_none_or(|owner| owner.src != tuple.src) {
                 return Ok(None);
             }
             self.record_coverage("source port remapped, to a pod IP");
