@@ -77,10 +77,14 @@ pub(crate) fn maps_of_programs_that_use(pins: &[PathBuf]) -> Vec<MapInfo> {
     maps.map(Result::unwrap).collect()
 }
 
-pub(crate) fn clear_map(map: &MapInfo) {
+/// Clears `map`. With `has_flood_defence`, `DROPPED_SYNS` is searched to its end, because its entries
+/// are scattered by a hash.
+pub(crate) fn clear_map(map: &MapInfo, has_flood_defence: bool) {
     let fd = map.fd().unwrap();
     let fd = fd.as_fd();
     let name = map.name_as_str().unwrap_or_default();
+    let is_dense =
+        map.max_entries() >= LARGE_ARRAY_LEN && !(has_flood_defence && name == "DROPPED_SYNS");
     match map.map_type().unwrap() {
         // Keep read-only data, the ring buffers to userspace and the random hash secret.
         _ if name.contains(".rodata")
@@ -91,11 +95,11 @@ pub(crate) fn clear_map(map: &MapInfo) {
         MapType::Array if map.value_size() as usize > MMAP_CHUNK_BYTES => {
             clear_mmapped_array(fd, map.value_size());
         }
-        MapType::Array => clear_array(fd, map.value_size(), map.max_entries()),
+        MapType::Array => clear_array(fd, map.value_size(), map.max_entries(), is_dense),
         MapType::PerCpuArray => {
             let cpus = aya::util::nr_cpus().unwrap() as u32;
             let size = map.value_size().next_multiple_of(8) * cpus;
-            clear_array(fd, size, map.max_entries());
+            clear_array(fd, size, map.max_entries(), is_dense);
         }
         other => panic!("map {name}: clearing maps of type {other:?} is not implemented"),
     }
@@ -118,7 +122,7 @@ fn clear_hash_map(map: BorrowedFd<'_>, key_size: u32) {
 
 /// Zeroes all non-zero values of an array. Large arrays are allocated from index 0 upwards, so the
 /// scan stops at a long run of zeros; a full scan would take seconds.
-fn clear_array(map: BorrowedFd<'_>, value_size: u32, len: u32) {
+fn clear_array(map: BorrowedFd<'_>, value_size: u32, len: u32, is_dense: bool) {
     // Reuse the buffers: on an emulated CPU, page faults on new buffers would dominate the run
     // time.
     thread_local! {
@@ -129,7 +133,13 @@ fn clear_array(map: BorrowedFd<'_>, value_size: u32, len: u32) {
         let batch_bytes = size * BATCH_SIZE.min(len) as usize;
         zero.resize(zero.len().max(size), 0);
         values.resize(values.len().max(batch_bytes), 0);
-        zero_array_in_batches(map, len, &mut zero[..size], &mut values[..batch_bytes]);
+        zero_array_in_batches(
+            map,
+            len,
+            is_dense,
+            &mut zero[..size],
+            &mut values[..batch_bytes],
+        );
     });
 }
 
@@ -149,7 +159,13 @@ fn clear_mmapped_array(map: BorrowedFd<'_>, size: u32) {
     }
 }
 
-fn zero_array_in_batches(map: BorrowedFd<'_>, len: u32, zero: &mut [u8], values: &mut [u8]) {
+fn zero_array_in_batches(
+    map: BorrowedFd<'_>,
+    len: u32,
+    is_dense: bool,
+    zero: &mut [u8],
+    values: &mut [u8],
+) {
     let size = zero.len();
     let mut after = None;
     let mut index = 0;
@@ -165,7 +181,7 @@ fn zero_array_in_batches(map: BorrowedFd<'_>, len: u32, zero: &mut [u8], values:
             }
             index += 1;
         }
-        if !dirty && len >= LARGE_ARRAY_LEN || count == 0 {
+        if !dirty && is_dense || count == 0 {
             return;
         }
         after = Some(last);

@@ -107,7 +107,7 @@ impl LoadedDatapath {
     /// Resets the datapath to its freshly loaded state by clearing all maps.
     fn reset(&mut self) {
         for map in self.all_maps() {
-            clear_maps::clear_map(&map);
+            clear_maps::clear_map(&map, self.options.half_open_limit != 0);
         }
         self.datapath.reset_cached_state();
         assert_eq!(
