@@ -95,7 +95,7 @@ fn assert_connections_coexist(attach: &str) {
                 {
                     Ok(stream) => open.push(stream),
                     Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                        hung.push((port, destination))
+                        hung.push((port, destination));
                     }
                     Err(error) => panic!("{port} to {destination}: {error}"),
                 }
