@@ -178,8 +178,8 @@ impl LoadedProgram {
         self.agent_maps.snapshot()
     }
 
-    /// Ends the drain window. Slots forget their previous backends, services drop their previous
-    /// tables, and local backends switch to stateless reverse NAT.
+    /// Ends the drain window. Slots forget their previous backends, and services drop their
+    /// previous tables.
     pub(crate) fn end_drain_window(&mut self) {
         // Update the slots directly, so that the result does not depend on how long the scenario
         // took.

@@ -147,7 +147,7 @@ fn check_precedence() {
     node.assert_dnat_to_pod(&tcp(&V4.client_addr(1), &vip(100), SYN), b);
     node.assert_dnat_to_pod(&tcp(&V4.client_addr(1), &vip(80), SYN), &pod(a, 80));
     node.assert_unchanged(Xdp, &tcp(CLIENT, &vip(101), SYN), VipPort);
-    // Of two ranges that overlap, only the first is served.
+    // If two services' port ranges overlap, only the first service's range is served.
     node.set_services(&[high, range_service(WEB_VIP, "101-300", &[a])]);
     node.assert_dnat_to_pod(&tcp(CLIENT, &vip(200), SYN), &pod(c, 200));
     node.assert_unchanged(Xdp, &tcp(CLIENT, &vip(201), SYN), VipPort);

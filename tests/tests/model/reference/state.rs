@@ -77,24 +77,16 @@ pub(crate) struct AddressRoles {
 
 /// Every label that may be passed to [`ModelState::record_coverage`]. A long random run must hit
 /// each of them.
-pub(crate) const COVERAGE_POINTS: [&str; 21] = [
-    "local backend, stateless slot",
-    "stateless slot, stateless reverse NAT not enabled",
-    "stateless slot, frontend needs flow entries",
+pub(crate) const COVERAGE_POINTS: [&str; 13] = [
     "DSR backend, stateless slot",
     "stateless DSR slot, client on the backend's node",
     "flow entry found in a slot with stale entries",
     "previous backend of the slot",
     "previous backend from the previous table",
-    "new tracked flow with stateless reverse NAT",
-    "new stateless flow to a local backend",
     "new stateless DSR flow",
-    "new flow replaces a pod IP connection",
     "source port remapped, through a frontend",
     "source port remapped, to a pod IP",
-    "reply by stateless reverse NAT",
     "reply on a pod IP connection",
-    "connection opened by a backend",
     "ICMP error for a stateless flow",
     "entry of an earlier flow replaced",
     "previous owner's flow: entry created",
