@@ -29,7 +29,7 @@ use aya_log_ebpf::debug;
 use lb_common::{Addr, Family, Hook, Verdict, verdict::PacketAction};
 
 use crate::{
-    maps::INTERNAL_CLIENTS,
+    maps::{INTERNAL_CLIENTS, SERVES_API_SERVER},
     packet::{
         frame::{Frame, TcIndexFlag},
         headers::Headers,
@@ -38,6 +38,7 @@ use crate::{
         xdp::XdpFrame,
     },
     pipeline::{
+        bridge::{self, IngressRole},
         classify, emit, fast_path, internal_path, slow_path,
         stage::{self, SlowPathEntry},
         vlan,
@@ -56,9 +57,9 @@ fn naru_xdp(ctx: XdpContext) -> u32 {
     run_xdp(ctx)
 }
 
-/// XDP entry point for interfaces whose driver has no native XDP. It is declared without `frags`,
-/// because generic XDP gives a `frags` program a copy of the packet that has lost its link header
-/// length, which TC ingress needs (seen with Linux 6.18).
+/// XDP entry point for `--attach generic`. It is declared without `frags`, because generic XDP gives
+/// a `frags` program a copy of the packet that has lost its link header length, which TC ingress
+/// needs (seen with Linux 6.18).
 #[xdp]
 fn naru_xdp_generic(ctx: XdpContext) -> u32 {
     run_xdp(ctx)
@@ -66,19 +67,19 @@ fn naru_xdp_generic(ctx: XdpContext) -> u32 {
 
 #[inline(always)]
 fn run_xdp(ctx: XdpContext) -> u32 {
-    let raw = ctx.as_ptr().cast();
-    let mut outcome = stage::try_fast_xdp(raw);
+    let raw = ctx.as_ptr();
+    let mut outcome = stage::try_fast_path(Hook::Xdp, raw);
     if outcome == Err(SlowPathEntry::Parse) {
-        if vlan::handle_tag_at_xdp(raw) {
+        if vlan::handle_tag_at_xdp(raw.cast()) {
             return XdpFrame::PASS as u32;
         }
         if stage::decap(XdpFrame::new(ctx).context()).is_ok() {
-            outcome = stage::try_fast_xdp(raw);
+            outcome = stage::try_fast_path(Hook::Xdp, raw);
         }
     }
     match outcome {
-        Ok(action) => action,
-        Err(entry) => naru_xdp_slow_path(raw, entry as u32) as u32,
+        Ok(action) => action as u32,
+        Err(entry) => naru_xdp_slow_path(raw.cast(), entry as u32) as u32,
     }
 }
 
@@ -87,43 +88,74 @@ fn run_xdp(ctx: XdpContext) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_xdp_slow_path(raw: *mut xdp_md, entry: u32) -> i32 {
-    let entry = match entry == SlowPathEntry::LookupFlow as u32 {
-        true => SlowPathEntry::LookupFlow,
-        false => SlowPathEntry::Parse,
-    };
-    run_slow_path(&mut XdpFrame::new(XdpContext::new(raw)), entry)
+    let frame = &mut XdpFrame::new(XdpContext::new(raw));
+    run_slow_path(frame, SlowPathEntry::from_discriminant(entry))
 }
 
-/// TC ingress entry point on Ethernet interfaces. Handles the packets that XDP could not rewrite or
-/// send.
+/// TC ingress entry point on Ethernet interfaces and on the ports of bridges. Handles all incoming
+/// packets, or behind native XDP those that it could not rewrite or send.
 #[classifier]
 fn naru_tc_ingress(ctx: TcContext) -> i32 {
-    let frame = &mut TcFrame::<false>::from_ethernet(ctx);
-    // Tags survive a veth pair, so the packet may still carry those of the sending node.
+    const PASS: i32 = TcFrame::<false>::PASS;
+    let frame = &mut TcFrame::enter(ctx);
+    let role = bridge::select_ingress_role(frame);
+    if role == IngressRole::Pass {
+        return PASS;
+    }
+    // Flags survive a veth pair, so the packet may still carry those of the sending node.
     frame.context().clear_flag(TcIndexFlag::SkipHostTracking);
     if vlan::is_left_to_vlan_device(frame.context(), Hook::TcIngress) {
-        return TcFrame::<false>::PASS;
+        return PASS;
     }
-    if let Some(action) = stage::try_fast_tc_ingress(frame.context()) {
-        return action;
+    let mut action = run_tc_ingress(frame);
+    if action == PASS {
+        action = stage::redirect_to_pod_or_pass(frame.context());
     }
-    frame.pull_headers();
-    let _ = stage::decap(frame.context());
-    run_slow_path(frame, SlowPathEntry::Parse)
+    if action == PASS && role == IngressRole::HandleOnPort {
+        bridge::mark_as_handled(frame);
+    }
+    action
+}
+
+#[inline(always)]
+fn run_tc_ingress(frame: &mut TcFrame<false>) -> i32 {
+    let raw = frame.context().raw;
+    let mut outcome = stage::try_fast_path(Hook::TcIngress, raw);
+    if outcome == Err(SlowPathEntry::Parse) {
+        frame.pull_headers();
+        if let Some(action) = probe::record_hook_probe(frame) {
+            return action;
+        }
+        if stage::decap(frame.context()).is_ok() {
+            outcome = stage::try_fast_path(Hook::TcIngress, raw);
+        }
+    }
+    match outcome {
+        Ok(action) => action,
+        Err(entry) => naru_tc_slow_path_ingress(raw.cast(), entry as u32),
+    }
+}
+
+/// Runs the slow path of TC ingress, as [`naru_xdp_slow_path`] runs that of XDP.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_tc_slow_path_ingress(raw: *mut __sk_buff, entry: u32) -> i32 {
+    let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
+    run_slow_path(frame, SlowPathEntry::from_discriminant(entry))
 }
 
 /// TC ingress entry point on L3 interfaces (no link header, such as WireGuard or PPP). Handles all
 /// incoming packets, because XDP is not attached there.
 #[classifier]
 fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
-    let frame = TcFrame::<false>::from_ethernet(TcContext::new(ctx.as_ptr().cast()));
+    let frame = TcFrame::enter(TcContext::new(ctx.as_ptr().cast()));
     frame.context().clear_flag(TcIndexFlag::SkipHostTracking);
     if fast_path::can_ignore_packet_on_l3_device(&ctx) {
         return TcFrame::<false>::PASS;
     }
-    let frame = &mut TcFrame::<false>::from_l3_device(ctx);
+    let frame = TcFrame::<false>::from_l3_device(ctx);
     let _ = stage::decap(frame.context());
-    run_slow_path(frame, SlowPathEntry::Parse)
+    naru_tc_slow_path_ingress(frame.context().raw.cast(), SlowPathEntry::Parse as u32)
 }
 
 /// TC egress entry point on L3 interfaces (no link header).
@@ -134,7 +166,7 @@ fn naru_tc_egress_ip(ctx: TcContext) -> i32 {
         TcFrame::<true>::PASS => stage::track_host_flow(frame.context()),
         action => action,
     };
-    frame.context().set_flag(TcIndexFlag::SkipHostTracking);
+    mark_as_tracked(frame);
     action
 }
 
@@ -171,9 +203,18 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
             action => action,
         },
     };
-    // Tag the packet, because TC egress of a lower device will see it again, possibly encapsulated.
-    frame.context().set_flag(TcIndexFlag::SkipHostTracking);
+    mark_as_tracked(frame);
     action
+}
+
+/// Flags an outgoing packet, because TC egress of a lower device will see it again, possibly
+/// encapsulated. The programs for the address of an API server leave this to the other agent's,
+/// which may run after them and must track the host's connections.
+#[inline(always)]
+fn mark_as_tracked(frame: &TcFrame<true>) {
+    if SERVES_API_SERVER.load() == 0 {
+        frame.context().set_flag(TcIndexFlag::SkipHostTracking);
+    }
 }
 
 /// Runs the slow path of TC egress. It is a separate function so that its stack usage does not add
@@ -183,6 +224,9 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
 extern "C" fn naru_tc_slow_path_egress(raw: *mut __sk_buff) -> i32 {
     let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
     frame.pull_headers();
+    if let Some(action) = probe::record_hook_probe(frame) {
+        return action;
+    }
     run_slow_path(frame, SlowPathEntry::Parse)
 }
 
@@ -190,12 +234,12 @@ extern "C" fn naru_tc_slow_path_egress(raw: *mut __sk_buff) -> i32 {
 /// pod's replies bypass the host stack, and translates its packets for services.
 #[classifier]
 fn naru_tc_from_pod(ctx: TcContext) -> i32 {
-    let frame = &mut TcFrame::<false>::from_ethernet(ctx);
+    let frame = &mut TcFrame::enter(ctx);
     if let Some(action) = stage::try_redirect_from_pod(frame.context()) {
         return action;
     }
     // A container that sends tagged frames into a bridge is a client of that VLAN, not a pod.
-    if INTERNAL_CLIENTS.load() == 0 || vlan::has_tag_at_tc(frame.context()) {
+    if INTERNAL_CLIENTS.load() == 0 || frame.context().has_vlan_tag_in_skb() {
         return TcFrame::<false>::PASS;
     }
     internal_path::translate_sent_packet(frame)
@@ -206,7 +250,7 @@ fn naru_tc_from_pod(ctx: TcContext) -> i32 {
 /// delivers to the pod, so that later ones can bypass the stack, and with it this program.
 #[classifier]
 fn naru_tc_to_pod(ctx: TcContext) -> i32 {
-    let frame = &mut TcFrame::<false>::from_ethernet(ctx);
+    let frame = &mut TcFrame::enter(ctx);
     if INTERNAL_CLIENTS.load() != 0
         && let Some(action) = internal_path::translate_packet_to_pod(frame)
     {
@@ -243,7 +287,7 @@ fn run_slow_path<F: Frame>(frame: &mut F, entry: SlowPathEntry) -> i32 {
         }
         Err(mut verdict) => {
             let mut action = pass_or_drop_action::<F>(verdict);
-            if verdict == Verdict::NotIp && arp_ndp::answers_at_hook(F::HOOK) {
+            if verdict == Verdict::NotIp && F::HOOK != Hook::TcEgress {
                 verdict = match arp_ndp::answer_arp_request(frame) {
                     Ok(()) => {
                         action = frame.send_out_of_ingress_interface();

@@ -9,22 +9,23 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use lb_common::{
-    Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedDevice, CachedFrontend,
-    CachedNextHop, ClientNextHop, Device, DirectToPodConnection, DryRunTrace, EvictionCounters,
-    FlowBucket, FlowTuples, Frontend, FrontendMapValue, HostStackConnection, LocalBackend,
-    NodePortState, PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry, Slot, SlotTable,
-    SocketKey, SocketTranslation, StackBypassEntry, TrafficCounters, Tuple, Verdict, VerdictCount,
+    Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CachedDevice,
+    CachedFrontend, CachedNextHop, ClientNextHop, Device, DirectToPodConnection, DryRunTrace,
+    EvictionCounters, FlowBucket, FlowTuples, Frontend, FrontendMapValue, HostStackConnection,
+    LocalBackend, NodePortState, PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry, Slot,
+    SlotTable, SocketKey, SocketTranslation, StackBypassEntry, TrafficCounters, Tuple, Verdict,
+    VerdictCount,
     affinity_link::ServiceBackend,
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_HALF_OPEN_LIMIT, DEFAULT_SEED,
         MAX_ADDRESSES, MAX_ADDRESSES_WITH_RANGES, MAX_AFFINITY_CLIENTS, MAX_AFFINITY_LINKS,
-        MAX_ALIASES, MAX_ATTACHED_VLANS, MAX_BACKENDS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED,
-        MAX_FRONTENDS, MAX_HOST_FLOWS, MAX_LOCAL_BACKEND_ENTRIES, MAX_PEERS,
+        MAX_ALIASES, MAX_ATTACHED_VLANS, MAX_BACKENDS, MAX_BRIDGE_PORTS, MAX_CLAIMS, MAX_DEVICES,
+        MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS, MAX_LOCAL_BACKEND_ENTRIES, MAX_PEERS,
         MAX_POD_IP_CONNECTIONS, MAX_PODS, MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS,
         MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS, MAX_SOCKET_FRONTENDS, MAX_SOCKETS,
         MAX_SOURCE_RANGES, MAX_TABLES, OFFLOAD_REQUEST_RING_BYTES,
     },
-    filter, flow, next_hop, offload,
+    filter, flow, hook_probe, next_hop, offload,
     port_range::PortRanges,
     stats::{CounterId, CounterOwner},
     syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns, HALF_OPEN_COUNTERS, HalfOpenGrowth},
@@ -154,6 +155,12 @@ pub static DEVICES: HashMap<u32, Device, MAX_DEVICES> = HashMap::new();
 /// The value is unused.
 #[btf_map]
 pub static ATTACHED_VLANS: HashMap<u64, u32, MAX_ATTACHED_VLANS, NO_PREALLOC> = HashMap::new();
+/// The ports of the attached bridges, keyed by interface index.
+#[btf_map]
+pub static BRIDGE_PORTS: HashMap<u32, BridgePort, MAX_BRIDGE_PORTS, NO_PREALLOC> = HashMap::new();
+/// The hook probes under way, each with the hooks that it has reached.
+#[btf_map]
+pub static HOOK_PROBES: HashMap<hook_probe::Token, u32, MAX_DEVICES, NO_PREALLOC> = HashMap::new();
 /// A Bloom filter per hook that lets packets with unrelated addresses skip all hash map lookups.
 #[btf_map(name = "FILTER")]
 pub static ADDRESS_FILTER: SingleValueArray<u64, { filter::LEN }> = SingleValueArray::new();
@@ -288,7 +295,7 @@ pub static OFFLOAD: Global<u8> = Global::new(0);
 /// 1 if the packets of pods and of the node's own processes are translated.
 #[unsafe(no_mangle)]
 pub static INTERNAL_CLIENTS: Global<u8> = Global::new(0);
-/// 1 if the programs serve the address of a Kubernetes API server. They then run only at TC, behind
+/// 1 if the programs serve the address of a Kubernetes API server. They then run only at TC, beside
 /// those of another agent.
 #[unsafe(no_mangle)]
 pub static SERVES_API_SERVER: Global<u8> = Global::new(0);

@@ -17,7 +17,7 @@ pub const OFFLOAD: &str = "OFFLOAD";
 /// translated, see [`crate::internal`].
 pub const SERVES_INTERNAL_CLIENTS: &str = "INTERNAL_CLIENTS";
 /// Name of the `u8` global that is 1 if the programs serve the address of a Kubernetes API server.
-/// They then run only at TC, behind those of another agent.
+/// They then run only at TC, beside those of another agent.
 pub const SERVES_API_SERVER: &str = "SERVES_API_SERVER";
 /// Name of the `u8` global that is 1 if TCP flows keep being forwarded to a removed backend instead
 /// of being reset.
@@ -88,6 +88,8 @@ pub const MAX_POD_IP_CONNECTIONS: usize = 1 << 16;
 pub const MAX_HOST_FLOWS: usize = 1 << 17;
 /// Maximum number of interfaces that Naru can attach to: the capacity of the `DEVICES` map.
 pub const MAX_DEVICES: usize = 256;
+/// Capacity of the `BRIDGE_PORTS` map. A bridge has at most 1,023 ports.
+pub const MAX_BRIDGE_PORTS: usize = 1 << 12;
 /// Capacity of the `ATTACHED_VLANS` map. An attached interface may be on top of several VLANs.
 pub const MAX_ATTACHED_VLANS: usize = 1 << 12;
 /// Default limit of the flow table, in flows.

@@ -39,13 +39,25 @@ impl CachedDevice {
     pub const LEN: usize = 256;
     const NATIVE_XDP: u64 = 1 << 48;
 
-    /// Creates the cache entry for an interface. The entry is empty if the interface has no native
-    /// XDP or its ifindex does not fit into 23 bits.
+    /// Creates the cache entry for an interface. The entry is empty if the interface has no MAC
+    /// address or its ifindex does not fit into 23 bits.
     pub const fn new(ifindex: u32, device: &Device) -> Self {
-        if device.accepts_xdp_redirect == 0 || ifindex >> 23 != 0 {
+        let mac = pack_mac(device.mac);
+        if mac == 0 || ifindex >> 23 != 0 {
             return Self(0);
         }
-        Self(pack_mac(device.mac) | Self::NATIVE_XDP | (ifindex as u64 >> 8) << 49)
+        let native = (device.accepts_xdp_redirect != 0) as u64 * Self::NATIVE_XDP;
+        Self(mac | native | (ifindex as u64 >> 8) << 49)
+    }
+
+    /// Returns the MAC address of interface `ifindex`, packed by [`pack_mac`], or `None` if this
+    /// entry does not describe that interface.
+    #[inline(always)]
+    pub const fn mac_of_interface(self, ifindex: u32) -> Option<u64> {
+        match self.0 != 0 && self.0 >> 49 == ifindex as u64 >> 8 {
+            true => Some(self.0 & (Self::NATIVE_XDP - 1)),
+            false => None,
+        }
     }
 
     /// Returns whether this entry describes interface `ifindex` with native XDP and the MAC address
@@ -56,10 +68,41 @@ impl CachedDevice {
     }
 }
 
+/// A port of a bridge that Naru is attached to: the value of the `BRIDGE_PORTS` map (key: the port's
+/// ifindex as `u32`), 12 bytes.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BridgePort {
+    /// The interface through which the port's untagged frames reach the host: the bridge, or a VLAN
+    /// device on it.
+    pub interface: u32,
+    /// The MAC address of that interface.
+    pub mac: [u8; 6],
+    pad: u16,
+}
+
+impl BridgePort {
+    /// Creates an entry with zeroed padding.
+    pub const fn new(interface: u32, mac: [u8; 6]) -> Self {
+        Self {
+            interface,
+            mac,
+            pad: 0,
+        }
+    }
+}
+
 /// Packs a MAC address into a `u64`, with the first byte in the lowest bits.
 #[inline(always)]
 pub const fn pack_mac([a, b, c, d, e, f]: [u8; 6]) -> u64 {
     u64::from_le_bytes([a, b, c, d, e, f, 0, 0])
+}
+
+/// Reverses [`pack_mac`].
+#[inline(always)]
+pub const fn unpack_mac(mac: u64) -> [u8; 6] {
+    let [a, b, c, d, e, f, ..] = mac.to_le_bytes();
+    [a, b, c, d, e, f]
 }
 
 /// Returns whether a source MAC address, packed by [`pack_mac`], marks its frame as forwarded by

@@ -2,14 +2,24 @@
 
 use crate::{Port, Tuple, bits::BitField, hash};
 
-/// A cached FIB lookup, packed into two words: the next hop's MAC address, the interface and the
-/// MTU. It is the entry of the `BACKEND_NEXT_HOPS` map (index: [`crate::BackendId::index`]), and
-/// applies to frames that leave through the interface they arrived on.
+/// A cached FIB lookup, packed into two words: the next hop's MAC address, the ingress and egress
+/// interfaces, and the MTU. It is the entry of the `BACKEND_NEXT_HOPS` map (index:
+/// [`crate::BackendId::index`]).
 ///
-/// Both words carry the generation, so a reader detects a half-written entry by the mismatch.
+/// The second word carries the generation combined with the first word, so a reader detects a
+/// half-written entry by the mismatch.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CachedNextHop(pub [u64; 2]);
+
+/// The link-layer destination of a forwarded packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NextHop {
+    /// The next hop's MAC address, packed by [`crate::device::pack_mac`].
+    pub mac: u64,
+    /// The index of the egress interface.
+    pub egress: u32,
+}
 
 /// Flag in a cached next-hop MAC address which means that packets must be GUE-encapsulated, because
 /// the next hop is a router. It reuses the multicast bit, which is never set in a real next hop's
@@ -27,18 +37,17 @@ pub const fn next_hop_cache_generation(now: u32, epoch: u64) -> u32 {
 impl CachedNextHop {
     // Fields of word 0.
     const MAC: BitField = BitField::from_low_bits(48);
-    const GENERATION_LOW: BitField = Self::MAC.next_field(16);
+    const INGRESS: BitField = Self::MAC.next_field(16);
     // Fields of word 1.
-    const IFINDEX: BitField = BitField::from_low_bits(16);
-    const MTU: BitField = Self::IFINDEX.next_field(16);
-    const GENERATION: BitField = Self::MTU.next_field(32);
+    const EGRESS: BitField = BitField::from_low_bits(16);
+    const MTU: BitField = Self::EGRESS.next_field(16);
+    const CHECK: BitField = Self::MTU.next_field(32);
 
-    /// Creates an entry for the next hop `mac` (packed, first byte lowest) on interface `ifindex`,
-    /// valid for packets of up to `mtu` bytes. Returns `None` if `ifindex` does not fit into 16
-    /// bits.
+    /// Creates an entry for packets of up to `mtu` bytes that arrive on interface `ingress`. Returns
+    /// `None` if an interface index does not fit into 16 bits.
     #[inline(always)]
-    pub const fn new(mac: u64, ifindex: u32, mtu: u32, generation: u32) -> Option<Self> {
-        if ifindex as u64 > Self::IFINDEX.max_value() {
+    pub const fn new(next_hop: NextHop, ingress: u32, mtu: u32, generation: u32) -> Option<Self> {
+        if (ingress | next_hop.egress) as u64 > Self::INGRESS.max_value() {
             return None;
         }
         let mtu = if mtu as u64 > Self::MTU.max_value() {
@@ -46,23 +55,31 @@ impl CachedNextHop {
         } else {
             mtu as u64
         };
-        let word1 = Self::MTU.with_value(ifindex as u64, mtu);
-        Some(Self([
-            Self::GENERATION_LOW.with_value(mac, generation as u64),
-            Self::GENERATION.with_value(word1, generation as u64),
-        ]))
+        let word0 = Self::INGRESS.with_value(next_hop.mac, ingress as u64);
+        let word1 = Self::MTU.with_value(next_hop.egress as u64, mtu);
+        let check = Self::compute_check(word0, generation);
+        Some(Self([word0, Self::CHECK.with_value(word1, check)]))
     }
 
-    /// Returns the next hop's MAC address if the entry was stored in this `generation`, is for
-    /// interface `ifindex`, and a packet of `len` bytes fits its MTU.
     #[inline(always)]
-    pub const fn mac_if_valid(self, generation: u32, ifindex: u32, len: u32) -> Option<u64> {
-        let [mac, word1] = self.0;
-        let is_current = Self::GENERATION.get(word1) as u32 == generation
-            && Self::GENERATION_LOW.get(mac) as u16 == generation as u16;
+    const fn compute_check(word0: u64, generation: u32) -> u64 {
+        // Without the multiplication, a MAC address and a generation that both differ in their low
+        // bits could cancel out.
+        word0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32 ^ generation as u64
+    }
+
+    /// Returns the next hop if the entry was stored in this `generation`, is for packets from
+    /// interface `ingress`, and a packet of `len` bytes fits its MTU.
+    #[inline(always)]
+    pub const fn get_if_valid(self, generation: u32, ingress: u32, len: u32) -> Option<NextHop> {
+        let [word0, word1] = self.0;
+        let is_current = Self::CHECK.get(word1) == Self::compute_check(word0, generation);
         let fits = len as u64 <= Self::MTU.get(word1);
-        if is_current && fits && Self::IFINDEX.get(word1) as u32 == ifindex && ifindex != 0 {
-            Some(Self::MAC.get(mac))
+        if is_current && fits && Self::INGRESS.get(word0) as u32 == ingress && ingress != 0 {
+            Some(NextHop {
+                mac: Self::MAC.get(word0),
+                egress: Self::EGRESS.get(word1) as u32,
+            })
         } else {
             None
         }
@@ -98,20 +115,20 @@ impl ClientNextHop {
         }
     }
 
-    /// Returns the next hop's MAC address if the entry belongs to the client identified by `key`
-    /// and is valid according to [`CachedNextHop::mac_if_valid`].
+    /// Returns the next hop if the entry belongs to the client identified by `key` and is valid
+    /// according to [`CachedNextHop::get_if_valid`].
     #[inline(always)]
-    pub const fn mac_if_valid(
+    pub const fn get_if_valid(
         self,
         key: u64,
         generation: u32,
-        ifindex: u32,
+        ingress: u32,
         len: u32,
-    ) -> Option<u64> {
+    ) -> Option<NextHop> {
         if Self::new(key, self.next_hop).torn_write_checksum != self.torn_write_checksum {
             return None;
         }
-        self.next_hop.mac_if_valid(generation, ifindex, len)
+        self.next_hop.get_if_valid(generation, ingress, len)
     }
 }
 
@@ -138,48 +155,55 @@ mod tests {
     use super::*;
     use crate::Addr;
 
-    const MAC: u64 = 0x0201_0000_0065;
+    const HOP: NextHop = NextHop {
+        mac: 0x0201_0000_0065,
+        egress: 9,
+    };
+    const OTHER_HOP: NextHop = NextHop {
+        mac: HOP.mac + 1,
+        ..HOP
+    };
 
     #[test]
     fn cached_next_hop_expires_at_the_next_clock_tick_or_when_the_network_changes() {
-        let hop = CachedNextHop::new(MAC, 7, 1500, next_hop_cache_generation(100, 3))
+        let hop = CachedNextHop::new(HOP, 7, 1500, next_hop_cache_generation(100, 3))
             .expect("the ifindex fits");
         assert_eq!(
-            hop.mac_if_valid(next_hop_cache_generation(100, 3), 7, 1500),
-            Some(MAC)
+            hop.get_if_valid(next_hop_cache_generation(100, 3), 7, 1500),
+            Some(HOP)
         );
         assert_eq!(
-            hop.mac_if_valid(next_hop_cache_generation(101, 3), 7, 40),
+            hop.get_if_valid(next_hop_cache_generation(101, 3), 7, 40),
             None,
             "a tick later"
         );
         assert_eq!(
-            hop.mac_if_valid(next_hop_cache_generation(100, 4), 7, 40),
+            hop.get_if_valid(next_hop_cache_generation(100, 4), 7, 40),
             None,
             "after a change"
         );
         assert_eq!(
-            hop.mac_if_valid(next_hop_cache_generation(100, 3), 7, 1501),
+            hop.get_if_valid(next_hop_cache_generation(100, 3), 7, 1501),
             None,
             "too long"
         );
         assert_eq!(
-            hop.mac_if_valid(next_hop_cache_generation(100, 3), 8, 40),
+            hop.get_if_valid(next_hop_cache_generation(100, 3), 8, 40),
             None,
             "another interface"
         );
         assert_eq!(
-            CachedNextHop::default().mac_if_valid(next_hop_cache_generation(0, 0), 0, 0),
+            CachedNextHop::default().get_if_valid(next_hop_cache_generation(0, 0), 0, 0),
             None,
             "empty entry"
         );
-        assert_eq!(CachedNextHop::new(MAC, 1 << 16, 1500, 1), None);
+        assert_eq!(CachedNextHop::new(HOP, 1 << 16, 1500, 1), None);
     }
 
     #[test]
     fn client_next_hop_matches_only_its_own_client_and_torn_entries_match_none() {
-        let hop = |mac| {
-            CachedNextHop::new(mac, 7, 1500, next_hop_cache_generation(100, 3))
+        let hop = |next_hop| {
+            CachedNextHop::new(next_hop, 7, 1500, next_hop_cache_generation(100, 3))
                 .expect("the ifindex fits")
         };
         let key = |client: Ipv4Addr| {
@@ -192,15 +216,15 @@ mod tests {
         };
         let [first, second] = [1, 2].map(|last| key(Ipv4Addr::new(192, 168, 56, last)));
         let (first_entry, second_entry) = (
-            ClientNextHop::new(first, hop(MAC)),
-            ClientNextHop::new(second, hop(MAC + 1)),
+            ClientNextHop::new(first, hop(HOP)),
+            ClientNextHop::new(second, hop(OTHER_HOP)),
         );
         let lookup = |entry: ClientNextHop, key| {
-            entry.mac_if_valid(key, next_hop_cache_generation(100, 3), 7, 1500)
+            entry.get_if_valid(key, next_hop_cache_generation(100, 3), 7, 1500)
         };
         assert_eq!(
             (lookup(first_entry, first), lookup(first_entry, second)),
-            (Some(MAC), None)
+            (Some(HOP), None)
         );
         assert_eq!(lookup(ClientNextHop::default(), first), None);
         let [mac, _] = second_entry.next_hop.0;
@@ -222,10 +246,10 @@ mod tests {
 
     #[test]
     fn half_written_next_hop_entry_is_rejected() {
-        let old = CachedNextHop::new(MAC, 7, 1500, next_hop_cache_generation(100, 3))
+        let old = CachedNextHop::new(HOP, 7, 1500, next_hop_cache_generation(100, 3))
             .expect("the ifindex fits");
         for (now, epoch) in [(101, 3), (100, 4), (160, 3), (99, 5)] {
-            let new = CachedNextHop::new(MAC + 1, 7, 1500, next_hop_cache_generation(now, epoch))
+            let new = CachedNextHop::new(OTHER_HOP, 7, 1500, next_hop_cache_generation(now, epoch))
                 .expect("the ifindex fits");
             let mixed = [
                 CachedNextHop([old.0[0], new.0[1]]),
@@ -233,11 +257,11 @@ mod tests {
             ];
             for mixed in mixed {
                 assert_eq!(
-                    mixed.mac_if_valid(next_hop_cache_generation(now, epoch), 7, 40),
+                    mixed.get_if_valid(next_hop_cache_generation(now, epoch), 7, 40),
                     None
                 );
                 assert_eq!(
-                    mixed.mac_if_valid(next_hop_cache_generation(100, 3), 7, 40),
+                    mixed.get_if_valid(next_hop_cache_generation(100, 3), 7, 40),
                     None
                 );
             }

@@ -1,8 +1,8 @@
 //! Marks the map types as plain old data for aya.
 
 use crate::{
-    Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedNextHop, Device,
-    DirectToPodConnection, DryRunTrace, EvictionCounters, Frontend, FrontendMapValue,
+    Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CachedNextHop,
+    Device, DirectToPodConnection, DryRunTrace, EvictionCounters, Frontend, FrontendMapValue,
     HostStackConnection, LocalBackend, NodePortState, PodVeth, ServiceClient, SessionAffinityEntry,
     Slot, SlotTable, SocketKey, SocketTranslation, TrafficCounters, Tuple, VerdictCount,
 };
@@ -28,6 +28,7 @@ pod!(
     AddressRoles,
     SessionAffinityEntry,
     Backend,
+    BridgePort,
     ArpNdpResponderKey,
     ArpNdpCounters,
     ServiceClient,

@@ -9,5 +9,6 @@ pub mod announce;
 pub mod compile;
 pub mod datapath;
 pub mod dhcp;
+pub mod hook_probe;
 pub mod net;
 pub mod path_probe;

@@ -304,12 +304,12 @@ fn plan_undoing_host_port_translation(ctx: Context<'_>, scratch: &mut Scratch) -
 /// Returns whether a packet to a VIP may belong to a connection that netfilter handled before Naru
 /// began to serve the address.
 #[inline(always)]
-pub fn may_be_adopted_from_conntrack(inbound: &Tuple) -> bool {
+pub fn may_be_adopted_from_conntrack(hook: Hook, inbound: &Tuple) -> bool {
     if ADOPTIONS.get(0).is_none_or(|count| *count == 0) {
         return false;
     }
     // The key is built in scratch memory because the fast path has no stack space left.
-    let Ok(scratch) = Scratch::for_hook(Hook::Xdp) else {
+    let Ok(scratch) = Scratch::for_hook(hook) else {
         return true;
     };
     scratch.reply_tuple = *inbound;

@@ -9,7 +9,7 @@ use lb_common::{
 use crate::{
     conntrack::table,
     maps::{DROPPED_SYNS, HALF_OPEN, HALF_OPEN_LIMIT, is_dry_run},
-    packet::view::PacketView,
+    packet::frame::{Context, TcIndexFlag},
     support::{atomic::fetch_add, block},
 };
 
@@ -20,7 +20,7 @@ const SEQUENCE_NUMBER_OFFSET: usize = 4;
 /// remembers the SYN if so. Its TCP header is at `l4_offset`.
 #[inline(always)]
 pub fn must_await_retransmission(
-    view: PacketView<'_>,
+    ctx: Context<'_>,
     l4_offset: usize,
     tuple: &Tuple,
     service: u32,
@@ -30,10 +30,12 @@ pub fn must_await_retransmission(
         // SAFETY: the pointer is to one word of a map value.
         unsafe { counter.read_volatile() }.has_reached(HALF_OPEN_LIMIT.load(), now)
     });
-    if !is_flooded {
+    // The agent does not retransmit its path probes. Their ports do not identify them here, because
+    // a flood could use the same ones.
+    if !is_flooded || ctx.has_flag(TcIndexFlag::PathProbe) {
         return false;
     }
-    let sequence_number = view.load(l4_offset + SEQUENCE_NUMBER_OFFSET);
+    let sequence_number = ctx.view.load(l4_offset + SEQUENCE_NUMBER_OFFSET);
     let key = SynKey::new(
         tuple,
         sequence_number.unwrap_or_default(),

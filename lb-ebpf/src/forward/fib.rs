@@ -8,13 +8,13 @@ use aya_ebpf::{
     helpers::generated::{bpf_fib_lookup, bpf_redirect_neigh},
 };
 use lb_common::{
-    Device, Family, Hook, Port, Verdict,
-    device::{hops_to_previous_vip_owner, mac_has_dsr_prefix},
+    CachedDevice, Device, Family, Hook, Port, Verdict,
+    device::{hops_to_previous_vip_owner, mac_has_dsr_prefix, pack_mac},
     tunnel::encap_overhead,
 };
 
 use crate::{
-    maps::{BACKENDS, DEVICES, POLICY_ROUTING, is_dry_run},
+    maps::{BACKENDS, DEVICE_CACHE, DEVICES, POLICY_ROUTING, is_dry_run},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
@@ -23,6 +23,7 @@ use crate::{
         view::hide_from_optimiser,
     },
     support::{
+        block,
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
         trace,
@@ -101,6 +102,8 @@ pub fn lookup_route(
             // The kernel reports no MTU in this case. The packet must still be sent, to trigger
             // neighbour resolution.
             fib.__bindgen_anon_1.mtu_result = u16::MAX;
+            // An earlier lookup has left its MAC addresses, see `has_link_header`.
+            fib.smac = [0; 6];
             FibResult::NeedsTc
         }
         // The driver may have aggregated several packets, which XDP cannot detect.
@@ -111,6 +114,35 @@ pub fn lookup_route(
     };
     trace::trace_egress_interface(fib.ifindex);
     Ok(fib_result)
+}
+
+/// Returns the entry of `DEVICE_CACHE` at the index of an interface. It may describe another one.
+#[inline(always)]
+pub fn read_cached_device(ifindex: u32) -> CachedDevice {
+    block::read_element(&DEVICE_CACHE, ifindex % CachedDevice::LEN as u32).unwrap_or_default()
+}
+
+/// Returns the MAC address of an attached Ethernet interface, or `None` if it is not cached.
+#[inline(always)]
+pub fn read_interface_mac(ifindex: u32) -> Option<u64> {
+    read_cached_device(ifindex).mac_of_interface(ifindex)
+}
+
+/// Returns whether the last FIB lookup has given the whole link header of the packet: the neighbour
+/// is resolved, and the egress interface is known to be Ethernet.
+#[inline(always)]
+pub fn has_link_header(scratch: &Scratch) -> bool {
+    read_interface_mac(scratch.fib.ifindex) == Some(pack_mac(scratch.fib.smac))
+}
+
+/// Sends the packet to the next hop of the last FIB lookup, and returns the action.
+#[inline(always)]
+pub fn send_to_next_hop<F: Frame>(frame: &mut F, scratch: &mut Scratch) -> Result<i32, Verdict> {
+    if F::HOOK != Hook::Xdp && !has_link_header(scratch) {
+        return frame.send_through_neighbour_subsystem(scratch.fib.ifindex);
+    }
+    scratch.dst_and_src_macs = [scratch.fib.dmac, scratch.fib.smac];
+    frame.send_with_macs(scratch.fib.ifindex, &scratch.dst_and_src_macs)
 }
 
 /// Returns whether an interface is a tunnel device.
@@ -348,7 +380,7 @@ pub fn reroute_by_source<F: Frame>(frame: &mut F) -> Option<i32> {
     let fib = &scratch.fib;
     if fib_result != FibResult::Resolved {
         // The kernel resolves the neighbour, and looks up the route again to do so.
-        return frame.send_to_next_hop(fib.ifindex, [[0; 6]; 2]).ok();
+        return frame.send_through_neighbour_subsystem(fib.ifindex).ok();
     }
     if fib.ifindex == ctx.ifindex && ctx.view.load::<[u8; 6]>(0) == Some(fib.dmac) {
         return None;
@@ -398,15 +430,13 @@ impl Context<'_> {
         (self.view.load::<[u8; 6]>(0) == Some(device.mac)).then_some(native || is_dry_run())
     }
 
-    /// Returns whether the program runs at TC ingress of an interface without native XDP. In that
-    /// case XDP has not applied DNAT, so a packet addressed to a pod IP was sent there by the
-    /// client itself.
+    /// Returns whether this hook sees packets as they have arrived, so that a packet to a pod IP was
+    /// sent there by the client itself. TC ingress behind native XDP also sees packets after DNAT.
     #[inline(always)]
-    pub fn is_tc_without_native_xdp(&self) -> bool {
+    pub fn sees_untranslated_packets(&self) -> bool {
         // SAFETY: only one word is read.
         let device = || unsafe { DEVICES.get(self.ifindex) };
-        self.hook == Hook::TcIngress
-            && device().is_some_and(|device| device.accepts_xdp_redirect == 0)
+        self.hook == Hook::Xdp || device().is_some_and(|device| device.accepts_xdp_redirect == 0)
     }
 
     /// Returns whether this hook can send the packet through interface `egress`. If not, the packet

@@ -1,15 +1,18 @@
-//! The next-hop cache, which lets packets at XDP reuse the results of recent FIB lookups.
+//! The next-hop cache, which lets packets reuse the results of recent FIB lookups.
 
 use aya_ebpf::helpers::generated::bpf_jiffies64;
 use lb_common::{
-    BackendId, CachedNextHop, ClientNextHop, ForwardingMode, Hook, Verdict, device::pack_mac, hash,
-    next_hop, tunnel::encap_overhead,
+    BackendId, CachedNextHop, ClientNextHop, ForwardingMode, Hook, Verdict,
+    device::{pack_mac, unpack_mac},
+    hash,
+    next_hop::{self, NextHop},
+    tunnel::encap_overhead,
 };
 
 use crate::{
     forward::fib::{self, FibResult},
     maps::{BACKEND_NEXT_HOPS, BACKENDS, CLIENT_NEXT_HOPS, FAST, HASH_SECRET, NEXT_HOP_EPOCH},
-    packet::{frame::Context, headers::Headers, protocol::ETH_HEADER_LEN, simple::FastPathPacket},
+    packet::{frame::Context, headers::Headers, simple::FastPathPacket},
     support::{
         block,
         plan::{PacketPlan, SlowPathStep},
@@ -30,8 +33,8 @@ pub fn next_hop_cache_generation() -> u32 {
     next_hop::next_hop_cache_generation((jiffies >> 8) as u32, epoch)
 }
 
-/// Resolves the next hop of a slow path packet as [`fib::resolve_next_hop`] does. At XDP, the next
-/// hop of a `nat` backend comes from the cache if possible, and that of any backend is cached.
+/// Resolves the next hop of a slow path packet as [`fib::resolve_next_hop`] does. The next hop of a
+/// `nat` backend comes from the cache if possible, and that of any backend is cached.
 #[inline(always)]
 pub fn resolve_next_hop(
     ctx: Context<'_>,
@@ -40,36 +43,49 @@ pub fn resolve_next_hop(
     plan: PacketPlan,
 ) -> Result<PacketPlan, Verdict> {
     if plan.verdict == Verdict::ForwardNat
-        && let Some(mac) = nat_backend_next_hop_mac(ctx, headers, scratch.pending_stats.backend)
-        && let Some(own_mac) = ctx.view.load(0)
+        && let Some(hop) = lookup_nat_backend(ctx, headers, scratch.pending_stats.backend)
+        && let Some(own_mac) = fib::read_interface_mac(hop.egress)
     {
-        let [a, b, c, d, e, f, ..] = mac.to_le_bytes();
         let fib = &mut scratch.fib;
-        (fib.ifindex, fib.dmac, fib.smac) = (ctx.ifindex, [a, b, c, d, e, f], own_mac);
+        (fib.ifindex, fib.dmac, fib.smac) = (hop.egress, unpack_mac(hop.mac), unpack_mac(own_mac));
         return Ok(plan);
     }
     let plan = fib::resolve_next_hop(ctx, headers, scratch, plan)?;
     let mode = match plan.verdict {
-        Verdict::ForwardNat if ctx.hook == Hook::Xdp => ForwardingMode::Nat,
-        Verdict::ForwardDsr if ctx.hook == Hook::Xdp => ForwardingMode::Dsr,
+        Verdict::ForwardNat => ForwardingMode::Nat,
+        Verdict::ForwardDsr => ForwardingMode::Dsr,
         _ => return Ok(plan),
     };
-    let tunnel_flag = match plan.next_step {
-        SlowPathStep::Encapsulate => next_hop::NEEDS_ENCAP,
-        _ => 0,
-    };
-    cache_next_hop(ctx.ifindex, mode, scratch, tunnel_flag);
+    match plan.next_step {
+        // This step has a resolved neighbour, and has replaced the source MAC address.
+        SlowPathStep::ForwardDsr => cache_next_hop(ctx, mode, scratch, 0),
+        _ if !fib::has_link_header(scratch) => {}
+        SlowPathStep::RewriteAndForward => cache_next_hop(ctx, mode, scratch, 0),
+        _ => cache_next_hop(ctx, mode, scratch, next_hop::NEEDS_ENCAP),
+    }
     Ok(plan)
+}
+
+/// Returns whether the fast path of this hook sends packets out of interface `egress`. That of XDP
+/// only sends them back out of their ingress interface.
+#[inline(always)]
+fn can_fast_path_reach(ctx: Context<'_>, egress: u32) -> bool {
+    ctx.hook != Hook::Xdp || egress == ctx.ifindex
 }
 
 /// Caches the result of the last FIB lookup as the next hop of the current packet's backend. Does
 /// nothing unless the packet's forwarding `mode` is also the backend's configured mode, because NAT
 /// and DSR may use different next hops.
 #[inline(always)]
-fn cache_next_hop(ifindex: u32, mode: ForwardingMode, scratch: &Scratch, tunnel_flag: u64) {
+fn cache_next_hop(ctx: Context<'_>, mode: ForwardingMode, scratch: &Scratch, tunnel_flag: u64) {
     let backend_index = scratch.pending_stats.backend.index();
     let backend_mode = BACKENDS.get(backend_index).map(|backend| backend.mode());
-    if FAST.load() == 0 || scratch.fib.ifindex != ifindex || backend_mode != Some(mode) {
+    // A backend has one entry, which packets from an interface without a fast path must not take.
+    if FAST.load() == 0
+        || backend_mode != Some(mode)
+        || !can_fast_path_reach(ctx, scratch.fib.ifindex)
+        || fib::read_interface_mac(ctx.ifindex).is_none()
+    {
         return;
     }
     // SAFETY: any bit pattern is valid for this union field.
@@ -78,68 +94,55 @@ fn cache_next_hop(ifindex: u32, mode: ForwardingMode, scratch: &Scratch, tunnel_
         0 => mtu,
         _ => mtu.saturating_sub(encap_overhead(scratch.route_dst.family()) as u32),
     };
-    let (Some(next_hop), Some(entry)) = (
-        CachedNextHop::new(
-            pack_mac(scratch.fib.dmac) | tunnel_flag,
-            ifindex,
-            inner_mtu,
-            scratch.classification.next_hop_cache_generation,
-        ),
+    let hop = NextHop {
+        mac: pack_mac(scratch.fib.dmac) | tunnel_flag,
+        egress: scratch.fib.ifindex,
+    };
+    let generation = scratch.classification.next_hop_cache_generation;
+    let (Some(cached), Some(entry)) = (
+        CachedNextHop::new(hop, ctx.ifindex, inner_mtu, generation),
         block::element_ptr(&BACKEND_NEXT_HOPS, backend_index),
     ) else {
         return;
     };
     // SAFETY: the entry is two aligned words, each stored atomically. Readers detect a half-written
     // entry and ignore it.
-    unsafe { entry.write_volatile(next_hop) };
+    unsafe { entry.write_volatile(cached) };
 }
 
-/// Returns the cached next-hop MAC address of a backend, if the entry is current, is for this
-/// interface, and the packet fits its MTU.
+/// Returns the cached next hop of a backend, if the entry is current, is for this ingress interface,
+/// and an IP packet of `len` bytes fits its MTU.
 #[inline(always)]
-pub fn backend_next_hop_mac(
-    ctx: Context<'_>,
-    packet: &FastPathPacket,
-    backend_id: BackendId,
-) -> Option<u64> {
-    let len = (packet.ip_packet_end_offset - ETH_HEADER_LEN) as u32;
-    block::read_element(&BACKEND_NEXT_HOPS, backend_id.index())?.mac_if_valid(
-        next_hop_cache_generation(),
-        ctx.ifindex,
-        len,
-    )
+pub fn lookup_backend(ctx: Context<'_>, len: u32, backend_id: BackendId) -> Option<NextHop> {
+    block::read_element(&BACKEND_NEXT_HOPS, backend_id.index())?
+        .get_if_valid(next_hop_cache_generation(), ctx.ifindex, len)
+        .filter(|hop| can_fast_path_reach(ctx, hop.egress))
 }
 
-/// Returns the cached next-hop MAC address for a slow path packet to a backend in mode `nat`, if XDP
-/// can send the packet there through its ingress interface.
+/// Returns the cached next hop for a slow path packet to a backend in mode `nat`.
 #[inline(always)]
-pub fn nat_backend_next_hop_mac(
+pub fn lookup_nat_backend(
     ctx: Context<'_>,
     headers: &Headers,
     backend_id: BackendId,
-) -> Option<u64> {
-    if ctx.hook != Hook::Xdp
-        || FAST.load() == 0
+) -> Option<NextHop> {
+    if FAST.load() == 0
         || headers.has_vlan_tag()
         || BACKENDS.get(backend_id.index())?.mode() != ForwardingMode::Nat
     {
         return None;
     }
-    block::read_element(&BACKEND_NEXT_HOPS, backend_id.index())?.mac_if_valid(
-        next_hop_cache_generation(),
-        ctx.ifindex,
-        headers.ip_len,
-    )
+    lookup_backend(ctx, ctx.wire_ip_len(headers), backend_id)
 }
 
-/// Returns the next-hop MAC address for the reply in [`Scratch::translated`], from the cache or
-/// else from a FIB lookup. Returns `None` unless the reply leaves through its ingress interface.
+/// Returns the next hop for the reply in [`Scratch::translated`], from the cache or else from a FIB
+/// lookup. Returns `None` if the fast path cannot send the reply.
 #[inline(always)]
-pub fn client_next_hop_mac(
+pub fn resolve_client(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     scratch: &mut Scratch,
-) -> Option<u64> {
+) -> Option<NextHop> {
     let key = next_hop::client_next_hop_cache_key(
         &scratch.translated,
         packet.tos,
@@ -149,27 +152,27 @@ pub fn client_next_hop_mac(
         &CLIENT_NEXT_HOPS,
         hash::reduce_to_range(key, next_hop::CLIENT_CACHE_LEN as u32),
     )?;
-    let (generation, len) = (
-        next_hop_cache_generation(),
-        packet.ip_packet_end_offset - ETH_HEADER_LEN,
-    );
+    let (generation, len) = (next_hop_cache_generation(), packet.wire_ip_len(ctx));
     // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
-    let cached_mac =
-        unsafe { entry.read_volatile() }.mac_if_valid(key, generation, ctx.ifindex, len as u32);
-    if cached_mac.is_some() {
-        return cached_mac;
+    if let Some(hop) =
+        unsafe { entry.read_volatile() }.get_if_valid(key, generation, ctx.ifindex, len)
+    {
+        return can_fast_path_reach(ctx, hop.egress).then_some(hop);
     }
-    let headers = Headers::for_hook(Hook::Xdp).ok()?;
+    let headers = Headers::for_hook(ctx.hook).ok()?;
     headers.tos = packet.tos;
     let fib_result = fib::lookup_route(ctx, headers, scratch, len as u16).ok()?;
-    if fib_result != FibResult::Resolved || scratch.fib.ifindex != ctx.ifindex {
+    if fib_result != FibResult::Resolved || !can_fast_path_reach(ctx, scratch.fib.ifindex) {
         return None;
     }
     // SAFETY: any bit pattern is valid for this union field.
     let mtu = u32::from(unsafe { scratch.fib.__bindgen_anon_1.mtu_result });
-    let mac = pack_mac(scratch.fib.dmac);
-    let next_hop = CachedNextHop::new(mac, ctx.ifindex, mtu, generation)?;
+    let hop = NextHop {
+        mac: pack_mac(scratch.fib.dmac),
+        egress: scratch.fib.ifindex,
+    };
+    let cached = CachedNextHop::new(hop, ctx.ifindex, mtu, generation)?;
     // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
-    unsafe { entry.write_volatile(ClientNextHop::new(key, next_hop)) };
-    Some(mac)
+    unsafe { entry.write_volatile(ClientNextHop::new(key, cached)) };
+    Some(hop)
 }

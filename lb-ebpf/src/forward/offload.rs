@@ -1,7 +1,7 @@
 //! Host bypass: packets to and from local pods skip the host stack if the stack has recently
 //! forwarded a packet of the same flow. Packets with SYN, FIN or RST always go through the stack.
 
-use aya_ebpf::{bindings::__sk_buff, helpers::generated::bpf_redirect_peer};
+use aya_ebpf::helpers::generated::bpf_redirect_peer;
 use lb_common::{
     StackBypassEntry, Tuple,
     flow::tcp_flag,
@@ -12,7 +12,7 @@ use lb_common::{
 use crate::{
     forward::next_hop_cache,
     maps::{BYPASS_REQUESTS, DEVICES, HASH_SECRET, OFFLOAD, OFFLOADS, POD_VETH_COUNT, POD_VETHS},
-    packet::{frame::Context, headers::Headers, protocol::ETH_HEADER_LEN, simple::FastPathPacket},
+    packet::{frame::Context, headers::Headers, simple::FastPathPacket},
     support::block,
 };
 
@@ -51,19 +51,8 @@ pub fn lookup_bypass_next_hop(ctx: Context<'_>, packet: &FastPathPacket) -> Opti
     cached.egress_path_if_valid(
         key,
         next_hop_cache::next_hop_cache_generation(),
-        wire_ip_len(ctx, packet),
+        packet.wire_ip_len(ctx),
     )
-}
-
-/// Returns the IP length of the packet on the wire. For a GSO packet this is the length of a full
-/// segment.
-#[inline(always)]
-fn wire_ip_len(ctx: Context<'_>, packet: &FastPathPacket) -> u32 {
-    // SAFETY: `raw` is this program's context, which is an `__sk_buff` at TC.
-    match unsafe { (*ctx.raw.cast::<__sk_buff>()).gso_size } {
-        0 => (packet.ip_packet_end_offset - ETH_HEADER_LEN) as u32,
-        gso_size => (packet.l4_offset + packet.l4_header_len - ETH_HEADER_LEN) as u32 + gso_size,
-    }
 }
 
 /// Caches the interface and MAC addresses with which the host stack sent a packet, so that later

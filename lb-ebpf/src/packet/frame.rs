@@ -7,6 +7,7 @@ use aya_ebpf::{EbpfContext, bindings::__sk_buff, helpers::generated::bpf_xdp_get
 use lb_common::{
     Family, Hook, Tuple, Verdict,
     checksum::{self, ChecksumDelta},
+    vlan,
 };
 
 use crate::packet::{
@@ -23,7 +24,8 @@ use crate::packet::{
 pub struct Context<'a> {
     /// The raw `xdp_md` or `__sk_buff` pointer, as passed to BPF helpers.
     pub raw: *mut c_void,
-    /// Index of the ingress interface, or of the egress interface at TC egress.
+    /// Index of the ingress interface, or of the egress interface at TC egress. On a port of an
+    /// attached bridge, it is that of the bridge.
     pub ifindex: u32,
     /// The hook at which the program is running.
     pub hook: Hook,
@@ -48,6 +50,12 @@ pub enum TcIndexFlag {
     HostPortRestored = 1 << 14,
     /// The node has forwarded this packet into the node veth. It may have masqueraded the source.
     Forwarded = 1 << 13,
+    /// TC ingress has handled this packet on a bridge port, and must pass it on the bridge.
+    HandledOnBridgePort = 1 << 12,
+    /// The programs for the address of an API server have handled this packet on a bridge port.
+    HandledOnBridgePortForApiServer = 1 << 11,
+    /// TC egress has injected this packet as a path probe.
+    PathProbe = 1 << 10,
 }
 
 /// A packet at an XDP or TC hook, with the operations to modify and send it.
@@ -171,9 +179,19 @@ pub trait Frame {
     /// Removes the VLAN tags from a frame that is about to be forwarded through another device.
     fn pop_vlan_tags(&mut self, headers: &Headers) -> Result<(), Verdict>;
 
-    /// Sends the packet out of interface `egress` and returns the action. XDP writes `macs`
-    /// (destination, source) into the frame; TC lets the kernel resolve the neighbour.
-    fn send_to_next_hop(&mut self, egress: u32, macs: [[u8; 6]; 2]) -> Result<i32, Verdict>;
+    /// Removes the priority tag (VLAN ID 0) of a request whose answer must be untagged. XDP has done
+    /// so before it parsed the request.
+    #[inline(always)]
+    fn pop_priority_tag(&mut self) -> Result<(), Verdict> {
+        Ok(())
+    }
+
+    /// Sends the packet out of interface `egress`, lets the kernel find the next hop and write the
+    /// link header, and returns the action. XDP cannot do this.
+    #[inline(always)]
+    fn send_through_neighbour_subsystem(&mut self, _egress: u32) -> Result<i32, Verdict> {
+        Err(Verdict::EmitFailed)
+    }
 
     /// Sends the packet out of interface `egress` with exactly the given `macs` (destination,
     /// source), and returns the action.
@@ -218,20 +236,42 @@ impl Context<'_> {
     /// of one segment. Returns 0 if the length is unknown, which the kernel's MTU check accepts.
     #[inline(always)]
     pub fn wire_ip_len(&self, headers: &Headers) -> u32 {
+        let network_header_len = (headers.l4_offset() - headers.l3_offset()) as u32;
+        let headers_len = network_header_len + u32::from(headers.l4_header_len);
+        self.segment_ip_len(headers.ip_len, headers_len)
+    }
+
+    /// Returns [`Self::wire_ip_len`] for an IP packet of `ip_len` bytes, of which its IP and
+    /// transport headers take `headers_len`.
+    #[inline(always)]
+    pub fn segment_ip_len(&self, ip_len: u32, headers_len: u32) -> u32 {
         if self.hook == Hook::Xdp {
-            return headers.ip_len;
+            return ip_len;
         }
         // SAFETY: `raw` is this program's context, which is an `__sk_buff` at TC.
-        let gso_size = unsafe { (*self.raw.cast::<__sk_buff>()).gso_size };
-        if gso_size == 0 {
-            return headers.ip_len;
+        match unsafe { (*self.raw.cast::<__sk_buff>()).gso_size } {
+            0 => ip_len,
+            GSO_BY_FRAGS => 0,
+            gso_size => headers_len + gso_size,
         }
-        if gso_size == GSO_BY_FRAGS {
-            return 0;
+    }
+
+    /// Returns whether the kernel holds a VLAN tag beside the packet. Always false at XDP, where a
+    /// tag is part of the frame.
+    #[inline(always)]
+    pub fn has_vlan_tag_in_skb(&self) -> bool {
+        // SAFETY: `raw` is read only at TC, where it is an `__sk_buff`.
+        self.hook != Hook::Xdp && unsafe { (*self.raw.cast::<__sk_buff>()).vlan_present != 0 }
+    }
+
+    /// Returns the ID in the VLAN tag beside the packet, or 0 if there is no such tag.
+    #[inline(always)]
+    pub fn vlan_id_in_skb(&self) -> u16 {
+        match self.has_vlan_tag_in_skb() {
+            // SAFETY: only an `__sk_buff` has such a tag.
+            true => (unsafe { (*self.raw.cast::<__sk_buff>()).vlan_tci }) as u16 & vlan::ID_MASK,
+            false => 0,
         }
-        (headers.l4_offset() - headers.l3_offset()) as u32
-            + u32::from(headers.l4_header_len)
-            + gso_size
     }
 }
 
@@ -245,8 +285,8 @@ impl Context<'_> {
         self.hook != Hook::Xdp && flags() & flag as u32 != 0
     }
 
-    /// Sets `flag` in the packet's `tc_index`, and clears the other flags, so that only
-    /// one is set at a time. Does nothing at XDP.
+    /// Sets `flag` in the packet's `tc_index`, in place of any other flag about host tracking and
+    /// forwarding. Does nothing at XDP.
     #[inline(always)]
     pub fn set_flag(&self, flag: TcIndexFlag) {
         self.update_tc_index(
@@ -255,6 +295,12 @@ impl Context<'_> {
                 | TcIndexFlag::Forwarded as u32,
             flag as u32,
         );
+    }
+
+    /// Sets `flag` in the packet's `tc_index`, and keeps the other flags. Does nothing at XDP.
+    #[inline(always)]
+    pub fn add_flag(&self, flag: TcIndexFlag) {
+        self.update_tc_index(0, flag as u32);
     }
 
     /// Clears a flag in the packet's `tc_index`. Does nothing at XDP.

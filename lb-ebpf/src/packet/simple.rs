@@ -195,6 +195,15 @@ impl FastPathPacket {
         self.tuple.family() == Family::V6 || flags & IPV4_DONT_FRAGMENT != 0
     }
 
+    /// Returns the IP length of the packet on the wire, see [`Context::wire_ip_len`].
+    #[inline(always)]
+    pub fn wire_ip_len(&self, ctx: Context<'_>) -> u32 {
+        ctx.segment_ip_len(
+            (self.ip_packet_end_offset - ETH_HEADER_LEN) as u32,
+            (self.l4_offset + self.l4_header_len - ETH_HEADER_LEN) as u32,
+        )
+    }
+
     /// Copies the parsed fields into `headers`, for code that is shared with the slow path.
     #[inline(always)]
     pub fn copy_to_headers(&self, headers: &mut Headers) {

@@ -10,8 +10,8 @@ use aya_ebpf::{
     },
     helpers::generated::{
         bpf_clone_redirect, bpf_l4_csum_replace, bpf_redirect, bpf_redirect_neigh,
-        bpf_skb_adjust_room, bpf_skb_change_head, bpf_skb_change_tail, bpf_skb_pull_data,
-        bpf_skb_store_bytes, bpf_skb_vlan_pop,
+        bpf_skb_adjust_room, bpf_skb_change_head, bpf_skb_change_tail, bpf_skb_change_type,
+        bpf_skb_pull_data, bpf_skb_store_bytes, bpf_skb_vlan_pop,
     },
     programs::TcContext,
 };
@@ -38,6 +38,38 @@ const PULL_LEN: u32 = 14 + 4 + 40 + 64 + 8 + 40 + 20;
 pub struct TcFrame<const EGRESS: bool> {
     ctx: TcContext,
     link_header_len: usize,
+}
+
+/// The word of `skb->cb` that holds [`Context::ifindex`] at ingress. The stages are separate BPF
+/// functions, which get nothing but the `__sk_buff`.
+const INGRESS_IFINDEX_WORD: usize = 4;
+
+impl TcFrame<false> {
+    /// Wraps the packet with which a program starts, and takes the program's interface as its ingress
+    /// interface. A program that runs the ingress stages must begin with this.
+    #[inline(always)]
+    pub fn enter(ctx: TcContext) -> Self {
+        let mut frame = Self::from_ethernet(ctx);
+        // SAFETY: the pointer is this program's context.
+        frame.set_ingress_ifindex(unsafe { (*frame.skb_ptr()).ifindex });
+        frame
+    }
+
+    /// Makes the stages treat a packet on a bridge port as if the bridge had delivered it to this
+    /// host through `interface`.
+    #[inline(always)]
+    pub fn attribute_to_bridge(&mut self, interface: u32) {
+        self.set_ingress_ifindex(interface);
+        // SAFETY: the helper gets this program's context. It fails only for packet types that do
+        // not occur at ingress.
+        let _ = unsafe { bpf_skb_change_type(self.skb_ptr(), PACKET_HOST) };
+    }
+
+    #[inline(always)]
+    fn set_ingress_ifindex(&mut self, ifindex: u32) {
+        // SAFETY: the pointer is this program's context, and TC programs may write `cb`.
+        unsafe { (*self.skb_ptr()).cb[INGRESS_IFINDEX_WORD] = ifindex };
+    }
 }
 
 impl<const EGRESS: bool> TcFrame<EGRESS> {
@@ -250,8 +282,13 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
         // take `&mut self`.
         let view = unsafe { PacketView::new(self.ctx.data(), self.ctx.data_end()) };
         // SAFETY: the pointer is this program's context.
-        let (ifindex, pkt_type) =
-            unsafe { ((*self.skb_ptr()).ifindex, (*self.skb_ptr()).pkt_type) };
+        let (ifindex, pkt_type) = unsafe {
+            let ifindex = match EGRESS {
+                true => (*self.skb_ptr()).ifindex,
+                false => (*self.skb_ptr()).cb[INGRESS_IFINDEX_WORD],
+            };
+            (ifindex, (*self.skb_ptr()).pkt_type)
+        };
         Context {
             raw: self.ctx.as_ptr(),
             ifindex,
@@ -471,7 +508,14 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
     }
 
     #[inline(always)]
-    fn send_to_next_hop(&mut self, egress: u32, _macs: [[u8; 6]; 2]) -> Result<i32, Verdict> {
+    fn pop_priority_tag(&mut self) -> Result<(), Verdict> {
+        // SAFETY: the helper gets this program's context, and no packet view is alive. It does
+        // nothing to an untagged frame.
+        check_helper_result(unsafe { bpf_skb_vlan_pop(self.skb_ptr()) })
+    }
+
+    #[inline(always)]
+    fn send_through_neighbour_subsystem(&mut self, egress: u32) -> Result<i32, Verdict> {
         self.context().set_flag(TcIndexFlag::SkipHostTracking);
         // SAFETY: the helper takes only integers and a null pointer. It resolves the neighbour
         // itself.

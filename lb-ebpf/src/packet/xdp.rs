@@ -194,18 +194,13 @@ impl Frame for XdpFrame {
     }
 
     #[inline(always)]
-    fn send_to_next_hop(&mut self, egress: u32, macs: [[u8; 6]; 2]) -> Result<i32, Verdict> {
-        self.write_bytes_at(0, macs)?;
+    fn send_with_macs(&mut self, egress: u32, macs: &[[u8; 6]; 2]) -> Result<i32, Verdict> {
+        self.write_bytes_at(0, *macs)?;
         if egress == self.ifindex {
             return Ok(xdp_action::XDP_TX as i32);
         }
         // SAFETY: the helper takes only integers.
         Ok(unsafe { bpf_redirect(egress, 0) } as i32)
-    }
-
-    #[inline(always)]
-    fn send_with_macs(&mut self, egress: u32, macs: &[[u8; 6]; 2]) -> Result<i32, Verdict> {
-        self.send_to_next_hop(egress, *macs)
     }
 
     #[inline(always)]

@@ -45,11 +45,7 @@ pub fn classify_ingress(
     // SAFETY: the value is one word, so it cannot be torn.
     let usage = match unsafe { ADDRESSES.get(&headers.tuple.dst) } {
         // TC skips packets to a pod IP that XDP has already seen and tracked.
-        Some(usage)
-            if ctx.hook == Hook::Xdp
-                || *usage != AddressRoles::LOCAL_BACKEND
-                || ctx.is_tc_without_native_xdp() =>
-        {
+        Some(usage) if *usage != AddressRoles::LOCAL_BACKEND || ctx.sees_untranslated_packets() => {
             *usage
         }
         _ => return Err(Verdict::NotOurs),
@@ -58,14 +54,17 @@ pub fn classify_ingress(
     let Some(can_rewrite) = ctx.can_hook_rewrite_frame() else {
         // A backend behind a bridge has its own MAC address, so frames for it are not addressed to
         // this host.
-        if ctx.hook == Hook::Xdp
-            && headers.payload_kind == PayloadKind::Ports
+        if headers.payload_kind == PayloadKind::Ports
             && usage.contains(AddressRoles::LOCAL_BACKEND)
+            && ctx.sees_untranslated_packets()
         {
             pod_ip::track_direct_packet_to_pod(headers, now, scratch);
         }
         return Err(Verdict::OtherHost);
     };
+    if !can_rewrite {
+        return Err(Verdict::LeftToTc);
+    }
     scratch.classification = IngressClassification {
         frontend: FrontendMapValue::default(),
         dst_address_roles: usage,
@@ -80,7 +79,6 @@ pub fn classify_ingress(
                 return Err(verdict_when_no_service_matches(usage, Verdict::VipFragment));
             }
             if usage.receives_snat_replies()
-                && can_rewrite
                 && !ctx.is_dsr_from_peer()
                 && let Some((tagged_service, backend)) =
                     flow::lookup_reply_flow(headers, now, &mut scratch.translated)
@@ -106,7 +104,7 @@ pub fn classify_ingress(
                 // SAFETY: the value is one word, so it cannot be torn.
                 let entry = match unsafe { FRONTENDS.get(&*frontend) } {
                     Some(entry) => Some(*entry),
-                    None => match_port_range(ctx, headers, frontend, can_rewrite, scratch)?,
+                    None => match_port_range(ctx, headers, frontend, scratch),
                 };
                 if let Some(entry) = entry {
                     if let Some(plan) =
@@ -120,9 +118,6 @@ pub fn classify_ingress(
                     {
                         trace::trace_matched_service(service);
                         return Err(Verdict::SourceDenied);
-                    }
-                    if !can_rewrite {
-                        return Err(Verdict::LeftToTc);
                     }
                     scratch.classification.frontend = entry;
                     if usage.contains(AddressRoles::HOST)
@@ -146,22 +141,14 @@ pub fn classify_ingress(
             {
                 return plan;
             }
-            // Only the first hook may treat this as a direct packet, because TC also sees packets
-            // that XDP has translated to a pod IP.
-            let is_first_hook =
-                ctx.hook == Hook::Xdp && can_rewrite || ctx.is_tc_without_native_xdp();
-            if usage.contains(AddressRoles::LOCAL_BACKEND) && is_first_hook {
+            if usage.contains(AddressRoles::LOCAL_BACKEND) && ctx.sees_untranslated_packets() {
                 return Ok(SlowPathStep::HandlePodIp.into_intermediate_plan());
             }
         }
-        PayloadKind::IcmpError if !can_rewrite => return Err(Verdict::LeftToTc),
         PayloadKind::IcmpError => {
             return Ok(SlowPathStep::LookupQuotedFlow.into_intermediate_plan());
         }
         PayloadKind::EchoRequest if usage.contains(AddressRoles::ANSWERS_PING) => {
-            if !can_rewrite {
-                return Err(Verdict::LeftToTc);
-            }
             if !is_unicast(&headers.tuple.src) {
                 return Err(Verdict::RefusalSuppressed);
             }
@@ -181,25 +168,20 @@ fn match_port_range(
     ctx: Context<'_>,
     headers: &Headers,
     key: &mut Frontend,
-    can_rewrite: bool,
     scratch: &Scratch,
-) -> Result<Option<FrontendMapValue>, Verdict> {
-    let range = port_range::lookup_range(key);
-    if range.is_none() || is_dhcp_reply(&headers.tuple) {
-        return Ok(None);
-    }
-    // The packet may be the reply of a `nat` flow, for which this hook has not checked.
-    if !can_rewrite {
-        return Err(Verdict::LeftToTc);
+) -> Option<FrontendMapValue> {
+    let range = port_range::lookup_range(key)?;
+    if is_dhcp_reply(&headers.tuple) {
+        return None;
     }
     let classification = &scratch.classification;
     let is_for_host = (classification.dst_address_roles).contains(AddressRoles::HOST)
         && port_range::is_for_host(ctx.raw, headers, classification.arrival_time_ticks);
-    Ok(range.filter(|_| !is_for_host))
+    (!is_for_host).then_some(range)
 }
 
-/// Stores the results of the parser and of [`classify_ingress`] for a packet that the XDP fast path
-/// has matched to `frontend`. The frontend must need no check of source ranges or for replies.
+/// Stores the results of the parser and of [`classify_ingress`] for a packet that the fast path has
+/// matched to `frontend`. The frontend must need no check of source ranges or for replies.
 #[inline(always)]
 pub fn classify_packet_to_frontend(
     ctx: Context<'_>,
@@ -207,8 +189,8 @@ pub fn classify_packet_to_frontend(
     frontend: FrontendMapValue,
 ) -> Option<()> {
     let (headers, scratch) = (
-        Headers::for_hook(Hook::Xdp).ok()?,
-        Scratch::for_hook(Hook::Xdp).ok()?,
+        Headers::for_hook(ctx.hook).ok()?,
+        Scratch::for_hook(ctx.hook).ok()?,
     );
     packet.copy_to_headers(headers);
     headers.payload_kind = PayloadKind::Ports;

@@ -59,14 +59,10 @@ pub fn execute_plan<F: Frame>(
             }
             if !decrement_ttl {
                 *action = F::PASS;
-                if F::HOOK == Hook::TcIngress {
-                    *action = stage::try_redirect_to_pod(frame.context()).unwrap_or(F::PASS);
-                }
                 return Ok(plan.verdict);
             }
             frame.pop_vlan_tags(headers)?;
-            let macs = [scratch.fib.dmac, scratch.fib.smac];
-            *action = frame.send_to_next_hop(scratch.fib.ifindex, macs)?;
+            *action = fib::send_to_next_hop(frame, scratch)?;
             return Ok(plan.verdict);
         }
         SlowPathStep::Encapsulate | SlowPathStep::FragmentAndEncapsulate => {
@@ -76,8 +72,7 @@ pub fn execute_plan<F: Frame>(
                 stage::fragment_ipv4(frame.context())?;
             }
             stage::encap(frame.context())?;
-            *action = frame
-                .send_to_next_hop(scratch.fib.ifindex, [scratch.fib.dmac, scratch.fib.smac])?;
+            *action = fib::send_to_next_hop(frame, scratch)?;
             return Ok(plan.verdict);
         }
         SlowPathStep::ForwardDsr | SlowPathStep::ForwardToPreviousOwner => {
@@ -94,7 +89,7 @@ pub fn execute_plan<F: Frame>(
         _ => stage::build_control_packet(frame, headers, scratch, plan)?,
     }
     *action = if needs_route_to_client {
-        frame.send_to_next_hop(scratch.fib.ifindex, [scratch.fib.dmac, scratch.fib.smac])?
+        fib::send_to_next_hop(frame, scratch)?
     } else {
         frame.send_out_of_ingress_interface()
     };

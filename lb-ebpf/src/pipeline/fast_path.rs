@@ -1,26 +1,30 @@
-//! The fast path. Handles packets that are not for a service, and packets of established flows
-//! that need only a slot or flow table lookup. All other packets take the slow path, which must
-//! give the same result. A simple packet for a service skips the stages whose work is already done.
+//! The fast path of XDP and TC ingress. Handles packets that are not for a service, and packets of
+//! established flows that need only a slot or flow table lookup. All other packets take the slow
+//! path, which must give the same result. A simple packet for a service skips the stages whose work
+//! is already done.
+//!
+//! Both hooks make the same decisions. XDP then changes the frame in place. TC must change it through
+//! helpers, for which this function has no stack space left, so it leaves that to [`finish_packet`].
 
 use aya_ebpf::{bindings::xdp_action, programs::TcContext};
 use lb_common::{
-    Addr, Backend, BackendId, CachedDevice, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend,
+    Addr, Backend, BackendId, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend,
     FrontendMapValue, Hook, Port, Verdict,
     device::{packed_dsr_source_mac, packed_mac_has_dsr_prefix},
     filter,
-    flow::tcp_flag,
     frontend_cache::{FrontendCacheKey, FrontendCacheLookup},
-    next_hop, path_probe, tunnel,
+    next_hop::{self, NextHop},
+    path_probe, tunnel,
 };
 
 use crate::{
-    conntrack::{entry, flow, host_flow, local_backend, syn_flood, table},
-    forward::{fib, next_hop_cache, offload},
-    maps::{ADDRESS_FILTER, DEVICE_CACHE, FLOWS, FRONTEND_CACHE, FRONTENDS, SNAT_ADDRS},
+    conntrack::{entry, flow, host_flow, syn_flood, table},
+    forward::{fib, gue, next_hop_cache},
+    maps::{ADDRESS_FILTER, FLOWS, FRONTEND_CACHE, FRONTENDS, SNAT_ADDRS},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
-        simple::{FastPathIpHeader, FastPathPacket, parse_ip_header, parse_l4_header},
+        simple::{FastPathPacket, parse_ip_header, parse_l4_header},
         view::PacketView,
     },
     pipeline::classify,
@@ -28,11 +32,17 @@ use crate::{
     support::{block, counters, scratch::Scratch},
 };
 
-/// A pseudo-action of the XDP fast path: the caller must run [`encap_and_transmit`] next.
-pub const ACTION_ENCAP: u32 = 0xfe;
-/// A pseudo-action of the XDP fast path: the packet is for a service. It is parsed and classified,
-/// and the slow path must continue with the lookup of its flow.
-pub const ACTION_LOOKUP_FLOW: u32 = 0xfd;
+/// A pseudo-action: the packet is for a service. It is parsed and classified, and the slow path must
+/// continue with the lookup of its flow.
+pub const ACTION_LOOKUP_FLOW: u32 = 0xfe;
+/// A pseudo-action: [`finish_packet`] must encapsulate the packet and send it.
+const ACTION_ENCAP: u32 = 0xfd;
+/// A pseudo-action of TC: [`finish_packet`] must rewrite the packet and send it.
+const ACTION_REWRITE_AND_SEND: u32 = 0xfc;
+/// A pseudo-action of TC: [`finish_packet`] must rewrite the packet and pass it to the host stack.
+const ACTION_REWRITE_AND_PASS: u32 = 0xfb;
+/// A pseudo-action of TC: [`finish_packet`] must send the packet.
+const ACTION_SEND: u32 = 0xfa;
 
 /// The backend and forwarding mode that the fast path has chosen for a packet.
 struct ForwardingDecision {
@@ -43,22 +53,19 @@ struct ForwardingDecision {
     client_port: Port,
 }
 
-/// Runs the XDP fast path. Returns the XDP action, or `None` if the packet needs the slow path.
+/// Runs the fast path. Returns the action or a pseudo-action, or `None` if the packet needs the slow
+/// path.
 #[inline(always)]
-pub fn fast_xdp(ctx: Context<'_>) -> Option<u32> {
+pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
     let network = parse_ip_header(ctx)?;
-    if is_ruled_out_by_address_filter(Hook::Xdp, &network.dst) {
-        counters::count_verdict(
-            Hook::Xdp,
-            Verdict::NotOurs,
-            network.ip_packet_end_offset as u64,
-        );
-        return Some(xdp_action::XDP_PASS);
+    if is_ruled_out_by_address_filter(F::HOOK, &network.dst) {
+        let bytes = network.ip_packet_end_offset as u64;
+        counters::count_verdict(F::HOOK, Verdict::NotOurs, bytes);
+        return Some(F::PASS as u32);
     }
     let packet = parse_l4_header(ctx.view, &network)?;
     let own_mac = read_mac(ctx.view, 0)?;
-    let device = block::read_element(&DEVICE_CACHE, ctx.ifindex % CachedDevice::LEN as u32)?;
-    if packet.ttl <= 1 || !device.is_native_xdp_with_mac(ctx.ifindex, own_mac) {
+    if packet.ttl <= 1 || !may_rewrite_frame(ctx, own_mac) {
         return None;
     }
     let tuple = &packet.tuple;
@@ -76,10 +83,10 @@ pub fn fast_xdp(ctx: Context<'_>) -> Option<u32> {
     if !frontend_value.skips_source_range_and_reply_checks() {
         return None;
     }
-    let decision = match choose_backend_by_maglev_hash(&packet, frontend_value) {
+    let decision = match choose_backend_by_maglev_hash(F::HOOK, &packet, frontend_value) {
         Some(decision) => decision,
-        None if packet.is_initial_syn() => return screen_syn(ctx, &packet, frontend_value),
-        None => match choose_backend_by_flow_entry(&packet) {
+        None if packet.is_initial_syn() => return screen_syn::<F>(ctx, &packet, frontend_value),
+        None => match choose_backend_by_flow_entry(F::HOOK, &packet) {
             Some(decision) => decision,
             None => return hand_over_to_slow_path(ctx, &packet, frontend_value),
         },
@@ -95,19 +102,17 @@ pub fn fast_xdp(ctx: Context<'_>) -> Option<u32> {
             dsr_forward(ctx, &packet, (backend_id, backend), own_mac)?,
             Verdict::ForwardDsr,
         ),
-        ForwardingMode::Local
-            if packet.rewrite_to_local_backend(ctx.view, client_port, backend) =>
-        {
-            (xdp_action::XDP_PASS, Verdict::ForwardLocal)
-        }
+        ForwardingMode::Local => (
+            local_forward(ctx, &packet, client_port, backend)?,
+            Verdict::ForwardLocal,
+        ),
         ForwardingMode::Nat => (
             nat_forward(ctx, &packet, backend_id, own_mac)?,
             Verdict::ForwardNat,
         ),
-        ForwardingMode::Local => return None,
     };
     let bytes = packet.ip_packet_end_offset as u64;
-    counters::count_verdict(Hook::Xdp, verdict, bytes);
+    counters::count_verdict(F::HOOK, verdict, bytes);
     counters::count_packet_from_client(frontend_value.service_index(), backend_id, bytes);
     if packet.is_initial_syn() {
         counters::count_new_flow(frontend_value.service_index(), backend_id);
@@ -115,18 +120,45 @@ pub fn fast_xdp(ctx: Context<'_>) -> Option<u32> {
     Some(action)
 }
 
-/// Encapsulates the packet in GUE, keeping the MAC addresses already written to the frame. Returns
-/// the XDP action.
+/// Returns whether the fast path may change a frame that is addressed to `dst_mac`.
 #[inline(always)]
-pub fn encap_and_transmit<F: Frame>(frame: &mut F) -> Option<u32> {
-    let macs: [u32; 3] = frame.context().view.load(0)?;
-    let (headers, scratch) = (
-        Headers::for_hook(F::HOOK).ok()?,
-        Scratch::for_hook(F::HOOK).ok()?,
-    );
-    crate::forward::gue::encap(frame, headers, scratch).ok()?;
-    frame.write_bytes_at(0, macs).ok()?;
-    Some(xdp_action::XDP_TX)
+fn may_rewrite_frame(ctx: Context<'_>, dst_mac: u64) -> bool {
+    match ctx.hook {
+        Hook::Xdp => {
+            fib::read_cached_device(ctx.ifindex).is_native_xdp_with_mac(ctx.ifindex, dst_mac)
+        }
+        _ => {
+            ctx.addressed_to_host
+                && !ctx.has_vlan_tag_in_skb()
+                && !ctx.has_flag(TcIndexFlag::HostPortRestored)
+        }
+    }
+}
+
+/// Returns whether `action` is a pseudo-action for [`finish_packet`].
+#[inline(always)]
+pub const fn is_unfinished(hook: Hook, action: u32) -> bool {
+    match hook {
+        Hook::Xdp => action == ACTION_ENCAP,
+        _ => matches!(action, ACTION_SEND..=ACTION_ENCAP),
+    }
+}
+
+/// Carries out a pseudo-action with the headers, the translated tuple and the next hop that the fast
+/// path has left in scratch memory. Returns the action.
+#[inline(always)]
+pub fn finish_packet<F: Frame>(frame: &mut F, action: u32) -> Result<i32, Verdict> {
+    let (headers, scratch) = (Headers::for_hook(F::HOOK)?, Scratch::for_hook(F::HOOK)?);
+    if action == ACTION_ENCAP {
+        gue::encap(frame, headers, scratch)?;
+    } else if F::HOOK != Hook::Xdp && action != ACTION_SEND {
+        let is_forwarded = action == ACTION_REWRITE_AND_SEND;
+        frame.rewrite_tuple(headers, &scratch.translated, is_forwarded)?;
+        if !is_forwarded {
+            return Ok(F::PASS);
+        }
+    }
+    frame.send_with_macs(scratch.fib.ifindex, &scratch.dst_and_src_macs)
 }
 
 /// Looks up a frontend in the direct-mapped cache, and falls back to the `FRONTENDS` hash map if
@@ -146,12 +178,13 @@ fn lookup_frontend(frontend: &Frontend) -> Option<FrontendMapValue> {
 /// flow entry or needs one.
 #[inline(always)]
 fn choose_backend_by_maglev_hash(
+    hook: Hook,
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
 ) -> Option<ForwardingDecision> {
     let table = slots::lookup_slot_table(frontend.service_index());
     let slot = slots::maglev_slot_for_tuple(&packet.tuple, table).slot;
-    if !slot.is_stateless() || host_flow::may_be_adopted_from_conntrack(&packet.tuple) {
+    if !slot.is_stateless() || host_flow::may_be_adopted_from_conntrack(hook, &packet.tuple) {
         return None;
     }
     let backend_id = slot.current_backend();
@@ -167,17 +200,16 @@ fn choose_backend_by_maglev_hash(
 
 /// Drops a SYN if the flood defence requires that, and otherwise hands it over to the slow path.
 #[inline(always)]
-fn screen_syn(
+fn screen_syn<F: Frame>(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
 ) -> Option<u32> {
     let (service, now) = (frontend.service_index(), flow::flow_clock_now());
-    if syn_flood::must_await_retransmission(ctx.view, packet.l4_offset, &packet.tuple, service, now)
-    {
+    if syn_flood::must_await_retransmission(ctx, packet.l4_offset, &packet.tuple, service, now) {
         let bytes = packet.ip_packet_end_offset as u64;
-        counters::count_verdict(Hook::Xdp, Verdict::SynFlood, bytes);
-        return Some(xdp_action::XDP_DROP);
+        counters::count_verdict(F::HOOK, Verdict::SynFlood, bytes);
+        return Some(F::DROP as u32);
     }
     hand_over_to_slow_path(ctx, packet, frontend)
 }
@@ -190,7 +222,7 @@ fn hand_over_to_slow_path(
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
 ) -> Option<u32> {
-    if host_flow::may_be_adopted_from_conntrack(&packet.tuple) {
+    if host_flow::may_be_adopted_from_conntrack(ctx.hook, &packet.tuple) {
         return None;
     }
     classify::classify_packet_to_frontend(ctx, packet, frontend)?;
@@ -201,7 +233,7 @@ fn hand_over_to_slow_path(
 /// `None` if there is no live entry or the packet would change the flow's state. In `nat` mode,
 /// stores the translated tuple in [`Scratch::translated`].
 #[inline(always)]
-fn choose_backend_by_flow_entry(packet: &FastPathPacket) -> Option<ForwardingDecision> {
+fn choose_backend_by_flow_entry(hook: Hook, packet: &FastPathPacket) -> Option<ForwardingDecision> {
     if packet.changes_tcp_state() {
         return None;
     }
@@ -221,7 +253,7 @@ fn choose_backend_by_flow_entry(packet: &FastPathPacket) -> Option<ForwardingDec
         if backend.mode() != ForwardingMode::Nat || flow.snat_addr_cache_index == 0 {
             return None;
         }
-        let translated = &mut Scratch::for_hook(Hook::Xdp).ok()?.translated;
+        let translated = &mut Scratch::for_hook(hook).ok()?.translated;
         flow::write_dnat_tuple(translated, &packet.tuple, backend, ForwardingMode::Nat);
         let source = block::read_element(&SNAT_ADDRS, flow.snat_addr_cache_index.into())?;
         translated.src = source.copy_by_words();
@@ -280,7 +312,7 @@ fn reverse_nat_remote_backend_reply(
             reply_entry.record_timeout_refresh(now, state, packet.is_tcp());
         }
     }
-    let scratch = Scratch::for_hook(Hook::Xdp).ok()?;
+    let scratch = Scratch::for_hook(ctx.hook).ok()?;
     let reply = reply_entry.rev_nat_data;
     scratch.translated = reply.client_tuple.reversed();
     scratch.route_dst = scratch.translated.dst;
@@ -295,62 +327,12 @@ fn reverse_nat_remote_backend_reply(
     {
         return None;
     }
-    let next_hop_mac = next_hop_cache::client_next_hop_mac(ctx, packet, scratch)?;
-    if !packet.rewrite_and_decrement_ttl(ctx.view, &scratch.translated)
-        || !write_macs(ctx.view, next_hop_mac, own_mac)
-    {
-        return None;
-    }
+    let hop = next_hop_cache::resolve_client(ctx, packet, scratch)?;
+    let action = rewrite_and_send(ctx, packet, hop, own_mac)?;
     let bytes = packet.ip_packet_end_offset as u64;
-    counters::count_verdict(Hook::Xdp, Verdict::ReplyNat, bytes);
+    counters::count_verdict(ctx.hook, Verdict::ReplyNat, bytes);
     counters::count_packet_to_client(service, backend, bytes);
-    Some(xdp_action::XDP_TX)
-}
-
-/// Runs the TC ingress fast path: passes a packet that is not for a service, or redirects it to a
-/// local pod past the host stack. Counts the packet and returns the TC action, or returns `None`
-/// for the slow path.
-#[inline(always)]
-pub fn fast_tc_ingress<F: Frame>(frame: &mut F) -> Option<i32> {
-    let network = parse_ip_header(frame.context())?;
-    let action = match redirect_parsed_packet_to_pod(frame, &network) {
-        Some(action) => action,
-        None if is_ruled_out_by_address_filter(Hook::TcIngress, &network.dst) => F::PASS,
-        None => return None,
-    };
-    counters::count_verdict(
-        Hook::TcIngress,
-        Verdict::NotOurs,
-        network.ip_packet_end_offset as u64,
-    );
     Some(action)
-}
-
-/// Redirects a packet to a local backend's pod, bypassing the host stack. Returns the TC action, or
-/// `None` if the flow may not bypass the stack.
-#[inline(always)]
-pub fn redirect_to_pod<F: Frame>(frame: &mut F) -> Option<i32> {
-    let network = parse_ip_header(frame.context())?;
-    redirect_parsed_packet_to_pod(frame, &network)
-}
-
-#[inline(always)]
-fn redirect_parsed_packet_to_pod<F: Frame>(
-    frame: &mut F,
-    network: &FastPathIpHeader,
-) -> Option<i32> {
-    if !offload::is_host_stack_bypass_enabled()
-        || network.ttl <= 1
-        || is_ruled_out_by_address_filter(Hook::TcEgress, &network.dst)
-    {
-        return None;
-    }
-    let packet = parse_l4_header(frame.context().view, network)?;
-    let next_hop = offload::lookup_bypass_next_hop(frame.context(), &packet)?;
-    frame
-        .decrement_ttl(network.dst.family(), network.ttl)
-        .ok()?;
-    Some(offload::redirect_to_veth_peer(next_hop.ifindex))
 }
 
 /// Returns whether a packet received on an L3 interface is certainly not addressed to Naru, and can
@@ -369,156 +351,33 @@ pub fn can_ignore_packet_on_l3_device(ctx: &TcContext) -> bool {
     dst.is_some_and(|dst| is_ruled_out_by_address_filter(Hook::Xdp, &dst))
 }
 
-/// The next step for a packet after the fast path of TC egress.
-pub enum EgressFastPathOutcome {
-    /// Transmit the packet without further processing.
-    Pass = 1,
-    /// The packet is a reply that has had reverse NAT. It may need a new route because of policy
-    /// routing rules, or its next hop may be cached so that later replies can skip the host stack.
-    CheckRoute = 2,
-    /// The host sent the packet from an address that Naru also uses, so its connection must be
-    /// tracked.
-    TrackHostFlow = 3,
-}
-
-/// Runs the TC egress fast path, which applies reverse NAT to replies from local backends. Returns
-/// `None` if the packet needs the slow path.
-#[inline(always)]
-pub fn fast_tc_egress<F: Frame>(frame: &mut F) -> Option<EgressFastPathOutcome> {
-    let network = parse_ip_header(frame.context())?;
-    if is_ruled_out_by_address_filter(Hook::TcEgress, &network.src) {
-        // The XDP address filter contains every address that Naru uses.
-        let needs_tracking = !frame.context().has_flag(TcIndexFlag::SkipHostTracking)
-            && !is_ruled_out_by_address_filter(Hook::Xdp, &network.src);
-        if needs_tracking {
-            let packet = parse_l4_header(frame.context().view, &network)?;
-            packet.copy_to_headers(Headers::for_hook(Hook::TcEgress).ok()?);
-            Scratch::for_hook(Hook::TcEgress)
-                .ok()?
-                .may_be_hosts_own_connection = 1;
-        }
-        counters::count_verdict(
-            Hook::TcEgress,
-            Verdict::NotOurs,
-            network.ip_packet_end_offset as u64,
-        );
-        return Some(if needs_tracking {
-            EgressFastPathOutcome::TrackHostFlow
-        } else {
-            EgressFastPathOutcome::Pass
-        });
-    }
-    let packet = parse_l4_header(frame.context().view, &network)?;
-    if packet.changes_tcp_state() {
-        offload::clear_bypass_entry_on_syn(&packet);
-    }
-    reverse_nat_local_backend_reply(frame, &packet, false)?;
-    Some(
-        match offload::is_host_stack_bypass_enabled() || fib::has_policy_routing_rules() {
-            true => EgressFastPathOutcome::CheckRoute,
-            false => EgressFastPathOutcome::Pass,
-        },
-    )
-}
-
-/// Rewrites the source of a local backend's reply to its frontend, and decrements the TTL if
-/// requested. Returns `None` if the fast path cannot translate the packet.
-#[inline(always)]
-fn reverse_nat_local_backend_reply<F: Frame>(
-    frame: &mut F,
-    packet: &FastPathPacket,
-    decrement_ttl: bool,
-) -> Option<()> {
-    // Without ACK, a SYN means that the backend is opening a connection of its own, as a client,
-    // and an RST may have to be held back.
-    if packet.tcp_flags & (tcp_flag::SYN | tcp_flag::RST) != 0
-        && packet.tcp_flags & tcp_flag::ACK == 0
-    {
-        return None;
-    }
-    local_backend::lookup_source(&packet.tuple)?;
-    let headers = Headers::for_hook(F::HOOK).ok()?;
-    packet.copy_to_headers(headers);
-    let mut translated = packet.tuple;
-    let (service, backend) =
-        flow::lookup_reply_flow(headers, flow::flow_clock_now(), &mut translated)?;
-    if path_probe::is_reserved_for_synthetic_probes(translated.dst_port) {
-        return None;
-    }
-    // If the source remained the pod IP, TC egress of the uplink would mistake the packet for
-    // another reply.
-    if decrement_ttl && translated.src.nonzero_if_different(&packet.tuple.src) == 0 {
-        return None;
-    }
-    frame
-        .rewrite_tuple(headers, &translated, decrement_ttl)
-        .ok()?;
-    crate::forward::gue::clamp_mss_for_tunnel(frame, headers);
-    let bytes = packet.ip_packet_end_offset as u64;
-    counters::count_packet_to_client(service, backend, bytes);
-    counters::count_verdict(Hook::TcEgress, Verdict::ReplyLocal, bytes);
-    Some(())
-}
-
-/// Applies reverse NAT to a reply at the pod's veth and redirects it to the uplink, bypassing the
-/// host stack. Returns the TC action, or `None` if the reply must go through the stack.
-#[inline(always)]
-pub fn redirect_from_pod<F: Frame>(frame: &mut F) -> Option<i32> {
-    let packet = parse_local_backend_packet(frame.context(), |network| network.src)?;
-    if packet.ttl <= 1 {
-        return None;
-    }
-    let next_hop = offload::lookup_bypass_next_hop(frame.context(), &packet)?;
-    if !offload::may_pod_bypass_stack(frame.context()) {
-        return None;
-    }
-    reverse_nat_local_backend_reply(frame, &packet, true)?;
-    let scratch = Scratch::for_hook(F::HOOK).ok()?;
-    scratch.dst_and_src_macs = [next_hop.dst_mac, next_hop.src_mac].map(|mac| {
-        let [a, b, c, d, e, f, ..] = mac.to_le_bytes();
-        [a, b, c, d, e, f]
-    });
-    frame
-        .send_with_macs(next_hop.ifindex, &scratch.dst_and_src_macs)
-        .ok()
-}
-
-/// Learns the next hop of a client's packet that the host stack delivers to a pod, so that later
-/// packets of the flow can bypass the stack.
-#[inline(always)]
-pub fn learn_path_to_pod(ctx: Context<'_>) -> Option<()> {
-    let packet = parse_local_backend_packet(ctx, |network| network.dst)?;
-    if packet.changes_tcp_state() {
-        offload::clear_bypass_entry_on_syn(&packet);
-    } else if offload::is_from_attached_interface(ctx) && offload::may_pod_bypass_stack(ctx) {
-        let headers = Headers::for_hook(Hook::TcEgress).ok()?;
-        packet.copy_to_headers(headers);
-        offload::learn_bypass_next_hop(ctx, headers, true)?;
-    }
-    Some(())
-}
-
-/// Parses a TCP or UDP packet for the fast path if the address picked by `select_addr` (source or
-/// destination) may belong to a backend on this node.
-#[inline(always)]
-fn parse_local_backend_packet(
-    ctx: Context<'_>,
-    select_addr: impl Fn(&FastPathIpHeader) -> Addr,
-) -> Option<FastPathPacket> {
-    let network = parse_ip_header(ctx)
-        .filter(|network| !is_ruled_out_by_address_filter(Hook::TcEgress, &select_addr(network)))?;
-    parse_l4_header(ctx.view, &network)
-}
-
 /// Returns whether the hook's Bloom filter proves that an address is unrelated to Naru.
 #[inline(always)]
-fn is_ruled_out_by_address_filter(hook: Hook, addr: &Addr) -> bool {
+pub fn is_ruled_out_by_address_filter(hook: Hook, addr: &Addr) -> bool {
     let (word, bit) = filter::bloom_filter_word_and_mask(hook, addr);
     block::read_element(&ADDRESS_FILTER, word).is_some_and(|word| word & bit == 0)
 }
 
-/// Forwards the frame to the node of a `dsr` backend, using the cached next hop. Returns the XDP
-/// action or [`ACTION_ENCAP`], or `None` for the slow path.
+/// Applies DNAT towards a local backend, which sees the source port `client_port`.
+#[inline(always)]
+fn local_forward(
+    ctx: Context<'_>,
+    packet: &FastPathPacket,
+    client_port: Port,
+    backend: &Backend,
+) -> Option<u32> {
+    if ctx.hook == Hook::Xdp {
+        let is_rewritten = packet.rewrite_to_local_backend(ctx.view, client_port, backend);
+        return is_rewritten.then_some(xdp_action::XDP_PASS);
+    }
+    packet.copy_to_headers(Headers::for_hook(ctx.hook).ok()?);
+    let translated = &mut Scratch::for_hook(ctx.hook).ok()?.translated;
+    flow::write_dnat_tuple(translated, &packet.tuple, backend, ForwardingMode::Local);
+    translated.src_port = client_port;
+    Some(ACTION_REWRITE_AND_PASS)
+}
+
+/// Forwards the frame to the node of a `dsr` backend, using the cached next hop.
 #[inline(always)]
 fn dsr_forward(
     ctx: Context<'_>,
@@ -526,30 +385,38 @@ fn dsr_forward(
     (backend_id, backend): (BackendId, &Backend),
     own_mac: u64,
 ) -> Option<u32> {
-    let next_hop_mac = next_hop_cache::backend_next_hop_mac(ctx, packet, backend_id)?;
+    let mut hop = next_hop_cache::lookup_backend(ctx, packet.wire_ip_len(ctx), backend_id)?;
     let src_mac = read_mac(ctx.view, 6)?;
-    if next_hop_mac & next_hop::NEEDS_ENCAP != 0 {
+    // A packet from a peer is never forwarded again.
+    if packed_mac_has_dsr_prefix(src_mac) {
+        return None;
+    }
+    let egress_mac = read_egress_mac(ctx, hop, own_mac)?;
+    if hop.mac & next_hop::NEEDS_ENCAP != 0 {
         let from_backend_node = packet
             .tuple
             .src
             .nonzero_if_different(&backend.dsr_node_addr)
             == 0;
-        if from_backend_node || packed_mac_has_dsr_prefix(src_mac) {
+        if from_backend_node {
             return None;
         }
-        packet.copy_to_headers(Headers::for_hook(Hook::Xdp).ok()?);
-        let scratch = Scratch::for_hook(Hook::Xdp).ok()?;
+        packet.copy_to_headers(Headers::for_hook(ctx.hook).ok()?);
+        let scratch = Scratch::for_hook(ctx.hook).ok()?;
         (scratch.route_dst, scratch.times_forwarded_to_previous_owner) =
             (backend.dsr_node_addr.copy_by_words(), 0);
-        return write_macs(ctx.view, next_hop_mac & !next_hop::NEEDS_ENCAP, own_mac)
-            .then_some(ACTION_ENCAP);
+        hop.mac &= !next_hop::NEEDS_ENCAP;
+        return store_next_hop(ctx, hop, egress_mac).map(|()| ACTION_ENCAP);
     }
-    // DSR cannot send a packet back to the node it came from, and a packet from a peer is never
-    // forwarded again.
-    if src_mac == next_hop_mac || packed_mac_has_dsr_prefix(src_mac) {
+    // DSR cannot send a packet back to the node it came from.
+    if src_mac == hop.mac {
         return None;
     }
-    write_macs(ctx.view, next_hop_mac, packed_dsr_source_mac(own_mac)).then_some(xdp_action::XDP_TX)
+    let marked_mac = packed_dsr_source_mac(egress_mac);
+    match ctx.hook {
+        Hook::Xdp => write_macs(ctx.view, hop.mac, marked_mac).then_some(xdp_action::XDP_TX),
+        _ => store_next_hop(ctx, hop, marked_mac).map(|()| ACTION_SEND),
+    }
 }
 
 /// Applies SNAT and DNAT and forwards the packet to a remote backend, using the cached next hop.
@@ -560,14 +427,49 @@ fn nat_forward(
     backend_id: BackendId,
     own_mac: u64,
 ) -> Option<u32> {
-    let next_hop_mac = next_hop_cache::backend_next_hop_mac(ctx, packet, backend_id)?;
+    let hop = next_hop_cache::lookup_backend(ctx, packet.wire_ip_len(ctx), backend_id)?;
     if packed_mac_has_dsr_prefix(read_mac(ctx.view, 6)?) {
         return None;
     }
-    let sent = packet
-        .rewrite_and_decrement_ttl(ctx.view, &Scratch::for_hook(Hook::Xdp).ok()?.translated)
-        && write_macs(ctx.view, next_hop_mac, own_mac);
-    sent.then_some(xdp_action::XDP_TX)
+    rewrite_and_send(ctx, packet, hop, own_mac)
+}
+
+/// Rewrites the packet to [`Scratch::translated`], decrements its TTL and sends it to `hop`.
+#[inline(always)]
+fn rewrite_and_send(
+    ctx: Context<'_>,
+    packet: &FastPathPacket,
+    hop: NextHop,
+    own_mac: u64,
+) -> Option<u32> {
+    if ctx.hook == Hook::Xdp {
+        let translated = &Scratch::for_hook(ctx.hook).ok()?.translated;
+        let is_sent = packet.rewrite_and_decrement_ttl(ctx.view, translated)
+            && write_macs(ctx.view, hop.mac, own_mac);
+        return is_sent.then_some(xdp_action::XDP_TX);
+    }
+    store_next_hop(ctx, hop, read_egress_mac(ctx, hop, own_mac)?)?;
+    packet.copy_to_headers(Headers::for_hook(ctx.hook).ok()?);
+    Some(ACTION_REWRITE_AND_SEND)
+}
+
+/// Returns the MAC address of the interface that leads to `hop`, or `None` unless that is an attached
+/// Ethernet interface. `own_mac` is that of the ingress interface, the only one that XDP uses.
+#[inline(always)]
+fn read_egress_mac(ctx: Context<'_>, hop: NextHop, own_mac: u64) -> Option<u64> {
+    match ctx.hook {
+        Hook::Xdp => Some(own_mac),
+        _ => fib::read_interface_mac(hop.egress),
+    }
+}
+
+/// Stores the egress interface and the MAC addresses for [`finish_packet`].
+#[inline(always)]
+fn store_next_hop(ctx: Context<'_>, hop: NextHop, src_mac: u64) -> Option<()> {
+    let scratch = Scratch::for_hook(ctx.hook).ok()?;
+    scratch.fib.ifindex = hop.egress;
+    scratch.set_macs(hop.mac, src_mac);
+    Some(())
 }
 
 /// Writes the frame's destination and source MAC addresses, each given as a little-endian integer.

@@ -146,7 +146,7 @@ fn plan_and_send_packet(
     *action = match plan.next_step {
         SlowPathStep::RewriteAndForward => {
             let egress = Scratch::for_hook(HOOK)?.fib.ifindex;
-            frame.send_to_next_hop(egress, [[0; 6]; 2])?
+            frame.send_through_neighbour_subsystem(egress)?
         }
         SlowPathStep::RewriteAndDeliverToNode => node_veth::deliver_to_stack(frame)?,
         SlowPathStep::RewriteAndReflect => {

@@ -1,9 +1,11 @@
 //! The path of a packet: the fast path, the order of the stages of the slow path, and the final action.
 
+pub mod bridge;
 pub mod classify;
 pub mod emit;
 pub mod fast_path;
 pub mod internal_path;
+pub mod local_fast_path;
 pub mod pod_ip_ingress;
 pub mod slow_path;
 pub mod stage;

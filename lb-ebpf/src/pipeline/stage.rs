@@ -8,8 +8,10 @@
 //! Arguments and results are integers. All other data is in per-CPU scratch memory ([`Headers`],
 //! [`Scratch`]), which the caller must look up again after each stage.
 
+use core::ffi::c_void;
+
 use aya_ebpf::{
-    bindings::{__sk_buff, xdp_action, xdp_md},
+    bindings::{__sk_buff, xdp_md},
     programs::{TcContext, XdpContext},
 };
 use lb_common::{Hook, Verdict};
@@ -29,7 +31,7 @@ use crate::{
         tc::TcFrame,
         xdp::XdpFrame,
     },
-    pipeline::{classify, fast_path, pod_ip_ingress},
+    pipeline::{classify, fast_path, local_fast_path, pod_ip_ingress},
     respond::{arp_ndp, icmp, refuse},
     service::new_flow,
     support::{
@@ -157,74 +159,80 @@ pub enum SlowPathEntry {
     LookupFlow,
 }
 
-/// Runs the XDP fast path if it is enabled. Returns the XDP action, or `Err` if the packet needs the
-/// slow path.
-#[inline(always)]
-pub fn try_fast_xdp(raw: *mut xdp_md) -> Result<u32, SlowPathEntry> {
-    if FAST.load() == 0 {
-        return Err(SlowPathEntry::Parse);
-    }
-    match naru_xdp_fast_path(raw) {
-        NO_RESULT => Err(SlowPathEntry::Parse),
-        fast_path::ACTION_LOOKUP_FLOW => Err(SlowPathEntry::LookupFlow),
-        fast_path::ACTION_ENCAP => Ok(naru_xdp_fast_path_encap(raw)),
-        action => Ok(action),
+impl SlowPathEntry {
+    /// Converts a discriminant that was passed to a global BPF function.
+    #[inline(always)]
+    pub const fn from_discriminant(entry: u32) -> Self {
+        match entry == Self::LookupFlow as u32 {
+            true => Self::LookupFlow,
+            false => Self::Parse,
+        }
     }
 }
 
-/// Encapsulates a fast path packet in GUE. It is a separate function because the BPF stack cannot
-/// hold both this and the fast path.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_xdp_fast_path_encap(raw: *mut xdp_md) -> u32 {
-    let frame = &mut XdpFrame::new(XdpContext::new(raw));
-    fast_path::encap_and_transmit(frame).unwrap_or(xdp_action::XDP_DROP)
+/// Runs the fast path of XDP or TC ingress if it is enabled. `raw` is the program's context. Returns
+/// the action, or `Err` if the packet needs the slow path.
+#[inline(always)]
+pub fn try_fast_path(hook: Hook, raw: *mut c_void) -> Result<i32, SlowPathEntry> {
+    if FAST.load() == 0 {
+        return Err(SlowPathEntry::Parse);
+    }
+    let action = match hook {
+        Hook::Xdp => naru_xdp_fast_path(raw.cast()),
+        _ => naru_tc_fast_path_ingress(raw.cast()),
+    };
+    match action {
+        NO_RESULT => Err(SlowPathEntry::Parse),
+        fast_path::ACTION_LOOKUP_FLOW => Err(SlowPathEntry::LookupFlow),
+        _ if !fast_path::is_unfinished(hook, action) => Ok(action as i32),
+        _ if hook == Hook::Xdp => Ok(naru_xdp_fast_path_finish(raw.cast(), action)),
+        _ => Ok(naru_tc_fast_path_finish(raw.cast(), action)),
+    }
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_xdp_fast_path(raw: *mut xdp_md) -> u32 {
     let frame = XdpFrame::new(XdpContext::new(raw));
-    fast_path::fast_xdp(frame.context()).unwrap_or(NO_RESULT)
+    fast_path::handle_packet::<XdpFrame>(frame.context()).unwrap_or(NO_RESULT)
 }
 
-/// Runs the TC ingress fast path if it is enabled. Returns the TC action, or `None` if the packet
-/// needs the slow path.
-#[inline(always)]
-pub fn try_fast_tc_ingress(ctx: Context<'_>) -> Option<i32> {
-    if FAST.load() == 0 {
-        return None;
-    }
-    let action = naru_tc_fast_path_ingress(ctx.raw.cast());
-    (action != NO_RESULT).then_some(action as i32)
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_xdp_fast_path_finish(raw: *mut xdp_md, action: u32) -> i32 {
+    let frame = &mut XdpFrame::new(XdpContext::new(raw));
+    fast_path::finish_packet(frame, action).unwrap_or(XdpFrame::DROP)
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_tc_fast_path_ingress(raw: *mut __sk_buff) -> u32 {
-    let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    fast_path::fast_tc_ingress(frame).map_or(NO_RESULT, |action| action as u32)
-}
-
-/// Redirects a client's packet that TC ingress has translated straight to its pod. Returns the TC
-/// action, or `None` if the packet must go through the host stack.
-#[inline(always)]
-pub fn try_redirect_to_pod(ctx: Context<'_>) -> Option<i32> {
-    if ctx.hook != Hook::TcIngress
-        || !offload::is_host_stack_bypass_enabled()
-        || ctx.is_from_l3_device()
-    {
-        return None;
-    }
-    let action = naru_tc_redirect_to_pod(ctx.raw.cast());
-    (action != NO_RESULT).then_some(action as i32)
+    let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
+    fast_path::handle_packet::<TcFrame<false>>(frame.context()).unwrap_or(NO_RESULT)
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_tc_redirect_to_pod(raw: *mut __sk_buff) -> u32 {
+extern "C" fn naru_tc_fast_path_finish(raw: *mut __sk_buff, action: u32) -> i32 {
     let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    fast_path::redirect_to_pod(frame).map_or(NO_RESULT, |action| action as u32)
+    fast_path::finish_packet(frame, action).unwrap_or(TcFrame::<false>::DROP)
+}
+
+/// Redirects a packet that is about to enter the host stack straight to its pod, if its flow may
+/// bypass the stack. Returns the TC action.
+#[inline(always)]
+pub fn redirect_to_pod_or_pass(ctx: Context<'_>) -> i32 {
+    match offload::is_host_stack_bypass_enabled() {
+        true => naru_tc_redirect_to_pod(ctx.raw.cast()),
+        false => TcFrame::<false>::PASS,
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_tc_redirect_to_pod(raw: *mut __sk_buff) -> i32 {
+    let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
+    local_fast_path::redirect_to_pod(frame).unwrap_or(TcFrame::<false>::PASS)
 }
 
 /// Redirects a pod's reply to an external client straight to the uplink. Returns the TC action, or
@@ -242,7 +250,7 @@ pub fn try_redirect_from_pod(ctx: Context<'_>) -> Option<i32> {
 #[inline(never)]
 extern "C" fn naru_tc_redirect_from_pod(raw: *mut __sk_buff) -> u32 {
     let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
-    fast_path::redirect_from_pod(frame).map_or(NO_RESULT, |action| action as u32)
+    local_fast_path::redirect_from_pod(frame).map_or(NO_RESULT, |action| action as u32)
 }
 
 /// Learns the next hop of a packet that the host stack delivers to a pod, for host bypass.
@@ -257,7 +265,7 @@ pub fn learn_path_to_pod(ctx: Context<'_>) {
 #[inline(never)]
 extern "C" fn naru_tc_learn_path_to_pod(raw: *mut __sk_buff) -> u32 {
     let frame = TcFrame::<true>::from_ethernet(TcContext::new(raw));
-    fast_path::learn_path_to_pod(frame.context())
+    local_fast_path::learn_path_to_pod(frame.context())
         .is_some()
         .into()
 }
@@ -271,10 +279,10 @@ pub fn try_fast_tc_egress(ctx: Context<'_>) -> Option<i32> {
     }
     match naru_tc_fast_path_egress(ctx.raw.cast()) {
         0 => None,
-        step if step == fast_path::EgressFastPathOutcome::Pass as u32 => {
+        step if step == local_fast_path::EgressFastPathOutcome::Pass as u32 => {
             Some(TcFrame::<true>::PASS)
         }
-        step if step == fast_path::EgressFastPathOutcome::TrackHostFlow as u32 => {
+        step if step == local_fast_path::EgressFastPathOutcome::TrackHostFlow as u32 => {
             Some(track_host_flow(ctx))
         }
         _ => Some(naru_tc_reroute_or_learn_next_hop(ctx.raw.cast()) as i32),
@@ -396,7 +404,7 @@ extern "C" fn naru_tc_reroute_by_source(raw: *mut __sk_buff) -> u32 {
 #[inline(never)]
 extern "C" fn naru_tc_fast_path_egress(raw: *mut __sk_buff) -> u32 {
     let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
-    fast_path::fast_tc_egress(frame).map_or(0, |step| step as u32)
+    local_fast_path::fast_tc_egress(frame).map_or(0, |step| step as u32)
 }
 
 /// Finishes a fast path reply after reverse NAT: routes it again if policy routing rules apply, and

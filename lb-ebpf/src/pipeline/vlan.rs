@@ -36,14 +36,8 @@ pub fn handle_tag_at_xdp(raw: *mut xdp_md) -> bool {
 /// if so. The kernel keeps the outer tag beside the packet there.
 #[inline(always)]
 pub fn is_left_to_vlan_device(ctx: Context<'_>, hook: Hook) -> bool {
-    has_tag_at_tc(ctx) && naru_tc_vlan_tag(ctx.raw.cast(), (hook == Hook::TcEgress).into()) != 0
-}
-
-/// Returns whether a packet at TC has a VLAN tag.
-#[inline(always)]
-pub fn has_tag_at_tc(ctx: Context<'_>) -> bool {
-    // SAFETY: `raw` is this program's context, which is an `__sk_buff` at TC.
-    unsafe { (*ctx.raw.cast::<__sk_buff>()).vlan_present != 0 }
+    ctx.has_vlan_tag_in_skb()
+        && naru_tc_vlan_tag(ctx.raw.cast(), (hook == Hook::TcEgress).into()) != 0
 }
 
 #[unsafe(no_mangle)]

@@ -5,7 +5,7 @@ use aya_ebpf::helpers::generated::bpf_ktime_get_boot_ns;
 use lb_common::{Addr, ArpNdpResponderKey, Family, Hook, Verdict, checksum};
 
 use crate::{
-    maps::{ARP_DEADLINE, CLAIMS, DEVICES, SERVES_API_SERVER},
+    maps::{ARP_DEADLINE, CLAIMS, DEVICES},
     packet::{
         frame::{Context, Frame},
         headers::Headers,
@@ -66,13 +66,6 @@ const ALL_NODES: [u32; 4] = [0xff02_0000_u32.to_be(), 0, 0, 1_u32.to_be()];
 /// The multicast MAC address that corresponds to `ff02::1`.
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 
-/// Returns whether requests are answered at `hook`: at XDP, or at TC ingress if XDP is left to another
-/// agent.
-#[inline(always)]
-pub fn answers_at_hook(hook: Hook) -> bool {
-    hook == Hook::Xdp || hook == Hook::TcIngress && SERVES_API_SERVER.load() != 0
-}
-
 /// Turns a non-IP frame into an ARP reply if it is an ARP request for a VIP that this node
 /// announces. `Err` holds the verdict for a frame that is not answered.
 #[inline(always)]
@@ -81,6 +74,7 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     let scratch = Scratch::for_hook(F::HOOK)?;
     parse_arp_request(ctx.view, scratch).ok_or(Verdict::NotIp)?;
     check_target_is_announced_here(ctx, scratch, BROADCAST_MAC, Verdict::NotIp)?;
+    frame.pop_priority_tag()?;
     write_arp_reply(frame, scratch)?;
     counters::count_arp_ndp_response(&scratch.arp_ndp_target);
     Ok(())
@@ -161,7 +155,7 @@ pub fn plan_ndp_response(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
-    if !answers_at_hook(ctx.hook) || !parse_solicitation(ctx.view, headers, scratch) {
+    if !parse_solicitation(ctx.view, headers, scratch) {
         return Err(Verdict::NotOurs);
     }
     let [_, a, b, c] = scratch.arp_ndp_target.addr.words()[3].to_ne_bytes();
@@ -288,7 +282,7 @@ pub fn write_neighbour_advertisement<F: Frame>(
     frame: &mut F,
     scratch: &Scratch,
 ) -> Result<(), Verdict> {
-    if !answers_at_hook(F::HOOK) {
+    if F::HOOK == Hook::TcEgress {
         return Err(Verdict::EmitFailed);
     }
     const LEN: usize = NDP_MESSAGE_LEN + OPTION_UNIT;
@@ -316,6 +310,7 @@ pub fn write_neighbour_advertisement<F: Frame>(
     }
     let [high, low] = checksum::checksum_from_sum(total).to_ne_bytes();
     message[0] = u32::from_ne_bytes([ADVERTISEMENT, 0, high, low]);
+    frame.pop_priority_tag()?;
     frame.resize(0, ICMPV6_OFFSET + LEN)?;
     frame.write_bytes_at(0, scratch.dst_and_src_macs)?;
     let first = u32::from_ne_bytes([0x60, 0, 0, 0]);
@@ -337,8 +332,9 @@ fn is_unicast_mac(mac: [u8; 6]) -> bool {
 /// Checks that an ARP or NDP request should be answered, and counts it.
 ///
 /// This node must announce the target address on this interface, the frame must be addressed to the
-/// interface or to `multicast_mac`, and it must not come from the interface itself; otherwise the
-/// error is `pass_verdict`. Also fails if the agent has not renewed `ARP_DEADLINE` in time.
+/// interface or to `multicast_mac`, and it must come neither from a VLAN nor from the interface
+/// itself; otherwise the error is `pass_verdict`. Also fails if the agent has not renewed
+/// `ARP_DEADLINE` in time.
 #[inline(always)]
 fn check_target_is_announced_here(
     ctx: Context<'_>,
@@ -356,6 +352,7 @@ fn check_target_is_announced_here(
     let dst_mac: [u8; 6] = ctx.view.load(0).ok_or(pass_verdict)?;
     if dst_mac != device.mac && dst_mac != multicast_mac
         || scratch.dst_and_src_macs[0] == device.mac
+        || ctx.vlan_id_in_skb() != 0
     {
         return Err(pass_verdict);
     }

@@ -1,12 +1,17 @@
-//! Injection of path probes: synthetic SYNs that the agent sends through the real ingress path to
-//! test a VIP.
+//! Injection of the agent's probes into the real ingress path: path probes, which test a VIP, and
+//! hook probes, which test the TC hooks.
 
 use aya_ebpf::{bindings::BPF_F_INGRESS, helpers::generated::bpf_redirect};
-use lb_common::path_probe;
+use lb_common::{Hook, hook_probe, path_probe};
 
-use crate::packet::{
-    frame::Frame,
-    protocol::{ETH_HEADER_LEN, ETHERTYPE_IPV4, ETHERTYPE_IPV6},
+use crate::{
+    maps::HOOK_PROBES,
+    packet::{
+        frame::{Frame, TcIndexFlag},
+        protocol::{
+            ETH_HEADER_LEN, ETHERTYPE_IPV4, ETHERTYPE_IPV6, IPV4_HEADER_LEN, IPV4_TTL_OFFSET,
+        },
+    },
 };
 
 /// Redirects a path probe (a synthetic SYN with which the agent tests a VIP) from TC egress to the
@@ -26,6 +31,29 @@ pub fn redirect_test_syn_to_ingress<F: Frame>(frame: &mut F) -> Option<i32> {
         ETHERTYPE_IPV6
     };
     frame.write_and_update_skb_csum(12, ether_type).ok()?;
+    frame.context().add_flag(TcIndexFlag::PathProbe);
     // SAFETY: the helper takes only integers.
     Some(unsafe { bpf_redirect(ifindex, BPF_F_INGRESS.into()) } as i32)
+}
+
+/// Records that a hook probe has reached this hook, see [`hook_probe`]. Returns the TC action, or
+/// `None` if the frame is not a probe of this program's agent.
+#[inline(always)]
+pub fn record_hook_probe<F: Frame>(frame: &F) -> Option<i32> {
+    let ctx = frame.context();
+    let [_, protocol]: [u8; 2] = ctx.view.load(ETH_HEADER_LEN + IPV4_TTL_OFFSET)?;
+    if protocol != hook_probe::IP_PROTOCOL || ctx.view.load::<u16>(12)? != ETHERTYPE_IPV4 {
+        return None;
+    }
+    let token: hook_probe::Token = ctx.view.load(ETH_HEADER_LEN + IPV4_HEADER_LEN)?;
+    let seen = HOOK_PROBES.get_ptr_mut(token)?;
+    if F::HOOK == Hook::TcIngress {
+        // SAFETY: the pointer is to a map value, which only the one probe with this token writes.
+        unsafe { *seen |= hook_probe::SEEN_AT_INGRESS };
+        return Some(F::DROP);
+    }
+    // SAFETY: the pointer is to a map value, which only the one probe with this token writes.
+    unsafe { *seen |= hook_probe::SEEN_AT_EGRESS };
+    // SAFETY: the helper takes only integers.
+    Some(unsafe { bpf_redirect(ctx.ifindex, BPF_F_INGRESS.into()) } as i32)
 }

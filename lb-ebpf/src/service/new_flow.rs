@@ -1,7 +1,7 @@
 //! Slow path stages that find the backend for a client's packet and create new flows.
 
 use lb_common::{
-    Addr, AddressRoles, Backend, BackendId, ForwardingMode, Hook, NodePortState, Slot, SlotTable,
+    Addr, AddressRoles, Backend, BackendId, ForwardingMode, NodePortState, Slot, SlotTable,
     SnatSource, Tuple, Verdict, config::MAX_SERVICES, path_probe, service::dsr_lookup_table_index,
 };
 
@@ -107,16 +107,12 @@ pub fn lookup_flow(
     ))
 }
 
-/// Returns whether the packet is a SYN that the flood defence drops. The agent does not retransmit
-/// its path probes, which enter at TC.
+/// Returns whether the packet is a SYN that the flood defence drops.
 #[inline(always)]
 fn is_syn_held_back(ctx: Context<'_>, headers: &Headers, scratch: &Scratch) -> bool {
-    let is_probe = ctx.hook != Hook::Xdp
-        && path_probe::is_reserved_for_synthetic_probes(headers.tuple.src_port);
     headers.is_initial_syn()
-        && !is_probe
         && syn_flood::must_await_retransmission(
-            ctx.view,
+            ctx,
             headers.l4_offset(),
             &headers.tuple,
             scratch.classification.frontend.service_index(),
@@ -607,8 +603,8 @@ pub fn select_snat_source(
     backend: &Backend,
     scratch: &mut Scratch,
 ) -> Result<SnatSource, Verdict> {
-    if next_hop_cache::nat_backend_next_hop_mac(ctx, headers, backend.id).is_some() {
-        scratch.fib.ifindex = ctx.ifindex;
+    if let Some(hop) = next_hop_cache::lookup_nat_backend(ctx, headers, backend.id) {
+        scratch.fib.ifindex = hop.egress;
     } else {
         scratch.translated = headers.tuple;
         scratch.translated.src = Addr::UNSPECIFIED;

@@ -1,6 +1,8 @@
 //! Per-CPU scratch memory for one program run. Holds the state that would not fit on BPF's 512-byte
 //! stack.
 
+use core::mem::offset_of;
+
 use aya_ebpf::{
     bindings::{bpf_fib_lookup, bpf_redir_neigh},
     btf_maps::PerCpuArray,
@@ -191,6 +193,18 @@ impl Scratch {
         // SAFETY: the value is per-CPU and borrowed once at a time, and programs of one hook do not
         // nest. All fields consist of integers, so any contents are valid.
         Ok(unsafe { &mut *scratch })
+    }
+
+    /// Stores two MAC addresses, each packed by [`lb_common::device::pack_mac`], in
+    /// [`Self::dst_and_src_macs`].
+    #[inline(always)]
+    pub fn set_macs(&mut self, dst_mac: u64, src_mac: u64) {
+        const { assert!(offset_of!(Self, dst_and_src_macs) % align_of::<u32>() == 0) };
+        let words = [dst_mac, dst_mac >> 32 | src_mac << 16, src_mac >> 16];
+        let macs = (&raw mut self.dst_and_src_macs).cast::<[u32; 3]>();
+        // SAFETY: the field has this size, and is aligned as asserted. Storing it as bytes would
+        // take four times as many instructions.
+        unsafe { macs.write(words.map(|word| (word as u32).to_le())) };
     }
 
     /// Returns `self` through a compiler barrier, so that the compiler reloads the fields and

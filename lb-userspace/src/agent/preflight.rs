@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use lb_node::{
-    datapath::{self, DatapathError},
+    datapath::{self, AttachMode, DatapathError},
     net::{Link, NetlinkClient, NetworkSnapshot},
 };
 use lb_source::{LoadResult, RejectedSource};
@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 
 use super::{
     Options,
-    host::{attach_turns::AttachTurn, interfaces},
+    host::{attach_mode, attach_turns::AttachTurn, interfaces},
 };
 use crate::{
     membership,
@@ -65,10 +65,13 @@ pub(super) async fn run_preflight_checks(
         if let Err(rejected) = first_outcome {
             return Err(invalid_configuration_error(rejected));
         }
-        let needs_xdp = !options.datapath.serves_api_server;
+        let needs_xdp = |link: &Link| {
+            options.attach_mode == AttachMode::Generic
+                || attach_mode::tries_native_xdp(options.attach_mode, link)
+        };
         if let Some(link) = uplinks
             .iter()
-            .find(|link| needs_xdp && link.has_xdp_program)
+            .find(|link| needs_xdp(link) && link.has_xdp_program)
         {
             let interface = link.name.clone();
             return Err(DatapathError::XdpAlreadyAttached { interface }.into());

@@ -24,8 +24,8 @@ use super::{
     floating::FloatingAddresses,
     health::BackendHealth,
     host::{
-        links::HostInterfaces, netlink_cache::NetlinkCache, pods::PodVeths,
-        resets::ConnectionResetter,
+        bridge_ports::BridgePorts, hooks::HookMonitor, links::HostInterfaces,
+        netlink_cache::NetlinkCache, pods::PodVeths, resets::ConnectionResetter,
     },
     monitor::{
         flow_table::FlowTableMonitor, health_node_port::HealthCheckNodePorts,
@@ -76,6 +76,10 @@ pub(super) struct AgentState {
     pub(super) forwarding_peers: ForwardingPeers,
     /// The host-side veths of the local pods.
     pub(super) pod_veths: PodVeths,
+    /// The ports of the attached bridges.
+    pub(super) bridge_ports: BridgePorts,
+    /// The check that packets still reach the attached programs.
+    pub(super) hook_monitor: HookMonitor,
     /// The host's network interfaces and their BPF attachments.
     pub(super) links: HostInterfaces,
     /// The links, addresses and routes cached from netlink.
@@ -189,6 +193,8 @@ impl AgentState {
             excluded_nodes: ExcludedNodes::default(),
             forwarding_peers: ForwardingPeers::default(),
             pod_veths: PodVeths::default(),
+            bridge_ports: BridgePorts::default(),
+            hook_monitor: HookMonitor::default(),
             links: HostInterfaces::default(),
             netlink_cache: NetlinkCache::default(),
             applied: AppliedState::from_pinned_maps(&datapath),

@@ -37,7 +37,7 @@ Examples:
   naru agent --vip 192.168.56.11:80 --backend 10.0.0.11:8080 --backend 10.0.0.12:8080=2 --interface eth0
   naru agent --vip 192.168.56.11:53/udp --backend 10.0.0.53:53 --algorithm maglev --interface eth0
   naru agent --manifests /etc/naru/manifests
-  naru agent --config /etc/naru/naru.yaml --interface bond0 --attach generic
+  naru agent --config /etc/naru/naru.yaml --interface bond0
   naru agent --kubernetes --kubeconfig ~/.kube/config --interface eth0 --cgroup /sys/fs/cgroup
 Several nodes on one LAN, with the same manifests and the same key on each:
   (umask 077; openssl rand -base64 32 > /etc/naru/gossip.key)
@@ -63,7 +63,7 @@ pub(super) struct Args {
     /// without XDP, and reset the connections to unhealthy servers. `naru api-server-manifest` prints
     /// a pod with this option
     #[arg(long, requires = "config",
-          conflicts_with_all = ["manifests", "kubernetes", "vip", "attach", "tc", "local_path"])]
+          conflicts_with_all = ["manifests", "kubernetes", "vip", "attach", "local_path"])]
     api_server: bool,
     /// Serve the Services of a Kubernetes cluster, read from its API server
     #[arg(long, group = "source")]
@@ -103,8 +103,8 @@ pub(super) struct Args {
     /// that lead to backends on other machines]
     #[arg(long, value_name = "IF")]
     interface: Vec<InterfaceSelector>,
-    /// The XDP attach mode on network cards: in the driver (native), in the network stack (generic,
-    /// slower), or the best available (auto). Tunnels never use native XDP
+    /// The hook for incoming packets: XDP in the driver (native), TC alone (tc), or the best available
+    /// (auto). Tunnels never use native XDP. Generic XDP (generic) is slower than TC
     #[arg(long, value_name = "MODE", default_value = "auto")]
     attach: AttachMode,
     /// Let the nodes take turns at the first attachment of native XDP, for which some drivers reset
@@ -321,10 +321,10 @@ impl Args {
                 // kubelet also lower-cases the host name to get the node name.
                 .to_lowercase(),
         };
-        let (attach_mode, tc_attach_mode) = match self.api_server {
-            // With `Generic`, the agent never waits for its turn to attach.
-            true => (AttachMode::Generic, RequestedTcMechanism::Clsact),
-            false => (self.attach, self.tc),
+        let attach_mode = match self.api_server {
+            // An interface has room for one XDP program, which belongs to the other agent.
+            true => AttachMode::Tc,
+            false => self.attach,
         };
         Ok(Options {
             config_source: source,
@@ -378,7 +378,7 @@ impl Args {
                 flow_hash_seed: self.seed,
                 removed_backend_policy: self.gone_flows,
                 connection_drain_period: Duration::from_secs(self.drain_window),
-                tc_attach_mode,
+                tc_attach_mode: self.tc,
                 stack_bypass_mode: self.local_path,
                 // The node veth and the pods' veths belong to the other agent. TCP needs neither,
                 // because the socket programs connect it straight to a backend.

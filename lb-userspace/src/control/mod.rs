@@ -251,6 +251,8 @@ pub enum ProblemKind {
     BgpSessionDown,
     /// A Service exceeds a limit, or the maps have no room for it.
     OverLimit,
+    /// Packets on an interface do not reach the TC programs, and repairs have not helped.
+    HookLost,
 }
 
 /// The result of a [`Request::Drain`].

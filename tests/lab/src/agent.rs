@@ -47,7 +47,7 @@ impl AgentOptions {
         }
     }
 
-    /// Omits the default `--interface` and `--attach` arguments, so that the agent discovers its
+    /// Omits the default `--interface` argument, so that the agent discovers its
     /// interfaces itself.
     #[must_use]
     pub fn with_interface_discovery(mut self) -> Self {
@@ -209,9 +209,6 @@ impl Agent {
         }
         if !self.options.discover_interfaces && !has_option("--interface") {
             command.args(["--interface", UPLINK]);
-            if !has_option("--attach") {
-                command.args(["--attach", "native"]);
-            }
         }
         command.args(args).envs(environment.iter().cloned());
         self.process.spawn(&mut command)?;

@@ -4,6 +4,7 @@ use std::{
     collections::BTreeSet,
     fmt::Display,
     fs,
+    os::fd::AsFd,
     path::{Path, PathBuf},
 };
 
@@ -16,13 +17,14 @@ use super::{
     Datapath, DatapathError, Options, Result,
     dispatcher::DispatcherPins,
     drivers::ResettingDriver,
-    load::{LINKS_DIR, TC_EGRESS, TC_INGRESS, XDP, load_error, load_xdp_program},
+    load::{LINKS_DIR, XDP, load_error, load_xdp_program},
     map_dirs::list_pins,
     pins::{
-        device_is_gone, find_errno, is_api_server_filter_pin, open_pinned_link, parse_interface_pin,
+        API_SERVER_INDEX_PREFIX, device_is_gone, find_errno, has_index_prefix, open_pinned_link,
+        parse_interface_pin,
     },
-    pod_veths::is_pod_veth_link_kind,
-    tc::TcMechanism,
+    syscall,
+    tc::{Direction, Site, TcMechanism},
     unpin,
 };
 
@@ -31,20 +33,22 @@ pub(super) const NATIVE_XDP_LINK: &str = "xdp-native";
 /// The kind in the name of a generic XDP link's pin.
 pub(super) const GENERIC_XDP_LINK: &str = "xdp-generic";
 
-/// The XDP attach mode that the operator requests.
+/// The first hook for incoming packets, as the operator requests it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum AttachMode {
     /// Use native XDP if the driver supports it and delivers packets as they are on the wire;
-    /// otherwise use generic XDP.
+    /// otherwise use TC alone.
     #[default]
     Auto,
     /// Run XDP in each network card's driver, and fail if a driver does not support it. Tunnels
-    /// still use generic XDP.
+    /// still use TC alone.
     Native,
-    /// Run XDP in the kernel's receive path, after the driver. Works on any interface, but is
-    /// slower.
+    /// Run XDP in the kernel's receive path, in addition to TC. This turns GRO off for the interface,
+    /// and is slower than TC alone.
     Generic,
+    /// Attach no XDP program. Works on any interface.
+    Tc,
 }
 
 /// Describes how Naru's programs are attached to one interface.
@@ -54,7 +58,7 @@ pub struct InterfaceAttachment {
     pub interface: String,
     /// The interface's index.
     pub ifindex: u32,
-    /// Whether XDP runs in the driver (`native`) or in the receive path (`generic`).
+    /// Whether XDP runs in the driver.
     #[serde(rename = "native")]
     pub is_native_xdp: bool,
     /// The mechanism by which the TC programs are attached: TCX or clsact.
@@ -65,7 +69,7 @@ pub struct InterfaceAttachment {
     #[serde(default)]
     #[serde(rename = "ip")]
     pub is_l3: bool,
-    /// Whether XDP is left to another agent, because this one serves the address of an API server.
+    /// Whether this is an Ethernet interface without an XDP program of this agent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "tc_only")]
     pub is_tc_only: bool,
@@ -74,15 +78,35 @@ pub struct InterfaceAttachment {
 impl InterfaceAttachment {
     /// Returns the XDP mode for display: `native`, `generic` or `no`.
     pub fn xdp_mode_name(&self) -> &'static str {
-        match (self.is_l3 || self.is_tc_only, self.is_native_xdp) {
-            (true, _) => "no",
-            (false, true) => "native",
-            (false, false) => "generic",
+        match (self.has_xdp(), self.is_native_xdp) {
+            (false, _) => "no",
+            (true, true) => "native",
+            (true, false) => "generic",
         }
+    }
+
+    /// Returns the hook that sees incoming packets first, for display: `native XDP`, `generic XDP` or
+    /// `TC`.
+    pub fn first_hook_name(&self) -> String {
+        match self.has_xdp() {
+            true => format!("{} XDP", self.xdp_mode_name()),
+            false => "TC".to_owned(),
+        }
+    }
+
+    fn has_xdp(&self) -> bool {
+        !self.is_l3 && !self.is_tc_only
     }
 }
 
 impl Options {
+    /// Returns whether the pin directory has the TC programs of an interface.
+    pub fn has_links_on_interface(&self, ifindex: u32) -> bool {
+        Site::Interface
+            .hook(ifindex, Direction::Ingress)
+            .is_pinned(self)
+    }
+
     /// Returns whether the pin directory has links of an agent that differs from this one in
     /// [`Self::serves_api_server`]. Taking them over would remove that agent's services.
     pub fn has_links_of_other_kind_of_agent(&self) -> Result<bool> {
@@ -90,7 +114,7 @@ impl Options {
         let pins = names.iter().map(Path::new);
         Ok(pins
             .filter(|pin| parse_interface_pin(pin).is_some())
-            .any(|pin| is_api_server_filter_pin(pin) != self.serves_api_server))
+            .any(|pin| has_index_prefix(pin, API_SERVER_INDEX_PREFIX) != self.serves_api_server))
     }
 }
 
@@ -109,44 +133,45 @@ impl Datapath {
         ifindex: u32,
         mode: Option<AttachMode>,
     ) -> Result<InterfaceAttachment> {
-        let (is_l3, is_tc_only) = (mode.is_none(), self.options.serves_api_server);
-        let mode = mode.filter(|_| !is_tc_only);
-        if let Some(mode) = mode {
+        // Trying native XDP at a restart could reset the link under the inherited connections.
+        let keeps_tc = self.inherited_without_native_xdp.contains(&ifindex);
+        let (is_l3, mode) = match mode {
+            Some(AttachMode::Auto) if keeps_tc => (false, AttachMode::Tc),
+            mode => (mode.is_none(), mode.unwrap_or(AttachMode::Tc)),
+        };
+        if mode != AttachMode::Tc {
             // Load the XDP program before replacing anything, so that old and new programs run side
             // by side as briefly as possible.
             load_xdp_program(&mut self.ebpf, mode != AttachMode::Generic)?;
         }
-        let tc = self.attach_classifiers(interface, ifindex, is_l3)?;
+        for direction in Direction::BOTH {
+            self.attach_tc_program(Site::Interface.hook(ifindex, direction))?;
+        }
         // From now on TC egress tracks the host's new connections; adopt the existing ones.
         self.import_existing_host_connections(&self.map_contents_for_diff());
-        let native = match mode {
-            Some(mode) => self.attach_xdp(interface, ifindex, mode)?,
-            None => false,
-        };
+        // TC ingress now does everything that XDP does, so XDP can go without a gap.
+        let mode = self.attach_xdp(interface, ifindex, mode)?;
         Ok(InterfaceAttachment {
             interface: interface.to_owned(),
             ifindex,
-            is_native_xdp: native,
-            tc_mechanism: tc,
+            is_native_xdp: mode == AttachMode::Native,
+            tc_mechanism: self.tc_mechanism(),
             is_l3,
-            is_tc_only,
+            is_tc_only: mode == AttachMode::Tc && !is_l3,
         })
     }
 
-    /// Returns whether all links of `attachment`, and its XDP dispatcher, are still pinned.
-    pub fn is_attached(&self, attachment: &InterfaceAttachment) -> bool {
+    /// Returns whether `attachment` should have an XDP program, and its link or dispatcher is gone.
+    pub fn has_lost_xdp(&self, attachment: &InterfaceAttachment) -> bool {
         let index = attachment.ifindex;
-        let tc = |name| {
-            self.tc_pin_path(name, index, attachment.tc_mechanism)
-                .exists()
+        let is_linked = || {
+            unpin::open_pinned_object(&self.xdp_pin_path(index, attachment.is_native_xdp))
+                .and_then(|link| syscall::read_xdp_link_ifindex(link.as_fd()))
+                .is_ok_and(|linked_index| linked_index == index)
         };
-        let xdp = || {
-            attachment.is_l3
-                || attachment.is_tc_only
-                || self.xdp_pin_path(index, attachment.is_native_xdp).exists()
-        };
-        let dispatcher = || !attachment.is_native_xdp || self.dispatcher_pins(index).are_complete();
-        tc(TC_EGRESS) && tc(TC_INGRESS) && xdp() && dispatcher()
+        let lacks_dispatcher =
+            || attachment.is_native_xdp && !self.dispatcher_pins(index).are_complete();
+        attachment.has_xdp() && (!is_linked() || lacks_dispatcher())
     }
 
     /// Returns the path at which the XDP dispatcher of an interface with native XDP is pinned.
@@ -155,12 +180,10 @@ impl Datapath {
     }
 
     /// Detaches the programs from every interface whose index is not in `keep`, including
-    /// interfaces that no longer exist. Pod veths are not affected. Returns the indices of the
-    /// detached interfaces.
+    /// interfaces that no longer exist. Pod veths and bridge ports are not affected. Returns the
+    /// indices of the detached interfaces.
     pub fn detach_interfaces_except(&mut self, keep: &BTreeSet<u32>) -> Result<BTreeSet<u32>> {
-        self.detach_matching_links(|kind, index| {
-            !is_pod_veth_link_kind(kind) && !keep.contains(&index)
-        })
+        self.detach_site_except(Site::Interface, keep)
     }
 
     /// Removes generic XDP from an interface and leaves its TC programs. Returns whether it was attached.
@@ -171,37 +194,43 @@ impl Datapath {
         Ok(was_attached)
     }
 
-    /// Returns the indices of the interfaces that have pinned programs, excluding pod veths.
+    /// Returns the indices of the interfaces that have pinned programs, excluding pod veths and bridge
+    /// ports.
     pub fn attached_interfaces(&self) -> Result<BTreeSet<u32>> {
-        let pins = self.interface_pins()?.into_iter();
-        let pins = pins.filter(|(kind, ..)| !is_pod_veth_link_kind(kind));
-        Ok(pins.map(|(_, index, _)| index).collect())
+        let pins = self.list_site_pins(Site::Interface)?.into_iter();
+        Ok(pins.map(|(index, _)| index).collect())
     }
 
-    /// Lists the kind, interface index and path of every link that is pinned for an interface.
-    fn interface_pins(&self) -> Result<Vec<(String, u32, PathBuf)>> {
+    pub(super) fn list_interfaces_without_native_xdp(&self) -> Result<BTreeSet<u32>> {
+        let mut interfaces = self.attached_interfaces()?;
+        interfaces.retain(|index| !self.xdp_pin_path(*index, true).exists());
+        Ok(interfaces)
+    }
+
+    /// Lists the interface index and path of every link that is pinned for a device of this `site`.
+    fn list_site_pins(&self, site: Site) -> Result<Vec<(u32, PathBuf)>> {
         let dir = self.options.pin_dir.join(LINKS_DIR);
-        let mut pins = Vec::new();
-        for entry in fs::read_dir(&dir).map_err(DatapathError::from_io_error(&dir))? {
-            let path = entry.map_err(DatapathError::from_io_error(&dir))?.path();
-            if let Some((kind, index)) = parse_interface_pin(&path) {
-                pins.push((kind.to_owned(), index, path));
-            }
-        }
-        Ok(pins)
+        let paths = list_pins(&dir)?.into_iter().map(|name| dir.join(name));
+        let paths = paths.filter(|path| Site::of_pin(path) == site);
+        Ok(paths
+            .filter_map(|path| Some((parse_interface_pin(&path)?.1, path)))
+            .collect())
     }
 
-    /// Detaches every pinned link for which `should_detach(kind, ifindex)` is true. Returns the
-    /// indices of the affected interfaces.
-    pub(super) fn detach_matching_links(
-        &self,
-        should_detach: impl Fn(&str, u32) -> bool,
+    /// Detaches the programs from every device of this `site` whose index is not in `keep`. Returns
+    /// the indices of the affected devices.
+    pub(super) fn detach_site_except(
+        &mut self,
+        site: Site,
+        keep: &BTreeSet<u32>,
     ) -> Result<BTreeSet<u32>> {
+        self.own_tc_hooks
+            .retain(|hook| hook.site != site || keep.contains(&hook.ifindex));
         let mut detached = BTreeSet::new();
-        for (kind, index, path) in self.interface_pins()? {
-            if should_detach(&kind, index) {
+        for (index, path) in self.list_site_pins(site)? {
+            if !keep.contains(&index) {
                 unpin::detach_and_remove(&path)?;
-                if kind == NATIVE_XDP_LINK {
+                if path == self.xdp_pin_path(index, true) {
                     self.dispatcher_pins(index).remove_pins()?;
                 }
                 detached.insert(index);
@@ -219,25 +248,20 @@ impl Datapath {
             .join(format!("{kind}@{ifindex}"))
     }
 
-    /// Attaches the XDP program. Returns true if it runs in native mode and false for generic mode.
-    fn attach_xdp(&mut self, interface: &str, ifindex: u32, mode: AttachMode) -> Result<bool> {
+    /// Attaches the XDP program that `mode` asks for, and removes any other. Returns the resulting
+    /// mode, which is never [`AttachMode::Auto`].
+    fn attach_xdp(
+        &mut self,
+        interface: &str,
+        ifindex: u32,
+        mode: AttachMode,
+    ) -> Result<AttachMode> {
         let native_pin = self.xdp_pin_path(ifindex, true);
         let generic_pin = self.xdp_pin_path(ifindex, false);
-        // A previous agent's link cannot switch between native and generic mode. It is reused if
-        // its mode is acceptable, and removed otherwise.
-        let tries_native = match mode {
-            AttachMode::Auto if generic_pin.exists() => {
-                let program = load_xdp_program(&mut self.ebpf, false)?;
-                if update_xdp_link(program, interface, &generic_pin)? {
-                    return Ok(false);
-                }
-                true
-            }
-            AttachMode::Auto | AttachMode::Native => true,
-            AttachMode::Generic => false,
-        };
-        if tries_native {
+        if mode != AttachMode::Generic {
             unpin::detach_and_remove(&generic_pin)?;
+        }
+        if matches!(mode, AttachMode::Auto | AttachMode::Native) {
             let attached = self.attach_native_xdp(interface, ifindex);
             if !native_pin.exists() {
                 self.dispatcher_pins(ifindex).remove_pins()?;
@@ -245,21 +269,24 @@ impl Datapath {
             match attached {
                 Err(DatapathError::NoNativeXdp { reason, .. }) if mode == AttachMode::Auto => {
                     tracing::info!(
-                        "{interface}: its driver has no native XDP ({reason}); using generic XDP"
+                        "{interface}: its driver has no native XDP ({reason}); using TC alone"
                     );
                 }
-                attached => return attached.map(|()| true),
+                attached => return attached.map(|()| AttachMode::Native),
             }
         }
         unpin::detach_and_remove(&native_pin)?;
         self.dispatcher_pins(ifindex).remove_pins()?;
+        if mode != AttachMode::Generic {
+            return Ok(AttachMode::Tc);
+        }
         // Generic XDP needs no dispatcher, because replacing its program does not involve the
         // driver.
         let program = load_xdp_program(&mut self.ebpf, false)?;
         if !update_xdp_link(program, interface, &generic_pin)? {
             create_xdp_link(program, interface, ifindex, false, &generic_pin)?;
         }
-        Ok(false)
+        Ok(AttachMode::Generic)
     }
 
     /// Installs the XDP program behind the interface's dispatcher. The driver is involved only if it
@@ -365,8 +392,8 @@ fn create_xdp_link(
             interface: interface.to_owned(),
         },
         // Drivers report missing support with many errnos: EINVAL, ERANGE, ENOSPC, or ENOMEM when
-        // they run out of queues. Only a permission error or a missing interface would also fail in
-        // generic mode.
+        // they run out of queues. Only a permission error or a missing interface is no reason to
+        // fall back to TC.
         Some(Errno::EPERM | Errno::EACCES | Errno::ENODEV) => failed(format_error_chain(error)),
         _ if native => unsupported(format_error_chain(error)),
         _ => failed(format_error_chain(error)),

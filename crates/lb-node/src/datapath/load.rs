@@ -15,12 +15,12 @@ use aya::{
 };
 use aya_obj::generated::{BPF_F_MMAPABLE, bpf_map_type};
 use lb_common::{
-    Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, CachedDevice, CachedFrontend,
-    Device, DirectToPodConnection, DryRunTrace, EvictionCounters, FlowBucket, FlowTuples, Frontend,
-    FrontendMapValue, HostStackConnection, LocalBackend, NodePortState, PodVeth, ReplyBucket,
-    ServiceClient, SessionAffinityEntry, SocketKey, SocketTranslation, TrafficCounters, Tuple,
-    VerdictCount, affinity_link::ServiceBackend, config, filter, flow, port_range::PortRanges,
-    stats::CounterId,
+    Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CachedDevice,
+    CachedFrontend, Device, DirectToPodConnection, DryRunTrace, EvictionCounters, FlowBucket,
+    FlowTuples, Frontend, FrontendMapValue, HostStackConnection, LocalBackend, NodePortState,
+    PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry, SocketKey, SocketTranslation,
+    TrafficCounters, Tuple, VerdictCount, affinity_link::ServiceBackend, config, filter, flow,
+    hook_probe, port_range::PortRanges, stats::CounterId,
 };
 use lb_model::format_error_chain;
 
@@ -53,7 +53,7 @@ pub(super) const TC_FROM_POD: &str = "naru_tc_from_pod";
 pub(super) const TC_TO_POD: &str = "naru_tc_to_pod";
 /// Name of the XDP program for native mode.
 pub(super) const XDP: &str = "naru_xdp";
-/// Name of the XDP program for generic mode, used on interfaces whose driver does not support XDP.
+/// Name of the XDP program for generic mode, which only `--attach generic` uses.
 pub(super) const XDP_GENERIC: &str = "naru_xdp_generic";
 /// Name of the `sk_lookup` program.
 pub(super) const STEER: &str = "naru_steer";
@@ -153,6 +153,8 @@ pub(super) struct BpfMaps {
     pub(super) local_backends: MirroredMap<Frontend, LocalBackend>,
     pub(super) devices: MirroredMap<u32, Device>,
     pub(super) attached_vlans: MirroredMap<u64, u32>,
+    pub(super) bridge_ports: MirroredMap<u32, BridgePort>,
+    pub(super) hook_probes: NamedMap<HashMap<MapData, hook_probe::Token, u32>>,
     pub(super) address_bloom_filter: MmapArray,
     pub(super) device_cache: MmapArray,
     pub(super) snat_addr_cache: MmapArray,
@@ -458,6 +460,8 @@ impl BpfMaps {
             local_backends: MirroredMap::take_from_object(ebpf, "PRIMARIES")?,
             devices: MirroredMap::take_from_object(ebpf, "DEVICES")?,
             attached_vlans: MirroredMap::take_from_object(ebpf, "ATTACHED_VLANS")?,
+            bridge_ports: MirroredMap::take_from_object(ebpf, "BRIDGE_PORTS")?,
+            hook_probes: NamedMap::take_from_object(ebpf, "HOOK_PROBES")?,
             previous_owner_by_vip: MirroredMap::take_from_object(ebpf, "FORMERS")?,
             local_addr_by_tunnel_peer: MirroredMap::take_from_object(ebpf, "PEERS")?,
             source_ranges: NamedMap::take_from_object(ebpf, "SOURCES")?,
@@ -488,6 +492,7 @@ impl BpfMaps {
         self.local_backends.entries = previous.local_backends.entries;
         self.devices.entries = previous.devices.entries;
         self.attached_vlans.entries = previous.attached_vlans.entries;
+        self.bridge_ports.entries = previous.bridge_ports.entries;
         self.previous_owner_by_vip.entries = previous.previous_owner_by_vip.entries;
         self.local_addr_by_tunnel_peer.entries = previous.local_addr_by_tunnel_peer.entries;
     }

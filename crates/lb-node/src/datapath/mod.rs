@@ -8,6 +8,7 @@
 
 mod apply;
 mod attach;
+mod bridge_ports;
 mod btf;
 mod caches;
 mod capacity;
@@ -27,6 +28,7 @@ mod flow_maps;
 mod flow_removal;
 mod flow_usage;
 pub mod heap;
+mod hook_probes;
 mod host_flows;
 mod legacy_traffic;
 mod load;
@@ -91,7 +93,7 @@ pub use self::{
     reset_holds::ResetHolds,
     steer::SkLookupListeners,
     sweep::{FlowGarbageCollector, FlowGcResult},
-    tc::{RequestedTcMechanism, TcMechanism},
+    tc::{Direction, HookPosition, RequestedTcMechanism, TcMechanism},
 };
 
 /// The default directory in which BPF maps and links are pinned.
@@ -130,7 +132,7 @@ pub struct Options {
     /// Whether the packets of pods and of the node's own processes are translated.
     pub serves_internal_clients: bool,
     /// Whether the datapath serves the address of a Kubernetes API server. It then leaves XDP to
-    /// another agent, runs behind that agent's TC programs, and never holds back resets.
+    /// another agent, and never holds back resets.
     pub serves_api_server: bool,
     /// Whether to log every packet that belongs to a service, for debugging.
     pub log_packets: bool,
@@ -223,12 +225,13 @@ pub enum DatapathError {
     Map { map: &'static str, reason: String },
     #[error(
         "{interface}: another XDP program is attached; see it with `ip -details link show dev \
-         {interface}`, and remove it with `ip link set dev {interface} xdp off`"
+         {interface}`, and remove it with `ip link set dev {interface} xdp off`, or run beside it \
+         with --attach tc"
     )]
     XdpAlreadyAttached { interface: String },
     #[error(
-        "{interface}: its driver cannot run XDP programs natively ({reason}); use --attach generic \
-         (slower), or --attach auto to let Naru choose"
+        "{interface}: its driver cannot run XDP programs natively ({reason}); use --attach tc, or \
+         --attach auto to let Naru choose"
     )]
     NoNativeXdp { interface: String, reason: String },
     #[error("{interface}: attaching {program} failed: {reason}")]
@@ -269,6 +272,8 @@ pub enum DatapathError {
         state: &'static str,
         source: io::Error,
     },
+    #[error("reading interface {ifindex} through netlink failed: {source}")]
+    QueryLink { ifindex: u32, source: io::Error },
     #[error("the dry run failed: {reason}")]
     TestRun { reason: String },
 }

@@ -14,8 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::unix::AsyncFd;
 
 use super::{
-    Datapath, DatapathError, Options, Result, maps_dir, mmap_array::MmapArray,
-    pod_veths::VETH_PROGRAMS, tc::TcMechanism,
+    Datapath, DatapathError, Options, Result, maps_dir, mmap_array::MmapArray, tc::TcMechanism,
 };
 use crate::net;
 
@@ -45,9 +44,11 @@ pub struct StackBypassApprover {
 
 impl Options {
     /// Returns whether packets may bypass the host's stack. This requires TCX, because Naru
-    /// cannot tell its own clsact qdisc from one that holds other software's filters.
+    /// cannot tell its own clsact qdisc from one that holds other software's filters. The agent for
+    /// the address of an API server leaves the pods' veths to the other agent.
     pub(super) fn is_stack_bypass_enabled(&self) -> bool {
         self.stack_bypass_mode != StackBypassMode::Stack
+            && !self.serves_api_server
             && self.tc_attach_mode.resolve_for_kernel() == TcMechanism::Tcx
     }
 }
@@ -56,11 +57,6 @@ impl Datapath {
     /// Returns whether packets to and from local pods may bypass the host's stack.
     pub fn is_stack_bypass_enabled(&self) -> bool {
         self.options.is_stack_bypass_enabled()
-    }
-
-    /// Returns whether other software has TCX programs on a pod's veth.
-    pub fn has_foreign_tcx_programs(&self, veth: &net::Link) -> bool {
-        self.has_third_party_tcx_programs(veth.index, &VETH_PROGRAMS)
     }
 
     /// Returns whether packets bypass the stack even on pod veths that have a qdisc or other

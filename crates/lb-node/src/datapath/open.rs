@@ -1,10 +1,6 @@
 //! Opens the datapath, either creating it or reusing the maps that a previous agent has pinned.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs,
-    sync::Arc,
-};
+use std::{collections::BTreeSet, fs, sync::Arc};
 
 use aya::{Ebpf, programs::sk_lookup::SkLookupLink};
 use lb_model::format_error_chain;
@@ -29,6 +25,7 @@ use super::{
     remove_tree,
     resize::ResizeState,
     socket::SOCKET_PROGRAMS,
+    tc::TcHook,
 };
 
 /// The loaded BPF programs and their maps.
@@ -45,10 +42,10 @@ pub struct Datapath {
     pub(super) flow_tables: Arc<FlowTables>,
     pub(super) host_connection_maps: HostConnectionMaps,
     pub(super) cached_map_state: CachedMapState,
-    /// Interface indices of the veths to which this agent has attached its own programs.
-    pub(super) veths_with_own_programs: BTreeSet<u32>,
-    /// Whether each interface that has this agent's TC programs is a layer 3 interface, by index.
-    pub(super) is_l3_by_interface: BTreeMap<u32, bool>,
+    /// The TC hooks to which this agent has attached its own programs.
+    pub(super) own_tc_hooks: BTreeSet<TcHook>,
+    /// The interfaces that the previous agent was attached to without native XDP.
+    pub(super) inherited_without_native_xdp: BTreeSet<u32>,
     /// The link of the `sk_lookup` program, which must outlast a replacement of `ebpf`.
     pub(super) sk_lookup_link: Option<SkLookupLink>,
     pub(super) capacities: Capacities,
@@ -113,14 +110,15 @@ impl Datapath {
             flow_tables,
             host_connection_maps: HostConnectionMaps::open(&dir)?,
             cached_map_state: live,
-            veths_with_own_programs: BTreeSet::new(),
-            is_l3_by_interface: BTreeMap::new(),
+            own_tc_hooks: BTreeSet::new(),
+            inherited_without_native_xdp: BTreeSet::new(),
             sk_lookup_link: None,
             capacities,
             map_generation: MapGeneration::default(),
             resize: ResizeState::default(),
             _lock: lock,
         };
+        datapath.inherited_without_native_xdp = datapath.list_interfaces_without_native_xdp()?;
         datapath.prune_address_filter();
         datapath.sync_cluster_ips()?;
         datapath.rebuild_device_cache();

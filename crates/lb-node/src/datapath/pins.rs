@@ -14,23 +14,26 @@ use super::DatapathError;
 /// Precedes the interface index in the pin name of a clsact filter on a veth. It hides the pin from
 /// earlier releases, which would take the veth for an interface that leads to backends.
 pub(super) const POD_FILTER_INDEX_PREFIX: &str = "veth";
-/// Precedes the interface index in the pin name of a clsact filter for the address of an API server.
-/// Such a filter has a priority of its own.
-pub(super) const API_SERVER_FILTER_INDEX_PREFIX: &str = "api";
+/// Precedes the interface index in the pin name of a program on a bridge port.
+pub(super) const BRIDGE_PORT_INDEX_PREFIX: &str = "port";
+/// Precedes the interface index, and any other prefix, in the pin names of the agent for the address
+/// of an API server.
+pub(super) const API_SERVER_INDEX_PREFIX: &str = "api";
 
-/// Returns whether a pin represents a clsact filter for the address of an API server.
-pub(super) fn is_api_server_filter_pin(pin: &Path) -> bool {
+/// Returns whether the name of a pin has `prefix` before its interface index.
+pub(super) fn has_index_prefix(pin: &Path, prefix: &str) -> bool {
     let name = pin.file_name().unwrap_or_default().to_string_lossy();
-    let index = name.split_once('@').map(|(_, index)| index);
-    index.is_some_and(|index| index.starts_with(API_SERVER_FILTER_INDEX_PREFIX))
+    name.split_once('@')
+        .is_some_and(|(_, index)| index.contains(prefix))
 }
 
 /// Splits the name of an interface's pin into its kind and the interface index.
 pub(super) fn parse_interface_pin(pin: &Path) -> Option<(&str, u32)> {
     let (kind, index) = pin.file_name()?.to_str()?.split_once('@')?;
     let index = index
+        .trim_start_matches(API_SERVER_INDEX_PREFIX)
         .trim_start_matches(POD_FILTER_INDEX_PREFIX)
-        .trim_start_matches(API_SERVER_FILTER_INDEX_PREFIX);
+        .trim_start_matches(BRIDGE_PORT_INDEX_PREFIX);
     Some((kind, index.parse().ok()?))
 }
 

@@ -2,48 +2,32 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::{Path, PathBuf},
+    path::Path,
     time::Duration,
 };
 
-use aya::programs::{SchedClassifier, tc::TcAttachType};
 use imbl::OrdMap;
 use lb_common::{
     Addr, AddressRoles, Frontend, PodVeth,
     internal::{NodeVeth, PodCoverage},
 };
-use nix::net::if_::if_indextoname;
 
 use super::{
-    Datapath, DatapathError, Result,
-    clsact::{self, FILTER_PIN_SUFFIX},
-    load::{LINKS_DIR, TC_FROM_POD, TC_TO_POD, find_program, load_error},
-    pins::POD_FILTER_INDEX_PREFIX,
+    Datapath, DatapathError, Options, Result,
     read::monotonic_now_ns,
-    tc::{TcMechanism, attach_tcx_link},
-    unpin,
+    tc::{Direction, Site},
 };
 use crate::net;
 
-/// The programs for a veth, in attach order. Reverse NAT must work before the first DNAT.
-pub(super) const VETH_PROGRAMS: [(&str, TcAttachType); 2] = [
-    (TC_TO_POD, TcAttachType::Egress),
-    (TC_FROM_POD, TcAttachType::Ingress),
-];
-
-/// Returns whether a link pin of this kind belongs to a program on a pod's veth or the node veth.
-pub(super) fn is_pod_veth_link_kind(kind: &str) -> bool {
-    let program = kind.strip_suffix(FILTER_PIN_SUFFIX).unwrap_or(kind);
-    VETH_PROGRAMS.iter().any(|(name, _)| *name == program)
-}
-
 /// Returns the node veth if the programs pinned below `pin_dir` are attached to it.
 pub(super) fn find_own_node_veth(pin_dir: &Path) -> Option<NodeVeth> {
+    let options = Options {
+        pin_dir: pin_dir.to_owned(),
+        ..Options::default()
+    };
     net::find_node_veth().filter(|veth| {
-        [TcMechanism::Tcx, TcMechanism::Clsact]
-            .map(|mechanism| veth_pin_path(pin_dir, TC_FROM_POD, veth.translating_end, mechanism))
-            .iter()
-            .any(|pin| pin.exists())
+        let hook = Site::PodVeth.hook(veth.translating_end, Direction::Ingress);
+        hook.is_pinned(&options)
     })
 }
 
@@ -52,26 +36,12 @@ pub(super) fn delete_node_veth(veth: NodeVeth) -> Result<()> {
     net::delete_node_veth(veth).map_err(DatapathError::NodeVeth)
 }
 
-fn veth_pin_path(pin_dir: &Path, program: &str, ifindex: u32, mechanism: TcMechanism) -> PathBuf {
-    pin_dir.join(LINKS_DIR).join(match mechanism {
-        TcMechanism::Tcx => format!("{program}@{ifindex}"),
-        TcMechanism::Clsact => {
-            format!("{program}{FILTER_PIN_SUFFIX}@{POD_FILTER_INDEX_PREFIX}{ifindex}")
-        }
-    })
-}
-
 impl Datapath {
-    /// Returns the mechanism by which the TC programs are attached on this kernel.
-    pub fn tc_mechanism(&self) -> TcMechanism {
-        self.options.tc_attach_mode.resolve_for_kernel()
-    }
-
     /// Creates the node veth with these routes, or repairs it, and attaches the programs to it.
     pub fn set_up_node_veth(&mut self, routes: &[net::AliasRoute]) -> Result<()> {
         let veth = net::configure_node_veth().map_err(DatapathError::NodeVeth)?;
-        self.attach_to_veth(veth.stack_end, &VETH_PROGRAMS[..1])?;
-        self.attach_to_veth(veth.translating_end, &VETH_PROGRAMS[1..])?;
+        self.attach_tc_program(Site::PodVeth.hook(veth.stack_end, Direction::Egress))?;
+        self.attach_tc_program(Site::PodVeth.hook(veth.translating_end, Direction::Ingress))?;
         self.maps.node_veth.set(0, veth.to_word());
         // The IPv4 route comes first, so that it exists even if IPv6 is disabled on new interfaces.
         let mut routes = routes.iter();
@@ -97,19 +67,14 @@ impl Datapath {
         let node_veth_ends = [node_veth.stack_end, node_veth.translating_end];
         let mut kept: BTreeSet<u32> = veths.keys().copied().collect();
         kept.extend(node_veth_ends);
-        self.detach_matching_links(|kind, index| {
-            is_pod_veth_link_kind(kind) && !kept.contains(&index)
-        })?;
-        self.veths_with_own_programs
-            .retain(|index| kept.contains(index));
+        self.detach_site_except(Site::PodVeth, &kept)?;
         let mut entries: OrdMap<u32, PodVeth> = veths.clone().into();
         let bridges = veths.values().filter(|veth| veth.bridge != 0);
         entries.extend(bridges.map(|veth| (veth.bridge, PodVeth::default())));
         let before = self.maps.pod_veths.entries.clone();
         self.maps.pod_veths.apply_diff(&before, &entries)?;
         let failures = veths.keys().filter_map(|&index| {
-            let failure = self.attach_to_veth(index, &VETH_PROGRAMS).err();
-            failure.filter(|_| if_indextoname(index).is_ok())
+            self.attach_to_transient_device(Site::PodVeth, index, &Direction::BOTH)
         });
         let failures = failures.collect();
         let bypassing = veths.values().filter(|veth| veth.may_bypass_stack != 0);
@@ -117,46 +82,6 @@ impl Datapath {
             .attached_pod_count
             .set(0, bypassing.count() as u64);
         Ok(failures)
-    }
-
-    /// Attaches `programs` to a veth, or replaces those of a previous agent.
-    fn attach_to_veth(
-        &mut self,
-        ifindex: u32,
-        programs: &[(&'static str, TcAttachType)],
-    ) -> Result<()> {
-        let (mechanism, pin_dir) = (self.tc_mechanism(), &self.options.pin_dir);
-        for &(program, direction) in programs {
-            let pin = veth_pin_path(pin_dir, program, ifindex, mechanism);
-            if self.veths_with_own_programs.contains(&ifindex) && pin.exists() {
-                continue;
-            }
-            let interface = if_indextoname(ifindex).unwrap_or_default();
-            let interface = interface.to_string_lossy();
-            let classifier: &mut SchedClassifier = find_program(&mut self.ebpf, program)?;
-            if classifier.fd().is_err() {
-                classifier.load().map_err(load_error(program))?;
-            }
-            match mechanism {
-                // DNAT comes first, so that a CNI's programs see the backend's address.
-                TcMechanism::Tcx => {
-                    let runs_first = direction == TcAttachType::Ingress;
-                    attach_tcx_link(classifier, &interface, (direction, runs_first), &pin)
-                }
-                TcMechanism::Clsact => {
-                    clsact::attach_filter(classifier, &interface, direction, &pin)
-                }
-            }
-            .map_err(|reason| DatapathError::Attach {
-                interface: interface.into_owned(),
-                program,
-                reason,
-            })?;
-            let other_mechanism = mechanism.other_mechanism();
-            unpin::detach_and_remove(&veth_pin_path(pin_dir, program, ifindex, other_mechanism))?;
-        }
-        self.veths_with_own_programs.insert(ifindex);
-        Ok(())
     }
 
     /// Reports to the socket programs that pods get the TC programs at most `attach_delay` after

@@ -13,7 +13,8 @@ use std::{
 };
 
 use aya_obj::generated::{
-    BPF_F_XDP_HAS_FRAGS, bpf_attach_type, bpf_attr, bpf_cmd, bpf_func_info, bpf_insn, bpf_prog_type,
+    BPF_F_XDP_HAS_FRAGS, bpf_attach_type, bpf_attr, bpf_cmd, bpf_func_info, bpf_insn,
+    bpf_link_info, bpf_prog_type,
 };
 use nix::libc;
 
@@ -109,6 +110,20 @@ pub(super) fn update_link(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::
     attr.link_update.__bindgen_anon_1.new_prog_fd = program.as_raw_fd() as u32;
     // SAFETY: the attribute holds no pointer.
     unsafe { call_bpf(bpf_cmd::BPF_LINK_UPDATE, &mut attr) }.map(drop)
+}
+
+/// Returns the index of the interface that an XDP link is attached to, or 0 if it has been detached.
+pub(super) fn read_xdp_link_ifindex(link: BorrowedFd<'_>) -> io::Result<u32> {
+    // SAFETY: the struct consists of integers.
+    let mut info: bpf_link_info = unsafe { std::mem::zeroed() };
+    let mut attr = create_zeroed_attr();
+    attr.info.bpf_fd = link.as_raw_fd() as u32;
+    attr.info.info_len = size_of::<bpf_link_info>() as u32;
+    attr.info.info = &raw mut info as u64;
+    // SAFETY: the kernel writes at most `info_len` bytes to `info`.
+    unsafe { call_bpf(bpf_cmd::BPF_OBJ_GET_INFO_BY_FD, &mut attr) }?;
+    // SAFETY: every bit pattern is valid for this member of the union.
+    Ok(unsafe { info.__bindgen_anon_1.xdp.ifindex })
 }
 
 /// Runs `BPF_PROG_QUERY` for the TCX ingress hook of an interface, without asking for any result.

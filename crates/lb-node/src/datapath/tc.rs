@@ -9,19 +9,64 @@ use aya::programs::{
     tc::{SchedClassifierLink, TcAttachOptions, TcAttachType},
 };
 use lb_model::format_error_chain;
+use nix::net::if_::if_indextoname;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Datapath, DatapathError, Result,
+    Datapath, DatapathError, Options, Result,
     clsact::{self, FILTER_PIN_SUFFIX},
     features,
-    load::{TC_EGRESS, TC_EGRESS_L3, TC_INGRESS, TC_INGRESS_L3, find_program, load_error},
+    load::{
+        LINKS_DIR, TC_EGRESS, TC_EGRESS_L3, TC_FROM_POD, TC_INGRESS, TC_INGRESS_L3, TC_TO_POD,
+        find_program, load_error,
+    },
     pins::{
-        API_SERVER_FILTER_INDEX_PREFIX, device_is_gone, open_pinned_link, read_pinned_program_id,
+        API_SERVER_INDEX_PREFIX, BRIDGE_PORT_INDEX_PREFIX, POD_FILTER_INDEX_PREFIX, device_is_gone,
+        has_index_prefix, open_pinned_link, parse_interface_pin, read_pinned_program_id,
         remove_pin,
     },
     unpin,
 };
+use crate::net;
+
+/// The reason for which a network device has TC programs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Site {
+    /// The device leads to clients or to backends on other machines.
+    Interface,
+    /// The device is the host side of a pod's veth pair, or an end of the node veth.
+    PodVeth,
+    /// The device is a port of an attached bridge.
+    BridgePort,
+}
+
+/// The direction of a TC hook.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Direction {
+    /// The hook for packets that the device receives.
+    Ingress,
+    /// The hook for packets that the device sends.
+    Egress,
+}
+
+/// The place of one TC program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TcHook {
+    pub(super) site: Site,
+    pub(super) ifindex: u32,
+    pub(super) direction: Direction,
+}
+
+/// The position of Naru's program among the TC programs and filters of a hook.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HookPosition {
+    /// It sees every packet.
+    First,
+    /// Others run before it, and may end the chain.
+    Behind,
+    /// It is not attached.
+    Missing,
+}
 
 /// The mechanism for attaching TC programs that the operator requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -59,82 +104,288 @@ impl RequestedTcMechanism {
     }
 }
 
-impl Datapath {
-    /// Attaches the TC egress program and then the TC ingress program, replacing those of a
-    /// previous agent. If `is_l3` is set, uses the variants for interfaces without link-layer
-    /// headers.
-    pub(super) fn attach_classifiers(
-        &mut self,
-        interface: &str,
-        ifindex: u32,
-        is_l3: bool,
-    ) -> Result<TcMechanism> {
-        let kind = self.options.tc_attach_mode.resolve_for_kernel();
-        self.is_l3_by_interface.insert(ifindex, is_l3);
-        for (name, l3_name, direction) in [
-            (TC_EGRESS, TC_EGRESS_L3, TcAttachType::Egress),
-            (TC_INGRESS, TC_INGRESS_L3, TcAttachType::Ingress),
-        ] {
-            let failed = |reason: String| DatapathError::Attach {
-                interface: interface.to_owned(),
-                program: name,
-                reason,
-            };
-            let pin = self.tc_pin_path(name, ifindex, kind);
-            let other_kind_pin = self.tc_pin_path(name, ifindex, kind.other_mechanism());
-            let program_name = if is_l3 { l3_name } else { name };
-            let classifier: &mut SchedClassifier = find_program(&mut self.ebpf, program_name)?;
-            if classifier.fd().is_err() {
-                classifier.load().map_err(load_error(program_name))?;
-            }
-            match kind {
-                TcMechanism::Tcx if !features::has_tcx() => {
-                    Err("this kernel lacks TCX; use --tc auto".to_owned())
-                }
-                TcMechanism::Tcx => {
-                    attach_tcx_link(classifier, interface, (direction, false), &pin)
-                }
-                TcMechanism::Clsact => {
-                    clsact::attach_filter(classifier, interface, direction, &pin)
-                }
-            }
-            .map_err(failed)?;
-            // Remove the other kind of attachment only now, so that there is no gap. A packet that
-            // passes both is rewritten once, because it no longer matches a service afterwards.
-            unpin::detach_and_remove(&other_kind_pin)?;
+// === impl Site ===
+
+impl Site {
+    /// Returns the site of an interface's link pin.
+    pub(super) fn of_pin(pin: &Path) -> Self {
+        let kind = parse_interface_pin(pin).map(|(kind, _)| kind);
+        match kind.map(|kind| kind.trim_end_matches(FILTER_PIN_SUFFIX)) {
+            Some(TC_FROM_POD | TC_TO_POD) => Self::PodVeth,
+            _ if has_index_prefix(pin, BRIDGE_PORT_INDEX_PREFIX) => Self::BridgePort,
+            _ => Self::Interface,
         }
-        Ok(kind)
     }
 
-    /// Returns whether an interface has TCX programs other than those of Naru's links for
-    /// `own_programs`, in the directions of these. Also returns true if the interface no longer exists.
-    pub(super) fn has_third_party_tcx_programs(
-        &self,
+    pub(super) fn hook(self, ifindex: u32, direction: Direction) -> TcHook {
+        TcHook {
+            site: self,
+            ifindex,
+            direction,
+        }
+    }
+}
+
+// === impl Direction ===
+
+impl Direction {
+    /// Both directions in attach order. Reverse NAT must work before the first DNAT.
+    pub const BOTH: [Self; 2] = [Self::Egress, Self::Ingress];
+
+    /// Returns the name that `tc` uses.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ingress => "ingress",
+            Self::Egress => "egress",
+        }
+    }
+
+    fn attach_type(self) -> TcAttachType {
+        match self {
+            Self::Ingress => TcAttachType::Ingress,
+            Self::Egress => TcAttachType::Egress,
+        }
+    }
+}
+
+// === impl TcHook ===
+
+impl TcHook {
+    /// Returns the name of the hook's program on an Ethernet device, which also names its pin.
+    fn link_kind(self) -> &'static str {
+        match (self.site, self.direction) {
+            (Site::PodVeth, Direction::Ingress) => TC_FROM_POD,
+            (Site::PodVeth, Direction::Egress) => TC_TO_POD,
+            (_, Direction::Ingress) => TC_INGRESS,
+            (_, Direction::Egress) => TC_EGRESS,
+        }
+    }
+
+    /// Returns the path at which the hook's TCX link, or the program of its clsact filter, is pinned.
+    fn pin_path(self, options: &Options, mechanism: TcMechanism) -> PathBuf {
+        let (suffix, site_prefix) = match (mechanism, self.site) {
+            (TcMechanism::Tcx, Site::BridgePort) => ("", BRIDGE_PORT_INDEX_PREFIX),
+            (TcMechanism::Tcx, _) => ("", ""),
+            (TcMechanism::Clsact, Site::BridgePort) => {
+                (FILTER_PIN_SUFFIX, BRIDGE_PORT_INDEX_PREFIX)
+            }
+            (TcMechanism::Clsact, Site::PodVeth) => (FILTER_PIN_SUFFIX, POD_FILTER_INDEX_PREFIX),
+            (TcMechanism::Clsact, Site::Interface) => (FILTER_PIN_SUFFIX, ""),
+        };
+        let agent_prefix = match options.serves_api_server {
+            true => API_SERVER_INDEX_PREFIX,
+            false => "",
+        };
+        let (kind, ifindex) = (self.link_kind(), self.ifindex);
+        let name = format!("{kind}{suffix}@{agent_prefix}{site_prefix}{ifindex}");
+        options.pin_dir.join(LINKS_DIR).join(name)
+    }
+
+    /// Returns whether the hook has a pin for either mechanism.
+    pub(super) fn is_pinned(self, options: &Options) -> bool {
+        let mut mechanisms = [TcMechanism::Tcx, TcMechanism::Clsact].into_iter();
+        mechanisms.any(|mechanism| self.pin_path(options, mechanism).exists())
+    }
+
+    fn describe_failure(self, reason: String) -> DatapathError {
+        DatapathError::Attach {
+            interface: self.find_interface_name(),
+            program: self.link_kind(),
+            reason,
+        }
+    }
+
+    /// Returns the name of the device, which is empty if it is gone.
+    fn find_interface_name(self) -> String {
+        let name = if_indextoname(self.ifindex).unwrap_or_default();
+        name.to_string_lossy().into_owned()
+    }
+}
+
+/// Returns the program that a link of this `kind` must run on an interface: for the TC programs of
+/// an interface without link-layer headers, their L3 variant.
+pub(super) fn select_program_variant(kind: &str, ifindex: u32) -> Result<&str> {
+    let l3_variant = match kind {
+        TC_INGRESS => TC_INGRESS_L3,
+        TC_EGRESS => TC_EGRESS_L3,
+        _ => return Ok(kind),
+    };
+    let link =
+        net::query_link(ifindex).map_err(|source| DatapathError::QueryLink { ifindex, source })?;
+    Ok(match link.is_some_and(|link| link.mac.is_none()) {
+        true => l3_variant,
+        false => kind,
+    })
+}
+
+impl Datapath {
+    /// Returns the mechanism by which the TC programs are attached on this kernel.
+    pub fn tc_mechanism(&self) -> TcMechanism {
+        self.options.tc_attach_mode.resolve_for_kernel()
+    }
+
+    /// Attaches the program of a hook, or replaces that of a previous agent. Does nothing if this
+    /// agent has attached it and has not found it missing since.
+    pub(super) fn attach_tc_program(&mut self, hook: TcHook) -> Result<()> {
+        let mechanism = self.tc_mechanism();
+        let pin = hook.pin_path(&self.options, mechanism);
+        if self.own_tc_hooks.contains(&hook) && pin.exists() {
+            return Ok(());
+        }
+        let (interface, direction) = (hook.find_interface_name(), hook.direction.attach_type());
+        let classifier = self.load_classifier(hook)?;
+        match mechanism {
+            TcMechanism::Tcx if !features::has_tcx() => {
+                Err("this kernel lacks TCX; use --tc auto".to_owned())
+            }
+            TcMechanism::Tcx => {
+                // On a pod's veth DNAT comes first, so that a CNI's programs see the backend's address.
+                let order = match (hook.site, hook.direction) {
+                    (Site::PodVeth, Direction::Ingress) => LinkOrder::first(),
+                    _ => LinkOrder::last(),
+                };
+                attach_tcx_link(classifier, &interface, (direction, order), &pin)
+            }
+            TcMechanism::Clsact => {
+                clsact::attach_filter(classifier, &interface, (hook.ifindex, direction), &pin)
+            }
+        }
+        .map_err(|reason| hook.describe_failure(reason))?;
+        // Remove the other kind of attachment only now, so that there is no gap. A packet that
+        // passes both is rewritten once, because it no longer matches a service afterwards.
+        unpin::detach_and_remove(&hook.pin_path(&self.options, mechanism.other_mechanism()))?;
+        self.own_tc_hooks.insert(hook);
+        Ok(())
+    }
+
+    /// Attaches the programs of a device for all `directions`. Returns the error unless the device
+    /// has disappeared, as the veths of pods and the ports of guests do at any time.
+    pub(super) fn attach_to_transient_device(
+        &mut self,
+        site: Site,
         ifindex: u32,
-        own_programs: &[(&str, TcAttachType)],
-    ) -> bool {
-        let own_ids: Vec<u32> = own_programs
+        directions: &[Direction],
+    ) -> Option<DatapathError> {
+        let mut hooks = directions
             .iter()
-            .filter_map(|(name, _)| read_pinned_program_id(&self.link_pin_path(name, ifindex)))
-            .collect();
-        !own_programs.iter().all(|&(_, direction)| {
-            unpin::query_tcx_program_ids(ifindex, direction)
-                .is_ok_and(|ids| ids.iter().all(|id| own_ids.contains(id)))
+            .map(|&direction| site.hook(ifindex, direction));
+        let failure = hooks
+            .try_for_each(|hook| self.attach_tc_program(hook))
+            .err();
+        failure.filter(|_| if_indextoname(ifindex).is_ok_and(|name| !name.is_empty()))
+    }
+
+    /// Makes the program of an attached interface run before all other TC programs and filters.
+    pub fn move_tc_program_to_front(&mut self, ifindex: u32, direction: Direction) -> Result<()> {
+        let (hook, mechanism) = (
+            Site::Interface.hook(ifindex, direction),
+            self.tc_mechanism(),
+        );
+        let (interface, direction) = (hook.find_interface_name(), direction.attach_type());
+        let pin = hook.pin_path(&self.options, mechanism);
+        match mechanism {
+            TcMechanism::Tcx => {
+                // The kernel refuses a second link with the same program on one hook.
+                unpin::detach_and_remove(&pin)?;
+                let place = (direction, LinkOrder::first());
+                attach_tcx_link(self.load_classifier(hook)?, &interface, place, &pin)
+            }
+            TcMechanism::Clsact if !self.list_tcx_programs(hook)?.is_empty() => {
+                Err("TCX programs run before all clsact filters; use --tc auto".to_owned())
+            }
+            TcMechanism::Clsact => {
+                let classifier = self.load_classifier(hook)?;
+                clsact::move_filter_to_front(classifier, &interface, (ifindex, direction), &pin)
+            }
+        }
+        .map_err(|reason| hook.describe_failure(reason))
+    }
+
+    /// Asks the kernel where the program of an attached interface is. A missing one is attached by
+    /// the next [`Self::attach`].
+    pub fn locate_tc_program(
+        &mut self,
+        ifindex: u32,
+        direction: Direction,
+    ) -> Result<HookPosition> {
+        self.locate_hook(Site::Interface.hook(ifindex, direction))
+    }
+
+    /// Returns the names of the pod veths and bridge ports that have lost a program. It is attached
+    /// again with the next attachment to these devices.
+    pub fn find_veths_and_ports_without_programs(&mut self) -> Result<Vec<String>> {
+        let mut names = Vec::new();
+        for hook in self.own_tc_hooks.clone() {
+            if hook.site != Site::Interface && self.locate_hook(hook)? == HookPosition::Missing {
+                names.push(hook.find_interface_name());
+            }
+        }
+        names.retain(|name| !name.is_empty());
+        names.dedup();
+        Ok(names)
+    }
+
+    fn locate_hook(&mut self, hook: TcHook) -> Result<HookPosition> {
+        let pin = hook.pin_path(&self.options, self.tc_mechanism());
+        let tcx_programs = self.list_tcx_programs(hook)?;
+        let predecessors = match self.tc_mechanism() {
+            TcMechanism::Tcx => read_pinned_program_id(&pin)
+                .and_then(|own_id| tcx_programs.iter().position(|id| *id == own_id)),
+            TcMechanism::Clsact => {
+                clsact::count_filters_before(&pin, hook.ifindex, hook.direction.attach_type())
+                    .map_err(DatapathError::from_io_error(&pin))?
+                    .filter(|_| pin.exists())
+                    .map(|filters| filters + tcx_programs.len())
+            }
+        };
+        if predecessors.is_none() {
+            self.own_tc_hooks.remove(&hook);
+        }
+        Ok(match predecessors {
+            None => HookPosition::Missing,
+            Some(0) => HookPosition::First,
+            Some(_) => HookPosition::Behind,
         })
     }
 
-    /// Returns the pin path of a TC program's TCX link or clsact filter.
-    pub(super) fn tc_pin_path(&self, name: &str, ifindex: u32, kind: TcMechanism) -> PathBuf {
-        match kind {
-            TcMechanism::Tcx => self.link_pin_path(name, ifindex),
-            TcMechanism::Clsact if self.options.serves_api_server => {
-                let index = format!("{API_SERVER_FILTER_INDEX_PREFIX}{ifindex}");
-                self.link_pin_path(&format!("{name}{FILTER_PIN_SUFFIX}"), index)
-            }
-            TcMechanism::Clsact => {
-                self.link_pin_path(&format!("{name}{FILTER_PIN_SUFFIX}"), ifindex)
-            }
+    /// Returns the IDs of all TCX programs of a hook, in the order in which they run.
+    fn list_tcx_programs(&self, hook: TcHook) -> Result<Vec<u32>> {
+        if !features::has_tcx() {
+            return Ok(Vec::new());
         }
+        match unpin::query_tcx_program_ids(hook.ifindex, hook.direction.attach_type()) {
+            Err(error) if error.raw_os_error() == Some(nix::libc::ENODEV) => Ok(Vec::new()),
+            ids => ids.map_err(|error| {
+                let pin = hook.pin_path(&self.options, TcMechanism::Tcx);
+                DatapathError::from_io_error(&pin)(error)
+            }),
+        }
+    }
+
+    /// Returns whether a pod's veth has TCX programs other than this agent's, or cannot be queried.
+    pub fn has_foreign_tcx_programs(&self, ifindex: u32) -> bool {
+        Direction::BOTH.into_iter().any(|direction| {
+            let hooks = [Site::PodVeth, Site::BridgePort].map(|site| site.hook(ifindex, direction));
+            let own_ids = hooks.map(|hook| {
+                read_pinned_program_id(&hook.pin_path(&self.options, TcMechanism::Tcx))
+            });
+            !self
+                .list_tcx_programs(hooks[0])
+                .is_ok_and(|ids| ids.into_iter().all(|id| own_ids.contains(&Some(id))))
+        })
+    }
+
+    /// Returns the program of a hook, loading it into the kernel on first use.
+    fn load_classifier(&mut self, hook: TcHook) -> Result<&mut SchedClassifier> {
+        let name = match hook.site {
+            Site::Interface => select_program_variant(hook.link_kind(), hook.ifindex)?,
+            Site::PodVeth | Site::BridgePort => hook.link_kind(),
+        };
+        let classifier: &mut SchedClassifier = find_program(&mut self.ebpf, name)?;
+        if classifier.fd().is_err() {
+            classifier.load().map_err(load_error(name))?;
+        }
+        Ok(classifier)
     }
 }
 
@@ -149,7 +400,7 @@ impl TcMechanism {
         }
     }
 
-    pub(super) fn other_mechanism(self) -> Self {
+    fn other_mechanism(self) -> Self {
         match self {
             Self::Tcx => Self::Clsact,
             Self::Clsact => Self::Tcx,
@@ -158,11 +409,11 @@ impl TcMechanism {
 }
 
 /// Attaches `classifier` with a TCX link pinned at `pin`. If a link is already pinned there,
-/// replaces its program instead. A new link goes before or after those of other software.
-pub(super) fn attach_tcx_link(
+/// replaces its program instead. A new link gets the place `order` among those of other software.
+fn attach_tcx_link(
     classifier: &mut SchedClassifier,
     interface: &str,
-    (direction, runs_first): (TcAttachType, bool),
+    (direction, order): (TcAttachType, LinkOrder),
     pin: &Path,
 ) -> Result<(), String> {
     if let Some(old) = open_pinned_link(pin).map_err(format_error_chain)? {
@@ -175,10 +426,7 @@ pub(super) fn attach_tcx_link(
             Err(error) => return Err(format_error_chain(&error)),
         }
     }
-    let options = TcAttachOptions::TcxOrder(match runs_first {
-        true => LinkOrder::first(),
-        false => LinkOrder::last(),
-    });
+    let options = TcAttachOptions::TcxOrder(order);
     let id = classifier
         .attach_with_options(interface, direction, options)
         .map_err(format_error_chain)?;

@@ -7,6 +7,7 @@
 
 mod abort;
 mod blocking_request;
+mod bridges;
 mod connections;
 mod conntrack;
 mod error;
@@ -22,6 +23,7 @@ mod route_cache;
 mod route_lookup;
 mod route_watch;
 mod snapshot;
+mod tc_filters;
 mod topology;
 mod vlans;
 
@@ -34,11 +36,15 @@ use std::{
 use ipnet::IpNet;
 use rtnetlink::{
     IpVersion, NeighbourAddRequest,
+    packet_core::{NLM_F_ACK, NLM_F_REQUEST},
     packet_route::{
+        RouteNetlinkMessage,
+        link::LinkMessage,
         route::{RouteFlags, RouteMessage},
         rule::{RuleAttribute, RuleMessage},
         tc::TcAttribute,
     },
+    sys::protocols::NETLINK_ROUTE,
 };
 
 pub use self::{
@@ -56,12 +62,28 @@ pub use self::{
     route::{Route, RouteKind, is_local_endpoint},
     route_cache::RouteCache,
     snapshot::{Address, Link, LinkKind, NetworkSnapshot, SnatConfig},
+    tc_filters::{TcFilter, list_tc_filters},
 };
 
 use self::{
-    error::Result, request::RetryingConnection, route_lookup::RouteLookupSocket,
-    route_watch::RouteWatch,
+    blocking_request::send_blocking_request, error::Result, request::RetryingConnection,
+    route_lookup::RouteLookupSocket, route_watch::RouteWatch,
 };
+
+/// Returns the link with this index, or `None` if there is none. It waits for the kernel's answer.
+pub(crate) fn query_link(ifindex: u32) -> std::io::Result<Option<Link>> {
+    let mut request = LinkMessage::default();
+    request.header.index = ifindex;
+    let request = RouteNetlinkMessage::GetLink(request);
+    let answers = match send_blocking_request(NETLINK_ROUTE, NLM_F_REQUEST | NLM_F_ACK, request) {
+        Err(error) if error.raw_os_error() == Some(nix::libc::ENODEV) => return Ok(None),
+        answers => answers?,
+    };
+    Ok(answers.into_iter().find_map(|answer| match answer {
+        RouteNetlinkMessage::NewLink(message) => Some(message.into()),
+        _ => None,
+    }))
+}
 
 /// An rtnetlink connection for querying links, addresses, routes and neighbours. Clones share the
 /// connection.

@@ -12,8 +12,8 @@ use lb_model::{DeviceFacts, InterfacePrefixes, NodeFacts, Snat, ipv6_prefix};
 use rtnetlink::packet_route::{
     address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope},
     link::{
-        InfoData, InfoKind, InfoVlan, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType,
-        LinkMessage, LinkXdp, XdpAttached,
+        InfoBridge, InfoData, InfoKind, InfoVlan, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo,
+        LinkLayerType, LinkMessage, LinkXdp, XdpAttached,
     },
 };
 
@@ -62,6 +62,8 @@ pub struct Link {
     pub parent: Option<u32>,
     /// The VLAN ID of a VLAN device.
     pub vlan_id: Option<u16>,
+    /// Whether this is a bridge with `vlan_filtering`.
+    pub filters_vlans: bool,
     /// Whether a native or generic XDP program is attached, which prevents attaching another.
     pub has_xdp_program: bool,
     /// Whether this is a veth whose peer is in another network namespace, usually a pod's.
@@ -359,6 +361,7 @@ impl From<LinkMessage> for Link {
                 LinkAttribute::Link(index) => link.parent = Some(index),
                 LinkAttribute::LinkInfo(infos) => {
                     link.vlan_id = infos.iter().find_map(find_vlan_id);
+                    link.filters_vlans = infos.iter().any(is_vlan_aware_bridge);
                     link.kind = LinkKind::from_link_info(&infos);
                     link.is_vxlan_with_static_peers = infos.iter().any(is_vxlan_with_static_peers);
                 }
@@ -387,6 +390,11 @@ fn find_vlan_id(info: &LinkInfo) -> Option<u16> {
         InfoVlan::Id(id) => Some(*id),
         _ => None,
     })
+}
+
+fn is_vlan_aware_bridge(info: &LinkInfo) -> bool {
+    matches!(info, LinkInfo::Data(InfoData::Bridge(settings))
+        if settings.contains(&InfoBridge::VlanFiltering(true)))
 }
 
 fn is_vxlan_with_static_peers(info: &LinkInfo) -> bool {

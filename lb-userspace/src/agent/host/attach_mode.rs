@@ -1,5 +1,5 @@
-//! Chooses between native and generic XDP for an interface. On some kinds of interface native XDP
-//! does not work correctly even if the driver supports it.
+//! Chooses between native XDP and TC for an interface. On some kinds of interface native XDP does
+//! not work correctly even if the driver supports it.
 
 use lb_node::{
     datapath::{AttachMode, DatapathError},
@@ -8,7 +8,18 @@ use lb_node::{
 
 use super::discovery::InterfaceRole;
 
-/// Returns the XDP attach mode for an interface, given the mode that the operator `requested`. A
+/// Returns whether the agent tries native XDP on an interface, given the mode that the operator
+/// `requested`.
+pub(crate) fn tries_native_xdp(requested: AttachMode, link: &Link) -> bool {
+    link.mac.is_some()
+        && matches!(
+            (requested, link.kind),
+            (AttachMode::Auto, LinkKind::Other)
+                | (AttachMode::Native, LinkKind::Other | LinkKind::Veth)
+        )
+}
+
+/// Returns the attach mode for an interface, given the mode that the operator `requested`. A
 /// request for native XDP applies only to physical NICs, veths and uplinks.
 ///
 /// # Errors
@@ -23,18 +34,19 @@ pub(crate) fn select_xdp_mode(
     let name = &link.name;
     let is_nic = matches!(link.kind, LinkKind::Other | LinkKind::Veth);
     let requested = match requested {
-        _ if link.is_tunnel() => AttachMode::Generic,
+        AttachMode::Generic | AttachMode::Tc => return Ok(requested),
+        _ if link.is_tunnel() => AttachMode::Tc,
         AttachMode::Native if !is_nic && role != InterfaceRole::Uplink => AttachMode::Auto,
         requested => requested,
     };
     match (requested, link.kind) {
         // The node is itself a container, as with kind and k3d.
         (AttachMode::Auto, LinkKind::Veth) => tracing::info!(
-            "{name} is a veth device: using generic XDP, because the other end may send \
+            "{name} is a veth device: using TC alone, because the other end may send \
              packets with unfinished checksums; --attach native overrides this"
         ),
         (AttachMode::Auto, LinkKind::Bond) => tracing::info!(
-            "{name} is a bond: using generic XDP, because native XDP would see the ports, \
+            "{name} is a bond: using TC alone, because native XDP would see the ports, \
              including inactive ones, and not the bond"
         ),
         (AttachMode::Native, LinkKind::Bond) => {
@@ -45,7 +57,7 @@ pub(crate) fn select_xdp_mode(
         }
         _ => return Ok(requested),
     }
-    Ok(AttachMode::Generic)
+    Ok(AttachMode::Tc)
 }
 
 #[cfg(test)]
@@ -66,21 +78,21 @@ mod tests {
     #[test]
     fn request_for_native_xdp_is_ignored_on_tunnels_and_on_virtual_interfaces_that_are_not_uplinks()
     {
-        use AttachMode::{Auto, Generic, Native};
+        use AttachMode::{Auto, Native, Tc};
         let native = |kind, role| select_xdp_mode(Native, &link_of_kind(kind), role).unwrap();
-        assert_eq!(native(LinkKind::UdpTunnel, InterfaceRole::Uplink), Generic);
+        assert_eq!(native(LinkKind::UdpTunnel, InterfaceRole::Uplink), Tc);
         assert_eq!(
             native(LinkKind::OtherTunnel, InterfaceRole::BackendsOnly),
-            Generic
+            Tc
         );
-        assert_eq!(native(LinkKind::Bond, InterfaceRole::BackendsOnly), Generic);
+        assert_eq!(native(LinkKind::Bond, InterfaceRole::BackendsOnly), Tc);
         assert_eq!(native(LinkKind::Stacked, InterfaceRole::ClientSubnet), Auto);
         assert_eq!(native(LinkKind::Other, InterfaceRole::BackendsOnly), Native);
     }
 
     #[test]
-    fn veths_and_bonds_default_to_generic_xdp_and_bonds_reject_native_xdp() {
-        use AttachMode::{Auto, Generic, Native};
+    fn veths_and_bonds_default_to_tc_and_bonds_reject_native_xdp() {
+        use AttachMode::{Auto, Generic, Native, Tc};
         let mode_for = |requested, kind| {
             select_xdp_mode(requested, &link_of_kind(kind), InterfaceRole::Uplink)
         };
@@ -91,15 +103,16 @@ mod tests {
             LinkKind::UdpTunnel,
         ] {
             assert_eq!(mode_for(Generic, kind).unwrap(), Generic);
+            assert_eq!(mode_for(Tc, kind).unwrap(), Tc);
         }
         assert_eq!(mode_for(Auto, LinkKind::Other).unwrap(), Auto);
-        assert_eq!(mode_for(Auto, LinkKind::Veth).unwrap(), Generic);
-        assert_eq!(mode_for(Auto, LinkKind::Bond).unwrap(), Generic);
+        assert_eq!(mode_for(Auto, LinkKind::Veth).unwrap(), Tc);
+        assert_eq!(mode_for(Auto, LinkKind::Bond).unwrap(), Tc);
         assert_eq!(mode_for(Native, LinkKind::Other).unwrap(), Native);
         assert_eq!(mode_for(Native, LinkKind::Veth).unwrap(), Native);
         let error = mode_for(Native, LinkKind::Bond).unwrap_err().to_string();
         assert!(
-            error.contains("bond0") && error.contains("--attach generic"),
+            error.contains("bond0") && error.contains("--attach tc"),
             "{error}"
         );
     }

@@ -7,11 +7,9 @@
 use std::time::{Duration, SystemTime};
 
 use lb_model::DesiredState;
-use lb_node::{
-    datapath::{AttachMode, ResettingDriver},
-    net::{Link, LinkKind},
-};
+use lb_node::{datapath::ResettingDriver, net::Link};
 
+use super::attach_mode;
 use crate::agent::Options;
 
 /// The time from the start of one turn to the start of the next.
@@ -48,14 +46,12 @@ impl AttachTurn {
         desired: Option<&DesiredState>,
         link: &Link,
     ) -> Option<Self> {
-        let tries_native_xdp = match link.kind {
-            LinkKind::Other => options.attach_mode != AttachMode::Generic,
-            LinkKind::Veth => options.attach_mode == AttachMode::Native,
-            _ => false,
-        };
-        // An interface that has a program is being taken over from a previous agent, and waiting
+        // An interface that has programs is being taken over from a previous agent, and waiting
         // would interrupt its traffic.
-        if !tries_native_xdp || link.mac.is_none() || !link.carrier || link.has_xdp_program {
+        if !attach_mode::tries_native_xdp(options.attach_mode, link)
+            || !link.carrier
+            || options.datapath.has_links_on_interface(link.index)
+        {
             return None;
         }
         let must_wait = match options.stagger_attach {

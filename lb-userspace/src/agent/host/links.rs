@@ -43,6 +43,8 @@ pub(crate) struct HostInterfaces {
     /// SNAT addresses for interfaces that have no address of their own, taken from the preferred
     /// source of their routes.
     fallback_snat_addresses: BTreeMap<(u32, Family), IpAddr>,
+    /// The attached interfaces whose packets do not reach the TC programs, each with the reason.
+    pub(crate) hook_faults: BTreeMap<u32, String>,
     /// The interfaces that have been reported as stripping VLAN tags under `--attach native`.
     reported_vlan_strippers: BTreeSet<u32>,
 }
@@ -70,6 +72,9 @@ pub(crate) enum LinkFault {
     /// The interfaces that the VIP needs are down. The text names each with its state.
     #[error("{0}")]
     Down(String),
+    /// Packets on the interfaces that the VIP needs do not reach the TC programs.
+    #[error("{0}")]
+    HookLost(String),
     /// No attached interface may announce the VIP and supports ARP or NDP.
     #[error(
         "no interface can answer ARP or NDP for the address; compare --interface and the interfaces \
@@ -194,6 +199,23 @@ impl HostInterfaces {
             true => LinkFault::NoInterface,
             false => LinkFault::Down(down.join(", ")),
         })
+    }
+
+    /// Returns a fault if all of the `announcing` interfaces that can bring clients to the VIP `ip`
+    /// have lost a hook.
+    pub(crate) fn find_hook_fault(
+        &self,
+        ip: IpAddr,
+        announcing: BTreeSet<u32>,
+    ) -> Option<LinkFault> {
+        if self.hook_faults.is_empty() {
+            return None;
+        }
+        let required = self.interfaces_required_for_vip(ip, announcing).into_iter();
+        let ready = required
+            .filter(|index| self.announce_support(ip, *index) == InterfaceAnnounceSupport::Ready);
+        let faults: Option<Vec<_>> = ready.map(|index| self.hook_faults.get(&index)).collect();
+        Some(LinkFault::HookLost((*faults?.first()?).clone()))
     }
 
     /// Returns the subnets of the attached interfaces, for the elections.
@@ -328,20 +350,6 @@ impl HostInterfaces {
         )
     }
 
-    /// Forgets the attachments that another process has removed, so that the next reconcile
-    /// attaches again. Returns whether there were any.
-    pub(crate) fn forget_removed_attachments(&mut self, datapath: &Datapath) -> bool {
-        let previous_count = self.bpf_attachments.len();
-        self.bpf_attachments.retain(|name, attachment| {
-            let is_attached = datapath.is_attached(attachment);
-            if !is_attached {
-                tracing::warn!("the programs on {name} were removed; attaching them again");
-            }
-            is_attached
-        });
-        self.bpf_attachments.len() < previous_count
-    }
-
     /// Attaches to the selected interfaces that are not attached yet, and detaches from all others.
     pub(crate) fn sync_attachments(
         &mut self,
@@ -436,7 +444,7 @@ impl HostInterfaces {
         for link in native.iter().filter_map(|index| snapshot.links.get(index)) {
             match datapath.disable_vlan_stripping(&link.name, link.index) {
                 Ok(false) if snapshot.carries_vlans(link) => {
-                    let outcome = self.handle_stripped_vlans(requested, datapath, link, snapshot);
+                    let outcome = self.handle_stripped_vlans(requested, datapath, link);
                     errors.extend(outcome.err());
                 }
                 outcome => errors.extend(outcome.err()),
@@ -457,14 +465,13 @@ impl HostInterfaces {
         native.map(|attachment| attachment.ifindex).collect()
     }
 
-    /// Switches an interface whose driver always strips VLAN tags to generic XDP, where a reply
-    /// keeps the tag of its request. Only warns if the operator has `requested` native XDP.
+    /// Switches an interface whose driver always strips VLAN tags to TC, which sees them. Only
+    /// warns if the operator has `requested` native XDP.
     fn handle_stripped_vlans(
         &mut self,
         requested: AttachMode,
         datapath: &mut Datapath,
         link: &Link,
-        snapshot: &NetworkSnapshot,
     ) -> Result<(), DatapathError> {
         let problem = "carries VLANs, and its driver hides their tags from native XDP";
         if requested == AttachMode::Native {
@@ -476,9 +483,9 @@ impl HostInterfaces {
             }
             return Ok(());
         }
-        tracing::info!("{} {problem}: using generic XDP", link.name);
+        tracing::info!("{} {problem}: using TC alone", link.name);
         self.bpf_attachments.remove(&link.name);
-        self.attach_below_attached_upper_device(AttachMode::Generic, datapath, link, snapshot)
+        self.attach_interface(AttachMode::Tc, datapath, link)
     }
 
     fn attach_interface(

@@ -3,7 +3,9 @@
 pub(super) mod attach_mode;
 pub(super) mod attach_turns;
 pub(super) mod backend_routes;
+pub(super) mod bridge_ports;
 pub(super) mod discovery;
+pub(super) mod hooks;
 pub(super) mod interfaces;
 pub(super) mod links;
 pub(super) mod netlink_cache;

@@ -20,7 +20,7 @@ use super::links::HostInterfaces;
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// The age that a veth must have before it gets a clsact qdisc. The `bandwidth` CNI plugin adds an
 /// ingress qdisc to a new veth, and fails if a clsact qdisc is there.
-const CLSACT_MIN_VETH_AGE: Duration = Duration::from_secs(1);
+pub(super) const CLSACT_MIN_VETH_AGE: Duration = Duration::from_secs(1);
 /// The longest time until a new veth has its clsact filters, which the next tick attaches.
 const CLSACT_ATTACH_DELAY: Duration = Duration::from_secs(3);
 /// Interfaces that show that Cilium or Calico's eBPF mode runs the pod network. They deliver replies
@@ -229,7 +229,7 @@ fn find_bypass_blocker(
         Some("a queue limits its rate")
     } else if has_foreign_filters {
         Some("other TC filters are attached")
-    } else if datapath.is_stack_bypass_enabled() && datapath.has_foreign_tcx_programs(link) {
+    } else if datapath.is_stack_bypass_enabled() && datapath.has_foreign_tcx_programs(link.index) {
         Some("other BPF programs are attached")
     } else {
         None

@@ -52,12 +52,14 @@ impl AgentState {
         if !initial.is_disjoint(&inherited) {
             initial.retain(|index| inherited.contains(index));
         }
-        // An interface with native XDP stays marked as native. If the maps marked it as generic
+        // An interface with native XDP stays marked as native. If the maps lacked that mark
         // even briefly, TC ingress would process packets that XDP has already rewritten.
         let keeps_native = |index: u32| {
             let device = self.applied.bpf_map_contents.devices.get(&index);
-            self.options.attach_mode != AttachMode::Generic
-                && inherited.contains(&index)
+            matches!(
+                self.options.attach_mode,
+                AttachMode::Auto | AttachMode::Native
+            ) && inherited.contains(&index)
                 && device.is_some_and(|device| device.accepts_xdp_redirect != 0)
         };
         Ok(initial

@@ -103,9 +103,9 @@ impl AgentState {
         let attached = self.links.bpf_attachments.values();
         let attached = attached.map(|attachment| {
             format!(
-                "{} ({} XDP)",
+                "{} ({})",
                 attachment.interface,
-                attachment.xdp_mode_name()
+                attachment.first_hook_name()
             )
         });
         tracing::info!(
@@ -312,8 +312,8 @@ impl AgentState {
     }
 
     /// Performs the agent's periodic work: renews DHCP leases and the deadline for answering ARP
-    /// and NDP, runs checks that are due, retries a failed reconcile and reattaches BPF programs
-    /// that another process has removed.
+    /// and NDP, runs checks that are due, retries a failed reconcile and repairs the hooks of the BPF
+    /// programs.
     pub(crate) async fn on_tick(&mut self) {
         self.renew_arp_responder_deadline();
         self.gossip.reload_keys();
@@ -337,7 +337,9 @@ impl AgentState {
         self.flow_table_monitor
             .poll(&self.datapath, &self.applied.bpf_map_contents)
             .await;
-        let detached = self.links.forget_removed_attachments(&self.datapath);
+        let have_hooks_changed = self
+            .hook_monitor
+            .check_hooks(&mut self.links, &mut self.datapath);
         let dry_run_changed = self.self_test_next_batch_of_vips();
         // This node may have waited long enough for the other nodes, and may now allocate addresses
         // alone.
@@ -372,7 +374,8 @@ impl AgentState {
             || has_veth_scan_failed
             || endpoint_hosts_changed
             || needs_retry
-            || detached
+            || have_hooks_changed
+            || self.bridge_ports.is_any_waiting
             || sysctl_changed
             || has_check_failed
             || self.slow_starts.is_step_due(Instant::now())
@@ -427,6 +430,7 @@ impl AgentState {
         self.warnings
             .reconcile_failures
             .extend(failures.map(|failure| failure.message));
+        self.sync_bridge_ports(&snapshot).await;
         self.sync_pod_veths().await?;
         self.update_gossip_address(&snapshot);
         if self.gossip.membership_view.is_isolated()
@@ -493,6 +497,17 @@ impl AgentState {
             .sync_attachments(inputs, netlink, &mut self.datapath)
             .await;
         Ok(())
+    }
+
+    async fn sync_bridge_ports(&mut self, snapshot: &NetworkSnapshot) {
+        let interfaces = (snapshot, &self.links.attached_interfaces());
+        let failures = self
+            .bridge_ports
+            .sync_attachments(interfaces, &self.netlink, &mut self.datapath)
+            .await;
+        let failures = failures
+            .unwrap_or_else(|error| vec![format!("attaching to bridge ports failed: {error:#}")]);
+        self.warnings.reconcile_failures.extend(failures);
     }
 
     fn sync_bpf_attachments(&mut self, snapshot: &NetworkSnapshot) -> Vec<links::AttachFailure> {

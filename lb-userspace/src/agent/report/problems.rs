@@ -20,6 +20,8 @@ impl AgentState {
         let failures = failures.chain(&self.forwarding_peers.neighbour_refresh_error);
         let failures = failures.chain(&self.gossip.key_reload_error);
         let failures = failures.chain(&self.pod_veths.problems);
+        let failures = failures.chain(self.links.hook_faults.values());
+        let failures = failures.chain(&self.hook_monitor.errors);
         let failures = failures.chain(&self.warnings.misconfigurations).cloned();
         let other_warnings = self
             .address_assigner
@@ -67,7 +69,7 @@ impl AgentState {
     }
 
     /// Returns the problems that keep clients from being served: refused Services, services
-    /// without a backend, VIPs that do not answer, and BGP outages.
+    /// without a backend, lost hooks, VIPs that do not answer, and BGP outages.
     pub(crate) fn collect_problems_affecting_clients(&self) -> Vec<Problem> {
         let services = self.applied.desired.services.iter();
         let unserved = services
@@ -118,7 +120,15 @@ impl AgentState {
             affected_object: outage.peer_name,
             message: outage.message,
         });
+        let lost_hooks = self.links.hook_faults.iter().filter_map(|(index, fault)| {
+            Some(Problem {
+                kind: ProblemKind::HookLost,
+                affected_object: self.links.by_index.get(index)?.name.clone(),
+                message: fault.clone(),
+            })
+        });
         self.capacity_problems()
+            .chain(lost_hooks)
             .chain(unserved)
             .chain(unanswered)
             .chain(outages)

@@ -44,8 +44,11 @@ pub(crate) struct TestPacketRunner<'a> {
     /// configuration has been loaded.
     desired_with_addresses: Option<&'a DesiredState>,
     datapath: &'a mut Datapath,
-    /// The index and MAC address of each client-facing interface.
+    /// The index and MAC address of each working client-facing interface.
     client_interfaces: Vec<(u32, [u8; 6])>,
+    /// The fault of a client-facing interface that is left out, because its packets do not reach the
+    /// programs.
+    hook_fault: Option<String>,
 }
 
 impl VipDryRunChecks {
@@ -148,12 +151,19 @@ impl<'a> TestPacketRunner<'a> {
         applied: &AppliedState,
     ) -> Self {
         let devices = &applied.bpf_map_contents.devices;
-        let attached = links.client_facing_interfaces().into_iter();
+        let attached = links.client_facing_interfaces();
+        let hook_fault = attached
+            .iter()
+            .find_map(|index| links.hook_faults.get(index));
+        let attached = attached
+            .into_iter()
+            .filter(|index| !links.hook_faults.contains_key(index));
         let interfaces = attached.filter_map(|index| Some((index, devices.get(&index)?.mac)));
         Self {
             desired_with_addresses,
             datapath,
             client_interfaces: interfaces.collect(),
+            hook_fault: hook_fault.cloned(),
         }
     }
 
@@ -195,8 +205,9 @@ impl<'a> TestPacketRunner<'a> {
     /// Succeeds if any of these packets is forwarded to a backend from any client-facing interface.
     /// Otherwise returns the reason for the last failure.
     fn run_test_packets(&mut self, packets: &[(Frontend, SocketAddr)]) -> Result<(), String> {
-        let mut reason =
-            "no service has it, or Naru is attached to no interface with clients".to_owned();
+        let mut reason = self.hook_fault.clone().unwrap_or_else(|| {
+            "no service has it, or Naru is attached to no interface with clients".to_owned()
+        });
         for &(frontend, client) in packets {
             for &(ifindex, mac) in &self.client_interfaces {
                 let test_packet = TestPacket {

@@ -372,7 +372,11 @@ impl VipElectionState {
         let service_vips = eligible.clone().filter(|(_, group)| !group.is_floating);
         let link_faults = service_vips.filter_map(|(&ip, group)| {
             let interfaces = inputs.announcement_interfaces(ip, Some(group));
-            Some((ip, inputs.links.find_link_fault(ip, interfaces)?))
+            let link_fault = inputs.links.find_link_fault(ip, interfaces.clone());
+            Some((
+                ip,
+                link_fault.or_else(|| inputs.links.find_hook_fault(ip, interfaces))?,
+            ))
         });
         let logged: BTreeSet<String> = self.link_down_warnings().collect();
         self.link_faults = link_faults.collect();

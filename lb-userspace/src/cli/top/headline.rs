@@ -16,8 +16,13 @@ impl Dashboard {
             None => "alone".to_owned(),
         };
         let devices = status.attached_interfaces.iter();
-        let devices = devices
-            .map(|attachment| format!(", {} {}", attachment.interface, attachment.xdp_mode_name()));
+        let devices = devices.map(|attachment| {
+            format!(
+                ", {} {}",
+                attachment.interface,
+                attachment.first_hook_name()
+            )
+        });
         let (total, drops) = (self.total_rates, self.dropped_packets_per_second);
         let format_rate = |select: fn(TrafficRates) -> f64| {
             total.map_or_else(

@@ -205,9 +205,9 @@ pub(super) fn render_footer(dashboard: &Dashboard) -> Markup {
     let devices = status.attached_interfaces.iter();
     let devices = devices.map(|attachment| {
         format!(
-            ", {} (XDP: {})",
+            ", {} ({})",
             attachment.interface,
-            attachment.xdp_mode_name()
+            attachment.first_hook_name()
         )
     });
     let now = Timestamp::now().strftime("%Y-%m-%d %H:%M:%S UTC");

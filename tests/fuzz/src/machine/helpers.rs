@@ -178,9 +178,14 @@ pub mod generated {
         0
     }
 
+    /// Does nothing, because a mock frame has no tag beside it.
+    pub unsafe fn bpf_skb_vlan_pop(_: *mut __sk_buff) -> c_long {
+        0
+    }
+
     // The fuzzed stages never call the following helpers.
 
-    pub unsafe fn bpf_skb_vlan_pop(_: *mut __sk_buff) -> c_long {
+    pub unsafe fn bpf_skb_change_type(_: *mut __sk_buff, _: u32) -> c_long {
         EINVAL
     }
 

@@ -193,7 +193,7 @@ impl Responder {
         )
         .unwrap();
         datapath.apply(&image).unwrap();
-        let attachment = datapath.attach("eth0", node.eth0_index, Some(AttachMode::Generic));
+        let attachment = datapath.attach("eth0", node.eth0_index, Some(AttachMode::Auto));
         let deadline = datapath.open_arp_responder_deadline().unwrap();
         deadline.renew(Duration::from_secs(60)).unwrap();
         Self {

@@ -1,7 +1,6 @@
 //! Switches every pinned link to the programs of another loaded object.
 
 use std::{
-    collections::BTreeMap,
     io,
     os::fd::AsFd,
     path::{Path, PathBuf},
@@ -15,13 +14,12 @@ use crate::datapath::{
     attach::{GENERIC_XDP_LINK, NATIVE_XDP_LINK},
     clsact::{self, FILTER_PIN_SUFFIX},
     dispatcher::DispatcherPins,
-    load::{
-        LINKS_DIR, TC_EGRESS, TC_EGRESS_L3, TC_INGRESS, TC_INGRESS_L3, XDP, XDP_GENERIC,
-        find_program, load_error, load_program,
-    },
+    load::{LINKS_DIR, XDP, XDP_GENERIC, find_program, load_error, load_program},
     map_dirs::list_pins,
     pins::parse_interface_pin,
-    syscall, unpin,
+    syscall,
+    tc::select_program_variant,
+    unpin,
 };
 
 /// A pinned link or clsact filter, and the name of the program that it runs.
@@ -31,18 +29,11 @@ pub(super) struct AttachedProgram {
 }
 
 /// Lists the links below `pin_dir` whose program `ebpf` has, and loads those programs.
-/// `is_l3_by_interface` may lack the interfaces that still have the programs of an earlier agent.
 pub(super) fn list_links_and_load_programs(
     pin_dir: &Path,
-    is_l3_by_interface: &BTreeMap<u32, bool>,
     ebpf: &mut Ebpf,
 ) -> Result<Vec<AttachedProgram>> {
     let dir = pin_dir.join(LINKS_DIR);
-    let is_l3 = |ifindex: u32| {
-        let has_link = |kind| dir.join(format!("{kind}@{ifindex}")).exists();
-        let known = is_l3_by_interface.get(&ifindex).copied();
-        known.unwrap_or_else(|| !has_link(NATIVE_XDP_LINK) && !has_link(GENERIC_XDP_LINK))
-    };
     let mut links = Vec::new();
     for name in list_pins(&dir)? {
         let pin = dir.join(&name);
@@ -51,9 +42,7 @@ pub(super) fn list_links_and_load_programs(
             Some((kind, ifindex)) => match kind.trim_end_matches(FILTER_PIN_SUFFIX) {
                 NATIVE_XDP_LINK => XDP,
                 GENERIC_XDP_LINK => XDP_GENERIC,
-                TC_EGRESS if is_l3(ifindex) => TC_EGRESS_L3,
-                TC_INGRESS if is_l3(ifindex) => TC_INGRESS_L3,
-                program => program,
+                kind => select_program_variant(kind, ifindex)?,
             },
         };
         if let Some(found) = ebpf.program_mut(program) {
@@ -85,8 +74,12 @@ impl AttachedProgram {
             // nix returns an empty name instead of an error for an index that does not exist.
             let find_name = || if_indextoname(ifindex).unwrap_or_default();
             let name = find_name();
-            return match clsact::attach_filter(classifier, &name.to_string_lossy(), direction, pin)
-            {
+            return match clsact::attach_filter(
+                classifier,
+                &name.to_string_lossy(),
+                (ifindex, direction),
+                pin,
+            ) {
                 Err(reason) if !find_name().is_empty() => {
                     Err(DatapathError::from_io_error(pin)(io::Error::other(reason)))
                 }

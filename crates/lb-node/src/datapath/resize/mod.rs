@@ -130,8 +130,7 @@ impl Datapath {
         }
         if self.resize.has_stale_links {
             let pin_dir = &self.options.pin_dir;
-            let is_l3 = &self.is_l3_by_interface;
-            let links = links::list_links_and_load_programs(pin_dir, is_l3, &mut self.ebpf)?;
+            let links = links::list_links_and_load_programs(pin_dir, &mut self.ebpf)?;
             links::switch_links(pin_dir, &links, &mut self.ebpf)?;
             (self.resize.has_stale_links, self.resize.failure) = (false, None);
         }
@@ -200,8 +199,7 @@ impl Datapath {
     /// Performs steps 2 to 5 of a resize. Returns the length of the pause, if there was one.
     fn switch_to_staged_maps(&mut self, mut staged: StagedDatapath) -> Result<Option<Duration>> {
         let pin_dir = &self.options.pin_dir.clone();
-        let is_l3 = &self.is_l3_by_interface;
-        let links = links::list_links_and_load_programs(pin_dir, is_l3, &mut staged.ebpf)?;
+        let links = links::list_links_and_load_programs(pin_dir, &mut staged.ebpf)?;
         let map_generation = self.map_generation.clone();
         let mut generation = map_generation.lock_for_replacement();
         let mut copies = staged.copies;

@@ -1,0 +1,17 @@
+//! Hook probes: frames with which the agent checks that packets reach its TC programs although
+//! other programs run before them.
+//!
+//! The agent enters a random token into the `HOOK_PROBES` map and sends it in an IPv4 packet. TC
+//! egress records the token and redirects the packet to the ingress of the same interface, and TC
+//! ingress records and drops it. The programs of another agent do not know the token, and pass it.
+
+/// The IP protocol of a probe. RFC 3692 reserves it for experiments.
+pub const IP_PROTOCOL: u8 = 253;
+
+/// The payload of a probe, and the key of `HOOK_PROBES`.
+pub type Token = [u32; 2];
+
+/// The bit in a value of `HOOK_PROBES` that TC egress sets.
+pub const SEEN_AT_EGRESS: u32 = 1;
+/// The bit in a value of `HOOK_PROBES` that TC ingress sets.
+pub const SEEN_AT_INGRESS: u32 = 2;

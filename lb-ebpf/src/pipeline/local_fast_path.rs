@@ -1,0 +1,170 @@
+//! The fast path between the node and its local backends: reverse NAT at TC egress, and the host
+//! bypass in both directions. All other packets take the slow path or the host stack, which must
+//! give the same result.
+
+use lb_common::{Addr, Hook, Verdict, flow::tcp_flag, path_probe};
+
+use crate::{
+    conntrack::{flow, local_backend},
+    forward::{fib, gue, offload},
+    packet::{
+        frame::{Context, Frame, TcIndexFlag},
+        headers::Headers,
+        simple::{FastPathIpHeader, FastPathPacket, parse_ip_header, parse_l4_header},
+    },
+    pipeline::fast_path::is_ruled_out_by_address_filter,
+    support::{counters, scratch::Scratch},
+};
+
+/// Redirects a packet to a local backend's pod, bypassing the host stack. Returns the TC action, or
+/// `None` if the flow may not bypass the stack.
+#[inline(always)]
+pub fn redirect_to_pod<F: Frame>(frame: &mut F) -> Option<i32> {
+    let packet = parse_local_backend_packet(frame.context(), |network| network.dst)?;
+    if packet.ttl <= 1 || !frame.context().addressed_to_host {
+        return None;
+    }
+    let next_hop = offload::lookup_bypass_next_hop(frame.context(), &packet)?;
+    frame
+        .decrement_ttl(packet.tuple.family(), packet.ttl)
+        .ok()?;
+    Some(offload::redirect_to_veth_peer(next_hop.ifindex))
+}
+
+/// The next step for a packet after the fast path of TC egress.
+pub enum EgressFastPathOutcome {
+    /// Transmit the packet without further processing.
+    Pass = 1,
+    /// The packet is a reply that has had reverse NAT. It may need a new route because of policy
+    /// routing rules, or its next hop may be cached so that later replies can skip the host stack.
+    CheckRoute = 2,
+    /// The host sent the packet from an address that Naru also uses, so its connection must be
+    /// tracked.
+    TrackHostFlow = 3,
+}
+
+/// Runs the TC egress fast path, which applies reverse NAT to replies from local backends. Returns
+/// `None` if the packet needs the slow path.
+#[inline(always)]
+pub fn fast_tc_egress<F: Frame>(frame: &mut F) -> Option<EgressFastPathOutcome> {
+    let network = parse_ip_header(frame.context())?;
+    if is_ruled_out_by_address_filter(Hook::TcEgress, &network.src) {
+        // The XDP address filter contains every address that Naru uses.
+        let needs_tracking = !frame.context().has_flag(TcIndexFlag::SkipHostTracking)
+            && !is_ruled_out_by_address_filter(Hook::Xdp, &network.src);
+        if needs_tracking {
+            let packet = parse_l4_header(frame.context().view, &network)?;
+            packet.copy_to_headers(Headers::for_hook(Hook::TcEgress).ok()?);
+            Scratch::for_hook(Hook::TcEgress)
+                .ok()?
+                .may_be_hosts_own_connection = 1;
+        }
+        counters::count_verdict(
+            Hook::TcEgress,
+            Verdict::NotOurs,
+            network.ip_packet_end_offset as u64,
+        );
+        return Some(if needs_tracking {
+            EgressFastPathOutcome::TrackHostFlow
+        } else {
+            EgressFastPathOutcome::Pass
+        });
+    }
+    let packet = parse_l4_header(frame.context().view, &network)?;
+    if packet.changes_tcp_state() {
+        offload::clear_bypass_entry_on_syn(&packet);
+    }
+    reverse_nat_local_backend_reply(frame, &packet, false)?;
+    Some(
+        match offload::is_host_stack_bypass_enabled() || fib::has_policy_routing_rules() {
+            true => EgressFastPathOutcome::CheckRoute,
+            false => EgressFastPathOutcome::Pass,
+        },
+    )
+}
+
+/// Rewrites the source of a local backend's reply to its frontend, and decrements the TTL if
+/// requested. Returns `None` if the fast path cannot translate the packet.
+#[inline(always)]
+fn reverse_nat_local_backend_reply<F: Frame>(
+    frame: &mut F,
+    packet: &FastPathPacket,
+    decrement_ttl: bool,
+) -> Option<()> {
+    // Without ACK, a SYN means that the backend is opening a connection of its own, as a client,
+    // and an RST may have to be held back.
+    if packet.tcp_flags & (tcp_flag::SYN | tcp_flag::RST) != 0
+        && packet.tcp_flags & tcp_flag::ACK == 0
+    {
+        return None;
+    }
+    local_backend::lookup_source(&packet.tuple)?;
+    let headers = Headers::for_hook(F::HOOK).ok()?;
+    packet.copy_to_headers(headers);
+    let mut translated = packet.tuple;
+    let (service, backend) =
+        flow::lookup_reply_flow(headers, flow::flow_clock_now(), &mut translated)?;
+    if path_probe::is_reserved_for_synthetic_probes(translated.dst_port) {
+        return None;
+    }
+    // If the source remained the pod IP, TC egress of the uplink would mistake the packet for
+    // another reply.
+    if decrement_ttl && translated.src.nonzero_if_different(&packet.tuple.src) == 0 {
+        return None;
+    }
+    frame
+        .rewrite_tuple(headers, &translated, decrement_ttl)
+        .ok()?;
+    gue::clamp_mss_for_tunnel(frame, headers);
+    let bytes = packet.ip_packet_end_offset as u64;
+    counters::count_packet_to_client(service, backend, bytes);
+    counters::count_verdict(Hook::TcEgress, Verdict::ReplyLocal, bytes);
+    Some(())
+}
+
+/// Applies reverse NAT to a reply at the pod's veth and redirects it to the uplink, bypassing the
+/// host stack. Returns the TC action, or `None` if the reply must go through the stack.
+#[inline(always)]
+pub fn redirect_from_pod<F: Frame>(frame: &mut F) -> Option<i32> {
+    let packet = parse_local_backend_packet(frame.context(), |network| network.src)?;
+    if packet.ttl <= 1 {
+        return None;
+    }
+    let next_hop = offload::lookup_bypass_next_hop(frame.context(), &packet)?;
+    if !offload::may_pod_bypass_stack(frame.context()) {
+        return None;
+    }
+    reverse_nat_local_backend_reply(frame, &packet, true)?;
+    let scratch = Scratch::for_hook(F::HOOK).ok()?;
+    scratch.set_macs(next_hop.dst_mac, next_hop.src_mac);
+    frame
+        .send_with_macs(next_hop.ifindex, &scratch.dst_and_src_macs)
+        .ok()
+}
+
+/// Learns the next hop of a client's packet that the host stack delivers to a pod, so that later
+/// packets of the flow can bypass the stack.
+#[inline(always)]
+pub fn learn_path_to_pod(ctx: Context<'_>) -> Option<()> {
+    let packet = parse_local_backend_packet(ctx, |network| network.dst)?;
+    if packet.changes_tcp_state() {
+        offload::clear_bypass_entry_on_syn(&packet);
+    } else if offload::is_from_attached_interface(ctx) && offload::may_pod_bypass_stack(ctx) {
+        let headers = Headers::for_hook(Hook::TcEgress).ok()?;
+        packet.copy_to_headers(headers);
+        offload::learn_bypass_next_hop(ctx, headers, true)?;
+    }
+    Some(())
+}
+
+/// Parses a TCP or UDP packet for the fast path if the address picked by `select_addr` (source or
+/// destination) may belong to a backend on this node.
+#[inline(always)]
+fn parse_local_backend_packet(
+    ctx: Context<'_>,
+    select_addr: impl Fn(&FastPathIpHeader) -> Addr,
+) -> Option<FastPathPacket> {
+    let network = parse_ip_header(ctx)
+        .filter(|network| !is_ruled_out_by_address_filter(Hook::TcEgress, &select_addr(network)))?;
+    parse_l4_header(ctx.view, &network)
+}

@@ -1,0 +1,52 @@
+//! Keeps TC ingress attached to the ports of the attached bridges.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Instant,
+};
+
+use lb_node::{
+    datapath::{Datapath, TcMechanism},
+    net::{NetlinkClient, NetworkSnapshot},
+};
+
+use super::pods::CLSACT_MIN_VETH_AGE;
+
+/// The ports of the attached bridges, as of the last scan.
+#[derive(Default)]
+pub(crate) struct BridgePorts {
+    /// The time from which each port may get the program, by interface index. `None` before the
+    /// first scan.
+    attach_times: Option<BTreeMap<u32, Instant>>,
+    /// Whether a port was too new for the program at the last scan.
+    pub(crate) is_any_waiting: bool,
+}
+
+impl BridgePorts {
+    /// Attaches the program to the ports that lead to one of the `attached` interfaces, and detaches
+    /// it from all others. Returns a message for each port that did not get it.
+    pub(crate) async fn sync_attachments(
+        &mut self,
+        (snapshot, attached): (&NetworkSnapshot, &BTreeSet<u32>),
+        network: &NetlinkClient,
+        datapath: &mut Datapath,
+    ) -> anyhow::Result<Vec<String>> {
+        let mut ports = network.find_bridge_ports(snapshot, attached).await?;
+        let now = Instant::now();
+        // Whoever creates a guest's port may still add an ingress qdisc to it.
+        let new_port_time = match (&self.attach_times, datapath.tc_mechanism()) {
+            (Some(_), TcMechanism::Clsact) => now + CLSACT_MIN_VETH_AGE,
+            _ => now,
+        };
+        let times = self.attach_times.get_or_insert_default();
+        times.retain(|index, _| ports.contains_key(index));
+        ports.retain(|index, _| *times.entry(*index).or_insert(new_port_time) <= now);
+        self.is_any_waiting = ports.len() < times.len();
+        let failures = datapath.attach_to_bridge_ports(&ports)?.into_iter();
+        Ok(failures
+            .map(|error| {
+                format!("{error}; with br_netfilter, clients on this port may get no answer")
+            })
+            .collect())
+    }
+}

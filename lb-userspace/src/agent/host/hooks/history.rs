@@ -1,0 +1,123 @@
+//! Decides when to repair the hooks of an interface, and when to give up on it. Performs no I/O.
+
+use std::collections::BTreeMap;
+
+use lb_node::datapath::Direction;
+
+/// The number of consecutive lost probes that counts as a defect. An overloaded host may drop one.
+const LOST_PROBES_PER_DEFECT: u8 = 2;
+/// The number of repairs of one defect after which its return makes the interface faulty.
+const MAX_REPAIRS: u8 = 2;
+/// The number of consecutive checks that an interface must pass for its repairs and its fault to be
+/// forgotten.
+const CHECKS_TO_RECOVER: u8 = 5;
+
+/// A reason why packets do not reach a program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Defect {
+    /// A program has been removed.
+    Removed,
+    /// Another TC program or filter ends the chain before Naru's.
+    Bypassed(Direction),
+}
+
+/// The result of one check of an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Observation {
+    /// The programs run first, or a probe has reached them.
+    Working,
+    /// Other programs run first, and no probe has finished.
+    Unknown,
+    /// A program is missing, or a probe has not reached it.
+    Defective(Defect),
+}
+
+/// The recent checks and repairs of one interface.
+#[derive(Debug, Default)]
+pub(super) struct HookHistory {
+    lost_probes: u8,
+    passed_checks: u8,
+    repairs: BTreeMap<Defect, u8>,
+    /// The defect that repairs have not cured, with the reason.
+    pub(super) fault: Option<(Defect, String)>,
+}
+
+impl HookHistory {
+    /// Records the result of a check. Returns the defect to repair now, if any.
+    pub(super) fn record_check(&mut self, observation: Observation) -> Option<Defect> {
+        let defect = match observation {
+            Observation::Unknown => return None,
+            Observation::Working => {
+                self.lost_probes = 0;
+                self.passed_checks += 1;
+                if self.passed_checks == CHECKS_TO_RECOVER {
+                    *self = Self::default();
+                }
+                return None;
+            }
+            Observation::Defective(defect) => defect,
+        };
+        self.passed_checks = 0;
+        self.lost_probes += 1;
+        if defect != Defect::Removed && self.lost_probes < LOST_PROBES_PER_DEFECT {
+            return None;
+        }
+        self.lost_probes = 0;
+        let repairs = self.repairs.entry(defect).or_default();
+        if *repairs < MAX_REPAIRS {
+            *repairs += 1;
+        } else if self.fault.is_none() {
+            self.fault = Some((defect, "each repair is undone".to_owned()));
+        }
+        Some(defect)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Observation::*, *};
+
+    const INGRESS: Defect = Defect::Bypassed(Direction::Ingress);
+    const EGRESS: Defect = Defect::Bypassed(Direction::Egress);
+
+    fn list_repairs(history: &mut HookHistory, observations: &[Observation]) -> Vec<Defect> {
+        let repairs = observations
+            .iter()
+            .filter_map(|seen| history.record_check(*seen));
+        repairs.collect()
+    }
+
+    #[test]
+    fn single_lost_probes_cause_no_repair() {
+        let history = &mut HookHistory::default();
+        assert_eq!(
+            list_repairs(history, &[Defective(INGRESS), Working].repeat(20)),
+            []
+        );
+        assert_eq!(history.fault, None);
+    }
+
+    #[test]
+    fn different_defects_in_a_row_are_repaired_without_a_fault() {
+        let history = &mut HookHistory::default();
+        let defects = [Defect::Removed, EGRESS, EGRESS, INGRESS, INGRESS].map(Defective);
+        assert_eq!(
+            list_repairs(history, &defects),
+            [Defect::Removed, EGRESS, INGRESS]
+        );
+        assert_eq!(history.fault, None);
+    }
+
+    #[test]
+    fn a_defect_that_keeps_returning_is_a_fault_until_the_interface_has_worked_for_a_while() {
+        let history = &mut HookHistory::default();
+        let round = [Defective(Defect::Removed), Working, Unknown, Working];
+        assert_eq!(list_repairs(history, &round.repeat(2)).len(), 2);
+        assert_eq!(history.fault, None);
+        assert_eq!(list_repairs(history, &round), [Defect::Removed]);
+        list_repairs(history, &[Working; 2]);
+        assert!(history.fault.is_some());
+        list_repairs(history, &[Working]);
+        assert_eq!(history.fault, None);
+    }
+}

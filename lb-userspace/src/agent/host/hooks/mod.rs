@@ -1,0 +1,225 @@
+//! Checks on every tick that packets still reach the attached programs, and repairs their hooks.
+//!
+//! The kernel tells whether a program is attached, and what runs before it. Only a probe tells
+//! whether such a predecessor ends the chain. Naru overtakes a predecessor only then, because it may
+//! be a firewall or a monitor that must see the packets first.
+
+mod history;
+
+use std::collections::BTreeMap;
+
+use anyhow::Context;
+use lb_common::hook_probe::Token;
+use lb_node::{
+    datapath::{Datapath, Direction, HookPosition, InterfaceAttachment},
+    hook_probe::HookProbeSender,
+    net::Link,
+};
+
+use self::history::{Defect, HookHistory, Observation};
+use super::links::HostInterfaces;
+
+/// The number of ticks between two checks of the pod veths and bridge ports, which may be many.
+const TICKS_PER_VETH_CHECK: u32 = 10;
+
+/// The state of the checks of all attached interfaces.
+#[derive(Default)]
+pub(crate) struct HookMonitor {
+    by_ifindex: BTreeMap<u32, InterfaceMonitor>,
+    ticks: u32,
+    /// The reasons why the last checks could not be made.
+    pub(crate) errors: Vec<String>,
+}
+
+#[derive(Default)]
+struct InterfaceMonitor {
+    history: HookHistory,
+    /// The socket for probes, which is opened for the first one.
+    sender: Option<HookProbeSender>,
+    /// The token of the probe that the last check has sent.
+    pending_probe: Option<Token>,
+}
+
+impl HookMonitor {
+    /// Checks and repairs all hooks, and updates [`HostInterfaces::hook_faults`]. Returns whether a
+    /// reconcile must follow, to attach missing programs or to move VIPs.
+    pub(crate) fn check_hooks(
+        &mut self,
+        links: &mut HostInterfaces,
+        datapath: &mut Datapath,
+    ) -> bool {
+        let previous_errors = std::mem::take(&mut self.errors);
+        let mut previous_monitors = std::mem::take(&mut self.by_ifindex);
+        let attached_count = links.bpf_attachments.len();
+        let mut faults = BTreeMap::new();
+        links.bpf_attachments.retain(|name, attachment| {
+            let Some(link) = links.by_index.get(&attachment.ifindex) else {
+                return true;
+            };
+            let monitor = previous_monitors.remove(&link.index).unwrap_or_default();
+            let monitor = self.by_ifindex.entry(link.index).or_insert(monitor);
+            let defect = monitor
+                .check_and_repair(link, attachment, datapath)
+                .unwrap_or_else(|error| {
+                    self.errors
+                        .push(format!("{name}: checking the hooks failed: {error:#}"));
+                    None
+                });
+            if let Some((defect, cause)) = &monitor.history.fault {
+                faults.insert(link.index, describe_fault(name, *defect, cause));
+            }
+            defect != Some(Defect::Removed)
+        });
+        // The probes of interfaces that are no longer attached would stay in their map.
+        let abandoned = previous_monitors
+            .into_values()
+            .filter_map(|monitor| monitor.pending_probe);
+        let failures = abandoned.filter_map(|token| datapath.finish_hook_probe(token).err());
+        self.errors.extend(failures.map(|error| error.to_string()));
+        let have_veths_lost_programs = self.check_veths_and_ports_if_due(datapath);
+        for error in self
+            .errors
+            .iter()
+            .filter(|error| !previous_errors.contains(error))
+        {
+            tracing::warn!("{error}");
+        }
+        let have_faults_changed = replace_faults(links, faults);
+        links.bpf_attachments.len() < attached_count
+            || have_faults_changed
+            || have_veths_lost_programs
+    }
+
+    /// Returns whether a pod veth or a bridge port has lost a program.
+    fn check_veths_and_ports_if_due(&mut self, datapath: &mut Datapath) -> bool {
+        self.ticks = (self.ticks + 1) % TICKS_PER_VETH_CHECK;
+        if self.ticks != 0 {
+            return false;
+        }
+        let names = datapath
+            .find_veths_and_ports_without_programs()
+            .unwrap_or_else(|error| {
+                self.errors.push(format!(
+                    "checking the hooks of pods and bridge ports failed: {error}"
+                ));
+                Vec::new()
+            });
+        if !names.is_empty() {
+            tracing::warn!(
+                "the programs on {} were removed; attaching them again",
+                names.join(", ")
+            );
+        }
+        !names.is_empty()
+    }
+}
+
+impl InterfaceMonitor {
+    /// Checks the hooks of one interface, and overtakes a program that bypasses one. Returns the
+    /// defect that needed a repair. Attaching a removed program is left to the caller.
+    fn check_and_repair(
+        &mut self,
+        link: &Link,
+        attachment: &InterfaceAttachment,
+        datapath: &mut Datapath,
+    ) -> anyhow::Result<Option<Defect>> {
+        let probe_result = self
+            .pending_probe
+            .take()
+            .map(|token| datapath.finish_hook_probe(token));
+        let probe_result = probe_result.transpose()?;
+        let mut positions = Vec::new();
+        for direction in Direction::BOTH {
+            positions.push(datapath.locate_tc_program(link.index, direction)?);
+        }
+        // A probe is an Ethernet frame, and a link that is down does not take it.
+        let probe_mac = link
+            .mac
+            .filter(|_| link.carrier && positions.contains(&HookPosition::Behind));
+        let observation = match probe_result {
+            _ if positions.contains(&HookPosition::Missing)
+                || datapath.has_lost_xdp(attachment) =>
+            {
+                Observation::Defective(Defect::Removed)
+            }
+            _ if probe_mac.is_none() => Observation::Working,
+            None => Observation::Unknown,
+            Some(None) => Observation::Working,
+            Some(Some(direction)) => Observation::Defective(Defect::Bypassed(direction)),
+        };
+        let defect = self.history.record_check(observation);
+        if let Some(defect) = defect {
+            self.repair_defect(defect, link, datapath);
+        }
+        if let Some(mac) = probe_mac.filter(|_| defect != Some(Defect::Removed)) {
+            let sender = match self.sender.take() {
+                Some(sender) => sender,
+                None => HookProbeSender::open(link).context("opening a packet socket")?,
+            };
+            let token = datapath.start_hook_probe()?;
+            if let Err(error) = sender.send(mac, token) {
+                datapath.finish_hook_probe(token)?;
+                return Err(error).context("sending a probe");
+            }
+            (self.sender, self.pending_probe) = (Some(sender), Some(token));
+        }
+        Ok(defect)
+    }
+
+    fn repair_defect(&mut self, defect: Defect, link: &Link, datapath: &mut Datapath) {
+        let name = &link.name;
+        let is_news = self.history.fault.is_none();
+        match defect {
+            Defect::Removed if is_news => {
+                tracing::warn!("the programs on {name} were removed; attaching them again");
+            }
+            Defect::Removed => {}
+            Defect::Bypassed(direction) => {
+                match datapath.move_tc_program_to_front(link.index, direction) {
+                    Ok(()) if is_news => tracing::warn!(
+                        "{name}: another TC {} program ended the chain; Naru now runs before it",
+                        direction.name()
+                    ),
+                    Ok(()) => {}
+                    Err(error) => self.history.fault = Some((defect, error.to_string())),
+                }
+            }
+        }
+    }
+}
+
+/// Stores the current faults, and logs the changes. Returns whether there were any.
+fn replace_faults(links: &mut HostInterfaces, faults: BTreeMap<u32, String>) -> bool {
+    let previous = std::mem::replace(&mut links.hook_faults, faults);
+    for link in links.by_index.values() {
+        match (
+            previous.get(&link.index),
+            links.hook_faults.get(&link.index),
+        ) {
+            (None, Some(fault)) => tracing::error!("{fault}"),
+            (Some(_), None) => tracing::info!("{}: packets reach Naru again", link.name),
+            _ => {}
+        }
+    }
+    previous != links.hook_faults
+}
+
+fn describe_fault(interface: &str, defect: Defect, cause: &str) -> String {
+    let (symptom, remedy) = match defect {
+        Defect::Removed => (
+            "another program keeps removing Naru's programs".to_owned(),
+            "find it with `tc monitor`, and exclude the interface in its configuration".to_owned(),
+        ),
+        Defect::Bypassed(direction) => {
+            let direction = direction.name();
+            (
+                format!("another TC {direction} program ends the chain before Naru's"),
+                format!(
+                    "find it with `bpftool net show dev {interface}` or `tc filter show dev \
+                     {interface} {direction}`, and remove it or let it continue the chain"
+                ),
+            )
+        }
+    };
+    format!("{interface} serves no virtual IP, because {symptom} ({cause}); {remedy}")
+}
