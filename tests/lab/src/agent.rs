@@ -13,7 +13,6 @@ use crate::manifests::Manifests;
 use crate::naru_cli::NaruCli;
 use crate::netns::NetNs;
 use crate::process::Process;
-use crate::topology::UPLINK;
 
 /// Timeout for the agent to become ready. Startup needs several seconds of CPU time, and other
 /// tests may compete for the CPU.
@@ -27,32 +26,20 @@ pub struct AgentOptions {
     naru_binary: PathBuf,
     args: Vec<OsString>,
     environment: Vec<(OsString, OsString)>,
-    discover_interfaces: bool,
     launcher: Vec<String>,
 }
 
 impl AgentOptions {
-    /// Creates options that run the given `naru` binary.
-    ///
-    /// Unless the arguments contain `--interface`, the agent attaches to the node's uplink in
-    /// native XDP mode. The lab's veth pairs have checksum and segmentation offload disabled, so
-    /// native mode is safe, although the agent would not choose it for a veth.
+    /// Creates options that run the given `naru` binary with its defaults: it discovers its
+    /// interfaces, and uses TC alone on the lab's veth pairs. `--attach native` is safe on them,
+    /// because they have checksum and segmentation offload disabled.
     pub fn new(naru: impl Into<PathBuf>) -> Self {
         Self {
             naru_binary: naru.into(),
             args: Vec::new(),
             environment: Vec::new(),
-            discover_interfaces: false,
             launcher: Vec::new(),
         }
-    }
-
-    /// Omits the default `--interface` argument, so that the agent discovers its
-    /// interfaces itself.
-    #[must_use]
-    pub fn with_interface_discovery(mut self) -> Self {
-        self.discover_interfaces = true;
-        self
     }
 
     /// Starts the agent through `launcher`, a command prefix that ends by executing its arguments.
@@ -206,9 +193,6 @@ impl Agent {
             .build_command_with_launcher(&self.options.launcher, &["agent"]);
         if !has_option("--node-name") && !has_option("--api-server") {
             command.args(["--node-name", &self.node_name]);
-        }
-        if !self.options.discover_interfaces && !has_option("--interface") {
-            command.args(["--interface", UPLINK]);
         }
         command.args(args).envs(environment.iter().cloned());
         self.process.spawn(&mut command)?;

@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::lab::Lab;
 use crate::manifests::{Manifests, Protocol, ServiceSpec, nodes_yaml};
 use crate::pod::Pod;
-use crate::topology::{PodRoutes, TUNNEL, Topology, UPLINK};
+use crate::topology::Topology;
 
 /// Path of libfaketime on Debian. The library fakes the wall clock of a process.
 const LIBFAKETIME_PATH: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
@@ -150,11 +150,6 @@ impl ClusterOptions {
             VipOwnership::Elected => options.arg("--gossip-key").arg(key),
             VipOwnership::FirstNode if lab.topology().nodes[0].name == node => options,
             VipOwnership::FirstNode => options.arg("--no-announce"),
-        };
-        let options = match lab.topology().pod_routes {
-            PodRoutes::Lan | PodRoutes::Router => options,
-            // Pods on other nodes are reached through the VXLAN device.
-            PodRoutes::Vxlan => options.args(["--interface", UPLINK, "--interface", TUNNEL]),
         };
         let options = options.args(&self.agent_args);
         if !self.fake_clocks {

@@ -134,7 +134,7 @@ impl Lab {
     pub fn start_api_server_agent(&self, node: &str, options: AgentOptions) -> Result<Agent> {
         let name = format!("{node}-api-server");
         let (pin_dir, state_dir) = (self.id.pin_dir(&name), self.dir().join(&name));
-        let options = options.with_interface_discovery().arg("--api-server");
+        let options = options.arg("--api-server");
         Agent::start(node, self.netns(node).clone(), pin_dir, state_dir, options)
     }
 

@@ -83,6 +83,9 @@ pub use reach::{LargeTraffic, Reachability};
 pub use registry::{leftover_resources, remove_orphaned_labs};
 pub use router::BirdRouter;
 pub use timeline::{ArpProbe, ArpProbeLog, UdpProbe, UdpProbeLog};
-pub use topology::{ClientSpec, Node, PodKind, PodRoutes, PodSpec, Role, TUNNEL, Topology, UPLINK};
+pub use topology::{
+    ClientSpec, Node, PodKind, PodRoutes, PodSpec, Role, TUNNEL, Topology, UPLINK, UPLINK_BRIDGE,
+};
 pub use trial::{ConnectionFate, TrialMetrics, TrialPlan, TrialRecording};
 pub use wait::retry_until_ok;
+pub use xdp_pass::build_constant_program;

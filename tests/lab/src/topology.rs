@@ -11,6 +11,8 @@ use crate::ip_families::IpFamilies;
 
 /// The name of the LAN interface on nodes and clients.
 pub const UPLINK: &str = "eth0";
+/// The name of the bridge of a node with a bridged uplink.
+pub const UPLINK_BRIDGE: &str = "br0";
 /// The name of a node's VXLAN device, if it has one. Flannel uses the same name.
 pub const TUNNEL: &str = "flannel.1";
 
@@ -63,6 +65,9 @@ pub struct Node {
     /// masquerading of pod egress traffic, and `ct state invalid drop` for forwarded packets. With
     /// these rules, conntrack tracks and validates every packet.
     pub cni_masquerade: bool,
+    /// If true, the node's address is on the bridge [`UPLINK_BRIDGE`], with the uplink as a port and
+    /// `br_netfilter` on, as on a host of virtual machines.
+    pub has_bridged_uplink: bool,
 }
 
 /// The role of a node in the cluster.
@@ -143,6 +148,7 @@ impl Topology {
             address: Ipv4Addr::new(192, 168, 56, 100 + number),
             pod_cidr: Ipv4Net::new_assert(Ipv4Addr::new(10, 244, number, 0), 24),
             cni_masquerade: false,
+            has_bridged_uplink: false,
         };
         Self {
             name: "nuc".to_owned(),
@@ -179,6 +185,15 @@ impl Topology {
     pub fn with_cni_masquerade(mut self) -> Self {
         for node in &mut self.nodes {
             node.cni_masquerade = true;
+        }
+        self
+    }
+
+    /// Puts the uplink of every node into a bridge ([`Node::has_bridged_uplink`]).
+    #[must_use]
+    pub fn with_bridged_uplinks(mut self) -> Self {
+        for node in &mut self.nodes {
+            node.has_bridged_uplink = true;
         }
         self
     }

@@ -17,17 +17,15 @@ use crate::error::{Error, Result};
 use crate::host_command::{run_with_stdin, system_command};
 use crate::netns::NetNs;
 
-/// BPF bytecode for `r0 = XDP_PASS; exit`.
-const BYTECODE: [u8; 16] = [0xb7, 0, 0, 0, 2, 0, 0, 0, 0x95, 0, 0, 0, 0, 0, 0, 0];
+const XDP_PASS: i32 = 2;
 
 /// The ELF section that holds the program. Loaders derive the program type from this name.
 const SECTION: &str = "xdp";
 
 /// Writes the `XDP_PASS` program to `file` as an ELF object.
 pub(crate) fn write_object_file(file: &Path) -> Result<()> {
-    let io_error = || Error::io(file.display());
-    let bytes = build_elf_object().map_err(|error| io_error()(io::Error::other(error)))?;
-    fs::write(file, bytes).map_err(io_error())
+    let bytes = build_constant_program(SECTION, XDP_PASS).map_err(Error::io(file.display()))?;
+    fs::write(file, bytes).map_err(Error::io(file.display()))
 }
 
 /// Attaches the program in `file` to `device` in native XDP mode.
@@ -42,11 +40,20 @@ pub(crate) fn attach(namespace: &NetNs, file: &Path, device: &str) -> Result<()>
     run_with_stdin(&mut command, &line).map(drop)
 }
 
-fn build_elf_object() -> std::result::Result<Vec<u8>, object::write::Error> {
+/// Returns an ELF object with the program `constant`, which returns `action` for every packet. The
+/// name of its `section` gives the program type.
+pub fn build_constant_program(section: &str, action: i32) -> io::Result<Vec<u8>> {
+    // The instructions are `r0 = action; exit`.
+    let bytecode = [
+        [0xb7, 0, 0, 0],
+        action.to_le_bytes(),
+        [0x95, 0, 0, 0],
+        [0; 4],
+    ];
     let mut object = Object::new(BinaryFormat::Elf, Architecture::Bpf, Endianness::Little);
-    let section = object.add_section(Vec::new(), SECTION.into(), SectionKind::Text);
+    let section = object.add_section(Vec::new(), section.into(), SectionKind::Text);
     let symbol = object.add_symbol(Symbol {
-        name: "pass".into(),
+        name: "constant".into(),
         value: 0,
         size: 0,
         kind: SymbolKind::Text,
@@ -55,8 +62,8 @@ fn build_elf_object() -> std::result::Result<Vec<u8>, object::write::Error> {
         section: SymbolSection::Section(section),
         flags: SymbolFlags::None,
     });
-    object.add_symbol_data(symbol, section, &BYTECODE, 8);
+    object.add_symbol_data(symbol, section, bytecode.as_flattened(), 8);
     let license = object.add_section(Vec::new(), "license".into(), SectionKind::Data);
     object.append_section_data(license, b"Dual MIT/GPL\0", 1);
-    object.write()
+    object.write().map_err(io::Error::other)
 }

@@ -76,7 +76,6 @@ impl Cluster {
             let start = |node: Machine| {
                 let options = AgentOptions::new(naru_tests::naru_binary())
                     .with_manifests(&manifests)
-                    .with_interface_discovery()
                     .args(["--no-announce", "--cgroup"])
                     .arg(cgroups[&node].path());
                 lab.start_agent(&node.name(), options).unwrap()

@@ -48,7 +48,8 @@ pub(crate) fn assert_tc_balances_round_robin(path: &TestPath, device: &str) -> R
     let network = crate::test_network();
     let agent = node_agent::agent_on_all_devices(network);
     let attachment = agent.attachment_status(device);
-    assert_eq!(attachment["native"], false, "{attachment}");
+    let lacks_xdp = attachment["tc_only"] == true || attachment["ip"] == true;
+    assert!(lacks_xdp, "{attachment}");
     assert_eq!(attachment["tc"], network::expected_tc_attach_mode());
     // Warm up: the first packet to an unresolved neighbour waits for ARP, and advances the
     // round-robin counter.

@@ -173,11 +173,16 @@ impl Scene {
 
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn switching_between_native_and_generic_xdp_keeps_connections_working() {
+fn switching_between_attach_modes_keeps_connections_working() {
     let mut scene = Scene::new();
     let mut stream = scene.connect();
     let pod = probe::query_pod_name(&mut stream).unwrap();
-    for (kind, native) in [("generic", false), ("native", true), ("auto", false)] {
+    for (kind, native) in [
+        ("generic", false),
+        ("native", true),
+        ("tc", false),
+        ("auto", false),
+    ] {
         scene.restart_agent_with(&["--attach", kind]);
         let status = scene.status();
         assert_eq!(status["attachments"][0]["native"], native, "{kind}");

@@ -198,7 +198,7 @@ fn two_agents_share_a_node_and_either_can_be_removed_first() {
             assert_eq!(probe::query_pod_name(&mut stream).unwrap(), node);
         }
     };
-    // The other agent uses clsact filters too, which are the ones that could collide.
+    // With clsact filters, the other agent runs after this one.
     let options = scene::agent_options(&manifests).args(["--tc", "clsact", "--cgroup"]);
     let options = options.arg(node.cgroup.path());
     let other_agent = lab.start_agent(NODE, options).unwrap();

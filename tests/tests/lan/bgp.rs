@@ -435,8 +435,9 @@ fn gobgp_learns_the_vips_defined_in_a_configuration_file() {
     );
     std::fs::write(&config, text).unwrap();
     let args = ["--max-flows", "16384", "--config", config.to_str().unwrap()];
-    let options = AgentOptions::new(naru_binary()).args(args);
-    let agent = lab.start_agent(NODE, options).unwrap();
+    // The addresses are in no subnet of the node, and it has no default route.
+    let options = AgentOptions::new(naru_binary()).args(["--interface", "eth0"]);
+    let agent = lab.start_agent(NODE, options.args(args)).unwrap();
     for (family, route) in [("ipv4", "10.99.7.0/32"), ("ipv6", "fd00:99::/128")] {
         wait_until(&format!("GoBGP has learned {route}"), || {
             let routes = client.run("gobgp", &["global", "rib", "-a", family]);

@@ -77,11 +77,11 @@ fn a_cluster_ip_is_reachable_from_the_node_and_its_pods_but_not_from_the_lan() {
     let client = scene.lab.netns("client");
     let route = format!("route add 10.96.0.0/16 via {NODE_ADDRESS}");
     client.run_ip_batch(&route).unwrap();
-    let before = scene.verdict_count("xdp", "not_ours");
+    let before = scene.verdict_count("tc-ingress", "not_ours");
     let frontend = probe::socket_addr(CLUSTER_IP, 80);
     let timeout = Duration::from_millis(500);
     probe::expect_failure(|| probe::connect_with_timeout(client, 0, frontend, timeout));
-    assert!(scene.verdict_count("xdp", "not_ours") > before);
+    assert!(scene.verdict_count("tc-ingress", "not_ours") > before);
     let flows = scene.cli_json("flows").to_string();
     assert!(!flows.contains(&format!("\"{CLIENT_ADDRESS}:")), "{flows}");
 

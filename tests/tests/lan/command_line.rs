@@ -195,7 +195,7 @@ fn top_command_shows_current_traffic_rates_and_needs_a_terminal_unless_run_with_
 
 #[test]
 fn detach_command_leaves_no_bpf_program_attached_and_nothing_pinned() {
-    let scene = Scene::new();
+    let scene = Scene::with_native_xdp();
     // bpftool may not be installed, so a failing command counts as empty output.
     let shows = |line: &str, word: &str| {
         let shown = scene.node().run_shell(&format!("{line} {UPLINK}"));

@@ -19,18 +19,6 @@ use crate::{
 };
 
 impl Scene {
-    /// Starts the agent with exactly these arguments: the lab adds no `--interface`.
-    pub fn start_with_discovery(lab: Lab, manifests: Manifests, args: &[&str]) -> Self {
-        let options = scene::agent_options(&manifests)
-            .with_interface_discovery()
-            .args(args);
-        Self {
-            agent: lab.start_agent(NODE, options).unwrap(),
-            manifests,
-            lab,
-        }
-    }
-
     /// Returns the names of the attached interfaces, sorted.
     pub fn attached_interfaces(&self) -> Vec<String> {
         self.interfaces_in_status_list("attachments")
@@ -151,16 +139,11 @@ fn agent_attaches_to_the_cni_vxlan_device_when_it_appears_and_stays_attached_acr
     // Until the tunnel exists, the pod networks match the default route.
     delete_tunnel(&lab);
     add_default_route(lab.netns(NODE));
-    let scene = Scene::start_with_discovery(lab, manifests, &["--attach", "native"]);
+    let scene = Scene::start_agent(lab, manifests, &["--attach", "native"]);
     assert_eq!(scene.attached_interfaces(), [UPLINK]);
 
     create_tunnel(&scene.lab, None);
     let in_tunnel = Capture::start_on_device(scene.node(), TUNNEL);
-    // The agent does not answer queries while the verifier checks its generic XDP program.
-    wait_until("the agent has loaded the program", || {
-        let shown = scene.node().run_shell(&format!("ip link show {TUNNEL}"));
-        shown.unwrap().contains("xdpgeneric")
-    });
     wait_until("the tunnel is attached", || {
         scene.attached_interfaces() == [UPLINK, TUNNEL]
     });
@@ -170,7 +153,7 @@ fn agent_attaches_to_the_cni_vxlan_device_when_it_appears_and_stays_attached_acr
     assert_eq!(scene.status()["warnings"], json!([]));
 
     let pins = scene.tunnel_link_inodes();
-    assert_eq!(pins.len(), 3, "{pins:?}");
+    assert_eq!(pins.len(), 2, "{pins:?}");
     scene.set_endpoints(&scene.pods_by_locality(true));
     scene.agent.restart().unwrap();
     assert_eq!(
@@ -246,7 +229,7 @@ fn interface_discovery_waits_for_a_default_route_then_attaches_both_nics_but_not
     let route = format!("route add {} dev {UPLINK}", service.address);
     lab.netns("client").run_ip_batch(&route).unwrap();
 
-    let scene = Scene::start_with_discovery(lab, manifests, &[]);
+    let scene = Scene::start_agent(lab, manifests, &[]);
     assert_contains_all(&scene.cli_text("status"), &["waiting", "no default route"]);
     assert!(scene.announced_vips().is_empty());
 
@@ -272,7 +255,7 @@ fn interface_discovery_uses_both_the_nic_in_the_vips_subnet_and_the_nic_of_the_d
     lab.netns(NODE)
         .run_ip_batch("route add default via 172.16.0.2")
         .unwrap();
-    let scene = Scene::start_with_discovery(lab, manifests, &[]);
+    let scene = Scene::start_agent(lab, manifests, &[]);
     assert_eq!(scene.attached_interfaces(), [UPLINK, "eth1", TUNNEL]);
     scene.wait_announced_on(&[UPLINK, "eth1"]);
     scene.assert_all_pods_serve();
@@ -327,7 +310,7 @@ fn a_vip_bound_to_kube_ipvs0_is_announced_and_not_treated_as_a_node_address() {
          address add {VIP}/32 dev kube-ipvs0"
     );
     node.run_ip_batch(&lines).unwrap();
-    let scene = Scene::start_with_discovery(lab, manifests, &[]);
+    let scene = Scene::start_agent(lab, manifests, &[]);
 
     scene.wait_announced_on(&[UPLINK]);
     assert_eq!(scene.attached_interfaces(), [UPLINK]);
@@ -378,14 +361,12 @@ fn interface_discovery_attaches_the_nics_of_an_ipv6_default_route_and_an_ipv6_ba
     // The VIP is in none of the node's subnets, and there is no IPv4 default route.
     let route = format!("route add fd30::1 dev {UPLINK}");
     lab.netns("client").run_ip_batch(&route).unwrap();
-    let options = AgentOptions::new(scene::naru_binary())
-        .with_interface_discovery()
-        .args([
-            "--vip",
-            "[fd30::1]:80",
-            "--backend",
-            &format!("[{backend}]:3000"),
-        ]);
+    let options = AgentOptions::new(scene::naru_binary()).args([
+        "--vip",
+        "[fd30::1]:80",
+        "--backend",
+        &format!("[{backend}]:3000"),
+    ]);
     let _agent = lab.start_agent(NODE, options).unwrap();
 
     wait_until("the remote pod responds through the VIP", || {

@@ -9,12 +9,13 @@ use naru_lab::{NetNs, Topology, UPLINK};
 use naru_tests::xdp::{DriverAttachment, read_dispatched_program_id};
 
 use crate::scene::{
-    START_TIMEOUT, Scene, agent_options, assert_round_robin, build_lab, retry_until_ok, wait_until,
+    NATIVE_XDP_ARGS, START_TIMEOUT, Scene, agent_options, assert_round_robin, build_lab,
+    retry_until_ok, wait_until,
 };
 
 #[test]
 fn restarts_replace_the_xdp_program_without_attaching_to_the_driver() {
-    let mut scene = Scene::new();
+    let mut scene = Scene::with_native_xdp();
     let pin_dir = scene.agent.pin_dir().to_owned();
     let first = DriverAttachment::read_from_pins(&pin_dir);
 
@@ -25,7 +26,7 @@ fn restarts_replace_the_xdp_program_without_attaching_to_the_driver() {
 
     let first_program = read_dispatched_program_id(&pin_dir);
     let without_sys_admin = ["setpriv", "--bounding-set=-sys_admin"].map(String::from);
-    let options = agent_options(&scene.manifests);
+    let options = agent_options(&scene.manifests).args(NATIVE_XDP_ARGS);
     let options = options.with_launcher(without_sys_admin.into());
     scene.agent.restart_with(options).unwrap();
     assert_round_robin(&scene.udp_responders(21_000..21_010), scene.pods());

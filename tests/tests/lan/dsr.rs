@@ -13,8 +13,8 @@ use crate::{
     capture::Capture,
     probe,
     scene::{
-        NODE, PodSpec, URL, VIP, assert_round_robin, assert_same_pods, build_lab, cli_json,
-        cluster_options, json_rows, naru_binary, responder_names, services, string_field,
+        NATIVE_XDP_ARGS, NODE, PodSpec, URL, VIP, assert_round_robin, assert_same_pods, build_lab,
+        cli_json, cluster_options, json_rows, naru_binary, responder_names, services, string_field,
         wait_until,
     },
 };
@@ -101,8 +101,8 @@ fn ports_replied_via_owner(cluster: &DsrCluster, streams: Vec<TcpStream>) -> BTr
 
 #[test]
 fn dsr_replies_bypass_the_vip_owner_and_pods_see_the_client_address() {
-    let generic = &["--attach", "generic"][..];
-    for (mode, args) in [("dsr", &[][..]), ("nat", &[]), ("dsr", generic)] {
+    let native = &NATIVE_XDP_ARGS[..];
+    for (mode, args) in [("dsr", &[][..]), ("nat", &[]), ("dsr", native)] {
         let cluster = DsrCluster::new(mode, Algorithm::RoundRobin, args);
         let answers = cluster.0.lab().client().get_many(URL, 10).unwrap();
         assert_round_robin(&responder_names(answers), cluster.pods());

@@ -134,7 +134,8 @@ fn a_service_without_endpoints_rejects_clients_immediately_and_other_vip_ports_d
     scene.set_endpoints::<Endpoint>([]);
     assert!(scene.announced_vips().is_empty());
     let refusals = || {
-        ["refused_reset", "refused_unreachable"].map(|verdict| scene.verdict_count("xdp", verdict))
+        ["refused_reset", "refused_unreachable"]
+            .map(|verdict| scene.verdict_count("tc-ingress", verdict))
     };
     let before = refusals();
     // Take the fastest of three attempts, because a loaded machine adds delay.
@@ -168,7 +169,10 @@ fn a_service_without_endpoints_rejects_clients_immediately_and_other_vip_ports_d
     let packets = capture.into_ipv4_packets();
     let is_from_client = |packet: &crate::capture::Ipv4Packet| *packet.src.ip() == CLIENT_ADDRESS;
     assert!(packets.iter().all(is_from_client), "{packets:?}");
-    assert_eq!(scene.verdict_count("xdp", "vip_port"), packets.len() as u64);
+    assert_eq!(
+        scene.verdict_count("tc-ingress", "vip_port"),
+        packets.len() as u64
+    );
 
     // The Service works again once it has endpoints.
     scene.set_endpoints(scene.pods());
@@ -215,7 +219,7 @@ fn a_connection_to_a_removed_pod_is_reset_and_never_reaches_a_new_pod_with_the_s
     assert_eq!(id(), (index, generation + 1), "the backend index is reused");
 
     assert_reset(&mut old);
-    let refused = scene.verdict_count("xdp", "refused_reset");
+    let refused = scene.verdict_count("tc-ingress", "refused_reset");
     assert_eq!(refused, 1, "Naru must send the reset, not a pod");
     let packets = capture.into_ipv4_packets();
     assert!(packets.is_empty(), "{packets:?}");

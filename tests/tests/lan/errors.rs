@@ -76,13 +76,13 @@ fn attaching_to_an_unusable_interface_fails_with_the_reason_and_a_remedy() {
     };
     assert_fails_on("lo", &[], &["loopback", "--interface"]);
     // cni0 is a bridge, and the bridge driver has no native XDP.
-    let expected = ["cni0", "driver", "--attach generic"];
+    let expected = ["cni0", "driver", "--attach tc"];
     assert_fails_on("cni0", &["--attach", "native"], &expected);
 
     lab.attach_xdp_pass(NODE, UPLINK).unwrap();
     let remedy = "ip link set dev eth0 xdp off";
     let expected = ["eth0", "another XDP program", remedy];
-    assert_fails_on(UPLINK, &[], &expected);
+    assert_fails_on(UPLINK, &["--attach", "native"], &expected);
     assert_fails_on(UPLINK, &["--attach", "generic"], &expected);
 
     // The suggested remedy works, and the failed attempts left nothing that blocks the next agent.
@@ -92,11 +92,11 @@ fn attaching_to_an_unusable_interface_fails_with_the_reason_and_a_remedy() {
     let status = scene.status();
     let kinds = json_rows(&status["attachments"]).iter();
     let kinds: Vec<_> = kinds
-        .map(|row| (string_field(row, "interface"), &row["native"]))
+        .map(|row| (string_field(row, "interface"), &row["tc_only"]))
         .collect();
-    // In automatic mode the agent selects generic XDP here, which is certain to work.
-    let generic = &false.into();
-    assert_eq!(kinds, [("cni0", generic), ("eth0", generic)]);
+    // In automatic mode the agent uses TC alone here, which is certain to work.
+    let tc_only = &true.into();
+    assert_eq!(kinds, [("cni0", tc_only), ("eth0", tc_only)]);
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn a_failed_start_explains_the_cause_and_leaves_nothing_attached_or_pinned() {
     let shown = lab.netns(NODE).run_shell("ip -details link show eth0");
     assert!(!shown.unwrap().contains("xdp"));
     lab.attach_xdp_pass(NODE, UPLINK).unwrap();
-    assert_fails_cleanly(&[], &["another XDP program"]);
+    assert_fails_cleanly(&["--attach", "native"], &["another XDP program"]);
 }
 
 #[test]

@@ -43,7 +43,6 @@ fn configure_agent(lab: &Lab, config: &str, action: &str) -> AgentOptions {
     let dir = lab.dir().display().to_string();
     let program = format!("#!/bin/sh\necho $1 $2 >> {dir}/$NARU_NODE.events\n{action}\n");
     AgentOptions::new(naru_binary())
-        .with_interface_discovery()
         .args(["--max-flows", "4096", "--config"])
         .arg(write_file(lab, "naru.yaml", config))
         .arg("--notify")

@@ -13,8 +13,8 @@ use crate::{
 const LARGE_BODY_SIZE: usize = 2_000_000;
 /// The node that acts as a router on the reply path to the client.
 const ROUTER: &str = "nuc03";
-/// Agent arguments for native XDP and for generic XDP.
-const XDP_MODE_ARGS: [&[&str]; 2] = [&[], &["--attach", "generic"]];
+/// Agent arguments for TC alone and for native XDP.
+const ATTACH_MODE_ARGS: [&[&str]; 2] = [&[], &["--attach", "native"]];
 
 /// Sets an MTU of 1,280 on each node's side of the pod links. The pods and the client do not know
 /// of it.
@@ -47,8 +47,8 @@ fn assert_all_pods_echo(scene: &Scene) {
     );
 }
 
-/// Returns the number of packets with this verdict, summed over all hooks, because generic XDP
-/// leaves the work to TC.
+/// Returns the number of packets with this verdict, summed over all hooks, because XDP leaves
+/// some of the work to TC.
 fn total_verdict_count(scene: &Scene, verdict: &str) -> u64 {
     let hooks = ["xdp", "tc-ingress", "tc-egress"].iter();
     hooks.map(|hook| scene.verdict_count(hook, verdict)).sum()
@@ -56,7 +56,7 @@ fn total_verdict_count(scene: &Scene, verdict: &str) -> u64 {
 
 #[test]
 fn path_mtu_discovery_works_for_uploads_when_pod_links_have_a_small_mtu() {
-    for args in XDP_MODE_ARGS {
+    for args in ATTACH_MODE_ARGS {
         // The client caches the path MTU for the VIP, so test each pod's node in a fresh scene.
         for node in [NODE, "nuc02"] {
             let mut topology = Topology::three_nodes_five_pods();
@@ -75,7 +75,7 @@ fn path_mtu_discovery_works_for_uploads_when_pod_links_have_a_small_mtu() {
 
 #[test]
 fn fragmented_datagrams_are_delivered_and_path_mtu_discovery_works_for_downloads() {
-    for args in XDP_MODE_ARGS {
+    for args in ATTACH_MODE_ARGS {
         let scene = Scene::with_topology(Topology::three_nodes_five_pods(), args);
         let client = scene.lab.netns("client");
         let timeout = Duration::from_secs(3);

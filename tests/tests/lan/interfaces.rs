@@ -45,7 +45,8 @@ impl Scene {
 
 #[test]
 fn a_deleted_and_recreated_uplink_is_reattached_and_serves_again() {
-    let scene = Scene::new();
+    let args = ["--interface", UPLINK, "--attach", "native"];
+    let scene = Scene::with_topology(Topology::three_nodes_five_pods(), &args);
     scene.assert_service_recovers(20_000);
     let attached = || scene.status()["attachments"][0].clone();
     let index = attached()["ifindex"].clone();

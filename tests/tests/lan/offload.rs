@@ -48,8 +48,8 @@ fn a_busy_connection_skips_the_host_network_stack_while_the_firewall_allows_it_w
 }
 
 #[test]
-fn a_busy_connection_skips_the_host_network_stack_while_the_firewall_allows_it_with_generic_xdp() {
-    assert_bypasses_stack("generic");
+fn a_busy_connection_skips_the_host_network_stack_while_the_firewall_allows_it_at_tc() {
+    assert_bypasses_stack("auto");
 }
 
 fn assert_bypasses_stack(attach: &str) {

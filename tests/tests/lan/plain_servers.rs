@@ -93,7 +93,7 @@ pub fn ask_nginx(machine: &NetNs, address: impl Into<SocketAddr>) -> String {
 }
 
 /// Asserts that the client downloads a large file from port 80 of `vip`.
-fn assert_downloads(lab: &Lab, vip: IpAddr) {
+pub fn assert_downloads(lab: &Lab, vip: IpAddr) {
     let url = format!("http://{}/bulk", SocketAddr::new(vip, 80));
     let body = lab
         .netns("client")
@@ -106,7 +106,7 @@ fn build_dual_stack_lab() -> Lab {
 }
 
 /// Returns a configuration with one service in `mode` on port 80 of `VIP` for each family.
-fn format_config(mode: &str, servers: &[Ipv4Addr], port: u16) -> String {
+pub fn format_config(mode: &str, servers: &[Ipv4Addr], port: u16) -> String {
     let service = |family: usize| {
         let address = |ip, port| SocketAddr::new(both_families(ip)[family], port).to_string();
         let backends: Vec<_> = servers

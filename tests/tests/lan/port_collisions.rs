@@ -65,8 +65,8 @@ fn connections_from_one_port_to_one_pod_via_different_addresses_do_not_collide_w
 }
 
 #[test]
-fn connections_from_one_port_to_one_pod_via_different_addresses_do_not_collide_with_generic_xdp() {
-    assert_connections_coexist("generic");
+fn connections_from_one_port_to_one_pod_via_different_addresses_do_not_collide_at_tc() {
+    assert_connections_coexist("auto");
 }
 
 fn assert_connections_coexist(attach: &str) {
@@ -122,7 +122,7 @@ fn assert_connections_coexist(attach: &str) {
 
 #[test]
 fn udp_from_one_port_to_one_pod_via_different_addresses_gets_each_reply_from_the_queried_address() {
-    let (scene, destinations) = start_scene(Protocol::Udp, "native");
+    let (scene, destinations) = start_scene(Protocol::Udp, "auto");
     let client = scene.lab.netns("client");
     for port in 20_000..20_010 {
         for step in 0..2 * destinations.len() {

@@ -37,10 +37,8 @@ impl Scene {
         clause.split_whitespace().map(str::to_owned).collect()
     }
 
-    fn restart_with_discovery(&mut self, args: &[String]) {
-        let options = scene::agent_options(&self.manifests)
-            .with_interface_discovery()
-            .args(args);
+    fn restart_with_remedy(&mut self, args: &[String]) {
+        let options = scene::agent_options(&self.manifests).args(args);
         self.agent.restart_with(options).unwrap();
     }
 
@@ -68,10 +66,10 @@ fn adding_the_interface_flag_that_a_warning_suggests_keeps_the_auto_discovered_i
         .unwrap();
     let loose = [("ipv4/conf/all/rp_filter", "2")];
     lab.netns("client").set_sysctls(&loose).unwrap();
-    let mut scene = Scene::start_with_discovery(lab, manifests, &[]);
+    let mut scene = Scene::start_agent(lab, manifests, &[]);
 
     let args = scene.extract_remedy("replies leave by interface eth1", "; add ");
-    scene.restart_with_discovery(&args);
+    scene.restart_with_remedy(&args);
     assert_eq!(scene.attached_interfaces(), [UPLINK, "eth1"]);
     scene.assert_all_pods_serve();
     scene.wait_until_no_warnings();
@@ -84,7 +82,7 @@ fn applying_the_fixes_that_warnings_suggest_for_wrong_flags_and_sysctls_clears_t
     let wrong = split_args("--node-name wrong --snat-address 172.31.0.9");
     let all = [&args[..], &wrong].concat();
     let all: Vec<&str> = all.iter().map(String::as_str).collect();
-    let mut scene = Scene::start_with_discovery(lab, manifests, &all);
+    let mut scene = Scene::start_agent(lab, manifests, &all);
 
     args.extend(scene.extract_remedy("which Naru is not attached to", "; add "));
     args.extend(scene.extract_remedy("according to the route", "start the agent with "));
@@ -99,7 +97,7 @@ fn applying_the_fixes_that_warnings_suggest_for_wrong_flags_and_sysctls_clears_t
         .unwrap();
     let off = [("ipv4/conf/flannel.1/forwarding", "0")];
     scene.node().set_sysctls(&off).unwrap();
-    scene.restart_with_discovery(&args);
+    scene.restart_with_remedy(&args);
     assert_eq!(scene.attached_interfaces(), [UPLINK, TUNNEL]);
 
     let command = scene.extract_remedy(
@@ -108,7 +106,7 @@ fn applying_the_fixes_that_warnings_suggest_for_wrong_flags_and_sysctls_clears_t
     );
     scene.node().run_shell(&command.join(" ")).unwrap();
     args.extend(scene.extract_remedy("is not announced: the host", "start the agent with "));
-    scene.restart_with_discovery(&args);
+    scene.restart_with_remedy(&args);
     wait_until("the address is announced", || {
         scene.announced_vips().contains(&VIP.to_string())
     });
@@ -141,19 +139,19 @@ fn applying_the_fixes_that_warnings_suggest_makes_a_misconfigured_node_announce_
     manifests.write_file("node.yaml", excluded).unwrap();
     let route = format!("route add {} dev {UPLINK}", service.address);
     lab.netns("client").run_ip_batch(&route).unwrap();
-    let mut scene = Scene::start_with_discovery(lab, manifests, &[]);
+    let mut scene = Scene::start_agent(lab, manifests, &[]);
 
     let mut args = scene.extract_remedy("waiting for an interface", ", add ");
     args.extend(scene.extract_remedy("no node announces", "start all agents with "));
     // A bridge has no native XDP. It appears after the start, so the agent keeps running.
     args.extend(split_args("--interface late0"));
-    scene.restart_with_discovery(&[&args[..], &split_args("--attach native")].concat());
+    scene.restart_with_remedy(&[&args[..], &split_args("--attach native")].concat());
     scene
         .node()
         .run_ip_batch("link add late0 up type bridge")
         .unwrap();
     args.extend(scene.extract_remedy("cannot run XDP programs natively", "; use "));
-    scene.restart_with_discovery(&args);
+    scene.restart_with_remedy(&args);
 
     assert_eq!(scene.attached_interfaces(), [UPLINK, "late0"]);
     wait_until("the address is announced", || {
@@ -173,7 +171,7 @@ fn enabling_gossip_as_the_warnings_suggest_switches_remote_backends_from_nat_to_
     }
     let key = lab.dir().join("gossip.key");
     write_gossip_key(&key, "no secret, but long enough\n");
-    let mut scene = Scene::start_with_discovery(lab, manifests, &[]);
+    let mut scene = Scene::start_agent(lab, manifests, &[]);
     let gossip_args = |scene: &Scene, subject: &str| {
         let mut args = scene.extract_remedy(subject, "with the same ");
         args.push(key.display().to_string());
@@ -182,9 +180,9 @@ fn enabling_gossip_as_the_warnings_suggest_switches_remote_backends_from_nat_to_
 
     let args = gossip_args(&scene, "give each a Node object with an InternalIP");
     scene.manifests.write_nodes(scene.lab.topology()).unwrap();
-    scene.restart_with_discovery(&args);
+    scene.restart_with_remedy(&args);
     let args = gossip_args(&scene, "nuc02 does not take part in gossip");
-    let options = scene::agent_options(&scene.manifests).with_interface_discovery();
+    let options = scene::agent_options(&scene.manifests);
     let _peer = scene.lab.start_agent("nuc02", options.args(args)).unwrap();
 
     scene.wait_until_no_warnings();

@@ -115,7 +115,7 @@ fn a_routed_cluster_ip_of_a_dsr_service_reaches_remote_pods_by_nat() {
     let client = scene.lab.netns("client");
     let (vip, timeout) = (probe::socket_addr(VIP, 80), Duration::from_millis(5));
     let send_to_vip = |port| drop(probe::query_udp_in_current_netns(port, vip, timeout));
-    let count_dsr_packets = || scene.verdict_count("xdp", "forward_dsr");
+    let count_dsr_packets = || scene.verdict_count("tc-ingress", "forward_dsr");
     wait_until("the VIP uses DSR", || {
         let sent = client.run_inside(|| (21_000..21_030).for_each(send_to_vip));
         sent.is_ok() && count_dsr_packets() > 0

@@ -12,7 +12,7 @@ use std::{
 use naru_lab::{
     Agent, AgentOptions, Client, ClusterOptions, ConnectionStatus, Endpoint, Lab,
     LongLivedConnections, Manifests, PodKind, PodResponse, PodRoutes, RequestStats, ServiceSpec,
-    TUNNEL, Topology, UPLINK,
+    Topology,
 };
 pub use naru_lab::{NetNs, PodSpec, retry_until_ok, tutorial_services as services};
 pub use naru_tests::naru_binary;
@@ -66,6 +66,9 @@ pub fn topology_with_pods(pods: usize) -> Topology {
     topology
 }
 
+/// Agent flags for native XDP, which the agent does not choose for a veth.
+pub const NATIVE_XDP_ARGS: [&str; 2] = ["--attach", "native"];
+
 /// Agent flags for a small flow table. Allocating the default of about 250,000 flows takes most of
 /// the time of creating the maps.
 const SMALL_FLOW_TABLE_ARGS: [&str; 2] = ["--max-flows", "16384"];
@@ -84,6 +87,11 @@ impl Scene {
     /// Starts the default scene: three nodes, five pods, and an agent that serves [`services`].
     pub fn new() -> Self {
         Self::with_topology(Topology::three_nodes_five_pods(), &[])
+    }
+
+    /// Starts the default scene with native XDP on the uplink.
+    pub fn with_native_xdp() -> Self {
+        Self::with_topology(Topology::three_nodes_five_pods(), &NATIVE_XDP_ARGS)
     }
 
     /// Starts a scene with the given topology and extra agent arguments.
@@ -118,11 +126,9 @@ impl Scene {
         Self::start_agent(lab, manifests, args)
     }
 
-    /// Starts a scene whose remote pods are behind VXLAN, with the agent attached to the uplink and
-    /// the tunnel.
+    /// Starts a scene whose remote pods are behind VXLAN.
     pub fn with_vxlan(topology: Topology) -> Self {
-        let args = ["--interface", UPLINK, "--interface", TUNNEL];
-        Self::with_topology(topology.with_vxlan(), &args)
+        Self::with_topology(topology.with_vxlan(), &[])
     }
 
     /// Restarts the agent with these extra arguments, as an upgrade would.

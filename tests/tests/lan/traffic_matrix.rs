@@ -15,8 +15,8 @@ use nix::{
 use crate::{
     probe,
     scene::{
-        self, CLIENT_ADDRESS, NODE, Scene, URL, VIP, assert_round_robin, assert_same_pods,
-        json_rows, responder_names, string_field,
+        self, CLIENT_ADDRESS, NATIVE_XDP_ARGS, NODE, Scene, URL, VIP, assert_round_robin,
+        assert_same_pods, json_rows, responder_names, string_field,
     },
 };
 
@@ -28,7 +28,7 @@ const GENERIC_XDP_ARGS: [&str; 2] = ["--attach", "generic"];
 
 /// Asserts that traffic works to local and remote pods: round robin over TCP and UDP, keep-alive
 /// connections, large bodies in both directions, and the source address that pods see.
-fn assert_all_traffic_works(scene: &Scene) {
+pub fn assert_all_traffic_works(scene: &Scene) {
     let pods = scene.pods();
     assert_round_robin(
         &responder_names(scene.client().get_many(URL, 10).unwrap()),
@@ -87,14 +87,16 @@ fn uplink_attachment_field(scene: &Scene, field: &str) -> serde_json::Value {
 
 #[test]
 fn tcp_and_udp_reach_local_and_remote_pods_with_native_xdp() {
-    let scene = Scene::new();
+    let scene = Scene::with_topology(cni_topology(), &NATIVE_XDP_ARGS);
     assert_eq!(uplink_attachment_field(&scene, "native"), true);
     assert_all_traffic_works(&scene);
 }
 
 #[test]
 fn tcp_and_udp_reach_local_and_remote_pods_with_cni_masquerading_and_conntrack() {
-    assert_all_traffic_works(&Scene::with_topology(cni_topology(), &[]));
+    let scene = Scene::with_topology(cni_topology(), &[]);
+    assert_eq!(uplink_attachment_field(&scene, "tc_only"), true);
+    assert_all_traffic_works(&scene);
 }
 
 #[test]
@@ -110,7 +112,7 @@ fn tcp_and_udp_reach_all_pods_over_veth_with_segmentation_and_checksum_offload()
     for machine in ["client", "nuc01", "nuc02", "nuc03"] {
         lab.enable_veth_offloads(machine).unwrap();
     }
-    let scene = Scene::start_agent(lab, manifests, &["--attach", "auto"]);
+    let scene = Scene::start_agent(lab, manifests, &[]);
     assert_eq!(uplink_attachment_field(&scene, "native"), false);
     assert_all_traffic_works(&scene);
 }
@@ -137,17 +139,18 @@ fn tcp_and_udp_reach_all_pods_with_generic_xdp_and_cni_masquerading() {
 
 #[test]
 fn tcp_and_udp_reach_pods_behind_vxlan() {
-    assert_all_traffic_works(&Scene::with_vxlan(Topology::three_nodes_five_pods()));
-}
-
-#[test]
-fn tcp_and_udp_reach_all_pods_with_vxlan_and_cni_masquerading() {
     assert_all_traffic_works(&Scene::with_vxlan(cni_topology()));
 }
 
 #[test]
+fn tcp_and_udp_reach_all_pods_with_native_xdp_vxlan_and_cni_masquerading() {
+    let scene = Scene::with_topology(cni_topology().with_vxlan(), &NATIVE_XDP_ARGS);
+    assert_all_traffic_works(&scene);
+}
+
+#[test]
 fn no_request_is_lost_while_the_neighbour_table_is_flushed_repeatedly() {
-    let scene = Scene::new();
+    let scene = Scene::with_native_xdp();
     let load = scene.client().start_load(URL, LoadOptions::default());
     let node = scene.node().clone();
     let flusher = scene.node().spawn_thread(move || {
@@ -197,7 +200,7 @@ fn a_packet_whose_ttl_expires_gets_an_icmp_error_and_creates_no_flow() {
         .unwrap_err();
     let unreachable = Some(Errno::EHOSTUNREACH as i32);
     assert_eq!(error.raw_os_error(), unreachable, "{error}");
-    assert_eq!(scene.verdict_count("xdp", "ttl_expired"), 1);
+    assert_eq!(scene.verdict_count("tc-ingress", "ttl_expired"), 1);
     // The packet created no flow, so round robin still makes two full cycles.
     assert_round_robin(&scene.udp_responders(20_000..20_010), scene.pods());
 }

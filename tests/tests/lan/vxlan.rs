@@ -71,7 +71,10 @@ fn flows_to_pods_behind_vxlan_use_the_tunnel_address_for_snat() {
 
 #[test]
 fn status_suggests_the_interface_flag_for_an_unattached_pod_tunnel() {
-    let scene = Scene::with_topology(Topology::three_nodes_five_pods().with_vxlan(), &[]);
+    let scene = Scene::with_topology(
+        Topology::three_nodes_five_pods().with_vxlan(),
+        &["--interface", "eth0"],
+    );
     assert_contains_all(&scene.cli_text("status"), &["add --interface flannel.1"]);
 }
 

@@ -13,11 +13,11 @@ pub fn count_driver_attachments(release: Release) {
     let services = [pool_service("web")];
     let testbed = UpgradeTestbed::new(&services);
     let (old, new) = (release.binary_path(), naru_binary());
-    let options = testbed.agent_options(&old);
-    let mut agent = testbed.lab.start_agent(NODE, options).unwrap();
+    let options = |program| testbed.agent_options(program).args(["--attach", "native"]);
+    let mut agent = testbed.lab.start_agent(NODE, options(&old)).unwrap();
     let pin_dir = agent.pin_dir().to_owned();
     let mut attachment = DriverAttachment::read_from_pins(&pin_dir);
-    for (step, program, involves_driver) in [
+    for (step, program, changes_version) in [
         ("upgrade", &new, true),
         ("restart", &new, false),
         ("second restart", &new, false),
@@ -25,12 +25,14 @@ pub fn count_driver_attachments(release: Release) {
         ("second upgrade", &new, true),
         ("third restart", &new, false),
     ] {
-        agent.restart_with(testbed.agent_options(program)).unwrap();
+        agent.restart_with(options(program)).unwrap();
         testbed.wait_for_targets(&agent, &services);
         let previous = attachment;
         attachment = DriverAttachment::read_from_pins(&pin_dir);
+        let involves_driver = changes_version && !release.has_dispatcher;
         assert_eq!(attachment != previous, involves_driver, "{step}");
-        assert_eq!(pin_dir.join("v0").exists(), *program == new, "{step}");
+        let has_dispatcher = *program == new || release.has_dispatcher;
+        assert_eq!(pin_dir.join("v0").exists(), has_dispatcher, "{step}");
     }
 
     agent.stop().unwrap();

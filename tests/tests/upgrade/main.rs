@@ -18,6 +18,7 @@ mod translated_sockets;
 mod commands;
 mod dispatcher;
 mod group;
+mod hooks;
 mod map_sizes;
 mod node;
 mod stateless_connections;
@@ -32,6 +33,8 @@ pub struct Release {
     pub connections_survive_downgrade: bool,
     /// Whether this release accepts DSR frames for Services that are advertised by BGP.
     pub accepts_bgp_dsr: bool,
+    /// Whether this release runs its native XDP program behind a dispatcher.
+    pub has_dispatcher: bool,
 }
 
 impl Release {
@@ -55,12 +58,17 @@ macro_rules! test_against {
 
             #[test]
             fn single_node_keeps_serving_and_keeps_its_state_across_upgrade_and_downgrade() {
-                node::upgrade_and_downgrade($release);
+                node::upgrade_and_downgrade($release, "auto");
             }
 
             #[test]
-            fn a_local_backend_can_send_first_on_a_connection_that_has_no_flow_entry() {
-                stateless_connections::assert_backend_can_send_first($release);
+            fn single_node_with_native_xdp_keeps_serving_across_upgrade_and_downgrade() {
+                node::upgrade_and_downgrade($release, "native");
+            }
+
+            #[test]
+            fn upgrade_removes_generic_xdp_without_losing_a_packet() {
+                hooks::assert_generic_xdp_removed_without_loss($release);
             }
 
             #[test]
@@ -69,12 +77,7 @@ macro_rules! test_against {
             }
 
             #[test]
-            fn downgrade_from_small_maps_serves_and_keeps_connections_after_preallocation() {
-                map_sizes::downgrade_from_small_maps($release);
-            }
-
-            #[test]
-            fn only_a_change_from_or_to_the_release_gives_the_driver_a_program() {
+            fn only_a_change_from_or_to_a_release_without_dispatcher_gives_the_driver_a_program() {
                 dispatcher::count_driver_attachments($release);
             }
 
@@ -92,19 +95,52 @@ macro_rules! test_against {
     };
 }
 
-test_against!(
-    release_4b4955e,
-    Release {
-        commit: "4b4955e",
-        connections_survive_downgrade: false,
-        accepts_bgp_dsr: false,
-    }
-);
-test_against!(
-    release_dfde454,
-    Release {
-        commit: "dfde454",
-        connections_survive_downgrade: true,
-        accepts_bgp_dsr: true,
-    }
-);
+/// Defines a module with the tests for a release that knows only ABI 10: it has maps of a fixed size,
+/// and forwards some flows to local backends without a flow entry.
+macro_rules! test_against_abi_10 {
+    ($module:ident, $release:expr) => {
+        mod $module {
+            use super::*;
+
+            #[test]
+            fn a_local_backend_can_send_first_on_a_connection_that_has_no_flow_entry() {
+                stateless_connections::assert_backend_can_send_first($release);
+            }
+
+            #[test]
+            fn downgrade_from_small_maps_serves_and_keeps_connections_after_preallocation() {
+                map_sizes::downgrade_from_small_maps($release);
+            }
+        }
+    };
+}
+
+const RELEASE_4B4955E: Release = Release {
+    commit: "4b4955e",
+    connections_survive_downgrade: false,
+    accepts_bgp_dsr: false,
+    has_dispatcher: false,
+};
+const RELEASE_DFDE454: Release = Release {
+    commit: "dfde454",
+    connections_survive_downgrade: true,
+    accepts_bgp_dsr: true,
+    has_dispatcher: false,
+};
+const RELEASE_93D2F48: Release = Release {
+    commit: "93d2f48",
+    connections_survive_downgrade: true,
+    accepts_bgp_dsr: true,
+    has_dispatcher: true,
+};
+
+test_against!(release_4b4955e, RELEASE_4B4955E);
+test_against!(release_dfde454, RELEASE_DFDE454);
+test_against!(release_93d2f48, RELEASE_93D2F48);
+test_against_abi_10!(abi_10_of_4b4955e, RELEASE_4B4955E);
+test_against_abi_10!(abi_10_of_dfde454, RELEASE_DFDE454);
+
+#[test]
+fn upgrade_from_93d2f48_moves_the_api_servers_address_to_tcx_without_losing_a_packet() {
+    hooks::assert_api_server_filters_replaced_without_loss(RELEASE_93D2F48);
+}

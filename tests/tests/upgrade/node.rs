@@ -39,15 +39,18 @@ fn test_services() -> Vec<ServiceSpec> {
     ]
 }
 
-pub fn upgrade_and_downgrade(release: Release) {
+pub fn upgrade_and_downgrade(release: Release, attach_mode: &str) {
     let mut services = test_services();
     let testbed = UpgradeTestbed::new(&services);
     let (lab, client) = (&testbed.lab, testbed.lab.netns("client"));
     let cgroup = lab.create_cgroup(NODE).unwrap();
     let options = |program: &Path| {
-        let options = testbed
-            .agent_options(program)
-            .args(["--metrics", METRICS_ADDRESS]);
+        let options = testbed.agent_options(program).args([
+            "--metrics",
+            METRICS_ADDRESS,
+            "--attach",
+            attach_mode,
+        ]);
         options.arg("--cgroup").arg(cgroup.path())
     };
     let mut agent = lab

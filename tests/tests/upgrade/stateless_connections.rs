@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::AgentOptions;
+use naru_lab::{AgentOptions, UPLINK};
 use naru_tests::naru_binary;
 
 use crate::{
@@ -41,6 +41,7 @@ pub fn assert_backend_can_send_first(release: Release) {
                 &backend.to_string(),
             ])
             .args(["--algorithm", "maglev", "--drain-window", "1"])
+            .args(["--interface", UPLINK])
     };
     let mut agent = lab
         .start_agent(NODE, options(&release.binary_path()))

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use crate::{files, host};
 
 /// The commits of the released versions. `tests/tests/upgrade/main.rs` has the same list.
-const RELEASE_COMMITS: [&str; 2] = ["4b4955e", "dfde454"];
+const RELEASE_COMMITS: [&str; 3] = ["4b4955e", "dfde454", "93d2f48"];
 
 /// The workspace's current `dev` profile settings. Releases are built with them, because cargo
 /// reuses a compiled dependency only if the settings match.

@@ -19,7 +19,7 @@ use crate::error::Result;
 use crate::host_command::{run_with_stdin, system_command};
 use crate::ip_families::{to_lab_ipv6, to_lab_ipv6_subnet};
 use crate::netns::NetNs;
-use crate::topology::{Node, PodRoutes, Topology, UPLINK};
+use crate::topology::{Node, PodRoutes, Topology, UPLINK, UPLINK_BRIDGE};
 use crate::xdp_pass;
 
 /// Creates all namespaces, links and routes of a lab. Does not start the pods' servers.
@@ -116,10 +116,16 @@ impl Lab {
         if !self.is_routed() {
             lan.run_ip_batch(&format!("link set {port} master br0 up\n"))?;
         }
+        let mut nodes = self.topology().nodes.iter();
+        let node = nodes.find(|node| node.name == machine);
+        let device = match node.filter(|node| node.has_bridged_uplink) {
+            Some(node) => create_uplink_bridge(namespace, node).map(|()| UPLINK_BRIDGE)?,
+            None => UPLINK,
+        };
         namespace.run_ip_batch(&format!(
-            "address add {address}/{prefix} broadcast + dev {UPLINK}\nlink set {UPLINK} up\n"
+            "address add {address}/{prefix} broadcast + dev {device}\nlink set {UPLINK} up\n"
         ))?;
-        self.add_ipv6_address(namespace, address, prefix, UPLINK)?;
+        self.add_ipv6_address(namespace, address, prefix, device)?;
         if self.is_routed() {
             self.configure_router_port(machine)?;
             let router = router_address_for(address);
@@ -128,18 +134,14 @@ impl Lab {
                 let _ = writeln!(routes, "route add default via {}", to_lab_ipv6(router));
             }
             namespace.run_ip_batch(&routes)?;
+        } else if device == UPLINK_BRIDGE {
+            // Only its default route distinguishes a bridge of veths from that of a pod network.
+            let router = router_address_for(address);
+            namespace.run_ip_batch(&format!("route add default via {router}\n"))?;
         }
         emulate_physical_nic(namespace, UPLINK)?;
         emulate_physical_nic(lan, &port)?;
-        match self
-            .topology()
-            .nodes
-            .iter()
-            .any(|node| node.name == machine)
-        {
-            true => self.attach_xdp_pass("lan", &port),
-            false => Ok(()),
-        }
+        node.map_or(Ok(()), |_| self.attach_xdp_pass("lan", &port))
     }
 
     /// Brings up the router's port for a machine, and adds the port's addresses and the routes to
@@ -313,6 +315,17 @@ impl Lab {
             }}"
         )
     }
+}
+
+/// Creates a bridge with the node's uplink as a port, and lets netfilter see its frames. The bridge
+/// has a MAC address of its own, as systemd gives it one.
+fn create_uplink_bridge(namespace: &NetNs, node: &Node) -> Result<()> {
+    let mac = vxlan::mac_from_ip(node.address);
+    namespace.run_ip_batch(&format!(
+        "link add {UPLINK_BRIDGE} up address {mac} type bridge forward_delay 0 mcast_snooping 0 \
+         nf_call_iptables 1 nf_call_ip6tables 1\n\
+         link set {UPLINK} master {UPLINK_BRIDGE}\n"
+    ))
 }
 
 /// The prefix length of each machine's subnet in a routed lab.

@@ -45,13 +45,13 @@ END
         sleep 2
     done
     cmp /tmp/got /bin/busybox
-    naru status | grep generic
+    naru status | grep -E '^lan +[0-9]+ +no '
 )
 
 agent() {
     serve
     if [ $? = 0 ]; then
-        echo "test result: ok. 1 passed; 0 failed; 0 ignored; the agent serves a file by generic XDP"
+        echo "test result: ok. 1 passed; 0 failed; 0 ignored; the agent serves a file by TC alone"
     else
         failed=1
     fi
