@@ -17,7 +17,9 @@ kube-proxy's rules are left out where the flows exceed net.netfilter.nf_conntrac
 Only the measured packets run on the last core, so `perf record -C CORE` profiles them.
 
 Examples:
-  cargo xtask bench forward                          about 5 minutes
+  cargo xtask bench forward                          about 7 minutes
+  cargo xtask bench forward --part tc                only on a card without native XDP
+  cargo xtask bench forward --part tc --only remote-pods --flows 1024
   cargo xtask bench forward --part first --table empty --only round-robin-nat
   cargo xtask bench forward --part established --family 4,6 --size 64,1400 --flows 4194304")]
     Forward(ForwardArgs),
@@ -26,11 +28,14 @@ Examples:
     #[command(after_help = "\
 Builds a LAN with a node for each balancer (none, Naru, kube-proxy's rules for nftables, HAProxy)
 and nginx as the pods. A client sends requests through each in turn: over keep-alive connections, over
-a new connection per request, and for large answers. That is the part `outside`. In the part `pods` the
+a new connection per request, and for large answers. That is the part `outside`, with native XDP.
+The part `tc` has cards without it, and adds uploads and requests to the host itself. In the part `pods` the
 client is a pod that asks a cluster IP, with 10 and with 10,000 Services. Needs root, or sudo.
 
 Examples:
-  cargo xtask bench connect                          about 4 minutes
+  cargo xtask bench connect                          about 8 minutes
+  cargo xtask bench connect --part tc                only on cards without native XDP
+  cargo xtask bench connect --part tc --only bare-remote-pods --workload bulk,upload
   cargo xtask bench connect --part outside --only local-pods --workload connection
   cargo xtask bench connect --part pods              only clients in pods")]
     Connect(ConnectArgs),
@@ -97,12 +102,15 @@ Examples:
 If one fails or misses a target, the others still run and the exit code is 1. Needs root, or sudo.
 
 Examples:
-  cargo xtask bench all --quick                      smoke test, about 6 minutes
-  cargo xtask bench all --write                      writes docs/measurements.md, about 20 minutes")]
+  cargo xtask bench all --quick                      smoke test, about 7 minutes
+  cargo xtask bench all --write                      writes docs/measurements.md, about 25 minutes")]
     All(CommonArgs),
     /// Send the requests of the `connect` benchmark: one batch for each line of the standard input
     #[command(hide = true)]
     HttpClient(HttpClientArgs),
+    /// Serve the requests of the part `tc` of the `connect` benchmark
+    #[command(hide = true)]
+    HttpServer,
 }
 
 /// The conditions on which the candidates of a table stop taking turns.
@@ -155,13 +163,13 @@ pub(crate) struct ServiceAndBackendCounts {
 pub(crate) struct ForwardArgs {
     /// Run only these parts of the benchmark
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
-    #[arg(default_value = "established,first,flood")]
+    #[arg(default_value = "tc,established,first,flood")]
     pub(crate) part: Vec<ForwardPart>,
-    /// For `--part established`: flow counts to measure, each a power of two from 1024
+    /// For `--part established` and `tc`: flow counts to measure, each a power of two from 1024
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "1024,65536,1048576",
           default_value_if("quick", "true", "1024"), value_parser = parse_flow_count)]
     pub(crate) flows: Vec<u32>,
-    /// For `--part first`: states of the flow table to measure
+    /// For `--part first`: states of the flow table to measure. The part `tc` has only `empty`
     #[arg(
         long,
         value_name = "STATE,…",
@@ -174,7 +182,7 @@ pub(crate) struct ForwardArgs {
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "4",
           value_parser = clap::value_parser!(u8).range(4..=6))]
     pub(crate) family: Vec<u8>,
-    /// For `--part established`: frame sizes on the wire, in bytes
+    /// For `--part established` and `tc`: frame sizes on the wire, in bytes
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "64",
           value_parser = clap::value_parser!(u16).range(64..=1518))]
     pub(crate) size: Vec<u16>,
@@ -187,6 +195,9 @@ pub(crate) struct ForwardArgs {
 /// The parts of the `forward` benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ForwardPart {
+    /// Established flows and first packets on a card without native XDP. The other parts use native
+    /// XDP
+    Tc,
     /// Packets of established flows, in both directions
     Established,
     /// SYNs of connections that complete their handshake
@@ -209,11 +220,11 @@ pub(crate) enum FlowTableState {
 pub(crate) struct ConnectArgs {
     /// Run only these parts of the benchmark
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
-    #[arg(default_value = "outside,pods")]
+    #[arg(default_value = "tc,outside,pods")]
     pub(crate) part: Vec<ConnectPart>,
     /// Measure only these workloads
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
-    #[arg(default_value = "keep-alive,connection,bulk")]
+    #[arg(default_value = "keep-alive,connection,bulk,upload")]
     pub(crate) workload: Vec<HttpWorkload>,
     #[command(flatten)]
     pub(crate) precision: PrecisionArgs,
@@ -230,6 +241,8 @@ pub(crate) enum HttpWorkload {
     Connection,
     /// Requests for a large answer
     Bulk,
+    /// Requests with a large body; only in the part `tc`
+    Upload,
 }
 
 /// Arguments of the HTTP client that the `connect` benchmark starts.
@@ -242,7 +255,10 @@ pub(crate) struct HttpClientArgs {
 /// The parts of the `connect` benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ConnectPart {
-    /// Requests from a client outside the cluster to a virtual IP
+    /// Requests from outside the cluster to a virtual IP and to the host itself, on cards without
+    /// native XDP
+    Tc,
+    /// Requests from a client outside the cluster to a virtual IP, with native XDP
     Outside,
     /// Requests from a pod to a cluster IP, and the cost for a pod's other packets
     Pods,

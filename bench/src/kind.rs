@@ -9,12 +9,19 @@ pub(crate) enum ForwarderKind {
     /// An XDP program that returns `XDP_TX` for every frame, measured as the lower bound of the
     /// per-packet time.
     XdpTx,
+    /// A TC program that redirects every packet back, measured as the lower bound of the per-packet
+    /// time without native XDP.
+    TcRedirect,
     /// Plain kernel IP forwarding, without load balancing.
     KernelForwarding,
     /// Kernel IP forwarding behind an XDP program that passes every frame.
     KernelWithXdpPass,
     /// kube-proxy's rules in nftables mode.
     Nftables,
+    /// kube-proxy's rules in nftables mode, which masquerade packets for pods on another node.
+    NftablesMasquerade,
+    /// kube-proxy's rules in nftables mode, receiving packets that are not addressed to a VIP.
+    NftablesNonVip,
     /// kube-proxy's rules in iptables mode.
     Iptables,
     /// HAProxy as a userspace TCP proxy.
@@ -39,9 +46,12 @@ impl ForwarderKind {
     pub(crate) fn name(self) -> String {
         let name = match self {
             Self::XdpTx => "xdp_tx",
+            Self::TcRedirect => "tc_redirect",
             Self::KernelForwarding => "kernel-forwarding",
             Self::KernelWithXdpPass => "kernel-empty-xdp",
             Self::Nftables => "nftables",
+            Self::NftablesMasquerade => "nftables-masquerade",
+            Self::NftablesNonVip => "nftables-no-vip",
             Self::Iptables => "iptables",
             Self::Haproxy => "haproxy",
             Self::Naru(algorithm, mode) => {

@@ -61,9 +61,11 @@ pub(crate) fn service_spec(
     }
 }
 
-/// Returns the agent options for `node`. The node that only receives DSR traffic announces no VIP.
-pub(crate) fn agent_options(naru: &Path, manifests: &Manifests, node: &str) -> AgentOptions {
+/// Returns the options of an agent at native XDP on `node`. The node that only receives DSR traffic
+/// announces no VIP.
+pub(crate) fn native_agent_options(naru: &Path, manifests: &Manifests, node: &str) -> AgentOptions {
     let options = AgentOptions::new(naru).with_manifests(manifests);
+    let options = options.args(["--attach", "native"]);
     match node {
         REMOTE_DSR_NODE => options.arg("--no-announce"),
         _ => options,

@@ -6,6 +6,7 @@
 #![deny(unsafe_code)]
 
 mod args;
+mod card;
 mod connect;
 mod cores;
 mod failover;
@@ -62,6 +63,7 @@ fn run_benchmarks(bench: Bench) -> Result<bool> {
             .map(parse_args_for_benchmark)
             .into(),
         Bench::HttpClient(args) => return connect::client::serve_batches(&args).map(|()| true),
+        Bench::HttpServer => return connect::server::serve_requests().map(|()| true),
         single => vec![single],
     };
     let (mut all_passed, mut rows) = (true, Vec::new());
@@ -92,7 +94,7 @@ fn run_benchmarks(bench: Bench) -> Result<bool> {
 /// Returns the measurements that the arguments of one benchmark select.
 fn list_measurements(bench: &Bench) -> Vec<Measurement<'_>> {
     let single = match bench {
-        Bench::Forward(args) => return packets::forward::list_measurements(args),
+        Bench::Forward(args) => return packets::list_measurements(args),
         Bench::Connect(args) => return connect::list_measurements(args),
         Bench::SlowBackend(args) => Measurement::new("slow-backend", &args.common, || {
             connect::slow_backend::run_benchmark(args)
@@ -105,7 +107,7 @@ fn list_measurements(bench: &Bench) -> Vec<Measurement<'_>> {
             Measurement::new("gossip", &args.common, || gossip::run_benchmark(args))
         }
         Bench::Failover(args) => return failover::list_measurements(args),
-        Bench::All(_) | Bench::HttpClient(_) => return Vec::new(),
+        Bench::All(_) | Bench::HttpClient(_) | Bench::HttpServer => return Vec::new(),
     };
     vec![single]
 }

@@ -20,8 +20,8 @@ use aya_ebpf::{
     bindings::{BPF_F_BROADCAST, xdp_action},
     btf_maps::{Array, DevMap, PerCpuArray},
     helpers::generated::{bpf_get_prandom_u32, bpf_ktime_get_ns, bpf_redirect},
-    macros::{btf_map, xdp},
-    programs::XdpContext,
+    macros::{btf_map, classifier, xdp},
+    programs::{TcContext, XdpContext},
 };
 
 use crate::{
@@ -123,6 +123,13 @@ fn bench_tx(_: XdpContext) -> u32 {
     xdp_action::XDP_TX
 }
 
+/// Sends every packet back out of the interface that received it.
+#[classifier]
+fn bench_tc_redirect(ctx: TcContext) -> i32 {
+    // SAFETY: the pointer is this program's context, and the helper takes only integers.
+    unsafe { bpf_redirect((*ctx.skb.skb).ifindex, 0) as i32 }
+}
+
 /// Passes every frame from XDP to the network stack.
 #[xdp(frags)]
 fn bench_pass(_: XdpContext) -> u32 {
@@ -133,13 +140,20 @@ fn bench_pass(_: XdpContext) -> u32 {
 /// `ENTRY`.
 #[xdp(frags)]
 fn bench_next(ctx: XdpContext) -> u32 {
-    // SAFETY: the pointers come from this program's context, and no helper moves the packet.
-    let view = unsafe { PacketView::new(ctx.data(), ctx.data_end()) };
-    count_and_recycle_frame(&ctx, view).unwrap_or(xdp_action::XDP_DROP)
+    count_and_recycle_frame(&ctx, true).unwrap_or(xdp_action::XDP_DROP)
+}
+
+/// Works like `bench_next`, but never returns `XDP_TX`. For that action, a veth schedules its peer's
+/// NAPI poll only if the peer has an XDP program.
+#[xdp(frags)]
+fn bench_next_redirect(ctx: XdpContext) -> u32 {
+    count_and_recycle_frame(&ctx, false).unwrap_or(xdp_action::XDP_DROP)
 }
 
 #[inline(always)]
-fn count_and_recycle_frame(ctx: &XdpContext, view: PacketView<'_>) -> Option<u32> {
+fn count_and_recycle_frame(ctx: &XdpContext, may_use_xdp_tx: bool) -> Option<u32> {
+    // SAFETY: the pointers come from this program's context, and no helper moves the packet.
+    let view = unsafe { PacketView::new(ctx.data(), ctx.data_end()) };
     let (protocol_offset, offsets) = match view.load::<u16>(12)? {
         IPV4 => (23, [26, 30, 34]),
         IPV6 => (20, [34, 50, 54]),
@@ -169,7 +183,7 @@ fn count_and_recycle_frame(ctx: &XdpContext, view: PacketView<'_>) -> Option<u32
     *remaining -= 1;
     generate_frame(view)?;
     let entry_ifindex = *ENTRY.get(0)?;
-    if ctx.ingress_ifindex() == entry_ifindex as usize {
+    if may_use_xdp_tx && ctx.ingress_ifindex() == entry_ifindex as usize {
         return Some(xdp_action::XDP_TX);
     }
     // SAFETY: the helper takes only integers.

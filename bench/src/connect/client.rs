@@ -12,9 +12,12 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use naru_lab::{BULK_PATH, NetNs};
+use naru_lab::{BULK_BYTES, BULK_PATH, NetNs};
 
-use super::cpu_time::{CpuMeter, share_core_without_preemption};
+use super::{
+    body::{BUFFER_LEN, discard_rest, write_bulk_body},
+    cpu_time::{CpuMeter, share_core_without_preemption},
+};
 use crate::{
     args::{HttpClientArgs, HttpWorkload},
     lan::parse_response_length,
@@ -42,7 +45,7 @@ impl HttpWorkload {
         match self {
             Self::KeepAlive => (32, 2),
             Self::Connection => (16, 1),
-            Self::Bulk => (1, 1),
+            Self::Bulk | Self::Upload => (1, 1),
         }
     }
 
@@ -51,7 +54,22 @@ impl HttpWorkload {
             Self::KeepAlive => "Requests over keep-alive connections",
             Self::Connection => "Requests over one connection each",
             Self::Bulk => "Answers of 4 MiB",
+            Self::Upload => "Uploads of 4 MiB",
         }
+    }
+
+    pub(super) const fn is_bulk(self) -> bool {
+        matches!(self, Self::Bulk | Self::Upload)
+    }
+
+    fn format_request_header(self) -> String {
+        let (method, path, last_field) = match self {
+            Self::KeepAlive => ("GET", "/", "Connection: keep-alive".to_owned()),
+            Self::Connection => ("GET", "/", "Connection: close".to_owned()),
+            Self::Bulk => ("GET", BULK_PATH, "Connection: keep-alive".to_owned()),
+            Self::Upload => ("PUT", BULK_PATH, format!("Content-Length: {BULK_BYTES}")),
+        };
+        format!("{method} {path} HTTP/1.1\r\nHost: lab\r\n{last_field}\r\n\r\n")
     }
 }
 
@@ -93,7 +111,7 @@ impl ClientProcess {
     /// Runs a batch that refills the CPU caches, and then a timed one. Returns the CPU time per
     /// request in microseconds.
     pub(super) fn time_requests(&mut self) -> Result<f64> {
-        if self.workload != HttpWorkload::Bulk {
+        if !self.workload.is_bulk() {
             self.run_batch()?;
         }
         let before = self.meter.read()?;
@@ -103,7 +121,7 @@ impl ClientProcess {
         Ok(time.as_secs_f64() * 1e6 / f64::from(connections * requests))
     }
 
-    fn run_batch(&mut self) -> Result<()> {
+    pub(super) fn run_batch(&mut self) -> Result<()> {
         let input = self.child.stdin.as_mut().context("no pipe")?;
         input.write_all(b"\n").context("the HTTP client")?;
         self.output.next().context("the HTTP client has failed")??;
@@ -124,14 +142,9 @@ impl Drop for ClientProcess {
 /// then prints a line. All connections send a request before the first reads its answer.
 pub(crate) fn serve_batches(args: &HttpClientArgs) -> Result<()> {
     let HttpClientArgs { target, workload } = *args;
-    let (path, connection) = match workload {
-        HttpWorkload::KeepAlive => ("/", "keep-alive"),
-        HttpWorkload::Connection => ("/", "close"),
-        HttpWorkload::Bulk => (BULK_PATH, "keep-alive"),
-    };
-    let request = format!("GET {path} HTTP/1.1\r\nHost: lab\r\nConnection: {connection}\r\n\r\n");
+    let request = workload.format_request_header();
     let (connections, requests) = workload.connections_and_requests();
-    let (mut streams, mut buffer) = (Vec::new(), vec![0; 1 << 18]);
+    let (mut streams, mut buffer) = (Vec::new(), vec![0; BUFFER_LEN]);
     for line in io::stdin().lines() {
         line?;
         for _ in 0..requests {
@@ -139,10 +152,18 @@ pub(crate) fn serve_batches(args: &HttpClientArgs) -> Result<()> {
                 let stream = TcpStream::connect_timeout(&target, TIMEOUT);
                 let stream = stream.with_context(|| format!("connecting to {target}"))?;
                 stream.set_read_timeout(Some(TIMEOUT))?;
+                if workload == HttpWorkload::Upload {
+                    stream.set_write_timeout(Some(TIMEOUT))?;
+                    // The last segment of a body must not wait for a delayed ACK.
+                    stream.set_nodelay(true)?;
+                }
                 streams.push(stream);
             }
             for stream in &mut streams {
                 stream.write_all(request.as_bytes())?;
+                if workload == HttpWorkload::Upload {
+                    write_bulk_body(stream, &mut buffer)?;
+                }
             }
             for stream in &mut streams {
                 read_response(stream, &mut buffer).with_context(|| format!("asking {target}"))?;
@@ -161,13 +182,8 @@ pub(crate) fn serve_batches(args: &HttpClientArgs) -> Result<()> {
 
 /// Reads and discards a response whose header arrives in one segment.
 fn read_response(stream: &mut TcpStream, buffer: &mut [u8]) -> Result<()> {
-    let mut received = stream.read(buffer)?;
+    let received = stream.read(buffer)?;
     let length =
         parse_response_length(&buffer[..received]).context("no response with status 200")?;
-    while received < length {
-        let count = stream.read(buffer)?;
-        ensure!(count > 0, "the response is incomplete");
-        received += count;
-    }
-    Ok(())
+    discard_rest(stream, buffer, received, length)
 }

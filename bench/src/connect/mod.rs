@@ -1,123 +1,84 @@
 //! The `connect` benchmark: the CPU time of HTTP requests and connections, through real sockets.
 
+mod body;
 pub(crate) mod client;
 mod cpu_time;
+mod links;
 mod pods;
+mod scenarios;
+pub(crate) mod server;
 pub(crate) mod slow_backend;
 mod testbed;
 
 use std::thread::sleep;
 
-use anyhow::{Context, Result, ensure};
-use lb_common::{Algorithm, ForwardingMode};
+use anyhow::{Context, Result};
+use lb_common::Algorithm;
 
 use self::{
     client::ClientProcess,
-    testbed::{BenchCase, FIRST_SWEEP_WAIT, Testbed},
+    scenarios::{MIN_RATE_RATIO, Scenario},
+    testbed::{FIRST_SWEEP_WAIT, Testbed},
 };
 use crate::{
     args::{ConnectArgs, ConnectPart, HttpWorkload},
-    kind::{ForwarderKind, name_matches_all_filters},
+    card::Card,
+    kind::ForwarderKind,
     plot::{Bar, Chart},
     report::{Measurement, Report, Row},
     rounds::{self, median, median_ratio_to_baseline},
 };
 
-/// A placement of the pods, and the candidates that are compared in it.
-struct Scenario {
-    /// The word by which `--only` selects the scenario.
-    name: &'static str,
-    title: &'static str,
-    has_local_pods: bool,
-    /// Whether the nodes have Flannel's masquerade rules. Once installed, the rules stay for all
-    /// later scenarios.
-    has_flannel_rules: bool,
-    /// The candidates: first the baseline, and then Naru with its default settings.
-    candidates: &'static [ForwarderKind],
-}
-
-const SCENARIOS: [Scenario; 3] = [
-    Scenario {
-        name: "local-pods",
-        title: "pods on the balancer's node",
-        has_local_pods: true,
-        has_flannel_rules: false,
-        candidates: &[
-            ForwarderKind::KernelForwarding,
-            ForwarderKind::DEFAULT_LOCAL,
-            ForwarderKind::Nftables,
-            ForwarderKind::Haproxy,
-            ForwarderKind::KernelWithXdpPass,
-            ForwarderKind::NaruWithoutBypass,
-        ],
-    },
-    Scenario {
-        name: "remote-pods",
-        title: "pods on another node",
-        has_local_pods: false,
-        has_flannel_rules: false,
-        candidates: &[
-            ForwarderKind::KernelForwarding,
-            ForwarderKind::DEFAULT_REMOTE,
-            ForwarderKind::Nftables,
-            ForwarderKind::Haproxy,
-            ForwarderKind::Naru(Algorithm::Maglev, ForwardingMode::Dsr),
-        ],
-    },
-    Scenario {
-        name: "flannel",
-        title: "pods on the balancer's node, with Flannel's rules",
-        has_local_pods: true,
-        has_flannel_rules: true,
-        candidates: &[
-            ForwarderKind::KernelForwarding,
-            ForwarderKind::DEFAULT_LOCAL,
-            ForwarderKind::Nftables,
-            ForwarderKind::NaruWithoutBypass,
-        ],
-    },
-];
-
-/// The target for Naru's default settings: its requests per CPU second, relative to no load
-/// balancer and to nftables.
-const MIN_RATE_RATIO: f64 = 1.0;
-
 /// Returns the parts of the benchmark that the arguments select.
 pub(crate) fn list_measurements(args: &ConnectArgs) -> Vec<Measurement<'_>> {
     let build_measurement = |part: &ConnectPart| match part {
-        ConnectPart::Outside => Measurement::new("connect", &args.common, || run_benchmark(args)),
+        ConnectPart::Tc => Measurement::new("connect-tc", &args.common, || {
+            run_benchmark(args, Card::Ordinary)
+        }),
+        ConnectPart::Outside => Measurement::new("connect", &args.common, || {
+            run_benchmark(args, Card::NativeXdp)
+        }),
         ConnectPart::Pods => Measurement::new("pods", &args.common, || pods::run_benchmark(args)),
     };
     args.part.iter().map(build_measurement).collect()
 }
 
-/// Runs the part `outside`: measures every selected candidate in each scenario and workload.
-fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
-    let mut selected = Vec::from_iter(
-        SCENARIOS
-            .iter()
-            .map(|scenario| (scenario, scenario.select_cases(args))),
-    );
+/// Runs the part `outside` or `tc`: measures every selected candidate in each scenario and workload.
+fn run_benchmark(args: &ConnectArgs, card: Card) -> Result<Report> {
+    let scenarios = Scenario::list_for(card).into_iter();
+    let select = |scenario: Scenario| (scenario, scenario.select_cases(&args.common.only));
+    let mut selected = Vec::from_iter(scenarios.map(select));
     selected.retain(|(_, cases)| cases.len() > 1);
-    ensure!(!selected.is_empty(), "no candidate matches --only");
+    let (mut report, mut bars) = (Report::default(), Vec::new());
+    if selected.is_empty() {
+        rounds::print_warning("a part is skipped, because no candidate of it matches --only");
+        return Ok(report);
+    }
     println!("building the LAN, a node for each balancer …");
-    let testbed = Testbed::build(&crate::naru_binary_path()?)?;
+    let testbed = Testbed::build(&crate::naru_binary_path()?, card)?;
     let mut all_cases = selected.iter().flat_map(|(_, cases)| cases);
     if all_cases.any(|case| matches!(case.forwarder, ForwarderKind::Naru(Algorithm::Maglev, _))) {
         sleep(FIRST_SWEEP_WAIT);
     }
-    let (mut report, mut bars) = (Report::default(), Vec::new());
+    let mut workloads = args.workload.clone();
+    workloads.retain(|workload| card == Card::Ordinary || *workload != HttpWorkload::Upload);
     for (scenario, cases) in selected {
         if scenario.has_flannel_rules {
             testbed.install_flannel_rules()?;
         }
-        for &workload in &args.workload {
-            let title = format!("{}: {}", workload.title(), scenario.title);
-            let start = |case: &BenchCase| {
-                let client = testbed.start_client(*case, workload);
-                client.with_context(|| format!("{title}: {}", case.forwarder.name()))
-            };
-            let mut clients = cases.iter().map(start).collect::<Result<Vec<_>>>()?;
+        for &workload in &workloads {
+            let title = format!("{}: {}", workload.title(), scenario.title());
+            let (mut clients, mut gro_rows) = (Vec::new(), Vec::new());
+            for &case in &cases {
+                let name = case.forwarder.name();
+                let context = || format!("{title}: {name}");
+                let mut client = testbed.start_client(case, workload).with_context(context)?;
+                let aggregation = testbed.measure_aggregation(case, workload, &mut client);
+                gro_rows.extend(aggregation.with_context(context)?.map(|frames| {
+                    Row::new(&title, &name).with_number("frames per packet", "gro_frames", frames)
+                }));
+                clients.push(client);
+            }
             let times = rounds::measure_until_precise(
                 &title,
                 args.precision,
@@ -127,7 +88,8 @@ fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
             let kinds = cases.iter().map(|case| case.forwarder);
             let samples = Vec::from_iter(kinds.zip(times));
             let new_bars = add_table(&mut report, &title, scenario, &samples);
-            if !scenario.has_flannel_rules {
+            report.rows.extend(gro_rows);
+            if card == Card::NativeXdp && !scenario.has_flannel_rules {
                 bars.extend(new_bars.into_iter().map(|bar| (workload, bar)));
             }
         }
@@ -150,31 +112,15 @@ fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
     Ok(report)
 }
 
-impl Scenario {
-    /// Returns the baseline, followed by the cases that `--only` selects.
-    fn select_cases(&self, args: &ConnectArgs) -> Vec<BenchCase> {
-        let selected = self.candidates.iter().filter(|kind| {
-            let name = format!("{} {}", kind.name(), self.name);
-            **kind == ForwarderKind::KernelForwarding
-                || name_matches_all_filters(&args.common.only, &name)
-        });
-        let cases = selected.map(|&forwarder| BenchCase {
-            has_local_pods: self.has_local_pods,
-            forwarder,
-        });
-        cases.collect()
-    }
-}
-
 /// Adds the rows and target checks of one table, from each candidate's microseconds per request.
 /// Returns the rate ratios as chart bars.
 fn add_table(
     report: &mut Report,
     title: &str,
-    scenario: &Scenario,
+    scenario: Scenario,
     samples: &[(ForwarderKind, Vec<f64>)],
 ) -> Vec<Bar> {
-    let (mut bars, default_naru) = (Vec::new(), scenario.candidates[1]);
+    let (mut bars, default_naru) = (Vec::new(), scenario.default_naru());
     for (kind, times) in samples.iter().filter(|(_, times)| !times.is_empty()) {
         // The ratio of the rates is the inverse of the ratio of the times.
         let rate_ratio_to = |baseline| {
@@ -195,11 +141,16 @@ fn add_table(
                 rate_ratio_to(default_naru),
             );
         report.rows.push(row);
-        let label = format!("{name}, {}", scenario.name);
+        let label = format!("{name}, {}", scenario.name());
         bars.extend(to_baseline.map(|ratio| Bar::of_ratio(label, ratio)));
-        for (baseline, ratio) in [("no balancer", to_baseline), ("nftables", to_nftables)] {
-            if let Some(ratio) = ratio.filter(|_| *kind == default_naru) {
-                report.check_at_least(&format!("{title}, × {baseline}"), ratio, MIN_RATE_RATIO);
+        let (baselines, min_ratio) = scenario.target();
+        for &baseline in baselines.iter().filter(|_| *kind == default_naru) {
+            let baseline_name = match baseline {
+                ForwarderKind::KernelForwarding => "no balancer".to_owned(),
+                _ => baseline.name(),
+            };
+            if let Some(ratio) = rate_ratio_to(baseline) {
+                report.check_at_least(&format!("{title}, × {baseline_name}"), ratio, min_ratio);
             }
         }
     }

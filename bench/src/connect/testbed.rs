@@ -10,9 +10,12 @@
 //! | `naru-stack` | Naru with `--local-path stack` |
 //! | `far` | hosts remote pods |
 //! | `far-naru` | hosts remote pods, and runs Naru to receive DSR traffic |
+//!
+//! With ordinary cards, the LAN has only `plain`, `nftables`, `naru` and `far`.
 
 use std::{
-    fs,
+    collections::BTreeMap,
+    env, fs,
     net::{Ipv4Addr, SocketAddr},
     path::Path,
     time::Duration,
@@ -20,11 +23,12 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use lb_common::{Algorithm, ForwardingMode};
-use naru_lab::{Agent, Lab, Manifests, NetNs, Process, UPLINK};
+use naru_lab::{Agent, AgentOptions, Lab, Manifests, NetNs, Pod, Process, UPLINK};
 
-use super::client::ClientProcess;
+use super::{client::ClientProcess, links};
 use crate::{
     args::HttpWorkload,
+    card::{Card, check_gro_without_xdp},
     cores::{Cores, run_on_core},
     kind::ForwarderKind,
     kubeproxy::{self, Service},
@@ -42,6 +46,7 @@ const NODES: [&str; 8] = [
     REMOTE_NODE,
     REMOTE_DSR_NODE,
 ];
+const ORDINARY_CARD_NODES: [&str; 4] = ["plain", "nftables", NARU_NODE, REMOTE_NODE];
 const PODS_PER_NODE: usize = 2;
 /// Time until the agents' first sweep has ended. On a node that has just gained a VIP, the packets
 /// of Maglev flows take the slow path until then.
@@ -81,10 +86,19 @@ const OFFLOADS: [&str; 5] = [
     "generic-receive-offload",
 ];
 
-/// A load balancer, and the place of its pods.
+/// The place of the servers that answer the requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ServerPlace {
+    /// The balancer's node itself, at its own address.
+    Host,
+    LocalPods,
+    RemotePods,
+}
+
+/// A load balancer, and the place of its servers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BenchCase {
-    pub(super) has_local_pods: bool,
+    pub(super) servers: ServerPlace,
     pub(super) forwarder: ForwarderKind,
 }
 
@@ -92,18 +106,21 @@ pub(super) struct BenchCase {
 pub(super) struct Testbed {
     // Fields drop in order: agents and servers must stop before the lab is removed.
     agents: Vec<Agent>,
-    haproxy: Process,
+    /// The servers other than nginx, by the name of their node or pod.
+    servers: BTreeMap<String, Process>,
     lab: Lab,
+    card: Card,
 }
 
 // === impl BenchCase ===
 
 impl BenchCase {
-    fn pod_node(self) -> &'static str {
-        match self.forwarder {
-            ForwarderKind::Naru(_, mode) => lan::backend_node_for_mode(mode),
-            kind if self.has_local_pods => node_name_for(kind),
-            _ => REMOTE_NODE,
+    /// Returns the name of the node on which the servers run.
+    fn server_node(self) -> &'static str {
+        match (self.forwarder, self.servers) {
+            (ForwarderKind::Naru(_, mode), _) => lan::backend_node_for_mode(mode),
+            (_, ServerPlace::RemotePods) => REMOTE_NODE,
+            (kind, _) => node_name_for(kind),
         }
     }
 }
@@ -112,17 +129,32 @@ impl BenchCase {
 
 impl Testbed {
     /// Builds the LAN and starts all load balancers.
-    pub(super) fn build(naru: &Path) -> Result<Self> {
-        let lab = Lab::build(lan::topology_with_http_pods(&NODES, PODS_PER_NODE))?;
+    pub(super) fn build(naru: &Path, card: Card) -> Result<Self> {
+        let nodes = list_nodes(card);
+        let lab = Lab::build(lan::topology_with_http_pods(nodes, PODS_PER_NODE))?;
         tune_sysctls(&lab)?;
         set_up_pod_anycast(&lab)?;
-        let haproxy = start_nftables_and_haproxy(&lab)?;
-        let agents = run_on_core(Cores::select()?.other, || start_agents(&lab, naru))?;
-        lab.attach_xdp_pass("passing", UPLINK)?;
+        let rules = kubeproxy::nftables_ruleset(&add_vip(&lab, "nftables")?);
+        lab.netns("nftables")
+            .run_with_stdin("nft", &["-f", "-"], &rules)?;
+        let servers = match card {
+            Card::NativeXdp => {
+                lab.attach_xdp_pass("passing", UPLINK)?;
+                let haproxy = start_haproxy(&lab, "roundrobin", &add_vip(&lab, "haproxy")?)?;
+                BTreeMap::from([("haproxy".to_owned(), haproxy)])
+            }
+            Card::Ordinary => {
+                let mut machines = nodes.iter().chain(&["client"]);
+                machines.try_for_each(|machine| links::emulate_ordinary_card(&lab, machine))?;
+                start_own_servers(&lab)?
+            }
+        };
+        let agents = run_on_core(Cores::select()?.other, || start_agents(&lab, naru, card))?;
         let testbed = Self {
             agents,
-            haproxy,
+            servers,
             lab,
+            card,
         };
         testbed.check_nic_offloads_match()?;
         Ok(testbed)
@@ -135,28 +167,68 @@ impl Testbed {
         workload: HttpWorkload,
     ) -> Result<ClientProcess> {
         self.wait_until_serving(case)?;
-        let pods = lan::pods_on_node(&self.lab, case.pod_node());
-        let mut servers = Vec::from_iter(pods.filter_map(|pod| self.lab.pod(&pod.name).pid()));
-        if case.forwarder == ForwarderKind::Haproxy {
-            servers.extend(self.haproxy.pid());
-        }
+        let servers = self.list_server_pids(case);
         let (namespace, target) = (self.lab.netns("client"), self.target_address(case)?);
         let mut client = ClientProcess::start(namespace, target, workload, servers)?;
         client.warm_up()?;
         Ok(client)
     }
 
-    /// Returns the address to send requests to: the candidate's VIP, or the pods' anycast address
-    /// if there is no load balancer.
-    fn target_address(&self, case: BenchCase) -> Result<SocketAddr> {
-        let vip = vip_for_node(&self.lab, node_name_for(case.forwarder))?;
-        Ok(match case.forwarder {
-            ForwarderKind::Naru(algorithm, mode) => (vip, service_port(mode, algorithm)).into(),
-            ForwarderKind::KernelForwarding | ForwarderKind::KernelWithXdpPass => {
-                (pod_anycast_address(&self.lab, case.pod_node())?, POD_PORT).into()
+    /// Returns the processes that work for the case's requests.
+    fn list_server_pids(&self, case: BenchCase) -> Vec<u32> {
+        let node = node_name_for(case.forwarder);
+        let mut processes = Vec::new();
+        if case.servers == ServerPlace::Host || case.forwarder == ForwarderKind::Haproxy {
+            processes.extend(self.servers.get(node));
+        }
+        if case.servers != ServerPlace::Host {
+            for pod in lan::pods_on_node(&self.lab, case.server_node()) {
+                let nginx: &Process = self.lab.pod(&pod.name);
+                processes.push(self.servers.get(&pod.name).unwrap_or(nginx));
             }
-            _ if case.has_local_pods => (vip, POD_PORT).into(),
-            _ => (vip, REMOTE_SERVICE_PORT).into(),
+        }
+        processes.into_iter().filter_map(Process::pid).collect()
+    }
+
+    /// Checks that a balancer with an ordinary card has GRO and no XDP program. For a bulk workload,
+    /// returns the number of frames per packet on the first machine that receives the data.
+    pub(super) fn measure_aggregation(
+        &self,
+        case: BenchCase,
+        workload: HttpWorkload,
+        client: &mut ClientProcess,
+    ) -> Result<Option<f64>> {
+        if self.card != Card::Ordinary {
+            return Ok(None);
+        }
+        let balancer = node_name_for(case.forwarder);
+        let check = || check_gro_without_xdp(UPLINK);
+        self.lab.netns(balancer).run_inside(check)??;
+        let receiver = match (workload, case.servers) {
+            (HttpWorkload::KeepAlive | HttpWorkload::Connection, _) => return Ok(None),
+            (HttpWorkload::Bulk, ServerPlace::Host | ServerPlace::LocalPods) => "client",
+            (HttpWorkload::Bulk | HttpWorkload::Upload, _) => balancer,
+        };
+        links::measure_aggregation(&self.lab, receiver, || client.run_batch()).map(Some)
+    }
+
+    /// Returns the address to send requests to: the host's own, the candidate's VIP, or the pods'
+    /// anycast address if there is no load balancer.
+    fn target_address(&self, case: BenchCase) -> Result<SocketAddr> {
+        let node = node_name_for(case.forwarder);
+        let vip = vip_for_node(&self.lab, node)?;
+        Ok(match (case.forwarder, case.servers) {
+            (_, ServerPlace::Host) => (self.lab.topology().machine_address(node)?, POD_PORT).into(),
+            (ForwarderKind::Naru(algorithm, mode), _) => {
+                (vip, service_port(mode, algorithm)).into()
+            }
+            (ForwarderKind::KernelForwarding | ForwarderKind::KernelWithXdpPass, _) => (
+                pod_anycast_address(&self.lab, case.server_node())?,
+                POD_PORT,
+            )
+                .into(),
+            (_, ServerPlace::LocalPods) => (vip, POD_PORT).into(),
+            (_, ServerPlace::RemotePods) => (vip, REMOTE_SERVICE_PORT).into(),
         })
     }
 
@@ -164,32 +236,34 @@ impl Testbed {
     fn wait_until_serving(&self, case: BenchCase) -> Result<()> {
         let url = format!("http://{}/", self.target_address(case)?);
         let response = lan::retry_until_ok(STARTUP_TIMEOUT, || Ok(self.lab.client().get(&url)?));
-        response.map(drop).with_context(|| match case.forwarder {
-            ForwarderKind::Haproxy => self.haproxy.read_log(),
-            _ => "no answer".to_owned(),
-        })
+        let server = self.servers.get(node_name_for(case.forwarder));
+        let describe = || {
+            format!(
+                "no answer {}",
+                server.map(Process::read_log).unwrap_or_default()
+            )
+        };
+        response.map(drop).with_context(describe)
     }
 
     /// Installs Flannel's masquerade rules on the nodes, which makes the kernel track every
     /// connection.
     pub(super) fn install_flannel_rules(&self) -> Result<()> {
-        for node in ["plain", "nftables", NARU_NODE, NARU_STACK_NODE] {
+        let nodes = ["plain", "nftables", NARU_NODE, NARU_STACK_NODE].into_iter();
+        for node in nodes.filter(|node| has_node(&self.lab, node)) {
+            // Each scenario with these rules installs them, and they must not pile up.
+            let rules = format!("add table ip flannel\nflush table ip flannel\n{FLANNEL_RULES}");
             self.lab
                 .netns(node)
-                .run_with_stdin("nft", &["-f", "-"], FLANNEL_RULES)?;
+                .run_with_stdin("nft", &["-f", "-"], &rules)?;
         }
         Ok(())
     }
 
-    /// Stops the agents and HAProxy, and removes the LAN.
+    /// Stops the agents and servers, and removes the LAN.
     pub(super) fn teardown(self) -> Result<()> {
-        let Self {
-            agents,
-            haproxy,
-            lab,
-        } = self;
-        drop((agents, haproxy));
-        Ok(lab.teardown()?)
+        drop((self.agents, self.servers));
+        Ok(self.lab.teardown()?)
     }
 
     /// Checks that all uplinks and their switch ports have the same offload settings. Otherwise the
@@ -204,7 +278,7 @@ impl Testbed {
             Ok(lines.filter(is_compared).map(value).collect())
         };
         let mut first = None;
-        for node in NODES {
+        for node in list_nodes(self.card) {
             let uplink = read_offloads(self.lab.netns(node), UPLINK)?;
             let port = read_offloads(self.lab.netns("lan"), &self.lab.switch_port_name(node)?)?;
             let both = (uplink, port);
@@ -218,13 +292,24 @@ impl Testbed {
     }
 }
 
+const fn list_nodes(card: Card) -> &'static [&'static str] {
+    match card {
+        Card::NativeXdp => &NODES,
+        Card::Ordinary => &ORDINARY_CARD_NODES,
+    }
+}
+
+fn has_node(lab: &Lab, name: &str) -> bool {
+    lab.topology().nodes.iter().any(|node| node.name == name)
+}
+
 /// Returns the name of the node that runs the candidate.
 fn node_name_for(kind: ForwarderKind) -> &'static str {
     match kind {
         ForwarderKind::KernelWithXdpPass => "passing",
         ForwarderKind::Nftables => "nftables",
         ForwarderKind::Haproxy => "haproxy",
-        ForwarderKind::Naru(..) => NARU_NODE,
+        ForwarderKind::Naru(..) | ForwarderKind::NaruNonVip => NARU_NODE,
         ForwarderKind::NaruWithoutBypass => NARU_STACK_NODE,
         _ => "plain",
     }
@@ -257,7 +342,9 @@ pub(super) fn tune_sysctls(lab: &Lab) -> Result<()> {
     for pod in lab.pods() {
         pod.namespace().set_sysctls(&SERVER_SYSCTLS)?;
     }
-    lab.netns("haproxy").set_sysctls(&SERVER_SYSCTLS)?;
+    if has_node(lab, "haproxy") {
+        lab.netns("haproxy").set_sysctls(&SERVER_SYSCTLS)?;
+    }
     // Linux's default range. Maglev flows from lower ports have entries.
     let client_ports = [("ipv4/ip_local_port_range", "32768 60999")];
     lab.netns("client").set_sysctls(&client_ports)?;
@@ -295,11 +382,12 @@ fn set_up_pod_anycast(lab: &Lab) -> Result<()> {
         let line = format!("route add {to} via {next_hop}\n");
         Ok(lab.netns(machine).run_ip_batch(&line)?)
     };
-    for (node, router) in [
+    let routers = [
         ("plain", "plain"),
         ("passing", "passing"),
         (REMOTE_NODE, "plain"),
-    ] {
+    ];
+    for (node, router) in routers.into_iter().filter(|(node, _)| has_node(lab, node)) {
         let address = pod_anycast_address(lab, node)?;
         for pod in lan::pods_on_node(lab, node) {
             let line = format!("address add {address}/32 dev lo\n");
@@ -319,29 +407,45 @@ fn set_up_pod_anycast(lab: &Lab) -> Result<()> {
     )
 }
 
-/// Installs kube-proxy's nftables rules and starts HAProxy. Both VIPs are ordinary addresses on the
-/// uplink. Returns the HAProxy process.
-fn start_nftables_and_haproxy(lab: &Lab) -> Result<Process> {
-    let services = |balancer: &str| -> Result<[Service; 2]> {
-        let vip = vip_for_node(lab, balancer)?;
-        let line = format!("address add {vip}/32 dev {UPLINK}\n");
-        lab.netns(balancer).run_ip_batch(&line)?;
-        let service = |port, node| Service {
-            vip: (vip, port).into(),
-            pods: lan::pods_on_node(lab, node)
-                .map(|pod| (pod.address, pod.port).into())
-                .collect(),
-            has_local_traffic_policy: node == balancer,
-        };
-        Ok([
-            service(POD_PORT, balancer),
-            service(REMOTE_SERVICE_PORT, REMOTE_NODE),
-        ])
+/// Adds the VIP of nftables or HAProxy to the uplink, as an ordinary address. Returns its services,
+/// with local and with remote pods.
+fn add_vip(lab: &Lab, balancer: &str) -> Result<[Service; 2]> {
+    let vip = vip_for_node(lab, balancer)?;
+    let line = format!("address add {vip}/32 dev {UPLINK}\n");
+    lab.netns(balancer).run_ip_batch(&line)?;
+    let service = |port, node| Service {
+        vip: (vip, port).into(),
+        pods: lan::pods_on_node(lab, node)
+            .map(|pod| (pod.address, pod.port).into())
+            .collect(),
+        has_local_traffic_policy: node == balancer,
     };
-    let rules = kubeproxy::nftables_ruleset(&services("nftables")?);
-    lab.netns("nftables")
-        .run_with_stdin("nft", &["-f", "-"], &rules)?;
-    start_haproxy(lab, "roundrobin", &services("haproxy")?)
+    Ok([
+        service(POD_PORT, balancer),
+        service(REMOTE_SERVICE_PORT, REMOTE_NODE),
+    ])
+}
+
+/// Starts the benchmark's own HTTP server on each node, and in each pod in place of nginx. Returns
+/// the processes by the name of their node or pod.
+fn start_own_servers(lab: &Lab) -> Result<BTreeMap<String, Process>> {
+    lab.pods().iter().try_for_each(|pod| pod.kill())?;
+    let program = env::current_exe()?;
+    let nodes = lab.topology().nodes.iter().map(|node| node.name.as_str());
+    let start = |name: &str| {
+        let (namespace, log) = (
+            lab.netns(name),
+            lab.dir().join(format!("{name}.server.log")),
+        );
+        namespace.set_sysctls(&SERVER_SYSCTLS)?;
+        let process =
+            namespace.spawn_process(&program.to_string_lossy(), &["http-server"], &log)?;
+        Ok((name.to_owned(), process))
+    };
+    nodes
+        .chain(lab.pods().iter().map(Pod::name))
+        .map(start)
+        .collect()
 }
 
 /// Starts HAProxy on its node, which must have the addresses of the services.
@@ -380,7 +484,7 @@ defaults
 
 /// Starts Naru on the balancing nodes and on the DSR backend node, with a service for each of its
 /// candidates.
-fn start_agents(lab: &Lab, naru: &Path) -> Result<Vec<Agent>> {
+fn start_agents(lab: &Lab, naru: &Path, card: Card) -> Result<Vec<Agent>> {
     let all_services = [
         (Algorithm::RoundRobin, ForwardingMode::Local),
         (Algorithm::RoundRobin, ForwardingMode::Nat),
@@ -402,11 +506,18 @@ fn start_agents(lab: &Lab, naru: &Path) -> Result<Vec<Agent>> {
         }
         anyhow::Ok(manifests)
     };
+    if card == Card::Ordinary {
+        let manifests = write_manifests(NARU_NODE, &all_services[..2])?;
+        let options = AgentOptions::new(naru).with_manifests(&manifests);
+        let agent = lab.start_agent(NARU_NODE, options)?;
+        lan::check_backends_use_expected_mode(&agent)?;
+        return Ok(vec![agent]);
+    }
     let manifests = write_manifests(NARU_NODE, &all_services)?;
     let stack_manifests = write_manifests(NARU_STACK_NODE, &all_services[..3])?;
     // Maglev flows to a new local backend have entries during its first drain window.
     let start = |node, manifests, local_path| {
-        let options = lan::agent_options(naru, manifests, node);
+        let options = lan::native_agent_options(naru, manifests, node);
         lab.start_agent(
             node,
             options.args(["--drain-window", "1", "--local-path", local_path]),

@@ -5,17 +5,18 @@ use lb_common::{Algorithm, Family, ForwardingMode, config::DEFAULT_MAX_FLOWS};
 
 use super::{
     frames::{FrameSpec, PacketDestinations, Segment},
-    generator::{FrameGenerator, SINK_PROGRAM, STUB_PASS, STUB_TX},
+    generator::{FrameGenerator, REDIRECTING_SINK_PROGRAM, SINK_PROGRAM, STUB_PASS, STUB_TX},
     net::{
         self, CLIENT_SUBNET, DEFAULT_BACKEND_COUNT, LOCAL_POD_SUBNET, NON_SERVICE_POD_SUBNET,
         POD_PORT, REMOTE_POD_SUBNET, SERVICE_PORT, Subnet, count_backends_with_traffic,
         count_services_with_traffic,
     },
-    netns::{NodeNamespace, run_with_stdin},
+    netns::{NodeNamespace, UPLINK, run_with_stdin},
     node::{NaruNode, NodeSpec},
 };
 use crate::{
     args::ServiceAndBackendCounts,
+    card::Card,
     cores::{Cores, pin_this_thread},
     kind::ForwarderKind,
     kubeproxy,
@@ -41,9 +42,10 @@ pub(crate) enum TrafficDirection {
     Reply,
 }
 
-/// The address family, configuration size and flow capacity with which a candidate is set up.
+/// The card, address family, configuration size and flow capacity of a candidate.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ForwarderConfig {
+    pub(crate) card: Card,
     pub(crate) family: Family,
     pub(crate) size: ServiceAndBackendCounts,
     /// Maximum number of established flows whose packets are measured.
@@ -75,6 +77,7 @@ impl ForwarderUnderTest {
     /// Creates a network namespace and sets up the candidate and the frame generator in it.
     pub(crate) fn new(kind: ForwarderKind, config: ForwarderConfig) -> Result<Self> {
         let ForwarderConfig {
+            card,
             family,
             size,
             max_established_flows,
@@ -86,40 +89,14 @@ impl ForwarderUnderTest {
         };
         let namespace = NodeNamespace::create_and_enter(pods)?;
         let mut generator = FrameGenerator::load(max_established_flows.max(HANDSHAKES_PER_BATCH))?;
-        for veth_peer in namespace.veth_peer_ifindices {
-            generator.attach_xdp(SINK_PROGRAM, veth_peer)?;
-        }
-        let kube_proxy_service = || kubeproxy::Service {
-            vip: (net::first_vip(family), SERVICE_PORT).into(),
-            pods: (2..2 + DEFAULT_BACKEND_COUNT)
-                .map(|n| (LOCAL_POD_SUBNET.host_address(family, n), POD_PORT).into())
-                .collect(),
-            has_local_traffic_policy: true,
+        let [uplink_peer, pods_peer] = namespace.veth_peer_ifindices;
+        let uplink_sink = match card {
+            Card::NativeXdp => SINK_PROGRAM,
+            Card::Ordinary => REDIRECTING_SINK_PROGRAM,
         };
-        match (kind, family) {
-            (ForwarderKind::Nftables, _) => {
-                run_with_stdin(
-                    "nft",
-                    &["-f", "-"],
-                    &kubeproxy::nftables_ruleset(&[kube_proxy_service()]),
-                )?;
-            }
-            (ForwarderKind::Iptables, Family::V4) => {
-                run_with_stdin(
-                    "iptables-restore",
-                    &[],
-                    &kubeproxy::iptables_ruleset(&kube_proxy_service()),
-                )?;
-            }
-            (ForwarderKind::Iptables, Family::V6) => {
-                run_with_stdin(
-                    "ip6tables-restore",
-                    &[],
-                    &kubeproxy::iptables_ruleset(&kube_proxy_service()),
-                )?;
-            }
-            _ => {}
-        }
+        generator.attach_xdp(uplink_sink, uplink_peer)?;
+        generator.attach_xdp(SINK_PROGRAM, pods_peer)?;
+        install_kube_proxy_rules(kind, family)?;
         // Add headroom: a flow refused by a full table would distort the comparison.
         let max_flows = (max_established_flows / 8 * 9).max(DEFAULT_MAX_FLOWS as u32);
         let naru_settings = match kind {
@@ -132,6 +109,7 @@ impl ForwarderUnderTest {
             let spec = NodeSpec {
                 algorithm,
                 mode,
+                card,
                 family,
                 size,
                 max_flows,
@@ -139,16 +117,15 @@ impl ForwarderUnderTest {
             NaruNode::new(&namespace, &name, spec)
         });
         let naru = naru.transpose()?;
-        if naru.is_none() {
-            let stub = match kind {
-                ForwarderKind::XdpTx => STUB_TX,
-                _ => STUB_PASS,
-            };
-            generator.attach_xdp(stub, namespace.uplink_ifindex)?;
+        match kind {
+            ForwarderKind::XdpTx => generator.attach_xdp(STUB_TX, namespace.uplink_ifindex)?,
+            ForwarderKind::TcRedirect => generator.attach_tc_redirect(UPLINK)?,
+            _ if naru.is_some() || card == Card::Ordinary => {}
+            _ => generator.attach_xdp(STUB_PASS, namespace.uplink_ifindex)?,
         }
         // No Naru program sees packets from the pods before the network stack does.
         generator.attach_xdp(STUB_PASS, namespace.pod_facing_ifindex)?;
-        namespace.disable_gro()?;
+        namespace.configure_gro(card)?;
         Ok(Self {
             kind,
             size,
@@ -188,7 +165,7 @@ impl ForwarderUnderTest {
         self.circulate(TrafficDirection::Reply, &replies, flows)?;
         let from = u32::from_be(self.generator.read_last_frame()?.source);
         ensure!(
-            !self.kind.tracks_flows() || self.is_vip(from),
+            !self.kind.is_balancing() || self.is_vip(from),
             "{from:08x} is not the VIP"
         );
         self.generator
@@ -380,9 +357,9 @@ impl ForwarderUnderTest {
 
     fn client_frames(&self, frame_size: usize, segment: Segment) -> Result<FrameSpec> {
         let to = match self.kind {
-            ForwarderKind::KernelForwarding | ForwarderKind::NaruNonVip => {
-                PacketDestinations::Hosts(NON_SERVICE_POD_SUBNET)
-            }
+            ForwarderKind::KernelForwarding
+            | ForwarderKind::NaruNonVip
+            | ForwarderKind::NftablesNonVip => PacketDestinations::Hosts(NON_SERVICE_POD_SUBNET),
             _ => PacketDestinations::Services(count_services_with_traffic(self.size)),
         };
         FrameSpec::client_packets(self.family, frame_size, to, segment)
@@ -390,18 +367,50 @@ impl ForwarderUnderTest {
 
     fn reply_frames(&self, frame_size: usize, segment: Segment) -> Result<FrameSpec> {
         let family = self.family;
-        let port = if self.kind.tracks_flows() {
+        let port = if self.kind.is_balancing() {
             POD_PORT
         } else {
             SERVICE_PORT
         };
         let from = self.kind.destination_subnet().unwrap_or(net::LAN_SUBNET);
         let to = match self.kind {
-            ForwarderKind::Naru(_, ForwardingMode::Nat) => net::node_address(family),
+            ForwarderKind::Naru(_, ForwardingMode::Nat) | ForwarderKind::NftablesMasquerade => {
+                net::node_address(family)
+            }
             _ => CLIENT_SUBNET.host_address(family, 0),
         };
         let from = (from.first_pod_address(family), port);
         FrameSpec::reply_packets(family, frame_size, from, to, segment)
+    }
+}
+
+/// Installs the candidate's netfilter rules, if it has any, in the calling thread's network
+/// namespace.
+fn install_kube_proxy_rules(kind: ForwarderKind, family: Family) -> Result<()> {
+    let pod_subnet = match kind.has_local_pods() {
+        true => LOCAL_POD_SUBNET,
+        false => REMOTE_POD_SUBNET,
+    };
+    let service = kubeproxy::Service {
+        vip: (net::first_vip(family), SERVICE_PORT).into(),
+        pods: (2..2 + DEFAULT_BACKEND_COUNT)
+            .map(|n| (pod_subnet.host_address(family, n), POD_PORT).into())
+            .collect(),
+        has_local_traffic_policy: kind.has_local_pods(),
+    };
+    match kind {
+        ForwarderKind::Iptables => {
+            let program = match family {
+                Family::V4 => "iptables-restore",
+                Family::V6 => "ip6tables-restore",
+            };
+            run_with_stdin(program, &[], &kubeproxy::iptables_ruleset(&service))
+        }
+        _ if kind.uses_conntrack() => {
+            let rules = kubeproxy::nftables_ruleset(&[service]);
+            run_with_stdin("nft", &["-f", "-"], &rules)
+        }
+        _ => Ok(()),
     }
 }
 
@@ -410,18 +419,25 @@ impl ForwarderUnderTest {
 impl ForwarderKind {
     /// Returns whether the candidate creates a conntrack entry for every connection.
     pub(crate) const fn uses_conntrack(self) -> bool {
-        matches!(self, Self::Nftables | Self::Iptables)
+        matches!(
+            self,
+            Self::Nftables | Self::NftablesMasquerade | Self::NftablesNonVip | Self::Iptables
+        )
     }
 
     /// Returns the subnet of the hosts that client packets finally reach, or `None` if frames keep
     /// the VIP as their destination.
     const fn destination_subnet(self) -> Option<Subnet> {
         match self {
-            Self::Naru(_, ForwardingMode::Nat) => Some(REMOTE_POD_SUBNET),
+            Self::Naru(_, ForwardingMode::Nat) | Self::NftablesMasquerade => {
+                Some(REMOTE_POD_SUBNET)
+            }
             Self::Naru(_, ForwardingMode::Local) | Self::Nftables | Self::Iptables => {
                 Some(LOCAL_POD_SUBNET)
             }
-            Self::KernelForwarding | Self::NaruNonVip => Some(NON_SERVICE_POD_SUBNET),
+            Self::KernelForwarding | Self::NaruNonVip | Self::NftablesNonVip => {
+                Some(NON_SERVICE_POD_SUBNET)
+            }
             _ => None,
         }
     }
@@ -433,10 +449,22 @@ impl ForwarderKind {
 
     /// Returns whether the pods are on this node, so that packets go through the network stack.
     pub(crate) const fn has_local_pods(self) -> bool {
-        self.forwards_replies() && !matches!(self, Self::XdpTx | Self::Naru(_, ForwardingMode::Nat))
+        self.forwards_replies()
+            && !matches!(
+                self,
+                Self::XdpTx
+                    | Self::TcRedirect
+                    | Self::NftablesMasquerade
+                    | Self::Naru(_, ForwardingMode::Nat)
+            )
     }
 
-    /// Returns whether the candidate is a load balancer, which may keep state for each flow.
+    /// Returns whether the candidate balances the packets that it gets.
+    const fn is_balancing(self) -> bool {
+        self.tracks_flows() && !matches!(self, Self::NftablesNonVip)
+    }
+
+    /// Returns whether the candidate may keep state for each flow.
     const fn tracks_flows(self) -> bool {
         self.uses_conntrack() || matches!(self, Self::Naru(..))
     }

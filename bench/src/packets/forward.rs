@@ -1,5 +1,5 @@
-//! The `forward` benchmark: the CPU time for packets of established flows, for first packets, and
-//! for the packets of a SYN flood.
+//! The `forward` benchmark at native XDP: the CPU time for packets of established flows, for first
+//! packets, and for the packets of a SYN flood.
 
 use anyhow::{Context, Result};
 use lb_common::{Algorithm, Family, ForwardingMode};
@@ -10,10 +10,11 @@ use super::{
     net::DEFAULT_BACKEND_COUNT,
 };
 use crate::{
-    args::{FlowTableState, ForwardArgs, ForwardPart, ServiceAndBackendCounts},
+    args::{FlowTableState, ForwardArgs, ServiceAndBackendCounts},
+    card::Card,
     kind::{ForwarderKind, name_matches_all_filters},
     plot::{Bar, Chart},
-    report::{Measurement, Report, Row},
+    report::{Report, Row},
     rounds::{MedianWithInterval, median, median_ratio_to_baseline},
 };
 
@@ -30,6 +31,12 @@ const CANDIDATES: [ForwarderKind; 9] = [
     ForwarderKind::Naru(Algorithm::Maglev, ForwardingMode::Dsr),
 ];
 
+/// The configuration of every balancer.
+pub(super) const ONE_SERVICE: ServiceAndBackendCounts = ServiceAndBackendCounts {
+    services: 1,
+    backends_per_service: DEFAULT_BACKEND_COUNT,
+};
+
 // The targets for Naru's default settings, as multiples of the time of `xdp_tx` or nftables.
 const MAX_REQUEST_TO_XDP_TX: f64 = 2.0;
 const MAX_REPLY_TO_XDP_TX: f64 = 2.5;
@@ -40,39 +47,50 @@ const MAX_FLOOD_PACKET_TO_XDP_TX: f64 = 2.3;
 /// The measurement of one part of the benchmark in one address family.
 type MeasurePart = fn(&ForwardArgs, Family, &mut [ForwarderUnderTest], &mut Report) -> Result<()>;
 
-/// Returns the parts of the benchmark that the arguments select.
-pub(crate) fn list_measurements(args: &ForwardArgs) -> Vec<Measurement<'_>> {
-    let build_measurement = |part: &ForwardPart| {
-        let (name, measure, flows): (_, MeasurePart, _) = match part {
-            ForwardPart::Established => ("forward", measure_established, args.flows.iter().max()),
-            ForwardPart::First => ("first-packets", measure_first_packets, None),
-            ForwardPart::Flood => ("flood-packets", measure_flood_packets, None),
-        };
-        let max_flows = flows.copied().unwrap_or_default();
-        Measurement::new(name, &args.common, move || {
-            run_part(args, max_flows, measure)
-        })
-    };
-    args.part.iter().map(build_measurement).collect()
+/// The samples of one table of established flows.
+pub(super) struct EstablishedTable {
+    pub(super) title: String,
+    pub(super) samples: Vec<Samples>,
+    direction: TrafficDirection,
+    frame_size: u16,
+    flows: u32,
+}
+
+pub(super) fn run_established(args: &ForwardArgs) -> Result<Report> {
+    let max_flows = args.flows.iter().copied().max().unwrap_or_default();
+    run_part(args, max_flows, measure_established)
+}
+
+pub(super) fn run_first_packets(args: &ForwardArgs) -> Result<Report> {
+    run_part(args, 0, measure_first_packets)
+}
+
+pub(super) fn run_flood_packets(args: &ForwardArgs) -> Result<Report> {
+    run_part(args, 0, measure_flood_packets)
 }
 
 fn run_part(args: &ForwardArgs, max_flows: u32, measure: MeasurePart) -> Result<Report> {
-    let size = ServiceAndBackendCounts {
-        services: 1,
-        backends_per_service: DEFAULT_BACKEND_COUNT,
-    };
-    let mut selected = CANDIDATES.map(|kind| (kind, size)).to_vec();
+    let mut selected = CANDIDATES.map(|kind| (kind, ONE_SERVICE)).to_vec();
     selected.retain(|(kind, _)| {
         *kind == ForwarderKind::XdpTx || name_matches_all_filters(&args.common.only, &kind.name())
     });
     let mut report = Report::default();
-    for &version in &args.family {
-        let family = if version == 6 { Family::V6 } else { Family::V4 };
-        with_candidates(&selected, family, max_flows, |candidates| {
-            measure(args, family, candidates, &mut report)
-        })?;
+    for family in list_families(args) {
+        with_candidates(
+            &selected,
+            Card::NativeXdp,
+            family,
+            max_flows,
+            |candidates| measure(args, family, candidates, &mut report),
+        )?;
     }
     Ok(report)
+}
+
+/// Returns the address families that the arguments select.
+pub(super) fn list_families(args: &ForwardArgs) -> impl Iterator<Item = Family> {
+    let versions = args.family.iter();
+    versions.map(|&version| if version == 6 { Family::V6 } else { Family::V4 })
 }
 
 fn measure_established(
@@ -82,22 +100,47 @@ fn measure_established(
     report: &mut Report,
 ) -> Result<()> {
     let conntrack_max = read_conntrack_max()?;
-    let mut flow_counts = args.flows.clone();
+    let tables = sample_established_flows(args, family, &args.flows, candidates)?;
+    for table in &tables {
+        let target = match table.direction {
+            TrafficDirection::Forward => MAX_REQUEST_TO_XDP_TX,
+            TrafficDirection::Reply => MAX_REPLY_TO_XDP_TX,
+        };
+        add_table(report, &table.title, &table.samples, target);
+    }
+    let charted = tables.iter().rfind(|table| {
+        table.direction == TrafficDirection::Forward
+            && table.frame_size == 64
+            && table.flows < conntrack_max
+    });
+    match charted {
+        Some(table) if family == Family::V4 => {
+            add_chart(report, "forward-v4-64.svg", &table.title, &table.samples)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Takes the samples of established flows for each number of flows, direction and frame size.
+pub(super) fn sample_established_flows(
+    args: &ForwardArgs,
+    family: Family,
+    flow_counts: &[u32],
+    candidates: &mut [ForwarderUnderTest],
+) -> Result<Vec<EstablishedTable>> {
+    let conntrack_max = read_conntrack_max()?;
+    let mut flow_counts = flow_counts.to_vec();
     // Each step only adds flows.
     flow_counts.sort_unstable();
-    let mut chart = None;
+    let mut tables = Vec::new();
     for flows in flow_counts {
-        for (direction, subject, target) in [
-            (
-                TrafficDirection::Forward,
-                "To the pods",
-                MAX_REQUEST_TO_XDP_TX,
-            ),
-            (TrafficDirection::Reply, "Replies", MAX_REPLY_TO_XDP_TX),
+        for (direction, subject) in [
+            (TrafficDirection::Forward, "To the pods"),
+            (TrafficDirection::Reply, "Replies"),
         ] {
-            for &size in &args.size {
+            for &frame_size in &args.size {
                 let title = format!(
-                    "{subject}, {} flows: {}, {size} bytes",
+                    "{subject}, {} flows: {}, {frame_size} bytes",
                     format_flow_count(flows),
                     family_name(family)
                 );
@@ -112,21 +155,19 @@ fn measure_established(
                 };
                 let samples =
                     take_samples(&title, args.precision, eligible, prepare, |candidate| {
-                        candidate.time_established_flows(direction, size.into(), flows)
+                        candidate.time_established_flows(direction, frame_size.into(), flows)
                     })?;
-                add_table(report, &title, &samples, target);
-                if direction == TrafficDirection::Forward && size == 64 && flows < conntrack_max {
-                    chart = Some((title, samples));
-                }
+                tables.push(EstablishedTable {
+                    title,
+                    samples,
+                    direction,
+                    frame_size,
+                    flows,
+                });
             }
         }
     }
-    match chart {
-        Some((title, samples)) if family == Family::V4 => {
-            add_chart(report, "forward-v4-64.svg", &title, &samples)
-        }
-        _ => Ok(()),
-    }
+    Ok(tables)
 }
 
 fn measure_first_packets(
@@ -138,24 +179,7 @@ fn measure_first_packets(
     // A table that has been filled stays full.
     let tables = [FlowTableState::Empty, FlowTableState::Full].into_iter();
     for table in tables.filter(|table| args.table.contains(table)) {
-        let is_full = table == FlowTableState::Full;
-        let state = if is_full {
-            "a table full of closed flows"
-        } else {
-            "an empty table"
-        };
-        let title = format!("First packets, into {state}: {}", family_name(family));
-        let prepare = |candidate: &mut ForwarderUnderTest| match table {
-            FlowTableState::Empty => Ok(()),
-            FlowTableState::Full => candidate.fill_table_with_closed_flows(),
-        };
-        let samples = take_samples(
-            &title,
-            args.precision,
-            &mut *candidates,
-            prepare,
-            |candidate| candidate.time_first_packets(is_full),
-        )?;
+        let (title, samples) = sample_first_packets(args, family, table, candidates)?;
         add_table(report, &title, &samples, MAX_FIRST_PACKET_TO_XDP_TX);
         if let Some(ratio) = find_ratio(
             &samples,
@@ -167,6 +191,31 @@ fn measure_first_packets(
         }
     }
     Ok(())
+}
+
+/// Takes the samples of first packets with the flow table in the given state. Returns them with
+/// their title.
+pub(super) fn sample_first_packets(
+    args: &ForwardArgs,
+    family: Family,
+    table: FlowTableState,
+    candidates: &mut [ForwarderUnderTest],
+) -> Result<(String, Vec<Samples>)> {
+    let is_full = table == FlowTableState::Full;
+    let state = if is_full {
+        "a table full of closed flows"
+    } else {
+        "an empty table"
+    };
+    let title = format!("First packets, into {state}: {}", family_name(family));
+    let prepare = |candidate: &mut ForwarderUnderTest| match table {
+        FlowTableState::Empty => Ok(()),
+        FlowTableState::Full => candidate.fill_table_with_closed_flows(),
+    };
+    let samples = take_samples(&title, args.precision, candidates, prepare, |candidate| {
+        candidate.time_first_packets(is_full)
+    })?;
+    Ok((title, samples))
 }
 
 fn measure_flood_packets(
@@ -235,7 +284,7 @@ fn add_chart(report: &mut Report, file: &str, title: &str, samples: &[Samples]) 
 }
 
 /// Returns the time of `kind` relative to that of `baseline`, if they differ and both were measured.
-fn find_ratio(
+pub(super) fn find_ratio(
     samples: &[Samples],
     kind: ForwarderKind,
     baseline: ForwarderKind,
@@ -245,7 +294,7 @@ fn find_ratio(
         .filter(|_| kind != baseline)
 }
 
-fn read_conntrack_max() -> Result<u32> {
+pub(super) fn read_conntrack_max() -> Result<u32> {
     let path = "/proc/sys/net/netfilter/nf_conntrack_max";
     let text = std::fs::read_to_string(path).context(path)?;
     text.trim().parse().context(path)

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use aya::{
     Ebpf, EbpfLoader,
     maps::{Array, DevMap, MapData, PerCpuArray},
-    programs::{Xdp, XdpMode},
+    programs::{SchedClassifier, TcAttachType, Xdp, XdpMode, tc},
 };
 use lb_common::Family;
 use nix::{
@@ -49,6 +49,10 @@ const FLOOD_LOOP: [IpAddr; 2] = [
 const FLOOD_PROGRAM: &str = "bench_flood";
 /// Name of the XDP program that counts each arriving frame and sends the next frame in its place.
 pub(crate) const SINK_PROGRAM: &str = "bench_next";
+/// Name of the variant of [`SINK_PROGRAM`] for a veth whose peer has no XDP program.
+pub(crate) const REDIRECTING_SINK_PROGRAM: &str = "bench_next_redirect";
+/// Name of the stub TC program that only redirects a packet to the interface that received it.
+const STUB_TC_REDIRECT: &str = "bench_tc_redirect";
 /// Name of the stub XDP program that only returns `XDP_TX`.
 pub(crate) const STUB_TX: &str = "bench_tx";
 /// Name of the stub XDP program that only returns `XDP_PASS`.
@@ -79,7 +83,13 @@ impl FrameGenerator {
             .map_max_entries("SEEN", max_flows)
             .load(OBJECT)
             .context("loading the generator")?;
-        for name in [FLOOD_PROGRAM, SINK_PROGRAM, STUB_TX, STUB_PASS] {
+        for name in [
+            FLOOD_PROGRAM,
+            SINK_PROGRAM,
+            REDIRECTING_SINK_PROGRAM,
+            STUB_TX,
+            STUB_PASS,
+        ] {
             let program: &mut Xdp = ebpf.program_mut(name).context(name)?.try_into()?;
             program.load().with_context(|| format!("loading {name}"))?;
         }
@@ -105,6 +115,19 @@ impl FrameGenerator {
         let program: &mut Xdp = self.ebpf.program_mut(name).context(name)?.try_into()?;
         let attached = program.attach_to_if_index(ifindex, XdpMode::Driver);
         attached.with_context(|| format!("attaching {name}"))?;
+        Ok(())
+    }
+
+    /// Makes an interface in the calling thread's network namespace send every packet back from TC
+    /// ingress.
+    pub(crate) fn attach_tc_redirect(&mut self, interface: &str) -> Result<()> {
+        let program = self.ebpf.program_mut(STUB_TC_REDIRECT);
+        let program: &mut SchedClassifier = program.context(STUB_TC_REDIRECT)?.try_into()?;
+        program.load().context(STUB_TC_REDIRECT)?;
+        // Kernels without TCX need the qdisc.
+        tc::qdisc_add_clsact(interface).context("adding the clsact qdisc")?;
+        let attached = program.attach(interface, TcAttachType::Ingress);
+        attached.with_context(|| format!("attaching {STUB_TC_REDIRECT}"))?;
         Ok(())
     }
 

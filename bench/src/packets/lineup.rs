@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     args::{PrecisionArgs, ServiceAndBackendCounts},
+    card::Card,
     cores::{Cores, run_on_core},
     kind::ForwarderKind,
     rounds::{self, print_progress},
@@ -25,6 +26,7 @@ pub(super) struct Samples {
 /// of its own, which changes its core and its network namespace.
 pub(super) fn with_candidates(
     kinds_and_sizes: &[(ForwarderKind, ServiceAndBackendCounts)],
+    card: Card,
     family: Family,
     max_established_flows: u32,
     work: impl FnOnce(&mut [ForwarderUnderTest]) -> Result<()> + Send,
@@ -35,6 +37,7 @@ pub(super) fn with_candidates(
         let name = format!("{}, {size}", kind.name());
         print_progress(&format!("setting up {name}"));
         let config = ForwarderConfig {
+            card,
             family,
             size,
             max_established_flows,

@@ -3,7 +3,7 @@
 //! flow and sends it again.
 
 mod candidate;
-pub(crate) mod forward;
+mod forward;
 pub(crate) mod frames;
 pub(crate) mod generator;
 mod lineup;
@@ -11,3 +11,23 @@ mod net;
 mod netns;
 mod node;
 pub(crate) mod services;
+mod tc;
+
+use crate::{
+    args::{ForwardArgs, ForwardPart},
+    report::{Measurement, Report},
+};
+
+/// Returns the parts of the `forward` benchmark that the arguments select.
+pub(crate) fn list_measurements(args: &ForwardArgs) -> Vec<Measurement<'_>> {
+    let build_measurement = |part: &ForwardPart| {
+        let (name, run): (_, fn(&ForwardArgs) -> anyhow::Result<Report>) = match part {
+            ForwardPart::Tc => ("forward-tc", tc::run_benchmark),
+            ForwardPart::Established => ("forward", forward::run_established),
+            ForwardPart::First => ("first-packets", forward::run_first_packets),
+            ForwardPart::Flood => ("flood-packets", forward::run_flood_packets),
+        };
+        Measurement::new(name, &args.common, move || run(args))
+    };
+    args.part.iter().map(build_measurement).collect()
+}

@@ -18,6 +18,7 @@ use super::net::{
     self, CLIENT_SUBNET, DEFAULT_BACKEND_COUNT, LOCAL_POD_SUBNET, NEIGHBOUR_MAC, NODE_MAC,
     NON_SERVICE_POD_SUBNET, PEER_NODE_MAC, REMOTE_POD_SUBNET,
 };
+use crate::card::{Card, check_gro_without_xdp};
 
 /// Name of the interface that faces the LAN.
 pub(crate) const UPLINK: &str = "uplink";
@@ -36,13 +37,16 @@ pub(crate) struct NodeNamespace {
 }
 
 /// The sysctls that are set in each candidate's namespace.
-const SYSCTLS: [(&str, &str); 9] = [
+const SYSCTLS: [(&str, &str); 11] = [
     ("net/ipv4/conf/all/forwarding", "1"),
     ("net/ipv6/conf/all/forwarding", "1"),
     // Disable reverse-path filtering and its second route lookup, as on a node whose clients can be
     // anywhere.
     ("net/ipv4/conf/all/rp_filter", "0"),
     ("net/ipv4/conf/default/rp_filter", "0"),
+    // Packets for remote pods leave through the interface on which they arrive.
+    ("net/ipv4/conf/all/send_redirects", "0"),
+    ("net/ipv4/conf/default/send_redirects", "0"),
     ("net/ipv6/conf/default/accept_dad", "0"),
     // On real hardware, the NIC has already verified the checksum.
     ("net/netfilter/nf_conntrack_checksum", "0"),
@@ -85,12 +89,15 @@ impl NodeNamespace {
         setns(&self.namespace_file, CloneFlags::CLONE_NEWNET).context("entering a namespace")
     }
 
-    /// Disables GRO, so that the stack processes each packet separately. Call this after attaching
+    /// Enables GRO on an ordinary card, and disables it everywhere else. Call this after attaching
     /// the programs, because attaching XDP to a veth enables GRO.
-    pub(crate) fn disable_gro(&self) -> Result<()> {
-        ["uplink", "pods"]
-            .into_iter()
-            .try_for_each(|device| run_with_stdin("ethtool", &["-K", device, "gro", "off"], ""))
+    pub(crate) fn configure_gro(&self, card: Card) -> Result<()> {
+        let set_gro = |device, state| run_with_stdin("ethtool", &["-K", device, "gro", state], "");
+        set_gro("pods", "off")?;
+        match card {
+            Card::NativeXdp => set_gro(UPLINK, "off"),
+            Card::Ordinary => set_gro(UPLINK, "on").and_then(|()| check_gro_without_xdp(UPLINK)),
+        }
     }
 }
 

@@ -25,20 +25,21 @@ use super::{
     },
     netns::{NodeNamespace, UPLINK},
 };
-use crate::args::ServiceAndBackendCounts;
+use crate::{args::ServiceAndBackendCounts, card::Card};
 
 /// The bpffs mount point under which each benchmark node pins its maps.
 const BPFFS_ROOT: &str = "/sys/fs/bpf";
 /// Prefix of the pin directory names. The benchmark's PID follows it.
 const PIN_DIR_PREFIX: &str = "naru-bench-";
 
-/// The services and flow table capacity with which Naru's datapath is set up.
+/// The card, services and flow table capacity with which Naru's datapath is set up.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeSpec {
     /// The algorithm of the services that receive traffic. Idle services use round robin, because
     /// the slot map cannot hold ten thousand Maglev tables.
     pub(crate) algorithm: Algorithm,
     pub(crate) mode: ForwardingMode,
+    pub(crate) card: Card,
     pub(crate) family: Family,
     pub(crate) size: ServiceAndBackendCounts,
     pub(crate) max_flows: u32,
@@ -76,7 +77,7 @@ impl NaruNode {
             services: services.collect(),
             ..DesiredState::default()
         };
-        let facts = node_facts(namespace.uplink_ifindex, spec.family);
+        let facts = node_facts(namespace.uplink_ifindex, &spec);
         let image = compile(&desired, &facts, &node.datapath.indices_in_use())?;
         node.datapath.apply(&image)?;
         // The drain window is zero, so the backends are stable at once and their replies need no
@@ -85,10 +86,12 @@ impl NaruNode {
         // Run the initial sweep, as an agent does, to establish that no flow entries of an earlier
         // agent exist.
         node.datapath.create_flow_garbage_collector()?.sweep()?;
-        // Attach even if the XDP program is only run by tail call: packets passed to the stack go
-        // through the TC programs.
+        let mode = match spec.card {
+            Card::NativeXdp => AttachMode::Native,
+            Card::Ordinary => AttachMode::Tc,
+        };
         node.datapath
-            .attach(UPLINK, namespace.uplink_ifindex, Some(AttachMode::Native))?;
+            .attach(UPLINK, namespace.uplink_ifindex, Some(mode))?;
         Ok(node)
     }
 
@@ -185,7 +188,7 @@ fn generate_service(spec: &NodeSpec, number: u32) -> Service {
     }
 }
 
-fn node_facts(uplink_ifindex: u32, family: Family) -> NodeFacts {
+fn node_facts(uplink_ifindex: u32, spec: &NodeSpec) -> NodeFacts {
     let snat = |family| {
         let address = net::node_address(family);
         Some(Snat::on_host_address(address, config::DEFAULT_SNAT_PORTS))
@@ -195,7 +198,7 @@ fn node_facts(uplink_ifindex: u32, family: Family) -> NodeFacts {
         snat_v4: snat(Family::V4),
         snat_v6: snat(Family::V6),
         mac: NODE_MAC,
-        accepts_xdp_redirect: true,
+        accepts_xdp_redirect: spec.card == Card::NativeXdp,
         ..DeviceFacts::default()
     };
     let node_addresses = [Family::V4, Family::V6].map(net::node_address);
@@ -204,7 +207,7 @@ fn node_facts(uplink_ifindex: u32, family: Family) -> NodeFacts {
         host_addresses: BTreeSet::<IpAddr>::from(node_addresses),
         on_link_peer_addresses: BTreeMap::from([(
             "nuc02".to_owned(),
-            net::peer_node_address(family),
+            net::peer_node_address(spec.family),
         )]),
         devices: BTreeMap::from([(uplink_ifindex, uplink_facts)]),
         ..NodeFacts::default()

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     args::ScaleArgs,
+    card::Card,
     kind::{ForwarderKind, name_matches_all_filters},
     report::{Report, Row},
     rounds::{median, median_ratio_to_baseline},
@@ -30,7 +31,7 @@ pub(crate) fn run_benchmark(args: &ScaleArgs) -> Result<Report> {
     for kind in CANDIDATES {
         if name_matches_all_filters(&args.common.only, &kind.name()) {
             let sizes = Vec::from_iter(args.sizes.iter().map(|size| (kind, *size)));
-            with_candidates(&sizes, Family::V4, FLOWS, |candidates| {
+            with_candidates(&sizes, Card::NativeXdp, Family::V4, FLOWS, |candidates| {
                 measure_sizes(args, candidates, &mut report)
             })?;
         }

@@ -153,7 +153,7 @@ impl<'a> DeployedService<'a> {
         // Start with a short drain window, so that the backends become stable quickly. If the case
         // needs an open window, the agents are then restarted with a long one.
         let options = |manifests: &Manifests, node: &str, window| {
-            lan::agent_options(naru, manifests, node).args(["--drain-window", window])
+            lan::native_agent_options(naru, manifests, node).args(["--drain-window", window])
         };
         let nodes: &[&str] = match case.mode {
             ForwardingMode::Dsr => &[REMOTE_DSR_NODE, NARU_NODE],

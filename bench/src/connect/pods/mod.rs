@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use self::testbed::{Candidate, Proxy, Testbed};
 use super::client::ClientProcess;
 use crate::{
-    args::{ConnectArgs, HttpWorkload},
+    args::ConnectArgs,
     kind::name_matches_all_filters,
     report::{Report, Row},
     rounds::{self, median, median_ratio_to_baseline},
@@ -26,11 +26,7 @@ pub(super) fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
     }
     println!("building a node with two pods for each candidate …");
     let testbed = Testbed::build(&crate::naru_binary_path()?, &candidates)?;
-    for &workload in args
-        .workload
-        .iter()
-        .filter(|workload| **workload != HttpWorkload::Bulk)
-    {
+    for &workload in args.workload.iter().filter(|workload| !workload.is_bulk()) {
         let title = format!("{}: from a pod", workload.title());
         let start = |candidate: &Candidate| {
             let client = testbed.start_client(*candidate, workload);
