@@ -91,6 +91,10 @@ fn count_frames_sent_to(lab: &Lab, machine: &str) -> Result<u64> {
     ];
     let links: serde_json::Value = serde_json::from_str(&lab.netns("lan").run("ip", &args)?)?;
     let counters = &links[0]["stats64"]["tx"];
-    eprintln!("DEBUG {machine} {counters}");
+    let dropped = &counters["dropped"];
+    ensure!(
+        dropped == 0,
+        "the link to {machine} has dropped {dropped} frames"
+    );
     counters["packets"].as_u64().context("no packet counter")
 }

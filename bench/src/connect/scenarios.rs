@@ -118,7 +118,7 @@ impl Scenario {
             Haproxy, KernelForwarding, KernelWithXdpPass, Naru, NaruWithoutBypass, Nftables,
         };
         let others: &[_] = match (self.card, self.servers) {
-            (Card::Ordinary, _) => return vec![Nftables, self.default_naru(), KernelForwarding],
+            (Card::Ordinary, _) => &[],
             _ if self.has_flannel_rules => &[NaruWithoutBypass],
             (_, ServerPlace::RemotePods) => {
                 &[Haproxy, Naru(Algorithm::Maglev, ForwardingMode::Dsr)]

@@ -164,7 +164,8 @@ impl FrameSpec {
         let tcp = match segment {
             Segment::Syn => tcp(0).syn(),
             Segment::SynAck => tcp(0).syn().ack(1),
-            Segment::Ack => tcp(1).ack(1),
+            // A short segment ends a write, so it has PSH, and GRO does not hold it back.
+            Segment::Ack => tcp(1).ack(1).psh(),
             Segment::Reset => tcp(1).rst(),
         };
         let mut bytes = Vec::with_capacity(len);
@@ -260,7 +261,7 @@ mod tests {
             };
             let mut bytes = Vec::new();
             let payload = vec![0; frames.frame_len - transport_header_offset(family) - 20];
-            let tcp = ip.tcp(port, SERVICE_PORT, 1, 65_535).ack(1);
+            let tcp = ip.tcp(port, SERVICE_PORT, 1, 65_535).ack(1).psh();
             tcp.write(&mut bytes, &payload).unwrap();
             let field = |offset: u32| {
                 let offset = offset as usize;

@@ -26,7 +26,7 @@ struct Scenario {
     title: &'static str,
     nftables: ForwarderKind,
     naru: ForwarderKind,
-    /// The candidate that takes the same path and does nothing else.
+    /// The baseline, which forwards the packets and does nothing else.
     lower_bound: ForwarderKind,
     target: Option<Target>,
 }
@@ -78,11 +78,13 @@ pub(super) fn run_benchmark(args: &ForwardArgs) -> Result<Report> {
             let name = format!("{} {}", kind.name(), scenario.name);
             name_matches_all_filters(&args.common.only, &name)
         };
-        let selected = [scenario.naru, scenario.lower_bound].into_iter();
-        let kinds = [scenario.nftables].into_iter();
-        let kinds = kinds.chain(selected.filter(is_selected));
-        let kinds = Vec::from_iter(kinds.map(|kind| (kind, ONE_SERVICE)));
-        for family in list_families(args).filter(|_| kinds.len() > 1) {
+        let mut kinds = vec![scenario.lower_bound, scenario.naru, scenario.nftables];
+        if !kinds.iter().any(is_selected) {
+            continue;
+        }
+        kinds.retain(|kind| *kind == scenario.lower_bound || is_selected(kind));
+        let kinds = Vec::from_iter(kinds.into_iter().map(|kind| (kind, ONE_SERVICE)));
+        for family in list_families(args) {
             with_candidates(&kinds, Card::Ordinary, family, max_flows, |candidates| {
                 scenario.measure(args, family, &flow_counts, candidates, &mut report)
             })?;
