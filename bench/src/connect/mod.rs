@@ -3,6 +3,7 @@
 mod body;
 pub(crate) mod client;
 mod cpu_time;
+mod haproxy;
 mod links;
 mod pods;
 mod scenarios;

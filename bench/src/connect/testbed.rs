@@ -15,7 +15,7 @@
 
 use std::{
     collections::BTreeMap,
-    env, fs,
+    env,
     net::{Ipv4Addr, SocketAddr},
     path::Path,
     time::Duration,
@@ -25,7 +25,7 @@ use anyhow::{Context, Result, ensure};
 use lb_common::{Algorithm, ForwardingMode};
 use naru_lab::{Agent, AgentOptions, Lab, Manifests, NetNs, Pod, Process, UPLINK};
 
-use super::{client::ClientProcess, links};
+use super::{client::ClientProcess, haproxy::start_haproxy, links};
 use crate::{
     args::HttpWorkload,
     card::{Card, check_gro_without_xdp},
@@ -51,7 +51,6 @@ const PODS_PER_NODE: usize = 2;
 /// Time until the agents' first sweep has ended. On a node that has just gained a VIP, the packets
 /// of Maglev flows take the slow path until then.
 pub(super) const FIRST_SWEEP_WAIT: Duration = Duration::from_secs(32);
-const HAPROXY_LOG: &str = "haproxy.log";
 /// Frontend port of the nftables and HAProxy services whose pods are on another node.
 const REMOTE_SERVICE_PORT: u16 = 81;
 /// Flannel's masquerade rules: pod-to-pod traffic keeps its source address, and other traffic from
@@ -237,13 +236,10 @@ impl Testbed {
         let url = format!("http://{}/", self.target_address(case)?);
         let response = lan::retry_until_ok(STARTUP_TIMEOUT, || Ok(self.lab.client().get(&url)?));
         let server = self.servers.get(node_name_for(case.forwarder));
-        let describe = || {
-            format!(
-                "no answer {}",
-                server.map(Process::read_log).unwrap_or_default()
-            )
-        };
-        response.map(drop).with_context(describe)
+        response.map(drop).with_context(|| match server {
+            Some(haproxy) if case.forwarder == ForwarderKind::Haproxy => haproxy.read_log(),
+            _ => "no answer".to_owned(),
+        })
     }
 
     /// Installs Flannel's masquerade rules on the nodes, which makes the kernel track every
@@ -448,42 +444,8 @@ fn start_own_servers(lab: &Lab) -> Result<BTreeMap<String, Process>> {
         .collect()
 }
 
-/// Starts HAProxy on its node, which must have the addresses of the services.
-pub(super) fn start_haproxy(lab: &Lab, algorithm: &str, services: &[Service]) -> Result<Process> {
-    let config = lab.dir().join("haproxy.cfg");
-    let text = haproxy_config(algorithm, services);
-    fs::write(&config, text).with_context(|| config.display().to_string())?;
-    let args = [Path::new("-db"), Path::new("-f"), &config];
-    let log = lab.dir().join(HAPROXY_LOG);
-    Ok(lab.netns("haproxy").spawn_process("haproxy", &args, &log)?)
-}
-
-/// Returns an HAProxy configuration in TCP mode, which terminates the client's connection and opens
-/// its own to the pod.
-fn haproxy_config(algorithm: &str, services: &[Service]) -> String {
-    let mut text = format!(
-        "global
-    maxconn 4000
-    nbthread 1
-defaults
-    mode tcp
-    balance {algorithm}
-    timeout connect 5s
-    timeout client 60s
-    timeout server 60s
-",
-    );
-    for Service { vip, pods, .. } in services {
-        text += &format!("listen service-{}\n    bind {vip}\n", vip.port());
-        for (index, pod) in pods.iter().enumerate() {
-            text += &format!("    server pod{index} {pod}\n");
-        }
-    }
-    text
-}
-
 /// Starts Naru on the balancing nodes and on the DSR backend node, with a service for each of its
-/// candidates.
+/// candidates. With ordinary cards there is one agent, which has the default options.
 fn start_agents(lab: &Lab, naru: &Path, card: Card) -> Result<Vec<Agent>> {
     let all_services = [
         (Algorithm::RoundRobin, ForwardingMode::Local),
@@ -532,25 +494,4 @@ fn start_agents(lab: &Lab, naru: &Path, card: Card) -> Result<Vec<Agent>> {
         .iter()
         .try_for_each(lan::check_backends_use_expected_mode)?;
     Ok(agents)
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn haproxy_config_binds_the_vip_and_lists_the_pods() {
-        let pods = ["10.244.1.2:80", "10.244.1.3:80"].map(|pod| pod.parse().unwrap());
-        let text = haproxy_config(
-            "roundrobin",
-            &[Service {
-                vip: "192.168.56.11:80".parse().unwrap(),
-                pods: pods.into(),
-                has_local_traffic_policy: true,
-            }],
-        );
-        assert!(text.contains("    bind 192.168.56.11:80\n"), "{text}");
-        assert!(text.contains("    server pod1 10.244.1.3:80\n"), "{text}");
-    }
 }

@@ -11,7 +11,10 @@ use super::{
     server::{Server, send_request},
 };
 use crate::{
-    connect::testbed::{STARTUP_TIMEOUT, start_haproxy, tune_sysctls, vip_for_node},
+    connect::{
+        haproxy::start_haproxy,
+        testbed::{STARTUP_TIMEOUT, tune_sysctls, vip_for_node},
+    },
     kubeproxy::Service,
     lan::{self, NARU_NODE, REMOTE_NODE},
 };
