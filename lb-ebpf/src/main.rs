@@ -185,6 +185,11 @@ extern "C" fn naru_tc_l3_egress_slow_path(raw: *mut __sk_buff) -> i32 {
 #[classifier]
 fn naru_tc_egress(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::<true>::from_ethernet(ctx);
+    if frame.context().has_flag(TcIndexFlag::FastForwarded) {
+        frame.context().set_flag(TcIndexFlag::SkipHostTracking);
+        frame.context().clear_flag(TcIndexFlag::FastForwarded);
+        return TcFrame::<true>::PASS;
+    }
     if vlan::is_left_to_vlan_device(frame.context(), Hook::TcEgress) {
         return TcFrame::<true>::PASS;
     }

@@ -3,7 +3,11 @@
 
 use core::ffi::c_void;
 
-use aya_ebpf::{EbpfContext, bindings::__sk_buff, helpers::generated::bpf_xdp_get_buff_len};
+use aya_ebpf::{
+    EbpfContext,
+    bindings::{__sk_buff, BPF_CSUM_LEVEL_QUERY},
+    helpers::generated::{bpf_csum_level, bpf_xdp_get_buff_len},
+};
 use lb_common::{
     Family, Hook, Tuple, Verdict,
     checksum::{self, ChecksumDelta},
@@ -56,6 +60,8 @@ pub enum TcIndexFlag {
     HandledOnBridgePortForApiServer = 1 << 11,
     /// TC egress has injected this packet as a path probe.
     PathProbe = 1 << 10,
+    /// The fast path of TC ingress has forwarded this packet, so TC egress has nothing to do.
+    FastForwarded = 1 << 9,
 }
 
 /// A packet at an XDP or TC hook, with the operations to modify and send it.
@@ -254,6 +260,17 @@ impl Context<'_> {
             GSO_BY_FRAGS => 0,
             gso_size => headers_len + gso_size,
         }
+    }
+
+    /// Returns whether addresses, ports and checksums may be changed in place, without the kernel's
+    /// knowledge. At TC, that is so if the card or GRO has verified the checksum
+    /// (`CHECKSUM_UNNECESSARY`): it is then complete, and the kernel holds no sum of the packet.
+    #[inline(always)]
+    pub fn can_rewrite_in_place(&self) -> bool {
+        // SAFETY: the helper is called only at TC, with this program's context. The query changes
+        // nothing, and fails for every other checksum state.
+        self.hook == Hook::Xdp
+            || unsafe { bpf_csum_level(self.raw.cast(), BPF_CSUM_LEVEL_QUERY.into()) } >= 0
     }
 
     /// Returns whether the kernel holds a VLAN tag beside the packet. Always false at XDP, where a

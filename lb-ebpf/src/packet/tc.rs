@@ -29,6 +29,7 @@ use crate::packet::{
 
 /// `PACKET_HOST`: the frame is addressed to this host.
 const PACKET_HOST: u32 = 0;
+const EALREADY: i64 = 114;
 /// Number of bytes to pull into the linear area for parsing. Covers a link header, IPv6 with some
 /// extension headers, and an ICMP error with its quoted headers. Longer headers are either linear
 /// already or are treated as truncated.
@@ -397,15 +398,18 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
             ),
             false => (-len_diff, BPF_F_ADJ_ROOM_FIXED_GSO),
         };
+        let (skb, mode) = (self.skb_ptr(), bpf_adj_room_mode::BPF_ADJ_ROOM_MAC);
         // SAFETY: the helper gets this program's context, and no packet view is alive.
-        check_helper_result(unsafe {
-            bpf_skb_adjust_room(
-                self.skb_ptr(),
-                len_diff,
-                bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
-                flags.into(),
-            )
-        })
+        let mut result = unsafe { bpf_skb_adjust_room(skb, len_diff, mode, flags.into()) };
+        // A packet that came through a veth pair is still marked as encapsulated after it has been
+        // decapsulated. The kernel refuses to mark it again, but its inner offsets still hold.
+        if result == -EALREADY {
+            // SAFETY: the helper gets this program's context, and no packet view is alive.
+            result = unsafe {
+                bpf_skb_adjust_room(skb, len_diff, mode, BPF_F_ADJ_ROOM_FIXED_GSO.into())
+            };
+        }
+        check_helper_result(result)
     }
 
     #[inline(always)]

@@ -3,10 +3,11 @@
 //! path, which must give the same result. A simple packet for a service skips the stages whose work
 //! is already done.
 //!
-//! Both hooks make the same decisions. XDP then changes the frame in place. TC must change it through
-//! helpers, for which this function has no stack space left, so it leaves that to [`finish_packet`].
+//! Both hooks make the same decisions, and change the frame in place. Only a packet whose checksum the
+//! kernel must adjust, such as a GRO packet, and one that needs encapsulation, go on to
+//! [`finish_packet`], because this function has no stack space left for them.
 
-use aya_ebpf::{bindings::xdp_action, programs::TcContext};
+use aya_ebpf::{bindings::xdp_action, helpers::generated::bpf_redirect, programs::TcContext};
 use lb_common::{
     Addr, Backend, BackendId, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend,
     FrontendMapValue, Hook, Port, Verdict,
@@ -41,8 +42,6 @@ const ACTION_ENCAP: u32 = 0xfd;
 const ACTION_REWRITE_AND_SEND: u32 = 0xfc;
 /// A pseudo-action of TC: [`finish_packet`] must rewrite the packet and pass it to the host stack.
 const ACTION_REWRITE_AND_PASS: u32 = 0xfb;
-/// A pseudo-action of TC: [`finish_packet`] must send the packet.
-const ACTION_SEND: u32 = 0xfa;
 
 /// The backend and forwarding mode that the fast path has chosen for a packet.
 struct ForwardingDecision {
@@ -103,7 +102,7 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
             Verdict::ForwardDsr,
         ),
         ForwardingMode::Local => (
-            local_forward(ctx, &packet, client_port, backend)?,
+            local_forward::<F>(ctx, &packet, client_port, backend)?,
             Verdict::ForwardLocal,
         ),
         ForwardingMode::Nat => (
@@ -140,7 +139,7 @@ fn may_rewrite_frame(ctx: Context<'_>, dst_mac: u64) -> bool {
 pub const fn is_unfinished(hook: Hook, action: u32) -> bool {
     match hook {
         Hook::Xdp => action == ACTION_ENCAP,
-        _ => matches!(action, ACTION_SEND..=ACTION_ENCAP),
+        _ => matches!(action, ACTION_REWRITE_AND_PASS..=ACTION_ENCAP),
     }
 }
 
@@ -151,13 +150,14 @@ pub fn finish_packet<F: Frame>(frame: &mut F, action: u32) -> Result<i32, Verdic
     let (headers, scratch) = (Headers::for_hook(F::HOOK)?, Scratch::for_hook(F::HOOK)?);
     if action == ACTION_ENCAP {
         gue::encap(frame, headers, scratch)?;
-    } else if F::HOOK != Hook::Xdp && action != ACTION_SEND {
+    } else if F::HOOK != Hook::Xdp {
         let is_forwarded = action == ACTION_REWRITE_AND_SEND;
         frame.rewrite_tuple(headers, &scratch.translated, is_forwarded)?;
         if !is_forwarded {
             return Ok(F::PASS);
         }
     }
+    frame.context().add_flag(TcIndexFlag::FastForwarded);
     frame.send_with_macs(scratch.fib.ifindex, &scratch.dst_and_src_macs)
 }
 
@@ -360,15 +360,15 @@ pub fn is_ruled_out_by_address_filter(hook: Hook, addr: &Addr) -> bool {
 
 /// Applies DNAT towards a local backend, which sees the source port `client_port`.
 #[inline(always)]
-fn local_forward(
+fn local_forward<F: Frame>(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     client_port: Port,
     backend: &Backend,
 ) -> Option<u32> {
-    if ctx.hook == Hook::Xdp {
+    if ctx.can_rewrite_in_place() {
         let is_rewritten = packet.rewrite_to_local_backend(ctx.view, client_port, backend);
-        return is_rewritten.then_some(xdp_action::XDP_PASS);
+        return is_rewritten.then_some(F::PASS as u32);
     }
     packet.copy_to_headers(Headers::for_hook(ctx.hook).ok()?);
     let translated = &mut Scratch::for_hook(ctx.hook).ok()?.translated;
@@ -412,11 +412,7 @@ fn dsr_forward(
     if src_mac == hop.mac {
         return None;
     }
-    let marked_mac = packed_dsr_source_mac(egress_mac);
-    match ctx.hook {
-        Hook::Xdp => write_macs(ctx.view, hop.mac, marked_mac).then_some(xdp_action::XDP_TX),
-        _ => store_next_hop(ctx, hop, marked_mac).map(|()| ACTION_SEND),
-    }
+    send_frame(ctx, hop, packed_dsr_source_mac(egress_mac))
 }
 
 /// Applies SNAT and DNAT and forwards the packet to a remote backend, using the cached next hop.
@@ -442,15 +438,29 @@ fn rewrite_and_send(
     hop: NextHop,
     own_mac: u64,
 ) -> Option<u32> {
-    if ctx.hook == Hook::Xdp {
+    let egress_mac = read_egress_mac(ctx, hop, own_mac)?;
+    if ctx.can_rewrite_in_place() {
         let translated = &Scratch::for_hook(ctx.hook).ok()?.translated;
-        let is_sent = packet.rewrite_and_decrement_ttl(ctx.view, translated)
-            && write_macs(ctx.view, hop.mac, own_mac);
-        return is_sent.then_some(xdp_action::XDP_TX);
+        packet
+            .rewrite_and_decrement_ttl(ctx.view, translated)
+            .then_some(())?;
+        return send_frame(ctx, hop, egress_mac);
     }
-    store_next_hop(ctx, hop, read_egress_mac(ctx, hop, own_mac)?)?;
+    store_next_hop(ctx, hop, egress_mac)?;
     packet.copy_to_headers(Headers::for_hook(ctx.hook).ok()?);
     Some(ACTION_REWRITE_AND_SEND)
+}
+
+/// Addresses the frame from `src_mac` to `hop`, and returns the action that sends it.
+#[inline(always)]
+fn send_frame(ctx: Context<'_>, hop: NextHop, src_mac: u64) -> Option<u32> {
+    write_macs(ctx.view, hop.mac, src_mac).then_some(())?;
+    if ctx.hook == Hook::Xdp {
+        return Some(xdp_action::XDP_TX);
+    }
+    ctx.add_flag(TcIndexFlag::FastForwarded);
+    // SAFETY: the helper takes only integers.
+    Some(unsafe { bpf_redirect(hop.egress, 0) } as u32)
 }
 
 /// Returns the MAC address of the interface that leads to `hop`, or `None` unless that is an attached

@@ -55,6 +55,7 @@ pub(super) const FOR_FORWARDING: &[Feature] = &[
         ProgramType::SchedClassifier,
         "TC",
         &[
+            BpfHelper::BPF_FUNC_csum_level,
             BpfHelper::BPF_FUNC_redirect_neigh,
             BpfHelper::BPF_FUNC_redirect_peer,
             BpfHelper::BPF_FUNC_ringbuf_output,

@@ -185,6 +185,10 @@ pub mod generated {
 
     // The fuzzed stages never call the following helpers.
 
+    pub unsafe fn bpf_csum_level(_: *mut __sk_buff, _: u64) -> c_long {
+        EINVAL
+    }
+
     pub unsafe fn bpf_skb_change_type(_: *mut __sk_buff, _: u32) -> c_long {
         EINVAL
     }
