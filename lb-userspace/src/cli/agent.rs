@@ -385,6 +385,8 @@ impl Args {
                 serves_internal_clients: self.cgroup.is_some() && !self.api_server,
                 serves_api_server: self.api_server,
                 log_packets: self.log_packets,
+                has_fast_path: true,
+                defers_verification: false,
             },
         })
     }

@@ -106,6 +106,7 @@ impl Datapath {
         self.record_applied_map_contents(&MapImage::default());
         self.maps.local_backends.entries.clear();
         self.maps.devices.entries.clear();
+        self.maps.cluster_ips.entries.clear();
         self.maps.attached_vlans.entries.clear();
         self.maps.previous_owner_by_vip.entries.clear();
         self.maps.local_addr_by_tunnel_peer.entries.clear();

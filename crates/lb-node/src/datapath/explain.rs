@@ -4,14 +4,19 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use aya::programs::{ProgramFd, SchedClassifier, TestRun, TestRunOptions, TestRunResult, Xdp};
+use aya::{
+    Ebpf,
+    programs::{ProgramFd, SchedClassifier, TestRun, TestRunOptions, TestRunResult},
+};
 use etherparse::{IpNumber, PacketBuilder};
 use lb_common::{Backend, DryRunTrace, Hook, Protocol, Tuple, Verdict};
 use lb_model::format_error_chain;
 
 use super::{
     Datapath, DatapathError, Result,
-    load::{TC_EGRESS, TC_INGRESS, XDP, find_program, load_xdp_program},
+    load::{
+        TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, find_program, load_error, load_xdp_program,
+    },
 };
 
 /// Describes the packet for a dry run: the first packet of a client's flow.
@@ -51,6 +56,15 @@ pub struct DryRunResult {
     pub egress_ifindex: Option<u32>,
 }
 
+/// A TC program on the host side of a pod's veth pair, or on the node veth.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VethProgram {
+    /// The ingress program, for packets that a pod or the node has sent.
+    FromPod,
+    /// The egress program, for packets that are about to enter a pod or the node veth.
+    ToPod,
+}
+
 impl Datapath {
     /// Builds a frame for `packet` and runs the dry-run program on it.
     pub fn explain_packet(&mut self, packet: &TestPacket) -> Result<DryRunResult> {
@@ -87,7 +101,7 @@ impl Datapath {
     /// Runs the dry-run program on a frame and returns the trace that it wrote.
     fn dry_run(&mut self, frame: &[u8], ifindex: u32) -> Result<DryRunTrace> {
         self.maps.dry_run_trace.set(0, DryRunTrace::default())?;
-        let xdp: &mut Xdp = find_program(&mut self.dry_run_ebpf, XDP)?;
+        let xdp = load_xdp_program(&mut self.dry_run_ebpf, true)?;
         test_run(xdp, frame, &xdp_context(frame.len() as u32, ifindex))?;
         self.maps.dry_run_trace.get(0)
     }
@@ -97,11 +111,11 @@ impl Datapath {
     ///
     /// # Errors
     ///
-    /// Fails if the program is not loaded.
+    /// Fails if the kernel rejects the program.
     pub fn program_fd(&mut self, hook: Hook) -> Result<ProgramFd> {
         let fd = match tc_program_name(hook) {
             None => load_xdp_program(&mut self.ebpf, true)?.fd(),
-            Some(name) => find_program::<SchedClassifier>(&mut self.ebpf, name)?.fd(),
+            Some(name) => load_tc_program(&mut self.ebpf, name)?.fd(),
         };
         fd.map_err(test_run_error)?
             .try_clone()
@@ -123,10 +137,27 @@ impl Datapath {
                 test_run(xdp, frame, &xdp_context(frame.len() as u32, ifindex))
             }
             Some(name) => {
-                let tc: &mut SchedClassifier = find_program(&mut self.ebpf, name)?;
-                test_run(tc, frame, &skb_context(ifindex))
+                let tc = load_tc_program(&mut self.ebpf, name)?;
+                test_run(tc, frame, &skb_context(ifindex, 0))
             }
         }
+    }
+
+    /// Runs a program of the veth `ifindex` on a frame, as [`Self::test_run`] does. The frame has
+    /// entered the node through `ingress_ifindex`, which is 0 if the node itself has sent it.
+    pub fn test_run_on_veth(
+        &mut self,
+        program: VethProgram,
+        frame: &[u8],
+        ifindex: u32,
+        ingress_ifindex: u32,
+    ) -> Result<ProgTestRunOutput> {
+        let name = match program {
+            VethProgram::FromPod => TC_FROM_POD,
+            VethProgram::ToPod => TC_TO_POD,
+        };
+        let tc = load_tc_program(&mut self.ebpf, name)?;
+        test_run(tc, frame, &skb_context(ifindex, ingress_ifindex))
     }
 }
 
@@ -137,6 +168,15 @@ fn tc_program_name(hook: Hook) -> Option<&'static str> {
         Hook::TcIngress => Some(TC_INGRESS),
         Hook::TcEgress => Some(TC_EGRESS),
     }
+}
+
+/// Returns the TC program `name`, loading it into the kernel on first use.
+fn load_tc_program<'a>(ebpf: &'a mut Ebpf, name: &str) -> Result<&'a mut SchedClassifier> {
+    let program: &mut SchedClassifier = find_program(ebpf, name)?;
+    if program.fd().is_err() {
+        program.load().map_err(load_error(name))?;
+    }
+    Ok(program)
 }
 
 fn test_run_error(error: impl std::error::Error) -> DatapathError {
@@ -185,10 +225,10 @@ fn xdp_context(len: u32, ifindex: u32) -> [u8; 24] {
     bytes
 }
 
-/// Builds the `struct __sk_buff` for a frame at `ifindex`. Only the `ifindex` field, at byte 40, is
-/// set.
-fn skb_context(ifindex: u32) -> [u8; 192] {
+/// Builds a `struct __sk_buff` in which only the two interface indices are set.
+fn skb_context(ifindex: u32, ingress_ifindex: u32) -> [u8; 192] {
     let mut bytes = [0; 192];
+    bytes[36..40].copy_from_slice(&ingress_ifindex.to_ne_bytes());
     bytes[40..44].copy_from_slice(&ifindex.to_ne_bytes());
     bytes
 }

@@ -251,7 +251,7 @@ pub(super) fn load_objects(
     };
     let slot_count = u64::from(capacities.get(SLOTS));
     create_slots_map(&pin_path(SLOTS), capacities.get(SLOTS))?;
-    let fast = u8::from(!options.log_packets);
+    let fast = u8::from(options.has_fast_path && !options.log_packets);
     let offload = u8::from(fast == 1 && options.is_stack_bypass_enabled());
     let forward_to_removed =
         u8::from(options.removed_backend_policy == RemovedBackendPolicy::Leave);

@@ -77,7 +77,7 @@ pub use self::{
     diff::MapWriteCounts,
     drain_window::DrainedSlots,
     drivers::ResettingDriver,
-    explain::{DryRunResult, ProgTestRunOutput, TestPacket},
+    explain::{DryRunResult, ProgTestRunOutput, TestPacket, VethProgram},
     flow_maps::{FlowTables, StoredFlow},
     flow_usage::{FlowTableUsage, SnatPortPool},
     load::adapt_object_to_kernel,
@@ -136,6 +136,11 @@ pub struct Options {
     pub serves_api_server: bool,
     /// Whether to log every packet that belongs to a service, for debugging.
     pub log_packets: bool,
+    /// Whether the programs have their fast path. Tests turn it off to compare the two paths.
+    pub has_fast_path: bool,
+    /// Whether a program is verified only when a test run first needs it. This is for tests that
+    /// attach nothing, to which verification is the largest cost.
+    pub defers_verification: bool,
 }
 
 /// The policy for TCP connections whose backend has been removed, meaning that it is no longer an
@@ -174,6 +179,8 @@ impl Default for Options {
             serves_internal_clients: false,
             serves_api_server: false,
             log_packets: false,
+            has_fast_path: true,
+            defers_verification: false,
         }
     }
 }

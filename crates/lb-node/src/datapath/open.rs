@@ -91,7 +91,9 @@ impl Datapath {
             programs.extend([TC_FROM_POD, TC_TO_POD]);
             programs.extend(SOCKET_PROGRAMS);
         }
-        load_programs(&mut ebpf, &mut dry_run_ebpf, &programs)?;
+        if !options.defers_verification {
+            load_programs(&mut ebpf, &mut dry_run_ebpf, &programs)?;
+        }
         let mut maps = BpfMaps::take_from_objects(&mut ebpf, &mut dry_run_ebpf)?;
         let flow_tables = Arc::new(FlowTables::open(&options.pin_dir)?);
         init_hash_secret(&dir)?;
