@@ -112,6 +112,8 @@ pub fn handle_direct_packet(
     scratch.translated = headers.tuple.copy_by_words();
     if entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch) {
         entry::evict_conflicting_flow(scratch);
+        // The entry of an earlier connection from this port would translate the next packets.
+        entry::remove_flow(&headers.tuple, scratch);
         return Err(Verdict::NotOurs);
     }
     set_matched_frontend(FrontendMapValue::NONE, scratch);

@@ -62,6 +62,8 @@ fn plan_source_port_rewrite_to_pod(
     if entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch) {
         // The entry of an ended flow would translate the replies to this connection.
         entry::evict_conflicting_flow(scratch);
+        // The entry of an earlier connection from this port would translate the next packets.
+        entry::remove_flow(&headers.tuple, scratch);
         return None;
     }
     // The packet may be that very flow's, translated on a pod's veth or by another node.
