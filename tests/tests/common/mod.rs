@@ -4,6 +4,8 @@
 pub(crate) mod frame;
 pub(crate) mod node;
 pub(crate) mod program;
+pub(crate) mod variant;
+pub(crate) mod veths;
 
 /// Header field accessors and checksum arithmetic. Each tier uses only a subset. The fuzz targets
 /// include the same file.

@@ -11,6 +11,8 @@ use lb_model::{DeviceFacts, NodeFacts, Snat};
 use naru_tests::ip;
 use nix::net::if_::if_nametoindex;
 
+use super::variant::Variant;
+
 /// An interface of the node under test. Its IPv4 subnet is a /24 and its IPv6 subnet a /64.
 #[derive(Debug)]
 pub(crate) struct Device {
@@ -21,13 +23,19 @@ pub(crate) struct Device {
     pub(crate) ipv6_addr: Ipv6Addr,
     /// Whether Naru's programs are attached to the interface.
     pub(crate) naru_attached: bool,
-    /// Whether the interface counts as running native XDP, so that XDP rewrites packets on it and
-    /// can redirect to it.
-    pub(crate) native_xdp: bool,
+    /// Whether the interface counts as running native XDP in the variants that use XDP.
+    supports_native_xdp: bool,
     /// Whether IP forwarding is enabled for packets that arrive on the interface.
     pub(crate) forwarding_enabled: bool,
     /// Whether Naru may use the interface's IPv6 address as the SNAT address of `nat` flows.
     pub(crate) has_ipv6_snat: bool,
+}
+
+impl Device {
+    /// Returns whether XDP rewrites packets on the interface and can redirect to it.
+    pub(crate) fn has_native_xdp(&self, variant: Variant) -> bool {
+        self.supports_native_xdp && variant.uses_xdp()
+    }
 }
 
 const fn default_device(
@@ -44,7 +52,7 @@ const fn default_device(
         ipv4_addr: Ipv4Addr::new(net[0], net[1], net[2], host),
         ipv6_addr: Ipv6Addr::new(0xfd00, net6, 0, 0, 0, 0, 0, 0x100 + host as u16),
         naru_attached: true,
-        native_xdp: true,
+        supports_native_xdp: true,
         forwarding_enabled: true,
         has_ipv6_snat: true,
     }
@@ -58,7 +66,7 @@ pub(crate) const DEVICES: &[Device] = &[
         ..default_device("east", 7, [10, 7, 0], 1, 7)
     },
     Device {
-        native_xdp: false,
+        supports_native_xdp: false,
         ..default_device("slow", 6, [10, 6, 0], 1, 6)
     },
     Device {
@@ -71,12 +79,12 @@ pub(crate) const DEVICES: &[Device] = &[
     },
     Device {
         naru_attached: false,
-        native_xdp: false,
+        supports_native_xdp: false,
         ..default_device("side", 9, [10, 9, 0], 1, 9)
     },
     Device {
         naru_attached: false,
-        native_xdp: false,
+        supports_native_xdp: false,
         ..default_device("pods", 1, [10, 244, 1], 1, 1)
     },
 ];
@@ -150,7 +158,7 @@ pub(crate) fn create_interfaces() {
             let path = format!("/proc/sys/net/{family}/conf/{name}/forwarding");
             fs::write(path, forwards).expect("cannot set the forwarding sysctl");
         }
-        // The pod network gets no static entries: pods answer ARP and NDP themselves.
+        // The pod network gets its entries together with the veths of the pods.
         for n in RESOLVED_NEIGHBOURS.into_iter().filter(|_| *name != "pods") {
             for host in [false, true].map(|v6| host_in_subnet(device, n, v6)) {
                 if host != *ipv4_addr && host != *ipv6_addr {
@@ -175,7 +183,7 @@ fn format_mac(mac: [u8; 6]) -> String {
 }
 
 /// Describes this node for the map compiler. `ports` is the SNAT port range of `nat` flows.
-pub(crate) fn test_node_facts(ports: &RangeInclusive<u16>) -> NodeFacts {
+pub(crate) fn test_node_facts(variant: Variant, ports: &RangeInclusive<u16>) -> NodeFacts {
     let families = [false, true];
     let hosts = DEVICES
         .iter()
@@ -194,7 +202,7 @@ pub(crate) fn test_node_facts(ports: &RangeInclusive<u16>) -> NodeFacts {
                 .has_ipv6_snat
                 .then(|| snat_from(device.ipv6_addr.into())),
             mac: device.mac,
-            accepts_xdp_redirect: device.native_xdp,
+            accepts_xdp_redirect: device.has_native_xdp(variant),
             is_tunnel: false,
         };
         (ifindex_of(device.name), facts)

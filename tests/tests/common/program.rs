@@ -49,6 +49,11 @@ impl PinDir {
         datapath::maps_dir(&self.0)
     }
 
+    /// Returns the directory of the maps that each agent creates anew.
+    pub(crate) fn agent_maps_dir(&self) -> PathBuf {
+        self.0.join("v1")
+    }
+
     pub(crate) fn open_map_data(&self, name: &str) -> MapData {
         MapData::from_pin(self.maps_dir().join(name)).expect("cannot open the pinned map")
     }
@@ -57,6 +62,11 @@ impl PinDir {
     pub(crate) fn open_map<M: TryFrom<Map, Error = MapError>>(&self, name: &str) -> M {
         let map = Map::from_map_data(self.open_map_data(name)).expect("unknown map type");
         map.try_into().expect("the map has a different type")
+    }
+
+    /// Opens the map `name` among those that each agent creates anew.
+    pub(crate) fn open_agent_map<M: TryFrom<Map, Error = MapError>>(&self, name: &str) -> M {
+        self.open_map(&self.agent_maps_dir().join(name).to_string_lossy())
     }
 }
 

@@ -12,10 +12,10 @@ use lb_common::{Hook, Verdict};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::{
-    common::node::create_interfaces,
+    common::{node::create_interfaces, variant::Variant, veths::create_veths},
     generate::ScenarioGenerator,
     loaded_program::LoadedProgram,
-    reference::state::COVERAGE_POINTS,
+    reference::state::{COVERAGE_POINTS, INTERNAL_COVERAGE_POINTS},
     rng::Rng,
     run::{self, Difference, RefusalThrottle, ScenarioError, ScenarioRun},
     scenario::{self, Step},
@@ -28,14 +28,26 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// A run of at least this many packets must produce every reachable verdict and coverage point.
 const FULL_COVERAGE_PACKETS: u64 = 200_000;
 
+/// A run with internal clients of at least this many packets must hit all their coverage points.
+const INTERNAL_COVERAGE_PACKETS: u64 = 20_000;
+
+/// The parameters of a run of random scenarios.
+#[derive(Clone, Copy)]
+pub(crate) struct RandomRun {
+    pub(crate) seed: u64,
+    pub(crate) packets: u64,
+    pub(crate) has_internal_clients: bool,
+}
+
 /// Verdicts that this test cannot produce: it stays below the refusal rate limit, the SYN flood
-/// defence is off, the tables never fill up, BPF helpers do not fail, and the ARP/NDP responder's
-/// deadline never expires.
-const UNREACHABLE_VERDICTS: [Verdict; 5] = [
+/// defence is off, the tables never fill up, no two CPUs race, BPF helpers do not fail, and the
+/// ARP/NDP responder's deadline never expires.
+const UNREACHABLE_VERDICTS: [Verdict; 6] = [
     Verdict::ClaimExpired,
     Verdict::RefusalLimited,
     Verdict::SynFlood,
     Verdict::TableFull,
+    Verdict::TupleClash,
     Verdict::EmitFailed,
 ];
 
@@ -58,13 +70,24 @@ struct Coverage {
 impl Harness {
     /// Creates a network namespace and loads the program. All tests run on the calling thread, the
     /// only one inside that namespace.
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(variant: Variant) -> Self {
         unshare(CloneFlags::CLONE_NEWNET).expect("cannot create a network namespace; run as root");
         create_interfaces();
+        create_veths();
         Self {
-            program: LoadedProgram::load(),
+            program: LoadedProgram::load(variant),
             refusals: RefusalThrottle::default(),
         }
+    }
+
+    /// Returns the harness for `variant`. It is a new one if that variant needs another program.
+    pub(crate) fn into_variant(mut self, variant: Variant) -> Self {
+        if self.program.variant.has_fast_path != variant.has_fast_path {
+            drop(self);
+            return Self::new(variant);
+        }
+        self.program.variant = variant;
+        self
     }
 
     /// Parses and runs one regression scenario.
@@ -77,8 +100,13 @@ impl Harness {
         .map_err(|difference| describe_difference(&difference))
     }
 
-    /// Runs random scenarios until at least `packets` packets have been sent.
-    pub(crate) fn run_random_scenarios(&mut self, seed: u64, packets: u64) -> Result<(), String> {
+    /// Runs random scenarios until at least `run.packets` packets have been sent.
+    pub(crate) fn run_random_scenarios(&mut self, run: RandomRun) -> Result<(), String> {
+        let RandomRun {
+            seed,
+            packets,
+            has_internal_clients,
+        } = run;
         println!("seed {seed:#x}, {packets} packets");
         let start = Instant::now();
         let mut last_progress = start;
@@ -88,7 +116,8 @@ impl Harness {
             if sent >= packets {
                 break;
             }
-            let mut generator = ScenarioGenerator::new(Rng::for_scenario(seed, number));
+            let mut generator =
+                ScenarioGenerator::new(Rng::for_scenario(seed, number), has_internal_clients);
             let (steps, result) = self.generate_and_run_scenario(&mut generator, &mut coverage);
             sent += steps
                 .iter()
@@ -117,8 +146,18 @@ impl Harness {
             "seed {seed:#x}: {sent} packets in {elapsed:.1} s, {rate:.0} per second, no difference"
         );
         println!("{}", format_coverage(&coverage));
-        let missing = missing_coverage(&coverage);
-        if sent >= FULL_COVERAGE_PACKETS && !missing.is_empty() {
+        let missing = match has_internal_clients {
+            true if sent >= INTERNAL_COVERAGE_PACKETS => {
+                missing_points(&coverage, &INTERNAL_COVERAGE_POINTS)
+            }
+            false if sent >= FULL_COVERAGE_PACKETS => [
+                missing_verdicts(&coverage, self.program.variant),
+                missing_points(&coverage, &COVERAGE_POINTS),
+            ]
+            .concat(),
+            _ => Vec::new(),
+        };
+        if !missing.is_empty() {
             return Err(format!(
                 "seed {seed:#x}: not covered: {}",
                 missing.join(", ")
@@ -136,17 +175,15 @@ impl Harness {
     ) -> (Vec<Step>, Result<(), ScenarioError>) {
         let mut run = ScenarioRun::new(&mut self.program, &mut self.refusals, false);
         let length = generator.choose_step_count();
-        let mut steps = vec![generator.first_step()];
+        let mut steps = vec![generator.set_services()];
         loop {
             let Some(step) = steps.last() else {
                 unreachable!("a scenario always has a first step")
             };
-            match (run.run_step(step), step) {
-                (Ok(Some(verdict)), Step::Packet { hook, .. }) => {
-                    *coverage.verdict_counts.entry((verdict, *hook)).or_default() += 1;
-                }
-                (Ok(_), _) => {}
-                (Err(error), _) => return (steps, Err(error)),
+            match run.run_step(step) {
+                Ok(Some(counted)) => *coverage.verdict_counts.entry(counted).or_default() += 1,
+                Ok(None) => {}
+                Err(error) => return (steps, Err(error)),
             }
             if steps.len() == length {
                 for (point, count) in &run.model.coverage {
@@ -175,8 +212,9 @@ impl Harness {
             (steps, original_difference)
         });
         let steps: Vec<_> = steps.iter().map(Step::to_string).collect();
+        let variant = self.program.variant;
         let text = format!(
-            "seed {seed:#x}, scenario {number}; add it to cases.rs:\n{}\n{}",
+            "seed {seed:#x}, scenario {number}, {variant}; add it to cases.rs:\n{}\n{}",
             steps.join("\n"),
             describe_difference(&difference),
         );
@@ -210,20 +248,24 @@ fn format_coverage(coverage: &Coverage) -> String {
     text
 }
 
-/// Returns the names of the reachable verdicts and coverage points that never occurred.
-fn missing_coverage(coverage: &Coverage) -> Vec<&'static str> {
-    let points = COVERAGE_POINTS.into_iter();
-    let verdicts = Verdict::ALL
-        .iter()
-        .filter(|verdict| !UNREACHABLE_VERDICTS.contains(verdict))
-        .filter(|verdict| {
-            !coverage
-                .verdict_counts
-                .keys()
-                .any(|(counted, _)| counted == *verdict)
-        })
-        .map(|verdict| verdict.name());
-    verdicts
-        .chain(points.filter(|point| !coverage.point_counts.contains_key(point)))
-        .collect()
+/// Returns the names of the verdicts that `variant` can reach and that never occurred.
+fn missing_verdicts(coverage: &Coverage, variant: Variant) -> Vec<&'static str> {
+    let is_reachable = |verdict: &Verdict| {
+        !UNREACHABLE_VERDICTS.contains(verdict)
+            && (variant.uses_xdp() || *verdict != Verdict::LeftToTc)
+    };
+    let has_occurred = |verdict| {
+        coverage
+            .verdict_counts
+            .keys()
+            .any(|(counted, _)| *counted == verdict)
+    };
+    let reachable = Verdict::ALL.iter().copied().filter(is_reachable);
+    let missing = reachable.filter(|verdict| !has_occurred(*verdict));
+    missing.map(|verdict| verdict.name()).collect()
+}
+
+fn missing_points(coverage: &Coverage, points: &[&'static str]) -> Vec<&'static str> {
+    let is_missing = |point: &&str| !coverage.point_counts.contains_key(point);
+    points.iter().copied().filter(is_missing).collect()
 }

@@ -1,4 +1,4 @@
-//! The BPF program under test. It is loaded once. Its maps are filled by the map compiler and
+//! The BPF program under test. It is loaded once with the fast path, and once without. Its maps are filled by the map compiler and
 //! emptied between scenarios.
 
 use std::{
@@ -23,8 +23,10 @@ use crate::{
     common::{
         node::{ifindex_of, test_node_facts},
         program::PinDir,
+        variant::Variant,
+        veths,
     },
-    node::{self, Device},
+    node,
     reference::{
         HookAction,
         arp_ndp::ANNOUNCING_INTERFACES,
@@ -32,7 +34,7 @@ use crate::{
         slots::FLOW_HASH_SEED,
         state::{AgentMapSnapshot, FIRST_SNAT_PORT, LAST_SNAT_PORT},
     },
-    scenario::Service,
+    scenario::{Entry, Service},
     setup::to_desired_service,
     tables::{
         PinnedHashMap, clear_map, open_hash_map, read_all_entries, to_map_key, to_model_flow,
@@ -46,6 +48,8 @@ pub(crate) type VerdictCounters = BTreeMap<(Hook, Verdict), (u64, u64)>;
 
 /// The loaded BPF program, with handles to the maps that the tests inspect.
 pub(crate) struct LoadedProgram {
+    /// The variant of the next scenario. Only its first hook may change after the load.
+    pub(crate) variant: Variant,
     datapath: Datapath,
     flow_table: FlowTables,
     pod_ip_connections: PinnedHashMap<Key, lb_common::DirectToPodConnection>,
@@ -54,7 +58,8 @@ pub(crate) struct LoadedProgram {
     affinity: PinnedHashMap<ServiceClient, SessionAffinityEntry>,
     agent_maps: AgentMaps,
     previous_owners: BTreeMap<IpAddr, IpAddr>,
-    node_facts: NodeFacts,
+    /// The index of each interface by name, because a lookup in the kernel is slower than a test run.
+    ifindexes: BTreeMap<&'static str, u32>,
     _pin_dir: PinDir,
 }
 
@@ -67,7 +72,7 @@ pub(crate) struct ProgramOutput {
 
 impl LoadedProgram {
     /// Loads the program. The test interfaces must already exist in the current network namespace.
-    pub(crate) fn load() -> Self {
+    pub(crate) fn load(variant: Variant) -> Self {
         let pin_dir = PinDir::new("model", 0);
         let datapath = Datapath::open(
             lb_object::OBJECT,
@@ -75,8 +80,10 @@ impl LoadedProgram {
                 pin_dir: pin_dir.0.clone(),
                 // Keep the flow table small, because it may be read in full after every packet.
                 max_flows: 1 << 10,
-                // The handles below would not follow a resize.
-                preallocated: MapGroup::ALL.into(),
+                preallocated: [MapGroup::Flows, MapGroup::Slots].into(),
+                has_fast_path: variant.has_fast_path,
+                serves_internal_clients: true,
+                defers_verification: true,
                 // The model has no SYN flood defence.
                 half_open_limit: 0,
                 flow_hash_seed: FLOW_HASH_SEED,
@@ -92,7 +99,13 @@ impl LoadedProgram {
         lease
             .renew(Duration::from_secs(86_400))
             .expect("cannot renew the deadline");
+        veths::register_veths(&pin_dir);
+        for (alias, addr) in [false, true].into_iter().flat_map(node::aliases) {
+            veths::assign_alias(&pin_dir, alias, addr);
+        }
+        // No scenario is large enough to resize the maps, which these handles would not follow.
         Self {
+            variant,
             flow_table: FlowTables::open(&pin_dir.0).expect("cannot open the flow tables"),
             pod_ip_connections: open_hash_map(&pin_dir, "DIRECT"),
             host_flows: open_hash_map(&pin_dir, "HOST_FLOWS"),
@@ -100,10 +113,7 @@ impl LoadedProgram {
             affinity: open_hash_map(&pin_dir, "AFFINITY"),
             agent_maps: AgentMaps::open(&pin_dir),
             previous_owners: BTreeMap::new(),
-            node_facts: NodeFacts {
-                maglev_seed: FLOW_HASH_SEED,
-                ..test_node_facts(&(FIRST_SNAT_PORT..=LAST_SNAT_PORT))
-            },
+            ifindexes: BTreeMap::new(),
             datapath,
             _pin_dir: pin_dir,
         }
@@ -143,6 +153,11 @@ impl LoadedProgram {
             .collect();
         let with_previous_owner = |&ip| Some((ip, node::previous_owner_of(ip)?));
         self.previous_owners = ips.iter().filter_map(with_previous_owner).collect();
+        let node_facts = NodeFacts {
+            maglev_seed: FLOW_HASH_SEED,
+            socket_lb_enabled: services.iter().any(|service| service.cluster_ip.is_some()),
+            ..test_node_facts(self.variant, &(FIRST_SNAT_PORT..=LAST_SNAT_PORT))
+        };
         let services = services.iter().enumerate().map(|(n, service)| {
             let name = ServiceName(format!("model/{n}:port"));
             (name, to_desired_service(service))
@@ -152,8 +167,8 @@ impl LoadedProgram {
             ..DesiredState::default()
         };
         let in_use = self.datapath.indices_in_use();
-        let image = compile(&desired, &self.node_facts, &in_use)
-            .expect("the services do not fit into the maps");
+        let image =
+            compile(&desired, &node_facts, &in_use).expect("the services do not fit into the maps");
         self.datapath.apply(&image).expect("cannot write the maps");
         self.datapath
             .set_arp_ndp_addresses(&claims)
@@ -196,18 +211,19 @@ impl LoadedProgram {
         self.agent_maps.clear_stale_entry_flags();
     }
 
-    /// Runs the program of `hook` on a frame with BPF_PROG_TEST_RUN.
-    pub(crate) fn run_on_frame(
-        &mut self,
-        hook: Hook,
-        device: &Device,
-        frame: &[u8],
-    ) -> ProgramOutput {
-        let index = ifindex_of(device.name);
-        let output = self
-            .datapath
-            .test_run(hook, frame, index)
-            .unwrap_or_else(|error| panic!("{}: {frame:02x?}: {error}", hook.name()));
+    /// Runs the program of `entry` on a frame with BPF_PROG_TEST_RUN.
+    pub(crate) fn run_on_frame(&mut self, entry: Entry, frame: &[u8]) -> ProgramOutput {
+        let (Entry::Interface(_, name) | Entry::Veth(_, name)) = entry;
+        let index = *self
+            .ifindexes
+            .entry(name)
+            .or_insert_with(|| ifindex_of(name));
+        let output = match entry {
+            Entry::Interface(hook, _) => self.datapath.test_run(hook, frame, index),
+            Entry::Veth(program, _) => self.datapath.test_run_on_veth(program, frame, index, 0),
+        };
+        let output = output.unwrap_or_else(|error| panic!("{entry}: {frame:02x?}: {error}"));
+        let hook = entry.hook();
         // The model does not track the host's own connections, so delete their entries. The
         // `packet` tier tests them.
         if hook == Hook::TcEgress {
@@ -317,18 +333,6 @@ impl LoadedProgram {
             .backend_stats(index)
             .expect("cannot read the backend's counters")
     }
-}
-
-/// Returns whether BPF_PROG_TEST_RUN accepts a frame. The frame must hold an Ethernet header and,
-/// at TC, also the IP header that its EtherType announces.
-pub(crate) fn test_run_accepts(hook: Hook, frame: &[u8]) -> bool {
-    let header = match frame.get(12..14) {
-        None => return false,
-        Some([0x08, 0x00]) => 20,
-        Some([0x86, 0xdd]) => 40,
-        Some(_) => 0,
-    };
-    hook == Hook::Xdp || frame.len() >= 14 + header
 }
 
 /// Returns the time in nanoseconds of `CLOCK_MONOTONIC_COARSE`, the clock that the program reads.

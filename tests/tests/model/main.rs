@@ -10,6 +10,9 @@
 //! as given: the backends in each slot and the set of local backends. It checks how the
 //! program uses those maps, including that stateless flows get no flow entry.
 //!
+//! Every test runs in each [`Variant`], with the same seed. Some runs add internal clients, whose
+//! packets enter at the veths of pods and at the node veth.
+//!
 //! A failing scenario is minimised, printed in the format of [`cases`], and written to the build
 //! directory. Every run prints its seed. `NARU_MODEL_SEED` (decimal, or hexadecimal with `0x`)
 //! repeats a run, and `NARU_MODEL_PACKETS` sets the number of packets.
@@ -41,15 +44,18 @@ use std::{
 use libtest_mimic::{Arguments, Failed, Trial};
 use naru_tests::trials;
 
-use crate::{common::wire, harness::Harness};
+use crate::{
+    common::{variant::Variant, wire},
+    harness::{Harness, RandomRun},
+};
 
-/// The seed of the deterministic random run.
+/// The seed of the deterministic random runs.
 const FIXED_SEED: u64 = 0x6e61_7275;
-/// The number of packets in the fixed-seed run and in the run that is seeded from the clock.
-const PACKET_COUNTS: [u64; 2] = [100_000, 50_000];
-/// The number of packets in the fixed-seed run and the clock-seeded run under
-/// `cargo xtask test --all`.
-const FULL_RUN_PACKET_COUNTS: [u64; 2] = [800_000, 200_000];
+/// The number of packets in each variant of the runs with the fixed seed and with a seed from the
+/// clock, first without internal clients and then with them.
+const PACKET_COUNTS: [[u64; 2]; 2] = [[25_000, 10_000], [20_000, 5_000]];
+/// The numbers of packets under `cargo xtask test --all`.
+const FULL_RUN_PACKET_COUNTS: [[u64; 2]; 2] = [[400_000, 100_000], [200_000, 50_000]];
 
 fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
@@ -57,18 +63,22 @@ fn main() -> ExitCode {
     // counters.
     arguments.test_threads = Some(1);
     let harness = Arc::new(Mutex::new(None));
-    let mut trials: Vec<_> = cases::REGRESSION_SCENARIOS
-        .iter()
-        .map(|(name, steps)| {
-            trial_with_harness(&harness, name, |harness| {
+    let random_runs = random_runs();
+    let mut trials = Vec::new();
+    for variant in Variant::ALL {
+        for (name, steps) in cases::REGRESSION_SCENARIOS {
+            trials.push(trial_with_harness(&harness, name, variant, |harness| {
                 harness.run_regression_scenario(steps)
-            })
-        })
-        .collect();
-    for (name, seed, packets) in random_runs() {
-        trials.push(trial_with_harness(&harness, name, move |harness| {
-            harness.run_random_scenarios(seed, packets)
-        }));
+            }));
+        }
+        for (name, run) in random_runs.clone() {
+            trials.push(trial_with_harness(
+                &harness,
+                &name,
+                variant,
+                move |harness| harness.run_random_scenarios(run),
+            ));
+        }
     }
     let code = trials::run_trials(&arguments, trials);
     // Dropping the harness removes its pins.
@@ -81,8 +91,8 @@ fn main() -> ExitCode {
     code
 }
 
-/// Returns the test name, seed and packet count of each random run.
-fn random_runs() -> Vec<(&'static str, u64, u64)> {
+/// Returns the test name and the parameters of each random run.
+fn random_runs() -> Vec<(String, RandomRun)> {
     let env_number = |name: &str| {
         let text = env::var(name).ok()?;
         let parsed = match text.strip_prefix("0x") {
@@ -91,45 +101,54 @@ fn random_runs() -> Vec<(&'static str, u64, u64)> {
         };
         Some(parsed.unwrap_or_else(|_| panic!("{name}={text} is not a number")))
     };
-    let packets = env_number("NARU_MODEL_PACKETS");
-    let [fixed_seed_packets, fresh_seed_packets] = if naru_tests::runs_all_cases() {
-        FULL_RUN_PACKET_COUNTS
-    } else {
-        PACKET_COUNTS
-    };
-    if let Some(seed) = env_number("NARU_MODEL_SEED") {
-        let packets = packets.unwrap_or(fixed_seed_packets);
-        return vec![(
-            "the program matches the model on random packets from NARU_MODEL_SEED",
-            seed,
-            packets,
-        )];
-    }
     let time = SystemTime::now().duration_since(UNIX_EPOCH);
     let fresh_seed = time.map_or(0, |time| time.as_nanos() as u64);
-    vec![
-        (
-            "the program matches the model on random packets from a fixed seed",
-            FIXED_SEED,
-            packets.unwrap_or(fixed_seed_packets),
-        ),
-        (
-            "the program matches the model on random packets from a fresh seed",
-            fresh_seed,
-            packets.unwrap_or(fresh_seed_packets),
-        ),
-    ]
+    let seeds = match env_number("NARU_MODEL_SEED") {
+        Some(seed) => vec![("NARU_MODEL_SEED", seed)],
+        None => vec![("a fixed seed", FIXED_SEED), ("a fresh seed", fresh_seed)],
+    };
+    let packet_counts = match naru_tests::runs_all_cases() {
+        true => FULL_RUN_PACKET_COUNTS,
+        false => PACKET_COUNTS,
+    };
+    let mut runs = Vec::new();
+    for (has_internal_clients, counts) in [false, true].into_iter().zip(packet_counts) {
+        let clients = if has_internal_clients {
+            "internal"
+        } else {
+            "external"
+        };
+        for (&(source, seed), packets) in seeds.iter().zip(counts) {
+            let name =
+                format!("the program matches the model for {clients} clients, with {source}");
+            let packets = env_number("NARU_MODEL_PACKETS").unwrap_or(packets);
+            runs.push((
+                name,
+                RandomRun {
+                    seed,
+                    packets,
+                    has_internal_clients,
+                },
+            ));
+        }
+    }
+    runs
 }
 
 fn trial_with_harness(
     harness: &Arc<Mutex<Option<Harness>>>,
     name: &str,
+    variant: Variant,
     run: impl FnOnce(&mut Harness) -> Result<(), String> + Send + 'static,
 ) -> Trial {
     let harness = harness.clone();
-    trials::timed_trial(name, move || {
+    trials::timed_trial(format!("{name} [{variant}]"), move || {
         let mut harness = harness.lock().unwrap_or_else(PoisonError::into_inner);
         // Create the harness lazily: loading the program takes a second and needs root.
-        run(harness.get_or_insert_with(Harness::new)).map_err(Failed::from)
+        let in_variant = match harness.take() {
+            Some(harness) => harness.into_variant(variant),
+            None => Harness::new(variant),
+        };
+        run(harness.insert(in_variant)).map_err(Failed::from)
     })
 }

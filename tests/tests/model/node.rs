@@ -6,7 +6,10 @@ use std::net::{IpAddr, Ipv6Addr};
 pub(crate) use crate::common::node::{
     DEVICES, Device, LOCAL_POD_HOSTS, find_device, host_in_subnet,
 };
-use crate::common::node::{PEER_NODES, RESOLVED_NEIGHBOURS, neighbour_mac};
+use crate::common::{
+    node::{PEER_NODES, RESOLVED_NEIGHBOURS, neighbour_mac},
+    veths::RESOLVED_PODS,
+};
 
 /// The result of a route lookup: the egress interface and the next hop.
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +70,66 @@ pub(crate) fn previous_owner_of(vip: IpAddr) -> Option<IpAddr> {
     }
 }
 
+/// Returns the addresses that services may have as their cluster IPs.
+pub(crate) fn cluster_ips(v6: bool) -> impl Iterator<Item = IpAddr> {
+    (1..=5).map(move |n| match v6 {
+        true => IpAddr::from([0xfd00, 0x96, 0, 0, 0, 0, 0, n.into()]),
+        false => IpAddr::from([10, 96, 0, n]),
+    })
+}
+
+/// Returns the addresses that frontends may use: two dedicated VIPs and two of the host's own
+/// addresses.
+pub(crate) fn candidate_vips(v6: bool) -> [IpAddr; 4] {
+    let (uplink, east) = (find_device("uplink"), find_device("east"));
+    let own_addr = |device: &Device| match v6 {
+        true => device.ipv6_addr.into(),
+        false => device.ipv4_addr.into(),
+    };
+    [
+        host_in_subnet(uplink, 11, v6),
+        host_in_subnet(uplink, 12, v6),
+        own_addr(uplink),
+        own_addr(east),
+    ]
+}
+
+fn host_in_alias_prefix(n: u8, v6: bool) -> IpAddr {
+    match v6 {
+        true => IpAddr::from([0x100, 0, 0, 0, 0, 0, 0x6e61, n.into()]),
+        false => IpAddr::from([247, 78, 0, n]),
+    }
+}
+
+/// Returns whether `ip` is in 247.78.0.0/16 or 100::6e61:0/112.
+pub(crate) fn is_alias(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.octets()[..2] == [247, 78],
+        IpAddr::V6(ip) => ip.segments()[..7] == [0x100, 0, 0, 0, 0, 0, 0x6e61],
+    }
+}
+
+/// Returns the client address that a backend without a veth sees for the node.
+pub(crate) fn hairpin_source(v6: bool) -> IpAddr {
+    host_in_alias_prefix(2, v6)
+}
+
+/// Returns each alias with the address that it stands for. All addresses of frontends have one.
+pub(crate) fn aliases(v6: bool) -> impl Iterator<Item = (IpAddr, IpAddr)> {
+    let aliases = (11..).step_by(2).map(move |n| host_in_alias_prefix(n, v6));
+    aliases.zip(cluster_ips(v6).chain(candidate_vips(v6)))
+}
+
+pub(crate) fn alias_of(ip: IpAddr) -> IpAddr {
+    let found = aliases(ip.is_ipv6()).find(|(_, addr)| *addr == ip);
+    found.expect("no frontend has this address").0
+}
+
+pub(crate) fn resolve_alias(ip: IpAddr) -> Option<IpAddr> {
+    let found = aliases(ip.is_ipv6()).find(|(alias, _)| *alias == ip);
+    found.map(|(_, addr)| addr)
+}
+
 /// Models the kernel's FIB lookup for a packet that arrived on `ingress`.
 pub(crate) fn lookup_route(
     ingress: &Device,
@@ -103,10 +166,12 @@ pub(crate) fn lookup_route(
         .find(on_link)
         .filter(|_| !is_host_address(dst))
         .ok_or(RouteError::NoRoute)?;
-    let resolved_host = RESOLVED_NEIGHBOURS.into_iter().find(|&n| {
-        // The pod network has no static neighbour entries.
-        device.name != "pods" && dst == host_in_subnet(device, n, dst.is_ipv6())
-    });
+    let resolved_hosts: &[u8] = match device.name {
+        "pods" => &RESOLVED_PODS,
+        _ => &RESOLVED_NEIGHBOURS,
+    };
+    let mut resolved_hosts = resolved_hosts.iter().copied();
+    let resolved_host = resolved_hosts.find(|&n| dst == host_in_subnet(device, n, dst.is_ipv6()));
     Ok(Route {
         device,
         next_hop_mac: resolved_host.map(|n| neighbour_mac(device, n)),

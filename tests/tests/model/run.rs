@@ -14,8 +14,8 @@ use crate::{
     common::program::describe_frame_difference,
     loaded_program::{self, LoadedProgram, ProgramOutput, VerdictCounters},
     node,
-    reference::{self, Input, ModelState, Outcome, entries},
-    scenario::Step,
+    reference::{self, Input, ModelState, Outcome, entries, internal::process_veth_frame},
+    scenario::{Entry, Step},
     wire::Tuple,
 };
 
@@ -114,16 +114,17 @@ impl<'a> ScenarioRun<'a> {
         }
     }
 
-    /// Applies one step to the program and to the model. Returns the verdict if the step is a
-    /// packet.
-    pub(crate) fn run_step(&mut self, step: &Step) -> Result<Option<Verdict>, ScenarioError> {
+    /// Applies one step to the program and to the model. Returns the counted verdict and its
+    /// hook, if any.
+    pub(crate) fn run_step(
+        &mut self,
+        step: &Step,
+    ) -> Result<Option<(Verdict, Hook)>, ScenarioError> {
         self.steps_run += 1;
         match step {
-            Step::Packet {
-                hook,
-                device,
-                frame,
-            } => return self.run_packet(*hook, device, frame).map(Some),
+            Step::Packet { entry, frame } => {
+                return self.run_packet(entry.in_variant(self.program.variant, frame), frame);
+            }
             Step::SetServices(services) => {
                 let image = self.program.apply_services(services);
                 self.model
@@ -141,22 +142,33 @@ impl<'a> ScenarioRun<'a> {
 
     fn run_packet(
         &mut self,
-        hook: Hook,
-        device: &str,
+        entry: Entry,
         frame: &[u8],
-    ) -> Result<Verdict, ScenarioError> {
+    ) -> Result<Option<(Verdict, Hook)>, ScenarioError> {
+        let hook = entry.hook();
         let input = Input {
+            variant: self.program.variant,
             hook,
-            device: node::find_device(device),
+            device: node::find_device(match entry {
+                Entry::Interface(_, device) => device,
+                Entry::Veth(..) => "pods",
+            }),
             frame,
             now: stable_tick(),
         };
-        let output = self.program.run_on_frame(hook, input.device, frame);
+        let output = self.program.run_on_frame(entry, frame);
         if (loaded_program::coarse_clock_ns() >> TICK_SHIFT) as u32 != input.now {
             return Err(ScenarioError::ClockTicked);
         }
         let program_flow = |tuple: &Tuple| self.program.flow_entry(tuple);
-        let outcome = match reference::process_frame(&mut self.model, &input, &program_flow) {
+        let model = &mut self.model;
+        let outcome = match entry {
+            Entry::Interface(..) => reference::process_frame(model, &input, &program_flow),
+            Entry::Veth(program, veth) => {
+                process_veth_frame(model, (program, veth), &input, &program_flow)
+            }
+        };
+        let outcome = match outcome {
             Ok(outcome) => outcome,
             Err(violation) => {
                 return Err(
@@ -164,29 +176,31 @@ impl<'a> ScenarioRun<'a> {
                 );
             }
         };
-        let counts = self
-            .expected_verdicts
-            .entry((hook, outcome.verdict))
-            .or_default();
-        counts.0 += 1;
-        counts.1 += outcome.counted_bytes as u64;
+        if let Some(bytes) = outcome.counted_bytes {
+            let counts = self
+                .expected_verdicts
+                .entry((hook, outcome.verdict))
+                .or_default();
+            counts.0 += 1;
+            counts.1 += bytes as u64;
+        }
         if outcome.verdict.fate() == PacketAction::Refuse {
             self.refusals.count_refusal(input.now);
         }
         if let Some(summary) = find_output_mismatch(&outcome, &output) {
             let actual =
                 self.describe_unexpected_verdicts(&self.initial_verdicts, &self.expected_verdicts);
-            let detail = describe_outcomes(&input, &outcome, &output, &actual);
+            let detail = describe_outcomes(entry, &outcome, &output, &actual);
             return Err(self.mismatch_error(&summary, detail));
         }
         if self.check_every_packet
             && let Err(ScenarioError::Mismatch(mut difference)) = self.compare_verdict_counters()
         {
-            let detail = describe_outcomes(&input, &outcome, &output, "");
+            let detail = describe_outcomes(entry, &outcome, &output, "");
             difference.detail = format!("{}\n{detail}", difference.detail);
             return Err(ScenarioError::Mismatch(difference));
         }
-        Ok(outcome.verdict)
+        Ok(outcome.counted_bytes.map(|_| (outcome.verdict, hook)))
     }
 
     fn mismatch_error(&self, summary: &str, detail: String) -> ScenarioError {
@@ -328,16 +342,13 @@ fn find_output_mismatch(outcome: &Outcome, output: &ProgramOutput) -> Option<Str
 /// Formats the results of the model and the program for one packet, with the offsets at which their
 /// bytes differ.
 fn describe_outcomes(
-    input: &Input<'_>,
+    entry: Entry,
     outcome: &Outcome,
     output: &ProgramOutput,
     counted_verdicts: &str,
 ) -> String {
     format!(
-        "  {} at {}, {} bytes\n  reference {} {:?}\n  program   {counted_verdicts}{:?}\n{}",
-        input.hook.name(),
-        input.device.name,
-        input.frame.len(),
+        "  {entry}\n  reference {} {:?}\n  program   {counted_verdicts}{:?}\n{}",
         outcome.verdict,
         outcome.action,
         output.action,

@@ -6,8 +6,13 @@ use std::{
 };
 
 use lb_common::{Algorithm, Hook};
+use lb_node::datapath::VethProgram;
 
 use crate::{
+    common::{
+        variant::{Variant, test_run_accepts},
+        veths::{BRIDGED_VETH, NODE_VETH, ROUTED_VETH},
+    },
     node,
     wire::{SCTP, TCP, UDP},
 };
@@ -24,12 +29,62 @@ pub(crate) enum Step {
     ScanFlowTable,
     /// Takes over every VIP that has a previous owner.
     TakeOverVips,
-    /// Runs the program of `hook` on a frame at the interface `device`.
-    Packet {
-        hook: Hook,
-        device: &'static str,
-        frame: Vec<u8>,
-    },
+    /// Runs a program on a frame.
+    Packet { entry: Entry, frame: Vec<u8> },
+}
+
+/// The program that gets a frame, and the name of the interface on which it runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Entry {
+    /// A hook of one of the node's interfaces. XDP stands for the first hook of the variant.
+    Interface(Hook, &'static str),
+    Veth(VethProgram, &'static str),
+}
+
+impl Entry {
+    /// Returns the hook that decides which frames BPF_PROG_TEST_RUN accepts, and under which the
+    /// program counts its verdicts.
+    pub(crate) fn hook(self) -> Hook {
+        match self {
+            Self::Interface(hook, _) => hook,
+            Self::Veth(..) => Hook::TcIngress,
+        }
+    }
+
+    /// Returns the entry that `frame` takes in `variant`. A frame that is too short for TC stays
+    /// at XDP.
+    pub(crate) fn in_variant(self, variant: Variant, frame: &[u8]) -> Self {
+        match self {
+            Self::Interface(Hook::Xdp, device) if test_run_accepts(variant.first_hook, frame) => {
+                Self::Interface(variant.first_hook, device)
+            }
+            _ => self,
+        }
+    }
+
+    /// Parses the text form, such as `xdp uplink` or `from-pod routed`.
+    fn parse(line: &str) -> Option<Self> {
+        let devices = node::DEVICES.iter().map(|device| device.name);
+        let interfaces = devices.flat_map(|name| Hook::ALL.map(|hook| Self::Interface(hook, name)));
+        let veths = [ROUTED_VETH, BRIDGED_VETH, NODE_VETH]
+            .into_iter()
+            .flat_map(|name| {
+                [VethProgram::FromPod, VethProgram::ToPod].map(|program| Self::Veth(program, name))
+            });
+        interfaces
+            .chain(veths)
+            .find(|entry| entry.to_string() == line)
+    }
+}
+
+impl fmt::Display for Entry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Interface(hook, device) => write!(f, "{} {device}", hook.name()),
+            Self::Veth(VethProgram::FromPod, veth) => write!(f, "from-pod {veth}"),
+            Self::Veth(VethProgram::ToPod, veth) => write!(f, "to-pod {veth}"),
+        }
+    }
 }
 
 /// A service in a scenario. Its text form is `round-robin tcp 192.168.56.11:80 192.168.56.12:80 >
@@ -37,12 +92,14 @@ pub(crate) enum Step {
 /// 10.7.0.9:80=drain`. A backend's suffix is a weight, `=drain` or `=failed`.
 ///
 /// Options may appear among the frontends: `sticky=600` sets session affinity in seconds,
-/// `from=10.0.0.0/8` adds an allowed source range, and `dsr` selects direct server return.
+/// `from=10.0.0.0/8` adds an allowed source range, `cluster=10.96.0.1:80` a frontend on a cluster
+/// IP, and `dsr` selects direct server return.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Service {
     pub(crate) algorithm: Algorithm,
     pub(crate) protocol: u8,
     pub(crate) frontends: Vec<SocketAddr>,
+    pub(crate) cluster_ip: Option<SocketAddr>,
     /// The session affinity timeout in seconds, or `None` without affinity.
     pub(crate) affinity_seconds: Option<u64>,
     /// Whether remote backends are reached by DSR instead of NAT.
@@ -96,6 +153,7 @@ impl Service {
             algorithm,
             protocol,
             frontends: Vec::new(),
+            cluster_ip: None,
             affinity_seconds: None,
             uses_dsr: false,
             source_ranges: Vec::new(),
@@ -104,6 +162,7 @@ impl Service {
         for word in words {
             match word.split_once('=') {
                 Some(("sticky", seconds)) => service.affinity_seconds = seconds.parse().ok(),
+                Some(("cluster", addr)) => service.cluster_ip = addr.parse().ok(),
                 Some((_, network)) => {
                     let (ip, len) = network.split_once('/').expect("address/length");
                     let network = (ip.parse().expect("an address"), len.parse().expect("bits"));
@@ -127,6 +186,9 @@ impl fmt::Display for Service {
         write!(f, "{} {protocol}", self.algorithm)?;
         for frontend in &self.frontends {
             write!(f, " {frontend}")?;
+        }
+        if let Some(addr) = self.cluster_ip {
+            write!(f, " cluster={addr}")?;
         }
         if let Some(seconds) = self.affinity_seconds {
             write!(f, " sticky={seconds}")?;
@@ -152,21 +214,13 @@ impl fmt::Display for Service {
 }
 
 /// Parses the text form of a scenario. `services` is followed by one line per service. `window`,
-/// `scan` and `take-over` are steps without arguments. A packet is a line with the hook and
-/// interface, followed by the frame in hexadecimal.
+/// `scan` and `take-over` are steps without arguments. A packet is a line with its
+/// [`Entry`], followed by the frame in hexadecimal.
 pub(crate) fn parse_scenario(text: &str) -> Vec<Step> {
     let mut steps = Vec::new();
     for line in text.lines().map(str::trim) {
-        let mut hooks = [Hook::Xdp, Hook::TcIngress, Hook::TcEgress].into_iter();
-        let packet = line.split_once(' ').and_then(|(word, device)| {
-            let hook = hooks.find(|hook| hook.name() == word)?;
-            let (device, frame) = (node::find_device(device).name, Vec::new());
-            Some(Step::Packet {
-                hook,
-                device,
-                frame,
-            })
-        });
+        let frame = Vec::new();
+        let packet = Entry::parse(line).map(|entry| Step::Packet { entry, frame });
         match (line, steps.last_mut()) {
             ("services", _) => steps.push(Step::SetServices(Vec::new())),
             ("window", _) => steps.push(Step::EndDrainWindow),
@@ -193,12 +247,8 @@ impl fmt::Display for Step {
             Self::EndDrainWindow => f.write_str("window"),
             Self::ScanFlowTable => f.write_str("scan"),
             Self::TakeOverVips => f.write_str("take-over"),
-            Self::Packet {
-                hook,
-                device,
-                frame,
-            } => {
-                write!(f, "{} {device}", hook.name())?;
+            Self::Packet { entry, frame } => {
+                write!(f, "{entry}")?;
                 // Split the hex dump into lines of readable length.
                 let words = to_hex(frame);
                 words

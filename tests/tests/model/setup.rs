@@ -21,6 +21,7 @@ pub(crate) fn to_desired_service(service: &Service) -> lb_model::Service {
         .frontends
         .iter()
         .map(|&addr| Frontend::new(addr, protocol));
+    let cluster_ip = service.cluster_ip.map(|addr| Frontend::new(addr, protocol));
     let endpoint = |backend: &Backend| -> (SocketAddr, Endpoint) {
         let endpoint = Endpoint {
             weight: match backend.state {
@@ -41,6 +42,7 @@ pub(crate) fn to_desired_service(service: &Service) -> lb_model::Service {
     let endpoints = service.backends.iter().map(endpoint);
     lb_model::Service {
         frontends: frontends.collect(),
+        cluster_ip_frontends: cluster_ip.into_iter().collect(),
         algorithm: service.algorithm,
         // Use the smallest table size. The table's contents come from the agent and are not under
         // test.

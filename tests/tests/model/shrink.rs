@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    loaded_program::{LoadedProgram, test_run_accepts},
+    common::variant::test_run_accepts,
+    loaded_program::LoadedProgram,
     run::{self, Difference, RefusalThrottle},
     scenario::{Service, Step},
 };
@@ -138,9 +139,9 @@ impl Shrinker<'_> {
     fn try_edit_frame(&mut self, index: usize, edit: impl Fn(&mut Vec<u8>)) -> bool {
         let mut steps = self.steps.clone();
         match steps.get_mut(index) {
-            Some(Step::Packet { hook, frame, .. }) => {
+            Some(Step::Packet { entry, frame }) => {
                 edit(frame);
-                test_run_accepts(*hook, frame) && self.adopt_if_failing(steps)
+                test_run_accepts(entry.hook(), frame) && self.adopt_if_failing(steps)
             }
             _ => false,
         }

@@ -8,13 +8,13 @@ use std::{
 };
 
 use aya::maps::{HashMap, MapData};
-use lb_common::{FlowState, Port, Tuple as Key};
+use lb_common::{FlowOrigin, FlowState, Port, Tuple as Key};
 use lb_node::datapath::StoredFlow;
 use memmap2::{MmapOptions, MmapRaw};
 
 use crate::{
     common::program::PinDir,
-    reference::entries::{ConnectionState, Flow},
+    reference::entries::{ConnectionState, Flow, Origin},
     wire::Tuple,
 };
 
@@ -109,6 +109,11 @@ pub(crate) fn to_model_tuple(key: &Key) -> Tuple {
 pub(crate) fn to_model_flow(entry: &StoredFlow) -> Flow {
     let snat = entry.snat_endpoint();
     Flow {
+        origin: match entry.origin {
+            FlowOrigin::External => Origin::External,
+            FlowOrigin::Pod => Origin::Pod,
+            FlowOrigin::Node => Origin::Node,
+        },
         backend_id: entry.flow.backend.0,
         snat: snat.map(|(addr, port)| (addr.to_ip(), port.get())),
         state: to_model_state(entry.flow.state),

@@ -141,26 +141,30 @@ pub(crate) fn register_tests() {
             for pad in [vec![], vec![0x5a; 18]] {
                 let frame = [request.to_bytes(), pad.clone()].concat();
                 let out = [arp_reply(&request, NODE_MAC), pad].concat();
-                node.assert_output(Xdp, &frame, ArpAnswered, &out);
+                node.assert_output(first_hook(), &frame, ArpAnswered, &out);
             }
         }
         assert_eq!(arp_ndp_counters(&node), [(6, 6), (0, 0)]);
     });
-    case("ARP and NDP: a request with a priority tag (VLAN 0) is answered untagged").register(
-        || {
+    case("ARP and NDP: a request with a priority tag (VLAN 0) is answered untagged")
+        .register_for_xdp(|| {
             let (mut node, _lease) = node_with_claimed_vips();
             let add_tag =
                 |frame: Vec<u8>| [&frame[..12], &[0x81, 0, 0xa0, 0], &frame[12..]].concat();
             let mut request = arp_request();
             let reply = arp_reply(&request, NODE_MAC);
-            node.assert_output(Xdp, &add_tag(request.to_bytes()), ArpAnswered, &reply);
+            node.assert_output(
+                first_hook(),
+                &add_tag(request.to_bytes()),
+                ArpAnswered,
+                &reply,
+            );
             let solicitation = add_tag(valid_solicitation().to_packet().to_bytes());
             let advertisement = neighbour_advertisement(CLIENT_MAC, CLIENT6, 0x40);
-            node.assert_output(Xdp, &solicitation, NdpAnswered, &advertisement);
+            node.assert_output(first_hook(), &solicitation, NdpAnswered, &advertisement);
             request.target_ip = [192, 168, 56, 12];
-            node.assert_xdp_unchanged("another address", &add_tag(request.to_bytes()), NotIp);
-        },
-    );
+            node.assert_ingress_unchanged("another address", &add_tag(request.to_bytes()), NotIp);
+        });
     case("ARP: anything but a valid request for a claimed VIP passes to the stack").register(
         || {
             let (mut node, _lease) = node_with_claimed_vips();
@@ -188,7 +192,7 @@ pub(crate) fn register_tests() {
             for (description, mutate) in cases {
                 let mut frame = arp_request();
                 mutate(&mut frame);
-                node.assert_xdp_unchanged(description, &frame.to_bytes(), NotIp);
+                node.assert_ingress_unchanged(description, &frame.to_bytes(), NotIp);
             }
             let valid = arp_request().to_bytes();
             for (description, offset, byte) in [
@@ -200,16 +204,14 @@ pub(crate) fn register_tests() {
             ] {
                 let mut frame = valid.clone();
                 frame[offset] = byte;
-                node.assert_xdp_unchanged(description, &frame, NotIp);
+                node.assert_ingress_unchanged(description, &frame, NotIp);
             }
             for len in 14..42 {
-                node.assert_xdp_unchanged("truncated", &valid[..len].to_vec(), NotIp);
+                node.assert_ingress_unchanged("truncated", &valid[..len].to_vec(), NotIp);
             }
             let tagged = [&valid[..12], &[0x81, 0x00, 0, 10], &valid[12..]].concat();
-            node.assert_xdp_unchanged("tagged", &tagged, NotIp);
-            for hook in [TcIngress, TcEgress] {
-                node.assert_unchanged(hook, &valid, NotIp);
-            }
+            node.assert_ingress_unchanged("tagged", &tagged, NotIp);
+            node.assert_unchanged(TcEgress, &valid, NotIp);
             assert_eq!(arp_ndp_counters(&node)[0], (0, 0));
         },
     );
@@ -236,9 +238,9 @@ pub(crate) fn register_tests() {
                 };
                 let mut request = request.to_packet();
                 let out = neighbour_advertisement(CLIENT_MAC, CLIENT6, 0x40);
-                node.assert_output(Xdp, &request, NdpAnswered, &out);
+                node.assert_output(first_hook(), &request, NdpAnswered, &out);
                 request.headers.padding_len = 9;
-                node.assert_output(Xdp, &request, NdpAnswered, &out);
+                node.assert_output(first_hook(), &request, NdpAnswered, &out);
             }
         }
         // The advertisement goes to the MAC address in the option, not to the frame's source MAC
@@ -246,21 +248,21 @@ pub(crate) fn register_tests() {
         let mut request = valid_solicitation();
         request.options = source_mac_option(OTHER_MAC);
         let out = neighbour_advertisement(OTHER_MAC, CLIENT6, 0x40);
-        node.assert_output(Xdp, &request.to_packet(), NdpAnswered, &out);
+        node.assert_output(first_hook(), &request.to_packet(), NdpAnswered, &out);
         assert_eq!(arp_ndp_counters(&node)[1], (19, 19));
     });
     case("NDP: a DAD probe for a claimed VIP gets an advertisement to all nodes").register(|| {
         let (mut node, _lease) = node_with_claimed_vips();
         let mut probe = valid_solicitation();
         probe.src = "::";
-        node.assert_xdp_unchanged("with a source MAC option", &probe.to_packet(), NotOurs);
+        node.assert_ingress_unchanged("with a source MAC option", &probe.to_packet(), NotOurs);
         for options in [vec![14, 1, 1, 2, 3, 4, 5, 6], vec![]] {
             probe.options = options;
             let out = neighbour_advertisement([0x33, 0x33, 0, 0, 0, 1], "ff02::1", 0x20);
-            node.assert_output(Xdp, &probe.to_packet(), NdpAnswered, &out);
+            node.assert_output(first_hook(), &probe.to_packet(), NdpAnswered, &out);
         }
         (probe.dst, probe.dst_mac) = (VIP6, NODE_MAC);
-        node.assert_xdp_unchanged(
+        node.assert_ingress_unchanged(
             "not to the solicited-node address",
             &probe.to_packet(),
             NotOurs,
@@ -320,24 +322,24 @@ pub(crate) fn register_tests() {
         for (description, mutate) in cases {
             let mut request = valid_solicitation();
             mutate(&mut request);
-            node.assert_xdp_unchanged(description, &request.to_packet(), NotOurs);
+            node.assert_ingress_unchanged(description, &request.to_packet(), NotOurs);
         }
         let valid = valid_solicitation().to_packet();
         let bytes = valid.to_bytes();
         for len in 14 + 40..bytes.len() {
-            node.assert_xdp_unchanged("truncated", &bytes[..len].to_vec(), BadLength);
+            node.assert_ingress_unchanged("truncated", &bytes[..len].to_vec(), BadLength);
         }
         let mut wrong = bytes.clone();
         wrong[57] ^= 1;
-        node.assert_xdp_unchanged("a wrong checksum", &wrong, NotOurs);
+        node.assert_ingress_unchanged("a wrong checksum", &wrong, NotOurs);
         let short = valid
             .clone()
             .with_payload(&ip_octets(parse_addr(VIP6).ip())[..8]);
-        node.assert_xdp_unchanged("short", &short, NotOurs);
-        node.assert_xdp_unchanged("tagged", &valid.clone().with_vlan_tags(&[10]), NotOurs);
+        node.assert_ingress_unchanged("short", &short, NotOurs);
+        node.assert_ingress_unchanged("tagged", &valid.clone().with_vlan_tags(&[10]), NotOurs);
         let mut extended = valid.clone();
         extended.headers.ipv6_extensions = vec![(60, 8)];
-        node.assert_xdp_unchanged("with an extension header", &extended, NotOurs);
+        node.assert_ingress_unchanged("with an extension header", &extended, NotOurs);
         let mut fragment = valid.clone();
         let (id, offset, more) = (9, 0, false);
         fragment.headers.fragment = Some(FragmentSpec {
@@ -345,17 +347,19 @@ pub(crate) fn register_tests() {
             offset,
             more_fragments: more,
         });
-        node.assert_xdp_unchanged("atomic fragment", &fragment, NotOurs);
-        for hook in [TcIngress, TcEgress] {
-            node.assert_unchanged(hook, &valid, NotOurs);
-        }
+        node.assert_ingress_unchanged("atomic fragment", &fragment, NotOurs);
+        node.assert_unchanged(TcEgress, &valid, NotOurs);
         assert_eq!(arp_ndp_counters(&node)[1], (0, 0));
     });
     case("ARP and NDP go unanswered once the responder deadline has expired").register(|| {
         let (mut node, lease) = node_with_claimed_vips();
         let assert_unanswered = |node: &mut TestNode| {
-            node.assert_unchanged(Xdp, &arp_request().to_bytes(), ClaimExpired);
-            node.assert_unchanged(Xdp, &valid_solicitation().to_packet(), ClaimExpired);
+            node.assert_unchanged(first_hook(), &arp_request().to_bytes(), ClaimExpired);
+            node.assert_unchanged(
+                first_hook(),
+                &valid_solicitation().to_packet(),
+                ClaimExpired,
+            );
         };
         lease.expire_now();
         assert_unanswered(&mut node);
@@ -363,7 +367,7 @@ pub(crate) fn register_tests() {
         lease.renew(MINUTE).unwrap();
         assert!(lease.remaining().unwrap() > MINUTE / 2);
         let out = arp_reply(&arp_request(), NODE_MAC);
-        node.assert_output(Xdp, &arp_request().to_bytes(), ArpAnswered, &out);
+        node.assert_output(first_hook(), &arp_request().to_bytes(), ArpAnswered, &out);
         // A renewal replaces the deadline, even if the new one is earlier.
         lease.renew(Duration::from_millis(50)).unwrap();
         sleep(Duration::from_millis(60));
@@ -376,11 +380,11 @@ pub(crate) fn register_tests() {
         let assert_answered = |node: &mut TestNode, name: &str| {
             node.ingress_ifindex = ifindex_of(name);
             let out = arp_reply(&arp_request(), find_device(name).mac);
-            node.assert_output(Xdp, &arp_request().to_bytes(), ArpAnswered, &out);
+            node.assert_output(first_hook(), &arp_request().to_bytes(), ArpAnswered, &out);
         };
         assert_answered(&mut node, "uplink");
         node.ingress_ifindex = ifindex_of("east");
-        node.assert_xdp_unchanged("on an interface without the claim", &frame, NotIp);
+        node.assert_ingress_unchanged("on an interface without the claim", &frame, NotIp);
 
         let mut node = node.restart_agent();
         assert_eq!(
@@ -399,13 +403,13 @@ pub(crate) fn register_tests() {
         node.datapath
             .set_arp_ndp_addresses(&claims_on_interfaces(&["uplink"]))
             .unwrap();
-        node.assert_xdp_unchanged("released on this interface", &frame, NotIp);
+        node.assert_ingress_unchanged("released on this interface", &frame, NotIp);
         node.ingress_ifindex = ifindex_of("uplink");
         node.datapath
             .set_arp_ndp_addresses(&InterfacesByVip::new())
             .unwrap();
-        node.assert_xdp_unchanged("released", &frame, NotIp);
-        node.assert_xdp_unchanged("released", &valid_solicitation().to_packet(), NotOurs);
+        node.assert_ingress_unchanged("released", &frame, NotIp);
+        node.assert_ingress_unchanged("released", &valid_solicitation().to_packet(), NotOurs);
         assert_eq!(node.datapath.arp_ndp_addresses(), InterfacesByVip::new());
         assert!(node.datapath.arp_ndp_counters().unwrap().is_empty());
     });
@@ -415,7 +419,7 @@ pub(crate) fn register_tests() {
             .set_arp_ndp_addresses(&claims_on_interfaces(&["side"]))
             .unwrap();
         node.ingress_ifindex = ifindex_of("side");
-        node.assert_xdp_unchanged("ARP", &arp_request().to_bytes(), NotIp);
-        node.assert_xdp_unchanged("NDP", &valid_solicitation().to_packet(), NotOurs);
+        node.assert_ingress_unchanged("ARP", &arp_request().to_bytes(), NotIp);
+        node.assert_ingress_unchanged("NDP", &valid_solicitation().to_packet(), NotOurs);
     });
 }

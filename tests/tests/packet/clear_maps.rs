@@ -7,24 +7,28 @@
 
 use std::{
     cell::RefCell,
-    collections::BTreeSet,
     os::fd::{AsFd, AsRawFd, BorrowedFd},
-    path::PathBuf,
     ptr,
 };
 
-use aya::{
-    maps::{MapInfo, MapType},
-    programs::loaded_programs,
-};
+use aya::maps::{MapInfo, MapType};
 use memmap2::MmapOptions;
 use nix::{errno::Errno, libc};
 
 /// Number of array entries that one batch lookup reads.
-const BATCH_SIZE: u32 = 4096;
+const BATCH_SIZE: u32 = 512;
 
 /// In arrays with at least this many entries, clearing stops at the first batch that is all zeros.
 const LARGE_ARRAY_LEN: u32 = 1 << 16;
+
+/// The smaller arrays that are also allocated from index 0 upwards.
+const DENSE_ARRAYS: [&str; 5] = [
+    "BACKENDS",
+    "CPU_TRAFFIC",
+    "OPEN_FLOWS",
+    "PORT_CURSORS",
+    "TRAFFIC",
+];
 
 /// Chunk size in bytes for clearing a memory-mapped array value. Only larger values are
 /// memory-mapped.
@@ -60,37 +64,22 @@ struct BatchAttr {
     flags: u64,
 }
 
-/// Returns the pinned maps, and every other map of the programs that use one of them.
-pub(crate) fn maps_of_programs_that_use(pins: &[PathBuf]) -> Vec<MapInfo> {
-    let pinned = pins.iter().map(|pin| MapInfo::from_pin(pin).unwrap().id());
-    let pinned: BTreeSet<u32> = pinned.collect();
-    let mut maps = pinned.clone();
-    // Ignore errors: unrelated programs may be unloaded during the iteration.
-    for program in loaded_programs().flatten() {
-        if let Ok(Some(ids)) = program.map_ids()
-            && ids.iter().any(|id| pinned.contains(id))
-        {
-            maps.extend(ids);
-        }
-    }
-    let maps = maps.into_iter().map(MapInfo::from_id);
-    maps.map(Result::unwrap).collect()
-}
-
-/// Clears `map`. With `has_flood_defence`, `DROPPED_SYNS` is searched to its end, because its entries
-/// are scattered by a hash.
+/// Clears `map`. The flow tables, and with `has_flood_defence` also `DROPPED_SYNS`, are searched to
+/// their end, because their entries are scattered by a hash.
 pub(crate) fn clear_map(map: &MapInfo, has_flood_defence: bool) {
     let fd = map.fd().unwrap();
     let fd = fd.as_fd();
     let name = map.name_as_str().unwrap_or_default();
-    let is_dense =
-        map.max_entries() >= LARGE_ARRAY_LEN && !(has_flood_defence && name == "DROPPED_SYNS");
+    let is_dense = match name {
+        "DROPPED_SYNS" => !has_flood_defence,
+        "ENDS" | "FLOWS" | "REPLIES" => false,
+        _ => map.max_entries() >= LARGE_ARRAY_LEN || DENSE_ARRAYS.contains(&name),
+    };
     match map.map_type().unwrap() {
-        // Keep read-only data, the ring buffers to userspace and the random hash secret.
-        _ if name.contains(".rodata")
-            || ["AYA_LOGS", "BYPASS_REQUESTS", "SECRET"].contains(&name) => {}
+        // Keep the ring buffers to userspace.
+        MapType::RingBuf => {}
         // Packet tests have no sockets.
-        MapType::SkStorage => {}
+        MapType::SkStorage | MapType::SockHash => {}
         MapType::Hash | MapType::LruHash | MapType::LpmTrie => clear_hash_map(fd, map.key_size()),
         MapType::Array if map.value_size() as usize > MMAP_CHUNK_BYTES => {
             clear_mmapped_array(fd, map.value_size());
@@ -190,7 +179,7 @@ fn zero_array_in_batches(
 
 /// Reads the next batch of array values after the position `after`. Returns the number of values
 /// read and the new position.
-fn lookup_batch(
+pub(crate) fn lookup_batch(
     map: BorrowedFd<'_>,
     after: Option<u32>,
     values: &mut [u8],

@@ -56,7 +56,7 @@ pub(crate) fn register_tests() {
                 ("fd00::10", V6.vip, SourceDenied),
                 ("fd00::10", V6.second_frontend, ForwardLocal),
             ] {
-                node.assert_verdict(Xdp, &tcp(client, vip, SYN), verdict);
+                node.assert_verdict(first_hook(), &tcp(client, vip, SYN), verdict);
             }
         },
     );
@@ -66,7 +66,7 @@ pub(crate) fn register_tests() {
         let mut node = TestNode::new(std::slice::from_ref(&unrestricted));
         node.assert_dnat_to_pod(&syn, POD);
         node.set_services(&[with_source_ranges(unrestricted.clone(), &["10.0.0.0/8"])]);
-        node.assert_unchanged(Xdp, &syn, SourceDenied);
+        node.assert_unchanged(first_hook(), &syn, SourceDenied);
         let allow_all = [with_source_ranges(unrestricted, &["0.0.0.0/0"])];
         node.set_services(&allow_all);
         node.assert_dnat_to_pod(&syn, POD);

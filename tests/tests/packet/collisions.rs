@@ -69,7 +69,7 @@ pub(crate) fn register_tests() {
 #[track_caller]
 fn exchange_segments(node: &mut TestNode, packet: &Packet) -> String {
     let (client, destination) = src_and_dst(&packet.to_bytes());
-    let (source, pod) = src_and_dst(&node.run_xdp_unchecked(packet));
+    let (source, pod) = src_and_dst(&node.send_unchecked(packet));
     let reply = tcp(&pod, &source, SYN | ACK);
     let out = node
         .datapath

@@ -13,6 +13,7 @@ use lb_common::{
     config::{MAX_BACKENDS, MAX_SERVICES},
     stats::CounterId,
 };
+use lb_node::datapath::MapGroup;
 
 use crate::prelude::*;
 
@@ -43,7 +44,7 @@ impl CountedFlow {
                 (explained.service_index == Some(service)).then_some((frontend, explained.backend))
             })
             .unwrap();
-        node.run_xdp_unchecked(&tcp(CLIENT, frontend, SYN));
+        node.send_unchecked(&tcp(CLIENT, frontend, SYN));
         Self {
             service,
             backend: backend.unwrap().id.index(),
@@ -58,7 +59,7 @@ impl CountedFlow {
     fn send_and_assert_totals(&mut self, node: &mut TestNode, count: u64) {
         let segment = tcp(CLIENT, &self.frontend, ACK).to_bytes();
         for _ in 0..count {
-            node.run_xdp_unchecked(&segment);
+            node.send_unchecked(&segment);
         }
         self.packets += count;
         let expected = TrafficCounters {
@@ -117,14 +118,17 @@ fn pin_legacy_map(pin: &Path, capacity: usize, packets: u64) -> u32 {
 
 pub(crate) fn register_tests() {
     case("counters: a busy service takes over a per-CPU entry, and all totals stay exact")
-        .register(|| {
+        .register_expensive(|| {
             let ports = (0..=FIRST_SHARED_SERVICE).map(|number| 1000 + number);
             let frontends = ports.clone().map(|port| format!("192.168.56.11:{port}"));
             let frontends: Vec<_> = frontends.collect();
             let services = frontends.iter().zip(ports);
             let services = services
                 .map(|(frontend, port)| rr_service(&[frontend], &[&format!("10.244.1.2:{port}")]));
-            let mut node = TestNode::new(&services.collect::<Vec<_>>());
+            // Otherwise the maps would grow, and later tests would get them from the pool.
+            let mut node = TestNode::with_options(&services.collect::<Vec<_>>(), |options| {
+                options.preallocated = MapGroup::ALL.into();
+            });
             let low = &mut CountedFlow::open(&mut node, &frontends, 0);
             let high = &mut CountedFlow::open(&mut node, &frontends, FIRST_SHARED_SERVICE);
             let clock = &mut Instant::now();
@@ -146,8 +150,8 @@ pub(crate) fn register_tests() {
             assert!(!low.uses_shared_counter(&mut node));
             assert!(high.uses_shared_counter(&mut node));
         });
-    case("counters: an upgrade takes over the counts of a release and frees its maps").register(
-        || {
+    case("counters: an upgrade takes over the counts of a release and frees its maps")
+        .register_expensive(|| {
             let first = rr_service(&[WEB_VIP], &[POD]);
             let mut node = TestNode::new(std::slice::from_ref(&first));
             // This packet is counted before a downgrade, whose agent starts from zero.
@@ -178,6 +182,5 @@ pub(crate) fn register_tests() {
                 assert!(Instant::now() < deadline, "the release's maps still exist");
                 sleep(Duration::from_millis(10));
             }
-        },
-    );
+        });
 }

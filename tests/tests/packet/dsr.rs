@@ -21,7 +21,11 @@ pub(crate) fn register_tests() {
     case("DSR: XDP and TC forward the IP packet unchanged to the backend's node").register(|| {
         for family in FAMILIES {
             let mut node = dsr_node(&family, &family.remote_pods[..1]);
-            node.assert_unchanged(Xdp, &family.tcp_to_vip(0, SYN).with_ttl(1), TtlExpired);
+            node.assert_unchanged(
+                first_hook(),
+                &family.tcp_to_vip(0, SYN).with_ttl(1),
+                TtlExpired,
+            );
             assert_eq!(node.flow_and_reply_counts(), (0, 0));
             for packet in [
                 family.tcp_to_vip(0, SYN).with_ttl(2),
@@ -32,11 +36,11 @@ pub(crate) fn register_tests() {
                 udp(&family.client_addr(0), family.vip, b"query"),
             ] {
                 let out = packet.clone().with_macs(OWN_DSR_MAC, REMOTE_MAC);
-                node.assert_output(Xdp, &packet, ForwardDsr, &out);
+                node.assert_output(first_hook(), &packet, ForwardDsr, &out);
                 node.assert_output(TcIngress, &packet, ForwardDsr, &out);
                 // XDP leaves a VLAN-tagged packet to TC, which forwards it without the tag.
                 let tagged = packet.with_vlan_tags(&[10]);
-                node.assert_unchanged(Xdp, &tagged, LeftToTc);
+                node.assert_passes_xdp(&tagged, LeftToTc);
                 node.assert_output(TcIngress, &tagged, ForwardDsr, &out);
             }
         }
@@ -49,7 +53,7 @@ pub(crate) fn register_tests() {
             .with_macs(OWN_DSR_MAC, REMOTE_MAC)
             .fragment_for_min_mtu(9);
         for (fragment, out) in datagram.fragment_for_min_mtu(9).iter().zip(out) {
-            node.assert_output(Xdp, fragment, ForwardDsr, &out);
+            node.assert_output(first_hook(), fragment, ForwardDsr, &out);
         }
     });
     case("DSR: round robin alternates local and remote pods, and flows keep their backend")
@@ -57,7 +61,7 @@ pub(crate) fn register_tests() {
             let mut node = dsr_node(&V4, &[POD, V4.remote_pods[0]]);
             for (n, verdict) in (0..6).zip([ForwardLocal, ForwardDsr].into_iter().cycle()) {
                 for flags in [SYN, ACK] {
-                    node.assert_verdict(Xdp, &V4.tcp_to_vip(n, flags), verdict);
+                    node.assert_verdict(first_hook(), &V4.tcp_to_vip(n, flags), verdict);
                 }
             }
             assert_eq!(
@@ -70,20 +74,25 @@ pub(crate) fn register_tests() {
                 "syn-sent",
                 "a local flow waits for the pod's reply"
             );
-            node.assert_verdict(Xdp, &V4.tcp_to_vip(1, FIN | ACK), ForwardDsr);
+            node.assert_verdict(first_hook(), &V4.tcp_to_vip(1, FIN | ACK), ForwardDsr);
             assert_eq!(node.flow_state(&V4.client_addr(1)), "closing");
             // An ACK without a flow entry is reset.
-            node.assert_verdict(Xdp, &V4.tcp_to_vip(9, ACK), RefusedReset);
+            node.assert_verdict(first_hook(), &V4.tcp_to_vip(9, ACK), RefusedReset);
             // An ICMP error about a reply goes to the backend that sent the reply.
             let error = icmp_error_about_reply(&V4, 1, WEB_VIP);
             let out = error.clone().with_macs(OWN_DSR_MAC, REMOTE_MAC);
-            node.assert_output(Xdp, &error, ErrorDsr, &out);
+            node.assert_output(first_hook(), &error, ErrorDsr, &out);
             node.assert_output(TcIngress, &error, ErrorDsr, &out);
             let (error, out) = (
                 icmp_error_about_reply(&V4, 0, WEB_VIP),
                 icmp_error_about_reply(&V4, 0, POD),
             );
-            node.assert_output(Xdp, &from_dsr_peer(error), ErrorLocal, &from_dsr_peer(out));
+            node.assert_output(
+                first_hook(),
+                &from_dsr_peer(error),
+                ErrorLocal,
+                &from_dsr_peer(out),
+            );
         });
     case("DSR: packets forwarded by a peer are balanced over local pods only").register(|| {
         for family in FAMILIES {
@@ -105,7 +114,7 @@ pub(crate) fn register_tests() {
         ];
         let mut node = TestNode::new(&services);
         let request = tcp(CLIENT, nat_frontend, SYN);
-        for hook in [Xdp, TcIngress] {
+        for hook in [first_hook(), TcIngress] {
             for packet in [
                 V4.tcp_to_vip(0, SYN),
                 V4.tcp_to_vip(0, ACK),
@@ -115,26 +124,30 @@ pub(crate) fn register_tests() {
             }
         }
         // This also holds for a flow that this node created itself while it announced the VIP.
-        node.assert_verdict(Xdp, &V4.tcp_to_vip(0, SYN), ForwardDsr);
-        node.assert_unchanged(Xdp, &from_dsr_peer(V4.tcp_to_vip(0, ACK)), NotHere);
+        node.assert_verdict(first_hook(), &V4.tcp_to_vip(0, SYN), ForwardDsr);
+        node.assert_unchanged(first_hook(), &from_dsr_peer(V4.tcp_to_vip(0, ACK)), NotHere);
         node.assert_unchanged(
-            Xdp,
+            first_hook(),
             &from_dsr_peer(icmp_error_about_reply(&V4, 0, WEB_VIP)),
             NotHere,
         );
         // A NAT backend's reply is not translated if it carries the DSR marker, because no peer
         // forwards replies.
-        let source = node.assert_nat_forward(Xdp, &request, REMOTE);
-        node.assert_unchanged(Xdp, &from_dsr_peer(tcp(REMOTE, &source, ACK)), NotOurs);
+        let source = node.assert_nat_forward(first_hook(), &request, REMOTE);
+        node.assert_unchanged(
+            first_hook(),
+            &from_dsr_peer(tcp(REMOTE, &source, ACK)),
+            NotOurs,
+        );
     });
     case("DSR: a client on the backend's node is served by NAT for the whole flow").register(
         || {
             let (client, remote_pod) = ("192.168.56.102:5000", V4.remote_pods[0]);
             let mut node = dsr_node(&V4, &[remote_pod]);
             let segment = |flags| tcp(client, WEB_VIP, flags).with_macs(REMOTE_MAC, NODE_MAC);
-            let source = node.assert_nat_forward(Xdp, &segment(SYN), remote_pod);
+            let source = node.assert_nat_forward(first_hook(), &segment(SYN), remote_pod);
             assert_eq!(
-                node.assert_nat_forward(Xdp, &segment(ACK), remote_pod),
+                node.assert_nat_forward(first_hook(), &segment(ACK), remote_pod),
                 source
             );
             let reply = tcp(remote_pod, &source, ACK).with_macs(REMOTE_MAC, NODE_MAC);
@@ -143,18 +156,18 @@ pub(crate) fn register_tests() {
                 .with_src(WEB_VIP)
                 .with_dst(client)
                 .forwarded_to(REMOTE_MAC);
-            node.assert_output(Xdp, &reply, ReplyNat, &out);
+            node.assert_output(first_hook(), &reply, ReplyNat, &out);
         },
     );
     case("DSR: falls back to NAT for an off-link node, and drops for an unresolved node").register(
         || {
             node_with_backend_on("far", REMOTE).assert_nat_forward(
-                Xdp,
+                first_hook(),
                 &V4.tcp_to_vip(0, SYN),
                 REMOTE,
             );
             let mut node = node_with_backend_on("silent", V4.remote_pods[0]);
-            node.assert_unchanged(Xdp, &V4.tcp_to_vip(0, SYN), LeftToTc);
+            node.assert_passes_xdp(&V4.tcp_to_vip(0, SYN), LeftToTc);
             node.assert_unchanged(TcIngress, &V4.tcp_to_vip(0, SYN), NoPeer);
         },
     );

@@ -46,7 +46,7 @@ fn node_after_failed_update(family: &FamilyAddrs) -> (TestNode, [Service; 1], [S
 }
 
 pub(crate) fn register_tests() {
-    case("failed map update: a retry writes the missing entries").register(|| {
+    case("failed map update: a retry writes the missing entries").register_expensive(|| {
         for family in FAMILIES {
             let (mut node, _, after) = node_after_failed_update(&family);
             node.set_services(&after);
@@ -71,27 +71,29 @@ pub(crate) fn register_tests() {
             );
         }
     });
-    case("failed map update: a rollback leaves no partial entries behind").register(|| {
-        for family in FAMILIES {
-            let (mut node, before, _) = node_after_failed_update(&family);
-            node.set_services(&before);
-            let pods = send_on_all_flows(&mut node, &family, SYN);
-            assert_eq!(pods, vec![family.local_pods[0]; usize::from(FLOW_COUNT)]);
-            assert_eq!(
-                node.set_services(&before).total(),
-                0,
-                "a repeated update wrote again"
-            );
-            // Reopen the datapath, to check the real map contents rather than the writer's cached
-            // image.
-            let mut node = node.restart_agent();
-            let image = node.datapath.current_map_contents();
-            assert_eq!((image.backends.len(), image.frontends.len()), (1, 1));
-            assert_eq!(
-                node.set_services(&before).total(),
-                0,
-                "the rollback was incomplete"
-            );
-        }
-    });
+    case("failed map update: a rollback leaves no partial entries behind").register_expensive(
+        || {
+            for family in FAMILIES {
+                let (mut node, before, _) = node_after_failed_update(&family);
+                node.set_services(&before);
+                let pods = send_on_all_flows(&mut node, &family, SYN);
+                assert_eq!(pods, vec![family.local_pods[0]; usize::from(FLOW_COUNT)]);
+                assert_eq!(
+                    node.set_services(&before).total(),
+                    0,
+                    "a repeated update wrote again"
+                );
+                // Reopen the datapath, to check the real map contents rather than the writer's cached
+                // image.
+                let mut node = node.restart_agent();
+                let image = node.datapath.current_map_contents();
+                assert_eq!((image.backends.len(), image.frontends.len()), (1, 1));
+                assert_eq!(
+                    node.set_services(&before).total(),
+                    0,
+                    "the rollback was incomplete"
+                );
+            }
+        },
+    );
 }

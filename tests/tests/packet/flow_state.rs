@@ -82,7 +82,7 @@ pub(crate) fn register_tests() {
                 for (n, pod) in (0..).zip(&before) {
                     let segment = V4.tcp_to_vip(n, ACK);
                     if pod == POD {
-                        node.assert_verdict(Xdp, &segment, RefusedReset);
+                        node.assert_verdict(first_hook(), &segment, RefusedReset);
                     } else {
                         assert_eq!(
                             node.send_and_get_pod(&segment),
@@ -129,7 +129,7 @@ pub(crate) fn register_tests() {
             // one again.
             thread::sleep(Duration::from_secs(wait_secs));
             node.set_services(&[web_service(&[POD])]);
-            node.assert_verdict(Xdp, &V4.tcp_to_vip(0, ACK), RefusedReset);
+            node.assert_verdict(first_hook(), &V4.tcp_to_vip(0, ACK), RefusedReset);
         }
     });
     case("a SYN on the tuple of a closed connection selects the next backend").register(|| {
@@ -222,7 +222,7 @@ pub(crate) fn register_tests() {
             let mut node = TestNode::new(&[web_service(&PODS)]);
             open_connections(&mut node, 0..1);
             node.set_services(&[]);
-            node.assert_unchanged(Xdp, &V4.tcp_to_vip(0, ACK), NotOurs);
+            node.assert_unchanged(first_hook(), &V4.tcp_to_vip(0, ACK), NotOurs);
             thread::sleep(Duration::from_secs(3));
             node.set_services(&[rr_service(&["192.168.56.12:80"], &PODS)]);
             assert_eq!(node.datapath.service_stats(0).unwrap().flows_started, 0);

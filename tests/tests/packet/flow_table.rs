@@ -45,7 +45,7 @@ fn flood_syn(n: u32) -> Packet {
 pub(crate) fn register_tests() {
     case("flow table: established local and NAT flows survive a SYN flood").register(|| {
         assert_flows_survive_syn_flood(POD, ForwardLocal, TcEgress);
-        assert_flows_survive_syn_flood(REMOTE, ForwardNat, Xdp);
+        assert_flows_survive_syn_flood(REMOTE, ForwardNat, first_hook());
     });
     case("flow table: when full, it keeps active connections and evicts idle ones").register(
         || {
@@ -67,12 +67,12 @@ pub(crate) fn register_tests() {
         fill_with_established_flows(&mut node, true);
         for flags in [SYN, ACK] {
             let segment = tcp(&V4.client_addr(0), dsr_vip, flags);
-            node.assert_verdict(Xdp, &segment, ForwardDsr);
+            node.assert_verdict(first_hook(), &segment, ForwardDsr);
         }
         assert!(evictions(&node).is_empty());
     });
     case("flow table: two CPUs racing with a sweep leak no entry and duplicate no flow")
-        .register(race_two_cpus_against_sweep);
+        .register_expensive(race_two_cpus_against_sweep);
     case("flow table: entries locked by a killed agent are freed by sweeps").register(|| {
         let mut node = node_with_small_tables(&[POD]);
         let clients = 0..40;
@@ -119,7 +119,7 @@ pub(crate) fn register_tests() {
             options.max_flows = 10 * MAX_FLOWS;
         });
         node.set_services(&[rr_service(&[WEB_VIP], &[POD])]);
-        (0..10 * MAX_FLOWS).for_each(|n| drop(node.run_xdp_unchecked(&flood_syn(n))));
+        (0..10 * MAX_FLOWS).for_each(|n| drop(node.send_unchecked(&flood_syn(n))));
         let expected = (10 * MAX_FLOWS) as usize;
         assert_eq!(node.flow_and_reply_counts(), (expected, expected));
     });
@@ -146,7 +146,7 @@ fn assert_flows_survive_syn_flood(backend: &str, verdict: Verdict, reply_hook: H
     }
     let mut refused = 0;
     for syn in (0..3_000).map(flood_syn) {
-        let output = node.run_xdp_unchecked(&syn);
+        let output = node.send_unchecked(&syn);
         if output == syn.to_bytes() {
             // The reply table had no room for this flow, which happens once in several hundred
             // thousand flows.
@@ -198,10 +198,10 @@ fn fill_with_established_flows(node: &mut TestNode, is_tcp: bool) -> Vec<(Packet
     let mut flows = Vec::new();
     for port in 1_024..u16::MAX {
         let client = format!("192.168.56.2:{port}");
-        let (source, _) = src_and_dst(&node.run_xdp_unchecked(&packet(&client, WEB_VIP, SYN)));
+        let (source, _) = src_and_dst(&node.send_unchecked(&packet(&client, WEB_VIP, SYN)));
         if source != client {
-            node.run_xdp_unchecked(&packet(REMOTE, &source, SYN | ACK));
-            node.run_xdp_unchecked(&packet(&client, WEB_VIP, ACK));
+            node.send_unchecked(&packet(REMOTE, &source, SYN | ACK));
+            node.send_unchecked(&packet(&client, WEB_VIP, ACK));
             flows.push((packet(&client, WEB_VIP, ACK), source));
         }
         if flows.len() == TABLE_CAPACITY {
@@ -236,12 +236,12 @@ fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &s
     assert_eq!(Vec::from_iter(usage.snat_ports.into_values()), [capacity]);
     let assert_forwarded = |node: &mut TestNode, flows: &[(Packet, String)]| {
         for (packet, source) in flows {
-            assert_eq!(src_and_dst(&node.run_xdp_unchecked(packet)).0, *source);
+            assert_eq!(src_and_dst(&node.send_unchecked(packet)).0, *source);
         }
     };
     let is_syn_dropped = |node: &mut TestNode, n| {
         let syn = V4.tcp_to_vip(n, SYN);
-        node.run_xdp_unchecked(&syn) == syn.to_bytes()
+        node.send_unchecked(&syn) == syn.to_bytes()
     };
 
     assert_forwarded(&mut node, &flows);
@@ -264,7 +264,8 @@ fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &s
 
 fn race_two_cpus_against_sweep() {
     let mut node = node_with_small_tables(&[REMOTE, POD]);
-    let fd = node.datapath.program_fd(Xdp).unwrap();
+    let hook = first_hook();
+    let fd = node.datapath.program_fd(hook).unwrap();
     let ingress = node.ingress_ifindex;
     let records = node.datapath.open_flow_tables();
     let done = AtomicBool::new(false);
@@ -282,11 +283,11 @@ fn race_two_cpus_against_sweep() {
             let port = 1_024 + n.wrapping_mul(2_654_435_761) % 600;
             let flags = if n % 3 == 0 { ACK } else { SYN };
             let segment = tcp(&format!("192.168.56.1:{port}"), WEB_VIP, flags);
-            let (source, to) = src_and_dst(&run_xdp_on_this_cpu(&fd, &segment, ingress));
+            let (source, to) = src_and_dst(&run_on_this_cpu(hook, &fd, &segment, ingress));
             if to == REMOTE {
                 // The backend replies while other flows are being inserted, removed and evicted.
                 let reply = tcp(REMOTE, &source, ACK);
-                let output = run_xdp_on_this_cpu(&fd, &reply, ingress);
+                let output = run_on_this_cpu(hook, &fd, &reply, ingress);
                 if output != reply.to_bytes() {
                     let (source, to) = src_and_dst(&output);
                     assert_eq!(source, WEB_VIP);
@@ -326,7 +327,7 @@ fn race_two_cpus_against_sweep() {
     );
     assert_tables_consistent(&records);
     // No entry may have stayed locked: new flows must be able to fill the whole table.
-    (0..5_000).for_each(|n| drop(run_xdp_on_this_cpu(&fd, &flood_syn(n), ingress)));
+    (0..5_000).for_each(|n| drop(run_on_this_cpu(hook, &fd, &flood_syn(n), ingress)));
     assert_tables_consistent(&records);
     assert_eq!(
         records.iter().count(),
@@ -415,13 +416,16 @@ struct TestRunAttr {
     unused_fields: [u32; 4],
 }
 
-/// Runs an XDP program on this thread's CPU, with a packet from the interface `ingress`. Returns
+/// Runs the program of `hook` on this thread's CPU, with a packet from the interface `ingress`. Returns
 /// the output frame.
-fn run_xdp_on_this_cpu(program: &impl AsFd, packet: &Packet, ingress: u32) -> Vec<u8> {
+fn run_on_this_cpu(hook: Hook, program: &impl AsFd, packet: &Packet, ingress: u32) -> Vec<u8> {
     const BPF_PROG_TEST_RUN: i64 = 10;
     let frame = packet.to_bytes();
-    // The context has the layout of `struct xdp_md`.
-    let context = [0, frame.len() as u32, 0, ingress, 0, 0];
+    // The context has the layout of `struct xdp_md`, or of `struct __sk_buff` up to its `ifindex`.
+    let context: &[u32] = match hook {
+        Xdp => &[0, frame.len() as u32, 0, ingress, 0, 0],
+        _ => &[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, ingress],
+    };
     let mut out = vec![0_u8; frame.len() + 256];
     let mut attributes = TestRunAttr {
         prog_fd: program.as_fd().as_raw_fd().cast_unsigned(),
@@ -429,7 +433,7 @@ fn run_xdp_on_this_cpu(program: &impl AsFd, packet: &Packet, ingress: u32) -> Ve
         data_size_out: out.len() as u32,
         data_in: frame.as_ptr() as u64,
         data_out: out.as_mut_ptr() as u64,
-        ctx_size_in: size_of_val(&context) as u32,
+        ctx_size_in: size_of_val(context) as u32,
         ctx_in: context.as_ptr() as u64,
         ..TestRunAttr::default()
     };

@@ -10,7 +10,7 @@ pub(crate) fn register_tests() {
         .register(|| {
             for (family, hook) in FAMILIES
                 .iter()
-                .flat_map(|family| [(family, Xdp), (family, TcIngress)])
+                .flat_map(|family| [(family, first_hook()), (family, TcIngress)])
             {
                 let (vip, pod, client) =
                     (family.vip, family.local_pods[0], &family.client_addr(0)[..]);
@@ -48,7 +48,7 @@ pub(crate) fn register_tests() {
         || {
             let mut node = V4.round_robin_node(&[POD]);
             let no_checksum = udp(CLIENT, WEB_VIP, b"query").without_checksum();
-            for hook in [Xdp, TcIngress] {
+            for hook in [first_hook(), TcIngress] {
                 node.assert_output(
                     hook,
                     &no_checksum,
@@ -94,30 +94,37 @@ pub(crate) fn register_tests() {
                         udp(remote, client, b"answer"),
                     ),
                 ] {
-                    let source = node.assert_nat_forward(Xdp, &request, remote);
+                    let source = node.assert_nat_forward(first_hook(), &request, remote);
                     let (source_ip, port) = source.rsplit_once(':').unwrap();
                     assert_eq!(source_ip, family.node_ip);
                     assert!((1_024..=65_535).contains(&port.parse().unwrap()), "{port}");
-                    let again = node.assert_nat_forward(Xdp, &next, remote);
+                    let again = node.assert_nat_forward(first_hook(), &next, remote);
                     assert_eq!(again, source, "a flow keeps its port");
                     node.assert_nat_reply(reply.with_dst(&source), vip, client);
                     let from_other_port = tcp(&remote.replace(":3000", ":3001"), &source, ACK);
-                    node.assert_unchanged(Xdp, &from_other_port, NotOurs);
+                    node.assert_unchanged(first_hook(), &from_other_port, NotOurs);
                 }
             }
         },
     );
     case("NAT: TC forwards what XDP cannot (VLAN, unresolved neighbour, no native XDP)").register(
         || {
-            for (backend, tags) in [
-                (REMOTE, &[10][..]),
-                ("192.168.56.103:3000", &[]),
-                ("10.6.0.9:80", &[]),
+            let slow = find_device("slow");
+            let to_slow = (slow.mac, neighbour_mac(slow, 9));
+            for (backend, tags, (src_mac, dst_mac)) in [
+                (REMOTE, &[10][..], (NODE_MAC, REMOTE_MAC)),
+                // The kernel resolves the neighbour and writes the MAC addresses after the redirect.
+                ("192.168.56.103:3000", &[], (CLIENT_MAC, NODE_MAC)),
+                ("10.6.0.9:80", &[], to_slow),
             ] {
                 let mut node = V4.round_robin_node(&[backend]);
-                let packet = V4.tcp_to_vip(0, SYN).with_vlan_tags(tags);
-                node.assert_unchanged(Xdp, &packet, LeftToTc);
-                node.assert_nat_forward(TcIngress, &packet, backend);
+                let packet = V4.tcp_to_vip(0, SYN);
+                let tagged = packet.clone().with_vlan_tags(tags);
+                node.assert_passes_xdp(&tagged, LeftToTc);
+                let output = node.assert_verdict(TcIngress, &tagged, ForwardNat);
+                let (source, _) = src_and_dst(&output);
+                let expected = packet.with_src(&source).with_dst(backend).with_ttl(63);
+                assert_same_frame(&output, &expected.with_macs(src_mac, dst_mac));
                 assert_eq!(
                     node.flow_and_reply_counts().0,
                     1,
@@ -126,31 +133,35 @@ pub(crate) fn register_tests() {
             }
         },
     );
-    case("NAT: XDP redirects to a backend behind another interface with native XDP").register(
+    case("NAT: a packet is redirected to a backend behind another interface").register(|| {
+        let (backend, east) = ("10.7.0.9:80", find_device("east"));
+        let packet = V4.tcp_to_vip(0, SYN);
+        let out = V4.round_robin_node(&[backend]).assert_verdict_and_action(
+            first_hook(),
+            &packet,
+            ForwardNat,
+            HookAction::Redirect,
+        );
+        let (source, _) = src_and_dst(&out);
+        assert!(
+            source.starts_with("10.7.0.1:"),
+            "the source must be the egress interface's address"
+        );
+        let expected = packet.with_src(&source).with_dst(backend).with_ttl(63);
+        let expected = expected.with_macs(east.mac, neighbour_mac(east, 9));
+        assert_eq!(out, expected.to_bytes());
+    });
+    case("packets that arrive on an unattached interface are not load-balanced").register_for_xdp(
         || {
-            let (backend, east) = ("10.7.0.9:80", find_device("east"));
-            let packet = V4.tcp_to_vip(0, SYN);
-            let out = V4.round_robin_node(&[backend]).assert_verdict_and_action(
-                Xdp,
-                &packet,
-                ForwardNat,
-                HookAction::Redirect,
+            let mut node = V4.round_robin_node(&[REMOTE]);
+            node.ingress_ifindex = ifindex_of("pods");
+            node.assert_unchanged(
+                first_hook(),
+                &tcp("10.244.1.9:5000", WEB_VIP, SYN),
+                OtherHost,
             );
-            let (source, _) = src_and_dst(&out);
-            assert!(
-                source.starts_with("10.7.0.1:"),
-                "the source must be the egress interface's address"
-            );
-            let expected = packet.with_src(&source).with_dst(backend).with_ttl(63);
-            let expected = expected.with_macs(east.mac, neighbour_mac(east, 9));
-            assert_eq!(out, expected.to_bytes());
         },
     );
-    case("packets that arrive on an unattached interface are not load-balanced").register(|| {
-        let mut node = V4.round_robin_node(&[REMOTE]);
-        node.ingress_ifindex = ifindex_of("pods");
-        node.assert_unchanged(Xdp, &tcp("10.244.1.9:5000", WEB_VIP, SYN), OtherHost);
-    });
     case("pod egress packets that match no flow are not rewritten").register(|| {
         let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[POD])]);
         node.assert_dnat_to_pod(&tcp(CLIENT, WEB_VIP, SYN), POD);
@@ -181,8 +192,17 @@ pub(crate) fn register_tests() {
             .clone()
             .with_src("192.168.56.101:40000")
             .with_dst(REMOTE);
-        node.assert_output(Xdp, &packet, ForwardNat, &out.forwarded_to(REMOTE_MAC));
+        node.assert_output(
+            first_hook(),
+            &packet,
+            ForwardNat,
+            &out.forwarded_to(REMOTE_MAC),
+        );
         // SCTP ports cannot be translated, so a second client with the same source port is dropped.
-        node.assert_unchanged(Xdp, &packet.with_src("192.168.56.2:40000"), PortsExhausted);
+        node.assert_unchanged(
+            first_hook(),
+            &packet.with_src("192.168.56.2:40000"),
+            PortsExhausted,
+        );
     });
 }

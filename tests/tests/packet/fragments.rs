@@ -40,7 +40,7 @@ pub(crate) fn register_tests() {
                     family.tcp_to_vip(0, ACK).with_payload(&large_payload()),
                 ] {
                     let out = packet.clone().with_dst(pod);
-                    for hook in [Xdp, TcIngress] {
+                    for hook in [first_hook(), TcIngress] {
                         assert_fragments_become(&mut node, hook, &packet, ForwardLocal, &out);
                     }
                 }
@@ -53,7 +53,8 @@ pub(crate) fn register_tests() {
     case("fragments are translated by NAT in both directions").register(|| {
         let mut node = V4.round_robin_node(&[REMOTE]);
         let query = udp(CLIENT, WEB_VIP, &large_payload());
-        let first = node.assert_verdict(Xdp, &query.fragment_for_min_mtu(77)[0], ForwardNat);
+        let first =
+            node.assert_verdict(first_hook(), &query.fragment_for_min_mtu(77)[0], ForwardNat);
         let port = u16::from_be_bytes([first[34], first[35]]);
         let source = &format!("192.168.56.101:{port}");
         let out = query
@@ -61,14 +62,14 @@ pub(crate) fn register_tests() {
             .with_src(source)
             .with_dst(REMOTE)
             .forwarded_to(REMOTE_MAC);
-        assert_fragments_become(&mut node, Xdp, &query, ForwardNat, &out);
+        assert_fragments_become(&mut node, first_hook(), &query, ForwardNat, &out);
         let reply = udp(REMOTE, source, &large_payload()).with_macs(REMOTE_MAC, NODE_MAC);
         let out = reply
             .clone()
             .with_src(WEB_VIP)
             .with_dst(CLIENT)
             .forwarded_to(CLIENT_MAC);
-        assert_fragments_become(&mut node, Xdp, &reply, ReplyNat, &out);
+        assert_fragments_become(&mut node, first_hook(), &reply, ReplyNat, &out);
     });
     case("a later fragment without its first is dropped at a VIP, passed at a host IP").register(
         || {
@@ -78,26 +79,34 @@ pub(crate) fn register_tests() {
             let fragments =
                 |client, vip, id| udp(client, vip, &large_payload()).fragment_for_min_mtu(id);
             for fragment in &fragments(CLIENT, WEB_VIP, 8)[1..] {
-                node.assert_unchanged(Xdp, fragment, VipFragment);
+                node.assert_unchanged(first_hook(), fragment, VipFragment);
             }
             // A first fragment does not match later fragments with another IP ID or from another
             // client.
-            node.assert_verdict(Xdp, &fragments(CLIENT, WEB_VIP, 9)[0], ForwardLocal);
-            node.assert_unchanged(Xdp, &fragments(CLIENT, WEB_VIP, 10)[1], VipFragment);
+            node.assert_verdict(
+                first_hook(),
+                &fragments(CLIENT, WEB_VIP, 9)[0],
+                ForwardLocal,
+            );
             node.assert_unchanged(
-                Xdp,
+                first_hook(),
+                &fragments(CLIENT, WEB_VIP, 10)[1],
+                VipFragment,
+            );
+            node.assert_unchanged(
+                first_hook(),
                 &fragments("192.168.56.2:40000", WEB_VIP, 9)[1],
                 VipFragment,
             );
-            node.assert_unchanged(Xdp, &fragments(CLIENT, host, 8)[1], HostPort);
+            node.assert_unchanged(first_hook(), &fragments(CLIENT, host, 8)[1], HostPort);
         },
     );
     case("without backends, a first fragment is refused and later ones are dropped").register(
         || {
             let mut node = V4.round_robin_node(&[]);
             let fragments = udp(CLIENT, WEB_VIP, &large_payload()).fragment_for_min_mtu(8);
-            node.assert_verdict(Xdp, &fragments[0], RefusedUnreachable);
-            node.assert_unchanged(Xdp, &fragments[1], VipFragment);
+            node.assert_verdict(first_hook(), &fragments[0], RefusedUnreachable);
+            node.assert_unchanged(first_hook(), &fragments[1], VipFragment);
         },
     );
     case("an IPv6 atomic fragment is forwarded like an unfragmented packet").register(|| {
@@ -105,7 +114,7 @@ pub(crate) fn register_tests() {
         let out = packet.clone().with_dst(V6.local_pods[0]);
         assert_fragments_become(
             &mut V6.round_robin_node(&V6.local_pods),
-            Xdp,
+            first_hook(),
             &packet,
             ForwardLocal,
             &out,

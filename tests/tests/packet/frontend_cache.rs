@@ -63,7 +63,11 @@ pub(crate) fn register_tests() {
             assert_counted_for_service(&mut node, 1, &http);
             assert_counted_for_service(&mut node, 2, &alternate);
             node.set_services(&[rr_service(&[&fourth], &[a]), second]);
-            node.assert_unchanged(Xdp, &V4.tcp_to_vip(2, ACK).with_dst(&alternate), VipPort);
+            node.assert_unchanged(
+                first_hook(),
+                &V4.tcp_to_vip(2, ACK).with_dst(&alternate),
+                VipPort,
+            );
         });
     case("frontend cache: colliding frontends resolve correctly across restarts and updates")
         .register(|| {
@@ -89,14 +93,14 @@ pub(crate) fn register_tests() {
             assert_counted_for_service(&mut node, 8, &lower);
             assert_counted_for_service(&mut node, 9, &upper);
             // Once a frontend is removed from the hash map, only a cache hit can still forward its
-            // packets.
-            for (n, frontend, forwards) in [(8, lower, true), (9, upper, false)] {
+            // packets. The slow path does not read the cache.
+            for (n, frontend, forwards) in [(8, lower, has_fast_path()), (9, upper, false)] {
                 let mut map: HashMap<_, Frontend, FrontendMapValue> =
                     node.datapath.open_map("FRONTENDS");
                 map.remove(&frontend_key(parse_addr(&frontend).port()))
                     .unwrap();
                 let ack = V4.tcp_to_vip(n, ACK).with_dst(&frontend).to_bytes();
-                assert_eq!(node.run_xdp_unchecked(&ack) != ack, forwards, "{frontend}");
+                assert_eq!(node.send_unchecked(&ack) != ack, forwards, "{frontend}");
             }
         },
     );

@@ -30,7 +30,7 @@ fn with_node_port(service: Service, left_to_kube_proxy: bool) -> Service {
 /// Asserts that an inbound packet passes XDP and TC ingress unchanged.
 #[track_caller]
 fn assert_passes_to_stack(node: &mut TestNode, packet: &Packet, verdict: Verdict) {
-    node.assert_unchanged(Xdp, packet, verdict);
+    node.assert_passes_xdp(packet, verdict);
     node.assert_unchanged(TcIngress, packet, verdict);
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn register_tests() {
                 &crate::nat_fast_path::establish_nat_flow(&mut node, 0),
                 free
             );
-            node.assert_unchanged(Xdp, &V4.tcp_to_vip(1, SYN), PortsExhausted);
+            node.assert_unchanged(first_hook(), &V4.tcp_to_vip(1, SYN), PortsExhausted);
             node.assert_unchanged(TcEgress, &tcp(taken, REMOTE, FIN | ACK), NotOurs);
             assert_passes_to_stack(&mut node, &tcp(REMOTE, taken, FIN | ACK), NotOurs);
             assert_eq!(
@@ -104,7 +104,7 @@ pub(crate) fn register_tests() {
                         true => tcp(from, to, ACK).with_payload(&[7; 60]),
                         false => udp(from, to, &[7; 60]),
                     };
-                    let nat_source = &node.assert_nat_forward(Xdp, &first, remote);
+                    let nat_source = &node.assert_nat_forward(first_hook(), &first, remote);
                     let wire_source = &assert_src_port_translated(
                         &mut node,
                         &first.with_src(nat_source).with_dst(remote),
@@ -124,7 +124,7 @@ pub(crate) fn register_tests() {
                     );
                     let (reply, restored) =
                         (packet(remote, wire_source), packet(remote, nat_source));
-                    node.assert_unchanged(Xdp, &reply, NotOurs);
+                    node.assert_passes_xdp(&reply, NotOurs);
                     node.assert_output(TcIngress, &reply, NotOurs, &restored);
                     node.assert_nat_reply(restored.clone(), family.vip, client);
 
@@ -133,7 +133,7 @@ pub(crate) fn register_tests() {
                         icmp_error(from, to, IcmpError::TooBig(1280), &offending.ip_bytes())
                     };
                     let inbound = too_big(remote, wire_source, &packet(wire_source, remote));
-                    node.assert_unchanged(Xdp, &inbound, NotOurs);
+                    node.assert_passes_xdp(&inbound, NotOurs);
                     node.assert_output(
                         TcIngress,
                         &inbound,
@@ -159,7 +159,7 @@ pub(crate) fn register_tests() {
                 &tcp(CLIENT, &node_address(&V4, 30_080), ACK),
                 HostPort,
             );
-            node.assert_verdict(Xdp, &tcp(CLIENT, WEB_VIP, ACK), RefusedReset);
+            node.assert_verdict(first_hook(), &tcp(CLIENT, WEB_VIP, ACK), RefusedReset);
         },
     );
     case("a node port returned to kube-proxy keeps its flows and accepts no new ones").register(
@@ -177,20 +177,33 @@ pub(crate) fn register_tests() {
                 let mut node = TestNode::new(&services(true));
                 assert_passes_to_stack(&mut node, &tcp(old, port, SYN), NotOurs);
                 node.set_services(&services(false));
-                let source =
-                    node.assert_nat_forward(Xdp, &tcp(old, port, SYN), family.remote_backend);
-                let udp_source =
-                    node.assert_nat_forward(Xdp, &udp(old, port, b"query"), family.remote_backend);
+                let source = node.assert_nat_forward(
+                    first_hook(),
+                    &tcp(old, port, SYN),
+                    family.remote_backend,
+                );
+                let udp_source = node.assert_nat_forward(
+                    first_hook(),
+                    &udp(old, port, b"query"),
+                    family.remote_backend,
+                );
                 node.set_services(&services(true));
                 let mut node = node.restart_agent();
                 node.set_services(&services(true));
                 node.assert_nat_reply(tcp(family.remote_backend, &source, SYN | ACK), port, old);
                 assert_eq!(
-                    node.assert_nat_forward(Xdp, &tcp(old, port, ACK), family.remote_backend),
+                    node.assert_nat_forward(
+                        first_hook(),
+                        &tcp(old, port, ACK),
+                        family.remote_backend
+                    ),
                     source
                 );
-                let again =
-                    node.assert_nat_forward(Xdp, &udp(old, port, b"query"), family.remote_backend);
+                let again = node.assert_nat_forward(
+                    first_hook(),
+                    &udp(old, port, b"query"),
+                    family.remote_backend,
+                );
                 assert_eq!(again, udp_source);
                 assert_passes_to_stack(&mut node, &udp(new, port, b"query"), HostPort);
                 assert_passes_to_stack(&mut node, &tcp(new, port, SYN), HostPort);
@@ -218,7 +231,7 @@ pub(crate) fn register_tests() {
                 node.assert_nat_reply(tcp(&to, &source, SYN | ACK), port, client);
                 let later = node.send_and_get_addrs(&tcp(client, port, ACK), ForwardNat);
                 assert_eq!(later, (source, to));
-                node.assert_verdict(Xdp, &family.tcp_to_vip(0, SYN), ForwardDsr);
+                node.assert_verdict(first_hook(), &family.tcp_to_vip(0, SYN), ForwardDsr);
             }
         }
     });
@@ -228,7 +241,7 @@ pub(crate) fn register_tests() {
         let mut open_and_close = |n| {
             let source = crate::nat_fast_path::establish_nat_flow(&mut node, n);
             node.assert_nat_reply(tcp(REMOTE, &source, FIN | ACK), WEB_VIP, &V4.client_addr(n));
-            node.assert_nat_forward(Xdp, &V4.tcp_to_vip(n, FIN | ACK), REMOTE);
+            node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(n, FIN | ACK), REMOTE);
             source
         };
         let sources: Vec<_> = (0..200).map(&mut open_and_close).collect();

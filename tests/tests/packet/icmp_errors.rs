@@ -63,7 +63,7 @@ pub(crate) fn register_tests() {
                         let frame =
                             icmp_error(router, vip, error_kind, &on_wire.ip_bytes()[..length]);
                         let out = icmp_error(router, pod, error_kind, &sent.ip_bytes()[..length]);
-                        for hook in [Xdp, TcIngress] {
+                        for hook in [first_hook(), TcIngress] {
                             node.assert_output(hook, &frame, ErrorLocal, &out);
                         }
                     }
@@ -81,12 +81,17 @@ pub(crate) fn register_tests() {
                 );
                 let mut node = family.round_robin_node(&[remote]);
                 for request in tcp_and_udp_requests(&family) {
-                    let source = &node.assert_nat_forward(Xdp, &request, remote);
+                    let source = &node.assert_nat_forward(first_hook(), &request, remote);
                     let sent = request.clone().with_src(remote).with_dst(source).ip_bytes();
                     let on_wire = request.with_src(vip).with_dst(router).ip_bytes();
                     let frame = icmp_error(router, vip, IcmpError::TooBig(1280), &on_wire);
                     let out = icmp_error(source, remote, IcmpError::TooBig(1280), &sent);
-                    node.assert_output(Xdp, &frame, ErrorNat, &out.forwarded_to(REMOTE_MAC));
+                    node.assert_output(
+                        first_hook(),
+                        &frame,
+                        ErrorNat,
+                        &out.forwarded_to(REMOTE_MAC),
+                    );
                 }
             }
         },
@@ -96,13 +101,18 @@ pub(crate) fn register_tests() {
             let (remote, client) = (family.remote_backend, &family.client_addr(0));
             let mut node = family.round_robin_node(&[remote]);
             for request in tcp_and_udp_requests(&family) {
-                let source = &node.assert_nat_forward(Xdp, &request, remote);
+                let source = &node.assert_nat_forward(first_hook(), &request, remote);
                 let forwarded = request.clone().with_src(source).with_dst(remote).ip_bytes();
                 for error_kind in ICMP_ERRORS {
                     let frame = icmp_error(remote, source, error_kind, &forwarded);
                     let out = icmp_error(family.vip, client, error_kind, &request.ip_bytes());
                     let frame = frame.with_macs(REMOTE_MAC, NODE_MAC);
-                    node.assert_output(Xdp, &frame, ErrorReply, &out.forwarded_to(CLIENT_MAC));
+                    node.assert_output(
+                        first_hook(),
+                        &frame,
+                        ErrorReply,
+                        &out.forwarded_to(CLIENT_MAC),
+                    );
                 }
             }
         }
@@ -127,7 +137,7 @@ pub(crate) fn register_tests() {
                 }
                 // An error about a connection to the pod's own IP is not translated.
                 let (mut node, to_pod_ip) = (stateless_node(&family, pod), tcp(client, pod, SYN));
-                node.assert_unchanged(Xdp, &to_pod_ip, NotOurs);
+                node.assert_unchanged(first_hook(), &to_pod_ip, NotOurs);
                 let frame = icmp_error(
                     family.bridge_ip,
                     client,
@@ -142,16 +152,16 @@ pub(crate) fn register_tests() {
         let mut node = TestNode::new(&[maglev_service(&[WEB_VIP, V4.second_frontend], &[POD])])
             .after_drain_window();
         node.assert_unchanged(
-            Xdp,
+            first_hook(),
             &icmp_error_about_reply(&V4, 0, "192.168.56.101:61500"),
             NotOurs,
         );
         let error = icmp_error_about_reply(&V4, 0, V4.second_frontend);
-        node.assert_unchanged(Xdp, &error, VipError);
+        node.assert_unchanged(first_hook(), &error, VipError);
         node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN).with_dst(V4.second_frontend), POD);
         let sent = tcp(POD, CLIENT, ACK).with_payload(&[7; 60]).ip_bytes();
         let out = icmp_error(CLIENT, POD, IcmpError::TooBig(1280), &sent);
-        node.assert_output(Xdp, &error, ErrorLocal, &out);
+        node.assert_output(first_hook(), &error, ErrorLocal, &out);
     });
     case("ICMP error about a local Maglev flow goes to its backend after a change").register(
         || {
@@ -162,14 +172,14 @@ pub(crate) fn register_tests() {
                 node.set_services(&family.maglev_services(&[&format!("{a}!"), b]));
                 let error = |n| icmp_error_about_reply(&family, n, family.vip);
                 node.assert_output(
-                    Xdp,
+                    first_hook(),
                     &error(0),
                     ErrorLocal,
                     &icmp_error_about_reply(&family, 0, a),
                 );
                 node.assert_dnat_to_pod(&family.tcp_to_vip(1, SYN), b);
                 node.assert_output(
-                    Xdp,
+                    first_hook(),
                     &error(1),
                     ErrorLocal,
                     &icmp_error_about_reply(&family, 1, b),
@@ -182,14 +192,14 @@ pub(crate) fn register_tests() {
             let mut node = stateless_node(&family, family.remote_pods[0]);
             let error = icmp_error_about_reply(&family, 0, family.vip);
             let out = error.clone().with_macs(OWN_DSR_MAC, REMOTE_MAC);
-            node.assert_output(Xdp, &error, ErrorDsr, &out);
-            node.assert_unchanged(Xdp, &from_dsr_peer(error.clone()), NotHere);
+            node.assert_output(first_hook(), &error, ErrorDsr, &out);
+            node.assert_unchanged(first_hook(), &from_dsr_peer(error.clone()), NotHere);
             // An error that a peer has forwarded is delivered to the local pod.
             let pod = family.local_pods[0];
             let out = from_dsr_peer(icmp_error_about_reply(&family, 0, pod));
             let mut node = stateless_node(&family, pod);
             node.assert_backend(&from_dsr_peer(family.tcp_to_vip(0, SYN)), pod);
-            node.assert_output(Xdp, &from_dsr_peer(error), ErrorLocal, &out);
+            node.assert_output(first_hook(), &from_dsr_peer(error), ErrorLocal, &out);
         }
     });
     case("a packet that exceeds the MTU towards the backend gets ICMP too big").register(|| {
@@ -198,17 +208,17 @@ pub(crate) fn register_tests() {
             let big = family.tcp_to_vip(0, SYN).with_payload(&[7; 1400]);
             // XDP cannot tell an oversized packet from a GRO packet, so it leaves the decision to
             // TC.
-            node.assert_unchanged(Xdp, &big, LeftToTc);
+            node.assert_passes_xdp(&big, LeftToTc);
             let out = big.icmp_error_response(IcmpError::TooBig(1280));
             node.assert_output(TcIngress, &big, TooBig, &out);
             let fits = family.tcp_to_vip(0, SYN).with_payload(&[7; 1280 - 60]);
-            node.assert_verdict_and_action(Xdp, &fits, ForwardNat, HookAction::Redirect);
+            node.assert_verdict_and_action(first_hook(), &fits, ForwardNat, HookAction::Redirect);
         }
         let mut node = V4.round_robin_node(&[V4.low_mtu_backend]);
         // "Packet too big" is still sent during a second in which the rate limit for refusals is
         // exhausted.
         let stray = tcp("192.168.56.8:40000", WEB_VIP, ACK).to_bytes();
-        let is_limited = |node: &mut TestNode| node.run_xdp_unchecked(&stray) == stray;
+        let is_limited = |node: &mut TestNode| node.send_unchecked(&stray) == stray;
         let big = V4.tcp_to_vip(0, SYN).with_payload(&[7; 1400]);
         let sent_while_limited = (0..10).any(|_| {
             is_limited(&mut node);

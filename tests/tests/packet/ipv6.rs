@@ -7,11 +7,11 @@ pub(crate) fn register_tests() {
         let mut packet = V6.tcp_to_vip(0, SYN);
         packet.headers.ipv6_extensions = vec![(0, 8), (60, 8), (60, 8), (60, 8), (60, 8)];
         V6.round_robin_node(&V6.local_pods)
-            .assert_unchanged(Xdp, &packet, Unparsed);
+            .assert_unchanged(first_hook(), &packet, Unparsed);
     });
     case("IPv6: an IPv4-mapped destination does not match an IPv4 frontend").register(|| {
         let mapped = V6.tcp_to_vip(0, SYN).with_dst("[::ffff:192.168.56.11]:80");
         V4.round_robin_node(&[POD])
-            .assert_unchanged(Xdp, &mapped, Unparsed);
+            .assert_unchanged(first_hook(), &mapped, Unparsed);
     });
 }

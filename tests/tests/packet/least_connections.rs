@@ -56,7 +56,7 @@ pub(crate) fn register_tests() {
             assert_eq!(open_connections(&mut node, &V4, 12..16, [POD]), [2]);
             node.set_services(&[least_connections(rr_service(&[WEB_VIP], &[REMOTE]))]);
             for n in 4..8 {
-                let source = node.assert_nat_forward(Xdp, &V4.tcp_to_vip(n, SYN), REMOTE);
+                let source = node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(n, SYN), REMOTE);
                 node.assert_nat_reply(tcp(REMOTE, &source, FIN | ACK), WEB_VIP, &V4.client_addr(n));
             }
             node.set_services(&[least_connections(rr_service(

@@ -2,8 +2,12 @@
 //!
 //! A test sends packets through a [`test_node::TestNode`], and states the expected verdict and
 //! output frame for each. [`frames`] builds the frames and computes their lengths and checksums
-//! independently. Each XDP packet first goes through the dry-run program, which must return the
-//! same verdict and change no state. Tests share loaded programs, but each starts with empty maps.
+//! independently. Tests share loaded programs, but each starts with empty maps.
+//!
+//! Every test runs in each [`Variant`], whose name ends that of the test, as in `[tc/fast]`. It sends
+//! incoming frames to [`variants::first_hook`], and its output frames must be equal in all variants.
+//! In the variant `xdp/fast`, each such frame first goes through the dry-run program, which
+//! must return the same verdict and change no state.
 //!
 //! The process runs in its own network namespace:
 //!
@@ -37,6 +41,7 @@ mod frames;
 mod frontend_cache;
 mod host_flows;
 mod icmp_errors;
+mod internal;
 mod ipv6;
 mod least_connections;
 mod local_backends;
@@ -60,6 +65,8 @@ mod table_changes;
 mod takeover;
 mod test_node;
 mod tunnel;
+mod variants;
+mod verdict_counters;
 
 use std::{
     collections::BTreeSet,
@@ -74,6 +81,8 @@ use libtest_mimic::{Arguments, Trial};
 use naru_tests::trials;
 use nix::sched::{CloneFlags, unshare};
 
+use crate::common::variant::Variant;
+
 /// Verdicts that at least one test has produced, for the coverage check at the end of the run.
 static COVERED_VERDICTS: Mutex<BTreeSet<Verdict>> = Mutex::new(BTreeSet::new());
 
@@ -82,8 +91,15 @@ static COVERED_VERDICTS: Mutex<BTreeSet<Verdict>> = Mutex::new(BTreeSet::new());
 const UNTESTABLE_VERDICTS: [Verdict; 3] =
     [Verdict::TableFull, Verdict::EmitFailed, Verdict::TupleClash];
 
+#[derive(Clone, Copy)]
+struct Test {
+    name: &'static str,
+    body: fn(),
+    runs_in: fn(Variant) -> bool,
+}
+
 /// The tests that are registered for this run.
-static REGISTERED_TESTS: Mutex<Vec<Trial>> = Mutex::new(Vec::new());
+static REGISTERED_TESTS: Mutex<Vec<Test>> = Mutex::new(Vec::new());
 
 /// Begins the definition of a test. `case("…").register(|| …)` adds the test to this run.
 fn case(name: &'static str) -> TestName {
@@ -94,34 +110,74 @@ struct TestName(&'static str);
 
 impl TestName {
     fn register(self, body: fn()) {
-        let trial = trials::timed_trial(self.0, move || {
-            body();
-            Ok(())
-        });
-        REGISTERED_TESTS.lock().unwrap().push(trial);
+        self.add_to_run(body, |_| true);
     }
+
+    /// Registers a test that has no meaning in the variants without XDP.
+    fn register_for_xdp(self, body: fn()) {
+        self.add_to_run(body, Variant::uses_xdp);
+    }
+
+    /// Registers a test that takes seconds of CPU time, for its traffic or for loading programs. The variants without the fast path run
+    /// it only with `--all`.
+    fn register_expensive(self, body: fn()) {
+        self.add_to_run(body, |variant| {
+            variant.has_fast_path || naru_tests::runs_all_cases()
+        });
+    }
+
+    fn add_to_run(self, body: fn(), runs_in: fn(Variant) -> bool) {
+        REGISTERED_TESTS.lock().unwrap().push(Test {
+            name: self.0,
+            body,
+            runs_in,
+        });
+    }
+}
+
+/// Returns a trial for each of the tests registered so far in each of `variants`.
+fn take_trials(variants: &[Variant]) -> Vec<Trial> {
+    let mut tests = mem::take(&mut *REGISTERED_TESTS.lock().unwrap());
+    // The tests of one module need the same options. Side by side, each would load a datapath.
+    fastrand::Rng::with_seed(0).shuffle(&mut tests);
+    let mut trials = Vec::new();
+    for &variant in variants {
+        let applies = |test: &&Test| (test.runs_in)(variant);
+        for &Test { name, body, .. } in tests.iter().filter(applies) {
+            trials.push(trials::timed_trial(
+                format!("{name} [{variant}]"),
+                move || {
+                    variants::run_in_variant(name, variant, body);
+                    Ok(())
+                },
+            ));
+        }
+    }
+    trials
 }
 
 fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
-    // Use two threads per core, because the tests sleep a third of the time. A single-core VM uses
+    // Use three threads per core, because the tests sleep more than half of the time. A single-core VM uses
     // one thread, because each additional datapath is slow to load there.
     let cores = thread::available_parallelism().map_or(1, |cores| cores.get());
     if cores > 1 {
-        arguments.test_threads.get_or_insert(2 * cores);
+        arguments.test_threads.get_or_insert(3 * cores);
     }
     unshare(CloneFlags::CLONE_NEWNET).expect("creating a network namespace requires root");
     test_node::build_network();
-    // A VM runs only the tests of BPF helpers (FIB lookup, checksums, packet resizing), which may
-    // differ between kernel versions. The other tests use only maps, or the same helpers.
-    forward::register_tests();
-    ipv6::register_tests();
-    let helper_tests_only =
-        env::var_os("NARU_KERNEL_GUEST").is_some() && !naru_tests::runs_all_cases();
+    let is_vm = env::var_os("NARU_KERNEL_GUEST").is_some();
     let is_arm64 = cfg!(target_arch = "aarch64");
     if is_arm64 || naru_tests::runs_all_cases() {
         programs::register_tests();
     }
+    // These tests load their own programs, so the variants make no difference to them.
+    let mut all_trials = take_trials(&Variant::ALL[..1]);
+    // A VM runs only the tests of BPF helpers (FIB lookup, checksums, packet resizing), which may
+    // differ between kernel versions. The other tests use only maps, or the same helpers.
+    let helper_tests_only = is_vm && !naru_tests::runs_all_cases();
+    forward::register_tests();
+    ipv6::register_tests();
     // BPF helpers do not depend on the CPU architecture, so an arm64 VM can skip these tests.
     if !(helper_tests_only && is_arm64) {
         refuse::register_tests();
@@ -156,11 +212,16 @@ fn main() -> ExitCode {
         local_backends::register_tests();
         least_connections::register_tests();
         pod_ip::register_tests();
+        common::veths::create_veths();
+        internal::register_tests();
     }
-    let code = trials::run_trials(
-        &arguments,
-        mem::take(&mut *REGISTERED_TESTS.lock().unwrap()),
-    );
+    // An emulated CPU is too slow for all variants. The tests of helpers use both hooks in any case.
+    all_trials.extend(take_trials(match (is_vm, helper_tests_only) {
+        (false, _) => &Variant::ALL,
+        (true, false) => &Variant::ALL[..2],
+        (true, true) => &Variant::ALL[..1],
+    }));
+    let code = trials::run_trials(&arguments, all_trials);
     pool::unload_all();
     let ran_all_tests = !helper_tests_only
         && arguments.filter.is_none()

@@ -24,7 +24,7 @@ const TRANSLATED_TUPLE_WORD: usize = offset_of!(FlowTuples, translated) / 8;
 /// sees.
 #[track_caller]
 fn send_client_segment(node: &mut TestNode, n: u16, flags: u8) -> String {
-    node.assert_nat_forward(Xdp, &V4.tcp_to_vip(n, flags), REMOTE)
+    node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(n, flags), REMOTE)
 }
 
 /// Sends the backend's segment to the SNAT address `source`, and asserts that it reaches client
@@ -62,7 +62,7 @@ fn edit_nonzero_values<const WORDS: usize>(
 }
 
 /// Ages all flow entries, as if they had been idle for `ticks` more clock ticks.
-fn age_flow_entries(node: &TestNode, ticks: u64) {
+pub(crate) fn age_flow_entries(node: &TestNode, ticks: u64) {
     edit_nonzero_values::<{ FlowBucket::WORDS }>(node, "FLOWS", |bucket| {
         for entry in bucket.chunks_mut(2).filter(|entry| entry[0] != 0) {
             entry[1] = entry[1].wrapping_sub(ticks << 40);
@@ -88,9 +88,9 @@ pub(crate) fn register_tests() {
         let mut node = V4.round_robin_node(&[REMOTE]);
         for (port, flags) in [(1, SYN | ACK), (2, RST | ACK), (3, ACK)] {
             let probe = tcp(&format!("192.168.56.1:{port}"), WEB_VIP, SYN);
-            let source = node.assert_nat_forward(Xdp, &probe, REMOTE);
+            let source = node.assert_nat_forward(first_hook(), &probe, REMOTE);
             let reply = tcp(REMOTE, &source, flags);
-            node.assert_verdict_and_action(Xdp, &reply, EchoReply, HookAction::Drop);
+            node.assert_verdict_and_action(first_hook(), &reply, EchoReply, HookAction::Drop);
         }
     });
     case("NAT fast path: packets are forwarded without reading the flow tuples map").register(
@@ -102,7 +102,7 @@ pub(crate) fn register_tests() {
             };
             // Send without a dry run, because its slow path would read the corrupted tuple.
             toggle_corruption(&node, TRANSLATED_TUPLE_WORD);
-            let out = node.run_xdp_unchecked(&V4.tcp_to_vip(0, ACK));
+            let out = node.send_unchecked(&V4.tcp_to_vip(0, ACK));
             assert_eq!(src_and_dst(&out), (source.clone(), REMOTE.to_owned()));
             // Undo the corruption.
             toggle_corruption(&node, TRANSLATED_TUPLE_WORD);
@@ -150,7 +150,7 @@ pub(crate) fn register_tests() {
             let mut node = V4.round_robin_node(&[POD]);
             node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);
             age_flow_entries(&node, idle_ticks);
-            node.assert_verdict(Xdp, &V4.tcp_to_vip(0, ACK), verdict);
+            node.assert_verdict(first_hook(), &V4.tcp_to_vip(0, ACK), verdict);
         }
     });
     case("NAT fast path: SNAT addresses that collide in the cache keep separate flows").register(

@@ -37,7 +37,7 @@ pub(crate) fn register_tests() {
                 assert_follows_mac_change(node, "192.168.56.102", REMOTE_MAC, |node, mac| {
                     for packet in [SYN, ACK].map(|flags| family.tcp_to_vip(0, flags)) {
                         let out = packet.clone().with_macs(OWN_DSR_MAC, mac);
-                        node.assert_output(Xdp, &packet, ForwardDsr, &out);
+                        node.assert_output(first_hook(), &packet, ForwardDsr, &out);
                     }
                 });
             }
@@ -50,7 +50,10 @@ pub(crate) fn register_tests() {
             let reply = tcp(REMOTE, &source, ACK).with_macs(REMOTE_MAC, NODE_MAC);
             assert_follows_mac_change(node, "192.168.56.1", CLIENT_MAC, |node, mac| {
                 for _ in 0..2 {
-                    assert_eq!(node.assert_verdict(Xdp, &reply, ReplyNat)[..6], mac);
+                    assert_eq!(
+                        node.assert_verdict(first_hook(), &reply, ReplyNat)[..6],
+                        mac
+                    );
                 }
             });
         });

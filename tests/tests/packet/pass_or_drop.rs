@@ -50,23 +50,31 @@ pub(crate) fn register_tests() {
                 ("GRE", &gre, VipProtocol),
             ];
             for (description, frame, verdict) in frames {
-                node.assert_xdp_unchanged(description, *frame, *verdict);
+                node.assert_ingress_unchanged(description, *frame, *verdict);
             }
         },
     );
     case("a DHCP reply to a VIP passes XDP for the agent, and is dropped at TC").register(|| {
         let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[POD])]);
         let reply = udp("192.168.56.1:67", "192.168.56.11:68", b"x");
-        node.assert_unchanged(Xdp, &reply, LeftToTc);
+        node.assert_passes_xdp(&reply, LeftToTc);
         node.assert_unchanged(TcIngress, &reply, VipPort);
-        node.assert_unchanged(Xdp, &udp(CLIENT, "192.168.56.11:68", b"x"), VipPort);
+        node.assert_unchanged(
+            first_hook(),
+            &udp(CLIENT, "192.168.56.11:68", b"x"),
+            VipPort,
+        );
     });
     case("when the VIP is a host IP, only the service's port is load-balanced").register(|| {
         let host = "192.168.56.101:80";
         let mut node = TestNode::new(&[rr_service(&[host], &[POD])]);
-        node.assert_unchanged(Xdp, &tcp(CLIENT, "192.168.56.101:22", SYN), HostPort);
-        node.assert_unchanged(Xdp, &udp(CLIENT, host, b"x"), HostPort);
-        node.assert_unchanged(Xdp, &echo_request(CLIENT, host), HostPort);
+        node.assert_unchanged(
+            first_hook(),
+            &tcp(CLIENT, "192.168.56.101:22", SYN),
+            HostPort,
+        );
+        node.assert_unchanged(first_hook(), &udp(CLIENT, host, b"x"), HostPort);
+        node.assert_unchanged(first_hook(), &echo_request(CLIENT, host), HostPort);
         node.assert_dnat_to_pod(&tcp(CLIENT, host, SYN), POD);
     });
     case("truncated frames and invalid IP headers pass to the stack unchanged").register(|| {
@@ -82,7 +90,7 @@ pub(crate) fn register_tests() {
                 } else {
                     BadLength
                 };
-                node.assert_unchanged(Xdp, &frame[..len].to_vec(), verdict);
+                node.assert_unchanged(first_hook(), &frame[..len].to_vec(), verdict);
             }
         }
         let mut node = V4.round_robin_node(&[POD]);
@@ -93,7 +101,7 @@ pub(crate) fn register_tests() {
             ("a total length below the header's", 17, 19, BadLength),
             ("a total length beyond the frame", 17, 41, BadLength),
         ] {
-            node.assert_xdp_unchanged(
+            node.assert_ingress_unchanged(
                 description,
                 &with_byte_replaced(&V4.tcp_to_vip(0, SYN), offset, value),
                 verdict,
@@ -113,13 +121,13 @@ pub(crate) fn register_tests() {
                 ("a UDP length beyond the end", &datagram, 39, 13, BadUdp),
                 ("an end within the UDP header", &datagram, 17, 27, Short),
             ] {
-                node.assert_xdp_unchanged(
+                node.assert_ingress_unchanged(
                     description,
                     &with_byte_replaced(packet, offset, value),
                     verdict,
                 );
                 let host = packet.clone().with_dst("192.168.56.101:80");
-                node.assert_xdp_unchanged(
+                node.assert_ingress_unchanged(
                     "for the host",
                     &with_byte_replaced(&host, offset, value),
                     NotOurs,
@@ -131,7 +139,11 @@ pub(crate) fn register_tests() {
         .register(|| {
             let mut node = V4.round_robin_node(&[POD, REMOTE]);
             for ttl in [0, 1] {
-                node.assert_unchanged(Xdp, &V4.tcp_to_vip(0, SYN).with_ttl(ttl), TtlExpired);
+                node.assert_unchanged(
+                    first_hook(),
+                    &V4.tcp_to_vip(0, SYN).with_ttl(ttl),
+                    TtlExpired,
+                );
             }
             node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN).with_ttl(2), POD);
         });
@@ -147,7 +159,7 @@ pub(crate) fn register_tests() {
                 node.ingress_ifindex = ifindex_of(ingress);
                 let mac = find_device(ingress).mac;
                 node.assert_unchanged(
-                    Xdp,
+                    first_hook(),
                     &V4.tcp_to_vip(0, SYN).with_macs(CLIENT_MAC, mac),
                     verdict,
                 );

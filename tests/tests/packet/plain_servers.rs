@@ -35,29 +35,34 @@ fn check_direct() {
     for family in FAMILIES {
         let services = [direct_service(family.vip, family.remote_backend)];
         let mut node = TestNode::new(&services);
-        for (hook, flags) in [(Xdp, SYN), (Xdp, ACK), (Xdp, ACK), (TcIngress, ACK)] {
+        for (hook, flags) in [
+            (first_hook(), SYN),
+            (first_hook(), ACK),
+            (first_hook(), ACK),
+            (TcIngress, ACK),
+        ] {
             let segment = family.tcp_to_vip(0, flags);
             let out = segment.clone().with_macs(OWN_DSR_MAC, REMOTE_MAC);
             node.assert_output(hook, &segment, ForwardDsr, &out);
         }
         let error = icmp_error_about_reply(&family, 0, family.vip);
         let out = error.clone().with_macs(OWN_DSR_MAC, REMOTE_MAC);
-        node.assert_output(Xdp, &error, ErrorDsr, &out);
+        node.assert_output(first_hook(), &error, ErrorDsr, &out);
         let replicas = export_all(node);
         let mut successor = TestNode::new(&services);
         assert_eq!(import_all(&successor, &replicas), 1);
-        successor.assert_verdict(Xdp, &family.tcp_to_vip(0, ACK), ForwardDsr);
+        successor.assert_verdict(first_hook(), &family.tcp_to_vip(0, ACK), ForwardDsr);
     }
 }
 
 fn check_direct_without_mac() {
     let (syn, behind_router) = (V4.tcp_to_vip(0, SYN), V4.remote_pods[0]);
     let mut node = TestNode::new(&[direct_service(WEB_VIP, "192.168.56.250:80")]);
-    node.assert_unchanged(Xdp, &syn, LeftToTc);
+    node.assert_passes_xdp(&syn, LeftToTc);
     node.assert_unchanged(TcIngress, &syn, ForwardDsr);
     node.set_services(&[direct_service(WEB_VIP, behind_router)]);
     for flags in [SYN, ACK, ACK] {
-        node.assert_nat_forward(Xdp, &V4.tcp_to_vip(1, flags), behind_router);
+        node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(1, flags), behind_router);
     }
 }
 

@@ -27,7 +27,8 @@ pub(crate) fn register_tests() {
             let mut node = node_with_one_pod(&family);
             // An inbound packet passes XDP and then TC.
             let assert_passes_both_hooks = |node: &mut TestNode, flags| {
-                assert_inbound_passes(node, Xdp, &family, 0, flags);
+                let packet = family.tcp_to_vip(0, flags).with_dst(family.local_pods[0]);
+                node.assert_passes_xdp(&packet, NotOurs);
                 assert_inbound_passes(node, TcIngress, &family, 0, flags);
             };
             assert_passes_both_hooks(&mut node, SYN);
@@ -49,8 +50,8 @@ pub(crate) fn register_tests() {
             );
         }
     });
-    case("pod IP: TC does not mistake a packet translated by XDP for a pod IP flow").register(
-        || {
+    case("pod IP: TC does not mistake a packet translated by XDP for a pod IP flow")
+        .register_for_xdp(|| {
             for family in FAMILIES {
                 let mut node = node_with_one_pod(&family);
                 for flags in [SYN, ACK] {
@@ -65,18 +66,17 @@ pub(crate) fn register_tests() {
                     family.vip,
                 );
             }
-        },
-    );
+        });
     case("pod IP: a VIP connection reuses a pod IP flow's port only after that flow has ended")
         .register(|| {
             for family in FAMILIES {
                 let (mut node, pod) = (node_with_one_pod(&family), family.local_pods[0]);
-                assert_inbound_passes(&mut node, Xdp, &family, 0, SYN);
+                assert_inbound_passes(&mut node, first_hook(), &family, 0, SYN);
                 assert_outbound_passes(&mut node, &family, 0, SYN | ACK);
                 assert_port_translated_flow(&mut node, &family.tcp_to_vip(0, SYN));
                 // The pod IP connection is unaffected.
-                assert_inbound_passes(&mut node, Xdp, &family, 0, ACK);
-                assert_inbound_passes(&mut node, Xdp, &family, 0, RST);
+                assert_inbound_passes(&mut node, first_hook(), &family, 0, ACK);
+                assert_inbound_passes(&mut node, first_hook(), &family, 0, RST);
                 assert_eq!(node.pod_ip_flow_count(), 1);
                 node.age_pod_ip_flows(20);
                 assert_port_translated_flow(&mut node, &family.tcp_to_vip(0, ACK));
@@ -85,10 +85,25 @@ pub(crate) fn register_tests() {
                 assert_replies_from_frontend(&mut node, pod, &family.client_addr(0), family.vip);
             }
         });
+    case("pod IP: a connection does not inherit the translated port of a closed one").register(
+        || {
+            for family in FAMILIES {
+                let (mut node, pod) = (node_with_one_pod(&family), family.local_pods[0]);
+                node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN), pod);
+                for flags in [SYN, FIN | ACK] {
+                    node.assert_dnat_with_new_src_port(&family.tcp_to_vip(0, flags).with_dst(pod));
+                }
+                node.assert_dnat_to_pod(&family.tcp_to_vip(0, RST), pod);
+                for flags in [SYN, ACK] {
+                    assert_inbound_passes(&mut node, first_hook(), &family, 0, flags);
+                }
+            }
+        },
+    );
     case("pod IP: a sweep removes flows that have ended or were idle for a day").register(|| {
         let mut node = node_with_one_pod(&V4);
         for n in 0..5 {
-            assert_inbound_passes(&mut node, Xdp, &V4, n, SYN);
+            assert_inbound_passes(&mut node, first_hook(), &V4, n, SYN);
         }
         // Flow 4 never completes its handshake and flow 3 is reset. Flow 2 sends a FIN, followed by
         // a final ACK.
@@ -101,7 +116,7 @@ pub(crate) fn register_tests() {
             (2, FIN | ACK),
             (2, ACK),
         ] {
-            assert_inbound_passes(&mut node, Xdp, &V4, n, flags);
+            assert_inbound_passes(&mut node, first_hook(), &V4, n, flags);
         }
         for (idle_ticks, remaining, reason) in [
             (0, 5, "no flow has expired"),
@@ -116,7 +131,7 @@ pub(crate) fn register_tests() {
             assert_eq!(node.pod_ip_flow_count(), remaining, "{reason}");
         }
         assert_outbound_passes(&mut node, &V4, 0, ACK);
-        assert_inbound_passes(&mut node, Xdp, &V4, 0, ACK);
+        assert_inbound_passes(&mut node, first_hook(), &V4, 0, ACK);
         node.age_pod_ip_flows(30_000);
         node.sweep_flows();
         assert_eq!(
@@ -132,7 +147,7 @@ pub(crate) fn register_tests() {
                 let mut node = node_with_one_pod(&family);
                 for flags in [SYN, ACK, ACK | PSH, FIN | ACK] {
                     assert_outbound_passes(&mut node, &family, 7, flags);
-                    assert_inbound_passes(&mut node, Xdp, &family, 7, ACK);
+                    assert_inbound_passes(&mut node, first_hook(), &family, 7, ACK);
                 }
                 assert_eq!(
                     (node.pod_ip_flow_count(), node.flow_and_reply_counts()),
@@ -144,12 +159,12 @@ pub(crate) fn register_tests() {
     case("pod IP: connections that predate the service are not translated").register(|| {
         for family in FAMILIES {
             let (mut node, pod) = (TestNode::new(&[]), family.local_pods[0]);
-            assert_inbound_passes(&mut node, Xdp, &family, 0, ACK);
+            assert_inbound_passes(&mut node, first_hook(), &family, 0, ACK);
             assert_outbound_passes(&mut node, &family, 0, ACK);
             node.set_services(&family.maglev_services(&[pod]));
             assert_outbound_passes(&mut node, &family, 0, ACK | PSH);
             // A packet from the client makes the flow tracked.
-            assert_inbound_passes(&mut node, Xdp, &family, 0, ACK);
+            assert_inbound_passes(&mut node, first_hook(), &family, 0, ACK);
             // New connections to the VIP get reverse NAT.
             for n in [1, 2] {
                 assert_outbound_passes(&mut node, &family, 0, ACK | PSH);
@@ -166,7 +181,7 @@ pub(crate) fn register_tests() {
                 let pod = family.local_pods[0];
                 let mut node = TestNode::new(&family.maglev_services(&[pod]));
                 node.assert_backend(&family.tcp_to_vip(0, SYN), pod);
-                assert_inbound_passes(&mut node, Xdp, &family, 1, SYN);
+                assert_inbound_passes(&mut node, first_hook(), &family, 1, SYN);
                 assert_port_translated_flow(&mut node, &family.tcp_to_vip(0, SYN).with_dst(pod));
             }
         });
@@ -180,14 +195,14 @@ pub(crate) fn register_tests() {
                 tcp(CLIENT, "10.244.1.3:3000", SYN),
                 udp(CLIENT, POD, b"query"),
             ] {
-                node.assert_unchanged(Xdp, &packet, NotOurs);
+                node.assert_unchanged(first_hook(), &packet, NotOurs);
             }
             assert_eq!(node.pod_ip_flow_count(), 0);
             let (ingress, packet) = (node.ingress_ifindex, tcp(CLIENT, POD, SYN).to_bytes());
             let explained = node.datapath.explain_frame(&packet, ingress).unwrap();
             assert_eq!((explained.verdict, node.pod_ip_flow_count()), (NotOurs, 0));
             // A dry run does not remove a pod IP flow either.
-            assert_inbound_passes(&mut node, Xdp, &V4, 0, SYN);
+            assert_inbound_passes(&mut node, first_hook(), &V4, 0, SYN);
             node.dry_run_backend(&V4.tcp_to_vip(0, SYN));
             assert_eq!(node.pod_ip_flow_count(), 1);
             // Packets from a pod's port that belongs to no service are not translated.

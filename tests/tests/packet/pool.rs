@@ -1,7 +1,7 @@
 //! A pool of loaded datapaths that tests reuse, one test at a time.
 //!
 //! The verifier processes 400,000 instructions to load a datapath, which takes seconds on an
-//! emulated CPU. A test therefore returns its datapath to the pool, and all maps are cleared before
+//! emulated CPU. A program is therefore verified only when a test needs it. A test also returns its datapath to the pool, and all maps are cleared before
 //! the next test uses it. The datapath of a failed test is discarded.
 
 use std::{
@@ -48,6 +48,7 @@ pub(crate) fn acquire_datapath(configure: impl FnOnce(&mut Options)) -> PooledDa
         half_open_limit: 0,
         // Tests end the drain window explicitly.
         connection_drain_period: Duration::ZERO,
+        defers_verification: true,
         ..Options::default()
     };
     configure(&mut options);
@@ -56,11 +57,16 @@ pub(crate) fn acquire_datapath(configure: impl FnOnce(&mut Options)) -> PooledDa
             options.removed_backend_policy,
             options.max_flows,
             options.half_open_limit,
+            options.has_fast_path,
+            options.serves_internal_clients,
+            options.preallocated.clone(),
         )
     };
     let mut idle = IDLE_DATAPATHS
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
+    // The variants without the fast path run last, and the other datapaths then only take memory.
+    idle.retain(|loaded| options.has_fast_path || !loaded.options.has_fast_path);
     let index = idle
         .iter()
         .position(|loaded| pool_key(&loaded.options) == pool_key(&options));
@@ -93,8 +99,6 @@ impl LoadedDatapath {
         let pins = PinDir::new("packet", NEXT_ID.fetch_add(1, Ordering::Relaxed));
         let options = Options {
             pin_dir: pins.0.clone(),
-            // Each test gets maps of the same size, whichever tests have run before it.
-            preallocated: MapGroup::ALL.into(),
             ..options
         };
         Self {
@@ -119,11 +123,12 @@ impl LoadedDatapath {
         assert!(flows.is_empty(), "flows remain after the reset");
     }
 
-    /// Returns all maps that the datapath's programs use, pinned or not.
+    /// Returns all maps of the datapath, except those that only the dry-run program uses.
     fn all_maps(&self) -> Vec<MapInfo> {
         let entries = fs::read_dir(self.pins.maps_dir()).unwrap();
-        let pins: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
-        clear_maps::maps_of_programs_that_use(&pins)
+        let agent_maps = fs::read_dir(self.pins.agent_maps_dir()).unwrap();
+        let pins = entries.chain(agent_maps).map(|entry| entry.unwrap().path());
+        pins.map(|pin| MapInfo::from_pin(pin).unwrap()).collect()
     }
 }
 
@@ -151,19 +156,23 @@ impl PooledDatapath {
         self.0.as_ref().unwrap()
     }
 
+    pub(crate) fn pins(&self) -> &PinDir {
+        &self.loaded_datapath().pins
+    }
+
     /// Opens the pinned flow tables.
     pub(crate) fn open_flow_tables(&self) -> FlowTables {
-        FlowTables::open(&self.loaded_datapath().pins.0).unwrap()
+        FlowTables::open(&self.pins().0).unwrap()
     }
 
     /// Opens the pinned map called `name`.
     pub(crate) fn open_map<M: TryFrom<Map, Error = MapError>>(&self, name: &str) -> M {
-        self.loaded_datapath().pins.open_map(name)
+        self.pins().open_map(name)
     }
 
     /// Opens the map called `name` among those that each agent creates anew.
     pub(crate) fn open_agent_map<M: TryFrom<Map, Error = MapError>>(&self, name: &str) -> M {
-        self.open_map(&format!("../v1/{name}"))
+        self.pins().open_agent_map(name)
     }
 
     /// Sets each CPU's rate limiter so that only `remaining` more refusals may be sent in the
@@ -196,6 +205,8 @@ impl Drop for PooledDatapath {
     fn drop(&mut self) {
         if let Some(loaded) = self.0.take()
             && !thread::panicking()
+            // A test that needs the largest maps scatters entries where `clear_maps` does not look.
+            && !loaded.options.preallocated.contains(&MapGroup::Services)
         {
             let mut idle = IDLE_DATAPATHS
                 .lock()

@@ -88,7 +88,7 @@ fn check_local() {
         }
         for port in [0, 9_999, 20_001, 65_535] {
             let outside = tcp(&client, &at_port(family.vip, port), SYN);
-            node.assert_unchanged(Xdp, &outside, VipPort);
+            node.assert_unchanged(first_hook(), &outside, VipPort);
         }
     }
 }
@@ -106,11 +106,11 @@ fn check_remote() {
         ]);
         for port in [1, 6_080, 65_535] {
             let (vip, server) = (at_port(family.vip, port), at_port(server, port));
-            let source = node.assert_nat_forward(Xdp, &tcp(&client, &vip, SYN), &server);
+            let source = node.assert_nat_forward(first_hook(), &tcp(&client, &vip, SYN), &server);
             node.assert_nat_reply(tcp(&server, &source, SYN | ACK), &vip, &client);
             let datagram = udp(&client, &vip, b"rtp");
             let out = datagram.clone().with_macs(OWN_DSR_MAC, REMOTE_MAC);
-            for hook in [Xdp, Xdp, Xdp, TcIngress] {
+            for hook in [first_hook(), first_hook(), first_hook(), TcIngress] {
                 let segment = tcp(&client, &vip, ACK);
                 assert_eq!(node.assert_nat_forward(hook, &segment, &server), source);
                 node.assert_output(hook, &datagram, ForwardDsr, &out);
@@ -118,7 +118,8 @@ fn check_remote() {
         }
         // The agent needs the answer that renews the lease of a VIP.
         let renewal = udp(&at_port(&client, 67), &at_port(family.vip, 68), b"ack");
-        node.assert_unchanged(Xdp, &renewal, LeftToTc);
+        node.assert_passes_xdp(&renewal, LeftToTc);
+        node.assert_unchanged(TcIngress, &renewal, VipPort);
     }
 }
 
@@ -146,11 +147,11 @@ fn check_precedence() {
     }
     node.assert_dnat_to_pod(&tcp(&V4.client_addr(1), &vip(100), SYN), b);
     node.assert_dnat_to_pod(&tcp(&V4.client_addr(1), &vip(80), SYN), &pod(a, 80));
-    node.assert_unchanged(Xdp, &tcp(CLIENT, &vip(101), SYN), VipPort);
+    node.assert_unchanged(first_hook(), &tcp(CLIENT, &vip(101), SYN), VipPort);
     // If two services' port ranges overlap, only the first service's range is served.
     node.set_services(&[high, range_service(WEB_VIP, "101-300", &[a])]);
     node.assert_dnat_to_pod(&tcp(CLIENT, &vip(200), SYN), &pod(c, 200));
-    node.assert_unchanged(Xdp, &tcp(CLIENT, &vip(201), SYN), VipPort);
+    node.assert_unchanged(first_hook(), &tcp(CLIENT, &vip(201), SYN), VipPort);
 }
 
 fn check_fragments_and_errors() {
@@ -171,14 +172,14 @@ fn check_fragments_and_errors() {
         let datagram = udp(&client, &vip, &[7; 4000]);
         let out = datagram.clone().with_dst(&pod).fragment_for_min_mtu(9);
         for (fragment, out) in datagram.fragment_for_min_mtu(9).iter().zip(out) {
-            node.assert_output(Xdp, fragment, ForwardLocal, &out);
+            node.assert_output(first_hook(), fragment, ForwardLocal, &out);
         }
         node.assert_dnat_to_pod(&tcp(&client, &vip, SYN), &pod);
         let [error, out] = [&vip, &pod].map(|from| icmp_error_about_reply(&family, 0, from));
-        node.assert_output(Xdp, &error, ErrorLocal, &out);
+        node.assert_output(first_hook(), &error, ErrorLocal, &out);
         let error = icmp_error_about_reply(&family, 0, &at_port(&vip, 35_000));
         let out = error.clone().with_macs(OWN_DSR_MAC, REMOTE_MAC);
-        node.assert_output(Xdp, &error, ErrorDsr, &out);
+        node.assert_output(first_hook(), &error, ErrorDsr, &out);
     }
 }
 
@@ -209,7 +210,7 @@ fn check_host_address() {
         // A masqueraded connection has no socket.
         node.assert_unchanged(TcEgress, &tcp(&host(50_000), &client, SYN), NotOurs);
         node.assert_unchanged(TcEgress, &udp(&host(50_000), &client, b"query"), NotOurs);
-        for hook in [Xdp, TcIngress] {
+        for hook in [first_hook(), TcIngress] {
             for packet in [
                 tcp(&client, &host(22), SYN),
                 udp(&client, &host(53), b"query"),
@@ -219,7 +220,7 @@ fn check_host_address() {
                 node.assert_unchanged(hook, &packet, HostPort);
             }
         }
-        let source = node.assert_nat_forward(Xdp, &family.tcp_to_vip(0, SYN), server);
+        let source = node.assert_nat_forward(first_hook(), &family.tcp_to_vip(0, SYN), server);
         node.assert_nat_reply(tcp(server, &source, SYN | ACK), family.vip, &client);
         node.assert_dnat_to_pod(&tcp(&client, &host(23), SYN), &at_port(pod, 23));
         let vip = at_port(family.third_frontend, 15_000);
@@ -230,7 +231,11 @@ fn check_host_address() {
         node.assert_dnat_to_pod(&datagram, &at_port(pod, 54));
         let _later = UdpSocket::bind(host(54)).unwrap();
         node.assert_dnat_to_pod(&datagram, &at_port(pod, 54));
-        node.assert_unchanged(Xdp, &datagram.with_src(&family.client_addr(1)), HostPort);
+        node.assert_unchanged(
+            first_hook(),
+            &datagram.with_src(&family.client_addr(1)),
+            HostPort,
+        );
     }
 }
 
@@ -244,15 +249,18 @@ fn check_replicas() {
             ..range_service(&vip, "1-65535", &[&server])
         }];
         let mut owner = TestNode::new(&services);
-        let source = owner.assert_nat_forward(Xdp, &tcp(&client, &vip, SYN), &server);
+        let source = owner.assert_nat_forward(first_hook(), &tcp(&client, &vip, SYN), &server);
         owner.assert_nat_reply(tcp(&server, &source, SYN | ACK), &vip, &client);
-        owner.assert_nat_forward(Xdp, &tcp(&client, &vip, ACK), &server);
+        owner.assert_nat_forward(first_hook(), &tcp(&client, &vip, ACK), &server);
         let replicas = export_all(owner);
         let mut successor = TestNode::new(&services);
         assert_eq!(import_all(&successor, &replicas), 2, "{replicas:?}");
         successor.assert_nat_reply(tcp(&server, &source, ACK), &vip, &client);
         let segment = tcp(&client, &vip, ACK);
-        assert_eq!(successor.assert_nat_forward(Xdp, &segment, &server), source);
+        assert_eq!(
+            successor.assert_nat_forward(first_hook(), &segment, &server),
+            source
+        );
         // A node that has single ports in place of the range takes neither.
         drop(successor);
         let single_ports = Service {

@@ -5,4 +5,10 @@ pub(crate) use lb_common::{
     Verdict::{self, *},
 };
 
-pub(crate) use crate::{case, fixtures::*, frames::*, test_node::*};
+pub(crate) use crate::{
+    case,
+    fixtures::*,
+    frames::*,
+    test_node::*,
+    variants::{first_hook, has_fast_path},
+};

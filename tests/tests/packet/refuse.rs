@@ -27,7 +27,7 @@ pub(crate) fn register_tests() {
                 let packet = family.tcp_to_vip(0, flags).with_payload(payload);
                 let reset =
                     |packet: &Packet| expected_reset(packet, RST | ACK, 0, SEQ + sequence_len);
-                for hook in [Xdp, TcIngress] {
+                for hook in [first_hook(), TcIngress] {
                     node.assert_output(hook, &packet, RefusedReset, &reset(&packet));
                 }
                 // The RST keeps the VLAN tags, but not IP options or extension headers.
@@ -39,13 +39,13 @@ pub(crate) fn register_tests() {
                     packet.clone().with_vlan_tags(&[10]),
                     packet.with_vlan_tags(&[10, 20]),
                 ] {
-                    node.assert_output(Xdp, &packet, RefusedReset, &reset(&packet));
+                    node.assert_output(first_hook(), &packet, RefusedReset, &reset(&packet));
                 }
             }
             for flags in [ACK, ACK | PSH, ACK | FIN, SYN | ACK] {
                 let packet = family.tcp_to_vip(0, flags).with_payload(b"data");
                 let reset = expected_reset(&packet, RST, ACK_NUMBER, 0);
-                node.assert_output(Xdp, &packet, RefusedReset, &reset);
+                node.assert_output(first_hook(), &packet, RefusedReset, &reset);
             }
         }
     });
@@ -53,25 +53,21 @@ pub(crate) fn register_tests() {
         || {
             for (family, hook) in FAMILIES
                 .iter()
-                .flat_map(|family| [(family, Xdp), (family, TcIngress)])
+                .flat_map(|family| [(family, first_hook()), (family, TcIngress)])
             {
                 let mut node = family.round_robin_node(&[]);
                 for length in [0, 1, 9, 1400] {
                     let query = udp(&family.client_addr(0), family.vip, &vec![7; length]);
-                    let mut queries = vec![
+                    let queries = [
                         query.clone(),
                         query
                             .clone()
                             .with_ipv4_options(&[1; 4])
                             .with_extension_headers(),
                         query.clone().with_ipv4_options(&[1; 40]),
+                        query.clone().with_vlan_tags(&[10]),
+                        query.with_vlan_tags(&[10, 20]),
                     ];
-                    if hook == Xdp {
-                        queries.extend([
-                            query.clone().with_vlan_tags(&[10]),
-                            query.with_vlan_tags(&[10, 20]),
-                        ]);
-                    }
                     for query in queries {
                         let response = query.icmp_error_response(IcmpError::PortUnreachable);
                         node.assert_output(hook, &query, RefusedUnreachable, &response);
@@ -92,13 +88,13 @@ pub(crate) fn register_tests() {
                 };
                 let query = udp(&family.client_addr(0), family.vip, b"query");
                 let mut node = TestNode::new(&services(&[family.remote_backend]));
-                node.assert_unchanged(Xdp, &family.tcp_to_vip(0, SYN), NotHere);
-                node.assert_unchanged(Xdp, &query, NotHere);
+                node.assert_unchanged(first_hook(), &family.tcp_to_vip(0, SYN), NotHere);
+                node.assert_unchanged(first_hook(), &query, NotHere);
                 // An existing connection has lost its backend, so its client gets an RST.
-                node.assert_verdict(Xdp, &family.tcp_to_vip(0, ACK), RefusedReset);
+                node.assert_verdict(first_hook(), &family.tcp_to_vip(0, ACK), RefusedReset);
                 node.set_services(&services(&[]));
-                node.assert_verdict(Xdp, &family.tcp_to_vip(0, SYN), RefusedReset);
-                node.assert_verdict(Xdp, &query, RefusedUnreachable);
+                node.assert_verdict(first_hook(), &family.tcp_to_vip(0, SYN), RefusedReset);
+                node.assert_verdict(first_hook(), &query, RefusedUnreachable);
             }
         });
     case("no refusal is sent for an RST or to a source that is not a single host").register(|| {
@@ -112,18 +108,30 @@ pub(crate) fn register_tests() {
         for (family, invalid_sources) in [(V4, &v4[..]), (V6, &["ff02::1", "::", "::1"])] {
             let mut node = family.round_robin_node(&[]);
             for flags in [RST, RST | ACK] {
-                node.assert_unchanged(Xdp, &family.tcp_to_vip(0, flags), RefusalSuppressed);
+                node.assert_unchanged(
+                    first_hook(),
+                    &family.tcp_to_vip(0, flags),
+                    RefusalSuppressed,
+                );
             }
             for source in invalid_sources {
-                node.assert_unchanged(Xdp, &tcp(source, family.vip, SYN), RefusalSuppressed);
-                node.assert_unchanged(Xdp, &udp(source, family.vip, b"x"), RefusalSuppressed);
+                node.assert_unchanged(
+                    first_hook(),
+                    &tcp(source, family.vip, SYN),
+                    RefusalSuppressed,
+                );
+                node.assert_unchanged(
+                    first_hook(),
+                    &udp(source, family.vip, b"x"),
+                    RefusalSuppressed,
+                );
             }
         }
     });
     case("refusals are rate-limited per CPU").register(|| {
         let mut node = V4.round_robin_node(&[]);
         let packet = V4.tcp_to_vip(0, SYN).to_bytes();
-        let is_refusal_sent = |node: &mut TestNode| node.run_xdp_unchecked(&packet) != packet;
+        let is_refusal_sent = |node: &mut TestNode| node.send_unchecked(&packet) != packet;
         // Allow each CPU ten more refusals. Retry if the limiter resets because a new second
         // begins.
         let remaining = 10;
@@ -139,8 +147,11 @@ pub(crate) fn register_tests() {
         });
         let limited = limited.expect("the rate limit is reached");
         let verdicts = node.verdict_counts();
-        assert_eq!(verdicts[&(Xdp, RefusalLimited)], u64::from(limited));
-        assert_eq!(verdicts[&(Xdp, RefusedReset)], u64::from(refused));
+        assert_eq!(
+            verdicts[&(first_hook(), RefusalLimited)],
+            u64::from(limited)
+        );
+        assert_eq!(verdicts[&(first_hook(), RefusedReset)], u64::from(refused));
         crate::COVERED_VERDICTS
             .lock()
             .unwrap()
@@ -150,7 +161,7 @@ pub(crate) fn register_tests() {
         let stray = V4.tcp_to_vip(0, ACK);
         let reset = expected_reset(&stray, RST, ACK_NUMBER, 0);
         V4.round_robin_node(&[POD])
-            .assert_output(Xdp, &stray, RefusedReset, &reset);
+            .assert_output(first_hook(), &stray, RefusedReset, &reset);
     });
     case("a ping to a VIP is answered if the VIP has backends, and dropped otherwise").register(
         || {
@@ -160,14 +171,16 @@ pub(crate) fn register_tests() {
                 for tags in [&[][..], &[10], &[10, 20]] {
                     let ping = echo_request(client, vip).with_vlan_tags(tags);
                     let pong = ping.echo_reply();
-                    node.assert_output(Xdp, &ping, EchoReply, &pong);
-                    if tags.is_empty() {
-                        node.assert_output(TcIngress, &ping, EchoReply, &pong);
-                    }
+                    node.assert_output(first_hook(), &ping, EchoReply, &pong);
+                    node.assert_output(TcIngress, &ping, EchoReply, &pong);
                 }
-                node.assert_unchanged(Xdp, &echo_request(invalid_source, vip), RefusalSuppressed);
+                node.assert_unchanged(
+                    first_hook(),
+                    &echo_request(invalid_source, vip),
+                    RefusalSuppressed,
+                );
                 node.set_services(&[rr_service(&[vip], &[])]);
-                node.assert_unchanged(Xdp, &echo_request(client, vip), VipEcho);
+                node.assert_unchanged(first_hook(), &echo_request(client, vip), VipEcho);
             }
         },
     );

@@ -25,7 +25,7 @@ pub(crate) fn register_tests() {
                 // An ICMP error about that reply reaches the removed pod too.
                 let error = icmp_error_about_reply(&V4, 0, WEB_VIP);
                 node.assert_output(
-                    Xdp,
+                    first_hook(),
                     &error,
                     ErrorLocal,
                     &icmp_error_about_reply(&V4, 0, pod),
@@ -34,7 +34,7 @@ pub(crate) fn register_tests() {
                 assert_eq!(backend.liveness, 0);
             }
             // Without a backend, a SYN is reset. With a new one, a SYN on the old tuple goes there.
-            node.assert_verdict(Xdp, &V4.tcp_to_vip(1, SYN), RefusedReset);
+            node.assert_verdict(first_hook(), &V4.tcp_to_vip(1, SYN), RefusedReset);
             node.set_services(&web_service(&[other_pod]));
             node.assert_dnat_to_pod(&syn, other_pod);
             node.assert_dnat_to_pod(&segment, other_pod);
@@ -43,9 +43,9 @@ pub(crate) fn register_tests() {
     case("gone-flows leave: a NAT flow to a removed backend works in both directions").register(
         || {
             let mut node = TestNode::with_gone_flows_leave(&web_service(&[REMOTE]));
-            let source = node.assert_nat_forward(Xdp, &V4.tcp_to_vip(0, SYN), REMOTE);
+            let source = node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(0, SYN), REMOTE);
             node.set_services(&web_service(&[POD]));
-            let again = node.assert_nat_forward(Xdp, &V4.tcp_to_vip(0, ACK), REMOTE);
+            let again = node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(0, ACK), REMOTE);
             assert_eq!(again, source);
             node.assert_nat_reply(tcp(REMOTE, &source, ACK), WEB_VIP, CLIENT);
         },

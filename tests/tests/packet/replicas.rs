@@ -48,10 +48,10 @@ pub(crate) fn import_all(node: &TestNode, replicas: &[Replica]) -> usize {
 
 /// Opens connection `n` through a remote NAT backend. Returns the source that the backend sees.
 fn open_nat_connection(node: &mut TestNode, family: &FamilyAddrs, n: u16, backend: &str) -> String {
-    let source = node.assert_nat_forward(Xdp, &family.tcp_to_vip(n, SYN), backend);
+    let source = node.assert_nat_forward(first_hook(), &family.tcp_to_vip(n, SYN), backend);
     let syn_ack = tcp(backend, &source, SYN | ACK);
     node.assert_nat_reply(syn_ack, family.vip, &family.client_addr(n));
-    node.assert_nat_forward(Xdp, &family.tcp_to_vip(n, ACK), backend);
+    node.assert_nat_forward(first_hook(), &family.tcp_to_vip(n, ACK), backend);
     source
 }
 
@@ -105,7 +105,7 @@ fn check_vip_snat_connections() {
         let mut probe_source = parse_addr(&family.client_addr(0));
         probe_source.set_port(1);
         let probe = tcp(&probe_source.to_string(), family.vip, SYN);
-        let source = owner.assert_nat_forward(Xdp, &probe, backend);
+        let source = owner.assert_nat_forward(first_hook(), &probe, backend);
         assert_eq!(parse_addr(&source).ip(), parse_addr(family.node_ip).ip());
         let replicas = export_all(owner);
         let mut successor = TestNode::new(&services);
@@ -118,7 +118,7 @@ fn check_vip_snat_connections() {
                 successor.assert_nat_reply(reply, family.vip, &family.client_addr(n));
                 let request = family.tcp_to_vip(n, flags);
                 assert_eq!(
-                    &successor.assert_nat_forward(Xdp, &request, backend),
+                    &successor.assert_nat_forward(first_hook(), &request, backend),
                     source
                 );
             }
@@ -142,7 +142,7 @@ fn check_vip_snat_to_local_backend() {
         for flags in [ACK, ACK, FIN | ACK] {
             let request = family.tcp_to_vip(0, flags);
             let translated = request.clone().with_src(&source).with_dst(pod);
-            successor.assert_output(Xdp, &request, ForwardLocal, &translated);
+            successor.assert_output(first_hook(), &request, ForwardLocal, &translated);
             let reply = tcp(pod, &source, flags);
             successor.assert_reverse_nat_to(&reply, family.vip, &family.client_addr(0));
         }
@@ -167,10 +167,10 @@ fn check_node_snat_connections() {
         assert!(importer.import(&replicas[0], new).unwrap());
         let packet = family.tcp_to_vip(0, ACK);
         let forwarded = packet.clone().with_macs(OWN_FIRST_HOP_MAC, REMOTE_MAC);
-        successor.assert_output(Xdp, &packet, Returned, &forwarded);
+        successor.assert_output(first_hook(), &packet, Returned, &forwarded);
         successor.take_over_from(None);
         assert_eq!(successor.sweep_flows().expired_flows, 0);
-        successor.assert_output(Xdp, &packet, Returned, &forwarded);
+        successor.assert_output(first_hook(), &packet, Returned, &forwarded);
         assert_eq!(export_all(successor), []);
     }
 }
@@ -178,7 +178,7 @@ fn check_node_snat_connections() {
 fn check_exported_changes() {
     let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[REMOTE])]);
     let mut exporter = node.datapath.create_replica_exporter().unwrap();
-    node.assert_nat_forward(Xdp, &V4.tcp_to_vip(1, SYN), REMOTE);
+    node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(1, SYN), REMOTE);
     assert_eq!(read_changes(&mut exporter), []);
     open_nat_connection(&mut node, &V4, 0, REMOTE);
     let changes = read_changes(&mut exporter);
@@ -187,10 +187,10 @@ fn check_exported_changes() {
         "{changes:?}"
     );
     let packets = exporter.count_forwarded_packets().unwrap();
-    node.assert_nat_forward(Xdp, &V4.tcp_to_vip(0, ACK), REMOTE);
+    node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(0, ACK), REMOTE);
     assert_eq!(exporter.count_forwarded_packets().unwrap(), packets + 1);
     assert_eq!(read_changes(&mut exporter), []);
-    node.assert_nat_forward(Xdp, &V4.tcp_to_vip(0, RST), REMOTE);
+    node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(0, RST), REMOTE);
     assert_eq!(read_changes(&mut exporter), [None]);
     assert_eq!(exporter.scan(true).unwrap().len(), 1, "the open handshake");
 }
@@ -267,10 +267,14 @@ fn check_reset_holds() {
         ]);
         hold_resets(&node, &family, Duration::from_secs(30));
         let unknown = family.tcp_to_vip(1, ACK);
-        node.assert_verdict(Xdp, &unknown, RefusalSuppressed);
+        node.assert_verdict(first_hook(), &unknown, RefusalSuppressed);
         let needs_new_port = tcp(&client, family.second_frontend, ACK);
-        node.assert_verdict(Xdp, &needs_new_port, RefusalSuppressed);
-        node.assert_verdict(Xdp, &tcp(&client, family.third_frontend, ACK), RefusedReset);
+        node.assert_verdict(first_hook(), &needs_new_port, RefusalSuppressed);
+        node.assert_verdict(
+            first_hook(),
+            &tcp(&client, family.third_frontend, ACK),
+            RefusedReset,
+        );
         // A backend may still refuse a new connection, but not disown an existing one.
         node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN), pod);
         node.assert_reverse_nat(&tcp(pod, &client, RST | ACK), family.vip);
@@ -278,14 +282,14 @@ fn check_reset_holds() {
         hold_resets(&node, &family, Duration::ZERO);
         // The hold lasts until the end of the current tick.
         sleep(Duration::from_millis(1100));
-        node.assert_verdict(Xdp, &unknown, RefusedReset);
+        node.assert_verdict(first_hook(), &unknown, RefusedReset);
         // A node whose agent has just stopped holds the resets of all VIPs by itself.
         let lease = node.datapath.open_arp_responder_deadline().unwrap();
         lease.renew(Duration::ZERO).unwrap();
-        node.assert_verdict(Xdp, &unknown, RefusalSuppressed);
+        node.assert_verdict(first_hook(), &unknown, RefusalSuppressed);
         node.assert_verdict(TcEgress, &tcp(pod, &client, RST), RefusalSuppressed);
         lease.renew(Duration::from_secs(10)).unwrap();
-        node.assert_verdict(Xdp, &unknown, RefusedReset);
+        node.assert_verdict(first_hook(), &unknown, RefusedReset);
         lease.expire_now();
         node.assert_reverse_nat(&tcp(pod, &client, RST), family.vip);
     }

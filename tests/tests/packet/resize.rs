@@ -24,7 +24,7 @@ fn client_address(client: u16) -> String {
 }
 
 fn send_segment(node: &mut TestNode, client: u16, flags: u8) -> (String, String) {
-    src_and_dst(&node.run_xdp_unchecked(&tcp(&client_address(client), WEB_VIP, flags)))
+    src_and_dst(&node.send_unchecked(&tcp(&client_address(client), WEB_VIP, flags)))
 }
 
 fn open_connection(node: &mut TestNode, connections: &mut Connections, client: u16) {
@@ -38,7 +38,7 @@ fn assert_connections_continue(node: &mut TestNode, connections: &Connections) {
     assert_eq!(node.flow_and_reply_counts(), (count, count));
     for (&client, (source, backend)) in connections {
         let reply = tcp(backend, source, SYN | ACK);
-        let translated = src_and_dst(&node.run_xdp_unchecked(&reply));
+        let translated = src_and_dst(&node.send_unchecked(&reply));
         assert_eq!(translated, (WEB_VIP.to_owned(), client_address(client)));
         assert_eq!(send_segment(node, client, ACK), connections[&client]);
     }
@@ -65,8 +65,8 @@ pub(crate) fn register_tests() {
         assert_eq!(node.datapath.packets_with_verdict(TupleClash).unwrap(), 1);
         assert_eq!(node.flow_and_reply_counts(), (1, 1));
     });
-    case("resize: flows that start, restart or end during the copy arrive as they are").register(
-        || {
+    case("resize: flows that start, restart or end during the copy arrive as they are")
+        .register_expensive(|| {
             let (mut node, mut connections) = (start_node(SMALL), Connections::new());
             (0..50).for_each(|client| open_connection(&mut node, &mut connections, client));
             let mut node = node.restart_agent_after(|_, options| {
@@ -82,6 +82,7 @@ pub(crate) fn register_tests() {
             importer.reserve_room_for_replicas(50);
             node.datapath.resize_maps_if_needed();
             assert!(node.datapath.is_resizing_maps() && has_size(&node, SMALL));
+            node.stop_recording_outputs();
             for client in (0..50).cycle() {
                 // A new connection from the same port gets another backend or SNAT port.
                 send_segment(&mut node, client, RST);
@@ -104,10 +105,9 @@ pub(crate) fn register_tests() {
             assert_eq!(exporter.scan(true).unwrap().len(), connections.len());
             node.set_services(&[]);
             assert_eq!(sweeper.sweep().unwrap().expired_flows, connections.len());
-        },
-    );
-    case("resize: a table that is too full stays, and a half-done switch is completed").register(
-        || {
+        });
+    case("resize: a table that is too full stays, and a half-done switch is completed")
+        .register_expensive(|| {
             let (mut node, mut connections) = (start_node(LARGE), Connections::new());
             (0..1_000).for_each(|client| open_connection(&mut node, &mut connections, client));
             let mut node = node.restart_agent_after(|maps, options| {
@@ -124,6 +124,5 @@ pub(crate) fn register_tests() {
             assert_connections_continue(&mut node, &connections);
             // The pool must not hand out this datapath as a small one.
             drop(node.restart_agent_after(|_, options| options.max_flows = LARGE));
-        },
-    );
+        });
 }

@@ -16,7 +16,7 @@ fn node_with_four_snat_ports(frontend: &str) -> TestNode {
 /// sees.
 #[track_caller]
 fn send_client_segment(node: &mut TestNode, n: u16, flags: u8) -> String {
-    node.assert_nat_forward(Xdp, &V4.tcp_to_vip(n, flags), REMOTE)
+    node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(n, flags), REMOTE)
 }
 
 /// Sends a UDP query from client `n` and the backend's reply. Returns the SNAT source that the
@@ -24,52 +24,55 @@ fn send_client_segment(node: &mut TestNode, n: u16, flags: u8) -> String {
 #[track_caller]
 fn exchange_udp_query(node: &mut TestNode, n: u16) -> String {
     let client = &V4.client_addr(n);
-    let source = node.assert_nat_forward(Xdp, &udp(client, WEB_VIP, b"query"), REMOTE);
+    let source = node.assert_nat_forward(first_hook(), &udp(client, WEB_VIP, b"query"), REMOTE);
     node.assert_nat_reply(udp(REMOTE, &source, b"answer"), WEB_VIP, client);
     source
 }
 
 pub(crate) fn register_tests() {
-    case("SNAT: the default port range supports 50,000 flows to one backend").register(|| {
-        const FLOW_COUNT: u16 = 50_000;
-        for (protocol, frontend) in [("tcp", WEB_VIP), ("udp", &format!("{WEB_VIP}/udp"))] {
-            let mut node = TestNode::with_max_flows(&[rr_service(&[frontend], &[REMOTE])], 1 << 16);
-            let mut used = BTreeSet::new();
-            for n in 0..FLOW_COUNT {
-                let client = format!("192.168.56.{}:{}", 60 + n / 10_000, 1024 + n % 10_000);
-                let (first, reply, next) = match protocol {
-                    "tcp" => (
-                        tcp(&client, WEB_VIP, SYN),
-                        tcp(REMOTE, WEB_VIP, SYN | ACK),
-                        tcp(&client, WEB_VIP, ACK),
-                    ),
-                    _ => (
-                        udp(&client, WEB_VIP, b"?"),
-                        udp(REMOTE, WEB_VIP, b"!"),
-                        udp(&client, WEB_VIP, b"?"),
-                    ),
-                };
-                let (source, _) = src_and_dst(&node.run_xdp_unchecked(&first));
-                node.run_xdp_unchecked(&reply.with_dst(&source));
-                node.run_xdp_unchecked(&next);
-                assert!(source.starts_with("192.168.56.101:"), "{source}");
-                assert!(parse_addr(&source).port() >= 1024, "privileged: {source}");
-                assert!(
-                    used.insert(source),
-                    "flow {n}: its port is already allocated"
+    case("SNAT: the default port range supports 50,000 flows to one backend").register_expensive(
+        || {
+            const FLOW_COUNT: u16 = 50_000;
+            for (protocol, frontend) in [("tcp", WEB_VIP), ("udp", &format!("{WEB_VIP}/udp"))] {
+                let mut node =
+                    TestNode::with_max_flows(&[rr_service(&[frontend], &[REMOTE])], 1 << 16);
+                let mut used = BTreeSet::new();
+                for n in 0..FLOW_COUNT {
+                    let client = format!("192.168.56.{}:{}", 60 + n / 10_000, 1024 + n % 10_000);
+                    let (first, reply, next) = match protocol {
+                        "tcp" => (
+                            tcp(&client, WEB_VIP, SYN),
+                            tcp(REMOTE, WEB_VIP, SYN | ACK),
+                            tcp(&client, WEB_VIP, ACK),
+                        ),
+                        _ => (
+                            udp(&client, WEB_VIP, b"?"),
+                            udp(REMOTE, WEB_VIP, b"!"),
+                            udp(&client, WEB_VIP, b"?"),
+                        ),
+                    };
+                    let (source, _) = src_and_dst(&node.send_unchecked(&first));
+                    node.send_unchecked(&reply.with_dst(&source));
+                    node.send_unchecked(&next);
+                    assert!(source.starts_with("192.168.56.101:"), "{source}");
+                    assert!(parse_addr(&source).port() >= 1024, "privileged: {source}");
+                    assert!(
+                        used.insert(source),
+                        "flow {n}: its port is already allocated"
+                    );
+                }
+                assert_eq!(
+                    node.verdict_counts()[&(first_hook(), ForwardNat)],
+                    2 * u64::from(FLOW_COUNT)
+                );
+                assert_eq!(
+                    node.flow_and_reply_counts(),
+                    (FLOW_COUNT.into(), FLOW_COUNT.into()),
+                    "some flows were evicted"
                 );
             }
-            assert_eq!(
-                node.verdict_counts()[&(Xdp, ForwardNat)],
-                2 * u64::from(FLOW_COUNT)
-            );
-            assert_eq!(
-                node.flow_and_reply_counts(),
-                (FLOW_COUNT.into(), FLOW_COUNT.into()),
-                "some flows were evicted"
-            );
-        }
-    });
+        },
+    );
     case("SNAT: a dedicated SNAT address is used as the source").register(|| {
         let source = Snat::on_dedicated_address([192, 168, 56, 50].into());
         let mut node = TestNode::with_snat(&[rr_service(&[WEB_VIP], &[REMOTE])], source);
@@ -80,7 +83,7 @@ pub(crate) fn register_tests() {
         let sources: Vec<_> = (0..4).map(|n| establish_nat_flow(&mut node, n)).collect();
         let distinct: BTreeSet<_> = sources.iter().collect();
         assert_eq!(distinct.len(), 4, "a port was allocated twice: {sources:?}");
-        node.assert_unchanged(Xdp, &V4.tcp_to_vip(4, SYN), PortsExhausted);
+        node.assert_unchanged(first_hook(), &V4.tcp_to_vip(4, SYN), PortsExhausted);
         // The port of a flow closed by FIN is reused only if no other port is free, because the
         // backend may be in TIME_WAIT. The port of a reset flow is free at once.
         node.assert_nat_reply(
@@ -92,7 +95,7 @@ pub(crate) fn register_tests() {
         node.assert_nat_reply(tcp(REMOTE, &sources[2], RST), WEB_VIP, &V4.client_addr(2));
         assert_eq!(establish_nat_flow(&mut node, 4), sources[2]);
         assert_eq!(establish_nat_flow(&mut node, 5), sources[1]);
-        node.assert_unchanged(Xdp, &V4.tcp_to_vip(6, SYN), PortsExhausted);
+        node.assert_unchanged(first_hook(), &V4.tcp_to_vip(6, SYN), PortsExhausted);
     });
     case("SNAT: if closed connections hold all ports, they are reused oldest first").register(
         || {
@@ -124,7 +127,7 @@ pub(crate) fn register_tests() {
         assert_eq!(send_client_segment(&mut node, 0, ACK), established);
         // An evicted flow must be removed, or its client could inject packets into the port's new
         // connection.
-        node.assert_verdict(Xdp, &V4.tcp_to_vip(1, ACK), RefusedReset);
+        node.assert_verdict(first_hook(), &V4.tcp_to_vip(1, ACK), RefusedReset);
         establish_nat_flow(&mut node, 1);
     });
     case("SNAT: idle half-open flows are evicted before new ones").register(|| {

@@ -61,9 +61,9 @@ pub(crate) fn register_tests() {
         };
         let mut node = TestNode::new(&[nat, with_affinity]).after_drain_window();
         assert_eq!(node.datapath.count_stateless_slots(), (0, 2 * 1021));
-        let first = node.assert_nat_forward(Xdp, &V4.tcp_to_vip(0, SYN), REMOTE);
+        let first = node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(0, SYN), REMOTE);
         assert_eq!(
-            node.assert_nat_forward(Xdp, &V4.tcp_to_vip(0, ACK), REMOTE),
+            node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(0, ACK), REMOTE),
             first
         );
         assert_eq!(node.flow_and_reply_counts(), (1, 1));
@@ -119,7 +119,7 @@ pub(crate) fn register_tests() {
                     maglev_service(&[V4.second_frontend], &[POD]),
                     service,
                 ]);
-                node.assert_verdict(Xdp, &V4.tcp_to_vip(0, ACK), RefusedReset);
+                node.assert_verdict(first_hook(), &V4.tcp_to_vip(0, ACK), RefusedReset);
                 assert_eq!(node.flow_and_reply_counts(), (0, 0));
             }
         },
@@ -133,7 +133,7 @@ pub(crate) fn register_tests() {
             node.assert_backend(&V4.tcp_to_vip(0, ACK), b);
             // The flow now has an entry, which shows that its pod was removed.
             node.set_services(&V4.maglev_services(&[c]));
-            node.assert_verdict(Xdp, &V4.tcp_to_vip(0, ACK), RefusedReset);
+            node.assert_verdict(first_hook(), &V4.tcp_to_vip(0, ACK), RefusedReset);
         });
     case("gone-flows leave: a stateless flow keeps its removed pod and gets an entry").register(
         || {

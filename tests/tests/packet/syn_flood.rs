@@ -27,6 +27,11 @@ fn wait_for_next_tick() {
 fn run_within_one_tick(services: &[lb_model::Service], limit: u16, test: impl Fn(&mut TestNode)) {
     for _ in 0..5 {
         let mut node = TestNode::with_half_open_limit(services, limit.into());
+        // Verifying the programs would take most of the tick.
+        for hook in [first_hook(), TcIngress] {
+            node.datapath.program_fd(hook).unwrap();
+        }
+        node.dry_run_backend(&V4.tcp_to_vip(0, SYN));
         wait_for_next_tick();
         let tick = ns_to_ticks(monotonic_now_ns());
         match panic::catch_unwind(panic::AssertUnwindSafe(|| test(&mut node))) {
@@ -55,7 +60,11 @@ fn is_held_back(node: &mut TestNode, hook: Hook, packet: &Packet) -> bool {
 /// Sends as many SYNs as the limit allows, from clients that never answer.
 fn reach_limit(node: &mut TestNode, family: &FamilyAddrs) {
     for client in 100..100 + LIMIT {
-        assert!(!is_held_back(node, Xdp, &family.tcp_to_vip(client, SYN)));
+        assert!(!is_held_back(
+            node,
+            first_hook(),
+            &family.tcp_to_vip(client, SYN)
+        ));
     }
 }
 
@@ -67,7 +76,11 @@ pub(crate) fn register_tests() {
                 reach_limit(node, &family);
                 let syn = |client| family.tcp_to_vip(client, SYN);
                 let in_slow_path = syn(1).with_extension_headers().with_ipv4_options(&[1; 4]);
-                for (hook, syn) in [(Xdp, syn(0)), (Xdp, in_slow_path), (TcIngress, syn(2))] {
+                for (hook, syn) in [
+                    (first_hook(), syn(0)),
+                    (first_hook(), in_slow_path),
+                    (TcIngress, syn(2)),
+                ] {
                     let other_connection = syn.clone().with_tcp_header(SYN, 1, 0);
                     let (flows, _) = node.flow_and_reply_counts();
                     assert!(is_held_back(node, hook, &other_connection));
@@ -80,40 +93,51 @@ pub(crate) fn register_tests() {
             node.assert_verdict(TcIngress, &V4.tcp_to_vip(3, SYN), SynFlood);
         });
     });
-    case("SYN flood: other services, connections, probes and dry runs are not affected").register(
-        || {
-            let (other_vip, udp_vip) = ("192.168.56.12:80", format!("{WEB_VIP}/udp"));
-            let services = [WEB_VIP, other_vip, &udp_vip].map(|vip| rr_service(&[vip], &[REMOTE]));
-            run_within_one_tick(&services, LIMIT, |node| {
-                let source = establish_nat_flow(node, 0);
-                reach_limit(node, &V4);
-                let client = V4.client_addr(1);
-                assert!(is_held_back(node, Xdp, &tcp(&client, WEB_VIP, SYN)));
-                node.assert_nat_forward(Xdp, &tcp(&client, other_vip, SYN), REMOTE);
-                node.assert_nat_forward(Xdp, &udp(&client, WEB_VIP, b"query"), REMOTE);
-                let segment = V4.tcp_to_vip(0, ACK);
-                assert_eq!(node.assert_nat_forward(Xdp, &segment, REMOTE), source);
-                assert_eq!(node.dry_run_backend(&V4.tcp_to_vip(2, SYN)), REMOTE);
-                // A flood cannot get through by using the ports of path probes.
-                let probe = tcp("192.168.56.1:1", WEB_VIP, SYN);
-                assert!(!is_held_back(node, TcIngress, &probe));
-                assert!(is_held_back(node, Xdp, &probe.with_src("192.168.56.1:2")));
-            });
-        },
-    );
+    case("SYN flood: other services, connections and dry runs are not affected").register(|| {
+        let (other_vip, udp_vip) = ("192.168.56.12:80", format!("{WEB_VIP}/udp"));
+        let services = [WEB_VIP, other_vip, &udp_vip].map(|vip| rr_service(&[vip], &[REMOTE]));
+        run_within_one_tick(&services, LIMIT, |node| {
+            let source = establish_nat_flow(node, 0);
+            reach_limit(node, &V4);
+            let client = V4.client_addr(1);
+            assert!(is_held_back(
+                node,
+                first_hook(),
+                &tcp(&client, WEB_VIP, SYN)
+            ));
+            node.assert_nat_forward(first_hook(), &tcp(&client, other_vip, SYN), REMOTE);
+            node.assert_nat_forward(first_hook(), &udp(&client, WEB_VIP, b"query"), REMOTE);
+            let segment = V4.tcp_to_vip(0, ACK);
+            assert_eq!(
+                node.assert_nat_forward(first_hook(), &segment, REMOTE),
+                source
+            );
+            assert_eq!(node.dry_run_backend(&V4.tcp_to_vip(2, SYN)), REMOTE);
+            // A flood cannot get through by using the ports of path probes.
+            for (hook, source) in [
+                (first_hook(), "192.168.56.1:1"),
+                (TcIngress, "192.168.56.1:2"),
+            ] {
+                assert!(is_held_back(node, hook, &tcp(source, WEB_VIP, SYN)));
+            }
+        });
+    });
     case("SYN flood: completed handshakes do not count, and the defence ends by itself").register(
         || {
             let services = [rr_service(&[WEB_VIP], &[REMOTE, POD])];
             run_within_one_tick(&services, LIMIT, |node| {
-                for (clients, hook) in [(0..2 * LIMIT, Xdp), (20..20 + 2 * LIMIT, TcIngress)] {
+                for (clients, hook) in [
+                    (0..2 * LIMIT, first_hook()),
+                    (20..20 + 2 * LIMIT, TcIngress),
+                ] {
                     for (client, flags) in clients.flat_map(|n| [(n, SYN), (n, ACK), (n, ACK)]) {
                         assert!(!is_held_back(node, hook, &V4.tcp_to_vip(client, flags)));
                     }
                 }
                 reach_limit(node, &V4);
-                assert!(is_held_back(node, Xdp, &V4.tcp_to_vip(50, SYN)));
+                assert!(is_held_back(node, first_hook(), &V4.tcp_to_vip(50, SYN)));
                 wait_for_next_tick();
-                assert!(!is_held_back(node, Xdp, &V4.tcp_to_vip(51, SYN)));
+                assert!(!is_held_back(node, first_hook(), &V4.tcp_to_vip(51, SYN)));
             });
         },
     );
@@ -124,7 +148,11 @@ pub(crate) fn register_tests() {
                 let mut node = TestNode::with_half_open_limit(&[service], limit.into());
                 node.end_drain_window();
                 for client in 0..5 * LIMIT {
-                    assert!(!is_held_back(&mut node, Xdp, &V4.tcp_to_vip(client, SYN)));
+                    assert!(!is_held_back(
+                        &mut node,
+                        first_hook(),
+                        &V4.tcp_to_vip(client, SYN)
+                    ));
                 }
             }
         },

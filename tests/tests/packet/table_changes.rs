@@ -99,7 +99,7 @@ pub(crate) fn register_tests() {
             assert_eq!(send_on_all_flows(&mut node, &V4, ACK), new_backends);
             node.set_services(&[service_with_round_robin(&V4)]);
             node.end_drain_window();
-            node.assert_verdict(Xdp, &V4.tcp_to_vip(FLOW_COUNT, ACK), RefusedReset);
+            node.assert_verdict(first_hook(), &V4.tcp_to_vip(FLOW_COUNT, ACK), RefusedReset);
         },
     );
     case("sweep: a slot becomes stateless once no flow entry names another backend").register(
@@ -147,7 +147,7 @@ pub(crate) fn register_tests() {
             assert_eq!(node.flow_and_reply_counts(), (0, 0));
         },
     );
-    case("agent restart: flows from before a change keep their pod").register(|| {
+    case("agent restart: flows from before a change keep their pod").register_expensive(|| {
         for family in FAMILIES {
             let [a, b, _] = family.remote_pods;
             let mut node = TestNode::new(&family.maglev_services(&[a])).after_drain_window();
@@ -169,25 +169,26 @@ pub(crate) fn register_tests() {
             assert_eq!(node.flow_and_reply_counts().0, 4);
         }
     });
-    case("agent restart: connections still use the service's previous slot table").register(|| {
-        for family in FAMILIES {
-            let mut node = TestNode::new(&[base_service(&family)]).after_drain_window();
-            let initial_backends = send_on_all_flows(&mut node, &family, SYN);
-            node.set_services(&[service_with_larger_table(&family)]);
-            let mut node = node.restart_agent();
-            assert_eq!(
-                node.set_services(&[service_with_larger_table(&family)])
-                    .total(),
-                0
-            );
-            // A new service must not be allocated the slots of the previous table.
-            let next = maglev_service(&[family.second_frontend], &family.local_pods[2..]);
-            node.set_services(&[service_with_larger_table(&family), next]);
-            assert_eq!(send_on_all_flows(&mut node, &family, ACK), initial_backends);
-            node.end_drain_window();
-            assert_eq!(send_on_all_flows(&mut node, &family, ACK), initial_backends);
-        }
-    });
+    case("agent restart: connections still use the service's previous slot table")
+        .register_expensive(|| {
+            for family in FAMILIES {
+                let mut node = TestNode::new(&[base_service(&family)]).after_drain_window();
+                let initial_backends = send_on_all_flows(&mut node, &family, SYN);
+                node.set_services(&[service_with_larger_table(&family)]);
+                let mut node = node.restart_agent();
+                assert_eq!(
+                    node.set_services(&[service_with_larger_table(&family)])
+                        .total(),
+                    0
+                );
+                // A new service must not be allocated the slots of the previous table.
+                let next = maglev_service(&[family.second_frontend], &family.local_pods[2..]);
+                node.set_services(&[service_with_larger_table(&family), next]);
+                assert_eq!(send_on_all_flows(&mut node, &family, ACK), initial_backends);
+                node.end_drain_window();
+                assert_eq!(send_on_all_flows(&mut node, &family, ACK), initial_backends);
+            }
+        });
     case("DSR from a peer: a flow goes to a local pod, which is its slot's if possible").register(
         || {
             for family in FAMILIES {

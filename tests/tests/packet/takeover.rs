@@ -23,7 +23,7 @@ const PEER_LAST_HOP_MAC: [u8; 6] = [0x6e, 0x61, 0x74, 0, 0, 0x66];
 fn assert_sent_to_previous_owner(node: &mut TestNode, family: &FamilyAddrs, n: u16) {
     let packet = family.tcp_to_vip(n, ACK);
     let out = packet.clone().with_macs(OWN_FIRST_HOP_MAC, REMOTE_MAC);
-    node.assert_output(Xdp, &packet, Returned, &out);
+    node.assert_output(first_hook(), &packet, Returned, &out);
 }
 
 /// Returns a node whose Maglev service is past its drain window, and which has never owned the VIP.
@@ -52,14 +52,14 @@ pub(crate) fn register_tests() {
                     icmp_error_about_reply(&family, 0, family.vip),
                 ] {
                     let out = stray.clone().with_macs(OWN_FIRST_HOP_MAC, REMOTE_MAC);
-                    for hook in [Xdp, TcIngress, Xdp] {
+                    for hook in [first_hook(), TcIngress, first_hook()] {
                         node.assert_output(hook, &stray, Returned, &out);
                     }
                 }
                 assert_eq!(node.flow_and_reply_counts(), (0, 0));
                 // A packet routed by the previous owner itself is reset: it has given up the VIP.
                 let routed = family.tcp_to_vip(0, ACK).with_macs(REMOTE_MAC, NODE_MAC);
-                node.assert_verdict(Xdp, &routed, RefusedReset);
+                node.assert_verdict(first_hook(), &routed, RefusedReset);
             }
             // New flows are created on this node and stay here.
             for family in FAMILIES {
@@ -72,7 +72,7 @@ pub(crate) fn register_tests() {
             let mut node = node.restart_agent();
             assert_sent_to_previous_owner(&mut node, &V6, 1);
             node.take_over_from(None);
-            node.assert_verdict(Xdp, &V6.tcp_to_vip(1, ACK), RefusedReset);
+            node.assert_verdict(first_hook(), &V6.tcp_to_vip(1, ACK), RefusedReset);
         },
     );
     case("takeover: the previous owner serves its known flows and passes on or resets others")
@@ -84,7 +84,7 @@ pub(crate) fn register_tests() {
             let mut node = TestNode::new(&[maglev, rr_service(&[V4.second_frontend], &[POD])]);
             node.take_over_from(Some("192.168.56.250"));
             // XDP leaves the packet to TC, which cannot resolve the neighbour either.
-            node.assert_unchanged(Xdp, &V4.tcp_to_vip(0, ACK), LeftToTc);
+            node.assert_passes_xdp(&V4.tcp_to_vip(0, ACK), LeftToTc);
             node.assert_verdict(TcIngress, &V4.tcp_to_vip(0, ACK), ForwardNat);
             node.assert_verdict(
                 TcIngress,
@@ -231,7 +231,7 @@ pub(crate) fn register_tests() {
             node.take_over_from(PREVIOUS_OWNER);
             node.set_services(&[dsr_service]);
             let stray = V4.tcp_to_vip(0, ACK).with_macs(PEER_LAST_HOP_MAC, NODE_MAC);
-            node.assert_verdict(Xdp, &stray, ForwardDsr);
+            node.assert_verdict(first_hook(), &stray, ForwardDsr);
         },
     );
     case("takeover: a sweep removes flow entries that point to a dead previous owner").register(
@@ -266,14 +266,17 @@ fn check_packets_from_new_owner() {
     node.take_over_from(PREVIOUS_OWNER);
     let verdicts = [ForwardLocal, ForwardDsr];
     for (n, verdict) in (0..).zip(verdicts) {
-        node.assert_verdict(Xdp, &V4.tcp_to_vip(n, SYN), verdict);
+        node.assert_verdict(first_hook(), &V4.tcp_to_vip(n, SYN), verdict);
     }
-    let source = node.assert_nat_forward(Xdp, &tcp(CLIENT, nat_frontend, SYN), REMOTE);
+    let source = node.assert_nat_forward(first_hook(), &tcp(CLIENT, nat_frontend, SYN), REMOTE);
     for (n, verdict) in (0..).zip(verdicts) {
-        node.assert_verdict(Xdp, &from_new_owner(n, ACK), verdict);
+        node.assert_verdict(first_hook(), &from_new_owner(n, ACK), verdict);
     }
-    let again =
-        node.assert_nat_forward(Xdp, &from_new_owner(0, ACK).with_dst(nat_frontend), REMOTE);
+    let again = node.assert_nat_forward(
+        first_hook(),
+        &from_new_owner(0, ACK).with_dst(nat_frontend),
+        REMOTE,
+    );
     assert_eq!(again, source);
     // A flow that is unknown here too is forwarded one more hop, and is reset after that. The RST
     // is routed to the client, because the frame came from a peer.
@@ -283,19 +286,23 @@ fn check_packets_from_new_owner() {
     let out = V4
         .tcp_to_vip(9, ACK)
         .with_macs(OWN_LAST_HOP_MAC, third_node_mac);
-    node.assert_output(Xdp, &from_new_owner(9, ACK), Returned, &out);
+    node.assert_output(first_hook(), &from_new_owner(9, ACK), Returned, &out);
     let to_client = [CLIENT_MAC, NODE_MAC].concat();
     let last = V4.tcp_to_vip(9, ACK).with_macs(PEER_LAST_HOP_MAC, NODE_MAC);
     assert_eq!(
-        node.assert_verdict(Xdp, &last, RefusedReset)[..12],
+        node.assert_verdict(first_hook(), &last, RefusedReset)[..12],
         to_client
     );
     // The RST is also routed to the client for a DSR flow whose local backend was removed.
-    node.assert_verdict(Xdp, &from_dsr_peer(V4.tcp_to_vip(0, SYN)), ForwardLocal);
+    node.assert_verdict(
+        first_hook(),
+        &from_dsr_peer(V4.tcp_to_vip(0, SYN)),
+        ForwardLocal,
+    );
     node.set_services(&[with_dsr(rr_service(&[WEB_VIP], &[remote_pod]))]);
     let orphan = from_dsr_peer(V4.tcp_to_vip(0, ACK));
     assert_eq!(
-        node.assert_verdict(Xdp, &orphan, RefusedReset)[..12],
+        node.assert_verdict(first_hook(), &orphan, RefusedReset)[..12],
         to_client
     );
 }

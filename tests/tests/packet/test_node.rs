@@ -5,12 +5,12 @@ use std::{
     net::SocketAddr,
     panic::resume_unwind,
     path::Path,
-    sync::PoisonError,
+    sync::{Arc, PoisonError},
     thread::{self, sleep},
     time::Duration,
 };
 
-use aya::maps::HashMap;
+use aya::maps::{Array, HashMap};
 use lb_common::{
     Algorithm, DirectToPodConnection, Hook, Protocol, Tuple, Verdict, config::DEFAULT_SNAT_PORTS,
     maglev,
@@ -28,10 +28,12 @@ use nix::sched::{CloneFlags, unshare};
 pub(crate) use crate::common::{node::ifindex_of, program::HookAction};
 use crate::{
     COVERED_VERDICTS,
-    common::{node, program::describe_frame_difference},
+    common::{node, program::describe_frame_difference, variant::test_run_accepts},
     fixtures::{FAMILIES, V4, V6},
     frames::{CLIENT_MAC, NODE_MAC, Packet, REMOTE_MAC, ToFrameBytes, parse_addr, src_and_dst},
     pool::{self, PooledDatapath},
+    variants::{TestRun, first_hook},
+    verdict_counters::VerdictSnapshot,
 };
 
 /// Creates the interfaces and routes of the test network shown in the crate documentation.
@@ -45,8 +47,10 @@ pub(crate) fn build_network() {
 
 /// Runs a test that modifies the network in a private copy of the shared network namespace.
 pub(crate) fn run_in_own_netns(test: impl FnOnce() + Send) {
+    let run = TestRun::current();
     thread::scope(|scope| {
         let worker = scope.spawn(|| {
+            run.enter();
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             build_network();
             test();
@@ -120,12 +124,26 @@ fn expected_action(hook: Hook, verdict: Verdict) -> HookAction {
     }
 }
 
+#[track_caller]
+pub(crate) fn assert_same_frame(actual: &[u8], expected: &dyn ToFrameBytes) {
+    let expected = expected.to_bytes();
+    assert!(
+        actual == expected,
+        "{}",
+        describe_frame_difference(&expected, actual)
+    );
+}
+
 /// A node under test: a loaded datapath with fresh maps, and the inputs that configure it.
 pub(crate) struct TestNode {
     pub(crate) datapath: PooledDatapath,
     desired: DesiredState,
     node_facts: NodeFacts,
     pub(crate) ingress_ifindex: u32,
+    run: Arc<TestRun>,
+    /// The position of this node among those that the test has created, or `None` if its outputs are
+    /// not compared between variants.
+    number: Option<u32>,
 }
 
 impl TestNode {
@@ -135,28 +153,19 @@ impl TestNode {
 
     /// Creates a node with `--gone-flows leave`: connections keep using removed backends.
     pub(crate) fn with_gone_flows_leave(services: &[Service]) -> Self {
-        Self::from_datapath(
-            pool::acquire_datapath(|options| {
-                options.removed_backend_policy = RemovedBackendPolicy::Leave;
-            }),
-            services,
-        )
+        Self::with_options(services, |options| {
+            options.removed_backend_policy = RemovedBackendPolicy::Leave;
+        })
     }
 
     /// Creates a node whose flow tables are sized for `max_flows` flows.
     pub(crate) fn with_max_flows(services: &[Service], max_flows: u32) -> Self {
-        Self::from_datapath(
-            pool::acquire_datapath(|options| options.max_flows = max_flows),
-            services,
-        )
+        Self::with_options(services, |options| options.max_flows = max_flows)
     }
 
     /// Creates a node with this `--half-open-limit`. All other nodes have no SYN flood defence.
     pub(crate) fn with_half_open_limit(services: &[Service], limit: u32) -> Self {
-        Self::from_datapath(
-            pool::acquire_datapath(|options| options.half_open_limit = limit),
-            services,
-        )
+        Self::with_options(services, |options| options.half_open_limit = limit)
     }
 
     /// Creates a node that uses `source` for IPv4 SNAT on the uplink.
@@ -199,8 +208,19 @@ impl TestNode {
         self.datapath.apply_expired_drain_timers().unwrap();
     }
 
-    fn from_datapath(datapath: PooledDatapath, services: &[Service]) -> Self {
-        let mut node_facts = node::test_node_facts(&DEFAULT_SNAT_PORTS);
+    /// Creates a node for the current variant, with the options that `configure` sets.
+    pub(crate) fn with_options(services: &[Service], configure: impl FnOnce(&mut Options)) -> Self {
+        let run = TestRun::current();
+        let datapath = pool::acquire_datapath(|options| {
+            options.has_fast_path = run.variant.has_fast_path;
+            configure(options);
+        });
+        // The secret decides the SNAT ports. It must differ between nodes but not between variants.
+        let number = run.next_node_number();
+        let secret = 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(u64::from(number) + 1);
+        let mut secret_map: Array<_, u64> = datapath.open_map("SECRET");
+        secret_map.set(0, secret, 0).unwrap();
+        let mut node_facts = node::test_node_facts(run.variant, &DEFAULT_SNAT_PORTS);
         node_facts.socket_lb_enabled = true;
         node_facts.node_port_addresses = FAMILIES
             .map(|family| parse_addr(family.node_ip).ip())
@@ -214,6 +234,8 @@ impl TestNode {
             desired: DesiredState::default(),
             node_facts,
             ingress_ifindex: ifindex_of("uplink"),
+            run,
+            number: Some(number),
         };
         node.set_services(services);
         node
@@ -264,15 +286,7 @@ impl TestNode {
         verdict: Verdict,
         expected: &dyn ToFrameBytes,
     ) {
-        let (expected, actual) = (
-            expected.to_bytes(),
-            self.assert_verdict(hook, frame, verdict),
-        );
-        assert!(
-            actual == expected,
-            "{}",
-            describe_frame_difference(&expected, &actual)
-        );
+        assert_same_frame(&self.assert_verdict(hook, frame, verdict), expected);
     }
 
     /// Sends a frame through `hook`, and asserts that it gets `verdict` and is not modified.
@@ -286,23 +300,34 @@ impl TestNode {
         self.assert_output(hook, frame, verdict, frame);
     }
 
-    /// Asserts that XDP gives a frame `verdict` without modifying it. Prints `label` first.
+    /// Asserts that XDP gives a frame `verdict` and passes it unchanged to TC ingress, which must
+    /// handle it. Does nothing in the variants without XDP.
     #[track_caller]
-    pub(crate) fn assert_xdp_unchanged(
+    pub(crate) fn assert_passes_xdp(&mut self, frame: &dyn ToFrameBytes, verdict: Verdict) {
+        if self.run.variant.uses_xdp() {
+            let output =
+                self.run_and_check(Hook::Xdp, &frame.to_bytes(), verdict, HookAction::Pass);
+            assert_same_frame(&output, frame);
+        }
+    }
+
+    /// Asserts that the first hook gives a frame `verdict` without modifying it. Prints `label` first.
+    #[track_caller]
+    pub(crate) fn assert_ingress_unchanged(
         &mut self,
         label: &str,
         frame: &dyn ToFrameBytes,
         verdict: Verdict,
     ) {
         println!("{label}");
-        self.assert_unchanged(Hook::Xdp, frame, verdict);
+        self.assert_unchanged(first_hook(), frame, verdict);
     }
 
-    /// Asserts that XDP rewrites only the destination of a client's packet, to the local `pod`.
+    /// Asserts that the first hook rewrites only the destination of a client's packet, to the local `pod`.
     #[track_caller]
     pub(crate) fn assert_dnat_to_pod(&mut self, packet: &Packet, pod: &str) {
         self.assert_output(
-            Hook::Xdp,
+            first_hook(),
             packet,
             Verdict::ForwardLocal,
             &packet.clone().with_dst(pod),
@@ -320,18 +345,13 @@ impl TestNode {
         );
     }
 
-    /// Asserts that XDP sends a client's packet to a local pod, with a new source port below the
+    /// Asserts that the first hook sends a client's packet to a local pod, with a new source port below the
     /// ephemeral range. Returns the pod and the source address that the pod sees.
     #[track_caller]
     pub(crate) fn assert_dnat_with_new_src_port(&mut self, packet: &Packet) -> (String, String) {
-        let actual = self.assert_verdict(Hook::Xdp, packet, Verdict::ForwardLocal);
+        let actual = self.assert_verdict(first_hook(), packet, Verdict::ForwardLocal);
         let (source, pod) = src_and_dst(&actual);
-        let expected = packet.clone().with_src(&source).with_dst(&pod).to_bytes();
-        assert!(
-            actual == expected,
-            "{}",
-            describe_frame_difference(&expected, &actual)
-        );
+        assert_same_frame(&actual, &packet.clone().with_src(&source).with_dst(&pod));
         let [old, new] = [&src_and_dst(&packet.to_bytes()).0, &source].map(|text| {
             let addr: SocketAddr = text.parse().unwrap();
             (addr.ip(), addr.port())
@@ -360,20 +380,14 @@ impl TestNode {
         let actual = self.assert_verdict(hook, packet, Verdict::ForwardNat);
         let (source, _) = src_and_dst(&actual);
         let expected = packet.clone().with_src(&source).with_dst(backend);
-        let expected = match hook {
-            Hook::Xdp => expected.forwarded_to(REMOTE_MAC),
-            // At TC the kernel adds the MAC addresses and any VLAN tag after the redirect.
-            _ => expected.with_vlan_tags(&[]).with_ttl(63),
-        };
-        assert!(
-            actual == expected.to_bytes(),
-            "{}",
-            describe_frame_difference(&expected.to_bytes(), &actual)
+        assert_same_frame(
+            &actual,
+            &expected.with_vlan_tags(&[]).forwarded_to(REMOTE_MAC),
         );
         source
     }
 
-    /// Asserts that XDP rewrites a remote NAT backend's reply to go from `vip` to `client`.
+    /// Asserts that the first hook rewrites a remote NAT backend's reply to go from `vip` to `client`.
     #[track_caller]
     pub(crate) fn assert_nat_reply(&mut self, reply: Packet, vip: &str, client: &str) {
         let reply = reply.with_macs(REMOTE_MAC, NODE_MAC);
@@ -382,7 +396,7 @@ impl TestNode {
             .with_src(vip)
             .with_dst(client)
             .forwarded_to(CLIENT_MAC);
-        self.assert_output(Hook::Xdp, &reply, Verdict::ReplyNat, &expected);
+        self.assert_output(first_hook(), &reply, Verdict::ReplyNat, &expected);
     }
 
     /// Sends a frame through `hook`, asserts the verdict and action, and returns the output.
@@ -406,61 +420,96 @@ impl TestNode {
         action: HookAction,
     ) -> Vec<u8> {
         let frame = frame.to_bytes();
-        let before = self.verdict_counts();
-        if hook == Hook::Xdp {
-            let flows = self.datapath.list_flows(usize::MAX).unwrap().0.len();
-            let explained = self
-                .datapath
-                .explain_frame(&frame, self.ingress_ifindex)
-                .unwrap();
-            assert_eq!(explained.verdict, verdict, "verdict of the dry run");
-            assert_eq!(
-                self.verdict_counts(),
-                before,
-                "the dry run changed counters"
-            );
-            let after = self.datapath.list_flows(usize::MAX).unwrap().0.len();
-            // Flows may expire in the meantime, so the count can decrease.
-            assert!(after <= flows, "the dry run created a flow entry");
+        if !test_run_accepts(hook, &frame) {
+            // The variants with XDP test this frame.
+            assert_eq!(action, HookAction::Pass, "the frame is too short for TC");
+            return frame;
         }
-        let output = self
-            .datapath
-            .test_run(hook, &frame, self.ingress_ifindex)
-            .unwrap();
-        let mut counted = self.verdict_counts();
-        counted.retain(|key, count| before.get(key) != Some(count));
-        let counted: Vec<_> = counted.into_keys().collect();
-        assert_eq!(counted, [(hook, verdict)], "verdicts counted");
-        assert_eq!(
-            HookAction::from_return_code(hook, output.return_code),
-            action,
-            "action for {verdict}"
-        );
+        let output = self.run_and_check(hook, &frame, verdict, action);
+        self.record_output(&frame, &output);
+        output
+    }
+
+    /// Records an output frame for the comparison with the other variants.
+    pub(crate) fn record_output(&self, input: &[u8], output: &[u8]) {
+        if let Some(number) = self.number {
+            self.run.record_output(number, input, output);
+        }
+    }
+
+    /// Excludes further outputs from the comparison between variants, because they depend on timing.
+    pub(crate) fn stop_recording_outputs(&mut self) {
+        self.number = None;
+    }
+
+    #[track_caller]
+    fn run_and_check(
+        &mut self,
+        hook: Hook,
+        frame: &[u8],
+        verdict: Verdict,
+        action: HookAction,
+    ) -> Vec<u8> {
+        let (counted, taken, output) = self.run_frame(hook, frame);
+        assert_eq!((counted, taken), (verdict, action), "verdict and action");
+        output
+    }
+
+    /// Sends a frame through `hook`. Returns the one verdict that is counted, the action and the
+    /// output. Asserts that a dry run has predicted the verdict, if the variant has dry runs.
+    #[track_caller]
+    fn run_frame(&mut self, hook: Hook, frame: &[u8]) -> (Verdict, HookAction, Vec<u8>) {
+        let counters = VerdictSnapshot::take(self.datapath.pins());
+        let has_dry_run = hook == Hook::Xdp && self.run.variant.has_fast_path;
+        let predicted = has_dry_run.then(|| self.predict_verdict(frame, &counters));
+        let output = self.datapath.test_run(hook, frame, self.ingress_ifindex);
+        let output = output.unwrap();
+        let counted = counters.find_changes();
+        let [(counted_at, verdict)] = counted[..] else {
+            panic!("verdicts counted: {counted:?}");
+        };
+        assert_eq!(counted_at, hook, "the hook that counted {verdict}");
+        if let Some(predicted) = predicted {
+            assert_eq!(predicted, verdict, "verdict of the dry run");
+        }
         let mut covered = COVERED_VERDICTS
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         covered.insert(verdict);
-        output.output_frame
+        let action = HookAction::from_return_code(hook, output.return_code);
+        (verdict, action, output.output_frame)
     }
 
-    /// Runs a frame through XDP and returns the output. Skips all checks, for speed.
-    pub(crate) fn run_xdp_unchecked(&mut self, frame: &dyn ToFrameBytes) -> Vec<u8> {
+    /// Returns the verdict of a dry run, and asserts that the dry run changes no state.
+    #[track_caller]
+    fn predict_verdict(&mut self, frame: &[u8], counters: &VerdictSnapshot) -> Verdict {
+        let flows = self.datapath.list_flows(usize::MAX).unwrap().0.len();
+        let explained = self.datapath.explain_frame(frame, self.ingress_ifindex);
+        assert_eq!(counters.find_changes(), [], "the dry run changed counters");
+        let after = self.datapath.list_flows(usize::MAX).unwrap().0.len();
+        // Flows may expire in the meantime, so the count can decrease.
+        assert!(after <= flows, "the dry run created a flow entry");
+        explained.unwrap().verdict
+    }
+
+    /// Runs a frame through the first hook and returns the output. Skips all checks, for speed.
+    pub(crate) fn send_unchecked(&mut self, frame: &dyn ToFrameBytes) -> Vec<u8> {
         let output = self
             .datapath
-            .test_run(Hook::Xdp, &frame.to_bytes(), self.ingress_ifindex);
+            .test_run(first_hook(), &frame.to_bytes(), self.ingress_ifindex);
         output.unwrap().output_frame
     }
 
-    /// Sends a client's packet through XDP, and returns the backend whose counter increased. Except
+    /// Sends a client's packet through the first hook, and returns the backend whose counter increased. Except
     /// for DSR, asserts that the packet was also rewritten to that backend.
     #[track_caller]
     pub(crate) fn send_and_get_backend(&mut self, packet: &Packet) -> String {
-        let explained = self
-            .datapath
-            .explain_frame(&packet.to_bytes(), self.ingress_ifindex);
-        let verdict = explained.unwrap().verdict;
+        let frame = packet.to_bytes();
         let before = self.packets_by_backend();
-        let (_, dst) = self.send_and_get_addrs(packet, verdict);
+        let (verdict, action, output) = self.run_frame(first_hook(), &frame);
+        assert_eq!(action, expected_action(first_hook(), verdict), "{verdict}");
+        self.record_output(&frame, &output);
+        let (_, dst) = src_and_dst(&output);
         let mut after = self.packets_by_backend();
         after.retain(|id, (_, count)| before[id].1 != *count);
         let counted: Vec<_> = after.into_values().map(|(addr, _)| addr).collect();
@@ -475,7 +524,7 @@ impl TestNode {
         counted[0].clone()
     }
 
-    /// Sends a client's packet through XDP, and asserts that it goes to `backend`.
+    /// Sends a client's packet through the first hook, and asserts that it goes to `backend`.
     #[track_caller]
     pub(crate) fn assert_backend(&mut self, packet: &Packet, backend: &str) {
         assert_eq!(self.send_and_get_backend(packet), backend);
@@ -559,19 +608,19 @@ impl TestNode {
             .collect()
     }
 
-    /// Sends a client's packet through XDP, and returns the local pod that it is rewritten to.
+    /// Sends a client's packet through the first hook, and returns the local pod that it is rewritten to.
     #[track_caller]
     pub(crate) fn send_and_get_pod(&mut self, packet: &Packet) -> String {
         self.send_and_get_addrs(packet, Verdict::ForwardLocal).1
     }
 
-    /// Sends a client's packet through XDP, and returns the output's source and destination.
+    /// Sends a client's packet through the first hook, and returns the output's source and destination.
     #[track_caller]
     pub(crate) fn send_and_get_addrs(
         &mut self,
         packet: &Packet,
         verdict: Verdict,
     ) -> (String, String) {
-        src_and_dst(&self.assert_verdict(Hook::Xdp, packet, verdict))
+        src_and_dst(&self.assert_verdict(first_hook(), packet, verdict))
     }
 }

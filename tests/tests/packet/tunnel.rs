@@ -43,7 +43,7 @@ pub(crate) fn register_tests() {
                 family.tcp_to_vip(0, SYN),
                 family.tcp_to_vip(0, ACK).with_payload(b"GET /"),
             ] {
-                for hook in [Xdp, TcIngress] {
+                for hook in [first_hook(), TcIngress] {
                     let output = node.assert_verdict(hook, &packet, ForwardDsr);
                     let (from, to) = src_and_dst(&output);
                     let (from, port) = (parse_addr(&from).ip(), parse_addr(&from).port());
@@ -51,12 +51,7 @@ pub(crate) fn register_tests() {
                     assert!(port >= 0xc000, "{port}");
                     let from = SocketAddr::new(from, port).to_string();
                     let out = encapsulate(&packet, &from, peer);
-                    let out = match hook {
-                        Xdp => out.with_macs(NODE_MAC, ROUTER_MAC),
-                        // At TC the kernel fills in the MAC addresses after the redirect.
-                        _ => out.with_macs(CLIENT_MAC, NODE_MAC),
-                    };
-                    assert_eq!(output, out.to_bytes());
+                    assert_same_frame(&output, &out.with_macs(NODE_MAC, ROUTER_MAC));
                 }
             }
         }
@@ -66,19 +61,19 @@ pub(crate) fn register_tests() {
         node.take_over_from(Some("10.20.0.104"));
         let packet = V4.tcp_to_vip(0, ACK);
         let src_port_marker = |frame: &[u8]| parse_addr(&src_and_dst(frame).0).port() >> 12;
-        let first = node.assert_verdict(Xdp, &packet, Returned);
+        let first = node.assert_verdict(first_hook(), &packet, Returned);
         assert_eq!(src_port_marker(&first), 0xd, "once");
         // A packet that was forwarded once may be forwarded again, to the owner before that.
         let again = encapsulate(&packet, "10.20.0.104:53248", "192.168.56.101:6080");
         assert_eq!(
-            src_port_marker(&node.assert_verdict(Xdp, &again, Returned)),
+            src_port_marker(&node.assert_verdict(first_hook(), &again, Returned)),
             0xe,
             "twice"
         );
         let last = encapsulate(&packet, "10.20.0.104:57344", "192.168.56.101:6080");
         // After the last hop, round robin cannot identify the flow's backend, so the connection is
         // reset.
-        node.assert_verdict(Xdp, &last, RefusedReset);
+        node.assert_verdict(first_hook(), &last, RefusedReset);
     });
     case("GUE: a packet too big for the tunnel gets ICMP too big with the inner MTU").register(
         || {
@@ -86,7 +81,7 @@ pub(crate) fn register_tests() {
                 [(V4, OFF_LINK_PEER[0], 1_472), (V6, OFF_LINK_PEER[1], 1_452)]
             {
                 let mut node = tunnel_node(&family, &[pod]);
-                node.assert_verdict(Xdp, &family.tcp_to_vip(0, SYN), ForwardDsr);
+                node.assert_verdict(first_hook(), &family.tcp_to_vip(0, SYN), ForwardDsr);
                 let header_len = family.tcp_to_vip(0, ACK).ip_bytes().len();
                 let segment = |len: usize| {
                     family
@@ -94,7 +89,7 @@ pub(crate) fn register_tests() {
                         .with_payload(&vec![7; len - header_len])
                 };
                 node.assert_verdict(TcIngress, &segment(inner_mtu as usize), ForwardDsr);
-                node.assert_unchanged(Xdp, &segment(inner_mtu as usize + 1), LeftToTc);
+                node.assert_passes_xdp(&segment(inner_mtu as usize + 1), LeftToTc);
                 let large = segment(inner_mtu as usize + 1);
                 let response = large.icmp_error_response(IcmpError::TooBig(inner_mtu));
                 node.assert_output(TcIngress, &large, TooBig, &response);
@@ -109,7 +104,7 @@ pub(crate) fn register_tests() {
                 let own_endpoint = own_gue_endpoint(family);
                 let from = SocketAddr::new(parse_addr(peer).ip(), 0xc001).to_string();
                 let from_peer = |packet: &Packet| encapsulate(packet, &from, &own_endpoint);
-                for hook in [Xdp, TcIngress] {
+                for hook in [first_hook(), TcIngress] {
                     let out = request.clone().with_dst(family.local_pods[0]);
                     let dsr_src_mac = [0x6e, 0x61, 0x72, 1, 0, 2];
                     node.assert_output(
@@ -121,20 +116,24 @@ pub(crate) fn register_tests() {
                 }
                 let from_unknown_host =
                     encapsulate(&request, &family.client_addr(7), &own_endpoint);
-                node.assert_unchanged(Xdp, &from_unknown_host, NotOurs);
+                node.assert_unchanged(first_hook(), &from_unknown_host, NotOurs);
                 let wrong_port = SocketAddr::new(parse_addr(&own_endpoint).ip(), 6081).to_string();
-                node.assert_unchanged(Xdp, &encapsulate(&request, peer, &wrong_port), NotOurs);
                 node.assert_unchanged(
-                    Xdp,
+                    first_hook(),
+                    &encapsulate(&request, peer, &wrong_port),
+                    NotOurs,
+                );
+                node.assert_unchanged(
+                    first_hook(),
                     &udp(peer, &own_endpoint, b"").with_macs(ROUTER_MAC, NODE_MAC),
                     NotOurs,
                 );
                 let to_pod_ip = request.clone().with_dst(family.local_pods[0]);
-                node.assert_unchanged(Xdp, &from_peer(&to_pod_ip), NotOurs);
+                node.assert_unchanged(first_hook(), &from_peer(&to_pod_ip), NotOurs);
                 // A decapsulated packet is never forwarded to another node.
                 drop(node);
                 let mut node = tunnel_node(family, &[pod]);
-                node.assert_verdict(Xdp, &from_peer(&request), NotHere);
+                node.assert_verdict(first_hook(), &from_peer(&request), NotHere);
             }
         },
     );

@@ -4,14 +4,15 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use lb_common::Hook;
 
-use super::services::candidate_vips;
 use crate::{
-    common::frame::{FrameSpec, write_l4_checksum},
-    loaded_program,
-    node::{self, find_device},
+    common::{
+        frame::{FrameSpec, write_l4_checksum},
+        variant::test_run_accepts,
+    },
+    node::{self, candidate_vips, find_device},
     reference::arp_ndp::{ANNOUNCING_INTERFACES, solicited_node_group},
     rng::Rng,
-    scenario::Step,
+    scenario::{Entry, Step},
     wire::{ICMPV6, ip_octets},
 };
 
@@ -48,11 +49,10 @@ pub(super) fn random_arp_or_ndp_request(rng: &mut Rng) -> Step {
         let len = rng.next_below(20);
         frame.extend(rng.random_bytes(len));
     }
-    let at_tc = rng.percent_chance(10) && loaded_program::test_run_accepts(Hook::TcIngress, &frame);
+    let at_tc = rng.percent_chance(10) && test_run_accepts(Hook::TcIngress, &frame);
     let hook = if at_tc { Hook::TcIngress } else { Hook::Xdp };
     Step::Packet {
-        hook,
-        device: device.name,
+        entry: Entry::Interface(hook, device.name),
         frame,
     }
 }

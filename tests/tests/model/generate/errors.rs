@@ -13,21 +13,19 @@ use crate::{
     common::frame::{FragmentSpec, FrameSpec},
     node::{self, find_device, host_in_subnet},
     reference::ModelState,
+    rng::Rng,
     wire::Tuple,
 };
 
 /// Chooses the tuple that an ICMP error quotes: a reply from a frontend to a client, or a request
 /// to a backend.
 fn choose_quoted_tuple(generator: &mut ScenarioGenerator, state: &ModelState) -> Option<Tuple> {
-    if !state.replies.is_empty() && generator.rng.percent_chance(55) {
-        let rng = &mut generator.rng;
-        let (key, reply) = state
-            .replies
-            .iter()
-            .nth(rng.next_below(state.replies.len()))?;
-        return Some(match rng.percent_chance(50) {
-            true => reply.client_tuple.reversed(),
-            false => key.reversed(),
+    let replies = state.external_replies();
+    if !replies.is_empty() && generator.rng.percent_chance(55) {
+        let (reply, client) = generator.rng.choose(&replies);
+        return Some(match generator.rng.percent_chance(50) {
+            true => client.reversed(),
+            false => reply.reversed(),
         });
     }
     if generator.rng.percent_chance(35) {
@@ -65,11 +63,18 @@ pub(super) fn random_icmp_error(
     } else {
         inbound_draft(rng, interface_towards(quoted.dst), router, quoted.src)
     };
+    add_icmp_error(rng, &mut draft, &quoted);
+    Some(draft)
+}
+
+/// Makes the packet an ICMP error that quotes a packet with the tuple `quoted`.
+pub(super) fn add_icmp_error(rng: &mut Rng, draft: &mut PacketDraft, quoted: &Tuple) {
+    let v6 = quoted.dst.is_ipv6();
     let mut inner = FrameSpec::new([[0; 6]; 2], quoted.src, quoted.dst);
     inner.protocol = quoted.protocol;
     let bytes = random_payload(rng);
     let flags = random_tcp_flags(rng);
-    inner.ip_payload = build_transport_message(&quoted, flags, &bytes, rng);
+    inner.ip_payload = build_transport_message(quoted, flags, &bytes, rng);
     if rng.percent_chance(10) {
         inner.ipv4_options = vec![1; 4 * rng.next_below(11)];
     }
@@ -100,5 +105,4 @@ pub(super) fn random_icmp_error(
     let (src, dst) = (draft.spec.src, draft.spec.dst);
     (draft.spec.protocol, draft.spec.ip_payload) =
         build::build_icmp_message(src, dst, icmp_type, code, &body);
-    Some(draft)
 }

@@ -5,6 +5,7 @@ mod arp_ndp;
 mod build;
 mod decorate;
 mod errors;
+mod internal;
 mod mutate;
 mod packets;
 mod services;
@@ -23,10 +24,12 @@ pub(crate) struct ScenarioGenerator {
     clients: Vec<(std::net::IpAddr, u16)>,
     /// The IP identification values of recent fragments.
     fragment_ids: Vec<u32>,
+    /// Whether the services have cluster IPs, and most packets are those of internal clients.
+    has_internal_clients: bool,
 }
 
 impl ScenarioGenerator {
-    pub(crate) fn new(mut rng: Rng) -> Self {
+    pub(crate) fn new(mut rng: Rng, has_internal_clients: bool) -> Self {
         let services = services::random_services(&mut rng);
         let clients = services::random_clients(&mut rng);
         Self {
@@ -34,6 +37,7 @@ impl ScenarioGenerator {
             rng,
             services,
             clients,
+            has_internal_clients,
         }
     }
 
@@ -42,8 +46,11 @@ impl ScenarioGenerator {
         50 + self.rng.next_below(350)
     }
 
-    /// Returns the scenario's first step, which configures the initial services.
-    pub(crate) fn first_step(&self) -> Step {
+    /// Returns the step that configures the current services. A scenario begins with it.
+    pub(crate) fn set_services(&mut self) -> Step {
+        if self.has_internal_clients {
+            internal::assign_cluster_ips(&mut self.services);
+        }
         Step::SetServices(self.services.clone())
     }
 
@@ -52,12 +59,18 @@ impl ScenarioGenerator {
         match self.rng.next_below(300) {
             0..=4 => {
                 services::change_services_randomly(&mut self.rng, &mut self.services);
-                return Step::SetServices(self.services.clone());
+                return self.set_services();
             }
             5..=7 => return Step::EndDrainWindow,
             8..=11 => return Step::ScanFlowTable,
             12..=13 => return Step::TakeOverVips,
             _ => {}
+        }
+        if self.has_internal_clients
+            && self.rng.percent_chance(85)
+            && let Some(step) = internal::random_internal_packet(self, state)
+        {
+            return step;
         }
         if self.rng.percent_chance(4) {
             return arp_ndp::random_arp_or_ndp_request(&mut self.rng);

@@ -11,18 +11,18 @@ use super::{
     decorate::randomise_headers,
     errors,
     mutate::corrupt_frame,
-    services::{candidate_vips, choose_client, interface_towards},
+    services::{choose_client, interface_towards},
 };
 use crate::{
     common::{
         frame::FrameSpec,
         node::{PEER_NODES, neighbour_mac},
+        variant::test_run_accepts,
     },
-    loaded_program,
-    node::{self, Device, find_device, host_in_subnet},
+    node::{self, Device, candidate_vips, find_device, host_in_subnet},
     reference::ModelState,
     rng::Rng,
-    scenario::Step,
+    scenario::{Entry, Step},
     wire::{ACK, FIN, PSH, RST, SCTP, SYN, TCP, Tuple, UDP},
 };
 
@@ -35,10 +35,9 @@ const MAX_FRAME_LEN: usize = 1_440;
 /// The MAC address of an arbitrary other host on the LAN.
 const LAN_HOST_MAC: [u8; 6] = [0x02, 0, 0, 0, 0, 0x01];
 
-/// A packet under construction, with the hook and interface at which it will be injected.
+/// A packet under construction, with the program that will get it.
 pub(super) struct PacketDraft {
-    hook: Hook,
-    device: &'static Device,
+    pub(super) entry: Entry,
     pub(super) spec: FrameSpec,
 }
 
@@ -52,9 +51,14 @@ pub(super) fn random_packet(generator: &mut ScenarioGenerator, state: &ModelStat
         83..=86 => random_ping(generator),
         _ => random_unrelated_packet(generator),
     };
-    let mut draft = draft.unwrap_or_else(|| {
+    let draft = draft.unwrap_or_else(|| {
         random_unrelated_packet(generator).expect("unrelated traffic can always be generated")
     });
+    finish_packet(generator, draft)
+}
+
+/// Varies the headers of a packet, and sometimes corrupts its frame.
+pub(super) fn finish_packet(generator: &mut ScenarioGenerator, mut draft: PacketDraft) -> Step {
     let rng = &mut generator.rng;
     randomise_headers(rng, &mut draft.spec, &mut generator.fragment_ids);
     let mut frame = draft.spec.build_frame();
@@ -68,15 +72,12 @@ pub(super) fn random_packet(generator: &mut ScenarioGenerator, state: &ModelStat
         2..=40 => corrupt_frame(rng, &mut frame),
         _ => {}
     }
-    Step::Packet {
-        hook: if loaded_program::test_run_accepts(draft.hook, &frame) {
-            draft.hook
-        } else {
-            Hook::Xdp
-        },
-        device: draft.device.name,
-        frame,
-    }
+    let entry = match draft.entry {
+        entry if test_run_accepts(entry.hook(), &frame) => entry,
+        Entry::Interface(_, device) => Entry::Interface(Hook::Xdp, device),
+        Entry::Veth(..) => Entry::Interface(Hook::Xdp, "uplink"),
+    };
+    Step::Packet { entry, frame }
 }
 
 /// Starts a packet that arrives at XDP or TC ingress. It usually arrives on `device` and is usually
@@ -105,8 +106,7 @@ pub(super) fn inbound_draft(
         Hook::TcIngress,
     ]);
     PacketDraft {
-        hook,
-        device,
+        entry: Entry::Interface(hook, device.name),
         spec: FrameSpec::new([dst_mac, random_source_mac(rng)], src, dst),
     }
 }
@@ -129,8 +129,7 @@ fn random_source_mac(rng: &mut Rng) -> [u8; 6] {
 
 pub(super) fn outbound_draft(device: &'static Device, src: IpAddr, dst: IpAddr) -> PacketDraft {
     PacketDraft {
-        hook: Hook::TcEgress,
-        device,
+        entry: Entry::Interface(Hook::TcEgress, device.name),
         spec: FrameSpec::new([LAN_HOST_MAC, device.mac], src, dst),
     }
 }
@@ -149,6 +148,15 @@ pub(super) fn random_tcp_flags(rng: &mut Rng) -> u8 {
     }
 }
 
+pub(super) fn random_reply_flags(rng: &mut Rng) -> u8 {
+    match rng.next_below(10) {
+        0..=2 => SYN | ACK,
+        3..=6 => ACK,
+        7 => FIN | ACK,
+        _ => random_tcp_flags(rng),
+    }
+}
+
 pub(super) fn random_payload(rng: &mut Rng) -> Vec<u8> {
     let len = match rng.next_below(20) {
         0..=9 => 0,
@@ -159,7 +167,12 @@ pub(super) fn random_payload(rng: &mut Rng) -> Vec<u8> {
     rng.random_bytes(len)
 }
 
-fn add_transport_message(rng: &mut Rng, draft: &mut PacketDraft, tuple: &Tuple, flags: u8) {
+pub(super) fn add_transport_message(
+    rng: &mut Rng,
+    draft: &mut PacketDraft,
+    tuple: &Tuple,
+    flags: u8,
+) {
     let payload = random_payload(rng);
     draft.spec.protocol = tuple.protocol;
     draft.spec.ip_payload = build_transport_message(tuple, flags, &payload, rng);
@@ -168,8 +181,9 @@ fn add_transport_message(rng: &mut Rng, draft: &mut PacketDraft, tuple: &Tuple, 
 /// Generates a client's packet, either for an existing flow or to a random frontend.
 fn random_request(generator: &mut ScenarioGenerator, state: &ModelState) -> Option<PacketDraft> {
     let rng = &mut generator.rng;
-    let tuple = if !state.flows.is_empty() && rng.percent_chance(45) {
-        *state.flows.keys().nth(rng.next_below(state.flows.len()))?
+    let flows = state.external_flows();
+    let tuple = if !flows.is_empty() && rng.percent_chance(45) {
+        rng.choose(&flows)
     } else {
         let service = &generator
             .services
@@ -196,13 +210,11 @@ fn random_tracked_reply(
     state: &ModelState,
 ) -> Option<PacketDraft> {
     let rng = &mut generator.rng;
-    if state.replies.is_empty() {
+    let replies = state.external_replies();
+    if replies.is_empty() {
         return None;
     }
-    let mut tuple = *state
-        .replies
-        .keys()
-        .nth(rng.next_below(state.replies.len()))?;
+    let (mut tuple, _) = rng.choose(&replies);
     if rng.percent_chance(5) {
         tuple.sport ^= 1;
     }
@@ -212,12 +224,7 @@ fn random_tracked_reply(
     } else {
         inbound_draft(rng, interface_towards(tuple.src), tuple.src, tuple.dst)
     };
-    let flags = match rng.next_below(10) {
-        0..=2 => SYN | ACK,
-        3..=6 => ACK,
-        7 => FIN | ACK,
-        _ => random_tcp_flags(rng),
-    };
+    let flags = random_reply_flags(rng);
     add_transport_message(rng, &mut draft, &tuple, flags);
     Some(draft)
 }

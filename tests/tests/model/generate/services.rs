@@ -8,36 +8,13 @@ use std::{
 use lb_common::Algorithm;
 
 use crate::{
-    node::{self, find_device, host_in_subnet},
+    node::{self, candidate_vips, find_device, host_in_subnet},
     rng::Rng,
     scenario::{Backend, BackendState, Service},
     wire::{SCTP, TCP, UDP},
 };
 
 const FRONTEND_PORTS: [u16; 3] = [80, 53, 8080];
-
-/// Returns the addresses that frontends may use: two dedicated VIPs and two of the host's own
-/// addresses.
-pub(super) fn candidate_vips(v6: bool) -> [IpAddr; 4] {
-    let uplink = find_device("uplink");
-    let uplink_addr: IpAddr = if v6 {
-        uplink.ipv6_addr.into()
-    } else {
-        uplink.ipv4_addr.into()
-    };
-    let east = find_device("east");
-    let east_addr = if v6 {
-        east.ipv6_addr.into()
-    } else {
-        east.ipv4_addr.into()
-    };
-    [
-        host_in_subnet(uplink, 11, v6),
-        host_in_subnet(uplink, 12, v6),
-        uplink_addr,
-        east_addr,
-    ]
-}
 
 /// Generates one to five services. No two of them share a frontend.
 pub(super) fn random_services(rng: &mut Rng) -> Vec<Service> {
@@ -66,6 +43,7 @@ pub(super) fn random_services(rng: &mut Rng) -> Vec<Service> {
             algorithm: rng.choose(&[Algorithm::RoundRobin, Algorithm::Maglev, Algorithm::Maglev]),
             protocol,
             frontends,
+            cluster_ip: None,
             affinity_seconds: rng.percent_chance(20).then_some(600),
             uses_dsr: rng.percent_chance(40),
             source_ranges: random_source_ranges(rng, v6),

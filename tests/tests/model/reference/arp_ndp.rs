@@ -96,14 +96,15 @@ pub(super) fn build_neighbour_advertisement(
     Some(reply.build_frame())
 }
 
-/// Returns the ingress interface if the request arrived at XDP and `target` is claimed on that
+/// Returns the ingress interface if the request arrived at an ingress hook and `target` is claimed on that
 /// interface.
 fn answering_interface(
     state: &ModelState,
     input: &Input<'_>,
     target: IpAddr,
 ) -> Option<&'static Device> {
-    let can_answer = input.hook == Hook::Xdp && ANNOUNCING_INTERFACES.contains(&input.device.name);
+    let can_answer =
+        input.hook != Hook::TcEgress && ANNOUNCING_INTERFACES.contains(&input.device.name);
     (can_answer && state.is_claimed(target)).then_some(input.device)
 }
 

@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
-use lb_common::{Hook, Verdict};
+use lb_common::Verdict;
 
 use super::{
     EarlyExit, HookAction, Input, NextHop, Plan,
     parse::{FragmentPosition, Packet, Payload},
-    rewrite::{self, ExpectedFrame},
+    rewrite::{self, ExpectedFrame, address_to_node_veth},
 };
 use crate::wire::RST;
 
@@ -19,12 +19,7 @@ pub(super) fn execute_plan(
     response_next_hop: Option<NextHop>,
 ) -> Result<(HookAction, ExpectedFrame), EarlyExit> {
     let frame = input.frame;
-    let xdp = input.hook == Hook::Xdp;
-    let bounce_action = if xdp {
-        HookAction::Tx
-    } else {
-        HookAction::Redirect
-    };
+    let bounce_action = input.bounce_action();
     let send_response = |output: ExpectedFrame| match response_next_hop {
         Some(next_hop) => transmit_frame(input, packet, output, next_hop),
         None => (bounce_action, output),
@@ -37,6 +32,12 @@ pub(super) fn execute_plan(
         Plan::RewriteAndForward(translated, next_hop) => {
             let output = rewrite::rewrite_packet(frame, packet, &translated, packet.ttl - 1);
             transmit_frame(input, packet, output, next_hop)
+        }
+        Plan::DeliverToNode(translation) => {
+            let (_, mut output) = execute_plan(input, packet, *translation, None)?;
+            strip_vlan_tags(&mut output, packet);
+            address_to_node_veth(&mut output);
+            (HookAction::Redirect, output)
         }
         Plan::ForwardDsr(next_hop) => forward_with_marker(input, packet, next_hop, *b"nar"),
         Plan::ForwardToPreviousOwner(next_hop) if input.previous_owner_hops() == 0 => {
@@ -101,33 +102,31 @@ fn forward_with_marker(
     (action, output)
 }
 
-/// Models the transmission of a rewritten frame. XDP writes the MAC addresses itself. TC leaves
-/// them to the kernel and strips the VLAN tags.
+/// Models the transmission of a rewritten frame. TC leaves the MAC addresses to the kernel if the
+/// neighbour is unresolved or Naru is not attached to the egress interface.
 fn transmit_frame(
     input: &Input<'_>,
     packet: &Packet,
     mut output: ExpectedFrame,
     next_hop: NextHop,
 ) -> (HookAction, ExpectedFrame) {
-    if input.hook == Hook::Xdp {
+    if next_hop.mac != [0; 6] && next_hop.device.naru_attached {
         output.bytes[..6].copy_from_slice(&next_hop.mac);
         output.bytes[6..12].copy_from_slice(&next_hop.device.mac);
-        let same_interface = next_hop.device.name == input.device.name;
-        return (
-            if same_interface {
-                HookAction::Tx
-            } else {
-                HookAction::Redirect
-            },
-            output,
-        );
     }
+    strip_vlan_tags(&mut output, packet);
+    match next_hop.device.name == input.device.name {
+        true => (input.bounce_action(), output),
+        false => (HookAction::Redirect, output),
+    }
+}
+
+fn strip_vlan_tags(output: &mut ExpectedFrame, packet: &Packet) {
     let tags_len = packet.l3_offset - 14;
     output.bytes.drain(12..12 + tags_len);
     for offset in &mut output.either_zero_offsets {
         *offset -= tags_len;
     }
-    (HookAction::Redirect, output)
 }
 
 /// Returns whether `ip` can be the unicast address of another host.

@@ -107,9 +107,25 @@ pub(crate) enum EvictPolicy {
     Unassured,
 }
 
+/// The kind of client that has opened a flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    External,
+    Pod,
+    Node,
+}
+
+/// The data of an internal client's flow that outlasts its backend and its reply entry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct InternalFlow {
+    pub(crate) service_index: u32,
+    pub(crate) tuple_at_backend: Tuple,
+}
+
 /// A flow entry, keyed by the client's tuple.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Flow {
+    pub(crate) origin: Origin,
     pub(crate) backend_id: u32,
     /// The translated source address and port, if the flow uses SNAT.
     pub(crate) snat: Option<(IpAddr, u16)>,

@@ -5,7 +5,7 @@ use lb_common::Verdict;
 use super::{
     Decision, EarlyExit, Input, ModelState, Plan,
     parse::{Packet, QuotedPacket},
-    routing::{plan_dsr_forward, plan_nat_forward},
+    routing::{plan_dsr_forward, plan_nat_forward, plan_return_to_internal_client},
     slots::POD_IP_BACKEND_ID,
 };
 use crate::wire::Tuple;
@@ -53,6 +53,10 @@ pub(super) fn decide_ingress_icmp_error(
         quoted = reply.client_tuple;
         (outer.src, outer.dst) = (quoted.dst, quoted.src);
         verdict = Verdict::ErrorReply;
+        let translation = Plan::TranslateIcmpError(outer, quote, quoted, None);
+        if let Some(plan) = plan_return_to_internal_client(state, input, &quoted, translation)? {
+            return Ok(Some((verdict, plan)));
+        }
     } else {
         return decide_stateless_icmp_error(state, input, packet, quote);
     }

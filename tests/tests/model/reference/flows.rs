@@ -6,7 +6,7 @@ use lb_common::Verdict;
 
 use super::{
     Decision, EarlyExit, Input, Plan, ProgramFlowLookup,
-    entries::{ConnectionState, Flow, ReplyEntry},
+    entries::{ConnectionState, Flow, Origin, ReplyEntry},
     fragments::store_fragment_ports,
     parse::{FragmentPosition, Packet},
     plan_refusal,
@@ -80,6 +80,7 @@ impl ModelState {
                 self.update_stats(frontend.service_index, id, |stats| stats.flows_started += 1);
             }
             Flow {
+                origin: Origin::External,
                 backend_id: id,
                 snat: None,
                 state: ConnectionState::default(),
@@ -135,6 +136,7 @@ impl ModelState {
         }
         self.record_coverage("previous owner's flow: entry created");
         let mut flow = Flow {
+            origin: Origin::External,
             backend_id: PREVIOUS_OWNER_ID,
             snat: None,
             state: ConnectionState::default().after_client_packet_one_way(packet.tcp_flags()),

@@ -12,6 +12,7 @@ pub(crate) mod entries;
 mod errors;
 mod flows;
 mod fragments;
+pub(crate) mod internal;
 mod new_flow;
 mod parse;
 pub(crate) mod pod_ip;
@@ -32,10 +33,11 @@ use self::{
     fragments::{restore_fragment_ports, store_fragment_ports},
     parse::{Packet, Payload, QuotedPacket},
     rewrite::ExpectedFrame,
-    routing::{plan_nat_forward, route_response},
+    routing::{plan_nat_forward, plan_return_to_internal_client, route_response},
     state::{AddressRoles, PATH_PROBE_PORTS},
 };
 use crate::{
+    common::variant::Variant,
     node::Device,
     wire::{TCP, Tuple},
 };
@@ -43,7 +45,9 @@ use crate::{
 /// The input of the model: a frame, with the hook, interface and time at which it is processed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Input<'a> {
+    pub(crate) variant: Variant,
     pub(crate) hook: Hook,
+    /// The interface of the hook. For a veth it is `pods`, which is routed in the same way.
     pub(crate) device: &'static Device,
     pub(crate) frame: &'a [u8],
     /// The current tick of the flow clock.
@@ -60,8 +64,9 @@ pub(crate) struct Outcome {
     pub(crate) verdict: Verdict,
     pub(crate) action: HookAction,
     pub(crate) output: ExpectedFrame,
-    /// The number of bytes that the frame adds to the verdict's counter.
-    pub(crate) counted_bytes: usize,
+    /// The number of bytes that the frame adds to the verdict's counter, or `None` if the program
+    /// counts no verdict.
+    pub(crate) counted_bytes: Option<usize>,
 }
 
 /// The reason why processing ends without a plan: a verdict that passes or drops the frame
@@ -81,6 +86,8 @@ impl From<Verdict> for EarlyExit {
 enum Plan {
     RewriteAndPass(Tuple),
     RewriteAndForward(Tuple, NextHop),
+    /// Translates the packet by the inner plan, and delivers it through the node veth.
+    DeliverToNode(Box<Self>),
     /// Forwards the unmodified IP packet to a peer by DSR.
     ForwardDsr(NextHop),
     /// Forwards the unmodified IP packet to the VIP's previous owner.
@@ -104,6 +111,14 @@ struct NextHop {
 }
 
 impl Input<'_> {
+    /// Returns the action that sends a frame out of the interface on which it has arrived.
+    fn bounce_action(&self) -> HookAction {
+        match self.hook {
+            Hook::Xdp => HookAction::Tx,
+            _ => HookAction::Redirect,
+        }
+    }
+
     /// Returns whether the source MAC address carries the marker of a frame that a peer forwarded
     /// by DSR.
     fn is_dsr_from_peer(&self) -> bool {
@@ -135,6 +150,11 @@ pub(crate) fn process_frame(
     program_flows: ProgramFlowLookup<'_>,
 ) -> Result<Outcome, String> {
     let frame = input.frame;
+    if input.hook == Hook::TcEgress
+        && let Some(outcome) = internal::divert_to_node_veth(state, frame)
+    {
+        return Ok(outcome);
+    }
     let mut packet = match parse::parse_frame(frame) {
         Ok(packet) => packet,
         Err(verdict) => {
@@ -142,9 +162,9 @@ pub(crate) fn process_frame(
             return Ok(match response.filter(|_| verdict == Verdict::NotIp) {
                 Some(response) => Outcome {
                     verdict: Verdict::ArpAnswered,
-                    action: HookAction::Tx,
+                    action: input.bounce_action(),
                     output: ExpectedFrame::from_bytes(&response),
-                    counted_bytes: frame.len(),
+                    counted_bytes: Some(frame.len()),
                 },
                 None => unmodified_outcome(verdict, frame, frame.len()),
             });
@@ -164,7 +184,7 @@ pub(crate) fn process_frame(
             verdict,
             action,
             output,
-            counted_bytes,
+            counted_bytes: Some(counted_bytes),
         }),
         Err(EarlyExit::Verdict(verdict)) => Ok(unmodified_outcome(verdict, frame, counted_bytes)),
         Err(EarlyExit::InvalidChoice(violation)) => Err(violation),
@@ -179,7 +199,7 @@ fn unmodified_outcome(verdict: Verdict, frame: &[u8], counted_bytes: usize) -> O
             _ => HookAction::Drop,
         },
         output: ExpectedFrame::from_bytes(frame),
-        counted_bytes,
+        counted_bytes: Some(counted_bytes),
     }
 }
 
@@ -206,27 +226,29 @@ fn decide_ingress(
     let xdp = input.hook == Hook::Xdp;
     let only_local_backend =
         roles.is_local_backend && !roles.is_vip && !roles.is_host_address && !roles.is_snat_address;
-    // Generic XDP does not rewrite packets, so it leaves traffic to a backend's own address to TC.
-    let is_first_hook = device.naru_attached && device.native_xdp == xdp;
-    if only_local_backend && !xdp && !is_first_hook {
-        // XDP has already processed this packet.
+    let has_native_xdp = device.has_native_xdp(input.variant);
+    // TC behind native XDP also sees the packets that XDP has translated to a backend's address.
+    let sees_untranslated = xdp || device.naru_attached && !has_native_xdp;
+    if only_local_backend && !sees_untranslated {
         return Err(Verdict::NotOurs.into());
     }
     if input.frame[..6] != device.mac || xdp && !device.naru_attached {
-        if xdp && roles.is_local_backend && matches!(packet.payload, Payload::Transport { .. }) {
+        let has_ports = matches!(packet.payload, Payload::Transport { .. });
+        if sees_untranslated && roles.is_local_backend && has_ports {
             state.track_pod_ip_packet(packet, input.now);
         }
         return Err(Verdict::OtherHost.into());
     }
     // Generic XDP does not rewrite packets, because it cannot see the checksum offload state.
-    let can_rewrite = !xdp || device.native_xdp;
+    if xdp && !has_native_xdp {
+        return Err(Verdict::LeftToTc.into());
+    }
     match packet.payload {
         Payload::Transport { .. } => {
             if !restore_fragment_ports(state, packet, input.now) {
                 return Err(no_service_verdict(roles, Verdict::VipFragment));
             }
             if roles.is_snat_address
-                && can_rewrite
                 && !input.is_dsr_from_peer()
                 && let Some(reply) = state.lookup_and_refresh_reply(packet, input.now)
             {
@@ -234,7 +256,19 @@ fn decide_ingress(
                 if PATH_PROBE_PORTS.contains(&translated.dport) {
                     return Err(Verdict::EchoReply.into());
                 }
-                let decision = plan_nat_forward(input, packet, translated, Verdict::ReplyNat)?;
+                let translation = Plan::RewriteAndPass(translated);
+                let decision = match plan_return_to_internal_client(
+                    state,
+                    input,
+                    &reply.client_tuple,
+                    translation,
+                )? {
+                    Some(plan) => {
+                        state.record_coverage("internal: reverse NAT on an attached interface");
+                        (Verdict::ReplyNat, plan)
+                    }
+                    None => plan_nat_forward(input, packet, translated, Verdict::ReplyNat)?,
+                };
                 let bytes = packet.end_offset as u64;
                 state.update_stats(reply.service_index, reply.backend_id, |stats| {
                     stats.packets_to_clients += 1;
@@ -249,9 +283,6 @@ fn decide_ingress(
                 if !state.is_source_allowed(entry.service_index, packet.src) {
                     return Err(Verdict::SourceDenied.into());
                 }
-                if !can_rewrite {
-                    return Err(Verdict::LeftToTc.into());
-                }
                 return state.decide_request(input, packet, entry, program_flows);
             }
             let tuple = packet.tuple();
@@ -260,7 +291,7 @@ fn decide_ingress(
             if roles.is_vip && xdp && is_dhcp_reply {
                 return Err(no_service_verdict(roles, Verdict::LeftToTc));
             }
-            if roles.is_local_backend && is_first_hook {
+            if roles.is_local_backend && sees_untranslated {
                 if let Some(decision) = state.decide_pod_ip_packet(input, packet, program_flows)? {
                     return Ok(decision);
                 }
@@ -268,7 +299,6 @@ fn decide_ingress(
             }
             Err(no_service_verdict(roles, Verdict::VipPort))
         }
-        Payload::IcmpError(_) if !can_rewrite => Err(Verdict::LeftToTc.into()),
         Payload::IcmpError(quote) => {
             if let Some(decision) = decide_ingress_icmp_error(state, input, packet, quote)? {
                 return Ok(decision);
@@ -279,7 +309,6 @@ fn decide_ingress(
                 None => Err(no_service_verdict(roles, Verdict::VipError)),
             }
         }
-        Payload::EchoRequest if roles.answers_ping && !can_rewrite => Err(Verdict::LeftToTc.into()),
         Payload::EchoRequest if roles.answers_ping && !emit::is_remote_unicast(packet.src) => {
             Err(Verdict::RefusalSuppressed.into())
         }

@@ -1,11 +1,13 @@
 //! Backend selection for packets without a usable flow entry: new flows, and stateless flows that
 //! continue.
 
+use std::net::IpAddr;
+
 use lb_common::{Algorithm, Verdict};
 
 use super::{
     EarlyExit, Input, ProgramFlowLookup,
-    entries::{AffinityEntry, ConnectionState, EvictPolicy, Flow, ReplyEntry},
+    entries::{AffinityEntry, ConnectionState, EvictPolicy, Flow, Origin, ReplyEntry},
     flows,
     parse::Packet,
     slots::{ModelSlotTable, Slot, dsr_lookup_table_index},
@@ -87,13 +89,7 @@ impl ModelState {
         let id = match preferred {
             // A preferred backend does not advance the round-robin counter.
             Some(id) => id,
-            None if is_round_robin && PATH_PROBE_PORTS.contains(&tuple.sport) => {
-                let next = input.now.wrapping_add(tuple.sport.into());
-                table.slots[next as usize % table.slots.len()].current_backend
-            }
-            None if is_round_robin => {
-                table.slots[self.next_round_robin_slot(index, &table)].current_backend
-            }
+            None if is_round_robin => self.next_round_robin_backend(input, packet, index, &table),
             None => table.slots[table.hashed_slot_index(&tuple)].current_backend,
         };
         let backend = self.backends[&id];
@@ -110,23 +106,31 @@ impl ModelState {
             input.now,
         );
         if table.has_affinity {
-            let ticks = self
-                .affinity_ticks
-                .get(&service)
-                .copied()
-                .unwrap_or_default();
-            let affinity = AffinityEntry {
-                backend_id: id,
-                expiry_tick: input.now + ticks,
-            };
-            self.affinity.insert((service, packet.src), affinity);
+            self.update_affinity(service, packet.src, id, input.now);
         }
         Ok(Some(flow))
     }
 
+    /// Records the backend of a client's new flow, if the service has session affinity.
+    pub(super) fn update_affinity(
+        &mut self,
+        service: u32,
+        client: IpAddr,
+        backend_id: u32,
+        now: u32,
+    ) {
+        if let Some(ticks) = self.affinity_ticks.get(&service) {
+            let affinity = AffinityEntry {
+                backend_id,
+                expiry_tick: now + ticks,
+            };
+            self.affinity.insert((service, client), affinity);
+        }
+    }
+
     /// Returns the backend from the client's session affinity, if that has not expired and the
     /// backend still accepts new flows.
-    fn affinity_backend(
+    pub(super) fn affinity_backend(
         &self,
         input: &Input<'_>,
         packet: &Packet,
@@ -139,13 +143,24 @@ impl ModelState {
             .then_some(affinity.backend_id)
     }
 
-    /// Returns the next round-robin slot index and advances the counter. Every new flow advances
-    /// it, even if the flow then fails.
-    fn next_round_robin_slot(&mut self, index: u32, table: &ModelSlotTable) -> usize {
-        let counter = self.round_robin_counters.entry(index).or_default();
-        let slot_index = (*counter % table.slots.len() as u64) as usize;
-        *counter += 1;
-        slot_index
+    /// Returns the next backend of the round-robin table at `index`. Every new flow but a path probe
+    /// advances the counter, even if the flow then fails.
+    pub(super) fn next_round_robin_backend(
+        &mut self,
+        input: &Input<'_>,
+        packet: &Packet,
+        index: u32,
+        table: &ModelSlotTable,
+    ) -> u32 {
+        let sport = packet.tuple().sport;
+        let turn = if PATH_PROBE_PORTS.contains(&sport) {
+            input.now.wrapping_add(sport.into()).into()
+        } else {
+            let counter = self.round_robin_counters.entry(index).or_default();
+            *counter += 1;
+            *counter - 1
+        };
+        table.slots[(turn % table.slots.len() as u64) as usize].current_backend
     }
 
     /// Returns whether a local backend could confuse the packet with another flow if the client's
@@ -167,6 +182,7 @@ impl ModelState {
         program_flows: ProgramFlowLookup<'_>,
     ) -> Result<Flow, EarlyExit> {
         let mut flow = Flow {
+            origin: Origin::External,
             backend_id: id,
             snat: None,
             state: ConnectionState::default().after_client_packet(packet.tcp_flags()),
@@ -240,6 +256,12 @@ impl ModelState {
         self.replies.remove(reply);
     }
 
+    /// Removes the flow entry of a client's tuple, and its reply entry.
+    pub(super) fn remove_flow(&mut self, tuple: &Tuple) {
+        self.replies.retain(|_, reply| reply.client_tuple != *tuple);
+        self.flows.remove(tuple);
+    }
+
     /// Inserts a flow entry and its optional reply entry, replacing any earlier entries of the same
     /// client tuple.
     pub(super) fn insert_flow(
@@ -248,7 +270,7 @@ impl ModelState {
         flow: Flow,
         reverse_entry: Option<(Tuple, ReplyEntry)>,
     ) {
-        self.replies.retain(|_, reply| reply.client_tuple != tuple);
+        self.remove_flow(&tuple);
         self.replies.extend(reverse_entry);
         self.flows.insert(tuple, flow);
     }

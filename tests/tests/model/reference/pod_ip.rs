@@ -6,7 +6,7 @@ use lb_common::Verdict;
 
 use super::{
     EarlyExit, Input, Plan, ProgramFlowLookup,
-    entries::{ConnectionState, EvictPolicy, Flow, PodIpConnection, ReplyEntry},
+    entries::{ConnectionState, EvictPolicy, Flow, Origin, PodIpConnection, ReplyEntry},
     fragments::store_fragment_ports,
     parse::{FragmentPosition, Packet},
     slots::POD_IP_BACKEND_ID,
@@ -15,7 +15,7 @@ use super::{
 use crate::wire::{SYN, TCP, Tuple};
 
 /// The service index in the reply entry of a connection that used no frontend.
-const NO_SERVICE: u32 = (1 << 29) - 1;
+pub(super) const NO_SERVICE: u32 = (1 << 29) - 1;
 
 impl ModelState {
     /// Returns whether a packet with this tuple comes from a local backend.
@@ -61,10 +61,13 @@ impl ModelState {
             }
             if !self.is_reply_tuple_in_use(&reply, &tuple, EvictPolicy::ExpiredOrReset, now) {
                 self.evict_reply_owner(&reply);
+                // The entry of an earlier flow would translate the further packets.
+                self.remove_flow(&tuple);
                 return Ok(None);
             }
             let owner = self.reply_tuple_owner(&reply);
-            if owner.is_none_or(|owner| owner.src != tuple.src) {
+            let is_external = |owner| self.flows[&owner].origin == Origin::External;
+            if !owner.is_some_and(|owner| is_external(owner) && owner.src == tuple.src) {
                 return Ok(None);
             }
             self.record_coverage("source port remapped, to a pod IP");
@@ -81,6 +84,7 @@ impl ModelState {
             };
             self.evict_reply_owner(&backend_tuple.reversed());
             let flow = Flow {
+                origin: Origin::External,
                 backend_id: POD_IP_BACKEND_ID,
                 snat: Some((packet.src, port)),
                 state: ConnectionState::default(),

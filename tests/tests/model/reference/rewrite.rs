@@ -3,6 +3,8 @@
 
 use std::net::IpAddr;
 
+use lb_common::internal::NODE_VETH_MAC;
+
 use super::parse::{FragmentPosition, Packet, Payload, QuotedPacket};
 use crate::{
     common::frame::{FrameSpec, write_l4_checksum},
@@ -227,7 +229,11 @@ pub(crate) fn build_echo_reply(frame: &[u8], packet: &Packet) -> ExpectedFrame {
     output
 }
 
-fn swap_mac_addresses(frame: &mut [u8]) {
+pub(super) fn address_to_node_veth(output: &mut ExpectedFrame) {
+    output.bytes[..12].copy_from_slice(&[NODE_VETH_MAC; 2].concat());
+}
+
+pub(super) fn swap_mac_addresses(frame: &mut [u8]) {
     for offset in 0..6 {
         frame.swap(offset, offset + 6);
     }

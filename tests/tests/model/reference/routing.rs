@@ -4,7 +4,10 @@ use std::net::IpAddr;
 
 use lb_common::{Hook, Verdict};
 
-use super::{Decision, EarlyExit, Input, NextHop, Plan, parse::Packet, snat::unspecified_address};
+use super::{
+    Decision, EarlyExit, Input, ModelState, NextHop, Plan, entries::Origin, parse::Packet,
+    snat::unspecified_address,
+};
 use crate::{
     node::{self, Device, RouteError},
     wire::Tuple,
@@ -20,6 +23,23 @@ pub(super) fn plan_nat_forward(
     plan_forward(input, packet, translated, verdict, |next_hop| {
         Plan::RewriteAndForward(translated, next_hop)
     })
+}
+
+/// Plans the return of a backend's packet that has arrived on an interface, if the flow of `client`
+/// is internal. `translation` is the plan that rewrites and passes the packet.
+pub(super) fn plan_return_to_internal_client(
+    state: &ModelState,
+    input: &Input<'_>,
+    client: &Tuple,
+    translation: Plan,
+) -> Result<Option<Plan>, Verdict> {
+    match state.flows[client].origin {
+        Origin::External => Ok(None),
+        // The pod's veth applies reverse NAT.
+        Origin::Pod => Err(Verdict::NotOurs),
+        Origin::Node if input.hook == Hook::Xdp => Err(Verdict::LeftToTc),
+        Origin::Node => Ok(Some(Plan::DeliverToNode(Box::new(translation)))),
+    }
 }
 
 /// Plans to forward a packet by DSR to the node at `peer`.
@@ -77,7 +97,7 @@ pub(super) fn route_response(
     }
     let route = route_or_verdict(input.device, &packet.tuple().reversed())?;
     let same_interface = route.device.name == input.device.name;
-    let xdp_can_send = same_interface || route.device.naru_attached && route.device.native_xdp;
+    let xdp_can_send = same_interface || route.device.has_native_xdp(input.variant);
     if input.hook == Hook::Xdp && (route.next_hop_mac.is_none() || !xdp_can_send) {
         return Err(Verdict::LeftToTc.into());
     }
@@ -108,7 +128,7 @@ fn plan_forward(
         };
     }
     let same_interface = route.device.name == input.device.name;
-    let xdp_can_send = same_interface || route.device.naru_attached && route.device.native_xdp;
+    let xdp_can_send = same_interface || route.device.has_native_xdp(input.variant);
     let mac = match route.next_hop_mac {
         Some(mac) => mac,
         None if xdp => return Err(Verdict::LeftToTc.into()),

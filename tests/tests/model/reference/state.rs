@@ -10,7 +10,10 @@ use lb_common::{ForwardingMode, TrafficCounters};
 use lb_node::compile::image::MapImage;
 
 use super::{
-    entries::{AffinityEntry, EvictPolicy, Flow, FragmentPorts, PodIpConnection, ReplyEntry},
+    entries::{
+        AffinityEntry, EvictPolicy, Flow, FragmentPorts, InternalFlow, Origin, PodIpConnection,
+        ReplyEntry,
+    },
     slots::{ModelSlotTable, dsr_lookup_table_index},
 };
 use crate::{
@@ -93,10 +96,32 @@ pub(crate) const COVERAGE_POINTS: [&str; 13] = [
     "previous owner's flow: entry found",
 ];
 
+/// The further labels that a run with internal clients must hit.
+pub(crate) const INTERNAL_COVERAGE_POINTS: [&str; 15] = [
+    "internal: reverse NAT on the client's veth",
+    "internal: reverse NAT on the backend's veth",
+    "internal: reverse NAT on an attached interface",
+    "internal: a pod is its own backend",
+    "internal: backend on the client's bridge",
+    "internal: from the node to a local pod",
+    "internal: from the node through the hairpin source",
+    "internal: source port remapped, through a frontend",
+    "internal: source port remapped, to a pod IP",
+    "internal: a SYN yields to a direct connection",
+    "internal: reset for a removed backend",
+    "internal: connection outlives its service",
+    "internal: ICMP error to a pod",
+    "internal: ICMP error from a client",
+    "internal: ICMP error from a backend",
+];
+
 /// The complete state of the reference model: its configuration, tables and counters.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ModelState {
     pub(crate) frontends: BTreeMap<(SocketAddr, u8), FrontendEntry>,
+    /// The service index of each frontend that internal clients reach.
+    pub(super) internal_frontends: BTreeMap<(SocketAddr, u8), u32>,
+    pub(super) cluster_ips: BTreeSet<IpAddr>,
     pub(crate) slot_tables: BTreeMap<u32, ModelSlotTable>,
     pub(super) local_backends: BTreeSet<(SocketAddr, u8)>,
     /// The session affinity timeout in ticks, keyed by service index.
@@ -106,6 +131,8 @@ pub(crate) struct ModelState {
     /// The configured backends, keyed by the full backend ID including its generation.
     pub(crate) backends: BTreeMap<u32, Backend>,
     pub(crate) flows: BTreeMap<Tuple, Flow>,
+    /// The latest internal flow of each client tuple. It is valid while `flows` has that flow.
+    pub(super) internal_flows: BTreeMap<Tuple, InternalFlow>,
     pub(crate) replies: BTreeMap<Tuple, ReplyEntry>,
     pub(crate) pod_ip_connections: BTreeMap<Tuple, PodIpConnection>,
     pub(crate) fragments: BTreeMap<Tuple, FragmentPorts>,
@@ -183,6 +210,13 @@ impl ModelState {
                 ((addr, frontend.protocol), model_entry)
             })
             .collect();
+        let internal_frontends = image.socket_lb_frontends.iter().map(|(frontend, &index)| {
+            let addr = SocketAddr::new(frontend.addr.to_ip(), frontend.port.get());
+            ((addr, frontend.protocol), index)
+        });
+        self.internal_frontends = internal_frontends.collect();
+        let cluster_ips = services.iter().filter_map(|service| service.cluster_ip);
+        self.cluster_ips = cluster_ips.map(|addr| addr.ip()).collect();
         let expected_count: usize = services.iter().map(|service| service.frontends.len()).sum();
         assert_eq!(
             self.frontends.len(),
@@ -224,6 +258,21 @@ impl ModelState {
             .filter(|&index| index < dsr_lookup_table_index(0));
         self.service_stats = carry_over_values(&self.service_stats, services);
         self.backend_stats = carry_over_values(&self.backend_stats, self.backends.keys().copied());
+    }
+
+    /// Returns the client tuples of the flows of external clients.
+    pub(crate) fn external_flows(&self) -> Vec<Tuple> {
+        let flows = self.flows.iter();
+        let external = flows.filter(|(_, flow)| flow.origin == Origin::External);
+        external.map(|(tuple, _)| *tuple).collect()
+    }
+
+    /// Returns the reply tuples of the flows of external clients, each with the client's tuple.
+    pub(crate) fn external_replies(&self) -> Vec<(Tuple, Tuple)> {
+        let replies = self.replies.iter();
+        let tuples = replies.map(|(reply, entry)| (*reply, entry.client_tuple));
+        let external = tuples.filter(|(_, client)| self.flows[client].origin == Origin::External);
+        external.collect()
     }
 
     /// Updates the model with the current contents of the agent's maps.
@@ -295,7 +344,9 @@ impl ModelState {
 
     /// Counts one hit of a coverage point.
     pub(super) fn record_coverage(&mut self, point: &'static str) {
-        debug_assert!(COVERAGE_POINTS.contains(&point), "{point}");
+        let is_known =
+            COVERAGE_POINTS.contains(&point) || INTERNAL_COVERAGE_POINTS.contains(&point);
+        assert!(is_known, "{point}");
         *self.coverage.entry(point).or_default() += 1;
     }
 

@@ -1,0 +1,58 @@
+//! Finds the verdicts that the program counts for a frame. `Datapath::verdict_counts` would take a
+//! system call for each counter, and with that most of the time of a test.
+
+use std::os::fd::AsFd;
+
+use aya::maps::MapData;
+use lb_common::{Hook, Verdict, VerdictCount};
+
+use crate::{clear_maps::lookup_batch, common::program::PinDir};
+
+/// The verdict counters of all CPUs at one moment.
+pub(crate) struct VerdictSnapshot {
+    /// `VERDICTS` and `LATER_VERDICTS`, each with its bytes.
+    maps: [(MapData, Vec<u8>); 2],
+    /// The size in bytes of one counter for all CPUs.
+    value_size: usize,
+}
+
+impl VerdictSnapshot {
+    pub(crate) fn take(pins: &PinDir) -> Self {
+        let value_size = size_of::<VerdictCount>() * aya::util::nr_cpus().unwrap();
+        let maps = [
+            ("VERDICTS", Verdict::COUNTERS),
+            ("LATER_VERDICTS", Verdict::LATER_COUNTERS),
+        ];
+        let maps = maps.map(|(name, len)| {
+            let map = pins.open_map_data(name);
+            let bytes = read_values(&map, len * value_size, value_size);
+            (map, bytes)
+        });
+        Self { maps, value_size }
+    }
+
+    /// Returns the counters that have changed since the snapshot.
+    pub(crate) fn find_changes(&self) -> Vec<(Hook, Verdict)> {
+        let size = self.value_size;
+        let current =
+            (self.maps.each_ref()).map(|(map, bytes)| read_values(map, bytes.len(), size));
+        let mut changed = Vec::new();
+        for hook in Hook::ALL {
+            for &verdict in Verdict::ALL {
+                let map = usize::from(verdict.is_later());
+                let start = verdict.counter_index(hook) as usize * size;
+                if self.maps[map].1[start..start + size] != current[map][start..start + size] {
+                    changed.push((hook, verdict));
+                }
+            }
+        }
+        changed
+    }
+}
+
+fn read_values(map: &MapData, len: usize, value_size: usize) -> Vec<u8> {
+    let mut values = vec![0; len];
+    let (count, _) = lookup_batch(map.fd().as_fd(), None, &mut values, value_size);
+    assert_eq!(count as usize * value_size, len, "the map is too short");
+    values
+}
