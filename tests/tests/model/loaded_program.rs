@@ -40,6 +40,7 @@ use crate::{
         PinnedHashMap, clear_map, open_hash_map, read_all_entries, to_map_key, to_model_flow,
         to_model_state, to_model_tuple,
     },
+    verified_checksum::VerifiedChecksumEntry,
     wire::Tuple,
 };
 
@@ -51,6 +52,7 @@ pub(crate) struct LoadedProgram {
     /// The variant of the next scenario. Only its first hook may change after the load.
     pub(crate) variant: Variant,
     datapath: Datapath,
+    verified_checksum_entry: VerifiedChecksumEntry,
     flow_table: FlowTables,
     pod_ip_connections: PinnedHashMap<Key, lb_common::DirectToPodConnection>,
     host_flows: PinnedHashMap<Key, lb_common::HostStackConnection>,
@@ -74,7 +76,7 @@ impl LoadedProgram {
     /// Loads the program. The test interfaces must already exist in the current network namespace.
     pub(crate) fn load(variant: Variant) -> Self {
         let pin_dir = PinDir::new("model", 0);
-        let datapath = Datapath::open(
+        let mut datapath = Datapath::open(
             lb_object::OBJECT,
             Options {
                 pin_dir: pin_dir.0.clone(),
@@ -99,6 +101,9 @@ impl LoadedProgram {
         lease
             .renew(Duration::from_secs(86_400))
             .expect("cannot renew the deadline");
+        let tc_ingress = datapath
+            .program_fd(Hook::TcIngress)
+            .expect("cannot load TC ingress");
         veths::register_veths(&pin_dir);
         for (alias, addr) in [false, true].into_iter().flat_map(node::aliases) {
             veths::assign_alias(&pin_dir, alias, addr);
@@ -106,6 +111,7 @@ impl LoadedProgram {
         // No scenario is large enough to resize the maps, which these handles would not follow.
         Self {
             variant,
+            verified_checksum_entry: VerifiedChecksumEntry::load(&tc_ingress),
             flow_table: FlowTables::open(&pin_dir.0).expect("cannot open the flow tables"),
             pod_ip_connections: open_hash_map(&pin_dir, "DIRECT"),
             host_flows: open_hash_map(&pin_dir, "HOST_FLOWS"),
@@ -218,7 +224,13 @@ impl LoadedProgram {
             .ifindexes
             .entry(name)
             .or_insert_with(|| ifindex_of(name));
+        // Both checksum states must give the same result. The choice depends only on the frame, so
+        // that a scenario can be repeated.
+        let is_verified = frame.iter().fold(0, |parity, byte| parity ^ byte) & 1 != 0;
         let output = match entry {
+            Entry::Interface(Hook::TcIngress, _) if is_verified => {
+                Ok(self.verified_checksum_entry.test_run(frame, index))
+            }
             Entry::Interface(hook, _) => self.datapath.test_run(hook, frame, index),
             Entry::Veth(program, _) => self.datapath.test_run_on_veth(program, frame, index, 0),
         };

@@ -33,6 +33,7 @@ mod scenario;
 mod setup;
 mod shrink;
 mod tables;
+mod verified_checksum;
 
 use std::{
     env,
