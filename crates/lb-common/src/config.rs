@@ -86,6 +86,8 @@ pub const MAX_POD_IP_CONNECTIONS: usize = 1 << 16;
 /// Capacity of the `HOST_FLOWS` and `HOST_PORTS` maps, which track the host's own connections. It
 /// equals the smallest conntrack table size that kube-proxy configures.
 pub const MAX_HOST_FLOWS: usize = 1 << 17;
+/// Number of entries in the `HOST_CACHE` map, which takes 32 KiB.
+pub const HOST_CACHE_LEN: usize = 1 << 12;
 /// Maximum number of interfaces that Naru can attach to: the capacity of the `DEVICES` map.
 pub const MAX_DEVICES: usize = 256;
 /// Capacity of the `BRIDGE_PORTS` map. A bridge has at most 1,023 ports.

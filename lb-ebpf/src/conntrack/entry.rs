@@ -14,7 +14,7 @@ use lb_common::{
 use crate::{
     conntrack::{
         open_flows,
-        table::{self, TableEntrySnapshot},
+        table::{self, Prefetch, TableEntrySnapshot},
     },
     maps::{FLOW_TUPLES, FLOWS, REPLIES, are_inserts_paused, is_dry_run},
     packet::{headers::Headers, view::hide_from_optimiser},
@@ -48,9 +48,18 @@ pub struct ReverseNatMatch {
 /// Looks up the tuple of a backend's reply in `REPLIES`.
 #[inline(always)]
 pub fn find_reply_entry(tuple: &Tuple) -> Option<ReverseNatMatch> {
+    find_reply_entry_with(tuple, Prefetch::BothBuckets)
+}
+
+/// Looks up a reply as [`find_reply_entry`] does, with the given prefetch.
+#[inline(always)]
+pub fn find_reply_entry_with(tuple: &Tuple, prefetch: Prefetch) -> Option<ReverseNatMatch> {
     let key = table::reply_key(tuple);
-    prefetch_likely_reply_data(&key);
-    let found = table::find_entry(&REPLIES, &key)?;
+    prefetch_likely_reply_data(&key, key.first_bucket);
+    if prefetch == Prefetch::BothBuckets {
+        prefetch_likely_reply_data(&key, key.second_bucket);
+    }
+    let found = table::find_entry_with(&REPLIES, &key, prefetch)?;
     // SAFETY: a map value outlives the program run. Another CPU may overwrite it when the entry is
     // reused, so readers check the entry again afterwards.
     let reply = unsafe { &*reply_data_ptr(found.index)? };
@@ -61,15 +70,13 @@ pub fn find_reply_entry(tuple: &Tuple) -> Option<ReverseNatMatch> {
     })
 }
 
-/// Prefetches the reverse NAT data of the two entries that `key` is most likely to have, so that they
-/// arrive together with the fingerprints.
+/// Prefetches the reverse NAT data of the entry that `key` is most likely to have in `bucket`, so that
+/// it arrives together with the fingerprints.
 #[inline(always)]
-fn prefetch_likely_reply_data(key: &HashedTuple) {
-    for bucket in [key.first_bucket, key.second_bucket] {
-        if let Some(reply) = reply_data_ptr(table::preferred_entry_index(key, bucket)) {
-            // SAFETY: the pointer is to a map value.
-            let _ = unsafe { (&raw const (*reply).hash).read_volatile() };
-        }
+fn prefetch_likely_reply_data(key: &HashedTuple, bucket: u32) {
+    if let Some(reply) = reply_data_ptr(table::preferred_entry_index(key, bucket)) {
+        // SAFETY: the pointer is to a map value.
+        let _ = unsafe { (&raw const (*reply).hash).read_volatile() };
     }
 }
 
@@ -89,7 +96,8 @@ pub fn prefetch_for_insertion(client: &Tuple, scratch: &Scratch) {
             let _ = (&raw const (*tuples).reply_entry_index).read_volatile();
         }
     }
-    prefetch_likely_reply_data(&key);
+    prefetch_likely_reply_data(&key, key.first_bucket);
+    prefetch_likely_reply_data(&key, key.second_bucket);
     table::prefetch_bucket(&REPLIES, key.first_bucket);
     table::prefetch_bucket(&REPLIES, key.second_bucket);
 }

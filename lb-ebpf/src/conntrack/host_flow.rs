@@ -10,7 +10,10 @@ use lb_common::{
 };
 
 use crate::{
-    conntrack::entry::{self, EvictPolicy},
+    conntrack::{
+        entry::{self, EvictPolicy},
+        host_cache::{self, Passage},
+    },
     maps::{
         ADDRESSES, ADOPTIONS, FRONTENDS, HOST_FLOWS, HOST_PORTS, SERVES_API_SERVER, is_dry_run,
     },
@@ -44,12 +47,14 @@ struct HostFlowEntry {
 }
 
 impl HostFlowEntry {
-    /// Replaces the entry, unless another CPU has changed it since the lookup.
+    /// Replaces the entry, unless another CPU has changed it since the lookup. Returns whether `flow`
+    /// differs from the entry.
     #[inline(always)]
-    fn replace_if_unchanged(&self, flow: HostStackConnection) {
+    fn replace_if_unchanged(&self, flow: HostStackConnection) -> bool {
         if flow != self.flow && !is_dry_run() {
             compare_and_swap(self.value_ptr, self.flow.0, flow.0);
         }
+        flow != self.flow
     }
 }
 
@@ -68,8 +73,9 @@ pub fn has_host_flow(inbound: &Tuple, now: u32) -> bool {
 }
 
 #[inline(always)]
-fn remove_host_flow(inbound: &Tuple) {
+fn remove_host_flow(inbound: &Tuple, now: u32) {
     if !is_dry_run() {
+        host_cache::record_packet(inbound, now, None);
         // The only failure is that the entry is gone already.
         let _ = HOST_FLOWS.remove(inbound);
     }
@@ -111,10 +117,24 @@ pub fn track_outbound_host_packet(
     }
     scratch.classification.arrival_time_ticks = now;
     let (flags, is_tcp) = (headers.tcp_flags, headers.is_tcp());
-    match lookup_outbound_host_flow(tuple, now, scratch) {
+    let found = lookup_outbound_host_flow(tuple, now, scratch);
+    let needs_nothing = match &found {
+        Some(found) => {
+            found.flow == found.flow.after_outbound(flags, is_tcp, now)
+                && scratch.translated.src_port == tuple.src_port
+        }
+        None => is_tcp,
+    };
+    let is_cached = needs_nothing && host_cache::covers_packet(tuple.protocol, flags);
+    host_cache::record_packet(
+        &tuple.reversed(),
+        now,
+        is_cached.then_some(Passage::Outbound),
+    );
+    match found {
         // A SYN must reserve its port again, because a `nat` flow may have taken it in the
         // meantime.
-        Some(_) if headers.is_initial_syn() => remove_host_flow(&scratch.reply_tuple),
+        Some(_) if headers.is_initial_syn() => remove_host_flow(&scratch.reply_tuple, now),
         Some(found) => {
             found.replace_if_unchanged(found.flow.after_outbound(flags, is_tcp, now));
             return match scratch.translated.src_port == tuple.src_port {
@@ -172,6 +192,7 @@ fn insert_host_flow(headers: &Headers, now: u32, scratch: &Scratch) {
     let flow = HostStackConnection::new(headers.tuple.src_port, state, headers.is_tcp(), now);
     // The insert does not fail for lack of space, because an LRU map evicts an old entry.
     let _ = HOST_FLOWS.insert(&scratch.reply_tuple, &flow, 0);
+    host_cache::record_packet(&scratch.reply_tuple, now, None);
 }
 
 /// Starts tracking a connection that the host has opened, with the source port allocated in
@@ -208,7 +229,7 @@ pub fn try_evict_host_flow(inbound: &Tuple, now: u32, evict_policy: u32) -> bool
     let evicts = state.is_closed() && evict_policy >= EvictPolicy::Closed as u32
         || !assured && evict_policy >= EvictPolicy::Unassured as u32;
     if evicts {
-        remove_host_flow(inbound);
+        remove_host_flow(inbound, now);
     }
     evicts
 }
@@ -216,18 +237,26 @@ pub fn try_evict_host_flow(inbound: &Tuple, now: u32, evict_policy: u32) -> bool
 /// Handles an incoming packet if it belongs to one of the host's own tracked connections, and
 /// updates that connection's state. Returns the rewrite to apply (`Ok`) or the verdict for passing
 /// it on (`Err`). Returns `None` if normal processing continues.
+///
+/// `passage` is given if nothing else would keep the packet from the host. It is cached unless the
+/// packet changes something here.
 #[inline(always)]
 pub fn track_inbound_host_packet(
     ctx: Context<'_>,
     headers: &Headers,
-    to_frontend: bool,
+    (to_frontend, passage): (bool, Option<Passage>),
     scratch: &mut Scratch,
 ) -> Option<Result<PacketPlan, Verdict>> {
     let (tuple, now) = (&headers.tuple, scratch.classification.arrival_time_ticks);
-    let found = lookup_host_flow(tuple, now)?;
+    let Some(found) = lookup_host_flow(tuple, now) else {
+        if passage.is_some() {
+            host_cache::record_packet(tuple, now, passage);
+        }
+        return None;
+    };
     if to_frontend && headers.is_initial_syn() {
         // The client is reusing its port for a new connection, which Naru handles.
-        remove_host_flow(tuple);
+        remove_host_flow(tuple, now);
         return None;
     }
     if ctx.hook == Hook::Xdp {
@@ -237,7 +266,10 @@ pub fn track_inbound_host_packet(
     // sending.
     if headers.is_tcp() || !to_frontend {
         let flags = headers.tcp_flags;
-        found.replace_if_unchanged(found.flow.after_inbound(flags, headers.is_tcp(), now));
+        let has_changed =
+            found.replace_if_unchanged(found.flow.after_inbound(flags, headers.is_tcp(), now));
+        let needs_nothing = !has_changed && found.flow.local_port_before_nat() == tuple.dst_port;
+        host_cache::record_packet(tuple, now, passage.filter(|_| needs_nothing));
     }
     if found.flow.local_port_before_nat() == tuple.dst_port {
         return to_frontend.then_some(Err(Verdict::NotOurs));

@@ -3,6 +3,7 @@
 pub mod entry;
 pub mod flow;
 pub mod fragment;
+pub mod host_cache;
 pub mod host_flow;
 pub mod host_socket;
 pub mod local_backend;

@@ -54,6 +54,14 @@ pub fn hash_secret() -> u64 {
     HASH_SECRET.get(0).copied().unwrap_or_default()
 }
 
+/// The buckets that a lookup loads before it knows which one has the entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Prefetch {
+    FirstBucket,
+    /// Both cache misses overlap.
+    BothBuckets,
+}
+
 /// Finds the entry whose fingerprint matches `key`. A false match is very unlikely; callers that
 /// must rule it out compare the full tuple in `FLOW_TUPLES`.
 #[inline(always)]
@@ -61,8 +69,19 @@ pub fn find_entry<B: BucketLayout>(
     table: &'static BucketTable<B>,
     key: &HashedTuple,
 ) -> Option<TableEntrySnapshot> {
-    // Load both buckets in parallel, in case the entry is in the second.
-    prefetch_bucket(table, key.second_bucket);
+    find_entry_with(table, key, Prefetch::BothBuckets)
+}
+
+/// Finds an entry as [`find_entry`] does, with the given prefetch.
+#[inline(always)]
+pub fn find_entry_with<B: BucketLayout>(
+    table: &'static BucketTable<B>,
+    key: &HashedTuple,
+    prefetch: Prefetch,
+) -> Option<TableEntrySnapshot> {
+    if prefetch == Prefetch::BothBuckets {
+        prefetch_bucket(table, key.second_bucket);
+    }
     let mut bucket = key.first_bucket;
     let mut matches = matching_fingerprints_bitmask(table, bucket, key.fingerprint);
     if matches == 0 {

@@ -7,7 +7,11 @@ use lb_common::{
 };
 
 use crate::{
-    conntrack::{flow, fragment, host_flow, local_backend, pod_ip},
+    conntrack::{
+        flow, fragment,
+        host_cache::{self, Passage},
+        host_flow, local_backend, pod_ip,
+    },
     forward::next_hop_cache,
     maps::{ADDRESSES, FRONTENDS, NODE_PORTS},
     packet::{
@@ -108,7 +112,7 @@ pub fn classify_ingress(
                 };
                 if let Some(entry) = entry {
                     if let Some(plan) =
-                        host_flow::track_inbound_host_packet(ctx, headers, true, scratch)
+                        host_flow::track_inbound_host_packet(ctx, headers, (true, None), scratch)
                     {
                         return plan;
                     }
@@ -136,8 +140,12 @@ pub fn classify_ingress(
             }
             if ctx.hook != Hook::Xdp
                 && usage != AddressRoles::LOCAL_BACKEND
-                && let Some(plan) =
-                    host_flow::track_inbound_host_packet(ctx, headers, false, scratch)
+                && let Some(plan) = host_flow::track_inbound_host_packet(
+                    ctx,
+                    headers,
+                    (false, select_passage(headers, usage)),
+                    scratch,
+                )
             {
                 return plan;
             }
@@ -160,6 +168,24 @@ pub fn classify_ingress(
         usage,
         headers.payload_kind.drop_verdict_if_no_service(),
     ))
+}
+
+/// Returns how a packet that matches no frontend and no flow passes to the host, or `None` if the next
+/// packet of its connection may fare differently.
+#[inline(always)]
+fn select_passage(headers: &Headers, usage: AddressRoles) -> Option<Passage> {
+    let tuple = &headers.tuple;
+    if !host_cache::covers_packet(tuple.protocol, headers.tcp_flags)
+        || usage.contains(AddressRoles::LOCAL_BACKEND)
+            && local_backend::lookup_source(&tuple.reversed()).is_some()
+    {
+        return None;
+    }
+    match verdict_when_no_service_matches(usage, Verdict::VipPort) {
+        Verdict::NotOurs => Some(Passage::Inbound),
+        Verdict::HostPort => Some(Passage::InboundBesideFrontends),
+        _ => None,
+    }
 }
 
 /// Returns the port range that serves a packet whose own port is no frontend, and overwrites `key`.

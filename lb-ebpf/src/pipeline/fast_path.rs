@@ -19,7 +19,12 @@ use lb_common::{
 };
 
 use crate::{
-    conntrack::{entry, flow, host_flow, syn_flood, table},
+    conntrack::{
+        entry, flow,
+        host_cache::{self, CacheSlot},
+        host_flow, syn_flood,
+        table::{self, Prefetch},
+    },
     forward::{fib, gue, next_hop_cache},
     maps::{ADDRESS_FILTER, FLOWS, FRONTEND_CACHE, FRONTENDS, SNAT_ADDRS},
     packet::{
@@ -73,10 +78,16 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
         Some(value) => value,
         None if tuple.dst_port == tunnel::PORT => return None,
         // Ranges come last, so that they cost the replies of other services nothing.
-        None => match entry::find_reply_entry(tuple) {
+        None => match entry::find_reply_entry_with(tuple, select_prefetch(F::HOOK)) {
             Some(reply) => return reverse_nat_remote_backend_reply(ctx, &packet, &reply, own_mac),
             None if classify::is_dhcp_reply(tuple) => return None,
-            None => port_range::lookup_range(frontend)?,
+            None => match find_verdict_of_host_packet(F::HOOK, &packet) {
+                Some(verdict) => {
+                    counters::count_verdict(F::HOOK, verdict, packet.ip_packet_end_offset as u64);
+                    return Some(F::PASS as u32);
+                }
+                None => port_range::lookup_range(frontend)?,
+            },
         },
     };
     if !frontend_value.skips_source_range_and_reply_checks() {
@@ -117,6 +128,25 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
         counters::count_new_flow(frontend_value.service_index(), backend_id);
     }
     Some(action)
+}
+
+/// Returns the buckets to load at once. At TC, the stack competes for the TLB, and a second page for
+/// each flow costs more than the wait for it in the fewer cases that need it.
+#[inline(always)]
+const fn select_prefetch(hook: Hook) -> Prefetch {
+    match hook {
+        Hook::Xdp => Prefetch::BothBuckets,
+        _ => Prefetch::FirstBucket,
+    }
+}
+
+/// Returns the verdict for a packet that TC may pass to the host without tracking it.
+#[inline(always)]
+fn find_verdict_of_host_packet(hook: Hook, packet: &FastPathPacket) -> Option<Verdict> {
+    if hook == Hook::Xdp || !host_cache::covers_packet(packet.tuple.protocol, packet.tcp_flags) {
+        return None;
+    }
+    CacheSlot::locate(&packet.tuple, flow::flow_clock_now())?.find_inbound_verdict()
 }
 
 /// Returns whether the fast path may change a frame that is addressed to `dst_mac`.
@@ -238,7 +268,11 @@ fn choose_backend_by_flow_entry(hook: Hook, packet: &FastPathPacket) -> Option<F
         return None;
     }
     let now = flow::flow_clock_now();
-    let found = table::find_entry(&FLOWS, &table::flow_key(&packet.tuple))?;
+    let found = table::find_entry_with(
+        &FLOWS,
+        &table::flow_key(&packet.tuple),
+        select_prefetch(hook),
+    )?;
     let flow = Flow::from_entry(found.entry);
     if flow.is_expired(now) || flow.state.is_closing() {
         return None;

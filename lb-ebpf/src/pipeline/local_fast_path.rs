@@ -5,7 +5,11 @@
 use lb_common::{Addr, Hook, Verdict, flow::tcp_flag, path_probe};
 
 use crate::{
-    conntrack::{flow, local_backend},
+    conntrack::{
+        flow,
+        host_cache::{self, CacheSlot},
+        local_backend,
+    },
     forward::{fib, gue, offload},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
@@ -48,39 +52,57 @@ pub enum EgressFastPathOutcome {
 #[inline(always)]
 pub fn fast_tc_egress<F: Frame>(frame: &mut F) -> Option<EgressFastPathOutcome> {
     let network = parse_ip_header(frame.context())?;
-    if is_ruled_out_by_address_filter(Hook::TcEgress, &network.src) {
-        // The XDP address filter contains every address that Naru uses.
-        let needs_tracking = !frame.context().has_flag(TcIndexFlag::SkipHostTracking)
-            && !is_ruled_out_by_address_filter(Hook::Xdp, &network.src);
-        if needs_tracking {
-            let packet = parse_l4_header(frame.context().view, &network)?;
-            packet.copy_to_headers(Headers::for_hook(Hook::TcEgress).ok()?);
-            Scratch::for_hook(Hook::TcEgress)
-                .ok()?
-                .may_be_hosts_own_connection = 1;
-        }
-        counters::count_verdict(
-            Hook::TcEgress,
-            Verdict::NotOurs,
-            network.ip_packet_end_offset as u64,
-        );
-        return Some(if needs_tracking {
-            EgressFastPathOutcome::TrackHostFlow
-        } else {
-            EgressFastPathOutcome::Pass
-        });
+    let may_be_reply = !is_ruled_out_by_address_filter(Hook::TcEgress, &network.src);
+    // The XDP address filter contains every address that Naru uses.
+    let may_need_tracking = !frame.context().has_flag(TcIndexFlag::SkipHostTracking)
+        && !is_ruled_out_by_address_filter(Hook::Xdp, &network.src);
+    if !may_be_reply && !may_need_tracking {
+        return Some(count_unrelated_packet(
+            network.ip_packet_end_offset,
+            EgressFastPathOutcome::Pass,
+        ));
     }
     let packet = parse_l4_header(frame.context().view, &network)?;
-    if packet.changes_tcp_state() {
-        offload::clear_bypass_entry_on_syn(&packet);
+    if may_be_reply {
+        if packet.changes_tcp_state() {
+            offload::clear_bypass_entry_on_syn(&packet);
+        }
+        if reverse_nat_local_backend_reply(frame, &packet, false).is_some() {
+            return Some(
+                match offload::is_host_stack_bypass_enabled() || fib::has_policy_routing_rules() {
+                    true => EgressFastPathOutcome::CheckRoute,
+                    false => EgressFastPathOutcome::Pass,
+                },
+            );
+        }
     }
-    reverse_nat_local_backend_reply(frame, &packet, false)?;
-    Some(
-        match offload::is_host_stack_bypass_enabled() || fib::has_policy_routing_rules() {
-            true => EgressFastPathOutcome::CheckRoute,
-            false => EgressFastPathOutcome::Pass,
-        },
-    )
+    if host_cache::covers_packet(packet.tuple.protocol, packet.tcp_flags)
+        && CacheSlot::locate(&packet.tuple.reversed(), flow::flow_clock_now())
+            .is_some_and(|slot| slot.passes_outbound())
+    {
+        return Some(count_unrelated_packet(
+            packet.ip_packet_end_offset,
+            EgressFastPathOutcome::Pass,
+        ));
+    }
+    if may_be_reply {
+        return None;
+    }
+    packet.copy_to_headers(Headers::for_hook(Hook::TcEgress).ok()?);
+    Scratch::for_hook(Hook::TcEgress)
+        .ok()?
+        .may_be_hosts_own_connection = 1;
+    Some(count_unrelated_packet(
+        packet.ip_packet_end_offset,
+        EgressFastPathOutcome::TrackHostFlow,
+    ))
+}
+
+/// Counts an outgoing frame of `len` bytes that is not a backend's reply, and returns `outcome`.
+#[inline(always)]
+fn count_unrelated_packet(len: usize, outcome: EgressFastPathOutcome) -> EgressFastPathOutcome {
+    counters::count_verdict(Hook::TcEgress, Verdict::NotOurs, len as u64);
+    outcome
 }
 
 /// Rewrites the source of a local backend's reply to its frontend, and decrements the TTL if

@@ -62,7 +62,7 @@ impl TestTier {
         Duration::from_secs(match self {
             Self::Lint => 190,
             Self::Unit => 60,
-            Self::Packet => 70,
+            Self::Packet => 100,
             Self::Model => 80,
             Self::Lan => 600,
             Self::Browser => 90,

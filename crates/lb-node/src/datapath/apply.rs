@@ -397,6 +397,8 @@ impl Datapath {
         // Rebuild the cache even after a failure, so that it matches the frontends that were
         // written.
         self.rebuild_frontend_cache(None);
+        // The programs may have cached that packets to a new frontend belong to the host.
+        self.invalidate_next_hops();
         if takes_over_from_netfilter {
             // Netfilter may have accepted more connections before the frontends were written.
             self.import_existing_host_connections(image);

@@ -112,8 +112,8 @@ impl Datapath {
         }
     }
 
-    /// Invalidates the next-hop caches. Call it when routes, neighbours or interfaces may have
-    /// changed.
+    /// Invalidates the next-hop caches and the cache of the host's connections. Call it when routes,
+    /// neighbours or interfaces may have changed.
     pub fn invalidate_next_hops(&mut self) {
         let epoch = &self.maps.next_hop_invalidation_counter;
         epoch.set(0, epoch.get(0).wrapping_add(1));
