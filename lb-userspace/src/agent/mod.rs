@@ -180,6 +180,9 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
         let outgrown = MapGroup::outgrown_by_services(&loaded.desired);
         datapath_options.preallocated.extend(outgrown);
     }
+    if prepared.tries_native_xdp {
+        datapath_options.preloaded_programs = datapath::PreloadedPrograms::WithXdp;
+    }
     let mut datapath = Datapath::open(object, datapath_options)?;
     // A node without an uplink can serve nothing, so it waits before it joins the others. Any other
     // interface that must wait is attached by a later reconcile.

@@ -28,6 +28,8 @@ pub(super) struct StartupResources {
     pub(super) gossip_options: Option<membership::Options>,
     /// The name of an uplink whose first attachment resets its link, and the turn to await for it.
     pub(super) uplink_turn: Option<(String, AttachTurn)>,
+    /// Whether the agent will try native XDP on an uplink.
+    pub(super) tries_native_xdp: bool,
 }
 
 /// Validates the options against this host and checks the result of the first configuration load.
@@ -107,7 +109,9 @@ pub(super) async fn run_preflight_checks(
         let turn = AttachTurn::find_for_link(options, desired, link)?;
         Some((link.name.clone(), turn))
     });
+    let tries_native_xdp = |link: &&Link| attach_mode::tries_native_xdp(options.attach_mode, link);
     Ok(StartupResources {
+        tries_native_xdp: uplinks.iter().any(tries_native_xdp),
         uplink_turn,
         metrics_listener: metrics,
         healthz_listener: healthz,

@@ -386,7 +386,7 @@ impl Args {
                 serves_api_server: self.api_server,
                 log_packets: self.log_packets,
                 has_fast_path: true,
-                defers_verification: false,
+                preloaded_programs: datapath::PreloadedPrograms::WithoutXdp,
             },
         })
     }

@@ -85,7 +85,7 @@ impl LoadedProgram {
                 preallocated: [MapGroup::Flows, MapGroup::Slots].into(),
                 has_fast_path: variant.has_fast_path,
                 serves_internal_clients: true,
-                defers_verification: true,
+                preloaded_programs: lb_node::datapath::PreloadedPrograms::None,
                 // The model has no SYN flood defence.
                 half_open_limit: 0,
                 flow_hash_seed: FLOW_HASH_SEED,

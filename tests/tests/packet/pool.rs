@@ -48,7 +48,7 @@ pub(crate) fn acquire_datapath(configure: impl FnOnce(&mut Options)) -> PooledDa
         half_open_limit: 0,
         // Tests end the drain window explicitly.
         connection_drain_period: Duration::ZERO,
-        defers_verification: true,
+        preloaded_programs: lb_node::datapath::PreloadedPrograms::None,
         ..Options::default()
     };
     configure(&mut options);

@@ -138,9 +138,20 @@ pub struct Options {
     pub log_packets: bool,
     /// Whether the programs have their fast path. Tests turn it off to compare the two paths.
     pub has_fast_path: bool,
-    /// Whether a program is verified only when a test run first needs it. This is for tests that
-    /// attach nothing, to which verification is the largest cost.
-    pub defers_verification: bool,
+    /// The programs that are verified at the start, in parallel. Any other is verified when it is first
+    /// needed.
+    pub preloaded_programs: PreloadedPrograms,
+}
+
+/// A choice of the programs to verify in advance. Verification takes most of the time of a start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PreloadedPrograms {
+    /// No program, for tests that attach nothing.
+    None,
+    /// The programs for a host on which no uplink may have native XDP.
+    WithoutXdp,
+    /// Those and the native XDP program.
+    WithXdp,
 }
 
 /// The policy for TCP connections whose backend has been removed, meaning that it is no longer an
@@ -180,7 +191,7 @@ impl Default for Options {
             serves_api_server: false,
             log_packets: false,
             has_fast_path: true,
-            defers_verification: false,
+            preloaded_programs: PreloadedPrograms::WithXdp,
         }
     }
 }

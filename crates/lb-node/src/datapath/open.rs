@@ -6,7 +6,7 @@ use aya::{Ebpf, programs::sk_lookup::SkLookupLink};
 use lb_model::format_error_chain;
 
 use super::{
-    DatapathError, Options, PinDirLock, Result,
+    DatapathError, Options, PinDirLock, PreloadedPrograms, Result,
     apply::CachedMapState,
     capacity::Capacities,
     create_private_dir,
@@ -86,12 +86,15 @@ impl Datapath {
         }
         let dir = maps_dir(&options.pin_dir);
         // The programs for generic XDP and layer 3 are loaded later, when an interface needs them.
-        let mut programs = vec![XDP, TC_INGRESS, TC_EGRESS];
+        let mut programs = vec![TC_INGRESS, TC_EGRESS];
+        if options.preloaded_programs == PreloadedPrograms::WithXdp {
+            programs.insert(0, XDP);
+        }
         if options.serves_internal_clients {
             programs.extend([TC_FROM_POD, TC_TO_POD]);
             programs.extend(SOCKET_PROGRAMS);
         }
-        if !options.defers_verification {
+        if options.preloaded_programs != PreloadedPrograms::None {
             load_programs(&mut ebpf, &mut dry_run_ebpf, &programs)?;
         }
         let mut maps = BpfMaps::take_from_objects(&mut ebpf, &mut dry_run_ebpf)?;
