@@ -150,8 +150,15 @@ fn thousands_of_vips_are_all_announced_and_their_ipv6_multicast_groups_joined() 
     lan.node.block_on(|| async {
         let node = AnnouncerNode::start().await;
         let interfaces = BTreeSet::from([node.eth0_index]);
-        let joined = |groups: String| groups.matches("ff02::1:ff").count();
-        let before = joined(lan.multicast_groups().await);
+        // The kernel joins the group of the link-local address at a time of its own, so only the
+        // VIPs' groups are counted.
+        let vip_groups: BTreeSet<_> = (1..=1000_u16)
+            .map(|i| Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | i, i))
+            .collect();
+        let joined = |listing: String| {
+            let groups = listing.split_whitespace().flat_map(str::parse::<Ipv6Addr>);
+            vip_groups.intersection(&groups.collect()).count()
+        };
         let v4 = (0..2000).map(|i| IpAddr::from((0xc612_0000_u32 + i).to_be_bytes()));
         let v6 = (1..=1000_u16).map(|i| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, i, i]));
         let all: InterfacesByVip = v4.chain(v6).map(|vip| (vip, interfaces.clone())).collect();
@@ -160,9 +167,9 @@ fn thousands_of_vips_are_all_announced_and_their_ipv6_multicast_groups_joined() 
             status.len() == 3000 && status.iter().all(|claim| claim.gratuitous_sent >= 1)
         })
         .await;
-        assert_eq!(joined(lan.multicast_groups().await), before + 1000);
+        assert_eq!(joined(lan.multicast_groups().await), 1000);
         node.announcer.set_announced_vips(InterfacesByVip::new());
         sleep(SHORT_DELAY).await;
-        assert_eq!(joined(lan.multicast_groups().await), before);
+        assert_eq!(joined(lan.multicast_groups().await), 0);
     });
 }
