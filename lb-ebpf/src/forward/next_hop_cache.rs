@@ -154,9 +154,8 @@ pub fn resolve_client(
     )?;
     let (generation, len) = (next_hop_cache_generation(), packet.wire_ip_len(ctx));
     // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
-    if let Some(hop) =
-        unsafe { entry.read_volatile() }.get_if_valid(key, generation, ctx.ifindex, len)
-    {
+    let cached = unsafe { entry.read_volatile() };
+    if let Some(hop) = cached.get_if_valid(key, generation, ctx.ifindex, len) {
         return can_fast_path_reach(ctx, hop.egress).then_some(hop);
     }
     let headers = Headers::for_hook(ctx.hook).ok()?;

@@ -364,7 +364,8 @@ impl Cluster {
     }
 
     /// Gives a node another IPv4 address on the LAN, as a new DHCP lease does. Then updates the pod
-    /// routes and the Node objects. Requires [`PodRoutes::Lan`] and a cluster without absent nodes.
+    /// routes and the Node objects. Requires [`crate::PodRoutes::Lan`] and a cluster without absent
+    /// nodes.
     pub fn change_node_address(&self, node: &str, address: Ipv4Addr) -> Result<()> {
         let mut topology = self.lock_current_topology();
         let changed = topology.nodes.iter_mut().find(|other| other.name == node);
