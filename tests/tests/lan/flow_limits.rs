@@ -164,7 +164,7 @@ fn during_a_syn_flood_real_clients_connect_and_the_flood_is_reported() {
         // The agent sends each path probe only once, so the defence must let it pass.
         let count_probe_replies = || scene.verdict_count("tc-ingress", "echo_reply");
         let before = count_probe_replies();
-        crate::scene::wait_until("a path probe is answered", || {
+        wait_until("a path probe is answered", || {
             count_probe_replies() > before
         });
         is_done.store(true, Ordering::Relaxed);
