@@ -165,8 +165,8 @@ pub(super) struct Args {
     /// be identical on all nodes. A key in FILE.second is accepted too, while the key is being changed
     #[arg(long, value_name = "FILE")]
     gossip_key: Option<PathBuf>,
-    /// This node's address for gossip, over UDP [default: its InternalIP in the Node objects, or
-    /// an address of an --interface; port 7947]
+    /// This node's address for gossip, over UDP [default: its InternalIP in the Node objects, its
+    /// address in the subnet of --join, or an address of an --interface; port 7947]
     #[arg(long, value_name = "IP[:PORT]", requires = "gossip_key", value_parser = parse_gossip_address)]
     gossip_address: Option<SocketAddr>,
     /// Gossip address of another node; repeatable [default: those of the Node objects]

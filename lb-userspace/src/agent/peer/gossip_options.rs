@@ -21,8 +21,8 @@ const SECOND_KEY_SUFFIX: &str = ".second";
 pub struct GossipOptions {
     /// Path of the file with the shared key that authenticates gossip messages.
     pub key_file: PathBuf,
-    /// The local address for gossip. Defaults to the node's InternalIP, or else to an address of
-    /// the first uplink that has one.
+    /// The local address for gossip. Defaults to the node's InternalIP, its address in the subnet
+    /// of a seed, or else an address of the first uplink that has one.
     pub local_address: Option<IpAddr>,
     /// The UDP port for gossip, both on this node and on the other nodes that the configuration
     /// lists.
@@ -75,9 +75,20 @@ impl GossipOptions {
         let ip = self
             .local_address
             .or(internal_ip.filter(|ip| snapshot.has_address(*ip)))
+            .or_else(|| self.find_address_beside_seed(snapshot))
             .or_else(|| find_uplink_address(snapshot, uplinks))
             .or(internal_ip)?;
         Some(SocketAddr::new(ip, self.port))
+    }
+
+    /// Returns this host's address on the link of a seed. The other nodes name this one by its
+    /// address there, and gossip listens on one address only.
+    fn find_address_beside_seed(&self, snapshot: &NetworkSnapshot) -> Option<IpAddr> {
+        self.seed_addresses.iter().find_map(|seed| {
+            let mut links = snapshot.links.values().filter(|link| !link.loopback);
+            let link = links.find(|link| snapshot.is_on_link(link.index, seed.ip()))?;
+            snapshot.preferred_source_address(link.index, seed.is_ipv6())
+        })
     }
 }
 
