@@ -92,10 +92,11 @@ impl RunDirLock {
                 pid: read_agent_pid(path),
             }
         })?;
-        lock_file
-            .set_len(0)
-            .and_then(|()| writeln!(lock_file, "{}", std::process::id()))
-            .map_err(file_error(&lock_path))?;
+        // The PID only goes into messages. With --state-dir, its file is on a disk that may be full.
+        let emptied = lock_file.set_len(0);
+        if let Err(error) = emptied.and_then(|()| writeln!(lock_file, "{}", std::process::id())) {
+            tracing::warn!("{}: {error}", lock_path.display());
+        }
         Ok(Self {
             path: path.to_path_buf(),
             _lock: lock_file,

@@ -67,8 +67,18 @@ pub(super) fn advance_generation(state_dir: &Path) -> std::io::Result<u64> {
     // number.
     let clock = clock_gettime(ClockId::CLOCK_REALTIME).map_or(0, |time| time.tv_sec() as u64);
     let next = clock.max(last.saturating_add(1));
-    fs::create_dir_all(state_dir)?;
-    fs::write(&path, format!("{next}\n"))?;
+    // A full disk must not keep the node out of its group, nor cost it the last number.
+    let draft = path.with_extension("draft");
+    let saved = fs::create_dir_all(state_dir)
+        .and_then(|()| fs::write(&draft, format!("{next}\n")))
+        .and_then(|()| fs::rename(&draft, &path));
+    if let Err(error) = saved {
+        tracing::warn!(
+            "{}: {error}; if the clock goes back, the other nodes will be slow to accept the next \
+             agent: make room on that disk",
+            path.display()
+        );
+    }
     Ok(next)
 }
 
