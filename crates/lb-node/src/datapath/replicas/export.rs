@@ -347,13 +347,16 @@ impl ReplicaExporter {
     }
 }
 
-/// Returns an announced frontend of each service with session affinity, by service index.
+/// Returns a frontend that may move between nodes for each service with session affinity, by service
+/// index. A floating address counts as an address of the host.
 fn find_affinity_frontends(services: &ServiceSnapshot) -> BTreeMap<u32, Frontend> {
     let frontends = services.frontends.iter();
     let with_affinity = frontends.filter(|(frontend, value)| {
         let table = services.slot_tables.get(&value.service_index());
+        let may_be_floating = services.has_role(frontend.addr, AddressRoles::HOST)
+            && !services.node_ports.contains_key(*frontend);
         table.is_some_and(|table| table.has_affinity())
-            && services.has_role(frontend.addr, AddressRoles::ANNOUNCED)
+            && (may_be_floating || services.has_role(frontend.addr, AddressRoles::ANNOUNCED))
     });
     with_affinity
         .map(|(frontend, value)| (value.service_index(), *frontend))

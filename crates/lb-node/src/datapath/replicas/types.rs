@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use imbl::OrdMap;
 use lb_common::{
-    Addr, AddressRoles, FlowState, Frontend, FrontendMapValue, Port, Protocol, SlotTable, Tuple,
-    port_range::PortRanges,
+    Addr, AddressRoles, FlowState, Frontend, FrontendMapValue, NodePortState, Port, Protocol,
+    SlotTable, Tuple, port_range::PortRanges,
 };
 
 use crate::{
@@ -101,6 +101,7 @@ impl FlowReplica {
 pub struct ServiceSnapshot {
     pub(super) addresses: OrdMap<Addr, AddressRoles>,
     pub(super) frontends: OrdMap<Frontend, FrontendMapValue>,
+    pub(super) node_ports: OrdMap<Frontend, NodePortState>,
     pub(super) port_ranges: OrdMap<Frontend, PortRanges>,
     pub(super) slot_tables: OrdMap<u32, SlotTable>,
     pub(super) backends: BackendTable,
@@ -120,6 +121,7 @@ impl Datapath {
         ServiceSnapshot {
             addresses: self.maps.addresses.entries.clone(),
             frontends: self.maps.frontends.entries.clone(),
+            node_ports: self.maps.node_ports.entries.clone(),
             port_ranges: self.maps.port_ranges.entries.clone(),
             slot_tables: self.cached_map_state.lookup_table_by_index.clone(),
             backends: self.cached_map_state.backends.clone(),
