@@ -16,6 +16,7 @@ use lb_common::{
     SlotTable, SocketKey, SocketTranslation, StackBypassEntry, TrafficCounters, Tuple, Verdict,
     VerdictCount,
     affinity_link::ServiceBackend,
+    attempt::{self, AttemptSample},
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_HALF_OPEN_LIMIT, DEFAULT_SEED,
         HOST_CACHE_LEN, MAX_ADDRESSES, MAX_ADDRESSES_WITH_RANGES, MAX_AFFINITY_CLIENTS,
@@ -276,6 +277,10 @@ pub static CLOCK: PerCpuArray<u64, 1> = PerCpuArray::new();
 /// (about one second), and bits 0–31 the number of responses sent in it.
 #[btf_map]
 pub static RATE_LIMITS: PerCpuArray<u64, 2> = PerCpuArray::new();
+/// Samples of clients' attempts to connect.
+#[btf_map]
+pub static ATTEMPTS: SingleValueArray<AttemptSample, { attempt::SAMPLE_COUNT }> =
+    SingleValueArray::new();
 /// The growth of each service's half-open flows in the current tick.
 #[btf_map]
 pub static HALF_OPEN: SingleValueArray<HalfOpenGrowth, HALF_OPEN_COUNTERS> =

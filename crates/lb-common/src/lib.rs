@@ -11,6 +11,7 @@
 
 pub mod addr;
 pub mod affinity_link;
+pub mod attempt;
 pub mod backend;
 mod bits;
 pub mod checksum;

@@ -20,6 +20,7 @@ macro_rules! pod {
 
 pod!(
     crate::affinity_link::ServiceBackend,
+    crate::attempt::AttemptSample,
     crate::port_range::PortRanges
 );
 

@@ -9,12 +9,12 @@ use lb_common::{
 use crate::{
     conntrack::table,
     maps::{DROPPED_SYNS, HALF_OPEN, HALF_OPEN_LIMIT, is_dry_run},
-    packet::frame::{Context, TcIndexFlag},
+    packet::{
+        frame::{Context, TcIndexFlag},
+        protocol::TCP_SEQUENCE_NUMBER_OFFSET,
+    },
     support::{atomic::fetch_add, block},
 };
-
-/// Offset of the sequence number in the TCP header.
-const SEQUENCE_NUMBER_OFFSET: usize = 4;
 
 /// Returns whether a SYN for `service` must be dropped until its client retransmits it, and
 /// remembers the SYN if so. Its TCP header is at `l4_offset`.
@@ -35,7 +35,7 @@ pub fn must_await_retransmission(
     if !is_flooded || ctx.has_flag(TcIndexFlag::PathProbe) {
         return false;
     }
-    let sequence_number = ctx.view.load(l4_offset + SEQUENCE_NUMBER_OFFSET);
+    let sequence_number = ctx.view.load(l4_offset + TCP_SEQUENCE_NUMBER_OFFSET);
     let key = SynKey::new(
         tuple,
         sequence_number.unwrap_or_default(),

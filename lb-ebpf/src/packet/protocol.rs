@@ -55,6 +55,8 @@ pub const IPV6_HOP_LIMIT_OFFSET: usize = 7;
 
 /// Offset of the checksum field in a TCP header.
 pub const TCP_CHECKSUM_OFFSET: usize = 16;
+/// Offset of the sequence number in the TCP header.
+pub const TCP_SEQUENCE_NUMBER_OFFSET: usize = 4;
 
 /// The TTL or hop limit of packets that the program generates.
 pub const DEFAULT_TTL: u8 = 64;

@@ -20,7 +20,7 @@ use lb_common::{
 
 use crate::{
     conntrack::{
-        entry, flow,
+        attempts, entry, flow,
         host_cache::{self, CacheSlot},
         host_flow, syn_flood,
         table::{self, Prefetch},
@@ -94,9 +94,15 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
         return None;
     }
     let decision = match choose_backend_by_maglev_hash(F::HOOK, &packet, frontend_value) {
+        Some(decision)
+            if packet.is_initial_syn()
+                && attempts::is_syn_wanted(ctx, &packet, decision.backend_id) =>
+        {
+            return hand_over_to_slow_path(ctx, &packet, frontend_value);
+        }
         Some(decision) => decision,
         None if packet.is_initial_syn() => return screen_syn::<F>(ctx, &packet, frontend_value),
-        None => match choose_backend_by_flow_entry(F::HOOK, &packet) {
+        None => match choose_backend_by_flow_entry(ctx, &packet) {
             Some(decision) => decision,
             None => return hand_over_to_slow_path(ctx, &packet, frontend_value),
         },
@@ -263,7 +269,11 @@ fn hand_over_to_slow_path(
 /// `None` if there is no live entry or the packet would change the flow's state. In `nat` mode,
 /// stores the translated tuple in [`Scratch::translated`].
 #[inline(always)]
-fn choose_backend_by_flow_entry(hook: Hook, packet: &FastPathPacket) -> Option<ForwardingDecision> {
+fn choose_backend_by_flow_entry(
+    ctx: Context<'_>,
+    packet: &FastPathPacket,
+) -> Option<ForwardingDecision> {
+    let hook = ctx.hook;
     if packet.changes_tcp_state() {
         return None;
     }
@@ -275,6 +285,13 @@ fn choose_backend_by_flow_entry(hook: Hook, packet: &FastPathPacket) -> Option<F
     )?;
     let flow = Flow::from_entry(found.entry);
     if flow.is_expired(now) || flow.state.is_closing() {
+        return None;
+    }
+    // A retransmission follows a pause, so only a flow's first packet in each tick needs the check.
+    if packet.is_tcp()
+        && flow.idle_ticks(now, true) != 0
+        && attempts::is_segment_wanted(ctx, packet, flow.backend)
+    {
         return None;
     }
     let backend = match packet.is_tcp() {

@@ -196,6 +196,9 @@ fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
         // Replies that bypass the stack would miss their reverse NAT on the pod's veth.
         offload::clear_bypass_entry(&Scratch::for_hook(HOOK)?.reply_tuple);
     }
+    if plan.next_step != SlowPathStep::Refuse {
+        stage::sample_attempt(ctx, is_new_flow.into())?;
+    }
     if plan.next_step == SlowPathStep::RewriteAndForward {
         plan = stage::resolve_next_hop(ctx, plan)?;
     }

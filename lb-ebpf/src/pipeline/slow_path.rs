@@ -65,6 +65,7 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
     if headers.payload_kind == PayloadKind::Ports && plan.next_step != SlowPathStep::Refuse {
         fragment::cache_ports_of_first_fragment(headers, scratch.classification.arrival_time_ticks);
         scratch.pending_stats.add_to_counters(headers);
+        stage::sample_attempt(ctx, scratch.new_flow.tracked_directions)?;
     }
     Ok(plan)
 }

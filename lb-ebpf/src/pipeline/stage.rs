@@ -18,7 +18,7 @@ use lb_common::{Hook, Verdict};
 
 use crate::{
     conntrack::{
-        flow,
+        attempts, flow,
         host_flow::{self, HostPortTranslation},
         snat,
     },
@@ -488,6 +488,15 @@ stage! {
     /// Inserts the new flow into the flow table.
     insert_flow_entry -> () = naru_xdp_insert_flow_entry, naru_tc_insert_flow_entry,
     |_frame, headers, scratch| new_flow::store_flow(headers, scratch)
+}
+
+stage! {
+    /// Samples a client's attempt to connect. `starts_flow` is non-zero for a flow's first packet.
+    sample_attempt -> () = naru_xdp_sample_attempt, naru_tc_sample_attempt,
+    |frame, headers, scratch, starts_flow| {
+        attempts::sample_packet(frame.context(), headers, &scratch.pending_stats, starts_flow != 0);
+        Ok(())
+    }
 }
 
 stage! {

@@ -28,9 +28,9 @@ use super::{
         netlink_cache::NetlinkCache, pods::PodVeths, resets::ConnectionResetter,
     },
     monitor::{
-        flow_table::FlowTableMonitor, health_node_port::HealthCheckNodePorts,
-        health_ports::HealthPortBinder, healthz::HealthzServer, notify::NotifyHook,
-        warnings::Warnings,
+        attempts::AttemptMonitor, flow_table::FlowTableMonitor,
+        health_node_port::HealthCheckNodePorts, health_ports::HealthPortBinder,
+        healthz::HealthzServer, notify::NotifyHook, silence::SilenceMonitor, warnings::Warnings,
     },
     peer::{
         addresses::NodeAddresses, exclusion::ExcludedNodes, members::GossipState,
@@ -107,6 +107,10 @@ pub(super) struct AgentState {
     pub(super) path_prober: PathProber,
     /// Reconcile failures and host misconfigurations, shown in `naru status`.
     pub(super) warnings: Warnings,
+    /// The backends whose clients get no answer.
+    pub(super) attempt_monitor: AttemptMonitor,
+    /// The interfaces that receive nothing.
+    pub(super) silence_monitor: SilenceMonitor,
     /// The usage of the flow table and of the SNAT ports.
     pub(super) flow_table_monitor: FlowTableMonitor,
     /// The state that is saved to disk and reloaded after a restart.
@@ -195,6 +199,8 @@ impl AgentState {
             pod_veths: PodVeths::default(),
             bridge_ports: BridgePorts::default(),
             hook_monitor: HookMonitor::default(),
+            attempt_monitor: AttemptMonitor::default(),
+            silence_monitor: SilenceMonitor::default(),
             links: HostInterfaces::default(),
             netlink_cache: NetlinkCache::default(),
             applied: AppliedState::from_pinned_maps(&datapath),

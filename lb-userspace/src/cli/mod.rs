@@ -63,7 +63,7 @@ Exit status:
   1  failure, or `naru check` found a problem
   2  invalid command line
   3  no agent is running
-  4  `naru status --check`: a service has no backend, or no node answers for an address;
+  4  `naru status --check`: clients are not served, for example because no node answers;
      `naru check --strict`: the source is valid, but there are notes
   5  `naru status --check`: the agent does not answer
   78 under systemd: the agent cannot start until its arguments, its rights or the kernel change";
@@ -341,6 +341,8 @@ fn init_logging(default_filter: &str) {
             std::env::var_os("NO_COLOR"),
         ))
         .with_writer(std::io::stderr)
+        // The report of a failed write would go to standard error too, and panic there.
+        .log_internal_errors(false)
         .init();
 }
 

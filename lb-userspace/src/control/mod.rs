@@ -253,6 +253,10 @@ pub enum ProblemKind {
     OverLimit,
     /// Packets on an interface do not reach the TC programs, and repairs have not helped.
     HookLost,
+    /// Clients' attempts to reach a backend are refused or not answered.
+    ClientsFail,
+    /// An interface to clients has a carrier, but receives nothing.
+    LinkSilent,
 }
 
 /// The result of a [`Request::Drain`].

@@ -26,7 +26,7 @@ pub struct EndpointHealth {
     /// The error of the last check. `None` if the check passed.
     pub last_error: Option<String>,
     /// Number of consecutive check results that contradict the current state.
-    consecutive_opposite_results: u32,
+    pub consecutive_opposite_results: u32,
 }
 
 // === impl HealthTracker ===

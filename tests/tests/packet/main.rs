@@ -24,6 +24,7 @@
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 mod arp_ndp;
+mod attempts;
 mod clear_maps;
 mod clients;
 mod collisions;
@@ -200,6 +201,7 @@ fn main() -> ExitCode {
         frontend_cache::register_tests();
         snat_ports::register_tests();
         syn_flood::register_tests();
+        attempts::register_tests();
         flow_state::register_tests();
         removed_backends::register_tests();
         failed_updates::register_tests();

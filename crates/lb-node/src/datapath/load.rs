@@ -19,8 +19,12 @@ use lb_common::{
     CachedFrontend, Device, DirectToPodConnection, DryRunTrace, EvictionCounters, FlowBucket,
     FlowTuples, Frontend, FrontendMapValue, HostStackConnection, LocalBackend, NodePortState,
     PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry, SocketKey, SocketTranslation,
-    TrafficCounters, Tuple, VerdictCount, affinity_link::ServiceBackend, config, filter, flow,
-    hook_probe, port_range::PortRanges, stats::CounterId,
+    TrafficCounters, Tuple, VerdictCount,
+    affinity_link::ServiceBackend,
+    attempt::{self, AttemptSample},
+    config, filter, flow, hook_probe,
+    port_range::PortRanges,
+    stats::CounterId,
 };
 use lb_model::format_error_chain;
 
@@ -170,6 +174,7 @@ pub(super) struct BpfMaps {
     pub(super) verdicts: NamedMap<PerCpuArray<MapData, VerdictCount>>,
     pub(super) later_verdicts: NamedMap<PerCpuArray<MapData, VerdictCount>>,
     pub(super) traffic: TrafficMaps,
+    pub(super) attempts: NamedMap<Array<MapData, [AttemptSample; attempt::SAMPLE_COUNT]>>,
     pub(super) evictions: NamedMap<PerCpuArray<MapData, EvictionCounters>>,
     pub(super) dry_run_trace: NamedMap<Array<MapData, DryRunTrace>>,
     pub(super) inserts_paused: MmapArray,
@@ -474,6 +479,7 @@ impl BpfMaps {
             verdicts: NamedMap::take_from_object(ebpf, "VERDICTS")?,
             later_verdicts: NamedMap::take_from_object(ebpf, "LATER_VERDICTS")?,
             traffic: TrafficMaps::take_from_object(ebpf)?,
+            attempts: NamedMap::take_from_object(ebpf, "ATTEMPTS")?,
             evictions: NamedMap::take_from_object(ebpf, "EVICTIONS")?,
             dry_run_trace: NamedMap::take_from_object(dry_run_ebpf, "TRACE")?,
         })

@@ -8,6 +8,7 @@
 
 mod apply;
 mod attach;
+mod attempts;
 mod bridge_ports;
 mod btf;
 mod caches;
@@ -71,6 +72,7 @@ use nix::fcntl::{Flock, FlockArg};
 
 pub use self::{
     attach::{AttachMode, InterfaceAttachment},
+    attempts::Attempt,
     capacity::MapGroup,
     cgroup::{API_SERVER_PIN_DIR_SUFFIX, find_cgroup2, has_third_party_connect_programs},
     claims::ArpResponderDeadline,

@@ -39,7 +39,7 @@ use rtnetlink::{
     packet_core::{NLM_F_ACK, NLM_F_REQUEST},
     packet_route::{
         RouteNetlinkMessage,
-        link::LinkMessage,
+        link::{LinkAttribute, LinkMessage},
         route::{RouteFlags, RouteMessage},
         rule::{RuleAttribute, RuleMessage},
         tc::TcAttribute,
@@ -72,6 +72,25 @@ use self::{
 
 /// Returns the link with this index, or `None` if there is none. It waits for the kernel's answer.
 pub(crate) fn query_link(ifindex: u32) -> std::io::Result<Option<Link>> {
+    Ok(query_link_message(ifindex)?.map(Link::from))
+}
+
+/// Returns the number of packets that a link has received, or `None` if the link is gone. It waits
+/// for the kernel's answer.
+///
+/// # Errors
+///
+/// Fails if the kernel rejects the request.
+pub fn count_received_packets(ifindex: u32) -> std::io::Result<Option<u64>> {
+    let message = query_link_message(ifindex)?;
+    let mut attributes = message.iter().flat_map(|message| &message.attributes);
+    Ok(attributes.find_map(|attribute| match attribute {
+        LinkAttribute::Stats64(stats) => Some(stats.rx_packets),
+        _ => None,
+    }))
+}
+
+fn query_link_message(ifindex: u32) -> std::io::Result<Option<LinkMessage>> {
     let mut request = LinkMessage::default();
     request.header.index = ifindex;
     let request = RouteNetlinkMessage::GetLink(request);
@@ -80,7 +99,7 @@ pub(crate) fn query_link(ifindex: u32) -> std::io::Result<Option<Link>> {
         answers => answers?,
     };
     Ok(answers.into_iter().find_map(|answer| match answer {
-        RouteNetlinkMessage::NewLink(message) => Some(message.into()),
+        RouteNetlinkMessage::NewLink(message) => Some(message),
         _ => None,
     }))
 }

@@ -92,6 +92,22 @@ impl FloatingChecks {
         errors.map(|((name, _), cause)| format!("{name} cannot run, and keeps its state: {cause}"))
     }
 
+    /// Describes the first check of `group` that has failed repeatedly, but not yet `fall` times.
+    pub(super) fn find_pending_failure(&self, group: &FloatingGroup) -> Option<String> {
+        list_checks(group).find_map(|(key, check)| {
+            let health = self.tracker.get(&key).filter(|health| health.healthy)?;
+            let (failures, error) = (health.consecutive_opposite_results, health.last_error.as_ref()?);
+            (failures > 1).then(|| {
+                format!(
+                    "{} has failed {failures} times on this host, which keeps the address until it \
+                     has failed {} times: {error}; check that the server runs, and that no firewall \
+                     drops its packets",
+                    key.0, check.fall
+                )
+            })
+        })
+    }
+
     /// Describes the first check of `group` that this host does not pass. A check without a result
     /// passes only if the group `is_held` here, so that a restart or a new check moves no address.
     pub(super) fn find_failure(&self, group: &FloatingGroup, is_held: bool) -> Option<String> {

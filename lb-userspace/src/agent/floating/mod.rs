@@ -86,6 +86,15 @@ impl FloatingAddresses {
         self.groups.iter().flat_map(FloatingGroup::ips)
     }
 
+    /// Returns the addresses that this host still has although a check keeps failing, each with a
+    /// message.
+    pub(super) fn list_failing_addresses(&self) -> impl Iterator<Item = (IpAddr, String)> {
+        self.groups.iter().filter_map(|group| {
+            let held = group.ips().find(|ip| self.installer.holds(*ip))?;
+            Some((held, self.checks.find_pending_failure(group)?))
+        })
+    }
+
     /// Decides for which addresses this node is eligible. A fault of one address makes it ineligible
     /// for the whole group.
     pub(super) fn evaluate_candidacies(

@@ -1,8 +1,10 @@
 //! Signals for operators and external load balancers: warnings, the notify program, and health ports.
 
+pub(super) mod attempts;
 pub(super) mod flow_table;
 pub(super) mod health_node_port;
 pub(super) mod health_ports;
 pub(super) mod healthz;
 pub(super) mod notify;
+pub(super) mod silence;
 pub(super) mod warnings;

@@ -62,6 +62,21 @@ impl NodeAddresses {
         affects_endpoints
     }
 
+    /// Returns the addresses of all nodes, each with the node's name, from the Node objects and from
+    /// gossip.
+    pub(crate) fn list_with_node_names<'a>(
+        &'a self,
+        gossip: &'a GossipState,
+        source: &'a ConfigSourceState,
+    ) -> impl Iterator<Item = (IpAddr, &'a String)> {
+        let configured = source.nodes().map(|(name, node)| (name, &node.addresses));
+        let peers = gossip.known_peers.iter();
+        configured
+            .chain(&self.addresses_by_peer)
+            .flat_map(|(name, addresses)| addresses.iter().map(move |ip| (*ip, name)))
+            .chain(peers.map(|(name, address)| (address.ip(), name)))
+    }
+
     /// Finds the nodes of the endpoints that have no node name, from the Node objects and from
     /// gossip. An address that several hosts have, as a floating or anycast address does, belongs to
     /// no node.
@@ -70,12 +85,7 @@ impl NodeAddresses {
         gossip: &GossipState,
         source: &ConfigSourceState,
     ) -> EndpointHosts {
-        let configured = source.nodes().map(|(name, node)| (name, &node.addresses));
-        let peers = gossip.known_peers.iter();
-        let addresses = configured
-            .chain(&self.addresses_by_peer)
-            .flat_map(|(name, addresses)| addresses.iter().map(move |ip| (*ip, name)))
-            .chain(peers.map(|(name, address)| (address.ip(), name)));
+        let addresses = self.list_with_node_names(gossip, source);
         let mut names_by_address: BTreeMap<IpAddr, BTreeSet<&String>> = BTreeMap::new();
         for (ip, name) in addresses.filter(|(ip, _)| source.has_endpoint_without_node_name_at(*ip))
         {

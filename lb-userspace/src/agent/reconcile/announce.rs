@@ -51,6 +51,10 @@ impl AgentState {
         self.address_conflict_detector
             .identify_members(&self.gossip);
         let announceable = self.announceable_vips();
+        // A --snat-address is announced without a service, so there is nothing to test.
+        let mut testable = announceable.clone();
+        let snat_addresses = &self.options.snat.dedicated_addresses;
+        testable.retain(|ip| !snat_addresses.contains(ip) || self.vip_has_usable_backend(*ip));
         let mut runner = dry_run::TestPacketRunner::new(
             self.address_assigner.desired_with_addresses(),
             &mut self.datapath,
@@ -59,7 +63,7 @@ impl AgentState {
         );
         self.vip_election
             .dry_run_checks
-            .check_new_and_failing_vips(&announceable, &mut runner);
+            .check_new_and_failing_vips(&testable, &mut runner);
         self.vip_election.floating_candidacies = self
             .floating
             .evaluate_candidacies(&self.options, &self.links);
@@ -368,8 +372,16 @@ impl AgentState {
     /// Returns the VIPs that this node does not announce because another host on the LAN uses them,
     /// each with a message for the operator.
     pub(crate) fn address_conflicts(&self) -> impl Iterator<Item = (IpAddr, String)> {
-        self.address_conflict_detector
-            .conflict_messages(|| self.list_electable_addresses())
+        let detector = &self.address_conflict_detector;
+        let conflicts = detector.conflict_messages(|| self.list_electable_addresses());
+        conflicts.filter(|(ip, _)| self.find_silent_owner(*ip).is_none())
+    }
+
+    /// Returns the node that answers for `ip` while its agent is not heard. That is no conflict: the
+    /// node has kept its address, and serves the clients.
+    pub(crate) fn find_silent_owner(&self, ip: IpAddr) -> Option<&String> {
+        let node = self.address_conflict_detector.find_conflicting_node(ip);
+        node.filter(|node| self.gossip.membership_view.failed_members.contains(*node))
     }
 
     /// Returns whether this node is currently responsible for allocating pool addresses.

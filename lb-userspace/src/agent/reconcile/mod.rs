@@ -337,6 +337,9 @@ impl AgentState {
         self.flow_table_monitor
             .poll(&self.datapath, &self.applied.bpf_map_contents)
             .await;
+        if let Err(error) = self.watch_clients().await {
+            tracing::warn!("watching whether clients are served: {error:#}");
+        }
         let have_hooks_changed = self
             .hook_monitor
             .check_hooks(&mut self.links, &mut self.datapath);

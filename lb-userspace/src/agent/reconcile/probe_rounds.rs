@@ -1,5 +1,5 @@
 //! Builds and sends the periodic path probes (test SYNs sent to each VIP along a client's path),
-//! and handles their results.
+//! and handles their results. Also runs the monitors that notice clients who are not served.
 
 use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -13,6 +13,28 @@ use lb_node::{
 use crate::agent::state::AgentState;
 
 impl AgentState {
+    /// Judges the clients' recent attempts, and whether their interfaces receive anything.
+    pub(crate) async fn watch_clients(&mut self) -> anyhow::Result<()> {
+        self.attempt_monitor
+            .poll(&self.datapath, &self.applied.bpf_map_contents)?;
+        let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
+        let interfaces = self.links.attached_interfaces();
+        let mut monitor = std::mem::take(&mut self.silence_monitor);
+        let list_nodes = || {
+            let addresses = &self.node_addresses;
+            let nodes = addresses.list_with_node_names(&self.gossip, &self.config_source);
+            nodes
+                .map(|(ip, _)| ip)
+                .chain(self.announceable_vips())
+                .collect()
+        };
+        let polled = monitor
+            .poll(&interfaces, &snapshot, &self.netlink, list_nodes)
+            .await;
+        self.silence_monitor = monitor;
+        polled
+    }
+
     /// Starts sending the next batch of path probes (test SYNs to the VIPs) on a blocking thread,
     /// if a batch is due.
     pub(crate) async fn start_path_probes_if_due(&mut self) {

@@ -72,7 +72,7 @@ impl AgentState {
 
     /// Returns the fault of this node that keeps it from serving a VIP, if there is one. A fault of
     /// an interface comes first, because it also makes the other checks fail.
-    fn explain_unservable_vip(&self, ip: IpAddr) -> Option<String> {
+    pub(super) fn explain_unservable_vip(&self, ip: IpAddr) -> Option<String> {
         if let Some(candidacy) = self.vip_election.floating_candidacies.get(&ip) {
             return candidacy.placement.clone().err();
         }

@@ -1,6 +1,6 @@
 //! Collects the warnings and the client-affecting problems that `naru status` shows.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use lb_model::{Service, ServiceName};
 use lb_node::compile::image::Shortage;
@@ -29,6 +29,7 @@ impl AgentState {
             .chain(self.backend_health.host_failure_warning())
             .chain(self.drained_but_missing_backend_warnings());
         let conflicts = self.address_conflicts().map(|(_, message)| message);
+        let conflicts = conflicts.chain(self.silent_owner_warnings());
         let ownerless = self
             .vip_election
             .unannounced_vips
@@ -55,6 +56,41 @@ impl AgentState {
         failures.chain(other_warnings).chain(outages).collect()
     }
 
+    /// Returns a warning for each node that answers for VIPs while its agent is not heard.
+    fn silent_owner_warnings(&self) -> impl Iterator<Item = String> {
+        let vips = self.address_conflict_detector.conflicting_addresses();
+        let owners: BTreeSet<&String> = vips.filter_map(|ip| self.find_silent_owner(ip)).collect();
+        owners.into_iter().map(|node| {
+            format!(
+                "{node} keeps answering for its addresses, but its agent is not heard; check that it \
+                 runs, and that no firewall drops gossip between the nodes"
+            )
+        })
+    }
+
+    /// Returns the backends and floating addresses whose clients fail. An uplink that is down is the likeliest cause, so it
+    /// is named first.
+    fn list_failing_backends(&self) -> impl Iterator<Item = Problem> {
+        let link_down = self.vip_election.link_down_warnings().next();
+        let floating = self
+            .floating
+            .list_failing_addresses()
+            .map(|(ip, message)| Problem {
+                kind: ProblemKind::ClientsFail,
+                affected_object: ip.to_string(),
+                message,
+            });
+        self.attempt_monitor
+            .problems()
+            .chain(floating)
+            .map(move |mut problem| {
+                if let Some(link_down) = &link_down {
+                    problem.message = format!("{link_down}. Also, {}", problem.message);
+                }
+                problem
+            })
+    }
+
     /// Returns a warning for each backend that was drained with `naru drain` but no longer exists.
     /// If it returned, it would unexpectedly still be drained.
     fn drained_but_missing_backend_warnings(&self) -> impl Iterator<Item = String> {
@@ -69,7 +105,8 @@ impl AgentState {
     }
 
     /// Returns the problems that keep clients from being served: refused Services, services
-    /// without a backend, lost hooks, VIPs that do not answer, and BGP outages.
+    /// without a backend, lost hooks, silent links, VIPs and backends that do not answer, and BGP
+    /// outages.
     pub(crate) fn collect_problems_affecting_clients(&self) -> Vec<Problem> {
         let services = self.applied.desired.services.iter();
         let unserved = services
@@ -87,7 +124,7 @@ impl AgentState {
             .unannounced_vips
             .vips_unannounced_for_too_long();
         let ownerless = ownerless.map(|(ip, reason)| {
-            let local_reason = self.path_prober.unreachable_reason(ip);
+            let local_reason = self.explain_unservable_vip(ip);
             let local_reason =
                 local_reason.map_or_else(String::new, |reason| format!(". On this node, {reason}"));
             (
@@ -99,9 +136,11 @@ impl AgentState {
         let probe_failures =
             probe_failures.filter(|(ip, _)| self.vip_election.vips_announced_here.contains_key(ip));
         let probe_failures = probe_failures.map(|(ip, reason)| (ip, reason.to_owned()));
-        let unanswered = ownerless
-            .chain(self.address_conflicts())
-            .chain(probe_failures);
+        // A node that answers for an address serves its clients, whichever program answers there.
+        let detector = &self.address_conflict_detector;
+        let conflicts = self.address_conflicts();
+        let conflicts = conflicts.filter(|(ip, _)| detector.find_conflicting_node(*ip).is_none());
+        let unanswered = ownerless.chain(conflicts).chain(probe_failures);
         let unanswered = unanswered.filter(|(ip, _)| {
             self.vip_election.floating_candidacies.contains_key(ip)
                 || self.vip_has_usable_backend(*ip)
@@ -129,8 +168,10 @@ impl AgentState {
         });
         self.capacity_problems()
             .chain(lost_hooks)
+            .chain(self.silence_monitor.problems())
             .chain(unserved)
             .chain(unanswered)
+            .chain(self.list_failing_backends())
             .chain(outages)
             .collect()
     }

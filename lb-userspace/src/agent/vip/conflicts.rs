@@ -573,6 +573,19 @@ impl AddressConflictDetector {
             .collect()
     }
 
+    /// Returns the addresses that another host answers for.
+    pub(crate) fn conflicting_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.conflicting_hosts.keys().copied()
+    }
+
+    /// Returns the name of the node that answers for `ip` although no known agent announces it.
+    pub(crate) fn find_conflicting_node(&self, ip: IpAddr) -> Option<&String> {
+        match &self.conflicting_hosts.get(&ip)?.kind {
+            ConflictingHostKind::Node(node) => Some(node),
+            ConflictingHostKind::Unidentified | ConflictingHostKind::Foreign => None,
+        }
+    }
+
     /// Returns the announceable VIPs that another host answers for, each with a message for the
     /// operator.
     pub(crate) fn conflict_messages(

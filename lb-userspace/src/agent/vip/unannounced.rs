@@ -11,8 +11,10 @@ use crate::election::{self, ElectionContext, VipGroup};
 /// Time for which a VIP may have no owner before that is reported. Short gaps are normal while
 /// nodes and pods restart.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
+/// The same for a floating address, whose clients have already failed for as long as its checks took.
+const FLOATING_REPORT_DELAY: Duration = Duration::from_secs(1);
 
-/// The VIPs that no node announces, each with the time at which it lost its owner and a message
+/// The VIPs that no node announces, each with the time from which it is reported and a message
 /// that explains why.
 #[derive(Debug, Default)]
 pub(crate) struct UnannouncedVips(BTreeMap<IpAddr, (Instant, String)>);
@@ -46,19 +48,26 @@ impl UnannouncedVips {
                 true => format!("the floating address {ip}"),
                 false => format!("{ip} of {}", services.join(", ")),
             };
-            let since = self.0.get(&ip).map_or_else(Instant::now, |entry| entry.0);
+            let delay = match group.is_floating {
+                true => FLOATING_REPORT_DELAY,
+                false => REPORT_DELAY,
+            };
+            let due_at = self
+                .0
+                .get(&ip)
+                .map_or(Instant::now() + delay, |entry| entry.0);
             current.insert(
                 ip,
-                (since, format!("no node announces {subject}: {reason}")),
+                (due_at, format!("no node announces {subject}: {reason}")),
             );
         }
         self.0 = current;
     }
 
-    /// Returns the VIPs that have had no owner for at least `REPORT_DELAY`, each with its message.
+    /// Returns the VIPs that have had no owner for too long, each with its message.
     pub(crate) fn vips_unannounced_for_too_long(&self) -> impl Iterator<Item = (IpAddr, &str)> {
         let entries = self.0.iter();
-        let overdue = entries.filter(|(_, (since, _))| since.elapsed() >= REPORT_DELAY);
+        let overdue = entries.filter(|(_, (due_at, _))| Instant::now() >= *due_at);
         overdue.map(|(ip, (_, reason))| (*ip, reason.as_str()))
     }
 }

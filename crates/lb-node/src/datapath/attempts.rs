@@ -1,0 +1,52 @@
+//! Reads the samples of clients' attempts to connect, see [`lb_common::attempt`].
+
+use std::time::Duration;
+
+use lb_common::{
+    FlowState, Tuple,
+    attempt::{AttemptSample, TIME_UNIT_BITS},
+    flow::ns_to_ticks,
+};
+
+use super::{Datapath, Result, read::monotonic_now_ns};
+
+/// A recent attempt of a client, with the state that its flow has now.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Attempt {
+    /// The sample as the program has recorded it.
+    pub sample: AttemptSample,
+    /// The time since the first packet.
+    pub age: Duration,
+    /// The time since the last repeat, or since the first packet.
+    pub idle: Duration,
+    /// The state of the flow, or `None` if it has no entry.
+    pub state: Option<FlowState>,
+    /// The tuple of the backend's replies, if they pass through this node.
+    pub reply_tuple: Option<Tuple>,
+}
+
+impl Datapath {
+    /// Returns the attempts of the last few seconds that the program has sampled.
+    pub fn read_attempts(&self) -> Result<Vec<Attempt>> {
+        let (samples, flows) = (self.maps.attempts.get(0)?, self.flow_tables());
+        let now_ns = monotonic_now_ns()?;
+        let time_since = |time: u32| {
+            let units = ((now_ns >> TIME_UNIT_BITS) as u32).wrapping_sub(time);
+            Duration::from_nanos(u64::from(units) << TIME_UNIT_BITS)
+        };
+        let is_current = |sample: &&AttemptSample| {
+            sample.started_at != 0 && !sample.has_expired(ns_to_ticks(now_ns))
+        };
+        let attempts = samples.iter().filter(is_current).map(|sample| {
+            let stored = flows.get(&sample.tuple);
+            Attempt {
+                sample: *sample,
+                age: time_since(sample.started_at),
+                idle: time_since(sample.last_sent_at),
+                state: stored.map(|stored| stored.flow.state),
+                reply_tuple: stored.and_then(|stored| stored.reply_tuple),
+            }
+        });
+        Ok(attempts.collect())
+    }
+}

@@ -1,0 +1,105 @@
+//! Samples clients' attempts to connect, and counts their repeats. [`lb_common::attempt`] describes
+//! the method. Only the slow path writes samples; the fast path asks which packets it needs.
+
+use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
+use lb_common::{
+    BackendId, Port,
+    attempt::{self, AttemptSample, TIME_UNIT_BITS},
+    flow::ns_to_ticks,
+    path_probe,
+};
+
+use crate::{
+    conntrack::flow,
+    maps::{ATTEMPTS, is_dry_run},
+    packet::{frame::Context, headers::Headers, protocol, simple::FastPathPacket},
+    support::{
+        block,
+        scratch::{PacketStatsAttribution, StatsDirection},
+    },
+};
+
+/// Returns whether a SYN would start a sample or repeat one.
+#[inline(always)]
+pub fn is_syn_wanted(ctx: Context<'_>, packet: &FastPathPacket, backend: BackendId) -> bool {
+    find_sample(backend, packet.tuple.src_port).is_some_and(|sample| {
+        sample.has_expired(flow::flow_clock_now())
+            || sample.first_data_sequence_number
+                == read_sequence_number(ctx, packet.l4_offset).wrapping_add(1)
+    })
+}
+
+/// Returns whether a TCP segment may repeat the first data of a sample.
+#[inline(always)]
+pub fn is_segment_wanted(ctx: Context<'_>, packet: &FastPathPacket, backend: BackendId) -> bool {
+    find_sample(backend, packet.tuple.src_port).is_some_and(|sample| {
+        sample.first_data_sequence_number == read_sequence_number(ctx, packet.l4_offset)
+    })
+}
+
+/// Starts a sample with a client's packet, or counts the packet as a repeat. `stats` names its
+/// service and backend.
+#[inline(always)]
+pub fn sample_packet(
+    ctx: Context<'_>,
+    headers: &Headers,
+    stats: &PacketStatsAttribution,
+    starts_flow: bool,
+) {
+    let client_port = headers.tuple.src_port;
+    if is_dry_run()
+        || stats.direction != StatsDirection::Request as u32
+        || path_probe::is_reserved_for_synthetic_probes(client_port)
+    {
+        return;
+    }
+    let Some(sample) = find_sample(stats.backend, client_port) else {
+        return;
+    };
+    let is_syn = headers.is_initial_syn();
+    let sequence_number =
+        read_sequence_number(ctx, headers.l4_offset()).wrapping_add(is_syn.into());
+    let is_sampled = headers.is_tcp()
+        && sample.first_data_sequence_number == sequence_number
+        && sample.tuple.src_port == client_port;
+    let is_start = is_syn || starts_flow && !headers.is_tcp();
+    let has_data = headers.end_offset() > headers.l4_offset() + usize::from(headers.l4_header_len);
+    if !(is_start || is_sampled && has_data) {
+        return;
+    }
+    // SAFETY: the helper takes no arguments.
+    let now_ns = unsafe { bpf_ktime_get_coarse_ns() };
+    let now = (now_ns >> TIME_UNIT_BITS) as u32;
+    if is_start && sample.has_expired(ns_to_ticks(now_ns)) {
+        *sample = AttemptSample {
+            tuple: headers.tuple.copy_by_words(),
+            service: stats.service_index,
+            backend: stats.backend,
+            first_data_sequence_number: sequence_number,
+            started_at: now,
+            last_sent_at: now,
+            syn_repeats: 0,
+            data_repeats: 0,
+        };
+    } else if is_sampled && sample.is_repeat_due(now) {
+        sample.last_sent_at = now;
+        sample.syn_repeats = sample.syn_repeats.wrapping_add(is_syn.into());
+        sample.data_repeats = sample.data_repeats.wrapping_add((!is_syn).into());
+    }
+}
+
+#[inline(always)]
+fn find_sample(backend: BackendId, client_port: Port) -> Option<&'static mut AttemptSample> {
+    let sample = block::element_ptr(&ATTEMPTS, attempt::select_slot(backend, client_port))?;
+    // SAFETY: the pointer is to a map value, and any bit pattern is valid. CPUs that race for a slot
+    // leave a sample that matches no flow, which the agent ignores.
+    Some(unsafe { &mut *sample })
+}
+
+#[inline(always)]
+fn read_sequence_number(ctx: Context<'_>, l4_offset: usize) -> u32 {
+    let word = ctx
+        .view
+        .load(l4_offset + protocol::TCP_SEQUENCE_NUMBER_OFFSET);
+    u32::from_be(word.unwrap_or_default())
+}

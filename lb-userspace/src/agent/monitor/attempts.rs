@@ -1,0 +1,273 @@
+//! Finds the backends whose clients get no answer, from samples of the clients' own attempts.
+//!
+//! Unlike a path probe, an attempt has the service's real mode and source address, and the real way
+//! back to the client. The result only goes into the status: it moves no address.
+
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+use lb_common::{Backend, BackendId, FlowState, ForwardingMode, Protocol};
+use lb_node::{
+    compile::image::MapImage,
+    datapath::{Attempt, Datapath, DatapathError},
+};
+
+use crate::control::{Problem, ProblemKind};
+
+/// The time after which an attempt without a repeat or a reply has an outcome. TCP repeats a SYN
+/// after a second (RFC 6298 section 2.1).
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(1200);
+/// The time over which packets must have gone unanswered. A pod that is replaced takes less.
+const MIN_FAILURE_TIME: Duration = Duration::from_millis(1800);
+/// The time after the last unanswered packet at which a failure is over.
+const RECOVERY_TIME: Duration = Duration::from_secs(3);
+/// The number of unanswered packets that make a failure.
+const MIN_UNANSWERED_PACKETS: usize = 3;
+/// One in this many attempts must fail. Fewer may be clients with troubles of their own.
+const FAILING_ONE_IN: usize = 4;
+
+/// The current problems, by the index of the service and the backend.
+#[derive(Default)]
+pub(crate) struct AttemptMonitor(BTreeMap<(u32, BackendId), Problem>);
+
+/// The way in which an attempt has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Failure {
+    /// The backend has reset the SYN.
+    Refused,
+    /// No reply has passed this node.
+    NoReply,
+    /// A reply has passed this node, but the client has not got it.
+    ReplyLost,
+    /// The handshake is complete, but the first data is not acknowledged.
+    Stalled,
+}
+
+/// The failure of a backend's attempts.
+#[derive(Debug)]
+struct Failing {
+    failure: Failure,
+    /// The latest attempt that has failed.
+    example: Attempt,
+    failed: usize,
+    judged: usize,
+}
+
+impl AttemptMonitor {
+    /// Reads and judges the samples. `image` has the services and backends.
+    pub(crate) fn poll(
+        &mut self,
+        datapath: &Datapath,
+        image: &MapImage,
+    ) -> Result<(), DatapathError> {
+        let mut by_backend: BTreeMap<(u32, BackendId), Vec<Attempt>> = BTreeMap::new();
+        for attempt in datapath.read_attempts()? {
+            let key = (attempt.sample.service, attempt.sample.backend);
+            by_backend.entry(key).or_default().push(attempt);
+        }
+        let mut problems = BTreeMap::new();
+        for (key @ (service, id), attempts) in by_backend {
+            let backend = image.backends.get(&id.index());
+            let backend =
+                backend.filter(|it| it.is_healthy_with_id(id) && it.accepts_new_flows != 0);
+            let (Some(name), Some(backend), Some(failing)) = (
+                image.service_names.get(&service),
+                backend,
+                find_failure(&attempts),
+            ) else {
+                continue;
+            };
+            // Syslog and similar protocols have no replies.
+            if !is_tcp(&failing.example)
+                && datapath.backend_stats(id.index())?.packets_to_clients == 0
+            {
+                continue;
+            }
+            let problem = Problem {
+                kind: ProblemKind::ClientsFail,
+                affected_object: name.to_string(),
+                message: format!("clients of {name} fail: {}", failing.describe(backend)),
+            };
+            if !self.0.contains_key(&key) {
+                tracing::warn!("{}", problem.message);
+            }
+            problems.insert(key, problem);
+        }
+        self.0 = problems;
+        Ok(())
+    }
+
+    /// Returns a problem for each backend whose clients fail.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
+        self.0.values().cloned()
+    }
+}
+
+/// Returns the failure of one backend's attempts, if enough of them fail and have for long enough.
+fn find_failure(attempts: &[Attempt]) -> Option<Failing> {
+    let outcomes = attempts
+        .iter()
+        .filter_map(|it| Some((judge_attempt(it)?, it)));
+    let outcomes: Vec<(Result<(), Failure>, &Attempt)> = outcomes.collect();
+    let failed = outcomes
+        .iter()
+        .filter_map(|(outcome, it)| Some((outcome.err()?, *it)));
+    let (failure, latest) = failed.clone().min_by_key(|(_, attempt)| attempt.idle)?;
+    let oldest = failed.clone().map(|(_, attempt)| attempt.age).max()?;
+    let count_packets = |(_, attempt): (_, &Attempt)| {
+        1 + usize::from(attempt.sample.syn_repeats.max(attempt.sample.data_repeats))
+    };
+    let failed_count = failed.clone().count();
+    let is_failing = latest.idle <= RECOVERY_TIME
+        && oldest.saturating_sub(latest.idle) >= MIN_FAILURE_TIME
+        && failed.map(count_packets).sum::<usize>() >= MIN_UNANSWERED_PACKETS
+        && failed_count * FAILING_ONE_IN >= outcomes.len();
+    is_failing.then_some(Failing {
+        failure,
+        example: *latest,
+        failed: failed_count,
+        judged: outcomes.len(),
+    })
+}
+
+/// Returns the outcome of an attempt, or `None` if it is not known yet.
+fn judge_attempt(attempt: &Attempt) -> Option<Result<(), Failure>> {
+    let has = |flag| attempt.state.is_some_and(|state| state.contains(flag));
+    let is_overdue = attempt.age >= ANSWER_TIMEOUT;
+    if !is_tcp(attempt) {
+        return match has(FlowState::REPLIED) {
+            true => Some(Ok(())),
+            false => (is_overdue && attempt.state.is_some()).then_some(Err(Failure::NoReply)),
+        };
+    }
+    if attempt.sample.data_repeats >= 2 {
+        return Some(Err(Failure::Stalled));
+    } else if has(FlowState::CONFIRMED) {
+        return is_overdue.then_some(Ok(()));
+    } else if has(FlowState::BACKEND_RST) {
+        return Some(Err(Failure::Refused));
+    }
+    match attempt.sample.syn_repeats {
+        // The SYNs of a flood or a scan are not repeated, so they count as answered.
+        0 => is_overdue.then_some(Ok(())),
+        // Without a flow entry, only the next repeat shows that this one was not answered either.
+        1 if attempt.state.is_none() => None,
+        _ if has(FlowState::REPLIED) => Some(Err(Failure::ReplyLost)),
+        _ => Some(Err(Failure::NoReply)),
+    }
+}
+
+fn is_tcp(attempt: &Attempt) -> bool {
+    attempt.sample.tuple.protocol == Protocol::Tcp as u8
+}
+
+impl Failing {
+    /// Describes the failure, its likely causes and the evidence.
+    fn describe(&self, backend: &Backend) -> String {
+        let (tuple, reply) = (self.example.sample.tuple, self.example.reply_tuple);
+        let server = SocketAddr::new(backend.addr.to_ip(), backend.port_for(tuple.dst_port).get());
+        let (client, vip) = (tuple.src.to_ip(), tuple.dst.to_ip());
+        let source = reply.map_or(client, |reply| reply.dst.to_ip());
+        let is_unchanged = backend.mode() == ForwardingMode::Dsr && reply.is_none();
+        let cause = match self.failure {
+            Failure::Refused => "refuses connections; check that the server runs and listens on \
+                                 this port, and give the service a health check"
+                .to_owned(),
+            Failure::NoReply if is_unchanged => format!(
+                "does not answer in mode {}; check that {}, that no firewall drops the packets, and \
+                 that the switch admits frames from a source MAC address that starts with 6e:61:72 \
+                 and from {vip}, or use mode nat",
+                backend.mode_name(),
+                match backend.is_plain_server() {
+                    true => "the server runs and has the virtual IP on its loopback",
+                    false => "Naru and the server run on its node",
+                },
+            ),
+            Failure::NoReply => format!(
+                "does not answer; check that the server runs, that no firewall drops packets from \
+                 {source} to it, and that it routes its replies to {source} through this node"
+            ),
+            Failure::ReplyLost => format!(
+                "answers, but its replies do not reach them; check the route to them (`ip route get \
+                 {client}`), and that no firewall or reverse path filter drops packets from {vip}"
+            ),
+            Failure::Stalled => "accepts connections, but acknowledges no data; look for a firewall or \
+                                 NAT rule that hits open connections, and for a smaller MTU on the way"
+                .to_owned(),
+        };
+        let (failed, judged) = (self.failed, self.judged);
+        format!(
+            "backend {server} {cause} ({failed} of {judged} recent attempts, the last from {client})"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lb_common::{Addr, Port, Tuple, attempt::AttemptSample};
+
+    use super::*;
+
+    const ESTABLISHED: FlowState = FlowState(FlowState::REPLIED.0 | FlowState::CONFIRMED.0);
+
+    /// Returns a TCP attempt whose SYN was repeated `syn_repeats` times, once a second.
+    fn attempt(age_ms: u64, syn_repeats: u16, state: Option<FlowState>) -> Attempt {
+        let (any, port) = (Addr::UNSPECIFIED, Port::new(80));
+        Attempt {
+            sample: AttemptSample {
+                tuple: Tuple::new(any, port, any, port, Protocol::Tcp as u8),
+                syn_repeats,
+                ..AttemptSample::default()
+            },
+            age: Duration::from_millis(age_ms),
+            idle: Duration::from_millis(age_ms - 1000 * u64::from(syn_repeats)),
+            state,
+            reply_tuple: None,
+        }
+    }
+
+    fn failure_of(attempts: &[Attempt]) -> Option<Failure> {
+        find_failure(attempts).map(|failing| failing.failure)
+    }
+
+    #[test]
+    fn one_hanging_client_is_a_failure_unless_the_others_are_served() {
+        let hanging = attempt(2500, 2, Some(FlowState::NEW));
+        assert_eq!(failure_of(&[hanging]), Some(Failure::NoReply));
+        let mut attempts = vec![attempt(2000, 0, Some(ESTABLISHED)); 4];
+        attempts.push(hanging);
+        assert_eq!(failure_of(&attempts), None);
+    }
+
+    #[test]
+    fn the_state_of_the_flow_tells_where_the_answer_is_lost() {
+        let failure_in = |state| failure_of(&[attempt(2500, 2, state)]);
+        assert_eq!(
+            failure_in(Some(FlowState::REPLIED)),
+            Some(Failure::ReplyLost)
+        );
+        assert_eq!(failure_in(None), Some(Failure::NoReply));
+        assert_eq!(failure_in(Some(ESTABLISHED)), None);
+        let mut stalled = attempt(2500, 0, Some(ESTABLISHED));
+        (stalled.sample.data_repeats, stalled.idle) = (2, Duration::ZERO);
+        assert_eq!(failure_of(&[stalled]), Some(Failure::Stalled));
+    }
+
+    #[test]
+    fn a_flood_a_moment_of_refusals_and_a_past_outage_are_no_failure() {
+        let series = |ages: [u64; 3], state| ages.map(|age| attempt(age, 0, Some(state)));
+        assert_eq!(
+            failure_of(&series([4000, 3000, 1500], FlowState::REPLIED)),
+            None
+        );
+        assert_eq!(
+            failure_of(&series([900, 500, 100], FlowState::BACKEND_RST)),
+            None
+        );
+        assert_eq!(
+            failure_of(&series([6000, 5000, 3500], FlowState::BACKEND_RST)),
+            None
+        );
+        let lasting = series([3000, 2000, 100], FlowState::BACKEND_RST);
+        assert_eq!(failure_of(&lasting), Some(Failure::Refused));
+    }
+}

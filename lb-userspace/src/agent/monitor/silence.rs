@@ -1,0 +1,165 @@
+//! Notices an interface that has a carrier but receives nothing, as behind a switch that has failed.
+//!
+//! A quiet link looks the same, so the neighbours are asked by ARP or NDP first. Other nodes are not
+//! among them: their silence may mean that they have failed, and that this node serves alone.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
+};
+
+use lb_node::{
+    announce::{HostProber, LocalSubnet},
+    net::{self, Link, LinkKind, NetlinkClient, NetworkSnapshot},
+};
+
+use crate::control::{Problem, ProblemKind};
+
+/// The number of ticks with unanswered probes after which an interface counts as silent.
+const UNANSWERED_TICKS: usize = 2;
+/// The number of neighbours that are probed in one tick.
+const PROBES_PER_TICK: usize = 8;
+
+/// Watches the packet counters of the attached interfaces.
+#[derive(Default)]
+pub(crate) struct SilenceMonitor {
+    by_interface: BTreeMap<u32, Reception>,
+    prober: HostProber,
+}
+
+/// The time since an interface has last received a packet.
+#[derive(Default)]
+struct Reception {
+    name: String,
+    packets: u64,
+    /// The neighbours at the start of the silence. The kernel forgets them during it.
+    neighbours: Vec<IpAddr>,
+    /// The number of ticks in which probes were sent.
+    probed_ticks: usize,
+}
+
+impl SilenceMonitor {
+    /// Reads the counters of `interfaces`, and probes on those that have received nothing since the last
+    /// tick. `nodes` returns the addresses that nodes answer for.
+    pub(crate) async fn poll(
+        &mut self,
+        interfaces: &BTreeSet<u32>,
+        snapshot: &NetworkSnapshot,
+        netlink: &NetlinkClient,
+        nodes: impl Fn() -> BTreeSet<IpAddr>,
+    ) -> anyhow::Result<()> {
+        let mut previous = std::mem::take(&mut self.by_interface);
+        let responders = self.prober.take_responders();
+        let links = interfaces
+            .iter()
+            .filter_map(|index| snapshot.links.get(index));
+        for link in links.filter(|link| link.carrier && !link.is_tunnel()) {
+            let packets = count_packets_from_lan(link, snapshot)?;
+            let unchanged = previous
+                .remove(&link.index)
+                .filter(|it| it.packets == packets);
+            let Some(mut reception) = unchanged else {
+                let (name, reception) = (link.name.clone(), Reception::default());
+                self.by_interface.insert(
+                    link.index,
+                    Reception {
+                        name,
+                        packets,
+                        ..reception
+                    },
+                );
+                continue;
+            };
+            // An answer that the counter has missed comes from a guest on this host's bridge.
+            reception.neighbours.retain(|it| !responders.contains(it));
+            if reception.neighbours.is_empty() {
+                reception.probed_ticks = 0;
+                reception.neighbours = list_neighbours(link.index, netlink, &nodes()).await?;
+                self.prober
+                    .set_subnets(&LocalSubnet::list_in_snapshot(snapshot));
+                reception
+                    .neighbours
+                    .retain(|it| self.prober.is_on_link(*it));
+            }
+            reception.probe_neighbours(&mut self.prober);
+            self.by_interface.insert(link.index, reception);
+        }
+        for neighbour in responders {
+            self.prober.forget_mac_address(neighbour);
+        }
+        Ok(())
+    }
+
+    /// Returns a problem for each silent interface.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
+        let receptions = self.by_interface.values();
+        let silent = receptions.filter(|it| it.probed_ticks > UNANSWERED_TICKS);
+        silent.map(|reception| Problem {
+            kind: ProblemKind::LinkSilent,
+            affected_object: reception.name.clone(),
+            message: reception.describe(),
+        })
+    }
+}
+
+/// Returns the number of packets that `link` has received. A bridge also receives from its guests, so
+/// its cards count in its place.
+fn count_packets_from_lan(link: &Link, snapshot: &NetworkSnapshot) -> io::Result<u64> {
+    let is_card = |port: &&Link| {
+        port.master == Some(link.index)
+            && !matches!(port.kind, LinkKind::Veth | LinkKind::TapOrNetkit)
+    };
+    let mut counted: Vec<&Link> = match link.kind {
+        LinkKind::Bridge => snapshot.links.values().filter(is_card).collect(),
+        _ => Vec::new(),
+    };
+    if counted.is_empty() {
+        counted.push(link);
+    }
+    let counts = counted
+        .iter()
+        .map(|link| net::count_received_packets(link.index));
+    counts.map(|count| Ok(count?.unwrap_or_default())).sum()
+}
+
+/// Returns the resolved neighbours on an interface whose MAC addresses are not those of `nodes`.
+async fn list_neighbours(
+    interface: u32,
+    netlink: &NetlinkClient,
+    nodes: &BTreeSet<IpAddr>,
+) -> anyhow::Result<Vec<IpAddr>> {
+    let neighbours = netlink.resolved_neighbours(&[interface].into()).await?;
+    let of_nodes = neighbours.iter().filter(|(_, ip, _)| nodes.contains(ip));
+    let node_macs: BTreeSet<_> = of_nodes.map(|(.., mac)| mac).collect();
+    let others = neighbours
+        .iter()
+        .filter(|(.., mac)| !node_macs.contains(mac));
+    Ok(others.map(|(_, ip, _)| *ip).collect())
+}
+
+impl Reception {
+    /// Probes the next few neighbours, if there are any.
+    fn probe_neighbours(&mut self, prober: &mut HostProber) {
+        let count = self.neighbours.len().min(PROBES_PER_TICK);
+        for neighbour in &self.neighbours[..count] {
+            if let Err(error) = prober.send_probe(*neighbour, None) {
+                tracing::debug!("probing {neighbour} on {}: {error}", self.name);
+            }
+        }
+        self.neighbours.rotate_left(count);
+        self.probed_ticks += usize::from(count > 0);
+        if self.probed_ticks == UNANSWERED_TICKS + 1 {
+            tracing::warn!("{}", self.describe());
+        }
+    }
+
+    fn describe(&self) -> String {
+        format!(
+            "{} is up but receives nothing, and none of its {} known neighbours answers, so \
+             no client or backend is reached there; check the switch and its port",
+            self.name,
+            self.neighbours.len()
+        )
+    }
+}

@@ -1,0 +1,48 @@
+//! Tests the samples of clients' attempts: which packets start one, and which count as repeats.
+
+use std::{net::SocketAddr, thread::sleep, time::Duration};
+
+use crate::prelude::*;
+
+/// A pause after which a packet is in a later tick, and counts as a repeat.
+const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(1150);
+
+/// Returns the repeats of the SYN and of the first data, for the attempt of a client.
+fn read_repeats(node: &TestNode, client: u16) -> Option<(u16, u16)> {
+    let port = V4.client_addr(client).parse::<SocketAddr>().unwrap().port();
+    let attempts = node.datapath.read_attempts().unwrap();
+    let mut samples = attempts.iter().map(|attempt| attempt.sample);
+    let sample = samples.find(|sample| sample.tuple.src_port.get() == port)?;
+    Some((sample.syn_repeats, sample.data_repeats))
+}
+
+pub(crate) fn register_tests() {
+    case(
+        "attempts: a repeated SYN and repeated first data are counted, and other segments are not",
+    )
+    .register(|| {
+        let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[REMOTE])]);
+        let segment = |client, flags, sequence_number| {
+            V4.tcp_to_vip(client, flags)
+                .with_tcp_header(flags, sequence_number, 0)
+        };
+        let data =
+            |client, sequence_number| segment(client, ACK, sequence_number).with_payload(b"GET");
+        let (unanswered, stalled, served) = (0, 2, 4);
+        for client in [unanswered, stalled, served] {
+            node.send_unchecked(&segment(client, SYN, 1000));
+        }
+        for client in [stalled, served] {
+            node.send_unchecked(&data(client, 1001));
+            assert_eq!(read_repeats(&node, client), Some((0, 0)));
+        }
+        sleep(RETRANSMISSION_TIMEOUT);
+        node.send_unchecked(&segment(unanswered, SYN, 1000));
+        node.send_unchecked(&data(stalled, 1001));
+        node.send_unchecked(&segment(served, ACK, 1001));
+        node.send_unchecked(&data(served, 1004));
+        assert_eq!(read_repeats(&node, unanswered), Some((1, 0)));
+        assert_eq!(read_repeats(&node, stalled), Some((0, 1)));
+        assert_eq!(read_repeats(&node, served), Some((0, 0)));
+    });
+}
