@@ -19,8 +19,8 @@ use lb_common::{Verdict, verdict::PacketAction};
 use crate::{files, host};
 
 pub(crate) const HELP: &str = "\
-Writes the tables of verdicts, commands, annotations and metrics in docs/, the testbed files of
-vagrant/, and deploy/single/naru.yaml. `cargo xtask test lint unit` fails if they are out of date.";
+Writes the tables of verdicts, commands, annotations, metrics and promises in docs/, the testbed files of
+vagrant/, and deploy/single/naru.yaml. `cargo xtask test` fails if they are out of date.";
 
 const VERDICTS_INTRO: &str = "\
 # Verdicts
@@ -76,6 +76,9 @@ pub(crate) fn run() -> Result<ExitCode> {
     let mut tables = host::cargo_command("test");
     tables.args(["--quiet", "-p", "xtask", "docs::reference"]);
     host::run_command(tables.env("NARU_DOCS", "write"))?;
+    let mut promises = host::cargo_command("test");
+    promises.args(["--quiet", "--workspace", "--test", "scenarios", "the_docs"]);
+    host::run_command(promises.env("NARU_DOCS", "write"))?;
     // Runs the lab as a subprocess. Depending on its crate would make every xtask command wait for
     // the lab to compile.
     let vagrant = host::workspace_root().join("vagrant");

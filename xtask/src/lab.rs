@@ -18,6 +18,8 @@ Examples:
   cargo xtask lab up nuc --nodes 7
   cargo xtask lab up nuc --kubernetes
                                     a Kubernetes cluster on the nodes
+  cargo xtask lab up scenario join dsr ipv6 agent-killed
+                                    a scenario of the tests; `lab event` runs its event
   cargo xtask lab exec client curl -s 192.168.56.11
   cargo xtask lab exec nuc01 naru status
   cargo xtask lab cut nuc02         unplug the node's cable; `heal nuc02` plugs it in
@@ -36,7 +38,7 @@ pub(crate) struct Args {
         trailing_var_arg = true,
         allow_hyphen_values = true,
         required = true,
-        value_name = "up | exec | cut | heal | off | on | status | logs | down"
+        value_name = "up | exec | cut | heal | off | on | event | status | logs | down"
     )]
     words: Vec<String>,
 }

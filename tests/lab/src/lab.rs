@@ -13,6 +13,7 @@ use crate::cgroup::Cgroup;
 use crate::client::Client;
 use crate::container_limits::ContainerLimits;
 use crate::error::{Error, Result};
+use crate::host_command::{run_command, system_command};
 use crate::interrupt;
 use crate::netns::NetNs;
 use crate::pod::Pod;
@@ -93,6 +94,21 @@ impl Lab {
     pub fn netns(&self, name: &str) -> &NetNs {
         let found = self.namespaces.get(name);
         found.unwrap_or_else(|| panic!("no {name} in this lab: {:?}", self.namespaces.keys()))
+    }
+
+    /// Creates the network namespace of a machine that is not in the topology. Its IPv6 addresses
+    /// are usable at once.
+    pub(crate) fn add_namespace(&mut self, name: &str) -> Result<&NetNs> {
+        let namespace = NetNs::new(self.id.namespace_name(name));
+        run_command(system_command("ip").args(["netns", "add", namespace.name()]))?;
+        namespace.run_ip_batch("link set lo up\n")?;
+        namespace.set_sysctls(&[("ipv6/conf/default/accept_dad", "0")])?;
+        Ok(self.namespaces.entry(name.to_owned()).or_insert(namespace))
+    }
+
+    /// Returns the names of all machines, all pods and the switch.
+    pub fn machine_names(&self) -> impl Iterator<Item = &str> {
+        self.namespaces.keys().map(String::as_str)
     }
 
     /// Returns the path of the `naru-lab` binary, which the pods run.

@@ -45,6 +45,7 @@ mod process;
 mod reach;
 mod registry;
 mod router;
+pub mod scenario;
 pub mod testbed;
 mod timeline;
 mod topology;

@@ -43,7 +43,6 @@ mod endpoints;
 mod errors;
 mod external_access;
 mod failover;
-mod fault_sequences;
 mod floating_addresses;
 mod flow_limits;
 mod health;

@@ -49,6 +49,7 @@ const REQUIRED_PROGRAMS: [(&[Task], &str); 18] = [
          nft                 nftables           install CNI-like rules on the lab's nodes
          iptables            iptables           install CNI-like rules on the lab's nodes
          conntrack           conntrack          inspect conntrack entries in the lab
+         socat               socat              carry the packets of the lab's VPN
          tcpdump             tcpdump            check that a client sees only the virtual IP
          dnsmasq             dnsmasq-base       serve UDP from the lab's pods
          dig                 bind9-dnsutils     query the lab's pods over UDP

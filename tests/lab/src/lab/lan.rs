@@ -349,7 +349,7 @@ fn pod_gateway(node: &Node) -> Ipv4Addr {
 ///   peer redirects to it.
 /// - Disabling checksum offload and TSO makes the sender complete checksums and segment packets, as
 ///   a NIC would. A frame that XDP forwards loses the metadata that requests these offloads.
-fn emulate_physical_nic(namespace: &NetNs, device: &str) -> Result<()> {
+pub(crate) fn emulate_physical_nic(namespace: &NetNs, device: &str) -> Result<()> {
     let features = format!("ethtool -K {device} gro on tx off tso off");
     namespace.run_shell(&features).map(drop)
 }

@@ -9,12 +9,14 @@ mod reach;
 mod server;
 mod udp_wildcard;
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 use naru_lab::Topology;
+use naru_lab::scenario::{Scenario, traffic};
 
 /// Run Naru in a LAN of network namespaces, with real servers as pods.
 #[derive(Parser)]
@@ -58,6 +60,16 @@ enum Command {
     /// Run an nginx-based ingress controller inside a pod.
     #[command(hide = true)]
     Ingress(ingress::Args),
+    /// Run a client of a scenario.
+    #[command(hide = true)]
+    ScenarioClient { dir: PathBuf, scenario: String },
+    /// Run the server of a scenario's backend.
+    #[command(hide = true)]
+    ScenarioServer {
+        dir: PathBuf,
+        name: String,
+        addresses: Vec<SocketAddr>,
+    },
 }
 
 fn main() -> ExitCode {
@@ -72,6 +84,15 @@ fn main() -> ExitCode {
         Command::Pod(args) => server::run(args),
         Command::Reach(args) => reach::run(&args),
         Command::Ingress(args) => ingress::run(args),
+        Command::ScenarioClient { dir, scenario } => {
+            let scenario = scenario.parse::<Scenario>().map_err(Into::into);
+            scenario.map(|scenario| traffic::run_client(&dir, scenario))
+        }
+        Command::ScenarioServer {
+            dir,
+            name,
+            addresses,
+        } => traffic::run_server(&dir, &name, &addresses).map_err(Into::into),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use naru_lab::KubeProxyMode;
@@ -14,6 +14,7 @@ use super::lab_info::{self, LabInfo};
 use super::managed_cluster::{self, ManagedCluster};
 use super::output;
 use super::protocol::{Reply, Request};
+use super::scenario::ScenarioLab;
 use super::{KubernetesFiles, LabConfig};
 
 /// Creates the lab and serves requests on a Unix socket until it receives `Down`.
@@ -26,7 +27,10 @@ pub(super) fn run(
     let Some(_lock) = lab_info::try_lock_daemon(name)? else {
         bail!("a lab {name} already exists");
     };
-    let cluster = managed_cluster::start_cluster(naru, kubernetes_files, config)?;
+    let cluster = match config.scenario()? {
+        Some(scenario) => Box::new(ScenarioLab::start(scenario, naru)?),
+        None => managed_cluster::start_cluster(naru, kubernetes_files, config)?,
+    };
     let info = LabInfo::from_cluster(name, naru, &*cluster)?;
     let listener =
         UnixListener::bind(&info.socket).with_context(|| info.socket.display().to_string())?;
@@ -97,6 +101,7 @@ fn handle_request(cluster: &dyn ManagedCluster, request: &Request) -> anyhow::Re
                 mode => format!("kube-proxy runs in {} mode", mode.name()),
             }
         }
+        Request::Event { seconds } => cluster.run_event(Duration::from_secs(*seconds))?,
         Request::Status => output::format_status(cluster)?,
         Request::Down => String::new(),
     })

@@ -62,13 +62,10 @@ impl LabInfo {
         naru: &Path,
         cluster: &dyn ManagedCluster,
     ) -> anyhow::Result<Self> {
-        let (lab, topology) = (cluster.lab(), cluster.lab().topology());
+        let lab = cluster.lab();
         let (kubeconfig, programs) = cluster.kubeconfig_and_bin_dir().unzip();
         let mut machines = Vec::new();
-        let nodes = topology.nodes.iter().map(|node| &node.name);
-        let clients = topology.clients.iter().map(|client| &client.name);
-        let pods = topology.pods.iter().map(|pod| &pod.name);
-        for name in nodes.chain(clients).chain(pods) {
+        for name in lab.machine_names().filter(|name| *name != "lan") {
             let mut environment = BTreeMap::new();
             environment.extend(
                 kubeconfig
@@ -80,7 +77,7 @@ impl LabInfo {
             let pod = pods.find(|pod| pod.name() == name);
             let log = cluster.agent_log_file(name);
             machines.push(MachineInfo {
-                name: name.clone(),
+                name: name.to_owned(),
                 namespace: lab.netns(name).name().to_owned(),
                 environment,
                 log_file: log.or_else(|| Some(pod?.log_file().to_owned())),
@@ -106,13 +103,13 @@ impl LabInfo {
             return Self::load(name)?.ok_or_else(no_lab);
         }
         let mut labs = Vec::new();
-        for name in ["nuc", "vxlan"] {
+        for name in ["nuc", "vxlan", "scenario"] {
             labs.extend(Self::load(name)?);
         }
         match labs.len() {
             0 => Err(no_lab()),
             1 => Ok(labs.remove(0)),
-            _ => bail!("there are two labs: choose one with --lab NAME"),
+            _ => bail!("there are several labs: choose one with --lab NAME"),
         }
     }
 

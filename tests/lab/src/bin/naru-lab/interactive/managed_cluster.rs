@@ -6,6 +6,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     os::unix::fs::symlink,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use anyhow::{Context, bail};
@@ -32,6 +33,10 @@ pub(super) trait ManagedCluster {
     fn power_off(&self, node: &str) -> Result<()>;
     fn power_on(&self, node: &str) -> Result<()>;
     fn set_kube_proxy(&self, mode: KubeProxyMode) -> anyhow::Result<()>;
+    /// Runs the event of a scenario, and returns a line for each of its faults.
+    fn run_event(&self, _duration: Duration) -> anyhow::Result<String> {
+        bail!("only a lab from `lab up scenario VALUES` has an event")
+    }
     /// Formats the Services, with their VIP owners or their pods, for `lab status`.
     fn format_services(&self) -> Result<String>;
     /// Returns the VIP and port of one Service, for use in example commands.

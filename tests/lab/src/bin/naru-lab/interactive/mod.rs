@@ -8,6 +8,7 @@ mod lab_info;
 mod managed_cluster;
 mod output;
 mod protocol;
+mod scenario;
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -15,6 +16,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use naru_lab::scenario::{Scenario, Value};
 use naru_lab::{IpFamilies, KubeProxyMode, PodNetwork, Topology, VipOwnership};
 
 use lab_info::LabInfo;
@@ -76,8 +78,11 @@ enum LabSubcommand {
 /// The configuration of the lab that `lab up` creates.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct LabConfig {
-    /// The topology, which is also the lab's name: nuc, or vxlan with pods behind VXLAN
+    /// The topology, which is also the lab's name: nuc, vxlan with pods behind VXLAN, or scenario
     name: TopologyName,
+    /// For `scenario`: its values, as a failed test prints them
+    #[arg(conflicts_with_all = ["nodes", "static_owner", "kubernetes"])]
+    values: Vec<String>,
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=50))]
     nodes: u8,
@@ -123,6 +128,7 @@ pub(crate) struct LabConfig {
 enum TopologyName {
     Nuc,
     Vxlan,
+    Scenario,
 }
 
 /// The command-line arguments of the lab daemon, which `lab up` starts.
@@ -139,6 +145,19 @@ pub(crate) struct DaemonArgs {
 // === impl LabConfig ===
 
 impl LabConfig {
+    /// Returns the scenario to bring up, or `None` for the other topologies.
+    fn scenario(&self) -> anyhow::Result<Option<Scenario>> {
+        match (self.name, &self.values[..]) {
+            (TopologyName::Scenario, []) => {
+                let lines = Value::all().map(Value::describe);
+                bail!("name some of these values:\n{}", lines.collect::<String>())
+            }
+            (TopologyName::Scenario, values) => Ok(Some(values.join(" ").parse()?)),
+            (_, []) => Ok(None),
+            (_, [value, ..]) => bail!("{value}: only `lab up scenario` takes values"),
+        }
+    }
+
     fn topology_with_pods(&self) -> Topology {
         let mut topology = self.topology_without_pods();
         let pods = usize::from(self.nodes) + 2;
@@ -150,7 +169,7 @@ impl LabConfig {
     fn topology_without_pods(&self) -> Topology {
         let topology = Topology::with_node_count(self.nodes).with_ip_families(self.ip_families);
         match self.name {
-            TopologyName::Nuc => topology,
+            TopologyName::Nuc | TopologyName::Scenario => topology,
             TopologyName::Vxlan => topology.with_vxlan(),
         }
     }
@@ -170,6 +189,7 @@ impl TopologyName {
         match self {
             Self::Nuc => "nuc",
             Self::Vxlan => "vxlan",
+            Self::Scenario => "scenario",
         }
     }
 }
@@ -210,7 +230,7 @@ fn send_and_print(info: &LabInfo, request: &Request) -> anyhow::Result<()> {
 }
 
 fn bring_lab_up(args: &Args, config: &LabConfig) -> anyhow::Result<()> {
-    let name = config.name.as_str();
+    let (name, scenario) = (config.name.as_str(), config.scenario()?);
     if let Some(info) = LabInfo::load(name)? {
         if info.is_daemon_running()? {
             bail!("a lab {name} already exists: `cargo xtask lab down` removes it");
@@ -225,13 +245,16 @@ fn bring_lab_up(args: &Args, config: &LabConfig) -> anyhow::Result<()> {
     let current_exe = std::env::current_exe().context("locating the current executable")?;
     println!(
         "Creating a LAN of {} nodes with an agent on each. This takes some seconds for each node …",
-        config.nodes
+        scenario.map_or(config.nodes, Scenario::node_count)
     );
     let start_time = Instant::now();
     // Start the daemon in a new session, so that it outlives this command and its terminal.
     let mut command = Command::new("setsid");
     command.arg(current_exe).args(["keep", "--naru"]).arg(naru);
-    command.args([name, "--nodes", &config.nodes.to_string()]);
+    match scenario {
+        Some(_) => command.arg(name).args(&config.values),
+        None => command.args([name, "--nodes", &config.nodes.to_string()]),
+    };
     if config.static_owner {
         command.arg("--static-owner");
     }

@@ -38,6 +38,12 @@ pub(super) enum Request {
         #[arg(value_enum)]
         mode: KubeProxyMode,
     },
+    /// Run the event of a scenario, and revert it
+    Event {
+        /// The time for which a single fault lasts
+        #[arg(default_value_t = 10)]
+        seconds: u64,
+    },
     /// Show the machines, their state, and which node owns each address
     Status,
     /// Remove the lab

@@ -1,0 +1,164 @@
+//! The firewalls and NAT rules of a scenario's nodes, and the filters of its switch.
+
+use super::{
+    Scenario, Value,
+    network::{Network, format_mac},
+    plan::{
+        BACKEND_PORT, GOSSIP_PORT, GUEST_NETWORK, LAN, POD_NETWORK, REMOTE_NETWORK, SECOND_NETWORK,
+        SERVER_NETWORK, VPN_NETWORK, node_name,
+    },
+};
+use crate::{error::Result, topology::UPLINK_BRIDGE};
+
+impl Network {
+    /// Installs the rules that the scenario has from its start.
+    pub(super) fn install_rules(&self) -> Result<()> {
+        let scenario = self.scenario;
+        // The setting is on by default where the module is loaded, and missing elsewhere.
+        let set_br_netfilter = |machine: &str, is_on: bool| {
+            let (value, ignore_missing) = (u8::from(is_on), if is_on { "" } else { "-e" });
+            self.lab.netns(machine).run_shell(&format!(
+                "sysctl -qw {ignore_missing} net.bridge.bridge-nf-call-iptables={value} \
+                 net.bridge.bridge-nf-call-ip6tables={value}"
+            ))
+        };
+        set_br_netfilter("lan", false)?;
+        for node in (0..scenario.node_count()).map(node_name) {
+            set_br_netfilter(&node, scenario.has(Value::BrNetfilter))?;
+            if scenario.has(Value::BridgedUplink) {
+                let follow_sysctl = "type bridge nf_call_iptables 0 nf_call_ip6tables 0";
+                self.ip(
+                    &node,
+                    &format!("link set {UPLINK_BRIDGE} {follow_sysctl}\n"),
+                )?;
+            }
+            let chains = render_nat_chain(scenario) + &render_firewall_chains(scenario);
+            self.replace_table(&node, "host", &chains)?;
+        }
+        if scenario.has(Value::MacFilter) {
+            let rules = (0..scenario.node_count()).map(|node| self.render_mac_filter(node));
+            let rules = rules.collect::<Result<String>>()?;
+            self.lab.replace_switch_table("macs", &rules)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the firewall in front of each backend drop the packets for which `condition` holds, or
+    /// none.
+    pub(super) fn set_backend_firewalls(&self, condition: Option<&str>) -> Result<()> {
+        let chain = |hook: &str, condition: &str| {
+            format!(
+                "chain {hook} {{ type filter hook {hook} priority -1;
+                    {condition} th dport {BACKEND_PORT} drop; }}\n"
+            )
+        };
+        let chains =
+            condition.map_or_else(String::new, |it| chain("input", it) + &chain("forward", it));
+        self.scenario.backends().into_iter().try_for_each(|it| {
+            let machine = it.node.map_or(it.machine, node_name);
+            self.replace_table(&machine, "closed", &chains)
+        })
+    }
+
+    /// Makes conntrack follow the connections on the machines of
+    /// [`set_backend_firewalls`](Self::set_backend_firewalls), so that they do not count as new later.
+    pub(super) fn track_backend_connections(&self) -> Result<()> {
+        let chain = "chain input { type filter hook input priority 0; ct state new accept; }";
+        self.scenario.backends().into_iter().try_for_each(|it| {
+            let machine = it.node.map_or(it.machine, node_name);
+            self.replace_table(&machine, "tracked", chain)
+        })
+    }
+
+    /// Returns a switch rule that drops the frames which a node sends from foreign MAC addresses.
+    fn render_mac_filter(&self, node: u8) -> Result<String> {
+        let (name, guest) = (node_name(node), Value::BridgedGuest);
+        let mut macs = vec![self.lab.netns(&name).mac_address(self.lan_interface())?];
+        if self.scenario.has(guest) {
+            let machine = self.scenario.client_machine(guest);
+            macs.push(self.lab.netns(&machine).mac_address("eth0")?);
+        }
+        let macs = macs.into_iter().map(format_mac).collect::<Vec<_>>();
+        let (port, macs) = (self.lab.switch_port_name(&name)?, macs.join(", "));
+        Ok(format!("iifname {port} ether saddr != {{ {macs} }} drop\n"))
+    }
+
+    /// Atomically replaces the chains of an `inet` table.
+    fn replace_table(&self, machine: &str, table: &str, chains: &str) -> Result<()> {
+        let table = format!("table inet {table}");
+        let script = format!("{table} {{}}\ndelete {table}\n{table} {{\n{chains}\n}}\n");
+        let namespace = self.lab.netns(machine);
+        namespace.run_with_stdin("nft", &["-f", "-"], &script)?;
+        Ok(())
+    }
+}
+
+/// Returns nftables' keyword for the service's family.
+fn family_keyword(scenario: Scenario) -> &'static str {
+    if scenario.has(Value::Ipv6) {
+        "ip6"
+    } else {
+        "ip"
+    }
+}
+
+/// Masquerades private networks, as pod networks, VPN servers and libvirt do.
+fn render_nat_chain(scenario: Scenario) -> String {
+    let has = |value| scenario.has(value);
+    let private_networks = [
+        (
+            has(Value::Masquerade) || has(Value::Dnat) && has(Value::PodClient),
+            POD_NETWORK,
+        ),
+        (has(Value::Masquerade), SERVER_NETWORK),
+        (has(Value::VpnClient), VPN_NETWORK),
+        (has(Value::NatGuest), GUEST_NETWORK),
+    ];
+    let ip = family_keyword(scenario);
+    let rules: String = private_networks
+        .into_iter()
+        .filter(|(is_masqueraded, _)| *is_masqueraded)
+        .map(|(_, network)| scenario.net(network))
+        .map(|network| format!("{ip} saddr {network} {ip} daddr != {network} masquerade\n"))
+        .collect();
+    match rules.is_empty() {
+        true => rules,
+        false => format!("chain nat {{ type nat hook postrouting priority srcnat;\n{rules}}}\n"),
+    }
+}
+
+/// Returns a firewall like ufw's, with the openings that the docs and the node's other jobs need.
+fn render_firewall_chains(scenario: Scenario) -> String {
+    if !scenario.has(Value::Firewall) {
+        return String::new();
+    }
+    let ip = family_keyword(scenario);
+    let [pods, servers, vpn, guests] =
+        [POD_NETWORK, SERVER_NETWORK, VPN_NETWORK, GUEST_NETWORK].map(|it| scenario.net(it));
+    let clients = [
+        LAN,
+        SECOND_NETWORK,
+        REMOTE_NETWORK,
+        POD_NETWORK,
+        VPN_NETWORK,
+        GUEST_NETWORK,
+    ];
+    let clients = clients.map(|it| scenario.net(it).to_string()).join(", ");
+    let common = "ct state established,related accept
+        meta l4proto { icmp, ipv6-icmp } accept
+        ct state invalid drop";
+    format!(
+        "chain input {{ type filter hook input priority 0; policy drop;
+            iifname lo accept
+            {common}
+            udp dport {GOSSIP_PORT} accept
+            {ip} saddr {{ {clients} }} meta l4proto {{ tcp, udp }} th dport {BACKEND_PORT} accept
+        }}
+        chain forward {{ type filter hook forward priority 0; policy drop;
+            {common}
+            {ip} daddr {{ {pods}, {servers} }} accept
+            {ip} saddr {{ {pods}, {servers}, {vpn}, {guests} }} accept
+            iifname {UPLINK_BRIDGE} oifname {UPLINK_BRIDGE} accept
+        }}\n"
+    )
+}

@@ -1,0 +1,377 @@
+//! Compares the observations of a scenario with the promises. Nothing here does I/O.
+
+use std::{collections::BTreeSet, net::IpAddr, ops::Range, time::Duration};
+
+use naru_lab::scenario::{
+    Fault, NodeFault, Scenario,
+    Value::{self, *},
+    node_name,
+    traffic::{REQUEST_TIMEOUT, Request, Stream},
+};
+
+use crate::{
+    finding::{Finding, Kind},
+    observations::{ClientLog, Observations, Status, format_time, is_served},
+    promises::{
+        ANY_CAUSE, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, TAKEOVER_TIME,
+        find_promise, find_unsupported, is_blind_spot, list_causes, outlives_owner,
+    },
+};
+
+/// Failed requests that start closer together than this belong to one outage.
+const OUTAGE_GAP: Duration = Duration::from_millis(1500);
+/// The time that the test's own polling may add to [`STATUS_DELAY`].
+const POLLING_SLACK: Duration = Duration::from_secs(1);
+/// The time for which the status may still report a problem that has ended.
+const STATUS_MEMORY: Duration = Duration::from_secs(8);
+/// The number of requests among which every backend must be, if there is no affinity.
+const REQUESTS_TO_REACH_ALL: usize = 60;
+
+/// A run of failed requests of one client.
+struct Outage<'a> {
+    client: Value,
+    requests: Vec<&'a Request>,
+}
+
+impl Observations {
+    /// Returns the violations. Streams that have not ended count as hung.
+    pub fn judge(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for outage in self.list_outages() {
+            findings.extend(self.judge_outage(&outage));
+            findings.extend(self.judge_status_in_outage(&outage));
+        }
+        for log in &self.clients {
+            let streams = log.streams.iter();
+            findings.extend(streams.filter_map(|it| self.judge_stream(log.client, it)));
+            findings.extend(self.judge_source_addresses(log));
+            findings.extend(self.judge_affinity(log));
+        }
+        findings.extend(self.judge_spread());
+        findings.extend(self.judge_source_ranges());
+        findings.extend(self.judge_status_while_served());
+        findings
+    }
+
+    fn list_outages(&self) -> Vec<Outage<'_>> {
+        let mut outages = Vec::new();
+        for log in &self.clients {
+            for protocol in [Tcp, Udp] {
+                let failed = log.requests_of(protocol).filter(|it| !is_served(it));
+                let failed: Vec<&Request> = failed.collect();
+                let runs = failed.chunk_by(|a, b| b.started_at - a.started_at < OUTAGE_GAP);
+                outages.extend(runs.map(|requests| Outage {
+                    client: log.client,
+                    requests: requests.to_vec(),
+                }));
+            }
+        }
+        outages
+    }
+
+    fn judge_outage(&self, outage: &Outage<'_>) -> Option<Finding> {
+        let Range { start, end } = outage.period();
+        let promised = match self.find_fault_of(self.scenario.client_node(outage.client)) {
+            Some(NodeFault::AddressChanged) => NewConnections::Takeover,
+            Some(_) => NewConnections::Outage,
+            None => NewConnections::Served,
+        };
+        let promised = promised.max(find_promise(self.scenario).new);
+        // A request fails if the event begins while it is under way.
+        let is_in_event = self.event_period().is_some_and(|event| {
+            let may_recover_until = event.end + TAKEOVER_TIME + TAKEOVER_TIME;
+            start + REQUEST_TIMEOUT >= event.start && end <= may_recover_until
+        });
+        let is_allowed = match promised {
+            _ if end < self.ready_at => true,
+            NewConnections::Served => false,
+            NewConnections::Takeover => is_in_event && end - start <= TAKEOVER_TIME,
+            NewConnections::Outage => is_in_event,
+        };
+        (!is_allowed).then(|| outage.to_finding(Kind::RequestsFail, ""))
+    }
+
+    fn judge_status_in_outage(&self, outage: &Outage<'_>) -> Option<Finding> {
+        let Range { start, end } = outage.period();
+        let protocol = outage.requests[0].protocol;
+        if end - start <= STATUS_DELAY || is_blind_spot(self.scenario, outage.client, protocol) {
+            return None;
+        }
+        let window = start..start + STATUS_DELAY + POLLING_SLACK;
+        let statuses = self.statuses.iter();
+        let failed = statuses.filter(|it| window.contains(&it.asked_at) && !it.has_passed);
+        let problems: BTreeSet<&String> = failed.flat_map(|status| &status.problems).collect();
+        let is_before_event = self.event_period().is_none_or(|it| end < it.start);
+        let causes = match is_before_event && !self.is_unsupported() {
+            true => ANY_CAUSE,
+            false => list_causes(self.scenario),
+        };
+        if !problems
+            .iter()
+            .any(|problem| causes.iter().any(|cause| problem.contains(cause)))
+        {
+            let text = format!("; no status says {causes:?} in time, only {problems:?}");
+            return Some(outage.to_finding(Kind::StatusSilent, &text));
+        }
+        // The status must keep failing for as long as the clients do.
+        let failed = self.statuses.iter().filter(|it| !it.has_passed);
+        let is_covered = |time: &Duration| {
+            failed
+                .clone()
+                .any(|it| it.asked_at.abs_diff(*time) <= POLLING_SLACK)
+        };
+        let starts = outage.requests.iter().map(|request| request.started_at);
+        let gap = starts
+            .filter(|time| *time > window.end)
+            .find(|time| !is_covered(time))?;
+        let text = format!("; at {} every status passes", format_time(gap));
+        Some(outage.to_finding(Kind::StatusSilent, &text))
+    }
+
+    /// Finds a status that complains although no client has failed lately, on a node without a fault.
+    fn judge_status_while_served(&self) -> Option<Finding> {
+        let requests = self.clients.iter().flat_map(|log| &log.requests);
+        let failures: Vec<&Request> = requests.filter(|it| !is_served(it)).collect();
+        let is_after_failure = |status: &Status| {
+            let mut periods = failures
+                .iter()
+                .map(|it| it.started_at..it.ended_at + STATUS_MEMORY);
+            periods.any(|period| period.contains(&status.asked_at))
+        };
+        let is_hit = |status: &Status| {
+            self.faults.iter().any(|(fault, period)| {
+                let hits_node = match fault {
+                    Fault::Node(_, NodeFault::Edited) => false,
+                    Fault::Node(node, _) => *node == status.node,
+                    Fault::Loss(_) => !self.scenario.has(GossipBlocked),
+                    _ => true,
+                };
+                let period = period.start - POLLING_SLACK..period.end + STATUS_MEMORY;
+                hits_node && period.contains(&status.asked_at)
+            })
+        };
+        // Warnings are in order during an event, but not before it.
+        let event_start = self.event_period().map_or(Duration::MAX, |it| it.start);
+        let complains = |status: &Status| {
+            let is_before_event = status.asked_at + POLLING_SLACK < event_start;
+            !status.has_passed || !status.warnings.is_empty() && is_before_event
+        };
+        let mut statuses = self
+            .statuses
+            .iter()
+            .filter(|it| it.asked_at > self.ready_at);
+        let status = statuses.find(|it| complains(it) && !is_after_failure(it) && !is_hit(it))?;
+        Some(status.to_finding())
+    }
+
+    fn judge_stream(&self, client: Value, stream: &Stream) -> Option<Finding> {
+        let promised = self.find_promise_for_stream(client, stream);
+        let long_pause = stream
+            .longest_pause
+            .filter(|(from, to)| *to - *from > LONGEST_PAUSE);
+        let (kind, text) = match (&stream.end, long_pause, &stream.moved) {
+            _ if promised == OpenConnections::Break && stream.traffic != UdpFlow => return None,
+            (None, ..) => (Kind::Broken, "hangs".to_owned()),
+            (Some((at, Some(error))), ..) => {
+                (Kind::Broken, format!("{} {error}", format_time(*at)))
+            }
+            (_, Some((from, to)), _) if !promised.may_pause() => {
+                let (from, to) = (format_time(from), format_time(to));
+                (Kind::Paused, format!("from {from} to {to}"))
+            }
+            (.., Some((at, backend))) if !promised.may_move_udp() => {
+                (Kind::UdpMoved, format!("{} to {backend}", format_time(*at)))
+            }
+            _ => return None,
+        };
+        let (local, opened) = (stream.local, format_time(stream.opened_at));
+        let text = format!("{local}, opened {opened}, {}: {text}", stream.greeting);
+        Some(Finding::new(kind, text).of_client(client, stream.traffic))
+    }
+
+    /// Returns the table's promise, unless a fault has hit something that the stream depends on.
+    fn find_promise_for_stream(&self, client: Value, stream: &Stream) -> OpenConnections {
+        use NodeFault::{AddressChanged, CablePulled, CutOff, Detached, PoweredOff};
+        let scenario = self.scenario;
+        let backends = scenario.backends();
+        let mut backends = backends.iter().enumerate();
+        let (index, backend) = backends
+            .find(|(_, it)| it.name == stream.greeting.backend)
+            .unwrap();
+        let (client_node, source) = (scenario.client_node(client), stream.greeting.peer.ip());
+        let mut promised = find_promise(scenario).open;
+        for (fault, period) in &self.faults {
+            let (node, fault) = match fault {
+                Fault::ServerDies if index == 0 => return OpenConnections::Break,
+                Fault::Node(node, fault) => (*node, fault),
+                _ => continue,
+            };
+            let has_an_end = [client_node, backend.node].contains(&Some(node));
+            let has_the_source = scenario.is_address_of(node, source);
+            // Other nodes learn of a connection after up to a second, and not while packets are lost.
+            let is_unreplicated = outlives_owner(scenario)
+                && (scenario.has(OverlappingFaults)
+                    || stream.opened_at + Duration::from_secs(1) > period.start);
+            let was_open = stream.opened_at < period.end;
+            match fault {
+                PoweredOff | Detached
+                    if was_open && (has_an_end || has_the_source || is_unreplicated) =>
+                {
+                    return OpenConnections::Break;
+                }
+                AddressChanged if has_the_source || client_node == Some(node) => {
+                    return OpenConnections::Break;
+                }
+                CablePulled | CutOff
+                    if scenario.node_count() > 1
+                        && promised != OpenConnections::Break
+                        && (has_an_end || is_unreplicated) =>
+                {
+                    promised = OpenConnections::PauseUdpMoves;
+                }
+                _ => {}
+            }
+        }
+        promised
+    }
+
+    /// Checks that backends see the source address of the mode, for clients outside the nodes.
+    fn judge_source_addresses(&self, log: &ClientLog) -> Option<Finding> {
+        let scenario = self.scenario;
+        if scenario.client_node(log.client).is_some() {
+            return None;
+        }
+        self.requests_before_event(log).find_map(|request| {
+            let (local, greeting) = request.result.as_ref().ok()?;
+            let expected = expect_source(scenario, local.ip(), &greeting.backend);
+            (greeting.peer.ip() != expected).then(|| {
+                let text = format!("{greeting}, but the mode gives {expected}");
+                Finding::new(Kind::SettingIgnored, text).of_client(log.client, request.protocol)
+            })
+        })
+    }
+
+    fn judge_affinity(&self, log: &ClientLog) -> Option<Finding> {
+        let keeps_backends = !self.scenario.has_any(&[
+            CablePulled,
+            OwnerCutOff,
+            SwitchOutage,
+            Detached,
+            PoweredOff,
+            AddressChanged,
+            FirewallClosed,
+            DataBlocked,
+            ServerDies,
+            OverlappingFaults,
+            PortWidened,
+        ]);
+        let until = self.event_period().filter(|_| !keeps_backends);
+        let period = self.ready_at..until.map_or(Duration::MAX, |event| event.start);
+        [Tcp, Udp].into_iter().find_map(|protocol| {
+            let requests = log.requests_of(protocol);
+            let backends = list_backends(requests.filter(|it| period.contains(&it.ended_at)));
+            (self.scenario.has(Affinity) && backends.len() > 1).then(|| {
+                let text = format!("the client has an affinity, and reaches {backends:?}");
+                Finding::new(Kind::SettingIgnored, text).of_client(log.client, protocol)
+            })
+        })
+    }
+
+    fn judge_spread(&self) -> Option<Finding> {
+        let requests = self.clients.iter().flat_map(|log| &log.requests);
+        let served: Vec<&Request> = requests.filter(|it| is_served(it)).collect();
+        let reached = list_backends(served.iter().copied());
+        let is_due = served.len() >= REQUESTS_TO_REACH_ALL
+            && !self.scenario.has_any(&[Affinity, Floating])
+            && !self.is_unsupported();
+        let text = format!("{} requests reach only {reached:?}", served.len());
+        (is_due && reached.len() < self.scenario.backends().len())
+            .then(|| Finding::new(Kind::SettingIgnored, text))
+    }
+
+    fn judge_source_ranges(&self) -> Option<Finding> {
+        let mut requests = self.outsider.iter().flat_map(|log| &log.requests);
+        let served = requests.find(|request| request.result.is_ok())?;
+        let at = format_time(served.ended_at);
+        let text = format!("{at} a client outside the source ranges is served");
+        Some(Finding::new(Kind::SettingIgnored, text))
+    }
+
+    fn requests_before_event<'a>(&self, log: &'a ClientLog) -> impl Iterator<Item = &'a Request> {
+        let (start, event) = (self.ready_at, self.event_period());
+        let end = event.map_or(Duration::MAX, |event| event.start);
+        log.requests
+            .iter()
+            .filter(move |it| it.started_at >= start && it.ended_at < end)
+    }
+
+    /// Returns the fault that cuts a node off or changes its address.
+    fn find_fault_of(&self, node: Option<u8>) -> Option<NodeFault> {
+        use NodeFault::{AgentKilled, AgentPaused, AgentStopped, Edited};
+        self.faults.iter().find_map(|(fault, _)| match fault {
+            Fault::Node(_, AgentKilled | AgentPaused | AgentStopped | Edited) => None,
+            Fault::Node(hit, fault) if Some(*hit) == node => Some(*fault),
+            _ => None,
+        })
+    }
+
+    fn event_period(&self) -> Option<Range<Duration>> {
+        let periods = self.faults.iter().map(|(_, period)| period);
+        Some(periods.clone().map(|it| it.start).min()?..periods.map(|it| it.end).max()?)
+    }
+
+    fn is_unsupported(&self) -> bool {
+        find_unsupported(self.scenario).is_some()
+    }
+}
+
+/// Returns the address that a backend sees of an external client while the first node is the owner.
+fn expect_source(scenario: Scenario, client: IpAddr, backend: &str) -> IpAddr {
+    let backends = scenario.backends();
+    let is_local = backends
+        .iter()
+        .any(|it| it.name == backend && it.node == Some(0));
+    if is_local || scenario.has_any(&[Dsr, Direct, Dnat, Floating]) {
+        client
+    } else if scenario.has(NatFromVip) {
+        scenario.vip()
+    } else if scenario.has(NatFromAddress) {
+        scenario.snat_address(0)
+    } else {
+        scenario.node_address(0)
+    }
+}
+
+fn list_backends<'a>(requests: impl Iterator<Item = &'a Request>) -> BTreeSet<&'a str> {
+    let results = requests.filter_map(|request| request.result.as_ref().ok());
+    results.map(|(_, greeting)| &*greeting.backend).collect()
+}
+
+// === impl Outage ===
+
+impl Outage<'_> {
+    /// Returns the time from the start of the first failed request to the start of the last.
+    fn period(&self) -> Range<Duration> {
+        self.requests[0].started_at..self.requests[self.requests.len() - 1].started_at
+    }
+
+    fn to_finding(&self, kind: Kind, suffix: &str) -> Finding {
+        let errors = self.requests.iter().map(|it| it.result.as_ref().err());
+        let errors: BTreeSet<&str> = errors.map(|it| it.map_or("late", |it| it)).collect();
+        let (Range { start, end }, count) = (self.period(), self.requests.len());
+        let (start, end) = (format_time(start), format_time(end));
+        let text = format!("{count} requests from {start} to {end} fail, {errors:?}{suffix}");
+        Finding::new(kind, text).of_client(self.client, self.requests[0].protocol)
+    }
+}
+
+// === impl Status ===
+
+impl Status {
+    pub fn to_finding(&self) -> Finding {
+        let texts: BTreeSet<&String> = self.problems.iter().chain(&self.warnings).collect();
+        let (at, node) = (format_time(self.asked_at), node_name(self.node));
+        let verb = if self.has_passed { "warns" } else { "fails" };
+        Finding::new(Kind::StatusWrong, format!("{at} {node} {verb}: {texts:?}"))
+    }
+}

@@ -1,0 +1,199 @@
+//! Faults of Naru that the scenarios find, and that are not fixed yet.
+//!
+//! An entry excuses only some kinds of finding, in scenarios with certain values. Its example must
+//! keep failing, so whoever fixes the fault has to remove the entry.
+
+use naru_lab::scenario::{
+    GROUPS, Scenario,
+    Value::{self, *},
+    Values,
+};
+
+use crate::finding::{
+    Finding,
+    Kind::{self, *},
+};
+
+pub struct KnownFailure {
+    pub description: &'static str,
+    /// A scenario can show the fault if it has one value of each list.
+    pub values: &'static [&'static [Value]],
+    /// The kinds of finding that the fault causes.
+    pub kinds: &'static [Kind],
+    /// If not empty, only findings with one of these clients or kinds of traffic are excused.
+    pub victims: &'static [Value],
+    /// A scenario that fails every time, if there is one.
+    pub example: Option<&'static str>,
+}
+
+/// The values that may make conntrack follow the connections on a node.
+const WITH_CONNTRACK: &[Value] = &[
+    Masquerade,
+    Firewall,
+    FirewallClosed,
+    VpnClient,
+    NatGuest,
+    PodClient,
+];
+const STREAMS: &[Value] = &[Chat, Download, Upload, BusyThenIdle, HalfClosed, UdpFlow];
+/// The events that move the address away from a node that still forwards, or back from one.
+const MOVES: &[Value] = &[
+    AgentStopped,
+    AgentKilled,
+    AgentPaused,
+    RollingRestart,
+    DiskFull,
+    CablePulled,
+    OwnerCutOff,
+    SwitchOutage,
+    Detached,
+    PoweredOff,
+    AddressChanged,
+    OverlappingFaults,
+];
+/// The findings of a client that is not served.
+const UNSERVED: &[Kind] = &[
+    NotServed,
+    RequestsFail,
+    Broken,
+    Paused,
+    UdpMoved,
+    StatusSilent,
+];
+
+pub const KNOWN_FAILURES: &[KnownFailure] = &[
+    KnownFailure {
+        description: "Clients behind a VPN or a NAT bridge of the address's owner are not served",
+        values: &[&[VpnClient, NatGuest]],
+        kinds: UNSERVED,
+        victims: &[VpnClient, NatGuest],
+        example: Some("file vpn-client nat-guest"),
+    },
+    KnownFailure {
+        description: "With `--cgroup`, a container that is bridged to the LAN is taken for a pod, and its packets take a detour",
+        values: &[&[BridgedGuest], &[PodClient, NodeClient]],
+        kinds: UNSERVED,
+        victims: &[BridgedGuest],
+        example: Some("manifests udp bridged-guest pod-client udp-flow firewall-closed"),
+    },
+    KnownFailure {
+        description: "conntrack forgets a connection that was busy after five idle minutes",
+        values: &[&[BusyThenIdle], WITH_CONNTRACK],
+        kinds: &[ConntrackTimeout],
+        victims: &[BusyThenIdle],
+        example: Some("file masquerade busy-then-idle"),
+    },
+    KnownFailure {
+        description: "conntrack forgets a half-closed connection after a minute",
+        values: &[&[HalfClosed], WITH_CONNTRACK],
+        kinds: &[ConntrackTimeout],
+        victims: &[HalfClosed],
+        example: Some("file masquerade half-closed"),
+    },
+    KnownFailure {
+        description: "Busy connections to a virtual machine in a pod stall; `--local-path stack` avoids it",
+        values: &[&[VmPod], STREAMS],
+        kinds: &[Broken, Paused],
+        victims: STREAMS,
+        example: Some("file vm-pod upload agent-killed"),
+    },
+    KnownFailure {
+        description: "In mode `dnat`, a connection can hang when the address moves to a node with conntrack",
+        values: &[&[Dnat], &[FloatingService], WITH_CONNTRACK, MOVES],
+        kinds: &[Broken, Paused],
+        victims: STREAMS,
+        example: Some("floating-service masquerade dnat download agent-stopped"),
+    },
+    KnownFailure {
+        description: "With `br_netfilter`, a firewall drops the direct replies to a guest on the owner's bridge as invalid",
+        values: &[&[BridgedGuest], &[BrNetfilter], &[Firewall], &[Dsr, Direct]],
+        kinds: UNSERVED,
+        victims: &[BridgedGuest],
+        example: Some("manifests clients-on-owner br-netfilter firewall dsr bridged-guest"),
+    },
+    KnownFailure {
+        description: "Source ranges judge a node's process by the address on the default route's interface",
+        values: &[&[NodeClient], &[TwoNetworks], &[SourceRanges]],
+        kinds: UNSERVED,
+        victims: &[NodeClient],
+        example: Some("file two-networks source-ranges node-client"),
+    },
+    KnownFailure {
+        description: "A firewall drops the source address that a node's process has towards the node's own server",
+        values: &[&[NodeClient], &[Firewall], &[HostNetwork]],
+        kinds: UNSERVED,
+        victims: &[NodeClient],
+        example: Some("file firewall udp host-network node-client"),
+    },
+    KnownFailure {
+        description: "Without `nodes` in the file, connections break when the address moves",
+        values: &[
+            &[Join, FloatingService],
+            &[Nat, NatFromVip, NatFromAddress, Direct, Dnat],
+            MOVES,
+        ],
+        kinds: &[Broken, Paused],
+        victims: STREAMS,
+        example: Some("join plain-server chat agent-stopped"),
+    },
+    KnownFailure {
+        description: "A MAC filter drops the packets that a node forwards to the previous owner",
+        values: &[&[MacFilter], GROUPS, MOVES],
+        kinds: &[Broken, Paused],
+        victims: STREAMS,
+        example: Some("manifests mac-filter plain-server chat agent-stopped"),
+    },
+    KnownFailure {
+        description: "Mode `dsr` keeps sending to a node from which Naru is detached",
+        values: &[&[Dsr], &[Detached]],
+        kinds: &[RequestsFail, StatusSilent],
+        victims: &[],
+        example: Some("manifests dsr detached"),
+    },
+    KnownFailure {
+        description: "An outage of the switch moves UDP flows to other backends",
+        values: &[&[SwitchOutage], GROUPS, &[UdpFlow]],
+        kinds: &[UdpMoved],
+        victims: &[UdpFlow],
+        example: Some("manifests udp-flow switch-outage"),
+    },
+    KnownFailure {
+        description: "Widening a port to a range resets its connections",
+        values: &[&[PortWidened], STREAMS],
+        kinds: &[Broken, Paused, UdpMoved],
+        victims: STREAMS,
+        example: Some("file chat port-widened"),
+    },
+    KnownFailure {
+        description: "On a busy host, an agent that enlarges its maps answers `naru status` too late",
+        values: &[&[Maglev], &[ServiceAdded, PortWidened]],
+        kinds: &[StatusWrong],
+        victims: &[],
+        example: None,
+    },
+    KnownFailure {
+        description: "`snat_source: vip` is ignored on a floating address",
+        values: &[&[FloatingService], &[NatFromVip]],
+        kinds: &[SettingIgnored, Broken, Paused, UdpMoved],
+        victims: &[],
+        example: Some("floating-service nat-from-vip"),
+    },
+];
+
+impl KnownFailure {
+    pub fn applies_to(&self, values: Values) -> bool {
+        self.values.iter().all(|list| values.has_any(list))
+    }
+
+    /// Returns whether the fault can hide another one that needs these values.
+    pub fn can_hide(&self, values: &[Value]) -> bool {
+        self.victims.is_empty() || values.iter().any(|value| self.victims.contains(value))
+    }
+
+    pub fn excuses(&self, scenario: Scenario, finding: &Finding) -> bool {
+        let mut subjects = finding.client.iter().chain(&finding.traffic);
+        self.applies_to(scenario.values())
+            && self.kinds.contains(&finding.kind)
+            && (self.victims.is_empty() || subjects.any(|it| self.victims.contains(it)))
+    }
+}

@@ -1,0 +1,145 @@
+//! Reads what the clients have recorded and what `naru status --check` says.
+
+use std::{collections::BTreeMap, net::IpAddr, ops::Range, time::Duration};
+
+use naru_lab::{
+    Agent, Process,
+    scenario::{
+        Fault, Scenario, Value,
+        traffic::{self, Record, Request, Stream},
+    },
+};
+use serde_json::Value as Json;
+
+use crate::promises::SERVED_WITHIN;
+
+/// The number of consecutive served requests that show a client to be served by all backends.
+const REQUESTS_TO_BE_SURE: usize = 8;
+
+/// Everything that is known of a scenario at one time. All times are those of [`traffic::now`].
+pub struct Observations {
+    pub scenario: Scenario,
+    pub clients: Vec<ClientLog>,
+    /// The log of the client that the source ranges do not admit.
+    pub outsider: Option<ClientLog>,
+    pub statuses: Vec<Status>,
+    /// The time from which the promises hold, because the group has formed.
+    pub ready_at: Duration,
+    pub faults: Vec<(Fault, Range<Duration>)>,
+}
+
+/// The records of one client.
+pub struct ClientLog {
+    pub client: Value,
+    /// The requests that have ended, in the order of their start.
+    pub requests: Vec<Request>,
+    pub streams: Vec<Stream>,
+}
+
+/// One run of `naru status --check`.
+#[derive(Clone, Debug)]
+pub struct Status {
+    pub node: u8,
+    pub asked_at: Duration,
+    pub has_passed: bool,
+    /// The problems, or the error if no agent has replied.
+    pub problems: Vec<String>,
+    pub warnings: Vec<String>,
+    pub is_owner: bool,
+}
+
+pub fn is_served(request: &Request) -> bool {
+    request.result.is_ok() && request.ended_at - request.started_at <= SERVED_WITHIN
+}
+
+/// Formats a time as the agents' logs do, in UTC.
+pub fn format_time(time: Duration) -> String {
+    let (seconds, milliseconds) = (time.as_secs(), time.subsec_millis());
+    format!(
+        "{:02}:{:02}.{milliseconds:03}",
+        seconds / 60 % 60,
+        seconds % 60
+    )
+}
+
+// === impl ClientLog ===
+
+impl ClientLog {
+    pub fn read(client: Value, process: &Process) -> Self {
+        let (mut requests, mut streams) = (Vec::new(), BTreeMap::new());
+        let log = process.read_log();
+        // The last line may still be incomplete.
+        for line in log.split_inclusive('\n').filter(|it| it.ends_with('\n')) {
+            match serde_json::from_str(line).unwrap_or_else(|_| panic!("{client}: {line}")) {
+                Record::Request(request) => requests.push(request),
+                Record::Stream(stream) => drop(streams.insert(stream.id, stream)),
+            }
+        }
+        requests.sort_by_key(|request| request.started_at);
+        Self {
+            client,
+            requests,
+            streams: streams.into_values().collect(),
+        }
+    }
+
+    pub fn requests_of(&self, protocol: Value) -> impl DoubleEndedIterator<Item = &Request> {
+        self.requests
+            .iter()
+            .filter(move |it| it.protocol == protocol)
+    }
+
+    /// Returns whether all requests that have started before `time` have ended.
+    pub fn is_complete_until(&self, time: Duration) -> bool {
+        [Value::Tcp, Value::Udp].into_iter().all(|protocol| {
+            let requests = self.requests_of(protocol);
+            let numbers: Vec<_> = requests
+                .filter(|it| it.started_at < time)
+                .map(|it| it.number)
+                .collect();
+            numbers
+                .iter()
+                .max()
+                .is_none_or(|last| last + 1 == numbers.len())
+        })
+    }
+
+    /// Returns whether the latest requests have all started after `since` and were served.
+    pub fn is_served_since(&self, protocol: Value, since: Duration) -> bool {
+        let requests = self.requests_of(protocol).rev();
+        let latest: Vec<_> = requests.take(REQUESTS_TO_BE_SURE).collect();
+        // A request that hangs has no record yet, and shows as a gap between its neighbours.
+        let has_gap = |pair: &[&Request]| pair[0].number != pair[1].number + 1;
+        latest.len() == REQUESTS_TO_BE_SURE
+            && latest
+                .iter()
+                .all(|it| it.started_at >= since && is_served(it))
+            && !latest.windows(2).any(has_gap)
+    }
+}
+
+// === impl Status ===
+
+impl Status {
+    pub fn ask(node: u8, agent: &Agent, vip: IpAddr) -> Self {
+        let asked_at = traffic::now();
+        let mut command = agent.cli_command(&["status", "--check", "-o", "json"]);
+        let output = command.output().unwrap();
+        let status: Json = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let list = |field: &str| status[field].as_array().into_iter().flatten();
+        let text = |value: &Json| value.as_str().unwrap_or_default().to_owned();
+        let mut problems: Vec<_> = list("troubles").map(|it| text(&it["text"])).collect();
+        if !output.stderr.is_empty() {
+            problems.push(String::from_utf8_lossy(&output.stderr).trim().to_owned());
+        }
+        let vip = vip.to_string();
+        Self {
+            node,
+            asked_at,
+            has_passed: output.status.success(),
+            problems,
+            warnings: list("warnings").map(text).collect(),
+            is_owner: list("announced").any(|it| it["vip"] == *vip && it["state"] == "answering"),
+        }
+    }
+}

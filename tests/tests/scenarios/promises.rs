@@ -1,0 +1,267 @@
+//! The table of what a client may notice. `docs/promises.md` is generated from it.
+
+use std::{fmt::Write, time::Duration};
+
+use naru_lab::scenario::{
+    Scenario,
+    Value::{self, *},
+    Values,
+};
+
+/// A request counts as served if it is answered within this time, which allows for a lost SYN.
+pub const SERVED_WITHIN: Duration = Duration::from_millis(2500);
+/// The longest time in which requests fail at a takeover.
+pub const TAKEOVER_TIME: Duration = Duration::from_secs(2);
+/// The longest pause of a connection that continues.
+pub const LONGEST_PAUSE: Duration = Duration::from_secs(4);
+/// The time for which clients may fail before `naru status --check` does.
+pub const STATUS_DELAY: Duration = Duration::from_secs(5);
+/// The phrases for an outage whose cause the test does not know.
+pub const ANY_CAUSE: &[&str] = &[""];
+
+/// The worst that a client may notice of an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Promise {
+    pub new: NewConnections,
+    pub open: OpenConnections,
+}
+
+/// The effects on new connections, from the mildest to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NewConnections {
+    Served,
+    Takeover,
+    Outage,
+}
+
+/// The effects on open connections and UDP flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OpenConnections {
+    Continue,
+    ContinueUdpMoves,
+    Pause,
+    PauseUdpMoves,
+    Break,
+}
+
+const fn promise(new: NewConnections, open: OpenConnections) -> Promise {
+    Promise { new, open }
+}
+
+const NOTHING: Promise = promise(NewConnections::Served, OpenConnections::Continue);
+const UDP_MOVES: Promise = promise(NewConnections::Served, OpenConnections::ContinueUdpMoves);
+const TAKEOVER: Promise = promise(NewConnections::Takeover, OpenConnections::Continue);
+const PAUSE: Promise = promise(NewConnections::Takeover, OpenConnections::PauseUdpMoves);
+const BREAK: Promise = promise(NewConnections::Takeover, OpenConnections::Break);
+const NEW_FAIL: Promise = promise(NewConnections::Outage, OpenConnections::Continue);
+const OUTAGE: Promise = promise(NewConnections::Outage, OpenConnections::Pause);
+const UNSTABLE: Promise = promise(NewConnections::Outage, OpenConnections::PauseUdpMoves);
+const DOWN: Promise = promise(NewConnections::Outage, OpenConnections::Break);
+
+const COLUMNS: [&str; 4] = [
+    "one host",
+    "group: `nat`",
+    "group: `dsr`, `direct`, `dnat`, `nat` from the virtual IP",
+    "floating address without a service",
+];
+
+/// The promises for each event, by [`COLUMNS`]. `None` stands where the event cannot happen.
+#[rustfmt::skip]
+const PROMISES: &[(Value, [Option<Promise>; 4])] = &[
+    (NoEvent,           [Some(NOTHING),  Some(NOTHING),   Some(NOTHING),  Some(NOTHING)]),
+    (AgentStopped,      [Some(NOTHING),  Some(UDP_MOVES), Some(NOTHING),  Some(BREAK)]),
+    (AgentKilled,       [Some(NOTHING),  Some(UDP_MOVES), Some(NOTHING),  Some(BREAK)]),
+    (AgentPaused,       [Some(NOTHING),  Some(UDP_MOVES), Some(NOTHING),  Some(BREAK)]),
+    (RollingRestart,    [Some(NOTHING),  Some(UDP_MOVES), Some(NOTHING),  Some(BREAK)]),
+    (ServiceAdded,      [Some(NOTHING),  Some(NOTHING),   Some(NOTHING),  Some(NOTHING)]),
+    (PortWidened,       [Some(NOTHING),  Some(NOTHING),   Some(NOTHING),  None]),
+    (DiskFull,          [Some(NOTHING),  Some(UDP_MOVES), Some(NOTHING),  Some(BREAK)]),
+    (GossipBlocked,     [None,           Some(NOTHING),   Some(NOTHING),  Some(NOTHING)]),
+    (CablePulled,       [Some(OUTAGE),   Some(PAUSE),     Some(TAKEOVER), Some(BREAK)]),
+    (OwnerCutOff,       [Some(OUTAGE),   Some(PAUSE),     Some(TAKEOVER), Some(BREAK)]),
+    (SwitchOutage,      [Some(OUTAGE),   Some(OUTAGE),    Some(OUTAGE),   Some(DOWN)]),
+    (Detached,          [Some(DOWN),     Some(BREAK),     Some(TAKEOVER), Some(BREAK)]),
+    (PoweredOff,        [Some(DOWN),     Some(BREAK),     Some(TAKEOVER), Some(BREAK)]),
+    (AddressChanged,    [Some(BREAK),    Some(BREAK),     Some(TAKEOVER), None]),
+    (FirewallClosed,    [Some(NEW_FAIL), Some(NEW_FAIL),  Some(NEW_FAIL), Some(DOWN)]),
+    (DataBlocked,       [Some(OUTAGE),   Some(OUTAGE),    Some(OUTAGE),   Some(OUTAGE)]),
+    (ServerDies,        [Some(NEW_FAIL), Some(NEW_FAIL),  Some(NEW_FAIL), Some(DOWN)]),
+    (OverlappingFaults, [None,           Some(UNSTABLE),  Some(UNSTABLE), None]),
+];
+
+/// A combination that Naru does not support, and that `naru status` names.
+pub struct Unsupported {
+    /// The combination has one value of each list.
+    pub values: &'static [&'static [Value]],
+    /// The phrases of which the status has one.
+    causes: &'static [&'static str],
+    reason: &'static str,
+}
+
+pub const UNSUPPORTED: &[Unsupported] = &[Unsupported {
+    values: &[&[MacFilter], &[Dsr, Direct]],
+    causes: &["source MAC address"],
+    reason: "These modes forward frames from a MAC address that the node does not have. Use `nat`",
+}];
+
+/// Failures of clients that `naru status` cannot see. A failure has one value of each list, where
+/// the client and its protocol count and the scenario's others do not.
+const BLIND_SPOTS: &[(&[&[Value]], &str)] = &[
+    (
+        &[&[Direct], &[Udp]],
+        "UDP in mode `direct`: Naru sees no replies",
+    ),
+    (
+        &[&[Dsr], &[Udp], &[MacFilter]],
+        "UDP in mode `dsr` that does not reach the backend's node",
+    ),
+    (
+        &[&[Direct], &[ServerDies]],
+        "Refusals in mode `direct`: give the service a health check",
+    ),
+    (
+        &[&[Direct], &[Maglev], &[DataBlocked]],
+        "Lost data in mode `direct` with Maglev, whose flows have no entry",
+    ),
+    (
+        &[&[NodeClient], &[Tcp]],
+        "TCP from a process of the node, which connects straight to a backend",
+    ),
+    (
+        &[&[Floating], &[DataBlocked]],
+        "Failures at a floating address without a service that its checks do not notice",
+    ),
+];
+
+/// Returns whether `naru status` cannot see that `client` fails with `protocol`.
+pub fn is_blind_spot(scenario: Scenario, client: Value, protocol: Value) -> bool {
+    let others = scenario.values().iter();
+    let others = others.filter(|it| {
+        ![client, protocol]
+            .map(Value::dimension)
+            .contains(&it.dimension())
+    });
+    let values: Values = others.chain([client, protocol]).collect();
+    BLIND_SPOTS
+        .iter()
+        .any(|(lists, _)| lists.iter().all(|list| values.has_any(list)))
+}
+
+/// Returns the promise for a scenario's clients and backends whose nodes the event does not hit.
+pub fn find_promise(scenario: Scenario) -> Promise {
+    let column = if scenario.node_count() == 1 {
+        0
+    } else if scenario.has(Floating) {
+        3
+    } else {
+        1 + usize::from(outlives_owner(scenario))
+    };
+    let row = PROMISES.iter().find(|row| row.0 == scenario.event());
+    row.and_then(|(_, cells)| cells[column])
+        .unwrap_or_else(|| panic!("the table has no promise for `{scenario}`"))
+}
+
+/// Returns whether the mode's connections need nothing of the node that has accepted them.
+pub fn outlives_owner(scenario: Scenario) -> bool {
+    !scenario.has_any(&[Nat, NatFromAddress])
+}
+
+/// Returns the phrases with one of which `naru status` names the cause of an outage in a scenario.
+pub fn list_causes(scenario: Scenario) -> &'static [&'static str] {
+    match (find_unsupported(scenario), scenario.event()) {
+        (Some(unsupported), _) => unsupported.causes,
+        (_, CablePulled) => &["carrier"],
+        (_, OwnerCutOff | SwitchOutage) => &["receives nothing"],
+        (_, FirewallClosed | DataBlocked) => &["firewall", "unhealthy (no answer"],
+        (_, ServerDies) => &["the server runs", "unhealthy"],
+        (_, Detached | PoweredOff) => &["no naru agent"],
+        _ => ANY_CAUSE,
+    }
+}
+
+pub fn find_unsupported(scenario: Scenario) -> Option<&'static Unsupported> {
+    let mut all = UNSUPPORTED.iter();
+    all.find(|it| it.values.iter().all(|values| scenario.has_any(values)))
+}
+
+/// Returns the generated part of `docs/promises.md`.
+pub fn render_tables() -> String {
+    let mut text = format!(
+        "| event | {} |\n|---|---|---|---|---|\n",
+        COLUMNS.join(" | ")
+    );
+    for (event, cells) in PROMISES {
+        let cells = cells.map(|cell| cell.map_or_else(|| "–".to_owned(), Promise::describe));
+        let (description, cells) = (event.description(), cells.join(" | "));
+        writeln!(text, "| {description} (`{event}`) | {cells} |").unwrap();
+    }
+    let [served, takeover, pause] = [SERVED_WITHIN, TAKEOVER_TIME, LONGEST_PAUSE];
+    let [served, takeover, pause] = [served, takeover, pause].map(|it| it.as_secs_f32());
+    write!(
+        text,
+        "
+| word | meaning |
+|---|---|
+| nothing | Each new connection is answered within {served} s. Open connections pause for at most {pause} s, and UDP flows keep their backend. |
+| takeover | New connections may fail for {takeover} s each time that the address moves. |
+| outage | New connections may fail until the event ends. |
+| pause | Open connections may pause until the event ends, and then continue. |
+| UDP moves | A UDP flow may get another backend. |
+| break | Open connections may break. |
+
+| not supported | reason and remedy |
+|---|---|
+"
+    )
+    .unwrap();
+    for Unsupported { values, reason, .. } in UNSUPPORTED {
+        let list = |values: &&[Value]| {
+            let names = values.iter().map(|value| format!("`{value}`"));
+            names.collect::<Vec<_>>().join(" or ")
+        };
+        let combination = values.iter().map(list).collect::<Vec<_>>().join(" with ");
+        writeln!(text, "| {combination} | {reason} |").unwrap();
+    }
+    text += "\n| not seen by `naru status` |\n|---|\n";
+    text.extend(
+        BLIND_SPOTS
+            .iter()
+            .map(|(_, description)| format!("| {description} |\n")),
+    );
+    text
+}
+
+// === impl Promise ===
+
+impl Promise {
+    fn describe(self) -> String {
+        let new = match self.new {
+            NewConnections::Served => None,
+            NewConnections::Takeover => Some("takeover"),
+            NewConnections::Outage => Some("outage"),
+        };
+        let open = match self.open {
+            OpenConnections::Continue => None,
+            OpenConnections::ContinueUdpMoves => Some("UDP moves"),
+            OpenConnections::Pause => Some("pause"),
+            OpenConnections::PauseUdpMoves => Some("pause, UDP moves"),
+            OpenConnections::Break => Some("break"),
+        };
+        match new.into_iter().chain(open).collect::<Vec<_>>()[..] {
+            [] => "nothing".to_owned(),
+            ref words => words.join(", "),
+        }
+    }
+}
+
+// === impl OpenConnections ===
+
+impl OpenConnections {
+    pub fn may_pause(self) -> bool {
+        !matches!(self, Self::Continue | Self::ContinueUdpMoves)
+    }
+
+    pub fn may_move_udp(self) -> bool {
+        !matches!(self, Self::Continue | Self::Pause)
+    }
+}
