@@ -13,7 +13,12 @@ use crate::{
 pub(crate) fn run() -> Result<ExitCode> {
     setup::ensure_prerequisites(&[Task::Build, Task::Style])?;
     let style = TierResult::measure("style", None, || lint::run_style_checks().into());
-    let run_unit_tests = || test::fail_if_no_test_ran("unit", TestTier::Unit.run_tests(false, &[]));
+    let run_unit_tests = || {
+        test::fail_if_no_test_ran(
+            "unit",
+            TestTier::Unit.run_tests(test::TestScope::Default, &[]),
+        )
+    };
     Ok(test::print_summary(&[
         style,
         TierResult::measure("unit", None, run_unit_tests),

@@ -22,9 +22,10 @@ use std::{
 };
 
 use anyhow::Result;
+use clap::ValueEnum;
 
 pub(crate) use results::{TestCounts, TestResults};
-pub(crate) use tier::TestTier;
+pub(crate) use tier::{TestScope, TestTier};
 
 use self::{result_cache::TestTierInputDigests, tier::cli_name};
 use crate::{
@@ -33,26 +34,31 @@ use crate::{
 };
 
 pub(crate) const HELP: &str = "\
-Without arguments, the tiers lint, unit, packet, model, lan and kernel run. A tier that has passed
-with the same programs and files is not run again, unless it is named. The output ends with the
-slowest tests, a line for each tier, and the line `N passed, N failed, N skipped`.
+Without arguments, the tiers lint, unit, packet, model, lan, scenarios and kernel run. A tier that
+has passed with the same programs and files is not run again, unless it is named. The output ends with
+the slowest tests, a line for each tier and each flaky test, and the line `N passed, N failed, N skipped`.
 
-The test programs of packet, model, lan and cluster need root, and use sudo if necessary. The tiers
-kernel and vm run in virtual machines. Their kernels and disk (about 450 MB) are downloaded once, to
-~/.cache/naru. Up to three failed tests of lan run again, one at a time, and the second result counts.
+The test programs of packet, model, lan, scenarios and cluster need root, and use sudo if necessary. The
+tiers kernel and vm run in virtual machines. Their kernels and disk (about 450 MB) are downloaded once, to
+~/.cache/naru. Up to three failed tests of lan or of the sample of scenarios run again, one at a time. One
+that passes then is flaky: it fails no run, but its tier is not remembered as passed.
 
-With --all, long tests run too, the tier kernel runs every packet case on more kernels, and the tiers
-vm and fuzz run. This takes much longer. A change of the eBPF programs has to pass it.
+With --all, every tier runs, with its long tests and without retries, and the tier kernel runs every
+packet case on more kernels. This takes hours. After an interruption, the same command continues with
+the tiers and kernels that have not passed. A change of the eBPF programs has to pass it.
 
-The tier browser runs only if it is named. It installs Chromium (400 MB).
+The tier scenarios runs a sample by default. If it is named, it runs every pair of values and some
+random scenarios, or those that NARU_SCENARIOS selects.
 
-The tier cluster runs only if it is named. Its first run builds a control plane from Kubernetes' Go
+The tier browser runs only by name or with --all. It installs Chromium (400 MB).
+
+The tier cluster runs only by name or with --all. Its first run builds a control plane from Kubernetes' Go
 modules, which takes ten minutes of one core. To use other programs, name their directory in
 KUBEBUILDER_ASSETS. The tier conformance runs Kubernetes' own network tests in the same way. Its options:
 `cargo xtask test conformance -- --help`. The tier gateway tests the Gateway API in the same way.
 The tier differential compares Naru with the kube-proxy of that control plane.
 
-The tier upgrade runs only if it is named. Its first run builds the released commits from the git
+The tier upgrade runs only by name or with --all. Its first run builds the released commits from the git
 history, and keeps the programs in ~/.cache/naru/releases.
 
 Examples:
@@ -67,7 +73,7 @@ pub(crate) struct Args {
     /// The tiers to run
     #[arg(value_enum, value_name = "TIER")]
     tiers: Vec<TestTier>,
-    /// Also run long tests, all cases on each kernel, and the tiers vm and fuzz
+    /// Run every tier, with long tests and all cases on each kernel, and retry nothing
     #[arg(long)]
     all: bool,
     /// Skip a tier that this machine cannot run, instead of failing
@@ -95,13 +101,11 @@ const BUILD_TIME_BUDGET: Duration = Duration::from_secs(420);
 
 /// Runs `cargo xtask test`.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let mut tiers = args.tiers.clone();
-    if tiers.is_empty() {
-        tiers.extend(TestTier::DEFAULT);
-        if args.all {
-            tiers.extend(TestTier::SLOW);
-        }
-    }
+    let tiers = match args.scope() {
+        _ if !args.tiers.is_empty() => args.tiers.clone(),
+        TestScope::All => TestTier::value_variants().to_vec(),
+        _ => TestTier::DEFAULT.to_vec(),
+    };
     let tasks: Vec<Task> = tiers
         .iter()
         .flat_map(|tier| tier.setup_tasks())
@@ -124,7 +128,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             }
             run_tier_if_supported(*tier, args, &report)
         };
-        let budget = (!args.all).then(|| tier.time_budget());
+        let is_long = args.all || *tier == TestTier::Scenarios && args.scope() == TestScope::Named;
+        let budget = (!is_long).then(|| tier.time_budget());
         TierResult::measure(cli_name(tier), budget, run)
     }));
     Ok(print_summary(&tier_results))
@@ -179,21 +184,26 @@ fn run_tier_if_supported(tier: TestTier, args: &Args, report: &SetupReport) -> T
 }
 
 /// Runs a tier, or reuses its last passing result if its inputs are unchanged. Results are reused
-/// only for a plain `cargo xtask test`, without tier names, `--all` or test arguments.
+/// only without tier names and test arguments.
 fn run_tier_or_reuse_cached_result(tier: TestTier, args: &Args) -> Result<TestResults> {
-    if args.all || !args.tiers.is_empty() || !args.tail.is_empty() {
-        return tier.run_tests(args.all, &args.tail);
+    let run = || tier.run_tests(args.scope(), &args.tail);
+    if !args.tiers.is_empty() || !args.tail.is_empty() {
+        return run();
     }
     let Some(inputs) = TestTierInputDigests::compute(tier)? else {
-        return tier.run_tests(false, &[]);
+        return run();
     };
-    if let Some(count) = inputs.cached_test_counts() {
-        println!("nothing has changed since it passed");
-        return Ok(count.into());
+    let name = format!("{}{}", if args.all { "all-" } else { "" }, cli_name(&tier));
+    if !args.all || tier != TestTier::Kernel {
+        return inputs.reuse_or_run(&name, run);
     }
-    let results = tier.run_tests(false, &[])?;
-    inputs.save_if_passed(&results)?;
-    Ok(results)
+    // All kernels take hours, so each group is remembered by itself.
+    let mut total = TestResults::default();
+    for (group, kernels) in kernel::group_all_kernels()? {
+        let run = || kernel::run_kernel_tier(kernels, true, &[]);
+        total += inputs.reuse_or_run(&format!("{name}-{group}"), run)?;
+    }
+    Ok(total)
 }
 
 /// Returns a tier's results, counting an error or a run that executed no test as one failure.
@@ -245,6 +255,11 @@ pub(crate) fn print_summary(tier_results: &[TierResult]) -> ExitCode {
             tier.format_flaky_and_slow_notes()
         );
     }
+    for TierResult { name, results, .. } in tier_results {
+        for test in results.flaky_test_names() {
+            println!("FLAKY in tier {name}: {test}");
+        }
+    }
     println!(
         "{} passed, {} failed, {} skipped",
         total.passed, total.failed, total.skipped
@@ -269,6 +284,18 @@ fn format_slowest_tests(tier_results: &[TierResult]) -> String {
             format!("{:>8.1} s  {name:<10}{test}\n", elapsed.as_secs_f32())
         })
         .collect()
+}
+
+// === impl Args ===
+
+impl Args {
+    fn scope(&self) -> TestScope {
+        match (self.all, self.tiers.is_empty()) {
+            (true, _) => TestScope::All,
+            (false, true) => TestScope::Default,
+            (false, false) => TestScope::Named,
+        }
+    }
 }
 
 // === impl TierResult ===

@@ -1,23 +1,23 @@
 //! Caches the inputs with which each tier last passed, so that `cargo xtask test` reruns only the
-//! tiers that a change can affect.
+//! tiers that a change can affect, and so that `--all` continues after an interruption.
 
-use std::{fs, path::PathBuf, process::Command};
+use std::{env, fs, path::PathBuf, process::Command};
 
 use anyhow::{Context, Result, bail};
 
 use super::{
     cargo_test,
     results::{TestCounts, TestResults},
-    tier::{TestTier, cli_name},
+    tier::TestTier,
 };
 use crate::{files, host};
 
 /// The SHA-256 digests of everything that a tier's result depends on: its binaries, and the
-/// non-Rust files that they may read.
+/// non-Rust files that they may read. The variables that select tests are added as they are.
 pub(super) struct TestTierInputDigests {
     digests: String,
-    /// The file that stores the test counts and digests of the tier's last passing run.
-    cache_file: PathBuf,
+    /// The directory with the test counts and digests of the last passing runs.
+    cache_dir: PathBuf,
 }
 
 // === impl TierInputs ===
@@ -52,30 +52,78 @@ impl TestTierInputDigests {
         if !sums.status.success() {
             bail!("sha256sum: {}", String::from_utf8_lossy(&sums.stderr));
         }
+        let variables =
+            env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"NARU_"));
+        let mut variables: Vec<_> = variables.collect();
+        variables.sort();
         Ok(Some(Self {
-            digests: String::from_utf8_lossy(&sums.stdout).into_owned(),
-            cache_file: host::target_dir()
-                .join("xtask/passed")
-                .join(cli_name(&tier)),
+            digests: format!("{variables:?}\n{}", String::from_utf8_lossy(&sums.stdout)),
+            cache_dir: host::target_dir().join("xtask/passed"),
         }))
     }
 
-    /// Returns the test counts of the last passing run, if that run had the same inputs.
-    pub(super) fn cached_test_counts(&self) -> Option<TestCounts> {
-        let text = fs::read_to_string(&self.cache_file).ok()?;
+    /// Returns the counts of the run called `name` if it has passed with these inputs. Otherwise
+    /// calls `run`, and remembers its results if no test has failed, not even once.
+    pub(super) fn reuse_or_run(
+        &self,
+        name: &str,
+        run: impl FnOnce() -> Result<TestResults>,
+    ) -> Result<TestResults> {
+        let cache_file = self.cache_dir.join(name);
+        let cached = fs::read_to_string(&cache_file).ok();
+        if let Some(counts) = cached.and_then(|text| self.parse_if_current(&text)) {
+            println!("{name}: nothing has changed since it passed");
+            return Ok(counts.into());
+        }
+        let results = run()?;
+        let TestCounts {
+            passed,
+            failed,
+            skipped,
+        } = results.counts;
+        if failed == 0 && results.flaky_test_outputs.is_empty() {
+            files::write(&cache_file, format!("{passed} {skipped}\n{}", self.digests))?;
+        }
+        Ok(results)
+    }
+
+    fn parse_if_current(&self, text: &str) -> Option<TestCounts> {
         let (counts, digests) = text.split_once('\n')?;
         let (passed, skipped) = counts.split_once(' ')?;
         let counts = TestCounts::new(passed.parse().ok()?, 0, skipped.parse().ok()?);
         (digests == self.digests).then_some(counts)
     }
+}
 
-    /// Saves the digests and test counts, unless a test failed.
-    pub(super) fn save_if_passed(&self, results: &TestResults) -> Result<()> {
-        let counts = results.counts;
-        if counts.failed > 0 {
-            return Ok(());
-        }
-        let text = format!("{} {}\n{}", counts.passed, counts.skipped, self.digests);
-        files::write(&self.cache_file, text)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_is_reused_only_if_all_its_tests_have_passed_at_once_with_the_same_inputs() {
+        let dir = tempfile::tempdir().unwrap();
+        let has_run = |digests: &str, name: &str, failed: u32, flaky: &[&str]| {
+            let inputs = TestTierInputDigests {
+                digests: digests.to_owned(),
+                cache_dir: dir.path().to_owned(),
+            };
+            let mut has_run = false;
+            let results = inputs.reuse_or_run(name, || {
+                has_run = true;
+                Ok(TestResults {
+                    counts: TestCounts::new(5, failed, 1),
+                    flaky_test_outputs: flaky.iter().map(ToString::to_string).collect(),
+                    ..TestResults::default()
+                })
+            });
+            assert_eq!(results.unwrap().counts.passed, 5);
+            has_run
+        };
+        assert!(has_run("a", "lan", 1, &[]));
+        assert!(has_run("a", "lan", 0, &["a flaky test"]));
+        assert!(has_run("a", "lan", 0, &[]));
+        assert!(!has_run("a", "lan", 0, &[]));
+        assert!(has_run("a", "all-lan", 0, &[]));
+        assert!(has_run("b", "lan", 0, &[]));
     }
 }

@@ -27,6 +27,12 @@ impl TestResults {
         }
     }
 
+    /// Returns the names of the tests that have passed only on retry.
+    pub(super) fn flaky_test_names(&self) -> impl Iterator<Item = &str> {
+        let outputs = self.flaky_test_outputs.iter();
+        outputs.filter_map(|output| failed_test_name(output))
+    }
+
     /// Merges in the results of retrying the failed tests. If all of them passed, they count as
     /// passed and flaky. Otherwise the first run's results are returned unchanged.
     pub(super) fn merge_retry(self, retry: Self) -> Self {
@@ -48,9 +54,11 @@ impl TestResults {
 }
 
 /// Extracts the test name from the `---- name stdout ----` header of a failed test's output.
+/// libtest-mimic leaves out the word `stdout`.
 fn failed_test_name(output: &str) -> Option<&str> {
     let line = output.lines().next()?.strip_prefix("---- ")?;
-    line.strip_suffix(" stdout ----")
+    let name = line.strip_suffix(" ----")?;
+    Some(name.strip_suffix(" stdout").unwrap_or(name))
 }
 
 #[cfg(test)]
@@ -73,11 +81,7 @@ mod tests {
         let merged = first.merge_retry(test_results(2, &[]));
         assert_eq!(merged.counts, TestCounts::new(9, 0, 1));
         assert!(merged.failure_outputs.is_empty());
-        assert!(
-            merged.flaky_test_outputs[0].contains("a::b"),
-            "{:?}",
-            merged.flaky_test_outputs
-        );
+        assert!(merged.flaky_test_names().eq(["a::b", "c"]));
     }
 
     #[test]

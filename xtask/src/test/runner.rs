@@ -1,12 +1,15 @@
 //! Runs each test tier with the privileges, environment and arguments that it needs.
 
-use std::{panic::resume_unwind, path::Path, thread};
+use std::{env, panic::resume_unwind, path::Path, thread};
 
 use anyhow::Result;
 
 use super::{
-    cargo_test::CargoTest, cluster, fuzz, kernel, lint, releases, results::TestResults,
-    tier::TestTier, vm,
+    cargo_test::CargoTest,
+    cluster, fuzz, kernel, lint, releases,
+    results::TestResults,
+    tier::{TestScope, TestTier},
+    vm,
 };
 use crate::host::{self, RootAccess};
 
@@ -27,9 +30,9 @@ impl TestTier {
         }
     }
 
-    /// Runs the tier and echoes its output. `all` includes the slow cases, and `test_args` is
-    /// passed to the test binaries.
-    pub(crate) fn run_tests(self, all: bool, test_args: &[String]) -> Result<TestResults> {
+    /// Runs the tier and echoes its output. `test_args` is passed to the test binaries.
+    pub(crate) fn run_tests(self, scope: TestScope, test_args: &[String]) -> Result<TestResults> {
+        let all = scope == TestScope::All;
         match self {
             Self::Lint => Ok(lint::run_all_checks().into()),
             Self::Unit => CargoTest::for_tier(self)?
@@ -41,6 +44,7 @@ impl TestTier {
                 .run_tests(test_args),
             Self::Model => run_model_tier(all, test_args),
             Self::Lan => run_lan_tier(all, test_args),
+            Self::Scenarios => run_scenarios_tier(scope, test_args),
             Self::Browser => {
                 let bin_dir = host::build_debug_binaries()?;
                 let mut run = CargoTest::for_tier(self)?
@@ -65,7 +69,7 @@ impl TestTier {
                 run.run_tests(&[&["--test-threads=1".to_owned()], test_args].concat())
             }
             Self::Fuzz => fuzz::run_fuzz_tier().map(Into::into),
-            Self::Kernel => kernel::run_kernel_tier(all, test_args),
+            Self::Kernel => kernel::run_kernel_tier(kernel::select_kernels(all)?, all, test_args),
             Self::Vm => vm::run_vm_tier(test_args),
         }
     }
@@ -92,12 +96,48 @@ fn run_model_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
     })
 }
 
-/// Runs the `lan` tier, then retries its failed tests one at a time, so that other tests cannot
-/// disturb them.
 fn run_lan_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
     let bin_dir = host::build_debug_binaries()?;
     let mut test_args = test_args.to_vec();
     test_args.extend(all.then(|| "--include-ignored".to_owned()));
+    run_lab_tests(!all, test_args, |test_args| {
+        let mut run = CargoTest::for_tier(TestTier::Lan)?
+            .with_root_privileges()
+            .with_slow_test_cases(all)
+            .with_test_durations();
+        run.set_binary_dir(&bin_dir);
+        run.run_tests(test_args)
+    })
+}
+
+/// Runs the scenarios that `NARU_SCENARIOS` selects, or else those of `scope`.
+fn run_scenarios_tier(scope: TestScope, test_args: &[String]) -> Result<TestResults> {
+    const SELECTION_VARIABLE: &str = "NARU_SCENARIOS";
+    let bin_dir = host::build_debug_binaries()?;
+    let selection = env::var_os(SELECTION_VARIABLE).unwrap_or_else(|| match scope {
+        TestScope::Default => "sample".into(),
+        TestScope::Named => "pairs,known,0-19".into(),
+        TestScope::All => "pairs,known,0-199,overlapping-faults 0-99".into(),
+    });
+    run_lab_tests(
+        scope == TestScope::Default,
+        test_args.to_vec(),
+        |test_args| {
+            let mut run = CargoTest::for_tier(TestTier::Scenarios)?.with_root_privileges();
+            run.set_binary_dir(&bin_dir)
+                .set_env(SELECTION_VARIABLE, &selection);
+            run.run_tests(test_args)
+        },
+    )
+}
+
+/// Runs tests that each build a lab, several at a time. If `may_retry` is set, then runs the failed
+/// ones again one at a time, so that other tests cannot disturb them.
+fn run_lab_tests(
+    may_retry: bool,
+    mut test_args: Vec<String>,
+    run: impl Fn(&[String]) -> Result<TestResults>,
+) -> Result<TestResults> {
     if !test_args
         .iter()
         .any(|arg| arg.starts_with("--test-threads"))
@@ -106,20 +146,12 @@ fn run_lan_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
         let threads = thread::available_parallelism().map_or(1, |cores| cores.get() * 3 / 2);
         test_args.push(format!("--test-threads={threads}"));
     }
-    let run = |test_args: &[String]| {
-        let mut run = CargoTest::for_tier(TestTier::Lan)?
-            .with_root_privileges()
-            .with_slow_test_cases(all)
-            .with_test_durations();
-        run.set_binary_dir(&bin_dir);
-        run.run_tests(test_args)
-    };
     let first = run(&test_args)?;
     let to_retry = first.tests_to_retry();
-    if to_retry.is_empty() {
+    if to_retry.is_empty() || !may_retry {
         return Ok(first);
     }
-    println!("\n==== tier lan, retrying: {}", to_retry.join(", "));
+    println!("\n==== retrying: {}", to_retry.join(", "));
     let retry_args = ["--exact", "--test-threads=1", "--include-ignored"];
     let retry_args = retry_args.into_iter().chain(to_retry).map(String::from);
     let retry = run(&retry_args.collect::<Vec<_>>())?;

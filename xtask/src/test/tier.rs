@@ -18,8 +18,10 @@ pub(crate) enum TestTier {
     Packet,
     /// Random packets and configuration changes, checked against a model of the eBPF program
     Model,
-    /// End-to-end scenarios with real sockets in a LAN of network namespaces
+    /// End-to-end tests with real sockets in a LAN of network namespaces
     Lan,
+    /// Generated combinations of set-ups, hosts, services, clients and faults
+    Scenarios,
     /// Tests of the status page in Chromium
     Browser,
     /// Tests of the agent with a real Kubernetes control plane
@@ -40,21 +42,30 @@ pub(crate) enum TestTier {
     Vm,
 }
 
+/// The reason why a tier runs, which decides how much of it runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TestScope {
+    /// No tier is named.
+    Default,
+    /// The tier is named on the command line.
+    Named,
+    /// `--all` is given: long tests run too, and no test is retried.
+    All,
+}
+
 // === impl Tier ===
 
 impl TestTier {
     /// The tiers that run if none is named on the command line.
-    pub(crate) const DEFAULT: [Self; 6] = [
+    pub(crate) const DEFAULT: [Self; 7] = [
         Self::Lint,
         Self::Unit,
         Self::Packet,
         Self::Model,
         Self::Lan,
+        Self::Scenarios,
         Self::Kernel,
     ];
-
-    /// The slow tiers that `--all` adds to the default ones.
-    pub(super) const SLOW: [Self; 2] = [Self::Vm, Self::Fuzz];
 
     /// Returns the time that the tier may take on two cores, excluding the build. The summary
     /// reports a tier that exceeds it, so that slowdowns get fixed before they add up.
@@ -64,7 +75,8 @@ impl TestTier {
             Self::Unit => 60,
             Self::Packet => 100,
             Self::Model => 80,
-            Self::Lan => 600,
+            Self::Lan => 480,
+            Self::Scenarios => 300,
             Self::Browser => 90,
             Self::Cluster => 1200,
             Self::Conformance => 7200,
@@ -82,7 +94,9 @@ impl TestTier {
         match self {
             Self::Lint => &[Task::Build, Task::Style, Task::Lint],
             Self::Unit => &[Task::Build],
-            Self::Packet | Self::Model | Self::Lan | Self::Upgrade => &[Task::Build, Task::Lab],
+            Self::Packet | Self::Model | Self::Lan | Self::Scenarios | Self::Upgrade => {
+                &[Task::Build, Task::Lab]
+            }
             Self::Browser => &[Task::Build, Task::Lab, Task::Browser],
             Self::Cluster | Self::Conformance | Self::Gateway => {
                 &[Task::Build, Task::Lab, Task::ControlPlane, Task::Image]
@@ -99,6 +113,7 @@ impl TestTier {
         matches!(
             self,
             Self::Lan
+                | Self::Scenarios
                 | Self::Browser
                 | Self::Cluster
                 | Self::Conformance
@@ -116,6 +131,7 @@ impl TestTier {
             Self::Packet => &["packet"],
             // Each binary contains one long test.
             Self::Model => &["model", "churn"],
+            Self::Scenarios => &["scenarios"],
             Self::Browser => &["browser"],
             Self::Cluster => &["cluster"],
             Self::Conformance => &["conformance"],

@@ -75,10 +75,31 @@ pub(super) fn unsupported_reason() -> Option<&'static str> {
     }
 }
 
+/// Returns the kernels that `NARU_KERNELS` names, or else the default ones or `all`.
+pub(super) fn select_kernels(all: bool) -> Result<Vec<KernelSeries>> {
+    series::select_kernel_series(env::var("NARU_KERNELS").ok().as_deref(), all)
+}
+
+/// Returns the kernels of `--all` in groups that run at the same time, each with a name.
+pub(super) fn group_all_kernels() -> Result<Vec<(String, Vec<KernelSeries>)>> {
+    let name_group = |group: &[KernelSeries]| {
+        let names: Vec<&str> = group.iter().map(|series| series.name).collect();
+        (names.join("+"), group.to_vec())
+    };
+    Ok(select_kernels(true)?
+        .chunks(PARALLEL_GUESTS)
+        .map(name_group)
+        .collect())
+}
+
 /// Runs the `kernel` tier: each kernel loads the eBPF programs and runs the kernel-dependent tests.
 /// With `all`, each also runs every case of the `packet` tier. `test_args` is passed to the test
 /// binaries.
-pub(super) fn run_kernel_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
+pub(super) fn run_kernel_tier(
+    kernels: Vec<KernelSeries>,
+    all: bool,
+    test_args: &[String],
+) -> Result<TestResults> {
     let baseline = baseline::read_baseline()?;
     let binaries = GuestBinaries::build()?;
     let create_job = |kernel: &Kernel| {
@@ -93,11 +114,7 @@ pub(super) fn run_kernel_tier(all: bool, test_args: &[String]) -> Result<TestRes
             )
         }
     };
-    let env_value = env::var("NARU_KERNELS").ok();
-    let mut kernel_results = run_on_kernels(
-        series::select_kernel_series(env_value.as_deref(), all)?,
-        &create_job,
-    )?;
+    let mut kernel_results = run_on_kernels(kernels, &create_job)?;
     for result in kernel_results
         .iter_mut()
         .filter(|result| result.series.arch == Arch::Amd64)
