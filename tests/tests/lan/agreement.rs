@@ -358,6 +358,7 @@ fn a_vip_moves_away_from_a_node_on_which_all_its_backends_are_drained() {
 }
 
 #[test]
+#[ignore = "takes long: cargo xtask test --all"]
 fn a_node_with_a_different_gossip_key_is_rejected() {
     let nodes = GossipCluster::new(&["alpha"]);
     let key = nodes.lab.dir().join("other.key");

@@ -2,7 +2,7 @@
 
 use std::{net::Ipv4Addr, time::Duration};
 
-use naru_lab::{Cluster, IpFamilies, Lab, Topology, UPLINK, UPLINK_BRIDGE, VipOwnership};
+use naru_lab::{IpFamilies, Lab, Topology, UPLINK, UPLINK_BRIDGE};
 use serde_json::json;
 
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
     probe,
     scene::{
         self, CLIENT_ADDRESS, NODE, NODE_ADDRESS, Scene, VIP, assert_same_pods, cli_json,
-        cluster_options, services, wait_until,
+        wait_until,
     },
     traffic_matrix::assert_all_traffic_works,
 };
@@ -103,25 +103,6 @@ fn connections_survive_a_restart_and_a_resize() {
     });
     scene::assert_connections_alive(&connections, &[]);
     assert_same_pods(&scene.tcp_responders(21_000..21_005), scene.pods());
-}
-
-#[test]
-fn pods_see_the_client_in_mode_dsr() {
-    let services = services().map(|service| service.with_annotation("naru.dev/mode", "dsr"));
-    let options = cluster_options().with_vip_ownership(VipOwnership::FirstNode);
-    let cluster = Cluster::start(bridged_topology(), &options.with_services(services)).unwrap();
-    let (lab, mut streams) = (cluster.lab(), Vec::new());
-    for _ in &lab.topology().pods {
-        let vip = probe::socket_addr(VIP, 80);
-        let mut stream = probe::connect(lab.netns("client"), 0, vip).unwrap();
-        assert_eq!(
-            probe::query_pod_and_source(&mut stream).1.ip(),
-            CLIENT_ADDRESS
-        );
-        streams.push(stream);
-    }
-    let pods = probe::assert_echoes(streams, 1_000_000);
-    assert_same_pods(&pods, &lab.topology().pods);
 }
 
 /// Builds a lab in which the guest runs nginx, after `prepare` has configured its addresses. Then

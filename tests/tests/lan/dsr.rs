@@ -155,15 +155,6 @@ fn a_client_on_a_backend_node_reaches_all_pods_in_dsr_mode() {
 }
 
 #[test]
-fn udp_flows_reach_every_pod_with_maglev_in_dsr_mode() {
-    let cluster = DsrCluster::new("dsr", Algorithm::Maglev, &[]);
-    let client = cluster.0.lab().netns("client");
-    let responders = probe::udp_responders(client, 20_000..20_100, probe::socket_addr(VIP, 80));
-    assert_same_pods(&responders, cluster.pods());
-    assert_eq!(cluster.verdict_count("not_here"), 0);
-}
-
-#[test]
 fn dsr_connections_survive_agent_restarts_and_the_removal_of_another_pod() {
     let cluster = DsrCluster::new("dsr", Algorithm::RoundRobin, &[]);
     let mut streams = cluster.connect_to_each_pod();

@@ -115,6 +115,7 @@ fn a_service_follows_a_new_ipv6_prefix_and_keeps_its_old_address_until_that_expi
 }
 
 #[test]
+#[ignore = "takes long: cargo xtask test --all"]
 fn a_dhcp_vip_survives_node_failure_changes_with_the_servers_offer_and_is_released_with_the_service()
  {
     let cluster = start_cluster(IpFamilies::Ipv4, "dhcp", "192.168.56.0/24");

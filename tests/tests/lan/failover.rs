@@ -120,6 +120,7 @@ fn another_node_takes_over_the_vip_when_its_owner_loses_power() {
 }
 
 #[test]
+#[ignore = "takes long: cargo xtask test --all"]
 fn a_graceful_agent_stop_loses_no_request_or_connection_in_dsr_mode() {
     assert_owner_restart_loses_nothing(&start_dsr_cluster());
 }
@@ -191,6 +192,7 @@ fn no_request_is_lost_when_a_link_comes_back_or_a_node_joins_or_leaves_gracefull
 
 /// With `--no-preempt`, a node that has recovered takes a VIP only if no other node can.
 #[test]
+#[ignore = "takes long: cargo xtask test --all"]
 fn with_preemption_disabled_a_vip_does_not_move_back_to_a_recovered_node() {
     let options = cluster_options()
         .with_services(tutorial_services())

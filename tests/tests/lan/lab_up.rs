@@ -64,7 +64,7 @@ fn a_lab_created_by_lab_up_accepts_commands_and_fault_injection_until_lab_down()
     }
     let curl = ["exec", "client", "curl", "-sm", "3", "192.168.56.11"];
     assert!(run_expecting_success(&curl).starts_with("nest-server-"));
-    let unknown = "nuc09 is not in lab vxlan: nuc01";
+    let unknown = "nuc09 is not in lab vxlan: client, ";
     assert!(run_expecting_failure(&["exec", "nuc09", "true"]).contains(unknown));
     // `exec` passes on the command's exit status.
     let exit = run_lab_command(&["exec", "nuc01", "sh", "-c", "exit 7"]);

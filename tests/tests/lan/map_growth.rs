@@ -217,6 +217,7 @@ fn maps_start_below_32_mib_and_grow_without_breaking_a_connection() {
 }
 
 #[test]
+#[ignore = "takes long: cargo xtask test --all"]
 fn a_restart_with_another_max_flows_resizes_the_table_without_breaking_a_connection() {
     let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
     let options = |max_flows| {

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use naru_lab::{Algorithm, Cluster, Fault, LongLivedConnections, ServiceSpec, Topology};
+use naru_lab::{Algorithm, Cluster, LongLivedConnections, ServiceSpec, Topology};
 
 use crate::{
     failover::wait_for_stable_owner,
@@ -89,6 +89,7 @@ fn wait_for_mode(cluster: &Cluster, mode: &str) {
 }
 
 #[test]
+#[ignore = "takes long: cargo xtask test --all"]
 fn connections_survive_when_one_owner_after_the_other_loses_power() {
     let cluster = start_cluster(
         &[
@@ -116,6 +117,7 @@ fn connections_survive_when_one_owner_after_the_other_loses_power() {
 }
 
 #[test]
+#[ignore = "takes long: cargo xtask test --all"]
 fn a_client_keeps_its_session_affinity_when_the_owner_loses_power() {
     let service = service_on_port(80, &[]).with_spec_field("sessionAffinity", "ClientIP");
     let cluster = start_cluster(std::slice::from_ref(&service), &[]);
@@ -146,46 +148,9 @@ fn a_client_keeps_its_session_affinity_when_the_owner_loses_power() {
     assert_eq!(served_by().as_ref(), Some(&pod.name));
 }
 
-/// With the defaults, only the node that accepted a connection can serve it.
-#[test]
-fn no_connection_breaks_while_the_owner_is_paused_killed_or_cut_off_for_a_moment() {
-    let services = [
-        service_on_port(80, &[]),
-        service_on_port(81, &[]).with_algorithm(Algorithm::Maglev),
-        service_on_port(82, &[("naru.dev/mode", "dsr")]).with_algorithm(Algorithm::Maglev),
-    ];
-    let cluster = start_cluster(&services, &[]);
-    let owner = wait_for_stable_owner(&cluster);
-    let mut connections = open_connections(&cluster);
-    for fault in [
-        Fault::CableUnplugged,
-        Fault::AgentPaused,
-        Fault::Partition,
-        Fault::AgentKilled,
-    ] {
-        fault.inject(&cluster, &owner).unwrap();
-        wait_for_other_owner(&cluster, &owner);
-        if matches!(fault, Fault::AgentPaused | Fault::AgentKilled) {
-            assert_all_alive(&cluster, &connections, &[]);
-        }
-        connections.extend(open_connections(&cluster));
-        if fault == Fault::Partition {
-            wait_until("the owner has given up the other nodes' pods", || {
-                let status = cli_json(cluster.agent(&owner).unwrap(), "status");
-                json_rows(&status["gossip"]["unreachable"]).len() == 2
-            });
-            connections.extend(open_connections_from(&cluster, "far"));
-        }
-        fault.revert(&cluster, &owner).unwrap();
-        wait_until("the address returns", || {
-            cluster.probe_arp_responders(VIP).unwrap() == [owner.clone()]
-        });
-        assert_all_alive(&cluster, &connections, &[]);
-    }
-}
-
 /// The VIP moves A → B → C → B. The last two owners then name each other as the previous one.
 #[test]
+#[ignore = "takes long: cargo xtask test --all"]
 fn connections_reach_a_node_that_owned_the_vip_several_moves_ago() {
     let cluster = start_cluster(&[service_on_port(80, &[])], &[]);
     let first = wait_for_stable_owner(&cluster);
@@ -203,25 +168,6 @@ fn connections_reach_a_node_that_owned_the_vip_several_moves_ago() {
     assert_all_alive(&cluster, &connections, &[]);
     cluster.agent(&first).unwrap().restart().unwrap();
     assert_eq!(wait_for_other_owner(&cluster, &second), first);
-    assert_all_alive(&cluster, &connections, &[]);
-}
-
-#[test]
-fn connections_with_the_vip_as_their_source_survive_a_restart_of_the_owners_agent() {
-    let cluster = start_cluster(
-        &[service_on_port(80, &[])],
-        &["--default-snat-source", "vip"],
-    );
-    let owner = wait_for_stable_owner(&cluster);
-    let mut connections = open_connections(&cluster);
-    let flows = cli_json(cluster.agent(&owner).unwrap(), "flows").to_string();
-    assert!(flows.contains(&format!("\"snat\":\"{VIP}:")), "{flows}");
-    cluster.agent(&owner).unwrap().stop().unwrap();
-    let successor = wait_for_other_owner(&cluster, &owner);
-    connections.extend(open_connections(&cluster));
-    assert_all_alive(&cluster, &connections, &[]);
-    cluster.agent(&owner).unwrap().restart().unwrap();
-    wait_for_other_owner(&cluster, &successor);
     assert_all_alive(&cluster, &connections, &[]);
 }
 

@@ -114,6 +114,7 @@ fn a_vip_whose_replies_leave_through_the_wrong_interface_is_not_announced() {
 }
 
 #[test]
+#[ignore = "takes long: cargo xtask test --all"]
 fn a_vip_moves_away_from_a_node_whose_firewall_drops_client_packets() {
     let cluster = Cluster::start(Topology::three_nodes_five_pods(), &cluster_options()).unwrap();
     let first = wait_for_stable_owner(&cluster);

@@ -21,6 +21,7 @@ const FIREWALL: &str = "add table ip broken
     add rule ip broken forward tcp dport 3000 tcp sport 1-9 drop";
 
 #[test]
+#[ignore = "takes long: cargo xtask test --all"]
 fn a_vip_stays_on_its_node_while_all_nodes_drop_probes_to_their_pods_and_moves_to_a_repaired_one() {
     let cluster = Cluster::start(Topology::three_nodes_five_pods(), &cluster_options()).unwrap();
     let lab = cluster.lab();

@@ -178,6 +178,7 @@ fn assert_a_node_that_hears_no_gossip_does_no_harm(node_count: u8) {
 }
 
 #[test]
+#[ignore = "takes long: cargo xtask test --all"]
 fn one_of_three_nodes_that_hears_no_gossip_takes_no_vip_and_breaks_no_connection() {
     assert_a_node_that_hears_no_gossip_does_no_harm(3);
 }
