@@ -139,6 +139,14 @@ pub fn has_link_header(scratch: &Scratch) -> bool {
 #[inline(always)]
 pub fn send_to_next_hop<F: Frame>(frame: &mut F, scratch: &mut Scratch) -> Result<i32, Verdict> {
     if F::HOOK != Hook::Xdp && !has_link_header(scratch) {
+        // For IPv6, `bpf_fib_lookup` ignores a rule's `suppress_prefixlength`. A second lookup by the
+        // kernel could then find a gateway that is not behind this interface.
+        if scratch.route_dst.family() == Family::V6
+            && has_policy_routing_rules()
+            && read_interface_mac(scratch.fib.ifindex).is_some()
+        {
+            return Ok(send_to_unresolved_next_hop(frame.context(), scratch));
+        }
         return frame.send_through_neighbour_subsystem(scratch.fib.ifindex);
     }
     scratch.dst_and_src_macs = [scratch.fib.dmac, scratch.fib.smac];
