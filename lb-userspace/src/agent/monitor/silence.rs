@@ -56,10 +56,10 @@ impl SilenceMonitor {
             .filter_map(|index| snapshot.links.get(index));
         for link in links.filter(|link| link.carrier && !link.is_tunnel()) {
             let packets = count_packets_from_lan(link, snapshot)?;
-            let unchanged = previous
+            let quiet = previous
                 .remove(&link.index)
-                .filter(|it| it.packets == packets);
-            let Some(mut reception) = unchanged else {
+                .filter(|it| it.is_still_quiet(packets, &responders));
+            let Some(mut reception) = quiet else {
                 let (name, reception) = (link.name.clone(), Reception::default());
                 self.by_interface.insert(
                     link.index,
@@ -71,6 +71,7 @@ impl SilenceMonitor {
                 );
                 continue;
             };
+            reception.packets = packets;
             // An answer that the counter has missed comes from a guest on this host's bridge.
             reception.neighbours.retain(|it| !responders.contains(it));
             if reception.neighbours.is_empty() {
@@ -139,6 +140,13 @@ async fn list_neighbours(
 }
 
 impl Reception {
+    /// Returns whether nothing has arrived since the last tick, or one frame that answers no probe. A
+    /// switch that forwards nothing may still send frames of its own, as for the spanning tree.
+    fn is_still_quiet(&self, packets: u64, responders: &BTreeSet<IpAddr>) -> bool {
+        let has_answer = self.neighbours.iter().any(|it| responders.contains(it));
+        packets.wrapping_sub(self.packets) <= u64::from(!has_answer)
+    }
+
     /// Probes the next few neighbours, if there are any.
     fn probe_neighbours(&mut self, prober: &mut HostProber) {
         let count = self.neighbours.len().min(PROBES_PER_TICK);
