@@ -37,6 +37,8 @@ pub enum Kind {
     StatusSilent,
     /// All clients are served, and `naru status` has a problem or a warning.
     StatusWrong,
+    /// A running agent does not answer `naru status` in time.
+    StatusLate,
     /// conntrack has another tuple for a connection than Naru.
     ConntrackTuple,
     /// conntrack would forget a connection earlier than the docs promise.

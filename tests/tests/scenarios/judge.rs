@@ -24,6 +24,9 @@ const OUTAGE_GAP: Duration = Duration::from_millis(1500);
 const POLLING_SLACK: Duration = Duration::from_secs(1);
 /// The time for which the status may still report a problem that has ended.
 const STATUS_MEMORY: Duration = Duration::from_secs(8);
+/// The time after an event in which requests may still fail: the address moves back, neighbours are
+/// resolved again, and health checks pass `rise` times.
+const RECOVERY_TIME: Duration = Duration::from_secs(7);
 /// The number of requests among which every backend must be, if there is no affinity.
 const REQUESTS_TO_REACH_ALL: usize = 60;
 
@@ -79,7 +82,7 @@ impl Observations {
         let promised = promised.max(find_promise(self.scenario).new);
         // A request fails if the event begins while it is under way.
         let is_in_event = self.event_period().is_some_and(|event| {
-            let may_recover_until = event.end + TAKEOVER_TIME + TAKEOVER_TIME;
+            let may_recover_until = event.end + RECOVERY_TIME;
             start + REQUEST_TIMEOUT >= event.start && end <= may_recover_until
         });
         let is_allowed = match promised {
@@ -128,8 +131,8 @@ impl Observations {
         Some(outage.to_finding(Kind::StatusSilent, &text))
     }
 
-    /// Finds a status that complains although no client has failed lately, on a node without a fault.
-    fn judge_status_while_served(&self) -> Option<Finding> {
+    /// Finds each status that complains although no client has failed lately, on a node without a fault.
+    fn judge_status_while_served(&self) -> Vec<Finding> {
         let requests = self.clients.iter().flat_map(|log| &log.requests);
         let failures: Vec<&Request> = requests.filter(|it| !is_served(it)).collect();
         let is_after_failure = |status: &Status| {
@@ -156,12 +159,12 @@ impl Observations {
             let is_before_event = status.asked_at + POLLING_SLACK < event_start;
             !status.has_passed || !status.warnings.is_empty() && is_before_event
         };
-        let mut statuses = self
+        let statuses = self
             .statuses
             .iter()
             .filter(|it| it.asked_at > self.ready_at);
-        let status = statuses.find(|it| complains(it) && !is_after_failure(it) && !is_hit(it))?;
-        Some(status.to_finding())
+        let wrong = statuses.filter(|it| complains(it) && !is_after_failure(it) && !is_hit(it));
+        wrong.map(Status::to_finding).collect()
     }
 
     fn judge_stream(&self, client: Value, stream: &Stream) -> Option<Finding> {
@@ -200,6 +203,17 @@ impl Observations {
             .unwrap();
         let (client_node, source) = (scenario.client_node(client), stream.greeting.peer.ip());
         let mut promised = find_promise(scenario).open;
+        // A UDP flow leaves a backend whose health check fails.
+        let fails_checks = [
+            FirewallClosed,
+            Value::CablePulled,
+            OwnerCutOff,
+            SwitchOutage,
+        ];
+        if stream.traffic == UdpFlow && scenario.has(HealthCheck) && scenario.has_any(&fails_checks)
+        {
+            promised = OpenConnections::PauseUdpMoves;
+        }
         for (fault, period) in &self.faults {
             let (node, fault) = match fault {
                 Fault::ServerDies if index == 0 => return OpenConnections::Break,
@@ -372,6 +386,11 @@ impl Status {
         let texts: BTreeSet<&String> = self.problems.iter().chain(&self.warnings).collect();
         let (at, node) = (format_time(self.asked_at), node_name(self.node));
         let verb = if self.has_passed { "warns" } else { "fails" };
-        Finding::new(Kind::StatusWrong, format!("{at} {node} {verb}: {texts:?}"))
+        let kind = if self.is_late {
+            Kind::StatusLate
+        } else {
+            Kind::StatusWrong
+        };
+        Finding::new(kind, format!("{at} {node} {verb}: {texts:?}"))
     }
 }

@@ -158,6 +158,13 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         example: Some("manifests udp-flow switch-outage"),
     },
     KnownFailure {
+        description: "A connection that opens while the nodes meet again after an outage of the switch can be reset",
+        values: &[&[SwitchOutage], GROUPS, &[Chat]],
+        kinds: &[Broken],
+        victims: &[Chat],
+        example: None,
+    },
+    KnownFailure {
         description: "Widening a port to a range resets its connections",
         values: &[&[PortWidened], STREAMS],
         kinds: &[Broken, Paused, UdpMoved],
@@ -165,9 +172,16 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         example: Some("file chat port-widened"),
     },
     KnownFailure {
-        description: "On a busy host, an agent that enlarges its maps answers `naru status` too late",
-        values: &[&[Maglev], &[ServiceAdded, PortWidened]],
-        kinds: &[StatusWrong],
+        description: "While a port is widened to a range, a process of the node can be refused for a moment",
+        values: &[&[PortWidened], &[NodeClient]],
+        kinds: &[RequestsFail],
+        victims: &[NodeClient],
+        example: None,
+    },
+    KnownFailure {
+        description: "On a busy host, an agent with Maglev services can answer `naru status` too late",
+        values: &[&[Maglev]],
+        kinds: &[StatusLate],
         victims: &[],
         example: None,
     },
@@ -187,7 +201,8 @@ impl KnownFailure {
 
     /// Returns whether the fault can hide another one that needs these values.
     pub fn can_hide(&self, values: &[Value]) -> bool {
-        self.victims.is_empty() || values.iter().any(|value| self.victims.contains(value))
+        self.victims.is_empty() && self.kinds != [StatusLate]
+            || values.iter().any(|value| self.victims.contains(value))
     }
 
     pub fn excuses(&self, scenario: Scenario, finding: &Finding) -> bool {

@@ -15,6 +15,8 @@ use crate::promises::SERVED_WITHIN;
 
 /// The number of consecutive served requests that show a client to be served by all backends.
 const REQUESTS_TO_BE_SURE: usize = 8;
+/// The exit status of `naru status --check` if the agent does not answer.
+const EXIT_AGENT_SILENT: i32 = 5;
 
 /// Everything that is known of a scenario at one time. All times are those of [`traffic::now`].
 pub struct Observations {
@@ -42,6 +44,8 @@ pub struct Status {
     pub node: u8,
     pub asked_at: Duration,
     pub has_passed: bool,
+    /// Whether the agent runs, but has not answered in time.
+    pub is_late: bool,
     /// The problems, or the error if no agent has replied.
     pub problems: Vec<String>,
     pub warnings: Vec<String>,
@@ -137,6 +141,7 @@ impl Status {
             node,
             asked_at,
             has_passed: output.status.success(),
+            is_late: output.status.code() == Some(EXIT_AGENT_SILENT),
             problems,
             warnings: list("warnings").map(text).collect(),
             is_owner: list("announced").any(|it| it["vip"] == *vip && it["state"] == "answering"),

@@ -170,10 +170,13 @@ impl Trial<'_> {
             self.findings.extend(unserved);
         }
         // The status needs a while to forget the clients that have failed.
-        let stopped_at = traffic::now();
-        wait_until(RECOVERY_TIMEOUT, || {
-            self.clients.is_empty() || self.find_complaint(stopped_at).is_none()
-        });
+        if !self.clients.is_empty() {
+            sleep(STATUS_DELAY);
+            let forgotten_at = traffic::now();
+            wait_until(RECOVERY_TIMEOUT, || {
+                self.find_complaint(forgotten_at).is_none()
+            });
+        }
     }
 
     fn run_event(&mut self) {
@@ -221,8 +224,10 @@ impl Trial<'_> {
                 .clients
                 .iter()
                 .all(|log| log.is_complete_until(moved_back_at));
-            let may_pass =
-                |it: &Finding| it.kind == Kind::StatusWrong || it.text.ends_with("hangs");
+            let may_pass = |it: &Finding| {
+                matches!(it.kind, Kind::StatusWrong | Kind::StatusLate)
+                    || it.text.ends_with("hangs")
+            };
             has_all_requests
                 && !findings
                     .iter()

@@ -86,6 +86,10 @@ impl Network {
 
     /// Makes the router the gateway of the LAN's machines, and creates the further switches.
     fn connect_router(&self) -> Result<()> {
+        // A switch's ports have no IPv6 stacks that solicit routers.
+        self.lab
+            .netns("lan")
+            .set_sysctls(&[("ipv6/conf/all/disable_ipv6", "1")])?;
         self.lab.netns(ROUTER).set_sysctls(&[
             ("ipv4/ip_forward", "1"),
             ("ipv6/conf/all/forwarding", "1"),
