@@ -67,8 +67,8 @@ impl AttemptMonitor {
         let mut problems = BTreeMap::new();
         for (key @ (service, id), attempts) in by_backend {
             let backend = image.backends.get(&id.index());
-            let backend =
-                backend.filter(|it| it.is_healthy_with_id(id) && it.accepts_new_flows != 0);
+            let backend = backend
+                .filter(|backend| backend.is_healthy_with_id(id) && backend.accepts_new_flows != 0);
             let (Some(name), Some(backend), Some(failing)) = (
                 image.service_names.get(&service),
                 backend,
@@ -106,11 +106,11 @@ impl AttemptMonitor {
 fn find_failure(attempts: &[Attempt]) -> Option<Failing> {
     let outcomes = attempts
         .iter()
-        .filter_map(|it| Some((judge_attempt(it)?, it)));
+        .filter_map(|attempt| Some((judge_attempt(attempt)?, attempt)));
     let outcomes: Vec<(Result<(), Failure>, &Attempt)> = outcomes.collect();
     let failed = outcomes
         .iter()
-        .filter_map(|(outcome, it)| Some((outcome.err()?, *it)));
+        .filter_map(|(outcome, attempt)| Some((outcome.err()?, *attempt)));
     let (failure, latest) = failed.clone().min_by_key(|(_, attempt)| attempt.idle)?;
     let oldest = failed.clone().map(|(_, attempt)| attempt.age).max()?;
     let count_packets = |(_, attempt): (_, &Attempt)| {

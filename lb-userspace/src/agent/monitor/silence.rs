@@ -58,7 +58,7 @@ impl SilenceMonitor {
             let packets = count_packets_from_lan(link, snapshot)?;
             let quiet = previous
                 .remove(&link.index)
-                .filter(|it| it.is_still_quiet(packets, &responders));
+                .filter(|reception| reception.is_still_quiet(packets, &responders));
             let Some(mut reception) = quiet else {
                 let (name, reception) = (link.name.clone(), Reception::default());
                 self.by_interface.insert(
@@ -73,7 +73,9 @@ impl SilenceMonitor {
             };
             reception.packets = packets;
             // An answer that the counter has missed comes from a guest on this host's bridge.
-            reception.neighbours.retain(|it| !responders.contains(it));
+            reception
+                .neighbours
+                .retain(|neighbour| !responders.contains(neighbour));
             if reception.neighbours.is_empty() {
                 reception.probed_ticks = 0;
                 reception.neighbours = list_neighbours(link.index, netlink, &nodes()).await?;
@@ -81,7 +83,7 @@ impl SilenceMonitor {
                     .set_subnets(&LocalSubnet::list_in_snapshot(snapshot));
                 reception
                     .neighbours
-                    .retain(|it| self.prober.is_on_link(*it));
+                    .retain(|neighbour| self.prober.is_on_link(*neighbour));
             }
             reception.probe_neighbours(&mut self.prober);
             self.by_interface.insert(link.index, reception);
@@ -95,7 +97,7 @@ impl SilenceMonitor {
     /// Returns a problem for each silent interface.
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
         let receptions = self.by_interface.values();
-        let silent = receptions.filter(|it| it.probed_ticks > UNANSWERED_TICKS);
+        let silent = receptions.filter(|reception| reception.probed_ticks > UNANSWERED_TICKS);
         silent.map(|reception| Problem {
             kind: ProblemKind::LinkSilent,
             affected_object: reception.name.clone(),
@@ -143,7 +145,10 @@ impl Reception {
     /// Returns whether nothing has arrived since the last tick, or one frame that answers no probe. A
     /// switch that forwards nothing may still send frames of its own, as for the spanning tree.
     fn is_still_quiet(&self, packets: u64, responders: &BTreeSet<IpAddr>) -> bool {
-        let has_answer = self.neighbours.iter().any(|it| responders.contains(it));
+        let has_answer = self
+            .neighbours
+            .iter()
+            .any(|neighbour| responders.contains(neighbour));
         packets.wrapping_sub(self.packets) <= u64::from(!has_answer)
     }
 

@@ -11,7 +11,8 @@ use crate::election::{self, ElectionContext, VipGroup};
 /// Time for which a VIP may have no owner before that is reported. Short gaps are normal while
 /// nodes and pods restart.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
-/// The same for a floating address, whose clients have already failed for as long as its checks took.
+/// Time for which a floating address may have no owner before that is reported. It is short, because
+/// clients have already failed for as long as the address's checks took to fail.
 const FLOATING_REPORT_DELAY: Duration = Duration::from_secs(1);
 
 /// The VIPs that no node announces, each with the time from which it is reported and a message
