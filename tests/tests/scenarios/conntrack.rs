@@ -31,11 +31,11 @@ pub fn check_entries(running: &RunningScenario, clients: &[ClientLog]) -> Vec<Fi
         let entries: Vec<Entry> = listing.lines().filter_map(Entry::parse).collect();
         for (client, stream) in clients
             .iter()
-            .flat_map(|log| log.streams.iter().map(|it| (log.client, it)))
+            .flat_map(|log| log.streams.iter().map(|stream| (log.client, stream)))
         {
             let backend = backends
                 .iter()
-                .find(|it| it.name == stream.greeting.backend);
+                .find(|backend| backend.name == stream.greeting.backend);
             let server = match scenario.has_any(&[Value::Floating, Value::Direct]) {
                 true => scenario.frontend(),
                 false => scenario.backend_address(backend.unwrap()),

@@ -46,7 +46,7 @@ impl Observations {
         }
         for log in &self.clients {
             let streams = log.streams.iter();
-            findings.extend(streams.filter_map(|it| self.judge_stream(log.client, it)));
+            findings.extend(streams.filter_map(|stream| self.judge_stream(log.client, stream)));
             findings.extend(self.judge_source_addresses(log));
             findings.extend(self.judge_affinity(log));
         }
@@ -60,7 +60,9 @@ impl Observations {
         let mut outages = Vec::new();
         for log in &self.clients {
             for protocol in [Tcp, Udp] {
-                let failed = log.requests_of(protocol).filter(|it| !is_served(it));
+                let failed = log
+                    .requests_of(protocol)
+                    .filter(|request| !is_served(request));
                 let failed: Vec<&Request> = failed.collect();
                 let runs = failed.chunk_by(|a, b| b.started_at - a.started_at < OUTAGE_GAP);
                 outages.extend(runs.map(|requests| Outage {
@@ -102,9 +104,10 @@ impl Observations {
         }
         let window = start..start + STATUS_DELAY + POLLING_SLACK;
         let statuses = self.statuses.iter();
-        let failed = statuses.filter(|it| window.contains(&it.asked_at) && !it.has_passed);
+        let failed =
+            statuses.filter(|status| window.contains(&status.asked_at) && !status.has_passed);
         let problems: BTreeSet<&String> = failed.flat_map(|status| &status.problems).collect();
-        let is_before_event = self.event_period().is_none_or(|it| end < it.start);
+        let is_before_event = self.event_period().is_none_or(|event| end < event.start);
         let causes = match is_before_event && !self.is_unsupported() {
             true => ANY_CAUSE,
             false => list_causes(self.scenario),
@@ -117,11 +120,11 @@ impl Observations {
             return Some(outage.to_finding(Kind::StatusSilent, &text));
         }
         // The status must keep failing for as long as the clients do.
-        let failed = self.statuses.iter().filter(|it| !it.has_passed);
+        let failed = self.statuses.iter().filter(|status| !status.has_passed);
         let is_covered = |time: &Duration| {
             failed
                 .clone()
-                .any(|it| it.asked_at.abs_diff(*time) <= POLLING_SLACK)
+                .any(|status| status.asked_at.abs_diff(*time) <= POLLING_SLACK)
         };
         let starts = outage.requests.iter().map(|request| request.started_at);
         let gap = starts
@@ -134,11 +137,11 @@ impl Observations {
     /// Finds each status that complains although no client has failed lately, on a node without a fault.
     fn judge_status_while_served(&self) -> Vec<Finding> {
         let requests = self.clients.iter().flat_map(|log| &log.requests);
-        let failures: Vec<&Request> = requests.filter(|it| !is_served(it)).collect();
+        let failures: Vec<&Request> = requests.filter(|request| !is_served(request)).collect();
         let is_after_failure = |status: &Status| {
             let mut periods = failures
                 .iter()
-                .map(|it| it.started_at..it.ended_at + STATUS_MEMORY);
+                .map(|request| request.started_at..request.ended_at + STATUS_MEMORY);
             periods.any(|period| period.contains(&status.asked_at))
         };
         let is_hit = |status: &Status| {
@@ -154,7 +157,9 @@ impl Observations {
             })
         };
         // Warnings are in order during an event, but not before it.
-        let event_start = self.event_period().map_or(Duration::MAX, |it| it.start);
+        let event_start = self
+            .event_period()
+            .map_or(Duration::MAX, |event| event.start);
         let complains = |status: &Status| {
             let is_before_event = status.asked_at + POLLING_SLACK < event_start;
             !status.has_passed || !status.warnings.is_empty() && is_before_event
@@ -162,8 +167,9 @@ impl Observations {
         let statuses = self
             .statuses
             .iter()
-            .filter(|it| it.asked_at > self.ready_at);
-        let wrong = statuses.filter(|it| complains(it) && !is_after_failure(it) && !is_hit(it));
+            .filter(|status| status.asked_at > self.ready_at);
+        let wrong = statuses
+            .filter(|status| complains(status) && !is_after_failure(status) && !is_hit(status));
         wrong.map(Status::to_finding).collect()
     }
 
@@ -199,7 +205,7 @@ impl Observations {
         let backends = scenario.backends();
         let mut backends = backends.iter().enumerate();
         let (index, backend) = backends
-            .find(|(_, it)| it.name == stream.greeting.backend)
+            .find(|(_, backend)| backend.name == stream.greeting.backend)
             .unwrap();
         let (client_node, source) = (scenario.client_node(client), stream.greeting.peer.ip());
         let mut promised = find_promise(scenario).open;
@@ -283,7 +289,8 @@ impl Observations {
         let period = self.ready_at..until.map_or(Duration::MAX, |event| event.start);
         [Tcp, Udp].into_iter().find_map(|protocol| {
             let requests = log.requests_of(protocol);
-            let backends = list_backends(requests.filter(|it| period.contains(&it.ended_at)));
+            let backends =
+                list_backends(requests.filter(|request| period.contains(&request.ended_at)));
             (self.scenario.has(Affinity) && backends.len() > 1).then(|| {
                 let text = format!("the client has an affinity, and reaches {backends:?}");
                 Finding::new(Kind::SettingIgnored, text).of_client(log.client, protocol)
@@ -293,7 +300,7 @@ impl Observations {
 
     fn judge_spread(&self) -> Option<Finding> {
         let requests = self.clients.iter().flat_map(|log| &log.requests);
-        let served: Vec<&Request> = requests.filter(|it| is_served(it)).collect();
+        let served: Vec<&Request> = requests.filter(|request| is_served(request)).collect();
         let reached = list_backends(served.iter().copied());
         let is_due = served.len() >= REQUESTS_TO_REACH_ALL
             && !self.scenario.has_any(&[Affinity, Floating])
@@ -316,7 +323,7 @@ impl Observations {
         let end = event.map_or(Duration::MAX, |event| event.start);
         log.requests
             .iter()
-            .filter(move |it| it.started_at >= start && it.ended_at < end)
+            .filter(move |request| request.started_at >= start && request.ended_at < end)
     }
 
     /// Returns the fault that cuts a node off or changes its address.
@@ -331,7 +338,10 @@ impl Observations {
 
     fn event_period(&self) -> Option<Range<Duration>> {
         let periods = self.faults.iter().map(|(_, period)| period);
-        Some(periods.clone().map(|it| it.start).min()?..periods.map(|it| it.end).max()?)
+        Some(
+            periods.clone().map(|period| period.start).min()?
+                ..periods.map(|period| period.end).max()?,
+        )
     }
 
     fn is_unsupported(&self) -> bool {
@@ -344,7 +354,7 @@ fn expect_source(scenario: Scenario, client: IpAddr, backend: &str) -> IpAddr {
     let backends = scenario.backends();
     let is_local = backends
         .iter()
-        .any(|it| it.name == backend && it.node == Some(0));
+        .any(|candidate| candidate.name == backend && candidate.node == Some(0));
     if is_local || scenario.has_any(&[Dsr, Direct, Dnat, Floating]) {
         client
     } else if scenario.has(NatFromVip) {
@@ -370,8 +380,13 @@ impl Outage<'_> {
     }
 
     fn to_finding(&self, kind: Kind, suffix: &str) -> Finding {
-        let errors = self.requests.iter().map(|it| it.result.as_ref().err());
-        let errors: BTreeSet<&str> = errors.map(|it| it.map_or("late", |it| it)).collect();
+        let errors = self
+            .requests
+            .iter()
+            .map(|request| request.result.as_ref().err());
+        let errors: BTreeSet<&str> = errors
+            .map(|error| error.map_or("late", |error| error))
+            .collect();
         let (Range { start, end }, count) = (self.period(), self.requests.len());
         let (start, end) = (format_time(start), format_time(end));
         let text = format!("{count} requests from {start} to {end} fail, {errors:?}{suffix}");

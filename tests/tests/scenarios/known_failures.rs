@@ -209,6 +209,6 @@ impl KnownFailure {
         let mut subjects = finding.client.iter().chain(&finding.traffic);
         self.applies_to(scenario.values())
             && self.kinds.contains(&finding.kind)
-            && (self.victims.is_empty() || subjects.any(|it| self.victims.contains(it)))
+            && (self.victims.is_empty() || subjects.any(|subject| self.victims.contains(subject)))
     }
 }

@@ -105,7 +105,7 @@ fn find_new_faults(scenario: Scenario) -> (Vec<Finding>, String) {
         may_excuse
             && KNOWN_FAILURES
                 .iter()
-                .any(|it| it.excuses(scenario, finding))
+                .any(|known| known.excuses(scenario, finding))
     };
     let mut outcome = run_scenario(scenario, &is_known);
     outcome.findings.retain(|finding| !is_known(finding));
@@ -177,7 +177,7 @@ fn check_documentation() -> Result<(), Failed> {
     let mut tables =
         promises::render_tables() + "\n| known failure | example scenario |\n|---|---|\n";
     for known in KNOWN_FAILURES {
-        let example = known.example.map(|it| format!("`{it}`"));
+        let example = known.example.map(|example| format!("`{example}`"));
         tables += &format!(
             "| {} | {} |\n",
             known.description,

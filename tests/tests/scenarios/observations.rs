@@ -73,7 +73,10 @@ impl ClientLog {
         let (mut requests, mut streams) = (Vec::new(), BTreeMap::new());
         let log = process.read_log();
         // The last line may still be incomplete.
-        for line in log.split_inclusive('\n').filter(|it| it.ends_with('\n')) {
+        for line in log
+            .split_inclusive('\n')
+            .filter(|line| line.ends_with('\n'))
+        {
             match serde_json::from_str(line).unwrap_or_else(|_| panic!("{client}: {line}")) {
                 Record::Request(request) => requests.push(request),
                 Record::Stream(stream) => drop(streams.insert(stream.id, stream)),
@@ -90,7 +93,7 @@ impl ClientLog {
     pub fn requests_of(&self, protocol: Value) -> impl DoubleEndedIterator<Item = &Request> {
         self.requests
             .iter()
-            .filter(move |it| it.protocol == protocol)
+            .filter(move |request| request.protocol == protocol)
     }
 
     /// Returns whether all requests that have started before `time` have ended.
@@ -98,8 +101,8 @@ impl ClientLog {
         [Value::Tcp, Value::Udp].into_iter().all(|protocol| {
             let requests = self.requests_of(protocol);
             let numbers: Vec<_> = requests
-                .filter(|it| it.started_at < time)
-                .map(|it| it.number)
+                .filter(|request| request.started_at < time)
+                .map(|request| request.number)
                 .collect();
             numbers
                 .iter()
@@ -117,7 +120,7 @@ impl ClientLog {
         latest.len() == REQUESTS_TO_BE_SURE
             && latest
                 .iter()
-                .all(|it| it.started_at >= since && is_served(it))
+                .all(|request| request.started_at >= since && is_served(request))
             && !latest.windows(2).any(has_gap)
     }
 }
@@ -132,7 +135,9 @@ impl Status {
         let status: Json = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let list = |field: &str| status[field].as_array().into_iter().flatten();
         let text = |value: &Json| value.as_str().unwrap_or_default().to_owned();
-        let mut problems: Vec<_> = list("troubles").map(|it| text(&it["text"])).collect();
+        let mut problems: Vec<_> = list("troubles")
+            .map(|trouble| text(&trouble["text"]))
+            .collect();
         if !output.stderr.is_empty() {
             problems.push(String::from_utf8_lossy(&output.stderr).trim().to_owned());
         }
@@ -144,7 +149,8 @@ impl Status {
             is_late: output.status.code() == Some(EXIT_AGENT_SILENT),
             problems,
             warnings: list("warnings").map(text).collect(),
-            is_owner: list("announced").any(|it| it["vip"] == *vip && it["state"] == "answering"),
+            is_owner: list("announced")
+                .any(|address| address["vip"] == *vip && address["state"] == "answering"),
         }
     }
 }

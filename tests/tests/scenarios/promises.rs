@@ -136,10 +136,10 @@ const BLIND_SPOTS: &[(&[&[Value]], &str)] = &[
 /// Returns whether `naru status` cannot see that `client` fails with `protocol`.
 pub fn is_blind_spot(scenario: Scenario, client: Value, protocol: Value) -> bool {
     let others = scenario.values().iter();
-    let others = others.filter(|it| {
+    let others = others.filter(|value| {
         ![client, protocol]
             .map(Value::dimension)
-            .contains(&it.dimension())
+            .contains(&value.dimension())
     });
     let values: Values = others.chain([client, protocol]).collect();
     BLIND_SPOTS
@@ -181,7 +181,12 @@ pub fn list_causes(scenario: Scenario) -> &'static [&'static str] {
 
 pub fn find_unsupported(scenario: Scenario) -> Option<&'static Unsupported> {
     let mut all = UNSUPPORTED.iter();
-    all.find(|it| it.values.iter().all(|values| scenario.has_any(values)))
+    all.find(|unsupported| {
+        unsupported
+            .values
+            .iter()
+            .all(|values| scenario.has_any(values))
+    })
 }
 
 /// Returns the generated part of `docs/promises.md`.
@@ -196,7 +201,7 @@ pub fn render_tables() -> String {
         writeln!(text, "| {description} (`{event}`) | {cells} |").unwrap();
     }
     let [served, takeover, pause] = [SERVED_WITHIN, TAKEOVER_TIME, LONGEST_PAUSE];
-    let [served, takeover, pause] = [served, takeover, pause].map(|it| it.as_secs_f32());
+    let [served, takeover, pause] = [served, takeover, pause].map(|time| time.as_secs_f32());
     write!(
         text,
         "

@@ -32,7 +32,7 @@ pub fn cover_all_pairs() -> Vec<Scenario> {
     let (mut rng, mut scenarios) = (Rng::with_seed(0), Vec::new());
     while !open.is_empty() {
         let candidates = (0..CANDIDATES).map(|_| grow_scenario(&mut rng, &open));
-        let best = candidates.min_by_key(|it| Goal::select_unmet(&open, *it).len());
+        let best = candidates.min_by_key(|candidate| Goal::select_unmet(&open, *candidate).len());
         let best = best.unwrap().with_seed(scenarios.len() as u64);
         open = Goal::select_unmet(&open, best);
         scenarios.push(best);
@@ -46,7 +46,10 @@ pub fn select_sample() -> Vec<Scenario> {
     let (mut sample, mut values, mut pairs) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
     while sample.len() < SAMPLE_SIZE || values.len() < Value::all().count() {
         let gain = |scenario: &Scenario| {
-            let new_values = scenario.values().iter().filter(|it| !values.contains(it));
+            let new_values = scenario
+                .values()
+                .iter()
+                .filter(|value| !values.contains(value));
             let new_pairs = list_pairs(scenario.values()).into_iter();
             let is_clear = list_obstacles(scenario.values()) & list_hiding_obstacles(&[]) == 0;
             let new_values = new_values.count();
@@ -54,7 +57,7 @@ pub fn select_sample() -> Vec<Scenario> {
                 new_values > 0,
                 is_clear,
                 new_values,
-                new_pairs.filter(|it| !pairs.contains(it)).count(),
+                new_pairs.filter(|pair| !pairs.contains(pair)).count(),
             )
         };
         let best = (0..candidates.len()).max_by_key(|index| gain(&candidates[*index]));
@@ -94,7 +97,7 @@ pub fn draw_scenario(mut values: Values, seed: u64) -> Scenario {
             values = options
                 .iter()
                 .find(fits)
-                .map_or(values, |it| values.with(*it));
+                .map_or(values, |option| values.with(*option));
         }
     }
     values
@@ -112,16 +115,17 @@ fn grow_scenario(rng: &mut Rng, open: &[Goal]) -> Scenario {
         partners[*b as usize] = partners[*b as usize].with(*a);
     }
     let Goal { pair, avoided } = open[rng.usize(..open.len())];
-    let complete =
-        |values: Values| values.complete_avoiding(&|it| list_obstacles(it) & avoided != 0);
+    let complete = |values: Values| {
+        values.complete_avoiding(&|candidate| list_obstacles(candidate) & avoided != 0)
+    };
     let mut values = Values::of(&[pair.0, pair.1]);
-    let mut options: Vec<Value> = Value::all().filter(|it| !values.has(*it)).collect();
+    let mut options: Vec<Value> = Value::all().filter(|value| !values.has(*value)).collect();
     rng.shuffle(&mut options);
     loop {
         let gain = |index: &usize| partners[options[*index] as usize].count_common(values);
         let Some(option) = (0..options.len())
             .max_by_key(gain)
-            .map(|it| options.swap_remove(it))
+            .map(|index| options.swap_remove(index))
         else {
             let scenario = complete(values).unwrap();
             return match has_healthy_client(scenario) {
@@ -157,16 +161,19 @@ fn list_hiding_obstacles(values: &[Value]) -> u64 {
 fn has_healthy_client(scenario: Scenario) -> bool {
     let applicable = KNOWN_FAILURES
         .iter()
-        .filter(|it| it.applies_to(scenario.values()));
-    let victims: Vec<Value> = applicable.flat_map(|it| it.victims).copied().collect();
+        .filter(|known| known.applies_to(scenario.values()));
+    let victims: Vec<Value> = applicable
+        .flat_map(|known| known.victims)
+        .copied()
+        .collect();
     scenario.clients().any(|client| !victims.contains(&client))
 }
 
 /// Returns a bit for each known failure that `values` can show, and then one for each unsupported
 /// combination that they have.
 fn list_obstacles(values: Values) -> u64 {
-    let known = KNOWN_FAILURES.iter().map(|it| it.values);
-    let combinations = known.chain(UNSUPPORTED.iter().map(|it| it.values));
+    let known = KNOWN_FAILURES.iter().map(|known| known.values);
+    let combinations = known.chain(UNSUPPORTED.iter().map(|unsupported| unsupported.values));
     let applies = combinations.map(|lists| lists.iter().all(|list| values.has_any(list)));
     applies
         .enumerate()
@@ -188,9 +195,9 @@ impl Goal {
         let (values, hiding) = (Values::of(&[a, b]), list_hiding_obstacles(&[a, b]));
         let list_hiding = |values| list_obstacles(values) & hiding;
         let mut fewest = list_hiding(values.complete()?.values());
-        while let Some(better) =
-            values.complete_avoiding(&|it| list_hiding(it).count_ones() >= fewest.count_ones())
-        {
+        while let Some(better) = values.complete_avoiding(&|candidate| {
+            list_hiding(candidate).count_ones() >= fewest.count_ones()
+        }) {
             fewest = list_hiding(better.values());
         }
         let avoided = hiding & !fewest;

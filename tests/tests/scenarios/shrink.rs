@@ -21,17 +21,28 @@ pub fn shrink(
         |value: &Value| ["protocol", "client", "traffic"].contains(&value.dimension().name);
     let mut groups: Vec<Vec<Value>> = vec![Value::all().filter(is_traffic).collect()];
     // The event goes first, because the attempts without it are the quickest.
-    groups.extend(DIMENSIONS.iter().rev().map(|it| it.values().collect()));
+    groups.extend(
+        DIMENSIONS
+            .iter()
+            .rev()
+            .map(|dimension| dimension.values().collect()),
+    );
     let is_one_of_several = |value: &Value| value.dimension().choice != Choice::One;
-    groups.extend(Value::all().filter(is_one_of_several).map(|it| vec![it]));
+    groups.extend(
+        Value::all()
+            .filter(is_one_of_several)
+            .map(|value| vec![value]),
+    );
     let (start, mut tried) = (Instant::now(), vec![scenario]);
     for group in groups {
         let values = scenario.values().iter();
         let rest: Values = values
-            .filter(|it| !group.contains(it) || is_named(it))
+            .filter(|value| !group.contains(value) || is_named(value))
             .collect();
-        let smaller = rest.complete().map(|it| it.with_seed(scenario.seed));
-        let Some(smaller) = smaller.filter(|it| !tried.contains(it)) else {
+        let smaller = rest
+            .complete()
+            .map(|smaller| smaller.with_seed(scenario.seed));
+        let Some(smaller) = smaller.filter(|smaller| !tried.contains(smaller)) else {
             continue;
         };
         tried.push(smaller);

@@ -163,9 +163,12 @@ impl Trial<'_> {
         }
         let of_status = self.observe().judge().into_iter();
         self.findings
-            .extend(of_status.filter(|it| it.kind == Kind::StatusSilent));
-        self.clients
-            .retain(|(client, _)| !unserved.iter().any(|it| it.client == Some(*client)));
+            .extend(of_status.filter(|finding| finding.kind == Kind::StatusSilent));
+        self.clients.retain(|(client, _)| {
+            !unserved
+                .iter()
+                .any(|finding| finding.client == Some(*client))
+        });
         if find_unsupported(scenario).is_none() {
             self.findings.extend(unserved);
         }
@@ -192,14 +195,18 @@ impl Trial<'_> {
                 .err()
                 .map(|error| format!("{}: {error}", timed.fault));
             self.findings
-                .extend(error.map(|it| Finding::new(Kind::AgentFails, it)));
+                .extend(error.map(|error| Finding::new(Kind::AgentFails, error)));
             self.faults.push((timed.fault, period));
         }
     }
 
     fn wait_for_recovery(&mut self) {
         let ended_at = traffic::now();
-        let exited = self.running.agents().iter().filter(|it| !it.is_running());
+        let exited = self
+            .running
+            .agents()
+            .iter()
+            .filter(|agent| !agent.is_running());
         let exited: Vec<&str> = exited.map(|agent| agent.node_name()).collect();
         if !exited.is_empty() {
             let text = format!("the agents of {exited:?} have exited");
@@ -224,19 +231,19 @@ impl Trial<'_> {
                 .clients
                 .iter()
                 .all(|log| log.is_complete_until(moved_back_at));
-            let may_pass = |it: &Finding| {
-                matches!(it.kind, Kind::StatusWrong | Kind::StatusLate)
-                    || it.text.ends_with("hangs")
+            let may_pass = |finding: &Finding| {
+                matches!(finding.kind, Kind::StatusWrong | Kind::StatusLate)
+                    || finding.text.ends_with("hangs")
             };
             has_all_requests
                 && !findings
                     .iter()
-                    .any(|it| may_pass(it) && !(self.is_known)(it))
+                    .any(|finding| may_pass(finding) && !(self.is_known)(finding))
         });
         self.findings.extend(findings);
         if self
             .list_owners(moved_back_at)
-            .is_none_or(|it| it.len() != 1)
+            .is_none_or(|owners| owners.len() != 1)
             || !self.has_one_arp_responder()
         {
             self.report_owners("after the event");
@@ -265,7 +272,7 @@ impl Trial<'_> {
             outsider: self
                 .outsider
                 .as_ref()
-                .map(|it| ClientLog::read(Value::LanClient, it)),
+                .map(|process| ClientLog::read(Value::LanClient, process)),
             statuses: self.statuses.lock().unwrap().clone(),
             ready_at: self.ready_at,
             faults: self.faults.clone(),
@@ -277,7 +284,7 @@ impl Trial<'_> {
         let mut findings = Vec::new();
         for log in self.observe().clients {
             let protocols = self.scenario.values().in_dimension_of(Value::Tcp);
-            for protocol in protocols.filter(|it| !log.is_served_since(*it, since)) {
+            for protocol in protocols.filter(|protocol| !log.is_served_since(*protocol, since)) {
                 let results = log
                     .requests_of(protocol)
                     .map(|request| match &request.result {
@@ -297,7 +304,7 @@ impl Trial<'_> {
         let latest = |node| {
             statuses
                 .iter()
-                .rfind(|it| it.node == node && it.asked_at > since)
+                .rfind(|status| status.node == node && status.asked_at > since)
         };
         (0..self.scenario.node_count())
             .map(|node| latest(node).cloned())
@@ -308,8 +315,8 @@ impl Trial<'_> {
         let statuses = self.list_statuses(since)?.into_iter();
         Some(
             statuses
-                .filter(|it| it.is_owner)
-                .map(|it| it.node)
+                .filter(|status| status.is_owner)
+                .map(|status| status.node)
                 .collect(),
         )
     }
@@ -320,14 +327,16 @@ impl Trial<'_> {
             return Some(Finding::new(Kind::StatusWrong, "a node gives no status"));
         };
         let mut statuses = statuses.iter();
-        let complaint = statuses.find(|it| !it.has_passed || !it.warnings.is_empty());
+        let complaint = statuses.find(|status| !status.has_passed || !status.warnings.is_empty());
         complaint.map(Status::to_finding)
     }
 
     fn report_owners(&mut self, when: &str) {
         let owners = self.list_owners(Duration::ZERO).into_iter().flatten();
         let owners: Vec<String> = owners.map(node_name).collect();
-        let complaint = self.find_complaint(Duration::ZERO).map(|it| it.text);
+        let complaint = self
+            .find_complaint(Duration::ZERO)
+            .map(|finding| finding.text);
         let text = format!("{when}, {owners:?} answer for the address; {complaint:?}");
         self.findings.push(Finding::new(Kind::Owners, text));
     }

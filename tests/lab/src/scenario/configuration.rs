@@ -43,7 +43,9 @@ impl Configuration<'_> {
             let frontends = self.render_frontends(scenario.vip()).into_iter();
             options.extend(frontends.map(|frontend| format!("--vip={frontend}")));
             let backends = scenario.backends().into_iter();
-            options.extend(backends.map(|it| format!("--backend={}", self.render_backend(&it))));
+            options.extend(
+                backends.map(|backend| format!("--backend={}", self.render_backend(&backend))),
+            );
             options.extend(self.algorithm().map(|name| format!("--algorithm={name}")));
             options.extend(self.if_has(NatFromVip, "--default-snat-source=vip".to_owned()));
         } else if self.has(Manifests) {
@@ -162,7 +164,7 @@ impl Configuration<'_> {
     fn render_service_object(&self, name: &str, vip: IpAddr) -> Json {
         let ranges = self
             .protocols()
-            .map(|it| format!("{BACKEND_PORT}-{LAST_PORT}/{it}"));
+            .map(|protocol| format!("{BACKEND_PORT}-{LAST_PORT}/{protocol}"));
         let ranges = json!(ranges.collect::<Vec<_>>().join(","));
         let check = json!(format!("tcp interval=1s port={BACKEND_PORT}"));
         let annotations = collect_fields([
@@ -225,7 +227,9 @@ impl Configuration<'_> {
             frontend += &format!("-{LAST_PORT}");
         }
         let protocols = self.protocols();
-        protocols.map(|it| format!("{frontend}/{it}")).collect()
+        protocols
+            .map(|protocol| format!("{frontend}/{protocol}"))
+            .collect()
     }
 
     fn render_backend(&self, backend: &Backend) -> String {

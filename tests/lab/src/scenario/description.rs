@@ -31,8 +31,10 @@ static RULES: LazyLock<Rules> = LazyLock::new(|| {
     let need = |left, right: Vec<Value>| (left, Values::of(&right), right);
     let needs = NEEDS.iter();
     let needs = needs.map(|(left, right)| need(Values::of(left), right.to_vec()));
-    let required = DIMENSIONS.iter().filter(|it| it.choice != Choice::Any);
-    let required = required.map(|it| need(Values::default(), it.values().collect()));
+    let required = DIMENSIONS
+        .iter()
+        .filter(|dimension| dimension.choice != Choice::Any);
+    let required = required.map(|dimension| need(Values::default(), dimension.values().collect()));
     let excludes = |a: Value, b: Value| {
         let is_listed = |(left, right): &(&[Value], &[Value])| {
             left.contains(&a) && right.contains(&b) || left.contains(&b) && right.contains(&a)
@@ -249,7 +251,11 @@ mod tests {
 
     #[test]
     fn text_gains_what_its_values_need_and_loses_the_defaults() {
-        let text = |words: &str| words.parse::<Scenario>().map(|it| it.to_string());
+        let text = |words: &str| {
+            words
+                .parse::<Scenario>()
+                .map(|scenario| scenario.to_string())
+        };
         assert_eq!(text("dnat ipv4 tcp").unwrap(), "file dnat plain-server");
         assert_eq!(text("udp tcp").unwrap(), "file tcp udp");
         assert!(text("dsr flags").is_err());

@@ -52,22 +52,29 @@ impl Network {
                     {condition} th dport {BACKEND_PORT} drop; }}\n"
             )
         };
-        let chains =
-            condition.map_or_else(String::new, |it| chain("input", it) + &chain("forward", it));
-        self.scenario.backends().into_iter().try_for_each(|it| {
-            let machine = it.node.map_or(it.machine, node_name);
-            self.replace_table(&machine, "closed", &chains)
-        })
+        let chains = condition.map_or_else(String::new, |condition| {
+            chain("input", condition) + &chain("forward", condition)
+        });
+        self.scenario
+            .backends()
+            .into_iter()
+            .try_for_each(|backend| {
+                let machine = backend.node.map_or(backend.machine, node_name);
+                self.replace_table(&machine, "closed", &chains)
+            })
     }
 
     /// Makes conntrack follow the connections on the machines of
     /// [`set_backend_firewalls`](Self::set_backend_firewalls), so that they do not count as new later.
     pub(super) fn track_backend_connections(&self) -> Result<()> {
         let chain = "chain input { type filter hook input priority 0; ct state new accept; }";
-        self.scenario.backends().into_iter().try_for_each(|it| {
-            let machine = it.node.map_or(it.machine, node_name);
-            self.replace_table(&machine, "tracked", chain)
-        })
+        self.scenario
+            .backends()
+            .into_iter()
+            .try_for_each(|backend| {
+                let machine = backend.node.map_or(backend.machine, node_name);
+                self.replace_table(&machine, "tracked", chain)
+            })
     }
 
     /// Returns a switch rule that drops the frames which a node sends from foreign MAC addresses.
@@ -133,8 +140,8 @@ fn render_firewall_chains(scenario: Scenario) -> String {
         return String::new();
     }
     let ip = family_keyword(scenario);
-    let [pods, servers, vpn, guests] =
-        [POD_NETWORK, SERVER_NETWORK, VPN_NETWORK, GUEST_NETWORK].map(|it| scenario.net(it));
+    let [pods, servers, vpn, guests] = [POD_NETWORK, SERVER_NETWORK, VPN_NETWORK, GUEST_NETWORK]
+        .map(|network| scenario.net(network));
     let clients = [
         LAN,
         SECOND_NETWORK,
@@ -143,7 +150,9 @@ fn render_firewall_chains(scenario: Scenario) -> String {
         VPN_NETWORK,
         GUEST_NETWORK,
     ];
-    let clients = clients.map(|it| scenario.net(it).to_string()).join(", ");
+    let clients = clients
+        .map(|network| scenario.net(network).to_string())
+        .join(", ");
     let common = "ct state established,related accept
         meta l4proto { icmp, ipv6-icmp } accept
         ct state invalid drop";

@@ -43,10 +43,12 @@ impl Network {
         network.connect_router()?;
         (0..scenario.node_count()).try_for_each(|node| network.connect_node(node))?;
         let backends = scenario.backends();
-        backends.iter().try_for_each(|it| network.add_backend(it))?;
+        backends
+            .iter()
+            .try_for_each(|backend| network.add_backend(backend))?;
         scenario
             .clients()
-            .try_for_each(|it| network.add_client(it))?;
+            .try_for_each(|client| network.add_client(client))?;
         network.limit_retransmission_backoff()?;
         Ok(network)
     }

@@ -201,7 +201,8 @@ impl Scenario {
             on_lan(ROUTER, host_in(LAN, 1)),
         ];
         let servers = self.backends().into_iter();
-        let servers = servers.filter(|it| it.node.is_none() && LAN.contains(&it.address));
+        let servers =
+            servers.filter(|server| server.node.is_none() && LAN.contains(&server.address));
         let servers = servers.map(|server| on_lan(&server.machine, server.address));
         topology.clients.extend(servers);
         match self.has(Value::BridgedUplink) {

@@ -145,7 +145,7 @@ impl RunningScenario {
                 .map(|thread| {
                     thread
                         .join()
-                        .unwrap_or_else(|it| std::panic::resume_unwind(it))
+                        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
                 })
                 .collect()
         })

@@ -105,7 +105,9 @@ impl ManagedCluster for ScenarioLab {
 
     fn format_services(&self) -> Result<String> {
         let scenario = self.running.scenario();
-        let clients = scenario.clients().map(|it| scenario.client_machine(it));
+        let clients = scenario
+            .clients()
+            .map(|client| scenario.client_machine(client));
         Ok(format!(
             "{}\nThe service is at {}, and `lab event` runs the event. The clients are: {}",
             scenario.describe(),
