@@ -438,13 +438,15 @@ impl Context<'_> {
         (self.view.load::<[u8; 6]>(0) == Some(device.mac)).then_some(native || is_dry_run())
     }
 
-    /// Returns whether this hook sees packets as they have arrived, so that a packet to a pod IP was
+    /// Returns whether this hook sees the packet as it has arrived, so that a packet to a pod IP was
     /// sent there by the client itself. TC ingress behind native XDP also sees packets after DNAT.
     #[inline(always)]
     pub fn sees_untranslated_packets(&self) -> bool {
         // SAFETY: only one word is read.
         let device = || unsafe { DEVICES.get(self.ifindex) };
-        self.hook == Hook::Xdp || device().is_some_and(|device| device.accepts_xdp_redirect == 0)
+        self.hook == Hook::Xdp
+            || !self.has_flag(TcIndexFlag::Translated)
+                && device().is_some_and(|device| device.accepts_xdp_redirect == 0)
     }
 
     /// Returns whether this hook can send the packet through interface `egress`. If not, the packet

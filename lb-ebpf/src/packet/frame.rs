@@ -62,6 +62,9 @@ pub enum TcIndexFlag {
     PathProbe = 1 << 10,
     /// The fast path of TC ingress has forwarded this packet, so TC egress has nothing to do.
     FastForwarded = 1 << 9,
+    /// TC ingress has translated this packet for a local backend. The program sees it again while it
+    /// moves between clsact and TCX, and must not take it for a direct packet to the pod IP.
+    Translated = 1 << 8,
 }
 
 /// A packet at an XDP or TC hook, with the operations to modify and send it.
@@ -309,7 +312,8 @@ impl Context<'_> {
         self.update_tc_index(
             TcIndexFlag::SkipHostTracking as u32
                 | TcIndexFlag::HostPortRestored as u32
-                | TcIndexFlag::Forwarded as u32,
+                | TcIndexFlag::Forwarded as u32
+                | TcIndexFlag::Translated as u32,
             flag as u32,
         );
     }
@@ -318,6 +322,14 @@ impl Context<'_> {
     #[inline(always)]
     pub fn add_flag(&self, flag: TcIndexFlag) {
         self.update_tc_index(0, flag as u32);
+    }
+
+    /// Flags a packet that the fast path forwards. During an upgrade it may meet the egress program of
+    /// an earlier release, which knows only [`TcIndexFlag::SkipHostTracking`].
+    #[inline(always)]
+    pub fn mark_as_fast_forwarded(&self) {
+        let flags = TcIndexFlag::FastForwarded as u32 | TcIndexFlag::SkipHostTracking as u32;
+        self.update_tc_index(0, flags);
     }
 
     /// Clears a flag in the packet's `tc_index`. Does nothing at XDP.

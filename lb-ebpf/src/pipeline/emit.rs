@@ -6,7 +6,7 @@ use lb_common::{Hook, Verdict};
 use crate::{
     forward::{fib, gue, node_veth},
     packet::{
-        frame::Frame,
+        frame::{Frame, TcIndexFlag},
         headers::{Headers, PayloadKind},
     },
     pipeline::stage,
@@ -58,6 +58,9 @@ pub fn execute_plan<F: Frame>(
                 return Ok(plan.verdict);
             }
             if !decrement_ttl {
+                if F::HOOK == Hook::TcIngress {
+                    frame.context().add_flag(TcIndexFlag::Translated);
+                }
                 *action = F::PASS;
                 return Ok(plan.verdict);
             }

@@ -193,7 +193,7 @@ pub fn finish_packet<F: Frame>(frame: &mut F, action: u32) -> Result<i32, Verdic
             return Ok(F::PASS);
         }
     }
-    frame.context().add_flag(TcIndexFlag::FastForwarded);
+    frame.context().mark_as_fast_forwarded();
     frame.send_with_macs(scratch.fib.ifindex, &scratch.dst_and_src_macs)
 }
 
@@ -417,6 +417,7 @@ fn local_forward<F: Frame>(
     client_port: Port,
     backend: &Backend,
 ) -> Option<u32> {
+    ctx.add_flag(TcIndexFlag::Translated);
     if ctx.can_rewrite_in_place() {
         let is_rewritten = packet.rewrite_to_local_backend(ctx.view, client_port, backend);
         return is_rewritten.then_some(F::PASS as u32);
@@ -509,7 +510,7 @@ fn send_frame(ctx: Context<'_>, hop: NextHop, src_mac: u64) -> Option<u32> {
     if ctx.hook == Hook::Xdp {
         return Some(xdp_action::XDP_TX);
     }
-    ctx.add_flag(TcIndexFlag::FastForwarded);
+    ctx.mark_as_fast_forwarded();
     // SAFETY: the helper takes only integers.
     Some(unsafe { bpf_redirect(hop.egress, 0) } as u32)
 }

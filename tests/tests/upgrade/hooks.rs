@@ -112,3 +112,23 @@ pub fn assert_api_server_filters_replaced_without_loss(release: Release) {
     let status = agent.run_cli_json(&["status"]).unwrap();
     assert_eq!(status["attachments"][0]["tc"], "tcx");
 }
+
+#[test]
+fn changing_between_clsact_and_tcx_loses_no_packet() {
+    let services = [pool_service("udp").with_protocol(Protocol::Udp)];
+    let testbed = UpgradeTestbed::new(&services);
+    let options = |mechanism| {
+        testbed
+            .agent_options(&naru_binary())
+            .args(["--tc", mechanism])
+    };
+    let mut agent = testbed.lab.start_agent(NODE, options("clsact")).unwrap();
+    let vip = testbed.wait_for_targets(&agent, &services)[0].address;
+    assert_no_datagram_is_lost(&testbed.lab, vip, || {
+        for mechanism in ["tcx", "clsact"] {
+            agent.restart_with(options(mechanism)).unwrap();
+            let status = agent.run_cli_json(&["status"]).unwrap();
+            assert_eq!(status["attachments"][0]["tc"], mechanism);
+        }
+    });
+}

@@ -42,8 +42,8 @@ use super::{
 /// Name of the subdirectory of the pin directory that holds the pinned links. It has no ABI
 /// version, because an upgrade reuses the links for the new programs.
 pub(super) const LINKS_DIR: &str = "links";
-/// Name of the TC egress program. It handles replies, so it is attached or replaced before the
-/// other programs.
+/// Name of the TC egress program. It handles replies, so an interface gets it before the other
+/// programs.
 pub(super) const TC_EGRESS: &str = "naru_tc_egress";
 /// Name of the TC ingress program.
 pub(super) const TC_INGRESS: &str = "naru_tc_ingress";

@@ -232,6 +232,41 @@ impl Datapath {
         if self.own_tc_hooks.contains(&hook) && pin.exists() {
             return Ok(());
         }
+        // The other kind of attachment goes last, so that there is no gap. Packets pass both until
+        // then, and only this version's program leaves a translated packet alone.
+        let other_pin = hook.pin_path(&self.options, mechanism.other_mechanism());
+        if other_pin.exists()
+            && let Err(error) = self.attach_with_mechanism(hook, mechanism.other_mechanism())
+        {
+            tracing::warn!(
+                "{error}; the change to {} may lose packets",
+                mechanism.name()
+            );
+        }
+        self.attach_with_mechanism(hook, mechanism)?;
+        unpin::detach_and_remove(&other_pin)?;
+        self.own_tc_hooks.insert(hook);
+        Ok(())
+    }
+
+    /// Replaces the previous agent's ingress programs on `interfaces`, and returns the failures.
+    ///
+    /// Call it before [`Self::attach`] replaces any egress program. The first releases do not flag
+    /// the packets that they forward, so TC egress would take them for the host's own, and give them
+    /// another source port.
+    pub fn replace_inherited_ingress_programs(&mut self, interfaces: &[u32]) -> Vec<DatapathError> {
+        let mut failures = Vec::new();
+        for &ifindex in interfaces {
+            let hook = Site::Interface.hook(ifindex, Direction::Ingress);
+            if hook.is_pinned(&self.options) {
+                failures.extend(self.attach_tc_program(hook).err());
+            }
+        }
+        failures
+    }
+
+    fn attach_with_mechanism(&mut self, hook: TcHook, mechanism: TcMechanism) -> Result<()> {
+        let pin = hook.pin_path(&self.options, mechanism);
         let (interface, direction) = (hook.find_interface_name(), hook.direction.attach_type());
         let classifier = self.load_classifier(hook)?;
         match mechanism {
@@ -250,12 +285,7 @@ impl Datapath {
                 clsact::attach_filter(classifier, &interface, (hook.ifindex, direction), &pin)
             }
         }
-        .map_err(|reason| hook.describe_failure(reason))?;
-        // Remove the other kind of attachment only now, so that there is no gap. A packet that
-        // passes both is rewritten once, because it no longer matches a service afterwards.
-        unpin::detach_and_remove(&hook.pin_path(&self.options, mechanism.other_mechanism()))?;
-        self.own_tc_hooks.insert(hook);
-        Ok(())
+        .map_err(|reason| hook.describe_failure(reason))
     }
 
     /// Attaches the programs of a device for all `directions`. Returns the error unless the device

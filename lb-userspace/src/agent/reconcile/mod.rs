@@ -86,6 +86,10 @@ impl AgentState {
             self.warnings.record_startup_failure(format!("{error:#}"));
         }
         self.hold_resets_at_startup()?;
+        let selected: Vec<u32> = self.links.interfaces_selected_for_attachment().collect();
+        for error in self.datapath.replace_inherited_ingress_programs(&selected) {
+            tracing::warn!("{error}; trying again");
+        }
         let failures = self.sync_bpf_attachments(&snapshot).into_iter();
         let failures = failures.filter_map(|failure| failure.is_fatal.then_some(failure.message));
         let failures: Vec<String> = failures.collect();
