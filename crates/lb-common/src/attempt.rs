@@ -4,7 +4,7 @@
 //! address and the way back. The program keeps a few attempts for each backend, and counts their
 //! repeats. A sample holds its slot for some seconds, so at a high rate most attempts only read it.
 
-use crate::{BackendId, Port, Tuple};
+use crate::{BackendId, FlowState, Port, Tuple};
 
 /// Number of entries in the `ATTEMPTS` map. Backends whose indices are equal modulo 64 share slots.
 pub const SAMPLE_COUNT: usize = 1 << 10;
@@ -35,9 +35,13 @@ pub struct AttemptSample {
     /// The time of the last repeat, or of the first packet.
     pub last_sent_at: u32,
     /// The number of times that the SYN was repeated.
-    pub syn_repeats: u16,
+    pub syn_repeats: u8,
     /// The number of times that the first data has come late. The first time need not be a repeat.
-    pub data_repeats: u16,
+    pub data_repeats: u8,
+    /// The outcome of the handshake, for connections that have no flow entry.
+    pub state: FlowState,
+    /// Nonzero if the client is a socket of the node that is connected straight to the backend.
+    pub is_from_socket: u8,
 }
 
 const _: () = assert!(
@@ -61,10 +65,15 @@ impl AttemptSample {
         ticks << UNITS_PER_TICK_BITS >= HOLD_TICKS << UNITS_PER_TICK_BITS
     }
 
-    /// Returns whether a packet of the sampled attempt at time `now` counts as a repeat.
+    /// Counts a SYN or the first data at time `now` as a repeat, unless it follows the last packet
+    /// too closely.
     #[inline(always)]
-    pub const fn is_repeat_due(&self, now: u32) -> bool {
-        now.wrapping_sub(self.last_sent_at) >= MIN_REPEAT_INTERVAL
+    pub const fn count_repeat(&mut self, is_syn: bool, now: u32) {
+        if now.wrapping_sub(self.last_sent_at) >= MIN_REPEAT_INTERVAL {
+            self.last_sent_at = now;
+            self.syn_repeats = self.syn_repeats.wrapping_add(is_syn as u8);
+            self.data_repeats = self.data_repeats.wrapping_add(!is_syn as u8);
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use lb_common::{
-    BackendId, Port,
+    Backend, BackendId, FlowState, Port,
     attempt::{self, AttemptSample, TIME_UNIT_BITS},
     flow::ns_to_ticks,
     path_probe,
@@ -19,14 +19,23 @@ use crate::{
     },
 };
 
-/// Returns whether a SYN would start a sample or repeat one.
+/// Returns whether the samples need a packet of a flow that has no entry. Segments after the SYN matter
+/// only for a plain server, because any other backend's own node samples them.
 #[inline(always)]
-pub fn is_syn_wanted(ctx: Context<'_>, packet: &FastPathPacket, backend: BackendId) -> bool {
-    find_sample(backend, packet.tuple.src_port).is_some_and(|sample| {
-        sample.has_expired(flow::flow_clock_now())
-            || sample.first_data_sequence_number
-                == read_sequence_number(ctx, packet.l4_offset).wrapping_add(1)
-    })
+pub fn is_stateless_packet_wanted(
+    ctx: Context<'_>,
+    packet: &FastPathPacket,
+    backend: &Backend,
+) -> bool {
+    let is_syn = packet.is_initial_syn();
+    (is_syn || backend.is_plain_server() && packet.is_tcp())
+        && find_sample(backend.id, packet.tuple.src_port).is_some_and(|sample| {
+            if sample.has_expired(flow::flow_clock_now()) {
+                return is_syn;
+            }
+            sample.first_data_sequence_number
+                == read_sequence_number(ctx, packet.l4_offset).wrapping_add(is_syn.into())
+        })
 }
 
 /// Returns whether a TCP segment may repeat the first data of a sample.
@@ -62,6 +71,9 @@ pub fn sample_packet(
     let is_sampled = headers.is_tcp()
         && sample.first_data_sequence_number == sequence_number
         && sample.tuple.src_port == client_port;
+    if is_sampled && !is_syn {
+        sample.state = FlowState::CONFIRMED;
+    }
     let is_start = is_syn || starts_flow && !headers.is_tcp();
     let has_data = headers.end_offset() > headers.l4_offset() + usize::from(headers.l4_header_len);
     if !(is_start || is_sampled && has_data) {
@@ -80,16 +92,17 @@ pub fn sample_packet(
             last_sent_at: now,
             syn_repeats: 0,
             data_repeats: 0,
+            state: FlowState::NEW,
+            is_from_socket: 0,
         };
-    } else if is_sampled && sample.is_repeat_due(now) {
-        sample.last_sent_at = now;
-        sample.syn_repeats = sample.syn_repeats.wrapping_add(is_syn.into());
-        sample.data_repeats = sample.data_repeats.wrapping_add((!is_syn).into());
+    } else if is_sampled {
+        sample.count_repeat(is_syn, now);
     }
 }
 
+/// Returns the slot for a client's attempt, which may hold the sample of another.
 #[inline(always)]
-fn find_sample(backend: BackendId, client_port: Port) -> Option<&'static mut AttemptSample> {
+pub fn find_sample(backend: BackendId, client_port: Port) -> Option<&'static mut AttemptSample> {
     let sample = block::element_ptr(&ATTEMPTS, attempt::select_slot(backend, client_port))?;
     // SAFETY: the pointer is to a map value, and any bit pattern is valid. CPUs that race for a slot
     // leave a sample that matches no flow, which the agent ignores.

@@ -94,10 +94,7 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
         return None;
     }
     let decision = match choose_backend_by_maglev_hash(F::HOOK, &packet, frontend_value) {
-        Some(decision)
-            if packet.is_initial_syn()
-                && attempts::is_syn_wanted(ctx, &packet, decision.backend_id) =>
-        {
+        Some(decision) if attempts::is_stateless_packet_wanted(ctx, &packet, decision.backend) => {
             return hand_over_to_slow_path(ctx, &packet, frontend_value);
         }
         Some(decision) => decision,

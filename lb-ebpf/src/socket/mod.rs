@@ -1,4 +1,5 @@
 //! Programs that act on the sockets of the node and its pods.
 
+pub mod attempts;
 pub mod steer;
 pub mod translate;

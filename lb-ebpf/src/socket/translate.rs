@@ -31,7 +31,7 @@ use crate::{
 
 /// The frontend of each TCP socket that is connected straight to a backend.
 #[btf_map]
-static SOCKET_PEERS: SkStorage<SocketTranslation> = SkStorage::new();
+pub static SOCKET_PEERS: SkStorage<SocketTranslation> = SkStorage::new();
 
 /// Number of slots tried when selecting a backend. A backend may be removed after its slot was
 /// read.

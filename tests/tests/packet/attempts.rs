@@ -8,7 +8,7 @@ use crate::prelude::*;
 const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(1150);
 
 /// Returns the repeats of the SYN and of the first data, for the attempt of a client.
-fn read_repeats(node: &TestNode, client: u16) -> Option<(u16, u16)> {
+fn read_repeats(node: &TestNode, client: u16) -> Option<(u8, u8)> {
     let port = V4.client_addr(client).parse::<SocketAddr>().unwrap().port();
     let attempts = node.datapath.read_attempts().unwrap();
     let mut samples = attempts.iter().map(|attempt| attempt.sample);

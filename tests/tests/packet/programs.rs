@@ -22,6 +22,7 @@ pub(crate) fn register_tests() {
                 Program::Xdp(program) => program.load(),
                 Program::SchedClassifier(program) => program.load(),
                 Program::CgroupSockAddr(program) => program.load(),
+                Program::SockOps(program) => program.load(),
                 Program::SkLookup(program) => program.load(),
                 _ => panic!("{name} has an unexpected program type"),
             };

@@ -116,18 +116,6 @@ const BLIND_SPOTS: &[(&[&[Value]], &str)] = &[
         "UDP in mode `dsr` that does not reach the backend's node",
     ),
     (
-        &[&[Direct], &[ServerDies]],
-        "Refusals in mode `direct`: give the service a health check",
-    ),
-    (
-        &[&[Direct], &[Maglev], &[DataBlocked]],
-        "Lost data in mode `direct` with Maglev, whose flows have no entry",
-    ),
-    (
-        &[&[NodeClient], &[Tcp]],
-        "TCP from a process of the node, which connects straight to a backend",
-    ),
-    (
         &[&[Floating], &[DataBlocked]],
         "Failures at a floating address without a service that its checks do not notice",
     ),

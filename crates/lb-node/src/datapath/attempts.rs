@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lb_common::{
-    FlowState, Tuple,
+    Backend, FlowState, Protocol, Tuple,
     attempt::{AttemptSample, TIME_UNIT_BITS},
     flow::ns_to_ticks,
 };
@@ -19,7 +19,7 @@ pub struct Attempt {
     pub age: Duration,
     /// The time since the last repeat, or since the first packet.
     pub idle: Duration,
-    /// The state of the flow, or `None` if it has no entry.
+    /// The state of the flow, or `None` if neither a flow entry nor the sample has it.
     pub state: Option<FlowState>,
     /// The tuple of the backend's replies, if they pass through this node.
     pub reply_tuple: Option<Tuple>,
@@ -38,12 +38,20 @@ impl Datapath {
             sample.started_at != 0 && !sample.has_expired(ns_to_ticks(now_ns))
         };
         let attempts = samples.iter().filter(is_current).map(|sample| {
-            let stored = flows.get(&sample.tuple);
+            let stored = flows
+                .get(&sample.tuple)
+                .filter(|_| sample.is_from_socket == 0);
+            let backend = self.cached_map_state.backends.get(sample.backend.index());
+            let has_own_state = sample.is_from_socket != 0
+                || sample.tuple.protocol == Protocol::Tcp as u8
+                    && backend.is_some_and(Backend::is_plain_server);
             Attempt {
                 sample: *sample,
                 age: time_since(sample.started_at),
                 idle: time_since(sample.last_sent_at),
-                state: stored.map(|stored| stored.flow.state),
+                state: stored
+                    .map(|stored| stored.flow.state)
+                    .or(has_own_state.then_some(sample.state)),
                 reply_tuple: stored.and_then(|stored| stored.reply_tuple),
             }
         });

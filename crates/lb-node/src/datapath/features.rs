@@ -82,7 +82,7 @@ pub(super) const FOR_SOCKETS: &[Feature] = &[
             BpfHelper::BPF_FUNC_sk_storage_get,
         ],
     ),
-    Feature::Programs(ProgramType::CgroupSkb, "cgroup skb", &[]),
+    Feature::Programs(ProgramType::SockOps, "sock_ops", &[]),
 ];
 
 /// The kernel's internal `ENOTSUPP`, which it returns for an instruction that the JIT lacks.

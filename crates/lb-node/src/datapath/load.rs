@@ -384,6 +384,7 @@ pub(super) fn load_program(name: &str, program: &mut Program) -> Result<()> {
         Program::Xdp(program) => program.load(),
         Program::SchedClassifier(program) => program.load(),
         Program::CgroupSockAddr(program) => program.load(),
+        Program::SockOps(program) => program.load(),
         _ => Err(ProgramError::UnexpectedProgramType),
     };
     loaded.map_err(load_error(name))

@@ -10,7 +10,7 @@ use std::{
 };
 
 use aya::programs::{
-    CgroupAttachMode, CgroupSockAddr, ProgramError,
+    CgroupAttachMode, CgroupSockAddr, ProgramError, SockOps,
     links::{FdLink, LinkError},
 };
 use lb_model::format_error_chain;
@@ -18,14 +18,15 @@ use nix::fcntl::{Flock, FlockArg};
 
 use super::{
     Datapath, DatapathError, Result, cgroup,
-    load::{LINKS_DIR, find_program, load_error},
+    load::{LINKS_DIR, find_program, load_program},
     pins::open_pinned_link,
     unpin,
 };
 
-/// The socket programs, in attach order. Those that translate addresses back come first, because
-/// they do nothing until a destination has been translated.
-pub(super) const SOCKET_PROGRAMS: [&str; 8] = [
+/// The socket programs, in attach order. Those that translate a destination come last, because the
+/// others do nothing until then.
+pub(super) const SOCKET_PROGRAMS: [&str; 9] = [
+    SOCK_OPS,
     "naru_getpeername4",
     "naru_getpeername6",
     "naru_recvmsg4",
@@ -39,6 +40,9 @@ pub(super) const SOCKET_PROGRAMS: [&str; 8] = [
 /// Name of the IPv4 `connect` program. Another Naru agent on the same cgroup is detected by this
 /// name.
 const CONNECT4: &str = "naru_connect4";
+
+/// Name of the program that samples the attempts of TCP sockets.
+const SOCK_OPS: &str = "naru_sock_ops";
 
 /// Name of a cgroup egress program of earlier releases, whose link an upgrade must remove.
 const OBSOLETE_PROGRAM: &str = "naru_guard";
@@ -58,15 +62,23 @@ impl Datapath {
         let _lock = lock_cgroup(path);
         self.check_no_conflicting_agent_on_cgroup(path, &cgroup)?;
         for name in SOCKET_PROGRAMS {
-            let socket: &mut CgroupSockAddr = find_program(&mut self.ebpf, name)?;
-            if socket.fd().is_err() {
-                socket.load().map_err(load_error(name))?;
-            }
+            load_program(name, find_program(&mut self.ebpf, name)?)?;
             // Links always coexist with other programs, and the kernel rejects the flag that asks
             // for it.
-            let id = socket.attach(&cgroup, CgroupAttachMode::Single);
-            let link = id.and_then(|id| socket.take_link(id));
-            self.replace_link(path, name, link)?;
+            let mode = CgroupAttachMode::Single;
+            if name == SOCK_OPS {
+                let program: &mut SockOps = find_program(&mut self.ebpf, name)?;
+                let link = program
+                    .attach(&cgroup, mode)
+                    .and_then(|id| program.take_link(id));
+                self.replace_link(path, name, link)?;
+            } else {
+                let program: &mut CgroupSockAddr = find_program(&mut self.ebpf, name)?;
+                let link = program
+                    .attach(&cgroup, mode)
+                    .and_then(|id| program.take_link(id));
+                self.replace_link(path, name, link)?;
+            }
         }
         unpin::detach_and_remove(&self.socket_pin_path(OBSOLETE_PROGRAM))
     }

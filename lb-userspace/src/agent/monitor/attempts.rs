@@ -11,6 +11,7 @@ use lb_node::{
     datapath::{Attempt, Datapath, DatapathError},
 };
 
+use super::refusals::RefusalProber;
 use crate::control::{Problem, ProblemKind};
 
 /// The time after which an attempt without a repeat or a reply has an outcome. TCP repeats a SYN
@@ -25,14 +26,18 @@ const MIN_UNANSWERED_PACKETS: usize = 3;
 /// One in this many attempts must fail. Fewer may be clients with troubles of their own.
 const FAILING_ONE_IN: usize = 4;
 
-/// The current problems, by the index of the service and the backend.
+/// Judges the samples on every tick.
 #[derive(Default)]
-pub(crate) struct AttemptMonitor(BTreeMap<(u32, BackendId), Problem>);
+pub(crate) struct AttemptMonitor {
+    /// The current problems, by the index of the service and the backend.
+    problems: BTreeMap<(u32, BackendId), Problem>,
+    refusal_prober: RefusalProber,
+}
 
 /// The way in which an attempt has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Failure {
-    /// The backend has reset the SYN.
+    /// The backend or a firewall has refused the SYN.
     Refused,
     /// No reply has passed this node.
     NoReply,
@@ -64,16 +69,22 @@ impl AttemptMonitor {
             let key = (attempt.sample.service, attempt.sample.backend);
             by_backend.entry(key).or_default().push(attempt);
         }
+        self.refusal_prober.remove_old_probes();
         let mut problems = BTreeMap::new();
         for (key @ (service, id), attempts) in by_backend {
             let backend = image.backends.get(&id.index());
             let backend = backend
                 .filter(|backend| backend.is_healthy_with_id(id) && backend.accepts_new_flows != 0);
-            let (Some(name), Some(backend), Some(failing)) = (
-                image.service_names.get(&service),
-                backend,
-                find_failure(&attempts),
-            ) else {
+            let (Some(name), Some(backend)) = (image.service_names.get(&service), backend) else {
+                continue;
+            };
+            // A single abandoned attempt is no reason to bother the server.
+            let mut abandoned = attempts.iter().filter(|attempt| is_abandoned(attempt));
+            let is_refusing = abandoned.nth(1).is_some_and(|attempt| {
+                self.refusal_prober
+                    .probe_server(locate_server(backend, attempt))
+            });
+            let Some(failing) = find_failure(&attempts, is_refusing) else {
                 continue;
             };
             // Syslog and similar protocols have no replies.
@@ -87,26 +98,27 @@ impl AttemptMonitor {
                 affected_object: name.to_string(),
                 message: format!("clients of {name} fail: {}", failing.describe(backend)),
             };
-            if !self.0.contains_key(&key) {
+            if !self.problems.contains_key(&key) {
                 tracing::warn!("{}", problem.message);
             }
             problems.insert(key, problem);
         }
-        self.0 = problems;
+        self.problems = problems;
         Ok(())
     }
 
     /// Returns a problem for each backend whose clients fail.
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
-        self.0.values().cloned()
+        self.problems.values().cloned()
     }
 }
 
 /// Returns the failure of one backend's attempts, if enough of them fail and have for long enough.
-fn find_failure(attempts: &[Attempt]) -> Option<Failing> {
+/// `is_refusing` says whether the backend has refused a connection of the agent.
+fn find_failure(attempts: &[Attempt], is_refusing: bool) -> Option<Failing> {
     let outcomes = attempts
         .iter()
-        .filter_map(|attempt| Some((judge_attempt(attempt)?, attempt)));
+        .filter_map(|attempt| Some((judge_attempt(attempt, is_refusing)?, attempt)));
     let outcomes: Vec<(Result<(), Failure>, &Attempt)> = outcomes.collect();
     let failed = outcomes
         .iter()
@@ -130,7 +142,7 @@ fn find_failure(attempts: &[Attempt]) -> Option<Failing> {
 }
 
 /// Returns the outcome of an attempt, or `None` if it is not known yet.
-fn judge_attempt(attempt: &Attempt) -> Option<Result<(), Failure>> {
+fn judge_attempt(attempt: &Attempt, is_refusing: bool) -> Option<Result<(), Failure>> {
     let has = |flag| attempt.state.is_some_and(|state| state.contains(flag));
     let is_overdue = attempt.age >= ANSWER_TIMEOUT;
     if !is_tcp(attempt) {
@@ -143,7 +155,7 @@ fn judge_attempt(attempt: &Attempt) -> Option<Result<(), Failure>> {
         return Some(Err(Failure::Stalled));
     } else if has(FlowState::CONFIRMED) {
         return is_overdue.then_some(Ok(()));
-    } else if has(FlowState::BACKEND_RST) {
+    } else if has(FlowState::BACKEND_RST) || is_refusing && is_abandoned(attempt) {
         return Some(Err(Failure::Refused));
     }
     match attempt.sample.syn_repeats {
@@ -156,6 +168,21 @@ fn judge_attempt(attempt: &Attempt) -> Option<Result<(), Failure>> {
     }
 }
 
+/// Returns whether neither an answer nor another packet of the client has followed a SYN.
+fn is_abandoned(attempt: &Attempt) -> bool {
+    let answered = FlowState::REPLIED.0 | FlowState::CONFIRMED.0 | FlowState::BACKEND_RST.0;
+    is_tcp(attempt)
+        && attempt.age >= ANSWER_TIMEOUT
+        && attempt.sample.syn_repeats == 0
+        && attempt.state.is_some_and(|state| state.0 & answered == 0)
+}
+
+/// Returns the address and port to which an attempt was sent.
+fn locate_server(backend: &Backend, attempt: &Attempt) -> SocketAddr {
+    let port = backend.port_for(attempt.sample.tuple.dst_port);
+    SocketAddr::new(backend.addr.to_ip(), port.get())
+}
+
 fn is_tcp(attempt: &Attempt) -> bool {
     attempt.sample.tuple.protocol == Protocol::Tcp as u8
 }
@@ -164,13 +191,16 @@ impl Failing {
     /// Describes the failure, its likely causes and the evidence.
     fn describe(&self, backend: &Backend) -> String {
         let (tuple, reply) = (self.example.sample.tuple, self.example.reply_tuple);
-        let server = SocketAddr::new(backend.addr.to_ip(), backend.port_for(tuple.dst_port).get());
+        let server = locate_server(backend, &self.example);
         let (client, vip) = (tuple.src.to_ip(), tuple.dst.to_ip());
         let source = reply.map_or(client, |reply| reply.dst.to_ip());
-        let is_unchanged = backend.mode() == ForwardingMode::Dsr && reply.is_none();
+        let is_unchanged = backend.mode() == ForwardingMode::Dsr
+            && reply.is_none()
+            && self.example.sample.is_from_socket == 0;
         let cause = match self.failure {
             Failure::Refused => "refuses connections; check that the server runs and listens on \
-                                 this port, and give the service a health check"
+                                 this port and that no firewall rejects them, and give the service \
+                                 a health check"
                 .to_owned(),
             Failure::NoReply if is_unchanged => format!(
                 "does not answer in mode {}; check that {}, that no firewall drops the packets, and \
@@ -210,7 +240,7 @@ mod tests {
     const ESTABLISHED: FlowState = FlowState(FlowState::REPLIED.0 | FlowState::CONFIRMED.0);
 
     /// Returns a TCP attempt whose SYN was repeated `syn_repeats` times, once a second.
-    fn attempt(age_ms: u64, syn_repeats: u16, state: Option<FlowState>) -> Attempt {
+    fn attempt(age_ms: u64, syn_repeats: u8, state: Option<FlowState>) -> Attempt {
         let (any, port) = (Addr::UNSPECIFIED, Port::new(80));
         Attempt {
             sample: AttemptSample {
@@ -226,7 +256,7 @@ mod tests {
     }
 
     fn failure_of(attempts: &[Attempt]) -> Option<Failure> {
-        find_failure(attempts).map(|failing| failing.failure)
+        find_failure(attempts, false).map(|failing| failing.failure)
     }
 
     #[test]
@@ -250,6 +280,14 @@ mod tests {
         let mut stalled = attempt(2500, 0, Some(ESTABLISHED));
         (stalled.sample.data_repeats, stalled.idle) = (2, Duration::ZERO);
         assert_eq!(failure_of(&[stalled]), Some(Failure::Stalled));
+    }
+
+    #[test]
+    fn lone_syns_are_a_failure_only_if_the_backend_refuses_the_agent_too() {
+        let attempts = [4000, 3000, 1500].map(|age| attempt(age, 0, Some(FlowState::NEW)));
+        assert_eq!(failure_of(&attempts), None);
+        let failure = find_failure(&attempts, true).map(|failing| failing.failure);
+        assert_eq!(failure, Some(Failure::Refused));
     }
 
     #[test]

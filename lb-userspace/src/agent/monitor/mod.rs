@@ -6,5 +6,6 @@ pub(super) mod health_node_port;
 pub(super) mod health_ports;
 pub(super) mod healthz;
 pub(super) mod notify;
+mod refusals;
 pub(super) mod silence;
 pub(super) mod warnings;

@@ -1,0 +1,136 @@
+//! Samples the attempts of TCP sockets that are connected straight to a backend. Their packets carry no
+//! frontend address, so TCP itself reports the handshake and the retransmissions.
+//! [`lb_common::attempt`] describes the method.
+
+use aya_ebpf::{
+    bindings::{
+        BPF_SOCK_OPS_RTO_CB, BPF_SOCK_OPS_RTO_CB_FLAG, BPF_SOCK_OPS_STATE_CB,
+        BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_ESTABLISHED,
+        BPF_TCP_SYN_SENT,
+    },
+    helpers::generated::{bpf_ktime_get_coarse_ns, bpf_sk_storage_get},
+    macros::sock_ops,
+    programs::SockOpsContext,
+};
+use lb_common::{
+    Addr, Family, FlowState, Frontend, Port, Protocol, SocketTranslation, Tuple,
+    attempt::{AttemptSample, TIME_UNIT_BITS},
+    flow::ns_to_ticks,
+};
+
+use crate::{conntrack::attempts, internal::frontend, socket::translate::SOCKET_PEERS};
+
+const TCP: u8 = Protocol::Tcp as u8;
+/// The return value that leaves TCP's behaviour, and the replies of other programs, as they are.
+const CONTINUE: u32 = 1;
+
+/// Reads a field of the context. The access is volatile because the verifier rejects one that the
+/// compiler has narrowed, or merged with another through a computed offset.
+macro_rules! read_field {
+    ($ctx:ident.$($field:tt)+) => {
+        // SAFETY: the pointer is this program's context.
+        unsafe { (&raw const (*$ctx.ops).$($field)+).read_volatile() }
+    };
+}
+
+#[sock_ops]
+fn naru_sock_ops(ctx: SockOpsContext) -> u32 {
+    match ctx.op() {
+        BPF_SOCK_OPS_TCP_CONNECT_CB => start_sample(&ctx),
+        BPF_SOCK_OPS_RTO_CB => count_retransmission(&ctx),
+        BPF_SOCK_OPS_STATE_CB => record_end_of_handshake(&ctx),
+        _ => None,
+    };
+    CONTINUE
+}
+
+/// Starts a sample if its slot is free. Only a sampled socket gets the other callbacks.
+#[inline(always)]
+fn start_sample(ctx: &SockOpsContext) -> Option<()> {
+    let (peer, client_port) = (lookup_translation(ctx)?, read_client_port(ctx));
+    let sample = attempts::find_sample(peer.backend, client_port)?;
+    // SAFETY: the helper takes no arguments.
+    let now_ns = unsafe { bpf_ktime_get_coarse_ns() };
+    if !sample.has_expired(ns_to_ticks(now_ns)) {
+        return None;
+    }
+    let service = frontend::lookup_service_index(&mut Frontend::new(peer.addr, peer.port, TCP))?;
+    let callbacks = ctx.cb_flags() | BPF_SOCK_OPS_RTO_CB_FLAG | BPF_SOCK_OPS_STATE_CB_FLAG;
+    ctx.set_cb_flags(callbacks as i32).ok()?;
+    let ipv4_client = Addr::from_v4_word(read_field!(ctx.local_ip4));
+    let client = match peer.addr.family() {
+        Family::V4 => ipv4_client,
+        Family::V6 => Addr::from_words([
+            read_field!(ctx.local_ip6[0]),
+            read_field!(ctx.local_ip6[1]),
+            read_field!(ctx.local_ip6[2]),
+            read_field!(ctx.local_ip6[3]),
+        ]),
+    };
+    let now = (now_ns >> TIME_UNIT_BITS) as u32;
+    *sample = AttemptSample {
+        tuple: Tuple::new(client, client_port, peer.addr, peer.port, TCP),
+        service,
+        backend: peer.backend,
+        started_at: now,
+        last_sent_at: now,
+        is_from_socket: 1,
+        ..AttemptSample::default()
+    };
+    Some(())
+}
+
+/// Counts a retransmission timeout of the SYN or of the first data.
+#[inline(always)]
+fn count_retransmission(ctx: &SockOpsContext) -> Option<()> {
+    let sample = find_own_sample(ctx)?;
+    // The SYN counts as one byte.
+    let acknowledged_bytes = read_field!(ctx.bytes_acked);
+    // SAFETY: the helper takes no arguments.
+    let now = (unsafe { bpf_ktime_get_coarse_ns() } >> TIME_UNIT_BITS) as u32;
+    (acknowledged_bytes <= 1).then(|| sample.count_repeat(acknowledged_bytes == 0, now))
+}
+
+/// Records whether the backend has accepted or reset the SYN. A socket that closes without having
+/// received a segment has got an ICMP error, or was given up by its process.
+#[inline(always)]
+fn record_end_of_handshake(ctx: &SockOpsContext) -> Option<()> {
+    let outcome = match (ctx.arg(0), ctx.arg(1)) {
+        (BPF_TCP_SYN_SENT, BPF_TCP_ESTABLISHED) => FlowState::CONFIRMED,
+        (BPF_TCP_SYN_SENT, _) if read_field!(ctx.segs_in) != 0 => FlowState::BACKEND_RST,
+        _ => return None,
+    };
+    find_own_sample(ctx).map(|sample| sample.state = outcome)
+}
+
+/// Returns the socket's sample, unless another attempt has taken its slot.
+#[inline(always)]
+fn find_own_sample(ctx: &SockOpsContext) -> Option<&'static mut AttemptSample> {
+    let (backend, client_port) = (lookup_translation(ctx)?.backend, read_client_port(ctx));
+    attempts::find_sample(backend, client_port).filter(|sample| {
+        sample.is_from_socket != 0
+            && sample.backend == backend
+            && sample.tuple.src_port == client_port
+    })
+}
+
+#[inline(always)]
+fn lookup_translation(ctx: &SockOpsContext) -> Option<&SocketTranslation> {
+    let socket = read_field!(ctx.__bindgen_anon_2.sk);
+    if socket.is_null() {
+        return None;
+    }
+    // aya's methods of this map take only the context of `connect`.
+    let map = (&raw const SOCKET_PEERS).cast_mut().cast();
+    // SAFETY: the socket is the context's, and only `connect` writes its value.
+    unsafe {
+        bpf_sk_storage_get(map, socket.cast(), core::ptr::null_mut(), 0)
+            .cast::<SocketTranslation>()
+            .as_ref()
+    }
+}
+
+#[inline(always)]
+fn read_client_port(ctx: &SockOpsContext) -> Port {
+    Port::new(read_field!(ctx.local_port) as u16)
+}

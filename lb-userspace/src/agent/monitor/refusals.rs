@@ -1,0 +1,70 @@
+//! Asks a backend whether it refuses connections.
+//!
+//! A client that gets an ICMP error, or a reset that does not pass this node, sends one SYN and nothing
+//! more. So does a flood. A connection of the agent's own tells the two apart.
+
+use std::{
+    collections::BTreeMap,
+    io::ErrorKind,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use tokio::{net::TcpStream, sync::oneshot, time::timeout};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for which a server that has not refused is left alone.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The latest probe of each server that has been asked lately.
+#[derive(Default)]
+pub(super) struct RefusalProber(BTreeMap<SocketAddr, Probe>);
+
+struct Probe {
+    started_at: Instant,
+    result: oneshot::Receiver<bool>,
+    /// The result of the latest probe that has ended.
+    is_refused: bool,
+}
+
+impl RefusalProber {
+    /// Returns whether `server` has refused its latest probe, and starts the next one if it is due.
+    pub(super) fn probe_server(&mut self, server: SocketAddr) -> bool {
+        let probe = self
+            .0
+            .entry(server)
+            .or_insert_with(|| start_probe(server, false));
+        match probe.result.try_recv() {
+            Ok(true) => *probe = start_probe(server, true),
+            Ok(false) => probe.is_refused = false,
+            // The probe is under way, or its result has been read.
+            Err(_) => {}
+        }
+        probe.is_refused
+    }
+
+    /// Forgets the probes whose servers may be asked again.
+    pub(super) fn remove_old_probes(&mut self) {
+        self.0
+            .retain(|_, probe| probe.started_at.elapsed() < PROBE_INTERVAL);
+    }
+}
+
+fn start_probe(server: SocketAddr, is_refused: bool) -> Probe {
+    // A firewall's "administratively prohibited" is EHOSTUNREACH for IPv4, and EACCES for IPv6.
+    const REFUSALS: [ErrorKind; 3] = [
+        ErrorKind::ConnectionRefused,
+        ErrorKind::HostUnreachable,
+        ErrorKind::PermissionDenied,
+    ];
+    let (sender, result) = oneshot::channel();
+    tokio::spawn(async move {
+        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await;
+        sender.send(matches!(connected, Ok(Err(error)) if REFUSALS.contains(&error.kind())))
+    });
+    Probe {
+        started_at: Instant::now(),
+        result,
+        is_refused,
+    }
+}
