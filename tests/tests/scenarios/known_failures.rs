@@ -172,13 +172,6 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         example: Some("file chat port-widened"),
     },
     KnownFailure {
-        description: "While a port is widened to a range, a process of the node can be refused for a moment",
-        values: &[&[PortWidened], &[NodeClient]],
-        kinds: &[RequestsFail],
-        victims: &[NodeClient],
-        example: None,
-    },
-    KnownFailure {
         description: "On a busy host, an agent with Maglev services can answer `naru status` too late",
         values: &[&[Maglev]],
         kinds: &[StatusLate],

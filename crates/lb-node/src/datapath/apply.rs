@@ -266,10 +266,6 @@ impl Datapath {
         applied.slots += self.write_slots(change);
         applied.services += self.switch_service_lookup_tables(change)?;
         self.update_frontends(change, &mut applied)?;
-        // Expose frontends to local sockets only now that their services' slots are written.
-        let internal = &mut self.maps.socket_lb_frontends;
-        applied.frontends +=
-            internal.apply_diff(&before.socket_lb_frontends, &image.socket_lb_frontends)?;
         if before.socket_lb_frontends != image.socket_lb_frontends
             || before.frontends != image.frontends
         {
@@ -425,8 +421,14 @@ impl Datapath {
         applied.frontends += maps
             .frontends
             .insert_making_room(&before.frontends, &image.frontends)?;
+        // Internal clients are refused at a frontend that only their own map has.
+        let (internal_before, internal) = (&before.socket_lb_frontends, &image.socket_lb_frontends);
+        applied.frontends +=
+            (maps.socket_lb_frontends).insert_making_room(internal_before, internal)?;
         applied.frontends +=
             (maps.port_ranges).apply_diff(&before.port_ranges, &image.port_ranges)?;
+        applied.frontends +=
+            (maps.socket_lb_frontends).remove_keys(removed_keys(internal_before, internal))?;
         applied.frontends +=
             (maps.frontends).remove_keys(removed_keys(&before.frontends, &image.frontends))?;
         maps.node_ports
