@@ -241,15 +241,13 @@ pub fn upgrade_and_downgrade(release: Release) {
             group.assert_new_service_is_served(&step, &mut assigned);
 
             traffic.push(Traffic::start(&client, &targets));
-            // While an agent of a released version starts, it misses packets to its pods' own
-            // addresses. See docs/operating.md.
-            let may_reset: &[&str] = if is_upgrade {
-                &[]
-            } else {
-                &["nat", "nat-maglev"]
+            // Mode `nat` reaches a pod of another node at the pod's own address.
+            let may_break: &[&str] = match !is_upgrade && release.translates_unknown_replies {
+                true => &["nat", "nat-maglev"],
+                false => &[],
             };
             for traffic in &mut traffic {
-                traffic.assert_no_broken_connections(&step, may_reset);
+                traffic.assert_no_broken_connections(&step, may_break);
             }
             // Keep only the oldest connections and those opened in this step.
             if traffic.len() > 2 {

@@ -35,6 +35,9 @@ pub struct Release {
     pub accepts_bgp_dsr: bool,
     /// Whether this release runs its native XDP program behind a dispatcher.
     pub has_dispatcher: bool,
+    /// Whether this release applies reverse NAT to a pod's replies unless its own programs have seen
+    /// the connection go to the pod's address.
+    pub translates_unknown_replies: bool,
 }
 
 impl Release {
@@ -120,18 +123,21 @@ const RELEASE_4B4955E: Release = Release {
     connections_survive_downgrade: false,
     accepts_bgp_dsr: false,
     has_dispatcher: false,
+    translates_unknown_replies: true,
 };
 const RELEASE_DFDE454: Release = Release {
     commit: "dfde454",
     connections_survive_downgrade: true,
     accepts_bgp_dsr: true,
     has_dispatcher: false,
+    translates_unknown_replies: true,
 };
 const RELEASE_93D2F48: Release = Release {
     commit: "93d2f48",
     connections_survive_downgrade: true,
     accepts_bgp_dsr: true,
     has_dispatcher: true,
+    translates_unknown_replies: false,
 };
 
 test_against!(release_4b4955e, RELEASE_4B4955E);

@@ -101,11 +101,14 @@ pub fn upgrade_and_downgrade(release: Release, attach_mode: &str) {
         // Connections opened under this version must also survive the next step.
         testbed.wait_for_targets(&agent, &services);
         traffic.push(Traffic::start(client, &targets));
-        // While an agent of a released version starts, it misses packets to its pods' own
-        // addresses. See docs/operating.md.
-        let may_reset: &[&str] = if is_upgrade { &[] } else { &["pod address"] };
+        // Such a release breaks connections to a pod's own address that are in use or being opened
+        // while it starts. See docs/operating.md.
+        let may_break: &[&str] = match !is_upgrade && release.translates_unknown_replies {
+            true => &["pod address"],
+            false => &[],
+        };
         for traffic in &mut traffic {
-            traffic.assert_no_broken_connections(step, may_reset);
+            traffic.assert_no_broken_connections(step, may_break);
         }
         // Only the first upgrade meets sockets that the release has translated.
         translated_sockets

@@ -171,10 +171,10 @@ impl Traffic {
     }
 
     /// Asserts that no request has failed since the last call, and that every connection still
-    /// reaches its original pod. Resets of busy connections are tolerated for the targets named in
-    /// `may_reset`.
+    /// reaches its original pod. For the targets named in `may_break`, busy connections may be reset
+    /// and new ones may fail.
     #[track_caller]
-    pub fn assert_no_broken_connections(&mut self, step: &str, may_reset: &[&str]) {
+    pub fn assert_no_broken_connections(&mut self, step: &str, may_break: &[&str]) {
         let min_rounds = self.busy.snapshot().rounds + 5;
         let mut faults = wait_for("more requests are sent", || {
             let TrafficProgress { rounds, faults } = self.busy.snapshot();
@@ -183,8 +183,12 @@ impl Traffic {
         let already_checked = std::mem::replace(&mut self.checked_faults, faults.len());
         faults.drain(..already_checked);
         faults.retain(|fault| {
-            let is_busy = |name: &&str| fault.starts_with(&format!("{name}: busy connection"));
-            !(fault.contains("reset by peer") && may_reset.iter().any(is_busy))
+            let is_of = |kind: &str| {
+                may_break
+                    .iter()
+                    .any(|name| fault.starts_with(&format!("{name}: {kind} connection")))
+            };
+            !(is_of("new") || is_of("busy") && fault.contains("reset by peer"))
         });
         faults.extend(check_connections(&mut self.idle, "idle"));
         assert!(
