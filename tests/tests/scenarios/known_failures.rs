@@ -172,13 +172,6 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         example: Some("file chat port-widened"),
     },
     KnownFailure {
-        description: "On a busy host, an agent with Maglev services can answer `naru status` too late",
-        values: &[&[Maglev]],
-        kinds: &[StatusLate],
-        victims: &[],
-        example: None,
-    },
-    KnownFailure {
         description: "`snat_source: vip` is ignored on a floating address",
         values: &[&[FloatingService], &[NatFromVip]],
         kinds: &[SettingIgnored, Broken, Paused, UdpMoved],
@@ -194,8 +187,7 @@ impl KnownFailure {
 
     /// Returns whether the fault can hide another one that needs these values.
     pub fn can_hide(&self, values: &[Value]) -> bool {
-        self.victims.is_empty() && self.kinds != [StatusLate]
-            || values.iter().any(|value| self.victims.contains(value))
+        self.victims.is_empty() || values.iter().any(|value| self.victims.contains(value))
     }
 
     pub fn excuses(&self, scenario: Scenario, finding: &Finding) -> bool {
