@@ -32,6 +32,10 @@ pub fn redirect_to_pod<F: Frame>(frame: &mut F) -> Option<i32> {
     frame
         .decrement_ttl(packet.tuple.family(), packet.ttl)
         .ok()?;
+    // A pod's own stack ignores the MAC addresses of a redirected frame, but a guest behind it does not.
+    let scratch = Scratch::for_hook(F::HOOK).ok()?;
+    scratch.set_macs(next_hop.dst_mac, next_hop.src_mac);
+    frame.write_bytes_at(0, scratch.dst_and_src_macs).ok()?;
     Some(offload::redirect_to_veth_peer(next_hop.ifindex))
 }
 

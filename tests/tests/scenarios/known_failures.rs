@@ -91,13 +91,6 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         example: Some("file masquerade half-closed"),
     },
     KnownFailure {
-        description: "Busy connections to a virtual machine in a pod stall; `--local-path stack` avoids it",
-        values: &[&[VmPod], STREAMS],
-        kinds: &[Broken, Paused],
-        victims: STREAMS,
-        example: Some("file vm-pod upload agent-killed"),
-    },
-    KnownFailure {
         description: "In mode `dnat`, a connection can hang when the address moves to a node with conntrack",
         values: &[&[Dnat], &[FloatingService], WITH_CONNTRACK, MOVES],
         kinds: &[Broken, Paused],
