@@ -24,8 +24,9 @@ use super::{
     floating::FloatingAddresses,
     health::BackendHealth,
     host::{
-        bridge_ports::BridgePorts, hooks::HookMonitor, links::HostInterfaces,
-        netlink_cache::NetlinkCache, pods::PodVeths, resets::ConnectionResetter,
+        bridge_ports::BridgePorts, conntrack::ConntrackLimits, hooks::HookMonitor,
+        links::HostInterfaces, netlink_cache::NetlinkCache, pods::PodVeths,
+        resets::ConnectionResetter,
     },
     monitor::{
         attempts::AttemptMonitor, flow_table::FlowTableMonitor,
@@ -76,6 +77,7 @@ pub(super) struct AgentState {
     pub(super) forwarding_peers: ForwardingPeers,
     /// The host-side veths of the local pods.
     pub(super) pod_veths: PodVeths,
+    pub(super) conntrack_limits: ConntrackLimits,
     /// The ports of the attached bridges.
     pub(super) bridge_ports: BridgePorts,
     /// The check that packets still reach the attached programs.
@@ -197,6 +199,7 @@ impl AgentState {
             excluded_nodes: ExcludedNodes::default(),
             forwarding_peers: ForwardingPeers::default(),
             pod_veths: PodVeths::default(),
+            conntrack_limits: ConntrackLimits::default(),
             bridge_ports: BridgePorts::default(),
             hook_monitor: HookMonitor::default(),
             attempt_monitor: AttemptMonitor::default(),

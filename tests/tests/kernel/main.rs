@@ -23,6 +23,7 @@
 //! and at 10.245.2.2 for VXLAN.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
+mod conntrack;
 mod devices;
 mod memory;
 mod network;
@@ -51,7 +52,7 @@ const GUEST_ENV_VAR: &str = "NARU_KERNEL_GUEST";
 type TestCase = (&'static str, fn() -> Result<(), Failed>);
 
 /// The default tests, ordered so that tests which share an agent run consecutively.
-const TEST_CASES: [TestCase; 17] = [
+const TEST_CASES: [TestCase; 18] = [
     (
         "native XDP on a NIC balances TCP and UDP round robin",
         nic::native_xdp_balances_round_robin,
@@ -107,6 +108,10 @@ const TEST_CASES: [TestCase; 17] = [
     (
         "clients on the node and in its pods are served",
         sockets::socket_lb_serves_node_and_pod_clients,
+    ),
+    (
+        "conntrack gets kube-proxy's table size when it is loaded",
+        conntrack::running_agent_raises_table_size,
     ),
     (
         "a BGP peer in a VRF learns the VIP route and establishes BFD",

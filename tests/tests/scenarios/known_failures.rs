@@ -26,15 +26,6 @@ pub struct KnownFailure {
     pub example: Option<&'static str>,
 }
 
-/// The values that may make conntrack follow the connections on a node.
-const WITH_CONNTRACK: &[Value] = &[
-    Masquerade,
-    Firewall,
-    FirewallClosed,
-    VpnClient,
-    NatGuest,
-    PodClient,
-];
 const STREAMS: &[Value] = &[Chat, Download, Upload, BusyThenIdle, HalfClosed, UdpFlow];
 /// The events that move the address away from a node that still forwards, or back from one.
 const MOVES: &[Value] = &[
@@ -75,27 +66,6 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         kinds: UNSERVED,
         victims: &[BridgedGuest],
         example: Some("manifests udp bridged-guest pod-client udp-flow firewall-closed"),
-    },
-    KnownFailure {
-        description: "conntrack forgets a connection that was busy after five idle minutes",
-        values: &[&[BusyThenIdle], WITH_CONNTRACK],
-        kinds: &[ConntrackTimeout],
-        victims: &[BusyThenIdle],
-        example: Some("file masquerade busy-then-idle"),
-    },
-    KnownFailure {
-        description: "conntrack forgets a half-closed connection after a minute",
-        values: &[&[HalfClosed], WITH_CONNTRACK],
-        kinds: &[ConntrackTimeout],
-        victims: &[HalfClosed],
-        example: Some("file masquerade half-closed"),
-    },
-    KnownFailure {
-        description: "In mode `dnat`, a connection can hang when the address moves to a node with conntrack",
-        values: &[&[Dnat], &[FloatingService], WITH_CONNTRACK, MOVES],
-        kinds: &[Broken, Paused],
-        victims: STREAMS,
-        example: Some("floating-service masquerade dnat download agent-stopped"),
     },
     KnownFailure {
         description: "With `br_netfilter`, a firewall drops the direct replies to a guest on the owner's bridge as invalid",

@@ -5,7 +5,7 @@
     reason = "tuples are read as raw bytes from a ring buffer"
 )]
 
-use std::{io, net::SocketAddr, ptr};
+use std::{io, ptr};
 
 use aya::maps::{Map, MapData, RingBuf};
 use lb_common::{StackBypassEntry, Tuple, hash, offload};
@@ -98,10 +98,9 @@ impl Datapath {
 
 impl StackBypassApprover {
     /// Approves the BPF program's requests to let connections bypass the host's network stack, as
-    /// they arrive. Each connection is first set to liberal TCP tracking in conntrack, which will
-    /// no longer see all of its packets.
+    /// they arrive. conntrack is prepared first, because it will no longer see all packets.
     pub async fn serve(mut self) {
-        let mut last_errno = None;
+        let mut last_error = String::new();
         while let Ok(mut ready) = self.requests.readable_mut().await {
             let mut tuples = Vec::new();
             while let Some(item) = ready.get_inner_mut().next() {
@@ -115,9 +114,9 @@ impl StackBypassApprover {
             for tuple in tuples {
                 match self.approve_connection(&tuple) {
                     Ok(()) => {}
-                    Err(error) if last_errno == error.raw_os_error() => {}
+                    Err(error) if last_error == error.to_string() => {}
                     Err(error) => {
-                        last_errno = error.raw_os_error();
+                        last_error = error.to_string();
                         tracing::warn!(
                             "connections to pods of this node go through the kernel's network stack, \
                              because its connection tracking cannot be changed: {error}"
@@ -129,13 +128,7 @@ impl StackBypassApprover {
     }
 
     fn approve_connection(&self, client: &Tuple) -> io::Result<()> {
-        let socket = |addr: lb_common::Addr, port: lb_common::Port| {
-            SocketAddr::new(addr.to_ip(), port.get())
-        };
-        net::set_conntrack_liberal(
-            socket(client.src, client.src_port),
-            socket(client.dst, client.dst_port),
-        )?;
+        net::prepare_conntrack_for_bypass(client)?;
         for tuple in [*client, client.reversed()] {
             let key = hash::tuple_hash(&tuple, self.flow_hash_secret);
             let entry = StackBypassEntry::new_with_bypass_allowed(key).words();

@@ -1,6 +1,6 @@
 //! The connections that the kernel's stack has open: conntrack entries and connected sockets.
 
-use std::{fs, io, net::IpAddr};
+use std::{io, net::IpAddr};
 
 use lb_common::{Port, Protocol, Tuple};
 use netlink_packet_sock_diag::{
@@ -18,26 +18,21 @@ use rtnetlink::{
     },
 };
 
-use super::blocking_request::send_blocking_request;
+use super::{
+    blocking_request::send_blocking_request,
+    conntrack::{
+        CTA_IP_DST, CTA_IP_SRC, CTA_PROTO_DST_PORT, CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_TIMEOUT,
+        CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, CTA_TUPLE_REPLY,
+    },
+    conntrack_limits::is_conntrack_in_use,
+};
 
-/// The number of conntrack entries in this network namespace. The file is missing without conntrack.
-const CONNTRACK_COUNT: &str = "/proc/sys/net/netfilter/nf_conntrack_count";
 /// Conntrack's longest timeout for a connection that is not established, in seconds.
 const TRANSIENT_TIMEOUT: u32 = 300;
 
 // From linux/netfilter/nfnetlink.h and nfnetlink_conntrack.h.
 const IPCTNL_MSG_CT_GET: u16 = 1 << 8 | 1;
 const NFGENMSG_LEN: usize = 4;
-const CTA_TUPLE_ORIG: u16 = 1;
-const CTA_TUPLE_REPLY: u16 = 2;
-const CTA_TIMEOUT: u16 = 7;
-const CTA_TUPLE_IP: u16 = 1;
-const CTA_TUPLE_PROTO: u16 = 2;
-const CTA_IP_SRC: [u16; 2] = [1, 3];
-const CTA_IP_DST: [u16; 2] = [2, 4];
-const CTA_PROTO_NUM: u16 = 1;
-const CTA_PROTO_SRC_PORT: u16 = 2;
-const CTA_PROTO_DST_PORT: u16 = 3;
 
 /// A connection of the kernel's network stack, identified by the tuple of each direction before any
 /// NAT.
@@ -58,10 +53,8 @@ pub struct Connection {
 ///
 /// Fails if the kernel tracks connections but refuses to dump them.
 pub fn visit_conntrack(mut visit: impl FnMut(Connection)) -> io::Result<()> {
-    match fs::read_to_string(CONNTRACK_COUNT) {
-        Ok(count) if count.trim() != "0" => {}
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => return Ok(()),
+    if !is_conntrack_in_use()? {
+        return Ok(());
     }
     let socket = Socket::new(NETLINK_NETFILTER)?;
     socket.connect(&NetlinkAddr::new(0, 0))?;

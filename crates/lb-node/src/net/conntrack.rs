@@ -1,114 +1,175 @@
-//! Updates entries in the host's conntrack table, if conntrack is loaded.
+//! Tells conntrack about the connections of which it does not see every packet.
 
-use std::{
-    fs, io,
-    net::{IpAddr, SocketAddr},
-};
+use std::{io, net::IpAddr, time::Duration};
 
+use lb_common::{Addr, Family, Protocol, Tuple};
 use netlink_packet_sock_diag::{AF_INET, AF_INET6};
-use nix::errno::Errno;
 use rtnetlink::{
-    packet_core::{ErrorBuffer, NetlinkBuffer},
+    packet_core::{
+        ErrorBuffer, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NetlinkBuffer,
+    },
     sys::{Socket, SocketAddr as NetlinkAddr, protocols::NETLINK_NETFILTER},
 };
 
-/// The message type `IPCTNL_MSG_CT_NEW` of `NFNL_SUBSYS_CTNETLINK`, used here to update an existing
-/// entry.
+use super::conntrack_limits::{is_conntrack_in_use, raise_unacknowledged_timeout};
+
+// From linux/netfilter/nfnetlink_conntrack.h. The high byte of a message type is
+// `NFNL_SUBSYS_CTNETLINK`.
 const IPCTNL_MSG_CT_NEW: u16 = 1 << 8;
-/// The netlink flags `NLM_F_REQUEST | NLM_F_ACK`.
-const REQUEST_WITH_ACK: u16 = 5;
-/// The flag in an attribute's type that marks it as containing other attributes.
-const NLA_F_NESTED: u16 = 1 << 15;
-/// A `nf_ct_tcp_flags` value that sets `IP_CT_TCP_FLAG_BE_LIBERAL`: the flags byte, then the mask
-/// byte.
-const BE_LIBERAL_FLAGS: [u8; 2] = [8, 8];
-const TCP: u8 = 6;
-/// A sysctl file that exists only if conntrack is loaded.
-const CONNTRACK_MAX_PATH: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
-
-/// Turns off conntrack's TCP window checks for one connection, because conntrack does not see all
-/// of its packets. Does nothing if the entry does not exist or conntrack is not loaded.
-///
-/// # Errors
-///
-/// Fails if the kernel rejects the update.
-pub fn set_conntrack_liberal(client: SocketAddr, server: SocketAddr) -> io::Result<()> {
-    if !fs::exists(CONNTRACK_MAX_PATH)? {
-        return Ok(());
-    }
-    let socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.connect(&NetlinkAddr::new(0, 0))?;
-    socket.send(&build_tcp_be_liberal_request(client, server), 0)?;
-    let (bytes, _) = socket.recv_from_full()?;
-    let answer = NetlinkBuffer::new_checked(&bytes).map_err(io::Error::other)?;
-    let error = ErrorBuffer::new_checked(answer.payload()).map_err(io::Error::other)?;
-    match error.code().map_or(0, |code| -code.get()) {
-        0 => Ok(()),
-        code if code == Errno::ENOENT as i32 => Ok(()),
-        code => Err(io::Error::from_raw_os_error(code)),
-    }
-}
-
-// The attribute numbers come from linux/netfilter/nfnetlink_conntrack.h.
-const CTA_TUPLE_ORIG: u16 = 1;
+const IPCTNL_MSG_CT_DELETE: u16 = 1 << 8 | 2;
+pub(super) const CTA_TUPLE_ORIG: u16 = 1;
+pub(super) const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
 const CTA_PROTOINFO: u16 = 4;
-const CTA_TUPLE_IP: u16 = 1;
-const CTA_TUPLE_PROTO: u16 = 2;
-const CTA_IP_V4_SRC: u16 = 1;
-const CTA_IP_V4_DST: u16 = 2;
-const CTA_IP_V6_SRC: u16 = 3;
-const CTA_IP_V6_DST: u16 = 4;
-const CTA_PROTO_NUM: u16 = 1;
-const CTA_PROTO_SRC_PORT: u16 = 2;
-const CTA_PROTO_DST_PORT: u16 = 3;
+pub(super) const CTA_TIMEOUT: u16 = 7;
+pub(super) const CTA_TUPLE_IP: u16 = 1;
+pub(super) const CTA_TUPLE_PROTO: u16 = 2;
+/// The attributes of the source address, for IPv4 and IPv6.
+pub(super) const CTA_IP_SRC: [u16; 2] = [1, 3];
+/// The attributes of the destination address, for IPv4 and IPv6.
+pub(super) const CTA_IP_DST: [u16; 2] = [2, 4];
+pub(super) const CTA_PROTO_NUM: u16 = 1;
+pub(super) const CTA_PROTO_SRC_PORT: u16 = 2;
+pub(super) const CTA_PROTO_DST_PORT: u16 = 3;
 const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 const CTA_PROTOINFO_TCP_FLAGS_ORIGINAL: u16 = 4;
 const CTA_PROTOINFO_TCP_FLAGS_REPLY: u16 = 5;
 
-fn build_tcp_be_liberal_request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
-    let [src_attribute, dst_attribute] = if client.is_ipv4() {
-        [CTA_IP_V4_SRC, CTA_IP_V4_DST]
-    } else {
-        [CTA_IP_V6_SRC, CTA_IP_V6_DST]
+/// The status bits `IPS_SEEN_REPLY`, `IPS_ASSURED` and `IPS_CONFIRMED`.
+const ESTABLISHED_STATUS: u32 = 2 | 4 | 8;
+const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
+/// A `nf_ct_tcp_flags` value that sets `IP_CT_TCP_FLAG_BE_LIBERAL`: the flags byte, then the mask
+/// byte.
+const BE_LIBERAL_FLAGS: [u8; 2] = [8, 8];
+
+/// Prepares conntrack to miss most packets of the TCP connection whose client sends `request`: it must
+/// not check the windows, or expire the entry early for lack of an ACK. Does nothing without an entry.
+///
+/// # Errors
+///
+/// Fails if the kernel rejects a change.
+pub fn prepare_conntrack_for_bypass(request: &Tuple) -> io::Result<()> {
+    if !is_conntrack_in_use()? {
+        return Ok(());
+    }
+    raise_unacknowledged_timeout()?;
+    ignore_missing_entry(send_request(
+        IPCTNL_MSG_CT_NEW,
+        0,
+        request,
+        &encode_liberal_tcp(None),
+    ))
+}
+
+/// Gives conntrack an entry for a TCP connection or UDP flow that has begun on another node. `request`
+/// is the tuple of the client's packets after Naru's translation. Without the entry, a reply that comes
+/// first would count as a new connection, and be masqueraded or dropped.
+///
+/// # Errors
+///
+/// Fails if the kernel rejects the entry.
+pub fn insert_conntrack_entry(request: &Tuple, timeout: Duration) -> io::Result<()> {
+    // An SCTP entry would need the verification tags.
+    if request.protocol == Protocol::Sctp as u8 || !is_conntrack_in_use()? {
+        return Ok(());
+    }
+    let seconds = u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX);
+    let mut attributes = encode_tuple(CTA_TUPLE_REPLY, &request.reversed());
+    attributes.extend(encode_attribute(
+        CTA_STATUS,
+        &ESTABLISHED_STATUS.to_be_bytes(),
+    ));
+    attributes.extend(encode_attribute(CTA_TIMEOUT, &seconds.to_be_bytes()));
+    if request.protocol == Protocol::Tcp as u8 {
+        attributes.extend(encode_liberal_tcp(Some(TCP_CONNTRACK_ESTABLISHED)));
+    }
+    let create_or_update = || send_request(IPCTNL_MSG_CT_NEW, NLM_F_CREATE, request, &attributes);
+    match create_or_update() {
+        // A reply has already been masqueraded.
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            ignore_missing_entry(send_request(
+                IPCTNL_MSG_CT_DELETE,
+                0,
+                &request.reversed(),
+                &[],
+            ))?;
+            create_or_update()
+        }
+        result => result,
+    }
+}
+
+fn ignore_missing_entry(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Sends a message about the entry with the tuple `original`, and waits for the acknowledgement.
+fn send_request(
+    message_type: u16,
+    flags: u16,
+    original: &Tuple,
+    attributes: &[u8],
+) -> io::Result<()> {
+    let family = match original.family() {
+        Family::V4 => AF_INET,
+        Family::V6 => AF_INET6,
+    };
+    let (netlink_header, nfgenmsg) = ([0; 16], [family, 0, 0, 0]);
+    let original = encode_tuple(CTA_TUPLE_ORIG, original);
+    let mut message = [&netlink_header[..], &nfgenmsg, &original, attributes].concat();
+    let length = message.len() as u32;
+    let mut header = NetlinkBuffer::new(&mut message[..]);
+    header.set_length(length);
+    header.set_message_type(message_type);
+    header.set_flags(NLM_F_REQUEST | NLM_F_ACK | flags);
+    let socket = Socket::new(NETLINK_NETFILTER)?;
+    socket.connect(&NetlinkAddr::new(0, 0))?;
+    socket.send(&message, 0)?;
+    let (bytes, _) = socket.recv_from_full()?;
+    let answer = NetlinkBuffer::new_checked(&bytes).map_err(io::Error::other)?;
+    let error = ErrorBuffer::new_checked(answer.payload()).map_err(io::Error::other)?;
+    error.code().map_or(Ok(()), |code| {
+        Err(io::Error::from_raw_os_error(-code.get()))
+    })
+}
+
+fn encode_tuple(kind: u16, tuple: &Tuple) -> Vec<u8> {
+    let encode_address = |[ipv4_kind, ipv6_kind]: [u16; 2], addr: Addr| match addr.to_ip() {
+        IpAddr::V4(ip) => encode_attribute(ipv4_kind, &ip.octets()),
+        IpAddr::V6(ip) => encode_attribute(ipv6_kind, &ip.octets()),
     };
     let addresses = [
-        encode_attribute(src_attribute, &octets(client.ip())),
-        encode_attribute(dst_attribute, &octets(server.ip())),
+        encode_address(CTA_IP_SRC, tuple.src),
+        encode_address(CTA_IP_DST, tuple.dst),
     ];
     let ports = [
-        encode_attribute(CTA_PROTO_NUM, &[TCP]),
-        encode_attribute(CTA_PROTO_SRC_PORT, &client.port().to_be_bytes()),
-        encode_attribute(CTA_PROTO_DST_PORT, &server.port().to_be_bytes()),
+        encode_attribute(CTA_PROTO_NUM, &[tuple.protocol]),
+        encode_attribute(CTA_PROTO_SRC_PORT, &tuple.src_port.get().to_be_bytes()),
+        encode_attribute(CTA_PROTO_DST_PORT, &tuple.dst_port.get().to_be_bytes()),
     ];
-    let original = [
-        encode_attribute(CTA_TUPLE_IP | NLA_F_NESTED, &addresses.concat()),
-        encode_attribute(CTA_TUPLE_PROTO | NLA_F_NESTED, &ports.concat()),
+    let parts = [
+        encode_nested(CTA_TUPLE_IP, &addresses),
+        encode_nested(CTA_TUPLE_PROTO, &ports),
     ];
-    let flags = [
+    encode_nested(kind, &parts)
+}
+
+/// Encodes the attribute that turns off the window checks, and sets the TCP `state` if there is one.
+fn encode_liberal_tcp(state: Option<u8>) -> Vec<u8> {
+    let mut fields = vec![
         encode_attribute(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, &BE_LIBERAL_FLAGS),
         encode_attribute(CTA_PROTOINFO_TCP_FLAGS_REPLY, &BE_LIBERAL_FLAGS),
     ];
-    let tcp = encode_attribute(CTA_PROTOINFO_TCP | NLA_F_NESTED, &flags.concat());
-    let family = if client.is_ipv4() { AF_INET } else { AF_INET6 };
-    let body = [
-        vec![family, 0, 0, 0],
-        encode_attribute(CTA_TUPLE_ORIG | NLA_F_NESTED, &original.concat()),
-        encode_attribute(CTA_PROTOINFO | NLA_F_NESTED, &tcp),
-    ];
-    let body = body.concat();
-    let mut message = (16 + body.len() as u32).to_ne_bytes().to_vec();
-    message.extend(IPCTNL_MSG_CT_NEW.to_ne_bytes());
-    message.extend(REQUEST_WITH_ACK.to_ne_bytes());
-    message.extend([0; 8]);
-    message.extend(body);
-    message
+    fields.extend(state.map(|state| encode_attribute(CTA_PROTOINFO_TCP_STATE, &[state])));
+    encode_nested(CTA_PROTOINFO, &[encode_nested(CTA_PROTOINFO_TCP, &fields)])
 }
 
-fn octets(ip: IpAddr) -> Vec<u8> {
-    match ip {
-        IpAddr::V4(ip) => ip.octets().into(),
-        IpAddr::V6(ip) => ip.octets().into(),
-    }
+fn encode_nested(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
+    encode_attribute(kind | NLA_F_NESTED, &attributes.concat())
 }
 
 fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {

@@ -10,6 +10,7 @@ mod blocking_request;
 mod bridges;
 mod connections;
 mod conntrack;
+mod conntrack_limits;
 mod error;
 mod events;
 mod fib;
@@ -50,7 +51,8 @@ use rtnetlink::{
 pub use self::{
     abort::{abort_sockets_to, provoke_challenge_acks},
     connections::{Connection, visit_conntrack, visit_sockets},
-    conntrack::set_conntrack_liberal,
+    conntrack::{insert_conntrack_entry, prepare_conntrack_for_bypass},
+    conntrack_limits::{raise_close_wait_timeout, raise_conntrack_size},
     error::NetError,
     events::{NetlinkEvents, NetworkChanges},
     floating::FloatingAddress,

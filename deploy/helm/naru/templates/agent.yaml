@@ -92,6 +92,7 @@ spec:
           volumeMounts:
             - {name: bpf, mountPath: /sys/fs/bpf}
             - {name: cgroup, mountPath: /host/cgroup, readOnly: true}
+            - {name: netfilter, mountPath: /host/proc/sys/net/netfilter}
             - {name: run, mountPath: /run/naru}
             - {name: state, mountPath: /var/lib/naru}
             - {name: gossip, mountPath: /etc/naru/gossip, readOnly: true}
@@ -100,6 +101,9 @@ spec:
           hostPath: {path: /sys/fs/bpf, type: Directory}
         - name: cgroup
           hostPath: {path: /sys/fs/cgroup, type: Directory}
+        # The agent raises conntrack's limits, as kube-proxy does.
+        - name: netfilter
+          hostPath: {path: /proc/sys/net/netfilter, type: Directory}
         - name: run
           hostPath: {path: /run/naru, type: DirectoryOrCreate}
         - name: state

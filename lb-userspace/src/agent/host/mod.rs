@@ -4,6 +4,7 @@ pub(super) mod attach_mode;
 pub(super) mod attach_turns;
 pub(super) mod backend_routes;
 pub(super) mod bridge_ports;
+pub(super) mod conntrack;
 pub(super) mod discovery;
 pub(super) mod hooks;
 pub(super) mod interfaces;

@@ -94,6 +94,7 @@ impl AgentState {
         let failures = failures.filter_map(|failure| failure.is_fatal.then_some(failure.message));
         let failures: Vec<String> = failures.collect();
         anyhow::ensure!(failures.is_empty(), failures.join("\n"));
+        self.conntrack_limits.raise_limits(&self.datapath);
         // The socket programs leave the pods to the programs on their veths, so those come first.
         self.sync_pod_veths().await?;
         self.datapath
@@ -321,6 +322,7 @@ impl AgentState {
     pub(crate) async fn on_tick(&mut self) {
         self.renew_arp_responder_deadline();
         self.gossip.reload_keys();
+        self.conntrack_limits.raise_limits(&self.datapath);
         self.healthz_server.record_heartbeat(
             self.config_source
                 .is_node_being_removed(&self.options.node_name),

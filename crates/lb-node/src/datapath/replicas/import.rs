@@ -10,6 +10,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use aya::maps::{HashMap, MapData};
@@ -19,15 +20,17 @@ use lb_common::{
 };
 
 use super::types::{AffinityReplica, FlowReplica, FlowRoute, Replica, ServiceSnapshot};
-use crate::compile::image;
 use crate::datapath::{
     Datapath, FlowTables, Result, StoredFlow, caches::snat_cache_offset_and_words,
     drain_window::slot_range, flow_maps::NewFlow, map_generation::MapGeneration, maps_dir,
     mmap_array::MmapArray, named_map::NamedMap, read::current_tick,
 };
+use crate::{compile::image, net};
 
 /// Number of attempts to insert a flow while packets change the same entries.
 const INSERT_ATTEMPTS: usize = 3;
+/// The unit of the flow clock.
+const TICK: Duration = Duration::from_nanos(1 << 30);
 
 /// Writes replicas into the maps. It has its own map handles, so that it can run on another thread.
 pub struct ReplicaImporter {
@@ -47,6 +50,7 @@ pub struct ReplicaImporter {
     services: ServiceSnapshot,
     /// The addresses that other nodes no longer have. Any replica replaces an entry that names one.
     former_node_addresses: BTreeSet<Addr>,
+    has_warned_of_conntrack: bool,
 }
 
 impl Datapath {
@@ -71,6 +75,7 @@ impl Datapath {
             flow_hash_seed: self.options.flow_hash_seed,
             services: self.snapshot_services(),
             former_node_addresses: BTreeSet::new(),
+            has_warned_of_conntrack: false,
         })
     }
 }
@@ -113,9 +118,37 @@ impl ReplicaImporter {
         match replica {
             Replica::Flow(flow) => {
                 let new = self.build_flow(flow, origin, now);
+                if let Some(new) = &new {
+                    self.inform_conntrack(new, now);
+                }
                 Ok(new.is_some_and(|new| self.insert_flow(&new, flow, now)))
             }
             Replica::Affinity(affinity) => self.import_affinity(affinity, now),
+        }
+    }
+
+    /// Gives conntrack an entry for an open flow whose packets will pass this node's stack. An entry
+    /// from an earlier time on this node needs that too, because its TCP windows are out of date.
+    fn inform_conntrack(&mut self, new: &NewFlow, now: u32) {
+        let Flow { backend, state, .. } = new.flow;
+        let passes_stack = self
+            .services
+            .backends
+            .get(backend.index())
+            .is_some_and(|stored| stored.has_id(backend) && stored.mode() == ForwardingMode::Local);
+        let is_open =
+            state.contains(FlowState::REPLIED) && !state.is_closed() && !new.flow.is_expired(now);
+        if !passes_stack || !is_open {
+            return;
+        }
+        let timeout = TICK * flow::ticks_left(new.flow.expires_at_tick, now);
+        if let Err(error) = net::insert_conntrack_entry(&new.translated, timeout)
+            && !std::mem::replace(&mut self.has_warned_of_conntrack, true)
+        {
+            tracing::warn!(
+                "conntrack refuses a connection of another node: {error}; such connections may stall \
+                 behind masquerading or a firewall (the kernel needs the module nf_conntrack_netlink)"
+            );
         }
     }
 

@@ -1,0 +1,51 @@
+//! Keeps conntrack's limits at the values that kube-proxy would set.
+
+use lb_node::{datapath::Datapath, net};
+use nix::sched::{CpuSet, sched_getaffinity};
+
+/// The outcome of the last attempt to raise the limits.
+#[derive(Default)]
+pub(crate) struct ConntrackLimits {
+    /// A warning for each limit that could not be raised.
+    pub(crate) problems: Vec<String>,
+}
+
+impl ConntrackLimits {
+    /// Raises the limits. Call it on every tick, because a new firewall rule may load conntrack.
+    pub(crate) fn raise_limits(&mut self, datapath: &Datapath) {
+        // The node's other agent, or kube-proxy, sets them.
+        if datapath.serves_api_server() {
+            return;
+        }
+        let mut problems = Vec::new();
+        if let Err(error) = net::raise_close_wait_timeout() {
+            problems.push(format!(
+                "conntrack forgets a half-closed connection after a minute, and the agent cannot \
+                 change that: {error}"
+            ));
+        }
+        if datapath.serves_internal_clients()
+            && let Err(error) = count_cpus().and_then(net::raise_conntrack_size)
+        {
+            problems.push(format!(
+                "conntrack's table is smaller than with kube-proxy, and the agent cannot change \
+                 that: {error}"
+            ));
+        }
+        for problem in problems
+            .iter()
+            .filter(|problem| !self.problems.contains(problem))
+        {
+            tracing::warn!("{problem}");
+        }
+        self.problems = problems;
+    }
+}
+
+/// Returns the number of CPUs that the agent may run on, whatever its container's CPU limit.
+fn count_cpus() -> std::io::Result<u32> {
+    let cpus = sched_getaffinity(nix::unistd::Pid::this())?;
+    Ok((0..CpuSet::count())
+        .filter(|cpu| cpus.is_set(*cpu) == Ok(true))
+        .count() as u32)
+}
