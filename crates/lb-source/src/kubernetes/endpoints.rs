@@ -1,7 +1,7 @@
 //! Collects the endpoints of a Service port from EndpointSlices or an Endpoints object.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -137,6 +137,7 @@ impl ServiceTranslationInputs {
             port,
             weights,
             endpoints: BTreeMap::new(),
+            terminating: BTreeSet::new(),
             has_matching_port: false,
         };
         let has_port = |slice: &CompactEndpointSlice| !slice.ports_named(&port.name).is_empty();
@@ -171,6 +172,8 @@ struct EndpointCollector<'a> {
     port: &'a ParsedPort,
     weights: &'a EndpointWeights,
     endpoints: BTreeMap<SocketAddr, Endpoint>,
+    /// The keys of `endpoints` whose pods are terminating.
+    terminating: BTreeSet<SocketAddr>,
     /// Whether any slice has a port that matches the Service port.
     has_matching_port: bool,
 }
@@ -248,9 +251,15 @@ impl EndpointCollector<'_> {
     fn add_endpoint(&mut self, addr: SocketAddr, listed: &slice::SliceEndpoint) {
         let name = listed.pod_name.as_deref();
         let condition = listed.condition;
-        // If an endpoint is listed twice, prefer the entry that allows new flows.
+        // A terminating pod may still be listed when its address belongs to a new one. Among other
+        // duplicates, the entry that allows new flows wins.
         let before = self.endpoints.get(&addr);
-        if before.is_none_or(|before| condition < before.condition) {
+        let rank_before = before.map(|before| (self.terminating.contains(&addr), before.condition));
+        if rank_before.is_none_or(|rank| (listed.is_terminating, condition) < rank) {
+            match listed.is_terminating {
+                true => self.terminating.insert(addr),
+                false => self.terminating.remove(&addr),
+            };
             let node = listed.node.as_deref().filter(|node| !node.is_empty());
             let endpoint = Endpoint {
                 weight: self.weights.weight_for(addr.ip(), name),

@@ -77,6 +77,7 @@ impl CompactEndpointSlice {
                         address: Some(address.ip.as_str().into()),
                         has_extra_addresses: false,
                         condition,
+                        is_terminating: false,
                         node: address.node_name.as_deref().map(Into::into),
                         hints: None,
                         pod_name: (address.target_ref.as_ref())
@@ -123,6 +124,7 @@ pub(super) struct SliceEndpoint {
     /// Whether the endpoint lists further addresses, which are ignored.
     pub(super) has_extra_addresses: bool,
     pub(super) condition: EndpointCondition,
+    pub(super) is_terminating: bool,
     pub(super) node: Option<Arc<str>>,
     /// The name of the endpoint's pod, from `targetRef`.
     pub(super) pod_name: Option<Box<str>>,
@@ -178,6 +180,9 @@ impl SliceEndpoint {
             address: addresses.next().map(Into::into),
             has_extra_addresses: addresses.next().is_some(),
             condition: convert_endpoint_conditions(endpoint.conditions.as_ref()),
+            is_terminating: endpoint
+                .conditions
+                .is_some_and(|flags| flags.terminating == Some(true)),
             node: last.node.clone(),
             hints: last.hints.clone(),
             pod_name: endpoint
