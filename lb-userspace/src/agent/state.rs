@@ -186,6 +186,8 @@ impl AgentState {
         for held in floating.installer.list_addresses() {
             inherited_claims.insert(held.address.addr(), [held.ifindex].into());
         }
+        let healthz_server =
+            HealthzServer::new(port_binder.clone(), options.kube_proxy_detector.clone());
         Ok(Self {
             config_source: ConfigSourceState::new(&options.config_source),
             address_assigner: AddressAssigner::new(&options.allowed_external_ips),
@@ -223,8 +225,11 @@ impl AgentState {
             arp_responder_deadline: datapath.open_arp_responder_deadline()?,
             datapath,
             gratuitous_arp_announcer: announcer,
-            health_check_node_ports: HealthCheckNodePorts::new(port_binder.clone()),
-            healthz_server: HealthzServer::new(port_binder, options.kube_proxy_detector.clone()),
+            health_check_node_ports: HealthCheckNodePorts::new(
+                port_binder,
+                healthz_server.subscribe_to_heartbeats(),
+            ),
+            healthz_server,
             kubernetes_status_writer,
             notify_hook,
             options,

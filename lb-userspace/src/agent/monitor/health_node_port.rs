@@ -2,7 +2,8 @@
 //! endpoints of a Service.
 //!
 //! The responses match those of kube-proxy (kubernetes `pkg/proxy/healthcheck/service_health.go`):
-//! 200 if this node has ready endpoints and 503 otherwise, for any request path.
+//! 200 for any request path if this node has ready endpoints and the agent's main loop runs, and 503
+//! otherwise.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,7 @@ use lb_node::compile;
 use serde_json::json;
 use tokio::{sync::watch, task::AbortHandle};
 
-use super::health_ports::HealthPortBinder;
+use super::{health_ports::HealthPortBinder, healthz::Heartbeat};
 use crate::{descriptors, observe::http};
 
 /// The response header with the number of local endpoints, which load balancers can use as the
@@ -26,6 +27,7 @@ const ENDPOINT_WEIGHT_HEADER: &str = "x-load-balancing-endpoint-weight";
 /// address.
 pub(crate) struct HealthCheckNodePorts {
     port_binder: HealthPortBinder,
+    heartbeats: watch::Receiver<Heartbeat>,
     servers: BTreeMap<SocketAddr, HealthCheckServer>,
 }
 
@@ -45,10 +47,14 @@ struct ServiceHealth {
 }
 
 impl HealthCheckNodePorts {
-    pub(crate) fn new(port_binder: HealthPortBinder) -> Self {
+    pub(crate) fn new(
+        port_binder: HealthPortBinder,
+        heartbeats: watch::Receiver<Heartbeat>,
+    ) -> Self {
         let servers = BTreeMap::new();
         Self {
             port_binder,
+            heartbeats,
             servers,
         }
     }
@@ -82,7 +88,7 @@ impl HealthCheckNodePorts {
                 ));
                 continue;
             }
-            match HealthCheckServer::start(&self.port_binder, address, health) {
+            match HealthCheckServer::start(&self.port_binder, address, health, self.heartbeats.clone()) {
                 Ok(server) => {
                     self.servers.insert(address, server);
                 }
@@ -101,11 +107,14 @@ impl HealthCheckServer {
         port_binder: &HealthPortBinder,
         address: SocketAddr,
         health: ServiceHealth,
+        heartbeats: watch::Receiver<Heartbeat>,
     ) -> std::io::Result<Self> {
         let listener = port_binder.listen(address)?;
         let (health_tx, health_rx) = watch::channel(health);
         let handler = move |_| {
-            let response = health_rx.borrow().to_http_response();
+            let response = health_rx
+                .borrow()
+                .to_http_response(heartbeats.borrow().is_recent());
             async { response }
         };
         let task = tokio::spawn(http::serve_http(listener, "health checks", handler));
@@ -133,16 +142,16 @@ impl ServiceHealth {
         }
     }
 
-    fn to_http_response(&self) -> Response<String> {
+    fn to_http_response(&self, is_agent_healthy: bool) -> Response<String> {
         let count = self.local_endpoints.len();
-        let status = match count {
-            0 => StatusCode::SERVICE_UNAVAILABLE,
-            _ => StatusCode::OK,
+        let status = match count > 0 && is_agent_healthy {
+            true => StatusCode::OK,
+            false => StatusCode::SERVICE_UNAVAILABLE,
         };
         let body = json!({
             "service": {"namespace": self.namespace, "name": self.name},
             "localEndpoints": count,
-            "serviceProxyHealthy": true,
+            "serviceProxyHealthy": is_agent_healthy,
         });
         let mut response = http::json_response(status, &body);
         response
@@ -176,4 +185,20 @@ fn health_by_listen_address(
         }
     }
     health_by_address
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hung_agent_answers_503_although_the_node_has_endpoints() {
+        let mut health = ServiceHealth::without_endpoints(&ServiceName("default/web:80".into()));
+        health.local_endpoints.insert([10, 0, 0, 1].into());
+        assert_eq!(health.to_http_response(true).status(), StatusCode::OK);
+        let response = health.to_http_response(false);
+        assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+        let body: serde_json::Value = serde_json::from_str(response.body()).unwrap();
+        assert_eq!(body["serviceProxyHealthy"], false);
+    }
 }

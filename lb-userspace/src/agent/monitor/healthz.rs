@@ -31,10 +31,17 @@ pub(crate) struct HealthzServer {
 
 /// The latest heartbeat of the agent's main loop, with the state of its node.
 #[derive(Clone, Copy, Debug)]
-struct Heartbeat {
+pub(crate) struct Heartbeat {
     sent_at: Instant,
     /// Whether the node is about to be removed from the cluster.
     is_node_being_removed: bool,
+}
+
+impl Heartbeat {
+    /// Returns whether the main loop has run lately, so that the maps follow the cluster.
+    pub(super) fn is_recent(self) -> bool {
+        self.sent_at.elapsed() < HEARTBEAT_TIMEOUT
+    }
 }
 
 impl HealthzServer {
@@ -52,6 +59,11 @@ impl HealthzServer {
             kube_proxy_detector: kube_proxy,
             kube_proxy_port_servers: None,
         }
+    }
+
+    /// Returns a receiver of the main loop's heartbeats.
+    pub(crate) fn subscribe_to_heartbeats(&self) -> watch::Receiver<Heartbeat> {
+        self.main_loop_heartbeat.subscribe()
     }
 
     /// Spawns a task that serves the health endpoints on `listener` until the agent exits.
@@ -106,7 +118,7 @@ impl HealthzServer {
 
 fn build_health_response(path: &str, heartbeat: Heartbeat) -> Response<String> {
     let heartbeat_age = heartbeat.sent_at.elapsed();
-    let healthy = heartbeat_age < HEARTBEAT_TIMEOUT;
+    let healthy = heartbeat.is_recent();
     let now = Timestamp::now();
     let updated = if healthy { now } else { now - heartbeat_age };
     let mut body = json!({
