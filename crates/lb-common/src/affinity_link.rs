@@ -1,6 +1,6 @@
-//! Session affinity that spans the ports of a service.
+//! Session affinity that spans the ports and traffic policies of a service.
 //!
-//! Each port is a service of its own in the maps, with its own backend for the same server.
+//! Each of them is a service of its own in the maps, with its own backend for the same server.
 //! `AFFINITY_LINKS` joins these backends in a ring, and a new flow writes its client's affinity for
 //! every member of the ring. Reading, expiring and replicating an affinity needs no link.
 

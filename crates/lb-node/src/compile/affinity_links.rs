@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use lb_common::{
-    affinity_link::{HAS_LINKS, ServiceBackend},
+    affinity_link::{HAS_LINKS, MAX_LINKED_PORTS, ServiceBackend},
     config::MAX_AFFINITY_LINKS,
 };
+use lb_model::{Service, ServiceName, TrafficPolicy};
 
 use super::{
     image::{MapImage, Shortage},
@@ -13,21 +14,52 @@ use super::{
     variants::{ServiceFamilyPolicyKey, ServiceVariant},
 };
 
-/// Joins the backends of each server in a ring, across the ports that share a session affinity. A
-/// server that takes no new flows on one port is not linked to that port.
-pub(super) fn link_backends_across_ports(
+/// The ports that share one session affinity.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum AffinityScope<'a> {
+    Group(&'a str),
+    Port(&'a ServiceName),
+}
+
+/// Returns whether the backends of a service may have links, which only a full compile writes.
+pub(super) fn may_have_links(service: &Service) -> bool {
+    let policies = [service.external_policy, service.internal_policy];
+    service.affinity_group.is_some()
+        || service.affinity_timeout.is_some() && policies.contains(&TrafficPolicy::Local)
+}
+
+/// Joins the backends of each server in a ring, across the ports and traffic policies that share a
+/// session affinity. A server that takes no new flows on one of them is not linked to it.
+pub(super) fn link_backends_with_shared_affinity(
     image: &mut MapImage,
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     service_indices: &BTreeMap<ServiceFamilyPolicyKey, u32>,
 ) {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (key, variant) in variants {
-        if let Some(group) = &variant.service.affinity_group {
-            let ports = groups.entry((variant.service.age_rank(), group, variant.policy));
-            ports.or_default().push((service_indices[key], variant));
-        }
+    for (key, variant) in variants
+        .iter()
+        .filter(|(_, variant)| may_have_links(variant.service))
+    {
+        let group = variant.service.affinity_group.as_deref();
+        let scope = group.map_or(AffinityScope::Port(variant.name), AffinityScope::Group);
+        // Groups get their links first, because protocols such as FTP fail without them.
+        let ports = groups.entry((
+            group.is_none(),
+            variant.service.age_rank(),
+            scope,
+            key.family,
+        ));
+        ports.or_default().push((service_indices[key], variant));
     }
-    for ports in groups.into_values() {
+    // If the program could not walk a whole ring, each policy gets its own.
+    let groups = groups.into_values().flat_map(|ports| {
+        let fits = ports.len() <= MAX_LINKED_PORTS;
+        let is_in_first = |(_, variant): &(_, &ServiceVariant<'_>)| {
+            fits || variant.policy == TrafficPolicy::Cluster
+        };
+        <[Vec<_>; 2]>::from(ports.into_iter().partition(is_in_first))
+    });
+    for ports in groups {
         let links = build_rings(&ports);
         if image.affinity_links.len() + links.len() > MAX_AFFINITY_LINKS {
             let names = ports.iter().map(|(_, variant)| variant.name.clone());

@@ -119,8 +119,8 @@ impl Shortage {
                  there are too many ranges; merge ranges, or use another address"
             }
             Self::AffinityLinks => {
-                "the session affinity applies to each port separately, because too many backends \
-                 share one across ports; use port ranges in place of single ports"
+                "the session affinity applies to each port and traffic policy separately, because too \
+                 many backends share one; use port ranges in place of single ports"
             }
         }
     }

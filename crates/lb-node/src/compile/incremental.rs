@@ -19,7 +19,7 @@ use lb_common::{
 use lb_model::{DesiredState, EndpointCounts, NodeFacts, PersistentMap, Service, ServiceName};
 
 use super::{
-    CompileCache, Result, compile_full, compile_with_cache, frontend_key, image,
+    CompileCache, Result, affinity_links, compile_full, compile_with_cache, frontend_key, image,
     image::{LiveMapState, MapImage},
     shortage::MAX_LOCAL_BACKENDS,
 };
@@ -133,7 +133,7 @@ impl<'a> EndpointChange<'a> {
         versions: [&'a Service; 2],
         endpoints: impl Iterator<Item = &'a SocketAddr>,
     ) -> Option<()> {
-        if versions[0].affinity_group.is_some() {
+        if affinity_links::may_have_links(versions[0]) {
             return None;
         }
         // Both versions have the same frontends.

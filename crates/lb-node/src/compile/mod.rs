@@ -239,7 +239,7 @@ fn compile_full<'a>(
             );
         }
     }
-    affinity_links::link_backends_across_ports(&mut image, &variants, &service_indices);
+    affinity_links::link_backends_with_shared_affinity(&mut image, &variants, &service_indices);
     let packet_variants = variants
         .values()
         .filter(|variant| !variant.external_frontends.is_empty());

@@ -508,3 +508,24 @@ fn vip_wins_over_a_node_port_on_the_same_address_and_duplicate_node_ports_are_re
     let error = compile(&desired, &node_facts, &LiveMapState::default()).expect_err("twice");
     assert!(error.to_string().contains("192.0.2.9:80/tcp"), "{error}");
 }
+
+#[test]
+fn a_session_affinity_spans_both_traffic_policies_for_the_local_endpoints() {
+    let [local, remote] = [1, 9].map(|ip| pod_endpoint(ip, 1, EndpointCondition::Ready));
+    let service = Service {
+        endpoints: [local.clone(), remote].into_iter().collect(),
+        affinity_timeout: Some(std::time::Duration::from_secs(600)),
+        internal_policy: TrafficPolicy::Local,
+        ..simple_service(1)
+    };
+    let desired = desired_from_list(&[service]);
+    let image = compile(&desired, &test_node_facts(), &LiveMapState::default()).expect("fits");
+    assert_eq!(image.affinity_links.len(), 2);
+    for (member, next) in &image.affinity_links {
+        assert_ne!(member.service_index, next.service_index);
+        assert_eq!(
+            image.backends[&next.backend.index()].addr.to_ip(),
+            local.0.ip()
+        );
+    }
+}
