@@ -281,6 +281,9 @@ pub static RATE_LIMITS: PerCpuArray<u64, 2> = PerCpuArray::new();
 #[btf_map]
 pub static ATTEMPTS: SingleValueArray<AttemptSample, { attempt::SAMPLE_COUNT }> =
     SingleValueArray::new();
+/// The time of the latest sample in each row of [`ATTEMPTS`].
+#[btf_map]
+pub static SAMPLE_TIMES: SingleValueArray<u32, { attempt::ROW_COUNT }> = SingleValueArray::new();
 /// The growth of each service's half-open flows in the current tick.
 #[btf_map]
 pub static HALF_OPEN: SingleValueArray<HalfOpenGrowth, HALF_OPEN_COUNTERS> =

@@ -2,18 +2,23 @@
 //!
 //! A client that repeats its SYN or its first data has not been answered, whatever the mode, the source
 //! address and the way back. The program keeps a few attempts for each backend, and counts their
-//! repeats. A sample holds its slot for some seconds, so at a high rate most attempts only read it.
+//! repeats. At a high rate, most attempts only read the time of their backend's last sample.
 
 use crate::{BackendId, FlowState, Port, Tuple};
 
-/// Number of entries in the `ATTEMPTS` map. Backends whose indices are equal modulo 64 share slots.
-pub const SAMPLE_COUNT: usize = 1 << 10;
-const SLOTS_PER_BACKEND: u32 = 16;
-/// The time in ticks for which a sample holds its slot. It covers two retransmissions of a SYN.
-pub const HOLD_TICKS: u32 = 6;
-/// A sample's times are in units of 2²⁰ ns, about a millisecond. A tick has 2¹⁰ of them.
+/// Number of entries in the `SAMPLE_TIMES` map. Backends whose indices are equal modulo this number
+/// share a row of slots.
+pub const ROW_COUNT: usize = 64;
+const SLOTS_PER_ROW: u32 = 32;
+/// Number of entries in the `ATTEMPTS` map.
+pub const SAMPLE_COUNT: usize = ROW_COUNT * SLOTS_PER_ROW as usize;
+/// The least time between two samples of a row. Without it, a busy backend would fill its row at once,
+/// and then go unwatched until the samples expire.
+pub const SAMPLE_INTERVAL: u32 = HOLD_TIME / SLOTS_PER_ROW;
+/// The time for which a sample holds its slot. It covers two retransmissions of a SYN.
+const HOLD_TIME: u32 = 6000;
+/// A sample's times are in units of 2²⁰ ns, about a millisecond.
 pub const TIME_UNIT_BITS: u32 = 20;
-const UNITS_PER_TICK_BITS: u32 = 30 - TIME_UNIT_BITS;
 /// The time after a sample's last packet from which a packet counts as a repeat. The first data
 /// follows the SYN after one round trip.
 const MIN_REPEAT_INTERVAL: u32 = 500;
@@ -49,20 +54,24 @@ const _: () = assert!(
     "must fill exactly one cache line"
 );
 
+/// Returns the row of a backend's samples.
+#[inline(always)]
+pub const fn select_row(backend: BackendId) -> u32 {
+    backend.index() % ROW_COUNT as u32
+}
+
 /// Returns the slot for a client's attempt. The lowest bit of the port is left out, because Linux
 /// gives `connect()` even ports.
 #[inline(always)]
 pub const fn select_slot(backend: BackendId, client_port: Port) -> u32 {
-    let way = (client_port.get() as u32 >> 1) % SLOTS_PER_BACKEND;
-    (backend.index() * SLOTS_PER_BACKEND + way) % SAMPLE_COUNT as u32
+    select_row(backend) * SLOTS_PER_ROW + (client_port.get() as u32 >> 1) % SLOTS_PER_ROW
 }
 
 impl AttemptSample {
-    /// Returns whether another attempt may take the slot in tick `now`.
+    /// Returns whether another attempt may take the slot at time `now`.
     #[inline(always)]
     pub const fn has_expired(&self, now: u32) -> bool {
-        let ticks = now.wrapping_sub(self.started_at >> UNITS_PER_TICK_BITS);
-        ticks << UNITS_PER_TICK_BITS >= HOLD_TICKS << UNITS_PER_TICK_BITS
+        now.wrapping_sub(self.started_at) >= HOLD_TIME
     }
 
     /// Counts a SYN or the first data at time `now` as a repeat, unless it follows the last packet
@@ -80,19 +89,19 @@ impl AttemptSample {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::flow::ns_to_ticks;
 
     #[test]
-    fn a_sample_holds_its_slot_for_some_ticks_also_when_its_clock_wraps() {
-        for start_ns in [7_u64 << 30, (1 << 52) - 1, (1 << 52) + (5 << 30)] {
+    fn a_sample_holds_its_slot_for_some_seconds_also_when_its_clock_wraps() {
+        for started_at in [7000, u32::MAX] {
             let sample = AttemptSample {
-                started_at: (start_ns >> TIME_UNIT_BITS) as u32,
+                started_at,
                 ..AttemptSample::default()
             };
-            let start = ns_to_ticks(start_ns);
-            assert!(!sample.has_expired(start));
-            assert!(!sample.has_expired(start + HOLD_TICKS - 1));
-            assert!(sample.has_expired(start + HOLD_TICKS));
+            let has_expired_after = |time| sample.has_expired(started_at.wrapping_add(time));
+            assert_eq!(
+                [0, HOLD_TIME - 1, HOLD_TIME].map(has_expired_after),
+                [false, false, true]
+            );
         }
     }
 }

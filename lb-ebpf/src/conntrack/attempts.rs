@@ -5,13 +5,11 @@ use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use lb_common::{
     Backend, BackendId, FlowState, Port,
     attempt::{self, AttemptSample, TIME_UNIT_BITS},
-    flow::ns_to_ticks,
     path_probe,
 };
 
 use crate::{
-    conntrack::flow,
-    maps::{ATTEMPTS, is_dry_run},
+    maps::{ATTEMPTS, SAMPLE_TIMES, is_dry_run},
     packet::{frame::Context, headers::Headers, protocol, simple::FastPathPacket},
     support::{
         block,
@@ -30,8 +28,9 @@ pub fn is_stateless_packet_wanted(
     let is_syn = packet.is_initial_syn();
     (is_syn || backend.is_plain_server() && packet.is_tcp())
         && find_sample(backend.id, packet.tuple.src_port).is_some_and(|sample| {
-            if sample.has_expired(flow::flow_clock_now()) {
-                return is_syn;
+            let now = read_clock();
+            if sample.has_expired(now) {
+                return is_syn && is_sample_due(backend.id, now);
             }
             sample.first_data_sequence_number
                 == read_sequence_number(ctx, packet.l4_offset).wrapping_add(is_syn.into())
@@ -79,10 +78,8 @@ pub fn sample_packet(
     if !(is_start || is_sampled && has_data) {
         return;
     }
-    // SAFETY: the helper takes no arguments.
-    let now_ns = unsafe { bpf_ktime_get_coarse_ns() };
-    let now = (now_ns >> TIME_UNIT_BITS) as u32;
-    if is_start && sample.has_expired(ns_to_ticks(now_ns)) {
+    let now = read_clock();
+    if is_start && try_claim_slot(sample, stats.backend, now) {
         *sample = AttemptSample {
             tuple: headers.tuple.copy_by_words(),
             service: stats.service_index,
@@ -98,6 +95,30 @@ pub fn sample_packet(
     } else if is_sampled {
         sample.count_repeat(is_syn, now);
     }
+}
+
+/// Returns the time in the unit of the samples.
+#[inline(always)]
+pub fn read_clock() -> u32 {
+    // SAFETY: the helper takes no arguments.
+    (unsafe { bpf_ktime_get_coarse_ns() } >> TIME_UNIT_BITS) as u32
+}
+
+/// Returns whether a new attempt may replace `sample`. If so, the backend's next sample must wait.
+#[inline(always)]
+pub fn try_claim_slot(sample: &AttemptSample, backend: BackendId, now: u32) -> bool {
+    let is_free = is_sample_due(backend, now) && sample.has_expired(now);
+    if is_free && let Some(time) = block::element_ptr(&SAMPLE_TIMES, attempt::select_row(backend)) {
+        // SAFETY: the pointer is to one word of a map value. CPUs that race take a sample each.
+        unsafe { time.write_volatile(now) };
+    }
+    is_free
+}
+
+#[inline(always)]
+fn is_sample_due(backend: BackendId, now: u32) -> bool {
+    block::read_element(&SAMPLE_TIMES, attempt::select_row(backend))
+        .is_some_and(|latest| now.wrapping_sub(latest) >= attempt::SAMPLE_INTERVAL)
 }
 
 /// Returns the slot for a client's attempt, which may hold the sample of another.

@@ -8,14 +8,13 @@ use aya_ebpf::{
         BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_ESTABLISHED,
         BPF_TCP_SYN_SENT,
     },
-    helpers::generated::{bpf_ktime_get_coarse_ns, bpf_sk_storage_get},
+    helpers::generated::bpf_sk_storage_get,
     macros::sock_ops,
     programs::SockOpsContext,
 };
 use lb_common::{
     Addr, Family, FlowState, Frontend, Port, Protocol, SocketTranslation, Tuple,
-    attempt::{AttemptSample, TIME_UNIT_BITS},
-    flow::ns_to_ticks,
+    attempt::AttemptSample,
 };
 
 use crate::{conntrack::attempts, internal::frontend, socket::translate::SOCKET_PEERS};
@@ -44,16 +43,13 @@ fn naru_sock_ops(ctx: SockOpsContext) -> u32 {
     CONTINUE
 }
 
-/// Starts a sample if its slot is free. Only a sampled socket gets the other callbacks.
+/// Starts a sample if one is due. Only a sampled socket gets the other callbacks.
 #[inline(always)]
 fn start_sample(ctx: &SockOpsContext) -> Option<()> {
     let (peer, client_port) = (lookup_translation(ctx)?, read_client_port(ctx));
     let sample = attempts::find_sample(peer.backend, client_port)?;
-    // SAFETY: the helper takes no arguments.
-    let now_ns = unsafe { bpf_ktime_get_coarse_ns() };
-    if !sample.has_expired(ns_to_ticks(now_ns)) {
-        return None;
-    }
+    let now = attempts::read_clock();
+    attempts::try_claim_slot(sample, peer.backend, now).then_some(())?;
     let service = frontend::lookup_service_index(&mut Frontend::new(peer.addr, peer.port, TCP))?;
     let callbacks = ctx.cb_flags() | BPF_SOCK_OPS_RTO_CB_FLAG | BPF_SOCK_OPS_STATE_CB_FLAG;
     ctx.set_cb_flags(callbacks as i32).ok()?;
@@ -67,7 +63,6 @@ fn start_sample(ctx: &SockOpsContext) -> Option<()> {
             read_field!(ctx.local_ip6[3]),
         ]),
     };
-    let now = (now_ns >> TIME_UNIT_BITS) as u32;
     *sample = AttemptSample {
         tuple: Tuple::new(client, client_port, peer.addr, peer.port, TCP),
         service,
@@ -86,8 +81,7 @@ fn count_retransmission(ctx: &SockOpsContext) -> Option<()> {
     let sample = find_own_sample(ctx)?;
     // The SYN counts as one byte.
     let acknowledged_bytes = read_field!(ctx.bytes_acked);
-    // SAFETY: the helper takes no arguments.
-    let now = (unsafe { bpf_ktime_get_coarse_ns() } >> TIME_UNIT_BITS) as u32;
+    let now = attempts::read_clock();
     (acknowledged_bytes <= 1).then(|| sample.count_repeat(acknowledged_bytes == 0, now))
 }
 

@@ -6,6 +6,8 @@ use crate::prelude::*;
 
 /// A pause after which a packet is in a later tick, and counts as a repeat.
 const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(1150);
+/// A pause after which a backend gets its next sample.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(220);
 
 /// Returns the repeats of the SYN and of the first data, for the attempt of a client.
 fn read_repeats(node: &TestNode, client: u16) -> Option<(u8, u8)> {
@@ -17,6 +19,17 @@ fn read_repeats(node: &TestNode, client: u16) -> Option<(u8, u8)> {
 }
 
 pub(crate) fn register_tests() {
+    case("attempts: a burst of connections leaves slots for later samples").register(|| {
+        let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[REMOTE])]);
+        let counts = [0..64, 64..128].map(|clients| {
+            for client in clients {
+                node.send_unchecked(&V4.tcp_to_vip(client, SYN));
+            }
+            sleep(SAMPLE_INTERVAL);
+            node.datapath.read_attempts().unwrap().len()
+        });
+        assert!(0 < counts[0] && counts[0] < counts[1], "{counts:?}");
+    });
     case(
         "attempts: a repeated SYN and repeated first data are counted, and other segments are not",
     )
@@ -29,10 +42,10 @@ pub(crate) fn register_tests() {
         let data =
             |client, sequence_number| segment(client, ACK, sequence_number).with_payload(b"GET");
         let (unanswered, stalled, served) = (0, 2, 4);
-        for client in [unanswered, stalled, served] {
-            node.send_unchecked(&segment(client, SYN, 1000));
-        }
+        node.send_unchecked(&segment(unanswered, SYN, 1000));
         for client in [stalled, served] {
+            sleep(SAMPLE_INTERVAL);
+            node.send_unchecked(&segment(client, SYN, 1000));
             node.send_unchecked(&data(client, 1001));
             assert_eq!(read_repeats(&node, client), Some((0, 0)));
         }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use lb_common::{
     Backend, FlowState, Protocol, Tuple,
     attempt::{AttemptSample, TIME_UNIT_BITS},
-    flow::ns_to_ticks,
 };
 
 use super::{Datapath, Result, read::monotonic_now_ns};
@@ -29,14 +28,13 @@ impl Datapath {
     /// Returns the attempts of the last few seconds that the program has sampled.
     pub fn read_attempts(&self) -> Result<Vec<Attempt>> {
         let (samples, flows) = (self.maps.attempts.get(0)?, self.flow_tables());
-        let now_ns = monotonic_now_ns()?;
+        let now = (monotonic_now_ns()? >> TIME_UNIT_BITS) as u32;
         let time_since = |time: u32| {
-            let units = ((now_ns >> TIME_UNIT_BITS) as u32).wrapping_sub(time);
+            let units = now.wrapping_sub(time);
             Duration::from_nanos(u64::from(units) << TIME_UNIT_BITS)
         };
-        let is_current = |sample: &&AttemptSample| {
-            sample.started_at != 0 && !sample.has_expired(ns_to_ticks(now_ns))
-        };
+        let is_current =
+            |sample: &&AttemptSample| sample.started_at != 0 && !sample.has_expired(now);
         let attempts = samples.iter().filter(is_current).map(|sample| {
             let stored = flows
                 .get(&sample.tuple)

@@ -129,15 +129,20 @@ fn find_failure(attempts: &[Attempt], is_refusing: bool) -> Option<Failing> {
         1 + usize::from(attempt.sample.syn_repeats.max(attempt.sample.data_repeats))
     };
     let failed_count = failed.clone().count();
+    // Once several attempts have failed, the successes before them no longer speak for the backend.
+    let judged = outcomes
+        .iter()
+        .filter(|(_, attempt)| failed_count < MIN_UNANSWERED_PACKETS || attempt.age <= oldest)
+        .count();
     let is_failing = latest.idle <= RECOVERY_TIME
         && oldest.saturating_sub(latest.idle) >= MIN_FAILURE_TIME
         && failed.map(count_packets).sum::<usize>() >= MIN_UNANSWERED_PACKETS
-        && failed_count * FAILING_ONE_IN >= outcomes.len();
+        && failed_count * FAILING_ONE_IN >= judged;
     is_failing.then_some(Failing {
         failure,
         example: *latest,
         failed: failed_count,
-        judged: outcomes.len(),
+        judged,
     })
 }
 
