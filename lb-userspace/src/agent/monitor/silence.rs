@@ -37,6 +37,8 @@ struct Reception {
     neighbours: Vec<IpAddr>,
     /// The number of ticks in which probes were sent.
     probed_ticks: usize,
+    /// The name of a bridge's card that has no carrier. Guests keep the bridge's own carrier up.
+    unplugged_card: Option<String>,
 }
 
 impl SilenceMonitor {
@@ -72,6 +74,10 @@ impl SilenceMonitor {
                 continue;
             };
             reception.packets = packets;
+            let unplugged = list_cards(link, snapshot)
+                .into_iter()
+                .find(|card| !card.carrier);
+            reception.unplugged_card = unplugged.map(|card| card.name.clone());
             // An answer that the counter has missed comes from a guest on this host's bridge.
             reception
                 .neighbours
@@ -106,22 +112,26 @@ impl SilenceMonitor {
     }
 }
 
-/// Returns the number of packets that `link` has received. A bridge also receives from its guests, so
-/// its cards count in its place.
-fn count_packets_from_lan(link: &Link, snapshot: &NetworkSnapshot) -> io::Result<u64> {
+/// Returns the devices that connect `link` to the LAN: itself, or the cards of a bridge, which also
+/// receives from its guests.
+fn list_cards<'a>(link: &'a Link, snapshot: &'a NetworkSnapshot) -> Vec<&'a Link> {
     let is_card = |port: &&Link| {
         port.master == Some(link.index)
             && !matches!(port.kind, LinkKind::Veth | LinkKind::TapOrNetkit)
     };
-    let mut counted: Vec<&Link> = match link.kind {
+    let mut cards: Vec<&Link> = match link.kind {
         LinkKind::Bridge => snapshot.links.values().filter(is_card).collect(),
         _ => Vec::new(),
     };
-    if counted.is_empty() {
-        counted.push(link);
+    if cards.is_empty() {
+        cards.push(link);
     }
-    let counts = counted
-        .iter()
+    cards
+}
+
+fn count_packets_from_lan(link: &Link, snapshot: &NetworkSnapshot) -> io::Result<u64> {
+    let counts = list_cards(link, snapshot)
+        .into_iter()
         .map(|link| net::count_received_packets(link.index));
     counts.map(|count| Ok(count?.unwrap_or_default())).sum()
 }
@@ -168,9 +178,13 @@ impl Reception {
     }
 
     fn describe(&self) -> String {
+        let remedy = match &self.unplugged_card {
+            Some(card) => format!("its port {card} has no carrier: check the cable"),
+            None => "check the switch and its port".to_owned(),
+        };
         format!(
             "{} is up but receives nothing, and none of its {} known neighbours answers, so \
-             no client or backend is reached there; check the switch and its port",
+             no client or backend is reached there; {remedy}",
             self.name,
             self.neighbours.len()
         )
