@@ -90,7 +90,8 @@ impl MapGroup {
         let demands = [
             (Self::Services, frontends, config::MAX_FRONTENDS),
             (Self::Services, backends, config::MAX_BACKENDS),
-            (Self::Slots, slots, config::MAX_SLOTS),
+            // Each table needs room for its replacement.
+            (Self::Slots, 2 * slots, config::MAX_SLOTS),
         ];
         let outgrown = demands.into_iter();
         outgrown

@@ -38,7 +38,7 @@ impl Datapath {
     }
 
     /// Lets the maps grow now if they cannot hold the current contents and `image` together. Has
-    /// them grow in the background if they will be three quarters full.
+    /// them grow in the background if they will be nearly full.
     pub(in crate::datapath) fn make_room_for_image(&mut self, image: &MapImage) -> Result<()> {
         let mut services = image.lookup_table_by_service.range(..MAX_SERVICES as u32);
         let last_service = services.next_back().map_or(0, |(index, _)| *index);
@@ -70,7 +70,7 @@ impl Datapath {
     }
 
     /// Lets the maps grow now if one has fewer entries than `demands` gives for its name. Has them
-    /// grow in the background if it will be three quarters full.
+    /// grow in the background if it will be nearly full.
     pub(in crate::datapath) fn make_room(&mut self, demands: &[(&str, usize)]) -> Result<()> {
         let mut too_small = BTreeSet::new();
         for &(name, demand) in demands {
@@ -78,7 +78,11 @@ impl Datapath {
             let group = group.filter(|group| !self.capacities.is_full_size(*group));
             let capacity = self.capacities.get(name) as usize;
             too_small.extend(group.filter(|_| demand > capacity));
-            let is_nearly_full = demand > capacity / 4 * 3;
+            let is_nearly_full = match name {
+                // A slot table is replaced whole, as when its backends fail and return.
+                SLOTS => demand > capacity / 2,
+                _ => demand > capacity / 4 * 3,
+            };
             self.options
                 .preallocated
                 .extend(group.filter(|_| is_nearly_full));
