@@ -49,6 +49,8 @@ pub(crate) fn select_xdp_mode(
             "{name} is a bond: using TC alone, because native XDP would see the ports, \
              including inactive ones, and not the bond"
         ),
+        // A bridge has no native XDP, and trying it would verify a program for nothing.
+        (AttachMode::Auto, LinkKind::Bridge) => {}
         (AttachMode::Native, LinkKind::Bond) => {
             return Err(DatapathError::NoNativeXdp {
                 interface: name.to_owned(),
@@ -107,6 +109,7 @@ mod tests {
         }
         assert_eq!(mode_for(Auto, LinkKind::Other).unwrap(), Auto);
         assert_eq!(mode_for(Auto, LinkKind::Veth).unwrap(), Tc);
+        assert_eq!(mode_for(Auto, LinkKind::Bridge).unwrap(), Tc);
         assert_eq!(mode_for(Auto, LinkKind::Bond).unwrap(), Tc);
         assert_eq!(mode_for(Native, LinkKind::Other).unwrap(), Native);
         assert_eq!(mode_for(Native, LinkKind::Veth).unwrap(), Native);
