@@ -93,7 +93,11 @@ impl Observations {
             NewConnections::Takeover => is_in_event && end - start <= TAKEOVER_TIME,
             NewConnections::Outage => is_in_event,
         };
-        (!is_allowed).then(|| outage.to_finding(Kind::RequestsFail, ""))
+        let kind = match outage.requests[..] {
+            [request] if is_in_event && has_broken_after_handshake(request) => Kind::Broken,
+            _ => Kind::RequestsFail,
+        };
+        (!is_allowed).then(|| outage.to_finding(kind, ""))
     }
 
     fn judge_status_in_outage(&self, outage: &Outage<'_>) -> Option<Finding> {
@@ -347,6 +351,13 @@ impl Observations {
     fn is_unsupported(&self) -> bool {
         find_unsupported(self.scenario).is_some()
     }
+}
+
+fn has_broken_after_handshake(request: &Request) -> bool {
+    let error = request.result.as_ref().err();
+    error.is_some_and(|error| {
+        error.contains("after the handshake") || error.contains("reset by peer")
+    })
 }
 
 /// Returns the address that a backend sees of an external client while the first node is the owner.

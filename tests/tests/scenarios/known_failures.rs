@@ -68,6 +68,13 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         example: Some("manifests udp bridged-guest pod-client udp-flow firewall-closed"),
     },
     KnownFailure {
+        description: "In mode `dnat`, a connection that is not replicated yet can break when the address moves to a node that masquerades",
+        values: &[&[Dnat], &[FloatingService], &[Masquerade], MOVES],
+        kinds: &[Broken, Paused],
+        victims: &[Chat],
+        example: None,
+    },
+    KnownFailure {
         description: "With `br_netfilter`, a firewall drops the direct replies to a guest on the owner's bridge as invalid",
         values: &[&[BridgedGuest], &[BrNetfilter], &[Firewall], &[Dsr, Direct]],
         kinds: UNSERVED,
@@ -92,7 +99,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         description: "Without `nodes` in the file, connections break when the address moves",
         values: &[
             &[Join, FloatingService],
-            &[Nat, NatFromVip, NatFromAddress, Direct, Dnat],
+            &[Nat, NatFromVip, NatFromAddress, Direct],
             MOVES,
         ],
         kinds: &[Broken, Paused],
@@ -129,7 +136,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     },
     KnownFailure {
         description: "Widening a port to a range resets its connections",
-        values: &[&[PortWidened], STREAMS],
+        values: &[&[PortWidened]],
         kinds: &[Broken, Paused, UdpMoved],
         victims: STREAMS,
         example: Some("file chat port-widened"),
@@ -154,7 +161,12 @@ impl KnownFailure {
     }
 
     pub fn excuses(&self, scenario: Scenario, finding: &Finding) -> bool {
-        let mut subjects = finding.client.iter().chain(&finding.traffic);
+        // A fault that breaks young chats also breaks a request that happens to be under way.
+        let traffic = match (finding.kind, finding.traffic) {
+            (Broken, Some(Tcp)) => Some(Chat),
+            (_, traffic) => traffic,
+        };
+        let mut subjects = finding.client.iter().chain(&traffic);
         self.applies_to(scenario.values())
             && self.kinds.contains(&finding.kind)
             && (self.victims.is_empty() || subjects.any(|subject| self.victims.contains(subject)))
