@@ -50,6 +50,7 @@ impl Observations {
             findings.extend(self.judge_source_addresses(log));
             findings.extend(self.judge_affinity(log));
         }
+        findings.extend(self.judge_takeover());
         findings.extend(self.judge_spread());
         findings.extend(self.judge_source_ranges());
         findings.extend(self.judge_status_while_served());
@@ -300,6 +301,21 @@ impl Observations {
                 Finding::new(Kind::SettingIgnored, text).of_client(log.client, protocol)
             })
         })
+    }
+
+    /// Checks that another node takes over from an agent that is away. Clients with an ARP entry
+    /// would not notice otherwise, because the first node's kernel keeps forwarding.
+    fn judge_takeover(&self) -> Option<Finding> {
+        let is_due = self.scenario.node_count() > 1
+            && self
+                .scenario
+                .has_any(&[AgentStopped, AgentKilled, AgentPaused]);
+        let event = self.event_period().filter(|_| is_due)?;
+        let has_moved = self
+            .statuses
+            .iter()
+            .any(|status| status.node != 0 && status.is_owner && event.contains(&status.asked_at));
+        (!has_moved).then(|| Finding::new(Kind::Owners, "no other node takes the address over"))
     }
 
     fn judge_spread(&self) -> Option<Finding> {
