@@ -102,15 +102,6 @@ pub(crate) fn build_release_binaries(packages: &[&str]) -> Result<PathBuf> {
     Ok(target_dir().join("release"))
 }
 
-/// Switches the calling thread to `SCHED_IDLE`, so that the thread and the processes it starts use
-/// only idle CPU time.
-pub(crate) fn set_idle_priority() -> Result<()> {
-    let thread = Path::new("/proc/thread-self").read_link();
-    let thread = thread.context("cannot read /proc/thread-self")?;
-    let mut chrt = Command::new("chrt");
-    run_command(chrt.args(["--idle", "--pid", "0"]).args(thread.file_name()))
-}
-
 /// Runs a command with its output visible to the user. Fails if the exit status is not zero.
 pub(crate) fn run_command(command: &mut Command) -> Result<()> {
     let name = format_command(command);

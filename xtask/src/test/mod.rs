@@ -15,9 +15,7 @@ mod tier;
 mod vm;
 
 use std::{
-    panic::resume_unwind,
     process::ExitCode,
-    thread,
     time::{Duration, Instant},
 };
 
@@ -48,7 +46,7 @@ packet case on more kernels. This takes hours. After an interruption, the same c
 the tiers and kernels that have not passed. A change of the eBPF programs has to pass it.
 
 The tier scenarios runs a sample by default. If it is named, it runs every pair of values and some
-random scenarios, or those that NARU_SCENARIOS selects.
+random scenarios, or those that NARU_SCENARIOS selects. The tier kernel includes arm64 if it is named.
 
 The tier browser runs only by name or with --all. It installs Chromium (400 MB).
 
@@ -116,18 +114,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if report.check_prerequisites_present(&[Task::Build]).is_ok() {
         tier_results.extend(build_test_binaries(&tiers)?);
     }
-    let prebuild_arm64 = tiers.iter().skip(1).any(|tier| *tier == TestTier::Kernel)
-        && kernel::unsupported_reason().is_none();
-    let mut prebuild_thread = prebuild_arm64.then(|| thread::spawn(kernel::prebuild_arm64_tests));
     tier_results.extend(tiers.iter().map(|tier| {
-        let run = || {
-            // Waits for the arm64 build first: at idle priority it would get no CPU time while the
-            // guests run.
-            if let Some(thread) = prebuild_thread.take_if(|_| *tier == TestTier::Kernel) {
-                thread.join().unwrap_or_else(|panic| resume_unwind(panic));
-            }
-            run_tier_if_supported(*tier, args, &report)
-        };
+        let run = || run_tier_if_supported(*tier, args, &report);
         let is_long = args.all || *tier == TestTier::Scenarios && args.scope() == TestScope::Named;
         let budget = (!is_long).then(|| tier.time_budget());
         TierResult::measure(cli_name(tier), budget, run)

@@ -69,7 +69,7 @@ impl TestTier {
                 run.run_tests(&[&["--test-threads=1".to_owned()], test_args].concat())
             }
             Self::Fuzz => fuzz::run_fuzz_tier().map(Into::into),
-            Self::Kernel => kernel::run_kernel_tier(kernel::select_kernels(all)?, all, test_args),
+            Self::Kernel => kernel::run_kernel_tier(kernel::select_kernels(scope)?, all, test_args),
             Self::Vm => vm::run_vm_tier(test_args),
         }
     }
@@ -100,7 +100,8 @@ fn run_lan_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
     let bin_dir = host::build_debug_binaries()?;
     let mut test_args = test_args.to_vec();
     test_args.extend(all.then(|| "--include-ignored".to_owned()));
-    run_lab_tests(!all, test_args, |test_args| {
+    // Each test spends a third of its time waiting.
+    run_lab_tests(!all, count_cores() * 3 / 2, test_args, |test_args| {
         let mut run = CargoTest::for_tier(TestTier::Lan)?
             .with_root_privileges()
             .with_slow_test_cases(all)
@@ -121,6 +122,8 @@ fn run_scenarios_tier(scope: TestScope, test_args: &[String]) -> Result<TestResu
     });
     run_lab_tests(
         scope == TestScope::Default,
+        // A scenario spends three quarters of its time waiting, and must leave CPU time for gossip.
+        count_cores() * 2,
         test_args.to_vec(),
         |test_args| {
             let mut run = CargoTest::for_tier(TestTier::Scenarios)?.with_root_privileges();
@@ -131,10 +134,15 @@ fn run_scenarios_tier(scope: TestScope, test_args: &[String]) -> Result<TestResu
     )
 }
 
-/// Runs tests that each build a lab, several at a time. If `may_retry` is set, then runs the failed
+fn count_cores() -> usize {
+    thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Runs tests that each build a lab, `threads` at a time. If `may_retry` is set, then runs the failed
 /// ones again one at a time, so that other tests cannot disturb them.
 fn run_lab_tests(
     may_retry: bool,
+    threads: usize,
     mut test_args: Vec<String>,
     run: impl Fn(&[String]) -> Result<TestResults>,
 ) -> Result<TestResults> {
@@ -142,8 +150,6 @@ fn run_lab_tests(
         .iter()
         .any(|arg| arg.starts_with("--test-threads"))
     {
-        // Uses 1.5 threads per core, because each test spends a third of its time waiting.
-        let threads = thread::available_parallelism().map_or(1, |cores| cores.get() * 3 / 2);
         test_args.push(format!("--test-threads={threads}"));
     }
     let first = run(&test_args)?;

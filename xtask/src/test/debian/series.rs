@@ -52,8 +52,10 @@ pub(super) const BUILT_FROM_SOURCE: KernelSeries =
 /// The Debian package with the kernel source for the series that is built locally.
 pub(super) const KERNEL_SOURCE_PACKAGE: &str = "linux-source-6.12";
 
-/// The series that are tested without `--all`. The verifier of 6.12 is covered by the arm64 entry.
-const DEFAULT: [KernelSeries; 3] = [ALL[0], ALL[2], ALL[3]];
+/// The series that are tested if no tier is named.
+pub(in crate::test) const DEFAULT: [KernelSeries; 2] = [ALL[0], ALL[2]];
+/// The series that are tested if the tier is named. The verifier of 6.12 is covered by the arm64 entry.
+pub(in crate::test) const NAMED: [KernelSeries; 3] = [ALL[0], ALL[2], ALL[3]];
 
 /// The series that Debian 12 (bookworm) ships.
 pub(in crate::test) const BOOKWORM: KernelSeries = ALL[0];
@@ -86,13 +88,13 @@ pub(in crate::test) fn packages_of_kernel_image(
 }
 
 /// Returns the series to test. `env_value` is the comma-separated value of `NARU_KERNELS`; if it is
-/// unset, `all` chooses between all series and the default ones.
+/// unset, the result is `default`.
 pub(in crate::test) fn select_kernel_series(
     env_value: Option<&str>,
-    all: bool,
+    default: &[KernelSeries],
 ) -> Result<Vec<KernelSeries>> {
     let Some(names) = env_value else {
-        return Ok(if all { &ALL[..] } else { &DEFAULT }.to_vec());
+        return Ok(default.to_vec());
     };
     names
         .split(',')
@@ -212,11 +214,11 @@ mod tests {
 
     #[test]
     fn kernel_series_are_selected_by_name_and_an_unknown_name_is_an_error() {
-        assert_eq!(select_kernel_series(None, true).unwrap(), ALL);
+        assert_eq!(select_kernel_series(None, &ALL).unwrap(), ALL);
         assert_eq!(
-            select_kernel_series(Some("6.12, 6.1"), false).unwrap(),
+            select_kernel_series(Some("6.12, 6.1"), &ALL).unwrap(),
             [ALL[1], ALL[0]]
         );
-        assert!(select_kernel_series(Some("6.13"), false).is_err());
+        assert!(select_kernel_series(Some("6.13"), &ALL).is_err());
     }
 }

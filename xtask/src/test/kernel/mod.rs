@@ -27,7 +27,7 @@ use super::{
         series::{self, KernelSeries},
     },
     results::{LibtestParser, TestCounts, TestResults},
-    tier::TestTier,
+    tier::{TestScope, TestTier},
 };
 use crate::{arch::Arch, host, setup};
 
@@ -75,9 +75,14 @@ pub(super) fn unsupported_reason() -> Option<&'static str> {
     }
 }
 
-/// Returns the kernels that `NARU_KERNELS` names, or else the default ones or `all`.
-pub(super) fn select_kernels(all: bool) -> Result<Vec<KernelSeries>> {
-    series::select_kernel_series(env::var("NARU_KERNELS").ok().as_deref(), all)
+/// Returns the kernels that `NARU_KERNELS` names, or else those of `scope`.
+pub(super) fn select_kernels(scope: TestScope) -> Result<Vec<KernelSeries>> {
+    let default: &[KernelSeries] = match scope {
+        TestScope::Default => &series::DEFAULT,
+        TestScope::Named => &series::NAMED,
+        TestScope::All => &series::ALL,
+    };
+    series::select_kernel_series(env::var("NARU_KERNELS").ok().as_deref(), default)
 }
 
 /// Returns the kernels of `--all` in groups that run at the same time, each with a name.
@@ -86,7 +91,7 @@ pub(super) fn group_all_kernels() -> Result<Vec<(String, Vec<KernelSeries>)>> {
         let names: Vec<&str> = group.iter().map(|series| series.name).collect();
         (names.join("+"), group.to_vec())
     };
-    Ok(select_kernels(true)?
+    Ok(select_kernels(TestScope::All)?
         .chunks(PARALLEL_GUESTS)
         .map(name_group)
         .collect())
@@ -335,15 +340,6 @@ impl GuestBinaries {
             script,
             host_files: Vec::new(),
         })
-    }
-}
-
-/// Builds the arm64 packet tests ahead of time, at idle CPU priority.
-pub(super) fn prebuild_arm64_tests() {
-    if let Err(error) = host::set_idle_priority()
-        .and_then(|()| build_test_binaries(arm64_packet_test_command().arg("--quiet")))
-    {
-        eprintln!("building for arm64: {error:#}; the tier kernel tries again");
     }
 }
 
