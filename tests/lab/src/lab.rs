@@ -117,7 +117,7 @@ impl Lab {
     }
 
     /// Returns the network namespaces of all machines, all pods and the switch.
-    pub(crate) fn namespaces(&self) -> impl Iterator<Item = &NetNs> {
+    pub fn namespaces(&self) -> impl Iterator<Item = &NetNs> {
         self.namespaces.values()
     }
 

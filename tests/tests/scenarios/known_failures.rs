@@ -27,7 +27,7 @@ pub struct KnownFailure {
 }
 
 const STREAMS: &[Value] = &[Chat, Download, Upload, BusyThenIdle, HalfClosed, UdpFlow];
-/// The events that move the address away from a node that still forwards, or back from one.
+/// The events that can move the address away from a node that still forwards, or back from one.
 const MOVES: &[Value] = &[
     AgentStopped,
     AgentKilled,
@@ -40,6 +40,7 @@ const MOVES: &[Value] = &[
     Detached,
     PoweredOff,
     AddressChanged,
+    FirewallClosed,
     OverlappingFaults,
 ];
 /// The findings of a client that is not served.

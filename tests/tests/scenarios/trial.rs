@@ -217,7 +217,7 @@ impl Trial<'_> {
             self.list_owners(ended_at) == Some(vec![0])
         });
         let moved_back_at = traffic::now();
-        wait_until(RECOVERY_TIMEOUT, || {
+        let are_all_served = wait_until(RECOVERY_TIMEOUT, || {
             self.list_unserved(moved_back_at).is_empty()
         });
         self.running.begin_phase(Phase::Finish).unwrap();
@@ -225,7 +225,10 @@ impl Trial<'_> {
         wait_until(RECOVERY_TIMEOUT, || {
             let observations = self.observe();
             findings = observations.judge();
-            findings.extend(self.find_complaint(moved_back_at));
+            findings.extend(
+                self.find_complaint(moved_back_at)
+                    .filter(|_| are_all_served),
+            );
             // A request that hangs is recorded only at its timeout.
             let has_all_requests = observations
                 .clients
@@ -341,6 +344,36 @@ impl Trial<'_> {
         self.findings.push(Finding::new(Kind::Owners, text));
     }
 
+    /// Returns the flow entries, conntrack entries and sockets with the port of the first stream that
+    /// has not ended.
+    fn describe_hanging_stream(&self) -> Vec<String> {
+        let mut streams = self
+            .observe()
+            .clients
+            .into_iter()
+            .flat_map(|log| log.streams);
+        let Some(stream) = streams.find(|stream| stream.end.is_none()) else {
+            return Vec::new();
+        };
+        let (port, mut lines) = (stream.local.port().to_string(), Vec::new());
+        let mut add_lines = |machine: &str, listing: naru_lab::Result<String>| {
+            let listing = listing.unwrap_or_else(|error| format!("port {port}: {error}"));
+            let matching = listing.lines().filter(|line| line.contains(&port));
+            lines.extend(matching.map(|line| format!("on {machine}: {line}")));
+        };
+        for agent in self.running.agents() {
+            add_lines(
+                agent.node_name(),
+                agent.run_cli(&["flows", "--limit=10000"]),
+            );
+        }
+        for namespace in self.running.lab().namespaces() {
+            let list = "ss -Htna; conntrack --dump --family ipv4; conntrack --dump --family ipv6";
+            add_lines(namespace.name(), namespace.run_shell(list));
+        }
+        lines
+    }
+
     fn describe(&self) -> String {
         let mut lines = Vec::new();
         for (fault, Range { start, end }) in &self.faults {
@@ -350,6 +383,7 @@ impl Trial<'_> {
                 format_time(*end)
             ));
         }
+        lines.extend(self.describe_hanging_stream());
         for agent in self.running.agents() {
             let log = agent.read_log();
             let log: Vec<&str> = log.lines().collect();
