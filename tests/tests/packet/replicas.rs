@@ -66,8 +66,10 @@ pub(crate) fn register_tests() {
         .register(check_node_snat_connections);
     case("replicas: only open connections are exported, and only when they change")
         .register(check_exported_changes);
-    case("replicas: a replica replaces an inferred or older entry, and no other")
+    case("replicas: a replica replaces an inferred or older entry, and no other open one")
         .register(check_precedence);
+    case("replicas: a replica replaces the entry of an ended connection from the same port")
+        .register(check_reused_port);
     case("replicas: session affinity continues on another node").register(check_affinity);
     case("replicas: a held VIP resets no unknown connection until the hold ends")
         .register(check_reset_holds);
@@ -232,6 +234,27 @@ fn check_precedence() {
     assert_eq!(node.flow_and_reply_counts().0, count);
     assert_eq!(import_all(&node, &old), count);
     assert_eq!(send_on_all_flows(&mut node, &V4, ACK), backends);
+}
+
+fn check_reused_port() {
+    let services = [with_dsr(rr_service(&[WEB_VIP], &V4.remote_pods))];
+    let segment = |flags| V4.tcp_to_vip(0, flags);
+    let mut interim_owner = TestNode::new(&services);
+    interim_owner.send_and_get_backend(&V4.tcp_to_vip(1, SYN));
+    let [_, backend] = [SYN, ACK].map(|flags| interim_owner.send_and_get_backend(&segment(flags)));
+    let replicas = export_all(interim_owner);
+    let mut owner = TestNode::new(&services);
+    // The last segment belongs to the new connection, and has overtaken its replica.
+    for flags in [SYN, ACK, FIN | ACK, ACK] {
+        assert_ne!(owner.send_and_get_backend(&segment(flags)), backend);
+    }
+    assert_eq!(import_all(&owner, &replicas), 1);
+    assert_eq!(owner.send_and_get_backend(&segment(FIN | ACK)), backend);
+    assert_eq!(
+        import_all(&owner, &replicas),
+        0,
+        "a late replica of the same connection"
+    );
 }
 
 fn check_affinity() {

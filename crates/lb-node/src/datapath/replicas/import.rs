@@ -29,6 +29,8 @@ use crate::{compile::image, net};
 
 /// Number of attempts to insert a flow while packets change the same entries.
 const INSERT_ATTEMPTS: usize = 3;
+/// The idle time up to which a replica's connection is taken to be still open.
+const ACTIVE_TICKS: u32 = 30;
 /// The unit of the flow clock.
 const TICK: Duration = Duration::from_nanos(1 << 30);
 
@@ -295,10 +297,9 @@ impl ReplicaImporter {
             let same_reply = same_reply.filter(|stored| stored.tuple != new.tuple);
             let existing = [tables.get(&new.tuple), same_reply];
             let mut existing = existing.iter().flatten();
-            if !existing
-                .clone()
-                .all(|stored| names_former_address(stored) || supersedes(replica, stored, now))
-            {
+            if !existing.clone().all(|stored| {
+                names_former_address(stored) || supersedes(replica, &new.flow, stored, now)
+            }) {
                 return false;
             }
             if existing.all(|stored| tables.remove(stored)) && tables.insert(new, now).is_some() {
@@ -388,13 +389,13 @@ impl ReplicaImporter {
     }
 }
 
-/// Returns whether `replica` is better evidence of a flow's backend than the entry `stored`, which
-/// has the same client tuple or reply tuple.
+/// Returns whether `replica`, which would become the entry `new`, is better evidence of a flow's
+/// backend than the entry `stored`, which has the same client tuple or reply tuple.
 ///
 /// An entry that was created by a SYN beats one that was inferred from a hash. Among the former,
 /// the one with the later packet wins: the other is left over from a connection whose end its node
 /// did not see.
-fn supersedes(replica: &FlowReplica, stored: &StoredFlow, now: u32) -> bool {
+fn supersedes(replica: &FlowReplica, new: &Flow, stored: &StoredFlow, now: u32) -> bool {
     let is_inferred = |state: FlowState| state.contains(FlowState::INFERRED);
     let names_no_node =
         stored.flow.backend == BackendId::PREVIOUS_OWNER && stored.serving_node().is_none();
@@ -403,5 +404,11 @@ fn supersedes(replica: &FlowReplica, stored: &StoredFlow, now: u32) -> bool {
     }
     // The clocks of two nodes do not tick at the same moment.
     let is_later = replica.idle_ticks + 1 < stored.flow.idle_ticks(now, replica.is_tcp());
-    !is_inferred(replica.state) && (is_inferred(stored.flow.state) || is_later)
+    // If the client has used the port again on another node, the new connection's packets can arrive
+    // before its replica, and refresh the entry of the connection that has ended.
+    let reuses_port = stored.flow.state.is_closing()
+        && replica.state.is_established()
+        && replica.idle_ticks <= ACTIVE_TICKS
+        && (new.backend, new.snat_port) != (stored.flow.backend, stored.flow.snat_port);
+    !is_inferred(replica.state) && (is_inferred(stored.flow.state) || is_later || reuses_port)
 }
