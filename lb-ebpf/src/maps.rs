@@ -16,7 +16,7 @@ use lb_common::{
     SlotTable, SocketKey, SocketTranslation, StackBypassEntry, TrafficCounters, Tuple, Verdict,
     VerdictCount,
     affinity_link::ServiceBackend,
-    attempt::{self, AttemptSample},
+    attempt::{self, SampleRow},
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_HALF_OPEN_LIMIT, DEFAULT_SEED,
         HOST_CACHE_LEN, MAX_ADDRESSES, MAX_ADDRESSES_WITH_RANGES, MAX_AFFINITY_CLIENTS,
@@ -279,8 +279,7 @@ pub static CLOCK: PerCpuArray<u64, 1> = PerCpuArray::new();
 pub static RATE_LIMITS: PerCpuArray<u64, 2> = PerCpuArray::new();
 /// Samples of clients' attempts to connect.
 #[btf_map]
-pub static ATTEMPTS: SingleValueArray<AttemptSample, { attempt::SAMPLE_COUNT }> =
-    SingleValueArray::new();
+pub static ATTEMPTS: Array<SampleRow, { attempt::ROW_COUNT }> = Array::new();
 /// The time of the latest sample in each row of [`ATTEMPTS`].
 #[btf_map]
 pub static SAMPLE_TIMES: SingleValueArray<u32, { attempt::ROW_COUNT }> = SingleValueArray::new();

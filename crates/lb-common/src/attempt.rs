@@ -6,12 +6,10 @@
 
 use crate::{BackendId, FlowState, Port, Tuple};
 
-/// Number of entries in the `SAMPLE_TIMES` map. Backends whose indices are equal modulo this number
-/// share a row of slots.
+/// Number of entries in the maps `ATTEMPTS` and `SAMPLE_TIMES`. Backends whose indices are equal modulo
+/// this number share a row.
 pub const ROW_COUNT: usize = 64;
 const SLOTS_PER_ROW: u32 = 32;
-/// Number of entries in the `ATTEMPTS` map.
-pub const SAMPLE_COUNT: usize = ROW_COUNT * SLOTS_PER_ROW as usize;
 /// The least time between two samples of a row. Without it, a busy backend would fill its row at once,
 /// and then go unwatched until the samples expire.
 pub const SAMPLE_INTERVAL: u32 = HOLD_TIME / SLOTS_PER_ROW;
@@ -23,7 +21,10 @@ pub const TIME_UNIT_BITS: u32 = 20;
 /// follows the SYN after one round trip.
 const MIN_REPEAT_INTERVAL: u32 = 500;
 
-/// The start of a TCP connection or UDP flow: an entry of the `ATTEMPTS` map.
+/// The slots for a backend's samples: an entry of the `ATTEMPTS` map.
+pub type SampleRow = [AttemptSample; SLOTS_PER_ROW as usize];
+
+/// The start of a TCP connection or UDP flow.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AttemptSample {
@@ -63,8 +64,8 @@ pub const fn select_row(backend: BackendId) -> u32 {
 /// Returns the slot for a client's attempt. The lowest bit of the port is left out, because Linux
 /// gives `connect()` even ports.
 #[inline(always)]
-pub const fn select_slot(backend: BackendId, client_port: Port) -> u32 {
-    select_row(backend) * SLOTS_PER_ROW + (client_port.get() as u32 >> 1) % SLOTS_PER_ROW
+pub const fn select_slot(client_port: Port) -> usize {
+    (client_port.get() as usize >> 1) % SLOTS_PER_ROW as usize
 }
 
 impl AttemptSample {

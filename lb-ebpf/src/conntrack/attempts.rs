@@ -124,10 +124,10 @@ fn is_sample_due(backend: BackendId, now: u32) -> bool {
 /// Returns the slot for a client's attempt, which may hold the sample of another.
 #[inline(always)]
 pub fn find_sample(backend: BackendId, client_port: Port) -> Option<&'static mut AttemptSample> {
-    let sample = block::element_ptr(&ATTEMPTS, attempt::select_slot(backend, client_port))?;
+    let row = ATTEMPTS.get_ptr_mut(attempt::select_row(backend))?;
     // SAFETY: the pointer is to a map value, and any bit pattern is valid. CPUs that race for a slot
     // leave a sample that matches no flow, which the agent ignores.
-    Some(unsafe { &mut *sample })
+    unsafe { &mut *row }.get_mut(attempt::select_slot(client_port))
 }
 
 #[inline(always)]

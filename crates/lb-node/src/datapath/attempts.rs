@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lb_common::{
     Backend, FlowState, Protocol, Tuple,
-    attempt::{AttemptSample, TIME_UNIT_BITS},
+    attempt::{AttemptSample, ROW_COUNT, TIME_UNIT_BITS},
 };
 
 use super::{Datapath, Result, read::monotonic_now_ns};
@@ -27,7 +27,8 @@ pub struct Attempt {
 impl Datapath {
     /// Returns the attempts of the last few seconds that the program has sampled.
     pub fn read_attempts(&self) -> Result<Vec<Attempt>> {
-        let (samples, flows) = (self.maps.attempts.get(0)?, self.flow_tables());
+        let rows = (0..ROW_COUNT as u32).map(|row| self.maps.attempts.get(row));
+        let (rows, flows) = (rows.collect::<Result<Vec<_>>>()?, self.flow_tables());
         let now = (monotonic_now_ns()? >> TIME_UNIT_BITS) as u32;
         let time_since = |time: u32| {
             let units = now.wrapping_sub(time);
@@ -35,7 +36,7 @@ impl Datapath {
         };
         let is_current =
             |sample: &&AttemptSample| sample.started_at != 0 && !sample.has_expired(now);
-        let attempts = samples.iter().filter(is_current).map(|sample| {
+        let attempts = rows.iter().flatten().filter(is_current).map(|sample| {
             let stored = flows
                 .get(&sample.tuple)
                 .filter(|_| sample.is_from_socket == 0);

@@ -19,12 +19,8 @@ use lb_common::{
     CachedFrontend, Device, DirectToPodConnection, DryRunTrace, EvictionCounters, FlowBucket,
     FlowTuples, Frontend, FrontendMapValue, HostStackConnection, LocalBackend, NodePortState,
     PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry, SocketKey, SocketTranslation,
-    TrafficCounters, Tuple, VerdictCount,
-    affinity_link::ServiceBackend,
-    attempt::{self, AttemptSample},
-    config, filter, flow, hook_probe,
-    port_range::PortRanges,
-    stats::CounterId,
+    TrafficCounters, Tuple, VerdictCount, affinity_link::ServiceBackend, attempt::SampleRow,
+    config, filter, flow, hook_probe, port_range::PortRanges, stats::CounterId,
 };
 use lb_model::format_error_chain;
 
@@ -174,7 +170,7 @@ pub(super) struct BpfMaps {
     pub(super) verdicts: NamedMap<PerCpuArray<MapData, VerdictCount>>,
     pub(super) later_verdicts: NamedMap<PerCpuArray<MapData, VerdictCount>>,
     pub(super) traffic: TrafficMaps,
-    pub(super) attempts: NamedMap<Array<MapData, [AttemptSample; attempt::SAMPLE_COUNT]>>,
+    pub(super) attempts: NamedMap<Array<MapData, SampleRow>>,
     pub(super) evictions: NamedMap<PerCpuArray<MapData, EvictionCounters>>,
     pub(super) dry_run_trace: NamedMap<Array<MapData, DryRunTrace>>,
     pub(super) inserts_paused: MmapArray,
