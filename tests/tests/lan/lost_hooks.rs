@@ -13,6 +13,7 @@ use naru_lab::{Cluster, NetNs, Topology, UPLINK, build_constant_program};
 use serde_json::json;
 
 use crate::{
+    failover::wait_for_stable_owner,
     probe,
     scene::{
         Scene, VIP, assert_contains_all, cli_json, cluster_options, json_rows, topology_with_pods,
@@ -104,7 +105,7 @@ fn a_node_that_cannot_repair_its_hook_gives_its_address_up_and_says_why() {
         let mut agents = cluster.agents();
         agents.find(|agent| !json_rows(&cli_json(agent, "status")["announced"]).is_empty())
     };
-    let owner = find_owner().unwrap();
+    let owner = cluster.agent(&wait_for_stable_owner(&cluster)).unwrap();
     let (node, client) = (
         cluster.lab().netns(owner.node_name()),
         cluster.lab().netns("client"),
