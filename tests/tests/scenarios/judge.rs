@@ -185,6 +185,7 @@ impl Observations {
             .filter(|(from, to)| *to - *from > LONGEST_PAUSE);
         let (kind, text) = match (&stream.end, long_pause, &stream.moved) {
             _ if promised == OpenConnections::Break && stream.traffic != UdpFlow => return None,
+            _ if self.has_lost_own_address(stream) => return None,
             (None, ..) => (Kind::Broken, "hangs".to_owned()),
             (Some((at, Some(error))), ..) => {
                 (Kind::Broken, format!("{} {error}", format_time(*at)))
@@ -201,6 +202,15 @@ impl Observations {
         let (local, opened) = (stream.local, format_time(stream.opened_at));
         let text = format!("{local}, opened {opened}, {}: {text}", stream.greeting);
         Some(Finding::new(kind, text).of_client(client, stream.traffic))
+    }
+
+    /// Returns whether the stream's socket is bound to an address that its node has given up. Not even a
+    /// UDP flow can continue then.
+    fn has_lost_own_address(&self, stream: &Stream) -> bool {
+        self.faults.iter().any(|(fault, _)| {
+            matches!(fault, Fault::Node(node, NodeFault::AddressChanged)
+                if self.scenario.is_address_of(*node, stream.local.ip()))
+        })
     }
 
     /// Returns the table's promise, unless a fault has hit something that the stream depends on.

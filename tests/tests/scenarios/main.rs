@@ -48,6 +48,9 @@ const SELECTION_VARIABLE: &str = "NARU_SCENARIOS";
 const PROMISES_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/promises.md");
 const GENERATED_START: &str = "<!-- promises -->\n";
 const GENERATED_END: &str = "<!-- /promises -->\n";
+/// The number of times that the example of a known failure must pass for the fault to count as fixed.
+/// Some faults show only if a flow has the right backend.
+const RUNS_OF_AN_EXAMPLE: usize = 3;
 
 /// Whether a scenario of this run has been shrunk. That takes minutes, and later failures often
 /// have the same cause.
@@ -159,11 +162,13 @@ fn summarize_findings(findings: &[Finding]) -> String {
 fn check_still_fails(known: &KnownFailure, example: &str) -> Result<(), Failed> {
     let scenario = example.parse()?;
     let is_known = |finding: &Finding| known.excuses(scenario, finding);
-    match run_scenario(scenario, &is_known)
-        .findings
-        .iter()
-        .any(is_known)
-    {
+    let fails = |_| {
+        run_scenario(scenario, &is_known)
+            .findings
+            .iter()
+            .any(is_known)
+    };
+    match (0..RUNS_OF_AN_EXAMPLE).any(fails) {
         true => Ok(()),
         false => Err(format!("remove this entry if it is fixed: {}", known.description).into()),
     }
