@@ -7,9 +7,13 @@ mod checks;
 mod installer;
 mod placement;
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
-use lb_model::FloatingGroup;
+use lb_model::{DesiredState, FloatingGroup};
 use lb_node::{
     announce::InterfacesByVip,
     datapath::ArpResponderDeadline,
@@ -42,6 +46,9 @@ pub(crate) struct FloatingAddresses {
     /// The addresses that the kernel has rejected, each with the reason. This node stays ineligible
     /// for them until its network or the configuration changes, so that they do not move back and forth.
     rejections: BTreeMap<IpAddr, String>,
+    /// The addresses with a service whose backends all failed their checks while this node heard no
+    /// other, and have not passed them since.
+    awaiting_backends: BTreeSet<IpAddr>,
 }
 
 impl FloatingAddresses {
@@ -59,6 +66,7 @@ impl FloatingAddresses {
             installer: AddressInstaller::start_thread(&configured, lease)?,
             snapshot: Arc::default(),
             rejections: BTreeMap::new(),
+            awaiting_backends: BTreeSet::new(),
         };
         floating.set_groups(groups);
         Ok((floating, results))
@@ -95,12 +103,43 @@ impl FloatingAddresses {
         })
     }
 
+    /// Updates the addresses that wait for their backends. `applied` has the results of the checks.
+    pub(super) fn track_backends(&mut self, applied: &DesiredState, is_isolated: bool) {
+        if is_isolated {
+            let configured = self.groups.iter().flat_map(FloatingGroup::ips);
+            self.awaiting_backends.extend(configured);
+        }
+        self.awaiting_backends.retain(|ip| {
+            applied.services.values().any(|service| {
+                let mut frontends = service.frontends.iter();
+                service.health_check.is_some()
+                    && !service.has_usable_endpoint()
+                    && frontends.any(|frontend| frontend.addr.ip() == *ip)
+            })
+        });
+    }
+
+    /// Returns the reason for leaving `ip` to the node that has it. A node that returns from isolation
+    /// would refuse all clients until its checks have passed `rise` times.
+    fn find_reason_to_wait(&self, ip: IpAddr, gossip: &GossipState) -> Option<String> {
+        self.awaiting_backends.get(&ip)?;
+        let (owner, _) = gossip.other_members().find(|(_, member)| {
+            let state = &member.state.vip_election_state;
+            state.announced_vips.contains(&ip) && !state.leaving
+        })?;
+        Some(format!(
+            "no backend of a service on {ip} has passed its check since this node was cut off, so \
+             {owner} keeps the address; `naru backends` shows the results"
+        ))
+    }
+
     /// Decides for which addresses this node is eligible. A fault of one address makes it ineligible
     /// for the whole group.
     pub(super) fn evaluate_candidacies(
         &self,
         options: &Options,
         links: &HostInterfaces,
+        gossip: &GossipState,
     ) -> Candidacies {
         let mut candidacies = Candidacies::new();
         for group in &self.groups {
@@ -122,7 +161,12 @@ impl FloatingAddresses {
             let fault = placements
                 .iter()
                 .find_map(|placement| placement.clone().err())
-                .or_else(|| self.checks.find_failure(group, is_held));
+                .or_else(|| self.checks.find_failure(group, is_held))
+                .or_else(|| {
+                    group
+                        .ips()
+                        .find_map(|ip| self.find_reason_to_wait(ip, gossip))
+                });
             let priority = group.priority_of(&options.node_name);
             for (ip, placement) in group.ips().zip(placements) {
                 let placement = fault.clone().map_or(placement, Err);

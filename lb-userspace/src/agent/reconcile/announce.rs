@@ -64,9 +64,12 @@ impl AgentState {
         self.vip_election
             .dry_run_checks
             .check_new_and_failing_vips(&testable, &mut runner);
-        self.vip_election.floating_candidacies = self
-            .floating
-            .evaluate_candidacies(&self.options, &self.links);
+        let is_isolated = self.gossip.membership_view.is_isolated();
+        self.floating
+            .track_backends(&self.applied.desired, is_isolated);
+        self.vip_election.floating_candidacies =
+            self.floating
+                .evaluate_candidacies(&self.options, &self.links, &self.gossip);
         if self.gossip.is_converged() {
             // An address that stayed through a listening period still counts for `--no-preempt`.
             let claims = self.floating.list_undisputed_claims(&self.gossip);
