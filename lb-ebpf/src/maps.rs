@@ -24,7 +24,7 @@ use lb_common::{
         MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS,
         MAX_LOCAL_BACKEND_ENTRIES, MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PODS,
         MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS, MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS,
-        MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES,
+        MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_UNKNOWN_SEGMENTS,
         OFFLOAD_REQUEST_RING_BYTES,
     },
     filter, flow, hook_probe, next_hop, offload,
@@ -80,6 +80,13 @@ pub static NODE_VETH: Array<u64, 1, MMAPABLE> = Array::new();
 /// The pod veths that have Naru's programs, and their bridges, keyed by interface index.
 #[btf_map]
 pub static POD_VETHS: HashMap<u32, PodVeth, MAX_PODS, NO_PREALLOC> = HashMap::new();
+/// The interfaces behind which there is no pod, keyed by interface index. The value is unused.
+#[btf_map]
+pub static PODLESS_DEVICES: HashMap<u32, u8, MAX_DEVICES, NO_PREALLOC> = HashMap::new();
+/// The sequence and acknowledgment number of the latest segment of each TCP connection to a cluster
+/// IP that neither Naru nor netfilter translates.
+#[btf_map]
+pub static UNKNOWN_SEGMENTS: LruHashMap<Tuple, [u32; 2], MAX_UNKNOWN_SEGMENTS> = LruHashMap::new();
 /// The pods that have the TC programs, as a [`lb_common::internal::PodCoverage`].
 #[btf_map]
 pub static POD_COVERAGE: Array<u64, 1, MMAPABLE> = Array::new();

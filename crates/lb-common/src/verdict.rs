@@ -117,7 +117,7 @@ verdicts! {
     RefusalLimited = "refusal_limited", Drop, "The packet would have been rejected with RST or ICMP, but the rate limit for rejections was exceeded. The cause is a flood of packets to a service without backends.";
     RefusalSuppressed = "refusal_suppressed", Drop, "The packet would have been rejected, but must not be answered: it is an RST, an ICMP error or a non-first fragment, has a multicast, broadcast or loopback source, or has more than 128 bytes of IP headers. Also counts the resets of unknown connections that are held back for 30 seconds after a VIP has moved or a node has failed or returned, because another node may know the connection.";
     VipPort = "vip_port", Drop, "The packet is for a VIP, but no service uses its destination port. Check the client's destination port and the service's ports.";
-    SourceDenied = "source_denied", Drop, "The source address is outside the service's loadBalancerSourceRanges. Add the client's network there if it should have access.";
+    SourceDenied = "source_denied", Drop, "The source address is outside the service's loadBalancerSourceRanges. Add the client's network there if it should have access. Also counts the packets for a cluster IP from a new pod whose veth has no programs yet.";
     VipProtocol = "vip_protocol", Drop, "The packet is for a VIP, but Naru does not load-balance its protocol (GRE, for example).";
     VipEcho = "vip_echo", Drop, "A ping to a VIP whose services have no usable backend. Check the endpoints (`naru backends`).";
     VipError = "vip_error", Drop, "An ICMP error to a VIP refers to an unknown flow. It arrived late or was forged.";
@@ -133,7 +133,7 @@ verdicts! {
     TooBig = "too_big", Refuse, "The packet exceeds the MTU of the next hop. Naru reported this to the sender by ICMP, so that it sends smaller packets. A few for each new path are normal.";
     Uncut = "uncut", Drop, "The packet exceeds the MTU of the egress interface, and its sender expects routers to fragment it (DF is not set). Naru leaves fragmentation to tunnel interfaces (VXLAN, Geneve). Raise the MTU of the egress interface.";
     PortsExhausted = "ports_exhausted", Drop, "No source port is free for a connection to the backend. There are too many connections from this node to one backend, or from one client to a local backend through several addresses.";
-    TupleClash = "tuple_clash", Drop, "Two CPUs raced to create the same flow, a flood left no space for the flow's reply entry, or the flow table was being resized. The client's retry will be served.";
+    TupleClash = "tuple_clash", Drop, "Two CPUs raced to create the same flow, a flood left no space for the flow's reply entry, the flow table was being resized, or a pod's SYN has met its direct connection to the same backend. The client's retry will be served.";
     TableFull = "table_full", Drop, "A new flow was dropped, because its buckets in the flow table hold only active established connections. Raise --max-flows. A few such drops also occur when two CPUs take the same entry. The client will retry.";
     EmitFailed = "emit_failed", Drop, "A BPF helper failed to rewrite or send the packet. This is a bug: please report it.";
     SynFlood = "syn_flood", Drop, "A SYN was dropped, because half-open connections to its service pile up. A real client retransmits it after a second, and is then served. The cause is a SYN flood, or backends that do not answer. See --half-open-limit.";

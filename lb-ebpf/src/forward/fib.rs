@@ -8,7 +8,7 @@ use aya_ebpf::{
     helpers::generated::{bpf_fib_lookup, bpf_redirect_neigh},
 };
 use lb_common::{
-    CachedDevice, Device, Family, Hook, Port, Verdict,
+    Addr, CachedDevice, Device, Family, Hook, Port, Verdict,
     device::{hops_to_previous_vip_owner, mac_has_dsr_prefix, pack_mac},
     tunnel::encap_overhead,
 };
@@ -248,6 +248,21 @@ pub fn is_via_gateway(scratch: &Scratch) -> bool {
             Family::V6 => fib.__bindgen_anon_4.ipv6_dst != route_dst.words(),
         }
     }
+}
+
+/// Returns the gateway that the last FIB lookup has found, unless it is link-local or has another
+/// family than [`Scratch::route_dst`].
+#[inline(always)]
+pub fn read_routable_gateway(scratch: &Scratch) -> Option<Addr> {
+    // SAFETY: any bit pattern is valid for this union field. An IPv4 address is its first word.
+    let [a, b, c, d] = unsafe { scratch.fib.__bindgen_anon_4.ipv6_dst };
+    let [first, second, ..] = a.to_ne_bytes();
+    let gateway = match (scratch.route_dst.family(), scratch.fib.family) {
+        (Family::V4, 2) if [first, second] != [169, 254] => Addr::from_v4_word(a),
+        (Family::V6, _) if [first, second & 0xc0] != [0xfe, 0x80] => Addr::from_words([a, b, c, d]),
+        _ => return None,
+    };
+    (gateway.nonzero_if_different(&scratch.route_dst) != 0).then_some(gateway)
 }
 
 /// Decides how to send a packet through the GUE tunnel: encapsulate it if it fits the tunnel MTU,

@@ -6,7 +6,10 @@ use lb_common::{FlowOrigin, ForwardingMode, Tuple, Verdict, internal};
 use crate::{
     forward::fib::{self, FibResult},
     maps::POD_VETHS,
-    packet::{frame::Frame, headers::Headers},
+    packet::{
+        frame::{Context, Frame},
+        headers::Headers,
+    },
     support::{
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
@@ -20,13 +23,12 @@ const PACKET_OTHERHOST: u32 = 3;
 /// translated addresses must be in [`Scratch::translated`].
 #[inline(always)]
 pub fn plan_delivery_to_backend(original: &Tuple, scratch: &mut Scratch) -> PacketPlan {
-    let source = &scratch.translated.src;
     let step = if scratch.internal.origin == FlowOrigin::Pod as u32 {
-        match source.nonzero_if_different(&original.src) {
-            0 => SlowPathStep::RewriteAndPass,
-            _ => SlowPathStep::RewriteAndReflect,
+        match scratch.translated.dst.nonzero_if_different(&original.src) {
+            0 => SlowPathStep::RewriteAndReflect,
+            _ => SlowPathStep::RewriteAndPass,
         }
-    } else if internal::is_alias(source) {
+    } else if internal::is_alias(&scratch.translated.src) {
         SlowPathStep::RewriteAndDeliverToNode
     } else {
         SlowPathStep::RewriteAndForward
@@ -46,7 +48,7 @@ pub fn plan_delivery_to_client(
 ) -> Result<PacketPlan, Verdict> {
     let step = match origin {
         FlowOrigin::Node => SlowPathStep::RewriteAndDeliverToNode,
-        FlowOrigin::Pod if reply.dst.nonzero_if_different(&original.src) != 0 => {
+        FlowOrigin::Pod if reply.src.nonzero_if_different(&original.src) == 0 => {
             SlowPathStep::RewriteAndReflect
         }
         FlowOrigin::Pod | FlowOrigin::External => return Err(Verdict::NotOurs),
@@ -67,17 +69,25 @@ pub fn address_frame_to_bridged_backend<F: Frame>(
         return Ok(());
     }
     let mut ctx = frame.context();
-    // SAFETY: only one word is read.
-    let bridge = unsafe { POD_VETHS.get(ctx.ifindex) }.map_or(0, |veth| veth.bridge);
-    if bridge == 0 {
+    if !attribute_to_bridge(&mut ctx) {
         return Ok(());
     }
-    ctx.ifindex = bridge;
     let route = fib::lookup_route(ctx, headers, scratch, 0);
-    if route != Ok(FibResult::Resolved) || scratch.fib.ifindex != bridge {
+    if route != Ok(FibResult::Resolved) || scratch.fib.ifindex != ctx.ifindex {
         return Ok(());
     }
     // SAFETY: the helper gets this program's context. It fails only for another packet type.
     unsafe { bpf_skb_change_type(ctx.raw.cast(), PACKET_OTHERHOST) };
     frame.write_bytes_at(0, scratch.fib.dmac)
+}
+
+/// Makes the bridge of a pod's veth the interface for FIB lookups. Returns false if there is none.
+#[inline(always)]
+pub fn attribute_to_bridge(ctx: &mut Context<'_>) -> bool {
+    // SAFETY: only one word is read.
+    let bridge = unsafe { POD_VETHS.get(ctx.ifindex) }.map_or(0, |veth| veth.bridge);
+    if bridge != 0 {
+        ctx.ifindex = bridge;
+    }
+    bridge != 0
 }

@@ -1,8 +1,8 @@
 //! Stages that match a packet or an ICMP error to an existing flow of an internal client.
 
 use lb_common::{
-    BackendId, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend, Protocol, Tuple, Verdict,
-    flow::tcp_flag,
+    BackendId, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend, Protocol, SocketTranslation,
+    Tuple, Verdict, flow::tcp_flag,
 };
 
 use crate::{
@@ -11,9 +11,10 @@ use crate::{
         flow::{self, backend_for_established_flow, lookup_healthy_backend},
         fragment, table,
     },
-    internal::{delivery, frontend},
+    internal::{datagram_peers, delivery, frontend},
     maps::{FLOWS, LEAVE_GONE, REPLIES},
     packet::{
+        frame::Context,
         headers::{Headers, PayloadKind},
         simple::FastPathPacket,
     },
@@ -26,18 +27,20 @@ use crate::{
 
 /// Returns false if a packet from a pod certainly needs no translation.
 #[inline(always)]
-pub fn may_translate_sent(packet: &FastPathPacket) -> bool {
+pub fn may_translate_sent(ctx: Context<'_>, packet: &FastPathPacket) -> bool {
     let tuple = &packet.tuple;
     let may_start_flow = !packet.is_tcp() || packet.is_initial_syn();
     table::find_entry(&FLOWS, &table::flow_key(tuple)).is_some()
         || has_reply_entry(tuple)
         || may_start_flow
-            && (lookup_current_service(tuple).is_some() || has_reply_entry(&tuple.reversed()))
+            && (lookup_current_service(tuple).is_some()
+                || has_reply_entry(&tuple.reversed())
+                || datagram_peers::find_peers_of_sender(ctx, tuple).is_some())
 }
 
 /// Returns false if a packet to a pod is certainly not the reply of a service.
 #[inline(always)]
-pub fn may_be_reply(packet: &FastPathPacket) -> bool {
+pub fn may_be_reply(_ctx: Context<'_>, packet: &FastPathPacket) -> bool {
     has_reply_entry(&packet.tuple)
 }
 
@@ -97,10 +100,14 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
             return Ok(SlowPathStep::Refuse.into_plan_with_verdict(Verdict::RefusedReset));
         }
     }
-    if headers.is_initial_syn() {
+    if headers.is_initial_syn() || headers.is_tcp() && !flow.state.contains(FlowState::REPLIED) {
         scratch.reply_tuple = scratch.translated.copy_by_words().reversed();
         // `lookup_reply_to_pod` has found that another connection uses the reply tuple.
         if entry::find_reply_entry(&scratch.reply_tuple).is_none() {
+            // The socket answers the backend's ACK with a reset, which would end that connection.
+            if !headers.is_initial_syn() {
+                return Err(Verdict::TupleClash);
+            }
             scratch.internal.needs_other_port = 1;
             return start_again;
         }
@@ -114,17 +121,42 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
     Ok(delivery::plan_delivery_to_backend(&headers.tuple, scratch))
 }
 
-/// Starts a UDP flow again if its backend has left its service. The backend then still exists if
-/// another service has it. This runs once per tick.
+/// Stores the frontend that a client's packet is meant for in [`InternalClient::frontend`]. That is its
+/// destination, unless this is an alias, or the former backend of a connected UDP socket.
+///
+/// [`InternalClient::frontend`]: crate::support::scratch::InternalClient::frontend
+#[inline(always)]
+pub fn resolve_destination(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) {
+    let (tuple, key) = (&headers.tuple, &mut scratch.internal.frontend);
+    if let Some(peers) = datagram_peers::find_peers_of_sender(ctx, tuple)
+        && let Some(peer) = peers.find_by_backend(&tuple.dst, tuple.dst_port)
+    {
+        let SocketTranslation {
+            addr,
+            port,
+            backend,
+            ..
+        } = peer.frontend;
+        *key = Frontend::new(addr, port, tuple.protocol);
+        if frontend::lookup_service_index(key).is_some_and(|service| {
+            slots::find_backend_keeping_udp_flows(service, backend).is_none()
+        }) {
+            return;
+        }
+    }
+    let addr = frontend::resolve_alias(&tuple.dst).unwrap_or(&tuple.dst);
+    *key = Frontend::new(addr.copy_by_words(), tuple.dst_port, tuple.protocol);
+}
+
+/// Starts a UDP flow again if its backend has left its service. This runs once per tick, after
+/// [`resolve_destination`].
 #[inline(always)]
 pub fn recheck_service(headers: &Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
     let backend_id = scratch.pending_stats.backend;
-    // A draining backend is in no table, and keeps its flows.
-    let is_draining =
-        flow::lookup_backend(backend_id).is_some_and(|backend| backend.accepts_new_flows == 0);
-    let is_current = lookup_current_service(&headers.tuple).is_some_and(|service| {
-        is_draining || slots::may_table_hold_backend(slots::lookup_slot_table(service), backend_id)
-    });
+    let is_current =
+        frontend::lookup_service_index(&mut scratch.internal.frontend).is_some_and(|service| {
+            slots::find_backend_keeping_udp_flows(service, backend_id).is_some()
+        });
     if is_current {
         return Ok(delivery::plan_delivery_to_backend(&headers.tuple, scratch));
     }
@@ -198,27 +230,45 @@ pub fn lookup_reply_to_pod(
         return Err(Verdict::NotOurs);
     }
     let answers_syn = headers.tcp_flags & (tcp_flag::SYN | tcp_flag::RST) != 0;
-    if headers.is_tcp() && !answers_syn && !reply_entry.was_timeout_recently_refreshed(now) {
-        release_tuple_if_unanswered(&headers.tuple)?;
+    let is_released = headers.is_tcp()
+        && !answers_syn
+        && !reply_entry.was_timeout_recently_refreshed(now)
+        && release_tuple_if_unanswered(&headers.tuple, scratch)?;
+    if !is_released {
+        prepare_reverse_nat(&reply_entry, headers, scratch)?;
+    } else if !is_bare_ack(headers) {
+        return Err(Verdict::NotOurs);
     }
-    prepare_reverse_nat(&reply_entry, headers, scratch)?;
     Ok(SlowPathStep::RewriteAndPass.into_intermediate_plan())
 }
 
-/// Removes the reply entry of a flow whose SYN is unanswered, and then returns `Err`.
+/// Removes the reply entry of a flow whose SYN is unanswered, and returns whether it has done so.
+/// [`Scratch::translated`] then leads to the socket that has sent the SYN.
 ///
-/// Call it for a segment that cannot answer a SYN. It belongs to a connection that the pod has
-/// opened directly to the backend from the same port, which has no flow entry. The retransmitted
-/// SYN then gets another source port.
+/// Call it for a segment that cannot answer a SYN. It belongs to a connection that the pod has opened
+/// directly to the backend from the same port, which has no flow entry. Usually it is the challenge ACK
+/// for the SYN (RFC 5961 section 4), or the ACK of a socket in TIME-WAIT. If the connecting socket gets
+/// that, Linux retransmits the SYN at once, and the new flow takes another source port.
 #[inline(always)]
-fn release_tuple_if_unanswered(reply: &Tuple) -> Result<(), Verdict> {
+fn release_tuple_if_unanswered(reply: &Tuple, scratch: &mut Scratch) -> Result<bool, Verdict> {
     let (found, tuples) = entry::find_flow_by_reply(reply).ok_or(Verdict::NotOurs)?;
-    let state = Flow::from_entry(found.entry).state;
-    if state.contains(FlowState::REPLIED) {
-        return Ok(());
+    if Flow::from_entry(found.entry)
+        .state
+        .contains(FlowState::REPLIED)
+    {
+        return Ok(false);
     }
+    scratch.translated = tuples.original.copy_by_words().reversed();
     entry::remove_reply_entry(tuples.reply_entry_index, found.index);
-    Err(Verdict::NotOurs)
+    Ok(true)
+}
+
+/// Returns whether a segment has no data and no FIN, so that its own connection can do without it.
+#[inline(always)]
+fn is_bare_ack(headers: &Headers) -> bool {
+    let headers_len =
+        headers.l4_offset() - headers.l3_offset() + usize::from(headers.l4_header_len);
+    headers.tcp_flags & tcp_flag::FIN == 0 && headers.ip_len as usize <= headers_len
 }
 
 #[inline(always)]

@@ -1,7 +1,7 @@
 //! Stages that create the flow of an internal client.
 
 use lb_common::{
-    Addr, AddressRoles, Backend, BackendId, FlowOrigin, ForwardingMode, Frontend, FrontendMapValue,
+    Addr, AddressRoles, Backend, BackendId, FlowOrigin, ForwardingMode, FrontendMapValue,
     NodePortState, SnatSource, Verdict, internal,
 };
 
@@ -10,14 +10,16 @@ use crate::{
         entry::{self, EvictPolicy},
         flow,
     },
+    forward::fib::{self, FibResult},
     internal::{
         delivery,
         frontend::{self, FrontendKind},
     },
-    maps::{BACKENDS, POD_VETHS},
+    maps::{BACKENDS, BRIDGE_PORTS, POD_VETHS, UNKNOWN_SEGMENTS},
     packet::{
         frame::{Context, TcIndexFlag},
         headers::{FragmentKind, Headers},
+        protocol::TCP_SEQUENCE_NUMBER_OFFSET,
     },
     service::{affinity, new_flow, port_range, slots},
     support::{
@@ -26,7 +28,8 @@ use crate::{
     },
 };
 
-/// Finds the service for a packet that belongs to no flow, and checks that the client may use it.
+/// Finds the service for a packet that belongs to no flow, and checks that the client may use it. The
+/// packet's destination must have been resolved.
 #[inline(always)]
 pub fn match_frontend(
     ctx: Context<'_>,
@@ -39,16 +42,15 @@ pub fn match_frontend(
         return Err(Verdict::NotOurs);
     }
     if headers.is_tcp() && !headers.is_initial_syn() {
-        // A segment for a cluster IP is not reset. It may belong to a connection that kube-proxy's
-        // rules translate, and be one that conntrack regards as invalid.
-        return match !is_from_pod && internal::is_alias(&tuple.dst) {
+        // A pod's segment goes on, because kube-proxy's rules may translate its connection. If they
+        // do not, a segment for a cluster IP comes back through the node veth.
+        return match !is_from_pod
+            && (internal::is_alias(&tuple.dst) || is_repeated_segment(ctx, headers))
+        {
             true => Ok(new_flow::plan_reset_or_port_unreachable(headers)),
             false => Err(Verdict::NotOurs),
         };
     }
-    let addr = frontend::resolve_alias(&tuple.dst).unwrap_or(&tuple.dst);
-    scratch.internal.frontend = Frontend::new(addr.copy_by_words(), tuple.dst_port, tuple.protocol);
-    let scratch = scratch.with_compiler_barrier();
     let Some((service, kind)) = frontend::lookup_internal_service(&mut scratch.internal.frontend)
     else {
         return Ok(match is_from_pod {
@@ -56,16 +58,30 @@ pub fn match_frontend(
             false => new_flow::plan_reset_or_port_unreachable(headers),
         });
     };
-    // The socket programs have made this check for the packets to an alias.
-    if frontend::is_range_on_host(&scratch.internal.frontend)
-        && !internal::is_alias(&tuple.dst)
+    // The socket programs have looked for the host's own sockets before replacing a destination.
+    let may_be_for_host = scratch
+        .internal
+        .frontend
+        .addr
+        .nonzero_if_different(&tuple.dst)
+        == 0;
+    if may_be_for_host
+        && frontend::is_range_on_host(&scratch.internal.frontend)
         && port_range::is_for_host(ctx.raw, headers, scratch.classification.arrival_time_ticks)
     {
         return Err(Verdict::NotOurs);
     }
     // The source of a forwarded packet may be the node's, in place of the client's.
     let is_forwarded = !is_from_pod && ctx.has_flag(TcIndexFlag::Forwarded);
+    // The flow would get the node's address, and pass neither the pod's nor the backend's policies.
+    if is_forwarded && ctx.has_flag(TcIndexFlag::MayBeFromPod) {
+        return Err(Verdict::SourceDenied);
+    }
     match kind {
+        // A container on the bridge of an attached interface is a machine of that network.
+        FrontendKind::External(_) if is_from_pod && BRIDGE_PORTS.get_ptr(ctx.ifindex).is_some() => {
+            return Err(Verdict::NotOurs);
+        }
         FrontendKind::External(value) => {
             if value.has_source_ranges()
                 && (is_forwarded || !affinity::is_source_allowed(tuple.src, value.service_index()))
@@ -76,7 +92,7 @@ pub fn match_frontend(
         FrontendKind::Loopback if is_from_pod || is_forwarded => return Err(Verdict::SourceDenied),
         FrontendKind::ClusterIp
             if is_from_pod
-                && !internal::is_alias(&tuple.dst)
+                && may_be_for_host
                 && frontend::has_bound_socket(
                     ctx.raw,
                     &tuple.dst,
@@ -90,6 +106,27 @@ pub fn match_frontend(
     }
     set_matched_frontend(FrontendMapValue::new(service, false), scratch);
     Ok(SlowPathStep::SelectSlot.into_intermediate_plan())
+}
+
+/// Returns whether a segment without a flow repeats the previous one of its connection, and remembers
+/// it otherwise. A single one deserves no reset: kube-proxy's rules also leave a segment untranslated
+/// if conntrack regards it as invalid.
+#[inline(always)]
+fn is_repeated_segment(ctx: Context<'_>, headers: &Headers) -> bool {
+    let offset = headers.l4_offset() + TCP_SEQUENCE_NUMBER_OFFSET;
+    let Some(numbers) = ctx.view.load::<[u32; 2]>(offset) else {
+        return false;
+    };
+    // SAFETY: the value is replaced as a whole.
+    let previous = unsafe { UNKNOWN_SEGMENTS.get(&headers.tuple) };
+    if previous
+        .is_some_and(|[sequence, acknowledgment]| (*sequence, *acknowledgment) == numbers.into())
+    {
+        return true;
+    }
+    // If the insert fails, the next retransmission repeats it.
+    let _ = UNKNOWN_SEGMENTS.insert(&headers.tuple, &numbers, 0);
+    false
 }
 
 #[inline(always)]
@@ -151,6 +188,11 @@ pub fn prepare_dnat_flow(
         // A pod would not send the reply to its own address through its veth.
         let frontend_addr = scratch.internal.frontend.addr.copy_by_words();
         set_source_with_other_port(&frontend_addr, scratch);
+    } else if backend.mode() != ForwardingMode::Local
+        && let Some(pod) = find_forwarding_pod(ctx, headers, scratch)
+    {
+        // The backend's node may have no route to the clients of a VPN pod.
+        set_source_with_other_port(&pod, scratch);
     } else if scratch.internal.needs_other_port == 0
         && flow::try_prepare_dnat_flow(headers, tagged_service, backend, now, scratch)
     {
@@ -159,6 +201,23 @@ pub fn prepare_dnat_flow(
         set_source_with_other_port(&tuple.src, scratch);
     }
     Ok(SlowPathStep::NewNatOrDsrFlow.into_intermediate_plan())
+}
+
+/// Returns the address of the pod that has sent the packet, if the node's route to the packet's source
+/// has that pod as its gateway.
+#[inline(always)]
+fn find_forwarding_pod(
+    mut ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Option<Addr> {
+    let is_bridged = delivery::attribute_to_bridge(&mut ctx);
+    scratch.translated = headers.tuple.copy_by_words().reversed();
+    scratch.route_dst = headers.tuple.src.copy_by_words();
+    let route = fib::lookup_route(ctx, headers, scratch, 0).ok()?;
+    let is_sender = !is_bridged
+        || route == FibResult::Resolved && ctx.view.load::<[u8; 6]>(6) == Some(scratch.fib.dmac);
+    fib::read_routable_gateway(scratch).filter(|_| is_sender && scratch.fib.ifindex == ctx.ifindex)
 }
 
 /// Chooses the source of a flow of the node. Its replies must pass one of Naru's programs, and must

@@ -65,6 +65,8 @@ pub enum TcIndexFlag {
     /// TC ingress has translated this packet for a local backend. The program sees it again while it
     /// moves between clsact and TCX, and must not take it for a direct packet to the pod IP.
     Translated = 1 << 8,
+    /// The node has forwarded this packet into the node veth from an interface that may lead to a pod.
+    MayBeFromPod = 1 << 7,
 }
 
 /// A packet at an XDP or TC hook, with the operations to modify and send it.

@@ -4,12 +4,13 @@
 //! program runs with softirqs disabled, and redirects a packet only after it has returned.
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
-use lb_common::{FlowOrigin, Hook, Verdict, verdict::PacketAction};
+use lb_common::{FlowOrigin, Hook, Verdict, internal, verdict::PacketAction};
 
 use crate::{
     conntrack::fragment,
     forward::{node_veth, offload},
     internal::{delivery, frontend, lookup, new_flow},
+    maps::PODLESS_DEVICES,
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::{Headers, PayloadKind},
@@ -60,6 +61,13 @@ veth_stage!(
 veth_stage!(
     lookup_request = naru_veth_lookup_request,
     |_frame, headers, scratch| lookup::lookup_request(headers, scratch)
+);
+veth_stage!(
+    resolve_destination = naru_veth_resolve_destination,
+    |frame, headers, scratch| {
+        lookup::resolve_destination(frame.context(), headers, scratch);
+        Ok(SlowPathStep::MatchFrontend.into_intermediate_plan())
+    }
 );
 veth_stage!(
     recheck_service = naru_veth_recheck_service,
@@ -166,11 +174,13 @@ fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
     if plan.next_step == SlowPathStep::LookupReply {
         plan = lookup_reply(ctx)?;
     } else if plan.next_step == SlowPathStep::RecheckService {
+        resolve_destination(ctx)?;
         plan = recheck_service(ctx)?;
     } else if plan.next_step == SlowPathStep::LookupQuotedFlow {
         plan = lookup_quoted_flow(ctx)?;
     }
     if plan.next_step == SlowPathStep::MatchFrontend {
+        resolve_destination(ctx)?;
         plan = match_frontend(ctx)?;
     }
     if plan.next_step == SlowPathStep::HandlePodIp {
@@ -211,8 +221,13 @@ fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
 pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
     // The alias prefixes are routed, so other machines could reach them through this node.
     if frame.context().ifindex == node_veth::read_node_veth().stack_end {
-        if frame.context().ingress_ifindex() != 0 {
+        let ingress = frame.context().ingress_ifindex();
+        if ingress != 0 {
             frame.context().set_flag(TcIndexFlag::Forwarded);
+            // A new pod sends before the agent knows its interface, so the map lists the others.
+            if PODLESS_DEVICES.get_ptr(ingress).is_none() {
+                frame.context().add_flag(TcIndexFlag::MayBeFromPod);
+            }
         }
         return Some(match offload::is_from_attached_interface(frame.context()) {
             true => count_and_drop(frame, Verdict::SourceDenied),
@@ -235,11 +250,12 @@ fn apply_reverse_nat(frame: &mut VethFrame) -> Result<(), Verdict> {
     rewrite_packet(frame, SlowPathStep::RewriteAndPass.into_intermediate_plan())
 }
 
-/// Diverts a packet that is about to leave the node for a cluster IP to the node veth. Returns the
-/// TC action, or `None` for any other packet.
+/// Diverts a packet that is about to leave the node for a cluster IP or an alias to the node veth.
+/// Returns the TC action, or `None` for any other packet.
 ///
-/// Such a packet has passed neither a socket program nor a pod's veth. It comes from an SCTP socket,
-/// from a UDP socket that is older than its Service, or from an interface without the programs.
+/// A packet for a cluster IP comes from an SCTP socket, from a UDP socket that is older than its
+/// Service, from an interface without the programs, or belongs to a forgotten connection. One for an
+/// alias comes from a socket that names the interface, so that the alias route does not apply.
 #[inline(always)]
 pub fn divert_packet_for_cluster_ip(ctx: Context<'_>) -> Option<i32> {
     let action = naru_tc_divert_cluster_ip(ctx.raw.cast());
@@ -252,7 +268,7 @@ extern "C" fn naru_tc_divert_cluster_ip(raw: *mut __sk_buff) -> i32 {
     let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
     let ctx = frame.context();
     let is_diverted = simple::read_destination(ctx.view)
-        .is_some_and(|dst| frontend::is_cluster_ip(&dst))
+        .is_some_and(|dst| internal::is_alias(&dst) || frontend::is_cluster_ip(&dst))
         && !ctx.has_flag(TcIndexFlag::SkipHostTracking)
         && !offload::is_from_attached_interface(ctx);
     match is_diverted {
@@ -267,11 +283,11 @@ extern "C" fn naru_tc_divert_cluster_ip(raw: *mut __sk_buff) -> i32 {
 fn screen_packet(
     ctx: Context<'_>,
     headers: &mut Headers,
-    may_be_ours: impl Fn(&FastPathPacket) -> bool,
+    may_be_ours: impl Fn(Context<'_>, &FastPathPacket) -> bool,
 ) -> Result<PacketPlan, Verdict> {
     let network = simple::parse_ip_header(ctx).ok_or(Verdict::Unparsed)?;
     let packet = simple::parse_l4_header(ctx.view, &network).ok_or(Verdict::Unparsed)?;
-    if !may_be_ours(&packet) {
+    if !may_be_ours(ctx, &packet) {
         return Err(Verdict::NotOurs);
     }
     packet.copy_to_headers(headers);

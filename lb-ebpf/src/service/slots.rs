@@ -84,15 +84,27 @@ pub fn read_backend_slot(table: SlotTable, index: u32) -> Option<Slot> {
     block::read_slot(table.first_slot_index() + index)
 }
 
-/// Returns whether a slot of `table` names `backend`. Returns true for a table that is too long to
-/// search.
+/// Returns the backend `id` if it keeps its UDP flows of `service`. A backend that has left the service
+/// still exists if another service has it. A draining backend is in no table, and keeps its flows.
 #[inline(always)]
-pub fn may_table_hold_backend(table: SlotTable, backend: BackendId) -> bool {
+pub fn find_backend_keeping_udp_flows(service: u32, id: BackendId) -> Option<&'static Backend> {
+    flow::lookup_healthy_backend(id).filter(|backend| {
+        backend.accepts_new_flows == 0 || naru_may_table_hold_backend(service, id.0) != 0
+    })
+}
+
+/// Returns 1 if a slot of the service's table names the backend, or the table is too long to search.
+/// This is a global function, so that the verifier checks the loop only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_may_table_hold_backend(service: u32, backend: u32) -> u32 {
     const MAX_SEARCHED_SLOTS: u32 = 64;
-    table.len() > MAX_SEARCHED_SLOTS
+    let table = lookup_slot_table(service);
+    let may_hold = table.len() > MAX_SEARCHED_SLOTS
         || (0..MAX_SEARCHED_SLOTS)
             .map_while(|index| read_backend_slot(table, index))
-            .any(|slot| slot.current_backend() == backend)
+            .any(|slot| slot.current_backend() == BackendId(backend));
+    may_hold.into()
 }
 
 /// Returns the backend on which a flow without an entry started, if that may differ from the slot's

@@ -4,9 +4,13 @@
 //! A TCP socket is connected straight to a backend. A UDP socket must follow its Service, and source
 //! ranges need the source address of a packet. These sockets get the frontend's alias instead, which
 //! leads their packets to the node veth. The application always sees the frontend as its peer.
+//!
+//! The node veth gives packets the node's address, so a pod's datagrams go straight to a backend too
+//! ([`datagram_peers`]).
 
 use aya_ebpf::{
     EbpfContext,
+    bindings::bpf_sock,
     btf_maps::SkStorage,
     helpers::generated::{
         bpf_get_netns_cookie, bpf_get_prandom_u32, bpf_get_socket_cookie, bpf_ktime_get_ns,
@@ -17,13 +21,16 @@ use aya_ebpf::{
 };
 use lb_common::{
     Addr, Backend, Family, Frontend, Port, Protocol, SocketKey, SocketTranslation, Tuple, hash,
-    internal::PodCoverage,
+    internal::PodCoverage, socket::DatagramPeer,
 };
 
 use crate::{
     conntrack::{flow, host_socket},
     forward::node_veth,
-    internal::frontend::{self, FrontendKind},
+    internal::{
+        datagram_peers,
+        frontend::{self, FrontendKind},
+    },
     maps::{NODE, POD_COVERAGE, POD_NETNS, SOCKETS},
     service::{affinity, slots},
     support::counters,
@@ -38,6 +45,7 @@ pub static SOCKET_PEERS: SkStorage<SocketTranslation> = SkStorage::new();
 const MAX_BACKEND_ATTEMPTS: u32 = 4;
 const ALLOW: i32 = 1;
 const DENY: i32 = 0;
+const ENOBUFS: i32 = 105;
 const ECONNREFUSED: i32 = 111;
 
 /// A `connect`, `sendmsg`, `recvmsg` or `getpeername` call, as a cgroup hook sees it.
@@ -87,6 +95,14 @@ fn naru_getpeername4(ctx: SockAddrContext) -> i32 {
 #[cgroup_sock_addr(getpeername6)]
 fn naru_getpeername6(ctx: SockAddrContext) -> i32 {
     SockAddrSyscall::new(ctx, Family::V6).handle_getpeername()
+}
+
+/// Makes the system call fail with `errno`.
+#[inline(always)]
+fn fail_call(errno: i32) -> i32 {
+    // SAFETY: the helper takes only an integer.
+    unsafe { bpf_set_retval(-errno) };
+    DENY
 }
 
 impl SockAddrSyscall {
@@ -147,6 +163,12 @@ impl SockAddrSyscall {
     fn ip_protocol(&self) -> u8 {
         // SAFETY: the pointer is this program's context.
         unsafe { (*self.ctx.sock_addr).protocol as u8 }
+    }
+
+    #[inline(always)]
+    fn socket(&self) -> *mut bpf_sock {
+        // SAFETY: the pointer is this program's context, which has a socket.
+        unsafe { (*self.ctx.sock_addr).__bindgen_anon_1.sk }
     }
 
     /// Returns the cookie of the socket's network namespace.
@@ -220,27 +242,24 @@ impl SockAddrSyscall {
     }
 
     #[inline(always)]
-    fn fail_with_econnrefused(&self) -> i32 {
-        // SAFETY: the helper takes only an integer.
-        unsafe { bpf_set_retval(-ECONNREFUSED) };
-        DENY
-    }
-
-    #[inline(always)]
     fn handle_connect(&self) -> i32 {
-        // SAFETY: the pointer is this program's context. Only a socket that is connected for the
-        // second time has a value to delete.
-        let _ = unsafe { SOCKET_PEERS.delete((*self.ctx.sock_addr).__bindgen_anon_1.sk) };
-        self.translate_destination(self.ip_protocol() == Protocol::Tcp as u8)
+        // SAFETY: the socket is the context's. Only one that is connected for the second time has a
+        // value to delete.
+        let _ = unsafe { SOCKET_PEERS.delete(self.socket()) };
+        self.translate_destination(true)
     }
 
     /// Replaces a frontend in the destination of the call with a backend or with its alias.
     #[inline(always)]
-    fn translate_destination(&self, is_tcp: bool) -> i32 {
+    fn translate_destination(&self, is_connect: bool) -> i32 {
+        let (addr, port) = self.peer_address();
+        if let Some(peers) = datagram_peers::find_peers(self.socket()) {
+            // The application may name a backend itself.
+            peers.remove_backend(&addr, port);
+        }
         if self.is_in_covered_pod() {
             return ALLOW;
         }
-        let (addr, port) = self.peer_address();
         let protocol = self.ip_protocol();
         let key = &mut Frontend::new(addr, port, protocol);
         let Some((service, kind)) = frontend::lookup_internal_service(key) else {
@@ -262,8 +281,13 @@ impl SockAddrSyscall {
         };
         // A traffic policy that leaves this node without backends drops packets instead of refusing.
         let is_dropped = slots::lookup_slot_table(service).has_only_remote_backends();
-        if is_tcp && !has_source_ranges && !is_dropped {
-            return self.connect_to_backend(&addr, port, service);
+        if !has_source_ranges && !is_dropped {
+            if is_connect && protocol == Protocol::Tcp as u8 {
+                return self.connect_to_backend(&addr, port, service);
+            }
+            if protocol == Protocol::Udp as u8 && !self.can_use_node_veth(is_connect) {
+                return self.send_datagrams_to_backend(&addr, port, service);
+            }
         }
         if node_veth::read_node_veth().stack_end != 0
             && let Some(alias) = frontend::assign_alias(&addr)
@@ -273,12 +297,22 @@ impl SockAddrSyscall {
         ALLOW
     }
 
+    /// Returns whether the socket's datagrams may get the node's address, and it can receive their
+    /// replies from the node veth. A socket that is bound to another device cannot, but systemd-resolved
+    /// binds its sockets only for the time of `connect`.
+    #[inline(always)]
+    fn can_use_node_veth(&self, is_connect: bool) -> bool {
+        // SAFETY: the socket is the context's.
+        self.netns_cookie() == NODE.load()
+            && (is_connect || unsafe { (*self.socket()).bound_dev_if } == 0)
+    }
+
     /// Returns whether a socket of the host may receive what this socket sends to a host address. The
     /// host's sockets are not visible from a pod.
     #[inline(always)]
     fn may_reach_socket_of_host(&self, addr: &Addr, port: Port) -> bool {
-        // SAFETY: the pointer is this program's context, which has a socket.
-        let own_port = unsafe { (*(*self.ctx.sock_addr).__bindgen_anon_1.sk).src_port };
+        // SAFETY: the socket is the context's.
+        let own_port = unsafe { (*self.socket()).src_port };
         // The source of a packet to a local address is that address.
         let inbound = Tuple::new(
             *addr,
@@ -294,12 +328,34 @@ impl SockAddrSyscall {
     #[inline(always)]
     fn connect_to_backend(&self, addr: &Addr, port: Port, service: u32) -> i32 {
         let Some(backend) = self.select_backend(service) else {
-            return self.fail_with_econnrefused();
+            return fail_call(ECONNREFUSED);
         };
         let mut peer = SocketTranslation::new(*addr, port, backend.id);
         // SAFETY: the context has a socket. Without memory for the value, the call still succeeds,
         // but `getpeername` reports the backend.
         unsafe { SOCKET_PEERS.get_or_insert_ptr_mut(&self.ctx, Some(&mut peer)) };
+        self.set_peer_address(&backend.addr, backend.port_for(port));
+        ALLOW
+    }
+
+    /// Replaces a frontend with the backend that the socket has used before, or else with a new one.
+    #[inline(always)]
+    fn send_datagrams_to_backend(&self, addr: &Addr, port: Port, service: u32) -> i32 {
+        let Some(peers) = datagram_peers::find_or_create_peers(self.socket()) else {
+            return fail_call(ENOBUFS);
+        };
+        let previous = peers.find_backend_of(addr, port);
+        let backend = match slots::find_backend_keeping_udp_flows(service, previous) {
+            Some(backend) => backend,
+            None => {
+                let Some(backend) = self.select_backend(service) else {
+                    return fail_call(ECONNREFUSED);
+                };
+                let frontend = &SocketTranslation::new(*addr, port, backend.id);
+                peers.insert(frontend, &backend.addr, backend.port_for(port));
+                backend
+            }
+        };
         self.set_peer_address(&backend.addr, backend.port_for(port));
         ALLOW
     }
@@ -316,12 +372,16 @@ impl SockAddrSyscall {
         }
     }
 
-    /// Replaces an alias with its frontend address in the result of `recvmsg` or `getpeername`.
+    /// Replaces an alias or a backend with its frontend in the result of `recvmsg` or `getpeername`.
     #[inline(always)]
     fn report_frontend_as_peer(&self) -> i32 {
         let (addr, port) = self.peer_address();
         if let Some(frontend_addr) = frontend::resolve_alias(&addr) {
             self.set_peer_address(frontend_addr, port);
+        } else if let Some(peers) = datagram_peers::find_peers(self.socket()) {
+            if let Some(DatagramPeer { frontend, .. }) = peers.find_by_backend(&addr, port) {
+                self.set_peer_address(&frontend.addr, frontend.port);
+            }
         // SAFETY: no program writes the entries.
         } else if let Some(peer) = unsafe { SOCKETS.get(&self.socket_map_key(addr, port)) } {
             self.set_peer_address(&peer.addr, peer.port);

@@ -76,7 +76,7 @@ pub struct InternalClient {
     pub origin: u32,
     /// 1 if the packet's flow cannot keep its source port.
     pub needs_other_port: u32,
-    /// The packet's destination, with an alias replaced by the address that it stands for.
+    /// The frontend that the packet's destination stands for, or else that destination.
     pub frontend: Frontend,
     /// The source address and port range of a new flow that cannot keep its own.
     pub source: SnatSource,

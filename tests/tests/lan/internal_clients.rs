@@ -1,6 +1,9 @@
 //! Translation of the packets of pods and of the node's own processes.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::{
+    net::{IpAddr, Ipv4Addr, UdpSocket},
+    time::Duration,
+};
 
 use naru_lab::{IpFamilies, Protocol, ServiceSpec, Topology};
 
@@ -10,6 +13,8 @@ use crate::{
         NODE, NODE_ADDRESS, NetNs, PodSpec, TCP_SERVICE, TUNNEL_ADDRESS, URL, json_rows, wait_until,
     },
 };
+
+const LATE_POD: &str = "10.244.1.99";
 
 /// Starts a lab whose pod network masquerades and drops invalid packets. Returns it with a client
 /// pod, a pod on the same bridge and a pod on another node, which all run a backend.
@@ -37,6 +42,28 @@ print(ask(new(UDP, to), to, b\"x\" * 5000))"
     answers.dedup();
     assert_eq!(answers.len(), 1, "{} to {ip}: {answers:?}", machine.name());
     answers.remove(0)
+}
+
+/// Gives the node a route to the cluster IPs.
+fn add_default_route(node: &NetNs) {
+    node.run_ip_batch("route add default via 192.168.56.102\n")
+        .unwrap();
+}
+
+/// Asks the cluster IP from a socket that no socket program sees, like that of a virtual machine.
+/// Returns the answer, or `None` after half a second.
+fn ask_past_socket_programs(machine: &NetNs) -> Option<String> {
+    let socket = machine
+        .run_inside(|| UdpSocket::bind("0.0.0.0:0"))
+        .unwrap()
+        .unwrap();
+    socket
+        .set_read_timeout(Some(Duration::from_millis(500)))
+        .unwrap();
+    socket.send_to(b"?", (CLUSTER_IP, 80)).unwrap();
+    let mut answer = [0; 99];
+    let len = socket.recv(&mut answer).ok()?;
+    Some(String::from_utf8_lossy(&answer[..len]).into_owned())
 }
 
 /// Asks the cluster IP over UDP, and returns the answer or the error.
@@ -186,6 +213,15 @@ s = socket.create_connection((\"{CLUSTER_IP}\", 80), 3); s.send(b\"?\"); print(s
         format!("{from_client} ?")
     );
 
+    // A VPN pod does not masquerade, and only its own node has a route to its clients.
+    pod.run_shell("iptables -t nat -F POSTROUTING").unwrap();
+    node.run_ip_batch(&format!("route add 10.0.2.0/24 via {}\n", client.address))
+        .unwrap();
+    assert_eq!(
+        guest.run_shell(&curl).unwrap().trim(),
+        format!("{from_client} ?")
+    );
+
     // A NetworkPolicy names the addresses of both pods.
     let policy = format!(
         "FORWARD -s {} -d {} -j REJECT",
@@ -244,6 +280,9 @@ fn one_source_port_serves_connections_to_a_service_and_to_its_backend_at_once() 
     let (lab, [client, neighbour, remote]) = start_scene(Topology::three_nodes_five_pods(), &[]);
     for (port, backend) in [(40_000, &neighbour), (41_000, &remote)] {
         lab.set_backend(backend.address, &backend.node);
+        // Two SYNs in a row meet the direct connection, and each needs its challenge ACK.
+        let no_limit = [("ipv4/tcp_invalid_ratelimit", "0")];
+        lab.netns(&backend.name).set_sysctls(&no_limit).unwrap();
         let targets = format!(
             "[(\"{CLUSTER_IP}\", 80), (\"{}\", {TARGET_PORT}), (\"{NODE_ADDRESS}\", {NODE_PORT})]",
             backend.address
@@ -253,7 +292,9 @@ fn one_source_port_serves_connections_to_a_service_and_to_its_backend_at_once() 
             "for first in range(3):
     order = targets[first:] + targets[:first]
     sockets = [new(TCP, to, {port} + first) for to in order]
-    answers = [ask(s, to) for s, to in zip(sockets, order)] + [ask(s) for s in sockets]
+    # A lost SYN would be retransmitted after a second.
+    for s, to in zip(sockets, order): s.settimeout(0.9); s.connect(to); s.settimeout(3)
+    answers = [ask(s) for s in sockets * 2]
     print(*set(answer.split()[0] for answer in answers))"
         );
         let ask_over_udp = format!(
@@ -283,8 +324,7 @@ fn one_source_port_serves_connections_to_a_service_and_to_its_backend_at_once() 
 fn open_sockets_follow_the_changes_of_their_service() {
     let (lab, [client, old, new]) = start_scene(Topology::three_nodes_five_pods(), &[]);
     let (pod, node) = (lab.netns(&client.name), lab.netns(NODE));
-    node.run_ip_batch("route add default via 192.168.56.1\n")
-        .unwrap();
+    add_default_route(node);
     let connect = format!("to = (\"{CLUSTER_IP}\", 80); udp = new(UDP, to); udp.connect(to)");
     let open_both = format!(
         "{connect}; tcp = new(TCP, to); print(ask(udp).split()[0], ask(tcp, to).split()[0])"
@@ -323,6 +363,29 @@ fn open_sockets_follow_the_changes_of_their_service() {
     }
 }
 
+/// Makes the lab's client a new pod of the node, with a routed veth as Calico makes it.
+fn add_late_pod(lab: &InternalScene) -> &NetNs {
+    let (late_pod, node) = (lab.netns("client"), lab.netns(NODE));
+    node.run_ip_batch(&format!(
+        "link add late type veth peer name pod0 netns {}\nlink set late up\n\
+         addr add 10.244.9.1/32 dev late\nroute add {LATE_POD} dev late\n",
+        late_pod.name()
+    ))
+    .unwrap();
+    late_pod
+        .run_ip_batch(&format!(
+            "link del eth0\naddr add {LATE_POD}/32 dev pod0\nlink set pod0 up\n\
+         route add default via 10.244.9.1 dev pod0 onlink\n"
+        ))
+        .unwrap();
+    let proxy_arp = [
+        ("ipv4/conf/cni0/proxy_arp", "1"),
+        ("ipv4/neigh/cni0/proxy_delay", "0"),
+    ];
+    node.set_sysctls(&proxy_arp).unwrap();
+    late_pod
+}
+
 #[test]
 fn a_pod_that_starts_while_the_agent_is_down_reaches_services_and_keeps_its_sockets() {
     let (lab, [client, old, new]) = start_scene(Topology::three_nodes_five_pods(), &[]);
@@ -340,7 +403,7 @@ to = (\"{CLUSTER_IP}\", 80); s = new(TCP, to); ask(s, to)
 print(\"{CLUSTER_IP}:80\" in subprocess.getoutput(\"ss -Htn\"))"
     );
     // The agent's next report covers the pod that it has now seen.
-    std::thread::sleep(std::time::Duration::from_millis(1500));
+    std::thread::sleep(Duration::from_millis(1500));
     // The ranges admit the node, as which the pod network masquerades the new pod.
     scene.update_services(
         |service| service.with_spec_field("loadBalancerSourceRanges", "[192.168.56.0/24]"),
@@ -349,22 +412,7 @@ print(\"{CLUSTER_IP}:80\" in subprocess.getoutput(\"ss -Htn\"))"
     scene.agent.stop().unwrap();
     assert_eq!(lab.run_client(running_pod, &program), ["True"]);
 
-    // The lab's client becomes the new pod, with a routed veth as Calico makes it.
-    let (late_pod, node) = (lab.netns("client"), lab.netns(NODE));
-    node.run_ip_batch(&format!(
-        "link add late type veth peer name pod0 netns {}\nlink set late up\n\
-         addr add 10.244.9.1/32 dev late\nroute add 10.244.1.99 dev late\n",
-        late_pod.name()
-    ))
-    .unwrap();
-    let pod_network = "link del eth0\naddr add 10.244.1.99/32 dev pod0\nlink set pod0 up\n\
-                       route add default via 10.244.9.1 dev pod0 onlink\n";
-    late_pod.run_ip_batch(pod_network).unwrap();
-    let proxy_arp = [
-        ("ipv4/conf/cni0/proxy_arp", "1"),
-        ("ipv4/neigh/cni0/proxy_delay", "0"),
-    ];
-    node.set_sysctls(&proxy_arp).unwrap();
+    let late_pod = add_late_pod(&lab);
     let curl = format!("curl -sS --max-time 0.5 {URL}");
     lab.fixture.run_shell(late_pod, &curl).unwrap_err();
     let open_sockets = format!(
@@ -384,5 +432,107 @@ print(*[ask(s, to).split()[0] for _, s, to in sockets])"
         lab.run_client(late_pod, &program) == ["True"]
     });
     let answer = ask_in_all_ways(&lab, late_pod, CLUSTER_IP.into(), 80);
-    assert_eq!(answer, format!("{new_name} 10.244.1.99"));
+    assert_eq!(answer, format!("{new_name} {LATE_POD}"));
+}
+
+#[test]
+fn a_pod_without_the_programs_never_takes_the_identity_of_the_node() {
+    let (lab, [_, backend, _]) = start_scene(Topology::three_nodes_five_pods(), &[]);
+    let (agent, node) = (&lab.fixture.scene.agent, lab.netns(NODE));
+    add_default_route(node);
+    lab.set_backend(backend.address, NODE);
+    agent.stop().unwrap();
+    let pod = add_late_pod(&lab);
+    let from_pod = format!("{} {LATE_POD}", backend.name);
+    assert_eq!(ask_in_all_ways(&lab, pod, CLUSTER_IP.into(), 80), from_pod);
+    let ask_unconnected = format!(
+        "targets = [(\"{CLUSTER_IP}\", 80), (\"{}\", {TARGET_PORT})]; s = new(UDP, targets[0])
+for to in targets * 2:
+    s.sendto(b\"?\", to); answer, source = s.recvfrom(99); print(answer.decode(), source == to)",
+        backend.address
+    );
+    assert_eq!(
+        lab.run_client(pod, &ask_unconnected),
+        vec![format!("{from_pod} ? True"); 4]
+    );
+    assert_eq!(ask_past_socket_programs(pod), None);
+
+    let policy = format!("FORWARD -d {} -j REJECT", backend.address);
+    node.run_shell(&format!("iptables -I {policy}")).unwrap();
+    assert_eq!(
+        ask_in_all_ways(&lab, pod, CLUSTER_IP.into(), 80),
+        "ECONNREFUSED"
+    );
+    node.run_shell(&format!("iptables -D {policy}")).unwrap();
+
+    agent.restart().unwrap();
+    wait_until("the pod's packets are translated", || {
+        ask_past_socket_programs(pod) == Some(format!("{from_pod} ?"))
+    });
+}
+
+#[test]
+fn a_machine_behind_a_card_without_the_programs_reaches_cluster_ips() {
+    let (lab, [_, backend, _]) = start_scene(Topology::three_nodes_five_pods(), &[]);
+    let (machine, node) = (lab.netns("client"), lab.netns(NODE));
+    add_default_route(node);
+    lab.set_backend(backend.address, NODE);
+    // The card is a macvlan device, because a veth may lead to a pod.
+    machine.run_ip_batch(&format!(
+        "link add near up type veth peer name far\nlink set far up\naddr add 10.77.0.2/24 dev near\n\
+         link add card link far netns {} type macvlan\nroute add {CLUSTER_IP} via 10.77.0.1\n",
+        node.name()
+    ))
+    .unwrap();
+    node.run_ip_batch("link set card up\naddr add 10.77.0.1/24 dev card\n")
+        .unwrap();
+    wait_until("the machine is served", || {
+        ask_past_socket_programs(machine).is_some_and(|answer| answer.starts_with(&backend.name))
+    });
+}
+
+#[test]
+fn a_forgotten_connection_of_a_pod_is_reset() {
+    let (lab, [client, _, backend]) = start_scene(Topology::three_nodes_five_pods(), &[]);
+    let (agent, pod) = (&lab.fixture.scene.agent, lab.netns(&client.name));
+    add_default_route(lab.netns(NODE));
+    lab.set_backend(backend.address, &backend.node);
+    let open =
+        format!("to = (\"{CLUSTER_IP}\", 80); s = new(TCP, to); print(ask(s, to).split()[0])");
+    let output = lab.run_client_across(pod, [&open, "print(ask(s))"], || {
+        agent.detach().unwrap();
+        agent.restart().unwrap();
+        lab.set_backend(backend.address, &backend.node);
+    });
+    assert_eq!(output, [&backend.name, "ECONNRESET"]);
+}
+
+#[test]
+fn a_process_of_the_node_that_names_the_interface_reaches_a_cluster_ip() {
+    let (lab, [_, local, remote]) = start_scene(Topology::three_nodes_five_pods(), &[]);
+    let node = lab.netns(NODE);
+    add_default_route(node);
+    let prelude = format!(
+        "to = (\"{CLUSTER_IP}\", 80); s = new(UDP, to)
+def bind(device): s.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device)"
+    );
+    // These are the steps of systemd-resolved. Option 50 is IP_UNICAST_IF.
+    let as_resolved = format!(
+        "{prelude}
+s.setsockopt(socket.IPPROTO_IP, 50, socket.if_nametoindex(\"eth0\").to_bytes(4, \"big\"))
+bind(b\"eth0\"); s.connect(to); bind(b\"\"); print(ask(s).split()[0])"
+    );
+    for backend in [&local, &remote] {
+        lab.set_backend(backend.address, &backend.node);
+        assert_eq!(lab.run_client(node, &as_resolved), [&*backend.name]);
+    }
+    let while_bound = format!(
+        "{prelude}
+bind(b\"eth0\"); s.sendto(b\"?\", to); answer, source = s.recvfrom(99)
+print(answer.decode().split()[0], source == to)"
+    );
+    assert_eq!(
+        lab.run_client(node, &while_bound),
+        [format!("{} True", remote.name)]
+    );
 }

@@ -2,6 +2,7 @@
 //! emptied between scenarios.
 
 use std::{
+    cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     mem,
     net::IpAddr,
@@ -57,6 +58,7 @@ pub(crate) struct LoadedProgram {
     pod_ip_connections: PinnedHashMap<Key, lb_common::DirectToPodConnection>,
     host_flows: PinnedHashMap<Key, lb_common::HostStackConnection>,
     fragments: PinnedHashMap<Key, u64>,
+    unknown_segments: PinnedHashMap<Key, [u32; 2]>,
     affinity: PinnedHashMap<ServiceClient, SessionAffinityEntry>,
     agent_maps: AgentMaps,
     previous_owners: BTreeMap<IpAddr, IpAddr>,
@@ -116,6 +118,7 @@ impl LoadedProgram {
             pod_ip_connections: open_hash_map(&pin_dir, "DIRECT"),
             host_flows: open_hash_map(&pin_dir, "HOST_FLOWS"),
             fragments: open_hash_map(&pin_dir, "FRAGMENTS"),
+            unknown_segments: RefCell::new(pin_dir.open_agent_map("UNKNOWN_SEGMENTS")),
             affinity: open_hash_map(&pin_dir, "AFFINITY"),
             agent_maps: AgentMaps::open(&pin_dir),
             previous_owners: BTreeMap::new(),
@@ -142,6 +145,7 @@ impl LoadedProgram {
         assert_eq!(self.flow_table.iter().count(), 0, "flows");
         clear_map(&self.pod_ip_connections);
         clear_map(&self.fragments);
+        clear_map(&self.unknown_segments);
         clear_map(&self.affinity);
     }
 

@@ -62,13 +62,6 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         example: Some("file vpn-client nat-guest"),
     },
     KnownFailure {
-        description: "With `--cgroup`, a container that is bridged to the LAN is taken for a pod, and its packets take a detour",
-        values: &[&[BridgedGuest], &[PodClient, NodeClient]],
-        kinds: UNSERVED,
-        victims: &[BridgedGuest],
-        example: Some("manifests udp bridged-guest pod-client udp-flow firewall-closed"),
-    },
-    KnownFailure {
         description: "In mode `dnat`, a connection that is not replicated yet can break when the address moves to a node that masquerades",
         values: &[&[Dnat], &[FloatingService], &[Masquerade], MOVES],
         kinds: &[Broken, Paused],

@@ -20,7 +20,8 @@ use lb_common::{
     FlowTuples, Frontend, FrontendMapValue, HostStackConnection, LocalBackend, NodePortState,
     PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry, SocketKey, SocketTranslation,
     TrafficCounters, Tuple, VerdictCount, affinity_link::ServiceBackend, attempt::SampleRow,
-    config, filter, flow, hook_probe, port_range::PortRanges, stats::CounterId,
+    config, filter, flow, hook_probe, port_range::PortRanges, socket::DatagramPeers,
+    stats::CounterId,
 };
 use lb_model::format_error_chain;
 
@@ -60,7 +61,13 @@ pub(super) const STEER: &str = "naru_steer";
 
 /// The maps of a single agent that the dry-run copy shares, because they are large and it does not
 /// write them.
-const SHARED_WITH_DRY_RUN: [&str; 4] = ["CLUSTER_IPS", "DROPPED_SYNS", "HOPS", "OFFLOADS"];
+const SHARED_WITH_DRY_RUN: [&str; 5] = [
+    "CLUSTER_IPS",
+    "DROPPED_SYNS",
+    "HOPS",
+    "OFFLOADS",
+    "UNKNOWN_SEGMENTS",
+];
 /// The largest number of threads that verify programs. Only as many programs take long to verify.
 const MAX_LOADER_THREADS: usize = 6;
 
@@ -68,7 +75,7 @@ const MAX_LOADER_THREADS: usize = 6;
 /// is `None` for the flow tables, whose size the operator chooses.
 type PinnedMapSpec = (&'static str, usize, usize, Option<usize>);
 
-const PINNED_MAPS: [PinnedMapSpec; 45] = [
+const PINNED_MAPS: [PinnedMapSpec; 46] = [
     hash_map_spec::<Addr, AddressRoles>("ADDRESSES", config::MAX_ADDRESSES),
     hash_map_spec::<Frontend, FrontendMapValue>("FRONTENDS", config::MAX_FRONTENDS),
     array_map_spec::<[u64; CachedFrontend::WORDS]>("NEAR_FRONTENDS", 1),
@@ -83,6 +90,7 @@ const PINNED_MAPS: [PinnedMapSpec; 45] = [
     hash_map_spec::<ServiceClient, SessionAffinityEntry>("AFFINITY", config::MAX_AFFINITY_CLIENTS),
     hash_map_spec::<SocketKey, SocketTranslation>("SOCKETS", config::MAX_SOCKETS),
     hash_map_spec::<u32, SocketTranslation>("SOCKET_PEERS", 0),
+    hash_map_spec::<u32, DatagramPeers>("DATAGRAM_PEERS", 0),
     hash_map_spec::<Addr, Addr>("ALIASES", config::MAX_ALIASES),
     array_map_spec::<u64>("NODE_VETH", 1),
     hash_map_spec::<u64, u64>("POD_NETNS", config::MAX_PODS),
@@ -140,6 +148,7 @@ pub(super) struct BpfMaps {
     pub(super) socket_lb_frontends: MirroredMap<Frontend, u32>,
     pub(super) cluster_ips: MirroredMap<Addr, u8>,
     pub(super) pod_veths: MirroredMap<u32, PodVeth>,
+    pub(super) podless_devices: MirroredMap<u32, u8>,
     pub(super) node_veth: MmapArray,
     pub(super) pod_coverage: MmapArray,
     pub(super) source_ranges: NamedMap<LpmTrie<MapData, ServiceClient, u32>>,
@@ -459,6 +468,7 @@ impl BpfMaps {
             socket_lb_frontends: MirroredMap::take_from_object(ebpf, "INTERNAL")?,
             cluster_ips: MirroredMap::take_from_object(ebpf, "CLUSTER_IPS")?,
             pod_veths: MirroredMap::take_from_object(ebpf, "POD_VETHS")?,
+            podless_devices: MirroredMap::take_from_object(ebpf, "PODLESS_DEVICES")?,
             local_backends: MirroredMap::take_from_object(ebpf, "PRIMARIES")?,
             devices: MirroredMap::take_from_object(ebpf, "DEVICES")?,
             attached_vlans: MirroredMap::take_from_object(ebpf, "ATTACHED_VLANS")?,
@@ -492,6 +502,7 @@ impl BpfMaps {
         self.socket_lb_frontends.entries = previous.socket_lb_frontends.entries;
         self.cluster_ips.entries = previous.cluster_ips.entries;
         self.pod_veths.entries = previous.pod_veths.entries;
+        self.podless_devices.entries = previous.podless_devices.entries;
         self.local_backends.entries = previous.local_backends.entries;
         self.devices.entries = previous.devices.entries;
         self.attached_vlans.entries = previous.attached_vlans.entries;

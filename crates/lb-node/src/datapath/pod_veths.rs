@@ -9,6 +9,7 @@ use std::{
 use imbl::OrdMap;
 use lb_common::{
     Addr, AddressRoles, Frontend, PodVeth,
+    config::MAX_DEVICES,
     internal::{NodeVeth, PodCoverage},
 };
 
@@ -48,6 +49,18 @@ impl Datapath {
         routes
             .try_for_each(|route| net::replace_alias_route(route, veth))
             .map_err(DatapathError::NodeVeth)
+    }
+
+    /// Names the interfaces whose packets the node veth may give the node's address. Call it before
+    /// [`Self::set_up_node_veth`].
+    pub fn set_podless_devices(&mut self, indices: impl Iterator<Item = u32>) -> Result<()> {
+        let entries: OrdMap<u32, u8> = indices
+            .take(MAX_DEVICES)
+            .map(|index| (index, 1_u8))
+            .collect();
+        let before = self.maps.podless_devices.entries.clone();
+        self.maps.podless_devices.apply_diff(&before, &entries)?;
+        Ok(())
     }
 
     /// Deletes the node veth that an earlier agent has left, if any.

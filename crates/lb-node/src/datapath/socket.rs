@@ -51,8 +51,8 @@ impl Datapath {
     /// Attaches the socket programs to a cgroup (version 2), replacing those of a previous agent.
     /// If `cgroup` is `None`, detaches them instead.
     ///
-    /// Old and new programs both run for a moment. This is harmless, because an address that one
-    /// has translated is not a frontend for the other.
+    /// Old and new programs both run for a moment. An address that one has translated is not a
+    /// frontend for the other. If it is a UDP socket's backend, that socket then sees it as its peer.
     pub fn attach_socket_programs(&mut self, cgroup: Option<&Path>) -> Result<()> {
         let Some(path) = cgroup else {
             let mut all = SOCKET_PROGRAMS.iter().chain([&OBSOLETE_PROGRAM]);

@@ -1,6 +1,6 @@
 //! Classifies interfaces by what is behind them: other machines, or only this host and its pods.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 
@@ -81,6 +81,27 @@ impl NetworkSnapshot {
         }
     }
 
+    /// Returns the indices of the interfaces with an address that lead to no pod, such as a VPN, a
+    /// card, or a bridge of virtual machines. An empty bridge may be waiting for its first pod.
+    pub fn list_podless_interfaces(&self) -> impl Iterator<Item = u32> {
+        let addresses = self.addresses.iter().filter(|address| address.global);
+        let addressed: BTreeSet<u32> = addresses.map(|address| address.interface).collect();
+        let has_only_podless_ports = |bridge: &Link| {
+            let links = self.links.values();
+            let mut ports = links.filter(|port| port.master == Some(bridge.index));
+            ports.clone().next().is_some() && ports.all(|port| !port.can_connect_pods)
+        };
+        let links = addressed
+            .into_iter()
+            .filter_map(|index| self.links.get(&index));
+        links
+            .filter(|link| {
+                !link.can_connect_pods && !link.is_host_only() && !self.is_pod_overlay(link)
+            })
+            .filter(move |link| link.kind != LinkKind::Bridge || has_only_podless_ports(link))
+            .map(|link| link.index)
+    }
+
     /// Whether an interface is a VXLAN overlay as Flannel and Calico build it: without a subnet, and
     /// without flooding or learning. No client can resolve an address there.
     pub fn is_pod_overlay(&self, link: &Link) -> bool {
@@ -106,6 +127,7 @@ mod tests {
             kind,
             mac: Some(Mac([2, 0, 0, 0, 0, 1])),
             is_veth_to_other_netns: kind == LinkKind::Veth,
+            can_connect_pods: kind == LinkKind::Veth,
             ..Link::default()
         }
     }
@@ -166,6 +188,26 @@ mod tests {
         for kind in [LinkKind::Other, LinkKind::Bond, LinkKind::UdpTunnel] {
             assert!(with_port(kind), "{kind:?}");
         }
+    }
+
+    #[test]
+    fn a_bridge_is_podless_only_with_ports_that_cannot_lead_to_pods() {
+        use LinkKind::{Bridge, Other, TapOrNetkit, Veth};
+        let is_podless = |kind, port_kinds: &[LinkKind]| {
+            let ports = (INDEX + 1..).zip(port_kinds).map(|(index, kind)| Link {
+                index,
+                master: Some(INDEX),
+                ..link(*kind)
+            });
+            let links: Vec<Link> = ports.chain([link(kind)]).collect();
+            snapshot(&links, &["10.0.0.1/24"])
+                .list_podless_interfaces()
+                .eq([INDEX])
+        };
+        assert!(is_podless(Other, &[]) && is_podless(TapOrNetkit, &[]));
+        assert!(is_podless(Bridge, &[TapOrNetkit, Other]));
+        assert!(!is_podless(Veth, &[]));
+        assert!(!is_podless(Bridge, &[]) && !is_podless(Bridge, &[TapOrNetkit, Veth]));
     }
 
     #[test]

@@ -113,6 +113,7 @@ impl PodVeths {
         if !datapath.serves_internal_clients() {
             return Ok(datapath.remove_node_veth()?);
         }
+        datapath.set_podless_devices(inputs.snapshot.list_podless_interfaces())?;
         let routes = select_alias_routes(inputs);
         let stack_end = net::find_node_veth().map(|veth| veth.stack_end);
         let ends = inputs.snapshot.links.values();

@@ -133,6 +133,8 @@ pub(crate) struct ModelState {
     pub(crate) flows: BTreeMap<Tuple, Flow>,
     /// The latest internal flow of each client tuple. It is valid while `flows` has that flow.
     pub(super) internal_flows: BTreeMap<Tuple, InternalFlow>,
+    /// The sequence and acknowledgment number of the latest segment without a flow on the node veth.
+    pub(super) unknown_segments: BTreeMap<Tuple, [u32; 2]>,
     pub(crate) replies: BTreeMap<Tuple, ReplyEntry>,
     pub(crate) pod_ip_connections: BTreeMap<Tuple, PodIpConnection>,
     pub(crate) fragments: BTreeMap<Tuple, FragmentPorts>,

@@ -11,6 +11,8 @@ pub(super) fn register_tests() {
         .register(check_several_addresses);
     case("pod tuple collision: a connection to a service yields to an older direct one")
         .register(check_older_direct_connection);
+    case("pod tuple collision: the older direct connection loses no data")
+        .register(check_data_of_direct_connection);
     case("pod tuple collision: a direct connection takes the tuple of a reset flow")
         .register(check_reset_flow);
     case("pod tuple collision: a direct connection does not inherit the port of a closed one")
@@ -66,12 +68,27 @@ fn check_older_direct_connection() {
         node.assert_passes_veth(FROM_POD, &tcp(client, backend, SYN));
         let syn = tcp(client, addrs.cluster_ip, SYN);
         node.assert_pod_dnat(&syn, backend);
-        node.assert_passes_veth(TO_POD, &tcp(backend, client, ACK));
+        // The connecting socket gets that ACK. Its reset must not reach the direct connection.
+        node.assert_reply_to_pod(&tcp(backend, client, ACK), addrs.cluster_ip, client);
+        node.assert_dropped(FROM_POD, &tcp(client, addrs.cluster_ip, RST), TupleClash);
         let source = &send_request(&mut node, &syn, backend);
         assert_remapped_source(source, client);
         node.assert_reply_to_pod(&tcp(backend, source, SYN | ACK), addrs.cluster_ip, client);
         node.assert_passes_veth(FROM_POD, &tcp(client, backend, ACK));
         node.assert_passes_veth(TO_POD, &tcp(backend, client, ACK));
+    }
+}
+
+fn check_data_of_direct_connection() {
+    for addrs in INTERNAL_FAMILIES {
+        let (client, backend) = (addrs.client_pod, addrs.family.remote_backend);
+        let data = tcp(backend, client, ACK).with_payload(b"data");
+        for segment in [data, tcp(backend, client, FIN | ACK)] {
+            let (mut node, syn) = (addrs.node(&[backend]), tcp(client, addrs.cluster_ip, SYN));
+            node.assert_pod_dnat(&syn, backend);
+            node.assert_passes_veth(TO_POD, &segment);
+            assert_remapped_source(&send_request(&mut node, &syn, backend), client);
+        }
     }
 }
 

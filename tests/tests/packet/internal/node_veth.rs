@@ -12,7 +12,7 @@ pub(super) fn register_tests() {
         .register(check_local_pod);
     case("node client: a backend on the node itself sees the hairpin source")
         .register(check_backend_on_node);
-    case("node client: a packet that leaves for a cluster IP is diverted to the node veth")
+    case("node client: a packet that leaves for a cluster IP or an alias is diverted to the node veth")
         .register(check_diversion);
     case("node client: a packet that cannot be translated does not return to the stack")
         .register(check_untranslatable_packets);
@@ -79,13 +79,16 @@ fn check_backend_on_node() {
 fn check_diversion() {
     for (addrs, transport) in families_and_transports() {
         let mut node = addrs.node(&[addrs.family.remote_backend]);
-        let packet = transport.packet(addrs.node_socket, addrs.cluster_ip, SYN);
-        let output = (node.datapath).test_run(TcEgress, &packet.to_bytes(), node.ingress_ifindex);
-        let output = output.unwrap();
-        let action = HookAction::from_return_code(TcEgress, output.return_code);
-        assert_eq!(action, HookAction::Redirect);
-        assert_same_frame(&output.output_frame, &on_node_veth(packet.clone()));
-        node.assert_unchanged(TcEgress, &packet.with_dst(addrs.family.vip), NotOurs);
+        let packet_to = |frontend| transport.packet(addrs.node_socket, frontend, SYN);
+        for packet in [addrs.cluster_ip, addrs.alias].map(packet_to) {
+            let output =
+                (node.datapath).test_run(TcEgress, &packet.to_bytes(), node.ingress_ifindex);
+            let output = output.unwrap();
+            let action = HookAction::from_return_code(TcEgress, output.return_code);
+            assert_eq!(action, HookAction::Redirect);
+            assert_same_frame(&output.output_frame, &on_node_veth(packet));
+        }
+        node.assert_unchanged(TcEgress, &packet_to(addrs.family.vip), NotOurs);
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::{net::UdpSocket, time::Duration};
 
+use aya::maps::HashMap;
+use lb_common::BridgePort;
 use lb_model::Service;
 use naru_tests::ip;
 
@@ -9,7 +11,7 @@ use super::{fixtures::*, veth_assertions::*};
 use crate::{
     common::{
         node::{find_device, neighbour_mac},
-        veths::{BRIDGED_VETH, create_veths},
+        veths::{BRIDGED_VETH, ROUTED_VETH, create_veths},
     },
     prelude::*,
 };
@@ -25,6 +27,10 @@ pub(super) fn register_tests() {
     case("pod client: session affinity binds a pod to one backend").register(check_affinity);
     case("pod client: a frame for a backend on the same bridge gets that backend's MAC address")
         .register(check_bridged_backend);
+    case(
+        "pod client: a container on an attached bridge is an external client, but for cluster IPs",
+    )
+    .register(check_container_on_attached_bridge);
     case("pod client: a pod that is its own backend sees the frontend as the client")
         .register(check_hairpin);
     case("pod client: SCTP keeps its ports and its checksum").register(check_sctp);
@@ -186,6 +192,19 @@ fn check_bridged_backend() {
                 node.assert_passes_as(VethHook::sent_into(BRIDGED_VETH), &request, &expected);
             }
         }
+    }
+}
+
+fn check_container_on_attached_bridge() {
+    for (addrs, transport) in families_and_transports() {
+        let (client, backend) = (addrs.client_pod, addrs.family.remote_backend);
+        let mut node = addrs.node(&[backend]);
+        let mut ports: HashMap<_, u32, BridgePort> =
+            node.datapath.pins().open_agent_map("BRIDGE_PORTS");
+        let port = BridgePort::new(ifindex_of("uplink"), [2, 0, 0, 0, 0, 1]);
+        ports.insert(ifindex_of(ROUTED_VETH), port, 0).unwrap();
+        node.assert_passes_veth(FROM_POD, &transport.packet(client, addrs.family.vip, SYN));
+        node.assert_pod_dnat(&transport.packet(client, addrs.cluster_ip, SYN), backend);
     }
 }
 

@@ -10,6 +10,8 @@ pub(super) fn register_tests() {
         .register(check_service_without_backends);
     case("internal clients: an alias refuses unknown ports and connections")
         .register(check_unknown_destination);
+    case("internal clients: a cluster IP resets an unknown connection at its retransmission")
+        .register(check_forgotten_connection);
     case("internal clients: source ranges apply to the VIP and not to the cluster IP")
         .register(check_source_ranges);
     case("internal clients: a packet of the node that exceeds the MTU gets ICMP too big")
@@ -75,6 +77,28 @@ fn check_unknown_destination() {
             FROM_NODE,
             Transport::Tcp,
             (client, addrs.alias, ACK),
+        );
+    }
+}
+
+fn check_forgotten_connection() {
+    for addrs in INTERNAL_FAMILIES {
+        let (mut node, client) = (addrs.node(&addrs.family.local_pods), addrs.node_socket);
+        let segment = Transport::Tcp.packet(client, addrs.cluster_ip, ACK);
+        // Segments that differ may be strays of a connection that kube-proxy's rules translate.
+        for (seq, ack) in [
+            (SEQ + 1, ACK_NUMBER + 1),
+            (SEQ + 1, ACK_NUMBER),
+            (SEQ, ACK_NUMBER),
+        ] {
+            let stray = segment.clone().with_tcp_header(ACK, seq, ack);
+            node.run_on_veth(FROM_NODE, &stray, HookAction::Drop, None);
+        }
+        assert_refused(
+            &mut node,
+            FROM_NODE,
+            Transport::Tcp,
+            (client, addrs.cluster_ip, ACK),
         );
     }
 }

@@ -69,8 +69,8 @@ impl Delivery {
         match origin {
             Origin::Node if node::is_alias(translated.src) => Self::ToNode,
             Origin::Node => Self::Forward,
-            _ if translated.src == client.src => Self::Pass,
-            _ => Self::Reflect,
+            _ if translated.dst == client.src => Self::Reflect,
+            _ => Self::Pass,
         }
     }
 
@@ -83,7 +83,7 @@ impl Delivery {
     ) -> Result<Self, Verdict> {
         match origin {
             Origin::Node => Ok(Self::ToNode),
-            Origin::Pod if reply.dst != client.src => Ok(Self::Reflect),
+            Origin::Pod if reply.src == client.src => Ok(Self::Reflect),
             _ => Err(Verdict::NotOurs),
         }
     }
@@ -188,14 +188,15 @@ fn uncounted_outcome(action: HookAction, output: ExpectedFrame) -> Outcome {
     }
 }
 
-/// Returns the outcome for a frame at TC egress if it is untagged and addressed to a cluster IP.
+/// Returns the outcome for a frame at TC egress if it is untagged and addressed to a cluster IP or
+/// an alias.
 pub(crate) fn divert_to_node_veth(state: &ModelState, frame: &[u8]) -> Option<Outcome> {
     let dst = match read_be16(frame, 12) {
         0x0800 => read_ip(frame, 14 + 16, false),
         0x86dd => read_ip(frame, 14 + 24, true),
         _ => return None,
     };
-    state.cluster_ips.contains(&dst).then(|| {
+    (state.cluster_ips.contains(&dst) || node::is_alias(dst)).then(|| {
         let mut output = ExpectedFrame::from_bytes(frame);
         address_to_node_veth(&mut output);
         uncounted_outcome(HookAction::Redirect, output)

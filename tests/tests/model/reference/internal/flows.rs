@@ -13,7 +13,7 @@ use crate::{
         parse::{Packet, Payload},
         slots::POD_IP_BACKEND_ID,
     },
-    wire::{RST, SYN, TCP, Tuple, UDP},
+    wire::{FIN, RST, SYN, TCP, Tuple, UDP},
 };
 
 /// The length up to which the program searches a slot table for the backend of a UDP flow.
@@ -83,6 +83,9 @@ impl ModelState {
         if packet.is_initial_syn() && self.has_lost_reply_tuple(&tuple) {
             return Ok(None);
         }
+        if is_tcp && !flow.state.replied && self.has_lost_reply_tuple(&tuple) {
+            return Err(Verdict::TupleClash.into());
+        }
         let is_first_in_tick = flow.expiry_tick != now + flow.state.idle_timeout_ticks(is_tcp);
         flow.state = flow.state.after_client_packet(packet.tcp_flags());
         flow.expiry_tick = now + flow.state.idle_timeout_ticks(is_tcp);
@@ -151,11 +154,19 @@ impl ModelState {
             ));
         }
         // Such a segment cannot answer the flow's SYN. It belongs to a direct connection from the
-        // same port.
+        // same port. A bare ACK makes the connecting socket retransmit its SYN at once.
         let answers_syn = packet.tcp_flags() & (SYN | RST) != 0;
         if packet.protocol == TCP && !answers_syn && !self.flows[&client].state.replied {
             self.replies.remove(&reply);
-            return Err(Verdict::NotOurs.into());
+            let has_no_data = matches!(packet.payload, Payload::Transport { header_len, .. }
+                if packet.l4_offset + header_len >= packet.end_offset);
+            return match has_no_data && packet.tcp_flags() & FIN == 0 {
+                true => Ok(Decision::translate(
+                    Rewrite::Packet(client.reversed()),
+                    Delivery::Pass,
+                )),
+                false => Err(Verdict::NotOurs.into()),
+            };
         }
         self.record_coverage("internal: reverse NAT on the client's veth");
         self.apply_internal_reverse_nat(packet, Delivery::Pass, now)

@@ -15,7 +15,7 @@ use crate::{
         slots::POD_IP_BACKEND_ID,
         snat::unspecified_address,
     },
-    wire::{TCP, Tuple},
+    wire::{TCP, Tuple, read_be32},
 };
 
 /// The source with which the packets of a new flow reach the backend.
@@ -41,8 +41,13 @@ impl ModelState {
             return Err(Verdict::NotOurs.into());
         }
         if packet.protocol == TCP && !packet.is_initial_syn() {
-            // kube-proxy's rules may translate a connection to any address but an alias.
-            return match sender == Origin::Node && node::is_alias(packet.dst) {
+            // kube-proxy's rules may translate a connection to any address but an alias, and miss one
+            // of its segments.
+            let numbers = [4, 8].map(|offset| read_be32(input.frame, packet.l4_offset + offset));
+            let is_forgotten = sender == Origin::Node
+                && (node::is_alias(packet.dst)
+                    || self.unknown_segments.insert(tuple, numbers) == Some(numbers));
+            return match is_forgotten {
                 true => Ok(Decision::Refuse),
                 false => Err(Verdict::NotOurs.into()),
             };

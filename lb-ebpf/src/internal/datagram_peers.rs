@@ -1,0 +1,64 @@
+//! The backends to which the socket programs send the datagrams of a UDP socket, in socket storage.
+//!
+//! The socket programs write the entries, and restore the frontend as the source of a reply. A pod's
+//! veth reads them, because `sendmsg` of a connected socket runs no program that could replace a
+//! backend that has left its service.
+
+use core::ptr;
+
+use aya_ebpf::{
+    bindings::{__sk_buff, BPF_SK_STORAGE_GET_F_CREATE, bpf_sock},
+    btf_maps::SkStorage,
+    helpers::generated::{bpf_sk_fullsock, bpf_sk_storage_get},
+    macros::btf_map,
+};
+use lb_common::{Protocol, Tuple, socket::DatagramPeers};
+
+use crate::packet::frame::Context;
+
+#[btf_map]
+static DATAGRAM_PEERS: SkStorage<DatagramPeers> = SkStorage::new();
+
+/// Returns the entries of `socket`, or `None` if it has never had one.
+#[inline(always)]
+pub fn find_peers(socket: *mut bpf_sock) -> Option<&'static mut DatagramPeers> {
+    access_storage(socket, 0)
+}
+
+/// Returns the entries of `socket`, or `None` if there is no memory for them.
+#[inline(always)]
+pub fn find_or_create_peers(socket: *mut bpf_sock) -> Option<&'static mut DatagramPeers> {
+    access_storage(socket, BPF_SK_STORAGE_GET_F_CREATE)
+}
+
+/// Returns the entries of the socket that has sent a packet with this tuple into a veth.
+#[inline(always)]
+pub fn find_peers_of_sender(ctx: Context<'_>, tuple: &Tuple) -> Option<&'static DatagramPeers> {
+    if tuple.protocol != Protocol::Udp as u8 {
+        return None;
+    }
+    // SAFETY: the pointer is this program's context. A packet keeps its socket across a veth pair.
+    let socket = unsafe { (*ctx.raw.cast::<__sk_buff>()).__bindgen_anon_2.sk };
+    if socket.is_null() {
+        return None;
+    }
+    // SAFETY: the socket is the context's.
+    let socket = unsafe { bpf_sk_fullsock(socket) };
+    if socket.is_null() {
+        return None;
+    }
+    find_peers(socket).map(|peers| &*peers)
+}
+
+#[inline(always)]
+fn access_storage(socket: *mut bpf_sock, flags: u32) -> Option<&'static mut DatagramPeers> {
+    // aya's methods of this map take only the context of `connect`.
+    let map = (&raw const DATAGRAM_PEERS).cast_mut().cast();
+    // SAFETY: the value outlives the program run, and any bit pattern is valid for it. Threads that
+    // send on one socket at the same time can tear an entry, which costs a datagram.
+    unsafe {
+        bpf_sk_storage_get(map, socket.cast(), ptr::null_mut(), flags.into())
+            .cast::<DatagramPeers>()
+            .as_mut()
+    }
+}
