@@ -146,10 +146,11 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
     let Some(backend) = usable_backend else {
         return FlowLookup::BackendGone;
     };
-    let (mode, is_nat) = (
-        forwarding_mode_of_flow(backend, flow.state),
-        flow.state.contains(FlowState::NAT),
-    );
+    let is_nat = flow.state.contains(FlowState::NAT);
+    let mode = match is_nat && scratch.classification.is_from_side_interface != 0 {
+        true => scratch.classification.select_mode(backend),
+        false => forwarding_mode_of_flow(backend, flow.state),
+    };
     if is_nat {
         scratch.translated = tuples.translated;
         if !table::is_fingerprint_unchanged(&FLOWS, found) {
@@ -319,7 +320,7 @@ pub fn prepare_nat_flow(
         ForwardingMode::Nat,
     );
     scratch.translated.src = source.addr;
-    let backend_is_local = backend.mode() == ForwardingMode::Local;
+    let backend_is_local = scratch.classification.select_mode(backend) == ForwardingMode::Local;
     if !backend_is_local {
         scratch.new_flow.flow.snat_addr_cache_index = snat_addr_index(&source.addr);
     }

@@ -464,6 +464,15 @@ impl Context<'_> {
                 && device().is_some_and(|device| device.accepts_xdp_redirect == 0)
     }
 
+    /// Returns whether the packet has arrived on a side interface, which has TC programs and no entry in
+    /// `DEVICES`.
+    #[inline(always)]
+    pub fn is_on_side_interface(&self) -> bool {
+        self.hook != Hook::Xdp
+            && read_interface_mac(self.ifindex).is_none()
+            && DEVICES.get_ptr(self.ifindex).is_none()
+    }
+
     /// Returns whether this hook can send the packet through interface `egress`. If not, the packet
     /// is left to TC ingress. `resolved` says whether the next hop's MAC address is known.
     #[inline(always)]

@@ -136,6 +136,7 @@ fn set_matched_frontend(frontend: FrontendMapValue, scratch: &mut Scratch) {
     classification.dst_address_roles = AddressRoles::default();
     classification.node_port = NodePortState::NONE;
     classification.is_dsr_from_peer_node = 0;
+    classification.is_from_side_interface = 0;
 }
 
 /// Handles a pod's SYN or datagram that is not for a frontend. It passes unchanged, unless a flow to

@@ -76,6 +76,7 @@ pub fn classify_ingress(
         arrival_time_ticks: now,
         next_hop_cache_generation: next_hop_cache::next_hop_cache_generation(),
         is_dsr_from_peer_node: ctx.is_dsr_from_peer().into(),
+        is_from_side_interface: 0,
     };
     match headers.payload_kind {
         PayloadKind::Ports => {
@@ -232,6 +233,7 @@ pub fn classify_packet_to_frontend(
         arrival_time_ticks: flow::flow_clock_now(),
         next_hop_cache_generation: next_hop_cache::next_hop_cache_generation(),
         is_dsr_from_peer_node: ctx.is_dsr_from_peer().into(),
+        is_from_side_interface: 0,
     };
     Some(())
 }

@@ -309,8 +309,11 @@ fn choose_backend_by_flow_entry(
     }
     let is_nat = flow.state.contains(FlowState::NAT);
     // A flow that was taken over from another node may need a new source address even though its
-    // backend is local.
-    if is_nat && mode == ForwardingMode::Local && flow.snat_addr_cache_index != 0 {
+    // backend is local, and so may one from a side interface to a plain server.
+    if is_nat
+        && mode == ForwardingMode::Local
+        && (flow.snat_addr_cache_index != 0 || backend.is_plain_server())
+    {
         return None;
     }
     let state =

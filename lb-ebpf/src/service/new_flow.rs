@@ -49,6 +49,7 @@ pub fn lookup_flow(
         ..
     } = scratch.classification;
     trace::trace_matched_service(frontend.service_index());
+    scratch.classification.is_from_side_interface = ctx.is_on_side_interface().into();
     // Leave an expiring packet to the stack, which sends the ICMP error. Check this before any
     // state changes.
     if headers.ttl <= 1 {
@@ -202,8 +203,8 @@ fn find_backend_without_flow_entry(
     let Some(backend) = flow::lookup_backend(hashed.slot.current_backend()) else {
         return Ok(None);
     };
-    let is_stateless =
-        backend.mode() == ForwardingMode::Dsr && may_use_dsr(ctx, headers, backend, scratch)?;
+    let is_stateless = scratch.classification.select_mode(backend) == ForwardingMode::Dsr
+        && may_use_dsr(ctx, headers, backend, scratch)?;
     Ok(is_stateless.then_some(backend))
 }
 
@@ -382,7 +383,7 @@ pub fn new_local_flow(headers: &Headers, scratch: &mut Scratch) -> Result<Packet
     let backend = resolve_selected_backend(table, &scratch.with_compiler_barrier().selection)
         .ok_or(Verdict::TupleClash)?;
     trace::trace_selected_backend(backend.id);
-    if backend.mode() == ForwardingMode::Local
+    if scratch.classification.select_mode(backend) == ForwardingMode::Local
         && flow::try_prepare_flow_to_local_backend(
             headers,
             service,
@@ -462,7 +463,8 @@ pub fn new_nat_or_dsr_flow(
         _ => return Err(Verdict::TupleClash),
     };
     scratch.port_search.port_count = 0;
-    let mode = if backend.mode() == ForwardingMode::Local {
+    let mode = scratch.classification.select_mode(backend);
+    let mode = if mode == ForwardingMode::Local {
         let source = SnatSource::remapping_port_only(headers.tuple.src);
         flow::prepare_nat_flow(
             headers,
@@ -475,8 +477,7 @@ pub fn new_nat_or_dsr_flow(
         ForwardingMode::Local
     } else if is_dsr_from_peer_node != 0 {
         return Err(Verdict::NotHere);
-    } else if backend.mode() == ForwardingMode::Dsr && may_use_dsr(ctx, headers, backend, scratch)?
-    {
+    } else if mode == ForwardingMode::Dsr && may_use_dsr(ctx, headers, backend, scratch)? {
         flow::prepare_dsr_flow(
             headers,
             service,
@@ -623,6 +624,7 @@ pub fn select_snat_source(
     let roles = scratch.classification.dst_address_roles;
     // A path probe's reply must return to this node even while another node owns the VIP.
     if roles.contains(AddressRoles::VIP_SNAT)
+        && scratch.classification.is_from_side_interface == 0
         && backend.mode() == ForwardingMode::Nat
         && !path_probe::is_reserved_for_synthetic_probes(headers.tuple.src_port)
     {

@@ -9,8 +9,8 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use lb_common::{
-    Addr, AddressRoles, ArpNdpResponderKey, BackendId, Flow, Frontend, FrontendMapValue, Hook,
-    NodePortState, Port, SnatSource, Tuple, Verdict, hash,
+    Addr, AddressRoles, ArpNdpResponderKey, Backend, BackendId, Flow, ForwardingMode, Frontend,
+    FrontendMapValue, Hook, NodePortState, Port, SnatSource, Tuple, Verdict, hash,
 };
 
 use crate::{
@@ -99,6 +99,23 @@ pub struct IngressClassification {
     pub next_hop_cache_generation: u32,
     /// 1 if a peer forwarded the packet to this node by DSR.
     pub is_dsr_from_peer_node: u32,
+    /// 1 if the packet has arrived on a side interface, such as a VPN. Only this node can reach the
+    /// client then, so the replies must return here, whichever node owns the address.
+    pub is_from_side_interface: u32,
+}
+
+impl IngressClassification {
+    /// Returns the mode in which a new flow of this client reaches `backend`.
+    #[inline(always)]
+    pub fn select_mode(&self, backend: &Backend) -> ForwardingMode {
+        let mode = backend.mode();
+        match self.is_from_side_interface != 0
+            && (mode == ForwardingMode::Dsr || backend.is_plain_server())
+        {
+            true => ForwardingMode::Nat,
+            false => mode,
+        }
+    }
 }
 
 /// The choice of backend for a new flow: an entry (slot) of the service's Maglev or round-robin

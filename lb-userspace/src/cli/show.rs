@@ -115,7 +115,11 @@ fn print_status(status: &Status) {
 
     println!();
     let mut interfaces = new_table(&["INTERFACE", "INDEX", "XDP", "TC"], 9);
-    for attachment in &status.attached_interfaces {
+    for attachment in status
+        .attached_interfaces
+        .iter()
+        .chain(&status.side_interfaces)
+    {
         let index = attachment.ifindex.to_string();
         interfaces.add_row([
             &attachment.interface,

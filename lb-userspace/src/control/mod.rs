@@ -131,6 +131,10 @@ pub struct Status {
     /// Interfaces that Naru is attached to.
     #[serde(rename = "attachments")]
     pub attached_interfaces: Vec<InterfaceAttachment>,
+    /// Further interfaces that have the TC programs, only because clients may be behind them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "side_attachments")]
+    pub side_interfaces: Vec<InterfaceAttachment>,
     /// The local interfaces that lead to pods, by name, each with the reason why its packets cannot
     /// bypass the host's network stack. An interface with a working bypass has no reason (`None`).
     #[serde(default)]

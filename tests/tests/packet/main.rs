@@ -59,6 +59,7 @@ mod refuse;
 mod removed_backends;
 mod replicas;
 mod resize;
+mod side_interfaces;
 mod snat_ports;
 mod stateless_flows;
 mod syn_flood;
@@ -199,6 +200,7 @@ fn main() -> ExitCode {
         pass_or_drop::register_tests();
         nat_fast_path::register_tests();
         frontend_cache::register_tests();
+        side_interfaces::register_tests();
         snat_ports::register_tests();
         syn_flood::register_tests();
         attempts::register_tests();

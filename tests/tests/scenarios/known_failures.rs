@@ -22,7 +22,7 @@ pub struct KnownFailure {
     pub kinds: &'static [Kind],
     /// If not empty, only findings with one of these clients or kinds of traffic are excused.
     pub victims: &'static [Value],
-    /// A scenario that fails every time, if there is one.
+    /// A scenario that fails nearly every time, if there is one.
     pub example: Option<&'static str>,
 }
 
@@ -54,13 +54,6 @@ const UNSERVED: &[Kind] = &[
 ];
 
 pub const KNOWN_FAILURES: &[KnownFailure] = &[
-    KnownFailure {
-        description: "Clients behind a VPN or a NAT bridge of the address's owner are not served",
-        values: &[&[VpnClient, NatGuest]],
-        kinds: UNSERVED,
-        victims: &[VpnClient, NatGuest],
-        example: Some("file vpn-client nat-guest"),
-    },
     KnownFailure {
         description: "In mode `dnat`, a connection that is not replicated yet can break when the address moves to a node that masquerades",
         values: &[&[Dnat], &[FloatingService], &[Masquerade], MOVES],

@@ -171,7 +171,9 @@ fn inbound_tuples(connection: &Connection, image: &MapImage) -> impl Iterator<It
         original, reply, ..
     } = *connection;
     let is_dnat = destination_as_frontend(&original) != destination_as_frontend(&reply.reversed());
-    let to_frontend = is_dnat
+    // The host masquerades a client of a side interface on its way to the node that owns the address.
+    let is_masqueraded = original.src != reply.dst;
+    let to_frontend = (is_dnat || is_masqueraded)
         && image
             .lookup_frontend(&destination_as_frontend(&original))
             .is_some();

@@ -33,6 +33,8 @@ pub(crate) struct BackendRoutes {
     /// The services at the last update, used to find new endpoints. `None` before the first update.
     services_at_last_update: Option<PersistentMap<ServiceName, Service>>,
     pub(crate) backends_grouped_by_route: Vec<BackendsWithSameRoute>,
+    /// The endpoints whose `nodeName` is this node, seen since the cache was built.
+    pub(crate) endpoints_on_this_node: BTreeSet<IpAddr>,
     /// The virtual and external IPs of all services seen since the cache was built.
     pub(crate) frontend_ips: BTreeSet<IpAddr>,
     /// Whether policy routing rules may send forwarded packets along other routes than the cached
@@ -92,7 +94,8 @@ impl BackendRoutes {
         }
         match self.services_at_last_update {
             Some(_) => {
-                self.endpoint_changes_since_rebuild += on_other_nodes.len() + without_node.len();
+                self.endpoint_changes_since_rebuild +=
+                    on_other_nodes.len() + without_node.len() + on_this_node.len();
             }
             None => {
                 self.has_policy_rules_for_forwarding =
@@ -101,6 +104,7 @@ impl BackendRoutes {
         }
         // The datapath caches the next hops of local backends too.
         network.watch_routes_to(&on_this_node)?;
+        self.endpoints_on_this_node.extend(on_this_node);
         self.add_backends(on_other_nodes, true, network).await?;
         self.add_backends(without_node, false, network).await?;
         self.services_at_last_update = Some(services.clone());

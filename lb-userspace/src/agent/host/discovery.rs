@@ -47,6 +47,10 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
     /// Whether the node's own processes are served. They need the tunnels to backends, whichever
     /// interfaces `--interface` names for external clients.
     pub(crate) serves_internal_clients: bool,
+    /// Whether the veths on a bridge are those of pods, which Naru or a service proxy serves as such.
+    pub(crate) has_pods: bool,
+    /// Whether this agent serves only the address of an API server, beside another agent.
+    pub(crate) serves_api_server: bool,
 }
 
 /// The interfaces discovered so far, with their roles.

@@ -1,7 +1,7 @@
 //! The host's network interfaces, and the attachment of the BPF programs to them.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::IpAddr,
 };
 
@@ -18,7 +18,8 @@ use super::{
     attach_mode,
     attach_turns::AttachTurn,
     discovery::{InterfaceDiscovery, InterfaceDiscoveryInputs, InterfaceRole},
-    interfaces::InterfaceSelector,
+    interfaces::{InterfaceSelector, is_discovery_enabled},
+    side_interfaces::select_side_interfaces,
 };
 use crate::{agent::Options, election::InterfaceSubnets};
 
@@ -37,6 +38,10 @@ pub(crate) struct HostInterfaces {
     /// The interfaces selected for attaching the BPF programs, by index, each with the reason
     /// (uplink, client subnet, backends only …).
     roles_by_ifindex: BTreeMap<u32, InterfaceRole>,
+    /// The indices of the side interfaces, which have no role, see [`super::side_interfaces`].
+    side_interfaces: BTreeSet<u32>,
+    /// The side interfaces that have the TC programs, by index.
+    pub(crate) side_attachments: BTreeMap<u32, InterfaceAttachment>,
     /// The subnets of the selected interfaces, each with its interface index. Pod overlays are
     /// excluded.
     subnets: Vec<(u32, IpNet)>,
@@ -96,6 +101,13 @@ impl HostInterfaces {
     /// succeeded.
     pub(crate) fn interfaces_selected_for_attachment(&self) -> impl Iterator<Item = u32> {
         self.roles_by_ifindex.keys().copied()
+    }
+
+    /// Returns the indices of all interfaces that have the programs, including side interfaces.
+    pub(crate) fn list_interfaces_with_programs(&self) -> BTreeSet<u32> {
+        let mut interfaces = self.attached_interfaces();
+        interfaces.extend(self.side_attachments.keys());
+        interfaces
     }
 
     /// Returns whether the interface is selected for attachment in order to receive client traffic,
@@ -253,6 +265,12 @@ impl HostInterfaces {
         self.roles_by_ifindex = self
             .discovery
             .select_interfaces(selectors, snapshot, inputs);
+        self.side_interfaces.clear();
+        if is_discovery_enabled(selectors) && !inputs.serves_api_server {
+            let selected = &self.interfaces_selected_for_attachment().collect();
+            self.side_interfaces =
+                select_side_interfaces(snapshot, selected, inputs.backend_routes, !inputs.has_pods);
+        }
         let is_overlay = |index: &u32| {
             snapshot
                 .links
@@ -367,15 +385,20 @@ impl HostInterfaces {
             }
             exists && self.roles_by_ifindex.contains_key(&attachment.ifindex)
         });
-        match datapath
-            .detach_interfaces_except(&self.interfaces_selected_for_attachment().collect())
-        {
+        self.side_attachments
+            .retain(|index, _| self.side_interfaces.contains(index));
+        let mut wanted = self.side_interfaces.clone();
+        wanted.extend(self.interfaces_selected_for_attachment());
+        match datapath.detach_interfaces_except(&wanted) {
             Ok(detached) => {
                 for link in detached
                     .iter()
                     .filter_map(|index| snapshot.links.get(index))
                 {
-                    tracing::info!("detached from {}: no --interface names it", link.name);
+                    tracing::info!(
+                        "detached from {}: it is neither discovered nor named by --interface",
+                        link.name
+                    );
                 }
             }
             Err(error) => failures.push(AttachFailure {
@@ -383,7 +406,7 @@ impl HostInterfaces {
                 is_fatal: true,
             }),
         }
-        let vlans = snapshot.find_vlans_leading_to(self.interfaces_selected_for_attachment());
+        let vlans = snapshot.find_vlans_leading_to(wanted.into_iter());
         failures.extend(
             datapath
                 .set_attached_vlans(&vlans)
@@ -427,6 +450,35 @@ impl HostInterfaces {
         }
         let errors = self.sync_vlan_stripping(options.attach_mode, datapath, snapshot);
         failures.extend(errors.into_iter().map(AttachFailure::non_fatal));
+        failures.extend(self.attach_side_interfaces(datapath, snapshot));
+        failures
+    }
+
+    /// Attaches TC to the new side interfaces. Native XDP could reset a link that Naru does not need.
+    fn attach_side_interfaces(
+        &mut self,
+        datapath: &mut Datapath,
+        snapshot: &NetworkSnapshot,
+    ) -> Vec<AttachFailure> {
+        let mut failures = Vec::new();
+        for link in self
+            .side_interfaces
+            .iter()
+            .filter_map(|index| snapshot.links.get(index))
+        {
+            let Entry::Vacant(entry) = self.side_attachments.entry(link.index) else {
+                continue;
+            };
+            match datapath.attach(&link.name, link.index, link.mac.map(|_| AttachMode::Tc)) {
+                Ok(attachment) => {
+                    tracing::info!("using interface {}: clients may be behind it", link.name);
+                    entry.insert(attachment);
+                }
+                Err(error) => failures.push(AttachFailure::non_fatal(format!(
+                    "{error}; clients behind this interface are not served. To leave it alone, name the others with --interface"
+                ))),
+            }
+        }
         failures
     }
 

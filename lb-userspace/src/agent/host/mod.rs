@@ -12,3 +12,4 @@ pub(super) mod links;
 pub(super) mod netlink_cache;
 pub(super) mod pods;
 pub(super) mod resets;
+mod side_interfaces;

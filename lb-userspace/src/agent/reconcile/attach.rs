@@ -10,6 +10,7 @@ use lb_node::{
     datapath::AttachMode,
     net::{NetError, NetworkSnapshot},
 };
+use lb_source::ConfigSource;
 
 use crate::agent::{
     host::{discovery::InterfaceDiscoveryInputs, interfaces},
@@ -24,7 +25,10 @@ impl AgentState {
         &mut self,
         snapshot: &NetworkSnapshot,
     ) -> anyhow::Result<BTreeMap<u32, bool>> {
-        let inherited = self.datapath.attached_interfaces()?;
+        let mut inherited = self.datapath.attached_interfaces()?;
+        // Side interfaces have no entry, and must not get a role for having been attached.
+        let devices = &self.applied.bpf_map_contents.devices;
+        inherited.retain(|index| devices.is_empty() || devices.contains_key(index));
         if interfaces::is_discovery_enabled(&self.options.interfaces) {
             let mut announced = BTreeSet::new();
             if self
@@ -146,6 +150,9 @@ impl AgentState {
             interfaces_to_bgp_peers: bgp_interfaces,
             interfaces_in_l2_advertisements: advertised.collect(),
             serves_internal_clients: self.datapath.serves_internal_clients(),
+            has_pods: self.datapath.serves_internal_clients()
+                || matches!(self.options.config_source, ConfigSource::Cluster(_)),
+            serves_api_server: self.datapath.serves_api_server(),
         };
         self.links
             .select_interfaces_to_attach(&self.options.interfaces, snapshot, &inputs);

@@ -509,7 +509,7 @@ impl AgentState {
     }
 
     async fn sync_bridge_ports(&mut self, snapshot: &NetworkSnapshot) {
-        let interfaces = (snapshot, &self.links.attached_interfaces());
+        let interfaces = (snapshot, &self.links.list_interfaces_with_programs());
         let failures = self
             .bridge_ports
             .sync_attachments(interfaces, &self.netlink, &mut self.datapath)

@@ -73,6 +73,7 @@ impl AgentState {
                 .iter()
                 .map(|(name, blocker)| (name.clone(), blocker.map(str::to_owned)))
                 .collect(),
+            side_interfaces: self.links.side_attachments.values().cloned().collect(),
             missing_interfaces: self.links.missing_interfaces.clone(),
             socket_lb_cgroup: self.options.socket_lb_cgroup.clone(),
             service_proxy: (self.options.kube_proxy_detector.as_ref())

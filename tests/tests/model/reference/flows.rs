@@ -193,7 +193,7 @@ impl ModelState {
             return Ok(None);
         };
         let is_stateless = match backend.dsr_peer {
-            Some(peer) if !input.is_dsr_from_peer() => {
+            Some(peer) if !input.is_dsr_from_peer() && !input.is_on_side_interface() => {
                 let from_backend_node = is_from_peer_node(input, packet, peer)?;
                 if from_backend_node {
                     self.record_coverage("stateless DSR slot, client on the backend's node");

@@ -135,6 +135,11 @@ impl Input<'_> {
         }
     }
 
+    /// Returns whether the frame has arrived on a side interface, whose clients never get DSR.
+    fn is_on_side_interface(&self) -> bool {
+        self.hook != Hook::Xdp && !self.device.naru_attached
+    }
+
     /// Returns whether another node forwarded the frame, by DSR or to a previous owner, and the
     /// frame has no VLAN tags.
     fn is_forwarded_by_peer(&self, packet: &Packet) -> bool {

@@ -190,8 +190,10 @@ impl ModelState {
         };
         flow.state.inferred = packet.protocol == TCP && !packet.is_initial_syn();
         let uses_dsr = match backend.dsr_peer {
-            Some(peer) => !flows::is_from_peer_node(input, packet, peer)?,
-            None => false,
+            Some(peer) if !input.is_on_side_interface() => {
+                !flows::is_from_peer_node(input, packet, peer)?
+            }
+            _ => false,
         };
         if backend.is_local && self.has_tuple_conflict(input, packet, backend) {
             self.record_coverage("source port remapped, through a frontend");

@@ -1,0 +1,144 @@
+//! Selects the side interfaces: those that Naru needs neither for announcing nor for backends, such as
+//! a VPN or a NAT bridge. They get the TC programs, so that their clients reach every frontend.
+//! Performs no I/O.
+//!
+//! A side interface has no entry in `DEVICES`, which is how the kernel program recognizes it.
+
+use std::collections::BTreeSet;
+
+use lb_common::config::MAX_DEVICES;
+use lb_node::net::{Link, LinkKind, NetworkSnapshot};
+
+use super::backend_routes::BackendRoutes;
+
+/// Returns the indices of the side interfaces, given the interfaces that are `selected` for other
+/// reasons. With `may_have_containers`, bridges of veths are among them.
+pub(super) fn select_side_interfaces(
+    snapshot: &NetworkSnapshot,
+    selected: &BTreeSet<u32>,
+    backends: &BackendRoutes,
+    may_have_containers: bool,
+) -> BTreeSet<u32> {
+    let mut candidates: BTreeSet<u32> = snapshot.list_podless_interfaces().collect();
+    if may_have_containers {
+        let links = snapshot.links.values();
+        let bridges = links.filter(|link| link.kind == LinkKind::Bridge);
+        let addressed = bridges.filter(|bridge| snapshot.subnets(bridge.index).next().is_some());
+        candidates.extend(addressed.map(|bridge| bridge.index));
+    }
+    // The programs of the parent serve the clients of a VLAN already.
+    let is_served = |link: &Link| {
+        let parent = link.parent.filter(|_| link.vlan_id.is_some());
+        selected.contains(&link.index) || parent.is_some_and(|index| selected.contains(&index))
+    };
+    // A backend's replies to its neighbours would not pass the interface, and so get no reverse NAT.
+    let has_backends = |link: &Link| {
+        let mut groups = backends.backends_grouped_by_route.iter();
+        groups.any(|group| group.egress_interfaces.contains(&link.index))
+            || snapshot.subnets(link.index).any(|subnet| {
+                let range = subnet.network()..=subnet.broadcast();
+                backends
+                    .endpoints_on_this_node
+                    .range(range)
+                    .next()
+                    .is_some()
+            })
+    };
+    let links = candidates
+        .iter()
+        .filter_map(|index| snapshot.links.get(index));
+    links
+        .filter(|link| !is_served(link) && !has_backends(link))
+        .map(|link| link.index)
+        .take(MAX_DEVICES)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use lb_node::net::Address;
+
+    use super::*;
+
+    const UPLINK: u32 = 1;
+    const VLAN_ON_UPLINK: u32 = 2;
+    const SECOND_CARD: u32 = 3;
+    const VPN: u32 = 4;
+    const BRIDGE_OF_GUESTS: u32 = 5;
+    const BRIDGE_OF_CONTAINERS: u32 = 6;
+    const DUMMY: u32 = 7;
+
+    /// Returns a host on which each interface but the bridge ports has the address 10.0.INDEX.1/24.
+    fn build_snapshot() -> NetworkSnapshot {
+        use LinkKind::{Bridge, Dummy, Other, Stacked, TapOrNetkit, Veth};
+        let links = [
+            (UPLINK, Other, None),
+            (VLAN_ON_UPLINK, Stacked, None),
+            (SECOND_CARD, Other, None),
+            (VPN, TapOrNetkit, None),
+            (BRIDGE_OF_GUESTS, Bridge, None),
+            (BRIDGE_OF_CONTAINERS, Bridge, None),
+            (DUMMY, Dummy, None),
+            (8, TapOrNetkit, Some(BRIDGE_OF_GUESTS)),
+            (9, Veth, Some(BRIDGE_OF_CONTAINERS)),
+        ];
+        let links = links.map(|(index, kind, master)| Link {
+            index,
+            kind,
+            master,
+            parent: (kind == Stacked).then_some(UPLINK),
+            vlan_id: (kind == Stacked).then_some(10),
+            can_connect_pods: kind == Veth,
+            ..Link::default()
+        });
+        let addresses = (UPLINK..=DUMMY).map(|interface| Address {
+            interface,
+            addr: Ipv4Addr::new(10, 0, interface as u8, 1).into(),
+            prefix_len: 24,
+            global: true,
+            secondary: false,
+            is_usable_as_source: true,
+            created_at_uptime_centisecs: 0,
+        });
+        NetworkSnapshot {
+            links: links.into_iter().map(|link| (link.index, link)).collect(),
+            addresses: addresses.collect(),
+        }
+    }
+
+    fn select(backends: &BackendRoutes, may_have_containers: bool) -> Vec<u32> {
+        let selected = &BTreeSet::from([UPLINK]);
+        Vec::from_iter(select_side_interfaces(
+            &build_snapshot(),
+            selected,
+            backends,
+            may_have_containers,
+        ))
+    }
+
+    #[test]
+    fn every_other_interface_to_clients_is_a_side_interface() {
+        let (backends, podless) = (
+            &BackendRoutes::default(),
+            [SECOND_CARD, VPN, BRIDGE_OF_GUESTS],
+        );
+        assert_eq!(select(backends, false), podless);
+        assert_eq!(
+            select(backends, true),
+            [&podless[..], &[BRIDGE_OF_CONTAINERS]].concat()
+        );
+    }
+
+    #[test]
+    fn a_bridge_with_a_backend_is_no_side_interface() {
+        let mut backends = BackendRoutes::default();
+        let backend = Ipv4Addr::new(10, 0, BRIDGE_OF_CONTAINERS as u8, 9);
+        backends.endpoints_on_this_node.insert(backend.into());
+        assert_eq!(
+            select(&backends, true),
+            [SECOND_CARD, VPN, BRIDGE_OF_GUESTS]
+        );
+    }
+}
