@@ -150,7 +150,7 @@ impl Lab {
     }
 
     /// Atomically replaces an nftables table on the switch. Deletes the table if `rules` is empty.
-    pub(crate) fn replace_switch_table(&self, table: &str, rules: &str) -> Result<()> {
+    pub fn replace_switch_table(&self, table: &str, rules: &str) -> Result<()> {
         let mut script = format!("table bridge {table} {{}}\ndelete table bridge {table}\n");
         if !rules.is_empty() {
             let _ = write!(

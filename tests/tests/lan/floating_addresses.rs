@@ -269,6 +269,38 @@ services: [{{frontend: '{VIP}:81', backends: ['192.168.56.102:8080']}}]"
     wait_until_served_by(&lab, "nuc01");
 }
 
+#[test]
+fn a_host_that_was_cut_off_takes_the_address_back_only_with_a_healthy_backend() {
+    let lab = build_lab(2);
+    let _backend = start_nginx(&lab, "client", "listen 8080;");
+    let config = format!(
+        "floating_addresses: [{{addresses: [{VIP}], priority: {{nuc01: 150, nuc02: 100}}}}]
+services:
+- frontend: '{VIP}:80'
+  backends: ['{CLIENT_ADDRESS}:8080']
+  health_check: {{check: tcp, interval: 200ms, timeout: 200ms, rise: 15, fall: 2}}"
+    );
+    let [first, _second] = start_pair(&lab, &config, &[]);
+    let is_owner = |host| has_address(&lab, host, &VIP.to_string());
+    let has_healthy_backend = || cli_json(&first, "backends")[0]["condition"] == "ready";
+    wait_until("the first host serves the address", || {
+        is_owner("nuc01") && !is_owner("nuc02") && has_healthy_backend()
+    });
+
+    let port = lab.switch_port_name("nuc01").unwrap();
+    let cut = format!("iifname {port} drop\noifname {port} drop\n");
+    lab.replace_switch_table("cut", &cut).unwrap();
+    wait_until("the second host has taken over", || {
+        is_owner("nuc02") && !has_healthy_backend()
+    });
+    lab.replace_switch_table("cut", "").unwrap();
+    wait_until("the second host has released the address", || {
+        !is_owner("nuc02")
+    });
+    assert!(has_healthy_backend());
+    wait_until("the first host has the address", || is_owner("nuc01"));
+}
+
 /// Returns the path of a program of Debian's PostgreSQL, most of which are not in `PATH`.
 fn find_postgres_program(name: &str) -> String {
     let versions = fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL is installed");

@@ -78,6 +78,7 @@ mod routed_cluster_ips;
 mod self_test;
 mod shared_resources;
 mod sharing;
+mod side_interfaces;
 mod sockets;
 mod speaker;
 mod status_page;
