@@ -172,7 +172,8 @@ fn inbound_tuples(connection: &Connection, image: &MapImage) -> impl Iterator<It
     } = *connection;
     let is_dnat = destination_as_frontend(&original) != destination_as_frontend(&reply.reversed());
     // The host masquerades a client of a side interface on its way to the node that owns the address.
-    let is_masqueraded = original.src != reply.dst;
+    // A UDP flow would keep that way for as long as it sends, even if nothing answers there.
+    let is_masqueraded = connection.established && original.src != reply.dst;
     let to_frontend = (is_dnat || is_masqueraded)
         && image
             .lookup_frontend(&destination_as_frontend(&original))
