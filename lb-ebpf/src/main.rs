@@ -193,7 +193,7 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
     if vlan::is_left_to_vlan_device(frame.context(), Hook::TcEgress) {
         return TcFrame::<true>::PASS;
     }
-    if INTERNAL_CLIENTS.load() != 0
+    if translates_internal_clients()
         && let Some(action) = internal_path::divert_packet_for_cluster_ip(frame.context())
     {
         return action;
@@ -244,7 +244,7 @@ fn naru_tc_from_pod(ctx: TcContext) -> i32 {
         return action;
     }
     // A container that sends tagged frames into a bridge is a client of that VLAN, not a pod.
-    if INTERNAL_CLIENTS.load() == 0 || frame.context().has_vlan_tag_in_skb() {
+    if !translates_internal_clients() || frame.context().has_vlan_tag_in_skb() {
         return TcFrame::<false>::PASS;
     }
     internal_path::translate_sent_packet(frame)
@@ -256,13 +256,20 @@ fn naru_tc_from_pod(ctx: TcContext) -> i32 {
 #[classifier]
 fn naru_tc_to_pod(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::enter(ctx);
-    if INTERNAL_CLIENTS.load() != 0
+    if translates_internal_clients()
         && let Some(action) = internal_path::translate_packet_to_pod(frame)
     {
         return action;
     }
     stage::learn_path_to_pod(frame.context());
     TcFrame::<false>::PASS
+}
+
+/// Returns whether any flow of an internal client may exist. Beside kube-proxy, the agent creates the
+/// node veth only with the first frontend that needs translation.
+#[inline(always)]
+fn translates_internal_clients() -> bool {
+    INTERNAL_CLIENTS.load() != 0 && forward::node_veth::read_node_veth().stack_end != 0
 }
 
 #[inline(always)]

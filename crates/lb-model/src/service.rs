@@ -29,6 +29,9 @@ pub struct Service {
     pub external_ip_frontends: BTreeSet<Frontend>,
     /// The external IPs that another load balancer has assigned to the service.
     pub foreign_load_balancer_ips: BTreeSet<IpAddr>,
+    /// The load balancer addresses and external IPs at which kube-proxy serves the node's processes and
+    /// its pods in the way that Naru would.
+    pub ips_left_to_kube_proxy: BTreeSet<IpAddr>,
     /// Frontends on cluster IPs, which the node's processes and its pods can reach.
     pub cluster_ip_frontends: BTreeSet<Frontend>,
     /// Whether [`Self::cluster_ip_frontends`] also serve packets that a router sends to the node.
@@ -189,6 +192,7 @@ impl Service {
             frontends,
             external_ip_frontends,
             foreign_load_balancer_ips,
+            ips_left_to_kube_proxy,
             cluster_ip_frontends,
             has_routed_cluster_ips,
             node_port,
@@ -213,6 +217,7 @@ impl Service {
             && *frontends == other.frontends
             && *external_ip_frontends == other.external_ip_frontends
             && *foreign_load_balancer_ips == other.foreign_load_balancer_ips
+            && *ips_left_to_kube_proxy == other.ips_left_to_kube_proxy
             && *cluster_ip_frontends == other.cluster_ip_frontends
             && *has_routed_cluster_ips == other.has_routed_cluster_ips
             && *node_port == other.node_port
@@ -327,6 +332,7 @@ impl Default for Service {
             frontends: BTreeSet::new(),
             external_ip_frontends: BTreeSet::new(),
             foreign_load_balancer_ips: BTreeSet::new(),
+            ips_left_to_kube_proxy: BTreeSet::new(),
             cluster_ip_frontends: BTreeSet::new(),
             has_routed_cluster_ips: false,
             node_port: None,

@@ -84,7 +84,7 @@ pub fn match_frontend(
         }
         FrontendKind::External(value) => {
             if value.has_source_ranges()
-                && (is_forwarded || !affinity::is_source_allowed(tuple.src, value.service_index()))
+                && (is_forwarded || !is_source_allowed(&tuple.src, value, scratch.internal.origin))
             {
                 return Err(Verdict::SourceDenied);
             }
@@ -106,6 +106,15 @@ pub fn match_frontend(
     }
     set_matched_frontend(FrontendMapValue::new(service, false), scratch);
     Ok(SlowPathStep::SelectSlot.into_intermediate_plan())
+}
+
+/// Returns whether the source ranges admit a client. The agent adds a range for the node's own
+/// processes under the service index that is tagged with their origin.
+#[inline(always)]
+fn is_source_allowed(source: &Addr, frontend: FrontendMapValue, origin: u32) -> bool {
+    let service = frontend.service_index();
+    let tagged = FlowOrigin::from_number(origin).tag_service_index(service);
+    affinity::is_source_allowed(*source, service) || affinity::is_source_allowed(*source, tagged)
 }
 
 /// Returns whether a segment without a flow repeats the previous one of its connection, and remembers

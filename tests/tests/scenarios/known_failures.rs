@@ -69,11 +69,11 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         example: Some("manifests clients-on-owner br-netfilter firewall dsr bridged-guest"),
     },
     KnownFailure {
-        description: "Source ranges judge a node's process by the address on the default route's interface",
-        values: &[&[NodeClient], &[TwoNetworks], &[SourceRanges]],
-        kinds: UNSERVED,
-        victims: &[NodeClient],
-        example: Some("file two-networks source-ranges node-client"),
+        description: "With `br_netfilter`, conntrack can take the direct replies to a guest on the owner's bridge for new connections",
+        values: &[&[BridgedGuest], &[BrNetfilter], &[Dsr, Direct], MOVES],
+        kinds: &[ConntrackTuple],
+        victims: &[BridgedGuest],
+        example: None,
     },
     KnownFailure {
         description: "A firewall drops the source address that a node's process has towards the node's own server",
@@ -108,11 +108,11 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         example: Some("manifests dsr detached"),
     },
     KnownFailure {
-        description: "An outage of the switch moves UDP flows to other backends",
-        values: &[&[SwitchOutage], GROUPS, &[UdpFlow]],
+        description: "A UDP flow can get another backend when the address moves: if its backend's node seems to be down, if it is not replicated yet, or in mode `nat` from the virtual IP if the backend is on the owner",
+        values: &[GROUPS, MOVES, &[UdpFlow]],
         kinds: &[UdpMoved],
         victims: &[UdpFlow],
-        example: Some("manifests udp-flow switch-outage"),
+        example: Some("manifests nat-from-vip udp-flow agent-stopped"),
     },
     KnownFailure {
         description: "A connection that opens while the nodes meet again after an outage of the switch can be reset",

@@ -32,8 +32,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use imbl::OrdMap;
 use ipnet::IpNet;
 use lb_common::{
-    Addr, AddressRoles, Device, Family, ForwardingMode, Frontend, FrontendMapValue, NodePortState,
-    Port, Slot, SlotTable, SnatSource,
+    Addr, AddressRoles, Device, Family, FlowOrigin, ForwardingMode, Frontend, FrontendMapValue,
+    NodePortState, Port, Slot, SlotTable, SnatSource,
     config::{
         MAX_ADDRESSES, MAX_BACKENDS, MAX_DEVICES, MAX_FRONTENDS, MAX_LOCAL_BACKEND_ENTRIES,
         MAX_PEERS, MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES,
@@ -239,6 +239,7 @@ fn compile_full<'a>(
             );
         }
     }
+    admit_node_by_any_address(&mut image, &variants, &service_indices, node_facts);
     affinity_links::link_backends_with_shared_affinity(&mut image, &variants, &service_indices);
     let packet_variants = variants
         .values()
@@ -298,6 +299,31 @@ fn compile_full<'a>(
         MAX_LOCAL_BACKEND_ENTRIES,
     )?;
     Ok((image, variants))
+}
+
+/// Opens a service to all packets of the node's own processes if its source ranges have any address
+/// of the node. Which one such a packet has depends on the route, and a process may bind to each. The
+/// admission of Services reserves no room for these entries.
+fn admit_node_by_any_address(
+    image: &mut MapImage,
+    variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
+    service_indices: &BTreeMap<ServiceFamilyPolicyKey, u32>,
+    node_facts: &NodeFacts,
+) {
+    let external = variants.iter().filter(|(_, variant)| {
+        node_facts.socket_lb_enabled && variant.frontends_with_external_policy().next().is_some()
+    });
+    let keys = external.filter_map(|(key, variant)| {
+        let range = source_ranges(variant.service, key.family).find(|range| {
+            let addresses = range.network()..=range.broadcast();
+            node_facts.host_addresses.range(addresses).next().is_some()
+        })?;
+        let whole_family = IpNet::new(range.addr(), 0).ok()?;
+        let service = FlowOrigin::Node.tag_service_index(service_indices[key]);
+        Some(SourceRangeKey::new(service, whole_family))
+    });
+    let room = MAX_SOURCE_RANGES.saturating_sub(image.source_ranges.len());
+    image.source_ranges.extend(keys.take(room));
 }
 
 /// Returns the service's source ranges of one family. An empty result allows all clients.

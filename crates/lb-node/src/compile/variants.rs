@@ -243,11 +243,15 @@ fn map_socket_lb_frontends_to_services(
         policy: TrafficPolicy::Cluster,
         ..variant_key
     };
+    // A port range would take the packets for a port of its address that has no frontend here.
+    let ranges = packet_owners.keys().filter(|frontend| frontend.is_range());
+    let ips_with_ranges: BTreeSet<IpAddr> = ranges.map(|range| range.addr.ip()).collect();
     let mut socket_owners: VariantByFrontend = packet_owners
         .iter()
         .filter(|(frontend, variant_key)| {
-            node_port_state_of_frontend(services[variant_key.service_list_index].1, frontend)
-                != NodePortState::DRAINING
+            let (ip, (_, service)) = (frontend.addr.ip(), services[variant_key.service_list_index]);
+            node_port_state_of_frontend(service, frontend) != NodePortState::DRAINING
+                && (!service.ips_left_to_kube_proxy.contains(&ip) || ips_with_ranges.contains(&ip))
         })
         .map(|(&frontend, &variant_key)| (frontend, with_cluster_policy(variant_key)))
         .collect();

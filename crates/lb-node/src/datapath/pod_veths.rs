@@ -63,6 +63,12 @@ impl Datapath {
         Ok(())
     }
 
+    /// Returns whether pods or the node's processes have a frontend, or may have flows from a time when
+    /// they had one. Only then do their packets need the node veth and the programs on the pods' veths.
+    pub fn has_work_for_internal_clients(&self) -> bool {
+        !self.maps.socket_lb_frontends.entries.is_empty() || self.maps.node_veth.get(0) != 0
+    }
+
     /// Deletes the node veth that an earlier agent has left, if any.
     pub fn remove_node_veth(&mut self) -> Result<()> {
         self.maps.node_veth.set(0, NodeVeth::default().to_word());

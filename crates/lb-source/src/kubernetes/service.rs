@@ -14,9 +14,9 @@ use lb_common::{Family, maglev};
 use lb_model::{Frontend, FrontendPorts, NodePort, ServiceName, ServiceSize, TrafficPolicy};
 
 use super::{
-    ObjectKey, TranslateOptions, WithOrigin,
+    ObjectKey, TranslateOptions, WithOrigin, address_request,
     addresses::{self, ServiceAddresses},
-    annotations,
+    annotations::{self, EndpointWeights},
     input::{ParsedPort, ServiceTranslationInputs, TranslatedService},
     policies, port_ranges,
 };
@@ -67,6 +67,12 @@ pub(super) fn translate_service(
     }
     if port_ranges::affinity_spans_ports(annotations, &template, (ports.len(), &ranges), reporter) {
         template.affinity_group = Some(key.to_string());
+    }
+    let mut ips_left_to_kube_proxy = BTreeSet::new();
+    if options.coexists_with_kube_proxy && !needs_own_backend_selection(&template, &weights) {
+        // kube-proxy learns of a load balancer address only from the status.
+        ips_left_to_kube_proxy = address_request::ingress_ips_with_vip_mode(object);
+        ips_left_to_kube_proxy.extend(&addresses.external_ips);
     }
     let size = measure_service((spec, ranges.len()), &addresses, &template, input);
     if let Err(refusal) = size.check_limits() {
@@ -119,6 +125,7 @@ pub(super) fn translate_service(
         let served = lb_model::Service {
             frontends: frontends_for(&addresses.load_balancer_ips),
             external_ip_frontends: frontends_for(&addresses.external_ips),
+            ips_left_to_kube_proxy: ips_left_to_kube_proxy.clone(),
             cluster_ip_frontends: match can_forward_to_all_targets(port.number, &port, &endpoints) {
                 true => frontends_for(&addresses.cluster_ips),
                 false => BTreeSet::new(),
@@ -216,6 +223,15 @@ pub(super) fn translate_service(
         foreign_ips: addresses.foreign_ips,
         refusal: None,
     }
+}
+
+/// Returns whether annotations ask for a selection of backends that kube-proxy does not have.
+fn needs_own_backend_selection(template: &lb_model::Service, weights: &EndpointWeights) -> bool {
+    template.set_by_user.algorithm_is_set
+        || template.health_check.is_some()
+        || template.slow_start.is_some()
+        || template.affinity_group.is_some()
+        || *weights != EndpointWeights::default()
 }
 
 /// Computes the size of a Service from its spec and its number of port ranges. Cluster IPs count even if kube-proxy serves them,

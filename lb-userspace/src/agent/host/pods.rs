@@ -37,6 +37,8 @@ pub(crate) struct PodVeths {
     pub(crate) host_stack_bypass_blockers: BTreeMap<String, Option<&'static str>>,
     /// The reasons why pods or the node's own processes lack the TC programs.
     pub(crate) problems: Vec<String>,
+    /// The value of [`PodVethInputs::translates`] at the last scan.
+    pub(crate) translates: bool,
     /// The time at which each veth may get the programs, by interface index.
     attach_times: BTreeMap<u32, Instant>,
     /// Whether every veth whose time has come has the programs.
@@ -53,6 +55,8 @@ pub(crate) struct PodVethInputs<'a> {
     pub(crate) links: &'a HostInterfaces,
     /// The interfaces of the default routes.
     pub(crate) default_route_interfaces: &'a [u32],
+    /// Whether the packets of pods and of the node's processes are to be translated.
+    pub(crate) translates: bool,
 }
 
 impl PodVeths {
@@ -76,6 +80,7 @@ impl PodVeths {
         datapath: &mut Datapath,
     ) {
         let previous_problems = std::mem::take(&mut self.problems);
+        self.translates = inputs.translates;
         if let Err(error) = self.sync_node_veth(inputs, network, datapath).await {
             self.problems.push(error.to_string());
         }
@@ -110,7 +115,7 @@ impl PodVeths {
         network: &NetlinkClient,
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
-        if !datapath.serves_internal_clients() {
+        if !inputs.translates {
             return Ok(datapath.remove_node_veth()?);
         }
         datapath.set_podless_devices(inputs.snapshot.list_podless_interfaces())?;
@@ -141,7 +146,7 @@ impl PodVeths {
         let pods: Vec<&Link> = select_pod_veths(inputs).collect();
         let uses_clsact = datapath.tc_mechanism() == TcMechanism::Clsact;
         let mut links = inputs.snapshot.links.values();
-        let translates = datapath.serves_internal_clients()
+        let translates = inputs.translates
             && !links.any(|link| BPF_CNI_INTERFACES.contains(&link.name.as_str()));
         let now = Instant::now();
         let is_first_scan = self.last_scan_at.replace(now).is_none();
@@ -238,7 +243,7 @@ fn find_bypass_blocker(
 }
 
 /// Returns a route to the aliases for each family in which the node has an address. Its source is
-/// the address of the first uplink, by which source ranges judge the node.
+/// the address of the first uplink.
 fn select_alias_routes(inputs: PodVethInputs<'_>) -> Vec<AliasRoute> {
     let PodVethInputs {
         snapshot, links, ..

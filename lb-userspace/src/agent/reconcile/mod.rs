@@ -453,6 +453,9 @@ impl AgentState {
             .map(|attachment| (attachment.ifindex, attachment.is_native_xdp))
             .collect();
         self.apply_desired_to_maps(&snapshot, &attached).await?;
+        if self.pod_veths.translates != self.translates_internal_clients() {
+            self.sync_pod_veths().await?;
+        }
         self.sync_policy_routing_of_replies().await?;
         let neighbours = self
             .forwarding_peers
@@ -493,7 +496,17 @@ impl AgentState {
         }
     }
 
+    /// Returns whether the packets of pods and of the node's processes need translation. Beside
+    /// another service proxy, most nodes never have a frontend for them.
+    fn translates_internal_clients(&self) -> bool {
+        let detector = self.options.kube_proxy_detector.as_ref();
+        self.datapath.serves_internal_clients()
+            && (detector.is_none_or(|detector| detector.status.borrow().is_served_by_naru())
+                || self.datapath.has_work_for_internal_clients())
+    }
+
     async fn sync_pod_veths(&mut self) -> Result<(), lb_node::net::NetError> {
+        let translates = self.translates_internal_clients();
         let (netlink_cache, netlink) = (&mut self.netlink_cache, &self.netlink);
         let snapshot = netlink_cache.snapshot(netlink).await?;
         let default_route_interfaces = netlink_cache.default_route_interfaces(netlink).await?;
@@ -501,6 +514,7 @@ impl AgentState {
             snapshot: &snapshot,
             links: &self.links,
             default_route_interfaces: &default_route_interfaces,
+            translates,
         };
         self.pod_veths
             .sync_attachments(inputs, netlink, &mut self.datapath)

@@ -65,6 +65,24 @@ fn wait_reachable(kube: &KubeCluster, name: &str, health_ports: &[&str]) {
     }
 }
 
+/// Checks that the node reaches a load balancer address through kube-proxy, until the Service asks for
+/// an algorithm of Naru.
+fn check_translation_only_where_needed(kube: &KubeCluster) {
+    let node = kube.lab().netns(NODE);
+    let has_node_veth = || node.run_shell("ip link show naru-node").is_ok();
+    let address = get_field(kube, "service web", ".status.loadBalancer.ingress[0].ip");
+    let is_translated_by_netfilter = || {
+        let curl = format!("curl -sf -m 5 -o /dev/null -w %{{local_port}} {address}");
+        let port = kube.run_on_node(NODE, &curl).unwrap();
+        let list = format!("conntrack --dump -p tcp --orig-dst {address} --sport {port}");
+        !node.run_shell(&list).unwrap().is_empty()
+    };
+    assert!(is_translated_by_netfilter() && !has_node_veth());
+    kubectl(kube, "annotate service web naru.dev/algorithm=maglev");
+    wait_until("the node veth exists", has_node_veth);
+    assert!(!is_translated_by_netfilter());
+}
+
 fn is_bound_by_kube_proxy(kube: &KubeCluster, port: &str) -> bool {
     let listeners = kube
         .lab()
@@ -98,6 +116,7 @@ fn naru_replaces_a_removed_kube_proxy_and_yields_when_it_is_reinstalled() {
     wait_served_by(kube, "kube-proxy");
     wait_reachable(kube, "web", &health_ports);
     assert!(!has_node_ports(kube));
+    check_translation_only_where_needed(kube);
 
     // Simulate a stuck upgrade: kube-proxy's new Pod exists, but its process does not start.
     let command =

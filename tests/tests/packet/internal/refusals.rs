@@ -1,9 +1,11 @@
 //! Tests the packets of internal clients that are refused with an error, or dropped.
 
+use std::net::IpAddr;
+
 use lb_model::Service;
 
 use super::{fixtures::*, veth_assertions::*};
-use crate::prelude::*;
+use crate::{common::node::find_device, prelude::*};
 
 pub(super) fn register_tests() {
     case("internal clients: a service without backends refuses pods and the node")
@@ -127,6 +129,17 @@ fn check_source_ranges() {
         node.assert_pod_dnat(&request(allowed_pod, family.vip), backend);
         node.assert_pod_dnat(&request(addrs.client_pod, addrs.cluster_ip), backend);
         node.assert_node_forward(&request(addrs.node_socket, addrs.alias), backend);
+
+        // A range with the node's address on another interface admits the node, but no pod.
+        let pods = find_device("pods");
+        let ranges = [IpAddr::from(pods.ipv4_addr), pods.ipv6_addr.into()].map(Into::into);
+        let mut node =
+            addrs.node_with_services(&addrs.services(&[backend]).map(|service| Service {
+                source_ranges: ranges.to_vec(),
+                ..service
+            }));
+        node.assert_node_forward(&request(addrs.node_socket, addrs.vip_alias), backend);
+        node.assert_dropped(FROM_POD, &request(allowed_pod, family.vip), SourceDenied);
     }
 }
 

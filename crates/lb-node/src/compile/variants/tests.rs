@@ -58,6 +58,33 @@ fn describe_variants(service: &Service, socket_lb_enabled: bool) -> Vec<String> 
 }
 
 #[test]
+fn an_address_is_left_to_kube_proxy_unless_it_has_a_port_range() {
+    let left = Service {
+        frontends: ["192.0.2.1:80", "192.0.2.2:80"].map(tcp_frontend).into(),
+        ips_left_to_kube_proxy: [IpAddr::from([192, 0, 2, 1])].into(),
+        ..Service::default()
+    };
+    let count_internal_frontends = |services: &[Service]| {
+        let (desired, facts) = (desired_from_list(services), test_node_facts(true));
+        let image = compile(&desired, &facts, &LiveMapState::default());
+        image.expect("no clash").socket_lb_frontends.len()
+    };
+    assert_eq!(
+        describe_variants(&left, true),
+        ["Cluster [192.0.2.1, 192.0.2.2] [192.0.2.2]"]
+    );
+    let range = Frontend {
+        last_port: Some(100),
+        ..tcp_frontend("192.0.2.1:1")
+    };
+    let with_range = Service {
+        frontends: [range].into(),
+        ..Service::default()
+    };
+    assert_eq!(count_internal_frontends(&[left, with_range]), 3);
+}
+
+#[test]
 fn a_service_has_one_lookup_table_for_each_traffic_policy_in_use() {
     use TrafficPolicy::{Cluster, Local};
     let cases = [

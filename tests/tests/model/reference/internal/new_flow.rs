@@ -6,6 +6,7 @@ use lb_common::{Algorithm, Verdict};
 
 use super::delivery::Decision;
 use crate::{
+    common::node::DEVICES,
     node::{self, RouteError},
     reference::{
         EarlyExit, Input, ModelState, ProgramFlowLookup,
@@ -59,7 +60,12 @@ impl ModelState {
             };
         };
         let is_load_balancer_frontend = self.frontends.contains_key(&(frontend, packet.protocol));
-        if is_load_balancer_frontend && !self.is_source_allowed(service, packet.src) {
+        let own_addresses = DEVICES
+            .iter()
+            .flat_map(|device| [device.ipv4_addr.into(), device.ipv6_addr.into()])
+            .filter(|ip: &IpAddr| sender == Origin::Node && ip.is_ipv4() == packet.src.is_ipv4());
+        let mut sources = own_addresses.chain([packet.src]);
+        if is_load_balancer_frontend && !sources.any(|ip| self.is_source_allowed(service, ip)) {
             return Err(Verdict::SourceDenied.into());
         }
         let Some(backend_id) = self.select_internal_backend(input, packet, service) else {

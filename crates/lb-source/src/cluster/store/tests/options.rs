@@ -3,10 +3,9 @@
 
 use super::*;
 
-/// Returns an apply event for a LoadBalancer Service of the given class, with a cluster IP, a node
-/// port and ingress IPs.
-fn load_balancer_event(class: Option<&str>) -> WatchResult<Service> {
-    let object = json!({
+/// Returns a LoadBalancer Service of the given class, with a cluster IP, a node port and ingress IPs.
+fn build_load_balancer(class: Option<&str>) -> Value {
+    json!({
         "metadata": {"name": "web", "namespace": "default"},
         "spec": {
             "type": "LoadBalancer",
@@ -18,8 +17,7 @@ fn load_balancer_event(class: Option<&str>) -> WatchResult<Service> {
             {"ip": "192.0.2.77", "ipMode": "VIP"},
             {"ip": "192.0.2.78", "ipMode": "Proxy"},
         ]}},
-    });
-    apply_event(object)
+    })
 }
 
 /// Translates the test Service with `options`. Returns whether Naru allocates its address, and the
@@ -29,7 +27,9 @@ fn translate_with_options(
     class: Option<&str>,
 ) -> (bool, Option<lb_model::Service>) {
     let mut store = synced_store(options);
-    store.services.apply_event(load_balancer_event(class));
+    store
+        .services
+        .apply_event(apply_event(build_load_balancer(class)));
     let desired = translate_store(&mut store).desired;
     let port = desired.services.values().next().cloned();
     (desired.address_requests.keys().count() == 1, port)
@@ -59,6 +59,35 @@ fn cluster_ips_and_node_ports_are_not_served_while_kube_proxy_runs() {
         port.node_port.is_some(),
         "its open flows are still forwarded"
     );
+}
+
+#[test]
+fn kube_proxy_keeps_the_addresses_of_the_status_unless_annotations_select_the_backends() {
+    let list_left_ips = |coexists_with_kube_proxy, annotations| {
+        let mut store = synced_store(TranslateOptions {
+            coexists_with_kube_proxy,
+            allocate_only_from_pools: true,
+            ..TranslateOptions::default()
+        });
+        let mut object = build_load_balancer(None);
+        object["metadata"]["annotations"] = annotations;
+        store.services.apply_event(apply_event(object));
+        let desired = translate_store(&mut store).desired;
+        let port = desired.services.values().next().expect("a port");
+        let ips = port.ips_left_to_kube_proxy.iter();
+        ips.map(ToString::to_string).collect::<Vec<_>>()
+    };
+    assert!(list_left_ips(false, json!({})).is_empty());
+    let for_other_machines = json!({"naru.dev/mode": "dsr"});
+    assert_eq!(list_left_ips(true, for_other_machines), ["192.0.2.77"]);
+    for annotations in [
+        json!({"naru.dev/algorithm": "maglev"}),
+        json!({"naru.dev/health-check": "tcp"}),
+        json!({"naru.dev/slow-start": "30s"}),
+        json!({"naru.dev/weights": "10.244.1.2=3"}),
+    ] {
+        assert!(list_left_ips(true, annotations).is_empty());
+    }
 }
 
 #[test]
