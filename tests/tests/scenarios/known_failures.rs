@@ -70,7 +70,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     },
     KnownFailure {
         description: "With `br_netfilter`, conntrack can take the direct replies to a guest on the owner's bridge for new connections",
-        values: &[&[BridgedGuest], &[BrNetfilter], &[Dsr, Direct], MOVES],
+        values: &[&[BridgedGuest], &[BrNetfilter], &[Dsr, Direct]],
         kinds: &[ConntrackTuple],
         victims: &[BridgedGuest],
         example: None,
