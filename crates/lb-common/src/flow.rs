@@ -68,7 +68,7 @@ const STORED_TICK_BITS: u32 = 24;
 pub const TICK_MASK: u32 = u32::MAX >> (32 - STORED_TICK_BITS);
 
 /// Idle timeout in ticks of an established TCP connection. No other timeout is nearly as long.
-const ESTABLISHED_TIMEOUT: u32 = 86_400;
+pub const ESTABLISHED_TIMEOUT: u32 = 86_400;
 /// Idle timeout in ticks of a UDP or SCTP flow that has had a reply.
 const REPLIED_DATAGRAM_TIMEOUT: u32 = 120;
 
@@ -253,6 +253,14 @@ impl FlowState {
         self.0 & (Self::CLIENT_RST.0 | Self::BACKEND_RST.0) != 0
     }
 
+    /// Returns whether the flow was established until an RST. Naru tracks no sequence numbers, so it
+    /// cannot tell whether the receiver has accepted that RST.
+    #[inline(always)]
+    pub const fn may_outlive_reset(self) -> bool {
+        self.is_reset()
+            && Self(self.0 & !(Self::CLIENT_RST.0 | Self::BACKEND_RST.0)).is_established()
+    }
+
     /// Returns whether the connection has been reset or both sides have sent FIN.
     #[inline(always)]
     pub const fn is_closed(self) -> bool {
@@ -394,6 +402,13 @@ impl Flow {
     #[inline(always)]
     pub const fn is_expired(&self, now: u32) -> bool {
         ticks_left(self.expires_at_tick, now) > MAX_TIMEOUT_TICKS
+    }
+
+    /// Returns whether a packet at tick `now` still belongs to the flow. After an RST that may be a
+    /// stray, the entry expires and so gives way to any new flow, but it works for as long as it is there.
+    #[inline(always)]
+    pub const fn can_continue(&self, now: u32) -> bool {
+        !self.is_expired(now) || self.state.may_outlive_reset()
     }
 
     /// Returns the number of ticks from the flow's last refresh until `now`.

@@ -116,7 +116,7 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
         return FlowLookup::NotFound;
     };
     let flow = Flow::from_entry(found.entry);
-    if flow.is_expired(now) {
+    if !flow.can_continue(now) {
         return FlowLookup::NotFound;
     }
     if headers.is_initial_syn() && flow.state.is_closing() {

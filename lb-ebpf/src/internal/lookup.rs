@@ -68,7 +68,7 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
     let flow = Flow::from_entry(found.entry);
     let (origin, service) = FlowOrigin::split_service_index(tuples.service_index);
     scratch.translated = tuples.translated.copy_by_words();
-    if flow.is_expired(now)
+    if !flow.can_continue(now)
         || headers.is_initial_syn() && flow.state.is_closing()
         || !table::is_fingerprint_unchanged(&FLOWS, found)
     {

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, thread, time::Duration};
 use lb_common::Algorithm;
 use lb_model::Service;
 
-use crate::prelude::*;
+use crate::{nat_fast_path::age_flow_entries, prelude::*};
 
 fn web_service(pods: &[&str]) -> Service {
     rr_service(&[WEB_VIP], pods)
@@ -186,6 +186,30 @@ pub(crate) fn register_tests() {
             }
         }
     });
+    case("an established flow outlives a stray reset from either side, for up to a day").register(
+        || {
+            let [first, _, _] = V4.local_pods;
+            for (is_from_client, idle_ticks) in [(true, 86_000), (false, 86_000), (true, 87_000)] {
+                let mut node = TestNode::new(&[web_service(&PODS)]);
+                node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), first);
+                node.assert_reverse_nat(&reply_from_pod(first, SYN | ACK), WEB_VIP);
+                node.assert_dnat_to_pod(&V4.tcp_to_vip(0, ACK), first);
+                match is_from_client {
+                    true => node.assert_dnat_to_pod(&V4.tcp_to_vip(0, RST), first),
+                    false => node.assert_reverse_nat(&reply_from_pod(first, RST), WEB_VIP),
+                }
+                age_flow_entries(&node, idle_ticks);
+                if idle_ticks > 86_400 {
+                    assert_eq!(node.sweep_flows().expired_flows, 1);
+                    continue;
+                }
+                assert_eq!(node.sweep_flows().expired_flows, 0);
+                node.assert_dnat_to_pod(&V4.tcp_to_vip(0, ACK), first);
+                node.assert_reverse_nat(&reply_from_pod(first, ACK), WEB_VIP);
+                assert_eq!(node.flow_state(CLIENT), "established");
+            }
+        },
+    );
     case("a pod IP connection that reuses a closed flow's port is not translated").register(|| {
         let mut node = TestNode::new(&[web_service(&[POD])]);
         node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);

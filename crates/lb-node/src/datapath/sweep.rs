@@ -12,8 +12,8 @@ use std::{
 use aya::maps::{Array, HashMap, MapData};
 use lb_common::{
     Addr, Backend, BackendId, DirectToPodConnection, Flow, FlowOrigin, FlowState, ForwardingMode,
-    Frontend, FrontendMapValue, Slot, SlotTable, Tuple, config::MAX_SERVICES, hash,
-    port_range::PortRanges,
+    Frontend, FrontendMapValue, Slot, SlotTable, Tuple, config::MAX_SERVICES,
+    flow::ESTABLISHED_TIMEOUT, hash, port_range::PortRanges,
 };
 
 use super::{
@@ -29,6 +29,9 @@ use super::{
     read::current_tick,
 };
 use crate::compile::image::MapImage;
+
+/// The number of expired entries that are kept because the RST that ended their flow may be a stray.
+const MAX_RESET_FLOWS: usize = 65_536;
 
 /// The result of one garbage collection pass over the flow tables.
 #[derive(Debug, Default)]
@@ -91,6 +94,11 @@ impl Datapath {
     }
 }
 
+fn has_ended(flow: &Flow, now: u32) -> bool {
+    let is_abandoned = flow.is_expired(now) && flow.idle_ticks(now, true) > ESTABLISHED_TIMEOUT;
+    !flow.can_continue(now) || is_abandoned
+}
+
 impl FlowGarbageCollector {
     /// Runs one garbage collection pass. It removes expired flows, redundant flow entries, orphaned
     /// reply entries and expired host and pod IP connections.
@@ -109,13 +117,18 @@ impl FlowGarbageCollector {
         let mut drained_candidates = self.slots_with_old_backend_flows(&frontends);
         let counted_backends = self.find_backends_with_counted_flows();
         let mut open_flows = OpenFlowScan::start(&maps_dir(&self.pin_dir), &counted_backends)?;
+        let mut reset_flows = Vec::new();
         for stored in self.flow_tables.iter() {
             let (tuple, flow) = (&stored.tuple, &stored.flow);
-            if self.is_expired_or_without_backend(&stored, now) {
+            if has_ended(flow, now) || self.has_lost_backend(&stored) {
                 if self.flow_tables.remove(&stored) {
                     result.expired_flows += 1;
                     open_flows.record_removed_flow(flow);
                 }
+                continue;
+            }
+            if flow.is_expired(now) {
+                reset_flows.push(stored);
                 continue;
             }
             open_flows.record_kept_flow(flow);
@@ -138,6 +151,7 @@ impl FlowGarbageCollector {
             }
         }
         open_flows.correct_counters();
+        result.expired_flows += self.remove_oldest_reset_flows(reset_flows, now);
         let slots = drained_candidates.into_iter();
         result.drained_slots.slots = slots.map(|index| (index, self.read_slot(index))).collect();
         result.orphaned_reply_entries_removed =
@@ -184,24 +198,34 @@ impl FlowGarbageCollector {
         Ok(())
     }
 
-    fn is_expired_or_without_backend(&self, stored: &StoredFlow, now: u32) -> bool {
+    /// Removes the oldest of `flows` if there are more than [`MAX_RESET_FLOWS`], or than a sixteenth of
+    /// the table. Returns the number of removed flows.
+    fn remove_oldest_reset_flows(&self, mut flows: Vec<StoredFlow>, now: u32) -> usize {
+        flows.sort_unstable_by_key(|stored| stored.flow.idle_ticks(now, true));
+        let kept = MAX_RESET_FLOWS.min(self.flow_tables.capacity() as usize / 16);
+        let oldest = flows.iter().skip(kept);
+        oldest
+            .filter(|stored| self.flow_tables.remove(stored))
+            .count()
+    }
+
+    fn has_lost_backend(&self, stored: &StoredFlow) -> bool {
         let (tuple, flow) = (&stored.tuple, &stored.flow);
         if flow.backend == BackendId::PREVIOUS_OWNER {
-            return flow.is_expired(now)
-                || stored.serving_node().is_none()
-                    && self.previous_owner_by_vip.map.get(&tuple.dst, 0).is_err();
+            return stored.serving_node().is_none()
+                && self.previous_owner_by_vip.map.get(&tuple.dst, 0).is_err();
         }
         // An internal client needs the entry to get a reset, or to go on while kube-proxy serves the
         // frontend again.
         if flow.backend == BackendId::POD_IP || stored.origin != FlowOrigin::External {
-            return flow.is_expired(now);
+            return false;
         }
         let backend = self.backends.get(flow.backend.index());
         let keeps_forwarding = |backend: Backend| {
             self.removed_backend_policy
                 .keeps_forwarding(tuple, flow, &backend)
         };
-        flow.is_expired(now) || !backend.is_ok_and(keeps_forwarding)
+        !backend.is_ok_and(keeps_forwarding)
     }
 
     /// Returns whether a flow that uses its slot's current backend would be forwarded the same way

@@ -58,6 +58,12 @@ impl ConnectionState {
         self.client_rst || self.backend_rst
     }
 
+    /// Returns whether only an RST, which may be a stray, keeps the flow from being established.
+    pub(crate) fn may_outlive_reset(self) -> bool {
+        let has_fin = self.client_fin || self.backend_fin;
+        self.is_reset() && self.replied && self.client_confirmed && !has_fin
+    }
+
     pub(crate) fn is_closed(self) -> bool {
         self.is_reset() || self.client_fin && self.backend_fin
     }

@@ -57,7 +57,8 @@ impl ModelState {
     ) -> Result<Option<Decision>, EarlyExit> {
         let (tuple, is_tcp) = (packet.tuple(), packet.protocol == TCP);
         let mut flow = self.flows[&tuple];
-        if now > flow.expiry_tick || packet.is_initial_syn() && flow.state.is_closing() {
+        let has_ended = now > flow.expiry_tick && !flow.state.may_outlive_reset();
+        if has_ended || packet.is_initial_syn() && flow.state.is_closing() {
             return Ok(None);
         }
         if flow.origin != sender {
