@@ -108,6 +108,9 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
         return PASS;
     }
     let mut action = run_tc_ingress(frame);
+    if action == PASS && translates_internal_clients() {
+        action = internal_path::drop_packet_for_alias(frame.context());
+    }
     if action == PASS {
         action = stage::redirect_to_pod_or_pass(frame.context());
     }
@@ -250,9 +253,9 @@ fn naru_tc_from_pod(ctx: TcContext) -> i32 {
     internal_path::translate_sent_packet(frame)
 }
 
-/// TC egress entry point on the host side of a pod's veth pair, and on the node veth. Applies
-/// reverse NAT to the replies of services. Learns from all other packets that the host stack
-/// delivers to the pod, so that later ones can bypass the stack, and with it this program.
+/// TC egress entry point on the host side of a pod's veth pair, on the node veth and on the loopback
+/// interface. Applies reverse NAT to the replies of services. Learns from all other packets that the
+/// host stack delivers to the pod, so that later ones can bypass the stack, and with it this program.
 #[classifier]
 fn naru_tc_to_pod(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::enter(ctx);

@@ -27,7 +27,9 @@ use lb_common::{
         MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_UNKNOWN_SEGMENTS,
         OFFLOAD_REQUEST_RING_BYTES,
     },
-    filter, flow, hook_probe, next_hop, offload,
+    filter, flow, hook_probe,
+    internal::MAX_NODE_ADDRESSES,
+    next_hop, offload,
     port_range::PortRanges,
     stats::{CounterId, CounterOwner},
     syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns, HALF_OPEN_COUNTERS, HalfOpenGrowth},
@@ -83,6 +85,10 @@ pub static POD_VETHS: HashMap<u32, PodVeth, MAX_PODS, NO_PREALLOC> = HashMap::ne
 /// The interfaces behind which there is no pod, keyed by interface index. The value is unused.
 #[btf_map]
 pub static PODLESS_DEVICES: HashMap<u32, u8, MAX_DEVICES, NO_PREALLOC> = HashMap::new();
+/// The node's own addresses, each with the address that stands for it towards a pod: itself, or the
+/// uplink's for the loopback address.
+#[btf_map]
+pub static NODE_ADDRESSES: HashMap<Addr, Addr, MAX_NODE_ADDRESSES, NO_PREALLOC> = HashMap::new();
 /// The sequence and acknowledgment number of the latest segment of each TCP connection to a cluster
 /// IP that neither Naru nor netfilter translates.
 #[btf_map]

@@ -2,7 +2,8 @@
 //!
 //! A pod's packets are translated on the host side of its veth pair. The node's own processes have
 //! no such pair, so the agent creates one, the *node veth*. Socket programs send their packets
-//! there by replacing a frontend's address with an *alias*, which is routed to the node veth.
+//! there by replacing a frontend's address with an *alias*. The aliases are routed to the loopback
+//! interface, whose traffic every firewall admits, and a program there diverts them.
 
 use crate::{Addr, Family, bits::BitField, hash};
 
@@ -54,9 +55,8 @@ pub const ALIAS_HOST_BITS: u8 = 16;
 pub const ALIAS_CANDIDATES: u32 = 4;
 const ALIAS_HOST_MASK: u32 = (1 << ALIAS_HOST_BITS) - 1;
 
-/// Returns the first address of the prefix that is routed to the node veth: 247.78.0.0/16, which is
-/// reserved (RFC 1112), or 100::6e61:0/112, which is for discarding (RFC 6666). Neither appears on
-/// a wire.
+/// Returns the first address of the alias prefix: 247.78.0.0/16, which is reserved (RFC 1112), or
+/// 100::6e61:0/112, which is for discarding (RFC 6666). Neither appears on a wire.
 #[inline(always)]
 pub const fn alias_prefix(family: Family) -> Addr {
     match family {
@@ -86,12 +86,17 @@ pub const fn candidate_alias(addr: &Addr, attempt: u32) -> Addr {
     address_in_alias_prefix(addr.family(), host | 1)
 }
 
-/// Returns the source address of a flow from the node to a backend whose replies would otherwise
-/// pass no program, such as the node itself. Replies to this address are routed to the node veth.
+/// Returns the source address of a flow through the node veth whose replies would otherwise pass no
+/// program, such as those of a pod of Cilium. This address is routed to the node veth.
 #[inline(always)]
 pub const fn node_hairpin_source(family: Family) -> Addr {
     address_in_alias_prefix(family, 2)
 }
+
+/// The index of the loopback interface, in every network namespace.
+pub const LOOPBACK_IFINDEX: u32 = 1;
+/// The capacity of the `NODE_ADDRESSES` map.
+pub const MAX_NODE_ADDRESSES: usize = 4096;
 
 /// The MAC address of both ends of the node veth. It is locally administered.
 pub const NODE_VETH_MAC: [u8; 6] = [0x0a, b'n', b'a', b'r', b'u', 0];
@@ -100,7 +105,7 @@ pub const NODE_VETH_MAC: [u8; 6] = [0x0a, b'n', b'a', b'r', b'u', 0];
 /// while there is none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeVeth {
-    /// The end to which the aliases are routed, and on which the stack receives the replies.
+    /// The end into which the node's packets are diverted, and on which the replies arrive.
     pub stack_end: u32,
     /// The end that translates the packets, like the host side of a pod's veth.
     pub translating_end: u32,

@@ -3,7 +3,7 @@
 use core::ffi::c_void;
 
 use aya_ebpf::{
-    bindings::{BPF_F_CURRENT_NETNS, bpf_sock_tuple},
+    bindings::{BPF_F_CURRENT_NETNS, BPF_TCP_ESTABLISHED, bpf_sock, bpf_sock_tuple},
     helpers::generated::{bpf_sk_lookup_tcp, bpf_sk_lookup_udp, bpf_sk_release},
 };
 use lb_common::{Family, Protocol, Tuple};
@@ -12,12 +12,34 @@ use lb_common::{Family, Protocol, Tuple};
 pub struct ReceivingSocket {
     /// Whether the socket is bound to the wildcard address rather than the packet's destination.
     pub is_wildcard: bool,
+    /// Whether the socket has a peer.
+    pub is_connected: bool,
 }
 
 /// Finds the connected or listening socket in the network namespace of `ctx` that would receive a
 /// packet with the tuple `inbound`. The kernel has no such lookup for SCTP.
 #[inline(always)]
 pub fn find_receiving_socket(ctx: *mut c_void, inbound: &Tuple) -> Option<ReceivingSocket> {
+    let is_v4 = inbound.family() == Family::V4;
+    // SAFETY: the socket is valid, and is read one word at a time as the verifier requires.
+    inspect_receiving_socket(ctx, inbound, |socket| unsafe {
+        let bound_address = ((&raw const (*socket).src_ip4).read_volatile() * u32::from(is_v4))
+            | (&raw const (*socket).src_ip6[0]).read_volatile();
+        ReceivingSocket {
+            is_wildcard: bound_address == 0,
+            is_connected: (&raw const (*socket).state).read_volatile() == BPF_TCP_ESTABLISHED,
+        }
+    })
+}
+
+/// Calls `inspect` with the socket that [`find_receiving_socket`] describes. The pointer is valid only
+/// during that call.
+#[inline(always)]
+pub fn inspect_receiving_socket<T>(
+    ctx: *mut c_void,
+    inbound: &Tuple,
+    inspect: impl FnOnce(*mut bpf_sock) -> T,
+) -> Option<T> {
     let is_v4 = inbound.family() == Family::V4;
     let ports = u32::from(inbound.src_port.network_order())
         | u32::from(inbound.dst_port.network_order()) << 16;
@@ -29,7 +51,7 @@ pub fn find_receiving_socket(ctx: *mut c_void, inbound: &Tuple) -> Option<Receiv
     };
     let (key, netns) = (key.cast_mut(), BPF_F_CURRENT_NETNS as u64);
     // SAFETY: the helpers get this program's context and `len` bytes, which they only read. The
-    // socket is read only before it is released, one word at a time as the verifier requires.
+    // socket is read only before it is released.
     unsafe {
         let socket = match Protocol::from_number(inbound.protocol) {
             Some(Protocol::Tcp) => bpf_sk_lookup_tcp(ctx, key, len as u32, netns, 0),
@@ -39,11 +61,8 @@ pub fn find_receiving_socket(ctx: *mut c_void, inbound: &Tuple) -> Option<Receiv
         if socket.is_null() {
             return None;
         }
-        let bound_address = ((&raw const (*socket).src_ip4).read_volatile() * u32::from(is_v4))
-            | (&raw const (*socket).src_ip6[0]).read_volatile();
+        let result = inspect(socket);
         bpf_sk_release(socket.cast());
-        Some(ReceivingSocket {
-            is_wildcard: bound_address == 0,
-        })
+        Some(result)
     }
 }

@@ -31,6 +31,9 @@ const ATTEMPTS_BEFORE_EVICTING: u32 = 18;
 /// Number of failed SNAT port attempts after which a port may be taken even from an active flow
 /// that is not assured (confirmed in both directions). In a SYN flood, all flows are of that kind.
 const ATTEMPTS_BEFORE_EVICTING_ACTIVE: u32 = 23;
+/// The attempt at which a search for a remapped port moves on to the ephemeral ports. The client's own
+/// sockets may want those, so they come last.
+const ATTEMPTS_BEFORE_OVERFLOW: u32 = MAX_PORT_ATTEMPTS / 2;
 
 /// Makes the search start at the backend's least recently allocated port, whose TIME_WAIT ends
 /// first.
@@ -60,6 +63,9 @@ pub fn try_snat_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> 
     let evicts_closed = attempt == CLOSED_FLOWS_BEFORE_EVICTING
         && scratch.port_search.closed_flows_met == CLOSED_FLOWS_BEFORE_EVICTING
         && scratch.port_search.port_count >= ATTEMPTS_BEFORE_EVICTING;
+    let overflows =
+        u32::from(attempt == ATTEMPTS_BEFORE_OVERFLOW) * scratch.port_search.may_overflow;
+    scratch.port_search.first_port += overflows * scratch.port_search.port_count;
     scratch.translated.src_port = if is_sctp {
         headers.tuple.src_port
     } else if attempt == 0 || evicts_closed || attempt == ATTEMPTS_BEFORE_EVICTING {

@@ -28,7 +28,13 @@ pub fn plan_delivery_to_backend(original: &Tuple, scratch: &mut Scratch) -> Pack
             0 => SlowPathStep::RewriteAndReflect,
             _ => SlowPathStep::RewriteAndPass,
         }
-    } else if internal::is_alias(&scratch.translated.src) {
+    } else if internal::is_alias(&scratch.translated.src)
+        || scratch
+            .translated
+            .src
+            .nonzero_if_different(&scratch.translated.dst)
+            == 0
+    {
         SlowPathStep::RewriteAndDeliverToNode
     } else {
         SlowPathStep::RewriteAndForward

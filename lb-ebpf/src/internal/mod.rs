@@ -8,4 +8,5 @@ pub mod datagram_peers;
 pub mod delivery;
 pub mod frontend;
 pub mod lookup;
+pub mod loopback;
 pub mod new_flow;

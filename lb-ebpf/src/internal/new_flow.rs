@@ -14,6 +14,7 @@ use crate::{
     internal::{
         delivery,
         frontend::{self, FrontendKind},
+        loopback,
     },
     maps::{BACKENDS, BRIDGE_PORTS, POD_VETHS, UNKNOWN_SEGMENTS},
     packet::{
@@ -190,11 +191,10 @@ pub fn prepare_dnat_flow(
     scratch
         .pending_stats
         .set_service_and_backend(StatsDirection::Request, service, backend.id);
-    let is_hairpin = backend.addr.nonzero_if_different(&tuple.src) == 0;
     let tagged_service = FlowOrigin::Pod.tag_service_index(service);
     if scratch.internal.origin == FlowOrigin::Node as u32 {
-        select_source_of_node_flow(ctx, headers, backend, is_hairpin, scratch)?;
-    } else if is_hairpin {
+        select_source_of_node_flow(ctx, headers, backend, scratch)?;
+    } else if backend.addr.nonzero_if_different(&tuple.src) == 0 {
         // A pod would not send the reply to its own address through its veth.
         let frontend_addr = scratch.internal.frontend.addr.copy_by_words();
         set_source_with_other_port(&frontend_addr, scratch);
@@ -237,21 +237,26 @@ fn select_source_of_node_flow(
     ctx: Context<'_>,
     headers: &Headers,
     backend: &Backend,
-    is_hairpin: bool,
     scratch: &mut Scratch,
 ) -> Result<(), Verdict> {
     let is_local = backend.mode() == ForwardingMode::Local;
     let hairpin_source = internal::node_hairpin_source(headers.tuple.family());
     set_source_with_other_port(&hairpin_source, scratch);
-    if is_hairpin {
+    if loopback::is_node_address(&backend.addr) {
+        // The packets of another machine must not pass the node's firewall as loopback traffic.
+        if !ctx.has_flag(TcIndexFlag::Forwarded) {
+            set_source_with_other_port(&backend.addr, scratch);
+        }
         return Ok(());
     }
     match new_flow::select_snat_source(ctx, headers, backend, scratch) {
-        Ok(source) => scratch.internal.source = source,
+        Ok(source) => (scratch.internal.source, scratch.internal.remaps_port) = (source, 0),
         Err(Verdict::NoDevice) if is_local && POD_VETHS.get_ptr(scratch.fib.ifindex).is_some() => {
-            set_source_with_other_port(&headers.tuple.src, scratch);
+            if let Some(source) = loopback::replace_loopback_source(&headers.tuple.src) {
+                set_source_with_other_port(source, scratch);
+            }
         }
-        // The FIB lookup fails for a local address. For any other, the stack reports the error.
+        // The stack reports the error.
         Err(Verdict::NoRoute) => {}
         Err(Verdict::NoDevice | Verdict::ForwardingOff) if is_local => {}
         Err(verdict) => return Err(verdict),
@@ -262,6 +267,7 @@ fn select_source_of_node_flow(
 #[inline(always)]
 fn set_source_with_other_port(addr: &Addr, scratch: &mut Scratch) {
     scratch.internal.source = SnatSource::remapping_port_only(addr.copy_by_words());
+    scratch.internal.remaps_port = 1;
 }
 
 /// Prepares a flow from the chosen source to the chosen backend, and starts the search for its
@@ -282,6 +288,7 @@ pub fn prepare_snat_flow(headers: &Headers, scratch: &mut Scratch) -> Result<Pac
     let now = scratch.classification.arrival_time_ticks;
     let source = scratch.internal.source;
     flow::prepare_nat_flow(headers, service, backend, &source, now, scratch);
+    scratch.port_search.may_overflow = scratch.internal.remaps_port;
     let scratch = scratch.with_compiler_barrier();
     Ok(delivery::plan_delivery_to_backend(tuple, scratch))
 }

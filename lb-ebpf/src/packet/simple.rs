@@ -107,10 +107,20 @@ pub fn parse_ip_header(ctx: Context<'_>) -> Option<FastPathIpHeader> {
         .then_some(network)
 }
 
+/// Returns the source address of any IP packet without VLAN tags.
+#[inline(always)]
+pub fn read_source(view: PacketView<'_>) -> Option<Addr> {
+    read_address(view, |family| ETH_HEADER_LEN + address_offsets(family).0)
+}
+
 /// Returns the destination address of any IP packet without VLAN tags.
 #[inline(always)]
 pub fn read_destination(view: PacketView<'_>) -> Option<Addr> {
-    let offset = |family| ETH_HEADER_LEN + address_offsets(family).1;
+    read_address(view, |family| ETH_HEADER_LEN + address_offsets(family).1)
+}
+
+#[inline(always)]
+fn read_address(view: PacketView<'_>, offset: impl Fn(Family) -> usize) -> Option<Addr> {
     match view.load::<u16>(12)? {
         ETHERTYPE_IPV4 => view.load(offset(Family::V4)).map(Addr::from_v4_word),
         ETHERTYPE_IPV6 => view.load(offset(Family::V6)).map(Addr::from_words),

@@ -4,12 +4,16 @@
 //! program runs with softirqs disabled, and redirects a packet only after it has returned.
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
-use lb_common::{FlowOrigin, Hook, Verdict, internal, verdict::PacketAction};
+use lb_common::{
+    FlowOrigin, Hook, Verdict,
+    internal::{self, LOOPBACK_IFINDEX},
+    verdict::PacketAction,
+};
 
 use crate::{
     conntrack::fragment,
     forward::{node_veth, offload},
-    internal::{delivery, frontend, lookup, new_flow},
+    internal::{delivery, frontend, lookup, loopback, new_flow},
     maps::PODLESS_DEVICES,
     packet::{
         frame::{Context, Frame, TcIndexFlag},
@@ -108,11 +112,33 @@ veth_stage!(
             .map(|()| SlowPathStep::RewriteAndPass.into_intermediate_plan())
     }
 );
+veth_stage!(
+    classify_loopback_packet = naru_veth_classify_loopback_packet,
+    |frame, _headers, _scratch| loopback::classify_packet(frame.context())
+);
+veth_stage!(
+    match_reply_of_node = naru_veth_match_reply_of_node,
+    |_frame, headers, scratch| loopback::match_reply_of_node(headers, scratch)
+);
+veth_stage!(
+    match_packet_for_loopback = naru_veth_match_packet_for_loopback,
+    |frame, _headers, _scratch| loopback::match_packet_for_loopback(frame.context())
+);
+veth_stage!(
+    prepare_error_from_frontend = naru_veth_prepare_error_from_frontend,
+    |frame, headers, scratch| {
+        loopback::prepare_error_from_frontend(frame.context(), headers, scratch)
+    }
+);
 
 /// Translates a packet that a pod or the node has sent into its veth, and returns the TC action.
 #[inline(always)]
 pub fn translate_sent_packet(frame: &mut VethFrame) -> i32 {
-    let origin = match frame.context().ifindex == node_veth::read_node_veth().translating_end {
+    let ends = node_veth::read_node_veth();
+    if frame.context().ifindex == ends.stack_end {
+        return deliver_on_loopback(frame).unwrap_or(VethFrame::PASS);
+    }
+    let origin = match frame.context().ifindex == ends.translating_end {
         true => FlowOrigin::Node,
         false => FlowOrigin::Pod,
     };
@@ -219,6 +245,9 @@ fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
 /// the packet is not a reply to the pod from a service.
 #[inline(always)]
 pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
+    if frame.context().ifindex == LOOPBACK_IFINDEX {
+        return Some(divert_from_loopback(frame).unwrap_or(VethFrame::PASS));
+    }
     // The alias prefixes are routed, so other machines could reach them through this node.
     if frame.context().ifindex == node_veth::read_node_veth().stack_end {
         let ingress = frame.context().ingress_ifindex();
@@ -250,6 +279,33 @@ fn apply_reverse_nat(frame: &mut VethFrame) -> Result<(), Verdict> {
     rewrite_packet(frame, SlowPathStep::RewriteAndPass.into_intermediate_plan())
 }
 
+/// Diverts a packet on the loopback interface to the node veth if it is for an alias, or is the reply
+/// of the node's own server to such a packet. Returns the TC action, or `Err` for any other packet.
+#[inline(always)]
+fn divert_from_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
+    if classify_loopback_packet(frame.context())?.next_step == SlowPathStep::LookupReply {
+        if needs_slow_parser(screen_packet_to_pod(frame.context()))? {
+            parse_any_packet(frame)?;
+        }
+        match_reply_of_node(frame.context())?;
+    }
+    node_veth::divert_to_translation(frame)
+}
+
+/// Moves a translated packet from the node veth to the loopback interface if it belongs there. Returns
+/// the TC action, or `Err` for any other packet.
+#[inline(always)]
+fn deliver_on_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
+    match_packet_for_loopback(frame.context())?;
+    parse_any_packet(frame)?;
+    if let Ok(plan) = prepare_error_from_frontend(frame.context()) {
+        let (headers, scratch) = (Headers::for_hook(HOOK)?, Scratch::for_hook(HOOK)?);
+        stage::build_control_packet(frame, headers, scratch, plan)?;
+    }
+    // This gives the packet an output route. The input route lookup would reject a local source.
+    frame.send_through_neighbour_subsystem(LOOPBACK_IFINDEX)
+}
+
 /// Diverts a packet that is about to leave the node for a cluster IP or an alias to the node veth.
 /// Returns the TC action, or `None` for any other packet.
 ///
@@ -274,6 +330,24 @@ extern "C" fn naru_tc_divert_cluster_ip(raw: *mut __sk_buff) -> i32 {
     match is_diverted {
         true => node_veth::divert_to_translation(frame).unwrap_or(VethFrame::PASS),
         false => VethFrame::PASS,
+    }
+}
+
+/// Drops a packet from another machine for an alias, and passes any other. Returns the TC action.
+///
+/// The route of the IPv6 aliases makes them local addresses, so the node's own servers would answer.
+#[inline(always)]
+pub fn drop_packet_for_alias(ctx: Context<'_>) -> i32 {
+    naru_tc_drop_packet_for_alias(ctx.raw.cast())
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_tc_drop_packet_for_alias(raw: *mut __sk_buff) -> i32 {
+    let frame = &VethFrame::from_ethernet(TcContext::new(raw));
+    match simple::read_destination(frame.context().view) {
+        Some(dst) if internal::is_alias(&dst) => count_and_drop(frame, Verdict::SourceDenied),
+        _ => VethFrame::PASS,
     }
 }
 

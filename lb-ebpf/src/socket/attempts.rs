@@ -8,7 +8,6 @@ use aya_ebpf::{
         BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_ESTABLISHED,
         BPF_TCP_SYN_SENT,
     },
-    helpers::generated::bpf_sk_storage_get,
     macros::sock_ops,
     programs::SockOpsContext,
 };
@@ -17,7 +16,7 @@ use lb_common::{
     attempt::AttemptSample,
 };
 
-use crate::{conntrack::attempts, internal::frontend, socket::translate::SOCKET_PEERS};
+use crate::{conntrack::attempts, internal::frontend, socket::translate};
 
 const TCP: u8 = Protocol::Tcp as u8;
 /// The return value that leaves TCP's behaviour, and the replies of other programs, as they are.
@@ -114,14 +113,7 @@ fn lookup_translation(ctx: &SockOpsContext) -> Option<&SocketTranslation> {
     if socket.is_null() {
         return None;
     }
-    // aya's methods of this map take only the context of `connect`.
-    let map = (&raw const SOCKET_PEERS).cast_mut().cast();
-    // SAFETY: the socket is the context's, and only `connect` writes its value.
-    unsafe {
-        bpf_sk_storage_get(map, socket.cast(), core::ptr::null_mut(), 0)
-            .cast::<SocketTranslation>()
-            .as_ref()
-    }
+    translate::find_translation(socket)
 }
 
 #[inline(always)]

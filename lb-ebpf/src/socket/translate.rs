@@ -14,7 +14,7 @@ use aya_ebpf::{
     btf_maps::SkStorage,
     helpers::generated::{
         bpf_get_netns_cookie, bpf_get_prandom_u32, bpf_get_socket_cookie, bpf_ktime_get_ns,
-        bpf_set_retval,
+        bpf_set_retval, bpf_sk_storage_get,
     },
     macros::{btf_map, cgroup_sock_addr},
     programs::SockAddrContext,
@@ -38,7 +38,7 @@ use crate::{
 
 /// The frontend of each TCP socket that is connected straight to a backend.
 #[btf_map]
-pub static SOCKET_PEERS: SkStorage<SocketTranslation> = SkStorage::new();
+static SOCKET_PEERS: SkStorage<SocketTranslation> = SkStorage::new();
 
 /// Number of slots tried when selecting a backend. A backend may be removed after its slot was
 /// read.
@@ -47,6 +47,7 @@ const ALLOW: i32 = 1;
 const DENY: i32 = 0;
 const ENOBUFS: i32 = 105;
 const ECONNREFUSED: i32 = 111;
+const IPPROTO_MPTCP: u32 = 262;
 
 /// A `connect`, `sendmsg`, `recvmsg` or `getpeername` call, as a cgroup hook sees it.
 ///
@@ -95,6 +96,19 @@ fn naru_getpeername4(ctx: SockAddrContext) -> i32 {
 #[cgroup_sock_addr(getpeername6)]
 fn naru_getpeername6(ctx: SockAddrContext) -> i32 {
     SockAddrSyscall::new(ctx, Family::V6).handle_getpeername()
+}
+
+/// Returns the frontend of a TCP socket that is connected straight to a backend.
+#[inline(always)]
+pub fn find_translation(socket: *mut bpf_sock) -> Option<&'static SocketTranslation> {
+    // aya's methods of this map take only the context of `connect`.
+    let map = (&raw const SOCKET_PEERS).cast_mut().cast();
+    // SAFETY: the verifier checks the socket, and only `connect` writes its value.
+    unsafe {
+        bpf_sk_storage_get(map, socket.cast(), core::ptr::null_mut(), 0)
+            .cast::<SocketTranslation>()
+            .as_ref()
+    }
 }
 
 /// Makes the system call fail with `errno`.
@@ -281,7 +295,11 @@ impl SockAddrSyscall {
         };
         // A traffic policy that leaves this node without backends drops packets instead of refusing.
         let is_dropped = slots::lookup_slot_table(service).has_only_remote_backends();
-        if !has_source_ranges && !is_dropped {
+        // SAFETY: the socket is the context's. Binding an IPv6 address sets this field too.
+        let is_bound = unsafe { (*self.socket()).src_ip4 } != 0;
+        // A socket that is bound to the loopback address has no route to a backend.
+        let needs_snat = is_bound && matches!(kind, FrontendKind::Loopback);
+        if !has_source_ranges && !is_dropped && !needs_snat {
             if is_connect && protocol == Protocol::Tcp as u8 {
                 return self.connect_to_backend(&addr, port, service);
             }
@@ -362,14 +380,60 @@ impl SockAddrSyscall {
 
     #[inline(always)]
     fn handle_getpeername(&self) -> i32 {
-        // SAFETY: the context has a socket, and only `connect` writes its value.
-        match unsafe { SOCKET_PEERS.get_ptr_mut(&self.ctx).as_ref() } {
-            Some(peer) => {
-                self.set_peer_address(&peer.addr, peer.port);
-                ALLOW
+        // SAFETY: the pointer is this program's context.
+        let is_translated = match unsafe { (*self.ctx.sock_addr).protocol } {
+            // `connect` has run for the first subflow, which is a TCP socket with the same tuple.
+            IPPROTO_MPTCP => {
+                let inbound = &self.read_inbound_tuple();
+                host_socket::inspect_receiving_socket(self.ctx.as_ptr(), inbound, |subflow| {
+                    self.report_translation_as_peer(subflow)
+                }) == Some(true)
             }
-            None => self.report_frontend_as_peer(),
+            _ => self.report_translation_as_peer(self.socket()),
+        };
+        match is_translated {
+            true => ALLOW,
+            false => self.report_frontend_as_peer(),
         }
+    }
+
+    /// Reports the frontend of `socket` as the peer. Returns false if it has none.
+    #[inline(always)]
+    fn report_translation_as_peer(&self, socket: *mut bpf_sock) -> bool {
+        let peer = find_translation(socket);
+        peer.map(|peer| self.set_peer_address(&peer.addr, peer.port))
+            .is_some()
+    }
+
+    /// Returns the TCP tuple of the packets from the peer to the socket.
+    #[inline(always)]
+    fn read_inbound_tuple(&self) -> Tuple {
+        let ((peer, peer_port), socket) = (self.peer_address(), self.socket());
+        // SAFETY: the socket is the context's, and is read one word at a time as the verifier requires.
+        let (v4_word, v6_words, port) = unsafe {
+            let read_v6_word = |index: usize| (&raw const (*socket).src_ip6[index]).read_volatile();
+            (
+                (&raw const (*socket).src_ip4).read_volatile(),
+                [
+                    read_v6_word(0),
+                    read_v6_word(1),
+                    read_v6_word(2),
+                    read_v6_word(3),
+                ],
+                (&raw const (*socket).src_port).read_volatile(),
+            )
+        };
+        let own = match self.family {
+            Family::V4 => Addr::from_v4_word(v4_word),
+            Family::V6 => Addr::from_words(v6_words),
+        };
+        Tuple::new(
+            peer,
+            peer_port,
+            own,
+            Port::new(port as u16),
+            Protocol::Tcp as u8,
+        )
     }
 
     /// Replaces an alias or a backend with its frontend in the result of `recvmsg` or `getpeername`.

@@ -80,6 +80,8 @@ pub struct InternalClient {
     pub frontend: Frontend,
     /// The source address and port range of a new flow that cannot keep its own.
     pub source: SnatSource,
+    /// 1 if `source` has the ports below the ephemeral range, rather than configured SNAT ports.
+    pub remaps_port: u32,
 }
 
 /// The facts that ingress classification has gathered about a packet to one of Naru's addresses.
@@ -160,6 +162,8 @@ pub struct SnatPortSearch {
     pub stride: u32,
     /// Number of ports tried so far that a closed TCP connection holds.
     pub closed_flows_met: u32,
+    /// 1 if the search may go on in a range of the same size above, when its own is full.
+    pub may_overflow: u32,
     /// 1 if the flow's backend is on this node. The allocated source port must then also avoid the
     /// ports of connections made directly to that backend's pod IP.
     pub backend_is_local: u32,
@@ -240,7 +244,7 @@ impl SnatPortSearch {
         let hash = hash::tuple_hash(tuple, SEED.load());
         self.first_port = first.into();
         self.port_count = count.into();
-        self.closed_flows_met = 0;
+        (self.closed_flows_met, self.may_overflow) = (0, 0);
         self.offset_in_port_range = hash::reduce_to_range(hash, self.port_count);
         self.port_to_try_first = self.first_port + self.offset_in_port_range;
         // The stride is up to half the range, so that the searches of two flows diverge after a

@@ -9,7 +9,7 @@ use lb_node::net::{configure_node_veth, find_node_veth};
 use naru_tests::ip;
 
 use super::{
-    node::{find_device, host_in_subnet, ifindex_of, neighbour_mac, set_static_neighbour},
+    node::{DEVICES, find_device, host_in_subnet, ifindex_of, neighbour_mac, set_static_neighbour},
     program::PinDir,
 };
 
@@ -57,6 +57,13 @@ pub(crate) fn register_veths(pins: &PinDir) {
     let mut node_veth: Array<_, u64> = pins.open_map("NODE_VETH");
     let written = node_veth.set(0, ends.to_word(), 0);
     written.expect("cannot write NODE_VETH");
+    let mut node_addresses: HashMap<_, Addr, Addr> = pins.open_agent_map("NODE_ADDRESSES");
+    for device in DEVICES {
+        for ip in [IpAddr::V4(device.ipv4_addr), IpAddr::V6(device.ipv6_addr)] {
+            let inserted = node_addresses.insert(Addr::from(ip), Addr::from(ip), 0);
+            inserted.expect("cannot write NODE_ADDRESSES");
+        }
+    }
 }
 
 /// Makes `alias` stand for a frontend's address, as the socket programs do.

@@ -113,12 +113,8 @@ fn is_masquerade_omitted(finding: &Finding<'_>) -> bool {
 
 fn is_hairpin_source(finding: &Finding<'_>) -> bool {
     let client = finding.probe.client;
-    let source = match client.is_node() {
-        true => Source::NodeHairpinAddress,
-        false => Source::ServiceAddress,
-    };
     matches!(&finding.difference, Difference::Source { endpoint, naru, .. }
-        if *endpoint == client && naru.iter().eq([&source]))
+        if client.is_pod() && *endpoint == client && naru.iter().eq([&Source::ServiceAddress]))
 }
 
 fn is_remote_node_port_with_local_policy(finding: &Finding<'_>) -> bool {

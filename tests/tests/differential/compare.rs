@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lb_common::{Addr, Family, internal::node_hairpin_source};
-
 use crate::{
     machine::Machine,
     worker::{Answer, Failure, Outcome, Target},
@@ -15,8 +13,6 @@ pub(crate) enum Source {
     Machine(Machine),
     /// The address that the client asked, if no machine has it.
     ServiceAddress,
-    /// The address that Naru gives to a node that is its own backend.
-    NodeHairpinAddress,
     Unknown,
 }
 
@@ -88,9 +84,6 @@ fn classify_source(target: Target, answer: Answer) -> Source {
     match Machine::find_by_address(answer.source) {
         Some(machine) => Source::Machine(machine),
         None if answer.source == target.address.ip().to_canonical() => Source::ServiceAddress,
-        None if node_hairpin_source(Family::of(answer.source)) == Addr::from(answer.source) => {
-            Source::NodeHairpinAddress
-        }
         None => Source::Unknown,
     }
 }

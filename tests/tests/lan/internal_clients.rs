@@ -98,12 +98,7 @@ fn pods_and_the_node_reach_every_kind_of_backend_in_both_families() {
                 assert_eq!(answer, format!("{name} {source}"));
             }
             let answer = ask_over_udp(&lab, node, cluster_ip);
-            let source = match (name == NODE, cluster_ip.is_ipv4()) {
-                (true, true) => "247.78.0.2".to_owned(),
-                (true, false) => "100::6e61:2".to_owned(),
-                (false, _) => node_ip.to_string(),
-            };
-            assert_eq!(answer, format!("{name} {source}"));
+            assert_eq!(answer, format!("{name} {node_ip}"));
             let program = format!(
                 "to = (\"{node_ip}\", {NODE_PORT})
 print(ask(new(TCP, to), to).split()[0], ask(new(UDP, to), to, b\"x\" * 5000).split()[0])"
@@ -273,6 +268,44 @@ print(subprocess.getoutput(\"ss -Hun dport {NODE_PORT}\").split()[-1].split(\":\
             .verdict_count("tc-ingress", "source_denied"),
         2
     );
+}
+
+#[test]
+fn the_node_needs_no_firewall_rule_for_aliases_and_its_sockets_do_not_see_them() {
+    let topology = Topology::three_nodes_five_pods().with_ip_families(IpFamilies::DualStack);
+    let (lab, [_, neighbour, _]) = start_scene(topology, &[]);
+    let node = lab.netns(NODE);
+    lab.set_backend(neighbour.address, NODE);
+    let program = format!(
+        "to = (\"{CLUSTER_IP}\", 80); print(ask(socket.socket(proto=socket.IPPROTO_MPTCP), to).split()[0])
+to = (\"127.0.0.1\", {NODE_PORT})
+for kind in TCP, UDP: s = new(kind, to); s.bind((to[0], 0)); print(ask(s, to).split()[0])"
+    );
+    assert_eq!(lab.run_client(node, &program), [&*neighbour.name; 3]);
+
+    let silent = lab.fixture.scene.pods_by_locality(false).remove(1);
+    lab.set_backend(silent.address, &silent.node);
+    let program = format!(
+        "import select
+IP_RECVERR = 11; to = (\"{CLUSTER_IP}\", 80)
+s = new(UDP, to); s.setsockopt(socket.SOL_IP, IP_RECVERR, 1); s.sendto(b\"?\", to)
+select.select([s], [], [], 3); print(*s.recvmsg(99, 999, socket.MSG_ERRQUEUE)[3])"
+    );
+    assert_eq!(lab.run_client(node, &program), [format!("{CLUSTER_IP} 80")]);
+
+    lab.set_backend(NODE_ADDRESS, NODE);
+    node.run_shell(
+        "for tables in iptables ip6tables; do
+            $tables -A INPUT -i lo -j ACCEPT; $tables -P INPUT DROP
+            $tables -A OUTPUT -o lo -j ACCEPT; $tables -P OUTPUT DROP
+        done",
+    )
+    .unwrap();
+    let node_ips = lab.map_to_families(NODE_ADDRESS);
+    for (cluster_ip, node_ip) in lab.map_to_families(CLUSTER_IP).into_iter().zip(node_ips) {
+        let answer = ask_in_all_ways(&lab, node, cluster_ip, 80);
+        assert_eq!(answer, format!("{NODE} {node_ip}"));
+    }
 }
 
 #[test]

@@ -76,13 +76,6 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         example: None,
     },
     KnownFailure {
-        description: "A firewall drops the source address that a node's process has towards the node's own server",
-        values: &[&[NodeClient], &[Firewall], &[HostNetwork]],
-        kinds: UNSERVED,
-        victims: &[NodeClient],
-        example: Some("file firewall udp host-network node-client"),
-    },
-    KnownFailure {
         description: "Without `nodes` in the file, connections break when the address moves",
         values: &[
             &[Join, FloatingService],

@@ -149,6 +149,7 @@ pub(super) struct BpfMaps {
     pub(super) cluster_ips: MirroredMap<Addr, u8>,
     pub(super) pod_veths: MirroredMap<u32, PodVeth>,
     pub(super) podless_devices: MirroredMap<u32, u8>,
+    pub(super) node_addresses: MirroredMap<Addr, Addr>,
     pub(super) node_veth: MmapArray,
     pub(super) pod_coverage: MmapArray,
     pub(super) source_ranges: NamedMap<LpmTrie<MapData, ServiceClient, u32>>,
@@ -469,6 +470,7 @@ impl BpfMaps {
             cluster_ips: MirroredMap::take_from_object(ebpf, "CLUSTER_IPS")?,
             pod_veths: MirroredMap::take_from_object(ebpf, "POD_VETHS")?,
             podless_devices: MirroredMap::take_from_object(ebpf, "PODLESS_DEVICES")?,
+            node_addresses: MirroredMap::take_from_object(ebpf, "NODE_ADDRESSES")?,
             local_backends: MirroredMap::take_from_object(ebpf, "PRIMARIES")?,
             devices: MirroredMap::take_from_object(ebpf, "DEVICES")?,
             attached_vlans: MirroredMap::take_from_object(ebpf, "ATTACHED_VLANS")?,
@@ -503,6 +505,7 @@ impl BpfMaps {
         self.cluster_ips.entries = previous.cluster_ips.entries;
         self.pod_veths.entries = previous.pod_veths.entries;
         self.podless_devices.entries = previous.podless_devices.entries;
+        self.node_addresses.entries = previous.node_addresses.entries;
         self.local_backends.entries = previous.local_backends.entries;
         self.devices.entries = previous.devices.entries;
         self.attached_vlans.entries = previous.attached_vlans.entries;

@@ -360,13 +360,12 @@ pub fn detach_and_unpin_all(pin_dir: &Path) -> Result<Vec<String>> {
         return Ok(removed);
     }
     let _lock = lock_pin_dir(pin_dir)?;
-    let node_veth = pod_veths::find_own_node_veth(pin_dir);
-    // Detach the links first, because an attached program keeps using the maps.
+    pod_veths::delete_own_node_veth(pin_dir)?;
+    // The links go before the maps, because an attached program keeps using the maps.
     let links = pin_dir.join(load::LINKS_DIR);
     for pin in fs::read_dir(&links).into_iter().flatten().flatten() {
         unpin::detach_pinned(&pin.path())?;
     }
-    node_veth.map_or(Ok(()), pod_veths::delete_node_veth)?;
     remove_tree(&links, &mut removed)?;
     vlan::restore_vlan_stripping(pin_dir, &BTreeSet::new())?;
     for entry in fs::read_dir(pin_dir).map_err(DatapathError::from_io_error(pin_dir))? {

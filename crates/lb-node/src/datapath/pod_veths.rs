@@ -2,15 +2,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     path::Path,
     time::Duration,
 };
 
 use imbl::OrdMap;
 use lb_common::{
-    Addr, AddressRoles, Frontend, PodVeth,
+    Addr, AddressRoles, Family, Frontend, PodVeth,
     config::MAX_DEVICES,
-    internal::{NodeVeth, PodCoverage},
+    internal::{LOOPBACK_IFINDEX, MAX_NODE_ADDRESSES, NodeVeth, PodCoverage},
 };
 
 use super::{
@@ -20,29 +21,35 @@ use super::{
 };
 use crate::net;
 
-/// Returns the node veth if the programs pinned below `pin_dir` are attached to it.
-pub(super) fn find_own_node_veth(pin_dir: &Path) -> Option<NodeVeth> {
+/// Deletes the routes of the aliases and the node veth, if the programs pinned below `pin_dir` serve
+/// them. Sockets that are connected to an alias then stop working.
+pub(super) fn delete_own_node_veth(pin_dir: &Path) -> Result<()> {
     let options = Options {
         pin_dir: pin_dir.to_owned(),
         ..Options::default()
     };
-    net::find_node_veth().filter(|veth| {
-        let hook = Site::PodVeth.hook(veth.translating_end, Direction::Ingress);
-        hook.is_pinned(&options)
-    })
-}
-
-/// Deletes the node veth. Sockets that are connected to an alias then stop working.
-pub(super) fn delete_node_veth(veth: NodeVeth) -> Result<()> {
-    net::delete_node_veth(veth).map_err(DatapathError::NodeVeth)
+    let is_pinned = |index, direction| Site::PodVeth.hook(index, direction).is_pinned(&options);
+    if is_pinned(LOOPBACK_IFINDEX, Direction::Egress) {
+        net::delete_alias_routes().map_err(DatapathError::NodeVeth)?;
+    }
+    net::find_node_veth()
+        .filter(|veth| is_pinned(veth.translating_end, Direction::Ingress))
+        .map_or(Ok(()), net::delete_node_veth)
+        .map_err(DatapathError::NodeVeth)
 }
 
 impl Datapath {
     /// Creates the node veth with these routes, or repairs it, and attaches the programs to it.
     pub fn set_up_node_veth(&mut self, routes: &[net::AliasRoute]) -> Result<()> {
         let veth = net::configure_node_veth().map_err(DatapathError::NodeVeth)?;
-        self.attach_tc_program(Site::PodVeth.hook(veth.stack_end, Direction::Egress))?;
-        self.attach_tc_program(Site::PodVeth.hook(veth.translating_end, Direction::Ingress))?;
+        for (index, direction) in [
+            (LOOPBACK_IFINDEX, Direction::Egress),
+            (veth.stack_end, Direction::Ingress),
+            (veth.stack_end, Direction::Egress),
+            (veth.translating_end, Direction::Ingress),
+        ] {
+            self.attach_tc_program(Site::PodVeth.hook(index, direction))?;
+        }
         self.maps.node_veth.set(0, veth.to_word());
         // The IPv4 route comes first, so that it exists even if IPv6 is disabled on new interfaces.
         let mut routes = routes.iter();
@@ -63,6 +70,24 @@ impl Datapath {
         Ok(())
     }
 
+    /// Names the node's own addresses. The sources of `routes` stand for the loopback addresses.
+    pub fn set_node_addresses(
+        &mut self,
+        routes: &[net::AliasRoute],
+        addresses: impl Iterator<Item = IpAddr>,
+    ) -> Result<()> {
+        let sources = routes.iter().map(|route| route.source);
+        let loopback = sources.map(|ip| (Addr::loopback(Family::of(ip)), Addr::from(ip)));
+        let others = addresses.filter(|ip| !ip.is_loopback());
+        let entries: OrdMap<Addr, Addr> = loopback
+            .chain(others.map(|ip| (Addr::from(ip), Addr::from(ip))))
+            .take(MAX_NODE_ADDRESSES)
+            .collect();
+        let before = self.maps.node_addresses.entries.clone();
+        self.maps.node_addresses.apply_diff(&before, &entries)?;
+        Ok(())
+    }
+
     /// Returns whether pods or the node's processes have a frontend, or may have flows from a time when
     /// they had one. Only then do their packets need the node veth and the programs on the pods' veths.
     pub fn has_work_for_internal_clients(&self) -> bool {
@@ -72,7 +97,7 @@ impl Datapath {
     /// Deletes the node veth that an earlier agent has left, if any.
     pub fn remove_node_veth(&mut self) -> Result<()> {
         self.maps.node_veth.set(0, NodeVeth::default().to_word());
-        find_own_node_veth(&self.options.pin_dir).map_or(Ok(()), delete_node_veth)
+        delete_own_node_veth(&self.options.pin_dir)
     }
 
     /// Attaches the programs to the host ends of the given pod veths, by interface index, and
@@ -83,9 +108,14 @@ impl Datapath {
         veths: &BTreeMap<u32, PodVeth>,
     ) -> Result<Vec<DatapathError>> {
         let node_veth = NodeVeth::from_word(self.maps.node_veth.get(0));
-        let node_veth_ends = [node_veth.stack_end, node_veth.translating_end];
         let mut kept: BTreeSet<u32> = veths.keys().copied().collect();
-        kept.extend(node_veth_ends);
+        if node_veth != NodeVeth::default() {
+            kept.extend([
+                LOOPBACK_IFINDEX,
+                node_veth.stack_end,
+                node_veth.translating_end,
+            ]);
+        }
         self.detach_site_except(Site::PodVeth, &kept)?;
         let mut entries: OrdMap<u32, PodVeth> = veths.clone().into();
         let bridges = veths.values().filter(|veth| veth.bridge != 0);

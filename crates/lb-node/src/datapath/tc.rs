@@ -34,7 +34,8 @@ use crate::net;
 pub(super) enum Site {
     /// The device leads to clients or to backends on other machines.
     Interface,
-    /// The device is the host side of a pod's veth pair, or an end of the node veth.
+    /// The device is the host side of a pod's veth pair, an end of the node veth, or the loopback
+    /// interface.
     PodVeth,
     /// The device is a port of an attached bridge.
     BridgePort,

@@ -59,7 +59,8 @@ pub use self::{
     mac::Mac,
     neighbour::NeighbourResolution,
     node_veth::{
-        AliasRoute, configure_node_veth, delete_node_veth, find_node_veth, replace_alias_route,
+        AliasRoute, configure_node_veth, delete_alias_routes, delete_node_veth, find_node_veth,
+        replace_alias_route,
     },
     route::{Route, RouteKind, is_local_endpoint},
     route_cache::RouteCache,

@@ -8,9 +8,15 @@ use std::{
 
 use lb_common::{
     Family,
-    internal::{ALIAS_HOST_BITS, NODE_VETH_MAC, NodeVeth, alias_prefix},
+    internal::{
+        ALIAS_HOST_BITS, LOOPBACK_IFINDEX, NODE_VETH_MAC, NodeVeth, alias_prefix,
+        node_hairpin_source,
+    },
 };
-use nix::net::if_::if_nametoindex;
+use nix::{
+    libc::{EAFNOSUPPORT, EOPNOTSUPP, ESRCH},
+    net::if_::if_nametoindex,
+};
 use rtnetlink::{
     AddressMessageBuilder, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder,
     packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST},
@@ -18,14 +24,14 @@ use rtnetlink::{
         RouteNetlinkMessage,
         address::AddressScope,
         link::{AfSpecInet, AfSpecUnspec, InetDevConf, InfoData, InfoVeth, LinkAttribute},
-        route::{RouteAttribute, RouteMetric, RouteScope},
+        route::{RouteAttribute, RouteMetric, RouteScope, RouteType},
     },
     sys::protocols::NETLINK_ROUTE,
 };
 
 use super::blocking_request::send_blocking_request;
 
-/// The name of the end to which the aliases are routed.
+/// The name of the end into which the node's packets are diverted.
 const STACK_END: &str = "naru-node";
 /// The name of the end that translates the packets.
 const TRANSLATING_END: &str = "naru-peer";
@@ -92,7 +98,7 @@ pub fn configure_node_veth() -> io::Result<NodeVeth> {
     Ok(veth)
 }
 
-/// Deletes the node veth, and its routes with it.
+/// Deletes the node veth, and the routes of the hairpin sources with it.
 ///
 /// # Errors
 ///
@@ -117,27 +123,71 @@ fn create_veth_pair() -> io::Result<()> {
     )
 }
 
-/// Adds `route` through the node veth, or replaces the existing route of its family.
+/// Adds or replaces the routes of one family: the hairpin source leads to the node veth, and the aliases
+/// to the loopback interface.
 ///
 /// # Errors
 ///
-/// Fails if the kernel rejects the request.
+/// Fails if the kernel rejects a request.
 pub fn replace_alias_route(route: &AliasRoute, veth: NodeVeth) -> io::Result<()> {
-    let prefix = alias_prefix(Family::of(route.source)).to_ip();
+    let family = Family::of(route.source);
+    let to_hairpin_source = build_route(node_hairpin_source(family).to_ip(), 0, veth.stack_end)?;
+    for builder in [to_hairpin_source, build_route_to_aliases(family)?] {
+        let builder = builder.pref_source(route.source);
+        let mut message = builder.map_err(io::Error::other)?.build();
+        let metrics = RouteAttribute::Metrics(vec![RouteMetric::Mtu(route.mtu)]);
+        message.attributes.push(metrics);
+        send_route_request(
+            NLM_F_CREATE | NLM_F_REPLACE,
+            RouteNetlinkMessage::NewRoute(message),
+        )?;
+    }
+    Ok(())
+}
+
+/// Deletes the routes of the aliases to the loopback interface, if there are any.
+///
+/// # Errors
+///
+/// Fails if the kernel rejects a request.
+pub fn delete_alias_routes() -> io::Result<()> {
+    for family in [Family::V4, Family::V6] {
+        let message = RouteNetlinkMessage::DelRoute(build_route_to_aliases(family)?.build());
+        if let Err(error) = send_route_request(0, message)
+            && !matches!(
+                error.raw_os_error(),
+                Some(ESRCH | EAFNOSUPPORT | EOPNOTSUPP)
+            )
+        {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
+fn build_route_to_aliases(family: Family) -> io::Result<RouteMessageBuilder<IpAddr>> {
+    let route = build_route(
+        alias_prefix(family).to_ip(),
+        ALIAS_HOST_BITS,
+        LOOPBACK_IFINDEX,
+    )?;
+    Ok(match family {
+        Family::V4 => route,
+        // IPv6 turns a unicast route to the loopback interface into one that rejects packets.
+        Family::V6 => route.kind(RouteType::Local),
+    })
+}
+
+fn build_route(
+    prefix: IpAddr,
+    host_bits: u8,
+    ifindex: u32,
+) -> io::Result<RouteMessageBuilder<IpAddr>> {
     let address_bits = if prefix.is_ipv4() { 32 } else { 128 };
-    let mut message = RouteMessageBuilder::<IpAddr>::new()
-        .destination_prefix(prefix, address_bits - ALIAS_HOST_BITS)
-        .and_then(|message| message.pref_source(route.source))
-        .map_err(io::Error::other)?
-        .output_interface(veth.stack_end)
-        .scope(RouteScope::Link)
-        .build();
-    let metrics = RouteAttribute::Metrics(vec![RouteMetric::Mtu(route.mtu)]);
-    message.attributes.push(metrics);
-    send_route_request(
-        NLM_F_CREATE | NLM_F_REPLACE,
-        RouteNetlinkMessage::NewRoute(message),
-    )
+    let route = RouteMessageBuilder::<IpAddr>::new()
+        .destination_prefix(prefix, address_bits - host_bits)
+        .map_err(io::Error::other)?;
+    Ok(route.output_interface(ifindex).scope(RouteScope::Link))
 }
 
 fn send_route_request(flags: u16, message: RouteNetlinkMessage) -> io::Result<()> {

@@ -7,7 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::{Family, PodVeth, internal};
+use lb_common::{
+    Family, PodVeth,
+    internal::{self, LOOPBACK_IFINDEX},
+};
 use lb_node::{
     datapath::{Datapath, TcMechanism},
     net::{self, AliasRoute, FilterQdisc, Link, LinkKind, NetlinkClient, NetworkSnapshot},
@@ -120,14 +123,20 @@ impl PodVeths {
         }
         datapath.set_podless_devices(inputs.snapshot.list_podless_interfaces())?;
         let routes = select_alias_routes(inputs);
+        datapath.set_node_addresses(&routes, inputs.snapshot.host_addresses().into_iter())?;
         let stack_end = net::find_node_veth().map(|veth| veth.stack_end);
         let ends = inputs.snapshot.links.values();
         let mut is_intact =
             stack_end.is_some() && ends.filter(|link| link.is_node_veth()).all(|link| link.up);
         for route in &routes {
-            // The lookup also subscribes to changes of the route.
-            let alias = internal::node_hairpin_source(Family::of(route.source));
-            is_intact &= network.route_to(alias.to_ip()).await?.egress_ifindex == stack_end;
+            let family = Family::of(route.source);
+            for (addr, egress) in [
+                (internal::node_hairpin_source(family), stack_end),
+                (internal::alias_prefix(family), Some(LOOPBACK_IFINDEX)),
+            ] {
+                // The lookup also subscribes to changes of the route.
+                is_intact &= network.route_to(addr.to_ip()).await?.egress_ifindex == egress;
+            }
         }
         if !is_intact || self.alias_routes.as_ref() != Some(&routes) {
             self.alias_routes = None;

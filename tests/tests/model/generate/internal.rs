@@ -138,7 +138,7 @@ fn client_draft(rng: &mut Rng, tuple: &Tuple, origin: Origin) -> PacketDraft {
 fn backend_draft(rng: &mut Rng, reply: &Tuple, origin: Origin) -> PacketDraft {
     let is_from_pod = node::is_local_pod(reply.src);
     match origin {
-        Origin::Node if node::is_alias(reply.dst) => {
+        Origin::Node if node::is_alias(reply.dst) || reply.src == reply.dst => {
             veth_draft(rng, VethProgram::FromPod, true, reply)
         }
         Origin::Node if !is_from_pod => {

@@ -97,7 +97,7 @@ pub(crate) const COVERAGE_POINTS: [&str; 13] = [
 ];
 
 /// The further labels that a run with internal clients must hit.
-pub(crate) const INTERNAL_COVERAGE_POINTS: [&str; 15] = [
+pub(crate) const INTERNAL_COVERAGE_POINTS: [&str; 16] = [
     "internal: reverse NAT on the client's veth",
     "internal: reverse NAT on the backend's veth",
     "internal: reverse NAT on an attached interface",
@@ -105,6 +105,7 @@ pub(crate) const INTERNAL_COVERAGE_POINTS: [&str; 15] = [
     "internal: backend on the client's bridge",
     "internal: from the node to a local pod",
     "internal: from the node through the hairpin source",
+    "internal: from the node to its own server",
     "internal: source port remapped, through a frontend",
     "internal: source port remapped, to a pod IP",
     "internal: a SYN yields to a direct connection",

@@ -10,15 +10,26 @@ pub(super) fn register_tests() {
         .register(check_remote_backend);
     case("node client: a local pod's replies get reverse NAT on that pod's veth")
         .register(check_local_pod);
-    case("node client: a backend on the node itself sees the hairpin source")
-        .register(check_backend_on_node);
+    case(
+        "node client: a backend on the node itself sees its own address, on the loopback interface",
+    )
+    .register(check_backend_on_node);
     case("node client: a packet that leaves for a cluster IP or an alias is diverted to the node veth")
         .register(check_diversion);
+    case("node client: other traffic on the loopback interface and the node veth is left alone")
+        .register(check_unrelated_loopback_traffic);
     case("node client: a packet that cannot be translated does not return to the stack")
         .register(check_untranslatable_packets);
     case("node client: packets from an attached interface cannot reach the aliases")
         .register(check_access_to_aliases);
 }
+
+const ON_LOOPBACK: VethHook = VethHook {
+    program: ToPod,
+    veth: "lo",
+    ingress: None,
+};
+const OUT_OF_NODE_VETH: VethHook = VethHook::sent_into("naru-node");
 
 fn check_remote_backend() {
     for (addrs, transport) in families_and_transports() {
@@ -67,9 +78,16 @@ fn check_backend_on_node() {
             let flow = (&request, &backend[..]);
             let source =
                 &node.assert_full_nat(FROM_NODE, flow, HookAction::Redirect, request.clone());
-            assert_remapped_source(source, addrs.node_hairpin_ip);
+            assert_remapped_source(source, &backend);
+            let reply = packet(&backend, source, SYN | ACK);
             let restored = packet(addrs.alias, client, SYN | ACK);
-            node.assert_redirected_as(FROM_NODE, &packet(&backend, source, SYN | ACK), &restored);
+            node.assert_redirected_as(FROM_NODE, &reply, &restored);
+            for sent in [&request, &reply] {
+                node.assert_redirected_as(ON_LOOPBACK, sent, sent);
+            }
+            for translated in [&packet(source, &backend, SYN), &restored] {
+                node.assert_redirected_as(OUT_OF_NODE_VETH, translated, translated);
+            }
             let next = packet(client, addrs.alias, ACK);
             node.assert_redirected_as(FROM_NODE, &next, &packet(source, &backend, ACK));
         }
@@ -89,6 +107,26 @@ fn check_diversion() {
             assert_same_frame(&output.output_frame, &on_node_veth(packet));
         }
         node.assert_unchanged(TcEgress, &packet_to(addrs.family.vip), NotOurs);
+    }
+}
+
+fn check_unrelated_loopback_traffic() {
+    for (addrs, transport) in families_and_transports() {
+        let (client, server) = (addrs.node_socket, &with_port(addrs.node_socket, 3_000));
+        let mut node = addrs.node(&[server]);
+        for (src, dst) in [(client, &server[..]), (server, client)] {
+            node.assert_passes_veth(ON_LOOPBACK, &transport.packet(src, dst, ACK));
+        }
+        // The packets of other machines must not look like loopback traffic to the firewall.
+        let guest = &addrs.family.client_addr(0);
+        for (src, dst) in [(addrs.alias, &guest[..]), (addrs.cluster_ip, client)] {
+            node.assert_passes_veth(OUT_OF_NODE_VETH, &transport.packet(src, dst, ACK));
+        }
+        let hairpin_source = with_port(addrs.node_hairpin_ip, 2_000);
+        node.assert_passes_veth(
+            OUT_OF_NODE_VETH,
+            &transport.packet(&hairpin_source, server, ACK),
+        );
     }
 }
 
@@ -121,5 +159,8 @@ fn check_access_to_aliases() {
         node.assert_dropped(routed_from(Some("uplink")), &packet, SourceDenied);
         node.assert_passes_veth(routed_from(Some("side")), &packet);
         node.assert_passes_veth(routed_from(None), &packet);
+        let output = (node.datapath).test_run(TcIngress, &packet.to_bytes(), node.ingress_ifindex);
+        let action = HookAction::from_return_code(TcIngress, output.unwrap().return_code);
+        assert_eq!(action, HookAction::Drop);
     }
 }

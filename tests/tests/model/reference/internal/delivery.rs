@@ -67,7 +67,9 @@ impl Delivery {
     /// Returns the delivery of a client's packet whose tuple changes from `client` to `translated`.
     pub(super) fn to_backend(origin: Origin, client: &Tuple, translated: &Tuple) -> Self {
         match origin {
-            Origin::Node if node::is_alias(translated.src) => Self::ToNode,
+            Origin::Node if node::is_alias(translated.src) || translated.src == translated.dst => {
+                Self::ToNode
+            }
             Origin::Node => Self::Forward,
             _ if translated.dst == client.src => Self::Reflect,
             _ => Self::Pass,

@@ -179,7 +179,10 @@ impl ModelState {
     fn select_source_of_node_flow(&mut self, input: &Input<'_>, after_dnat: &Tuple) -> Source {
         let is_ipv6 = after_dnat.dst.is_ipv6();
         let route = node::lookup_route(input.device, unspecified_address(is_ipv6), after_dnat.dst);
-        if after_dnat.dst == after_dnat.src || matches!(route, Err(RouteError::NoRoute)) {
+        if node::is_host_address(after_dnat.dst) {
+            self.record_coverage("internal: from the node to its own server");
+            Source::Remapped(after_dnat.dst)
+        } else if matches!(route, Err(RouteError::NoRoute)) {
             self.record_coverage("internal: from the node through the hairpin source");
             Source::Remapped(node::hairpin_source(is_ipv6))
         } else if node::is_local_pod(after_dnat.dst) {

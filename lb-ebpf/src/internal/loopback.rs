@@ -1,0 +1,132 @@
+//! Decides which packets move between the loopback interface and the node veth.
+//!
+//! To the node's firewall and reverse path filter, a flow to an alias is loopback traffic in both
+//! directions. So is its second leg if the backend is a server of the node, as with kube-proxy.
+
+use lb_common::{Addr, Family, FlowOrigin, Protocol, Verdict, internal};
+
+use crate::{
+    conntrack::{entry, host_socket},
+    internal::frontend,
+    maps::NODE_ADDRESSES,
+    packet::{
+        frame::Context,
+        headers::{Headers, PayloadKind},
+        simple,
+    },
+    support::{
+        plan::{PacketPlan, SlowPathStep},
+        scratch::Scratch,
+    },
+};
+
+/// The type and code of ICMP's "fragmentation needed".
+const FRAGMENTATION_NEEDED: [u8; 2] = [3, 4];
+/// The type and code of ICMPv6's "packet too big".
+const PACKET_TOO_BIG: [u8; 2] = [2, 0];
+
+/// Returns whether `addr` is in 127.0.0.0/8, or is ::1.
+#[inline(always)]
+pub fn is_loopback(addr: &Addr) -> bool {
+    match addr.family() {
+        Family::V4 => addr.v4_word().to_ne_bytes()[0] == 127,
+        Family::V6 => addr.nonzero_if_different(&Addr::loopback(Family::V6)) == 0,
+    }
+}
+
+/// Returns whether `addr` is an address of the node outside the loopback range.
+#[inline(always)]
+pub fn is_node_address(addr: &Addr) -> bool {
+    !is_loopback(addr) && NODE_ADDRESSES.get_ptr(addr).is_some()
+}
+
+/// Returns the address that a pod can answer in place of the source `addr` of the node's packet.
+#[inline(always)]
+pub fn replace_loopback_source(addr: &Addr) -> Option<&Addr> {
+    match is_loopback(addr) {
+        // SAFETY: the agent replaces the value as a whole.
+        true => unsafe { NODE_ADDRESSES.get(Addr::loopback(addr.family())) },
+        false => Some(addr),
+    }
+}
+
+/// Succeeds if a packet that leaves the node veth belongs on the loopback interface: a request to a
+/// server of the node, or a reply from an alias to a process of the node.
+#[inline(always)]
+pub fn match_packet_for_loopback(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
+    let src = simple::read_source(ctx.view).ok_or(Verdict::NotOurs)?;
+    let dst = simple::read_destination(ctx.view).ok_or(Verdict::NotOurs)?;
+    let is_for_loopback = src.nonzero_if_different(&dst) == 0
+        || frontend::resolve_alias(&src).is_some() && (is_loopback(&dst) || is_node_address(&dst));
+    match is_for_loopback {
+        true => Ok(SlowPathStep::RewriteAndPass.into_intermediate_plan()),
+        false => Err(Verdict::NotOurs),
+    }
+}
+
+/// Returns the next step for a packet on the loopback interface: `MatchFrontend` if it is for an alias,
+/// and `LookupReply` if it may come from a server of the node that Naru has chosen as a backend.
+#[inline(always)]
+pub fn classify_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
+    let dst = simple::read_destination(ctx.view).ok_or(Verdict::NotOurs)?;
+    if internal::is_alias(&dst) {
+        return Ok(SlowPathStep::MatchFrontend.into_intermediate_plan());
+    }
+    simple::read_source(ctx.view)
+        .filter(|src| src.nonzero_if_different(&dst) == 0 && !is_loopback(&dst))
+        .map(|_| SlowPathStep::LookupReply.into_intermediate_plan())
+        .ok_or(Verdict::NotOurs)
+}
+
+/// Succeeds if a packet on the loopback interface is a reply or an ICMP error from a server of the
+/// node to a flow through the node veth.
+#[inline(always)]
+pub fn match_reply_of_node(
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    scratch.reply_tuple = match headers.payload_kind {
+        PayloadKind::Ports => headers.tuple.copy_by_words(),
+        PayloadKind::IcmpError => headers.icmp_quoted_tuple.reversed(),
+        _ => return Err(Verdict::NotOurs),
+    };
+    let reply = entry::find_reply_entry(&scratch.reply_tuple).ok_or(Verdict::NotOurs)?;
+    match FlowOrigin::split_service_index(reply.rev_nat_data.service_index).0 {
+        FlowOrigin::Node => Ok(SlowPathStep::LookupReply.into_intermediate_plan()),
+        FlowOrigin::Pod | FlowOrigin::External => Err(Verdict::NotOurs),
+    }
+}
+
+/// Prepares to replace the alias in an ICMP error with its frontend's address, because no socket
+/// program runs when an application reads its error queue.
+///
+/// A connected socket accepts only errors that quote its peer, and the kernel stores a path MTU for the
+/// quoted address. Those errors keep the alias.
+#[inline(always)]
+pub fn prepare_error_from_frontend(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    let quote = &headers.icmp_quoted_tuple;
+    let too_big = match quote.family() {
+        Family::V4 => FRAGMENTATION_NEEDED,
+        Family::V6 => PACKET_TOO_BIG,
+    };
+    if headers.payload_kind != PayloadKind::IcmpError
+        || quote.protocol != Protocol::Udp as u8
+        || ctx.view.load(headers.l4_offset()) == Some(too_big)
+    {
+        return Err(Verdict::NotOurs);
+    }
+    let frontend_addr = frontend::resolve_alias(&quote.dst).ok_or(Verdict::NotOurs)?;
+    scratch.reply_tuple = quote.reversed();
+    host_socket::find_receiving_socket(ctx.raw, &scratch.reply_tuple)
+        .filter(|socket| !socket.is_connected)
+        .ok_or(Verdict::NotOurs)?;
+    scratch.translated_icmp_quote = quote.copy_by_words();
+    scratch.translated_icmp_quote.dst = frontend_addr.copy_by_words();
+    scratch.translated = headers.tuple.copy_by_words();
+    scratch.translated.src = frontend_addr.copy_by_words();
+    Ok(SlowPathStep::RewriteAndPass.into_intermediate_plan())
+}
