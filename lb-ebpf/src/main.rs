@@ -99,8 +99,10 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
     const PASS: i32 = TcFrame::<false>::PASS;
     let frame = &mut TcFrame::enter(ctx);
     let role = bridge::select_ingress_role(frame);
-    if role == IngressRole::Pass {
-        return PASS;
+    match role {
+        IngressRole::Pass => return PASS,
+        IngressRole::Cross => return bridge::naru_tc_cross_bridge(frame.context().raw.cast()),
+        IngressRole::Handle | IngressRole::HandleOnPort => {}
     }
     // Flags survive a veth pair, so the packet may still carry those of the sending node.
     frame.context().clear_flag(TcIndexFlag::SkipHostTracking);
@@ -108,14 +110,21 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
         return PASS;
     }
     let mut action = run_tc_ingress(frame);
+    if action == PASS {
+        action = conntrack::early_reply::naru_tc_hold_early_reply(frame.context().raw.cast());
+    }
     if action == PASS && translates_internal_clients() {
         action = internal_path::drop_packet_for_alias(frame.context());
     }
     if action == PASS {
         action = stage::redirect_to_pod_or_pass(frame.context());
     }
-    if action == PASS && role == IngressRole::HandleOnPort {
-        bridge::mark_as_handled(frame);
+    if role == IngressRole::HandleOnPort {
+        match action {
+            PASS => bridge::mark_as_handled(frame),
+            TcFrame::<false>::DROP => {}
+            _ => _ = bridge::naru_tc_record_client_port(frame.context().raw.cast()),
+        }
     }
     action
 }

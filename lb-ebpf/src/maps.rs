@@ -21,7 +21,7 @@ use lb_common::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_HALF_OPEN_LIMIT, DEFAULT_SEED,
         HOST_CACHE_LEN, MAX_ADDRESSES, MAX_ADDRESSES_WITH_RANGES, MAX_AFFINITY_CLIENTS,
         MAX_AFFINITY_LINKS, MAX_ALIASES, MAX_ATTACHED_VLANS, MAX_BACKENDS, MAX_BRIDGE_PORTS,
-        MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS,
+        MAX_BRIDGED_FLOWS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS,
         MAX_LOCAL_BACKEND_ENTRIES, MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PODS,
         MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS, MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS,
         MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_UNKNOWN_SEGMENTS,
@@ -89,8 +89,8 @@ pub static PODLESS_DEVICES: HashMap<u32, u8, MAX_DEVICES, NO_PREALLOC> = HashMap
 /// uplink's for the loopback address.
 #[btf_map]
 pub static NODE_ADDRESSES: HashMap<Addr, Addr, MAX_NODE_ADDRESSES, NO_PREALLOC> = HashMap::new();
-/// The sequence and acknowledgment number of the latest segment of each TCP connection to a cluster
-/// IP that neither Naru nor netfilter translates.
+/// The sequence and acknowledgment number of the latest segment of each TCP connection to a
+/// frontend that neither Naru nor netfilter translates.
 #[btf_map]
 pub static UNKNOWN_SEGMENTS: LruHashMap<Tuple, [u32; 2], MAX_UNKNOWN_SEGMENTS> = LruHashMap::new();
 /// The pods that have the TC programs, as a [`lb_common::internal::PodCoverage`].
@@ -176,6 +176,9 @@ pub static HOST_CACHE: SingleValueArray<u64, HOST_CACHE_LEN> = SingleValueArray:
 /// The ports of the attached bridges, keyed by interface index.
 #[btf_map]
 pub static BRIDGE_PORTS: HashMap<u32, BridgePort, MAX_BRIDGE_PORTS, NO_PREALLOC> = HashMap::new();
+/// The bridge port of each request that has left again with a virtual IP as its destination.
+#[btf_map]
+pub static CLIENT_PORTS: LruHashMap<Tuple, u32, MAX_BRIDGED_FLOWS> = LruHashMap::new();
 /// The hook probes under way, each with the hooks that it has reached.
 #[btf_map]
 pub static HOOK_PROBES: HashMap<hook_probe::Token, u32, MAX_DEVICES, NO_PREALLOC> = HashMap::new();

@@ -1,6 +1,7 @@
 //! Connection tracking: flow entries, their reverse entries, and SNAT port allocation.
 
 pub mod attempts;
+pub mod early_reply;
 pub mod entry;
 pub mod flow;
 pub mod fragment;

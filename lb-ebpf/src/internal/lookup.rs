@@ -11,7 +11,7 @@ use crate::{
         flow::{self, backend_for_established_flow, lookup_healthy_backend},
         fragment, table,
     },
-    internal::{datagram_peers, delivery, frontend},
+    internal::{datagram_peers, delivery, forgotten, frontend},
     maps::{FLOWS, LEAVE_GONE, REPLIES},
     packet::{
         frame::Context,
@@ -32,6 +32,7 @@ pub fn may_translate_sent(ctx: Context<'_>, packet: &FastPathPacket) -> bool {
     let may_start_flow = !packet.is_tcp() || packet.is_initial_syn();
     table::find_entry(&FLOWS, &table::flow_key(tuple)).is_some()
         || has_reply_entry(tuple)
+        || !may_start_flow && forgotten::is_suspected(tuple)
         || may_start_flow
             && (lookup_current_service(tuple).is_some()
                 || has_reply_entry(&tuple.reversed())
@@ -192,7 +193,10 @@ pub fn lookup_reply_from_backend(
     let Some(reply_entry) = entry::find_reply_entry(&headers.tuple) else {
         // Conntrack may know the connection, from the time when kube-proxy served the frontend.
         let is_mid_connection = headers.is_tcp() && !headers.is_initial_syn();
-        if is_mid_connection && scratch.internal.origin == FlowOrigin::Pod as u32 {
+        if is_mid_connection
+            && scratch.internal.origin == FlowOrigin::Pod as u32
+            && !forgotten::is_suspected(&headers.tuple)
+        {
             return Err(Verdict::NotOurs);
         }
         return Ok(SlowPathStep::MatchFrontend.into_intermediate_plan());
@@ -208,13 +212,18 @@ pub fn lookup_reply_from_backend(
 /// the flow's client.
 #[inline(always)]
 pub fn lookup_reply_to_pod(
+    ctx: Context<'_>,
     headers: &mut Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
     let now = start_packet(scratch);
     if headers.payload_kind == PayloadKind::IcmpError {
         scratch.reply_tuple = headers.icmp_quoted_tuple.reversed();
-        return match prepare_icmp_error_to_client(headers, scratch)? {
+        let Ok(origin) = prepare_icmp_error_to_client(headers, scratch) else {
+            forgotten::remember_undeliverable_segment(ctx, headers);
+            return Err(Verdict::NotOurs);
+        };
+        return match origin {
             FlowOrigin::Pod => Ok(SlowPathStep::RewriteAndPass.into_intermediate_plan()),
             FlowOrigin::Node | FlowOrigin::External => Err(Verdict::NotOurs),
         };

@@ -6,6 +6,7 @@
 
 pub mod datagram_peers;
 pub mod delivery;
+pub mod forgotten;
 pub mod frontend;
 pub mod lookup;
 pub mod loopback;

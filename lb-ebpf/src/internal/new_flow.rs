@@ -12,15 +12,14 @@ use crate::{
     },
     forward::fib::{self, FibResult},
     internal::{
-        delivery,
+        delivery, forgotten,
         frontend::{self, FrontendKind},
         loopback,
     },
-    maps::{BACKENDS, BRIDGE_PORTS, POD_VETHS, UNKNOWN_SEGMENTS},
+    maps::{BACKENDS, BRIDGE_PORTS, POD_VETHS},
     packet::{
         frame::{Context, TcIndexFlag},
         headers::{FragmentKind, Headers},
-        protocol::TCP_SEQUENCE_NUMBER_OFFSET,
     },
     service::{affinity, new_flow, port_range, slots},
     support::{
@@ -43,14 +42,19 @@ pub fn match_frontend(
         return Err(Verdict::NotOurs);
     }
     if headers.is_tcp() && !headers.is_initial_syn() {
-        // A pod's segment goes on, because kube-proxy's rules may translate its connection. If they
-        // do not, a segment for a cluster IP comes back through the node veth.
-        return match !is_from_pod
-            && (internal::is_alias(&tuple.dst) || is_repeated_segment(ctx, headers))
-        {
-            true => Ok(new_flow::plan_reset_or_port_unreachable(headers)),
-            false => Err(Verdict::NotOurs),
+        let is_forgotten = match is_from_pod {
+            true => forgotten::is_suspected(tuple) && forgotten::is_retransmission(ctx, headers),
+            false => internal::is_alias(&tuple.dst) || forgotten::is_retransmission(ctx, headers),
         };
+        if is_forgotten {
+            return Ok(new_flow::plan_reset_or_port_unreachable(headers));
+        }
+        // A pod's segment goes on. If it is for a cluster IP and nothing translates it, it comes back
+        // through the node veth.
+        if !is_from_pod {
+            forgotten::remember_segment(ctx, tuple, headers.l4_offset());
+        }
+        return Err(Verdict::NotOurs);
     }
     let Some((service, kind)) = frontend::lookup_internal_service(&mut scratch.internal.frontend)
     else {
@@ -116,27 +120,6 @@ fn is_source_allowed(source: &Addr, frontend: FrontendMapValue, origin: u32) -> 
     let service = frontend.service_index();
     let tagged = FlowOrigin::from_number(origin).tag_service_index(service);
     affinity::is_source_allowed(*source, service) || affinity::is_source_allowed(*source, tagged)
-}
-
-/// Returns whether a segment without a flow repeats the previous one of its connection, and remembers
-/// it otherwise. A single one deserves no reset: kube-proxy's rules also leave a segment untranslated
-/// if conntrack regards it as invalid.
-#[inline(always)]
-fn is_repeated_segment(ctx: Context<'_>, headers: &Headers) -> bool {
-    let offset = headers.l4_offset() + TCP_SEQUENCE_NUMBER_OFFSET;
-    let Some(numbers) = ctx.view.load::<[u32; 2]>(offset) else {
-        return false;
-    };
-    // SAFETY: the value is replaced as a whole.
-    let previous = unsafe { UNKNOWN_SEGMENTS.get(&headers.tuple) };
-    if previous
-        .is_some_and(|[sequence, acknowledgment]| (*sequence, *acknowledgment) == numbers.into())
-    {
-        return true;
-    }
-    // If the insert fails, the next retransmission repeats it.
-    let _ = UNKNOWN_SEGMENTS.insert(&headers.tuple, &numbers, 0);
-    false
 }
 
 #[inline(always)]

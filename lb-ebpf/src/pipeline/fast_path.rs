@@ -12,7 +12,6 @@ use lb_common::{
     Addr, Backend, BackendId, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend,
     FrontendMapValue, Hook, Port, Verdict,
     device::{packed_dsr_source_mac, packed_mac_has_dsr_prefix},
-    filter,
     frontend_cache::{FrontendCacheKey, FrontendCacheLookup},
     next_hop::{self, NextHop},
     path_probe, tunnel,
@@ -26,7 +25,7 @@ use crate::{
         table::{self, Prefetch},
     },
     forward::{fib, gue, next_hop_cache},
-    maps::{ADDRESS_FILTER, FLOWS, FRONTEND_CACHE, FRONTENDS, SNAT_ADDRS},
+    maps::{FLOWS, FRONTEND_CACHE, FRONTENDS, SNAT_ADDRS},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
@@ -34,7 +33,7 @@ use crate::{
         view::PacketView,
     },
     pipeline::classify,
-    service::{port_range, slots},
+    service::{addresses::is_ruled_out_by_address_filter, port_range, slots},
     support::{block, counters, scratch::Scratch},
 };
 
@@ -400,13 +399,6 @@ pub fn can_ignore_packet_on_l3_device(ctx: &TcContext) -> bool {
         _ => None,
     };
     dst.is_some_and(|dst| is_ruled_out_by_address_filter(Hook::Xdp, &dst))
-}
-
-/// Returns whether the hook's Bloom filter proves that an address is unrelated to Naru.
-#[inline(always)]
-pub fn is_ruled_out_by_address_filter(hook: Hook, addr: &Addr) -> bool {
-    let (word, bit) = filter::bloom_filter_word_and_mask(hook, addr);
-    block::read_element(&ADDRESS_FILTER, word).is_some_and(|word| word & bit == 0)
 }
 
 /// Applies DNAT towards a local backend, which sees the source port `client_port`.

@@ -87,7 +87,7 @@ veth_stage!(
 );
 veth_stage!(
     lookup_reply_to_pod = naru_veth_lookup_reply_to_pod,
-    |_frame, headers, scratch| lookup::lookup_reply_to_pod(headers, scratch)
+    |frame, headers, scratch| lookup::lookup_reply_to_pod(frame.context(), headers, scratch)
 );
 veth_stage!(
     match_frontend = naru_veth_match_frontend,

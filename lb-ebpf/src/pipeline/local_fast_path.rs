@@ -16,7 +16,7 @@ use crate::{
         headers::Headers,
         simple::{FastPathIpHeader, FastPathPacket, parse_ip_header, parse_l4_header},
     },
-    pipeline::fast_path::is_ruled_out_by_address_filter,
+    service::addresses::is_ruled_out_by_address_filter,
     support::{counters, scratch::Scratch},
 };
 

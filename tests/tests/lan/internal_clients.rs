@@ -10,7 +10,8 @@ use naru_lab::{IpFamilies, Protocol, ServiceSpec, Topology};
 use crate::{
     internal_scene::{CLUSTER_IP, InternalScene, NODE_PORT, TARGET_PORT},
     scene::{
-        NODE, NODE_ADDRESS, NetNs, PodSpec, TCP_SERVICE, TUNNEL_ADDRESS, URL, json_rows, wait_until,
+        NODE, NODE_ADDRESS, NetNs, PodSpec, TCP_SERVICE, TUNNEL_ADDRESS, URL, VIP, json_rows,
+        wait_until,
     },
 };
 
@@ -538,6 +539,21 @@ fn a_forgotten_connection_of_a_pod_is_reset() {
         lab.set_backend(backend.address, &backend.node);
     });
     assert_eq!(output, [&backend.name, "ECONNRESET"]);
+}
+
+#[test]
+fn a_forgotten_connection_of_a_pod_to_the_nodes_own_virtual_ip_is_reset() {
+    let (lab, [client, ..]) = start_scene(Topology::three_nodes_five_pods(), &[]);
+    let (scene, pod) = (&lab.fixture.scene, lab.netns(&client.name));
+    let is_announced = || scene.announced_vips().contains(&VIP.to_string());
+    wait_until("the VIP is announced", is_announced);
+    let open = format!("s = socket.create_connection((\"{VIP}\", 80), 15); print(\"open\")");
+    let output = lab.run_client_across(pod, [&open, "print(ask(s))"], || {
+        scene.agent.detach().unwrap();
+        scene.agent.restart().unwrap();
+        wait_until("the VIP is announced again", is_announced);
+    });
+    assert_eq!(output, ["open", "ECONNRESET"]);
 }
 
 #[test]

@@ -43,38 +43,8 @@ const MOVES: &[Value] = &[
     FirewallClosed,
     OverlappingFaults,
 ];
-/// The findings of a client that is not served.
-const UNSERVED: &[Kind] = &[
-    NotServed,
-    RequestsFail,
-    Broken,
-    Paused,
-    UdpMoved,
-    StatusSilent,
-];
 
 pub const KNOWN_FAILURES: &[KnownFailure] = &[
-    KnownFailure {
-        description: "In mode `dnat`, a connection that is not replicated yet can break when the address moves to a node that masquerades",
-        values: &[&[Dnat], &[FloatingService], &[Masquerade], MOVES],
-        kinds: &[Broken, Paused],
-        victims: &[Chat],
-        example: None,
-    },
-    KnownFailure {
-        description: "With `br_netfilter`, a firewall drops the direct replies to a guest on the owner's bridge as invalid",
-        values: &[&[BridgedGuest], &[BrNetfilter], &[Firewall], &[Dsr, Direct]],
-        kinds: UNSERVED,
-        victims: &[BridgedGuest],
-        example: Some("manifests clients-on-owner br-netfilter firewall dsr bridged-guest"),
-    },
-    KnownFailure {
-        description: "With `br_netfilter`, conntrack can take the direct replies to a guest on the owner's bridge for new connections",
-        values: &[&[BridgedGuest], &[BrNetfilter], &[Dsr, Direct]],
-        kinds: &[ConntrackTuple],
-        victims: &[BridgedGuest],
-        example: None,
-    },
     KnownFailure {
         description: "Without `nodes` in the file, connections break when the address moves",
         values: &[

@@ -61,12 +61,13 @@ pub(super) const STEER: &str = "naru_steer";
 
 /// The maps of a single agent that the dry-run copy shares, because they are large and it does not
 /// write them.
-const SHARED_WITH_DRY_RUN: [&str; 5] = [
+const SHARED_WITH_DRY_RUN: [&str; 6] = [
     "CLUSTER_IPS",
     "DROPPED_SYNS",
     "HOPS",
     "OFFLOADS",
     "UNKNOWN_SEGMENTS",
+    "CLIENT_PORTS",
 ];
 /// The largest number of threads that verify programs. Only as many programs take long to verify.
 const MAX_LOADER_THREADS: usize = 6;

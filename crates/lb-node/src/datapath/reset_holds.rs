@@ -51,6 +51,16 @@ impl ResetHolds {
             .try_for_each(|vip| last_tick_by_vip.insert(vip, last_tick))
     }
 
+    /// Makes the BPF program drop the segments of servers in mode `dnat` that belong to no known
+    /// connection, for long enough that the replicas of a newly gained VIP arrive.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the map is full or the clock cannot be read.
+    pub fn hold_early_replies(&mut self) -> Result<()> {
+        self.hold([flow::EARLY_REPLY_HOLD], Duration::from_secs(2))
+    }
+
     /// Removes the holds that have ended.
     ///
     /// # Errors

@@ -96,6 +96,9 @@ impl AgentState {
         if let Some(replication) = &self.flow_replication {
             let unsettled = unsettled.into_iter().map(Addr::from).collect();
             result = result.and(replication.hold_resets(&unsettled));
+            if gained.iter().any(|vip| is_served(*vip)) {
+                result = result.and(self.datapath.open_reset_holds().hold_early_replies());
+            }
             let mut plan = moves.plan_replication(&view, now);
             let addresses = self.forwarding_peers.on_link_addresses();
             plan.peer_addresses = addresses

@@ -45,9 +45,17 @@ impl ModelState {
             // kube-proxy's rules may translate a connection to any address but an alias, and miss one
             // of its segments.
             let numbers = [4, 8].map(|offset| read_be32(input.frame, packet.l4_offset + offset));
-            let is_forgotten = sender == Origin::Node
-                && (node::is_alias(packet.dst)
-                    || self.unknown_segments.insert(tuple, numbers) == Some(numbers));
+            let is_forgotten = match sender {
+                Origin::Node => {
+                    node::is_alias(packet.dst)
+                        || self.unknown_segments.insert(tuple, numbers) == Some(numbers)
+                }
+                _ => {
+                    self.address_roles(packet.dst)
+                        .is_some_and(|roles| roles.is_vip)
+                        && self.unknown_segments.get(&tuple) == Some(&numbers)
+                }
+            };
             return match is_forgotten {
                 true => Ok(Decision::Refuse),
                 false => Err(Verdict::NotOurs.into()),

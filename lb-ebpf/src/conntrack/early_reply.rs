@@ -1,0 +1,63 @@
+//! Holds back the segments of a server in mode `dnat` that arrive before their flow's replica.
+//!
+//! The stack would forward such a segment untranslated, and perhaps masquerade it. The client would
+//! answer with a reset, which ends the connection at the server.
+
+use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use lb_common::{
+    Hook, Verdict,
+    flow::{self as flow_time, EARLY_REPLY_HOLD},
+};
+
+use crate::{
+    conntrack::{entry, flow, host_socket, local_backend, pod_ip},
+    maps::RESET_HOLDS,
+    packet::{
+        frame::{Context, Frame},
+        simple,
+        tc::TcFrame,
+    },
+    service::addresses::is_ruled_out_by_address_filter,
+    support::counters,
+};
+
+/// Returns the TC action for a packet that TC ingress would otherwise pass to the stack.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn naru_tc_hold_early_reply(raw: *mut __sk_buff) -> i32 {
+    let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
+    let ctx = frame.context();
+    if is_early_reply(ctx) != Some(true) {
+        return TcFrame::<false>::PASS;
+    }
+    counters::count_verdict(
+        Hook::TcIngress,
+        Verdict::RefusalSuppressed,
+        ctx.frame_len() as u64,
+    );
+    TcFrame::<false>::DROP
+}
+
+#[inline(always)]
+fn is_early_reply(ctx: Context<'_>) -> Option<bool> {
+    let network = simple::parse_ip_header(ctx)?;
+    // The filter of TC egress has the addresses of the local backends.
+    if is_ruled_out_by_address_filter(Hook::TcEgress, &network.src) {
+        return None;
+    }
+    // SAFETY: the value is one word, so it cannot be torn.
+    let last_tick = *unsafe { RESET_HOLDS.get(EARLY_REPLY_HOLD) }?;
+    let now = flow::flow_clock_now();
+    let packet = simple::parse_l4_header(ctx.view, &network)?;
+    if flow_time::has_expired(last_tick, now) || !packet.is_tcp() || packet.is_initial_syn() {
+        return None;
+    }
+    let tuple = &packet.tuple;
+    let backend = flow::lookup_backend(local_backend::lookup_source(tuple)?.backend)?;
+    Some(
+        backend.is_plain_server()
+            && entry::find_reply_entry(tuple).is_none()
+            && !pod_ip::has_live_direct_pod_connection(tuple, now)
+            && host_socket::find_receiving_socket(ctx.raw, tuple).is_none(),
+    )
+}
