@@ -109,6 +109,9 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
     if vlan::is_left_to_vlan_device(frame.context(), Hook::TcIngress) {
         return PASS;
     }
+    if role == IngressRole::HandleOnPort {
+        bridge::naru_tc_record_request_from_peer(frame.context().raw.cast());
+    }
     let mut action = run_tc_ingress(frame);
     if action == PASS {
         action = conntrack::early_reply::naru_tc_hold_early_reply(frame.context().raw.cast());
@@ -123,7 +126,7 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
         match action {
             PASS => bridge::mark_as_handled(frame),
             TcFrame::<false>::DROP => {}
-            _ => _ = bridge::naru_tc_record_client_port(frame.context().raw.cast()),
+            _ => _ = bridge::naru_tc_record_sent_request(frame.context().raw.cast()),
         }
     }
     action

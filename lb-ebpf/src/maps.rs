@@ -176,9 +176,9 @@ pub static HOST_CACHE: SingleValueArray<u64, HOST_CACHE_LEN> = SingleValueArray:
 /// The ports of the attached bridges, keyed by interface index.
 #[btf_map]
 pub static BRIDGE_PORTS: HashMap<u32, BridgePort, MAX_BRIDGE_PORTS, NO_PREALLOC> = HashMap::new();
-/// The bridge port of each request that has left again with a virtual IP as its destination.
+/// The egress port for the packets that skip a bridge, keyed by their tuple.
 #[btf_map]
-pub static CLIENT_PORTS: LruHashMap<Tuple, u32, MAX_BRIDGED_FLOWS> = LruHashMap::new();
+pub static BRIDGE_SHORTCUTS: LruHashMap<Tuple, u32, MAX_BRIDGED_FLOWS> = LruHashMap::new();
 /// The hook probes under way, each with the hooks that it has reached.
 #[btf_map]
 pub static HOOK_PROBES: HashMap<hook_probe::Token, u32, MAX_DEVICES, NO_PREALLOC> = HashMap::new();

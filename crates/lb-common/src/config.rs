@@ -118,7 +118,7 @@ pub const OFFLOAD_REQUEST_RING_BYTES: usize = 1 << 16;
 pub const MAX_SOCKET_FRONTENDS: usize = 1 << 17;
 /// Capacity of the `SOCKETS` map.
 pub const MAX_SOCKETS: usize = 1 << 16;
-/// Capacity of the `CLIENT_PORTS` map. Each packet of a client restores its entry.
+/// Capacity of the `BRIDGE_SHORTCUTS` map. Each packet of a client restores its entry.
 pub const MAX_BRIDGED_FLOWS: usize = 1 << 12;
 /// Capacity of the `UNKNOWN_SEGMENTS` map, whose entries are needed until the next retransmission.
 pub const MAX_UNKNOWN_SEGMENTS: usize = 1 << 10;

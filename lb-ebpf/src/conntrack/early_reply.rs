@@ -11,7 +11,7 @@ use lb_common::{
 
 use crate::{
     conntrack::{entry, flow, host_socket, local_backend, pod_ip},
-    maps::RESET_HOLDS,
+    maps::{NODE_ADDRESSES, RESET_HOLDS},
     packet::{
         frame::{Context, Frame},
         simple,
@@ -58,6 +58,8 @@ fn is_early_reply(ctx: Context<'_>) -> Option<bool> {
         backend.is_plain_server()
             && entry::find_reply_entry(tuple).is_none()
             && !pod_ip::has_live_direct_pod_connection(tuple, now)
+            // The node masquerades the connections of its pods.
+            && NODE_ADDRESSES.get_ptr(tuple.dst).is_none()
             && host_socket::find_receiving_socket(ctx.raw, tuple).is_none(),
     )
 }

@@ -4,18 +4,19 @@
 //! on the bridge. The packet must be translated before that. So TC ingress runs on each port too,
 //! and handles the frames for this host there as if they had arrived on the bridge.
 //!
-//! Conntrack never sees a request that is sent on from there with the virtual IP as its destination.
-//! If the reply crosses the bridge, a firewall would drop it as invalid, so it skips the bridge too.
+//! With direct server return, conntrack may then see only one direction of a connection, which a
+//! firewall drops as invalid. So that direction takes a *shortcut* from port to port: the replies to a
+//! request that was sent on from its port, and the requests of a guest whose backend is on this host.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated::bpf_redirect, programs::TcContext};
 use lb_common::Tuple;
 
 use crate::{
     forward::fib,
-    maps::{BRIDGE_PORTS, CLIENT_PORTS, SERVES_API_SERVER, is_dry_run},
+    maps::{BRIDGE_PORTS, BRIDGE_SHORTCUTS, SERVES_API_SERVER, is_dry_run},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
-        simple,
+        simple::{self, FastPathPacket},
         tc::TcFrame,
     },
     service::addresses::is_virtual_ip,
@@ -62,21 +63,41 @@ pub fn select_ingress_role(frame: &mut TcFrame<false>) -> IngressRole {
     IngressRole::Handle
 }
 
-/// Remembers the port of a request that is being redirected, if it is still addressed to a virtual IP.
+/// Lets the replies skip the bridge if a request is being redirected, and is still addressed to a
+/// virtual IP.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn naru_tc_record_client_port(raw: *mut __sk_buff) -> i32 {
+pub extern "C" fn naru_tc_record_sent_request(raw: *mut __sk_buff) -> i32 {
     let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    let (ctx, port) = (frame.context(), read_port(raw));
-    let Some(request) = parse_tuple(ctx).filter(|tuple| is_virtual_ip(&tuple.dst)) else {
-        return 0;
-    };
-    // SAFETY: the value is one word, so it cannot be torn.
-    if unsafe { CLIENT_PORTS.get(&request) } != Some(&port) && !is_dry_run() {
-        // If the insert fails, the next packet repeats it.
-        let _ = CLIENT_PORTS.insert(&request, &port, 0);
+    if let Some(request) = parse_packet(frame.context())
+        && is_virtual_ip(&request.tuple.dst)
+    {
+        record_shortcut(&request.tuple.reversed(), read_port(raw));
     }
     0
+}
+
+/// Lets a connection's further requests skip the bridge if another node has handed one to this node.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn naru_tc_record_request_from_peer(raw: *mut __sk_buff) -> i32 {
+    let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
+    if frame.context().is_dsr_from_peer()
+        && let Some(request) = parse_packet(frame.context())
+        && request.is_tcp()
+    {
+        record_shortcut(&request.tuple, read_port(raw));
+    }
+    0
+}
+
+#[inline(always)]
+fn record_shortcut(tuple: &Tuple, egress_port: u32) {
+    // SAFETY: the value is one word, so it cannot be torn.
+    if unsafe { BRIDGE_SHORTCUTS.get(tuple) } != Some(&egress_port) && !is_dry_run() {
+        // If the insert fails, the next packet repeats it.
+        let _ = BRIDGE_SHORTCUTS.insert(tuple, &egress_port, 0);
+    }
 }
 
 /// Returns the TC action for a frame that is crossing the bridge.
@@ -84,22 +105,27 @@ pub extern "C" fn naru_tc_record_client_port(raw: *mut __sk_buff) -> i32 {
 #[inline(never)]
 pub extern "C" fn naru_tc_cross_bridge(raw: *mut __sk_buff) -> i32 {
     let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    let Some(tuple) = parse_tuple(frame.context()) else {
+    let Some(packet) = parse_packet(frame.context()).filter(|_| !is_dry_run()) else {
         return PASS;
     };
-    if is_virtual_ip(&tuple.dst) && !is_dry_run() {
-        // Another node has the address, so conntrack sees the request and must see the reply too. The
-        // call fails only if there is no entry.
-        let _ = CLIENT_PORTS.remove(&tuple);
-    } else if is_virtual_ip(&tuple.src)
-        // SAFETY: the value is one word, so it cannot be torn.
-        && let Some(&client_port) = unsafe { CLIENT_PORTS.get(tuple.reversed()) }
-        && client_port != read_port(raw)
-    {
-        // SAFETY: the helper takes only integers.
-        return unsafe { bpf_redirect(client_port, 0) } as i32;
+    let tuple = &packet.tuple;
+    if is_virtual_ip(&tuple.dst) {
+        // Another node has the address, so conntrack sees the request and must see the reply too.
+        // These calls fail only if there is no entry.
+        let _ = BRIDGE_SHORTCUTS.remove(tuple.reversed());
+        if packet.is_initial_syn() {
+            let _ = BRIDGE_SHORTCUTS.remove(tuple);
+        }
+    } else if !is_virtual_ip(&tuple.src) {
+        return PASS;
     }
-    PASS
+    // SAFETY: the value is one word, so it cannot be torn. The helper takes only integers.
+    unsafe {
+        match BRIDGE_SHORTCUTS.get(tuple) {
+            Some(&port) if port != read_port(raw) => bpf_redirect(port, 0) as i32,
+            _ => PASS,
+        }
+    }
 }
 
 /// Returns the index of the port on which the program runs, even if the frame counts as the bridge's.
@@ -110,9 +136,8 @@ fn read_port(raw: *mut __sk_buff) -> u32 {
 }
 
 #[inline(always)]
-fn parse_tuple(ctx: Context<'_>) -> Option<Tuple> {
-    let network = simple::parse_ip_header(ctx)?;
-    Some(simple::parse_l4_header(ctx.view, &network)?.tuple)
+fn parse_packet(ctx: Context<'_>) -> Option<FastPathPacket> {
+    simple::parse_l4_header(ctx.view, &simple::parse_ip_header(ctx)?)
 }
 
 /// Makes TC ingress of the bridge pass a frame that has been handled on its port.

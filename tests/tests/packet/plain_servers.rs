@@ -78,20 +78,26 @@ fn check_dnat() {
         owner.assert_unchanged(TcEgress, &tcp(server, &family.client_addr(1), SYN), NotOurs);
         let replicas = export_all(owner);
         let mut successor = TestNode::new(&services);
-        let is_dropped = |node: &TestNode, flags| {
+        let is_dropped = |node: &mut TestNode, flags| {
             let segment = tcp(server, &client, flags).to_bytes();
             let output = node
                 .datapath
                 .test_run(TcIngress, &segment, node.ingress_ifindex);
             HookAction::from_return_code(TcIngress, output.unwrap().return_code) == HookAction::Drop
         };
-        assert!(!is_dropped(&successor, ACK), "no address has moved");
+        assert!(!is_dropped(&mut successor, ACK), "no address has moved");
         let mut holds = successor.datapath.open_reset_holds();
         holds.hold_early_replies().unwrap();
-        assert!(is_dropped(&successor, ACK), "the replica has not arrived");
-        assert!(!is_dropped(&successor, SYN), "the server's own connection");
+        assert!(
+            is_dropped(&mut successor, ACK),
+            "the replica has not arrived"
+        );
+        assert!(
+            !is_dropped(&mut successor, SYN),
+            "the server's own connection"
+        );
         assert_eq!(import_all(&successor, &replicas), 1);
-        assert!(!is_dropped(&successor, ACK), "the replica has arrived");
+        assert!(!is_dropped(&mut successor, ACK), "the replica has arrived");
         successor.assert_reverse_nat(&tcp(server, &client, ACK), family.vip);
         successor.assert_dnat_to_pod(&family.tcp_to_vip(0, ACK), server);
     }

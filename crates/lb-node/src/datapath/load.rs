@@ -67,7 +67,7 @@ const SHARED_WITH_DRY_RUN: [&str; 6] = [
     "HOPS",
     "OFFLOADS",
     "UNKNOWN_SEGMENTS",
-    "CLIENT_PORTS",
+    "BRIDGE_SHORTCUTS",
 ];
 /// The largest number of threads that verify programs. Only as many programs take long to verify.
 const MAX_LOADER_THREADS: usize = 6;
