@@ -46,6 +46,19 @@ const MOVES: &[Value] = &[
 
 pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
+        description: "With `br_netfilter` and a firewall, a guest's direct connection can hang when the address moves to the guest's host and away again",
+        values: &[
+            &[BridgedGuest],
+            &[BrNetfilter],
+            &[Firewall],
+            &[Dsr, Direct],
+            MOVES,
+        ],
+        kinds: &[Broken, Paused],
+        victims: &[BridgedGuest],
+        example: None,
+    },
+    KnownFailure {
         description: "Without `nodes` in the file, connections break when the address moves",
         values: &[
             &[Join, FloatingService],
