@@ -114,7 +114,7 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
     }
     let mut action = run_tc_ingress(frame);
     if action == PASS {
-        action = conntrack::early_reply::naru_tc_hold_early_reply(frame.context().raw.cast());
+        action = pipeline::early_reply::naru_tc_hold_early_reply(frame.context().raw.cast());
     }
     if action == PASS && translates_internal_clients() {
         action = internal_path::drop_packet_for_alias(frame.context());

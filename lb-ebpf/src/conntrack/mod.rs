@@ -1,7 +1,6 @@
 //! Connection tracking: flow entries, their reverse entries, and SNAT port allocation.
 
 pub mod attempts;
-pub mod early_reply;
 pub mod entry;
 pub mod flow;
 pub mod fragment;

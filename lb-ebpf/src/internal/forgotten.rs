@@ -10,7 +10,7 @@ use crate::{
     internal::loopback,
     maps::UNKNOWN_SEGMENTS,
     packet::{frame::Context, headers::Headers, protocol::TCP_SEQUENCE_NUMBER_OFFSET},
-    service::addresses::is_virtual_ip,
+    support::addresses::is_virtual_ip,
 };
 
 /// Returns whether a pod's connection to a virtual IP has a remembered segment.

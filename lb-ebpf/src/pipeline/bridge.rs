@@ -19,7 +19,7 @@ use crate::{
         simple::{self, FastPathPacket},
         tc::TcFrame,
     },
-    service::addresses::is_virtual_ip,
+    support::addresses::is_virtual_ip,
 };
 
 const PASS: i32 = TcFrame::<false>::PASS;

@@ -33,8 +33,8 @@ use crate::{
         view::PacketView,
     },
     pipeline::classify,
-    service::{addresses::is_ruled_out_by_address_filter, port_range, slots},
-    support::{block, counters, scratch::Scratch},
+    service::{port_range, slots},
+    support::{addresses::is_ruled_out_by_address_filter, block, counters, scratch::Scratch},
 };
 
 /// A pseudo-action: the packet is for a service. It is parsed and classified, and the slow path must

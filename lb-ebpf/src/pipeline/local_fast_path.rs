@@ -16,8 +16,7 @@ use crate::{
         headers::Headers,
         simple::{FastPathIpHeader, FastPathPacket, parse_ip_header, parse_l4_header},
     },
-    service::addresses::is_ruled_out_by_address_filter,
-    support::{counters, scratch::Scratch},
+    support::{addresses::is_ruled_out_by_address_filter, counters, scratch::Scratch},
 };
 
 /// Redirects a packet to a local backend's pod, bypassing the host stack. Returns the TC action, or

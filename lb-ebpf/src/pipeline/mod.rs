@@ -2,6 +2,7 @@
 
 pub mod bridge;
 pub mod classify;
+pub mod early_reply;
 pub mod emit;
 pub mod fast_path;
 pub mod internal_path;

@@ -1,6 +1,5 @@
 //! Backend selection: slot tables, session affinity, source ranges, and the creation of flows.
 
-pub mod addresses;
 pub mod affinity;
 pub mod least_connections;
 pub mod new_flow;

@@ -1,6 +1,7 @@
 //! Building blocks of the packet pipeline: per-CPU scratch memory, the result type of its stages,
 //! counters, tracing and atomic operations.
 
+pub mod addresses;
 pub mod atomic;
 pub mod block;
 pub mod counters;

@@ -62,6 +62,7 @@ kernel! {
 
     #[path = "../../../lb-ebpf/src/support"]
     mod support {
+        pub mod addresses;
         pub mod block;
         pub mod counters;
         pub mod plan;

@@ -17,8 +17,7 @@ use crate::{
         simple,
         tc::TcFrame,
     },
-    service::addresses::is_ruled_out_by_address_filter,
-    support::counters,
+    support::{addresses::is_ruled_out_by_address_filter, counters},
 };
 
 /// Returns the TC action for a packet that TC ingress would otherwise pass to the stack.
