@@ -1,11 +1,12 @@
 //! Tests the translation of a pod's packets to a service, and of their replies.
 
-use std::{net::UdpSocket, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use aya::maps::HashMap;
 use lb_common::BridgePort;
 use lb_model::Service;
 use naru_tests::ip;
+use socket2::{Domain, Socket, Type};
 
 use super::{fixtures::*, veth_assertions::*};
 use crate::{
@@ -246,6 +247,15 @@ fn check_sctp() {
     }
 }
 
+/// Binds a UDP socket with `SO_REUSEADDR`. Closing a socket may not free its port at once, because the
+/// child process of another test can hold a copy until it calls `exec`.
+fn bind_shared_port(addr: SocketAddr) -> Socket {
+    let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, None).unwrap();
+    socket.set_reuse_address(true).unwrap();
+    socket.bind(&addr.into()).unwrap();
+    socket
+}
+
 fn check_bound_socket() {
     create_veths();
     for addrs in INTERNAL_FAMILIES {
@@ -264,10 +274,9 @@ fn check_bound_socket() {
             false => ("[::]:80", "nodad"),
         };
         ip(&format!("addr add {cluster_ip} dev lo {flags}"));
-        let wildcard_socket = UdpSocket::bind(wildcard).unwrap();
+        let _server = bind_shared_port(parse_addr(wildcard));
         node.assert_pod_dnat(&query(40_000), backend);
-        drop(wildcard_socket);
-        let _cache = UdpSocket::bind(addrs.cluster_ip).unwrap();
+        let _cache = bind_shared_port(parse_addr(addrs.cluster_ip));
         node.assert_passes_veth(FROM_POD, &query(40_001));
         node.assert_pod_dnat(&query(40_000), backend);
     }
