@@ -46,7 +46,7 @@ const MOVES: &[Value] = &[
 
 pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
-        description: "With `br_netfilter` and a firewall, a guest's direct connection can hang when the address moves to the guest's host and away again",
+        description: "With `br_netfilter` and a firewall, a bridged guest's connections in mode `dsr` or `direct` can hang when the address moves",
         values: &[
             &[BridgedGuest],
             &[BrNetfilter],
