@@ -308,6 +308,8 @@ pub fn select_slot(
     // table.
     let mut needs_flow_entry =
         hashed.slot.creates_flow_entries() || is_round_robin || table.is_empty();
+    // Later fragments cannot select a backend, so they need the entry of the first one.
+    needs_flow_entry |= headers.fragment_kind == FragmentKind::First;
     // Also overwrite an earlier flow's entry, which may name another backend.
     needs_flow_entry |= hashed.slot.may_have_old_backend_flows()
         && entry::find_flow_entry(&headers.tuple).is_some();

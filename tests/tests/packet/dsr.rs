@@ -56,6 +56,17 @@ pub(crate) fn register_tests() {
             node.assert_output(first_hook(), fragment, ForwardDsr, &out);
         }
     });
+    case("DSR: fragments follow the first one to the backend that has just taken over their slot")
+        .register(|| {
+            let services = |pod| [maglev_service(&[&format!("{WEB_VIP}/udp")], &[pod])];
+            let mut node = TestNode::new(&services(POD));
+            node.set_services(&services(V4.remote_pods[0]));
+            // Until the next sweep, the slots are not stateless, but their flows need no entries.
+            node.end_drain_window();
+            for fragment in udp(CLIENT, WEB_VIP, &[7; 8000]).fragment_for_min_mtu(9) {
+                node.assert_verdict(first_hook(), &fragment, ForwardDsr);
+            }
+        });
     case("DSR: round robin alternates local and remote pods, and flows keep their backend")
         .register(|| {
             let mut node = dsr_node(&V4, &[POD, V4.remote_pods[0]]);

@@ -9,7 +9,7 @@ use super::{
     EarlyExit, Input, ProgramFlowLookup,
     entries::{AffinityEntry, ConnectionState, EvictPolicy, Flow, Origin, ReplyEntry},
     flows,
-    parse::Packet,
+    parse::{FragmentPosition, Packet},
     slots::{ModelSlotTable, Slot, dsr_lookup_table_index},
     state::{Backend, FrontendEntry, ModelState, PATH_PROBE_PORTS},
 };
@@ -58,6 +58,7 @@ impl ModelState {
         }
         // Without a hashed slot, only a flow entry can identify the backend of later packets.
         let mut needs_entry = hashed_slot.is_none_or(|slot| slot.tracks_new_flows());
+        needs_entry |= packet.fragment == FragmentPosition::First;
         if hashed_slot.is_some_and(Slot::may_have_stale_entries) && self.flows.contains_key(&tuple)
         {
             self.record_coverage("entry of an earlier flow replaced");
