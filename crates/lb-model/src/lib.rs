@@ -206,6 +206,8 @@ pub struct NodeFacts {
     pub maglev_seed: u64,
     /// The host's own addresses. A VIP in this set shares its address with the host.
     pub host_addresses: BTreeSet<IpAddr>,
+    /// The host addresses on the interfaces that lead to clients, and not only to backends.
+    pub client_facing_addresses: BTreeSet<IpAddr>,
     /// The host addresses that node ports are served on.
     pub node_port_addresses: BTreeSet<IpAddr>,
     /// The loopback addresses that node ports are served on, for the node's own sockets only.
@@ -239,6 +241,7 @@ impl NodeFacts {
             node_name,
             maglev_seed,
             host_addresses,
+            client_facing_addresses,
             node_port_addresses,
             node_port_loopback_addresses,
             local_endpoint_ips: _,
@@ -252,6 +255,7 @@ impl NodeFacts {
         *node_name == other.node_name
             && *maglev_seed == other.maglev_seed
             && *host_addresses == other.host_addresses
+            && *client_facing_addresses == other.client_facing_addresses
             && *node_port_addresses == other.node_port_addresses
             && *node_port_loopback_addresses == other.node_port_loopback_addresses
             && *on_link_peer_addresses == other.on_link_peer_addresses
@@ -270,6 +274,7 @@ impl Default for NodeFacts {
             node_name: String::new(),
             maglev_seed: config::DEFAULT_SEED,
             host_addresses: BTreeSet::new(),
+            client_facing_addresses: BTreeSet::new(),
             node_port_addresses: BTreeSet::new(),
             node_port_loopback_addresses: BTreeSet::new(),
             local_endpoint_ips: BTreeSet::new(),

@@ -182,6 +182,12 @@ fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
+/// Lists the node's addresses on the interfaces that Naru is attached to.
+pub(crate) fn list_client_facing_addresses() -> impl Iterator<Item = IpAddr> {
+    let attached = DEVICES.iter().filter(|device| device.naru_attached);
+    attached.flat_map(|device| [device.ipv4_addr.into(), device.ipv6_addr.into()])
+}
+
 /// Describes this node for the map compiler. `ports` is the SNAT port range of `nat` flows.
 pub(crate) fn test_node_facts(variant: Variant, ports: &RangeInclusive<u16>) -> NodeFacts {
     let families = [false, true];
@@ -209,6 +215,7 @@ pub(crate) fn test_node_facts(variant: Variant, ports: &RangeInclusive<u16>) -> 
     });
     NodeFacts {
         node_name: "nuc01".into(),
+        client_facing_addresses: list_client_facing_addresses().collect(),
         host_addresses: hosts.collect(),
         local_endpoint_ips: pods.collect(),
         on_link_peer_addresses: peers.into(),

@@ -239,7 +239,7 @@ fn compile_full<'a>(
             );
         }
     }
-    admit_node_by_any_address(&mut image, &variants, &service_indices, node_facts);
+    admit_node_by_client_facing_address(&mut image, &variants, &service_indices, node_facts);
     affinity_links::link_backends_with_shared_affinity(&mut image, &variants, &service_indices);
     let packet_variants = variants
         .values()
@@ -301,10 +301,11 @@ fn compile_full<'a>(
     Ok((image, variants))
 }
 
-/// Opens a service to all packets of the node's own processes if its source ranges have any address
-/// of the node. Which one such a packet has depends on the route, and a process may bind to each. The
-/// admission of Services reserves no room for these entries.
-fn admit_node_by_any_address(
+/// Opens a service to all packets of the node's own processes if its source ranges have an address
+/// of the node that faces clients. The route to a VIP would select one of those as the source, but the
+/// route to its alias has the same source for every VIP. The admission of Services reserves no room
+/// for these entries.
+fn admit_node_by_client_facing_address(
     image: &mut MapImage,
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     service_indices: &BTreeMap<ServiceFamilyPolicyKey, u32>,
@@ -316,7 +317,11 @@ fn admit_node_by_any_address(
     let keys = external.filter_map(|(key, variant)| {
         let range = source_ranges(variant.service, key.family).find(|range| {
             let addresses = range.network()..=range.broadcast();
-            node_facts.host_addresses.range(addresses).next().is_some()
+            node_facts
+                .client_facing_addresses
+                .range(addresses)
+                .next()
+                .is_some()
         })?;
         let whole_family = IpNet::new(range.addr(), 0).ok()?;
         let service = FlowOrigin::Node.tag_service_index(service_indices[key]);

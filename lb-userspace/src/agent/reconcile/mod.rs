@@ -695,6 +695,11 @@ impl AgentState {
             frontends.any(|frontend| frontend.addr.ip() == *ip)
         });
         node_facts.host_addresses.extend(floating_frontends);
+        let addresses = snapshot.addresses.iter();
+        node_facts.client_facing_addresses = addresses
+            .filter(|address| address.global && self.links.is_client_facing(address.interface))
+            .map(|address| address.addr)
+            .collect();
         self.links
             .add_fallback_snat_addresses(&mut node_facts, options);
         self.forwarding_peers

@@ -130,16 +130,23 @@ fn check_source_ranges() {
         node.assert_pod_dnat(&request(addrs.client_pod, addrs.cluster_ip), backend);
         node.assert_node_forward(&request(addrs.node_socket, addrs.alias), backend);
 
-        // A range with the node's address on another interface admits the node, but no pod.
-        let pods = find_device("pods");
-        let ranges = [IpAddr::from(pods.ipv4_addr), pods.ipv6_addr.into()].map(Into::into);
-        let mut node =
-            addrs.node_with_services(&addrs.services(&[backend]).map(|service| Service {
+        let admit_address_of = |interface| {
+            let device = find_device(interface);
+            let ranges = [IpAddr::from(device.ipv4_addr), device.ipv6_addr.into()].map(Into::into);
+            addrs.services(&[backend]).map(|service| Service {
                 source_ranges: ranges.to_vec(),
                 ..service
-            }));
-        node.assert_node_forward(&request(addrs.node_socket, addrs.vip_alias), backend);
-        node.assert_dropped(FROM_POD, &request(allowed_pod, family.vip), SourceDenied);
+            })
+        };
+        let from_node = request(addrs.node_socket, addrs.vip_alias);
+        // The node's address on the pods' bridge is never the source of a packet for a VIP.
+        node.set_services(&admit_address_of("pods"));
+        node.assert_dropped(FROM_NODE, &from_node, SourceDenied);
+        // Its address in a second network of clients admits the node, but no pod.
+        node.set_services(&admit_address_of("east"));
+        node.assert_node_forward(&from_node, backend);
+        let from_pod = request(addrs.client_pod, family.vip);
+        node.assert_dropped(FROM_POD, &from_pod, SourceDenied);
     }
 }
 

@@ -6,7 +6,7 @@ use lb_common::{Algorithm, Verdict};
 
 use super::delivery::Decision;
 use crate::{
-    common::node::DEVICES,
+    common::node::list_client_facing_addresses,
     node::{self, RouteError},
     reference::{
         EarlyExit, Input, ModelState, ProgramFlowLookup,
@@ -68,9 +68,7 @@ impl ModelState {
             };
         };
         let is_load_balancer_frontend = self.frontends.contains_key(&(frontend, packet.protocol));
-        let own_addresses = DEVICES
-            .iter()
-            .flat_map(|device| [device.ipv4_addr.into(), device.ipv6_addr.into()])
+        let own_addresses = list_client_facing_addresses()
             .filter(|ip: &IpAddr| sender == Origin::Node && ip.is_ipv4() == packet.src.is_ipv4());
         let mut sources = own_addresses.chain([packet.src]);
         if is_load_balancer_frontend && !sources.any(|ip| self.is_source_allowed(service, ip)) {
