@@ -4,7 +4,7 @@
 //! A later fragment that arrives before the first is dropped, as in any load balancer that does not
 //! queue fragments. Networks rarely reorder them.
 
-use lb_common::{Port, flow::has_expired};
+use lb_common::{Port, Tuple, flow::has_expired};
 
 use crate::{
     maps::{FRAGMENTS, is_dry_run},
@@ -17,16 +17,25 @@ const LIFETIME_TICKS: u32 = 30;
 
 /// Fills in the ports of a non-first fragment from the cache. Returns false if the first fragment
 /// was not seen or its entry has expired.
+///
+/// A first fragment replaces the entry of an earlier packet with its IP ID, even if it is not for a
+/// service. Its later fragments would otherwise be translated as part of that packet.
 #[inline(always)]
 pub fn restore_ports_of_later_fragment(headers: &mut Headers, now: u32) -> bool {
-    if headers.fragment_kind != FragmentKind::Later {
+    if headers.fragment_kind == FragmentKind::Unfragmented {
         return true;
     }
     let key = headers.fragment_key();
     // SAFETY: the value is one word, so it cannot be torn.
     let Some(&entry) = (unsafe { FRAGMENTS.get(&key) }) else {
-        return false;
+        return headers.fragment_kind == FragmentKind::First;
     };
+    if headers.fragment_kind == FragmentKind::First {
+        if !is_dry_run() {
+            insert_ports(&key, headers, now);
+        }
+        return true;
+    }
     headers.tuple.src_port = Port::from_network_order(entry as u16);
     headers.tuple.dst_port = Port::from_network_order((entry >> 16) as u16);
     // The entry may have been written by a CPU whose clock is one tick ahead.
@@ -39,10 +48,14 @@ pub fn cache_ports_of_first_fragment(headers: &Headers, now: u32) {
     if headers.fragment_kind != FragmentKind::First || is_dry_run() {
         return;
     }
-    let key = headers.fragment_key();
+    insert_ports(&headers.fragment_key(), headers, now);
+}
+
+#[inline(always)]
+fn insert_ports(key: &Tuple, headers: &Headers, now: u32) {
     let ports = u64::from(headers.tuple.src_port.network_order())
         | u64::from(headers.tuple.dst_port.network_order()) << 16;
     let entry = ports | u64::from(now.wrapping_add(LIFETIME_TICKS)) << 32;
     // If the insert fails, the later fragments are dropped and counted.
-    let _ = FRAGMENTS.insert(&key, &entry, 0);
+    let _ = FRAGMENTS.insert(key, &entry, 0);
 }

@@ -101,6 +101,20 @@ pub(crate) fn register_tests() {
             node.assert_unchanged(first_hook(), &fragments(CLIENT, host, 8)[1], HostPort);
         },
     );
+    case("a later fragment never gets the ports of an earlier packet with its IP ID").register(
+        || {
+            for family in FAMILIES {
+                let (client, pod) = (&family.client_addr(0), family.local_pods[0]);
+                let mut node = family.round_robin_node(&[pod]);
+                node.assert_dnat_to_pod(&udp(client, family.vip, b"query"), pod);
+                let reply = udp(pod, client, &large_payload());
+                let out = reply.clone().with_src(family.vip);
+                assert_fragments_become(&mut node, TcEgress, &reply, ReplyLocal, &out);
+                let unrelated = udp(&pod.replace(":3000", ":4000"), client, &large_payload());
+                assert_fragments_become(&mut node, TcEgress, &unrelated, NotOurs, &unrelated);
+            }
+        },
+    );
     case("without backends, a first fragment is refused and later ones are dropped").register(
         || {
             let mut node = V4.round_robin_node(&[]);

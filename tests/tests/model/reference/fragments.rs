@@ -8,8 +8,15 @@ use super::{
 use crate::wire::Tuple;
 
 /// Copies the ports of the first fragment into a non-first fragment. Returns false if the first
-/// fragment was not seen or its entry has expired.
-pub(super) fn restore_fragment_ports(state: &ModelState, packet: &mut Packet, now: u32) -> bool {
+/// fragment was not seen or its entry has expired. A first fragment replaces an entry with its IP ID.
+pub(super) fn restore_fragment_ports(
+    state: &mut ModelState,
+    packet: &mut Packet,
+    now: u32,
+) -> bool {
+    if state.fragments.contains_key(&fragment_key(packet)) {
+        store_fragment_ports(state, packet, now);
+    }
     if packet.fragment != FragmentPosition::NonFirst {
         return true;
     }
