@@ -46,19 +46,6 @@ const MOVES: &[Value] = &[
 
 pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
-        description: "With `br_netfilter` and a firewall, a bridged guest's connections in mode `dsr` or `direct` can hang when the address moves",
-        values: &[
-            &[BridgedGuest],
-            &[BrNetfilter],
-            &[Firewall],
-            &[Dsr, Direct],
-            MOVES,
-        ],
-        kinds: &[Broken, Paused],
-        victims: &[BridgedGuest],
-        example: None,
-    },
-    KnownFailure {
         description: "Without `nodes` in the file, connections break when the address moves",
         values: &[
             &[Join, FloatingService],
@@ -111,6 +98,11 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         victims: &[],
         example: Some("floating-service nat-from-vip"),
     },
+];
+
+/// Scenarios that have shown a fault which needs more than a pair of values. They run with the pairs.
+pub const FIXED_FAILURES: &[&str] = &[
+    "manifests bridged-uplink br-netfilter firewall direct plain-server bridged-guest download agent-stopped",
 ];
 
 impl KnownFailure {

@@ -40,7 +40,7 @@ use naru_tests::trials::{run_trials, timed_trial};
 
 use crate::{
     finding::{Finding, Kind},
-    known_failures::{KNOWN_FAILURES, KnownFailure},
+    known_failures::{FIXED_FAILURES, KNOWN_FAILURES, KnownFailure},
     trial::run_scenario,
 };
 
@@ -79,7 +79,11 @@ fn select_trials(item: &str) -> naru_lab::Result<Vec<Trial>> {
     let (first, last) = seeds.split_once('-').unwrap_or((seeds, seeds));
     let scenarios = match (item, first.parse(), last.parse()) {
         ("sample", ..) => selection::select_sample(),
-        ("pairs", ..) => selection::cover_all_pairs(),
+        ("pairs", ..) => {
+            let fixed = FIXED_FAILURES.iter().map(|scenario| scenario.parse());
+            let pairs = selection::cover_all_pairs().into_iter().map(Ok);
+            pairs.chain(fixed).collect::<Result<_, _>>()?
+        }
         ("known", ..) => {
             let trials = KNOWN_FAILURES.iter().filter_map(|known| {
                 let example = known.example?;

@@ -1,6 +1,6 @@
 //! The connections that the kernel's stack has open: conntrack entries and connected sockets.
 
-use std::{io, net::IpAddr};
+use std::{collections::BTreeSet, io, net::IpAddr};
 
 use lb_common::{Port, Protocol, Tuple};
 use netlink_packet_sock_diag::{
@@ -23,6 +23,7 @@ use super::{
     conntrack::{
         CTA_IP_DST, CTA_IP_SRC, CTA_PROTO_DST_PORT, CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_TIMEOUT,
         CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, CTA_TUPLE_REPLY,
+        prepare_conntrack_for_bypass,
     },
     conntrack_limits::is_conntrack_in_use,
 };
@@ -86,6 +87,28 @@ pub fn visit_conntrack(mut visit: impl FnMut(Connection)) -> io::Result<()> {
             rest = rest.get(length..).unwrap_or_default();
         }
     }
+}
+
+/// Prepares conntrack to miss the packets of the TCP connections to `vips` that have crossed a bridge
+/// of this host. They skip the bridge while this node has their VIP, and cross it again afterwards.
+///
+/// # Errors
+///
+/// Fails if the kernel refuses the dump, or rejects a change.
+pub fn prepare_conntrack_for_shortcuts(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
+    let mut requests = Vec::new();
+    visit_conntrack(
+        |Connection {
+             original, reply, ..
+         }| {
+            let is_untranslated_tcp =
+                original.protocol == Protocol::Tcp as u8 && reply == original.reversed();
+            if is_untranslated_tcp && vips.contains(&original.dst.to_ip()) {
+                requests.push(original);
+            }
+        },
+    )?;
+    requests.iter().try_for_each(prepare_conntrack_for_bypass)
 }
 
 /// Calls `visit` for each connected TCP and UDP socket of this network namespace. Conntrack tracks

@@ -2,12 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     time::Instant,
 };
 
 use lb_node::{
     datapath::{Datapath, TcMechanism},
-    net::{NetlinkClient, NetworkSnapshot},
+    net::{self, NetlinkClient, NetworkSnapshot},
 };
 
 use super::pods::CLSACT_MIN_VETH_AGE;
@@ -48,5 +49,22 @@ impl BridgePorts {
                 format!("{error}; with br_netfilter, clients on this port may get no answer")
             })
             .collect())
+    }
+
+    /// Prepares conntrack, in the background, for the guests' connections to the VIPs that this node
+    /// has `gained`.
+    pub(crate) fn prepare_conntrack_for_vips(&self, gained: &BTreeSet<IpAddr>) {
+        if gained.is_empty() || self.attach_times.as_ref().is_none_or(BTreeMap::is_empty) {
+            return;
+        }
+        let vips = gained.clone();
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = net::prepare_conntrack_for_shortcuts(&vips) {
+                tracing::warn!(
+                    "updating conntrack: {error}; the connections of the bridge's guests may hang \
+                     when an address leaves this node (the kernel needs the module nf_conntrack_netlink)"
+                );
+            }
+        });
     }
 }

@@ -53,6 +53,7 @@ impl AgentState {
         if has_configuration {
             self.adopt_inherited_previous_owners();
         }
+        self.bridge_ports.prepare_conntrack_for_vips(gained);
         let this_node = self.options.node_name.as_str();
         let peers = self.gossip.known_peers.keys();
         let mut view = ClusterView {
