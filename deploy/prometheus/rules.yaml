@@ -62,6 +62,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.ip }} is announced by more than one node."
+      - alert: NaruAddressFlapping
+        # A rolling restart gives an address to two nodes in turn, and a failure with a return does too.
+        expr: sum by (ip) (increase(naru_address_moves_total{direction="gained"}[10m])) > 5
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.ip }} keeps moving between nodes: naru events on them says why."
       - alert: NaruPoolNearlyEmpty
         expr: metallb_allocator_addresses_in_use_total / metallb_allocator_addresses_total > 0.9
         for: 5m

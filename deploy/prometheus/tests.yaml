@@ -161,6 +161,21 @@ tests:
           - exp_labels: {severity: info, pool: lan, instance: a}
             exp_annotations: {summary: 'Pool lan has less than a tenth of its addresses left.'}
 
+  - name: one address flaps, and another moves away and back once
+    interval: 1m
+    input_series:
+      - {series: 'naru_address_moves_total{instance="nuc01", ip="192.0.2.10", direction="gained"}', values: '1+1x10'}
+      - {series: 'naru_address_moves_total{instance="nuc02", ip="192.0.2.10", direction="gained"}', values: '0+1x10'}
+      - {series: 'naru_address_moves_total{instance="nuc01", ip="192.0.2.11", direction="gained"}', values: '1x3 2x6'}
+      - {series: 'naru_address_moves_total{instance="nuc02", ip="192.0.2.11", direction="gained"}', values: '0x1 1x8'}
+    alert_rule_test:
+      - {alertname: NaruAddressFlapping, eval_time: 1m, exp_alerts: []}
+      - alertname: NaruAddressFlapping
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: warning, ip: 192.0.2.10}
+            exp_annotations: {summary: '192.0.2.10 keeps moving between nodes: naru events on them says why.'}
+
   - name: the flow table and the SNAT ports run out on one node
     interval: 30s
     input_series:

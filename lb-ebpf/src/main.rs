@@ -141,6 +141,10 @@ fn run_tc_ingress(frame: &mut TcFrame<false>) -> i32 {
         if let Some(action) = probe::record_hook_probe(frame) {
             return action;
         }
+        let action = naru_tc_handle_peer_probe(raw.cast());
+        if action != TcFrame::<false>::PASS {
+            return action;
+        }
         if stage::decap(frame.context()).is_ok() {
             outcome = stage::try_fast_path(Hook::TcIngress, raw);
         }
@@ -149,6 +153,14 @@ fn run_tc_ingress(frame: &mut TcFrame<false>) -> i32 {
         Ok(action) => action,
         Err(entry) => naru_tc_slow_path_ingress(raw.cast(), entry as u32),
     }
+}
+
+/// Returns the TC action for a peer probe, and passes any other frame.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_tc_handle_peer_probe(raw: *mut __sk_buff) -> i32 {
+    let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
+    probe::handle_peer_probe(frame).unwrap_or(TcFrame::<false>::PASS)
 }
 
 /// Runs the slow path of TC ingress, as [`naru_xdp_slow_path`] runs that of XDP.

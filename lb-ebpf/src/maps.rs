@@ -179,7 +179,7 @@ pub static BRIDGE_PORTS: HashMap<u32, BridgePort, MAX_BRIDGE_PORTS, NO_PREALLOC>
 /// The egress port for the packets that skip a bridge, keyed by their tuple.
 #[btf_map]
 pub static BRIDGE_SHORTCUTS: LruHashMap<Tuple, u32, MAX_BRIDGED_FLOWS> = LruHashMap::new();
-/// The hook probes under way, each with the hooks that it has reached.
+/// The hook probes and peer probes under way, each with the hooks that it has reached.
 #[btf_map]
 pub static HOOK_PROBES: HashMap<hook_probe::Token, u32, MAX_DEVICES, NO_PREALLOC> = HashMap::new();
 /// A Bloom filter per hook that lets packets with unrelated addresses skip all hash map lookups.
@@ -224,6 +224,10 @@ pub static POLICY_ROUTING: Array<u64, 1, MMAPABLE> = Array::new();
 /// MSS clamping.
 #[btf_map]
 pub static TUNNEL_MSS: Array<u64, 1, MMAPABLE> = Array::new();
+/// Nonzero if frames for a previous owner need the interface's own source MAC address, because the
+/// switch drops all others.
+#[btf_map]
+pub static OWN_SOURCE_MAC: Array<u64, 1, MMAPABLE> = Array::new();
 /// The addresses for which the program answers ARP and NDP, per interface, with request and
 /// response counters.
 #[btf_map]

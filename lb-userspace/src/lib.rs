@@ -17,6 +17,8 @@ mod install;
 pub mod ipam;
 pub mod k8s;
 pub mod kube_proxy;
+mod log_writer;
 pub mod membership;
 pub mod observe;
+mod ownership;
 mod thread_priority;

@@ -32,6 +32,7 @@ pub mod next_hop;
 pub mod offload;
 mod open_flows;
 pub mod path_probe;
+pub mod peer_probe;
 #[cfg(feature = "user")]
 mod pod;
 pub mod pod_ip;

@@ -225,6 +225,8 @@ pub struct NodeFacts {
     /// VIPs advertised by BGP. Their endpoints are reached by NAT, unless the service sets mode
     /// `dsr` explicitly.
     pub peers_without_dsr_for_bgp_vips: BTreeSet<String>,
+    /// The names of the nodes that do not answer peer probes. Their endpoints are reached by NAT.
+    pub peers_without_dsr_path: BTreeSet<String>,
     /// The interfaces that Naru is attached to, by index.
     pub devices: BTreeMap<u32, DeviceFacts>,
     /// Whether socket-level load balancing is enabled for the node's own sockets.
@@ -234,6 +236,19 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
+    /// Returns the SNAT addresses that the node no longer has according to the `later` facts.
+    pub fn list_snat_addresses_missing_in(&self, later: &Self) -> BTreeSet<IpAddr> {
+        let kept: BTreeSet<IpAddr> = later.list_snat_addresses().collect();
+        let is_missing = |ip: &IpAddr| !kept.contains(ip) && !later.host_addresses.contains(ip);
+        self.list_snat_addresses().filter(is_missing).collect()
+    }
+
+    fn list_snat_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let devices = self.devices.values();
+        let sources = devices.flat_map(|device| [&device.snat_v4, &device.snat_v6]);
+        sources.flatten().map(|snat| snat.addr)
+    }
+
     /// Whether `other` is equal to `self`, ignoring the set of endpoint addresses that are on this
     /// node.
     pub fn eq_ignoring_endpoints(&self, other: &Self) -> bool {
@@ -248,6 +263,7 @@ impl NodeFacts {
             on_link_peer_addresses,
             tunnel_addresses_by_peer,
             peers_without_dsr_for_bgp_vips,
+            peers_without_dsr_path,
             devices,
             socket_lb_enabled,
             vips_can_move_between_nodes,
@@ -261,6 +277,7 @@ impl NodeFacts {
             && *on_link_peer_addresses == other.on_link_peer_addresses
             && *tunnel_addresses_by_peer == other.tunnel_addresses_by_peer
             && *peers_without_dsr_for_bgp_vips == other.peers_without_dsr_for_bgp_vips
+            && *peers_without_dsr_path == other.peers_without_dsr_path
             && *devices == other.devices
             && *socket_lb_enabled == other.socket_lb_enabled
             && *vips_can_move_between_nodes == other.vips_can_move_between_nodes
@@ -281,6 +298,7 @@ impl Default for NodeFacts {
             on_link_peer_addresses: BTreeMap::new(),
             tunnel_addresses_by_peer: BTreeMap::new(),
             peers_without_dsr_for_bgp_vips: BTreeSet::new(),
+            peers_without_dsr_path: BTreeSet::new(),
             devices: BTreeMap::new(),
             socket_lb_enabled: false,
             vips_can_move_between_nodes: false,

@@ -12,3 +12,4 @@ pub mod dhcp;
 pub mod hook_probe;
 pub mod net;
 pub mod path_probe;
+pub mod peer_probe;

@@ -123,12 +123,12 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
         return FlowLookup::NotFound;
     }
     if flow.backend == BackendId::PREVIOUS_OWNER && !headers.is_initial_syn() {
-        update_flow_state_and_timeout(
-            found,
-            state_after_client_packet(flow.state, headers.tcp_flags, true),
-            headers.is_tcp(),
-            now,
-        );
+        // Only the other node's replicas keep a datagram flow alive, so that it gets a new backend if
+        // that node stops serving it unnoticed.
+        if headers.is_tcp() {
+            let state = state_after_client_packet(flow.state, headers.tcp_flags, true);
+            update_flow_state_and_timeout(found, state, true, now);
+        }
         scratch.route_dst = tuples.translated.dst.copy_by_words();
         return match scratch.route_dst.nonzero_if_different(&headers.tuple.dst) {
             0 => FlowLookup::PreviousOwner,

@@ -14,10 +14,10 @@ use lb_common::{
 };
 
 use crate::{
-    maps::{BACKENDS, DEVICE_CACHE, DEVICES, POLICY_ROUTING, is_dry_run},
+    maps::{BACKENDS, DEVICE_CACHE, DEVICES, OWN_SOURCE_MAC, POLICY_ROUTING, is_dry_run},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
-        headers::Headers,
+        headers::{Headers, PayloadKind},
         protocol::IPV4_HEADER_LEN,
         simple,
         view::hide_from_optimiser,
@@ -317,8 +317,13 @@ pub fn route_to_previous_vip_owner(
     if ctx.view.load::<[u8; 6]>(6) == Some(scratch.fib.dmac) {
         return Err(Verdict::NoPeer);
     }
-    scratch.fib.smac =
-        device.source_mac_to_previous_vip_owner(ctx.times_forwarded_to_previous_owner());
+    // Without the mark in the source address, only the TTL ends a loop among three nodes.
+    let may_omit_mark = headers.payload_kind == PayloadKind::Ports
+        && OWN_SOURCE_MAC.get(0).is_some_and(|flag| *flag != 0);
+    scratch.fib.smac = match may_omit_mark {
+        true => device.mac,
+        false => device.source_mac_to_previous_vip_owner(ctx.times_forwarded_to_previous_owner()),
+    };
     Ok(SlowPathStep::ForwardToPreviousOwner.into_plan_with_verdict(Verdict::Returned))
 }
 

@@ -1,7 +1,7 @@
 //! The last stage of the slow path, which carries out the earlier stages' decision: the packet is
 //! rewritten and sent, or turned into a response to its sender.
 
-use lb_common::{Hook, Verdict};
+use lb_common::{Hook, Verdict, device};
 
 use crate::{
     forward::{fib, gue, node_veth},
@@ -79,6 +79,11 @@ pub fn execute_plan<F: Frame>(
             return Ok(plan.verdict);
         }
         SlowPathStep::ForwardDsr | SlowPathStep::ForwardToPreviousOwner => {
+            if plan.verdict == Verdict::Returned
+                && device::hops_to_previous_vip_owner(scratch.fib.smac) == 0
+            {
+                stage::rewrite_packet(frame, headers, scratch, true)?;
+            }
             frame.pop_vlan_tags(headers)?;
             scratch.dst_and_src_macs = [scratch.fib.dmac, scratch.fib.smac];
             *action = frame.send_with_macs(scratch.fib.ifindex, &scratch.dst_and_src_macs)?;

@@ -1,16 +1,18 @@
 //! Injection of the agent's probes into the real ingress path: path probes, which test a VIP, and
-//! hook probes, which test the TC hooks.
+//! hook probes, which test the TC hooks. Also answers the peer probes of other nodes.
 
 use aya_ebpf::{bindings::BPF_F_INGRESS, helpers::generated::bpf_redirect};
-use lb_common::{Hook, hook_probe, path_probe};
+use lb_common::{Family, Hook, Protocol, hook_probe, path_probe, peer_probe, tunnel};
 
 use crate::{
-    maps::HOOK_PROBES,
+    maps::{HOOK_PROBES, PEERS},
     packet::{
         frame::{Frame, TcIndexFlag},
         protocol::{
             ETH_HEADER_LEN, ETHERTYPE_IPV4, ETHERTYPE_IPV6, IPV4_HEADER_LEN, IPV4_TTL_OFFSET,
+            UDP_HEADER_LEN, address_offsets,
         },
+        simple,
     },
 };
 
@@ -56,4 +58,47 @@ pub fn record_hook_probe<F: Frame>(frame: &F) -> Option<i32> {
     unsafe { *seen |= hook_probe::SEEN_AT_EGRESS };
     // SAFETY: the helper takes only integers.
     Some(unsafe { bpf_redirect(ctx.ifindex, BPF_F_INGRESS.into()) } as i32)
+}
+
+/// Answers a peer probe, or records the reply to one, see [`peer_probe`]. Returns the TC action, or
+/// `None` if the frame is neither.
+#[inline(always)]
+pub fn handle_peer_probe<F: Frame>(frame: &mut F) -> Option<i32> {
+    let ctx = frame.context();
+    let ip = simple::parse_ip_header(ctx)?;
+    let [_, dst_port]: [u16; 2] = ctx.view.load(ip.l4_offset)?;
+    if ip.protocol != Protocol::Udp as u8
+        || dst_port != tunnel::PORT.network_order()
+        || !ctx.addressed_to_host
+    {
+        return None;
+    }
+    let payload = ip.l4_offset + UDP_HEADER_LEN;
+    let kind: [u8; 4] = ctx.view.load(payload)?;
+    if kind == peer_probe::REPLY {
+        let token: hook_probe::Token = ctx.view.load(payload + peer_probe::TOKEN_OFFSET)?;
+        // SAFETY: the pointer is to a map value, which only the one probe with this token writes.
+        unsafe { *HOOK_PROBES.get_ptr_mut(token)? |= hook_probe::SEEN_AT_INGRESS };
+        return Some(F::DROP);
+    }
+    // As for DSR itself, the sender is on this link or is a known peer.
+    if kind != peer_probe::REQUEST || !ctx.is_dsr_from_peer() && PEERS.get_ptr(&ip.src).is_none() {
+        return None;
+    }
+    let own_mac: [u8; 6] = ctx.view.load(0)?;
+    let sender_mac: [u8; 6] = match ctx.is_dsr_from_peer() {
+        true => ctx.view.load(payload + peer_probe::MAC_OFFSET)?,
+        false => ctx.view.load(6)?,
+    };
+    // Neither change affects a checksum.
+    frame.write_bytes_at(payload, peer_probe::REPLY).ok()?;
+    let addresses = ETH_HEADER_LEN + address_offsets(ip.dst.family()).0;
+    let swapped = match ip.dst.family() {
+        Family::V4 => frame.write_bytes_at(addresses, [ip.dst.v4_word(), ip.src.v4_word()]),
+        Family::V6 => frame.write_bytes_at(addresses, [ip.dst.words(), ip.src.words()]),
+    };
+    match swapped.and_then(|()| frame.write_bytes_at(0, [sender_mac, own_mac])) {
+        Ok(()) => Some(frame.send_out_of_ingress_interface()),
+        Err(_) => Some(F::DROP),
+    }
 }

@@ -78,9 +78,7 @@ pub fn lookup_flow(
                 FlowLookup::BackendGone if is_mid_connection => {
                     return Ok(plan_reset_or_port_unreachable(headers));
                 }
-                FlowLookup::OtherNode
-                    if is_mid_connection && try_prepare_forward_to_node(ctx, headers, scratch) =>
-                {
+                FlowLookup::OtherNode if try_prepare_forward_to_node(ctx, headers, scratch) => {
                     return Ok(SlowPathStep::ForwardToPreviousOwner
                         .into_plan_with_verdict(Verdict::Returned));
                 }

@@ -2,13 +2,14 @@
 
 use std::{
     collections::BTreeMap,
-    path::Path,
     time::{Duration, Instant},
 };
 
 use lb_model::DesiredState;
 
 use super::persist::{PersistedHealth, PersistedState};
+use super::{monitor::events::EventLog, state_writer::StateWriter};
+use crate::control::EventKind;
 use crate::health::{CheckError, CheckResult, HealthChecker, HealthTracker};
 
 /// Time for which `naru status` shows that a check could not run.
@@ -54,7 +55,7 @@ impl BackendHealth {
         &mut self,
         desired_with_network_facts: &DesiredState,
         persisted: &mut PersistedState,
-        state_dir: &Path,
+        state_writer: &StateWriter,
     ) {
         let saved = persisted.endpoint_health.iter();
         let saved: BTreeMap<_, _> = saved
@@ -67,12 +68,16 @@ impl BackendHealth {
             now,
         );
         self.checker.sync_tasks(desired_with_network_facts);
-        self.save_health_states(persisted, state_dir);
+        self.save_health_states(persisted, state_writer);
     }
 
     /// Records a batch of health check results. Returns two flags: whether any endpoint changed
     /// between healthy and unhealthy, and whether [`Self::save_health_states`] needs to be called.
-    pub(super) fn record_results(&mut self, observations: Vec<CheckResult>) -> (bool, bool) {
+    pub(super) fn record_results(
+        &mut self,
+        observations: Vec<CheckResult>,
+        events: &mut EventLog,
+    ) -> (bool, bool) {
         let (mut changed, mut needs_save) = (false, false);
         for observation in observations {
             // Skip results of a check that has since been removed.
@@ -105,14 +110,22 @@ impl BackendHealth {
                     None => tracing::info!("{service}: {endpoint} is healthy again"),
                     Some(error) => tracing::warn!("{service}: {endpoint} is unhealthy: {error}"),
                 }
+                let (kind, text) = match &health.last_error {
+                    None => (EventKind::Healthy, service.to_string()),
+                    Some(error) => (EventKind::Unhealthy, format!("{service}: {error}")),
+                };
+                events.record_event(kind, endpoint.to_string(), text);
             }
         }
         (changed, needs_save)
     }
 
-    /// Saves to the state file whether each checked endpoint is healthy, if that has changed. A
-    /// failure is only logged, because a restarted agent can check the endpoints again.
-    pub(super) fn save_health_states(&self, persisted: &mut PersistedState, state_dir: &Path) {
+    /// Saves to the state file whether each checked endpoint is healthy, if that has changed.
+    pub(super) fn save_health_states(
+        &self,
+        persisted: &mut PersistedState,
+        state_writer: &StateWriter,
+    ) {
         let health = self.tracker.checked_endpoints();
         let health: Vec<_> = health
             .map(|((service, endpoint), healthy)| PersistedHealth {
@@ -123,9 +136,7 @@ impl BackendHealth {
             .collect();
         if health != persisted.endpoint_health {
             persisted.endpoint_health = health;
-            if let Err(error) = persisted.save(state_dir) {
-                tracing::warn!("health states cannot be saved for the next agent: {error}");
-            }
+            state_writer.save(persisted);
         }
     }
 }

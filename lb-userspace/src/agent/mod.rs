@@ -12,6 +12,7 @@ mod floating;
 mod health;
 mod host;
 mod monitor;
+mod options;
 mod peer;
 mod persist;
 mod preflight;
@@ -22,25 +23,20 @@ mod selftest;
 mod slow_start;
 mod source;
 mod state;
+mod state_writer;
 mod vip;
 
 use std::{
-    net::SocketAddr,
-    path::PathBuf,
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use anyhow::Context;
 use futures_util::FutureExt;
-use ipnet::IpNet;
-use lb_model::ServiceDefaults;
 use lb_node::{
     announce::Announcer,
-    datapath::{
-        self, AttachMode, Datapath, DrainedSlots, FlowGarbageCollector, FlowGcResult, MapGroup,
-    },
-    net::{NetError, NetlinkClient, SnatConfig},
+    datapath::{self, Datapath, DrainedSlots, FlowGarbageCollector, FlowGcResult, MapGroup},
+    net::{NetError, NetlinkClient},
 };
 use lb_source::{ConfigSource, LoadResult, SourceUpdate, manifest};
 use sd_notify::NotifyState;
@@ -53,6 +49,7 @@ use tokio::{
 use self::{floating::FloatingAddresses, persist::PersistedState, state::AgentState};
 pub use self::{
     host::{attach_turns::StaggerAttach, interfaces::InterfaceSelector},
+    options::Options,
     peer::gossip_options::GossipOptions,
     persist::DEFAULT_STATE_DIR,
     replication::protocol as replication_protocol,
@@ -75,68 +72,6 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Period over which netlink change events are batched into one reconcile. A router's table may
 /// churn endlessly, and that must not delay configuration changes.
 const NETWORK_CHANGE_BATCH_DELAY: Duration = Duration::from_millis(200);
-
-/// The agent's configuration, built from its command line.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The source of service definitions: manifests, a configuration file, flags or a Kubernetes
-    /// cluster.
-    pub config_source: ConfigSource,
-    /// The interfaces that carry VIP traffic, as given by `--interface`. If empty, the agent
-    /// discovers them.
-    pub interfaces: Vec<InterfaceSelector>,
-    /// The XDP attach mode to use on the interfaces.
-    pub attach_mode: AttachMode,
-    /// Selects the interfaces whose first attachment waits for this node's turn.
-    pub stagger_attach: StaggerAttach,
-    /// The cgroup whose processes reach services from the node. With `None`, neither they nor the
-    /// pods are served.
-    pub socket_lb_cgroup: Option<PathBuf>,
-    /// Handle to the task that detects whether kube-proxy runs on this node. `None` if the source
-    /// is not a Kubernetes cluster.
-    pub kube_proxy_detector: Option<crate::kube_proxy::ServiceProxyHandle>,
-    /// This node's name, compared with the endpoints' `nodeName`.
-    pub node_name: String,
-    /// Directory for state that must survive a reboot.
-    pub state_dir: PathBuf,
-    /// Directory that holds the control socket and the agent's lock file.
-    pub run_dir: PathBuf,
-    /// Node ports are served on the host's addresses within these networks. If empty, they are
-    /// served on all global addresses.
-    pub node_port_networks: Vec<IpNet>,
-    /// External IPs are served only within these networks. If empty, all are served.
-    pub allowed_external_ips: Vec<IpNet>,
-    /// Whether cluster IPs are also served for packets that a router sends to this node.
-    pub serve_routed_cluster_ips: bool,
-    /// Whether this node announces VIPs, which on the LAN means answering ARP and NDP for them.
-    pub announce_vips: bool,
-    /// Whether to probe the LAN for another host that uses a VIP before claiming that VIP.
-    pub detect_address_conflicts: bool,
-    /// Settings for gossip with the nodes that share VIPs with this node. `None` if the node runs
-    /// standalone.
-    pub gossip: Option<GossipOptions>,
-    /// Set with `--no-preempt`, under which a VIP stays on any node that can serve it. For this long
-    /// after rejoining, a node takes only VIPs that no other node can announce. With `None`, the
-    /// elected node takes its VIPs back.
-    pub preemption_hold_down: Option<Duration>,
-    /// Whether nodes labelled `exclude-from-external-load-balancers` announce VIPs despite the
-    /// label.
-    pub ignore_exclude_from_lb_label: bool,
-    /// Listen address of the Prometheus metrics endpoint. `None` disables it.
-    pub metrics_address: Option<SocketAddr>,
-    /// Listen address of the kube-proxy-compatible `/healthz` and `/livez` endpoints, as given by
-    /// `--healthz`.
-    pub healthz_address: Option<SocketAddr>,
-    /// A program to run when this node gains or loses a VIP, or a service goes up or down
-    /// (`--notify`).
-    pub notify_program: Option<PathBuf>,
-    /// The settings of the services that do not choose their own.
-    pub service_defaults: ServiceDefaults,
-    /// The source addresses and ports for SNAT of flows to backends on other nodes.
-    pub snat: SnatConfig,
-    /// Options for loading and pinning the BPF programs and maps.
-    pub datapath: datapath::Options,
-}
 
 /// Runs the agent until SIGTERM or SIGINT. SIGHUP reloads the source. `object` is the compiled BPF
 /// object, whose programs stay attached and keep forwarding after this function returns.
@@ -266,7 +201,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     let mut reloading = false;
     let mut tick = interval(TICK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut network_changed_at = None;
+    let mut network_batch_end = None;
     let mut next_map_check_at = Instant::now();
     loop {
         tokio::select! {
@@ -284,7 +219,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
                 state.datapath.invalidate_next_hops();
                 if changes.affects_links_addresses_or_routes() {
                     state.netlink_cache.invalidate(&state.netlink);
-                    network_changed_at.get_or_insert_with(Instant::now);
+                    network_batch_end.get_or_insert_with(|| Instant::now() + NETWORK_CHANGE_BATCH_DELAY);
                 }
                 // Clients get no answer until another node takes over, so do not wait for the batch.
                 if changes.carrier_lost {
@@ -294,17 +229,15 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
                 }
             }
             () = wait_for_membership_change(&mut state.gossip.membership) => state.on_membership_change().await,
-            event = state.address_conflict_detector.next_event() => state.on_conflict_event(event).await,
+            () = state.lan_prober.wait_for_evidence() => state.on_ownership_event().await,
+            () = wait_for_deadline(state.next_ownership_step) => state.on_ownership_event().await,
             outcome = state.dhcp_leases.next_exchange_result() => state.on_dhcp_result(outcome).await,
             outcomes = state.path_prober.wait_for_round_results() => state.on_path_probe_results(outcomes),
-            () = wait_for_network_change_batch(network_changed_at), if network_changed_at.is_some() => {
-                network_changed_at = None;
+            () = wait_for_deadline(network_batch_end) => {
+                network_batch_end = None;
                 state.reconcile().await;
             }
-            Some((request, reply)) = request_rx.recv() => {
-                // The client may have disconnected, which is not an error.
-                let _ = reply.send(state.handle_control_request(request).await);
-            }
+            Some((request, reply)) = request_rx.recv() => state.handle_control_request(request, reply).await,
             Some(first_observation) = observations.recv() => {
                 // Take only the queued results, so that a steady stream cannot hold up the loop.
                 let queued = (0..observations.len()).map_while(|_| observations.try_recv().ok());
@@ -348,6 +281,9 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     if let Some(hook) = state.notify_hook.take() {
         hook.shut_down().await;
     }
+    if let Some(warning) = state.state_writer.wait_until_saved() {
+        tracing::warn!("{warning}");
+    }
     tracing::info!("stopping; the kernel keeps balancing until `naru detach`");
     Ok(())
 }
@@ -379,11 +315,11 @@ async fn wait_for_membership_change(membership: &mut Option<Membership>) {
     }
 }
 
-/// Waits for the end of the batching period that started with the network change at
-/// `first_change_at`.
-async fn wait_for_network_change_batch(first_change_at: Option<Instant>) {
-    if let Some(first_change_at) = first_change_at {
-        sleep_until(first_change_at + NETWORK_CHANGE_BATCH_DELAY).await;
+/// Waits until `deadline`. Never completes without one.
+async fn wait_for_deadline(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => std::future::pending().await,
     }
 }
 

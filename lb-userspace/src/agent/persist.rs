@@ -50,6 +50,9 @@ pub(super) struct PersistedState {
     /// field ignore it and read only the list of GUE-capable peers (JSON key `tunnels`).
     #[serde(rename = "features")]
     pub(super) peer_features: BTreeMap<String, ForwardingFeatures>,
+    /// The peers that do not answer the probes of DSR, so that a restarted agent does not try it again.
+    #[serde(rename = "without_dsr", skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) peers_without_dsr_path: BTreeSet<String>,
     /// The addresses allocated from pools, saved so that a restart changes no Service's address.
     #[serde(rename = "addresses")]
     pub(super) address_allocations: AllocationLedger,
@@ -57,6 +60,9 @@ pub(super) struct PersistedState {
     /// unreachable.
     #[serde(rename = "leases")]
     pub(super) dhcp_leases: BTreeMap<String, DhcpLease>,
+    /// Whether `naru maintenance on` has taken this node out of the elections.
+    #[serde(rename = "maintenance", skip_serializing_if = "std::ops::Not::not")]
+    pub(super) in_maintenance: bool,
 }
 
 /// The saved health check state of one endpoint of a service.
@@ -109,8 +115,10 @@ impl PersistedState {
             known_peers: parse_field_or_default(&fields, "met"),
             gue_capable_peers: parse_field_or_default(&fields, "tunnels"),
             peer_features: parse_field_or_default(&fields, "features"),
+            peers_without_dsr_path: parse_field_or_default(&fields, "without_dsr"),
             address_allocations: parse_field_or_default(&fields, "addresses"),
             dhcp_leases: parse_field_or_default(&fields, "leases"),
+            in_maintenance: parse_field_or_default(&fields, "maintenance"),
         };
         let source = match fs::rename(&path, state_dir.join(DAMAGED_STATE_FILE)) {
             Ok(()) => error.into(),
@@ -184,6 +192,8 @@ mod tests {
             )
             .expect("ledger"),
             dhcp_leases: [("lan/default/web".to_owned(), DhcpLease::default())].into(),
+            peers_without_dsr_path: ["nuc02".to_owned()].into(),
+            in_maintenance: true,
         };
         persisted.save(dir.path()).expect("saved");
         let missing_dir = dir.path().join("a/b");

@@ -149,7 +149,7 @@ fn build_gossip_options(
         rejoin_hold_down: options.preemption_hold_down.unwrap_or_default(),
         state_dir: options.state_dir.clone(),
     };
-    gossip.check_address_and_state_dir()?;
+    gossip.check_address()?;
     Ok(Some(gossip))
 }
 

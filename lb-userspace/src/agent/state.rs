@@ -19,7 +19,7 @@ use lb_source::ConfigSource;
 
 use super::{
     Options,
-    address::{assign::AddressAssigner, dhcp::DhcpLeases},
+    address::{assign::AddressAssigner, dhcp::DhcpLeases, unusable::UnusableAddresses},
     apply::AppliedState,
     floating::FloatingAddresses,
     health::BackendHealth,
@@ -29,25 +29,30 @@ use super::{
         resets::ConnectionResetter,
     },
     monitor::{
-        attempts::AttemptMonitor, flow_table::FlowTableMonitor,
+        attempts::AttemptMonitor, events::EventLog, flow_table::FlowTableMonitor,
         health_node_port::HealthCheckNodePorts, health_ports::HealthPortBinder,
         healthz::HealthzServer, notify::NotifyHook, silence::SilenceMonitor, warnings::Warnings,
     },
     peer::{
         addresses::NodeAddresses, exclusion::ExcludedNodes, members::GossipState,
-        reachability::ForwardingPeers,
+        paths::PathMonitor, reachability::ForwardingPeers,
     },
     persist::PersistedState,
     replication::FlowReplication,
     selftest::path_probe::PathProber,
     slow_start::SlowStarts,
     source::ConfigSourceState,
+    state_writer::StateWriter,
     vip::{
-        bgp::BgpAdvertiser, conflicts::AddressConflictDetector, election_state::VipElectionState,
-        moves::VipMoves, snat_neighbours::SnatVipNeighbours,
+        bgp::BgpAdvertiser, eligibility::Eligibility, lan_prober::LanProber,
+        snat_neighbours::SnatVipNeighbours,
     },
 };
-use crate::{health::HealthChecker, k8s::status::StatusWriter};
+use crate::{
+    health::HealthChecker,
+    k8s::status::StatusWriter,
+    ownership::{self, Ownership},
+};
 
 /// All state of the agent, in the order of the reconcile pipeline.
 pub(super) struct AgentState {
@@ -75,6 +80,10 @@ pub(super) struct AgentState {
     pub(super) excluded_nodes: ExcludedNodes,
     /// The nodes that packets can be forwarded to, on-link or by GUE.
     pub(super) forwarding_peers: ForwardingPeers,
+    /// The results of probing the path of DSR to each of those nodes.
+    pub(super) path_monitor: PathMonitor,
+    /// The nodes that are down, and whose connections this node has reset.
+    pub(super) nodes_with_reset_connections: BTreeSet<String>,
     /// The host-side veths of the local pods.
     pub(super) pod_veths: PodVeths,
     pub(super) conntrack_limits: ConntrackLimits,
@@ -88,14 +97,18 @@ pub(super) struct AgentState {
     pub(super) netlink_cache: NetlinkCache,
     /// The configuration currently applied to the BPF maps.
     pub(super) applied: AppliedState,
-    /// Detects other hosts on the LAN that use a VIP.
-    pub(super) address_conflict_detector: AddressConflictDetector,
-    /// The results of the VIP elections, including the VIPs that this node announces.
-    pub(super) vip_election: VipElectionState,
+    /// The addresses that this host's interfaces rule out for Services.
+    pub(super) unusable_addresses: UnusableAddresses,
+    /// The results of this node's own checks of each address.
+    pub(super) eligibility: Eligibility,
+    /// The state of each address, including whether this node announces it.
+    pub(super) ownership: Ownership,
+    /// The time at which `ownership` needs a step even if nothing changes.
+    pub(super) next_ownership_step: Option<tokio::time::Instant>,
+    /// Asks the LAN which hosts answer for an address.
+    pub(super) lan_prober: LanProber,
     /// The floating addresses, with their checks.
     pub(super) floating: FloatingAddresses,
-    /// The nodes that each VIP has been on, where its connections may be.
-    pub(super) vip_moves: VipMoves,
     /// The addresses of the VIPs' previous owners as the previous agent left them, until their
     /// nodes are known.
     pub(super) inherited_previous_owners: BTreeMap<IpAddr, IpAddr>,
@@ -117,6 +130,9 @@ pub(super) struct AgentState {
     pub(super) flow_table_monitor: FlowTableMonitor,
     /// The state that is saved to disk and reloaded after a restart.
     pub(super) persisted: PersistedState,
+    pub(super) state_writer: StateWriter,
+    /// The latest moves and changes of health.
+    pub(super) events: EventLog,
     pub(super) netlink: NetlinkClient,
     pub(super) datapath: Datapath,
     /// The deadline until which the BPF program answers ARP and NDP for this node's VIPs. It
@@ -174,18 +190,20 @@ impl AgentState {
         let port_binder =
             HealthPortBinder::new(options.kube_proxy_detector.as_ref(), &mut datapath);
         let inherited_previous_owners = datapath.previous_vip_owners();
-        let mut vip_moves = VipMoves::default();
-        for &vip in datapath
-            .arp_ndp_addresses()
-            .keys()
-            .chain(inherited_previous_owners.keys())
-        {
-            vip_moves.record_earlier_ownership(vip, Instant::now());
-        }
+        let formerly_owned = datapath.arp_ndp_addresses().into_keys();
+        let formerly_owned = formerly_owned.chain(inherited_previous_owners.keys().copied());
         let mut inherited_claims = datapath.arp_ndp_addresses();
         for held in floating.installer.list_addresses() {
             inherited_claims.insert(held.address.addr(), [held.ifindex].into());
         }
+        let settings = ownership::Settings {
+            node_name: options.node_name.clone(),
+            announces: options.announce_vips,
+            detects_conflicts: options.detect_address_conflicts,
+            no_preempt: options.preemption_hold_down.is_some(),
+            ignore_exclude_from_lb_label: options.ignore_exclude_from_lb_label,
+        };
+        let ownership = Ownership::new(settings, inherited_claims, formerly_owned, Instant::now());
         let healthz_server =
             HealthzServer::new(port_binder.clone(), options.kube_proxy_detector.clone());
         Ok(Self {
@@ -200,6 +218,8 @@ impl AgentState {
             slow_starts: SlowStarts::default(),
             excluded_nodes: ExcludedNodes::default(),
             forwarding_peers: ForwardingPeers::default(),
+            path_monitor: PathMonitor::new(persisted.peers_without_dsr_path.clone()),
+            nodes_with_reset_connections: BTreeSet::new(),
             pod_veths: PodVeths::default(),
             conntrack_limits: ConntrackLimits::default(),
             bridge_ports: BridgePorts::default(),
@@ -209,10 +229,12 @@ impl AgentState {
             links: HostInterfaces::default(),
             netlink_cache: NetlinkCache::default(),
             applied: AppliedState::from_pinned_maps(&datapath),
-            address_conflict_detector: AddressConflictDetector::new(&inherited_claims),
-            vip_election: VipElectionState::default(),
+            unusable_addresses: UnusableAddresses::default(),
+            eligibility: Eligibility::default(),
+            ownership,
+            next_ownership_step: None,
+            lan_prober: LanProber::default(),
             floating,
-            vip_moves,
             inherited_previous_owners,
             flow_replication: None,
             snat_vip_neighbours: SnatVipNeighbours::default(),
@@ -221,6 +243,8 @@ impl AgentState {
             warnings: Warnings::default(),
             flow_table_monitor: FlowTableMonitor::default(),
             persisted,
+            state_writer: StateWriter::start_thread(options.state_dir.clone())?,
+            events: EventLog::default(),
             netlink: network,
             arp_responder_deadline: datapath.open_arp_responder_deadline()?,
             datapath,

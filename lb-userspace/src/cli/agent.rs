@@ -278,7 +278,7 @@ pub(super) fn run(
         "debug"
     } else {
         super::DEFAULT_LOG_FILTER
-    });
+    })?;
     crate::descriptors::raise_soft_limit();
     let in_cluster = args.in_cluster.clone();
     let options = args.into_options(dirs)?;

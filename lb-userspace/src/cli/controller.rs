@@ -47,7 +47,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
-    super::init_logging(super::DEFAULT_LOG_FILTER);
+    super::init_logging(super::DEFAULT_LOG_FILTER)?;
     let identity = match args.identity {
         Some(identity) => identity,
         None => {

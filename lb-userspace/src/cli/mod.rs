@@ -8,6 +8,7 @@ mod controller;
 mod dirs;
 mod election_report;
 mod in_cluster;
+mod maintenance;
 mod man;
 mod output;
 mod owner;
@@ -34,7 +35,10 @@ use lb_source::{ConfigSource, flags::Vip, metallb::crd};
 use tracing_subscriber::EnvFilter;
 
 pub use self::complete::print_shell_completions_if_requested;
-use crate::control::{self, ExplainQuery, Reply, Request, client::ClientError};
+use crate::{
+    control::{self, ExplainQuery, Reply, Request, client::ClientError},
+    log_writer::{self, LogWriter},
+};
 
 /// Default log filter. It silences the kube crates' messages about each failed attempt, because the
 /// callers log those errors once.
@@ -195,6 +199,10 @@ Examples:
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Move all addresses off this node, or let them return
+    Maintenance(maintenance::Args),
+    /// List the latest moves of addresses, and the changes of nodes' and backends' health
+    Events(OutputArgs),
     /// List the address pools and the Services that use their addresses
     #[command(after_help = "\
 Examples:
@@ -273,6 +281,10 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
             query_agent_and_print_reply(run_dir, &Request::Pools, output.output)
         }
         Command::Owner(args) => owner::run(args, run_dir),
+        Command::Maintenance(args) => maintenance::run(&args, run_dir),
+        Command::Events(output) => {
+            query_agent_and_print_reply(run_dir, &Request::Events, output.output)
+        }
         Command::Convert { file } => pools::convert_configmap(&file),
         Command::Crds => print_crds(),
         Command::ApiServerManifest(args) => api_server::print_manifest(args),
@@ -313,6 +325,7 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
             run_explain_command(run_dir, query, output.output)
         }
     };
+    log_writer::flush_log();
     outcome.unwrap_or_else(|error| {
         output::print_error(&error);
         match error.downcast_ref() {
@@ -329,7 +342,8 @@ fn should_use_colours(is_terminal: bool, no_color: Option<OsString>) -> bool {
 }
 
 /// Sets up logging to standard error, filtered by `RUST_LOG` or else by `default_filter`.
-fn init_logging(default_filter: &str) {
+fn init_logging(default_filter: &str) -> anyhow::Result<()> {
+    let writer = LogWriter::start_thread().context("starting the thread that writes the log")?;
     let filter =
         EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
     tracing_subscriber::fmt()
@@ -340,10 +354,9 @@ fn init_logging(default_filter: &str) {
             std::io::stderr().is_terminal(),
             std::env::var_os("NO_COLOR"),
         ))
-        .with_writer(std::io::stderr)
-        // The report of a failed write would go to standard error too, and panic there.
-        .log_internal_errors(false)
+        .with_writer(move || writer.clone())
         .init();
+    Ok(())
 }
 
 fn run_bgp_command(run_dir: &Path, format: OutputFormat) -> anyhow::Result<ExitCode> {

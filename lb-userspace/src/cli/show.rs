@@ -10,8 +10,9 @@ use super::{
 use crate::{
     bgp::SessionStatus,
     control::{
-        AddressPoolReport, Backend, DrainResult, FloatingAddressStatus, FlowTableListing,
-        GossipStatus, HealthCheckStatus, PacketTrace, Reply, Service, Status, TrafficCounters,
+        AddressPoolReport, Backend, DrainResult, Event, FloatingAddressStatus, FlowTableListing,
+        GossipStatus, HealthCheckStatus, MaintenanceStatus, PacketTrace, Reply, Service, Status,
+        TrafficCounters,
     },
     ipam::{AddressCount, PoolUsage},
     observe::dashboard::format::{format_config_source_state, format_count, format_duration},
@@ -30,6 +31,8 @@ pub(super) fn print_reply(reply: &Reply, format: OutputFormat) -> anyhow::Result
             Reply::Connections(connections) => serde_json::to_string_pretty(connections),
             Reply::Explain(explanation) => serde_json::to_string_pretty(explanation),
             Reply::Drained(drained) => serde_json::to_string_pretty(drained),
+            Reply::Events(events) => serde_json::to_string_pretty(events),
+            Reply::Maintenance(status) => serde_json::to_string_pretty(status),
             Reply::Failed(reason) => serde_json::to_string_pretty(reason),
         }?;
         print_json(&json);
@@ -45,10 +48,40 @@ pub(super) fn print_reply(reply: &Reply, format: OutputFormat) -> anyhow::Result
         // Only shell completion requests connection counts, so they have no table.
         Reply::Connections(_) => {}
         Reply::Explain(explanation) => print_packet_trace(explanation),
-        Reply::Drained(drained) => print_drain_result(drained),
+        Reply::Drained(drained) => {
+            print_drain_result(drained);
+            print_warning(drained.warning.as_ref());
+        }
+        Reply::Events(events) => print_events(events),
+        Reply::Maintenance(status) => print_maintenance(status),
         Reply::Failed(reason) => println!("{reason}"),
     }
     Ok(())
+}
+
+fn print_events(events: &[Event]) {
+    if events.is_empty() {
+        return println!("no events since the agent started");
+    }
+    let mut table = new_table(&["TIME", "EVENT", "SUBJECT", "DETAILS"], 4);
+    for event in events {
+        table.add_row([&event.time, event.kind.name(), &event.subject, &event.text]);
+    }
+    print_table(&table);
+}
+
+fn print_maintenance(status: &MaintenanceStatus) {
+    match status.is_on {
+        true => println!("maintenance is on: the other nodes have taken over all addresses"),
+        false => println!("maintenance is off: this node takes part in the elections"),
+    }
+    print_warning(status.warning.as_ref());
+}
+
+fn print_warning(warning: Option<&String>) {
+    if let Some(warning) = warning {
+        println!("WARNING: {warning}");
+    }
 }
 
 fn print_status(status: &Status) {
@@ -62,6 +95,9 @@ fn print_status(status: &Status) {
         status.pid,
         format_duration(status.uptime_secs)
     );
+    if status.in_maintenance {
+        println!("in maintenance: this node announces nothing until `naru maintenance off`");
+    }
     let state = format_config_source_state(&status.config_source);
     println!("source: {}, {state}", status.config_source.description);
     for problem in &status.config_source.validation_errors {
@@ -364,10 +400,11 @@ fn print_gossip_members(gossip: &GossipStatus) {
         let address = member.address.to_string();
         members.add_row([name, &address, &member.state, &announces.join(" ")]);
     }
-    for name in &gossip.lost_members {
-        let state = match gossip.unreachable_nodes.contains(name) {
-            true => "LOST",
-            false => "LOST (only its agent)",
+    for (name, state) in gossip.list_absent_nodes() {
+        let state = match state {
+            "unreachable" => "LOST",
+            "lost" => "LOST (only its agent)",
+            other => other,
         };
         members.add_row([name, "-", state, ""]);
     }

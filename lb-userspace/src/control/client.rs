@@ -75,7 +75,11 @@ pub fn send_request_with_timeout(
     let (sender, receiver) = mpsc::channel();
     let path_and_request = (path.clone(), request.clone());
     // Use a thread, because connect() can also block and has no timeout of its own.
-    thread::spawn(move || sender.send(round_trip(&path_and_request.0, &path_and_request.1)));
+    thread::spawn(move || {
+        sender
+            .send(round_trip(&path_and_request.0, &path_and_request.1))
+            .is_ok()
+    });
     let Ok(result) = receiver.recv_timeout(timeout) else {
         let pid = server::read_agent_pid(run_dir);
         return Err(ClientError::TimedOut { pid, timeout });

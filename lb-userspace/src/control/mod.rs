@@ -5,6 +5,7 @@
 //! same types, so their serialized field names are a stable interface.
 
 pub mod client;
+mod events;
 mod owner;
 pub mod server;
 
@@ -19,8 +20,11 @@ use lb_model::{LoadBalancerName, ServiceName};
 use lb_node::datapath::InterfaceAttachment;
 use serde::{Deserialize, Serialize};
 
-pub use self::owner::{
-    ElectionCandidateStatus, ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus,
+pub use self::{
+    events::{AddressMoves, Event, EventKind, MaintenanceStatus},
+    owner::{
+        ElectionCandidateStatus, ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus,
+    },
 };
 use crate::{
     bgp::SessionStatus,
@@ -66,6 +70,10 @@ pub enum Request {
         /// Whether to put the backend back into service instead of draining it.
         undo: bool,
     },
+    /// Lists the latest events.
+    Events,
+    /// Starts or ends maintenance, and gets its progress.
+    Maintenance(bool),
 }
 
 /// The agent's reply to a [`Request`].
@@ -91,6 +99,10 @@ pub enum Reply {
     Explain(Box<PacketTrace>),
     /// The reply to [`Request::Drain`].
     Drained(DrainResult),
+    /// The reply to [`Request::Events`], oldest first.
+    Events(Vec<Event>),
+    /// The reply to [`Request::Maintenance`].
+    Maintenance(MaintenanceStatus),
     /// The request failed. Contains the error message.
     Failed(String),
 }
@@ -168,6 +180,16 @@ pub struct Status {
     /// The VIPs for which this node answers ARP and NDP requests.
     #[serde(rename = "announced")]
     pub announced_vips: Vec<AnnouncedVip>,
+    /// This node's gains and losses of each address.
+    #[serde(rename = "moves", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub address_moves: BTreeMap<IpAddr, AddressMoves>,
+    /// Whether `naru maintenance on` has taken this node out of the elections.
+    #[serde(
+        rename = "maintenance",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub in_maintenance: bool,
     /// The floating addresses in this node's configuration.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub floating_addresses: Vec<FloatingAddressStatus>,
@@ -266,6 +288,9 @@ pub enum ProblemKind {
 /// The result of a [`Request::Drain`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DrainResult {
+    /// The reason why the change would not survive a restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
     /// The address or pod name that the request specified.
     #[serde(rename = "target")]
     pub requested_backend: String,

@@ -93,6 +93,12 @@ pub struct GossipStatus {
     /// unless they are a service's last.
     #[serde(rename = "unreachable", default)]
     pub unreachable_nodes: Vec<String>,
+    /// The names of the former members whose agents have shut down.
+    #[serde(rename = "stopped", default, skip_serializing_if = "Vec::is_empty")]
+    pub stopped_members: Vec<String>,
+    /// The names or addresses of the nodes of `--join` or of the configuration that were never heard.
+    #[serde(rename = "unheard", default, skip_serializing_if = "Vec::is_empty")]
+    pub unheard_nodes: Vec<String>,
     /// Number of gossip messages received.
     #[serde(rename = "received")]
     pub messages_received: u64,
@@ -117,11 +123,37 @@ pub struct MemberStatus {
     /// The member's gossip address.
     pub address: SocketAddr,
     /// The member's state: `ready`, `starting`, `held down` (recently rejoined, so it takes only
-    /// VIPs that no other node can announce) or `leaving`.
+    /// VIPs that no other node can announce), `maintenance` or `leaving`.
     pub state: String,
     /// The VIPs that the member announces.
     #[serde(rename = "announces")]
     pub announced_vips: BTreeSet<IpAddr>,
+}
+
+// === impl GossipStatus ===
+
+impl GossipStatus {
+    /// Returns the nodes that are not live members, each with its state.
+    pub fn list_absent_nodes(&self) -> impl Iterator<Item = (&String, &str)> {
+        let lost =
+            self.lost_members
+                .iter()
+                .map(|name| match self.unreachable_nodes.contains(name) {
+                    true => (name, "unreachable"),
+                    false => (name, "lost"),
+                });
+        lost.chain(self.stopped_members.iter().map(|name| (name, "stopped")))
+            .chain(self.unheard_nodes.iter().map(|name| (name, "never heard")))
+    }
+
+    /// Returns all nodes, each with its state.
+    pub fn list_node_states(&self) -> impl Iterator<Item = (&String, &str)> {
+        let members = self
+            .members
+            .iter()
+            .map(|(name, member)| (name, member.state.as_str()));
+        members.chain(self.list_absent_nodes())
+    }
 }
 
 // === impl ElectionReport ===
@@ -242,6 +274,7 @@ impl MemberStatus {
             election_state.starting,
         ) {
             (true, _, _) => "leaving",
+            _ if election_state.in_maintenance => "maintenance",
             (false, true, _) => "held down",
             (false, false, false) => "ready",
             (false, false, true) => "starting",

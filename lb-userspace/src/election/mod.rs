@@ -21,7 +21,7 @@ use ipnet::IpNet;
 use lb_model::{Node, TrafficPolicy};
 use sha2::{Digest, Sha256};
 
-pub use self::vip_group::{AnnounceScope, VipGroup, vip_groups};
+pub use self::vip_group::{AnnounceScope, GroupTerms, VipGroup, vip_groups};
 
 /// The Node label that excludes a node from announcing VIPs.
 pub const EXCLUDE_LB_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -40,6 +40,8 @@ pub struct MemberElectionState {
     /// Whether the member rejoined the gossip group so recently that it is still in its hold-down
     /// period. It is then elected only for VIPs that no other node can announce.
     pub in_rejoin_hold_down: bool,
+    /// Whether an operator has taken the member out of the elections (`naru maintenance on`).
+    pub in_maintenance: bool,
     /// The VIPs that the member currently cannot serve.
     pub unservable_vips: BTreeSet<IpAddr>,
     /// The VIPs that fail the member's self-test (a probe of its own forwarding path), so that
@@ -97,6 +99,8 @@ pub enum IneligibleReason {
     Starting,
     /// The node's agent is shutting down.
     Leaving,
+    /// The node is in maintenance.
+    Maintenance,
     /// The Node object has the condition `NetworkUnavailable`.
     NetworkUnavailable,
     /// The Node object has the label [`EXCLUDE_LB_LABEL`].
@@ -182,6 +186,40 @@ pub fn elect_vip_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> E
     ElectionOutcome { candidates, winner }
 }
 
+impl MemberElectionState {
+    /// Returns the addresses whose elections can differ between this state and `other`, or `None` if
+    /// all can.
+    pub fn list_changed_addresses(&self, other: &Self) -> Option<BTreeSet<IpAddr>> {
+        let Self {
+            starting,
+            leaving,
+            in_rejoin_hold_down,
+            in_maintenance,
+            unservable_vips,
+            vips_failing_self_test,
+            announced_vips,
+            subnets,
+            floating_priorities,
+        } = self;
+        if (*starting, *leaving) != (other.starting, other.leaving)
+            || (*in_rejoin_hold_down, *in_maintenance)
+                != (other.in_rejoin_hold_down, other.in_maintenance)
+            || *subnets != other.subnets
+        {
+            return None;
+        }
+        let floating = floating_priorities
+            .keys()
+            .chain(other.floating_priorities.keys());
+        let changed = floating
+            .filter(|ip| floating_priorities.get(ip) != other.floating_priorities.get(ip))
+            .chain(unservable_vips.symmetric_difference(&other.unservable_vips))
+            .chain(vips_failing_self_test.symmetric_difference(&other.vips_failing_self_test))
+            .chain(announced_vips.symmetric_difference(&other.announced_vips));
+        Some(changed.copied().collect())
+    }
+}
+
 impl ElectionOutcome {
     /// Describes why no node was elected, including each node's reason for being ineligible.
     /// Returns `None` if there is a winner.
@@ -245,6 +283,7 @@ impl fmt::Display for IneligibleReason {
             Self::NotLive => "its agent does not run, or gossip does not reach it",
             Self::Starting => "it has just started, and listens for other nodes first",
             Self::Leaving => "about to stop",
+            Self::Maintenance => "it is in maintenance; `naru maintenance off` there ends that",
             Self::NetworkUnavailable => "its Node has the condition NetworkUnavailable",
             Self::ExcludedByLabel => {
                 "its Node has the label node.kubernetes.io/exclude-from-external-load-balancers; \
@@ -348,6 +387,8 @@ fn find_ineligible_reason(
         Some(IneligibleReason::Starting)
     } else if member.leaving {
         Some(IneligibleReason::Leaving)
+    } else if member.in_maintenance {
+        Some(IneligibleReason::Maintenance)
     } else if node.is_some_and(|node| node.network_unavailable) {
         Some(IneligibleReason::NetworkUnavailable)
     } else if excluded && !context.ignore_exclude_from_lb_label {

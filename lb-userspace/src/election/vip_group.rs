@@ -36,7 +36,20 @@ pub struct VipGroup<'a> {
     service_specs: Option<Vec<&'a Service>>,
     /// The nodes that have a serving endpoint, computed on first use. `None` stands for an endpoint
     /// whose node is unknown.
-    endpoint_nodes: OnceCell<BTreeSet<Option<&'a str>>>,
+    endpoint_nodes: OnceCell<BTreeSet<Option<String>>>,
+}
+
+/// The properties of a [`VipGroup`] on which its election depends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupTerms {
+    ip_hashed_for_election: IpAddr,
+    addresses: BTreeSet<IpAddr>,
+    /// `None` stands for [`AnnounceScope::Everywhere`].
+    advertisements: Option<Vec<L2AdvertisementConfig>>,
+    is_floating: bool,
+    has_serving_endpoint: bool,
+    /// With the policy `Local`, the node of each serving endpoint, and whether the endpoint is draining.
+    endpoint_nodes: Option<BTreeSet<(Option<String>, bool)>>,
 }
 
 /// The nodes and interfaces on which a VIP may be announced.
@@ -256,6 +269,28 @@ impl<'a> VipGroup<'a> {
         }
     }
 
+    /// Returns the terms of the group's election, which outlive the desired state.
+    pub fn extract_terms(&self) -> GroupTerms {
+        let endpoint_nodes = self.serving_endpoints().map(|endpoint| {
+            (
+                endpoint.node.clone(),
+                endpoint.condition == EndpointCondition::Draining,
+            )
+        });
+        GroupTerms {
+            ip_hashed_for_election: self.ip_hashed_for_election,
+            addresses: self.addresses.clone(),
+            advertisements: match &self.announce_scope {
+                AnnounceScope::Everywhere => None,
+                AnnounceScope::SelectedBy(all) => Some(all.iter().copied().cloned().collect()),
+            },
+            is_floating: self.is_floating,
+            has_serving_endpoint: self.has_serving_endpoint(),
+            endpoint_nodes: (self.external_traffic_policy == TrafficPolicy::Local)
+                .then(|| endpoint_nodes.collect()),
+        }
+    }
+
     fn merge(&mut self, other: Self) {
         self.addresses.extend(other.addresses);
         self.service_names.extend(other.service_names);
@@ -287,11 +322,13 @@ impl<'a> VipGroup<'a> {
     pub fn has_serving_endpoint_on(&self, node: &str) -> bool {
         let collect_nodes = || {
             self.serving_endpoints()
-                .map(|endpoint| endpoint.node.as_deref())
+                .map(|endpoint| endpoint.node.clone())
                 .collect()
         };
         let nodes = self.endpoint_nodes.get_or_init(collect_nodes);
-        self.service_specs.is_none() || nodes.contains(&None) || nodes.contains(&Some(node))
+        self.service_specs.is_none()
+            || nodes.contains(&None)
+            || nodes.contains(&Some(node.to_owned()))
     }
 
     /// Checks whether `node` has an endpoint that accepts new flows. An endpoint whose node is

@@ -5,6 +5,7 @@
 //! Failed writes are retried. Packet forwarding does not depend on them.
 
 mod events;
+mod moves;
 mod objects;
 
 use std::{
@@ -25,8 +26,12 @@ use lb_source::{
     metallb::types::{ServiceBgpStatusSpec, ServiceL2Status, ServiceL2StatusSpec},
 };
 use serde_json::{Value, json};
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::{mpsc, watch},
+    time::sleep,
+};
 
+pub use self::moves::MoveEvent;
 use self::{
     events::EventPublisher,
     objects::{StatusObjects, status_object_name},
@@ -47,6 +52,8 @@ const LEARNED_ANNOTATION: &str = "naru.dev/learned";
 /// The interval at which the status objects are listed again and repaired. A node with an outdated
 /// view may have deleted one of them.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum number of moves whose Events wait for the API server.
+const MAX_QUEUED_MOVES: usize = 4096;
 /// The maximum delay before a failed write is retried.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -94,19 +101,35 @@ pub fn parse_unallocatable_addresses_annotation(
 /// A handle to the background task that writes this node's status to the Kubernetes API. Dropping
 /// the handle stops the task.
 #[derive(Debug)]
-pub struct StatusWriter(watch::Sender<Option<NodeStatusReport>>);
+pub struct StatusWriter {
+    status: watch::Sender<Option<NodeStatusReport>>,
+    moves: mpsc::Sender<MoveEvent>,
+}
 
 impl StatusWriter {
     /// Spawns the status writer task for `node`. Requires a running tokio runtime.
     pub fn start(cluster: KubeSource, node: String) -> Self {
-        let (sender, status_updates) = watch::channel(None);
+        let (status, status_updates) = watch::channel(None);
+        let (moves, queued_moves) = mpsc::channel(MAX_QUEUED_MOVES);
+        tokio::spawn(moves::publish_moves(
+            cluster.clone(),
+            node.clone(),
+            queued_moves,
+        ));
         tokio::spawn(run_status_writer(cluster, node, status_updates));
-        Self(sender)
+        Self { status, moves }
+    }
+
+    /// Queues the Event of a move. It is dropped if the API server is too far behind.
+    pub fn publish_move(&self, event: MoveEvent) {
+        if let Err(error) = self.moves.try_send(event) {
+            tracing::debug!("the Event of a move is not published: {error}");
+        }
     }
 
     /// Sets the status to report. The background task writes it if it has changed.
     pub fn set_status(&self, status: NodeStatusReport) {
-        self.0.send_if_modified(|current| {
+        self.status.send_if_modified(|current| {
             let modified = current.as_ref() != Some(&status);
             *current = Some(status);
             modified

@@ -24,6 +24,8 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Number of missed heartbeats after which a watched owner counts as down, and after which any
 /// watched peer is reported to the other members.
 const MISSED_HEARTBEATS: u32 = 3;
+/// Number of times that such a report is sent, because a member may miss one.
+const REPORTS: u8 = 3;
 /// Time to wait for an answer before probing again, unless the peer is a watched owner.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between pings to the ring neighbour, and between probes of a peer that is not live.
@@ -86,6 +88,7 @@ struct Peer {
     agent: ProbeSeries,
     kernel: ProbeSeries,
     has_kernel_ever_answered: bool,
+    reports_left: u8,
 }
 
 /// The probes of one witness since its last answer.
@@ -124,6 +127,7 @@ impl FailureDetector {
                 },
                 kernel: ProbeSeries::default(),
                 has_kernel_ever_answered: false,
+                reports_left: 0,
             });
         }
     }
@@ -180,7 +184,7 @@ impl FailureDetector {
             return;
         };
         self.has_new_verdicts |= peer.status != PeerStatus::Live;
-        peer.status = PeerStatus::Live;
+        (peer.status, peer.reports_left) = (PeerStatus::Live, 0);
         let pinged_at = peer.agent.outstanding.map_or(now, |(sent_at, _)| sent_at);
         let next_probe_at = match (peer.watch, peer.agent.outstanding) {
             (None, _) => None,
@@ -267,6 +271,10 @@ impl FailureDetector {
                     probes.push(Probe::Indirect(address));
                 }
                 if was_live && peer.watch.is_some() && misses == MISSED_HEARTBEATS {
+                    peer.reports_left = REPORTS;
+                }
+                if peer.reports_left > 0 {
+                    peer.reports_left -= 1;
                     probes.push(Probe::Report(address));
                 }
             }

@@ -21,11 +21,20 @@ pub enum ForwardingFeature {
     /// The node runs with `--default-mode dsr`, and so accepts DSR frames for Services that do not
     /// choose a mode.
     DefaultDsr,
+    /// The node accepts GUE from every member, and not only from the nodes of its configuration.
+    GueFromMembers,
+    /// The node answers the probes of the path of DSR.
+    PeerProbes,
 }
 
 impl ForwardingFeature {
     /// The features that do not depend on the agent's flags.
-    const ALL: [Self; 2] = [Self::Gue, Self::BgpDsr];
+    const ALL: [Self; 4] = [
+        Self::Gue,
+        Self::BgpDsr,
+        Self::GueFromMembers,
+        Self::PeerProbes,
+    ];
 
     /// Returns the name used in gossip and in `state.json`. Released names never change.
     const fn gossip_name(self) -> &'static str {
@@ -33,6 +42,8 @@ impl ForwardingFeature {
             Self::Gue => "gue",
             Self::BgpDsr => "bgp-dsr",
             Self::DefaultDsr => "default-dsr",
+            Self::GueFromMembers => "gue-from-members",
+            Self::PeerProbes => "peer-probes",
         }
     }
 }

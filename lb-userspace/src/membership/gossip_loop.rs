@@ -121,12 +121,7 @@ impl GossipLoop {
 
     fn read_local_state(&mut self, overrides: ElectionOverrides) -> MemberState {
         let mut state = self.local_state.borrow_and_update().clone();
-        let election = &mut state.vip_election_state;
-        election.starting |= overrides.is_starting;
-        election.in_rejoin_hold_down = overrides.is_in_rejoin_hold_down;
-        if overrides.hides_claims {
-            election.announced_vips.clear();
-        }
+        overrides.apply_to(&mut state.vip_election_state);
         state
     }
 

@@ -19,6 +19,8 @@ use crate::{
 const READY_KEY: &str = "ready";
 const LEAVING_KEY: &str = "leaving";
 const HELD_DOWN_KEY: &str = "held";
+/// The releases ignore this key, so a member in maintenance also withholds all its addresses.
+const MAINTENANCE_KEY: &str = "maintenance";
 /// The legacy gossip key for forwarding features. It is the only such key that an older release
 /// (commit dfde454) writes and reads.
 const TUNNELS_KEY: &str = "tunnels";
@@ -95,6 +97,9 @@ impl MemberState {
         }
         if self.vip_election_state.in_rejoin_hold_down {
             pairs.insert(HELD_DOWN_KEY.to_owned(), String::new());
+        }
+        if self.vip_election_state.in_maintenance {
+            pairs.insert(MAINTENANCE_KEY.to_owned(), String::new());
         }
         if self.answers_pings {
             pairs.insert(PINGS_KEY.to_owned(), String::new());
@@ -195,6 +200,7 @@ impl MemberState {
                 READY_KEY => election.starting = false,
                 LEAVING_KEY => election.leaving = true,
                 HELD_DOWN_KEY => election.in_rejoin_hold_down = true,
+                MAINTENANCE_KEY => election.in_maintenance = true,
                 PINGS_KEY => state.answers_pings = true,
                 TUNNELS_KEY => tunnels = true,
                 SUBNETS_KEY => _ = election.subnets.get_or_insert_default(),
@@ -326,7 +332,7 @@ mod tests {
             foreign_hosts in prop::collection::btree_map(any::<IpAddr>(), ".{0,20}", 0..3),
             prefixes in prop::collection::btree_map("[a-z]{1,5}", prop::collection::vec(any::<std::net::Ipv6Addr>(), 0..3), 0..3),
         ) {
-            let election = MemberElectionState { starting, leaving, in_rejoin_hold_down: held_down, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, floating_priorities };
+            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, floating_priorities };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
             let state = MemberState { vip_election_state: election, answers_pings, address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases };

@@ -26,6 +26,9 @@ mod readiness;
 mod replay;
 mod replica;
 mod roster;
+mod segments;
+#[cfg(test)]
+pub(crate) mod simulated;
 mod socket;
 mod view;
 pub mod wire;
@@ -49,7 +52,7 @@ pub use self::{
     protocol::{MAX_PEER_PAYLOAD_LEN, PeerMessage},
     readiness::ANNOUNCE_LEASE,
     socket::GossipCounters,
-    view::{Member, MembershipView},
+    view::{Member, MembershipView, Namesake},
 };
 use self::{gossip_loop::GossipLoop, protocol::BoundIdentity, readiness::AgentSignals};
 
@@ -79,7 +82,7 @@ impl Membership {
     ///
     /// # Errors
     ///
-    /// Fails if the address is not local or is in use, or if the state directory is not writable.
+    /// Fails if the address is not local or is in use.
     pub fn start_thread(
         options: Options,
         renew_lease: impl FnMut() + Send + 'static,
@@ -101,7 +104,7 @@ impl Membership {
     ///
     /// # Errors
     ///
-    /// Fails if the address is not local or is in use, or if the state directory is not writable.
+    /// Fails if the address is not local or is in use.
     pub fn with_gossip_task(
         options: Options,
         renew_lease: impl FnMut() + Send + 'static,

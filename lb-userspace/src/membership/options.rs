@@ -2,14 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     net::{SocketAddr, UdpSocket},
     path::PathBuf,
     time::Duration,
 };
 
 use lb_node::announce::LocalSubnet;
-use nix::unistd::{AccessFlags, access};
 
 use super::key::GossipKeys;
 
@@ -71,17 +69,6 @@ pub enum MembershipError {
         /// The text of the underlying error.
         reason: String,
     },
-    /// The generation number, which increases with each restart, cannot be read or saved.
-    #[error(
-        "{path}: {source}; after a restart, other nodes would not accept this node's messages \
-         without it: give a writable directory with --state-dir"
-    )]
-    Generation {
-        /// The generation file or its directory.
-        path: PathBuf,
-        /// The underlying I/O error.
-        source: std::io::Error,
-    },
     /// The gossip thread or its runtime cannot be created.
     #[error("starting the gossip thread: {0}")]
     Thread(#[from] std::io::Error),
@@ -100,19 +87,14 @@ pub enum MembershipError {
 }
 
 impl Options {
-    /// Checks that gossip can start: the address can be bound and the state directory is writable.
-    pub fn check_address_and_state_dir(&self) -> Result<(), MembershipError> {
+    /// Checks that the gossip address can be bound.
+    pub fn check_address(&self) -> Result<(), MembershipError> {
         let address = self.gossip_address;
-        if let Err(error) = UdpSocket::bind(address) {
-            let reason = error.to_string();
-            return Err(MembershipError::Socket { address, reason });
-        }
-        let dir = &self.state_dir;
-        fs::create_dir_all(dir)
-            .and_then(|()| Ok(access(dir, AccessFlags::W_OK)?))
-            .map_err(|source| MembershipError::Generation {
-                path: dir.clone(),
-                source,
+        UdpSocket::bind(address)
+            .map(drop)
+            .map_err(|error| MembershipError::Socket {
+                address,
+                reason: error.to_string(),
             })
     }
 }

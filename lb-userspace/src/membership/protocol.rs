@@ -16,11 +16,11 @@ use rand::seq::IteratorRandom;
 use tokio::{sync::mpsc, time::Instant};
 
 use super::{
-    detector::{FailureDetector, PeerStatus, Probe, Watch},
+    detector::{FailureDetector, PeerStatus, Probe},
     member_state::MemberState,
     options::{LiveSettings, MembershipError, Options},
     pace::GossipPace,
-    replica::{self, GENERATION_FILE, Replica},
+    replica::{self, Replica},
     roster::{Roster, RosterChange},
     socket::{self, Freshness, GossipCounters, GossipSocket, Received},
     view::{Member, MembershipView},
@@ -90,10 +90,7 @@ impl BoundIdentity {
             address,
             reason: error.to_string(),
         })?;
-        let generation = replica::advance_generation(&options.state_dir).map_err(|source| {
-            let path = options.state_dir.join(GENERATION_FILE);
-            MembershipError::Generation { path, source }
-        })?;
+        let generation = replica::advance_generation(&options.state_dir);
         let id = ChitchatId::new(options.node_name.clone(), generation, address);
         Ok(Self { socket, id })
     }
@@ -196,7 +193,6 @@ impl Protocol {
         let has_new_members = (has_new_verdicts || self.roster.has_unconfirmed_answers())
             && self.roster.update_admitted_runs(&self.detector);
         if has_new_verdicts || has_new_members {
-            self.roster.report_name_conflict();
             self.update_members(now);
         }
         if let Some(fanout) = self.pace.start_round_if_due(now) {
@@ -269,6 +265,8 @@ impl Protocol {
                     self.handle_control(sender, control, now)?;
                 }
             }
+            // The socket passes on only whole messages.
+            Message::Segment(_) => {}
             Message::Payload(payload) => {
                 let mut members = self.members.iter();
                 if let Some((name, _)) = members.find(|(_, member)| member.address == sender)
@@ -428,12 +426,9 @@ impl Protocol {
         self.detector.uses_timing_of_older_release = has_older_release;
         self.pace.is_always_fast = has_older_release;
         self.pace.member_count = self.members.len();
-        let ring_neighbour = peers().min_by_key(|(name, _)| name.as_str() < local_name);
-        let ring_neighbour =
-            ring_neighbour.map(|(_, member)| (member.address, Watch::RingNeighbour));
-        let owners = peers().filter(|(name, _)| self.settings.watched_owners.contains(*name));
-        let owners = owners.map(|(_, member)| (member.address, Watch::Owner));
-        let watches = ring_neighbour.into_iter().chain(owners).collect();
+        let watches = self
+            .roster
+            .select_watches(&self.members, &self.settings.watched_owners);
         self.detector.set_watches(&watches, now);
     }
 

@@ -7,6 +7,8 @@ use std::time::Duration;
 use nix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
+use crate::election::MemberElectionState;
+
 /// Duration of the announce lease. It is shorter than the silence after which peers give up on an
 /// agent, so a node stops answering before another one starts.
 pub const ANNOUNCE_LEASE: Duration = Duration::from_millis(500);
@@ -53,6 +55,16 @@ pub(super) struct ElectionOverrides {
     /// Whether the kernel does not answer for the claimed VIPs, so that peers must not wait for them.
     pub(super) hides_claims: bool,
     pub(super) is_in_rejoin_hold_down: bool,
+}
+
+impl ElectionOverrides {
+    pub(super) fn apply_to(self, state: &mut MemberElectionState) {
+        state.starting |= self.is_starting;
+        state.in_rejoin_hold_down = self.is_in_rejoin_hold_down;
+        if self.hides_claims {
+            state.announced_vips.clear();
+        }
+    }
 }
 
 /// The listening periods, the agent's responsiveness and the lease.

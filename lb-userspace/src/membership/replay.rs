@@ -4,9 +4,14 @@
 //! time, and echoes the latest time that the sender has received from the receiver, as TCP
 //! timestamps do (RFC 7323). The echo proves that the datagram was made for this run of this agent.
 //! The pair of both times increases with every datagram of a sender, also across the sender's
-//! restarts, so each datagram is accepted only once.
+//! restarts, so each datagram is accepted only once. A window remembers the latest pairs, because the
+//! network may reorder them.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
 
 use tokio::time::Instant;
 
@@ -15,6 +20,46 @@ use super::wire::Trailer;
 /// Age from which an echo is refused. A peer that has been quiet for that long can be forgotten.
 const MAX_ECHO_AGE: Duration = Duration::from_secs(60 * 60);
 
+/// Number of datagrams of a sender by which a late one can be overtaken.
+const WINDOW_LEN: usize = 128;
+/// Time on the sender's clock by which a datagram can be late, in microseconds. The clock of another
+/// run of the sender is far away.
+const MAX_LATENESS: u64 = 1_000_000;
+
+/// The latest accepted datagrams of one sender, as pairs of echo and time of sending. Never empty.
+struct Window(BTreeSet<(u64, u64)>);
+
+/// The proof that a datagram is fresh.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Acceptance {
+    /// The time since this agent sent the datagram that is echoed.
+    pub(super) echo_age: Duration,
+    /// Whether a later datagram of the sender has arrived before this one.
+    pub(super) is_late: bool,
+}
+
+impl Window {
+    fn latest(&self) -> (u64, u64) {
+        self.0.last().copied().unwrap_or_default()
+    }
+
+    /// Adds a datagram unless it may be a replay. Returns whether it is late.
+    fn insert_if_new(&mut self, pair @ (_, sent_at): (u64, u64)) -> Option<bool> {
+        let (is_late, (_, latest_sent_at)) = (pair <= self.latest(), self.latest());
+        let is_forgotten = self.0.len() == WINDOW_LEN && self.0.first() > Some(&pair);
+        if is_forgotten
+            || is_late && sent_at.abs_diff(latest_sent_at) > MAX_LATENESS
+            || !self.0.insert(pair)
+        {
+            return None;
+        }
+        if self.0.len() > WINDOW_LEN {
+            self.0.pop_first();
+        }
+        Some(is_late)
+    }
+}
+
 /// Stamps outgoing datagrams, and decides which incoming ones are fresh.
 pub(super) struct ReplayGuard {
     local_address: SocketAddr,
@@ -22,7 +67,7 @@ pub(super) struct ReplayGuard {
     /// The value of the private clock at `started_at`. The clock counts microseconds.
     clock_origin: u64,
     last_sent_at: u64,
-    last_accepted_by_sender: BTreeMap<SocketAddr, Trailer>,
+    windows: BTreeMap<SocketAddr, Window>,
 }
 
 impl ReplayGuard {
@@ -33,40 +78,42 @@ impl ReplayGuard {
             started_at: Instant::now(),
             clock_origin,
             last_sent_at: clock_origin,
-            last_accepted_by_sender: BTreeMap::new(),
+            windows: BTreeMap::new(),
         }
     }
 
     /// Returns the trailer for the next datagram to `peer`.
     pub(super) fn make_trailer(&mut self, peer: SocketAddr) -> Trailer {
         self.last_sent_at = self.read_clock() + 1;
-        let last_accepted = self.last_accepted_by_sender.get(&peer);
+        let window = self.windows.get(&peer);
         Trailer {
             sender: self.local_address,
             sent_at: self.last_sent_at,
-            echo: last_accepted.map_or(0, |trailer| trailer.sent_at),
+            echo: window.map_or(0, |window| window.latest().1),
         }
     }
 
-    /// Accepts a datagram if it is fresh, and returns how long ago this agent sent the datagram that
-    /// it echoes. Returns `None` for a replay, and for a sender that does not know this agent's clock.
-    pub(super) fn accept_trailer(&mut self, trailer: Trailer) -> Option<Duration> {
+    /// Accepts a datagram if it is fresh. Returns `None` for a replay, and for a sender that does not know
+    /// this agent's clock.
+    pub(super) fn accept_trailer(&mut self, trailer: Trailer) -> Option<Acceptance> {
         let now = self.read_clock();
         let age_of = |echo: u64| Some(Duration::from_micros(now.checked_sub(echo)?));
         let is_recent = |echo: u64| age_of(echo).is_some_and(|age| age < MAX_ECHO_AGE);
         if trailer.echo <= self.clock_origin || !is_recent(trailer.echo) {
             return None;
         }
-        let senders = &mut self.last_accepted_by_sender;
-        match senders.get(&trailer.sender) {
-            Some(last) if (trailer.echo, trailer.sent_at) <= (last.echo, last.sent_at) => {
-                return None;
-            }
-            Some(_) => {}
-            None => senders.retain(|_, last| is_recent(last.echo)),
+        if !self.windows.contains_key(&trailer.sender) {
+            self.windows
+                .retain(|_, window| is_recent(window.latest().0));
         }
-        senders.insert(trailer.sender, trailer);
-        age_of(trailer.echo)
+        let window = self
+            .windows
+            .entry(trailer.sender)
+            .or_insert(Window(BTreeSet::new()));
+        Some(Acceptance {
+            is_late: window.insert_if_new((trailer.echo, trailer.sent_at))?,
+            echo_age: age_of(trailer.echo)?,
+        })
     }
 
     fn read_clock(&self) -> u64 {
@@ -104,6 +151,21 @@ mod tests {
         assert_eq!(c.accept_trailer(recorded), None);
         let mut restarted_b = guard_on_port(2);
         assert_eq!(restarted_b.accept_trailer(recorded), None);
+    }
+
+    #[test]
+    fn reordered_datagrams_are_accepted_once_within_the_window() {
+        let (mut a, mut b) = (guard_on_port(1), guard_on_port(2));
+        shake_hands(&mut a, &mut b);
+        let sent: Vec<_> = (0..=WINDOW_LEN)
+            .map(|_| a.make_trailer(b.local_address))
+            .collect();
+        for (position, trailer) in sent[1..].iter().rev().enumerate() {
+            assert_eq!(b.accept_trailer(*trailer).unwrap().is_late, position > 0);
+        }
+        for trailer in sent {
+            assert_eq!(b.accept_trailer(trailer), None);
+        }
     }
 
     #[test]

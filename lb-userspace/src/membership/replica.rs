@@ -5,10 +5,15 @@
 //! to it, sends its replies, and tells it when and with whom to start an exchange.
 
 use std::{
-    fs,
+    fs, io,
     net::SocketAddr,
     path::Path,
-    sync::{Mutex, PoisonError},
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+        mpsc::sync_channel,
+    },
+    thread,
     time::Duration,
 };
 
@@ -23,7 +28,9 @@ use nix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot};
 
 /// Name of the file in the state directory that stores this node's generation number.
-pub(super) const GENERATION_FILE: &str = "generation";
+const GENERATION_FILE: &str = "generation";
+/// Maximum time to wait for that file.
+const DISK_TIMEOUT: Duration = Duration::from_millis(300);
 /// Interval of chitchat's own rounds, in which it also forgets dead members and tombstones.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(30);
 /// Time for which chitchat keeps a dead member. It gossips about it for half of that time. Each
@@ -54,32 +61,42 @@ struct ChannelSocket {
 /// A transport that hands out one prepared socket.
 struct ChannelTransport(Mutex<Option<ChannelSocket>>);
 
-/// Computes and saves the generation number for a new member identity. The number is stored on disk
-/// because the clock alone can go backwards.
-pub(super) fn advance_generation(state_dir: &Path) -> std::io::Result<u64> {
-    let path = state_dir.join(GENERATION_FILE);
-    let last: u64 = match fs::read_to_string(&path) {
-        Ok(text) => text.trim().parse().unwrap_or(0),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
-        Err(error) => return Err(error),
-    };
+/// Computes the generation number for a new member identity, and has it saved. The number is stored on
+/// disk because the clock alone can go backwards. A failing disk does not keep the node out of its group.
+pub(super) fn advance_generation(state_dir: &Path) -> u64 {
+    static LAST_GENERATION: AtomicU64 = AtomicU64::new(0);
+    let (path, (sender, stored)) = (state_dir.join(GENERATION_FILE), sync_channel(1));
     // Use the clock as a lower bound, so that losing the state directory does not reuse an old
     // number.
     let clock = clock_gettime(ClockId::CLOCK_REALTIME).map_or(0, |time| time.tv_sec() as u64);
-    let next = clock.max(last.saturating_add(1));
-    // A full disk must not keep the node out of its group, nor cost it the last number.
-    let draft = path.with_extension("draft");
-    let saved = fs::create_dir_all(state_dir)
-        .and_then(|()| fs::write(&draft, format!("{next}\n")))
-        .and_then(|()| fs::rename(&draft, &path));
-    if let Err(error) = saved {
-        tracing::warn!(
-            "{}: {error}; if the clock goes back, the other nodes will be slow to accept the next \
-             agent: make room on that disk",
-            path.display()
-        );
+    let lower_bound = clock.max(LAST_GENERATION.load(Relaxed) + 1);
+    let update_file = move || {
+        let text = fs::read_to_string(&path).unwrap_or_default();
+        let last: u64 = text.trim().parse().unwrap_or(0);
+        let next = lower_bound.max(last.saturating_add(1));
+        if let Err(error) = write_generation(&path, next) {
+            tracing::warn!(
+                "{}: {error}; if the clock goes back, the other nodes will be slow to accept the next \
+                 agent: check that disk",
+                path.display()
+            );
+        }
+        // The caller may have stopped waiting.
+        let _ = sender.send(next);
+    };
+    if let Err(error) = thread::Builder::new().spawn(update_file) {
+        tracing::warn!("starting the thread that saves the generation number: {error}");
     }
-    Ok(next)
+    let next = stored.recv_timeout(DISK_TIMEOUT).unwrap_or(lower_bound);
+    LAST_GENERATION.store(next, Relaxed);
+    next
+}
+
+fn write_generation(path: &Path, generation: u64) -> io::Result<()> {
+    let draft = path.with_extension("draft");
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    fs::write(&draft, format!("{generation}\n"))?;
+    fs::rename(&draft, path)
 }
 
 // === impl Replica ===

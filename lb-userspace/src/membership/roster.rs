@@ -6,6 +6,7 @@
 //! address now.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::Arc,
@@ -17,9 +18,9 @@ use lb_node::net::Mac;
 use tokio::time::Instant;
 
 use super::{
-    detector::{FailureDetector, PeerStatus},
+    detector::{FailureDetector, PeerStatus, Watch},
     member_state::MemberState,
-    view::{Member, MembershipView},
+    view::{Member, MembershipView, Namesake},
     wire::{AgentToken, Responder},
 };
 
@@ -34,9 +35,6 @@ pub(super) struct Roster {
     admitted_runs: BTreeMap<SocketAddr, ChitchatId>,
     /// The addresses at which a run has appeared that has not been pinged since.
     pub(super) addresses_of_new_runs: BTreeSet<SocketAddr>,
-    /// The address of another node that uses this node's name. Stored so that the error is logged
-    /// only once.
-    peer_with_same_name: Option<SocketAddr>,
 }
 
 struct AgentRun {
@@ -44,6 +42,8 @@ struct AgentRun {
     heartbeat: u64,
     /// The time at which the heartbeat last advanced, or the run last answered a ping.
     heard_at: Instant,
+    /// The time at which the run last answered a ping.
+    answered_at: Option<Instant>,
     state_version: u64,
     state: Arc<MemberState>,
 }
@@ -66,7 +66,6 @@ impl Roster {
             unconfirmed_answers: BTreeMap::new(),
             admitted_runs: BTreeMap::new(),
             addresses_of_new_runs: BTreeSet::new(),
-            peer_with_same_name: None,
         }
     }
 
@@ -75,23 +74,9 @@ impl Roster {
         let mut change = RosterChange::None;
         let node_states = chitchat.node_states();
         for (id, node_state) in node_states {
-            if !self.runs.contains_key(id) {
-                change = RosterChange::Runs;
-                self.addresses_of_new_runs.insert(id.gossip_advertise_addr);
-                self.runs.insert(id.clone(), AgentRun::new(id, now));
-            }
-            let Some(run) = self.runs.get_mut(id) else {
-                continue;
-            };
-            let heartbeat = node_state.heartbeat().into();
-            if std::mem::replace(&mut run.heartbeat, heartbeat) != heartbeat {
-                run.heard_at = now;
-            }
-            if run.state_version != node_state.max_version() {
-                run.state_version = node_state.max_version();
-                run.state = Arc::new(MemberState::from_key_values(node_state.key_values()));
-                change = change.max(RosterChange::State);
-            }
+            let decode = || Arc::new(MemberState::from_key_values(node_state.key_values()));
+            let versions = (node_state.heartbeat().into(), node_state.max_version());
+            change = change.max(self.record_run(id, versions, decode, now));
         }
         if self.runs.len() > node_states.len() {
             self.runs.retain(|id, _| node_states.contains_key(id));
@@ -100,6 +85,33 @@ impl Roster {
             change = RosterChange::Runs;
         }
         change
+    }
+
+    /// Records the heartbeat and the state version of a run. `decode` is called if the state is new.
+    pub(super) fn record_run(
+        &mut self,
+        id: &ChitchatId,
+        (heartbeat, state_version): (u64, u64),
+        decode: impl FnOnce() -> Arc<MemberState>,
+        now: Instant,
+    ) -> RosterChange {
+        let mut change = RosterChange::None;
+        if !self.runs.contains_key(id) {
+            change = RosterChange::Runs;
+            self.addresses_of_new_runs.insert(id.gossip_advertise_addr);
+            self.runs.insert(id.clone(), AgentRun::new(id, now));
+        }
+        let Some(run) = self.runs.get_mut(id) else {
+            return change;
+        };
+        if std::mem::replace(&mut run.heartbeat, heartbeat) != heartbeat {
+            run.heard_at = now;
+        }
+        if run.state_version == state_version {
+            return change;
+        }
+        (run.state_version, run.state) = (state_version, decode());
+        change.max(RosterChange::State)
     }
 
     /// Returns the identity and the state version with which this node answers pings.
@@ -154,7 +166,7 @@ impl Roster {
         let mut runs = self.runs.iter_mut();
         let run = runs.find(|(_, run)| run.token == responder.token);
         let (is_admitted, has_current_state) = run.map_or((false, false), |(id, run)| {
-            run.heard_at = now;
+            (run.heard_at, run.answered_at) = (now, Some(now));
             let is_admitted = self.admitted_runs.get(&address) == Some(id);
             (is_admitted, run.state_version >= responder.state_version)
         });
@@ -211,32 +223,58 @@ impl Roster {
             .collect()
     }
 
-    /// Logs an error if another live node uses this node's name.
-    pub(super) fn report_name_conflict(&mut self) {
-        let name = &self.local_id.node_id;
-        let mut admitted = self.admitted_runs.iter();
-        let conflict = admitted.find(|(_, id)| id.node_id == *name);
-        let conflict = conflict.map(|(address, _)| *address);
-        if let Some(address) = conflict.filter(|_| conflict != self.peer_with_same_name) {
-            tracing::error!(
-                "{address} also uses the name {name}; start one of the two with --node-name"
-            );
-        }
-        self.peer_with_same_name = conflict;
+    /// Returns the order in which runs get a name that several hosts have. The one that is ready keeps
+    /// it, and the others stay starting. All members come to the same result.
+    fn rank_namesake(&self, id: &ChitchatId) -> impl Ord + use<> {
+        let is_starting = self
+            .runs
+            .get(id)
+            .is_none_or(|run| run.state.vip_election_state.starting);
+        (is_starting, id.generation_id, id.gossip_advertise_addr)
     }
 
-    /// Returns this node and the admitted runs by name. Of two runs with one name, the newer counts.
+    /// Finds another live host that has this node's name.
+    fn find_namesake(&self) -> Option<Namesake> {
+        let admitted = self.admitted_runs.values();
+        let namesakes = admitted.filter(|id| id.node_id == self.local_id.node_id);
+        let first = namesakes.min_by_key(|id| self.rank_namesake(id))?;
+        Some(Namesake {
+            address: first.gossip_advertise_addr,
+            has_precedence: self.rank_namesake(first) < self.rank_namesake(&self.local_id),
+        })
+    }
+
+    /// Returns this node and the admitted runs by name.
     pub(super) fn list_live_members(&self) -> BTreeMap<String, Member> {
         let mut ids: Vec<&ChitchatId> = self.admitted_runs.values().collect();
-        ids.sort_by_key(|id| id.generation_id);
+        ids.sort_by_cached_key(|id| Reverse(self.rank_namesake(id)));
         let members = ids.into_iter().chain([&self.local_id]).filter_map(|id| {
             let member = Member {
                 address: id.gossip_advertise_addr,
+                generation: id.generation_id,
                 state: Arc::clone(&self.runs.get(id)?.state),
             };
             Some((id.node_id.to_string(), member))
         });
         members.collect()
+    }
+
+    /// Selects the `members` to ping regularly: the next one by name, and the `watched_owners`.
+    pub(super) fn select_watches(
+        &self,
+        members: &BTreeMap<String, Member>,
+        watched_owners: &BTreeSet<String>,
+    ) -> BTreeMap<SocketAddr, Watch> {
+        let local_name = &*self.local_id.node_id;
+        let peers = members.iter().filter(|(name, _)| *name != local_name);
+        let ring_neighbour = peers
+            .clone()
+            .min_by_key(|(name, _)| name.as_str() < local_name);
+        let ring_neighbour =
+            ring_neighbour.map(|(_, member)| (member.address, Watch::RingNeighbour));
+        let owners = peers.filter(|(name, _)| watched_owners.contains(*name));
+        let owners = owners.map(|(_, member)| (member.address, Watch::Owner));
+        ring_neighbour.into_iter().chain(owners).collect()
     }
 
     /// Builds the view that follows `previous`.
@@ -251,8 +289,10 @@ impl Roster {
         known_peers: &BTreeMap<String, SocketAddr>,
         is_kernel_probe_reliable: impl Fn(SocketAddr) -> bool,
     ) -> MembershipView {
+        let namesake = self.find_namesake();
         let mut view = MembershipView {
-            converged: true,
+            converged: namesake.is_none_or(|namesake| !namesake.has_precedence),
+            namesake,
             members: self.list_live_members(),
             ..MembershipView::default()
         };
@@ -260,11 +300,17 @@ impl Roster {
         let mut absent: BTreeMap<&str, _> = known
             .map(|(name, address)| (&**name, (*address, None)))
             .collect();
-        // The runs of a node are ordered by generation, so the newest is inserted last.
-        for (id, run) in &self.runs {
+        // The latest run is inserted last. Generations do not show it, because a clock can go back.
+        let mut runs: Vec<_> = self.runs.iter().collect();
+        runs.sort_by_key(|(_, run)| (run.answered_at, run.heard_at));
+        for (id, run) in runs {
             absent.insert(&id.node_id, (id.gossip_advertise_addr, Some(&run.state)));
         }
-        absent.retain(|name, _| !view.members.contains_key(*name));
+        // A host that has another name now is not absent.
+        let addresses: BTreeSet<_> = view.members.values().map(|member| member.address).collect();
+        absent.retain(|name, (address, _)| {
+            !view.members.contains_key(*name) && !addresses.contains(address)
+        });
         for (name, (address, state)) in absent {
             let status = detector.peer_status(address);
             let is_absent = matches!(status, PeerStatus::Silent | PeerStatus::Down(_));
@@ -301,6 +347,7 @@ impl AgentRun {
             token: AgentToken::for_member(id),
             heartbeat: 0,
             heard_at: now,
+            answered_at: None,
             state_version: 0,
             state: Arc::new(MemberState::from_key_values(std::iter::empty())),
         }

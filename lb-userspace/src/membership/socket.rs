@@ -22,6 +22,7 @@ use tokio::io::unix::AsyncFd;
 use super::{
     key::{GossipKeys, TAG_LEN},
     replay::ReplayGuard,
+    segments::{self, MAX_BODY_LEN, Reassembly},
     wire::{self, Control, Envelope, MAX_DATAGRAM_LEN, Message, Trailer},
 };
 
@@ -69,6 +70,9 @@ pub(super) struct GossipSocket {
     counters: Arc<GossipCounters>,
     /// The peers whose last datagram had a trailer, and which therefore read compressed gossip.
     peers_of_this_release: BTreeSet<SocketAddr>,
+    /// The peers that join segments. The others get long gossip in IP fragments.
+    peers_joining_segments: BTreeSet<SocketAddr>,
+    reassembly: Reassembly,
     /// The last control message to each peer, which is sent again if the peer challenges it. A peer
     /// has no entry if gossip was sent to it since.
     last_control_by_peer: BTreeMap<SocketAddr, Control>,
@@ -140,6 +144,8 @@ impl GossipSocket {
             keys,
             counters,
             peers_of_this_release: BTreeSet::new(),
+            peers_joining_segments: BTreeSet::new(),
+            reassembly: Reassembly::default(),
             last_control_by_peer: BTreeMap::new(),
             buffer: vec![0; MAX_DATAGRAM_LEN].into(),
         })
@@ -155,7 +161,7 @@ impl GossipSocket {
         match message {
             Message::Control(control) => drop(self.last_control_by_peer.insert(peer, *control)),
             Message::Gossip(_) => drop(self.last_control_by_peer.remove(&peer)),
-            Message::Challenge | Message::Payload(_) => {}
+            Message::Challenge | Message::Payload(_) | Message::Segment(_) => {}
         }
         let trailer = self.replay_guard.make_trailer(peer);
         self.send_with_trailer(peer, message, trailer);
@@ -169,10 +175,21 @@ impl GossipSocket {
             .is_some()
     }
 
-    fn send_with_trailer(&self, peer: SocketAddr, message: &Message, trailer: Trailer) {
+    fn send_with_trailer(&mut self, peer: SocketAddr, message: &Message, trailer: Trailer) {
         let mut datagram = vec![0; TAG_LEN];
         let may_compress = self.peers_of_this_release.contains(&peer);
-        wire::encode_message(message, trailer, may_compress, &mut datagram);
+        let kind = wire::encode_body(message, may_compress, &mut datagram);
+        let body = &datagram[TAG_LEN..];
+        if matches!(message, Message::Gossip(_))
+            && body.len() > MAX_BODY_LEN
+            && self.peers_joining_segments.contains(&peer)
+        {
+            for segment in segments::split_body(trailer.sent_at, kind, body) {
+                self.send_message(peer, &Message::Segment(segment));
+            }
+            return;
+        }
+        wire::encode_trailer(kind, trailer, &mut datagram);
         if datagram.len() > MAX_DATAGRAM_LEN {
             return GossipCounters::increment_counter(&self.counters.oversized);
         }
@@ -218,29 +235,48 @@ impl GossipSocket {
         let authentic = self.keys.verify_datagram(datagram);
         let envelope =
             Envelope::split_datagram(authentic.ok_or_else(|| anyhow::anyhow!("wrong tag"))?)?;
-        let (sender, echo_age) = match envelope.trailer {
+        let (sender, acceptance) = match envelope.trailer {
             Some(trailer) => {
-                let Some(age) = self.replay_guard.accept_trailer(trailer) else {
+                let Some(acceptance) = self.replay_guard.accept_trailer(trailer) else {
                     if !envelope.is_challenge() {
                         self.send_challenge(trailer);
                     }
                     return Ok(None);
                 };
                 self.peers_of_this_release.insert(trailer.sender);
-                (trailer.sender, Some(age))
+                (trailer.sender, Some(acceptance))
             }
             None => {
                 self.peers_of_this_release.remove(&source);
                 (source, None)
             }
         };
-        let Some(message) = envelope.decode_message()? else {
+        match envelope.joins_segments {
+            Some(true) => drop(self.peers_joining_segments.insert(sender)),
+            Some(false) => drop(self.peers_joining_segments.remove(&sender)),
+            None => {}
+        }
+        let message = match envelope.decode_message()? {
+            // The agents rely on the order of their messages.
+            Some(Message::Payload(_)) if acceptance.is_some_and(|accepted| accepted.is_late) => {
+                None
+            }
+            Some(Message::Segment(segment)) => {
+                let kind = segment.kind;
+                match self.reassembly.add_segment(sender, segment) {
+                    Some(body) => envelope.with_body(kind, &body).decode_message()?,
+                    None => None,
+                }
+            }
+            message => message,
+        };
+        let Some(message) = message else {
             return Ok(None);
         };
         GossipCounters::increment_counter(&self.counters.received);
         let is_reply = matches!(message, Message::Gossip(ChitchatMessage::SynAck { .. }));
-        let freshness = match echo_age {
-            Some(age) => Freshness::EchoAge(age),
+        let freshness = match acceptance {
+            Some(accepted) => Freshness::EchoAge(accepted.echo_age),
             None => Freshness::OlderRelease {
                 echoed_heartbeat: is_reply
                     .then(|| envelope.find_heartbeat_in_digest(&self.local_id))

@@ -15,7 +15,7 @@ pub struct MembershipView {
     /// The view's sequence number, with which the agent acknowledges the view.
     pub sequence: u64,
     /// Whether this node has listened to gossip long enough to know the live members. Until then it
-    /// announces no VIP.
+    /// announces no VIP. It stays false while a namesake has precedence.
     pub converged: bool,
     /// The members whose agents answer, including this node, by name.
     pub members: BTreeMap<String, Member>,
@@ -26,6 +26,8 @@ pub struct MembershipView {
     pub down_since_by_node: BTreeMap<String, Instant>,
     /// The last known state of the nodes that have failed or left, by name.
     pub absent_member_states: BTreeMap<String, Arc<MemberState>>,
+    /// Another live host that has this node's name.
+    pub namesake: Option<Namesake>,
     /// The number of the agent's requests to rediscover the peers that the gossip thread had
     /// processed when it built this view.
     pub(super) rediscovery_requests_handled: u64,
@@ -36,8 +38,19 @@ pub struct MembershipView {
 pub struct Member {
     /// The member's gossip address.
     pub address: SocketAddr,
+    /// A number that differs between the runs of the member's agent.
+    pub generation: u64,
     /// The state that the member publishes by gossip.
     pub state: Arc<MemberState>,
+}
+
+/// Another host with this node's name, such as a cloned machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Namesake {
+    /// The host's gossip address.
+    pub address: SocketAddr,
+    /// Whether the group uses that host, and not this one.
+    pub has_precedence: bool,
 }
 
 impl MembershipView {

@@ -1,8 +1,10 @@
 //! The format of the datagrams on the gossip port.
 //!
 //! ```text
-//! HMAC tag (32) │ body │ kind (1) │ sender │ sent_at (8) │ echo (8) │ trailer length (1) │ magic (4)
+//! HMAC tag (32) │ body │ kind (1) │ sender │ sent_at (8) │ echo (8) │ [flags (1)] │ trailer length (1) │ magic (4)
 //! ```
+//!
+//! Gossip and challenges have the flags, which say that the sender joins segments. 93d2f48 ignores them.
 //!
 //! The releases 4b4955e and dfde454 send only the tag and a chitchat message. They ignore the bytes
 //! after that message, so they also understand a datagram whose body is uncompressed gossip.
@@ -22,6 +24,9 @@ const MIN_COMPRESSED_LEN: usize = 400;
 /// The fastest regular compression level of zstd.
 const COMPRESSION_LEVEL: i32 = 1;
 
+/// The flag of a sender that joins segments.
+const JOINS_SEGMENTS: u8 = 1;
+
 /// The codes of the message kinds. Released codes never change.
 mod kind {
     pub(super) const GOSSIP: u8 = 0;
@@ -34,6 +39,7 @@ mod kind {
     pub(super) const SUSPECT: u8 = 7;
     pub(super) const GROUP_FULL: u8 = 8;
     pub(super) const PAYLOAD: u8 = 9;
+    pub(super) const SEGMENT: u8 = 10;
 }
 
 /// The content of a datagram.
@@ -47,6 +53,19 @@ pub enum Message {
     Control(Control),
     /// A message from one agent to another, which membership does not interpret.
     Payload(Vec<u8>),
+    /// A part of gossip that does not fit into one packet.
+    Segment(Segment),
+}
+
+/// A part of the body of a longer message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Segment {
+    pub(super) message_id: u64,
+    /// The kind of the whole message.
+    pub(super) kind: u8,
+    pub(super) index: u8,
+    pub(super) count: u8,
+    pub(super) bytes: Vec<u8>,
 }
 
 /// A message of the failure detector. Peers are named by their gossip addresses.
@@ -100,6 +119,8 @@ pub struct Trailer {
 pub struct Envelope<'a> {
     /// `None` if an older release has sent the datagram.
     pub trailer: Option<Trailer>,
+    /// Whether the sender joins segments. `None` if this kind of datagram does not tell.
+    pub(super) joins_segments: Option<bool>,
     kind: u8,
     body: &'a [u8],
 }
@@ -112,14 +133,20 @@ impl AgentToken {
     }
 }
 
-/// Appends `message` and `trailer` to `datagram`. Only this release can read compressed gossip.
+/// Appends `message` and `trailer` to `datagram`. 4b4955e and dfde454 cannot read compressed gossip.
 pub fn encode_message(
     message: &Message,
     trailer: Trailer,
     may_compress: bool,
     datagram: &mut Vec<u8>,
 ) {
-    let kind = match message {
+    let kind = encode_body(message, may_compress, datagram);
+    encode_trailer(kind, trailer, datagram);
+}
+
+/// Appends the body of `message`, and returns its kind.
+pub(super) fn encode_body(message: &Message, may_compress: bool, datagram: &mut Vec<u8>) -> u8 {
+    match message {
         Message::Gossip(gossip) => {
             let plain = gossip.serialize_to_vec();
             let compressed = (may_compress && plain.len() >= MIN_COMPRESSED_LEN)
@@ -140,14 +167,31 @@ pub fn encode_message(
             datagram.extend(payload);
             kind::PAYLOAD
         }
-    };
+        Message::Segment(segment) => {
+            segment.message_id.serialize(datagram);
+            datagram.extend([segment.kind, segment.index, segment.count]);
+            datagram.extend(&segment.bytes);
+            kind::SEGMENT
+        }
+    }
+}
+
+pub(super) fn encode_trailer(kind: u8, trailer: Trailer, datagram: &mut Vec<u8>) {
     let trailer_start = datagram.len();
     datagram.push(kind);
     trailer.sender.serialize(datagram);
     trailer.sent_at.serialize(datagram);
     trailer.echo.serialize(datagram);
+    datagram.extend(has_flags(kind).then_some(JOINS_SEGMENTS));
     datagram.push((datagram.len() - trailer_start) as u8);
     datagram.extend(MAGIC);
+}
+
+const fn has_flags(kind: u8) -> bool {
+    matches!(
+        kind,
+        kind::GOSSIP | kind::COMPRESSED_GOSSIP | kind::CHALLENGE | kind::SEGMENT
+    )
 }
 
 /// Appends the responder and the address that `control` has, and returns its kind.
@@ -181,6 +225,7 @@ impl<'a> Envelope<'a> {
         let Some(rest) = bytes.strip_suffix(&MAGIC) else {
             return Ok(Self {
                 trailer: None,
+                joins_segments: Some(false),
                 kind: kind::GOSSIP,
                 body: bytes,
             });
@@ -196,9 +241,24 @@ impl<'a> Envelope<'a> {
         };
         Ok(Self {
             trailer: Some(trailer),
+            joins_segments: has_flags(kind).then(|| {
+                fields
+                    .first()
+                    .is_some_and(|flags| flags & JOINS_SEGMENTS != 0)
+            }),
             kind,
             body,
         })
+    }
+
+    /// Returns the envelope of the message that segments have carried.
+    pub(super) const fn with_body<'b>(&self, kind: u8, body: &'b [u8]) -> Envelope<'b> {
+        Envelope {
+            trailer: self.trailer,
+            joins_segments: self.joins_segments,
+            kind,
+            body,
+        }
     }
 
     pub(super) const fn is_challenge(&self) -> bool {
@@ -226,6 +286,18 @@ impl<'a> Envelope<'a> {
             }
             kind::CHALLENGE => return Ok(Some(Message::Challenge)),
             kind::PAYLOAD => return Ok(Some(Message::Payload(body.to_vec()))),
+            kind::SEGMENT => {
+                let message_id = u64::deserialize(body)?;
+                let (&[kind, index, count], bytes) =
+                    body.split_first_chunk().context("truncated segment")?;
+                return Ok(Some(Message::Segment(Segment {
+                    message_id,
+                    kind,
+                    index,
+                    count,
+                    bytes: bytes.to_vec(),
+                })));
+            }
             kind::PING => Control::Ping {
                 requester: read_requester(body)?,
             },
@@ -310,16 +382,31 @@ mod tests {
             (Control::GroupFull, "08"),
         ];
         let controls = controls.map(|(control, hex)| (Message::Control(control), hex));
+        let segment = Segment {
+            message_id: 7,
+            kind: 1,
+            index: 2,
+            count: 3,
+            bytes: vec![0xab],
+        };
         let others = [
             (Message::Gossip(ChitchatMessage::BadCluster), "53b0000300"),
             (Message::Challenge, "02"),
             (Message::Payload(vec![0xab]), "ab09"),
+            (Message::Segment(segment), "0700000000000000010203ab0a"),
         ];
         for (message, body_and_kind) in controls.into_iter().chain(others) {
             let (datagram, trailer) = encode_with_test_trailer(&message);
             let hex: String = datagram.iter().map(|byte| format!("{byte:02x}")).collect();
-            let rest = "04c00002010b1f02010000000000000403000000000000186e727502";
-            assert_eq!(hex, format!("{body_and_kind}{rest}"));
+            let flags_and_length = match message {
+                Message::Control(_) | Message::Payload(_) => "18",
+                _ => "0119",
+            };
+            let fields = "04c00002010b1f02010000000000000403000000000000";
+            assert_eq!(
+                hex,
+                format!("{body_and_kind}{fields}{flags_and_length}6e727502")
+            );
             let envelope = Envelope::split_datagram(&datagram).unwrap();
             assert_eq!(envelope.trailer, Some(trailer));
             assert_eq!(envelope.decode_message().unwrap(), Some(message));
@@ -342,7 +429,7 @@ mod tests {
         ) {
             let header = gossip_type.into_iter().flat_map(|code| [0x53, 0xb0, 0, code]);
             let body: Vec<u8> = header.chain(bytes).collect();
-            let _ = Envelope { trailer: None, kind, body: &body }.decode_message();
+            let _ = Envelope { trailer: None, joins_segments: None, kind, body: &body }.decode_message();
             let _ = Envelope::split_datagram(&[&body[..], &MAGIC].concat());
         }
     }

@@ -36,7 +36,8 @@ fn check_gossip_datagram(bytes: &[u8]) {
         .expect("only gossip may bypass the replay check");
     let mut encoded = Vec::new();
     encode_message(&message, trailer, true, &mut encoded);
-    assert!(encoded.len() <= bytes.len());
+    // The trailers of older releases lack the byte of flags.
+    assert!(encoded.len() <= bytes.len() + 1);
     let reopened = Envelope::split_datagram(&encoded).expect("a valid trailer");
     assert_eq!(reopened.trailer, Some(trailer));
     if let Message::Payload(payload) = &message {

@@ -114,6 +114,7 @@ impl Node {
     pub(crate) fn describe_flow_entry(&mut self, ip: IpAddr, port: u16) -> String {
         let (flows, _) = self
             .datapath()
+            .open_flow_reader()
             .list_flows(usize::MAX)
             .expect("cannot read the flow table");
         let entry = flows
@@ -132,6 +133,7 @@ impl Node {
     pub(crate) fn flow_entry_count(&mut self) -> usize {
         let (flows, _) = self
             .datapath()
+            .open_flow_reader()
             .list_flows(usize::MAX)
             .expect("cannot read the flow table");
         flows.len()

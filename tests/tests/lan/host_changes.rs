@@ -219,13 +219,17 @@ fn a_node_that_answered_before_its_agent_returned_is_not_reported_as_a_foreign_h
     let blames_foreign_host =
         |status: &Value| status["warnings"].to_string().contains("hardware address");
     wait_until("the conflict is reported", || {
-        blames_foreign_host(&cli_json(&early, "status"))
+        let status = cli_json(&early, "status");
+        assert!(!blames_foreign_host(&status), "{status:#}");
+        status["warnings"]
+            .to_string()
+            .contains("no agent there announces it")
     });
     late.restart_with(gossip_options(&lab)).unwrap();
     wait_until("the late agent is a member", || {
         let status = cli_json(&early, "status");
         let is_ready = status["gossip"]["members"][&last_owner]["state"] == "ready";
-        assert!(!(is_ready && blames_foreign_host(&status)), "{status:#}");
+        assert!(!blames_foreign_host(&status), "{status:#}");
         is_ready
     });
     let agents = [early, late];

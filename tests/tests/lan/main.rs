@@ -45,6 +45,7 @@ mod external_access;
 mod failover;
 mod floating_addresses;
 mod flow_limits;
+mod group_changes;
 mod health;
 mod host_address;
 mod host_changes;

@@ -172,24 +172,26 @@ fn connections_reach_a_node_that_owned_the_vip_several_moves_ago() {
 }
 
 #[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn connections_that_died_with_the_owner_are_reset_after_half_a_minute() {
+fn idle_and_busy_connections_that_died_with_the_owner_are_reset_within_ten_seconds() {
     let cluster = start_cluster(&[service_on_port(80, &[])], &[]);
     let owner = wait_for_stable_owner(&cluster);
     let connect = || TcpStream::connect((VIP, 80));
     let client = cluster.lab().netns("client");
-    let mut stream = client.run_inside(connect).unwrap().unwrap();
+    let mut streams = [(); 2].map(|()| client.run_inside(connect).unwrap().unwrap());
     sleep(REPLICATION_DELAY);
     cluster.power_off(&owner).unwrap();
     let lost_at = Instant::now();
     wait_for_other_owner(&cluster, &owner);
-    stream.write_all(b"GET / HTTP/1.1\r\n").unwrap();
-    // The client doubles the time between its retransmissions.
-    let timeout = Duration::from_secs(70);
-    stream.set_read_timeout(Some(timeout)).unwrap();
-    let error = stream.read(&mut [0]).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
-    assert!(lost_at.elapsed() > Duration::from_secs(28));
+    streams[0].write_all(b"GET / HTTP/1.1\r\n").unwrap();
+    for mut stream in streams {
+        stream
+            .set_read_timeout(Some(Duration::from_secs(20)))
+            .unwrap();
+        let error = stream.read(&mut [0]).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::ConnectionReset);
+        let seconds = lost_at.elapsed().as_secs();
+        assert!((6..10).contains(&seconds), "reset after {seconds} s");
+    }
 }
 
 #[test]

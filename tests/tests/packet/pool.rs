@@ -119,7 +119,7 @@ impl LoadedDatapath {
             [],
             "verdict counters remain after the reset"
         );
-        let (flows, _) = self.datapath.list_flows(1).unwrap();
+        let (flows, _) = self.datapath.open_flow_reader().list_flows(1).unwrap();
         assert!(flows.is_empty(), "flows remain after the reset");
     }
 

@@ -26,7 +26,7 @@ fn hold_resets(node: &TestNode, family: &FamilyAddrs, duration: Duration) {
 }
 
 fn read_changes(exporter: &mut ReplicaExporter) -> Vec<Option<Replica>> {
-    let changed = exporter.scan(false).unwrap();
+    let changed = exporter.scan(|_| false).unwrap();
     changed.iter().map(|index| exporter.read(*index)).collect()
 }
 
@@ -64,6 +64,8 @@ pub(crate) fn register_tests() {
         .register(check_vip_snat_to_local_backend);
     case("replicas: a NAT connection from a node's address is forwarded to that node")
         .register(check_node_snat_connections);
+    case("replicas: a UDP flow is forwarded to the node that translates it, unless that node has failed")
+        .register(check_node_snat_datagram_flows);
     case("replicas: only open connections are exported, and only when they change")
         .register(check_exported_changes);
     case("replicas: a replica replaces an inferred or older entry, and no other open one")
@@ -177,6 +179,29 @@ fn check_node_snat_connections() {
     }
 }
 
+fn check_node_snat_datagram_flows() {
+    for family in FAMILIES {
+        let (backend, client) = (family.remote_backend, &family.client_addr(0));
+        let mut owner = family.round_robin_node(&[backend]);
+        let query = udp(client, family.vip, b"query");
+        let source = owner.assert_nat_forward(first_hook(), &query, backend);
+        owner.assert_nat_reply(udp(backend, &source, b"answer"), family.vip, client);
+        owner.assert_nat_forward(first_hook(), &query, backend);
+        let replicas = export_all(owner);
+        let mut successor = family.round_robin_node(&[backend]);
+        let origin = Addr::from(parse_addr(REMOTE).ip());
+        assert_eq!(import_all(&successor, &replicas), 1);
+        let forwarded = query.clone().with_macs(OWN_FIRST_HOP_MAC, REMOTE_MAC);
+        successor.assert_output(first_hook(), &query, Returned, &forwarded);
+        let flows = successor.datapath.open_flow_reader();
+        flows.remove_datagram_flows_through(&[origin].into());
+        let mut importer = successor.datapath.create_replica_importer().unwrap();
+        importer.set_failed_nodes(&[origin].into());
+        assert!(!importer.import(&replicas[0], Some(origin)).unwrap());
+        successor.assert_nat_forward(first_hook(), &query, backend);
+    }
+}
+
 fn check_exported_changes() {
     let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[REMOTE])]);
     let mut exporter = node.datapath.create_replica_exporter().unwrap();
@@ -194,7 +219,11 @@ fn check_exported_changes() {
     assert_eq!(read_changes(&mut exporter), []);
     node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(0, RST), REMOTE);
     assert_eq!(read_changes(&mut exporter), [None]);
-    assert_eq!(exporter.scan(true).unwrap().len(), 1, "the open handshake");
+    assert_eq!(
+        exporter.scan(|_| true).unwrap().len(),
+        1,
+        "the open handshake"
+    );
 }
 
 fn check_precedence() {

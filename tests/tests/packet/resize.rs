@@ -102,7 +102,7 @@ pub(crate) fn register_tests() {
             assert_connections_continue(&mut node, &connections);
 
             // The exporter and the collector were created for the old tables.
-            assert_eq!(exporter.scan(true).unwrap().len(), connections.len());
+            assert_eq!(exporter.scan(|_| true).unwrap().len(), connections.len());
             node.set_services(&[]);
             assert_eq!(sweeper.sweep().unwrap().expired_flows, connections.len());
         });

@@ -483,10 +483,22 @@ impl TestNode {
     /// Returns the verdict of a dry run, and asserts that the dry run changes no state.
     #[track_caller]
     fn predict_verdict(&mut self, frame: &[u8], counters: &VerdictSnapshot) -> Verdict {
-        let flows = self.datapath.list_flows(usize::MAX).unwrap().0.len();
+        let flows = self
+            .datapath
+            .open_flow_reader()
+            .list_flows(usize::MAX)
+            .unwrap()
+            .0
+            .len();
         let explained = self.datapath.explain_frame(frame, self.ingress_ifindex);
         assert_eq!(counters.find_changes(), [], "the dry run changed counters");
-        let after = self.datapath.list_flows(usize::MAX).unwrap().0.len();
+        let after = self
+            .datapath
+            .open_flow_reader()
+            .list_flows(usize::MAX)
+            .unwrap()
+            .0
+            .len();
         // Flows may expire in the meantime, so the count can decrease.
         assert!(after <= flows, "the dry run created a flow entry");
         explained.unwrap().verdict
@@ -553,7 +565,7 @@ impl TestNode {
     /// Returns the state of the flow from `client`, as `naru flows` shows it.
     #[track_caller]
     pub(crate) fn flow_state(&self, client: &str) -> &'static str {
-        let (flows, _) = self.datapath.list_flows(100).unwrap();
+        let (flows, _) = self.datapath.open_flow_reader().list_flows(100).unwrap();
         let mut flows = flows.into_iter();
         let found =
             flows.find(|flow| client == format!("{}:{}", flow.tuple.src, flow.tuple.src_port));

@@ -14,7 +14,8 @@ use crate::{
     observations::{ClientLog, Observations, Status, format_time, is_served},
     promises::{
         ANY_CAUSE, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, TAKEOVER_TIME,
-        find_promise, find_unsupported, is_blind_spot, list_causes, outlives_owner,
+        falls_back_to_nat, find_promise, find_unsupported, is_blind_spot, is_cut_off_with_client,
+        list_causes, outlives_owner,
     },
 };
 
@@ -254,6 +255,15 @@ impl Observations {
                 {
                     return OpenConnections::Break;
                 }
+                // The test then keeps the node away for longer than its connections are kept.
+                CablePulled | CutOff
+                    if is_cut_off_with_client(scenario)
+                        && scenario.node_count() > 1
+                        && was_open
+                        && (backend.node == Some(node) || has_the_source) =>
+                {
+                    return OpenConnections::Break;
+                }
                 AddressChanged if has_the_source || client_node == Some(node) => {
                     return OpenConnections::Break;
                 }
@@ -392,7 +402,8 @@ fn expect_source(scenario: Scenario, client: IpAddr, backend: &str) -> IpAddr {
     let is_local = backends
         .iter()
         .any(|candidate| candidate.name == backend && candidate.node == Some(0));
-    if is_local || scenario.has_any(&[Dsr, Direct, Dnat, Floating]) {
+    if is_local || scenario.has_any(&[Dsr, Direct, Dnat, Floating]) && !falls_back_to_nat(scenario)
+    {
         client
     } else if scenario.has(NatFromVip) {
         scenario.vip()

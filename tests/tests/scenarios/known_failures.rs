@@ -4,7 +4,7 @@
 //! keep failing, so whoever fixes the fault has to remove the entry.
 
 use naru_lab::scenario::{
-    GROUPS, Scenario,
+    Scenario,
     Value::{self, *},
     Values,
 };
@@ -27,63 +27,8 @@ pub struct KnownFailure {
 }
 
 const STREAMS: &[Value] = &[Chat, Download, Upload, BusyThenIdle, HalfClosed, UdpFlow];
-/// The events that can move the address away from a node that still forwards, or back from one.
-const MOVES: &[Value] = &[
-    AgentStopped,
-    AgentKilled,
-    AgentPaused,
-    RollingRestart,
-    DiskFull,
-    CablePulled,
-    OwnerCutOff,
-    SwitchOutage,
-    Detached,
-    PoweredOff,
-    AddressChanged,
-    FirewallClosed,
-    OverlappingFaults,
-];
 
 pub const KNOWN_FAILURES: &[KnownFailure] = &[
-    KnownFailure {
-        description: "Without `nodes` in the file, connections break when the address moves",
-        values: &[
-            &[Join, FloatingService],
-            &[Nat, NatFromVip, NatFromAddress, Direct],
-            MOVES,
-        ],
-        kinds: &[Broken, Paused],
-        victims: STREAMS,
-        example: Some("join plain-server chat agent-stopped"),
-    },
-    KnownFailure {
-        description: "A MAC filter drops the packets that a node forwards to the previous owner",
-        values: &[&[MacFilter], GROUPS, MOVES],
-        kinds: &[Broken, Paused],
-        victims: STREAMS,
-        example: Some("manifests mac-filter plain-server chat agent-stopped"),
-    },
-    KnownFailure {
-        description: "Mode `dsr` keeps sending to a node from which Naru is detached",
-        values: &[&[Dsr], &[Detached]],
-        kinds: &[RequestsFail, StatusSilent],
-        victims: &[],
-        example: Some("manifests dsr detached"),
-    },
-    KnownFailure {
-        description: "A UDP flow can get another backend when the address moves: if its backend's node seems to be down, if it is not replicated yet, or in mode `nat` from the virtual IP if the backend is on the owner",
-        values: &[GROUPS, MOVES, &[UdpFlow]],
-        kinds: &[UdpMoved],
-        victims: &[UdpFlow],
-        example: Some("manifests nat-from-vip udp-flow agent-stopped"),
-    },
-    KnownFailure {
-        description: "A connection that opens while the nodes meet again after an outage of the switch can be reset",
-        values: &[&[SwitchOutage], GROUPS, &[Chat]],
-        kinds: &[Broken],
-        victims: &[Chat],
-        example: None,
-    },
     KnownFailure {
         description: "Widening a port to a range resets its connections",
         values: &[&[PortWidened]],
@@ -103,6 +48,11 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
 /// Scenarios that have shown a fault which needs more than a pair of values. They run with the pairs.
 pub const FIXED_FAILURES: &[&str] = &[
     "manifests bridged-uplink br-netfilter firewall direct plain-server bridged-guest download agent-stopped",
+    "join plain-server chat agent-stopped",
+    "manifests nat-from-vip udp-flow agent-stopped",
+    "manifests third-node mac-filter dsr chat agent-killed",
+    "manifests udp-flow address-changed",
+    "manifests mac-filter plain-server chat agent-stopped",
 ];
 
 impl KnownFailure {

@@ -1,6 +1,6 @@
 //! Reads what the clients have recorded and what `naru status --check` says.
 
-use std::{collections::BTreeMap, net::IpAddr, ops::Range, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use naru_lab::{
     Agent, Process,
@@ -11,7 +11,7 @@ use naru_lab::{
 };
 use serde_json::Value as Json;
 
-use crate::promises::SERVED_WITHIN;
+use crate::promises::{SERVED_WITHIN, falls_back_to_nat};
 
 /// The number of consecutive served requests that show a client to be served by all backends.
 const REQUESTS_TO_BE_SURE: usize = 8;
@@ -128,7 +128,7 @@ impl ClientLog {
 // === impl Status ===
 
 impl Status {
-    pub fn ask(node: u8, agent: &Agent, vip: IpAddr) -> Self {
+    pub fn ask(node: u8, agent: &Agent, scenario: Scenario) -> Self {
         let asked_at = traffic::now();
         let mut command = agent.cli_command(&["status", "--check", "-o", "json"]);
         let output = command.output().unwrap();
@@ -141,14 +141,19 @@ impl Status {
         if !output.stderr.is_empty() {
             problems.push(String::from_utf8_lossy(&output.stderr).trim().to_owned());
         }
-        let vip = vip.to_string();
+        let vip = scenario.vip().to_string();
+        let is_expected = |warning: &String| {
+            falls_back_to_nat(scenario)
+                && warning.contains("does not answer the probes of mode dsr")
+        };
+        let warnings = list("warnings").map(text);
         Self {
             node,
             asked_at,
             has_passed: output.status.success(),
             is_late: output.status.code() == Some(EXIT_AGENT_SILENT),
             problems,
-            warnings: list("warnings").map(text).collect(),
+            warnings: warnings.filter(|warning| !is_expected(warning)).collect(),
             is_owner: list("announced")
                 .any(|address| address["vip"] == *vip && address["state"] == "answering"),
         }

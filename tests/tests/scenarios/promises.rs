@@ -16,6 +16,8 @@ pub const TAKEOVER_TIME: Duration = Duration::from_secs(2);
 pub const LONGEST_PAUSE: Duration = Duration::from_secs(4);
 /// The time for which clients may fail before `naru status --check` does.
 pub const STATUS_DELAY: Duration = Duration::from_secs(5);
+/// The time in which the nodes of a new group give up mode `dsr` if its probes fail.
+pub const FALLBACK_TIME: Duration = Duration::from_secs(7);
 /// The phrases for an outage whose cause the test does not know.
 pub const ANY_CAUSE: &[&str] = &[""];
 
@@ -38,7 +40,6 @@ pub enum NewConnections {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenConnections {
     Continue,
-    ContinueUdpMoves,
     Pause,
     PauseUdpMoves,
     Break,
@@ -49,7 +50,6 @@ const fn promise(new: NewConnections, open: OpenConnections) -> Promise {
 }
 
 const NOTHING: Promise = promise(NewConnections::Served, OpenConnections::Continue);
-const UDP_MOVES: Promise = promise(NewConnections::Served, OpenConnections::ContinueUdpMoves);
 const TAKEOVER: Promise = promise(NewConnections::Takeover, OpenConnections::Continue);
 const PAUSE: Promise = promise(NewConnections::Takeover, OpenConnections::PauseUdpMoves);
 const BREAK: Promise = promise(NewConnections::Takeover, OpenConnections::Break);
@@ -69,13 +69,13 @@ const COLUMNS: [&str; 4] = [
 #[rustfmt::skip]
 const PROMISES: &[(Value, [Option<Promise>; 4])] = &[
     (NoEvent,           [Some(NOTHING),  Some(NOTHING),   Some(NOTHING),  Some(NOTHING)]),
-    (AgentStopped,      [Some(NOTHING),  Some(UDP_MOVES), Some(NOTHING),  Some(BREAK)]),
-    (AgentKilled,       [Some(NOTHING),  Some(UDP_MOVES), Some(NOTHING),  Some(BREAK)]),
-    (AgentPaused,       [Some(NOTHING),  Some(UDP_MOVES), Some(NOTHING),  Some(BREAK)]),
-    (RollingRestart,    [Some(NOTHING),  Some(UDP_MOVES), Some(NOTHING),  Some(BREAK)]),
+    (AgentStopped,      [Some(NOTHING),  Some(NOTHING),   Some(NOTHING),  Some(BREAK)]),
+    (AgentKilled,       [Some(NOTHING),  Some(NOTHING),   Some(NOTHING),  Some(BREAK)]),
+    (AgentPaused,       [Some(NOTHING),  Some(NOTHING),   Some(NOTHING),  Some(BREAK)]),
+    (RollingRestart,    [Some(NOTHING),  Some(NOTHING),   Some(NOTHING),  Some(BREAK)]),
     (ServiceAdded,      [Some(NOTHING),  Some(NOTHING),   Some(NOTHING),  Some(NOTHING)]),
     (PortWidened,       [Some(NOTHING),  Some(NOTHING),   Some(NOTHING),  None]),
-    (DiskFull,          [Some(NOTHING),  Some(UDP_MOVES), Some(NOTHING),  Some(BREAK)]),
+    (DiskFull,          [Some(NOTHING),  Some(NOTHING),   Some(NOTHING),  Some(BREAK)]),
     (GossipBlocked,     [None,           Some(NOTHING),   Some(NOTHING),  Some(NOTHING)]),
     (CablePulled,       [Some(OUTAGE),   Some(PAUSE),     Some(TAKEOVER), Some(BREAK)]),
     (OwnerCutOff,       [Some(OUTAGE),   Some(PAUSE),     Some(TAKEOVER), Some(BREAK)]),
@@ -99,9 +99,9 @@ pub struct Unsupported {
 }
 
 pub const UNSUPPORTED: &[Unsupported] = &[Unsupported {
-    values: &[&[MacFilter], &[Dsr, Direct]],
+    values: &[&[MacFilter], &[Direct]],
     causes: &["source MAC address"],
-    reason: "These modes forward frames from a MAC address that the node does not have. Use `nat`",
+    reason: "This mode forwards frames from a MAC address that the node does not have. Use `nat`",
 }];
 
 /// Failures of clients that `naru status` cannot see. A failure has one value of each list, where
@@ -110,10 +110,6 @@ const BLIND_SPOTS: &[(&[&[Value]], &str)] = &[
     (
         &[&[Direct], &[Udp]],
         "UDP in mode `direct`: Naru sees no replies",
-    ),
-    (
-        &[&[Dsr], &[Udp], &[MacFilter]],
-        "UDP in mode `dsr` that does not reach the backend's node",
     ),
     (
         &[&[Floating], &[DataBlocked]],
@@ -144,14 +140,29 @@ pub fn find_promise(scenario: Scenario) -> Promise {
     } else {
         1 + usize::from(outlives_owner(scenario))
     };
+    // The test then keeps the owner away for longer than its connections are kept.
+    if column == 1 && is_cut_off_with_client(scenario) {
+        return BREAK;
+    }
     let row = PROMISES.iter().find(|row| row.0 == scenario.event());
     row.and_then(|(_, cells)| cells[column])
         .unwrap_or_else(|| panic!("the table has no promise for `{scenario}`"))
 }
 
+/// Returns whether the event cuts the owner off together with a client on it, for which it is an outage.
+pub fn is_cut_off_with_client(scenario: Scenario) -> bool {
+    let is_on_owner = |client| scenario.client_node(client) == Some(0);
+    scenario.has_any(&[CablePulled, OwnerCutOff]) && scenario.clients().any(is_on_owner)
+}
+
 /// Returns whether the mode's connections need nothing of the node that has accepted them.
 pub fn outlives_owner(scenario: Scenario) -> bool {
-    !scenario.has_any(&[Nat, NatFromAddress])
+    !scenario.has_any(&[Nat, NatFromAddress]) && !falls_back_to_nat(scenario)
+}
+
+/// Returns whether the probes of mode `dsr` fail, so that the nodes use `nat` and warn of it.
+pub fn falls_back_to_nat(scenario: Scenario) -> bool {
+    scenario.has(Dsr) && scenario.has(MacFilter)
 }
 
 /// Returns the phrases with one of which `naru status` names the cause of an outage in a scenario.
@@ -198,7 +209,7 @@ pub fn render_tables() -> String {
 | nothing | Each new connection is answered within {served} s. Open connections pause for at most {pause} s, and UDP flows keep their backend. |
 | takeover | New connections may fail for {takeover} s each time that the address moves. |
 | outage | New connections may fail until the event ends. |
-| pause | Open connections may pause until the event ends, and then continue. |
+| pause | Open connections may pause until the event ends, and then continue. In a group, those of an owner that stays away for 7 s are reset. |
 | UDP moves | A UDP flow may get another backend. |
 | break | Open connections may break. |
 
@@ -235,7 +246,6 @@ impl Promise {
         };
         let open = match self.open {
             OpenConnections::Continue => None,
-            OpenConnections::ContinueUdpMoves => Some("UDP moves"),
             OpenConnections::Pause => Some("pause"),
             OpenConnections::PauseUdpMoves => Some("pause, UDP moves"),
             OpenConnections::Break => Some("break"),
@@ -251,7 +261,7 @@ impl Promise {
 
 impl OpenConnections {
     pub fn may_pause(self) -> bool {
-        !matches!(self, Self::Continue | Self::ContinueUdpMoves)
+        self != Self::Continue
     }
 
     pub fn may_move_udp(self) -> bool {

@@ -24,7 +24,10 @@ use crate::{
     conntrack,
     finding::{Finding, Kind},
     observations::{ClientLog, Observations, Status, format_time},
-    promises::{NewConnections, STATUS_DELAY, find_promise, find_unsupported},
+    promises::{
+        FALLBACK_TIME, NewConnections, STATUS_DELAY, falls_back_to_nat, find_promise,
+        find_unsupported, is_cut_off_with_client,
+    },
 };
 
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
@@ -81,7 +84,7 @@ pub fn run_scenario(scenario: Scenario, is_known: &dyn Fn(&Finding) -> bool) -> 
             let (statuses, is_over): (&Mutex<Vec<_>>, _) = (&statuses, &is_over);
             scope.spawn(move || {
                 while !is_over.load(Ordering::Relaxed) {
-                    let status = Status::ask(node, agent, scenario.vip());
+                    let status = Status::ask(node, agent, scenario);
                     statuses.lock().unwrap().push(status);
                     sleep(STATUS_INTERVAL);
                 }
@@ -121,6 +124,9 @@ impl Trial<'_> {
     fn run(&mut self) {
         if self.scenario.node_count() > 1 {
             sleep(JOIN_TIME);
+        }
+        if falls_back_to_nat(self.scenario) {
+            sleep(FALLBACK_TIME);
         }
         let started_at = traffic::now();
         if !wait_until(OWNER_TIMEOUT, || {
@@ -184,10 +190,8 @@ impl Trial<'_> {
 
     fn run_event(&mut self) {
         let scenario = self.scenario;
-        let is_on_owner = |client| scenario.client_node(client) == Some(0);
         let has_outage = find_promise(scenario).new == NewConnections::Outage
-            || scenario.clients().any(is_on_owner)
-                && scenario.has_any(&[Value::CablePulled, Value::OwnerCutOff]);
+            || is_cut_off_with_client(scenario);
         let faults = scenario.plan_faults(if has_outage { LONG_FAULT } else { SHORT_FAULT });
         let results = self.running.run_faults(&faults);
         for (timed, (period, result)) in faults.into_iter().zip(results) {

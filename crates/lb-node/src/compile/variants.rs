@@ -472,7 +472,8 @@ fn select_forwarding_path(
         .node
         .as_ref()
         .filter(|_| uses_dsr)
-        .filter(accepts_dsr);
+        .filter(accepts_dsr)
+        .filter(|node| !node_facts.peers_without_dsr_path.contains(*node));
     let peer = node.and_then(|node| {
         let on_link_address = node_facts.on_link_peer_addresses.get(node);
         let tunnel_address = || {

@@ -1,10 +1,10 @@
-//! Removes the TCP connections of failed backends from the flow table.
+//! Ends the flows of failed backends and nodes in the flow table.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use lb_common::{FlowState, Protocol, Tuple, path_probe};
+use lb_common::{Addr, BackendId, Flow, FlowOrigin, FlowState, Protocol, Tuple, path_probe};
 
-use super::{Datapath, Result, StoredFlow, read::current_tick};
+use super::{Datapath, FlowReader, Result, StoredFlow, flow_maps::NewFlow, read::current_tick};
 
 impl Datapath {
     /// Removes the entries of the open TCP connections to `backends`, and of those that are forwarded
@@ -12,13 +12,6 @@ impl Datapath {
     /// reset. Returns the clients' tuples.
     pub fn remove_connections_to(&self, backends: &BTreeSet<SocketAddr>) -> Result<Vec<Tuple>> {
         let now = current_tick()?;
-        let is_open_connection = |stored: &StoredFlow| {
-            stored.tuple.protocol == Protocol::Tcp as u8
-                && stored.flow.state.contains(FlowState::CONFIRMED)
-                && !stored.flow.state.is_closed()
-                && !stored.flow.is_expired(now)
-                && !path_probe::is_reserved_for_synthetic_probes(stored.tuple.src_port)
-        };
         let leads_to_backends = |stored: &StoredFlow| {
             if let Some(node) = stored.serving_node() {
                 return backends.iter().any(|backend| backend.ip() == node.to_ip());
@@ -32,9 +25,103 @@ impl Datapath {
         };
         let flows = self.flow_tables.iter();
         Ok(flows
-            .filter(|stored| is_open_connection(stored) && leads_to_backends(stored))
+            .filter(|stored| is_open_connection(stored, now) && leads_to_backends(stored))
             .filter(|stored| self.flow_tables.remove(stored))
             .map(|stored| stored.tuple)
             .collect())
     }
+}
+
+/// A node that has died, with the connections that cannot continue without it.
+#[derive(Clone, Debug, Default)]
+pub struct DeadNode {
+    /// The VIPs that the node has owned.
+    pub vips: BTreeSet<Addr>,
+    /// The node's own addresses, and those of its backends.
+    pub addresses: BTreeSet<Addr>,
+}
+
+impl FlowReader {
+    /// Returns the clients' tuples of the open TCP connections that depend on `node`.
+    pub fn list_connections_through(&self, node: &DeadNode) -> Result<Vec<Tuple>> {
+        let connections = self.find_connections_through(node, current_tick()?);
+        Ok(connections.map(|stored| stored.tuple).collect())
+    }
+
+    /// Gives those connections a backend that does not exist. The program then answers their segments
+    /// with a reset, even while resets are held. Returns the clients' tuples.
+    pub fn abort_connections_through(&self, node: &DeadNode) -> Result<Vec<Tuple>> {
+        let now = current_tick()?;
+        let connections: Vec<StoredFlow> = self.find_connections_through(node, now).collect();
+        let abort = |stored: &StoredFlow| {
+            let Tuple {
+                src: client,
+                src_port: client_port,
+                dst: vip,
+                dst_port: vip_port,
+                ..
+            } = stored.tuple;
+            let aborted = NewFlow {
+                tuple: stored.tuple,
+                translated: Tuple::new(client, client_port, vip, vip_port, 0),
+                flow: Flow::new(
+                    BackendId::NONE,
+                    now,
+                    FlowState(stored.flow.state.0 & !FlowState::NAT.0),
+                    true,
+                ),
+                service_index: stored.service_index,
+            };
+            self.flow_tables.remove(stored) && self.flow_tables.insert(&aborted, now).is_some()
+        };
+        Ok(connections
+            .into_iter()
+            .filter(abort)
+            .map(|stored| stored.tuple)
+            .collect())
+    }
+
+    /// Removes the datagram flows that are forwarded to one of `addresses`, or have one as their SNAT source.
+    /// Their next datagram then starts a new flow.
+    pub fn remove_datagram_flows_through(&self, addresses: &BTreeSet<Addr>) {
+        for stored in self.flow_tables.iter() {
+            let source = stored.snat_endpoint().map(|(source, _)| source);
+            let relay = stored.serving_node().or(source);
+            if stored.tuple.protocol != Protocol::Tcp as u8
+                && !stored.has_remapped_client_port()
+                && relay.is_some_and(|relay| addresses.contains(&relay))
+            {
+                self.flow_tables.remove(&stored);
+            }
+        }
+    }
+
+    fn find_connections_through<'a>(
+        &'a self,
+        node: &'a DeadNode,
+        now: u32,
+    ) -> impl Iterator<Item = StoredFlow> {
+        self.flow_tables.iter().filter(move |stored| {
+            let id = stored.flow.backend;
+            let backend = self
+                .backends
+                .get(id.index())
+                .filter(|backend| backend.has_id(id));
+            let next_hop = stored
+                .serving_node()
+                .or(backend.map(|backend| backend.addr));
+            is_open_connection(stored, now)
+                && stored.origin == FlowOrigin::External
+                && node.vips.contains(&stored.tuple.dst)
+                && next_hop.is_some_and(|addr| node.addresses.contains(&addr))
+        })
+    }
+}
+
+fn is_open_connection(stored: &StoredFlow, now: u32) -> bool {
+    stored.tuple.protocol == Protocol::Tcp as u8
+        && stored.flow.state.contains(FlowState::CONFIRMED)
+        && !stored.flow.state.is_closed()
+        && !stored.flow.is_expired(now)
+        && !path_probe::is_reserved_for_synthetic_probes(stored.tuple.src_port)
 }

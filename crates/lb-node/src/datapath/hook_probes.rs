@@ -15,14 +15,24 @@ impl Datapath {
 
     /// Forgets a token, and returns the first hook that its probe has not reached.
     pub fn finish_hook_probe(&mut self, token: Token) -> Result<Option<Direction>> {
-        let probes = &mut self.maps.hook_probes;
-        let seen = probes.add_map_name_to_error(probes.map.get(&token, 0))?;
-        probes.remove(&token)?;
+        let seen = self.take_probe_marks(token)?;
         let hooks = [
             (SEEN_AT_EGRESS, Direction::Egress),
             (SEEN_AT_INGRESS, Direction::Ingress),
         ];
         let missed = hooks.into_iter().find(|(bit, _)| seen & bit == 0);
         Ok(missed.map(|(_, direction)| direction))
+    }
+
+    /// Forgets a token, and returns whether the reply to its peer probe has arrived.
+    pub fn finish_peer_probe(&mut self, token: Token) -> Result<bool> {
+        Ok(self.take_probe_marks(token)? & SEEN_AT_INGRESS != 0)
+    }
+
+    fn take_probe_marks(&mut self, token: Token) -> Result<u32> {
+        let probes = &mut self.maps.hook_probes;
+        let seen = probes.add_map_name_to_error(probes.map.get(&token, 0))?;
+        probes.remove(&token)?;
+        Ok(seen)
     }
 }

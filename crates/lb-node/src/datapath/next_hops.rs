@@ -28,6 +28,11 @@ impl Datapath {
             .set(0, mtu.map_or(0, tunnel::pack_ipv4_and_ipv6_max_mss));
     }
 
+    /// Sets whether frames for a previous owner get the interface's own source MAC address.
+    pub fn set_forwarding_from_own_mac(&self, is_needed: bool) {
+        self.maps.own_source_mac_flag.set(0, is_needed.into());
+    }
+
     /// Returns the MAC addresses in the next-hop caches for backends and clients, including expired
     /// entries. The BPF programs bypass the neighbour subsystem, so the kernel does not otherwise
     /// learn that these neighbours are in use.

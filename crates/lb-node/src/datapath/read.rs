@@ -8,7 +8,8 @@ use lb_common::{
 };
 use nix::time::{ClockId, clock_gettime};
 
-use super::{Datapath, DatapathError, FlowTables, Result};
+use super::{Datapath, DatapathError, FlowTables, RemovedBackendPolicy, Result};
+use crate::compile::image::BackendTable;
 
 /// A flow from the flow table together with its backend, as listed by `naru flows`.
 #[derive(Clone, Copy, Debug)]
@@ -24,6 +25,13 @@ pub struct FlowEntry {
     pub backend: Option<Backend>,
     /// Time since the flow was last refreshed, in ticks of about one second.
     pub idle_ticks: u32,
+}
+
+/// Scans the flow table, which takes long if it is large.
+pub struct FlowReader {
+    pub(super) flow_tables: Arc<FlowTables>,
+    pub(super) backends: BackendTable,
+    removed_backend_policy: RemovedBackendPolicy,
 }
 
 /// Returns the current time in ticks, the unit of flow timeouts (about one second).
@@ -91,6 +99,22 @@ impl Datapath {
         Ok(counts)
     }
 
+    /// Returns a reader of the flows and their present backends, for use in another thread.
+    pub fn open_flow_reader(&self) -> FlowReader {
+        FlowReader {
+            flow_tables: self.flow_tables(),
+            backends: self.cached_map_state.backends.clone(),
+            removed_backend_policy: self.options.removed_backend_policy,
+        }
+    }
+
+    /// Returns a shared handle to the flow tables, for reading them from another thread.
+    pub fn flow_tables(&self) -> Arc<FlowTables> {
+        Arc::clone(&self.flow_tables)
+    }
+}
+
+impl FlowReader {
     /// Counts the open connections of each backend, by backend address. Stateless flows have no
     /// entry and are not counted.
     pub fn count_connections_by_backend(&self) -> Result<BTreeMap<SocketAddr, u64>> {
@@ -99,18 +123,13 @@ impl Datapath {
         let open = open.filter(|flow| !flow.is_expired(now) && !flow.state.is_closed());
         let mut connections = BTreeMap::new();
         for flow in open {
-            let backend = self.cached_map_state.backends.get(flow.backend.index());
+            let backend = self.backends.get(flow.backend.index());
             if let Some(backend) = backend.filter(|backend| backend.has_id(flow.backend)) {
                 let address = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
                 *connections.entry(address).or_default() += 1;
             }
         }
         Ok(connections)
-    }
-
-    /// Returns a shared handle to the flow tables, for reading them from another thread.
-    pub fn flow_tables(&self) -> Arc<FlowTables> {
-        Arc::clone(&self.flow_tables)
     }
 
     /// Returns up to `limit` unexpired flows from the flow table, and whether there are more.
@@ -125,8 +144,8 @@ impl Datapath {
             if flows.len() == limit {
                 return Ok((flows, true));
             }
-            let backend = self.cached_map_state.backends.get(flow.backend.index());
-            let policy = self.options.removed_backend_policy;
+            let backend = self.backends.get(flow.backend.index());
+            let policy = self.removed_backend_policy;
             let serving = backend.filter(|backend| policy.keeps_forwarding(&tuple, &flow, backend));
             flows.push(FlowEntry {
                 tuple,

@@ -1,10 +1,7 @@
 //! Assigns pool addresses to Services of type LoadBalancer, persists the assignments, and admits the
 //! Services that fit into the maps.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use lb_common::ForwardingMode;
@@ -14,6 +11,7 @@ use lb_node::admission::Admission;
 use crate::{
     agent::{
         Options, peer::members::GossipState, persist::PersistedState, source::ConfigSourceState,
+        state_writer::StateWriter,
     },
     control::{AddressPoolReport, Service},
     ipam::{self, AddressAllocator, AddressAssignment, AllocationError, DhcpClientConfig},
@@ -35,9 +33,6 @@ pub(crate) struct AddressAssigner {
     /// Set only if no other node takes part in allocation: this node is standalone, or Kubernetes
     /// provides the addresses.
     last_assignment_input: Option<DesiredState>,
-    /// The error of the last attempt to save the state file, if it failed. Saving is retried while
-    /// this is set.
-    state_file_save_error: Option<String>,
     /// A node that keeps `--default-mode dsr` from taking effect, because it lacks that flag.
     peer_without_default_dsr: Option<String>,
     /// Whether this node leaves the allocation of new Service addresses to another node, as decided
@@ -86,7 +81,7 @@ impl AddressAssigner {
         &mut self,
         source_state: &ConfigSourceState,
         gossip: &GossipState,
-        persisted: &mut PersistedState,
+        (persisted, state_writer): (&mut PersistedState, &StateWriter),
         options: &Options,
     ) {
         let Some(desired_with_network_facts) = &source_state.desired_with_network_facts else {
@@ -160,7 +155,9 @@ impl AddressAssigner {
         }
         if assignment.ledger != persisted.address_allocations {
             persisted.address_allocations = assignment.ledger.clone();
-            self.save_state_file(persisted, &options.state_dir);
+            state_writer.save(persisted);
+            // A failure is shown in `naru status`, and does not keep the address from its Service.
+            state_writer.wait_until_saved();
         }
         self.dhcp_clients = ipam::required_dhcp_clients(&assignment);
         self.latest_assignment = Some(assignment);
@@ -196,33 +193,9 @@ impl AddressAssigner {
         defaults
     }
 
-    /// Saves the state file again if the last attempt failed.
-    pub(crate) fn retry_failed_save(&mut self, persisted: &PersistedState, state_dir: &Path) {
-        if self.state_file_save_error.is_some() {
-            self.save_state_file(persisted, state_dir);
-        }
-    }
-
-    /// Saves the state file. A failure is logged once, shown in `naru status` and retried later.
-    pub(crate) fn save_state_file(&mut self, persisted: &PersistedState, state_dir: &Path) {
-        let saved = persisted.save(state_dir);
-        let failure = saved.err().map(|error| {
-            format!(
-                "the assigned addresses cannot be saved, so the next agent may assign others: \
-                     {error}"
-            )
-        });
-        if let Some(failure) = &failure
-            && self.state_file_save_error.as_ref() != Some(failure)
-        {
-            tracing::error!("{failure}; trying again");
-        }
-        self.state_file_save_error = failure;
-    }
-
     /// Returns warnings about Services that have no address, lack the address of their second IP
-    /// family or have an external or cluster IP that is allocated to another Service, about those
-    /// that admission has reduced, and about a failure to save the assignments.
+    /// family or have an external or cluster IP that is allocated to another Service, and about
+    /// those that admission has reduced.
     pub(crate) fn assignment_warnings(&self) -> impl Iterator<Item = String> {
         let assignment = self.latest_assignment.iter();
         let assignment_warnings = assignment.flat_map(|assignment| {
@@ -247,7 +220,6 @@ impl AddressAssigner {
         assignment_warnings
             .chain(default_mode)
             .chain(self.admission.warnings.iter().cloned())
-            .chain(self.state_file_save_error.clone())
     }
 
     /// Returns the address pools and their usage for `naru pools`. Fails if no valid configuration

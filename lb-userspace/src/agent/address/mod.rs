@@ -3,3 +3,4 @@
 pub(super) mod assign;
 pub(super) mod dhcp;
 pub(super) mod prefixes;
+pub(super) mod unusable;

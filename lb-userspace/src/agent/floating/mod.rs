@@ -180,38 +180,28 @@ impl FloatingAddresses {
         candidacies
     }
 
-    /// Returns the addresses that this host has and no other member announces, as claims.
-    pub(super) fn list_undisputed_claims(&self, gossip: &GossipState) -> InterfacesByVip {
-        let held = self.installer.list_addresses().into_iter();
-        let mut claims: InterfacesByVip = held
-            .map(|held| (held.address.addr(), [held.ifindex].into()))
-            .collect();
-        for (_, member) in gossip.other_members() {
-            claims.retain(|ip, _| !member.state.vip_election_state.announced_vips.contains(ip));
-        }
-        claims
-    }
-
     /// Puts the floating addresses among `claims` on their interfaces, and removes all others.
     ///
-    /// Returns whether the kernel has rejected an address, which calls for a new election.
+    /// Returns the addresses that the kernel has rejected, each with the reason.
     pub(super) fn install_claimed_addresses(
         &mut self,
         claims: &InterfacesByVip,
         candidacies: &Candidacies,
-    ) -> bool {
+    ) -> BTreeMap<IpAddr, String> {
         let claimed = candidacies.iter().filter(|(ip, _)| claims.contains_key(ip));
         let claimed = claimed.filter_map(|(_, candidacy)| candidacy.placement.clone().ok());
         let failures = self.installer.set_addresses(&claimed.collect());
-        for (ip, error) in &failures {
+        let mut rejections = BTreeMap::new();
+        for (ip, error) in failures {
             let reason = format!(
                 "the kernel rejects {ip}: {error}; check `ip address`, and that IPv6 is enabled on \
                  the interface for an IPv6 address"
             );
             tracing::error!("{reason}");
-            self.rejections.insert(*ip, reason);
+            rejections.insert(ip, reason);
         }
-        !failures.is_empty()
+        self.rejections.extend(rejections.clone());
+        rejections
     }
 
     /// Returns the IPv6 addresses that this host has on an interface on which it forwards packets.

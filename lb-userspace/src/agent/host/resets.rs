@@ -65,13 +65,13 @@ fn reset_forwarded_connections(backends: &BTreeSet<SocketAddr>, datapath: &Datap
 }
 
 /// Makes idle clients send a segment, which the datapath answers with a reset.
-async fn make_clients_send(flows: Vec<Tuple>) {
+pub(crate) async fn make_clients_send(flows: Vec<Tuple>) {
     for delay in ATTEMPT_DELAYS {
         sleep(delay).await;
         if let Err(error) = net::provoke_challenge_acks(&flows) {
             tracing::warn!(
-                "sending to a client of an unhealthy backend failed: {error}; its connection is \
-                 reset when it sends"
+                "sending to the client of a dead connection failed: {error}; the connection is reset \
+                 when the client sends"
             );
         }
     }

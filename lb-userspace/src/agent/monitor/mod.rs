@@ -1,6 +1,7 @@
 //! Signals for operators and external load balancers: warnings, the notify program, and health ports.
 
 pub(super) mod attempts;
+pub(super) mod events;
 pub(super) mod flow_table;
 pub(super) mod health_node_port;
 pub(super) mod health_ports;

@@ -33,6 +33,7 @@ pub(crate) struct SilenceMonitor {
 struct Reception {
     name: String,
     packets: u64,
+    is_quiet: bool,
     /// The neighbours at the start of the silence. The kernel forgets them during it.
     neighbours: Vec<IpAddr>,
     /// The number of ticks in which probes were sent.
@@ -73,16 +74,16 @@ impl SilenceMonitor {
                 );
                 continue;
             };
-            reception.packets = packets;
-            let unplugged = list_cards(link, snapshot)
-                .into_iter()
-                .find(|card| !card.carrier);
+            (reception.packets, reception.is_quiet) = (packets, true);
+            let cards = list_cards(link, snapshot);
+            let is_cut_off = cards.iter().all(|card| !card.carrier);
+            let unplugged = cards.into_iter().find(|card| !card.carrier);
             reception.unplugged_card = unplugged.map(|card| card.name.clone());
             // An answer that the counter has missed comes from a guest on this host's bridge.
             reception
                 .neighbours
                 .retain(|neighbour| !responders.contains(neighbour));
-            if reception.neighbours.is_empty() {
+            if reception.neighbours.is_empty() && !is_cut_off {
                 reception.probed_ticks = 0;
                 reception.neighbours = list_neighbours(link.index, netlink, &nodes()).await?;
                 self.prober
@@ -91,13 +92,20 @@ impl SilenceMonitor {
                     .neighbours
                     .retain(|neighbour| self.prober.is_on_link(*neighbour));
             }
-            reception.probe_neighbours(&mut self.prober);
+            reception.probe_neighbours(&mut self.prober, is_cut_off);
             self.by_interface.insert(link.index, reception);
         }
         for neighbour in responders {
             self.prober.forget_mac_address(neighbour);
         }
         Ok(())
+    }
+
+    /// Returns whether an interface has received a packet between the last two polls.
+    pub(crate) fn has_received(&self) -> bool {
+        self.by_interface
+            .values()
+            .any(|reception| !reception.is_quiet)
     }
 
     /// Returns a problem for each silent interface.
@@ -162,8 +170,8 @@ impl Reception {
         packets.wrapping_sub(self.packets) <= u64::from(!has_answer)
     }
 
-    /// Probes the next few neighbours, if there are any.
-    fn probe_neighbours(&mut self, prober: &mut HostProber) {
+    /// Probes the next few neighbours, if there are any. A bridge whose cards have no carrier needs none.
+    fn probe_neighbours(&mut self, prober: &mut HostProber, is_cut_off: bool) {
         let count = self.neighbours.len().min(PROBES_PER_TICK);
         for neighbour in &self.neighbours[..count] {
             if let Err(error) = prober.send_probe(*neighbour, None) {
@@ -171,7 +179,7 @@ impl Reception {
             }
         }
         self.neighbours.rotate_left(count);
-        self.probed_ticks += usize::from(count > 0);
+        self.probed_ticks += usize::from(count > 0 || is_cut_off);
         if self.probed_ticks == UNANSWERED_TICKS + 1 {
             tracing::warn!("{}", self.describe());
         }

@@ -84,13 +84,18 @@ impl Warnings {
         (links, backend_routes): (&HostInterfaces, &BackendRoutes),
     ) {
         let mut sysctls = SysctlSnapshot::default();
+        let runs_naru = |node: &str| gossip.is_converged().then(|| gossip.is_known_peer(node));
+        let (_, node_facts) = applied.last_compile_inputs().unzip();
         let misconfigurations = find_misconfigurations(
             (options, &mut sysctls),
             &applied.bpf_map_contents,
             &applied.desired,
             snapshot,
             (links, backend_routes),
-            |node| gossip.is_converged().then(|| gossip.is_known_peer(node)),
+            (
+                runs_naru,
+                node_facts.map(|facts| &facts.peers_without_dsr_path),
+            ),
         );
         for warning in misconfigurations.difference(&self.misconfigurations) {
             tracing::warn!("{warning}");
@@ -110,7 +115,7 @@ fn find_misconfigurations(
     applied_desired: &DesiredState,
     snapshot: &NetworkSnapshot,
     (links, backend_routes): (&HostInterfaces, &BackendRoutes),
-    runs_naru: impl Fn(&str) -> Option<bool>,
+    (runs_naru, peers_without_path): (impl Fn(&str) -> Option<bool>, Option<&BTreeSet<String>>),
 ) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     let image = &keep_only_backends_needing_forwarding(image, applied_desired);
@@ -118,7 +123,13 @@ fn find_misconfigurations(
     check_snat_addresses(options, links, snapshot, &mut warnings);
     warnings
         .extend(check_ipvs_strict_arp(sysctls, links, snapshot).filter(|_| options.announce_vips));
-    check_dsr_fallback_to_nat(options, image, applied_desired, runs_naru, &mut warnings);
+    check_dsr_fallback_to_nat(
+        options,
+        image,
+        applied_desired,
+        (runs_naru, peers_without_path),
+        &mut warnings,
+    );
     warnings.extend(warn_of_services_broken_by_ecmp(applied_desired));
     check_backend_routes(
         options,
@@ -291,7 +302,7 @@ fn check_dsr_fallback_to_nat(
     options: &Options,
     image: &MapImage,
     applied_desired: &DesiredState,
-    runs_naru: impl Fn(&str) -> Option<bool>,
+    (runs_naru, peers_without_path): (impl Fn(&str) -> Option<bool>, Option<&BTreeSet<String>>),
     warnings: &mut BTreeSet<String>,
 ) {
     let nat = LazyCell::new(|| find_backends_reached_only_by_nat(image));
@@ -312,6 +323,11 @@ fn check_dsr_fallback_to_nat(
                     "this agent does not gossip, so endpoints on node {node} of services in mode dsr \
                      are reached by nat; run naru on both nodes with the same --gossip-key, and \
                      give each a Node object with an InternalIP"
+                ),
+                Some(node) if peers_without_path.is_some_and(|peers| peers.contains(node)) => format!(
+                    "node {node} does not answer the probes of mode dsr, so its endpoints are reached \
+                     by nat; check that naru runs there, that the switch admits other source MAC \
+                     addresses, and that routers pass UDP port 6080"
                 ),
                 Some(node) if runs_naru(node) == Some(false) => format!(
                     "node {node} does not take part in gossip, so its endpoints of services in \

@@ -15,9 +15,27 @@ const MIN_REBOOT_TIME: Duration = Duration::from_secs(2);
 /// kernel answers ARP long before Naru's programs are attached and the node's servers run.
 const BOOT_TIME: Duration = Duration::from_secs(60);
 
-/// The excluded nodes, by name.
+/// Number of ticks with packets from the LAN after which a node that hears no peer believes
+/// that they are down. The first may count packets from before the fault, and the last may come just
+/// before the peers are heard again.
+const TICKS_TO_TRUST_LAN: u8 = 3;
+/// Time after which such a node believes that on a quiet LAN too.
+const MAX_DOUBT: Duration = Duration::from_secs(30);
+
+/// The excluded nodes.
 #[derive(Debug, Default)]
-pub(crate) struct ExcludedNodes(BTreeMap<String, Exclusion>);
+pub(crate) struct ExcludedNodes {
+    by_name: BTreeMap<String, Exclusion>,
+    /// Set while this node hears no peer, and may itself be cut off. The excluded nodes' endpoints then
+    /// keep their UDP flows.
+    doubt: Option<Doubt>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Doubt {
+    since: Instant,
+    ticks_with_packets: u8,
+}
 
 #[derive(Clone, Copy, Debug)]
 enum Exclusion {
@@ -36,8 +54,8 @@ impl ExcludedNodes {
         has_carrier: bool,
         now: Instant,
     ) -> bool {
-        let count_before = self.0.len();
-        self.0.retain(|name, exclusion| {
+        let count_before = self.by_name.len();
+        self.by_name.retain(|name, exclusion| {
             match (view.down_since_by_node.contains_key(name), *exclusion) {
                 _ if view.members.contains_key(name) => return false,
                 (true, _) => {}
@@ -49,27 +67,62 @@ impl ExcludedNodes {
             }
             true
         });
-        let mut has_changed = self.0.len() < count_before;
-        if has_carrier && view.converged {
-            for (name, &since) in &view.down_since_by_node {
-                has_changed |= self
-                    .0
-                    .insert(name.clone(), Exclusion::DownSince(since))
-                    .is_none();
+        let mut has_changed = self.by_name.len() < count_before;
+        if !view.converged {
+            return has_changed;
+        }
+        for (name, &since) in view.down_since_by_node.iter().filter(|_| has_carrier) {
+            if self
+                .by_name
+                .insert(name.clone(), Exclusion::DownSince(since))
+                .is_none()
+            {
+                has_changed = true;
+                self.doubt = Some(Doubt {
+                    since: now,
+                    ticks_with_packets: 0,
+                });
             }
         }
-        has_changed
+        let is_resolved = |doubt: &mut Doubt| {
+            !view.is_isolated()
+                || doubt.ticks_with_packets >= TICKS_TO_TRUST_LAN
+                || now - doubt.since >= MAX_DOUBT
+        };
+        self.doubt.take_if(is_resolved).is_some() && !self.by_name.is_empty() || has_changed
+    }
+
+    /// Notes whether a packet has arrived from the LAN since the last tick.
+    pub(crate) fn record_tick(&mut self, has_received: bool) {
+        if let Some(doubt) = &mut self.doubt {
+            doubt.ticks_with_packets = doubt.ticks_with_packets.saturating_add(has_received.into());
+        }
+    }
+
+    /// Returns whether this node may itself be cut off, and not the excluded nodes.
+    pub(crate) const fn is_in_doubt(&self) -> bool {
+        self.doubt.is_some()
+    }
+
+    /// Returns the nodes that are down, each with the time of that verdict.
+    pub(crate) fn list_down_nodes(&self) -> impl Iterator<Item = (&String, Instant)> {
+        self.by_name
+            .iter()
+            .filter_map(|(name, exclusion)| match exclusion {
+                Exclusion::DownSince(since) => Some((name, *since)),
+                Exclusion::BootingUntil(_) => None,
+            })
     }
 
     pub(crate) fn contains(&self, node: &str) -> bool {
-        self.0.contains_key(node)
+        self.by_name.contains_key(node)
     }
 
     /// Removes the endpoints on excluded nodes that the source reports as not ready, which resets
     /// their connections. Kubernetes lists the pods of a dead node for as long as its Node exists.
     /// Call it before health checks mark endpoints as unhealthy.
     pub(crate) fn remove_unready_endpoints(&self, desired: &mut DesiredState) {
-        if self.0.is_empty() {
+        if self.by_name.is_empty() || self.doubt.is_some() {
             return;
         }
         let is_gone = |endpoint: &Endpoint| {
@@ -83,10 +136,10 @@ impl ExcludedNodes {
         );
     }
 
-    /// Marks the endpoints on excluded nodes as unhealthy, so that they get no new flows. A service
+    /// Marks the endpoints on excluded nodes as unhealthy, or in doubt as draining. A service
     /// that would have no endpoint left keeps them all, because this node may be wrong.
     pub(crate) fn mark_endpoints_unhealthy(&self, effective_desired: &mut DesiredState) {
-        if self.0.is_empty() {
+        if self.by_name.is_empty() {
             return;
         }
         let is_excluded = |endpoint: &Endpoint| {
@@ -107,7 +160,12 @@ impl ExcludedNodes {
                     .values_mut()
                     .filter(|endpoint| is_excluded(endpoint))
                 {
-                    endpoint.condition = EndpointCondition::Unhealthy;
+                    endpoint.condition = match self.doubt {
+                        Some(_) if endpoint.condition != EndpointCondition::Unhealthy => {
+                            EndpointCondition::Draining
+                        }
+                        _ => EndpointCondition::Unhealthy,
+                    };
                 }
             },
         );
@@ -167,7 +225,11 @@ mod tests {
         let (mut desired, name) = (DesiredState::default(), lb_model::ServiceName("web".into()));
         desired.services.insert(name.clone(), service);
         let down = ("down".to_owned(), Exclusion::DownSince(Instant::now()));
-        ExcludedNodes([down].into()).remove_unready_endpoints(&mut desired);
+        ExcludedNodes {
+            by_name: [down].into(),
+            doubt: None,
+        }
+        .remove_unready_endpoints(&mut desired);
         let remaining = desired.services[&name].endpoints.keys();
         assert!(remaining.map(|addr| addr.port()).eq([1, 3]));
     }

@@ -10,14 +10,13 @@ use std::{
 use lb_node::{
     announce::LocalSubnet,
     datapath::ArpResponderDeadline,
-    net::{Link, Mac, NetworkSnapshot},
+    net::{Link, NetworkSnapshot},
 };
 use lb_source::ConfigSource;
 
 use super::gossip_options::{GossipOptions, KeyFileStamps};
 use crate::{
     agent::{Options, persist::PersistedState, source::ConfigSourceState},
-    election::{self, MemberElectionState},
     ipam::{AddressAllocator, AllocationLedger, GossipedAllocations, PeerAllocations},
     membership::{
         self, ANNOUNCE_LEASE, ForwardingFeature, ForwardingFeatures, Member, MemberState,
@@ -32,6 +31,10 @@ const ALLOCATE_ALONE_DELAY: Duration = Duration::from_secs(60);
 /// Time after this agent's start during which the other pods of a new DaemonSet are still expected
 /// to appear.
 const DAEMONSET_ROLLOUT_PERIOD: Duration = Duration::from_secs(120);
+
+/// Time after this agent's start from which a node that was never heard is reported. The hosts of a
+/// group rarely start at the same moment.
+const UNHEARD_NODE_REPORT_DELAY: Duration = Duration::from_secs(20);
 
 /// Age up to which the agent acts on a view although a newer one is waiting. Without this allowance,
 /// a group whose state changes all the time would announce nothing.
@@ -65,6 +68,8 @@ pub(crate) struct GossipState {
     /// The gossip address of each peer seen so far, by node name, including peers loaded from the
     /// state file.
     pub(crate) known_peers: BTreeMap<String, SocketAddr>,
+    /// The gossip addresses that peers have given up while this agent ran.
+    former_peer_addresses: BTreeSet<IpAddr>,
     /// The features that each peer last advertised. A node's BPF program keeps forwarding while its
     /// agent is down, so an entry outlives the peer's membership.
     peer_features: BTreeMap<String, ForwardingFeatures>,
@@ -107,6 +112,7 @@ impl GossipState {
             membership_view: MembershipView::default(),
             view_fetched_at: Instant::now(),
             known_peers: persisted.known_peers.clone(),
+            former_peer_addresses: BTreeSet::new(),
             peer_features: implied.chain(persisted.peer_features.clone()).collect(),
             address_at_start: None,
             key_file_stamps: KeyFileStamps::default(),
@@ -327,30 +333,58 @@ impl GossipState {
         let others = from_source
             .chain(from_gossip)
             .filter(|(_, name)| !self.is_this_node(name));
-        others.map(|(ip, name)| (ip, name.clone())).collect()
+        let others = others.map(|(ip, name)| (ip, name.clone()));
+        let unnamed = self.list_unheard_seeds().map(|ip| (ip, ip.to_string()));
+        unnamed.chain(others).collect()
     }
 
-    /// Finds the other member that has an interface with this MAC address.
-    pub(crate) fn member_with_mac(&self, mac: Mac) -> Option<(&String, &Member)> {
-        let mut others = self.other_members();
-        others.find(|(_, member)| member.state.interface_macs.contains(&mac))
+    /// Returns the addresses of `--join` that belong neither to a known peer nor to this host.
+    fn list_unheard_seeds(&self) -> impl Iterator<Item = IpAddr> {
+        let seeds = self
+            .options
+            .iter()
+            .flat_map(|options| &options.seed_addresses);
+        seeds.map(SocketAddr::ip).filter(|ip| {
+            let mut members = self.membership_view.members.values();
+            !self.former_peer_addresses.contains(ip)
+                && self.address_at_start != Some(*ip)
+                && !self.known_peers.values().any(|address| address.ip() == *ip)
+                && !members.any(|member| {
+                    member.address.ip() == *ip || member.state.host_addresses.contains(ip)
+                })
+        })
     }
 
-    /// Finds the member that has failed or left, and had an interface with this MAC address.
-    pub(crate) fn absent_member_with_mac(&self, mac: Mac) -> Option<&String> {
-        let mut absent = self.membership_view.absent_member_states.iter();
-        let found = absent.find(|(_, state)| state.interface_macs.contains(&mac));
-        found.map(|(name, _)| name)
+    /// Returns the names or addresses of the nodes that should be members, and have never been heard.
+    /// Not every configured node must run an agent, so those count only while this node is alone.
+    pub(crate) fn list_unheard_nodes<'a>(
+        &'a self,
+        source_state: &'a ConfigSourceState,
+    ) -> impl Iterator<Item = String> {
+        let view = &self.membership_view;
+        let configured = source_state.nodes().filter(|(name, _)| {
+            view.is_isolated() && !self.is_this_node(name) && !self.known_peers.contains_key(*name)
+        });
+        let configured: Vec<_> = configured.collect();
+        let names: Vec<String> = configured.iter().map(|(name, _)| (*name).clone()).collect();
+        let seeds = self.list_unheard_seeds().filter(move |ip| {
+            view.converged
+                && !configured
+                    .iter()
+                    .any(|(_, node)| node.addresses.contains(ip))
+        });
+        names.into_iter().chain(seeds.map(|ip| ip.to_string()))
     }
 
-    /// Returns whether this node precedes `node` in the hash ranking for `vip`, which two nodes can
-    /// compute without talking to each other.
-    pub(crate) fn ranks_before_node(&self, node: &str, vip: IpAddr) -> bool {
-        let mut ranking =
-            election::rank_nodes_by_hash(vip, [node.to_owned(), self.node_name.clone()]);
-        ranking
-            .next()
-            .is_some_and(|(first, _)| self.is_this_node(&first))
+    /// Returns this node's gossip address, with the interface on whose subnet it is.
+    pub(crate) fn find_local_address(&self) -> Option<(IpAddr, Option<u32>)> {
+        let settings = self.membership.as_ref()?.live_settings();
+        let ip = settings.gossip_address.ip();
+        let subnet = settings
+            .local_subnets
+            .iter()
+            .find(|subnet| subnet.address.addr() == ip);
+        Some((ip, subnet.map(|subnet| subnet.ifindex)))
     }
 
     /// Returns whether a Kubernetes node may have an agent that has not yet started and gossiped
@@ -389,7 +423,7 @@ impl GossipState {
         }
     }
 
-    /// Fetches the current membership view and logs the changes. Returns the previous view, and
+    /// Fetches the current membership view. Returns the previous view, and
     /// whether this node was isolated and now has a peer again. Returns `None` if gossip is not
     /// running.
     pub(crate) fn refresh_membership_view(&mut self) -> Option<(MembershipView, bool)> {
@@ -405,34 +439,93 @@ impl GossipState {
             self.pause_announcing_to_discover_peers();
         }
         self.is_discovering_peers &= !self.membership_view.converged;
-        self.log_membership_changes(&previous_view);
         Some((previous_view, isolation_ended))
     }
 
-    fn log_membership_changes(&self, previous_view: &MembershipView) {
-        for (name, _) in self.other_members() {
-            if !previous_view.members.contains_key(name) {
+    /// Logs the changes of the other nodes since `previous_view`. Returns them as node and summary.
+    pub(crate) fn log_membership_changes(
+        &self,
+        previous_view: &MembershipView,
+    ) -> Vec<(String, &'static str)> {
+        let (view, mut changes) = (&self.membership_view, Vec::new());
+        for (name, member) in self.other_members() {
+            // An agent can restart before this node has missed it.
+            let previous = previous_view.members.get(name);
+            if previous.is_none_or(|previous| previous.generation != member.generation) {
                 tracing::info!("node {name} has joined");
+                changes.push((name.clone(), "has joined"));
             }
         }
-        let view = &self.membership_view;
         for name in view.down_since_by_node.keys() {
             if !previous_view.down_since_by_node.contains_key(name) {
                 tracing::warn!(
                     "node {name} has disappeared: its backends take no new flows, unless they are a service's last"
                 );
+                changes.push((name.clone(), "is down"));
             }
         }
         for name in view.silent_members() {
             if !previous_view.silent_members().any(|silent| silent == name) {
                 tracing::warn!("{}", describe_silent_member(name));
+                changes.push((name.clone(), "is up, but its agent does not answer"));
             }
         }
         for name in previous_view.members.keys() {
             if !view.members.contains_key(name) && !view.failed_members.contains(name) {
                 tracing::info!("node {name} has left");
+                changes.push((name.clone(), "has left"));
             }
         }
+        if let Some(warning) = self
+            .describe_namesake()
+            .filter(|_| view.namesake != previous_view.namesake)
+        {
+            tracing::error!("{warning}");
+        }
+        changes
+    }
+
+    /// Returns a warning if another host has this node's name.
+    fn describe_namesake(&self) -> Option<String> {
+        let (namesake, name) = (self.membership_view.namesake?, &self.node_name);
+        let standby = if namesake.has_precedence {
+            "this host"
+        } else {
+            "that host"
+        };
+        Some(format!(
+            "{} also uses the name {name}, so {standby} announces nothing; start one of the two with \
+             --node-name",
+            namesake.address.ip()
+        ))
+    }
+
+    /// Returns the warnings about the other nodes, for `naru status`.
+    pub(crate) fn list_warnings<'a>(
+        &'a self,
+        source_state: &'a ConfigSourceState,
+    ) -> impl Iterator<Item = String> {
+        let is_overdue = self.agent_started_at.elapsed() >= UNHEARD_NODE_REPORT_DELAY;
+        let unheard = self
+            .list_unheard_nodes(source_state)
+            .filter(move |_| is_overdue);
+        let unheard = unheard.map(|node| {
+            format!(
+                "node {node} has never been heard; check that its agent runs with the same gossip key, \
+                 and that UDP on the gossip port passes between the nodes"
+            )
+        });
+        unheard.chain(self.describe_namesake())
+    }
+
+    /// Returns the known peers whose agents have shut down.
+    pub(crate) fn list_stopped_peers(&self) -> impl Iterator<Item = &String> {
+        let view = &self.membership_view;
+        self.known_peers.keys().filter(|name| {
+            view.converged
+                && !view.members.contains_key(*name)
+                && !view.failed_members.contains(*name)
+        })
     }
 
     /// Records the addresses and features of the current gossip members, and drops peers that are
@@ -443,7 +536,18 @@ impl GossipState {
         let addresses: Vec<_> = others
             .map(|(name, member)| (name.clone(), member.address))
             .collect();
-        self.known_peers.extend(addresses);
+        for (name, address) in addresses {
+            let is_renamed = |known: &String, at: &mut SocketAddr| *at == address && *known != name;
+            for (former, _) in self.known_peers.extract_if(.., is_renamed) {
+                tracing::warn!("node {former} at {} is now called {name}", address.ip());
+            }
+            let former = self.known_peers.insert(name, address);
+            self.former_peer_addresses.extend(
+                former
+                    .filter(|former| *former != address)
+                    .map(|former| former.ip()),
+            );
+        }
         let features: Vec<_> = self
             .other_members()
             // A starting member may not have published its features yet.
@@ -461,7 +565,13 @@ impl GossipState {
         {
             let members = &self.membership_view.members;
             let still_exists = |name: &String| {
-                desired_with_network_facts.nodes.contains_key(name) || members.contains_key(name)
+                // A file need not list every node. One whose agent is restarting still forwards.
+                let view = &self.membership_view;
+                let is_up = view.absent_member_states.contains_key(name)
+                    && !view.down_since_by_node.contains_key(name);
+                desired_with_network_facts.nodes.contains_key(name)
+                    || members.contains_key(name)
+                    || is_up && !self.kubernetes_assigns_addresses
             };
             self.known_peers.retain(|name, _| still_exists(name));
         }
@@ -517,81 +627,6 @@ impl GossipState {
         let latest = self.membership.as_ref().map(Membership::view_sequence);
         latest.is_some_and(|sequence| sequence != self.membership_view.sequence)
             && self.view_fetched_at.elapsed() > MAX_VIEW_AGE
-    }
-
-    /// Returns whether a node outside this node's view may be answering for `vip`, so that this node
-    /// must ask the LAN before it announces the VIP on `interfaces`.
-    ///
-    /// That applies to the VIPs of a silent member, which may merely be cut off from gossip. A node
-    /// that hears nobody suspects itself, unless its peers' kernels have not answered on the very
-    /// link on which it would announce.
-    pub(crate) fn may_absent_node_answer_for(
-        &self,
-        vip: IpAddr,
-        interfaces: &BTreeSet<u32>,
-    ) -> bool {
-        let (view, Some(membership)) = (&self.membership_view, &self.membership) else {
-            return false;
-        };
-        if self.may_other_host_have_floating_address(vip) {
-            return true;
-        }
-        let mut silent_members = view.silent_members();
-        if !view.is_isolated() {
-            return silent_members
-                .filter_map(|name| view.absent_member_states.get(name))
-                .any(|state| state.vip_election_state.announced_vips.contains(&vip));
-        }
-        let settings = membership.live_settings();
-        let mut subnets = settings.local_subnets.iter();
-        let probed_link =
-            subnets.find(|subnet| subnet.address.addr() == settings.gossip_address.ip());
-        let was_probed = |index: &u32| probed_link.is_some_and(|link| link.ifindex == *index);
-        silent_members.next().is_some()
-            || !view.failed_members.is_empty() && !interfaces.iter().all(was_probed)
-    }
-
-    /// Returns whether another host may have the floating address `ip` without a claim in gossip. An
-    /// address outlives its agent, and a member hides its claims while it listens or hangs.
-    fn may_other_host_have_floating_address(&self, ip: IpAddr) -> bool {
-        let mut live = self.other_members();
-        let mut absent = self.membership_view.absent_member_states.iter();
-        live.any(|(_, member)| {
-            let state = &member.state.vip_election_state;
-            state.starting && state.floating_priorities.contains_key(&ip)
-        }) || absent.any(|(name, state)| {
-            let state = &state.vip_election_state;
-            state.floating_priorities.contains_key(&ip) && !self.is_node_down(name)
-        })
-    }
-
-    /// Returns the input of the VIP elections for every gossip member, by name: the VIPs that it
-    /// announces, cannot serve, or serves unreliably. This node's entry is built from the
-    /// arguments, which are newer than its gossiped state.
-    pub(crate) fn member_election_states(
-        &self,
-        claims: BTreeSet<IpAddr>,
-        unavailable: BTreeSet<IpAddr>,
-        degraded: BTreeSet<IpAddr>,
-    ) -> BTreeMap<String, MemberElectionState> {
-        let members = self.membership_view.members.iter();
-        let mut members: BTreeMap<String, MemberElectionState> = members
-            .map(|(name, member)| (name.clone(), member.state.vip_election_state.clone()))
-            .collect();
-        let local_status = MemberElectionState {
-            starting: !self.is_converged(),
-            leaving: self.is_shutting_down,
-            in_rejoin_hold_down: members
-                .get(&self.node_name)
-                .is_some_and(|status| status.in_rejoin_hold_down),
-            unservable_vips: unavailable,
-            vips_failing_self_test: degraded,
-            announced_vips: claims,
-            subnets: None,
-            floating_priorities: BTreeMap::new(),
-        };
-        members.insert(self.node_name.clone(), local_status);
-        members
     }
 
     /// Determines who allocates pool addresses to Services: the controller in Kubernetes, this node

@@ -4,4 +4,5 @@ pub(super) mod addresses;
 pub(super) mod exclusion;
 pub(super) mod gossip_options;
 pub(super) mod members;
+pub(super) mod paths;
 pub(super) mod reachability;

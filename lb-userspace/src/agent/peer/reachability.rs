@@ -14,8 +14,11 @@ use lb_node::{
     net::{NetError, NetlinkClient, RouteKind},
 };
 
-use super::members::GossipState;
-use crate::{agent::host::netlink_cache::NetlinkCache, membership::ForwardingFeature};
+use super::{members::GossipState, paths::PeerPath};
+use crate::{
+    agent::host::{links::HostInterfaces, netlink_cache::NetlinkCache},
+    membership::ForwardingFeature,
+};
 
 /// Interval at which the datapath's next hops are marked as used in the kernel's neighbour table.
 /// An entry becomes stale after about 30 seconds.
@@ -85,6 +88,40 @@ impl ForwardingPeers {
         }
     }
 
+    /// Returns the path to each peer that would answer a probe if the path worked.
+    pub(crate) fn list_paths_to_probe(
+        &self,
+        gossip: &GossipState,
+        links: &HostInterfaces,
+    ) -> BTreeMap<String, PeerPath> {
+        let peers = self.gue_tunnels.iter().filter(|(name, _)| {
+            gossip.peer_supports(name, ForwardingFeature::PeerProbes) && !gossip.is_node_down(name)
+        });
+        // Only the programs on Ethernet interfaces answer.
+        let has_l3_interface = links
+            .bpf_attachments
+            .values()
+            .any(|attached| attached.is_l3 && links.is_client_facing(attached.ifindex));
+        let paths = peers.filter_map(|(name, local_by_peer_address)| {
+            let (peer, link) = match self.on_link_peers.get(name) {
+                Some(peer) => (
+                    peer.addr,
+                    Some(links.by_index.get(&peer.interface)?.clone()),
+                ),
+                None => (
+                    *local_by_peer_address
+                        .keys()
+                        .next()
+                        .filter(|_| !has_l3_interface)?,
+                    None,
+                ),
+            };
+            let addresses = (*local_by_peer_address.get(&peer)?, peer);
+            Some((name.clone(), PeerPath { addresses, link }))
+        });
+        paths.collect()
+    }
+
     /// Returns whether any peer is behind a router, so that packets to it need GUE encapsulation.
     pub(crate) fn has_tunneled_peers(&self) -> bool {
         self.gue_tunnels
@@ -116,43 +153,38 @@ impl ForwardingPeers {
         let mut on_link_peers = BTreeMap::new();
         let mut tunnels = BTreeMap::new();
         let mut without_bgp_dsr = BTreeSet::new();
-        let nodes = desired_with_network_facts
+        let nodes = desired_with_network_facts.map(|desired| &desired.nodes);
+        let this_node = nodes
             .into_iter()
-            .flat_map(|peer| &peer.nodes);
-        let this_node = nodes.filter(|(name, _)| gossip.is_this_node(name));
-        let node_addresses = this_node.flat_map(|(_, node)| &node.addresses);
+            .flatten()
+            .filter(|(name, _)| gossip.is_this_node(name));
+        let node_addresses = this_node.flat_map(|(_, node)| node.addresses.iter().copied());
         let local_addresses: Vec<IpAddr> = node_addresses
             .filter(|address| host_addresses.contains(address))
-            .copied()
+            .chain(gossip.find_local_address().map(|(address, _)| address))
             .collect();
-        let desired_with_network_facts = desired_with_network_facts.filter(|desired| {
-            let mut services = desired.services.values();
-            !gossip.is_standalone()
-                || services.any(|service| service.remote_forwarding_mode == ForwardingMode::Dsr)
-        });
-        let other_nodes = desired_with_network_facts
-            .into_iter()
-            .flat_map(|desired| &desired.nodes);
-        let other_nodes = other_nodes
-            .filter(|(name, _)| !gossip.is_this_node(name) && gossip.is_known_peer(name));
-        for (name, node) in other_nodes {
+        for (name, addresses) in list_peer_addresses(desired_with_network_facts, gossip) {
             // Without gossip no features are advertised, and the operator must run the same version
             // on all nodes.
             if !gossip.is_standalone() && !gossip.peer_supports(name, ForwardingFeature::BgpDsr) {
                 without_bgp_dsr.insert(name.clone());
             }
-            if gossip.peer_supports(name, ForwardingFeature::Gue) {
+            let tunnel_feature = match nodes.is_some_and(|nodes| nodes.contains_key(name)) {
+                true => ForwardingFeature::Gue,
+                false => ForwardingFeature::GueFromMembers,
+            };
+            if gossip.peer_supports(name, tunnel_feature) {
                 let local_address_for = |peer: &IpAddr| {
                     local_addresses
                         .iter()
                         .find(|local| local.is_ipv4() == peer.is_ipv4())
                 };
-                let address_pairs = node.addresses.iter();
+                let address_pairs = addresses.iter();
                 let address_pairs =
                     address_pairs.filter_map(|peer| Some((*peer, *local_address_for(peer)?)));
                 tunnels.insert(name.clone(), address_pairs.collect());
             }
-            for &addr in &node.addresses {
+            for addr in addresses {
                 let route = netlink_cache
                     .routes_to_peers
                     .get_or_lookup(network, addr)
@@ -214,4 +246,27 @@ impl ForwardingPeers {
         let up = on_link.filter(|(name, _)| !gossip.is_node_down(name));
         up.map(|(_, peer)| (peer.interface, peer.addr)).collect()
     }
+}
+
+/// Returns the other nodes that run Naru, however they were found. A node has the addresses of the
+/// configuration, or else its gossip address.
+fn list_peer_addresses<'a>(
+    desired: Option<&'a DesiredState>,
+    gossip: &'a GossipState,
+) -> BTreeMap<&'a String, BTreeSet<IpAddr>> {
+    let Some(desired) = desired.filter(|desired| {
+        let mut services = desired.services.values();
+        !gossip.is_standalone()
+            || services.any(|service| service.remote_forwarding_mode == ForwardingMode::Dsr)
+    }) else {
+        return BTreeMap::new();
+    };
+    let members = gossip.known_peers.iter();
+    let members = members.map(|(name, address)| (name, [address.ip()].into()));
+    let configured = desired.nodes.iter().filter(|(name, node)| {
+        !gossip.is_this_node(name) && gossip.is_known_peer(name) && !node.addresses.is_empty()
+    });
+    members
+        .chain(configured.map(|(name, node)| (name, node.addresses.clone())))
+        .collect()
 }

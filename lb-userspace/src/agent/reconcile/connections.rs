@@ -1,18 +1,16 @@
 //! The step of a reconcile that keeps connections alive while VIPs move between nodes.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    time::Instant,
-};
+use std::{collections::BTreeSet, net::IpAddr, time::Instant};
 
 use lb_common::{Addr, AddressRoles};
-use lb_node::announce::InterfacesByVip;
+use tokio::task::spawn_blocking;
 
-use crate::agent::{
-    replication::{FlowReplication, RESET_HOLD_PERIOD},
-    state::AgentState,
-    vip::moves::ClusterView,
+use crate::{
+    agent::{
+        replication::{FlowReplication, RESET_HOLD_PERIOD, ReplicationPlan},
+        state::AgentState,
+    },
+    ownership::Tenure,
 };
 
 impl AgentState {
@@ -38,80 +36,96 @@ impl AgentState {
     }
 
     /// Prepares the datapath for the connections that started on other nodes, and updates which
-    /// nodes get this node's flow entries. Call it before `claims` are announced.
+    /// nodes get this node's flow entries. Call it before the claims are announced.
     ///
     /// `gained` has the VIPs that this node did not serve, or did not serve alone, until now.
-    /// `known_previous_owners` has those whose previous owner does not follow from gossip.
+    /// `unsettled` has those whose unknown connections must not be reset for a while.
     pub(crate) fn keep_connections_of_moving_vips(
         &mut self,
-        claims: &InterfacesByVip,
         gained: &BTreeSet<IpAddr>,
-        known_previous_owners: BTreeMap<IpAddr, String>,
+        unsettled: &BTreeSet<IpAddr>,
     ) {
-        let (now, services) = (Instant::now(), self.datapath.snapshot_services());
-        let has_configuration = self.address_assigner.desired_with_addresses().is_some();
-        if has_configuration {
+        let services = self.datapath.snapshot_services();
+        if self.address_assigner.desired_with_addresses().is_some() {
             self.adopt_inherited_previous_owners();
         }
         self.bridge_ports.prepare_conntrack_for_vips(gained);
-        let this_node = self.options.node_name.as_str();
-        let peers = self.gossip.known_peers.keys();
-        let mut view = ClusterView {
-            this_node,
-            owners_by_vip: claims
-                .keys()
-                .map(|&vip| (vip, [this_node].into()))
-                .collect(),
-            successor_by_vip: &self.vip_election.successor_by_vip,
-            live_peers: BTreeSet::new(),
-            down_nodes: peers
-                .filter(|name| self.gossip.is_node_down(name))
-                .cloned()
-                .collect(),
-        };
-        for (name, member) in self.gossip.other_members() {
-            view.live_peers.insert(name);
-            for &vip in &member.state.vip_election_state.announced_vips {
-                view.owners_by_vip.entry(vip).or_default().insert(name);
-            }
-        }
         let is_served = |vip: IpAddr| services.has_role(vip.into(), AddressRoles::VIP);
-        view.owners_by_vip.retain(|vip, _| is_served(*vip));
-        let moves = &mut self.vip_moves;
-        moves.retain_vips(is_served);
-        let unsettled = moves.observe(&view, gained, now);
-        for (vip, node) in known_previous_owners {
-            moves.set_previous_owner(vip, node);
-        }
         let mut previous_owners = self.inherited_previous_owners.clone();
-        previous_owners.extend(moves.previous_owners().filter_map(|(vip, node)| {
-            Some((
-                vip,
-                self.forwarding_peers
-                    .peer_address_for_forwarding(node, vip)?,
-            ))
+        let nodes = self.ownership.list_previous_owners();
+        previous_owners.extend(nodes.filter_map(|(vip, node)| {
+            let address = self
+                .forwarding_peers
+                .peer_address_for_forwarding(node, vip)?;
+            is_served(vip).then_some((vip, address))
         }));
         let mut result = self
             .datapath
             .set_previous_vip_owners(&previous_owners, gained);
         if let Some(replication) = &self.flow_replication {
-            let unsettled = unsettled.into_iter().map(Addr::from).collect();
+            let unsettled = unsettled.iter().copied().map(Addr::from).collect();
             result = result.and(replication.hold_resets(&unsettled));
             if gained.iter().any(|vip| is_served(*vip)) {
                 result = result.and(self.datapath.open_reset_holds().hold_early_replies());
             }
-            let mut plan = moves.plan_replication(&view, now);
-            let addresses = self.forwarding_peers.on_link_addresses();
-            plan.peer_addresses = addresses
-                .map(|(name, ip)| (name.clone(), ip.into()))
-                .collect();
+            let plan = self.plan_replication(is_served);
+            let failed = plan.failed_node_addresses.clone();
+            let has_new_failure = !replication.knows_failed_nodes(&failed);
             replication.set_plan(plan, services);
+            if has_new_failure {
+                let flows = self.datapath.open_flow_reader();
+                spawn_blocking(move || flows.remove_datagram_flows_through(&failed));
+            }
         }
         if let Err(error) = result {
             let failure =
                 format!("{error}; connections that began at an address's previous node will break");
             self.warnings.reconcile_failures.push(failure);
         }
+    }
+
+    /// Returns which entries to send to which node.
+    fn plan_replication(&self, is_served: impl Fn(IpAddr) -> bool) -> ReplicationPlan {
+        let (now, mut plan) = (Instant::now(), ReplicationPlan::default());
+        let members = self.gossip.other_members();
+        let peers: BTreeSet<&String> = members
+            .filter(|(_, member)| member.state.answers_pings)
+            .map(|(name, _)| name)
+            .collect();
+        let histories = self.ownership.list_histories();
+        for (vip, history) in histories.filter(|(vip, _)| is_served(*vip)) {
+            for name in history
+                .list_recipients(now)
+                .filter(|name| peers.contains(name))
+            {
+                let vips = plan.vips_by_recipient.entry(name.clone()).or_default();
+                vips.insert(vip.into());
+            }
+            match history.tenure {
+                Tenure::Never => {}
+                Tenure::Current => _ = plan.owned_vips.insert(vip.into()),
+                Tenure::EndedAt(time) => {
+                    let owner = history.remote_owner.clone();
+                    let heir = owner.filter(|_| now >= time + RESET_HOLD_PERIOD);
+                    plan.released_vips.insert(vip.into(), heir);
+                }
+            }
+        }
+        let addresses = self.forwarding_peers.on_link_addresses();
+        plan.peer_addresses = addresses
+            .map(|(name, ip)| (name.clone(), ip.into()))
+            .collect();
+        let detached = self.path_monitor.list_silenced_peers();
+        let failed: BTreeSet<&String> =
+            self.ownership.down_nodes().iter().chain(detached).collect();
+        if !failed.is_empty() {
+            plan.failed_node_addresses = self
+                .node_addresses
+                .list_with_node_names(&self.gossip, &self.config_source)
+                .filter_map(|(ip, name)| failed.contains(name).then(|| ip.into()))
+                .collect();
+        }
+        plan
     }
 
     /// Finds the nodes behind the addresses that the previous agent left as previous owners. This
@@ -123,7 +137,7 @@ impl AgentState {
             if let Some(name) =
                 names.find(|name| peers.peer_address_for_forwarding(name, vip) == Some(address))
             {
-                self.vip_moves.set_previous_owner(vip, name.clone());
+                self.ownership.set_previous_owner(vip, name.clone());
             }
         }
     }
@@ -134,8 +148,8 @@ impl AgentState {
         if self.flow_replication.is_none() {
             return;
         }
-        let claims = self.vip_election.vips_announced_here.clone();
-        self.keep_connections_of_moving_vips(&claims, &BTreeSet::new(), BTreeMap::new());
+        self.keep_connections_of_moving_vips(&BTreeSet::new(), &BTreeSet::new());
+        let claims = self.ownership.claims();
         let services = self.datapath.snapshot_services();
         let snat_vips = claims
             .iter()

@@ -12,6 +12,10 @@
 mod announce;
 mod attach;
 mod connections;
+mod dead_connections;
+mod kubernetes_status;
+mod membership;
+mod ownership_inputs;
 mod probe_rounds;
 
 use std::{
@@ -29,7 +33,7 @@ use lb_node::{
 use lb_source::{LoadResult, SourceUpdate};
 
 use super::{
-    address::{dhcp, prefixes},
+    address::{dhcp, prefixes, unusable::UnusableAddresses},
     drain,
     host::{links, pods::PodVethInputs},
     preflight::invalid_configuration_error,
@@ -159,9 +163,11 @@ impl AgentState {
             changes.iter().any(|change| change.1.health_check.is_some())
         };
         if changes.is_none_or(|changes| affects_health_checks(&changes)) {
-            let state_dir = &self.options.state_dir;
-            self.backend_health
-                .sync_checks(&desired_from_source, &mut self.persisted, state_dir);
+            self.backend_health.sync_checks(
+                &desired_from_source,
+                &mut self.persisted,
+                &self.state_writer,
+            );
         }
         self.floating
             .set_groups(&desired_from_source.floating_groups);
@@ -175,7 +181,7 @@ impl AgentState {
         self.address_assigner.assign_addresses(
             &self.config_source,
             &self.gossip,
-            &mut self.persisted,
+            (&mut self.persisted, &self.state_writer),
             &self.options,
         );
     }
@@ -205,8 +211,7 @@ impl AgentState {
             self.persisted
                 .dhcp_leases
                 .clone_from(&self.dhcp_leases.records_by_client);
-            self.address_assigner
-                .save_state_file(&self.persisted, &self.options.state_dir);
+            self.state_writer.save(&self.persisted);
         }
         let local_prefixes = prefixes::ipv6_prefixes_used_by_address_pools(
             &self.local_ipv6_prefixes,
@@ -228,9 +233,11 @@ impl AgentState {
         let learned_changed =
             std::mem::replace(&mut desired_with_network_facts.dynamic_addresses, learned)
                 != desired_with_network_facts.dynamic_addresses;
-        self.address_conflict_detector
-            .set_unusable_addresses(desired_with_network_facts, &self.gossip)
-            || learned_changed
+        self.unusable_addresses.store_in_desired_state(
+            desired_with_network_facts,
+            &self.ownership,
+            &self.gossip,
+        ) || learned_changed
     }
 
     /// Handles the result of a DHCP exchange, and applies any resulting address change.
@@ -246,7 +253,7 @@ impl AgentState {
                 desired_with_network_facts,
                 &self.gossip,
                 &self.links,
-                |ip| self.vip_election.vips_announced_here.contains_key(&ip),
+                |ip| self.ownership.claims().contains_key(&ip),
             );
         }
         if self.persisted.dhcp_leases != self.dhcp_leases.records_by_client {
@@ -260,21 +267,21 @@ impl AgentState {
     fn cache_host_addresses_and_prefixes(&mut self, snapshot: &NetworkSnapshot) {
         self.local_ipv6_prefixes = snapshot.ipv6_prefixes();
         self.node_addresses.record_host_addresses(snapshot);
-        self.address_conflict_detector
-            .cache_host_and_broadcast_addresses(snapshot);
+        self.unusable_addresses = UnusableAddresses::from_snapshot(snapshot);
         self.reassign_addresses_if_network_changed();
     }
 
     /// Handles a batch of health check results, and reconciles if an endpoint's health changed.
     pub(crate) async fn on_health_check_results(&mut self, observations: Vec<CheckResult>) {
-        let (changed, needs_save) = self.backend_health.record_results(observations);
+        let (changed, needs_save) = self
+            .backend_health
+            .record_results(observations, &mut self.events);
         if changed {
             self.reconcile().await;
         }
         if needs_save {
-            let state_dir = &self.options.state_dir;
             self.backend_health
-                .save_health_states(&mut self.persisted, state_dir);
+                .save_health_states(&mut self.persisted, &self.state_writer);
         }
     }
 
@@ -333,8 +340,6 @@ impl AgentState {
         if let Err(error) = self.datapath.reassign_per_cpu_counters(Instant::now()) {
             tracing::warn!("reassigning per-CPU counters failed, and will be tried again: {error}");
         }
-        self.address_assigner
-            .retry_failed_save(&self.persisted, &self.options.state_dir);
         self.maintain_dhcp_leases().await;
         // A VIP without an owner is reported only after a delay, so publish the status on every
         // tick.
@@ -376,6 +381,8 @@ impl AgentState {
         let needs_retry = self.applied.force_recompile_if_shortage_retry_due()
             || !self.warnings.reconcile_failures.is_empty();
         let sysctl_changed = self.warnings.is_check_of_changed_sysctl_due();
+        self.reset_connections_of_dead_owners();
+        let have_paths_changed = self.probe_paths_to_peers().await;
         let has_check_failed = self.run_deferred_check_if_due().await.is_err();
         if self.update_excluded_nodes()
             || became_allocator
@@ -384,6 +391,7 @@ impl AgentState {
             || endpoint_hosts_changed
             || needs_retry
             || have_hooks_changed
+            || have_paths_changed
             || self.bridge_ports.is_any_waiting
             || sysctl_changed
             || has_check_failed
@@ -392,10 +400,7 @@ impl AgentState {
             self.reconcile().await;
         } else if dry_run_changed
             || self.floating.installer.take_renewal_failure()
-            || self.vip_election.has_vip_ownership_disputes()
-            || self
-                .address_conflict_detector
-                .is_conflict_recheck_due(&self.gratuitous_arp_announcer)
+            || self.gratuitous_arp_announcer.has_address_conflicts()
         {
             self.reconcile_announcements();
         }
@@ -431,8 +436,8 @@ impl AgentState {
         let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
         let previous_links = self.links.update_from_snapshot(&snapshot);
         self.floating.set_snapshot(&snapshot);
-        self.address_conflict_detector
-            .forget_probes_of_changed_links(&previous_links, &self.links.by_index);
+        self.lan_prober
+            .record_link_changes(&previous_links, &self.links.by_index);
         self.cache_host_addresses_and_prefixes(&snapshot);
         self.select_interfaces(&snapshot).await?;
         let failures = self.sync_bpf_attachments(&snapshot).into_iter();
@@ -612,7 +617,17 @@ impl AgentState {
         let only_endpoints_changed =
             applied.differs_only_in_endpoints(&effective_desired, &node_facts);
         if !applied.is_up_to_date(&effective_desired, &node_facts) {
+            let (_, previous_facts) = applied.last_compile_inputs().unzip();
+            let lost =
+                previous_facts.map(|facts| facts.list_snat_addresses_missing_in(&node_facts));
             applied.compile_and_apply(effective_desired, node_facts, &mut self.datapath)?;
+            if let Some(lost) = lost.filter(|lost| !lost.is_empty()) {
+                let (flows, lost) = (
+                    self.datapath.open_flow_reader(),
+                    lost.into_iter().map(Into::into).collect(),
+                );
+                tokio::task::spawn_blocking(move || flows.remove_datagram_flows_through(&lost));
+            }
         }
         self.config_source.mark_pending_changes_applied();
         if !(only_endpoints_changed && self.warnings.defer_misconfig_check_if_too_soon()) {
@@ -704,6 +719,7 @@ impl AgentState {
             .add_fallback_snat_addresses(&mut node_facts, options);
         self.forwarding_peers
             .copy_peer_reachability_into(&mut node_facts);
+        node_facts.peers_without_dsr_path = self.path_monitor.failing_peers().clone();
         node_facts.maglev_seed = options.datapath.flow_hash_seed;
         node_facts.socket_lb_enabled = options.socket_lb_cgroup.is_some();
         node_facts.vips_can_move_between_nodes = options.gossip.is_some();

@@ -10,7 +10,7 @@ use lb_node::{
     path_probe::{self, PathProbe, ProbeOutcome},
 };
 
-use crate::agent::state::AgentState;
+use crate::{agent::state::AgentState, membership::ForwardingFeature};
 
 impl AgentState {
     /// Judges the clients' recent attempts, and whether their interfaces receive anything.
@@ -31,8 +31,33 @@ impl AgentState {
         let polled = monitor
             .poll(&interfaces, &snapshot, &self.netlink, list_nodes)
             .await;
+        self.excluded_nodes.record_tick(monitor.has_received());
         self.silence_monitor = monitor;
         polled
+    }
+
+    /// Probes the paths of DSR. Returns whether a peer has begun or ceased to answer.
+    pub(crate) async fn probe_paths_to_peers(&mut self) -> bool {
+        let paths = self
+            .forwarding_peers
+            .list_paths_to_probe(&self.gossip, &self.links);
+        let probed = self
+            .path_monitor
+            .probe_paths(paths, &mut self.datapath, &self.netlink);
+        if let Err(error) = probed.await {
+            tracing::warn!("probing the paths to the other nodes: {error:#}");
+        }
+        self.path_monitor.retain_failing_peers(|name| {
+            self.gossip
+                .peer_supports(name, ForwardingFeature::PeerProbes)
+        });
+        let failing = self.path_monitor.failing_peers();
+        let has_changed = *failing != self.persisted.peers_without_dsr_path;
+        if has_changed {
+            self.persisted.peers_without_dsr_path.clone_from(failing);
+            self.state_writer.save(&self.persisted);
+        }
+        has_changed
     }
 
     /// Starts sending the next batch of path probes (test SYNs to the VIPs) on a blocking thread,

@@ -18,6 +18,11 @@ use super::{
 /// Number of stored replicas that are looked at between two checks of the clock.
 const IMPORT_BATCH: usize = 128;
 
+const OVERFLOW_WARNING: &str = "the other nodes have more connections than this node can take over, so some would break in a \
+     failover; raise --max-flows";
+/// Time for which that warning stays after the last replica that found no room.
+const OVERFLOW_WARNING_PERIOD: Duration = Duration::from_secs(30);
+
 /// The state that the agent and the replication thread share. The agent imports replicas itself
 /// when it gains a VIP, so that they are in the maps before the first packet arrives.
 pub(super) struct InboundReplicas {
@@ -29,7 +34,8 @@ pub(super) struct InboundReplicas {
     pending_imports: VecDeque<PendingImport>,
     /// Whether an import has changed the maps since [`Self::take_has_imported`].
     has_imported: bool,
-    has_warned_of_overflow: bool,
+    /// The last time at which the store had no room for a replica.
+    overflowed_at: Option<Instant>,
 }
 
 /// The part of a peer's stored replicas that is still to be imported for newly gained VIPs.
@@ -54,7 +60,7 @@ impl InboundReplicas {
             peer_addresses: BTreeMap::new(),
             pending_imports: VecDeque::new(),
             has_imported: false,
-            has_warned_of_overflow: false,
+            overflowed_at: None,
         }
     }
 
@@ -80,6 +86,7 @@ impl InboundReplicas {
         }
         self.owned_vips.clone_from(&plan.owned_vips);
         self.peer_addresses.clone_from(&plan.peer_addresses);
+        self.importer.set_failed_nodes(&plan.failed_node_addresses);
         self.importer.set_services(services);
     }
 
@@ -103,16 +110,21 @@ impl InboundReplicas {
     }
 
     /// Stores a datagram's updates and imports those of this node's VIPs. Returns the epoch to
-    /// acknowledge the datagram with.
-    pub(super) fn receive_updates(&mut self, peer: &str, session: u64, updates: &[Update]) -> u64 {
+    /// acknowledge the datagram with, or `None` if the sender must repeat it because the store is full.
+    pub(super) fn receive_updates(
+        &mut self,
+        peer: &str,
+        session: u64,
+        updates: &[Update],
+    ) -> Option<u64> {
         let receipt =
             self.store
                 .apply_updates((peer, session), updates, Instant::now(), random_id());
-        if receipt.has_overflowed && !std::mem::replace(&mut self.has_warned_of_overflow, true) {
-            tracing::warn!(
-                "the other nodes have more connections than this node can take over, so some \
-                 would break in a failover; raise --max-flows"
-            );
+        if receipt.has_overflowed {
+            if self.find_overflow_warning().is_none() {
+                tracing::warn!("{OVERFLOW_WARNING}");
+            }
+            self.overflowed_at = Some(Instant::now());
         }
         self.importer
             .reserve_room_for_replicas(self.store.count_replicas());
@@ -121,7 +133,12 @@ impl InboundReplicas {
             peer,
             replicas.filter_map(|replica| replica.aged(Duration::ZERO)),
         );
-        receipt.epoch
+        (!receipt.has_overflowed).then_some(receipt.epoch)
+    }
+
+    /// Returns a warning if the store has recently been full.
+    pub(super) fn find_overflow_warning(&self) -> Option<&'static str> {
+        (self.overflowed_at?.elapsed() < OVERFLOW_WARNING_PERIOD).then_some(OVERFLOW_WARNING)
     }
 
     fn import_replicas(&mut self, peer: &str, replicas: impl IntoIterator<Item = Replica>) {

@@ -35,7 +35,7 @@ use tokio::{
 pub(super) use self::plan::{RESET_HOLD_PERIOD, ReplicationPlan};
 use self::{
     inbound::InboundReplicas,
-    worker::{Instructions, Worker, lock_inbound},
+    worker::{Instructions, Worker, describe_stall, lock_inbound},
 };
 use crate::membership::{PeerMessage, PeerSender};
 
@@ -50,6 +50,7 @@ pub(super) struct FlowReplication {
     inbound: Arc<Mutex<InboundReplicas>>,
     instructions: watch::Sender<Instructions>,
     flushed: watch::Receiver<bool>,
+    stalled_peers: watch::Receiver<BTreeSet<String>>,
 }
 
 impl FlowReplication {
@@ -65,8 +66,15 @@ impl FlowReplication {
         let inbound = Arc::new(Mutex::new(inbound));
         let (instructions, instructions_rx) = watch::channel(Instructions::default());
         let (flushed_tx, flushed) = watch::channel(false);
+        let (stalled_peers_tx, stalled_peers) = watch::channel(BTreeSet::new());
         let exporter = datapath.create_replica_exporter()?;
-        let worker = Worker::new(exporter, Arc::clone(&inbound), outbox, flushed_tx);
+        let worker = Worker::new(
+            exporter,
+            Arc::clone(&inbound),
+            outbox,
+            flushed_tx,
+            stalled_peers_tx,
+        );
         let runtime = runtime::Builder::new_current_thread().enable_time().build();
         let runtime = runtime.context("starting the runtime for flow replication")?;
         thread::Builder::new()
@@ -77,6 +85,7 @@ impl FlowReplication {
             inbound,
             instructions,
             flushed,
+            stalled_peers,
         })
     }
 
@@ -100,6 +109,19 @@ impl FlowReplication {
             (current.plan, current.services) = (plan, services);
             true
         });
+    }
+
+    /// Returns whether the current plan has all of `addresses` as those of failed nodes.
+    pub(super) fn knows_failed_nodes(&self, addresses: &BTreeSet<Addr>) -> bool {
+        addresses.is_subset(&self.instructions.borrow().plan.failed_node_addresses)
+    }
+
+    /// Returns a warning for each reason why connections are not replicated.
+    pub(super) fn list_warnings(&self) -> Vec<String> {
+        let overflow = lock_inbound(&self.inbound).find_overflow_warning();
+        let stalled = self.stalled_peers.borrow();
+        let stalled = stalled.iter().map(|peer| describe_stall(peer));
+        stalled.chain(overflow.map(str::to_owned)).collect()
     }
 
     /// Sends the latest entries, and waits briefly until the recipients have them.

@@ -18,11 +18,11 @@ pub(crate) struct ReplicationPlan {
     pub(crate) owned_vips: BTreeSet<Addr>,
     /// The VIPs whose entries each peer gets, by node name.
     pub(crate) vips_by_recipient: BTreeMap<String, BTreeSet<Addr>>,
-    /// Whether this node has recently released a VIP. It may then be the only one to know
-    /// connections whose handshake completes elsewhere.
-    pub(crate) includes_handshakes: bool,
-    /// The owner of each VIP that this node released at least [`RESET_HOLD_PERIOD`] ago.
-    pub(crate) owners_of_released_vips: BTreeMap<Addr, String>,
+    /// The VIPs that this node has released. A router may still send it their new connections, whose
+    /// handshakes then complete elsewhere. From [`RESET_HOLD_PERIOD`] on, each has the name of its owner.
+    pub(crate) released_vips: BTreeMap<Addr, Option<String>>,
     /// The address to which packets for each on-link peer are forwarded, by node name.
     pub(crate) peer_addresses: BTreeMap<String, Addr>,
+    /// The addresses of the nodes that are down, or whose programs are gone.
+    pub(crate) failed_node_addresses: BTreeSet<Addr>,
 }

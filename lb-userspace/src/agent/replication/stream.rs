@@ -15,8 +15,11 @@ use crate::membership::MAX_PEER_PAYLOAD_LEN;
 
 /// Maximum number of unacknowledged datagrams.
 const WINDOW: usize = 32;
-/// Time after which an unacknowledged datagram counts as lost.
-const ACK_TIMEOUT: Duration = Duration::from_millis(150);
+/// Time after which an unacknowledged datagram counts as lost, unless the round trip takes over half
+/// of it.
+const MIN_ACK_TIMEOUT: Duration = Duration::from_millis(150);
+/// Time without any acknowledgement after which the stream counts as stalled.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a peer that has entries is asked whether it still has them.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -33,6 +36,12 @@ pub(super) struct OutboundStream {
     sent: BTreeSet<u32>,
     /// The time of sending and the indices of each unacknowledged datagram, by sequence number.
     in_flight: BTreeMap<u32, (Instant, Vec<u32>)>,
+    /// The time of sending of the latest datagrams that count as lost. A late acknowledgement still
+    /// shows the round-trip time.
+    given_up: BTreeMap<u32, Instant>,
+    ack_timeout: Duration,
+    /// The time of the first datagram since the last acknowledgement.
+    unanswered_since: Option<Instant>,
     /// Whether the latest datagram was lost. Only one is then in flight at a time.
     is_backing_off: bool,
     keepalive_sent_at: Option<Instant>,
@@ -50,6 +59,9 @@ impl OutboundStream {
             cursor: 0,
             sent: BTreeSet::new(),
             in_flight: BTreeMap::new(),
+            given_up: BTreeMap::new(),
+            ack_timeout: MIN_ACK_TIMEOUT,
+            unanswered_since: None,
             is_backing_off: false,
             keepalive_sent_at: None,
             has_replaced_earlier_sessions: false,
@@ -88,13 +100,24 @@ impl OutboundStream {
         self.sent.iter().copied()
     }
 
-    pub(super) fn on_ack(&mut self, id: DatagramId, epoch: u64) {
+    /// Returns whether the peer has acknowledged nothing for a long time.
+    pub(super) fn is_stalled(&self, now: Instant) -> bool {
+        self.unanswered_since
+            .is_some_and(|since| now >= since + STALL_TIMEOUT)
+    }
+
+    pub(super) fn on_ack(&mut self, id: DatagramId, epoch: u64, now: Instant) {
         if id.session != self.session {
             return;
         }
-        self.is_backing_off = false;
-        if let Some((_, indices)) = self.in_flight.remove(&id.sequence) {
+        (self.is_backing_off, self.unanswered_since) = (false, None);
+        let mut sent_at = self.given_up.remove(&id.sequence);
+        if let Some((time, indices)) = self.in_flight.remove(&id.sequence) {
             self.has_replaced_earlier_sessions |= indices.is_empty();
+            sent_at = Some(time);
+        }
+        if let Some(sent_at) = sent_at {
+            self.ack_timeout = (2 * (now - sent_at)).clamp(MIN_ACK_TIMEOUT, STALL_TIMEOUT);
         }
         if self
             .peer_epoch
@@ -137,6 +160,7 @@ impl OutboundStream {
         if indices.is_empty() {
             self.keepalive_sent_at = Some(now);
         }
+        self.unanswered_since.get_or_insert(now);
         self.in_flight.insert(sequence, (now, indices));
         Some(datagram)
     }
@@ -157,11 +181,15 @@ impl OutboundStream {
     }
 
     fn requeue_lost_datagrams(&mut self, now: Instant) {
-        self.in_flight.retain(|_, (sent_at, indices)| {
-            let is_lost = now >= *sent_at + ACK_TIMEOUT;
+        self.in_flight.retain(|sequence, (sent_at, indices)| {
+            let is_lost = now >= *sent_at + self.ack_timeout;
             if is_lost {
                 self.unsent.extend(&*indices);
                 self.is_backing_off = true;
+                self.given_up.insert(*sequence, *sent_at);
+                if self.given_up.len() > WINDOW {
+                    self.given_up.pop_first();
+                }
             }
             !is_lost
         });

@@ -98,7 +98,7 @@ impl Pair {
                         .apply_updates((PEER, id.session), &updates, self.now, self.next_id);
                 let ack = protocol::decode_datagram(&protocol::encode_ack(id, receipt.epoch));
                 if let (Some(Datagram::Ack(id, epoch)), 0) = (ack, losses & 2) {
-                    self.stream.on_ack(id, epoch);
+                    self.stream.on_ack(id, epoch, self.now);
                 }
             }
             (losses, count) = (losses.rotate_right(2), count + 1);
@@ -240,4 +240,40 @@ fn the_store_is_bounded_and_forgets_a_silent_peer() {
     pair.store
         .remove_silent_peers(pair.now + Duration::from_secs(60));
     assert!(pair.stored_numbers().is_empty());
+}
+
+#[test]
+fn replication_completes_over_a_path_with_a_long_round_trip() {
+    let mut pair = Pair::new(1000);
+    (0..500).for_each(|number| pair.set_entry(number.into(), Some(build_replica(number))));
+    let mut acks = BTreeMap::new();
+    for _ in 0..100 {
+        pair.now += Duration::from_millis(50);
+        for id in acks.remove(&pair.now).unwrap_or_default() {
+            pair.stream.on_ack(id, 1, pair.now);
+        }
+        let read = |index| pair.table.get(&index).copied();
+        while let Some(datagram) = pair.stream.next_datagram(pair.now, read) {
+            let Some(Datagram::Updates(id, _)) = protocol::decode_datagram(&datagram) else {
+                panic!("{datagram:?}");
+            };
+            let due: &mut Vec<_> = acks
+                .entry(pair.now + Duration::from_millis(400))
+                .or_default();
+            due.push(id);
+        }
+    }
+    assert!(pair.stream.is_in_sync());
+}
+
+#[test]
+fn a_stream_is_stalled_only_while_its_peer_acknowledges_nothing() {
+    let mut pair = Pair::new(1000);
+    pair.set_entry(0, Some(build_replica(0)));
+    for (losses, is_stalled) in [(0, false), (u64::MAX, true), (0, false)] {
+        for _ in 0..70 {
+            pair.exchange_datagrams(losses);
+        }
+        assert_eq!(pair.stream.is_stalled(pair.now), is_stalled);
+    }
 }

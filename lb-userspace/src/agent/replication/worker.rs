@@ -1,7 +1,7 @@
 //! The replication thread: scans the flow table, sends the changes, and receives those of peers.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -56,6 +56,8 @@ pub(super) struct Worker {
     outbox: PeerSender,
     /// Set to true once a requested flush is complete.
     flushed: watch::Sender<bool>,
+    /// The recipients that do not acknowledge their entries.
+    stalled_peers: watch::Sender<BTreeSet<String>>,
     instructions: Instructions,
     streams: BTreeMap<String, OutboundStream>,
     next_scan_at: Instant,
@@ -81,6 +83,7 @@ impl Worker {
         inbound: Arc<Mutex<InboundReplicas>>,
         outbox: PeerSender,
         flushed: watch::Sender<bool>,
+        stalled_peers: watch::Sender<BTreeSet<String>>,
     ) -> Self {
         let now = Instant::now();
         Self {
@@ -88,6 +91,7 @@ impl Worker {
             inbound,
             outbox,
             flushed,
+            stalled_peers,
             instructions: Instructions::default(),
             streams: BTreeMap::new(),
             next_scan_at: now,
@@ -137,6 +141,7 @@ impl Worker {
             }
             last_error = error;
             self.send_updates();
+            self.report_stalled_peers();
             delay = match is_importing {
                 true => Duration::ZERO,
                 false => self.time_until_next_round(),
@@ -194,11 +199,13 @@ impl Worker {
             Some(Datagram::Updates(id, updates)) => {
                 let epoch =
                     lock_inbound(&self.inbound).receive_updates(&peer, id.session, &updates);
-                send_to_peer(&self.outbox, peer, protocol::encode_ack(id, epoch));
+                if let Some(epoch) = epoch {
+                    send_to_peer(&self.outbox, peer, protocol::encode_ack(id, epoch));
+                }
             }
             Some(Datagram::Ack(id, epoch)) => {
                 if let Some(stream) = self.streams.get_mut(&peer) {
-                    stream.on_ack(id, epoch);
+                    stream.on_ack(id, epoch, Instant::now());
                 }
             }
             None => tracing::debug!("ignoring an unknown message from node {peer}"),
@@ -218,7 +225,10 @@ impl Worker {
         }
         let plan = &self.instructions.plan;
         self.packets_at_last_scan = None;
-        for index in self.exporter.scan(plan.includes_handshakes)? {
+        for index in self
+            .exporter
+            .scan(|vip| plan.released_vips.contains_key(&vip))?
+        {
             let vip = self.exporter.read(index).as_ref().map(Replica::vip);
             // Both maps have the same keys.
             for (stream, vips) in self
@@ -262,6 +272,19 @@ impl Worker {
         }
     }
 
+    fn report_stalled_peers(&self) {
+        let now = Instant::now();
+        let stalled = self
+            .streams
+            .iter()
+            .filter(|(_, stream)| stream.is_stalled(now));
+        let stalled: BTreeSet<String> = stalled.map(|(peer, _)| peer.clone()).collect();
+        let previous = self.stalled_peers.send_replace(stalled.clone());
+        for peer in stalled.difference(&previous) {
+            tracing::warn!("{}", describe_stall(peer));
+        }
+    }
+
     fn clean_up_if_due(&mut self) -> Result<(), DatapathError> {
         let now = Instant::now();
         if now < self.next_cleanup_at {
@@ -278,26 +301,30 @@ impl Worker {
     /// Removes the entries of flows that the new owner of their VIP continues without this node.
     /// This node would never see them end.
     fn remove_handed_over_flows(&self) {
-        let owners = &self.instructions.plan.owners_of_released_vips;
+        let owners = &self.instructions.plan.released_vips;
         for (peer, stream) in &self.streams {
-            if !stream.is_in_sync() || !owners.values().any(|owner| owner == peer) {
+            if !stream.is_in_sync() || !owners.values().flatten().any(|owner| owner == peer) {
                 continue;
             }
             let is_handed_over = |flow: &FlowReplica| {
-                owners.get(&flow.tuple.dst) == Some(peer)
-                    && match flow.route {
-                        FlowRoute::VipSnat(_) => true,
-                        FlowRoute::Dsr(_) => {
-                            u64::from(flow.idle_ticks) >= RESET_HOLD_PERIOD.as_secs()
-                        }
-                        FlowRoute::Local | FlowRoute::NodeSnat => false,
-                    }
+                owners
+                    .get(&flow.tuple.dst)
+                    .is_some_and(|owner| owner.as_ref() == Some(peer))
+                    && matches!(flow.route, FlowRoute::VipSnat(_) | FlowRoute::Dsr(_))
+                    && u64::from(flow.idle_ticks) >= RESET_HOLD_PERIOD.as_secs()
             };
             for index in stream.sent_indices() {
                 self.exporter.remove_flow_if(index, is_handed_over);
             }
         }
     }
+}
+
+pub(super) fn describe_stall(peer: &str) -> String {
+    format!(
+        "node {peer} does not confirm this node's connections, so they would break in a failover; check \
+         that UDP on the gossip port passes between the two, and `naru status` there"
+    )
 }
 
 fn send_to_peer(outbox: &PeerSender, peer: String, payload: Vec<u8>) {

@@ -12,7 +12,9 @@ impl AgentState {
     /// Runs the election for one VIP and explains the result, for `naru owner`. The candidates are
     /// the given `nodes`, or the live members if `nodes` is `None`.
     pub(crate) fn explain_vip_owner(&self, ip: IpAddr, nodes: Option<&[String]>) -> ElectionReport {
-        let live_members = self.vip_election.member_election_states(&self.gossip);
+        let live_members = self
+            .ownership
+            .list_election_states(&self.gossip.membership_view);
         let members: BTreeMap<String, MemberElectionState> = match nodes {
             None => live_members,
             Some(nodes) => {
@@ -23,20 +25,18 @@ impl AgentState {
                     .collect()
             }
         };
-        let electable = self.list_electable_addresses();
-        let inputs = self.vip_election_inputs(&electable);
-        let group = inputs.vip_failover_groups().remove(&ip);
-        let context = inputs.election_context(&members);
+        let desired = self.address_assigner.desired_with_addresses();
+        let group = self.build_election_groups(desired).remove(&ip);
+        let context = self
+            .ownership
+            .settings
+            .build_election_context(&members, desired);
         let mut owner = match &group {
             Some(group) => {
                 let mut outcome = election::elect_vip_owner(group, &context);
-                let mut bgp_advertisements =
-                    inputs
-                        .desired_with_addresses
-                        .iter()
-                        .flat_map(|desired_with_addresses| {
-                            desired_with_addresses.bgp_advertisements_for(ip)
-                        });
+                let mut bgp_advertisements = desired
+                    .iter()
+                    .flat_map(|desired| desired.bgp_advertisements_for(ip));
                 if outcome.winner == Err(NoVipOwnerReason::NotAdvertised)
                     && bgp_advertisements.next().is_some()
                 {
@@ -52,7 +52,9 @@ impl AgentState {
         };
         if nodes.is_none() {
             owner.clear_owner_unless_announcing();
-            if let Some((_, reason)) = self.address_conflicts().find(|(address, _)| *address == ip)
+            if let Some((_, reason, _)) = self
+                .list_address_conflicts()
+                .find(|(address, ..)| *address == ip)
             {
                 owner.set_not_announcing_reason(&self.options.node_name, reason);
             }
@@ -63,34 +65,22 @@ impl AgentState {
                     .map_or(ip, |group| group.ip_hashed_for_election),
             );
         }
-        let reason = self.explain_unservable_vip(ip).unwrap_or_else(|| {
-            "all its backends are drained, unhealthy or gone; see `naru backends`".to_owned()
-        });
+        let reason = self
+            .eligibility
+            .explain_fault(ip, &self.path_prober)
+            .unwrap_or_else(|| {
+                "all its backends are drained, unhealthy or gone; see `naru backends`".to_owned()
+            });
         owner.set_cannot_serve_vip_reason(&self.options.node_name, &reason);
         owner
     }
 
-    /// Returns the fault of this node that keeps it from serving a VIP, if there is one. A fault of
-    /// an interface comes first, because it also makes the other checks fail.
-    pub(super) fn explain_unservable_vip(&self, ip: IpAddr) -> Option<String> {
-        if let Some(candidacy) = self.vip_election.floating_candidacies.get(&ip) {
-            return candidacy.placement.clone().err();
-        }
-        let link_fault = self.vip_election.link_faults.get(&ip);
-        link_fault.map(ToString::to_string).or_else(|| {
-            let reason = self.vip_election.dry_run_checks.failure_reason(ip);
-            let reason = reason.or_else(|| self.path_prober.unreachable_reason(ip));
-            let is_cut_off = self.vip_election.is_cut_off_from_endpoints(ip);
-            let cut_off =
-                "this node reaches no other node, and all its backends are on other nodes";
-            reason.or(is_cut_off.then_some(cut_off)).map(str::to_owned)
-        })
-    }
-
     /// Returns the owner of each floating address and this node's candidacy, for `naru status`.
     pub(crate) fn list_floating_addresses(&self) -> Vec<FloatingAddressStatus> {
-        let members = self.vip_election.member_election_states(&self.gossip);
-        let candidacies = self.vip_election.floating_candidacies.iter();
+        let members = self
+            .ownership
+            .list_election_states(&self.gossip.membership_view);
+        let candidacies = self.eligibility.floating_candidacies.iter();
         let statuses = candidacies.map(|(&address, candidacy)| {
             let mut members = members.iter();
             let owner = members.find(|(_, member)| member.announced_vips.contains(&address));
@@ -115,7 +105,9 @@ impl AgentState {
         let membership = self.gossip.membership.as_ref()?;
         let view = &self.gossip.membership_view;
         let counters = membership.gossip_counters();
-        let statuses = self.vip_election.member_election_states(&self.gossip);
+        let statuses = self
+            .ownership
+            .list_election_states(&self.gossip.membership_view);
         Some(GossipStatus {
             running: membership.is_running(),
             is_ready_for_elections: view.converged,
@@ -132,6 +124,11 @@ impl AgentState {
                 .collect(),
             lost_members: view.failed_members.iter().cloned().collect(),
             unreachable_nodes: view.down_since_by_node.keys().cloned().collect(),
+            stopped_members: self.gossip.list_stopped_peers().cloned().collect(),
+            unheard_nodes: self
+                .gossip
+                .list_unheard_nodes(&self.config_source)
+                .collect(),
             messages_received: counters.received_messages(),
             messages_sent: counters.sent_messages(),
             bytes_sent: counters.sent_bytes(),

@@ -1,13 +1,14 @@
 //! Collects the warnings and the client-affecting problems that `naru status` shows.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr, time::Instant};
 
 use lb_model::{Service, ServiceName};
 use lb_node::compile::image::Shortage;
 
 use crate::{
-    agent::{peer::addresses::EndpointHosts, state::AgentState},
+    agent::{peer::addresses::EndpointHosts, replication::FlowReplication, state::AgentState},
     control::{Problem, ProblemKind},
+    log_writer,
 };
 
 /// Maximum number of backends listed in the message about a service that has no usable backend.
@@ -24,25 +25,31 @@ impl AgentState {
         let failures = failures.chain(self.links.hook_faults.values());
         let failures = failures.chain(&self.hook_monitor.errors);
         let failures = failures.chain(&self.warnings.misconfigurations).cloned();
+        let failures = failures
+            .chain(self.state_writer.find_warning())
+            .chain(log_writer::find_log_warning());
+        let failures = failures.chain(self.gossip.list_warnings(&self.config_source));
+        let failures = failures.chain(
+            self.flow_replication
+                .iter()
+                .flat_map(FlowReplication::list_warnings),
+        );
         let other_warnings = self
             .address_assigner
             .assignment_warnings()
             .chain(self.backend_health.host_failure_warning())
             .chain(self.drained_but_missing_backend_warnings());
-        let conflicts = self.address_conflicts().map(|(_, message)| message);
+        let conflicts = self.list_address_conflicts().map(|(_, message, _)| message);
         let conflicts = conflicts.chain(self.silent_owner_warnings());
-        let ownerless = self
-            .vip_election
-            .unannounced_vips
-            .vips_unannounced_for_too_long();
-        let conflicts = conflicts.chain(ownerless.map(|(_, reason)| reason.to_owned()));
+        let ownerless = self.ownership.list_unelected(Instant::now());
+        let conflicts = conflicts.chain(ownerless.map(|(_, reason)| reason));
         let probe_failures = self
             .path_prober
             .failing_vips()
             .map(|(_, reason)| reason.to_owned());
         let other_warnings = other_warnings
-            .chain(self.vip_election.dispute_warnings())
-            .chain(self.vip_election.link_down_warnings())
+            .chain(self.ownership.list_disagreements(Instant::now()))
+            .chain(self.eligibility.link_down_warnings())
             .chain(self.floating.foreign_address_warnings())
             .chain(self.floating.checks.host_error_warnings())
             .chain(conflicts);
@@ -57,10 +64,31 @@ impl AgentState {
         failures.chain(other_warnings).chain(outages).collect()
     }
 
+    /// Returns this node's addresses that another host answers for, each with a message and with that
+    /// host's name if it is a node. A member whose agent is not heard is no conflict: it has kept its
+    /// address, and serves the clients.
+    pub(crate) fn list_address_conflicts(
+        &self,
+    ) -> impl Iterator<Item = (IpAddr, String, Option<&String>)> {
+        let electable = LazyCell::new(|| self.list_electable_addresses());
+        let failed_members = &self.gossip.membership_view.failed_members;
+        self.ownership
+            .list_conflicts(Instant::now())
+            .filter(move |(ip, _, node)| {
+                electable.contains(ip) && node.is_none_or(|node| !failed_members.contains(node))
+            })
+    }
+
     /// Returns a warning for each node that answers for VIPs while its agent is not heard.
     fn silent_owner_warnings(&self) -> impl Iterator<Item = String> {
-        let vips = self.address_conflict_detector.conflicting_addresses();
-        let owners: BTreeSet<&String> = vips.filter_map(|ip| self.find_silent_owner(ip)).collect();
+        let nodes = self
+            .ownership
+            .list_conflicts(Instant::now())
+            .filter_map(|(.., node)| node);
+        let failed_members = &self.gossip.membership_view.failed_members;
+        let owners: BTreeSet<&String> = nodes
+            .filter(|node| failed_members.contains(*node))
+            .collect();
         owners.into_iter().map(|node| {
             format!(
                 "{node} keeps answering for its addresses, but its agent is not heard; check that it \
@@ -72,7 +100,7 @@ impl AgentState {
     /// Returns the backends and floating addresses whose clients fail. An uplink that is down is the likeliest cause, so it
     /// is named first.
     fn list_failing_backends(&self) -> impl Iterator<Item = Problem> {
-        let link_down = self.vip_election.link_down_warnings().next();
+        let link_down = self.eligibility.link_down_warnings().next();
         let floating = self
             .floating
             .list_failing_addresses()
@@ -120,12 +148,9 @@ impl AgentState {
             affected_object: name.to_string(),
             message: self.explain_no_usable_backend(name, service, &hosts),
         });
-        let ownerless = self
-            .vip_election
-            .unannounced_vips
-            .vips_unannounced_for_too_long();
+        let ownerless = self.ownership.list_unelected(Instant::now());
         let ownerless = ownerless.map(|(ip, reason)| {
-            let local_reason = self.explain_unservable_vip(ip);
+            let local_reason = self.eligibility.explain_fault(ip, &self.path_prober);
             let local_reason =
                 local_reason.map_or_else(String::new, |reason| format!(". On this node, {reason}"));
             (
@@ -135,15 +160,15 @@ impl AgentState {
         });
         let probe_failures = self.path_prober.failing_vips();
         let probe_failures =
-            probe_failures.filter(|(ip, _)| self.vip_election.vips_announced_here.contains_key(ip));
+            probe_failures.filter(|(ip, _)| self.ownership.claims().contains_key(ip));
         let probe_failures = probe_failures.map(|(ip, reason)| (ip, reason.to_owned()));
         // A node that answers for an address serves its clients, whichever program answers there.
-        let detector = &self.address_conflict_detector;
-        let conflicts = self.address_conflicts();
-        let conflicts = conflicts.filter(|(ip, _)| detector.find_conflicting_node(*ip).is_none());
+        let conflicts = self.list_address_conflicts();
+        let conflicts =
+            conflicts.filter_map(|(ip, message, node)| node.is_none().then_some((ip, message)));
         let unanswered = ownerless.chain(conflicts).chain(probe_failures);
         let unanswered = unanswered.filter(|(ip, _)| {
-            self.vip_election.floating_candidacies.contains_key(ip)
+            self.eligibility.floating_candidacies.contains_key(ip)
                 || self.vip_has_usable_backend(*ip)
         });
         let unanswered = unanswered.map(|(ip, text)| Problem {

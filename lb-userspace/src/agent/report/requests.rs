@@ -7,8 +7,9 @@ use lb_common::{Addr, BackendId, Port, Protocol, Verdict, path_probe};
 use lb_model::{Endpoint, EndpointCondition, ServiceName};
 use lb_node::{
     announce::AnnounceState,
-    datapath::{DatapathError, TestPacket},
+    datapath::{DatapathError, FlowReader, TestPacket},
 };
+use tokio::sync::oneshot;
 
 use crate::{
     agent::{
@@ -22,34 +23,83 @@ use crate::{
     },
 };
 
+/// A reply, or the work that yields it and must not run on the event loop.
+enum Answer {
+    Ready(Reply),
+    Slow(Box<dyn FnOnce() -> anyhow::Result<Reply> + Send>),
+}
+
+impl Answer {
+    fn defer(work: impl FnOnce() -> anyhow::Result<Reply> + Send + 'static) -> Self {
+        Self::Slow(Box::new(work))
+    }
+}
+
 impl AgentState {
-    pub(crate) async fn handle_control_request(&mut self, request: Request) -> Reply {
-        let reply = match request {
-            Request::Status => self
-                .build_status_report()
-                .map(|status| Reply::Status(Box::new(status))),
-            Request::Services => self.list_services().map(Reply::Services),
-            Request::Backends => self.list_backends().map(Reply::Backends),
-            Request::Pools => {
-                let pools = self.address_assigner.pool_report();
-                return pools.map_or_else(|error| Reply::Failed(error.to_string()), Reply::Pools);
-            }
-            Request::Owner { ip, nodes } => {
-                return Reply::Owner(self.explain_vip_owner(ip, nodes.as_deref()));
-            }
-            Request::Flows(limit) => self.list_flows(limit).map(Reply::Flows),
-            Request::Connections => self
-                .datapath
-                .count_connections_by_backend()
-                .map(Reply::Connections),
-            Request::Explain(question) => return self.handle_explain_packet_request(&question),
-            Request::Drain { backend, undo } => {
-                let drained = self.handle_drain_request(&backend, undo).await;
-                return drained
-                    .map_or_else(|error| Reply::Failed(error.to_string()), Reply::Drained);
-            }
+    /// Answers a request. A scan of the flow table and a wait for the disk run in another thread.
+    pub(crate) async fn handle_control_request(
+        &mut self,
+        request: Request,
+        sender: oneshot::Sender<Reply>,
+    ) {
+        let send_reply = |reply: anyhow::Result<Reply>| {
+            // The client may have disconnected, which is not an error.
+            let _ = sender.send(reply.unwrap_or_else(|error| Reply::Failed(error.to_string())));
         };
-        reply.unwrap_or_else(|error| Reply::Failed(error.to_string()))
+        match self.start_request(request).await {
+            Ok(Answer::Ready(reply)) => send_reply(Ok(reply)),
+            Ok(Answer::Slow(work)) => drop(tokio::task::spawn_blocking(|| send_reply(work()))),
+            Err(error) => send_reply(Err(error)),
+        }
+    }
+
+    async fn start_request(&mut self, request: Request) -> anyhow::Result<Answer> {
+        Ok(Answer::Ready(match request {
+            Request::Status => Reply::Status(Box::new(self.build_status_report()?)),
+            Request::Services => Reply::Services(self.list_services()?),
+            Request::Backends => Reply::Backends(self.list_backends()?),
+            Request::Pools => Reply::Pools(self.address_assigner.pool_report()?),
+            Request::Owner { ip, nodes } => {
+                Reply::Owner(self.explain_vip_owner(ip, nodes.as_deref()))
+            }
+            Request::Events => Reply::Events(self.events.list_events()),
+            Request::Explain(question) => self.handle_explain_packet_request(&question),
+            Request::Flows(limit) => {
+                let flows = self.datapath.open_flow_reader();
+                return Ok(Answer::defer(move || {
+                    Ok(Reply::Flows(list_flows(&flows, limit)?))
+                }));
+            }
+            Request::Connections => {
+                let flows = self.datapath.open_flow_reader();
+                return Ok(Answer::defer(move || {
+                    Ok(Reply::Connections(flows.count_connections_by_backend()?))
+                }));
+            }
+            Request::Drain { backend, undo } => {
+                let mut result = self.handle_drain_request(&backend, undo).await?;
+                let (flows, state_writer) =
+                    (self.datapath.open_flow_reader(), self.state_writer.clone());
+                return Ok(Answer::defer(move || {
+                    let counts = flows.count_connections_by_backend()?;
+                    let count_for = |address: &SocketAddr| {
+                        (*address, counts.get(address).copied().unwrap_or_default())
+                    };
+                    result.connections_by_backend =
+                        result.matching_backends.iter().map(count_for).collect();
+                    result.warning = state_writer.wait_until_saved();
+                    Ok(Reply::Drained(result))
+                }));
+            }
+            Request::Maintenance(is_on) => {
+                let (mut status, state_writer) =
+                    (self.set_maintenance(is_on)?, self.state_writer.clone());
+                return Ok(Answer::defer(move || {
+                    status.warning = state_writer.wait_until_saved();
+                    Ok(Reply::Maintenance(status))
+                }));
+            }
+        }))
     }
 
     fn build_status_report(&self) -> Result<Status, DatapathError> {
@@ -84,6 +134,8 @@ impl AgentState {
             flow_table: self.flow_table_monitor.status.clone(),
             gossip: self.gossip_status(),
             announced_vips: self.list_announced_vips()?,
+            address_moves: self.events.list_moves(),
+            in_maintenance: self.persisted.in_maintenance,
             floating_addresses: self.list_floating_addresses(),
             bgp_sessions: self.bgp.session_statuses(),
             advertised_routes: self.bgp.advertised_vips.clone(),
@@ -318,44 +370,8 @@ impl AgentState {
         }
     }
 
-    fn list_flows(&self, limit: usize) -> Result<FlowTableListing, DatapathError> {
-        let (entries, more) = self.datapath.list_flows(limit)?;
-        let clients = entries.into_iter();
-        let clients = clients
-            .filter(|entry| !path_probe::is_reserved_for_synthetic_probes(entry.tuple.src_port));
-        let mut flows: Vec<_> = clients
-            .map(|entry| {
-                let tuple = entry.tuple;
-                let direct = entry.flow.backend == BackendId::POD_IP;
-                let backend = entry.backend;
-                let backend =
-                    backend.map(|backend| (backend.addr, backend.port_for(tuple.dst_port)));
-                let backend = backend.or(direct.then_some((tuple.dst, tuple.dst_port)));
-                Flow {
-                    protocol: protocol_name(tuple.protocol),
-                    client: to_socket_addr(tuple.src, tuple.src_port),
-                    frontend: to_socket_addr(tuple.dst, tuple.dst_port),
-                    backend: backend.map(|(addr, port)| to_socket_addr(addr, port)),
-                    snat_source: entry.snat.map(|(addr, port)| to_socket_addr(addr, port)),
-                    state: if entry.flow.backend == BackendId::PREVIOUS_OWNER {
-                        Verdict::Returned.name().to_owned()
-                    } else {
-                        let tcp = tuple.protocol == Protocol::Tcp as u8;
-                        entry.flow.state.name(tcp).to_owned()
-                    },
-                    idle_secs: entry.idle_ticks,
-                }
-            })
-            .collect();
-        flows.sort_by_key(|flow| (flow.frontend, flow.client));
-        Ok(FlowTableListing {
-            flows,
-            truncated: more,
-        })
-    }
-
-    /// Drains a backend, or undrains it if `undo` is set. Saves the change, applies it to the maps
-    /// and reports its effect.
+    /// Drains a backend, or undrains it if `undo` is set. Applies the change to the maps, and reports
+    /// its effect without the connections.
     async fn handle_drain_request(
         &mut self,
         backend: &str,
@@ -378,8 +394,7 @@ impl AgentState {
             target
         };
         if persisted != self.persisted {
-            // Save before applying, so that a restart cannot lose a drain that has taken effect.
-            persisted.save(&self.options.state_dir)?;
+            self.state_writer.save(&persisted);
             self.persisted = persisted;
             tracing::info!("{}: {target}", if undo { "undrained" } else { "drained" });
             self.reconcile().await;
@@ -390,23 +405,17 @@ impl AgentState {
                     != Some(&self.applied.desired)
             {
                 anyhow::bail!(
-                    "saved, but not applied yet: {}",
+                    "accepted, but not applied yet: {}",
                     self.warnings.reconcile_failures.join("; ")
                 );
             }
         }
         let (backends, services_without_backend) =
             drain::summarize_drain(&self.applied.desired, &target);
-        let connection_counts = self.datapath.count_connections_by_backend()?;
-        let count_for = |address: &SocketAddr| {
-            (
-                *address,
-                connection_counts.get(address).copied().unwrap_or_default(),
-            )
-        };
         let mut services = self.applied.desired.services.values();
         Ok(DrainResult {
-            connections_by_backend: backends.iter().map(count_for).collect(),
+            connections_by_backend: BTreeMap::new(),
+            warning: None,
             connection_counts_incomplete: services.any(|service| {
                 let mut drained = backends.iter();
                 service.algorithm.is_hash_based()
@@ -517,6 +526,41 @@ impl AgentState {
             backend_probe_failure: probe_failure.map(str::to_owned),
         }
     }
+}
+
+fn list_flows(flows: &FlowReader, limit: usize) -> Result<FlowTableListing, DatapathError> {
+    let (entries, more) = flows.list_flows(limit)?;
+    let clients = entries.into_iter();
+    let clients =
+        clients.filter(|entry| !path_probe::is_reserved_for_synthetic_probes(entry.tuple.src_port));
+    let mut flows: Vec<_> = clients
+        .map(|entry| {
+            let tuple = entry.tuple;
+            let direct = entry.flow.backend == BackendId::POD_IP;
+            let backend = entry.backend;
+            let backend = backend.map(|backend| (backend.addr, backend.port_for(tuple.dst_port)));
+            let backend = backend.or(direct.then_some((tuple.dst, tuple.dst_port)));
+            Flow {
+                protocol: protocol_name(tuple.protocol),
+                client: to_socket_addr(tuple.src, tuple.src_port),
+                frontend: to_socket_addr(tuple.dst, tuple.dst_port),
+                backend: backend.map(|(addr, port)| to_socket_addr(addr, port)),
+                snat_source: entry.snat.map(|(addr, port)| to_socket_addr(addr, port)),
+                state: if entry.flow.backend == BackendId::PREVIOUS_OWNER {
+                    Verdict::Returned.name().to_owned()
+                } else {
+                    let tcp = tuple.protocol == Protocol::Tcp as u8;
+                    entry.flow.state.name(tcp).to_owned()
+                },
+                idle_secs: entry.idle_ticks,
+            }
+        })
+        .collect();
+    flows.sort_by_key(|flow| (flow.frontend, flow.client));
+    Ok(FlowTableListing {
+        flows,
+        truncated: more,
+    })
 }
 
 fn to_socket_addr(addr: Addr, port: Port) -> SocketAddr {

@@ -1,8 +1,6 @@
-//! VIP ownership: elections, address conflict detection, and BGP advertisements.
+//! The agent's side of VIP ownership: its own checks, the probes of the LAN, and BGP advertisements.
 
 pub(super) mod bgp;
-pub(super) mod conflicts;
-pub(super) mod election_state;
-pub(super) mod moves;
+pub(super) mod eligibility;
+pub(super) mod lan_prober;
 pub(super) mod snat_neighbours;
-pub(super) mod unannounced;

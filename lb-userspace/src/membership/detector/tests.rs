@@ -76,10 +76,10 @@ impl Simulation {
 }
 
 #[test]
-fn a_dead_owner_is_down_after_four_heartbeat_intervals_at_most_and_is_reported_once() {
+fn a_dead_owner_is_down_after_four_heartbeat_intervals_at_most_and_is_reported_three_times() {
     let mut simulation = Simulation::new(Some(Watch::Owner));
     assert_eq!(simulation.run_for(5000, Answering::Nobody), [(200, "down")]);
-    assert_eq!(simulation.count_probes(Probe::Report), 1);
+    assert_eq!(simulation.count_probes(Probe::Report), 3);
 }
 
 #[test]

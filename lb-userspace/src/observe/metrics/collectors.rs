@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{
     bgp,
     family::{Labels, MetricKind, encode_metric_family},
-    flow_table,
+    flow_table, group,
 };
 use crate::{
     control::{
@@ -239,6 +239,7 @@ impl Collector for AgentMetrics {
         let help = "Bytes by hook and verdict";
         encode_metric_family(encoder, MetricKind::Counter, "naru_bytes", help, bytes)?;
 
+        group::encode_group_metrics(encoder, status)?;
         if let Some(table) = &status.flow_table {
             flow_table::encode_usage_metrics(encoder, table)?;
         }

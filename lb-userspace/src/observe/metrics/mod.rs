@@ -8,6 +8,7 @@ mod bgp;
 mod collectors;
 mod family;
 mod flow_table;
+mod group;
 mod process;
 
 use std::{future::Future, net::SocketAddr};

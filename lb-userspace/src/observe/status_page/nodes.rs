@@ -13,11 +13,16 @@ use super::{
 };
 use crate::{
     control::Backend,
-    observe::dashboard::{Dashboard, format::format_count},
+    observe::dashboard::{
+        Dashboard,
+        format::{format_count, format_duration},
+    },
 };
 
 /// Maximum number of VIPs listed for a node.
 const MAX_LISTED_VIPS: usize = 8;
+/// Maximum number of addresses whose latest move is listed.
+const MAX_LISTED_MOVES: usize = 5;
 /// Maximum number of a node's backends that get one icon each. Above this, counts are shown
 /// instead.
 const MAX_BACKEND_ICONS: usize = 12;
@@ -41,8 +46,8 @@ fn summarize_nodes(dashboard: &Dashboard) -> BTreeMap<&str, NodeSummary<'_>> {
             (node.gossip_state, node.gossip_address) =
                 (Some(member.state.as_str()), Some(member.address));
         }
-        for name in &gossip.lost_members {
-            nodes.entry(name).or_default().gossip_state = Some("lost");
+        for (name, state) in gossip.list_absent_nodes() {
+            nodes.entry(name).or_default().gossip_state = Some(state);
         }
     }
     for (ip, ownership) in &dashboard.vip_owners {
@@ -85,6 +90,28 @@ pub(super) fn render_nodes_section(
                     li data-key=(name) { (render_node_card(name, node, *name == local_node, page_address(node), no_vips_text)) }
                 }
             }
+            (render_latest_moves(dashboard))
+        }
+    }
+}
+
+/// Renders this node's latest gain or loss of each address, newest first.
+fn render_latest_moves(dashboard: &Dashboard) -> Markup {
+    let mut moves: Vec<_> = dashboard
+        .latest_sample
+        .status
+        .value
+        .address_moves
+        .iter()
+        .collect();
+    moves.sort_by_key(|(_, moves)| moves.age_secs);
+    html! {
+        @for (ip, moves) in moves.iter().take(MAX_LISTED_MOVES) {
+            p {
+                @if moves.gains > moves.losses { "This node gained " } @else { "This node lost " }
+                span.address { (ip) } " " (format_duration(moves.age_secs)) " ago: " (moves.reason)
+                span.soft { " (" (format_count(moves.gains + moves.losses, "move")) ")" }
+            }
         }
     }
 }
@@ -98,8 +125,8 @@ fn render_node_card(
 ) -> Markup {
     let (icon, state) = match node.gossip_state {
         Some(state @ "ready") => ("ready", state),
-        Some("lost") => ("fails", "does not answer"),
-        Some(state @ "leaving") => ("leaves", state),
+        Some("lost" | "unreachable") => ("fails", "does not answer"),
+        Some(state @ ("leaving" | "maintenance" | "stopped")) => ("leaves", state),
         Some(state) => ("waits", state),
         None => ("waits", "no agent seen"),
     };

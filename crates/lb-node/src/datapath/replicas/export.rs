@@ -12,8 +12,8 @@ use std::{
 
 use aya::maps::{self, Array, MapData, PerCpuArray};
 use lb_common::{
-    AddressRoles, Backend, BackendId, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend, Hook,
-    PackedTableEntry, Protocol, ServiceClient, SessionAffinityEntry, Verdict, VerdictCount,
+    Addr, AddressRoles, Backend, BackendId, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend,
+    Hook, PackedTableEntry, Protocol, ServiceClient, SessionAffinityEntry, Verdict, VerdictCount,
     config::MAX_AFFINITY_CLIENTS,
     flow::{self, TICK_MASK},
     path_probe,
@@ -172,14 +172,14 @@ impl ReplicaExporter {
     }
 
     /// Returns the indices of the entries that have appeared, changed or ended since the last scan.
-    /// Connections that have not completed their handshake count only with `includes_handshakes`,
-    /// because a SYN flood consists of them.
+    /// Connections that have not completed their handshake count only for the VIPs for which
+    /// `includes_handshakes` holds, because a SYN flood consists of them.
     ///
     /// # Errors
     ///
     /// Fails if the clock or the session affinities cannot be read. The next scan then reports the
     /// changes.
-    pub fn scan(&mut self, includes_handshakes: bool) -> Result<Vec<u32>> {
+    pub fn scan(&mut self, includes_handshakes: impl Fn(Addr) -> bool) -> Result<Vec<u32>> {
         self.reopen_replaced_maps()?;
         self.now = current_tick()?;
         let mut changed = self.scan_affinities()?;
@@ -196,7 +196,11 @@ impl ReplicaExporter {
                     && flow.backend.index() != 0
                     && !flow.is_expired(self.now)
                     && !flow.state.is_closed()
-                    && (includes_handshakes || flow.state.contains(FlowState::CONFIRMED));
+                    && (flow.state.contains(FlowState::CONFIRMED)
+                        || self
+                            .flow_tables
+                            .read_flow(first + bit)
+                            .is_some_and(|stored| includes_handshakes(stored.tuple.dst)));
                 let stored = &mut self.flow_versions[(first + bit) as usize];
                 let version = match is_exported {
                     true => FlowVersion::from_word(*stored)
@@ -306,7 +310,7 @@ impl ReplicaExporter {
         // passing of time tells the others apart.
         let is_long_lived = flow.state.contains(FlowState::CONFIRMED)
             && (stored.reply_tuple.is_some() || FlowVersion::from_word(version).was_refreshed);
-        (is_tcp || is_long_lived && route != FlowRoute::NodeSnat).then(|| FlowReplica {
+        (is_tcp || is_long_lived).then(|| FlowReplica {
             tuple,
             backend: (backend.addr, backend.port),
             route,

@@ -1,6 +1,6 @@
 //! Writes the replicas of other nodes into this node's maps.
 //!
-//! A flow that this node can continue by itself gets an ordinary entry. Any other TCP connection
+//! A flow that this node can continue by itself gets an ordinary entry. Any other flow
 //! gets an entry that forwards its packets to the node that serves it.
 
 use std::{
@@ -52,6 +52,8 @@ pub struct ReplicaImporter {
     services: ServiceSnapshot,
     /// The addresses that other nodes no longer have. Any replica replaces an entry that names one.
     former_node_addresses: BTreeSet<Addr>,
+    /// The addresses of the nodes that do not forward packets.
+    failed_node_addresses: BTreeSet<Addr>,
     has_warned_of_conntrack: bool,
 }
 
@@ -77,6 +79,7 @@ impl Datapath {
             flow_hash_seed: self.options.flow_hash_seed,
             services: self.snapshot_services(),
             former_node_addresses: BTreeSet::new(),
+            failed_node_addresses: BTreeSet::new(),
             has_warned_of_conntrack: false,
         })
     }
@@ -93,6 +96,11 @@ impl ReplicaImporter {
     pub fn record_node_address_change(&mut self, old: Option<Addr>, new: Option<Addr>) {
         self.former_node_addresses.extend(old);
         self.former_node_addresses.retain(|addr| Some(*addr) != new);
+    }
+
+    /// Replaces the addresses of the nodes to which no datagram flow is forwarded.
+    pub fn set_failed_nodes(&mut self, addresses: &BTreeSet<Addr>) {
+        self.failed_node_addresses.clone_from(addresses);
     }
 
     /// Returns the number of flows and session affinities that the maps can grow to hold.
@@ -199,7 +207,13 @@ impl ReplicaImporter {
             ),
             service_index,
         };
-        let by_dsr = || Some(without_nat(with_mode(ForwardingMode::Dsr)?.id, tuple.dst));
+        // An endpoint that has fallen back to NAT keeps its DSR backend for a while, whose path may not work.
+        let by_dsr = || {
+            let backend = with_mode(ForwardingMode::Dsr)?;
+            let is_replaced =
+                backend.accepts_new_flows == 0 && with_mode(ForwardingMode::Nat).is_some();
+            (!is_replaced).then(|| without_nat(backend.id, tuple.dst))
+        };
         // The replies of a plain server follow its gateway address to this node. A replica does not
         // say which source port a flow was given after a collision.
         let by_dnat = || {
@@ -217,9 +231,11 @@ impl ReplicaImporter {
                 ..without_nat(backend.id, tuple.dst)
             })
         };
-        // A datagram is better sent to a new backend than to a node that may be gone.
-        let through =
-            |node: Addr| (replica.is_tcp()).then(|| without_nat(BackendId::PREVIOUS_OWNER, node));
+        // A connection waits for a failed node. A datagram is better sent to a new backend.
+        let through = |node: Addr| {
+            (replica.is_tcp() || !self.failed_node_addresses.contains(&node))
+                .then(|| without_nat(BackendId::PREVIOUS_OWNER, node))
+        };
         match replica.route {
             // This node has seen every packet of the flow, and has chosen the backend itself.
             FlowRoute::Dsr(_) if with_mode(ForwardingMode::Local).is_some() => None,

@@ -1,0 +1,61 @@
+//! The addresses that no Service may be assigned: those of foreign hosts, the network and broadcast
+//! addresses of this host's subnets, and the host's own.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use lb_model::DesiredState;
+use lb_node::net::NetworkSnapshot;
+
+use crate::{agent::peer::members::GossipState, ownership::Ownership};
+
+/// The addresses that this host's interfaces rule out.
+#[derive(Default)]
+pub(crate) struct UnusableAddresses {
+    /// Each address comes with a description for error messages.
+    network_and_broadcast_addresses: BTreeMap<IpAddr, String>,
+    pub(crate) host_addresses: BTreeSet<IpAddr>,
+}
+
+impl UnusableAddresses {
+    pub(crate) fn from_snapshot(snapshot: &NetworkSnapshot) -> Self {
+        Self {
+            network_and_broadcast_addresses: snapshot.network_and_broadcast_addresses(),
+            host_addresses: snapshot.host_addresses(),
+        }
+    }
+
+    /// Returns the addresses that this node has found unusable on its LAN, each with the reason.
+    pub(crate) fn list_local(
+        &self,
+        ownership: &Ownership,
+    ) -> impl Iterator<Item = (IpAddr, String)> {
+        let in_use = ownership.list_foreign_users().into_iter();
+        let in_use = in_use.map(|(ip, mac)| (ip, describe_user(&mac.to_string())));
+        in_use.chain(self.network_and_broadcast_addresses.clone())
+    }
+
+    /// Stores the findings of all members in the desired state. Returns whether they have changed.
+    pub(crate) fn store_in_desired_state(
+        &self,
+        desired: &mut DesiredState,
+        ownership: &Ownership,
+        gossip: &GossipState,
+    ) -> bool {
+        let members = gossip.other_members();
+        let gossiped = members.flat_map(|(_, member)| &member.state.conflicting_host_mac_by_vip);
+        let gossiped = gossiped.map(|(ip, mac)| (*ip, describe_user(mac)));
+        let unusable = gossiped.chain(self.list_local(ownership)).collect();
+        let has_changed = desired.unallocatable_addresses != unusable
+            || desired.host_addresses != self.host_addresses;
+        desired.unallocatable_addresses = unusable;
+        desired.host_addresses.clone_from(&self.host_addresses);
+        has_changed
+    }
+}
+
+fn describe_user(mac: &str) -> String {
+    format!("the host with the hardware address {mac} uses it")
+}

@@ -1,0 +1,88 @@
+//! Keeps the latest moves and changes of health for `naru events`, and counts the moves.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::IpAddr,
+    time::Instant,
+};
+
+use k8s_openapi::jiff::Timestamp;
+
+use crate::{
+    control::{AddressMoves, Event, EventKind},
+    ownership::Move,
+};
+
+/// Number of events that are kept.
+const MAX_EVENTS: usize = 1000;
+
+/// The events since the agent started.
+#[derive(Default)]
+pub(crate) struct EventLog {
+    events: VecDeque<Event>,
+    /// The moves of each address, with the time of the last one.
+    moves: BTreeMap<IpAddr, (AddressMoves, Instant)>,
+}
+
+impl EventLog {
+    pub(crate) fn record_event(&mut self, kind: EventKind, subject: String, text: String) {
+        if self.events.len() == MAX_EVENTS {
+            self.events.pop_front();
+        }
+        self.events.push_back(Event {
+            time: format!("{:.3}", Timestamp::now()),
+            kind,
+            subject,
+            text,
+        });
+    }
+
+    /// Logs, counts and keeps a move.
+    pub(crate) fn record_move(
+        &mut self,
+        Move {
+            address,
+            is_gain,
+            reason,
+        }: &Move,
+    ) {
+        let kind = if *is_gain {
+            EventKind::Gained
+        } else {
+            EventKind::Lost
+        };
+        tracing::info!("{} {address}: {reason}", kind.name());
+        self.record_event(kind, address.to_string(), reason.clone());
+        let (mut moves, _) = self.moves.remove(address).unzip();
+        let counts = moves.get_or_insert_default();
+        counts.gains += u64::from(*is_gain);
+        counts.losses += u64::from(!is_gain);
+        counts.reason.clone_from(reason);
+        self.moves
+            .insert(*address, (counts.clone(), Instant::now()));
+    }
+
+    /// Drops the counters of the addresses that no longer exist.
+    pub(crate) fn retain_addresses(&mut self, exists: impl Fn(IpAddr) -> bool) {
+        self.moves.retain(|ip, _| exists(*ip));
+    }
+
+    /// Returns the events, oldest first.
+    pub(crate) fn list_events(&self) -> Vec<Event> {
+        self.events.iter().cloned().collect()
+    }
+
+    pub(crate) fn list_moves(&self) -> BTreeMap<IpAddr, AddressMoves> {
+        let moves = self.moves.iter().map(|(ip, (moves, time))| {
+            let age_secs = time.elapsed().as_secs();
+            (
+                *ip,
+                AddressMoves {
+                    age_secs,
+                    ..moves.clone()
+                },
+            )
+        });
+        moves.collect()
+    }
+}

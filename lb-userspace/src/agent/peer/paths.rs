@@ -1,0 +1,177 @@
+//! Probes the path of DSR to each peer, so that it is used only while it works.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
+};
+
+use lb_common::hook_probe::Token;
+use lb_node::{
+    datapath::Datapath,
+    net::{Link, Mac, NetlinkClient},
+    peer_probe::{PeerProbeSender, send_routed_probe},
+};
+
+/// Number of peers that are probed in one tick. Those with missed replies come first.
+const PROBES_PER_TICK: usize = 32;
+/// Number of missed replies from all on-link peers that shows a filter of source MAC addresses.
+const MISSES_FOR_OWN_MAC: u8 = 2;
+/// Number of missed replies after which a peer's endpoints are reached by NAT. A peer that has failed
+/// is known to be down well before, and a downgraded one has published its features.
+const MISSES_FOR_NAT: u8 = 4;
+
+/// The way to a peer that answers probes, and whose kernel is up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PeerPath {
+    /// This node's address and the peer's.
+    pub(crate) addresses: (IpAddr, IpAddr),
+    /// The interface on which the peer is a neighbour. `None` if it is behind a router.
+    pub(crate) link: Option<Link>,
+}
+
+/// The results of the probes, by node name.
+#[derive(Default)]
+pub(crate) struct PathMonitor {
+    peers: BTreeMap<String, ProbedPeer>,
+    /// The peers that DSR does not reach. Only an answer removes one, not an outage or a restart.
+    failing: BTreeSet<String>,
+    sender: PeerProbeSender,
+    tick: u64,
+}
+
+#[derive(Default)]
+struct ProbedPeer {
+    is_on_link: bool,
+    /// The MAC address with which the last probe has succeeded.
+    mac: Option<Mac>,
+    outstanding: Option<Token>,
+    probed_at_tick: u64,
+    misses: u8,
+    has_answered: bool,
+}
+
+impl PathMonitor {
+    /// Creates a monitor that begins with the `failing` peers of the previous agent.
+    pub(crate) fn new(failing: BTreeSet<String>) -> Self {
+        Self {
+            failing,
+            ..Self::default()
+        }
+    }
+
+    /// Forgets the failures of the peers that no probe can clear, such as a downgraded one.
+    pub(crate) fn retain_failing_peers(&mut self, answers_probes: impl Fn(&str) -> bool) {
+        self.failing.retain(|name| answers_probes(name));
+    }
+
+    /// Collects the replies to the last probes, and sends the next. Call it on every tick.
+    pub(crate) async fn probe_paths(
+        &mut self,
+        paths: BTreeMap<String, PeerPath>,
+        datapath: &mut Datapath,
+        netlink: &NetlinkClient,
+    ) -> anyhow::Result<()> {
+        self.tick += 1;
+        for (name, peer) in &mut self.peers {
+            match peer
+                .outstanding
+                .take()
+                .map(|token| datapath.finish_peer_probe(token))
+                .transpose()?
+            {
+                Some(true) => (peer.misses, peer.has_answered) = (0, true),
+                Some(false) => (peer.misses, peer.mac) = (peer.misses.saturating_add(1), None),
+                None => {}
+            }
+            match peer.misses >= MISSES_FOR_NAT {
+                true => self.failing.insert(name.clone()),
+                false => self.failing.remove(name),
+            };
+        }
+        // A peer without a path is down or of an older release. Its misses prove nothing.
+        self.peers.retain(|name, _| paths.contains_key(name));
+        for (name, path) in &paths {
+            let peer = self.peers.entry(name.clone()).or_default();
+            peer.is_on_link = path.link.is_some();
+            if self.failing.contains(name) {
+                peer.misses = MISSES_FOR_NAT;
+            }
+        }
+        let mut on_link = self
+            .peers
+            .values()
+            .filter(|peer| peer.is_on_link)
+            .peekable();
+        let is_filtered =
+            on_link.peek().is_some() && on_link.all(|peer| peer.misses >= MISSES_FOR_OWN_MAC);
+        // A previous owner that is down for a moment must not end what the filter has made necessary.
+        if self
+            .peers
+            .values()
+            .any(|peer| peer.is_on_link && peer.misses == 0 && peer.mac.is_some())
+            || is_filtered
+        {
+            datapath.set_forwarding_from_own_mac(is_filtered);
+        }
+        self.send_probes(&paths, datapath, netlink).await
+    }
+
+    async fn send_probes(
+        &mut self,
+        paths: &BTreeMap<String, PeerPath>,
+        datapath: &mut Datapath,
+        netlink: &NetlinkClient,
+    ) -> anyhow::Result<()> {
+        // Both maps have the same keys.
+        let mut due: Vec<_> = self.peers.values_mut().zip(paths.values()).collect();
+        due.sort_by_key(|(peer, _)| {
+            (
+                !(1..MISSES_FOR_NAT).contains(&peer.misses),
+                peer.probed_at_tick,
+            )
+        });
+        due.truncate(PROBES_PER_TICK);
+        let unresolved = due.iter().filter(|(peer, _)| peer.mac.is_none());
+        let interfaces: BTreeSet<u32> = unresolved
+            .filter_map(|(_, path)| Some(path.link.as_ref()?.index))
+            .collect();
+        let neighbours = match interfaces.is_empty() {
+            true => Vec::new(),
+            false => netlink.resolved_neighbours(&interfaces).await?,
+        };
+        for (peer, PeerPath { addresses, link }) in due {
+            let neighbour = neighbours.iter().find(|(_, ip, _)| *ip == addresses.1);
+            (peer.mac, peer.probed_at_tick) =
+                (peer.mac.or(neighbour.map(|(.., mac)| *mac)), self.tick);
+            let token = datapath.start_hook_probe()?;
+            let sent = match (link, peer.mac) {
+                (Some(link), Some(mac)) => self.sender.send_on_link(link, *addresses, mac, token),
+                (Some(_), None) => Err(io::ErrorKind::HostUnreachable.into()),
+                (None, _) => send_routed_probe(*addresses, token),
+            };
+            match sent {
+                Ok(()) => peer.outstanding = Some(token),
+                Err(error) => {
+                    tracing::debug!("probing the path to {}: {error}", addresses.1);
+                    datapath.finish_peer_probe(token)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the peers that have stopped answering, as after `naru detach`. A peer that has never
+    /// answered may be behind a filter of MAC addresses.
+    pub(crate) fn list_silenced_peers(&self) -> impl Iterator<Item = &String> {
+        let peers = self.peers.iter();
+        peers.filter_map(|(name, peer)| {
+            (peer.has_answered && peer.misses >= MISSES_FOR_OWN_MAC).then_some(name)
+        })
+    }
+
+    /// Returns the peers that DSR does not reach.
+    pub(crate) const fn failing_peers(&self) -> &BTreeSet<String> {
+        &self.failing
+    }
+}

@@ -1,0 +1,113 @@
+//! Resets the connections that have died with the previous owner of their address.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use lb_common::Addr;
+use lb_node::{
+    datapath::{DeadNode, FlowReader},
+    net,
+};
+use tokio::task::spawn_blocking;
+
+use crate::agent::{host::resets::make_clients_send, state::AgentState};
+
+/// Time for which an owner can be cut off without losing its connections.
+const RESET_DELAY: Duration = Duration::from_secs(7);
+/// Number of clients that a node asks in one tick whether the LAN works.
+const WITNESSES: usize = 8;
+
+impl AgentState {
+    /// Resets the connections of each node that has been down for [`RESET_DELAY`], once. Call it on every
+    /// tick.
+    ///
+    /// A node that hears no peer may be behind a failed switch. It first needs packets from the LAN, and
+    /// asks some of these connections' clients for them.
+    pub(super) fn reset_connections_of_dead_owners(&mut self) {
+        let down: BTreeMap<&String, Instant> = self.excluded_nodes.list_down_nodes().collect();
+        self.nodes_with_reset_connections
+            .retain(|name| down.contains_key(name));
+        let is_in_doubt = self.excluded_nodes.is_in_doubt();
+        for (name, since) in down {
+            if self.nodes_with_reset_connections.contains(name)
+                || !is_in_doubt && since.elapsed() < RESET_DELAY
+            {
+                continue;
+            }
+            let (node, flows) = (
+                self.describe_dead_node(name),
+                self.datapath.open_flow_reader(),
+            );
+            self.nodes_with_reset_connections
+                .extend((!is_in_doubt).then(|| name.clone()));
+            if node.vips.is_empty() {
+                continue;
+            }
+            match is_in_doubt {
+                true => drop(spawn_blocking(move || ask_witnesses(&flows, &node))),
+                false => drop(tokio::spawn(reset_connections(flows, node, name.clone()))),
+            }
+        }
+    }
+
+    fn describe_dead_node(&self, name: &String) -> DeadNode {
+        let histories = self.ownership.list_histories();
+        let taken_over = histories.filter(|(ip, history)| {
+            history.previous_owner.as_ref() == Some(name)
+                && self.ownership.claims().contains_key(ip)
+        });
+        let addresses = self
+            .node_addresses
+            .list_with_node_names(&self.gossip, &self.config_source);
+        let own = addresses
+            .filter(|(_, node)| *node == name)
+            .map(|(ip, _)| ip);
+        let endpoints = self
+            .applied
+            .desired
+            .services
+            .values()
+            .flat_map(|service| &service.endpoints);
+        let backends = endpoints.filter(|(_, endpoint)| endpoint.node.as_ref() == Some(name));
+        DeadNode {
+            vips: taken_over.map(|(ip, _)| ip.into()).collect(),
+            addresses: own
+                .chain(backends.map(|(address, _)| address.ip()))
+                .map(Addr::from)
+                .collect(),
+        }
+    }
+}
+
+/// Makes some clients send an ACK, which harms no connection.
+fn ask_witnesses(flows: &FlowReader, node: &DeadNode) {
+    let asked = flows
+        .list_connections_through(node)
+        .map_err(anyhow::Error::from)
+        .and_then(|mut clients| {
+            clients.truncate(WITNESSES);
+            Ok(net::provoke_challenge_acks(&clients)?)
+        });
+    if let Err(error) = asked {
+        tracing::debug!("asking clients whether the LAN works: {error}");
+    }
+}
+
+async fn reset_connections(flows: FlowReader, node: DeadNode, name: String) {
+    let aborted = spawn_blocking(move || anyhow::Ok(flows.abort_connections_through(&node)?)).await;
+    match aborted.map_err(anyhow::Error::from).flatten() {
+        Ok(clients) if clients.is_empty() => {}
+        Ok(clients) => {
+            tracing::warn!(
+                "resetting {} connections that have died with node {name}",
+                clients.len()
+            );
+            make_clients_send(clients).await;
+        }
+        Err(error) => {
+            tracing::warn!("{error}; the connections that have died with node {name} may hang");
+        }
+    }
+}

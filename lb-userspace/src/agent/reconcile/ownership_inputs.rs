@@ -1,0 +1,277 @@
+//! Runs this node's own checks, and gathers the inputs of the ownership state machine.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr},
+    time::Instant,
+};
+
+use lb_common::{Addr, AddressRoles};
+use lb_model::DesiredState;
+use lb_node::announce::InterfaceAnnounceSupport;
+
+use crate::{
+    agent::{
+        selftest::{dry_run, path_probe::PeerProbeResults},
+        state::{AgentState, announceable_vips},
+        vip::eligibility::AnnouncingInterfaces,
+    },
+    election::{self, MemberElectionState, VipGroup},
+    ownership::{Actions, Evidence, Host, Inputs, LocalAddress},
+};
+
+impl AgentState {
+    /// Runs the checks that are due for new or failing addresses.
+    pub(super) fn check_addresses(&mut self, announceable: &BTreeSet<IpAddr>) {
+        self.update_vip_health_from_path_probes();
+        // A --snat-address is announced without a service, so there is nothing to test.
+        let mut testable = announceable.clone();
+        let snat_addresses = &self.options.snat.dedicated_addresses;
+        testable.retain(|ip| !snat_addresses.contains(ip) || self.vip_has_usable_backend(*ip));
+        let mut runner = dry_run::TestPacketRunner::new(
+            self.address_assigner.desired_with_addresses(),
+            &mut self.datapath,
+            &self.links,
+            &self.applied,
+        );
+        self.eligibility
+            .dry_run_checks
+            .check_new_and_failing_vips(&testable, &mut runner);
+        let is_isolated = self.gossip.membership_view.is_isolated();
+        self.floating
+            .track_backends(&self.applied.desired, is_isolated);
+    }
+
+    /// Runs one step of the state machine with the current state and the evidence since the last step.
+    pub(super) fn step_ownership(&mut self, announceable: &BTreeSet<IpAddr>) -> Actions {
+        self.eligibility.floating_candidacies =
+            self.floating
+                .evaluate_candidacies(&self.options, &self.links, &self.gossip);
+        let desired = self.address_assigner.desired_with_addresses();
+        let mut groups = desired.map(election::vip_groups).unwrap_or_default();
+        self.eligibility.vips_cut_off_from_endpoints =
+            self.find_vips_cut_off_from_endpoints(&groups);
+        let interfaces = AnnouncingInterfaces::new(&self.links, &self.options.node_name, desired);
+        let mut unservable_vips = self.eligibility.find_unservable_vips(&groups, &interfaces);
+        let addresses = announceable
+            .iter()
+            .copied()
+            .chain(self.floating.configured_ips());
+        let electable = addresses.map(|ip| {
+            (
+                ip,
+                self.describe_local_address(ip, &interfaces, groups.get(&ip)),
+            )
+        });
+        let electable: BTreeMap<IpAddr, LocalAddress> = electable.collect();
+        self.add_inherited_groups(&mut groups, electable.keys());
+        if self.persisted.in_maintenance {
+            unservable_vips.extend(groups.keys());
+        }
+        let candidacies = self.eligibility.floating_candidacies.iter();
+        let served = self.datapath.addresses();
+        let served = served.filter(|(_, roles)| roles.contains(AddressRoles::VIP));
+        let inputs = Inputs {
+            view: &self.gossip.membership_view,
+            is_view_outdated: self.gossip.is_view_outdated(),
+            is_discovering_peers: self.gossip.is_discovering_peers,
+            misses_expected_node: self
+                .gossip
+                .list_unheard_nodes(&self.config_source)
+                .next()
+                .is_some(),
+            local_state: MemberElectionState {
+                starting: !self.gossip.is_converged(),
+                leaving: self.gossip.is_shutting_down,
+                in_maintenance: self.persisted.in_maintenance,
+                unservable_vips,
+                vips_failing_self_test: self.eligibility.vips_better_served_by_other_nodes.clone(),
+                subnets: Some(self.links.attached_subnets()),
+                floating_priorities: candidacies
+                    .map(|(&ip, candidacy)| (ip, candidacy.priority))
+                    .collect(),
+                ..MemberElectionState::default()
+            },
+            desired,
+            groups: &groups,
+            electable: &electable,
+            served: &served.map(|(addr, _)| addr.to_ip()).collect(),
+            host: &self.describe_host(),
+        };
+        let mut evidence = std::mem::take(&mut self.lan_prober.evidence);
+        let conflicts = self
+            .gratuitous_arp_announcer
+            .take_address_conflicts()
+            .into_iter();
+        evidence.extend(conflicts.map(|(ip, mac)| Evidence::AddressUsed(ip, mac)));
+        self.ownership.step(&inputs, evidence, Instant::now())
+    }
+
+    fn describe_local_address(
+        &self,
+        ip: IpAddr,
+        interfaces: &AnnouncingInterfaces<'_>,
+        group: Option<&VipGroup<'_>>,
+    ) -> LocalAddress {
+        let candidacy = self.eligibility.floating_candidacies.get(&ip);
+        let fault = self.eligibility.explain_fault(ip, &self.path_prober);
+        let is_untested = !self.eligibility.can_serve_vip(ip);
+        LocalAddress {
+            interfaces: match candidacy {
+                Some(candidacy) => candidacy
+                    .placement
+                    .iter()
+                    .map(|placed| placed.ifindex)
+                    .collect(),
+                None => interfaces.select_for_vip(ip, group),
+            },
+            fault: fault.or_else(|| {
+                is_untested.then(|| "it has not passed this node's self-test".to_owned())
+            }),
+            is_snat_source: self.options.snat.dedicated_addresses.contains(&ip),
+            is_installed: candidacy.is_some() && self.floating.installer.holds(ip),
+        }
+    }
+
+    fn describe_host(&self) -> Host {
+        let client_interfaces = self.links.client_facing_interfaces();
+        let is_down = |index: &u32| {
+            let (any_vip, links) = (Ipv4Addr::UNSPECIFIED.into(), &self.links.by_index);
+            InterfaceAnnounceSupport::for_vip_on_interface(any_vip, *index, links)
+                == InterfaceAnnounceSupport::LinkDown
+        };
+        let (gossip_address, gossip_interface) = self.gossip.find_local_address().unzip();
+        Host {
+            addresses: self.unusable_addresses.host_addresses.clone(),
+            down_interfaces: client_interfaces.iter().copied().filter(is_down).collect(),
+            client_interfaces,
+            gossip_address,
+            gossip_interface: gossip_interface.flatten(),
+        }
+    }
+
+    /// Returns the election group of every address that needs an owner.
+    pub(crate) fn build_election_groups<'a>(
+        &self,
+        desired: Option<&'a DesiredState>,
+    ) -> BTreeMap<IpAddr, VipGroup<'a>> {
+        let mut groups = desired.map(election::vip_groups).unwrap_or_default();
+        self.add_inherited_groups(&mut groups, self.list_electable_addresses().iter());
+        groups
+    }
+
+    /// Adds a group for each VIP that the previous agent has left in the BPF maps, so that it gets an
+    /// owner even without a valid configuration.
+    fn add_inherited_groups<'a>(
+        &self,
+        groups: &mut BTreeMap<IpAddr, VipGroup<'_>>,
+        electable: impl Iterator<Item = &'a IpAddr>,
+    ) {
+        let snat_addresses = &self.options.snat.dedicated_addresses;
+        for &ip in electable.filter(|ip| !snat_addresses.contains(ip)) {
+            groups
+                .entry(ip)
+                .or_insert_with(|| VipGroup::from_address(ip));
+        }
+    }
+
+    /// Returns the VIPs that an isolated node cannot serve, because all their endpoints are on nodes
+    /// that are down. The fault may be this node's own, and other nodes may reach the endpoints.
+    fn find_vips_cut_off_from_endpoints(
+        &self,
+        groups: &BTreeMap<IpAddr, VipGroup<'_>>,
+    ) -> BTreeSet<IpAddr> {
+        if !self.gossip.membership_view.is_isolated() {
+            return BTreeSet::new();
+        }
+        let hosts = self
+            .node_addresses
+            .find_endpoint_hosts(&self.gossip, &self.config_source);
+        let cut_off = groups.iter().filter(|(_, group)| {
+            group.has_only_serving_endpoints_where(|address, endpoint| {
+                let node = hosts.node_of(address, endpoint);
+                node.is_some_and(|node| self.gossip.is_node_down(node))
+            })
+        });
+        cut_off.map(|(&ip, _)| ip).collect()
+    }
+
+    /// Returns the VIPs that the BPF maps mark as eligible for announcement.
+    ///
+    /// An address of the host has no such mark. A VIP that has become one while this node announces
+    /// it is eligible too, or a `--notify` program that adds it to an interface would make it flap.
+    pub(crate) fn announceable_vips(&self) -> BTreeSet<IpAddr> {
+        let mut announceable = announceable_vips(&self.datapath);
+        let roles_by_address = &self.applied.bpf_map_contents.addresses;
+        let claimed = self.datapath.arp_ndp_addresses().into_keys();
+        announceable.extend(claimed.filter(|&ip| {
+            let roles = roles_by_address.get(&Addr::from(ip));
+            roles.is_some_and(|roles| roles.contains(AddressRoles::HOST))
+                && !self.eligibility.floating_candidacies.contains_key(&ip)
+                && self.vip_has_usable_backend(ip)
+        }));
+        announceable
+    }
+
+    /// Returns the addresses that this node elects an owner for: the announceable VIPs and the
+    /// floating addresses.
+    pub(crate) fn list_electable_addresses(&self) -> BTreeSet<IpAddr> {
+        let mut addresses = self.announceable_vips();
+        addresses.extend(self.floating.configured_ips());
+        addresses
+    }
+
+    /// Combines this node's results of path probes (test SYNs sent to each VIP) with those gossiped
+    /// by other nodes, and updates which VIPs this node should avoid and which it must not
+    /// announce. Returns whether anything changed.
+    pub(crate) fn update_vip_health_from_path_probes(&mut self) -> bool {
+        let mut peer_results = None;
+        let mut announced_by_peers = BTreeSet::new();
+        for (_, member) in self.gossip.other_members() {
+            announced_by_peers.extend(&member.state.vip_election_state.announced_vips);
+            let peer_results: &mut PeerProbeResults = peer_results.get_or_insert_default();
+            for (&ip, &passed) in &member.state.self_test_passed_by_vip {
+                match passed {
+                    true => peer_results.passed_vips.insert(ip),
+                    false => peer_results.failed_vips.insert(ip),
+                };
+            }
+        }
+        self.path_prober
+            .update_vips_awaiting_first_reply(&announced_by_peers, self.gossip.is_converged());
+        let eligibility = &mut self.eligibility;
+        let evaluation = self
+            .path_prober
+            .evaluate_results(peer_results.as_ref(), |ip| {
+                self.ownership.claims().contains_key(&ip)
+            });
+        let changed = eligibility.vips_better_served_by_other_nodes
+            != evaluation.vips_better_served_by_other_nodes
+            || eligibility.vips_unreachable_via_this_node != evaluation.vips_not_to_announce
+            || eligibility.path_probe_passed_by_vip != evaluation.results_to_gossip;
+        (
+            eligibility.vips_better_served_by_other_nodes,
+            eligibility.vips_unreachable_via_this_node,
+            eligibility.path_probe_passed_by_vip,
+        ) = (
+            evaluation.vips_better_served_by_other_nodes,
+            evaluation.vips_not_to_announce,
+            evaluation.results_to_gossip,
+        );
+        changed
+    }
+
+    /// Runs test packets for the next batch of VIPs through the BPF program, without sending them.
+    /// Returns whether any VIP changed between working and failing.
+    pub(crate) fn self_test_next_batch_of_vips(&mut self) -> bool {
+        let mut runner = dry_run::TestPacketRunner::new(
+            self.address_assigner.desired_with_addresses(),
+            &mut self.datapath,
+            &self.links,
+            &self.applied,
+        );
+        self.eligibility
+            .dry_run_checks
+            .recheck_next_batch_of_vips(&mut runner)
+    }
+}

@@ -1,0 +1,47 @@
+//! Takes this node out of the elections, and puts it back.
+
+use std::net::IpAddr;
+
+use crate::{agent::state::AgentState, control::MaintenanceStatus, ownership::Tenure};
+
+impl AgentState {
+    /// Starts or ends maintenance, and returns the addresses that are still moving. The client repeats
+    /// the request until there are none.
+    pub(super) fn set_maintenance(&mut self, is_on: bool) -> anyhow::Result<MaintenanceStatus> {
+        if is_on != self.persisted.in_maintenance {
+            if let Some(ip) = self.find_address_without_successor().filter(|_| is_on) {
+                anyhow::bail!(
+                    "no other node can take {ip} over, so nothing has changed; `naru owner {ip}` \
+                     shows why"
+                );
+            }
+            self.persisted.in_maintenance = is_on;
+            self.state_writer.save(&self.persisted);
+            tracing::info!("maintenance is {}", if is_on { "on" } else { "off" });
+            self.reconcile_announcements();
+        }
+        let is_moving = |(ip, tenure): &(IpAddr, Tenure)| match self.ownership.find_winner(*ip) {
+            Some(winner) if self.gossip.is_this_node(winner) => {
+                !self.ownership.claims().contains_key(ip)
+            }
+            _ => *tenure != Tenure::Never && !self.is_handed_over(*ip),
+        };
+        let tenures = self
+            .ownership
+            .list_histories()
+            .map(|(ip, history)| (ip, history.tenure));
+        Ok(MaintenanceStatus {
+            is_on,
+            moving_addresses: tenures.filter(is_moving).map(|(ip, _)| ip).collect(),
+            warning: None,
+        })
+    }
+
+    fn find_address_without_successor(&self) -> Option<IpAddr> {
+        let mut claims = self.ownership.claims().keys().copied();
+        claims.find(|ip| {
+            self.ownership.find_winner(*ip).is_some()
+                && self.ownership.find_successor(*ip).is_none()
+        })
+    }
+}

@@ -1,0 +1,164 @@
+//! Decides which addresses this node can serve, and on which interfaces it would announce them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use lb_model::{DesiredState, Labels, TrafficPolicy};
+
+use crate::{
+    agent::{
+        floating::Candidacies,
+        host::links::{HostInterfaces, LinkFault},
+        selftest::{dry_run::VipDryRunChecks, path_probe::PathProber},
+    },
+    election::VipGroup,
+};
+
+/// An empty label set, used for a node that the configuration does not list.
+static NO_LABELS: Labels = Labels::new();
+
+/// The results of this node's own checks.
+#[derive(Debug, Default)]
+pub(crate) struct Eligibility {
+    /// The VIPs that this node cannot serve because of its interfaces, each with the fault.
+    link_faults: BTreeMap<IpAddr, LinkFault>,
+    /// This node's priority and eligibility for each floating address.
+    pub(crate) floating_candidacies: Candidacies,
+    /// The VIPs whose test SYNs fail on this node, or have not yet confirmed recovery from a
+    /// failure. Elections prefer other nodes for them.
+    pub(crate) vips_better_served_by_other_nodes: BTreeSet<IpAddr>,
+    /// The VIPs that, according to path probes, no client can reach through this node. This node
+    /// must not announce them.
+    pub(crate) vips_unreachable_via_this_node: BTreeSet<IpAddr>,
+    /// Whether this node's path probes (test SYNs) to each VIP succeed. Gossiped to the other
+    /// nodes.
+    pub(crate) path_probe_passed_by_vip: BTreeMap<IpAddr, bool>,
+    pub(crate) dry_run_checks: VipDryRunChecks,
+    /// The VIPs whose endpoints are all on nodes that are down, while this node hears nobody.
+    pub(crate) vips_cut_off_from_endpoints: BTreeSet<IpAddr>,
+}
+
+/// This node's interfaces, and the labels by which L2Advertisements select them.
+pub(crate) struct AnnouncingInterfaces<'a> {
+    links: &'a HostInterfaces,
+    node_name: &'a str,
+    labels: &'a Labels,
+}
+
+impl<'a> AnnouncingInterfaces<'a> {
+    pub(crate) fn new(
+        links: &'a HostInterfaces,
+        node_name: &'a str,
+        desired: Option<&'a DesiredState>,
+    ) -> Self {
+        let node = desired.and_then(|desired| desired.nodes.get(node_name));
+        Self {
+            links,
+            node_name,
+            labels: node.map_or(&NO_LABELS, |node| &node.labels),
+        }
+    }
+
+    /// Returns the attached interfaces on which the VIP is to be announced, given their roles and
+    /// the L2Advertisements.
+    pub(crate) fn select_for_vip(&self, ip: IpAddr, group: Option<&VipGroup<'_>>) -> BTreeSet<u32> {
+        let is_advertised_on = |interface: &str| {
+            group.is_none_or(|group| {
+                group
+                    .announce_scope
+                    .allows_interface(self.labels, interface)
+            })
+        };
+        self.links
+            .interfaces_allowed_to_announce_vip(ip)
+            .filter_map(|(name, index)| is_advertised_on(name).then_some(index))
+            .collect()
+    }
+}
+
+impl Eligibility {
+    /// Returns whether this node can serve the VIP: the BPF program forwards its test packets, test
+    /// SYNs through the real path have not shown it to be unreachable, and the node is not cut off
+    /// from all its endpoints. For a floating address, only this node's candidacy counts.
+    pub(crate) fn can_serve_vip(&self, ip: IpAddr) -> bool {
+        if let Some(candidacy) = self.floating_candidacies.get(&ip) {
+            return candidacy.placement.is_ok();
+        }
+        self.dry_run_checks.is_vip_working(ip)
+            && !self.vips_unreachable_via_this_node.contains(&ip)
+            && !self.vips_cut_off_from_endpoints.contains(&ip)
+    }
+
+    /// Returns the fault of this node that keeps it from serving a VIP, if there is one. A fault of
+    /// an interface comes first, because it also makes the other checks fail.
+    pub(crate) fn explain_fault(&self, ip: IpAddr, path_prober: &PathProber) -> Option<String> {
+        if let Some(candidacy) = self.floating_candidacies.get(&ip) {
+            return candidacy.placement.clone().err();
+        }
+        self.link_faults
+            .get(&ip)
+            .map(ToString::to_string)
+            .or_else(|| {
+                let reason = self.dry_run_checks.failure_reason(ip);
+                let reason = reason.or_else(|| path_prober.unreachable_reason(ip));
+                let is_cut_off = self.vips_cut_off_from_endpoints.contains(&ip);
+                let cut_off =
+                    "this node reaches no other node, and all its backends are on other nodes";
+                reason.or(is_cut_off.then_some(cut_off)).map(str::to_owned)
+            })
+    }
+
+    /// Returns the VIPs that this node is eligible for but cannot serve, because a check fails or
+    /// no required interface is up. Records the faults of the interfaces, and logs new ones.
+    pub(crate) fn find_unservable_vips(
+        &mut self,
+        vip_groups: &BTreeMap<IpAddr, VipGroup<'_>>,
+        interfaces: &AnnouncingInterfaces<'_>,
+    ) -> BTreeSet<IpAddr> {
+        let eligible = vip_groups.iter().filter(|(_, group)| {
+            let has_cluster_policy = group.external_traffic_policy == TrafficPolicy::Cluster;
+            group.has_serving_endpoint()
+                && (has_cluster_policy || group.has_serving_endpoint_on(interfaces.node_name))
+        });
+        let service_vips = eligible.clone().filter(|(_, group)| !group.is_floating);
+        let link_faults = service_vips.filter_map(|(&ip, group)| {
+            let (links, selected) = (interfaces.links, interfaces.select_for_vip(ip, Some(group)));
+            let link_fault = links.find_link_fault(ip, selected.clone());
+            Some((
+                ip,
+                link_fault.or_else(|| links.find_hook_fault(ip, selected))?,
+            ))
+        });
+        let logged: BTreeSet<String> = self.link_down_warnings().collect();
+        self.link_faults = link_faults.collect();
+        for warning in self
+            .link_down_warnings()
+            .filter(|text| !logged.contains(text))
+        {
+            tracing::warn!("{warning}");
+        }
+        eligible
+            .map(|(&ip, _)| ip)
+            .filter(|ip| self.link_faults.contains_key(ip) || !self.can_serve_vip(*ip))
+            .collect()
+    }
+
+    /// Returns a warning for each interface that is down although VIPs need it.
+    pub(crate) fn link_down_warnings(&self) -> impl Iterator<Item = String> {
+        let mut vips_by_fault: BTreeMap<&String, (IpAddr, usize)> = BTreeMap::new();
+        for (&ip, fault) in &self.link_faults {
+            if let LinkFault::Down(fault) = fault {
+                vips_by_fault.entry(fault).or_insert((ip, 0)).1 += 1;
+            }
+        }
+        vips_by_fault.into_iter().map(|(fault, (ip, count))| {
+            let vips = match count {
+                1 => ip.to_string(),
+                _ => format!("{ip} and {} more", count - 1),
+            };
+            format!("{fault}, so this node cannot announce {vips}; check the cable and `ip link`")
+        })
+    }
+}

@@ -1,0 +1,95 @@
+//! Sends the ARP and NDP probes that the ownership state machine asks for, and collects its evidence.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use lb_node::{
+    announce::{self, AddressOwnerMonitor},
+    net::{Link, Mac},
+};
+use tokio::task::JoinHandle;
+
+use crate::{
+    agent::host::links::HostInterfaces,
+    ownership::{Evidence, Probe, ProbeReplies},
+};
+
+/// The probe and the polls that are under way, and the evidence for the next step.
+#[derive(Default)]
+pub(crate) struct LanProber {
+    probe: Option<JoinHandle<ProbeReplies>>,
+    poller: AddressOwnerMonitor,
+    pub(crate) evidence: Vec<Evidence>,
+}
+
+impl LanProber {
+    /// Starts `probe`. The `nodes` are asked for their own addresses, which reveals their MAC addresses.
+    pub(crate) fn start_probe(
+        &mut self,
+        probe: Probe,
+        (nodes, expects_more_agents): (BTreeMap<IpAddr, String>, bool),
+        links: &HostInterfaces,
+    ) {
+        let interfaces = links.client_facing_interfaces();
+        let node_targets = nodes.keys().map(|ip| (*ip, interfaces.clone()));
+        let targets = node_targets.chain(probe.addresses).collect();
+        let links = links.by_index.clone();
+        self.probe = Some(tokio::spawn(async move {
+            let macs = announce::probe_for_conflicts(&targets, &links).await;
+            let nodes = nodes.into_iter();
+            let nodes = nodes.filter_map(|(ip, name)| Some((*macs.get(&ip)?, (name, ip))));
+            ProbeReplies {
+                nodes: nodes.collect(),
+                macs,
+                expects_more_agents,
+            }
+        }));
+    }
+
+    /// Sets the hosts that are polled until they stop answering for an address.
+    pub(crate) fn set_polls(&mut self, polls: &BTreeMap<IpAddr, Mac>, links: &HostInterfaces) {
+        let interfaces = links.client_facing_interfaces();
+        self.poller.set_targets(polls, &interfaces, &links.by_index);
+    }
+
+    /// Notes the links that have gone down, flapped or disappeared.
+    pub(crate) fn record_link_changes(
+        &mut self,
+        before: &BTreeMap<u32, Link>,
+        current: &BTreeMap<u32, Link>,
+    ) {
+        let state = |link: &Link| (link.up, link.carrier_changes);
+        let changed = before.iter();
+        let changed =
+            changed.filter(|(index, link)| current.get(index).map(state) != Some(state(link)));
+        let changed: BTreeSet<u32> = changed.map(|(index, _)| *index).collect();
+        if !changed.is_empty() {
+            self.evidence.push(Evidence::LinksChanged(changed));
+        }
+    }
+
+    /// Waits until the probe ends or a polled host stops answering. Cancel safe.
+    pub(crate) async fn wait_for_evidence(&mut self) {
+        let probe = async {
+            match &mut self.probe {
+                Some(probe) => probe.await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            replies = probe => {
+                self.probe = None;
+                self.evidence.push(Evidence::ProbeFinished(replies.unwrap_or_else(|error| {
+                    tracing::error!("probing the LAN for an address: {error}");
+                    ProbeReplies::default()
+                })));
+            }
+            changes = self.poller.next_owner_changes() => {
+                let stopped = changes.into_iter().map(|(ip, change)| Evidence::HostStopped(ip, change));
+                self.evidence.extend(stopped);
+            }
+        }
+    }
+}

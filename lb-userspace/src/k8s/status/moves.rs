@@ -1,0 +1,57 @@
+//! Publishes an Event for each gain and loss of a Service's address.
+
+use kube::runtime::events::EventType;
+use lb_model::LoadBalancerName;
+use lb_source::cluster::{KubeSource, format_kube_error};
+use tokio::sync::mpsc;
+
+use super::events::EventPublisher;
+
+/// This node's gain or loss of an address of a Service or Gateway.
+#[derive(Debug)]
+pub struct MoveEvent {
+    /// The Service or Gateway.
+    pub name: LoadBalancerName,
+    /// Whether this node has begun to announce the address.
+    pub is_gain: bool,
+    /// The Event's message.
+    pub note: String,
+}
+
+/// Publishes the moves until the agent exits. A failed Event is not repeated, because it would get a
+/// wrong time.
+pub(super) async fn publish_moves(
+    cluster: KubeSource,
+    node: String,
+    mut moves: mpsc::Receiver<MoveEvent>,
+) {
+    let (mut publisher, mut last_error) = (None, None);
+    while let Some(MoveEvent {
+        name,
+        is_gain,
+        note,
+    }) = moves.recv().await
+    {
+        // The Kubernetes source logs why there is no client.
+        if publisher.is_none()
+            && let Ok(client) = cluster.client().await
+        {
+            let node = node.clone();
+            publisher = Some(EventPublisher { client, node });
+        }
+        let Some(publisher) = &publisher else {
+            continue;
+        };
+        let reason = if is_gain {
+            "addressGained"
+        } else {
+            "addressLost"
+        };
+        let published = publisher.publish_for_service(&name, EventType::Normal, reason, &note);
+        let error = published.await.err().map(|error| format_kube_error(&error));
+        if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+            tracing::warn!("cannot publish the Event of a move: {error}");
+        }
+        last_error = error;
+    }
+}

@@ -1,0 +1,93 @@
+//! Writes the log in a thread of its own, so that a stalled reader or a hanging disk only loses lines.
+//!
+//! The writer of `tracing-appender` does not count the lines that fail, which `naru status` reports.
+
+use std::{
+    io::{self, Write},
+    sync::{
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+        mpsc::{self, Receiver, RecvTimeoutError, Sender},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+/// Maximum size of the lines that wait for the thread. It holds those of a failover of 10,000 addresses.
+const MAX_QUEUED_BYTES: usize = 4 << 20;
+/// Maximum time that the end of the process waits for the last lines.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time between attempts to report lost lines.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+static QUEUED_BYTES: AtomicUsize = AtomicUsize::new(0);
+/// The number of lines lost since the last line that was written.
+static LOST_LINES: AtomicU64 = AtomicU64::new(0);
+
+/// The sending end of the queue. Each write is one line.
+#[derive(Clone)]
+pub(crate) struct LogWriter(Sender<Vec<u8>>);
+
+impl LogWriter {
+    /// Starts the thread that writes to standard error.
+    pub(crate) fn start_thread() -> io::Result<Self> {
+        let (sender, lines) = mpsc::channel::<Vec<u8>>();
+        thread::Builder::new()
+            .name("log".to_owned())
+            .spawn(move || write_lines(&lines))?;
+        Ok(Self(sender))
+    }
+}
+
+/// Writes each line, after a notice if lines were lost. Without further lines it retries the notice, so
+/// that the warning of `naru status` ends when the log works again.
+fn write_lines(lines: &Receiver<Vec<u8>>) {
+    loop {
+        let line = match LOST_LINES.load(Relaxed) {
+            0 => lines.recv().map_err(RecvTimeoutError::from),
+            _ => lines.recv_timeout(RETRY_INTERVAL),
+        };
+        let line = match line {
+            Err(RecvTimeoutError::Disconnected) => return,
+            line => line.unwrap_or_default(),
+        };
+        let lost = LOST_LINES.load(Relaxed);
+        let notice = (lost > 0).then(|| format!("{lost} lines of this log were lost\n"));
+        let text = [notice.unwrap_or_default().as_bytes(), &line].concat();
+        match io::stderr().write_all(&text) {
+            Ok(()) => LOST_LINES.fetch_sub(lost, Relaxed),
+            Err(_) => LOST_LINES.fetch_add((!line.is_empty()).into(), Relaxed),
+        };
+        QUEUED_BYTES.fetch_sub(line.len(), Relaxed);
+    }
+}
+
+impl Write for LogWriter {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let has_room = QUEUED_BYTES.fetch_add(line.len(), Relaxed) < MAX_QUEUED_BYTES;
+        if !has_room || self.0.send(line.to_vec()).is_err() {
+            QUEUED_BYTES.fetch_sub(line.len(), Relaxed);
+            LOST_LINES.fetch_add(1, Relaxed);
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Waits briefly until the thread has written all lines.
+pub(crate) fn flush_log() {
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
+    while QUEUED_BYTES.load(Relaxed) > 0 && Instant::now() < deadline {
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Returns a warning while the log loses lines.
+pub(crate) fn find_log_warning() -> Option<String> {
+    let lost = LOST_LINES.load(Relaxed);
+    (lost > 0).then(|| {
+        format!("the last {lost} lines of the agent's log were lost; check the log's disk, or the program that reads it")
+    })
+}

@@ -1,0 +1,297 @@
+//! A member without sockets and threads, for simulations. It has the real failure detector, roster and
+//! readiness. In place of chitchat, it exchanges the whole state of all members.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use chitchat::ChitchatId;
+use tokio::time::Instant;
+
+use super::{
+    ANNOUNCE_LEASE, MemberState, MembershipView,
+    detector::{FailureDetector, Probe, Watch},
+    pace::GossipPace,
+    readiness::{AgentSignals, Readiness},
+    roster::{Roster, RosterChange},
+    wire::{Control, Responder},
+};
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The version and the state of each run of an agent.
+type Replica = BTreeMap<ChitchatId, (u64, Arc<MemberState>)>;
+
+pub(crate) enum Datagram {
+    Control(Control),
+    /// The sender's replica, and whether it asks for the receiver's.
+    Gossip(Arc<Replica>, bool),
+    /// A probe of the receiver's kernel. [`SimulatedMember::kernel_answers`] takes the answer.
+    KernelProbe,
+}
+
+pub(crate) struct SimulatedMember {
+    roster: Roster,
+    detector: FailureDetector,
+    readiness: Readiness,
+    pace: GossipPace,
+    replica: Arc<Replica>,
+    seeds: Vec<SocketAddr>,
+    rounds: usize,
+    signals: AgentSignals,
+    has_changed: bool,
+    watched_owners: BTreeSet<String>,
+    pub(crate) local_state: MemberState,
+    pub(crate) view: MembershipView,
+    pub(crate) kernel_answers: BTreeSet<IpAddr>,
+    pub(crate) outbox: Vec<(SocketAddr, Datagram)>,
+    pub(crate) lease_ends_at: Instant,
+}
+
+impl SimulatedMember {
+    pub(crate) fn new(id: ChitchatId, seeds: Vec<SocketAddr>, now: Instant) -> Self {
+        Self {
+            roster: Roster::new(id),
+            detector: FailureDetector::new(HEARTBEAT_INTERVAL, now),
+            readiness: Readiness::new(Duration::ZERO, now),
+            pace: GossipPace::new(now),
+            replica: Arc::default(),
+            seeds,
+            rounds: 0,
+            signals: AgentSignals::default(),
+            has_changed: true,
+            watched_owners: BTreeSet::new(),
+            local_state: MemberState::default(),
+            view: MembershipView::default(),
+            kernel_answers: BTreeSet::new(),
+            outbox: Vec::new(),
+            lease_ends_at: now,
+        }
+    }
+
+    /// Takes the result of the agent's step for the current view.
+    pub(crate) fn acknowledge_view(&mut self, watched_owners: BTreeSet<String>) {
+        self.signals.acked_view_sequence = self.view.sequence;
+        self.has_changed |= self.watched_owners != watched_owners;
+        self.watched_owners = watched_owners;
+    }
+
+    pub(crate) const fn request_peer_rediscovery(&mut self) {
+        self.signals.rediscovery_requests += 1;
+        self.view.converged = false;
+    }
+
+    pub(crate) fn receive_datagram(
+        &mut self,
+        sender: SocketAddr,
+        datagram: Datagram,
+        now: Instant,
+    ) {
+        self.detector.record_datagram(sender, now);
+        match datagram {
+            Datagram::Gossip(replica, wants_reply) => {
+                for (id, (version, state)) in replica.iter() {
+                    if self
+                        .replica
+                        .get(id)
+                        .is_none_or(|(known, _)| known < version)
+                    {
+                        self.store_run(id, *version, Arc::clone(state), now);
+                    }
+                }
+                if wants_reply {
+                    self.send_gossip(sender, false);
+                }
+            }
+            Datagram::Control(Control::Ping { requester }) => {
+                if let Some(responder) = self.roster.local_responder() {
+                    self.send_control(
+                        sender,
+                        Control::Ack {
+                            responder,
+                            requester,
+                        },
+                    );
+                }
+            }
+            Datagram::Control(Control::Ack {
+                responder,
+                requester,
+            }) => {
+                if let Some(requester) = requester {
+                    self.send_control(
+                        requester,
+                        Control::RelayedAck {
+                            responder,
+                            target: sender,
+                        },
+                    );
+                }
+                self.record_answer((sender, responder), sender, now);
+            }
+            Datagram::Control(Control::PingRequest { target }) => {
+                self.send_control(
+                    target,
+                    Control::Ping {
+                        requester: Some(sender),
+                    },
+                );
+            }
+            Datagram::Control(Control::RelayedAck { responder, target }) => {
+                self.record_answer((target, responder), sender, now);
+            }
+            Datagram::Control(Control::Suspect { target }) => {
+                self.detector.suspect_peer(target, now);
+            }
+            Datagram::Control(Control::GroupFull) | Datagram::KernelProbe => {}
+        }
+    }
+
+    /// Runs one round of the gossip loop, and returns the time of the next.
+    pub(crate) fn run_round(&mut self, now: Instant) -> Instant {
+        self.signals.main_loop_heartbeat += 1;
+        if self.readiness.apply_signals(self.signals, now) {
+            for peer in self.roster.peer_addresses() {
+                self.detector.suspect_peer(peer, now);
+            }
+        }
+        self.publish_local_state(now);
+        if !self.kernel_answers.is_empty() {
+            self.detector
+                .record_kernel_answers(&std::mem::take(&mut self.kernel_answers), now);
+        }
+        if self
+            .detector
+            .next_probe_time()
+            .is_some_and(|time| time <= now)
+        {
+            for probe in self.detector.poll_probes(now) {
+                self.send_probe(probe);
+            }
+        }
+        if self.detector.take_new_verdicts() || self.roster.has_unconfirmed_answers() {
+            self.roster.update_admitted_runs(&self.detector);
+            self.has_changed = true;
+        }
+        self.pace.is_always_fast = self.readiness.is_listening();
+        if self.pace.start_round_if_due(now).is_some() {
+            self.rounds += 1;
+            self.send_gossip(self.seeds[self.rounds % self.seeds.len()], true);
+        }
+        self.update_view(now);
+        self.readiness
+            .renew_lease_if_ready(|| self.lease_ends_at = now + ANNOUNCE_LEASE, now);
+        let next = self
+            .readiness
+            .next_check_time(now)
+            .min(self.pace.next_round_time());
+        self.detector
+            .next_probe_time()
+            .map_or(next, |probe| probe.min(next))
+    }
+
+    fn publish_local_state(&mut self, now: Instant) {
+        let (overrides, id) = (
+            self.readiness.compute_election_overrides(now),
+            &self.roster.local_id,
+        );
+        let mut state = self.local_state.clone();
+        overrides.apply_to(&mut state.vip_election_state);
+        let published = self.replica.get(id);
+        if published.is_none_or(|(_, published)| **published != state) {
+            let version = published.map_or(1, |(version, _)| version + 1);
+            self.store_run(&id.clone(), version, Arc::new(state), now);
+            for peer in self.roster.admitted_addresses() {
+                self.send_gossip(peer, false);
+            }
+        }
+    }
+
+    fn store_run(&mut self, id: &ChitchatId, version: u64, state: Arc<MemberState>, now: Instant) {
+        Arc::make_mut(&mut self.replica).insert(id.clone(), (version, Arc::clone(&state)));
+        if self
+            .roster
+            .record_run(id, (version, version), || state, now)
+            == RosterChange::Runs
+        {
+            self.detector
+                .set_peers(&self.roster.peer_addresses().collect(), now);
+            self.detector.suspect_peer(id.gossip_advertise_addr, now);
+        }
+        self.pace.record_news();
+        self.has_changed = true;
+    }
+
+    fn record_answer(
+        &mut self,
+        (peer, responder): (SocketAddr, Responder),
+        delivered_by: SocketAddr,
+        now: Instant,
+    ) {
+        self.detector.record_agent_answer(peer, now);
+        if !self.roster.record_answer(peer, responder, now) {
+            self.send_gossip(delivered_by, true);
+        }
+    }
+
+    fn update_view(&mut self, now: Instant) {
+        let is_undecided = || self.roster.has_undecided_peers(&self.detector);
+        let has_listened = self.readiness.finish_listening_if_due(is_undecided, now);
+        if self.readiness.is_listening() {
+            self.view.sequence += u64::from(std::mem::take(&mut self.view.converged));
+            return;
+        }
+        if !(std::mem::take(&mut self.has_changed) || has_listened) {
+            return;
+        }
+        let mut next = self
+            .roster
+            .build_view(&self.view, &self.detector, &BTreeMap::new(), |_| true);
+        next.sequence = self.view.sequence;
+        next.sequence += u64::from(has_listened || next != self.view);
+        self.readiness
+            .record_view(next.sequence, next.members.len() <= 1, now);
+        let watches: BTreeMap<SocketAddr, Watch> = self
+            .roster
+            .select_watches(&next.members, &self.watched_owners);
+        self.detector.set_watches(&watches, now);
+        self.view = next;
+    }
+
+    fn send_probe(&mut self, probe: Probe) {
+        let others = |target| {
+            self.roster
+                .admitted_addresses()
+                .into_iter()
+                .filter(move |peer| *peer != target)
+        };
+        match probe {
+            Probe::Agent(peer) => self.send_control(peer, Control::Ping { requester: None }),
+            Probe::Kernel(peer) => self.outbox.push((peer, Datagram::KernelProbe)),
+            Probe::Indirect(target) => {
+                for relay in others(target).take(2) {
+                    self.send_control(relay, Control::PingRequest { target });
+                }
+            }
+            Probe::Report(target) => {
+                for peer in others(target) {
+                    self.send_control(peer, Control::Suspect { target });
+                }
+            }
+        }
+    }
+
+    fn send_control(&mut self, peer: SocketAddr, control: Control) {
+        self.outbox.push((peer, Datagram::Control(control)));
+    }
+
+    fn send_gossip(&mut self, peer: SocketAddr, wants_reply: bool) {
+        self.outbox.push((
+            peer,
+            Datagram::Gossip(Arc::clone(&self.replica), wants_reply),
+        ));
+    }
+}

@@ -1,0 +1,89 @@
+//! Keeps the result of each address's election, and runs it again only if its terms have changed.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use lb_model::Node;
+
+use crate::election::{
+    self, ElectionContext, GroupTerms, IneligibleReason, MemberElectionState, VipGroup,
+};
+
+/// The result of an election.
+#[derive(Clone, Debug)]
+pub(super) struct Election {
+    terms: GroupTerms,
+    /// The elected node, or the reason why there is none.
+    pub(super) winner: Result<String, String>,
+    /// The eligible node that comes next.
+    pub(super) successor: Option<String>,
+    /// The reason why this node is not eligible.
+    pub(super) local_obstacle: Option<IneligibleReason>,
+}
+
+/// The members and nodes that all stored results are based on.
+#[derive(Debug, Default)]
+pub(super) struct Electorate {
+    members: BTreeMap<String, MemberElectionState>,
+    nodes: BTreeMap<String, Node>,
+}
+
+/// The elections that a change of the electorate affects.
+pub(super) enum Affected {
+    All,
+    Addresses(BTreeSet<IpAddr>),
+}
+
+impl Electorate {
+    /// Adopts the members and nodes of `context`.
+    pub(super) fn adopt_context(&mut self, context: &ElectionContext<'_>) -> Affected {
+        let mut affected = Affected::All;
+        if self.nodes != *context.nodes {
+            self.nodes.clone_from(context.nodes);
+        } else if self.members.keys().eq(context.members.keys()) {
+            let pairs = self.members.values().zip(context.members.values());
+            let changes = pairs.map(|(old, new)| old.list_changed_addresses(new));
+            if let Some(changes) = changes.collect::<Option<Vec<_>>>() {
+                affected = Affected::Addresses(changes.into_iter().flatten().collect());
+            }
+        }
+        if self.members != *context.members {
+            self.members.clone_from(context.members);
+        }
+        affected
+    }
+}
+
+impl Election {
+    /// Runs the election of `group`, unless `previous` still holds. Returns `None` in that case.
+    pub(super) fn run_if_outdated(
+        previous: Option<&Self>,
+        group: &VipGroup<'_>,
+        affected: &Affected,
+        context: &ElectionContext<'_>,
+        this_node: &str,
+    ) -> Option<Self> {
+        let terms = group.extract_terms();
+        if let (Some(previous), Affected::Addresses(addresses)) = (previous, affected)
+            && previous.terms == terms
+            && addresses.is_disjoint(&group.addresses)
+        {
+            return None;
+        }
+        let outcome = election::elect_vip_owner(group, context);
+        let second = outcome.candidates.get(1);
+        let successor =
+            second.filter(|second| outcome.winner.is_ok() && second.ineligible_reason.is_none());
+        let mut candidates = outcome.candidates.iter();
+        let local = candidates.find(|candidate| candidate.node == this_node);
+        let explain = |_| outcome.explain_no_owner().unwrap_or_default();
+        Some(Self {
+            terms,
+            winner: outcome.winner.clone().map_err(explain),
+            successor: successor.map(|candidate| candidate.node.clone()),
+            local_obstacle: local.and_then(|candidate| candidate.ineligible_reason),
+        })
+    }
+}

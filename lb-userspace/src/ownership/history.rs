@@ -1,0 +1,108 @@
+//! Follows an address from node to node, to decide where its connections may be.
+//!
+//! Three things keep a connection alive when its address moves. The new owner gets the connection's
+//! flow entry by replication. It forwards connections without an entry to the previous owner. And
+//! for a while after any change, no node resets a connection that it does not know.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+/// Time for which a node keeps getting an address's entries after it has ceased to be its owner or
+/// successor. A successor that has won the election is neither until it announces the address.
+const RECIPIENT_LINGER: Duration = Duration::from_secs(10);
+
+/// The owners of an address, as far as this node has seen them.
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    /// The nodes that announce the address, or that last did so.
+    pub(super) latest_owners: Vec<String>,
+    /// The other node that most recently announced the address.
+    pub(super) last_remote_owner: Option<String>,
+    /// The other node that announces the address now.
+    pub(crate) remote_owner: Option<String>,
+    /// The node to which this node forwards unknown connections, unless it is down.
+    pub(crate) previous_owner: Option<String>,
+    pub(crate) tenure: Tenure,
+    /// The nodes that get the address's entries. Those that no longer need them have an expiry time.
+    recipients: BTreeMap<String, Option<Instant>>,
+}
+
+/// This node's own time as the owner. A node that has had one may have entries that no other has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Tenure {
+    #[default]
+    Never,
+    Current,
+    EndedAt(Instant),
+}
+
+/// The nodes that matter to an address now.
+pub(super) struct Owners<'a> {
+    /// This node's name, if it announces the address.
+    pub(super) local: Option<&'a String>,
+    pub(super) remote: &'a [&'a String],
+    pub(super) successor: Option<&'a String>,
+}
+
+impl History {
+    /// Records the current owners. `is_gained` says that this node did not own the address, or not
+    /// alone, until now. Returns whether the address has moved.
+    pub(super) fn record_owners(
+        &mut self,
+        owners: &Owners<'_>,
+        is_gained: bool,
+        now: Instant,
+    ) -> bool {
+        let all = owners
+            .local
+            .into_iter()
+            .chain(owners.remote.iter().copied());
+        let is_owned = all.clone().next().is_some();
+        let mut has_moved = false;
+        if is_owned && !self.latest_owners.iter().eq(all.clone()) {
+            has_moved = !self.latest_owners.is_empty();
+            self.latest_owners = all.clone().cloned().collect();
+        }
+        self.remote_owner = owners.remote.first().copied().cloned();
+        if self.remote_owner.is_some() {
+            self.last_remote_owner.clone_from(&self.remote_owner);
+        }
+        self.tenure = match (owners.local, self.tenure) {
+            (Some(_), _) => Tenure::Current,
+            (None, Tenure::Current) => Tenure::EndedAt(now),
+            (None, unchanged) => unchanged,
+        };
+        if self.tenure == Tenure::Never {
+            return has_moved;
+        }
+        // The first owner has no predecessor. It points to the next owner, which also tells a restarted
+        // agent that this node has owned the address.
+        if (is_gained || self.previous_owner.is_none()) && self.last_remote_owner.is_some() {
+            self.previous_owner.clone_from(&self.last_remote_owner);
+        }
+        self.recipients
+            .retain(|_, expiry| now < *expiry.get_or_insert(now + RECIPIENT_LINGER));
+        let needed = all.chain(owners.successor.filter(|_| is_owned));
+        self.recipients
+            .extend(needed.map(|name| (name.clone(), None)));
+        has_moved
+    }
+
+    /// Returns whether `node` has the address, or has recently had it.
+    pub(super) fn involves_node(&self, node: &String) -> bool {
+        [&self.last_remote_owner, &self.previous_owner]
+            .into_iter()
+            .flatten()
+            .any(|name| name == node)
+    }
+
+    /// Returns the nodes that should get the address's flow entries. This node may be among them.
+    pub(crate) fn list_recipients(&self, now: Instant) -> impl Iterator<Item = &String> {
+        let recipients = self.recipients.iter();
+        let current =
+            recipients.filter(move |(_, expiry)| expiry.is_none_or(|expiry| now < expiry));
+        current.map(|(name, _)| name)
+    }
+}

@@ -1,0 +1,257 @@
+//! The facts that a step reads, and the questions that it asks about the other nodes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use lb_model::{DesiredState, Node};
+use lb_node::{announce::AddressOwnerChange, net::Mac};
+
+use crate::{
+    election::{self, ElectionContext, MemberElectionState, VipGroup},
+    membership::{Member, MembershipView},
+};
+
+/// An empty node list, used until a valid configuration has been loaded.
+static NO_NODES: BTreeMap<String, Node> = BTreeMap::new();
+
+/// The options that stay the same while the agent runs.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub(crate) node_name: String,
+    /// Whether this node announces addresses at all.
+    pub(crate) announces: bool,
+    /// Whether this node asks the LAN before it takes an address, and yields to a node that answers.
+    pub(crate) detects_conflicts: bool,
+    pub(crate) no_preempt: bool,
+    pub(crate) ignore_exclude_from_lb_label: bool,
+}
+
+/// The state of the group, of the configuration and of this host.
+pub(crate) struct Inputs<'a> {
+    pub(crate) view: &'a MembershipView,
+    /// Whether a newer view is waiting, in which the elections may have other winners.
+    pub(crate) is_view_outdated: bool,
+    /// Whether this node has just started or was isolated. It then keeps its floating addresses.
+    pub(crate) is_discovering_peers: bool,
+    /// Whether a node that should be a member has never been heard.
+    pub(crate) misses_expected_node: bool,
+    /// This node's part in the elections, without its claims.
+    pub(crate) local_state: MemberElectionState,
+    /// The desired state after Services have been assigned their addresses.
+    pub(crate) desired: Option<&'a DesiredState>,
+    /// The election group of each address that needs an owner.
+    pub(crate) groups: &'a BTreeMap<IpAddr, VipGroup<'a>>,
+    /// The addresses that this node could announce.
+    pub(crate) electable: &'a BTreeMap<IpAddr, LocalAddress>,
+    /// The addresses whose connections this node's datapath handles.
+    pub(crate) served: &'a BTreeSet<IpAddr>,
+    pub(crate) host: &'a Host,
+}
+
+/// This host's addresses and interfaces.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Host {
+    pub(crate) addresses: BTreeSet<IpAddr>,
+    pub(crate) client_interfaces: BTreeSet<u32>,
+    /// The client-facing interfaces that are down, where the lack of a reply would prove nothing.
+    pub(crate) down_interfaces: BTreeSet<u32>,
+    pub(crate) gossip_address: Option<IpAddr>,
+    /// The interface on which gossip probes the peers' kernels.
+    pub(crate) gossip_interface: Option<u32>,
+}
+
+/// An address as this node would announce it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LocalAddress {
+    pub(crate) interfaces: BTreeSet<u32>,
+    /// The reason why this node cannot serve the address.
+    pub(crate) fault: Option<String>,
+    /// Whether this is one of the node's own SNAT addresses, which need no election.
+    pub(crate) is_snat_source: bool,
+    /// Whether this is a floating address that the host has on an interface.
+    pub(crate) is_installed: bool,
+}
+
+/// An observation since the last step.
+#[derive(Clone, Debug)]
+pub(crate) enum Evidence {
+    /// The probe that a step has asked for has ended.
+    ProbeFinished(ProbeReplies),
+    /// Another host has sent ARP or NDP from an address that this node announces.
+    AddressUsed(IpAddr, Mac),
+    /// A polled host has stopped answering for an address.
+    HostStopped(IpAddr, AddressOwnerChange),
+    /// These interfaces have gone down, flapped or disappeared, and may now be on another network.
+    LinksChanged(BTreeSet<u32>),
+}
+
+/// The result of a probe.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ProbeReplies {
+    /// The host that has answered for each address in use.
+    pub(crate) macs: BTreeMap<IpAddr, Mac>,
+    /// The name and the address of each node that has answered for its own address.
+    pub(crate) nodes: BTreeMap<Mac, (String, IpAddr)>,
+    /// Whether agents are still starting, so that an unknown host may turn out to be a node.
+    pub(crate) expects_more_agents: bool,
+}
+
+/// The inputs of one step, with the indexes that all records share.
+pub(super) struct Situation<'a> {
+    pub(super) settings: &'a Settings,
+    pub(super) inputs: &'a Inputs<'a>,
+    claimants_by_vip: BTreeMap<IpAddr, Vec<&'a String>>,
+    node_addresses: BTreeSet<IpAddr>,
+}
+
+impl Settings {
+    /// Builds the context of an election among `members`.
+    pub(crate) fn build_election_context<'a>(
+        &self,
+        members: &'a BTreeMap<String, MemberElectionState>,
+        desired: Option<&'a DesiredState>,
+    ) -> ElectionContext<'a> {
+        ElectionContext {
+            members,
+            nodes: desired.map_or(&NO_NODES, |desired| &desired.nodes),
+            no_preempt: self.no_preempt,
+            ignore_exclude_from_lb_label: self.ignore_exclude_from_lb_label,
+        }
+    }
+}
+
+impl<'a> Situation<'a> {
+    pub(super) fn new(settings: &'a Settings, inputs: &'a Inputs<'a>) -> Self {
+        let mut claimants_by_vip: BTreeMap<IpAddr, Vec<&String>> = BTreeMap::new();
+        let members = inputs.view.members.iter();
+        for (name, member) in members.filter(|(name, _)| **name != settings.node_name) {
+            for &ip in &member.state.vip_election_state.announced_vips {
+                claimants_by_vip.entry(ip).or_default().push(name);
+            }
+        }
+        let nodes = inputs
+            .desired
+            .iter()
+            .flat_map(|desired| desired.nodes.values());
+        Self {
+            settings,
+            inputs,
+            claimants_by_vip,
+            node_addresses: nodes.flat_map(|node| node.addresses.clone()).collect(),
+        }
+    }
+
+    /// Returns whether this node knows enough of the group to announce addresses.
+    pub(super) const fn may_announce(&self) -> bool {
+        self.settings.announces && !self.inputs.local_state.starting
+    }
+
+    pub(super) fn is_this_node(&self, name: &str) -> bool {
+        self.settings.node_name == name
+    }
+
+    /// Returns whether `ip` is the address of a node, whose kernel answers for it.
+    pub(super) fn is_node_address(&self, ip: IpAddr) -> bool {
+        self.node_addresses.contains(&ip)
+    }
+
+    /// Returns the other live members that announce `ip`, ordered by name.
+    pub(super) fn list_claimants(&self, ip: IpAddr) -> &[&'a String] {
+        self.claimants_by_vip.get(&ip).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn is_live_member(&self, node: &str) -> bool {
+        self.inputs.view.members.contains_key(node)
+    }
+
+    /// Returns whether `node` is a present or former member.
+    pub(super) fn is_known_member(&self, node: &str) -> bool {
+        self.is_live_member(node) || self.inputs.view.absent_member_states.contains_key(node)
+    }
+
+    pub(super) fn has_failed(&self, node: &str) -> bool {
+        self.inputs.view.failed_members.contains(node)
+    }
+
+    pub(super) fn is_down(&self, node: &str) -> bool {
+        self.inputs.view.down_since_by_node.contains_key(node)
+    }
+
+    pub(super) fn other_members(&self) -> impl Iterator<Item = (&'a String, &'a Member)> {
+        let members = self.inputs.view.members.iter();
+        members.filter(|(name, _)| !self.is_this_node(name))
+    }
+
+    /// Finds the other live member that has an interface with this MAC address.
+    pub(super) fn find_live_member(&self, mac: Mac) -> Option<&'a String> {
+        let mut members = self.other_members();
+        let found = members.find(|(_, member)| member.state.interface_macs.contains(&mac));
+        found.map(|(name, _)| name)
+    }
+
+    /// Finds the present or former member that has an interface with this MAC address.
+    pub(super) fn find_member(&self, mac: Mac) -> Option<&'a String> {
+        self.find_live_member(mac).or_else(|| {
+            let mut absent = self.inputs.view.absent_member_states.iter();
+            let found = absent.find(|(_, state)| state.interface_macs.contains(&mac));
+            found.map(|(name, _)| name)
+        })
+    }
+
+    /// Returns whether the host with this MAC address is a member that announces `ip` by gossip.
+    pub(super) fn is_claimant(&self, mac: Mac, ip: IpAddr) -> bool {
+        let member = self.find_live_member(mac);
+        member.is_some_and(|name| self.list_claimants(ip).contains(&name))
+    }
+
+    /// Returns whether this node precedes `others` in the hash ranking for `ip`. Nodes can compute that
+    /// ranking without talking to each other, and whatever their configurations.
+    pub(super) fn ranks_before(&self, others: &[&String], ip: IpAddr) -> bool {
+        let nodes = others.iter().copied().chain([&self.settings.node_name]);
+        let first = election::rank_nodes_by_hash(ip, nodes.cloned()).next();
+        first.is_some_and(|(name, _)| self.is_this_node(&name))
+    }
+
+    /// Returns whether a node outside the view may have taken this node's addresses unseen.
+    pub(super) fn may_have_unseen_owners(&self) -> bool {
+        let view = self.inputs.view;
+        self.inputs.misses_expected_node || view.silent_members().next().is_some()
+    }
+
+    /// Returns whether a node outside the view may be answering for `ip`, so that this node must ask
+    /// the LAN before it announces the address on `interfaces`.
+    ///
+    /// That applies to the addresses of a silent member, which may merely be cut off from gossip. A
+    /// node that hears nobody suspects itself, unless its peers' kernels have not answered on the very
+    /// link on which it would announce.
+    pub(super) fn may_absent_node_answer(&self, ip: IpAddr, interfaces: &BTreeSet<u32>) -> bool {
+        let view = self.inputs.view;
+        if self.may_other_host_have_floating_address(ip) {
+            return true;
+        }
+        let mut silent_members = view.silent_members();
+        if !view.is_isolated() {
+            return silent_members
+                .filter_map(|name| view.absent_member_states.get(name))
+                .any(|state| state.vip_election_state.announced_vips.contains(&ip));
+        }
+        let was_probed = |index: &u32| self.inputs.host.gossip_interface == Some(*index);
+        silent_members.next().is_some()
+            || !view.failed_members.is_empty() && !interfaces.iter().all(was_probed)
+    }
+
+    /// Returns whether another host may have the floating address `ip` without a claim in gossip. An
+    /// address outlives its agent, and a member hides its claims while it listens or hangs.
+    fn may_other_host_have_floating_address(&self, ip: IpAddr) -> bool {
+        let mut absent = self.inputs.view.absent_member_states.iter();
+        self.other_members().any(|(_, member)| {
+            let state = &member.state.vip_election_state;
+            state.starting && state.floating_priorities.contains_key(&ip)
+        }) || absent.any(|(name, state)| {
+            let state = &state.vip_election_state;
+            state.floating_priorities.contains_key(&ip) && !self.is_down(name)
+        })
+    }
+}

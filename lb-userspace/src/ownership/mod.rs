@@ -1,0 +1,521 @@
+//! Decides which addresses this node announces. It does no I/O, and reads no clock.
+//!
+//! ```text
+//! membership, configuration, links, checks ─► Inputs ──┐
+//! probe replies, ARP and NDP of other hosts ─► Evidence ┴─► Ownership::step ─► Actions ─► the agent
+//! ```
+//!
+//! Each address has one record (`record.rs`). The elected node announces an address once no member
+//! claims it and no other host answers for it. It releases the address as soon as another node is
+//! elected. If two hosts announce it all the same, `rival.rs` decides who yields.
+
+mod elections;
+mod history;
+mod inputs;
+mod record;
+mod report;
+mod rival;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use lb_node::{announce::InterfacesByVip, net::Mac};
+
+use self::{
+    elections::{Election, Electorate},
+    history::{History, Owners},
+    inputs::Situation,
+    record::{Phase, Record},
+};
+pub(crate) use self::{
+    history::Tenure,
+    inputs::{Evidence, Host, Inputs, LocalAddress, ProbeReplies, Settings},
+    report::Move,
+};
+use crate::{election::MemberElectionState, membership::MembershipView};
+
+/// Maximum number of addresses in one probe. Each costs three broadcast or multicast frames.
+const MAX_ADDRESSES_PER_PROBE: usize = 256;
+/// Interval at which an owner asks the LAN for its own addresses, if another host may have them unseen.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// Number of addresses that one such check asks for, unless a rival has been found. Switches with ARP
+/// inspection shut down a port at about 15 requests a second.
+const ADDRESSES_PER_RECHECK: usize = 2;
+/// Time after a node's return in which another failure counts as flapping.
+const FLAP_PERIOD: Duration = Duration::from_secs(60);
+
+/// This node's state for all addresses.
+#[derive(Debug)]
+pub(crate) struct Ownership {
+    pub(crate) settings: Settings,
+    records: BTreeMap<IpAddr, Record>,
+    electorate: Electorate,
+    /// The addresses that this node announces. It repeats the phases of the records.
+    claims: InterfacesByVip,
+    /// This node's part in the elections as of the last step, without its claims.
+    local_state: MemberElectionState,
+    pending_probe: Option<Probe>,
+    /// The time of the last check of this node's own addresses, and the last address that it asked for.
+    last_recheck: Option<(Instant, IpAddr)>,
+    /// The addresses that this node has taken over without a probe or kept against a rival, and has not
+    /// checked since.
+    unchecked_claims: BTreeSet<IpAddr>,
+    /// The live members and the nodes that were down at the last step.
+    live_members: BTreeSet<String>,
+    down_nodes: BTreeSet<String>,
+    /// The time at which each node has returned, within [`FLAP_PERIOD`].
+    latest_returns: BTreeMap<String, Instant>,
+    has_begun_announcing: bool,
+}
+
+/// A request to ask the LAN which hosts have some addresses. [`Evidence::ProbeFinished`] answers it.
+#[derive(Clone, Debug)]
+pub(crate) struct Probe {
+    pub(crate) addresses: InterfacesByVip,
+    /// Whether to ask for the other nodes' addresses too, to learn their MAC addresses.
+    pub(crate) identifies_nodes: bool,
+}
+
+/// The work that a step leaves to the agent, besides announcing [`Ownership::claims`].
+#[derive(Debug, Default)]
+pub(crate) struct Actions {
+    /// The addresses that this node did not announce, or not alone, until now.
+    pub(crate) gained: BTreeSet<IpAddr>,
+    /// The addresses that need gratuitous ARP or NDP although this node already had them.
+    pub(crate) announce_again: BTreeSet<IpAddr>,
+    /// The addresses whose unknown connections must not be reset for a while.
+    pub(crate) unsettled: BTreeSet<IpAddr>,
+    pub(crate) probe: Option<Probe>,
+    /// The hosts to poll until they stop answering for an address.
+    pub(crate) polls: BTreeMap<IpAddr, Mac>,
+    /// The winners of the elections in which this node comes next.
+    pub(crate) owners_to_watch: BTreeSet<String>,
+    pub(crate) moves: Vec<Move>,
+    /// A message for each host that has turned out to keep this node from announcing an address.
+    pub(crate) new_conflicts: Vec<String>,
+    /// The time at which the next step is due, even if nothing changes.
+    pub(crate) next_deadline: Option<Instant>,
+    pub(crate) election_count: usize,
+}
+
+impl Ownership {
+    /// Creates the state of a new agent. The previous agent has left `inherited_claims`, and has owned
+    /// the addresses in `formerly_owned`.
+    pub(crate) fn new(
+        settings: Settings,
+        inherited_claims: InterfacesByVip,
+        formerly_owned: impl Iterator<Item = IpAddr>,
+        now: Instant,
+    ) -> Self {
+        let mut records: BTreeMap<IpAddr, Record> = BTreeMap::new();
+        for ip in formerly_owned {
+            records.entry(ip).or_default().history.tenure = Tenure::EndedAt(now);
+        }
+        for (ip, interfaces) in inherited_claims {
+            records.entry(ip).or_default().free_interfaces = interfaces;
+        }
+        Self {
+            settings,
+            records,
+            electorate: Electorate::default(),
+            claims: InterfacesByVip::new(),
+            local_state: MemberElectionState::default(),
+            pending_probe: None,
+            last_recheck: None,
+            unchecked_claims: BTreeSet::new(),
+            live_members: BTreeSet::new(),
+            down_nodes: BTreeSet::new(),
+            latest_returns: BTreeMap::new(),
+            has_begun_announcing: false,
+        }
+    }
+
+    /// Moves every address to the phase that `inputs` and `evidence` call for.
+    pub(crate) fn step(
+        &mut self,
+        inputs: &Inputs<'_>,
+        evidence: Vec<Evidence>,
+        now: Instant,
+    ) -> Actions {
+        let settings = self.settings.clone();
+        let situation = Situation::new(&settings, inputs);
+        let mut actions = Actions::default();
+        self.local_state.clone_from(&inputs.local_state);
+        self.add_records(&situation);
+        self.follow_membership(&situation, now, &mut actions);
+        for evidence in evidence {
+            self.record_evidence(evidence, &situation, now);
+        }
+        if situation.may_announce() {
+            actions.election_count = self.run_elections(&situation);
+        }
+        let (mut to_probe, mut deadlines) = (InterfacesByVip::new(), Vec::new());
+        for (&ip, record) in &mut self.records {
+            let was_claimed = record.claim().is_some();
+            let was_checked = matches!(record.phase, Phase::Probing | Phase::Announcing(_));
+            let requests = record.advance(ip, &situation, now);
+            if !matches!(record.phase, Phase::Announcing(_)) {
+                self.unchecked_claims.remove(&ip);
+            } else if !was_checked {
+                self.unchecked_claims.insert(ip);
+            }
+            deadlines.extend(requests.deadlines);
+            if !requests.interfaces_to_probe.is_empty() {
+                to_probe.insert(ip, requests.interfaces_to_probe);
+            }
+            actions
+                .announce_again
+                .extend(requests.should_announce_again.then_some(ip));
+            let is_gained = record.claim().is_some() && !was_claimed || requests.has_outlasted_node;
+            actions.gained.extend(is_gained.then_some(ip));
+            actions
+                .moves
+                .extend(report::detect_move(ip, record, &situation));
+            actions
+                .new_conflicts
+                .extend(report::detect_conflict(ip, record));
+            record_owners((ip, record), &situation, now, &mut actions);
+        }
+        self.remove_unused_records(inputs);
+        self.index_claims();
+        actions.probe = self.start_probe(to_probe, &situation, now, &mut deadlines);
+        actions.next_deadline = deadlines.into_iter().filter(|time| *time > now).min();
+        actions
+    }
+
+    /// Adds a record for each new address, and adopts the floating addresses that have stayed on their
+    /// interfaces through a listening period. They still count for `--no-preempt`.
+    fn add_records(&mut self, situation: &Situation<'_>) {
+        let inputs = situation.inputs;
+        for &ip in inputs.groups.keys().chain(inputs.served) {
+            self.records.entry(ip).or_default();
+        }
+        let is_first = situation.may_announce() && !self.has_begun_announcing;
+        self.has_begun_announcing |= is_first;
+        for (&ip, local) in inputs.electable {
+            let record = self.records.entry(ip).or_default();
+            record.existed_at_startup |= is_first;
+            if local.is_installed
+                && situation.may_announce()
+                && record.claim().is_none()
+                && situation.list_claimants(ip).is_empty()
+            {
+                record.phase = Phase::Announcing(local.interfaces.clone());
+                self.claims.insert(ip, local.interfaces.clone());
+            }
+        }
+    }
+
+    /// Reacts to nodes that have failed or returned. A node that is cut off claims addresses unseen, so
+    /// it may have announced any of them, and may have connections to them. A node that flaps
+    /// unsettles only the addresses that it has had, or it would hold all resets for ever.
+    fn follow_membership(
+        &mut self,
+        situation: &Situation<'_>,
+        now: Instant,
+        actions: &mut Actions,
+    ) {
+        let view = situation.inputs.view;
+        let live_members: BTreeSet<String> = view.members.keys().cloned().collect();
+        let down_nodes: BTreeSet<String> = view.down_since_by_node.keys().cloned().collect();
+        if !live_members.is_subset(&self.live_members) || !self.down_nodes.is_subset(&down_nodes) {
+            for record in self.records.values_mut() {
+                record.needs_announcement |= record.claim().is_some();
+            }
+        }
+        let was_alone = self.live_members.len() <= 1 || live_members.len() <= 1;
+        self.latest_returns
+            .retain(|_, time| now < *time + FLAP_PERIOD);
+        for node in down_nodes.symmetric_difference(&self.down_nodes) {
+            let is_flapping = self.latest_returns.contains_key(node) && !was_alone;
+            let served = situation.inputs.served.iter();
+            actions.unsettled.extend(served.filter(|ip| {
+                !is_flapping
+                    || self
+                        .records
+                        .get(ip)
+                        .is_some_and(|record| record.history.involves_node(node))
+            }));
+            if !down_nodes.contains(node) {
+                self.latest_returns.insert(node.clone(), now);
+            }
+        }
+        (self.live_members, self.down_nodes) = (live_members, down_nodes);
+    }
+
+    fn record_evidence(&mut self, evidence: Evidence, situation: &Situation<'_>, now: Instant) {
+        match evidence {
+            Evidence::ProbeFinished(replies) => {
+                let Some(probe) = self.pending_probe.take() else {
+                    return;
+                };
+                for (ip, interfaces) in probe.addresses {
+                    match (self.records.get_mut(&ip), replies.macs.get(&ip)) {
+                        (Some(record), _) if probe.identifies_nodes => {
+                            record.record_probe((ip, interfaces), &replies, situation, now);
+                        }
+                        (Some(record), Some(&mac)) => record.record_use(ip, mac, situation, now),
+                        _ => {}
+                    }
+                }
+            }
+            Evidence::AddressUsed(ip, mac) => {
+                if let Some(record) = self.records.get_mut(&ip) {
+                    record.record_use(ip, mac, situation, now);
+                }
+            }
+            Evidence::HostStopped(ip, change) => {
+                if let Some(record) = self.records.get_mut(&ip) {
+                    record.record_departure(change, situation);
+                }
+            }
+            Evidence::LinksChanged(changed) => {
+                let free = self
+                    .records
+                    .values_mut()
+                    .map(|record| &mut record.free_interfaces);
+                let probed = self.pending_probe.iter_mut();
+                for interfaces in free.chain(probed.flat_map(|probe| probe.addresses.values_mut()))
+                {
+                    interfaces.retain(|index| !changed.contains(index));
+                }
+            }
+        }
+    }
+
+    /// Runs the elections whose terms have changed, and returns their number.
+    fn run_elections(&mut self, situation: &Situation<'_>) -> usize {
+        let inputs = situation.inputs;
+        let members = self.list_election_states(inputs.view);
+        let context = self
+            .settings
+            .build_election_context(&members, inputs.desired);
+        let affected = self.electorate.adopt_context(&context);
+        let mut count = 0;
+        for (ip, record) in &mut self.records {
+            let Some(group) = inputs.groups.get(ip) else {
+                record.election = None;
+                continue;
+            };
+            let (previous, this_node) = (record.election.as_ref(), &self.settings.node_name);
+            if let Some(new) =
+                Election::run_if_outdated(previous, group, &affected, &context, this_node)
+            {
+                record.election = Some(new);
+                count += 1;
+            }
+        }
+        count
+    }
+
+    fn remove_unused_records(&mut self, inputs: &Inputs<'_>) {
+        // Until this node announces, it may still lack the configuration of what it has inherited.
+        let is_inherited =
+            |record: &Record| !self.has_begun_announcing && !record.free_interfaces.is_empty();
+        self.records.retain(|ip, record| {
+            inputs.groups.contains_key(ip)
+                || inputs.electable.contains_key(ip)
+                || inputs.served.contains(ip)
+                || record.find_foreign_user().is_some()
+                || is_inherited(record)
+        });
+    }
+
+    fn index_claims(&mut self) {
+        let records = self.records.iter();
+        let claims = records.filter_map(|(&ip, record)| Some((ip, record.claim()?.clone())));
+        self.claims = claims.collect();
+    }
+
+    /// Returns the next probe, unless one is under way.
+    fn start_probe(
+        &mut self,
+        requested: InterfacesByVip,
+        situation: &Situation<'_>,
+        now: Instant,
+        deadlines: &mut Vec<Instant>,
+    ) -> Option<Probe> {
+        if self.pending_probe.is_some() {
+            return None;
+        }
+        let identifies_nodes = !requested.is_empty();
+        let addresses: InterfacesByVip = match identifies_nodes {
+            true => requested
+                .into_iter()
+                .take(MAX_ADDRESSES_PER_PROBE)
+                .collect(),
+            false => self.select_claims_to_recheck(situation, now, deadlines),
+        };
+        self.pending_probe = (!addresses.is_empty()).then_some(Probe {
+            addresses,
+            identifies_nodes,
+        });
+        self.pending_probe.clone()
+    }
+
+    /// Selects some of this node's own addresses, in turn, to find another host that answers for them.
+    ///
+    /// A missing node may have taken any of them while the LAN was split, and if gossip does not pass,
+    /// nothing else shows that. A foreign host may have announced one while it moved.
+    fn select_claims_to_recheck(
+        &mut self,
+        situation: &Situation<'_>,
+        now: Instant,
+        deadlines: &mut Vec<Instant>,
+    ) -> InterfacesByVip {
+        let misses_node = situation.may_have_unseen_owners();
+        let is_suspect = |ip: &IpAddr| misses_node || self.unchecked_claims.contains(ip);
+        let first_claim = self.claims.keys().find(|ip| is_suspect(ip));
+        let Some(&first_claim) = first_claim.filter(|_| self.settings.detects_conflicts) else {
+            self.last_recheck = None;
+            return InterfacesByVip::new();
+        };
+        let (checked_at, cursor) = *self.last_recheck.get_or_insert((now, first_claim));
+        if now < checked_at + RECHECK_INTERVAL {
+            deadlines.push(checked_at + RECHECK_INTERVAL);
+            return InterfacesByVip::new();
+        }
+        let mut responders = self
+            .records
+            .values()
+            .filter_map(|record| record.responder.as_ref());
+        let count = match responders.any(|responder| responder.node_name().is_some()) {
+            true => MAX_ADDRESSES_PER_PROBE,
+            false => ADDRESSES_PER_RECHECK,
+        };
+        let after_cursor = self.claims.range(cursor..).filter(|(ip, _)| **ip != cursor);
+        let in_turn = after_cursor.chain(self.claims.range(..=cursor));
+        let selected: Vec<_> = in_turn
+            .filter(|(ip, _)| is_suspect(ip))
+            .take(count)
+            .collect();
+        self.last_recheck = Some((now, selected.last().map_or(cursor, |(ip, _)| **ip)));
+        for (ip, _) in &selected {
+            self.unchecked_claims.remove(ip);
+        }
+        selected
+            .into_iter()
+            .map(|(ip, interfaces)| (*ip, interfaces.clone()))
+            .collect()
+    }
+
+    /// Returns the addresses that this node announces, each with its interfaces.
+    pub(crate) const fn claims(&self) -> &InterfacesByVip {
+        &self.claims
+    }
+
+    /// Withdraws the claims that the agent could not make, each for a reason.
+    pub(crate) fn withdraw_failed_claims(&mut self, failures: &BTreeMap<IpAddr, String>) {
+        for (ip, reason) in failures {
+            if let (Some(_), Some(record)) = (self.claims.remove(ip), self.records.get_mut(ip)) {
+                record.phase = Phase::Ineligible(reason.clone());
+            }
+        }
+    }
+
+    /// Returns every live member's part in the elections. This node's is newer than its gossiped one.
+    pub(crate) fn list_election_states(
+        &self,
+        view: &MembershipView,
+    ) -> BTreeMap<String, MemberElectionState> {
+        let members = view.members.iter();
+        let mut states: BTreeMap<String, MemberElectionState> = members
+            .map(|(name, member)| (name.clone(), member.state.vip_election_state.clone()))
+            .collect();
+        let local = states.entry(self.settings.node_name.clone()).or_default();
+        *local = MemberElectionState {
+            in_rejoin_hold_down: local.in_rejoin_hold_down,
+            announced_vips: self.claims.keys().copied().collect(),
+            ..self.local_state.clone()
+        };
+        states
+    }
+
+    /// Makes `node` the one to which unknown connections to `ip` are forwarded.
+    pub(crate) fn set_previous_owner(&mut self, ip: IpAddr, node: String) {
+        self.records.entry(ip).or_default().history.previous_owner = Some(node);
+    }
+
+    /// Returns each address's previous owner, unless that node is down.
+    pub(crate) fn list_previous_owners(&self) -> impl Iterator<Item = (IpAddr, &String)> {
+        let histories = self.list_histories();
+        let owners =
+            histories.filter_map(|(ip, history)| Some((ip, history.previous_owner.as_ref()?)));
+        owners.filter(|(_, node)| !self.down_nodes.contains(*node))
+    }
+
+    pub(crate) const fn down_nodes(&self) -> &BTreeSet<String> {
+        &self.down_nodes
+    }
+
+    pub(crate) fn list_histories(&self) -> impl Iterator<Item = (IpAddr, &History)> {
+        self.records
+            .iter()
+            .map(|(ip, record)| (*ip, &record.history))
+    }
+
+    pub(crate) fn has_record(&self, ip: IpAddr) -> bool {
+        self.records.contains_key(&ip)
+    }
+
+    /// Returns the node that is elected for `ip`.
+    pub(crate) fn find_winner(&self, ip: IpAddr) -> Option<&String> {
+        self.records
+            .get(&ip)?
+            .election
+            .as_ref()?
+            .winner
+            .as_ref()
+            .ok()
+    }
+
+    /// Returns the eligible node that comes next in the election for `ip`.
+    pub(crate) fn find_successor(&self, ip: IpAddr) -> Option<&String> {
+        self.records.get(&ip)?.election.as_ref()?.successor.as_ref()
+    }
+}
+
+/// Updates an address's history after its step, and adds the actions that follow from its owners.
+fn record_owners(
+    (ip, record): (IpAddr, &mut Record),
+    situation: &Situation<'_>,
+    now: Instant,
+    actions: &mut Actions,
+) {
+    let election = record.election.as_ref();
+    let owners = Owners {
+        local: record.claim().map(|_| &situation.settings.node_name),
+        remote: situation.list_claimants(ip),
+        successor: election.and_then(|election| election.successor.as_ref()),
+    };
+    if owners
+        .successor
+        .is_some_and(|name| situation.is_this_node(name))
+    {
+        let winner = election.and_then(|election| election.winner.clone().ok());
+        actions.owners_to_watch.extend(winner);
+    }
+    let is_gained = actions.gained.contains(&ip);
+    if record.history.record_owners(&owners, is_gained, now)
+        && situation.inputs.served.contains(&ip)
+    {
+        actions.unsettled.insert(ip);
+    }
+    let is_owned = owners.local.is_some() || !owners.remote.is_empty();
+    // The datapath of the releasing node has the entries of the connections that started there.
+    if let (Some(Some(node)), true) = (record.released_by.take(), owners.local.is_some()) {
+        record.history.previous_owner = Some(node);
+    }
+    record.track_vacancy(ip, is_owned, situation, now);
+    let responder = record.responder.as_ref();
+    let polled = responder.filter(|responder| responder.identity != rival::Identity::Foreign);
+    actions
+        .polls
+        .extend(polled.map(|responder| (ip, responder.mac)));
+}
+
+#[cfg(test)]
+mod simulation;

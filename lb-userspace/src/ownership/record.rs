@@ -1,0 +1,500 @@
+//! The state of one address on this node, and its transitions.
+
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use lb_node::{announce::AddressOwnerChange, net::Mac};
+
+use super::{
+    elections::Election,
+    history::History,
+    inputs::{ProbeReplies, Situation},
+    rival::{Identity, Responder, Rival, find_time_to_yield},
+};
+
+/// Time after which an address that a host other than a node has answered for is probed again.
+const REPROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum time between two defences of an address (`DEFEND_INTERVAL` of RFC 5227). Two hosts that
+/// defended it at once would flood the LAN.
+const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Time for which an address may have no owner before that is reported. Short gaps are normal while
+/// nodes and pods restart.
+const VACANCY_REPORT_DELAY: Duration = Duration::from_secs(5);
+/// Time for which no node may be elected for a floating address before that is reported. It is short,
+/// because clients have already failed for as long as the address's checks took to fail.
+const FLOATING_REPORT_DELAY: Duration = Duration::from_secs(1);
+
+/// This node's relation to an address.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// This node does not know the group well enough to announce anything.
+    #[default]
+    Listening,
+    /// This node cannot announce the address, for this reason.
+    Ineligible(String),
+    /// This other node is elected.
+    Standby(String),
+    /// This node is elected, and asks the LAN whether another host has the address.
+    Probing,
+    /// This node is elected, and waits until this other host gives the address up.
+    WaitingForRelease(String),
+    /// This node announces the address on these interfaces.
+    Announcing(BTreeSet<u32>),
+    /// This node announces the address on these interfaces, and so does another host.
+    Contested(BTreeSet<u32>),
+}
+
+/// Everything that this node knows about one address.
+#[derive(Debug, Default)]
+pub(super) struct Record {
+    pub(super) phase: Phase,
+    pub(super) election: Option<Election>,
+    /// The interfaces on which no other host has the address: a probe got no reply, or a member has
+    /// held the address. A node that takes an address over therefore does not probe first.
+    pub(super) free_interfaces: BTreeSet<u32>,
+    /// Whether only a new probe counts, because an absent node may answer for the address.
+    is_distrusted: bool,
+    /// The member that announces the address although this node is elected, and since when.
+    pub(super) claimant: Option<(String, Instant)>,
+    pub(super) responder: Option<Responder>,
+    /// Whether a Service had the address when this agent began to announce.
+    pub(super) existed_at_startup: bool,
+    /// Whether neighbours may have learned another host's MAC address.
+    pub(super) needs_announcement: bool,
+    /// Whether a host other than a node has used the address since its last defence.
+    needs_defence: bool,
+    defended_at: Option<Instant>,
+    /// The host that has just stopped answering for the address, with its name if it is a node.
+    pub(super) released_by: Option<Option<String>>,
+    pub(super) vacancy: Option<Vacancy>,
+    /// Whether the last event about the address was its gain.
+    pub(super) is_reported_as_held: bool,
+    /// The host whose answer was last reported as a conflict.
+    pub(super) reported_responder: Option<Mac>,
+    pub(super) history: History,
+}
+
+/// A time in which an address needs an owner, and no member announces it.
+#[derive(Debug)]
+pub(super) struct Vacancy {
+    /// The address with the names of its services, for messages.
+    pub(super) subject: String,
+    /// Whether a node is elected. The delay of the report starts again when that changes.
+    has_winner: bool,
+    pub(super) report_at: Instant,
+}
+
+/// The requests of one record after a step.
+#[derive(Default)]
+pub(super) struct Requests {
+    pub(super) interfaces_to_probe: BTreeSet<u32>,
+    pub(super) should_announce_again: bool,
+    /// Whether another node may have served the address beside this one until now.
+    pub(super) has_outlasted_node: bool,
+    /// The times at which the record may change without new inputs.
+    pub(super) deadlines: Vec<Instant>,
+}
+
+impl Record {
+    /// Returns the interfaces on which this node announces the address, if it does.
+    pub(super) const fn claim(&self) -> Option<&BTreeSet<u32>> {
+        match &self.phase {
+            Phase::Announcing(interfaces) | Phase::Contested(interfaces) => Some(interfaces),
+            _ => None,
+        }
+    }
+
+    /// Returns the MAC address of the host outside the cluster that has the address. A conflict on one
+    /// interface is no reason to take the address from its service if it is free on another.
+    pub(super) fn find_foreign_user(&self) -> Option<Mac> {
+        let responder = self.responder.as_ref()?;
+        (responder.identity == Identity::Foreign && self.free_interfaces.is_empty())
+            .then_some(responder.mac)
+    }
+
+    /// Records the result of a probe for the address on `interfaces`.
+    pub(super) fn record_probe(
+        &mut self,
+        (ip, interfaces): (IpAddr, BTreeSet<u32>),
+        replies: &ProbeReplies,
+        situation: &Situation<'_>,
+        now: Instant,
+    ) {
+        let Some(&mac) = replies.macs.get(&ip) else {
+            self.needs_defence |= self.responder.take().is_some_and(|gone| gone.is_competing);
+            self.free_interfaces.extend(interfaces);
+            return;
+        };
+        // The member has claimed the address while the probe was under way.
+        if situation.is_claimant(mac, ip) {
+            self.responder = None;
+            return;
+        }
+        let is_competing = self
+            .claim()
+            .is_some_and(|claim| !claim.is_disjoint(&interfaces));
+        let identity = match (situation.find_member(mac), replies.nodes.get(&mac)) {
+            (Some(name), _) => Identity::Member(name.clone()),
+            // Older releases gossip no MAC addresses.
+            (None, Some((name, _))) if situation.is_known_member(name) => {
+                Identity::Member(name.clone())
+            }
+            (None, Some((name, address))) => Identity::UnheardNode(name.clone(), *address),
+            // A node may not answer for its own address on this link, or may answer with another MAC
+            // address, so wait until its agent gossips its MAC addresses.
+            (None, None) if replies.expects_more_agents && self.existed_at_startup => {
+                Identity::Unidentified
+            }
+            (None, None) => Identity::Foreign,
+        };
+        let is_node = matches!(identity, Identity::Member(_) | Identity::UnheardNode(..));
+        let known = self.responder.as_ref();
+        let known = known.filter(|known| known.mac == mac && known.identity == identity);
+        self.responder = Some(Responder {
+            mac,
+            since: known.map_or(now, |known| known.since),
+            identity,
+            is_competing,
+            reprobe_at: (!is_node).then_some(now + REPROBE_INTERVAL),
+        });
+    }
+
+    /// Records that the host with `mac` has used the address (RFC 5227, section 2.4).
+    pub(super) fn record_use(
+        &mut self,
+        ip: IpAddr,
+        mac: Mac,
+        situation: &Situation<'_>,
+        now: Instant,
+    ) {
+        let is_known = self
+            .responder
+            .as_ref()
+            .is_some_and(|known| known.mac == mac);
+        if is_known || self.claim().is_none() || situation.is_claimant(mac, ip) {
+            return;
+        }
+        let member = situation.find_member(mac);
+        // A member that is cut off from gossip learns of the conflict only from an announcement.
+        self.needs_announcement |= member.is_some_and(|name| situation.has_failed(name));
+        self.needs_defence |= member.is_none();
+        self.responder = Some(Responder {
+            mac,
+            identity: member
+                .cloned()
+                .map_or(Identity::Unidentified, Identity::Member),
+            is_competing: true,
+            since: now,
+            reprobe_at: member.is_none().then_some(now),
+        });
+    }
+
+    /// Records that the polled host no longer answers.
+    pub(super) fn record_departure(
+        &mut self,
+        change: AddressOwnerChange,
+        situation: &Situation<'_>,
+    ) {
+        // An address that has moved to another host is probed like a new one, which identifies that host.
+        let (Some(gone), AddressOwnerChange::Released) = (self.responder.take(), change) else {
+            return;
+        };
+        self.free_interfaces
+            .extend(&situation.inputs.host.client_interfaces);
+        // Neighbour caches still point to the host that has stopped answering.
+        match gone.node_name().is_none() && gone.is_competing {
+            true => self.needs_defence = true,
+            false => {
+                self.needs_announcement = true;
+                self.released_by = Some(gone.node_name().cloned());
+            }
+        }
+    }
+
+    /// Moves to the phase that the situation calls for.
+    pub(super) fn advance(
+        &mut self,
+        ip: IpAddr,
+        situation: &Situation<'_>,
+        now: Instant,
+    ) -> Requests {
+        let mut requests = Requests::default();
+        let was_claimed = self.claim().is_some();
+        self.identify_responder(situation);
+        let previous_claimant = self.claimant.take();
+        let mut wanted = self
+            .select_interfaces(ip, situation)
+            .and_then(|interfaces| {
+                self.settle_with_claimants(ip, previous_claimant, situation, (now, &mut requests))?;
+                Ok(interfaces)
+            });
+        if situation.may_announce() && situation.settings.detects_conflicts {
+            self.update_free_interfaces(ip, wanted.as_ref().ok(), situation);
+            wanted = self.keep_free_interfaces(wanted, situation, (now, &mut requests));
+        }
+        let wanted = wanted.and_then(|interfaces| {
+            if situation.inputs.is_view_outdated && !was_claimed {
+                return Err(Phase::Listening);
+            }
+            self.settle_with_competitor(ip, situation, (now, &mut requests))?;
+            Ok(interfaces)
+        });
+        let is_competing = |responder: &mut Responder| responder.is_competing;
+        self.phase = match wanted {
+            Err(phase) => {
+                self.responder.take_if(is_competing);
+                (self.needs_announcement, self.needs_defence) = (false, false);
+                phase
+            }
+            Ok(interfaces) => {
+                // Neighbours would learn the MAC address of a member that still announces.
+                requests.has_outlasted_node =
+                    self.claimant.is_none() && std::mem::take(&mut self.needs_announcement);
+                let defends = self.take_due_defence(now, &mut requests.deadlines);
+                requests.should_announce_again =
+                    was_claimed && (requests.has_outlasted_node || defends);
+                match self.claimant.is_some() || self.responder.as_mut().is_some_and(is_competing) {
+                    true => Phase::Contested(interfaces),
+                    false => Phase::Announcing(interfaces),
+                }
+            }
+        };
+        requests
+    }
+
+    /// Recognises a responder that has since joined gossip. After all agents have stopped, the last
+    /// owner's BPF program still answers, and may do so before its agent returns.
+    fn identify_responder(&mut self, situation: &Situation<'_>) {
+        if let Some(responder) = &mut self.responder
+            && let Some(name) = situation.find_live_member(responder.mac)
+        {
+            responder.identity = Identity::Member(name.clone());
+            responder.reprobe_at = None;
+        }
+    }
+
+    /// Returns the interfaces on which the election lets this node announce the address.
+    fn select_interfaces(
+        &self,
+        ip: IpAddr,
+        situation: &Situation<'_>,
+    ) -> Result<BTreeSet<u32>, Phase> {
+        let ineligible = |reason: &str| Err(Phase::Ineligible(reason.to_owned()));
+        if !situation.settings.announces {
+            return ineligible("the agent runs with --no-announce");
+        }
+        if !situation.may_announce() {
+            return Err(Phase::Listening);
+        }
+        let Some(local) = situation.inputs.electable.get(&ip) else {
+            return ineligible("no service on it has a backend that this node can use");
+        };
+        if situation.is_node_address(ip) {
+            return ineligible("it is the address of a node");
+        }
+        if local.is_snat_source {
+            return Ok(local.interfaces.clone());
+        }
+        let Some(election) = &self.election else {
+            return ineligible("no known service has it");
+        };
+        match (
+            &election.winner,
+            self.claim(),
+            &local.fault,
+            election.local_obstacle,
+        ) {
+            // No other node can take the address, so keep the claim for this node's next agent.
+            (Err(_), Some(claim), ..) if situation.inputs.local_state.leaving => Ok(claim.clone()),
+            (_, _, Some(fault), _) => ineligible(fault),
+            (.., Some(obstacle)) => ineligible(&obstacle.to_string()),
+            (Err(reason), ..) => ineligible(reason),
+            (Ok(winner), ..) if situation.is_this_node(winner) => Ok(local.interfaces.clone()),
+            (Ok(winner), ..) => Err(Phase::Standby(winner.clone())),
+        }
+    }
+
+    /// Lets an elected node wait for the members that still announce the address, or yield to them.
+    fn settle_with_claimants(
+        &mut self,
+        ip: IpAddr,
+        previous: Option<(String, Instant)>,
+        situation: &Situation<'_>,
+        (now, requests): (Instant, &mut Requests),
+    ) -> Result<(), Phase> {
+        let claimants = situation.list_claimants(ip);
+        let is_elected = self
+            .election
+            .as_ref()
+            .is_some_and(|election| election.winner.is_ok());
+        let Some(&first) = claimants.first().filter(|_| is_elected) else {
+            return Ok(());
+        };
+        let since = previous.map_or(now, |(_, since)| since);
+        self.claimant = Some((first.clone(), since));
+        self.needs_announcement = true;
+        let yield_at = find_time_to_yield(ip, Rival::Claimants(claimants), situation);
+        let yield_at = yield_at.map(|delay| since + delay);
+        requests.deadlines.extend(yield_at);
+        match self.claim().is_none() || yield_at.is_some_and(|time| time <= now) {
+            true => Err(Phase::WaitingForRelease(first.clone())),
+            false => Ok(()),
+        }
+    }
+
+    /// Lets a node that announces the address yield to a host that answers for it too.
+    fn settle_with_competitor(
+        &mut self,
+        ip: IpAddr,
+        situation: &Situation<'_>,
+        (now, requests): (Instant, &mut Requests),
+    ) -> Result<(), Phase> {
+        let Some(responder) = self
+            .responder
+            .as_mut()
+            .filter(|responder| responder.is_competing)
+        else {
+            return Ok(());
+        };
+        let yield_at = find_time_to_yield(ip, Rival::Responder(&responder.identity), situation);
+        let yield_at = yield_at.map(|delay| responder.since + delay);
+        requests.deadlines.extend(yield_at);
+        if yield_at.is_none_or(|time| now < time) {
+            return Ok(());
+        }
+        responder.is_competing = false;
+        self.free_interfaces.clear();
+        Err(Phase::WaitingForRelease(responder.describe_host()))
+    }
+
+    /// Updates the interfaces on which the address needs no probe.
+    fn update_free_interfaces(
+        &mut self,
+        ip: IpAddr,
+        wanted: Option<&BTreeSet<u32>>,
+        situation: &Situation<'_>,
+    ) {
+        let responding_node = self.responder.as_ref().and_then(Responder::node_name);
+        let is_distrusted = self.claim().is_none()
+            && wanted.is_some_and(|interfaces| {
+                responding_node.is_some_and(|name| !situation.is_live_member(name))
+                    || situation.may_absent_node_answer(ip, interfaces)
+            });
+        let local = situation.inputs.electable.get(&ip);
+        if local.is_none() || is_distrusted && !self.is_distrusted {
+            self.free_interfaces.clear();
+        }
+        self.is_distrusted = is_distrusted;
+        let last_owner = self.history.last_remote_owner.as_ref();
+        let was_held_by_member = !situation.list_claimants(ip).is_empty()
+            || local.is_some() && last_owner.is_some_and(|name| !situation.has_failed(name));
+        let is_known_free = was_held_by_member || local.is_some_and(|local| local.is_snat_source);
+        let host = situation.inputs.host;
+        if is_known_free && !is_distrusted || host.addresses.contains(&ip) {
+            self.free_interfaces.extend(&host.client_interfaces);
+        }
+        // Only the elected node waits for another node to release the address. An unknown host that
+        // answers for a member's address is that member: older releases gossip no MAC address.
+        let is_blocked = wanted.is_some_and(|wanted| !wanted.is_subset(&self.free_interfaces));
+        if !is_blocked && self.find_foreign_user().is_none() {
+            self.responder.take_if(|responder| !responder.is_competing);
+        }
+    }
+
+    /// Reduces the `wanted` interfaces to the free ones, and asks for a probe on the others.
+    fn keep_free_interfaces(
+        &self,
+        wanted: Result<BTreeSet<u32>, Phase>,
+        situation: &Situation<'_>,
+        (now, requests): (Instant, &mut Requests),
+    ) -> Result<BTreeSet<u32>, Phase> {
+        let host = situation.inputs.host;
+        let to_probe = match (&self.responder, &wanted) {
+            (Some(responder), _) => {
+                requests.deadlines.extend(responder.reprobe_at);
+                let is_due = responder.reprobe_at.is_some_and(|time| time <= now);
+                let claim = self.claim();
+                match (is_due, claim) {
+                    (false, _) => BTreeSet::new(),
+                    (true, Some(claim)) if responder.is_competing => claim.clone(),
+                    (true, Some(claim)) => &host.client_interfaces - claim,
+                    (true, None) => host.client_interfaces.clone(),
+                }
+            }
+            (None, Ok(interfaces)) => interfaces - &self.free_interfaces,
+            (None, Err(_)) => BTreeSet::new(),
+        };
+        requests.interfaces_to_probe = &to_probe - &host.down_interfaces;
+        let free = &wanted? & &self.free_interfaces;
+        match &self.responder {
+            _ if !free.is_empty() => Ok(free),
+            Some(responder) => Err(Phase::WaitingForRelease(responder.describe_host())),
+            None => Err(Phase::Probing),
+        }
+    }
+
+    /// Returns whether the address must be defended now.
+    fn take_due_defence(&mut self, now: Instant, deadlines: &mut Vec<Instant>) -> bool {
+        let defence_at = self.defended_at.map_or(now, |time| time + DEFEND_INTERVAL);
+        let defends = self.needs_defence && defence_at <= now;
+        if defends {
+            (self.needs_defence, self.defended_at) = (false, Some(now));
+        }
+        deadlines.extend(self.needs_defence.then_some(defence_at));
+        defends
+    }
+
+    /// Begins or ends the address's vacancy. An address that only BGP advertises needs no owner.
+    pub(super) fn track_vacancy(
+        &mut self,
+        ip: IpAddr,
+        is_owned: bool,
+        situation: &Situation<'_>,
+        now: Instant,
+    ) {
+        if !situation.may_announce() {
+            return;
+        }
+        let inputs = situation.inputs;
+        let has_winner = self
+            .election
+            .as_ref()
+            .is_some_and(|election| election.winner.is_ok());
+        let is_vacant = !has_winner
+            || !is_owned && inputs.electable.contains_key(&ip) && !situation.is_node_address(ip);
+        let is_routed = || {
+            inputs
+                .desired
+                .is_some_and(|desired| desired.bgp_advertisements_for(ip).next().is_some())
+        };
+        let Some(group) = inputs.groups.get(&ip).filter(|group| {
+            is_vacant
+                && (group.is_floating || !group.service_names.is_empty())
+                && !(group.announce_scope.is_empty() && is_routed())
+        }) else {
+            self.vacancy = None;
+            return;
+        };
+        let services = group.service_names.iter().map(|name| name.0.as_str());
+        let subject = match group.is_floating {
+            true => format!("the floating address {ip}"),
+            false => format!("{ip} of {}", services.collect::<Vec<_>>().join(", ")),
+        };
+        let delay = match group.is_floating && !has_winner {
+            true => FLOATING_REPORT_DELAY,
+            false => VACANCY_REPORT_DELAY,
+        };
+        let previous = self
+            .vacancy
+            .take_if(|vacancy| vacancy.has_winner == has_winner);
+        self.vacancy = Some(Vacancy {
+            subject,
+            has_winner,
+            report_at: previous.map_or(now + delay, |vacancy| vacancy.report_at),
+        });
+    }
+}

@@ -1,0 +1,159 @@
+//! Explains the records to the operator: moves with their reasons, conflicts, and vacant addresses.
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use lb_node::net::Mac;
+
+use super::{
+    Ownership,
+    inputs::Situation,
+    record::{Phase, Record},
+    rival::RELEASE_TIMEOUT,
+};
+
+/// This node's gain or loss of an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Move {
+    pub(crate) address: IpAddr,
+    pub(crate) is_gain: bool,
+    pub(crate) reason: String,
+}
+
+/// Time for which a host must answer beside this node before that is reported. A poll or a probe has
+/// confirmed it by then.
+const COMPETITOR_REPORT_DELAY: Duration = Duration::from_millis(600);
+
+/// Returns the gain or loss of the address since the last call. Call it before the history is updated.
+pub(super) fn detect_move(
+    ip: IpAddr,
+    record: &mut Record,
+    situation: &Situation<'_>,
+) -> Option<Move> {
+    let local = situation.inputs.electable.get(&ip);
+    let stays_installed =
+        situation.inputs.is_discovering_peers && local.is_some_and(|local| local.is_installed);
+    let is_held = record.claim().is_some() || record.is_reported_as_held && stays_installed;
+    if std::mem::replace(&mut record.is_reported_as_held, is_held) == is_held {
+        return None;
+    }
+    let reason = match &record.phase {
+        Phase::Announcing(_) | Phase::Contested(_) => explain_gain(ip, record, situation),
+        Phase::Listening => "this node listens for other nodes first".to_owned(),
+        Phase::Ineligible(reason) => reason.clone(),
+        Phase::Standby(winner) => format!("the election prefers {winner}"),
+        Phase::Probing => "its link has changed, so this node asks the LAN first".to_owned(),
+        Phase::WaitingForRelease(host) => format!("{host} answers for it too"),
+    };
+    Some(Move {
+        address: ip,
+        is_gain: is_held,
+        reason,
+    })
+}
+
+/// Returns a message if another host than at the last call keeps this node from announcing the address.
+pub(super) fn detect_conflict(ip: IpAddr, record: &mut Record) -> Option<String> {
+    let responder = record
+        .responder
+        .as_ref()
+        .filter(|responder| !responder.is_competing);
+    let mac = responder.map(|responder| responder.mac);
+    let is_new = std::mem::replace(&mut record.reported_responder, mac) != mac;
+    Some(
+        responder
+            .filter(|_| is_new)?
+            .describe_conflict(ip, record.claim().is_some()),
+    )
+}
+
+fn explain_gain(ip: IpAddr, record: &Record, situation: &Situation<'_>) -> String {
+    if let Some(host) = &record.released_by {
+        let host = host.as_deref().unwrap_or("another host");
+        return format!("{host} no longer answers for it");
+    }
+    let mut owners = record.history.latest_owners.iter();
+    let Some(node) = owners.find(|name| !situation.is_this_node(name)) else {
+        return "no other node has it".to_owned();
+    };
+    let member = situation.inputs.view.members.get(node);
+    match member.map(|member| &member.state.vip_election_state) {
+        None if situation.is_down(node) => format!("{node} is down"),
+        None if situation.has_failed(node) => format!("the agent of {node} does not answer"),
+        None => format!("the agent of {node} has stopped"),
+        Some(state) if state.leaving => format!("the agent of {node} is stopping"),
+        Some(state) if state.starting => format!("the agent of {node} is starting or hangs"),
+        Some(state) if state.in_maintenance => format!("{node} is in maintenance"),
+        Some(state) if state.unservable_vips.contains(&ip) => format!("{node} cannot serve it"),
+        Some(state) if state.vips_failing_self_test.contains(&ip) => {
+            format!("clients get no answer through {node}")
+        }
+        Some(_) => format!("the election prefers this node to {node}"),
+    }
+}
+
+impl Ownership {
+    /// Returns the addresses that hosts outside the cluster use. No node may assign them.
+    pub(crate) fn list_foreign_users(&self) -> BTreeMap<IpAddr, Mac> {
+        let records = self.records.iter();
+        let users = records.filter_map(|(&ip, record)| Some((ip, record.find_foreign_user()?)));
+        users.collect()
+    }
+
+    /// Returns the addresses that another host answers for without a claim in gossip. Each comes with a
+    /// message, and with the host's name if it is a node.
+    pub(crate) fn list_conflicts(
+        &self,
+        now: Instant,
+    ) -> impl Iterator<Item = (IpAddr, String, Option<&String>)> {
+        self.records.iter().filter_map(move |(&ip, record)| {
+            let responder = record.responder.as_ref().filter(|responder| {
+                !responder.is_competing || now >= responder.since + COMPETITOR_REPORT_DELAY
+            })?;
+            let message = responder.describe_conflict(ip, !record.free_interfaces.is_empty());
+            Some((ip, message, responder.node_name()))
+        })
+    }
+
+    /// Returns the addresses for which no node has been elected for too long, each with a message.
+    pub(crate) fn list_unelected(&self, now: Instant) -> impl Iterator<Item = (IpAddr, String)> {
+        self.records.iter().filter_map(move |(&ip, record)| {
+            let vacancy = record
+                .vacancy
+                .as_ref()
+                .filter(|vacancy| now >= vacancy.report_at)?;
+            let reason = record.election.as_ref()?.winner.as_ref().err()?;
+            Some((
+                ip,
+                format!("no node announces {}: {reason}", vacancy.subject),
+            ))
+        })
+    }
+
+    /// Returns a warning for each address on which the members' elections disagree: a node keeps an
+    /// address that this node has won, or does not take one that it has won itself.
+    pub(crate) fn list_disagreements(&self, now: Instant) -> impl Iterator<Item = String> {
+        self.records.iter().filter_map(move |(ip, record)| {
+            if let Some((node, since)) = &record.claimant {
+                return (now >= *since + RELEASE_TIMEOUT).then(|| {
+                    format!(
+                        "{node} announces {ip}, but this node elects itself; use the same manifests \
+                         and options on both"
+                    )
+                });
+            }
+            let vacancy = record.vacancy.as_ref().filter(|vacancy| now >= vacancy.report_at)?;
+            let winner = record.election.as_ref()?.winner.as_ref().ok()?;
+            (*winner != self.settings.node_name).then(|| {
+                format!(
+                    "{winner} is elected for {}, but does not announce it; see `naru status` there, \
+                     and use the same manifests and options on all nodes",
+                    vacancy.subject
+                )
+            })
+        })
+    }
+}

@@ -1,0 +1,116 @@
+//! The other hosts that answer for an address, and the rule that decides who yields.
+//!
+//! Gossip shows a rival that is a live member. ARP and NDP show all others: a member that is cut off
+//! from gossip, a node that was never heard, MetalLB's speaker during a migration, or a foreign host.
+
+use std::{
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use lb_node::net::Mac;
+
+use super::inputs::Situation;
+
+/// Time within which a member is expected to release an address after losing the election for it.
+pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which a node that has announced an address is known to answer for it too. The polls
+/// would have given it up by then if it could send but not receive.
+const CONFIRMATION_DELAY: Duration = Duration::from_millis(800);
+/// Times after which a node yields to one that it has never heard, if its own gossip address is the
+/// higher or the lower of the two. That node may follow another rule, or may not know of this one.
+const UNHEARD_NODE_DELAYS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(6)];
+
+/// Another host that answers ARP or NDP for an address, without a claim in gossip.
+#[derive(Clone, Debug)]
+pub(super) struct Responder {
+    pub(super) mac: Mac,
+    pub(super) identity: Identity,
+    /// Whether the host was noticed while this node announced the address, and not by the probe before.
+    pub(super) is_competing: bool,
+    /// The time at which the host was identified.
+    pub(super) since: Instant,
+    /// The time of the next probe. A node needs none, because it is polled.
+    pub(super) reprobe_at: Option<Instant>,
+}
+
+/// The kind of host behind a MAC address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Identity {
+    /// A present or former member.
+    Member(String),
+    /// A node of the configuration or of `--join` that gossip does not know, with its address.
+    UnheardNode(String, IpAddr),
+    /// A host that may be a node.
+    Unidentified,
+    /// A host outside the cluster, so no Service can have the address.
+    Foreign,
+}
+
+/// The evidence that another host announces an address.
+#[derive(Clone, Copy)]
+pub(super) enum Rival<'a> {
+    Claimants(&'a [&'a String]),
+    Responder(&'a Identity),
+}
+
+/// Returns the time for which this node keeps announcing `ip` beside a rival, or `None` if it does not
+/// yield. Two nodes that are each other's rivals never yield at the same time.
+pub(super) fn find_time_to_yield(
+    ip: IpAddr,
+    rival: Rival<'_>,
+    situation: &Situation<'_>,
+) -> Option<Duration> {
+    match rival {
+        // Members with different configurations may each elect themselves.
+        Rival::Claimants(names) => (!situation.ranks_before(names, ip)).then_some(RELEASE_TIMEOUT),
+        Rival::Responder(_) if !situation.settings.detects_conflicts => None,
+        // On a live member, the responder is other software, such as MetalLB.
+        Rival::Responder(Identity::Member(name)) => (situation.has_failed(name)
+            && !situation.ranks_before(&[name], ip))
+        .then_some(CONFIRMATION_DELAY),
+        Rival::Responder(Identity::UnheardNode(_, address)) => {
+            let local_address = situation.inputs.host.gossip_address?;
+            Some(UNHEARD_NODE_DELAYS[usize::from(local_address < *address)])
+        }
+        Rival::Responder(Identity::Unidentified | Identity::Foreign) => None,
+    }
+}
+
+impl Responder {
+    /// Returns the name of the node that answers, if it is one.
+    pub(super) const fn node_name(&self) -> Option<&String> {
+        match &self.identity {
+            Identity::Member(name) | Identity::UnheardNode(name, _) => Some(name),
+            Identity::Unidentified | Identity::Foreign => None,
+        }
+    }
+
+    /// Returns the node's name, or else a description of the host.
+    pub(super) fn describe_host(&self) -> String {
+        let describe_mac = || format!("the host with the hardware address {}", self.mac);
+        self.node_name().cloned().unwrap_or_else(describe_mac)
+    }
+
+    /// Explains why this node does not announce `ip`, or not alone or not on every interface, and how
+    /// to fix that.
+    pub(super) fn describe_conflict(&self, ip: IpAddr, is_announced: bool) -> String {
+        let status = match (self.is_competing, is_announced) {
+            (true, _) => "announced twice",
+            (false, true) => "not announced on every interface",
+            (false, false) => "not announced",
+        };
+        match self.node_name() {
+            Some(node) => format!(
+                "{ip} is {status}: node {node} answers for it, but no agent there announces it; stop \
+                 what does, such as MetalLB's speaker or keepalived, or check gossip"
+            ),
+            None => format!(
+                "{ip} is {status}: the host with the hardware address {} uses it; choose another \
+                 address, or, if a router answers ARP for every address, start the agent with \
+                 --no-conflict-detection",
+                self.mac
+            ),
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! An operator, a cloned host or a host without Naru changes the group. Clients notice nothing, and the
+//! agents tell of it.
+
+use std::{net::SocketAddr, thread::sleep, time::Duration};
+
+use naru_lab::{Agent, Cluster, ClusterOptions, LongLivedConnections, PodKind, Topology};
+
+use crate::{
+    failover::wait_for_stable_owner,
+    scene::{
+        self, URL, VIP, assert_connections_alive, assert_contains_all, cli_json, cluster_options,
+        json_rows, string_field, wait_until,
+    },
+};
+
+fn start_pair(options: &ClusterOptions) -> (Cluster, String, String) {
+    let mut topology = Topology::with_node_count(2);
+    topology.add_pods("nest-server", PodKind::Echo, 3000, 2);
+    let cluster = Cluster::start(topology, options).unwrap();
+    wait_until("both nodes are ready", || {
+        cluster
+            .agents()
+            .all(|agent| list_member_states(agent) == ["ready"; 2])
+    });
+    let owner = wait_for_stable_owner(&cluster);
+    let names = cluster.agents().map(|agent| agent.node_name().to_owned());
+    let standby = Vec::from_iter(names.filter(|name| *name != owner)).remove(0);
+    (cluster, owner, standby)
+}
+
+fn list_member_states(agent: &Agent) -> Vec<String> {
+    let status = cli_json(agent, "status");
+    let members = status["gossip"]["members"].as_object().unwrap().values();
+    members
+        .map(|member| string_field(member, "state").to_owned())
+        .collect()
+}
+
+fn hold_connections(cluster: &Cluster) -> LongLivedConnections {
+    let frontend = SocketAddr::from((VIP, 80));
+    LongLivedConnections::open(cluster.lab().client().namespace(), frontend, 12).unwrap()
+}
+
+/// Returns the kinds of the agent's events about the VIP, and the text of the last.
+fn list_moves(agent: &Agent) -> (Vec<String>, String) {
+    let events = cli_json(agent, "events");
+    let moves = json_rows(&events).iter();
+    let moves: Vec<_> = moves
+        .filter(|event| string_field(event, "subject") == VIP.to_string())
+        .collect();
+    let kinds = moves.iter().map(|event| string_field(event, "kind"));
+    let last = string_field(moves.last().unwrap(), "text");
+    (kinds.map(str::to_owned).collect(), last.to_owned())
+}
+
+#[test]
+fn maintenance_moves_the_addresses_without_breaking_a_connection_and_survives_a_restart() {
+    let (cluster, owner, standby) = start_pair(&cluster_options());
+    let [first, second] = [&owner, &standby].map(|node| cluster.agent(node).unwrap());
+    let mut connections = vec![hold_connections(&cluster)];
+    first.run_cli(&["maintenance", "on"]).unwrap();
+    assert_eq!(cluster.probe_arp_responders(VIP).unwrap(), [&*standby]);
+    let (kinds, reason) = list_moves(first);
+    assert_eq!(kinds.last().unwrap(), "lost");
+    assert_contains_all(&reason, &["maintenance"]);
+    assert_eq!(list_moves(second).0.last().unwrap(), "gained");
+    let refusal = second.run_cli(&["maintenance", "on"]).unwrap_err();
+    assert_contains_all(&refusal.to_string(), &["no other node can take"]);
+    connections.push(hold_connections(&cluster));
+    first.restart().unwrap();
+    wait_until("the restarted node is in maintenance", || {
+        list_member_states(second).contains(&"maintenance".to_owned())
+    });
+    assert_eq!(wait_for_stable_owner(&cluster), standby);
+    assert_eq!(cli_json(first, "status")["maintenance"], true);
+    first.run_cli(&["maintenance", "off"]).unwrap();
+    assert_eq!(cluster.probe_arp_responders(VIP).unwrap(), [&*owner]);
+    for connections in &connections {
+        assert_connections_alive(connections, &[]);
+    }
+    second.stop().unwrap();
+    wait_until("the stopped standby is listed", || {
+        cli_json(first, "status")["gossip"]["stopped"] == serde_json::json!([standby])
+    });
+}
+
+#[test]
+fn mode_dsr_falls_back_to_nat_while_a_node_has_no_programs() {
+    let options = cluster_options().with_agent_args(["--default-mode", "dsr"]);
+    let (cluster, owner, standby) = start_pair(&options);
+    let [owner, other] = [&owner, &standby].map(|node| cluster.agent(node).unwrap());
+    let uses_mode = |mode: &str| {
+        let backends = cli_json(owner, "backends");
+        let mut rows = json_rows(&backends)
+            .iter()
+            .filter(|row| row["node"] == standby);
+        rows.all(|row| row["mode"] == mode)
+    };
+    wait_until("the other node is reached by dsr", || uses_mode("dsr"));
+    other.stop().unwrap();
+    sleep(Duration::from_secs(6));
+    assert!(uses_mode("dsr"), "the programs of a stopped agent answer");
+    other.detach().unwrap();
+    wait_until("the other node is reached by nat", || uses_mode("nat"));
+    assert_eq!(scene::count_responses(cluster.lab(), URL, 6).len(), 2);
+    let status = owner.run_cli(&["status"]).unwrap();
+    assert_contains_all(&status, &[&format!("{standby} does not answer the probes")]);
+    other.restart().unwrap();
+    wait_until("dsr is used again", || uses_mode("dsr"));
+}
+
+#[test]
+fn a_clone_of_the_owner_announces_nothing_and_is_reported() {
+    let (cluster, owner, host) = start_pair(&cluster_options());
+    let (lab, connections) = (cluster.lab(), hold_connections(&cluster));
+    cluster.agent(&host).unwrap().stop().unwrap();
+    let address = cluster.node_address(&host).unwrap().to_string();
+    let options = scene::agent_options(cluster.manifests())
+        .arg("--gossip-key")
+        .arg(lab.dir().join("gossip.key"))
+        .args(["--node-name", &owner, "--gossip-address", &address]);
+    let clone = lab.start_agent(&host, options).unwrap();
+    for agent in [cluster.agent(&owner).unwrap(), &clone] {
+        wait_until("the status tells of the other host", || {
+            let status = agent.run_cli(&["status"]).unwrap();
+            status.contains(&format!("also uses the name {owner}"))
+        });
+    }
+    sleep(Duration::from_secs(2));
+    assert_eq!(cluster.probe_arp_responders(VIP).unwrap(), [owner]);
+    assert_connections_alive(&connections, &[]);
+}
