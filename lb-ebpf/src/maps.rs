@@ -216,18 +216,14 @@ pub static POD_VETH_COUNT: Array<u64, 1, MMAPABLE> = Array::new();
 /// host's network stack. Each record is the client-to-backend tuple.
 #[btf_map]
 pub static BYPASS_REQUESTS: RingBuf<Tuple, OFFLOAD_REQUEST_RING_BYTES> = RingBuf::new();
-/// 1 if a policy routing rule matches a frontend address as the source, so replies must be routed
-/// again after reverse NAT.
+/// One word for each [`lb_common::device::RoutingFlag`], which is nonzero if the flag is set. They share a
+/// map because a program may use only 64.
 #[btf_map]
-pub static POLICY_ROUTING: Array<u64, 1, MMAPABLE> = Array::new();
+pub static ROUTING_FLAGS: Array<u64, 2, MMAPABLE> = Array::new();
 /// The largest TCP MSS that fits the GUE tunnel, for IPv4 and IPv6 packed into one word. 0 disables
 /// MSS clamping.
 #[btf_map]
 pub static TUNNEL_MSS: Array<u64, 1, MMAPABLE> = Array::new();
-/// Nonzero if frames for a previous owner need the interface's own source MAC address, because the
-/// switch drops all others.
-#[btf_map]
-pub static OWN_SOURCE_MAC: Array<u64, 1, MMAPABLE> = Array::new();
 /// The addresses for which the program answers ARP and NDP, per interface, with request and
 /// response counters.
 #[btf_map]

@@ -9,12 +9,12 @@ use aya_ebpf::{
 };
 use lb_common::{
     Addr, CachedDevice, Device, Family, Hook, Port, Verdict,
-    device::{hops_to_previous_vip_owner, mac_has_dsr_prefix, pack_mac},
+    device::{RoutingFlag, hops_to_previous_vip_owner, mac_has_dsr_prefix, pack_mac},
     tunnel::encap_overhead,
 };
 
 use crate::{
-    maps::{BACKENDS, DEVICE_CACHE, DEVICES, OWN_SOURCE_MAC, POLICY_ROUTING, is_dry_run},
+    maps::{BACKENDS, DEVICE_CACHE, DEVICES, ROUTING_FLAGS, is_dry_run},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::{Headers, PayloadKind},
@@ -318,8 +318,8 @@ pub fn route_to_previous_vip_owner(
         return Err(Verdict::NoPeer);
     }
     // Without the mark in the source address, only the TTL ends a loop among three nodes.
-    let may_omit_mark = headers.payload_kind == PayloadKind::Ports
-        && OWN_SOURCE_MAC.get(0).is_some_and(|flag| *flag != 0);
+    let may_omit_mark =
+        headers.payload_kind == PayloadKind::Ports && has_routing_flag(RoutingFlag::OwnSourceMac);
     scratch.fib.smac = match may_omit_mark {
         true => device.mac,
         false => device.source_mac_to_previous_vip_owner(ctx.times_forwarded_to_previous_owner()),
@@ -383,7 +383,14 @@ pub fn send_to_unresolved_next_hop(ctx: Context<'_>, scratch: &mut Scratch) -> i
 /// Returns whether any policy routing rule matches a frontend address as the source.
 #[inline(always)]
 pub fn has_policy_routing_rules() -> bool {
-    POLICY_ROUTING.get(0).is_some_and(|flag| *flag != 0)
+    has_routing_flag(RoutingFlag::PolicyRouting)
+}
+
+#[inline(always)]
+fn has_routing_flag(flag: RoutingFlag) -> bool {
+    ROUTING_FLAGS
+        .get(flag as u32)
+        .is_some_and(|word| *word != 0)
 }
 
 /// Routes an outgoing reply again, using its addresses after reverse NAT. Returns the TC action, or

@@ -518,4 +518,4 @@ fn record_owners(
 }
 
 #[cfg(test)]
-mod simulation;
+mod tests;

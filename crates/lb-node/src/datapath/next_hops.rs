@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use lb_common::{config::MAX_BACKENDS, next_hop, tunnel};
+use lb_common::{config::MAX_BACKENDS, device::RoutingFlag, next_hop, tunnel};
 
 use super::Datapath;
 
@@ -17,7 +17,7 @@ impl Datapath {
     /// Selects the source address for routing the replies of local pods: the VIP if `by_vip` is
     /// true, otherwise the pod's own address, as the kernel's stack does.
     pub fn set_route_replies_by_vip(&self, by_vip: bool) {
-        self.maps.route_replies_by_vip_flag.set(0, by_vip.into());
+        self.set_routing_flag(RoutingFlag::PolicyRouting, by_vip);
     }
 
     /// Sets the MSS clamp so that clients' TCP segments still fit into `mtu` bytes after GUE
@@ -30,7 +30,11 @@ impl Datapath {
 
     /// Sets whether frames for a previous owner get the interface's own source MAC address.
     pub fn set_forwarding_from_own_mac(&self, is_needed: bool) {
-        self.maps.own_source_mac_flag.set(0, is_needed.into());
+        self.set_routing_flag(RoutingFlag::OwnSourceMac, is_needed);
+    }
+
+    fn set_routing_flag(&self, flag: RoutingFlag, is_set: bool) {
+        self.maps.routing_flags.set(flag as usize, is_set.into());
     }
 
     /// Returns the MAC addresses in the next-hop caches for backends and clients, including expired

@@ -122,7 +122,8 @@ impl AgentState {
             plan.failed_node_addresses = self
                 .node_addresses
                 .list_with_node_names(&self.gossip, &self.config_source)
-                .filter_map(|(ip, name)| failed.contains(name).then(|| ip.into()))
+                .filter(|(_, name)| failed.contains(name))
+                .map(|(ip, _)| ip.into())
                 .collect();
         }
         plan
