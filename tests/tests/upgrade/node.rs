@@ -117,7 +117,7 @@ pub fn upgrade_and_downgrade(release: Release, attach_mode: &str) {
         let curl = format!("curl -fsS --noproxy '*' --max-time 5 http://{CLUSTER_IP}/");
         cgroup
             .run_script(lab.netns(NODE).command("sh"), &curl)
-            .unwrap();
+            .unwrap_or_else(|error| panic!("{step}: {error:#}\n{}", agent.read_log()));
 
         let current_state = read_state(&agent);
         assert!(
