@@ -9,15 +9,24 @@ use super::{DesiredState, HealthCheck};
 /// Floating addresses that move together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FloatingGroup {
-    /// The addresses in the configured order, each with the prefix length of its subnet. There is at
-    /// least one, and the first identifies the group.
-    pub addresses: Vec<IpNet>,
-    /// The interface for the addresses that are in none of the host's subnets.
-    pub interface: Option<String>,
+    /// The addresses in the configured order. There is at least one, and the first identifies the
+    /// group. A link-local address may be there once for each interface.
+    pub addresses: Vec<GroupAddress>,
     /// The priority of the hosts. The eligible host with the highest one gets the addresses.
     pub priority: FloatingPriority,
     /// The checks that a host must pass to be eligible. Each host checks itself.
     pub health_checks: Vec<HealthCheck>,
+    /// Whether a host whose checks fail may have the addresses while no other host passes its own.
+    pub keep_if_all_hosts_fail: bool,
+}
+
+/// An address of a [`FloatingGroup`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupAddress {
+    /// The address, with the prefix length of its subnet.
+    pub address: IpNet,
+    /// The interface to use if the address is link-local, or in none of the host's subnets.
+    pub interface: Option<String>,
 }
 
 /// The priority of the hosts for a [`FloatingGroup`].
@@ -39,26 +48,104 @@ impl Default for FloatingPriority {
     }
 }
 
+impl GroupAddress {
+    /// Returns whether the address is valid on one link only, so that other links may have it too.
+    pub fn is_link_local(&self) -> bool {
+        matches!(self.address.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local())
+    }
+}
+
 impl FloatingGroup {
     /// Iterates over the addresses, without their prefix lengths.
     pub fn ips(&self) -> impl Iterator<Item = IpAddr> + Clone {
-        self.addresses.iter().map(IpNet::addr)
+        self.addresses.iter().map(|entry| entry.address.addr())
     }
 
-    /// Returns the priority of `this_node`, which has read the configuration.
+    /// Returns the priority of `this_node`, which has read the configuration. Its own name goes
+    /// before a shorter or longer form.
     pub fn priority_of(&self, this_node: &str) -> u32 {
         match &self.priority {
             FloatingPriority::ThisNode(priority) => *priority,
             FloatingPriority::ByNode(priorities) => {
-                priorities.get(this_node).copied().unwrap_or_default()
+                let listed = priorities.iter();
+                let matches = listed.filter(|(name, _)| is_same_host_name(name, this_node));
+                let best = matches.min_by_key(|(name, _)| *name != this_node);
+                best.map_or(0, |(_, priority)| *priority)
             }
         }
     }
+
+    /// Returns a name in the priorities that may be meant for `this_node`: this node is not listed,
+    /// and the name is that of none of the `other_nodes`.
+    pub fn find_unmatched_name(&self, this_node: &str, other_nodes: &[&str]) -> Option<&String> {
+        let FloatingPriority::ByNode(priorities) = &self.priority else {
+            return None;
+        };
+        let mut names = priorities.keys();
+        if names.clone().any(|name| is_same_host_name(name, this_node)) {
+            return None;
+        }
+        names.find(|name| !other_nodes.iter().any(|node| is_same_host_name(name, node)))
+    }
+}
+
+/// Returns whether two host names are equal, or one is the other without its domain.
+fn is_same_host_name(first: &str, second: &str) -> bool {
+    let is_short_form = |short: &str, full: &str| {
+        let label = full.split_once('.').map_or(full, |(label, _)| label);
+        short.eq_ignore_ascii_case(label)
+    };
+    first.eq_ignore_ascii_case(second)
+        || is_short_form(first, second)
+        || is_short_form(second, first)
 }
 
 impl DesiredState {
     /// Iterates over the floating addresses of all groups.
     pub fn floating_ips(&self) -> impl Iterator<Item = IpAddr> {
         self.floating_groups.iter().flat_map(FloatingGroup::ips)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_priority_applies_to_the_short_and_the_full_form_of_a_host_name() {
+        let priorities = [
+            ("web1", 1),
+            ("web2.example.org", 2),
+            ("web2", 3),
+            ("db.lan", 4),
+        ];
+        let group = FloatingGroup {
+            priority: FloatingPriority::ByNode(
+                priorities
+                    .map(|(name, priority)| (name.to_owned(), priority))
+                    .into(),
+            ),
+            ..FloatingGroup::default()
+        };
+        let nodes = [
+            "web1.example.org",
+            "WEB1",
+            "web2.example.org",
+            "web2",
+            "db",
+            "db.wan",
+            "web10",
+        ];
+        assert_eq!(
+            nodes.map(|node| group.priority_of(node)),
+            [1, 1, 2, 3, 4, 0, 0]
+        );
+        assert_eq!(group.find_unmatched_name("web1.lan", &[]), None);
+        assert_eq!(
+            group.find_unmatched_name("witness", &["web1", "web2", "db"]),
+            None
+        );
+        let unmatched = group.find_unmatched_name("web-1", &["web2", "db"]);
+        assert_eq!(unmatched.map(String::as_str), Some("web1"));
     }
 }

@@ -1,12 +1,14 @@
 //! The settings of active health checks.
 
-use std::{fmt, ops::RangeInclusive, path::PathBuf, sync::Arc, time::Duration};
+use std::{fmt, net::IpAddr, ops::RangeInclusive, path::PathBuf, sync::Arc, time::Duration};
 
 /// The settings of the active health check for a service's endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthCheck {
     /// The type of probe to send.
     pub probe: HealthProbe,
+    /// The address to probe. `None` means the endpoint's own address.
+    pub address: Option<IpAddr>,
     /// The port to probe. `None` means the endpoint's own port.
     pub port: Option<u16>,
     /// The time from the start of one check to the start of the next.
@@ -17,6 +19,13 @@ pub struct HealthCheck {
     pub rise: u32,
     /// The number of consecutive failed checks that make an endpoint unhealthy.
     pub fall: u32,
+}
+
+impl HealthCheck {
+    /// Returns whether both checks ask the same question, so that a result of one holds for the other.
+    pub fn has_same_probe(&self, other: &Self) -> bool {
+        (&self.probe, self.address, self.port) == (&other.probe, other.address, other.port)
+    }
 }
 
 /// The type of probe that a health check sends.
@@ -169,6 +178,7 @@ impl Default for HealthCheck {
     fn default() -> Self {
         Self {
             probe: HealthProbe::default(),
+            address: None,
             port: None,
             interval: Duration::from_secs(2),
             timeout: Duration::from_secs(1),

@@ -39,7 +39,7 @@ pub use self::{
     endpoint_counts::EndpointCounts,
     error_chain::format_error_chain,
     escape::escape_control_characters,
-    floating::{FloatingGroup, FloatingPriority},
+    floating::{FloatingGroup, FloatingPriority, GroupAddress},
     frontend::*,
     health_check::*,
     lan::{

@@ -10,23 +10,34 @@ use lb_model::DesiredState;
 use super::persist::{PersistedHealth, PersistedState};
 use super::{monitor::events::EventLog, state_writer::StateWriter};
 use crate::control::EventKind;
-use crate::health::{CheckError, CheckResult, HealthChecker, HealthTracker};
+use crate::health::{CheckError, CheckResult, HealthChecker, HealthTracker, ResultAge};
 
 /// Time for which `naru status` shows that a check could not run.
 const HOST_FAILURE_WARNING_TIME: Duration = Duration::from_secs(30);
+/// Time without an agent after which saved results are too old to outweigh a new one.
+const MAX_RESULT_AGE: Duration = Duration::from_secs(60);
 
 /// The running backend health checks, and the health state derived from their results.
 pub(super) struct BackendHealth {
     checker: HealthChecker,
     pub(super) tracker: HealthTracker,
+    /// The age of the results in the state file.
+    saved_age: ResultAge,
     /// The warning about the last check that this host could not run, and its time.
     last_host_failure: Option<(String, Instant)>,
 }
 
 impl BackendHealth {
-    pub(super) fn new(checker: HealthChecker) -> Self {
+    /// Creates the state of a new agent. `downtime` is the time for which the programs have forwarded
+    /// without an agent, or `None` if none were attached.
+    pub(super) fn new(checker: HealthChecker, downtime: Option<Duration>) -> Self {
         Self {
             checker,
+            saved_age: match downtime {
+                None => ResultAge::Void,
+                Some(time) if time > MAX_RESULT_AGE => ResultAge::Old,
+                Some(_) => ResultAge::Recent,
+            },
             tracker: HealthTracker::default(),
             last_host_failure: None,
         }
@@ -64,7 +75,7 @@ impl BackendHealth {
         let now = Instant::now();
         self.tracker.sync_endpoints(
             desired_with_network_facts,
-            |key| saved.get(key).copied(),
+            |key| Some((*saved.get(key)?, self.saved_age)),
             now,
         );
         self.checker.sync_tasks(desired_with_network_facts);
@@ -96,15 +107,18 @@ impl BackendHealth {
                 }
             };
             let key = observation.endpoint_key;
-            let was_healthy = self.tracker.get(&key).is_some_and(|health| health.healthy);
+            let before = self.tracker.get(&key);
+            let was_healthy = before.is_some_and(|health| health.healthy);
+            let was_checked = before.is_some_and(|health| health.has_been_checked);
             needs_save |= self
                 .tracker
                 .record_result(&key, check, outcome, Instant::now());
             let Some(health) = self.tracker.get(&key) else {
                 continue;
             };
-            if health.healthy != was_healthy {
-                changed = true;
+            changed |= health.healthy != was_healthy;
+            // A first result is news only if it is a failure.
+            if health.healthy != (was_healthy || !was_checked) {
                 let (service, endpoint) = &key;
                 match &health.last_error {
                     None => tracing::info!("{service}: {endpoint} is healthy again"),

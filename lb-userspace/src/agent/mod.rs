@@ -24,6 +24,7 @@ mod slow_start;
 mod source;
 mod state;
 mod state_writer;
+mod stop_signals;
 mod vip;
 
 use std::{
@@ -32,7 +33,6 @@ use std::{
 };
 
 use anyhow::Context;
-use futures_util::FutureExt;
 use lb_node::{
     announce::Announcer,
     datapath::{self, Datapath, DrainedSlots, FlowGarbageCollector, FlowGcResult, MapGroup},
@@ -41,12 +41,18 @@ use lb_node::{
 use lb_source::{ConfigSource, LoadResult, SourceUpdate, manifest};
 use sd_notify::NotifyState;
 use tokio::{
-    signal::unix::{Signal, SignalKind, signal},
+    signal::unix::{SignalKind, signal},
     sync::{Notify, mpsc},
     time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
 };
 
-use self::{floating::FloatingAddresses, persist::PersistedState, state::AgentState};
+use self::{
+    floating::{AddressInstaller, FloatingAddresses},
+    health::BackendHealth,
+    persist::PersistedState,
+    state::AgentState,
+    stop_signals::StopSignals,
+};
 pub use self::{
     host::{attach_turns::StaggerAttach, interfaces::InterfaceSelector},
     options::Options,
@@ -73,8 +79,9 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// churn endlessly, and that must not delay configuration changes.
 const NETWORK_CHANGE_BATCH_DELAY: Duration = Duration::from_millis(200);
 
-/// Runs the agent until SIGTERM or SIGINT. SIGHUP reloads the source. `object` is the compiled BPF
-/// object, whose programs stay attached and keep forwarding after this function returns.
+/// Runs the agent until SIGTERM or SIGINT, or until SIGUSR1, which leaves the floating addresses to
+/// the next agent. SIGHUP reloads the source. `object` is the compiled BPF object, whose programs stay
+/// attached and keep forwarding after this function returns.
 ///
 /// # Errors
 ///
@@ -82,8 +89,7 @@ const NETWORK_CHANGE_BATCH_DELAY: Duration = Duration::from_millis(200);
 /// or an invalid source when no previous agent has left a configuration in the maps. Most later
 /// errors are only logged and shown in `naru status`.
 pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> {
-    let mut terminate = signal(SignalKind::terminate()).context("SIGTERM")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
+    let mut stop_signals = StopSignals::register()?;
     let mut hangup = signal(SignalKind::hangup()).context("SIGHUP")?;
     datapath::check_bpf_prerequisites(&options.datapath.pin_dir)?;
     let network = NetlinkClient::open()?;
@@ -96,15 +102,18 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     // waiting.
     let first_outcome = tokio::select! {
         first_outcome = source.recv() => first_outcome.context("the source ended")?.state,
-        _ = terminate.recv() => return Ok(()),
-        _ = interrupt.recv() => return Ok(()),
+        _ = stop_signals.wait() => return Ok(()),
     };
+    let loaded = first_outcome.as_ref().ok();
+    let floating_groups = loaded.map_or(&[][..], |loaded| &loaded.desired.floating_groups);
+    // On a slow host, loading the programs outlasts the lifetime of a floating address.
+    let installer = AddressInstaller::start_thread(floating_groups, &options.run_dir)?;
     let prepared = loop {
         match preflight::run_preflight_checks(&options, &network, &first_outcome).await {
             Err(error) if is_netlink_timeout(&error) => tracing::warn!("{error:#}; trying again"),
             outcome => break outcome?,
         }
-        if is_stop_requested([&mut terminate, &mut interrupt]) {
+        if stop_signals.has_arrived() {
             return Ok(());
         }
     };
@@ -128,8 +137,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
         }
         tokio::select! {
             () = sleep(delay) => {}
-            _ = terminate.recv() => return Ok(()),
-            _ = interrupt.recv() => return Ok(()),
+            _ = stop_signals.wait() => return Ok(()),
         }
     }
     forward_bpf_log_records(&mut datapath)?;
@@ -143,21 +151,27 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
         );
     }
     let (checker, mut observations) = HealthChecker::new();
-    let loaded = first_outcome.as_ref().ok();
-    let (floating, mut floating_check_results) = FloatingAddresses::start(
-        loaded.map_or(&[], |loaded| &loaded.desired.floating_groups),
-        datapath.open_arp_responder_deadline()?,
-    )?;
+    let lease = datapath.open_arp_responder_deadline()?;
+    let downtime = (!is_first_attach).then_some(lease.time_since_expiry()?);
+    let backend_health = BackendHealth::new(checker, downtime);
+    let (floating, mut floating_check_results) =
+        FloatingAddresses::start(floating_groups, installer, lease);
     if let Some(offload_requests) = datapath.take_stack_bypass_approver()? {
         tokio::spawn(offload_requests.serve());
     }
     let mut state = AgentState::new(
-        options, datapath, network, announcer, persisted, checker, floating,
+        options,
+        datapath,
+        network,
+        announcer,
+        persisted,
+        backend_health,
+        floating,
     )?;
 
     state.config_source.has_saved_manifests = has_saved_manifests;
     while let Err(error) = state.start_datapath(first_outcome.clone()).await {
-        if is_netlink_timeout(&error) && !is_stop_requested([&mut terminate, &mut interrupt]) {
+        if is_netlink_timeout(&error) && !stop_signals.has_arrived() {
             tracing::warn!("{error:#}; trying again");
             continue;
         }
@@ -203,7 +217,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut network_batch_end = None;
     let mut next_map_check_at = Instant::now();
-    loop {
+    let stop_reason = loop {
         tokio::select! {
             update = recv_latest_config_update(&mut source) => match update {
                 Some(update) => {
@@ -269,15 +283,14 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
                 state.config_source.clear_diagnostics();
                 reload.notify_one();
             }
-            _ = terminate.recv() => break,
-            _ = interrupt.recv() => break,
+            reason = stop_signals.wait() => break reason,
         }
-    }
+    };
     notify_systemd(NotifyState::Stopping);
     state.datapath.stop_covering_new_pods();
-    state.hand_over_vips_and_leave_cluster().await;
+    state.hand_over_vips_and_leave_cluster(stop_reason).await;
     state.set_arp_responder_deadline_at_exit();
-    state.floating.installer.renew_lifetimes();
+    state.floating.installer.renew_lifetimes_at_exit();
     if let Some(hook) = state.notify_hook.take() {
         hook.shut_down().await;
     }
@@ -291,12 +304,6 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
 /// Whether a startup step failed only because the kernel was too slow to answer.
 fn is_netlink_timeout(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(NetError::Timeout { .. }))
-}
-
-/// Whether one of the `signals` has arrived, without waiting for it.
-fn is_stop_requested(signals: [&mut Signal; 2]) -> bool {
-    let mut signals = signals.into_iter();
-    signals.any(|signal| signal.recv().now_or_never().is_some())
 }
 
 /// Sends a state notification to systemd, if the agent runs as a unit with `Type=notify`.

@@ -49,7 +49,6 @@ use super::{
     },
 };
 use crate::{
-    health::HealthChecker,
     k8s::status::StatusWriter,
     ownership::{self, Ownership},
 };
@@ -171,7 +170,7 @@ impl AgentState {
         network: NetlinkClient,
         announcer: Announcer,
         persisted: PersistedState,
-        checker: HealthChecker,
+        backend_health: BackendHealth,
         floating: FloatingAddresses,
     ) -> anyhow::Result<Self> {
         let kubernetes_status_writer = match &options.config_source {
@@ -194,7 +193,8 @@ impl AgentState {
         let formerly_owned = formerly_owned.chain(inherited_previous_owners.keys().copied());
         let mut inherited_claims = datapath.arp_ndp_addresses();
         for held in floating.installer.list_addresses() {
-            inherited_claims.insert(held.address.addr(), [held.ifindex].into());
+            let interfaces = inherited_claims.entry(held.address.addr()).or_default();
+            interfaces.insert(held.ifindex);
         }
         let settings = ownership::Settings {
             node_name: options.node_name.clone(),
@@ -211,7 +211,7 @@ impl AgentState {
             address_assigner: AddressAssigner::new(&options.allowed_external_ips),
             dhcp_leases: DhcpLeases::new(persisted.dhcp_leases.clone()),
             local_ipv6_prefixes: InterfacePrefixes::new(),
-            backend_health: BackendHealth::new(checker),
+            backend_health,
             connection_resetter: ConnectionResetter::default(),
             gossip: GossipState::new(&options, &persisted),
             node_addresses: NodeAddresses::default(),

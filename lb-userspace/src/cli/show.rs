@@ -220,9 +220,10 @@ fn print_status(status: &Status) {
 fn print_floating_addresses(addresses: &[FloatingAddressStatus]) {
     let mut rows = new_table(&["FLOATING ADDRESS", "OWNER", "PRIORITY", "THIS NODE"], 9);
     for entry in addresses {
-        let candidacy = match &entry.ineligible_reason {
-            Some(reason) => format!("not eligible: {reason}"),
-            None => format!("eligible on {}", entry.interface.as_deref().unwrap_or("-")),
+        let candidacy = match (&entry.ineligible_reason, &entry.failing_check) {
+            (Some(reason), _) => format!("not eligible: {reason}"),
+            (None, Some(failure)) => format!("eligible only if all hosts fail: {failure}"),
+            (None, None) => format!("eligible on {}", entry.interface.as_deref().unwrap_or("-")),
         };
         rows.add_row([
             entry.address.to_string(),

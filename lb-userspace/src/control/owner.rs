@@ -69,8 +69,12 @@ pub struct FloatingAddressStatus {
     pub owner: Option<String>,
     /// This node's priority.
     pub priority: u32,
-    /// The interface on which this node has or would have the address. `None` if it is ineligible.
+    /// The interface on which this node has or would have the address, or several for a link-local
+    /// one. `None` if it is ineligible.
     pub interface: Option<String>,
+    /// The failing check for which this node may have the address only if no other node passes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failing_check: Option<String>,
     /// The reason why this node cannot have the address. `None` if it is eligible.
     #[serde(rename = "why")]
     pub ineligible_reason: Option<String>,
@@ -187,7 +191,7 @@ impl ElectionReport {
                 .flat_map(|group| &group.service_names)
                 .map(ToString::to_string)
                 .collect(),
-            is_floating: group.is_some_and(|group| group.is_floating),
+            is_floating: group.is_some_and(VipGroup::is_floating),
             owner_node: outcome.winner.clone().ok(),
             no_owner_reason: outcome.winner.clone().err(),
             candidates: outcome.candidates.iter().map(candidate_status).collect(),

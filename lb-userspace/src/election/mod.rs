@@ -9,6 +9,7 @@
 //! One rule precedes MetalLB's: a node with an interface in the VIP's subnet sorts before a node
 //! without one, whose announcements may reach no client.
 
+mod floating;
 mod vip_group;
 
 use std::{
@@ -53,6 +54,9 @@ pub struct MemberElectionState {
     pub subnets: Option<InterfaceSubnets>,
     /// The floating addresses in the member's configuration, each with the member's priority.
     pub floating_priorities: BTreeMap<IpAddr, u32>,
+    /// The first address of each floating address's entry in the member's configuration. Older
+    /// releases publish none.
+    pub floating_entries: BTreeMap<IpAddr, IpAddr>,
 }
 
 /// The members, nodes and options that an election depends on.
@@ -110,6 +114,8 @@ pub enum IneligibleReason {
     NotSelected,
     /// The address is a floating address, and the node's configuration does not have it.
     NotConfigured,
+    /// Another address of the floating address's entry is on a node that cannot take this one.
+    EntryOwnedElsewhere,
     /// The traffic policy is `Local`, and the node has no serving endpoint.
     NoLocalEndpoint,
     /// The node reports that it cannot serve the VIP.
@@ -166,11 +172,15 @@ pub fn elect_vip_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> E
     let mut candidates: Vec<VipOwnerCandidate> = context
         .members
         .iter()
-        .map(|(name, member)| evaluate_candidate(group, context, name, member))
+        .map(|(name, member)| {
+            let mut candidate = evaluate_candidate(group, context, name, member);
+            floating::apply_entry_rules(&mut candidate, group, member, context.members);
+            candidate
+        })
         .collect();
-    ignore_subnets_if_any_are_unknown(&mut candidates, context);
+    ignore_subnets_where_required(&mut candidates, group, context);
     exclude_last_resort_candidates(&mut candidates, context);
-    candidates.sort_by_key(|candidate| candidate_sort_key(candidate, context.no_preempt));
+    candidates.sort_by_key(|candidate| candidate_sort_key(candidate, group, context.no_preempt));
     let first = candidates
         .first()
         .filter(|candidate| candidate.ineligible_reason.is_none());
@@ -200,6 +210,7 @@ impl MemberElectionState {
             announced_vips,
             subnets,
             floating_priorities,
+            floating_entries,
         } = self;
         if (*starting, *leaving) != (other.starting, other.leaving)
             || (*in_rejoin_hold_down, *in_maintenance)
@@ -212,7 +223,10 @@ impl MemberElectionState {
             .keys()
             .chain(other.floating_priorities.keys());
         let changed = floating
-            .filter(|ip| floating_priorities.get(ip) != other.floating_priorities.get(ip))
+            .filter(|ip| {
+                floating_priorities.get(ip) != other.floating_priorities.get(ip)
+                    || floating_entries.get(ip) != other.floating_entries.get(ip)
+            })
             .chain(unservable_vips.symmetric_difference(&other.unservable_vips))
             .chain(vips_failing_self_test.symmetric_difference(&other.vips_failing_self_test))
             .chain(announced_vips.symmetric_difference(&other.announced_vips));
@@ -291,6 +305,10 @@ impl fmt::Display for IneligibleReason {
             }
             Self::NotSelected => "no L2Advertisement of the pool selects it",
             Self::NotConfigured => "its configuration does not have this floating address",
+            Self::EntryOwnedElsewhere => {
+                "another address of its entry is on a node that cannot take this one; give all \
+                 nodes the same entry"
+            }
             Self::NoLocalEndpoint => {
                 "externalTrafficPolicy is Local, and it has no serving endpoint"
             }
@@ -303,13 +321,19 @@ impl fmt::Display for IneligibleReason {
             }
             Self::Degraded => {
                 "clients get no answer from it, and others can serve the address; `naru status` on \
-                 that node shows where packets get lost"
+                 that node shows why"
             }
         })
     }
 }
 
-fn candidate_sort_key(candidate: &VipOwnerCandidate, no_preempt: bool) -> impl Ord + use<> {
+fn candidate_sort_key(
+    candidate: &VipOwnerCandidate,
+    group: &VipGroup<'_>,
+    no_preempt: bool,
+) -> impl Ord + use<> {
+    // The move of a floating address breaks its connections, so it needs a better host.
+    let would_break_connections = group.is_floating() && !candidate.is_announcing;
     (
         candidate.ineligible_reason.is_some(),
         std::cmp::Reverse(candidate.on_link_vip_count),
@@ -317,8 +341,10 @@ fn candidate_sort_key(candidate: &VipOwnerCandidate, no_preempt: bool) -> impl O
         candidate.fails_vip_self_test,
         // Move the VIP to a node with a ready pod before the terminating pod is gone.
         candidate.lacks_ready_local_endpoint,
-        no_preempt && !candidate.is_announcing,
+        no_preempt && !candidate.is_announcing
+            || would_break_connections && candidate.fails_vip_self_test,
         std::cmp::Reverse(candidate.preference_weight),
+        would_break_connections,
         candidate.tie_break_hash,
     )
 }
@@ -331,12 +357,9 @@ fn evaluate_candidate(
 ) -> VipOwnerCandidate {
     let default_node = Node::default();
     let node = context.nodes.get(name).unwrap_or(&default_node);
-    let preference = match group.is_floating {
-        true => group
-            .addresses
-            .iter()
-            .find_map(|ip| member.floating_priorities.get(ip).copied()),
-        false => group.announce_scope.node_preference(&node.labels),
+    let preference = match &group.floating_ip {
+        Some(ip) => member.floating_priorities.get(ip).copied(),
+        None => group.announce_scope.node_preference(&node.labels),
     };
     let is_on_link = |ip: &&IpAddr| {
         let mut subnets = member.subnets.iter().flatten();
@@ -357,9 +380,7 @@ fn evaluate_candidate(
             .addresses
             .intersection(&member.unservable_vips)
             .count(),
-        // Self-tests probe services, and so never pass for a floating address without one.
-        fails_vip_self_test: !group.is_floating
-            && !member.vips_failing_self_test.is_disjoint(&group.addresses),
+        fails_vip_self_test: !member.vips_failing_self_test.is_disjoint(&group.addresses),
         is_announcing: !member.announced_vips.is_disjoint(&group.addresses),
         lacks_ready_local_endpoint: group.external_traffic_policy == TrafficPolicy::Local
             && !group.has_ready_endpoint_on(name),
@@ -393,14 +414,16 @@ fn find_ineligible_reason(
         Some(IneligibleReason::NetworkUnavailable)
     } else if excluded && !context.ignore_exclude_from_lb_label {
         Some(IneligibleReason::ExcludedByLabel)
-    } else if !selected && group.is_floating {
+    } else if !selected && group.is_floating() {
         Some(IneligibleReason::NotConfigured)
     } else if !selected {
         Some(IneligibleReason::NotSelected)
     } else if local && !group.has_serving_endpoint_on(name) {
         Some(IneligibleReason::NoLocalEndpoint)
     } else if group.addresses.is_subset(&member.unservable_vips)
-        || group.is_floating && !group.addresses.is_disjoint(&member.unservable_vips)
+        || group
+            .floating_ip
+            .is_some_and(|ip| member.unservable_vips.contains(&ip))
     {
         Some(IneligibleReason::VipUnavailable)
     } else {
@@ -408,18 +431,25 @@ fn find_ineligible_reason(
     }
 }
 
-/// Ranks the candidates without regard to subnets if an eligible one runs an older release. That
-/// node and a newer one could otherwise elect each other, and neither would announce the VIP.
-fn ignore_subnets_if_any_are_unknown(
+/// Ranks the candidates without regard to subnets if an eligible one runs an older release that does
+/// so. That node and a newer one could otherwise elect each other, and neither would announce the VIP.
+///
+/// A floating address has a configured interface outside its subnet, so there subnets count only
+/// beside the release that does not publish its entries.
+fn ignore_subnets_where_required(
     candidates: &mut [VipOwnerCandidate],
+    group: &VipGroup<'_>,
     context: &ElectionContext<'_>,
 ) {
-    let is_unknown = |candidate: &VipOwnerCandidate| {
-        let member = context.members.get(&candidate.node);
-        candidate.ineligible_reason.is_none()
-            && member.is_some_and(|member| member.subnets.is_none())
+    let eligible = candidates
+        .iter()
+        .filter(|candidate| candidate.ineligible_reason.is_none());
+    let mut members = eligible.filter_map(|candidate| context.members.get(&candidate.node));
+    let is_ignored = match group.is_floating() {
+        true => members.all(|member| !member.floating_entries.is_empty()),
+        false => members.any(|member| member.subnets.is_none()),
     };
-    if candidates.iter().any(is_unknown) {
+    if is_ignored {
         for candidate in candidates {
             candidate.on_link_vip_count = 0;
         }

@@ -494,7 +494,12 @@ fn floating_address_goes_to_the_highest_priority_among_members_that_have_it_and_
     let addresses = [ip(VIP), ip("fd00::11")];
     let desired = DesiredState {
         floating_groups: vec![lb_model::FloatingGroup {
-            addresses: addresses.map(IpNet::from).into(),
+            addresses: addresses
+                .map(|ip| lb_model::GroupAddress {
+                    address: ip.into(),
+                    interface: None,
+                })
+                .into(),
             ..Default::default()
         }],
         ..DesiredState::default()
@@ -508,7 +513,7 @@ fn floating_address_goes_to_the_highest_priority_among_members_that_have_it_and_
         ..MemberElectionState::default()
     };
     let members = [
-        ("faulty", member(Some(200), &addresses[1..])),
+        ("faulty", member(Some(200), &addresses)),
         ("high", member(Some(150), &[])),
         ("low", member(Some(0), &[])),
         ("released", member(None, &[])),

@@ -29,9 +29,9 @@ pub struct VipGroup<'a> {
     /// The group's external traffic policy: `Local` only if every service in the group uses
     /// `Local`.
     pub external_traffic_policy: TrafficPolicy,
-    /// Whether the addresses are floating addresses. Only the members that publish a priority for
-    /// them are candidates, whatever the state of the services on them.
-    pub is_floating: bool,
+    /// The floating address that this election is for. Each has its own, because the members' files
+    /// may group them differently. The services on it do not count.
+    pub floating_ip: Option<IpAddr>,
     /// The definitions of the group's services. `None` if only the address is known.
     service_specs: Option<Vec<&'a Service>>,
     /// The nodes that have a serving endpoint, computed on first use. `None` stands for an endpoint
@@ -117,10 +117,18 @@ pub fn vip_groups(desired: &DesiredState) -> BTreeMap<IpAddr, VipGroup<'_>> {
         let group = VipGroup {
             addresses: floating.ips().collect(),
             service_names: replaced.flat_map(|group| group.service_names).collect(),
-            is_floating: true,
             ..VipGroup::from_address(first_ip)
         };
-        groups_by_ip.extend(floating.ips().map(|ip| (ip, group.clone())));
+        for ip in floating.ips() {
+            let floating_ip = Some(ip);
+            groups_by_ip.insert(
+                ip,
+                VipGroup {
+                    floating_ip,
+                    ..group.clone()
+                },
+            );
+        }
     }
     groups_by_ip
 }
@@ -247,7 +255,7 @@ impl<'a> VipGroup<'a> {
             service_names: BTreeSet::from([name]),
             announce_scope: AnnounceScope::Everywhere,
             external_traffic_policy: service.external_policy,
-            is_floating: false,
+            floating_ip: None,
             service_specs: Some(vec![service]),
             endpoint_nodes: OnceCell::new(),
             addresses,
@@ -263,10 +271,15 @@ impl<'a> VipGroup<'a> {
             service_names: BTreeSet::new(),
             announce_scope: AnnounceScope::Everywhere,
             external_traffic_policy: TrafficPolicy::Cluster,
-            is_floating: false,
+            floating_ip: None,
             service_specs: None,
             endpoint_nodes: OnceCell::new(),
         }
+    }
+
+    /// Returns whether the addresses are floating addresses.
+    pub const fn is_floating(&self) -> bool {
+        self.floating_ip.is_some()
     }
 
     /// Returns the terms of the group's election, which outlive the desired state.
@@ -284,7 +297,7 @@ impl<'a> VipGroup<'a> {
                 AnnounceScope::Everywhere => None,
                 AnnounceScope::SelectedBy(all) => Some(all.iter().copied().cloned().collect()),
             },
-            is_floating: self.is_floating,
+            is_floating: self.is_floating(),
             has_serving_endpoint: self.has_serving_endpoint(),
             endpoint_nodes: (self.external_traffic_policy == TrafficPolicy::Local)
                 .then(|| endpoint_nodes.collect()),

@@ -26,7 +26,7 @@ use lb_model::{DesiredState, EndpointCondition, HealthCheck, ServiceName};
 pub use self::{
     checker::{CheckResult, HealthChecker},
     error::CheckError,
-    tracker::{EndpointHealth, HealthTracker},
+    tracker::{EndpointHealth, HealthTracker, ResultAge},
 };
 
 /// Identifies a health-checked endpoint by its service name and its address.

@@ -20,6 +20,9 @@ pub(super) async fn probe_endpoint(
     endpoint: SocketAddr,
 ) -> Result<(), CheckError> {
     let mut target = endpoint;
+    if let Some(address) = check.address {
+        target.set_ip(address);
+    }
     if let Some(port) = check.port {
         target.set_port(port);
     }

@@ -1,9 +1,9 @@
 //! Tracks endpoint health by applying rise and fall thresholds to check results. Does no I/O; the
 //! caller passes the time in.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::{cell::LazyCell, collections::BTreeMap, time::Instant};
 
-use lb_model::{DesiredState, HealthCheck};
+use lb_model::{DesiredState, HealthCheck, ServiceName};
 
 use super::EndpointKey;
 
@@ -11,6 +11,19 @@ use super::EndpointKey;
 #[derive(Clone, Debug, Default)]
 pub struct HealthTracker {
     endpoints: BTreeMap<EndpointKey, EndpointHealth>,
+    /// The check of each service, to which the results of its endpoints belong.
+    checks: BTreeMap<ServiceName, HealthCheck>,
+}
+
+/// The time since a previous agent last checked its endpoints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResultAge {
+    /// The agent has just restarted, so the results hold.
+    Recent,
+    /// No agent has run for a while. The results hold until the first new one.
+    Old,
+    /// Nothing has forwarded since, as after a reboot. An endpoint gets no flows before it passes.
+    Void,
 }
 
 /// The health state of one endpoint.
@@ -19,7 +32,7 @@ pub struct EndpointHealth {
     /// Whether the endpoint gets new flows. An endpoint counts as healthy until its first check
     /// fails.
     pub healthy: bool,
-    /// Whether the endpoint has been checked at least once, by this agent or before a restart.
+    /// Whether the endpoint has a recent result. Without one, the next result applies at once.
     pub has_been_checked: bool,
     /// The time at which the endpoint entered its current state.
     pub changed_at: Instant,
@@ -32,19 +45,47 @@ pub struct EndpointHealth {
 // === impl HealthTracker ===
 
 impl HealthTracker {
-    /// Adds and removes entries to match the health-checked endpoints in `desired`. `saved_health`
-    /// returns the state that a previous agent saved for a newly added endpoint.
+    /// Adds and removes entries to match the health-checked endpoints in `desired`. A new entry takes
+    /// the results of the same probe of the same address, as after a service is renamed. Otherwise
+    /// `saved_health` returns the state that a previous agent has saved for it.
     pub fn sync_endpoints(
         &mut self,
         desired: &DesiredState,
-        saved_health: impl Fn(&EndpointKey) -> Option<bool>,
+        saved_health: impl Fn(&EndpointKey) -> Option<(bool, ResultAge)>,
         now: Instant,
     ) {
-        let mut old_endpoints = std::mem::take(&mut self.endpoints);
-        for (key, _) in super::endpoints_to_check(desired) {
-            let health = old_endpoints
-                .remove(&key)
-                .unwrap_or_else(|| EndpointHealth::new(saved_health(&key), now));
+        let old = std::mem::take(self);
+        let old_by_address = LazyCell::new(|| {
+            let mut by_address: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            for ((name, address), health) in &old.endpoints {
+                by_address.entry(*address).or_default().push((name, health));
+            }
+            by_address
+        });
+        for (key, check) in super::endpoints_to_check(desired) {
+            let had_probe = |name: &ServiceName| {
+                old.checks
+                    .get(name)
+                    .is_some_and(|old| old.has_same_probe(check))
+            };
+            let health = match old.endpoints.get(&key) {
+                Some(health) if had_probe(&key.0) => health.clone(),
+                // An edit changes no state, but only results of the new probe count towards a change.
+                Some(health) => EndpointHealth {
+                    consecutive_opposite_results: 0,
+                    ..health.clone()
+                },
+                None => {
+                    let mut same_address = old_by_address.get(&key.1).into_iter().flatten();
+                    match same_address.find(|(name, _)| had_probe(name)) {
+                        Some((_, health)) => (*health).clone(),
+                        None => EndpointHealth::new(saved_health(&key), now),
+                    }
+                }
+            };
+            if !self.checks.contains_key(&key.0) {
+                self.checks.insert(key.0.clone(), check.clone());
+            }
             self.endpoints.insert(key, health);
         }
     }
@@ -70,12 +111,12 @@ impl HealthTracker {
             .map(|(key, _)| key)
     }
 
-    /// Returns every endpoint that has been checked at least once, and whether it is healthy.
+    /// Returns every endpoint that is not merely assumed to be healthy, and whether it is healthy.
     pub fn checked_endpoints(&self) -> impl Iterator<Item = (&EndpointKey, bool)> {
         let endpoints = self
             .endpoints
             .iter()
-            .filter(|(_, health)| health.has_been_checked);
+            .filter(|(_, health)| health.has_been_checked || !health.healthy);
         endpoints.map(|(key, health)| (key, health.healthy))
     }
 
@@ -88,17 +129,27 @@ impl HealthTracker {
 // === impl EndpointHealth ===
 
 impl EndpointHealth {
-    fn new(saved_health: Option<bool>, now: Instant) -> Self {
+    fn new(saved_health: Option<(bool, ResultAge)>, now: Instant) -> Self {
+        let (healthy, age) = saved_health.unwrap_or((true, ResultAge::Old));
         Self {
-            healthy: saved_health.unwrap_or(true),
-            has_been_checked: saved_health.is_some(),
+            has_been_checked: age == ResultAge::Recent,
+            ..Self::from_verdict(healthy && age != ResultAge::Void, now)
+        }
+    }
+
+    /// Creates a state that changes only after `rise` or `fall` results.
+    pub const fn from_verdict(healthy: bool, now: Instant) -> Self {
+        Self {
+            healthy,
+            has_been_checked: true,
             changed_at: now,
             last_error: None,
             consecutive_opposite_results: 0,
         }
     }
 
-    fn record_result(
+    /// Records the result of `check`. Returns true if the state changed or this was the first result.
+    pub fn record_result(
         &mut self,
         check: &HealthCheck,
         outcome: Result<(), String>,
@@ -112,9 +163,8 @@ impl EndpointHealth {
             return is_first_check;
         }
         self.consecutive_opposite_results = self.consecutive_opposite_results.saturating_add(1);
-        // An endpoint that has never passed a check becomes unhealthy on its first failure.
         let threshold = match self.healthy {
-            true if is_first_check => 1,
+            _ if is_first_check => 1,
             true => check.fall,
             false => check.rise,
         };
@@ -152,6 +202,7 @@ mod tests {
     /// Returns the health state after each check result. In both strings, `+` means passed or
     /// healthy, and `-` failed or unhealthy.
     fn states_after(saved_health: Option<bool>, check: &HealthCheck, outcomes: &str) -> String {
+        let saved_health = saved_health.map(|healthy| (healthy, ResultAge::Recent));
         let mut health = EndpointHealth::new(saved_health, Instant::now());
         let mut states = String::new();
         for letter in outcomes.chars() {
@@ -172,6 +223,53 @@ mod tests {
         assert_eq!(states_after(None, &check, "+---"), "+++-");
     }
 
+    #[test]
+    fn an_outdated_saved_result_yields_to_the_first_new_one() {
+        let check = check_with_thresholds(2, 3);
+        for (age, saved, passed) in [ResultAge::Old, ResultAge::Void]
+            .map(|age| [(age, true, false), (age, false, true), (age, true, true)])
+            .concat()
+        {
+            let mut health = EndpointHealth::new(Some((saved, age)), Instant::now());
+            assert_eq!(health.healthy, saved && age == ResultAge::Old);
+            health.record_result(&check, check_outcome(passed), Instant::now());
+            assert_eq!(health.healthy, passed, "{age:?} {saved}");
+        }
+    }
+
+    #[test]
+    fn results_follow_their_probe_when_a_service_is_renamed_or_its_check_is_edited() {
+        let address = ([192, 0, 2, 1], 80).into();
+        let mut tracker = HealthTracker::default();
+        let mut edit_and_check = |name: &str, port: u16, outcomes: &str| {
+            let check = HealthCheck {
+                port: Some(port),
+                ..check_with_thresholds(2, 2)
+            };
+            let key = (ServiceName(name.to_owned()), address);
+            let service = lb_model::Service {
+                health_check: Some(check.clone()),
+                endpoints: [(address, lb_model::Endpoint::default())]
+                    .into_iter()
+                    .collect(),
+                ..lb_model::Service::default()
+            };
+            let desired = DesiredState {
+                services: [(key.0.clone(), service)].into(),
+                ..DesiredState::default()
+            };
+            tracker.sync_endpoints(&desired, |_| None, Instant::now());
+            for letter in outcomes.chars() {
+                tracker.record_result(&key, &check, check_outcome(letter == '+'), Instant::now());
+            }
+            tracker.get(&key).unwrap().healthy
+        };
+        assert!(!edit_and_check("old", 1, "-"));
+        assert!(!edit_and_check("new", 1, "+"));
+        assert!(!edit_and_check("new", 2, "+"));
+        assert!(edit_and_check("new", 2, "+"));
+    }
+
     proptest! {
         #[test]
         fn health_changes_exactly_when_consecutive_contrary_results_reach_the_threshold(
@@ -180,7 +278,7 @@ mod tests {
             outcomes in prop::collection::vec(any::<bool>(), 1..60),
         ) {
             let check = check_with_thresholds(rise, fall);
-            let mut health = EndpointHealth::new(Some(true), Instant::now());
+            let mut health = EndpointHealth::from_verdict(true, Instant::now());
             let mut last_change = 0;
             for (i, &passed) in outcomes.iter().enumerate() {
                 let before = health.healthy;

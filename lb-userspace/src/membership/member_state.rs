@@ -46,6 +46,8 @@ const CLAIM_PREFIX: &str = "claim/";
 /// Gossip key prefix for a floating address in the member's configuration. The value is the member's
 /// priority. Older releases publish none, and so are never elected for such an address.
 const FLOATING_PREFIX: &str = "floating/";
+const FLOATING_ENTRY_PREFIX: &str = "floating-entry/";
+const FLOATING_STANDING_PREFIX: &str = "floating-standing/";
 const ALLOCATION_PREFIX: &str = "allocation/";
 /// Key prefix for allocations of Services that are not in the member's configuration. They need a
 /// separate prefix because older releases treat every `allocation/` key as in use.
@@ -81,6 +83,9 @@ pub struct MemberState {
     pub interface_ipv6_prefixes: InterfacePrefixes,
     /// The DHCP leases that the member knows, by DHCP client name.
     pub dhcp_leases: BTreeMap<String, DhcpLease>,
+    /// The floating addresses on the member's interfaces, each with the rank of its standing. Unlike
+    /// claims, they are also published during a listening period.
+    pub floating_standings: BTreeMap<IpAddr, u8>,
 }
 
 // === impl MemberState ===
@@ -133,6 +138,12 @@ impl MemberState {
         pairs.extend(claims.map(|ip| (format!("{CLAIM_PREFIX}{ip}"), String::new())));
         for (ip, priority) in &self.vip_election_state.floating_priorities {
             pairs.insert(format!("{FLOATING_PREFIX}{ip}"), priority.to_string());
+        }
+        for (ip, first_ip) in &self.vip_election_state.floating_entries {
+            pairs.insert(format!("{FLOATING_ENTRY_PREFIX}{ip}"), first_ip.to_string());
+        }
+        for (ip, rank) in &self.floating_standings {
+            pairs.insert(format!("{FLOATING_STANDING_PREFIX}{ip}"), rank.to_string());
         }
         for (ip, &passed) in &self.self_test_passed_by_vip {
             let result = if passed { PASSED } else { FAILED };
@@ -216,6 +227,12 @@ impl MemberState {
                     } else if let Some(ip) = key.strip_prefix(FLOATING_PREFIX) {
                         let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<u32>().ok());
                         election.floating_priorities.extend(entry);
+                    } else if let Some(ip) = key.strip_prefix(FLOATING_ENTRY_PREFIX) {
+                        let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<IpAddr>().ok());
+                        election.floating_entries.extend(entry);
+                    } else if let Some(ip) = key.strip_prefix(FLOATING_STANDING_PREFIX) {
+                        let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<u8>().ok());
+                        state.floating_standings.extend(entry);
                     } else if let Some(name) = key.strip_prefix(ALLOCATION_PREFIX) {
                         let wanted = &mut state.address_allocations.of_configured_services;
                         wanted.insert(name.to_owned(), value.to_owned());
@@ -332,10 +349,12 @@ mod tests {
             foreign_hosts in prop::collection::btree_map(any::<IpAddr>(), ".{0,20}", 0..3),
             prefixes in prop::collection::btree_map("[a-z]{1,5}", prop::collection::vec(any::<std::net::Ipv6Addr>(), 0..3), 0..3),
         ) {
-            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, floating_priorities };
+            let floating_entries = floating_priorities.keys().copied().zip(claims.clone()).collect();
+            let floating_standings = claims.iter().copied().zip(0..).collect();
+            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, floating_priorities, floating_entries };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
-            let state = MemberState { vip_election_state: election, answers_pings, address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases };
+            let state = MemberState { vip_election_state: election, answers_pings, address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, floating_standings };
             prop_assert_eq!(round_trip(&state), state);
         }
 

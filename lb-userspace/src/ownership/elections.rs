@@ -46,7 +46,14 @@ impl Electorate {
             let pairs = self.members.values().zip(context.members.values());
             let changes = pairs.map(|(old, new)| old.list_changed_addresses(new));
             if let Some(changes) = changes.collect::<Option<Vec<_>>>() {
-                affected = Affected::Addresses(changes.into_iter().flatten().collect());
+                let mut changed: BTreeSet<IpAddr> = changes.into_iter().flatten().collect();
+                // The entries of any member may tie one floating address to another.
+                let members = self.members.values().chain(context.members.values());
+                let floating = members.flat_map(|member| member.floating_priorities.keys());
+                if floating.clone().any(|ip| changed.contains(ip)) {
+                    changed.extend(floating);
+                }
+                affected = Affected::Addresses(changed);
             }
         }
         if self.members != *context.members {

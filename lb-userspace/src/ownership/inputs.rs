@@ -33,8 +33,9 @@ pub(crate) struct Inputs<'a> {
     pub(crate) view: &'a MembershipView,
     /// Whether a newer view is waiting, in which the elections may have other winners.
     pub(crate) is_view_outdated: bool,
-    /// Whether this node has just started or was isolated. It then keeps its floating addresses.
-    pub(crate) is_discovering_peers: bool,
+    /// Whether this agent is leaving only for another one to start, which takes over its floating
+    /// addresses.
+    pub(crate) is_restarting: bool,
     /// Whether a node that should be a member has never been heard.
     pub(crate) misses_expected_node: bool,
     /// This node's part in the elections, without its claims.
@@ -243,15 +244,32 @@ impl<'a> Situation<'a> {
     }
 
     /// Returns whether another host may have the floating address `ip` without a claim in gossip. An
-    /// address outlives its agent, and a member hides its claims while it listens or hangs.
+    /// address outlives its agent, and a member hides its claims while it listens or hangs. A new agent
+    /// is a member before it has published its configuration.
     fn may_other_host_have_floating_address(&self, ip: IpAddr) -> bool {
         let mut absent = self.inputs.view.absent_member_states.iter();
-        self.other_members().any(|(_, member)| {
-            let state = &member.state.vip_election_state;
-            state.starting && state.floating_priorities.contains_key(&ip)
-        }) || absent.any(|(name, state)| {
-            let state = &state.vip_election_state;
-            state.floating_priorities.contains_key(&ip) && !self.is_down(name)
-        })
+        let mut members = self.other_members();
+        self.is_floating(ip)
+            && (members.any(|(_, member)| member.state.vip_election_state.starting)
+                || absent.any(|(name, state)| {
+                    let state = &state.vip_election_state;
+                    (state.starting || state.floating_priorities.contains_key(&ip))
+                        && !self.is_down(name)
+                }))
+    }
+
+    fn is_floating(&self, ip: IpAddr) -> bool {
+        let priorities = &self.inputs.local_state.floating_priorities;
+        priorities.contains_key(&ip)
+    }
+
+    /// Returns whether `node` may answer for `ip` because it keeps that floating address while its
+    /// agent restarts.
+    pub(super) fn may_keep_address_for_restart(&self, node: &str, ip: IpAddr) -> bool {
+        let member = self.inputs.view.members.get(node);
+        self.is_floating(ip)
+            && self.is_known_member(node)
+            && !self.has_failed(node)
+            && member.is_none_or(|member| member.state.vip_election_state.starting)
     }
 }

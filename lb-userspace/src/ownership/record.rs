@@ -20,6 +20,9 @@ const REPROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum time between two defences of an address (`DEFEND_INTERVAL` of RFC 5227). Two hosts that
 /// defended it at once would flood the LAN.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
+/// Time for which a node may answer for a floating address between two of its agents before that is
+/// reported.
+const RESTART_ALLOWANCE: Duration = Duration::from_secs(30);
 
 /// Time for which an address may have no owner before that is reported. Short gaps are normal while
 /// nodes and pods restart.
@@ -61,6 +64,8 @@ pub(super) struct Record {
     /// The member that announces the address although this node is elected, and since when.
     pub(super) claimant: Option<(String, Instant)>,
     pub(super) responder: Option<Responder>,
+    /// Whether the responder is a node whose agent restarts, which is no conflict.
+    pub(super) awaits_restart: bool,
     /// Whether a Service had the address when this agent began to announce.
     pub(super) existed_at_startup: bool,
     /// Whether neighbours may have learned another host's MAC address.
@@ -263,6 +268,12 @@ impl Record {
                 }
             }
         };
+        let restart_deadline = self.responder.as_ref().and_then(|responder| {
+            let is_restarting = situation.may_keep_address_for_restart(responder.node_name()?, ip);
+            is_restarting.then_some(responder.since + RESTART_ALLOWANCE)
+        });
+        self.awaits_restart = restart_deadline.is_some_and(|deadline| now < deadline);
+        requests.deadlines.extend(restart_deadline);
         requests
     }
 
@@ -311,6 +322,9 @@ impl Record {
             // No other node can take the address, so keep the claim for this node's next agent.
             (Err(_), Some(claim), ..) if situation.inputs.local_state.leaving => Ok(claim.clone()),
             (_, _, Some(fault), _) => ineligible(fault),
+            (_, Some(claim), ..) if situation.inputs.is_restarting && local.is_installed => {
+                Ok(claim.clone())
+            }
             (.., Some(obstacle)) => ineligible(&obstacle.to_string()),
             (Err(reason), ..) => ineligible(reason),
             (Ok(winner), ..) if situation.is_this_node(winner) => Ok(local.interfaces.clone()),
@@ -473,18 +487,18 @@ impl Record {
         };
         let Some(group) = inputs.groups.get(&ip).filter(|group| {
             is_vacant
-                && (group.is_floating || !group.service_names.is_empty())
+                && (group.is_floating() || !group.service_names.is_empty())
                 && !(group.announce_scope.is_empty() && is_routed())
         }) else {
             self.vacancy = None;
             return;
         };
         let services = group.service_names.iter().map(|name| name.0.as_str());
-        let subject = match group.is_floating {
+        let subject = match group.is_floating() {
             true => format!("the floating address {ip}"),
             false => format!("{ip} of {}", services.collect::<Vec<_>>().join(", ")),
         };
-        let delay = match group.is_floating && !has_winner {
+        let delay = match group.is_floating() && !has_winner {
             true => FLOATING_REPORT_DELAY,
             false => VACANCY_REPORT_DELAY,
         };

@@ -34,15 +34,17 @@ pub(super) fn detect_move(
     situation: &Situation<'_>,
 ) -> Option<Move> {
     let local = situation.inputs.electable.get(&ip);
-    let stays_installed =
-        situation.inputs.is_discovering_peers && local.is_some_and(|local| local.is_installed);
+    let stays_installed = situation.inputs.local_state.starting
+        && local.is_some_and(|local| local.is_installed && local.fault.is_none());
     let is_held = record.claim().is_some() || record.is_reported_as_held && stays_installed;
     if std::mem::replace(&mut record.is_reported_as_held, is_held) == is_held {
         return None;
     }
     let reason = match &record.phase {
         Phase::Announcing(_) | Phase::Contested(_) => explain_gain(ip, record, situation),
-        Phase::Listening => "this node listens for other nodes first".to_owned(),
+        Phase::Listening => local
+            .and_then(|local| local.fault.clone().filter(|_| local.is_installed))
+            .unwrap_or_else(|| "this node listens for other nodes first".to_owned()),
         Phase::Ineligible(reason) => reason.clone(),
         Phase::Standby(winner) => format!("the election prefers {winner}"),
         Phase::Probing => "its link has changed, so this node asks the LAN first".to_owned(),
@@ -60,7 +62,7 @@ pub(super) fn detect_conflict(ip: IpAddr, record: &mut Record) -> Option<String>
     let responder = record
         .responder
         .as_ref()
-        .filter(|responder| !responder.is_competing);
+        .filter(|responder| !responder.is_competing && !record.awaits_restart);
     let mac = responder.map(|responder| responder.mac);
     let is_new = std::mem::replace(&mut record.reported_responder, mac) != mac;
     Some(
@@ -111,7 +113,8 @@ impl Ownership {
     ) -> impl Iterator<Item = (IpAddr, String, Option<&String>)> {
         self.records.iter().filter_map(move |(&ip, record)| {
             let responder = record.responder.as_ref().filter(|responder| {
-                !responder.is_competing || now >= responder.since + COMPETITOR_REPORT_DELAY
+                !record.awaits_restart
+                    && (!responder.is_competing || now >= responder.since + COMPETITOR_REPORT_DELAY)
             })?;
             let message = responder.describe_conflict(ip, !record.free_interfaces.is_empty());
             Some((ip, message, responder.node_name()))

@@ -153,6 +153,13 @@ impl Agent {
         self.spawn_and_wait_ready()
     }
 
+    /// Restarts the agent as `systemctl restart` does, and waits until it is ready.
+    pub fn restart_like_systemd(&self) -> Result<()> {
+        self.terminate_for_restart()?;
+        self.wait_for_exit(STOP_TIMEOUT)?;
+        self.spawn_and_wait_ready()
+    }
+
     /// Restarts the agent with new options, as in an upgrade, and waits until it is ready.
     pub fn restart_with(&mut self, options: AgentOptions) -> Result<()> {
         self.cli.binary.clone_from(&options.naru_binary);

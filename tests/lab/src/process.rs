@@ -124,6 +124,11 @@ impl Process {
         self.send_signal(Signal::SIGTERM)
     }
 
+    /// Sends SIGUSR1, as the agent's systemd unit does for a restart, without waiting for the exit.
+    pub fn terminate_for_restart(&self) -> Result<()> {
+        self.send_signal(Signal::SIGUSR1)
+    }
+
     /// Waits up to `timeout` for the process to exit.
     pub fn wait_for_exit(&self, timeout: Duration) -> Result<()> {
         retry_until_ok(timeout, || match self.is_running() {

@@ -13,7 +13,7 @@ use naru_lab::{Agent, AgentOptions, ArpProber, IpFamilies, Lab, Process, Topolog
 
 use crate::scene::{
     CLIENT_ADDRESS, NODE_ADDRESS, VIP, assert_contains_all, cli_json, find_row, json_rows,
-    naru_binary, wait_until,
+    naru_binary, wait_until, wait_with_timeout,
 };
 
 const HOSTS: [&str; 2] = ["nuc01", "nuc02"];
@@ -254,6 +254,9 @@ services: [{{frontend: '{VIP}:81', backends: ['192.168.56.102:8080']}}]"
     let period = Duration::from_millis(20);
     let arping = ArpProber::start(&lab, "client", VIP, period, Instant::now()).unwrap();
     first.pause().unwrap();
+    wait_with_timeout(Duration::from_secs(20), "the address expires", || {
+        !has_address(&lab, "nuc01", &VIP.to_string())
+    });
     wait_until_served_by(&lab, "nuc02");
     let replies = arping.stop().unwrap();
     assert_eq!(
@@ -299,6 +302,167 @@ services:
     });
     assert!(has_healthy_backend());
     wait_until("the first host has the address", || is_owner("nuc01"));
+}
+
+/// Asserts that `host` alone has the address for `duration`.
+#[track_caller]
+fn assert_stays_on(lab: &Lab, host: &str, duration: Duration) {
+    let began = Instant::now();
+    while began.elapsed() < duration {
+        let holders = HOSTS.map(|other| has_address(lab, other, &VIP.to_string()));
+        assert_eq!(holders, HOSTS.map(|other| other == host));
+        sleep(Duration::from_millis(100));
+    }
+}
+
+#[test]
+fn the_owner_keeps_its_address_through_restarts_edits_and_outages_of_the_switch() {
+    let lab = build_lab(2);
+    // Only the second host passes at first, so it has the address although the first is preferred.
+    let dir = lab.dir().display().to_string();
+    let check = format!(
+        "{{command: [/bin/sh, -c, 'test -e {dir}/$(ip -br address show to 192.168.56.96/28 | grep -o 10[12]/ | tr -d /)'], {FAST}}}"
+    );
+    write_file(&lab, "102", "");
+    let build_config = |addresses: &str| {
+        format!(
+            "floating_addresses: [{{addresses: [{addresses}], priority: {{nuc01: 2}}, health_checks: [{check}]}}]"
+        )
+    };
+    let args = ["--no-preempt", "--hold-down", "0"];
+    let [first, second] = start_pair(&lab, &build_config(&VIP.to_string()), &args);
+    let holds = |host| has_address(&lab, host, &VIP.to_string());
+    wait_until("the second host has the address", || holds("nuc02"));
+    write_file(&lab, "101", "");
+    let wait_until_settled = || {
+        wait_until(
+            "the second host is the owner, and the first is eligible",
+            || {
+                let status = cli_json(&first, "status");
+                let row = find_row(&status["floating_addresses"], "address", &VIP.to_string());
+                row["owner"] == "nuc02" && row["why"].is_null() && !holds("nuc01")
+            },
+        );
+    };
+    wait_until_settled();
+
+    second.restart_like_systemd().unwrap();
+    wait_until_settled();
+    assert!(!first.read_log().contains("no agent there announces it"));
+    second.kill().unwrap();
+    second.restart().unwrap();
+    wait_until_settled();
+    // No host can have the new first address.
+    write_file(
+        &lab,
+        "naru.yaml",
+        &build_config(&format!("198.51.100.5, {VIP}")),
+    );
+    assert_stays_on(&lab, "nuc02", Duration::from_secs(1));
+    let events = || HOSTS.map(|host| read_events(&lab, host, &VIP.to_string()).join(" "));
+    assert_eq!(events(), ["address-lost", "address-lost address-gained"]);
+
+    lab.replace_switch_table("outage", "drop\n").unwrap();
+    wait_until("each host has the address", || holds("nuc01"));
+    lab.replace_switch_table("outage", "").unwrap();
+    wait_until_settled();
+    assert_eq!(events()[1], "address-lost address-gained");
+
+    // The switch restarts, and the port of the owner comes up last.
+    for host in HOSTS {
+        lab.unplug_cable(host).unwrap();
+    }
+    wait_until("no host has the address", || {
+        !holds("nuc01") && !holds("nuc02")
+    });
+    for host in HOSTS {
+        sleep(Duration::from_secs(1));
+        lab.replug_cable(host).unwrap();
+    }
+    wait_until_settled();
+}
+
+#[test]
+fn an_address_stays_on_its_owner_if_the_checks_fail_on_all_hosts() {
+    let lab = build_lab(2);
+    let _upstream = start_nginx(&lab, "client", "listen 8080;");
+    let config = format!(
+        "floating_addresses:
+- addresses: [{VIP}]
+  priority: {{nuc01.example.org: 2, nuc02: 1}}
+  keep_if_all_hosts_fail: true
+  health_checks: [{{check: tcp, address: {CLIENT_ADDRESS}, port: 8080, interval: 300ms, timeout: 300ms}}]"
+    );
+    let [first, _second] = start_pair(&lab, &config, &[]);
+    let is_only_holder = |host| {
+        HOSTS
+            .iter()
+            .all(|other| has_address(&lab, other, &VIP.to_string()) == (*other == host))
+    };
+    wait_until("the preferred host has the address", || {
+        is_only_holder("nuc01")
+    });
+    let block_checks_of = |sources: &str| {
+        let rule = format!("ip saddr {{ {sources} }} tcp dport 8080 drop\n");
+        lab.replace_switch_table("checks", &rule).unwrap();
+    };
+    block_checks_of("192.168.56.101");
+    wait_until("the host that passes has the address", || {
+        is_only_holder("nuc02")
+    });
+    block_checks_of("192.168.56.101, 192.168.56.102");
+    assert_stays_on(&lab, "nuc02", Duration::from_secs(2));
+    let status = first.run_cli(&["status"]).unwrap();
+    assert_contains_all(
+        &status,
+        &["eligible only if all hosts fail: health check 1"],
+    );
+    block_checks_of("192.168.56.102");
+    wait_until("the host that has recovered has the address", || {
+        is_only_holder("nuc01")
+    });
+}
+
+#[test]
+fn a_gateway_has_a_link_local_address_on_two_lans_and_a_public_one_on_a_bare_interface() {
+    let lab = build_lab(1);
+    let (host, netns) = (HOSTS[0], lab.netns(HOSTS[0]));
+    let far_end = format!(
+        "link add wan1 up type veth peer name wan netns {}\n",
+        netns.name()
+    );
+    lab.netns("lan").run_ip_batch(&far_end).unwrap();
+    netns.run_ip_batch("link set wan up\n").unwrap();
+    let config = format!(
+        "floating_addresses:
+- {{addresses: [{VIP}, '{VIP6}', 'fe80::1'], interface: eth0}}
+- {{addresses: [203.0.113.5/29, 'fe80::1'], interface: wan}}"
+    );
+    let _agent = lab
+        .start_agent(host, configure_agent(&lab, &config, ""))
+        .unwrap();
+    wait_until("each interface has its addresses", || {
+        let listing = |interface| netns.run("ip", &["address", "show", interface]).unwrap();
+        let expected = [
+            ("eth0", VIP6),
+            ("eth0", "fe80::1/"),
+            ("wan", "fe80::1/"),
+            ("wan", "203.0.113.5/29"),
+        ];
+        expected
+            .iter()
+            .all(|(interface, address)| listing(interface).contains(address))
+    });
+
+    // The host's IPv6 prefix expires, which concerns only the address within it.
+    netns
+        .run_ip_batch("address flush dev eth0 to fd00::c0a8:3865\n")
+        .unwrap();
+    sleep(Duration::from_secs(1));
+    assert_eq!(
+        read_events(&lab, host, &VIP.to_string()),
+        ["address-lost", "address-gained"]
+    );
 }
 
 /// Returns the path of a program of Debian's PostgreSQL, most of which are not in `PATH`.
@@ -453,8 +617,21 @@ floating_addresses:
     wait_until("the unconfigured address is gone", || {
         !has_address(&lab, host, removed)
     });
-    // The first renewal extends the lifetime to the lease of a node without gossip.
-    sleep(Duration::from_millis(1200));
+    lab.netns(host)
+        .run_ip_batch(&format!(
+            "address del {floating}/32 dev eth0\naddress del {floating}/24 dev eth0\n"
+        ))
+        .unwrap();
+    let gained_twice = [
+        "address-lost",
+        "address-gained",
+        "address-lost",
+        "address-gained",
+    ];
+    wait_until(
+        "the address that another program has removed is back",
+        || read_events(&lab, host, floating) == gained_twice,
+    );
 
     agent.kill().unwrap();
     agent.restart().unwrap();
@@ -469,10 +646,7 @@ floating_addresses:
     }
     agent.stop().unwrap();
     assert_eq!(read_events(&lab, host, &service_vip), ["address-gained"]);
-    assert_eq!(
-        read_events(&lab, host, floating),
-        ["address-lost", "address-gained"]
-    );
+    assert_eq!(read_events(&lab, host, floating), gained_twice);
 
     let remove_copy = format!("address del {floating}/24 dev eth0\n");
     lab.netns(host).run_ip_batch(&remove_copy).unwrap();

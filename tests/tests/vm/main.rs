@@ -11,6 +11,7 @@
 //! The cases depend on each other and run in order. The last case kills a VM.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
+mod floating;
 mod guest;
 mod hub;
 mod neighbours;
@@ -31,7 +32,7 @@ use crate::{
 /// A test case: its name and its function.
 type Case = (&'static str, fn() -> Result<(), Failed>);
 
-const CASES: [Case; 10] = [
+const CASES: [Case; 11] = [
     (
         "1 the Vagrant scripts provision three nodes and a client",
         scripts_provision_all_machines,
@@ -69,7 +70,11 @@ const CASES: [Case; 10] = [
         neighbours::vip_on_kube_ipvs0_is_announced_by_one_node,
     ),
     (
-        "10 another node takes over the VIP when the announcing node dies",
+        "10 a floating address and its connections survive a package upgrade, and a stop hands it over",
+        floating::address_survives_package_upgrade,
+    ),
+    (
+        "11 another node takes over the VIP when the announcing node dies",
         vip_fails_over_when_its_owner_dies,
     ),
 ];

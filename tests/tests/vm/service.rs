@@ -183,7 +183,7 @@ fn backend_address(testbed: &VmTestbed, node: &str) -> String {
 }
 
 /// Waits until the agent runs with a PID other than `old_pid` and answers `naru status`.
-fn wait_for_agent_restart(node: &Guest, old_pid: &str) {
+pub(crate) fn wait_for_agent_restart(node: &Guest, old_pid: &str) {
     let pid = "systemctl show --property MainPID --value naru";
     node.wait_for(
         "the agent is back",
@@ -192,6 +192,6 @@ fn wait_for_agent_restart(node: &Guest, old_pid: &str) {
     );
 }
 
-fn main_pid(node: &Guest) -> String {
+pub(crate) fn main_pid(node: &Guest) -> String {
     node.sh("systemctl show --property MainPID --value naru")
 }

@@ -184,6 +184,20 @@ impl ArpResponderDeadline {
         let until = Duration::from_nanos(self.map.get(0));
         Ok(until.saturating_sub(Duration::from(read_boot_time()?)))
     }
+
+    /// Returns the time since the deadline has passed. It is zero if no agent has left one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the clock cannot be read.
+    pub fn time_since_expiry(&self) -> Result<Duration> {
+        match self.map.get(0) {
+            0 => Ok(Duration::ZERO),
+            until => {
+                Ok(Duration::from(read_boot_time()?).saturating_sub(Duration::from_nanos(until)))
+            }
+        }
+    }
 }
 
 /// Reads `CLOCK_BOOTTIME`, the clock of the ARP deadline: the time since boot, including suspend.

@@ -123,7 +123,7 @@ impl NetworkChanges {
             let is_unwatched_route = matches!(message.message_type(), RTM_NEWROUTE | RTM_DELROUTE)
                 && parse_route_prefix(message.payload())
                     .is_some_and(|prefix| !route_watch.has_destination_in(prefix));
-            // A floating address is renewed every second, and is in no snapshot.
+            // A floating address is renewed periodically, and is in no snapshot.
             let is_renewal =
                 message.message_type() == RTM_NEWADDR && is_floating_payload(message.payload());
             if !is_unwatched_route && !is_renewal {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
-use lb_model::{FloatingGroup, FloatingPriority, HealthCheck, HealthProbe, Node};
+use lb_model::{FloatingGroup, FloatingPriority, GroupAddress, HealthCheck, HealthProbe, Node};
 use serde::Deserialize;
 use serde_saphyr::Spanned;
 
@@ -22,6 +22,8 @@ pub(super) struct FloatingEntry {
     priority: FloatingPriority,
     #[serde(default)]
     health_checks: Vec<Spanned<HealthCheckEntry>>,
+    #[serde(default)]
+    keep_if_all_hosts_fail: bool,
 }
 
 /// Parses the entries of `floating_addresses`, and reports their errors.
@@ -37,7 +39,8 @@ pub(super) fn parse_floating_groups(
         object_name: "floating_addresses",
         diagnostics,
     };
-    let parse_group = |entry: FloatingEntry| {
+    let mut groups = Vec::new();
+    for entry in entries {
         if entry.addresses.value.is_empty() {
             let error = ValidationError::new(
                 "`addresses` is empty",
@@ -48,24 +51,70 @@ pub(super) fn parse_floating_groups(
         let addresses = entry.addresses.value.iter().filter_map(|text| {
             let address = parse_address(&text.value, entry.interface.is_some());
             let address = address.and_then(|address| {
-                let earlier_line = line_by_ip.insert(address.addr(), text.referenced.line());
-                reject_taken_address(address.addr(), earlier_line, nodes).map(|()| address)
+                let interface = entry.interface.clone();
+                let address = GroupAddress { address, interface };
+                let ip = address.address.addr();
+                let scope = address
+                    .interface
+                    .clone()
+                    .filter(|_| address.is_link_local());
+                let earlier_line = line_by_ip.insert((ip, scope), text.referenced.line());
+                reject_taken_address(ip, earlier_line, nodes).map(|()| address)
             });
             reporter.ok_or_report(text, address)
         });
-        let addresses = addresses.collect();
+        let addresses: Vec<_> = addresses.collect();
         let health_checks = entry.health_checks.iter().filter_map(|field| {
-            let check = field.value.translate("", reporter);
-            reporter.ok_or_report(field, require_port(check))
+            let check = require_port(field.value.translate("", reporter));
+            let check = check.and_then(|check| reject_floating_target(check, &addresses));
+            reporter.ok_or_report(field, check)
         });
-        FloatingGroup {
-            addresses,
+        let group = FloatingGroup {
             health_checks: health_checks.collect(),
-            interface: entry.interface,
+            addresses,
             priority: entry.priority,
+            keep_if_all_hosts_fail: entry.keep_if_all_hosts_fail,
+        };
+        reporter.ok_or_report(&entry.addresses, add_group(&mut groups, group));
+    }
+    groups
+}
+
+/// Adds `group`, and joins it with the `groups` that have one of its link-local addresses on another
+/// interface. An address has one owner, so those groups can only move together.
+fn add_group(
+    groups: &mut Vec<FloatingGroup>,
+    mut group: FloatingGroup,
+) -> Result<(), ValidationError> {
+    let link_local = group.addresses.iter().filter(|entry| entry.is_link_local());
+    let link_local: Vec<IpAddr> = link_local.map(|entry| entry.address.addr()).collect();
+    for ip in link_local {
+        let Some(index) = groups
+            .iter()
+            .position(|earlier| earlier.ips().any(|other| other == ip))
+        else {
+            continue;
+        };
+        let mut earlier = groups.remove(index);
+        if earlier.priority != group.priority
+            || earlier.keep_if_all_hosts_fail != group.keep_if_all_hosts_fail
+        {
+            return Err(ValidationError::new(
+                format!(
+                    "an earlier entry has {ip} too, so both move together, but their settings differ"
+                ),
+                "give both the same `priority` and `keep_if_all_hosts_fail`, or use another link-local address",
+            ));
         }
-    };
-    entries.into_iter().map(parse_group).collect()
+        group
+            .health_checks
+            .retain(|check| !earlier.health_checks.contains(check));
+        earlier.health_checks.append(&mut group.health_checks);
+        earlier.addresses.append(&mut group.addresses);
+        group = earlier;
+    }
+    groups.push(group);
+    Ok(())
 }
 
 /// Parses `ADDRESS` or `ADDRESS/PREFIX_LENGTH`.
@@ -127,6 +176,23 @@ fn require_port(check: HealthCheck) -> Result<HealthCheck, ValidationError> {
         false => Err(ValidationError::new(
             "a check in `health_checks` has no `port`",
             "add the port of the server on this host, as in `port: 5432`",
+        )),
+    }
+}
+
+/// Rejects a check of one of the entry's own `addresses`. It would test the owner, and not this host.
+fn reject_floating_target(
+    check: HealthCheck,
+    addresses: &[GroupAddress],
+) -> Result<HealthCheck, ValidationError> {
+    let mut ips = addresses.iter().map(|entry| entry.address.addr());
+    match ips.find(|ip| check.address == Some(*ip)) {
+        None => Ok(check),
+        Some(ip) => Err(ValidationError::new(
+            format!(
+                "a check goes to the floating address {ip}, so it could never pass before a host has that address"
+            ),
+            "set `address` to one that this host always reaches, or remove it for 127.0.0.1",
         )),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Only the host's administrator writes this file, so only its checks may name files and programs.
 
-use std::{fmt, path::PathBuf, sync::Arc};
+use std::{fmt, net::IpAddr, path::PathBuf, sync::Arc};
 
 use lb_model::{CommandProbe, HealthCheck, HealthProbe, ProbeClientCertificate, ProbeTrust};
 use nix::unistd::{AccessFlags, access};
@@ -36,6 +36,7 @@ struct HealthCheckFields {
     timeout: Option<Spanned<String>>,
     rise: Option<Spanned<u32>>,
     fall: Option<Spanned<u32>>,
+    address: Option<Spanned<String>>,
     port: Option<Spanned<u32>>,
     status: Option<Spanned<ScalarOrList>>,
     body: Option<Spanned<String>>,
@@ -111,6 +112,11 @@ impl HealthCheckEntry {
             ..HealthCheck::default()
         };
         fields.set_common_options(&mut check, reporter);
+        if let Some(address) = &fields.address {
+            let is_of_service = !frontend.is_empty();
+            check.address =
+                reporter.ok_or_report(address, parse_target(&address.value, is_of_service));
+        }
         if !has_valid_probe {
             return check;
         }
@@ -124,6 +130,26 @@ impl HealthCheckEntry {
         }
         check
     }
+}
+
+/// Parses the `address` to which the check of a floating address goes.
+fn parse_target(text: &str, is_of_service: bool) -> Result<IpAddr, ValidationError> {
+    if is_of_service {
+        return Err(ValidationError::new(
+            "the check of a service goes to each backend, and cannot have an `address`",
+            "remove it",
+        ));
+    }
+    let is_reachable = |ip: &IpAddr| {
+        let needs_interface = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        !ip.is_unspecified() && !ip.is_multicast() && !needs_interface
+    };
+    text.parse().ok().filter(is_reachable).ok_or_else(|| {
+        ValidationError::new(
+            format!("`{text}` in the `address` of a check is not a routable unicast address"),
+            "write an IP address without a port, as in `address: 192.168.56.101`",
+        )
+    })
 }
 
 impl HealthCheckFields {

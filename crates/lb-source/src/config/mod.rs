@@ -276,7 +276,8 @@ services:
         let desired = parse_config("naru.yaml", text).expect("valid").desired;
         let groups = desired.floating_groups.iter().map(|group| {
             let priorities = ["db1", "db2"].map(|node| group.priority_of(node));
-            format!("{:?} {priorities:?}", group.addresses)
+            let addresses = group.addresses.iter().map(|entry| entry.address);
+            format!("{:?} {priorities:?}", addresses.collect::<Vec<_>>())
         });
         assert_eq!(
             groups.collect::<Vec<_>>(),
@@ -285,6 +286,62 @@ services:
                 "[fe80::1/128] [7, 7]"
             ]
         );
+    }
+
+    #[test]
+    fn entries_with_one_link_local_address_on_two_interfaces_move_together() {
+        let parse = |second: &str| {
+            let first = "{addresses: [10.0.0.1, 'fe80::1'], interface: eth0}";
+            parse_config(
+                "naru.yaml",
+                &format!("floating_addresses: [{first}, {second}]"),
+            )
+        };
+        let loaded = parse("{addresses: ['fe80::1'], interface: eth1}").expect("valid");
+        let [group] = &loaded.desired.floating_groups[..] else {
+            panic!("{:?}", loaded.desired.floating_groups);
+        };
+        let interfaces = group
+            .addresses
+            .iter()
+            .filter_map(|entry| entry.interface.as_deref());
+        assert_eq!(interfaces.collect::<Vec<_>>(), ["eth0", "eth0", "eth1"]);
+        for (second, expected) in [
+            ("{addresses: ['fe80::1'], interface: eth0}", "list it once"),
+            (
+                "{addresses: ['fe80::1'], interface: eth1, priority: 2}",
+                "the same `priority`",
+            ),
+        ] {
+            let error = parse(second).expect_err(second).to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_the_check_of_a_floating_address_has_a_target_address() {
+        let floating = |target: &str| {
+            let check = format!("{{check: tcp, port: 80, address: '{target}'}}");
+            format!("floating_addresses: [{{addresses: [10.0.0.1], health_checks: [{check}]}}]")
+        };
+        let desired = parse_config("naru.yaml", &floating("fd00::2"))
+            .expect("valid")
+            .desired;
+        let check = &desired.floating_groups[0].health_checks[0];
+        assert_eq!(check.address, "fd00::2".parse().ok());
+        let service = "services: [{frontend: '10.0.0.1:80', backends: ['10.0.0.2:80'], \
+                       health_check: {check: tcp, address: 10.0.0.3}}]";
+        for (text, expected) in [
+            (floating("10.0.0.1"), "could never pass"),
+            (floating("10.0.0.2:80"), "without a port"),
+            (floating("fe80::2"), "not a routable unicast address"),
+            (service.to_owned(), "goes to each backend"),
+        ] {
+            let error = parse_config("naru.yaml", &text)
+                .expect_err(&text)
+                .to_string();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 
     #[test]

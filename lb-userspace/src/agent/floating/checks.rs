@@ -1,139 +1,336 @@
 //! Runs the checks that make this host eligible for floating addresses.
 //!
-//! The results are not saved as those of backends are: after a reboot, a host must pass its checks
-//! again before it takes an address.
+//! The results are not saved as those of backends are. A host that still has an address passes its
+//! checks until they have failed `fall` times, and any other host must pass them anew.
 
 use std::{
-    collections::BTreeMap,
-    net::{Ipv4Addr, SocketAddr},
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Instant,
 };
 
 use lb_model::{DesiredState, Endpoint, FloatingGroup, HealthCheck, Service, ServiceName};
 
-use crate::health::{CheckError, CheckResult, EndpointKey, HealthChecker, HealthTracker};
+use crate::health::{CheckError, CheckResult, EndpointHealth, HealthChecker};
 
 /// The running checks of all floating groups, and their results.
 pub(crate) struct FloatingChecks {
     checker: HealthChecker,
-    tracker: HealthTracker,
-    /// The checks that this host could not run the last time, each with the cause.
-    host_errors: BTreeMap<EndpointKey, String>,
+    /// The checks by the names of their tasks. A check keeps its name when the file is edited.
+    checks: BTreeMap<ServiceName, RunningCheck>,
+    started_count: u64,
+}
+
+#[derive(Clone)]
+struct RunningCheck {
+    /// The check's name in messages, which gives its position in the file.
+    label: String,
+    /// The addresses of the check's group, in their order.
+    ips: Vec<IpAddr>,
+    settings: HealthCheck,
+    health: EndpointHealth,
+    /// Whether the check has passed every time, and at least once. `None` before its first result.
+    has_always_passed: Option<bool>,
+    /// The reason why this host could not run the check the last time.
+    host_error: Option<String>,
+}
+
+/// The combined result of a group's checks, from the best to the worst.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum GroupHealth {
+    Passing,
+    /// The checks are healthy, but the last result of one was this failure.
+    Faltering(String),
+    /// A check is unhealthy, but has passed the last time.
+    Recovering(String),
+    Failing(String),
+    /// A check has no result yet, or too few.
+    Unknown(String),
 }
 
 impl FloatingChecks {
     pub(crate) fn new(checker: HealthChecker) -> Self {
         Self {
             checker,
-            tracker: HealthTracker::default(),
-            host_errors: BTreeMap::new(),
+            checks: BTreeMap::new(),
+            started_count: 0,
         }
     }
 
-    /// Starts the checks of `groups`, and stops all others.
+    /// Starts the checks of `groups`, and stops all others. A check keeps its results if its probe is
+    /// the same and its group has one of the same addresses.
     pub(super) fn sync_checks(&mut self, groups: &[FloatingGroup]) {
+        let previous = std::mem::take(&mut self.checks);
+        for group in groups {
+            let ips: Vec<IpAddr> = group.ips().collect();
+            let Some(first_ip) = ips.first() else {
+                continue;
+            };
+            for (number, settings) in (1_u32..).zip(&group.health_checks) {
+                let same = previous.iter().filter(|(_, old)| {
+                    old.settings.has_same_probe(settings)
+                        && old.ips.iter().any(|ip| ips.contains(ip))
+                });
+                let same = same.min_by_key(|(name, old)| {
+                    (old.settings != *settings, self.checks.contains_key(*name))
+                });
+                self.started_count += 1;
+                let name = match same {
+                    Some((name, _)) if !self.checks.contains_key(name) => name.clone(),
+                    _ => ServiceName(format!("floating/{}", self.started_count)),
+                };
+                let old = same.map(|(_, old)| old);
+                let check = RunningCheck {
+                    label: format!("health check {number} of {first_ip}"),
+                    ips: ips.clone(),
+                    settings: settings.clone(),
+                    health: old.map_or_else(
+                        || EndpointHealth::from_verdict(false, Instant::now()),
+                        |old| old.health.clone(),
+                    ),
+                    has_always_passed: old.and_then(|old| old.has_always_passed),
+                    host_error: old.and_then(|old| old.host_error.clone()),
+                };
+                self.checks.insert(name, check);
+            }
+        }
         // The checker works on services, so each check becomes a service with this host as its backend.
-        let checks = groups.iter().flat_map(list_checks);
-        let services = checks.map(|((name, target), check)| {
+        let services = self.checks.iter().map(|(name, check)| {
+            let target =
+                SocketAddr::from((Ipv4Addr::LOCALHOST, check.settings.port.unwrap_or_default()));
             let service = Service {
-                health_check: Some(check.clone()),
+                health_check: Some(check.settings.clone()),
                 endpoints: [(target, Endpoint::default())].into_iter().collect(),
                 ..Service::default()
             };
-            (name, service)
+            (name.clone(), service)
         });
-        let desired = DesiredState {
+        self.checker.sync_tasks(&DesiredState {
             services: services.collect(),
             ..DesiredState::default()
-        };
-        self.tracker
-            .sync_endpoints(&desired, |_| None, Instant::now());
-        self.checker.sync_tasks(&desired);
-        self.host_errors.clear();
+        });
+    }
+
+    /// Makes the checks of the `held` addresses healthy unless they have failed, so that a restart or
+    /// a new check moves an address only after `fall` failures.
+    pub(super) fn trust_checks_of_held_addresses(&mut self, held: &BTreeSet<IpAddr>) {
+        for check in self.checks.values_mut() {
+            if !check.health.healthy
+                && check.has_always_passed != Some(false)
+                && check.ips.iter().any(|ip| held.contains(ip))
+            {
+                check.health = EndpointHealth::from_verdict(true, Instant::now());
+            }
+        }
     }
 
     /// Records the result of a check. Returns whether this host's eligibility, or the reason for its
     /// lack, may have changed.
     pub(crate) fn record_result(&mut self, result: CheckResult) -> bool {
-        let Some(check) = self.checker.health_check_config_of_current_task(&result) else {
+        let is_current = self
+            .checker
+            .health_check_config_of_current_task(&result)
+            .is_some();
+        let Some(check) = self
+            .checks
+            .get_mut(&result.endpoint_key.0)
+            .filter(|_| is_current)
+        else {
             return false;
         };
-        let key = result.endpoint_key;
-        let outcome = match result.outcome {
-            Ok(()) => Ok(()),
-            Err(CheckError::Backend(error)) => Err(error),
+        match result.outcome {
+            Ok(()) => check.record_outcome(Ok(())),
+            Err(CheckError::Backend(error)) => check.record_outcome(Err(error)),
             Err(CheckError::Host(cause)) => {
-                let is_new = self
-                    .host_errors
-                    .insert(key.clone(), cause.clone())
-                    .is_none();
+                let is_new = check.host_error.replace(cause.clone()).is_none();
                 if is_new {
-                    tracing::warn!("{} cannot run on this host: {cause}", key.0);
+                    tracing::warn!("{} cannot run on this host: {cause}", check.label);
                 }
-                return is_new;
+                is_new
             }
-        };
-        self.host_errors.remove(&key);
-        let now = Instant::now();
-        let has_changed = self
-            .tracker
-            .record_result(&key, check, outcome.clone(), now);
-        match outcome {
-            Ok(()) if has_changed => tracing::info!("{} passes", key.0),
-            Err(error) if has_changed => tracing::warn!("{} fails: {error}", key.0),
-            _ => {}
         }
-        has_changed
     }
 
     /// Returns a warning for each check that this host could not run the last time.
     pub(crate) fn host_error_warnings(&self) -> impl Iterator<Item = String> {
-        let errors = self.host_errors.iter();
-        errors.map(|((name, _), cause)| format!("{name} cannot run, and keeps its state: {cause}"))
+        self.checks.values().filter_map(|check| {
+            let (label, cause) = (&check.label, check.host_error.as_ref()?);
+            Some(format!("{label} cannot run, and keeps its state: {cause}"))
+        })
     }
 
-    /// Describes the first check of `group` that has failed repeatedly, but not yet `fall` times.
-    pub(super) fn find_pending_failure(&self, group: &FloatingGroup) -> Option<String> {
-        list_checks(group).find_map(|(key, check)| {
-            let health = self.tracker.get(&key).filter(|health| health.healthy)?;
+    /// Describes a check of `group` that keeps failing although this host has the group's addresses.
+    pub(super) fn describe_failure_on_owner(&self, group: &FloatingGroup) -> Option<String> {
+        self.list_checks(group).find_map(|check| {
+            let (label, health) = (&check.label, &check.health);
             let (failures, error) = (health.consecutive_opposite_results, health.last_error.as_ref()?);
-            (failures > 1).then(|| {
-                format!(
-                    "{} has failed {failures} times on this host, which keeps the address until it \
-                     has failed {} times: {error}; check that the server runs, and that no firewall \
-                     drops its packets",
-                    key.0, check.fall
-                )
-            })
+            let state = match health.healthy {
+                true if failures <= 1 => return None,
+                true => format!(
+                    "has failed {failures} times on this host, which keeps the address until it has \
+                     failed {} times",
+                    check.settings.fall
+                ),
+                false => "fails on this host, which keeps the address because no other host passes".to_owned(),
+            };
+            Some(format!(
+                "{label} {state}: {error}; check that the server runs, and that no firewall drops its \
+                 packets"
+            ))
         })
     }
 
-    /// Describes the first check of `group` that this host does not pass. A check without a result
-    /// passes only if the group `is_held` here, so that a restart or a new check moves no address.
-    pub(super) fn find_failure(&self, group: &FloatingGroup, is_held: bool) -> Option<String> {
-        list_checks(group).find_map(|(key, _)| {
-            let (name, health) = (&key.0, self.tracker.get(&key)?);
-            if !health.has_been_checked {
-                return (!is_held).then(|| match self.host_errors.get(&key) {
-                    Some(cause) => format!("{name} cannot run: {cause}"),
-                    None => format!("{name} has no result yet"),
-                });
-            }
-            (!health.healthy).then(|| match &health.last_error {
-                Some(error) => format!("{name} fails: {error}"),
-                None => format!("{name} has not yet passed `rise` times in a row"),
-            })
-        })
+    /// Returns the worst result among the checks of `group`. If the group `is_vacant`, a check that has
+    /// never failed need not pass `rise` times, so that clients do not wait after a boot.
+    pub(super) fn judge_group(&self, group: &FloatingGroup, is_vacant: bool) -> GroupHealth {
+        let results = self
+            .list_checks(group)
+            .map(|check| check.judge_results(is_vacant));
+        results.max().unwrap_or(GroupHealth::Passing)
+    }
+
+    fn list_checks(&self, group: &FloatingGroup) -> impl Iterator<Item = &RunningCheck> {
+        let checks = self.checks.values();
+        checks.filter(|check| check.ips.first().copied() == group.ips().next())
     }
 }
 
-/// Returns the checks of `group`, each with its name and target.
-fn list_checks(group: &FloatingGroup) -> impl Iterator<Item = (EndpointKey, &HealthCheck)> {
-    let first_ip = group.ips().next();
-    let checks = (1..).zip(&group.health_checks);
-    checks.filter_map(move |(number, check): (u32, _)| {
-        let name = ServiceName(format!("health check {number} of {}", first_ip?));
-        let target = SocketAddr::from((Ipv4Addr::LOCALHOST, check.port.unwrap_or_default()));
-        Some(((name, target), check))
-    })
+impl RunningCheck {
+    /// Records a result. Returns whether the judgement may have changed.
+    fn record_outcome(&mut self, outcome: Result<(), String>) -> bool {
+        let read_state = |check: &Self| {
+            let health = &check.health;
+            (
+                health.healthy,
+                health.last_error.is_some(),
+                check.has_always_passed,
+            )
+        };
+        let (before, was_healthy) = (read_state(self), self.health.healthy);
+        let is_first = self.has_always_passed.is_none();
+        self.host_error = None;
+        self.has_always_passed = Some(outcome.is_ok() && self.has_always_passed != Some(false));
+        self.health
+            .record_result(&self.settings, outcome, Instant::now());
+        match (&self.health.last_error, self.health.healthy) {
+            (None, true) if !was_healthy || is_first => tracing::info!("{} passes", self.label),
+            (Some(error), false) if was_healthy || is_first => {
+                tracing::warn!("{} fails: {error}", self.label)
+            }
+            _ => {}
+        }
+        before != read_state(self)
+    }
+
+    fn judge_results(&self, is_vacant: bool) -> GroupHealth {
+        let label = &self.label;
+        let describe_rise = || format!("{label} has not yet passed `rise` times in a row");
+        match (
+            self.health.healthy,
+            &self.health.last_error,
+            self.has_always_passed,
+        ) {
+            (true, None, _) => GroupHealth::Passing,
+            (true, Some(error), _) => GroupHealth::Faltering(format!("{label} fails: {error}")),
+            (false, Some(error), _) => GroupHealth::Failing(format!("{label} fails: {error}")),
+            (false, None, Some(true)) if is_vacant => GroupHealth::Passing,
+            (false, None, Some(true)) => GroupHealth::Unknown(describe_rise()),
+            (false, None, Some(false)) => GroupHealth::Recovering(describe_rise()),
+            (false, None, None) => GroupHealth::Unknown(match &self.host_error {
+                Some(cause) => format!("{label} cannot run: {cause}"),
+                None => format!("{label} has no result yet"),
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lb_model::GroupAddress;
+
+    use super::*;
+
+    /// Builds a group with a TCP check of each port, and the addresses with these last octets.
+    fn build_group(octets: &[u8], ports: &[u16]) -> FloatingGroup {
+        let addresses = octets.iter().map(|&octet| GroupAddress {
+            address: IpAddr::from([192, 0, 2, octet]).into(),
+            interface: None,
+        });
+        let checks = ports.iter().map(|&port| HealthCheck {
+            port: Some(port),
+            rise: 2,
+            fall: 2,
+            ..HealthCheck::default()
+        });
+        FloatingGroup {
+            addresses: addresses.collect(),
+            health_checks: checks.collect(),
+            ..FloatingGroup::default()
+        }
+    }
+
+    fn start_checks(group: &FloatingGroup) -> FloatingChecks {
+        let mut checks = FloatingChecks::new(HealthChecker::new().0);
+        checks.sync_checks(std::slice::from_ref(group));
+        checks
+    }
+
+    /// Records results of the check of `port`: `+` for a pass, and `-` for a failure.
+    fn record_outcomes(checks: &mut FloatingChecks, port: u16, outcomes: &str) {
+        let mut all = checks.checks.values_mut();
+        let check = all.find(|check| check.settings.port == Some(port)).unwrap();
+        for outcome in outcomes.chars() {
+            check.record_outcome((outcome == '+').then_some(()).ok_or("refused".to_owned()));
+        }
+    }
+
+    fn judge(checks: &FloatingChecks, group: &FloatingGroup, is_vacant: bool) -> String {
+        let text = format!("{:?}", checks.judge_group(group, is_vacant));
+        text.split('(').next().unwrap().to_owned()
+    }
+
+    #[tokio::test]
+    async fn a_result_stays_with_its_check_when_checks_and_addresses_are_edited() {
+        let mut checks = start_checks(&build_group(&[1], &[1, 2]));
+        record_outcomes(&mut checks, 1, "++");
+        record_outcomes(&mut checks, 2, "-");
+        for (octets, ports, expected) in [
+            (&[1][..], &[2, 1][..], "Failing"),
+            (&[9, 1], &[1, 2], "Failing"),
+            (&[9], &[1], "Passing"),
+            (&[9], &[3], "Unknown"),
+        ] {
+            let group = build_group(octets, ports);
+            checks.sync_checks(std::slice::from_ref(&group));
+            assert_eq!(
+                judge(&checks, &group, true),
+                expected,
+                "{octets:?} {ports:?}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn rise_and_fall_hold_for_a_new_check_unless_the_address_has_no_owner() {
+        let group = build_group(&[1], &[1]);
+        for (is_held, outcomes, is_vacant, expected) in [
+            (true, "", false, "Passing"),
+            (true, "-", false, "Faltering"),
+            (true, "--", false, "Failing"),
+            (false, "", true, "Unknown"),
+            (false, "+", false, "Unknown"),
+            (false, "++", false, "Passing"),
+            (false, "+", true, "Passing"),
+            (false, "-+", true, "Recovering"),
+        ] {
+            let mut checks = start_checks(&group);
+            checks.trust_checks_of_held_addresses(&group.ips().filter(|_| is_held).collect());
+            record_outcomes(&mut checks, 1, outcomes);
+            assert_eq!(
+                judge(&checks, &group, is_vacant),
+                expected,
+                "{is_held} {outcomes}"
+            );
+        }
+    }
 }

@@ -2,58 +2,98 @@
 //!
 //! A thread renews their lifetimes, so a busy main loop costs no address. The gossip thread does not
 //! do it, because a netlink request may wait for the kernel's routing lock. When the agent is killed
-//! or hangs, the lease ends, and the kernel removes the addresses.
+//! or hangs, the lease ends, and the kernel removes the addresses unless the next agent adopts them.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File},
     io,
     net::IpAddr,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::Context;
+use lb_model::FloatingGroup;
 use lb_node::{datapath::ArpResponderDeadline, net::FloatingAddress};
 
-/// Time between two renewals.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest lifetime of an address. It outlasts one missed renewal.
-const MIN_LIFETIME: Duration = Duration::from_secs(3);
+/// Time between two renewals. Each is a netlink notification, and ntpd looks for new addresses only
+/// after 3 s without one.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which the thread tests whether a renewal is due and allowed.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The shortest lifetime of an address. It leaves a new agent 10 s to start.
+const MIN_LIFETIME: Duration = Duration::from_secs(15);
+/// The longest time for which a starting agent renews addresses without a lease. The systemd unit
+/// allows as much for the start.
+const MAX_STARTUP_TIME: Duration = Duration::from_secs(300);
+/// The file in the run directory that exists while an agent renews addresses without a lease.
+const STARTUP_MARKER: &str = "floating-startup";
 
 /// Adds and removes floating addresses. The renewal thread ends after this value is dropped.
 pub(crate) struct AddressInstaller(Arc<Mutex<HeldAddresses>>);
 
+#[derive(Default)]
 struct HeldAddresses {
     addresses: BTreeSet<FloatingAddress>,
-    lease: ArpResponderDeadline,
-    /// Whether a renewal has failed since the agent last asked.
-    has_renewal_failed: bool,
+    /// The number of times that this agent has added each address.
+    additions: BTreeMap<IpAddr, u64>,
+    /// The announce lease. It is missing until the maps are open.
+    lease: Option<ArpResponderDeadline>,
+    /// The time until which the inherited addresses are renewed without a lease.
+    startup_deadline: Option<Instant>,
+    /// The path of [`STARTUP_MARKER`], until the startup has ended.
+    startup_marker: Option<PathBuf>,
+    renewed_at: Option<Instant>,
+    /// Whether an address has disappeared since the agent last asked.
+    has_lost_address: bool,
 }
 
 impl AddressInstaller {
-    /// Adopts those of the `configured` addresses that the previous agent has left on the
-    /// interfaces, and starts the renewal thread. Other leftovers expire.
-    pub(crate) fn start_thread(
-        configured: &BTreeSet<IpAddr>,
-        lease: ArpResponderDeadline,
-    ) -> anyhow::Result<Self> {
+    /// Adopts the addresses of `groups` that the previous agent has left on the interfaces, and starts
+    /// the renewal thread. Other leftovers expire.
+    pub(crate) fn start_thread(groups: &[FloatingGroup], run_dir: &Path) -> anyhow::Result<Self> {
+        let configured: BTreeSet<IpAddr> = groups.iter().flat_map(FloatingGroup::ips).collect();
         let mut inherited = Vec::new();
         if !configured.is_empty() {
             inherited = FloatingAddress::list_installed().context("listing floating addresses")?;
             inherited.retain(|installed| configured.contains(&installed.address.addr()));
         }
-        let held = Arc::new(Mutex::new(HeldAddresses {
+        let marker = run_dir.join(STARTUP_MARKER);
+        let may_renew = !inherited.is_empty() && create_startup_marker(&marker);
+        let mut held = HeldAddresses {
             addresses: inherited.into_iter().collect(),
-            lease,
-            has_renewal_failed: false,
-        }));
+            startup_deadline: may_renew.then(|| Instant::now() + MAX_STARTUP_TIME),
+            startup_marker: Some(marker),
+            ..HeldAddresses::default()
+        };
+        held.renew_lifetimes_if_due();
+        let held = Arc::new(Mutex::new(held));
         let weak = Arc::downgrade(&held);
         let thread = thread::Builder::new().name("floating".to_owned());
         thread
             .spawn(move || renew_until_dropped(&weak))
             .context("starting the thread that renews floating addresses")?;
         Ok(Self(held))
+    }
+
+    /// Sets the lease that the renewals follow after the startup.
+    pub(super) fn set_lease(&self, lease: ArpResponderDeadline) {
+        lock(&self.0).lease = Some(lease);
+    }
+
+    /// Ends the renewals without a lease.
+    pub(super) fn end_startup(&self) {
+        let mut held = lock(&self.0);
+        held.startup_deadline = None;
+        if let Some(marker) = held.startup_marker.take()
+            && marker.exists()
+            && let Err(error) = fs::remove_file(&marker)
+        {
+            tracing::warn!("removing {}: {error}", marker.display());
+        }
     }
 
     /// Returns whether this host has `ip` as a floating address.
@@ -67,13 +107,31 @@ impl AddressInstaller {
         lock(&self.0).addresses.clone()
     }
 
-    /// Returns whether an address was lost since the last call, because its renewal failed.
-    pub(crate) fn take_renewal_failure(&self) -> bool {
-        std::mem::take(&mut lock(&self.0).has_renewal_failed)
+    /// Returns the floating addresses that this host has, each with the number of times that this
+    /// agent has added it.
+    pub(crate) fn count_additions(&self) -> BTreeMap<IpAddr, u64> {
+        let held = lock(&self.0);
+        let ips = held.addresses.iter().map(|held| held.address.addr());
+        ips.map(|ip| (ip, held.additions.get(&ip).copied().unwrap_or_default()))
+            .collect()
     }
 
-    /// Renews the lifetimes at once, so that they follow a changed lease.
-    pub(crate) fn renew_lifetimes(&self) {
+    /// Returns whether an address has disappeared since the last call.
+    pub(crate) fn take_address_loss(&self) -> bool {
+        std::mem::take(&mut lock(&self.0).has_lost_address)
+    }
+
+    /// Forgets the addresses that another program has removed, so that they are added again. Without a
+    /// lease they may have expired instead, and another host may have taken them.
+    pub(super) fn forget_removed_addresses(&self) {
+        let mut held = lock(&self.0);
+        if !held.read_remaining_lease().is_zero() {
+            held.forget_missing_addresses();
+        }
+    }
+
+    /// Gives the addresses a full lifetime, within which the next agent can adopt them.
+    pub(crate) fn renew_lifetimes_at_exit(&self) {
         lock(&self.0).renew_lifetimes();
     }
 
@@ -93,10 +151,14 @@ impl AddressInstaller {
         let mut failures = Vec::new();
         for gained in desired - &held.addresses {
             let ip = gained.address.addr();
-            match gained.install(MIN_LIFETIME) {
+            match gained.install(held.read_remaining_lease().max(MIN_LIFETIME)) {
                 Ok(()) => {
                     tracing::info!("added the floating address {ip}");
+                    if held.addresses.is_empty() {
+                        held.renewed_at = Some(Instant::now());
+                    }
                     held.addresses.insert(gained);
+                    *held.additions.entry(ip).or_default() += 1;
                 }
                 Err(error) => failures.push((ip, error)),
             }
@@ -106,30 +168,87 @@ impl AddressInstaller {
 }
 
 impl HeldAddresses {
-    /// Renews the lifetimes while the lease lasts, and gives up the addresses that the kernel rejects.
+    fn read_remaining_lease(&self) -> Duration {
+        let remaining = self.lease.as_ref().map(ArpResponderDeadline::remaining);
+        remaining
+            .unwrap_or(Ok(Duration::ZERO))
+            .unwrap_or_else(|error| {
+                tracing::error!("{error}; the floating addresses will expire");
+                Duration::ZERO
+            })
+    }
+
+    fn renew_lifetimes_if_due(&mut self) {
+        let is_due = self
+            .renewed_at
+            .is_none_or(|time| time.elapsed() >= RENEWAL_INTERVAL);
+        let is_starting = self
+            .startup_deadline
+            .is_some_and(|time| Instant::now() < time);
+        if is_due && (is_starting || !self.read_remaining_lease().is_zero()) {
+            self.renew_lifetimes();
+        }
+    }
+
+    /// Renews the lifetimes, and gives up the addresses that are gone or that the kernel rejects.
     fn renew_lifetimes(&mut self) {
-        let lifetime = match self.lease.remaining() {
-            Ok(Duration::ZERO) => return,
-            Ok(remaining) => remaining.max(MIN_LIFETIME),
-            Err(error) => return tracing::error!("{error}; the floating addresses will expire"),
-        };
+        // A renewal would add a missing address without an announcement or an event.
+        self.forget_missing_addresses();
+        let lifetime = self.read_remaining_lease().max(MIN_LIFETIME);
+        self.renewed_at = Some(Instant::now());
         self.addresses.retain(|held| {
             let Err(error) = held.install(lifetime) else {
                 return true;
             };
             let ip = held.address.addr();
             tracing::warn!("renewing the floating address {ip}: {error}");
-            self.has_renewal_failed = true;
+            self.has_lost_address = true;
             false
         });
+    }
+
+    fn forget_missing_addresses(&mut self) {
+        if self.addresses.is_empty() {
+            return;
+        }
+        let installed = match FloatingAddress::list_installed() {
+            Ok(installed) => BTreeSet::from_iter(installed),
+            Err(error) => return tracing::warn!("listing the floating addresses: {error}"),
+        };
+        for missing in self
+            .addresses
+            .extract_if(.., |held| !installed.contains(held))
+        {
+            let ip = missing.address.addr();
+            tracing::warn!("the floating address {ip} has disappeared from its interface");
+            self.has_lost_address = true;
+        }
+    }
+}
+
+/// Creates the marker, and returns whether this agent may renew addresses while it starts. Agents that
+/// fail at every start would otherwise keep an address for ever, without its checks.
+fn create_startup_marker(path: &Path) -> bool {
+    match File::create_new(path) {
+        Ok(_) => true,
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            tracing::warn!(
+                "the previous agent did not finish its start, so its floating addresses may expire"
+            );
+            false
+        }
+        Err(error) => {
+            tracing::warn!("creating {}: {error}", path.display());
+            true
+        }
     }
 }
 
 fn renew_until_dropped(held: &Weak<Mutex<HeldAddresses>>) {
     loop {
-        thread::sleep(RENEWAL_INTERVAL);
+        thread::sleep(POLL_INTERVAL);
         match held.upgrade() {
-            Some(held) => lock(&held).renew_lifetimes(),
+            Some(held) => lock(&held).renew_lifetimes_if_due(),
             None => return,
         }
     }

@@ -6,6 +6,7 @@
 mod checks;
 mod installer;
 mod placement;
+mod standing;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-use lb_model::{DesiredState, FloatingGroup};
+use lb_model::{DesiredState, FloatingGroup, GroupAddress};
 use lb_node::{
     announce::InterfacesByVip,
     datapath::ArpResponderDeadline,
@@ -21,7 +22,12 @@ use lb_node::{
 };
 use tokio::sync::mpsc;
 
-use self::{checks::FloatingChecks, installer::AddressInstaller};
+pub(super) use self::installer::AddressInstaller;
+use self::{
+    checks::{FloatingChecks, GroupHealth},
+    placement::PlacementFault,
+    standing::{Observation, Title},
+};
 use super::{Options, host::links::HostInterfaces, peer::members::GossipState};
 use crate::health::{CheckResult, HealthChecker};
 
@@ -29,8 +35,13 @@ use crate::health::{CheckResult, HealthChecker};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Candidacy {
     pub(crate) priority: u32,
-    /// The address as this node would install it, or the reason why the node is ineligible.
-    pub(crate) placement: Result<FloatingAddress, String>,
+    /// The first address of the address's group.
+    pub(crate) first_ip: IpAddr,
+    /// The address as this node would install it on each of its interfaces, or the reason why the node
+    /// is ineligible.
+    pub(crate) placement: Result<Vec<FloatingAddress>, String>,
+    /// The failing check for which this node may have the address only if no other node passes.
+    pub(crate) failure: Option<String>,
 }
 
 /// This node's candidacy for each configured floating address.
@@ -46,30 +57,32 @@ pub(crate) struct FloatingAddresses {
     /// The addresses that the kernel has rejected, each with the reason. This node stays ineligible
     /// for them until its network or the configuration changes, so that they do not move back and forth.
     rejections: BTreeMap<IpAddr, String>,
-    /// The addresses with a service whose backends all failed their checks while this node heard no
-    /// other, and have not passed them since.
+    /// The addresses with a service that has had no healthy backend since this node started or was
+    /// isolated.
     awaiting_backends: BTreeSet<IpAddr>,
+    titles: BTreeMap<IpAddr, Title>,
 }
 
 impl FloatingAddresses {
-    /// Starts the checks of `groups`, and adopts their addresses that the previous agent has left.
-    /// Also returns the receiver of the checks' results.
+    /// Starts the checks of `groups`. Also returns the receiver of their results.
     pub(super) fn start(
         groups: &[FloatingGroup],
+        installer: AddressInstaller,
         lease: ArpResponderDeadline,
-    ) -> anyhow::Result<(Self, mpsc::Receiver<CheckResult>)> {
+    ) -> (Self, mpsc::Receiver<CheckResult>) {
         let (checker, results) = HealthChecker::new();
-        let configured = groups.iter().flat_map(FloatingGroup::ips).collect();
+        installer.set_lease(lease);
         let mut floating = Self {
             groups: Vec::new(),
             checks: FloatingChecks::new(checker),
-            installer: AddressInstaller::start_thread(&configured, lease)?,
+            installer,
             snapshot: Arc::default(),
             rejections: BTreeMap::new(),
-            awaiting_backends: BTreeSet::new(),
+            awaiting_backends: groups.iter().flat_map(FloatingGroup::ips).collect(),
+            titles: BTreeMap::new(),
         };
         floating.set_groups(groups);
-        Ok((floating, results))
+        (floating, results)
     }
 
     /// Replaces the configured groups, and starts and stops checks to match.
@@ -77,7 +90,11 @@ impl FloatingAddresses {
         if self.groups != groups {
             self.groups = groups.to_vec();
             self.checks.sync_checks(groups);
+            self.checks
+                .trust_checks_of_held_addresses(&self.list_held_ips());
             self.rejections.clear();
+            let configured: BTreeSet<IpAddr> = self.configured_ips().collect();
+            self.titles.retain(|ip, _| configured.contains(ip));
         }
     }
 
@@ -85,6 +102,9 @@ impl FloatingAddresses {
     pub(super) fn set_snapshot(&mut self, snapshot: &Arc<NetworkSnapshot>) {
         if !self.rejections.is_empty() && self.snapshot != *snapshot {
             self.rejections.clear();
+        }
+        if !Arc::ptr_eq(&self.snapshot, snapshot) {
+            self.installer.forget_removed_addresses();
         }
         self.snapshot = Arc::clone(snapshot);
     }
@@ -94,12 +114,33 @@ impl FloatingAddresses {
         self.groups.iter().flat_map(FloatingGroup::ips)
     }
 
+    fn list_held_ips(&self) -> BTreeSet<IpAddr> {
+        self.installer.count_additions().into_keys().collect()
+    }
+
+    /// Returns the rank of this host's standing for each address that it has.
+    pub(super) fn list_standings(&self) -> BTreeMap<IpAddr, u8> {
+        let titles = self.titles.iter();
+        titles
+            .filter_map(|(ip, title)| Some((*ip, title.rank()?)))
+            .collect()
+    }
+
+    /// Records a tick of the agent. Returns whether the addresses need a step of the state machine.
+    pub(super) fn record_tick(&mut self, has_received: bool) -> bool {
+        let mut has_changed = self.installer.take_address_loss();
+        for title in self.titles.values_mut() {
+            has_changed |= title.record_tick(has_received);
+        }
+        has_changed
+    }
+
     /// Returns the addresses that this host still has although a check keeps failing, each with a
     /// message.
     pub(super) fn list_failing_addresses(&self) -> impl Iterator<Item = (IpAddr, String)> {
         self.groups.iter().filter_map(|group| {
             let held = group.ips().find(|ip| self.installer.holds(*ip))?;
-            Some((held, self.checks.find_pending_failure(group)?))
+            Some((held, self.checks.describe_failure_on_owner(group)?))
         })
     }
 
@@ -119,78 +160,176 @@ impl FloatingAddresses {
         });
     }
 
-    /// Returns the reason for leaving `ip` to the node that has it. A node that returns from isolation
-    /// would refuse all clients until its checks have passed `rise` times.
-    fn find_reason_to_wait(&self, ip: IpAddr, gossip: &GossipState) -> Option<String> {
-        self.awaiting_backends.get(&ip)?;
-        let (owner, _) = gossip.other_members().find(|(_, member)| {
+    /// Returns the reason for leaving `ip` to a host that has it or has had it.
+    fn find_reason_to_yield(&self, ip: IpAddr, gossip: &GossipState) -> Option<String> {
+        let title = self.titles.get(&ip)?;
+        if title.awaits_previous_owner() {
+            return Some(format!(
+                "its link has just returned, so it waits a few seconds for the previous owner of {ip}"
+            ));
+        }
+        gossip.other_members().find_map(|(name, member)| {
             let state = &member.state.vip_election_state;
-            state.announced_vips.contains(&ip) && !state.leaving
-        })?;
-        Some(format!(
-            "no backend of a service on {ip} has passed its check since this node was cut off, so \
-             {owner} keeps the address; `naru backends` shows the results"
-        ))
+            let claims = state.announced_vips.contains(&ip);
+            let rank = member.state.floating_standings.get(&ip);
+            if rank.is_some_and(|rank| title.yields_to(*rank, claims)) {
+                return Some(format!("{name} has kept {ip} while the two hosts did not hear each other"));
+            }
+            // This node would refuse all clients until its backends have passed their checks.
+            (claims && !state.leaving && self.awaiting_backends.contains(&ip)).then(|| {
+                format!(
+                    "no backend of a service on {ip} has passed its check since this node started or \
+                     was cut off, so {name} keeps the address; `naru backends` shows the results"
+                )
+            })
+        })
     }
 
-    /// Decides for which addresses this node is eligible. A fault of one address makes it ineligible
-    /// for the whole group.
+    /// Returns whether another program has put an address where it conflicts with `configured`.
+    fn has_foreign_copy(&self, configured: &GroupAddress) -> bool {
+        let mut copies = self.snapshot.addresses.iter();
+        copies.any(|copy| {
+            let link = self.snapshot.links.get(&copy.interface);
+            copy.addr == configured.address.addr()
+                && (!configured.is_link_local()
+                    || link.map(|link| &link.name) == configured.interface.as_ref())
+        })
+    }
+
+    /// Decides for which addresses this node is eligible.
     pub(super) fn evaluate_candidacies(
-        &self,
+        &mut self,
         options: &Options,
         links: &HostInterfaces,
         gossip: &GossipState,
     ) -> Candidacies {
-        let mut candidacies = Candidacies::new();
+        let (held, mut candidacies) = (self.list_held_ips(), Candidacies::new());
+        self.checks.trust_checks_of_held_addresses(&held);
         for group in &self.groups {
-            let is_held = group.ips().any(|ip| self.installer.holds(ip));
-            let placements = group.addresses.iter().map(|&address| {
-                let ip = address.addr();
-                if let Some(rejection) = self.rejections.get(&ip) {
-                    return Err(rejection.clone());
+            let placements = group.addresses.iter().map(|configured| {
+                match self.rejections.get(&configured.address.addr()) {
+                    Some(rejection) => Err(PlacementFault::NoInterface(rejection.clone())),
+                    None => placement::place_address(configured, &self.snapshot, links, options),
                 }
-                // After a claim of this host, the next owner would not probe for the other program's
-                // copy. The owner stays eligible, or a `--notify` program that adds one would make it flap.
-                if self.snapshot.has_address(ip) && !self.installer.holds(ip) {
-                    return Err(describe_foreign_address(ip));
-                }
-                let interface = group.interface.as_deref();
-                placement::place_address(address, interface, &self.snapshot, links, options)
             });
             let placements: Vec<_> = placements.collect();
-            let fault = placements
-                .iter()
-                .find_map(|placement| placement.clone().err())
-                .or_else(|| self.checks.find_failure(group, is_held))
-                .or_else(|| {
-                    group
-                        .ips()
-                        .find_map(|ip| self.find_reason_to_wait(ip, gossip))
-                });
+            let link_fault = placements.iter().find_map(|placement| match placement {
+                Err(PlacementFault::LinkDown(fault)) => Some(fault.clone()),
+                _ => None,
+            });
+            for ip in group.ips() {
+                self.titles
+                    .entry(ip)
+                    .or_default()
+                    .record_observation(Observation {
+                        is_held: held.contains(&ip),
+                        is_link_down: link_fault.is_some(),
+                        is_claimed_elsewhere: is_claimed_elsewhere(ip, gossip),
+                        is_isolated: gossip.membership_view.is_isolated(),
+                        is_listening: !gossip.is_converged(),
+                    });
+            }
+            let fitness = link_fault.map_or_else(|| self.judge_host(group, &held, gossip), Err);
             let priority = group.priority_of(&options.node_name);
             for (ip, placement) in group.ips().zip(placements) {
-                let placement = fault.clone().map_or(placement, Err);
-                let candidacy = Candidacy {
+                let candidacy = candidacies.entry(ip).or_insert_with(|| Candidacy {
                     priority,
-                    placement,
-                };
-                candidacies.insert(ip, candidacy);
+                    first_ip: group.ips().next().unwrap_or(ip),
+                    placement: fitness.clone().map(|_| Vec::new()),
+                    failure: fitness.clone().unwrap_or_default(),
+                });
+                match (&mut candidacy.placement, placement) {
+                    (Ok(placed), Ok(address)) => placed.push(address),
+                    (_, Err(PlacementFault::NoInterface(fault))) => {
+                        candidacy.placement = Err(fault)
+                    }
+                    _ => {}
+                }
             }
         }
         candidacies
     }
 
-    /// Puts the floating addresses among `claims` on their interfaces, and removes all others.
+    /// Judges whether this host is fit for the addresses of `group`. Returns the failing check for which
+    /// it is a last resort, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why this host cannot have any of the addresses.
+    fn judge_host(
+        &self,
+        group: &FloatingGroup,
+        held: &BTreeSet<IpAddr>,
+        gossip: &GossipState,
+    ) -> Result<Option<String>, String> {
+        // After a claim of this host, the next owner would not probe for the other program's copy. The
+        // owner stays eligible, or a `--notify` program that adds one would make it flap.
+        let mut addresses = group.addresses.iter();
+        let foreign = addresses.find(|configured| {
+            self.has_foreign_copy(configured) && !held.contains(&configured.address.addr())
+        });
+        if let Some(foreign) = foreign {
+            return Err(describe_foreign_address(foreign));
+        }
+        let is_held = group.ips().any(|ip| held.contains(&ip));
+        let is_vacant = !group.ips().any(|ip| is_claimed_elsewhere(ip, gossip));
+        // A fault that all hosts share reaches their checks at different times. So a standby counts as
+        // failing from its first failure, and the owner as passing from its first pass.
+        let failure = match (
+            self.checks.judge_group(group, is_vacant),
+            group.keep_if_all_hosts_fail,
+        ) {
+            (GroupHealth::Passing, _) | (GroupHealth::Faltering(_), false) => None,
+            (GroupHealth::Unknown(reason), _)
+            | (GroupHealth::Recovering(reason) | GroupHealth::Failing(reason), false) => {
+                return Err(reason);
+            }
+            (GroupHealth::Faltering(_) | GroupHealth::Recovering(_), true) if is_held => None,
+            (
+                GroupHealth::Faltering(reason)
+                | GroupHealth::Recovering(reason)
+                | GroupHealth::Failing(reason),
+                true,
+            ) => Some(reason),
+        };
+        let reason = group
+            .ips()
+            .find_map(|ip| self.find_reason_to_yield(ip, gossip));
+        reason.map_or(Ok(failure), Err)
+    }
+
+    /// Puts the floating addresses among `claims` on their interfaces, and removes all others. A node
+    /// that `is_listening` has no claims. It keeps the addresses for which it is eligible, because
+    /// removing them would interrupt their servers.
     ///
     /// Returns the addresses that the kernel has rejected, each with the reason.
     pub(super) fn install_claimed_addresses(
         &mut self,
         claims: &InterfacesByVip,
         candidacies: &Candidacies,
+        is_listening: bool,
     ) -> BTreeMap<IpAddr, String> {
-        let claimed = candidacies.iter().filter(|(ip, _)| claims.contains_key(ip));
-        let claimed = claimed.filter_map(|(_, candidacy)| candidacy.placement.clone().ok());
-        let failures = self.installer.set_addresses(&claimed.collect());
+        let placed = candidacies
+            .values()
+            .flat_map(|candidacy| candidacy.placement.iter().flatten());
+        let desired: BTreeSet<FloatingAddress> = if is_listening {
+            let eligible: BTreeSet<IpAddr> = placed.map(|placed| placed.address.addr()).collect();
+            let held = self.installer.list_addresses().into_iter();
+            held.filter(|held| eligible.contains(&held.address.addr()))
+                .collect()
+        } else {
+            self.installer.end_startup();
+            let is_claimed = |placed: &FloatingAddress| {
+                let interfaces = claims.get(&placed.address.addr());
+                interfaces.is_some_and(|interfaces| interfaces.contains(&placed.ifindex))
+            };
+            placed.copied().filter(is_claimed).collect()
+        };
+        let failures = self.installer.set_addresses(&desired);
+        let held = self.list_held_ips();
+        for (ip, title) in &mut self.titles {
+            title.record_possession(held.contains(ip));
+        }
         let mut rejections = BTreeMap::new();
         for (ip, error) in failures {
             let reason = format!(
@@ -217,16 +356,36 @@ impl FloatingAddresses {
             .map(|held| held.address.addr())
     }
 
-    /// Returns a warning for each floating address that another program has put on an interface.
-    pub(super) fn foreign_address_warnings(&self) -> impl Iterator<Item = String> {
-        let foreign = self
-            .configured_ips()
-            .filter(|ip| self.snapshot.has_address(*ip));
-        foreign.map(describe_foreign_address)
+    /// Returns a warning for each floating address that another program has put on an interface, and
+    /// for each priority that may be meant for this node.
+    pub(super) fn list_warnings(&self, this_node: &str, gossip: &GossipState) -> Vec<String> {
+        let addresses = self.groups.iter().flat_map(|group| &group.addresses);
+        let foreign = addresses.filter(|configured| self.has_foreign_copy(configured));
+        let view = &gossip.membership_view;
+        let nodes = view.members.keys().chain(view.absent_member_states.keys());
+        let nodes: Vec<&str> = nodes.map(String::as_str).collect();
+        let unmatched = self.groups.iter().filter_map(|group| {
+            let name = group.find_unmatched_name(this_node, &nodes)?;
+            Some(format!(
+                "the `priority` of {} names {name}, which is no known node, and not this node, which \
+                 therefore has priority 0; add {this_node} there, or set --node-name",
+                group.ips().next()?
+            ))
+        });
+        foreign
+            .map(describe_foreign_address)
+            .chain(unmatched)
+            .collect()
     }
 }
 
-fn describe_foreign_address(ip: IpAddr) -> String {
+fn is_claimed_elsewhere(ip: IpAddr, gossip: &GossipState) -> bool {
+    let mut members = gossip.other_members();
+    members.any(|(_, member)| member.state.vip_election_state.announced_vips.contains(&ip))
+}
+
+fn describe_foreign_address(configured: &GroupAddress) -> String {
+    let ip = configured.address.addr();
     format!(
         "another program has put the floating address {ip} on an interface, so Naru cannot move it; \
          remove it there with `ip address del`, and stop what adds it"

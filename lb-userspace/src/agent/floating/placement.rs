@@ -1,43 +1,64 @@
 //! Selects the interface and the prefix length of a floating address. Performs no I/O.
 
-use ipnet::IpNet;
+use lb_model::GroupAddress;
 use lb_node::net::{FloatingAddress, Link, NetworkSnapshot};
 
 use crate::agent::{
     Options,
-    host::{interfaces::suggest_flags_to_add_interface, links::HostInterfaces},
+    host::{
+        interfaces::suggest_flags_to_add_interface,
+        links::{HostInterfaces, LinkFault},
+    },
 };
 
-/// Places `address` on an interface whose subnet contains it, or else on the `configured_interface`.
+/// The reason why this host cannot have an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum PlacementFault {
+    /// The address's interface is down, so this host cannot serve its group.
+    LinkDown(String),
+    /// No interface can have the address. The rest of its group is not affected.
+    NoInterface(String),
+}
+
+/// Places an address on an interface whose subnet contains it, or else on the configured interface.
 ///
 /// # Errors
 ///
 /// Returns the reason why no interface of this host can have the address now.
 pub(super) fn place_address(
-    address: IpNet,
-    configured_interface: Option<&str>,
+    configured: &GroupAddress,
     snapshot: &NetworkSnapshot,
     links: &HostInterfaces,
     options: &Options,
-) -> Result<FloatingAddress, String> {
+) -> Result<FloatingAddress, PlacementFault> {
+    use PlacementFault::{LinkDown, NoInterface};
+
+    let (address, configured_interface) = (configured.address, configured.interface.as_deref());
     let ip = address.addr();
     if let Some(reason) = snapshot.network_and_broadcast_addresses().get(&ip) {
-        return Err(format!("no host can have {ip}: {reason}; choose another"));
+        return Err(NoInterface(format!(
+            "no host can have {ip}: {reason}; choose another"
+        )));
     }
     let is_on_link = |link: &Link| {
         let mut subnets = snapshot.subnets(link.index);
-        !link.is_host_only() && subnets.any(|subnet| subnet.contains(&ip))
+        !configured.is_link_local()
+            && !link.is_host_only()
+            && subnets.any(|subnet| subnet.contains(&ip))
     };
     let attached = links.client_facing_interfaces();
     let find_fault = |link: &Link| match attached.contains(&link.index) {
         true => links
             .find_link_fault(ip, [link.index].into())
-            .map(|fault| fault.to_string()),
-        false => Some(format!(
+            .map(|fault| match fault {
+                LinkFault::Down(_) => LinkDown(fault.to_string()),
+                _ => NoInterface(fault.to_string()),
+            }),
+        false => Some(NoInterface(format!(
             "{ip} belongs on {}, where Naru does not expect clients; add {}",
             link.name,
             suggest_flags_to_add_interface(&options.interfaces, &link.name)
-        )),
+        ))),
     };
     let on_link = snapshot.links.values().filter(|link| is_on_link(link));
     let on_link = on_link.min_by_key(|link| {
@@ -49,14 +70,15 @@ pub(super) fn place_address(
         (Some(link), _) => (link, ip.into()),
         (None, Some(name)) => {
             let link = snapshot.link_named(name);
-            let link = link.map_err(|error| format!("{error}; correct `interface`"))?;
+            let link =
+                link.map_err(|error| NoInterface(format!("{error}; correct `interface`")))?;
             (link, address)
         }
         (None, None) => {
-            return Err(format!(
+            return Err(NoInterface(format!(
                 "no interface is in the subnet of {ip}; add `interface` to its entry in \
                  floating_addresses"
-            ));
+            )));
         }
     };
     let ifindex = link.index;

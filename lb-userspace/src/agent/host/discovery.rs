@@ -22,8 +22,8 @@ use super::{
 pub(crate) enum InterfaceRole {
     /// The interface leads only to backends. No VIP is announced on it.
     BackendsOnly,
-    /// The interface has the node's address, leads to a BGP peer or is in the subnet of a VIP. Only
-    /// VIPs within its own subnets are announced on it.
+    /// The interface has the node's address, leads to a BGP peer, is in the subnet of a VIP or has a
+    /// floating address. Only VIPs within its own subnets are announced on it.
     ClientSubnet,
     /// An L2Advertisement names the interface. Any VIP may be announced on it.
     L2Advertised,
@@ -44,6 +44,8 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
     pub(crate) interfaces_to_bgp_peers: BTreeSet<u32>,
     /// The interface names in the L2Advertisements that select this node.
     pub(crate) interfaces_in_l2_advertisements: BTreeSet<&'a str>,
+    /// The interface names in the entries of floating addresses.
+    pub(crate) interfaces_of_floating_addresses: BTreeSet<&'a str>,
     /// Whether the node's own processes are served. They need the tunnels to backends, whichever
     /// interfaces `--interface` names for external clients.
     pub(crate) serves_internal_clients: bool,
@@ -172,6 +174,15 @@ impl InterfaceDiscovery {
                     link,
                     InterfaceRole::L2Advertised,
                     "an L2Advertisement names it",
+                );
+            } else if inputs
+                .interfaces_of_floating_addresses
+                .contains(link.name.as_str())
+            {
+                self.ensure_interface_has_role(
+                    link,
+                    InterfaceRole::ClientSubnet,
+                    "a floating address names it",
                 );
             }
         }

@@ -4,7 +4,13 @@
 //! A separate task compares the last notified state with the current state, so the agent never
 //! waits for the program. A change that is reverted before the program can run produces no event.
 
-use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, process::Stdio, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::PathBuf,
+    process::Stdio,
+    time::Duration,
+};
 
 use lb_model::{PersistentMap, Service, ServiceName};
 use nix::{
@@ -34,18 +40,22 @@ enum EventSubject {
     Service(ServiceName),
 }
 
+/// Addresses, each with the number of times that the agent has added it to an interface. An address
+/// that has been added again is reported as lost and gained, because its routes were removed with it.
+type AdditionsByVip = BTreeMap<IpAddr, u64>;
+
 /// The currently announced VIPs and applied services. The service map shares its storage with the
 /// agent's, so cloning is cheap.
 #[derive(Clone, Default, PartialEq)]
 struct CurrentVipsAndServices {
-    announced_vips: BTreeSet<IpAddr>,
+    announced_vips: AdditionsByVip,
     services: PersistentMap<ServiceName, Service>,
 }
 
 /// The state that was last reported to the notify program.
 #[derive(Default)]
 struct LastNotifiedState {
-    announced_vips: BTreeSet<IpAddr>,
+    announced_vips: AdditionsByVip,
     services_without_backend: BTreeSet<ServiceName>,
 }
 
@@ -65,6 +75,7 @@ impl NotifyHook {
             let program = program.display();
             tracing::error!("--notify {program} cannot be run: {}", error.desc());
         }
+        let announced_vips: AdditionsByVip = announced_vips.into_iter().map(|ip| (ip, 0)).collect();
         let notified = LastNotifiedState {
             announced_vips: announced_vips.clone(),
             ..LastNotifiedState::default()
@@ -81,7 +92,7 @@ impl NotifyHook {
     /// waiting for the program.
     pub(crate) fn update_state(
         &self,
-        announced_vips: BTreeSet<IpAddr>,
+        announced_vips: AdditionsByVip,
         services: &PersistentMap<ServiceName, Service>,
     ) {
         let current = CurrentVipsAndServices {
@@ -127,7 +138,7 @@ async fn run_notification_loop(
             if running.len() == MAX_CONCURRENT_RUNS || !busy_subjects.insert(subject.clone()) {
                 continue;
             }
-            notified.mark_notified(&subject, is_up);
+            notified.mark_notified(&subject, is_up, &current);
             let (event, name) = subject.notify_program_arguments(is_up);
             let mut command = Command::new(&program);
             command.args([event, &name]).env("NARU_NODE", &node);
@@ -197,11 +208,14 @@ impl LastNotifiedState {
     fn pending_events(&mut self, current: &CurrentVipsAndServices) -> Vec<(EventSubject, bool)> {
         self.services_without_backend
             .retain(|name| current.services.contains_key(name));
-        let changed_vips = self
-            .announced_vips
-            .symmetric_difference(&current.announced_vips);
-        let changed_vips =
-            changed_vips.map(|ip| (EventSubject::Vip(*ip), current.announced_vips.contains(ip)));
+        let (notified, announced) = (&self.announced_vips, &current.announced_vips);
+        let lost = notified
+            .keys()
+            .filter(|ip| notified.get(ip) != announced.get(ip));
+        let gained = announced.keys().filter(|ip| !notified.contains_key(ip));
+        let changed_vips = lost
+            .chain(gained)
+            .map(|ip| (EventSubject::Vip(*ip), !notified.contains_key(ip)));
         let services = current.services.iter();
         let services = services.filter(|(_, service)| service.protocol().is_some());
         let changed = services.filter_map(|(name, service)| {
@@ -212,15 +226,22 @@ impl LastNotifiedState {
         changed_vips.chain(changed).collect()
     }
 
-    fn mark_notified(&mut self, subject: &EventSubject, is_up: bool) {
+    fn mark_notified(
+        &mut self,
+        subject: &EventSubject,
+        is_up: bool,
+        current: &CurrentVipsAndServices,
+    ) {
         match (subject, is_up) {
-            (EventSubject::Vip(ip), true) => self.announced_vips.insert(*ip),
-            (EventSubject::Vip(ip), false) => self.announced_vips.remove(ip),
-            (EventSubject::Service(name), true) => self.services_without_backend.remove(name),
+            (EventSubject::Vip(ip), true) => self
+                .announced_vips
+                .extend(current.announced_vips.get_key_value(ip)),
+            (EventSubject::Vip(ip), false) => _ = self.announced_vips.remove(ip),
+            (EventSubject::Service(name), true) => _ = self.services_without_backend.remove(name),
             (EventSubject::Service(name), false) => {
-                self.services_without_backend.insert(name.clone())
+                _ = self.services_without_backend.insert(name.clone())
             }
-        };
+        }
     }
 }
 

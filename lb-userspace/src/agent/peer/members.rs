@@ -80,9 +80,8 @@ pub(crate) struct GossipState {
     pub(crate) key_reload_error: Option<String>,
     /// The address allocations that the other members have published.
     peer_address_allocations: PeerAllocations,
-    /// Whether this node listens to gossip because it has just started or was isolated. It is false
-    /// in the listening period after a suspension, in which other nodes have taken over.
-    pub(crate) is_discovering_peers: bool,
+    /// Whether this agent exits for a restart, and so keeps its floating addresses.
+    pub(crate) is_restarting: bool,
     /// Whether this agent is shutting down.
     pub(crate) is_shutting_down: bool,
 }
@@ -118,7 +117,7 @@ impl GossipState {
             key_file_stamps: KeyFileStamps::default(),
             key_reload_error: None,
             peer_address_allocations: PeerAllocations::default(),
-            is_discovering_peers: options.gossip.is_some(),
+            is_restarting: false,
             is_shutting_down: false,
         }
     }
@@ -418,7 +417,6 @@ impl GossipState {
         if let Some(membership) = &self.membership {
             tracing::info!("listening for other nodes before answering for addresses");
             membership.request_peer_rediscovery();
-            self.is_discovering_peers = true;
             self.membership_view = membership.current_view();
         }
     }
@@ -438,7 +436,6 @@ impl GossipState {
         if isolation_ended {
             self.pause_announcing_to_discover_peers();
         }
-        self.is_discovering_peers &= !self.membership_view.converged;
         Some((previous_view, isolation_ended))
     }
 

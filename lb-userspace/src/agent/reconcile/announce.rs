@@ -15,7 +15,7 @@ use lb_node::announce;
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    agent::state::AgentState,
+    agent::{state::AgentState, stop_signals::StopReason},
     election::{self, EXCLUDE_LB_LABEL, VipGroup},
     membership::ForwardingFeature,
     ownership::Probe,
@@ -45,14 +45,11 @@ impl AgentState {
         self.take_over_from_bgp_peers(&bgp_vips, &mut actions.gained);
         self.keep_connections_of_moving_vips(&actions.gained, &actions.unsettled);
         // A floating address must be usable before it is announced, and gone before gossip releases it.
-        // It stays while this node looks for its peers, because removing it would interrupt its servers.
-        let mut failures = BTreeMap::new();
-        if !self.gossip.is_discovering_peers {
-            let candidacies = &self.eligibility.floating_candidacies;
-            failures = self
-                .floating
-                .install_claimed_addresses(self.ownership.claims(), candidacies);
-        }
+        let failures = self.floating.install_claimed_addresses(
+            self.ownership.claims(),
+            &self.eligibility.floating_candidacies,
+            !self.gossip.is_converged(),
+        );
         self.ownership.withdraw_failed_claims(&failures);
         self.answer_for_claims(&actions.announce_again);
         // A rejected address is an input of the next step, which hands it to another node.
@@ -240,15 +237,19 @@ impl AgentState {
         let snat_addresses = &self.options.snat.dedicated_addresses;
         let claimed = claimed.filter(|ip| !snat_addresses.contains(ip));
         // Floating addresses stay on their interfaces while this node looks for its peers.
-        let held = self.floating.installer.list_addresses().into_iter();
-        let claimed = claimed.chain(held.map(|held| held.address.addr()));
+        let held = self.floating.installer.count_additions();
+        let claimed = claimed.map(|ip| (ip, 0)).chain(held);
         hook.update_state(claimed.collect(), &self.applied.desired.services);
     }
 
     /// Shuts down gracefully: waits briefly for other nodes to take over this node's VIPs, then
     /// leaves gossip and closes the BGP sessions.
-    pub(crate) async fn hand_over_vips_and_leave_cluster(&mut self) {
-        let owned: BTreeSet<IpAddr> = self.ownership.claims().keys().copied().collect();
+    pub(crate) async fn hand_over_vips_and_leave_cluster(&mut self, reason: StopReason) {
+        // Only the probes of the other nodes keep them from taking an address that stays here.
+        self.gossip.is_restarting =
+            reason == StopReason::Restart && self.options.detect_address_conflicts;
+        let mut owned: BTreeSet<IpAddr> = self.ownership.claims().keys().copied().collect();
+        owned.retain(|ip| !(self.gossip.is_restarting && self.floating.installer.holds(*ip)));
         self.gossip.is_shutting_down = true;
         self.reconcile_announcements();
         let deadline = Instant::now() + GRACEFUL_FAILOVER_TIMEOUT;
@@ -285,7 +286,10 @@ impl AgentState {
     /// can take, the BPF program keeps answering long enough for the agent to restart. Otherwise it
     /// stops at once.
     pub(crate) fn set_arp_responder_deadline_at_exit(&self) {
-        let remaining_vips = self.ownership.claims().len();
+        // In a group, the lifetime of a floating address is longer than the grace period.
+        let needs_lease =
+            |ip: &&IpAddr| self.gossip.is_standalone() || !self.floating.installer.holds(**ip);
+        let remaining_vips = self.ownership.claims().keys().filter(needs_lease).count();
         let grace_period = match (remaining_vips, self.gossip.is_standalone()) {
             (0, true) => return self.arp_responder_deadline.expire_now(),
             // The BPF program holds resets for a while after this deadline, as the VIPs have moved.

@@ -141,6 +141,10 @@ impl AgentState {
             .flat_map(|desired| desired.l2_advertisements.values())
             .filter(|advertisement| selects_this_node(&advertisement.node_selectors))
             .flat_map(|advertisement| advertisement.interfaces.iter().map(String::as_str));
+        let floating = desired_with_addresses
+            .iter()
+            .flat_map(|desired| &desired.floating_groups);
+        let floating = floating.flat_map(|group| &group.addresses);
 
         let defaults = netlink_cache.default_route_interfaces(network).await?;
         let inputs = InterfaceDiscoveryInputs {
@@ -149,6 +153,9 @@ impl AgentState {
             node_addresses: node.addresses.clone(),
             interfaces_to_bgp_peers: bgp_interfaces,
             interfaces_in_l2_advertisements: advertised.collect(),
+            interfaces_of_floating_addresses: floating
+                .filter_map(|address| address.interface.as_deref())
+                .collect(),
             serves_internal_clients: self.datapath.serves_internal_clients(),
             has_pods: self.datapath.serves_internal_clients()
                 || matches!(self.options.config_source, ConfigSource::Cluster(_)),

@@ -156,6 +156,7 @@ impl AgentState {
             host_addresses: self.node_addresses.addresses_to_gossip.clone(),
             interface_ipv6_prefixes: prefixes.unwrap_or_default(),
             dhcp_leases: self.dhcp_leases.records_by_client.clone(),
+            floating_standings: self.floating.list_standings(),
         });
         membership.acknowledge_view(self.gossip.membership_view.sequence);
     }

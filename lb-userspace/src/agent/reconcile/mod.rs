@@ -384,6 +384,9 @@ impl AgentState {
         self.reset_connections_of_dead_owners();
         let have_paths_changed = self.probe_paths_to_peers().await;
         let has_check_failed = self.run_deferred_check_if_due().await.is_err();
+        let floating_changed = self
+            .floating
+            .record_tick(self.silence_monitor.has_received());
         if self.update_excluded_nodes()
             || became_allocator
             || has_neighbour_sync_failed
@@ -399,7 +402,7 @@ impl AgentState {
         {
             self.reconcile().await;
         } else if dry_run_changed
-            || self.floating.installer.take_renewal_failure()
+            || floating_changed
             || self.gratuitous_arp_announcer.has_address_conflicts()
         {
             self.reconcile_announcements();

@@ -69,12 +69,18 @@ impl AgentState {
             unservable_vips.extend(groups.keys());
         }
         let candidacies = self.eligibility.floating_candidacies.iter();
+        // The self-tests of the services on a floating address do not affect its election.
+        let mut failing = self.eligibility.vips_better_served_by_other_nodes.clone();
+        for (&ip, candidacy) in candidacies.clone() {
+            failing.remove(&ip);
+            failing.extend(candidacy.failure.is_some().then_some(ip));
+        }
         let served = self.datapath.addresses();
         let served = served.filter(|(_, roles)| roles.contains(AddressRoles::VIP));
         let inputs = Inputs {
             view: &self.gossip.membership_view,
             is_view_outdated: self.gossip.is_view_outdated(),
-            is_discovering_peers: self.gossip.is_discovering_peers,
+            is_restarting: self.gossip.is_restarting,
             misses_expected_node: self
                 .gossip
                 .list_unheard_nodes(&self.config_source)
@@ -85,8 +91,12 @@ impl AgentState {
                 leaving: self.gossip.is_shutting_down,
                 in_maintenance: self.persisted.in_maintenance,
                 unservable_vips,
-                vips_failing_self_test: self.eligibility.vips_better_served_by_other_nodes.clone(),
+                vips_failing_self_test: failing,
                 subnets: Some(self.links.attached_subnets()),
+                floating_entries: candidacies
+                    .clone()
+                    .map(|(&ip, candidacy)| (ip, candidacy.first_ip))
+                    .collect(),
                 floating_priorities: candidacies
                     .map(|(&ip, candidacy)| (ip, candidacy.priority))
                     .collect(),
@@ -121,6 +131,7 @@ impl AgentState {
                 Some(candidacy) => candidacy
                     .placement
                     .iter()
+                    .flatten()
                     .map(|placed| placed.ifindex)
                     .collect(),
                 None => interfaces.select_for_vip(ip, group),

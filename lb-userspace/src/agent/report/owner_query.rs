@@ -85,14 +85,15 @@ impl AgentState {
             let mut members = members.iter();
             let owner = members.find(|(_, member)| member.announced_vips.contains(&address));
             let placement = candidacy.placement.as_ref();
-            let link = placement
-                .ok()
-                .and_then(|placement| self.links.by_index.get(&placement.ifindex));
+            let links = placement.iter().copied().flatten();
+            let links = links.filter_map(|placed| self.links.by_index.get(&placed.ifindex));
+            let names: Vec<&str> = links.map(|link| link.name.as_str()).collect();
             FloatingAddressStatus {
                 address,
                 owner: owner.map(|(name, _)| name.clone()),
                 priority: candidacy.priority,
-                interface: link.map(|link| link.name.clone()),
+                interface: placement.is_ok().then(|| names.join(", ")),
+                failing_check: candidacy.failure.clone(),
                 ineligible_reason: placement.err().cloned(),
             }
         });

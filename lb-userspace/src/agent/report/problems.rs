@@ -50,7 +50,10 @@ impl AgentState {
         let other_warnings = other_warnings
             .chain(self.ownership.list_disagreements(Instant::now()))
             .chain(self.eligibility.link_down_warnings())
-            .chain(self.floating.foreign_address_warnings())
+            .chain(
+                self.floating
+                    .list_warnings(&self.options.node_name, &self.gossip),
+            )
             .chain(self.floating.checks.host_error_warnings())
             .chain(conflicts);
         let other_warnings = other_warnings

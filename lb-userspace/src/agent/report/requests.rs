@@ -319,8 +319,8 @@ impl AgentState {
                         .map(|health| HealthCheckStatus {
                             state: match (health.healthy, health.has_been_checked) {
                                 (true, true) => "healthy",
-                                (true, false) => "unknown",
-                                (false, _) => "unhealthy",
+                                (false, true) => "unhealthy",
+                                (_, false) => "unknown",
                             }
                             .to_owned(),
                             state_age_secs: health.changed_at.elapsed().as_secs(),

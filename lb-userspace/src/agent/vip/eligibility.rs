@@ -122,7 +122,7 @@ impl Eligibility {
             group.has_serving_endpoint()
                 && (has_cluster_policy || group.has_serving_endpoint_on(interfaces.node_name))
         });
-        let service_vips = eligible.clone().filter(|(_, group)| !group.is_floating);
+        let service_vips = eligible.clone().filter(|(_, group)| !group.is_floating());
         let link_faults = service_vips.filter_map(|(&ip, group)| {
             let (links, selected) = (interfaces.links, interfaces.select_for_vip(ip, Some(group)));
             let link_fault = links.find_link_fault(ip, selected.clone());

@@ -125,7 +125,7 @@ impl Agent {
         let inputs = Inputs {
             view: &self.view,
             is_view_outdated: false,
-            is_discovering_peers: false,
+            is_restarting: false,
             misses_expected_node: known_nodes < self.node_count,
             local_state: MemberElectionState {
                 starting: !self.view.converged,

@@ -184,12 +184,13 @@ impl RunningScenario {
                 lab.end_packet_loss(id)
             }
             Fault::RollingRestart => {
-                let restart = |agent: &Agent| agent.restart().map(|()| sleep(RESTART_PAUSE));
+                let restart =
+                    |agent: &Agent| agent.restart_like_systemd().map(|()| sleep(RESTART_PAUSE));
                 self.agents.iter().try_for_each(restart)
             }
             Fault::DiskFull => {
                 self.set_disks_full(true)?;
-                let restarted = self.agents[0].restart().map(hold);
+                let restarted = self.agents[0].restart_like_systemd().map(hold);
                 self.set_disks_full(false).and(restarted)
             }
             Fault::SwitchOutage => {

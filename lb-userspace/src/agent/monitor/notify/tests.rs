@@ -34,7 +34,7 @@ fn build_state(
     CurrentVipsAndServices {
         announced_vips: vip_last_octets
             .iter()
-            .map(|&n| [192, 0, 2, n].into())
+            .map(|&n| ([192, 0, 2, n].into(), 0))
             .collect(),
         services: services
             .map(|(name, conditions)| {

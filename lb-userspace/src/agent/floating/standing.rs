@@ -1,0 +1,185 @@
+//! Decides which host keeps a floating address after an outage of the LAN. Performs no I/O.
+//!
+//! A host that hears no other cannot tell their failure from the switch's, so each takes the address.
+//! When they meet again, the address belongs where its clients' connections are.
+
+/// The number of ticks with received packets after which a host counts as serving clients. The first
+/// and the last tick of an outage may each see packets from outside it.
+const TICKS_TO_PROVE_SERVICE: u8 = 3;
+/// The number of ticks for which a host whose link has returned waits for the previous owner. The
+/// ports of a restarting switch do not come up at once.
+const TICKS_TO_AWAIT_OWNER: u8 = 6;
+
+/// The strength of a host's title to an address that it has. The values are gossiped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standing {
+    /// The host has taken the address from an owner that it could not hear.
+    Unproven = 0,
+    /// The host has got the address in an election, or had it before it lost its peers.
+    Established = 1,
+    /// The host has received packets since it got the address or lost its peers.
+    Serving = 2,
+}
+
+/// The state of this host and of its group, as it concerns one address.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Observation {
+    pub(super) is_held: bool,
+    pub(super) is_link_down: bool,
+    pub(super) is_claimed_elsewhere: bool,
+    pub(super) is_isolated: bool,
+    pub(super) is_listening: bool,
+}
+
+/// This host's history with one address.
+#[derive(Debug, Default)]
+pub(super) struct Title {
+    standing: Option<Standing>,
+    ticks_with_packets: u8,
+    /// Whether the last known owner is another host.
+    was_held_elsewhere: bool,
+    ticks_to_wait: u8,
+    latest: Observation,
+}
+
+impl Title {
+    /// Records the current state.
+    pub(super) fn record_observation(&mut self, current: Observation) {
+        let is_cut_off = |state: Observation| state.is_isolated || state.is_listening;
+        let previous = std::mem::replace(&mut self.latest, current);
+        let was_just_cut_off = is_cut_off(current) && !is_cut_off(previous);
+        if !current.is_held || was_just_cut_off {
+            self.ticks_with_packets = 0;
+        }
+        self.standing = current.is_held.then_some(match self.standing {
+            None if current.is_isolated && self.was_held_elsewhere => Standing::Unproven,
+            None => Standing::Established,
+            Some(Standing::Serving) if was_just_cut_off => Standing::Established,
+            Some(standing) => standing,
+        });
+        match self.standing {
+            None => self.was_held_elsewhere |= current.is_claimed_elsewhere,
+            Some(Standing::Unproven) => {}
+            Some(_) => self.was_held_elsewhere = false,
+        }
+        if current.is_link_down && self.was_held_elsewhere {
+            self.ticks_to_wait = TICKS_TO_AWAIT_OWNER;
+        } else if current.is_claimed_elsewhere {
+            self.ticks_to_wait = 0;
+        }
+    }
+
+    /// Records whether this host has the address after a step.
+    pub(super) fn record_possession(&mut self, is_held: bool) {
+        self.record_observation(Observation {
+            is_held,
+            ..self.latest
+        });
+    }
+
+    /// Records a tick of the agent. Returns whether the rank or the wait for the owner has changed.
+    pub(super) fn record_tick(&mut self, has_received: bool) -> bool {
+        let before = (self.standing, self.awaits_previous_owner());
+        if !self.latest.is_link_down {
+            self.ticks_to_wait = self.ticks_to_wait.saturating_sub(1);
+        }
+        if self.standing.is_some() && has_received && !self.latest.is_listening {
+            self.ticks_with_packets = self.ticks_with_packets.saturating_add(1);
+            if self.ticks_with_packets >= TICKS_TO_PROVE_SERVICE {
+                (self.standing, self.was_held_elsewhere) = (Some(Standing::Serving), false);
+            }
+        }
+        before != (self.standing, self.awaits_previous_owner())
+    }
+
+    /// Returns the rank of this host's standing, if it has the address.
+    pub(super) fn rank(&self) -> Option<u8> {
+        self.standing.map(|standing| standing as u8)
+    }
+
+    /// Returns whether this host leaves the address to a previous owner whose link may be about to
+    /// return too.
+    pub(super) const fn awaits_previous_owner(&self) -> bool {
+        self.ticks_to_wait > 0
+    }
+
+    /// Returns whether this host must leave the address to another that has it with `other_rank`.
+    ///
+    /// A host that has been elected among peers yields only while it listens. Otherwise a member whose
+    /// agent hangs would keep an address that has long expired.
+    pub(super) fn yields_to(&self, other_rank: u8, does_other_claim: bool) -> bool {
+        self.rank()
+            .is_some_and(|rank| match self.latest.is_listening {
+                true => other_rank > rank || other_rank == rank && does_other_claim,
+                false => other_rank > rank && self.standing == Some(Standing::Unproven),
+            })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Replays steps. Each is `.` for a silent tick, `+` for a tick with packets, or an observation:
+    /// `h` held, `d` link down, `c` claimed elsewhere, `i` isolated, `l` listening.
+    fn replay(steps: &str) -> Title {
+        let mut title = Title::default();
+        for step in steps.split(' ') {
+            match step {
+                "." | "+" => _ = title.record_tick(step == "+"),
+                _ => title.record_observation(Observation {
+                    is_held: step.contains('h'),
+                    is_link_down: step.contains('d'),
+                    is_claimed_elsewhere: step.contains('c'),
+                    is_isolated: step.contains('i'),
+                    is_listening: step.contains('l'),
+                }),
+            }
+        }
+        title
+    }
+
+    /// Returns for each of two hosts whether it yields to the other.
+    fn meet(first: &str, second: &str) -> [bool; 2] {
+        let (first, second) = (replay(first), replay(second));
+        [(&first, &second), (&second, &first)]
+            .map(|(this, other)| this.yields_to(other.rank().unwrap(), false))
+    }
+
+    #[test]
+    fn the_owner_keeps_the_address_through_an_outage_of_the_switch() {
+        assert_eq!(
+            meet("h + + + hi + . . + hl", "c i hi + . . + hl + +"),
+            [false, true]
+        );
+        // The switch restarts, and forwards nothing for a while after the links are up.
+        assert_eq!(
+            meet("h + + + di . i hi . hl", "c di . i . hi . hl"),
+            [false, true]
+        );
+    }
+
+    #[test]
+    fn an_owner_that_was_cut_off_or_frozen_yields_to_the_host_that_has_served() {
+        let successor = "c i hi + + + hl";
+        assert_eq!(meet("h + + + hi + . . + hl", successor), [true, false]);
+        assert_eq!(meet("h + + + hl", successor), [true, false]);
+    }
+
+    #[test]
+    fn an_elected_owner_ignores_the_standing_of_a_member_that_hangs() {
+        assert_eq!(meet("h + + +", "c h"), [false, false]);
+    }
+
+    #[test]
+    fn after_its_link_returns_a_standby_waits_for_the_owner_for_a_while() {
+        for (steps, waits) in [
+            ("c di . . . . . . . i . . . . .", true),
+            ("c di i . . . . . .", false),
+            ("c di i . c", false),
+            ("h di i", false),
+        ] {
+            assert_eq!(replay(steps).awaits_previous_owner(), waits, "{steps}");
+        }
+    }
+}
