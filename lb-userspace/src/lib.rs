@@ -7,6 +7,7 @@
 
 pub mod agent;
 pub mod bgp;
+mod child_process;
 pub mod cli;
 pub mod control;
 pub mod controller;

@@ -20,6 +20,7 @@ use rustix::{
 use tokio::{io::AsyncReadExt, net::unix::pipe, runtime::Handle, time::sleep};
 
 use super::error::{CheckError, MAX_QUOTED_CHARS, shorten_foreign_text};
+use crate::child_process;
 
 /// Amount of output at which a command fails, so that reading it takes bounded CPU time.
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
@@ -82,7 +83,7 @@ fn build_command(probe: &CommandProbe, target: SocketAddr) -> Command {
                 text.replace(&format!("$({name})"), value)
             })
     };
-    let mut command = Command::new(&probe.program);
+    let mut command = child_process::create_command(&probe.program);
     command.args(probe.arguments.iter().map(expand));
     command.envs(variables).stdin(Stdio::null());
     command

@@ -17,6 +17,8 @@ use hyper_util::rt::TokioIo;
 use lb_model::HttpProbe;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use super::http_stream::EarlyResponseStream;
+
 const USER_AGENT: &str = concat!("naru/", env!("CARGO_PKG_VERSION"));
 
 /// Number of bytes at the start of a body in which the expected text is searched.
@@ -46,7 +48,12 @@ pub(super) async fn check_response(
         .header(header::CONNECTION, "close")
         .body(String::new())
         .map_err(|error| format!("HTTP with {target}: {error}"))?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
+    // The check uses no header, so a malformed one from a hand-written server must not fail it.
+    let (mut sender, connection) = http1::Builder::new()
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
+        .handshake(TokioIo::new(EarlyResponseStream::new(stream)))
         .await
         .map_err(http_error)?;
     let pending_response = sender.send_request(request);
@@ -107,7 +114,10 @@ async fn search_body(mut body: Incoming, text: &str) -> hyper::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt, duplex},
+        net::{TcpListener, TcpStream},
+    };
 
     use super::*;
 
@@ -161,5 +171,52 @@ mod tests {
         assert_eq!(check(&probe, chunked).await, Ok(()));
         let failed = "HTTP/1.1 500 Oops\r\n\r\nétat ok";
         assert!(check(&probe, failed).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_response_before_the_request_decides_the_check() {
+        let probe = HttpProbe {
+            body: Some("synced".to_owned()),
+            ..HttpProbe::new("/")
+        };
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let target = listener.local_addr().unwrap();
+        for ending in ["stays open", "closes", "resets"] {
+            for (response, expected) in [
+                ("HTTP/1.1 200 OK\r\n\r\nsynced", ""),
+                ("HTTP/1.1 503 Down\r\n\r\n", "answers 503"),
+                (
+                    "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\ndonor",
+                    "without `synced`",
+                ),
+            ] {
+                let client = TcpStream::connect(target).await.unwrap();
+                let (mut server, _) = listener.accept().await.unwrap();
+                server.write_all(response.as_bytes()).await.unwrap();
+                if ending == "resets" {
+                    let socket = socket2::SockRef::from(&server);
+                    socket.set_linger(Some(std::time::Duration::ZERO)).unwrap();
+                }
+                let _open_server = (ending == "stays open").then_some(server);
+                client.readable().await.unwrap();
+                let outcome = check_response(client, &probe, target).await;
+                let error = outcome.err().unwrap_or_default();
+                assert!(
+                    error.contains(expected) && error.is_empty() == expected.is_empty(),
+                    "{response:?}, then the server {ending}: {error}"
+                );
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_close_without_a_response_fails() {
+        assert!(check(&HttpProbe::new("/"), "").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn malformed_headers_are_ignored() {
+        let response = "HTTP/1.0 200 OK\nServer : script\nX-Long: a\n b\nnode is synced\n\n";
+        assert_eq!(check(&HttpProbe::new("/"), response).await, Ok(()));
     }
 }

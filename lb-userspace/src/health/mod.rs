@@ -14,6 +14,7 @@ mod command;
 mod dns;
 mod error;
 mod http;
+mod http_stream;
 mod probe;
 mod scheduler;
 mod tls;

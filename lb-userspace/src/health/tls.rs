@@ -4,7 +4,8 @@ use std::{io, net::SocketAddr, path::Path, sync::Arc};
 
 use lb_model::{ProbeClientCertificate, ProbeTls, ProbeTrust};
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, Error,
+    PeerIncompatible, RootCertStore, SignatureScheme,
     client::{
         WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -18,6 +19,22 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::error::shorten_foreign_text;
+
+/// The signature schemes that `ring` cannot verify. A check without verification offers them too.
+const UNVERIFIABLE_SCHEMES: [SignatureScheme; 5] = [
+    SignatureScheme::ECDSA_NISTP521_SHA512,
+    SignatureScheme::ED448,
+    // rsa_pss_pss_sha256, rsa_pss_pss_sha384 and rsa_pss_pss_sha512 of RFC 8446.
+    SignatureScheme::Unknown(0x0809),
+    SignatureScheme::Unknown(0x080a),
+    SignatureScheme::Unknown(0x080b),
+];
+
+/// The remedy for a server that ends the handshake. TLS does not tell which algorithm it has missed.
+const HANDSHAKE_REMEDY: &str = "; the server may need a client certificate, or an algorithm that \
+    the check lacks: RSA or DHE key exchange, a CBC cipher, or a P-521 or Ed448 key; enable ECDHE \
+    with AES-GCM or ChaCha20 and an RSA, P-256 or P-384 key on the server, or use a command check \
+    with curl";
 
 /// Verifies a server against the certificates that a check trusts, or accepts any server.
 #[derive(Debug)]
@@ -106,37 +123,103 @@ pub(super) async fn handshake(
     };
     connect.await.map_err(|error| {
         // The error may list the names in the server's certificate.
-        let cause = shorten_foreign_text(&error.to_string());
+        let cause = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+            // The text of this error lists every supported algorithm as bytes.
+            Some(Error::InvalidCertificate(cause)) if is_unsupported_signature(cause) => {
+                "a certificate has an unsupported signature algorithm".to_owned()
+            }
+            _ => shorten_foreign_text(&error.to_string()),
+        };
         format!("TLS with {target}: {cause}{}", suggest_remedy(&error))
     })
 }
 
 fn suggest_remedy(error: &io::Error) -> &'static str {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-        Some(Error::InvalidCertificate(cause)) => match cause {
-            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-                "; set server_name to a name in the certificate"
-            }
-            CertificateError::UnknownIssuer
-            | CertificateError::BadSignature
-            | CertificateError::Other(_) => "; give the check the CA that signed the certificate",
-            _ => "",
-        },
+        Some(Error::InvalidCertificate(cause)) => suggest_certificate_remedy(cause),
         Some(Error::InvalidMessage(_)) => "; if the server does not use TLS, use an http check",
+        Some(
+            Error::AlertReceived(AlertDescription::ProtocolVersion)
+            | Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13),
+        ) => {
+            "; the check lacks TLS 1.0 and 1.1; enable TLS 1.2 on the server, or use a command \
+             check with curl"
+        }
+        Some(
+            Error::AlertReceived(
+                AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity,
+            )
+            | Error::PeerIncompatible(_),
+        ) => HANDSHAKE_REMEDY,
+        // Some servers close the connection instead of sending an alert.
+        None if matches!(
+            error.kind(),
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
+        ) =>
+        {
+            HANDSHAKE_REMEDY
+        }
         _ => "",
     }
+}
+
+fn suggest_certificate_remedy(error: &CertificateError) -> &'static str {
+    match error {
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            "; set server_name to a name in the certificate"
+        }
+        // rustls has no variant for this error of webpki.
+        CertificateError::Other(cause) if cause.to_string().contains("UnsupportedCertVersion") => {
+            "; the check cannot verify an X.509 v1 certificate; issue one with a subject \
+             alternative name, or set verify to false"
+        }
+        CertificateError::UnknownIssuer | CertificateError::Other(_) => {
+            "; give the check the CA that signed the certificate"
+        }
+        CertificateError::BadSignature => {
+            "; give the check the CA that signed the certificate, and use no RSA key below 2048 bits"
+        }
+        _ if is_unsupported_signature(error) => {
+            "; the check cannot verify signatures with SHA-1, P-521 or Ed448, or ECDSA with SHA-512; \
+             give it the server's own certificate in place of the CA, or use a command check with curl"
+        }
+        _ => "",
+    }
+}
+
+fn is_unsupported_signature(error: &CertificateError) -> bool {
+    matches!(
+        error,
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
+    )
+}
+
+/// Returns whether `error` concerns the chain to a CA. webpki has checked the certificate's validity
+/// period by then, but not its name.
+fn concerns_chain(error: &CertificateError) -> bool {
+    // `openssl req -x509` marks a self-signed certificate as a CA, which webpki refuses as `Other`.
+    is_unsupported_signature(error)
+        || matches!(
+            error,
+            CertificateError::UnknownIssuer
+                | CertificateError::BadSignature
+                | CertificateError::Other(_)
+        )
 }
 
 // === impl ServerVerifier ===
 
 impl ServerVerifier {
     fn accepting_any_server(provider: &CryptoProvider) -> Self {
+        let mut schemes = provider
+            .signature_verification_algorithms
+            .supported_schemes();
+        schemes.extend(UNVERIFIABLE_SCHEMES);
         Self {
             web_pki: None,
             trusted: Vec::new(),
-            schemes: provider
-                .signature_verification_algorithms
-                .supported_schemes(),
+            schemes,
         }
     }
 
@@ -145,10 +228,11 @@ impl ServerVerifier {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
         let web_pki = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone());
+        let web_pki = web_pki.build()?;
         Ok(Self {
-            web_pki: Some(web_pki.build()?),
+            schemes: web_pki.supported_verify_schemes(),
+            web_pki: Some(web_pki),
             trusted,
-            ..Self::accepting_any_server(provider)
         })
     }
 }
@@ -166,10 +250,9 @@ impl ServerCertVerifier for ServerVerifier {
             return Ok(ServerCertVerified::assertion());
         };
         match web_pki.verify_server_cert(certificate, intermediates, name, ocsp_response, now) {
-            // `openssl req -x509` marks a self-signed certificate as a CA, and webpki refuses a CA
-            // as a server. It has checked the validity period by then, but not the name.
-            Err(Error::InvalidCertificate(CertificateError::Other(_)))
-                if self.trusted.contains(certificate) =>
+            // A certificate that is trusted itself needs no chain.
+            Err(Error::InvalidCertificate(error))
+                if concerns_chain(&error) && self.trusted.contains(certificate) =>
             {
                 verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
                 Ok(ServerCertVerified::assertion())

@@ -1,6 +1,6 @@
 //! HTTPS, DNS and command checks, against nginx, dnsmasq and real programs.
 
-use std::{fs, net::Ipv4Addr, path::Path};
+use std::{fs, net::Ipv4Addr, os::unix::fs::PermissionsExt, path::Path};
 
 use naru_lab::{AgentOptions, Lab, Manifests, PodKind, Process, ServiceSpec, Topology};
 use nix::libc::{PR_SET_CHILD_SUBREAPER, SYS_prctl};
@@ -13,8 +13,8 @@ use crate::scene::{
 /// The thresholds of all checks. The timeout stays at its default, because a test machine is busy.
 const FAST: &str = "interval: 200ms, rise: 1, fall: 1";
 
-/// Creates two CAs, a server certificate for `web.test` and `$ADDRESS`, a client certificate, and a
-/// self-signed certificate.
+/// Creates two CAs, a server certificate for `web.test` and `$ADDRESS`, a client certificate, a
+/// self-signed certificate, and certificates with algorithms that the check cannot verify.
 const CREATE_CERTIFICATES: &str = "
     create() {
         name=$1; shift
@@ -26,7 +26,9 @@ const CREATE_CERTIFICATES: &str = "
     create other-ca
     create server $signed -addext subjectAltName=DNS:web.test,IP:$ADDRESS
     create client $signed
-    create self-signed -addext subjectAltName=IP:$ADDRESS";
+    create self-signed -addext subjectAltName=IP:$ADDRESS
+    create sha1 $signed -sha1 -addext subjectAltName=IP:$ADDRESS
+    create p521 $signed -pkeyopt ec_paramgen_curve:P-521 -addext subjectAltName=IP:$ADDRESS";
 
 const NGINX_CONFIG: &str = "
     daemon off;
@@ -61,9 +63,28 @@ const NGINX_CONFIG: &str = "
             ssl_certificate_key DIR/self-signed.key;
             return 204;
         }
+        server {
+            listen 445 ssl;
+            ssl_certificate DIR/p521.crt;
+            ssl_certificate_key DIR/p521.key;
+            return 204;
+        }
+        server {
+            listen 446 ssl;
+            ssl_protocols TLSv1.2;
+            ssl_ciphers ECDHE-ECDSA-AES256-SHA384;
+            return 204;
+        }
+        server {
+            listen 447 ssl;
+            ssl_ciphers DEFAULT:@SECLEVEL=0;
+            ssl_certificate DIR/sha1.crt;
+            ssl_certificate_key DIR/sha1.key;
+            return 204;
+        }
     }";
 
-/// Builds a lab whose only pod also runs nginx, on the ports 80, 443 and 444. The certificates are
+/// Builds a lab whose only pod also runs nginx, on the ports 80 and 443 to 447. The certificates are
 /// in the lab's directory.
 fn build_lab_with_nginx() -> (Lab, Manifests, Process) {
     let (lab, manifests) = scene::build_lab(scene::topology_with_pods(1));
@@ -146,6 +167,14 @@ fn https_checks_verify_the_certificate_the_status_and_the_body() {
         443 | check: 'https:/readyz', ca_file: DIR/ca.crt | answers 401 Unauthorized
         443 | check: 'https:/readyz', ca_file: DIR/ca.crt, status: [200, 401] | healthy
         443 | check: 'https:/readyz', ca_file: DIR/ca.crt, client_cert_file: DIR/client.crt, client_key_file: DIR/client.key | healthy
+        443 | check: 'https:/', ca_file: DIR/server.crt | healthy
+        443 | check: 'https:/', ca_file: DIR/server.crt, server_name: other.test | set server_name to a name in
+        443 | check: 'https:/', ca_file: DIR/client.crt | give the check the CA that signed
+        445 | check: 'https:/', verify: false | healthy
+        445 | check: 'https:/', ca_file: DIR/ca.crt | a P-521 or Ed448 key
+        446 | check: 'https:/', verify: false | a CBC cipher
+        447 | check: 'https:/', ca_file: DIR/ca.crt | cannot verify signatures with SHA-1
+        447 | check: 'https:/', ca_file: DIR/sha1.crt | healthy
         444 | check: 'https:/', ca_file: DIR/self-signed.crt | healthy
         444 | check: 'https:/', ca_file: DIR/ca.crt | give the check the CA that signed
         444 | check: 'https:/', verify: false, status: 200 | answers 204 No Content instead of 200
@@ -340,4 +369,41 @@ fn a_command_leaves_no_process_after_its_timeout_its_exit_or_the_agents_exit() {
     wait_until("the running command is killed", || {
         !waiting.iter().any(|process| is_running(process))
     });
+}
+
+#[test]
+fn commands_do_not_inherit_the_variables_of_the_main_process() {
+    let (lab, _manifests) = scene::build_lab(scene::topology_with_pods(1));
+    let [program, config] = ["save-environment", "naru.yaml"].map(|name| lab.dir().join(name));
+    let script = "#!/bin/sh\nenv > $0.$$ && mv $0.$$ $0-${NARU_BACKEND_PORT:-notify}\n";
+    fs::write(&program, script).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o700)).unwrap();
+    let service = service_entry(&lab, "web", "80", 8080, "command: DIR/save-environment");
+    fs::write(&config, format!("services:\n{service}")).unwrap();
+    let socket = format!("NOTIFY_SOCKET={}/manager", lab.dir().display());
+    let launcher = [
+        "env",
+        &socket,
+        "WATCHDOG_USEC=9000000",
+        "STATE_DIRECTORY=/kept",
+    ];
+    let options =
+        AgentOptions::new(naru_binary()).with_launcher(launcher.map(str::to_owned).to_vec());
+    let options = options
+        .args(["--max-flows", "16384", "--config"])
+        .arg(config);
+    let _agent = lab
+        .start_agent(NODE, options.arg("--notify").arg(program))
+        .unwrap();
+    for suffix in ["8080", "notify"] {
+        let file = lab.dir().join(format!("save-environment-{suffix}"));
+        wait_until("the program has run", || file.exists());
+        let environment = fs::read_to_string(file).unwrap();
+        let names = ["NOTIFY_SOCKET=", "WATCHDOG_USEC=", "STATE_DIRECTORY="];
+        assert_eq!(
+            names.map(|name| environment.contains(name)),
+            [false, false, true],
+            "{suffix}"
+        );
+    }
 }
