@@ -19,6 +19,10 @@ pub struct HealthCheck {
     pub rise: u32,
     /// The number of consecutive failed checks that make an endpoint unhealthy.
     pub fall: u32,
+    /// Whether the connections of an endpoint are reset once it is unhealthy and another endpoint
+    /// passes. `None` if the user has not chosen, which means no unless [`crate::ServiceDefaults`]
+    /// says otherwise.
+    pub close_connections: Option<bool>,
 }
 
 impl HealthCheck {
@@ -184,6 +188,7 @@ impl Default for HealthCheck {
             timeout: Duration::from_secs(1),
             rise: 2,
             fall: 3,
+            close_connections: None,
         }
     }
 }
@@ -209,7 +214,11 @@ impl fmt::Display for HealthCheck {
         }
         let (interval, timeout) = (self.interval.as_millis(), self.timeout.as_millis());
         write!(f, " interval={interval}ms timeout={timeout}ms")?;
-        write!(f, " rise={} fall={}", self.rise, self.fall)
+        write!(f, " rise={} fall={}", self.rise, self.fall)?;
+        match self.close_connections {
+            Some(closes) => write!(f, " close_connections={closes}"),
+            None => Ok(()),
+        }
     }
 }
 

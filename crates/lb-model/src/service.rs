@@ -127,6 +127,8 @@ pub struct ServiceDefaults {
     pub forwarding_mode: ForwardingMode,
     /// The default of [`Service::snat_source`].
     pub snat_source: SnatSourceKind,
+    /// The default of [`HealthCheck::close_connections`].
+    pub close_connections: bool,
 }
 
 impl DesiredState {
@@ -135,6 +137,16 @@ impl DesiredState {
     /// as the SNAT source, because routers would send the replies to any node.
     pub fn apply_service_defaults(&mut self, defaults: ServiceDefaults) {
         self.default_bgp_services_to_dsr_and_maglev();
+        if defaults.close_connections {
+            self.services.update_where(
+                |_, service| service.health_check.is_some(),
+                |_, service| {
+                    if let Some(check) = &mut service.health_check {
+                        check.close_connections.get_or_insert(true);
+                    }
+                },
+            );
+        }
         let changes = self.services.iter().filter_map(|(name, service)| {
             let current = (service.remote_forwarding_mode, service.snat_source);
             let (mut mode, mut snat_source) = current;
@@ -302,6 +314,12 @@ impl Service {
     /// Whether the service is in mode `direct`.
     pub fn uses_direct_routing(&self) -> bool {
         self.has_plain_servers && self.remote_forwarding_mode == ForwardingMode::Dsr
+    }
+
+    /// Whether the connections of an unhealthy endpoint are reset.
+    pub fn closes_connections_when_unhealthy(&self) -> bool {
+        let check = self.health_check.as_ref();
+        check.is_some_and(|check| check.close_connections == Some(true))
     }
 
     /// Whether any endpoint can receive new flows.

@@ -152,6 +152,7 @@ pub(crate) fn set_health_check_option(
         "rise" => check.rise = parse_rise_or_fall_count(value)?,
         "fall" => check.fall = parse_rise_or_fall_count(value)?,
         "port" => check.port = Some(parse_port(value)?),
+        "close_connections" => check.close_connections = Some(parse_boolean(key, value)?),
         "status" => require_http(check, key)?.statuses = parse_statuses(value)?,
         "body" => require_http(check, key)?.body = Some(parse_body(value)?),
         "server_name" => require_http(check, key)?.server_name = Some(parse_server_name(value)?),
@@ -174,8 +175,8 @@ pub(crate) fn set_health_check_option(
         other => {
             return Err(ValidationError::new(
                 format!("`{other}` is not an option of a health check"),
-                "use interval, timeout, rise, fall, port, status, body, server_name, ca, verify, \
-                 type or transport",
+                "use interval, timeout, rise, fall, port, close_connections, status, body, \
+                 server_name, ca, verify, type or transport",
             ));
         }
     }
@@ -315,6 +316,12 @@ fn parse_record_type(text: &str) -> Result<DnsRecordType, ValidationError> {
     })
 }
 
+fn parse_boolean(key: &str, text: &str) -> Result<bool, ValidationError> {
+    text.parse().map_err(|_| {
+        ValidationError::new(format!("{key} cannot be `{text}`"), "write true or false")
+    })
+}
+
 fn parse_is_tcp(transport: &str) -> Result<bool, ValidationError> {
     match transport {
         "tcp" => Ok(true),
@@ -401,7 +408,7 @@ mod tests {
     fn health_check_options_override_the_defaults() {
         assert_eq!(parse_health_check("tcp"), Ok(HealthCheck::default()));
         let check = parse_health_check(
-            " http:/up?full=1  fall=1 interval=500ms port=8080 timeout=2s rise=10 ",
+            " http:/up?full=1  fall=1 interval=500ms port=8080 timeout=2s rise=10 close_connections=true ",
         );
         assert_eq!(
             check,
@@ -412,6 +419,7 @@ mod tests {
                 timeout: Duration::from_secs(2),
                 rise: 10,
                 fall: 1,
+                close_connections: Some(true),
             })
         );
     }
@@ -430,6 +438,7 @@ mod tests {
             tcp every=2s | `every` is not an option of a health check; use interval
             tcp rise=1 rise=2 | rise is given twice
             tcp fall=0 | `0` is not a number of checks; use a number from 1 to 100
+            tcp close_connections=1 | close_connections cannot be `1`; write true or false
             tcp port=70000 | port `70000` does not exist
             tcp interval=2 | `2` is not a valid duration here; write a duration such as 500ms
             tcp interval=1ms | from 100ms to 3600s

@@ -11,6 +11,8 @@ use lb_node::{
     datapath::{Datapath, DatapathError, heap},
 };
 
+use super::host::resets::AppliedMaps;
+
 /// Bounds of the delay before services that lack map entries are compiled again. The first retry
 /// comes when freed entries have left their quarantine, and the delay then doubles.
 const MIN_SHORTAGE_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -50,6 +52,15 @@ impl AppliedState {
             shortage_began_at: Instant::now(),
             applied_at: None,
             heap_trim_pending_since: None,
+        }
+    }
+
+    /// Pairs this state with the `datapath` that it was applied to.
+    pub(super) fn pair_with<'a>(&'a self, datapath: &'a Datapath) -> AppliedMaps<'a> {
+        AppliedMaps {
+            desired: &self.desired,
+            image: &self.bpf_map_contents,
+            datapath,
         }
     }
 

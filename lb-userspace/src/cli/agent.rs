@@ -361,6 +361,8 @@ impl Args {
             service_defaults: ServiceDefaults {
                 forwarding_mode: self.default_mode,
                 snat_source: self.default_snat_source,
+                // The manifests of earlier releases rely on this, and do not have the field.
+                close_connections: self.api_server,
             },
             snat: SnatConfig {
                 dedicated_addresses: self.snat_address,

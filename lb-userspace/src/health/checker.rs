@@ -60,6 +60,14 @@ pub struct CheckResult {
     task_id: u64,
 }
 
+impl CheckResult {
+    /// Returns the endpoint and whether it has passed, or `None` if this host could not run the check.
+    pub(crate) fn judge_endpoint(&self) -> Option<(EndpointKey, bool)> {
+        let has_run = !matches!(self.outcome, Err(CheckError::Host(_)));
+        has_run.then(|| (self.endpoint_key.clone(), self.outcome.is_ok()))
+    }
+}
+
 struct CheckTask {
     check: HealthCheck,
     id: u64,

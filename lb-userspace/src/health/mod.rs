@@ -5,7 +5,8 @@
 //! to the results, and is the only record of which endpoints are healthy. Neither touches the
 //! kernel: the agent recompiles the maps when the tracker reports a state change.
 //!
-//! An unhealthy endpoint gets no new flows, but its existing flows continue. If all endpoints are
+//! An unhealthy endpoint gets no new flows, but its existing flows continue unless the check has
+//! `close_connections` and [`LoneFailures`] finds that it fails alone. If all endpoints are
 //! unhealthy, clients are refused immediately, as in HAProxy and keepalived. The outage is then
 //! visible, and clients that have an alternative can use it.
 
@@ -15,6 +16,7 @@ mod dns;
 mod error;
 mod http;
 mod http_stream;
+mod lone_failures;
 mod probe;
 mod scheduler;
 mod tls;
@@ -24,6 +26,7 @@ use std::net::SocketAddr;
 
 use lb_model::{DesiredState, EndpointCondition, HealthCheck, ServiceName};
 
+pub(crate) use self::lone_failures::LoneFailures;
 pub use self::{
     checker::{CheckResult, HealthChecker},
     error::CheckError,

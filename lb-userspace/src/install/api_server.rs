@@ -104,8 +104,8 @@ metadata:
     }
 
     /// Renders the configuration file. The VIP is the SNAT source, so that connections survive their
-    /// node, and share no ports with the other agent. Round robin gives each a flow entry, without
-    /// which it could not be reset.
+    /// node, and share no ports with the other agent. A Kubernetes client sends all requests over one
+    /// HTTP/2 connection, so it stays with a failed server until that connection is closed.
     fn render_config(&self) -> String {
         let vip = self.vip;
         let files = self.distribution.health_check_files().iter();
@@ -131,6 +131,7 @@ services:
       timeout: 1s
       fall: 3
       rise: 2
+      close_connections: true
 {files}    backends:
 {backends}nodes:
 {nodes}"

@@ -67,7 +67,12 @@ fn write_agent_files(lab: &Lab) -> AgentOptions {
         .lines()
         .skip_while(|line| !line.ends_with("config: |"));
     let lines = lines.skip(1).map_while(|line| line.strip_prefix("      "));
-    let lines: Vec<&str> = lines.filter(|line| !line.contains("ca_file")).collect();
+    // The manifests of earlier releases have no `close_connections`. The labs with IPv6 stand for them.
+    let is_kept = |line: &&str| {
+        !line.contains("ca_file")
+            && (api_address(lab).is_ipv4() || !line.contains("close_connections"))
+    };
+    let lines: Vec<&str> = lines.filter(is_kept).collect();
     let config = lines
         .join("\n")
         .replace("https:", "http:")
@@ -276,6 +281,8 @@ fn assert_idle_clients_are_reset(families: IpFamilies) {
     let [owner, other] = &nodes;
 
     let [mut to_owner, to_other] = [owner, other].map(|node| connect_to_server_on(lab, node.name));
+    let server = (address_of(lab, other.name), 6443).into();
+    let mut without_address = probe::connect(lab.netns(owner.name), 0, server).unwrap();
     // Round robin gives each server one of the two watches. curl exits with 56 if its connection is
     // aborted.
     let watches = format!(
@@ -298,6 +305,10 @@ fn assert_idle_clients_are_reset(families: IpFamilies) {
         assert_eq!(watch.join().unwrap().trim(), "56");
     });
     assert_eq!(probe::query_pod_name(&mut to_owner).unwrap(), owner.name);
+    assert_eq!(
+        probe::query_pod_name(&mut without_address).unwrap(),
+        other.name
+    );
 
     other.is_ready.store(true, Ordering::Relaxed);
     wait_until_settled(&nodes);
@@ -307,6 +318,29 @@ fn assert_idle_clients_are_reset(families: IpFamilies) {
     lab.unplug_cable(owner.name).unwrap();
     assert_ends_while_idle(to_owner, ErrorKind::ConnectionReset);
     assert_eq!(probe::query_pod_name(&mut to_other).unwrap(), other.name);
+}
+
+#[test]
+fn a_stall_of_all_servers_resets_nothing() {
+    let lab = &Lab::build(Topology::three_nodes_no_pods()).unwrap();
+    let nodes = start_nodes(lab);
+    let streams = NODES.map(|node| connect_to_server_on(lab, node));
+    for (is_ready, healthy) in [(false, 0), (true, 2)] {
+        // The servers change one check apart.
+        for node in &nodes {
+            node.is_ready.store(is_ready, Ordering::Relaxed);
+            sleep(Duration::from_millis(100));
+        }
+        wait_until("the checks have noticed", || {
+            nodes
+                .iter()
+                .all(|node| node.count_backends("healthy") == healthy)
+        });
+    }
+    wait_until_settled(&nodes);
+    for (mut stream, node) in streams.into_iter().zip(NODES) {
+        assert_eq!(probe::query_pod_name(&mut stream).unwrap(), node);
+    }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Active health checks of backends, and the health endpoints that the agent serves for the node.
 
+mod closed_connections;
 mod probes;
 
 use std::{

@@ -157,11 +157,11 @@ impl MapImage {
 
 /// Looks up the destination of a packet in the contents of `FRONTENDS` and `PORT_RANGES`, as the
 /// kernel program does.
-pub(crate) fn lookup_frontend(
-    frontends: &OrdMap<Frontend, FrontendMapValue>,
+pub(crate) fn lookup_frontend<V: Copy>(
+    frontends: &OrdMap<Frontend, V>,
     port_ranges: &OrdMap<Frontend, PortRanges>,
     destination: &Frontend,
-) -> Option<FrontendMapValue> {
+) -> Option<V> {
     let in_range = || {
         let mut key = destination.port_ranges_key();
         key.set_range_start(port_ranges.get(&key)?.find(destination.port)?.first);

@@ -408,6 +408,8 @@ impl ServiceVariant<'_> {
             && self.service.affinity_timeout.is_none()
             // Each node raises the weight of a new backend by its own clock.
             && self.service.slow_start.is_none()
+            // The agent finds the connections to close by their flow entries.
+            && !self.service.closes_connections_when_unhealthy()
             && (all_nodes_agree || !node_facts.vips_can_move_between_nodes)
     }
 

@@ -1,36 +1,28 @@
 //! Ends the flows of failed backends and nodes in the flow table.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+};
 
 use lb_common::{Addr, BackendId, Flow, FlowOrigin, FlowState, Protocol, Tuple, path_probe};
 
-use super::{Datapath, FlowReader, Result, StoredFlow, flow_maps::NewFlow, read::current_tick};
+use super::{
+    FlowReader, RemovedBackendPolicy, Result, StoredFlow, flow_maps::NewFlow, read::current_tick,
+};
 
-impl Datapath {
-    /// Removes the entries of the open TCP connections to `backends`, and of those that are forwarded
-    /// to the node of such a backend. With round robin, the program answers their next segment with a
-    /// reset. Returns the clients' tuples.
-    pub fn remove_connections_to(&self, backends: &BTreeSet<SocketAddr>) -> Result<Vec<Tuple>> {
-        let now = current_tick()?;
-        let leads_to_backends = |stored: &StoredFlow| {
-            if let Some(node) = stored.serving_node() {
-                return backends.iter().any(|backend| backend.ip() == node.to_ip());
-            }
-            let id = stored.flow.backend;
-            let backend = self.cached_map_state.backends.get(id.index());
-            backend.is_some_and(|backend| {
-                let address = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
-                backend.has_id(id) && backends.contains(&address)
-            })
-        };
-        let flows = self.flow_tables.iter();
-        Ok(flows
-            .filter(|stored| is_open_connection(stored, now) && leads_to_backends(stored))
-            .filter(|stored| self.flow_tables.remove(stored))
-            .map(|stored| stored.tuple)
-            .collect())
-    }
+/// The backends of one service whose connections are to be reset.
+#[derive(Clone, Debug, Default)]
+pub struct FailedBackends {
+    /// The backends' addresses. The port is 0 for a port range.
+    pub addresses: BTreeSet<SocketAddr>,
+    /// The other nodes to which only the connections of these backends are forwarded.
+    pub nodes: BTreeSet<IpAddr>,
 }
+
+/// The failed backends by service index. Another service may have the same backend, and keeps its
+/// connections.
+pub type FailedBackendsByService = BTreeMap<u32, FailedBackends>;
 
 /// A node that has died, with the connections that cannot continue without it.
 #[derive(Clone, Debug, Default)]
@@ -53,32 +45,65 @@ impl FlowReader {
     pub fn abort_connections_through(&self, node: &DeadNode) -> Result<Vec<Tuple>> {
         let now = current_tick()?;
         let connections: Vec<StoredFlow> = self.find_connections_through(node, now).collect();
-        let abort = |stored: &StoredFlow| {
-            let Tuple {
-                src: client,
-                src_port: client_port,
-                dst: vip,
-                dst_port: vip_port,
-                ..
-            } = stored.tuple;
-            let aborted = NewFlow {
-                tuple: stored.tuple,
-                translated: Tuple::new(client, client_port, vip, vip_port, 0),
-                flow: Flow::new(
-                    BackendId::NONE,
-                    now,
-                    FlowState(stored.flow.state.0 & !FlowState::NAT.0),
-                    true,
-                ),
-                service_index: stored.service_index,
-            };
-            self.flow_tables.remove(stored) && self.flow_tables.insert(&aborted, now).is_some()
+        let aborted = connections
+            .iter()
+            .filter(|stored| self.abort_connection(stored, now));
+        Ok(aborted.map(|stored| stored.tuple).collect())
+    }
+
+    /// Aborts the open TCP connections to the `failed` backends in the same way. Returns the clients'
+    /// tuples.
+    pub fn abort_connections_to(&self, failed: &FailedBackendsByService) -> Result<Vec<Tuple>> {
+        let now = current_tick()?;
+        let leads_to = |stored: &StoredFlow, failed: &FailedBackends| {
+            if let Some(node) = stored.serving_node() {
+                return failed.nodes.contains(&node.to_ip());
+            }
+            let id = stored.flow.backend;
+            self.backends.get(id.index()).is_some_and(|backend| {
+                let address = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
+                backend.has_id(id) && failed.addresses.contains(&address)
+            })
         };
-        Ok(connections
-            .into_iter()
-            .filter(abort)
-            .map(|stored| stored.tuple)
-            .collect())
+        let connections = self.flow_tables.iter().filter(|stored| {
+            let failed = failed.get(&stored.service_index);
+            is_open_connection(stored, now) && failed.is_some_and(|failed| leads_to(stored, failed))
+        });
+        let aborted = connections.filter(|stored| self.abort_connection(stored, now));
+        Ok(aborted.map(|stored| stored.tuple).collect())
+    }
+
+    /// Returns false if a packet has changed the flow since it was read, or its entry was lost.
+    fn abort_connection(&self, stored: &StoredFlow, now: u32) -> bool {
+        if !self.flow_tables.remove(stored) {
+            return false;
+        }
+        // With this policy, the program forwards the flows of internal clients whose backend is gone.
+        // It resets those that have no entry.
+        if stored.origin != FlowOrigin::External
+            && self.removed_backend_policy != RemovedBackendPolicy::Reset
+        {
+            return true;
+        }
+        let Tuple {
+            src: client,
+            src_port: client_port,
+            dst: vip,
+            dst_port: vip_port,
+            ..
+        } = stored.tuple;
+        let aborted = NewFlow {
+            tuple: stored.tuple,
+            translated: Tuple::new(client, client_port, vip, vip_port, 0),
+            flow: Flow::new(
+                BackendId::NONE,
+                now,
+                FlowState(stored.flow.state.0 & !FlowState::NAT.0),
+                true,
+            ),
+            service_index: stored.origin.tag_service_index(stored.service_index),
+        };
+        self.flow_tables.insert(&aborted, now).is_some()
     }
 
     /// Removes the datagram flows that are forwarded to one of `addresses`, or have one as their SNAT source.

@@ -54,6 +54,7 @@ mod sweep;
 mod syscall;
 mod tc;
 mod traffic;
+mod translated_sockets;
 mod unpin;
 mod vlan;
 
@@ -81,7 +82,7 @@ pub use self::{
     drivers::ResettingDriver,
     explain::{DryRunResult, ProgTestRunOutput, TestPacket, VethProgram},
     flow_maps::{FlowTables, StoredFlow},
-    flow_removal::DeadNode,
+    flow_removal::{DeadNode, FailedBackends, FailedBackendsByService},
     flow_usage::{FlowTableUsage, SnatPortPool},
     load::adapt_object_to_kernel,
     map_dirs::maps_dir,
@@ -97,6 +98,7 @@ pub use self::{
     steer::SkLookupListeners,
     sweep::{FlowGarbageCollector, FlowGcResult},
     tc::{Direction, HookPosition, RequestedTcMechanism, TcMechanism},
+    translated_sockets::TranslatedSockets,
 };
 
 /// The default directory in which BPF maps and links are pinned.

@@ -31,7 +31,7 @@ pub struct FlowEntry {
 pub struct FlowReader {
     pub(super) flow_tables: Arc<FlowTables>,
     pub(super) backends: BackendTable,
-    removed_backend_policy: RemovedBackendPolicy,
+    pub(super) removed_backend_policy: RemovedBackendPolicy,
 }
 
 /// Returns the current time in ticks, the unit of flow timeouts (about one second).

@@ -1,22 +1,23 @@
 //! Ends TCP connections whose server cannot be relied on to end them.
 
 use std::{
-    collections::BTreeSet,
     io,
     net::{IpAddr, SocketAddr},
+    os::fd::{AsRawFd, BorrowedFd},
 };
 
 use etherparse::PacketBuilder;
 use lb_common::{Protocol, Tuple};
 use netlink_packet_sock_diag::{
     AF_INET, AF_INET6, SockDiagMessage,
-    inet::{ExtensionFlags, InetRequest, SocketId, StateFlags},
+    inet::{ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags},
 };
 use nix::{errno::Errno, libc::IPPROTO_RAW};
 use rtnetlink::{
     packet_core::{
-        NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkPayload,
-        NetlinkSerializable,
+        DefaultNla, Emitable, NLA_F_NESTED, NLA_TYPE_MASK, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST,
+        NetlinkDeserializable, NetlinkHeader, NetlinkPayload, NetlinkSerializable, Nla,
+        NlasIterator,
     },
     sys::protocols::NETLINK_SOCK_DIAG,
 };
@@ -26,6 +27,12 @@ use super::blocking_request::send_blocking_request;
 
 /// The netlink message type from linux/sock_diag.h.
 const SOCK_DESTROY: u16 = 21;
+/// The attribute types from linux/inet_diag.h and linux/sock_diag.h.
+const INET_DIAG_REQ_SK_BPF_STORAGES: u16 = 2;
+const INET_DIAG_SK_BPF_STORAGES: u16 = 20;
+const SK_DIAG_BPF_STORAGE_REQ_MAP_FD: u16 = 1;
+const SK_DIAG_BPF_STORAGE: u16 = 1;
+const SK_DIAG_BPF_STORAGE_MAP_VALUE: u16 = 3;
 const HOP_LIMIT: u8 = 64;
 
 /// Sends the client of each flow a SYN-ACK in the name of the frontend. A client with an established
@@ -60,13 +67,18 @@ fn send_syn_ack(flow: &Tuple) -> io::Result<()> {
     socket.send_to(&packet, &client.into()).map(drop)
 }
 
-/// Aborts the TCP sockets of this network namespace that are connected or connecting to one of
-/// `servers`, as `ss --kill` does. Returns their number.
+/// Aborts the connected or connecting TCP sockets of this network namespace that `should_abort`
+/// selects, as `ss --kill` does. Returns their number.
+///
+/// `should_abort` gets the socket's real peer, and its value in the socket storage map `storage`.
 ///
 /// # Errors
 ///
-/// Fails without `CAP_NET_ADMIN`, and on a kernel without `CONFIG_INET_DIAG_DESTROY`.
-pub fn abort_sockets_to(servers: &BTreeSet<SocketAddr>) -> io::Result<usize> {
+/// Fails without `CAP_NET_ADMIN` and `CAP_BPF`, and on a kernel without `CONFIG_INET_DIAG_DESTROY`.
+pub fn abort_sockets(
+    storage: Option<BorrowedFd<'_>>,
+    should_abort: impl Fn(SocketAddr, Option<&[u8]>) -> bool,
+) -> io::Result<usize> {
     let mut count = 0;
     for (family, any_socket) in [
         (AF_INET, SocketId::new_v4()),
@@ -81,15 +93,19 @@ pub fn abort_sockets_to(servers: &BTreeSet<SocketAddr>) -> io::Result<usize> {
                 socket_id,
             })
         };
-        let dump = build_request(any_socket);
+        let dump = DumpMessage {
+            message: build_request(any_socket),
+            attributes: storage.map(encode_storage_request).unwrap_or_default(),
+        };
         for response in send_blocking_request(NETLINK_SOCK_DIAG, NLM_F_REQUEST | NLM_F_DUMP, dump)?
         {
-            let SockDiagMessage::InetResponse(response) = response else {
+            let SockDiagMessage::InetResponse(response) = response.message else {
                 continue;
             };
+            let value = find_storage_value(&response);
             let id = response.header.socket_id;
             let peer = SocketAddr::new(id.destination_address.to_canonical(), id.destination_port);
-            if servers.contains(&peer) && destroy_socket(DestroyRequest(build_request(id)))? {
+            if should_abort(peer, value.as_deref()) && destroy_socket(build_request(id))? {
                 count += 1;
             }
         }
@@ -97,8 +113,40 @@ pub fn abort_sockets_to(servers: &BTreeSet<SocketAddr>) -> io::Result<usize> {
     Ok(count)
 }
 
+/// Encodes the attribute that asks a dump for each socket's value in the map `storage`.
+fn encode_storage_request(storage: BorrowedFd<'_>) -> Vec<u8> {
+    let encode = |kind, value| {
+        let attribute = DefaultNla::new(kind, value);
+        let mut bytes = vec![0; attribute.buffer_len()];
+        attribute.emit(&mut bytes);
+        bytes
+    };
+    let descriptor = storage.as_raw_fd().to_ne_bytes().to_vec();
+    let map = encode(SK_DIAG_BPF_STORAGE_REQ_MAP_FD, descriptor);
+    encode(INET_DIAG_REQ_SK_BPF_STORAGES | NLA_F_NESTED, map)
+}
+
+fn find_storage_value(response: &InetResponse) -> Option<Vec<u8>> {
+    let mut attributes = response.nlas.iter();
+    let storages =
+        attributes.find(|nla| nla.kind() & NLA_TYPE_MASK == INET_DIAG_SK_BPF_STORAGES)?;
+    let mut bytes = vec![0; storages.value_len()];
+    storages.emit_value(&mut bytes);
+    let find_nested = |bytes: &[u8], kind| {
+        let mut nested = NlasIterator::new(bytes).map_while(Result::ok);
+        nested
+            .find(|nla| nla.kind() == kind)
+            .map(|nla| nla.value().to_vec())
+    };
+    find_nested(
+        &find_nested(&bytes, SK_DIAG_BPF_STORAGE)?,
+        SK_DIAG_BPF_STORAGE_MAP_VALUE,
+    )
+}
+
 /// Returns false if the socket has been closed since it was listed.
-fn destroy_socket(request: DestroyRequest) -> io::Result<bool> {
+fn destroy_socket(request: SockDiagMessage) -> io::Result<bool> {
+    let request = DestroyRequest(request);
     let result = send_blocking_request(NETLINK_SOCK_DIAG, NLM_F_REQUEST | NLM_F_ACK, request);
     let errno = result.as_ref().err().and_then(io::Error::raw_os_error);
     match errno.map(Errno::from_raw) {
@@ -135,5 +183,44 @@ impl NetlinkDeserializable for DestroyRequest {
 impl From<DestroyRequest> for NetlinkPayload<DestroyRequest> {
     fn from(request: DestroyRequest) -> Self {
         Self::InnerMessage(request)
+    }
+}
+
+/// A sock_diag message with request attributes, which `netlink-packet-sock-diag` cannot send.
+struct DumpMessage {
+    message: SockDiagMessage,
+    attributes: Vec<u8>,
+}
+
+impl NetlinkSerializable for DumpMessage {
+    fn message_type(&self) -> u16 {
+        self.message.message_type()
+    }
+
+    fn buffer_len(&self) -> usize {
+        NetlinkSerializable::buffer_len(&self.message) + self.attributes.len()
+    }
+
+    fn serialize(&self, buffer: &mut [u8]) {
+        let (message, rest) = buffer.split_at_mut(NetlinkSerializable::buffer_len(&self.message));
+        self.message.serialize(message);
+        rest[..self.attributes.len()].copy_from_slice(&self.attributes);
+    }
+}
+
+impl NetlinkDeserializable for DumpMessage {
+    type Error = <SockDiagMessage as NetlinkDeserializable>::Error;
+
+    fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, Self::Error> {
+        Ok(Self {
+            message: SockDiagMessage::deserialize(header, payload)?,
+            attributes: Vec::new(),
+        })
+    }
+}
+
+impl From<DumpMessage> for NetlinkPayload<DumpMessage> {
+    fn from(message: DumpMessage) -> Self {
+        Self::InnerMessage(message)
     }
 }

@@ -49,7 +49,7 @@ use rtnetlink::{
 };
 
 pub use self::{
-    abort::{abort_sockets_to, provoke_challenge_acks},
+    abort::{abort_sockets, provoke_challenge_acks},
     connections::{Connection, prepare_conntrack_for_shortcuts, visit_conntrack, visit_sockets},
     conntrack::{insert_conntrack_entry, prepare_conntrack_for_bypass},
     conntrack_limits::{raise_close_wait_timeout, raise_conntrack_size},

@@ -65,8 +65,9 @@ pub(super) fn parse_floating_groups(
         });
         let addresses: Vec<_> = addresses.collect();
         let health_checks = entry.health_checks.iter().filter_map(|field| {
-            let check = require_port(field.value.translate("", reporter));
-            let check = check.and_then(|check| reject_floating_target(check, &addresses));
+            let check = reject_close_connections(field.value.translate("", reporter))
+                .and_then(require_port)
+                .and_then(|check| reject_floating_target(check, &addresses));
             reporter.ok_or_report(field, check)
         });
         let group = FloatingGroup {
@@ -194,5 +195,16 @@ fn reject_floating_target(
             ),
             "set `address` to one that this host always reaches, or remove it for 127.0.0.1",
         )),
+    }
+}
+
+/// Rejects the option that concerns backends, because Naru does not forward to a floating address.
+fn reject_close_connections(check: HealthCheck) -> Result<HealthCheck, ValidationError> {
+    match check.close_connections {
+        Some(true) => Err(ValidationError::new(
+            "`close_connections` applies only to the backends of a service",
+            "remove it from `health_checks`",
+        )),
+        _ => Ok(check),
     }
 }

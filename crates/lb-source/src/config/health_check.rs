@@ -38,6 +38,7 @@ struct HealthCheckFields {
     fall: Option<Spanned<u32>>,
     address: Option<Spanned<String>>,
     port: Option<Spanned<u32>>,
+    close_connections: Option<Spanned<bool>>,
     status: Option<Spanned<ScalarOrList>>,
     body: Option<Spanned<String>>,
     server_name: Option<Spanned<String>>,
@@ -169,6 +170,8 @@ impl HealthCheckFields {
         for (key, number) in numbers {
             set_option(check, key, number.as_ref(), reporter);
         }
+        let closes = self.close_connections.as_ref();
+        set_option(check, "close_connections", closes, reporter);
     }
 
     fn set_probe_options(
@@ -356,6 +359,7 @@ mod tests {
             check: 'https:/', verify: true, ca_file: DIR/ca.crt | /ca.crt interval
             check: 'https:/', verify: false, client_cert_file: DIR/ca.crt, client_key_file: DIR/client.key | client_cert_file=/
             check: 'dns:example.com', type: AAAA, transport: tcp | dns:example.com type=AAAA transport=tcp
+            check: tcp, close_connections: true | fall=3 close_connections=true
             command: /bin/true | command:/bin/true interval
             command: [/bin/true, s3cret] | command:/bin/true interval",
         ) {

@@ -63,7 +63,7 @@ pub const ANNOTATIONS: [(&str, &str); 13] = [
     (
         "naru.dev/health-check",
         "how the agents check the endpoints, as in `tcp`, `dns:example.com`, `https:/path verify=false` or \
-         `http:/path interval=2s timeout=1s rise=2 fall=3 port=8080`",
+         `http:/path interval=2s timeout=1s rise=2 fall=3 port=8080 close_connections=true`",
     ),
     (
         "metallb.io/address-pool",

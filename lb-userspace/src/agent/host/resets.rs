@@ -1,15 +1,22 @@
-//! Resets the connections to unhealthy API servers (`--api-server`).
-//!
-//! A Kubernetes client sends all requests over one HTTP/2 connection, and a watch sends nothing. So a
-//! client stays with a failed server until its connection ends.
+//! Resets the connections of unhealthy backends, for the checks with `close_connections`.
 
-use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use lb_common::Tuple;
-use lb_node::{datapath::Datapath, net};
-use tokio::time::sleep;
+use lb_model::{DesiredState, Service, SnatSourceKind};
+use lb_node::{
+    compile::image::MapImage,
+    datapath::{Datapath, FailedBackends, FailedBackendsByService, FlowReader},
+    net,
+};
+use tokio::{task::spawn_blocking, time::sleep};
 
-use crate::health::HealthTracker;
+use crate::health::{EndpointKey, LoneFailures};
 
 /// The pauses before each attempt to reach the clients. The first lets the announcement of a VIP that
 /// has just moved go ahead. Linux sends a connection's challenge ACKs at least 500 ms apart.
@@ -19,46 +26,117 @@ const ATTEMPT_DELAYS: [Duration; 3] = [
     Duration::from_secs(2),
 ];
 
-/// Resets the connections of clients on the LAN and of this node's processes.
+/// Time for which the flow table is scanned again on every tick, after a backend has failed or a VIP
+/// has arrived. Replicas may come late, and a scan misses a flow that a packet changes meanwhile.
+const RESCAN_PERIOD: Duration = Duration::from_secs(30);
+
+/// Resets the connections of clients on the LAN, of pods and of this node's processes.
 #[derive(Default)]
 pub(crate) struct ConnectionResetter {
-    /// The peers whose sockets on this node have been aborted. That happens only once, because later
-    /// sockets, such as those of the health checks, have chosen their peer on purpose.
-    aborted_peers: BTreeSet<SocketAddr>,
+    lone_failures: LoneFailures,
+    rescan_until: Option<Instant>,
+    /// The frontends whose untranslated sockets have been aborted.
+    taken_over_frontends: BTreeSet<SocketAddr>,
+}
+
+/// The state in the maps, and the access to them.
+#[derive(Clone, Copy)]
+pub(crate) struct AppliedMaps<'a> {
+    pub(crate) desired: &'a DesiredState,
+    pub(crate) image: &'a MapImage,
+    pub(crate) datapath: &'a Datapath,
 }
 
 impl ConnectionResetter {
-    /// Resets the connections to the unhealthy backends, unless no other backend is left. Call it
-    /// after the maps have been updated, and again whenever replicas may have been imported.
-    pub(crate) fn reset_connections(&mut self, tracker: &HealthTracker, datapath: &Datapath) {
-        let mut checked = tracker.checked_endpoints();
-        if !datapath.serves_api_server() || !checked.any(|(_, healthy)| healthy) {
-            self.aborted_peers.clear();
+    /// Records whether checks have passed, and resets the connections of the backends that these
+    /// results show to fail alone. Call it after the results have been applied to the maps.
+    pub(crate) fn record_results(
+        &mut self,
+        results: &[(EndpointKey, bool)],
+        maps: AppliedMaps<'_>,
+    ) {
+        let mut has_new_failure = false;
+        for (key, passed) in results {
+            has_new_failure |= self.lone_failures.record_result(maps.desired, key, *passed);
+        }
+        if has_new_failure {
+            self.start_scans(maps);
+            abort_translated_sockets(self.list_failed_backends(maps), maps.datapath);
+        }
+        if maps.datapath.serves_api_server() && results.iter().any(|(_, passed)| *passed) {
+            self.abort_untranslated_sockets(maps.datapath);
+        }
+    }
+
+    /// Resets the forwarded connections to the failed backends, now and during [`RESCAN_PERIOD`]. Call
+    /// it when this node has gained a VIP.
+    pub(crate) fn start_scans(&mut self, maps: AppliedMaps<'_>) {
+        self.rescan_until = Some(Instant::now() + RESCAN_PERIOD);
+        self.scan_if_due(maps);
+    }
+
+    /// Resets the forwarded connections that earlier scans have missed. Call it on every tick.
+    pub(crate) fn scan_if_due(&mut self, maps: AppliedMaps<'_>) {
+        self.lone_failures.retain_backends_of(maps.desired);
+        if self.rescan_until.is_none_or(|end| end < Instant::now()) {
             return;
         }
-        let unhealthy = tracker.unhealthy_endpoints().map(|(_, address)| *address);
-        let unhealthy: BTreeSet<SocketAddr> = unhealthy.collect();
-        if !unhealthy.is_empty() {
-            reset_forwarded_connections(&unhealthy, datapath);
+        let failed = self.list_failed_backends(maps);
+        if !failed.is_empty() {
+            let flows = maps.datapath.open_flow_reader();
+            tokio::spawn(reset_forwarded_connections(flows, failed));
         }
-        // The kubelet starts before this agent, and connects to the VIP over the LAN. Such a socket
-        // would hang once this node owns the VIP, because a node does not answer its own ARP requests.
-        let peers: BTreeSet<SocketAddr> = datapath.socket_frontends().chain(unhealthy).collect();
-        let new_peers = &peers - &self.aborted_peers;
-        if !new_peers.is_empty() {
-            abort_local_sockets(&new_peers);
+    }
+
+    fn list_failed_backends(&self, maps: AppliedMaps<'_>) -> FailedBackendsByService {
+        let services = maps.image.service_names.iter();
+        let failed = services.filter_map(|(index, name)| {
+            let addresses = self.lone_failures.find_backends(name)?;
+            let service = maps.desired.services.get(name)?;
+            Some((*index, describe_failed_backends(service, addresses)))
+        });
+        failed.collect()
+    }
+
+    /// Aborts, once, the sockets that have connected to the API server's address over the LAN. The
+    /// kubelet starts before this agent. Its socket would hang once this node owns the VIP, because a
+    /// node does not answer its own ARP requests.
+    fn abort_untranslated_sockets(&mut self, datapath: &Datapath) {
+        let frontends = datapath.socket_frontends();
+        let new_frontends: Vec<SocketAddr> = frontends
+            .filter(|frontend| self.taken_over_frontends.insert(*frontend))
+            .collect();
+        if !new_frontends.is_empty() {
+            spawn_blocking(move || {
+                let aborted = net::abort_sockets(None, |peer, _| new_frontends.contains(&peer));
+                log_aborted_sockets(aborted, "the API server's address");
+            });
         }
-        self.aborted_peers = peers;
     }
 }
 
-fn reset_forwarded_connections(backends: &BTreeSet<SocketAddr>, datapath: &Datapath) {
-    match datapath.remove_connections_to(backends) {
-        Ok(flows) if flows.is_empty() => {}
-        Ok(flows) => {
-            let count = flows.len();
+fn describe_failed_backends(service: &Service, addresses: &BTreeSet<SocketAddr>) -> FailedBackends {
+    // An entry that leads to another node names no backend. With the VIP as the SNAT source, only the
+    // connections to that node's own backends have such entries.
+    let nodes = addresses.iter().map(SocketAddr::ip).filter(|ip| {
+        let mut endpoints = service.endpoints_at(*ip);
+        service.snat_source == Some(SnatSourceKind::Vip)
+            && endpoints.all(|(address, _)| addresses.contains(address))
+    });
+    FailedBackends {
+        addresses: addresses.clone(),
+        nodes: nodes.collect(),
+    }
+}
+
+async fn reset_forwarded_connections(flows: FlowReader, failed: FailedBackendsByService) {
+    let aborted = spawn_blocking(move || anyhow::Ok(flows.abort_connections_to(&failed)?)).await;
+    match aborted.map_err(anyhow::Error::from).flatten() {
+        Ok(clients) if clients.is_empty() => {}
+        Ok(clients) => {
+            let count = clients.len();
             tracing::info!("resetting {count} connections of clients to unhealthy backends");
-            tokio::spawn(make_clients_send(flows));
+            make_clients_send(clients).await;
         }
         Err(error) => tracing::warn!("{error}; connections to unhealthy backends stay open"),
     }
@@ -77,14 +155,24 @@ pub(crate) async fn make_clients_send(flows: Vec<Tuple>) {
     }
 }
 
-/// Aborts this node's sockets to `peers`. They have no flow entry, because the socket programs
-/// connect them straight to a backend.
-fn abort_local_sockets(peers: &BTreeSet<SocketAddr>) {
-    match net::abort_sockets_to(peers) {
+fn abort_translated_sockets(failed: FailedBackendsByService, datapath: &Datapath) {
+    match datapath.open_translated_sockets() {
+        Ok(None) => {}
+        Ok(Some(sockets)) => drop(spawn_blocking(move || {
+            log_aborted_sockets(sockets.abort_sockets_to(&failed), "unhealthy backends");
+        })),
+        Err(error) => {
+            tracing::warn!("{error}; this node's sockets to unhealthy backends stay open")
+        }
+    }
+}
+
+fn log_aborted_sockets(aborted: io::Result<usize>, peers: &str) {
+    match aborted {
         Ok(0) => {}
-        Ok(count) => tracing::info!("aborted {count} sockets of this node to {peers:?}"),
+        Ok(count) => tracing::info!("aborted {count} sockets of this node to {peers}"),
         Err(error) => tracing::warn!(
-            "aborting this node's sockets to {peers:?} failed: {error}; they stay open until they \
+            "aborting this node's sockets to {peers} failed: {error}; they stay open until they \
              time out; use a kernel with CONFIG_INET_DIAG_DESTROY"
         ),
     }

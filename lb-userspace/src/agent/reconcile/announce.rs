@@ -62,8 +62,10 @@ impl AgentState {
         if let Some(probe) = actions.probe {
             self.start_lan_probe(probe);
         }
-        self.connection_resetter
-            .reset_connections(&self.backend_health.tracker, &self.datapath);
+        if !actions.gained.is_empty() {
+            self.connection_resetter
+                .start_scans(self.applied.pair_with(&self.datapath));
+        }
         self.advertise_bgp_routes(&bgp_vips);
         self.publish_gossip_state();
         self.renew_arp_responder_deadline();

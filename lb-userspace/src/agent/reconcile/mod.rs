@@ -273,12 +273,16 @@ impl AgentState {
 
     /// Handles a batch of health check results, and reconciles if an endpoint's health changed.
     pub(crate) async fn on_health_check_results(&mut self, observations: Vec<CheckResult>) {
+        let results = observations.iter().filter_map(CheckResult::judge_endpoint);
+        let results: Vec<_> = results.collect();
         let (changed, needs_save) = self
             .backend_health
             .record_results(observations, &mut self.events);
         if changed {
             self.reconcile().await;
         }
+        self.connection_resetter
+            .record_results(&results, self.applied.pair_with(&self.datapath));
         if needs_save {
             self.backend_health
                 .save_health_states(&mut self.persisted, &self.state_writer);
@@ -370,7 +374,7 @@ impl AgentState {
         let has_neighbour_sync_failed = self.sync_peer_neighbours().await.is_err();
         self.maintain_connections_of_moving_vips().await;
         self.connection_resetter
-            .reset_connections(&self.backend_health.tracker, &self.datapath);
+            .scan_if_due(self.applied.pair_with(&self.datapath));
         self.start_path_probes_if_due().await;
         let has_veth_scan_failed =
             self.pod_veths.is_scan_due() && self.sync_pod_veths().await.is_err();

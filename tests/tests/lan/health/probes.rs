@@ -378,7 +378,7 @@ fn commands_do_not_inherit_the_variables_of_the_main_process() {
     let script = "#!/bin/sh\nenv > $0.$$ && mv $0.$$ $0-${NARU_BACKEND_PORT:-notify}\n";
     fs::write(&program, script).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o700)).unwrap();
-    let service = service_entry(&lab, "web", "80", 8080, "command: DIR/save-environment");
+    let service = service_entry(&lab, "web", "80", 3000, "command: DIR/save-environment");
     fs::write(&config, format!("services:\n{service}")).unwrap();
     let socket = format!("NOTIFY_SOCKET={}/manager", lab.dir().display());
     let launcher = [
@@ -395,7 +395,7 @@ fn commands_do_not_inherit_the_variables_of_the_main_process() {
     let _agent = lab
         .start_agent(NODE, options.arg("--notify").arg(program))
         .unwrap();
-    for suffix in ["8080", "notify"] {
+    for suffix in ["3000", "notify"] {
         let file = lab.dir().join(format!("save-environment-{suffix}"));
         wait_until("the program has run", || file.exists());
         let environment = fs::read_to_string(file).unwrap();

@@ -102,7 +102,7 @@ pub struct ServiceSnapshot {
     pub(super) addresses: OrdMap<Addr, AddressRoles>,
     pub(super) frontends: OrdMap<Frontend, FrontendMapValue>,
     pub(super) node_ports: OrdMap<Frontend, NodePortState>,
-    pub(super) port_ranges: OrdMap<Frontend, PortRanges>,
+    pub(in crate::datapath) port_ranges: OrdMap<Frontend, PortRanges>,
     pub(super) slot_tables: OrdMap<u32, SlotTable>,
     pub(super) backends: BackendTable,
 }

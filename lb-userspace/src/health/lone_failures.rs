@@ -1,0 +1,230 @@
+//! Tells a backend that fails alone from a stall of all backends of its service. Does no I/O.
+//!
+//! Backends that stall together are found unhealthy one by one, and recover one by one. So it is not
+//! enough that another backend is healthy at some moment. An unhealthy backend fails alone only if
+//! another one has passed every check from before the last `fall` failures until after them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    net::SocketAddr,
+};
+
+use lb_model::{DesiredState, Endpoint, EndpointCondition, Service, ServiceName};
+
+use super::EndpointKey;
+
+/// The backends that fail alone, among those of the services with `close_connections`.
+#[derive(Default)]
+pub(crate) struct LoneFailures {
+    by_service: BTreeMap<ServiceName, ServiceResults>,
+}
+
+/// The recent results of one service's backends. Results are numbered in the order of their arrival.
+#[derive(Default)]
+struct ServiceResults {
+    last_number: u64,
+    /// The backends whose latest check has passed.
+    passing: BTreeMap<SocketAddr, PassingRun>,
+    /// The backends whose latest check has failed, each with the numbers of its last `fall` failures
+    /// and of the result before them. A check starts after the previous one has ended, so these
+    /// failures lie wholly after the first number.
+    failing: BTreeMap<SocketAddr, VecDeque<u64>>,
+    failing_alone: BTreeSet<SocketAddr>,
+}
+
+/// The numbers of the first and the last of consecutive passed checks.
+struct PassingRun {
+    first: u64,
+    last: u64,
+}
+
+impl LoneFailures {
+    /// Records a check result. `applied` is the state in the maps after that result has taken effect.
+    /// Returns whether a backend has now been found to fail alone.
+    pub(crate) fn record_result(
+        &mut self,
+        applied: &DesiredState,
+        (name, address): &EndpointKey,
+        passed: bool,
+    ) -> bool {
+        let service = applied.services.get(name);
+        let Some(service) = service.filter(|service| service.closes_connections_when_unhealthy())
+        else {
+            return false;
+        };
+        let fall = service.health_check.as_ref().map_or(0, |check| check.fall) as usize;
+        let results = self.by_service.entry(name.clone()).or_default();
+        results.last_number += 1;
+        if !passed {
+            results.record_failure(*address, fall);
+            return false;
+        }
+        results.record_pass(*address, service, fall)
+    }
+
+    /// Forgets the backends that `applied` does not have, or whose connections it does not close.
+    pub(crate) fn retain_backends_of(&mut self, applied: &DesiredState) {
+        self.by_service.retain(|name, results| {
+            let Some(service) = applied.services.get(name) else {
+                return false;
+            };
+            let exists = |address: &SocketAddr| service.endpoints.contains_key(address);
+            results.passing.retain(|address, _| exists(address));
+            results.failing.retain(|address, _| exists(address));
+            results
+                .failing_alone
+                .retain(|address| is_unhealthy(service, address));
+            service.closes_connections_when_unhealthy()
+        });
+    }
+
+    /// Returns the backends of the service `name` that fail alone, if it has any.
+    pub(crate) fn find_backends(&self, name: &ServiceName) -> Option<&BTreeSet<SocketAddr>> {
+        Some(&self.by_service.get(name)?.failing_alone).filter(|backends| !backends.is_empty())
+    }
+}
+
+impl ServiceResults {
+    fn record_failure(&mut self, address: SocketAddr, fall: usize) {
+        if self.failing_alone.contains(&address) {
+            return;
+        }
+        let numbers = self.failing.entry(address).or_default();
+        numbers.extend(self.passing.remove(&address).map(|run| run.last));
+        numbers.push_back(self.last_number);
+        numbers.drain(..numbers.len().saturating_sub(fall + 1));
+    }
+
+    /// Returns whether this pass shows that another backend fails alone.
+    fn record_pass(&mut self, address: SocketAddr, service: &Service, fall: usize) -> bool {
+        self.failing.remove(&address);
+        self.failing_alone.remove(&address);
+        let (first, last) = (self.last_number, self.last_number);
+        let run = self
+            .passing
+            .entry(address)
+            .or_insert(PassingRun { first, last });
+        run.last = last;
+        // Clients gain nothing from a reset unless this backend can take their new connections.
+        if !service
+            .endpoints
+            .get(&address)
+            .is_some_and(Endpoint::is_usable)
+        {
+            return false;
+        }
+        let known = self.failing_alone.len();
+        let found = self.failing.extract_if(.., |other, numbers| {
+            numbers.len() > fall
+                && numbers.front().is_some_and(|before| run.first < *before)
+                && other.is_ipv4() == address.is_ipv4()
+                && is_unhealthy(service, other)
+        });
+        self.failing_alone.extend(found.map(|(other, _)| other));
+        self.failing_alone.len() > known
+    }
+}
+
+fn is_unhealthy(service: &Service, address: &SocketAddr) -> bool {
+    let endpoint = service.endpoints.get(address);
+    endpoint.is_some_and(|endpoint| endpoint.condition == EndpointCondition::Unhealthy)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use lb_model::HealthCheck;
+
+    use super::*;
+    use crate::health::{HealthTracker, mark_unhealthy_endpoints};
+
+    /// Feeds results to a service with the backends `a`, `b` and `c`, `rise` 2 and `fall` 3. A capital
+    /// letter is a passed check and a small one a failed check. Returns the results, with the backends
+    /// that are found to fail alone in brackets.
+    fn annotate_results(results: &str, configure: impl FnOnce(&mut Service)) -> String {
+        let name = ServiceName("-/db:5432".to_owned());
+        let address = |letter: char| SocketAddr::from(([10, 0, 0, letter as u8], 5432));
+        let check = HealthCheck {
+            close_connections: Some(true),
+            ..HealthCheck::default()
+        };
+        let mut service = Service {
+            health_check: Some(check.clone()),
+            endpoints: "abc"
+                .chars()
+                .map(|letter| (address(letter), Endpoint::default()))
+                .collect(),
+            ..Service::default()
+        };
+        configure(&mut service);
+        let mut desired = DesiredState::default();
+        desired.services.insert(name.clone(), service);
+        let (mut tracker, mut failures) = (HealthTracker::default(), LoneFailures::default());
+        tracker.sync_endpoints(&desired, |_| None, Instant::now());
+        let mut annotated = String::new();
+        for letter in results.chars() {
+            annotated.push(letter);
+            if letter == ' ' {
+                continue;
+            }
+            let (key, passed) = (
+                (name.clone(), address(letter.to_ascii_lowercase())),
+                letter.is_uppercase(),
+            );
+            let outcome = passed.then_some(()).ok_or_else(String::new);
+            tracker.record_result(&key, &check, outcome, Instant::now());
+            let mut applied = desired.clone();
+            mark_unhealthy_endpoints(&mut applied, &tracker);
+            if failures.record_result(&applied, &key, passed) {
+                let alone = failures.find_backends(&name).unwrap();
+                let letters = "abc"
+                    .chars()
+                    .filter(|letter| alone.contains(&address(*letter)));
+                annotated += &format!("[{}]", letters.collect::<String>());
+            }
+        }
+        annotated
+    }
+
+    #[track_caller]
+    fn assert_findings(expected: &str) {
+        let parts = expected.split(['[', ']']);
+        let results: String = parts.step_by(2).collect();
+        assert_eq!(annotate_results(&results, |_| ()), expected);
+    }
+
+    #[test]
+    fn a_backend_fails_alone_once_another_passes_after_it_has_turned_unhealthy() {
+        assert_findings("ABC ABC aBC aBC aB[a]C aBC ABC ABC aBC aBC aB[a]C");
+        assert_findings("ABC ABC abC abC abC[ab]");
+    }
+
+    #[test]
+    fn no_backend_fails_alone_in_a_stall_of_all() {
+        assert_findings("ABC ABC abc abc abc abc ABC ABC ABC");
+        // They fail one by one, and recover one by one.
+        assert_findings("ABC ABC aBC abC abc abc abc Abc ABc ABc ABC ABC");
+        // The stall ends when only one is unhealthy.
+        assert_findings("ABC ABC abc abc aBC ABC ABC");
+    }
+
+    #[test]
+    fn a_former_primary_fails_alone_after_a_standby_is_promoted() {
+        assert_findings("Ab Ab ab ab ab ab aB aB aB aB aB[a]");
+    }
+
+    #[test]
+    fn the_setting_and_a_backend_that_takes_connections_are_needed() {
+        let results = "AB AB aB aB aB aB";
+        let drain = |service: &mut Service| {
+            service
+                .endpoints
+                .values_mut()
+                .for_each(|endpoint| endpoint.weight = 0)
+        };
+        assert_eq!(annotate_results(results, drain), results);
+        let unset = |service: &mut Service| service.health_check = Some(HealthCheck::default());
+        assert_eq!(annotate_results(results, unset), results);
+    }
+}
