@@ -1,6 +1,29 @@
 //! Parses durations in the syntax of Go's `time.ParseDuration`, which Kubernetes and MetalLB use.
+//! Naru's own settings also take a number of seconds.
 
 use std::time::Duration;
+
+/// Parses one of Naru's own settings: a duration as for [`parse_duration`], or a number of seconds.
+pub fn parse_duration_or_seconds(text: &str) -> Option<Duration> {
+    parse_duration(text).or_else(|| parse_seconds(text.trim()))
+}
+
+/// Parses a number of seconds in any of YAML's notations.
+fn parse_seconds(text: &str) -> Option<Duration> {
+    let digits = text.trim_start_matches('+').replace('_', "");
+    let radix = match digits.get(..2) {
+        Some("0x") => 16,
+        Some("0o") => 8,
+        Some("0b") => 2,
+        _ => {
+            return Duration::try_from_secs_f64((digits.parse::<f64>().ok()? * 1e6).round() / 1e6)
+                .ok();
+        }
+    };
+    u64::from_str_radix(&digits[2..], radix)
+        .ok()
+        .map(Duration::from_secs)
+}
 
 /// Parses a duration such as `500ms`, `1m30s` or `1.5h`, rounded to the microsecond.
 pub fn parse_duration(text: &str) -> Option<Duration> {
@@ -54,6 +77,17 @@ mod tests {
     fn malformed_or_overflowing_durations_are_rejected() {
         for text in ["", "2", "s", "-1s", "1d", "1..2s", "18446744073709551615m"] {
             assert_eq!(parse_duration(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_number_alone_counts_seconds() {
+        assert_eq!(
+            parse_duration_or_seconds("0.1"),
+            Some(Duration::from_millis(100))
+        );
+        for text in ["", "-1", "inf", "nan", "1e99", "0x", "1 2", "é"] {
+            assert_eq!(parse_duration_or_seconds(text), None, "{text}");
         }
     }
 }

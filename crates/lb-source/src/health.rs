@@ -16,7 +16,7 @@ use rustls::{
 };
 
 use super::{
-    duration::parse_duration,
+    duration::parse_duration_or_seconds,
     rules::{self, ValidationError},
 };
 
@@ -371,7 +371,7 @@ fn parse_bounded_duration(
     min: Duration,
     max: Duration,
 ) -> Result<Duration, ValidationError> {
-    parse_duration(text)
+    parse_duration_or_seconds(text)
         .filter(|duration| (min..=max).contains(duration))
         .ok_or_else(|| {
             ValidationError::new(
@@ -414,6 +414,7 @@ mod tests {
             check,
             Ok(HealthCheck {
                 probe: HealthProbe::Http(Arc::new(HttpProbe::new("/up?full=1"))),
+                address: None,
                 port: Some(8080),
                 interval: Duration::from_millis(500),
                 timeout: Duration::from_secs(2),
@@ -440,7 +441,7 @@ mod tests {
             tcp fall=0 | `0` is not a number of checks; use a number from 1 to 100
             tcp close_connections=1 | close_connections cannot be `1`; write true or false
             tcp port=70000 | port `70000` does not exist
-            tcp interval=2 | `2` is not a valid duration here; write a duration such as 500ms
+            tcp interval=2d | `2d` is not a valid duration here; write a duration such as 500ms
             tcp interval=1ms | from 100ms to 3600s
             tcp timeout=18446744073709551615m | is not a valid duration
             https:/ | an https check needs a CA to verify the server; add ca=BASE64

@@ -262,6 +262,9 @@ pub struct ConfigWarning {
     pub message: String,
     /// Whether the current version of the object was rejected as invalid.
     pub object_rejected: bool,
+    /// Whether the entry cannot do what its author means, so that `naru check` fails. The agent still
+    /// loads the source, because earlier releases did and its other entries work.
+    pub is_mistake: bool,
 }
 
 impl ConfigWarning {
@@ -387,6 +390,24 @@ impl Diagnostics {
             object_name: object.to_owned(),
             message: message.into(),
             object_rejected: false,
+            is_mistake: false,
+        });
+    }
+
+    /// Records a warning with [`ConfigWarning::is_mistake`].
+    pub(crate) fn add_mistake(
+        &mut self,
+        origin: &SourceLocation,
+        object: &str,
+        message: &str,
+        remedy: &str,
+    ) {
+        self.warnings.push(ConfigWarning {
+            origin: origin.clone(),
+            object_name: object.to_owned(),
+            message: format!("{message}; {remedy}"),
+            object_rejected: false,
+            is_mistake: true,
         });
     }
 

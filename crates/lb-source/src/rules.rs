@@ -9,6 +9,8 @@ use ipnet::IpNet;
 use lb_common::{Algorithm, ForwardingMode, Protocol, affinity_link::MAX_LINKED_PORTS, maglev};
 use lb_model::{Endpoint, Frontend, FrontendPorts, Service, SnatSourceKind};
 
+use crate::duration::parse_duration_or_seconds;
+
 /// The notation for all ports of a frontend, and for a backend that gets the port of the client.
 const ALL_PORTS: &str = "*";
 /// Maximum weight of an endpoint.
@@ -133,6 +135,18 @@ pub(crate) fn validate_affinity_timeout(seconds: i64) -> Result<Duration, Valida
             format!("use a number from 1 to {MAX_AFFINITY_SECS}"),
         )),
     }
+}
+
+/// Parses a session affinity timeout of the configuration file.
+pub(crate) fn parse_affinity_timeout(text: &str) -> Result<Duration, ValidationError> {
+    let allowed = Duration::from_secs(1)..=Duration::from_secs(MAX_AFFINITY_SECS);
+    let timeout = parse_duration_or_seconds(text).filter(|timeout| allowed.contains(timeout));
+    timeout.ok_or_else(|| {
+        ValidationError::new(
+            format!("`{text}` is not a duration of a session affinity"),
+            "write a duration from 1s to 24h, such as 10m",
+        )
+    })
 }
 
 /// Validates a port number, which Kubernetes stores as an `i32`.
@@ -386,7 +400,7 @@ pub(crate) fn validate_ports_of_affinity(count: usize) -> Result<(), ValidationE
 /// Parses the duration of a slow start.
 pub(crate) fn parse_slow_start(text: &str) -> Result<Duration, ValidationError> {
     let allowed = Duration::from_secs(1)..=Duration::from_secs(3600);
-    let duration = crate::duration::parse_duration(text);
+    let duration = parse_duration_or_seconds(text);
     duration
         .filter(|duration| allowed.contains(duration))
         .ok_or_else(|| {

@@ -86,6 +86,23 @@ impl ServiceDefinition {
         let mut reporter = diagnostics.reporter_for(&self.origin, &object);
         if service.endpoints.is_empty() {
             reporter.warn("it has no backends, so clients are refused");
+        } else if service
+            .endpoints
+            .keys()
+            .all(|addr| addr.is_ipv4() != frontend.addr.is_ipv4())
+        {
+            let (own, other) = match frontend.addr.is_ipv4() {
+                true => ("IPv4", "IPv6"),
+                false => ("IPv6", "IPv4"),
+            };
+            diagnostics.add_mistake(
+                &self.origin,
+                &object,
+                &format!(
+                    "the frontend is {own} and all backends are {other}, so clients are refused"
+                ),
+                &format!("add an {own} backend, or remove the frontend"),
+            );
         }
         service
     }

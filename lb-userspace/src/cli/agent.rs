@@ -15,14 +15,15 @@ use lb_common::{Algorithm, ForwardingMode, config};
 use lb_model::{ServiceDefaults, SnatSourceKind};
 use lb_node::{
     datapath::{
-        self, AttachMode, DEFAULT_DRAIN_WINDOW, DatapathError, RemovedBackendPolicy,
-        RequestedTcMechanism, StackBypassMode,
+        self, AttachMode, DatapathError, RemovedBackendPolicy, RequestedTcMechanism,
+        StackBypassMode,
     },
     net::SnatConfig,
 };
 use lb_source::{
     ConfigSource,
     cluster::KubeSource,
+    duration::parse_duration_or_seconds,
     flags::{Backend, ServiceFlags, Vip},
 };
 
@@ -180,15 +181,16 @@ pub(super) struct Args {
     /// returns
     #[arg(long)]
     no_preempt: bool,
-    /// With --no-preempt: for this many seconds after rejoining, a node takes only addresses that
+    /// With --no-preempt: for this time after rejoining, a node takes only addresses that
     /// no other node can announce
     #[arg(
         long,
-        value_name = "SECONDS",
-        default_value_t = 60,
+        value_name = "DURATION",
+        default_value = "60",
+        value_parser = parse_hold_down,
         requires = "no_preempt"
     )]
-    hold_down: u64,
+    hold_down: Duration,
     /// Also announce from nodes with the label
     /// node.kubernetes.io/exclude-from-external-load-balancers, which kubeadm gives to control-plane
     /// nodes. Use the same setting on all nodes
@@ -232,11 +234,10 @@ pub(super) struct Args {
     /// until they end
     #[arg(long, value_name = "WHAT", default_value = "reset")]
     gone_flows: RemovedBackendPolicy,
-    /// Seconds for which existing Maglev flows keep their backend after a change of backends. A
+    /// Time for which existing Maglev flows keep their backend after a change of backends. A
     /// flow that sends at least one packet in that time keeps its backend until it ends
-    #[arg(long, value_name = "SECONDS", default_value_t = DEFAULT_DRAIN_WINDOW.as_secs(),
-          value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    drain_window: u64,
+    #[arg(long, value_name = "DURATION", default_value = "300", value_parser = parse_drain_window)]
+    drain_window: Duration,
     /// Seed of the hashes and Maglev tables, which must be identical on all nodes that share
     /// virtual IPs. Changing it breaks Maglev connections that have no flow entry
     #[arg(long, value_name = "N", default_value_t = config::DEFAULT_SEED)]
@@ -356,7 +357,7 @@ impl Args {
                 seed_addresses: self.join,
                 heartbeat_interval: self.heartbeat_interval,
             }),
-            preemption_hold_down: self.no_preempt.then(|| Duration::from_secs(self.hold_down)),
+            preemption_hold_down: self.no_preempt.then_some(self.hold_down),
             ignore_exclude_from_lb_label: self.ignore_exclude_lb,
             service_defaults: ServiceDefaults {
                 forwarding_mode: self.default_mode,
@@ -379,7 +380,7 @@ impl Args {
                 half_open_limit: self.half_open_limit,
                 flow_hash_seed: self.seed,
                 removed_backend_policy: self.gone_flows,
-                connection_drain_period: Duration::from_secs(self.drain_window),
+                connection_drain_period: self.drain_window,
                 tc_attach_mode: self.tc,
                 stack_bypass_mode: self.local_path,
                 // The node veth and the pods' veths belong to the other agent. TCP needs neither,
@@ -417,9 +418,19 @@ fn parse_absolute_path(text: &str) -> Result<PathBuf, String> {
 
 fn parse_heartbeat_interval(text: &str) -> Result<Duration, String> {
     let allowed = Duration::from_millis(5)..=Duration::from_millis(200);
-    let interval = lb_source::duration::parse_duration(text);
+    let interval = parse_duration_or_seconds(text);
     let interval = interval.filter(|interval| allowed.contains(interval));
     interval.ok_or_else(|| "write a duration from 5ms to 200ms, such as 10ms".to_owned())
+}
+
+fn parse_hold_down(text: &str) -> Result<Duration, &'static str> {
+    parse_duration_or_seconds(text).ok_or("write a duration such as 90s or 5m")
+}
+
+fn parse_drain_window(text: &str) -> Result<Duration, &'static str> {
+    let allowed = Duration::from_secs(1)..=Duration::from_hours(24);
+    let window = parse_duration_or_seconds(text).filter(|window| allowed.contains(window));
+    window.ok_or("write a duration from 1s to 24h, such as 5m")
 }
 
 fn parse_gossip_address(text: &str) -> Result<SocketAddr, String> {

@@ -7,6 +7,10 @@ use lb_model::{DesiredState, LoadBalancerName};
 use lb_node::admission::Admission;
 use lb_source::{ConfigSource, LoadResult, LoadedSource};
 
+use super::check_details::{
+    describe_bgp_peer, describe_floating_group, describe_service, format_community,
+    join_with_commas,
+};
 use crate::ipam::{self, AddressAllocator, AddressAssignment, AllocationLedger};
 
 /// The result of validating a configuration source with `naru check`.
@@ -65,7 +69,7 @@ impl CheckReport {
                 rejected.problems.iter().map(ToString::to_string).collect(),
             ),
         };
-        problems.extend(self.admission.list_refusals().map(|(_, message)| message));
+        problems.extend(self.list_problems_of_loaded_source());
         serde_json::json!({
             "valid": self.is_valid(),
             "services": services,
@@ -76,8 +80,17 @@ impl CheckReport {
         })
     }
 
+    /// Returns the entries that cannot work, although the agent would load the source.
+    fn list_problems_of_loaded_source(&self) -> impl Iterator<Item = String> {
+        let warnings = self.load_result.iter().flat_map(|loaded| &loaded.warnings);
+        let mistakes = warnings.filter(|warning| warning.is_mistake);
+        let refusals = self.admission.list_refusals().map(|(_, message)| message);
+        mistakes.map(ToString::to_string).chain(refusals)
+    }
+
     fn notes(&self, loaded: &LoadedSource) -> impl Iterator<Item = String> {
-        let notes = loaded.warnings.iter().map(ToString::to_string);
+        let notes = loaded.warnings.iter().filter(|warning| !warning.is_mistake);
+        let notes = notes.map(ToString::to_string);
         let assignment = self.address_assignment.iter();
         let displaced = assignment.flat_map(|assignment| &assignment.conflicting_frontends);
         let notes = notes.chain(displaced.map(ToString::to_string));
@@ -103,7 +116,7 @@ impl CheckReport {
 
     /// Checks whether the agent would accept the checked configuration without errors.
     pub(crate) fn is_valid(&self) -> bool {
-        self.load_result.is_ok() && self.admission.list_refusals().next().is_none()
+        self.load_result.is_ok() && self.list_problems_of_loaded_source().next().is_none()
     }
 }
 
@@ -114,10 +127,11 @@ impl fmt::Display for CheckReport {
                 for note in self.notes(loaded) {
                     write_escaped_line(f, &format!("note: {note}"))?;
                 }
-                for (_, message) in self.admission.list_refusals() {
+                let problems: Vec<String> = self.list_problems_of_loaded_source().collect();
+                for message in &problems {
                     write_escaped_line(f, &format!("problem: {message}"))?;
                 }
-                let n = self.admission.admitted.refused_services.len();
+                let n = problems.len();
                 if n > 0 {
                     return writeln!(f, "refused: {n} problem{}", plural_suffix(n));
                 }
@@ -156,6 +170,7 @@ fn write_service_summary(f: &mut fmt::Formatter<'_>, desired: &DesiredState) -> 
             service.algorithm
         );
         write_escaped_line(f, &line)?;
+        write_details(f, &describe_service(service))?;
     }
     for group in &desired.floating_groups {
         let addresses: Vec<String> = group.ips().map(|ip| ip.to_string()).collect();
@@ -165,6 +180,27 @@ fn write_service_summary(f: &mut fmt::Formatter<'_>, desired: &DesiredState) -> 
             "floating: {addresses}, {n} health check{}",
             plural_suffix(n)
         )?;
+        write_details(f, &describe_floating_group(group))?;
+    }
+    for (name, node) in &desired.nodes {
+        write_escaped_line(
+            f,
+            &format!("node {name}: {}", join_with_commas(&node.addresses)),
+        )?;
+    }
+    for peer in desired.bgp_peers.values() {
+        write_escaped_line(f, &format!("BGP peer: {}", describe_bgp_peer(peer)))?;
+    }
+    for (name, advertisement) in &desired.bgp_advertisements {
+        let communities = advertisement
+            .attributes
+            .communities
+            .iter()
+            .map(format_community);
+        let communities = join_with_commas(communities);
+        if !communities.is_empty() {
+            write_escaped_line(f, &format!("communities of {name}: {communities}"))?;
+        }
     }
     let n = desired.services.len();
     write!(f, "valid: {n} service{}", plural_suffix(n))?;
@@ -173,6 +209,12 @@ fn write_service_summary(f: &mut fmt::Formatter<'_>, desired: &DesiredState) -> 
         1 => writeln!(f, ", 1 floating address"),
         count => writeln!(f, ", {count} floating addresses"),
     }
+}
+
+fn write_details(f: &mut fmt::Formatter<'_>, lines: &[String]) -> fmt::Result {
+    lines
+        .iter()
+        .try_for_each(|line| write_escaped_line(f, &format!("  {line}")))
 }
 
 fn write_escaped_line(f: &mut fmt::Formatter<'_>, line: &str) -> fmt::Result {
@@ -198,10 +240,71 @@ mod tests {
     fn check_report_of_a_valid_configuration_lists_its_services() {
         let report = validate_config_source(&golden_source("tutorial"));
         assert!(report.is_valid());
+        let report = report.to_string();
+        let first = "default/nest-server:80: 192.168.56.11:80/tcp → 5 endpoints, round-robin\n";
+        assert!(
+            report.starts_with(first) && report.ends_with("\nvalid: 1 service\n"),
+            "{report}"
+        );
+    }
+
+    fn check_config(text: &str) -> CheckReport {
+        let dir = tempfile::tempdir().expect("directory");
+        let file = dir.path().join("naru.yaml");
+        fs::write(&file, text).expect("file");
+        validate_config_source(&ConfigSource::Config(file))
+    }
+
+    #[test]
+    fn report_shows_each_entry_as_it_was_understood() {
+        let report = check_config(
+            "
+services:
+  - name: ftp
+    frontend: 10.1.0.1:2000-2100
+    mode: direct
+    algorithm: round-robin
+    session_affinity: 10m
+    source_ranges: 10.0.0.0/8
+    health_check: {command: [/bin/true, s3cret], port: 21, close_connections: true}
+    backends: [10.0.0.1, {address: 10.0.0.2, weight: 2, backup: true}]
+floating_addresses:
+  - {addresses: 10.1.0.2/24, interface: eth1, priority: {db1: 2}, health_checks: {check: tcp, port: 53}}
+nodes: {db1: 10.0.0.1}
+bgp: {asn: 1, routers: {address: 10.0.0.9, asn: 2, password: s3cret}, communities: '1:7'}",
+        );
+        insta::assert_snapshot!(report, @r"
+        -/ftp:2000-2100: 10.1.0.1:2000-2100/tcp → 2 endpoints, round-robin
+          mode: direct
+          session affinity: 600s
+          source ranges: 10.0.0.0/8
+          health check: command:/bin/true port=21 interval=2000ms timeout=1000ms rise=2 fall=3 close_connections=true arguments=1
+          backend: 10.0.0.1 at the client's port, weight 1
+          backend: 10.0.0.2 at the client's port, weight 2, backup
+        floating: 10.1.0.2, 1 health check
+          addresses: 10.1.0.2/24
+          interface: eth1, for the addresses outside the host's subnets
+          priority: 2 on db1, 0 on other hosts
+          health check: tcp port=53 interval=2000ms timeout=1000ms rise=2 fall=3
+        node db1: 10.0.0.1
+        BGP peer: 10.0.0.9:179, AS 2, local AS 1, password
+        communities of bgp: 1:7
+        valid: 1 service, 1 floating address
+        ");
+    }
+
+    #[test]
+    fn a_mistake_that_the_agent_tolerates_is_a_problem() {
+        let report = check_config("services: {frontend: '[fd00::1]:80', backends: 10.0.0.1:80}");
+        assert!(report.load_result.is_ok() && !report.is_valid());
+        let text = report.to_string();
+        assert!(
+            text.starts_with("problem: ") && text.ends_with("\nrefused: 1 problem\n"),
+            "{text}"
+        );
         assert_eq!(
-            report.to_string(),
-            "default/nest-server:80: 192.168.56.11:80/tcp → 5 endpoints, round-robin\n\
-             valid: 1 service\n"
+            report.to_json()["problems"].as_array().map(Vec::len),
+            Some(1)
         );
     }
 

@@ -3,6 +3,7 @@
 mod agent;
 mod api_server;
 mod check;
+mod check_details;
 mod complete;
 mod controller;
 mod dirs;

@@ -348,6 +348,7 @@ impl ObjectStore {
                     object_name: label,
                     message: format!("{message}; {}; {consequence}", problem.remedy),
                     object_rejected: true,
+                    is_mistake: false,
                 });
         }
         warnings
@@ -442,6 +443,7 @@ impl ObjectStore {
                 error.unwrap_or_default()
             ),
             object_rejected: false,
+            is_mistake: false,
         });
         warnings.collect()
     }

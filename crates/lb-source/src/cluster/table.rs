@@ -122,6 +122,7 @@ impl<T: KubeObject> ObjectTable<T> {
                     first.origin
                 ),
                 object_rejected: true,
+                is_mistake: false,
             });
         }
         let _ = self.apply_event(Ok(Event::InitDone));
@@ -181,6 +182,7 @@ impl<T: KubeObject> ObjectTable<T> {
                     "{error}; correct that field, or delete the object; {consequence}"
                 ),
                 object_rejected: true,
+                is_mistake: false,
             }
         })
     }

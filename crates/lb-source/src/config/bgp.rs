@@ -9,7 +9,7 @@ use lb_model::{BgpAdvertisementConfig, BgpPeerConfig, Password, RouteAttributes}
 use serde::Deserialize;
 use serde_saphyr::Spanned;
 
-use super::diagnostics::ConfigEntryDiagnostics;
+use super::{diagnostics::ConfigEntryDiagnostics, list};
 use crate::{
     metallb::bgp_config,
     rules::{self, ValidationError},
@@ -19,8 +19,9 @@ use crate::{
 #[serde(deny_unknown_fields)]
 pub(super) struct BgpSection {
     asn: Spanned<u32>,
+    #[serde(deserialize_with = "list::deserialize")]
     routers: Vec<Spanned<RouterEntry>>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list::deserialize")]
     communities: Vec<Spanned<String>>,
 }
 

@@ -16,11 +16,12 @@ use crate::{
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct FloatingEntry {
+    #[serde(deserialize_with = "super::list::deserialize_spanned")]
     addresses: Spanned<Vec<Spanned<String>>>,
     interface: Option<String>,
     #[serde(default)]
     priority: FloatingPriority,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "super::health_check::deserialize_checks")]
     health_checks: Vec<Spanned<HealthCheckEntry>>,
     #[serde(default)]
     keep_if_all_hosts_fail: bool,

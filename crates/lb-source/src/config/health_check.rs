@@ -2,18 +2,18 @@
 //!
 //! Only the host's administrator writes this file, so only its checks may name files and programs.
 
-use std::{fmt, net::IpAddr, path::PathBuf, sync::Arc};
+use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
 use lb_model::{CommandProbe, HealthCheck, HealthProbe, ProbeClientCertificate, ProbeTrust};
 use nix::unistd::{AccessFlags, access};
 use rustls::pki_types::{PrivateKeyDer, pem::PemObject};
-use serde::{
-    Deserialize, Deserializer,
-    de::{self, SeqAccess, Visitor, value::SeqAccessDeserializer},
-};
+use serde::{Deserialize, Deserializer};
 use serde_saphyr::Spanned;
 
-use super::diagnostics::ConfigEntryDiagnostics;
+use super::{
+    diagnostics::ConfigEntryDiagnostics,
+    list::{self, List},
+};
 use crate::{
     health,
     rules::{self, ValidationError},
@@ -31,7 +31,7 @@ pub(super) struct HealthCheckEntry(Spanned<HealthCheckFields>);
 #[serde(deny_unknown_fields)]
 struct HealthCheckFields {
     check: Option<Spanned<String>>,
-    command: Option<Spanned<ScalarOrList>>,
+    command: Option<List<String>>,
     interval: Option<Spanned<String>>,
     timeout: Option<Spanned<String>>,
     rise: Option<Spanned<u32>>,
@@ -39,7 +39,7 @@ struct HealthCheckFields {
     address: Option<Spanned<String>>,
     port: Option<Spanned<u32>>,
     close_connections: Option<Spanned<bool>>,
-    status: Option<Spanned<ScalarOrList>>,
+    status: Option<List<String>>,
     body: Option<Spanned<String>>,
     server_name: Option<Spanned<String>>,
     verify: Option<Spanned<bool>>,
@@ -52,35 +52,16 @@ struct HealthCheckFields {
     transport: Option<Spanned<String>>,
 }
 
-/// A YAML sequence of scalars, or a single scalar in place of a sequence of one.
-struct ScalarOrList(Vec<String>);
-
-impl<'de> Deserialize<'de> for ScalarOrList {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct ListVisitor;
-
-        impl<'de> Visitor<'de> for ListVisitor {
-            type Value = Vec<String>;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a value or a list of values")
-            }
-
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Self::Value, E> {
-                Ok(vec![text.to_owned()])
-            }
-
-            fn visit_u64<E: de::Error>(self, number: u64) -> Result<Self::Value, E> {
-                Ok(vec![number.to_string()])
-            }
-
-            fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<Self::Value, A::Error> {
-                Vec::deserialize(SeqAccessDeserializer::new(list))
-            }
-        }
-
-        deserializer.deserialize_any(ListVisitor).map(Self)
-    }
+/// Deserializes a list of checks, or a single check.
+pub(super) fn deserialize_checks<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<Spanned<HealthCheckEntry>>, D::Error> {
+    let checks = list::deserialize(deserializer)?.into_iter();
+    let checks = checks.map(|fields: Spanned<HealthCheckFields>| {
+        let (referenced, defined) = (fields.referenced, fields.defined);
+        Spanned::new(HealthCheckEntry(fields), referenced, defined)
+    });
+    Ok(checks.collect())
 }
 
 impl HealthCheckEntry {
@@ -97,7 +78,8 @@ impl HealthCheckEntry {
                 reporter.ok_or_report(kind, health::parse_health_probe(&kind.value))
             }
             (None, Some(command)) => {
-                reporter.ok_or_report(command, parse_command(&command.value.0))
+                let words: Vec<String> = command.values().cloned().collect();
+                reporter.ok_or_report(&command.0, parse_command(&words))
             }
             _ => {
                 let error = ValidationError::new(
@@ -180,9 +162,9 @@ impl HealthCheckFields {
         reporter: &mut ConfigEntryDiagnostics<'_>,
     ) {
         if let Some(status) = &self.status {
-            let list = status.value.0.join(",");
+            let list = status.values().cloned().collect::<Vec<_>>().join(",");
             reporter.ok_or_report(
-                status,
+                &status.0,
                 health::set_health_check_option(check, "status", &list),
             );
         }

@@ -7,7 +7,7 @@
 //!     algorithm: maglev              # or least-connections, or round-robin, the default without `bgp`
 //!     slow_start: 30s                # optional: the time for a new backend to reach its weight
 //!     maglev_slots: 65537            # optional
-//!     session_affinity: 3600         # optional: affinity timeout in seconds
+//!     session_affinity: 1h           # optional: the affinity timeout
 //!     source_ranges: [10.0.0.0/8]    # optional: the allowed client networks
 //!     health_check:                  # optional, as are all its fields but the first
 //!       check: http:/healthz         # or tcp
@@ -40,6 +40,7 @@ mod bgp;
 mod diagnostics;
 mod floating;
 mod health_check;
+mod list;
 mod service;
 
 use std::{
@@ -56,6 +57,7 @@ use self::{
     bgp::BgpSection,
     diagnostics::ConfigEntryDiagnostics,
     floating::{FloatingEntry, parse_floating_groups},
+    list::List,
     service::{ServiceEntry, parse_service},
 };
 use crate::{
@@ -66,13 +68,15 @@ const SERVICE_EXAMPLE: &str =
     "below `services:` write `- {frontend: 192.168.56.11:80, backends: [10.0.0.11:8080]}`";
 const FLOATING_EXAMPLE: &str = "below `floating_addresses:` write `- {addresses: [192.168.56.11], \
                                 priority: 100, health_checks: [{check: tcp, port: 80}]}`";
+const TAG_REMEDY: &str =
+    "quote a value that starts with !, as in `[/usr/bin/test, '!', -e, /run/stop]`";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ConfigDocument {
     #[serde(default, deserialize_with = "deserialize_present")]
-    services: Option<Vec<Spanned<ServiceEntry>>>,
-    floating_addresses: Option<Vec<FloatingEntry>>,
+    services: Option<List<ServiceEntry>>,
+    floating_addresses: Option<List<FloatingEntry>>,
     #[serde(default)]
     nodes: BTreeMap<String, Spanned<String>>,
     bgp: Option<BgpSection>,
@@ -122,11 +126,23 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
             let line = error.line.unwrap_or(0);
             let origin = SourceLocation::at_line(&file, line);
             let remedy = error.remedy.as_deref();
+            let has_tag =
+                error.message.contains(" tag") || yaml::find_lines_with_tags(text).contains(&line);
+            let remedy = remedy.or(has_tag.then_some(TAG_REMEDY));
             let remedy = remedy.unwrap_or_else(|| suggest_section_syntax(text, line));
             diagnostics.add_problem(&origin, "", error.message, remedy);
             return diagnostics.into_result(DesiredState::default());
         }
     };
+    for line in yaml::find_lines_with_tags(text) {
+        let message = "YAML reads an unquoted `!` as a tag, and drops it from the value";
+        diagnostics.add_mistake(
+            &SourceLocation::at_line(&file, line),
+            "",
+            message,
+            TAG_REMEDY,
+        );
+    }
     // A writer that truncates the file first leaves it empty for a moment.
     if parsed.services.is_none() && parsed.floating_addresses.is_none() {
         diagnostics.add_problem(
@@ -156,10 +172,12 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
         Some((name, node))
     });
     let nodes = nodes.collect();
-    let services = parsed.services.into_iter().flatten();
+    let services = parsed.services.into_iter().flat_map(|list| list.0.value);
     let entries = services.filter_map(|service| parse_service(&file, service, &mut diagnostics));
     let entries = entries.collect();
-    let floating_entries = parsed.floating_addresses.unwrap_or_default();
+    let floating_entries = parsed
+        .floating_addresses
+        .map_or_else(Vec::new, List::into_values);
     let floating_groups = parse_floating_groups(&file, floating_entries, &nodes, &mut diagnostics);
     let (routers, routes) = match &parsed.bgp {
         Some(bgp) => bgp.translate(&mut ConfigEntryDiagnostics {
@@ -245,7 +263,7 @@ services:
 ";
         let error = parse_config("naru.yaml", text).expect_err("refused");
         insta::assert_snapshot!(error, @r"
-        naru.yaml:3: service 192.168.56.11:80: an affinity of 0 seconds is out of range; use a number from 1 to 86400
+        naru.yaml:3: service 192.168.56.11:80: `0` is not a duration of a session affinity; write a duration from 1s to 24h, such as 10m
         naru.yaml:4: service 192.168.56.11:80: `10.0.0.1` is not a network; write it as 10.0.0.1/32
         naru.yaml:5: service 192.168.56.11:80: `fastest` is not an algorithm; write round-robin, maglev or least-connections
         naru.yaml:7: service 192.168.56.11:80: 10.0.0.11: the port is missing; write 10.0.0.11:8080
@@ -266,6 +284,102 @@ services:
         }
         let empty = parse_config("naru.yaml", "services: []\n").expect("valid");
         assert!(empty.desired.services.is_empty());
+    }
+
+    #[test]
+    fn a_single_value_stands_for_a_list_of_one() {
+        let text = "\
+services: <{frontends: <10.1.0.1:80>, source_ranges: <10.0.0.0/8>, backends: <10.0.0.1:80>,
+  health_check: {check: 'http:/', status: <200>}}>
+floating_addresses: <{addresses: <10.1.0.2>, health_checks: <{command: </bin/true>}>}>
+bgp: {asn: 1, routers: <{address: 10.0.0.9, asn: 2}>, communities: <64512:7>}";
+        for text in [
+            text,
+            &text.replace("<10.0.0.1:80>", "<{address: 10.0.0.1:80, weight: 2}>"),
+        ] {
+            let lists = parse_config("naru.yaml", &text.replace('<', "[").replace('>', "]"));
+            let values = parse_config("naru.yaml", &text.replace(['<', '>'], ""));
+            assert_eq!(values.expect("single values"), lists.expect("lists"));
+        }
+    }
+
+    #[test]
+    fn errors_in_a_single_value_have_its_line() {
+        let text = "services:\n  frontend: 10.1.0.1:80\n  backends: db\n  source_ranges: 8\n\
+                    floating_addresses:\n  addresses: db\n  health_checks: {check: tcp, close_connections: true}\n";
+        let error = parse_config("naru.yaml", text).expect_err("refused");
+        let origins = error
+            .problems
+            .iter()
+            .map(|problem| problem.origin.to_string());
+        assert_eq!(
+            origins.collect::<Vec<_>>(),
+            [3, 4, 6, 7].map(|line| format!("naru.yaml:{line}"))
+        );
+        assert!(
+            error.to_string().contains("applies only to the backends"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn every_duration_takes_units_or_seconds() {
+        let load = |duration: &str| {
+            let text = "services: {frontend: 10.1.0.1:80, backends: [], slow_start: D, \
+                        session_affinity: D, health_check: {check: tcp, interval: D, timeout: D}}";
+            parse_config("naru.yaml", &text.replace('D', duration)).expect(duration)
+        };
+        for duration in [
+            "30", "'30'", "30.0", "0.5m", "30000ms", "+30", "3_0", "0x1e",
+        ] {
+            assert_eq!(load(duration), load("30s"), "{duration}");
+        }
+    }
+
+    fn list_mistakes(text: &str) -> Vec<String> {
+        let warnings = parse_config("naru.yaml", text).expect(text).warnings;
+        let mistakes = warnings.iter().filter(|warning| warning.is_mistake);
+        mistakes.map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn an_unquoted_exclamation_mark_gets_the_advice_to_quote_it() {
+        let config = |command| {
+            format!(
+                "floating_addresses:\n  addresses: 10.1.0.1\n  health_checks:\n    command: {command}\n"
+            )
+        };
+        for command in [
+            "[/bin/sh, !, -e, /run/stop]",
+            "[/bin/sh, ! -e, /run/stop]",
+            "[/bin/sh, -c, ! pgrep s3cret]",
+            "[/bin/sh, a, !=, s3cret]",
+            "[/bin/sh, !s3cret]",
+            "[!, /bin/sh]",
+            "! /bin/sh",
+            "\n    - /bin/sh\n    - !\n    - -e",
+        ] {
+            let report = match parse_config("naru.yaml", &config(command)) {
+                Ok(_) => list_mistakes(&config(command)).concat(),
+                Err(error) => error.to_string(),
+            };
+            assert!(report.contains(TAG_REMEDY), "{command}: {report}");
+        }
+        for command in ["[/bin/sh, '!', a!, \"! b\", !!str 1] # !", "/bin/sh"] {
+            assert_eq!(list_mistakes(&config(command)), [""; 0], "{command}");
+        }
+    }
+
+    #[test]
+    fn a_frontend_without_a_backend_of_its_family_is_a_mistake() {
+        let config = |backends| {
+            format!(
+                "services: {{frontends: [10.1.0.1:80, '[fd00::1]:80'], backends: [{backends}]}}"
+            )
+        };
+        insta::assert_snapshot!(list_mistakes(&config("10.0.0.1")).concat(), @"naru.yaml:1: service [fd00::1]:80/tcp: the frontend is IPv6 and all backends are IPv4, so clients are refused; add an IPv6 backend, or remove the frontend");
+        assert_eq!(list_mistakes(&config("'fd00::2'")).len(), 1);
+        assert_eq!(list_mistakes(&config("10.0.0.1, 'fd00::2'")), [""; 0]);
     }
 
     #[test]

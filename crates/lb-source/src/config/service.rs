@@ -9,7 +9,7 @@ use serde::{
 };
 use serde_saphyr::Spanned;
 
-use super::{diagnostics::ConfigEntryDiagnostics, health_check::HealthCheckEntry};
+use super::{diagnostics::ConfigEntryDiagnostics, health_check::HealthCheckEntry, list};
 use crate::{
     Diagnostics, SourceLocation,
     rules::{self, ValidationError},
@@ -21,19 +21,20 @@ use crate::{
 pub(super) struct ServiceEntry {
     name: Option<String>,
     frontend: Option<Spanned<String>>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list::deserialize")]
     frontends: Vec<Spanned<String>>,
     algorithm: Option<Spanned<String>>,
     slow_start: Option<Spanned<String>>,
     maglev_slots: Option<Spanned<u32>>,
-    session_affinity: Option<Spanned<i64>>,
-    #[serde(default)]
+    session_affinity: Option<Spanned<String>>,
+    #[serde(default, deserialize_with = "list::deserialize")]
     source_ranges: Vec<Spanned<String>>,
     #[serde(alias = "healthCheck")]
     health_check: Option<HealthCheckEntry>,
     #[serde(rename = "mode")]
     forwarding_mode: Option<Spanned<String>>,
     snat_source: Option<Spanned<String>>,
+    #[serde(deserialize_with = "list::deserialize")]
     backends: Vec<Spanned<BackendEntry>>,
 }
 
@@ -141,7 +142,7 @@ pub(super) fn parse_service(
     }
     if let Some(field) = &service.session_affinity {
         parsed.affinity_timeout =
-            reporter.ok_or_report(field, rules::validate_affinity_timeout(field.value));
+            reporter.ok_or_report(field, rules::parse_affinity_timeout(&field.value));
         reporter.ok_or_report(field, rules::validate_ports_of_affinity(frontends.len()));
     }
     let ranges = service.source_ranges.iter();

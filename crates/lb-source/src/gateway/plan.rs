@@ -165,6 +165,7 @@ impl ObjectIdentityAndStatus {
             // If this were true, a restarted agent would apply no file, in order to preserve an
             // earlier version.
             object_rejected: false,
+            is_mistake: false,
         }
     }
 

@@ -154,6 +154,7 @@ impl ExternalIpOwners {
             // The controller publishes an Event for a rejection. In a file, a rejection would mark
             // the whole configuration as not applied.
             object_rejected: *origin == SourceLocation::Cluster,
+            is_mistake: false,
         });
     }
 

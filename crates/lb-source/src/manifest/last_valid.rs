@@ -100,5 +100,6 @@ fn to_rejection_warning(problem: ConfigProblem) -> ConfigWarning {
         object_name: problem.object_name,
         message: format!("{message}; {remedy}; Naru keeps using the last valid version"),
         object_rejected: true,
+        is_mistake: false,
     }
 }

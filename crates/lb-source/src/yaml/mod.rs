@@ -3,14 +3,16 @@
 mod aliases;
 mod block;
 
-use std::{borrow::Cow, net::SocketAddrV6};
+use std::{borrow::Cow, collections::BTreeSet, net::SocketAddrV6};
 
 use serde::{
     Deserialize,
     de::{DeserializeOwned, IgnoredAny},
 };
 use serde_json::{Value, value::RawValue};
-use serde_saphyr::{Localizer, Location, Options, SnippetMode, Spanned, UserMessageFormatter};
+use serde_saphyr::{
+    Localizer, Location, Options, SnippetMode, Spanned, UserMessageFormatter, granit_parser::Parser,
+};
 
 pub(crate) use self::aliases::AliasBudget;
 use self::aliases::{BudgetExceeded, MAX_ADDED_BYTES, MAX_ADDED_VALUES};
@@ -123,6 +125,19 @@ fn find_unquoted_ipv6_address(line: &str) -> Option<&str> {
         let is_address = value.split('/').next()?.parse::<SocketAddrV6>().is_ok();
         (starts_value && is_address).then_some(value)
     })
+}
+
+/// Returns the lines of `text` with a tag other than the standard ones, such as `!!str`. The search
+/// ends at a syntax error.
+pub(crate) fn find_lines_with_tags(text: &str) -> BTreeSet<u64> {
+    if !text.contains('!') {
+        return BTreeSet::new();
+    }
+    let events = Parser::new_from_str(text).map_while(Result::ok);
+    let tagged = events.filter(|(event, _)| event.tag().is_some_and(|tag| tag.is_custom()));
+    tagged
+        .map(|(_, span)| span.tag_start.unwrap_or(span.start).line() as u64)
+        .collect()
 }
 
 /// Rewords a parser error: replaces Rust type names, and suggests a correction for a misspelled

@@ -57,8 +57,8 @@ pub(super) struct Args {
     /// The view to show at startup
     #[arg(long, value_name = "VIEW", default_value = "services")]
     view: View,
-    /// Seconds between updates, over which the rates are averaged
-    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = parse_interval)]
+    /// Time between updates, over which the rates are averaged
+    #[arg(long, value_name = "DURATION", default_value = "1", value_parser = parse_interval)]
     interval: Duration,
     /// Print one interval as plain text and exit
     #[arg(long)]
@@ -66,12 +66,10 @@ pub(super) struct Args {
 }
 
 fn parse_interval(text: &str) -> Result<Duration, String> {
-    let seconds = text
-        .parse()
-        .ok()
-        .filter(|seconds| (0.1..=3600.0).contains(seconds));
-    let seconds = seconds.ok_or("write seconds, from 0.1 to 3600")?;
-    Ok(Duration::from_secs_f64(seconds))
+    let allowed = Duration::from_millis(100)..=Duration::from_hours(1);
+    let interval = lb_source::duration::parse_duration_or_seconds(text);
+    let interval = interval.filter(|interval| allowed.contains(interval));
+    interval.ok_or_else(|| "write a duration from 100ms to 1h, such as 2s".to_owned())
 }
 
 /// Runs the interactive view until the user quits, or prints one interval with `--once`.

@@ -1,0 +1,155 @@
+//! Describes the settings of each entry for `naru check`, as one `field: value` line each.
+
+use std::{fmt::Display, net::SocketAddr};
+
+use lb_common::ForwardingMode;
+use lb_model::{
+    BgpCommunity, BgpPeerConfig, Endpoint, EndpointCondition, FloatingGroup, FloatingPriority,
+    HealthCheck, HealthProbe, PeerAsn, Service, SnatSourceKind, TrafficPolicy,
+};
+
+/// Describes a service's mode, affinity and backends, and the other settings that it has.
+pub(super) fn describe_service(service: &Service) -> Vec<String> {
+    let mut lines = vec![format!("mode: {}", describe_mode(service))];
+    lines.extend(service.snat_source.map(|source| match source {
+        SnatSourceKind::Node => "SNAT source: node".to_owned(),
+        SnatSourceKind::Vip => "SNAT source: vip".to_owned(),
+    }));
+    lines.push(match (service.affinity_timeout, &service.affinity_group) {
+        (None, _) => "session affinity: none".to_owned(),
+        (Some(timeout), None) => format!("session affinity: {timeout:?}"),
+        (Some(timeout), Some(_)) => {
+            format!("session affinity: {timeout:?}, across the service's ports")
+        }
+    });
+    if service.algorithm.is_hash_based() {
+        lines.push(format!("Maglev slots: {}", service.maglev_slots));
+    }
+    lines.extend(
+        service
+            .slow_start
+            .map(|time| format!("slow start: {time:?}")),
+    );
+    let policies = [
+        ("external", service.external_policy),
+        ("internal", service.internal_policy),
+    ];
+    let local = policies
+        .iter()
+        .filter(|(_, policy)| *policy == TrafficPolicy::Local);
+    lines.extend(local.map(|(kind, _)| format!("{kind} traffic policy: Local")));
+    if !service.source_ranges.is_empty() {
+        lines.push(format!(
+            "source ranges: {}",
+            join_with_commas(&service.source_ranges)
+        ));
+    }
+    lines.extend(service.health_check.iter().map(describe_health_check));
+    lines.extend(service.endpoints.iter().map(describe_backend));
+    lines
+}
+
+fn describe_mode(service: &Service) -> &'static str {
+    match (service.remote_forwarding_mode, service.has_plain_servers) {
+        (ForwardingMode::Dsr, true) => "direct",
+        (ForwardingMode::Dsr, false) => "dsr",
+        (_, true) => "dnat",
+        _ if service.set_by_user.forwarding_mode_is_set || service.frontends.is_empty() => "nat",
+        _ => "nat, or the agent's --default-mode",
+    }
+}
+
+fn describe_backend((address, endpoint): (&SocketAddr, &Endpoint)) -> String {
+    let address = match address.port() {
+        0 => format!("{} at the client's port", address.ip()),
+        _ => address.to_string(),
+    };
+    let node = endpoint.node.as_ref().map(|node| format!(", node {node}"));
+    let condition = match endpoint.condition {
+        EndpointCondition::Ready => "",
+        EndpointCondition::Backup => ", backup",
+        EndpointCondition::Draining => ", terminating",
+        EndpointCondition::Unhealthy => ", not ready",
+    };
+    format!(
+        "backend: {address}, weight {}{}{condition}",
+        endpoint.weight,
+        node.unwrap_or_default()
+    )
+}
+
+/// Describes a check. The arguments of a command are only counted, because they may hold a password.
+fn describe_health_check(check: &HealthCheck) -> String {
+    match &check.probe {
+        HealthProbe::Command(command) => format!(
+            "health check: {check} arguments={}",
+            command.arguments.len()
+        ),
+        _ => format!("health check: {check}"),
+    }
+}
+
+/// Describes the addresses, the interface, the priorities and the checks of floating addresses.
+pub(super) fn describe_floating_group(group: &FloatingGroup) -> Vec<String> {
+    let interface = match &group.interface {
+        Some(name) => format!("{name}, for the addresses outside the host's subnets"),
+        None => "the one in each address's subnet".to_owned(),
+    };
+    let priority = match &group.priority {
+        FloatingPriority::ThisNode(priority) => format!("{priority} on this host"),
+        FloatingPriority::ByNode(priorities) => {
+            let named = priorities
+                .iter()
+                .map(|(node, priority)| format!("{priority} on {node}"));
+            join_with_commas(named.chain(["0 on other hosts".to_owned()]))
+        }
+    };
+    let mut lines = vec![
+        format!("addresses: {}", join_with_commas(&group.addresses)),
+        format!("interface: {interface}"),
+        format!("priority: {priority}"),
+    ];
+    lines.extend(group.health_checks.iter().map(describe_health_check));
+    lines
+}
+
+/// Describes a BGP peer in one line, without its password.
+pub(super) fn describe_bgp_peer(peer: &BgpPeerConfig) -> String {
+    let asn = match peer.asn {
+        PeerAsn::Number(number) => format!("AS {number}"),
+        PeerAsn::Internal => "internal".to_owned(),
+        PeerAsn::External => "external".to_owned(),
+    };
+    let mut parts = vec![
+        peer.display_address(),
+        asn,
+        format!("local AS {}", peer.local_asn),
+    ];
+    parts.extend(peer.vrf.as_ref().map(|vrf| format!("VRF {vrf}")));
+    let options = [
+        (peer.password.is_some(), "password"),
+        (peer.bfd.is_some(), "BFD"),
+        (peer.multihop, "multihop"),
+    ];
+    parts.extend(
+        options
+            .iter()
+            .filter(|(is_set, _)| *is_set)
+            .map(|(_, name)| (*name).to_owned()),
+    );
+    parts.join(", ")
+}
+
+/// Formats a community as the configuration writes it.
+pub(super) fn format_community(community: &BgpCommunity) -> String {
+    match community {
+        BgpCommunity::Standard(value) => format!("{}:{}", value >> 16, value & 0xffff),
+        BgpCommunity::Large([global, first, second]) => format!("large:{global}:{first}:{second}"),
+    }
+}
+
+/// Joins the texts of `items` with commas.
+pub(super) fn join_with_commas(items: impl IntoIterator<Item = impl Display>) -> String {
+    let texts: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    texts.join(", ")
+}
