@@ -104,8 +104,8 @@ impl core::fmt::Display for ForwardingMode {
 /// Value of the `BACKENDS` map (key: [`BackendId::index`]), 64 bytes.
 ///
 /// Writing the value is not atomic, so the agent changes it only while no slot refers to it. The
-/// exceptions are `liveness`, `accepts_new_flows` and `least_connections_weight`, which are one word
-/// each, and `dsr_node_addr`, where a torn read loses one packet. The index of a removed backend is reused only after a grace period.
+/// exceptions are `liveness`, `accepts_new_flows`, `keeps_affinities` and `least_connections_weight`,
+/// which are one word each, and `dsr_node_addr`, where a torn read loses one packet. The index of a removed backend is reused only after a grace period.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Backend {
@@ -134,7 +134,9 @@ pub struct Backend {
     /// 1 if the backend is another machine that runs no Naru and sees the client's address. In mode
     /// `dsr` it has the VIP itself, and in mode `local` this node is its gateway.
     is_plain_server: u32,
-    pad: u32,
+    /// 1 while the backend is drained in a service with session affinity, so that the clients that
+    /// are bound to it still get it; otherwise 0.
+    pub keeps_affinities: u32,
     /// The weight by which the algorithm `least-connections` divides the backend's open flows. It
     /// is 0 if no service selects the backend that way, and its flows are then not counted.
     pub least_connections_weight: u32,
@@ -152,7 +154,7 @@ impl Backend {
     /// Established connections stay on it; traffic that can move goes to other backends.
     pub const FAILED: u32 = 2;
 
-    /// Creates a live backend with zeroed padding.
+    /// Creates a live backend that is in no slot table.
     pub const fn new(
         id: BackendId,
         addr: Addr,
@@ -171,7 +173,7 @@ impl Backend {
             had_stateless_flows: 0,
             dsr_node_addr: Addr::UNSPECIFIED,
             is_plain_server: 0,
-            pad: 0,
+            keeps_affinities: 0,
             least_connections_weight: 0,
         }
     }
@@ -232,8 +234,15 @@ impl Backend {
         Self {
             liveness: 0,
             accepts_new_flows: 0,
+            keeps_affinities: 0,
             ..*self
         }
+    }
+
+    /// Returns whether a session affinity may send a new flow to the backend.
+    #[inline(always)]
+    pub const fn accepts_bound_clients(&self) -> bool {
+        self.accepts_new_flows | self.keeps_affinities != 0
     }
 
     /// Returns the forwarding mode by which packets reach this backend.

@@ -154,7 +154,8 @@ pub const fn can_skip_timeout_refresh(until: u32, now: u32) -> bool {
 /// flow's idle timeout.
 const MAX_SKIP_REFRESH_TICKS: u32 = 64;
 
-/// The key in `RESET_HOLDS` under which the unknown segments of servers in mode `dnat` are held back.
+/// The key in `RESET_HOLDS` under which the unknown segments of servers are held back: those in mode
+/// `dnat`, and those that reply to a floating address.
 pub const EARLY_REPLY_HOLD: Addr = Addr::from_words([0; 4]);
 
 /// The connection tracking state of a flow, as a set of flags. The flags determine the flow's

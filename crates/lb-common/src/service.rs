@@ -151,11 +151,16 @@ impl SessionAffinityEntry {
         BackendId(Self::BACKEND.get(self.0) as u32)
     }
 
+    /// Returns the last tick in which the affinity is valid.
+    pub const fn expires_at_tick(self) -> u32 {
+        Self::EXPIRES.get(self.0) as u32
+    }
+
     /// Returns the number of ticks from `now` until the affinity expires, or 0 if it has.
     pub const fn ticks_left(self, now: u32) -> u32 {
         match self.is_expired(now) {
             true => 0,
-            false => (Self::EXPIRES.get(self.0) as u32).wrapping_sub(now),
+            false => self.expires_at_tick().wrapping_sub(now),
         }
     }
 

@@ -17,6 +17,7 @@ mod lan;
 mod limits;
 mod persistent_map;
 mod service;
+mod snat_source;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,6 +53,7 @@ pub use self::{
     },
     persistent_map::PersistentMap,
     service::*,
+    snat_source::describe_unusable_snat_source,
 };
 
 /// The services, nodes, address pools and advertisements that Naru should serve.

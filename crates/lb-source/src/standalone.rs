@@ -161,6 +161,17 @@ impl TakenFrontends {
     }
 }
 
+/// Adds a warning for each floating address of `file` that cannot be the SNAT source of its services.
+pub(super) fn warn_of_unusable_snat_sources(file: &str, loaded: &mut crate::LoadedSource) {
+    let mut diagnostics = Diagnostics::default();
+    for (ip, backend) in loaded.desired.find_unusable_snat_sources(|_| false) {
+        let message = lb_model::describe_unusable_snat_source(ip, backend);
+        diagnostics.warn(&SourceLocation::whole_file(file), "", message);
+    }
+    loaded.warnings.extend(diagnostics.warnings);
+    loaded.warnings.sort();
+}
+
 /// Builds the desired state from service definitions. Rejects duplicate frontends, backends and
 /// names.
 pub(super) fn build_desired_state(

@@ -3,7 +3,9 @@
 
 use lb_common::{
     AddressRoles, FlowOrigin, Frontend, FrontendMapValue, Hook, NodePortState, Port, Protocol,
-    Tuple, Verdict, flow::tcp_flag, path_probe,
+    SnatSource, Tuple, Verdict,
+    flow::{EARLY_REPLY_HOLD, has_expired, tcp_flag},
+    path_probe,
 };
 
 use crate::{
@@ -13,7 +15,7 @@ use crate::{
         host_flow, local_backend, pod_ip,
     },
     forward::next_hop_cache,
-    maps::{ADDRESSES, FRONTENDS, NODE_PORTS},
+    maps::{ADDRESSES, FRONTENDS, NODE_PORTS, RESET_HOLDS},
     packet::{
         frame::{Context, TcIndexFlag},
         headers::{FragmentKind, Headers, PayloadKind},
@@ -138,6 +140,9 @@ pub fn classify_ingress(
                 if ctx.hook == Hook::Xdp && is_dhcp_reply(&headers.tuple) {
                     return Err(verdict_when_no_service_matches(usage, Verdict::LeftToTc));
                 }
+                if is_early_reply_to_floating_address(headers, scratch) {
+                    return Err(Verdict::RefusalSuppressed);
+                }
             }
             if ctx.hook != Hook::Xdp
                 && usage != AddressRoles::LOCAL_BACKEND
@@ -169,6 +174,27 @@ pub fn classify_ingress(
         usage,
         headers.payload_kind.drop_verdict_if_no_service(),
     ))
+}
+
+/// Returns whether a segment may be a backend's reply to a floating address that has just moved here,
+/// ahead of its flow's replica. The stack would answer it with a reset.
+#[inline(always)]
+fn is_early_reply_to_floating_address(headers: &Headers, scratch: &mut Scratch) -> bool {
+    let (tuple, now) = (&headers.tuple, scratch.classification.arrival_time_ticks);
+    let roles = scratch.classification.dst_address_roles;
+    if !roles.contains(AddressRoles::HOST.with(AddressRoles::VIP_SNAT_REPLIES))
+        || !headers.is_tcp()
+        || headers.is_initial_syn()
+        || tuple.dst_port.get() < SnatSource::FIRST_VIP_PORT
+    {
+        return false;
+    }
+    // The key is built in scratch memory to save stack space.
+    scratch.route_dst = EARLY_REPLY_HOLD;
+    // SAFETY: the value is one word, so it cannot be torn.
+    let last_tick = unsafe { RESET_HOLDS.get(&scratch.route_dst) };
+    last_tick.is_some_and(|last_tick| !has_expired(*last_tick, now))
+        && !host_flow::has_host_flow(tuple, now)
 }
 
 /// Returns how a packet that matches no frontend and no flow passes to the host, or `None` if the next

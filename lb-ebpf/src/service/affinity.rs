@@ -25,7 +25,7 @@ pub fn is_source_allowed(addr: Addr, service: u32) -> bool {
 }
 
 /// Returns the client's backend under session affinity, if the affinity has not expired and the
-/// backend still accepts new flows.
+/// backend accepts new flows or is only drained.
 #[inline(always)]
 pub fn lookup_affinity(
     addr: Addr,
@@ -47,7 +47,7 @@ pub fn lookup_affinity(
     if affinity.is_expired(now) {
         return None;
     }
-    flow::lookup_backend(affinity.backend()).filter(|backend| backend.accepts_new_flows != 0)
+    flow::lookup_backend(affinity.backend()).filter(|backend| backend.accepts_bound_clients())
 }
 
 /// Records the backend of a client's new flow, if the service has session affinity. If that spans

@@ -6,6 +6,7 @@
 //! NDP, and a sweeper removes expired entries from the flow table.
 
 mod address;
+mod affinity;
 mod apply;
 mod drain;
 mod floating;

@@ -20,6 +20,7 @@ use lb_source::ConfigSource;
 use super::{
     Options,
     address::{assign::AddressAssigner, dhcp::DhcpLeases, unusable::UnusableAddresses},
+    affinity::AffinityRenewal,
     apply::AppliedState,
     floating::FloatingAddresses,
     health::BackendHealth,
@@ -115,6 +116,8 @@ pub(super) struct AgentState {
     pub(super) flow_replication: Option<FlowReplication>,
     /// The neighbour entries of this node's VIPs that are SNAT sources.
     pub(super) snat_vip_neighbours: SnatVipNeighbours,
+    /// Keeps the session affinities of connected clients from expiring.
+    pub(super) affinity_renewal: AffinityRenewal,
     /// The BGP sessions, and the VIPs advertised over them.
     pub(super) bgp: BgpAdvertiser,
     /// Probes that check whether client traffic to each VIP reaches a backend and returns.
@@ -238,6 +241,7 @@ impl AgentState {
             inherited_previous_owners,
             flow_replication: None,
             snat_vip_neighbours: SnatVipNeighbours::default(),
+            affinity_renewal: AffinityRenewal::default(),
             bgp: BgpAdvertiser::new(announceable_vips(&datapath)),
             path_prober: PathProber::default(),
             warnings: Warnings::default(),

@@ -5,7 +5,7 @@ use std::{fmt::Display, net::SocketAddr};
 use lb_common::ForwardingMode;
 use lb_model::{
     BgpCommunity, BgpPeerConfig, Endpoint, EndpointCondition, FloatingGroup, FloatingPriority,
-    HealthCheck, HealthProbe, PeerAsn, Service, SnatSourceKind, TrafficPolicy,
+    GroupAddress, HealthCheck, HealthProbe, PeerAsn, Service, SnatSourceKind, TrafficPolicy,
 };
 
 /// Describes a service's mode, affinity and backends, and the other settings that it has.
@@ -91,10 +91,6 @@ fn describe_health_check(check: &HealthCheck) -> String {
 
 /// Describes the addresses, the interface, the priorities and the checks of floating addresses.
 pub(super) fn describe_floating_group(group: &FloatingGroup) -> Vec<String> {
-    let interface = match &group.interface {
-        Some(name) => format!("{name}, for the addresses outside the host's subnets"),
-        None => "the one in each address's subnet".to_owned(),
-    };
     let priority = match &group.priority {
         FloatingPriority::ThisNode(priority) => format!("{priority} on this host"),
         FloatingPriority::ByNode(priorities) => {
@@ -104,13 +100,22 @@ pub(super) fn describe_floating_group(group: &FloatingGroup) -> Vec<String> {
             join_with_commas(named.chain(["0 on other hosts".to_owned()]))
         }
     };
-    let mut lines = vec![
-        format!("addresses: {}", join_with_commas(&group.addresses)),
-        format!("interface: {interface}"),
-        format!("priority: {priority}"),
-    ];
+    let mut lines: Vec<String> = group.addresses.iter().map(describe_address).collect();
+    lines.push(format!("priority: {priority}"));
     lines.extend(group.health_checks.iter().map(describe_health_check));
+    if group.keep_if_all_hosts_fail {
+        lines.push("kept if the checks fail on all hosts".to_owned());
+    }
     lines
+}
+
+fn describe_address(entry: &GroupAddress) -> String {
+    let interface = match &entry.interface {
+        Some(name) if entry.is_link_local() => name.clone(),
+        Some(name) => format!("the interface in its subnet, or else on {name}"),
+        None => "the interface in its subnet".to_owned(),
+    };
+    format!("address: {} on {interface}", entry.address)
 }
 
 /// Describes a BGP peer in one line, without its password.

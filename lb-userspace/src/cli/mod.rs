@@ -182,8 +182,8 @@ Examples:
     /// Send no new flows to a backend; its existing flows continue
     #[command(after_help = "\
 The backend stays drained until --undo, even if the agent restarts. Run the command again to see
-how many connections the backend still has. `naru completions` lets root's shell complete the names
-of backends.
+how many connections the backend still has. Clients with a session affinity keep the backend.
+`naru completions` lets root's shell complete the names of backends.
 
 Examples:
   naru drain 10.0.0.11:8080          one port of a server

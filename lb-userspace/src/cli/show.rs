@@ -578,6 +578,13 @@ fn print_drain_result(result: &DrainResult) {
     for (backend, count) in &result.connections_by_backend {
         println!("{backend} still has {}", format_count(*count, "connection"));
     }
+    if result.clients_with_affinity > 0 {
+        println!(
+            "session affinity still sends the new connections of {} there: wait until none is left, \
+             or remove the backend from the service",
+            format_count(result.clients_with_affinity as u64, "client")
+        );
+    }
     if result.connection_counts_incomplete {
         println!(
             "connections of Maglev services are counted when they send their next packet: run this \

@@ -308,6 +308,10 @@ pub struct DrainResult {
     #[serde(default)]
     #[serde(rename = "connections")]
     pub connections_by_backend: BTreeMap<SocketAddr, u64>,
+    /// Number of clients whose session affinity still sends their new connections to a matching
+    /// backend.
+    #[serde(default)]
+    pub clients_with_affinity: usize,
     /// Whether the connection counts may be too low. A connection to a Maglev service is counted
     /// only once it sends its next packet.
     #[serde(default)]

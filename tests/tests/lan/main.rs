@@ -77,6 +77,7 @@ mod remedies;
 mod reply_path;
 mod routed_cluster_ips;
 mod self_test;
+mod shared_addresses;
 mod shared_resources;
 mod sharing;
 mod side_interfaces;

@@ -1,6 +1,10 @@
 //! Port ranges and whole addresses, for clients outside, in pods and on the node.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream},
+    thread::sleep,
+    time::Duration,
+};
 
 use naru_lab::{IpFamilies, Lab, PodSpec, Topology};
 use serde_json::json;
@@ -90,6 +94,40 @@ fn a_client_stays_with_one_healthy_server_on_a_control_port_and_a_range() {
     );
     assert_eq!(explained["service"], "-/ftp:30000-30100");
     assert_eq!(explained["backend"], format!("{pod4}:30077"));
+}
+
+#[test]
+fn a_session_stays_with_its_server_for_longer_than_the_affinity_and_through_a_drain() {
+    let topology = Topology::three_nodes_no_pods().with_client("other");
+    let lab = Lab::build(topology.with_ip_families(IpFamilies::DualStack)).unwrap();
+    let _servers = ["nuc02", "nuc03"].map(|name| start_nginx(&lab, name, &["21", "30000"]));
+    let [vip4, vip6] = both_families(VIP);
+    let config = format!(
+        "services:
+- frontends: [{vip4}:21, {vip4}:30000-30100]
+  session_affinity: 3
+  backends: [192.168.56.102, 192.168.56.103]
+- {{frontend: '[{vip6}]:21', backends: ['[fd00::c0a8:3866]:21']}}
+"
+    );
+    let agent = start_agent_with_config(&lab, &config, &[]);
+    let [client, other] = ["client", "other"].map(|name| lab.netns(name));
+    // The range's own rotation would now give the client the other server.
+    let open_control = |machine: &NetNs| machine.run_inside(|| TcpStream::connect((vip4, 21)));
+    assert_eq!(ask_for_server(other, vip4, 21), "nuc02");
+    let control = open_control(client).unwrap().unwrap();
+    sleep(Duration::from_secs(5));
+    assert_eq!(ask_for_server(client, vip4, 30_000), "nuc03");
+
+    let drain = || cli_json(&agent, "drain 192.168.56.103");
+    assert_eq!(drain()["clients_with_affinity"], 1);
+    assert_eq!(ask_for_server(client, vip4, 30_000), "nuc03");
+    assert_eq!(ask_for_server(other, vip4, 30_000), "nuc02");
+    drop(control);
+    wait_until("the affinity has expired", || {
+        drain()["clients_with_affinity"] == 0
+    });
+    assert_eq!(ask_for_server(client, vip4, 30_000), "nuc02");
 }
 
 /// Serves all ports of the cluster IP and of the node's address with `backend`.

@@ -52,6 +52,7 @@ mod pass_or_drop;
 mod plain_servers;
 mod pod_ip;
 mod pool;
+mod port_changes;
 mod port_ranges;
 mod prelude;
 mod programs;
@@ -211,6 +212,7 @@ fn main() -> ExitCode {
         table_changes::register_tests();
         takeover::register_tests();
         replicas::register_tests();
+        port_changes::register_tests();
         port_ranges::register_tests();
         plain_servers::register_tests();
         local_backends::register_tests();

@@ -2,6 +2,7 @@
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
+    thread::sleep,
     time::Duration,
 };
 
@@ -15,12 +16,12 @@ use crate::{
 };
 
 /// Returns the IP address of `addr` with another port.
-fn at_port(addr: &str, port: u16) -> String {
+pub(crate) fn at_port(addr: &str, port: u16) -> String {
     SocketAddr::new(parse_addr(addr).ip(), port).to_string()
 }
 
 /// Returns a service for `ports`, such as `10-20/udp`, on the IP address of `vip`.
-fn range_service(vip: &str, ports: &str, backends: &[&str]) -> Service {
+pub(crate) fn range_service(vip: &str, ports: &str, backends: &[&str]) -> Service {
     let frontend = at_port(vip, 0);
     let frontend = format!("{}{ports}", frontend.strip_suffix('0').unwrap());
     let backends: Vec<String> = backends.iter().map(|addr| at_port(addr, 0)).collect();
@@ -63,6 +64,10 @@ pub(crate) fn register_tests() {
     case("port range: flows and session affinity continue on another node")
         .register(check_replicas);
     case("port range: session affinity spans ports and protocols").register(check_affinity);
+    case("port range: session affinity lasts on all ports while a connection is open")
+        .register(check_affinity_of_open_connection);
+    case("port range: a drained server keeps its clients on all ports, also on another node")
+        .register(check_affinity_of_drained_server);
     case("port range: Maglev gives a client one server on all ports without an affinity entry")
         .register(check_maglev_affinity);
 }
@@ -261,7 +266,7 @@ fn check_replicas() {
             successor.assert_nat_forward(first_hook(), &segment, &server),
             source
         );
-        // A node that has single ports in place of the range takes neither.
+        // A node that has single ports in place of the range takes the flow, and not the affinity.
         drop(successor);
         let single_ports = Service {
             frontends: [&vip, &at_port(&vip, 1)]
@@ -270,7 +275,7 @@ fn check_replicas() {
             endpoints: rr_service(&[], &[&server]).endpoints,
             ..services[0].clone()
         };
-        assert_eq!(import_all(&TestNode::new(&[single_ports]), &replicas), 0);
+        assert_eq!(import_all(&TestNode::new(&[single_ports]), &replicas), 1);
     }
 }
 
@@ -311,6 +316,84 @@ fn check_affinity() {
             assert_eq!(reached_ips(&mut node, &packets).len(), 1);
         }
     }
+}
+
+/// Returns the server that gets a new connection from `port` of client machine `n` to the range.
+fn open_data_connection(node: &mut TestNode, n: u8, port: u16) -> String {
+    let client = at_port(&other_client(&V4, n), port);
+    let reached = node.send_and_get_pod(&tcp(&client, &at_port(WEB_VIP, 12_345), SYN));
+    at_port(&reached, 3000)
+}
+
+fn check_affinity_of_open_connection() {
+    let [a, b, _] = V4.local_pods;
+    let services = services_with_one_affinity(&V4, &V4.local_pods).map(|service| Service {
+        affinity_timeout: Some(Duration::from_secs(2)),
+        ..service
+    });
+    let mut node = TestNode::new(&services);
+    let clients = [0, 1, 2].map(|n| other_client(&V4, n));
+    for (client, pod) in clients.iter().zip(V4.local_pods) {
+        node.assert_dnat_to_pod(&tcp(client, WEB_VIP, SYN), pod);
+        node.assert_reverse_nat(&tcp(pod, client, SYN | ACK), WEB_VIP);
+    }
+    // The first client never completes its handshake, and the third closes its connection.
+    node.assert_dnat_to_pod(&tcp(&clients[1], WEB_VIP, ACK), b);
+    node.assert_dnat_to_pod(&tcp(&clients[2], WEB_VIP, FIN | ACK), V4.local_pods[2]);
+    // The datapath's clock advances in ticks of 1.07 s.
+    sleep(Duration::from_millis(3 * 1074 + 200));
+    let mut affinities = node.datapath.open_session_affinities().unwrap();
+    affinities.renew().unwrap();
+    assert_eq!(open_data_connection(&mut node, 1, 41_000), b);
+    // The others follow the range's own rotation.
+    assert_eq!(open_data_connection(&mut node, 2, 41_000), a);
+    assert_eq!(open_data_connection(&mut node, 0, 41_000), b);
+}
+
+fn check_affinity_of_drained_server() {
+    let [a, b, _] = V4.local_pods;
+    let with_drained = |backends: &[&str], drained: &[&str]| {
+        services_with_one_affinity(&V4, backends).map(|mut service| {
+            for (address, endpoint) in &mut service.endpoints {
+                let mut drained = drained.iter();
+                let is_drained = drained.any(|pod| parse_addr(pod).ip() == address.ip());
+                endpoint.weight = (!is_drained).into();
+            }
+            service
+        })
+    };
+    let mut node = TestNode::new(&with_drained(&[a, b], &[]));
+    node.assert_dnat_to_pod(&tcp(&other_client(&V4, 0), WEB_VIP, SYN), a);
+    node.set_services(&with_drained(&[a, b], &[a, b]));
+    assert_eq!(open_data_connection(&mut node, 0, 41_000), a);
+    node.set_services(&with_drained(&[a, b], &[a]));
+    let mut node = node.restart_agent();
+    node.set_services(&with_drained(&[a, b], &[a]));
+    assert_eq!(open_data_connection(&mut node, 0, 41_001), a);
+    for n in 1..4 {
+        assert_eq!(open_data_connection(&mut node, n, 41_000), b);
+    }
+    let affinities = node.datapath.open_session_affinities().unwrap();
+    let count = affinities.count_clients_of_drained(&[parse_addr(a)]);
+    assert_eq!(count.unwrap(), 1);
+    drop(affinities);
+
+    let replicas = export_all(node);
+    let mut node = TestNode::new(&with_drained(&[a, b], &[a]));
+    import_all(&node, &replicas);
+    assert_eq!(open_data_connection(&mut node, 0, 41_002), a);
+    // A drained server that fails loses its clients.
+    let mut failed = with_drained(&[a, b], &[a]);
+    for endpoint in failed
+        .iter_mut()
+        .flat_map(|service| service.endpoints.values_mut())
+    {
+        if endpoint.weight == 0 {
+            endpoint.condition = lb_model::EndpointCondition::Unhealthy;
+        }
+    }
+    node.set_services(&failed);
+    assert_eq!(open_data_connection(&mut node, 0, 41_003), b);
 }
 
 fn check_maglev_affinity() {

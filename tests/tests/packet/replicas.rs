@@ -1,7 +1,7 @@
 //! Tests what keeps connections alive when their VIP moves: replicas of flow entries, the VIP as the
 //! SNAT source, and resets that are held back.
 
-use std::{thread::sleep, time::Duration};
+use std::{net::SocketAddr, thread::sleep, time::Duration};
 
 use lb_common::{Addr, Algorithm, FlowState};
 use lb_model::{Service, SnatSourceKind};
@@ -55,7 +55,32 @@ fn open_nat_connection(node: &mut TestNode, family: &FamilyAddrs, n: u16, backen
     source
 }
 
+fn check_floating_address_as_source() {
+    for family in FAMILIES {
+        let (ip, server) = (parse_addr(family.vip).ip(), family.remote_backend);
+        let services = [with_vip_snat(rr_service(&[family.vip], &[server]))];
+        let mut owner = TestNode::with_floating_address(&services, ip);
+        let source = open_nat_connection(&mut owner, &family, 0, server);
+        assert_eq!(parse_addr(&source).ip(), ip);
+        let replicas = export_all(owner);
+
+        let mut successor = TestNode::with_floating_address(&services, ip);
+        let reply = tcp(server, &source, ACK);
+        let mut holds = successor.datapath.open_reset_holds();
+        holds.hold_early_replies().unwrap();
+        successor.assert_verdict(first_hook(), &reply, RefusalSuppressed);
+        // The host's own connections are not held back.
+        let own = SocketAddr::new(ip, parse_addr(&source).port() ^ 1).to_string();
+        successor.assert_unchanged(TcEgress, &tcp(&own, server, SYN), NotOurs);
+        successor.assert_unchanged(first_hook(), &tcp(server, &own, SYN | ACK), HostPort);
+        assert_eq!(import_all(&successor, &replicas), 1);
+        successor.assert_nat_reply(reply, family.vip, &family.client_addr(0));
+    }
+}
+
 pub(crate) fn register_tests() {
+    case("replicas: connections with a floating address as their source continue on another node")
+        .register(check_floating_address_as_source);
     case("replicas: DSR connections with round robin continue on a node with other backend IDs")
         .register(check_dsr_connections);
     case("replicas: NAT connections continue if their source is the VIP")

@@ -194,6 +194,18 @@ impl TestNode {
         node
     }
 
+    /// Creates a node on which `ip` is a floating address.
+    pub(crate) fn with_floating_address(services: &[Service], ip: std::net::IpAddr) -> Self {
+        let mut node = Self::new(&[]);
+        node.node_facts.host_addresses.insert(ip);
+        node.desired.floating_groups = vec![lb_model::FloatingGroup {
+            addresses: vec![ip.into()],
+            ..lb_model::FloatingGroup::default()
+        }];
+        node.set_services(services);
+        node
+    }
+
     /// Returns the node after the drain window of its initial services has ended.
     #[must_use]
     pub(crate) fn after_drain_window(mut self) -> Self {

@@ -15,7 +15,7 @@ use crate::{
     promises::{
         ANY_CAUSE, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, TAKEOVER_TIME,
         falls_back_to_nat, find_promise, find_unsupported, is_blind_spot, is_cut_off_with_client,
-        list_causes, outlives_owner,
+        list_causes, outlives_owner, refuses_vip_as_source,
     },
 };
 
@@ -308,7 +308,6 @@ impl Observations {
             DataBlocked,
             ServerDies,
             OverlappingFaults,
-            PortWidened,
         ]);
         let until = self.event_period().filter(|_| !keeps_backends);
         let period = self.ready_at..until.map_or(Duration::MAX, |event| event.start);
@@ -405,7 +404,7 @@ fn expect_source(scenario: Scenario, client: IpAddr, backend: &str) -> IpAddr {
     if is_local || scenario.has_any(&[Dsr, Direct, Dnat, Floating]) && !falls_back_to_nat(scenario)
     {
         client
-    } else if scenario.has(NatFromVip) {
+    } else if scenario.has(NatFromVip) && !refuses_vip_as_source(scenario) {
         scenario.vip()
     } else if scenario.has(NatFromAddress) {
         scenario.snat_address(0)

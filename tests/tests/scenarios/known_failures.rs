@@ -26,24 +26,7 @@ pub struct KnownFailure {
     pub example: Option<&'static str>,
 }
 
-const STREAMS: &[Value] = &[Chat, Download, Upload, BusyThenIdle, HalfClosed, UdpFlow];
-
-pub const KNOWN_FAILURES: &[KnownFailure] = &[
-    KnownFailure {
-        description: "Widening a port to a range resets its connections",
-        values: &[&[PortWidened]],
-        kinds: &[Broken, Paused, UdpMoved],
-        victims: STREAMS,
-        example: Some("file chat port-widened"),
-    },
-    KnownFailure {
-        description: "`snat_source: vip` is ignored on a floating address",
-        values: &[&[FloatingService], &[NatFromVip]],
-        kinds: &[SettingIgnored, Broken, Paused, UdpMoved],
-        victims: &[],
-        example: Some("floating-service nat-from-vip"),
-    },
-];
+pub const KNOWN_FAILURES: &[KnownFailure] = &[];
 
 /// Scenarios that have shown a fault which needs more than a pair of values. They run with the pairs.
 pub const FIXED_FAILURES: &[&str] = &[
@@ -53,6 +36,9 @@ pub const FIXED_FAILURES: &[&str] = &[
     "manifests third-node mac-filter dsr chat agent-killed",
     "manifests udp-flow address-changed",
     "manifests mac-filter plain-server chat agent-stopped",
+    "file chat port-widened",
+    "manifests dsr maglev chat udp-flow port-widened",
+    "floating-service nat-from-vip plain-server chat agent-stopped",
 ];
 
 impl KnownFailure {

@@ -183,8 +183,10 @@ fn check_documentation() -> Result<(), Failed> {
     let page = fs::read_to_string(PROMISES_PAGE)?;
     let (before, rest) = page.split_once(GENERATED_START).ok_or("no start marker")?;
     let (_, after) = rest.split_once(GENERATED_END).ok_or("no end marker")?;
-    let mut tables =
-        promises::render_tables() + "\n| known failure | example scenario |\n|---|---|\n";
+    let mut tables = promises::render_tables();
+    if !KNOWN_FAILURES.is_empty() {
+        tables += "\n| known failure | example scenario |\n|---|---|\n";
+    }
     for known in KNOWN_FAILURES {
         let example = known.example.map(|example| format!("`{example}`"));
         tables += &format!(

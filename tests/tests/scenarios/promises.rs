@@ -157,7 +157,15 @@ pub fn is_cut_off_with_client(scenario: Scenario) -> bool {
 
 /// Returns whether the mode's connections need nothing of the node that has accepted them.
 pub fn outlives_owner(scenario: Scenario) -> bool {
-    !scenario.has_any(&[Nat, NatFromAddress]) && !falls_back_to_nat(scenario)
+    !scenario.has_any(&[Nat, NatFromAddress])
+        && !falls_back_to_nat(scenario)
+        && !refuses_vip_as_source(scenario)
+}
+
+/// Returns whether the nodes use their own addresses in place of a floating address as the source, and
+/// warn of it, because the backends are on the nodes.
+pub fn refuses_vip_as_source(scenario: Scenario) -> bool {
+    scenario.has(FloatingService) && scenario.has(NatFromVip) && !scenario.has(PlainServer)
 }
 
 /// Returns whether the probes of mode `dsr` fail, so that the nodes use `nat` and warn of it.

@@ -29,7 +29,7 @@ pub(super) fn may_have_links(service: &Service) -> bool {
 }
 
 /// Joins the backends of each server in a ring, across the ports and traffic policies that share a
-/// session affinity. A server that takes no new flows on one of them is not linked to it.
+/// session affinity. A server that bound clients cannot use on one of them is not linked to it.
 pub(super) fn link_backends_with_shared_affinity(
     image: &mut MapImage,
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
@@ -79,7 +79,8 @@ pub(super) fn link_backends_with_shared_affinity(
 fn build_rings(ports: &[(u32, &ServiceVariant<'_>)]) -> Vec<(ServiceBackend, ServiceBackend)> {
     let mut rings: BTreeMap<IpAddr, Vec<ServiceBackend>> = BTreeMap::new();
     for &(service_index, variant) in ports {
-        for endpoint in slots::endpoints_for_new_flows(variant) {
+        let active = slots::endpoints_for_new_flows(variant).into_iter();
+        for endpoint in active.chain(slots::endpoints_for_bound_clients(variant)) {
             let ring = rings.entry(endpoint.addr.ip()).or_default();
             if ring
                 .last()

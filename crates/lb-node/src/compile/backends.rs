@@ -10,6 +10,7 @@ use lb_model::{EndpointCondition, Node};
 
 use super::{
     image::{BackendTable, LiveMapState, Shortage, Shortages},
+    port_changes,
     variants::{ForwardingPath, ResolvedEndpoint, ServiceFamilyPolicyKey, ServiceVariant},
 };
 
@@ -23,12 +24,19 @@ struct BackendIdentity {
 }
 
 /// Backends that only existing flows use, because new flows reach the same endpoint by a different
-/// forwarding path.
+/// forwarding path or a different kind of frontend.
 #[derive(Default)]
-pub(super) struct BackendsKeptForOldFlows(BTreeMap<BackendIdentity, BackendId>);
+pub(super) struct BackendsKeptForOldFlows(BTreeMap<BackendIdentity, KeptBackend>);
+
+#[derive(Clone, Copy)]
+struct KeptBackend {
+    id: BackendId,
+    /// The endpoint that new flows use in its place, and whose health it shares.
+    successor: SocketAddr,
+}
 
 /// Assigns a backend ID to every endpoint, including draining ones. Returns the backends that only
-/// existing flows still need, because new flows reach their endpoint by another forwarding path.
+/// existing flows still need, because new flows reach their endpoint in another way.
 /// Removes the endpoints for which no index is free.
 pub(super) fn assign_backend_ids(
     variants: &mut BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
@@ -79,23 +87,34 @@ pub(super) fn assign_backend_ids(
             }
         }
     }
-    let mut unreferenced = BTreeMap::new();
-    if !with_other_path.is_empty() {
-        let variants = variants.values();
-        let referenced = variants.flat_map(|variant| {
+    let with_other_port = port_changes::find_replaced_backends(variants, &live_table, live_state);
+    let mut kept = BackendsKeptForOldFlows::default();
+    if !with_other_path.is_empty() || !with_other_port.is_empty() {
+        let referenced = variants.values().flat_map(|variant| {
             let protocol = variant.protocol as u8;
             let endpoints = variant.endpoints.iter();
             endpoints.map(move |endpoint| BackendIdentity::from_endpoint(endpoint, protocol))
         });
         let referenced: HashSet<BackendIdentity> = referenced.collect();
+        let mut unreferenced = BTreeMap::new();
         for backend in with_other_path {
             let identity = BackendIdentity::from_backend(backend);
             if !referenced.contains(&identity) {
                 unreferenced.entry(identity).or_insert(backend.id);
             }
         }
+        kept = BackendsKeptForOldFlows::select_from_unused_backends(&unreferenced, variants, nodes);
+        for (backend, successor) in with_other_port {
+            let identity = BackendIdentity::from_backend(backend);
+            if !referenced.contains(&identity) && identity.leads_to(successor, nodes) {
+                kept.0.entry(identity).or_insert(KeptBackend {
+                    id: backend.id,
+                    successor: successor.addr,
+                });
+            }
+        }
     }
-    BackendsKeptForOldFlows::select_from_unused_backends(&unreferenced, variants, nodes)
+    kept
 }
 
 /// Removes endpoints without a backend ID until at most `free` new backends remain, and returns
@@ -211,13 +230,15 @@ pub(super) fn build_backend_map_entries(
         (
             BackendIdentity::from_endpoint(endpoint, protocol),
             endpoint.backend_id,
+            endpoint.addr,
         )
     });
-    let superseded = superseded.0.iter().map(|(identity, id)| (*identity, *id));
+    let superseded = superseded.0.iter();
+    let superseded = superseded.map(|(identity, kept)| (*identity, kept.id, kept.successor));
     let mut entries = BTreeMap::new();
-    for (identity, id) in referenced.chain(superseded) {
+    for (identity, id, endpoint) in referenced.chain(superseded) {
         let mut backend = identity.to_backend(id);
-        if failed.contains(&(identity.addr, identity.protocol)) {
+        if failed.contains(&(endpoint, identity.protocol)) {
             backend.liveness = Backend::FAILED;
         }
         entries.insert(id.index(), backend);
@@ -241,6 +262,20 @@ impl BackendIdentity {
     fn endpoint_key(&self) -> Frontend {
         let (addr, port) = (self.addr.ip().into(), Port::new(self.addr.port()));
         Frontend::new(addr, port, self.protocol)
+    }
+
+    /// Returns whether the forwarding path still reaches the server of `endpoint`.
+    fn leads_to(&self, endpoint: &ResolvedEndpoint<'_>, nodes: &BTreeMap<String, Node>) -> bool {
+        match self.forwarding_path {
+            ForwardingPath::Local => endpoint.is_local(),
+            _ if endpoint.is_local() => false,
+            ForwardingPath::Dsr(via) => {
+                let name = endpoint.endpoint.node.as_ref();
+                let node = name.and_then(|name| nodes.get(name));
+                node.is_some_and(|node| node.addresses.contains(&via))
+            }
+            ForwardingPath::Nat | ForwardingPath::Direct | ForwardingPath::Dnat => true,
+        }
     }
 
     fn from_backend(backend: &Backend) -> Self {
@@ -304,26 +339,14 @@ impl BackendsKeptForOldFlows {
                 let is_same_endpoint = |identity: &BackendIdentity| {
                     identity.addr == range_start.addr && identity.protocol == range_start.protocol
                 };
-                let node = endpoint
-                    .endpoint
-                    .node
-                    .as_ref()
-                    .and_then(|name| nodes.get(name));
                 let candidates = unreferenced
                     .range(range_start..)
                     .take_while(|(identity, _)| is_same_endpoint(identity));
-                superseded.extend(candidates.filter_map(|(identity, id)| {
-                    let leads_to_endpoint = match identity.forwarding_path {
-                        ForwardingPath::Dsr(via) => {
-                            node.is_some_and(|node| node.addresses.contains(&via))
-                        }
-                        ForwardingPath::Local
-                        | ForwardingPath::Nat
-                        | ForwardingPath::Direct
-                        | ForwardingPath::Dnat => true,
-                    };
-                    leads_to_endpoint.then_some((*identity, *id))
-                }));
+                let usable = candidates.filter(|(identity, _)| identity.leads_to(endpoint, nodes));
+                let successor = endpoint.addr;
+                superseded.extend(
+                    usable.map(|(&identity, &id)| (identity, KeptBackend { id, successor })),
+                );
             }
         }
         Self(superseded)
@@ -331,6 +354,6 @@ impl BackendsKeptForOldFlows {
 
     /// Returns the `BACKENDS` indices of the backends that are kept only for existing flows.
     pub(super) fn indices(&self) -> BTreeSet<u32> {
-        self.0.values().map(|id| id.index()).collect()
+        self.0.values().map(|kept| kept.id.index()).collect()
     }
 }

@@ -34,6 +34,9 @@ pub struct MapImage {
     /// The `AFFINITY_LINKS` map: the next backend of the same server, among the ports that share a
     /// session affinity.
     pub affinity_links: OrdMap<ServiceBackend, ServiceBackend>,
+    /// The drained backends of the services with session affinity. They are in no slot table, and keep
+    /// the clients that are bound to them.
+    pub backends_kept_for_affinities: OrdSet<ServiceBackend>,
     /// The `NODE_PORTS` map: the frontends that are node ports.
     pub node_ports: OrdMap<Frontend, NodePortState>,
     /// The `SOCKET_FRONTENDS` map: the service index of each frontend that the node's own sockets
@@ -57,7 +60,8 @@ pub struct MapImage {
     /// The `LOCAL_BACKENDS` map: the backends whose replies may need reverse NAT on this node.
     pub local_backends: OrdMap<Frontend, LocalBackend>,
     /// The indices of the backends that only existing flows use, because new flows reach the same
-    /// endpoint by a different forwarding path.
+    /// endpoint by a different forwarding path, or through a port range in place of a single port or
+    /// the reverse.
     pub backends_kept_for_old_flows: BTreeSet<u32>,
     /// The `PEERS` map: each tunnel peer's address, with the local address that the peer knows this
     /// node by.
@@ -147,6 +151,28 @@ impl MapImage {
             Some(range) => format!("{addr}-{}/{protocol}", range.last),
             None => format!("{addr}/{protocol}"),
         }
+    }
+
+    /// Returns the backends that may get new flows of `service`: those in its slot table, and those
+    /// that are kept for its session affinities.
+    pub fn list_backends_of(&self, service: u32) -> BTreeSet<BackendId> {
+        // The offset of an empty table may belong to another table.
+        let table = self.lookup_table_by_service.get(&service);
+        let slots = table.filter(|table| !table.is_empty()).and_then(|table| {
+            self.lookup_slots_by_table_offset
+                .get(&table.first_slot_index())
+        });
+        let slots = slots.into_iter().flat_map(|slots| slots.iter());
+        let bound = |backend| ServiceBackend {
+            service_index: service,
+            backend,
+        };
+        let drained = (self.backends_kept_for_affinities)
+            .range(bound(BackendId::NONE)..=bound(BackendId(u32::MAX)));
+        slots
+            .map(|slot| slot.current_backend())
+            .chain(drained.map(|member| member.backend))
+            .collect()
     }
 
     /// Returns the frontend that serves packets to `destination`: its own, or else a port range.

@@ -21,6 +21,7 @@ use lb_model::{DesiredState, EndpointCounts, NodeFacts, PersistentMap, Service, 
 use super::{
     CompileCache, Result, affinity_links, compile_full, compile_with_cache, frontend_key, image,
     image::{LiveMapState, MapImage},
+    port_changes,
     shortage::MAX_LOCAL_BACKENDS,
 };
 
@@ -125,15 +126,19 @@ impl<'a> EndpointChange<'a> {
     }
 
     /// Adds a service, as [previous version, current version], with its changed endpoints. Returns
-    /// `None` if the service has no frontend and therefore no protocol, or if its backends are
-    /// linked with those of other services.
+    /// `None` if the service has no frontend and therefore no protocol, if its backends are
+    /// linked with those of other services, or if drained ones may keep their session affinities.
     fn add_service(
         &mut self,
         name: &'a ServiceName,
         versions: [&'a Service; 2],
         endpoints: impl Iterator<Item = &'a SocketAddr>,
     ) -> Option<()> {
-        if affinity_links::may_have_links(versions[0]) {
+        let has_bound_clients = |service: &&Service| {
+            let mut endpoints = service.endpoints.values();
+            service.affinity_timeout.is_some() && endpoints.any(|endpoint| endpoint.weight == 0)
+        };
+        if affinity_links::may_have_links(versions[0]) || versions.iter().any(has_bound_clients) {
             return None;
         }
         // Both versions have the same frontends.
@@ -172,6 +177,10 @@ impl<'a> EndpointChange<'a> {
             maglev_tables,
             endpoint_counts,
         } = cache;
+        let mut endpoints = self.endpoints.iter();
+        if endpoints.any(|endpoint| port_changes::may_affect_other_ports(endpoint, live_state)) {
+            return Err(WiderRecompileNeeded::NeedsFullCompile);
+        }
         maglev_tables.begin_incremental_compile();
         endpoint_counts.update(&effective.services);
         let affected = self.desired_state_to_recompile(effective, endpoint_counts);

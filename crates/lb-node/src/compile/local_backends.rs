@@ -7,7 +7,7 @@ use lb_common::{ForwardingMode, Frontend, LocalBackend};
 
 use super::{
     frontend_key,
-    image::{LiveMapState, reorder_to_fill_btree_nodes},
+    image::{LiveMapState, MapImage, endpoint_key, reorder_to_fill_btree_nodes},
     variants::{ServiceFamilyPolicyKey, ServiceVariant},
 };
 
@@ -59,6 +59,19 @@ pub(super) fn compile_local_backends(
         }
     }
     entries
+}
+
+/// Keeps the entries of the local backends that only existing flows use, whose replies still need
+/// reverse NAT.
+pub(super) fn add_backends_kept_for_old_flows(image: &mut MapImage, live_state: &LiveMapState) {
+    let indices = image.backends_kept_for_old_flows.iter();
+    for backend in indices.filter_map(|index| image.backends.get(index)) {
+        let key = endpoint_key(backend);
+        let live = live_state.local_backends.get(&key);
+        if let Some(&entry) = live.filter(|entry| entry.backend == backend.id) {
+            image.local_backends.entry(key).or_insert(entry);
+        }
+    }
 }
 
 #[cfg(test)]

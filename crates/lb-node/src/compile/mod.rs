@@ -19,6 +19,7 @@ pub mod image;
 mod incremental;
 mod local_backends;
 mod maglev;
+mod port_changes;
 mod port_ranges;
 pub mod render;
 mod services;
@@ -27,13 +28,17 @@ mod slots;
 mod topology;
 mod variants;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use imbl::OrdMap;
 use ipnet::IpNet;
 use lb_common::{
     Addr, AddressRoles, Device, Family, FlowOrigin, ForwardingMode, Frontend, FrontendMapValue,
     NodePortState, Port, Slot, SlotTable, SnatSource,
+    affinity_link::ServiceBackend,
     config::{
         MAX_ADDRESSES, MAX_BACKENDS, MAX_DEVICES, MAX_FRONTENDS, MAX_LOCAL_BACKEND_ENTRIES,
         MAX_PEERS, MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES,
@@ -179,7 +184,10 @@ fn compile_full<'a>(
     );
     let backends = backends::build_backend_map_entries(&variants, &superseded).into_iter();
     let least_connections_weights = slots::find_least_connections_weights(variants.values());
+    let drained = image.backends_kept_for_affinities.iter();
+    let drained: BTreeSet<_> = drained.map(|member| member.backend).collect();
     let backends = backends.map(|(index, mut backend)| {
+        backend.keeps_affinities = drained.contains(&backend.id).into();
         backend.least_connections_weight = least_connections_weights
             .get(&backend.id)
             .copied()
@@ -192,6 +200,7 @@ fn compile_full<'a>(
     });
     image.backends = reorder_to_fill_btree_nodes(backends).collect();
     image.local_backends = local_backends::compile_local_backends(&variants, live_state);
+    local_backends::add_backends_kept_for_old_flows(&mut image, live_state);
     for (frontend, variant_key) in service_variant_by_frontend {
         let (index, service) = (
             service_indices[&variant_key],
@@ -249,10 +258,11 @@ fn compile_full<'a>(
         .map(|endpoint| endpoint.addr.ip().into())
         .collect();
     let mut addresses = compute_address_flags(&image, &packet_backend_ips, node_facts, live_state);
+    let floating_ips = effective.floating_ips().collect();
     for (variant_key, variant) in &variants {
         let has_backend = !image.lookup_table_by_service[&service_indices[variant_key]].is_empty();
         flag_load_balancer_addresses(&mut addresses, variant, has_backend);
-        flag_vips_as_snat_sources(&mut addresses, variant, live_state);
+        flag_vips_as_snat_sources(&mut addresses, variant, &floating_ips, live_state);
         flag_routed_cluster_ips(&mut addresses, variant.service);
     }
     image.addresses = reorder_to_fill_btree_nodes(addresses).collect();
@@ -347,6 +357,13 @@ fn build_backend_lookup_tables(
     node_facts: &NodeFacts,
     mut builder: TableBuilder<'_>,
 ) -> Vec<bool> {
+    for (variant_key, variant) in variants {
+        let drained = slots::endpoints_for_bound_clients(variant).into_iter();
+        (image.backends_kept_for_affinities).extend(drained.map(|endpoint| ServiceBackend {
+            service_index: service_indices[variant_key],
+            backend: endpoint.backend_id,
+        }));
+    }
     let tables = variants.iter().flat_map(|(variant_key, variant)| {
         let index = service_indices[variant_key];
         let active = slots::endpoints_for_new_flows(variant);
@@ -380,7 +397,9 @@ fn build_backend_lookup_tables(
                 true => SlotTable::empty_with_remote_backends(algorithm),
                 false => SlotTable::new(0, 0, algorithm),
             };
-            image.lookup_table_by_service.insert(index, empty_table);
+            let has_bound_clients = !slots::endpoints_for_bound_clients(variant).is_empty();
+            (image.lookup_table_by_service)
+                .insert(index, empty_table.with_affinity(has_bound_clients));
             continue;
         };
         let mut table = vec![Slot(0); lookup_table.len()];
@@ -503,16 +522,20 @@ fn flag_load_balancer_addresses(
 
 /// Marks a service's load balancer addresses as the source of their own `nat` flows, if the service
 /// asks for that. After it stops asking, the replies of its existing flows are still accepted.
+/// Of the host's addresses, only a floating one moves to another node, and so qualifies.
 fn flag_vips_as_snat_sources(
     addresses: &mut BTreeMap<Addr, AddressRoles>,
     variant: &ServiceVariant<'_>,
+    floating_ips: &BTreeSet<IpAddr>,
     live_state: &LiveMapState,
 ) {
     let service = variant.service;
     for frontend in variant.external_frontends.intersection(&service.frontends) {
         let addr = frontend.addr.ip().into();
+        let is_floating = floating_ips.contains(&frontend.addr.ip());
         let roles = addresses.get_mut(&addr);
-        let Some(roles) = roles.filter(|roles| !roles.contains(AddressRoles::HOST)) else {
+        let Some(roles) = roles.filter(|roles| is_floating || !roles.contains(AddressRoles::HOST))
+        else {
             continue;
         };
         if service.snat_source == Some(SnatSourceKind::Vip) {

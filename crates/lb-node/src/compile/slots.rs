@@ -178,6 +178,29 @@ pub(super) fn endpoints_for_new_flows<'a>(
     active.unwrap_or_default()
 }
 
+/// Returns the drained endpoints of a service with session affinity: those that only their weight of 0
+/// keeps from receiving new flows. The clients that are bound to them stay, so that a session of several
+/// connections can end. A terminating endpoint loses its clients, as with kube-proxy.
+pub(super) fn endpoints_for_bound_clients<'a>(
+    variant: &'a ServiceVariant<'_>,
+) -> Vec<&'a ResolvedEndpoint<'a>> {
+    if variant.service.affinity_timeout.is_none() {
+        return Vec::new();
+    }
+    let uses_backups = !variant.eligible_endpoints().any(|endpoint| {
+        endpoint.endpoint.condition == EndpointCondition::Ready && endpoint.endpoint.weight > 0
+    });
+    let is_drained = |endpoint: &&ResolvedEndpoint<'_>| {
+        endpoint.endpoint.weight == 0
+            && match endpoint.endpoint.condition {
+                EndpointCondition::Ready => true,
+                EndpointCondition::Backup => uses_backups,
+                EndpointCondition::Draining | EndpointCondition::Unhealthy => false,
+            }
+    };
+    variant.eligible_endpoints().filter(is_drained).collect()
+}
+
 /// Returns one full round of smooth weighted round robin, as in nginx, as positions in `weights`.
 ///
 /// In each step every endpoint gains its weight in credit. The endpoint with the most credit (the

@@ -19,6 +19,7 @@ use super::{
     diff::{MapContentsChange, MapWriteCounts, changed_entries, removed_keys},
     drain_window::{DrainTimers, slot_range},
     load::BpfMaps,
+    predecessors::find_predecessors,
 };
 use crate::compile::image::{
     BackendTable, LiveMapState, MapImage, SourceRangeKey, reorder_to_fill_btree_nodes,
@@ -214,6 +215,11 @@ impl Datapath {
         cached_map_state.last_applied_map_contents = Some(image.clone());
     }
 
+    /// Returns the image that was last applied, or `None` if this agent has not written one completely.
+    pub(super) fn applied_image(&self) -> Option<&MapImage> {
+        self.cached_map_state.last_applied_map_contents.as_ref()
+    }
+
     /// Returns the slot at `index` in the `SLOTS` map.
     pub(super) fn read_slot(&self, index: u32) -> Slot {
         Slot(self.maps.backend_lookup_slots.get(index as usize))
@@ -263,7 +269,9 @@ impl Datapath {
         applied.services += self.set_affinity_timeouts(change)?;
         let links = &mut self.maps.affinity_links;
         applied.services += links.apply_diff(&before.affinity_links, &image.affinity_links)?;
-        applied.slots += self.write_slots(change);
+        let predecessors = find_predecessors(change);
+        applied.slots += self.write_slots(change, &predecessors);
+        self.inherit_affinities(image, &predecessors)?;
         applied.services += self.switch_service_lookup_tables(change)?;
         self.update_frontends(change, &mut applied)?;
         if before.socket_lb_frontends != image.socket_lb_frontends

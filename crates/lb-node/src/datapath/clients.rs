@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aya::maps::lpm_trie::Key;
 use imbl::{OrdSet, ordset::DiffItem};
-use lb_common::{BackendId, Slot};
+use lb_common::BackendId;
 
 use super::{
     Datapath, Result,
@@ -108,27 +108,15 @@ impl Datapath {
         let affinity_is_unused = before.affinity_timeout_by_service.is_empty()
             && image.affinity_timeout_by_service.is_empty()
             && !before.service_names.is_empty();
-        if affinity_is_unused || applied.services + applied.slots == 0 {
+        let has_same_backends = applied.services + applied.slots == 0
+            && before.backends_kept_for_affinities == image.backends_kept_for_affinities;
+        if affinity_is_unused || has_same_backends {
             return Ok(());
         }
-        let backends_of = |service: &u32| -> BTreeSet<BackendId> {
-            // The offset of an empty table may belong to another table.
-            let slot_table = image
-                .lookup_table_by_service
-                .get(service)
-                .filter(|table| !table.is_empty());
-            let slots = slot_table.and_then(|table| {
-                image
-                    .lookup_slots_by_table_offset
-                    .get(&table.first_slot_index())
-            });
-            let slots = slots.into_iter().flat_map(|slots| slots.iter());
-            slots.copied().map(Slot::current_backend).collect()
-        };
         let allowed: BTreeMap<u32, BTreeSet<BackendId>> = image
             .affinity_timeout_by_service
             .keys()
-            .map(|service| (*service, backends_of(service)))
+            .map(|service| (*service, image.list_backends_of(*service)))
             .collect();
         let mut stale_clients = Vec::new();
         for entry in self.maps.affinity.map.iter() {

@@ -27,6 +27,7 @@ use super::{
     Datapath, Result,
     diff::{MapContentsChange, changed_entries, removed_keys},
     load::BpfMaps,
+    predecessors::Predecessors,
 };
 
 /// Time for which a removed backend's replies are still reverse-NATed, to cover packets in flight.
@@ -139,7 +140,11 @@ impl DrainTimers {
 impl Datapath {
     /// Writes the slots of all changed tables, keeping the previous backends that existing flows
     /// need, and starts their drain windows. Returns the number of slots written.
-    pub(super) fn write_slots(&mut self, change: &MapContentsChange<'_>) -> usize {
+    pub(super) fn write_slots(
+        &mut self,
+        change: &MapContentsChange<'_>,
+        predecessors_by_service: &BTreeMap<u32, Predecessors>,
+    ) -> usize {
         let MapContentsChange { before, image } = change;
         let now = self
             .cached_map_state
@@ -173,6 +178,14 @@ impl Datapath {
                 continue;
             }
             let mut origin = self.origin_of_existing_flows(index, *table);
+            if let Some(predecessors) = predecessors_by_service.get(&index)
+                && allows_stateless_flows(*table)
+            {
+                origin = match self.find_table_of_predecessor(predecessors, *table) {
+                    Some(old) => ExistingFlowsOrigin::Predecessor(predecessors, old),
+                    None => ExistingFlowsOrigin::RoundRobinTable,
+                };
+            }
             if matches!(origin, ExistingFlowsOrigin::NoStatelessFlows)
                 && with_previous_owner.contains(&index)
                 && allows_stateless_flows(*table)
@@ -188,6 +201,11 @@ impl Datapath {
                     ExistingFlowsOrigin::NoStatelessFlows => desired,
                     ExistingFlowsOrigin::PreviousOwner => desired.with_vip_takeover_flag(),
                     ExistingFlowsOrigin::RoundRobinTable => desired.with_old_backend_flows(),
+                    ExistingFlowsOrigin::Predecessor(predecessors, old) => {
+                        let position = slot - table.first_slot_index();
+                        let old_slot = self.read_slot(old.first_slot_index() + position);
+                        self.inherit_slot(predecessors, old_slot, desired)
+                    }
                     ExistingFlowsOrigin::PreviousTable => {
                         let always_tracked = desired.with_conntrack_for_all_flows(false) != desired;
                         Slot::new(desired.current_backend(), BackendId::NONE)
@@ -296,7 +314,11 @@ impl Datapath {
 
     /// Determines where the existing flows of service `index` may have started, given that the
     /// service is about to use `table`.
-    fn origin_of_existing_flows(&self, index: u32, table: SlotTable) -> ExistingFlowsOrigin {
+    fn origin_of_existing_flows(
+        &self,
+        index: u32,
+        table: SlotTable,
+    ) -> ExistingFlowsOrigin<'static> {
         if index >= MAX_SERVICES as u32 || !table.is_hash_based() {
             // DSR flows that go to a backend other than their slot's have flow entries too.
             return ExistingFlowsOrigin::NoStatelessFlows;
@@ -496,7 +518,7 @@ impl Datapath {
 }
 
 /// The origin of a service's existing flows at the time when its slot table is written.
-enum ExistingFlowsOrigin {
+enum ExistingFlowsOrigin<'a> {
     /// The service's existing flows started under the same lookup table that is being written.
     SameTable,
     /// The service has no untracked flows to preserve: it had no lookup table, or its kind of table
@@ -510,6 +532,8 @@ enum ExistingFlowsOrigin {
     RoundRobinTable,
     /// The flows started under the service's previous Maglev table.
     PreviousTable,
+    /// The flows started under this Maglev table of another service, which had their ports.
+    Predecessor(&'a Predecessors, SlotTable),
 }
 
 /// Returns the keys of the timers that started at least `duration` ago.

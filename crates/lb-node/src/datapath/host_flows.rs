@@ -179,8 +179,14 @@ fn inbound_tuples(connection: &Connection, image: &MapImage) -> impl Iterator<It
             .lookup_frontend(&destination_as_frontend(&original))
             .is_some();
     let usage = image.addresses.get(&reply.dst).copied().unwrap_or_default();
+    // A server in mode `direct` has accepted connections on the VIP itself before it ran Naru.
+    let is_on_frontend = || {
+        let frontend = image.lookup_frontend(&destination_as_frontend(&reply));
+        reply.protocol == Protocol::Tcp as u8 && frontend.is_some()
+    };
     let to_shared_address = (usage.contains(AddressRoles::SNAT)
-        || usage.contains(AddressRoles::HOST))
+        || usage.contains(AddressRoles::HOST)
+        || is_on_frontend())
         && !image
             .local_backends
             .contains_key(&destination_as_frontend(&reply));

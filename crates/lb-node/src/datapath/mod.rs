@@ -6,6 +6,7 @@
 //! the existing pins, so a restart is an ordinary reconcile, and an upgrade replaces the programs
 //! behind live links.
 
+mod affinity;
 mod apply;
 mod attach;
 mod attempts;
@@ -43,6 +44,7 @@ mod open;
 mod open_flows;
 mod pins;
 mod pod_veths;
+mod predecessors;
 mod preflight;
 mod read;
 mod replicas;
@@ -72,6 +74,7 @@ use lb_model::format_error_chain;
 use nix::fcntl::{Flock, FlockArg};
 
 pub use self::{
+    affinity::SessionAffinities,
     attach::{AttachMode, InterfaceAttachment},
     attempts::Attempt,
     capacity::MapGroup,

@@ -190,6 +190,7 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
     let mut loaded = standalone::build_desired_state(entries, nodes, diagnostics)?;
     (loaded.desired.bgp_peers, loaded.desired.bgp_advertisements) = (routers, routes);
     loaded.desired.floating_groups = floating_groups;
+    standalone::warn_of_unusable_snat_sources(&file, &mut loaded);
     Ok(loaded)
 }
 

@@ -74,7 +74,8 @@ impl Warnings {
         self.reconcile_failures.push(failure);
     }
 
-    /// Checks for misconfigurations that block traffic, and logs those that are new.
+    /// Checks for misconfigurations that block traffic, adds the warnings in `refused_settings`, and
+    /// logs those that are new.
     pub(crate) fn check_misconfigurations(
         &mut self,
         options: &Options,
@@ -82,11 +83,12 @@ impl Warnings {
         gossip: &GossipState,
         snapshot: &NetworkSnapshot,
         (links, backend_routes): (&HostInterfaces, &BackendRoutes),
+        refused_settings: Vec<String>,
     ) {
         let mut sysctls = SysctlSnapshot::default();
         let runs_naru = |node: &str| gossip.is_converged().then(|| gossip.is_known_peer(node));
         let (_, node_facts) = applied.last_compile_inputs().unzip();
-        let misconfigurations = find_misconfigurations(
+        let mut misconfigurations = find_misconfigurations(
             (options, &mut sysctls),
             &applied.bpf_map_contents,
             &applied.desired,
@@ -97,6 +99,7 @@ impl Warnings {
                 node_facts.map(|facts| &facts.peers_without_dsr_path),
             ),
         );
+        misconfigurations.extend(refused_settings);
         for warning in misconfigurations.difference(&self.misconfigurations) {
             tracing::warn!("{warning}");
         }

@@ -17,6 +17,7 @@ mod kubernetes_status;
 mod membership;
 mod ownership_inputs;
 mod probe_rounds;
+mod shared_addresses;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -312,6 +313,9 @@ impl AgentState {
                 self.excluded_nodes.mark_endpoints_unhealthy(desired);
             });
         self.slow_starts.scale_weights(&mut effective_desired);
+        for ip in self.find_unusable_snat_sources().into_keys() {
+            effective_desired.refuse_snat_source(ip);
+        }
         Some(effective_desired)
     }
 
@@ -344,6 +348,7 @@ impl AgentState {
         if let Err(error) = self.datapath.reassign_per_cpu_counters(Instant::now()) {
             tracing::warn!("reassigning per-CPU counters failed, and will be tried again: {error}");
         }
+        self.affinity_renewal.start_if_due(&self.datapath);
         self.maintain_dhcp_leases().await;
         // A VIP without an owner is reported only after a delay, so publish the status on every
         // tick.
@@ -655,6 +660,7 @@ impl AgentState {
     }
 
     fn check_misconfigurations(&mut self, snapshot: &NetworkSnapshot) {
+        let refused_settings = self.describe_refused_snat_sources();
         let routes = (&self.links, &self.netlink_cache.backend_routes);
         self.warnings.check_misconfigurations(
             &self.options,
@@ -662,6 +668,7 @@ impl AgentState {
             &self.gossip,
             snapshot,
             routes,
+            refused_settings,
         );
     }
 
@@ -673,6 +680,7 @@ impl AgentState {
         attached: &BTreeMap<u32, bool>,
     ) -> anyhow::Result<NodeFacts> {
         let indices: BTreeSet<_> = attached.keys().copied().collect();
+        let direct_vips = self.find_direct_vips_on_loopback(snapshot);
         let netlink_cache = &mut self.netlink_cache;
         let endpoints = self.config_source.endpoint_ips_without_node_name();
         netlink_cache
@@ -708,6 +716,7 @@ impl AgentState {
         let options = &self.options;
         let mut node_facts =
             snapshot.build_node_facts(&options.node_name, attached, local, &options.snat);
+        (node_facts.host_addresses).retain(|ip| !direct_vips.contains(ip));
         // Services on a floating address take only their own ports, as on an address of the host.
         let floating_ips = self.floating.configured_ips();
         let floating_frontends = floating_ips.filter(|ip| {
@@ -731,7 +740,7 @@ impl AgentState {
         node_facts.socket_lb_enabled = options.socket_lb_cgroup.is_some();
         node_facts.vips_can_move_between_nodes = options.gossip.is_some();
         let networks = &options.node_port_networks;
-        node_facts.node_port_addresses = snapshot.global_addresses(networks);
+        node_facts.node_port_addresses = &snapshot.global_addresses(networks) - &direct_vips;
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         let is_in_networks = |ip: &IpAddr| networks.iter().any(|network| network.contains(ip));
         let loopback = loopback.into_iter();

@@ -152,8 +152,14 @@ impl AgentState {
                 == InterfaceAnnounceSupport::LinkDown
         };
         let (gossip_address, gossip_interface) = self.gossip.find_local_address().unzip();
+        // A server in mode `direct` has the VIP on its loopback, which says nothing about the LAN.
+        let mut addresses = self.unusable_addresses.host_addresses.clone();
+        addresses.retain(|&ip| {
+            let roles = self.applied.bpf_map_contents.addresses.get(&Addr::from(ip));
+            roles.is_none_or(|roles| !roles.contains(AddressRoles::ANNOUNCED))
+        });
         Host {
-            addresses: self.unusable_addresses.host_addresses.clone(),
+            addresses,
             down_interfaces: client_interfaces.iter().copied().filter(is_down).collect(),
             client_interfaces,
             gossip_address,

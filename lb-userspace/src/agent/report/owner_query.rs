@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use lb_common::{Addr, AddressRoles};
+
 use crate::{
     agent::state::AgentState,
     control::{ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus},
@@ -68,11 +70,27 @@ impl AgentState {
         let reason = self
             .eligibility
             .explain_fault(ip, &self.path_prober)
+            .or_else(|| self.explain_address_of_host(ip))
             .unwrap_or_else(|| {
                 "all its backends are drained, unhealthy or gone; see `naru backends`".to_owned()
             });
         owner.set_cannot_serve_vip_reason(&self.options.node_name, &reason);
         owner
+    }
+
+    /// Returns why a VIP is not announced if the reason is that this host has it on an interface.
+    fn explain_address_of_host(&self, ip: IpAddr) -> Option<String> {
+        let roles = self
+            .applied
+            .bpf_map_contents
+            .addresses
+            .get(&Addr::from(ip))?;
+        let is_own = roles.contains(AddressRoles::HOST) && self.vip_has_usable_backend(ip);
+        is_own.then(|| {
+            "this host has the address on its loopback or another interface, so Naru does not announce \
+             it; remove it there to let it move between hosts"
+                .to_owned()
+        })
     }
 
     /// Returns the owner of each floating address and this node's candidacy, for `naru status`.

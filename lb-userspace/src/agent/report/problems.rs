@@ -21,6 +21,7 @@ impl AgentState {
         let failures = failures.chain(&self.forwarding_peers.neighbour_refresh_error);
         let failures = failures.chain(&self.gossip.key_reload_error);
         let failures = failures.chain(&self.pod_veths.problems);
+        let failures = failures.chain(&self.affinity_renewal.failure);
         let failures = failures.chain(&self.conntrack_limits.problems);
         let failures = failures.chain(self.links.hook_faults.values());
         let failures = failures.chain(&self.hook_monitor.errors);

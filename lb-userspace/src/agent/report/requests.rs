@@ -80,13 +80,19 @@ impl AgentState {
                 let mut result = self.handle_drain_request(&backend, undo).await?;
                 let (flows, state_writer) =
                     (self.datapath.open_flow_reader(), self.state_writer.clone());
+                let affinities = self.datapath.open_session_affinities()?;
+                let counted = self.list_backends_with_predecessors(&result.matching_backends);
                 return Ok(Answer::defer(move || {
                     let counts = flows.count_connections_by_backend()?;
                     let count_for = |address: &SocketAddr| {
                         (*address, counts.get(address).copied().unwrap_or_default())
                     };
-                    result.connections_by_backend =
-                        result.matching_backends.iter().map(count_for).collect();
+                    let counts = counted.iter().map(count_for).filter(|(address, count)| {
+                        *count > 0 || result.matching_backends.contains(address)
+                    });
+                    result.connections_by_backend = counts.collect();
+                    result.clients_with_affinity =
+                        affinities.count_clients_of_drained(&result.matching_backends)?;
                     result.warning = state_writer.wait_until_saved();
                     Ok(Reply::Drained(result))
                 }));
@@ -370,6 +376,20 @@ impl AgentState {
         }
     }
 
+    /// Returns `backends`, and those on the same servers that only keep the connections from before a
+    /// change between a single port and a port range.
+    fn list_backends_with_predecessors(&self, backends: &[SocketAddr]) -> Vec<SocketAddr> {
+        let image = &self.applied.bpf_map_contents;
+        let indices = image.backends_kept_for_old_flows.iter();
+        let kept = indices.filter_map(|index| image.backends.get(index));
+        let kept = kept.map(|backend| to_socket_addr(backend.addr, backend.port));
+        let predecessors = kept.filter(|old| {
+            let mut successors = backends.iter();
+            successors.any(|new| new.ip() == old.ip() && (new.port() == 0) != (old.port() == 0))
+        });
+        backends.iter().copied().chain(predecessors).collect()
+    }
+
     /// Drains a backend, or undrains it if `undo` is set. Applies the change to the maps, and reports
     /// its effect without the connections.
     async fn handle_drain_request(
@@ -415,6 +435,7 @@ impl AgentState {
         let mut services = self.applied.desired.services.values();
         Ok(DrainResult {
             connections_by_backend: BTreeMap::new(),
+            clients_with_affinity: 0,
             warning: None,
             connection_counts_incomplete: services.any(|service| {
                 let mut drained = backends.iter();

@@ -130,7 +130,7 @@ impl ModelState {
     }
 
     /// Returns the backend from the client's session affinity, if that has not expired and the
-    /// backend still accepts new flows.
+    /// backend accepts new flows or is drained.
     pub(super) fn affinity_backend(
         &self,
         input: &Input<'_>,
@@ -139,8 +139,9 @@ impl ModelState {
         table: &ModelSlotTable,
     ) -> Option<u32> {
         let affinity = self.affinity.get(&(service, packet.src))?;
-        let accepts_new_flows = self.backends.get(&affinity.backend_id)?.accepts_new_flows;
-        (table.has_affinity && accepts_new_flows && input.now <= affinity.expiry_tick)
+        let backend = self.backends.get(&affinity.backend_id)?;
+        let accepts_client = backend.accepts_new_flows || backend.keeps_affinities;
+        (table.has_affinity && accepts_client && input.now <= affinity.expiry_tick)
             .then_some(affinity.backend_id)
     }
 

@@ -61,6 +61,8 @@ pub(crate) struct Backend {
     pub(crate) is_healthy: bool,
     /// Whether any slot sends new flows to the backend.
     pub(crate) accepts_new_flows: bool,
+    /// Whether the backend is drained in a service with session affinity.
+    pub(crate) keeps_affinities: bool,
     /// The address of the peer to which packets are forwarded by DSR. `None` for local and `nat`
     /// backends.
     pub(crate) dsr_peer: Option<IpAddr>,
@@ -127,6 +129,8 @@ pub(crate) struct ModelState {
     pub(super) local_backends: BTreeSet<(SocketAddr, u8)>,
     /// The session affinity timeout in ticks, keyed by service index.
     pub(super) affinity_ticks: BTreeMap<u32, u32>,
+    /// The drained backends that keep their session affinities, as (service index, backend ID).
+    drained_backends: BTreeSet<(u32, u32)>,
     /// The round-robin counters: the number of flows started so far, keyed by slot table index.
     pub(crate) round_robin_counters: BTreeMap<u32, u64>,
     /// The configured backends, keyed by the full backend ID including its generation.
@@ -192,6 +196,8 @@ impl ModelState {
                     .values()
                     .flat_map(|slots| slots.iter())
                     .any(|slot| slot.current_backend() == backend.id),
+                keeps_affinities: (image.backends_kept_for_affinities.iter())
+                    .any(|member| member.backend == backend.id),
                 dsr_peer,
             };
             backends.insert(backend.id.0, model_backend);
@@ -234,16 +240,21 @@ impl ModelState {
         let old_tables = std::mem::take(&mut self.slot_tables);
         self.load_agent_maps(snapshot);
         let indices: Vec<u32> = image.lookup_table_by_service.keys().copied().collect();
-        // Remove the affinity entries whose backend no longer accepts new flows of the service.
+        // Remove the affinity entries whose backend is neither in the service's table nor drained.
         let tables = &self.slot_tables;
+        let drained = image.backends_kept_for_affinities.iter();
+        let drained = drained.map(|member| (member.service_index, member.backend.0));
+        let old_drained = std::mem::replace(&mut self.drained_backends, drained.collect());
         if indices
             .iter()
             .any(|index| old_tables.get(index) != tables.get(index))
             || old_tables.keys().any(|index| !tables.contains_key(index))
+            || old_drained != self.drained_backends
         {
             self.affinity.retain(|(service, _), affinity| {
                 let table = tables.get(service).filter(|table| table.has_affinity);
                 table.is_some_and(|table| table.contains_backend(affinity.backend_id))
+                    || (self.drained_backends).contains(&(*service, affinity.backend_id))
             });
         }
         self.source_ranges = services

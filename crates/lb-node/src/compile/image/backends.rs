@@ -1,7 +1,7 @@
 //! The entries of the `BACKENDS` map, indexed for the compiler's lookups.
 
 use imbl::{OrdMap, OrdSet};
-use lb_common::{Backend, Frontend, config::MAX_BACKENDS};
+use lb_common::{Addr, Backend, Frontend, Port, config::MAX_BACKENDS};
 
 use super::{endpoint_key, reorder_to_fill_btree_nodes};
 
@@ -44,6 +44,15 @@ impl BackendTable {
             .flatten();
         let indices = first.into_iter().chain(additional);
         indices.filter_map(|index| self.get(index))
+    }
+
+    /// Returns the backends with this address, on any port and with any protocol.
+    pub fn at_address(&self, addr: Addr) -> impl Iterator<Item = &Backend> {
+        let first = Frontend::new(addr, Port::new(0), 0);
+        let endpoints = self.lowest_index_by_endpoint.range(first..);
+        endpoints
+            .take_while(move |(endpoint, _)| endpoint.addr == addr)
+            .flat_map(|(&endpoint, _)| self.for_endpoint(endpoint))
     }
 
     /// Returns all backends, keyed by index.

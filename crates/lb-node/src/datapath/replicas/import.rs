@@ -16,7 +16,7 @@ use std::{
 use aya::maps::{HashMap, MapData};
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, Flow, FlowState, ForwardingMode, Frontend, Port,
-    ServiceClient, SessionAffinityEntry, Slot, Tuple, flow, hash,
+    ServiceClient, SessionAffinityEntry, Slot, Tuple, affinity_link::ServiceBackend, flow, hash,
 };
 
 use super::types::{AffinityReplica, FlowReplica, FlowRoute, Replica, ServiceSnapshot};
@@ -191,8 +191,17 @@ impl ReplicaImporter {
         let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
         let (frontends, ranges) = (&self.services.frontends, &self.services.port_ranges);
         let service_index = image::lookup_frontend(frontends, ranges, &frontend)?.service_index();
+        // One node may have a single port where the other has a range, while their files differ.
+        let (server, port) = replica.backend;
+        let equivalent_port = match port {
+            _ if port == Port::default() => Some(tuple.dst_port),
+            _ if port == tuple.dst_port => Some(Port::default()),
+            _ => None,
+        };
         let with_mode = |mode: ForwardingMode| {
-            let mut backends = self.find_backends(replica.backend, tuple.protocol);
+            let ports = std::iter::once(port).chain(equivalent_port);
+            let mut backends =
+                ports.flat_map(|port| self.find_backends((server, port), tuple.protocol));
             backends.find(|backend| backend.mode() == mode)
         };
         let last_packet = now.wrapping_sub(replica.idle_ticks);
@@ -382,8 +391,8 @@ impl ReplicaImporter {
         Ok(!keeps_existing)
     }
 
-    /// Returns the index of the affinity's service, and the ID under which that service's slot
-    /// table has the backend.
+    /// Returns the index of the affinity's service, and the ID under which that service has
+    /// the backend.
     fn find_affinity_backend(&self, replica: &AffinityReplica) -> Option<(u32, BackendId)> {
         let mut key = replica.frontend;
         if replica.backend.1 == Port::default() {
@@ -392,14 +401,20 @@ impl ReplicaImporter {
         let service_index = self.services.frontends.get(&key)?.service_index();
         let table = self.services.slot_tables.get(&service_index)?;
         let backends = self.find_backends(replica.backend, replica.frontend.protocol);
-        let usable = backends.filter(|backend| backend.accepts_new_flows != 0);
+        let usable = backends.filter(|backend| backend.accepts_bound_clients());
         let ids: Vec<BackendId> = usable.map(|backend| backend.id).collect();
         if ids.is_empty() || !table.has_affinity() {
             return None;
         }
         let slots = slot_range(table).map(|index| Slot(self.slots.get(index as usize)));
-        let backend = slots
-            .map(Slot::current_backend)
+        let drained = ids.iter().copied().filter(|&backend| {
+            (self.services.backends_kept_for_affinities).contains(&ServiceBackend {
+                service_index,
+                backend,
+            })
+        });
+        let backend = drained
+            .chain(slots.map(Slot::current_backend))
             .find(|id| ids.contains(id))?;
         Some((service_index, backend))
     }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use lb_common::{
     Addr, AddressRoles, FlowState, Frontend, FrontendMapValue, NodePortState, Port, Protocol,
-    SlotTable, Tuple, port_range::PortRanges,
+    SlotTable, Tuple, affinity_link::ServiceBackend, port_range::PortRanges,
 };
 
 use crate::{
@@ -105,6 +105,7 @@ pub struct ServiceSnapshot {
     pub(in crate::datapath) port_ranges: OrdMap<Frontend, PortRanges>,
     pub(super) slot_tables: OrdMap<u32, SlotTable>,
     pub(super) backends: BackendTable,
+    pub(super) backends_kept_for_affinities: OrdSet<ServiceBackend>,
 }
 
 impl ServiceSnapshot {
@@ -125,6 +126,9 @@ impl Datapath {
             port_ranges: self.maps.port_ranges.entries.clone(),
             slot_tables: self.cached_map_state.lookup_table_by_index.clone(),
             backends: self.cached_map_state.backends.clone(),
+            backends_kept_for_affinities: (self.applied_image())
+                .map(|image| image.backends_kept_for_affinities.clone())
+                .unwrap_or_default(),
         }
     }
 }

@@ -1,0 +1,72 @@
+//! The floating addresses that cannot be the source of their services' `nat` flows.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+};
+
+use lb_common::ForwardingMode;
+
+use super::{DesiredState, Endpoint, Service, SnatSourceKind};
+
+impl DesiredState {
+    /// Returns the floating addresses that a service wants as its SNAT source although a `nat` backend
+    /// behind them is on a node, each with such a backend. When that node takes the address, its stack
+    /// drops the packets that have the address as their source.
+    ///
+    /// `is_on_node` recognizes the backends on nodes that the configuration does not show as such.
+    pub fn find_unusable_snat_sources(
+        &self,
+        is_on_node: impl Fn(IpAddr) -> bool,
+    ) -> BTreeMap<IpAddr, SocketAddr> {
+        let runs_on_node = |(address, endpoint): &(&SocketAddr, &Endpoint)| {
+            let mut nodes = self.nodes.values();
+            endpoint.node.is_some()
+                || nodes.any(|node| node.addresses.contains(&address.ip()))
+                || is_on_node(address.ip())
+        };
+        let wanted = self
+            .floating_ips()
+            .filter(|&ip| self.asks_for_snat_source(ip));
+        let unusable = wanted.filter_map(|ip| {
+            let services = self.services.values().filter(|service| {
+                service.remote_forwarding_mode == ForwardingMode::Nat && service.has_frontend_at(ip)
+            });
+            let mut endpoints = services.flat_map(|service| &service.endpoints);
+            Some((ip, *endpoints.find(runs_on_node)?.0))
+        });
+        unusable.collect()
+    }
+
+    /// Returns whether a service on `ip` wants that address as the source of its `nat` flows.
+    pub fn asks_for_snat_source(&self, ip: IpAddr) -> bool {
+        self.services.values().any(|service| {
+            service.snat_source == Some(SnatSourceKind::Vip) && service.has_frontend_at(ip)
+        })
+    }
+
+    /// Makes the services on `ip` use the node's address as the source of their `nat` flows.
+    pub fn refuse_snat_source(&mut self, ip: IpAddr) {
+        self.services.update_where(
+            |_, service| service.snat_source.is_some() && service.has_frontend_at(ip),
+            |_, service| service.snat_source = None,
+        );
+    }
+}
+
+impl Service {
+    fn has_frontend_at(&self, ip: IpAddr) -> bool {
+        let mut frontends = self.frontends.iter();
+        frontends.any(|frontend| frontend.addr.ip() == ip)
+    }
+}
+
+/// Describes an entry of [`DesiredState::find_unusable_snat_sources`] for the user.
+pub fn describe_unusable_snat_source(ip: IpAddr, backend: SocketAddr) -> String {
+    let backend = backend.ip();
+    format!(
+        "`snat_source: vip` does not apply to the floating address {ip}: the backend {backend} is on \
+         a node, which would drop packets from that address once it has the address itself; use mode \
+         dsr, or a virtual IP that is no floating address"
+    )
+}

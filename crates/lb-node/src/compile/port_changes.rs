@@ -1,0 +1,84 @@
+//! Finds the backends whose flows must continue when a single port becomes part of a port range, or
+//! the reverse.
+//!
+//! The backend of a range has the port 0, so a server gets another backend in such a change, although
+//! it receives the same packets as before. Flow entries name the earlier backend, which therefore stays
+//! in the maps for as long as the server has the new one.
+
+use std::{collections::BTreeMap, net::SocketAddr};
+
+use lb_common::{Backend, Port};
+use lb_model::Frontend;
+
+use super::{
+    frontend_key,
+    image::{BackendTable, LiveMapState},
+    variants::{ResolvedEndpoint, ServiceFamilyPolicyKey, ServiceVariant},
+};
+
+/// Returns the live backends that an endpoint of the other kind of frontend has replaced, each with
+/// that endpoint. Another service may still use such a backend.
+///
+/// A backend that accepts new flows is replaced only if the frontends change in this compile.
+/// Otherwise its server has left the service, and its connections end.
+pub(super) fn find_replaced_backends<'a>(
+    variants: &'a BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'a>>,
+    live_backends: &'a BackendTable,
+    live_state: &LiveMapState,
+) -> Vec<(&'a Backend, &'a ResolvedEndpoint<'a>)> {
+    let is_live = |frontend: &Frontend| {
+        let key = frontend_key(frontend);
+        live_state.frontends.contains_key(&key) || live_state.socket_lb_frontends.contains_key(&key)
+    };
+    let is_removed = |frontend: &Frontend| {
+        let mut remaining = variants.values().flat_map(list_frontends);
+        is_live(frontend) && !remaining.any(|other| other == frontend)
+    };
+    let mut replaced = Vec::new();
+    for variant in variants.values() {
+        let protocol = variant.protocol;
+        for endpoint in &variant.endpoints {
+            let (addr, port) = (endpoint.addr.ip().into(), endpoint.addr.port());
+            let is_replaced = |backend: &&Backend| {
+                let is_idle = backend.accepts_new_flows == 0;
+                let mut frontends = list_frontends(variant);
+                match (backend.port.get(), port) {
+                    _ if backend.liveness == 0 || backend.protocol != protocol as u8 => false,
+                    (0, 0) => false,
+                    (0, _) => frontends
+                        .any(|single| single.addr.port() == port && (is_idle || !is_live(single))),
+                    (old_port, _) => frontends.any(|range| {
+                        let single = SocketAddr::new(range.addr.ip(), old_port);
+                        range.ports().numbers().contains(&old_port)
+                            && (is_idle || is_removed(&Frontend::new(single, protocol)))
+                    }),
+                }
+            };
+            let with_successor = |backend| (backend, endpoint);
+            if port == 0 {
+                let candidates = live_backends.at_address(addr);
+                replaced.extend(candidates.filter(is_replaced).map(with_successor));
+            } else {
+                let of_range = lb_common::Frontend::new(addr, Port::new(0), protocol as u8);
+                let candidates = live_backends.for_endpoint(of_range);
+                replaced.extend(candidates.filter(is_replaced).map(with_successor));
+            }
+        }
+    }
+    replaced
+}
+
+/// Returns whether a change of `endpoint` may keep or release a backend with another port, which only
+/// a full compile decides.
+pub(super) fn may_affect_other_ports(
+    endpoint: &lb_common::Frontend,
+    live_state: &LiveMapState,
+) -> bool {
+    let of_range = lb_common::Frontend::new(endpoint.addr, Port::new(0), endpoint.protocol);
+    let mut range_backends = live_state.backends.for_endpoint(of_range);
+    *endpoint == of_range || range_backends.any(|backend| backend.liveness != 0)
+}
+
+fn list_frontends<'a>(variant: &'a ServiceVariant<'_>) -> impl Iterator<Item = &'a Frontend> {
+    (variant.external_frontends).union(&variant.socket_lb_frontends)
+}

@@ -1,0 +1,64 @@
+//! Renews the session affinities of connected clients, on another thread.
+
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use lb_node::datapath::{Datapath, DatapathError};
+use tokio::task::{JoinHandle, spawn_blocking};
+
+/// The factor by which the interval exceeds the duration of a renewal, which scans the flow table. It
+/// keeps a short timeout on a large table from occupying a CPU.
+const MIN_INTERVAL_IN_DURATIONS: u32 = 5;
+
+/// The schedule of the renewals.
+#[derive(Default)]
+pub(super) struct AffinityRenewal {
+    /// The renewal under way, which returns its duration.
+    running: Option<JoinHandle<Result<Duration, DatapathError>>>,
+    last_started_at: Option<Instant>,
+    last_duration: Duration,
+    /// A warning about the last renewal, if it has failed.
+    pub(super) failure: Option<String>,
+}
+
+impl AffinityRenewal {
+    /// Collects the result of the last renewal, and starts the next one if it is due.
+    pub(super) fn start_if_due(&mut self, datapath: &Datapath) {
+        if let Some(running) = &mut self.running {
+            match running.now_or_never() {
+                None => return,
+                Some(Ok(Ok(duration))) => (self.last_duration, self.failure) = (duration, None),
+                Some(Ok(Err(error))) => self.record_failure(&error),
+                Some(Err(error)) => self.record_failure(&error),
+            }
+            self.running = None;
+        }
+        let Some(interval) = datapath.affinity_renewal_interval() else {
+            self.failure = None;
+            return;
+        };
+        let interval = interval.max(self.last_duration * MIN_INTERVAL_IN_DURATIONS);
+        if (self.last_started_at).is_some_and(|time| time.elapsed() < interval) {
+            return;
+        }
+        let started_at = *self.last_started_at.insert(Instant::now());
+        match datapath.open_session_affinities() {
+            Ok(mut affinities) => {
+                let renew = move || affinities.renew().map(|()| started_at.elapsed());
+                self.running = Some(spawn_blocking(renew));
+            }
+            Err(error) => self.record_failure(&error),
+        }
+    }
+
+    fn record_failure(&mut self, error: &dyn std::error::Error) {
+        let warning = format!(
+            "renewing session affinities failed: {error}; a client with a long connection may get \
+             another backend; restart the agent if this warning stays"
+        );
+        if self.failure.as_ref() != Some(&warning) {
+            tracing::warn!("{warning}");
+        }
+        self.failure = Some(warning);
+    }
+}

@@ -1,0 +1,69 @@
+//! Decides how to treat the addresses of services that are also on an interface of a host.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+};
+
+use lb_model::describe_unusable_snat_source;
+use lb_node::net::{LinkKind, NetworkSnapshot};
+
+use crate::agent::state::AgentState;
+
+impl AgentState {
+    /// Returns the VIPs of services in mode `direct` that this host has only on its loopback or on a
+    /// dummy interface. Every server of such a service has them, so they are not this host's own, and
+    /// need an owner that announces them.
+    pub(super) fn find_direct_vips_on_loopback(
+        &self,
+        snapshot: &NetworkSnapshot,
+    ) -> BTreeSet<IpAddr> {
+        let (mut internal, mut external) = (BTreeSet::new(), BTreeSet::new());
+        for address in &snapshot.addresses {
+            let link = snapshot.links.get(&address.interface);
+            match link.is_some_and(|link| link.loopback || link.kind == LinkKind::Dummy) {
+                true => internal.insert(address.addr),
+                false => external.insert(address.addr),
+            };
+        }
+        internal.retain(|ip| !ip.is_loopback() && !external.contains(ip));
+        let desired = self.address_assigner.desired_with_addresses();
+        let Some(desired) = desired.filter(|_| !internal.is_empty()) else {
+            return BTreeSet::new();
+        };
+        let services = desired.services.values();
+        let direct = services.filter(|service| service.uses_direct_routing());
+        let frontends = direct.flat_map(|service| &service.frontends);
+        let vips = frontends.map(|frontend| frontend.addr.ip());
+        vips.filter(|ip| internal.contains(ip)).collect()
+    }
+
+    /// Returns the floating addresses that cannot be a SNAT source, each with a backend on a node.
+    pub(super) fn find_unusable_snat_sources(&self) -> BTreeMap<IpAddr, SocketAddr> {
+        let Some(desired) = self.address_assigner.desired_with_addresses() else {
+            return BTreeMap::new();
+        };
+        desired.find_unusable_snat_sources(|ip| {
+            let mut of_nodes =
+                (self.node_addresses).list_with_node_names(&self.gossip, &self.config_source);
+            // This host counts too, so that all nodes decide alike.
+            self.options.gossip.is_some()
+                && (self.unusable_addresses.host_addresses.contains(&ip)
+                    || of_nodes.any(|(address, _)| address == ip))
+        })
+    }
+
+    /// Returns a warning for each floating address whose services ask in vain for it as their SNAT
+    /// source, unless the check of the configuration file has reported that.
+    pub(super) fn describe_refused_snat_sources(&self) -> Vec<String> {
+        let Some(configured) = &self.config_source.desired_with_network_facts else {
+            return Vec::new();
+        };
+        let reported = configured.find_unusable_snat_sources(|_| false);
+        let unusable = self.find_unusable_snat_sources().into_iter();
+        unusable
+            .filter(|(ip, _)| configured.asks_for_snat_source(*ip) && !reported.contains_key(ip))
+            .map(|(ip, backend)| describe_unusable_snat_source(ip, backend))
+            .collect()
+    }
+}
