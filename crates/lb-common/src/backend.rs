@@ -105,7 +105,8 @@ impl core::fmt::Display for ForwardingMode {
 ///
 /// Writing the value is not atomic, so the agent changes it only while no slot refers to it. The
 /// exceptions are `liveness`, `accepts_new_flows`, `keeps_affinities` and `least_connections_weight`,
-/// which are one word each, and `dsr_node_addr`, where a torn read loses one packet. The index of a removed backend is reused only after a grace period.
+/// which are one word each, and `dsr_node_addr`, where a torn read loses one packet. The index of a
+/// removed backend is reused only after a grace period.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Backend {

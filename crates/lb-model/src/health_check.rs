@@ -209,6 +209,9 @@ impl fmt::Display for HealthCheck {
             // The arguments may hold a password, and the status page shows this text.
             HealthProbe::Command(command) => write!(f, "command:{}", command.program.display())?,
         }
+        if let Some(address) = self.address {
+            write!(f, " address={address}")?;
+        }
         if let Some(port) = self.port {
             write!(f, " port={port}")?;
         }

@@ -269,7 +269,8 @@ services:
     health_check: {command: [/bin/true, s3cret], port: 21, close_connections: true}
     backends: [10.0.0.1, {address: 10.0.0.2, weight: 2, backup: true}]
 floating_addresses:
-  - {addresses: 10.1.0.2/24, interface: eth1, priority: {db1: 2}, health_checks: {check: tcp, port: 53}}
+  - {addresses: 10.1.0.2/24, interface: eth1, priority: {db1: 2}, health_checks: {check: tcp, address: 10.0.0.1, port: 53},
+     keep_if_all_hosts_fail: true}
 nodes: {db1: 10.0.0.1}
 bgp: {asn: 1, routers: {address: 10.0.0.9, asn: 2, password: s3cret}, communities: '1:7'}",
         );
@@ -282,10 +283,10 @@ bgp: {asn: 1, routers: {address: 10.0.0.9, asn: 2, password: s3cret}, communitie
           backend: 10.0.0.1 at the client's port, weight 1
           backend: 10.0.0.2 at the client's port, weight 2, backup
         floating: 10.1.0.2, 1 health check
-          addresses: 10.1.0.2/24
-          interface: eth1, for the addresses outside the host's subnets
+          address: 10.1.0.2/24 on the interface in its subnet, or else on eth1
           priority: 2 on db1, 0 on other hosts
-          health check: tcp port=53 interval=2000ms timeout=1000ms rise=2 fall=3
+          health check: tcp address=10.0.0.1 port=53 interval=2000ms timeout=1000ms rise=2 fall=3
+          kept if the checks fail on all hosts
         node db1: 10.0.0.1
         BGP peer: 10.0.0.9:179, AS 2, local AS 1, password
         communities of bgp: 1:7

@@ -221,7 +221,7 @@ mod tests {
             service
                 .endpoints
                 .values_mut()
-                .for_each(|endpoint| endpoint.weight = 0)
+                .for_each(|endpoint| endpoint.weight = 0);
         };
         assert_eq!(annotate_results(results, drain), results);
         let unset = |service: &mut Service| service.health_check = Some(HealthCheck::default());

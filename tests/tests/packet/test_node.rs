@@ -199,7 +199,10 @@ impl TestNode {
         let mut node = Self::new(&[]);
         node.node_facts.host_addresses.insert(ip);
         node.desired.floating_groups = vec![lb_model::FloatingGroup {
-            addresses: vec![ip.into()],
+            addresses: vec![lb_model::GroupAddress {
+                address: ip.into(),
+                interface: None,
+            }],
             ..lb_model::FloatingGroup::default()
         }];
         node.set_services(services);

@@ -215,7 +215,7 @@ impl RunningCheck {
         match (&self.health.last_error, self.health.healthy) {
             (None, true) if !was_healthy || is_first => tracing::info!("{} passes", self.label),
             (Some(error), false) if was_healthy || is_first => {
-                tracing::warn!("{} fails: {error}", self.label)
+                tracing::warn!("{} fails: {error}", self.label);
             }
             _ => {}
         }

@@ -241,7 +241,7 @@ impl FloatingAddresses {
                 match (&mut candidacy.placement, placement) {
                     (Ok(placed), Ok(address)) => placed.push(address),
                     (_, Err(PlacementFault::NoInterface(fault))) => {
-                        candidacy.placement = Err(fault)
+                        candidacy.placement = Err(fault);
                     }
                     _ => {}
                 }

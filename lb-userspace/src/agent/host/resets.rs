@@ -162,7 +162,7 @@ fn abort_translated_sockets(failed: FailedBackendsByService, datapath: &Datapath
             log_aborted_sockets(sockets.abort_sockets_to(&failed), "unhealthy backends");
         })),
         Err(error) => {
-            tracing::warn!("{error}; this node's sockets to unhealthy backends stay open")
+            tracing::warn!("{error}; this node's sockets to unhealthy backends stay open");
         }
     }
 }

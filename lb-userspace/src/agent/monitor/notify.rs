@@ -239,7 +239,7 @@ impl LastNotifiedState {
             (EventSubject::Vip(ip), false) => _ = self.announced_vips.remove(ip),
             (EventSubject::Service(name), true) => _ = self.services_without_backend.remove(name),
             (EventSubject::Service(name), false) => {
-                _ = self.services_without_backend.insert(name.clone())
+                self.services_without_backend.insert(name.clone());
             }
         }
     }
