@@ -83,7 +83,7 @@ metadata:
     naru.dev/maglev-slots: "1000"
     naru.dev/weights: "10.0.0.1"
     naru.dev/algorythm: maglev
-    naru.dev/health-check: http:/up interval=2
+    naru.dev/health-check: http:/up interval=soon
 spec: {type: LoadBalancer, loadBalancerIP: 192.168.56.29, ports: [{port: 80}]}
 ---
 apiVersion: v1
