@@ -348,6 +348,9 @@ impl ObjectDiagnostics<'_> {
 pub(crate) struct Diagnostics {
     pub(crate) problems: Vec<ConfigProblem>,
     pub(crate) warnings: Vec<ConfigWarning>,
+    /// The mistakes among the warnings, in the form that a rejected source reports. They may be the
+    /// cause of its problems.
+    mistakes: Vec<ConfigProblem>,
 }
 
 impl Diagnostics {
@@ -409,6 +412,13 @@ impl Diagnostics {
             object_rejected: false,
             is_mistake: true,
         });
+        self.mistakes.push(ConfigProblem {
+            origin: origin.clone(),
+            object_name: object.to_owned(),
+            conflicting_object_name: String::new(),
+            message: message.to_owned(),
+            remedy: remedy.to_owned(),
+        });
     }
 
     /// Returns a reporter that records diagnostics for the given object.
@@ -440,6 +450,7 @@ impl Diagnostics {
                 warnings: self.warnings,
             })
         } else {
+            self.problems.append(&mut self.mistakes);
             self.problems.sort();
             self.problems.dedup();
             Err(RejectedSource {

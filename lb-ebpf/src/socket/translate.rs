@@ -219,9 +219,6 @@ impl SockAddrSyscall {
     #[inline(always)]
     fn select_backend(&self, service: u32) -> Option<&'static Backend> {
         let table = slots::lookup_slot_table(service);
-        if table.is_empty() {
-            return None;
-        }
         let cookie = self.netns_cookie();
         // SAFETY: the helper takes no arguments.
         let random = unsafe { bpf_get_prandom_u32() };
@@ -231,6 +228,8 @@ impl SockAddrSyscall {
         let mut affinity_backend = affinity::lookup_affinity(client, service, table, now);
         let mut index = if affinity_backend.is_some() {
             0
+        } else if table.is_empty() {
+            return None;
         } else if table.is_hash_based() {
             hash::reduce_to_range(u64::from(random) << 32, table.len())
         } else {
