@@ -505,8 +505,10 @@ fn record_owners(
         actions.unsettled.insert(ip);
     }
     let is_owned = owners.local.is_some() || !owners.remote.is_empty();
-    // The datapath of the releasing node has the entries of the connections that started there.
-    if let (Some(Some(node)), true) = (record.released_by.take(), owners.local.is_some()) {
+    // The datapath of the releasing node has the entries of the connections that started there. The
+    // claim may follow the release only in a later step.
+    let released_by = record.released_by.take_if(|_| is_owned);
+    if let (Some(Some(node)), true) = (released_by, owners.local.is_some()) {
         record.history.previous_owner = Some(node);
     }
     record.track_vacancy(ip, is_owned, situation, now);

@@ -73,7 +73,7 @@ pub(super) struct Record {
     /// Whether a host other than a node has used the address since its last defence.
     needs_defence: bool,
     defended_at: Option<Instant>,
-    /// The host that has just stopped answering for the address, with its name if it is a node.
+    /// The host that has stopped answering for the address since it last had an owner, with its name if it is a node.
     pub(super) released_by: Option<Option<String>>,
     pub(super) vacancy: Option<Vacancy>,
     /// Whether the last event about the address was its gain.
@@ -130,7 +130,12 @@ impl Record {
         now: Instant,
     ) {
         let Some(&mac) = replies.macs.get(&ip) else {
-            self.needs_defence |= self.responder.take().is_some_and(|gone| gone.is_competing);
+            if let Some(gone) = self.responder.take() {
+                self.needs_defence |= gone.is_competing;
+                if let Some(name) = gone.node_name() {
+                    self.released_by = Some(Some(name.clone()));
+                }
+            }
             self.free_interfaces.extend(interfaces);
             return;
         };

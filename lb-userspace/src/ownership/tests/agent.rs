@@ -50,6 +50,7 @@ pub(super) struct Agent {
     pub(super) view: MembershipView,
     pub(super) evidence: Vec<Evidence>,
     pub(super) is_leaving: bool,
+    pub(super) is_view_outdated: bool,
 }
 
 impl Agent {
@@ -83,6 +84,7 @@ impl Agent {
             view: MembershipView::default(),
             evidence: Vec::new(),
             is_leaving: false,
+            is_view_outdated: false,
         }
     }
 
@@ -124,7 +126,7 @@ impl Agent {
         let known_nodes = self.view.members.len() + self.view.absent_member_states.len();
         let inputs = Inputs {
             view: &self.view,
-            is_view_outdated: false,
+            is_view_outdated: self.is_view_outdated,
             is_restarting: false,
             misses_expected_node: known_nodes < self.node_count,
             local_state: MemberElectionState {

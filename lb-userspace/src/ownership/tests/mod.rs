@@ -7,12 +7,13 @@ mod lan;
 use std::{collections::BTreeSet, env, net::IpAddr, thread, time::Duration};
 
 use fastrand::Rng;
+use lb_node::announce::AddressOwnerChange;
 
 use self::{
-    agent::Config,
+    agent::{Config, node_mac, node_name},
     lan::{FOREIGN_MAC, Lan},
 };
-use super::Evidence;
+use super::{Evidence, ProbeReplies};
 
 const DEFAULT_SEEDS: &str = "0-199";
 /// Time after the last fault at which a wrong number of owners must be reported.
@@ -251,4 +252,37 @@ fn the_owner_answers_foreign_announcements_at_most_once_in_ten_seconds() {
         is_defended
     };
     assert_eq!([5, 3, 30].map(&mut is_defended_after), [true, false, true]);
+}
+
+#[test]
+fn a_node_that_releases_an_address_is_its_previous_owner_although_the_claim_comes_later() {
+    let mut config = Config::default();
+    let mut lan = Lan::new(Rng::with_seed(0), 2, &config);
+    (0..2).for_each(|node| lan.start_agent(node));
+    lan.run_for(Duration::from_secs(3));
+    // The other node gets the Service later, and MetalLB's speaker answers there.
+    config.addresses = list_addresses(1);
+    let ip = *config.addresses.first().unwrap();
+    config.unavailable_node = Some(1);
+    let agent = lan.machines[0].agent.as_mut().unwrap();
+    let speaker_replies = Evidence::ProbeFinished(ProbeReplies {
+        macs: [(ip, node_mac(1))].into(),
+        nodes: [].into(),
+        expects_more_agents: false,
+    });
+    let speaker_stops = Evidence::HostStopped(ip, AddressOwnerChange::Released);
+    for (evidence, is_view_outdated) in [
+        (None, false),
+        (Some(speaker_replies), false),
+        (Some(speaker_stops), true),
+    ] {
+        agent.evidence.extend(evidence);
+        agent.is_view_outdated = is_view_outdated;
+        agent.step(&config, lan.now);
+        assert!(agent.ownership.claims().is_empty());
+    }
+    agent.is_view_outdated = false;
+    agent.step(&config, lan.now);
+    let previous_owners = Vec::from_iter(agent.ownership.list_previous_owners());
+    assert_eq!(previous_owners, [(ip, &node_name(1))]);
 }
