@@ -108,7 +108,11 @@ fn two_hosts_with_the_address_on_their_loopback_are_balancers_and_servers_in_mod
 
     let assert_balanced = || {
         for (vip, client_ip) in vips.into_iter().zip(both_families(CLIENT_ADDRESS)) {
-            wait_until("the address is served", || !try_ask(&lab, vip).is_empty());
+            // Until the next owner announces the address, the former one answers as a plain server.
+            wait_until("both servers answer", || {
+                let answers: BTreeSet<_> = (0..4).map(|_| try_ask(&lab, vip)).collect();
+                answers.len() == 2 && !answers.contains("")
+            });
             let answers: BTreeSet<_> = (0..6).map(|_| ask_nginx(client, (vip, 80))).collect();
             assert_eq!(
                 answers,
