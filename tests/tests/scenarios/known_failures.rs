@@ -37,6 +37,7 @@ pub const FIXED_FAILURES: &[&str] = &[
     "manifests udp-flow address-changed",
     "manifests mac-filter plain-server chat agent-stopped",
     "file chat port-widened",
+    "file masquerade affinity udp lan-client node-client port-widened",
     "manifests dsr maglev chat udp-flow port-widened",
     "floating-service nat-from-vip plain-server chat agent-stopped",
 ];

@@ -274,6 +274,9 @@ impl Datapath {
         self.inherit_affinities(image, &predecessors)?;
         applied.services += self.switch_service_lookup_tables(change)?;
         self.update_frontends(change, &mut applied)?;
+        // The predecessors have bound further clients meanwhile.
+        self.inherit_affinities(image, &predecessors)?;
+        applied.backends += self.close_superseded_backends(image)?;
         if before.socket_lb_frontends != image.socket_lb_frontends
             || before.frontends != image.frontends
         {
@@ -301,8 +304,15 @@ impl Datapath {
         let mut count = 0;
         // The order does not matter to the BPF programs, because no slot points to these backends
         // yet.
-        for (index, backend) in reorder_to_fill_btree_nodes(backends) {
+        for (index, mut backend) in reorder_to_fill_btree_nodes(backends) {
             let live = self.cached_map_state.backends.get(index).copied();
+            // Session affinities name a superseded backend until the frontends are switched.
+            if let Some(live) = live
+                && change.image.backends_kept_for_old_flows.contains(&index)
+            {
+                backend.accepts_new_flows = live.accepts_new_flows;
+                backend.keeps_affinities = live.keeps_affinities;
+            }
             if live == Some(backend) {
                 continue;
             }
@@ -312,6 +322,20 @@ impl Datapath {
             }
             self.set_backend(backend)?;
             count += 1;
+        }
+        Ok(count)
+    }
+
+    /// Stops the new flows of the backends that [`Self::add_backends`] has left open.
+    fn close_superseded_backends(&mut self, image: &MapImage) -> Result<usize> {
+        let mut count = 0;
+        for index in &image.backends_kept_for_old_flows {
+            if let Some(backend) = image.backends.get(index)
+                && self.cached_map_state.backends.get(*index) != Some(backend)
+            {
+                self.set_backend(*backend)?;
+                count += 1;
+            }
         }
         Ok(count)
     }

@@ -113,8 +113,8 @@ impl Datapath {
         inherited.with_old_backend_flows().transition_to(desired)
     }
 
-    /// Binds the clients of each predecessor to the same server in the new service. Call it before the
-    /// frontends lead to that service.
+    /// Binds the clients of each predecessor to the same server in the new service. Call it before and
+    /// after the frontends are switched to that service.
     pub(super) fn inherit_affinities(
         &mut self,
         image: &MapImage,
