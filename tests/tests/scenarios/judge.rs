@@ -313,17 +313,29 @@ impl Observations {
         let period = self.ready_at..until.map_or(Duration::MAX, |event| event.start);
         [Tcp, Udp].into_iter().find_map(|protocol| {
             let requests = log.requests_of(protocol);
-            let backends =
-                list_backends(requests.filter(|request| period.contains(&request.ended_at)));
-            (self.scenario.has(Affinity) && backends.len() > 1).then(|| {
-                let text = format!("the client has an affinity, and reaches {backends:?}");
+            let requests = requests.filter(|request| period.contains(&request.ended_at));
+            let mut changes: Vec<_> = requests
+                .filter_map(|request| Some((request.started_at, request.result.as_ref().ok()?)))
+                .collect();
+            changes.dedup_by_key(|(_, (_, greeting))| greeting.backend.clone());
+            (self.scenario.has(Affinity) && changes.len() > 1).then(|| {
+                let changes = changes.iter().take(5).map(|(time, (local, greeting))| {
+                    format!(
+                        "{} from {local} at {}",
+                        greeting.backend,
+                        format_time(*time)
+                    )
+                });
+                let changes = changes.collect::<Vec<_>>().join(", ");
+                let text = format!("the client has an affinity, and reaches {changes}");
                 Finding::new(Kind::SettingIgnored, text).of_client(log.client, protocol)
             })
         })
     }
 
     /// Checks that another node takes over from an agent that is away. Clients with an ARP entry
-    /// would not notice otherwise, because the first node's kernel keeps forwarding.
+    /// would not notice otherwise, because the first node's kernel keeps forwarding. A floating address
+    /// must stay instead, because the agent returns within the address's lifetime.
     fn judge_takeover(&self) -> Option<Finding> {
         let is_due = self.scenario.node_count() > 1
             && self
@@ -334,7 +346,13 @@ impl Observations {
             .statuses
             .iter()
             .any(|status| status.node != 0 && status.is_owner && event.contains(&status.asked_at));
-        (!has_moved).then(|| Finding::new(Kind::Owners, "no other node takes the address over"))
+        let is_floating = self.scenario.has_any(&[Floating, FloatingService]);
+        let text = match (is_floating && !self.scenario.has(AgentStopped), has_moved) {
+            (true, true) => "the floating address leaves a host whose agent returns",
+            (false, false) => "no other node takes the address over",
+            _ => return None,
+        };
+        Some(Finding::new(Kind::Owners, text))
     }
 
     fn judge_spread(&self) -> Option<Finding> {
