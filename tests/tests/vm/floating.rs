@@ -10,7 +10,7 @@ use crate::{
     vm_testbed::shared_testbed,
 };
 
-const ADDRESS: &str = "192.168.56.12";
+const ADDRESS: &str = "192.168.56.14";
 /// The time allowed for a move. It is generous because the VMs are emulated.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The check passes on a host while this file exists. The unit hides `/tmp` from the agent.
@@ -106,7 +106,9 @@ fn configure_host(host: &Guest, peer: &Guest) {
 
 fn wait_until_owned_by(owner: &Guest, standby: &Guest) {
     let name = &owner.machine.name;
-    let command = format!("naru owner {ADDRESS} | grep -q '{name} announces it'");
+    let command = format!(
+        "out=$(naru owner {ADDRESS}); echo \"$out\"; echo \"$out\" | grep -q '{name} announces it'"
+    );
     for host in [owner, standby] {
         host.wait_for("both hosts agree on the owner", MOVE_TIMEOUT, &command);
     }

@@ -62,16 +62,16 @@ const CASES: [Case; 11] = [
         service::drain_survives_reboot,
     ),
     (
-        "8 with Calico's IPIP tunnel, the agent discovers tunl0 and reaches the pods behind it",
+        "8 a floating address and its connections survive a package upgrade, and a stop hands it over",
+        floating::address_survives_package_upgrade,
+    ),
+    (
+        "9 with Calico's IPIP tunnel, the agent discovers tunl0 and reaches the pods behind it",
         neighbours::pods_behind_an_ipip_tunnel_are_reachable,
     ),
     (
-        "9 with IPVS, only one node announces a VIP that all nodes have on kube-ipvs0",
+        "10 with IPVS, only one node announces a VIP that all nodes have on kube-ipvs0",
         neighbours::vip_on_kube_ipvs0_is_announced_by_one_node,
-    ),
-    (
-        "10 a floating address and its connections survive a package upgrade, and a stop hands it over",
-        floating::address_survives_package_upgrade,
     ),
     (
         "11 another node takes over the VIP when the announcing node dies",
