@@ -37,7 +37,8 @@ pub const FIXED_FAILURES: &[&str] = &[
     "manifests udp-flow address-changed",
     "manifests mac-filter plain-server chat agent-stopped",
     "file chat port-widened",
-    "file masquerade affinity udp lan-client node-client port-widened",
+    "floating-service third-node fast-heartbeat bridged-uplink two-networks masquerade mac-filter dsr \
+     least-connections affinity source-ranges ipv6 udp vm-pod lan-client node-client port-widened",
     "manifests dsr maglev chat udp-flow port-widened",
     "floating-service nat-from-vip plain-server chat agent-stopped",
 ];
