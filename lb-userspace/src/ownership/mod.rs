@@ -91,6 +91,8 @@ pub(crate) struct Actions {
     pub(crate) probe: Option<Probe>,
     /// The hosts to poll until they stop answering for an address.
     pub(crate) polls: BTreeMap<IpAddr, Mac>,
+    /// The polled addresses whose host has them between two of its agents.
+    pub(crate) restarting: BTreeSet<IpAddr>,
     /// The winners of the elections in which this node comes next.
     pub(crate) owners_to_watch: BTreeSet<String>,
     pub(crate) moves: Vec<Move>,
@@ -517,6 +519,9 @@ fn record_owners(
     actions
         .polls
         .extend(polled.map(|responder| (ip, responder.mac)));
+    actions
+        .restarting
+        .extend(record.awaits_restart.then_some(ip));
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use libtest_mimic::Failed;
+use naru_lab::retry_until_ok;
 
 use crate::{
     guest::Guest,
@@ -106,11 +107,13 @@ fn configure_host(host: &Guest, peer: &Guest) {
 
 fn wait_until_owned_by(owner: &Guest, standby: &Guest) {
     let name = &owner.machine.name;
-    let command = format!(
-        "out=$(naru owner {ADDRESS}); echo \"$out\"; echo \"$out\" | grep -q '{name} announces it'"
-    );
-    for host in [owner, standby] {
-        host.wait_for("both hosts agree on the owner", MOVE_TIMEOUT, &command);
+    let command = format!("naru owner {ADDRESS} | grep -q '{name} announces it'");
+    let agrees = |host: &&Guest| host.run(&command).0 == 0;
+    let have_agreed = || [owner, standby].iter().all(agrees).then_some(()).ok_or(());
+    if retry_until_ok(MOVE_TIMEOUT, have_agreed).is_err() {
+        let journal = "journalctl -u naru -n 70 -o short-precise --no-pager";
+        let logs = [owner, standby].map(|host| host.sh(journal)).join("\n\n");
+        panic!("{name} does not have {ADDRESS}:\n{logs}");
     }
 }
 

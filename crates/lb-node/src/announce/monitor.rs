@@ -20,6 +20,9 @@ use crate::net::{Link, Mac};
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of unanswered probes after which an address counts as released.
 const MAX_UNANSWERED_PROBES: u8 = 4;
+/// That number for an owner whose agent restarts. A slow host's kernel answers nothing for up to a
+/// second while it creates the maps and loads the programs.
+const MAX_UNANSWERED_PROBES_IN_RESTART: u8 = 30;
 
 /// The result of polling, by ARP or NDP, a host that has stopped answering for an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +48,7 @@ struct MonitoredAddress {
     unanswered_probes: u8,
     /// Whether another host has replied since the owner's last reply.
     other_host_replied: bool,
+    is_owner_restarting: bool,
 }
 
 impl MonitoredAddress {
@@ -53,6 +57,7 @@ impl MonitoredAddress {
             owner_mac,
             unanswered_probes: 0,
             other_host_replied: false,
+            is_owner_restarting: false,
         }
     }
 }
@@ -93,6 +98,15 @@ impl AddressOwnerMonitor {
         }
     }
 
+    /// Allows the owners of these monitored addresses a longer silence, for as long as they are monitored.
+    pub fn expect_restarts(&mut self, addresses: &BTreeSet<IpAddr>) {
+        for ip in addresses {
+            if let Some(target) = self.monitored_addresses.get_mut(ip) {
+                target.is_owner_restarting = true;
+            }
+        }
+    }
+
     /// Waits until the owners of some addresses stop answering, then returns those addresses and
     /// stops monitoring them. Probes are sent only while this future is polled. Cancel safe.
     pub async fn next_owner_changes(&mut self) -> BTreeMap<IpAddr, AddressOwnerChange> {
@@ -126,7 +140,9 @@ impl AddressOwnerMonitor {
 
     fn record_reply(&mut self, sender: Mac, ip: IpAddr) {
         match self.monitored_addresses.get_mut(&ip) {
-            Some(target) if target.owner_mac == sender => *target = MonitoredAddress::new(sender),
+            Some(target) if target.owner_mac == sender => {
+                (target.unanswered_probes, target.other_host_replied) = (0, false);
+            }
             Some(target) => target.other_host_replied |= !self.own_macs.contains(&sender),
             None => {}
         }
@@ -134,7 +150,11 @@ impl AddressOwnerMonitor {
 
     fn take_owner_changes(&mut self) -> BTreeMap<IpAddr, AddressOwnerChange> {
         let has_timed_out = |_: &IpAddr, target: &mut MonitoredAddress| {
-            target.unanswered_probes >= MAX_UNANSWERED_PROBES
+            let limit = match target.is_owner_restarting {
+                true => MAX_UNANSWERED_PROBES_IN_RESTART,
+                false => MAX_UNANSWERED_PROBES,
+            };
+            target.unanswered_probes >= limit
         };
         let timed_out = self.monitored_addresses.extract_if(.., has_timed_out);
         timed_out

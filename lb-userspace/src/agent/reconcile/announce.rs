@@ -58,7 +58,8 @@ impl AgentState {
             false => Some(Instant::now()),
         };
         self.gossip.watch_vip_owners(actions.owners_to_watch);
-        self.lan_prober.set_polls(&actions.polls, &self.links);
+        self.lan_prober
+            .set_polls(&actions.polls, &actions.restarting, &self.links);
         if let Some(probe) = actions.probe {
             self.start_lan_probe(probe);
         }

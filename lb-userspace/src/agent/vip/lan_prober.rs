@@ -48,10 +48,17 @@ impl LanProber {
         }));
     }
 
-    /// Sets the hosts that are polled until they stop answering for an address.
-    pub(crate) fn set_polls(&mut self, polls: &BTreeMap<IpAddr, Mac>, links: &HostInterfaces) {
+    /// Sets the hosts that are polled until they stop answering for an address. The hosts of the
+    /// addresses in `restarting` may be silent for longer.
+    pub(crate) fn set_polls(
+        &mut self,
+        polls: &BTreeMap<IpAddr, Mac>,
+        restarting: &BTreeSet<IpAddr>,
+        links: &HostInterfaces,
+    ) {
         let interfaces = links.client_facing_interfaces();
         self.poller.set_targets(polls, &interfaces, &links.by_index);
+        self.poller.expect_restarts(restarting);
     }
 
     /// Notes the links that have gone down, flapped or disappeared.
