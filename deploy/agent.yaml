@@ -23,7 +23,7 @@ spec:
       terminationGracePeriodSeconds: 15
       containers:
         - name: agent
-          image: naru.invalid/naru:0.1.0
+          image: naru.invalid/naru:0.2.0
           args:
             - agent
             - --kubernetes
@@ -60,6 +60,23 @@ spec:
             - {name: run, mountPath: /run/naru}
             - {name: state, mountPath: /var/lib/naru}
             - {name: gossip, mountPath: /etc/naru/gossip, readOnly: true}
+      # The nodes of kind and k3d have no BPF file system. This container mounts one, so that the agent
+      # needs no CAP_SYS_ADMIN. On other nodes it does nothing, and can be removed.
+      initContainers:
+        - name: mount-bpffs
+          image: naru.invalid/naru:0.2.0
+          args: [mount-bpffs, /host/proc/1/ns/mnt]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            appArmorProfile: {type: Unconfined}
+            seLinuxOptions: {type: spc_t, level: s0}
+            capabilities:
+              drop: [ALL]
+              add: [SYS_ADMIN, SYS_CHROOT, SYS_PTRACE]
+          volumeMounts:
+            - {name: bpf, mountPath: /sys/fs/bpf, readOnly: true}
+            - {name: proc, mountPath: /host/proc, readOnly: true}
       volumes:
         - name: bpf
           hostPath: {path: /sys/fs/bpf, type: Directory}
@@ -74,3 +91,5 @@ spec:
           hostPath: {path: /var/lib/naru, type: DirectoryOrCreate}
         - name: gossip
           secret: {secretName: naru-gossip, defaultMode: 0400}
+        - name: proc
+          hostPath: {path: /proc, type: Directory}

@@ -72,7 +72,7 @@ subjects:
     name: naru-controller
     namespace: naru-system
 ---
-# For leader election among the controllers.
+# For leader election among the controllers, and the objects in their namespace.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -90,6 +90,11 @@ rules:
   - apiGroups: [metallb.io]
     resources: [servicel2statuses]
     verbs: [list]
+  # For --addresses.
+  - apiGroups: [metallb.io]
+    resources: [ipaddresspools, l2advertisements]
+    resourceNames: [naru]
+    verbs: [create, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

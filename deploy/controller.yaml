@@ -15,6 +15,9 @@ spec:
     spec:
       serviceAccountName: naru-controller
       priorityClassName: system-cluster-critical
+      # A small cluster may have only control-plane nodes.
+      tolerations:
+        - {key: node-role.kubernetes.io/control-plane, operator: Exists, effect: NoSchedule}
       securityContext:
         runAsNonRoot: true
         runAsUser: 65534
@@ -29,7 +32,7 @@ spec:
                   matchLabels: {app: naru-controller}
       containers:
         - name: controller
-          image: naru.invalid/naru:0.1.0
+          image: naru.invalid/naru:0.2.0
           args:
             - controller
             - --identity=$(POD_NAME)

@@ -14,8 +14,8 @@ resources:
   - controller.yaml
   - keep-pools.yaml
 images:
-  # No registry can exist under .invalid (RFC 6761), so nodes run only the image that you import.
-  # To use your own registry, change newName.
+  # Set newName to the image in your registry. None can exist under .invalid (RFC 6761), so with this
+  # name nodes run only the image that you import.
   - name: naru.invalid/naru
     newName: naru.invalid/naru
-    newTag: 0.1.0
+    newTag: 0.2.0

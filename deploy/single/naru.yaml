@@ -167,7 +167,7 @@ spec:
       terminationGracePeriodSeconds: 15
       containers:
         - name: agent
-          image: naru.invalid/naru:0.1.0
+          image: naru.invalid/naru:0.2.0
           args:
             - agent
             - --kubernetes
@@ -204,6 +204,23 @@ spec:
             - {name: run, mountPath: /run/naru}
             - {name: state, mountPath: /var/lib/naru}
             - {name: gossip, mountPath: /etc/naru/gossip, readOnly: true}
+      # The nodes of kind and k3d have no BPF file system. This container mounts one, so that the agent
+      # needs no CAP_SYS_ADMIN. On other nodes it does nothing, and can be removed.
+      initContainers:
+        - name: mount-bpffs
+          image: naru.invalid/naru:0.2.0
+          args: [mount-bpffs, /host/proc/1/ns/mnt]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            appArmorProfile: {type: Unconfined}
+            seLinuxOptions: {type: spc_t, level: s0}
+            capabilities:
+              drop: [ALL]
+              add: [SYS_ADMIN, SYS_CHROOT, SYS_PTRACE]
+          volumeMounts:
+            - {name: bpf, mountPath: /sys/fs/bpf, readOnly: true}
+            - {name: proc, mountPath: /host/proc, readOnly: true}
       volumes:
         - name: bpf
           hostPath: {path: /sys/fs/bpf, type: Directory}
@@ -218,6 +235,8 @@ spec:
           hostPath: {path: /var/lib/naru, type: DirectoryOrCreate}
         - name: gossip
           secret: {secretName: naru-gossip, defaultMode: 0400}
+        - name: proc
+          hostPath: {path: /proc, type: Directory}
 ---
 # Permissions of `naru controller`: read the inputs of address allocation, and write the results.
 apiVersion: v1
@@ -293,7 +312,7 @@ subjects:
     name: naru-controller
     namespace: naru-system
 ---
-# For leader election among the controllers.
+# For leader election among the controllers, and the objects in their namespace.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -311,6 +330,11 @@ rules:
   - apiGroups: [metallb.io]
     resources: [servicel2statuses]
     verbs: [list]
+  # For --addresses.
+  - apiGroups: [metallb.io]
+    resources: [ipaddresspools, l2advertisements]
+    resourceNames: [naru]
+    verbs: [create, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -343,6 +367,9 @@ spec:
     spec:
       serviceAccountName: naru-controller
       priorityClassName: system-cluster-critical
+      # A small cluster may have only control-plane nodes.
+      tolerations:
+        - {key: node-role.kubernetes.io/control-plane, operator: Exists, effect: NoSchedule}
       securityContext:
         runAsNonRoot: true
         runAsUser: 65534
@@ -357,7 +384,7 @@ spec:
                   matchLabels: {app: naru-controller}
       containers:
         - name: controller
-          image: naru.invalid/naru:0.1.0
+          image: naru.invalid/naru:0.2.0
           args:
             - controller
             - --identity=$(POD_NAME)

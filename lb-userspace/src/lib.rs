@@ -7,6 +7,7 @@
 
 pub mod agent;
 pub mod bgp;
+pub mod build_info;
 mod child_process;
 pub mod cli;
 pub mod control;

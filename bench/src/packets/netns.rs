@@ -165,7 +165,7 @@ pub(crate) fn run_with_stdin(program: &str, args: &[&str], script: &str) -> Resu
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
-        .with_context(|| format!("{program}: not found; `cargo xtask setup` installs it"))?;
+        .with_context(|| format!("{program}: not found; `cargo xtask setup --all` installs it"))?;
     let input = child.stdin.take();
     // A program that rejects the script exits early. Its error message is more useful than the
     // write error, so check the exit status first.

@@ -270,7 +270,7 @@ fn missing_tools_message(compiler_missing: bool, linker_missing: bool) -> String
     }
     format!(
         "Naru's kernel program cannot be built: {missing_tools} not installed. Install:{commands}\n\
-         In a clone of Naru's repository, `cargo xtask setup` installs everything."
+         In a clone of Naru's repository, `cargo xtask setup` installs what is missing."
     )
 }
 

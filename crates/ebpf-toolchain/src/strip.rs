@@ -1,5 +1,5 @@
 //! Removes DWARF from an eBPF object. The linker needs it to generate BTF, but the loader does not,
-//! and it is four fifths of the file.
+//! and it is four fifths of the file, which the agent copies at each start.
 
 /// The size of an ELF64 file header, and of a section header.
 const HEADER_LEN: usize = 64;

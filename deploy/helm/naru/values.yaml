@@ -1,5 +1,10 @@
-# The image, which you build (docs/kubernetes.md). The default name cannot be pulled: import the image on
-# each node, or name your own registry. The tag defaults to the chart's appVersion.
+# The addresses for Services of type LoadBalancer: a range or a network, or a list of them, such as
+# 192.168.56.11-192.168.56.13. The controller puts them into the IPAddressPool `naru`, and all nodes may
+# announce them. The pool stays if this value is removed. If empty, create your own pools.
+addresses: []
+
+# The image (docs/kubernetes.md). A name under .invalid cannot be pulled: name your own registry, or import
+# the image on each node. The tag defaults to the chart's appVersion.
 image:
   repository: naru.invalid/naru
   tag: ""
@@ -20,6 +25,10 @@ routedClusterIPs: false
 apiServer:
   host: ""
   port: 6443
+
+# Whether an init container with CAP_SYS_ADMIN mounts a BPF file system on the nodes that have none, such
+# as those of kind and k3d. Nodes with systemd do not need it.
+mountBpffs: true
 
 # The interfaces to attach to, such as [eth0, flannel.1]. By default the agent finds them.
 interfaces: []
@@ -81,4 +90,6 @@ controller:
   resources:
     requests: {cpu: 10m, memory: 32Mi}
   nodeSelector: {}
-  tolerations: []
+  # A small cluster may have only control-plane nodes.
+  tolerations:
+    - {key: node-role.kubernetes.io/control-plane, operator: Exists, effect: NoSchedule}

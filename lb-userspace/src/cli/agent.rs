@@ -370,7 +370,7 @@ impl Args {
                 ports_on_host_address: self.snat_ports,
             },
             datapath: datapath::Options {
-                pin_dir: dirs.pin_dir,
+                pin_dir: dirs.pin_dir().to_owned(),
                 max_flows: self.max_flows,
                 preallocated: match (self.preallocate_maps, self.grow_flow_table) {
                     (true, _) => datapath::MapGroup::ALL.into(),

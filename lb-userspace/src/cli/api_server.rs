@@ -10,10 +10,12 @@ use anyhow::{Context, ensure};
 use lb_source::ConfigSource;
 use nix::ifaddrs::getifaddrs;
 
-use crate::install::api_server::{ApiServerManifest, Distribution};
+use crate::{
+    build_info,
+    install::api_server::{ApiServerManifest, Distribution},
+};
 
 const DEFAULT_PORT: u16 = 6443;
-const DEFAULT_IMAGE: &str = concat!("naru.invalid/naru:", env!("CARGO_PKG_VERSION"));
 
 const EXAMPLES: &str = "\
 The output is the same for all control-plane nodes. The command needs no cluster.
@@ -39,7 +41,7 @@ pub(super) struct Args {
           value_parser = parse_address)]
     server: Vec<SocketAddr>,
     /// Naru's container image
-    #[arg(long, value_name = "NAME:TAG", default_value = DEFAULT_IMAGE)]
+    #[arg(long, value_name = "NAME:TAG", default_value = build_info::image())]
     image: String,
     /// The nodes' directory with the cluster's certificates and keys [default: /etc/kubernetes/pki,
     /// or /var/lib/rancher/k3s/server/tls]

@@ -3,11 +3,11 @@
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode};
 
 use anyhow::Context;
-use lb_source::cluster::KubeSource;
+use lb_source::{cluster::KubeSource, metallb};
 
 use crate::{
     controller::{self, Options},
-    install::crds,
+    install::{crds, pool},
 };
 
 const EXAMPLES: &str = "\
@@ -44,6 +44,11 @@ pub(super) struct Args {
     /// installed by MetalLB or Helm are not changed
     #[arg(long)]
     install_crds: bool,
+    /// Create or update the IPAddressPool `naru` with these ranges or networks, and an L2Advertisement
+    /// for it, in the namespace of the Lease; a list with commas [env: NARU_ADDRESSES]
+    #[arg(long, value_name = "RANGE", value_delimiter = ',', env = "NARU_ADDRESSES", hide_env = true,
+          value_parser = metallb::validate_range)]
+    addresses: Vec<String>,
 }
 
 pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
@@ -76,7 +81,10 @@ pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
         .context("starting the runtime")?
         .block_on(async {
             let cluster = options.cluster.clone();
+            let namespace = options.namespace.clone();
+            let pool = pool::apply_pool(cluster.clone(), namespace, &args.addresses);
             tokio::select! {
+                Err(error) = pool, if !args.addresses.is_empty() => Err(error),
                 Err(error) = crds::install_crds(cluster), if args.install_crds => Err(error),
                 result = controller::run(options) => result,
             }

@@ -27,21 +27,31 @@ pub(super) struct AgentDirs {
         hide_env = true
     )]
     run_dir: Option<PathBuf>,
-    /// Directory on a BPF file system for pinned programs and maps
+    /// Directory on a BPF file system for pinned programs and maps [default: /sys/fs/bpf/naru]
     #[arg(
         long,
         global = true,
         value_name = "DIR",
         env = "NARU_PIN_DIR",
-        hide_env = true,
-        default_value = DEFAULT_PIN_DIR
+        hide_env = true
     )]
-    pub(super) pin_dir: PathBuf,
+    pin_dir: Option<PathBuf>,
 }
 
 // === impl AgentDirs ===
 
 impl AgentDirs {
+    /// Returns whether no option or variable singles out one agent of the host.
+    pub(super) fn are_all_default(&self) -> bool {
+        self.state_dir.is_none() && self.run_dir.is_none() && self.pin_dir.is_none()
+    }
+
+    pub(super) fn pin_dir(&self) -> &Path {
+        self.pin_dir
+            .as_deref()
+            .unwrap_or(Path::new(DEFAULT_PIN_DIR))
+    }
+
     pub(super) fn state_dir(&self) -> &Path {
         self.state_dir
             .as_deref()

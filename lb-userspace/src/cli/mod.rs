@@ -5,7 +5,9 @@ mod api_server;
 mod check;
 mod check_details;
 mod complete;
+mod connection_test;
 mod controller;
+mod detach;
 mod dirs;
 mod election_report;
 mod in_cluster;
@@ -37,6 +39,7 @@ use tracing_subscriber::EnvFilter;
 
 pub use self::complete::print_shell_completions_if_requested;
 use crate::{
+    build_info,
     control::{self, ExplainQuery, Reply, Request, client::ClientError},
     log_writer::{self, LogWriter},
 };
@@ -75,7 +78,8 @@ Exit status:
 
 /// An L4 load balancer in the Linux kernel, for bare-metal Kubernetes and for plain Linux.
 #[derive(Debug, Parser)]
-#[command(name = "naru", version, after_help = EXAMPLES, max_term_width = 100)]
+#[command(name = "naru", version = build_info::version_with_commit())]
+#[command(after_help = EXAMPLES, max_term_width = 100)]
 pub struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -237,7 +241,19 @@ Examples:
     /// Print a static pod for kubeadm, or a manifest for k3s, that serves the API server's address
     ApiServerManifest(api_server::Args),
     /// Remove Naru's programs and maps from the kernel; stop the agent first
+    #[command(after_help = "\
+Without a directory option, the command also removes what the host's other agents have left below
+/sys/fs/bpf, such as the one for the API server's address. It keeps those that are running.")]
     Detach,
+    /// Mount a BPF file system on a node that has none, for the DaemonSet's init container
+    #[command(hide = true)]
+    MountBpffs {
+        /// The node's mount namespace, such as /host/proc/1/ns/mnt
+        namespace: PathBuf,
+    },
+    /// Connect to this pod through a Service's load balancer address, for `helm test`
+    #[command(hide = true)]
+    TestConnection(connection_test::Args),
     /// Print completions for a shell
     #[command(after_help = "Example:\n  naru completions bash > /etc/bash_completion.d/naru")]
     Completions {
@@ -289,7 +305,9 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
         Command::Convert { file } => pools::convert_configmap(&file),
         Command::Crds => print_crds(),
         Command::ApiServerManifest(args) => api_server::print_manifest(args),
-        Command::Detach => run_detach_command(run_dir, &cli.dirs.pin_dir),
+        Command::Detach => detach::run(&cli.dirs),
+        Command::MountBpffs { namespace } => mount_bpffs(&namespace),
+        Command::TestConnection(args) => connection_test::run(&args),
         Command::Completions { shell } => complete::print_completion_setup_script(shell),
         Command::Man { dir } => man::write_man_pages(&dir),
         Command::Status(args) => status::run(&args, &cli.dirs),
@@ -398,6 +416,14 @@ fn run_explain_command(
     Ok(exit)
 }
 
+fn mount_bpffs(namespace: &Path) -> anyhow::Result<ExitCode> {
+    match datapath::mount_bpffs_in_namespace(namespace)? {
+        true => println!("mounted a BPF file system at {}", datapath::BPFFS),
+        false => println!("{} is already mounted", datapath::BPFFS),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
 fn print_crds() -> anyhow::Result<ExitCode> {
     print!("{}", crd::metallb_crds_yaml()?);
     Ok(ExitCode::SUCCESS)
@@ -414,37 +440,6 @@ fn run_check_command(path: PathBuf, strict: bool, format: OutputFormat) -> ExitC
         true if strict && report.has_non_fatal_diagnostics() => ExitCode::from(4),
         true => ExitCode::SUCCESS,
     }
-}
-
-fn run_detach_command(run_dir: &Path, pin_dir: &Path) -> anyhow::Result<ExitCode> {
-    // Fail if an agent is running, because it would keep announcing VIPs that are no longer served.
-    let _lock = control::server::RunDirLock::lock(run_dir)?;
-    let removed = datapath::detach_and_unpin_all(pin_dir)?;
-    if removed.is_empty() {
-        println!("nothing is attached: no pins in {}", pin_dir.display());
-    } else {
-        println!(
-            "removed {} pins from {}: {}",
-            removed.len(),
-            pin_dir.display(),
-            removed.join(", ")
-        );
-        remove_floating_addresses()?;
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-/// Removes the floating addresses that a stopped agent has left until their lifetimes end.
-fn remove_floating_addresses() -> anyhow::Result<()> {
-    let installed = lb_node::net::FloatingAddress::list_installed();
-    for floating in installed.context("listing floating addresses")? {
-        let ip = floating.address.addr();
-        floating
-            .remove()
-            .with_context(|| format!("removing {ip}; it stays until its lifetime ends"))?;
-        println!("removed the floating address {ip}");
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -88,8 +88,12 @@ fn print_status(status: &Status) {
     for problem in &status.problems {
         println!("TROUBLE: {}", problem.message);
     }
+    let commit = match status.commit.as_str() {
+        "" => String::new(),
+        commit => format!(" ({commit})"),
+    };
     println!(
-        "naru {} on {}, pid {}, up {}",
+        "naru {}{commit} on {}, pid {}, up {}",
         status.version,
         status.node_name,
         status.pid,
@@ -391,7 +395,7 @@ fn print_pod_interfaces(pods: &BTreeMap<String, Option<String>>) {
 
 fn print_gossip_members(gossip: &GossipStatus) {
     println!();
-    let mut members = new_table(&["NODE", "GOSSIP", "STATE", "ANNOUNCES"], 9);
+    let mut members = new_table(&["NODE", "GOSSIP", "STATE", "VERSION", "ANNOUNCES"], 9);
     for (name, member) in &gossip.members {
         let announces: Vec<_> = member
             .announced_vips
@@ -399,7 +403,8 @@ fn print_gossip_members(gossip: &GossipStatus) {
             .map(ToString::to_string)
             .collect();
         let address = member.address.to_string();
-        members.add_row([name, &address, &member.state, &announces.join(" ")]);
+        let version = member.version.as_deref().unwrap_or("-");
+        members.add_row([name, &address, &member.state, version, &announces.join(" ")]);
     }
     for (name, state) in gossip.list_absent_nodes() {
         let state = match state {
@@ -407,7 +412,7 @@ fn print_gossip_members(gossip: &GossipStatus) {
             "lost" => "LOST (only its agent)",
             other => other,
         };
-        members.add_row([name, "-", state, ""]);
+        members.add_row([name, "-", state, "-", ""]);
     }
     print_table(&members);
     if !gossip.running {

@@ -59,7 +59,7 @@ fn report_request_error(
     let hung = matches!(error, ClientError::TimedOut { .. });
     let absent = hung || matches!(error, ClientError::NotRunning { .. });
     let mut error = anyhow::Error::new(error);
-    if absent && datapath::has_pinned_links(&dirs.pin_dir) {
+    if absent && datapath::has_pinned_links(dirs.pin_dir()) {
         error = error.context(
             "the kernel keeps balancing, but nothing checks backends, follows changes or \
              announces addresses",

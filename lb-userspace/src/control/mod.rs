@@ -126,6 +126,9 @@ pub struct ExplainQuery {
 pub struct Status {
     /// The agent's release version.
     pub version: String,
+    /// The commit that the agent was built from. Empty for version 0.1.0.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub commit: String,
     /// The agent's process ID.
     pub pid: u32,
     /// Seconds since the agent started.

@@ -129,6 +129,9 @@ pub struct MemberStatus {
     /// The member's state: `ready`, `starting`, `held down` (recently rejoined, so it takes only
     /// VIPs that no other node can announce), `maintenance` or `leaving`.
     pub state: String,
+    /// The member's version and commit. `None` if the reporting agent has version 0.1.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
     /// The VIPs that the member announces.
     #[serde(rename = "announces")]
     pub announced_vips: BTreeSet<IpAddr>,
@@ -270,8 +273,8 @@ impl ElectionReport {
 }
 
 impl MemberStatus {
-    /// Creates the status of a member from its gossip address and its election state.
-    pub fn new(address: SocketAddr, election_state: &MemberElectionState) -> Self {
+    /// Creates the status of a member from its gossip address, its version and its election state.
+    pub fn new(address: SocketAddr, version: &str, election_state: &MemberElectionState) -> Self {
         let state = match (
             election_state.leaving,
             election_state.in_rejoin_hold_down,
@@ -286,6 +289,7 @@ impl MemberStatus {
         Self {
             address,
             state: state.to_owned(),
+            version: Some(version.to_owned()),
             announced_vips: election_state.announced_vips.clone(),
         }
     }

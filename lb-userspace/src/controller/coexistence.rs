@@ -1,11 +1,11 @@
 //! Rules for sharing Services with another load balancer controller, such as MetalLB's during a
-//! migration.
+//! migration, or k3s' ServiceLB.
 //!
 //! No API shows whether such a controller is running, so these rules always apply:
 //!
 //! - An address that another writer puts into a Service's status is adopted, if the pools allow it.
 //! - If another writer reverts this controller's write twice, further writes to that Service are
-//!   postponed.
+//!   postponed, and the Service gets an Event with the remedy.
 //! - A pool's counters are rewritten at most once a minute while they stay the same. MetalLB counts
 //!   addresses that Naru never assigns, and restores its own counters at once.
 
@@ -15,12 +15,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{ObjectReference, Service};
+use kube::Resource;
 use lb_model::LoadBalancerName;
 use lb_source::{kubernetes, metallb::types::IpAddressPool};
 use serde_json::Value;
 
-use super::plan::{StatusWrite, namespaced_name};
+use super::plan::{PlannedEvent, StatusWrite, namespaced_name};
 use crate::ipam::{AllocationEntry, AllocationLedger};
 
 /// The delay before the next write to a Service after another controller has reverted two writes.
@@ -40,9 +41,9 @@ pub(super) struct PoolStatusWriteRateLimiter(BTreeMap<LoadBalancerName, (Value, 
 
 #[derive(Default)]
 struct ServiceStatusHistory {
-    uid: Option<String>,
-    resource_version: Option<String>,
-    /// The addresses in the Service's status at `resource_version`.
+    /// The Service, with its UID and its latest resource version.
+    service: ObjectReference,
+    /// The addresses in the Service's status at that resource version.
     addresses: BTreeSet<IpAddr>,
     last_write: Option<LastStatusWrite>,
     /// The number of consecutive writes that another controller has reverted.
@@ -70,7 +71,7 @@ impl ForeignStatusWriteTracker {
         for service in services {
             let name = namespaced_name(&service.metadata);
             let history = previous.remove(&name);
-            let history = history.filter(|history| history.uid == service.metadata.uid);
+            let history = history.filter(|history| history.service.uid == service.metadata.uid);
             let mut history = history.unwrap_or_default();
             let ingress = kubernetes::load_balancer_ingress(service).iter();
             let addresses = ingress.filter_map(|entry| entry.ip.as_deref()?.parse().ok());
@@ -81,25 +82,27 @@ impl ForeignStatusWriteTracker {
             if is_foreign && !addresses.is_empty() && ledger.get(&name).is_some_and(differs) {
                 ledger.remove(&name);
             }
-            history.uid.clone_from(&service.metadata.uid);
-            history.resource_version = service.metadata.resource_version.clone();
+            history.service = service.object_ref(&());
+            (history.service.resource_version).clone_from(&service.metadata.resource_version);
             history.addresses = addresses;
             self.0.insert(name, history);
         }
     }
 
     /// Removes the writes to Services that are in backoff because another controller keeps
-    /// reverting them. Returns whether any write was removed.
+    /// reverting them. Adds a warning to `events` for each new revert. Returns whether any write was
+    /// removed.
     pub(super) fn postpone_writes_in_backoff(
         &mut self,
         writes: &mut Vec<StatusWrite>,
+        events: &mut Vec<PlannedEvent>,
         now: Instant,
     ) -> bool {
         let planned = writes.len();
         writes.retain(|write| {
             let name = write.namespaced_name();
             let history = self.0.get_mut(&name);
-            history.is_none_or(|history| history.may_write(&name, now))
+            history.is_none_or(|history| history.may_write(&name, events, now))
         });
         writes.len() < planned
     }
@@ -110,7 +113,7 @@ impl ForeignStatusWriteTracker {
             if let Some(history) = self.0.get_mut(&write.namespaced_name()) {
                 history.last_write = Some(LastStatusWrite {
                     written_at: now,
-                    replaced_resource_version: history.resource_version.clone(),
+                    replaced_resource_version: history.service.resource_version.clone(),
                     addresses: write.addresses(),
                     reverted: false,
                 });
@@ -150,11 +153,16 @@ impl PoolStatusWriteRateLimiter {
 impl ServiceStatusHistory {
     /// Returns whether the Service's status may be written now. Counts a revert if the last write
     /// was undone, and applies the backoff from the second revert on.
-    fn may_write(&mut self, name: &LoadBalancerName, now: Instant) -> bool {
+    fn may_write(
+        &mut self,
+        name: &LoadBalancerName,
+        events: &mut Vec<PlannedEvent>,
+        now: Instant,
+    ) -> bool {
         let Some(last) = &mut self.last_write else {
             return true;
         };
-        if last.replaced_resource_version == self.resource_version {
+        if last.replaced_resource_version == self.service.resource_version {
             return true;
         }
         let elapsed = now.duration_since(last.written_at);
@@ -172,10 +180,18 @@ impl ServiceStatusHistory {
         let pause = INITIAL_WRITE_BACKOFF.saturating_mul(2_u32.saturating_pow(doublings));
         let pause = pause.min(MAX_WRITE_BACKOFF);
         if is_new {
-            tracing::warn!(
+            let note = format!(
                 "another controller keeps changing the addresses of Service {name}; leaving its \
-                 status alone for {pause:?}; stop that controller, such as MetalLB's"
+                 status alone for {pause:?}; on k3s, turn ServiceLB off with `--disable servicelb` \
+                 on all servers; otherwise stop that controller, such as MetalLB's"
             );
+            tracing::warn!("{note}");
+            events.push(PlannedEvent {
+                regarding: self.service.clone(),
+                reason: "OtherLoadBalancer",
+                is_warning: true,
+                note,
+            });
         }
         elapsed >= pause
     }

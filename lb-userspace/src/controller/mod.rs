@@ -266,9 +266,11 @@ impl LeaderState {
             Instant::now(),
         );
         let mut writes = plan::plan_service_status_writes(services(), &assignment);
-        let postponed = self
-            .foreign_write_tracker
-            .postpone_writes_in_backoff(&mut writes, Instant::now());
+        let postponed = self.foreign_write_tracker.postpone_writes_in_backoff(
+            &mut writes,
+            &mut events,
+            Instant::now(),
+        );
         let (written, mut failures) = writer.patch_services(writes).await;
         self.foreign_write_tracker
             .record_writes(&written, Instant::now());

@@ -3,6 +3,7 @@
 pub(crate) mod api_server;
 pub(crate) mod crds;
 pub(crate) mod gossip_key;
+pub(crate) mod pool;
 pub(crate) mod removal;
 
 use std::{fmt, str::FromStr};

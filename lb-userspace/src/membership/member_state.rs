@@ -25,6 +25,7 @@ const MAINTENANCE_KEY: &str = "maintenance";
 /// (commit dfde454) writes and reads.
 const TUNNELS_KEY: &str = "tunnels";
 const PINGS_KEY: &str = "pings";
+const VERSION_KEY: &str = "version";
 const FEATURE_PREFIX: &str = "feature/";
 const MAC_PREFIX: &str = "mac/";
 /// Gossip key prefix for an IP address of the member's host.
@@ -65,6 +66,8 @@ pub struct MemberState {
     /// Whether the member answers pings and protects its datagrams against replay. The releases
     /// 4b4955e and dfde454 do not.
     pub answers_pings: bool,
+    /// The member's version and commit, for display only. Version 0.1.0 publishes none.
+    pub version: Option<String>,
     /// The address allocations of Services that the member knows.
     pub address_allocations: GossipedAllocations,
     /// The VIPs that a host outside the gossip group answers ARP or NDP for, each with that host's
@@ -91,6 +94,11 @@ pub struct MemberState {
 // === impl MemberState ===
 
 impl MemberState {
+    /// Returns the member's version, with its commit if that is known.
+    pub fn describe_version(&self) -> &str {
+        self.version.as_deref().unwrap_or("0.1.0")
+    }
+
     /// Encodes the state as gossip keys and values.
     pub fn to_key_values(&self) -> BTreeMap<String, String> {
         let mut pairs = BTreeMap::new();
@@ -108,6 +116,9 @@ impl MemberState {
         }
         if self.answers_pings {
             pairs.insert(PINGS_KEY.to_owned(), String::new());
+        }
+        if let Some(version) = &self.version {
+            pairs.insert(VERSION_KEY.to_owned(), version.clone());
         }
         if self.forwarding_features.contains(ForwardingFeature::Gue) {
             pairs.insert(TUNNELS_KEY.to_owned(), String::new());
@@ -213,6 +224,7 @@ impl MemberState {
                 HELD_DOWN_KEY => election.in_rejoin_hold_down = true,
                 MAINTENANCE_KEY => election.in_maintenance = true,
                 PINGS_KEY => state.answers_pings = true,
+                VERSION_KEY => state.version = Some(value.to_owned()),
                 TUNNELS_KEY => tunnels = true,
                 SUBNETS_KEY => _ = election.subnets.get_or_insert_default(),
                 _ => {
@@ -354,7 +366,7 @@ mod tests {
             let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, floating_priorities, floating_entries };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
-            let state = MemberState { vip_election_state: election, answers_pings, address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, floating_standings };
+            let state = MemberState { vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, floating_standings };
             prop_assert_eq!(round_trip(&state), state);
         }
 

@@ -120,6 +120,7 @@ impl Membership {
                 // node for an older release.
                 forwarding_features: ForwardingFeatures::supported_by_this_release(),
                 answers_pings: true,
+                version: Some(crate::build_info::version_with_commit().to_owned()),
                 ..MemberState::default()
             }),
             settings: watch::Sender::new(LiveSettings {

@@ -214,6 +214,37 @@ fn detach_command_leaves_no_bpf_program_attached_and_nothing_pinned() {
 }
 
 #[test]
+fn detach_without_options_removes_every_stopped_agent_of_the_host() {
+    let scene = Scene::new();
+    scene.agent.detach().unwrap();
+    // The private mounts hide the pins and directories of all other agents.
+    let script = r#"
+        mount -t bpf bpf /sys/fs/bpf
+        mount -t tmpfs tmpfs /run
+        mkdir -p /sys/fs/bpf/foreign/v1
+        "$1" agent --interface "$2" --vip 192.168.56.11:80 --backend 192.168.56.2:80 --max-flows 4096 \
+            --state-dir /run/other --pin-dir /sys/fs/bpf/naru-api-server &
+        trap "kill $! || true" EXIT
+        timeout 60 sh -c 'until "$0" --state-dir /run/other status >/dev/null 2>&1; do sleep 0.1; done' "$1"
+        "$1" detach
+        kill $! && wait $!
+        "$1" detach --pin-dir /sys/fs/bpf/naru
+        "$1" detach | cut -d: -f1 | cut -d' ' -f1,5
+        find /sys/fs/bpf -mindepth 1 -type d"#;
+    let naru = naru_tests::naru_binary().display().to_string();
+    let args = ["--mount", "sh", "-ec", script, "sh", &naru, UPLINK];
+    assert_eq!(
+        scene.node().run("unshare", &args).unwrap(),
+        "kept /sys/fs/bpf/naru-api-server: its agent is running
+nothing is attached: no pins in /sys/fs/bpf/naru
+removed /sys/fs/bpf/naru-api-server
+/sys/fs/bpf/foreign
+/sys/fs/bpf/foreign/v1
+"
+    );
+}
+
+#[test]
 fn packets_are_logged_only_with_the_log_packets_flag() {
     let mut scene = Scene::new();
     scene.udp_responders(20_000..20_001);

@@ -91,7 +91,9 @@ pub use self::{
     map_dirs::maps_dir,
     offload::{StackBypassApprover, StackBypassMode},
     open::Datapath,
-    preflight::{check_bpf_prerequisites, check_socket_lb_prerequisites},
+    preflight::{
+        BPFFS, check_bpf_prerequisites, check_socket_lb_prerequisites, mount_bpffs_in_namespace,
+    },
     read::{FlowEntry, FlowReader},
     replicas::{
         AffinityReplica, FlowReplica, FlowRoute, Replica, ReplicaExporter, ReplicaImporter,
@@ -354,6 +356,34 @@ fn is_maps_dir(path: &Path) -> bool {
 pub fn has_pinned_links(pin_dir: &Path) -> bool {
     let links = fs::read_dir(pin_dir.join(load::LINKS_DIR));
     links.is_ok_and(|mut links| links.next().is_some())
+}
+
+/// Returns the pin directories of all agents at or below `root`, whether or not they are running.
+pub fn find_pin_dirs(root: &Path) -> Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(root) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(DatapathError::from_io_error(root))?,
+    };
+    let mut children = Vec::new();
+    for entry in entries {
+        let entry = entry.map_err(DatapathError::from_io_error(root))?;
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            children.push(entry.path());
+        }
+    }
+    children.sort();
+    // Every version of the maps has these two pins.
+    let has_our_maps = |dir: &PathBuf| {
+        is_maps_dir(dir) && dir.join("FRONTENDS").exists() && dir.join("BACKENDS").exists()
+    };
+    let mut found = Vec::new();
+    if children.iter().any(has_our_maps) {
+        found.push(root.to_owned());
+    }
+    for child in &children {
+        found.extend(find_pin_dirs(child)?);
+    }
+    Ok(found)
 }
 
 /// Removes the whole datapath: detaches all programs and deletes all maps and pins below `pin_dir`.

@@ -24,6 +24,7 @@ use k8s_openapi::{
 use kube_core::Selector;
 use lb_model::{BgpAdvertisementConfig, BgpPeerConfig, L2AdvertisementConfig, Labels, Pool};
 
+pub use self::range::validate_range;
 use self::{
     bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
     password_secret::PasswordSecret,

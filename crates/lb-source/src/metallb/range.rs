@@ -21,6 +21,18 @@ const RESERVED_NETWORKS: [(&str, &str); 9] = [
     ("ff00::/8", "multicast addresses"),
 ];
 
+/// Validates an entry of a pool's `addresses`, and returns it without the spaces around it.
+///
+/// # Errors
+///
+/// Returns the cause and the remedy if `text` is neither a network nor a range of virtual IPs.
+pub fn validate_range(text: &str) -> Result<String, String> {
+    match parse_range(text) {
+        Ok(_) => Ok(text.trim().to_owned()),
+        Err(error) => Err(format!("{}; {}", error.message, error.remedy)),
+    }
+}
+
 /// Parses a CIDR network or a `first-last` range. If the text is a CIDR with host bits set, also
 /// returns the network that it was truncated to.
 pub(super) fn parse_range(text: &str) -> Result<(AddressRange, Option<IpNet>), ValidationError> {

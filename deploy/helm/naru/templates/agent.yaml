@@ -29,6 +29,26 @@ spec:
       tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}
       terminationGracePeriodSeconds: 15
+      {{- if .Values.mountBpffs }}
+      initContainers:
+        - name: mount-bpffs
+          image: {{ include "naru.image" . | quote }}
+          {{- with .Values.image.pullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
+          args: [mount-bpffs, /host/proc/1/ns/mnt]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            appArmorProfile: {type: Unconfined}
+            seLinuxOptions: {type: spc_t, level: s0}
+            capabilities:
+              drop: [ALL]
+              add: [SYS_ADMIN, SYS_CHROOT, SYS_PTRACE]
+          volumeMounts:
+            - {name: bpf, mountPath: /sys/fs/bpf, readOnly: true}
+            - {name: proc, mountPath: /host/proc, readOnly: true}
+      {{- end }}
       containers:
         - name: agent
           image: {{ include "naru.image" . | quote }}
@@ -110,3 +130,7 @@ spec:
           hostPath: {path: /var/lib/naru, type: DirectoryOrCreate}
         - name: gossip
           secret: {secretName: {{ include "naru.secret" . }}, defaultMode: 0400}
+        {{- if .Values.mountBpffs }}
+        - name: proc
+          hostPath: {path: /proc, type: Directory}
+        {{- end }}

@@ -51,6 +51,9 @@ spec:
             {{- if ne (toString .Values.crds) "false" }}
             - --install-crds
             {{- end }}
+            {{- with .Values.addresses }}
+            - {{ printf "--addresses=%s" (join "," .) | quote }}
+            {{- end }}
             {{- with include "naru.args" (list . .Values.controller.args) | trim }}
             {{- . | nindent 12 }}
             {{- end }}

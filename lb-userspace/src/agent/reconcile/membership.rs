@@ -140,6 +140,7 @@ impl AgentState {
         membership.publish_state(MemberState {
             vip_election_state: members.remove(&self.options.node_name).unwrap_or_default(),
             answers_pings: true,
+            version: Some(crate::build_info::version_with_commit().to_owned()),
             address_allocations: GossipedAllocations::new(
                 &self.persisted.address_allocations,
                 is_in_source,

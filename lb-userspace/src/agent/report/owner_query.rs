@@ -138,7 +138,11 @@ impl AgentState {
                     let status = statuses
                         .get(name)
                         .unwrap_or(&member.state.vip_election_state);
-                    (name.clone(), MemberStatus::new(member.address, status))
+                    let version = member.state.describe_version();
+                    (
+                        name.clone(),
+                        MemberStatus::new(member.address, version, status),
+                    )
                 })
                 .collect(),
             lost_members: view.failed_members.iter().cloned().collect(),

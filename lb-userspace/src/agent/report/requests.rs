@@ -116,7 +116,8 @@ impl AgentState {
             .applied_at
             .map(|since| since.elapsed().as_secs());
         Ok(Status {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: crate::build_info::VERSION.to_owned(),
+            commit: crate::build_info::commit().to_owned(),
             pid: std::process::id(),
             uptime_secs: self.gossip.agent_started_at.elapsed().as_secs(),
             node_name: self.options.node_name.clone(),

@@ -21,6 +21,7 @@ struct FakeCluster {
     ledger: AllocationLedger,
     tracker: ForeignStatusWriteTracker,
     now: Instant,
+    events: Vec<PlannedEvent>,
 }
 
 fn cluster_objects<T: serde::de::DeserializeOwned>(value: &Value) -> Vec<Arc<WithOrigin<T>>> {
@@ -52,6 +53,7 @@ impl FakeCluster {
             ledger: AllocationLedger::default(),
             tracker: ForeignStatusWriteTracker::default(),
             now: Instant::now(),
+            events: Vec::new(),
         }
     }
 
@@ -98,7 +100,7 @@ impl FakeCluster {
         let mut writes = plan::plan_service_status_writes(services(), &assignment);
         self.ledger = assignment.ledger;
         self.tracker
-            .postpone_writes_in_backoff(&mut writes, self.now);
+            .postpone_writes_in_backoff(&mut writes, &mut self.events, self.now);
         writes
     }
 
@@ -151,6 +153,8 @@ fn writes_back_off_while_another_controller_reverts_them() {
         cluster.now += Duration::from_secs(60);
     }
     assert_eq!(written_at, [0, 0, 1, 3, 7, 15, 25]);
+    assert_eq!(cluster.events.len(), 6);
+    assert!(cluster.events[0].note.contains("--disable servicelb"));
 
     // The other controller has stopped.
     cluster.now += MAX_WRITE_BACKOFF;

@@ -215,12 +215,16 @@ impl Collector for AgentMetrics {
             reconcile_durations,
         } = self;
         let node = || ("node", status.node_name.clone());
-        let build = vec![("version", status.version.clone()), node()];
+        let build = vec![
+            ("version", status.version.clone()),
+            node(),
+            ("commit", status.commit.clone()),
+        ];
         encode_metric_family(
             encoder,
             MetricKind::Gauge,
             "naru_build",
-            "Version and node of this agent; always 1",
+            "Version, node and commit of this agent; always 1",
             [(build, 1)],
         )?;
         let verdicts = || status.packet_verdict_counts.iter();

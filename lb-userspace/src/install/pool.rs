@@ -1,0 +1,53 @@
+//! Creates the address pool of `--addresses`.
+//!
+//! Neither Helm nor `kubectl apply` can create a pool in the step that brings its definition.
+
+use std::time::Duration;
+
+use kube::{
+    Api,
+    api::{ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams},
+};
+use lb_source::cluster::{KubeSource, format_kube_error};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+/// The name of the pool and of its advertisement, which `deploy/controller-rbac.yaml` also has.
+const NAME: &str = "naru";
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for which a failure is expected, because the definitions are being installed.
+const WARNING_DELAY: Duration = Duration::from_secs(20);
+
+/// Creates or updates an IPAddressPool with `addresses`, and an L2Advertisement for it. Retries until
+/// both have succeeded. The default namespace is that of the client.
+pub(crate) async fn apply_pool(
+    cluster: KubeSource,
+    namespace: Option<String>,
+    addresses: &[String],
+) -> anyhow::Result<()> {
+    let client = cluster.client().await?;
+    let namespace = namespace.unwrap_or_else(|| client.default_namespace().to_owned());
+    let params = PatchParams::apply("naru-controller").force();
+    let (started_at, mut reported) = (Instant::now(), None);
+    for (kind, spec) in [
+        ("L2Advertisement", json!({ "ipAddressPools": [NAME] })),
+        ("IPAddressPool", json!({ "addresses": addresses })),
+    ] {
+        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("metallb.io", "v1beta1", kind));
+        let api = Api::<DynamicObject>::namespaced_with(client.clone(), &namespace, &resource);
+        let object = DynamicObject::new(NAME, &resource).data(json!({ "spec": spec }));
+        while let Err(error) = api.patch(NAME, &params, &Patch::Apply(&object)).await {
+            let error = format_kube_error(&error);
+            if started_at.elapsed() > WARNING_DELAY && reported.as_ref() != Some(&error) {
+                tracing::warn!(
+                    "{kind} {namespace}/{NAME} for --addresses: {error}; trying again; it needs \
+                     --install-crds or MetalLB's definitions, and deploy/controller-rbac.yaml"
+                );
+                reported = Some(error);
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+        tracing::info!("applied {kind} {namespace}/{NAME}");
+    }
+    Ok(())
+}
