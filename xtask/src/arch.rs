@@ -6,9 +6,6 @@ use anyhow::Result;
 
 use crate::host;
 
-/// The Cargo profile of packages and images.
-pub(crate) const DIST_PROFILE: &str = "dist";
-
 /// A CPU architecture, under the name that Debian and container images use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(crate) enum Arch {
@@ -21,7 +18,8 @@ impl Arch {
     pub(crate) const HOST: Self = Self::ALL[cfg!(target_arch = "aarch64") as usize];
     /// The other supported architecture, which needs a cross compiler.
     pub(crate) const CROSS: Self = Self::ALL[1 - Self::HOST as usize];
-    const ALL: [Self; 2] = [Self::Amd64, Self::Arm64];
+    /// All supported architectures.
+    pub(crate) const ALL: [Self; 2] = [Self::Amd64, Self::Arm64];
 
     pub(crate) const fn name(self) -> &'static str {
         match self {
@@ -66,17 +64,21 @@ impl Arch {
         cargo
     }
 
+    /// Returns the name that the kernel and RPM use.
+    pub(crate) const fn machine_name(self) -> &'static str {
+        match self {
+            Self::Amd64 => "x86_64",
+            Self::Arm64 => "aarch64",
+        }
+    }
+
     /// Builds the static `naru` of packages and images for this architecture, and returns its path.
-    pub(crate) fn build_static_naru(self) -> Result<PathBuf> {
-        host::run_command(self.cargo_command("build").args([
-            "--profile",
-            DIST_PROFILE,
-            "-p",
-            "naru",
-        ]))?;
-        Ok(host::target_dir()
-            .join(self.musl_target())
-            .join(DIST_PROFILE)
-            .join("naru"))
+    /// The manifests that the program prints name its image in `image_repository`.
+    pub(crate) fn build_static_naru(self, image_repository: &str) -> Result<PathBuf> {
+        let mut build = self.cargo_command("build");
+        build.args(["--release", "--locked", "-p", "naru"]);
+        host::run_command(build.env("NARU_IMAGE_REPOSITORY", image_repository))?;
+        let target_dir = host::target_dir().join(self.musl_target());
+        Ok(target_dir.join("release/naru"))
     }
 }

@@ -7,6 +7,7 @@ mod install_yaml;
 mod links;
 #[cfg(test)]
 mod reference;
+mod version;
 
 use std::{
     path::PathBuf,
@@ -20,7 +21,8 @@ use crate::{files, host};
 
 pub(crate) const HELP: &str = "\
 Writes the tables of verdicts, commands, annotations, metrics and promises in docs/, the testbed files of
-vagrant/, and deploy/single/naru.yaml. `cargo xtask test` fails if they are out of date.";
+vagrant/, deploy/single/naru.yaml, and the version of Cargo.toml into deploy/.
+`cargo xtask test` fails if they are out of date.";
 
 const VERDICTS_INTRO: &str = "\
 # Verdicts
@@ -68,6 +70,10 @@ const VERDICT_SECTIONS: [(PacketAction, &str, &str); 4] = [
 
 /// Runs `cargo xtask docs`, which rewrites all generated files.
 pub(crate) fn run() -> Result<ExitCode> {
+    // The single manifest is made of the stamped files.
+    for (path, text) in version::stamp_deploy_files()? {
+        files::write(&path, text)?;
+    }
     for (path, text) in generated_files()? {
         files::write(&path, text)?;
         println!("written: {}", path.display());
@@ -88,10 +94,11 @@ pub(crate) fn run() -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fails if `docs/verdicts.md` or the single-file manifest differs from what would be generated
-/// now.
+/// Fails if `docs/verdicts.md`, the single-file manifest or a version in `deploy/` differs from what
+/// would be generated now.
 pub(crate) fn check_generated_docs_up_to_date() -> Result<()> {
-    for (path, text) in generated_files()? {
+    let stamped = version::stamp_deploy_files()?.into_iter();
+    for (path, text) in stamped.chain(generated_files()?) {
         if files::read(&path)? != text {
             let path = path.display();
             bail!("{path} is out of date: run `cargo xtask docs`, and commit it");

@@ -64,7 +64,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if kubernetes {
         let control_plane_dir = controlplane::ensure_control_plane_binaries()?;
         command.arg("--control-plane").arg(control_plane_dir);
-        command.arg("--image").arg(image::build_default_image()?);
+        command
+            .arg("--image")
+            .arg(image::build_default_image()?.write_archive()?);
     }
     host::exec(command.args(&args.words))
 }

@@ -12,6 +12,7 @@ mod host;
 mod image;
 mod lab;
 mod package;
+mod release;
 mod run;
 mod setup;
 mod test;
@@ -40,9 +41,9 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Install everything that building, running and testing need
+    /// Install what `cargo build` needs: a compiler and a linker for eBPF
     #[command(after_help = setup::HELP)]
-    Setup,
+    Setup(setup::Args),
     /// Run a demo in network namespaces, or `naru` on this host
     #[command(after_help = run::HELP)]
     Run(run::Args),
@@ -69,6 +70,9 @@ enum Command {
     /// Build the container image
     #[command(after_help = image::HELP)]
     Image(image::Args),
+    /// Build all files of a release, for x86-64 and arm64
+    #[command(after_help = release::HELP)]
+    Release(release::Args),
     /// Generate the documentation pages and tables that are derived from the code
     #[command(after_help = docs::HELP)]
     Docs,
@@ -76,7 +80,7 @@ enum Command {
 
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
-        Command::Setup => setup::install_all_prerequisites(),
+        Command::Setup(args) => setup::run(&args),
         Command::Run(args) => run::run(&args),
         Command::Lab(args) => lab::run(&args),
         Command::Bench(bench) => bench::run(&bench),
@@ -86,6 +90,7 @@ fn main() -> ExitCode {
         Command::Verifier => test::kernel::update_verifier_baseline(),
         Command::Package(args) => package::run(&args),
         Command::Image(args) => image::run(&args),
+        Command::Release(args) => release::run(&args),
         Command::Docs => docs::run(),
     };
     match result {

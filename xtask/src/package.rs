@@ -8,15 +8,16 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 use crate::{
-    arch::{Arch, DIST_PROFILE},
+    arch::Arch,
     files, host,
+    image::UNPUBLISHED_REPOSITORY,
     setup::{self, Task},
 };
 
 pub(crate) const HELP: &str = "\
 Builds the agent and packs it with its systemd service, completions, manual pages, examples and
 documentation: target/debian/naru_VERSION_ARCH.deb. The binary is statically linked, so it also runs
-on other distributions: target/ARCH-unknown-linux-musl/dist/naru.
+on other distributions: target/ARCH-unknown-linux-musl/release/naru.
 docs/install.md explains how to install it; vagrant/ installs it in virtual machines.
 
 Examples:
@@ -44,21 +45,19 @@ const COMPLETION_FILES: [(&str, &str); 3] = [
 /// Runs `cargo xtask package`.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     setup::ensure_prerequisites(&[SETUP_TASKS, Task::for_arch(args.arch)].concat())?;
-    println!("package: {}", build_package(args.arch)?.display());
+    let package = build_package(args.arch, UNPUBLISHED_REPOSITORY)?;
+    println!("package: {}", package.display());
     Ok(ExitCode::SUCCESS)
 }
 
 /// Builds `naru` and its Debian package, and returns the path of the package.
-pub(crate) fn build_package(arch: Arch) -> Result<PathBuf> {
-    let static_dir = arch.build_static_naru()?.with_file_name("");
-    let runnable_dir = match arch == Arch::HOST {
-        true => static_dir.clone(),
-        false => host::build_debug_binaries()?,
-    };
-    generate_completions_and_man_pages(&runnable_dir, &static_dir)?;
+pub(crate) fn build_package(arch: Arch, image_repository: &str) -> Result<PathBuf> {
+    let runnable = Arch::HOST.build_static_naru(image_repository)?;
+    let static_dir = arch.build_static_naru(image_repository)?.with_file_name("");
+    generate_completions_and_man_pages(&runnable, &static_dir)?;
     let output = host::cargo_command("deb")
         .args(["--target", arch.musl_target(), "--no-strip"])
-        .args(["--package", "naru", "--no-build", "--profile", DIST_PROFILE])
+        .args(["--package", "naru", "--no-build"])
         .stderr(Stdio::inherit())
         .output()
         .context("cannot run `cargo deb`")?;
@@ -78,10 +77,9 @@ pub(crate) fn build_package(arch: Arch) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Generates shell completions and manual pages by running the `naru` in `native_dir`. Writes them
+/// Generates shell completions and manual pages by running the program `naru`. Writes them
 /// to `output_dir`, next to the packaged binary, where the package manifest expects them.
-fn generate_completions_and_man_pages(native_dir: &Path, output_dir: &Path) -> Result<()> {
-    let naru = native_dir.join("naru");
+fn generate_completions_and_man_pages(naru: &Path, output_dir: &Path) -> Result<()> {
     let program = naru.display().to_string();
     for (shell, file) in COMPLETION_FILES {
         let text = host::capture_stdout(&program, &["completions", shell])

@@ -3,14 +3,15 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use naru_lab::KubeOptions;
+use naru_lab::{KubeCluster, KubeOptions};
 use serde_json::Value;
 
 use self::deploy_env::{DeployEnv, NAMESPACE};
-use crate::harness::{POOL, default_options, naru_binary, wait_until};
+use crate::harness::{POOL, control_plane_dir, default_options, kubectl, naru_binary, wait_until};
 
 mod api_server;
 mod deploy_env;
+mod first_install;
 mod image;
 mod kube_proxy;
 mod lifecycle;
@@ -24,6 +25,7 @@ const PROMETHEUS_OPERATOR_KINDS: [(&str, &str); 2] = [
 
 /// Helm values that override every default of the chart.
 const NON_DEFAULT_VALUES: &str = "
+mountBpffs: false
 image: {repository: registry.lan/naru, tag: 0.2.0, pullPolicy: Always}
 imagePullSecrets: [{name: lan}]
 replaceKubeProxy: false
@@ -64,6 +66,35 @@ fn two_node_options() -> KubeOptions {
     options
 }
 
+/// Runs Helm for Naru's namespace in a cluster with kubelets.
+fn run_helm(kube: &KubeCluster, helm_args: &[&str]) -> naru_lab::Result<String> {
+    let program = control_plane_dir().join("helm").display().to_string();
+    let config = kube.control_plane().kubeconfig_path();
+    let config = format!("--kubeconfig={}", config.display());
+    let args = [helm_args, &["--namespace", NAMESPACE, &config]].concat();
+    kube.lab().netns("nuc01").run(&program, &args)
+}
+
+/// Installs the chart. The lab's nodes share one cgroup root, so no agent is scheduled until the
+/// DaemonSet mounts only the node's own subtree.
+fn install_chart(kube: &KubeCluster, helm_args: &[&str]) {
+    let chart = deploy_path("helm/naru");
+    let install = [
+        "install",
+        "naru",
+        &chart,
+        "--set=agent.nodeSelector.example=none",
+    ];
+    run_helm(kube, &[&install, helm_args].concat()).unwrap();
+    let cgroup = "/spec/template/spec/volumes/1/hostPath/path";
+    let patch = format!(r#"[{{"op":"replace","path":"{cgroup}","value":"/run/cgroup"}}]"#);
+    kubectl(
+        kube,
+        &format!("patch -n {NAMESPACE} daemonset/naru-agent --type=json -p {patch}"),
+    );
+    kubectl(kube, "label nodes --all example=none");
+}
+
 /// The Helm chart and the plain manifests define the same objects, and the API server accepts both.
 #[test]
 fn helm_chart_and_kustomize_render_the_same_objects() {
@@ -80,6 +111,7 @@ fn helm_chart_and_kustomize_render_the_same_objects() {
     assert_eq!(env.parse_objects(&single), expected);
     // Helm neither creates nor deletes the namespace. The chart generates the gossip key and
     // installs the CRDs itself.
+    rendered.retain(|name, _| !name.ends_with(" naru-test"));
     for name in [
         "Namespace naru-system",
         "ValidatingAdmissionPolicy naru-keep-pools",
@@ -110,6 +142,8 @@ fn helm_chart_and_kustomize_render_the_same_objects() {
             .map(prometheus_operator_crd)
             .concat(),
     );
+    // The API server admits the test's pod only if its account exists.
+    env.apply("{apiVersion: v1, kind: ServiceAccount, metadata: {name: naru-test, namespace: naru-system}}");
     let customized = env.render_chart(NON_DEFAULT_VALUES);
     for yaml in [&plain, &chart, &customized] {
         env.apply_dry_run(yaml).unwrap();
@@ -131,6 +165,9 @@ fn helm_chart_and_kustomize_render_the_same_objects() {
     assert!(routed.contains("--routed-cluster-ips"));
 
     assert_helm_values_are_applied(&env, &env.parse_objects(&customized));
+    let chart = env
+        .run_helm(&["template", "naru", "--skip-tests"], "")
+        .unwrap();
     assert_naru_check_accepts(&env, &[("chart", &chart), ("kustomized", &plain)]);
 }
 
@@ -165,6 +202,7 @@ fn assert_helm_values_are_applied(env: &DeployEnv, objects: &BTreeMap<String, Va
             .unwrap();
     }
     let agent = &objects["DaemonSet naru-agent"]["spec"]["template"]["spec"];
+    assert_eq!(agent["initContainers"], Value::Null);
     let variables = agent["containers"][0]["env"].to_string();
     assert!(
         variables.contains(r#""value":"192.168.56.101""#),
@@ -227,7 +265,7 @@ fn helm_upgrade_and_reinstall_preserve_the_gossip_key_and_pools() {
     let output = env
         .run_helm(&["upgrade", "naru"], "controller: {replicas: 3}")
         .unwrap();
-    assert!(output.contains("kind: IPAddressPool"), "{output}");
+    assert!(output.contains("--set addresses="), "{output}");
     assert_eq!(env.gossip_key(), key);
     let replicas = env.get_field("deployment naru-controller", ".spec.replicas");
     assert_eq!(replicas, "3");

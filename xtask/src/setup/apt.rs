@@ -5,6 +5,10 @@ use std::{process::Command, sync::Once};
 use super::progress::run_and_print_error;
 use crate::host::{self, RootAccess};
 
+/// Recommended packages would pull in daemons and manuals. Without `--no-remove`, a conflict would cost
+/// the user a package: `rustc-web` conflicts with `rustc` and `rustup`.
+const INSTALL_ARGS: [&str; 4] = ["install", "--yes", "--no-install-recommends", "--no-remove"];
+
 /// Returns whether this machine has `apt-get`.
 pub(super) fn is_apt_available() -> bool {
     host::find_executable("apt-get").is_some()
@@ -15,11 +19,11 @@ pub(super) fn can_install_packages() -> bool {
     is_apt_available() && host::detect_root_access() != RootAccess::None
 }
 
-/// Returns whether apt's package lists contain all of `packages`.
-pub(super) fn has_packages(packages: &[&str]) -> bool {
+/// Returns whether apt knows all of `packages`, and can install them without removing another one.
+pub(super) fn are_installable(packages: &[&str]) -> bool {
     update_package_lists_once();
-    let show = ["show", "--no-all-versions"];
-    host::capture_stdout("apt-cache", &[&show, packages].concat()).is_some()
+    let simulate = [&INSTALL_ARGS[..], &["--simulate"], packages].concat();
+    host::capture_stdout("apt-get", &simulate).is_some()
 }
 
 /// Installs packages. A failure is printed, not returned.
@@ -39,11 +43,9 @@ pub(super) fn apt_update_command() -> Command {
     apt_get(&["update"])
 }
 
-/// Returns the command that installs `packages`. Omits recommended packages, which would pull in
-/// daemons and manuals.
+/// Returns the command that installs `packages`.
 pub(super) fn install_command(packages: &[&str]) -> Command {
-    let install = ["install", "--yes", "--no-install-recommends"];
-    apt_get(&[&install, packages].concat())
+    apt_get(&[&INSTALL_ARGS, packages].concat())
 }
 
 /// Returns an `apt-get` command that runs as root. Forces the C locale, because a held lock is

@@ -14,22 +14,22 @@ const DEBIAN_COMPILER_PACKAGES: &str = "rustc-web,cargo-web,libstd-rust-web-dev-
 const LINKER_BUILD_PACKAGES: &str = "llvm-22-dev,libzstd-dev,zlib1g-dev,g++";
 
 /// Returns the kind of eBPF toolchain to install. Prefers the user's choice, then the installed
-/// kind, then Debian's packages, then rustup's nightly.
+/// kind, then Debian's packages unless they conflict with the user's, then rustup's nightly.
 fn select_toolchain_kind() -> ToolchainKind {
     if let Ok(Some(kind)) = ToolchainKind::from_env() {
         return kind;
     }
     match Toolchain::find() {
         Ok(toolchain) => toolchain.kind,
-        Err(_) if apt::can_install_packages() && apt_has_packages(DEBIAN_COMPILER_PACKAGES) => {
+        Err(_) if apt::can_install_packages() && apt_can_install(DEBIAN_COMPILER_PACKAGES) => {
             ToolchainKind::Debian
         }
         Err(_) => ToolchainKind::Nightly,
     }
 }
 
-fn apt_has_packages(packages: &str) -> bool {
-    apt::has_packages(&packages.split(',').collect::<Vec<_>>())
+fn apt_can_install(packages: &str) -> bool {
+    apt::are_installable(&packages.split(',').collect::<Vec<_>>())
 }
 
 pub(super) fn detect_ebpf_compiler() -> Option<String> {
@@ -84,7 +84,7 @@ pub(super) fn bpf_linker_install_plan() -> InstallPlan {
         Vec::new()
     // Without root privileges, apt's package lists may be empty and cannot be updated, so assume
     // that the packages exist.
-    } else if can_install && apt_has_packages(LINKER_BUILD_PACKAGES)
+    } else if can_install && apt_can_install(LINKER_BUILD_PACKAGES)
         || !can_install && apt::is_apt_available()
     {
         LINKER_BUILD_PACKAGES.split(',').collect()

@@ -32,7 +32,7 @@ pub(super) static PREREQUISITES: LazyLock<Vec<Prerequisite>> = LazyLock::new(|| 
 
 /// The required programs, grouped by the tasks that need them. Each line holds the program's name,
 /// the packages that provide it, and its purpose.
-const REQUIRED_PROGRAMS: [(&[Task], &str); 18] = [
+const REQUIRED_PROGRAMS: [(&[Task], &str); 19] = [
     (
         &[Task::Build],
         "cc                  gcc,libc6-dev      build what the agent links to
@@ -107,6 +107,10 @@ const REQUIRED_PROGRAMS: [(&[Task], &str); 18] = [
         "buildah             buildah            build the container image",
     ),
     (
+        &[Task::Release],
+        "rpmbuild            rpm                build the RPM package",
+    ),
+    (
         &[Task::Vm],
         "mmdebstrap          mmdebstrap         build the disk of the testbed's machines
          genext2fs           genext2fs          build the disk of the testbed's machines
@@ -118,6 +122,7 @@ const REQUIRED_PROGRAMS: [(&[Task], &str); 18] = [
     (
         &[Task::ControlPlane],
         "containerd          containerd         run containers on a cluster's nodes
+         docker-registry     docker-registry    serve the pushed image to a cluster's nodes
          runc                runc               run containers on a cluster's nodes
          ipset               ipset              enforce NetworkPolicies on a cluster's nodes
          nc.openbsd          netcat-openbsd     connect to ports from containers

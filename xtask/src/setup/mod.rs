@@ -22,9 +22,9 @@ pub(crate) use prerequisite::Task;
 pub(crate) use progress::run_with_progress;
 
 pub(crate) const HELP: &str = "\
-Installs only what is missing, with apt-get, rustup and cargo install. Without the rights to
-install, it prints the exact commands. As root, it also mounts the BPF file system at /sys/fs/bpf.
-Logs are in target/xtask/.
+Installs only what is missing, with apt-get, rustup and cargo install, and removes no package.
+Without the rights to install, it prints the exact commands. Logs are in target/xtask/. The other
+commands of `cargo xtask` install what they need themselves.
 
 NARU_EBPF_TOOLCHAIN=debian|nightly chooses the compiler for the eBPF programs.";
 
@@ -34,12 +34,20 @@ pub(crate) struct SetupReport {
     missing: Vec<&'static Prerequisite>,
 }
 
-/// Runs `cargo xtask setup`: installs every prerequisite except the browser, and prints a line for
-/// each.
-pub(crate) fn install_all_prerequisites() -> Result<ExitCode> {
+/// Command-line options of `cargo xtask setup`.
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Also install what the tests, benchmarks and packages need, which takes over 2 GB. As root, also
+    /// mount the BPF file system
+    #[arg(long)]
+    all: bool,
+}
+
+/// Runs `cargo xtask setup`, and prints a line for each prerequisite.
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut tasks = Task::value_variants().to_vec();
     // Chromium is large, so it is installed only when the `browser` tier runs.
-    tasks.retain(|task| *task != Task::Browser);
+    tasks.retain(|task| *task == Task::Build || args.all && *task != Task::Browser);
     check_and_install(&tasks, true)?.check_prerequisites_present(&tasks)?;
     println!("all set");
     Ok(ExitCode::SUCCESS)

@@ -27,6 +27,8 @@ pub(crate) enum Task {
     Package,
     /// Building the container image.
     Image,
+    /// Building the files of a release that are neither the Debian package nor the image.
+    Release,
     /// Cross-compiling the agent for the other supported architecture.
     Cross,
     /// Building a Linux kernel from source.
@@ -85,9 +87,10 @@ pub(crate) struct InstallPlan {
 
 /// Packages that start a daemon, which is disabled after installation so that it does not run on
 /// the host. The systemd unit has the package's name without trailing digits.
-const DAEMON_PACKAGES: [&str; 8] = [
+const DAEMON_PACKAGES: [&str; 9] = [
     "bird2",
     "containerd",
+    "docker-registry",
     "frr",
     "gobgpd",
     "haproxy",

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, io::ErrorKind};
 
 use anyhow::{Context, Result};
 
-use super::{cargo_test::CargoTest, results::TestResults, tier::TestTier};
+use super::{cargo_test::CargoTest, registry, results::TestResults, tier::TestTier};
 use crate::{controlplane, host, image};
 
 /// A regular expression that selects the upstream Kubernetes e2e tests for the `cluster` tier: a
@@ -53,9 +53,11 @@ fn with_cluster_env(mut test: CargoTest) -> Result<CargoTest> {
     let control_plane_dir = controlplane::ensure_control_plane_binaries()?;
     let bin_dir = host::build_debug_binaries()?;
     let image = image::build_default_image()?;
+    let archive = image.write_archive()?;
     test.set_binary_dir(&bin_dir)
         .set_env("NARU_CONTROLPLANE", control_plane_dir)
-        .set_env("NARU_IMAGE", image);
+        .set_env("NARU_IMAGE", archive)
+        .set_env("NARU_REGISTRY", registry::push_to_new_registry(&image)?);
     Ok(test)
 }
 

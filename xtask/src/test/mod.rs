@@ -6,6 +6,7 @@ mod debian;
 pub(crate) mod fuzz;
 pub(crate) mod kernel;
 pub(crate) mod lint;
+mod registry;
 mod releases;
 mod result_cache;
 mod results;

@@ -17,6 +17,7 @@ pub use self::{
     deployed::DeployedAgent,
     endpoints::PodReadyTimes,
     networking::{KubeProxyMode, PodNetwork},
+    node::OWN_REGISTRY,
 };
 use crate::{
     background::BackgroundTask,

@@ -32,6 +32,8 @@ const PLUGINS: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
 const PLUGIN_DIR: &str = "/usr/lib/cni";
 /// The path at which the node's cgroup is mounted on the node, for use as a `hostPath` volume.
 pub(super) const NODE_CGROUP_PATH: &str = "/run/cgroup";
+/// The address at which a test may run a registry on a node. The lab serves all other image names.
+pub const OWN_REGISTRY: &str = "127.0.0.1:5001";
 /// The directory from which the kubelet reads static pods.
 const STATIC_POD_DIR: &str = "/var/lib/kubelet/manifests";
 /// The pod MTU with VXLAN: the LAN's 1,500 bytes minus 50 bytes of encapsulation.
@@ -89,13 +91,12 @@ impl KubeNode {
         let config = fs::read_to_string(kubeconfig).map_err(Error::io(kubeconfig.display()))?;
         write_private_file(&machine.host_path("var/lib/kubelet/kubeconfig"), &config)?;
         machine.write_file("var/log/containerd.log", "")?;
-        let registry = format!(
-            "http://{}:{}",
-            images::REGISTRY_ADDRESS.0,
-            images::REGISTRY_ADDRESS.1
-        );
-        let hosts = format!("server = \"{registry}\"\n[host.\"{registry}\"]\n");
-        machine.write_file("var/lib/registries/_default/hosts.toml", &hosts)?;
+        let (ip, port) = images::REGISTRY_ADDRESS;
+        let lab_registry = format!("{ip}:{port}");
+        for (name, address) in [("_default", &*lab_registry), (OWN_REGISTRY, OWN_REGISTRY)] {
+            let hosts = format!("server = \"http://{address}\"\n[host.\"http://{address}\"]\n");
+            machine.write_file(&format!("var/lib/registries/{name}/hosts.toml"), &hosts)?;
+        }
         for dir in ["/var/tmp", STATIC_POD_DIR].map(|dir| machine.host_path(dir)) {
             fs::create_dir_all(&dir).map_err(Error::io(dir.display()))?;
         }

@@ -4,8 +4,8 @@ use std::{fs, os::unix::fs::MetadataExt, path::PathBuf};
 
 use naru_lab::KubeCluster;
 
-use super::{deploy_path, two_node_options};
-use crate::harness::{control_plane_dir, get_field, kubectl, start_cluster, wait_until};
+use super::{install_chart, run_helm, two_node_options};
+use crate::harness::{get_field, kubectl, start_cluster, wait_until};
 
 const NODES: [&str; 2] = ["nuc01", "nuc02"];
 const AGENTS: &str = "-n naru-system daemonset/naru-agent";
@@ -40,16 +40,6 @@ fn wait_for_new_agents(kube: &KubeCluster, old_pids: [Option<u32>; 2]) {
                 })
             })
     });
-}
-
-fn run_helm(kube: &KubeCluster, helm_args: &[&str]) {
-    let program = control_plane_dir().join("helm").display().to_string();
-    let config = format!(
-        "--kubeconfig={}",
-        kube.control_plane().kubeconfig_path().display()
-    );
-    let args = [helm_args, &["--namespace=naru-system", &config]].concat();
-    kube.lab().netns(NODES[0]).run(&program, &args).unwrap();
 }
 
 #[test]
@@ -109,19 +99,9 @@ fn restarts_keep_bpf_programs_attached_and_uninstall_detaches_them_but_keeps_add
     assert!(error.to_string().contains("holds address"), "{error}");
     assert_uninstalled_with_pools_kept(kube);
 
-    // The lab's nodes share one cgroup root, so patch the DaemonSet to mount only the node's own
-    // subtree.
-    let cgroup = "/spec/template/spec/volumes/1/hostPath/path";
-    let patch = format!(r#"[{{"op":"replace","path":"{cgroup}","value":"/run/cgroup"}}]"#);
-    let unscheduled = "--set=agent.nodeSelector.example=none";
-    run_helm(
-        kube,
-        &["install", "naru", &deploy_path("helm/naru"), unscheduled],
-    );
-    kubectl(kube, &format!("patch {AGENTS} --type=json -p {patch}"));
-    kubectl(kube, "label nodes --all example=none");
+    install_chart(kube, &[]);
     wait_for_new_agents(kube, [None; 2]);
-    run_helm(kube, &["uninstall", "naru"]);
+    run_helm(kube, &["uninstall", "naru"]).unwrap();
     assert_uninstalled_with_pools_kept(kube);
 }
 

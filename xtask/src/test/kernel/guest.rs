@@ -198,7 +198,7 @@ fn amd64_qemu_command() -> Command {
 fn run_qemu(qemu: &mut Command, on_line: &mut dyn FnMut(&str)) -> Result<bool> {
     let mut guest = qemu
         .spawn()
-        .context("cannot run QEMU; `cargo xtask setup` installs it")?;
+        .context("cannot run QEMU; `cargo xtask setup --all` installs it")?;
     let result = read_guest_output(&mut guest, Instant::now() + TOTAL_TIMEOUT, on_line);
     if result.is_err() {
         // `kill` may fail if QEMU has already exited, which is harmless.

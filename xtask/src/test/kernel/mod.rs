@@ -368,8 +368,10 @@ fn build_arm64_job(all: bool, test_args: &[String]) -> Result<GuestJob> {
     };
     if all {
         setup::ensure_prerequisites(&[setup::Task::Cross])?;
-        job.host_files
-            .push((Arch::Arm64.build_static_naru()?, "bin/naru"));
+        job.host_files.push((
+            Arch::Arm64.build_static_naru(crate::image::UNPUBLISHED_REPOSITORY)?,
+            "bin/naru",
+        ));
         job.script = format!("export {ALL_CASES_ENV_VAR}=1\n{}agent\n", job.script);
     }
     Ok(job)

@@ -43,7 +43,7 @@ pub(super) fn run_vm_tier(test_args: &[String]) -> Result<TestResults> {
     let cache = KernelCache::open()?;
     let kernel = cache.ensure_kernel(series::BOOKWORM)?;
     let image = image::ensure_disk_image(&host::cache_dir()?)?;
-    let package = package::build_package(Arch::Amd64)?;
+    let package = package::build_package(Arch::Amd64, crate::image::UNPUBLISHED_REPOSITORY)?;
     let dir = host::target_dir().join("xtask/vm");
     let shared = create_shared_dir(&dir, &package)?;
     let initramfs = build_initramfs(&dir, &kernel)?;
