@@ -16,8 +16,9 @@ use crate::{
     testbed::{UpgradeTestbed, pool_service},
 };
 
-/// Flags whose default was changed on purpose. The old value must still be accepted.
-const CHANGED_DEFAULTS: [&str; 1] = ["--snat-ports"];
+/// Flags whose default was changed on purpose. The old value must still be accepted. The tag of
+/// `--image` follows the version.
+const CHANGED_DEFAULTS: [&str; 2] = ["--snat-ports", "--image"];
 
 /// The exit code for a command-line usage error.
 const USAGE_EXIT_CODE: i32 = 2;

@@ -215,17 +215,21 @@ impl Collector for AgentMetrics {
             reconcile_durations,
         } = self;
         let node = || ("node", status.node_name.clone());
-        let build = vec![
-            ("version", status.version.clone()),
-            node(),
-            ("commit", status.commit.clone()),
-        ];
+        let build = vec![("version", status.version.clone()), node()];
+        let with_commit = [build.clone(), vec![("commit", status.commit.clone())]].concat();
         encode_metric_family(
             encoder,
             MetricKind::Gauge,
             "naru_build",
-            "Version, node and commit of this agent; always 1",
+            "Version and node of this agent; always 1",
             [(build, 1)],
+        )?;
+        encode_metric_family(
+            encoder,
+            MetricKind::Gauge,
+            "naru_build_commit",
+            "Version, node and commit of this agent; always 1",
+            [(with_commit, 1)],
         )?;
         let verdicts = || status.packet_verdict_counts.iter();
         let labels = |count: &VerdictCount| {
