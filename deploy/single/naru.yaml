@@ -204,12 +204,13 @@ spec:
             - {name: run, mountPath: /run/naru}
             - {name: state, mountPath: /var/lib/naru}
             - {name: gossip, mountPath: /etc/naru/gossip, readOnly: true}
-      # The nodes of kind and k3d have no BPF file system. This container mounts one, so that the agent
-      # needs no CAP_SYS_ADMIN. On other nodes it does nothing, and can be removed.
+      # This container does what needs CAP_SYS_ADMIN, so that the agent does not need it. It mounts a
+      # BPF file system if there is none, as in kind and k3d. It also makes Naru's programs stop when
+      # the node leaves the cluster (docs/security.md).
       initContainers:
-        - name: mount-bpffs
+        - name: prepare-node
           image: naru.invalid/naru:0.2.0
-          args: [mount-bpffs, /host/proc/1/ns/mnt]
+          args: [prepare-node, /host/proc/1/ns/mnt]
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -217,9 +218,8 @@ spec:
             seLinuxOptions: {type: spc_t, level: s0}
             capabilities:
               drop: [ALL]
-              add: [SYS_ADMIN, SYS_CHROOT, SYS_PTRACE]
+              add: [NET_ADMIN, SYS_ADMIN, SYS_CHROOT, SYS_PTRACE]
           volumeMounts:
-            - {name: bpf, mountPath: /sys/fs/bpf, readOnly: true}
             - {name: proc, mountPath: /host/proc, readOnly: true}
       volumes:
         - name: bpf

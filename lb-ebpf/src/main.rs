@@ -301,6 +301,9 @@ fn translates_internal_clients() -> bool {
 
 #[inline(always)]
 fn run_slow_path<F: Frame>(frame: &mut F, entry: SlowPathEntry) -> i32 {
+    if maps::is_tether_cut() {
+        return F::PASS;
+    }
     let len = frame.context().view.len() as u64;
     let parsed = match entry {
         SlowPathEntry::Parse => parse_headers(frame),

@@ -5,16 +5,16 @@
 
 use aya_ebpf::{
     Global,
-    btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, RingBuf},
+    btf_maps::{Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, RingBuf},
     macros::btf_map,
 };
 use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CachedDevice,
-    CachedFrontend, CachedNextHop, ClientNextHop, Device, DirectToPodConnection, DryRunTrace,
-    EvictionCounters, FlowBucket, FlowTuples, Frontend, FrontendMapValue, HostStackConnection,
-    LocalBackend, NodePortState, PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry, Slot,
-    SlotTable, SocketKey, SocketTranslation, StackBypassEntry, TrafficCounters, Tuple, Verdict,
-    VerdictCount,
+    CachedFrontend, CachedNextHop, ClientNextHop, CpuState, Device, DirectToPodConnection,
+    DryRunTrace, FlowBucket, FlowTuples, Frontend, FrontendMapValue, HostStackConnection,
+    LocalBackend, NodePortState, PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry,
+    Setting, Slot, SlotTable, SocketKey, SocketTranslation, StackBypassEntry, TrafficCounters,
+    Tuple, Verdict, VerdictCount,
     affinity_link::ServiceBackend,
     attempt::{self, SampleRow},
     config::{
@@ -93,9 +93,6 @@ pub static NODE_ADDRESSES: HashMap<Addr, Addr, MAX_NODE_ADDRESSES, NO_PREALLOC> 
 /// frontend that neither Naru nor netfilter translates.
 #[btf_map]
 pub static UNKNOWN_SEGMENTS: LruHashMap<Tuple, [u32; 2], MAX_UNKNOWN_SEGMENTS> = LruHashMap::new();
-/// The pods that have the TC programs, as a [`lb_common::internal::PodCoverage`].
-#[btf_map]
-pub static POD_COVERAGE: Array<u64, 1, MMAPABLE> = Array::new();
 /// The time of the first socket call in each pod's network namespace, keyed by its cookie, in
 /// nanoseconds of `CLOCK_MONOTONIC`.
 #[btf_map]
@@ -202,28 +199,14 @@ pub static BACKEND_NEXT_HOPS: SingleValueArray<CachedNextHop, MAX_BACKENDS> =
 #[btf_map(name = "CLIENT_HOPS")]
 pub static CLIENT_NEXT_HOPS: SingleValueArray<ClientNextHop, { next_hop::CLIENT_CACHE_LEN }> =
     SingleValueArray::new();
-/// A counter that the agent increments on network changes to invalidate all cached next hops.
-#[btf_map]
-pub static NEXT_HOP_EPOCH: Array<u64, 1, MMAPABLE> = Array::new();
 /// Cached next hops of local backends' flows that may bypass the host stack, one entry per
 /// direction.
 #[btf_map]
 pub static OFFLOADS: SingleValueArray<StackBypassEntry, { offload::LEN }> = SingleValueArray::new();
-/// The number of pod veths whose packets may bypass the host stack.
-#[btf_map(name = "PODS")]
-pub static POD_VETH_COUNT: Array<u64, 1, MMAPABLE> = Array::new();
 /// A ring buffer in which the program asks the agent to approve that a TCP flow's packets skip the
 /// host's network stack. Each record is the client-to-backend tuple.
 #[btf_map]
 pub static BYPASS_REQUESTS: RingBuf<Tuple, OFFLOAD_REQUEST_RING_BYTES> = RingBuf::new();
-/// One word for each [`lb_common::device::RoutingFlag`], which is nonzero if the flag is set. They share a
-/// map because a program may use only 64.
-#[btf_map]
-pub static ROUTING_FLAGS: Array<u64, 2, MMAPABLE> = Array::new();
-/// The largest TCP MSS that fits the GUE tunnel, for IPv4 and IPv6 packed into one word. 0 disables
-/// MSS clamping.
-#[btf_map]
-pub static TUNNEL_MSS: Array<u64, 1, MMAPABLE> = Array::new();
 /// The addresses for which the program answers ARP and NDP, per interface, with request and
 /// response counters.
 #[btf_map]
@@ -244,6 +227,10 @@ pub static PEERS: HashMap<Addr, Addr, MAX_PEERS, NO_PREALLOC> = HashMap::new();
 /// The agent keeps renewing it.
 #[btf_map(name = "LEASE")]
 pub static ARP_DEADLINE: Array<u64, 1, MMAPABLE> = Array::new();
+/// The tether, if the agent runs in a pod: a device that the kernel removes from the inner map when
+/// the node leaves its cluster. A device map that programs use directly is bound to one program type.
+#[btf_map]
+pub static TETHER: ArrayOfMaps<DevMap<1>, 1> = ArrayOfMaps::new();
 /// The flow table, keyed by the tuple of the client's packets.
 #[btf_map]
 pub static FLOWS: BucketTable<FlowBucket> = BucketTable::new();
@@ -254,9 +241,6 @@ pub static FLOW_TUPLES: Array<FlowTuples, DEFAULT_FLOW_ENTRIES, MMAPABLE> = Arra
 /// packets.
 #[btf_map]
 pub static REPLIES: BucketTable<ReplyBucket> = BucketTable::new();
-/// A flag that is non-zero while the agent switches the programs to flow tables of another size.
-#[btf_map]
-pub static INSERTS_PAUSED: Array<u64, 1, MMAPABLE> = Array::new();
 /// The random hash key of `FLOWS` and `REPLIES`, generated when the maps are created.
 #[btf_map(name = "SECRET")]
 pub static HASH_SECRET: Array<u64, 1, MMAPABLE> = Array::new();
@@ -282,17 +266,12 @@ pub static CPU_TRAFFIC: PerCpuArray<TrafficCounters, { CounterId::PER_CPU_LEN }>
 #[btf_map]
 pub static TRAFFIC_OWNERS: SingleValueArray<CounterOwner, { CounterId::PER_CPU_LEN }> =
     SingleValueArray::new();
-/// The per-CPU counts of flows that were evicted from `FLOWS` before they expired.
+/// The clock, the rate limiters and the eviction counters of each CPU.
 #[btf_map]
-pub static EVICTIONS: PerCpuArray<EvictionCounters, 1> = PerCpuArray::new();
-/// The per-CPU cache of the coarse clock for flow timeouts. Bits 0–31 hold the time in ticks of
-/// about one second, and bits 32–63 the low half of the jiffies counter when it was read.
+pub static CPU_STATE: PerCpuArray<CpuState, 1> = PerCpuArray::new();
+/// One word for each [`Setting`].
 #[btf_map]
-pub static CLOCK: PerCpuArray<u64, 1> = PerCpuArray::new();
-/// The per-CPU rate limiters for TCP resets and ICMP errors. Bits 32–63 hold the current tick
-/// (about one second), and bits 0–31 the number of responses sent in it.
-#[btf_map]
-pub static RATE_LIMITS: PerCpuArray<u64, 2> = PerCpuArray::new();
+pub static SETTINGS: Array<u64, { Setting::COUNT }, MMAPABLE> = Array::new();
 /// Samples of clients' attempts to connect.
 #[btf_map]
 pub static ATTEMPTS: Array<SampleRow, { attempt::ROW_COUNT }> = Array::new();
@@ -351,11 +330,19 @@ pub static BUCKETS: Global<u32> = Global::new(DEFAULT_BUCKETS as u32);
 #[unsafe(no_mangle)]
 pub static SLOT_COUNT: Global<u64> = Global::new(MAX_SLOTS as u64);
 
-/// Returns whether no flow entry may be created now. Every insertion must check this, because the
-/// programs that use the next flow tables would not find the entry.
+/// Returns the word that the agent has last written for `setting`.
 #[inline(always)]
-pub fn are_inserts_paused() -> bool {
-    INSERTS_PAUSED.get(0).is_some_and(|&flag| flag != 0)
+pub fn read_setting(setting: Setting) -> u64 {
+    SETTINGS.get(setting as u32).copied().unwrap_or_default()
+}
+
+/// Returns whether the maps describe a cluster that the node has left. The programs must then leave
+/// all traffic to the next cluster, which may use the same addresses.
+#[inline(always)]
+pub fn is_tether_cut() -> bool {
+    TETHER
+        .get(0)
+        .is_some_and(|devices| devices.get_ifindex(0).is_none())
 }
 
 /// Returns whether this is the dry-run copy of the program, which `naru explain` runs.

@@ -10,8 +10,10 @@ import (
 	_ "github.com/coredns/coredns/plugin/health"
 	_ "github.com/coredns/coredns/plugin/hosts"
 	_ "github.com/coredns/coredns/plugin/kubernetes"
+	_ "github.com/coredns/coredns/plugin/loadbalance"
 	_ "github.com/coredns/coredns/plugin/log"
 	_ "github.com/coredns/coredns/plugin/loop"
+	_ "github.com/coredns/coredns/plugin/metrics"
 	_ "github.com/coredns/coredns/plugin/ready"
 	_ "github.com/coredns/coredns/plugin/reload"
 	_ "github.com/coredns/coredns/plugin/whoami"
@@ -20,7 +22,8 @@ import (
 // Runs CoreDNS with the plugins that the DNS of clusters and the Gateway API's tests use.
 func dns() int {
 	dnsserver.Directives = []string{
-		"reload", "errors", "log", "health", "ready", "cache", "hosts", "kubernetes", "loop", "forward", "whoami",
+		"reload", "prometheus", "errors", "log", "health", "ready", "loadbalance", "cache", "hosts",
+		"kubernetes", "loop", "forward", "whoami",
 	}
 	coremain.Run()
 	return 0

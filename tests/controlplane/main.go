@@ -1,5 +1,5 @@
 // A cluster's own programs, in one: etcd, Kubernetes' API server, controllers, scheduler and
-// kubelet, kube-proxy, kubectl, Helm, CoreDNS, metrics-server, Flannel and a NetworkPolicy controller,
+// kubelet, kube-proxy, kubeadm, kubectl, Helm, CoreDNS, metrics-server, Flannel and a NetworkPolicy controller,
 // each by a link of its name.
 package main
 
@@ -24,6 +24,7 @@ import (
 	controllers "k8s.io/kubernetes/cmd/kube-controller-manager/app"
 	proxy "k8s.io/kubernetes/cmd/kube-proxy/app"
 	scheduler "k8s.io/kubernetes/cmd/kube-scheduler/app"
+	kubeadm "k8s.io/kubernetes/cmd/kubeadm/app"
 	kubelet "k8s.io/kubernetes/cmd/kubelet/app"
 )
 
@@ -38,6 +39,7 @@ var programs = map[string]func() int{
 	"kube-apiserver":          cobraProgram(apiserver.NewAPIServerCommand),
 	"kube-controller-manager": cobraProgram(controllers.NewControllerManagerCommand),
 	"kube-scheduler":          cobraProgram(func() *cobra.Command { return scheduler.NewSchedulerCommand() }),
+	"kubeadm":                 plainProgram(kubeadm.Run),
 	"kubectl":                 kubectl,
 	"kubelet":                 cobraProgram(func() *cobra.Command { return kubelet.NewKubeletCommand(context.Background()) }),
 	"metrics-server":          metrics,

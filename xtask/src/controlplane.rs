@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The binaries that a control plane directory must contain.
-const REQUIRED_BINARIES: [&str; 13] = [
+const REQUIRED_BINARIES: [&str; 14] = [
     "agnhost",
     "coredns",
     "etcd",
@@ -29,6 +29,7 @@ const REQUIRED_BINARIES: [&str; 13] = [
     "kube-controller-manager",
     "kube-proxy",
     "kube-scheduler",
+    "kubeadm",
     "kubectl",
     "kubelet",
     "metrics-server",
@@ -99,7 +100,14 @@ fn build_binaries(sources: &Path, dir: &Path) -> Result<()> {
     println!(
         "building a control plane from Kubernetes {version}; this happens once and takes ten minutes on one core"
     );
-    let flags = format!("-s -w -X k8s.io/component-base/version.gitVersion={version}");
+    // kubeadm derives the versions that it supports from the major and minor number.
+    let numbers = version.trim_start_matches('v').split('.');
+    let variables = ["gitMajor", "gitMinor"].into_iter().zip(numbers);
+    let variables: String = variables
+        .chain([("gitVersion", &*version)])
+        .map(|(name, value)| format!(" -X k8s.io/component-base/version.{name}={value}"))
+        .collect();
+    let flags = format!("-s -w{variables}");
     let program = dir.join("controlplane");
     for (program, package) in [(&program, "."), (&dir.join(AGNHOST.0), AGNHOST.1)] {
         let mut build = Command::new(&go);
@@ -348,7 +356,8 @@ mod tests {
         }
         let error = fall_back(Some(dir.path())).unwrap_err();
         let expected = "has no agnhost, coredns, flanneld, helm, kube-controller-manager, \
-                       kube-proxy, kube-scheduler, kubelet, metrics-server, network-policies:";
+                       kube-proxy, kube-scheduler, kubeadm, kubelet, metrics-server, \
+                       network-policies:";
         assert!(error.contains(expected), "{error}");
         for name in REQUIRED_BINARIES {
             files::write(&dir.path().join(name), "").unwrap();

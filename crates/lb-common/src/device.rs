@@ -3,17 +3,6 @@
 
 use crate::{Addr, Family};
 
-/// A property of the host's network, and its index in the `ROUTING_FLAGS` map.
-#[derive(Clone, Copy, Debug)]
-pub enum RoutingFlag {
-    /// A routing rule matches a frontend address as the source, so replies must be routed again after
-    /// reverse NAT.
-    PolicyRouting = 0,
-    /// Frames for a previous owner need the interface's own source MAC address, because the switch drops
-    /// all others.
-    OwnSourceMac = 1,
-}
-
 /// An interface that Naru is attached to: the value of the `DEVICES` map (key: ifindex as `u32`),
 /// 52 bytes.
 #[repr(C)]

@@ -137,8 +137,8 @@ pub struct PodVeth {
     pub may_bypass_stack: u32,
 }
 
-/// The agent's report on which pods have the TC programs: the value of the `POD_COVERAGE` map, one
-/// word. Socket programs serve the other pods, such as those that start while the agent is down.
+/// The agent's report on which pods have the TC programs: one word of the `SETTINGS` map.
+/// Socket programs serve the other pods, such as those that start while the agent is down.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PodCoverage(pub u64);

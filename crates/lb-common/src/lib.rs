@@ -38,6 +38,7 @@ mod pod;
 pub mod pod_ip;
 pub mod port_range;
 pub mod service;
+pub mod setting;
 pub mod slot;
 pub mod socket;
 pub mod stats;
@@ -65,9 +66,10 @@ pub use service::{
     AddressRoles, Algorithm, Frontend, FrontendMapValue, ServiceClient, SessionAffinityEntry,
     SlotTable,
 };
+pub use setting::Setting;
 pub use slot::Slot;
 pub use socket::{SocketKey, SocketTranslation};
-pub use stats::{EvictionCounters, TrafficCounters, VerdictCount};
+pub use stats::{CpuState, EvictionCounters, TrafficCounters, VerdictCount};
 pub use trace::DryRunTrace;
 pub use verdict::{Hook, Verdict};
 

@@ -2,7 +2,7 @@
 
 use crate::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CachedNextHop,
-    Device, DirectToPodConnection, DryRunTrace, EvictionCounters, Frontend, FrontendMapValue,
+    CpuState, Device, DirectToPodConnection, DryRunTrace, Frontend, FrontendMapValue,
     HostStackConnection, LocalBackend, NodePortState, PodVeth, ServiceClient, SessionAffinityEntry,
     Slot, SlotTable, SocketKey, SocketTranslation, TrafficCounters, Tuple, VerdictCount,
 };
@@ -48,7 +48,7 @@ pod!(
     SocketKey,
     TrafficCounters,
     DryRunTrace,
-    EvictionCounters,
+    CpuState,
     Tuple,
     VerdictCount,
 );

@@ -178,8 +178,22 @@ impl core::ops::AddAssign for VerdictCount {
     }
 }
 
+/// What the programs keep for each CPU: the only value of the `CPU_STATE` map.
+#[repr(C)]
+#[derive(Clone, Copy, Debug)]
+pub struct CpuState {
+    /// The cached clock for flow timeouts. Bits 0–31 hold the time in ticks of about one second, and
+    /// bits 32–63 the low half of the jiffies counter when it was read.
+    pub clock: u64,
+    /// The rate limiters for refusals and for "packet too big" errors. Bits 32–63 hold the current
+    /// tick, and bits 0–31 the number of responses sent in it.
+    pub rate_limits: [u64; 2],
+    /// The flows that this CPU has evicted.
+    pub evictions: EvictionCounters,
+}
+
 /// The numbers of unexpired flows that were evicted from the full flow table, by protocol and
-/// state: the only value of the `EVICTIONS` map.
+/// state.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EvictionCounters([u64; 1 << u8::BITS]);
@@ -202,19 +216,5 @@ impl EvictionCounters {
     pub fn by_state_name(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let name = |index: u8| FlowState(index & !Self::TCP).name(index & Self::TCP != 0);
         (0..=u8::MAX).map(name).zip(self.0)
-    }
-}
-
-impl Default for EvictionCounters {
-    fn default() -> Self {
-        Self([0; _])
-    }
-}
-
-impl core::ops::AddAssign for EvictionCounters {
-    fn add_assign(&mut self, other: Self) {
-        for (count, other) in self.0.iter_mut().zip(other.0) {
-            *count = count.wrapping_add(other);
-        }
     }
 }

@@ -26,9 +26,9 @@ apiServer:
   host: ""
   port: 6443
 
-# Whether an init container with CAP_SYS_ADMIN mounts a BPF file system on the nodes that have none, such
-# as those of kind and k3d. Nodes with systemd do not need it.
-mountBpffs: true
+# Whether an init container with CAP_SYS_ADMIN prepares each node. It mounts a BPF file system if there is
+# none, as in kind and k3d, and makes Naru's programs stop after `kubeadm reset` or `k3s-uninstall.sh`.
+prepareNode: true
 
 # The interfaces to attach to, such as [eth0, flannel.1]. By default the agent finds them.
 interfaces: []

@@ -3,7 +3,7 @@
 
 use lb_common::{
     BackendId, Flow, FlowOrigin, FlowState, FlowTuples, PackedTableEntry, Protocol, ReverseNatData,
-    Tuple, Verdict,
+    Setting, Tuple, Verdict,
     flow::{
         MAX_TIMEOUT_TICKS, can_skip_timeout_refresh, eviction_threshold_ticks_left,
         next_timeout_refresh_tick, tick_forcing_timeout_refresh, ticks_left,
@@ -16,7 +16,7 @@ use crate::{
         open_flows,
         table::{self, Prefetch, TableEntrySnapshot},
     },
-    maps::{FLOW_TUPLES, FLOWS, REPLIES, are_inserts_paused, is_dry_run},
+    maps::{FLOW_TUPLES, FLOWS, REPLIES, is_dry_run, read_setting},
     packet::{headers::Headers, view::hide_from_optimiser},
     support::{
         counters,
@@ -326,7 +326,7 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
     if is_dry_run() {
         return Ok(());
     }
-    if are_inserts_paused() {
+    if read_setting(Setting::InsertsPaused) != 0 {
         return Err(Verdict::TupleClash);
     }
     evict_conflicting_flow(scratch);

@@ -15,7 +15,9 @@ use crate::{
         open_flows, pod_ip, snat, syn_flood,
         table::{self, TableEntrySnapshot},
     },
-    maps::{ARP_DEADLINE, BACKENDS, CLOCK, FLOWS, LEAVE_GONE, RESET_HOLDS, SNAT_ADDRS, is_dry_run},
+    maps::{
+        ARP_DEADLINE, BACKENDS, CPU_STATE, FLOWS, LEAVE_GONE, RESET_HOLDS, SNAT_ADDRS, is_dry_run,
+    },
     packet::{headers::Headers, view::hide_from_optimiser},
     support::{
         block, counters,
@@ -31,9 +33,11 @@ pub fn flow_clock_now() -> u32 {
     let jiffies = unsafe { bpf_jiffies64() } << 32;
     // SAFETY: the helper takes no arguments.
     let read_clock = || ns_to_ticks(unsafe { bpf_ktime_get_coarse_ns() });
-    let Some(cached) = CLOCK.get_ptr_mut(0) else {
+    let Some(state) = CPU_STATE.get_ptr_mut(0) else {
         return read_clock();
     };
+    // SAFETY: the pointer is to a map value.
+    let cached = unsafe { &raw mut (*state).clock };
     // SAFETY: the value is per-CPU. A socket hook may be interrupted here, but the value is one
     // word that is read and written atomically.
     let word = unsafe { cached.read_volatile() };

@@ -6,11 +6,11 @@
 //! in `HOST_FLOWS` removes the cache entry, and the agent invalidates all entries when it changes
 //! frontends or addresses.
 
-use lb_common::{Protocol, Tuple, Verdict, config::HOST_CACHE_LEN, flow::tcp_flag, hash};
+use lb_common::{Protocol, Setting, Tuple, Verdict, config::HOST_CACHE_LEN, flow::tcp_flag, hash};
 
 use crate::{
     conntrack::table,
-    maps::{FAST, HOST_CACHE, NEXT_HOP_EPOCH},
+    maps::{FAST, HOST_CACHE, read_setting},
     support::block,
 };
 
@@ -54,7 +54,7 @@ impl CacheSlot {
             &HOST_CACHE,
             hash::reduce_to_range(hash, HOST_CACHE_LEN as u32),
         )?;
-        let generation = NEXT_HOP_EPOCH.get(0)? << 32 | u64::from(now);
+        let generation = read_setting(Setting::NextHopEpoch) << 32 | u64::from(now);
         let key = hash::hash_with_word(hash, generation) & !PASSAGE_BITS;
         Some(Self { entry, key })
     }

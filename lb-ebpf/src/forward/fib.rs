@@ -8,13 +8,13 @@ use aya_ebpf::{
     helpers::generated::{bpf_fib_lookup, bpf_redirect_neigh},
 };
 use lb_common::{
-    Addr, CachedDevice, Device, Family, Hook, Port, Verdict,
-    device::{RoutingFlag, hops_to_previous_vip_owner, mac_has_dsr_prefix, pack_mac},
+    Addr, CachedDevice, Device, Family, Hook, Port, Setting, Verdict,
+    device::{hops_to_previous_vip_owner, mac_has_dsr_prefix, pack_mac},
     tunnel::encap_overhead,
 };
 
 use crate::{
-    maps::{BACKENDS, DEVICE_CACHE, DEVICES, ROUTING_FLAGS, is_dry_run},
+    maps::{BACKENDS, DEVICE_CACHE, DEVICES, is_dry_run, read_setting},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::{Headers, PayloadKind},
@@ -319,7 +319,7 @@ pub fn route_to_previous_vip_owner(
     }
     // Without the mark in the source address, only the TTL ends a loop among three nodes.
     let may_omit_mark =
-        headers.payload_kind == PayloadKind::Ports && has_routing_flag(RoutingFlag::OwnSourceMac);
+        headers.payload_kind == PayloadKind::Ports && read_setting(Setting::OwnSourceMac) != 0;
     scratch.fib.smac = match may_omit_mark {
         true => device.mac,
         false => device.source_mac_to_previous_vip_owner(ctx.times_forwarded_to_previous_owner()),
@@ -383,14 +383,7 @@ pub fn send_to_unresolved_next_hop(ctx: Context<'_>, scratch: &mut Scratch) -> i
 /// Returns whether any policy routing rule matches a frontend address as the source.
 #[inline(always)]
 pub fn has_policy_routing_rules() -> bool {
-    has_routing_flag(RoutingFlag::PolicyRouting)
-}
-
-#[inline(always)]
-fn has_routing_flag(flag: RoutingFlag) -> bool {
-    ROUTING_FLAGS
-        .get(flag as u32)
-        .is_some_and(|word| *word != 0)
+    read_setting(Setting::PolicyRouting) != 0
 }
 
 /// Routes an outgoing reply again, using its addresses after reverse NAT. Returns the TC action, or

@@ -1,7 +1,7 @@
 //! Generic UDP Encapsulation (GUE) for packets exchanged with Naru nodes behind routers.
 
 use lb_common::{
-    Addr, AddressRoles, Family, Port, Protocol, Tuple, Verdict,
+    Addr, AddressRoles, Family, Port, Protocol, Setting, Tuple, Verdict,
     checksum::ChecksumDelta,
     device::{SECOND_FRAGMENT_MARKER, node_to_node_source_mac},
     flow::tcp_flag,
@@ -9,7 +9,7 @@ use lb_common::{
 };
 
 use crate::{
-    maps::{ADDRESSES, PEERS, TUNNEL_MSS},
+    maps::{ADDRESSES, PEERS, read_setting},
     packet::{
         frame::Frame,
         headers::Headers,
@@ -104,7 +104,7 @@ pub fn clamp_mss_for_tunnel<F: Frame>(frame: &mut F, headers: &Headers) {
     if headers.tcp_flags & tcp_flag::SYN == 0 || !has_options {
         return;
     }
-    let packed_mss = TUNNEL_MSS.get(0).copied().unwrap_or_default();
+    let packed_mss = read_setting(Setting::TunnelMss);
     let max_mss = mss_limit_for_family(packed_mss, headers.tuple.family());
     if max_mss != 0 {
         // If the MSS option is missing or is not the first option, path MTU discovery has to handle

@@ -2,7 +2,7 @@
 
 use aya_ebpf::helpers::generated::bpf_jiffies64;
 use lb_common::{
-    BackendId, CachedNextHop, ClientNextHop, ForwardingMode, Hook, Verdict,
+    BackendId, CachedNextHop, ClientNextHop, ForwardingMode, Hook, Setting, Verdict,
     device::{pack_mac, unpack_mac},
     hash,
     next_hop::{self, NextHop},
@@ -11,7 +11,7 @@ use lb_common::{
 
 use crate::{
     forward::fib::{self, FibResult},
-    maps::{BACKEND_NEXT_HOPS, BACKENDS, CLIENT_NEXT_HOPS, FAST, HASH_SECRET, NEXT_HOP_EPOCH},
+    maps::{BACKEND_NEXT_HOPS, BACKENDS, CLIENT_NEXT_HOPS, FAST, HASH_SECRET, read_setting},
     packet::{frame::Context, headers::Headers, simple::FastPathPacket},
     support::{
         block,
@@ -29,7 +29,7 @@ use crate::{
 pub fn next_hop_cache_generation() -> u32 {
     // SAFETY: the helper takes no arguments.
     let jiffies = unsafe { bpf_jiffies64() };
-    let epoch = NEXT_HOP_EPOCH.get(0).copied().unwrap_or_default();
+    let epoch = read_setting(Setting::NextHopEpoch);
     next_hop::next_hop_cache_generation((jiffies >> 8) as u32, epoch)
 }
 

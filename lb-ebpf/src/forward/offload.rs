@@ -3,7 +3,7 @@
 
 use aya_ebpf::helpers::generated::bpf_redirect_peer;
 use lb_common::{
-    StackBypassEntry, Tuple,
+    Setting, StackBypassEntry, Tuple,
     flow::tcp_flag,
     hash,
     offload::{self, EgressPath},
@@ -11,7 +11,7 @@ use lb_common::{
 
 use crate::{
     forward::next_hop_cache,
-    maps::{BYPASS_REQUESTS, DEVICES, HASH_SECRET, OFFLOAD, OFFLOADS, POD_VETH_COUNT, POD_VETHS},
+    maps::{BYPASS_REQUESTS, DEVICES, HASH_SECRET, OFFLOAD, OFFLOADS, POD_VETHS, read_setting},
     packet::{frame::Context, headers::Headers, simple::FastPathPacket},
     support::block,
 };
@@ -20,7 +20,7 @@ use crate::{
 /// least one pod's veth allows it.
 #[inline(always)]
 pub fn is_host_stack_bypass_enabled() -> bool {
-    OFFLOAD.load() != 0 && POD_VETH_COUNT.get(0).is_some_and(|count| *count != 0)
+    OFFLOAD.load() != 0 && read_setting(Setting::BypassingVeths) != 0
 }
 
 /// Returns whether the pod veth on which the program runs allows its packets to skip the stack.

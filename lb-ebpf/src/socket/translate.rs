@@ -20,8 +20,8 @@ use aya_ebpf::{
     programs::SockAddrContext,
 };
 use lb_common::{
-    Addr, Backend, Family, Frontend, Port, Protocol, SocketKey, SocketTranslation, Tuple, hash,
-    internal::PodCoverage, socket::DatagramPeer,
+    Addr, Backend, Family, Frontend, Port, Protocol, Setting, SocketKey, SocketTranslation, Tuple,
+    hash, internal::PodCoverage, socket::DatagramPeer,
 };
 
 use crate::{
@@ -31,7 +31,7 @@ use crate::{
         datagram_peers,
         frontend::{self, FrontendKind},
     },
-    maps::{NODE, POD_COVERAGE, POD_NETNS, SOCKETS},
+    maps::{NODE, POD_NETNS, SOCKETS, is_tether_cut, read_setting},
     service::{affinity, slots},
     support::counters,
 };
@@ -202,7 +202,7 @@ impl SockAddrSyscall {
         if cookie == NODE.load() {
             return false;
         }
-        let coverage = PodCoverage(POD_COVERAGE.get(0).copied().unwrap_or_default());
+        let coverage = PodCoverage(read_setting(Setting::PodCoverage));
         // SAFETY: the helper takes no arguments.
         let now = unsafe { bpf_ktime_get_ns() };
         // SAFETY: the value is one word, so it cannot be torn.
@@ -270,7 +270,7 @@ impl SockAddrSyscall {
             // The application may name a backend itself.
             peers.remove_backend(&addr, port);
         }
-        if self.is_in_covered_pod() {
+        if is_tether_cut() || self.is_in_covered_pod() {
             return ALLOW;
         }
         let protocol = self.ip_protocol();

@@ -7,8 +7,8 @@ use lb_common::{
 
 use crate::{
     maps::{
-        CLAIMS, CPU_TRAFFIC, EVICTIONS, LATER_VERDICTS, RATE_LIMITS, TRAFFIC, TRAFFIC_OWNERS,
-        VERDICTS, is_dry_run,
+        CLAIMS, CPU_STATE, CPU_TRAFFIC, LATER_VERDICTS, TRAFFIC, TRAFFIC_OWNERS, VERDICTS,
+        is_dry_run,
     },
     packet::headers::Headers,
     support::{atomic::fetch_add, block, trace},
@@ -55,9 +55,9 @@ pub fn count_new_flow(service: u32, backend: BackendId) {
 /// Counts a flow in `state` that was evicted from the full flow table.
 #[inline(always)]
 pub fn count_eviction(state: FlowState, is_tcp: bool) {
-    if let Some(counters) = EVICTIONS.get_ptr_mut(0) {
+    if let Some(cpu_state) = CPU_STATE.get_ptr_mut(0) {
         // SAFETY: the value is per-CPU.
-        unsafe { &mut *counters }.count(state, is_tcp);
+        unsafe { &mut (*cpu_state).evictions }.count(state, is_tcp);
     }
 }
 
@@ -166,11 +166,11 @@ pub fn try_consume_rate_limit(kind: ErrorResponse, now: u32) -> bool {
     if is_dry_run() {
         return true;
     }
-    let Some(counter) = RATE_LIMITS.get_ptr_mut(kind as u32) else {
+    let Some(state) = CPU_STATE.get_ptr_mut(0) else {
         return false;
     };
     // SAFETY: the value is per-CPU.
-    let counter = unsafe { &mut *counter };
+    let counter = unsafe { &mut (*state).rate_limits[kind as usize] };
     if (*counter >> 32) as u32 != now {
         *counter = u64::from(now) << 32;
     }

@@ -16,6 +16,7 @@ mod man;
 mod output;
 mod owner;
 mod pools;
+mod prepare_node;
 mod show;
 mod status;
 mod table;
@@ -33,7 +34,6 @@ use anyhow::Context;
 use clap::{Parser, Subcommand, ValueEnum};
 use clap_complete::{ArgValueCompleter, Shell};
 use lb_common::Protocol;
-use lb_node::datapath;
 use lb_source::{ConfigSource, flags::Vip, metallb::crd};
 use tracing_subscriber::EnvFilter;
 
@@ -245,9 +245,9 @@ Examples:
 Without a directory option, the command also removes what the host's other agents have left below
 /sys/fs/bpf, such as the one for the API server's address. It keeps those that are running.")]
     Detach,
-    /// Mount a BPF file system on a node that has none, for the DaemonSet's init container
+    /// Mount a BPF file system if the node has none, and create the tether, for an init container
     #[command(hide = true)]
-    MountBpffs {
+    PrepareNode {
         /// The node's mount namespace, such as /host/proc/1/ns/mnt
         namespace: PathBuf,
     },
@@ -306,7 +306,7 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
         Command::Crds => print_crds(),
         Command::ApiServerManifest(args) => api_server::print_manifest(args),
         Command::Detach => detach::run(&cli.dirs),
-        Command::MountBpffs { namespace } => mount_bpffs(&namespace),
+        Command::PrepareNode { namespace } => prepare_node::run(&namespace, cli.dirs.pin_dir()),
         Command::TestConnection(args) => connection_test::run(&args),
         Command::Completions { shell } => complete::print_completion_setup_script(shell),
         Command::Man { dir } => man::write_man_pages(&dir),
@@ -414,14 +414,6 @@ fn run_explain_command(
         );
     }
     Ok(exit)
-}
-
-fn mount_bpffs(namespace: &Path) -> anyhow::Result<ExitCode> {
-    match datapath::mount_bpffs_in_namespace(namespace)? {
-        true => println!("mounted a BPF file system at {}", datapath::BPFFS),
-        false => println!("{} is already mounted", datapath::BPFFS),
-    }
-    Ok(ExitCode::SUCCESS)
 }
 
 fn print_crds() -> anyhow::Result<ExitCode> {

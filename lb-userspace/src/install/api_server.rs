@@ -143,6 +143,18 @@ services:
         let key_file = self.distribution.service_account_key_file();
         let agent_args = self.agent_args.iter();
         let agent_args = join_lines(agent_args.map(|arg| format!("        - {}", quote(arg))));
+        let environment_and_privileges = format!(
+            "      env:
+        - {{name: NARU_PIN_DIR, value: {DEFAULT_PIN_DIR}{API_SERVER_PIN_DIR_SUFFIX}}}
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        appArmorProfile: {{type: Unconfined}}
+        seLinuxOptions: {{type: spc_t, level: s0}}
+        capabilities:
+          drop: [ALL]
+"
+        );
         format!(
             "  hostNetwork: true
   automountServiceAccountToken: false
@@ -150,6 +162,13 @@ services:
   tolerations:
     - operator: Exists
   terminationGracePeriodSeconds: 15
+  initContainers:
+    - name: prepare-node
+      image: {image}
+      args: [prepare-node, /host/proc/1/ns/mnt]
+{environment_and_privileges}          add: [NET_ADMIN, SYS_ADMIN, SYS_CHROOT, SYS_PTRACE]
+      volumeMounts:
+        - {{name: proc, mountPath: /host/proc, readOnly: true}}
   containers:
     - name: agent
       image: {image}
@@ -161,16 +180,7 @@ services:
         - --gossip-address=0.0.0.0:{GOSSIP_PORT}
         - --cgroup=/host/cgroup
         - --max-flows=65536
-{agent_args}      env:
-        - {{name: NARU_PIN_DIR, value: {DEFAULT_PIN_DIR}{API_SERVER_PIN_DIR_SUFFIX}}}
-      securityContext:
-        allowPrivilegeEscalation: false
-        readOnlyRootFilesystem: true
-        appArmorProfile: {{type: Unconfined}}
-        seLinuxOptions: {{type: spc_t, level: s0}}
-        capabilities:
-          drop: [ALL]
-          add: [BPF, PERFMON, NET_ADMIN, NET_RAW]
+{agent_args}{environment_and_privileges}          add: [BPF, PERFMON, NET_ADMIN, NET_RAW]
       resources:
         requests: {{cpu: 50m, memory: 128Mi}}
       volumeMounts:
@@ -192,6 +202,8 @@ services:
       hostPath: {{path: /sys/fs/bpf, type: Directory}}
     - name: cgroup
       hostPath: {{path: /sys/fs/cgroup, type: Directory}}
+    - name: proc
+      hostPath: {{path: /proc, type: Directory}}
     - name: run
       hostPath: {{path: /run/naru-api-server, type: DirectoryOrCreate}}
     - name: state

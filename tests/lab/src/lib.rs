@@ -68,7 +68,8 @@ pub use error::{Error, Result};
 pub use fault::Fault;
 pub use ip_families::IpFamilies;
 pub use kubernetes::{
-    DeployedAgent, KubeCluster, KubeOptions, KubeProxyMode, OWN_REGISTRY, PodNetwork, PodReadyTimes,
+    DeployedAgent, KubeCluster, KubeOptions, KubeProxyMode, KubeadmCluster, OWN_REGISTRY,
+    PodNetwork, PodReadyTimes,
 };
 pub use lab::Lab;
 pub use link_faults::PacketLoss;

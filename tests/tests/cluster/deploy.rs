@@ -25,7 +25,7 @@ const PROMETHEUS_OPERATOR_KINDS: [(&str, &str); 2] = [
 
 /// Helm values that override every default of the chart.
 const NON_DEFAULT_VALUES: &str = "
-mountBpffs: false
+prepareNode: false
 image: {repository: registry.lan/naru, tag: 0.2.0, pullPolicy: Always}
 imagePullSecrets: [{name: lan}]
 replaceKubeProxy: false

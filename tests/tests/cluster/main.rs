@@ -21,6 +21,7 @@ mod bgp;
 mod deploy;
 mod dynamic_pools;
 mod health_node_port;
+mod kubeadm;
 mod metallb;
 mod neighbours;
 mod performance;

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use lb_node::datapath::has_third_party_connect_programs;
+use lb_node::{datapath::has_third_party_connect_programs, net::reset_own_connections};
 use naru_lab::{Agent, AgentOptions, Cgroup, IpFamilies, Lab, Topology};
 
 use crate::{
@@ -318,6 +318,34 @@ fn assert_idle_clients_are_reset(families: IpFamilies) {
     lab.unplug_cable(owner.name).unwrap();
     assert_ends_while_idle(to_owner, ErrorKind::ConnectionReset);
     assert_eq!(probe::query_pod_name(&mut to_other).unwrap(), other.name);
+}
+
+#[test]
+fn without_sock_destroy_forged_resets_end_the_sockets_to_a_server_that_is_unplugged() {
+    for families in [IpFamilies::Ipv4, IpFamilies::Ipv6] {
+        let lab = &Lab::build(Topology {
+            ip_families: families,
+            ..Topology::three_nodes_no_pods()
+        })
+        .unwrap();
+        let [node, server_node] = NODES.map(|name| lab.netns(name));
+        let server = SocketAddr::new(address_of(lab, NODES[1]), 6443);
+        let listener = server_node.run_inside(|| TcpListener::bind(server).unwrap());
+        let _listener = listener.unwrap();
+        let connect = || (0..100).map(|_| TcpStream::connect(server).unwrap());
+        let mut streams: Vec<_> = node.run_inside(|| connect().collect()).unwrap();
+        let spared = streams.pop().unwrap();
+        lab.unplug_cable(NODES[1]).unwrap();
+
+        let addresses = streams.iter().map(|stream| stream.local_addr().unwrap());
+        let connections: Vec<_> = addresses.map(|client| (client, server)).collect();
+        let count = node.run_inside(|| reset_own_connections(&connections).unwrap());
+        assert_eq!(count.unwrap(), streams.len());
+        for stream in streams {
+            assert_ends_while_idle(stream, ErrorKind::ConnectionReset);
+        }
+        assert!(spared.take_error().unwrap().is_none());
+    }
 }
 
 #[test]

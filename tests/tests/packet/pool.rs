@@ -178,12 +178,18 @@ impl PooledDatapath {
     /// Sets each CPU's rate limiter so that only `remaining` more refusals may be sent in the
     /// second of the latest refusal. Slow machines would never reach the limit otherwise.
     pub(crate) fn set_remaining_refusals(&self, remaining: u32) {
-        let mut sent: PerCpuArray<_, u64> = self.open_agent_map("RATE_LIMITS");
-        let per_cpu = sent.get(&0, 0).unwrap();
-        let second = per_cpu.iter().map(|sent| sent >> 32).max().unwrap();
-        let value = second << 32 | u64::from(REFUSALS_PER_SECOND - remaining);
-        let values = PerCpuValues::try_from(vec![value; per_cpu.len()]).unwrap();
-        sent.set(0, values, 0).unwrap();
+        let mut map: PerCpuArray<_, CpuState> = self.open_agent_map("CPU_STATE");
+        let mut cpus = map.get(&0, 0).unwrap().to_vec();
+        let second = cpus
+            .iter()
+            .map(|cpu| cpu.rate_limits[0] >> 32)
+            .max()
+            .unwrap();
+        for cpu in &mut cpus {
+            cpu.rate_limits[0] = second << 32 | u64::from(REFUSALS_PER_SECOND - remaining);
+        }
+        map.set(0, PerCpuValues::try_from(cpus).unwrap(), 0)
+            .unwrap();
     }
 }
 

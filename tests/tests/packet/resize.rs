@@ -1,5 +1,6 @@
 //! Tests the resizing of the flow tables, and an agent that dies in the middle of it.
 
+use lb_common::Setting;
 use std::{collections::BTreeMap, fs, thread::sleep, time::Duration};
 
 use aya::maps::Array;
@@ -58,8 +59,8 @@ pub(crate) fn register_tests() {
     case("resize: during the switch, new flows are dropped and others continue").register(|| {
         let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[REMOTE])]);
         let translated = send_segment(&mut node, 0, SYN);
-        let mut is_paused: Array<_, u64> = node.datapath.open_agent_map("INSERTS_PAUSED");
-        is_paused.set(0, 1, 0).unwrap();
+        let mut settings: Array<_, u64> = node.datapath.open_agent_map("SETTINGS");
+        settings.set(Setting::InsertsPaused as u32, 1, 0).unwrap();
         assert_eq!(send_segment(&mut node, 0, ACK), translated);
         send_segment(&mut node, 1, SYN);
         assert_eq!(node.datapath.packets_with_verdict(TupleClash).unwrap(), 1);

@@ -3,8 +3,8 @@
 
 use imbl::OrdMap;
 use lb_common::{
-    Addr, AddressRoles, CachedDevice, CachedFrontend, Device, Frontend, Hook, filter, flow,
-    frontend_cache::FrontendCacheKey,
+    Addr, AddressRoles, CachedDevice, CachedFrontend, Device, Frontend, Hook, Setting, filter,
+    flow, frontend_cache::FrontendCacheKey,
 };
 
 use super::{
@@ -115,8 +115,9 @@ impl Datapath {
     /// Invalidates the next-hop caches and the cache of the host's connections. Call it when routes,
     /// neighbours or interfaces may have changed.
     pub fn invalidate_next_hops(&mut self) {
-        let epoch = &self.maps.next_hop_invalidation_counter;
-        epoch.set(0, epoch.get(0).wrapping_add(1));
+        let epoch = self.maps.read_setting(Setting::NextHopEpoch);
+        self.maps
+            .write_setting(Setting::NextHopEpoch, epoch.wrapping_add(1));
     }
 }
 

@@ -16,9 +16,9 @@ use aya::{
 use aya_obj::generated::{BPF_F_MMAPABLE, bpf_map_type};
 use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CachedDevice,
-    CachedFrontend, Device, DirectToPodConnection, DryRunTrace, EvictionCounters, FlowBucket,
-    FlowTuples, Frontend, FrontendMapValue, HostStackConnection, LocalBackend, NodePortState,
-    PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry, SocketKey, SocketTranslation,
+    CachedFrontend, CpuState, Device, DirectToPodConnection, DryRunTrace, FlowBucket, FlowTuples,
+    Frontend, FrontendMapValue, HostStackConnection, LocalBackend, NodePortState, PodVeth,
+    ReplyBucket, ServiceClient, SessionAffinityEntry, Setting, SocketKey, SocketTranslation,
     TrafficCounters, Tuple, VerdictCount, affinity_link::ServiceBackend, attempt::SampleRow,
     config, filter, flow, hook_probe, port_range::PortRanges, socket::DatagramPeers,
     stats::CounterId,
@@ -152,7 +152,6 @@ pub(super) struct BpfMaps {
     pub(super) podless_devices: MirroredMap<u32, u8>,
     pub(super) node_addresses: MirroredMap<Addr, Addr>,
     pub(super) node_veth: MmapArray,
-    pub(super) pod_coverage: MmapArray,
     pub(super) source_ranges: NamedMap<LpmTrie<MapData, ServiceClient, u32>>,
     pub(super) affinity: NamedMap<HashMap<MapData, ServiceClient, SessionAffinityEntry>>,
     pub(super) affinity_timeouts: NamedMap<Array<MapData, u32>>,
@@ -169,10 +168,6 @@ pub(super) struct BpfMaps {
     pub(super) address_bloom_filter: MmapArray,
     pub(super) device_cache: MmapArray,
     pub(super) snat_addr_cache: MmapArray,
-    pub(super) next_hop_invalidation_counter: MmapArray,
-    pub(super) routing_flags: MmapArray,
-    pub(super) tunnel_mss_limits: MmapArray,
-    pub(super) attached_pod_count: MmapArray,
     pub(super) backend_next_hops: MmapArray,
     pub(super) client_next_hops: MmapArray,
     pub(super) arp_ndp_responder: NamedMap<HashMap<MapData, ArpNdpResponderKey, ArpNdpCounters>>,
@@ -182,9 +177,9 @@ pub(super) struct BpfMaps {
     pub(super) later_verdicts: NamedMap<PerCpuArray<MapData, VerdictCount>>,
     pub(super) traffic: TrafficMaps,
     pub(super) attempts: NamedMap<Array<MapData, SampleRow>>,
-    pub(super) evictions: NamedMap<PerCpuArray<MapData, EvictionCounters>>,
+    pub(super) cpu_state: NamedMap<PerCpuArray<MapData, CpuState>>,
     pub(super) dry_run_trace: NamedMap<Array<MapData, DryRunTrace>>,
-    pub(super) inserts_paused: MmapArray,
+    pub(super) settings: MmapArray,
 }
 
 /// Returns the XDP program for native or generic mode, loading it into the kernel on first use.
@@ -453,15 +448,10 @@ impl BpfMaps {
             address_bloom_filter: mmap_array("FILTER")?,
             device_cache: mmap_array("NEAR")?,
             snat_addr_cache: mmap_array("NEAR_SOURCES")?,
-            next_hop_invalidation_counter: mmap_array("NEXT_HOP_EPOCH")?,
-            routing_flags: mmap_array("ROUTING_FLAGS")?,
-            tunnel_mss_limits: mmap_array("TUNNEL_MSS")?,
-            attached_pod_count: mmap_array("PODS")?,
             node_veth: mmap_array("NODE_VETH")?,
-            pod_coverage: mmap_array("POD_COVERAGE")?,
             backend_next_hops: mmap_array("HOPS")?,
             client_next_hops: mmap_array("CLIENT_HOPS")?,
-            inserts_paused: mmap_array("INSERTS_PAUSED")?,
+            settings: mmap_array("SETTINGS")?,
             addresses: MirroredMap::take_from_object(ebpf, "ADDRESSES")?,
             frontends: MirroredMap::take_from_object(ebpf, "FRONTENDS")?,
             port_ranges: MirroredMap::take_from_object(ebpf, "PORT_RANGES")?,
@@ -490,9 +480,17 @@ impl BpfMaps {
             later_verdicts: NamedMap::take_from_object(ebpf, "LATER_VERDICTS")?,
             traffic: TrafficMaps::take_from_object(ebpf)?,
             attempts: NamedMap::take_from_object(ebpf, "ATTEMPTS")?,
-            evictions: NamedMap::take_from_object(ebpf, "EVICTIONS")?,
+            cpu_state: NamedMap::take_from_object(ebpf, "CPU_STATE")?,
             dry_run_trace: NamedMap::take_from_object(dry_run_ebpf, "TRACE")?,
         })
+    }
+
+    pub(super) fn read_setting(&self, setting: Setting) -> u64 {
+        self.settings.get(setting as usize)
+    }
+
+    pub(super) fn write_setting(&self, setting: Setting, word: u64) {
+        self.settings.set(setting as usize, word);
     }
 
     /// Takes over the in-memory copies of `previous`, whose maps have the same contents.

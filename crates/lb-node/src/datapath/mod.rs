@@ -55,6 +55,7 @@ mod steer;
 mod sweep;
 mod syscall;
 mod tc;
+mod tether;
 mod traffic;
 mod translated_sockets;
 mod unpin;
@@ -92,7 +93,7 @@ pub use self::{
     offload::{StackBypassApprover, StackBypassMode},
     open::Datapath,
     preflight::{
-        BPFFS, check_bpf_prerequisites, check_socket_lb_prerequisites, mount_bpffs_in_namespace,
+        BPFFS, check_bpf_prerequisites, check_socket_lb_prerequisites, mount_bpffs_if_missing,
     },
     read::{FlowEntry, FlowReader},
     replicas::{
@@ -103,6 +104,7 @@ pub use self::{
     steer::SkLookupListeners,
     sweep::{FlowGarbageCollector, FlowGcResult},
     tc::{Direction, HookPosition, RequestedTcMechanism, TcMechanism},
+    tether::{TETHER_MOUNT_DIR, create_tether},
     translated_sockets::TranslatedSockets,
 };
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use lb_common::{config::MAX_BACKENDS, device::RoutingFlag, next_hop, tunnel};
+use lb_common::{Setting, config::MAX_BACKENDS, next_hop, tunnel};
 
 use super::Datapath;
 
@@ -17,24 +17,21 @@ impl Datapath {
     /// Selects the source address for routing the replies of local pods: the VIP if `by_vip` is
     /// true, otherwise the pod's own address, as the kernel's stack does.
     pub fn set_route_replies_by_vip(&self, by_vip: bool) {
-        self.set_routing_flag(RoutingFlag::PolicyRouting, by_vip);
+        self.maps
+            .write_setting(Setting::PolicyRouting, by_vip.into());
     }
 
     /// Sets the MSS clamp so that clients' TCP segments still fit into `mtu` bytes after GUE
     /// encapsulation. `None` disables clamping, for when no packets are encapsulated.
     pub fn set_mss_clamp(&self, mtu: Option<u32>) {
-        self.maps
-            .tunnel_mss_limits
-            .set(0, mtu.map_or(0, tunnel::pack_ipv4_and_ipv6_max_mss));
+        let limits = mtu.map_or(0, tunnel::pack_ipv4_and_ipv6_max_mss);
+        self.maps.write_setting(Setting::TunnelMss, limits);
     }
 
     /// Sets whether frames for a previous owner get the interface's own source MAC address.
     pub fn set_forwarding_from_own_mac(&self, is_needed: bool) {
-        self.set_routing_flag(RoutingFlag::OwnSourceMac, is_needed);
-    }
-
-    fn set_routing_flag(&self, flag: RoutingFlag, is_set: bool) {
-        self.maps.routing_flags.set(flag as usize, is_set.into());
+        self.maps
+            .write_setting(Setting::OwnSourceMac, is_needed.into());
     }
 
     /// Returns the MAC addresses in the next-hop caches for backends and clients, including expired

@@ -26,6 +26,7 @@ use super::{
     resize::ResizeState,
     socket::SOCKET_PROGRAMS,
     tc::TcHook,
+    tether,
 };
 
 /// The loaded BPF programs and their maps.
@@ -61,6 +62,7 @@ impl Datapath {
     /// `object` is the compiled BPF object, `lb_object::OBJECT`. Call
     /// [`super::check_bpf_prerequisites`] first.
     pub fn open(object: &'static [u8], options: Options) -> Result<Self> {
+        tether::detach_if_tether_is_cut(&options.pin_dir)?;
         let lock = lock_pin_dir(&options.pin_dir)?;
         map_dirs::clean_up_after_previous_agent(&options.pin_dir, final_pin_path)?;
         let dir = maps_dir(&options.pin_dir);
@@ -85,6 +87,7 @@ impl Datapath {
             map_dirs::move_to_full_capacity_abi(&options.pin_dir)?;
         }
         let dir = maps_dir(&options.pin_dir);
+        tether::tie_programs_to_tether(&mut ebpf, &options.pin_dir)?;
         // The programs for generic XDP and layer 3 are loaded later, when an interface needs them.
         let mut programs = vec![TC_INGRESS, TC_EGRESS];
         if options.preloaded_programs == PreloadedPrograms::WithXdp {

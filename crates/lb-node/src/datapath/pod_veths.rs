@@ -9,7 +9,7 @@ use std::{
 
 use imbl::OrdMap;
 use lb_common::{
-    Addr, AddressRoles, Family, Frontend, PodVeth,
+    Addr, AddressRoles, Family, Frontend, PodVeth, Setting,
     config::MAX_DEVICES,
     internal::{LOOPBACK_IFINDEX, MAX_NODE_ADDRESSES, NodeVeth, PodCoverage},
 };
@@ -128,8 +128,7 @@ impl Datapath {
         let failures = failures.collect();
         let bypassing = veths.values().filter(|veth| veth.may_bypass_stack != 0);
         self.maps
-            .attached_pod_count
-            .set(0, bypassing.count() as u64);
+            .write_setting(Setting::BypassingVeths, bypassing.count() as u64);
         Ok(failures)
     }
 
@@ -140,14 +139,15 @@ impl Datapath {
         let coverage = attach_delay.map_or(PodCoverage::NONE, |delay| {
             PodCoverage::new(now.saturating_sub(delay).as_nanos() as u64, delay.is_zero())
         });
-        self.maps.pod_coverage.set(0, coverage.0);
+        self.maps.write_setting(Setting::PodCoverage, coverage.0);
         Ok(())
     }
 
     /// Leaves the pods that start from now on to the socket programs. Call it when the agent exits.
     pub fn stop_covering_new_pods(&self) {
-        let coverage = PodCoverage(self.maps.pod_coverage.get(0));
-        self.maps.pod_coverage.set(0, coverage.without_new_pods().0);
+        let coverage = PodCoverage(self.maps.read_setting(Setting::PodCoverage));
+        self.maps
+            .write_setting(Setting::PodCoverage, coverage.without_new_pods().0);
     }
 
     /// Rewrites the `CLUSTER_IPS` map from the current frontends and addresses.

@@ -106,7 +106,7 @@ fn ensure_bpffs_mounted(pin_dir: &Path) -> Result<()> {
     if !pin_dir.starts_with(BPFFS) {
         return Err(make_error("and it is not below /sys/fs/bpf".into()));
     }
-    mount_bpffs().map_err(|error| make_error(format!("mounting one failed: {error}")))?;
+    mount_bpffs_if_missing()?;
     tracing::info!("mounted a BPF file system at {BPFFS}");
     if mount_namespace("self") != mount_namespace("1") {
         tracing::warn!(
@@ -117,37 +117,19 @@ fn ensure_bpffs_mounted(pin_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Joins the mount namespace of the file `namespace`, and mounts a BPF file system there. Does nothing
-/// if this process already sees one. Returns whether it has mounted one.
-///
-/// The kernel lets only a process without further threads change its mount namespace.
-pub fn mount_bpffs_in_namespace(namespace: &Path) -> Result<bool> {
+/// Mounts a BPF file system at [`BPFFS`] unless there is one. Returns whether it has mounted one.
+pub fn mount_bpffs_if_missing() -> Result<bool> {
     let make_error = |reason: String| DatapathError::NoBpffs {
         path: BPFFS.into(),
         reason,
     };
-    let is_mounted = || is_bpffs(Path::new(BPFFS)).map_err(|error| make_error(error.to_string()));
-    if is_mounted()? {
+    if is_bpffs(Path::new(BPFFS)).map_err(|error| make_error(error.to_string()))? {
         return Ok(false);
     }
-    let joined = fs::File::open(namespace).and_then(|file| {
-        Ok(nix::sched::setns(
-            file,
-            nix::sched::CloneFlags::CLONE_NEWNS,
-        )?)
-    });
-    let name = namespace.display();
-    joined.map_err(|error| make_error(format!("joining the namespace {name} failed: {error}")))?;
-    if is_mounted()? {
-        return Ok(false);
-    }
-    mount_bpffs().map_err(|error| make_error(format!("mounting one failed: {error}")))?;
-    Ok(true)
-}
-
-fn mount_bpffs() -> nix::Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     nix::mount::mount(Some("bpf"), BPFFS, Some("bpf"), flags, Some("mode=700"))
+        .map_err(|error| make_error(format!("mounting one failed: {error}")))?;
+    Ok(true)
 }
 
 fn mount_namespace(process: &str) -> Option<PathBuf> {

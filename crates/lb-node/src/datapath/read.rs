@@ -93,7 +93,9 @@ impl Datapath {
     /// loaded, by the name of the flow's state. Zero counts are included.
     pub fn eviction_counts(&self) -> Result<BTreeMap<&'static str, u64>> {
         let mut counts = BTreeMap::new();
-        for (state, count) in self.maps.evictions.sum_over_cpus(0)?.by_state_name() {
+        let map = &self.maps.cpu_state;
+        let cpus = map.add_map_name_to_error(map.map.get(&0, 0))?;
+        for (state, count) in cpus.iter().flat_map(|cpu| cpu.evictions.by_state_name()) {
             *counts.entry(state).or_default() += count;
         }
         Ok(counts)

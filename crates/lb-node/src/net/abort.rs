@@ -1,18 +1,17 @@
-//! Ends TCP connections whose server cannot be relied on to end them.
+//! Aborts this host's TCP sockets whose server cannot be relied on to end the connection.
 
 use std::{
     io,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     os::fd::{AsRawFd, BorrowedFd},
 };
 
-use etherparse::PacketBuilder;
-use lb_common::{Protocol, Tuple};
+use lb_common::Protocol;
 use netlink_packet_sock_diag::{
     AF_INET, AF_INET6, SockDiagMessage,
     inet::{ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags},
 };
-use nix::{errno::Errno, libc::IPPROTO_RAW};
+use nix::errno::Errno;
 use rtnetlink::{
     packet_core::{
         DefaultNla, Emitable, NLA_F_NESTED, NLA_TYPE_MASK, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST,
@@ -21,9 +20,8 @@ use rtnetlink::{
     },
     sys::protocols::NETLINK_SOCK_DIAG,
 };
-use socket2::{Domain, Socket, Type};
 
-use super::blocking_request::send_blocking_request;
+use super::{blocking_request::send_blocking_request, forged_segments::reset_own_connections};
 
 /// The netlink message type from linux/sock_diag.h.
 const SOCK_DESTROY: u16 = 21;
@@ -33,39 +31,6 @@ const INET_DIAG_SK_BPF_STORAGES: u16 = 20;
 const SK_DIAG_BPF_STORAGE_REQ_MAP_FD: u16 = 1;
 const SK_DIAG_BPF_STORAGE: u16 = 1;
 const SK_DIAG_BPF_STORAGE_MAP_VALUE: u16 = 3;
-const HOP_LIMIT: u8 = 64;
-
-/// Sends the client of each flow a SYN-ACK in the name of the frontend. A client with an established
-/// connection answers with a challenge ACK (RFC 5961 section 4.2), which has the sequence number
-/// that a reset needs. Unlike a bare ACK outside the window, a SYN-ACK passes conntrack.
-///
-/// # Errors
-///
-/// Returns the first failure, after trying all flows.
-pub fn provoke_challenge_acks(flows: &[Tuple]) -> io::Result<()> {
-    let results: Vec<io::Result<()>> = flows.iter().map(send_syn_ack).collect();
-    results.into_iter().collect()
-}
-
-fn send_syn_ack(flow: &Tuple) -> io::Result<()> {
-    let client = SocketAddr::new(flow.src.to_ip(), 0);
-    let network = match (flow.dst.to_ip(), client.ip()) {
-        (IpAddr::V4(from), IpAddr::V4(to)) => {
-            PacketBuilder::ipv4(from.octets(), to.octets(), HOP_LIMIT)
-        }
-        (IpAddr::V6(from), IpAddr::V6(to)) => {
-            PacketBuilder::ipv6(from.octets(), to.octets(), HOP_LIMIT)
-        }
-        _ => return Err(io::ErrorKind::InvalidInput.into()),
-    };
-    let segment = network.tcp(flow.dst_port.get(), flow.src_port.get(), 0, 0);
-    let mut packet = Vec::new();
-    let written = segment.syn().ack(0).write(&mut packet, &[]);
-    written.map_err(io::Error::other)?;
-    let domain = Domain::for_address(client);
-    let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(IPPROTO_RAW.into()))?;
-    socket.send_to(&packet, &client.into()).map(drop)
-}
 
 /// Aborts the connected or connecting TCP sockets of this network namespace that `should_abort`
 /// selects, as `ss --kill` does. Returns their number.
@@ -74,12 +39,13 @@ fn send_syn_ack(flow: &Tuple) -> io::Result<()> {
 ///
 /// # Errors
 ///
-/// Fails without `CAP_NET_ADMIN` and `CAP_BPF`, and on a kernel without `CONFIG_INET_DIAG_DESTROY`.
+/// Fails without `CAP_NET_ADMIN` and `CAP_BPF`.
 pub fn abort_sockets(
     storage: Option<BorrowedFd<'_>>,
     should_abort: impl Fn(SocketAddr, Option<&[u8]>) -> bool,
 ) -> io::Result<usize> {
     let mut count = 0;
+    let mut indestructible = Vec::new();
     for (family, any_socket) in [
         (AF_INET, SocketId::new_v4()),
         (AF_INET6, SocketId::new_v6()),
@@ -105,12 +71,20 @@ pub fn abort_sockets(
             let value = find_storage_value(&response);
             let id = response.header.socket_id;
             let peer = SocketAddr::new(id.destination_address.to_canonical(), id.destination_port);
-            if should_abort(peer, value.as_deref()) && destroy_socket(build_request(id))? {
-                count += 1;
+            if !should_abort(peer, value.as_deref()) {
+                continue;
+            }
+            let local = SocketAddr::new(id.source_address.to_canonical(), id.source_port);
+            match destroy_socket(build_request(id)) {
+                // The kernel lacks `CONFIG_INET_DIAG_DESTROY`, as those of Raspberry Pi OS do.
+                Err(error) if error.raw_os_error() == Some(Errno::EOPNOTSUPP as i32) => {
+                    indestructible.push((local, peer));
+                }
+                destroyed => count += usize::from(destroyed?),
             }
         }
     }
-    Ok(count)
+    Ok(count + reset_own_connections(&indestructible)?)
 }
 
 /// Encodes the attribute that asks a dump for each socket's value in the map `storage`.

@@ -15,6 +15,7 @@ mod error;
 mod events;
 mod fib;
 mod floating;
+mod forged_segments;
 mod mac;
 mod neighbour;
 mod node_veth;
@@ -49,13 +50,14 @@ use rtnetlink::{
 };
 
 pub use self::{
-    abort::{abort_sockets, provoke_challenge_acks},
+    abort::abort_sockets,
     connections::{Connection, prepare_conntrack_for_shortcuts, visit_conntrack, visit_sockets},
     conntrack::{insert_conntrack_entry, prepare_conntrack_for_bypass},
     conntrack_limits::{raise_close_wait_timeout, raise_conntrack_size},
     error::NetError,
     events::{NetlinkEvents, NetworkChanges},
     floating::FloatingAddress,
+    forged_segments::{provoke_challenge_acks, reset_own_connections},
     mac::Mac,
     neighbour::NeighbourResolution,
     node_veth::{

@@ -29,14 +29,14 @@ spec:
       tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}
       terminationGracePeriodSeconds: 15
-      {{- if .Values.mountBpffs }}
+      {{- if .Values.prepareNode }}
       initContainers:
-        - name: mount-bpffs
+        - name: prepare-node
           image: {{ include "naru.image" . | quote }}
           {{- with .Values.image.pullPolicy }}
           imagePullPolicy: {{ . }}
           {{- end }}
-          args: [mount-bpffs, /host/proc/1/ns/mnt]
+          args: [prepare-node, /host/proc/1/ns/mnt]
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -44,9 +44,8 @@ spec:
             seLinuxOptions: {type: spc_t, level: s0}
             capabilities:
               drop: [ALL]
-              add: [SYS_ADMIN, SYS_CHROOT, SYS_PTRACE]
+              add: [NET_ADMIN, SYS_ADMIN, SYS_CHROOT, SYS_PTRACE]
           volumeMounts:
-            - {name: bpf, mountPath: /sys/fs/bpf, readOnly: true}
             - {name: proc, mountPath: /host/proc, readOnly: true}
       {{- end }}
       containers:
@@ -130,7 +129,7 @@ spec:
           hostPath: {path: /var/lib/naru, type: DirectoryOrCreate}
         - name: gossip
           secret: {secretName: {{ include "naru.secret" . }}, defaultMode: 0400}
-        {{- if .Values.mountBpffs }}
+        {{- if .Values.prepareNode }}
         - name: proc
           hostPath: {path: /proc, type: Directory}
         {{- end }}

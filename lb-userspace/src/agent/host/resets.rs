@@ -173,7 +173,7 @@ fn log_aborted_sockets(aborted: io::Result<usize>, peers: &str) {
         Ok(count) => tracing::info!("aborted {count} sockets of this node to {peers}"),
         Err(error) => tracing::warn!(
             "aborting this node's sockets to {peers} failed: {error}; they stay open until they \
-             time out; use a kernel with CONFIG_INET_DIAG_DESTROY"
+             time out"
         ),
     }
 }

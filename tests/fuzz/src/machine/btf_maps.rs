@@ -71,12 +71,25 @@ empty! {
     pub fn get_ptr_mut(&self, _: u32) -> Option<*mut V> { None }
 }
 empty! {
+    ArrayOfMaps<V>,
+    pub fn get(&self, _: u32) -> Option<&V> { None }
+}
+empty! {
     RingBuf<V>,
     pub fn output(&self, _: impl Borrow<V>, _: u64) -> Result<(), i32> { Err(-1) }
 }
 empty! {
     LpmTrie<K, V>,
     pub fn get(&self, _: &lpm_trie::Key<K>) -> Option<&V> { None }
+}
+
+/// Mock of a map of network devices.
+pub struct DevMap<const N: usize>;
+
+impl<const N: usize> DevMap<N> {
+    pub fn get_ifindex(&self, _: u32) -> Option<u32> {
+        None
+    }
 }
 
 pub mod lpm_trie {

@@ -26,6 +26,15 @@ const HOST_TOOLS: [&str; 13] = [
     "sh", "wget",
 ];
 
+/// The programs that kubeadm runs, each from the image of its name.
+const CONTROL_PLANE_PROGRAMS: [&str; 5] = [
+    "etcd",
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-proxy",
+    "kube-scheduler",
+];
+
 /// The `openssl` arguments that generate a self-signed certificate and key for agnhost's TLS
 /// servers.
 const OPENSSL_CERT_ARGS: [&str; 13] = [
@@ -79,6 +88,8 @@ impl ImageSpec {
             }
             "speaker" => spec(&["tools", "metallb-speaker"], &["/speaker"]),
             "coredns" => spec(&["tools", "cluster"], &["/coredns"]),
+            "kube-proxy" => spec(&["tools", "cluster", "nft"], &[]),
+            _ if CONTROL_PLANE_PROGRAMS.contains(&base_name) => spec(&["tools", "cluster"], &[]),
             "echo-basic" => spec(&["tools", "echo-basic"], &["/echo-basic"]),
             "hpa-example" => spec(&["tools", "lab"], &["/web", "--work-ms", "2"]),
             "metrics-server" => spec(&["tools", "cluster"], &["/metrics-server"]),
@@ -124,6 +135,7 @@ pub(super) fn build_layer(name: &str, lab_binary: &Path, binary_dir: &Path) -> R
             .add_dir("/var/lib/nginx", 0o755)
             .add_text_file("/etc/nginx/nginx.conf", 0o644, include_str!("nginx.conf"))
             .add_text_file("/nginx", 0o755, include_str!("nginx.sh"))),
+        "nft" => layer.add_binaries_from_path(&["nft"]),
         "postgres" => add_postgres(layer),
         "agnhost" => {
             // Each of the two files contains both the certificate and the key.
@@ -144,7 +156,10 @@ pub(super) fn build_layer(name: &str, lab_binary: &Path, binary_dir: &Path) -> R
         }
         _ => {
             let layer = layer.add_binary(&binary_dir.join("coredns"), "/coredns")?;
-            Ok(layer.add_symlink("/metrics-server", "coredns"))
+            let layer = layer.add_symlink("/metrics-server", "coredns");
+            Ok(CONTROL_PLANE_PROGRAMS.iter().fold(layer, |layer, name| {
+                layer.add_symlink(format!("/usr/local/bin/{name}"), "/coredns")
+            }))
         }
     }
 }

@@ -7,7 +7,7 @@
 //! | `ingress-nginx/controller` | nginx, configured by Ingress objects |
 //! | `postgres` | PostgreSQL |
 //! | `busybox`, `curl` and other tools | a shell |
-//! | `agnhost`, `coredns`, `echo-basic`, `metrics-server`, `naru`, MetalLB's images | the real program |
+//! | `agnhost`, `coredns`, `echo-basic`, `metrics-server`, `naru`, MetalLB's and kubeadm's images | the real program |
 //! | `hpa-example` | the lab's web server, with 2 ms of CPU time per request |
 //! | any other | the lab's web server, which responds with the pod's name |
 

@@ -15,6 +15,7 @@ use super::{ImageStore, MANIFEST_MEDIA_TYPE};
 use crate::{
     background::{BackgroundTask, TaskState},
     error::{Error, Result},
+    lab::Lab,
     netns::NetNs,
 };
 
@@ -22,9 +23,14 @@ use crate::{
 pub(crate) const REGISTRY_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 5000);
 
 impl ImageStore {
-    /// Starts an image registry in a node's namespace. The registry runs until the returned task is
-    /// dropped.
-    pub(crate) fn start_registry(self: &Arc<Self>, node: &NetNs) -> BackgroundTask<()> {
+    /// Starts an image registry in each node's namespace. A registry runs until its task is dropped.
+    pub(crate) fn start_registries(self: &Arc<Self>, lab: &Lab) -> Vec<BackgroundTask<()>> {
+        let nodes = lab.topology().nodes.iter();
+        let registries = nodes.map(|node| self.start_registry(lab.netns(&node.name)));
+        registries.collect()
+    }
+
+    fn start_registry(self: &Arc<Self>, node: &NetNs) -> BackgroundTask<()> {
         let images = Arc::clone(self);
         BackgroundTask::spawn(node, (), move |background| {
             let mut runtime = tokio::runtime::Builder::new_current_thread();

@@ -7,16 +7,15 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use super::{DeployedAgent, KubeCluster, WAIT_TIMEOUT, get_for_node, node::NODE_CGROUP_PATH};
+use super::{
+    DeployedAgent, KubeCluster, KubeOptions, WAIT_TIMEOUT, get_for_node, node::replace_root_cgroup,
+};
 use crate::{
     error::{Error, Result},
     host_command::{run_command, system_command},
     naru_cli::NaruCli,
     process::Process,
 };
-
-/// The volume that would attach a lab node's agent to the cgroup of the whole host.
-const ROOT_CGROUP_VOLUME: &str = "path: /sys/fs/cgroup,";
 
 /// The parts that a node has in addition if it belongs to the control plane.
 #[derive(Debug)]
@@ -48,7 +47,7 @@ impl KubeCluster {
         let servers = nodes.iter().map(|node| node.address);
         let addresses: Vec<IpAddr> = servers.chain([vip]).map(IpAddr::from).collect();
         let cert_dir = self.control_plane.write_shared_certificates(&addresses)?;
-        let manifest = self.print_static_pod(vip, cert_dir)?;
+        let manifest = print_static_pod(&self.options, vip, cert_dir)?;
         for node in &nodes {
             let machine = get_for_node(&self.nodes, &node.name)?;
             let cli = NaruCli {
@@ -76,22 +75,6 @@ impl KubeCluster {
             self.wait_for_node_ready(machine)?;
         }
         self.control_plane.start_controllers(None)
-    }
-
-    /// Returns the output of `naru api-server-manifest kubeadm`, with the node's own cgroup.
-    fn print_static_pod(&self, vip: Ipv4Addr, cert_dir: &Path) -> Result<String> {
-        let servers = self.lab.topology().nodes.iter();
-        let manifest = run_command(
-            system_command(&self.options.naru_binary)
-                .args(["api-server-manifest", "kubeadm", &format!("--vip={vip}")])
-                .args(servers.map(|node| format!("--server={}", node.address)))
-                .arg("--cert-dir")
-                .arg(cert_dir),
-        )?;
-        if !manifest.contains(ROOT_CGROUP_VOLUME) {
-            return Err(Error::new("the static pod", "has an unknown cgroup volume"));
-        }
-        Ok(manifest.replace(ROOT_CGROUP_VOLUME, &format!("path: {NODE_CGROUP_PATH},")))
     }
 
     /// Returns the agent of the static pod on a node.
@@ -131,4 +114,21 @@ impl KubeCluster {
         *get_for_node(&self.control_plane_nodes, node)?.lock_api_server() = None;
         Ok(())
     }
+}
+
+/// Returns the output of `naru api-server-manifest kubeadm`, with the node's own cgroup.
+pub(super) fn print_static_pod(
+    options: &KubeOptions,
+    vip: Ipv4Addr,
+    cert_dir: &Path,
+) -> Result<String> {
+    let servers = options.topology.nodes.iter();
+    let manifest = run_command(
+        system_command(&options.naru_binary)
+            .args(["api-server-manifest", "kubeadm", &format!("--vip={vip}")])
+            .args(servers.map(|node| format!("--server={}", node.address)))
+            .arg("--cert-dir")
+            .arg(cert_dir),
+    )?;
+    replace_root_cgroup(&manifest)
 }

@@ -18,5 +18,6 @@ mount --rbind "$disk/var" /var
 containerd --config /var/lib/containerd.toml >>/var/log/containerd.log 2>&1 &
 # Restart the kubelet, which exits if containerd is not ready yet.
 while :; do
-    "$@" || sleep 0.5
+    "$@" || true
+    sleep 0.5
 done

@@ -6,6 +6,7 @@ mod api_servers;
 mod client;
 mod deployed;
 mod endpoints;
+mod kubeadm;
 mod networking;
 mod node;
 mod objects;
@@ -16,6 +17,7 @@ use self::{api_servers::ControlPlaneNode, node::KubeNode};
 pub use self::{
     deployed::DeployedAgent,
     endpoints::PodReadyTimes,
+    kubeadm::KubeadmCluster,
     networking::{KubeProxyMode, PodNetwork},
     node::OWN_REGISTRY,
 };
@@ -106,6 +108,15 @@ impl KubeOptions {
             api_server_vip: None,
         }
     }
+
+    fn create_image_store(&self, lab: &Lab) -> Result<ImageStore> {
+        let sources = ImageSources {
+            lab_binary: lab.lab_binary().to_owned(),
+            kubernetes_binary_dir: self.binary_dir.clone(),
+            naru_image_archive: self.image_archive.clone(),
+        };
+        ImageStore::new(lab.disks_dir().join("images"), sources)
+    }
 }
 
 impl KubeCluster {
@@ -128,20 +139,12 @@ impl KubeCluster {
                 ControlPlane::start(binary_dir, first.clone(), nodes[0].address, families, &dir)?
             }
         };
-        let images = ImageSources {
-            lab_binary: lab.lab_binary().to_owned(),
-            kubernetes_binary_dir: binary_dir.clone(),
-            naru_image_archive: options.image_archive.clone(),
-        };
-        let images = Arc::new(ImageStore::new(lab.disks_dir().join("images"), images)?);
-        let registries = nodes
-            .iter()
-            .map(|node| images.start_registry(lab.netns(&node.name)));
+        let images = Arc::new(options.create_image_store(&lab)?);
         let mut kube = Self {
             nodes: BTreeMap::new(),
             agents: BTreeMap::new(),
             control_plane_nodes: BTreeMap::new(),
-            _registries: registries.collect(),
+            _registries: images.start_registries(&lab),
             control_plane,
             options,
             lab,

@@ -1,6 +1,7 @@
 //! Runs a Kubernetes node: containerd and a kubelet in their own mount and PID namespaces.
 
 use std::{
+    ffi::OsString,
     fs,
     io::ErrorKind,
     os::unix::fs::{PermissionsExt, symlink},
@@ -15,6 +16,7 @@ use crate::{
     cgroup::Cgroup,
     cluster::write_private_file,
     error::{Error, Result},
+    host_command::system_command,
     images,
     ip_families::{IpFamilies, join_with_commas},
     lab::Lab,
@@ -50,12 +52,13 @@ pub(super) struct KubeNode {
     /// The lab's directory on the host, which is also visible inside the node.
     lab_dir: PathBuf,
     pin_dir: PathBuf,
-    kubelet_binary: PathBuf,
+    /// The program and first arguments that run the kubelet.
+    kubelet_command: Vec<OsString>,
     init_process: Process,
 }
 
 impl KubeNode {
-    /// Creates a node's cgroup and configuration files, without starting the node. `binary_dir`
+    /// Creates a node whose kubelet registers with `kubeconfig`, without starting it. `binary_dir`
     /// holds the kubelet binary.
     pub(super) fn create(
         lab: &Lab,
@@ -64,13 +67,35 @@ impl KubeNode {
         binary_dir: &Path,
         kubeconfig: &Path,
     ) -> Result<Self> {
+        let command = vec![
+            binary_dir.join("kubelet").into(),
+            "--config=/var/lib/kubelet/config.json".into(),
+            "--kubeconfig=/var/lib/kubelet/kubeconfig".into(),
+        ];
+        let machine = Self::create_unconfigured(lab, node, network, command)?;
+        machine.write_file("var/lib/kubelet/config.json", &machine.kubelet_config())?;
+        let config = fs::read_to_string(kubeconfig).map_err(Error::io(kubeconfig.display()))?;
+        write_private_file(&machine.host_path("var/lib/kubelet/kubeconfig"), &config)?;
+        let dir = machine.host_path(STATIC_POD_DIR);
+        fs::create_dir_all(&dir).map_err(Error::io(dir.display()))?;
+        Ok(machine)
+    }
+
+    /// Creates a node's cgroup and the files of its container runtime. The node will run
+    /// `kubelet_command` again whenever that exits.
+    pub(super) fn create_unconfigured(
+        lab: &Lab,
+        node: &Node,
+        network: PodNetwork,
+        kubelet_command: Vec<OsString>,
+    ) -> Result<Self> {
         let disk_dir = lab.disks_dir().join(&node.name);
         let machine = Self {
             namespace: lab.netns(&node.name).clone(),
             cgroup: lab.create_kubelet_cgroup(&node.name)?,
             lab_dir: lab.dir(),
             pin_dir: lab.pin_dir(&node.name),
-            kubelet_binary: binary_dir.join("kubelet"),
+            kubelet_command,
             init_process: Process::new(
                 format!("kubelet on {}", node.name),
                 lab.dir().join(format!("{}.log", node.name)),
@@ -87,9 +112,6 @@ impl KubeNode {
         machine.install_cni_plugins()?;
         let conflist = machine.cni_config(network, mtu);
         machine.write_file("var/lib/cni/conf/10-pods.conflist", &conflist)?;
-        machine.write_file("var/lib/kubelet/config.json", &machine.kubelet_config())?;
-        let config = fs::read_to_string(kubeconfig).map_err(Error::io(kubeconfig.display()))?;
-        write_private_file(&machine.host_path("var/lib/kubelet/kubeconfig"), &config)?;
         machine.write_file("var/log/containerd.log", "")?;
         let (ip, port) = images::REGISTRY_ADDRESS;
         let lab_registry = format!("{ip}:{port}");
@@ -97,9 +119,8 @@ impl KubeNode {
             let hosts = format!("server = \"http://{address}\"\n[host.\"http://{address}\"]\n");
             machine.write_file(&format!("var/lib/registries/{name}/hosts.toml"), &hosts)?;
         }
-        for dir in ["/var/tmp", STATIC_POD_DIR].map(|dir| machine.host_path(dir)) {
-            fs::create_dir_all(&dir).map_err(Error::io(dir.display()))?;
-        }
+        let tmp = machine.host_path("/var/tmp");
+        fs::create_dir_all(&tmp).map_err(Error::io(tmp.display()))?;
         let run = machine.disk_dir.join("var/run");
         symlink("/run", &run).map_err(Error::io(run.display()))?;
         Ok(machine)
@@ -115,11 +136,13 @@ impl KubeNode {
             _ => {}
         }
         fs::create_dir_all(&self.pin_dir).map_err(Error::io(self.pin_dir.display()))?;
+        let cgroup_name = self.cgroup.path().file_name().unwrap_or_default();
         let mut command = self.namespace.command("unshare");
         // With a PID namespace, killing the node's first process kills all its other processes.
         command
             .args(["--mount", "--propagation", "private", "--pid", "--fork"])
             .args([
+                "--uts",
                 "--kill-child",
                 "--mount-proc",
                 "sh",
@@ -128,15 +151,31 @@ impl KubeNode {
                 "sh",
             ])
             .args([&self.disk_dir, &self.lab_dir, &self.pin_dir])
-            .args([self.cgroup.path(), &self.kubelet_binary])
-            .args(["--config=/var/lib/kubelet/config.json"])
-            .args(["--kubeconfig=/var/lib/kubelet/kubeconfig"])
+            .arg(self.cgroup.path())
+            .args(&self.kubelet_command)
+            .arg(format!("--cgroup-root=/{}", cgroup_name.display()))
             .arg(format!("--hostname-override={}", self.spec.name))
             .arg(format!(
                 "--node-ip={}",
                 join_with_commas(&self.families.map_address(self.spec.address))
             ));
         self.init_process.spawn(&mut command)
+    }
+
+    /// Runs a shell script in all namespaces and in the cgroup of the node, and returns its stdout.
+    pub(super) fn run_script(&self, script: &str) -> Result<String> {
+        let pid = self.init_process.pid();
+        let pid = pid.ok_or_else(|| Error::new(self.name(), "is powered off"))?;
+        let namespaces = [
+            ("mount", "mnt"),
+            ("net", "net"),
+            ("pid", "pid_for_children"),
+            ("uts", "uts"),
+        ];
+        let mut shell = system_command("nsenter");
+        shell.args(namespaces.map(|(flag, file)| format!("--{flag}=/proc/{pid}/ns/{file}")));
+        shell.arg("sh");
+        self.cgroup.run_script(shell, script)
     }
 
     /// Kills all processes of the node and removes the cgroups that its kubelet created.
@@ -170,14 +209,12 @@ impl KubeNode {
     /// Returns the KubeletConfiguration as JSON. It suits a node that shares a small host, and has
     /// a shorter node lease than the default.
     fn kubelet_config(&self) -> String {
-        let cgroup = self.cgroup.path().file_name().unwrap_or_default();
         let config = json!({
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",
             "authentication": { "anonymous": { "enabled": true }, "webhook": { "enabled": false } },
             "authorization": { "mode": "AlwaysAllow" },
             "cgroupDriver": "cgroupfs",
-            "cgroupRoot": format!("/{}", cgroup.to_string_lossy()),
             "clusterDNS": [self.families.primary_address(super::addons::DNS_ADDRESS)],
             "clusterDomain": "cluster.local",
             "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
@@ -243,13 +280,23 @@ impl KubeNode {
         config.to_string()
     }
 
-    fn write_file(&self, path: &str, text: &str) -> Result<()> {
+    pub(super) fn write_file(&self, path: &str, text: &str) -> Result<()> {
         let path = self.host_path(path);
         let io_error = || Error::io(path.display());
         let dir = path.parent().unwrap_or(&path);
         fs::create_dir_all(dir).map_err(io_error())?;
         fs::write(&path, text).map_err(io_error())
     }
+}
+
+/// Returns `manifest` with the node's cgroup in place of the root cgroup, through which an agent
+/// would attach its programs to the whole host.
+pub(super) fn replace_root_cgroup(manifest: &str) -> Result<String> {
+    const ROOT_CGROUP_VOLUME: &str = "path: /sys/fs/cgroup,";
+    if !manifest.contains(ROOT_CGROUP_VOLUME) {
+        return Err(Error::new("Naru's pod", "has an unknown cgroup volume"));
+    }
+    Ok(manifest.replace(ROOT_CGROUP_VOLUME, &format!("path: {NODE_CGROUP_PATH},")))
 }
 
 /// Returns the containerd configuration, which pulls every image from the node's local registry,

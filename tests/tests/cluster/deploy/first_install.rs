@@ -64,7 +64,7 @@ fn chart_from_a_registry_passes_helm_test_on_a_control_plane_node_without_bpffs(
         let log = kube.kubectl("logs -n naru-system naru-test");
         panic!("{error}\n{log:?}\n{}", kubectl(kube, "get pods -A"));
     }
-    let log = kubectl(kube, "logs -n naru-system ds/naru-agent -c mount-bpffs");
+    let log = kubectl(kube, "logs -n naru-system ds/naru-agent -c prepare-node");
     assert!(log.starts_with("mounted"), "{log}");
     wait_until("the test's Service is gone", || {
         kubectl(kube, "get services -n naru-system -o name").is_empty()

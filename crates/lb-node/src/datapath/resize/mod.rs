@@ -21,6 +21,7 @@ mod map_copy;
 mod raw_map;
 mod staged;
 
+use lb_common::Setting;
 use std::{
     collections::BTreeSet,
     panic::resume_unwind,
@@ -208,12 +209,13 @@ impl Datapath {
         copies.copy_urgent_flow_changes()?;
 
         let paused_at = copies.flows.is_some().then(Instant::now);
-        self.maps.inserts_paused.set(0, paused_at.is_some().into());
+        self.maps
+            .write_setting(Setting::InsertsPaused, paused_at.is_some().into());
         let committed = copies
             .complete_flow_copy()
             .and_then(|()| map_dirs::commit_staged_maps(pin_dir));
         let switched = committed.map(|()| links::switch_links(pin_dir, &links, &mut staged.ebpf));
-        self.maps.inserts_paused.set(0, 0);
+        self.maps.write_setting(Setting::InsertsPaused, 0);
         let pause = paused_at.map(|paused_at| paused_at.elapsed());
         let switched = switched?;
 

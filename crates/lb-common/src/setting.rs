@@ -1,0 +1,29 @@
+//! The single words that the agent sets while the programs run.
+
+/// The index of a word in the `SETTINGS` map. Each agent starts with all words at zero.
+#[derive(Clone, Copy, Debug)]
+pub enum Setting {
+    /// A counter that the agent increments on network changes, to invalidate all cached next hops.
+    NextHopEpoch,
+    /// The number of pod veths whose packets may bypass the host stack.
+    BypassingVeths,
+    /// Nonzero if a routing rule matches a frontend address as the source, so that replies must be
+    /// routed again after reverse NAT.
+    PolicyRouting,
+    /// Nonzero if frames for a previous owner need the interface's own source MAC address, because the
+    /// switch drops all others.
+    OwnSourceMac,
+    /// The largest TCP MSS that fits the GUE tunnel, for IPv4 and IPv6 packed into one word. Zero
+    /// disables MSS clamping.
+    TunnelMss,
+    /// Nonzero while the agent switches the programs to flow tables of another size. No flow entry may
+    /// be created then, because the programs that use the next tables would not find it.
+    InsertsPaused,
+    /// The pods that have the TC programs, as a [`crate::internal::PodCoverage`].
+    PodCoverage,
+}
+
+impl Setting {
+    /// The number of words in the map.
+    pub const COUNT: usize = Self::PodCoverage as usize + 1;
+}

@@ -1,0 +1,113 @@
+//! The tether, which ends the work of a pod's programs when the node leaves its cluster.
+//!
+//! `kubeadm reset` and `k3s-uninstall.sh` kill the agent as a crash would, so its programs stay
+//! attached. Both also unmount everything in the kubelet's directory. The tether is an empty network
+//! namespace that only a mount in that directory keeps alive. Its loopback device is the one entry of
+//! a device map, from which the kernel removes it when the namespace ends.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use aya::{
+    Ebpf,
+    maps::{ArrayOfMaps, DevMap, Map, MapData, MapError, xdp::XdpMapError},
+};
+use aya_obj::generated::{bpf_devmap_val, bpf_map_type};
+use lb_model::format_error_chain;
+use nix::{
+    errno::Errno,
+    mount::{MntFlags, MsFlags, mount, umount2},
+    sched::{CloneFlags, unshare},
+};
+
+use super::{
+    DatapathError, Result, create_private_dir, detach_and_unpin_all, maps_dir,
+    pins::describe_pin_error,
+};
+
+/// The directory of the mounts that keep tethers alive.
+pub const TETHER_MOUNT_DIR: &str = "/var/lib/kubelet/plugins/naru.dev";
+/// The name of the map through which the programs find the device map.
+const OUTER_MAP: &str = "TETHER";
+/// The name of the device map, and of its pin.
+const DEVICE_MAP: &str = "TETHER_DEVICE";
+const LOOPBACK_IFINDEX: u32 = 1;
+
+/// Creates the tether for the agent that uses `pin_dir`, unless it has one, and mounts it in
+/// `mount_dir`. The calling thread ends up in the tether's network namespace.
+pub fn create_tether(pin_dir: &Path, mount_dir: &Path) -> Result<()> {
+    detach_if_tether_is_cut(pin_dir)?;
+    let pin = device_map_pin(pin_dir);
+    if pin.exists() {
+        return Ok(());
+    }
+    create_private_dir(mount_dir)?;
+    let mount_point = mount_dir.join(pin_dir.file_name().unwrap_or_default());
+    enter_mounted_namespace(&mount_point).map_err(DatapathError::from_io_error(&mount_point))?;
+    let devices = create_device_map().map_err(|error| DatapathError::Map {
+        map: DEVICE_MAP,
+        reason: format_error_chain(&error),
+    })?;
+    create_private_dir(&maps_dir(pin_dir))?;
+    devices.pin(&pin).map_err(describe_pin_error(&pin))
+}
+
+/// Removes the programs and maps of a cluster that the node has left.
+pub(super) fn detach_if_tether_is_cut(pin_dir: &Path) -> Result<()> {
+    match open_device_map(pin_dir)?.map(|devices| devices.get(0, 0)) {
+        None | Some(Ok(_)) => Ok(()),
+        Some(Err(MapError::KeyNotFound)) => {
+            tracing::info!("removing the programs and maps of the node's previous cluster");
+            detach_and_unpin_all(pin_dir).map(drop)
+        }
+        Some(Err(error)) => Err(DatapathError::from_map_error(DEVICE_MAP)(error)),
+    }
+}
+
+/// Makes the programs of `ebpf` depend on the tether, if there is one.
+pub(super) fn tie_programs_to_tether(ebpf: &mut Ebpf, pin_dir: &Path) -> Result<()> {
+    let Some(devices) = open_device_map(pin_dir)? else {
+        return Ok(());
+    };
+    let what = format!("map {OUTER_MAP}");
+    let outer = ebpf.map_mut(OUTER_MAP);
+    ArrayOfMaps::try_from(outer.ok_or(DatapathError::MissingFromObject { what })?)
+        .and_then(|mut outer| outer.set(0, &devices, 0))
+        .map_err(DatapathError::from_map_error(OUTER_MAP))
+}
+
+fn device_map_pin(pin_dir: &Path) -> PathBuf {
+    maps_dir(pin_dir).join(DEVICE_MAP)
+}
+
+fn open_device_map(pin_dir: &Path) -> Result<Option<DevMap<MapData>>> {
+    let pin = device_map_pin(pin_dir);
+    let open = || Map::DevMap(MapData::from_pin(&pin)?).try_into();
+    let devices = pin.exists().then(open).transpose();
+    devices.map_err(DatapathError::from_map_error(DEVICE_MAP))
+}
+
+/// Creates a device map with the loopback device of this thread's network namespace.
+fn create_device_map() -> Result<DevMap<MapData>, XdpMapError> {
+    let kind = bpf_map_type::BPF_MAP_TYPE_DEVMAP as u32;
+    let value_size = size_of::<bpf_devmap_val>() as u32;
+    let definition = aya_obj::Map::new_from_params(kind, 4, value_size, 1, 0);
+    let map = MapData::create(definition, DEVICE_MAP, None)?;
+    let mut devices = DevMap::try_from(Map::DevMap(map))?;
+    devices.set(0, LOOPBACK_IFINDEX, None, 0)?;
+    Ok(devices)
+}
+
+/// Moves this thread into a new network namespace, and mounts that in place of any earlier one.
+fn enter_mounted_namespace(mount_point: &Path) -> io::Result<()> {
+    match umount2(mount_point, MntFlags::MNT_DETACH) {
+        Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
+        Err(errno) => return Err(errno.into()),
+    }
+    fs::write(mount_point, "")?;
+    unshare(CloneFlags::CLONE_NEWNET)?;
+    let (namespace, none) = (Some("/proc/thread-self/ns/net"), None::<&str>);
+    Ok(mount(namespace, mount_point, none, MsFlags::MS_BIND, none)?)
+}

@@ -1,0 +1,23 @@
+//! `naru prepare-node`: the steps of an agent's pod that need `CAP_SYS_ADMIN`.
+
+use std::{fs::File, path::Path, process::ExitCode};
+
+use anyhow::Context;
+use lb_node::datapath::{self, BPFFS, TETHER_MOUNT_DIR};
+use nix::sched::{CloneFlags, setns};
+
+/// Prepares the node whose mount namespace is the file `namespace`. The kernel lets only a process
+/// without further threads join it.
+pub(super) fn run(namespace: &Path, pin_dir: &Path) -> anyhow::Result<ExitCode> {
+    File::open(namespace)
+        .and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNS)?))
+        .with_context(|| format!("cannot join the mount namespace {}", namespace.display()))?;
+    if datapath::mount_bpffs_if_missing()? {
+        println!("mounted a BPF file system at {BPFFS}");
+    }
+    // The agent works without a tether, for example on a node whose /var/lib is read-only.
+    if let Err(error) = datapath::create_tether(pin_dir, Path::new(TETHER_MOUNT_DIR)) {
+        eprintln!("warning: {error}; run `naru detach` when this node has left the cluster");
+    }
+    Ok(ExitCode::SUCCESS)
+}
