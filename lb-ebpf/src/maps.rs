@@ -1,4 +1,5 @@
-//! The BPF maps and load-time constants of the program. `lb-common` defines their keys and values.
+//! The BPF maps and load-time constants of the program. `lb-common` defines their keys and values,
+//! and `datapath/maps/table.rs` in `lb-node` says which maps are pinned and which grow.
 //!
 //! A declaration gives a map's largest capacity. The agent creates the large maps smaller, and
 //! replaces them when they fill up.
@@ -54,7 +55,7 @@ pub static ADDRESSES: HashMap<Addr, AddressRoles, MAX_ADDRESSES, NO_PREALLOC> = 
 pub static FRONTENDS: HashMap<Frontend, FrontendMapValue, MAX_FRONTENDS, NO_PREALLOC> =
     HashMap::new();
 /// A direct-mapped cache of `FRONTENDS` that saves the fast path a hash map lookup.
-#[btf_map(name = "NEAR_FRONTENDS")]
+#[btf_map]
 pub static FRONTEND_CACHE: SingleValueArray<CachedFrontend, { CachedFrontend::LEN }> =
     SingleValueArray::new();
 /// The port ranges of each address and protocol.
@@ -67,7 +68,7 @@ pub static NODE_PORTS: HashMap<Frontend, NodePortState, MAX_FRONTENDS, NO_PREALL
     HashMap::new();
 /// Maps a frontend to its service index for pods and the node's own processes. Contains cluster IPs
 /// as well as all external frontends.
-#[btf_map(name = "INTERNAL")]
+#[btf_map]
 pub static SOCKET_FRONTENDS: HashMap<Frontend, u32, MAX_SOCKET_FRONTENDS, NO_PREALLOC> =
     HashMap::new();
 /// The cluster IPs among the addresses in `SOCKET_FRONTENDS`. The value is unused.
@@ -105,7 +106,7 @@ pub static SERVICES: SingleValueArray<SlotTable, MAX_TABLES> = SingleValueArray:
 #[btf_map]
 pub static SLOTS: SingleValueArray<Slot, MAX_SLOTS> = SingleValueArray::new();
 /// The number of flows that each round-robin table has started, which determines its next slot.
-#[btf_map(name = "TURNS")]
+#[btf_map]
 pub static RR_COUNTERS: Array<u64, MAX_ROUND_ROBIN_COUNTERS> = Array::new();
 /// Leads from a backend of one port to the same server's backend of the next port that shares the
 /// session affinity.
@@ -129,18 +130,18 @@ pub static AFFINITY: LruHashMap<ServiceClient, SessionAffinityEntry, MAX_AFFINIT
 #[btf_map]
 pub static SOCKETS: LruHashMap<SocketKey, SocketTranslation, MAX_SOCKETS> = LruHashMap::new();
 /// The allowed client networks of services that have source ranges. The value is unused.
-#[btf_map(name = "SOURCES")]
+#[btf_map]
 pub static SOURCE_RANGES: LpmTrie<ServiceClient, u32, MAX_SOURCE_RANGES> = LpmTrie::new();
 /// All backends, by index. The map is mmapable only because that aligns each entry to a cache line.
 #[btf_map]
 pub static BACKENDS: Array<Backend, MAX_BACKENDS, MMAPABLE> = Array::new();
 /// The backends on this node that packets from outside can reach, keyed by address, port and
 /// protocol. Only their packets may need reverse NAT at TC egress.
-#[btf_map(name = "PRIMARIES")]
+#[btf_map]
 pub static LOCAL_BACKENDS: HashMap<Frontend, LocalBackend, MAX_LOCAL_BACKEND_ENTRIES, NO_PREALLOC> =
     HashMap::new();
 /// TCP connections made directly to a local backend's pod IP, keyed by the reply tuple.
-#[btf_map(name = "DIRECT")]
+#[btf_map]
 pub static POD_IP_FLOWS: LruHashMap<Tuple, DirectToPodConnection, MAX_POD_IP_CONNECTIONS> =
     LruHashMap::new();
 /// The host's own connections on addresses that Naru also uses, keyed by the inbound tuple.
@@ -180,23 +181,23 @@ pub static BRIDGE_SHORTCUTS: LruHashMap<Tuple, u32, MAX_BRIDGED_FLOWS> = LruHash
 #[btf_map]
 pub static HOOK_PROBES: HashMap<hook_probe::Token, u32, MAX_DEVICES, NO_PREALLOC> = HashMap::new();
 /// A Bloom filter per hook that lets packets with unrelated addresses skip all hash map lookups.
-#[btf_map(name = "FILTER")]
+#[btf_map]
 pub static ADDRESS_FILTER: SingleValueArray<u64, { filter::LEN }> = SingleValueArray::new();
 /// A direct-mapped cache of `DEVICES`, indexed by the low byte of the interface index.
-#[btf_map(name = "NEAR")]
+#[btf_map]
 pub static DEVICE_CACHE: SingleValueArray<CachedDevice, { CachedDevice::LEN }> =
     SingleValueArray::new();
 /// This node's SNAT source addresses. A flow entry refers to one by an 8-bit index.
-#[btf_map(name = "NEAR_SOURCES")]
+#[btf_map]
 pub static SNAT_ADDRS: SingleValueArray<Addr, { flow::SNAT_ADDR_CACHE_LEN }> =
     SingleValueArray::new();
 /// Cached next hops towards remote backends, by backend index.
-#[btf_map(name = "HOPS")]
+#[btf_map]
 pub static BACKEND_NEXT_HOPS: SingleValueArray<CachedNextHop, MAX_BACKENDS> =
     SingleValueArray::new();
 /// Cached next hops towards clients, indexed by a hash of the reply's tuple without the client
 /// port.
-#[btf_map(name = "CLIENT_HOPS")]
+#[btf_map]
 pub static CLIENT_NEXT_HOPS: SingleValueArray<ClientNextHop, { next_hop::CLIENT_CACHE_LEN }> =
     SingleValueArray::new();
 /// Cached next hops of local backends' flows that may bypass the host stack, one entry per
@@ -213,7 +214,7 @@ pub static BYPASS_REQUESTS: RingBuf<Tuple, OFFLOAD_REQUEST_RING_BYTES> = RingBuf
 pub static CLAIMS: HashMap<ArpNdpResponderKey, ArpNdpCounters, MAX_CLAIMS, NO_PREALLOC> =
     HashMap::new();
 /// Maps a VIP to the LAN address of the node that owned it before this one.
-#[btf_map(name = "FORMERS")]
+#[btf_map]
 pub static PREVIOUS_OWNERS: HashMap<Addr, Addr, MAX_PREVIOUS_OWNERS, NO_PREALLOC> = HashMap::new();
 /// Maps a VIP that may be moving between nodes to the last tick in which its unknown connections
 /// must not be reset.
@@ -225,7 +226,7 @@ pub static RESET_HOLDS: HashMap<Addr, u32, MAX_RESET_HOLDS, NO_PREALLOC> = HashM
 pub static PEERS: HashMap<Addr, Addr, MAX_PEERS, NO_PREALLOC> = HashMap::new();
 /// The time at which the program stops answering ARP and NDP, in nanoseconds of `CLOCK_BOOTTIME`.
 /// The agent keeps renewing it.
-#[btf_map(name = "LEASE")]
+#[btf_map]
 pub static ARP_DEADLINE: Array<u64, 1, MMAPABLE> = Array::new();
 /// The tether, if the agent runs in a pod: a device that the kernel removes from the inner map when
 /// the node leaves its cluster. A device map that programs use directly is bound to one program type.
@@ -235,14 +236,14 @@ pub static TETHER: ArrayOfMaps<DevMap<1>, 1> = ArrayOfMaps::new();
 #[btf_map]
 pub static FLOWS: BucketTable<FlowBucket> = BucketTable::new();
 /// The original and translated tuples of each flow, at the same index as its entry in `FLOWS`.
-#[btf_map(name = "ENDS")]
+#[btf_map]
 pub static FLOW_TUPLES: Array<FlowTuples, DEFAULT_FLOW_ENTRIES, MMAPABLE> = Array::new();
 /// The reverse-NAT entries of flows whose replies are tracked, keyed by the tuple of the backend's
 /// packets.
 #[btf_map]
 pub static REPLIES: BucketTable<ReplyBucket> = BucketTable::new();
 /// The random hash key of `FLOWS` and `REPLIES`, generated when the maps are created.
-#[btf_map(name = "SECRET")]
+#[btf_map]
 pub static HASH_SECRET: Array<u64, 1, MMAPABLE> = Array::new();
 /// The ports of fragmented packets, keyed by addresses, protocol and IP identification. Bits 0–15
 /// hold the source port, bits 16–31 the destination port, and bits 32–63 the expiry tick.
@@ -251,10 +252,6 @@ pub static FRAGMENTS: LruHashMap<Tuple, u64, MAX_FRAGMENTED> = LruHashMap::new()
 /// The per-CPU counters for each hook and verdict.
 #[btf_map]
 pub static VERDICTS: PerCpuArray<VerdictCount, { Verdict::COUNTERS }> = PerCpuArray::new();
-/// The counters of the verdicts for which `VERDICTS` has no room.
-#[btf_map]
-pub static LATER_VERDICTS: PerCpuArray<VerdictCount, { Verdict::LATER_COUNTERS }> =
-    PerCpuArray::new();
 /// The traffic of each service and backend that is not counted in `CPU_TRAFFIC`, by [`CounterId`].
 #[btf_map]
 pub static TRAFFIC: Array<TrafficCounters, { CounterId::SHARED_LEN }, MMAPABLE> = Array::new();

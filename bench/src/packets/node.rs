@@ -85,7 +85,7 @@ impl NaruNode {
         node.datapath.apply_expired_drain_timers()?;
         // Run the initial sweep, as an agent does, to establish that no flow entries of an earlier
         // agent exist.
-        node.datapath.create_flow_garbage_collector()?.sweep()?;
+        node.datapath.create_flow_garbage_collector().sweep()?;
         let mode = match spec.card {
             Card::NativeXdp => AttachMode::Native,
             Card::Ordinary => AttachMode::Tc,

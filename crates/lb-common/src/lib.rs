@@ -73,10 +73,10 @@ pub use stats::{CpuState, EvictionCounters, TrafficCounters, VerdictCount};
 pub use trace::DryRunTrace;
 pub use verdict::{Hook, Verdict};
 
-/// Version of the layout and meaning of all pinned maps.
+/// The number that names the directory of the pinned maps.
 ///
-/// Maps are pinned in a directory named after this number. Increment it whenever a type in this
-/// crate that is stored in a map changes.
+/// A new number discards all maps, and with them all connections. To change the layout of a map, give
+/// its pin a new version instead.
 pub const ABI_VERSION: u32 = 11;
 /// The version that has the layout of [`ABI_VERSION`], but requires the largest capacity of every
 /// map except the flow tables. Maps that qualify are pinned under this number, so that the releases

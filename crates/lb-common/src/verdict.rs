@@ -142,28 +142,17 @@ verdicts! {
 impl Verdict {
     /// Number of variants of `Verdict`.
     pub const COUNT: usize = Self::ALL.len();
-    /// Number of verdicts that are counted in the `VERDICTS` map. Its layout depends on this number,
-    /// so later verdicts are counted in `LATER_VERDICTS`.
-    const FIRST_LATER: u32 = Self::EmitFailed as u32 + 1;
-    /// Number of counters in the `VERDICTS` map: one for each of its verdicts at each hook.
-    pub const COUNTERS: usize = Self::FIRST_LATER as usize * Hook::ALL.len();
-    /// Number of counters in the `LATER_VERDICTS` map, which has room for new verdicts.
-    pub const LATER_COUNTERS: usize = 32 * Hook::ALL.len();
+    /// Number of counters in the `VERDICTS` map, which has room for new verdicts.
+    pub const COUNTERS: usize = {
+        let room = 64;
+        assert!(Self::COUNT <= room);
+        room * Hook::ALL.len()
+    };
 
-    /// Returns whether the verdict is counted in `LATER_VERDICTS` instead of `VERDICTS`.
-    #[inline(always)]
-    pub const fn is_later(self) -> bool {
-        self as u32 >= Self::FIRST_LATER
-    }
-
-    /// Returns the index of this verdict's counter at `hook`, in the map that [`Self::is_later`]
-    /// selects.
+    /// Returns the index of this verdict's counter at `hook`.
     #[inline(always)]
     pub const fn counter_index(self, hook: Hook) -> u32 {
-        match self.is_later() {
-            true => (self as u32 - Self::FIRST_LATER) * Hook::ALL.len() as u32 + hook as u32,
-            false => hook as u32 * Self::FIRST_LATER + self as u32,
-        }
+        self as u32 * Hook::ALL.len() as u32 + hook as u32
     }
 
     /// Returns the verdict with this discriminant, or `None` if it is out of range.

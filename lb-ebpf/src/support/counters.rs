@@ -6,10 +6,7 @@ use lb_common::{
 };
 
 use crate::{
-    maps::{
-        CLAIMS, CPU_STATE, CPU_TRAFFIC, LATER_VERDICTS, TRAFFIC, TRAFFIC_OWNERS, VERDICTS,
-        is_dry_run,
-    },
+    maps::{CLAIMS, CPU_STATE, CPU_TRAFFIC, TRAFFIC, TRAFFIC_OWNERS, VERDICTS, is_dry_run},
     packet::headers::Headers,
     support::{atomic::fetch_add, block, trace},
 };
@@ -21,11 +18,7 @@ pub fn count_verdict(hook: Hook, verdict: Verdict, bytes: u64) {
         trace::trace_verdict(verdict);
         return;
     }
-    let count = match verdict.is_later() {
-        true => LATER_VERDICTS.get_ptr_mut(verdict.counter_index(hook)),
-        false => VERDICTS.get_ptr_mut(verdict.counter_index(hook)),
-    };
-    if let Some(count) = count {
+    if let Some(count) = VERDICTS.get_ptr_mut(verdict.counter_index(hook)) {
         // SAFETY: the value is per-CPU, and the programs of one hook do not nest.
         unsafe {
             (*count).packets += 1;

@@ -42,13 +42,9 @@ impl AffinityRenewal {
             return;
         }
         let started_at = *self.last_started_at.insert(Instant::now());
-        match datapath.open_session_affinities() {
-            Ok(mut affinities) => {
-                let renew = move || affinities.renew().map(|()| started_at.elapsed());
-                self.running = Some(spawn_blocking(renew));
-            }
-            Err(error) => self.record_failure(&error),
-        }
+        let affinities = datapath.open_session_affinities();
+        let renew = move || affinities.renew().map(|()| started_at.elapsed());
+        self.running = Some(spawn_blocking(renew));
     }
 
     fn record_failure(&mut self, error: &dyn std::error::Error) {

@@ -152,7 +152,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
         );
     }
     let (checker, mut observations) = HealthChecker::new();
-    let lease = datapath.open_arp_responder_deadline()?;
+    let lease = datapath.open_arp_responder_deadline();
     let downtime = (!is_first_attach).then_some(lease.time_since_expiry()?);
     let backend_health = BackendHealth::new(checker, downtime);
     let (floating, mut floating_check_results) =
@@ -206,7 +206,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     }
     let (flowless_slots_tx, mut flowless_slots_rx) = mpsc::channel(1);
     tokio::spawn(run_flow_sweeper(
-        state.datapath.create_flow_garbage_collector()?,
+        state.datapath.create_flow_garbage_collector(),
         flowless_slots_tx,
     ));
     // Join gossip last: other nodes rely on a member as soon as it has joined.

@@ -98,7 +98,6 @@ impl Node {
             .expect("cannot write the maps");
         let swept = datapath
             .create_flow_garbage_collector()
-            .expect("maps")
             .sweep()
             .expect("tables");
         datapath.mark_slots_stateless(&swept.drained_slots);

@@ -44,6 +44,7 @@ fn start_cluster(kube_proxy: KubeProxyMode) -> KubeadmCluster {
         // CoreDNS is ready once it has reached the API server's cluster IP.
         "-n kube-system rollout status deployment/coredns --timeout=60s",
         "taint nodes --all node-role.kubernetes.io/control-plane-",
+        "label nodes --all node.kubernetes.io/exclude-from-external-load-balancers-",
         "create deployment web --image=nginx --replicas=3 --port=80",
         &format!("expose deployment web --type=LoadBalancer --cluster-ip={WEB_CLUSTER_IP}"),
         "rollout status deployment/web --timeout=60s",

@@ -97,9 +97,7 @@ impl LoadedProgram {
             },
         )
         .expect("cannot load the program");
-        let lease = datapath
-            .open_arp_responder_deadline()
-            .expect("cannot open the ARP/NDP responder's deadline");
+        let lease = datapath.open_arp_responder_deadline();
         lease
             .renew(Duration::from_secs(86_400))
             .expect("cannot renew the deadline");

@@ -72,14 +72,14 @@ pub(crate) fn clear_map(map: &MapInfo, has_flood_defence: bool) {
     let name = map.name_as_str().unwrap_or_default();
     let is_dense = match name {
         "DROPPED_SYNS" => !has_flood_defence,
-        "ENDS" | "FLOWS" | "REPLIES" => false,
+        "FLOW_TUPLES" | "FLOWS" | "REPLIES" => false,
         _ => map.max_entries() >= LARGE_ARRAY_LEN || DENSE_ARRAYS.contains(&name),
     };
     match map.map_type().unwrap() {
         // Keep the ring buffers to userspace.
         MapType::RingBuf => {}
-        // Packet tests have no sockets.
-        MapType::SkStorage | MapType::SockHash => {}
+        // Packet tests have no sockets and no tether.
+        MapType::SkStorage | MapType::SockHash | MapType::ArrayOfMaps => {}
         MapType::Hash | MapType::LruHash | MapType::LpmTrie => clear_hash_map(fd, map.key_size()),
         MapType::Array if map.value_size() as usize > MMAP_CHUNK_BYTES => {
             clear_mmapped_array(fd, map.value_size());

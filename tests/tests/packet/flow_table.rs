@@ -93,7 +93,7 @@ pub(crate) fn register_tests() {
             1,
             ReverseNatData::RELEASED,
         );
-        let mut sweeper = node.datapath.create_flow_garbage_collector().unwrap();
+        let mut sweeper = node.datapath.create_flow_garbage_collector();
         // The sweeps detect the locked entries, free them, and then remove the orphaned reply
         // entry.
         for _ in 0..3 {

@@ -17,7 +17,7 @@ use std::{
 };
 
 use aya::maps::{Map, MapError, MapInfo, PerCpuArray, PerCpuValues};
-use lb_common::config::REFUSALS_PER_SECOND;
+use lb_common::{CpuState, config::REFUSALS_PER_SECOND};
 use lb_node::datapath::{Datapath, FlowTables, MapGroup, Options};
 
 use crate::{clear_maps, common::program::PinDir};
@@ -113,7 +113,7 @@ impl LoadedDatapath {
         for map in self.all_maps() {
             clear_maps::clear_map(&map, self.options.half_open_limit != 0);
         }
-        self.datapath.reset_cached_state();
+        self.datapath.reset_cached_state().unwrap();
         assert_eq!(
             self.datapath.verdict_counts().unwrap(),
             [],

@@ -32,14 +32,14 @@ fn read_changes(exporter: &mut ReplicaExporter) -> Vec<Option<Replica>> {
 
 /// Returns the replicas of all entries, and ends the node.
 pub(crate) fn export_all(node: TestNode) -> Vec<Replica> {
-    let mut exporter = node.datapath.create_replica_exporter().unwrap();
+    let mut exporter = node.datapath.create_replica_exporter();
     read_changes(&mut exporter).into_iter().flatten().collect()
 }
 
 /// Imports replicas that the peer nuc02 has sent. Returns the number that changed the maps.
 pub(crate) fn import_all(node: &TestNode, replicas: &[Replica]) -> usize {
     let origin = Some(parse_addr(REMOTE).ip().into());
-    let mut importer = node.datapath.create_replica_importer().unwrap();
+    let mut importer = node.datapath.create_replica_importer();
     let imported = replicas
         .iter()
         .filter(|replica| importer.import(replica, origin).unwrap());
@@ -187,7 +187,7 @@ fn check_node_snat_connections() {
         let mut successor = TestNode::new(&services);
         // The entry takes precedence over the VIP's previous owner, and outlasts it.
         successor.take_over_from(Some("192.168.56.250"));
-        let mut importer = successor.datapath.create_replica_importer().unwrap();
+        let mut importer = successor.datapath.create_replica_importer();
         let [old, new] =
             ["192.168.56.251:0", REMOTE].map(|node| Some(parse_addr(node).ip().into()));
         assert!(importer.import(&replicas[0], old).unwrap());
@@ -220,7 +220,7 @@ fn check_node_snat_datagram_flows() {
         successor.assert_output(first_hook(), &query, Returned, &forwarded);
         let flows = successor.datapath.open_flow_reader();
         flows.remove_datagram_flows_through(&[origin].into());
-        let mut importer = successor.datapath.create_replica_importer().unwrap();
+        let mut importer = successor.datapath.create_replica_importer();
         importer.set_failed_nodes(&[origin].into());
         assert!(!importer.import(&replicas[0], Some(origin)).unwrap());
         successor.assert_nat_forward(first_hook(), &query, backend);
@@ -229,7 +229,7 @@ fn check_node_snat_datagram_flows() {
 
 fn check_exported_changes() {
     let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[REMOTE])]);
-    let mut exporter = node.datapath.create_replica_exporter().unwrap();
+    let mut exporter = node.datapath.create_replica_exporter();
     node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(1, SYN), REMOTE);
     assert_eq!(read_changes(&mut exporter), []);
     open_nat_connection(&mut node, &V4, 0, REMOTE);
@@ -361,7 +361,7 @@ fn check_reset_holds() {
         sleep(Duration::from_millis(1100));
         node.assert_verdict(first_hook(), &unknown, RefusedReset);
         // A node whose agent has just stopped holds the resets of all VIPs by itself.
-        let lease = node.datapath.open_arp_responder_deadline().unwrap();
+        let lease = node.datapath.open_arp_responder_deadline();
         lease.renew(Duration::ZERO).unwrap();
         node.assert_verdict(first_hook(), &unknown, RefusalSuppressed);
         node.assert_verdict(TcEgress, &tcp(pod, &client, RST), RefusalSuppressed);

@@ -74,12 +74,12 @@ pub(crate) fn register_tests() {
                 options.max_flows = LARGE;
                 options.preallocated.remove(&MapGroup::Flows);
             });
-            let mut sweeper = node.datapath.create_flow_garbage_collector().unwrap();
-            let mut exporter = node.datapath.create_replica_exporter().unwrap();
+            let mut sweeper = node.datapath.create_flow_garbage_collector();
+            let mut exporter = node.datapath.create_replica_exporter();
             node.datapath.resize_maps_if_needed();
             assert!(!node.datapath.is_resizing_maps());
             // With the flows of other nodes, the table would be more than a quarter full.
-            let importer = node.datapath.create_replica_importer().unwrap();
+            let importer = node.datapath.create_replica_importer();
             importer.reserve_room_for_replicas(50);
             node.datapath.resize_maps_if_needed();
             assert!(node.datapath.is_resizing_maps() && has_size(&node, SMALL));

@@ -601,7 +601,6 @@ impl TestNode {
     pub(crate) fn sweep_flows(&mut self) -> FlowGcResult {
         self.datapath
             .create_flow_garbage_collector()
-            .unwrap()
             .sweep()
             .unwrap()
     }

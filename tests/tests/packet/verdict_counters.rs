@@ -10,8 +10,8 @@ use crate::{clear_maps::lookup_batch, common::program::PinDir};
 
 /// The verdict counters of all CPUs at one moment.
 pub(crate) struct VerdictSnapshot {
-    /// `VERDICTS` and `LATER_VERDICTS`, each with its bytes.
-    maps: [(MapData, Vec<u8>); 2],
+    map: MapData,
+    bytes: Vec<u8>,
     /// The size in bytes of one counter for all CPUs.
     value_size: usize,
 }
@@ -19,29 +19,24 @@ pub(crate) struct VerdictSnapshot {
 impl VerdictSnapshot {
     pub(crate) fn take(pins: &PinDir) -> Self {
         let value_size = size_of::<VerdictCount>() * aya::util::nr_cpus().unwrap();
-        let maps = [
-            ("VERDICTS", Verdict::COUNTERS),
-            ("LATER_VERDICTS", Verdict::LATER_COUNTERS),
-        ];
-        let maps = maps.map(|(name, len)| {
-            let map = pins.open_map_data(name);
-            let bytes = read_values(&map, len * value_size, value_size);
-            (map, bytes)
-        });
-        Self { maps, value_size }
+        let map = pins.open_map_data("VERDICTS-2");
+        let bytes = read_values(&map, Verdict::COUNTERS * value_size, value_size);
+        Self {
+            map,
+            bytes,
+            value_size,
+        }
     }
 
     /// Returns the counters that have changed since the snapshot.
     pub(crate) fn find_changes(&self) -> Vec<(Hook, Verdict)> {
         let size = self.value_size;
-        let current =
-            (self.maps.each_ref()).map(|(map, bytes)| read_values(map, bytes.len(), size));
+        let current = read_values(&self.map, self.bytes.len(), size);
         let mut changed = Vec::new();
         for hook in Hook::ALL {
             for &verdict in Verdict::ALL {
-                let map = usize::from(verdict.is_later());
                 let start = verdict.counter_index(hook) as usize * size;
-                if self.maps[map].1[start..start + size] != current[map][start..start + size] {
+                if self.bytes[start..start + size] != current[start..start + size] {
                     changed.push((hook, verdict));
                 }
             }

@@ -1,6 +1,9 @@
 //! Tests replacing a single agent under load, alternating between a release and the current build.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use naru_lab::{Agent, Algorithm, Protocol, ServiceSpec};
 use naru_tests::naru_binary;
@@ -94,8 +97,10 @@ pub fn upgrade_and_downgrade(release: Release, attach_mode: &str) {
             traffic.clear();
         }
         let packets_before = count_service_packets(&agent);
+        let verdicts_before = count_packets_by_verdict(&agent);
         agent.restart_with(options(&program)).unwrap();
         let packets = count_service_packets(&agent);
+        let verdicts = count_packets_by_verdict(&agent);
         assert_eq!(assigned_addresses(&agent), assigned, "{step}");
         wait_until_equal(step, &backends, || list_backends(&agent));
         // Connections opened under this version must also survive the next step.
@@ -138,6 +143,13 @@ pub fn upgrade_and_downgrade(release: Release, attach_mode: &str) {
             let mut pins = current_maps.keys();
             assert_eq!(pins.find(|pin| is_legacy_counter_map(pin)), None, "{step}");
             assert!(packets >= packets_before, "{step}: counters were reset");
+            assert!(!verdicts_before.is_empty());
+            for (key, before) in &verdicts_before {
+                assert!(
+                    verdicts.get(key) >= Some(before),
+                    "{step}: {key} was {before}: {verdicts:?}"
+                );
+            }
             let new_schema = output_schema(&testbed, &agent, &targets[1], &drained);
             let lost: Vec<_> = old_schema.difference(&new_schema).collect();
             assert!(lost.is_empty(), "{step}: lost {lost:#?}");
@@ -177,9 +189,24 @@ fn node_port_and_pod_targets(testbed: &UpgradeTestbed) -> [Target; 2] {
     })
 }
 
-/// Returns whether `pin` is one of the large per-CPU counter maps, which an upgrade removes.
+/// Returns whether `pin` is one of the counter maps that an upgrade converts and removes.
 fn is_legacy_counter_map(pin: &Path) -> bool {
-    pin.ends_with("SERVICE_STATS") || pin.ends_with("BACKEND_STATS")
+    let names = [
+        "SERVICE_STATS",
+        "BACKEND_STATS",
+        "VERDICTS",
+        "LATER_VERDICTS",
+    ];
+    names.iter().any(|name| pin.ends_with(name))
+}
+
+/// Returns the packets that the programs have counted, by hook and verdict.
+fn count_packets_by_verdict(agent: &Agent) -> BTreeMap<String, u64> {
+    let status = agent.run_cli_json(&["status"]).unwrap();
+    let rows = json_rows(&status["verdicts"]).iter();
+    let key = |row: &serde_json::Value| format!("{} {}", row["hook"], row["verdict"]);
+    rows.map(|row| (key(row), row["packets"].as_u64().unwrap()))
+        .collect()
 }
 
 /// Returns the number of packets that clients have sent to all services.

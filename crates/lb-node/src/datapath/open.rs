@@ -1,32 +1,33 @@
 //! Opens the datapath, either creating it or reusing the maps that a previous agent has pinned.
 
-use std::{collections::BTreeSet, fs, sync::Arc};
+use std::collections::BTreeSet;
 
 use aya::{Ebpf, programs::sk_lookup::SkLookupLink};
 use lb_model::format_error_chain;
 
 use super::{
-    DatapathError, Options, PinDirLock, PreloadedPrograms, Result,
-    apply::CachedMapState,
-    capacity::Capacities,
-    create_private_dir,
-    dispatcher::DISPATCHERS_DIR,
-    flow_maps::{self, FlowTables},
-    host_flows::HostConnectionMaps,
-    is_maps_dir,
-    legacy_traffic::LegacyTrafficMaps,
+    attach::{socket::SOCKET_PROGRAMS, tc::TcHook},
+    error::{DatapathError, Result},
     load::{
-        BpfMaps, LINKS_DIR, TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps,
-        final_pin_path, init_hash_secret, load_objects, load_programs,
+        TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps, load_objects,
+        load_programs,
     },
-    lock_pin_dir,
-    map_dirs::{self, maps_dir},
-    map_generation::MapGeneration,
-    remove_tree,
+    maps::{
+        capacity::Capacities,
+        dirs::{self, maps_dir},
+        flow_tables::{FLOW_TABLES, random_secret},
+        mirrors::Mirrors,
+        shared::{CurrentMaps, MapSet},
+        spec::MapSpec,
+        table,
+    },
+    options::{Options, PreloadedPrograms},
+    pin_dir::{LINKS_DIR, PinDirLock, create_private_dir, lock_pin_dir, remove_pin_if_present},
     resize::ResizeState,
-    socket::SOCKET_PROGRAMS,
-    tc::TcHook,
+    services::apply::CachedMapState,
+    stats::traffic::TrafficSamples,
     tether,
+    upgrade::{abi::offer_full_maps_to_releases, conversions::PendingConversions},
 };
 
 /// The loaded BPF programs and their maps.
@@ -37,11 +38,13 @@ pub struct Datapath {
     pub(super) ebpf: Ebpf,
     /// The dry-run copy of the XDP program, which shares the pinned maps.
     pub(super) dry_run_ebpf: Ebpf,
-    pub(super) maps: BpfMaps,
-    /// The counters of the release that ran before this agent, until they have been taken over.
-    pub(super) legacy_traffic: Option<LegacyTrafficMaps>,
-    pub(super) flow_tables: Arc<FlowTables>,
-    pub(super) host_connection_maps: HostConnectionMaps,
+    /// A clone of [`Self::current_maps`]. Only this struct replaces them, so it needs no lock.
+    pub(super) maps: MapSet,
+    /// The maps for other threads.
+    pub(super) current_maps: CurrentMaps,
+    pub(super) mirrors: Mirrors,
+    pub(super) pending_conversions: PendingConversions,
+    pub(super) traffic_samples: TrafficSamples,
     pub(super) cached_map_state: CachedMapState,
     /// The TC hooks to which this agent has attached its own programs.
     pub(super) own_tc_hooks: BTreeSet<TcHook>,
@@ -50,7 +53,6 @@ pub struct Datapath {
     /// The link of the `sk_lookup` program, which must outlast a replacement of `ebpf`.
     pub(super) sk_lookup_link: Option<SkLookupLink>,
     pub(super) capacities: Capacities,
-    pub(super) map_generation: MapGeneration,
     pub(super) resize: ResizeState,
     _lock: PinDirLock,
 }
@@ -62,32 +64,33 @@ impl Datapath {
     /// `object` is the compiled BPF object, `lb_object::OBJECT`. Call
     /// [`super::check_bpf_prerequisites`] first.
     pub fn open(object: &'static [u8], options: Options) -> Result<Self> {
-        tether::detach_if_tether_is_cut(&options.pin_dir)?;
-        let lock = lock_pin_dir(&options.pin_dir)?;
-        map_dirs::clean_up_after_previous_agent(&options.pin_dir, final_pin_path)?;
-        let dir = maps_dir(&options.pin_dir);
-        create_private_dir(&dir)?;
-        create_private_dir(&options.pin_dir.join(LINKS_DIR))?;
-        check_pinned_maps(&dir)?;
-        let legacy_traffic = LegacyTrafficMaps::open_if_pinned(&dir)?;
-        let maps_are_new = !dir.join("BACKENDS").exists();
-        let flow_tables_are_new = flow_maps::pinned_bucket_count(&dir)?.is_none();
+        let pin_dir = &options.pin_dir;
+        let find_pin = |map: &MapSpec| dirs::pin_path(pin_dir, map);
+        tether::detach_if_tether_is_cut(pin_dir)?;
+        let lock = lock_pin_dir(pin_dir)?;
+        dirs::clean_up_after_previous_agent(pin_dir)?;
+        create_private_dir(&maps_dir(pin_dir))?;
+        create_private_dir(&pin_dir.join(LINKS_DIR))?;
+        check_pinned_maps(object, pin_dir)?;
+        let pending_conversions = PendingConversions::prepare(pin_dir)?;
+        let maps_are_new = !find_pin(&table::BACKENDS).exists();
+        let flow_tables_are_new = !find_pin(&table::FLOWS).exists();
+        let unpin_flow_tables =
+            || (FLOW_TABLES.iter()).try_for_each(|map| remove_pin_if_present(&find_pin(map)));
         if flow_tables_are_new {
             // Remove leftovers of a start that failed halfway, which may have a different size.
-            flow_maps::unpin_flow_tables(&dir)?;
+            unpin_flow_tables()?;
         }
-        let capacities = Capacities::read_or_choose(&options)?;
-        let loaded = load_objects(object, &options, &capacities, &[]);
+        let capacities =
+            Capacities::read_or_choose(pin_dir, &options.preallocated, options.max_flows)?;
+        let loaded = load_objects(object, &options, &capacities, find_pin);
         if flow_tables_are_new && loaded.is_err() {
             // Otherwise the next start would reuse their size and need as much memory again.
-            flow_maps::unpin_flow_tables(&dir)?;
+            unpin_flow_tables()?;
         }
         let (mut ebpf, mut dry_run_ebpf) = loaded?;
-        if capacities.are_known_to_releases() {
-            map_dirs::move_to_full_capacity_abi(&options.pin_dir)?;
-        }
-        let dir = maps_dir(&options.pin_dir);
-        tether::tie_programs_to_tether(&mut ebpf, &options.pin_dir)?;
+        offer_full_maps_to_releases(pin_dir, &capacities)?;
+        tether::tie_programs_to_tether(&mut ebpf, pin_dir)?;
         // The programs for generic XDP and layer 3 are loaded later, when an interface needs them.
         let mut programs = vec![TC_INGRESS, TC_EGRESS];
         if options.preloaded_programs == PreloadedPrograms::WithXdp {
@@ -100,29 +103,29 @@ impl Datapath {
         if options.preloaded_programs != PreloadedPrograms::None {
             load_programs(&mut ebpf, &mut dry_run_ebpf, &programs)?;
         }
-        let mut maps = BpfMaps::take_from_objects(&mut ebpf, &mut dry_run_ebpf)?;
-        let flow_tables = Arc::new(FlowTables::open(&options.pin_dir)?);
-        init_hash_secret(&dir)?;
-        let live = if maps_are_new {
-            CachedMapState::default()
-        } else {
-            CachedMapState::read_from_maps(&mut maps)?
+        let maps = MapSet::open(find_pin)?;
+        // The secret keeps clients from predicting their flows' buckets.
+        maps.hash_secret.compare_and_swap(0, 0, random_secret());
+        let mirrors = Mirrors::read_from(&maps)?;
+        let cached_map_state = match maps_are_new {
+            true => CachedMapState::default(),
+            false => CachedMapState::read_from_maps(&maps, &mirrors)?,
         };
         let mut datapath = Self {
             options,
             object,
             ebpf,
             dry_run_ebpf,
+            current_maps: CurrentMaps::new(maps.clone()),
             maps,
-            legacy_traffic,
-            flow_tables,
-            host_connection_maps: HostConnectionMaps::open(&dir)?,
-            cached_map_state: live,
+            mirrors,
+            pending_conversions,
+            traffic_samples: TrafficSamples::new(),
+            cached_map_state,
             own_tc_hooks: BTreeSet::new(),
             inherited_without_native_xdp: BTreeSet::new(),
             sk_lookup_link: None,
             capacities,
-            map_generation: MapGeneration::default(),
             resize: ResizeState::default(),
             _lock: lock,
         };
@@ -139,31 +142,6 @@ impl Datapath {
         self.options.serves_internal_clients
     }
 
-    /// Returns the ABI version under which the maps are pinned.
-    pub fn map_abi_version(&self) -> u32 {
-        map_dirs::pinned_abi_version(&self.options.pin_dir)
-    }
-
-    /// Removes the pinned maps of other ABI versions. Call it once all links run this version's
-    /// programs, so that nothing reads the old maps.
-    pub fn remove_maps_of_other_abi_versions(&self) -> Result<()> {
-        let dir = &self.options.pin_dir;
-        let own = [
-            maps_dir(dir),
-            map_dirs::agent_maps_dir(dir),
-            map_dirs::staging_dir(dir),
-            dir.join(DISPATCHERS_DIR),
-        ];
-        for entry in fs::read_dir(dir).map_err(DatapathError::from_io_error(dir))? {
-            let path = entry.map_err(DatapathError::from_io_error(dir))?.path();
-            if !own.contains(&path) && is_maps_dir(&path) {
-                remove_tree(&path, &mut Vec::new())?;
-                tracing::info!("removed {}, maps of another version", path.display());
-            }
-        }
-        Ok(())
-    }
-
     /// Returns the reader of the packet log, or `None` if packet logging is off. The caller must
     /// drain it to keep its buffer from filling.
     pub fn packet_log(&mut self) -> Result<Option<aya_log::EbpfLogger<&'static dyn log::Log>>> {
@@ -173,7 +151,7 @@ impl Datapath {
         aya_log::EbpfLogger::init(&mut self.ebpf)
             .map(Some)
             .map_err(|error| DatapathError::Map {
-                map: "AYA_LOGS",
+                map: table::AYA_LOGS.name,
                 reason: format_error_chain(&error),
             })
     }

@@ -23,14 +23,16 @@ use nix::{
 };
 
 use super::{
-    DatapathError, Result, create_private_dir, detach_and_unpin_all, maps_dir,
-    pins::describe_pin_error,
+    detach::detach_and_unpin_all,
+    error::{DatapathError, Result, describe_pin_error},
+    maps::{dirs::maps_dir, table},
+    pin_dir::create_private_dir,
 };
 
 /// The directory of the mounts that keep tethers alive.
 pub const TETHER_MOUNT_DIR: &str = "/var/lib/kubelet/plugins/naru.dev";
 /// The name of the map through which the programs find the device map.
-const OUTER_MAP: &str = "TETHER";
+const OUTER_MAP: &str = table::TETHER.name;
 /// The name of the device map, and of its pin.
 const DEVICE_MAP: &str = "TETHER_DEVICE";
 const LOOPBACK_IFINDEX: u32 = 1;

@@ -109,7 +109,7 @@ impl AgentState {
         self.netlink_cache.invalidate(&self.netlink);
         self.reconcile().await;
         // The reconcile has replaced the last programs of the previous agent, those on pod veths.
-        self.datapath.take_over_legacy_counters()?;
+        self.datapath.convert_maps_of_releases()?;
         let attached = self.links.bpf_attachments.values();
         let attached = attached.map(|attachment| {
             format!(

@@ -171,7 +171,7 @@ impl InboundReplicas {
         self.store.remove_silent_peers(Instant::now());
         self.importer
             .reserve_room_for_replicas(self.store.count_replicas());
-        self.importer.reopen_replaced_maps()?;
+        self.importer.follow_resize();
         self.reset_holds.remove_expired()
     }
 }

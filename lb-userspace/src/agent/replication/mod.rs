@@ -60,14 +60,14 @@ impl FlowReplication {
         (outbox, inbox): (PeerSender, mpsc::Receiver<PeerMessage>),
     ) -> anyhow::Result<Self> {
         let inbound = InboundReplicas::new(
-            datapath.create_replica_importer()?,
+            datapath.create_replica_importer(),
             datapath.open_reset_holds(),
         );
         let inbound = Arc::new(Mutex::new(inbound));
         let (instructions, instructions_rx) = watch::channel(Instructions::default());
         let (flushed_tx, flushed) = watch::channel(false);
         let (stalled_peers_tx, stalled_peers) = watch::channel(BTreeSet::new());
-        let exporter = datapath.create_replica_exporter()?;
+        let exporter = datapath.create_replica_exporter();
         let worker = Worker::new(
             exporter,
             Arc::clone(&inbound),

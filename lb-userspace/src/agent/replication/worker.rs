@@ -294,7 +294,7 @@ impl Worker {
         self.remove_handed_over_flows();
         // Flows also end without a client's packet.
         self.packets_at_last_scan = None;
-        self.exporter.reopen_replaced_maps()?;
+        self.exporter.follow_resize();
         lock_inbound(&self.inbound).remove_expired()
     }
 

@@ -12,10 +12,14 @@ use super::raw_map::RawMap;
 use crate::{
     compile::image::MapImage,
     datapath::{
-        Datapath, Result,
-        capacity::{MapGroup, SLOTS},
-        maps_dir,
-        read::current_tick,
+        Datapath,
+        error::Result,
+        kernel::clock::current_tick,
+        maps::{
+            dirs,
+            spec::{MapGroup, MapSpec},
+            table,
+        },
     },
 };
 
@@ -23,7 +27,7 @@ use crate::{
 /// connections that arrive until the larger maps are ready.
 const TRAFFIC_HEADROOM: usize = 4;
 /// The LRU maps of [`MapGroup::Connections`].
-const LRU_MAPS: [&str; 3] = ["HOST_FLOWS", "DIRECT", "AFFINITY"];
+const LRU_MAPS: [MapSpec; 3] = [table::HOST_FLOWS, table::POD_IP_FLOWS, table::AFFINITY];
 
 impl Datapath {
     /// Returns the number of flows for which the flow table is sized once it has grown.
@@ -32,56 +36,56 @@ impl Datapath {
     }
 
     /// Returns a number of entries that the flow table does not exceed under this agent.
-    pub(in crate::datapath) fn largest_flow_entry_count(&self) -> u32 {
+    pub(crate) fn largest_flow_entry_count(&self) -> u32 {
         let limit = flow_bucket_count(self.options.max_flows) * WAYS;
-        limit.max(self.flow_tables.capacity())
+        limit.max(self.maps.flow_tables.capacity())
     }
 
     /// Lets the maps grow now if they cannot hold the current contents and `image` together. Has
     /// them grow in the background if they will be nearly full.
-    pub(in crate::datapath) fn make_room_for_image(&mut self, image: &MapImage) -> Result<()> {
+    pub(crate) fn make_room_for_image(&mut self, image: &MapImage) -> Result<()> {
         let mut services = image.lookup_table_by_service.range(..MAX_SERVICES as u32);
         let last_service = services.next_back().map_or(0, |(index, _)| *index);
         let last_backend = image.backends.get_max().map_or(0, |(index, _)| *index);
         let last_table = image.lookup_slots_by_table_offset.get_max();
         let last_counter = CounterId::of_service(last_service).0 as usize;
-        let maps = &self.maps;
-        let internal = maps.socket_lb_frontends.entries.len() + image.socket_lb_frontends.len();
-        let local_backends = maps.local_backends.entries.len() + image.local_backends.len();
+        let mirrors = &self.mirrors;
+        let internal = mirrors.socket_frontends.entries.len() + image.socket_lb_frontends.len();
+        let local_backends = mirrors.local_backends.entries.len() + image.local_backends.len();
         // The other maps of the group have an entry for some of the keys of one of these.
         self.make_room(&[
             (
-                "ADDRESSES",
-                maps.addresses.entries.len() + image.addresses.len(),
+                table::ADDRESSES,
+                mirrors.addresses.entries.len() + image.addresses.len(),
             ),
             (
-                "FRONTENDS",
-                maps.frontends.entries.len() + image.frontends.len(),
+                table::FRONTENDS,
+                mirrors.frontends.entries.len() + image.frontends.len(),
             ),
-            ("INTERNAL", internal),
-            ("PRIMARIES", local_backends),
-            ("BACKENDS", last_backend as usize + 1),
-            ("TRAFFIC", last_counter + 1),
+            (table::SOCKET_FRONTENDS, internal),
+            (table::LOCAL_BACKENDS, local_backends),
+            (table::BACKENDS, last_backend as usize + 1),
+            (table::TRAFFIC, last_counter + 1),
             (
-                SLOTS,
+                table::SLOTS,
                 last_table.map_or(0, |(offset, slots)| *offset as usize + slots.len()),
             ),
         ])
     }
 
-    /// Lets the maps grow now if one has fewer entries than `demands` gives for its name. Has them
+    /// Lets the maps grow now if one has fewer entries than `demands` gives for it. Has them
     /// grow in the background if it will be nearly full.
-    pub(in crate::datapath) fn make_room(&mut self, demands: &[(&str, usize)]) -> Result<()> {
+    pub(crate) fn make_room(&mut self, demands: &[(MapSpec, usize)]) -> Result<()> {
         let mut too_small = BTreeSet::new();
-        for &(name, demand) in demands {
-            let group = MapGroup::of_map(name);
+        for &(map, demand) in demands {
+            let group = map.growth.map(|(group, _)| group);
             let group = group.filter(|group| !self.capacities.is_full_size(*group));
-            let capacity = self.capacities.get(name) as usize;
+            let capacity = self.capacities.get(&map) as usize;
             too_small.extend(group.filter(|_| demand > capacity));
-            let is_nearly_full = match name {
+            let is_nearly_full = match map.is(&table::SLOTS) {
                 // A slot table is replaced whole, as when its backends fail and return.
-                SLOTS => demand > capacity / 2,
-                _ => demand > capacity / 4 * 3,
+                true => demand > capacity / 2,
+                false => demand > capacity / 4 * 3,
             };
             self.options
                 .preallocated
@@ -113,7 +117,7 @@ impl Datapath {
         if buckets == limit || buckets > limit && !is_preallocated {
             return Ok(false);
         }
-        let flows = self.flow_tables.estimate_flow_count(current_tick()?) as usize;
+        let flows = self.maps.flow_tables.estimate_flow_count(current_tick()?) as usize;
         Ok(match buckets < limit {
             true => {
                 let size = max_flows_of_buckets(buckets) as usize;
@@ -124,9 +128,8 @@ impl Datapath {
     }
 
     fn are_lru_maps_filling_up(&self, replicas: usize) -> Result<bool> {
-        let dir = maps_dir(&self.options.pin_dir);
-        for name in LRU_MAPS {
-            let map = RawMap::open(name, &dir.join(name))?;
+        for map in LRU_MAPS {
+            let map = RawMap::open(map.name, &dirs::pin_path(&self.options.pin_dir, &map))?;
             if !map
                 .read_entries(map.capacity / TRAFFIC_HEADROOM)?
                 .is_complete
@@ -136,7 +139,9 @@ impl Datapath {
         }
         // Any replica may be a session affinity.
         let mut tables = self.cached_map_state.lookup_table_by_index.values();
-        Ok(replicas > self.capacities.get("AFFINITY") as usize / 2
-            && tables.any(|table| table.has_affinity()))
+        Ok(
+            replicas > self.capacities.get(&table::AFFINITY) as usize / 2
+                && tables.any(|table| table.has_affinity()),
+        )
     }
 }

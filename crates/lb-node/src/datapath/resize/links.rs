@@ -10,16 +10,18 @@ use aya::{Ebpf, programs::Program};
 use nix::{errno::Errno, net::if_::if_indextoname};
 
 use crate::datapath::{
-    DatapathError, Result,
-    attach::{GENERIC_XDP_LINK, NATIVE_XDP_LINK},
-    clsact::{self, FILTER_PIN_SUFFIX},
-    dispatcher::DispatcherPins,
-    load::{LINKS_DIR, XDP, XDP_GENERIC, find_program, load_error, load_program},
-    map_dirs::list_pins,
-    pins::parse_interface_pin,
-    syscall,
-    tc::select_program_variant,
-    unpin,
+    attach::{
+        clsact::{self, FILTER_PIN_SUFFIX},
+        dispatcher::DispatcherPins,
+        interfaces::{GENERIC_XDP_LINK, NATIVE_XDP_LINK},
+        pins::parse_interface_pin,
+        tc::select_program_variant,
+        unpin,
+    },
+    error::{DatapathError, Result},
+    kernel::syscall,
+    load::{XDP, XDP_GENERIC, find_program, load_error, load_program},
+    pin_dir::{LINKS_DIR, list_pins},
 };
 
 /// A pinned link or clsact filter, and the name of the program that it runs.

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use aya::maps::MapType;
 
 use super::raw_map::RawMap;
-use crate::datapath::Result;
+use crate::datapath::error::Result;
 
 /// The state of a copy between its passes.
 pub(super) struct MapCopy {
@@ -17,7 +17,7 @@ pub(super) struct MapCopy {
 
 impl MapCopy {
     /// Prepares a copy into the empty map `target`.
-    pub(super) fn new(source: RawMap, target: RawMap) -> Self {
+    pub(crate) fn new(source: RawMap, target: RawMap) -> Self {
         Self {
             source,
             target,

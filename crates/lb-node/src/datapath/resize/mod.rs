@@ -33,11 +33,12 @@ use std::{
 
 use self::staged::{ResizePlan, StagedDatapath};
 use super::{
-    Datapath, DatapathError, Result,
-    capacity::MapGroup,
+    Datapath,
+    error::{DatapathError, Result},
     heap,
-    load::{STEER, final_pin_path},
-    map_dirs,
+    load::STEER,
+    maps::{dirs, spec::MapGroup},
+    upgrade::abi::offer_full_maps_to_releases,
 };
 
 /// Interval between two checks of how full the maps are.
@@ -71,7 +72,7 @@ struct StagingThread {
 impl Drop for StagingThread {
     fn drop(&mut self) {
         drop(self.thread.take().map(JoinHandle::join));
-        if let Err(error) = map_dirs::discard_staged_maps(&self.pin_dir) {
+        if let Err(error) = dirs::discard_staged_maps(&self.pin_dir) {
             tracing::warn!("{error}; the next agent removes these unused maps");
         }
     }
@@ -124,7 +125,7 @@ impl Datapath {
         if let Some(staging) = &self.resize.staging {
             let is_staged = staging.thread.as_ref().is_none_or(JoinHandle::is_finished);
             // A sweep of the flow table would keep the caller waiting.
-            return match is_staged && !self.map_generation.is_in_use() {
+            return match is_staged && !self.current_maps.is_in_use() {
                 true => self.finish_resize(),
                 false => Ok(()),
             };
@@ -164,7 +165,7 @@ impl Datapath {
             programs: loaded.map(|(name, _)| name.to_owned()).collect(),
         };
         let pin_dir = self.options.pin_dir.clone();
-        map_dirs::discard_staged_maps(&pin_dir)?;
+        dirs::discard_staged_maps(&pin_dir)?;
         let thread = thread::Builder::new().name("resize".to_owned());
         let thread = thread.spawn(|| plan.stage_maps());
         self.resize.staging = Some(StagingThread {
@@ -201,8 +202,8 @@ impl Datapath {
     fn switch_to_staged_maps(&mut self, mut staged: StagedDatapath) -> Result<Option<Duration>> {
         let pin_dir = &self.options.pin_dir.clone();
         let links = links::list_links_and_load_programs(pin_dir, &mut staged.ebpf)?;
-        let map_generation = self.map_generation.clone();
-        let mut generation = map_generation.lock_for_replacement();
+        let current_maps = self.current_maps.clone();
+        let mut current_maps = current_maps.lock_for_replacement();
         let mut copies = staged.copies;
         copies.copy_all_changes(false)?;
         // Each pass leaves less for the next, which shortens the pause.
@@ -213,7 +214,7 @@ impl Datapath {
             .write_setting(Setting::InsertsPaused, paused_at.is_some().into());
         let committed = copies
             .complete_flow_copy()
-            .and_then(|()| map_dirs::commit_staged_maps(pin_dir));
+            .and_then(|()| dirs::commit_staged_maps(pin_dir));
         let switched = committed.map(|()| links::switch_links(pin_dir, &links, &mut staged.ebpf));
         self.maps.write_setting(Setting::InsertsPaused, 0);
         let pause = paused_at.map(|paused_at| paused_at.elapsed());
@@ -224,18 +225,14 @@ impl Datapath {
             thread::sleep(PROGRAM_RUN_GRACE_PERIOD);
             copies.copy_all_changes(true)
         });
-        *generation += 1;
         self.resize.has_stale_links = switched.is_err();
-        let previous_maps = std::mem::replace(&mut self.maps, staged.maps);
-        self.maps.take_mirrors_from(previous_maps);
+        current_maps.clone_from(&staged.maps);
+        self.mirrors.switch_to(&staged.maps);
+        self.maps = staged.maps;
         (self.ebpf, self.dry_run_ebpf) = (staged.ebpf, staged.dry_run_ebpf);
-        self.flow_tables = staged.flow_tables;
-        self.host_connection_maps = staged.host_connection_maps;
         self.capacities = staged.capacities;
-        map_dirs::move_committed_maps(pin_dir, final_pin_path)?;
-        if self.capacities.are_known_to_releases() {
-            map_dirs::move_to_full_capacity_abi(pin_dir)?;
-        }
+        dirs::move_committed_maps(pin_dir)?;
+        offer_full_maps_to_releases(pin_dir, &self.capacities)?;
         switched.and(merged).map(|()| pause)
     }
 }

@@ -11,16 +11,16 @@ use aya::maps::{MapData, MapType};
 use aya_obj::generated::bpf_cmd;
 
 use crate::datapath::{
-    DatapathError, Result,
-    syscall::{call_bpf, create_zeroed_attr},
+    error::{DatapathError, Result},
+    kernel::syscall::{call_bpf, create_zeroed_attr},
 };
 
 /// A map that is not per-CPU.
 pub(super) struct RawMap {
     name: &'static str,
     data: MapData,
-    pub(super) map_type: MapType,
-    pub(super) capacity: usize,
+    pub(crate) map_type: MapType,
+    pub(crate) capacity: usize,
     key_size: usize,
     value_size: usize,
 }
@@ -35,14 +35,14 @@ pub(super) struct RawEntries {
 }
 
 impl RawEntries {
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let keys = self.keys.chunks(self.sizes.0);
         keys.zip(self.values.chunks(self.sizes.1))
     }
 }
 
 impl RawMap {
-    pub(super) fn open(name: &'static str, pin: &Path) -> Result<Self> {
+    pub(crate) fn open(name: &'static str, pin: &Path) -> Result<Self> {
         let open = || {
             let data = MapData::from_pin(pin)?;
             let info = data.info()?;
@@ -85,18 +85,18 @@ impl RawMap {
         })
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let (is_found, value) = self.run_command(bpf_cmd::BPF_MAP_LOOKUP_ELEM, key, Some(&[]))?;
         Ok(is_found.then_some(value))
     }
 
     /// Stores an entry. A short `value` is padded with zeros.
-    pub(super) fn set(&self, key: &[u8], value: &[u8]) -> Result<()> {
+    pub(crate) fn set(&self, key: &[u8], value: &[u8]) -> Result<()> {
         self.run_command(bpf_cmd::BPF_MAP_UPDATE_ELEM, key, Some(value))
             .map(drop)
     }
 
-    pub(super) fn remove(&self, key: &[u8]) -> Result<()> {
+    pub(crate) fn remove(&self, key: &[u8]) -> Result<()> {
         self.run_command(bpf_cmd::BPF_MAP_DELETE_ELEM, key, None)
             .map(drop)
     }

@@ -7,84 +7,82 @@ use aya::Ebpf;
 
 use super::{map_copy::MapCopy, raw_map::RawMap};
 use crate::datapath::{
-    DatapathError, FlowTables, Options, Result,
-    capacity::Capacities,
-    create_private_dir,
-    flow_maps::FlowTableCopy,
-    host_flows::HostConnectionMaps,
-    load::{BpfMaps, final_pin_path, load_objects, load_programs},
-    map_dirs::{maps_dir, staging_dir},
-    read::current_tick,
+    error::{DatapathError, Result},
+    kernel::clock::current_tick,
+    load::{load_objects, load_programs},
+    maps::{
+        capacity::Capacities,
+        dirs::{self, staging_dir},
+        flow_tables::{FlowTableCopy, FlowTables},
+        shared::MapSet,
+        spec::MapSpec,
+        table,
+    },
+    options::Options,
+    pin_dir::create_private_dir,
 };
 
 /// The inputs of [`Self::stage_maps`].
 pub(super) struct ResizePlan {
-    pub(super) object: &'static [u8],
-    pub(super) options: Options,
-    pub(super) current: Capacities,
-    pub(super) resized: Capacities,
-    pub(super) flow_tables: Arc<FlowTables>,
+    pub(crate) object: &'static [u8],
+    pub(crate) options: Options,
+    pub(crate) current: Capacities,
+    pub(crate) resized: Capacities,
+    pub(crate) flow_tables: Arc<FlowTables>,
     /// The names of the programs to load.
-    pub(super) programs: Vec<String>,
+    pub(crate) programs: Vec<String>,
 }
 
 /// Loaded programs whose maps are partly in the staging directory, with the handles to those maps.
 pub(super) struct StagedDatapath {
-    pub(super) capacities: Capacities,
-    pub(super) ebpf: Ebpf,
-    pub(super) dry_run_ebpf: Ebpf,
-    pub(super) maps: BpfMaps,
-    pub(super) flow_tables: Arc<FlowTables>,
-    pub(super) host_connection_maps: HostConnectionMaps,
+    pub(crate) capacities: Capacities,
+    pub(crate) ebpf: Ebpf,
+    pub(crate) dry_run_ebpf: Ebpf,
+    pub(crate) maps: MapSet,
     pub(super) copies: Copies,
 }
 
 /// The copies from the maps in use to the staged ones.
 pub(super) struct Copies {
-    pub(super) flows: Option<FlowTableCopy>,
+    pub(crate) flows: Option<FlowTableCopy>,
     maps: Vec<MapCopy>,
 }
 
 impl ResizePlan {
     pub(super) fn stage_maps(self) -> Result<StagedDatapath> {
         let pin_dir = &self.options.pin_dir;
-        let (dir, staging_dir) = (maps_dir(pin_dir), staging_dir(pin_dir));
+        let staging_dir = staging_dir(pin_dir);
         create_private_dir(&staging_dir)?;
-        let changed = self.resized.iter();
-        let changed = changed.filter(|(name, capacity)| self.current.get(name) != *capacity);
-        let staged: Vec<&'static str> = changed.map(|(name, _)| name).collect();
+        let is_staged = |map: &MapSpec| self.current.get(map) != self.resized.get(map);
+        let find_pin = |map: &MapSpec| match is_staged(map) {
+            true => staging_dir.join(map.pin_name),
+            false => dirs::pin_path(pin_dir, map),
+        };
         let (mut ebpf, mut dry_run_ebpf) =
-            load_objects(self.object, &self.options, &self.resized, &staged)?;
+            load_objects(self.object, &self.options, &self.resized, find_pin)?;
+        let maps = MapSet::open(find_pin)?;
+        let copy_flows = || FlowTableCopy::new(self.flow_tables, Arc::clone(&maps.flow_tables));
         let mut copies = Copies {
-            flows: None,
+            flows: is_staged(&table::FLOWS).then(copy_flows),
             maps: Vec::new(),
         };
-        let mut flow_tables = self.flow_tables;
-        if staged.contains(&"FLOWS") {
-            let target = Arc::new(FlowTables::open_in(&staging_dir, &dir)?);
-            let source = std::mem::replace(&mut flow_tables, Arc::clone(&target));
-            copies.flows = Some(FlowTableCopy::new(source, target));
-        }
-        for &name in staged.iter().filter(|name| Capacities::can_grow(name)) {
-            let source = RawMap::open(name, &final_pin_path(pin_dir, name))?;
-            let target = RawMap::open(name, &staging_dir.join(name))?;
+        for map in table::ALL
+            .iter()
+            .filter(|map| map.growth.is_some() && is_staged(map))
+        {
+            let source = RawMap::open(map.name, &dirs::pin_path(pin_dir, map))?;
+            let target = RawMap::open(map.name, &find_pin(map))?;
             copies.maps.push(MapCopy::new(source, target));
         }
         // The first pass comes before the verification, during which a full LRU map loses entries.
         copies.copy_all_changes(false)?;
         load_programs(&mut ebpf, &mut dry_run_ebpf, &self.programs)?;
         copies.copy_all_changes(false)?;
-        let find_dir = |name| match staged.contains(&name) {
-            true => staging_dir.as_path(),
-            false => dir.as_path(),
-        };
         Ok(StagedDatapath {
             capacities: self.resized,
-            maps: BpfMaps::take_from_objects(&mut ebpf, &mut dry_run_ebpf)?,
             ebpf,
             dry_run_ebpf,
-            flow_tables,
-            host_connection_maps: HostConnectionMaps::open_in(find_dir)?,
+            maps,
             copies,
         })
     }
@@ -92,7 +90,7 @@ impl ResizePlan {
 
 impl Copies {
     /// Runs a pass over all maps. A flow that cannot be copied now is left to a later pass.
-    pub(super) fn copy_all_changes(&mut self, is_target_in_use: bool) -> Result<()> {
+    pub(crate) fn copy_all_changes(&mut self, is_target_in_use: bool) -> Result<()> {
         if let Some(flows) = &mut self.flows {
             flows.copy_all_changes(current_tick()?);
         }
@@ -117,7 +115,7 @@ impl Copies {
         match self.copy_urgent_flow_changes()? {
             0 => Ok(()),
             missing => Err(DatapathError::Map {
-                map: "FLOWS",
+                map: table::FLOWS.name,
                 reason: format!("{missing} flows do not fit into a table of the new size"),
             }),
         }

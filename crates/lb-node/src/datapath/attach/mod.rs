@@ -1,0 +1,15 @@
+//! Attaches the programs to interfaces, veths and cgroups.
+
+pub(super) mod bridge_ports;
+pub(super) mod cgroup;
+pub(super) mod clsact;
+pub(super) mod dispatcher;
+pub(super) mod hook_probes;
+pub(super) mod interfaces;
+pub(super) mod pins;
+pub(super) mod pod_veths;
+pub(super) mod socket;
+pub(super) mod steer;
+pub(super) mod tc;
+pub(super) mod unpin;
+pub(super) mod vlan;

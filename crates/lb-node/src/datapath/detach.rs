@@ -1,0 +1,84 @@
+//! Finds and removes the datapaths that agents have left in the kernel.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use super::{
+    attach::{pod_veths, unpin, vlan},
+    error::{DatapathError, Result},
+    maps::table,
+    pin_dir::{LINKS_DIR, is_maps_dir, lock_pin_dir, remove_tree},
+};
+
+/// Returns whether any link is pinned below `pin_dir`. If so, Naru's programs are attached, whether
+/// or not an agent is running.
+pub fn has_pinned_links(pin_dir: &Path) -> bool {
+    let links = fs::read_dir(pin_dir.join(LINKS_DIR));
+    links.is_ok_and(|mut links| links.next().is_some())
+}
+
+/// Returns the pin directories of all agents at or below `root`, whether or not they are running.
+pub fn find_pin_dirs(root: &Path) -> Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(root) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(DatapathError::from_io_error(root))?,
+    };
+    let mut children = Vec::new();
+    for entry in entries {
+        let entry = entry.map_err(DatapathError::from_io_error(root))?;
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            children.push(entry.path());
+        }
+    }
+    children.sort();
+    // Every version of the maps has these two pins.
+    let has_our_maps = |dir: &PathBuf| {
+        is_maps_dir(dir)
+            && [table::FRONTENDS, table::BACKENDS]
+                .iter()
+                .all(|map| dir.join(map.name).exists())
+    };
+    let mut found = Vec::new();
+    if children.iter().any(has_our_maps) {
+        found.push(root.to_owned());
+    }
+    for child in &children {
+        found.extend(find_pin_dirs(child)?);
+    }
+    Ok(found)
+}
+
+/// Removes the whole datapath: detaches all programs and deletes all maps and pins below `pin_dir`.
+///
+/// Returns the names of the removed pins. A missing directory is not an error, and other programs'
+/// pins are left alone.
+pub fn detach_and_unpin_all(pin_dir: &Path) -> Result<Vec<String>> {
+    let mut removed = Vec::new();
+    if !pin_dir.exists() {
+        return Ok(removed);
+    }
+    let _lock = lock_pin_dir(pin_dir)?;
+    pod_veths::delete_own_node_veth(pin_dir)?;
+    // The links go before the maps, because an attached program keeps using the maps.
+    let links = pin_dir.join(LINKS_DIR);
+    for pin in fs::read_dir(&links).into_iter().flatten().flatten() {
+        unpin::detach_pinned(&pin.path())?;
+    }
+    remove_tree(&links, &mut removed)?;
+    vlan::restore_vlan_stripping(pin_dir, &BTreeSet::new())?;
+    for entry in fs::read_dir(pin_dir).map_err(DatapathError::from_io_error(pin_dir))? {
+        let path = entry.map_err(DatapathError::from_io_error(pin_dir))?.path();
+        if is_maps_dir(&path) {
+            remove_tree(&path, &mut removed)?;
+        }
+    }
+    match fs::remove_dir(pin_dir) {
+        // The directory also holds another program's pins.
+        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
+        result => result.map_err(DatapathError::from_io_error(pin_dir))?,
+    }
+    Ok(removed)
+}

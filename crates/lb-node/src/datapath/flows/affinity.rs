@@ -1,0 +1,172 @@
+//! Keeps session affinities alive while their clients have connections.
+//!
+//! The BPF programs renew an affinity only for a new flow, so that the packets of established flows
+//! need no further lookup. The agent does the rest by scanning the flow table.
+
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use aya::maps::MapError;
+use lb_common::{
+    FlowOrigin, FlowState, Frontend, Protocol, ServiceClient, SessionAffinityEntry,
+    affinity_link::{HAS_LINKS, MAX_LINKED_PORTS, ServiceBackend},
+    config::MAX_AFFINITY_CLIENTS,
+};
+
+use crate::{
+    compile::image::MapImage,
+    datapath::{
+        Datapath,
+        error::Result,
+        kernel::clock::current_tick,
+        maps::{flow_tables::StoredFlow, shared::MapSet},
+    },
+};
+
+/// The longest time between two renewals. The entry of a closed connection lasts for longer, so a
+/// renewal still finds the time at which it ended.
+const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The clients' session affinities, for one use on another thread.
+pub struct SessionAffinities {
+    image: MapImage,
+    maps: MapSet,
+}
+
+impl Datapath {
+    /// Returns the interval at which [`SessionAffinities::renew`] must run so that no affinity of a
+    /// connected client expires, or `None` if no service has session affinity.
+    pub fn affinity_renewal_interval(&self) -> Option<Duration> {
+        let settings = self.applied_image()?.affinity_timeout_by_service.values();
+        let shortest = settings.map(|setting| setting & !HAS_LINKS).min()?;
+        Some(MAX_RENEWAL_INTERVAL.min(Duration::from_secs(shortest.into()) / 4))
+    }
+
+    /// Opens the session affinities of the services that were last applied.
+    pub fn open_session_affinities(&self) -> SessionAffinities {
+        SessionAffinities {
+            image: self.applied_image().cloned().unwrap_or_default(),
+            maps: self.maps.clone(),
+        }
+    }
+}
+
+impl SessionAffinities {
+    /// Makes each affinity last for its timeout from the time at which its client was last active, on
+    /// all ports that it spans. A client without an affinity gets none, because its backend may have
+    /// lost its clients on purpose.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the clock or the map cannot be read, or an affinity cannot be written.
+    pub fn renew(&self) -> Result<()> {
+        let now = current_tick()?;
+        let mut ticks_left_by_client = HashMap::new();
+        for stored in self.maps.flow_tables.iter() {
+            if let Some((client, ticks_left)) = self.find_affinity_of_flow(&stored, now) {
+                let longest = ticks_left_by_client.entry(client).or_insert(0);
+                *longest = ticks_left.max(*longest);
+            }
+        }
+        for (client, ticks_left) in ticks_left_by_client {
+            self.renew_on_linked_ports(client, ticks_left, now)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of clients that are bound to one of the drained `backends`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the clock or the map cannot be read.
+    pub fn count_clients_of_drained(&self, backends: &[SocketAddr]) -> Result<usize> {
+        let is_listed = |member: &&ServiceBackend| {
+            let backend = self.image.backends.get(&member.backend.index());
+            backend.is_some_and(|backend| {
+                backends.contains(&SocketAddr::new(backend.addr.to_ip(), backend.port.get()))
+            })
+        };
+        let drained = self.image.backends_kept_for_affinities.iter();
+        let drained: BTreeSet<_> = drained.filter(is_listed).collect();
+        if drained.is_empty() {
+            return Ok(0);
+        }
+        let (now, mut clients) = (current_tick()?, HashSet::new());
+        // The iteration starts again whenever its current key is evicted.
+        for entry in self.maps.affinity.map.iter().take(2 * MAX_AFFINITY_CLIENTS) {
+            let (client, affinity) = self.maps.affinity.add_map_name_to_error(entry)?;
+            let member = ServiceBackend {
+                service_index: client.service_index,
+                backend: affinity.backend(),
+            };
+            if !affinity.is_expired(now) && drained.contains(&member) {
+                clients.insert(client.addr);
+            }
+        }
+        Ok(clients.len())
+    }
+
+    /// Returns the key of the affinity that a flow keeps alive, and for how many ticks from `now`.
+    fn find_affinity_of_flow(&self, stored: &StoredFlow, now: u32) -> Option<(ServiceClient, u32)> {
+        let (tuple, flow) = (&stored.tuple, &stored.flow);
+        let is_tcp = tuple.protocol == Protocol::Tcp as u8;
+        if flow.is_expired(now) || is_tcp && !flow.state.contains(FlowState::CONFIRMED) {
+            return None;
+        }
+        let service_index = match stored.origin {
+            // The frontend may have got another service index since the flow began.
+            FlowOrigin::External => {
+                let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
+                self.image.lookup_frontend(&frontend)?.service_index()
+            }
+            _ => stored.service_index,
+        };
+        let timeout = self.image.affinity_timeout_by_service.get(&service_index)? & !HAS_LINKS;
+        // With DSR, the backend's FIN does not pass this node, so the first FIN counts as the end.
+        let idle_ticks = match is_tcp && !flow.state.is_closing() {
+            true => 0,
+            false => flow.idle_ticks(now, is_tcp),
+        };
+        let client = ServiceClient {
+            service_index,
+            addr: tuple.src,
+        };
+        Some((client, timeout.checked_sub(idle_ticks)?))
+    }
+
+    fn renew_on_linked_ports(&self, client: ServiceClient, ticks: u32, now: u32) -> Result<()> {
+        let Some(affinity) = self.read_affinity(&client)? else {
+            return Ok(());
+        };
+        let mut member = ServiceBackend {
+            service_index: client.service_index,
+            backend: affinity.backend(),
+        };
+        for _ in 0..MAX_LINKED_PORTS {
+            let key = ServiceClient {
+                service_index: member.service_index,
+                ..client
+            };
+            let present = self.read_affinity(&key)?;
+            if present.is_none_or(|present| present.ticks_left(now) < ticks) {
+                let renewed = SessionAffinityEntry::new(member.backend, now.wrapping_add(ticks));
+                self.maps.affinity.insert(key, renewed)?;
+            }
+            match self.image.affinity_links.get(&member) {
+                Some(next) if next.service_index != client.service_index => member = *next,
+                _ => break,
+            }
+        }
+        Ok(())
+    }
+
+    fn read_affinity(&self, client: &ServiceClient) -> Result<Option<SessionAffinityEntry>> {
+        match self.maps.affinity.map.get(client, 0) {
+            Err(MapError::KeyNotFound) => Ok(None),
+            result => self.maps.affinity.add_map_name_to_error(result).map(Some),
+        }
+    }
+}

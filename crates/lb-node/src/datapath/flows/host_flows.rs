@@ -1,0 +1,176 @@
+//! The agent's part of tracking the host's own connections, see [`lb_common::host_flow`]. It adopts
+//! connections that were opened before the BPF programs could see them, and removes expired ones.
+
+use lb_common::{AddressRoles, FlowState, Frontend, HostStackConnection, Port, Protocol, Tuple};
+
+use crate::{
+    compile::image::MapImage,
+    datapath::{
+        Datapath,
+        error::{DatapathError, Result},
+        kernel::clock::current_tick,
+        maps::{shared::MapSet, table},
+    },
+    net::{self, Connection},
+};
+
+impl MapSet {
+    /// Adds entries for existing connections of the host, each given by its inbound tuple and
+    /// whether it is established. Returns whether any of them goes to a frontend of `image`.
+    fn import_existing_connections(
+        &self,
+        found: Vec<(Tuple, bool)>,
+        image: &MapImage,
+    ) -> Result<bool> {
+        let now = current_tick()?;
+        let mut to_frontends = false;
+        for (inbound, established) in found {
+            // Conntrack keeps entries of dead connections, whose tuple may belong to one of Naru's
+            // flows by now.
+            if self.flow_tables.get(&inbound).is_none() {
+                to_frontends |= image
+                    .lookup_frontend(&destination_as_frontend(&inbound))
+                    .is_some();
+                self.insert_host_flow_if_untracked(inbound, established, now)?;
+            }
+        }
+        if to_frontends {
+            self.adoptions.set(0, self.adoptions.get(0) + 1);
+        }
+        Ok(to_frontends)
+    }
+
+    fn insert_host_flow_if_untracked(
+        &self,
+        inbound: Tuple,
+        established: bool,
+        now: u32,
+    ) -> Result<()> {
+        let translated = self.host_ports.map.get(&inbound.reversed(), 0).is_ok();
+        if translated || self.find_unexpired_host_flow(&inbound, now).is_some() {
+            return Ok(());
+        }
+        let state = match established {
+            true => FlowState(FlowState::REPLIED.0 | FlowState::CONFIRMED.0),
+            false => FlowState::NEW,
+        };
+        let tcp = inbound.protocol == Protocol::Tcp as u8;
+        let flow = HostStackConnection::new(inbound.dst_port, state, tcp, now);
+        self.host_flows.insert(inbound, flow)
+    }
+
+    fn find_unexpired_host_flow(&self, inbound: &Tuple, now: u32) -> Option<HostStackConnection> {
+        let flow = self.host_flows.map.get(inbound, 0).ok();
+        flow.filter(|flow| !flow.is_expired(now))
+    }
+
+    /// Removes expired host flows, so that the LRU map does not evict idle but open connections
+    /// instead.
+    pub(super) fn remove_expired_host_flows(
+        &self,
+        now: u32,
+        is_frontend: impl Fn(&Frontend) -> bool,
+    ) -> Result<()> {
+        let adoptions = self.adoptions.get(0);
+        let mut to_frontends = false;
+        let tuples: Vec<Tuple> = self.host_flows.map.keys().filter_map(Result::ok).collect();
+        for inbound in tuples {
+            match self.find_unexpired_host_flow(&inbound, now) {
+                Some(_) => to_frontends |= is_frontend(&destination_as_frontend(&inbound)),
+                None => self.host_flows.remove(&inbound)?,
+            }
+        }
+        if !to_frontends {
+            // The compare-and-swap fails if the agent has adopted more connections in the meantime.
+            self.adoptions.compare_and_swap(0, adoptions, 0);
+        }
+        let tuples: Vec<Tuple> = self.host_ports.map.keys().filter_map(Result::ok).collect();
+        for outbound in tuples {
+            let flow = self
+                .host_ports
+                .map
+                .get(&outbound, 0)
+                .ok()
+                .and_then(|wire_port| {
+                    let mut inbound = outbound.reversed();
+                    inbound.dst_port = Port::from_network_order(wire_port);
+                    self.find_unexpired_host_flow(&inbound, now)
+                });
+            if flow.is_none_or(|flow| flow.local_port_before_nat() != outbound.src_port) {
+                self.host_ports.remove(&outbound)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Datapath {
+    /// Starts tracking the host's open connections, before the desired map contents `image` make
+    /// Naru intercept packets to their addresses.
+    ///
+    /// Returns whether netfilter carries any connection to a frontend. A failure must not keep
+    /// Services from working, so it is only logged.
+    pub(crate) fn import_existing_host_connections(&mut self, image: &MapImage) -> bool {
+        let adopted = self.try_import_existing_host_connections(image);
+        adopted.unwrap_or_else(|error| {
+            tracing::warn!(
+                "{error}; connections that were open before Naru served their address may break \
+                 (the kernel needs the modules nf_conntrack_netlink and inet_diag)"
+            );
+            false
+        })
+    }
+
+    fn try_import_existing_host_connections(&mut self, image: &MapImage) -> Result<bool> {
+        let mut found = Vec::new();
+        let mut collect = |connection: Connection| {
+            let tuples = inbound_tuples(&connection, image);
+            found.extend(tuples.map(|inbound| (inbound, connection.established)));
+        };
+        let listed = net::visit_conntrack(&mut collect).and(net::visit_sockets(&mut collect));
+        // Half of the map stays for the entries that it has already.
+        let made_room = self.make_room(&[(table::HOST_FLOWS, 2 * found.len())]);
+        let to_frontends = self.maps.import_existing_connections(found, image)?;
+        listed.map_err(|error| DatapathError::Map {
+            map: table::HOST_FLOWS.name,
+            reason: format!("listing the host's connections: {error}"),
+        })?;
+        made_room.map(|()| to_frontends)
+    }
+}
+
+/// Returns the tuples of a connection's inbound packets that Naru could mistake for its own.
+fn inbound_tuples(connection: &Connection, image: &MapImage) -> impl Iterator<Item = Tuple> {
+    let Connection {
+        original, reply, ..
+    } = *connection;
+    let is_dnat = destination_as_frontend(&original) != destination_as_frontend(&reply.reversed());
+    // The host masquerades a client of a side interface on its way to the node that owns the address.
+    // A UDP flow would keep that way for as long as it sends, even if nothing answers there.
+    let is_masqueraded = connection.established && original.src != reply.dst;
+    let to_frontend = (is_dnat || is_masqueraded)
+        && image
+            .lookup_frontend(&destination_as_frontend(&original))
+            .is_some();
+    let usage = image.addresses.get(&reply.dst).copied().unwrap_or_default();
+    // A server in mode `direct` has accepted connections on the VIP itself before it ran Naru.
+    let is_on_frontend = || {
+        let frontend = image.lookup_frontend(&destination_as_frontend(&reply));
+        reply.protocol == Protocol::Tcp as u8 && frontend.is_some()
+    };
+    let to_shared_address = (usage.contains(AddressRoles::SNAT)
+        || usage.contains(AddressRoles::HOST)
+        || is_on_frontend())
+        && !image
+            .local_backends
+            .contains_key(&destination_as_frontend(&reply));
+    let tuples = [
+        to_frontend.then_some(original),
+        to_shared_address.then_some(reply),
+    ];
+    tuples.into_iter().flatten()
+}
+
+fn destination_as_frontend(tuple: &Tuple) -> Frontend {
+    Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol)
+}

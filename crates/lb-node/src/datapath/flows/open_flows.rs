@@ -1,0 +1,57 @@
+//! Corrects the counters of the algorithm `least-connections` by a scan of the flow table.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use lb_common::{BackendId, Flow, OpenFlows};
+
+use crate::datapath::maps::mmap_array::MmapArray;
+
+/// The state of one scan.
+pub(super) struct OpenFlowScan<'a> {
+    counters: &'a MmapArray,
+    /// For each backend whose flows are counted: its counter at the start of the scan, and the open
+    /// flows found since.
+    counted: BTreeMap<BackendId, (OpenFlows, u32)>,
+}
+
+impl<'a> OpenFlowScan<'a> {
+    /// Starts a scan for the flows of `backends`. `counters` is the map `OPEN_FLOWS`.
+    pub(crate) fn start(counters: &'a MmapArray, backends: &BTreeSet<BackendId>) -> Self {
+        let counted = backends
+            .iter()
+            .map(|&id| (id, (OpenFlows(counters.get(id.index() as usize)), 0)));
+        Self {
+            counted: counted.collect(),
+            counters,
+        }
+    }
+
+    /// Records a flow that stays in the table.
+    pub(super) fn record_kept_flow(&mut self, flow: &Flow) {
+        if let Some((_, found)) = self.counted.get_mut(&flow.backend) {
+            *found += u32::from(!flow.state.is_closing());
+        }
+    }
+
+    /// Records a flow that has been removed from the table, which closes it.
+    pub(super) fn record_removed_flow(&mut self, flow: &Flow) {
+        if let Some((before, _)) = self.counted.get_mut(&flow.backend)
+            && !flow.state.is_closing()
+        {
+            // The scan knows that it has not counted this flow.
+            before.0 = before.0.wrapping_add(OpenFlows::ONE_CLOSED);
+            let index = flow.backend.index() as usize;
+            self.counters
+                .update(index, |word| word.wrapping_add(OpenFlows::ONE_CLOSED));
+        }
+    }
+
+    /// Ends the scan and corrects the counters.
+    pub(super) fn correct_counters(self) {
+        for (id, (before, found)) in self.counted {
+            self.counters.update(id.index() as usize, |word| {
+                OpenFlows(word).corrected_by_scan(before, found).0
+            });
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Lists the flows of the flow table.
+
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+
+use lb_common::{Addr, Backend, Flow, Port, Protocol, Tuple};
+
+use crate::{
+    compile::image::BackendTable,
+    datapath::{
+        Datapath, error::Result, kernel::clock::current_tick, maps::flow_tables::FlowTables,
+        options::RemovedBackendPolicy,
+    },
+};
+
+/// A flow from the flow table together with its backend, as listed by `naru flows`.
+#[derive(Clone, Copy, Debug)]
+pub struct FlowEntry {
+    /// The flow's tuple as sent by the client.
+    pub tuple: Tuple,
+    /// The contents of the flow's entry: backend id, state and expiry.
+    pub flow: Flow,
+    /// The source address and port that the backend sees, if the flow is source-NATed.
+    pub snat: Option<(Addr, Port)>,
+    /// The backend that serves the flow, or `None` if it has been removed and no longer receives
+    /// the flow's packets.
+    pub backend: Option<Backend>,
+    /// Time since the flow was last refreshed, in ticks of about one second.
+    pub idle_ticks: u32,
+}
+
+/// Scans the flow table, which takes long if it is large.
+pub struct FlowReader {
+    pub(crate) flow_tables: Arc<FlowTables>,
+    pub(crate) backends: BackendTable,
+    pub(crate) removed_backend_policy: RemovedBackendPolicy,
+}
+
+impl Datapath {
+    /// Returns a reader of the flows and their present backends, for use in another thread.
+    pub fn open_flow_reader(&self) -> FlowReader {
+        FlowReader {
+            flow_tables: self.flow_tables(),
+            backends: self.cached_map_state.backends.clone(),
+            removed_backend_policy: self.options.removed_backend_policy,
+        }
+    }
+
+    /// Returns a shared handle to the flow tables, for reading them from another thread.
+    pub fn flow_tables(&self) -> Arc<FlowTables> {
+        Arc::clone(&self.maps.flow_tables)
+    }
+}
+
+impl FlowReader {
+    /// Counts the open connections of each backend, by backend address. Stateless flows have no
+    /// entry and are not counted.
+    pub fn count_connections_by_backend(&self) -> Result<BTreeMap<SocketAddr, u64>> {
+        let now = current_tick()?;
+        let open = self.flow_tables.iter().map(|stored| stored.flow);
+        let open = open.filter(|flow| !flow.is_expired(now) && !flow.state.is_closed());
+        let mut connections = BTreeMap::new();
+        for flow in open {
+            let backend = self.backends.get(flow.backend.index());
+            if let Some(backend) = backend.filter(|backend| backend.has_id(flow.backend)) {
+                let address = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
+                *connections.entry(address).or_default() += 1;
+            }
+        }
+        Ok(connections)
+    }
+
+    /// Returns up to `limit` unexpired flows from the flow table, and whether there are more.
+    pub fn list_flows(&self, limit: usize) -> Result<(Vec<FlowEntry>, bool)> {
+        let now = current_tick()?;
+        let mut flows = Vec::new();
+        for stored in self.flow_tables.iter() {
+            let (tuple, flow) = (stored.tuple, stored.flow);
+            if flow.is_expired(now) {
+                continue;
+            }
+            if flows.len() == limit {
+                return Ok((flows, true));
+            }
+            let backend = self.backends.get(flow.backend.index());
+            let policy = self.removed_backend_policy;
+            let serving = backend.filter(|backend| policy.keeps_forwarding(&tuple, &flow, backend));
+            flows.push(FlowEntry {
+                tuple,
+                flow,
+                snat: stored.snat_endpoint(),
+                backend: serving.copied(),
+                idle_ticks: flow.idle_ticks(now, tuple.protocol == Protocol::Tcp as u8),
+            });
+        }
+        Ok((flows, false))
+    }
+}

@@ -1,0 +1,156 @@
+//! Ends the flows of failed backends and nodes in the flow table.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+};
+
+use lb_common::{Addr, BackendId, Flow, FlowOrigin, FlowState, Protocol, Tuple, path_probe};
+
+use super::reader::FlowReader;
+use crate::datapath::{
+    error::Result,
+    kernel::clock::current_tick,
+    maps::flow_tables::{NewFlow, StoredFlow},
+    options::RemovedBackendPolicy,
+};
+
+/// The backends of one service whose connections are to be reset.
+#[derive(Clone, Debug, Default)]
+pub struct FailedBackends {
+    /// The backends' addresses. The port is 0 for a port range.
+    pub addresses: BTreeSet<SocketAddr>,
+    /// The other nodes to which only the connections of these backends are forwarded.
+    pub nodes: BTreeSet<IpAddr>,
+}
+
+/// The failed backends by service index. Another service may have the same backend, and keeps its
+/// connections.
+pub type FailedBackendsByService = BTreeMap<u32, FailedBackends>;
+
+/// A node that has died, with the connections that cannot continue without it.
+#[derive(Clone, Debug, Default)]
+pub struct DeadNode {
+    /// The VIPs that the node has owned.
+    pub vips: BTreeSet<Addr>,
+    /// The node's own addresses, and those of its backends.
+    pub addresses: BTreeSet<Addr>,
+}
+
+impl FlowReader {
+    /// Returns the clients' tuples of the open TCP connections that depend on `node`.
+    pub fn list_connections_through(&self, node: &DeadNode) -> Result<Vec<Tuple>> {
+        let connections = self.find_connections_through(node, current_tick()?);
+        Ok(connections.map(|stored| stored.tuple).collect())
+    }
+
+    /// Gives those connections a backend that does not exist. The program then answers their segments
+    /// with a reset, even while resets are held. Returns the clients' tuples.
+    pub fn abort_connections_through(&self, node: &DeadNode) -> Result<Vec<Tuple>> {
+        let now = current_tick()?;
+        let connections: Vec<StoredFlow> = self.find_connections_through(node, now).collect();
+        let aborted = connections
+            .iter()
+            .filter(|stored| self.abort_connection(stored, now));
+        Ok(aborted.map(|stored| stored.tuple).collect())
+    }
+
+    /// Aborts the open TCP connections to the `failed` backends in the same way. Returns the clients'
+    /// tuples.
+    pub fn abort_connections_to(&self, failed: &FailedBackendsByService) -> Result<Vec<Tuple>> {
+        let now = current_tick()?;
+        let leads_to = |stored: &StoredFlow, failed: &FailedBackends| {
+            if let Some(node) = stored.serving_node() {
+                return failed.nodes.contains(&node.to_ip());
+            }
+            let id = stored.flow.backend;
+            self.backends.get(id.index()).is_some_and(|backend| {
+                let address = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
+                backend.has_id(id) && failed.addresses.contains(&address)
+            })
+        };
+        let connections = self.flow_tables.iter().filter(|stored| {
+            let failed = failed.get(&stored.service_index);
+            is_open_connection(stored, now) && failed.is_some_and(|failed| leads_to(stored, failed))
+        });
+        let aborted = connections.filter(|stored| self.abort_connection(stored, now));
+        Ok(aborted.map(|stored| stored.tuple).collect())
+    }
+
+    /// Returns false if a packet has changed the flow since it was read, or its entry was lost.
+    fn abort_connection(&self, stored: &StoredFlow, now: u32) -> bool {
+        if !self.flow_tables.remove(stored) {
+            return false;
+        }
+        // With this policy, the program forwards the flows of internal clients whose backend is gone.
+        // It resets those that have no entry.
+        if stored.origin != FlowOrigin::External
+            && self.removed_backend_policy != RemovedBackendPolicy::Reset
+        {
+            return true;
+        }
+        let Tuple {
+            src: client,
+            src_port: client_port,
+            dst: vip,
+            dst_port: vip_port,
+            ..
+        } = stored.tuple;
+        let aborted = NewFlow {
+            tuple: stored.tuple,
+            translated: Tuple::new(client, client_port, vip, vip_port, 0),
+            flow: Flow::new(
+                BackendId::NONE,
+                now,
+                FlowState(stored.flow.state.0 & !FlowState::NAT.0),
+                true,
+            ),
+            service_index: stored.origin.tag_service_index(stored.service_index),
+        };
+        self.flow_tables.insert(&aborted, now).is_some()
+    }
+
+    /// Removes the datagram flows that are forwarded to one of `addresses`, or have one as their SNAT source.
+    /// Their next datagram then starts a new flow.
+    pub fn remove_datagram_flows_through(&self, addresses: &BTreeSet<Addr>) {
+        for stored in self.flow_tables.iter() {
+            let source = stored.snat_endpoint().map(|(source, _)| source);
+            let relay = stored.serving_node().or(source);
+            if stored.tuple.protocol != Protocol::Tcp as u8
+                && !stored.has_remapped_client_port()
+                && relay.is_some_and(|relay| addresses.contains(&relay))
+            {
+                self.flow_tables.remove(&stored);
+            }
+        }
+    }
+
+    fn find_connections_through<'a>(
+        &'a self,
+        node: &'a DeadNode,
+        now: u32,
+    ) -> impl Iterator<Item = StoredFlow> {
+        self.flow_tables.iter().filter(move |stored| {
+            let id = stored.flow.backend;
+            let backend = self
+                .backends
+                .get(id.index())
+                .filter(|backend| backend.has_id(id));
+            let next_hop = stored
+                .serving_node()
+                .or(backend.map(|backend| backend.addr));
+            is_open_connection(stored, now)
+                && stored.origin == FlowOrigin::External
+                && node.vips.contains(&stored.tuple.dst)
+                && next_hop.is_some_and(|addr| node.addresses.contains(&addr))
+        })
+    }
+}
+
+fn is_open_connection(stored: &StoredFlow, now: u32) -> bool {
+    stored.tuple.protocol == Protocol::Tcp as u8
+        && stored.flow.state.contains(FlowState::CONFIRMED)
+        && !stored.flow.state.is_closed()
+        && !stored.flow.is_expired(now)
+        && !path_probe::is_reserved_for_synthetic_probes(stored.tuple.src_port)
+}

@@ -1,0 +1,350 @@
+//! Finds the flow entries and session affinities that have changed, and reads them as replicas.
+//!
+//! The BPF programs report nothing, so replication adds no work to the path of a packet. The flow
+//! table is scanned instead, through shared memory. An entry is identified by its index: that in
+//! the flow table, or a higher one for a session affinity.
+
+use std::collections::{BTreeMap, HashMap};
+
+use lb_common::{
+    Addr, AddressRoles, Backend, BackendId, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend,
+    Hook, PackedTableEntry, Protocol, ServiceClient, SessionAffinityEntry, Verdict,
+    config::MAX_AFFINITY_CLIENTS,
+    flow::{self, TICK_MASK},
+    path_probe,
+};
+
+use super::types::{AffinityReplica, FlowReplica, FlowRoute, Replica, ServiceSnapshot};
+use crate::datapath::{
+    Datapath,
+    error::Result,
+    kernel::clock::current_tick,
+    maps::{
+        flow_tables::set_bits,
+        shared::{CurrentMaps, MapSet},
+    },
+};
+
+/// Reads replicas from the maps, on another thread.
+pub struct ReplicaExporter {
+    current_maps: CurrentMaps,
+    /// The maps of the last scan.
+    maps: MapSet,
+    services: ServiceSnapshot,
+    /// A frontend of each service with session affinity, by service index.
+    affinity_frontends: BTreeMap<u32, Frontend>,
+    /// Whether the services have changed since `affinity_frontends` was computed.
+    affinity_frontends_are_stale: bool,
+    /// The [`FlowVersion`] of each entry of the flow table at the last scan, or 0 if it is not
+    /// exported. It is as long as the table can get, so that the indices of the affinities stay.
+    flow_versions: Vec<u64>,
+    /// One bit for each element of `flow_versions` that is not 0.
+    exported_flows: Vec<u64>,
+    /// The session affinities at the last scan, by index minus the size of the flow table.
+    affinities: Vec<Option<(ServiceClient, SessionAffinityEntry)>>,
+    /// The tick of the last scan.
+    now: u32,
+}
+
+/// The parts of a flow entry whose change must be exported.
+#[derive(Clone, Copy)]
+struct FlowVersion {
+    /// A hash of everything but the expiry.
+    identity: u64,
+    /// Whether a packet has arrived in a later tick than the first.
+    was_refreshed: bool,
+    expires_at_tick: u32,
+}
+
+impl FlowVersion {
+    const REFRESHED: u64 = TICK_MASK as u64 + 1;
+    const IDENTITY_MASK: u64 = !(2 * Self::REFRESHED - 1);
+
+    fn from_entry(entry: PackedTableEntry) -> Self {
+        let flow = Flow::from_entry(entry);
+        let mixed = (entry.0[0].rotate_right(PackedTableEntry::FINGERPRINT_SHIFT)
+            ^ u64::from(flow.backend.0))
+        .wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        Self {
+            // The top bit keeps the word from being 0.
+            identity: (mixed ^ entry.0[0] << 32) & Self::IDENTITY_MASK | 1 << 63,
+            was_refreshed: false,
+            expires_at_tick: flow.expires_at_tick,
+        }
+    }
+
+    const fn from_word(word: u64) -> Self {
+        Self {
+            identity: word & Self::IDENTITY_MASK,
+            was_refreshed: word & Self::REFRESHED != 0,
+            expires_at_tick: word as u32 & TICK_MASK,
+        }
+    }
+
+    fn to_word(self) -> u64 {
+        self.identity
+            | (u64::from(self.was_refreshed) * Self::REFRESHED)
+            | u64::from(self.expires_at_tick)
+    }
+
+    /// Returns the version after a scan has found `current` at tick `now`. A refresh makes a new
+    /// version only once in a quarter of the timeout, and the first time for a datagram flow.
+    fn after_scan(self, current: Self, now: u32) -> Self {
+        if current.identity != self.identity {
+            return current;
+        }
+        let extended_by = flow::ticks_left(current.expires_at_tick, self.expires_at_tick);
+        let ticks_left = flow::ticks_left(current.expires_at_tick, now);
+        let may_be_datagrams = ticks_left <= FlowState::REPLIED.idle_timeout_ticks(false) + 1;
+        let is_first_refresh = may_be_datagrams && !self.was_refreshed && extended_by > 0;
+        match is_first_refresh || extended_by > ticks_left / 4 {
+            true => Self {
+                was_refreshed: true,
+                ..current
+            },
+            false => self,
+        }
+    }
+}
+
+impl Datapath {
+    /// Creates an exporter for this datapath's flows and session affinities.
+    pub fn create_replica_exporter(&self) -> ReplicaExporter {
+        let capacity = self.largest_flow_entry_count() as usize;
+        ReplicaExporter {
+            current_maps: self.current_maps.clone(),
+            maps: self.maps.clone(),
+            services: self.snapshot_services(),
+            affinity_frontends: BTreeMap::new(),
+            affinity_frontends_are_stale: true,
+            // The pages stay unallocated until flows use them.
+            flow_versions: vec![0; capacity],
+            exported_flows: vec![0; capacity.div_ceil(u64::BITS as usize)],
+            affinities: Vec::new(),
+            now: 0,
+        }
+    }
+}
+
+impl ReplicaExporter {
+    /// Replaces the services against which the entries are interpreted.
+    pub fn set_services(&mut self, services: &ServiceSnapshot) {
+        if self.services != *services {
+            self.services.clone_from(services);
+            self.affinity_frontends_are_stale = true;
+        }
+    }
+
+    /// Returns the number of clients' packets that have been forwarded so far. While it stays the
+    /// same, the BPF programs create no flow, and a scan is unnecessary.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the counters cannot be read.
+    pub fn count_forwarded_packets(&self) -> Result<u64> {
+        let mut packets = 0_u64;
+        for hook in [Hook::Xdp, Hook::TcIngress] {
+            for verdict in [
+                Verdict::ForwardLocal,
+                Verdict::ForwardNat,
+                Verdict::ForwardDsr,
+            ] {
+                let count = self
+                    .maps
+                    .verdicts
+                    .sum_over_cpus(verdict.counter_index(hook))?;
+                packets = packets.wrapping_add(count.packets);
+            }
+        }
+        Ok(packets)
+    }
+
+    /// Returns the indices of the entries that have appeared, changed or ended since the last scan.
+    /// Connections that have not completed their handshake count only for the VIPs for which
+    /// `includes_handshakes` holds, because a SYN flood consists of them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the clock or the session affinities cannot be read. The next scan then reports the
+    /// changes.
+    pub fn scan(&mut self, includes_handshakes: impl Fn(Addr) -> bool) -> Result<Vec<u32>> {
+        self.follow_resize();
+        self.now = current_tick()?;
+        let mut changed = self.scan_affinities()?;
+        for (chunk, exported) in self.exported_flows.iter_mut().enumerate() {
+            let first = chunk as u32 * u64::BITS;
+            let candidates = self.maps.flow_tables.occupied_entries_from(first) | *exported;
+            if candidates == 0 {
+                continue;
+            }
+            for bit in set_bits(candidates) {
+                let entry = self.maps.flow_tables.read_packed_entry(first + bit);
+                let flow = Flow::from_entry(entry);
+                let is_exported = entry.is_occupied()
+                    && flow.backend.index() != 0
+                    && !flow.is_expired(self.now)
+                    && !flow.state.is_closed()
+                    && (flow.state.contains(FlowState::CONFIRMED)
+                        || self
+                            .maps
+                            .flow_tables
+                            .read_flow(first + bit)
+                            .is_some_and(|stored| includes_handshakes(stored.tuple.dst)));
+                let stored = &mut self.flow_versions[(first + bit) as usize];
+                let version = match is_exported {
+                    true => FlowVersion::from_word(*stored)
+                        .after_scan(FlowVersion::from_entry(entry), self.now)
+                        .to_word(),
+                    false => 0,
+                };
+                if version != *stored {
+                    *stored = version;
+                    *exported = *exported & !(1 << bit) | u64::from(is_exported) << bit;
+                    changed.push(first + bit);
+                }
+            }
+        }
+        Ok(changed)
+    }
+
+    /// Follows a resize, which frees the old maps. The flows then have other indices, which the next
+    /// scan reports as changes.
+    pub fn follow_resize(&mut self) {
+        self.maps
+            .clone_from(&self.current_maps.prevent_replacement());
+    }
+
+    fn scan_affinities(&mut self) -> Result<Vec<u32>> {
+        if std::mem::take(&mut self.affinity_frontends_are_stale) {
+            self.affinity_frontends = find_affinity_frontends(&self.services);
+        }
+        let frontends = &self.affinity_frontends;
+        let mut current = HashMap::new();
+        if !frontends.is_empty() {
+            // The iteration starts again whenever its current key is evicted.
+            for entry in self.maps.affinity.map.iter().take(2 * MAX_AFFINITY_CLIENTS) {
+                let (client, affinity) = self.maps.affinity.add_map_name_to_error(entry)?;
+                if frontends.contains_key(&client.service_index) && !affinity.is_expired(self.now) {
+                    current.insert(client, affinity);
+                }
+            }
+        }
+        let (first_index, mut changed) = (self.flow_versions.len() as u32, Vec::new());
+        for (index, known) in (first_index..).zip(&mut self.affinities) {
+            let latest = known.and_then(|(client, _)| current.remove_entry(&client));
+            if std::mem::replace(known, latest) != latest {
+                changed.push(index);
+            }
+        }
+        let mut position = 0;
+        for added in current {
+            while self.affinities.get(position).is_some_and(Option::is_some) {
+                position += 1;
+            }
+            match self.affinities.get_mut(position) {
+                Some(free) => *free = Some(added),
+                None => self.affinities.push(Some(added)),
+            }
+            changed.push(first_index + position as u32);
+        }
+        Ok(changed)
+    }
+
+    /// Returns the indices of all entries that the last scan found.
+    pub fn indices(&self) -> impl Iterator<Item = u32> {
+        let chunks = (0..).step_by(u64::BITS as usize).zip(&self.exported_flows);
+        let flows = chunks.flat_map(|(first, mask)| set_bits(*mask).map(move |bit| first + bit));
+        let affinities = (self.flow_versions.len() as u32..).zip(&self.affinities);
+        flows.chain(affinities.filter_map(|(index, affinity)| affinity.map(|_| index)))
+    }
+
+    /// Returns the entry at `index`, or `None` if there is none that another node could use.
+    pub fn read(&self, index: u32) -> Option<Replica> {
+        match (index as usize).checked_sub(self.flow_versions.len()) {
+            None => self.read_flow(index).map(Replica::Flow),
+            Some(position) => self.read_affinity(position).map(Replica::Affinity),
+        }
+    }
+
+    fn read_flow(&self, index: u32) -> Option<FlowReplica> {
+        let version = *self.flow_versions.get(index as usize)?;
+        let stored = self
+            .maps
+            .flow_tables
+            .read_flow(index)
+            .filter(|_| version != 0)?;
+        let (tuple, flow) = (stored.tuple, stored.flow);
+        let is_tcp = tuple.protocol == Protocol::Tcp as u8;
+        if stored.origin != FlowOrigin::External
+            || flow.state.is_closed()
+            || path_probe::is_reserved_for_synthetic_probes(tuple.src_port)
+        {
+            return None;
+        }
+        let backend = self.find_backend(flow.backend)?;
+        let route = match (stored.snat_endpoint(), backend.mode()) {
+            (Some((source, port)), _) if source == tuple.dst => FlowRoute::VipSnat(port),
+            (_, ForwardingMode::Local) => FlowRoute::Local,
+            (None, ForwardingMode::Dsr) => FlowRoute::Dsr(backend.dsr_node_addr),
+            _ => FlowRoute::NodeSnat,
+        };
+        // Most datagram flows are one request and one reply. Without the replies in sight, only the
+        // passing of time tells the others apart.
+        let is_long_lived = flow.state.contains(FlowState::CONFIRMED)
+            && (stored.reply_tuple.is_some() || FlowVersion::from_word(version).was_refreshed);
+        (is_tcp || is_long_lived).then(|| FlowReplica {
+            tuple,
+            backend: (backend.addr, backend.port),
+            route,
+            state: flow.state,
+            idle_ticks: flow.idle_ticks(self.now, is_tcp),
+        })
+    }
+
+    fn read_affinity(&self, position: usize) -> Option<AffinityReplica> {
+        let (client, affinity) = (*self.affinities.get(position)?)?;
+        let backend = self.find_backend(affinity.backend())?;
+        let key = self.affinity_frontends.get(&client.service_index)?;
+        Some(AffinityReplica {
+            frontend: Frontend::new(key.addr, key.port, key.protocol),
+            client: client.addr,
+            backend: (backend.addr, backend.port),
+            ticks_left: affinity.ticks_left(self.now),
+        })
+    }
+
+    fn find_backend(&self, id: BackendId) -> Option<Backend> {
+        let has_id = |backend: &Backend| backend.has_id(id);
+        let known = self
+            .services
+            .backends
+            .get(id.index())
+            .copied()
+            .filter(has_id);
+        // A flow can use a new backend before the snapshot has it.
+        known.or_else(|| self.maps.backends.get(id.index()).ok().filter(has_id))
+    }
+
+    /// Removes the flow at `index` from the flow table if `is_obsolete` holds for its replica.
+    pub fn remove_flow_if(&self, index: u32, is_obsolete: impl Fn(&FlowReplica) -> bool) -> bool {
+        let replica = self.read_flow(index).filter(is_obsolete);
+        let stored = replica.and_then(|replica| self.maps.flow_tables.get(&replica.tuple));
+        stored.is_some_and(|stored| self.maps.flow_tables.remove(&stored))
+    }
+}
+
+/// Returns a frontend that may move between nodes for each service with session affinity, by service
+/// index. A floating address counts as an address of the host.
+fn find_affinity_frontends(services: &ServiceSnapshot) -> BTreeMap<u32, Frontend> {
+    let frontends = services.frontends.iter();
+    let with_affinity = frontends.filter(|(frontend, value)| {
+        let table = services.slot_tables.get(&value.service_index());
+        let may_be_floating = services.has_role(frontend.addr, AddressRoles::HOST)
+            && !services.node_ports.contains_key(*frontend);
+        table.is_some_and(|table| table.has_affinity())
+            && (may_be_floating || services.has_role(frontend.addr, AddressRoles::ANNOUNCED))
+    });
+    with_affinity
+        .map(|(frontend, value)| (value.service_index(), *frontend))
+        .collect()
+}

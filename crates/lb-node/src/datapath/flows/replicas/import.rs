@@ -1,0 +1,420 @@
+//! Writes the replicas of other nodes into this node's maps.
+//!
+//! A flow that this node can continue by itself gets an ordinary entry. Any other flow
+//! gets an entry that forwards its packets to the node that serves it.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use lb_common::{
+    Addr, AddressRoles, Backend, BackendId, Flow, FlowState, ForwardingMode, Frontend, Port,
+    ServiceClient, SessionAffinityEntry, Slot, Tuple, affinity_link::ServiceBackend, flow, hash,
+};
+
+use super::types::{AffinityReplica, FlowReplica, FlowRoute, Replica, ServiceSnapshot};
+use crate::{
+    compile::image,
+    datapath::{
+        Datapath,
+        error::Result,
+        kernel::clock::current_tick,
+        maps::{
+            flow_tables::{NewFlow, StoredFlow},
+            shared::{CurrentMaps, MapSet},
+        },
+        services::{caches::snat_cache_offset_and_words, drain_window::slot_range},
+    },
+    net,
+};
+
+/// Number of attempts to insert a flow while packets change the same entries.
+const INSERT_ATTEMPTS: usize = 3;
+/// The idle time up to which a replica's connection is taken to be still open.
+const ACTIVE_TICKS: u32 = 30;
+/// The unit of the flow clock.
+const TICK: Duration = Duration::from_nanos(1 << 30);
+
+/// Writes replicas into the maps, on another thread.
+pub struct ReplicaImporter {
+    current_maps: CurrentMaps,
+    /// The maps of the last import.
+    maps: MapSet,
+    /// The number of entries that the flow table can grow to.
+    largest_flow_entry_count: u32,
+    stored_replica_count: Arc<AtomicUsize>,
+    slot_update_counter: Arc<AtomicU64>,
+    flow_hash_seed: u64,
+    services: ServiceSnapshot,
+    /// The addresses that other nodes no longer have. Any replica replaces an entry that names one.
+    former_node_addresses: BTreeSet<Addr>,
+    /// The addresses of the nodes that do not forward packets.
+    failed_node_addresses: BTreeSet<Addr>,
+    has_warned_of_conntrack: bool,
+}
+
+impl Datapath {
+    /// Creates an importer that writes into this datapath's maps.
+    pub fn create_replica_importer(&self) -> ReplicaImporter {
+        ReplicaImporter {
+            current_maps: self.current_maps.clone(),
+            maps: self.maps.clone(),
+            largest_flow_entry_count: self.largest_flow_entry_count(),
+            stored_replica_count: Arc::clone(&self.resize.stored_replica_count),
+            slot_update_counter: self.cached_map_state.drain_timers.slot_update_counter(),
+            flow_hash_seed: self.options.flow_hash_seed,
+            services: self.snapshot_services(),
+            former_node_addresses: BTreeSet::new(),
+            failed_node_addresses: BTreeSet::new(),
+            has_warned_of_conntrack: false,
+        }
+    }
+}
+
+impl ReplicaImporter {
+    /// Replaces the services against which replicas are interpreted.
+    pub fn set_services(&mut self, services: &ServiceSnapshot) {
+        self.services.clone_from(services);
+    }
+
+    /// Records that another node's address has changed, so that importing its replicas again
+    /// corrects the entries that forward to it. `None` means that it has no address on a shared link.
+    pub fn record_node_address_change(&mut self, old: Option<Addr>, new: Option<Addr>) {
+        self.former_node_addresses.extend(old);
+        self.former_node_addresses.retain(|addr| Some(*addr) != new);
+    }
+
+    /// Replaces the addresses of the nodes to which no datagram flow is forwarded.
+    pub fn set_failed_nodes(&mut self, addresses: &BTreeSet<Addr>) {
+        self.failed_node_addresses.clone_from(addresses);
+    }
+
+    /// Returns the number of flows and session affinities that the maps can grow to hold.
+    pub fn capacity(&self) -> usize {
+        self.largest_flow_entry_count as usize + lb_common::config::MAX_AFFINITY_CLIENTS
+    }
+
+    /// Records how many replicas a failover may import, so that the maps grow before it happens.
+    pub fn reserve_room_for_replicas(&self, count: usize) {
+        self.stored_replica_count.store(count, Ordering::Relaxed);
+    }
+
+    /// Writes a replica into the maps, unless this node has a better entry or has no room. `origin`
+    /// is the address to which packets for the exporting node are forwarded, if it has one. Returns
+    /// whether the maps changed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the clock cannot be read or a session affinity cannot be written.
+    pub fn import(&mut self, replica: &Replica, origin: Option<Addr>) -> Result<bool> {
+        let current_maps = self.current_maps.clone();
+        let maps = current_maps.prevent_replacement();
+        self.maps.clone_from(&maps);
+        let now = current_tick()?;
+        match replica {
+            Replica::Flow(flow) => {
+                let new = self.build_flow(flow, origin, now);
+                if let Some(new) = &new {
+                    self.inform_conntrack(new, now);
+                }
+                Ok(new.is_some_and(|new| self.insert_flow(&new, flow, now)))
+            }
+            Replica::Affinity(affinity) => self.import_affinity(affinity, now),
+        }
+    }
+
+    /// Gives conntrack an entry for an open flow whose packets will pass this node's stack. An entry
+    /// from an earlier time on this node needs that too, because its TCP windows are out of date.
+    fn inform_conntrack(&mut self, new: &NewFlow, now: u32) {
+        let Flow { backend, state, .. } = new.flow;
+        let passes_stack = self
+            .services
+            .backends
+            .get(backend.index())
+            .is_some_and(|stored| stored.has_id(backend) && stored.mode() == ForwardingMode::Local);
+        let is_open =
+            state.contains(FlowState::REPLIED) && !state.is_closed() && !new.flow.is_expired(now);
+        if !passes_stack || !is_open {
+            return;
+        }
+        let timeout = TICK * flow::ticks_left(new.flow.expires_at_tick, now);
+        if let Err(error) = net::insert_conntrack_entry(&new.translated, timeout)
+            && !std::mem::replace(&mut self.has_warned_of_conntrack, true)
+        {
+            tracing::warn!(
+                "conntrack refuses a connection of another node: {error}; such connections may stall \
+                 behind masquerading or a firewall (the kernel needs the module nf_conntrack_netlink)"
+            );
+        }
+    }
+
+    /// Follows a resize, which frees the old maps.
+    pub fn follow_resize(&mut self) {
+        self.maps
+            .clone_from(&self.current_maps.prevent_replacement());
+    }
+
+    /// Returns the entry with which this node continues the flow, or `None` if it needs none or
+    /// cannot continue.
+    fn build_flow(&self, replica: &FlowReplica, origin: Option<Addr>, now: u32) -> Option<NewFlow> {
+        let tuple = replica.tuple;
+        let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
+        let (frontends, ranges) = (&self.services.frontends, &self.services.port_ranges);
+        let service_index = image::lookup_frontend(frontends, ranges, &frontend)?.service_index();
+        // One node may have a single port where the other has a range, while their files differ.
+        let (server, port) = replica.backend;
+        let equivalent_port = match port {
+            _ if port == Port::default() => Some(tuple.dst_port),
+            _ if port == tuple.dst_port => Some(Port::default()),
+            _ => None,
+        };
+        let with_mode = |mode: ForwardingMode| {
+            let ports = std::iter::once(port).chain(equivalent_port);
+            let mut backends =
+                ports.flat_map(|port| self.find_backends((server, port), tuple.protocol));
+            backends.find(|backend| backend.mode() == mode)
+        };
+        let last_packet = now.wrapping_sub(replica.idle_ticks);
+        let without_nat = |backend: BackendId, dst: Addr| NewFlow {
+            tuple,
+            translated: Tuple::new(tuple.src, tuple.src_port, dst, tuple.dst_port, 0),
+            flow: Flow::new(
+                backend,
+                last_packet,
+                FlowState(replica.state.0 & !FlowState::NAT.0),
+                replica.is_tcp(),
+            ),
+            service_index,
+        };
+        // An endpoint that has fallen back to NAT keeps its DSR backend for a while, whose path may not work.
+        let by_dsr = || {
+            let backend = with_mode(ForwardingMode::Dsr)?;
+            let is_replaced =
+                backend.accepts_new_flows == 0 && with_mode(ForwardingMode::Nat).is_some();
+            (!is_replaced).then(|| without_nat(backend.id, tuple.dst))
+        };
+        // The replies of a plain server follow its gateway address to this node. A replica does not
+        // say which source port a flow was given after a collision.
+        let by_dnat = || {
+            let backend = with_mode(ForwardingMode::Local)?;
+            let port = backend.port_for(tuple.dst_port);
+            let keeps_source = !replica.state.contains(FlowState::NAT);
+            (backend.is_plain_server() && keeps_source).then(|| NewFlow {
+                translated: Tuple::new(
+                    tuple.src,
+                    tuple.src_port,
+                    backend.addr,
+                    port,
+                    tuple.protocol,
+                ),
+                ..without_nat(backend.id, tuple.dst)
+            })
+        };
+        // A connection waits for a failed node. A datagram is better sent to a new backend.
+        let through = |node: Addr| {
+            (replica.is_tcp() || !self.failed_node_addresses.contains(&node))
+                .then(|| without_nat(BackendId::PREVIOUS_OWNER, node))
+        };
+        match replica.route {
+            // This node has seen every packet of the flow, and has chosen the backend itself.
+            FlowRoute::Dsr(_) if with_mode(ForwardingMode::Local).is_some() => None,
+            FlowRoute::Dsr(node) => by_dsr().or_else(|| through(node)),
+            FlowRoute::Local => by_dnat().or_else(by_dsr).or_else(|| through(origin?)),
+            FlowRoute::NodeSnat => through(origin?),
+            FlowRoute::VipSnat(snat_port) => {
+                let modes = [
+                    ForwardingMode::Nat,
+                    ForwardingMode::Local,
+                    ForwardingMode::Dsr,
+                ];
+                let backend = modes.into_iter().find_map(with_mode)?;
+                let flow = Flow {
+                    snat_port,
+                    snat_addr_cache_index: self.snat_cache_index(tuple.dst, backend),
+                    ..Flow::new(
+                        backend.id,
+                        last_packet,
+                        FlowState(replica.state.0 | FlowState::NAT.0),
+                        replica.is_tcp(),
+                    )
+                };
+                let translated = Tuple::new(
+                    tuple.dst,
+                    snat_port,
+                    backend.addr,
+                    backend.port_for(tuple.dst_port),
+                    tuple.protocol,
+                );
+                let accepts_replies = self
+                    .services
+                    .has_role(tuple.dst, AddressRoles::VIP_SNAT_REPLIES);
+                accepts_replies.then_some(NewFlow {
+                    tuple,
+                    translated,
+                    flow,
+                    service_index,
+                })
+            }
+        }
+    }
+
+    /// Returns the backends that exist for an endpoint, one for each way of reaching it.
+    fn find_backends(
+        &self,
+        (addr, port): (Addr, Port),
+        protocol: u8,
+    ) -> impl Iterator<Item = &Backend> {
+        let endpoint = Frontend::new(addr, port, protocol);
+        let backends = self.services.backends.for_endpoint(endpoint);
+        backends.filter(|backend| backend.liveness != 0)
+    }
+
+    /// Returns the [`Flow::snat_addr_cache_index`] of a flow with the source address `vip`. For a
+    /// local backend, a value other than 0 tells the fast path that the address is translated.
+    fn snat_cache_index(&self, vip: Addr, backend: &Backend) -> u8 {
+        let (offset, words) = snat_cache_offset_and_words(&vip);
+        let is_cached = [offset, offset + 1].map(|word| self.maps.snat_addrs.get(word)) == words;
+        match is_cached || backend.mode() == ForwardingMode::Local {
+            true => flow::snat_addr_cache_index(&vip),
+            false => 0,
+        }
+    }
+
+    fn insert_flow(&self, new: &NewFlow, replica: &FlowReplica, now: u32) -> bool {
+        let tables = &self.maps.flow_tables;
+        let reply = (new.translated.protocol != 0).then(|| new.translated.reversed());
+        let names_former_address = |stored: &StoredFlow| {
+            let node = stored.serving_node();
+            node.is_some_and(|node| self.former_node_addresses.contains(&node))
+        };
+        for _ in 0..INSERT_ATTEMPTS {
+            let same_reply = reply.and_then(|reply| tables.get_by_reply(&reply));
+            let same_reply = same_reply.filter(|stored| stored.tuple != new.tuple);
+            let existing = [tables.get(&new.tuple), same_reply];
+            let mut existing = existing.iter().flatten();
+            if !existing.clone().all(|stored| {
+                names_former_address(stored) || supersedes(replica, &new.flow, stored, now)
+            }) {
+                return false;
+            }
+            if existing.all(|stored| tables.remove(stored)) && tables.insert(new, now).is_some() {
+                self.force_flow_lookup(new);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Makes the packets of the flow's Maglev slot consult the flow table, if they might not.
+    fn force_flow_lookup(&self, new: &NewFlow) {
+        let table = self.services.slot_tables.get(&new.service_index);
+        let Some(table) = table.filter(|table| table.is_hash_based() && !table.has_affinity())
+        else {
+            return;
+        };
+        let hash = hash::tuple_hash(&new.tuple, self.flow_hash_seed);
+        let index = (table.first_slot_index() + hash::reduce_to_range(hash, table.len())) as usize;
+        let slot = Slot(self.maps.slots.get(index));
+        if table.is_empty()
+            || slot.creates_flow_entries()
+            || slot.current_backend() == new.flow.backend
+        {
+            return;
+        }
+        self.maps.slots.update(index, |word| match Slot(word) {
+            slot if slot.is_stateless() => slot.with_old_backend_flows().0,
+            slot => slot.0,
+        });
+        // Invalidate any sweep in progress, so that it does not report the slot as drained.
+        self.slot_update_counter.fetch_add(1, Ordering::AcqRel);
+    }
+
+    fn import_affinity(&mut self, replica: &AffinityReplica, now: u32) -> Result<bool> {
+        let Some((service_index, backend)) = self.find_affinity_backend(replica) else {
+            return Ok(false);
+        };
+        let client = ServiceClient {
+            service_index,
+            addr: replica.client,
+        };
+        let is_local = |id: BackendId| {
+            let backend = self.services.backends.get(id.index());
+            backend.is_some_and(|backend| {
+                backend.exists_with_id(id)
+                    && backend.mode() == ForwardingMode::Local
+                    && !backend.is_plain_server()
+            })
+        };
+        let existing = self.maps.affinity.map.get(&client, 0).ok();
+        let keeps_existing = existing.is_some_and(|existing| {
+            // With DSR, the backend's node chooses among its own backends.
+            !existing.is_expired(now)
+                && (existing.ticks_left(now) >= replica.ticks_left
+                    || existing.backend() != backend
+                        && is_local(existing.backend())
+                        && is_local(backend))
+        });
+        if !keeps_existing {
+            let affinity = SessionAffinityEntry::new(backend, now.wrapping_add(replica.ticks_left));
+            self.maps.affinity.insert(client, affinity)?;
+        }
+        Ok(!keeps_existing)
+    }
+
+    /// Returns the index of the affinity's service, and the ID under which that service has
+    /// the backend.
+    fn find_affinity_backend(&self, replica: &AffinityReplica) -> Option<(u32, BackendId)> {
+        let mut key = replica.frontend;
+        if replica.backend.1 == Port::default() {
+            key.set_range_start(key.port.get());
+        }
+        let service_index = self.services.frontends.get(&key)?.service_index();
+        let table = self.services.slot_tables.get(&service_index)?;
+        let backends = self.find_backends(replica.backend, replica.frontend.protocol);
+        let usable = backends.filter(|backend| backend.accepts_bound_clients());
+        let ids: Vec<BackendId> = usable.map(|backend| backend.id).collect();
+        if ids.is_empty() || !table.has_affinity() {
+            return None;
+        }
+        let slots = slot_range(table).map(|index| Slot(self.maps.slots.get(index as usize)));
+        let drained = ids.iter().copied().filter(|&backend| {
+            (self.services.backends_kept_for_affinities).contains(&ServiceBackend {
+                service_index,
+                backend,
+            })
+        });
+        let backend = drained
+            .chain(slots.map(Slot::current_backend))
+            .find(|id| ids.contains(id))?;
+        Some((service_index, backend))
+    }
+}
+
+/// Returns whether `replica`, which would become the entry `new`, is better evidence of a flow's
+/// backend than the entry `stored`, which has the same client tuple or reply tuple.
+///
+/// An entry that was created by a SYN beats one that was inferred from a hash. Among the former,
+/// the one with the later packet wins: the other is left over from a connection whose end its node
+/// did not see.
+fn supersedes(replica: &FlowReplica, new: &Flow, stored: &StoredFlow, now: u32) -> bool {
+    let is_inferred = |state: FlowState| state.contains(FlowState::INFERRED);
+    let names_no_node =
+        stored.flow.backend == BackendId::PREVIOUS_OWNER && stored.serving_node().is_none();
+    if stored.flow.is_expired(now) || names_no_node {
+        return true;
+    }
+    // The clocks of two nodes do not tick at the same moment.
+    let is_later = replica.idle_ticks + 1 < stored.flow.idle_ticks(now, replica.is_tcp());
+    // If the client has used the port again on another node, the new connection's packets can arrive
+    // before its replica, and refresh the entry of the connection that has ended.
+    let reuses_port = stored.flow.state.is_closing()
+        && replica.state.is_established()
+        && replica.idle_ticks <= ACTIVE_TICKS
+        && (new.backend, new.snat_port) != (stored.flow.backend, stored.flow.snat_port);
+    !is_inferred(replica.state) && (is_inferred(stored.flow.state) || is_later || reuses_port)
+}

@@ -1,0 +1,86 @@
+//! Aborts the node's TCP sockets that the socket programs have connected straight to a backend. They
+//! have no flow entry, so only `SOCKET_PEERS` tells them from sockets that named the backend themselves.
+
+use std::{
+    io,
+    mem::offset_of,
+    net::{IpAddr, SocketAddr},
+    os::fd::AsFd,
+};
+
+use aya::maps::MapData;
+use imbl::OrdMap;
+use lb_common::{Frontend, Port, Protocol, SocketTranslation, port_range::PortRanges};
+
+use super::removal::FailedBackendsByService;
+use crate::{
+    compile::image,
+    datapath::{
+        Datapath,
+        error::{DatapathError, Result},
+        maps::{dirs, table},
+    },
+    net,
+};
+
+/// A handle to the translated sockets. It can be moved to another thread.
+pub struct TranslatedSockets {
+    frontend_by_socket: MapData,
+    service_by_frontend: OrdMap<Frontend, u32>,
+    port_ranges: OrdMap<Frontend, PortRanges>,
+}
+
+impl Datapath {
+    /// Opens a handle to the translated sockets, or returns `None` if no frontend is translated.
+    pub fn open_translated_sockets(&self) -> Result<Option<TranslatedSockets>> {
+        let service_by_frontend = self.mirrors.socket_frontends.entries.clone();
+        if service_by_frontend.is_empty() {
+            return Ok(None);
+        }
+        let pin = dirs::pin_path(&self.options.pin_dir, &table::SOCKET_PEERS);
+        Ok(Some(TranslatedSockets {
+            frontend_by_socket: MapData::from_pin(pin)
+                .map_err(DatapathError::from_map_error(table::SOCKET_PEERS.name))?,
+            service_by_frontend,
+            port_ranges: self.snapshot_services().port_ranges,
+        }))
+    }
+}
+
+impl TranslatedSockets {
+    /// Aborts the sockets that have reached a `failed` backend through its service. Returns their
+    /// number.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`net::abort_sockets`].
+    pub fn abort_sockets_to(&self, failed: &FailedBackendsByService) -> io::Result<usize> {
+        let storage = self.frontend_by_socket.fd().as_fd();
+        net::abort_sockets(Some(storage), |peer, translation| {
+            let frontend = translation.and_then(decode_frontend);
+            let service = frontend.and_then(|frontend| {
+                image::lookup_frontend(&self.service_by_frontend, &self.port_ranges, &frontend)
+            });
+            let failed = service.and_then(|service| failed.get(&service));
+            failed.is_some_and(|failed| {
+                let mut forms = [peer, SocketAddr::new(peer.ip(), 0)].into_iter();
+                forms.any(|backend| failed.addresses.contains(&backend))
+            })
+        })
+    }
+}
+
+/// Reads the frontend from the bytes of a [`SocketTranslation`].
+fn decode_frontend(translation: &[u8]) -> Option<Frontend> {
+    let ip: [u8; 16] = *translation
+        .get(offset_of!(SocketTranslation, addr)..)?
+        .first_chunk()?;
+    let port = *translation
+        .get(offset_of!(SocketTranslation, port)..)?
+        .first_chunk()?;
+    Some(Frontend::new(
+        IpAddr::from(ip).to_canonical().into(),
+        Port::new(u16::from_be_bytes(port)),
+        Protocol::Tcp as u8,
+    ))
+}

@@ -1,0 +1,79 @@
+//! Measures how much of the flow table and of the SNAT port ranges is in use.
+
+use std::{
+    collections::HashMap,
+    net::{IpAddr, SocketAddr},
+};
+
+use lb_common::{
+    FlowState, Protocol, flow,
+    flow_table::{WAYS, max_flows_of_buckets},
+};
+
+use crate::datapath::{
+    error::Result,
+    kernel::clock::current_tick,
+    maps::flow_tables::{FlowTables, StoredFlow},
+};
+
+/// The result of one scan of the flow table.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FlowTableUsage {
+    /// The number of flows that the table is sized for. It can hold about half as many again.
+    pub max_flows: u32,
+    /// The number of flows that have not expired.
+    pub entries: u32,
+    /// The number of established TCP connections, and of active established UDP and SCTP flows. The
+    /// other entries give way to new flows without harm.
+    pub established: u32,
+    /// The number of ports of each pool that a new flow cannot take over.
+    pub snat_ports: HashMap<SnatPortPool, u32>,
+}
+
+/// The SNAT ports of one source address towards one backend. Each pool has the whole port range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SnatPortPool {
+    /// The SNAT address.
+    pub source: IpAddr,
+    /// The address and port of the backend.
+    pub backend: SocketAddr,
+    /// The IP protocol number.
+    pub protocol: u8,
+}
+
+impl FlowTableUsage {
+    /// Scans the flow table. The time that this takes grows with the table's capacity.
+    pub fn measure(tables: &FlowTables) -> Result<Self> {
+        let now = current_tick()?;
+        let mut usage = Self {
+            max_flows: max_flows_of_buckets(tables.capacity() / WAYS),
+            ..Self::default()
+        };
+        for stored in tables.iter().filter(|stored| !stored.flow.is_expired(now)) {
+            let is_tcp = stored.tuple.protocol == Protocol::Tcp as u8;
+            let is_finished_exchange =
+                !is_tcp && stored.flow.idle_ticks(now, false) >= flow::DATAGRAM_ACTIVE_TICKS;
+            usage.entries += 1;
+            usage.established +=
+                u32::from(stored.flow.state.is_established() && !is_finished_exchange);
+            if let Some(pool) = pool_of_reserved_port(&stored) {
+                *usage.snat_ports.entry(pool).or_default() += 1;
+            }
+        }
+        Ok(usage)
+    }
+}
+
+/// Returns the pool of a flow's SNAT port, unless the flow has no such port or a new flow may take
+/// it over.
+fn pool_of_reserved_port(stored: &StoredFlow) -> Option<SnatPortPool> {
+    let state = stored.flow.state;
+    let is_assured = state.contains(FlowState::REPLIED) && state.contains(FlowState::CONFIRMED);
+    let (source, _) = stored.snat_endpoint()?;
+    let reply = stored.reply_tuple?;
+    (is_assured && !state.is_closed() && !stored.has_remapped_client_port()).then(|| SnatPortPool {
+        source: source.to_ip(),
+        backend: SocketAddr::new(reply.src.to_ip(), reply.src_port.get()),
+        protocol: reply.protocol,
+    })
+}

@@ -1,0 +1,149 @@
+//! Patches the object's BTF so that the programs load on kernels built without BTF, such as that of
+//! Raspberry Pi OS.
+//!
+//! The verifier must know which argument of a global function is the context. It either compares
+//! the argument's type with the kernel's BTF or, since Linux 6.8, accepts a `void *` with the tag
+//! `arg:ctx`. Rust cannot emit such tags, so this module adds them. The format is described in the
+//! kernel's Documentation/bpf/btf.rst.
+
+use object::{
+    LittleEndian as Le, Object, ObjectSection, elf::SectionHeader64, read::elf::ElfFile64,
+};
+
+const CONTEXT_TYPE_NAMES: [&[u8]; 3] = [b"xdp_md\0", b"__sk_buff\0", b"bpf_sock_addr\0"];
+const CONTEXT_TAG: &[u8] = b"arg:ctx\0";
+
+const BTF_MAGIC_AND_VERSION: u32 = 0x0001_eb9f;
+const BTF_KIND_INT: u32 = 1;
+const BTF_KIND_PTR: u32 = 2;
+const BTF_KIND_STRUCT: u32 = 4;
+const BTF_KIND_FUNC: u32 = 12;
+const BTF_KIND_FUNC_PROTO: u32 = 13;
+const BTF_KIND_DECL_TAG: u32 = 17;
+const BTF_FUNC_GLOBAL: u32 = 1;
+
+/// The type IDs of the two functions in [`build_probe_btf`].
+pub(super) const PROBE_FUNCTION_IDS: [u32; 2] = [5, 6];
+
+/// Builds the BTF of two global functions of the type `int (struct xdp_md *ctx)`, for probing how
+/// the verifier recognises a context argument.
+pub(super) fn build_probe_btf() -> Vec<u8> {
+    let names = b"\0int\0xdp_md\0ctx\0entry\0callee\0";
+    let (int, xdp_md, ctx, entry, callee) = (1, 5, 12, 16, 22);
+    let types: [&[u32]; 6] = [
+        &[int, BTF_KIND_INT << 24, 4, 32],
+        &[xdp_md, BTF_KIND_STRUCT << 24, 24],
+        &[0, BTF_KIND_PTR << 24, 2],
+        &[0, BTF_KIND_FUNC_PROTO << 24 | 1, 1, ctx, 3],
+        &[entry, BTF_KIND_FUNC << 24 | BTF_FUNC_GLOBAL, 4],
+        &[callee, BTF_KIND_FUNC << 24 | BTF_FUNC_GLOBAL, 4],
+    ];
+    encode_btf(&types.concat(), names)
+}
+
+/// Returns a copy of the ELF object in which each function's context argument has the BTF tag
+/// `arg:ctx`. Returns `None` if the object cannot be parsed.
+pub(crate) fn add_arg_ctx_btf_tags(object: &[u8]) -> Option<Vec<u8>> {
+    let elf = ElfFile64::<Le>::parse(object).ok()?;
+    let section = elf.section_by_name(".BTF")?;
+    let btf = add_context_tags_to_btf(section.data().ok()?)?;
+    // The section has grown, so append it to the file and point its header there.
+    let mut object = object.to_vec();
+    object.resize(object.len().next_multiple_of(8), 0);
+    let mut header: SectionHeader64<Le> = *section.elf_section_header();
+    header.sh_offset.set(Le, object.len() as u64);
+    header.sh_size.set(Le, btf.len() as u64);
+    let header = object::bytes_of(&header);
+    let header_offset =
+        elf.elf_header().e_shoff.get(Le) as usize + section.index().0 * header.len();
+    object
+        .get_mut(header_offset..header_offset + header.len())?
+        .copy_from_slice(header);
+    object.extend(btf);
+    Some(object)
+}
+
+/// Returns a copy of `btf` in which each function's context argument has the tag `arg:ctx`.
+pub(super) fn add_context_tags_to_btf(btf: &[u8]) -> Option<Vec<u8>> {
+    let words = btf
+        .as_chunks()
+        .0
+        .iter()
+        .map(|bytes| u32::from_le_bytes(*bytes));
+    let words: Vec<u32> = words.collect();
+    let [
+        BTF_MAGIC_AND_VERSION,
+        24,
+        0,
+        length,
+        names_offset,
+        names_length,
+        ref rest @ ..,
+    ] = words[..]
+    else {
+        return None;
+    };
+    let names = btf
+        .get(24 + names_offset as usize..)?
+        .get(..names_length as usize)?;
+    let types = split_btf_types(rest.get(..length as usize / 4)?)?;
+    let by_id = |id: u32| types.get(id.checked_sub(1)? as usize).copied();
+    let is_context = |btf_type: &[u32]| {
+        let name = by_id(btf_type[2]).and_then(|target| names.get(target[0] as usize..));
+        btf_kind(btf_type) == BTF_KIND_PTR
+            && name.is_some_and(|name| {
+                CONTEXT_TYPE_NAMES
+                    .iter()
+                    .any(|context_name| name.starts_with(context_name))
+            })
+    };
+    let (mut type_words, mut tags) = (Vec::new(), Vec::new());
+    for (id, &btf_type) in (1..).zip(&types) {
+        match is_context(btf_type) {
+            true => type_words.extend([btf_type[0], btf_type[1], 0]),
+            false => type_words.extend(btf_type),
+        }
+        // Looks up the type of the function's first parameter through its prototype.
+        let first_parameter = || by_id(*by_id(btf_type[2])?.get(4)?);
+        if btf_kind(btf_type) == BTF_KIND_FUNC && first_parameter().is_some_and(is_context) {
+            tags.extend([names_length, BTF_KIND_DECL_TAG << 24, id, 0]);
+        }
+    }
+    type_words.append(&mut tags);
+    Some(encode_btf(&type_words, &[names, CONTEXT_TAG].concat()))
+}
+
+/// Joins a type section and a string section under a BTF header.
+fn encode_btf(type_words: &[u32], names: &[u8]) -> Vec<u8> {
+    let (length, names_length) = (4 * type_words.len() as u32, names.len() as u32);
+    let header = [BTF_MAGIC_AND_VERSION, 24, 0, length, length, names_length];
+    let words = header.iter().chain(type_words);
+    let bytes = words.flat_map(|word| word.to_le_bytes());
+    bytes.chain(names.iter().copied()).collect()
+}
+
+/// Splits the BTF type section into one slice per type: name, kind and count, size or target type,
+/// and the kind-specific data.
+fn split_btf_types(mut words: &[u32]) -> Option<Vec<&[u32]>> {
+    let mut types = Vec::new();
+    while let [_, info, ..] = words {
+        let count = *info as usize & 0xffff;
+        let extra_words = match btf_kind(words) {
+            // INT, VAR, DECL_TAG
+            1 | 14 | 17 => 1,
+            // ARRAY
+            3 => 3,
+            // ENUM, FUNC_PROTO
+            6 | 13 => 2 * count,
+            // STRUCT, UNION, DATASEC, ENUM64
+            4 | 5 | 15 | 19 => 3 * count,
+            _ => 0,
+        };
+        types.push(words.split_off(..3 + extra_words)?);
+    }
+    Some(types)
+}
+
+fn btf_kind(words: &[u32]) -> u32 {
+    words[1] >> 24 & 0x1f
+}

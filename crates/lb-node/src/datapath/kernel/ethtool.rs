@@ -1,0 +1,142 @@
+//! Reads and changes the offload features of an interface with the `SIOCETHTOOL` ioctl. The
+//! structures are those of the kernel's `linux/ethtool.h`, built from 32-bit words.
+#![allow(unsafe_code, reason = "system calls")]
+
+use std::{
+    ffi::CStr,
+    io,
+    os::{fd::AsRawFd, unix::net::UnixDatagram},
+};
+
+use nix::libc;
+
+const ETHTOOL_GSTRINGS: u32 = 0x1b;
+const ETHTOOL_GSSET_INFO: u32 = 0x37;
+const ETHTOOL_GFEATURES: u32 = 0x3a;
+const ETHTOOL_SFEATURES: u32 = 0x3b;
+/// The string set that holds the names of the features, in the order of their bits.
+const ETH_SS_FEATURES: u32 = 4;
+/// The size of one string of a string set, in words.
+const STRING_WORDS: usize = 8;
+
+/// The offload features of one interface.
+pub(crate) struct InterfaceFeatures {
+    socket: UnixDatagram,
+    interface: [libc::c_char; libc::IFNAMSIZ],
+    /// The kernel's name of each feature. The positions differ between kernel versions.
+    names: Vec<String>,
+}
+
+/// The state of one offload feature.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct FeatureState {
+    pub(crate) is_on: bool,
+    /// Whether the driver lets the feature be changed. `ethtool -k` marks the others as `[fixed]`.
+    pub(crate) is_changeable: bool,
+}
+
+impl InterfaceFeatures {
+    /// Opens the features of an interface in this thread's network namespace. Returns `None` if the
+    /// interface does not exist.
+    pub(crate) fn open(ifindex: u32) -> io::Result<Option<Self>> {
+        let mut interface = [0; libc::IFNAMSIZ];
+        // SAFETY: the buffer has the `IFNAMSIZ` bytes that the function may write.
+        if unsafe { libc::if_indextoname(ifindex, interface.as_mut_ptr()) }.is_null() {
+            let error = io::Error::last_os_error();
+            return match error.raw_os_error() {
+                Some(libc::ENXIO | libc::ENODEV) => Ok(None),
+                _ => Err(error),
+            };
+        }
+        let mut features = Self {
+            socket: UnixDatagram::unbound()?,
+            interface,
+            names: Vec::new(),
+        };
+        features.names = features.read_names()?;
+        Ok(Some(features))
+    }
+
+    /// Returns the state of the feature `name`. A feature that the kernel does not know is off.
+    pub(crate) fn read_state(&self, name: &str) -> io::Result<FeatureState> {
+        let Some((block, mask)) = self.find_block_and_mask(name) else {
+            return Ok(FeatureState::default());
+        };
+        let blocks = self.count_blocks();
+        let mut request = vec![ETHTOOL_GFEATURES, blocks as u32];
+        // Each block has the words `available`, `requested`, `active` and `never_changed`.
+        request.resize(2 + 4 * blocks, 0);
+        // SAFETY: the request has room for the number of blocks that it states.
+        unsafe { self.send_request(&mut request) }?;
+        Ok(FeatureState {
+            is_changeable: request[2 + 4 * block] & mask != 0,
+            is_on: request[2 + 4 * block + 2] & mask != 0,
+        })
+    }
+
+    /// Asks the driver to turn the features `names` on or off, all in one step. The driver may
+    /// decline without an error.
+    pub(crate) fn request_state(&self, names: &[&str], is_on: bool) -> io::Result<()> {
+        let blocks = self.count_blocks();
+        let mut request = vec![ETHTOOL_SFEATURES, blocks as u32];
+        // Each block has the words `valid` and `requested`.
+        request.resize(2 + 2 * blocks, 0);
+        for (block, mask) in names
+            .iter()
+            .filter_map(|name| self.find_block_and_mask(name))
+        {
+            request[2 + 2 * block] |= mask;
+            request[2 + 2 * block + 1] |= if is_on { mask } else { 0 };
+        }
+        // SAFETY: the request has the number of blocks that it states.
+        unsafe { self.send_request(&mut request) }
+    }
+
+    fn read_names(&self) -> io::Result<Vec<String>> {
+        // The words are the command, padding, a 64-bit mask of string sets and the set's length.
+        let mut info = [ETHTOOL_GSSET_INFO, 0, 1 << ETH_SS_FEATURES, 0, 0];
+        // SAFETY: the request has room for the length of the one set in its mask.
+        unsafe { self.send_request(&mut info) }?;
+        let [.., count] = info;
+        let mut request = vec![ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count];
+        request.resize(3 + count as usize * STRING_WORDS, 0);
+        // SAFETY: the request has room for all features, whose number is fixed for a kernel.
+        unsafe { self.send_request(&mut request) }?;
+        let names = request[3..].chunks(STRING_WORDS).map(|words| {
+            let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_ne_bytes()).collect();
+            let name = CStr::from_bytes_until_nul(&bytes).unwrap_or_default();
+            name.to_string_lossy().into_owned()
+        });
+        Ok(names.collect())
+    }
+
+    /// Returns the number of blocks of 32 features.
+    fn count_blocks(&self) -> usize {
+        self.names.len().div_ceil(32)
+    }
+
+    fn find_block_and_mask(&self, name: &str) -> Option<(usize, u32)> {
+        let position = self.names.iter().position(|known| known == name)?;
+        Some((position / 32, 1 << (position % 32)))
+    }
+
+    /// Sends an ethtool request, which the kernel overwrites with its answer.
+    ///
+    /// # Safety
+    ///
+    /// `request` must be large enough for everything that its command reads and writes.
+    unsafe fn send_request(&self, request: &mut [u32]) -> io::Result<()> {
+        let mut ifreq = libc::ifreq {
+            ifr_name: self.interface,
+            ifr_ifru: libc::__c_anonymous_ifr_ifru {
+                ifru_data: request.as_mut_ptr().cast(),
+            },
+        };
+        let socket = self.socket.as_raw_fd();
+        // SAFETY: `ifreq` and `request` outlive the call, and the caller guarantees the size.
+        match unsafe { libc::ioctl(socket, libc::SIOCETHTOOL as _, &raw mut ifreq) } {
+            ..0 => Err(io::Error::last_os_error()),
+            _ => Ok(()),
+        }
+    }
+}

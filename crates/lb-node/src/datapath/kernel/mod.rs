@@ -1,0 +1,10 @@
+//! The running kernel: its features, its clock, and the system calls that aya does not offer.
+
+pub(super) mod btf;
+pub(super) mod clock;
+pub(super) mod drivers;
+pub(super) mod ethtool;
+pub(super) mod features;
+pub(super) mod preflight;
+pub(super) mod syscall;
+pub(super) mod tc_mechanism;

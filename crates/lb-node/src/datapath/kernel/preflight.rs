@@ -1,0 +1,142 @@
+//! Checks the prerequisites for loading the BPF programs, so that a missing one gets a clear error
+//! message.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use nix::{mount::MsFlags, sys::statfs};
+
+use super::features;
+use crate::datapath::error::{DatapathError, Result};
+
+/// The required capabilities, each with its bit number in `CapEff`
+/// (include/uapi/linux/capability.h).
+const REQUIRED_CAPABILITIES: [(u32, &str); 4] = [
+    (12, "cap_net_admin"),
+    (13, "cap_net_raw"),
+    (38, "cap_perfmon"),
+    (39, "cap_bpf"),
+];
+/// Bit number of `CAP_SYS_ADMIN`, which old kernels and some containers grant in place of `CAP_BPF`
+/// and `CAP_PERFMON`.
+const SYS_ADMIN: u32 = 21;
+/// The usual mount point of the BPF file system.
+pub const BPFFS: &str = "/sys/fs/bpf";
+
+/// Checks the process's privileges and the kernel's BPF support. Mounts a BPF file system at
+/// `/sys/fs/bpf` if `pin_dir` is below that path and none is mounted.
+pub fn check_bpf_prerequisites(pin_dir: &Path) -> Result<()> {
+    check_privileges()?;
+    check_kernel()?;
+    ensure_bpffs_mounted(pin_dir)
+}
+
+fn check_privileges() -> Result<()> {
+    let path = Path::new("/proc/self/status");
+    let status = fs::read_to_string(path).map_err(DatapathError::from_io_error(path))?;
+    let effective = status
+        .lines()
+        .find_map(|line| line.strip_prefix("CapEff:"))
+        .and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
+        .unwrap_or(0);
+    let has = |bit: u32| effective >> bit & 1 == 1;
+    let missing: Vec<_> = REQUIRED_CAPABILITIES
+        .iter()
+        .filter(|(bit, _)| !(has(*bit) || *bit >= 38 && has(SYS_ADMIN)))
+        .map(|(_, name)| *name)
+        .collect();
+    if missing.is_empty() {
+        return Ok(());
+    }
+    Err(DatapathError::Privileges {
+        missing: missing.join(", "),
+    })
+}
+
+fn check_kernel() -> Result<()> {
+    if !Path::new("/proc/sys/kernel/unprivileged_bpf_disabled").exists() {
+        return reject_kernel("the BPF system call (CONFIG_BPF_SYSCALL)".to_owned());
+    }
+    if aya::features().btf().is_none() {
+        return reject_kernel("BTF type information (BPF_BTF_LOAD)".to_owned());
+    }
+    let missing = features::list_missing_features(features::FOR_FORWARDING);
+    if missing.is_empty() {
+        return Ok(());
+    }
+    reject_kernel(missing.join(", "))
+}
+
+/// Checks that the kernel has the features that socket-level load balancing needs.
+pub fn check_socket_lb_prerequisites() -> Result<()> {
+    let missing = features::list_missing_features(features::FOR_SOCKETS);
+    if missing.is_empty() {
+        return Ok(());
+    }
+    reject_kernel(format!("{}, which --cgroup needs", missing.join(", ")))
+}
+
+fn reject_kernel(missing: String) -> Result<()> {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease");
+    let release = release.as_deref().map_or("unknown release", str::trim);
+    Err(DatapathError::Kernel {
+        release: release.to_owned(),
+        missing,
+    })
+}
+
+fn ensure_bpffs_mounted(pin_dir: &Path) -> Result<()> {
+    let make_error = |reason: String| DatapathError::NoBpffs {
+        path: pin_dir.to_path_buf(),
+        reason,
+    };
+    if pin_dir == Path::new(BPFFS) {
+        return Err(DatapathError::SharedPinDir {
+            path: pin_dir.to_path_buf(),
+        });
+    }
+    let existing = pin_dir
+        .ancestors()
+        .find(|dir| dir.exists())
+        .unwrap_or(Path::new("/"));
+    if is_bpffs(existing).map_err(|error| make_error(error.to_string()))? {
+        return Ok(());
+    }
+    if !pin_dir.starts_with(BPFFS) {
+        return Err(make_error("and it is not below /sys/fs/bpf".into()));
+    }
+    mount_bpffs_if_missing()?;
+    tracing::info!("mounted a BPF file system at {BPFFS}");
+    if mount_namespace("self") != mount_namespace("1") {
+        tracing::warn!(
+            "that BPF file system is visible only in this process's mount namespace, as under \
+             `ip netns exec`: balancing ends with the agent"
+        );
+    }
+    Ok(())
+}
+
+/// Mounts a BPF file system at [`BPFFS`] unless there is one. Returns whether it has mounted one.
+pub fn mount_bpffs_if_missing() -> Result<bool> {
+    let make_error = |reason: String| DatapathError::NoBpffs {
+        path: BPFFS.into(),
+        reason,
+    };
+    if is_bpffs(Path::new(BPFFS)).map_err(|error| make_error(error.to_string()))? {
+        return Ok(false);
+    }
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    nix::mount::mount(Some("bpf"), BPFFS, Some("bpf"), flags, Some("mode=700"))
+        .map_err(|error| make_error(format!("mounting one failed: {error}")))?;
+    Ok(true)
+}
+
+fn mount_namespace(process: &str) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{process}/ns/mnt")).ok()
+}
+
+fn is_bpffs(path: &Path) -> nix::Result<bool> {
+    Ok(statfs::statfs(path)?.filesystem_type() == statfs::BPF_FS_MAGIC)
+}

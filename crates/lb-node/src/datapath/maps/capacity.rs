@@ -1,0 +1,183 @@
+//! The capacities of the maps that start small and grow with need.
+//!
+//! Each such map has two sizes, because a resize verifies all programs again. The maps of a
+//! [`MapGroup`] grow together.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use aya::maps::MapInfo;
+use lb_common::{
+    FULL_CAPACITY_ABI_VERSION, Slot, config,
+    flow_table::{WAYS, flow_bucket_count, reply_bucket_count},
+};
+use lb_model::DesiredState;
+
+use super::{
+    dirs::{self, pinned_abi_version},
+    spec::{MapGroup, MapSpec},
+    table,
+};
+use crate::datapath::error::{DatapathError, Result};
+
+/// The number of online CPUs above which the LRU maps start at their largest size. Each CPU reserves
+/// up to 128 free entries, so a small map would evict entries while it is still almost empty.
+const MAX_CPUS_FOR_SMALL_LRU_MAPS: usize = 16;
+
+impl MapGroup {
+    /// All groups.
+    pub const ALL: [Self; 5] = [
+        Self::Flows,
+        Self::Connections,
+        Self::Services,
+        Self::Slots,
+        Self::SocketsOfReleases,
+    ];
+
+    /// Estimates which groups are too small at their initial size for the services of `desired`.
+    /// Preallocating them saves an agent a resize during its start.
+    pub fn outgrown_by_services(desired: &DesiredState) -> impl Iterator<Item = Self> + use<> {
+        let (mut frontends, mut backends, mut slots) = (0, 0, 0);
+        for service in desired.services.values() {
+            frontends += 1.max(service.frontends.len() + service.cluster_ip_frontends.len());
+            backends += service.endpoints.len();
+            if service.algorithm.is_hash_based() {
+                slots += service.maglev_slots as usize;
+            }
+        }
+        let demands = [
+            (Self::Services, frontends, config::MAX_FRONTENDS),
+            (Self::Services, backends, config::MAX_BACKENDS),
+            // Each table needs room for its replacement.
+            (Self::Slots, 2 * slots, config::MAX_SLOTS),
+        ];
+        let outgrown = demands.into_iter();
+        outgrown
+            .filter(|(group, demand, largest)| *demand > group.initial_capacity(*largest))
+            .map(|(group, ..)| group)
+    }
+
+    /// Returns the name for messages.
+    pub(crate) const fn description(self) -> &'static str {
+        match self {
+            Self::Flows => "the flow table",
+            Self::Connections => "the maps of host flows and affinities",
+            Self::Services => "the maps of services and backends",
+            Self::Slots => "the slot tables",
+            Self::SocketsOfReleases => "the socket map",
+        }
+    }
+
+    const fn initial_capacity(self, largest: usize) -> usize {
+        match self {
+            Self::Flows => config::INITIAL_FLOWS,
+            Self::Connections | Self::Slots => largest / 8,
+            Self::Services => largest / 16,
+            Self::SocketsOfReleases => 1,
+        }
+    }
+}
+
+/// The capacity of each growing map and of the flow tables, by map name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Capacities(BTreeMap<&'static str, u32>);
+
+impl Capacities {
+    /// Returns the capacities of the maps below `pin_dir`, and chooses those of the missing ones. The
+    /// `preallocated` groups start at their largest size.
+    pub(crate) fn read_or_choose(
+        pin_dir: &Path,
+        preallocated: &BTreeSet<MapGroup>,
+        max_flows: u32,
+    ) -> Result<Self> {
+        let mut full_groups = preallocated.clone();
+        if pinned_abi_version(pin_dir) == FULL_CAPACITY_ABI_VERSION {
+            full_groups.extend(list_growing_maps().map(|(_, group, _)| group));
+        }
+        if !aya::util::online_cpus().is_ok_and(|cpus| cpus.len() <= MAX_CPUS_FOR_SMALL_LRU_MAPS) {
+            full_groups.insert(MapGroup::Connections);
+        }
+        let mut capacities = Self(BTreeMap::new());
+        for (map, group, largest) in list_growing_maps() {
+            if let Some(capacity) = read_pinned_capacity(pin_dir, map)? {
+                capacities.0.insert(map.name, capacity);
+                full_groups.extend((capacity as usize == largest).then_some(group));
+            }
+        }
+        for (map, group, largest) in list_growing_maps() {
+            let capacity = match full_groups.contains(&group) {
+                true => largest,
+                false => group.initial_capacity(largest),
+            };
+            capacities.0.entry(map.name).or_insert(capacity as u32);
+        }
+        let flows = match full_groups.contains(&MapGroup::Flows) {
+            true => max_flows,
+            false => max_flows.min(config::INITIAL_FLOWS as u32),
+        };
+        let pinned_buckets = read_pinned_capacity(pin_dir, &table::FLOWS)?;
+        capacities.set_flow_buckets(pinned_buckets.unwrap_or(flow_bucket_count(flows)));
+        Ok(capacities)
+    }
+
+    /// Returns the capacity of a growing map or flow table, and 0 for any other map.
+    pub(crate) fn get(&self, map: &MapSpec) -> u32 {
+        self.0.get(map.name).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&'static str, u32)> {
+        self.0.iter().map(|(name, capacity)| (*name, *capacity))
+    }
+
+    pub(crate) fn flow_buckets(&self) -> u32 {
+        self.get(&table::FLOWS)
+    }
+
+    /// Returns whether all maps of a group other than the flow tables have their largest capacity.
+    pub(crate) fn is_full_size(&self, group: MapGroup) -> bool {
+        let mut maps = list_growing_maps().filter(|(_, own_group, _)| *own_group == group);
+        maps.all(|(map, _, largest)| self.get(map) as usize == largest)
+    }
+
+    /// Returns the capacities after `groups` have been resized to their limits.
+    pub(crate) fn with_limits_for(&self, groups: &BTreeSet<MapGroup>, max_flows: u32) -> Self {
+        let mut resized = self.clone();
+        let maps = list_growing_maps().filter(|(_, group, _)| groups.contains(group));
+        let largest = maps.map(|(map, _, largest)| (map.name, largest as u32));
+        resized.0.extend(largest);
+        if groups.contains(&MapGroup::Flows) {
+            resized.set_flow_buckets(flow_bucket_count(max_flows));
+        }
+        resized
+    }
+
+    fn set_flow_buckets(&mut self, buckets: u32) {
+        self.0.extend([
+            (table::FLOWS.name, buckets),
+            (table::FLOW_TUPLES.name, buckets * WAYS),
+            (table::REPLIES.name, reply_bucket_count(buckets)),
+        ]);
+    }
+}
+
+/// Iterates over the growing maps other than the flow tables, each with its group and largest capacity.
+fn list_growing_maps() -> impl Iterator<Item = (&'static MapSpec, MapGroup, usize)> {
+    let maps = table::ALL.iter();
+    maps.filter_map(|map| map.growth.map(|(group, largest)| (map, group, largest)))
+}
+
+/// Returns the capacity of `map`, or `None` if it is not pinned.
+pub(super) fn read_pinned_capacity(pin_dir: &Path, map: &MapSpec) -> Result<Option<u32>> {
+    let pin = dirs::pin_path(pin_dir, map);
+    if !pin.exists() {
+        return Ok(None);
+    }
+    let info = MapInfo::from_pin(pin).map_err(DatapathError::from_map_error(map.name))?;
+    // The slots are the elements of a single value.
+    Ok(Some(match map.is(&table::SLOTS) {
+        true => info.value_size() / size_of::<Slot>() as u32,
+        false => info.max_entries(),
+    }))
+}

@@ -1,0 +1,101 @@
+//! The directories below the pin directory that hold maps.
+//!
+//! Each is named `v<number>`, because `naru detach` of every release removes such directories, and
+//! so does a released agent once it has attached its own programs. No ABI has the numbers 0 to 3.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use lb_common::{ABI_VERSION, FULL_CAPACITY_ABI_VERSION};
+
+use super::{
+    spec::{Lifetime, MapSpec},
+    table,
+};
+use crate::datapath::{
+    error::{DatapathError, Result},
+    pin_dir::{create_private_dir, list_pins, remove_tree},
+};
+
+/// Returns the directory of the maps that the next agent takes over.
+pub fn maps_dir(pin_dir: &Path) -> PathBuf {
+    abi_dir(pin_dir, pinned_abi_version(pin_dir))
+}
+
+/// Returns the ABI version of the maps in use. If both versions are pinned, a release has started
+/// after this version.
+pub(crate) fn pinned_abi_version(pin_dir: &Path) -> u32 {
+    match abi_dir(pin_dir, FULL_CAPACITY_ABI_VERSION).exists() {
+        true => FULL_CAPACITY_ABI_VERSION,
+        false => ABI_VERSION,
+    }
+}
+
+/// Returns the directory of the maps that each agent creates anew. They are pinned only so that the
+/// programs that it loads for a resize get the same ones.
+pub(crate) fn agent_maps_dir(pin_dir: &Path) -> PathBuf {
+    pin_dir.join("v1")
+}
+
+/// Returns the path at which `map` is pinned while it is in use.
+pub(crate) fn pin_path(pin_dir: &Path, map: &MapSpec) -> PathBuf {
+    match map.lifetime {
+        Lifetime::Host => maps_dir(pin_dir).join(map.pin_name),
+        Lifetime::Agent | Lifetime::AgentAndDryRun => agent_maps_dir(pin_dir).join(map.pin_name),
+    }
+}
+
+/// Returns the directory of the maps that a resize is filling.
+pub(crate) fn staging_dir(pin_dir: &Path) -> PathBuf {
+    pin_dir.join("v2")
+}
+
+/// Returns the name that the staging directory gets once its maps are complete.
+fn committed_dir(pin_dir: &Path) -> PathBuf {
+    pin_dir.join("v3")
+}
+
+pub(crate) fn abi_dir(pin_dir: &Path, version: u32) -> PathBuf {
+    pin_dir.join(format!("v{version}"))
+}
+
+/// Makes the staged maps the valid ones, in one step. If the agent dies afterwards, the next one
+/// calls [`move_committed_maps`].
+pub(crate) fn commit_staged_maps(pin_dir: &Path) -> Result<()> {
+    rename(&staging_dir(pin_dir), &committed_dir(pin_dir))
+}
+
+/// Pins the committed maps in place of those that they replace.
+pub(crate) fn move_committed_maps(pin_dir: &Path) -> Result<()> {
+    let dir = committed_dir(pin_dir);
+    for name in list_pins(&dir)? {
+        let map = table::ALL.iter().find(|map| map.pin_name == name);
+        let target = map.map_or_else(
+            || maps_dir(pin_dir).join(&name),
+            |map| pin_path(pin_dir, map),
+        );
+        rename(&dir.join(&name), &target)?;
+    }
+    remove_tree(&dir, &mut Vec::new())
+}
+
+/// Unpins the maps of a resize that was not committed.
+pub(crate) fn discard_staged_maps(pin_dir: &Path) -> Result<()> {
+    remove_tree(&staging_dir(pin_dir), &mut Vec::new())
+}
+
+/// Completes or discards a resize that the previous agent left, and unpins that agent's own maps.
+pub(crate) fn clean_up_after_previous_agent(pin_dir: &Path) -> Result<()> {
+    let own_dir = agent_maps_dir(pin_dir);
+    create_private_dir(&own_dir)?;
+    move_committed_maps(pin_dir)?;
+    discard_staged_maps(pin_dir)?;
+    remove_tree(&own_dir, &mut Vec::new())?;
+    create_private_dir(&own_dir)
+}
+
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
+    fs::rename(from, to).map_err(DatapathError::from_io_error(from))
+}

@@ -1,0 +1,205 @@
+//! Copies the flows from one set of flow tables to another, while packets change them.
+//!
+//! Each flow is decoded and inserted anew, so the tables may differ in size. A pass carries over
+//! what has changed in the source since the previous pass. It also works after the programs have
+//! switched to the target, because it overwrites only entries that are as it left them.
+
+use std::sync::Arc;
+
+use lb_common::{Flow, FlowState, PackedTableEntry, Protocol, flow::ticks_left};
+
+use super::{FlowTables, NewFlow, StoredFlow, WORD0, WORD1, set_bits};
+
+/// The number of ticks that a copy must have left for a quick pass to ignore a refresh. The next
+/// complete pass comes much sooner.
+const EXPIRY_MARGIN_TICKS: u32 = 10;
+
+/// The state of a copy between its passes.
+pub(crate) struct FlowTableCopy {
+    source: Arc<FlowTables>,
+    target: Arc<FlowTables>,
+    /// One bit for each entry of the source that has a copy.
+    has_copy: Vec<u64>,
+    /// The two words of each entry of the source when it was last copied, and the copy's index.
+    /// Plain integers leave the pages unallocated until flows use them.
+    records: Vec<[u64; 3]>,
+}
+
+impl FlowTableCopy {
+    /// Prepares a copy into the empty tables `target`, which must have the hash key of `source`.
+    pub(crate) fn new(source: Arc<FlowTables>, target: Arc<FlowTables>) -> Self {
+        let capacity = source.capacity() as usize;
+        Self {
+            source,
+            target,
+            has_copy: vec![0; capacity.div_ceil(u64::BITS as usize)],
+            records: vec![[0; 3]; capacity],
+        }
+    }
+
+    /// Carries over all changes, at tick `now`. Returns the number of flows for which that failed.
+    pub(crate) fn copy_all_changes(&mut self, now: u32) -> usize {
+        self.run_pass(now, |_, _| false)
+    }
+
+    /// Like [`Self::copy_all_changes`], but skips flows whose timeout has only been restarted. Each
+    /// active flow does that once a tick.
+    pub(crate) fn copy_urgent_changes(&mut self, now: u32) -> usize {
+        self.run_pass(now, |copied, current| {
+            let (copied_flow, flow) = (Flow::from_entry(copied), Flow::from_entry(current));
+            let expires_at_tick = copied_flow.expires_at_tick;
+            let without_refresh = Flow {
+                expires_at_tick,
+                ..flow
+            };
+            without_refresh.to_entry(current.0[0]) == copied
+                && !copied_flow.is_expired(now)
+                && ticks_left(expires_at_tick, now) >= EXPIRY_MARGIN_TICKS
+        })
+    }
+
+    fn run_pass(
+        &mut self,
+        now: u32,
+        can_wait: impl Fn(PackedTableEntry, PackedTableEntry) -> bool,
+    ) -> usize {
+        let (mut missing, mut failures) = (Vec::new(), 0);
+        for chunk in 0..self.has_copy.len() {
+            let first = chunk as u32 * u64::BITS;
+            let has_copy = self.has_copy[chunk];
+            for bit in set_bits(self.source.occupied_entries_from(first) | has_copy) {
+                let index = first + bit;
+                let current = self.source.read_packed_entry(index);
+                if has_copy >> bit & 1 != 0 {
+                    let [word0, word1, _] = self.records[index as usize];
+                    let copied = PackedTableEntry([word0, word1]);
+                    if copied == current || can_wait(copied, current) {
+                        continue;
+                    }
+                    if let Some(is_updated) = self.update_or_remove_copy(index, now) {
+                        failures += usize::from(!is_updated);
+                        continue;
+                    }
+                    self.has_copy[chunk] &= !(1 << bit);
+                }
+                if current.is_occupied() && !Flow::from_entry(current).is_expired(now) {
+                    missing.push(index);
+                }
+            }
+        }
+        // Insertions come last, because a new flow may use a tuple of one that has ended.
+        let missing = missing.into_iter();
+        failures
+            + missing
+                .filter(|index| !self.insert_copy(*index, now))
+                .count()
+    }
+
+    /// Brings the copy of a changed entry up to date, and returns whether that succeeded. Returns
+    /// `None` if the entry no longer holds the flow that was copied, or the copy is gone.
+    fn update_or_remove_copy(&mut self, index: u32, now: u32) -> Option<bool> {
+        let [word0, word1, copy_index] = self.records[index as usize];
+        let copied = Flow::from_entry(PackedTableEntry([word0, word1]));
+        let copy = self.target.read_flow(copy_index as u32)?;
+        if (copy.raw_entry.0[0] ^ word0) & PackedTableEntry::FINGERPRINT_MASK != 0 {
+            return None;
+        }
+        let stored = self.source.read_flow(index);
+        let Some(stored) = stored.filter(|stored| stored.is_forwarded_like(&copy)) else {
+            if copy.flow == copied {
+                self.target.remove(&copy);
+            }
+            return None;
+        };
+        // The request and the reply of a handshake may have passed programs with different tables.
+        let state = FlowState(copy.flow.state.0 | stored.flow.state.0 & !copied.state.0);
+        let is_tcp = stored.tuple.protocol == Protocol::Tcp as u8;
+        let merged = if copy.flow == copied {
+            stored.flow
+        } else if state == copy.flow.state {
+            copy.flow
+        } else {
+            copy.flow.with_timeout_restarted(now, state, is_tcp)
+        };
+        let is_updated = self.target.replace_flow(&copy, merged);
+        if is_updated {
+            self.record_copy(&stored, copy.flow_table_index);
+        }
+        Some(is_updated)
+    }
+
+    /// Copies the flow at `index`, if it is still there. Returns false if the target refuses it.
+    fn insert_copy(&mut self, index: u32, now: u32) -> bool {
+        let Some(stored) = self.source.read_flow(index) else {
+            return true;
+        };
+        let new = stored.to_new_flow();
+        let inserted = self.target.insert(&new, now).or_else(|| {
+            self.remove_stale_reply_entry(&stored)?;
+            self.target.insert(&new, now)
+        });
+        if let Some(copy_index) = inserted {
+            self.record_copy(&stored, copy_index);
+        }
+        inserted.is_some()
+    }
+
+    /// Frees the reply tuple of `stored` in the target if the source has taken it from the flow that
+    /// has it there. That does not change the flow's entry, so a pass does not notice it.
+    fn remove_stale_reply_entry(&self, stored: &StoredFlow) -> Option<()> {
+        let holder = self.target.get_by_reply(&stored.reply_tuple?)?;
+        let original = self.source.get(&holder.tuple)?;
+        let index = holder.flow_table_index;
+        let [_, reply_index] = self.target.read_service_and_reply_index(index);
+        (original.reply_tuple.is_none() && self.target.remove_reply_entry(reply_index, index))
+            .then_some(())
+    }
+
+    fn record_copy(&mut self, stored: &StoredFlow, copy_index: u32) {
+        let (index, PackedTableEntry([word0, word1])) = (stored.flow_table_index, stored.raw_entry);
+        self.records[index as usize] = [word0, word1, copy_index.into()];
+        self.has_copy[(index / u64::BITS) as usize] |= 1 << (index % u64::BITS);
+    }
+}
+
+impl StoredFlow {
+    fn to_new_flow(self) -> NewFlow {
+        let mut translated = self.tuple_after_nat;
+        if self.reply_tuple.is_none() {
+            translated.protocol = 0;
+        }
+        NewFlow {
+            tuple: self.tuple,
+            translated,
+            flow: self.flow,
+            service_index: self.origin.tag_service_index(self.service_index),
+        }
+    }
+
+    /// Returns whether both entries differ at most in their state and expiry.
+    fn is_forwarded_like(&self, other: &Self) -> bool {
+        let without_state = |stored: &Self| NewFlow {
+            flow: Flow {
+                expires_at_tick: 0,
+                state: FlowState(stored.flow.state.0 & FlowState::NAT.0),
+                ..stored.flow
+            },
+            ..stored.to_new_flow()
+        };
+        without_state(self) == without_state(other)
+    }
+}
+
+impl FlowTables {
+    /// Replaces the contents of a flow's entry, unless it has changed since it was read. Returns
+    /// whether it was replaced.
+    fn replace_flow(&self, stored: &StoredFlow, flow: Flow) -> bool {
+        let (index, PackedTableEntry(old)) = (stored.flow_table_index, stored.raw_entry);
+        let PackedTableEntry(new) = flow.to_entry(old[WORD0]);
+        let swap = |word: usize| {
+            self.flows
+                .compare_and_swap(index, word, old[word], new[word])
+        };
+        swap(WORD1) && swap(WORD0)
+    }
+}

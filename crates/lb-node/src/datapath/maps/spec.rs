@@ -1,0 +1,64 @@
+//! What the agent must know about a map beyond its declaration in the BPF object.
+
+/// The description of one map. [`super::table`] has one for each.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MapSpec {
+    /// The name in the BPF object and in the code.
+    pub(crate) name: &'static str,
+    /// The name of the pin. If the map is [`Lifetime::Host`], it stands for one layout for ever.
+    pub(crate) pin_name: &'static str,
+    pub(crate) lifetime: Lifetime,
+    /// The group and the largest capacity, if the map starts small. It is `None` for the flow tables,
+    /// whose size the operator chooses.
+    pub(crate) growth: Option<(MapGroup, usize)>,
+}
+
+/// The time for which a map's contents last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lifetime {
+    /// The next agent takes the map over.
+    Host,
+    /// Each agent creates the map anew. The dry-run copy of the program has one of its own.
+    Agent,
+    /// Each agent creates the map anew, and the dry-run copy of the program uses it too.
+    AgentAndDryRun,
+}
+
+/// A set of maps that grow together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MapGroup {
+    /// The flow tables.
+    Flows,
+    /// The LRU maps of host flows, connections to pod IPs and session affinities.
+    Connections,
+    /// The maps with an entry for each address, frontend or backend.
+    Services,
+    /// The slots of the Maglev and round-robin tables.
+    Slots,
+    /// The map `SOCKETS`, which only earlier releases write.
+    SocketsOfReleases,
+}
+
+impl MapSpec {
+    pub(crate) const fn new(name: &'static str, lifetime: Lifetime) -> Self {
+        Self {
+            name,
+            pin_name: name,
+            lifetime,
+            growth: None,
+        }
+    }
+
+    pub(super) const fn pinned_as(self, pin_name: &'static str) -> Self {
+        Self { pin_name, ..self }
+    }
+
+    pub(super) const fn grows(self, group: MapGroup, largest: usize) -> Self {
+        let growth = Some((group, largest));
+        Self { growth, ..self }
+    }
+
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        self.name == other.name
+    }
+}

@@ -1,0 +1,137 @@
+//! The settings that are fixed when the programs are loaded.
+
+use std::{collections::BTreeSet, path::PathBuf, time::Duration};
+
+use lb_common::{Backend, Flow, Protocol, Tuple};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    kernel::tc_mechanism::{RequestedTcMechanism, TcMechanism},
+    maps::spec::MapGroup,
+};
+
+/// The default directory in which BPF maps and links are pinned.
+pub const DEFAULT_PIN_DIR: &str = "/sys/fs/bpf/naru";
+
+/// The default time for which untracked flows keep their backend after their Maglev slot has been
+/// reassigned. It is longer than the keep-alive timeouts of common servers and clients.
+pub const DEFAULT_DRAIN_WINDOW: Duration = Duration::from_secs(300);
+
+/// Datapath settings that are fixed when the BPF programs are loaded.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Directory on a BPF file system in which maps and links are pinned.
+    pub pin_dir: PathBuf,
+    /// The number of flows up to which the flow tables grow.
+    pub max_flows: u32,
+    /// The maps that get their largest capacity without waiting for need. With
+    /// [`MapGroup::Flows`], flow tables that are larger than `max_flows` also shrink.
+    pub preallocated: BTreeSet<MapGroup>,
+    /// The growth of a service's half-open flows within a tick from which SYNs must be
+    /// retransmitted. 0 disables the SYN flood defence.
+    pub half_open_limit: u32,
+    /// Seed of the flow hash and of the Maglev tables. It must be the same on all nodes of the
+    /// cluster.
+    pub flow_hash_seed: u64,
+    /// The policy for TCP connections whose backend has been removed.
+    pub removed_backend_policy: RemovedBackendPolicy,
+    /// The time after a slot change during which stateless flows keep their previous backend. A
+    /// flow that sends a packet within this window gets a flow entry and keeps the backend
+    /// permanently.
+    pub connection_drain_period: Duration,
+    /// The mechanism for attaching the TC programs: TCX or clsact.
+    pub tc_attach_mode: RequestedTcMechanism,
+    /// Selects whether packets to and from local pods may bypass the host's network stack.
+    pub stack_bypass_mode: StackBypassMode,
+    /// Whether the packets of pods and of the node's own processes are translated.
+    pub serves_internal_clients: bool,
+    /// Whether the datapath serves the address of a Kubernetes API server. It then leaves XDP to
+    /// another agent, and never holds back resets.
+    pub serves_api_server: bool,
+    /// Whether to log every packet that belongs to a service, for debugging.
+    pub log_packets: bool,
+    /// Whether the programs have their fast path. Tests turn it off to compare the two paths.
+    pub has_fast_path: bool,
+    /// The programs that are verified at the start, in parallel. Any other is verified when it is first
+    /// needed.
+    pub preloaded_programs: PreloadedPrograms,
+}
+
+/// A choice of the programs to verify in advance. Verification takes most of the time of a start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PreloadedPrograms {
+    /// No program, for tests that attach nothing.
+    None,
+    /// The programs for a host on which no uplink may have native XDP.
+    WithoutXdp,
+    /// Those and the native XDP program.
+    WithXdp,
+}
+
+/// The policy for TCP connections whose backend has been removed, meaning that it is no longer an
+/// endpoint of any service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum RemovedBackendPolicy {
+    /// Reset the TCP connections of a removed backend, by sending RST to their clients.
+    #[default]
+    Reset,
+    /// Keep forwarding the TCP connections of a removed backend to its address until they end, like
+    /// kube-proxy.
+    Leave,
+}
+
+impl RemovedBackendPolicy {
+    /// Returns whether `flow` is still forwarded to `backend`, which is the map entry at the flow's
+    /// backend index.
+    pub(super) fn keeps_forwarding(self, tuple: &Tuple, flow: &Flow, backend: &Backend) -> bool {
+        let allows_removed = self == Self::Leave && tuple.protocol == Protocol::Tcp as u8;
+        backend.exists_with_id(flow.backend) || allows_removed && backend.has_id(flow.backend)
+    }
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            pin_dir: DEFAULT_PIN_DIR.into(),
+            max_flows: lb_common::config::DEFAULT_MAX_FLOWS as u32,
+            preallocated: [MapGroup::Flows].into(),
+            half_open_limit: lb_common::config::DEFAULT_HALF_OPEN_LIMIT,
+            flow_hash_seed: lb_common::config::DEFAULT_SEED,
+            removed_backend_policy: RemovedBackendPolicy::Reset,
+            connection_drain_period: DEFAULT_DRAIN_WINDOW,
+            tc_attach_mode: RequestedTcMechanism::Auto,
+            stack_bypass_mode: StackBypassMode::Auto,
+            serves_internal_clients: false,
+            serves_api_server: false,
+            log_packets: false,
+            has_fast_path: true,
+            preloaded_programs: PreloadedPrograms::WithXdp,
+        }
+    }
+}
+
+/// Selects whether packets to and from local pods may bypass the kernel's network stack.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum StackBypassMode {
+    /// Bypass the kernel's network stack for a connection as long as the stack itself keeps
+    /// accepting that connection.
+    #[default]
+    Auto,
+    /// Always go through the kernel's network stack.
+    Stack,
+    /// Like `auto`, but also bypass the stack if a pod's interface has a qdisc or other software's
+    /// TC programs. Those then see only some of the packets.
+    Direct,
+}
+
+impl Options {
+    /// Returns whether packets may bypass the host's stack. This requires TCX, because Naru
+    /// cannot tell its own clsact qdisc from one that holds other software's filters. The agent for
+    /// the address of an API server leaves the pods' veths to the other agent.
+    pub(super) fn is_stack_bypass_enabled(&self) -> bool {
+        self.stack_bypass_mode != StackBypassMode::Stack
+            && !self.serves_api_server
+            && self.tc_attach_mode.resolve_for_kernel() == TcMechanism::Tcx
+    }
+}

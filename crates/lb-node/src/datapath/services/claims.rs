@@ -1,0 +1,209 @@
+//! Controls the in-kernel ARP and NDP responder: the addresses it answers for and its deadline.
+//! Also sets the previous owners of VIPs.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use lb_common::{Addr, ArpNdpCounters, ArpNdpResponderKey};
+use nix::time::{ClockId, clock_gettime};
+
+use crate::{
+    announce::{ArpNdpCountersByVip, InterfacesByVip},
+    datapath::{
+        Datapath,
+        error::{DatapathError, Result},
+        maps::{
+            diff::{changed_entries, removed_keys},
+            mmap_array::MmapArray,
+            table::{self, Maps},
+        },
+    },
+};
+
+/// Handle to the deadline until which the BPF program answers ARP and NDP for claimed addresses. It
+/// can be moved to another thread. If several handles exist, the most recent write wins.
+pub struct ArpResponderDeadline {
+    map: Arc<MmapArray>,
+}
+
+/// Reads from the `CLAIMS` map the (address, interface) pairs for which the BPF program answers ARP
+/// and NDP.
+pub(super) fn read_arp_ndp_responder_keys(maps: &Maps) -> Result<BTreeSet<ArpNdpResponderKey>> {
+    let keys = maps.claims.map.keys();
+    keys.map(|key| maps.claims.add_map_name_to_error(key))
+        .collect()
+}
+
+// === impl Datapath ===
+
+impl Datapath {
+    /// Makes the BPF program answer ARP and NDP for exactly these addresses and interfaces, until
+    /// the [`ArpResponderDeadline`] passes. Removed claims are no longer answered once this
+    /// returns. Unchanged claims keep their counters.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the map is full. [`Self::arp_ndp_addresses`] then returns the claims that are in
+    /// effect.
+    pub fn set_arp_ndp_addresses(&mut self, claims: &InterfacesByVip) -> Result<()> {
+        let desired = claims.iter().flat_map(|(&ip, interfaces)| {
+            let addr = ip.into();
+            let interfaces = interfaces.iter();
+            interfaces.map(move |&ifindex| ArpNdpResponderKey { addr, ifindex })
+        });
+        let desired: BTreeSet<ArpNdpResponderKey> = desired.collect();
+        self.make_room(&[(table::CLAIMS, desired.len())])?;
+        let before = self.cached_map_state.arp_ndp_responder_keys.clone();
+        for claim in before.difference(&desired) {
+            self.maps.claims.remove(claim)?;
+            self.cached_map_state.arp_ndp_responder_keys.remove(claim);
+        }
+        for &claim in desired.difference(&before) {
+            self.maps.claims.insert(claim, ArpNdpCounters::default())?;
+            self.cached_map_state.arp_ndp_responder_keys.insert(claim);
+        }
+        Ok(())
+    }
+
+    /// Returns the addresses and interfaces for which the BPF program answers ARP and NDP until the
+    /// [`ArpResponderDeadline`] passes.
+    pub fn arp_ndp_addresses(&self) -> InterfacesByVip {
+        let mut claims = InterfacesByVip::new();
+        for claim in &self.cached_map_state.arp_ndp_responder_keys {
+            let interfaces = claims.entry(claim.addr.to_ip()).or_default();
+            interfaces.insert(claim.ifindex);
+        }
+        claims
+    }
+
+    /// Returns the numbers of ARP or NDP requests and responses for each claim since it was added.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the map cannot be read.
+    pub fn arp_ndp_counters(&self) -> Result<ArpNdpCountersByVip> {
+        let mut counts = BTreeMap::new();
+        for claim in &self.cached_map_state.arp_ndp_responder_keys {
+            let count = self
+                .maps
+                .claims
+                .add_map_name_to_error(self.maps.claims.map.get(claim, 0))?;
+            counts.insert((claim.addr.to_ip(), claim.ifindex), count);
+        }
+        Ok(counts)
+    }
+
+    /// Sets each VIP's previous owner, to which the BPF program forwards packets of unknown
+    /// connections.
+    ///
+    /// `previous_owners` maps a VIP to the previous owner's address on a LAN shared with this node.
+    /// `gained` lists the VIPs that are moving to this node now. Until the drain window ends, their
+    /// connections without a flow entry are assumed to have started on the previous owner, if one
+    /// is known.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the map is full. [`Self::previous_vip_owners`] then returns the entries that are in
+    /// effect.
+    pub fn set_previous_vip_owners(
+        &mut self,
+        previous_owners: &BTreeMap<IpAddr, IpAddr>,
+        gained: &BTreeSet<IpAddr>,
+    ) -> Result<()> {
+        self.make_room(&[(table::PREVIOUS_OWNERS, previous_owners.len())])?;
+        let (known, unknown): (BTreeSet<_>, BTreeSet<_>) = gained
+            .iter()
+            .partition(|ip| previous_owners.contains_key(ip));
+        let addrs = |ips: BTreeSet<IpAddr>| ips.into_iter().map(Addr::from).collect();
+        self.start_draining_for_gained_vips(&addrs(known));
+        self.force_flow_lookups_for_gained_vips(&addrs(unknown));
+        let previous_owners = previous_owners.iter();
+        let desired = previous_owners.map(|(&vip, &node)| (Addr::from(vip), Addr::from(node)));
+        let before = self.mirrors.previous_owners.entries.clone();
+        // Remove old entries first, to free space in the map.
+        let desired = desired.collect();
+        self.mirrors
+            .previous_owners
+            .remove_keys(removed_keys(&before, &desired))?;
+        self.mirrors
+            .previous_owners
+            .insert_changed(changed_entries(&before, &desired))?;
+        Ok(())
+    }
+
+    /// Returns each VIP's previous owner node, to which packets of unknown connections are
+    /// forwarded.
+    pub fn previous_vip_owners(&self) -> BTreeMap<IpAddr, IpAddr> {
+        let previous_owners = self.mirrors.previous_owners.entries.iter();
+        previous_owners
+            .map(|(vip, node)| (vip.to_ip(), node.to_ip()))
+            .collect()
+    }
+
+    /// Opens a handle to the deadline until which ARP and NDP are answered for all claimed
+    /// addresses.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the pinned map cannot be opened or mapped into memory.
+    pub fn open_arp_responder_deadline(&self) -> ArpResponderDeadline {
+        let map = Arc::clone(&self.maps.arp_deadline);
+        ArpResponderDeadline { map }
+    }
+}
+
+// === impl ArpResponderDeadline ===
+
+impl ArpResponderDeadline {
+    /// Lets the BPF program answer ARP and NDP for `duration` from now. This deadline stays in
+    /// effect after the process exits, and time spent in suspend counts towards it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the clock cannot be read.
+    pub fn renew(&self, duration: Duration) -> Result<()> {
+        let until = Duration::from(read_boot_time()?).saturating_add(duration);
+        let until = u64::try_from(until.as_nanos()).unwrap_or(u64::MAX);
+        self.map.set(0, until);
+        Ok(())
+    }
+
+    /// Expires the deadline, so that the BPF program stops answering ARP and NDP immediately.
+    pub fn expire_now(&self) {
+        self.map.set(0, 0);
+    }
+
+    /// Returns the time left until the BPF program stops answering ARP and NDP, or zero if the
+    /// deadline has passed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the clock cannot be read.
+    pub fn remaining(&self) -> Result<Duration> {
+        let until = Duration::from_nanos(self.map.get(0));
+        Ok(until.saturating_sub(Duration::from(read_boot_time()?)))
+    }
+
+    /// Returns the time since the deadline has passed. It is zero if no agent has left one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the clock cannot be read.
+    pub fn time_since_expiry(&self) -> Result<Duration> {
+        match self.map.get(0) {
+            0 => Ok(Duration::ZERO),
+            until => {
+                Ok(Duration::from(read_boot_time()?).saturating_sub(Duration::from_nanos(until)))
+            }
+        }
+    }
+}
+
+/// Reads `CLOCK_BOOTTIME`, the clock of the ARP deadline: the time since boot, including suspend.
+fn read_boot_time() -> Result<nix::sys::time::TimeSpec> {
+    clock_gettime(ClockId::CLOCK_BOOTTIME).map_err(DatapathError::Clock)
+}

@@ -1,0 +1,134 @@
+//! Maintains the per-client maps of services: allowed source ranges and session affinity.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use aya::maps::lpm_trie::Key;
+use imbl::{OrdSet, ordset::DiffItem};
+use lb_common::BackendId;
+
+use crate::{
+    compile::image::SourceRangeKey,
+    datapath::{
+        Datapath,
+        error::Result,
+        maps::{
+            diff::{MapContentsChange, MapWriteCounts, changed_entries},
+            table::Maps,
+        },
+    },
+};
+
+fn lpm_key(network: &SourceRangeKey) -> Key<lb_common::ServiceClient> {
+    Key::new(network.prefix_len, network.service_and_network)
+}
+
+/// Reads the allowed source ranges of all services from the `SOURCE_RANGES` map.
+pub(super) fn read_source_ranges(maps: &Maps) -> Result<OrdSet<SourceRangeKey>> {
+    let entries = maps.source_ranges.map.iter();
+    let networks = entries.map(|entry| {
+        let (key, _) = maps.source_ranges.add_map_name_to_error(entry)?;
+        Ok(SourceRangeKey {
+            prefix_len: key.prefix_len(),
+            service_and_network: key.data(),
+        })
+    });
+    networks.collect()
+}
+
+impl Datapath {
+    /// Inserts new source ranges and returns their number. Call it before any frontend starts to
+    /// enforce them.
+    pub(super) fn add_source_ranges(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {
+        let mut count = 0;
+        for difference in change
+            .before
+            .source_ranges
+            .diff(&change.image.source_ranges)
+        {
+            if let DiffItem::Add(network) = difference {
+                self.maps.source_ranges.insert(&lpm_key(network), 0)?;
+                self.cached_map_state.source_ranges.insert(*network);
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+
+    /// Removes obsolete source ranges and returns their number. Call it after the frontends that
+    /// used them have been updated.
+    pub(super) fn remove_source_ranges(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {
+        let mut count = 0;
+        for difference in change
+            .before
+            .source_ranges
+            .diff(&change.image.source_ranges)
+        {
+            if let DiffItem::Remove(network) = difference {
+                self.maps.source_ranges.remove(&lpm_key(network))?;
+                self.cached_map_state.source_ranges.remove(network);
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+
+    /// Writes the services' session affinity timeouts and returns how many changed. Call it before
+    /// affinity is enabled in their slot tables.
+    pub(super) fn set_affinity_timeouts(
+        &mut self,
+        change: &MapContentsChange<'_>,
+    ) -> Result<usize> {
+        let mut count = 0;
+        for (service, ticks) in changed_entries(
+            &change.before.affinity_timeout_by_service,
+            &change.image.affinity_timeout_by_service,
+        ) {
+            if self.maps.affinity_ticks.get(service)? != ticks {
+                self.maps.affinity_ticks.set(service, ticks)?;
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+
+    /// Removes session affinity entries whose backend no longer belongs to the service. This
+    /// happens if a service index is reused, or if a backend leaves one service but still serves
+    /// others.
+    ///
+    /// Call it after obsolete services have been removed. Their indices are quarantined before
+    /// reuse, so they have no entries left by then.
+    pub(super) fn remove_stale_affinities(
+        &mut self,
+        change: &MapContentsChange<'_>,
+        applied: &MapWriteCounts,
+    ) -> Result<()> {
+        let MapContentsChange { before, image } = change;
+        // Skip the scan if no service has or had affinity. That is unknown for a previous agent's
+        // state, which is recognizable because an image read from the maps has no names.
+        let affinity_is_unused = before.affinity_timeout_by_service.is_empty()
+            && image.affinity_timeout_by_service.is_empty()
+            && !before.service_names.is_empty();
+        let has_same_backends = applied.services + applied.slots == 0
+            && before.backends_kept_for_affinities == image.backends_kept_for_affinities;
+        if affinity_is_unused || has_same_backends {
+            return Ok(());
+        }
+        let allowed: BTreeMap<u32, BTreeSet<BackendId>> = image
+            .affinity_timeout_by_service
+            .keys()
+            .map(|service| (*service, image.list_backends_of(*service)))
+            .collect();
+        let mut stale_clients = Vec::new();
+        for entry in self.maps.affinity.map.iter() {
+            let (client, affinity) = self.maps.affinity.add_map_name_to_error(entry)?;
+            let backends = allowed.get(&client.service_index);
+            if backends.is_none_or(|backends| !backends.contains(&affinity.backend())) {
+                stale_clients.push(client);
+            }
+        }
+        for client in stale_clients {
+            self.maps.affinity.remove(&client)?;
+        }
+        Ok(())
+    }
+}

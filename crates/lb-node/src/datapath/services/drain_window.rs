@@ -1,0 +1,564 @@
+//! Timers of the drain window, during which stateless flows that started before a change keep their
+//! backend.
+//!
+//! - A changed slot keeps its previous backend for one window. After that, its packets still need a
+//!   flow lookup until no flow entry points to another backend (see [`Slot`]).
+//! - A service whose table is replaced or emptied keeps its previous table for one window.
+//! - When a VIP moves here, flows without an entry are attributed to its previous owner for one
+//!   window.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use imbl::OrdMap;
+use lb_common::{
+    Addr, BackendId, ForwardingMode, Frontend, Slot, SlotTable, config::MAX_SERVICES,
+    service::previous_maglev_table_index,
+};
+
+use super::predecessors::Predecessors;
+use crate::datapath::{
+    Datapath,
+    error::Result,
+    maps::{
+        diff::{MapContentsChange, changed_entries, removed_keys},
+        table::Maps,
+    },
+};
+
+/// Time for which a removed backend's replies are still reverse-NATed, to cover packets in flight.
+const REV_NAT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The start times of the timers that delay map changes so that existing flows can drain: those of
+/// reassigned slots, replaced lookup tables and reverse NAT entries.
+#[derive(Default)]
+pub(crate) struct DrainTimers {
+    /// The start of each draining slot's window, by slot index. Times are in deciseconds since
+    /// `clock` started, to save memory when there are many slots.
+    drain_start_decisecond_by_slot: BTreeMap<u32, u32>,
+    clock: DecisecondClock,
+    /// The previous slot table of each service, by service index, and the time when it was
+    /// replaced.
+    replaced_lookup_tables: BTreeMap<u32, (SlotTable, Instant)>,
+    /// Reverse NAT entries of removed local backends, by backend address, and the time of the
+    /// removal.
+    removal_time_by_local_backend: BTreeMap<Frontend, Instant>,
+    /// Counter of updates to the backend lookup tables, which lets the flow garbage collector
+    /// detect that slots changed while it ran.
+    slot_update_counter: Arc<AtomicU64>,
+}
+
+/// Lookup table slots for which the flow garbage collector found no flow entries that point to an
+/// earlier backend. Their packets no longer need a flow table lookup.
+#[derive(Debug, Default)]
+pub struct DrainedSlots {
+    pub(crate) slots: Vec<(u32, Slot)>,
+    pub(crate) slot_update_count_at_scan: u64,
+}
+
+impl DrainedSlots {
+    /// Returns whether the flow garbage collector found no slot that has finished draining.
+    pub fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+}
+
+/// A clock that counts deciseconds since the agent started.
+struct DecisecondClock(Instant);
+
+impl Default for DecisecondClock {
+    fn default() -> Self {
+        Self(Instant::now())
+    }
+}
+
+impl DecisecondClock {
+    fn elapsed_deciseconds(&self) -> u32 {
+        to_deciseconds(self.0.elapsed())
+    }
+}
+
+fn to_deciseconds(time: Duration) -> u32 {
+    u32::try_from(time.as_millis() / 100).unwrap_or(u32::MAX - 1)
+}
+
+impl DrainTimers {
+    /// Recovers the draining slots and previous tables that a previous agent left in the maps.
+    /// Their drain windows restart now.
+    pub(crate) fn read_from_maps(maps: &Maps, services: &OrdMap<u32, SlotTable>) -> Self {
+        let now = Instant::now();
+        let mut timers = Self::default();
+        for (&index, table) in services.range(..MAX_SERVICES as u32) {
+            let previous_table = SlotTable(
+                maps.services
+                    .get(previous_maglev_table_index(index) as usize),
+            );
+            if !previous_table.is_empty() {
+                timers
+                    .replaced_lookup_tables
+                    .insert(index, (previous_table, now));
+            }
+            if table.is_hash_based() {
+                let slot = |&slot: &u32| Slot(maps.slots.get(slot as usize));
+                let draining = slot_range(table)
+                    .filter(|slot_index| slot(slot_index).is_draining_after_change());
+                timers
+                    .drain_start_decisecond_by_slot
+                    .extend(draining.map(|slot| (slot, 0)));
+            }
+        }
+        timers
+    }
+
+    /// Returns the previous slot tables that flows from before a table change may still use.
+    pub(super) fn replaced_lookup_tables(&self) -> impl Iterator<Item = &SlotTable> {
+        self.replaced_lookup_tables.values().map(|(table, _)| table)
+    }
+
+    /// Cancels the drain timers of all slots of a table that is being released.
+    pub(super) fn cancel_slot_timers(&mut self, table: SlotTable) {
+        let draining: Vec<u32> = self
+            .drain_start_decisecond_by_slot
+            .range(slot_range(&table))
+            .map(|(&slot, _)| slot)
+            .collect();
+        for slot in draining {
+            self.drain_start_decisecond_by_slot.remove(&slot);
+        }
+    }
+
+    /// Returns a shared handle to the counter of slot updates, for use by other threads.
+    pub(crate) fn slot_update_counter(&self) -> Arc<AtomicU64> {
+        self.slot_update_counter.clone()
+    }
+}
+
+impl Datapath {
+    /// Writes the slots of all changed tables, keeping the previous backends that existing flows
+    /// need, and starts their drain windows. Returns the number of slots written.
+    pub(super) fn write_slots(
+        &mut self,
+        change: &MapContentsChange<'_>,
+        predecessors_by_service: &BTreeMap<u32, Predecessors>,
+    ) -> usize {
+        let MapContentsChange { before, image } = change;
+        let now = self
+            .cached_map_state
+            .drain_timers
+            .clock
+            .elapsed_deciseconds();
+        let mut written = 0;
+        let previous_owners = &self.mirrors.previous_owners.entries;
+        let entries = (!previous_owners.is_empty()).then(|| image.frontends.iter());
+        let entries = entries.into_iter().flatten();
+        let with_previous_owner =
+            entries.filter(|(frontend, _)| previous_owners.contains_key(&frontend.addr));
+        let with_previous_owner: BTreeSet<u32> = with_previous_owner
+            .map(|(_, entry)| entry.service_index())
+            .collect();
+        let rewritten = changed_entries(
+            &before.lookup_slots_by_table_offset,
+            &image.lookup_slots_by_table_offset,
+        )
+        .into_iter();
+        let rewritten: BTreeSet<u32> = rewritten.map(|(first, _)| first).collect();
+        for (&index, table) in &image.lookup_table_by_service {
+            let Some(desired) = image
+                .lookup_slots_by_table_offset
+                .get(&table.first_slot_index())
+            else {
+                continue;
+            };
+            let is_unchanged = before.lookup_table_by_service.get(&index) == Some(table);
+            if table.is_empty() || is_unchanged && !rewritten.contains(&table.first_slot_index()) {
+                continue;
+            }
+            let mut origin = self.origin_of_existing_flows(index, *table);
+            if let Some(predecessors) = predecessors_by_service.get(&index)
+                && allows_stateless_flows(*table)
+            {
+                origin = match self.find_table_of_predecessor(predecessors, *table) {
+                    Some(old) => ExistingFlowsOrigin::Predecessor(predecessors, old),
+                    None => ExistingFlowsOrigin::RoundRobinTable,
+                };
+            }
+            if matches!(origin, ExistingFlowsOrigin::NoStatelessFlows)
+                && with_previous_owner.contains(&index)
+                && allows_stateless_flows(*table)
+            {
+                origin = ExistingFlowsOrigin::PreviousOwner;
+            }
+            for (slot, &desired) in (table.first_slot_index()..).zip(&**desired) {
+                let live = self.read_slot(slot);
+                let next = match origin {
+                    ExistingFlowsOrigin::SameTable => self
+                        .adjust_for_nat_to_dsr_switch(live, desired)
+                        .transition_to(desired),
+                    ExistingFlowsOrigin::NoStatelessFlows => desired,
+                    ExistingFlowsOrigin::PreviousOwner => desired.with_vip_takeover_flag(),
+                    ExistingFlowsOrigin::RoundRobinTable => desired.with_old_backend_flows(),
+                    ExistingFlowsOrigin::Predecessor(predecessors, old) => {
+                        let position = slot - table.first_slot_index();
+                        let old_slot = self.read_slot(old.first_slot_index() + position);
+                        self.inherit_slot(predecessors, old_slot, desired)
+                    }
+                    ExistingFlowsOrigin::PreviousTable => {
+                        let always_tracked = desired.with_conntrack_for_all_flows(false) != desired;
+                        Slot::new(desired.current_backend(), BackendId::NONE)
+                            .with_conntrack_for_all_flows(always_tracked)
+                    }
+                };
+                if self.maps.slots.set(slot as usize, next.0) {
+                    written += 1;
+                    let draining_slots = &mut self
+                        .cached_map_state
+                        .drain_timers
+                        .drain_start_decisecond_by_slot;
+                    if !next.is_draining_after_change() {
+                        draining_slots.remove(&slot);
+                    } else if matches!(origin, ExistingFlowsOrigin::SameTable) {
+                        draining_slots.entry(slot).or_insert(now);
+                    } else {
+                        draining_slots.insert(slot, now);
+                    }
+                }
+            }
+        }
+        if written > 0 {
+            let revision = &self.cached_map_state.drain_timers.slot_update_counter;
+            revision.fetch_add(1, Ordering::AcqRel);
+        }
+        written
+    }
+
+    /// Returns the value to treat as a slot's old state when it changes to `desired`. This is
+    /// normally its current value, `live`.
+    ///
+    /// The exception is a slot whose VIP has just moved to this node and whose backend switches
+    /// from `nat` to `dsr` mode. There the `dsr` backend also becomes the previous backend, because
+    /// untracked flows started on another node and NAT would break them.
+    fn adjust_for_nat_to_dsr_switch(&self, live: Slot, desired: Slot) -> Slot {
+        let backend = |id: BackendId| self.cached_map_state.backends.get(id.index());
+        let both = backend(live.previous_backend()).zip(backend(desired.current_backend()));
+        let switches_to_dsr = both.is_some_and(|(old, new)| {
+            (old.addr, old.mode(), new.mode())
+                == (new.addr, ForwardingMode::Nat, ForwardingMode::Dsr)
+        });
+        match switches_to_dsr && live.may_have_flows_on_previous_vip_owner() {
+            true => desired.with_vip_takeover_flag(),
+            false => live,
+        }
+    }
+
+    /// Starts a drain window for VIPs that have moved to this node. During it, flows without an
+    /// entry are forwarded to the VIP's previous owner.
+    pub(super) fn start_draining_for_gained_vips(&mut self, gained: &BTreeSet<Addr>) {
+        let now = self
+            .cached_map_state
+            .drain_timers
+            .clock
+            .elapsed_deciseconds();
+        let slots = self.update_slots_of_vips(gained, Slot::with_vip_takeover_flag);
+        let draining_slots = &mut self
+            .cached_map_state
+            .drain_timers
+            .drain_start_decisecond_by_slot;
+        draining_slots.extend(slots.into_iter().map(|slot| (slot, now)));
+    }
+
+    /// Makes packets to these newly gained VIPs consult the flow table. The previous owner may have
+    /// forwarded flows here by DSR whose entries point to a backend other than their slot's.
+    pub(super) fn force_flow_lookups_for_gained_vips(&mut self, gained: &BTreeSet<Addr>) {
+        self.update_slots_of_vips(gained, |slot| match slot.is_stateless() {
+            true => slot.with_old_backend_flows(),
+            false => slot,
+        });
+    }
+
+    /// Applies `change` to every slot of the hash-based tables behind `vips`. Returns the indices
+    /// of those slots.
+    fn update_slots_of_vips(
+        &mut self,
+        vips: &BTreeSet<Addr>,
+        change: impl Fn(Slot) -> Slot,
+    ) -> Vec<u32> {
+        if vips.is_empty() {
+            return Vec::new();
+        }
+        let entries = self.mirrors.frontends.entries.iter();
+        let services = entries.filter(|(frontend, _)| vips.contains(&frontend.addr));
+        let services: BTreeSet<u32> = services.map(|(_, entry)| entry.service_index()).collect();
+        let tables = services
+            .iter()
+            .filter_map(|service| self.cached_map_state.lookup_table_by_index.get(service));
+        let tables = tables.filter(|table| allows_stateless_flows(**table));
+        let slots = tables.flat_map(slot_range);
+        let slots: Vec<u32> = slots.collect();
+        for &slot in &slots {
+            let live = self.read_slot(slot);
+            self.maps.slots.set(slot as usize, change(live).0);
+        }
+        if !slots.is_empty() {
+            // Invalidate any sweep in progress, so that it does not report these slots as drained.
+            let revision = &self.cached_map_state.drain_timers.slot_update_counter;
+            revision.fetch_add(1, Ordering::AcqRel);
+        }
+        slots
+    }
+
+    /// Determines where the existing flows of service `index` may have started, given that the
+    /// service is about to use `table`.
+    fn origin_of_existing_flows(
+        &self,
+        index: u32,
+        table: SlotTable,
+    ) -> ExistingFlowsOrigin<'static> {
+        if index >= MAX_SERVICES as u32 || !table.is_hash_based() {
+            // DSR flows that go to a backend other than their slot's have flow entries too.
+            return ExistingFlowsOrigin::NoStatelessFlows;
+        }
+        let Some(old) = self.cached_map_state.lookup_table_by_index.get(&index) else {
+            return ExistingFlowsOrigin::NoStatelessFlows;
+        };
+        if has_same_slot_range_and_algorithm(*old, table) {
+            return ExistingFlowsOrigin::SameTable;
+        }
+        if self
+            .cached_map_state
+            .drain_timers
+            .replaced_lookup_tables
+            .contains_key(&index)
+            || allows_stateless_flows(*old)
+        {
+            return ExistingFlowsOrigin::PreviousTable;
+        }
+        ExistingFlowsOrigin::RoundRobinTable
+    }
+
+    /// Retains a service's old table for one drain window if stateless flows may have started under
+    /// it. Returns whether the table was retained.
+    pub(super) fn keep_old_lookup_table_for_draining(
+        &mut self,
+        index: u32,
+        old: SlotTable,
+        new: SlotTable,
+    ) -> bool {
+        let timers = &mut self.cached_map_state.drain_timers;
+        let moved = index < MAX_SERVICES as u32 && !has_same_slot_range_and_algorithm(old, new);
+        if !moved
+            || !allows_stateless_flows(old)
+            || timers.replaced_lookup_tables.contains_key(&index)
+        {
+            return false;
+        }
+        timers
+            .replaced_lookup_tables
+            .insert(index, (old, Instant::now()));
+        let previous_index = previous_maglev_table_index(index) as usize;
+        self.maps.services.set(previous_index, old.0);
+        true
+    }
+
+    /// Removes the lookup table that service `index` used before its last change. The table's slots
+    /// become reusable after a short delay.
+    pub(super) fn release_old_lookup_table(&mut self, index: u32) {
+        if let Some((table, _)) = self
+            .cached_map_state
+            .drain_timers
+            .replaced_lookup_tables
+            .remove(&index)
+        {
+            let empty = SlotTable::default();
+            self.maps
+                .services
+                .set(previous_maglev_table_index(index) as usize, empty.0);
+            self.free_slots_after_reuse_delay(table);
+        }
+    }
+
+    /// Schedules the removal of removed backends' reverse NAT entries. They stay for a grace
+    /// period, to cover replies in flight.
+    pub(super) fn schedule_rev_nat_removal(
+        &mut self,
+        MapContentsChange { before, image }: &MapContentsChange<'_>,
+    ) {
+        let expiring = &mut self
+            .cached_map_state
+            .drain_timers
+            .removal_time_by_local_backend;
+        expiring.retain(|addr, _| !image.local_backends.contains_key(addr));
+        for addr in removed_keys(&before.local_backends, &image.local_backends) {
+            expiring.entry(addr).or_insert_with(Instant::now);
+        }
+    }
+
+    fn remove_expired_rev_nat(&mut self) -> Result<()> {
+        for addr in expired_timers(
+            &self
+                .cached_map_state
+                .drain_timers
+                .removal_time_by_local_backend,
+            REV_NAT_GRACE_PERIOD,
+        ) {
+            self.mirrors.local_backends.remove_keys(vec![addr])?;
+            self.cached_map_state
+                .drain_timers
+                .removal_time_by_local_backend
+                .remove(&addr);
+            self.cached_map_state.address_filter_needs_rebuild = true;
+        }
+        Ok(())
+    }
+
+    /// Makes the map changes that were delayed to let existing flows drain and are now due. Also
+    /// clears the bits of removed addresses from the address filter. Call it about once a second.
+    pub fn apply_expired_drain_timers(&mut self) -> Result<()> {
+        self.remove_expired_rev_nat()?;
+        self.prune_address_filter();
+        let window = self.options.connection_drain_period;
+        let timers = &mut self.cached_map_state.drain_timers;
+        // Add one decisecond, because start times are rounded down.
+        let cutoff = timers
+            .clock
+            .elapsed_deciseconds()
+            .checked_sub(to_deciseconds(window) + 1);
+        let slots = &self.maps.slots;
+        timers
+            .drain_start_decisecond_by_slot
+            .retain(|&slot, since| {
+                let has_ended = cutoff.is_some_and(|until| *since <= until);
+                if has_ended {
+                    slots.set(
+                        slot as usize,
+                        Slot(slots.get(slot as usize)).after_drain_timeout().0,
+                    );
+                }
+                !has_ended
+            });
+        let expired = timers.replaced_lookup_tables.iter();
+        let expired = expired.filter(|(_, (_, since))| since.elapsed() >= window);
+        let expired: Vec<u32> = expired.map(|(&index, _)| index).collect();
+        for index in expired {
+            self.finish_draining_old_lookup_table(index);
+            self.release_old_lookup_table(index);
+        }
+        Ok(())
+    }
+
+    /// Ends draining for all slots of service `index` that still send existing flows through the
+    /// service's replaced lookup table.
+    fn finish_draining_old_lookup_table(&mut self, index: u32) {
+        let table = self
+            .cached_map_state
+            .lookup_table_by_index
+            .get(&index)
+            .copied()
+            .unwrap_or_default();
+        if !allows_stateless_flows(table) {
+            return;
+        }
+        for slot in slot_range(&table) {
+            let live = self.read_slot(slot);
+            if live.previous_backend().is_none() && !live.may_have_flows_on_previous_vip_owner() {
+                self.maps
+                    .slots
+                    .set(slot as usize, live.after_drain_timeout().0);
+                self.cached_map_state
+                    .drain_timers
+                    .drain_start_decisecond_by_slot
+                    .remove(&slot);
+            }
+        }
+    }
+
+    /// Turns off flow table lookups for the slots that the flow garbage collector found fully
+    /// drained, unless any slot has changed since its pass started. Returns the number of slots
+    /// updated.
+    pub fn mark_slots_stateless(&mut self, drained: &DrainedSlots) -> usize {
+        let revision = self
+            .cached_map_state
+            .drain_timers
+            .slot_update_counter
+            .load(Ordering::Acquire);
+        if revision != drained.slot_update_count_at_scan {
+            return 0;
+        }
+        let updated = drained.slots.iter().filter(|(index, slot)| {
+            let live = self.read_slot(*index);
+            live == *slot
+                && self
+                    .maps
+                    .slots
+                    .set(*index as usize, slot.without_old_backend_flows().0)
+        });
+        updated.count()
+    }
+
+    /// Returns the number of stateless slots and the total number of slots in all Maglev tables.
+    pub fn count_stateless_slots(&self) -> (usize, usize) {
+        let tables = self
+            .cached_map_state
+            .lookup_table_by_index
+            .range(..MAX_SERVICES as u32);
+        let tables = tables.filter(|(_, table)| allows_stateless_flows(**table));
+        let slots = tables.flat_map(|(_, table)| slot_range(table));
+        slots.fold((0, 0), |(stateless, total), slot| {
+            let slot = self.read_slot(slot);
+            (stateless + usize::from(slot.is_stateless()), total + 1)
+        })
+    }
+}
+
+/// The origin of a service's existing flows at the time when its slot table is written.
+enum ExistingFlowsOrigin<'a> {
+    /// The service's existing flows started under the same lookup table that is being written.
+    SameTable,
+    /// The service has no untracked flows to preserve: it had no lookup table, or its kind of table
+    /// tracks all flows.
+    NoStatelessFlows,
+    /// Any existing flows of the service started on the node that held one of its VIPs before this
+    /// node.
+    PreviousOwner,
+    /// The service's existing flows started under round-robin balancing, so they all have flow
+    /// table entries.
+    RoundRobinTable,
+    /// The flows started under the service's previous Maglev table.
+    PreviousTable,
+    /// The flows started under this Maglev table of another service, which had their ports.
+    Predecessor(&'a Predecessors, SlotTable),
+}
+
+/// Returns the keys of the timers that started at least `duration` ago.
+fn expired_timers<K: Copy>(timers: &BTreeMap<K, Instant>, duration: Duration) -> Vec<K> {
+    let due = timers
+        .iter()
+        .filter(|(_, since)| since.elapsed() >= duration);
+    due.map(|(&key, _)| key).collect()
+}
+
+/// Returns the range of indices in the `SLOTS` map that `table` occupies.
+pub(crate) fn slot_range(table: &SlotTable) -> Range<u32> {
+    table.first_slot_index()..table.first_slot_index() + table.len()
+}
+
+/// Returns whether `table` is non-empty and hash-based, so that its flows can go without flow
+/// entries.
+fn allows_stateless_flows(table: SlotTable) -> bool {
+    !table.is_empty() && table.is_hash_based()
+}
+
+/// Returns whether `new` replaces the non-empty table `old` slot by slot: it has the same offset,
+/// length and algorithm.
+fn has_same_slot_range_and_algorithm(old: SlotTable, new: SlotTable) -> bool {
+    old.first_slot_index() == new.first_slot_index()
+        && old.len() == new.len()
+        && old.algorithm() == new.algorithm()
+        && !old.is_empty()
+}

@@ -1,0 +1,173 @@
+//! Hands the clients of a service over to the new service that takes its ports, as when a port is
+//! widened to a range or a range is split.
+//!
+//! The new service has another index and other backends. Flows with an entry keep their backend, which
+//! `compile` leaves in the maps. Stateless flows and session affinities are led to the same server here.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
+
+use lb_common::{
+    Addr, BackendId, Frontend, Port, ServiceClient, SessionAffinityEntry, Slot, SlotTable,
+    config::MAX_AFFINITY_CLIENTS,
+};
+
+use crate::{
+    compile::image::MapImage,
+    datapath::{
+        Datapath,
+        error::Result,
+        maps::diff::{MapContentsChange, changed_entries},
+    },
+};
+
+/// The services that have served ports of a new service, with the new service's backends.
+pub(super) struct Predecessors {
+    /// The indices of the earlier services, those of port ranges first.
+    services: Vec<u32>,
+    backend_by_server: BTreeMap<Addr, BackendId>,
+}
+
+/// Returns the predecessors of the services that are new in `change`, by the new service's index.
+pub(super) fn find_predecessors(change: &MapContentsChange<'_>) -> BTreeMap<u32, Predecessors> {
+    let MapContentsChange { before, image } = change;
+    if before.port_ranges.is_empty() && image.port_ranges.is_empty() {
+        return BTreeMap::new();
+    }
+    let mut found: BTreeMap<u32, BTreeSet<(bool, u32)>> = BTreeMap::new();
+    for (frontend, value) in changed_entries(&before.frontends, &image.frontends) {
+        let service = value.service_index();
+        if before.lookup_table_by_service.contains_key(&service) {
+            continue;
+        }
+        let ports = list_ports(image, &frontend);
+        let first_of_address = Frontend::new(frontend.addr, Port::new(0), 0);
+        let earlier = before.frontends.range(first_of_address..);
+        for (old, old_value) in earlier.take_while(|(old, _)| old.addr == frontend.addr) {
+            let old_ports = list_ports(before, old);
+            let overlaps = old_ports.start() <= ports.end() && ports.start() <= old_ports.end();
+            // A single port that remains wins over the new range.
+            let remains = !old.is_range() && image.frontends.contains_key(old);
+            if old.protocol == frontend.protocol && overlaps && !remains {
+                let services = found.entry(service).or_default();
+                services.insert((!old.is_range(), old_value.service_index()));
+            }
+        }
+    }
+    let add_backends = |(service, earlier): (u32, BTreeSet<(bool, u32)>)| {
+        let ids = image.list_backends_of(service).into_iter();
+        let backends = ids.filter_map(|id| Some((image.backends.get(&id.index())?.addr, id)));
+        let predecessors = Predecessors {
+            services: earlier.into_iter().map(|(_, index)| index).collect(),
+            backend_by_server: backends.collect(),
+        };
+        (service, predecessors)
+    };
+    found.into_iter().map(add_backends).collect()
+}
+
+/// Returns the ports of a frontend of `image`.
+fn list_ports(image: &MapImage, frontend: &Frontend) -> RangeInclusive<u16> {
+    let first = frontend.port.get();
+    let ranges = image.port_ranges.get(&frontend.port_ranges_key());
+    let ranges = ranges.filter(|_| frontend.is_range());
+    let range = ranges.and_then(|ranges| ranges.find(frontend.port));
+    first..=range.map_or(first, |range| range.last)
+}
+
+impl Datapath {
+    /// Returns the table of a predecessor in which a flow has the same position as in `table`. Only one
+    /// can be followed, because a slot has room for one previous backend.
+    pub(super) fn find_table_of_predecessor(
+        &self,
+        predecessors: &Predecessors,
+        table: SlotTable,
+    ) -> Option<SlotTable> {
+        let live_tables = &self.cached_map_state.lookup_table_by_index;
+        let services = predecessors.services.iter();
+        let mut tables = services.filter_map(|service| live_tables.get(service).copied());
+        tables.find(|old| {
+            old.is_hash_based()
+                && old.len() == table.len()
+                && old.has_affinity() == table.has_affinity()
+        })
+    }
+
+    /// Returns the first value of a new service's slot, which continues the flows of the predecessor's
+    /// slot `old` and sends new ones to the backend of `desired`.
+    pub(super) fn inherit_slot(
+        &self,
+        predecessors: &Predecessors,
+        old: Slot,
+        desired: Slot,
+    ) -> Slot {
+        let translate = |id| self.find_successor_backend(predecessors, id).unwrap_or(id);
+        let mut inherited = Slot::new(
+            translate(old.current_backend()),
+            translate(old.previous_backend()),
+        )
+        .with_conntrack_for_all_flows(old.tracks_all_flows());
+        if old.may_have_flows_on_previous_vip_owner() {
+            inherited = inherited.with_vip_takeover_flag();
+        }
+        // Existing flow entries name the predecessor's backends.
+        inherited.with_old_backend_flows().transition_to(desired)
+    }
+
+    /// Binds the clients of each predecessor to the same server in the new service. Call it before and
+    /// after the frontends are switched to that service.
+    pub(super) fn inherit_affinities(
+        &mut self,
+        image: &MapImage,
+        predecessors_by_service: &BTreeMap<u32, Predecessors>,
+    ) -> Result<()> {
+        let mut heirs_by_predecessor: BTreeMap<u32, Vec<_>> = BTreeMap::new();
+        for (&service, predecessors) in predecessors_by_service {
+            if image.affinity_timeout_by_service.contains_key(&service) {
+                for &earlier in &predecessors.services {
+                    let heirs = heirs_by_predecessor.entry(earlier).or_default();
+                    heirs.push((service, predecessors));
+                }
+            }
+        }
+        if heirs_by_predecessor.is_empty() {
+            return Ok(());
+        }
+        let mut inherited = Vec::new();
+        // The iteration starts again whenever its current key is evicted.
+        for entry in self.maps.affinity.map.iter().take(2 * MAX_AFFINITY_CLIENTS) {
+            let (client, affinity) = self.maps.affinity.add_map_name_to_error(entry)?;
+            let heirs = heirs_by_predecessor.get(&client.service_index);
+            inherited.extend(heirs.into_iter().flatten().filter_map(
+                |&(service_index, predecessors)| {
+                    let backend = self.find_successor_backend(predecessors, affinity.backend())?;
+                    let key = ServiceClient {
+                        service_index,
+                        ..client
+                    };
+                    Some((
+                        key,
+                        SessionAffinityEntry::new(backend, affinity.expires_at_tick()),
+                    ))
+                },
+            ));
+        }
+        for (client, affinity) in inherited {
+            self.maps.affinity.insert(client, affinity)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the new service's backend on the same server as the backend `id`.
+    fn find_successor_backend(
+        &self,
+        predecessors: &Predecessors,
+        id: BackendId,
+    ) -> Option<BackendId> {
+        let backend = self.cached_map_state.backends.get(id.index());
+        let server = backend.filter(|backend| backend.has_id(id))?.addr;
+        predecessors.backend_by_server.get(&server).copied()
+    }
+}

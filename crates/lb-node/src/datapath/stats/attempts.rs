@@ -1,0 +1,59 @@
+//! Reads the samples of clients' attempts to connect, see [`lb_common::attempt`].
+
+use std::time::Duration;
+
+use lb_common::{
+    Backend, FlowState, Protocol, Tuple,
+    attempt::{AttemptSample, ROW_COUNT, TIME_UNIT_BITS},
+};
+
+use crate::datapath::{Datapath, error::Result, kernel::clock::monotonic_now_ns};
+
+/// A recent attempt of a client, with the state that its flow has now.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Attempt {
+    /// The sample as the program has recorded it.
+    pub sample: AttemptSample,
+    /// The time since the first packet.
+    pub age: Duration,
+    /// The time since the last repeat, or since the first packet.
+    pub idle: Duration,
+    /// The state of the flow, or `None` if neither a flow entry nor the sample has it.
+    pub state: Option<FlowState>,
+    /// The tuple of the backend's replies, if they pass through this node.
+    pub reply_tuple: Option<Tuple>,
+}
+
+impl Datapath {
+    /// Returns the attempts of the last few seconds that the program has sampled.
+    pub fn read_attempts(&self) -> Result<Vec<Attempt>> {
+        let rows = (0..ROW_COUNT as u32).map(|row| self.maps.attempts.get(row));
+        let (rows, flows) = (rows.collect::<Result<Vec<_>>>()?, self.flow_tables());
+        let now = (monotonic_now_ns()? >> TIME_UNIT_BITS) as u32;
+        let time_since = |time: u32| {
+            let units = now.wrapping_sub(time);
+            Duration::from_nanos(u64::from(units) << TIME_UNIT_BITS)
+        };
+        let is_current =
+            |sample: &&AttemptSample| sample.started_at != 0 && !sample.has_expired(now);
+        let attempts = rows.iter().flatten().filter(is_current).map(|sample| {
+            let stored = flows
+                .get(&sample.tuple)
+                .filter(|_| sample.is_from_socket == 0);
+            let backend = self.cached_map_state.backends.get(sample.backend.index());
+            let has_own_state = sample.is_from_socket != 0
+                || sample.tuple.protocol == Protocol::Tcp as u8
+                    && backend.is_some_and(Backend::is_plain_server);
+            Attempt {
+                sample: *sample,
+                age: time_since(sample.started_at),
+                idle: time_since(sample.last_sent_at),
+                state: stored
+                    .map(|stored| stored.flow.state)
+                    .or(has_own_state.then_some(sample.state)),
+                reply_tuple: stored.and_then(|stored| stored.reply_tuple),
+            }
+        });
+        Ok(attempts.collect())
+    }
+}

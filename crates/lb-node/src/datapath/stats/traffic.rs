@@ -1,0 +1,208 @@
+//! Reads and resets the traffic counters of services and backends, and assigns the per-CPU entries
+//! to the busiest of them. [`lb_common::stats`] describes the layout.
+
+use std::{
+    collections::BTreeMap,
+    mem,
+    time::{Duration, Instant},
+};
+
+use lb_common::{
+    TrafficCounters,
+    config::MAX_SERVICES,
+    stats::{CounterId, CounterOwner},
+};
+
+use crate::datapath::{Datapath, error::Result, maps::table::Maps};
+
+/// The minimum time between two rounds of [`TrafficSamples::reassign_per_cpu_entries`]. It is far
+/// longer than any run of a BPF program, so no program still writes an entry that the previous
+/// round has closed.
+const ROUND_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of updates in a round from which a shared counter competes for its per-CPU entry. At
+/// lower rates, CPUs hardly ever meet on its cache line.
+const BUSY_UPDATES_PER_ROUND: u64 = 1000;
+/// The factor by which a shared counter must be busier than the owner of the per-CPU entry to
+/// replace it. It keeps two counters with similar rates from taking turns.
+const TAKEOVER_FACTOR: u64 = 2;
+
+/// The samples from which the rates of the traffic counters are computed.
+pub(crate) struct TrafficSamples {
+    last_round_at: Instant,
+    /// The update count of each shared counter in the last round, by counter ID.
+    shared_samples: Vec<u64>,
+    /// The update count in the last round of each per-CPU entry that a busy counter competes for.
+    per_cpu_samples: BTreeMap<u32, u64>,
+}
+
+impl Datapath {
+    /// Returns the traffic counters of the service at `index`, summed over all CPUs.
+    pub fn service_stats(&self, index: u32) -> Result<TrafficCounters> {
+        self.maps.read_traffic(CounterId::of_service(index))
+    }
+
+    /// Returns the traffic counters of the backend at `index`, summed over all CPUs.
+    pub fn backend_stats(&self, index: u32) -> Result<TrafficCounters> {
+        self.maps.read_traffic(CounterId::of_backend(index))
+    }
+
+    /// Gives the per-CPU counters to the busiest services and backends, so that CPUs do not contend
+    /// for the shared ones. Call it periodically. It changes no total.
+    pub fn reassign_per_cpu_counters(&mut self, now: Instant) -> Result<()> {
+        let state = &self.cached_map_state;
+        let mut services = state.lookup_table_by_index.range(..MAX_SERVICES as u32);
+        let last_service = services.next_back().map_or(0, |(index, _)| *index);
+        let last_backend = state.backends.by_index().get_max();
+        let last_backend = last_backend.map_or(0, |(index, _)| *index);
+        let last_id = CounterId::of_service(last_service).max(CounterId::of_backend(last_backend));
+        self.traffic_samples
+            .reassign_per_cpu_entries(&self.maps, last_id, now)
+    }
+
+    /// Iterates over the counters of all services and backends.
+    pub(crate) fn list_traffic_counters(&self) -> impl Iterator<Item = CounterId> {
+        let state = &self.cached_map_state;
+        let services = state.lookup_table_by_index.range(..MAX_SERVICES as u32);
+        let services = services.map(|(index, _)| CounterId::of_service(*index));
+        let backends = state.backends.by_index().keys();
+        services.chain(backends.map(|index| CounterId::of_backend(*index)))
+    }
+
+    /// Sets the traffic counters of a new service or backend to zero.
+    pub(crate) fn reset_traffic_counter(&self, id: CounterId) -> Result<()> {
+        self.reset_unconverted_counter(id)?;
+        self.maps.reset_traffic(id)
+    }
+}
+
+impl Maps {
+    /// Returns the total of a counter over its shared entry and all CPUs.
+    fn read_traffic(&self, id: CounterId) -> Result<TrafficCounters> {
+        let mut total = self.read_shared_traffic(id);
+        if self.owns_per_cpu_entry(id) {
+            total += self.cpu_traffic.sum_over_cpus(id.per_cpu_index())?;
+        }
+        Ok(total)
+    }
+
+    /// Sets a counter to zero, for a new service or backend.
+    fn reset_traffic(&self, id: CounterId) -> Result<()> {
+        for word in shared_word_indices(id) {
+            self.traffic.set(word, 0);
+        }
+        if self.owns_per_cpu_entry(id) {
+            self.cpu_traffic
+                .set_total(id.per_cpu_index(), TrafficCounters::default())?;
+        }
+        Ok(())
+    }
+
+    /// Adds `traffic` to a counter's shared entry, which the programs may update at the same time.
+    pub(crate) fn add_to_shared_traffic(&self, id: CounterId, traffic: TrafficCounters) {
+        for (word, amount) in shared_word_indices(id).into_iter().zip(traffic.to_words()) {
+            self.traffic
+                .update(word, |count| count.wrapping_add(amount));
+        }
+    }
+
+    /// Moves the counts of each closed per-CPU entry to its owner's shared entry, and opens it for
+    /// the successor. The state is in the map, so a restarted agent finishes the handovers too.
+    fn finish_handovers(&self) -> Result<()> {
+        for index in 0..CounterId::PER_CPU_LEN as u32 {
+            let owner = self.read_traffic_owner(index);
+            if let Some(successor) = owner.successor() {
+                let counts = self.cpu_traffic.sum_over_cpus(index)?;
+                self.cpu_traffic
+                    .set_total(index, TrafficCounters::default())?;
+                self.add_to_shared_traffic(owner.counter_id(index), counts);
+                self.traffic_owners.set(index as usize, successor.0);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_shared_traffic(&self, id: CounterId) -> TrafficCounters {
+        TrafficCounters::from_words(shared_word_indices(id).map(|word| self.traffic.get(word)))
+    }
+
+    fn read_traffic_owner(&self, per_cpu_index: u32) -> CounterOwner {
+        CounterOwner(self.traffic_owners.get(per_cpu_index as usize))
+    }
+
+    fn owns_per_cpu_entry(&self, id: CounterId) -> bool {
+        let index = id.per_cpu_index();
+        self.read_traffic_owner(index).counter_id(index) == id
+    }
+}
+
+impl TrafficSamples {
+    pub(crate) fn new() -> Self {
+        Self {
+            last_round_at: Instant::now(),
+            shared_samples: Vec::new(),
+            per_cpu_samples: BTreeMap::new(),
+        }
+    }
+
+    /// Gives each per-CPU entry to the busiest counter that maps to it, considering the counters up
+    /// to `last_id`. A handover takes three rounds: one samples the owner's count, one closes the
+    /// entry, and one opens it for the successor. Does nothing if the last round is too recent.
+    fn reassign_per_cpu_entries(
+        &mut self,
+        maps: &Maps,
+        last_id: CounterId,
+        now: Instant,
+    ) -> Result<()> {
+        if now.saturating_duration_since(self.last_round_at) < ROUND_INTERVAL {
+            return Ok(());
+        }
+        self.last_round_at = now;
+        maps.finish_handovers()?;
+        let previous_samples = mem::take(&mut self.per_cpu_samples);
+        for (index, (updates, challenger)) in self.find_busiest_shared_counters(maps, last_id) {
+            let sample = maps.cpu_traffic.sum_over_cpus(index)?.update_count();
+            let owner_updates = previous_samples
+                .get(&index)
+                .map(|previous| sample.saturating_sub(*previous));
+            if owner_updates.is_some_and(|owner_updates| updates / TAKEOVER_FACTOR > owner_updates)
+            {
+                let closed = maps
+                    .read_traffic_owner(index)
+                    .closed_for_handover_to(challenger);
+                maps.traffic_owners.set(index as usize, closed.0);
+            } else {
+                self.per_cpu_samples.insert(index, sample);
+            }
+        }
+        Ok(())
+    }
+
+    /// Samples the shared counters. Returns the busiest one for each per-CPU index, with its number
+    /// of updates since the last round. Counters that are not busy are left out.
+    fn find_busiest_shared_counters(
+        &mut self,
+        maps: &Maps,
+        last_id: CounterId,
+    ) -> BTreeMap<u32, (u64, CounterId)> {
+        let ids = (0..=last_id.0).map(CounterId);
+        let samples = ids
+            .clone()
+            .map(|id| maps.read_shared_traffic(id).update_count());
+        let samples: Vec<u64> = samples.collect();
+        let mut busiest = BTreeMap::new();
+        for (id, (sample, previous)) in ids.zip(samples.iter().zip(&self.shared_samples)) {
+            let updates = sample.saturating_sub(*previous);
+            if updates >= BUSY_UPDATES_PER_ROUND && !maps.owns_per_cpu_entry(id) {
+                let best = busiest.entry(id.per_cpu_index()).or_insert((updates, id));
+                *best = (updates, id).max(*best);
+            }
+        }
+        self.shared_samples = samples;
+        busiest
+    }
+}
+
+/// Returns the positions of a counter's words in the `TRAFFIC` map.
+fn shared_word_indices(id: CounterId) -> [usize; TrafficCounters::WORDS] {
+    std::array::from_fn(|word| id.0 as usize * TrafficCounters::WORDS + word)
+}

@@ -1,0 +1,48 @@
+//! Reads the counters of verdicts and evictions.
+
+use std::collections::BTreeMap;
+
+use lb_common::{Hook, Verdict, VerdictCount};
+
+use crate::datapath::{Datapath, error::Result};
+
+impl Datapath {
+    /// Returns the packet and byte counts for each hook and verdict, summed over all CPUs. Zero
+    /// counts are omitted.
+    pub fn verdict_counts(&self) -> Result<Vec<(Hook, Verdict, VerdictCount)>> {
+        let mut counts = Vec::new();
+        for hook in Hook::ALL {
+            for &verdict in Verdict::ALL {
+                let total = self.read_verdict_count(hook, verdict)?;
+                if total.packets > 0 {
+                    counts.push((hook, verdict, total));
+                }
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Returns the number of packets that got `verdict` at any hook.
+    pub fn packets_with_verdict(&self, verdict: Verdict) -> Result<u64> {
+        let counts = Hook::ALL.map(|hook| self.read_verdict_count(hook, verdict));
+        counts.into_iter().map(|count| Ok(count?.packets)).sum()
+    }
+
+    fn read_verdict_count(&self, hook: Hook, verdict: Verdict) -> Result<VerdictCount> {
+        self.maps
+            .verdicts
+            .sum_over_cpus(verdict.counter_index(hook))
+    }
+
+    /// Returns the numbers of flows that the full flow table has evicted since the programs were
+    /// loaded, by the name of the flow's state. Zero counts are included.
+    pub fn eviction_counts(&self) -> Result<BTreeMap<&'static str, u64>> {
+        let mut counts = BTreeMap::new();
+        let map = &self.maps.cpu_state;
+        let cpus = map.add_map_name_to_error(map.map.get(&0, 0))?;
+        for (state, count) in cpus.iter().flat_map(|cpu| cpu.evictions.by_state_name()) {
+            *counts.entry(state).or_default() += count;
+        }
+        Ok(counts)
+    }
+}

@@ -1,0 +1,159 @@
+//! Converts the maps whose layout has changed since a release.
+//!
+//! Each layout has its own pin name, so the release's programs keep their map until they are replaced.
+//! After a downgrade, the release creates its map anew. That map then wins at the next upgrade.
+
+use std::path::Path;
+
+use lb_common::{Hook, TrafficCounters, Verdict, VerdictCount, stats::CounterId};
+
+use crate::datapath::{
+    Datapath,
+    error::Result,
+    maps::{
+        dirs::{self, maps_dir},
+        handles::PerCpuHandle,
+        spec::MapSpec,
+        table,
+    },
+    pin_dir::remove_pin_if_present,
+};
+
+/// A change of layout.
+struct Conversion {
+    old_pins: &'static [&'static str],
+    new_maps: &'static [MapSpec],
+    /// Adds the contents of the old maps, which are pinned in the given directory, to the new ones.
+    convert: fn(&Datapath, &Path) -> Result<()>,
+}
+
+/// Per-CPU counters by service index and by backend index, which cost 7.5 MiB for each possible CPU.
+const SERVICE_STATS: &str = "SERVICE_STATS";
+const BACKEND_STATS: &str = "BACKEND_STATS";
+/// The counters of the first [`FIRST_VERDICT_COUNT`] verdicts, by hook and then by verdict.
+const FIRST_VERDICTS: &str = "VERDICTS";
+/// The counters of the other verdicts, by verdict and then by hook.
+const LATER_VERDICTS: &str = "LATER_VERDICTS";
+const FIRST_VERDICT_COUNT: usize = Verdict::EmitFailed as usize + 1;
+
+const CONVERSIONS: &[Conversion] = &[
+    Conversion {
+        old_pins: &[SERVICE_STATS, BACKEND_STATS],
+        new_maps: &[table::TRAFFIC, table::CPU_TRAFFIC, table::TRAFFIC_OWNERS],
+        convert: convert_traffic,
+    },
+    Conversion {
+        old_pins: &[FIRST_VERDICTS],
+        new_maps: &[table::VERDICTS],
+        convert: convert_first_verdicts,
+    },
+    Conversion {
+        old_pins: &[LATER_VERDICTS],
+        new_maps: &[table::VERDICTS],
+        convert: convert_later_verdicts,
+    },
+];
+
+/// The conversions whose old maps a release has left.
+pub(crate) struct PendingConversions(Vec<&'static Conversion>);
+
+impl PendingConversions {
+    /// Finds the old maps below `pin_dir`. Call it before the object is loaded: it unpins their
+    /// successors, which date from before a downgrade.
+    pub(crate) fn prepare(pin_dir: &Path) -> Result<Self> {
+        let (dir, mut pending) = (maps_dir(pin_dir), Vec::new());
+        for conversion in CONVERSIONS {
+            if conversion.old_pins.iter().all(|pin| dir.join(pin).exists()) {
+                for map in conversion.new_maps {
+                    remove_pin_if_present(&dirs::pin_path(pin_dir, map))?;
+                }
+                pending.push(conversion);
+            } else {
+                conversion.unpin_old_maps(&dir)?;
+            }
+        }
+        Ok(Self(pending))
+    }
+}
+
+impl Conversion {
+    /// The kernel frees the maps with the last program that uses them.
+    fn unpin_old_maps(&self, dir: &Path) -> Result<()> {
+        let mut pins = self.old_pins.iter();
+        pins.try_for_each(|pin| remove_pin_if_present(&dir.join(pin)))
+    }
+}
+
+impl Datapath {
+    /// Adds the contents of an earlier release's maps to this version's, and unpins them. Call it once
+    /// all links run this version's programs, so that nothing writes those maps any more.
+    pub fn convert_maps_of_releases(&mut self) -> Result<()> {
+        let dir = maps_dir(&self.options.pin_dir);
+        for conversion in std::mem::take(&mut self.pending_conversions.0) {
+            (conversion.convert)(self, &dir)?;
+            conversion.unpin_old_maps(&dir)?;
+        }
+        Ok(())
+    }
+
+    /// Sets a release's traffic counter to zero, so that a new service or backend inherits nothing
+    /// from the previous user of its index.
+    pub(crate) fn reset_unconverted_counter(&self, id: CounterId) -> Result<()> {
+        let mut pending = self.pending_conversions.0.iter();
+        if !pending.any(|conversion| conversion.old_pins.contains(&SERVICE_STATS)) {
+            return Ok(());
+        }
+        let map = open_traffic_map(&maps_dir(&self.options.pin_dir), id)?;
+        map.set_total(id.index(), TrafficCounters::default())
+    }
+}
+
+fn open_traffic_map(dir: &Path, id: CounterId) -> Result<PerCpuHandle<TrafficCounters>> {
+    let pin = if id.is_backend() {
+        BACKEND_STATS
+    } else {
+        SERVICE_STATS
+    };
+    PerCpuHandle::open_pinned(pin, &dir.join(pin))
+}
+
+fn convert_traffic(datapath: &Datapath, dir: &Path) -> Result<()> {
+    for id in datapath.list_traffic_counters() {
+        let total = open_traffic_map(dir, id)?.sum_over_cpus(id.index())?;
+        datapath.maps.add_to_shared_traffic(id, total);
+    }
+    Ok(())
+}
+
+fn convert_first_verdicts(datapath: &Datapath, dir: &Path) -> Result<()> {
+    add_verdict_counts(datapath, dir, FIRST_VERDICTS, |hook, verdict| {
+        (verdict < FIRST_VERDICT_COUNT).then_some(hook * FIRST_VERDICT_COUNT + verdict)
+    })
+}
+
+fn convert_later_verdicts(datapath: &Datapath, dir: &Path) -> Result<()> {
+    add_verdict_counts(datapath, dir, LATER_VERDICTS, |hook, verdict| {
+        Some(verdict.checked_sub(FIRST_VERDICT_COUNT)? * Hook::ALL.len() + hook)
+    })
+}
+
+/// Adds the counters of the map `pin`. `find_index` takes the numbers of a hook and a verdict.
+fn add_verdict_counts(
+    datapath: &Datapath,
+    dir: &Path,
+    pin: &'static str,
+    find_index: impl Fn(usize, usize) -> Option<usize>,
+) -> Result<()> {
+    let old = PerCpuHandle::<VerdictCount>::open_pinned(pin, &dir.join(pin))?;
+    let new = &datapath.maps.verdicts;
+    for hook in Hook::ALL {
+        for &verdict in Verdict::ALL {
+            if let Some(old_index) = find_index(hook as usize, verdict as usize) {
+                let mut total = old.sum_over_cpus(old_index as u32)?;
+                total += new.sum_over_cpus(verdict.counter_index(hook))?;
+                new.set_total(verdict.counter_index(hook), total)?;
+            }
+        }
+    }
+    Ok(())
+}
