@@ -67,8 +67,9 @@ pub(crate) struct ForwarderUnderTest {
     /// The flow number with which the next sample starts, so that it finds no flow of the previous
     /// sample in the CPU caches.
     next_flow_number: u32,
-    /// The share of the SYNs that were forwarded in the last sample of a flood.
-    pub(crate) forwarded_share_of_flood: f64,
+    /// The share of the SYNs that were forwarded in each sample of a flood. The first sample of a tick
+    /// also has those that Naru admits before its defence acts.
+    pub(crate) forwarded_shares_of_flood: Vec<f64>,
 }
 
 // === impl ForwarderUnderTest ===
@@ -136,7 +137,7 @@ impl ForwarderUnderTest {
             naru_datapath: naru,
             established_flows: 0,
             next_flow_number: 0,
-            forwarded_share_of_flood: 0.0,
+            forwarded_shares_of_flood: Vec::new(),
         })
     }
 
@@ -253,7 +254,8 @@ impl ForwarderUnderTest {
         let before = self.generator.count_arrived_frames()?;
         let time = self.run_on_measured_core(|this| this.send_spoofed_syns(count))?;
         let arrived = self.generator.count_arrived_frames()? - before;
-        self.forwarded_share_of_flood = arrived as f64 / f64::from(count);
+        self.forwarded_shares_of_flood
+            .push(arrived as f64 / f64::from(count));
         Ok(time)
     }
 

@@ -234,7 +234,7 @@ fn measure_flood_packets(
     )?;
     add_table(report, &title, &samples, MAX_FLOOD_PACKET_TO_XDP_TX);
     for candidate in candidates {
-        let percent = (candidate.forwarded_share_of_flood * 1e3).round() / 10.0;
+        let percent = (median(&candidate.forwarded_shares_of_flood) * 1e3).round() / 10.0;
         let row = Row::new(&title, candidate.kind.name());
         report
             .rows

@@ -94,7 +94,11 @@ impl ImageSpec {
             "hpa-example" => spec(&["tools", "lab"], &["/web", "--work-ms", "2"]),
             "metrics-server" => spec(&["tools", "cluster"], &["/metrics-server"]),
             "nginx" => spec(&["tools", "nginx"], &["/nginx"]),
-            "pause" => spec(&["tools"], &["sleep", "infinity"]),
+            // `kubeadm upgrade` runs a Job that asks for the version.
+            "pause" => spec(
+                &["tools"],
+                &["sh", "-c", "[ \"$0\" = -v ] || exec sleep infinity"],
+            ),
             // A Kubernetes end-to-end test needs this image.
             "regression-issue-74839" => spec(&["tools", "probe"], &["/regression-issue-74839"]),
             "postgres" => Self {
