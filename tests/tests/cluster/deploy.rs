@@ -288,6 +288,14 @@ fn helm_upgrade_and_reinstall_preserve_the_gossip_key_and_pools() {
     env.run_client(&uninstall, "").unwrap();
     assert_eq!(env.gossip_key(), "bWluZQ==");
 
+    // The API server lists a CRD's objects before it deletes the CRD. That fails while the kind's watch
+    // cache starts, and the retry can get lost. Listing the objects first starts the cache.
+    let names = "jsonpath={.items[*].metadata.name}";
+    let kinds = env.run_client(&["kubectl", "get", "crds", "-o", names], "");
+    let kinds = kinds.unwrap().replace(' ', ",");
+    env.run_client(&["kubectl", "get", "-A", &kinds], "")
+        .unwrap();
+
     // CRDs that were installed by something else are left untouched.
     env.run_client(&["kubectl", "delete", "-f", &deploy_path("crds.yaml")], "")
         .unwrap();
