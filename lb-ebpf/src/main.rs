@@ -267,12 +267,9 @@ extern "C" fn naru_tc_slow_path_egress(raw: *mut __sk_buff) -> i32 {
 #[classifier]
 fn naru_tc_from_pod(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::enter(ctx);
-    if let Some(action) = stage::try_redirect_from_pod(frame.context()) {
-        return action;
-    }
     // A container that sends tagged frames into a bridge is a client of that VLAN, not a pod.
     if !translates_internal_clients() || frame.context().has_vlan_tag_in_skb() {
-        return TcFrame::<false>::PASS;
+        return stage::try_redirect_from_pod(frame.context()).unwrap_or(TcFrame::<false>::PASS);
     }
     internal_path::translate_sent_packet(frame)
 }

@@ -168,7 +168,7 @@ pub static DEVICES: HashMap<u32, Device, MAX_DEVICES> = HashMap::new();
 /// The value is unused.
 #[btf_map]
 pub static ATTACHED_VLANS: HashMap<u64, u32, MAX_ATTACHED_VLANS, NO_PREALLOC> = HashMap::new();
-/// The host's own connections whose packets pass TC unchanged, see [`crate::conntrack::host_cache`].
+/// The connections of the host and its pods whose packets pass TC unchanged, see [`crate::conntrack::host_cache`].
 #[btf_map]
 pub static HOST_CACHE: SingleValueArray<u64, HOST_CACHE_LEN> = SingleValueArray::new();
 /// The ports of the attached bridges, keyed by interface index.
@@ -196,7 +196,7 @@ pub static SNAT_ADDRS: SingleValueArray<Addr, { flow::SNAT_ADDR_CACHE_LEN }> =
 pub static BACKEND_NEXT_HOPS: SingleValueArray<CachedNextHop, MAX_BACKENDS> =
     SingleValueArray::new();
 /// Cached next hops towards clients, indexed by a hash of the reply's tuple without the client
-/// port.
+/// port. It also holds those from a pod's veth to local backends.
 #[btf_map]
 pub static CLIENT_NEXT_HOPS: SingleValueArray<ClientNextHop, { next_hop::CLIENT_CACHE_LEN }> =
     SingleValueArray::new();

@@ -27,7 +27,16 @@ use crate::{
 /// Looks up the flow entry and tuples for a client's packet. The flow may be expired or closed.
 #[inline(always)]
 pub fn find_flow_entry(client: &Tuple) -> Option<(TableEntrySnapshot, &'static FlowTuples)> {
-    let found = table::find_entry(&FLOWS, &table::flow_key(client))?;
+    find_flow_entry_with(client, Prefetch::BothBuckets)
+}
+
+/// Looks up a flow as [`find_flow_entry`] does, with the given prefetch.
+#[inline(always)]
+pub fn find_flow_entry_with(
+    client: &Tuple,
+    prefetch: Prefetch,
+) -> Option<(TableEntrySnapshot, &'static FlowTuples)> {
+    let found = table::find_entry_with(&FLOWS, &table::flow_key(client), prefetch)?;
     let tuples = flow_tuples_at(found.index)?;
     tuples
         .original

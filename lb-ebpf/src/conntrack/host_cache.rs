@@ -1,10 +1,14 @@
-//! A cache that lets the busy connections of the host itself pass TC without any hash map lookup.
+//! A cache that lets the busy connections of the host itself and of its pods pass TC without any hash
+//! map lookup.
 //!
 //! The host's address is also Naru's source for SNAT, so its packets get past the address filter. An
 //! entry says that the slow path has passed a packet of the connection in this tick, and changed
 //! nothing. The next such packet would change nothing either. Whatever changes the connection's entry
 //! in `HOST_FLOWS` removes the cache entry, and the agent invalidates all entries when it changes
 //! frontends or addresses.
+//!
+//! On a pod's veth, an entry says that no flow has the tuple. A new flow of an internal client removes
+//! the entries of its tuples.
 
 use lb_common::{Protocol, Setting, Tuple, Verdict, config::HOST_CACHE_LEN, flow::tcp_flag, hash};
 
@@ -23,9 +27,13 @@ pub enum Passage {
     Inbound = 2,
     /// Incoming packets to an address that also has frontends, with the verdict `host_port`.
     InboundBesideFrontends = 4,
+    /// Packets with this tuple that a pod sends.
+    FromPod = 8,
+    /// Packets with this tuple that enter a pod.
+    ToPod = 16,
 }
 
-const PASSAGE_BITS: u64 = 7;
+const PASSAGE_BITS: u64 = 31;
 
 /// The place of one connection in the cache.
 pub struct CacheSlot {
@@ -59,10 +67,10 @@ impl CacheSlot {
         Some(Self { entry, key })
     }
 
-    /// Returns whether the connection's outgoing packets may pass.
+    /// Returns whether the connection's packets of this kind may pass.
     #[inline(always)]
-    pub fn passes_outbound(&self) -> bool {
-        self.read_passages() & Passage::Outbound as u64 != 0
+    pub fn allows(&self, passage: Passage) -> bool {
+        self.read_passages() & passage as u64 != 0
     }
 
     /// Returns the verdict with which the connection's incoming packets may pass, if they may.

@@ -175,3 +175,30 @@ pub fn resolve_client(
     unsafe { entry.write_volatile(ClientNextHop::new(key, cached)) };
     Some(hop)
 }
+
+/// Returns the packed MAC address to which a pod's veth sends its packets for [`Scratch::route_dst`],
+/// from the cache or else from `resolve`. That returns 0 for the frame's own, and `None` if it fails.
+#[inline(always)]
+pub fn resolve_for_pod<'a>(
+    ctx: Context<'a>,
+    scratch: &mut Scratch,
+    resolve: impl FnOnce(Context<'a>, &mut Scratch) -> Option<u64>,
+) -> Option<u64> {
+    let key = hash::addr_and_number_hash(&scratch.route_dst, ctx.ifindex.into());
+    let index = hash::reduce_to_range(key, next_hop::CLIENT_CACHE_LEN as u32);
+    let entry = block::element_ptr(&CLIENT_NEXT_HOPS, index)?;
+    // The key tells the veths apart, whose indices may not fit into an entry.
+    let (generation, ingress) = (next_hop_cache_generation(), 1);
+    // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
+    let mac = match unsafe { entry.read_volatile() }.get_if_valid(key, generation, ingress, 0) {
+        Some(hop) if FAST.load() != 0 => hop.mac,
+        _ => {
+            let mac = resolve(ctx, scratch)?;
+            let cached = CachedNextHop::new(NextHop { mac, egress: 0 }, ingress, 0, generation)?;
+            // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
+            unsafe { entry.write_volatile(ClientNextHop::new(key, cached)) };
+            mac
+        }
+    };
+    (mac != 0).then_some(mac)
+}

@@ -1,10 +1,17 @@
 //! Chooses how a translated packet of an internal flow travels on.
 
 use aya_ebpf::helpers::generated::bpf_skb_change_type;
-use lb_common::{FlowOrigin, ForwardingMode, Tuple, Verdict, internal};
+use lb_common::{
+    FlowOrigin, ForwardingMode, Tuple, Verdict,
+    device::{pack_mac, unpack_mac},
+    internal,
+};
 
 use crate::{
-    forward::fib::{self, FibResult},
+    forward::{
+        fib::{self, FibResult},
+        next_hop_cache,
+    },
     maps::POD_VETHS,
     packet::{
         frame::{Context, Frame},
@@ -74,17 +81,32 @@ pub fn address_frame_to_bridged_backend<F: Frame>(
     if scratch.forwarding_mode != ForwardingMode::Local as u32 {
         return Ok(());
     }
-    let mut ctx = frame.context();
-    if !attribute_to_bridge(&mut ctx) {
+    let Some(mac) = next_hop_cache::resolve_for_pod(frame.context(), scratch, |ctx, scratch| {
+        find_bridged_backend(ctx, headers, scratch)
+    }) else {
         return Ok(());
-    }
-    let route = fib::lookup_route(ctx, headers, scratch, 0);
-    if route != Ok(FibResult::Resolved) || scratch.fib.ifindex != ctx.ifindex {
-        return Ok(());
-    }
+    };
     // SAFETY: the helper gets this program's context. It fails only for another packet type.
-    unsafe { bpf_skb_change_type(ctx.raw.cast(), PACKET_OTHERHOST) };
-    frame.write_bytes_at(0, scratch.fib.dmac)
+    unsafe { bpf_skb_change_type(frame.context().raw.cast(), PACKET_OTHERHOST) };
+    frame.write_bytes_at(0, unpack_mac(mac))
+}
+
+/// Returns the packed MAC address of the backend if it is on the bridge of the packet's veth, and
+/// otherwise 0. Returns `None` while that is not known.
+#[inline(always)]
+fn find_bridged_backend(
+    mut ctx: Context<'_>,
+    headers: &mut Headers,
+    scratch: &mut Scratch,
+) -> Option<u64> {
+    if !attribute_to_bridge(&mut ctx) {
+        return Some(0);
+    }
+    let is_resolved = fib::lookup_route(ctx, headers, scratch, 0) == Ok(FibResult::Resolved);
+    is_resolved.then(|| match scratch.fib.ifindex == ctx.ifindex {
+        true => pack_mac(scratch.fib.dmac),
+        false => 0,
+    })
 }
 
 /// Makes the bridge of a pod's veth the interface for FIB lookups. Returns false if there is none.

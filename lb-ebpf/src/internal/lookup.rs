@@ -9,7 +9,8 @@ use crate::{
     conntrack::{
         entry,
         flow::{self, backend_for_established_flow, lookup_healthy_backend},
-        fragment, table,
+        fragment,
+        table::{self, Prefetch},
     },
     internal::{datagram_peers, delivery, forgotten, frontend},
     maps::{FLOWS, LEAVE_GONE, REPLIES},
@@ -30,13 +31,26 @@ use crate::{
 pub fn may_translate_sent(ctx: Context<'_>, packet: &FastPathPacket) -> bool {
     let tuple = &packet.tuple;
     let may_start_flow = !packet.is_tcp() || packet.is_initial_syn();
-    table::find_entry(&FLOWS, &table::flow_key(tuple)).is_some()
-        || has_reply_entry(tuple)
-        || !may_start_flow && forgotten::is_suspected(tuple)
-        || may_start_flow
-            && (lookup_current_service(tuple).is_some()
+    if table::find_entry_with(&FLOWS, &table::flow_key(tuple), Prefetch::FirstBucket).is_some() {
+        return true;
+    }
+    if let Some(reply) = entry::find_reply_entry_with(tuple, Prefetch::FirstBucket) {
+        let (origin, _) = FlowOrigin::split_service_index(reply.rev_nat_data.service_index);
+        // The reply to another pod gets reverse NAT on that pod's veth.
+        return origin != FlowOrigin::Pod
+            || tuple
+                .src
+                .nonzero_if_different(&reply.rev_nat_data.client_tuple.src)
+                == 0;
+    }
+    match may_start_flow {
+        false => forgotten::is_suspected(tuple),
+        true => {
+            lookup_current_service(tuple).is_some()
                 || has_reply_entry(&tuple.reversed())
-                || datagram_peers::find_peers_of_sender(ctx, tuple).is_some())
+                || datagram_peers::find_peers_of_sender(ctx, tuple).is_some()
+        }
+    }
 }
 
 /// Returns false if a packet to a pod is certainly not the reply of a service.
@@ -47,7 +61,7 @@ pub fn may_be_reply(_ctx: Context<'_>, packet: &FastPathPacket) -> bool {
 
 #[inline(always)]
 fn has_reply_entry(tuple: &Tuple) -> bool {
-    table::find_entry(&REPLIES, &table::reply_key(tuple)).is_some()
+    table::find_entry_with(&REPLIES, &table::reply_key(tuple), Prefetch::FirstBucket).is_some()
 }
 
 /// Looks up the flow of a packet that a pod or the node has sent as a client.
@@ -62,7 +76,8 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
     {
         return Err(Verdict::NotOurs);
     }
-    let Some((found, tuples)) = entry::find_flow_entry(&headers.tuple) else {
+    let Some((found, tuples)) = entry::find_flow_entry_with(&headers.tuple, Prefetch::FirstBucket)
+    else {
         return Ok(SlowPathStep::LookupReply.into_intermediate_plan());
     };
     let start_again = Ok(SlowPathStep::MatchFrontend.into_intermediate_plan());
@@ -104,7 +119,7 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
     if headers.is_initial_syn() || headers.is_tcp() && !flow.state.contains(FlowState::REPLIED) {
         scratch.reply_tuple = scratch.translated.copy_by_words().reversed();
         // `lookup_reply_to_pod` has found that another connection uses the reply tuple.
-        if entry::find_reply_entry(&scratch.reply_tuple).is_none() {
+        if entry::find_reply_entry_with(&scratch.reply_tuple, Prefetch::FirstBucket).is_none() {
             // The socket answers the backend's ACK with a reset, which would end that connection.
             if !headers.is_initial_syn() {
                 return Err(Verdict::TupleClash);
@@ -190,7 +205,8 @@ pub fn lookup_reply_from_backend(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
-    let Some(reply_entry) = entry::find_reply_entry(&headers.tuple) else {
+    let Some(reply_entry) = entry::find_reply_entry_with(&headers.tuple, Prefetch::FirstBucket)
+    else {
         // Conntrack may know the connection, from the time when kube-proxy served the frontend.
         let is_mid_connection = headers.is_tcp() && !headers.is_initial_syn();
         if is_mid_connection
@@ -233,7 +249,8 @@ pub fn lookup_reply_to_pod(
     {
         return Err(Verdict::NotOurs);
     }
-    let reply_entry = entry::find_reply_entry(&headers.tuple).ok_or(Verdict::NotOurs)?;
+    let reply_entry = entry::find_reply_entry_with(&headers.tuple, Prefetch::FirstBucket)
+        .ok_or(Verdict::NotOurs)?;
     let (origin, _) = FlowOrigin::split_service_index(reply_entry.rev_nat_data.service_index);
     if origin != FlowOrigin::Pod {
         return Err(Verdict::NotOurs);

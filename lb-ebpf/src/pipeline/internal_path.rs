@@ -18,10 +18,13 @@ use crate::{
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::{Headers, PayloadKind},
-        simple::{self, FastPathPacket},
+        simple,
         tc::TcFrame,
     },
-    pipeline::stage::{self, decode_outcome, encode_outcome, mark_as_used},
+    pipeline::{
+        pod_fast_path::{self, Screening},
+        stage::{self, decode_outcome, encode_outcome, mark_as_used},
+    },
     support::{
         counters,
         plan::{PacketPlan, SlowPathStep},
@@ -54,14 +57,6 @@ macro_rules! veth_stage {
     };
 }
 
-veth_stage!(
-    screen_sent_packet = naru_veth_screen_sent_packet,
-    |frame, headers, _scratch| screen_packet(frame.context(), headers, lookup::may_translate_sent)
-);
-veth_stage!(
-    screen_packet_to_pod = naru_veth_screen_packet_to_pod,
-    |frame, headers, _scratch| screen_packet(frame.context(), headers, lookup::may_be_reply)
-);
 veth_stage!(
     lookup_request = naru_veth_lookup_request,
     |_frame, headers, scratch| lookup::lookup_request(headers, scratch)
@@ -142,10 +137,22 @@ pub fn translate_sent_packet(frame: &mut VethFrame) -> i32 {
         true => FlowOrigin::Node,
         false => FlowOrigin::Pod,
     };
+    let screening = match origin {
+        // Only the slow parser reads the fields that forwarding needs.
+        FlowOrigin::Node => Screening::Unparsed,
+        _ => pod_fast_path::screen_sent_packet(frame.context()),
+    };
+    if screening == Screening::Parsed
+        && let Some(action) = stage::try_redirect_from_pod(frame.context())
+    {
+        return action;
+    }
     // Initialised on every path, because the verifier rejects code that might read it
     // uninitialised.
     let mut action = VethFrame::DROP;
-    match plan_and_send_packet(frame, origin, &mut action) {
+    match complete_parsing(frame, screening)
+        .and_then(|()| plan_and_send_packet(frame, origin, &mut action))
+    {
         Ok(()) => action,
         Err(verdict) if verdict.fate() != PacketAction::Pass => count_and_drop(frame, verdict),
         Err(_) if origin == FlowOrigin::Pod => VethFrame::PASS,
@@ -160,10 +167,6 @@ fn plan_and_send_packet(
     origin: FlowOrigin,
     action: &mut i32,
 ) -> Result<(), Verdict> {
-    // Only the slow parser reads the fields that forwarding needs.
-    if origin == FlowOrigin::Node || needs_slow_parser(screen_sent_packet(frame.context()))? {
-        parse_any_packet(frame)?;
-    }
     Scratch::for_hook(HOOK)?.internal.origin = origin as u32;
     let plan = plan_sent_packet(frame.context())?;
     if matches!(
@@ -229,8 +232,7 @@ fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
         }
         stage::finish_new_flow(ctx)?;
         stage::insert_flow_entry(ctx)?;
-        // Replies that bypass the stack would miss their reverse NAT on the pod's veth.
-        offload::clear_bypass_entry(&Scratch::for_hook(HOOK)?.reply_tuple);
+        pod_fast_path::screen_tuples_of_new_flow();
     }
     if plan.next_step != SlowPathStep::Refuse {
         stage::sample_attempt(ctx, is_new_flow.into())?;
@@ -242,7 +244,7 @@ fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
 }
 
 /// Applies reverse NAT to a packet that is about to enter a pod. Returns the TC action, or `None` if
-/// the packet is not a reply to the pod from a service.
+/// the host bypass may learn from the packet.
 #[inline(always)]
 pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
     if frame.context().ifindex == LOOPBACK_IFINDEX {
@@ -263,7 +265,11 @@ pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
             false => VethFrame::PASS,
         });
     }
-    match apply_reverse_nat(frame) {
+    let screening = pod_fast_path::screen_packet_to_pod(frame.context());
+    if screening == Screening::Pass {
+        return Some(VethFrame::PASS);
+    }
+    match apply_reverse_nat(frame, screening) {
         Ok(()) => Some(VethFrame::PASS),
         Err(verdict) if verdict.fate() == PacketAction::Pass => None,
         Err(verdict) => Some(count_and_drop(frame, verdict)),
@@ -271,10 +277,8 @@ pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
 }
 
 #[inline(always)]
-fn apply_reverse_nat(frame: &mut VethFrame) -> Result<(), Verdict> {
-    if needs_slow_parser(screen_packet_to_pod(frame.context()))? {
-        parse_any_packet(frame)?;
-    }
+fn apply_reverse_nat(frame: &mut VethFrame, screening: Screening) -> Result<(), Verdict> {
+    complete_parsing(frame, screening)?;
     lookup_reply_to_pod(frame.context())?;
     rewrite_packet(frame, SlowPathStep::RewriteAndPass.into_intermediate_plan())
 }
@@ -284,9 +288,8 @@ fn apply_reverse_nat(frame: &mut VethFrame) -> Result<(), Verdict> {
 #[inline(always)]
 fn divert_from_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
     if classify_loopback_packet(frame.context())?.next_step == SlowPathStep::LookupReply {
-        if needs_slow_parser(screen_packet_to_pod(frame.context()))? {
-            parse_any_packet(frame)?;
-        }
+        let screening = pod_fast_path::screen_packet_to_pod(frame.context());
+        complete_parsing(frame, screening)?;
         match_reply_of_node(frame.context())?;
     }
     node_veth::divert_to_translation(frame)
@@ -351,31 +354,13 @@ extern "C" fn naru_tc_drop_packet_for_alias(raw: *mut __sk_buff) -> i32 {
     }
 }
 
-/// Parses a simple packet into `headers` if its tuple `may_be_ours`. This is all that happens to
-/// most packets that are not for a service.
+/// Parses a packet if the screening has not, or returns `Err` if that has ruled it out.
 #[inline(always)]
-fn screen_packet(
-    ctx: Context<'_>,
-    headers: &mut Headers,
-    may_be_ours: impl Fn(Context<'_>, &FastPathPacket) -> bool,
-) -> Result<PacketPlan, Verdict> {
-    let network = simple::parse_ip_header(ctx).ok_or(Verdict::Unparsed)?;
-    let packet = simple::parse_l4_header(ctx.view, &network).ok_or(Verdict::Unparsed)?;
-    if !may_be_ours(ctx, &packet) {
-        return Err(Verdict::NotOurs);
-    }
-    packet.copy_to_headers(headers);
-    (headers.payload_kind, headers.tos) = (PayloadKind::Ports, packet.tos);
-    Ok(SlowPathStep::LookupFlow.into_intermediate_plan())
-}
-
-/// Returns whether [`screen_packet`] could not parse the packet, or `Err` if it has ruled it out.
-#[inline(always)]
-fn needs_slow_parser(screened: Result<PacketPlan, Verdict>) -> Result<bool, Verdict> {
-    match screened {
-        Ok(_) => Ok(false),
-        Err(Verdict::Unparsed) => Ok(true),
-        Err(verdict) => Err(verdict),
+fn complete_parsing(frame: &mut VethFrame, screening: Screening) -> Result<(), Verdict> {
+    match screening {
+        Screening::Pass | Screening::Untranslated => Err(Verdict::NotOurs),
+        Screening::Parsed => Ok(()),
+        Screening::Unparsed => parse_any_packet(frame),
     }
 }
 

@@ -7,7 +7,7 @@ use lb_common::{Addr, Hook, Verdict, flow::tcp_flag, path_probe};
 use crate::{
     conntrack::{
         flow,
-        host_cache::{self, CacheSlot},
+        host_cache::{self, CacheSlot, Passage},
         local_backend,
     },
     forward::{fib, gue, offload},
@@ -81,7 +81,7 @@ pub fn fast_tc_egress<F: Frame>(frame: &mut F) -> Option<EgressFastPathOutcome> 
     }
     if host_cache::covers_packet(packet.tuple.protocol, packet.tcp_flags)
         && CacheSlot::locate(&packet.tuple.reversed(), flow::flow_clock_now())
-            .is_some_and(|slot| slot.passes_outbound())
+            .is_some_and(|slot| slot.allows(Passage::Outbound))
     {
         return Some(count_unrelated_packet(
             packet.ip_packet_end_offset,

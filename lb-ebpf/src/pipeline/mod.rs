@@ -7,6 +7,7 @@ pub mod emit;
 pub mod fast_path;
 pub mod internal_path;
 pub mod local_fast_path;
+pub mod pod_fast_path;
 pub mod pod_ip_ingress;
 pub mod slow_path;
 pub mod stage;
