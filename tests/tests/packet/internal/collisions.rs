@@ -17,6 +17,8 @@ pub(super) fn register_tests() {
         .register(check_reset_flow);
     case("pod tuple collision: a direct connection does not inherit the port of a closed one")
         .register(check_closed_direct_flow);
+    case("pod tuple collision: a new flow takes tuples that have just passed untranslated")
+        .register(check_tuples_that_have_passed);
 }
 
 /// Sends a pod's packet, and returns the source that `backend` sees.
@@ -118,5 +120,27 @@ fn check_closed_direct_flow() {
         for flags in [SYN, ACK] {
             node.assert_passes_veth(FROM_POD, &tcp(client, backend, flags));
         }
+    }
+}
+
+fn check_tuples_that_have_passed() {
+    for addrs in INTERNAL_FAMILIES {
+        let (client, backend) = (addrs.client_pod, addrs.family.remote_backend);
+        let mut node = addrs.node(&[backend]);
+        let (request, reply) = (
+            tcp(client, addrs.cluster_ip, ACK),
+            tcp(backend, client, ACK),
+        );
+        node.assert_passes_veth(FROM_POD, &request);
+        node.assert_passes_veth(TO_POD, &reply);
+        node.assert_pod_dnat(&tcp(client, addrs.cluster_ip, SYN), backend);
+        node.assert_reply_to_pod(&tcp(backend, client, SYN | ACK), addrs.cluster_ip, client);
+        node.assert_pod_dnat(&request, backend);
+        node.assert_reply_to_pod(&reply, addrs.cluster_ip, client);
+
+        let direct = udp(client, backend, b"x");
+        node.assert_passes_veth(FROM_POD, &direct);
+        node.assert_pod_dnat(&udp(client, addrs.cluster_ip, b"x"), backend);
+        assert_remapped_source(&send_request(&mut node, &direct, backend), client);
     }
 }
