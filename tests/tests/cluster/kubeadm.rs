@@ -140,7 +140,7 @@ fn without_kube_proxy_a_cluster_survives_a_reset_a_dead_owner_and_a_cold_start()
 
 #[test]
 fn with_kube_proxy_kubeadm_upgrade_fails_no_request_to_a_service() {
-    let cluster = &start_cluster(KubeProxyMode::Nftables);
+    let cluster = &start_cluster(KubeProxyMode::Iptables);
     let options = LoadOptions {
         connections: 1,
         max_duration: Duration::from_secs(1200),

@@ -88,7 +88,7 @@ impl ImageSpec {
             }
             "speaker" => spec(&["tools", "metallb-speaker"], &["/speaker"]),
             "coredns" => spec(&["tools", "cluster"], &["/coredns"]),
-            "kube-proxy" => spec(&["tools", "cluster", "nft"], &[]),
+            "kube-proxy" => spec(&["tools", "cluster", "iptables"], &[]),
             _ if CONTROL_PLANE_PROGRAMS.contains(&base_name) => spec(&["tools", "cluster"], &[]),
             "echo-basic" => spec(&["tools", "echo-basic"], &["/echo-basic"]),
             "hpa-example" => spec(&["tools", "lab"], &["/web", "--work-ms", "2"]),
@@ -139,7 +139,7 @@ pub(super) fn build_layer(name: &str, lab_binary: &Path, binary_dir: &Path) -> R
             .add_dir("/var/lib/nginx", 0o755)
             .add_text_file("/etc/nginx/nginx.conf", 0o644, include_str!("nginx.conf"))
             .add_text_file("/nginx", 0o755, include_str!("nginx.sh"))),
-        "nft" => layer.add_binaries_from_path(&["nft"]),
+        "iptables" => add_iptables(layer),
         "postgres" => add_postgres(layer),
         "agnhost" => {
             // Each of the two files contains both the certificate and the key.
@@ -208,6 +208,21 @@ fn add_base_system(mut layer: Layer) -> Result<Layer> {
         .add_text_file("/usr/local/bin/wget", 0o755, include_str!("wget.sh"))
         .add_binaries_from_path(&["busybox"])?
         .add_binaries_from_path(&HOST_TOOLS)
+}
+
+/// Adds iptables and its extensions, as kube-proxy's default mode needs them.
+fn add_iptables(layer: Layer) -> Result<Layer> {
+    const PROGRAM: &str = "xtables-nft-multi";
+    let extensions = format!("/usr/lib/{}-linux-gnu/xtables", std::env::consts::ARCH);
+    let mut layer = layer
+        .add_binaries_from_path(&[PROGRAM])?
+        .add_host_path(Path::new(&extensions))?;
+    for tool in ["iptables", "ip6tables"] {
+        for suffix in ["", "-restore", "-save"] {
+            layer = layer.add_symlink(format!("/usr/bin/{tool}{suffix}"), PROGRAM);
+        }
+    }
+    Ok(layer)
 }
 
 /// Adds the newest PostgreSQL version installed on the host to a layer.

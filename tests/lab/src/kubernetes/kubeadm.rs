@@ -47,7 +47,7 @@ pub struct KubeadmCluster {
 
 impl KubeadmCluster {
     /// Boots the nodes of `options`, which are in no cluster yet. `vip` will be the address of the
-    /// API server.
+    /// API server. If `options` ask for kube-proxy, it runs in its default mode.
     pub fn boot(options: KubeOptions, vip: Ipv4Addr) -> Result<Self> {
         let lab = Lab::build(options.topology.clone())?;
         let images = Arc::new(options.create_image_store(&lab)?);
@@ -229,7 +229,6 @@ impl KubeadmCluster {
         let kube_proxy = json!({
             "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
             "kind": "KubeProxyConfiguration",
-            "mode": "nftables",
             "clusterCIDR": self.lab.topology().cluster_cidr.to_string(),
             // The size of the conntrack table is a setting of the whole machine.
             "conntrack": { "maxPerCore": 0 },
