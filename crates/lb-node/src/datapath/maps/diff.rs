@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use crate::compile::image::MapImage;
 
-/// The number of entries that one call of [`super::Datapath::apply`] wrote, per map.
+/// The number of entries that one call of `Datapath::apply` wrote, per map.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct MapWriteCounts {
     /// Number of addresses added, changed or removed.

@@ -87,7 +87,7 @@ impl<V: Pod + Default + AddAssign> PerCpuHandle<V> {
             assert!(
                 size_of::<V>().is_multiple_of(8),
                 "the kernel pads each CPU's value"
-            )
+            );
         };
         let written = aya::util::nr_cpus()
             .map_err(|(_, error)| error)
