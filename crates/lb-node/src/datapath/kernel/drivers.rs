@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn the_manual_lists_the_same_resetting_drivers() {
-        let manual = include_str!("../../../../docs/drivers.md");
+        let manual = include_str!("../../../../../docs/drivers.md");
         let list_drivers_of_rows_with = |text: &str| {
             let rows = manual.lines().filter(|line| line.contains(text));
             let mut drivers: Vec<_> = rows.filter_map(|row| row.split('`').nth(1)).collect();
