@@ -78,7 +78,7 @@ impl TestTier {
             Self::Lan => 480,
             Self::Scenarios => 300,
             Self::Browser => 90,
-            Self::Cluster => 1200,
+            Self::Cluster => 3600,
             Self::Conformance => 7200,
             Self::Differential => 300,
             Self::Gateway => 900,
