@@ -86,8 +86,8 @@ pub struct MemberState {
     pub interface_ipv6_prefixes: InterfacePrefixes,
     /// The DHCP leases that the member knows, by DHCP client name.
     pub dhcp_leases: BTreeMap<String, DhcpLease>,
-    /// The floating addresses on the member's interfaces, each with the rank of its standing. Unlike
-    /// claims, they are also published during a listening period.
+    /// The floating addresses on the member's interfaces, each with the rank of the member's title to it.
+    /// Unlike claims, they are also published during a listening period.
     pub floating_standings: BTreeMap<IpAddr, u8>,
 }
 

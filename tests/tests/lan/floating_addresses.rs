@@ -283,7 +283,7 @@ services:
   backends: ['{CLIENT_ADDRESS}:8080']
   health_check: {{check: tcp, interval: 200ms, timeout: 200ms, rise: 15, fall: 2}}"
     );
-    let [first, _second] = start_pair(&lab, &config, &[]);
+    let [first, second] = start_pair(&lab, &config, &[]);
     let is_owner = |host| has_address(&lab, host, &VIP.to_string());
     let has_healthy_backend = || cli_json(&first, "backends")[0]["condition"] == "ready";
     wait_until("the first host serves the address", || {
@@ -296,11 +296,16 @@ services:
     wait_until("the second host has taken over", || {
         is_owner("nuc02") && !has_healthy_backend()
     });
+    // An owner that has not noticed the cut just keeps its address.
+    wait_until("the first host has noticed the cut", || {
+        first.read_log().contains("node nuc02 has disappeared")
+    });
     lab.replace_switch_table("cut", "").unwrap();
     wait_until("the second host has released the address", || {
         !is_owner("nuc02")
     });
-    assert!(has_healthy_backend());
+    let logs = || [&first, &second].map(|agent| agent.read_log()).join("\n");
+    assert!(has_healthy_backend(), "{}", logs());
     wait_until("the first host has the address", || is_owner("nuc01"));
 }
 

@@ -171,17 +171,18 @@ impl FloatingAddresses {
         gossip.other_members().find_map(|(name, member)| {
             let state = &member.state.vip_election_state;
             let claims = state.announced_vips.contains(&ip);
-            let rank = member.state.floating_standings.get(&ip);
-            if rank.is_some_and(|rank| title.yields_to(*rank, claims)) {
-                return Some(format!("{name} has kept {ip} while the two hosts did not hear each other"));
-            }
+            let rank = member.state.floating_standings.get(&ip).copied();
+            // A member that listens has a rank, but no claims.
+            let has_address = claims || rank.is_some();
             // This node would refuse all clients until its backends have passed their checks.
-            (claims && !state.leaving && self.awaiting_backends.contains(&ip)).then(|| {
-                format!(
+            if has_address && !state.leaving && title.yields_for_backends(rank) {
+                return Some(format!(
                     "no backend of a service on {ip} has passed its check since this node started or \
                      was cut off, so {name} keeps the address; `naru backends` shows the results"
-                )
-            })
+                ));
+            }
+            let is_outranked = rank.is_some_and(|rank| title.yields_to(rank, claims));
+            is_outranked.then(|| format!("{name} has kept {ip} while the two hosts did not hear each other"))
         })
     }
 
@@ -227,6 +228,7 @@ impl FloatingAddresses {
                         is_claimed_elsewhere: is_claimed_elsewhere(ip, gossip),
                         is_isolated: gossip.membership_view.is_isolated(),
                         is_listening: !gossip.is_converged(),
+                        awaits_backends: self.awaiting_backends.contains(&ip),
                     });
             }
             let fitness = link_fault.map_or_else(|| self.judge_host(group, &held, gossip), Err);

@@ -9,6 +9,9 @@ const TICKS_TO_PROVE_SERVICE: u8 = 3;
 /// The number of ticks for which a host whose link has returned waits for the previous owner. The
 /// ports of a restarting switch do not come up at once.
 const TICKS_TO_AWAIT_OWNER: u8 = 6;
+/// What healthy backends add to a rank: more than any standing. Both are in one order, because with two
+/// rules each host could yield to the other.
+const RANK_OF_HEALTHY_BACKENDS: u8 = Standing::Serving as u8 + 1;
 
 /// The strength of a host's title to an address that it has. The values are gossiped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +32,7 @@ pub(super) struct Observation {
     pub(super) is_claimed_elsewhere: bool,
     pub(super) is_isolated: bool,
     pub(super) is_listening: bool,
+    pub(super) awaits_backends: bool,
 }
 
 /// This host's history with one address.
@@ -92,9 +96,20 @@ impl Title {
         before != (self.standing, self.awaits_previous_owner())
     }
 
-    /// Returns the rank of this host's standing, if it has the address.
+    /// Returns the rank of this host's backends and standing, if it has the address.
     pub(super) fn rank(&self) -> Option<u8> {
-        self.standing.map(|standing| standing as u8)
+        let base = match self.latest.awaits_backends {
+            true => 0,
+            false => RANK_OF_HEALTHY_BACKENDS,
+        };
+        self.standing.map(|standing| base + standing as u8)
+    }
+
+    /// Returns whether this host, for want of a healthy backend, must leave the address to another that
+    /// has it. If both have the address and neither has such a backend, their standings decide.
+    pub(super) fn yields_for_backends(&self, other_rank: Option<u8>) -> bool {
+        let does_other_await = other_rank.is_some_and(|rank| rank < RANK_OF_HEALTHY_BACKENDS);
+        self.latest.awaits_backends && !(self.standing.is_some() && does_other_await)
     }
 
     /// Returns whether this host leaves the address to a previous owner whose link may be about to
@@ -121,7 +136,7 @@ mod tests {
     use super::*;
 
     /// Replays steps. Each is `.` for a silent tick, `+` for a tick with packets, or an observation:
-    /// `h` held, `d` link down, `c` claimed elsewhere, `i` isolated, `l` listening.
+    /// `h` held, `d` link down, `c` claimed elsewhere, `i` isolated, `l` listening, `b` awaiting backends.
     fn replay(steps: &str) -> Title {
         let mut title = Title::default();
         for step in steps.split(' ') {
@@ -133,6 +148,7 @@ mod tests {
                     is_claimed_elsewhere: step.contains('c'),
                     is_isolated: step.contains('i'),
                     is_listening: step.contains('l'),
+                    awaits_backends: step.contains('b'),
                 }),
             }
         }
@@ -142,8 +158,17 @@ mod tests {
     /// Returns for each of two hosts whether it yields to the other.
     fn meet(first: &str, second: &str) -> [bool; 2] {
         let (first, second) = (replay(first), replay(second));
-        [(&first, &second), (&second, &first)]
-            .map(|(this, other)| this.yields_to(other.rank().unwrap(), false))
+        [(&first, &second), (&second, &first)].map(|(this, other)| {
+            this.yields_to(other.rank().unwrap(), false) || this.yields_for_backends(other.rank())
+        })
+    }
+
+    #[test]
+    fn exactly_one_host_yields_when_backends_have_failed_in_a_short_outage() {
+        let owner = "h + + + hib hlb";
+        assert_eq!(meet(owner, "c i hi hl"), [true, false]);
+        assert_eq!(meet(owner, "c ib hib hlb"), [false, true]);
+        assert_eq!(meet("h + + + hi hl", "c ib hib hlb"), [false, true]);
     }
 
     #[test]
