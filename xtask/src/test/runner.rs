@@ -158,8 +158,10 @@ fn run_lab_tests(
         return Ok(first);
     }
     println!("\n==== retrying: {}", to_retry.join(", "));
-    let retry_args = ["--exact", "--test-threads=1", "--include-ignored"];
-    let retry_args = retry_args.into_iter().chain(to_retry).map(String::from);
-    let retry = run(&retry_args.collect::<Vec<_>>())?;
+    let mut retry = TestResults::default();
+    // libtest-mimic accepts only one name.
+    for name in to_retry {
+        retry += run(&["--exact", "--include-ignored", name].map(String::from))?;
+    }
     Ok(first.merge_retry(retry))
 }
