@@ -178,7 +178,7 @@ impl core::ops::AddAssign for VerdictCount {
     }
 }
 
-/// What the programs keep for each CPU: the only value of the `CPU_STATE` map.
+/// The per-CPU state of the programs: the only value of the `CPU_STATE` map.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
 pub struct CpuState {

@@ -27,16 +27,16 @@ use crate::{
     },
 };
 
-/// What a packet needs after the screening.
+/// The work that remains for a pod's packet after the fast path.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Screening {
-    /// Nothing.
+    /// No further work.
     Pass,
     /// No translation, but the host bypass may learn from it.
     Untranslated,
     /// The stages that look for its flow. Its headers are parsed.
     Parsed,
-    /// Those stages, after the slow parser.
+    /// The slow parser, and then the stages that look for its flow.
     Unparsed,
 }
 

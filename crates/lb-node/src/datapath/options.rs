@@ -64,7 +64,7 @@ pub enum PreloadedPrograms {
     None,
     /// The programs for a host on which no uplink may have native XDP.
     WithoutXdp,
-    /// Those and the native XDP program.
+    /// All programs, including the native XDP program.
     WithXdp,
 }
 

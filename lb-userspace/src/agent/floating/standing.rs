@@ -9,8 +9,8 @@ const TICKS_TO_PROVE_SERVICE: u8 = 3;
 /// The number of ticks for which a host whose link has returned waits for the previous owner. The
 /// ports of a restarting switch do not come up at once.
 const TICKS_TO_AWAIT_OWNER: u8 = 6;
-/// What healthy backends add to a rank: more than any standing. Both are in one order, because with two
-/// rules each host could yield to the other.
+/// The rank that healthy backends add, which exceeds every standing. Backends and standing share one
+/// order, because with two rules each host could yield to the other.
 const RANK_OF_HEALTHY_BACKENDS: u8 = Standing::Serving as u8 + 1;
 
 /// The strength of a host's title to an address that it has. The values are gossiped.

@@ -1,4 +1,4 @@
-//! What the agent must know about a map beyond its declaration in the BPF object.
+//! The properties of a map that its declaration in the BPF object does not give.
 
 /// The description of one map. [`super::table`] has one for each.
 #[derive(Clone, Copy, Debug)]
