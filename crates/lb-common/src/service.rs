@@ -203,6 +203,9 @@ impl AddressRoles {
     /// A cluster IP that is served for packets that a router sends to this node. It also has
     /// [`Self::VIP`] and [`Self::EXTERNAL_IP`], so Naru intercepts only the ports of services on it.
     pub const CLUSTER_IP: Self = Self(1 << 9);
+    /// A floating address. It also has [`Self::HOST`], but its connections may have started on
+    /// another node.
+    pub const FLOATING: Self = Self(1 << 10);
     /// The agent announces the address on the LAN by ARP or NDP. The BPF program ignores this flag.
     /// It is stored for the next agent process, which may have to start without a valid
     /// configuration.

@@ -326,19 +326,21 @@ pub fn select_slot(
         }
     }
     if preferred.is_none() && (table.is_empty() || is_mid_connection && is_round_robin) {
+        let roles = classification.dst_address_roles;
+        let stays_on_host =
+            roles.contains(AddressRoles::HOST) && !roles.contains(AddressRoles::FLOATING);
         if is_mid_connection
-            && classification
-                .dst_address_roles
-                .contains(AddressRoles::HOST)
+            && !stays_on_host
+            && flow::are_resets_held(&headers.tuple.dst, arrival_time_ticks)
         {
+            return Err(Verdict::RefusalSuppressed);
+        }
+        if is_mid_connection && roles.contains(AddressRoles::HOST) {
             // Conntrack may know the connection. If it does not, the stack sends the reset.
             return Err(Verdict::HostPort);
         }
         if table.has_only_remote_backends() && !is_mid_connection {
             return Err(Verdict::NotHere);
-        }
-        if is_mid_connection && flow::are_resets_held(&headers.tuple.dst, arrival_time_ticks) {
-            return Err(Verdict::RefusalSuppressed);
         }
         return Ok(plan_reset_or_port_unreachable(headers));
     }

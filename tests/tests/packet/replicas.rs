@@ -78,7 +78,19 @@ fn check_floating_address_as_source() {
     }
 }
 
+fn check_reset_holds_on_floating_address() {
+    for family in FAMILIES {
+        let services = [rr_service(&[family.vip], &[family.remote_backend])];
+        let mut node = TestNode::with_floating_address(&services, parse_addr(family.vip).ip());
+        node.assert_unchanged(first_hook(), &family.tcp_to_vip(0, ACK), HostPort);
+        hold_resets(&node, &family, Duration::from_secs(30));
+        node.assert_verdict(first_hook(), &family.tcp_to_vip(1, ACK), RefusalSuppressed);
+    }
+}
+
 pub(crate) fn register_tests() {
+    case("replicas: the stack gets no unknown connection of a held floating address")
+        .register(check_reset_holds_on_floating_address);
     case("replicas: connections with a floating address as their source continue on another node")
         .register(check_floating_address_as_source);
     case("replicas: DSR connections with round robin continue on a node with other backend IDs")

@@ -41,6 +41,7 @@ pub const FIXED_FAILURES: &[&str] = &[
      least-connections affinity source-ranges ipv6 udp vm-pod lan-client node-client port-widened",
     "manifests dsr maglev chat udp-flow port-widened",
     "floating-service nat-from-vip plain-server chat agent-stopped",
+    "floating-service chat owner-cut-off",
 ];
 
 impl KnownFailure {

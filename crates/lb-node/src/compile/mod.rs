@@ -28,10 +28,7 @@ mod slots;
 mod topology;
 mod variants;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use imbl::OrdMap;
 use ipnet::IpNet;
@@ -258,11 +255,15 @@ fn compile_full<'a>(
         .map(|endpoint| endpoint.addr.ip().into())
         .collect();
     let mut addresses = compute_address_flags(&image, &packet_backend_ips, node_facts, live_state);
-    let floating_ips = effective.floating_ips().collect();
+    for ip in effective.floating_ips() {
+        if let Some(roles) = addresses.get_mut(&ip.into()) {
+            *roles = roles.with(AddressRoles::FLOATING);
+        }
+    }
     for (variant_key, variant) in &variants {
         let has_backend = !image.lookup_table_by_service[&service_indices[variant_key]].is_empty();
         flag_load_balancer_addresses(&mut addresses, variant, has_backend);
-        flag_vips_as_snat_sources(&mut addresses, variant, &floating_ips, live_state);
+        flag_vips_as_snat_sources(&mut addresses, variant, live_state);
         flag_routed_cluster_ips(&mut addresses, variant.service);
     }
     image.addresses = reorder_to_fill_btree_nodes(addresses).collect();
@@ -526,16 +527,14 @@ fn flag_load_balancer_addresses(
 fn flag_vips_as_snat_sources(
     addresses: &mut BTreeMap<Addr, AddressRoles>,
     variant: &ServiceVariant<'_>,
-    floating_ips: &BTreeSet<IpAddr>,
     live_state: &LiveMapState,
 ) {
     let service = variant.service;
     for frontend in variant.external_frontends.intersection(&service.frontends) {
         let addr = frontend.addr.ip().into();
-        let is_floating = floating_ips.contains(&frontend.addr.ip());
-        let roles = addresses.get_mut(&addr);
-        let Some(roles) = roles.filter(|roles| is_floating || !roles.contains(AddressRoles::HOST))
-        else {
+        let Some(roles) = addresses.get_mut(&addr).filter(|roles| {
+            roles.contains(AddressRoles::FLOATING) || !roles.contains(AddressRoles::HOST)
+        }) else {
             continue;
         };
         if service.snat_source == Some(SnatSourceKind::Vip) {

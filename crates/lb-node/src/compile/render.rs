@@ -139,6 +139,7 @@ fn format_address_flags(flags: AddressRoles) -> String {
         (AddressRoles::HOST, " host"),
         (AddressRoles::EXTERNAL_IP, " external-ip"),
         (AddressRoles::CLUSTER_IP, " cluster-ip"),
+        (AddressRoles::FLOATING, " floating"),
         (AddressRoles::SNAT, " snat"),
         (AddressRoles::VIP_SNAT, " vip-snat"),
         (AddressRoles::LOCAL_BACKEND, " local-backend"),
