@@ -6,8 +6,9 @@ use std::{thread::sleep, time::Duration};
 use naru_lab::{KubeCluster, KubeOptions};
 
 use crate::harness::{
-    NODES, default_options, external_ip, kill_leader, kubectl, scale_deployment,
-    wait_for_external_ip, wait_for_responding_pods, wait_until,
+    NODES, default_options, deploy_nest_server, external_ip, get_field, kill_leader, kubectl,
+    scale_deployment, start_default_cluster, wait_for_external_ip, wait_for_responding_pods,
+    wait_until,
 };
 
 /// Creates or updates an IPAddressPool, then waits so that the next change gets a later timestamp.
@@ -96,4 +97,22 @@ fn vip_allocations_survive_an_invalid_pool_edit_and_skip_addresses_used_by_other
     }
     // The Services share their pods, so only the probes of the lowest VIP keep their source ports.
     wait_for_event(&kube, "other", "selfTestFailed", "drops their packets");
+}
+
+#[test]
+fn both_nodes_of_a_move_publish_an_event_with_the_reason() {
+    let kube = start_default_cluster();
+    deploy_nest_server(&kube, 3);
+    let objects = "servicel2statuses -n naru-system";
+    let find_owner = || get_field(&kube, objects, ".items[*].status.node");
+    wait_until("one node announces", || NODES.contains(&&*find_owner()));
+    let owner = find_owner();
+    let agent = kube.agent(&owner).unwrap();
+    agent.run_cli_json(&["maintenance", "on"]).unwrap();
+    wait_for_event(&kube, "nest-server", "addressLost", "maintenance");
+    wait_until("another node announces", || {
+        NODES.contains(&&*find_owner()) && find_owner() != owner
+    });
+    let gain = format!("node {:?} has gained", find_owner());
+    wait_for_event(&kube, "nest-server", "addressGained", &gain);
 }

@@ -9,11 +9,13 @@ use naru_lab::{BirdRouter, Cluster, IpFamilies, PodKind, Protocol, ServiceSpec, 
 
 use crate::{
     probe,
-    scene::{cluster_options, wait_until},
+    scene::{assert_contains_all, cli_json, cluster_options, json_rows, wait_until},
 };
 
 /// The number of long-lived connections that the test keeps open.
 const CONNECTIONS: usize = 1_000;
+/// The machine between the nodes' subnets.
+const ROUTER: &str = "lan";
 
 /// The manifest of an IPv6 Service for the same pods. The test appends the endpoints.
 const IPV6_SERVICE: &str = "\
@@ -200,4 +202,48 @@ fn connections_survive_changes_of_the_routers_ecmp_next_hops() {
     site.wait_for_next_hops(3);
     assert_open(&mut surviving, "after a node has failed");
     site.assert_routes_survive_gossip_outage();
+}
+
+#[test]
+fn maintenance_withdraws_the_routes_of_any_node_but_the_last() {
+    let site = RoutedSite::start(3);
+    site.wait_for_next_hops(2);
+    let mut connections = site.open_connections();
+    let [first, second] = ["nuc01", "nuc02"].map(|node| site.cluster.agent(node).unwrap());
+    first.run_cli(&["maintenance", "on"]).unwrap();
+    site.wait_for_next_hops(1);
+    assert_open(&mut connections, "in maintenance");
+    let refusal = second.run_cli(&["maintenance", "on"]).unwrap_err();
+    assert_contains_all(&refusal.to_string(), &["no other node can take"]);
+    first.run_cli(&["maintenance", "off"]).unwrap();
+    site.wait_for_next_hops(2);
+    assert_open(&mut connections, "after the maintenance");
+}
+
+#[test]
+fn mode_dsr_falls_back_to_nat_while_the_tunnel_to_a_node_is_blocked() {
+    let site = RoutedSite::start(3);
+    site.wait_for_next_hops(2);
+    let agent = site.cluster.agent("nuc01").unwrap();
+    let wait_for_mode = |mode: &str| {
+        wait_until(&format!("nuc02 is reached by {mode}"), || {
+            let backends = cli_json(agent, "backends");
+            let rows = json_rows(&backends).iter();
+            let modes = rows
+                .filter(|row| row["node"] == "nuc02")
+                .map(|row| &row["mode"]);
+            let modes: Vec<_> = modes.collect();
+            !modes.is_empty() && modes.iter().all(|used| *used == mode)
+        });
+    };
+    wait_for_mode("dsr");
+    let router = site.cluster.lab().netns(ROUTER);
+    let table = "table inet deaf { chain through { type filter hook forward priority 0; \
+                 udp dport 6080 drop; }; }";
+    router.run_with_stdin("nft", &["-f", "-"], table).unwrap();
+    wait_for_mode("nat");
+    let status = agent.run_cli(&["status"]).unwrap();
+    assert_contains_all(&status, &["nuc02 does not answer the probes"]);
+    router.run_shell("nft delete table inet deaf").unwrap();
+    wait_for_mode("dsr");
 }

@@ -1,9 +1,13 @@
 //! An operator, a cloned host or a host without Naru changes the group. Clients notice nothing, and the
 //! agents tell of it.
 
-use std::{net::SocketAddr, thread::sleep, time::Duration};
+use std::{
+    fs::File, io::Write, net::SocketAddr, os::unix::fs::OpenOptionsExt, thread::sleep,
+    time::Duration,
+};
 
 use naru_lab::{Agent, Cluster, ClusterOptions, LongLivedConnections, PodKind, Topology};
+use nix::{libc::O_NONBLOCK, sys::stat::Mode, unistd::mkfifo};
 
 use crate::{
     failover::wait_for_stable_owner,
@@ -129,4 +133,34 @@ fn a_clone_of_the_owner_announces_nothing_and_is_reported() {
     sleep(Duration::from_secs(2));
     assert_eq!(cluster.probe_arp_responders(VIP).unwrap(), [owner]);
     assert_connections_alive(&connections, &[]);
+}
+
+#[test]
+fn a_standby_whose_log_reader_has_stalled_takes_over() {
+    let (cluster, owner, standby) = start_pair(&cluster_options());
+    let (lab, pipe) = (cluster.lab(), cluster.lab().dir().join("log.pipe"));
+    mkfifo(&pipe, Mode::S_IRWXU).unwrap();
+    let mut open = File::options();
+    let open = open.read(true).write(true);
+    let mut stalled_reader = open.custom_flags(O_NONBLOCK).open(&pipe).unwrap();
+    while stalled_reader.write(b"\n").is_ok() {}
+    cluster.agent(&standby).unwrap().stop().unwrap();
+    let launcher = [
+        "sh",
+        "-c",
+        r#"exec "$@" >"$0" 2>&1"#,
+        pipe.to_str().unwrap(),
+    ];
+    let options = scene::agent_options(cluster.manifests())
+        .arg("--gossip-key")
+        .arg(lab.dir().join("gossip.key"))
+        .with_launcher(launcher.map(String::from).into());
+    let agent = lab.start_agent(&standby, options).unwrap();
+    wait_until("both nodes are ready", || {
+        list_member_states(&agent) == ["ready"; 2]
+    });
+    cluster.agent(&owner).unwrap().stop().unwrap();
+    assert_eq!(cluster.probe_arp_responders(VIP).unwrap(), [standby]);
+    assert_eq!(scene::count_responses(lab, URL, 6).len(), 2);
+    agent.stop().unwrap();
 }

@@ -39,9 +39,22 @@ impl AgentState {
 
     fn find_address_without_successor(&self) -> Option<IpAddr> {
         let mut claims = self.ownership.claims().keys().copied();
-        claims.find(|ip| {
+        let claimed = claims.find(|ip| {
             self.ownership.find_winner(*ip).is_some()
                 && self.ownership.find_successor(*ip).is_none()
-        })
+        });
+        let advertised = self.bgp.advertised_vips.keys().next().copied();
+        claimed.or(advertised.filter(|_| self.is_last_node_in_service()))
+    }
+
+    /// Returns whether no other member could advertise a route. A standalone host cannot tell, because
+    /// other hosts may advertise the same addresses without gossip.
+    fn is_last_node_in_service(&self) -> bool {
+        let mut others = self.gossip.other_members();
+        !self.gossip.is_standalone()
+            && others.all(|(_, member)| {
+                let state = &member.state.vip_election_state;
+                state.starting || state.leaving || state.in_maintenance
+            })
     }
 }
