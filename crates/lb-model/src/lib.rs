@@ -17,6 +17,7 @@ mod lan;
 mod limits;
 mod persistent_map;
 mod service;
+mod service_subset;
 mod snat_source;
 
 use std::{
@@ -53,6 +54,7 @@ pub use self::{
     },
     persistent_map::PersistentMap,
     service::*,
+    service_subset::ServiceSubset,
     snat_source::describe_unusable_snat_source,
 };
 

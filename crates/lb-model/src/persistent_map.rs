@@ -78,9 +78,15 @@ impl<K: Ord, V: Eq> PersistentMap<K, V> {
         });
         changes.collect()
     }
-}
 
-impl<K: Ord, V: Eq> PersistentMap<K, V> {
+    /// Returns the key of each added, changed or removed entry.
+    pub fn diff_keys<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a K> {
+        other.0.diff(&self.0).map(|difference| match difference {
+            DiffItem::Add(key, _) | DiffItem::Remove(key, _) => key,
+            DiffItem::Update { new, .. } => new.0,
+        })
+    }
+
     /// Returns each added, changed or removed entry as (value in `self`, value in `other`).
     pub fn diff_values<'a>(
         &'a self,

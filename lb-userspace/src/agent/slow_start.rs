@@ -6,14 +6,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_model::{DesiredState, Endpoint, EndpointCondition, Service, ServiceName};
+use lb_model::{DesiredState, Endpoint, EndpointCondition, Service, ServiceName, ServiceSubset};
 
 /// The number of steps in which an endpoint reaches its full weight.
 const STEPS: u32 = 10;
 
 /// The ready endpoints of the services that have a slow start.
-#[derive(Default)]
 pub(super) struct SlowStarts {
+    services: ServiceSubset,
     /// The time at which each endpoint became ready. `None` if it was ready when its service got a
     /// slow start or the agent started.
     ready_since: BTreeMap<ServiceName, BTreeMap<SocketAddr, Option<Instant>>>,
@@ -22,11 +22,24 @@ pub(super) struct SlowStarts {
     next_step_at: Option<Instant>,
 }
 
+impl Default for SlowStarts {
+    fn default() -> Self {
+        Self {
+            services: ServiceSubset::with_predicate(|service| service.slow_start.is_some()),
+            ready_since: BTreeMap::new(),
+            steps: BTreeMap::new(),
+            next_step_at: None,
+        }
+    }
+}
+
 impl SlowStarts {
     /// Starts, advances and ends the slow starts. Returns whether any step has changed.
     pub(super) fn update_steps(&mut self, effective_desired: &DesiredState, now: Instant) -> bool {
         let mut previous = std::mem::take(self);
-        for (name, service) in effective_desired.services.iter() {
+        previous.services.update(&effective_desired.services);
+        self.services = previous.services;
+        for (name, service) in self.services.iter() {
             let Some(duration) = service.slow_start else {
                 continue;
             };

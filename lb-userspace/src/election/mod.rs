@@ -22,7 +22,9 @@ use ipnet::IpNet;
 use lb_model::{Node, TrafficPolicy};
 use sha2::{Digest, Sha256};
 
-pub use self::vip_group::{AnnounceScope, GroupTerms, VipGroup, vip_groups};
+pub use self::vip_group::{
+    AnnounceScope, GroupTerms, VipGroup, group_vips_of_services, has_vips, vip_groups,
+};
 
 /// The Node label that excludes a node from announcing VIPs.
 pub const EXCLUDE_LB_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";

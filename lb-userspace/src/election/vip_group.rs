@@ -68,10 +68,24 @@ pub enum AnnounceScope<'a> {
 /// The services must already have their addresses, and `desired` must not contain node-local
 /// changes, so that all nodes compute the same groups.
 pub fn vip_groups(desired: &DesiredState) -> BTreeMap<IpAddr, VipGroup<'_>> {
+    let services = desired.services.iter();
+    group_vips_of_services(desired, services.filter(|(_, service)| has_vips(service)))
+}
+
+/// Returns whether a service has an address that needs an owner. Most have only cluster IPs.
+pub fn has_vips(service: &Service) -> bool {
+    !service.frontends.is_empty()
+}
+
+/// Returns the same as [`vip_groups`], given the services of `desired` for which [`has_vips`] holds.
+pub fn group_vips_of_services<'a>(
+    desired: &'a DesiredState,
+    services: impl Iterator<Item = (&'a ServiceName, &'a Service)>,
+) -> BTreeMap<IpAddr, VipGroup<'a>> {
     let balancers = address_requests_by_service_port(desired);
     let mut groups: Vec<Option<VipGroup<'_>>> = Vec::new();
     let mut group_indexes: BTreeMap<IpAddr, usize> = BTreeMap::new();
-    for service_group in build_vip_group_per_service(desired, &balancers) {
+    for service_group in build_vip_group_per_service(desired, services, &balancers) {
         let overlapping: BTreeSet<usize> = service_group
             .addresses
             .iter()
@@ -147,6 +161,7 @@ fn address_requests_by_service_port(
 /// has a frontend. The caller then merges the groups that share an address.
 fn build_vip_group_per_service<'a>(
     desired: &'a DesiredState,
+    services: impl Iterator<Item = (&'a ServiceName, &'a Service)>,
     balancers: &BTreeMap<&ServiceName, &AddressRequest>,
 ) -> impl Iterator<Item = VipGroup<'a>> {
     let balancer_ports = desired.address_requests.values().map(|balancer| {
@@ -155,9 +170,6 @@ fn build_vip_group_per_service<'a>(
             balancer.status_addresses.as_slice(),
         )
     });
-    // Skip the services that have only cluster IPs, which are the majority.
-    let services = desired.services.iter();
-    let services = services.filter(|(_, service)| !service.frontends.is_empty());
     let standalone = services.map(|(name, _)| name);
     let standalone = standalone.filter(|name| !balancers.contains_key(name));
     balancer_ports

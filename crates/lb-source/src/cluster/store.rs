@@ -73,14 +73,30 @@ enum ConflictPriority {
     Accepted,
 }
 
-/// The result of a validation pass: the objects that were checked, and those that were rejected.
+/// The objects that a validation pass has rejected.
 #[derive(Debug)]
 struct ObjectValidationResult {
-    /// All objects as the API server reported them, including invalid ones.
-    objects: KubernetesObjects,
     invalid_object_fallbacks: FallbacksByObjectName,
     /// The warnings about the rejected objects.
     warnings: Vec<ConfigWarning>,
+}
+
+/// Evaluates an expression once for the table of each kind.
+macro_rules! each {
+    ($store:expr, $table:ident => $work:expr) => {
+        each!(
+            $store, $table => $work,
+            services endpoints slices nodes namespaces pools l2_advertisements bgp_peers bgp_advertisements
+            communities bfd_profiles credentials legacy_configs gateway_classes gateways tcp_routes udp_routes reference_grants
+        )
+    };
+    ($store:expr, $table:ident => $work:expr, $($kind:ident)*) => {{
+        let ObjectStore { $($kind,)* options: _, last_validation: _, rejected_labels: _ } = $store;
+        $({
+            let $table = $kind;
+            $work;
+        })*
+    }};
 }
 
 impl ObjectStore {
@@ -91,6 +107,7 @@ impl ObjectStore {
             ..Self::default()
         };
         store.endpoints.synced = true;
+        store.nodes.is_same_version = kubernetes::have_same_translation;
         store.pools.http_codes_meaning_kind_unavailable = &[NOT_FOUND];
         store.l2_advertisements.http_codes_meaning_kind_unavailable = &[NOT_FOUND];
         // RBAC roles created before Naru supported BGP or the Gateway API do not allow these kinds.
@@ -190,17 +207,8 @@ impl ObjectStore {
     /// replacing each invalid object with its last valid version or a copy without the invalid
     /// fields, or omitting it.
     pub(crate) fn translate(&mut self, cache: &mut TranslationCache) -> LoadResult {
-        let objects = self.objects_with_fallbacks(&FallbacksByObjectName::new());
-        if let Some((
-            loaded,
-            ObjectValidationResult {
-                invalid_object_fallbacks,
-                warnings,
-                ..
-            },
-        )) = self.translate_incrementally(&objects, cache)
-        {
-            return self.record_validation(loaded, objects, invalid_object_fallbacks, warnings);
+        if let Some((loaded, last)) = self.translate_incrementally(cache) {
+            return self.record_validation(loaded, last.invalid_object_fallbacks, last.warnings);
         }
         let mut fallbacks = FallbacksByObjectName::new();
         let mut warnings: BTreeMap<String, Vec<ConfigWarning>> = BTreeMap::new();
@@ -209,7 +217,7 @@ impl ObjectStore {
             let rejected = match kubernetes::translate(effective, &self.options, cache) {
                 Ok(loaded) => {
                     let warnings = warnings.into_values().flatten().collect();
-                    return self.record_validation(loaded, objects, fallbacks, warnings);
+                    return self.record_validation(loaded, fallbacks, warnings);
                 }
                 Err(rejected) => rejected,
             };
@@ -228,38 +236,31 @@ impl ObjectStore {
     /// invalid object is affected.
     fn translate_incrementally(
         &mut self,
-        objects: &KubernetesObjects,
         cache: &mut TranslationCache,
     ) -> Option<(LoadedSource, ObjectValidationResult)> {
         let last = self.last_validation.take()?;
-        let ObjectValidationResult {
-            invalid_object_fallbacks,
-            ..
-        } = &last;
-        for service in last.objects.services_of_changed_slices(objects)? {
-            if invalid_object_fallbacks.contains_key(&format_kind_and_name::<Service>(service?)) {
+        let fallbacks = &last.invalid_object_fallbacks;
+        let mut changed_kinds = 0;
+        each!(&*self, table => changed_kinds += usize::from(table.has_changed));
+        // A rejected EndpointSlice may conflict with a changed one, so validate everything again.
+        let is_slice = |label: &String| label.starts_with(&*self.slices.kind_name());
+        if changed_kinds > usize::from(self.slices.has_changed) || fallbacks.keys().any(is_slice) {
+            return None;
+        }
+        let (previous, changed) = self.slices.list_replaced_versions()?;
+        for slice in previous.iter().chain(&changed) {
+            let service = slice.object.service.as_ref()?;
+            if fallbacks.contains_key(&format_kind_and_name::<Service>(service)) {
                 return None;
             }
         }
-        // A rejected EndpointSlice may conflict with a changed one, so validate everything again.
-        if invalid_object_fallbacks
-            .keys()
-            .any(|label| label.starts_with(&*self.slices.kind_name()))
-        {
-            return None;
-        }
-        let effective = match invalid_object_fallbacks.is_empty() {
-            true => objects.clone(),
-            false => self.objects_with_fallbacks(invalid_object_fallbacks),
-        };
-        let loaded = cache.translate_incrementally(effective, &self.options);
+        let loaded = cache.replace_endpoint_slices((&previous, &changed), &self.options);
         Some((loaded?, last))
     }
 
     fn record_validation(
         &mut self,
         loaded: LoadedSource,
-        objects: KubernetesObjects,
         fallbacks: FallbacksByObjectName,
         warnings: Vec<ConfigWarning>,
     ) -> LoadResult {
@@ -272,7 +273,6 @@ impl ObjectStore {
             .chain(self.decode_warnings());
         let result = super::with_warnings(loaded, all_warnings);
         self.last_validation = Some(ObjectValidationResult {
-            objects,
             invalid_object_fallbacks: fallbacks,
             warnings,
         });
@@ -459,24 +459,6 @@ fn group_kinds_by_error<'a>(
     }
     let kinds = kinds.into_iter();
     kinds.map(|(error, kinds)| (error, kinds.join(", ")))
-}
-
-/// Evaluates an expression once for the table of each kind.
-macro_rules! each {
-    ($store:expr, $table:ident => $work:expr) => {
-        each!(
-            $store, $table => $work,
-            services endpoints slices nodes namespaces pools l2_advertisements bgp_peers bgp_advertisements
-            communities bfd_profiles credentials legacy_configs gateway_classes gateways tcp_routes udp_routes reference_grants
-        )
-    };
-    ($store:expr, $table:ident => $work:expr, $($kind:ident)*) => {{
-        let ObjectStore { $($kind,)* options: _, last_validation: _, rejected_labels: _ } = $store;
-        $({
-            let $table = $kind;
-            $work;
-        })*
-    }};
 }
 
 impl ObjectStore {

@@ -28,6 +28,10 @@ const EXPIRED: u16 = 410;
 pub(super) struct ObjectTable<T> {
     /// HTTP status codes that mean that this optional kind is unavailable, and are not errors.
     pub(super) http_codes_meaning_kind_unavailable: &'static [u16],
+    /// Returns whether a new version of an object can be ignored in favour of the old one.
+    pub(super) is_same_version: fn(&WithOrigin<T>, &WithOrigin<T>) -> bool,
+    /// Whether any object has changed since the last validation.
+    pub(super) has_changed: bool,
     /// The current objects, as the API server reports them.
     objects: BTreeMap<ObjectKey, Arc<WithOrigin<T>>>,
     /// Copies of invalid objects without their possibly invalid fields, used when an object has no
@@ -51,6 +55,8 @@ pub(super) struct ObjectTable<T> {
 
 /// An event or an error from the watch of one kind.
 pub(super) type WatchResult<T> = Result<Event<KeyedObject<T>>, watcher::Error>;
+
+type Objects<T> = Vec<Arc<WithOrigin<T>>>;
 
 /// An object paired with its namespace and name.
 pub(super) type KeyedObject<T> = (ObjectKey, Arc<WithOrigin<T>>);
@@ -76,6 +82,8 @@ impl<T> Default for ObjectTable<T> {
     fn default() -> Self {
         Self {
             http_codes_meaning_kind_unavailable: &[],
+            is_same_version: |_, _| false,
+            has_changed: false,
             objects: BTreeMap::new(),
             copies_without_invalid_fields: BTreeMap::new(),
             last_valid_versions: BTreeMap::new(),
@@ -153,7 +161,7 @@ impl<T: KubeObject> ObjectTable<T> {
                 Some(Event::InitDone)
             }
             Ok(Event::Apply(Ok(object))) => {
-                self.decode_errors.remove(&object.0);
+                errors_changed = self.decode_errors.remove(&object.0).is_some();
                 Some(Event::Apply(object))
             }
             Ok(Event::Apply(Err((key, error)))) => {
@@ -208,10 +216,15 @@ impl<T: KubeObject> ObjectTable<T> {
                 let objects = &self.objects;
                 self.last_valid_versions
                     .retain(|name, version| version.is_some() || objects.contains_key(name));
-                (self.synced, self.watch_error) = (true, None);
+                (self.synced, self.has_changed, self.watch_error) = (true, true, None);
                 return true;
             }
             Ok(Event::Apply((name, object))) => {
+                let stored = self.objects.get(&name);
+                if stored.is_some_and(|stored| (self.is_same_version)(stored, &object)) {
+                    return false;
+                }
+                self.has_changed = true;
                 let before = self.objects.insert(name.clone(), object);
                 self.last_valid_versions.entry(name).or_insert(before);
                 return true;
@@ -219,6 +232,7 @@ impl<T: KubeObject> ObjectTable<T> {
             Ok(Event::Delete((name, _))) => {
                 let before = self.objects.remove(&name);
                 let existed = before.is_some();
+                self.has_changed |= existed;
                 match self.last_valid_versions.entry(name) {
                     Entry::Vacant(entry) => {
                         entry.insert(before);
@@ -261,6 +275,17 @@ impl<T: KubeObject> ObjectTable<T> {
         self.objects.values()
     }
 
+    /// Returns the last valid and the current version of each object whose current version has not been
+    /// accepted. Returns `None` if one of the two is missing.
+    pub(super) fn list_replaced_versions(&self) -> Option<(Objects<T>, Objects<T>)> {
+        let versions = self.last_valid_versions.iter();
+        versions
+            .map(|(key, last_valid)| {
+                Some((last_valid.clone()?, Arc::clone(self.objects.get(key)?)))
+            })
+            .collect()
+    }
+
     /// Looks up an object by its kind and name, written as in `Service default/web`.
     fn find_by_display_name(&self, label: &str) -> Option<(&ObjectKey, &Arc<WithOrigin<T>>)> {
         let name = label.strip_prefix(&*T::kind_name())?.strip_prefix(' ')?;
@@ -281,7 +306,7 @@ impl<T: KubeObject> ObjectTable<T> {
     pub(super) fn valid_objects_and_fallbacks(
         &self,
         fallbacks: &FallbacksByObjectName,
-    ) -> Vec<Arc<WithOrigin<T>>> {
+    ) -> Objects<T> {
         let objects = self.objects.iter();
         let effective = objects
             .filter_map(|(name, object)| self.current_or_fallback_version(name, object, fallbacks));
@@ -319,7 +344,10 @@ impl<T: KubeObject> ObjectTable<T> {
 
     /// Records the version of each object that was just accepted as its last valid version.
     pub(super) fn record_valid_versions(&mut self, fallbacks: &FallbacksByObjectName) {
-        let objects = self.objects.iter().filter(|_| !fallbacks.is_empty());
+        self.has_changed = false;
+        let objects = fallbacks
+            .keys()
+            .filter_map(|label| self.find_by_display_name(label));
         let replaced = objects.filter_map(|(name, object)| {
             let accepted = match fallbacks.get(&format_kind_and_name::<T>(name)) {
                 // A sanitized version never existed in the cluster, so it is recomputed every time.

@@ -22,8 +22,10 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct TranslationCache {
     pub(super) entries: BTreeMap<ObjectKey, CachedServiceTranslation>,
-    /// The input and output of the last successful translation.
-    pub(super) last_translation: Option<(Arc<KubernetesObjects>, LoadedSource)>,
+    /// The output of the last translation, if it was successful.
+    pub(super) last_output: Option<LoadedSource>,
+    /// The input of that translation, unless the caller gave only the changes.
+    pub(super) last_input: Option<Arc<KubernetesObjects>>,
     /// The Gateways and routes that were accepted or rejected when all objects were last
     /// translated.
     pub(crate) gateway_evaluation: Arc<GatewayEvaluation>,

@@ -24,9 +24,22 @@ impl TranslationCache {
         objects: impl Into<Arc<KubernetesObjects>>,
         options: &TranslateOptions,
     ) -> Option<LoadedSource> {
-        let objects = &objects.into();
-        let (before, mut loaded) = self.last_translation.take()?;
-        let (previous, changed) = before.old_and_new_changed_endpoint_slices(objects)?;
+        let (before, objects) = (self.last_input.take()?, objects.into());
+        let changes = before.old_and_new_changed_endpoint_slices(&objects)?;
+        let loaded = self.replace_endpoint_slices(changes, options)?;
+        self.last_input = Some(objects);
+        Some(loaded)
+    }
+
+    /// Updates the last translation for new versions of some EndpointSlices. Returns `None` if a full
+    /// translation is required.
+    pub(crate) fn replace_endpoint_slices(
+        &mut self,
+        (previous, changed): (&EndpointSlices, &EndpointSlices),
+        options: &TranslateOptions,
+    ) -> Option<LoadedSource> {
+        self.last_input = None;
+        let mut loaded = self.last_output.take()?;
         let replaced: HashSet<_> = previous.iter().map(Arc::as_ptr).collect();
         let mut affected: BTreeMap<&ObjectKey, Vec<_>> = BTreeMap::new();
         for service in owning_services(previous) {
@@ -84,22 +97,12 @@ impl TranslationCache {
             (entry.input, entry.translated.ports) = (input, ports);
         }
         self.update_listener_endpoints(|key| affected.contains_key(key), &mut loaded.desired)?;
-        self.last_translation = Some((Arc::clone(objects), loaded.clone()));
+        self.last_output = Some(loaded.clone());
         Some(loaded)
     }
 }
 
 impl KubernetesObjects {
-    /// Returns the owning Service of each EndpointSlice that differs between the two sets. Returns
-    /// `None` if anything other than the contents of slices differs.
-    pub(crate) fn services_of_changed_slices<'a>(
-        &'a self,
-        newer: &'a Self,
-    ) -> Option<impl Iterator<Item = Option<&'a ObjectKey>>> {
-        let (previous, changed) = self.old_and_new_changed_endpoint_slices(newer)?;
-        Some(owning_services(previous).chain(owning_services(changed)))
-    }
-
     /// Returns the part of the EndpointSlice list that differs, both from `self` and from `newer`.
     /// Returns `None` if slices were added or removed, or other objects changed.
     fn old_and_new_changed_endpoint_slices<'a>(

@@ -32,7 +32,7 @@ use lb_model::{DesiredState, Frontend, Labels, LoadBalancerName};
 pub use self::address_request::load_balancer_ingress;
 pub(super) use self::{
     address_request::can_annotation_be_invalid, incremental::all_ptr_eq,
-    policies::has_valid_source_ranges,
+    nodes::have_same_translation, policies::has_valid_source_ranges,
 };
 pub use self::{annotations::ANNOTATIONS, cache::TranslationCache, slice::CompactEndpointSlice};
 use super::{
@@ -243,7 +243,7 @@ pub fn translate(
         return Ok(loaded);
     }
     let loaded = translate_all(&objects, options, cache)?;
-    cache.last_translation = Some((objects, loaded.clone()));
+    (cache.last_input, cache.last_output) = (Some(objects), Some(loaded.clone()));
     Ok(loaded)
 }
 

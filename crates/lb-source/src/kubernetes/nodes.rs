@@ -61,3 +61,17 @@ fn translate_node(node: &Node, reporter: &mut ObjectDiagnostics<'_>) -> lb_model
         .any(|condition| condition.type_ == "NetworkUnavailable" && condition.status == "True");
     translated
 }
+
+/// Returns whether two versions of a Node differ only in fields that Naru does not read, such as the times
+/// of the kubelet's heartbeats.
+pub(crate) fn have_same_translation(old: &WithOrigin<Node>, new: &WithOrigin<Node>) -> bool {
+    let translate = |node: &WithOrigin<Node>| {
+        let mut diagnostics = Diagnostics::default();
+        let translated = translate_node(
+            &node.object,
+            &mut diagnostics.reporter_for(&node.origin, "Node"),
+        );
+        (translated, diagnostics)
+    };
+    translate(old) == translate(new)
+}

@@ -24,7 +24,7 @@ pub(super) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 pub struct CompactEndpointSlice {
     pub(super) key: ObjectKey,
     /// The owning Service, from the `kubernetes.io/service-name` label.
-    pub(super) service: Option<ObjectKey>,
+    pub(crate) service: Option<ObjectKey>,
     pub(super) address_type: Box<str>,
     /// The ports, sorted by name.
     ports: Box<[SlicePort]>,

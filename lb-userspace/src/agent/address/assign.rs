@@ -1,11 +1,16 @@
 //! Assigns pool addresses to Services of type LoadBalancer, persists the assignments, and admits the
 //! Services that fit into the maps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use ipnet::IpNet;
 use lb_common::ForwardingMode;
-use lb_model::{AddressRequest, DesiredState, LoadBalancerName, ServiceDefaults, ServiceName};
+use lb_model::{
+    AddressRequest, DesiredState, LoadBalancerName, ServiceDefaults, ServiceName, ServiceSubset,
+};
 use lb_node::admission::Admission;
 
 use crate::{
@@ -14,25 +19,28 @@ use crate::{
         state_writer::StateWriter,
     },
     control::{AddressPoolReport, Service},
+    election::{self, VipGroup},
     ipam::{self, AddressAllocator, AddressAssignment, AllocationError, DhcpClientConfig},
     membership::ForwardingFeature,
 };
 
 /// Runs address assignment for LoadBalancer Services, caches the latest result and saves it to the
 /// state file.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct AddressAssigner {
     /// The latest result of assigning pool addresses to Services. `None` until a valid
     /// configuration has been loaded.
     pub(crate) latest_assignment: Option<AddressAssignment>,
     /// The part of the latest assignment that is served.
     pub(crate) admission: Admission,
+    /// The admitted services whose addresses need an owner.
+    services_with_vips: ServiceSubset,
     /// The DHCP clients that the assigned Services need, by client name.
     pub(crate) dhcp_clients: BTreeMap<String, DhcpClientConfig>,
-    /// The desired state from which addresses were last assigned, cached for incremental updates.
+    /// The desired state and the defaults of the last assignment, cached for incremental updates.
     /// Set only if no other node takes part in allocation: this node is standalone, or Kubernetes
     /// provides the addresses.
-    last_assignment_input: Option<DesiredState>,
+    last_assignment_input: Option<(DesiredState, ServiceDefaults)>,
     /// A node that keeps `--default-mode dsr` from taking effect, because it lacks that flag.
     peer_without_default_dsr: Option<String>,
     /// Whether this node leaves the allocation of new Service addresses to another node, as decided
@@ -44,8 +52,18 @@ impl AddressAssigner {
     pub(crate) fn new(allowed_external_ips: &[IpNet]) -> Self {
         Self {
             admission: Admission::new(&DesiredState::default(), allowed_external_ips),
-            ..Self::default()
+            latest_assignment: None,
+            services_with_vips: ServiceSubset::with_predicate(election::has_vips),
+            dhcp_clients: BTreeMap::new(),
+            last_assignment_input: None,
+            peer_without_default_dsr: None,
+            is_waiting_for_allocating_node: false,
         }
+    }
+
+    /// Returns the election group of each address of the admitted Services.
+    pub(crate) fn build_vip_groups(&self) -> BTreeMap<IpAddr, VipGroup<'_>> {
+        election::group_vips_of_services(&self.admission.admitted, self.services_with_vips.iter())
     }
 
     /// Returns the admitted Services with their addresses, before health checks, drains and node
@@ -65,6 +83,8 @@ impl AddressAssigner {
         let warnings_before = self.admission.warnings.clone();
         self.admission
             .update_desired_state(&assignment.desired_with_addresses);
+        self.services_with_vips
+            .update(&self.admission.admitted.services);
         for (name, message) in self.admission.list_refusals() {
             if !refused_before.contains_key(name) {
                 tracing::warn!("{message}");
@@ -88,12 +108,6 @@ impl AddressAssigner {
             return;
         };
         let defaults = self.select_service_defaults(options.service_defaults, gossip);
-        let apply_options = |desired: &mut DesiredState| {
-            desired.apply_service_defaults(defaults);
-            if options.serve_routed_cluster_ips {
-                desired.enable_routed_cluster_ips();
-            }
-        };
         let merged_ledger = gossip.merge_local_and_peer_allocations(&persisted.address_allocations);
         let allocator = gossip.select_address_allocator(&gossip.membership_view, source_state);
         let has_sole_allocator = matches!(
@@ -101,12 +115,13 @@ impl AddressAssigner {
             AddressAllocator::Standalone | AddressAllocator::ServiceStatus
         );
         if let Some(assignment) = &mut self.latest_assignment
-            && let Some(previous_input) = &mut self.last_assignment_input
+            && let Some((previous_input, previous_defaults)) = &mut self.last_assignment_input
+            && *previous_defaults == defaults
             && has_sole_allocator
             && assignment.ledger == merged_ledger
             && assignment.try_update_endpoints(previous_input, desired_with_network_facts)
         {
-            apply_options(&mut assignment.desired_with_addresses);
+            // The defaults do not depend on endpoints, so the changed services already have them.
             previous_input.clone_from(desired_with_network_facts);
             self.admit_services();
             return;
@@ -114,11 +129,19 @@ impl AddressAssigner {
         self.is_waiting_for_allocating_node = matches!(allocator, AddressAllocator::OtherNode(_));
         let mut assignment =
             ipam::assign_pool_addresses(desired_with_network_facts, &merged_ledger, allocator);
-        self.last_assignment_input = has_sole_allocator.then(|| desired_with_network_facts.clone());
+        self.last_assignment_input =
+            has_sole_allocator.then(|| (desired_with_network_facts.clone(), defaults));
         for change in &assignment.changes {
             tracing::info!("{change}");
         }
-        apply_options(&mut assignment.desired_with_addresses);
+        assignment
+            .desired_with_addresses
+            .apply_service_defaults(defaults);
+        if options.serve_routed_cluster_ips {
+            assignment
+                .desired_with_addresses
+                .enable_routed_cluster_ips();
+        }
         let previous = self.latest_assignment.take().unwrap_or_default();
         for (interface, prefixes) in &desired_with_network_facts.dynamic_addresses.ipv6_prefixes {
             if previous

@@ -11,7 +11,7 @@ use std::{
 };
 
 use hyper::{Response, StatusCode};
-use lb_model::{DesiredState, EndpointCondition, NodeFacts, ServiceName};
+use lb_model::{DesiredState, EndpointCondition, NodeFacts, ServiceName, ServiceSubset};
 use lb_node::compile;
 use serde_json::json;
 use tokio::{sync::watch, task::AbortHandle};
@@ -28,6 +28,7 @@ const ENDPOINT_WEIGHT_HEADER: &str = "x-load-balancing-endpoint-weight";
 pub(crate) struct HealthCheckNodePorts {
     port_binder: HealthPortBinder,
     heartbeats: watch::Receiver<Heartbeat>,
+    services: ServiceSubset,
     servers: BTreeMap<SocketAddr, HealthCheckServer>,
 }
 
@@ -55,6 +56,9 @@ impl HealthCheckNodePorts {
         Self {
             port_binder,
             heartbeats,
+            services: ServiceSubset::with_predicate(|service| {
+                service.health_check_node_port.is_some()
+            }),
             servers,
         }
     }
@@ -66,7 +70,8 @@ impl HealthCheckNodePorts {
         applied_desired: &DesiredState,
         node_facts: &NodeFacts,
     ) -> Vec<String> {
-        let health_by_address = health_by_listen_address(applied_desired, node_facts);
+        self.services.update(&applied_desired.services);
+        let health_by_address = health_by_listen_address(&self.services, node_facts);
         self.servers
             .retain(|address, _| health_by_address.contains_key(address));
         let mut failures = Vec::new();
@@ -164,11 +169,11 @@ impl ServiceHealth {
 /// Returns the health to report on each listen address. The endpoints of all ports of a Service are
 /// counted together.
 fn health_by_listen_address(
-    applied_desired: &DesiredState,
+    services: &ServiceSubset,
     node_facts: &NodeFacts,
 ) -> BTreeMap<SocketAddr, ServiceHealth> {
     let mut health_by_address = BTreeMap::new();
-    for (name, service) in applied_desired.services.iter() {
+    for (name, service) in services.iter() {
         let Some(port) = service.health_check_node_port else {
             continue;
         };

@@ -23,9 +23,12 @@ use crate::agent::{
     peer::members::GossipState,
 };
 
-/// Minimum interval between misconfiguration checks that are triggered by endpoint changes. A check
-/// visits every endpoint, and endpoints may change many times a second.
+/// Minimum interval between misconfiguration checks that are triggered by endpoint changes or sysctls.
+/// Endpoints may change many times a second.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The same for each service, if that is longer. A check visits every endpoint, and so keeps its share of
+/// the CPU time in a large cluster.
+const CHECK_INTERVAL_PER_SERVICE: Duration = Duration::from_millis(1);
 
 /// The failures of the last reconcile, and the misconfigurations found by the last check.
 #[derive(Debug, Default)]
@@ -38,15 +41,15 @@ pub(crate) struct Warnings {
     /// The sysctl values that the last misconfiguration check read. They are polled, because they
     /// change without notification.
     sysctls_at_last_check: SysctlSnapshot,
-    /// The time of the last misconfiguration check.
-    last_misconfiguration_check_at: Option<Instant>,
+    /// The earliest time of the next check that can be deferred.
+    next_check_allowed_at: Option<Instant>,
     is_misconfiguration_check_deferred: bool,
 }
 
 impl Warnings {
     fn has_min_time_between_checks_elapsed(&self) -> bool {
-        self.last_misconfiguration_check_at
-            .is_none_or(|checked_at| checked_at.elapsed() >= MIN_CHECK_INTERVAL)
+        self.next_check_allowed_at
+            .is_none_or(|time| time <= Instant::now())
     }
 
     /// Defers the misconfiguration check if the last one was too recent. Returns whether it was
@@ -105,7 +108,8 @@ impl Warnings {
         }
         self.misconfigurations = misconfigurations;
         self.sysctls_at_last_check = sysctls;
-        self.last_misconfiguration_check_at = Some(Instant::now());
+        let interval = CHECK_INTERVAL_PER_SERVICE.mul_f64(applied.desired.services.len() as f64);
+        self.next_check_allowed_at = Some(Instant::now() + interval.max(MIN_CHECK_INTERVAL));
         self.is_misconfiguration_check_deferred = false;
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{
     agent::{state::AgentState, stop_signals::StopReason},
-    election::{self, EXCLUDE_LB_LABEL, VipGroup},
+    election::{EXCLUDE_LB_LABEL, VipGroup},
     membership::ForwardingFeature,
     ownership::Probe,
 };
@@ -186,7 +186,7 @@ impl AgentState {
             && !excluded
             && !node.network_unavailable
             && !self.persisted.in_maintenance;
-        let vip_groups = election::vip_groups(desired_with_addresses);
+        let vip_groups = self.address_assigner.build_vip_groups();
         let should_advertise = |&ip: &IpAddr| {
             let group = vip_groups
                 .get(&ip)

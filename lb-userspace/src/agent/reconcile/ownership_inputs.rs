@@ -48,7 +48,7 @@ impl AgentState {
             self.floating
                 .evaluate_candidacies(&self.options, &self.links, &self.gossip);
         let desired = self.address_assigner.desired_with_addresses();
-        let mut groups = desired.map(election::vip_groups).unwrap_or_default();
+        let mut groups = self.address_assigner.build_vip_groups();
         self.eligibility.vips_cut_off_from_endpoints =
             self.find_vips_cut_off_from_endpoints(&groups);
         let interfaces = AnnouncingInterfaces::new(&self.links, &self.options.node_name, desired);

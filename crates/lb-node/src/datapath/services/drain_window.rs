@@ -169,17 +169,19 @@ impl Datapath {
         )
         .into_iter();
         let rewritten: BTreeSet<u32> = rewritten.map(|(first, _)| first).collect();
+        let switched = changed_entries(
+            &before.lookup_table_by_service,
+            &image.lookup_table_by_service,
+        );
+        let switched: BTreeSet<u32> = switched.into_iter().map(|(index, _)| index).collect();
         for (&index, table) in &image.lookup_table_by_service {
-            let Some(desired) = image
-                .lookup_slots_by_table_offset
-                .get(&table.first_slot_index())
-            else {
-                continue;
-            };
-            let is_unchanged = before.lookup_table_by_service.get(&index) == Some(table);
-            if table.is_empty() || is_unchanged && !rewritten.contains(&table.first_slot_index()) {
+            let first = table.first_slot_index();
+            if table.is_empty() || !switched.contains(&index) && !rewritten.contains(&first) {
                 continue;
             }
+            let Some(desired) = image.lookup_slots_by_table_offset.get(&first) else {
+                continue;
+            };
             let mut origin = self.origin_of_existing_flows(index, *table);
             if let Some(predecessors) = predecessors_by_service.get(&index)
                 && allows_stateless_flows(*table)

@@ -233,17 +233,35 @@ fn an_invalid_service_does_not_force_full_retranslation_when_endpoints_of_others
             };
         }
         reference.last_validation = None;
-        let all = store.objects_with_fallbacks(&FallbacksByObjectName::new());
-        let incremental = store.translate_incrementally(&all, &mut cache);
+        let incremental = store.translate_incrementally(&mut cache);
         assert_eq!(incremental.is_some(), is_incremental, "step {step}");
-        store.last_validation = incremental.map(|(_, validation)| validation);
-        let (cached, full) = (
-            store.translate(&mut cache).unwrap(),
-            translate_store(&mut reference),
-        );
+        let cached = match incremental {
+            Some((loaded, last)) => {
+                store.record_validation(loaded, last.invalid_object_fallbacks, last.warnings)
+            }
+            None => store.translate(&mut cache),
+        };
+        let (cached, full) = (cached.unwrap(), translate_store(&mut reference));
         assert_eq!(cached.desired, full.desired, "step {step}");
         assert_eq!(cached.warnings, full.warnings, "step {step}");
     }
+}
+
+#[test]
+fn a_heartbeat_of_a_node_is_no_change() {
+    let mut store = empty_store();
+    let mut apply_condition = |status: &str, year: u32| {
+        let condition = json!({
+            "type": "NetworkUnavailable",
+            "status": status,
+            "lastHeartbeatTime": format!("{year}-01-01T00:00:00Z"),
+        });
+        let node = json!({"metadata": {"name": "nuc01"}, "status": {"conditions": [condition]}});
+        store.nodes.apply_event(apply_event(node))
+    };
+    assert!(apply_condition("False", 2020));
+    assert!(!apply_condition("False", 2021));
+    assert!(apply_condition("True", 2022));
 }
 
 #[test]

@@ -1,0 +1,74 @@
+//! The services that have a certain property.
+
+use super::{PersistentMap, Service, ServiceName};
+
+/// The services that satisfy a predicate. Most features concern few services, and a search for them
+/// would take longer than the rest of handling a single change.
+#[derive(Clone, Debug)]
+pub struct ServiceSubset {
+    predicate: fn(&Service) -> bool,
+    /// The services that `matching` currently reflects.
+    all: PersistentMap<ServiceName, Service>,
+    matching: PersistentMap<ServiceName, Service>,
+}
+
+impl ServiceSubset {
+    /// Creates an empty subset of the services for which `predicate` returns true.
+    pub fn with_predicate(predicate: fn(&Service) -> bool) -> Self {
+        Self {
+            predicate,
+            all: PersistentMap::default(),
+            matching: PersistentMap::default(),
+        }
+    }
+
+    /// Updates the subset to reflect `services`, visiting only the services that changed.
+    pub fn update(&mut self, services: &PersistentMap<ServiceName, Service>) {
+        for name in services.diff_keys(&self.all) {
+            match services.get(name).is_some_and(self.predicate) {
+                true => self.matching.copy_entry_from(name, services),
+                false => drop(self.matching.remove(name)),
+            }
+        }
+        self.all.clone_from(services);
+    }
+
+    /// Iterates over the matching services in the order of their names.
+    pub fn iter(&self) -> impl Iterator<Item = (&ServiceName, &Service)> {
+        self.matching.iter()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_subset_follows_added_changed_and_removed_services() {
+        let has_port = |service: &Service| service.health_check_node_port.is_some();
+        let mut subset = ServiceSubset::with_predicate(has_port);
+        let mut services = PersistentMap::default();
+        // Each step sets the port of a service, or removes the service.
+        for (name, port) in [
+            ("a", Some(Some(1))),
+            ("b", Some(None)),
+            ("b", Some(Some(2))),
+            ("a", Some(Some(3))),
+            ("b", Some(None)),
+            ("a", None),
+        ] {
+            let name = ServiceName(name.to_owned());
+            let service = port.map(|health_check_node_port| Service {
+                health_check_node_port,
+                ..Service::default()
+            });
+            match service {
+                Some(service) => services.insert(name, service),
+                None => services.remove(&name),
+            };
+            subset.update(&services);
+            let expected = services.iter().filter(|(_, service)| has_port(service));
+            assert!(subset.iter().eq(expected));
+        }
+    }
+}
