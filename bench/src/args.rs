@@ -61,6 +61,16 @@ Examples:
   cargo xtask bench update --part flip               latency from file change to first packet
   cargo xtask bench update --part scale --sizes 1000x10")]
     Update(UpdateArgs),
+    /// Measure the agent against a real API server, compared with kube-proxy in its nftables mode
+    #[command(after_help = "\
+Fills etcd and kube-apiserver with Services. Naru and kube-proxy then take turns on one node: each starts,
+idles, and follows changes of one EndpointSlice while a client sends requests to a node port. The first run
+builds Kubernetes, which takes ten minutes. Needs root, or sudo.
+
+Examples:
+  cargo xtask bench cluster                          about 15 minutes
+  cargo xtask bench cluster --services 100,1000 --rounds 1")]
+    Cluster(ClusterArgs),
     /// Measure the cost of many services and the effect of a SYN flood
     #[command(after_help = "\
 packets: CPU time per packet to one of ten services, with up to 10,000 services configured.
@@ -326,6 +336,33 @@ pub(crate) enum UpdatePart {
     Maglev,
     /// Traffic lost during endpoint changes under load
     Churn,
+}
+
+/// Arguments of the `cluster` benchmark.
+#[derive(Args)]
+pub(crate) struct ClusterArgs {
+    /// Numbers of Services, in ascending order
+    #[arg(long, value_name = "N,…", value_delimiter = ',')]
+    #[arg(
+        default_value = "100,1000,10000",
+        default_value_if("quick", "true", "100")
+    )]
+    pub(crate) services: Vec<usize>,
+    /// Number of endpoints of each Service
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=100))]
+    pub(crate) endpoints: u16,
+    /// Number of turns that each candidate gets at each size
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(default_value_t = 6, default_value_if("quick", "true", "1"))]
+    pub(crate) rounds: u16,
+    /// Measure this `naru` binary instead of the one that is built with the benchmark
+    #[arg(long, value_name = "FILE")]
+    pub(crate) naru: Option<PathBuf>,
+    /// Directory with the programs of Kubernetes
+    #[arg(long, hide = true, default_value = ".")]
+    pub(crate) control_plane: PathBuf,
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
 }
 
 /// Arguments of the `scale` benchmark.

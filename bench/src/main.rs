@@ -102,6 +102,9 @@ fn list_measurements(bench: &Bench) -> Vec<Measurement<'_>> {
         Bench::Update(args) => {
             Measurement::new("update", &args.common, || update::run_benchmark(args))
         }
+        Bench::Cluster(args) => Measurement::new("cluster", &args.common, || {
+            update::cluster::run_benchmark(args)
+        }),
         Bench::Scale(args) => return scale::list_measurements(args),
         Bench::Gossip(args) => {
             Measurement::new("gossip", &args.common, || gossip::run_benchmark(args))

@@ -2,6 +2,7 @@
 //! lost traffic.
 
 mod churn;
+pub(crate) mod cluster;
 mod flip;
 mod maglev;
 mod probe;

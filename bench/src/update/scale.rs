@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use naru_lab::{Agent, Endpoint, Manifests, Protocol, ServiceSpec};
+use naru_lab::{Endpoint, Manifests, Process, Protocol, ServiceSpec};
 
 use super::{
     probe::{Prober, SourceSocketPolicy, connect_udp_socket},
@@ -158,10 +158,10 @@ fn endpoint_slice_yaml(
     service.endpoint_slice_yaml(slice + 1, &endpoints.collect::<Vec<Endpoint>>())
 }
 
-/// Returns the agent's current anonymous resident memory (`RssAnon`) and its peak resident memory
+/// Returns a process's current anonymous resident memory (`RssAnon`) and its peak resident memory
 /// (`VmHWM`), in MiB.
-fn read_anon_and_peak_rss_mib(agent: &Agent) -> Result<[f64; 2]> {
-    let pid = agent.pid().context("the agent has exited")?;
+pub(super) fn read_anon_and_peak_rss_mib(process: &Process) -> Result<[f64; 2]> {
+    let pid = process.pid().context("the process has exited")?;
     let path = format!("/proc/{pid}/status");
     let status = fs::read_to_string(&path).with_context(|| path.clone())?;
     let field = |name: &str| -> Result<f64> {

@@ -68,6 +68,24 @@ impl Cgroup {
         run_command(shell.args(["-ec", &full_script]))
     }
 
+    /// Returns a command prefix that runs a program in this cgroup.
+    pub fn build_launcher(&self) -> Vec<String> {
+        let procs_file = self.procs_file().display().to_string();
+        let words = ["sh", "-ec", r#"echo $$ > "$0"; exec "$@""#, &procs_file];
+        words.map(String::from).into()
+    }
+
+    /// Returns the CPU time of all processes that have run in this cgroup.
+    pub fn read_cpu_time(&self) -> Result<Duration> {
+        let file = self.0.join("cpu.stat");
+        let text = fs::read_to_string(&file).map_err(Error::io(file.display()))?;
+        let micros = text
+            .lines()
+            .find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
+        let micros = micros.ok_or_else(|| Error::new(file.display(), "has no usage_usec"))?;
+        Ok(Duration::from_micros(micros))
+    }
+
     /// Returns the PIDs of all processes in this cgroup and its descendants.
     pub(crate) fn list_pids(&self) -> Vec<u32> {
         let mut pids = Vec::new();

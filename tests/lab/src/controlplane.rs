@@ -76,6 +76,28 @@ impl ControlPlane {
         Ok(control_plane)
     }
 
+    /// Starts only etcd and the API server, for IPv4. The arguments are those of [`Self::start`].
+    ///
+    /// # Errors
+    /// Returns an error with the tail of the component's log if a component fails to start.
+    pub fn start_without_controllers(
+        binary_dir: &Path,
+        namespace: NetNs,
+        address: Ipv4Addr,
+        dir: &Path,
+    ) -> Result<Self> {
+        let addresses = (address.into(), Ipv4Addr::LOCALHOST);
+        let control_plane =
+            Self::start_etcd(binary_dir, namespace, addresses, IpFamilies::Ipv4, dir)?;
+        control_plane.replace_processes(vec![control_plane.spawn_ready_api_server()?]);
+        Ok(control_plane)
+    }
+
+    /// Returns the namespace in which the control plane runs.
+    pub(crate) fn namespace(&self) -> &NetNs {
+        &self.namespace
+    }
+
     /// Writes the credentials for the API server at `address`, and starts only etcd, at
     /// `etcd_address`.
     pub(crate) fn start_etcd(
@@ -164,9 +186,13 @@ impl ControlPlane {
     /// Starts the API server, waits until it is ready, then starts the controller manager and the
     /// scheduler.
     pub fn start_api_server(&self) -> Result<()> {
+        self.start_controllers(Some(self.spawn_ready_api_server()?))
+    }
+
+    fn spawn_ready_api_server(&self) -> Result<Process> {
         let server = self.spawn_api_server(&self.namespace, self.address, "kube-apiserver.log")?;
         self.wait_for_api_server(&server, self.address)?;
-        self.start_controllers(Some(server))
+        Ok(server)
     }
 
     /// Waits until the API server at `address` is ready.

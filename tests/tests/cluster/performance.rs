@@ -66,7 +66,7 @@ fn agent_uses_less_than_60_mib_with_a_thousand_services() {
         let addresses: Vec<_> = (0..10).map(host).collect();
         objects.push(endpoint_slice(&name, &addresses, "TCP", Some("nuc02")));
     }
-    kube.apply_objects(&objects).unwrap();
+    kube.control_plane().apply_objects(&objects).unwrap();
     wait_until("the agent lists all Services", || {
         let services = kube
             .agent("nuc01")
@@ -158,7 +158,8 @@ spec:
 ",
     )
     .unwrap();
-    kube.apply_objects(&[endpoint_slice("flip", &[pods[0].1], "UDP", None)])
+    kube.control_plane()
+        .apply_objects(&[endpoint_slice("flip", &[pods[0].1], "UDP", None)])
         .unwrap();
     let ip: IpAddr = wait_for_external_ip(kube, "flip").parse().unwrap();
     let service = SwitchableService {
@@ -196,7 +197,7 @@ fn measure_endpoint_switches(
             let answered =
                 scope.spawn(|| wait_for_reply_from(client, service.frontend, pod, CHANGE_TIMEOUT));
             let slice = endpoint_slice("flip", &[*address], "UDP", None);
-            let accepted_at = kube.apply_objects(&[slice]).unwrap()[0];
+            let accepted_at = kube.control_plane().apply_objects(&[slice]).unwrap()[0];
             (accepted_at, answered.join().unwrap())
         });
         let answered = answered.unwrap_or_else(|| panic!("{pod} does not answer"));

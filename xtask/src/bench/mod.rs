@@ -9,7 +9,7 @@ use anyhow::Result;
 
 pub(crate) use self::args::Bench;
 use crate::{
-    host,
+    controlplane, host,
     setup::{self, Task},
 };
 
@@ -17,6 +17,7 @@ use crate::{
 pub(crate) fn run(bench: &Bench) -> Result<ExitCode> {
     let tasks: &[Task] = match bench {
         Bench::Forward(_) | Bench::Gossip(_) => &[Task::Build, Task::Lab],
+        Bench::Cluster(_) => &[Task::Build, Task::Lab, Task::Bench, Task::ControlPlane],
         _ => &[Task::Build, Task::Lab, Task::Bench],
     };
     setup::ensure_prerequisites(tasks)?;
@@ -27,5 +28,9 @@ pub(crate) fn run(bench: &Bench) -> Result<ExitCode> {
     command
         .arg("--docs")
         .arg(host::workspace_root().join("docs"));
+    if let Bench::Cluster(_) = bench {
+        let binary_dir = controlplane::ensure_control_plane_binaries()?;
+        command.arg("--control-plane").arg(binary_dir);
+    }
     host::exec(&mut command)
 }

@@ -10,21 +10,23 @@ use kube::{
 };
 use serde_json::Value;
 
-use super::{KubeCluster, client};
-use crate::error::{Error, Result};
+use super::client;
+use crate::{
+    controlplane::ControlPlane,
+    error::{Error, Result},
+};
 
 /// The maximum number of concurrent API requests.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
 /// The field manager name for server-side apply.
 const FIELD_MANAGER: &str = "naru-lab";
 
-impl KubeCluster {
+impl ControlPlane {
     /// Applies objects with server-side apply, and returns the time at which the API server
     /// accepted each.
     pub fn apply_objects(&self, objects: &[Value]) -> Result<Vec<Instant>> {
-        let config = self.control_plane.kubeconfig_path();
-        let machine = self.lab.netns(&self.lab.topology().nodes[0].name);
-        let written = machine.run_inside(|| {
+        let config = self.kubeconfig_path();
+        let written = self.namespace().run_inside(|| {
             client::block_on(async {
                 let client = client::from_kubeconfig(&config).await?;
                 let writing = objects

@@ -158,7 +158,7 @@ pub fn create_workloads(kube: &KubeCluster) {
     let services = SERVICES.iter().chain([&GUARDED_CLUSTER, &GUARDED_LOCAL]);
     let objects = APPS.iter().map(App::daemon_set);
     let objects: Vec<_> = objects.chain(services.map(Service::to_manifest)).collect();
-    kube.apply_objects(&objects).unwrap();
+    kube.control_plane().apply_objects(&objects).unwrap();
     set_up_routed_client(kube);
     wait_until_ready(kube);
 }
