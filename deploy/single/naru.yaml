@@ -195,7 +195,7 @@ spec:
               drop: [ALL]
               add: [BPF, PERFMON, NET_ADMIN, NET_RAW]
           resources:
-            # The BPF maps are charged to the pod too: 117 to 196 MiB, plus 0.4 MB per possible CPU.
+            # The BPF maps are charged to the pod too (docs/limits.md).
             requests: {cpu: 50m, memory: 256Mi}
           volumeMounts:
             - {name: bpf, mountPath: /sys/fs/bpf}
@@ -206,7 +206,7 @@ spec:
             - {name: gossip, mountPath: /etc/naru/gossip, readOnly: true}
       # This container does what needs CAP_SYS_ADMIN, so that the agent does not need it. It mounts a
       # BPF file system if there is none, as in kind and k3d. It also makes Naru's programs stop when
-      # the node leaves the cluster (docs/security.md).
+      # the node leaves the cluster (docs/hooks.md).
       initContainers:
         - name: prepare-node
           image: naru.invalid/naru:0.2.0

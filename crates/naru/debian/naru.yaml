@@ -13,7 +13,7 @@ services:
       - 10.0.0.11:8080
       # Gets twice as many connections as the first backend. Weight 0 means no new connections.
       - {address: "10.0.0.12:8080", weight: 2}
-    # round-robin (default), or maglev: consistent hashing of addresses and ports.
+    # round-robin (default), least-connections, or maglev: consistent hashing of addresses and ports.
     algorithm: maglev
     # A client keeps its backend until it has been idle for this many seconds.
     session_affinity: 3600

@@ -3,7 +3,7 @@
 # announce them. The pool stays if this value is removed. If empty, create your own pools.
 addresses: []
 
-# The image (docs/kubernetes.md). A name under .invalid cannot be pulled: name your own registry, or import
+# The image (docs/install.md). A name under .invalid cannot be pulled: name your own registry, or import
 # the image on each node. The tag defaults to the chart's appVersion.
 image:
   repository: naru.invalid/naru
@@ -17,7 +17,7 @@ imagePullSecrets: []
 replaceKubeProxy: auto
 
 # Whether Naru also serves cluster IPs for packets that a router sends to a node. Every host that can
-# route packets to a node then reaches all Services (docs/forwarding.md).
+# route packets to a node then reaches all Services (docs/kube-proxy.md).
 routedClusterIPs: false
 
 # The API server's own address. Needed only for a first start without kube-proxy, if the API server
@@ -74,7 +74,7 @@ metrics:
 agent:
   # Additional flags for `naru agent`.
   args: []
-  # The BPF maps are charged to the pod too: 117 to 196 MiB, plus 0.4 MB per possible CPU.
+  # The BPF maps are charged to the pod too (docs/limits.md).
   resources:
     requests: {cpu: 50m, memory: 256Mi}
   nodeSelector: {}

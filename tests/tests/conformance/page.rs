@@ -117,13 +117,13 @@ and by Naru otherwise. On Flannel, the agents have the arguments and the environ
 To run them yourself, you need a machine that can run [the lab](lab.md):
 
 ```
-cargo xtask test conformance                              all, on Flannel without kube-proxy
-cargo xtask test conformance -- --kube-proxy iptables     all, on Flannel beside kube-proxy
-cargo xtask test conformance -- --pod-network lab         all, on the lab's own pod network
-cargo xtask test conformance -- --ip-families dual-stack  the same with both families
-cargo xtask test conformance -- LoadBalancers             tests with this word in their name
-cargo xtask test conformance -- --nodes 6 Traffic         some need six nodes
-cargo xtask test conformance -- --restart-agents          restart Naru's agents once a minute meanwhile
+cargo xtask test conformance                              # all, on Flannel without kube-proxy
+cargo xtask test conformance -- --kube-proxy iptables     # all, on Flannel beside kube-proxy
+cargo xtask test conformance -- --pod-network lab         # all, on the lab's own pod network
+cargo xtask test conformance -- --ip-families dual-stack  # the same with both families
+cargo xtask test conformance -- LoadBalancers             # tests with this word in their name
+cargo xtask test conformance -- --nodes 6 Traffic         # some need six nodes
+cargo xtask test conformance -- --restart-agents          # restart Naru's agents once a minute meanwhile
 ```
 
 ## Tests that skip themselves

@@ -1,4 +1,4 @@
-//! The known differences from kube-proxy. Each has a row in `docs/kube-proxy.md`.
+//! The known differences from kube-proxy. Each has a row in `docs/kube-proxy-differences.md`.
 
 use lb_common::Protocol;
 

@@ -47,14 +47,12 @@ fn main() -> ExitCode {
 fn check_documentation() -> Result<(), Failed> {
     let page = fs::read_to_string(concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../docs/kube-proxy.md"
+        "/../docs/kube-proxy-differences.md"
     ))?;
-    let mut sections = page.split("\n## ");
-    let section = sections.find(|section| section.starts_with("What differs from kube-proxy"));
-    let section = section.ok_or("docs/kube-proxy.md has no section on the differences")?;
     for (identifier, _) in ALLOWED_DIFFERENCES {
-        if !section.contains(&format!("| `{identifier}` |")) {
-            return Err(format!("docs/kube-proxy.md needs a row for `{identifier}`").into());
+        if !page.contains(&format!("| `{identifier}` |")) {
+            let remedy = format!("docs/kube-proxy-differences.md needs a row for `{identifier}`");
+            return Err(remedy.into());
         }
     }
     Ok(())

@@ -51,7 +51,7 @@ pub fn check_entries(running: &RunningScenario, clients: &[ClientLog]) -> Vec<Fi
     findings
 }
 
-/// Returns the time for which docs/operating.md promises to keep a stream that falls silent.
+/// Returns the time for which docs/limits.md promises to keep a stream that falls silent.
 fn promised_seconds(stream: &Stream) -> Option<u32> {
     match stream.traffic {
         Value::BusyThenIdle => Some(86_400),

@@ -24,7 +24,7 @@ async fn command_annotation_and_metric_tables_in_the_docs_match_the_code() {
     for (page, name, table) in [
         ("commands.md", "commands", render_command_reference()),
         ("kubernetes.md", "annotations", render_annotation_table()),
-        ("monitoring.md", "metrics", render_metric_table().await),
+        ("metrics.md", "metrics", render_metric_table().await),
     ] {
         let path = docs.join(page);
         let old = fs::read_to_string(&path).expect(page);

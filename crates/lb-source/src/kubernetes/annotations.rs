@@ -20,12 +20,12 @@ pub(super) const AFFINITY_SCOPE: &str = "naru.dev/affinity-scope";
 pub const ANNOTATIONS: [(&str, &str); 13] = [
     (
         "naru.dev/algorithm",
-        "`round-robin`, `least-connections` or `maglev`: see [algorithms](algorithms.md). The default is \
+        "`round-robin`, `least-connections` or `maglev`: see [algorithms](configuration.md#algorithms). The default is \
          `round-robin`, and `maglev` for addresses that are advertised by BGP",
     ),
     (
         "naru.dev/slow-start",
-        "the time in which a new endpoint [reaches its full weight](algorithms.md#slow-start), as in `30s`",
+        "the time in which a new endpoint [reaches its full weight](configuration.md#algorithms), as in `30s`",
     ),
     (
         "naru.dev/weights",
@@ -36,17 +36,17 @@ pub const ANNOTATIONS: [(&str, &str); 13] = [
         "naru.dev/maglev-slots",
         "size of the Maglev table: 1021, 4093, 16381 or 65537 (the default). \
          At most 4093 where Maglev is only the default of [BGP](bgp.md), and smaller \
-         [if slots are short](limits.md#maglev-tables)",
+         [if slots are short](allocation.md#maglev-tables)",
     ),
     (
         "naru.dev/mode",
         "how packets reach pods on other nodes: `nat` or `dsr`. The default is that of \
          `--default-mode`, and `dsr` for addresses that are advertised by BGP. `direct` and `dnat` are \
-         for [plain servers](forwarding.md#plain-servers): endpoints without a `nodeName`",
+         for [plain servers](forwarding.md): endpoints without a `nodeName`",
     ),
     (
         PORT_RANGES,
-        "[port ranges](forwarding.md#port-ranges) to serve in addition to `spec.ports`, as in \
+        "[port ranges](configuration.md#port-ranges) to serve in addition to `spec.ports`, as in \
          `10000-20000/udp,30000-30100/tcp`, or `*` for all ports",
     ),
     (
@@ -57,7 +57,7 @@ pub const ANNOTATIONS: [(&str, &str); 13] = [
     (
         "naru.dev/snat-source",
         "the source address that pods see in mode `nat`: `node`, or `vip`, with which connections \
-         [survive the loss of a node](forwarding.md#connections-when-an-address-moves). The default \
+         [survive the loss of a node](ownership.md#connections-when-an-address-moves). The default \
          is that of `--default-snat-source`",
     ),
     (
