@@ -21,11 +21,13 @@ Builds the container image as target/image/naru.tar, from deploy/Containerfile, 
 The default name is the one that deploy/ uses, which cannot be pulled.
 
 Examples:
-  cargo xtask image --name registry.lan/naru --push    into your registry, tagged with the version
-  cargo xtask image --arch amd64,arm64                 one index for both architectures
-  cargo xtask image
-  k3s ctr images import target/image/naru.tar          onto a node of k3s
-  kind load image-archive target/image/naru.tar        onto all nodes of kind";
+  # Push the image to your registry, tagged with the version.
+  cargo xtask image --name registry.lan/naru --push
+  # Build one index for both architectures.
+  cargo xtask image --arch amd64,arm64
+  # Import the image on a node of k3s, or on all nodes of kind.
+  cargo xtask image && k3s ctr images import target/image/naru.tar
+  cargo xtask image && kind load image-archive target/image/naru.tar";
 
 /// The tasks whose prerequisites must be installed to build the image.
 pub(crate) const SETUP_TASKS: &[Task] = &[Task::Build, Task::Image];

@@ -14,19 +14,18 @@ Creates a LAN of network namespaces with an agent on every node. It stays until 
 Needs root, or sudo. docs/lab.md is a tutorial.
 
 Examples:
-  cargo xtask lab up nuc            three nodes, a client, five HTTP servers
+  cargo xtask lab up nuc                 # three nodes, a client, five servers
   cargo xtask lab up nuc --nodes 7
-  cargo xtask lab up nuc --kubernetes
-                                    a Kubernetes cluster on the nodes
+  cargo xtask lab up nuc --kubernetes    # a Kubernetes cluster on the nodes
+  # Bring up a scenario of the tests. `lab event` runs its event.
   cargo xtask lab up scenario join dsr ipv6 agent-killed
-                                    a scenario of the tests; `lab event` runs its event
   cargo xtask lab exec client curl -s 192.168.56.11
   cargo xtask lab exec nuc01 naru status
-  cargo xtask lab cut nuc02         unplug the node's cable; `heal nuc02` plugs it in
-  cargo xtask lab off nuc02         cut the node's power; `on nuc02` turns it on
-  cargo xtask lab status            machines, and which node owns each address
-  cargo xtask lab logs nuc01 -f     log of the agent on nuc01
-  cargo xtask lab down              remove everything, including remains of a crash
+  cargo xtask lab cut nuc02        # unplug the cable; `heal nuc02` plugs it in
+  cargo xtask lab off nuc02        # cut the power; `on nuc02` turns it on
+  cargo xtask lab status           # machines, and which node owns each address
+  cargo xtask lab logs nuc01 -f    # log of the agent on nuc01
+  cargo xtask lab down             # remove everything, also after a crash
 
 `cargo xtask lab help` lists all commands. If there are several labs, choose one with `--lab NAME`.";
 

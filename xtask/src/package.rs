@@ -22,7 +22,7 @@ docs/install.md explains how to install it; vagrant/ installs it in virtual mach
 
 Examples:
   cargo xtask package && sudo apt-get install ./target/debian/naru_*_amd64.deb
-  cargo xtask package --arch arm64        for a Raspberry Pi";
+  cargo xtask package --arch arm64    # for a Raspberry Pi";
 
 /// Command-line options of `cargo xtask package`.
 #[derive(clap::Args)]

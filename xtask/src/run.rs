@@ -15,11 +15,11 @@ HTTP servers as pods. It shows load balancing, the loss of a pod and the loss of
 removes everything. Needs root, or sudo.
 
 Examples:
-  cargo xtask run                   show a live table at the end, until Ctrl-C
-  cargo xtask run --once            exit at the end, with status 0 if every step worked
+  cargo xtask run           # show a live table at the end, until Ctrl-C
+  cargo xtask run --once    # exit at the end, with 0 if every step worked
+  # Run the agent on this host.
   cargo xtask run -- agent --interface eth0 --vip 192.168.56.11:80 \\
-      --backend 10.0.0.11:8080 --backend 10.0.0.12:8080
-                                    run the agent on this host";
+      --backend 10.0.0.11:8080 --backend 10.0.0.12:8080";
 
 /// Command-line arguments of `cargo xtask run`.
 #[derive(clap::Args)]

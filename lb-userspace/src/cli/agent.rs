@@ -27,56 +27,64 @@ use lb_source::{
     flags::{Backend, ServiceFlags, Vip},
 };
 
-use super::{api_server, dirs::AgentDirs, in_cluster};
+use super::{api_server, dirs::AgentDirs, heading, in_cluster};
 use crate::{
     agent::{GossipOptions, InterfaceSelector, Options, StaggerAttach},
     membership,
 };
 
+const USAGE: &str = "\
+naru agent --kubernetes [OPTIONS]
+       naru agent (--config <FILE> | --manifests <DIR>) [OPTIONS]
+       naru agent --vip <IP:PORT> --backend <IP:PORT>... [OPTIONS]";
+
 const EXAMPLES: &str = "\
 Examples:
-  naru agent --vip 192.168.56.11:80 --backend 10.0.0.11:8080 --backend 10.0.0.12:8080=2 --interface eth0
-  naru agent --vip 192.168.56.11:53/udp --backend 10.0.0.53:53 --algorithm maglev --interface eth0
-  naru agent --manifests /etc/naru/manifests
-  naru agent --config /etc/naru/naru.yaml --interface bond0
-  naru agent --kubernetes --kubeconfig ~/.kube/config --interface eth0 --cgroup /sys/fs/cgroup
-Several nodes on one LAN, with the same manifests and the same key on each:
-  (umask 077; openssl rand -base64 32 > /etc/naru/gossip.key)
-  naru agent --manifests /etc/naru/manifests --interface eth0 --gossip-key /etc/naru/gossip.key
+  naru agent --kubernetes --cgroup /sys/fs/cgroup
+  naru agent --config /etc/naru/naru.yaml
+  naru agent --vip 192.168.56.11:80 \\
+      --backend 10.0.0.11:8080 --backend 10.0.0.12:8080
+  # Share the addresses with a node that has the same file and key.
+  naru agent --config /etc/naru/naru.yaml \\
+      --gossip-key /etc/naru/gossip.key --join 192.168.56.102
 
-If the agent stops, the kernel keeps balancing, and the next agent takes over without losing a
-packet. If there are other nodes, one of them takes over the addresses meanwhile. `naru detach`
-removes Naru from the kernel.
-SIGHUP makes the agent read its manifests or its configuration file again.
-RUST_LOG sets the log level (RUST_LOG=debug).";
+If the agent stops, the kernel keeps balancing. `naru detach` ends that.
+SIGHUP reloads the files, and RUST_LOG=debug gives a more detailed log.";
 
-/// The flags of `naru agent`.
+/// The flags of `naru agent`. `-h` shows only those without `hide_short_help`, and only the first
+/// paragraph of their comments.
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
+#[command(override_usage = USAGE, after_help = EXAMPLES)]
 pub(super) struct Args {
-    /// Serve the Services and EndpointSlices in this directory of Kubernetes YAML
+    /// Serve the Services in this directory of Kubernetes YAML
     #[arg(long, value_name = "DIR", group = "source")]
+    #[arg(help_heading = heading::SOURCE)]
     manifests: Option<PathBuf>,
     /// Serve the services in this configuration file
     #[arg(long, value_name = "FILE", group = "source")]
+    #[arg(help_heading = heading::SOURCE)]
     config: Option<PathBuf>,
     /// The --config has the address of a Kubernetes API server: run beside this node's other agent,
     /// without XDP, and reset the connections to unhealthy servers. `naru api-server-manifest` prints
     /// a pod with this option
     #[arg(long, requires = "config",
           conflicts_with_all = ["manifests", "kubernetes", "vip", "attach", "local_path"])]
+    #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     api_server: bool,
-    /// Serve the Services of a Kubernetes cluster, read from its API server
+    /// Serve the Services of a Kubernetes cluster
     #[arg(long, group = "source")]
+    #[arg(help_heading = heading::SOURCE)]
     kubernetes: bool,
     /// The kubeconfig file for connecting to the API server [default: $KUBECONFIG, ~/.kube/config,
     /// or the pod's service account]
     #[arg(long, value_name = "FILE", requires = "kubernetes")]
+    #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     kubeconfig: Option<PathBuf>,
     /// Announce only addresses of Services with this loadBalancerClass [default: those without a
     /// class, and those with naru.dev/naru]. Packets for other load balancers' addresses are still
     /// forwarded
     #[arg(long, value_name = "CLASS", requires = "kubernetes")]
+    #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     load_balancer_class: Option<String>,
     #[command(flatten)]
     in_cluster: in_cluster::Args,
@@ -87,99 +95,133 @@ pub(super) struct Args {
         group = "source",
         requires = "backend"
     )]
+    #[arg(help_heading = heading::SOURCE)]
     vip: Vec<Vip>,
-    /// A backend server of the --vip; repeatable. A backup gets flows only while no other server is
-    /// available. With IP:*, the server gets the port that the client asked for, as a --vip with a
-    /// port range (IP:FIRST-LAST) needs
+    /// A backend server of the --vip; repeatable
+    ///
+    /// A backup gets flows only while no other server is available. With IP:*, the server gets the
+    /// port that the client asked for, as a --vip with a port range (IP:FIRST-LAST) needs
     #[arg(long, value_name = "IP:PORT[=WEIGHT|=backup]", requires = "vip")]
+    #[arg(help_heading = heading::SOURCE)]
     backend: Vec<Backend>,
     /// The load-balancing algorithm that selects the backend for a new flow to a --vip
     #[arg(long, value_name = "NAME", default_value = "round-robin", requires = "vip",
           value_parser = parse_algorithm)]
+    #[arg(help_heading = heading::SOURCE, hide_short_help = true)]
     algorithm: Algorithm,
-    /// Attach only to this interface; repeatable. List the interfaces that lead to clients and to
-    /// backends. Naru waits for a missing interface, and a pattern such as 'eth*' also matches
-    /// interfaces created later. 'auto' adds the interfaces that Naru detects [default: auto, the
-    /// interfaces of the default route, of the node's address, of the virtual IPs' subnets, and all
-    /// that lead to backends on other machines]
+    /// Attach only to this interface; repeatable
+    ///
+    /// List the interfaces that lead to clients and to backends. Naru waits for a missing
+    /// interface, and a pattern such as 'eth*' also matches interfaces created later. 'auto' adds
+    /// the interfaces that Naru detects [default: auto, the interfaces of the default route, of the
+    /// node's address, of the virtual IPs' subnets, and all that lead to backends on other machines]
     #[arg(long, value_name = "IF")]
+    #[arg(help_heading = heading::HOST)]
     interface: Vec<InterfaceSelector>,
     /// The hook for incoming packets: XDP in the driver (native), TC alone (tc), or the best available
     /// (auto). Tunnels never use native XDP. Generic XDP (generic) is slower than TC
     #[arg(long, value_name = "MODE", default_value = "auto")]
+    #[arg(help_heading = heading::HOST, hide_short_help = true)]
     attach: AttachMode,
     /// Let the nodes take turns at the first attachment of native XDP, for which some drivers reset
     /// the link. A node waits up to 40 seconds
     #[arg(long, value_name = "WHEN", default_value = "auto")]
+    #[arg(help_heading = heading::HOST, hide_short_help = true)]
     stagger_attach: StaggerAttach,
     /// The TC attach mode: BPF links (tcx, kernel 6.6 and newer), filters (clsact), or the best
     /// available (auto)
     #[arg(long, value_name = "MODE", default_value = "auto")]
+    #[arg(help_heading = heading::HOST, hide_short_help = true)]
     tc: RequestedTcMechanism,
     /// The path of packets to and from pods on this node: bypassing the kernel's network stack for
     /// connections that the stack has accepted, or always through the stack
     #[arg(long, value_name = "WAY", default_value = "auto")]
+    #[arg(help_heading = heading::HOST, hide_short_help = true)]
     local_path: StackBypassMode,
-    /// Also serve this node's pods, and its own processes in this cgroup (version 2), at cluster IPs
-    /// and all other frontends. Use /sys/fs/cgroup for all processes, also with hybrid cgroups
+    /// Also serve this node's pods, and its processes in this cgroup
+    ///
+    /// They then reach cluster IPs and all other frontends. The cgroup must be of version 2. Use
+    /// /sys/fs/cgroup for all processes, also with hybrid cgroups
     #[arg(long, value_name = "DIR")]
+    #[arg(help_heading = heading::HOST)]
     cgroup: Option<PathBuf>,
     /// Also serve cluster IPs for packets that a router sends to this node, as kube-proxy does.
     /// Every host that can route packets to the node then reaches all Services
     #[arg(long, requires = "cgroup")]
+    #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     routed_cluster_ips: bool,
     /// This node's name in Kubernetes [default: the host's name; with --api-server, the entry of
     /// `nodes` that has an address of this host]
     #[arg(long, value_name = "NAME")]
+    #[arg(help_heading = heading::ANNOUNCING, hide_short_help = true)]
     node_name: Option<String>,
     /// Serve node ports only on the host's addresses within this CIDR; repeatable [default: all
     /// global addresses of the host]
     #[arg(long, value_name = "CIDR")]
+    #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     node_port_addresses: Vec<IpNet>,
     /// Serve the external IPs of Services only within this CIDR; repeatable. 0.0.0.0/32 allows none.
     /// Use the same setting on all nodes [default: all addresses]
     #[arg(long, value_name = "CIDR")]
+    #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     allowed_external_ips: Vec<IpNet>,
-    /// Serve a status page at http://IP:PORT/ and metrics for Prometheus at /metrics, to anyone who
-    /// can reach that address
+    /// Serve a status page and metrics on this address
+    ///
+    /// Anyone who can reach the address can read the page at /, and the metrics for Prometheus at
+    /// /metrics
     #[arg(long, value_name = "IP:PORT")]
+    #[arg(help_heading = heading::MONITORING)]
     metrics: Option<SocketAddr>,
     /// Serve /healthz and /livez on this address, as kube-proxy does on 0.0.0.0:10256, for load
     /// balancers in front of the nodes [default with --replace-kube-proxy=auto: port 10256, while
     /// Naru replaces kube-proxy]
     #[arg(long, value_name = "IP:PORT")]
+    #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     healthz: Option<SocketAddr>,
-    /// Run this program on events, as FILE EVENT SUBJECT. The events are address-gained and
-    /// address-lost when this node starts or stops announcing an address, and service-down and
-    /// service-up when a service loses its last backend or regains one
+    /// Run this program on events, as FILE EVENT SUBJECT
+    ///
+    /// The events are address-gained and address-lost when this node starts or stops announcing an
+    /// address, and service-down and service-up when a service loses its last backend or regains one
     #[arg(long, value_name = "FILE", value_parser = parse_absolute_path)]
+    #[arg(help_heading = heading::MONITORING)]
     notify: Option<PathBuf>,
     /// Do not announce the virtual IPs by ARP, NDP or BGP, because static routes lead to this host
     /// or they are configured on it
     #[arg(long)]
+    #[arg(help_heading = heading::ANNOUNCING, hide_short_help = true)]
     no_announce: bool,
     /// Do not check whether another host on the LAN uses a virtual IP; for networks whose router
     /// answers ARP for every address
     #[arg(long)]
+    #[arg(help_heading = heading::ANNOUNCING, hide_short_help = true)]
     no_conflict_detection: bool,
-    /// Share the virtual IPs with other nodes by gossip. The file contains a secret key, which must
-    /// be identical on all nodes. A key in FILE.second is accepted too, while the key is being changed
+    /// Share the virtual IPs with the nodes that have this key
+    ///
+    /// The file contains a secret key, which must be identical on all nodes. A key in FILE.second
+    /// is accepted too, while the key is being changed
     #[arg(long, value_name = "FILE")]
+    #[arg(help_heading = heading::ANNOUNCING)]
     gossip_key: Option<PathBuf>,
     /// This node's address for gossip, over UDP [default: its InternalIP in the Node objects, its
     /// address in the subnet of --join, or an address of an --interface; port 7947]
     #[arg(long, value_name = "IP[:PORT]", requires = "gossip_key", value_parser = parse_gossip_address)]
+    #[arg(help_heading = heading::ANNOUNCING, hide_short_help = true)]
     gossip_address: Option<SocketAddr>,
-    /// Gossip address of another node; repeatable [default: those of the Node objects]
+    /// Gossip address of another node; repeatable
+    ///
+    /// The default is the addresses of the Node objects, or of the configuration file's `nodes`
     #[arg(long, value_name = "IP[:PORT]", requires = "gossip_key", value_parser = parse_gossip_address)]
+    #[arg(help_heading = heading::ANNOUNCING)]
     join: Vec<SocketAddr>,
     /// Interval at which this node pings the owners of the virtual IPs that it would take over, from
     /// 5ms to 200ms. It takes over after three pings that neither the agent nor the kernel answers
     #[arg(long, value_name = "DURATION", default_value = "50ms", requires = "gossip_key", value_parser = parse_heartbeat_interval)]
+    #[arg(help_heading = heading::ANNOUNCING, hide_short_help = true)]
     heartbeat_interval: Duration,
     /// Keep a virtual IP on its current owner, instead of moving it back when the preferred node
     /// returns
     #[arg(long)]
+    #[arg(help_heading = heading::ANNOUNCING, hide_short_help = true)]
     no_preempt: bool,
     /// With --no-preempt: for this time after rejoining, a node takes only addresses that
     /// no other node can announce
@@ -190,60 +232,76 @@ pub(super) struct Args {
         value_parser = parse_hold_down,
         requires = "no_preempt"
     )]
+    #[arg(help_heading = heading::ANNOUNCING, hide_short_help = true)]
     hold_down: Duration,
     /// Also announce from nodes with the label
     /// node.kubernetes.io/exclude-from-external-load-balancers, which kubeadm gives to control-plane
     /// nodes. Use the same setting on all nodes
     #[arg(long)]
+    #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     ignore_exclude_lb: bool,
     /// Number of entries in the flow table, at about 370 bytes each. If the table is full, a new
     /// flow evicts an idle or unestablished one, or else is dropped. A restart with another value
     /// keeps the connections
     #[arg(long, value_name = "N", default_value_t = config::DEFAULT_MAX_FLOWS as u32,
           value_parser = clap::value_parser!(u32).range(1024..=16_777_216))]
+    #[arg(help_heading = heading::FLOW_TABLE, hide_short_help = true)]
     max_flows: u32,
     /// Save memory: start with a small flow table, and let it grow to --max-flows with need. New
     /// flows are dropped for a moment when it grows
     #[arg(long, conflicts_with = "preallocate_maps")]
+    #[arg(help_heading = heading::FLOW_TABLE, hide_short_help = true)]
     grow_flow_table: bool,
     /// Give all BPF maps their largest size at once, instead of letting them grow with need
     #[arg(long)]
+    #[arg(help_heading = heading::FLOW_TABLE, hide_short_help = true)]
     preallocate_maps: bool,
     /// Defend a service against a SYN flood once its half-open connections grow by this many within
     /// a second: a new connection then starts when its client retransmits the SYN. 0 turns this off
     #[arg(long, value_name = "N", default_value_t = config::DEFAULT_HALF_OPEN_LIMIT)]
+    #[arg(help_heading = heading::FLOW_TABLE, hide_short_help = true)]
     half_open_limit: u32,
-    /// How packets reach backends on other nodes, for services with a virtual IP that do not choose
-    /// a mode: nat or dsr. dsr takes effect once all nodes have it
+    /// Reach backends on other nodes by nat or dsr
+    ///
+    /// This applies to services with a virtual IP that do not choose a mode. dsr takes effect once
+    /// all nodes have it
     #[arg(long, value_name = "MODE", default_value = "nat", value_parser = parse_default_mode,
           requires_if("dsr", "gossip_key"))]
+    #[arg(help_heading = heading::FORWARDING)]
     default_mode: ForwardingMode,
     /// Source address of flows in mode nat, for services that do not choose one: node, or vip, with
     /// which connections survive the loss of the node that owns the virtual IP
     #[arg(long, value_name = "SOURCE", default_value = "node", value_parser = parse_snat_source)]
+    #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     default_snat_source: SnatSourceKind,
     /// Source address of flows to backends on other nodes (SNAT); repeatable. It has to be an unused
     /// address of the LAN [default: the interface's address]
     #[arg(long, value_name = "IP")]
+    #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     snat_address: Vec<IpAddr>,
     /// Source port range for SNAT of flows to backends on other nodes, when the source is one of
     /// this host's own addresses
     #[arg(long, value_name = "FIRST-LAST", default_value = "1024-65535", value_parser = parse_port_range)]
+    #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     snat_ports: RangeInclusive<u16>,
     /// The action for TCP flows whose backend was removed: reset them, or keep forwarding them
     /// until they end
     #[arg(long, value_name = "WHAT", default_value = "reset")]
+    #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     gone_flows: RemovedBackendPolicy,
     /// Time for which existing Maglev flows keep their backend after a change of backends. A
     /// flow that sends at least one packet in that time keeps its backend until it ends
     #[arg(long, value_name = "DURATION", default_value = "300", value_parser = parse_drain_window)]
+    #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     drain_window: Duration,
     /// Seed of the hashes and Maglev tables, which must be identical on all nodes that share
     /// virtual IPs. Changing it breaks Maglev connections that have no flow entry
     #[arg(long, value_name = "N", default_value_t = config::DEFAULT_SEED)]
+    #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     seed: u64,
     /// Log every packet to or from a service; slow, for debugging
     #[arg(long)]
+    #[arg(help_heading = heading::MONITORING, hide_short_help = true)]
     log_packets: bool,
 }
 

@@ -21,9 +21,11 @@ const EXAMPLES: &str = "\
 The output is the same for all control-plane nodes. The command needs no cluster.
 
 Examples:
-  naru api-server-manifest kubeadm --vip 192.168.56.10 --server 192.168.56.101,192.168.56.102,192.168.56.103 \\
+  naru api-server-manifest kubeadm --vip 192.168.56.10 \\
+      --server 192.168.56.101,192.168.56.102,192.168.56.103 \\
       > /etc/kubernetes/manifests/naru-api-server.yaml
-  naru api-server-manifest k3s --vip 192.168.56.10 --server 192.168.56.101,192.168.56.102,192.168.56.103 \\
+  naru api-server-manifest k3s --vip 192.168.56.10 \\
+      --server 192.168.56.101,192.168.56.102,192.168.56.103 \\
       > /var/lib/rancher/k3s/server/manifests/naru-api-server.yaml";
 
 /// The arguments of `naru api-server-manifest`.

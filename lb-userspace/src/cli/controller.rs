@@ -16,7 +16,8 @@ nodes go on serving assigned addresses while no controller runs.
 
 Examples:
   naru controller --kubeconfig ~/.kube/config
-  naru controller --load-balancer-class naru.dev/naru   next to another load balancer";
+  # Run beside another load balancer.
+  naru controller --load-balancer-class naru.dev/naru";
 
 /// The flags of `naru controller`.
 #[derive(Debug, clap::Args)]

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use lb_node::datapath::DEFAULT_PIN_DIR;
 
+use super::heading;
 use crate::{agent::DEFAULT_STATE_DIR, control::DEFAULT_RUN_DIR};
 
 /// The agent's state, run and BPF pin directories.
@@ -17,6 +18,7 @@ pub(super) struct AgentDirs {
         env = "NARU_STATE_DIR",
         hide_env = true
     )]
+    #[arg(help_heading = heading::DIRECTORIES, hide_short_help = true)]
     state_dir: Option<PathBuf>,
     /// Directory of the agent's control socket [default: the --state-dir if given, or /run/naru]
     #[arg(
@@ -26,6 +28,7 @@ pub(super) struct AgentDirs {
         env = "NARU_RUN_DIR",
         hide_env = true
     )]
+    #[arg(help_heading = heading::DIRECTORIES, hide_short_help = true)]
     run_dir: Option<PathBuf>,
     /// Directory on a BPF file system for pinned programs and maps [default: /sys/fs/bpf/naru]
     #[arg(
@@ -35,6 +38,7 @@ pub(super) struct AgentDirs {
         env = "NARU_PIN_DIR",
         hide_env = true
     )]
+    #[arg(help_heading = heading::DIRECTORIES, hide_short_help = true)]
     pin_dir: Option<PathBuf>,
 }
 

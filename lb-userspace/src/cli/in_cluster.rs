@@ -9,6 +9,7 @@ use std::{
 use lb_node::datapath;
 use lb_source::ConfigSource;
 
+use super::heading;
 use crate::{
     agent::{self, Options},
     install::{ObjectName, gossip_key, removal::UninstallWatcher},
@@ -29,14 +30,17 @@ pub(super) struct Args {
         overrides_with = "replace_kube_proxy",
         requires = "kubernetes"
     )]
+    #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     replace_kube_proxy: ReplaceKubeProxyMode,
     /// If the file of --gossip-key does not exist, read the key from the field `key` of this Secret.
     /// The agent generates the key if the Secret has none
     #[arg(long, value_name = "NAMESPACE/NAME", requires_all = ["kubernetes", "gossip_key"])]
+    #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     gossip_secret: Option<ObjectName>,
     /// The DaemonSet that runs this agent. If it has been deleted when the agent stops, the agent
     /// removes Naru from the kernel, like `naru detach`
     #[arg(long, value_name = "NAMESPACE/NAME", requires = "kubernetes")]
+    #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     daemonset: Option<ObjectName>,
 }
 

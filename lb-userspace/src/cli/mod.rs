@@ -10,6 +10,7 @@ mod controller;
 mod detach;
 mod dirs;
 mod election_report;
+mod heading;
 mod in_cluster;
 mod maintenance;
 mod man;
@@ -50,21 +51,21 @@ const DEFAULT_LOG_FILTER: &str = "info,kube_client=off,kube_runtime::watcher=err
 
 const EXAMPLES: &str = "\
 Examples:
-  Balance one address over two servers, on the interface eth0:
-    naru agent --vip 192.168.56.11:80 --backend 10.0.0.11:8080 --backend 10.0.0.12:8080 --interface eth0
-  Serve the Services and EndpointSlices in a directory, and apply changes to it:
-    naru agent --manifests /etc/naru/manifests --interface eth0
-  Validate that directory without changing anything:
-    naru check /etc/naru/manifests
-  Show the state, and which backend a client would get:
-    naru status
-    naru top
-    naru explain 192.168.56.1:40000 192.168.56.11:80
-  Take a server out of service for maintenance, and put it back:
-    naru drain 10.0.0.11
-    naru drain 10.0.0.11 --undo
-  Remove everything from the kernel:
-    naru detach
+  # Balance one address over two servers.
+  naru agent --vip 192.168.56.11:80 \\
+      --backend 10.0.0.11:8080 --backend 10.0.0.12:8080
+  # Validate a configuration file, then serve it and apply changes to it.
+  naru check /etc/naru/naru.yaml
+  naru agent --config /etc/naru/naru.yaml
+  # Show the state, and which backend a client would get.
+  naru status
+  naru top
+  naru explain 192.168.56.1:40000 192.168.56.11:80
+  # Take a server out of service for maintenance, and put it back.
+  naru drain 10.0.0.11
+  naru drain 10.0.0.11 --undo
+  # Remove everything from the kernel.
+  naru detach
 
 Exit status:
   0  success
@@ -145,12 +146,9 @@ mode dsr do not pass this node, and are not counted.")]
     Top(top::Args),
     /// List the entries of the flow table
     #[command(after_help = "\
-A flow has an entry only if the Maglev table alone cannot find its backend. These have one:
-  - flows of round-robin services, and of services with session affinity
-  - flows in mode nat, and UDP flows to pods of this node
-  - with --gossip-key, all flows of services that are not in mode dsr with policy Cluster
-  - flows that began before or during a change of backends
-  - flows that began while another node had the address (state returned: they go back to it)
+Every flow has an entry, except those that a maglev service forwards to another node in mode dsr.
+They get one if the service has session affinity, a slow start or close_connections, or if the
+backends have changed. The state returned marks a flow that goes back to the address's last owner.
 `naru services` counts all new flows. IDLE can be up to 70 s too high while only the backend sends.
 
 Examples:
@@ -190,9 +188,9 @@ how many connections the backend still has. Clients with a session affinity keep
 `naru completions` lets root's shell complete the names of backends.
 
 Examples:
-  naru drain 10.0.0.11:8080          one port of a server
-  naru drain 10.0.0.11               all its ports
-  naru drain default/web-0           a pod, by its name; the namespace is optional
+  naru drain 10.0.0.11:8080    # one port of a server
+  naru drain 10.0.0.11         # all its ports
+  naru drain default/web-0     # a pod; the namespace is optional
   naru drain 10.0.0.11 --undo")]
     Drain {
         /// Address and port, address, or name of a pod
@@ -211,8 +209,9 @@ Examples:
     /// List the address pools and the Services that use their addresses
     #[command(after_help = "\
 Examples:
-  naru pools                                   the pools of the running agent
-  naru pools --manifests /etc/naru/manifests   the pools in a directory, and what they would assign")]
+  naru pools
+  # Show the pools in a directory, and what they would assign.
+  naru pools --manifests /etc/naru/manifests")]
     Pools {
         /// Read a directory of Kubernetes YAML instead of asking the agent
         #[arg(long, value_name = "DIR")]
@@ -229,7 +228,8 @@ Naru also reads the ConfigMap itself.
 
 Examples:
   naru convert metallb-config.yaml > pools.yaml
-  kubectl -n metallb-system get configmap config -o yaml | naru convert - | kubectl apply -f -")]
+  kubectl -n metallb-system get configmap config -o yaml \\
+      | naru convert - | kubectl apply -f -")]
     Convert {
         /// A file with the ConfigMap, or only with its `config` text; - for standard input
         file: PathBuf,

@@ -18,12 +18,13 @@ The order is MetalLB's. Nodes that the L2Advertisements prefer come first. Among
 sha256(NODE#ADDRESS) wins.
 
 Examples:
-  naru owner 192.168.56.11                          the current owner: asks the agent
-  naru owner 192.168.56.11 --nodes nuc01,nuc02      the owner if only these nodes were up
-  naru owner 192.168.56.11 --nodes nuc01,nuc02,nuc03 --manifests /etc/naru/manifests
-                                                    according to these manifests, without an agent
-  naru owner 192.168.56.11 --nodes nuc01,nuc02,nuc03 --offline
-                                                    by the names of the nodes alone";
+  # Ask the agent for the current owner.
+  naru owner 192.168.56.11
+  # Show the owner if only these nodes were up.
+  naru owner 192.168.56.11 --nodes nuc01,nuc02
+  # Elect without an agent: by manifests, or by the nodes' names alone.
+  naru owner 192.168.56.11 --manifests /etc/naru/manifests
+  naru owner 192.168.56.11 --nodes nuc01,nuc02,nuc03 --offline";
 
 /// Arguments of `naru owner`.
 #[derive(Debug, clap::Args)]

@@ -25,7 +25,7 @@ whether the kernel keeps balancing.
 
 Examples:
   naru status
-  naru status --check > /dev/null || alarm      for monitoring")]
+  naru status --check > /dev/null || logger 'naru: clients are not served'")]
 pub(super) struct Args {
     /// Exit with status 4 if clients are not being served, and with 5 if the agent hangs
     #[arg(long)]

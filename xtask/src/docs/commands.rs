@@ -1,11 +1,14 @@
-//! Tests that the `naru` and `cargo xtask` commands in the documentation are accepted by the real
-//! argument parsers.
+//! Tests that the `naru` and `cargo xtask` commands in the documentation and in the help texts are
+//! accepted by the real argument parsers.
 
 use std::path::Path;
 
-use clap::{CommandFactory, error::ErrorKind};
+use clap::{Command, CommandFactory, error::ErrorKind};
 
 use crate::{files, host};
+
+/// The width of a common terminal. The help wraps longer lines, which then cannot be pasted.
+const TERMINAL_WIDTH: usize = 80;
 
 /// A command line found in a documentation page.
 struct DocumentedCommand {
@@ -20,10 +23,7 @@ fn every_command_in_the_docs_is_accepted_by_the_cli_parser() {
     for path in markdown_pages() {
         let text = files::read(&path).expect("the page is readable");
         for command in extract_commands(&text) {
-            let parsed = match command.words[0].as_str() {
-                "naru" => naru::cli::Cli::command().try_get_matches_from(&command.words),
-                _ => crate::Cli::command().try_get_matches_from(&command.words[1..]),
-            };
+            let parsed = run_parser(&command);
             checked += 1;
             if let Err(error) = parsed
                 && is_documentation_error(error.kind(), command.must_parse_as_written)
@@ -40,6 +40,63 @@ fn every_command_in_the_docs_is_accepted_by_the_cli_parser() {
     }
     assert!(checked > 100, "only {checked} commands found");
     assert!(errors.is_empty(), "{}", errors.join("\n"));
+}
+
+#[test]
+fn every_example_in_the_help_can_be_pasted_into_a_shell() {
+    let mut examples = Vec::new();
+    collect_examples(&naru::cli::Cli::command(), &mut examples);
+    collect_examples(&crate::Cli::command(), &mut examples);
+    assert!(examples.len() > 20, "only {} found", examples.len());
+    for example in examples {
+        for line in example.lines() {
+            assert!(line.len() <= TERMINAL_WIDTH, "too long: {line}");
+        }
+        for line in join_continued_lines(&example).lines().map(str::trim) {
+            // An explanation without `#` becomes an argument, which the parser rejects.
+            let code = line.split('#').next().unwrap_or_default();
+            let code = code.split_whitespace().collect::<Vec<_>>().join(" ");
+            match parse_command(&code, true) {
+                Some(command) => {
+                    run_parser(&command).unwrap_or_else(|error| panic!("{line}: {error}"));
+                }
+                None => assert!(code.is_empty() || code.starts_with("kubectl "), "{line}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn short_help_of_the_agent_has_about_a_dozen_options() {
+    let error = naru::cli::Cli::command().try_get_matches_from(["naru", "agent", "-h"]);
+    let help = error.expect_err("-h ends the parsing").to_string();
+    let (options, _) = help.split_once("Examples:").expect("the help has examples");
+    let options = options.lines().filter(|line| line.starts_with("      --"));
+    assert!((10..=14).contains(&options.count()), "{help}");
+}
+
+/// Appends the paragraphs of examples in the help of `command` and of its subcommands.
+fn collect_examples(command: &Command, examples: &mut Vec<String>) {
+    let help = command.get_after_help().map(ToString::to_string);
+    for paragraph in help.unwrap_or_default().split("\n\n") {
+        let (title, lines) = paragraph.split_once('\n').unwrap_or_default();
+        if title.starts_with("Example") {
+            examples.push(lines.to_owned());
+        }
+    }
+    // The benchmarks define their help in their own crate.
+    let subcommands = command.get_subcommands();
+    for subcommand in subcommands.filter(|subcommand| subcommand.get_name() != "bench") {
+        collect_examples(subcommand, examples);
+    }
+}
+
+fn run_parser(command: &DocumentedCommand) -> Result<(), clap::Error> {
+    let matches = match command.words[0].as_str() {
+        "naru" => naru::cli::Cli::command().try_get_matches_from(&command.words),
+        _ => crate::Cli::command().try_get_matches_from(&command.words[1..]),
+    };
+    matches.map(drop)
 }
 
 /// Returns the Markdown files in the workspace root and in `docs/`.
@@ -63,12 +120,18 @@ fn is_documentation_error(kind: ErrorKind, is_complete: bool) -> bool {
     }
 }
 
+/// Joins each line that ends in a backslash with the next one, without that line's indentation.
+fn join_continued_lines(text: &str) -> String {
+    let parts: Vec<&str> = text.split("\\\n").map(str::trim).collect();
+    parts.join(" ")
+}
+
 /// Returns the commands in a page's code blocks and inline code.
 fn extract_commands(page: &str) -> Vec<DocumentedCommand> {
     let mut commands = Vec::new();
     for (index, block) in page.split("```").enumerate() {
         let in_block = index % 2 == 1;
-        let block = block.replace("\\\n", " ");
+        let block = join_continued_lines(block);
         let snippets: Vec<&str> = match in_block {
             true => block.lines().collect(),
             false => block.split('`').skip(1).step_by(2).collect(),

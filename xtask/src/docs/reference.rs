@@ -96,11 +96,29 @@ fn render_command_reference() -> String {
         let arguments = command.get_arguments();
         let arguments = arguments
             .filter(|arg| !arg.is_global_set() && !arg.is_hide_set() && arg.get_id() != "help");
-        let rows: Vec<_> = arguments.map(argument_row).collect();
-        if !rows.is_empty() {
-            text += &format!("\n{}", render_table(["argument", "meaning"], rows));
-        }
+        text += &render_argument_tables(&arguments.collect::<Vec<_>>());
         text += &render_after_help(command);
+    }
+    text
+}
+
+/// Renders a table for each help heading of `arguments`, in the order of the help text.
+fn render_argument_tables(arguments: &[&Arg]) -> String {
+    let mut headings = Vec::new();
+    for heading in arguments.iter().map(|arg| arg.get_help_heading()) {
+        if !headings.contains(&heading) {
+            headings.push(heading);
+        }
+    }
+    let mut text = String::new();
+    for heading in headings {
+        if let Some(heading) = heading {
+            text += &format!("\n### {heading}\n");
+        }
+        let members = arguments.iter().copied();
+        let members = members.filter(|arg| arg.get_help_heading() == heading);
+        let table = render_table(["argument", "meaning"], members.map(argument_row));
+        text += &format!("\n{table}");
     }
     text
 }
@@ -127,7 +145,8 @@ fn argument_row(arg: &Arg) -> [String; 2] {
         Some(long) => format!("{}--{long} {value}", short.unwrap_or_default()),
         None => value,
     };
-    let mut meaning = arg.get_help().map_or_else(String::new, ToString::to_string);
+    let help = arg.get_long_help().or(arg.get_help());
+    let mut meaning = help.map_or_else(String::new, |help| help.to_string().replace("\n\n", ". "));
     let defaults = arg
         .get_default_values()
         .iter()

@@ -31,7 +31,7 @@ Writes to target/dist, from a checkout without changes:
 
 Examples:
   cargo xtask release --image registry.lan/naru --push
-  cargo xtask release                             with an image that must be imported on each node";
+  cargo xtask release    # with an image that must be imported on each node";
 
 /// Command-line options of `cargo xtask release`.
 #[derive(clap::Args)]

@@ -32,7 +32,7 @@ targets on the seeds and on random changes of them.
 Examples:
   cargo xtask fuzz
   cargo xtask fuzz packet --seconds 3600
-  cargo xtask fuzz packet --input tests/fuzz/artifacts/packet/crash-…";
+  cargo xtask fuzz packet --input tests/fuzz/artifacts/packet/crash-*";
 
 /// The number of seconds for which the `fuzz` tier runs each target.
 const TIER_SECONDS_PER_TARGET: u32 = 20;

@@ -63,7 +63,7 @@ history, and keeps the programs in ~/.cache/naru/releases.
 Examples:
   cargo xtask test
   cargo xtask test lint unit
-  cargo xtask test unit -- maglev         only tests whose name contains this word
+  cargo xtask test unit -- maglev    # only tests whose name contains this word
   cargo xtask test conformance -- LoadBalancers";
 
 /// Command-line arguments of `cargo xtask test`.

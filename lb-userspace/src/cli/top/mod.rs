@@ -45,9 +45,9 @@ Rates are averages over one interval. A narrow terminal shows fewer columns.
 NO_COLOR turns colours off. The key ? lists the other keys.
 
 Examples:
-  naru top                                  services, the busiest first
-  naru top --view verdicts --interval 5     packets by verdict, every five seconds
-  naru top --once                           print one interval as text, for pipes
+  naru top                                 # services, the busiest first
+  naru top --view verdicts --interval 5    # packets by verdict, every 5 s
+  naru top --once                          # one interval as text, for pipes
   naru top --once --view backends | grep default/web";
 
 /// Arguments of `naru top`.
