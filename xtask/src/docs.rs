@@ -7,6 +7,7 @@ mod install_yaml;
 mod links;
 #[cfg(test)]
 mod reference;
+pub(crate) mod site;
 mod version;
 
 use std::{
@@ -33,10 +34,10 @@ A verdict says what Naru did with a packet. Every packet that Naru's programs se
 verdict has a counter for each hook (`xdp`, `tc-ingress`, `tc-egress`):
 
 ```
-naru status                 counters since the programs were first loaded
-naru status -o json         the same for scripts, in the field `verdicts`
-naru top --view verdicts    packets a second, the most frequent verdicts first
-naru explain CLIENT VIP     the verdict on one packet, without sending it
+naru status                 # counters since the programs were first loaded
+naru status -o json         # the same for scripts, in the field `verdicts`
+naru top --view verdicts    # packets a second, the most frequent verdicts first
+naru explain CLIENT VIP     # the verdict on one packet, without sending it
 ```
 
 The counters continue when the agent restarts. `naru detach` removes them.

@@ -28,11 +28,11 @@ use clap::{Parser, Subcommand};
     name = "cargo xtask",
     bin_name = "cargo xtask",
     after_help = "Examples:
-  cargo xtask run                   a demo in network namespaces
-  cargo xtask lab up nuc            a LAN of network namespaces to experiment with
-  cargo xtask test                  install what is missing, then run the tests
-  cargo xtask test lint unit        only the tests that need no root rights
-  cargo xtask check                 quick checks while writing code"
+  cargo xtask run               # a demo in network namespaces
+  cargo xtask lab up nuc        # a LAN of network namespaces to experiment with
+  cargo xtask test              # install what is missing, then run the tests
+  cargo xtask test lint unit    # only the tests that need no root rights
+  cargo xtask check             # quick checks while writing code"
 )]
 struct Cli {
     #[command(subcommand)]
@@ -76,6 +76,9 @@ enum Command {
     /// Generate the documentation pages and tables that are derived from the code
     #[command(after_help = docs::HELP)]
     Docs,
+    /// Build the manual as a site with navigation and search
+    #[command(after_help = docs::site::HELP)]
+    Site,
 }
 
 fn main() -> ExitCode {
@@ -92,6 +95,7 @@ fn main() -> ExitCode {
         Command::Image(args) => image::run(&args),
         Command::Release(args) => release::run(&args),
         Command::Docs => docs::run(),
+        Command::Site => docs::site::run(),
     };
     match result {
         Ok(code) => code,

@@ -32,7 +32,7 @@ pub(super) static PREREQUISITES: LazyLock<Vec<Prerequisite>> = LazyLock::new(|| 
 
 /// The required programs, grouped by the tasks that need them. Each line holds the program's name,
 /// the packages that provide it, and its purpose.
-const REQUIRED_PROGRAMS: [(&[Task], &str); 19] = [
+const REQUIRED_PROGRAMS: [(&[Task], &str); 20] = [
     (
         &[Task::Build],
         "cc                  gcc,libc6-dev      build what the agent links to
@@ -61,11 +61,16 @@ const REQUIRED_PROGRAMS: [(&[Task], &str); 19] = [
          ping                iputils-ping       check connectivity in the lab's network
          vtysh               frr                learn routes from the lab's nodes
          gobgp               gobgpd             learn routes from the lab's nodes
+         /usr/bin/python3    python3            run the servers of the start pages
          nsenter             util-linux         run commands on the lab's nodes",
     ),
     (
         &[Task::Lint],
         "cargo-deny          cargo-deny@0.20.2  check licences, sources and advisories",
+    ),
+    (
+        &[Task::Site],
+        "mdbook              mdbook@0.5.2       build the manual as a site",
     ),
     (
         &[Task::Fuzz],

@@ -37,6 +37,8 @@ pub(crate) enum Task {
     Vm,
     /// Testing the status page in a browser.
     Browser,
+    /// Building the manual as a site.
+    Site,
     /// Benchmarking Naru against other load balancers.
     Bench,
     /// Building and running a Kubernetes control plane.
