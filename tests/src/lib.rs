@@ -6,6 +6,7 @@
 mod bird;
 #[cfg(feature = "lab")]
 mod dnsmasq;
+pub mod start_page;
 pub mod trials;
 pub mod wire;
 pub mod xdp;

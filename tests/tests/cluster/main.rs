@@ -25,4 +25,5 @@ mod kubeadm;
 mod metallb;
 mod neighbours;
 mod performance;
+mod start_pages;
 mod tutorials;

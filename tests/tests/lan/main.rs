@@ -83,6 +83,7 @@ mod sharing;
 mod side_interfaces;
 mod sockets;
 mod speaker;
+mod start_pages;
 mod status_page;
 mod suspicion;
 mod tenants;

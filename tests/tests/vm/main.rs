@@ -8,7 +8,7 @@
 //!   nuc03 .103 ─┘                   the three nodes, where each answers with its name
 //! ```
 //!
-//! The cases depend on each other and run in order. The last case kills a VM.
+//! The cases depend on each other and run in order. Case 11 kills a VM, and case 12 boots new ones.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 mod floating;
@@ -16,6 +16,7 @@ mod guest;
 mod hub;
 mod neighbours;
 mod service;
+mod start_page;
 mod vm_testbed;
 
 use std::{env, process::ExitCode, thread::sleep, time::Duration};
@@ -32,7 +33,7 @@ use crate::{
 /// A test case: its name and its function.
 type Case = (&'static str, fn() -> Result<(), Failed>);
 
-const CASES: [Case; 11] = [
+const CASES: [Case; 12] = [
     (
         "1 the Vagrant scripts provision three nodes and a client",
         scripts_provision_all_machines,
@@ -76,6 +77,10 @@ const CASES: [Case; 11] = [
     (
         "11 another node takes over the VIP when the announcing node dies",
         vip_fails_over_when_its_owner_dies,
+    ),
+    (
+        "12 the commands of the start page for two hosts work as written",
+        start_page::commands_for_two_hosts_work_as_written,
     ),
 ];
 

@@ -68,7 +68,8 @@ static TESTBED: OnceLock<VmTestbed> = OnceLock::new();
 // === impl VmTestbed ===
 
 impl VmTestbed {
-    fn boot_and_provision() -> Self {
+    /// Boots the VMs, and gives them their names and addresses. Naru is not installed on them.
+    pub(crate) fn boot() -> Self {
         let started = Instant::now();
         let layout = Testbed::new(&Topology::three_nodes_five_pods());
         // Use a short path under /tmp, because a Unix socket path is limited to 107 bytes.
@@ -94,6 +95,18 @@ impl VmTestbed {
                     guest.wait_for_boot();
                     println!("{}: up after {:.0?}", guest.machine.name, started.elapsed());
                     testbed.configure_hostname_and_addresses(guest);
+                });
+            }
+        });
+        testbed
+    }
+
+    fn boot_and_provision() -> Self {
+        let started = Instant::now();
+        let testbed = Self::boot();
+        thread::scope(|scope| {
+            for guest in testbed.guests() {
+                scope.spawn(|| {
                     let output = testbed.run_provisioning_script(guest);
                     let (name, output) = (&guest.machine.name, output.replace('\n', "\n  "));
                     println!(

@@ -1,0 +1,45 @@
+# Turns new mount, UTS and PID namespaces into a host with its own /etc, /run and BPF file system, and keeps it alive.
+# Shell scripts stand in for the build, sudo, apt and systemd. The tier `vm` has the real apt and systemd.
+name=$1 dir=$2 naru=$3
+hostname "$name"
+mount -t tmpfs tmpfs "$dir"
+cd "$dir"
+mkdir -p upper work root/target/release
+mount -t overlay -o "lowerdir=/etc,upperdir=$dir/upper,workdir=$dir/work" overlay /etc
+rm -rf /etc/naru
+echo "127.0.0.1 $name" >>/etc/hosts
+touch root/target/release/naru
+mount --bind "$naru" root/target/release/naru
+mount -t bpf bpf /sys/fs/bpf
+mount --rbind "$dir" /mnt
+cd /mnt/root
+for private in /run /srv /tmp /usr/local/bin /var/lib; do mount -t tmpfs tmpfs $private; done
+echo MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY= >gossip.key
+
+add_program() {
+    { echo '#!/bin/sh -e'; cat; } >"/usr/local/bin/$1"
+    chmod +x "/usr/local/bin/$1"
+}
+add_program cargo </dev/null
+echo 'exec "$@"' | add_program sudo
+echo 'mkdir /etc/naru; ln -s /mnt/root/target/release/naru /usr/local/bin/' | add_program apt-get
+add_program systemd-run <<'END'
+unit=${1#--unit=}
+shift
+"$@" >"/run/$unit.log" 2>&1 &
+echo $! >"/run/$unit.pid"
+END
+add_program systemctl <<'END'
+case $* in
+"enable --now naru")
+    . /etc/naru/naru.env
+    systemd-run --unit=naru naru agent $NARU_ARGS
+    until naru status; do kill -0 "$(cat /run/naru.pid)" || { cat /run/naru.log >&2; exit 1; }; sleep 0.2; done ;;
+"stop "*) shift; for unit; do kill "$(cat "/run/$unit.pid")"; done ;;
+*) exit 1 ;;
+esac
+END
+echo booted
+# The shell is the init process, and reaps the orphans while it waits.
+sleep infinity
+exit
