@@ -20,7 +20,9 @@ target/site/index.html in a browser, or copy the directory to a web server.";
 const SUMMARY: &str = "SUMMARY.md";
 
 /// The pages whose file name would not do in the site, by their path in the repository.
-const RENAMED_PAGES: [(&str, &str); 3] = [
+const RENAMED_PAGES: [(&str, &str); 4] = [
+    // mdBook renders the table of contents under this name.
+    ("docs/SUMMARY.md", "toc.html"),
     ("README.md", "index.md"),
     ("SECURITY.md", "vulnerabilities.md"),
     ("tests/formats/README.md", "formats.md"),
@@ -34,11 +36,13 @@ pub(crate) fn run() -> Result<ExitCode> {
         host::target_dir().join("xtask/book"),
     );
     files::remove_dir_all(&book)?;
-    let mut pages = list_pages()?;
-    pages.push(format!("docs/{SUMMARY}"));
-    for page in pages {
-        let text = adjust_links(&page, &files::read(&root.join(&page))?);
-        files::write(&book.join("src").join(name_in_site(&page)), text)?;
+    let copy_page = |page: &str, name: &str| {
+        let text = adjust_links(page, &files::read(&root.join(page))?);
+        files::write(&book.join("src").join(name), text)
+    };
+    copy_page(&format!("docs/{SUMMARY}"), SUMMARY)?;
+    for page in list_pages()? {
+        copy_page(&page, name_in_site(&page))?;
     }
     for path in files::list_dir(&root.join("docs"))? {
         let dir = match path.extension().and_then(|extension| extension.to_str()) {
