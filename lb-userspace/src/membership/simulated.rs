@@ -15,7 +15,7 @@ use super::{
     ANNOUNCE_LEASE, MemberState, MembershipView,
     detector::{FailureDetector, Probe, Watch},
     pace::GossipPace,
-    readiness::{AgentSignals, Readiness},
+    readiness::{AgentSignals, ElectionOverrides, Readiness},
     roster::{Roster, RosterChange},
     wire::{Control, Responder},
 };
@@ -44,7 +44,9 @@ pub(crate) struct SimulatedMember {
     signals: AgentSignals,
     has_changed: bool,
     watched_owners: BTreeSet<String>,
-    pub(crate) local_state: MemberState,
+    local_state: MemberState,
+    /// The overrides with which `local_state` was last published. `None` if it may have changed since.
+    published_overrides: Option<ElectionOverrides>,
     pub(crate) view: MembershipView,
     pub(crate) kernel_answers: BTreeSet<IpAddr>,
     pub(crate) outbox: Vec<(SocketAddr, Datagram)>,
@@ -65,11 +67,18 @@ impl SimulatedMember {
             has_changed: true,
             watched_owners: BTreeSet::new(),
             local_state: MemberState::default(),
+            published_overrides: None,
             view: MembershipView::default(),
             kernel_answers: BTreeSet::new(),
             outbox: Vec::new(),
             lease_ends_at: now,
         }
+    }
+
+    /// Returns the state that the next round publishes.
+    pub(crate) const fn edit_local_state(&mut self) -> &mut MemberState {
+        self.published_overrides = None;
+        &mut self.local_state
     }
 
     /// Takes the result of the agent's step for the current view.
@@ -198,6 +207,9 @@ impl SimulatedMember {
             self.readiness.compute_election_overrides(now),
             &self.roster.local_id,
         );
+        if self.published_overrides.replace(overrides) == Some(overrides) {
+            return;
+        }
         let mut state = self.local_state.clone();
         overrides.apply_to(&mut state.vip_election_state);
         let published = self.replica.get(id);

@@ -74,8 +74,11 @@ impl Agent {
             .map(node_address);
         let claims = inherited.iter().map(|ip| (*ip, [INTERFACE].into()));
         let mut member = SimulatedMember::new(id, seeds.collect(), now.into());
-        member.local_state.vip_election_state.starting = true;
-        member.local_state.interface_macs.insert(node_mac(node));
+        member.edit_local_state().vip_election_state.starting = true;
+        member
+            .edit_local_state()
+            .interface_macs
+            .insert(node_mac(node));
         Self {
             node,
             node_count,
@@ -152,7 +155,7 @@ impl Agent {
         let actions = self
             .ownership
             .step(&inputs, std::mem::take(&mut self.evidence), now);
-        self.member.local_state.vip_election_state = MemberElectionState {
+        self.member.edit_local_state().vip_election_state = MemberElectionState {
             announced_vips: self.ownership.claims().keys().copied().collect(),
             ..inputs.local_state
         };
