@@ -17,11 +17,14 @@ kube-proxy's rules are left out where the flows exceed net.netfilter.nf_conntrac
 Only the measured packets run on the last core, so `perf record -C CORE` profiles them.
 
 Examples:
-  cargo xtask bench forward                          about 7 minutes
-  cargo xtask bench forward --part tc                only on a card without native XDP
+  # About 7 minutes
+  cargo xtask bench forward
+  # Only on a card without native XDP
+  cargo xtask bench forward --part tc
   cargo xtask bench forward --part tc --only remote-pods --flows 1024
   cargo xtask bench forward --part first --table empty --only round-robin-nat
-  cargo xtask bench forward --part established --family 4,6 --size 64,1400 --flows 4194304")]
+  cargo xtask bench forward --part established --family 4,6 \\
+    --size 64,1400 --flows 4194304")]
     Forward(ForwardArgs),
     /// Measure connections and requests per second, compared with other load balancers and with
     /// plain routing
@@ -33,11 +36,16 @@ The part `tc` has cards without it, and adds uploads and requests to the host it
 client is a pod that asks a cluster IP, with 10 and with 10,000 Services. Needs root, or sudo.
 
 Examples:
-  cargo xtask bench connect                          about 8 minutes
-  cargo xtask bench connect --part tc                only on cards without native XDP
-  cargo xtask bench connect --part tc --only bare-remote-pods --workload bulk,upload
-  cargo xtask bench connect --part outside --only local-pods --workload connection
-  cargo xtask bench connect --part pods              only clients in pods")]
+  # About 8 minutes
+  cargo xtask bench connect
+  # Only on cards without native XDP
+  cargo xtask bench connect --part tc
+  cargo xtask bench connect --part tc --only bare-remote-pods \\
+    --workload bulk,upload
+  cargo xtask bench connect --part outside --only local-pods \\
+    --workload connection
+  # Only clients in pods
+  cargo xtask bench connect --part pods")]
     Connect(ConnectArgs),
     /// Measure the latency of requests if one backend is slow: round robin, least connections, and
     /// HAProxy's leastconn
@@ -47,8 +55,10 @@ them. Requests arrive at random times, each on a new connection, whether or not 
 Needs root, or sudo.
 
 Examples:
-  cargo xtask bench slow-backend                     about 80 seconds
-  cargo xtask bench slow-backend --slowdown 3 --rate 2000 --turn 5000 --time-limit 120")]
+  # About 80 seconds
+  cargo xtask bench slow-backend
+  cargo xtask bench slow-backend --slowdown 3 --rate 2000 --turn 5000 \\
+    --time-limit 120")]
     SlowBackend(SlowBackendArgs),
     /// Measure how quickly endpoint changes take effect, and their cost in memory and lost traffic
     #[command(after_help = "\
@@ -57,8 +67,10 @@ measure when each change takes effect. Repeats this with up to 10,000 services, 
 time and memory. Then changes endpoints under load and counts lost traffic. Needs root, or sudo.
 
 Examples:
-  cargo xtask bench update                           about 5 minutes
-  cargo xtask bench update --part flip               latency from file change to first packet
+  # About 5 minutes
+  cargo xtask bench update
+  # Latency from file change to first packet
+  cargo xtask bench update --part flip
   cargo xtask bench update --part scale --sizes 1000x10")]
     Update(UpdateArgs),
     /// Measure the agent against a real API server, compared with kube-proxy in its nftables mode
@@ -68,7 +80,8 @@ idles, and follows changes of one EndpointSlice while a client sends requests to
 builds Kubernetes, which takes ten minutes. Needs root, or sudo.
 
 Examples:
-  cargo xtask bench cluster                          about 15 minutes
+  # About 20 minutes
+  cargo xtask bench cluster
   cargo xtask bench cluster --services 100,1000 --rounds 1")]
     Cluster(ClusterArgs),
     /// Measure the cost of many services and the effect of a SYN flood
@@ -78,8 +91,10 @@ flood: established and new connections during a SYN flood that takes half of the
 Needs root, or sudo.
 
 Examples:
-  cargo xtask bench scale                            about 4 minutes
-  cargo xtask bench scale --part packets --only maglev-dsr --sizes 10x10,10000x10
+  # About 4 minutes
+  cargo xtask bench scale
+  cargo xtask bench scale --part packets --only maglev-dsr \\
+    --sizes 10x10,10000x10
   cargo xtask bench scale --part flood --only round-robin-nat --seconds 30")]
     Scale(ScaleArgs),
     /// Measure the outage that clients see when a node, link or agent fails
@@ -93,9 +108,11 @@ not run by default.
 Needs root, or sudo.
 
 Examples:
-  cargo xtask bench failover --part takeover         five rounds, about 3 minutes
+  # Five rounds, about 3 minutes
+  cargo xtask bench failover --part takeover
   cargo xtask bench failover --part faults --runs 50 --only node-off
-  cargo xtask bench failover --part busy             ten minutes
+  # Ten minutes
+  cargo xtask bench failover --part busy
   cargo xtask bench failover --runs 5,node-off=50 --nodes 3,7 --busy 300 --write")]
     Failover(FailoverArgs),
     /// Measure the traffic and the CPU time of idle agents in a large group
@@ -104,7 +121,8 @@ Builds a LAN with an agent on every node and a few VIPs, and sends no requests. 
 node's interface and the CPU time of each agent. Needs root, or sudo.
 
 Examples:
-  cargo xtask bench gossip                           20 nodes, about 1 minute
+  # 20 nodes, about 1 minute
+  cargo xtask bench gossip
   cargo xtask bench gossip --nodes 5,50")]
     Gossip(GossipArgs),
     /// Run forward, connect, update and scale in sequence
@@ -112,8 +130,10 @@ Examples:
 If one fails or misses a target, the others still run and the exit code is 1. Needs root, or sudo.
 
 Examples:
-  cargo xtask bench all --quick                      smoke test, about 7 minutes
-  cargo xtask bench all --write                      writes docs/measurements.md, about 25 minutes")]
+  # Smoke test, about 7 minutes
+  cargo xtask bench all --quick
+  # Writes docs/measurements.md, about 25 minutes
+  cargo xtask bench all --write")]
     All(CommonArgs),
     /// Send the requests of the `connect` benchmark: one batch for each line of the standard input
     #[command(hide = true)]

@@ -357,12 +357,13 @@ fn replace_between_markers(page: &str, name: &str, text: &str) -> Result<String>
 /// Returns the `cargo xtask bench` command line that reproduces this run, without the options that
 /// name paths of this machine.
 fn reproduction_command() -> String {
+    const PATH_OPTIONS: [&str; 3] = ["--control-plane", "--docs", "--naru"];
     let mut words = vec!["cargo xtask bench".to_owned()];
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         match argument.split_once('=') {
-            Some(("--docs" | "--naru", _)) => {}
-            None if argument == "--docs" || argument == "--naru" => drop(arguments.next()),
+            Some((option, _)) if PATH_OPTIONS.contains(&option) => {}
+            None if PATH_OPTIONS.contains(&&*argument) => drop(arguments.next()),
             _ => words.push(argument),
         }
     }

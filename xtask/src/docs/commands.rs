@@ -84,9 +84,7 @@ fn collect_examples(command: &Command, examples: &mut Vec<String>) {
             examples.push(lines.to_owned());
         }
     }
-    // The benchmarks define their help in their own crate.
-    let subcommands = command.get_subcommands();
-    for subcommand in subcommands.filter(|subcommand| subcommand.get_name() != "bench") {
+    for subcommand in command.get_subcommands() {
         collect_examples(subcommand, examples);
     }
 }
