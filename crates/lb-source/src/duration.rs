@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-/// Parses one of Naru's own settings: a duration as for [`parse_duration`], or a number of seconds.
+/// Parses a duration in Go's syntax, such as `1m30s`, or a plain number of seconds. Naru's own settings
+/// accept both forms.
 pub fn parse_duration_or_seconds(text: &str) -> Option<Duration> {
     parse_duration(text).or_else(|| parse_seconds(text.trim()))
 }

@@ -14,24 +14,26 @@ use serde::de::{
 
 type Result<T, E = Error> = std::result::Result<T, E>;
 type Names = &'static [&'static str];
-/// A [`DeserializeSeed`] that stores its value itself.
+/// A type-erased [`DeserializeSeed`]: a closure that deserializes one value, and stores it in a captured
+/// variable instead of returning it.
 type DynSeed<'a> = &'a mut dyn FnMut(&mut dyn DynDeserializer) -> Result<()>;
 
-/// Deserializes like `T`, with the same errors, but through trait objects. `T` may contain no
-/// 128-bit integers and no enums.
+/// A wrapper that deserializes like `T`, with the same errors, but calls the deserializer through trait
+/// objects to keep the binary small. `T` may contain no 128-bit integers and no enums.
 pub(crate) struct Erased<T>(pub(crate) T);
 
 impl<'de, T: DeserializeOwned> Deserialize<'de> for Erased<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let value = run_seed(PhantomData, |seed| SeedShim(seed).deserialize(deserializer))?;
-        value.map(Self).ok_or_else(|| de::Error::custom(PROTOCOL))
+        let value = with_erased_seed(PhantomData, |seed| SeedShim(seed).deserialize(deserializer))?;
+        value.map(Self).ok_or_else(|| de::Error::custom(NOT_ONE_VALUE_MESSAGE))
     }
 }
 
 /// The message for a deserializer that does not call a seed or a visitor exactly once.
-const PROTOCOL: &str = "the deserializer gave no value, or more than one";
+const NOT_ONE_VALUE_MESSAGE: &str = "the deserializer gave no value, or more than one";
 
-/// A call of a [`Visitor`] method.
+/// One `visit_*` method of serde's [`Visitor`] with its argument, as a value that can be passed to a trait
+/// object.
 enum Visit<'a> {
     Bool(bool),
     Signed(i64),
@@ -57,27 +59,30 @@ trait DynVisitor {
 }
 
 trait DynSeq {
-    /// Calls `seed` with the next element, if there is one.
+    /// Deserializes the next element of the sequence by calling `seed`. Does not call it at the end of the
+    /// sequence.
     fn next_element(&mut self, seed: DynSeed<'_>) -> Result<()>;
 }
 
 trait DynMap {
-    /// Calls `seed` with the next key, if there is one.
+    /// Deserializes the next key of the map by calling `seed`. Does not call it at the end of the map.
     fn next_key(&mut self, seed: DynSeed<'_>) -> Result<()>;
     fn next_value(&mut self, seed: DynSeed<'_>) -> Result<()>;
 }
 
-/// Defines [`Hint`] and both conversions between it and the methods of [`Deserializer`].
+/// Defines the enum [`Hint`], with one variant for each listed method of [`Deserializer`]. Also generates
+/// the code that turns a call of such a method into its variant, and the variant back into the call.
 macro_rules! define_hints {
     ($($method:ident($($argument:ident: $type:ty),*)),* $(,)?) => {
-        /// A call of a [`Deserializer`] method.
+        /// One `deserialize_*` method of serde's [`Deserializer`] with its arguments, as a value that can
+        /// be passed to a trait object. It tells the deserializer which type is expected.
         #[allow(non_camel_case_types, reason = "each variant has the name of its method")]
         enum Hint {
             $($method($($type),*)),*
         }
 
         impl Hint {
-            fn call<'de, D: Deserializer<'de>>(
+            fn call_deserializer_method<'de, D: Deserializer<'de>>(
                 self,
                 deserializer: D,
                 visitor: VisitorShim<'_>,
@@ -92,7 +97,7 @@ macro_rules! define_hints {
             type Error = Error;
 
             $(fn $method<V: Visitor<'de>>(self, $($argument: $type,)* visitor: V) -> Result<V::Value> {
-                run_visitor(self, Hint::$method($($argument),*), visitor)
+                deserialize_with_erased_visitor(self, Hint::$method($($argument),*), visitor)
             })*
         }
     };
@@ -113,8 +118,9 @@ define_hints! {
 
 // === The side that is compiled for each type of value ===
 
-/// Passes `seed` to `drive` as a trait object. Returns its value, if `drive` has called it.
-fn run_seed<'de, S: DeserializeSeed<'de>, E>(
+/// Wraps `seed` in a type-erased closure, and passes that to `drive`, which supplies the deserializer.
+/// Returns the deserialized value, or `None` if `drive` did not call the closure.
+fn with_erased_seed<'de, S: DeserializeSeed<'de>, E>(
     seed: S,
     drive: impl FnOnce(DynSeed<'_>) -> Result<(), E>,
 ) -> Result<Option<S::Value>, E> {
@@ -130,12 +136,12 @@ fn run_seed<'de, S: DeserializeSeed<'de>, E>(
     Ok(value)
 }
 
-fn run_visitor<'de, V: Visitor<'de>>(
+fn deserialize_with_erased_visitor<'de, V: Visitor<'de>>(
     deserializer: &mut dyn DynDeserializer,
     hint: Hint,
     visitor: V,
 ) -> Result<V::Value> {
-    let mut slot = VisitorSlot {
+    let mut slot = ErasedVisitor {
         visitor: Some(visitor),
         value: None,
     };
@@ -143,13 +149,14 @@ fn run_visitor<'de, V: Visitor<'de>>(
     slot.value.ok_or(Error::Protocol)
 }
 
-/// A visitor until it is called, and then its value.
-struct VisitorSlot<'de, V: Visitor<'de>> {
+/// Adapts a serde visitor to the trait object [`DynVisitor`]. Holds the visitor until it is called, and
+/// afterwards the value that it produced.
+struct ErasedVisitor<'de, V: Visitor<'de>> {
     visitor: Option<V>,
     value: Option<V::Value>,
 }
 
-impl<'de, V: Visitor<'de>> DynVisitor for VisitorSlot<'de, V> {
+impl<'de, V: Visitor<'de>> DynVisitor for ErasedVisitor<'de, V> {
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let visitor = self.visitor.as_ref();
         visitor.map_or(Ok(()), |visitor| visitor.expecting(f))
@@ -179,7 +186,7 @@ impl<'de> SeqAccess<'de> for &mut dyn DynSeq {
     type Error = Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
-        run_seed(seed, |seed| DynSeq::next_element(*self, seed))
+        with_erased_seed(seed, |seed| DynSeq::next_element(*self, seed))
     }
 }
 
@@ -187,35 +194,37 @@ impl<'de> MapAccess<'de> for &mut dyn DynMap {
     type Error = Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
-        run_seed(seed, |seed| DynMap::next_key(*self, seed))
+        with_erased_seed(seed, |seed| DynMap::next_key(*self, seed))
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
-        run_seed(seed, |seed| DynMap::next_value(*self, seed))?.ok_or(Error::Protocol)
+        with_erased_seed(seed, |seed| DynMap::next_value(*self, seed))?.ok_or(Error::Protocol)
     }
 }
 
 // === The side that is compiled for each deserializer ===
 
-/// A deserializer or one of its accessors, with the last error that it returned.
-struct Source<'de, T, E> {
+/// Wraps a concrete deserializer, `SeqAccess` or `MapAccess` for use as a trait object. Stores its last
+/// error, whose type cannot pass through the trait object.
+struct ErasedInput<'de, T, E> {
     inner: T,
     error: Option<E>,
     input: PhantomData<&'de ()>,
 }
 
-impl<T, E: de::Error> Source<'_, T, E> {
-    /// Lends `inner` to `read`, and converts the outcome back to the deserializer's error type.
-    fn lend(inner: T, read: impl FnOnce(&mut Self) -> Result<()>) -> Result<(), E> {
+impl<T, E: de::Error> ErasedInput<'_, T, E> {
+    /// Wraps `inner` in an `ErasedInput` and calls `read` with it. If `read` fails, converts its type-erased
+    /// error back to the deserializer's error type `E`.
+    fn wrap_and_read(inner: T, read: impl FnOnce(&mut Self) -> Result<()>) -> Result<(), E> {
         let mut source = Self {
             inner,
             error: None,
             input: PhantomData,
         };
-        read(&mut source).map_err(|error| error.restore(source.error))
+        read(&mut source).map_err(|error| error.into_deserializer_error(source.error))
     }
 
-    fn keep_error<V>(&mut self, result: Result<V, E>) -> Result<()> {
+    fn store_error<V>(&mut self, result: Result<V, E>) -> Result<()> {
         result.map(drop).map_err(|error| {
             self.error = Some(error);
             Error::OfSource
@@ -223,49 +232,51 @@ impl<T, E: de::Error> Source<'_, T, E> {
     }
 }
 
-impl<'de, D: Deserializer<'de>> DynDeserializer for Source<'de, Option<D>, D::Error> {
+impl<'de, D: Deserializer<'de>> DynDeserializer for ErasedInput<'de, Option<D>, D::Error> {
     fn deserialize(&mut self, hint: Hint, visitor: &mut dyn DynVisitor) -> Result<()> {
         let deserializer = self.inner.take().ok_or(Error::Protocol)?;
-        self.keep_error(hint.call(deserializer, VisitorShim(visitor)))
+        self.store_error(hint.call_deserializer_method(deserializer, VisitorShim(visitor)))
     }
 }
 
-impl<'de, A: SeqAccess<'de>> DynSeq for Source<'de, A, A::Error> {
+impl<'de, A: SeqAccess<'de>> DynSeq for ErasedInput<'de, A, A::Error> {
     fn next_element(&mut self, seed: DynSeed<'_>) -> Result<()> {
         let result = self.inner.next_element_seed(SeedShim(seed));
-        self.keep_error(result)
+        self.store_error(result)
     }
 }
 
-impl<'de, A: MapAccess<'de>> DynMap for Source<'de, A, A::Error> {
+impl<'de, A: MapAccess<'de>> DynMap for ErasedInput<'de, A, A::Error> {
     fn next_key(&mut self, seed: DynSeed<'_>) -> Result<()> {
         let result = self.inner.next_key_seed(SeedShim(seed));
-        self.keep_error(result)
+        self.store_error(result)
     }
 
     fn next_value(&mut self, seed: DynSeed<'_>) -> Result<()> {
         let result = self.inner.next_value_seed(SeedShim(seed));
-        self.keep_error(result)
+        self.store_error(result)
     }
 }
 
-/// The only seed type that a deserializer gets.
+/// Adapts a type-erased seed to [`DeserializeSeed`]. A deserializer gets no other seed type, so its generic
+/// code is compiled only once.
 struct SeedShim<'a>(DynSeed<'a>);
 
 impl<'de> DeserializeSeed<'de> for SeedShim<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        Source::lend(Some(deserializer), |source| self.0(source))
+        ErasedInput::wrap_and_read(Some(deserializer), |source| self.0(source))
     }
 }
 
-/// The only visitor type that a deserializer gets.
+/// Adapts a type-erased visitor to [`Visitor`]. A deserializer gets no other visitor type, so its generic
+/// code is compiled only once.
 struct VisitorShim<'a>(&'a mut dyn DynVisitor);
 
 impl VisitorShim<'_> {
     fn visit_scalar<E: de::Error>(self, visit: Visit<'_>) -> Result<(), E> {
-        self.0.visit(visit).map_err(|error| error.restore(None))
+        self.0.visit(visit).map_err(|error| error.into_deserializer_error(None))
     }
 }
 
@@ -309,58 +320,62 @@ impl<'de> Visitor<'de> for VisitorShim<'_> {
     }
 
     fn visit_some<D: Deserializer<'de>>(self, inner: D) -> Result<(), D::Error> {
-        Source::lend(Some(inner), |source| self.0.visit(Visit::Some(source)))
+        ErasedInput::wrap_and_read(Some(inner), |source| self.0.visit(Visit::Some(source)))
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, inner: D) -> Result<(), D::Error> {
-        Source::lend(Some(inner), |source| self.0.visit(Visit::Newtype(source)))
+        ErasedInput::wrap_and_read(Some(inner), |source| self.0.visit(Visit::Newtype(source)))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, seq: A) -> Result<(), A::Error> {
-        Source::lend(seq, |source| self.0.visit(Visit::Seq(source)))
+        ErasedInput::wrap_and_read(seq, |source| self.0.visit(Visit::Seq(source)))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
-        Source::lend(map, |source| self.0.visit(Visit::Map(source)))
+        ErasedInput::wrap_and_read(map, |source| self.0.visit(Visit::Map(source)))
     }
 }
 
 // === Errors ===
 
-/// An error on its way from a visitor to the deserializer.
+/// The error type of the type-erased deserializer. It is converted back to the concrete deserializer's
+/// error type before that deserializer sees it.
 #[derive(Debug, thiserror::Error)]
 #[error("{self:?}")]
 enum Error {
-    /// The deserializer has failed, and its [`Source`] holds the error.
+    /// The deserializer has failed, and its [`ErasedInput`] holds the error.
     OfSource,
     Protocol,
     OfVisitor(Box<VisitorError>),
 }
 
-/// A call of a constructor of [`de::Error`], which deserializers word and locate in their own way.
+/// An error that a visitor raised, stored as the [`de::Error`] constructor that it called and the
+/// arguments. The call is repeated on the concrete deserializer's error type, which supplies its own
+/// wording and position.
 #[derive(Debug)]
 enum VisitorError {
     Custom(String),
-    InvalidType(Found, String),
-    InvalidValue(Found, String),
+    InvalidType(OwnedUnexpected, String),
+    InvalidValue(OwnedUnexpected, String),
     InvalidLength(usize, String),
     UnknownVariant(String, Names),
     UnknownField(String, Names),
     MissingField(&'static str),
 }
 
-/// An owned [`Unexpected`]. serde_json has its own words for the first two variants.
+/// An owned copy of serde's [`Unexpected`], the offending value in a type error. `Unit` and `Float` are not
+/// stored as text, because serde_json words them in its own way.
 #[derive(Debug)]
-enum Found {
+enum OwnedUnexpected {
     Unit,
     Float(f64),
     Other(String),
 }
 
 impl Error {
-    fn restore<E: de::Error>(self, source_error: Option<E>) -> E {
+    fn into_deserializer_error<E: de::Error>(self, source_error: Option<E>) -> E {
         let Self::OfVisitor(error) = self else {
-            return source_error.unwrap_or_else(|| E::custom(PROTOCOL));
+            return source_error.unwrap_or_else(|| E::custom(NOT_ONE_VALUE_MESSAGE));
         };
         match *error {
             VisitorError::Custom(message) => E::custom(message),
@@ -392,11 +407,11 @@ impl de::Error for Error {
     }
 
     fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
-        VisitorError::InvalidType(Found::new(found), expected.to_string()).into()
+        VisitorError::InvalidType(OwnedUnexpected::new(found), expected.to_string()).into()
     }
 
     fn invalid_value(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
-        VisitorError::InvalidValue(Found::new(found), expected.to_string()).into()
+        VisitorError::InvalidValue(OwnedUnexpected::new(found), expected.to_string()).into()
     }
 
     fn invalid_length(len: usize, expected: &dyn Expected) -> Self {
@@ -416,7 +431,7 @@ impl de::Error for Error {
     }
 }
 
-impl Found {
+impl OwnedUnexpected {
     fn new(found: Unexpected<'_>) -> Self {
         match found {
             Unexpected::Unit => Self::Unit,

@@ -24,14 +24,15 @@ const EXAMPLE: &str = "write it as http:/healthz interval=2s timeout=1s rise=2 f
 
 /// Maximum value of a health check's `rise` and `fall`: the number of consecutive successes or
 /// failures that mark a backend up or down.
-const MAX_THRESHOLD: u32 = 100;
+const MAX_RISE_OR_FALL_COUNT: u32 = 100;
 /// Maximum length of the path of an HTTP check.
 const MAX_PATH_BYTES: usize = 2_048;
 /// Maximum length of the text that a response body must contain.
 const MAX_BODY_BYTES: usize = 256;
-/// Maximum number of statuses and ranges of statuses in one check.
+/// Maximum number of HTTP status codes and ranges of codes that one health check may list as healthy.
 const MAX_STATUS_RANGES: usize = 16;
-/// Maximum length of the option `ca`, whose certificates are parsed for every check.
+/// Maximum length in bytes of the base64 CA bundle in a health check's option `ca`. It is limited because
+/// the certificates are parsed for every probe.
 const MAX_CA_BYTES: usize = 16_384;
 
 /// Parses a one-line health check: the probe, followed by options in any order.
@@ -153,9 +154,9 @@ pub(crate) fn set_health_check_option(
         "fall" => check.fall = parse_rise_or_fall_count(value)?,
         "port" => check.port = Some(parse_port(value)?),
         "close_connections" => check.close_connections = Some(parse_boolean(key, value)?),
-        "status" => require_http(check, key)?.statuses = parse_statuses(value)?,
-        "body" => require_http(check, key)?.body = Some(parse_body(value)?),
-        "server_name" => require_http(check, key)?.server_name = Some(parse_server_name(value)?),
+        "status" => require_http_probe(check, key)?.statuses = parse_statuses(value)?,
+        "body" => require_http_probe(check, key)?.body = Some(parse_body(value)?),
+        "server_name" => require_http_probe(check, key)?.server_name = Some(parse_server_name(value)?),
         "ca" => require_tls(check, key)?.trust = ProbeTrust::CaPem(parse_inline_ca(value)?),
         "verify" if value == "false" => require_tls(check, key)?.trust = ProbeTrust::Unverified,
         "verify" => {
@@ -164,8 +165,8 @@ pub(crate) fn set_health_check_option(
                 "write false, or leave it out and give a CA",
             ));
         }
-        "type" => require_dns(check, key)?.record_type = parse_record_type(value)?,
-        "transport" => require_dns(check, key)?.over_tcp = parse_is_tcp(value)?,
+        "type" => require_dns_probe(check, key)?.record_type = parse_record_type(value)?,
+        "transport" => require_dns_probe(check, key)?.over_tcp = parse_transport_is_tcp(value)?,
         "command" | "ca_file" | "client_cert_file" | "client_key_file" => {
             return Err(ValidationError::new(
                 format!("{key} names a file of the host, which only the configuration file may do"),
@@ -183,7 +184,7 @@ pub(crate) fn set_health_check_option(
     Ok(())
 }
 
-fn require_http<'a>(
+fn require_http_probe<'a>(
     check: &'a mut HealthCheck,
     key: &str,
 ) -> Result<&'a mut HttpProbe, ValidationError> {
@@ -198,13 +199,13 @@ pub(crate) fn require_tls<'a>(
     check: &'a mut HealthCheck,
     key: &str,
 ) -> Result<&'a mut ProbeTls, ValidationError> {
-    let tls = require_http(check, key)
+    let tls = require_http_probe(check, key)
         .ok()
         .and_then(|http| http.tls.as_mut());
     tls.ok_or_else(|| misplaced_option_error(key, "https"))
 }
 
-fn require_dns<'a>(
+fn require_dns_probe<'a>(
     check: &'a mut HealthCheck,
     key: &str,
 ) -> Result<&'a mut DnsProbe, ValidationError> {
@@ -221,8 +222,9 @@ fn misplaced_option_error(key: &str, kinds: &str) -> ValidationError {
     )
 }
 
-/// Rejects an HTTPS check unless exactly one option says how to verify the server. `choices` lists
-/// those options in the syntax of the source.
+/// Rejects an HTTPS health check unless exactly one option, such as `ca` or `verify`, says how to verify
+/// the server's certificate. `given` is the number of such options that are set, and `choices` lists the
+/// possible ones for the error message.
 pub(crate) fn require_one_trust_option(
     check: &HealthCheck,
     given: usize,
@@ -264,7 +266,7 @@ fn parse_inline_ca(text: &str) -> Result<Vec<u8>, ValidationError> {
     })
 }
 
-/// Parses a list of statuses and ranges, such as `200,300-399`.
+/// Parses a list of HTTP status codes and ranges of codes, such as `200,300-399`.
 fn parse_statuses(text: &str) -> Result<Vec<RangeInclusive<u16>>, ValidationError> {
     let parse_range = |range: &str| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
@@ -322,7 +324,7 @@ fn parse_boolean(key: &str, text: &str) -> Result<bool, ValidationError> {
     })
 }
 
-fn parse_is_tcp(transport: &str) -> Result<bool, ValidationError> {
+fn parse_transport_is_tcp(transport: &str) -> Result<bool, ValidationError> {
     match transport {
         "tcp" => Ok(true),
         "udp" => Ok(false),
@@ -357,10 +359,10 @@ fn parse_port(text: &str) -> Result<u16, ValidationError> {
 
 fn parse_rise_or_fall_count(text: &str) -> Result<u32, ValidationError> {
     match text.parse() {
-        Ok(count @ 1..=MAX_THRESHOLD) => Ok(count),
+        Ok(count @ 1..=MAX_RISE_OR_FALL_COUNT) => Ok(count),
         _ => Err(ValidationError::new(
             format!("`{text}` is not a number of checks"),
-            format!("use a number from 1 to {MAX_THRESHOLD}"),
+            format!("use a number from 1 to {MAX_RISE_OR_FALL_COUNT}"),
         )),
     }
 }

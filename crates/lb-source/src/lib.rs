@@ -1,6 +1,6 @@
 //! Configuration sources: the Kubernetes API, manifest files, a configuration file, or flags.
 //!
-//! Every source is translated into one [`DesiredState`] state. Kubernetes objects are validated
+//! Every source is translated into one [`DesiredState`]. Kubernetes objects are validated
 //! individually, and an invalid object falls back to its last valid version. A configuration file
 //! is accepted or rejected as a whole; if it is rejected, the previous configuration stays applied.
 
@@ -262,8 +262,9 @@ pub struct ConfigWarning {
     pub message: String,
     /// Whether the current version of the object was rejected as invalid.
     pub object_rejected: bool,
-    /// Whether the entry cannot do what its author means, so that `naru check` fails. The agent still
-    /// loads the source, because earlier releases did and its other entries work.
+    /// Whether the warning is about a configuration entry that cannot work as intended, such as an IPv4
+    /// frontend with only IPv6 backends. `naru check` then fails. The agent still loads the source, because
+    /// earlier releases did and its other entries work.
     pub is_mistake: bool,
 }
 
@@ -343,14 +344,14 @@ impl ObjectDiagnostics<'_> {
     }
 }
 
-/// The problems and warnings collected while loading a source.
+/// The validation errors (`problems`) and warnings collected while loading a configuration source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Diagnostics {
     pub(crate) problems: Vec<ConfigProblem>,
     pub(crate) warnings: Vec<ConfigWarning>,
-    /// The mistakes among the warnings, in the form that a rejected source reports. They may be the
-    /// cause of its problems.
-    mistakes: Vec<ConfigProblem>,
+    /// Copies, in the form of errors, of the warnings about entries that cannot work as intended. If the
+    /// source is rejected, they are reported with its errors, because they may be the cause.
+    unworkable_entries: Vec<ConfigProblem>,
 }
 
 impl Diagnostics {
@@ -397,8 +398,9 @@ impl Diagnostics {
         });
     }
 
-    /// Records a warning with [`ConfigWarning::is_mistake`].
-    pub(crate) fn add_mistake(
+    /// Records a warning about a configuration entry that cannot work as intended. It makes `naru check`
+    /// fail, but does not stop the agent from loading the source. See [`ConfigWarning::is_mistake`].
+    pub(crate) fn warn_of_unworkable_entry(
         &mut self,
         origin: &SourceLocation,
         object: &str,
@@ -412,7 +414,7 @@ impl Diagnostics {
             object_rejected: false,
             is_mistake: true,
         });
-        self.mistakes.push(ConfigProblem {
+        self.unworkable_entries.push(ConfigProblem {
             origin: origin.clone(),
             object_name: object.to_owned(),
             conflicting_object_name: String::new(),
@@ -450,7 +452,7 @@ impl Diagnostics {
                 warnings: self.warnings,
             })
         } else {
-            self.problems.append(&mut self.mistakes);
+            self.problems.append(&mut self.unworkable_entries);
             self.problems.sort();
             self.problems.dedup();
             Err(RejectedSource {

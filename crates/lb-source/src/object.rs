@@ -37,14 +37,15 @@ pub(crate) trait KubeObject {
     fn last_modified(&self) -> Option<&Time>;
 }
 
-/// A parsed object of any kind.
+/// A parsed Kubernetes object as a trait object, so that objects of different kinds can be iterated
+/// together.
 pub(crate) trait StoredObject {
     /// Returns the object's address in memory, which tells versions of one object apart.
     fn address(&self) -> usize;
 
-    /// Returns `Kind namespace/name` as the messages about a manifest have it: with the namespace
-    /// `default` also for cluster-scoped kinds.
-    fn manifest_name(&self) -> String;
+    /// Returns the object's name as it appears in diagnostics about manifests: `Kind namespace/name`.
+    /// Cluster-scoped kinds get the namespace `default`.
+    fn name_in_diagnostics(&self) -> String;
 }
 
 impl<T: KubeObject> StoredObject for WithOrigin<T> {
@@ -52,7 +53,7 @@ impl<T: KubeObject> StoredObject for WithOrigin<T> {
         std::ptr::from_ref(self).addr()
     }
 
-    fn manifest_name(&self) -> String {
+    fn name_in_diagnostics(&self) -> String {
         let mut key = self.object.key();
         if key.namespace.is_empty() {
             key.namespace = "default".to_owned();

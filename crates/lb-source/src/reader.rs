@@ -46,8 +46,8 @@ impl ConfigFileReloader {
         }
     }
 
-    /// Returns a job that saves the last valid versions of manifest objects for the next agent, if
-    /// there are any. The job blocks on file I/O.
+    /// Returns a closure that saves the last valid versions of manifest objects for use after a restart, or
+    /// `None` if there is nothing to save. The closure blocks on file I/O.
     pub(super) fn prepare_save(&mut self) -> Option<impl FnOnce() + use<>> {
         match self {
             Self::Manifests(directory) => directory.prepare_save(),
@@ -63,8 +63,9 @@ impl ConfigFileReloader {
         }
     }
 
-    /// Returns a job that lists a manifest directory for [`Self::find_changes`]. The job blocks on
-    /// file I/O.
+    /// Returns a closure that lists the manifest files with their `stat` data, as input for
+    /// [`Self::find_changes`]. For a configuration file, the listing is empty. The closure blocks on file
+    /// I/O.
     pub(super) fn prepare_poll(&self) -> impl FnOnce() -> DirectoryListing + use<> {
         let list_files = match self {
             Self::Manifests(directory) => Some(directory.prepare_poll()),

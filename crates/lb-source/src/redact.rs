@@ -3,9 +3,9 @@
 //! Such input has no known structure: a typo can turn a password into a key, a tag or a part of
 //! another value. So a message repeats no value at all from a document that may hold a password.
 
-/// Parts of words that occur in every document with a BGP password. There are several for each kind
-/// of document, so that a typo in one of them does not matter.
-const BGP_WORDS: [&str; 7] = [
+/// Substrings that mark a YAML or JSON document as possibly holding a BGP password. Each kind of such
+/// document contains several of them, so that a typo in one does not matter.
+const PASSWORD_DOCUMENT_MARKERS: [&str; 7] = [
     "passw",
     "secret",
     "basic-auth",
@@ -15,8 +15,8 @@ const BGP_WORDS: [&str; 7] = [
     "routers",
 ];
 
-/// The beginnings of the messages that name a key, each with the text that follows the key.
-const KEY_MESSAGES: [(&str, &str); 2] = [
+/// The deserializer's error messages that quote a mapping key, each as the text before and after the key.
+const MESSAGES_QUOTING_A_KEY: [(&str, &str); 2] = [
     ("unknown field `", "`, expected"),
     ("duplicate mapping key `", "` is not allowed"),
 ];
@@ -24,7 +24,7 @@ const KEY_MESSAGES: [(&str, &str); 2] = [
 /// Returns whether the text of a document may hold a password, so that no message may quote it.
 pub(crate) fn may_hold_password(document: &str) -> bool {
     let document = document.to_ascii_lowercase();
-    BGP_WORDS.iter().any(|word| document.contains(word))
+    PASSWORD_DOCUMENT_MARKERS.iter().any(|word| document.contains(word))
 }
 
 /// Removes the quoted input from a deserializer's error message, if `document` may hold a password.
@@ -33,7 +33,7 @@ pub(crate) fn redact_decode_error(message: String, document: &str) -> String {
     if !may_hold_password(document) || message.starts_with("missing field `") {
         return message;
     }
-    for (prefix, suffix) in KEY_MESSAGES {
+    for (prefix, suffix) in MESSAGES_QUOTING_A_KEY {
         let rest = message.strip_prefix(prefix);
         if let Some((key, rest)) = rest.and_then(|rest| rest.rsplit_once(suffix)) {
             let key = if is_field_name(key, document) {
@@ -61,8 +61,9 @@ pub(crate) fn redact_decode_error(message: String, document: &str) -> String {
     first_to_last_quote.unwrap_or(message)
 }
 
-/// Returns whether `key` is a word that the document uses as a key with a value. YAML also reads
-/// `{password:abc}` and the end of `{password: abc,def}` as keys, but without a value.
+/// Returns whether `key` is a single word that `document` uses as a mapping key with a value, so that an
+/// error message may safely quote it. A typo can turn a password into a key without a value, as in
+/// `{password:abc}` or `{password: abc,def}`.
 fn is_field_name(key: &str, document: &str) -> bool {
     let is_word = key
         .chars()

@@ -11,7 +11,8 @@ use lb_model::{Endpoint, Frontend, FrontendPorts, Service, SnatSourceKind};
 
 use crate::duration::parse_duration_or_seconds;
 
-/// The notation for all ports of a frontend, and for a backend that gets the port of the client.
+/// The wildcard port. In a frontend it means all ports. In a backend it means that the destination port of
+/// the client's packet is kept.
 const ALL_PORTS: &str = "*";
 /// Maximum weight of an endpoint.
 pub(crate) const MAX_WEIGHT: u32 = 1_000;
@@ -33,8 +34,9 @@ impl ValidationError {
         }
     }
 
-    /// Puts the whole value in front of a message about one of its parts.
-    fn quoting(self, text: &str) -> Self {
+    /// Prefixes the error message with `text` in backquotes. `text` is the whole input, such as `IP:PORT`,
+    /// of which the message concerns one part.
+    fn prefix_with_input(self, text: &str) -> Self {
         Self::new(format!("`{text}`: {}", self.message), self.remedy)
     }
 }
@@ -204,7 +206,7 @@ fn split_ip_and_port<P>(
             });
         }
     };
-    let port = parse_port(port).map_err(|error| error.quoting(text))?;
+    let port = parse_port(port).map_err(|error| error.prefix_with_input(text))?;
     let ip = ip.trim_start_matches('[').trim_end_matches(']');
     if ip.is_empty() {
         return Err(ValidationError::new(
@@ -357,7 +359,8 @@ pub(crate) fn set_forwarding_mode(
     Ok(())
 }
 
-/// Rejects a plain server in mode `direct` whose port differs from the frontend port `from`.
+/// Rejects a backend whose port differs from the frontend port `from`, if it is reached in mode `direct`.
+/// That mode rewrites only the MAC address, so it cannot translate the port.
 pub(crate) fn reject_direct_port_rewrite(
     service: &Service,
     (addr, endpoint): (&SocketAddr, &Endpoint),
@@ -373,7 +376,8 @@ pub(crate) fn reject_direct_port_rewrite(
     ))
 }
 
-/// Rejects a health check of a port range that names no port, because the endpoints have none.
+/// Rejects the health check of a service on a port range unless the check specifies a port. The endpoints
+/// of such a service have no fixed port to probe.
 pub(crate) fn require_port_for_health_check_of_range(
     service: &Service,
 ) -> Result<(), ValidationError> {
@@ -386,8 +390,9 @@ pub(crate) fn require_port_for_health_check_of_range(
     }
 }
 
-/// Rejects a session affinity that would span more ports than the datapath links.
-pub(crate) fn validate_ports_of_affinity(count: usize) -> Result<(), ValidationError> {
+/// Rejects a session affinity that is shared by `count` ports and port ranges of a service, if that exceeds
+/// the datapath's limit, `MAX_LINKED_PORTS`.
+pub(crate) fn validate_affinity_port_count(count: usize) -> Result<(), ValidationError> {
     if count <= MAX_LINKED_PORTS {
         return Ok(());
     }
@@ -397,7 +402,8 @@ pub(crate) fn validate_ports_of_affinity(count: usize) -> Result<(), ValidationE
     ))
 }
 
-/// Parses the duration of a slow start.
+/// Parses the slow start duration, from 1s to 1h: the time in which a new backend ramps up to its full
+/// weight.
 pub(crate) fn parse_slow_start(text: &str) -> Result<Duration, ValidationError> {
     let allowed = Duration::from_secs(1)..=Duration::from_secs(3600);
     let duration = parse_duration_or_seconds(text);
@@ -411,7 +417,7 @@ pub(crate) fn parse_slow_start(text: &str) -> Result<Duration, ValidationError> 
         })
 }
 
-/// Parses the choice of the source address of `nat` flows.
+/// Parses the setting that selects the SNAT source address in forwarding mode `nat`: `node` or `vip`.
 pub(crate) fn parse_snat_source(text: &str) -> Result<SnatSourceKind, ValidationError> {
     SnatSourceKind::from_name(text.trim()).ok_or_else(|| {
         ValidationError::new(

@@ -1,4 +1,4 @@
-//! Translates services from a configuration file or from flags into the [`DesiredState`] state.
+//! Translates services from a configuration file or from flags into the [`DesiredState`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,8 @@ pub(super) struct ServiceDefinition {
     /// The service's settings other than name, frontend and backends, such as its algorithm and
     /// health check.
     pub(super) settings: Service,
-    /// The backends, each with the location of its definition. The port 0 stands for the client's.
+    /// The backends, each with the location of its definition. Port 0 means that the backend listens on the
+    /// port to which the client connected.
     pub(super) backends: Vec<(SourceLocation, SocketAddr, Endpoint)>,
 }
 
@@ -95,7 +96,7 @@ impl ServiceDefinition {
                 true => ("IPv4", "IPv6"),
                 false => ("IPv6", "IPv4"),
             };
-            diagnostics.add_mistake(
+            diagnostics.warn_of_unworkable_entry(
                 &self.origin,
                 &object,
                 &format!(
@@ -108,12 +109,13 @@ impl ServiceDefinition {
     }
 }
 
-/// The frontends that are taken, each with the location of its definition.
+/// The frontends (IP, port and protocol) of the services processed so far, each with the location of its
+/// definition. Used to detect duplicates and overlapping port ranges.
 #[derive(Default)]
-struct TakenFrontends(BTreeMap<Frontend, SourceLocation>);
+struct DefinedFrontends(BTreeMap<Frontend, SourceLocation>);
 
-impl TakenFrontends {
-    fn try_take(
+impl DefinedFrontends {
+    fn insert_unless_conflicting(
         &mut self,
         frontend: Frontend,
         origin: &SourceLocation,
@@ -125,13 +127,13 @@ impl TakenFrontends {
             ));
         }
         if frontend.is_range() {
-            self.check_room_for_range(&frontend)?;
+            self.check_range_count_and_overlap(&frontend)?;
         }
         self.0.insert(frontend, origin.clone());
         Ok(())
     }
 
-    fn check_room_for_range(&self, range: &Frontend) -> Result<(), ValidationError> {
+    fn check_range_count_and_overlap(&self, range: &Frontend) -> Result<(), ValidationError> {
         let all_ports = FrontendPorts {
             first: 0,
             last: Some(u16::MAX),
@@ -183,13 +185,13 @@ pub(super) fn build_desired_state(
         nodes,
         ..DesiredState::default()
     };
-    let mut taken = TakenFrontends::default();
+    let mut taken = DefinedFrontends::default();
     for entry in &entries {
         for &frontend in &entry.frontends {
             let object = format!("service {frontend}");
             let mut reporter = diagnostics.reporter_for(&entry.origin, &object);
             if reporter
-                .ok_or_report(taken.try_take(frontend, &entry.origin))
+                .ok_or_report(taken.insert_unless_conflicting(frontend, &entry.origin))
                 .is_none()
             {
                 continue;

@@ -44,7 +44,7 @@ pub const QUIET_PERIOD: Duration = Duration::from_millis(5);
 /// Interval at which the configuration files are polled with `stat`, to catch changes that inotify
 /// misses. It is lengthened if polling would take more than 1 % of the time.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const POLL_COST_FACTOR: u32 = 100;
+const MIN_POLL_INTERVAL_TO_DURATION_RATIO: u32 = 100;
 
 /// A delay so long that a timer with it never fires in practice.
 const NEVER: Duration = Duration::from_secs(1 << 30);
@@ -158,7 +158,7 @@ async fn watch_files(
                 }
                 Some(polled) = polls.join_next() => {
                     let Ok((listing, cost)) = polled else { return };
-                    next_poll = Instant::now() + POLL_INTERVAL.max(cost * POLL_COST_FACTOR);
+                    next_poll = Instant::now() + POLL_INTERVAL.max(cost * MIN_POLL_INTERVAL_TO_DURATION_RATIO);
                     let compare = move |reader: &mut ConfigFileReloader| reader.find_changes(&listing);
                     match run_reloader_on_blocking_thread(&mut reader, compare).await {
                         Some(Some(changes)) => break (Instant::now(), changes),

@@ -16,8 +16,8 @@ use serde_json::{Map, Value};
 
 use crate::{erased::Erased, redact};
 
-/// The depth below which values are skipped. No field that Naru reads is that deep, and serde_json
-/// fails at 128 levels, unless it skips them.
+/// The maximum nesting depth of decoded JSON. Deeper values are skipped: Naru reads no field that deep, and
+/// serde_json fails at 128 levels unless it skips them.
 const MAX_DEPTH: usize = 64;
 
 /// An object from the API server, or the reason why it is not a valid `K`.
@@ -29,7 +29,7 @@ pub(super) struct Decoded<K>(pub(super) Result<K, Box<UndecodableObject>>);
 pub(super) struct UndecodableObject {
     /// The object's name, namespace and resource version.
     pub(super) metadata: ObjectMeta,
-    /// The offending field and the cause.
+    /// The error message: the path of the field that cannot be decoded, and the cause.
     pub(super) error: String,
 }
 

@@ -39,8 +39,8 @@ use super::{
 /// Time limit for the initial list of all kinds. Kinds that are not listed by then are reported as
 /// errors.
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time to wait for the next watch event of a burst. It can be short because objects arrive
-/// complete, unlike a file that is being written.
+/// Debounce time: the objects are translated once no watch event has arrived for this long. It can be short
+/// because objects arrive complete, unlike a file that is being written.
 const QUIET_PERIOD: Duration = Duration::from_millis(2);
 /// Delay before retrying after the kubeconfig could not be loaded.
 const KUBECONFIG_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -115,7 +115,7 @@ impl KubeSource {
     ///
     /// # Errors
     ///
-    /// Fails in the same cases as [`Self::client`].
+    /// Fails if no kubeconfig or in-cluster configuration can be loaded.
     pub async fn client_without_read_timeout(&self) -> Result<Client, RejectedSource> {
         self.build_client(None).await
     }
@@ -252,7 +252,7 @@ impl KubeSource {
                         break;
                     }
                     () = &mut store_addresses => return,
-                    beside = wait_for_flag_change(&mut beside) => {
+                    beside = wait_for_next_channel_value(&mut beside) => {
                         store.set_coexists_with_kube_proxy(beside);
                         cache = kubernetes::TranslationCache::default();
                         detected_at = Instant::now();
@@ -301,7 +301,7 @@ impl KubeSource {
 
 /// Waits for the next value on the channel. Never returns if there is no channel or its sender is
 /// dropped.
-async fn wait_for_flag_change(channel: &mut Option<watch::Receiver<bool>>) -> bool {
+async fn wait_for_next_channel_value(channel: &mut Option<watch::Receiver<bool>>) -> bool {
     if let Some(receiver) = channel
         && receiver.changed().await.is_ok()
     {

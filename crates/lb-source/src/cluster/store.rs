@@ -57,7 +57,7 @@ pub(crate) struct ObjectStore {
     options: TranslateOptions,
     last_validation: Option<ObjectValidationResult>,
     /// The names (`Kind namespace/name`) of the objects that the last validation rejected.
-    rejected_labels: BTreeSet<String>,
+    rejected_object_names: BTreeSet<String>,
 }
 
 /// The priority of an object in a conflict with another object. The lower priority loses.
@@ -73,7 +73,8 @@ enum ConflictPriority {
     Accepted,
 }
 
-/// The objects that a validation pass has rejected.
+/// The outcome of validating all stored objects: the replacement selected for each invalid object, and the
+/// warnings about those objects.
 #[derive(Debug)]
 struct ObjectValidationResult {
     invalid_object_fallbacks: FallbacksByObjectName,
@@ -81,17 +82,17 @@ struct ObjectValidationResult {
     warnings: Vec<ConfigWarning>,
 }
 
-/// Evaluates an expression once for the table of each kind.
-macro_rules! each {
+/// Evaluates `$work` once for each Kubernetes kind, with `$table` bound to the store's table of that kind.
+macro_rules! for_each_table {
     ($store:expr, $table:ident => $work:expr) => {
-        each!(
+        for_each_table!(
             $store, $table => $work,
             services endpoints slices nodes namespaces pools l2_advertisements bgp_peers bgp_advertisements
             communities bfd_profiles credentials legacy_configs gateway_classes gateways tcp_routes udp_routes reference_grants
         )
     };
     ($store:expr, $table:ident => $work:expr, $($kind:ident)*) => {{
-        let ObjectStore { $($kind,)* options: _, last_validation: _, rejected_labels: _ } = $store;
+        let ObjectStore { $($kind,)* options: _, last_validation: _, rejected_object_names: _ } = $store;
         $({
             let $table = $kind;
             $work;
@@ -107,7 +108,7 @@ impl ObjectStore {
             ..Self::default()
         };
         store.endpoints.synced = true;
-        store.nodes.is_same_version = kubernetes::have_same_translation;
+        store.nodes.are_versions_equivalent = kubernetes::are_node_versions_equivalent;
         store.pools.http_codes_meaning_kind_unavailable = &[NOT_FOUND];
         store.l2_advertisements.http_codes_meaning_kind_unavailable = &[NOT_FOUND];
         // RBAC roles created before Naru supported BGP or the Gateway API do not allow these kinds.
@@ -231,9 +232,9 @@ impl ObjectStore {
         }
     }
 
-    /// Retranslates only the Services whose EndpointSlices changed, and returns the result with the
-    /// previous validation result, which still holds. Returns `None` if other objects changed or an
-    /// invalid object is affected.
+    /// Retranslates only the Services whose EndpointSlices changed. Returns the new desired state, and the
+    /// result of the previous validation, which still holds. Returns `None` if a full translation is
+    /// needed, for example because other objects changed or an invalid object is affected.
     fn translate_incrementally(
         &mut self,
         cache: &mut TranslationCache,
@@ -241,13 +242,13 @@ impl ObjectStore {
         let last = self.last_validation.take()?;
         let fallbacks = &last.invalid_object_fallbacks;
         let mut changed_kinds = 0;
-        each!(&*self, table => changed_kinds += usize::from(table.has_changed));
+        for_each_table!(&*self, table => changed_kinds += usize::from(table.has_changed));
         // A rejected EndpointSlice may conflict with a changed one, so validate everything again.
         let is_slice = |label: &String| label.starts_with(&*self.slices.kind_name());
         if changed_kinds > usize::from(self.slices.has_changed) || fallbacks.keys().any(is_slice) {
             return None;
         }
-        let (previous, changed) = self.slices.list_replaced_versions()?;
+        let (previous, changed) = self.slices.list_last_valid_and_current_versions()?;
         for slice in previous.iter().chain(&changed) {
             let service = slice.object.service.as_ref()?;
             if fallbacks.contains_key(&format_kind_and_name::<Service>(service)) {
@@ -265,7 +266,7 @@ impl ObjectStore {
         warnings: Vec<ConfigWarning>,
     ) -> LoadResult {
         self.record_valid_versions(&fallbacks);
-        self.rejected_labels = fallbacks.keys().cloned().collect();
+        self.rejected_object_names = fallbacks.keys().cloned().collect();
         let all_warnings = warnings
             .clone()
             .into_iter()
@@ -410,7 +411,7 @@ impl ObjectStore {
             Some(false) if fallbacks.get(label) == Some(&InvalidObjectFallback::LastValid) => {
                 ConflictPriority::Accepted
             }
-            Some(false) if self.rejected_labels.contains(label) => ConflictPriority::Rejected,
+            Some(false) if self.rejected_object_names.contains(label) => ConflictPriority::Rejected,
             Some(false) => ConflictPriority::Changed,
             None => ConflictPriority::New,
         }
@@ -466,13 +467,13 @@ impl ObjectStore {
     /// error.
     fn watch_states(&self) -> impl Iterator<Item = (Cow<'static, str>, bool, Option<&str>)> {
         let mut watches = Vec::new();
-        each!(self, table => watches.push((table.kind_name(), table.synced, table.watch_error.as_deref())));
+        for_each_table!(self, table => watches.push((table.kind_name(), table.synced, table.watch_error.as_deref())));
         watches.into_iter()
     }
 
     fn decode_warnings(&self) -> Vec<ConfigWarning> {
         let mut warnings = Vec::new();
-        each!(self, table => warnings.extend(table.decode_warnings()));
+        for_each_table!(self, table => warnings.extend(table.decode_warnings()));
         warnings
     }
 
@@ -504,12 +505,12 @@ impl ObjectStore {
     }
 
     fn record_valid_versions(&mut self, fallbacks: &FallbacksByObjectName) {
-        each!(self, table => table.record_valid_versions(fallbacks));
+        for_each_table!(self, table => table.record_valid_versions(fallbacks));
     }
 
     fn contains(&self, label: &str) -> bool {
         let mut found = false;
-        each!(self, table => found |= table.contains(label));
+        for_each_table!(self, table => found |= table.contains(label));
         found
     }
 
@@ -517,13 +518,13 @@ impl ObjectStore {
     /// last passed validation, or `None` if it never passed.
     fn is_unchanged_since_last_valid(&self, label: &str) -> Option<bool> {
         let mut result = None;
-        each!(self, table => result = result.or(table.is_unchanged_since_last_valid(label)));
+        for_each_table!(self, table => result = result.or(table.is_unchanged_since_last_valid(label)));
         result
     }
 
     fn last_modified(&self, label: &str) -> Option<&Time> {
         let mut time = None;
-        each!(self, table => time = time.or(table.last_modified(label)));
+        for_each_table!(self, table => time = time.or(table.last_modified(label)));
         time
     }
 }

@@ -20,7 +20,7 @@ pub(super) const NOT_FOUND: u16 = 404;
 /// The HTTP status returned when the service account may not list a kind.
 pub(super) const FORBIDDEN: u16 = 403;
 /// The HTTP status (410 Gone) returned when the resource version of a watch has expired.
-const EXPIRED: u16 = 410;
+const RESOURCE_VERSION_EXPIRED: u16 = 410;
 
 /// The cached Kubernetes objects of one kind, the replacements for the invalid ones, and the state
 /// of their watch.
@@ -28,8 +28,9 @@ const EXPIRED: u16 = 410;
 pub(super) struct ObjectTable<T> {
     /// HTTP status codes that mean that this optional kind is unavailable, and are not errors.
     pub(super) http_codes_meaning_kind_unavailable: &'static [u16],
-    /// Returns whether a new version of an object can be ignored in favour of the old one.
-    pub(super) is_same_version: fn(&WithOrigin<T>, &WithOrigin<T>) -> bool,
+    /// The function that tests whether the old and the new version of an object are equivalent for Naru. If
+    /// they are, the watch event with the new version is ignored.
+    pub(super) are_versions_equivalent: fn(&WithOrigin<T>, &WithOrigin<T>) -> bool,
     /// Whether any object has changed since the last validation.
     pub(super) has_changed: bool,
     /// The current objects, as the API server reports them.
@@ -42,10 +43,10 @@ pub(super) struct ObjectTable<T> {
     last_valid_versions: BTreeMap<ObjectKey, Option<Arc<WithOrigin<T>>>>,
     /// The objects received so far from a list request that is still in progress.
     objects_of_unfinished_list: BTreeMap<ObjectKey, Arc<WithOrigin<T>>>,
-    /// The reason for each object whose current version cannot be decoded. `objects` keeps the
+    /// The error message for each object whose current version cannot be decoded. `objects` keeps the
     /// previous version of such an object, if there is one.
     decode_errors: BTreeMap<ObjectKey, String>,
-    /// The decoding errors so far of a list request that is still in progress.
+    /// The errors of the undecodable objects received so far from a list request that is still in progress.
     decode_errors_of_unfinished_list: BTreeMap<ObjectKey, String>,
     /// Whether the initial list has completed.
     pub(super) synced: bool,
@@ -82,7 +83,7 @@ impl<T> Default for ObjectTable<T> {
     fn default() -> Self {
         Self {
             http_codes_meaning_kind_unavailable: &[],
-            is_same_version: |_, _| false,
+            are_versions_equivalent: |_, _| false,
             has_changed: false,
             objects: BTreeMap::new(),
             copies_without_invalid_fields: BTreeMap::new(),
@@ -221,7 +222,7 @@ impl<T: KubeObject> ObjectTable<T> {
             }
             Ok(Event::Apply((name, object))) => {
                 let stored = self.objects.get(&name);
-                if stored.is_some_and(|stored| (self.is_same_version)(stored, &object)) {
+                if stored.is_some_and(|stored| (self.are_versions_equivalent)(stored, &object)) {
                     return false;
                 }
                 self.has_changed = true;
@@ -254,7 +255,7 @@ impl<T: KubeObject> ObjectTable<T> {
                 return self.watch_error.take().is_some() || !was_synced;
             }
             // The watch has fallen behind and lists all objects again. This is not an error.
-            Err(watcher::Error::WatchError(status)) if status.code == EXPIRED => {}
+            Err(watcher::Error::WatchError(status)) if status.code == RESOURCE_VERSION_EXPIRED => {}
             Err(error) => {
                 let error = format_watch_error(&error);
                 let differs = self
@@ -275,9 +276,10 @@ impl<T: KubeObject> ObjectTable<T> {
         self.objects.values()
     }
 
-    /// Returns the last valid and the current version of each object whose current version has not been
-    /// accepted. Returns `None` if one of the two is missing.
-    pub(super) fn list_replaced_versions(&self) -> Option<(Objects<T>, Objects<T>)> {
+    /// Returns two lists for the objects that have changed since they last passed validation: their last
+    /// valid versions, and their current versions. Returns `None` if such an object has no valid version or
+    /// was deleted.
+    pub(super) fn list_last_valid_and_current_versions(&self) -> Option<(Objects<T>, Objects<T>)> {
         let versions = self.last_valid_versions.iter();
         versions
             .map(|(key, last_valid)| {
@@ -342,7 +344,8 @@ impl<T: KubeObject> ObjectTable<T> {
         }
     }
 
-    /// Records the version of each object that was just accepted as its last valid version.
+    /// Records, after a successful validation, the version of each object that was used as its last valid
+    /// version. `fallbacks` names the invalid objects, whose current version was not used.
     pub(super) fn record_valid_versions(&mut self, fallbacks: &FallbacksByObjectName) {
         self.has_changed = false;
         let objects = fallbacks
@@ -363,8 +366,9 @@ impl<T: KubeObject> ObjectTable<T> {
             .retain(|name, _| last_valid.contains_key(name));
     }
 
-    /// Stores the copy without invalid fields that `sanitize` makes of the object named by `label`.
-    /// Returns `false` if there is no such object or `sanitize` returns `None`.
+    /// Calls `sanitize` to remove the invalid fields from the object named by `label` (`Kind
+    /// namespace/name`), and stores the resulting copy. Returns `false` if there is no such object or
+    /// `sanitize` returns `None`.
     pub(super) fn store_copy_without_invalid_fields(
         &mut self,
         label: &str,

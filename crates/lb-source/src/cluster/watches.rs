@@ -288,7 +288,8 @@ where
     }
 }
 
-/// Converts an object to its stored form, or pairs its key with the reason why it cannot be decoded.
+/// Applies `convert` to an object from the API server, and pairs the result with its namespace and name.
+/// For an object that could not be decoded, returns its namespace and name with the error message.
 pub(super) fn to_decoded_object<K: Resource, T: KubeObject>(
     Decoded(object): Decoded<K>,
     convert: fn(K) -> T,
@@ -304,8 +305,9 @@ pub(super) fn to_decoded_object<K: Resource, T: KubeObject>(
     })
 }
 
-/// Converts an object to its stored form and pairs it with its key. Reduces `managedFields`, which
-/// is as large as the rest of the object, to the time of the last spec change.
+/// Applies `convert` to an object from the API server, and pairs the result with its namespace and name.
+/// Reduces `managedFields`, which is as large as the rest of the object, to the time of the last spec
+/// change.
 pub(super) fn to_keyed_object<K: Resource, T: KubeObject>(
     mut object: K,
     convert: fn(K) -> T,

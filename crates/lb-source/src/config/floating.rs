@@ -60,7 +60,7 @@ pub(super) fn parse_floating_groups(
                     .clone()
                     .filter(|_| address.is_link_local());
                 let earlier_line = line_by_ip.insert((ip, scope), text.referenced.line());
-                reject_taken_address(ip, earlier_line, nodes).map(|()| address)
+                reject_duplicate_or_node_address(ip, earlier_line, nodes).map(|()| address)
             });
             reporter.ok_or_report(text, address)
         });
@@ -68,7 +68,7 @@ pub(super) fn parse_floating_groups(
         let health_checks = entry.health_checks.iter().filter_map(|field| {
             let check = reject_close_connections(field.value.translate("", reporter))
                 .and_then(require_port)
-                .and_then(|check| reject_floating_target(check, &addresses));
+                .and_then(|check| reject_check_of_floating_address(check, &addresses));
             reporter.ok_or_report(field, check)
         });
         let group = FloatingGroup {
@@ -82,8 +82,9 @@ pub(super) fn parse_floating_groups(
     groups
 }
 
-/// Adds `group`, and joins it with the `groups` that have one of its link-local addresses on another
-/// interface. An address has one owner, so those groups can only move together.
+/// Adds a group of floating addresses to `groups`, and merges it with the earlier groups that have one of
+/// its link-local addresses on another interface. Only one node holds an address at a time, so those groups
+/// can only fail over together. Fails if their settings differ.
 fn add_group(
     groups: &mut Vec<FloatingGroup>,
     mut group: FloatingGroup,
@@ -153,7 +154,7 @@ fn parse_address(text: &str, has_interface: bool) -> Result<IpNet, ValidationErr
 }
 
 /// Rejects an address that the file has listed at `earlier_line`, or that belongs to a node.
-fn reject_taken_address(
+fn reject_duplicate_or_node_address(
     ip: IpAddr,
     earlier_line: Option<u64>,
     nodes: &BTreeMap<String, Node>,
@@ -171,7 +172,8 @@ fn reject_taken_address(
     }
 }
 
-/// Rejects a network check without a port, because there is no backend whose port it could use.
+/// Rejects a floating address's health check that has no port, unless it runs a command. There is no
+/// backend whose port the check could use.
 fn require_port(check: HealthCheck) -> Result<HealthCheck, ValidationError> {
     match check.port.is_some() || matches!(check.probe, HealthProbe::Command(_)) {
         true => Ok(check),
@@ -182,8 +184,9 @@ fn require_port(check: HealthCheck) -> Result<HealthCheck, ValidationError> {
     }
 }
 
-/// Rejects a check of one of the entry's own `addresses`. It would test the owner, and not this host.
-fn reject_floating_target(
+/// Rejects a health check whose target is one of the floating `addresses` that it guards. It would test
+/// whichever node holds that address, and not this host.
+fn reject_check_of_floating_address(
     check: HealthCheck,
     addresses: &[GroupAddress],
 ) -> Result<HealthCheck, ValidationError> {
@@ -199,7 +202,8 @@ fn reject_floating_target(
     }
 }
 
-/// Rejects the option that concerns backends, because Naru does not forward to a floating address.
+/// Rejects `close_connections: true` in a floating address's health check. That option closes the
+/// connections to an unhealthy backend, and a floating address has no backends.
 fn reject_close_connections(check: HealthCheck) -> Result<HealthCheck, ValidationError> {
     match check.close_connections {
         Some(true) => Err(ValidationError::new(

@@ -65,8 +65,8 @@ pub(super) fn deserialize_checks<'de, D: Deserializer<'de>>(
 }
 
 impl HealthCheckEntry {
-    /// Parses the check and reports its errors. If `frontend` is valid, the check must also suit
-    /// its protocol.
+    /// Parses the health check and reports its errors. `frontend` is the `IP:PORT` of the checked service,
+    /// whose protocol the check must suit. It is empty for the check of a floating address.
     pub(super) fn translate(
         &self,
         frontend: &str,
@@ -98,7 +98,7 @@ impl HealthCheckEntry {
         if let Some(address) = &fields.address {
             let is_of_service = !frontend.is_empty();
             check.address =
-                reporter.ok_or_report(address, parse_target(&address.value, is_of_service));
+                reporter.ok_or_report(address, parse_check_target_address(&address.value, is_of_service));
         }
         if !has_valid_probe {
             return check;
@@ -115,8 +115,9 @@ impl HealthCheckEntry {
     }
 }
 
-/// Parses the `address` to which the check of a floating address goes.
-fn parse_target(text: &str, is_of_service: bool) -> Result<IpAddr, ValidationError> {
+/// Parses the `address` field of a health check: the IP address to probe. Only the check of a floating
+/// address may have one, so this fails if `is_of_service` is set.
+fn parse_check_target_address(text: &str, is_of_service: bool) -> Result<IpAddr, ValidationError> {
     if is_of_service {
         return Err(ValidationError::new(
             "the check of a service goes to each backend, and cannot have an `address`",
@@ -231,7 +232,8 @@ impl HealthCheckFields {
     }
 }
 
-/// Sets an option that annotations have too, if the file gives it.
+/// Sets the option `key` of `check` if the configuration file has that `field`, and reports an invalid
+/// value. Uses the same parser as the annotation `naru.dev/health-check`.
 fn set_option<T: ToString>(
     check: &mut HealthCheck,
     key: &str,

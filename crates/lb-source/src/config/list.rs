@@ -12,10 +12,10 @@ use serde::{
 };
 use serde_saphyr::Spanned;
 
-/// The elements of a list, each with its position.
+/// The elements of a YAML list, each with its line and column in the file.
 pub(super) type Elements<T> = Vec<Spanned<T>>;
 
-/// A list with its position. `T` must not be a [`Spanned`] itself.
+/// A YAML list with its line and column in the file. `T` must not be a [`Spanned`] itself.
 pub(super) struct List<T>(pub(super) Spanned<Elements<T>>);
 
 enum OneOrMany<T> {
@@ -25,14 +25,16 @@ enum OneOrMany<T> {
 
 struct OneOrManyVisitor<T>(PhantomData<T>);
 
-/// Deserializes a field whose elements need their positions.
+/// Deserializes a YAML list, or a single value as a list of one. Each element keeps its position in the
+/// file, for error messages.
 pub(super) fn deserialize<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Elements<T>, D::Error> {
     Ok(deserialize_spanned(deserializer)?.value)
 }
 
-/// Deserializes a field that also needs its own position, because it may be empty.
+/// Deserializes a YAML list, or a single value as a list of one, with the position in the file of each
+/// element and of the list itself. An error about an empty list needs the latter.
 pub(super) fn deserialize_spanned<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Spanned<Elements<T>>, D::Error> {

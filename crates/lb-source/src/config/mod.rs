@@ -82,14 +82,16 @@ struct ConfigDocument {
     bgp: Option<BgpSection>,
 }
 
-/// Deserializes a field that is present as `Some`, even if it has no value.
+/// Deserializes an optional field as `Some` whenever its key is present. By default, serde would treat a
+/// key without a value like a missing key.
 fn deserialize_present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
 }
 
-/// Returns an example of the section of `text` that contains `line`, as the remedy for a syntax error.
+/// Returns a hint with an example of correct syntax, for an error in `line` of the configuration file
+/// `text`. The example shows `floating_addresses` if the line is in that section, and `services` otherwise.
 fn suggest_section_syntax(text: &str, line: u64) -> &'static str {
     let lines_up_to_error = text.lines().zip(1..=line).map(|(text, _)| text);
     let section_starts = lines_up_to_error.filter(|text| text.starts_with(char::is_alphabetic));
@@ -136,7 +138,7 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
     };
     for line in yaml::find_lines_with_tags(text) {
         let message = "YAML reads an unquoted `!` as a tag, and drops it from the value";
-        diagnostics.add_mistake(
+        diagnostics.warn_of_unworkable_entry(
             &SourceLocation::at_line(&file, line),
             "",
             message,

@@ -143,7 +143,7 @@ pub(super) fn parse_service(
     if let Some(field) = &service.session_affinity {
         parsed.affinity_timeout =
             reporter.ok_or_report(field, rules::parse_affinity_timeout(&field.value));
-        reporter.ok_or_report(field, rules::validate_ports_of_affinity(frontends.len()));
+        reporter.ok_or_report(field, rules::validate_affinity_port_count(frontends.len()));
     }
     let ranges = service.source_ranges.iter();
     let ranges =

@@ -91,7 +91,8 @@ pub(crate) struct Listener {
     pub(super) namespace_selector: Option<Selector>,
     /// The attached routes, oldest first.
     pub(super) routes: Vec<ObjectKey>,
-    /// The valid backends of the oldest attached route, which gets all traffic.
+    /// The valid backends of the oldest route that is attached to this listener. Only that route gets
+    /// traffic.
     pub(crate) backends: Vec<Backend>,
 }
 

@@ -261,8 +261,8 @@ impl StatusBuilder<'_> {
         conditions
     }
 
-    /// Returns a patch that sets the given status lists, or `None` if the object already has these
-    /// values.
+    /// Returns a patch that sets the fields in `status`, each of which is a JSON array. Returns `None` if
+    /// the object's status already has these values.
     fn patch_if_changed(&self, status: Value) -> Option<StatusPatch> {
         let ObjectIdentityAndStatus {
             key, api_version, ..

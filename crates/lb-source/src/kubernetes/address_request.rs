@@ -19,8 +19,8 @@ const IPS_ANNOTATION: &str = "loadBalancerIPs";
 const POOL_ANNOTATION: &str = "address-pool";
 const SHARING_ANNOTATION: &str = "allow-shared-ip";
 
-/// Returns whether this annotation can be invalid: `naru.dev/*` and `loadBalancerIPs`. Pool names
-/// and sharing keys accept any text.
+/// Returns whether Naru validates the value of this annotation, so that it can make a Service invalid. That
+/// is true of `naru.dev/*` and MetalLB's `loadBalancerIPs`. Pool names and sharing keys accept any text.
 pub(crate) fn can_annotation_be_invalid(annotation: &str) -> bool {
     let mut prefixes = METALLB_PREFIXES.iter();
     annotation.starts_with(super::annotations::PREFIX)

@@ -26,7 +26,7 @@ pub(super) struct ServiceAddresses {
     /// announce them.
     pub(super) external_ips: BTreeSet<IpAddr>,
     /// The subset of `external_ips` that another load balancer has assigned.
-    pub(super) foreign_ips: BTreeSet<IpAddr>,
+    pub(super) foreign_load_balancer_ips: BTreeSet<IpAddr>,
     /// `spec.clusterIPs`, unless they are left to kube-proxy.
     pub(super) cluster_ips: BTreeSet<IpAddr>,
     /// Whether Naru serves the node ports listed in the spec.
@@ -124,7 +124,7 @@ pub(super) fn parse_addresses(
                 external = &[];
             } else {
                 addresses.external_ips = address_request::ingress_ips_with_vip_mode(service);
-                addresses.foreign_ips.clone_from(&addresses.external_ips);
+                addresses.foreign_load_balancer_ips.clone_from(&addresses.external_ips);
             }
         }
         "NodePort" => {

@@ -125,8 +125,8 @@ impl EndpointWeights {
     }
 }
 
-/// Applies the `naru.dev/*` annotations to `service`, the template for all ports, and returns the
-/// endpoint weights.
+/// Parses the `naru.dev/*` annotations into `service`, which holds the settings shared by all ports of the
+/// Kubernetes Service. Returns the endpoint weights from `naru.dev/weights`.
 pub(super) fn apply_annotations(
     annotations: Option<&BTreeMap<String, String>>,
     service: &mut Service,
@@ -164,8 +164,8 @@ pub(super) fn apply_annotations(
     weights
 }
 
-/// Warns if a Service sets the size of a Maglev table that it cannot get. Maglev is the default for
-/// addresses that are advertised by BGP.
+/// Warns if a Service has the annotation `naru.dev/maglev-slots` but cannot use Maglev. It can if it
+/// selects that algorithm, or if it selects none and may be advertised by BGP, where Maglev is the default.
 pub(super) fn warn_of_unused_maglev_slots(
     annotations: Option<&BTreeMap<String, String>>,
     port: &Service,

@@ -24,7 +24,8 @@ pub struct TranslationCache {
     pub(super) entries: BTreeMap<ObjectKey, CachedServiceTranslation>,
     /// The output of the last translation, if it was successful.
     pub(super) last_output: Option<LoadedSource>,
-    /// The input of that translation, unless the caller gave only the changes.
+    /// The Kubernetes objects from which the last successful translation was made. `None` if the caller
+    /// passed only the changed EndpointSlices.
     pub(super) last_input: Option<Arc<KubernetesObjects>>,
     /// The Gateways and routes that were accepted or rejected when all objects were last
     /// translated.
@@ -32,15 +33,17 @@ pub struct TranslationCache {
     /// The served Gateway listeners, each with its backends and the diagnostics about their
     /// endpoints.
     pub(super) gateway_listeners: Vec<(ServiceName, Vec<Backend>, Diagnostics)>,
-    /// The backends of all listeners of each accepted Gateway, and whether it is too large.
+    /// For each accepted Gateway, the backends of all its listeners, and whether the Gateway was refused
+    /// for exceeding a size limit, such as the number of endpoints.
     pub(super) gateway_backends: Vec<(Vec<Backend>, bool)>,
-    /// The owners of the external IP frontends after the last successful translation.
+    /// The Service that got each frontend (IP, port and protocol) on an external IP in the last successful
+    /// translation. It keeps the frontend if another Service lists the same external IP.
     pub(super) external_ip_owners: ExternalIpOwners,
 }
 
 impl TranslationCache {
-    /// Inserts and returns the entry for a Service. Reuses the entry from `old_cache` if the inputs
-    /// are unchanged, and otherwise calls `translate`.
+    /// Caches and returns the translation of the Service `key`. Reuses the entry from `old_cache` if the
+    /// inputs are unchanged, and otherwise calls `translate`.
     pub(super) fn reuse_or_translate(
         &mut self,
         old_cache: &mut Self,

@@ -98,7 +98,8 @@ impl ServiceTranslationInputs {
         slices.chain(&self.legacy_slices)
     }
 
-    /// Counts the endpoints that are listed for a Service port, ready or not, without building them.
+    /// Counts the endpoints, ready or not, that the EndpointSlices list for a Service port. Does not parse
+    /// them, so that an oversized Service is cheap to refuse.
     pub(super) fn count_endpoints(&self, port: &ServicePort) -> usize {
         let name = port.name.as_deref().unwrap_or_default();
         let slices = self.all_slices();
@@ -107,7 +108,8 @@ impl ServiceTranslationInputs {
             .sum()
     }
 
-    /// Warns about the weights that match no endpoint.
+    /// Warns about each IP or pod name in the annotation `naru.dev/weights` that matches no endpoint of the
+    /// Service.
     pub(super) fn warn_of_unused_weights(
         &self,
         weights: &EndpointWeights,

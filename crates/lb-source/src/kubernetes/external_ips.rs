@@ -18,33 +18,37 @@ use crate::{ConfigWarning, Diagnostics, SourceLocation, object::KubeObject};
 
 type TranslatedServices = BTreeMap<ObjectKey, CachedServiceTranslation>;
 
-/// The kind of a Service's claim to a frontend, strongest first.
+/// The way in which a Service uses an IP address and port. If several Services use the same ones, the
+/// earlier variant takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum ClaimKind {
+enum FrontendUsage {
     ClusterIp,
     LoadBalancerIp,
     NodePort,
     ExternalIp,
 }
 
-/// A Service's claim to a frontend. The smallest claim wins.
+/// One Service's use of a frontend (IP, port and protocol) that other Services may use too. The fields are
+/// compared in order, and the Service with the smallest value gets the frontend.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim<'a> {
-    kind: ClaimKind,
+    kind: FrontendUsage,
     /// Whether the frontend belonged to no Service or to another one in the last translation.
     is_new: bool,
-    /// The time of the Service's last change, after a flag that sorts an unknown time last.
+    /// Whether the time of the Service's last change is unknown, and that time. The flag comes first so
+    /// that an unknown time sorts last, and loses a conflict.
     modified: (bool, Option<&'a Time>),
     service: &'a ObjectKey,
 }
 
-/// The Service that is served at each frontend that any Service has as an external IP.
+/// Maps each frontend (IP, port and protocol) from any Service's external IPs to the one Service that gets
+/// its traffic, and to the way in which that Service uses the address.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ExternalIpOwners(BTreeMap<Frontend, (ObjectKey, ClaimKind)>);
+pub(super) struct ExternalIpOwners(BTreeMap<Frontend, (ObjectKey, FrontendUsage)>);
 
 impl ExternalIpOwners {
-    /// Selects the owner of each frontend. `self` holds the owners so far, which win against other
-    /// external IPs.
+    /// Selects the Service that gets each frontend (IP, port and protocol) on an external IP. `self` is the
+    /// previous selection: among Services that list the same external IP, the previous winner keeps it.
     pub(super) fn select_new_owners(
         &self,
         services: &TranslatedServices,
@@ -67,9 +71,9 @@ impl ExternalIpOwners {
         for (key, entry) in services {
             let ports = entry.translated.ports.iter();
             for frontend in ports.flat_map(|(_, port)| &port.external_ip_frontends) {
-                let kind = match entry.translated.foreign_ips.contains(&frontend.addr.ip()) {
-                    true => ClaimKind::LoadBalancerIp,
-                    false => ClaimKind::ExternalIp,
+                let kind = match entry.translated.foreign_load_balancer_ips.contains(&frontend.addr.ip()) {
+                    true => FrontendUsage::LoadBalancerIp,
+                    false => FrontendUsage::ExternalIp,
                 };
                 if let Some(claim) = build_claim(key, frontend, kind) {
                     let winner = winners.entry(*frontend).or_insert(claim);
@@ -103,13 +107,14 @@ impl ExternalIpOwners {
         )
     }
 
-    /// Returns a port of the Service `key` without the external IP frontends that it has lost.
-    pub(super) fn remove_lost_frontends(
+    /// Returns `port` of the Service `key` without the frontends on external IPs that conflict resolution
+    /// has given to other Services.
+    pub(super) fn remove_frontends_of_other_services(
         &self,
         key: &ObjectKey,
         port: &Arc<Service>,
     ) -> Arc<Service> {
-        let is_lost = |frontend: &Frontend| self.find_rival(key, frontend).is_some();
+        let is_lost = |frontend: &Frontend| self.find_other_owning_service(key, frontend).is_some();
         let mut port = Arc::clone(port);
         if port.external_ip_frontends.iter().any(is_lost) {
             Arc::make_mut(&mut port)
@@ -119,8 +124,9 @@ impl ExternalIpOwners {
         port
     }
 
-    /// Adds one warning for the Service `key` if it has lost frontends.
-    pub(super) fn report_lost_frontends(
+    /// Adds one warning for the Service `key` if any of its frontends on external IPs was given to another
+    /// Service.
+    pub(super) fn report_frontends_of_other_services(
         &self,
         (key, origin): (&ObjectKey, &SourceLocation),
         ports: &[(ServiceName, Arc<Service>)],
@@ -130,15 +136,15 @@ impl ExternalIpOwners {
             .iter()
             .flat_map(|(_, port)| &port.external_ip_frontends);
         let mut lost =
-            frontends.filter_map(|frontend| Some((frontend, self.find_rival(key, frontend)?)));
+            frontends.filter_map(|frontend| Some((frontend, self.find_other_owning_service(key, frontend)?)));
         let Some((frontend, (owner, kind))) = lost.next() else {
             return;
         };
         let role = match kind {
-            ClaimKind::ClusterIp => "the cluster IP",
-            ClaimKind::LoadBalancerIp => "the load balancer IP",
-            ClaimKind::NodePort => "a node port",
-            ClaimKind::ExternalIp => "an external IP",
+            FrontendUsage::ClusterIp => "the cluster IP",
+            FrontendUsage::LoadBalancerIp => "the load balancer IP",
+            FrontendUsage::NodePort => "a node port",
+            FrontendUsage::ExternalIp => "an external IP",
         };
         let others = match lost.count() {
             0 => String::new(),
@@ -158,27 +164,28 @@ impl ExternalIpOwners {
         });
     }
 
-    fn find_rival(&self, key: &ObjectKey, frontend: &Frontend) -> Option<&(ObjectKey, ClaimKind)> {
+    fn find_other_owning_service(&self, key: &ObjectKey, frontend: &Frontend) -> Option<&(ObjectKey, FrontendUsage)> {
         self.0.get(frontend).filter(|(owner, _)| owner != key)
     }
 }
 
-/// Lists the frontends that were assigned to a Service and could be external IPs of others. Cluster
-/// IPs and node ports come from the spec, because they are taken even if kube-proxy serves them.
+/// Lists a Service's frontends on load balancer IPs, cluster IPs and node ports, which take precedence over
+/// other Services' external IPs. Cluster IPs and node ports come from the spec, because they are taken even
+/// if kube-proxy serves them.
 fn list_assigned_frontends(
     entry: &CachedServiceTranslation,
     external_ips: &BTreeSet<IpAddr>,
     node_ips: &[IpAddr],
-) -> Vec<(Frontend, ClaimKind)> {
+) -> Vec<(Frontend, FrontendUsage)> {
     let ports = entry.translated.ports.iter();
     let load_balancer = ports.flat_map(|(_, port)| &port.frontends);
     let mut frontends: Vec<_> = load_balancer
-        .map(|frontend| (*frontend, ClaimKind::LoadBalancerIp))
+        .map(|frontend| (*frontend, FrontendUsage::LoadBalancerIp))
         .collect();
     let ports = entry.translated.ports.iter();
     let on_cluster_ips = ports.flat_map(|(_, port)| &port.cluster_ip_frontends);
     let ranges = on_cluster_ips.filter(|frontend| frontend.is_range());
-    frontends.extend(ranges.map(|range| (*range, ClaimKind::ClusterIp)));
+    frontends.extend(ranges.map(|range| (*range, FrontendUsage::ClusterIp)));
     let Some(spec) = &entry.input.service.object.spec else {
         return frontends;
     };
@@ -212,13 +219,13 @@ fn list_assigned_frontends(
             &cluster_ips,
             Some(port.number),
             port.protocol,
-            ClaimKind::ClusterIp,
+            FrontendUsage::ClusterIp,
         );
-        add(node_ips, port.node_port, port.protocol, ClaimKind::NodePort);
+        add(node_ips, port.node_port, port.protocol, FrontendUsage::NodePort);
     }
     let health_port = spec
         .health_check_node_port
         .and_then(|port| u16::try_from(port).ok());
-    add(node_ips, health_port, Protocol::Tcp, ClaimKind::NodePort);
+    add(node_ips, health_port, Protocol::Tcp, FrontendUsage::NodePort);
     frontends
 }

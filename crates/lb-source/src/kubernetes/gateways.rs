@@ -120,7 +120,8 @@ impl TranslationCache {
         self.gateway_evaluation = plan.into();
     }
 
-    /// Counts the endpoints of the Service ports that `backends` refer to, without building them.
+    /// Counts the endpoints of the Service ports that a route's `backends` refer to. Does not parse them,
+    /// so that an oversized Gateway is cheap to refuse.
     fn count_backend_endpoints(&self, backends: &[Backend]) -> usize {
         let counts = backends.iter().filter_map(|backend| {
             let input = &self.entries.get(&backend.service)?.input;

@@ -31,8 +31,8 @@ impl TranslationCache {
         Some(loaded)
     }
 
-    /// Updates the last translation for new versions of some EndpointSlices. Returns `None` if a full
-    /// translation is required.
+    /// Updates the cached desired state after the EndpointSlices `previous` were replaced by their new
+    /// versions `changed`, and returns it. Returns `None` if a full translation is required.
     pub(crate) fn replace_endpoint_slices(
         &mut self,
         (previous, changed): (&EndpointSlices, &EndpointSlices),
@@ -91,7 +91,7 @@ impl TranslationCache {
             for (name, port) in &ports {
                 loaded.desired.services.insert(
                     name.clone(),
-                    self.external_ip_owners.remove_lost_frontends(key, port),
+                    self.external_ip_owners.remove_frontends_of_other_services(key, port),
                 );
             }
             (entry.input, entry.translated.ports) = (input, ports);
@@ -103,8 +103,9 @@ impl TranslationCache {
 }
 
 impl KubernetesObjects {
-    /// Returns the part of the EndpointSlice list that differs, both from `self` and from `newer`.
-    /// Returns `None` if slices were added or removed, or other objects changed.
+    /// Compares the EndpointSlice lists of `self` and `newer`, and returns the old and the new version of
+    /// the range in which they differ. Returns `None` if slices were added or removed, or other objects
+    /// changed.
     fn old_and_new_changed_endpoint_slices<'a>(
         &'a self,
         newer: &'a Self,

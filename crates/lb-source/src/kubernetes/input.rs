@@ -16,7 +16,8 @@ pub(super) struct ServiceTranslationInputs {
     pub(super) slices: Vec<Arc<WithOrigin<CompactEndpointSlice>>>,
     /// The Service's Endpoints object. Set only if it has no EndpointSlices.
     pub(super) legacy_endpoints: Option<Arc<WithOrigin<Endpoints>>>,
-    /// The subsets of `legacy_endpoints`, converted once for all ports.
+    /// The Service's Endpoints object, converted to one EndpointSlice for each of its `subsets`. It is
+    /// stored so that the conversion is not repeated for each port.
     pub(super) legacy_slices: Vec<CompactEndpointSlice>,
     /// Whether load balancer IPs are allocated from pools.
     pub(super) allocate_only_from_pools: bool,
@@ -44,9 +45,11 @@ pub(super) struct TranslatedService {
     /// The request for load balancer IPs, if Naru is the Service's load balancer. The caller fills
     /// in the namespace labels.
     pub(super) address_request: Option<Arc<lb_model::AddressRequest>>,
-    /// The addresses that another load balancer has assigned. The ports have them as external IPs.
-    pub(super) foreign_ips: BTreeSet<IpAddr>,
-    /// The limit that the Service exceeds, if any. It then has no ports.
+    /// The IPs that another load balancer has assigned to the Service. Naru serves them like
+    /// `spec.externalIPs`.
+    pub(super) foreign_load_balancer_ips: BTreeSet<IpAddr>,
+    /// The reason why the Service is refused, if it exceeds the limit on frontends, backends or source
+    /// ranges. `ports` is then empty.
     pub(super) refusal: Option<String>,
 }
 

@@ -1,5 +1,5 @@
 //! Translates Services, EndpointSlices, Endpoints, Nodes and MetalLB resources into the
-//! [`DesiredState`] state.
+//! [`DesiredState`].
 //!
 //! The objects can come from manifests or from API watches. Where Kubernetes leaves behaviour
 //! unspecified, the translation matches kube-proxy.
@@ -32,7 +32,7 @@ use lb_model::{DesiredState, Frontend, Labels, LoadBalancerName};
 pub use self::address_request::load_balancer_ingress;
 pub(super) use self::{
     address_request::can_annotation_be_invalid, incremental::all_ptr_eq,
-    nodes::have_same_translation, policies::has_valid_source_ranges,
+    nodes::are_node_versions_equivalent, policies::has_valid_source_ranges,
 };
 pub use self::{annotations::ANNOTATIONS, cache::TranslationCache, slice::CompactEndpointSlice};
 use super::{
@@ -187,7 +187,7 @@ impl KubernetesObjects {
             let before = current.len();
             current.extend(previous.iter().filter_map(|old| {
                 let missing = !present.contains(&old.object.key());
-                let restores = missing && filter(&old.origin, &old.manifest_name());
+                let restores = missing && filter(&old.origin, &old.name_in_diagnostics());
                 restores.then(|| Arc::clone(old))
             }));
             current.len() > before
@@ -412,8 +412,8 @@ fn translate_all(
     Ok(loaded)
 }
 
-/// Adds the ports of all translated Services to `desired`, without the external IP frontends that
-/// belong to other Services. Returns the owners of those frontends.
+/// Adds the ports of all translated Services to `desired`. If several Services use the same port of an
+/// external IP, only one of them keeps that frontend. Returns the Service selected for each such frontend.
 fn add_service_ports(
     cache: &TranslationCache,
     desired: &mut DesiredState,
@@ -430,11 +430,11 @@ fn add_service_ports(
                 .refused_services
                 .insert(service_name(), refusal.clone());
         }
-        let foreign_ips = translated.foreign_ips.iter();
+        let foreign_load_balancer_ips = translated.foreign_load_balancer_ips.iter();
         desired
             .unmanaged_service_addresses
-            .extend(foreign_ips.map(|&ip| (ip, service_name())));
-        owners.report_lost_frontends(
+            .extend(foreign_load_balancer_ips.map(|&ip| (ip, service_name())));
+        owners.report_frontends_of_other_services(
             (key, &entry.input.service.origin),
             &translated.ports,
             diagnostics,
@@ -442,7 +442,7 @@ fn add_service_ports(
         for (name, port) in &translated.ports {
             desired
                 .services
-                .insert(name.clone(), owners.remove_lost_frontends(key, port));
+                .insert(name.clone(), owners.remove_frontends_of_other_services(key, port));
         }
     }
     owners
@@ -485,7 +485,8 @@ impl fmt::Display for ExclusiveFrontendOrNodePort {
     }
 }
 
-/// Returns the entry of a port range that overlaps `claim`, if that is a port range too.
+/// Finds a port range in `owners` that overlaps the port range `claim` on the same IP address. Returns
+/// `None` if there is none, or if `claim` is not a port range.
 fn find_overlapping_range<'a, V>(
     owners: &'a BTreeMap<ExclusiveFrontendOrNodePort, V>,
     claim: &ExclusiveFrontendOrNodePort,

@@ -64,7 +64,7 @@ fn translate_node(node: &Node, reporter: &mut ObjectDiagnostics<'_>) -> lb_model
 
 /// Returns whether two versions of a Node differ only in fields that Naru does not read, such as the times
 /// of the kubelet's heartbeats.
-pub(crate) fn have_same_translation(old: &WithOrigin<Node>, new: &WithOrigin<Node>) -> bool {
+pub(crate) fn are_node_versions_equivalent(old: &WithOrigin<Node>, new: &WithOrigin<Node>) -> bool {
     let translate = |node: &WithOrigin<Node>| {
         let mut diagnostics = Diagnostics::default();
         let translated = translate_node(

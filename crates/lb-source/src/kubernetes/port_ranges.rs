@@ -66,7 +66,8 @@ fn parse_range_list(text: &str) -> Result<Vec<FrontendPorts>, ValidationError> {
     Ok(ranges)
 }
 
-/// Returns whether the Service's session affinity spans its `port_count` ports and its ranges.
+/// Returns whether session affinity keeps a client on one pod across all ports and port ranges of the
+/// Service, and not for each port separately. Reports an invalid `naru.dev/affinity-scope`.
 pub(super) fn affinity_spans_ports(
     annotations: Option<&Annotations>,
     template: &Service,
@@ -89,7 +90,7 @@ pub(super) fn affinity_spans_ports(
         )),
     };
     let checked = spans.and_then(|spans| match spans {
-        true => rules::validate_ports_of_affinity(port_count + ranges.len()).map(|()| true),
+        true => rules::validate_affinity_port_count(port_count + ranges.len()).map(|()| true),
         false => Ok(false),
     });
     let field = format!("annotation {AFFINITY_SCOPE}");
@@ -98,10 +99,10 @@ pub(super) fn affinity_spans_ports(
         .unwrap_or_default()
 }
 
-/// Builds the service for one range. Its endpoints are those of the `ports` with the same protocol,
-/// or of all ports if there is none.
+/// Builds the load-balanced service for one port range in `naru.dev/port-ranges`. It gets the endpoints of
+/// the Service's `ports` that have the range's protocol, or of all its ports if none has.
 ///
-/// External IPs get no range, because any user can choose them.
+/// The range is not served on `spec.externalIPs`, because any user can write any address there.
 pub(super) fn build_range_service(
     range: FrontendPorts,
     template: &Service,

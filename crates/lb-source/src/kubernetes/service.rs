@@ -59,7 +59,7 @@ pub(super) fn translate_service(
     template.health_check_node_port = template
         .health_check_node_port
         .filter(|_| !options.coexists_with_kube_proxy);
-    template.foreign_load_balancer_ips = addresses.foreign_ips.clone();
+    template.foreign_load_balancer_ips = addresses.foreign_load_balancer_ips.clone();
 
     let ports = spec.ports.as_deref().unwrap_or_default();
     if ports.is_empty() {
@@ -69,12 +69,12 @@ pub(super) fn translate_service(
         template.affinity_group = Some(key.to_string());
     }
     let mut ips_left_to_kube_proxy = BTreeSet::new();
-    if options.coexists_with_kube_proxy && !needs_own_backend_selection(&template, &weights) {
+    if options.coexists_with_kube_proxy && !needs_features_beyond_kube_proxy(&template, &weights) {
         // kube-proxy learns of a load balancer address only from the status.
         ips_left_to_kube_proxy = address_request::ingress_ips_with_vip_mode(object);
         ips_left_to_kube_proxy.extend(&addresses.external_ips);
     }
-    let size = measure_service((spec, ranges.len()), &addresses, &template, input);
+    let size = compute_service_size((spec, ranges.len()), &addresses, &template, input);
     if let Err(refusal) = size.check_limits() {
         return TranslatedService {
             refusal: Some(refusal),
@@ -220,13 +220,14 @@ pub(super) fn translate_service(
     TranslatedService {
         ports: services.collect(),
         address_request: balancer,
-        foreign_ips: addresses.foreign_ips,
+        foreign_load_balancer_ips: addresses.foreign_load_balancer_ips,
         refusal: None,
     }
 }
 
-/// Returns whether annotations ask for a selection of backends that kube-proxy does not have.
-fn needs_own_backend_selection(template: &lb_model::Service, weights: &EndpointWeights) -> bool {
+/// Returns whether the Service's annotations configure backend selection in a way that kube-proxy cannot
+/// provide: an algorithm, a health check, slow start, weights, or session affinity across ports.
+fn needs_features_beyond_kube_proxy(template: &lb_model::Service, weights: &EndpointWeights) -> bool {
     template.set_by_user.algorithm_is_set
         || template.health_check.is_some()
         || template.slow_start.is_some()
@@ -234,9 +235,9 @@ fn needs_own_backend_selection(template: &lb_model::Service, weights: &EndpointW
         || *weights != EndpointWeights::default()
 }
 
-/// Computes the size of a Service from its spec and its number of port ranges. Cluster IPs count even if kube-proxy serves them,
-/// so that all nodes get the same result.
-fn measure_service(
+/// Counts the frontends, backends and source ranges that a Service needs, for comparison with the size
+/// limits. Cluster IPs count even if kube-proxy serves them, so that all nodes get the same result.
+fn compute_service_size(
     (spec, range_count): (&ServiceSpec, usize),
     addresses: &ServiceAddresses,
     template: &lb_model::Service,
@@ -288,7 +289,8 @@ fn build_node_port(
     })
 }
 
-/// Returns whether packets for the port `from` can be sent to the target port of every endpoint.
+/// Returns whether packets for the port `from` can be sent to the target port of every endpoint. That is
+/// false only for SCTP with a different target port, because SCTP ports cannot be rewritten.
 fn can_forward_to_all_targets(
     from: u16,
     port: &ParsedPort,

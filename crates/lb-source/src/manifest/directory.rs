@@ -43,16 +43,17 @@ pub(crate) struct ManifestDirectory {
     files: BTreeMap<OsString, CachedFile>,
     /// The files that every scan examines again: they were unreadable, open for writing, or read
     /// within the resolution of their timestamps.
-    unsettled_files: BTreeSet<OsString>,
+    files_to_check_again: BTreeSet<OsString>,
     /// Files that may be only partially written, each with the time until which objects that
     /// disappeared from it are kept.
     partial_write_deadlines: BTreeMap<OsString, Instant>,
     cache: kubernetes::TranslationCache,
     last_valid_objects: LastValidObjects,
-    /// The copies of the last valid objects in the state directory, if there is one.
+    /// Saves the last valid version of each object in the state directory, for use after a restart. `None`
+    /// if there is no state directory.
     save_queue: Option<SaveQueue>,
-    /// Whether the previous agent's last valid objects have been read, which the first successful
-    /// scan does.
+    /// Whether the last valid object versions that were saved before the agent restarted have been read
+    /// from the state directory. That happens after the first successful scan of the manifests.
     has_restored_objects: bool,
 }
 
@@ -102,7 +103,7 @@ impl ManifestDirectory {
             only_file_to_read: only,
             listing: DirectoryListing::default(),
             files: BTreeMap::new(),
-            unsettled_files: BTreeSet::new(),
+            files_to_check_again: BTreeSet::new(),
             partial_write_deadlines: BTreeMap::new(),
             cache: kubernetes::TranslationCache::default(),
             last_valid_objects: LastValidObjects::default(),
@@ -119,16 +120,17 @@ impl ManifestDirectory {
         }
     }
 
-    /// Returns a job that saves the last valid objects for the next agent, or `None` if there is
-    /// nothing to save. The job blocks on file I/O, and may run during reloads.
+    /// Returns a closure that saves the last valid version of each object in the state directory, for use
+    /// after a restart. Returns `None` if there is no state directory, or the saved versions have not been
+    /// read yet. The closure blocks on file I/O, and may run concurrently with reloads.
     pub(crate) fn prepare_save(&mut self) -> Option<impl FnOnce() + use<>> {
         let queue = self.save_queue.as_mut();
         let queue = queue.filter(|_| self.has_restored_objects)?;
         Some(queue.prepare_save(Arc::clone(&self.last_valid_objects.objects)))
     }
 
-    /// Returns a job that takes the `stat` data of all files, for [`Self::find_changes`]. The job
-    /// blocks on file I/O, and may run during reloads.
+    /// Returns a closure that lists the manifest files and calls `stat` on each, as input for
+    /// [`Self::find_changes`]. The closure blocks on file I/O, and may run concurrently with reloads.
     pub(crate) fn prepare_poll(&self) -> impl FnOnce() -> DirectoryListing + use<> {
         let (path, only) = (self.path.clone(), self.only_file_to_read.clone());
         // The reload reports why the directory cannot be listed.
@@ -143,7 +145,7 @@ impl ManifestDirectory {
             file.read_within_timestamp_resolution
                 && !file.stat.changed_within_timestamp_resolution(now)
         };
-        let unsettled = self.unsettled_files.iter();
+        let unsettled = self.files_to_check_again.iter();
         let mut unsettled = unsettled.filter_map(|name| self.files.get(name));
         if *polled == self.listing && !unsettled.any(needs_reread) {
             return None;
@@ -216,7 +218,7 @@ impl ManifestDirectory {
             report_unreadable_directory(&self.path, &error, &mut diagnostics);
             std::mem::take(&mut diagnostics)
         })?;
-        candidates.append(&mut self.unsettled_files);
+        candidates.append(&mut self.files_to_check_again);
         if self.listing.files.is_empty() {
             warn_no_manifests(&self.path, &mut diagnostics);
         }
@@ -243,7 +245,7 @@ impl ManifestDirectory {
             let is_idle = stamp.is_some_and(|stamp| stamp.is_unchanged_for(WRITER_IDLE_TIMEOUT));
             if skip_open && !is_idle && is_open_for_writing(&path) == Some(true) {
                 self.partial_write_deadlines.insert(name.clone(), until);
-                self.unsettled_files.insert(name);
+                self.files_to_check_again.insert(name);
                 continue;
             }
             let cached = self.files.remove(&name);
@@ -272,7 +274,7 @@ impl ManifestDirectory {
                 Err(error) => {
                     report_unreadable_file(&path, &error, &mut diagnostics);
                     self.record_change(&name, None);
-                    self.unsettled_files.insert(name);
+                    self.files_to_check_again.insert(name);
                 }
             }
         }
@@ -315,7 +317,7 @@ impl ManifestDirectory {
             );
         }
         if file.read_within_timestamp_resolution {
-            self.unsettled_files.insert(name.clone());
+            self.files_to_check_again.insert(name.clone());
         }
         self.files.insert(name, file);
     }

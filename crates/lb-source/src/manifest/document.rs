@@ -249,7 +249,8 @@ impl UntypedObject<'_> {
         self.deserialize_with(reporter, |object| object)
     }
 
-    /// Deserializes the object as type `K`, and converts it to its stored form `T`.
+    /// Deserializes the object as the Kubernetes type `K`, and converts it to `T` with `convert`. Reports
+    /// errors and unknown fields.
     fn deserialize_with<K: DeserializeOwned + Serialize, T>(
         &self,
         reporter: &mut ObjectDiagnostics<'_>,

@@ -20,8 +20,9 @@ pub(super) struct LastValidObjects {
 }
 
 impl LastValidObjects {
-    /// Translates `objects`, using the last valid version of each invalid object. Also retains
-    /// missing objects whose file is unreadable or listed in `unfinished`.
+    /// Translates `objects` into the desired state, using the last valid version of each invalid object. An
+    /// object that has disappeared is kept if its file is unreadable or listed in `unfinished`, the files
+    /// that may be only partially written.
     ///
     /// # Errors
     ///

@@ -21,19 +21,21 @@ use sha2::{Digest, Sha256};
 
 use crate::{Diagnostics, kubernetes::KubernetesObjects, object::StoredObject, state_file};
 
-/// The subdirectory of the state directory that holds the copies and their index.
+/// The subdirectory of the state directory that holds the saved copies of manifest files, and their index.
 const DIRECTORY: &str = "last-valid";
 const INDEX_FILE: &str = "index.json";
 
-/// Queues the changes of the files, so that a reload need not wait for a save in progress.
+/// Queues changed manifest files until they are copied to the state directory, so that a reload need not
+/// wait for a save in progress.
 #[derive(Debug)]
 pub(super) struct SaveQueue {
     saved_versions: Arc<Mutex<SavedVersions>>,
-    /// The changed files in order, each with its new contents, or `None` if it has none any more.
+    /// The names of the changed manifest files in the order of the changes, each with its new contents, or
+    /// with `None` if it is now missing or unreadable.
     changes: Vec<(String, Option<FileContents>)>,
 }
 
-/// One version of a file, as it was parsed.
+/// One version of a manifest file: its text, the SHA-256 hash of that text, and the objects parsed from it.
 #[derive(Debug)]
 pub(super) struct FileContents {
     pub(super) hash: [u8; 32],
@@ -47,14 +49,15 @@ struct SavedVersions {
     directory: PathBuf,
     /// The absolute path of the manifest source.
     source: String,
-    /// The current version of each file, and the earlier versions that hold an object in use.
+    /// The current version of each manifest file, and the earlier versions that are still needed because
+    /// they hold the last valid version of an object.
     versions: BTreeMap<VersionId, Version>,
-    /// The index as it was last written. `None` before the first write, and after a failed one.
+    /// The contents of `index.json` as last written. `None` before the first write, and after a failed one.
     written_index: Option<Vec<u8>>,
-    is_failing: bool,
+    last_save_failed: bool,
 }
 
-/// Identifies one version of a file.
+/// Identifies one version of a manifest file by the file's name and the SHA-256 hash of its text.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct VersionId {
     file: String,
@@ -63,12 +66,13 @@ struct VersionId {
 
 #[derive(Debug)]
 struct Version {
-    /// The objects of every parse of this text. An object in use may stem from an earlier parse,
-    /// if the file was changed and then changed back.
-    parses: Vec<KubernetesObjects>,
-    /// The text of the file, until its copy is written.
+    /// The objects parsed from this version of the file, one set for each time that it was parsed. If the
+    /// file was changed and then changed back, the applied configuration may still use an object of an
+    /// earlier set.
+    objects_per_parse: Vec<KubernetesObjects>,
+    /// The text of the manifest file, or `None` once it has been saved in the state directory.
     unsaved_text: Option<String>,
-    /// Whether the file has this text now.
+    /// Whether this is the version that the manifest file currently has on disk.
     is_current: bool,
 }
 
@@ -82,7 +86,8 @@ struct Index<'a> {
 struct IndexEntry<'a> {
     #[serde(flatten)]
     version: Cow<'a, VersionId>,
-    /// The objects of this version that are in use, as `Kind namespace/name`. `None` means all.
+    /// The objects in this version of the file that the applied configuration uses, as `Kind
+    /// namespace/name`. `None` means all of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     objects: Option<BTreeSet<String>>,
 }
@@ -118,23 +123,25 @@ impl SaveQueue {
             .push((file.to_string_lossy().into_owned(), contents));
     }
 
-    /// Returns the objects that the previous agent used. Call it after recording the current files,
-    /// so that an unchanged file is not parsed again, and its objects count as unchanged.
+    /// Reads from the state directory the objects that were applied before the agent restarted. Call it
+    /// after recording the current files, so that an unchanged file is not parsed again, and its objects
+    /// count as unchanged.
     pub(super) fn restore_objects(&mut self) -> KubernetesObjects {
         let changes = std::mem::take(&mut self.changes);
-        lock_and_update(&self.saved_versions, changes).restore_objects()
+        lock_and_apply_file_changes(&self.saved_versions, changes).restore_objects()
     }
 
-    /// Returns a job that saves the recorded changes, and that the objects `in_use` are in use. It
-    /// blocks on file I/O. Jobs must run in the order of their creation.
+    /// Returns a closure that copies the queued manifest files to the state directory, and records there
+    /// that `in_use` are the applied objects. It blocks on file I/O. The closures must run in the order of
+    /// their creation.
     pub(super) fn prepare_save(&mut self, in_use: Arc<KubernetesObjects>) -> impl FnOnce() + use<> {
         let saved_versions = Arc::clone(&self.saved_versions);
         let changes = std::mem::take(&mut self.changes);
-        move || lock_and_update(&saved_versions, changes).save(&in_use)
+        move || lock_and_apply_file_changes(&saved_versions, changes).save(&in_use)
     }
 }
 
-fn lock_and_update(
+fn lock_and_apply_file_changes(
     saved_versions: &Mutex<SavedVersions>,
     changes: Vec<(String, Option<FileContents>)>,
 ) -> MutexGuard<'_, SavedVersions> {
@@ -162,7 +169,7 @@ impl SavedVersions {
             source: source.display().to_string(),
             versions: BTreeMap::new(),
             written_index: None,
-            is_failing: false,
+            last_save_failed: false,
         }
     }
 
@@ -170,11 +177,11 @@ impl SavedVersions {
         if contents.objects.iter().next().is_some() {
             let id = VersionId::new(file, &contents.hash);
             let version = self.versions.entry(id).or_insert_with(|| Version {
-                parses: Vec::with_capacity(1),
+                objects_per_parse: Vec::with_capacity(1),
                 unsaved_text: Some(contents.text),
                 is_current,
             });
-            version.parses.push(contents.objects);
+            version.objects_per_parse.push(contents.objects);
             version.is_current = is_current;
         }
     }
@@ -184,7 +191,7 @@ impl SavedVersions {
         let mut restored = Vec::new();
         for IndexEntry { version, objects } in entries {
             if !self.versions.contains_key(&*version)
-                && let Err(error) = self.read_copy(&version)
+                && let Err(error) = self.load_saved_file_version(&version)
             {
                 tracing::warn!(
                     "the last valid version of {} is lost: {error}",
@@ -194,7 +201,7 @@ impl SavedVersions {
             let Some(saved) = self
                 .versions
                 .get(&*version)
-                .and_then(|saved| saved.parses.last())
+                .and_then(|saved| saved.objects_per_parse.last())
             else {
                 continue;
             };
@@ -207,12 +214,13 @@ impl SavedVersions {
         KubernetesObjects::concat(restored.iter())
     }
 
-    /// Saves which objects are in use, and removes the copies that are neither needed for them nor
-    /// current. A failure is only logged, because it does not affect the running agent.
+    /// Writes the new copies of manifest files, and an index of the applied objects `in_use`, to the state
+    /// directory. Removes the copies of outdated files that hold none of those objects. A failure is only
+    /// logged, because it does not affect the running agent.
     fn save(&mut self, in_use: &KubernetesObjects) {
         let result = self.write_changes(in_use);
         if let Err(error) = &result
-            && !self.is_failing
+            && !self.last_save_failed
         {
             tracing::warn!(
                 "{}: {error}; make it writable, or a restarted agent will not know the last valid \
@@ -220,7 +228,7 @@ impl SavedVersions {
                 self.directory.display()
             );
         }
-        self.is_failing = result.is_err();
+        self.last_save_failed = result.is_err();
     }
 
     fn write_changes(&mut self, in_use: &KubernetesObjects) -> io::Result<()> {
@@ -267,7 +275,8 @@ impl SavedVersions {
         Ok(())
     }
 
-    /// Removes the named files, except the index and the copies that some version still needs.
+    /// Deletes the files `names` from the directory of saved manifests, except the index and the copies of
+    /// the file versions that are still tracked.
     fn remove_unneeded_copies(&self, mut names: BTreeSet<OsString>) -> io::Result<()> {
         let copies = self.versions.keys().map(|id| id.sha256.as_str());
         for needed in copies.chain([INDEX_FILE]) {
@@ -286,8 +295,9 @@ impl SavedVersions {
         (index.source == self.source).then_some(index)
     }
 
-    /// Parses the copy of an earlier version, and adds it to the known versions.
-    fn read_copy(&mut self, id: &VersionId) -> io::Result<()> {
+    /// Reads the saved copy of an earlier version of a manifest file, verifies its hash, parses it, and
+    /// adds it to `self.versions`.
+    fn load_saved_file_version(&mut self, id: &VersionId) -> io::Result<()> {
         let text = fs::read_to_string(self.directory.join(&id.sha256))?;
         let hash: [u8; 32] = Sha256::digest(&text).into();
         if VersionId::new(&id.file, &hash) != *id {
@@ -310,24 +320,25 @@ impl SavedVersions {
 }
 
 impl Version {
-    /// Returns the index entry that lists this version's objects in use, or `None` if it has none.
-    /// Forgets the earlier parses that have none.
+    /// Returns the entry of `index.json` that lists which objects of this file version are applied, or
+    /// `None` if none is. `in_use` holds the memory addresses of all applied objects. Also drops the
+    /// results of earlier parses that contain no applied object.
     fn build_index_entry<'a>(
         &mut self,
         id: &'a VersionId,
         in_use: &HashSet<usize>,
     ) -> Option<IndexEntry<'a>> {
-        let latest = self.parses.pop()?;
+        let latest = self.objects_per_parse.pop()?;
         let is_used = |object: &&dyn StoredObject| in_use.contains(&object.address());
         let is_fully_used = latest.iter().all(|object| is_used(&object));
-        self.parses
+        self.objects_per_parse
             .retain(|parse| parse.iter().any(|object| is_used(&object)));
-        self.parses.push(latest);
+        self.objects_per_parse.push(latest);
         let objects = (!is_fully_used).then(|| {
-            let objects = self.parses.iter().flat_map(KubernetesObjects::iter);
+            let objects = self.objects_per_parse.iter().flat_map(KubernetesObjects::iter);
             objects
                 .filter(is_used)
-                .map(StoredObject::manifest_name)
+                .map(StoredObject::name_in_diagnostics)
                 .collect::<BTreeSet<_>>()
         });
         let has_object_in_use = objects.as_ref().is_none_or(|names| !names.is_empty());

@@ -121,7 +121,7 @@ pub(crate) fn peer_with_defaults(address: SocketAddr, asn: u32, local_asn: u32) 
     }
 }
 
-/// Rejects an address to which no TCP connection can lead to a router.
+/// Rejects an unspecified, multicast or broadcast address as the address of a BGP peer.
 pub(crate) fn validate_router_ip(ip: IpAddr) -> Result<IpAddr, ValidationError> {
     let canonical = ip.to_canonical();
     if canonical.is_unspecified() || canonical.is_multicast() || canonical == Ipv4Addr::BROADCAST {
@@ -144,7 +144,8 @@ pub(crate) fn describe_invalid_password(subject: &str, error: InvalidPassword) -
     ValidationError::new(format!("{subject} {cause}"), remedy)
 }
 
-/// The default BFD settings. The timers are MetalLB's. A multihop peer may be at any distance.
+/// The default BFD settings, with the same timers as MetalLB. The minimum TTL is 1, so a multihop peer may
+/// be any number of hops away.
 pub(crate) const DEFAULT_BFD_PROFILE: BfdConfig = BfdConfig {
     min_tx_interval: Duration::from_millis(300),
     min_rx_interval: Duration::from_millis(300),

@@ -9,14 +9,15 @@ pub(super) const MAX_ADDED_VALUES: usize = 1_000_000;
 /// Maximum number of bytes of text that aliases may add to a file.
 pub(super) const MAX_ADDED_BYTES: usize = 32 << 20;
 
-/// Counts what aliases add to the documents of one file.
+/// Counts the values and bytes that expanding YAML aliases adds to the documents of one file, so that a
+/// small file cannot exhaust memory.
 #[derive(Default)]
 pub(crate) struct AliasBudget {
     added: Size,
 }
 
 /// The error for a document whose aliases exceed the budget.
-pub(super) struct BudgetExceeded {
+pub(super) struct AliasLimitExceeded {
     /// The 1-based line of the alias in its document.
     pub(super) line: u64,
 }
@@ -29,9 +30,10 @@ struct Size {
 }
 
 impl AliasBudget {
-    /// Adds the expansion of the aliases in `document`. A document that exceeds the budget uses none
-    /// of it. Counting ends at a syntax error, which the parser reports afterwards.
-    pub(super) fn charge(&mut self, document: &str) -> Result<(), BudgetExceeded> {
+    /// Adds the expanded size of the YAML aliases in `document` to the file's total. Fails, and leaves the
+    /// total unchanged, if that would exceed a limit. Counting ends at a syntax error, which the parser
+    /// reports afterwards.
+    pub(super) fn count_alias_expansion(&mut self, document: &str) -> Result<(), AliasLimitExceeded> {
         if !(document.contains('&') && document.contains('*')) {
             return Ok(());
         }
@@ -57,7 +59,7 @@ impl AliasBudget {
                     added += size;
                     if added.values > MAX_ADDED_VALUES || added.bytes > MAX_ADDED_BYTES {
                         let line = span.start.line() as u64;
-                        return Err(BudgetExceeded { line });
+                        return Err(AliasLimitExceeded { line });
                     }
                     (0, size)
                 }
@@ -77,7 +79,8 @@ impl AliasBudget {
 }
 
 impl Size {
-    /// A mapping counts as several values, because even a small one allocates a whole B-tree node.
+    /// The size counted for an empty YAML mapping. It is several values, because even a small mapping
+    /// allocates a whole B-tree node.
     const EMPTY_MAPPING: Self = Self {
         values: 5,
         bytes: 0,

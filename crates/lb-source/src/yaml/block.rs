@@ -6,11 +6,14 @@
 
 use serde_json::{Map, Value};
 
-/// The deepest nesting and the longest key. Both are below the full parser's limits.
+/// The maximum nesting depth that this fast parser accepts. It is below the full YAML parser's limit.
 const MAX_DEPTH: usize = 24;
+/// The maximum length of a mapping key that this fast parser accepts. It is below the full YAML parser's
+/// limit.
 const MAX_KEY_LEN: usize = 512;
 
-/// Words that some version of YAML does not read as strings, in any case.
+/// Unquoted words that some version of YAML reads as a boolean, null or number. They are compared without
+/// regard to case.
 const RESERVED_WORDS: [&str; 12] = [
     "y", "n", "yes", "no", "on", "off", "true", "false", "null", "inf", "infinity", "nan",
 ];
@@ -25,7 +28,8 @@ struct Line<'a> {
 /// The lines that have not been parsed yet, last line first.
 struct Lines<'a>(Vec<Line<'a>>);
 
-/// Returns the same value as the full parser, or `None` if the document needs that parser.
+/// Parses a YAML document in simple block style, with the same result as the full YAML parser. Returns
+/// `None` if the document is invalid or uses any other syntax; the caller must then use the full parser.
 pub(super) fn parse_simple_document(text: &str) -> Option<Value> {
     let is_simple = |byte| matches!(byte, b' '..=b'~' | b'\n');
     text.bytes().all(is_simple).then_some(())?;
@@ -120,8 +124,9 @@ fn parse_scalar(text: &str) -> Option<Value> {
     }
 }
 
-/// Returns whether unquoted `text` can only be a string. One that starts with a digit must repeat a
-/// separator, as an IP address or a UUID does and no number can.
+/// Returns whether YAML is certain to read the unquoted `text` as a string. Text that starts with a digit
+/// qualifies only if it has `.`, `-` or `:` more than once, like an IP address or a UUID and unlike a
+/// number.
 fn is_plain_string(text: &str) -> bool {
     let is_allowed =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'..=b'/' | b':');

@@ -15,7 +15,7 @@ use serde_saphyr::{
 };
 
 pub(crate) use self::aliases::AliasBudget;
-use self::aliases::{BudgetExceeded, MAX_ADDED_BYTES, MAX_ADDED_VALUES};
+use self::aliases::{AliasLimitExceeded, MAX_ADDED_BYTES, MAX_ADDED_VALUES};
 use crate::{erased::Erased, redact};
 
 /// A YAML syntax or type error, with its position if known.
@@ -44,23 +44,23 @@ impl YamlError {
 ///
 /// Error messages repeat no value from a document that may hold a password.
 pub(crate) fn parse<T: DeserializeOwned>(text: &str, first_line: u64) -> Result<T, YamlError> {
-    let parsed = parse_within_budget(text, first_line, &mut AliasBudget::default());
+    let parsed = parse_with_alias_limit(text, first_line, &mut AliasBudget::default());
     parsed.map(|Erased(value)| value)
 }
 
-fn parse_within_budget<T: DeserializeOwned>(
+fn parse_with_alias_limit<T: DeserializeOwned>(
     text: &str,
     first_line: u64,
     aliases: &mut AliasBudget,
 ) -> Result<T, YamlError> {
     aliases
-        .charge(text)
-        .map_err(|exceeded| describe_exceeded_budget(&exceeded, first_line))?;
+        .count_alias_expansion(text)
+        .map_err(|exceeded| describe_exceeded_alias_limit(&exceeded, first_line))?;
     serde_saphyr::from_str_with_options(text, parser_options(text))
         .map_err(|error| describe_parser_error(&error, text, first_line))
 }
 
-fn describe_exceeded_budget(exceeded: &BudgetExceeded, first_line: u64) -> YamlError {
+fn describe_exceeded_alias_limit(exceeded: &AliasLimitExceeded, first_line: u64) -> YamlError {
     YamlError {
         line: Some(exceeded.line.max(1) + first_line - 1),
         column: None,
@@ -127,8 +127,8 @@ fn find_unquoted_ipv6_address(line: &str) -> Option<&str> {
     })
 }
 
-/// Returns the lines of `text` with a tag other than the standard ones, such as `!!str`. The search
-/// ends at a syntax error.
+/// Returns the numbers of the lines in `text` that have a custom YAML tag, such as `!foo`. Standard tags
+/// such as `!!str` do not count. The search ends at a syntax error.
 pub(crate) fn find_lines_with_tags(text: &str) -> BTreeSet<u64> {
     if !text.contains('!') {
         return BTreeSet::new();
@@ -184,7 +184,7 @@ pub(crate) fn parse_value(
         true => serde_json::from_str(text).ok(),
         false => block::parse_simple_document(text),
     };
-    value.map_or_else(|| parse_within_budget(text, first_line, aliases), Ok)
+    value.map_or_else(|| parse_with_alias_limit(text, first_line, aliases), Ok)
 }
 
 /// Returns the file line on which each item of a Kubernetes List starts. The document must be

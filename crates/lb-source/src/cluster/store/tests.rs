@@ -29,7 +29,7 @@ fn empty_store() -> ObjectStore {
 /// Returns an empty, synced store with the given options.
 fn synced_store(options: TranslateOptions) -> ObjectStore {
     let mut store = ObjectStore::new(options);
-    each!(&mut store, table => {
+    for_each_table!(&mut store, table => {
         table.apply_event(Ok(Event::Init));
         assert!(table.apply_event(Ok(Event::InitDone)));
     });
@@ -393,7 +393,7 @@ fn api_errors_and_incomplete_lists_do_not_remove_services() {
 #[test]
 fn the_store_is_synced_once_every_kind_is_listed_or_known_to_be_absent() {
     let mut store = ObjectStore::new(TranslateOptions::default());
-    each!(&mut store, table => { table.apply_event(list_error(404)); });
+    for_each_table!(&mut store, table => { table.apply_event(list_error(404)); });
     assert!(!store.is_synced());
     let problems = store.sync_error().problems;
     assert_eq!(problems.len(), 1);
@@ -401,7 +401,7 @@ fn the_store_is_synced_once_every_kind_is_listed_or_known_to_be_absent() {
     let expected = "Service, EndpointSlice, Node, Namespace, ConfigMap objects cannot be listed: 404 it \
                 says 404";
     assert_eq!(problems[0].message, expected);
-    each!(&mut store, table => { table.apply_event(Ok(Event::InitDone)); });
+    for_each_table!(&mut store, table => { table.apply_event(Ok(Event::InitDone)); });
     assert!(store.is_synced());
 }
 
