@@ -6,11 +6,12 @@ use futures_util::FutureExt;
 use lb_node::datapath::{Datapath, DatapathError};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-/// The factor by which the interval exceeds the duration of a renewal, which scans the flow table. It
-/// keeps a short timeout on a large table from occupying a CPU.
-const MIN_INTERVAL_IN_DURATIONS: u32 = 5;
+/// The minimum interval between renewals, as a multiple of the duration of the last one. A renewal
+/// scans the flow table, so a short affinity timeout on a large table could otherwise occupy a CPU.
+const MIN_INTERVAL_TO_DURATION_RATIO: u32 = 5;
 
-/// The schedule of the renewals.
+/// Schedules the periodic scan of the flow table that keeps the session affinities of connected clients
+/// from expiring.
 #[derive(Default)]
 pub(super) struct AffinityRenewal {
     /// The renewal under way, which returns its duration.
@@ -37,7 +38,7 @@ impl AffinityRenewal {
             self.failure = None;
             return;
         };
-        let interval = interval.max(self.last_duration * MIN_INTERVAL_IN_DURATIONS);
+        let interval = interval.max(self.last_duration * MIN_INTERVAL_TO_DURATION_RATIO);
         if (self.last_started_at).is_some_and(|time| time.elapsed() < interval) {
             return;
         }

@@ -55,8 +55,9 @@ impl AppliedState {
         }
     }
 
-    /// Pairs this state with the `datapath` that it was applied to.
-    pub(super) fn pair_with<'a>(&'a self, datapath: &'a Datapath) -> AppliedMaps<'a> {
+    /// Returns the applied desired state and map contents together with `datapath`, whose maps hold
+    /// them.
+    pub(super) fn view_with_datapath<'a>(&'a self, datapath: &'a Datapath) -> AppliedMaps<'a> {
         AppliedMaps {
             desired: &self.desired,
             image: &self.bpf_map_contents,
@@ -132,7 +133,8 @@ impl AppliedState {
         Ok(())
     }
 
-    /// Returns each kind of map entry that services lack, with the first such service and a message.
+    /// Describes the services that did not get all the BPF map entries they need. Returns one item for
+    /// each kind of entry that has run out, with the first affected service and a message.
     pub(super) fn describe_shortages(&self) -> Vec<(Shortage, &ServiceName, String)> {
         let shortages: Vec<_> = self.bpf_map_contents.shortages.iter().collect();
         let by_kind = shortages.chunk_by(|left, right| left.0 == right.0);

@@ -26,7 +26,8 @@ pub struct Options {
     pub interfaces: Vec<InterfaceSelector>,
     /// The XDP attach mode to use on the interfaces.
     pub attach_mode: AttachMode,
-    /// Selects the interfaces whose first attachment waits for this node's turn.
+    /// Selects the interfaces on which the nodes attach native XDP one after another, because attaching
+    /// may reset the link.
     pub stagger_attach: StaggerAttach,
     /// The cgroup whose processes reach services from the node. With `None`, neither they nor the
     /// pods are served.

@@ -68,7 +68,7 @@ pub(super) struct AgentState {
     pub(super) local_ipv6_prefixes: InterfacePrefixes,
     /// The backend health checks and their results.
     pub(super) backend_health: BackendHealth,
-    /// Resets the connections to unhealthy API servers.
+    /// Resets the connections to unhealthy backends whose health check has `close_connections`.
     pub(super) connection_resetter: ConnectionResetter,
     /// The other Naru nodes, as known by gossip.
     pub(super) gossip: GossipState,
@@ -97,13 +97,14 @@ pub(super) struct AgentState {
     pub(super) netlink_cache: NetlinkCache,
     /// The configuration currently applied to the BPF maps.
     pub(super) applied: AppliedState,
-    /// The addresses that this host's interfaces rule out for Services.
+    /// The host's own addresses and the network and broadcast addresses of its subnets, which no
+    /// Service may get.
     pub(super) unusable_addresses: UnusableAddresses,
-    /// The results of this node's own checks of each address.
+    /// The results of the self-tests and link checks that decide which addresses this node can serve.
     pub(super) eligibility: Eligibility,
     /// The state of each address, including whether this node announces it.
     pub(super) ownership: Ownership,
-    /// The time at which `ownership` needs a step even if nothing changes.
+    /// The time at which the ownership of addresses must be decided again, even if nothing changes.
     pub(super) next_ownership_step: Option<tokio::time::Instant>,
     /// Asks the LAN which hosts answer for an address.
     pub(super) lan_prober: LanProber,
@@ -133,7 +134,7 @@ pub(super) struct AgentState {
     /// The state that is saved to disk and reloaded after a restart.
     pub(super) persisted: PersistedState,
     pub(super) state_writer: StateWriter,
-    /// The latest moves and changes of health.
+    /// The recent gains and losses of addresses and changes of health, for `naru events`.
     pub(super) events: EventLog,
     pub(super) netlink: NetlinkClient,
     pub(super) datapath: Datapath,
@@ -161,12 +162,12 @@ pub(super) fn announceable_vips(datapath: &Datapath) -> BTreeSet<IpAddr> {
 }
 
 impl AgentState {
-    /// Creates the initial state from the pinned BPF maps and the state file, before any
-    /// configuration is applied.
+    /// Creates the initial state from the pinned BPF maps and the state file, before any configuration
+    /// is applied.
     ///
     /// # Errors
     ///
-    /// Fails if the map of the announce lease cannot be opened.
+    /// Fails if the thread that writes the state file cannot be started.
     pub(super) fn new(
         options: Options,
         mut datapath: Datapath,

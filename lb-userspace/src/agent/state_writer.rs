@@ -16,7 +16,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between attempts after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A handle to the thread, which runs until the agent exits.
+/// A handle to the thread that writes the state file, which runs until the agent exits.
 #[derive(Clone)]
 pub(super) struct StateWriter(Arc<Shared>);
 
@@ -53,7 +53,7 @@ impl StateWriter {
         Ok(writer)
     }
 
-    /// Has `state` written as soon as the disk allows.
+    /// Queues `state` for the thread to write to the state file, and returns at once.
     pub(super) fn save(&self, state: &PersistedState) {
         let mut progress = self.lock_progress();
         progress.pending = Some(state.clone());

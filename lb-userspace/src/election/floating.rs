@@ -1,4 +1,5 @@
-//! The rules that keep the floating addresses of one entry on one host.
+//! The election rules that keep floating addresses on one host if they are configured together, in one
+//! entry of `floating_addresses`.
 //!
 //! They judge each member by the entry that it has published, and not by this node's file. All nodes
 //! therefore elect the same owner, also while their files differ.
@@ -10,8 +11,9 @@ use std::{
 
 use super::{IneligibleReason, MemberElectionState, VipGroup, VipOwnerCandidate, tie_break_hash};
 
-/// Corrects the `candidate` of `member` if the election is for a floating address.
-pub(super) fn apply_entry_rules(
+/// Adjusts the rank and eligibility of `candidate` so that floating addresses that `member` has
+/// configured together get the same owner. Does nothing in the election of a service's VIP.
+pub(super) fn apply_floating_group_rules(
     candidate: &mut VipOwnerCandidate,
     group: &VipGroup<'_>,
     member: &MemberElectionState,

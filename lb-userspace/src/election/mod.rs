@@ -23,7 +23,7 @@ use lb_model::{Node, TrafficPolicy};
 use sha2::{Digest, Sha256};
 
 pub use self::vip_group::{
-    AnnounceScope, GroupTerms, VipGroup, group_vips_of_services, has_vips, vip_groups,
+    AnnounceScope, GroupElectionInputs, VipGroup, group_vips_of_services, has_vips, vip_groups,
 };
 
 /// The Node label that excludes a node from announcing VIPs.
@@ -56,8 +56,8 @@ pub struct MemberElectionState {
     pub subnets: Option<InterfaceSubnets>,
     /// The floating addresses in the member's configuration, each with the member's priority.
     pub floating_priorities: BTreeMap<IpAddr, u32>,
-    /// The first address of each floating address's entry in the member's configuration. Older
-    /// releases publish none.
+    /// Maps each floating address to the first of the addresses with which the member has configured
+    /// it. Addresses with the same value move together. Older releases publish none.
     pub floating_entries: BTreeMap<IpAddr, IpAddr>,
 }
 
@@ -116,7 +116,8 @@ pub enum IneligibleReason {
     NotSelected,
     /// The address is a floating address, and the node's configuration does not have it.
     NotConfigured,
-    /// Another address of the floating address's entry is on a node that cannot take this one.
+    /// Another floating address that must move together with this one is on a node that cannot take
+    /// this one.
     EntryOwnedElsewhere,
     /// The traffic policy is `Local`, and the node has no serving endpoint.
     NoLocalEndpoint,
@@ -176,7 +177,7 @@ pub fn elect_vip_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> E
         .iter()
         .map(|(name, member)| {
             let mut candidate = evaluate_candidate(group, context, name, member);
-            floating::apply_entry_rules(&mut candidate, group, member, context.members);
+            floating::apply_floating_group_rules(&mut candidate, group, member, context.members);
             candidate
         })
         .collect();
@@ -436,8 +437,8 @@ fn find_ineligible_reason(
 /// Ranks the candidates without regard to subnets if an eligible one runs an older release that does
 /// so. That node and a newer one could otherwise elect each other, and neither would announce the VIP.
 ///
-/// A floating address has a configured interface outside its subnet, so there subnets count only
-/// beside the release that does not publish its entries.
+/// A floating address can be on a configured interface outside its subnet. Subnets count for it only
+/// while a candidate runs the older release that does not publish `floating_entries`.
 fn ignore_subnets_where_required(
     candidates: &mut [VipOwnerCandidate],
     group: &VipGroup<'_>,

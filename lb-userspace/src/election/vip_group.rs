@@ -29,8 +29,9 @@ pub struct VipGroup<'a> {
     /// The group's external traffic policy: `Local` only if every service in the group uses
     /// `Local`.
     pub external_traffic_policy: TrafficPolicy,
-    /// The floating address that this election is for. Each has its own, because the members' files
-    /// may group them differently. The services on it do not count.
+    /// The floating address that this election is for, if any. Each floating address has its own
+    /// election, because the members' files may group them differently. The services on it do not
+    /// affect that election.
     pub floating_ip: Option<IpAddr>,
     /// The definitions of the group's services. `None` if only the address is known.
     service_specs: Option<Vec<&'a Service>>,
@@ -41,7 +42,7 @@ pub struct VipGroup<'a> {
 
 /// The properties of a [`VipGroup`] on which its election depends.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupTerms {
+pub struct GroupElectionInputs {
     ip_hashed_for_election: IpAddr,
     addresses: BTreeSet<IpAddr>,
     /// `None` stands for [`AnnounceScope::Everywhere`].
@@ -294,15 +295,16 @@ impl<'a> VipGroup<'a> {
         self.floating_ip.is_some()
     }
 
-    /// Returns the terms of the group's election, which outlive the desired state.
-    pub fn extract_terms(&self) -> GroupTerms {
+    /// Returns an owned copy of the properties on which the group's election depends, to detect later
+    /// changes.
+    pub fn copy_election_inputs(&self) -> GroupElectionInputs {
         let endpoint_nodes = self.serving_endpoints().map(|endpoint| {
             (
                 endpoint.node.clone(),
                 endpoint.condition == EndpointCondition::Draining,
             )
         });
-        GroupTerms {
+        GroupElectionInputs {
             ip_hashed_for_election: self.ip_hashed_for_election,
             addresses: self.addresses.clone(),
             advertisements: match &self.announce_scope {

@@ -1,4 +1,4 @@
-//! Keeps the result of each address's election, and runs it again only if its terms have changed.
+//! Caches the result of each address's election, and runs it again only if its inputs have changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,38 +8,38 @@ use std::{
 use lb_model::Node;
 
 use crate::election::{
-    self, ElectionContext, GroupTerms, IneligibleReason, MemberElectionState, VipGroup,
+    self, ElectionContext, GroupElectionInputs, IneligibleReason, MemberElectionState, VipGroup,
 };
 
 /// The result of an election.
 #[derive(Clone, Debug)]
 pub(super) struct Election {
-    terms: GroupTerms,
+    terms: GroupElectionInputs,
     /// The elected node, or the reason why there is none.
     pub(super) winner: Result<String, String>,
-    /// The eligible node that comes next.
+    /// The eligible node that ranks second, and would take over from the winner.
     pub(super) successor: Option<String>,
     /// The reason why this node is not eligible.
-    pub(super) local_obstacle: Option<IneligibleReason>,
+    pub(super) local_ineligible_reason: Option<IneligibleReason>,
 }
 
-/// The members and nodes that all stored results are based on.
+/// The gossip members and Node objects from which the cached election results were computed.
 #[derive(Debug, Default)]
 pub(super) struct Electorate {
     members: BTreeMap<String, MemberElectionState>,
     nodes: BTreeMap<String, Node>,
 }
 
-/// The elections that a change of the electorate affects.
-pub(super) enum Affected {
+/// The elections that must run again after a change of the members or nodes.
+pub(super) enum AffectedElections {
     All,
     Addresses(BTreeSet<IpAddr>),
 }
 
 impl Electorate {
-    /// Adopts the members and nodes of `context`.
-    pub(super) fn adopt_context(&mut self, context: &ElectionContext<'_>) -> Affected {
-        let mut affected = Affected::All;
+    /// Stores the members and nodes of `context`. Returns the elections that their changes affect.
+    pub(super) fn update_and_find_affected_elections(&mut self, context: &ElectionContext<'_>) -> AffectedElections {
+        let mut affected = AffectedElections::All;
         if self.nodes != *context.nodes {
             self.nodes.clone_from(context.nodes);
         } else if self.members.keys().eq(context.members.keys()) {
@@ -53,7 +53,7 @@ impl Electorate {
                 if floating.clone().any(|ip| changed.contains(ip)) {
                     changed.extend(floating);
                 }
-                affected = Affected::Addresses(changed);
+                affected = AffectedElections::Addresses(changed);
             }
         }
         if self.members != *context.members {
@@ -68,12 +68,12 @@ impl Election {
     pub(super) fn run_if_outdated(
         previous: Option<&Self>,
         group: &VipGroup<'_>,
-        affected: &Affected,
+        affected: &AffectedElections,
         context: &ElectionContext<'_>,
         this_node: &str,
     ) -> Option<Self> {
-        let terms = group.extract_terms();
-        if let (Some(previous), Affected::Addresses(addresses)) = (previous, affected)
+        let terms = group.copy_election_inputs();
+        if let (Some(previous), AffectedElections::Addresses(addresses)) = (previous, affected)
             && previous.terms == terms
             && addresses.is_disjoint(&group.addresses)
         {
@@ -90,7 +90,7 @@ impl Election {
             terms,
             winner: outcome.winner.clone().map_err(explain),
             successor: successor.map(|candidate| candidate.node.clone()),
-            local_obstacle: local.and_then(|candidate| candidate.ineligible_reason),
+            local_ineligible_reason: local.and_then(|candidate| candidate.ineligible_reason),
         })
     }
 }

@@ -9,9 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time for which a node keeps getting an address's entries after it has ceased to be its owner or
-/// successor. A successor that has won the election is neither until it announces the address.
-const RECIPIENT_LINGER: Duration = Duration::from_secs(10);
+/// Time for which an address's flow entries are still replicated to a node that is no longer its owner
+/// or next in its election. A node that has just won the election is neither until it announces the
+/// address.
+const RECIPIENT_RETENTION_TIME: Duration = Duration::from_secs(10);
 
 /// The owners of an address, as far as this node has seen them.
 #[derive(Debug, Default)]
@@ -25,11 +26,13 @@ pub(crate) struct History {
     /// The node to which this node forwards unknown connections, unless it is down.
     pub(crate) previous_owner: Option<String>,
     pub(crate) tenure: Tenure,
-    /// The nodes that get the address's entries. Those that no longer need them have an expiry time.
+    /// The nodes to which the address's flow entries are replicated. Those that no longer need them
+    /// have an expiry time.
     recipients: BTreeMap<String, Option<Instant>>,
 }
 
-/// This node's own time as the owner. A node that has had one may have entries that no other has.
+/// Whether this node owns an address, has owned it, or never has. A former owner may have flow entries
+/// that no other node has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Tenure {
     #[default]
@@ -38,17 +41,19 @@ pub(crate) enum Tenure {
     EndedAt(Instant),
 }
 
-/// The nodes that matter to an address now.
+/// The nodes that announce an address now, and the node that is next in its election.
 pub(super) struct Owners<'a> {
     /// This node's name, if it announces the address.
-    pub(super) local: Option<&'a String>,
+    pub(super) this_node: Option<&'a String>,
+    /// The other members that announce the address.
     pub(super) remote: &'a [&'a String],
     pub(super) successor: Option<&'a String>,
 }
 
 impl History {
-    /// Records the current owners. `is_gained` says that this node did not own the address, or not
-    /// alone, until now. Returns whether the address has moved.
+    /// Records the nodes that announce the address now, and updates its previous owner and the
+    /// recipients of its flow entries. `is_gained` says that this node has just become the owner, or
+    /// the only one. Returns whether the address has moved.
     pub(super) fn record_owners(
         &mut self,
         owners: &Owners<'_>,
@@ -56,7 +61,7 @@ impl History {
         now: Instant,
     ) -> bool {
         let all = owners
-            .local
+            .this_node
             .into_iter()
             .chain(owners.remote.iter().copied());
         let is_owned = all.clone().next().is_some();
@@ -69,7 +74,7 @@ impl History {
         if self.remote_owner.is_some() {
             self.last_remote_owner.clone_from(&self.remote_owner);
         }
-        self.tenure = match (owners.local, self.tenure) {
+        self.tenure = match (owners.this_node, self.tenure) {
             (Some(_), _) => Tenure::Current,
             (None, Tenure::Current) => Tenure::EndedAt(now),
             (None, unchanged) => unchanged,
@@ -83,7 +88,7 @@ impl History {
             self.previous_owner.clone_from(&self.last_remote_owner);
         }
         self.recipients
-            .retain(|_, expiry| now < *expiry.get_or_insert(now + RECIPIENT_LINGER));
+            .retain(|_, expiry| now < *expiry.get_or_insert(now + RECIPIENT_RETENTION_TIME));
         let needed = all.chain(owners.successor.filter(|_| is_owned));
         self.recipients
             .extend(needed.map(|name| (name.clone(), None)));

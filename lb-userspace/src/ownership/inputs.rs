@@ -1,4 +1,4 @@
-//! The facts that a step reads, and the questions that it asks about the other nodes.
+//! The inputs of the ownership state machine, and the queries about other nodes that it runs on them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,17 +28,19 @@ pub(crate) struct Settings {
     pub(crate) ignore_exclude_from_lb_label: bool,
 }
 
-/// The state of the group, of the configuration and of this host.
+/// The gossip membership, configuration and host state from which this node decides which addresses it
+/// announces.
 pub(crate) struct Inputs<'a> {
     pub(crate) view: &'a MembershipView,
-    /// Whether a newer view is waiting, in which the elections may have other winners.
+    /// Whether the gossip thread has a newer membership view, in which the elections may have other
+    /// winners.
     pub(crate) is_view_outdated: bool,
     /// Whether this agent is leaving only for another one to start, which takes over its floating
     /// addresses.
     pub(crate) is_restarting: bool,
     /// Whether a node that should be a member has never been heard.
     pub(crate) misses_expected_node: bool,
-    /// This node's part in the elections, without its claims.
+    /// This node's election state, without the addresses that it announces.
     pub(crate) local_state: MemberElectionState,
     /// The desired state after Services have been assigned their addresses.
     pub(crate) desired: Option<&'a DesiredState>,
@@ -63,7 +65,7 @@ pub(crate) struct Host {
     pub(crate) gossip_interface: Option<u32>,
 }
 
-/// An address as this node would announce it.
+/// The interfaces on which this node would announce an address, and whether it can serve it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LocalAddress {
     pub(crate) interfaces: BTreeSet<u32>,
@@ -75,10 +77,10 @@ pub(crate) struct LocalAddress {
     pub(crate) is_installed: bool,
 }
 
-/// An observation since the last step.
+/// An ARP, NDP or link event that the ownership state machine has not processed yet.
 #[derive(Clone, Debug)]
 pub(crate) enum Evidence {
-    /// The probe that a step has asked for has ended.
+    /// The requested ARP and NDP probe for address conflicts has ended.
     ProbeFinished(ProbeReplies),
     /// Another host has sent ARP or NDP from an address that this node announces.
     AddressUsed(IpAddr, Mac),
@@ -88,7 +90,7 @@ pub(crate) enum Evidence {
     LinksChanged(BTreeSet<u32>),
 }
 
-/// The result of a probe.
+/// The replies to an ARP and NDP probe for address conflicts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProbeReplies {
     /// The host that has answered for each address in use.
@@ -99,7 +101,8 @@ pub(crate) struct ProbeReplies {
     pub(crate) expects_more_agents: bool,
 }
 
-/// The inputs of one step, with the indexes that all records share.
+/// The settings and inputs of one run of the ownership state machine, with lookup tables that all
+/// addresses share.
 pub(super) struct Situation<'a> {
     pub(super) settings: &'a Settings,
     pub(super) inputs: &'a Inputs<'a>,
@@ -144,7 +147,7 @@ impl<'a> Situation<'a> {
         }
     }
 
-    /// Returns whether this node knows enough of the group to announce addresses.
+    /// Returns whether announcing is enabled, and this node has finished discovering its peers.
     pub(super) const fn may_announce(&self) -> bool {
         self.settings.announces && !self.inputs.local_state.starting
     }
@@ -159,7 +162,7 @@ impl<'a> Situation<'a> {
     }
 
     /// Returns the other live members that announce `ip`, ordered by name.
-    pub(super) fn list_claimants(&self, ip: IpAddr) -> &[&'a String] {
+    pub(super) fn list_announcing_members(&self, ip: IpAddr) -> &[&'a String] {
         self.claimants_by_vip.get(&ip).map_or(&[], Vec::as_slice)
     }
 
@@ -202,9 +205,9 @@ impl<'a> Situation<'a> {
     }
 
     /// Returns whether the host with this MAC address is a member that announces `ip` by gossip.
-    pub(super) fn is_claimant(&self, mac: Mac, ip: IpAddr) -> bool {
+    pub(super) fn is_announcing_member(&self, mac: Mac, ip: IpAddr) -> bool {
         let member = self.find_live_member(mac);
-        member.is_some_and(|name| self.list_claimants(ip).contains(&name))
+        member.is_some_and(|name| self.list_announcing_members(ip).contains(&name))
     }
 
     /// Returns whether this node precedes `others` in the hash ranking for `ip`. Nodes can compute that
@@ -215,18 +218,19 @@ impl<'a> Situation<'a> {
         first.is_some_and(|(name, _)| self.is_this_node(&name))
     }
 
-    /// Returns whether a node outside the view may have taken this node's addresses unseen.
+    /// Returns whether a node that gossip does not reach may have taken over this node's addresses
+    /// unnoticed.
     pub(super) fn may_have_unseen_owners(&self) -> bool {
         let view = self.inputs.view;
         self.inputs.misses_expected_node || view.silent_members().next().is_some()
     }
 
-    /// Returns whether a node outside the view may be answering for `ip`, so that this node must ask
-    /// the LAN before it announces the address on `interfaces`.
+    /// Returns whether a node that gossip does not reach may be answering for `ip`, so that this node
+    /// must probe the LAN before it announces the address on `interfaces`.
     ///
-    /// That applies to the addresses of a silent member, which may merely be cut off from gossip. A
-    /// node that hears nobody suspects itself, unless its peers' kernels have not answered on the very
-    /// link on which it would announce.
+    /// That applies to the addresses of a member whose kernel answers while its agent does not, because
+    /// it may merely be cut off from gossip. A node that hears nobody assumes that it is cut off
+    /// itself, unless its peers' kernels have not answered on the very link on which it would announce.
     pub(super) fn may_absent_node_answer(&self, ip: IpAddr, interfaces: &BTreeSet<u32>) -> bool {
         let view = self.inputs.view;
         if self.may_other_host_have_floating_address(ip) {
@@ -243,9 +247,9 @@ impl<'a> Situation<'a> {
             || !view.failed_members.is_empty() && !interfaces.iter().all(was_probed)
     }
 
-    /// Returns whether another host may have the floating address `ip` without a claim in gossip. An
-    /// address outlives its agent, and a member hides its claims while it listens or hangs. A new agent
-    /// is a member before it has published its configuration.
+    /// Returns whether another host may have the floating address `ip` although gossip does not show
+    /// it. An address outlives its agent, and a member gossips no addresses while it discovers its
+    /// peers or hangs. A new agent is a member before it has published its configuration.
     fn may_other_host_have_floating_address(&self, ip: IpAddr) -> bool {
         let mut absent = self.inputs.view.absent_member_states.iter();
         let mut members = self.other_members();

@@ -39,32 +39,36 @@ use crate::{election::MemberElectionState, membership::MembershipView};
 
 /// Maximum number of addresses in one probe. Each costs three broadcast or multicast frames.
 const MAX_ADDRESSES_PER_PROBE: usize = 256;
-/// Interval at which an owner asks the LAN for its own addresses, if another host may have them unseen.
+/// Interval at which an owner probes the LAN for its own addresses, while another host may be using
+/// them unnoticed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Number of addresses that one such check asks for, unless a rival has been found. Switches with ARP
-/// inspection shut down a port at about 15 requests a second.
+/// Number of its own addresses that an owner probes for at each [`RECHECK_INTERVAL`], unless another
+/// node has been found to answer for one. Switches with ARP inspection shut down a port at about 15
+/// requests a second.
 const ADDRESSES_PER_RECHECK: usize = 2;
 /// Time after a node's return in which another failure counts as flapping.
 const FLAP_PERIOD: Duration = Duration::from_secs(60);
 
-/// This node's state for all addresses.
+/// The state machine that decides which addresses this node announces, with one record for each
+/// address.
 #[derive(Debug)]
 pub(crate) struct Ownership {
     pub(crate) settings: Settings,
     records: BTreeMap<IpAddr, Record>,
     electorate: Electorate,
-    /// The addresses that this node announces. It repeats the phases of the records.
+    /// The addresses that this node announces, each with its interfaces. It is derived from `records`.
     claims: InterfacesByVip,
-    /// This node's part in the elections as of the last step, without its claims.
+    /// This node's election state as of the last step, without the addresses that it announces.
     local_state: MemberElectionState,
     pending_probe: Option<Probe>,
     /// The time of the last check of this node's own addresses, and the last address that it asked for.
     last_recheck: Option<(Instant, IpAddr)>,
-    /// The addresses that this node has taken over without a probe or kept against a rival, and has not
-    /// checked since.
-    unchecked_claims: BTreeSet<IpAddr>,
-    /// The live members and the nodes that were down at the last step.
+    /// The addresses that this node has taken over without a conflict probe, or kept although another
+    /// host announced them, and has not probed for since.
+    unprobed_claims: BTreeSet<IpAddr>,
+    /// The names of the live members at the last step.
     live_members: BTreeSet<String>,
+    /// The names of the nodes that were down at the last step.
     down_nodes: BTreeSet<String>,
     /// The time at which each node has returned, within [`FLAP_PERIOD`].
     latest_returns: BTreeMap<String, Instant>,
@@ -82,18 +86,19 @@ pub(crate) struct Probe {
 /// The work that a step leaves to the agent, besides announcing [`Ownership::claims`].
 #[derive(Debug, Default)]
 pub(crate) struct Actions {
-    /// The addresses that this node did not announce, or not alone, until now.
+    /// The addresses of which this node has just become the owner, or the only owner.
     pub(crate) gained: BTreeSet<IpAddr>,
     /// The addresses that need gratuitous ARP or NDP although this node already had them.
     pub(crate) announce_again: BTreeSet<IpAddr>,
-    /// The addresses whose unknown connections must not be reset for a while.
+    /// The addresses that may have moved, so that packets of unknown connections must not be reset for
+    /// a while.
     pub(crate) unsettled: BTreeSet<IpAddr>,
     pub(crate) probe: Option<Probe>,
     /// The hosts to poll until they stop answering for an address.
     pub(crate) polls: BTreeMap<IpAddr, Mac>,
-    /// The polled addresses whose host has them between two of its agents.
+    /// The floating addresses in `polls` whose host keeps them while its agent restarts.
     pub(crate) restarting: BTreeSet<IpAddr>,
-    /// The winners of the elections in which this node comes next.
+    /// The elected owners from which this node would take over, and which it must therefore ping.
     pub(crate) owners_to_watch: BTreeSet<String>,
     pub(crate) moves: Vec<Move>,
     /// A message for each host that has turned out to keep this node from announcing an address.
@@ -127,7 +132,7 @@ impl Ownership {
             local_state: MemberElectionState::default(),
             pending_probe: None,
             last_recheck: None,
-            unchecked_claims: BTreeSet::new(),
+            unprobed_claims: BTreeSet::new(),
             live_members: BTreeSet::new(),
             down_nodes: BTreeSet::new(),
             latest_returns: BTreeMap::new(),
@@ -135,7 +140,8 @@ impl Ownership {
         }
     }
 
-    /// Moves every address to the phase that `inputs` and `evidence` call for.
+    /// Runs the elections, and decides for every address whether this node announces it, probes for it
+    /// or waits. Returns the work that follows for the agent.
     pub(crate) fn step(
         &mut self,
         inputs: &Inputs<'_>,
@@ -147,7 +153,7 @@ impl Ownership {
         let mut actions = Actions::default();
         self.local_state.clone_from(&inputs.local_state);
         self.add_records(&situation);
-        self.follow_membership(&situation, now, &mut actions);
+        self.handle_failed_and_returned_nodes(&situation, now, &mut actions);
         for evidence in evidence {
             self.record_evidence(evidence, &situation, now);
         }
@@ -160,9 +166,9 @@ impl Ownership {
             let was_checked = matches!(record.phase, Phase::Probing | Phase::Announcing(_));
             let requests = record.advance(ip, &situation, now);
             if !matches!(record.phase, Phase::Announcing(_)) {
-                self.unchecked_claims.remove(&ip);
+                self.unprobed_claims.remove(&ip);
             } else if !was_checked {
-                self.unchecked_claims.insert(ip);
+                self.unprobed_claims.insert(ip);
             }
             deadlines.extend(requests.deadlines);
             if !requests.interfaces_to_probe.is_empty() {
@@ -171,7 +177,7 @@ impl Ownership {
             actions
                 .announce_again
                 .extend(requests.should_announce_again.then_some(ip));
-            let is_gained = record.claim().is_some() && !was_claimed || requests.has_outlasted_node;
+            let is_gained = record.claim().is_some() && !was_claimed || requests.has_become_sole_owner;
             actions.gained.extend(is_gained.then_some(ip));
             actions
                 .moves
@@ -182,14 +188,15 @@ impl Ownership {
             record_owners((ip, record), &situation, now, &mut actions);
         }
         self.remove_unused_records(inputs);
-        self.index_claims();
+        self.rebuild_claims_from_records();
         actions.probe = self.start_probe(to_probe, &situation, now, &mut deadlines);
         actions.next_deadline = deadlines.into_iter().filter(|time| *time > now).min();
         actions
     }
 
-    /// Adds a record for each new address, and adopts the floating addresses that have stayed on their
-    /// interfaces through a listening period. They still count for `--no-preempt`.
+    /// Adds a record for each new address. Resumes announcing the floating addresses that have stayed
+    /// on their interfaces while this node discovered its peers, so that they still count for
+    /// `--no-preempt`.
     fn add_records(&mut self, situation: &Situation<'_>) {
         let inputs = situation.inputs;
         for &ip in inputs.groups.keys().chain(inputs.served) {
@@ -203,7 +210,7 @@ impl Ownership {
             if local.is_installed
                 && situation.may_announce()
                 && record.claim().is_none()
-                && situation.list_claimants(ip).is_empty()
+                && situation.list_announcing_members(ip).is_empty()
             {
                 record.phase = Phase::Announcing(local.interfaces.clone());
                 self.claims.insert(ip, local.interfaces.clone());
@@ -211,10 +218,11 @@ impl Ownership {
         }
     }
 
-    /// Reacts to nodes that have failed or returned. A node that is cut off claims addresses unseen, so
-    /// it may have announced any of them, and may have connections to them. A node that flaps
-    /// unsettles only the addresses that it has had, or it would hold all resets for ever.
-    fn follow_membership(
+    /// Reacts to nodes that have failed or returned. A node that was cut off may have announced any
+    /// address unnoticed, and may have connections to it. So addresses are announced again when a node
+    /// returns, and unknown connections are not reset for a while. For a node that flaps, the latter
+    /// applies only to the addresses that it has had, or resets would be suppressed for ever.
+    fn handle_failed_and_returned_nodes(
         &mut self,
         situation: &Situation<'_>,
         now: Instant,
@@ -259,19 +267,19 @@ impl Ownership {
                         (Some(record), _) if probe.identifies_nodes => {
                             record.record_probe((ip, interfaces), &replies, situation, now);
                         }
-                        (Some(record), Some(&mac)) => record.record_use(ip, mac, situation, now),
+                        (Some(record), Some(&mac)) => record.record_use_by_other_host(ip, mac, situation, now),
                         _ => {}
                     }
                 }
             }
             Evidence::AddressUsed(ip, mac) => {
                 if let Some(record) = self.records.get_mut(&ip) {
-                    record.record_use(ip, mac, situation, now);
+                    record.record_use_by_other_host(ip, mac, situation, now);
                 }
             }
             Evidence::HostStopped(ip, change) => {
                 if let Some(record) = self.records.get_mut(&ip) {
-                    record.record_departure(change, situation);
+                    record.record_responder_stopped(change, situation);
                 }
             }
             Evidence::LinksChanged(changed) => {
@@ -288,14 +296,14 @@ impl Ownership {
         }
     }
 
-    /// Runs the elections whose terms have changed, and returns their number.
+    /// Runs the elections whose inputs have changed, and returns their number.
     fn run_elections(&mut self, situation: &Situation<'_>) -> usize {
         let inputs = situation.inputs;
         let members = self.list_election_states(inputs.view);
         let context = self
             .settings
             .build_election_context(&members, inputs.desired);
-        let affected = self.electorate.adopt_context(&context);
+        let affected = self.electorate.update_and_find_affected_elections(&context);
         let mut count = 0;
         for (ip, record) in &mut self.records {
             let Some(group) = inputs.groups.get(ip) else {
@@ -321,18 +329,20 @@ impl Ownership {
             inputs.groups.contains_key(ip)
                 || inputs.electable.contains_key(ip)
                 || inputs.served.contains(ip)
-                || record.find_foreign_user().is_some()
+                || record.find_foreign_host_mac().is_some()
                 || is_inherited(record)
         });
     }
 
-    fn index_claims(&mut self) {
+    fn rebuild_claims_from_records(&mut self) {
         let records = self.records.iter();
         let claims = records.filter_map(|(&ip, record)| Some((ip, record.claim()?.clone())));
         self.claims = claims.collect();
     }
 
-    /// Returns the next probe, unless one is under way.
+    /// Returns the next ARP and NDP probe to send, and records it as pending. It covers the `requested`
+    /// addresses, or else some that this node announces. Returns `None` if a probe is under way or none
+    /// is needed.
     fn start_probe(
         &mut self,
         requested: InterfacesByVip,
@@ -369,7 +379,7 @@ impl Ownership {
         deadlines: &mut Vec<Instant>,
     ) -> InterfacesByVip {
         let misses_node = situation.may_have_unseen_owners();
-        let is_suspect = |ip: &IpAddr| misses_node || self.unchecked_claims.contains(ip);
+        let is_suspect = |ip: &IpAddr| misses_node || self.unprobed_claims.contains(ip);
         let first_claim = self.claims.keys().find(|ip| is_suspect(ip));
         let Some(&first_claim) = first_claim.filter(|_| self.settings.detects_conflicts) else {
             self.last_recheck = None;
@@ -396,7 +406,7 @@ impl Ownership {
             .collect();
         self.last_recheck = Some((now, selected.last().map_or(cursor, |(ip, _)| **ip)));
         for (ip, _) in &selected {
-            self.unchecked_claims.remove(ip);
+            self.unprobed_claims.remove(ip);
         }
         selected
             .into_iter()
@@ -409,7 +419,8 @@ impl Ownership {
         &self.claims
     }
 
-    /// Withdraws the claims that the agent could not make, each for a reason.
+    /// Stops announcing the addresses that the agent has failed to set up. `failures` has the reason
+    /// for each.
     pub(crate) fn withdraw_failed_claims(&mut self, failures: &BTreeMap<IpAddr, String>) {
         for (ip, reason) in failures {
             if let (Some(_), Some(record)) = (self.claims.remove(ip), self.records.get_mut(ip)) {
@@ -418,7 +429,8 @@ impl Ownership {
         }
     }
 
-    /// Returns every live member's part in the elections. This node's is newer than its gossiped one.
+    /// Returns the election state of every live member. This node's is its current one, which is newer
+    /// than the gossiped one.
     pub(crate) fn list_election_states(
         &self,
         view: &MembershipView,
@@ -489,8 +501,8 @@ fn record_owners(
 ) {
     let election = record.election.as_ref();
     let owners = Owners {
-        local: record.claim().map(|_| &situation.settings.node_name),
-        remote: situation.list_claimants(ip),
+        this_node: record.claim().map(|_| &situation.settings.node_name),
+        remote: situation.list_announcing_members(ip),
         successor: election.and_then(|election| election.successor.as_ref()),
     };
     if owners
@@ -506,11 +518,11 @@ fn record_owners(
     {
         actions.unsettled.insert(ip);
     }
-    let is_owned = owners.local.is_some() || !owners.remote.is_empty();
+    let is_owned = owners.this_node.is_some() || !owners.remote.is_empty();
     // The datapath of the releasing node has the entries of the connections that started there. The
     // claim may follow the release only in a later step.
     let released_by = record.released_by.take_if(|_| is_owned);
-    if let (Some(Some(node)), true) = (released_by, owners.local.is_some()) {
+    if let (Some(Some(node)), true) = (released_by, owners.this_node.is_some()) {
         record.history.previous_owner = Some(node);
     }
     record.track_vacancy(ip, is_owned, situation, now);

@@ -22,7 +22,7 @@ const REPROBE_INTERVAL: Duration = Duration::from_secs(5);
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which a node may answer for a floating address between two of its agents before that is
 /// reported.
-const RESTART_ALLOWANCE: Duration = Duration::from_secs(30);
+const RESTART_REPORT_DELAY: Duration = Duration::from_secs(30);
 
 /// Time for which an address may have no owner before that is reported. Short gaps are normal while
 /// nodes and pods restart.
@@ -31,10 +31,11 @@ const VACANCY_REPORT_DELAY: Duration = Duration::from_secs(5);
 /// because clients have already failed for as long as the address's checks took to fail.
 const FLOATING_REPORT_DELAY: Duration = Duration::from_secs(1);
 
-/// This node's relation to an address.
+/// The state of this node in announcing one address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// This node does not know the group well enough to announce anything.
+    /// This node is still discovering its peers, or its membership view is outdated, so it announces
+    /// nothing.
     #[default]
     Listening,
     /// This node cannot announce the address, for this reason.
@@ -59,21 +60,25 @@ pub(super) struct Record {
     /// The interfaces on which no other host has the address: a probe got no reply, or a member has
     /// held the address. A node that takes an address over therefore does not probe first.
     pub(super) free_interfaces: BTreeSet<u32>,
-    /// Whether only a new probe counts, because an absent node may answer for the address.
-    is_distrusted: bool,
+    /// Whether the address must be probed again before it is announced, because a node that gossip does
+    /// not reach may answer for it.
+    needs_fresh_probe: bool,
     /// The member that announces the address although this node is elected, and since when.
     pub(super) claimant: Option<(String, Instant)>,
     pub(super) responder: Option<Responder>,
-    /// Whether the responder is a node whose agent restarts, which is no conflict.
+    /// Whether the other host that answers for the address is a node whose agent restarts, which is no
+    /// conflict.
     pub(super) awaits_restart: bool,
     /// Whether a Service had the address when this agent began to announce.
     pub(super) existed_at_startup: bool,
-    /// Whether neighbours may have learned another host's MAC address.
+    /// Whether gratuitous ARP or NDP is needed, because neighbours may have learned another host's MAC
+    /// address.
     pub(super) needs_announcement: bool,
     /// Whether a host other than a node has used the address since its last defence.
     needs_defence: bool,
     defended_at: Option<Instant>,
-    /// The host that has stopped answering for the address since it last had an owner, with its name if it is a node.
+    /// Set if another host has stopped answering for the address since it last had an owner. The inner
+    /// value is that host's name if it is a node.
     pub(super) released_by: Option<Option<String>>,
     pub(super) vacancy: Option<Vacancy>,
     /// Whether the last event about the address was its gain.
@@ -83,7 +88,7 @@ pub(super) struct Record {
     pub(super) history: History,
 }
 
-/// A time in which an address needs an owner, and no member announces it.
+/// A period in which an address needs an owner but no member announces it.
 #[derive(Debug)]
 pub(super) struct Vacancy {
     /// The address with the names of its services, for messages.
@@ -93,13 +98,14 @@ pub(super) struct Vacancy {
     pub(super) report_at: Instant,
 }
 
-/// The requests of one record after a step.
+/// The probes, announcements and timers that one address needs after its state was updated.
 #[derive(Default)]
 pub(super) struct Requests {
     pub(super) interfaces_to_probe: BTreeSet<u32>,
     pub(super) should_announce_again: bool,
-    /// Whether another node may have served the address beside this one until now.
-    pub(super) has_outlasted_node: bool,
+    /// Whether this node has just become the only owner, after another node may have served the address
+    /// too.
+    pub(super) has_become_sole_owner: bool,
     /// The times at which the record may change without new inputs.
     pub(super) deadlines: Vec<Instant>,
 }
@@ -115,7 +121,7 @@ impl Record {
 
     /// Returns the MAC address of the host outside the cluster that has the address. A conflict on one
     /// interface is no reason to take the address from its service if it is free on another.
-    pub(super) fn find_foreign_user(&self) -> Option<Mac> {
+    pub(super) fn find_foreign_host_mac(&self) -> Option<Mac> {
         let responder = self.responder.as_ref()?;
         (responder.identity == Identity::Foreign && self.free_interfaces.is_empty())
             .then_some(responder.mac)
@@ -140,7 +146,7 @@ impl Record {
             return;
         };
         // The member has claimed the address while the probe was under way.
-        if situation.is_claimant(mac, ip) {
+        if situation.is_announcing_member(mac, ip) {
             self.responder = None;
             return;
         }
@@ -174,7 +180,7 @@ impl Record {
     }
 
     /// Records that the host with `mac` has used the address (RFC 5227, section 2.4).
-    pub(super) fn record_use(
+    pub(super) fn record_use_by_other_host(
         &mut self,
         ip: IpAddr,
         mac: Mac,
@@ -185,7 +191,7 @@ impl Record {
             .responder
             .as_ref()
             .is_some_and(|known| known.mac == mac);
-        if is_known || self.claim().is_none() || situation.is_claimant(mac, ip) {
+        if is_known || self.claim().is_none() || situation.is_announcing_member(mac, ip) {
             return;
         }
         let member = situation.find_member(mac);
@@ -203,8 +209,8 @@ impl Record {
         });
     }
 
-    /// Records that the polled host no longer answers.
-    pub(super) fn record_departure(
+    /// Records that the other host that answered ARP or NDP for the address has stopped doing so.
+    pub(super) fn record_responder_stopped(
         &mut self,
         change: AddressOwnerChange,
         situation: &Situation<'_>,
@@ -225,7 +231,8 @@ impl Record {
         }
     }
 
-    /// Moves to the phase that the situation calls for.
+    /// Decides whether this node announces `ip`, probes for it or waits, and updates the phase. Returns
+    /// the probes, announcements and timers that follow.
     pub(super) fn advance(
         &mut self,
         ip: IpAddr,
@@ -239,7 +246,7 @@ impl Record {
         let mut wanted = self
             .select_interfaces(ip, situation)
             .and_then(|interfaces| {
-                self.settle_with_claimants(ip, previous_claimant, situation, (now, &mut requests))?;
+                self.resolve_conflict_with_members(ip, previous_claimant, situation, (now, &mut requests))?;
                 Ok(interfaces)
             });
         if situation.may_announce() && situation.settings.detects_conflicts {
@@ -250,7 +257,7 @@ impl Record {
             if situation.inputs.is_view_outdated && !was_claimed {
                 return Err(Phase::Listening);
             }
-            self.settle_with_competitor(ip, situation, (now, &mut requests))?;
+            self.resolve_conflict_with_responder(ip, situation, (now, &mut requests))?;
             Ok(interfaces)
         });
         let is_competing = |responder: &mut Responder| responder.is_competing;
@@ -262,11 +269,11 @@ impl Record {
             }
             Ok(interfaces) => {
                 // Neighbours would learn the MAC address of a member that still announces.
-                requests.has_outlasted_node =
+                requests.has_become_sole_owner =
                     self.claimant.is_none() && std::mem::take(&mut self.needs_announcement);
                 let defends = self.take_due_defence(now, &mut requests.deadlines);
                 requests.should_announce_again =
-                    was_claimed && (requests.has_outlasted_node || defends);
+                    was_claimed && (requests.has_become_sole_owner || defends);
                 match self.claimant.is_some() || self.responder.as_mut().is_some_and(is_competing) {
                     true => Phase::Contested(interfaces),
                     false => Phase::Announcing(interfaces),
@@ -275,7 +282,7 @@ impl Record {
         };
         let restart_deadline = self.responder.as_ref().and_then(|responder| {
             let is_restarting = situation.may_keep_address_for_restart(responder.node_name()?, ip);
-            is_restarting.then_some(responder.since + RESTART_ALLOWANCE)
+            is_restarting.then_some(responder.since + RESTART_REPORT_DELAY)
         });
         self.awaits_restart = restart_deadline.is_some_and(|deadline| now < deadline);
         requests.deadlines.extend(restart_deadline);
@@ -322,7 +329,7 @@ impl Record {
             &election.winner,
             self.claim(),
             &local.fault,
-            election.local_obstacle,
+            election.local_ineligible_reason,
         ) {
             // No other node can take the address, so keep the claim for this node's next agent.
             (Err(_), Some(claim), ..) if situation.inputs.local_state.leaving => Ok(claim.clone()),
@@ -337,15 +344,17 @@ impl Record {
         }
     }
 
-    /// Lets an elected node wait for the members that still announce the address, or yield to them.
-    fn settle_with_claimants(
+    /// Resolves the conflict with other members that announce the address although this node is
+    /// elected. Returns the waiting phase as an error if this node must not announce it yet, or must
+    /// yield it.
+    fn resolve_conflict_with_members(
         &mut self,
         ip: IpAddr,
         previous: Option<(String, Instant)>,
         situation: &Situation<'_>,
         (now, requests): (Instant, &mut Requests),
     ) -> Result<(), Phase> {
-        let claimants = situation.list_claimants(ip);
+        let claimants = situation.list_announcing_members(ip);
         let is_elected = self
             .election
             .as_ref()
@@ -365,8 +374,9 @@ impl Record {
         }
     }
 
-    /// Lets a node that announces the address yield to a host that answers for it too.
-    fn settle_with_competitor(
+    /// Resolves the conflict with a host that answers ARP or NDP for an address that this node
+    /// announces. Returns the waiting phase as an error if this node must yield the address.
+    fn resolve_conflict_with_responder(
         &mut self,
         ip: IpAddr,
         situation: &Situation<'_>,
@@ -398,33 +408,34 @@ impl Record {
         situation: &Situation<'_>,
     ) {
         let responding_node = self.responder.as_ref().and_then(Responder::node_name);
-        let is_distrusted = self.claim().is_none()
+        let needs_fresh_probe = self.claim().is_none()
             && wanted.is_some_and(|interfaces| {
                 responding_node.is_some_and(|name| !situation.is_live_member(name))
                     || situation.may_absent_node_answer(ip, interfaces)
             });
         let local = situation.inputs.electable.get(&ip);
-        if local.is_none() || is_distrusted && !self.is_distrusted {
+        if local.is_none() || needs_fresh_probe && !self.needs_fresh_probe {
             self.free_interfaces.clear();
         }
-        self.is_distrusted = is_distrusted;
+        self.needs_fresh_probe = needs_fresh_probe;
         let last_owner = self.history.last_remote_owner.as_ref();
-        let was_held_by_member = !situation.list_claimants(ip).is_empty()
+        let was_held_by_member = !situation.list_announcing_members(ip).is_empty()
             || local.is_some() && last_owner.is_some_and(|name| !situation.has_failed(name));
         let is_known_free = was_held_by_member || local.is_some_and(|local| local.is_snat_source);
         let host = situation.inputs.host;
-        if is_known_free && !is_distrusted || host.addresses.contains(&ip) {
+        if is_known_free && !needs_fresh_probe || host.addresses.contains(&ip) {
             self.free_interfaces.extend(&host.client_interfaces);
         }
         // Only the elected node waits for another node to release the address. An unknown host that
         // answers for a member's address is that member: older releases gossip no MAC address.
         let is_blocked = wanted.is_some_and(|wanted| !wanted.is_subset(&self.free_interfaces));
-        if !is_blocked && self.find_foreign_user().is_none() {
+        if !is_blocked && self.find_foreign_host_mac().is_none() {
             self.responder.take_if(|responder| !responder.is_competing);
         }
     }
 
-    /// Reduces the `wanted` interfaces to the free ones, and asks for a probe on the others.
+    /// Reduces the `wanted` interfaces to those on which no other host has the address, and requests a
+    /// conflict probe on the others.
     fn keep_free_interfaces(
         &self,
         wanted: Result<BTreeSet<u32>, Phase>,
@@ -456,7 +467,8 @@ impl Record {
         }
     }
 
-    /// Returns whether the address must be defended now.
+    /// Returns whether a gratuitous announcement must defend the address now (RFC 5227, section 2.4),
+    /// and records it as sent. If it is too soon after the last one, adds its time to `deadlines`.
     fn take_due_defence(&mut self, now: Instant, deadlines: &mut Vec<Instant>) -> bool {
         let defence_at = self.defended_at.map_or(now, |time| time + DEFEND_INTERVAL);
         let defends = self.needs_defence && defence_at <= now;
@@ -467,7 +479,8 @@ impl Record {
         defends
     }
 
-    /// Begins or ends the address's vacancy. An address that only BGP advertises needs no owner.
+    /// Tracks since when the address has had no owner, so that a long gap is reported. An address that
+    /// only BGP advertises needs no owner.
     pub(super) fn track_vacancy(
         &mut self,
         ip: IpAddr,

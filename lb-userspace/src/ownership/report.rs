@@ -23,8 +23,8 @@ pub(crate) struct Move {
     pub(crate) reason: String,
 }
 
-/// Time for which a host must answer beside this node before that is reported. A poll or a probe has
-/// confirmed it by then.
+/// Time for which another host must answer for an address that this node announces before the conflict
+/// is reported. A poll or a probe has confirmed it by then.
 const COMPETITOR_REPORT_DELAY: Duration = Duration::from_millis(600);
 
 /// Returns the gain or loss of the address since the last call. Call it before the history is updated.
@@ -57,7 +57,8 @@ pub(super) fn detect_move(
     })
 }
 
-/// Returns a message if another host than at the last call keeps this node from announcing the address.
+/// Returns a message if another host keeps this node from announcing the address, and that host was not
+/// reported by the last call.
 pub(super) fn detect_conflict(ip: IpAddr, record: &mut Record) -> Option<String> {
     let responder = record
         .responder
@@ -99,14 +100,14 @@ fn explain_gain(ip: IpAddr, record: &Record, situation: &Situation<'_>) -> Strin
 
 impl Ownership {
     /// Returns the addresses that hosts outside the cluster use. No node may assign them.
-    pub(crate) fn list_foreign_users(&self) -> BTreeMap<IpAddr, Mac> {
+    pub(crate) fn list_addresses_of_foreign_hosts(&self) -> BTreeMap<IpAddr, Mac> {
         let records = self.records.iter();
-        let users = records.filter_map(|(&ip, record)| Some((ip, record.find_foreign_user()?)));
+        let users = records.filter_map(|(&ip, record)| Some((ip, record.find_foreign_host_mac()?)));
         users.collect()
     }
 
-    /// Returns the addresses that another host answers for without a claim in gossip. Each comes with a
-    /// message, and with the host's name if it is a node.
+    /// Returns the addresses for which another host answers ARP or NDP although it does not announce
+    /// them by gossip. Each comes with a message, and with the host's name if it is a node.
     pub(crate) fn list_conflicts(
         &self,
         now: Instant,
@@ -122,7 +123,7 @@ impl Ownership {
     }
 
     /// Returns the addresses for which no node has been elected for too long, each with a message.
-    pub(crate) fn list_unelected(&self, now: Instant) -> impl Iterator<Item = (IpAddr, String)> {
+    pub(crate) fn list_addresses_without_winner(&self, now: Instant) -> impl Iterator<Item = (IpAddr, String)> {
         self.records.iter().filter_map(move |(&ip, record)| {
             let vacancy = record
                 .vacancy
@@ -138,7 +139,7 @@ impl Ownership {
 
     /// Returns a warning for each address on which the members' elections disagree: a node keeps an
     /// address that this node has won, or does not take one that it has won itself.
-    pub(crate) fn list_disagreements(&self, now: Instant) -> impl Iterator<Item = String> {
+    pub(crate) fn list_election_disagreements(&self, now: Instant) -> impl Iterator<Item = String> {
         self.records.iter().filter_map(move |(ip, record)| {
             if let Some((node, since)) = &record.claimant {
                 return (now >= *since + RELEASE_TIMEOUT).then(|| {

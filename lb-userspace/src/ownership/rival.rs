@@ -14,14 +14,17 @@ use super::inputs::Situation;
 
 /// Time within which a member is expected to release an address after losing the election for it.
 pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time after which a node that has announced an address is known to answer for it too. The polls
-/// would have given it up by then if it could send but not receive.
+/// Time for which this node keeps an address before it yields to a member that announces it while cut
+/// off from gossip. By then, polling by ARP or NDP would have exposed a member that can send but not
+/// receive.
 const CONFIRMATION_DELAY: Duration = Duration::from_millis(800);
-/// Times after which a node yields to one that it has never heard, if its own gossip address is the
-/// higher or the lower of the two. That node may follow another rule, or may not know of this one.
-const UNHEARD_NODE_DELAYS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(6)];
+/// Delays after which this node yields an address to a node that gossip has never heard. The first
+/// applies if this node has the higher gossip address, the second if it has the lower. That node may
+/// follow another rule, or may not know of this one.
+const UNHEARD_NODE_YIELD_DELAYS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(6)];
 
-/// Another host that answers ARP or NDP for an address, without a claim in gossip.
+/// Another host that answers ARP or NDP for an address, although it does not announce that address by
+/// gossip.
 #[derive(Clone, Debug)]
 pub(super) struct Responder {
     pub(super) mac: Mac,
@@ -54,8 +57,8 @@ pub(super) enum Rival<'a> {
     Responder(&'a Identity),
 }
 
-/// Returns the time for which this node keeps announcing `ip` beside a rival, or `None` if it does not
-/// yield. Two nodes that are each other's rivals never yield at the same time.
+/// Returns the time for which this node keeps announcing `ip` while another host does too, or `None` if
+/// it never gives the address up. Two nodes in conflict never yield at the same time.
 pub(super) fn find_time_to_yield(
     ip: IpAddr,
     rival: Rival<'_>,
@@ -71,7 +74,7 @@ pub(super) fn find_time_to_yield(
         .then_some(CONFIRMATION_DELAY),
         Rival::Responder(Identity::UnheardNode(_, address)) => {
             let local_address = situation.inputs.host.gossip_address?;
-            Some(UNHEARD_NODE_DELAYS[usize::from(local_address < *address)])
+            Some(UNHEARD_NODE_YIELD_DELAYS[usize::from(local_address < *address)])
         }
         Rival::Responder(Identity::Unidentified | Identity::Foreign) => None,
     }
@@ -92,8 +95,8 @@ impl Responder {
         self.node_name().cloned().unwrap_or_else(describe_mac)
     }
 
-    /// Explains why this node does not announce `ip`, or not alone or not on every interface, and how
-    /// to fix that.
+    /// Returns a warning that this other host answers for `ip`, with the remedy. It says whether the
+    /// address is therefore announced twice, only on some interfaces, or not at all.
     pub(super) fn describe_conflict(&self, ip: IpAddr, is_announced: bool) -> String {
         let status = match (self.is_competing, is_announced) {
             (true, _) => "announced twice",

@@ -31,7 +31,7 @@ pub(crate) struct AddressAssigner {
     /// The latest result of assigning pool addresses to Services. `None` until a valid
     /// configuration has been loaded.
     pub(crate) latest_assignment: Option<AddressAssignment>,
-    /// The part of the latest assignment that is served.
+    /// The Services of the latest assignment that fit into the BPF maps, and those that are refused.
     pub(crate) admission: Admission,
     /// The admitted services whose addresses need an owner.
     services_with_vips: ServiceSubset,
@@ -61,7 +61,8 @@ impl AddressAssigner {
         }
     }
 
-    /// Returns the election group of each address of the admitted Services.
+    /// Returns, for each address of the served Services, the group of VIPs that fail over together with
+    /// it.
     pub(crate) fn build_vip_groups(&self) -> BTreeMap<IpAddr, VipGroup<'_>> {
         election::group_vips_of_services(&self.admission.admitted, self.services_with_vips.iter())
     }
@@ -74,7 +75,8 @@ impl AddressAssigner {
             .map(|_| &self.admission.admitted)
     }
 
-    /// Admits the Services of the latest assignment, and logs new refusals and warnings.
+    /// Decides which Services of the latest assignment fit into the BPF maps, and logs new refusals and
+    /// warnings.
     fn admit_services(&mut self) {
         let Some(assignment) = &self.latest_assignment else {
             return;
@@ -187,8 +189,9 @@ impl AddressAssigner {
         self.admit_services();
     }
 
-    /// Returns the refused Services for Events. All nodes refuse the same Services, so only one of
-    /// them is the reporter.
+    /// Returns the Services that do not fit into the BPF maps, each with a message for a Kubernetes
+    /// Event. Returns none unless `is_reporter`: all nodes refuse the same Services, so only one of
+    /// them reports.
     pub(crate) fn refusals_to_report(
         &self,
         is_reporter: bool,
@@ -216,9 +219,9 @@ impl AddressAssigner {
         defaults
     }
 
-    /// Returns warnings about Services that have no address, lack the address of their second IP
-    /// family or have an external or cluster IP that is allocated to another Service, and about
-    /// those that admission has reduced.
+    /// Returns the warnings of address assignment. They name the Services that have no address, that
+    /// lack the address of their second IP family, or whose external or cluster IP is allocated to
+    /// another Service. They also cover Services that were reduced to fit into the BPF maps.
     pub(crate) fn assignment_warnings(&self) -> impl Iterator<Item = String> {
         let assignment = self.latest_assignment.iter();
         let assignment_warnings = assignment.flat_map(|assignment| {

@@ -248,8 +248,9 @@ impl DhcpLeases {
         }
     }
 
-    /// Lists the clients whose exchange is due: first those with a lease to lose, and among equals the
-    /// one that has waited longest. Unanswered clients can keep all exchanges busy.
+    /// Lists the DHCP clients that are due to contact their server. Clients that hold a lease come
+    /// first, because those that get no answer could otherwise occupy all concurrent exchanges. Among
+    /// equals, the client that has waited longest comes first.
     fn list_due_clients(&self, now: Instant) -> Vec<String> {
         let leases = self.leases_renewed_by_this_node.iter();
         let due_clients = leases.filter_map(|(client, lease)| {

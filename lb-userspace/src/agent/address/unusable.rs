@@ -11,10 +11,12 @@ use lb_node::net::NetworkSnapshot;
 
 use crate::{agent::peer::members::GossipState, ownership::Ownership};
 
-/// The addresses that this host's interfaces rule out.
+/// The addresses that no Service may get because of this host's interfaces: the host's own, and the
+/// network and broadcast addresses of its subnets.
 #[derive(Default)]
 pub(crate) struct UnusableAddresses {
-    /// Each address comes with a description for error messages.
+    /// The network and broadcast addresses of the host's subnets, each with a description for error
+    /// messages.
     network_and_broadcast_addresses: BTreeMap<IpAddr, String>,
     pub(crate) host_addresses: BTreeSet<IpAddr>,
 }
@@ -28,16 +30,17 @@ impl UnusableAddresses {
     }
 
     /// Returns the addresses that this node has found unusable on its LAN, each with the reason.
-    pub(crate) fn list_local(
+    pub(crate) fn list_locally_unusable(
         &self,
         ownership: &Ownership,
     ) -> impl Iterator<Item = (IpAddr, String)> {
-        let in_use = ownership.list_foreign_users().into_iter();
-        let in_use = in_use.map(|(ip, mac)| (ip, describe_user(&mac.to_string())));
+        let in_use = ownership.list_addresses_of_foreign_hosts().into_iter();
+        let in_use = in_use.map(|(ip, mac)| (ip, describe_conflicting_host(&mac.to_string())));
         in_use.chain(self.network_and_broadcast_addresses.clone())
     }
 
-    /// Stores the findings of all members in the desired state. Returns whether they have changed.
+    /// Stores in the desired state this host's addresses, and the addresses that any node has found
+    /// unusable. Returns whether they have changed.
     pub(crate) fn store_in_desired_state(
         &self,
         desired: &mut DesiredState,
@@ -46,8 +49,8 @@ impl UnusableAddresses {
     ) -> bool {
         let members = gossip.other_members();
         let gossiped = members.flat_map(|(_, member)| &member.state.conflicting_host_mac_by_vip);
-        let gossiped = gossiped.map(|(ip, mac)| (*ip, describe_user(mac)));
-        let unusable = gossiped.chain(self.list_local(ownership)).collect();
+        let gossiped = gossiped.map(|(ip, mac)| (*ip, describe_conflicting_host(mac)));
+        let unusable = gossiped.chain(self.list_locally_unusable(ownership)).collect();
         let has_changed = desired.unallocatable_addresses != unusable
             || desired.host_addresses != self.host_addresses;
         desired.unallocatable_addresses = unusable;
@@ -56,6 +59,6 @@ impl UnusableAddresses {
     }
 }
 
-fn describe_user(mac: &str) -> String {
+fn describe_conflicting_host(mac: &str) -> String {
     format!("the host with the hardware address {mac} uses it")
 }

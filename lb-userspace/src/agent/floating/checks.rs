@@ -39,9 +39,9 @@ struct RunningCheck {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum GroupHealth {
     Passing,
-    /// The checks are healthy, but the last result of one was this failure.
+    /// All checks still count as healthy, but the last run of one has failed with this message.
     Faltering(String),
-    /// A check is unhealthy, but has passed the last time.
+    /// A check still counts as unhealthy, although its last run has passed.
     Recovering(String),
     Failing(String),
     /// A check has no result yet, or too few.
@@ -111,8 +111,8 @@ impl FloatingChecks {
         });
     }
 
-    /// Makes the checks of the `held` addresses healthy unless they have failed, so that a restart or
-    /// a new check moves an address only after `fall` failures.
+    /// Marks the health checks of the addresses that this host has (`held`) as healthy, unless they
+    /// have ever failed. A restart or a new check then moves an address only after `fall` failures.
     pub(super) fn trust_checks_of_held_addresses(&mut self, held: &BTreeSet<IpAddr>) {
         for check in self.checks.values_mut() {
             if !check.health.healthy
@@ -124,8 +124,8 @@ impl FloatingChecks {
         }
     }
 
-    /// Records the result of a check. Returns whether this host's eligibility, or the reason for its
-    /// lack, may have changed.
+    /// Records the result of a health check. Returns whether this may change the host's eligibility for
+    /// a floating address, or the reason why it is ineligible.
     pub(crate) fn record_result(&mut self, result: CheckResult) -> bool {
         let is_current = self
             .checker
@@ -180,12 +180,13 @@ impl FloatingChecks {
         })
     }
 
-    /// Returns the worst result among the checks of `group`. If the group `is_vacant`, a check that has
-    /// never failed need not pass `rise` times, so that clients do not wait after a boot.
-    pub(super) fn judge_group(&self, group: &FloatingGroup, is_vacant: bool) -> GroupHealth {
+    /// Returns the worst result among the health checks of `group`. `is_vacant` says that no other host
+    /// has the group's addresses. A check that has never failed then need not pass `rise` times, so
+    /// that clients do not wait after a boot.
+    pub(super) fn evaluate_group_health(&self, group: &FloatingGroup, is_vacant: bool) -> GroupHealth {
         let results = self
             .list_checks(group)
-            .map(|check| check.judge_results(is_vacant));
+            .map(|check| check.evaluate_health(is_vacant));
         results.max().unwrap_or(GroupHealth::Passing)
     }
 
@@ -196,7 +197,8 @@ impl FloatingChecks {
 }
 
 impl RunningCheck {
-    /// Records a result. Returns whether the judgement may have changed.
+    /// Records the outcome of one run of this check. Returns whether its [`GroupHealth`] may have
+    /// changed.
     fn record_outcome(&mut self, outcome: Result<(), String>) -> bool {
         let read_state = |check: &Self| {
             let health = &check.health;
@@ -222,7 +224,7 @@ impl RunningCheck {
         before != read_state(self)
     }
 
-    fn judge_results(&self, is_vacant: bool) -> GroupHealth {
+    fn evaluate_health(&self, is_vacant: bool) -> GroupHealth {
         let label = &self.label;
         let describe_rise = || format!("{label} has not yet passed `rise` times in a row");
         match (
@@ -285,7 +287,7 @@ mod tests {
     }
 
     fn judge(checks: &FloatingChecks, group: &FloatingGroup, is_vacant: bool) -> String {
-        let text = format!("{:?}", checks.judge_group(group, is_vacant));
+        let text = format!("{:?}", checks.evaluate_group_health(group, is_vacant));
         text.split('(').next().unwrap().to_owned()
     }
 

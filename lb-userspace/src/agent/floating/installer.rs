@@ -19,17 +19,18 @@ use anyhow::Context;
 use lb_model::FloatingGroup;
 use lb_node::{datapath::ArpResponderDeadline, net::FloatingAddress};
 
-/// Time between two renewals. Each is a netlink notification, and ntpd looks for new addresses only
-/// after 3 s without one.
+/// Time between two renewals of the addresses' lifetimes. Each causes a netlink notification, and ntpd
+/// looks for new addresses only after 3 s without one.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which the thread tests whether a renewal is due and allowed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The shortest lifetime of an address. It leaves a new agent 10 s to start.
 const MIN_LIFETIME: Duration = Duration::from_secs(15);
-/// The longest time for which a starting agent renews addresses without a lease. The systemd unit
-/// allows as much for the start.
+/// The longest time for which a starting agent keeps the previous agent's floating addresses alive,
+/// before it may announce addresses itself. The systemd unit allows as much for the start.
 const MAX_STARTUP_TIME: Duration = Duration::from_secs(300);
-/// The file in the run directory that exists while an agent renews addresses without a lease.
+/// The file in the run directory that exists while a starting agent keeps the previous agent's floating
+/// addresses alive.
 const STARTUP_MARKER: &str = "floating-startup";
 
 /// Adds and removes floating addresses. The renewal thread ends after this value is dropped.
@@ -40,7 +41,8 @@ struct HeldAddresses {
     addresses: BTreeSet<FloatingAddress>,
     /// The number of times that this agent has added each address.
     additions: BTreeMap<IpAddr, u64>,
-    /// The announce lease. It is missing until the maps are open.
+    /// The deadline until which this node may announce addresses, which a running agent keeps
+    /// extending. `None` until the maps are open.
     lease: Option<ArpResponderDeadline>,
     /// The time until which the inherited addresses are renewed without a lease.
     startup_deadline: Option<Instant>,
@@ -79,12 +81,14 @@ impl AddressInstaller {
         Ok(Self(held))
     }
 
-    /// Sets the lease that the renewals follow after the startup.
+    /// Sets the deadline until which this node may announce addresses. After the startup, the
+    /// addresses' lifetimes are renewed only while that deadline has not passed.
     pub(super) fn set_lease(&self, lease: ArpResponderDeadline) {
         lock(&self.0).lease = Some(lease);
     }
 
-    /// Ends the renewals without a lease.
+    /// Ends the startup phase, in which lifetimes are renewed even if this node may not announce
+    /// addresses yet, and removes its marker file.
     pub(super) fn end_startup(&self) {
         let mut held = lock(&self.0);
         held.startup_deadline = None;
@@ -117,12 +121,13 @@ impl AddressInstaller {
     }
 
     /// Returns whether an address has disappeared since the last call.
-    pub(crate) fn take_address_loss(&self) -> bool {
+    pub(crate) fn take_has_lost_address(&self) -> bool {
         std::mem::take(&mut lock(&self.0).has_lost_address)
     }
 
-    /// Forgets the addresses that another program has removed, so that they are added again. Without a
-    /// lease they may have expired instead, and another host may have taken them.
+    /// Forgets the addresses that another program has removed, so that they are added again. Does
+    /// nothing once the deadline for announcing has passed: they may then have expired, and another
+    /// host may have taken them.
     pub(super) fn forget_removed_addresses(&self) {
         let mut held = lock(&self.0);
         if !held.read_remaining_lease().is_zero() {
@@ -226,8 +231,9 @@ impl HeldAddresses {
     }
 }
 
-/// Creates the marker, and returns whether this agent may renew addresses while it starts. Agents that
-/// fail at every start would otherwise keep an address for ever, without its checks.
+/// Creates the file that marks an unfinished start. Returns false if the previous agent has left one,
+/// in which case this agent must not renew addresses while it starts. Agents that fail at every start
+/// would otherwise keep an address for ever, without its checks.
 fn create_startup_marker(path: &Path) -> bool {
     match File::create_new(path) {
         Ok(_) => true,

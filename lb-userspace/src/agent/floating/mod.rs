@@ -26,12 +26,12 @@ pub(super) use self::installer::AddressInstaller;
 use self::{
     checks::{FloatingChecks, GroupHealth},
     placement::PlacementFault,
-    standing::{Observation, Title},
+    standing::{Observation, PossessionHistory},
 };
 use super::{Options, host::links::HostInterfaces, peer::members::GossipState};
 use crate::health::{CheckResult, HealthChecker};
 
-/// This node's candidacy for a floating address.
+/// This node's priority and eligibility in the election of a floating address's owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Candidacy {
     pub(crate) priority: u32,
@@ -40,11 +40,12 @@ pub(crate) struct Candidacy {
     /// The address as this node would install it on each of its interfaces, or the reason why the node
     /// is ineligible.
     pub(crate) placement: Result<Vec<FloatingAddress>, String>,
-    /// The failing check for which this node may have the address only if no other node passes.
+    /// The message of a failing health check, if any. This node may then have the address only if the
+    /// checks fail on all other nodes too.
     pub(crate) failure: Option<String>,
 }
 
-/// This node's candidacy for each configured floating address.
+/// This node's priority and eligibility for each configured floating address.
 pub(crate) type Candidacies = BTreeMap<IpAddr, Candidacy>;
 
 /// The configured floating addresses, their checks, and those of them that this host has.
@@ -60,7 +61,7 @@ pub(crate) struct FloatingAddresses {
     /// The addresses with a service that has had no healthy backend since this node started or was
     /// isolated.
     awaiting_backends: BTreeSet<IpAddr>,
-    titles: BTreeMap<IpAddr, Title>,
+    possession_histories: BTreeMap<IpAddr, PossessionHistory>,
 }
 
 impl FloatingAddresses {
@@ -79,7 +80,7 @@ impl FloatingAddresses {
             snapshot: Arc::default(),
             rejections: BTreeMap::new(),
             awaiting_backends: groups.iter().flat_map(FloatingGroup::ips).collect(),
-            titles: BTreeMap::new(),
+            possession_histories: BTreeMap::new(),
         };
         floating.set_groups(groups);
         (floating, results)
@@ -94,7 +95,7 @@ impl FloatingAddresses {
                 .trust_checks_of_held_addresses(&self.list_held_ips());
             self.rejections.clear();
             let configured: BTreeSet<IpAddr> = self.configured_ips().collect();
-            self.titles.retain(|ip, _| configured.contains(ip));
+            self.possession_histories.retain(|ip, _| configured.contains(ip));
         }
     }
 
@@ -118,19 +119,22 @@ impl FloatingAddresses {
         self.installer.count_additions().into_keys().collect()
     }
 
-    /// Returns the rank of this host's standing for each address that it has.
-    pub(super) fn list_standings(&self) -> BTreeMap<IpAddr, u8> {
-        let titles = self.titles.iter();
-        titles
-            .filter_map(|(ip, title)| Some((*ip, title.rank()?)))
+    /// Returns a rank for each floating address that this host has. If two hosts have the same address
+    /// after a network partition, the one with the higher rank keeps it.
+    pub(super) fn list_ranks_by_address(&self) -> BTreeMap<IpAddr, u8> {
+        let possession_histories = self.possession_histories.iter();
+        possession_histories
+            .filter_map(|(ip, possession)| Some((*ip, possession.rank()?)))
             .collect()
     }
 
-    /// Records a tick of the agent. Returns whether the addresses need a step of the state machine.
+    /// Advances the per-second counters of each address. `has_received` says whether a packet has
+    /// arrived since the last tick. Returns whether the ownership of the addresses must be decided
+    /// again.
     pub(super) fn record_tick(&mut self, has_received: bool) -> bool {
-        let mut has_changed = self.installer.take_address_loss();
-        for title in self.titles.values_mut() {
-            has_changed |= title.record_tick(has_received);
+        let mut has_changed = self.installer.take_has_lost_address();
+        for possession in self.possession_histories.values_mut() {
+            has_changed |= possession.record_tick(has_received);
         }
         has_changed
     }
@@ -144,8 +148,9 @@ impl FloatingAddresses {
         })
     }
 
-    /// Updates the addresses that wait for their backends. `applied` has the results of the checks.
-    pub(super) fn track_backends(&mut self, applied: &DesiredState, is_isolated: bool) {
+    /// Updates the set of addresses with a service that has had no healthy backend since this node
+    /// started or last lost all its peers. `applied` has the results of the health checks.
+    pub(super) fn update_addresses_awaiting_backends(&mut self, applied: &DesiredState, is_isolated: bool) {
         if is_isolated {
             let configured = self.groups.iter().flat_map(FloatingGroup::ips);
             self.awaiting_backends.extend(configured);
@@ -160,10 +165,11 @@ impl FloatingAddresses {
         });
     }
 
-    /// Returns the reason for leaving `ip` to a host that has it or has had it.
+    /// Returns the reason why this node must leave `ip` to its current or previous owner, or `None` if
+    /// it may take part in the election.
     fn find_reason_to_yield(&self, ip: IpAddr, gossip: &GossipState) -> Option<String> {
-        let title = self.titles.get(&ip)?;
-        if title.awaits_previous_owner() {
+        let possession = self.possession_histories.get(&ip)?;
+        if possession.awaits_previous_owner() {
             return Some(format!(
                 "its link has just returned, so it waits a few seconds for the previous owner of {ip}"
             ));
@@ -175,19 +181,19 @@ impl FloatingAddresses {
             // A member that listens has a rank, but no claims.
             let has_address = claims || rank.is_some();
             // This node would refuse all clients until its backends have passed their checks.
-            if has_address && !state.leaving && title.yields_for_backends(rank) {
+            if has_address && !state.leaving && possession.yields_for_backends(rank) {
                 return Some(format!(
                     "no backend of a service on {ip} has passed its check since this node started or \
                      was cut off, so {name} keeps the address; `naru backends` shows the results"
                 ));
             }
-            let is_outranked = rank.is_some_and(|rank| title.yields_to(rank, claims));
+            let is_outranked = rank.is_some_and(|rank| possession.yields_to(rank, claims));
             is_outranked.then(|| format!("{name} has kept {ip} while the two hosts did not hear each other"))
         })
     }
 
     /// Returns whether another program has put an address where it conflicts with `configured`.
-    fn has_foreign_copy(&self, configured: &GroupAddress) -> bool {
+    fn is_added_by_other_program(&self, configured: &GroupAddress) -> bool {
         let mut copies = self.snapshot.addresses.iter();
         copies.any(|copy| {
             let link = self.snapshot.links.get(&copy.interface);
@@ -219,7 +225,7 @@ impl FloatingAddresses {
                 _ => None,
             });
             for ip in group.ips() {
-                self.titles
+                self.possession_histories
                     .entry(ip)
                     .or_default()
                     .record_observation(Observation {
@@ -231,7 +237,7 @@ impl FloatingAddresses {
                         awaits_backends: self.awaiting_backends.contains(&ip),
                     });
             }
-            let fitness = link_fault.map_or_else(|| self.judge_host(group, &held, gossip), Err);
+            let fitness = link_fault.map_or_else(|| self.check_host_eligibility(group, &held, gossip), Err);
             let priority = group.priority_of(&options.node_name);
             for (ip, placement) in group.ips().zip(placements) {
                 let candidacy = candidacies.entry(ip).or_insert_with(|| Candidacy {
@@ -252,13 +258,13 @@ impl FloatingAddresses {
         candidacies
     }
 
-    /// Judges whether this host is fit for the addresses of `group`. Returns the failing check for which
-    /// it is a last resort, if there is one.
+    /// Checks whether this host may have the addresses of `group`. Returns the message of a failing
+    /// health check if it may have them only when no other host passes its checks.
     ///
     /// # Errors
     ///
     /// Returns the reason why this host cannot have any of the addresses.
-    fn judge_host(
+    fn check_host_eligibility(
         &self,
         group: &FloatingGroup,
         held: &BTreeSet<IpAddr>,
@@ -268,7 +274,7 @@ impl FloatingAddresses {
         // owner stays eligible, or a `--notify` program that adds one would make it flap.
         let mut addresses = group.addresses.iter();
         let foreign = addresses.find(|configured| {
-            self.has_foreign_copy(configured) && !held.contains(&configured.address.addr())
+            self.is_added_by_other_program(configured) && !held.contains(&configured.address.addr())
         });
         if let Some(foreign) = foreign {
             return Err(describe_foreign_address(foreign));
@@ -278,7 +284,7 @@ impl FloatingAddresses {
         // A fault that all hosts share reaches their checks at different times. So a standby counts as
         // failing from its first failure, and the owner as passing from its first pass.
         let failure = match (
-            self.checks.judge_group(group, is_vacant),
+            self.checks.evaluate_group_health(group, is_vacant),
             group.keep_if_all_hosts_fail,
         ) {
             (GroupHealth::Passing, _) | (GroupHealth::Faltering(_), false) => None,
@@ -300,9 +306,9 @@ impl FloatingAddresses {
         reason.map_or(Ok(failure), Err)
     }
 
-    /// Puts the floating addresses among `claims` on their interfaces, and removes all others. A node
-    /// that `is_listening` has no claims. It keeps the addresses for which it is eligible, because
-    /// removing them would interrupt their servers.
+    /// Adds the floating addresses that this node has won (`claims`) to their interfaces, and removes
+    /// all others. A node that is still discovering its peers (`is_listening`) has won none. It keeps
+    /// the addresses for which it is eligible, because removing them would interrupt their servers.
     ///
     /// Returns the addresses that the kernel has rejected, each with the reason.
     pub(super) fn install_claimed_addresses(
@@ -329,8 +335,8 @@ impl FloatingAddresses {
         };
         let failures = self.installer.set_addresses(&desired);
         let held = self.list_held_ips();
-        for (ip, title) in &mut self.titles {
-            title.record_possession(held.contains(ip));
+        for (ip, possession) in &mut self.possession_histories {
+            possession.record_possession(held.contains(ip));
         }
         let mut rejections = BTreeMap::new();
         for (ip, error) in failures {
@@ -346,7 +352,7 @@ impl FloatingAddresses {
     }
 
     /// Returns the IPv6 addresses that this host has on an interface on which it forwards packets.
-    pub(super) fn list_router_addresses(&self) -> impl Iterator<Item = IpAddr> {
+    pub(super) fn list_ipv6_router_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let held = self.installer.list_addresses().into_iter();
         let is_forwarding = |held: &FloatingAddress| {
             self.snapshot.links.get(&held.ifindex).is_some_and(|link| {
@@ -358,11 +364,11 @@ impl FloatingAddresses {
             .map(|held| held.address.addr())
     }
 
-    /// Returns a warning for each floating address that another program has put on an interface, and
-    /// for each priority that may be meant for this node.
+    /// Returns a warning for each floating address that another program has put on an interface. Also
+    /// warns if a `priority` list names an unknown node but not this one, as after a typing error.
     pub(super) fn list_warnings(&self, this_node: &str, gossip: &GossipState) -> Vec<String> {
         let addresses = self.groups.iter().flat_map(|group| &group.addresses);
-        let foreign = addresses.filter(|configured| self.has_foreign_copy(configured));
+        let foreign = addresses.filter(|configured| self.is_added_by_other_program(configured));
         let view = &gossip.membership_view;
         let nodes = view.members.keys().chain(view.absent_member_states.keys());
         let nodes: Vec<&str> = nodes.map(String::as_str).collect();

@@ -5,15 +5,16 @@
 
 /// The number of ticks with received packets after which a host counts as serving clients. The first
 /// and the last tick of an outage may each see packets from outside it.
-const TICKS_TO_PROVE_SERVICE: u8 = 3;
+const TICKS_WITH_PACKETS_TO_COUNT_AS_SERVING: u8 = 3;
 /// The number of ticks for which a host whose link has returned waits for the previous owner. The
 /// ports of a restarting switch do not come up at once.
 const TICKS_TO_AWAIT_OWNER: u8 = 6;
-/// The rank that healthy backends add, which exceeds every standing. Backends and standing share one
-/// order, because with two rules each host could yield to the other.
+/// The amount that healthy backends add to a host's rank, which exceeds every [`Standing`]. Both go
+/// into one rank, because with two separate rules each of two hosts could yield to the other.
 const RANK_OF_HEALTHY_BACKENDS: u8 = Standing::Serving as u8 + 1;
 
-/// The strength of a host's title to an address that it has. The values are gossiped.
+/// The strength of a host's right to keep a floating address that another host has too. The values are
+/// gossiped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     /// The host has taken the address from an owner that it could not hear.
@@ -24,7 +25,8 @@ enum Standing {
     Serving = 2,
 }
 
-/// The state of this host and of its group, as it concerns one address.
+/// A snapshot of the facts that decide whether this host keeps one floating address: who has it, and
+/// the state of the link, of gossip and of the backends.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Observation {
     pub(super) is_held: bool,
@@ -35,9 +37,10 @@ pub(super) struct Observation {
     pub(super) awaits_backends: bool,
 }
 
-/// This host's history with one address.
+/// Tracks how this host got one floating address and whether it has received packets since. That
+/// decides who keeps the address if two hosts have it after an outage of the LAN.
 #[derive(Debug, Default)]
-pub(super) struct Title {
+pub(super) struct PossessionHistory {
     standing: Option<Standing>,
     ticks_with_packets: u8,
     /// Whether the last known owner is another host.
@@ -46,8 +49,9 @@ pub(super) struct Title {
     latest: Observation,
 }
 
-impl Title {
-    /// Records the current state.
+impl PossessionHistory {
+    /// Stores the latest facts about the address, and updates this host's standing and its wait for the
+    /// previous owner.
     pub(super) fn record_observation(&mut self, current: Observation) {
         let is_cut_off = |state: Observation| state.is_isolated || state.is_listening;
         let previous = std::mem::replace(&mut self.latest, current);
@@ -73,7 +77,8 @@ impl Title {
         }
     }
 
-    /// Records whether this host has the address after a step.
+    /// Records whether the address is on an interface of this host, after addresses were added or
+    /// removed.
     pub(super) fn record_possession(&mut self, is_held: bool) {
         self.record_observation(Observation {
             is_held,
@@ -81,7 +86,9 @@ impl Title {
         });
     }
 
-    /// Records a tick of the agent. Returns whether the rank or the wait for the owner has changed.
+    /// Advances the per-second counters. `has_received` says whether a packet has arrived since the
+    /// last tick. Returns whether this host's standing has changed, or its wait for the previous owner
+    /// has ended.
     pub(super) fn record_tick(&mut self, has_received: bool) -> bool {
         let before = (self.standing, self.awaits_previous_owner());
         if !self.latest.is_link_down {
@@ -89,14 +96,16 @@ impl Title {
         }
         if self.standing.is_some() && has_received && !self.latest.is_listening {
             self.ticks_with_packets = self.ticks_with_packets.saturating_add(1);
-            if self.ticks_with_packets >= TICKS_TO_PROVE_SERVICE {
+            if self.ticks_with_packets >= TICKS_WITH_PACKETS_TO_COUNT_AS_SERVING {
                 (self.standing, self.was_held_elsewhere) = (Some(Standing::Serving), false);
             }
         }
         before != (self.standing, self.awaits_previous_owner())
     }
 
-    /// Returns the rank of this host's backends and standing, if it has the address.
+    /// Returns this host's rank for the address, or `None` if it does not have the address. Two hosts
+    /// that both have it after an outage compare their ranks. Healthy backends count first, then the
+    /// [`Standing`].
     pub(super) fn rank(&self) -> Option<u8> {
         let base = match self.latest.awaits_backends {
             true => 0,
@@ -105,8 +114,9 @@ impl Title {
         self.standing.map(|standing| base + standing as u8)
     }
 
-    /// Returns whether this host, for want of a healthy backend, must leave the address to another that
-    /// has it. If both have the address and neither has such a backend, their standings decide.
+    /// Returns whether this host must leave the address to another that has it, because no backend has
+    /// passed its check here yet. If both have the address and both lack such a backend, their
+    /// standings decide instead.
     pub(super) fn yields_for_backends(&self, other_rank: Option<u8>) -> bool {
         let does_other_await = other_rank.is_some_and(|rank| rank < RANK_OF_HEALTHY_BACKENDS);
         self.latest.awaits_backends && !(self.standing.is_some() && does_other_await)
@@ -120,8 +130,8 @@ impl Title {
 
     /// Returns whether this host must leave the address to another that has it with `other_rank`.
     ///
-    /// A host that has been elected among peers yields only while it listens. Otherwise a member whose
-    /// agent hangs would keep an address that has long expired.
+    /// A host that has been elected among peers yields only while it is rediscovering them by gossip.
+    /// Otherwise a member whose agent hangs would keep an address that has long expired.
     pub(super) fn yields_to(&self, other_rank: u8, does_other_claim: bool) -> bool {
         self.rank()
             .is_some_and(|rank| match self.latest.is_listening {
@@ -137,12 +147,12 @@ mod tests {
 
     /// Replays steps. Each is `.` for a silent tick, `+` for a tick with packets, or an observation:
     /// `h` held, `d` link down, `c` claimed elsewhere, `i` isolated, `l` listening, `b` awaiting backends.
-    fn replay(steps: &str) -> Title {
-        let mut title = Title::default();
+    fn replay(steps: &str) -> PossessionHistory {
+        let mut possession = PossessionHistory::default();
         for step in steps.split(' ') {
             match step {
-                "." | "+" => _ = title.record_tick(step == "+"),
-                _ => title.record_observation(Observation {
+                "." | "+" => _ = possession.record_tick(step == "+"),
+                _ => possession.record_observation(Observation {
                     is_held: step.contains('h'),
                     is_link_down: step.contains('d'),
                     is_claimed_elsewhere: step.contains('c'),
@@ -152,7 +162,7 @@ mod tests {
                 }),
             }
         }
-        title
+        possession
     }
 
     /// Returns for each of two hosts whether it yields to the other.

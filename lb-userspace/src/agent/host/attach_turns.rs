@@ -12,11 +12,12 @@ use lb_node::{datapath::ResettingDriver, net::Link};
 use super::attach_mode;
 use crate::agent::Options;
 
-/// The time from the start of one turn to the start of the next.
+/// The length of the time slot in which one node attaches native XDP while the others wait.
 const TURN_LENGTH: Duration = Duration::from_secs(10);
 /// The first part of a turn, in which a node may attach. The rest is left for its link to return.
 const ATTACH_WINDOW: Duration = Duration::from_secs(4);
-/// The largest number of turns, which limits the wait. In a larger cluster, nodes share a turn.
+/// The largest number of time slots for attaching, which limits the wait. In a larger cluster, nodes
+/// share a slot.
 const MAX_TURNS: usize = 4;
 
 /// Selects the interfaces whose first attachment waits for this node's turn.
@@ -31,7 +32,8 @@ pub enum StaggerAttach {
     Never,
 }
 
-/// A node's place in the cycle of turns, which starts at the Unix epoch.
+/// The recurring time slot in which a node may attach native XDP, so that the nodes do not reset their
+/// links at once. The cycle of slots starts at the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AttachTurn {
     index: u32,
@@ -67,7 +69,8 @@ impl AttachTurn {
         Self::assign_to_node(&options.node_name, &nodes, options.gossip.is_some())
     }
 
-    /// Deals the turns out to the nodes in the order of their names.
+    /// Returns the time slot of the node `name`, by its position among the sorted `nodes`. Returns
+    /// `None` if there are no other nodes.
     fn assign_to_node(name: &str, nodes: &[&str], has_gossip: bool) -> Option<Self> {
         let (position, count) = match nodes.contains(&name) {
             true if nodes.len() == 1 => return None,
@@ -87,13 +90,13 @@ impl AttachTurn {
 
     /// Returns whether the node may attach now.
     pub(crate) fn is_open(self) -> bool {
-        self.measure_time_since_start(SystemTime::now()) < ATTACH_WINDOW
+        self.measure_time_since_turn_start(SystemTime::now()) < ATTACH_WINDOW
     }
 
-    /// Returns the time from `now` until a starting agent may go on. It needs the second half of the
-    /// window to fill the maps.
+    /// Returns how long a starting agent must wait from `now` for its time slot. It goes on only in the
+    /// first half of [`ATTACH_WINDOW`], because it needs the second half to fill the maps.
     pub(crate) fn compute_startup_delay(self, now: SystemTime) -> Duration {
-        match self.measure_time_since_start(now) {
+        match self.measure_time_since_turn_start(now) {
             elapsed if elapsed < ATTACH_WINDOW / 2 => Duration::ZERO,
             elapsed => (TURN_LENGTH * self.count).saturating_sub(elapsed),
         }
@@ -108,7 +111,7 @@ impl AttachTurn {
         )
     }
 
-    fn measure_time_since_start(self, now: SystemTime) -> Duration {
+    fn measure_time_since_turn_start(self, now: SystemTime) -> Duration {
         let since_epoch = now.duration_since(SystemTime::UNIX_EPOCH);
         let shifted = since_epoch.unwrap_or_default() + TURN_LENGTH * (self.count - self.index);
         let cycle = TURN_LENGTH * self.count;
@@ -132,7 +135,7 @@ mod tests {
                     let now = SystemTime::UNIX_EPOCH + start;
                     let delay = turn.compute_startup_delay(now);
                     assert!(delay <= Duration::from_secs(38), "{delay:?}");
-                    assert!(turn.measure_time_since_start(now + delay) < ATTACH_WINDOW);
+                    assert!(turn.measure_time_since_turn_start(now + delay) < ATTACH_WINDOW);
                     attach_times.push((name, start + delay));
                 }
             }

@@ -19,7 +19,8 @@ pub(crate) struct BridgePorts {
     /// The time from which each port may get the program, by interface index. `None` before the
     /// first scan.
     attach_times: Option<BTreeMap<u32, Instant>>,
-    /// Whether a port was too new for the program at the last scan.
+    /// Whether the last scan has postponed attaching to a new port, whose creator may still add a
+    /// qdisc.
     pub(crate) is_any_waiting: bool,
 }
 

@@ -3,7 +3,8 @@
 use lb_node::{datapath::Datapath, net};
 use nix::sched::{CpuSet, sched_getaffinity};
 
-/// The outcome of the last attempt to raise the limits.
+/// Raises netfilter conntrack's table size and close-wait timeout as kube-proxy does, and keeps the
+/// failures of the last attempt.
 #[derive(Default)]
 pub(crate) struct ConntrackLimits {
     /// A warning for each limit that could not be raised.
@@ -11,7 +12,8 @@ pub(crate) struct ConntrackLimits {
 }
 
 impl ConntrackLimits {
-    /// Raises the limits. Call it on every tick, because a new firewall rule may load conntrack.
+    /// Raises conntrack's table size and close-wait timeout to kube-proxy's values. Call it on every
+    /// tick, because a new firewall rule may load conntrack.
     pub(crate) fn raise_limits(&mut self, datapath: &Datapath) {
         // The node's other agent, or kube-proxy, sets them.
         if datapath.serves_api_server() {

@@ -49,7 +49,8 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
     /// Whether the node's own processes are served. They need the tunnels to backends, whichever
     /// interfaces `--interface` names for external clients.
     pub(crate) serves_internal_clients: bool,
-    /// Whether the veths on a bridge are those of pods, which Naru or a service proxy serves as such.
+    /// Whether the veths on a bridge belong to Kubernetes pods, or to containers that Naru serves like
+    /// pods. Such a bridge then needs no TC programs for the clients behind it.
     pub(crate) has_pods: bool,
     /// Whether this agent serves only the address of an API server, beside another agent.
     pub(crate) serves_api_server: bool,

@@ -38,9 +38,11 @@ pub(crate) struct HostInterfaces {
     /// The interfaces selected for attaching the BPF programs, by index, each with the reason
     /// (uplink, client subnet, backends only …).
     roles_by_ifindex: BTreeMap<u32, InterfaceRole>,
-    /// The indices of the side interfaces, which have no role, see [`super::side_interfaces`].
+    /// The indices of the interfaces that get the TC programs only because clients may be behind them,
+    /// such as a VPN. See [`super::side_interfaces`].
     side_interfaces: BTreeSet<u32>,
-    /// The side interfaces that have the TC programs, by index.
+    /// The attachments of the TC programs to interfaces that only may have clients behind them, by
+    /// index.
     pub(crate) side_attachments: BTreeMap<u32, InterfaceAttachment>,
     /// The subnets of the selected interfaces, each with its interface index. Pod overlays are
     /// excluded.
@@ -213,8 +215,8 @@ impl HostInterfaces {
         })
     }
 
-    /// Returns a fault if all of the `announcing` interfaces that can bring clients to the VIP `ip`
-    /// have lost a hook.
+    /// Returns a fault if packets miss Naru's TC programs on every one of the `announcing` interfaces
+    /// that could bring clients to the VIP `ip`.
     pub(crate) fn find_hook_fault(
         &self,
         ip: IpAddr,
@@ -454,7 +456,8 @@ impl HostInterfaces {
         failures
     }
 
-    /// Attaches TC to the new side interfaces. Native XDP could reset a link that Naru does not need.
+    /// Attaches the TC programs to the new interfaces that are selected only because clients may be
+    /// behind them. Native XDP could reset a link that Naru does not need.
     fn attach_side_interfaces(
         &mut self,
         datapath: &mut Datapath,

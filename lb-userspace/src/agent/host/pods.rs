@@ -40,13 +40,15 @@ pub(crate) struct PodVeths {
     pub(crate) host_stack_bypass_blockers: BTreeMap<String, Option<&'static str>>,
     /// The reasons why pods or the node's own processes lack the TC programs.
     pub(crate) problems: Vec<String>,
-    /// The value of [`PodVethInputs::translates`] at the last scan.
+    /// Whether the packets of pods and of the node's processes were to be translated at the last scan.
     pub(crate) translates: bool,
     /// The time at which each veth may get the programs, by interface index.
     attach_times: BTreeMap<u32, Instant>,
-    /// Whether every veth whose time has come has the programs.
+    /// Whether every pod veth has the TC programs that translate its packets, except those that are too
+    /// new to attach to.
     are_all_attached: bool,
-    /// The routes of the node veth, while it is set up.
+    /// The routes that lead the node's own sockets to the veth pair on which their packets are
+    /// translated. `None` while that pair is not set up.
     alias_routes: Option<Vec<AliasRoute>>,
     last_scan_at: Option<Instant>,
 }
@@ -58,7 +60,8 @@ pub(crate) struct PodVethInputs<'a> {
     pub(crate) links: &'a HostInterfaces,
     /// The interfaces of the default routes.
     pub(crate) default_route_interfaces: &'a [u32],
-    /// Whether the packets of pods and of the node's processes are to be translated.
+    /// Whether TC programs must apply DNAT to the packets that pods and the node's processes send to
+    /// services.
     pub(crate) translates: bool,
 }
 
@@ -92,7 +95,7 @@ impl PodVeths {
             self.problems
                 .push(format!("attaching to the veths of pods failed: {error:#}"));
         }
-        self.report_coverage(datapath);
+        self.report_veth_coverage_to_socket_programs(datapath);
         for problem in &self.problems {
             if !previous_problems.contains(problem) {
                 tracing::warn!("{problem}");
@@ -100,8 +103,9 @@ impl PodVeths {
         }
     }
 
-    /// Reports to the socket programs which pods they must serve. Call it on every tick.
-    pub(crate) fn report_coverage(&self, datapath: &Datapath) {
+    /// Tells the cgroup socket programs whether all pod veths have the TC programs, and how soon a new
+    /// one gets them. They serve the pods that the TC programs do not. Call it on every tick.
+    pub(crate) fn report_veth_coverage_to_socket_programs(&self, datapath: &Datapath) {
         let attach_delay = match self.is_any_veth_waiting() {
             true => CLSACT_ATTACH_DELAY,
             false => Duration::ZERO,
@@ -251,8 +255,9 @@ fn find_bypass_blocker(
     }
 }
 
-/// Returns a route to the aliases for each family in which the node has an address. Its source is
-/// the address of the first uplink.
+/// Returns, for each IP family in which the node has an address, the route to the substitute addresses
+/// (aliases) that the node's sockets use in place of service addresses. Its source is the address of
+/// the first uplink.
 fn select_alias_routes(inputs: PodVethInputs<'_>) -> Vec<AliasRoute> {
     let PodVethInputs {
         snapshot, links, ..

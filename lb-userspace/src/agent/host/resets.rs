@@ -18,8 +18,9 @@ use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::health::{EndpointKey, LoneFailures};
 
-/// The pauses before each attempt to reach the clients. The first lets the announcement of a VIP that
-/// has just moved go ahead. Linux sends a connection's challenge ACKs at least 500 ms apart.
+/// The delay before each attempt to provoke an ACK from a client whose connection is to be reset. The
+/// first lets the announcement of a VIP that has just moved go ahead. Linux sends a connection's
+/// challenge ACKs at least 500 ms apart.
 const ATTEMPT_DELAYS: [Duration; 3] = [
     Duration::from_millis(20),
     Duration::from_millis(550),
@@ -35,11 +36,12 @@ const RESCAN_PERIOD: Duration = Duration::from_secs(30);
 pub(crate) struct ConnectionResetter {
     lone_failures: LoneFailures,
     rescan_until: Option<Instant>,
-    /// The frontends whose untranslated sockets have been aborted.
-    taken_over_frontends: BTreeSet<SocketAddr>,
+    /// The frontends for which the sockets that had connected before Naru served them have been
+    /// aborted.
+    frontends_with_aborted_sockets: BTreeSet<SocketAddr>,
 }
 
-/// The state in the maps, and the access to them.
+/// The applied desired state, the BPF map contents compiled from it, and the datapath that holds them.
 #[derive(Clone, Copy)]
 pub(crate) struct AppliedMaps<'a> {
     pub(crate) desired: &'a DesiredState,
@@ -48,8 +50,8 @@ pub(crate) struct AppliedMaps<'a> {
 }
 
 impl ConnectionResetter {
-    /// Records whether checks have passed, and resets the connections of the backends that these
-    /// results show to fail alone. Call it after the results have been applied to the maps.
+    /// Records health check results, and resets the connections of each backend that fails while other
+    /// backends pass. Call it after the results have been applied to the maps.
     pub(crate) fn record_results(
         &mut self,
         results: &[(EndpointKey, bool)],
@@ -60,7 +62,7 @@ impl ConnectionResetter {
             has_new_failure |= self.lone_failures.record_result(maps.desired, key, *passed);
         }
         if has_new_failure {
-            self.start_scans(maps);
+            self.start_resetting_failed_connections(maps);
             abort_translated_sockets(self.list_failed_backends(maps), maps.datapath);
         }
         if maps.datapath.serves_api_server() && results.iter().any(|(_, passed)| *passed) {
@@ -70,7 +72,7 @@ impl ConnectionResetter {
 
     /// Resets the forwarded connections to the failed backends, now and during [`RESCAN_PERIOD`]. Call
     /// it when this node has gained a VIP.
-    pub(crate) fn start_scans(&mut self, maps: AppliedMaps<'_>) {
+    pub(crate) fn start_resetting_failed_connections(&mut self, maps: AppliedMaps<'_>) {
         self.rescan_until = Some(Instant::now() + RESCAN_PERIOD);
         self.scan_if_due(maps);
     }
@@ -104,7 +106,7 @@ impl ConnectionResetter {
     fn abort_untranslated_sockets(&mut self, datapath: &Datapath) {
         let frontends = datapath.socket_frontends();
         let new_frontends: Vec<SocketAddr> = frontends
-            .filter(|frontend| self.taken_over_frontends.insert(*frontend))
+            .filter(|frontend| self.frontends_with_aborted_sockets.insert(*frontend))
             .collect();
         if !new_frontends.is_empty() {
             spawn_blocking(move || {
@@ -136,14 +138,14 @@ async fn reset_forwarded_connections(flows: FlowReader, failed: FailedBackendsBy
         Ok(clients) => {
             let count = clients.len();
             tracing::info!("resetting {count} connections of clients to unhealthy backends");
-            make_clients_send(clients).await;
+            provoke_segments_from_clients(clients).await;
         }
         Err(error) => tracing::warn!("{error}; connections to unhealthy backends stay open"),
     }
 }
 
 /// Makes idle clients send a segment, which the datapath answers with a reset.
-pub(crate) async fn make_clients_send(flows: Vec<Tuple>) {
+pub(crate) async fn provoke_segments_from_clients(flows: Vec<Tuple>) {
     for delay in ATTEMPT_DELAYS {
         sleep(delay).await;
         if let Err(error) = net::provoke_challenge_acks(&flows) {

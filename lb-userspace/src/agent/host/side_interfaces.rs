@@ -11,8 +11,8 @@ use lb_node::net::{Link, LinkKind, NetworkSnapshot};
 
 use super::backend_routes::BackendRoutes;
 
-/// Returns the indices of the side interfaces, given the interfaces that are `selected` for other
-/// reasons. With `may_have_containers`, bridges of veths are among them.
+/// Returns the indices of the interfaces that may have clients behind them, such as a VPN, and are not
+/// already `selected` for other reasons. With `may_have_containers`, bridges of veths are among them.
 pub(super) fn select_side_interfaces(
     snapshot: &NetworkSnapshot,
     selected: &BTreeSet<u32>,

@@ -14,19 +14,22 @@ use lb_node::{
 use super::refusals::RefusalProber;
 use crate::control::{Problem, ProblemKind};
 
-/// The time after which an attempt without a repeat or a reply has an outcome. TCP repeats a SYN
-/// after a second (RFC 6298 section 2.1).
+/// The age at which a sampled connection attempt is judged although neither a retransmission nor a
+/// reply was seen. TCP repeats a SYN after a second (RFC 6298 section 2.1).
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1200);
-/// The time over which packets must have gone unanswered. A pod that is replaced takes less.
+/// The time for which clients' packets must go unanswered before a backend is reported as failing.
+/// Replacing a pod takes less.
 const MIN_FAILURE_TIME: Duration = Duration::from_millis(1800);
-/// The time after the last unanswered packet at which a failure is over.
+/// The time after the last unanswered packet at which a backend is no longer reported as failing.
 const RECOVERY_TIME: Duration = Duration::from_secs(3);
-/// The number of unanswered packets that make a failure.
+/// The number of unanswered packets from which a backend is reported as failing.
 const MIN_UNANSWERED_PACKETS: usize = 3;
-/// One in this many attempts must fail. Fewer may be clients with troubles of their own.
-const FAILING_ONE_IN: usize = 4;
+/// A backend is reported only if at least one in this many connection attempts fails. Fewer failures
+/// may be due to the clients themselves.
+const MAX_ATTEMPTS_PER_FAILURE: usize = 4;
 
-/// Judges the samples on every tick.
+/// Finds the backends whose clients get no answer, from the connection attempts that the BPF program
+/// samples.
 #[derive(Default)]
 pub(crate) struct AttemptMonitor {
     /// The current problems, by the index of the service and the backend.
@@ -47,9 +50,9 @@ enum Failure {
     Stalled,
 }
 
-/// The failure of a backend's attempts.
+/// A summary of the failed connection attempts to one backend.
 #[derive(Debug)]
-struct Failing {
+struct BackendFailure {
     failure: Failure,
     /// The latest attempt that has failed.
     example: Attempt,
@@ -58,7 +61,8 @@ struct Failing {
 }
 
 impl AttemptMonitor {
-    /// Reads and judges the samples. `image` has the services and backends.
+    /// Reads the sampled connection attempts, and updates the list of backends whose clients get no
+    /// answer. `image` has the services and backends.
     pub(crate) fn poll(
         &mut self,
         datapath: &Datapath,
@@ -82,7 +86,7 @@ impl AttemptMonitor {
             let mut abandoned = attempts.iter().filter(|attempt| is_abandoned(attempt));
             let is_refusing = abandoned.nth(1).is_some_and(|attempt| {
                 self.refusal_prober
-                    .probe_server(locate_server(backend, attempt))
+                    .probe_server(attempt_destination(backend, attempt))
             });
             let Some(failing) = find_failure(&attempts, is_refusing) else {
                 continue;
@@ -113,9 +117,10 @@ impl AttemptMonitor {
     }
 }
 
-/// Returns the failure of one backend's attempts, if enough of them fail and have for long enough.
-/// `is_refusing` says whether the backend has refused a connection of the agent.
-fn find_failure(attempts: &[Attempt], is_refusing: bool) -> Option<Failing> {
+/// Summarizes the failed connection attempts to one backend. Returns `None` unless enough of them have
+/// failed, for long enough. `is_refusing` says whether the backend has refused a connection of the
+/// agent.
+fn find_failure(attempts: &[Attempt], is_refusing: bool) -> Option<BackendFailure> {
     let outcomes = attempts
         .iter()
         .filter_map(|attempt| Some((judge_attempt(attempt, is_refusing)?, attempt)));
@@ -137,8 +142,8 @@ fn find_failure(attempts: &[Attempt], is_refusing: bool) -> Option<Failing> {
     let is_failing = latest.idle <= RECOVERY_TIME
         && oldest.saturating_sub(latest.idle) >= MIN_FAILURE_TIME
         && failed.map(count_packets).sum::<usize>() >= MIN_UNANSWERED_PACKETS
-        && failed_count * FAILING_ONE_IN >= judged;
-    is_failing.then_some(Failing {
+        && failed_count * MAX_ATTEMPTS_PER_FAILURE >= judged;
+    is_failing.then_some(BackendFailure {
         failure,
         example: *latest,
         failed: failed_count,
@@ -183,7 +188,7 @@ fn is_abandoned(attempt: &Attempt) -> bool {
 }
 
 /// Returns the address and port to which an attempt was sent.
-fn locate_server(backend: &Backend, attempt: &Attempt) -> SocketAddr {
+fn attempt_destination(backend: &Backend, attempt: &Attempt) -> SocketAddr {
     let port = backend.port_for(attempt.sample.tuple.dst_port);
     SocketAddr::new(backend.addr.to_ip(), port.get())
 }
@@ -192,11 +197,11 @@ fn is_tcp(attempt: &Attempt) -> bool {
     attempt.sample.tuple.protocol == Protocol::Tcp as u8
 }
 
-impl Failing {
+impl BackendFailure {
     /// Describes the failure, its likely causes and the evidence.
     fn describe(&self, backend: &Backend) -> String {
         let (tuple, reply) = (self.example.sample.tuple, self.example.reply_tuple);
-        let server = locate_server(backend, &self.example);
+        let server = attempt_destination(backend, &self.example);
         let (client, vip) = (tuple.src.to_ip(), tuple.dst.to_ip());
         let source = reply.map_or(client, |reply| reply.dst.to_ip());
         let is_unchanged = backend.mode() == ForwardingMode::Dsr

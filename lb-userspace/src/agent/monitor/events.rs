@@ -20,7 +20,8 @@ const MAX_EVENTS: usize = 1000;
 #[derive(Default)]
 pub(crate) struct EventLog {
     events: VecDeque<Event>,
-    /// The moves of each address, with the time of the last one.
+    /// The number of times that this node has gained and lost each address, with the time of the last
+    /// change.
     moves: BTreeMap<IpAddr, (AddressMoves, Instant)>,
 }
 
@@ -37,7 +38,7 @@ impl EventLog {
         });
     }
 
-    /// Logs, counts and keeps a move.
+    /// Records that this node has gained or lost an address: logs it, counts it, and adds an event.
     pub(crate) fn record_move(
         &mut self,
         Move {

@@ -17,8 +17,8 @@ use crate::control::{FlowTableStatus, SnatPortUsage};
 /// The share of the flow table or of a SNAT port range, in percent, from which the agent warns. The
 /// alerts in `deploy/prometheus/rules.yaml` use the same value.
 const WARNING_PERCENT: u64 = 80;
-/// The number of table entries per second of the interval between scans. It bounds the CPU time that
-/// a large table costs.
+/// The average scan rate, in flow table entries per second, from which the interval between scans
+/// follows. It bounds the CPU time that a large table costs.
 const ENTRIES_SCANNED_PER_SECOND: u32 = 1 << 16;
 /// The longest interval between scans.
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(30);
@@ -39,9 +39,9 @@ pub(crate) struct FlowTableMonitor {
     warnings: BTreeMap<Condition, String>,
     running_scan: Option<JoinHandle<Result<FlowTableUsage, DatapathError>>>,
     next_scan_at: Option<Instant>,
-    table_drops: RecentLosses,
-    port_drops: RecentLosses,
-    flood_drops: RecentLosses,
+    table_full_drops: RecentLosses,
+    snat_port_exhaustion_drops: RecentLosses,
+    syn_flood_drops: RecentLosses,
     evicted_connections: RecentLosses,
 }
 
@@ -58,7 +58,8 @@ enum Condition {
     SynFlood,
 }
 
-/// The growth of a counter since it was last constant for [`LOSS_WARNING_PERIOD`].
+/// Counts the recent drops or evictions from a cumulative counter. The count returns to 0 once the
+/// counter has been constant for [`LOSS_WARNING_PERIOD`].
 #[derive(Default)]
 struct RecentLosses {
     /// The last value of the counter. `None` at first, because a pinned counter includes the losses
@@ -112,12 +113,12 @@ impl FlowTableMonitor {
         let evictions = datapath.eviction_counts()?;
         let evicted = evictions.get(ESTABLISHED).copied().unwrap_or_default();
         let evicted = self.evicted_connections.update(evicted, now);
-        let table_drops = datapath.packets_with_verdict(Verdict::TableFull)?;
-        let table_drops = self.table_drops.update(table_drops, now);
-        let port_drops = datapath.packets_with_verdict(Verdict::PortsExhausted)?;
-        let port_drops = self.port_drops.update(port_drops, now);
-        let flood_drops = datapath.packets_with_verdict(Verdict::SynFlood)?;
-        let flood_drops = self.flood_drops.update(flood_drops, now);
+        let table_full_drops = datapath.packets_with_verdict(Verdict::TableFull)?;
+        let table_full_drops = self.table_full_drops.update(table_full_drops, now);
+        let snat_port_exhaustion_drops = datapath.packets_with_verdict(Verdict::PortsExhausted)?;
+        let snat_port_exhaustion_drops = self.snat_port_exhaustion_drops.update(snat_port_exhaustion_drops, now);
+        let syn_flood_drops = datapath.packets_with_verdict(Verdict::SynFlood)?;
+        let syn_flood_drops = self.syn_flood_drops.update(syn_flood_drops, now);
         let status = self.status.insert(FlowTableStatus {
             max_flows: usage.max_flows.max(datapath.max_flows()),
             entries: usage.entries,
@@ -143,9 +144,9 @@ impl FlowTableMonitor {
         }
         // Two CPUs that race for one entry cause the same verdict in a table with plenty of room.
         let was_reported = self.warnings.contains_key(&Condition::NewFlowsDropped);
-        if table_drops > 0 && (was_reported || is_nearly_full(established, max_flows)) {
+        if table_full_drops > 0 && (was_reported || is_nearly_full(established, max_flows)) {
             let message = format!(
-                "{table_drops} packets of new connections were dropped recently, because the flow \
+                "{table_full_drops} packets of new connections were dropped recently, because the flow \
                  table was full (table_full); {TABLE_REMEDY}"
             );
             warnings.insert(Condition::NewFlowsDropped, message);
@@ -166,16 +167,16 @@ impl FlowTableMonitor {
             );
             warnings.insert(Condition::PortsNearlyExhausted, message);
         }
-        if port_drops > 0 {
+        if snat_port_exhaustion_drops > 0 {
             let message = format!(
-                "{port_drops} packets of new connections were dropped recently, because no source \
+                "{snat_port_exhaustion_drops} packets of new connections were dropped recently, because no source \
                  port to their backend was free (ports_exhausted); {PORTS_REMEDY}"
             );
             warnings.insert(Condition::PortsExhausted, message);
         }
-        if flood_drops > 0 {
+        if syn_flood_drops > 0 {
             let message = format!(
-                "{flood_drops} SYNs were dropped recently, because half-open connections piled up \
+                "{syn_flood_drops} SYNs were dropped recently, because half-open connections piled up \
                  (syn_flood); new connections to that service take a second longer; look for a \
                  flood or for backends that do not answer, or raise --half-open-limit"
             );

@@ -13,10 +13,10 @@ use std::{
 use tokio::{net::TcpStream, sync::oneshot, time::timeout};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time for which a server that has not refused is left alone.
+/// The time before a server that has not refused the agent's test connection is probed again.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The latest probe of each server that has been asked lately.
+/// Tests whether backends refuse TCP connections, and keeps the latest test of each.
 #[derive(Default)]
 pub(super) struct RefusalProber(BTreeMap<SocketAddr, Probe>);
 
@@ -43,7 +43,8 @@ impl RefusalProber {
         probe.is_refused
     }
 
-    /// Forgets the probes whose servers may be asked again.
+    /// Forgets the probes that are older than [`PROBE_INTERVAL`], so that their servers can be probed
+    /// again.
     pub(super) fn remove_old_probes(&mut self) {
         self.0
             .retain(|_, probe| probe.started_at.elapsed() < PROBE_INTERVAL);

@@ -17,20 +17,20 @@ use lb_node::{
 use crate::control::{Problem, ProblemKind};
 
 /// The number of ticks with unanswered probes after which an interface counts as silent.
-const UNANSWERED_TICKS: usize = 2;
+const UNANSWERED_TICKS_BEFORE_SILENT: usize = 2;
 /// The number of neighbours that are probed in one tick.
 const PROBES_PER_TICK: usize = 8;
 
-/// Watches the packet counters of the attached interfaces.
+/// Detects attached interfaces that have a carrier but receive nothing, from their packet counters.
 #[derive(Default)]
 pub(crate) struct SilenceMonitor {
-    by_interface: BTreeMap<u32, Reception>,
+    by_interface: BTreeMap<u32, InterfaceActivity>,
     prober: HostProber,
 }
 
-/// The time since an interface has last received a packet.
+/// Tracks whether one interface receives packets, and the probes of its neighbours while it does not.
 #[derive(Default)]
-struct Reception {
+struct InterfaceActivity {
     name: String,
     packets: u64,
     is_quiet: bool,
@@ -63,10 +63,10 @@ impl SilenceMonitor {
                 .remove(&link.index)
                 .filter(|reception| reception.is_still_quiet(packets, &responders));
             let Some(mut reception) = quiet else {
-                let (name, reception) = (link.name.clone(), Reception::default());
+                let (name, reception) = (link.name.clone(), InterfaceActivity::default());
                 self.by_interface.insert(
                     link.index,
-                    Reception {
+                    InterfaceActivity {
                         name,
                         packets,
                         ..reception
@@ -75,7 +75,7 @@ impl SilenceMonitor {
                 continue;
             };
             (reception.packets, reception.is_quiet) = (packets, true);
-            let cards = list_cards(link, snapshot);
+            let cards = list_physical_ports(link, snapshot);
             let is_cut_off = cards.iter().all(|card| !card.carrier);
             let unplugged = cards.into_iter().find(|card| !card.carrier);
             reception.unplugged_card = unplugged.map(|card| card.name.clone());
@@ -111,7 +111,7 @@ impl SilenceMonitor {
     /// Returns a problem for each silent interface.
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
         let receptions = self.by_interface.values();
-        let silent = receptions.filter(|reception| reception.probed_ticks > UNANSWERED_TICKS);
+        let silent = receptions.filter(|reception| reception.probed_ticks > UNANSWERED_TICKS_BEFORE_SILENT);
         silent.map(|reception| Problem {
             kind: ProblemKind::LinkSilent,
             affected_object: reception.name.clone(),
@@ -122,7 +122,7 @@ impl SilenceMonitor {
 
 /// Returns the devices that connect `link` to the LAN: itself, or the cards of a bridge, which also
 /// receives from its guests.
-fn list_cards<'a>(link: &'a Link, snapshot: &'a NetworkSnapshot) -> Vec<&'a Link> {
+fn list_physical_ports<'a>(link: &'a Link, snapshot: &'a NetworkSnapshot) -> Vec<&'a Link> {
     let is_card = |port: &&Link| {
         port.master == Some(link.index)
             && !matches!(port.kind, LinkKind::Veth | LinkKind::TapOrNetkit)
@@ -138,7 +138,7 @@ fn list_cards<'a>(link: &'a Link, snapshot: &'a NetworkSnapshot) -> Vec<&'a Link
 }
 
 fn count_packets_from_lan(link: &Link, snapshot: &NetworkSnapshot) -> io::Result<u64> {
-    let counts = list_cards(link, snapshot)
+    let counts = list_physical_ports(link, snapshot)
         .into_iter()
         .map(|link| net::count_received_packets(link.index));
     counts.map(|count| Ok(count?.unwrap_or_default())).sum()
@@ -159,7 +159,7 @@ async fn list_neighbours(
     Ok(others.map(|(_, ip, _)| *ip).collect())
 }
 
-impl Reception {
+impl InterfaceActivity {
     /// Returns whether nothing has arrived since the last tick, or one frame that answers no probe. A
     /// switch that forwards nothing may still send frames of its own, as for the spanning tree.
     fn is_still_quiet(&self, packets: u64, responders: &BTreeSet<IpAddr>) -> bool {
@@ -180,7 +180,7 @@ impl Reception {
         }
         self.neighbours.rotate_left(count);
         self.probed_ticks += usize::from(count > 0 || is_cut_off);
-        if self.probed_ticks == UNANSWERED_TICKS + 1 {
+        if self.probed_ticks == UNANSWERED_TICKS_BEFORE_SILENT + 1 {
             tracing::warn!("{}", self.describe());
         }
     }

@@ -26,8 +26,9 @@ use crate::agent::{
 /// Minimum interval between misconfiguration checks that are triggered by endpoint changes or sysctls.
 /// Endpoints may change many times a second.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The same for each service, if that is longer. A check visits every endpoint, and so keeps its share of
-/// the CPU time in a large cluster.
+/// The minimum interval between misconfiguration checks per service, used if the total exceeds
+/// [`MIN_CHECK_INTERVAL`]. A check visits every endpoint, so this bounds its share of the CPU time in a
+/// large cluster.
 const CHECK_INTERVAL_PER_SERVICE: Duration = Duration::from_millis(1);
 
 /// The failures of the last reconcile, and the misconfigurations found by the last check.

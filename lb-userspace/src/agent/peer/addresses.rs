@@ -112,7 +112,8 @@ impl EndpointHosts {
         endpoint.node.as_ref().or_else(|| self.0.get(&address.ip()))
     }
 
-    /// Runs `update` on the desired state while the endpoints at a node's address name that node.
+    /// Temporarily sets the node name of each endpoint that has none but is at another node's address,
+    /// and runs `update` on the desired state.
     ///
     /// Afterwards an endpoint keeps the name only if the user chose mode `dsr` and the Node object
     /// lists the address, so that all nodes agree. Elsewhere the name would switch a backend from NAT

@@ -11,28 +11,30 @@ use crate::membership::MembershipView;
 
 /// The shortest outage that can be a reboot.
 const MIN_REBOOT_TIME: Duration = Duration::from_secs(2);
-/// Time for which a node stays excluded after such an outage, unless its agent answers. A booting
-/// kernel answers ARP long before Naru's programs are attached and the node's servers run.
+/// Time for which a node's endpoints get no new flows after an outage that may have been a reboot,
+/// unless its agent answers. A booting kernel answers ARP long before Naru's programs are attached and
+/// the node's servers run.
 const BOOT_TIME: Duration = Duration::from_secs(60);
 
 /// Number of ticks with packets from the LAN after which a node that hears no peer believes
 /// that they are down. The first may count packets from before the fault, and the last may come just
 /// before the peers are heard again.
 const TICKS_TO_TRUST_LAN: u8 = 3;
-/// Time after which such a node believes that on a quiet LAN too.
-const MAX_DOUBT: Duration = Duration::from_secs(30);
+/// Time after which a node that hears no peer concludes that they are down, even if no packet from the
+/// LAN has shown that its own link works.
+const MAX_SUSPECTED_ISOLATION_TIME: Duration = Duration::from_secs(30);
 
-/// The excluded nodes.
+/// The nodes whose endpoints get no new flows, because they are down or may still be booting.
 #[derive(Debug, Default)]
 pub(crate) struct ExcludedNodes {
     by_name: BTreeMap<String, Exclusion>,
     /// Set while this node hears no peer, and may itself be cut off. The excluded nodes' endpoints then
     /// keep their UDP flows.
-    doubt: Option<Doubt>,
+    doubt: Option<SuspectedIsolation>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Doubt {
+struct SuspectedIsolation {
     since: Instant,
     ticks_with_packets: u8,
 }
@@ -44,11 +46,12 @@ enum Exclusion {
 }
 
 impl ExcludedNodes {
-    /// Follows the verdicts of `view`. Returns whether the set of excluded nodes has changed.
+    /// Excludes the nodes that `view` reports as down, and readmits those that have returned. Returns
+    /// whether the endpoints of any node must be treated differently.
     ///
-    /// A node without a carrier, or whose view has not converged, excludes no further nodes. The
-    /// fault is its own, and changed tables would misdirect connections once it is back.
-    pub(crate) fn follow_view(
+    /// A node without a carrier, or whose view has not converged, excludes no further nodes. The fault
+    /// is its own, and changed tables would misdirect connections once it is back.
+    pub(crate) fn update_from_membership_view(
         &mut self,
         view: &MembershipView,
         has_carrier: bool,
@@ -78,16 +81,16 @@ impl ExcludedNodes {
                 .is_none()
             {
                 has_changed = true;
-                self.doubt = Some(Doubt {
+                self.doubt = Some(SuspectedIsolation {
                     since: now,
                     ticks_with_packets: 0,
                 });
             }
         }
-        let is_resolved = |doubt: &mut Doubt| {
+        let is_resolved = |doubt: &mut SuspectedIsolation| {
             !view.is_isolated()
                 || doubt.ticks_with_packets >= TICKS_TO_TRUST_LAN
-                || now - doubt.since >= MAX_DOUBT
+                || now - doubt.since >= MAX_SUSPECTED_ISOLATION_TIME
         };
         self.doubt.take_if(is_resolved).is_some() && !self.by_name.is_empty() || has_changed
     }
@@ -99,8 +102,9 @@ impl ExcludedNodes {
         }
     }
 
-    /// Returns whether this node may itself be cut off, and not the excluded nodes.
-    pub(crate) const fn is_in_doubt(&self) -> bool {
+    /// Returns whether this node hears no peer and cannot tell yet whether they have failed or it is
+    /// cut off itself.
+    pub(crate) const fn may_be_cut_off(&self) -> bool {
         self.doubt.is_some()
     }
 
@@ -136,8 +140,9 @@ impl ExcludedNodes {
         );
     }
 
-    /// Marks the endpoints on excluded nodes as unhealthy, or in doubt as draining. A service
-    /// that would have no endpoint left keeps them all, because this node may be wrong.
+    /// Marks the endpoints on excluded nodes as unhealthy, or only as draining while this node may
+    /// itself be cut off. A service that would have no endpoint left keeps them all, because this node
+    /// may be wrong.
     pub(crate) fn mark_endpoints_unhealthy(&self, effective_desired: &mut DesiredState) {
         if self.by_name.is_empty() {
             return;
@@ -185,7 +190,7 @@ mod tests {
             view.converged = true;
             view.down_since_by_node
                 .extend(is_down.then(|| ("nuc02".to_owned(), start)));
-            excluded.follow_view(&view, has_carrier, start + Duration::from_secs(seconds));
+            excluded.update_from_membership_view(&view, has_carrier, start + Duration::from_secs(seconds));
             excluded.contains("nuc02")
         };
         steps.iter().map(follow_step).collect()

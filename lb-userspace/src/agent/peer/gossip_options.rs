@@ -75,7 +75,7 @@ impl GossipOptions {
         let ip = self
             .local_address
             .or(internal_ip.filter(|ip| snapshot.has_address(*ip)))
-            .or_else(|| self.find_address_beside_seed(snapshot))
+            .or_else(|| self.find_address_on_link_of_seed(snapshot))
             .or_else(|| find_uplink_address(snapshot, uplinks))
             .or(internal_ip)?;
         Some(SocketAddr::new(ip, self.port))
@@ -83,7 +83,7 @@ impl GossipOptions {
 
     /// Returns this host's address on the link of a seed. The other nodes name this one by its
     /// address there, and gossip listens on one address only.
-    fn find_address_beside_seed(&self, snapshot: &NetworkSnapshot) -> Option<IpAddr> {
+    fn find_address_on_link_of_seed(&self, snapshot: &NetworkSnapshot) -> Option<IpAddr> {
         self.seed_addresses.iter().find_map(|seed| {
             let mut links = snapshot.links.values().filter(|link| !link.loopback);
             let link = links.find(|link| snapshot.is_on_link(link.index, seed.ip()))?;

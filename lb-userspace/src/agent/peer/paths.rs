@@ -15,13 +15,14 @@ use lb_node::{
 
 /// Number of peers that are probed in one tick. Those with missed replies come first.
 const PROBES_PER_TICK: usize = 32;
-/// Number of missed replies from all on-link peers that shows a filter of source MAC addresses.
-const MISSES_FOR_OWN_MAC: u8 = 2;
+/// Number of probes that every on-link peer must leave unanswered before this node concludes that the
+/// switch filters source MAC addresses, and forwards from its own.
+const MISSES_BEFORE_USING_OWN_MAC: u8 = 2;
 /// Number of missed replies after which a peer's endpoints are reached by NAT. A peer that has failed
 /// is known to be down well before, and a downgraded one has published its features.
-const MISSES_FOR_NAT: u8 = 4;
+const MISSES_BEFORE_NAT_FALLBACK: u8 = 4;
 
-/// The way to a peer that answers probes, and whose kernel is up.
+/// The addresses and the interface with which the DSR path to a peer is probed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PeerPath {
     /// This node's address and the peer's.
@@ -30,7 +31,7 @@ pub(crate) struct PeerPath {
     pub(crate) link: Option<Link>,
 }
 
-/// The results of the probes, by node name.
+/// Probes whether packets forwarded by DSR reach each peer, and keeps the results by node name.
 #[derive(Default)]
 pub(crate) struct PathMonitor {
     peers: BTreeMap<String, ProbedPeer>,
@@ -60,7 +61,8 @@ impl PathMonitor {
         }
     }
 
-    /// Forgets the failures of the peers that no probe can clear, such as a downgraded one.
+    /// Forgets the failures of the peers for which `answers_probes` is false, such as one that was
+    /// downgraded to a release without probes. No reply could ever clear them.
     pub(crate) fn retain_failing_peers(&mut self, answers_probes: impl Fn(&str) -> bool) {
         self.failing.retain(|name| answers_probes(name));
     }
@@ -84,7 +86,7 @@ impl PathMonitor {
                 Some(false) => (peer.misses, peer.mac) = (peer.misses.saturating_add(1), None),
                 None => {}
             }
-            match peer.misses >= MISSES_FOR_NAT {
+            match peer.misses >= MISSES_BEFORE_NAT_FALLBACK {
                 true => self.failing.insert(name.clone()),
                 false => self.failing.remove(name),
             };
@@ -95,7 +97,7 @@ impl PathMonitor {
             let peer = self.peers.entry(name.clone()).or_default();
             peer.is_on_link = path.link.is_some();
             if self.failing.contains(name) {
-                peer.misses = MISSES_FOR_NAT;
+                peer.misses = MISSES_BEFORE_NAT_FALLBACK;
             }
         }
         let mut on_link = self
@@ -104,7 +106,7 @@ impl PathMonitor {
             .filter(|peer| peer.is_on_link)
             .peekable();
         let is_filtered =
-            on_link.peek().is_some() && on_link.all(|peer| peer.misses >= MISSES_FOR_OWN_MAC);
+            on_link.peek().is_some() && on_link.all(|peer| peer.misses >= MISSES_BEFORE_USING_OWN_MAC);
         // A previous owner that is down for a moment must not end what the filter has made necessary.
         if self
             .peers
@@ -127,7 +129,7 @@ impl PathMonitor {
         let mut due: Vec<_> = self.peers.values_mut().zip(paths.values()).collect();
         due.sort_by_key(|(peer, _)| {
             (
-                !(1..MISSES_FOR_NAT).contains(&peer.misses),
+                !(1..MISSES_BEFORE_NAT_FALLBACK).contains(&peer.misses),
                 peer.probed_at_tick,
             )
         });
@@ -163,10 +165,10 @@ impl PathMonitor {
 
     /// Returns the peers that have stopped answering, as after `naru detach`. A peer that has never
     /// answered may be behind a filter of MAC addresses.
-    pub(crate) fn list_silenced_peers(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn list_peers_that_stopped_answering(&self) -> impl Iterator<Item = &String> {
         let peers = self.peers.iter();
         peers.filter_map(|(name, peer)| {
-            (peer.has_answered && peer.misses >= MISSES_FOR_OWN_MAC).then_some(name)
+            (peer.has_answered && peer.misses >= MISSES_BEFORE_USING_OWN_MAC).then_some(name)
         })
     }
 

@@ -39,10 +39,10 @@ impl AgentState {
     /// VIPs, and of their previous owners, before anything is announced.
     pub(crate) fn reconcile_announcements(&mut self) {
         let announceable = self.announceable_vips();
-        self.check_addresses(&announceable);
+        self.run_address_self_tests(&announceable);
         let mut actions = self.step_ownership(&announceable);
         let bgp_vips = self.vips_to_advertise_by_bgp(&announceable);
-        self.take_over_from_bgp_peers(&bgp_vips, &mut actions.gained);
+        self.set_previous_owners_of_new_bgp_vips(&bgp_vips, &mut actions.gained);
         self.keep_connections_of_moving_vips(&actions.gained, &actions.unsettled);
         // A floating address must be usable before it is announced, and gone before gossip releases it.
         let failures = self.floating.install_claimed_addresses(
@@ -51,7 +51,7 @@ impl AgentState {
             !self.gossip.is_converged(),
         );
         self.ownership.withdraw_failed_claims(&failures);
-        self.answer_for_claims(&actions.announce_again);
+        self.announce_owned_addresses(&actions.announce_again);
         // A rejected address is an input of the next step, which hands it to another node.
         self.next_ownership_step = match failures.is_empty() {
             true => actions.next_deadline.map(Instant::from_std),
@@ -59,13 +59,13 @@ impl AgentState {
         };
         self.gossip.watch_vip_owners(actions.owners_to_watch);
         self.lan_prober
-            .set_polls(&actions.polls, &actions.restarting, &self.links);
+            .set_hosts_to_poll(&actions.polls, &actions.restarting, &self.links);
         if let Some(probe) = actions.probe {
             self.start_lan_probe(probe);
         }
         if !actions.gained.is_empty() {
             self.connection_resetter
-                .start_scans(self.applied.pair_with(&self.datapath));
+                .start_resetting_failed_connections(self.applied.view_with_datapath(&self.datapath));
         }
         self.advertise_bgp_routes(&bgp_vips);
         self.publish_gossip_state();
@@ -78,8 +78,8 @@ impl AgentState {
         self.update_notify_hook();
     }
 
-    /// Runs a step after new evidence or a deadline, and reassigns the addresses that have turned out to
-    /// be in use.
+    /// Decides again which addresses this node announces, after an ARP or NDP probe result or a
+    /// timeout. Services whose address another host turns out to use get a new one.
     pub(crate) async fn on_ownership_event(&mut self) {
         self.reconcile_announcements();
         if self.reassign_addresses_if_network_changed() {
@@ -101,7 +101,7 @@ impl AgentState {
 
     /// Adds the VIPs that this node begins to advertise by BGP to `gained`. Routers spread a VIP's
     /// connections over all advertising nodes, so any established member can act as the previous owner.
-    fn take_over_from_bgp_peers(
+    fn set_previous_owners_of_new_bgp_vips(
         &mut self,
         bgp_vips: &BTreeSet<IpAddr>,
         gained: &mut BTreeSet<IpAddr>,
@@ -123,9 +123,10 @@ impl AgentState {
         }
     }
 
-    /// Passes the claims to the BPF program and to the sender of gratuitous ARP. The VIPs in
-    /// `announce_again` are announced although this node already had them.
-    fn answer_for_claims(&mut self, announce_again: &BTreeSet<IpAddr>) {
+    /// Makes the BPF program answer ARP and NDP for the VIPs that this node owns, and passes them to
+    /// the sender of gratuitous ARP. The VIPs in `announce_again` are announced although this node
+    /// already had them.
+    fn announce_owned_addresses(&mut self, announce_again: &BTreeSet<IpAddr>) {
         let mut answerable = announce::filter_arp_ndp_capable_interfaces(
             self.ownership.claims(),
             &self.links.by_index,
@@ -145,7 +146,7 @@ impl AgentState {
             self.warnings.reconcile_failures.push(failure);
         }
         let announcer = &self.gratuitous_arp_announcer;
-        announcer.set_router_addresses(self.floating.list_router_addresses().collect());
+        announcer.set_router_addresses(self.floating.list_ipv6_router_addresses().collect());
         announcer.set_announced_vips(self.ownership.claims().clone());
         announcer.reannounce(announce_again);
     }

@@ -23,9 +23,10 @@ impl AgentState {
         Ok(())
     }
 
-    /// Holds the resets of all VIPs if this node has had peers. After a reboot, clients and other nodes
-    /// may still send it connections that another node serves.
-    pub(crate) fn hold_resets_at_startup(&self) -> anyhow::Result<()> {
+    /// Makes the datapath drop packets of unknown connections to any VIP for a while, instead of
+    /// resetting them, if this node has had peers. After a reboot, clients and other nodes may still
+    /// send it connections that another node serves.
+    pub(crate) fn suppress_resets_at_startup(&self) -> anyhow::Result<()> {
         if !self.gossip.is_standalone() && !self.gossip.known_peers.is_empty() {
             let vips = self.announceable_vips().into_iter().map(Addr::from);
             self.datapath
@@ -84,7 +85,7 @@ impl AgentState {
         }
     }
 
-    /// Returns which entries to send to which node.
+    /// Decides which VIPs' flow entries are replicated to which node.
     fn plan_replication(&self, is_served: impl Fn(IpAddr) -> bool) -> ReplicationPlan {
         let (now, mut plan) = (Instant::now(), ReplicationPlan::default());
         let members = self.gossip.other_members();
@@ -107,7 +108,7 @@ impl AgentState {
                 Tenure::EndedAt(time) => {
                     let owner = history.remote_owner.clone();
                     let heir = owner.filter(|_| now >= time + RESET_HOLD_PERIOD);
-                    plan.released_vips.insert(vip.into(), heir);
+                    plan.new_owner_by_released_vip.insert(vip.into(), heir);
                 }
             }
         }
@@ -115,7 +116,7 @@ impl AgentState {
         plan.peer_addresses = addresses
             .map(|(name, ip)| (name.clone(), ip.into()))
             .collect();
-        let detached = self.path_monitor.list_silenced_peers();
+        let detached = self.path_monitor.list_peers_that_stopped_answering();
         let failed: BTreeSet<&String> =
             self.ownership.down_nodes().iter().chain(detached).collect();
         if !failed.is_empty() {
@@ -129,8 +130,9 @@ impl AgentState {
         plan
     }
 
-    /// Finds the nodes behind the addresses that the previous agent left as previous owners. This
-    /// needs a configuration; until then the addresses stay in effect as they are.
+    /// Resolves the IP addresses of the VIPs' previous owners, which the previous agent left in the
+    /// maps, to node names. This needs a configuration; until then the addresses stay in effect as they
+    /// are.
     fn adopt_inherited_previous_owners(&mut self) {
         for (vip, address) in std::mem::take(&mut self.inherited_previous_owners) {
             let peers = &self.forwarding_peers;
@@ -143,8 +145,8 @@ impl AgentState {
         }
     }
 
-    /// Performs the periodic part: lets the timers of VIP moves take effect, and refreshes the
-    /// neighbour entries of the VIPs that are SNAT sources.
+    /// Updates flow replication and the VIPs' previous owners as their timers expire, and refreshes the
+    /// neighbour entries of the VIPs that are SNAT sources. Call it on every tick.
     pub(crate) async fn maintain_connections_of_moving_vips(&mut self) {
         if self.flow_replication.is_none() {
             return;

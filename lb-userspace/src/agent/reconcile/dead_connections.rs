@@ -12,12 +12,13 @@ use lb_node::{
 };
 use tokio::task::spawn_blocking;
 
-use crate::agent::{host::resets::make_clients_send, state::AgentState};
+use crate::agent::{host::resets::provoke_segments_from_clients, state::AgentState};
 
-/// Time for which an owner can be cut off without losing its connections.
+/// Time for which a VIP's previous owner must be down before the connections through it are reset.
 const RESET_DELAY: Duration = Duration::from_secs(7);
-/// Number of clients that a node asks in one tick whether the LAN works.
-const WITNESSES: usize = 8;
+/// Number of clients from which a node that hears no peer provokes an ACK in one tick, to learn whether
+/// the LAN works.
+const CLIENTS_PROBED_PER_TICK: usize = 8;
 
 impl AgentState {
     /// Resets the connections of each node that has been down for [`RESET_DELAY`], once. Call it on every
@@ -29,10 +30,10 @@ impl AgentState {
         let down: BTreeMap<&String, Instant> = self.excluded_nodes.list_down_nodes().collect();
         self.nodes_with_reset_connections
             .retain(|name| down.contains_key(name));
-        let is_in_doubt = self.excluded_nodes.is_in_doubt();
+        let may_be_cut_off = self.excluded_nodes.may_be_cut_off();
         for (name, since) in down {
             if self.nodes_with_reset_connections.contains(name)
-                || !is_in_doubt && since.elapsed() < RESET_DELAY
+                || !may_be_cut_off && since.elapsed() < RESET_DELAY
             {
                 continue;
             }
@@ -41,12 +42,12 @@ impl AgentState {
                 self.datapath.open_flow_reader(),
             );
             self.nodes_with_reset_connections
-                .extend((!is_in_doubt).then(|| name.clone()));
+                .extend((!may_be_cut_off).then(|| name.clone()));
             if node.vips.is_empty() {
                 continue;
             }
-            match is_in_doubt {
-                true => drop(spawn_blocking(move || ask_witnesses(&flows, &node))),
+            match may_be_cut_off {
+                true => drop(spawn_blocking(move || probe_lan_through_clients(&flows, &node))),
                 false => drop(tokio::spawn(reset_connections(flows, node, name.clone()))),
             }
         }
@@ -81,13 +82,14 @@ impl AgentState {
     }
 }
 
-/// Makes some clients send an ACK, which harms no connection.
-fn ask_witnesses(flows: &FlowReader, node: &DeadNode) {
+/// Provokes a challenge ACK from a few clients of the failed `node`. It harms no connection, and its
+/// arrival shows that this node's LAN works.
+fn probe_lan_through_clients(flows: &FlowReader, node: &DeadNode) {
     let asked = flows
         .list_connections_through(node)
         .map_err(anyhow::Error::from)
         .and_then(|mut clients| {
-            clients.truncate(WITNESSES);
+            clients.truncate(CLIENTS_PROBED_PER_TICK);
             Ok(net::provoke_challenge_acks(&clients)?)
         });
     if let Err(error) = asked {
@@ -104,7 +106,7 @@ async fn reset_connections(flows: FlowReader, node: DeadNode, name: String) {
                 "resetting {} connections that have died with node {name}",
                 clients.len()
             );
-            make_clients_send(clients).await;
+            provoke_segments_from_clients(clients).await;
         }
         Err(error) => {
             tracing::warn!("{error}; the connections that have died with node {name} may hang");

@@ -1,4 +1,5 @@
-//! Takes the desired state through its stages, from an update of the source to the effective state.
+//! Turns a configuration update into the desired state that is written to the maps: adds the facts
+//! learned from the network, assigns addresses, and applies health checks, drains and slow starts.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -174,7 +175,7 @@ impl AgentState {
             self.reconcile().await;
         }
         self.connection_resetter
-            .record_results(&results, self.applied.pair_with(&self.datapath));
+            .record_results(&results, self.applied.view_with_datapath(&self.datapath));
         if needs_save {
             self.backend_health
                 .save_health_states(&mut self.persisted, &self.state_writer);

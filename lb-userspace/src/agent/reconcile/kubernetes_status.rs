@@ -118,7 +118,7 @@ impl AgentState {
         let is_reporter = self.gossip.is_this_node_ranked_first_by(|member_state| {
             member_state.interface_ipv6_prefixes.is_empty()
         });
-        let unusable = self.unusable_addresses.list_local(&self.ownership);
+        let unusable = self.unusable_addresses.list_locally_unusable(&self.ownership);
         let pools = &assignment.desired_with_addresses.pools;
         writer.set_status(NodeStatusReport {
             l2_announcements: announced,
@@ -148,7 +148,7 @@ impl AgentState {
         let is_reporter = established
             .next()
             .is_some_and(|(name, _)| self.gossip.is_this_node(name));
-        let ownerless = self.ownership.list_unelected(Instant::now());
+        let ownerless = self.ownership.list_addresses_without_winner(Instant::now());
         let ownerless = ownerless.filter(|_| is_reporter);
         let conflicts = self
             .list_address_conflicts()

@@ -136,7 +136,7 @@ impl AgentState {
         let macs = attached
             .iter()
             .filter_map(|index| self.links.by_index.get(index));
-        let foreign_users = self.ownership.list_foreign_users().into_iter();
+        let foreign_users = self.ownership.list_addresses_of_foreign_hosts().into_iter();
         membership.publish_state(MemberState {
             vip_election_state: members.remove(&self.options.node_name).unwrap_or_default(),
             answers_pings: true,
@@ -157,7 +157,7 @@ impl AgentState {
             host_addresses: self.node_addresses.addresses_to_gossip.clone(),
             interface_ipv6_prefixes: prefixes.unwrap_or_default(),
             dhcp_leases: self.dhcp_leases.records_by_client.clone(),
-            floating_standings: self.floating.list_standings(),
+            floating_standings: self.floating.list_ranks_by_address(),
         });
         membership.acknowledge_view(self.gossip.membership_view.sequence);
     }

@@ -85,7 +85,7 @@ impl AgentState {
             }
             self.warnings.record_startup_failure(format!("{error:#}"));
         }
-        self.hold_resets_at_startup()?;
+        self.suppress_resets_at_startup()?;
         let selected: Vec<u32> = self.links.interfaces_selected_for_attachment().collect();
         for error in self.datapath.replace_inherited_ingress_programs(&selected) {
             tracing::warn!("{error}; trying again");
@@ -283,12 +283,13 @@ impl AgentState {
                 .is_some_and(|link| link.carrier)
         });
         self.excluded_nodes
-            .follow_view(&self.gossip.membership_view, has_carrier, Instant::now())
+            .update_from_membership_view(&self.gossip.membership_view, has_carrier, Instant::now())
     }
 
-    /// Lets gossip follow the host's current addresses.
+    /// Moves gossip to another local address if the host has lost the current one or its InternalIP has
+    /// changed.
     fn update_gossip_address(&self, snapshot: &NetworkSnapshot) {
-        self.gossip.follow_host_addresses(
+        self.gossip.update_local_address_and_subnets(
             snapshot,
             &self.list_uplinks(snapshot),
             &self.config_source,

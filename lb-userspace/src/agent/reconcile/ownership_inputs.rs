@@ -21,8 +21,9 @@ use crate::{
 };
 
 impl AgentState {
-    /// Runs the checks that are due for new or failing addresses.
-    pub(super) fn check_addresses(&mut self, announceable: &BTreeSet<IpAddr>) {
+    /// Updates the self-test results that decide which addresses this node can serve, and runs test
+    /// packets through the BPF program for the VIPs that are new or failing.
+    pub(super) fn run_address_self_tests(&mut self, announceable: &BTreeSet<IpAddr>) {
         self.update_vip_health_from_path_probes();
         // A --snat-address is announced without a service, so there is nothing to test.
         let mut testable = announceable.clone();
@@ -39,10 +40,11 @@ impl AgentState {
             .check_new_and_failing_vips(&testable, &mut runner);
         let is_isolated = self.gossip.membership_view.is_isolated();
         self.floating
-            .track_backends(&self.applied.desired, is_isolated);
+            .update_addresses_awaiting_backends(&self.applied.desired, is_isolated);
     }
 
-    /// Runs one step of the state machine with the current state and the evidence since the last step.
+    /// Decides which addresses this node announces, from the current membership and configuration and
+    /// the ARP and NDP observations since the last call. Returns the actions that follow.
     pub(super) fn step_ownership(&mut self, announceable: &BTreeSet<IpAddr>) -> Actions {
         self.eligibility.floating_candidacies =
             self.floating
@@ -167,7 +169,8 @@ impl AgentState {
         }
     }
 
-    /// Returns the election group of every address that needs an owner.
+    /// Returns, for every address that needs an owner, the group of VIPs that fail over together with
+    /// it.
     pub(crate) fn build_election_groups<'a>(
         &self,
         desired: Option<&'a DesiredState>,

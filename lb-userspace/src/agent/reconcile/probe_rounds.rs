@@ -13,8 +13,9 @@ use lb_node::{
 use crate::{agent::state::AgentState, membership::ForwardingFeature};
 
 impl AgentState {
-    /// Judges the clients' recent attempts, and whether their interfaces receive anything.
-    pub(crate) async fn watch_clients(&mut self) -> anyhow::Result<()> {
+    /// Looks for backends whose clients get no answer, and for attached interfaces that receive no
+    /// packets.
+    pub(crate) async fn detect_unserved_clients(&mut self) -> anyhow::Result<()> {
         self.attempt_monitor
             .poll(&self.datapath, &self.applied.bpf_map_contents)?;
         let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
@@ -36,7 +37,8 @@ impl AgentState {
         polled
     }
 
-    /// Probes the paths of DSR. Returns whether a peer has begun or ceased to answer.
+    /// Probes whether packets forwarded by DSR reach each peer. Returns whether a peer has begun or
+    /// ceased to answer.
     pub(crate) async fn probe_paths_to_peers(&mut self) -> bool {
         let paths = self
             .forwarding_peers

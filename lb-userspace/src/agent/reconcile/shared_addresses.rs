@@ -53,8 +53,8 @@ impl AgentState {
         })
     }
 
-    /// Returns a warning for each floating address whose services ask in vain for it as their SNAT
-    /// source, unless the check of the configuration file has reported that.
+    /// Returns a warning for each floating address that services request as their SNAT source but that
+    /// cannot be one. Skips those that the validation of the configuration file has reported.
     pub(super) fn describe_refused_snat_sources(&self) -> Vec<String> {
         let Some(configured) = &self.config_source.desired_with_network_facts else {
             return Vec::new();

@@ -31,7 +31,7 @@ impl AgentState {
         self.flow_table_monitor
             .poll(&self.datapath, &self.applied.bpf_map_contents)
             .await;
-        if let Err(error) = self.watch_clients().await {
+        if let Err(error) = self.detect_unserved_clients().await {
             tracing::warn!("watching whether clients are served: {error:#}");
         }
         let have_hooks_changed = self
@@ -53,11 +53,11 @@ impl AgentState {
         let has_neighbour_sync_failed = self.sync_peer_neighbours().await.is_err();
         self.maintain_connections_of_moving_vips().await;
         self.connection_resetter
-            .scan_if_due(self.applied.pair_with(&self.datapath));
+            .scan_if_due(self.applied.view_with_datapath(&self.datapath));
         self.start_path_probes_if_due().await;
         let has_veth_scan_failed =
             self.pod_veths.is_scan_due() && self.sync_pod_veths().await.is_err();
-        self.pod_veths.report_coverage(&self.datapath);
+        self.pod_veths.report_veth_coverage_to_socket_programs(&self.datapath);
         let endpoint_hosts_changed = self
             .node_addresses
             .record_peer_addresses(&self.gossip, &self.config_source);

@@ -15,12 +15,13 @@ use super::{
     store::ReplicaStore,
 };
 
-/// Number of stored replicas that are looked at between two checks of the clock.
+/// Number of stored flow entries and affinities that an import processes before it checks its time
+/// limit.
 const IMPORT_BATCH: usize = 128;
 
 const OVERFLOW_WARNING: &str = "the other nodes have more connections than this node can take over, so some would break in a \
      failover; raise --max-flows";
-/// Time for which that warning stays after the last replica that found no room.
+/// Time for which [`OVERFLOW_WARNING`] is shown after a peer's entry last found no room in the store.
 const OVERFLOW_WARNING_PERIOD: Duration = Duration::from_secs(30);
 
 /// The state that the agent and the replication thread share. The agent imports replicas itself
@@ -64,8 +65,8 @@ impl InboundReplicas {
         }
     }
 
-    /// Adopts a plan, and schedules the import of the stored replicas of the VIPs that it adds,
-    /// and of the peers whose address it changes.
+    /// Stores a new replication plan. Schedules writing the stored entries of peers into the BPF maps,
+    /// for the VIPs that this node has gained and for the peers whose address has changed.
     pub(super) fn set_plan(&mut self, plan: &ReplicationPlan, services: &ServiceSnapshot) {
         let gained: BTreeSet<Addr> = &plan.owned_vips - &self.owned_vips;
         for peer in self.store.peer_names() {
@@ -90,7 +91,8 @@ impl InboundReplicas {
         self.importer.set_services(services);
     }
 
-    /// Imports scheduled replicas for about `time_limit`. Returns whether some remain.
+    /// Writes the peers' entries that are queued for import into the BPF maps, for about `time_limit`.
+    /// Returns whether some remain.
     pub(super) fn import_pending(&mut self, time_limit: Duration) -> bool {
         let started_at = Instant::now();
         while started_at.elapsed() < time_limit
@@ -165,8 +167,8 @@ impl InboundReplicas {
             .hold(vips.iter().copied(), RESET_HOLD_PERIOD)
     }
 
-    /// Drops the replicas of peers that have stopped sending, the holds that have ended, and the
-    /// handles of replaced maps.
+    /// Drops the entries of peers that have stopped sending, and the expired periods in which resets
+    /// are suppressed. Also switches to the new BPF maps after a resize.
     pub(super) fn remove_expired(&mut self) -> Result<(), DatapathError> {
         self.store.remove_silent_peers(Instant::now());
         self.importer

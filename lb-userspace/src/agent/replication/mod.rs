@@ -54,7 +54,8 @@ pub(super) struct FlowReplication {
 }
 
 impl FlowReplication {
-    /// Starts the thread, which sends nothing until it has a plan.
+    /// Starts the replication thread, which sends nothing until [`Self::set_plan`] names the
+    /// recipients.
     pub(super) fn start_thread(
         datapath: &Datapath,
         (outbox, inbox): (PeerSender, mpsc::Receiver<PeerMessage>),
@@ -97,7 +98,8 @@ impl FlowReplication {
         }
     }
 
-    /// Replaces the plan, and imports the stored replicas of the VIPs that this node has gained.
+    /// Sets which flow entries go to which peer. Also writes the entries that peers have sent for newly
+    /// gained VIPs into the BPF maps.
     pub(super) fn set_plan(&self, plan: ReplicationPlan, services: ServiceSnapshot) {
         self.instructions.send_if_modified(|current| {
             if current.plan == plan && current.services == services {

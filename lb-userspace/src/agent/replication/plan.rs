@@ -19,8 +19,9 @@ pub(crate) struct ReplicationPlan {
     /// The VIPs whose entries each peer gets, by node name.
     pub(crate) vips_by_recipient: BTreeMap<String, BTreeSet<Addr>>,
     /// The VIPs that this node has released. A router may still send it their new connections, whose
-    /// handshakes then complete elsewhere. From [`RESET_HOLD_PERIOD`] on, each has the name of its owner.
-    pub(crate) released_vips: BTreeMap<Addr, Option<String>>,
+    /// handshakes then complete elsewhere. The value is the name of the VIP's current owner, or `None`
+    /// until [`RESET_HOLD_PERIOD`] has passed.
+    pub(crate) new_owner_by_released_vip: BTreeMap<Addr, Option<String>>,
     /// The address to which packets for each on-link peer are forwarded, by node name.
     pub(crate) peer_addresses: BTreeMap<String, Addr>,
     /// The addresses of the nodes that are down, or whose programs are gone.

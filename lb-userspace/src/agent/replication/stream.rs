@@ -38,14 +38,15 @@ pub(super) struct OutboundStream {
     in_flight: BTreeMap<u32, (Instant, Vec<u32>)>,
     /// The time of sending of the latest datagrams that count as lost. A late acknowledgement still
     /// shows the round-trip time.
-    given_up: BTreeMap<u32, Instant>,
+    lost_datagrams_sent_at: BTreeMap<u32, Instant>,
     ack_timeout: Duration,
     /// The time of the first datagram since the last acknowledgement.
     unanswered_since: Option<Instant>,
     /// Whether the latest datagram was lost. Only one is then in flight at a time.
     is_backing_off: bool,
     keepalive_sent_at: Option<Instant>,
-    /// Whether the peer has acknowledged a keepalive, which ends its entries of earlier sessions.
+    /// Whether the peer has acknowledged a keepalive, which makes it delete the entries that it got
+    /// from this node in earlier sessions.
     has_replaced_earlier_sessions: bool,
 }
 
@@ -59,7 +60,7 @@ impl OutboundStream {
             cursor: 0,
             sent: BTreeSet::new(),
             in_flight: BTreeMap::new(),
-            given_up: BTreeMap::new(),
+            lost_datagrams_sent_at: BTreeMap::new(),
             ack_timeout: MIN_ACK_TIMEOUT,
             unanswered_since: None,
             is_backing_off: false,
@@ -111,7 +112,7 @@ impl OutboundStream {
             return;
         }
         (self.is_backing_off, self.unanswered_since) = (false, None);
-        let mut sent_at = self.given_up.remove(&id.sequence);
+        let mut sent_at = self.lost_datagrams_sent_at.remove(&id.sequence);
         if let Some((time, indices)) = self.in_flight.remove(&id.sequence) {
             self.has_replaced_earlier_sessions |= indices.is_empty();
             sent_at = Some(time);
@@ -186,9 +187,9 @@ impl OutboundStream {
             if is_lost {
                 self.unsent.extend(&*indices);
                 self.is_backing_off = true;
-                self.given_up.insert(*sequence, *sent_at);
-                if self.given_up.len() > WINDOW {
-                    self.given_up.pop_first();
+                self.lost_datagrams_sent_at.insert(*sequence, *sent_at);
+                if self.lost_datagrams_sent_at.len() > WINDOW {
+                    self.lost_datagrams_sent_at.pop_first();
                 }
             }
             !is_lost

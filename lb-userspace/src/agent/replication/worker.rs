@@ -38,10 +38,12 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 /// The rate limit for updates, which share a thread with the heartbeats: 1,500 datagrams a second.
 const BURST_INTERVAL: Duration = Duration::from_millis(20);
 const DATAGRAMS_PER_BURST: u32 = 30;
-/// Time for which the thread imports replicas before it lets the agent at them.
-const IMPORT_SLICE: Duration = Duration::from_millis(2);
+/// Maximum time for which the thread holds the lock on the peers' entries while it writes them into the
+/// BPF maps. The agent's main loop needs the same lock.
+const MAX_IMPORT_LOCK_TIME: Duration = Duration::from_millis(2);
 
-/// The agent's latest instructions.
+/// The replication plan and the services, as the agent's main loop last passed them to the replication
+/// thread.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Instructions {
     pub(super) plan: ReplicationPlan,
@@ -61,7 +63,7 @@ pub(super) struct Worker {
     instructions: Instructions,
     streams: BTreeMap<String, OutboundStream>,
     next_scan_at: Instant,
-    /// The earliest time of a scan that the agent's instructions ask for.
+    /// The earliest time at which a changed plan or a flush may trigger a scan of the flow table.
     scan_allowed_at: Instant,
     /// The number of forwarded packets before the last scan. `None` if the next scan must not be
     /// skipped.
@@ -128,12 +130,12 @@ impl Worker {
             let held = self.hold_resets_after_pause(woke_at - previous_wakeup);
             if has_new_instructions {
                 let latest = instructions.borrow_and_update().clone();
-                self.adopt_instructions(latest);
+                self.apply_instructions(latest);
             }
             for message in messages {
                 self.on_message(message);
             }
-            let is_importing = lock_inbound(&self.inbound).import_pending(IMPORT_SLICE);
+            let is_importing = lock_inbound(&self.inbound).import_pending(MAX_IMPORT_LOCK_TIME);
             let result = held.and(self.scan_if_due()).and(self.clean_up_if_due());
             let error = result.err().map(|error| error.to_string());
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
@@ -172,7 +174,7 @@ impl Worker {
 
     /// Adopts new instructions: opens and closes streams, and queues the entries of the VIPs that a
     /// recipient has gained or lost.
-    fn adopt_instructions(&mut self, instructions: Instructions) {
+    fn apply_instructions(&mut self, instructions: Instructions) {
         let previous = std::mem::replace(&mut self.instructions, instructions);
         let Instructions { plan, services, .. } = &self.instructions;
         self.exporter.set_services(services);
@@ -227,7 +229,7 @@ impl Worker {
         self.packets_at_last_scan = None;
         for index in self
             .exporter
-            .scan(|vip| plan.released_vips.contains_key(&vip))?
+            .scan(|vip| plan.new_owner_by_released_vip.contains_key(&vip))?
         {
             let vip = self.exporter.read(index).as_ref().map(Replica::vip);
             // Both maps have the same keys.
@@ -301,7 +303,7 @@ impl Worker {
     /// Removes the entries of flows that the new owner of their VIP continues without this node.
     /// This node would never see them end.
     fn remove_handed_over_flows(&self) {
-        let owners = &self.instructions.plan.released_vips;
+        let owners = &self.instructions.plan.new_owner_by_released_vip;
         for (peer, stream) in &self.streams {
             if !stream.is_in_sync() || !owners.values().flatten().any(|owner| owner == peer) {
                 continue;

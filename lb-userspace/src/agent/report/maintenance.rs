@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use crate::{agent::state::AgentState, control::MaintenanceStatus, ownership::Tenure};
 
 impl AgentState {
-    /// Starts or ends maintenance, and returns the addresses that are still moving. The client repeats
-    /// the request until there are none.
+    /// Starts or ends maintenance, in which this node announces no address. Returns the addresses whose
+    /// handover is not complete. The CLI repeats the request until there are none.
     pub(super) fn set_maintenance(&mut self, is_on: bool) -> anyhow::Result<MaintenanceStatus> {
         if is_on != self.persisted.in_maintenance {
             if let Some(ip) = self.find_address_without_successor().filter(|_| is_on) {

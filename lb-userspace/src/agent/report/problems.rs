@@ -42,14 +42,14 @@ impl AgentState {
             .chain(self.drained_but_missing_backend_warnings());
         let conflicts = self.list_address_conflicts().map(|(_, message, _)| message);
         let conflicts = conflicts.chain(self.silent_owner_warnings());
-        let ownerless = self.ownership.list_unelected(Instant::now());
+        let ownerless = self.ownership.list_addresses_without_winner(Instant::now());
         let conflicts = conflicts.chain(ownerless.map(|(_, reason)| reason));
         let probe_failures = self
             .path_prober
             .failing_vips()
             .map(|(_, reason)| reason.to_owned());
         let other_warnings = other_warnings
-            .chain(self.ownership.list_disagreements(Instant::now()))
+            .chain(self.ownership.list_election_disagreements(Instant::now()))
             .chain(self.eligibility.link_down_warnings())
             .chain(
                 self.floating
@@ -101,8 +101,8 @@ impl AgentState {
         })
     }
 
-    /// Returns the backends and floating addresses whose clients fail. An uplink that is down is the likeliest cause, so it
-    /// is named first.
+    /// Returns a problem for each backend and floating address whose clients get no answer. An uplink
+    /// that is down is the likeliest cause, so the message names it first.
     fn list_failing_backends(&self) -> impl Iterator<Item = Problem> {
         let link_down = self.eligibility.link_down_warnings().next();
         let floating = self
@@ -152,7 +152,7 @@ impl AgentState {
             affected_object: name.to_string(),
             message: self.explain_no_usable_backend(name, service, &hosts),
         });
-        let ownerless = self.ownership.list_unelected(Instant::now());
+        let ownerless = self.ownership.list_addresses_without_winner(Instant::now());
         let ownerless = ownerless.map(|(ip, reason)| {
             let local_reason = self.eligibility.explain_fault(ip, &self.path_prober);
             let local_reason =
@@ -206,7 +206,8 @@ impl AgentState {
             .collect()
     }
 
-    /// Returns a problem for each refused Service, and for each shortage that clients notice.
+    /// Returns a problem for each Service that does not fit into the BPF maps, and for each lack of map
+    /// entries that affects clients.
     fn capacity_problems(&self) -> impl Iterator<Item = Problem> {
         let refusals = self.address_assigner.admission.list_refusals();
         let refusals = refusals.map(|(name, message)| (name.to_string(), message));

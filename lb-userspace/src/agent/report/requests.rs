@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-/// A reply, or the work that yields it and must not run on the event loop.
+/// The reply to a control request, or a closure that computes it and is too slow for the event loop.
 enum Answer {
     Ready(Reply),
     Slow(Box<dyn FnOnce() -> anyhow::Result<Reply> + Send>),
@@ -81,7 +81,7 @@ impl AgentState {
                 let (flows, state_writer) =
                     (self.datapath.open_flow_reader(), self.state_writer.clone());
                 let affinities = self.datapath.open_session_affinities();
-                let counted = self.list_backends_with_predecessors(&result.matching_backends);
+                let counted = self.list_with_backends_kept_from_port_change(&result.matching_backends);
                 return Ok(Answer::defer(move || {
                     let counts = flows.count_connections_by_backend()?;
                     let count_for = |address: &SocketAddr| {
@@ -377,9 +377,9 @@ impl AgentState {
         }
     }
 
-    /// Returns `backends`, and those on the same servers that only keep the connections from before a
-    /// change between a single port and a port range.
-    fn list_backends_with_predecessors(&self, backends: &[SocketAddr]) -> Vec<SocketAddr> {
+    /// Returns `backends`, plus the old backends on the same IP addresses that remain from a change
+    /// between a single port and a port range. Those keep only their existing connections.
+    fn list_with_backends_kept_from_port_change(&self, backends: &[SocketAddr]) -> Vec<SocketAddr> {
         let image = &self.applied.bpf_map_contents;
         let indices = image.backends_kept_for_old_flows.iter();
         let kept = indices.filter_map(|index| image.backends.get(index));

@@ -19,7 +19,7 @@ use crate::{
 /// An empty label set, used for a node that the configuration does not list.
 static NO_LABELS: Labels = Labels::new();
 
-/// The results of this node's own checks.
+/// The results of the self-tests and link checks that decide which addresses this node can serve.
 #[derive(Debug, Default)]
 pub(crate) struct Eligibility {
     /// The VIPs that this node cannot serve because of its interfaces, each with the fault.

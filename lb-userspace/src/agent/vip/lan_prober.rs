@@ -16,7 +16,8 @@ use crate::{
     ownership::{Evidence, Probe, ProbeReplies},
 };
 
-/// The probe and the polls that are under way, and the evidence for the next step.
+/// Asks the LAN by ARP and NDP which hosts answer for an address, once or repeatedly, and collects the
+/// results for the ownership state machine.
 #[derive(Default)]
 pub(crate) struct LanProber {
     probe: Option<JoinHandle<ProbeReplies>>,
@@ -25,7 +26,8 @@ pub(crate) struct LanProber {
 }
 
 impl LanProber {
-    /// Starts `probe`. The `nodes` are asked for their own addresses, which reveals their MAC addresses.
+    /// Sends ARP and NDP probes for the addresses of `probe` in the background. The `nodes` are asked
+    /// for their own addresses, which reveals their MAC addresses.
     pub(crate) fn start_probe(
         &mut self,
         probe: Probe,
@@ -48,9 +50,9 @@ impl LanProber {
         }));
     }
 
-    /// Sets the hosts that are polled until they stop answering for an address. The hosts of the
-    /// addresses in `restarting` may be silent for longer.
-    pub(crate) fn set_polls(
+    /// Sets the hosts that are asked repeatedly by ARP or NDP until they stop answering for an address.
+    /// The hosts of the addresses in `restarting` may be silent for longer.
+    pub(crate) fn set_hosts_to_poll(
         &mut self,
         polls: &BTreeMap<IpAddr, Mac>,
         restarting: &BTreeSet<IpAddr>,

@@ -172,11 +172,11 @@ impl Agent {
             .map(|(_, message, _)| message);
         let unelected = self
             .ownership
-            .list_unelected(now)
+            .list_addresses_without_winner(now)
             .map(|(_, message)| message);
         let mut messages = conflicts
             .chain(unelected)
-            .chain(self.ownership.list_disagreements(now));
+            .chain(self.ownership.list_election_disagreements(now));
         messages.any(|message| message.contains(&ip.to_string()))
     }
 }

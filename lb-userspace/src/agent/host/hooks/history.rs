@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 
 use lb_node::datapath::Direction;
 
-/// The number of consecutive lost probes that counts as a defect. An overloaded host may drop one.
+/// The number of consecutive test frames that must miss a TC program before it counts as bypassed. An
+/// overloaded host may drop one.
 const LOST_PROBES_PER_DEFECT: u8 = 2;
-/// The number of repairs of one defect after which its return makes the interface faulty.
+/// The number of times that the same defect of an interface's hooks is repaired without consequence. If
+/// it returns after that, the interface counts as faulty and serves no VIP.
 const MAX_REPAIRS: u8 = 2;
 /// The number of consecutive checks that an interface must pass for its repairs and its fault to be
 /// forgotten.
@@ -21,7 +23,7 @@ pub(super) enum Defect {
     Bypassed(Direction),
 }
 
-/// The result of one check of an interface.
+/// The result of one check of whether an interface's packets reach Naru's BPF programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Observation {
     /// The programs run first, or a probe has reached them.

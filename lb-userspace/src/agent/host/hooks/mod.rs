@@ -22,7 +22,8 @@ use super::links::HostInterfaces;
 /// The number of ticks between two checks of the pod veths and bridge ports, which may be many.
 const TICKS_PER_VETH_CHECK: u32 = 10;
 
-/// The state of the checks of all attached interfaces.
+/// Checks that the packets of each attached interface still reach Naru's BPF programs, which other
+/// software may remove or bypass.
 #[derive(Default)]
 pub(crate) struct HookMonitor {
     by_ifindex: BTreeMap<u32, InterfaceMonitor>,
@@ -36,7 +37,7 @@ struct InterfaceMonitor {
     history: HookHistory,
     /// The socket for probes, which is opened for the first one.
     sender: Option<HookProbeSender>,
-    /// The token of the probe that the last check has sent.
+    /// The identifier of the test frame that the last check has sent through the TC hooks.
     pending_probe: Option<Token>,
 }
 
@@ -84,7 +85,7 @@ impl HookMonitor {
         {
             tracing::warn!("{error}");
         }
-        let have_faults_changed = replace_faults(links, faults);
+        let have_faults_changed = replace_hook_faults(links, faults);
         links.bpf_attachments.len() < attached_count
             || have_faults_changed
             || have_veths_lost_programs
@@ -115,8 +116,9 @@ impl HookMonitor {
 }
 
 impl InterfaceMonitor {
-    /// Checks the hooks of one interface, and overtakes a program that bypasses one. Returns the
-    /// defect that needed a repair. Attaching a removed program is left to the caller.
+    /// Checks that the packets of one interface reach Naru's programs. If another TC program ends the
+    /// chain first, moves Naru's in front of it. Returns the defect that needed a repair. Attaching a
+    /// removed program is left to the caller.
     fn check_and_repair(
         &mut self,
         link: &Link,
@@ -188,8 +190,9 @@ impl InterfaceMonitor {
     }
 }
 
-/// Stores the current faults, and logs the changes. Returns whether there were any.
-fn replace_faults(links: &mut HostInterfaces, faults: BTreeMap<u32, String>) -> bool {
+/// Stores the interfaces whose packets do not reach the TC programs, each with the reason, and logs the
+/// changes. Returns whether anything changed.
+fn replace_hook_faults(links: &mut HostInterfaces, faults: BTreeMap<u32, String>) -> bool {
     let previous = std::mem::replace(&mut links.hook_faults, faults);
     for link in links.by_index.values() {
         match (

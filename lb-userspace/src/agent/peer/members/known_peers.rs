@@ -73,7 +73,8 @@ impl GossipState {
         unnamed.chain(others).collect()
     }
 
-    /// Returns the addresses of `--join` that belong neither to a known peer nor to this host.
+    /// Returns the `--join` addresses from which no agent has been heard: those that belong neither to
+    /// a known peer nor to this host.
     fn list_unheard_seeds(&self) -> impl Iterator<Item = IpAddr> {
         let seeds = self
             .options

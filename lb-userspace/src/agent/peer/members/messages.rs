@@ -53,7 +53,7 @@ impl GossipState {
             }
         }
         if let Some(warning) = self
-            .describe_namesake()
+            .describe_duplicate_node_name()
             .filter(|_| view.namesake != previous_view.namesake)
         {
             tracing::error!("{warning}");
@@ -62,7 +62,7 @@ impl GossipState {
     }
 
     /// Returns a warning if another host has this node's name.
-    fn describe_namesake(&self) -> Option<String> {
+    fn describe_duplicate_node_name(&self) -> Option<String> {
         let (namesake, name) = (self.membership_view.namesake?, &self.node_name);
         let standby = if namesake.has_precedence {
             "this host"
@@ -91,6 +91,6 @@ impl GossipState {
                  and that UDP on the gossip port passes between the nodes"
             )
         });
-        unheard.chain(self.describe_namesake())
+        unheard.chain(self.describe_duplicate_node_name())
     }
 }

@@ -28,8 +28,8 @@ use crate::{
     },
 };
 
-/// Age up to which the agent acts on a view although a newer one is waiting. Without this allowance,
-/// a group whose state changes all the time would announce nothing.
+/// Maximum age of a membership view on which the agent still acts although the gossip thread has a
+/// newer one. Without this allowance, a group whose state changes all the time would announce nothing.
 const MAX_VIEW_AGE: Duration = Duration::from_millis(100);
 
 /// The agent's knowledge of the other Naru nodes, gathered by gossip.
@@ -161,7 +161,7 @@ impl GossipState {
 
     /// Passes the host's subnets to the gossip thread, and moves gossip to another address if the
     /// host has lost the current one, or if its InternalIP has changed.
-    pub(crate) fn follow_host_addresses(
+    pub(crate) fn update_local_address_and_subnets(
         &self,
         snapshot: &NetworkSnapshot,
         uplinks: &[&Link],
@@ -198,7 +198,8 @@ impl GossipState {
         }
     }
 
-    /// Sets the owners that this node pings at the heartbeat interval.
+    /// Sets the VIP owners that gossip pings at the heartbeat interval, because this node would take
+    /// over from them.
     pub(crate) fn watch_vip_owners(&self, owners: BTreeSet<String>) {
         if let Some(membership) = &self.membership {
             membership.update_setting(|settings| &mut settings.watched_owners, owners);
@@ -282,8 +283,9 @@ impl GossipState {
         self.is_standalone() || self.membership_view.converged
     }
 
-    /// Restarts the listening period, during which this node announces nothing. Called after
-    /// isolation, because other nodes may have taken over its VIPs in the meantime.
+    /// Makes gossip discover the live members again. This node announces nothing until that has
+    /// finished. Called after isolation, because other nodes may have taken over its VIPs in the
+    /// meantime.
     pub(crate) fn pause_announcing_to_discover_peers(&mut self) {
         if let Some(membership) = &self.membership {
             tracing::info!("listening for other nodes before answering for addresses");
