@@ -1,4 +1,5 @@
-//! Sends hook probes, see [`lb_common::hook_probe`].
+//! Sends hook probes: frames that check whether packets reach Naru's TC programs although other
+//! programs run before them. See [`lb_common::hook_probe`].
 
 use std::{io, net::Ipv4Addr};
 
@@ -10,7 +11,7 @@ use crate::{
     net::{Link, Mac},
 };
 
-/// Sends the hook probes of one interface.
+/// Sends the frames that check whether packets reach Naru's TC programs on one interface.
 pub struct HookProbeSender(LinkSocket);
 
 impl HookProbeSender {

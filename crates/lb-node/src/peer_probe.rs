@@ -1,4 +1,5 @@
-//! Sends peer probes, see [`lb_common::peer_probe`].
+//! Sends peer probes: datagrams that check whether packets forwarded by DSR reach another node's
+//! programs. See [`lb_common::peer_probe`].
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -21,12 +22,14 @@ use crate::{
 
 const HOP_LIMIT: u8 = 64;
 
-/// Sends probes, and keeps a packet socket for each interface.
+/// Sends the probes that test the DSR path to other nodes on a shared link. It keeps a packet socket
+/// for each interface.
 #[derive(Default)]
 pub struct PeerProbeSender(BTreeMap<u32, LinkSocket>);
 
 impl PeerProbeSender {
-    /// Sends a probe from the address `local` to a peer on `link`, as a frame of DSR.
+    /// Sends a probe from the address `local` to a peer node on `link`, with the MAC addresses that a
+    /// frame forwarded by DSR would have.
     pub fn send_on_link(
         &mut self,
         link: &Link,
@@ -61,7 +64,8 @@ impl PeerProbeSender {
     }
 }
 
-/// Sends a probe from the address `local` to a peer behind a router, as GUE would go.
+/// Sends a probe from the address `local` to a peer node behind a router. It goes to the GUE port, like
+/// an encapsulated packet.
 pub fn send_routed_probe((local, peer): (IpAddr, IpAddr), token: Token) -> io::Result<()> {
     let socket = UdpSocket::bind((local, 0))?;
     socket.set_nonblocking(true)?;

@@ -10,11 +10,12 @@ use super::tables::{TablePlan, count_tables};
 /// The number of node addresses per family for which a node port is charged. The real number
 /// differs between nodes, and must not affect admission.
 const ADDRESSES_PER_NODE_PORT: usize = 2;
-/// Slots that are never admitted, because a table that moves occupies both its old and its new
-/// range for a while.
+/// The number of slots that are never given to Services. A slot table that is moved within the slot
+/// array occupies both its old and its new range for a while.
 const SPARE_SLOTS: usize = 1 << 17;
 
-/// The Maglev table sizes, each with the total of Maglev slots up to which Services get it.
+/// The Maglev table sizes, largest first, as (size, ceiling). A Service gets a size only if the Maglev
+/// slots of all Services admitted so far, including its own, stay within the ceiling.
 ///
 /// The first Services cannot keep large tables and leave room for thousands of later ones unless
 /// the size falls as the array fills. Shrinking all tables alike would instead let one new Service
@@ -73,9 +74,9 @@ impl Resource {
         }
     }
 
-    /// Returns the usage at which the reserve begins. The last eighth is only for small Services,
-    /// so that a few large ones cannot lock them out.
-    const fn reserve_start(self) -> usize {
+    /// Returns the number of used entries from which only small Services are admitted. The last eighth
+    /// of the entries is reserved for them, so that a few large Services cannot lock them out.
+    const fn limit_for_large_services(self) -> usize {
         self.max_entries() - self.max_entries() / 8
     }
 
@@ -83,7 +84,7 @@ impl Resource {
     const fn max_usage_for(self, count: usize) -> usize {
         match count <= self.max_entries().div_ceil(256) {
             true => self.max_entries(),
-            false => self.reserve_start(),
+            false => self.limit_for_large_services(),
         }
     }
 }
@@ -132,7 +133,7 @@ impl Demand {
     }
 
     /// Returns the total after a Service's part of it has changed from `old` to `new`.
-    pub(super) fn replace_part(self, old: Self, new: Self) -> Self {
+    pub(super) fn replace_service_demand(self, old: Self, new: Self) -> Self {
         Self(Resource::ALL.map(|resource| {
             (self.get(resource) + new.get(resource)).saturating_sub(old.get(resource))
         }))
@@ -142,10 +143,10 @@ impl Demand {
         self.get(Resource::Slots) > MAX_SLOTS_PER_SERVICE
     }
 
-    /// Returns whether this total reaches into the reserve of any resource.
-    pub(super) fn reaches_reserve(&self) -> bool {
+    /// Returns whether this total needs any of the entries that are reserved for small Services.
+    pub(super) fn uses_reserve_for_small_services(&self) -> bool {
         let mut resources = Resource::ALL.into_iter();
-        resources.any(|resource| self.get(resource) > resource.reserve_start())
+        resources.any(|resource| self.get(resource) > resource.limit_for_large_services())
     }
 }
 
@@ -155,14 +156,15 @@ type BackendKey = (SocketAddr, Option<Protocol>, ForwardingMode);
 /// The map entries that are reserved for the Services admitted so far.
 pub(super) struct Budget {
     used: Demand,
-    /// The Maglev slots, without those that tables gain because of their endpoints. Scaling one
-    /// Service therefore does not resize the tables of others.
+    /// The Maglev slots of the admitted Services, not counting those that a table gets in addition
+    /// because it has many endpoints. Scaling one Service therefore does not resize the tables of
+    /// others.
     maglev_slots: usize,
-    /// The distinct backends. `None` if the backends fit even when shared ones are counted
-    /// repeatedly, which is much faster.
+    /// The distinct backends of the admitted Services. `None` if all backends fit even when one that
+    /// several Services share is counted once for each, which is much faster than keeping this set.
     backends: Option<HashSet<BackendKey>>,
-    /// Whether any Service has not fitted as first tried.
-    was_short_of_room: bool,
+    /// Whether lack of map entries has forced any Service to take smaller tables, or to be refused.
+    ran_out_of_map_entries: bool,
 }
 
 impl Budget {
@@ -172,8 +174,8 @@ impl Budget {
         Self {
             used: Demand::default(),
             maglev_slots: 0,
-            backends: (backends > Resource::Backends.reserve_start()).then(HashSet::new),
-            was_short_of_room: false,
+            backends: (backends > Resource::Backends.limit_for_large_services()).then(HashSet::new),
+            ran_out_of_map_entries: false,
         }
     }
 
@@ -198,14 +200,14 @@ impl Budget {
                     demand.0[Resource::Backends as usize] = new_backends.len();
                 }
                 let Some(resource) = self.find_exhausted_resource(&demand) else {
-                    self.used = self.used.replace_part(Demand::default(), demand);
+                    self.used = self.used.replace_service_demand(Demand::default(), demand);
                     self.maglev_slots += maglev_total;
                     if let Some(backends) = &mut self.backends {
                         backends.extend(new_backends.into_iter().flatten());
                     }
                     return Ok(plan);
                 };
-                self.was_short_of_room = true;
+                self.ran_out_of_map_entries = true;
                 if resource != Resource::Slots {
                     return Err(resource.display_name());
                 }
@@ -261,9 +263,10 @@ impl Budget {
         })
     }
 
-    /// Returns the total demand if every Service fitted as first tried and shared backends were
-    /// counted repeatedly. A change of endpoints can then be checked against that total alone.
+    /// Returns the total demand of the admitted Services, against which a change of endpoints can be
+    /// checked without admitting all Services again. Returns `None` if entries were short for any
+    /// Service, or if shared backends had to be deduplicated to fit.
     pub(super) fn into_unconstrained_demand(self) -> Option<Demand> {
-        (!self.was_short_of_room && self.backends.is_none()).then_some(self.used)
+        (!self.ran_out_of_map_entries && self.backends.is_none()).then_some(self.used)
     }
 }

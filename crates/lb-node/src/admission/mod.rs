@@ -69,8 +69,8 @@ impl Admission {
         }
     }
 
-    /// Takes over changed endpoints without visiting the other Services. Returns `None` if more has
-    /// changed, or if the change could affect any decision.
+    /// Applies the changed endpoints in `requested` without visiting the other Services. Returns `None`
+    /// if more than endpoints has changed, or if the change could affect any admission decision.
     fn update_endpoints(&mut self, requested: &DesiredState) -> Option<()> {
         let mut total = self.unconstrained_demand?;
         let changes = requested.diff_if_only_endpoints_changed(&self.requested)?;
@@ -88,9 +88,9 @@ impl Admission {
                 return None;
             }
             total =
-                total.replace_part(Demand::new(&old_ports, TablePlan::AS_REQUESTED), new_demand);
+                total.replace_service_demand(Demand::new(&old_ports, TablePlan::AS_REQUESTED), new_demand);
         }
-        if total.reaches_reserve() {
+        if total.uses_reserve_for_small_services() {
             return None;
         }
         for (name, ..) in changes {

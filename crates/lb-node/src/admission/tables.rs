@@ -7,7 +7,8 @@ use lb_model::{Service, TrafficPolicy};
 
 use crate::compile::max_round_robin_table_len;
 
-/// The number of slots per endpoint below which a reduced Maglev table grows again.
+/// The minimum number of slots per endpoint in a Maglev table that was reduced to save room. A table
+/// with fewer balances unevenly, so a larger size is chosen if it fits.
 const MIN_SLOTS_PER_ENDPOINT: usize = 10;
 
 /// The choice of table sizes for all ports of a Service.
@@ -15,7 +16,8 @@ const MIN_SLOTS_PER_ENDPOINT: usize = 10;
 pub(super) struct TablePlan {
     /// The size to which Maglev tables are reduced. `None` replaces Maglev with round robin.
     pub(super) maglev_slots: Option<u32>,
-    /// Whether weights are rounded, and reduced Maglev tables do not grow with their endpoints.
+    /// Whether the tables are as small as possible: round-robin weights are rounded, and a reduced
+    /// Maglev table gets no extra slots for having many endpoints.
     pub(super) is_minimal: bool,
 }
 
@@ -29,6 +31,7 @@ pub(super) struct TableSettings {
 
 /// The numbers of service indices and slot tables that a port needs for one address family.
 pub(super) struct TableCounts {
+    /// The number of service indices: one for each traffic policy that the port's frontends use.
     pub(super) variants: usize,
     pub(super) tables: usize,
 }
@@ -98,8 +101,9 @@ impl TableSettings {
         slots_by_family.iter().sum()
     }
 
-    /// Describes how clients notice that these settings replace those of `port`. Returns `None` if
-    /// they do not, as with a smaller Maglev table that still has enough slots.
+    /// Describes, for a warning, how load balancing gets worse when these settings replace those of
+    /// `port`. Returns `None` if it does not, as with a smaller Maglev table that still has enough
+    /// slots.
     pub(super) fn describe_effect(self, port: &Service) -> Option<&'static str> {
         if self.algorithm != port.algorithm {
             Some("uses round robin instead of Maglev")
@@ -113,8 +117,8 @@ impl TableSettings {
     }
 }
 
-/// Counts the variants and tables of `port` for one family, on a node that needs the most: one
-/// with socket-level load balancing and a local endpoint.
+/// Counts the service indices and slot tables that `port` needs for one address family in the worst
+/// case: on a node with socket-level load balancing and a local endpoint.
 pub(super) fn count_tables(port: &Service, family: Family) -> TableCounts {
     let has_family = |frontends: &BTreeSet<lb_model::Frontend>| {
         // IPv4 sorts before IPv6.

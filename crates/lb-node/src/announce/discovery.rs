@@ -1,8 +1,8 @@
 //! A common interface to ARP (RFC 826) for IPv4 and neighbour discovery (RFC 4861) for IPv6, for
 //! probing and announcing addresses.
 //!
-//! This module only builds and parses Ethernet frames. Sockets, timing and claims are handled in
-//! [`super::speaker`].
+//! This module only builds and parses Ethernet frames. Sockets, timing and the set of VIPs to announce
+//! are handled in [`super::speaker`].
 
 use std::net::IpAddr;
 

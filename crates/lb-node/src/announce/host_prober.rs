@@ -19,7 +19,7 @@ use super::{
 use crate::net::{Mac, NetworkSnapshot};
 
 /// The identifier of the echo requests, which tells their replies from those of other programs.
-const ECHO: IcmpEchoHeader = IcmpEchoHeader {
+const ECHO_HEADER: IcmpEchoHeader = IcmpEchoHeader {
     id: u16::from_be_bytes(*b"nr"),
     seq: 0,
 };
@@ -200,25 +200,26 @@ fn open_icmp_socket(host: IpAddr) -> io::Result<UdpSocket> {
 fn build_echo_request(host: IpAddr) -> Vec<u8> {
     match host {
         IpAddr::V4(_) => {
-            let header = Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(ECHO), &[]);
+            let header = Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(ECHO_HEADER), &[]);
             header.to_bytes().to_vec()
         }
         // The kernel computes ICMPv6 checksums (RFC 3542, section 3.1).
         IpAddr::V6(_) => {
-            let header = Icmpv6Header::new(Icmpv6Type::EchoRequest(ECHO));
+            let header = Icmpv6Header::new(Icmpv6Type::EchoRequest(ECHO_HEADER));
             header.to_bytes().to_vec()
         }
     }
 }
 
-/// Checks a packet from a raw socket, which starts with the IP header only for IPv4.
+/// Returns whether `packet` is the ICMP reply to one of this module's echo requests. A packet from a
+/// raw socket starts with the IP header only for IPv4.
 fn is_echo_reply(from: IpAddr, packet: &[u8]) -> bool {
     match from {
         IpAddr::V4(_) => Ipv4Header::from_slice(packet).is_ok_and(|(_, message)| {
             Icmpv4Header::from_slice(message)
-                .is_ok_and(|(header, _)| header.icmp_type == Icmpv4Type::EchoReply(ECHO))
+                .is_ok_and(|(header, _)| header.icmp_type == Icmpv4Type::EchoReply(ECHO_HEADER))
         }),
         IpAddr::V6(_) => Icmpv6Header::from_slice(packet)
-            .is_ok_and(|(header, _)| header.icmp_type == Icmpv6Type::EchoReply(ECHO)),
+            .is_ok_and(|(header, _)| header.icmp_type == Icmpv6Type::EchoReply(ECHO_HEADER)),
     }
 }

@@ -20,8 +20,9 @@ use crate::net::{Link, Mac};
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of unanswered probes after which an address counts as released.
 const MAX_UNANSWERED_PROBES: u8 = 4;
-/// That number for an owner whose agent restarts. A slow host's kernel answers nothing for up to a
-/// second while it creates the maps and loads the programs.
+/// The number of unanswered probes after which an address counts as released while its owner's agent
+/// restarts. A slow host's kernel answers nothing for up to a second while it creates the maps and
+/// loads the programs.
 const MAX_UNANSWERED_PROBES_IN_RESTART: u8 = 30;
 
 /// The result of polling, by ARP or NDP, a host that has stopped answering for an address.
@@ -98,7 +99,9 @@ impl AddressOwnerMonitor {
         }
     }
 
-    /// Allows the owners of these monitored addresses a longer silence, for as long as they are monitored.
+    /// Records that the agents on the hosts that own these `addresses` are restarting. For as long as
+    /// such an address is monitored, it counts as released only after more unanswered probes than
+    /// usual.
     pub fn expect_restarts(&mut self, addresses: &BTreeSet<IpAddr>) {
         for ip in addresses {
             if let Some(target) = self.monitored_addresses.get_mut(ip) {

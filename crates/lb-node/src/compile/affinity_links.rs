@@ -21,15 +21,17 @@ enum AffinityScope<'a> {
     Port(&'a ServiceName),
 }
 
-/// Returns whether the backends of a service may have links, which only a full compile writes.
-pub(super) fn may_have_links(service: &Service) -> bool {
+/// Returns whether the service's session affinity may span several ports or traffic policies. Its
+/// backends then need entries in `AFFINITY_LINKS`, which only a full compile writes.
+pub(super) fn may_share_affinity(service: &Service) -> bool {
     let policies = [service.external_policy, service.internal_policy];
     service.affinity_group.is_some()
         || service.affinity_timeout.is_some() && policies.contains(&TrafficPolicy::Local)
 }
 
-/// Joins the backends of each server in a ring, across the ports and traffic policies that share a
-/// session affinity. A server that bound clients cannot use on one of them is not linked to it.
+/// Fills `AFFINITY_LINKS`, so that a client stays with one server on all ports and traffic policies
+/// that share a session affinity. The backends with the same IP address form a circular list. A port is
+/// left out of the list if clients with an affinity cannot use that server on it.
 pub(super) fn link_backends_with_shared_affinity(
     image: &mut MapImage,
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
@@ -38,7 +40,7 @@ pub(super) fn link_backends_with_shared_affinity(
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (key, variant) in variants
         .iter()
-        .filter(|(_, variant)| may_have_links(variant.service))
+        .filter(|(_, variant)| may_share_affinity(variant.service))
     {
         let group = variant.service.affinity_group.as_deref();
         let scope = group.map_or(AffinityScope::Port(variant.name), AffinityScope::Group);
@@ -60,7 +62,7 @@ pub(super) fn link_backends_with_shared_affinity(
         <[Vec<_>; 2]>::from(ports.into_iter().partition(is_in_first))
     });
     for ports in groups {
-        let links = build_rings(&ports);
+        let links = link_backends_of_same_server(&ports);
         if image.affinity_links.len() + links.len() > MAX_AFFINITY_LINKS {
             let names = ports.iter().map(|(_, variant)| variant.name.clone());
             (image.shortages).extend(names.map(|name| (Shortage::AffinityLinks, name)));
@@ -75,12 +77,13 @@ pub(super) fn link_backends_with_shared_affinity(
     }
 }
 
-/// Returns each backend of `ports` with its successor in the ring of its server.
-fn build_rings(ports: &[(u32, &ServiceVariant<'_>)]) -> Vec<(ServiceBackend, ServiceBackend)> {
+/// Groups the backends of `ports` by IP address into circular lists, and returns each backend with the
+/// next one in its list.
+fn link_backends_of_same_server(ports: &[(u32, &ServiceVariant<'_>)]) -> Vec<(ServiceBackend, ServiceBackend)> {
     let mut rings: BTreeMap<IpAddr, Vec<ServiceBackend>> = BTreeMap::new();
     for &(service_index, variant) in ports {
         let active = slots::endpoints_for_new_flows(variant).into_iter();
-        for endpoint in active.chain(slots::endpoints_for_bound_clients(variant)) {
+        for endpoint in active.chain(slots::endpoints_kept_for_affinities(variant)) {
             let ring = rings.entry(endpoint.addr.ip()).or_default();
             if ring
                 .last()

@@ -31,7 +31,8 @@ pub(super) struct BackendsKeptForOldFlows(BTreeMap<BackendIdentity, KeptBackend>
 #[derive(Clone, Copy)]
 struct KeptBackend {
     id: BackendId,
-    /// The endpoint that new flows use in its place, and whose health it shares.
+    /// The endpoint that new flows use instead of this backend. The backend counts as failed if that
+    /// endpoint does.
     successor: SocketAddr,
 }
 
@@ -46,7 +47,7 @@ pub(super) fn assign_backend_ids(
 ) -> BackendsKeptForOldFlows {
     let mut new_backends = BTreeMap::new();
     let mut with_other_path = Vec::new();
-    let live_table = follow_renumbered_nodes(&live_state.backends, variants, nodes);
+    let live_table = update_changed_dsr_node_addresses(&live_state.backends, variants, nodes);
     for variant in variants.values_mut() {
         let protocol = variant.protocol as u8;
         for endpoint in &mut variant.endpoints {
@@ -117,9 +118,9 @@ pub(super) fn assign_backend_ids(
     kept
 }
 
-/// Removes endpoints without a backend ID until at most `free` new backends remain, and returns
-/// those. Small services come first, so that a large one whose endpoints change all the time cannot
-/// starve them.
+/// Removes endpoints that have no backend ID yet, until the remaining ones need at most `free` new
+/// backends. Returns those new backends. Small services get theirs first, so that a large one whose
+/// endpoints change all the time cannot starve them.
 fn remove_excess_new_endpoints(
     variants: &mut BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     free: usize,
@@ -145,7 +146,7 @@ fn remove_excess_new_endpoints(
 
 /// Returns `live_table` with each DSR backend whose node has changed its address pointing to the new
 /// address. The backend keeps its ID, and so its connections, which do not contain that address.
-fn follow_renumbered_nodes(
+fn update_changed_dsr_node_addresses(
     live_table: &BackendTable,
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     nodes: &BTreeMap<String, Node>,

@@ -34,8 +34,8 @@ pub struct MapImage {
     /// The `AFFINITY_LINKS` map: the next backend of the same server, among the ports that share a
     /// session affinity.
     pub affinity_links: OrdMap<ServiceBackend, ServiceBackend>,
-    /// The drained backends of the services with session affinity. They are in no slot table, and keep
-    /// the clients that are bound to them.
+    /// The backends with weight 0 of the services with session affinity. They are in no slot table, but
+    /// still get the new flows of clients that already have an affinity to them.
     pub backends_kept_for_affinities: OrdSet<ServiceBackend>,
     /// The `NODE_PORTS` map: the frontends that are node ports.
     pub node_ports: OrdMap<Frontend, NodePortState>,
@@ -70,7 +70,7 @@ pub struct MapImage {
     pub devices: OrdMap<u32, Device>,
     /// The service name for each service index, for display.
     pub service_names: OrdMap<u32, ServiceName>,
-    /// The services that did not get all their entries. A later compile may find room for them.
+    /// The services for which some map had no room. A later compile may find room for them.
     pub shortages: Shortages,
 }
 
@@ -175,7 +175,8 @@ impl MapImage {
             .collect()
     }
 
-    /// Returns the frontend that serves packets to `destination`: its own, or else a port range.
+    /// Looks up the frontend that serves packets to `destination`: the one with exactly that port, or
+    /// else the port range that contains it.
     pub fn lookup_frontend(&self, destination: &Frontend) -> Option<FrontendMapValue> {
         lookup_frontend(&self.frontends, &self.port_ranges, destination)
     }

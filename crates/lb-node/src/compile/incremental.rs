@@ -126,8 +126,9 @@ impl<'a> EndpointChange<'a> {
     }
 
     /// Adds a service, as [previous version, current version], with its changed endpoints. Returns
-    /// `None` if the service has no frontend and therefore no protocol, if its backends are
-    /// linked with those of other services, or if drained ones may keep their session affinities.
+    /// `None` if the service needs a full compile: it has no frontend and therefore no protocol, its
+    /// session affinity spans several ports or traffic policies, or it has session affinity and an
+    /// endpoint with weight 0.
     fn add_service(
         &mut self,
         name: &'a ServiceName,
@@ -138,7 +139,7 @@ impl<'a> EndpointChange<'a> {
             let mut endpoints = service.endpoints.values();
             service.affinity_timeout.is_some() && endpoints.any(|endpoint| endpoint.weight == 0)
         };
-        if affinity_links::may_have_links(versions[0]) || versions.iter().any(has_bound_clients) {
+        if affinity_links::may_share_affinity(versions[0]) || versions.iter().any(has_bound_clients) {
             return None;
         }
         // Both versions have the same frontends.

@@ -14,7 +14,8 @@ use std::{
 use lb_common::maglev::{self, MaglevPermutation};
 
 /// The ratio of the largest to the mean weight beyond which a table is filled from a priority queue.
-/// Plain rounds visit this many endpoints for each slot that they fill.
+/// The standard algorithm visits all endpoints in turn, and this ratio is the number of visits that it
+/// needs for each slot.
 const MAX_WEIGHT_SKEW: u64 = 32;
 
 /// A cache of Maglev lookup tables.
@@ -89,7 +90,7 @@ fn build_table(endpoints: &[(SocketAddr, u32)], seed: u64, slots: u32) -> Lookup
     let max_weight = weights.iter().copied().max().unwrap_or(1);
     let mean_weight = weights.iter().sum::<u64>() / weights.len() as u64;
     match max_weight > MAX_WEIGHT_SKEW * mean_weight {
-        true => populate_by_due_round(&mut table, &mut cursors, &weights, max_weight),
+        true => populate_from_priority_queue(&mut table, &mut cursors, &weights, max_weight),
         false => maglev::populate_maglev_table(&mut table, &mut cursors),
     }
     table.into()
@@ -97,7 +98,7 @@ fn build_table(endpoints: &[(SocketAddr, u32)], seed: u64, slots: u32) -> Lookup
 
 /// Fills `table` exactly as [`maglev::populate_maglev_table`] does, but visits an endpoint only in
 /// the rounds in which it claims a slot. Its `n`th claim is in round ⌈`n` · `max_weight` / weight⌉.
-fn populate_by_due_round(
+fn populate_from_priority_queue(
     table: &mut [u32],
     permutations: &mut [MaglevPermutation],
     weights: &[u64],

@@ -245,7 +245,7 @@ fn compile_full<'a>(
             );
         }
     }
-    admit_node_by_client_facing_address(&mut image, &variants, &service_indices, node_facts);
+    add_source_ranges_for_node_processes(&mut image, &variants, &service_indices, node_facts);
     affinity_links::link_backends_with_shared_affinity(&mut image, &variants, &service_indices);
     let packet_variants = variants
         .values()
@@ -312,11 +312,13 @@ fn compile_full<'a>(
     Ok((image, variants))
 }
 
-/// Opens a service to all packets of the node's own processes if its source ranges have an address
-/// of the node that faces clients. The route to a VIP would select one of those as the source, but the
-/// route to its alias has the same source for every VIP. The admission of Services reserves no room
-/// for these entries.
-fn admit_node_by_client_facing_address(
+/// Adds source ranges that let the node's own processes use a service from any source address, if the
+/// service's ranges contain an address of this node that faces clients.
+///
+/// The route to a VIP would select such an address as the source. But local sockets send to an alias of
+/// the VIP, and the route to the aliases has the same source for every VIP. The admission of Services
+/// reserves no room for these entries.
+fn add_source_ranges_for_node_processes(
     image: &mut MapImage,
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     service_indices: &BTreeMap<ServiceFamilyPolicyKey, u32>,
@@ -359,7 +361,7 @@ fn build_backend_lookup_tables(
     mut builder: TableBuilder<'_>,
 ) -> Vec<bool> {
     for (variant_key, variant) in variants {
-        let drained = slots::endpoints_for_bound_clients(variant).into_iter();
+        let drained = slots::endpoints_kept_for_affinities(variant).into_iter();
         (image.backends_kept_for_affinities).extend(drained.map(|endpoint| ServiceBackend {
             service_index: service_indices[variant_key],
             backend: endpoint.backend_id,
@@ -386,7 +388,7 @@ fn build_backend_lookup_tables(
             .iter()
             .map(|endpoint| {
                 let is_stateless = can_be_stateless
-                    && slots::is_found_again_by_hash(endpoint.forwarding_mode(), variant.protocol);
+                    && slots::can_continue_without_flow_entry(endpoint.forwarding_mode(), variant.protocol);
                 Slot::stateless(endpoint.backend_id)
                     .with_conntrack_for_all_flows(hashed && !is_stateless)
             })
@@ -398,7 +400,7 @@ fn build_backend_lookup_tables(
                 true => SlotTable::empty_with_remote_backends(algorithm),
                 false => SlotTable::new(0, 0, algorithm),
             };
-            let has_bound_clients = !slots::endpoints_for_bound_clients(variant).is_empty();
+            let has_bound_clients = !slots::endpoints_kept_for_affinities(variant).is_empty();
             (image.lookup_table_by_service)
                 .insert(index, empty_table.with_affinity(has_bound_clients));
             continue;
@@ -521,9 +523,10 @@ fn flag_load_balancer_addresses(
     }
 }
 
-/// Marks a service's load balancer addresses as the source of their own `nat` flows, if the service
-/// asks for that. After it stops asking, the replies of its existing flows are still accepted.
-/// Of the host's addresses, only a floating one moves to another node, and so qualifies.
+/// Marks a service's load balancer addresses as the SNAT source for the flows to them, if the service
+/// asks for that. After it stops asking, the replies of its existing flows are still accepted. An
+/// address of the host is marked only if it is a floating address, because no other moves to another
+/// node.
 fn flag_vips_as_snat_sources(
     addresses: &mut BTreeMap<Addr, AddressRoles>,
     variant: &ServiceVariant<'_>,

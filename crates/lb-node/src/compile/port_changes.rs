@@ -16,8 +16,9 @@ use super::{
     variants::{ResolvedEndpoint, ServiceFamilyPolicyKey, ServiceVariant},
 };
 
-/// Returns the live backends that an endpoint of the other kind of frontend has replaced, each with
-/// that endpoint. Another service may still use such a backend.
+/// Returns the backends in the maps that are replaced because a single port has become part of a port
+/// range, or the reverse. Each comes with the endpoint that replaces it. Another service may still use
+/// such a backend.
 ///
 /// A backend that accepts new flows is replaced only if the frontends change in this compile.
 /// Otherwise its server has left the service, and its connections end.
@@ -68,8 +69,9 @@ pub(super) fn find_replaced_backends<'a>(
     replaced
 }
 
-/// Returns whether a change of `endpoint` may keep or release a backend with another port, which only
-/// a full compile decides.
+/// Returns whether `endpoint` belongs to a port range, or its server has a backend for one. A change of
+/// the endpoint may then keep or release a backend with another port, which only a full compile
+/// decides.
 pub(super) fn may_affect_other_ports(
     endpoint: &lb_common::Frontend,
     live_state: &LiveMapState,

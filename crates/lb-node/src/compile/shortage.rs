@@ -17,7 +17,8 @@ use super::{
 pub(super) const MAX_LOCAL_BACKENDS: usize =
     MAX_LOCAL_BACKEND_ENTRIES - MAX_LOCAL_BACKEND_ENTRIES / 16;
 
-/// Removes the local endpoints that have no room in `LOCAL_BACKENDS`, from the newest services.
+/// Removes local endpoints until the rest fit into `LOCAL_BACKENDS`. The newest services lose theirs
+/// first.
 pub(super) fn remove_excess_local_endpoints(
     variants: &mut BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     live_state: &LiveMapState,

@@ -13,7 +13,7 @@ use super::{
 };
 
 /// The slots that resizing a Maglev table must leave free, for services that have no table yet.
-const SLOTS_KEPT_FROM_RESIZING: u32 = 1 << 15;
+const SLOTS_RESERVED_FOR_NEW_TABLES: u32 = 1 << 15;
 
 /// Builds lookup tables, and finds a range of slots for each.
 pub(super) struct TableBuilder<'a> {
@@ -60,7 +60,7 @@ impl<'a> TableBuilder<'a> {
         let wanted = schedule
             .as_ref()
             .map_or(service.maglev_slots, |schedule| schedule.len() as u32);
-        let Some((offset, len)) = self.place_table((variant, index), wanted) else {
+        let Some((offset, len)) = self.allocate_slot_range((variant, index), wanted) else {
             shortages.insert((Shortage::Slots, variant.name.clone()));
             return None;
         };
@@ -89,7 +89,7 @@ impl<'a> TableBuilder<'a> {
 
     /// Returns the offset and length for a table of `wanted` slots. If no free range is that long,
     /// the table keeps its present range, or else gets a shorter one.
-    fn place_table(
+    fn allocate_slot_range(
         &mut self,
         (variant, index): (&ServiceVariant<'_>, u32),
         wanted: u32,
@@ -104,7 +104,7 @@ impl<'a> TableBuilder<'a> {
         let is_maglev = service.algorithm.is_hash_based();
         if let Some((_, live_len)) = live
             && (live_len == wanted
-                || is_maglev && self.allocator.free_slots < wanted + SLOTS_KEPT_FROM_RESIZING)
+                || is_maglev && self.allocator.free_slots < wanted + SLOTS_RESERVED_FOR_NEW_TABLES)
         {
             return live;
         }
@@ -121,10 +121,11 @@ impl<'a> TableBuilder<'a> {
     }
 }
 
-/// Returns whether a flow that has no entry on this node can continue on the backend that its hash
-/// selects. A local TCP flow gets an entry again with its next packet. Its slot drains like the
-/// stateless slots by which other nodes reach the same backend.
-pub(super) fn is_found_again_by_hash(mode: ForwardingMode, protocol: Protocol) -> bool {
+/// Returns whether a flow that has no flow entry on this node can continue on the backend that its hash
+/// selects. That holds for DSR, and for TCP to a local backend, whose next packet creates the entry
+/// again. The slot of such a local backend drains like the stateless slots by which other nodes reach
+/// it.
+pub(super) fn can_continue_without_flow_entry(mode: ForwardingMode, protocol: Protocol) -> bool {
     match mode {
         ForwardingMode::Local => protocol == Protocol::Tcp,
         ForwardingMode::Dsr => true,
@@ -132,9 +133,9 @@ pub(super) fn is_found_again_by_hash(mode: ForwardingMode, protocol: Protocol) -
     }
 }
 
-/// Returns the weight of each backend of the services with the algorithm `least-connections`. A
-/// backend of several gets the highest. The flows of one with weight 0 are still counted, for when
-/// it returns.
+/// Returns the weight of each backend of the services with the algorithm `least-connections`. A backend
+/// of several services gets its highest weight. The minimum is 1, so that the flows of a backend with
+/// weight 0 are still counted for when it takes new flows again.
 pub(super) fn find_least_connections_weights<'a>(
     variants: impl Iterator<Item = &'a ServiceVariant<'a>>,
 ) -> BTreeMap<BackendId, u32> {
@@ -178,10 +179,10 @@ pub(super) fn endpoints_for_new_flows<'a>(
     active.unwrap_or_default()
 }
 
-/// Returns the drained endpoints of a service with session affinity: those that only their weight of 0
-/// keeps from receiving new flows. The clients that are bound to them stay, so that a session of several
-/// connections can end. A terminating endpoint loses its clients, as with kube-proxy.
-pub(super) fn endpoints_for_bound_clients<'a>(
+/// Returns the endpoints of a service with session affinity that would receive new flows if their
+/// weight were not 0. Clients that already have an affinity to them keep using them, so that a session
+/// of several connections can end. A terminating endpoint loses its clients, as with kube-proxy.
+pub(super) fn endpoints_kept_for_affinities<'a>(
     variant: &'a ServiceVariant<'_>,
 ) -> Vec<&'a ResolvedEndpoint<'a>> {
     if variant.service.affinity_timeout.is_none() {
@@ -212,7 +213,8 @@ fn round_robin_schedule(weights: &[u32], max_slots: u32) -> Vec<usize> {
         positions: Vec<usize>,
         /// The index in `positions` of the endpoint whose turn it is.
         turn: usize,
-        /// The credit of that endpoint.
+        /// The credit of the endpoint whose turn it is. The endpoint with the most credit is selected
+        /// next.
         credit: i64,
     }
     let weights = scale_weights(weights, max_slots);
@@ -268,10 +270,10 @@ pub(crate) fn max_round_robin_table_len(
     for weight in weights.map(u64::from) {
         (count, sum, divisor) = (count + 1, sum + weight, gcd(divisor, weight));
     }
-    (sum / divisor.max(1)).min(round_robin_limit(count, max_slots)) as usize
+    (sum / divisor.max(1)).min(round_robin_slot_limit(count, max_slots)) as usize
 }
 
-fn round_robin_limit(endpoints: u64, max_slots: u32) -> u64 {
+fn round_robin_slot_limit(endpoints: u64, max_slots: u32) -> u64 {
     u64::from(max_slots).max(4 * endpoints)
 }
 
@@ -281,7 +283,7 @@ fn scale_weights(weights: &[u32], max_slots: u32) -> Vec<i64> {
     let n = weights.len() as u64;
     let reduced = divide_by_gcd(weights.iter().copied().map(u64::from).collect());
     let sum: u64 = reduced.iter().sum();
-    let limit = round_robin_limit(n, max_slots);
+    let limit = round_robin_slot_limit(n, max_slots);
     let fitting = if sum > limit {
         // Reserve one slot per endpoint, so that no weight is rounded down to zero.
         let spare = limit - n;

@@ -65,8 +65,8 @@ pub(super) struct ResolvedEndpoint<'a> {
     pub(super) backend_id: BackendId,
 }
 
-/// The path by which packets reach a backend: local delivery, NAT, DSR through a peer, or one of
-/// the two ways to a plain server.
+/// The path by which packets reach a backend: local delivery, NAT, DSR through a peer node, or direct
+/// routing or DNAT to a plain server (one that does not run Naru).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum ForwardingPath {
     Local,
@@ -87,7 +87,7 @@ pub(super) struct ServiceVariants<'a> {
     pub(super) service_variant_by_frontend: VariantByFrontend,
     /// The service variant that serves each frontend for the node's own sockets.
     pub(super) variant_by_socket_frontend: VariantByFrontend,
-    /// The port ranges among these frontends.
+    /// The port ranges of all served frontends.
     pub(super) port_ranges: PortRangeTable,
     /// The services whose node ports or port ranges have no room.
     pub(super) shortages: Shortages,
@@ -149,8 +149,8 @@ pub(super) fn split_services_by_family_and_policy<'a>(
     })
 }
 
-/// Collects the port ranges of `owners`, oldest Service first, and removes those that cannot be
-/// served.
+/// Builds the table of port ranges from the frontends in the maps `owners`, oldest Service first. A
+/// range that overlaps another or has no room is removed from those maps, and recorded in `shortages`.
 fn select_port_ranges(
     services: &ServiceList<'_>,
     mut owners: [&mut VariantByFrontend; 2],

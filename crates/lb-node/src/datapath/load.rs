@@ -48,9 +48,10 @@ pub(super) const XDP: &str = "naru_xdp";
 /// Name of the XDP program for generic mode, which only `--attach generic` uses.
 pub(super) const XDP_GENERIC: &str = "naru_xdp_generic";
 /// Name of the `sk_lookup` program.
-pub(super) const STEER: &str = "naru_steer";
+pub(super) const SK_LOOKUP_PROGRAM: &str = "naru_steer";
 
-/// The largest number of threads that verify programs. Only as many programs take long to verify.
+/// The maximum number of threads that load programs in parallel. More would not help, because only this
+/// many programs take long to verify.
 const MAX_LOADER_THREADS: usize = 6;
 
 /// Returns the XDP program for native or generic mode, loading it into the kernel on first use.
@@ -113,9 +114,10 @@ pub fn adapt_object_to_kernel(object: &[u8]) -> Result<Vec<u8>> {
     btf::add_arg_ctx_btf_tags(object).ok_or(DatapathError::MissingFromObject { what })
 }
 
-/// Loads the object and its dry-run copy, without verifying any program. Maps that are not pinned
-/// yet are created with `capacities`, and pinned at the path that `find_pin` returns for them.
-pub(super) fn load_objects(
+/// Loads the BPF object twice, without verifying any program: once for real traffic, and once for dry
+/// runs of test packets. Returns them in that order. Maps that are not pinned yet are created with
+/// `capacities`, and pinned at the path that `find_pin` returns for them.
+pub(super) fn load_live_and_dry_run_objects(
     object: &[u8],
     options: &Options,
     capacities: &Capacities,

@@ -9,7 +9,7 @@ use super::{
     attach::{socket::SOCKET_PROGRAMS, tc::TcHook},
     error::{DatapathError, Result},
     load::{
-        TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps, load_objects,
+        TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps, load_live_and_dry_run_objects,
         load_programs,
     },
     maps::{
@@ -27,7 +27,7 @@ use super::{
     services::apply::CachedMapState,
     stats::traffic::TrafficSamples,
     tether,
-    upgrade::{abi::offer_full_maps_to_releases, conversions::PendingConversions},
+    upgrade::{abi::move_full_size_maps_to_older_abi, conversions::PendingConversions},
 };
 
 /// The loaded BPF programs and their maps.
@@ -38,9 +38,11 @@ pub struct Datapath {
     pub(super) ebpf: Ebpf,
     /// The dry-run copy of the XDP program, which shares the pinned maps.
     pub(super) dry_run_ebpf: Ebpf,
-    /// A clone of [`Self::current_maps`]. Only this struct replaces them, so it needs no lock.
+    /// The handles to the BPF maps, the same as in [`Self::current_maps`]. Only this struct replaces
+    /// the maps, so it uses them without a lock.
     pub(super) maps: MapSet,
-    /// The maps for other threads.
+    /// The handles to the BPF maps that other threads use, behind a lock so that a resize can replace
+    /// them.
     pub(super) current_maps: CurrentMaps,
     pub(super) mirrors: Mirrors,
     pub(super) pending_conversions: PendingConversions,
@@ -83,13 +85,13 @@ impl Datapath {
         }
         let capacities =
             Capacities::read_or_choose(pin_dir, &options.preallocated, options.max_flows)?;
-        let loaded = load_objects(object, &options, &capacities, find_pin);
+        let loaded = load_live_and_dry_run_objects(object, &options, &capacities, find_pin);
         if flow_tables_are_new && loaded.is_err() {
             // Otherwise the next start would reuse their size and need as much memory again.
             unpin_flow_tables()?;
         }
         let (mut ebpf, mut dry_run_ebpf) = loaded?;
-        offer_full_maps_to_releases(pin_dir, &capacities)?;
+        move_full_size_maps_to_older_abi(pin_dir, &capacities)?;
         tether::tie_programs_to_tether(&mut ebpf, pin_dir)?;
         // The programs for generic XDP and layer 3 are loaded later, when an interface needs them.
         let mut programs = vec![TC_INGRESS, TC_EGRESS];

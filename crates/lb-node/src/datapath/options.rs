@@ -24,11 +24,12 @@ pub struct Options {
     pub pin_dir: PathBuf,
     /// The number of flows up to which the flow tables grow.
     pub max_flows: u32,
-    /// The maps that get their largest capacity without waiting for need. With
-    /// [`MapGroup::Flows`], flow tables that are larger than `max_flows` also shrink.
+    /// The groups of maps that get their largest capacity at once, instead of growing as they fill.
+    /// With [`MapGroup::Flows`], flow tables that are larger than `max_flows` also shrink.
     pub preallocated: BTreeSet<MapGroup>,
-    /// The growth of a service's half-open flows within a tick from which SYNs must be
-    /// retransmitted. 0 disables the SYN flood defence.
+    /// The threshold of the SYN flood defence. If the half-open flows of a service grow by this many
+    /// within a tick (about a second), a SYN is accepted only when it is retransmitted. 0 disables the
+    /// defence.
     pub half_open_limit: u32,
     /// Seed of the flow hash and of the Maglev tables. It must be the same on all nodes of the
     /// cluster.
@@ -45,8 +46,8 @@ pub struct Options {
     pub stack_bypass_mode: StackBypassMode,
     /// Whether the packets of pods and of the node's own processes are translated.
     pub serves_internal_clients: bool,
-    /// Whether the datapath serves the address of a Kubernetes API server. It then leaves XDP to
-    /// another agent, and never holds back resets.
+    /// Whether the datapath serves the address of a Kubernetes API server. It then leaves XDP to the
+    /// node's main agent, and never suppresses the TCP resets of unknown connections.
     pub serves_api_server: bool,
     /// Whether to log every packet that belongs to a service, for debugging.
     pub log_packets: bool,

@@ -1,4 +1,4 @@
-//! The tether, which ends the work of a pod's programs when the node leaves its cluster.
+//! The tether: a mechanism that makes the BPF programs stop serving when the node leaves its cluster.
 //!
 //! `kubeadm reset` and `k3s-uninstall.sh` kill the agent as a crash would, so its programs stay
 //! attached. Both also unmount everything in the kubelet's directory. The tether is an empty network
@@ -29,16 +29,19 @@ use super::{
     pin_dir::create_private_dir,
 };
 
-/// The directory of the mounts that keep tethers alive.
+/// The directory in which each agent's tether is mounted: an empty network namespace whose end stops
+/// the BPF programs. It is below the kubelet's directory, so a reset of the node unmounts it.
 pub const TETHER_MOUNT_DIR: &str = "/var/lib/kubelet/plugins/naru.dev";
-/// The name of the map through which the programs find the device map.
+/// The name of the array of maps whose only entry is the device map, in which the BPF programs check
+/// that the node has not been reset.
 const OUTER_MAP: &str = table::TETHER.name;
 /// The name of the device map, and of its pin.
 const DEVICE_MAP: &str = "TETHER_DEVICE";
 const LOOPBACK_IFINDEX: u32 = 1;
 
-/// Creates the tether for the agent that uses `pin_dir`, unless it has one, and mounts it in
-/// `mount_dir`. The calling thread ends up in the tether's network namespace.
+/// Creates the tether for the agent that uses `pin_dir`, unless it has one. The tether is an empty
+/// network namespace that is mounted in `mount_dir`, and the BPF programs stop serving when it is
+/// unmounted. The calling thread ends up in that namespace.
 pub fn create_tether(pin_dir: &Path, mount_dir: &Path) -> Result<()> {
     detach_if_tether_is_cut(pin_dir)?;
     let pin = device_map_pin(pin_dir);
@@ -56,7 +59,8 @@ pub fn create_tether(pin_dir: &Path, mount_dir: &Path) -> Result<()> {
     devices.pin(&pin).map_err(describe_pin_error(&pin))
 }
 
-/// Removes the programs and maps of a cluster that the node has left.
+/// Removes the pinned programs and maps if the tether's network namespace is gone, which means that the
+/// node has left its cluster.
 pub(super) fn detach_if_tether_is_cut(pin_dir: &Path) -> Result<()> {
     match open_device_map(pin_dir)?.map(|devices| devices.get(0, 0)) {
         None | Some(Ok(_)) => Ok(()),
@@ -68,7 +72,8 @@ pub(super) fn detach_if_tether_is_cut(pin_dir: &Path) -> Result<()> {
     }
 }
 
-/// Makes the programs of `ebpf` depend on the tether, if there is one.
+/// Makes the programs of `ebpf` stop serving once the tether's network namespace is unmounted, as by
+/// `kubeadm reset`. Does nothing if there is no tether.
 pub(super) fn tie_programs_to_tether(ebpf: &mut Ebpf, pin_dir: &Path) -> Result<()> {
     let Some(devices) = open_device_map(pin_dir)? else {
         return Ok(());

@@ -24,7 +24,7 @@ use super::{
 /// offers it.
 const INITIAL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The purpose of an exchange.
+/// The purpose of an exchange of messages with the DHCP servers.
 #[derive(Clone, Copy, Debug)]
 pub enum LeaseGoal {
     /// Acquire a lease, if possible for this address.
@@ -57,7 +57,7 @@ pub(super) enum Action<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Selecting,
-    /// Requesting the address from the server.
+    /// The client is requesting an offered address (the first field) from a server (the second).
     Requesting(Ipv4Addr, Ipv4Addr),
     Renewing(GrantedLease),
     Rebinding(GrantedLease),
@@ -75,8 +75,9 @@ pub(super) struct Exchange<'a, F> {
     entered_at: Instant,
     transmissions: u32,
     timeout_at: Instant,
-    /// The state in which to request another address if the preferred one is not offered.
-    second_choice: Option<State>,
+    /// The `Requesting` state for an offer of an address other than the preferred one. It is entered at
+    /// the next timeout, unless the preferred address is offered first.
+    fallback_offer_state: Option<State>,
     /// The error to report if no more replies arrive.
     failure: DhcpError,
     outcome: Option<ExchangeOutcome>,
@@ -109,7 +110,7 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
             entered_at: now,
             transmissions: 0,
             timeout_at: now,
-            second_choice: None,
+            fallback_offer_state: None,
             failure: DhcpError::Timeout,
             outcome: None,
         }
@@ -133,7 +134,7 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
                 give_up_at.map_or(self.timeout_at, |at| at.min(self.timeout_at)),
             );
         }
-        match (self.second_choice.take(), self.state, self.transmissions) {
+        match (self.fallback_offer_state.take(), self.state, self.transmissions) {
             (Some(requesting), ..) => self.enter_state(requesting, now),
             (None, State::Rebinding(_) | State::Rebooting(_), 1) => {
                 self.enter_state(State::Selecting, now);
@@ -207,7 +208,7 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
                 let requesting = State::Requesting(offered, server);
                 match preferred.is_none_or(|preferred| preferred == offered) {
                     true => self.enter_state(requesting, now),
-                    false => self.second_choice = self.second_choice.or(Some(requesting)),
+                    false => self.fallback_offer_state = self.fallback_offer_state.or(Some(requesting)),
                 }
             }
         }
@@ -218,7 +219,7 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
             // Late replies to the previous transaction must not match the new one.
             self.template.transaction_id = self.template.transaction_id.wrapping_add(1);
         }
-        (self.state, self.transmissions, self.second_choice) = (state, 0, None);
+        (self.state, self.transmissions, self.fallback_offer_state) = (state, 0, None);
         (self.entered_at, self.timeout_at) = (now, now);
     }
 

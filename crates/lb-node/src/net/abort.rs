@@ -118,7 +118,8 @@ fn find_storage_value(response: &InetResponse) -> Option<Vec<u8>> {
     )
 }
 
-/// Returns false if the socket has been closed since it was listed.
+/// Destroys the socket that `request` identifies. Returns false if it has been closed since it was
+/// listed.
 fn destroy_socket(request: SockDiagMessage) -> io::Result<bool> {
     let request = DestroyRequest(request);
     let result = send_blocking_request(NETLINK_SOCK_DIAG, NLM_F_REQUEST | NLM_F_ACK, request);

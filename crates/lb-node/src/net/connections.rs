@@ -29,7 +29,7 @@ use super::{
 };
 
 /// Conntrack's longest timeout for a connection that is not established, in seconds.
-const TRANSIENT_TIMEOUT: u32 = 300;
+const MAX_UNESTABLISHED_TIMEOUT_SECS: u32 = 300;
 
 // From linux/netfilter/nfnetlink.h and nfnetlink_conntrack.h.
 const IPCTNL_MSG_CT_GET: u16 = 1 << 8 | 1;
@@ -89,8 +89,9 @@ pub fn visit_conntrack(mut visit: impl FnMut(Connection)) -> io::Result<()> {
     }
 }
 
-/// Prepares conntrack to miss the packets of the TCP connections to `vips` that have crossed a bridge
-/// of this host. They skip the bridge while this node has their VIP, and cross it again afterwards.
+/// Relaxes conntrack's window checks and timeouts for the TCP connections to `vips` that have crossed a
+/// bridge of this host. Their packets bypass the bridge, and so conntrack, while this node has their
+/// VIP, and cross it again afterwards.
 ///
 /// # Errors
 ///
@@ -168,7 +169,7 @@ fn parse_conntrack_entry(payload: &[u8]) -> Option<Connection> {
         original: parse_tuple(find_attribute(attributes, &[CTA_TUPLE_ORIG])?)?,
         reply: parse_tuple(find_attribute(attributes, &[CTA_TUPLE_REPLY])?)?,
         // An entry that is offloaded to a flowtable has no timeout.
-        established: timeout.is_none_or(|seconds| u32::from_be_bytes(seconds) > TRANSIENT_TIMEOUT),
+        established: timeout.is_none_or(|seconds| u32::from_be_bytes(seconds) > MAX_UNESTABLISHED_TIMEOUT_SECS),
     })
 }
 

@@ -43,8 +43,9 @@ const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 /// byte.
 const BE_LIBERAL_FLAGS: [u8; 2] = [8, 8];
 
-/// Prepares conntrack to miss most packets of the TCP connection whose client sends `request`: it must
-/// not check the windows, or expire the entry early for lack of an ACK. Does nothing without an entry.
+/// Relaxes conntrack for a TCP connection most of whose packets will bypass it: it must not check the
+/// windows, or expire the entry early for lack of an ACK. `request` is the tuple of the client's
+/// packets. Does nothing if conntrack has no such entry.
 ///
 /// # Errors
 ///

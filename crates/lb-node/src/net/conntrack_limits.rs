@@ -39,7 +39,8 @@ pub fn raise_close_wait_timeout() -> io::Result<()> {
     }
 }
 
-/// Makes conntrack keep a connection whose last ACK it has missed for as long as any other.
+/// Raises conntrack's timeout for TCP connections with unacknowledged data, so that a connection whose
+/// last ACK has bypassed conntrack is kept as long as any other idle one.
 ///
 /// # Errors
 ///

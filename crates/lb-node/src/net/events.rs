@@ -60,7 +60,8 @@ pub struct NetworkChanges {
     pub routes: bool,
     /// An ARP or NDP neighbour entry has changed.
     pub neighbours: bool,
-    /// A link that [`NetlinkEvents::next_or_carrier_loss`] watches has no carrier.
+    /// One of the links that were passed to [`NetlinkEvents::next_or_carrier_loss`] has lost its
+    /// carrier.
     pub carrier_lost: bool,
 }
 

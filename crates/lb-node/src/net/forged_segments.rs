@@ -1,4 +1,4 @@
-//! Ends TCP connections with segments in the name of their server.
+//! Ends TCP connections by sending their clients segments with the server's address as the source.
 //!
 //! A reset needs the exact sequence number that its receiver expects. A SYN-ACK makes an established
 //! socket reveal that number in a challenge ACK (RFC 5961 section 4.2). Unlike a bare ACK outside the
@@ -24,7 +24,8 @@ const BATCH_LEN: usize = 64;
 /// The longest wait for the challenge ACKs of a batch, which this host sends at once.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Makes the client of each flow send a segment, which the datapath can answer with a reset.
+/// Sends the client of each TCP flow a SYN-ACK with the server's address as the source. The client
+/// responds with a challenge ACK, which the datapath can answer with a reset.
 ///
 /// # Errors
 ///

@@ -62,7 +62,7 @@ pub use self::{
     neighbour::NeighbourResolution,
     node_veth::{
         AliasRoute, configure_node_veth, delete_alias_routes, delete_node_veth, find_node_veth,
-        replace_alias_route,
+        install_alias_and_hairpin_routes,
     },
     route::{Route, RouteKind, is_local_endpoint},
     route_cache::RouteCache,

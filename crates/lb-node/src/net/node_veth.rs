@@ -31,19 +31,22 @@ use rtnetlink::{
 
 use super::blocking_request::send_blocking_request;
 
-/// The name of the end into which the node's packets are diverted.
+/// The name of the veth end into which the packets of the node's own processes are diverted.
 const STACK_END: &str = "naru-node";
-/// The name of the end that translates the packets.
+/// The name of the veth end whose TC ingress program translates the packets of the node's own
+/// processes.
 const TRANSLATING_END: &str = "naru-peer";
 /// The MTU of both ends. It admits any reply, whereas the routes limit the size of requests.
 const DEVICE_MTU: u32 = 65_535;
-/// An address for the stack's end, because the reverse path filter is always strict on an interface
-/// without one. Programs that look for the node's address ignore loopback addresses.
+/// The IPv4 address of the interface `naru-node`. It needs one, because the reverse path filter is
+/// always strict on an interface without an address. This is a loopback address, because programs that
+/// look for the node's address ignore those.
 const STACK_END_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 78, 0, 1);
 /// The value of `rp_filter` that accepts any source for which there is a route.
 const LOOSE_REVERSE_PATH_FILTER: i32 = 2;
 
-/// A route from the node to the aliases of one family.
+/// The settings of the route to one family's aliases: the addresses that the node's own sockets use in
+/// place of frontend addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AliasRoute {
     /// The source address of the node's packets.
@@ -52,12 +55,13 @@ pub struct AliasRoute {
     pub mtu: u32,
 }
 
-/// Returns whether `name` is that of an end of the node veth.
+/// Returns whether `name` is the name of either end of Naru's veth pair for the node's own processes.
 pub(super) fn is_node_veth_name(name: &str) -> bool {
     [STACK_END, TRANSLATING_END].contains(&name)
 }
 
-/// Returns the node veth of this network namespace, if there is one.
+/// Returns the interface indices of Naru's veth pair for the node's own processes, if it exists in this
+/// network namespace.
 pub fn find_node_veth() -> Option<NodeVeth> {
     Some(NodeVeth {
         stack_end: if_nametoindex(STACK_END).ok()?,
@@ -65,7 +69,8 @@ pub fn find_node_veth() -> Option<NodeVeth> {
     })
 }
 
-/// Creates the node veth unless it exists, and brings it up.
+/// Creates the veth pair through which the node's own processes reach services, unless it exists, and
+/// brings it up.
 ///
 /// # Errors
 ///
@@ -98,7 +103,8 @@ pub fn configure_node_veth() -> io::Result<NodeVeth> {
     Ok(veth)
 }
 
-/// Deletes the node veth, and the routes of the hairpin sources with it.
+/// Deletes the veth pair through which the node's own processes reach services. The kernel deletes the
+/// routes through it too.
 ///
 /// # Errors
 ///
@@ -123,13 +129,15 @@ fn create_veth_pair() -> io::Result<()> {
     )
 }
 
-/// Adds or replaces the routes of one family: the hairpin source leads to the node veth, and the aliases
-/// to the loopback interface.
+/// Adds or replaces the two routes of one family that the node's own processes need to reach services.
+/// The alias prefix, whose addresses sockets use in place of frontends, is routed to the loopback
+/// interface. The hairpin source, a SNAT address for flows whose replies would otherwise pass no
+/// program, is routed to `veth`.
 ///
 /// # Errors
 ///
 /// Fails if the kernel rejects a request.
-pub fn replace_alias_route(route: &AliasRoute, veth: NodeVeth) -> io::Result<()> {
+pub fn install_alias_and_hairpin_routes(route: &AliasRoute, veth: NodeVeth) -> io::Result<()> {
     let family = Family::of(route.source);
     let to_hairpin_source = build_route(node_hairpin_source(family).to_ip(), 0, veth.stack_end)?;
     for builder in [to_hairpin_source, build_route_to_aliases(family)?] {
@@ -145,7 +153,8 @@ pub fn replace_alias_route(route: &AliasRoute, veth: NodeVeth) -> io::Result<()>
     Ok(())
 }
 
-/// Deletes the routes of the aliases to the loopback interface, if there are any.
+/// Deletes the routes that lead the aliases (the addresses that the node's sockets use in place of
+/// frontends) to the loopback interface, if there are any.
 ///
 /// # Errors
 ///

@@ -18,9 +18,9 @@ use socket2::{SockFilter, Socket};
 /// The maximum number of address ranges in the socket filter, which has to fit into the socket's
 /// option memory (20 kB before Linux 6.9).
 const MAX_FILTER_RANGES: usize = 64;
-/// The low bits of an address's first word that the filter ignores. A new pod in a known subnet
-/// then needs no new filter.
-const IGNORED_BITS: u32 = 0xff;
+/// The mask of the bits that the socket filter ignores in the first 32 bits of an address. A new pod in
+/// a known subnet then needs no new filter.
+const IGNORED_ADDRESS_BITS: u32 = 0xff;
 
 /// An inclusive range of the first 32 bits of IPv4 and IPv6 addresses.
 type WordRange = (u32, u32);
@@ -32,8 +32,9 @@ pub(super) struct RouteWatch(Arc<Mutex<WatchedDestinations>>);
 #[derive(Default)]
 struct WatchedDestinations {
     destinations: BTreeSet<IpAddr>,
-    /// Sorted, disjoint ranges that cover every destination that has ever been watched.
-    filter_ranges: Vec<WordRange>,
+    /// The ranges of address prefixes whose route notifications the socket filter accepts. They are
+    /// sorted and disjoint, and cover every destination that has ever been watched.
+    socket_filter_address_ranges: Vec<WordRange>,
     filtered_sockets: Vec<Weak<Socket>>,
 }
 
@@ -44,7 +45,7 @@ impl RouteWatch {
         let sockets = &mut watched.filtered_sockets;
         sockets.retain(|socket| socket.strong_count() > 0);
         sockets.push(Arc::downgrade(socket));
-        socket.attach_filter(&build_socket_filter(&watched.filter_ranges))
+        socket.attach_filter(&build_socket_filter(&watched.socket_filter_address_ranges))
     }
 
     /// Adds destinations. To miss no change, call it before their routes are looked up.
@@ -52,20 +53,20 @@ impl RouteWatch {
         let mut watched = self.lock();
         watched.destinations.extend(destinations);
         let words = destinations.iter().copied().map(first_word);
-        let uncovered = words.filter(|word| !is_covered(&watched.filter_ranges, *word));
+        let uncovered = words.filter(|word| !is_covered(&watched.socket_filter_address_ranges, *word));
         let mut ranges: Vec<WordRange> = uncovered
-            .map(|word| (word & !IGNORED_BITS, word | IGNORED_BITS))
+            .map(|word| (word & !IGNORED_ADDRESS_BITS, word | IGNORED_ADDRESS_BITS))
             .collect();
         if ranges.is_empty() {
             return Ok(());
         }
-        ranges.extend(&watched.filter_ranges);
+        ranges.extend(&watched.socket_filter_address_ranges);
         let ranges = merge_closest_ranges(ranges);
         let filter = build_socket_filter(&ranges);
         for socket in watched.filtered_sockets.iter().filter_map(Weak::upgrade) {
             socket.attach_filter(&filter)?;
         }
-        watched.filter_ranges = ranges;
+        watched.socket_filter_address_ranges = ranges;
         Ok(())
     }
 
@@ -185,7 +186,7 @@ mod tests {
             for batch in &batches {
                 watch.add_destinations(batch).unwrap();
             }
-            let ranges = watch.lock().filter_ranges.clone();
+            let ranges = watch.lock().socket_filter_address_ranges.clone();
             prop_assert!(ranges.len() <= MAX_FILTER_RANGES);
             prop_assert!(ranges.windows(2).all(|pair| pair[0].1 < pair[1].0));
             for &ip in batches.iter().flatten() {

@@ -28,7 +28,7 @@ impl Link {
         self.loopback || matches!(self.kind, LinkKind::Dummy | LinkKind::Vrf) || self.is_ipvs()
     }
 
-    /// Whether the interface is an end of Naru's own node veth.
+    /// Whether the interface is an end of the veth pair that Naru creates for the node's own processes.
     pub fn is_node_veth(&self) -> bool {
         self.kind == LinkKind::Veth && is_node_veth_name(&self.name)
     }

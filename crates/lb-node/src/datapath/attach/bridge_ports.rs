@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use imbl::OrdMap;
 use lb_common::BridgePort;
 
-use super::tc::{Direction, Site};
+use super::tc::{Direction, AttachRole};
 use crate::datapath::{
     Datapath,
     error::{DatapathError, Result},
@@ -20,12 +20,12 @@ impl Datapath {
     ) -> Result<Vec<DatapathError>> {
         // The program must never run on a port without its entry, or it takes the port for an
         // interface.
-        self.detach_site_except(Site::BridgePort, &ports.keys().copied().collect())?;
+        self.detach_devices_of_role_except(AttachRole::BridgePort, &ports.keys().copied().collect())?;
         let entries: OrdMap<u32, BridgePort> = ports.clone().into();
         let before = self.mirrors.bridge_ports.entries.clone();
         self.mirrors.bridge_ports.apply_diff(&before, &entries)?;
         let failures = ports.keys().filter_map(|&index| {
-            self.attach_to_transient_device(Site::BridgePort, index, &[Direction::Ingress])
+            self.attach_to_transient_device(AttachRole::BridgePort, index, &[Direction::Ingress])
         });
         Ok(failures.collect())
     }

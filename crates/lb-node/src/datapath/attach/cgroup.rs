@@ -22,7 +22,8 @@ use crate::datapath::{
     pin_dir::LINKS_DIR,
 };
 
-/// Turns the pin directory of a node's agent into that of the agent for the API server's address.
+/// The suffix that is appended to the pin directory of a node's main agent to get that of the second
+/// agent, which serves only the Kubernetes API server's address.
 pub const API_SERVER_PIN_DIR_SUFFIX: &str = "-api-server";
 
 impl Datapath {
@@ -47,8 +48,9 @@ pub fn find_cgroup2(path: &Path) -> PathBuf {
     found.unwrap_or_else(|| path.to_owned())
 }
 
-/// Returns whether a process in `cgroup` runs a BPF program in `connect` on an IPv4 socket, other than
-/// those of the agent that uses `pin_dir`, and of the agent for the API server beside it.
+/// Returns whether other software has a `connect4` BPF program that applies to `cgroup`. Programs of
+/// the agent that uses `pin_dir` do not count, nor do those of the second agent on this node, which
+/// serves the Kubernetes API server's address.
 pub fn has_third_party_connect_programs(cgroup: &Path, pin_dir: &Path) -> io::Result<bool> {
     let mut ids = unpin::query_connect4_program_ids(&File::open(cgroup)?, true)?;
     let mut api_server_pin_dir = pin_dir.components().as_path().as_os_str().to_owned();

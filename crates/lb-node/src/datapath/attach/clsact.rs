@@ -36,17 +36,18 @@ const HANDLE: u32 = u32::from_be_bytes(*b"naru");
 /// Suffix that marks a pin as representing a clsact filter instead of a link.
 pub(crate) const FILTER_PIN_SUFFIX: &str = "-clsact";
 
-/// The two places that the filter of one pin can have.
-struct FilterPlaces {
+/// The two combinations of priority and handle that one of Naru's filters can have.
+struct FilterPriorities {
     usual: TcFilter,
-    /// The place of a filter that has had to overtake others. The kernel runs a new BPF filter before
-    /// the older ones of its priority.
+    /// The priority and handle of a filter that was moved ahead of other software's filters. The kernel
+    /// runs a new BPF filter before the older ones of its priority.
     front: TcFilter,
 }
 
-impl FilterPlaces {
-    /// Returns the places for `pin`. One hook can hold the filters of both agents, and for a veth in
-    /// a bridge those for a pod and for a port.
+impl FilterPriorities {
+    /// Returns the priorities and handles for the filter that `pin` represents. They depend on the pin,
+    /// because one hook can hold several of Naru's filters: those of the main agent and of the agent
+    /// for the API server's address, and on a veth in a bridge those for a pod and for a bridge port.
     fn for_pin(pin: &Path) -> Self {
         let offset = u16::from(has_index_prefix(pin, API_SERVER_INDEX_PREFIX))
             + 2 * u16::from(has_index_prefix(pin, BRIDGE_PORT_INDEX_PREFIX));
@@ -81,13 +82,13 @@ pub(crate) fn attach_filter(
         }
         _ => {}
     }
-    let places = FilterPlaces::for_pin(pin);
+    let places = FilterPriorities::for_pin(pin);
     let filters = list_filters(ifindex, direction).map_err(format_error_chain)?;
     let id = match filters.into_iter().find(|filter| places.contains(filter)) {
         Some(existing) => classifier.attach_to_link(open_filter(interface, direction, existing)?),
-        None => classifier.attach_with_options(interface, direction, describe_place(places.usual)),
+        None => classifier.attach_with_options(interface, direction, build_attach_options(places.usual)),
     };
-    keep_attached(classifier, id.map_err(format_error_chain)?)?;
+    keep_filter_after_exit(classifier, id.map_err(format_error_chain)?)?;
     if pin.exists() {
         remove_pin(pin)?;
     }
@@ -102,14 +103,14 @@ pub(super) fn move_filter_to_front(
     (ifindex, direction): (u32, TcAttachType),
     pin: &Path,
 ) -> Result<(), String> {
-    let places = FilterPlaces::for_pin(pin);
+    let places = FilterPriorities::for_pin(pin);
     delete_filters(ifindex, direction, |filter| *filter == places.front)?;
-    let id = classifier.attach_with_options(interface, direction, describe_place(places.front));
+    let id = classifier.attach_with_options(interface, direction, build_attach_options(places.front));
     let id = id.map_err(|error| {
         let error = format_error_chain(error);
         format!("the kernel refuses a BPF filter with priority 1 ({error})")
     })?;
-    keep_attached(classifier, id)?;
+    keep_filter_after_exit(classifier, id)?;
     delete_filters(ifindex, direction, |filter| *filter == places.usual)
 }
 
@@ -121,7 +122,7 @@ pub(super) fn count_filters_before(
     direction: TcAttachType,
 ) -> io::Result<Option<usize>> {
     let (places, filters) = (
-        FilterPlaces::for_pin(pin),
+        FilterPriorities::for_pin(pin),
         list_filters(ifindex, direction)?,
     );
     Ok(filters.iter().position(|filter| places.contains(filter)))
@@ -131,7 +132,7 @@ fn list_filters(ifindex: u32, direction: TcAttachType) -> io::Result<Vec<TcFilte
     net::list_tc_filters(ifindex, direction == TcAttachType::Ingress)
 }
 
-fn describe_place(place: TcFilter) -> TcAttachOptions {
+fn build_attach_options(place: TcFilter) -> TcAttachOptions {
     TcAttachOptions::Netlink(NlOptions {
         priority: place.priority,
         handle: TcHandle::from(place.handle),
@@ -149,7 +150,7 @@ fn open_filter(
 }
 
 /// Lets a filter outlive the agent. Dropping its link would delete it.
-fn keep_attached(
+fn keep_filter_after_exit(
     classifier: &mut SchedClassifier,
     id: SchedClassifierLinkId,
 ) -> Result<(), String> {
@@ -176,7 +177,7 @@ pub(super) fn delete_filter(
     ifindex: u32,
     direction: TcAttachType,
 ) -> Result<(), String> {
-    let places = FilterPlaces::for_pin(pin);
+    let places = FilterPriorities::for_pin(pin);
     delete_filters(ifindex, direction, |filter| places.contains(filter))
 }
 

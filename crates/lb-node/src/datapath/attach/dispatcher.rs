@@ -30,9 +30,9 @@ use crate::datapath::{
     pin_dir::create_private_dir,
 };
 
-/// Name of the subdirectory of the pin directory that holds the dispatchers. No version has the ABI
-/// 0. Releases without a dispatcher take the directory for the maps of another version, so their
-/// `naru detach` removes it, and so does their agent once it has attached its own program.
+/// Name of the subdirectory of the pin directory that holds the dispatchers. It is named like a
+/// directory of maps, with the unused ABI version 0. Releases without a dispatcher therefore remove it:
+/// in `naru detach`, and once their agent has attached its own program.
 pub(crate) const DISPATCHERS_DIR: &str = "v0";
 
 const XDP_PASS: i32 = 2;

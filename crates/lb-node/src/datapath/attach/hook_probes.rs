@@ -1,4 +1,5 @@
-//! Registers the tokens of hook probes and reads their results, see [`lb_common::hook_probe`].
+//! Registers and evaluates hook probes: frames that the agent sends to check that packets reach its TC
+//! programs. A random token identifies each probe, see [`lb_common::hook_probe`].
 
 use lb_common::hook_probe::{SEEN_AT_EGRESS, SEEN_AT_INGRESS, Token};
 
@@ -6,7 +7,8 @@ use super::tc::Direction;
 use crate::datapath::{Datapath, error::Result, maps::flow_tables::random_secret};
 
 impl Datapath {
-    /// Returns a new token that the TC programs recognise, until [`Self::finish_hook_probe`].
+    /// Registers and returns a random token for the payload of a probe packet. The TC programs record
+    /// where they see it, until [`Self::finish_hook_probe`].
     pub fn start_hook_probe(&mut self) -> Result<Token> {
         let random = random_secret();
         let token = [random as u32, (random >> 32) as u32];
@@ -14,9 +16,10 @@ impl Datapath {
         Ok(token)
     }
 
-    /// Forgets a token, and returns the first hook that its probe has not reached.
+    /// Unregisters a probe's token. Returns the first TC hook, egress before ingress, at which Naru's
+    /// program has not seen the probe, or `None` if both have.
     pub fn finish_hook_probe(&mut self, token: Token) -> Result<Option<Direction>> {
-        let seen = self.take_probe_marks(token)?;
+        let seen = self.take_hooks_seen_by_probe(token)?;
         let hooks = [
             (SEEN_AT_EGRESS, Direction::Egress),
             (SEEN_AT_INGRESS, Direction::Ingress),
@@ -25,12 +28,13 @@ impl Datapath {
         Ok(missed.map(|(_, direction)| direction))
     }
 
-    /// Forgets a token, and returns whether the reply to its peer probe has arrived.
+    /// Unregisters the token of a probe that was sent to another node, and returns whether that node's
+    /// reply has arrived.
     pub fn finish_peer_probe(&mut self, token: Token) -> Result<bool> {
-        Ok(self.take_probe_marks(token)? & SEEN_AT_INGRESS != 0)
+        Ok(self.take_hooks_seen_by_probe(token)? & SEEN_AT_INGRESS != 0)
     }
 
-    fn take_probe_marks(&mut self, token: Token) -> Result<u32> {
+    fn take_hooks_seen_by_probe(&mut self, token: Token) -> Result<u32> {
         let probes = &self.maps.hook_probes;
         let seen = probes.add_map_name_to_error(probes.map.get(&token, 0))?;
         probes.remove(&token)?;

@@ -19,7 +19,7 @@ use super::{
         API_SERVER_INDEX_PREFIX, device_is_gone, find_errno, has_index_prefix, open_pinned_link,
         parse_interface_pin,
     },
-    tc::{Direction, Site},
+    tc::{Direction, AttachRole},
     unpin,
 };
 use crate::datapath::{
@@ -31,9 +31,9 @@ use crate::datapath::{
     pin_dir::{LINKS_DIR, list_pins},
 };
 
-/// The kind in the name of a native XDP link's pin.
+/// The part before `@IFINDEX` in the pin name of a native XDP link.
 pub(crate) const NATIVE_XDP_LINK: &str = "xdp-native";
-/// The kind in the name of a generic XDP link's pin.
+/// The part before `@IFINDEX` in the pin name of a generic XDP link.
 pub(crate) const GENERIC_XDP_LINK: &str = "xdp-generic";
 
 /// The first hook for incoming packets, as the operator requests it.
@@ -105,13 +105,14 @@ impl InterfaceAttachment {
 impl Options {
     /// Returns whether the pin directory has the TC programs of an interface.
     pub fn has_links_on_interface(&self, ifindex: u32) -> bool {
-        Site::Interface
+        AttachRole::Interface
             .hook(ifindex, Direction::Ingress)
             .is_pinned(self)
     }
 
-    /// Returns whether the pin directory has links of an agent that differs from this one in
-    /// [`Self::serves_api_server`]. Taking them over would remove that agent's services.
+    /// Returns whether the pin directory has links of the other kind of agent: one that serves the
+    /// Kubernetes API server's address if this one does not ([`Self::serves_api_server`]), or the
+    /// reverse. Taking them over would remove that agent's services.
     pub fn has_links_of_other_kind_of_agent(&self) -> Result<bool> {
         let names = list_pins(&self.pin_dir.join(LINKS_DIR))?;
         let pins = names.iter().map(Path::new);
@@ -122,7 +123,8 @@ impl Options {
 }
 
 impl Datapath {
-    /// Returns [`Options::serves_api_server`].
+    /// Returns whether this datapath serves the address of a Kubernetes API server, see
+    /// [`Options::serves_api_server`].
     pub fn serves_api_server(&self) -> bool {
         self.options.serves_api_server
     }
@@ -148,7 +150,7 @@ impl Datapath {
             load_xdp_program(&mut self.ebpf, mode != AttachMode::Generic)?;
         }
         for direction in Direction::BOTH {
-            self.attach_tc_program(Site::Interface.hook(ifindex, direction))?;
+            self.attach_tc_program(AttachRole::Interface.hook(ifindex, direction))?;
         }
         // From now on TC egress tracks the host's new connections; adopt the existing ones.
         self.import_existing_host_connections(&self.map_contents_for_diff());
@@ -186,7 +188,7 @@ impl Datapath {
     /// interfaces that no longer exist. Pod veths and bridge ports are not affected. Returns the
     /// indices of the detached interfaces.
     pub fn detach_interfaces_except(&mut self, keep: &BTreeSet<u32>) -> Result<BTreeSet<u32>> {
-        self.detach_site_except(Site::Interface, keep)
+        self.detach_devices_of_role_except(AttachRole::Interface, keep)
     }
 
     /// Removes generic XDP from an interface and leaves its TC programs. Returns whether it was attached.
@@ -200,7 +202,7 @@ impl Datapath {
     /// Returns the indices of the interfaces that have pinned programs, excluding pod veths and bridge
     /// ports.
     pub fn attached_interfaces(&self) -> Result<BTreeSet<u32>> {
-        let pins = self.list_site_pins(Site::Interface)?.into_iter();
+        let pins = self.list_pins_of_role(AttachRole::Interface)?.into_iter();
         Ok(pins.map(|(index, _)| index).collect())
     }
 
@@ -210,27 +212,28 @@ impl Datapath {
         Ok(interfaces)
     }
 
-    /// Lists the interface index and path of every link that is pinned for a device of this `site`.
-    fn list_site_pins(&self, site: Site) -> Result<Vec<(u32, PathBuf)>> {
+    /// Lists the interface index and path of every link that is pinned for a device with the given
+    /// role.
+    fn list_pins_of_role(&self, role: AttachRole) -> Result<Vec<(u32, PathBuf)>> {
         let dir = self.options.pin_dir.join(LINKS_DIR);
         let paths = list_pins(&dir)?.into_iter().map(|name| dir.join(name));
-        let paths = paths.filter(|path| Site::of_pin(path) == site);
+        let paths = paths.filter(|path| AttachRole::of_pin(path) == role);
         Ok(paths
             .filter_map(|path| Some((parse_interface_pin(&path)?.1, path)))
             .collect())
     }
 
-    /// Detaches the programs from every device of this `site` whose index is not in `keep`. Returns
-    /// the indices of the affected devices.
-    pub(super) fn detach_site_except(
+    /// Detaches the programs from every device with the given role whose index is not in `keep`.
+    /// Returns the indices of the affected devices.
+    pub(super) fn detach_devices_of_role_except(
         &mut self,
-        site: Site,
+        role: AttachRole,
         keep: &BTreeSet<u32>,
     ) -> Result<BTreeSet<u32>> {
         self.own_tc_hooks
-            .retain(|hook| hook.site != site || keep.contains(&hook.ifindex));
+            .retain(|hook| hook.role != role || keep.contains(&hook.ifindex));
         let mut detached = BTreeSet::new();
-        for (index, path) in self.list_site_pins(site)? {
+        for (index, path) in self.list_pins_of_role(role)? {
             if !keep.contains(&index) {
                 unpin::detach_and_remove(&path)?;
                 if path == self.xdp_pin_path(index, true) {

@@ -10,13 +10,13 @@ use nix::errno::Errno;
 
 use crate::datapath::error::Result;
 
-/// Precedes the interface index in the pin name of a clsact filter on a veth. It hides the pin from
-/// earlier releases, which would take the veth for an interface that leads to backends.
+/// The prefix of the interface index in the pin name of a clsact filter on a veth. It hides the pin
+/// from earlier releases, which would take the veth for an interface that leads to backends.
 pub(super) const POD_FILTER_INDEX_PREFIX: &str = "veth";
-/// Precedes the interface index in the pin name of a program on a bridge port.
+/// The prefix of the interface index in the pin name of a program on a bridge port.
 pub(super) const BRIDGE_PORT_INDEX_PREFIX: &str = "port";
-/// Precedes the interface index, and any other prefix, in the pin names of the agent for the address
-/// of an API server.
+/// The prefix of the interface index in the pin names of the agent that serves a Kubernetes API
+/// server's address. It comes before any other prefix.
 pub(super) const API_SERVER_INDEX_PREFIX: &str = "api";
 
 /// Returns whether the name of a pin has `prefix` before its interface index.
@@ -26,7 +26,8 @@ pub(super) fn has_index_prefix(pin: &Path, prefix: &str) -> bool {
         .is_some_and(|(_, index)| index.contains(prefix))
 }
 
-/// Splits the name of an interface's pin into its kind and the interface index.
+/// Parses a pin name of the form `KIND@INDEX` into the kind of link, such as `xdp-native`, and the
+/// interface index.
 pub(crate) fn parse_interface_pin(pin: &Path) -> Option<(&str, u32)> {
     let (kind, index) = pin.file_name()?.to_str()?.split_once('@')?;
     let index = index

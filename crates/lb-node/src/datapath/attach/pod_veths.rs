@@ -1,4 +1,5 @@
-//! Attaches the programs to the veths of pods and to the node veth, see [`lb_common::internal`].
+//! Attaches the programs to the veths of pods, and to the node veth: the veth pair on which the packets
+//! of the node's own processes are translated. See [`lb_common::internal`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +15,7 @@ use lb_common::{
     internal::{LOOPBACK_IFINDEX, MAX_NODE_ADDRESSES, NodeVeth, PodCoverage},
 };
 
-use super::tc::{Direction, Site};
+use super::tc::{Direction, AttachRole};
 use crate::{
     datapath::{
         Datapath,
@@ -25,14 +26,15 @@ use crate::{
     net,
 };
 
-/// Deletes the routes of the aliases and the node veth, if the programs pinned below `pin_dir` serve
-/// them. Sockets that are connected to an alias then stop working.
+/// Deletes the veth pair that translates the packets of the node's own processes, and the routes of the
+/// alias addresses that their sockets use in place of frontends. Each is deleted only if its program is
+/// pinned below `pin_dir`. Sockets that are connected to an alias then stop working.
 pub(crate) fn delete_own_node_veth(pin_dir: &Path) -> Result<()> {
     let options = Options {
         pin_dir: pin_dir.to_owned(),
         ..Options::default()
     };
-    let is_pinned = |index, direction| Site::PodVeth.hook(index, direction).is_pinned(&options);
+    let is_pinned = |index, direction| AttachRole::PodVeth.hook(index, direction).is_pinned(&options);
     if is_pinned(LOOPBACK_IFINDEX, Direction::Egress) {
         net::delete_alias_routes().map_err(DatapathError::NodeVeth)?;
     }
@@ -43,7 +45,8 @@ pub(crate) fn delete_own_node_veth(pin_dir: &Path) -> Result<()> {
 }
 
 impl Datapath {
-    /// Creates the node veth with these routes, or repairs it, and attaches the programs to it.
+    /// Creates or repairs the veth pair that translates the packets of the node's own processes,
+    /// attaches the programs to it, and installs `routes`, which lead those packets there.
     pub fn set_up_node_veth(&mut self, routes: &[net::AliasRoute]) -> Result<()> {
         let veth = net::configure_node_veth().map_err(DatapathError::NodeVeth)?;
         for (index, direction) in [
@@ -52,18 +55,18 @@ impl Datapath {
             (veth.stack_end, Direction::Egress),
             (veth.translating_end, Direction::Ingress),
         ] {
-            self.attach_tc_program(Site::PodVeth.hook(index, direction))?;
+            self.attach_tc_program(AttachRole::PodVeth.hook(index, direction))?;
         }
         self.maps.node_veth.set(0, veth.to_word());
         // The IPv4 route comes first, so that it exists even if IPv6 is disabled on new interfaces.
         let mut routes = routes.iter();
         routes
-            .try_for_each(|route| net::replace_alias_route(route, veth))
+            .try_for_each(|route| net::install_alias_and_hairpin_routes(route, veth))
             .map_err(DatapathError::NodeVeth)
     }
 
-    /// Names the interfaces whose packets the node veth may give the node's address. Call it before
-    /// [`Self::set_up_node_veth`].
+    /// Sets the interfaces behind which there is no pod. Their packets to a service may be source-NATed
+    /// to the node's address on the node veth. Call it before [`Self::set_up_node_veth`].
     pub fn set_podless_devices(&mut self, indices: impl Iterator<Item = u32>) -> Result<()> {
         let entries: OrdMap<u32, u8> = indices
             .take(MAX_DEVICES)
@@ -74,7 +77,9 @@ impl Datapath {
         Ok(())
     }
 
-    /// Names the node's own addresses. The sources of `routes` stand for the loopback addresses.
+    /// Writes the node's own addresses to `NODE_ADDRESSES`, each with the address that a pod sees in
+    /// its place. That is the address itself, or for a loopback address the source of the route of its
+    /// family in `routes`.
     pub fn set_node_addresses(
         &mut self,
         routes: &[net::AliasRoute],
@@ -92,8 +97,9 @@ impl Datapath {
         Ok(())
     }
 
-    /// Returns whether pods or the node's processes have a frontend, or may have flows from a time when
-    /// they had one. Only then do their packets need the node veth and the programs on the pods' veths.
+    /// Returns whether any frontend is served to pods or to the node's processes, or one was earlier,
+    /// so that its flows may still exist. Only then do their packets need the node veth and the
+    /// programs on the pods' veths.
     pub fn has_work_for_internal_clients(&self) -> bool {
         !self.mirrors.socket_frontends.entries.is_empty() || self.maps.node_veth.get(0) != 0
     }
@@ -120,14 +126,14 @@ impl Datapath {
                 node_veth.translating_end,
             ]);
         }
-        self.detach_site_except(Site::PodVeth, &kept)?;
+        self.detach_devices_of_role_except(AttachRole::PodVeth, &kept)?;
         let mut entries: OrdMap<u32, PodVeth> = veths.clone().into();
         let bridges = veths.values().filter(|veth| veth.bridge != 0);
         entries.extend(bridges.map(|veth| (veth.bridge, PodVeth::default())));
         let before = self.mirrors.pod_veths.entries.clone();
         self.mirrors.pod_veths.apply_diff(&before, &entries)?;
         let failures = veths.keys().filter_map(|&index| {
-            self.attach_to_transient_device(Site::PodVeth, index, &Direction::BOTH)
+            self.attach_to_transient_device(AttachRole::PodVeth, index, &Direction::BOTH)
         });
         let failures = failures.collect();
         let bypassing = veths.values().filter(|veth| veth.may_bypass_stack != 0);
@@ -136,8 +142,9 @@ impl Datapath {
         Ok(failures)
     }
 
-    /// Reports to the socket programs that pods get the TC programs at most `attach_delay` after
-    /// their veth appears, or with `None` that some pod lacks them. Call it every second.
+    /// Tells the cgroup socket programs which pods they can leave to the TC programs. Each pod gets the
+    /// TC programs at most `attach_delay` after its veth appears, and `None` means that some pod lacks
+    /// them. Call it every second.
     pub fn report_pod_coverage(&self, attach_delay: Option<Duration>) -> Result<()> {
         let now = Duration::from_nanos(monotonic_now_ns()?);
         let coverage = attach_delay.map_or(PodCoverage::NONE, |delay| {
@@ -147,7 +154,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Leaves the pods that start from now on to the socket programs. Call it when the agent exits.
+    /// Makes the cgroup socket programs load-balance for the pods that start from now on, whose veths
+    /// will get no TC programs. Call it when the agent exits.
     pub fn stop_covering_new_pods(&self) {
         let coverage = PodCoverage(self.maps.read_setting(Setting::PodCoverage));
         self.maps

@@ -42,7 +42,8 @@ pub(crate) const SOCKET_PROGRAMS: [&str; 9] = [
 /// name.
 const CONNECT4: &str = "naru_connect4";
 
-/// Name of the program that samples the attempts of TCP sockets.
+/// Name of the `sock_ops` program, which samples connection attempts of TCP sockets to detect backends
+/// that do not answer.
 const SOCK_OPS: &str = "naru_sock_ops";
 
 impl Datapath {

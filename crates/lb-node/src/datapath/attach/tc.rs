@@ -35,9 +35,9 @@ use crate::{
     net,
 };
 
-/// The reason for which a network device has TC programs.
+/// The role of a network device, which determines the TC programs that it gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Site {
+pub(crate) enum AttachRole {
     /// The device leads to clients or to backends on other machines.
     Interface,
     /// The device is the host side of a pod's veth pair, an end of the node veth, or the loopback
@@ -56,10 +56,10 @@ pub enum Direction {
     Egress,
 }
 
-/// The place of one TC program.
+/// The attachment point of one TC program: a device and a direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TcHook {
-    pub(super) site: Site,
+    pub(super) role: AttachRole,
     pub(crate) ifindex: u32,
     pub(crate) direction: Direction,
 }
@@ -67,18 +67,18 @@ pub(crate) struct TcHook {
 /// The position of Naru's program among the TC programs and filters of a hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HookPosition {
-    /// It sees every packet.
+    /// Naru's program runs first, and so sees every packet.
     First,
-    /// Others run before it, and may end the chain.
+    /// Other programs or filters run before Naru's, and may end the chain.
     Behind,
-    /// It is not attached.
+    /// Naru's program is not attached.
     Missing,
 }
 
-// === impl Site ===
+// === impl AttachRole ===
 
-impl Site {
-    /// Returns the site of an interface's link pin.
+impl AttachRole {
+    /// Returns the role of the device that a pinned link is attached to, judging by the pin's name.
     pub(super) fn of_pin(pin: &Path) -> Self {
         let kind = parse_interface_pin(pin).map(|(kind, _)| kind);
         match kind.map(|kind| kind.trim_end_matches(FILTER_PIN_SUFFIX)) {
@@ -90,7 +90,7 @@ impl Site {
 
     pub(crate) fn hook(self, ifindex: u32, direction: Direction) -> TcHook {
         TcHook {
-            site: self,
+            role: self,
             ifindex,
             direction,
         }
@@ -124,9 +124,9 @@ impl Direction {
 impl TcHook {
     /// Returns the name of the hook's program on an Ethernet device, which also names its pin.
     fn link_kind(self) -> &'static str {
-        match (self.site, self.direction) {
-            (Site::PodVeth, Direction::Ingress) => TC_FROM_POD,
-            (Site::PodVeth, Direction::Egress) => TC_TO_POD,
+        match (self.role, self.direction) {
+            (AttachRole::PodVeth, Direction::Ingress) => TC_FROM_POD,
+            (AttachRole::PodVeth, Direction::Egress) => TC_TO_POD,
             (_, Direction::Ingress) => TC_INGRESS,
             (_, Direction::Egress) => TC_EGRESS,
         }
@@ -134,21 +134,21 @@ impl TcHook {
 
     /// Returns the path at which the hook's TCX link, or the program of its clsact filter, is pinned.
     fn pin_path(self, options: &Options, mechanism: TcMechanism) -> PathBuf {
-        let (suffix, site_prefix) = match (mechanism, self.site) {
-            (TcMechanism::Tcx, Site::BridgePort) => ("", BRIDGE_PORT_INDEX_PREFIX),
+        let (suffix, role_prefix) = match (mechanism, self.role) {
+            (TcMechanism::Tcx, AttachRole::BridgePort) => ("", BRIDGE_PORT_INDEX_PREFIX),
             (TcMechanism::Tcx, _) => ("", ""),
-            (TcMechanism::Clsact, Site::BridgePort) => {
+            (TcMechanism::Clsact, AttachRole::BridgePort) => {
                 (FILTER_PIN_SUFFIX, BRIDGE_PORT_INDEX_PREFIX)
             }
-            (TcMechanism::Clsact, Site::PodVeth) => (FILTER_PIN_SUFFIX, POD_FILTER_INDEX_PREFIX),
-            (TcMechanism::Clsact, Site::Interface) => (FILTER_PIN_SUFFIX, ""),
+            (TcMechanism::Clsact, AttachRole::PodVeth) => (FILTER_PIN_SUFFIX, POD_FILTER_INDEX_PREFIX),
+            (TcMechanism::Clsact, AttachRole::Interface) => (FILTER_PIN_SUFFIX, ""),
         };
         let agent_prefix = match options.serves_api_server {
             true => API_SERVER_INDEX_PREFIX,
             false => "",
         };
         let (kind, ifindex) = (self.link_kind(), self.ifindex);
-        let name = format!("{kind}{suffix}@{agent_prefix}{site_prefix}{ifindex}");
+        let name = format!("{kind}{suffix}@{agent_prefix}{role_prefix}{ifindex}");
         options.pin_dir.join(LINKS_DIR).join(name)
     }
 
@@ -230,8 +230,8 @@ impl Datapath {
             }
             TcMechanism::Tcx => {
                 // On a pod's veth DNAT comes first, so that a CNI's programs see the backend's address.
-                let order = match (hook.site, hook.direction) {
-                    (Site::PodVeth, Direction::Ingress) => LinkOrder::first(),
+                let order = match (hook.role, hook.direction) {
+                    (AttachRole::PodVeth, Direction::Ingress) => LinkOrder::first(),
                     _ => LinkOrder::last(),
                 };
                 attach_tcx_link(classifier, &interface, (direction, order), &pin)
@@ -247,13 +247,13 @@ impl Datapath {
     /// has disappeared, as the veths of pods and the ports of guests do at any time.
     pub(super) fn attach_to_transient_device(
         &mut self,
-        site: Site,
+        role: AttachRole,
         ifindex: u32,
         directions: &[Direction],
     ) -> Option<DatapathError> {
         let mut hooks = directions
             .iter()
-            .map(|&direction| site.hook(ifindex, direction));
+            .map(|&direction| role.hook(ifindex, direction));
         let failure = hooks
             .try_for_each(|hook| self.attach_tc_program(hook))
             .err();
@@ -263,7 +263,7 @@ impl Datapath {
     /// Makes the program of an attached interface run before all other TC programs and filters.
     pub fn move_tc_program_to_front(&mut self, ifindex: u32, direction: Direction) -> Result<()> {
         let (hook, mechanism) = (
-            Site::Interface.hook(ifindex, direction),
+            AttachRole::Interface.hook(ifindex, direction),
             self.tc_mechanism(),
         );
         let (interface, direction) = (hook.find_interface_name(), direction.attach_type());
@@ -286,14 +286,14 @@ impl Datapath {
         .map_err(|reason| hook.describe_failure(reason))
     }
 
-    /// Asks the kernel where the program of an attached interface is. A missing one is attached by
-    /// the next [`Self::attach`].
+    /// Asks the kernel whether Naru's TC program on an interface runs first, runs behind others, or is
+    /// missing. A missing one is attached by the next [`Self::attach`].
     pub fn locate_tc_program(
         &mut self,
         ifindex: u32,
         direction: Direction,
     ) -> Result<HookPosition> {
-        self.locate_hook(Site::Interface.hook(ifindex, direction))
+        self.locate_hook(AttachRole::Interface.hook(ifindex, direction))
     }
 
     /// Returns the names of the pod veths and bridge ports that have lost a program. It is attached
@@ -301,7 +301,7 @@ impl Datapath {
     pub fn find_veths_and_ports_without_programs(&mut self) -> Result<Vec<String>> {
         let mut names = Vec::new();
         for hook in self.own_tc_hooks.clone() {
-            if hook.site != Site::Interface && self.locate_hook(hook)? == HookPosition::Missing {
+            if hook.role != AttachRole::Interface && self.locate_hook(hook)? == HookPosition::Missing {
                 names.push(hook.find_interface_name());
             }
         }
@@ -350,7 +350,7 @@ impl Datapath {
     /// Returns whether a pod's veth has TCX programs other than this agent's, or cannot be queried.
     pub fn has_foreign_tcx_programs(&self, ifindex: u32) -> bool {
         Direction::BOTH.into_iter().any(|direction| {
-            let hooks = [Site::PodVeth, Site::BridgePort].map(|site| site.hook(ifindex, direction));
+            let hooks = [AttachRole::PodVeth, AttachRole::BridgePort].map(|role| role.hook(ifindex, direction));
             let own_ids = hooks.map(|hook| {
                 read_pinned_program_id(&hook.pin_path(&self.options, TcMechanism::Tcx))
             });
@@ -362,9 +362,9 @@ impl Datapath {
 
     /// Returns the program of a hook, loading it into the kernel on first use.
     fn load_classifier(&mut self, hook: TcHook) -> Result<&mut SchedClassifier> {
-        let name = match hook.site {
-            Site::Interface => select_program_variant(hook.link_kind(), hook.ifindex)?,
-            Site::PodVeth | Site::BridgePort => hook.link_kind(),
+        let name = match hook.role {
+            AttachRole::Interface => select_program_variant(hook.link_kind(), hook.ifindex)?,
+            AttachRole::PodVeth | AttachRole::BridgePort => hook.link_kind(),
         };
         let classifier: &mut SchedClassifier = find_program(&mut self.ebpf, name)?;
         if classifier.fd().is_err() {

@@ -26,11 +26,12 @@ const STRIPPING_FEATURES: [&str; 2] = ["rx-vlan-hw-parse", "rx-vlan-stag-hw-pars
 /// The subdirectory of the pin directory that records the features which Naru has turned off. A BPF
 /// file system has no regular files, so each is an empty directory `FEATURE@IFINDEX@NETNS_COOKIE`.
 /// It is beside the dispatchers, where the `naru detach` of a release removes it.
-const RECORDS_DIR: &str = "v0/vlan-stripping";
+const DISABLED_FEATURES_DIR: &str = "v0/vlan-stripping";
 
 impl Datapath {
-    /// Makes the programs on each parent interface leave the frames of these VLANs to the programs
-    /// further up. Each VLAN is given as the parent's index and the VLAN ID.
+    /// Tells the programs on each parent interface to pass the frames of these VLANs, because the
+    /// programs on the VLAN device, or on a device above it, handle them. Each VLAN is given as the
+    /// parent's index and the VLAN ID.
     pub fn set_attached_vlans(&mut self, vlans: &BTreeSet<(u32, u16)>) -> Result<()> {
         let keys = vlans.iter();
         let keys = keys.map(|&(parent, id)| (attached_vlan_key(parent, id), 1_u32));
@@ -56,7 +57,7 @@ impl Datapath {
             let state = features.read_state(name).map_err(failed)?;
             if state.is_on && state.is_changeable {
                 let record = format!("{name}@{ifindex}@{}", netns_cookie());
-                create_private_dir(&self.options.pin_dir.join(RECORDS_DIR).join(record))?;
+                create_private_dir(&self.options.pin_dir.join(DISABLED_FEATURES_DIR).join(record))?;
                 to_disable.push(name);
             }
         }
@@ -87,7 +88,7 @@ impl Datapath {
 /// for the interfaces in `keep`. Records of another network namespace are only removed, because
 /// their interface index means another interface here.
 pub(crate) fn restore_vlan_stripping(pin_dir: &Path, keep: &BTreeSet<u32>) -> Result<()> {
-    let dir = pin_dir.join(RECORDS_DIR);
+    let dir = pin_dir.join(DISABLED_FEATURES_DIR);
     let records = match fs::read_dir(&dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         records => records.map_err(DatapathError::from_io_error(&dir))?,
@@ -96,7 +97,7 @@ pub(crate) fn restore_vlan_stripping(pin_dir: &Path, keep: &BTreeSet<u32>) -> Re
     let mut to_enable = BTreeMap::<u32, Vec<&str>>::new();
     for record in records {
         let path = record.map_err(DatapathError::from_io_error(&dir))?.path();
-        match parse_record(&path).filter(|(.., netns)| *netns == own_netns) {
+        match parse_disabled_feature(&path).filter(|(.., netns)| *netns == own_netns) {
             Some((_, ifindex, _)) if keep.contains(&ifindex) => continue,
             Some((feature, ifindex, _)) => to_enable.entry(ifindex).or_default().push(feature),
             None => {}
@@ -120,8 +121,9 @@ pub(crate) fn restore_vlan_stripping(pin_dir: &Path, keep: &BTreeSet<u32>) -> Re
     Ok(())
 }
 
-/// Returns the feature, the interface index and the network namespace cookie in a record's name.
-fn parse_record(path: &Path) -> Option<(&'static str, u32, u64)> {
+/// Parses the name `FEATURE@IFINDEX@NETNS_COOKIE` of a directory that records an offload feature which
+/// Naru has turned off.
+fn parse_disabled_feature(path: &Path) -> Option<(&'static str, u32, u64)> {
     let (feature, numbers) = path.file_name()?.to_str()?.split_once('@')?;
     let (ifindex, netns) = numbers.split_once('@')?;
     let feature = STRIPPING_FEATURES

@@ -26,11 +26,13 @@ use crate::{
     },
 };
 
-/// The longest time between two renewals. The entry of a closed connection lasts for longer, so a
-/// renewal still finds the time at which it ended.
+/// The longest time between two renewals of the session affinities. The flow entry of a closed
+/// connection is kept for longer than this, so a renewal still finds the time at which the connection
+/// ended.
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The clients' session affinities, for one use on another thread.
+/// A handle for renewing or counting the clients' session affinities on another thread. It has a
+/// snapshot of the services, so open a new one for each use.
 pub struct SessionAffinities {
     image: MapImage,
     maps: MapSet,
@@ -55,9 +57,9 @@ impl Datapath {
 }
 
 impl SessionAffinities {
-    /// Makes each affinity last for its timeout from the time at which its client was last active, on
-    /// all ports that it spans. A client without an affinity gets none, because its backend may have
-    /// lost its clients on purpose.
+    /// Extends each session affinity, so that its timeout counts from the client's last activity. This
+    /// applies to all ports that share the affinity. A client without an affinity gets none, because
+    /// its affinity may have been removed on purpose.
     ///
     /// # Errors
     ///
@@ -77,7 +79,8 @@ impl SessionAffinities {
         Ok(())
     }
 
-    /// Returns the number of clients that are bound to one of the drained `backends`.
+    /// Counts the clients that still have a session affinity to one of `backends`. Only backends that
+    /// are drained, with weight 0, are considered.
     ///
     /// # Errors
     ///

@@ -129,7 +129,7 @@ impl Datapath {
         };
         let listed = net::visit_conntrack(&mut collect).and(net::visit_sockets(&mut collect));
         // Half of the map stays for the entries that it has already.
-        let made_room = self.make_room(&[(table::HOST_FLOWS, 2 * found.len())]);
+        let made_room = self.ensure_map_capacity(&[(table::HOST_FLOWS, 2 * found.len())]);
         let to_frontends = self.maps.import_existing_connections(found, image)?;
         listed.map_err(|error| DatapathError::Map {
             map: table::HOST_FLOWS.name,

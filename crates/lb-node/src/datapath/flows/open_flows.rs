@@ -6,7 +6,7 @@ use lb_common::{BackendId, Flow, OpenFlows};
 
 use crate::datapath::maps::mmap_array::MmapArray;
 
-/// The state of one scan.
+/// The state of one scan of the flow table that recounts the open flows of each backend.
 pub(super) struct OpenFlowScan<'a> {
     counters: &'a MmapArray,
     /// For each backend whose flows are counted: its counter at the start of the scan, and the open
@@ -33,7 +33,8 @@ impl<'a> OpenFlowScan<'a> {
         }
     }
 
-    /// Records a flow that has been removed from the table, which closes it.
+    /// Records that a flow has been removed from the table. Its backend's counter counts it as closed,
+    /// unless the flow was already closing.
     pub(super) fn record_removed_flow(&mut self, flow: &Flow) {
         if let Some((before, _)) = self.counted.get_mut(&flow.backend)
             && !flow.state.is_closing()

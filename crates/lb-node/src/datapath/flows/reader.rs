@@ -28,7 +28,7 @@ pub struct FlowEntry {
     pub idle_ticks: u32,
 }
 
-/// Scans the flow table, which takes long if it is large.
+/// A handle for scanning the flow table on another thread, because a scan of a large table takes long.
 pub struct FlowReader {
     pub(crate) flow_tables: Arc<FlowTables>,
     pub(crate) backends: BackendTable,

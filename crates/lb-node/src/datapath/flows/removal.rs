@@ -20,7 +20,8 @@ use crate::datapath::{
 pub struct FailedBackends {
     /// The backends' addresses. The port is 0 for a port range.
     pub addresses: BTreeSet<SocketAddr>,
-    /// The other nodes to which only the connections of these backends are forwarded.
+    /// The addresses of the other nodes whose forwarded connections all belong to these backends. The
+    /// flow entry of such a connection names the node instead of the backend.
     pub nodes: BTreeSet<IpAddr>,
 }
 
@@ -44,8 +45,9 @@ impl FlowReader {
         Ok(connections.map(|stored| stored.tuple).collect())
     }
 
-    /// Gives those connections a backend that does not exist. The program then answers their segments
-    /// with a reset, even while resets are held. Returns the clients' tuples.
+    /// Aborts the open TCP connections that depend on `node`, by pointing their flow entries to a
+    /// backend that does not exist. The BPF program then answers their segments with a reset, even
+    /// while it suppresses resets for unknown connections. Returns the clients' tuples.
     pub fn abort_connections_through(&self, node: &DeadNode) -> Result<Vec<Tuple>> {
         let now = current_tick()?;
         let connections: Vec<StoredFlow> = self.find_connections_through(node, now).collect();
@@ -55,8 +57,8 @@ impl FlowReader {
         Ok(aborted.map(|stored| stored.tuple).collect())
     }
 
-    /// Aborts the open TCP connections to the `failed` backends in the same way. Returns the clients'
-    /// tuples.
+    /// Aborts the open TCP connections to the `failed` backends, so that the BPF program answers their
+    /// next segment with a reset. Returns the clients' tuples.
     pub fn abort_connections_to(&self, failed: &FailedBackendsByService) -> Result<Vec<Tuple>> {
         let now = current_tick()?;
         let leads_to = |stored: &StoredFlow, failed: &FailedBackends| {
@@ -77,7 +79,9 @@ impl FlowReader {
         Ok(aborted.map(|stored| stored.tuple).collect())
     }
 
-    /// Returns false if a packet has changed the flow since it was read, or its entry was lost.
+    /// Changes or removes a connection's flow entry so that its next segment gets a reset. Returns
+    /// false if a packet has changed the entry since it was read, or the new entry could not be
+    /// inserted.
     fn abort_connection(&self, stored: &StoredFlow, now: u32) -> bool {
         if !self.flow_tables.remove(stored) {
             return false;

@@ -29,8 +29,9 @@ use crate::{
     },
 };
 
-/// The number of expired entries that are kept because the RST that ended their flow may be a stray.
-const MAX_RESET_FLOWS: usize = 65_536;
+/// The maximum number of expired entries of reset connections that garbage collection keeps. The RST
+/// may have been spurious, and the connection can then continue with its entry.
+const MAX_FLOWS_KEPT_AFTER_RST: usize = 65_536;
 
 /// The result of one garbage collection pass over the flow tables.
 #[derive(Debug, Default)]
@@ -49,7 +50,7 @@ pub struct FlowGcResult {
 /// entries takes about a second.
 pub struct FlowGarbageCollector {
     current_maps: CurrentMaps,
-    /// The maps of the latest pass.
+    /// The handles to the BPF maps as of the latest pass. A resize may have replaced the maps since.
     maps: MapSet,
     /// The table entries that were locked at the previous sweep.
     entries_locked_at_last_pass: BTreeSet<LockedFlowTableEntry>,
@@ -98,7 +99,7 @@ impl FlowGarbageCollector {
         let mut reset_flows = Vec::new();
         for stored in self.maps.flow_tables.iter() {
             let (tuple, flow) = (&stored.tuple, &stored.flow);
-            if has_ended(flow, now) || self.has_lost_backend(&stored) {
+            if has_ended(flow, now) || self.is_backend_gone(&stored) {
                 if self.maps.flow_tables.remove(&stored) {
                     result.expired_flows += 1;
                     open_flows.record_removed_flow(flow);
@@ -160,18 +161,18 @@ impl FlowGarbageCollector {
         Ok(())
     }
 
-    /// Removes the oldest of `flows` if there are more than [`MAX_RESET_FLOWS`], or than a sixteenth of
+    /// Removes the oldest of `flows` if there are more than [`MAX_FLOWS_KEPT_AFTER_RST`], or than a sixteenth of
     /// the table. Returns the number of removed flows.
     fn remove_oldest_reset_flows(&self, mut flows: Vec<StoredFlow>, now: u32) -> usize {
         flows.sort_unstable_by_key(|stored| stored.flow.idle_ticks(now, true));
-        let kept = MAX_RESET_FLOWS.min(self.maps.flow_tables.capacity() as usize / 16);
+        let kept = MAX_FLOWS_KEPT_AFTER_RST.min(self.maps.flow_tables.capacity() as usize / 16);
         let oldest = flows.iter().skip(kept);
         oldest
             .filter(|stored| self.maps.flow_tables.remove(stored))
             .count()
     }
 
-    fn has_lost_backend(&self, stored: &StoredFlow) -> bool {
+    fn is_backend_gone(&self, stored: &StoredFlow) -> bool {
         let (tuple, flow) = (&stored.tuple, &stored.flow);
         if flow.backend == BackendId::PREVIOUS_OWNER {
             return stored.serving_node().is_none()

@@ -23,7 +23,8 @@ use crate::{
     net,
 };
 
-/// A handle to the translated sockets. It can be moved to another thread.
+/// A handle for aborting the sockets whose destination the cgroup programs have translated from a
+/// frontend to a backend. It can be moved to another thread.
 pub struct TranslatedSockets {
     frontend_by_socket: MapData,
     service_by_frontend: OrdMap<Frontend, u32>,
@@ -31,7 +32,8 @@ pub struct TranslatedSockets {
 }
 
 impl Datapath {
-    /// Opens a handle to the translated sockets, or returns `None` if no frontend is translated.
+    /// Opens a handle to the sockets that the cgroup programs have connected to a backend. Returns
+    /// `None` if those programs serve no frontend.
     pub fn open_translated_sockets(&self) -> Result<Option<TranslatedSockets>> {
         let service_by_frontend = self.mirrors.socket_frontends.entries.clone();
         if service_by_frontend.is_empty() {

@@ -23,10 +23,11 @@ pub struct FlowTableUsage {
     pub max_flows: u32,
     /// The number of flows that have not expired.
     pub entries: u32,
-    /// The number of established TCP connections, and of active established UDP and SCTP flows. The
-    /// other entries give way to new flows without harm.
+    /// The number of established TCP connections, and of active established UDP and SCTP flows. All
+    /// other entries can be evicted for new flows without harm.
     pub established: u32,
-    /// The number of ports of each pool that a new flow cannot take over.
+    /// The number of SNAT ports that established flows hold, for each pair of SNAT address and backend.
+    /// Ports that a new flow may take over are not counted.
     pub snat_ports: HashMap<SnatPortPool, u32>,
 }
 
@@ -56,7 +57,7 @@ impl FlowTableUsage {
             usage.entries += 1;
             usage.established +=
                 u32::from(stored.flow.state.is_established() && !is_finished_exchange);
-            if let Some(pool) = pool_of_reserved_port(&stored) {
+            if let Some(pool) = snat_pool_of_held_port(&stored) {
                 *usage.snat_ports.entry(pool).or_default() += 1;
             }
         }
@@ -66,7 +67,7 @@ impl FlowTableUsage {
 
 /// Returns the pool of a flow's SNAT port, unless the flow has no such port or a new flow may take
 /// it over.
-fn pool_of_reserved_port(stored: &StoredFlow) -> Option<SnatPortPool> {
+fn snat_pool_of_held_port(stored: &StoredFlow) -> Option<SnatPortPool> {
     let state = stored.flow.state;
     let is_assured = state.contains(FlowState::REPLIED) && state.contains(FlowState::CONFIRMED);
     let (source, _) = stored.snat_endpoint()?;

@@ -35,7 +35,7 @@ pub(super) enum Feature {
 
 /// The features that every agent needs. A helper is omitted if it is as old as its program type, or
 /// if the listed ones imply it.
-pub(super) const FOR_FORWARDING: &[Feature] = &[
+pub(super) const REQUIRED_FOR_FORWARDING: &[Feature] = &[
     Feature::Map(MapType::LpmTrie),
     Feature::Map(MapType::LruHash),
     Feature::Map(MapType::ProgramArray),
@@ -71,7 +71,7 @@ pub(super) const FOR_FORWARDING: &[Feature] = &[
 ];
 
 /// The features that socket-level load balancing needs in addition.
-pub(super) const FOR_SOCKETS: &[Feature] = &[
+pub(super) const REQUIRED_FOR_SOCKET_LB: &[Feature] = &[
     Feature::Programs(
         ProgramType::CgroupSockAddr,
         "cgroup sock_addr",
@@ -210,7 +210,9 @@ fn probe_context_argument(btf: &[u8]) -> io::Result<bool> {
     }))
 }
 
-/// Returns `Ok(false)` for the errors with which the kernel rejects the content of a program.
+/// Converts the result of loading a probe program into whether the kernel has the feature. An error
+/// with which the kernel rejects the program's content means that it does not. Any other error is
+/// returned.
 fn interpret_load_result<T>(loaded: io::Result<T>) -> io::Result<bool> {
     let rejections = [Errno::EINVAL as i32, Errno::EACCES as i32, ENOTSUPP];
     match loaded {

@@ -57,28 +57,28 @@ fn check_privileges() -> Result<()> {
 
 fn check_kernel() -> Result<()> {
     if !Path::new("/proc/sys/kernel/unprivileged_bpf_disabled").exists() {
-        return reject_kernel("the BPF system call (CONFIG_BPF_SYSCALL)".to_owned());
+        return fail_for_missing_features("the BPF system call (CONFIG_BPF_SYSCALL)".to_owned());
     }
     if aya::features().btf().is_none() {
-        return reject_kernel("BTF type information (BPF_BTF_LOAD)".to_owned());
+        return fail_for_missing_features("BTF type information (BPF_BTF_LOAD)".to_owned());
     }
-    let missing = features::list_missing_features(features::FOR_FORWARDING);
+    let missing = features::list_missing_features(features::REQUIRED_FOR_FORWARDING);
     if missing.is_empty() {
         return Ok(());
     }
-    reject_kernel(missing.join(", "))
+    fail_for_missing_features(missing.join(", "))
 }
 
 /// Checks that the kernel has the features that socket-level load balancing needs.
 pub fn check_socket_lb_prerequisites() -> Result<()> {
-    let missing = features::list_missing_features(features::FOR_SOCKETS);
+    let missing = features::list_missing_features(features::REQUIRED_FOR_SOCKET_LB);
     if missing.is_empty() {
         return Ok(());
     }
-    reject_kernel(format!("{}, which --cgroup needs", missing.join(", ")))
+    fail_for_missing_features(format!("{}, which --cgroup needs", missing.join(", ")))
 }
 
-fn reject_kernel(missing: String) -> Result<()> {
+fn fail_for_missing_features(missing: String) -> Result<()> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease");
     let release = release.as_deref().map_or("unknown release", str::trim);
     Err(DatapathError::Kernel {

@@ -147,7 +147,7 @@ pub(crate) unsafe fn update_element<K: Pod, V: Pod>(
     key: &K,
     values: &[V],
 ) -> io::Result<()> {
-    let mut attr = describe_element(map, key);
+    let mut attr = build_element_attr(map, key);
     attr.__bindgen_anon_2.__bindgen_anon_1.value = values.as_ptr() as u64;
     // SAFETY: the caller guarantees the sizes.
     unsafe { call_bpf(bpf_cmd::BPF_MAP_UPDATE_ELEM, &mut attr) }.map(drop)
@@ -163,13 +163,13 @@ pub(crate) unsafe fn delete_element<K: Pod>(map: BorrowedFd<'_>, key: &K) -> io:
     unsafe {
         call_bpf(
             bpf_cmd::BPF_MAP_DELETE_ELEM,
-            &mut describe_element(map, key),
+            &mut build_element_attr(map, key),
         )
     }
     .map(drop)
 }
 
-fn describe_element<K>(map: BorrowedFd<'_>, key: &K) -> bpf_attr {
+fn build_element_attr<K>(map: BorrowedFd<'_>, key: &K) -> bpf_attr {
     let mut attr = create_zeroed_attr();
     attr.__bindgen_anon_2.map_fd = map.as_raw_fd() as u32;
     attr.__bindgen_anon_2.key = std::ptr::from_ref(key) as u64;

@@ -33,7 +33,7 @@ impl MapGroup {
         Self::Connections,
         Self::Services,
         Self::Slots,
-        Self::SocketsOfReleases,
+        Self::LegacySockets,
     ];
 
     /// Estimates which groups are too small at their initial size for the services of `desired`.
@@ -59,14 +59,14 @@ impl MapGroup {
             .map(|(group, ..)| group)
     }
 
-    /// Returns the name for messages.
+    /// Returns a description of this group of maps, for log messages.
     pub(crate) const fn description(self) -> &'static str {
         match self {
             Self::Flows => "the flow table",
             Self::Connections => "the maps of host flows and affinities",
             Self::Services => "the maps of services and backends",
             Self::Slots => "the slot tables",
-            Self::SocketsOfReleases => "the socket map",
+            Self::LegacySockets => "the socket map",
         }
     }
 
@@ -75,7 +75,7 @@ impl MapGroup {
             Self::Flows => config::INITIAL_FLOWS,
             Self::Connections | Self::Slots => largest / 8,
             Self::Services => largest / 16,
-            Self::SocketsOfReleases => 1,
+            Self::LegacySockets => 1,
         }
     }
 }
@@ -135,14 +135,15 @@ impl Capacities {
         self.get(&table::FLOWS)
     }
 
-    /// Returns whether all maps of a group other than the flow tables have their largest capacity.
+    /// Returns whether all maps of `group` have their largest capacity. The flow tables are not
+    /// checked, so this is always true for their group.
     pub(crate) fn is_full_size(&self, group: MapGroup) -> bool {
         let mut maps = list_growing_maps().filter(|(_, own_group, _)| *own_group == group);
         maps.all(|(map, _, largest)| self.get(map) as usize == largest)
     }
 
     /// Returns the capacities after `groups` have been resized to their limits.
-    pub(crate) fn with_limits_for(&self, groups: &BTreeSet<MapGroup>, max_flows: u32) -> Self {
+    pub(crate) fn with_max_capacity_for(&self, groups: &BTreeSet<MapGroup>, max_flows: u32) -> Self {
         let mut resized = self.clone();
         let maps = list_growing_maps().filter(|(_, group, _)| groups.contains(group));
         let largest = maps.map(|(map, _, largest)| (map.name, largest as u32));

@@ -24,8 +24,8 @@ pub fn maps_dir(pin_dir: &Path) -> PathBuf {
     abi_dir(pin_dir, pinned_abi_version(pin_dir))
 }
 
-/// Returns the ABI version of the maps in use. If both versions are pinned, a release has started
-/// after this version.
+/// Returns the ABI version under which the maps in use are pinned. If the directories of both versions
+/// exist, an earlier release has run after this version, and its maps are the ones in use.
 pub(crate) fn pinned_abi_version(pin_dir: &Path) -> u32 {
     match abi_dir(pin_dir, FULL_CAPACITY_ABI_VERSION).exists() {
         true => FULL_CAPACITY_ABI_VERSION,
@@ -52,7 +52,7 @@ pub(crate) fn staging_dir(pin_dir: &Path) -> PathBuf {
     pin_dir.join("v2")
 }
 
-/// Returns the name that the staging directory gets once its maps are complete.
+/// Returns the path to which a resize renames its staging directory once the new maps are complete.
 fn committed_dir(pin_dir: &Path) -> PathBuf {
     pin_dir.join("v3")
 }
@@ -61,13 +61,13 @@ pub(crate) fn abi_dir(pin_dir: &Path, version: u32) -> PathBuf {
     pin_dir.join(format!("v{version}"))
 }
 
-/// Makes the staged maps the valid ones, in one step. If the agent dies afterwards, the next one
-/// calls [`move_committed_maps`].
+/// Commits a resize atomically, by renaming the directory of its new maps. If the agent dies
+/// afterwards, the next one calls [`move_committed_maps`].
 pub(crate) fn commit_staged_maps(pin_dir: &Path) -> Result<()> {
     rename(&staging_dir(pin_dir), &committed_dir(pin_dir))
 }
 
-/// Pins the committed maps in place of those that they replace.
+/// Moves the pins of a committed resize's new maps over those of the maps that they replace.
 pub(crate) fn move_committed_maps(pin_dir: &Path) -> Result<()> {
     let dir = committed_dir(pin_dir);
     for name in list_pins(&dir)? {

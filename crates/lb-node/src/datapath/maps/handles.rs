@@ -50,7 +50,7 @@ impl<M> NamedMap<M> {
         })
     }
 
-    /// Like [`Self::check_write`], but a missing key is no error.
+    /// Converts the error of a removal into one that names this map. A missing key is no error.
     fn check_removal(&self, result: io::Result<()>) -> Result<()> {
         match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -24,7 +24,8 @@ pub(crate) struct MirroredMap<K, V> {
 
 macro_rules! declare_mirrors {
     ($($field:ident: $key:ty => $value:ty,)*) => {
-        /// The mirrored maps, each with the name of its handle in [`Maps`].
+        /// The BPF hash maps of which the agent keeps an in-memory copy. Each field is named like the
+        /// map's handle in [`Maps`].
         pub(crate) struct Mirrors {
             $(pub(crate) $field: MirroredMap<$key, $value>,)*
         }
@@ -79,13 +80,13 @@ impl<K: Pod + Ord, V: Pod + PartialEq> MirroredMap<K, V> {
         before: &OrdMap<K, V>,
         desired: &OrdMap<K, V>,
     ) -> Result<usize> {
-        Ok(self.insert_making_room(before, desired)?
+        Ok(self.insert_removing_obsolete_if_full(before, desired)?
             + self.remove_keys(removed_keys(before, desired))?)
     }
 
     /// Writes the entries that are new or changed in `desired`. If the map is too full to hold the
     /// old and the new entries together, removes the obsolete ones first.
-    pub(crate) fn insert_making_room(
+    pub(crate) fn insert_removing_obsolete_if_full(
         &mut self,
         before: &OrdMap<K, V>,
         desired: &OrdMap<K, V>,

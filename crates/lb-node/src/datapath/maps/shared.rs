@@ -29,7 +29,7 @@ impl MapSet {
         })
     }
 
-    /// Returns whether both are clones of one set.
+    /// Returns whether `self` and `other` are clones of the same set of map handles.
     pub(crate) fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.maps, &other.maps)
     }
@@ -48,12 +48,14 @@ impl CurrentMaps {
         Self(Arc::new(RwLock::new(maps)))
     }
 
-    /// Returns the maps. None is replaced until the guard is dropped, so no write to them is lost.
+    /// Takes a read lock and returns the current maps. No resize replaces them until the guard is
+    /// dropped, so no write to them is lost.
     pub(crate) fn prevent_replacement(&self) -> RwLockReadGuard<'_, MapSet> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until no other thread uses the maps, and keeps them all out.
+    /// Takes the write lock for a resize. It waits until no other thread uses the maps, and blocks
+    /// those threads until the guard is dropped.
     pub(crate) fn lock_for_replacement(&self) -> RwLockWriteGuard<'_, MapSet> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }

@@ -5,18 +5,19 @@
 pub(crate) struct MapSpec {
     /// The name in the BPF object and in the code.
     pub(crate) name: &'static str,
-    /// The name of the pin. If the map is [`Lifetime::Host`], it stands for one layout for ever.
+    /// The file name under which the map is pinned. If the map outlives the agent ([`Lifetime::Host`]),
+    /// a change of its layout needs a new name.
     pub(crate) pin_name: &'static str,
     pub(crate) lifetime: Lifetime,
-    /// The group and the largest capacity, if the map starts small. It is `None` for the flow tables,
-    /// whose size the operator chooses.
+    /// For a map that starts small and grows, the group of maps that it grows with and its largest
+    /// capacity. It is `None` for the flow tables, whose size the operator chooses.
     pub(crate) growth: Option<(MapGroup, usize)>,
 }
 
 /// The time for which a map's contents last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lifetime {
-    /// The next agent takes the map over.
+    /// The map outlives the agent, and the next agent reuses it with its contents.
     Host,
     /// Each agent creates the map anew. The dry-run copy of the program has one of its own.
     Agent,
@@ -36,7 +37,7 @@ pub enum MapGroup {
     /// The slots of the Maglev and round-robin tables.
     Slots,
     /// The map `SOCKETS`, which only earlier releases write.
-    SocketsOfReleases,
+    LegacySockets,
 }
 
 impl MapSpec {

@@ -122,7 +122,7 @@ declare_maps! {
     UNKNOWN_SEGMENTS: AgentAndDryRun;
     SOCKET_PEERS: Host;
     DATAGRAM_PEERS: Host;
-    SOCKETS: Host.grows(SocketsOfReleases, config::MAX_SOCKETS);
+    SOCKETS: Host.grows(LegacySockets, config::MAX_SOCKETS);
     LISTENERS: Agent;
 
     // Counters and samples

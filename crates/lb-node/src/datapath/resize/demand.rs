@@ -23,9 +23,9 @@ use crate::{
     },
 };
 
-/// The maps that packets fill grow when one in this many entries is in use. The rest takes the new
-/// connections that arrive until the larger maps are ready.
-const TRAFFIC_HEADROOM: usize = 4;
+/// A map that packets fill grows once more than its capacity divided by this number is in use. The free
+/// entries take the new connections that arrive until the larger maps are ready.
+const GROWTH_THRESHOLD_DIVISOR: usize = 4;
 /// The LRU maps of [`MapGroup::Connections`].
 const LRU_MAPS: [MapSpec; 3] = [table::HOST_FLOWS, table::POD_IP_FLOWS, table::AFFINITY];
 
@@ -41,9 +41,9 @@ impl Datapath {
         limit.max(self.maps.flow_tables.capacity())
     }
 
-    /// Lets the maps grow now if they cannot hold the current contents and `image` together. Has
-    /// them grow in the background if they will be nearly full.
-    pub(crate) fn make_room_for_image(&mut self, image: &MapImage) -> Result<()> {
+    /// Grows the maps before returning if they cannot hold their current contents and `image` together.
+    /// Schedules their growth in the background if they will be nearly full.
+    pub(crate) fn ensure_map_capacity_for_image(&mut self, image: &MapImage) -> Result<()> {
         let mut services = image.lookup_table_by_service.range(..MAX_SERVICES as u32);
         let last_service = services.next_back().map_or(0, |(index, _)| *index);
         let last_backend = image.backends.get_max().map_or(0, |(index, _)| *index);
@@ -53,7 +53,7 @@ impl Datapath {
         let internal = mirrors.socket_frontends.entries.len() + image.socket_lb_frontends.len();
         let local_backends = mirrors.local_backends.entries.len() + image.local_backends.len();
         // The other maps of the group have an entry for some of the keys of one of these.
-        self.make_room(&[
+        self.ensure_map_capacity(&[
             (
                 table::ADDRESSES,
                 mirrors.addresses.entries.len() + image.addresses.len(),
@@ -73,9 +73,9 @@ impl Datapath {
         ])
     }
 
-    /// Lets the maps grow now if one has fewer entries than `demands` gives for it. Has them
-    /// grow in the background if it will be nearly full.
-    pub(crate) fn make_room(&mut self, demands: &[(MapSpec, usize)]) -> Result<()> {
+    /// Ensures that each map in `demands` has room for the given number of entries. A map that is too
+    /// small grows before this returns, and one that will be nearly full grows in the background.
+    pub(crate) fn ensure_map_capacity(&mut self, demands: &[(MapSpec, usize)]) -> Result<()> {
         let mut too_small = BTreeSet::new();
         for &(map, demand) in demands {
             let group = map.growth.map(|(group, _)| group);
@@ -94,12 +94,13 @@ impl Datapath {
         self.grow_maps_now(too_small)
     }
 
-    /// Returns the groups that are to be resized to their limits.
+    /// Returns the groups of maps that need a resize: those that are filling up, and those that should
+    /// have their maximum size but do not.
     pub(super) fn find_groups_to_resize(&self) -> Result<BTreeSet<MapGroup>> {
         let mut groups = self.options.preallocated.clone();
         groups.retain(|group| !self.capacities.is_full_size(*group));
         let replicas = self.resize.stored_replica_count.load(Ordering::Relaxed);
-        if self.needs_other_flow_table(replicas)? {
+        if self.needs_flow_table_resize(replicas)? {
             groups.insert(MapGroup::Flows);
         }
         if !self.capacities.is_full_size(MapGroup::Connections)
@@ -110,7 +111,7 @@ impl Datapath {
         Ok(groups)
     }
 
-    fn needs_other_flow_table(&self, replicas: usize) -> Result<bool> {
+    fn needs_flow_table_resize(&self, replicas: usize) -> Result<bool> {
         let buckets = self.capacities.flow_buckets();
         let limit = flow_bucket_count(self.options.max_flows);
         let is_preallocated = self.options.preallocated.contains(&MapGroup::Flows);
@@ -121,7 +122,7 @@ impl Datapath {
         Ok(match buckets < limit {
             true => {
                 let size = max_flows_of_buckets(buckets) as usize;
-                is_preallocated || flows + replicas > size / TRAFFIC_HEADROOM
+                is_preallocated || flows + replicas > size / GROWTH_THRESHOLD_DIVISOR
             }
             false => flows <= self.options.max_flows as usize,
         })
@@ -131,7 +132,7 @@ impl Datapath {
         for map in LRU_MAPS {
             let map = RawMap::open(map.name, &dirs::pin_path(&self.options.pin_dir, &map))?;
             if !map
-                .read_entries(map.capacity / TRAFFIC_HEADROOM)?
+                .read_entries(map.capacity / GROWTH_THRESHOLD_DIVISOR)?
                 .is_complete
             {
                 return Ok(true);

@@ -7,7 +7,8 @@ use aya::maps::MapType;
 use super::raw_map::RawMap;
 use crate::datapath::error::Result;
 
-/// The state of a copy between its passes.
+/// An incremental copy of a hash map or array into a larger one. It remembers what it has copied, so
+/// that each pass copies only the changes.
 pub(super) struct MapCopy {
     source: RawMap,
     target: RawMap,
@@ -25,8 +26,8 @@ impl MapCopy {
         }
     }
 
-    /// Carries over what has changed in the source since the last pass. If the programs already use
-    /// the target, the entries that they have changed there stay.
+    /// Copies to the target map what has changed in the source since the last pass. If the BPF programs
+    /// already use the target, the entries that they have changed there are not overwritten.
     pub(super) fn copy_changes(&mut self, is_target_in_use: bool) -> Result<()> {
         // An LRU map can yield more entries than it holds, if it evicts some that have been read.
         let is_lru = self.source.map_type == MapType::LruHash;

@@ -36,9 +36,9 @@ use super::{
     Datapath,
     error::{DatapathError, Result},
     heap,
-    load::STEER,
+    load::SK_LOOKUP_PROGRAM,
     maps::{dirs, spec::MapGroup},
-    upgrade::abi::offer_full_maps_to_releases,
+    upgrade::abi::move_full_size_maps_to_older_abi,
 };
 
 /// Interval between two checks of how full the maps are.
@@ -58,11 +58,12 @@ pub(super) struct ResizeState {
     staging: Option<StagingThread>,
     /// Whether a link still runs a program that uses replaced maps.
     has_stale_links: bool,
-    /// The time and the description of the last attempt, if it failed.
+    /// The time and the error message of the last attempt to resize, if it failed.
     failure: Option<(Instant, String)>,
 }
 
-/// The thread that stages maps. Dropping it waits for the thread and discards what is still staged.
+/// The thread that creates and fills the new maps of a resize. Dropping it waits for the thread, and
+/// discards those maps unless the resize has been committed.
 struct StagingThread {
     pin_dir: PathBuf,
     groups: BTreeSet<MapGroup>,
@@ -107,7 +108,7 @@ impl Datapath {
         failure.map(|(_, message)| message.as_str())
     }
 
-    /// Gives `groups` their largest size before it returns.
+    /// Resizes the maps of `groups` to their largest capacity, and blocks until that is done.
     fn grow_maps_now(&mut self, mut groups: BTreeSet<MapGroup>) -> Result<()> {
         if groups.is_empty() {
             return Ok(());
@@ -147,20 +148,21 @@ impl Datapath {
         self.start_resize(groups)
     }
 
-    /// Starts the thread that stages the maps of `groups`, if there are any.
+    /// Starts the thread that creates and fills the resized maps of `groups`. Does nothing if `groups`
+    /// is empty.
     fn start_resize(&mut self, groups: BTreeSet<MapGroup>) -> Result<()> {
         if groups.is_empty() {
             return Ok(());
         }
         let loaded = self.ebpf.programs();
-        let loaded = loaded.filter(|(name, program)| program.fd().is_ok() && *name != STEER);
+        let loaded = loaded.filter(|(name, program)| program.fd().is_ok() && *name != SK_LOOKUP_PROGRAM);
         let plan = ResizePlan {
             object: self.object,
             options: self.options.clone(),
             current: self.capacities.clone(),
             resized: self
                 .capacities
-                .with_limits_for(&groups, self.options.max_flows),
+                .with_max_capacity_for(&groups, self.options.max_flows),
             flow_tables: self.flow_tables(),
             programs: loaded.map(|(name, _)| name.to_owned()).collect(),
         };
@@ -198,7 +200,9 @@ impl Datapath {
         Ok(())
     }
 
-    /// Performs steps 2 to 5 of a resize. Returns the length of the pause, if there was one.
+    /// Copies the last changes to the resized maps, commits them, and switches every link to the
+    /// programs that use them (steps 2 to 5 in the module's documentation). Returns for how long the
+    /// creation of flows was paused, or `None` if it was not.
     fn switch_to_staged_maps(&mut self, mut staged: StagedDatapath) -> Result<Option<Duration>> {
         let pin_dir = &self.options.pin_dir.clone();
         let links = links::list_links_and_load_programs(pin_dir, &mut staged.ebpf)?;
@@ -207,7 +211,7 @@ impl Datapath {
         let mut copies = staged.copies;
         copies.copy_all_changes(false)?;
         // Each pass leaves less for the next, which shortens the pause.
-        copies.copy_urgent_flow_changes()?;
+        copies.copy_flow_changes_except_refreshes()?;
 
         let paused_at = copies.flows.is_some().then(Instant::now);
         self.maps
@@ -220,7 +224,7 @@ impl Datapath {
         let pause = paused_at.map(|paused_at| paused_at.elapsed());
         let switched = switched?;
 
-        let merged = copies.copy_urgent_flow_changes().and_then(|_| {
+        let merged = copies.copy_flow_changes_except_refreshes().and_then(|_| {
             copies.copy_all_changes(true)?;
             thread::sleep(PROGRAM_RUN_GRACE_PERIOD);
             copies.copy_all_changes(true)
@@ -232,7 +236,7 @@ impl Datapath {
         (self.ebpf, self.dry_run_ebpf) = (staged.ebpf, staged.dry_run_ebpf);
         self.capacities = staged.capacities;
         dirs::move_committed_maps(pin_dir)?;
-        offer_full_maps_to_releases(pin_dir, &self.capacities)?;
+        move_full_size_maps_to_older_abi(pin_dir, &self.capacities)?;
         switched.and(merged).map(|()| pause)
     }
 }

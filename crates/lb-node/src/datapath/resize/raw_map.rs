@@ -15,7 +15,8 @@ use crate::datapath::{
     kernel::syscall::{call_bpf, create_zeroed_attr},
 };
 
-/// A map that is not per-CPU.
+/// A handle to a BPF hash map or array whose keys and values are accessed as bytes. The map must not be
+/// per-CPU.
 pub(super) struct RawMap {
     name: &'static str,
     data: MapData,
@@ -121,7 +122,8 @@ impl RawMap {
         Ok((self.check_found(result)?, value.unwrap_or_default()))
     }
 
-    /// Returns false for `ENOENT`, and an error that names the map for any other failure.
+    /// Converts the result of a map command into whether the key was found. Any failure other than
+    /// `ENOENT` becomes an error that names the map.
     fn check_found<T>(&self, result: io::Result<T>) -> Result<bool> {
         match result {
             Ok(_) => Ok(true),

@@ -9,7 +9,7 @@ use super::{map_copy::MapCopy, raw_map::RawMap};
 use crate::datapath::{
     error::{DatapathError, Result},
     kernel::clock::current_tick,
-    load::{load_objects, load_programs},
+    load::{load_live_and_dry_run_objects, load_programs},
     maps::{
         capacity::Capacities,
         dirs::{self, staging_dir},
@@ -22,7 +22,7 @@ use crate::datapath::{
     pin_dir::create_private_dir,
 };
 
-/// The inputs of [`Self::stage_maps`].
+/// The inputs from which [`Self::stage_maps`] creates the resized maps and loads programs for them.
 pub(super) struct ResizePlan {
     pub(crate) object: &'static [u8],
     pub(crate) options: Options,
@@ -42,7 +42,7 @@ pub(super) struct StagedDatapath {
     pub(super) copies: Copies,
 }
 
-/// The copies from the maps in use to the staged ones.
+/// The running copy operations from the maps in use to their resized replacements.
 pub(super) struct Copies {
     pub(crate) flows: Option<FlowTableCopy>,
     maps: Vec<MapCopy>,
@@ -59,7 +59,7 @@ impl ResizePlan {
             false => dirs::pin_path(pin_dir, map),
         };
         let (mut ebpf, mut dry_run_ebpf) =
-            load_objects(self.object, &self.options, &self.resized, find_pin)?;
+            load_live_and_dry_run_objects(self.object, &self.options, &self.resized, find_pin)?;
         let maps = MapSet::open(find_pin)?;
         let copy_flows = || FlowTableCopy::new(self.flow_tables, Arc::clone(&maps.flow_tables));
         let mut copies = Copies {
@@ -89,7 +89,8 @@ impl ResizePlan {
 }
 
 impl Copies {
-    /// Runs a pass over all maps. A flow that cannot be copied now is left to a later pass.
+    /// Copies what has changed since the last pass to each resized map. A flow that cannot be copied
+    /// now is left to a later pass.
     pub(crate) fn copy_all_changes(&mut self, is_target_in_use: bool) -> Result<()> {
         if let Some(flows) = &mut self.flows {
             flows.copy_all_changes(current_tick()?);
@@ -98,21 +99,22 @@ impl Copies {
         maps.try_for_each(|map| map.copy_changes(is_target_in_use))
     }
 
-    /// Runs a quick pass over the flow tables. Returns the number of flows that are missing in the
-    /// staged ones.
-    pub(super) fn copy_urgent_flow_changes(&mut self) -> Result<usize> {
+    /// Copies the changed flows to the resized flow tables, except those whose timeout has only been
+    /// restarted. Returns the number of flows that could not be copied.
+    pub(super) fn copy_flow_changes_except_refreshes(&mut self) -> Result<usize> {
         let now = current_tick()?;
         let flows = self.flows.as_mut();
-        Ok(flows.map_or(0, |flows| flows.copy_urgent_changes(now)))
+        Ok(flows.map_or(0, |flows| flows.copy_changes_except_refreshes(now)))
     }
 
-    /// Copies the last flows, while the programs create none. Fails unless all have a copy.
+    /// Copies the remaining flows to the resized flow tables. Call it while the BPF programs create no
+    /// flows. Fails if any flow cannot be copied.
     pub(super) fn complete_flow_copy(&mut self) -> Result<()> {
         // A program that was about to insert a flow when the pause began can disturb one pass.
-        if self.copy_urgent_flow_changes()? == 0 {
+        if self.copy_flow_changes_except_refreshes()? == 0 {
             return Ok(());
         }
-        match self.copy_urgent_flow_changes()? {
+        match self.copy_flow_changes_except_refreshes()? {
             0 => Ok(()),
             missing => Err(DatapathError::Map {
                 map: table::FLOWS.name,

@@ -244,7 +244,7 @@ impl Datapath {
     ///
     /// If the maps are too small for `image`, they grow first, which takes as long as a start.
     pub fn apply(&mut self, image: &MapImage) -> Result<MapWriteCounts> {
-        self.make_room_for_image(image)?;
+        self.ensure_map_capacity_for_image(image)?;
         let mut applied = MapWriteCounts::default();
         let before = self.cached_map_state.last_applied_map_contents.take();
         let change = &MapContentsChange {
@@ -286,7 +286,7 @@ impl Datapath {
         self.update_frontends(change, &mut applied)?;
         // The predecessors have bound further clients meanwhile.
         self.inherit_affinities(image, &predecessors)?;
-        applied.backends += self.close_superseded_backends(image)?;
+        applied.backends += self.stop_new_flows_to_replaced_backends(image)?;
         if before.socket_lb_frontends != image.socket_lb_frontends
             || before.frontends != image.frontends
         {
@@ -336,8 +336,10 @@ impl Datapath {
         Ok(count)
     }
 
-    /// Stops the new flows of the backends that [`Self::add_backends`] has left open.
-    fn close_superseded_backends(&mut self, image: &MapImage) -> Result<usize> {
+    /// Stops new flows to the backends that are kept only for existing flows. [`Self::add_backends`]
+    /// lets them accept new flows until the frontends are switched, because session affinities still
+    /// name them. Returns the number of backends written.
+    fn stop_new_flows_to_replaced_backends(&mut self, image: &MapImage) -> Result<usize> {
         let mut count = 0;
         for index in &image.backends_kept_for_old_flows {
             if let Some(backend) = image.backends.get(index)
@@ -455,15 +457,15 @@ impl Datapath {
         applied.addresses += mirrors.addresses.insert_changed(new)?;
         mirrors
             .node_ports
-            .insert_making_room(&before.node_ports, &image.node_ports)?;
+            .insert_removing_obsolete_if_full(&before.node_ports, &image.node_ports)?;
         // A range whose first port changes has another key, which must exist before it is referred to.
         applied.frontends += mirrors
             .frontends
-            .insert_making_room(&before.frontends, &image.frontends)?;
+            .insert_removing_obsolete_if_full(&before.frontends, &image.frontends)?;
         // Internal clients are refused at a frontend that only their own map has.
         let (internal_before, internal) = (&before.socket_lb_frontends, &image.socket_lb_frontends);
         applied.frontends +=
-            (mirrors.socket_frontends).insert_making_room(internal_before, internal)?;
+            (mirrors.socket_frontends).insert_removing_obsolete_if_full(internal_before, internal)?;
         applied.frontends +=
             (mirrors.port_ranges).apply_diff(&before.port_ranges, &image.port_ranges)?;
         applied.frontends +=

@@ -56,7 +56,7 @@ impl Datapath {
             interfaces.map(move |&ifindex| ArpNdpResponderKey { addr, ifindex })
         });
         let desired: BTreeSet<ArpNdpResponderKey> = desired.collect();
-        self.make_room(&[(table::CLAIMS, desired.len())])?;
+        self.ensure_map_capacity(&[(table::CLAIMS, desired.len())])?;
         let before = self.cached_map_state.arp_ndp_responder_keys.clone();
         for claim in before.difference(&desired) {
             self.maps.claims.remove(claim)?;
@@ -80,7 +80,8 @@ impl Datapath {
         claims
     }
 
-    /// Returns the numbers of ARP or NDP requests and responses for each claim since it was added.
+    /// Returns the numbers of ARP or NDP requests and responses for each address and interface, since
+    /// the BPF program began to answer for that pair.
     ///
     /// # Errors
     ///
@@ -114,7 +115,7 @@ impl Datapath {
         previous_owners: &BTreeMap<IpAddr, IpAddr>,
         gained: &BTreeSet<IpAddr>,
     ) -> Result<()> {
-        self.make_room(&[(table::PREVIOUS_OWNERS, previous_owners.len())])?;
+        self.ensure_map_capacity(&[(table::PREVIOUS_OWNERS, previous_owners.len())])?;
         let (known, unknown): (BTreeSet<_>, BTreeSet<_>) = gained
             .iter()
             .partition(|ip| previous_owners.contains_key(ip));

@@ -454,7 +454,7 @@ impl Datapath {
         Ok(())
     }
 
-    /// Ends draining for all slots of service `index` that still send existing flows through the
+    /// Ends the drain window of the slots of service `index` that still send existing flows through the
     /// service's replaced lookup table.
     fn finish_draining_old_lookup_table(&mut self, index: u32) {
         let table = self
@@ -533,7 +533,8 @@ enum ExistingFlowsOrigin<'a> {
     RoundRobinTable,
     /// The flows started under the service's previous Maglev table.
     PreviousTable,
-    /// The flows started under this Maglev table of another service, which had their ports.
+    /// The flows started under the given Maglev table of another service, which served their ports
+    /// before.
     Predecessor(&'a Predecessors, SlotTable),
 }
 

@@ -8,7 +8,7 @@ use crate::datapath::Datapath;
 
 /// Size of an entry of the backend next-hop cache (`BACKEND_NEXT_HOPS`) in 64-bit words. The first
 /// word holds the MAC address.
-pub(super) const HOP_WORDS: usize = 2;
+pub(super) const BACKEND_HOP_WORDS: usize = 2;
 /// Size of an entry of the client next-hop cache (`CLIENT_NEXT_HOPS`) in 64-bit words. The first
 /// word holds the MAC address.
 pub(super) const CLIENT_HOP_WORDS: usize = 3;
@@ -28,7 +28,8 @@ impl Datapath {
         self.maps.write_setting(Setting::TunnelMss, limits);
     }
 
-    /// Sets whether frames for a previous owner get the interface's own source MAC address.
+    /// Sets whether frames that are forwarded to a VIP's previous owner node get the interface's own
+    /// MAC address as their source.
     pub fn set_forwarding_from_own_mac(&self, is_needed: bool) {
         self.maps
             .write_setting(Setting::OwnSourceMac, is_needed.into());
@@ -39,7 +40,7 @@ impl Datapath {
     /// learn that these neighbours are in use.
     pub fn cached_next_hop_macs(&self) -> BTreeSet<[u8; 6]> {
         let backends =
-            (0..MAX_BACKENDS).map(|index| self.maps.backend_next_hops.get(index * HOP_WORDS));
+            (0..MAX_BACKENDS).map(|index| self.maps.backend_next_hops.get(index * BACKEND_HOP_WORDS));
         let clients = (0..next_hop::CLIENT_CACHE_LEN)
             .map(|index| self.maps.client_next_hops.get(index * CLIENT_HOP_WORDS));
         let words = backends.chain(clients).filter(|word| *word != 0);

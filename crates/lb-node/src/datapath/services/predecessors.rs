@@ -23,14 +23,16 @@ use crate::{
     },
 };
 
-/// The services that have served ports of a new service, with the new service's backends.
+/// The services that previously served the ports of a new service, together with the new service's
+/// backend for each server address.
 pub(super) struct Predecessors {
     /// The indices of the earlier services, those of port ranges first.
     services: Vec<u32>,
     backend_by_server: BTreeMap<Addr, BackendId>,
 }
 
-/// Returns the predecessors of the services that are new in `change`, by the new service's index.
+/// Finds, for each service that is new in `change`, the services that served its ports before. The
+/// result is keyed by the new service's index.
 pub(super) fn find_predecessors(change: &MapContentsChange<'_>) -> BTreeMap<u32, Predecessors> {
     let MapContentsChange { before, image } = change;
     if before.port_ranges.is_empty() && image.port_ranges.is_empty() {
@@ -78,8 +80,9 @@ fn list_ports(image: &MapImage, frontend: &Frontend) -> RangeInclusive<u16> {
 }
 
 impl Datapath {
-    /// Returns the table of a predecessor in which a flow has the same position as in `table`. Only one
-    /// can be followed, because a slot has room for one previous backend.
+    /// Finds, among the services that served a new service's ports before, a slot table that hashes
+    /// each flow to the same position as the new `table`. Only one table is returned, because a slot
+    /// has room for one previous backend.
     pub(super) fn find_table_of_predecessor(
         &self,
         predecessors: &Predecessors,
@@ -95,8 +98,8 @@ impl Datapath {
         })
     }
 
-    /// Returns the first value of a new service's slot, which continues the flows of the predecessor's
-    /// slot `old` and sends new ones to the backend of `desired`.
+    /// Returns the initial value of a new service's slot. Existing flows stay with the server of `old`,
+    /// the slot of the service that had the ports before, and new flows go to the backend of `desired`.
     pub(super) fn inherit_slot(
         &self,
         predecessors: &Predecessors,
@@ -116,8 +119,9 @@ impl Datapath {
         inherited.with_old_backend_flows().transition_to(desired)
     }
 
-    /// Binds the clients of each predecessor to the same server in the new service. Call it before and
-    /// after the frontends are switched to that service.
+    /// Copies the session affinities of each service that has lost its ports to the new service that
+    /// takes them, so that clients keep their server. Call it before and after the frontends are
+    /// switched to the new service.
     pub(super) fn inherit_affinities(
         &mut self,
         image: &MapImage,

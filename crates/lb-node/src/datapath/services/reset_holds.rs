@@ -1,4 +1,5 @@
-//! Holds back the TCP resets of VIPs that may be moving between nodes.
+//! Suppresses, for a limited time, the TCP resets for unknown connections to VIPs that may be moving
+//! between nodes. Such a period is called a hold.
 
 use std::time::Duration;
 
@@ -11,16 +12,17 @@ use crate::datapath::{
     maps::shared::CurrentMaps,
 };
 
-/// Handle to the `RESET_HOLDS` map. It can be moved to another thread.
+/// Handle to the `RESET_HOLDS` map, which lists the VIPs whose unknown TCP connections are dropped
+/// instead of reset for a while. It can be moved to another thread.
 pub struct ResetHolds {
     maps: CurrentMaps,
-    /// False for the address of an API server, whose clients reconnect at once but wait long for a
-    /// silent connection.
+    /// Whether resets are ever suppressed. They are not for the address of a Kubernetes API server,
+    /// whose clients reconnect at once after a reset but wait long for a silent connection.
     is_enabled: bool,
 }
 
 impl Datapath {
-    /// Opens a handle with which the resets of VIPs are held back.
+    /// Opens a handle for temporarily suppressing the TCP resets for unknown connections to VIPs.
     pub fn open_reset_holds(&self) -> ResetHolds {
         ResetHolds {
             maps: self.current_maps.clone(),
@@ -30,8 +32,9 @@ impl Datapath {
 }
 
 impl ResetHolds {
-    /// Makes the BPF program drop, for about `duration` from now, what would reset a connection to
-    /// `vips` that this node or its backend does not know. The hold ends without the agent.
+    /// Suppresses TCP resets for `vips`, for about `duration` from now. The BPF program then drops the
+    /// packets that would reset a connection which this node or its backend does not know. The
+    /// suppression expires by itself, even if the agent has stopped.
     ///
     /// # Errors
     ///
@@ -47,8 +50,9 @@ impl ResetHolds {
             .try_for_each(|vip| last_tick_by_vip.insert(vip, last_tick))
     }
 
-    /// Makes the BPF program drop the segments of servers in mode `dnat` that belong to no known
-    /// connection, for long enough that the replicas of a newly gained VIP arrive.
+    /// Makes the BPF program drop, for two seconds, the TCP segments from servers in mode `dnat` that
+    /// belong to no known connection. This gives the flow entries of a VIP that has just moved here
+    /// time to arrive from other nodes.
     ///
     /// # Errors
     ///
@@ -57,7 +61,7 @@ impl ResetHolds {
         self.hold([flow::EARLY_REPLY_HOLD], Duration::from_secs(2))
     }
 
-    /// Removes the holds that have ended.
+    /// Removes the entries of the VIPs whose resets are no longer suppressed.
     ///
     /// # Errors
     ///

@@ -9,14 +9,15 @@ use lb_common::{
 
 use crate::datapath::{Datapath, error::Result, kernel::clock::monotonic_now_ns};
 
-/// A recent attempt of a client, with the state that its flow has now.
+/// A sampled recent attempt of a client to open a connection or UDP flow, with the state that the flow
+/// has now.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Attempt {
     /// The sample as the program has recorded it.
     pub sample: AttemptSample,
     /// The time since the first packet.
     pub age: Duration,
-    /// The time since the last repeat, or since the first packet.
+    /// The time since the client last retransmitted, or since its first packet if it has not.
     pub idle: Duration,
     /// The state of the flow, or `None` if neither a flow entry nor the sample has it.
     pub state: Option<FlowState>,
@@ -25,7 +26,8 @@ pub struct Attempt {
 }
 
 impl Datapath {
-    /// Returns the attempts of the last few seconds that the program has sampled.
+    /// Returns the clients' connection attempts that the BPF program has sampled in the last few
+    /// seconds.
     pub fn read_attempts(&self) -> Result<Vec<Attempt>> {
         let rows = (0..ROW_COUNT as u32).map(|row| self.maps.attempts.get(row));
         let (rows, flows) = (rows.collect::<Result<Vec<_>>>()?, self.flow_tables());

@@ -19,8 +19,8 @@ use crate::datapath::{Datapath, error::Result, maps::table::Maps};
 /// longer than any run of a BPF program, so no program still writes an entry that the previous
 /// round has closed.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
-/// The number of updates in a round from which a shared counter competes for its per-CPU entry. At
-/// lower rates, CPUs hardly ever meet on its cache line.
+/// The number of updates between two sampling rounds from which a counter that all CPUs share is a
+/// candidate for a per-CPU entry. At lower rates, CPUs hardly ever contend for its cache line.
 const BUSY_UPDATES_PER_ROUND: u64 = 1000;
 /// The factor by which a shared counter must be busier than the owner of the per-CPU entry to
 /// replace it. It keeps two counters with similar rates from taking turns.
@@ -31,7 +31,8 @@ pub(crate) struct TrafficSamples {
     last_round_at: Instant,
     /// The update count of each shared counter in the last round, by counter ID.
     shared_samples: Vec<u64>,
-    /// The update count in the last round of each per-CPU entry that a busy counter competes for.
+    /// The update count at the last sampling round of each per-CPU entry that a busy shared counter may
+    /// take over, by the entry's index.
     per_cpu_samples: BTreeMap<u32, u64>,
 }
 
@@ -105,9 +106,10 @@ impl Maps {
         }
     }
 
-    /// Moves the counts of each closed per-CPU entry to its owner's shared entry, and opens it for
-    /// the successor. The state is in the map, so a restarted agent finishes the handovers too.
-    fn finish_handovers(&self) -> Result<()> {
+    /// Completes the handover of each per-CPU entry that is being reassigned to another counter: adds
+    /// its counts to the old counter's shared entry, and lets the new counter use it. The state is in
+    /// the map, so a restarted agent finishes the handovers too.
+    fn finish_per_cpu_handovers(&self) -> Result<()> {
         for index in 0..CounterId::PER_CPU_LEN as u32 {
             let owner = self.read_traffic_owner(index);
             if let Some(successor) = owner.successor() {
@@ -157,7 +159,7 @@ impl TrafficSamples {
             return Ok(());
         }
         self.last_round_at = now;
-        maps.finish_handovers()?;
+        maps.finish_per_cpu_handovers()?;
         let previous_samples = mem::take(&mut self.per_cpu_samples);
         for (index, (updates, challenger)) in self.find_busiest_shared_counters(maps, last_id) {
             let sample = maps.cpu_traffic.sum_over_cpus(index)?.update_count();

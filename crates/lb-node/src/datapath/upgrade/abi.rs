@@ -16,9 +16,10 @@ use crate::datapath::{
     pin_dir::{is_maps_dir, remove_tree},
 };
 
-/// Pins the maps under [`FULL_CAPACITY_ABI_VERSION`] if they qualify, so that the releases that know
-/// only that version can take them over.
-pub(crate) fn offer_full_maps_to_releases(pin_dir: &Path, capacities: &Capacities) -> Result<()> {
+/// Moves the maps to the directory of [`FULL_CAPACITY_ABI_VERSION`] once all growing maps have their
+/// largest capacity. Earlier releases know only that version, and can then take the maps over after a
+/// downgrade.
+pub(crate) fn move_full_size_maps_to_older_abi(pin_dir: &Path, capacities: &Capacities) -> Result<()> {
     let target = dirs::abi_dir(pin_dir, FULL_CAPACITY_ABI_VERSION);
     let are_full = MapGroup::ALL
         .iter()

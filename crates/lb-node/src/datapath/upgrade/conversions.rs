@@ -19,7 +19,7 @@ use crate::datapath::{
     pin_dir::remove_pin_if_present,
 };
 
-/// A change of layout.
+/// The conversion of an earlier release's maps into the maps that replace them with another layout.
 struct Conversion {
     old_pins: &'static [&'static str],
     new_maps: &'static [MapSpec],
@@ -27,12 +27,15 @@ struct Conversion {
     convert: fn(&Datapath, &Path) -> Result<()>,
 }
 
-/// Per-CPU counters by service index and by backend index, which cost 7.5 MiB for each possible CPU.
+/// The pin names of an earlier release's per-CPU traffic counters, by service index and by backend
+/// index. They cost 7.5 MiB for each possible CPU.
 const SERVICE_STATS: &str = "SERVICE_STATS";
 const BACKEND_STATS: &str = "BACKEND_STATS";
-/// The counters of the first [`FIRST_VERDICT_COUNT`] verdicts, by hook and then by verdict.
+/// The pin name of an earlier release's counters of the first [`FIRST_VERDICT_COUNT`] verdicts. They
+/// are indexed by hook and then by verdict.
 const FIRST_VERDICTS: &str = "VERDICTS";
-/// The counters of the other verdicts, by verdict and then by hook.
+/// The pin name of an earlier release's counters of the verdicts numbered from [`FIRST_VERDICT_COUNT`]
+/// on. They are indexed by verdict and then by hook.
 const LATER_VERDICTS: &str = "LATER_VERDICTS";
 const FIRST_VERDICT_COUNT: usize = Verdict::EmitFailed as usize + 1;
 
@@ -54,12 +57,13 @@ const CONVERSIONS: &[Conversion] = &[
     },
 ];
 
-/// The conversions whose old maps a release has left.
+/// The map conversions that have yet to run, because an earlier release's maps are still pinned.
 pub(crate) struct PendingConversions(Vec<&'static Conversion>);
 
 impl PendingConversions {
-    /// Finds the old maps below `pin_dir`. Call it before the object is loaded: it unpins their
-    /// successors, which date from before a downgrade.
+    /// Finds the maps of earlier releases below `pin_dir` that need a conversion. Call it before the
+    /// object is loaded: it unpins any maps in the new layout, which are stale because they date from
+    /// before a downgrade.
     pub(crate) fn prepare(pin_dir: &Path) -> Result<Self> {
         let (dir, mut pending) = (maps_dir(pin_dir), Vec::new());
         for conversion in CONVERSIONS {
@@ -77,7 +81,7 @@ impl PendingConversions {
 }
 
 impl Conversion {
-    /// The kernel frees the maps with the last program that uses them.
+    /// Unpins the maps in the old layout. The kernel frees them with the last program that uses them.
     fn unpin_old_maps(&self, dir: &Path) -> Result<()> {
         let mut pins = self.old_pins.iter();
         pins.try_for_each(|pin| remove_pin_if_present(&dir.join(pin)))
@@ -96,8 +100,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Sets a release's traffic counter to zero, so that a new service or backend inherits nothing
-    /// from the previous user of its index.
+    /// Sets a traffic counter to zero in an earlier release's map that has not been converted yet, so
+    /// that a new service or backend inherits nothing from the previous user of its index.
     pub(crate) fn reset_unconverted_counter(&self, id: CounterId) -> Result<()> {
         let mut pending = self.pending_conversions.0.iter();
         if !pending.any(|conversion| conversion.old_pins.contains(&SERVICE_STATS)) {
@@ -137,7 +141,8 @@ fn convert_later_verdicts(datapath: &Datapath, dir: &Path) -> Result<()> {
     })
 }
 
-/// Adds the counters of the map `pin`. `find_index` takes the numbers of a hook and a verdict.
+/// Adds the verdict counters in an earlier release's map `pin` to the current ones. `find_index` takes
+/// the numbers of a hook and a verdict, and returns their index in that map, if it has one.
 fn add_verdict_counts(
     datapath: &Datapath,
     dir: &Path,

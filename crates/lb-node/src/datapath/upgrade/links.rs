@@ -3,7 +3,7 @@
 use crate::datapath::{
     Datapath,
     attach::{
-        tc::{Direction, Site},
+        tc::{Direction, AttachRole},
         unpin,
     },
     error::{DatapathError, Result},
@@ -21,7 +21,7 @@ impl Datapath {
     pub fn replace_inherited_ingress_programs(&mut self, interfaces: &[u32]) -> Vec<DatapathError> {
         let mut failures = Vec::new();
         for &ifindex in interfaces {
-            let hook = Site::Interface.hook(ifindex, Direction::Ingress);
+            let hook = AttachRole::Interface.hook(ifindex, Direction::Ingress);
             if hook.is_pinned(&self.options) {
                 failures.extend(self.attach_tc_program(hook).err());
             }

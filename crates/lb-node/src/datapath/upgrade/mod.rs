@@ -1,4 +1,5 @@
-//! Takes over from earlier releases, and leaves them what they can take over.
+//! Takes over the maps and links of earlier releases in an upgrade, and keeps a downgrade to them
+//! possible.
 
 pub(super) mod abi;
 pub(super) mod conversions;

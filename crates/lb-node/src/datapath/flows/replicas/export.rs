@@ -25,10 +25,11 @@ use crate::datapath::{
     },
 };
 
-/// Reads replicas from the maps, on another thread.
+/// Reads this node's flow entries and session affinities from the maps, as replicas for other nodes. It
+/// runs on another thread.
 pub struct ReplicaExporter {
     current_maps: CurrentMaps,
-    /// The maps of the last scan.
+    /// The handles to the BPF maps as of the last scan. A resize may have replaced the maps since.
     maps: MapSet,
     services: ServiceSnapshot,
     /// A frontend of each service with session affinity, by service index.
@@ -42,7 +43,7 @@ pub struct ReplicaExporter {
     exported_flows: Vec<u64>,
     /// The session affinities at the last scan, by index minus the size of the flow table.
     affinities: Vec<Option<(ServiceClient, SessionAffinityEntry)>>,
-    /// The tick of the last scan.
+    /// The time of the last scan, in ticks of about a second.
     now: u32,
 }
 
@@ -87,8 +88,9 @@ impl FlowVersion {
             | u64::from(self.expires_at_tick)
     }
 
-    /// Returns the version after a scan has found `current` at tick `now`. A refresh makes a new
-    /// version only once in a quarter of the timeout, and the first time for a datagram flow.
+    /// Returns the version to record after a scan has found the entry as `current` at tick `now`. A new
+    /// version causes an export. An entry whose expiry has merely been extended therefore gets one only
+    /// once in a quarter of its timeout, and at the first extension if it may be a datagram flow.
     fn after_scan(self, current: Self, now: u32) -> Self {
         if current.identity != self.identity {
             return current;
@@ -127,7 +129,8 @@ impl Datapath {
 }
 
 impl ReplicaExporter {
-    /// Replaces the services against which the entries are interpreted.
+    /// Sets the snapshot of frontends and backends that translates the indices in map entries to
+    /// addresses.
     pub fn set_services(&mut self, services: &ServiceSnapshot) {
         if self.services != *services {
             self.services.clone_from(services);
@@ -207,8 +210,8 @@ impl ReplicaExporter {
         Ok(changed)
     }
 
-    /// Follows a resize, which frees the old maps. The flows then have other indices, which the next
-    /// scan reports as changes.
+    /// Switches to the current BPF maps, so that those which a resize has replaced can be freed. The
+    /// flows then have other indices, which the next scan reports as changes.
     pub fn follow_resize(&mut self) {
         self.maps
             .clone_from(&self.current_maps.prevent_replacement());

@@ -35,15 +35,17 @@ use crate::{
 
 /// Number of attempts to insert a flow while packets change the same entries.
 const INSERT_ATTEMPTS: usize = 3;
-/// The idle time up to which a replica's connection is taken to be still open.
-const ACTIVE_TICKS: u32 = 30;
-/// The unit of the flow clock.
+/// The idle time, in ticks of about a second, up to which a connection that another node reports is
+/// assumed to be still open.
+const MAX_IDLE_TICKS_WHILE_OPEN: u32 = 30;
+/// The duration of one tick, the unit of flow timeouts: about 1.07 s.
 const TICK: Duration = Duration::from_nanos(1 << 30);
 
-/// Writes replicas into the maps, on another thread.
+/// Writes the flow entries and session affinities of other nodes into this node's maps. It runs on
+/// another thread.
 pub struct ReplicaImporter {
     current_maps: CurrentMaps,
-    /// The maps of the last import.
+    /// The handles to the BPF maps as of the last import. A resize may have replaced the maps since.
     maps: MapSet,
     /// The number of entries that the flow table can grow to.
     largest_flow_entry_count: u32,
@@ -51,7 +53,8 @@ pub struct ReplicaImporter {
     slot_update_counter: Arc<AtomicU64>,
     flow_hash_seed: u64,
     services: ServiceSnapshot,
-    /// The addresses that other nodes no longer have. Any replica replaces an entry that names one.
+    /// The addresses that other nodes no longer have. A flow entry that forwards to one of them is
+    /// replaced by any replica of that flow.
     former_node_addresses: BTreeSet<Addr>,
     /// The addresses of the nodes that do not forward packets.
     failed_node_addresses: BTreeSet<Addr>,
@@ -77,7 +80,8 @@ impl Datapath {
 }
 
 impl ReplicaImporter {
-    /// Replaces the services against which replicas are interpreted.
+    /// Sets the snapshot of frontends and backends that translates the addresses in replicas to this
+    /// node's indices.
     pub fn set_services(&mut self, services: &ServiceSnapshot) {
         self.services.clone_from(services);
     }
@@ -89,7 +93,8 @@ impl ReplicaImporter {
         self.former_node_addresses.retain(|addr| Some(*addr) != new);
     }
 
-    /// Replaces the addresses of the nodes to which no datagram flow is forwarded.
+    /// Sets the addresses of the failed nodes. A datagram flow that would be forwarded to one of them
+    /// is not imported, so that it gets a new backend.
     pub fn set_failed_nodes(&mut self, addresses: &BTreeSet<Addr>) {
         self.failed_node_addresses.clone_from(addresses);
     }
@@ -120,7 +125,7 @@ impl ReplicaImporter {
             Replica::Flow(flow) => {
                 let new = self.build_flow(flow, origin, now);
                 if let Some(new) = &new {
-                    self.inform_conntrack(new, now);
+                    self.create_conntrack_entry_if_local(new, now);
                 }
                 Ok(new.is_some_and(|new| self.insert_flow(&new, flow, now)))
             }
@@ -130,7 +135,7 @@ impl ReplicaImporter {
 
     /// Gives conntrack an entry for an open flow whose packets will pass this node's stack. An entry
     /// from an earlier time on this node needs that too, because its TCP windows are out of date.
-    fn inform_conntrack(&mut self, new: &NewFlow, now: u32) {
+    fn create_conntrack_entry_if_local(&mut self, new: &NewFlow, now: u32) {
         let Flow { backend, state, .. } = new.flow;
         let passes_stack = self
             .services
@@ -153,7 +158,7 @@ impl ReplicaImporter {
         }
     }
 
-    /// Follows a resize, which frees the old maps.
+    /// Switches to the current BPF maps, so that those which a resize has replaced can be freed.
     pub fn follow_resize(&mut self) {
         self.maps
             .clone_from(&self.current_maps.prevent_replacement());
@@ -395,8 +400,8 @@ impl ReplicaImporter {
     }
 }
 
-/// Returns whether `replica`, which would become the entry `new`, is better evidence of a flow's
-/// backend than the entry `stored`, which has the same client tuple or reply tuple.
+/// Returns whether another node's `replica`, which would become the flow entry `new`, should replace
+/// this node's entry `stored`, which has the same client tuple or reply tuple.
 ///
 /// An entry that was created by a SYN beats one that was inferred from a hash. Among the former,
 /// the one with the later packet wins: the other is left over from a connection whose end its node
@@ -414,7 +419,7 @@ fn supersedes(replica: &FlowReplica, new: &Flow, stored: &StoredFlow, now: u32) 
     // before its replica, and refresh the entry of the connection that has ended.
     let reuses_port = stored.flow.state.is_closing()
         && replica.state.is_established()
-        && replica.idle_ticks <= ACTIVE_TICKS
+        && replica.idle_ticks <= MAX_IDLE_TICKS_WHILE_OPEN
         && (new.backend, new.snat_port) != (stored.flow.backend, stored.flow.snat_port);
     !is_inferred(replica.state) && (is_inferred(stored.flow.state) || is_later || reuses_port)
 }

@@ -1,4 +1,5 @@
-//! The contents of replicas, and the services against which they are interpreted.
+//! The types of replicas, which are flow entries and session affinities in a form that another node can
+//! use, and the snapshot of services that translates between them and map entries.
 
 use std::time::Duration;
 
@@ -109,7 +110,7 @@ pub struct ServiceSnapshot {
 }
 
 impl ServiceSnapshot {
-    /// Returns whether `addr` has the role.
+    /// Returns whether the entry of `addr` in the `ADDRESSES` map has the flag `role`.
     pub fn has_role(&self, addr: Addr, role: AddressRoles) -> bool {
         let roles = self.addresses.get(&addr);
         roles.is_some_and(|roles| roles.contains(role))

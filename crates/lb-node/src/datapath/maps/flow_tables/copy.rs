@@ -10,11 +10,12 @@ use lb_common::{Flow, FlowState, PackedTableEntry, Protocol, flow::ticks_left};
 
 use super::{FlowTables, NewFlow, StoredFlow, WORD0, WORD1, set_bits};
 
-/// The number of ticks that a copy must have left for a quick pass to ignore a refresh. The next
-/// complete pass comes much sooner.
+/// The minimum remaining lifetime, in ticks of about a second, that a copied flow must have for a quick
+/// pass to skip the restart of its timeout. The next complete pass comes much sooner than that.
 const EXPIRY_MARGIN_TICKS: u32 = 10;
 
-/// The state of a copy between its passes.
+/// An incremental copy of the flow tables into tables of another size. It remembers what it has copied,
+/// so that each pass copies only the changes.
 pub(crate) struct FlowTableCopy {
     source: Arc<FlowTables>,
     target: Arc<FlowTables>,
@@ -37,15 +38,16 @@ impl FlowTableCopy {
         }
     }
 
-    /// Carries over all changes, at tick `now`. Returns the number of flows for which that failed.
+    /// Copies every flow that has changed since the last pass to the target tables, at tick `now`.
+    /// Returns the number of flows that could not be copied.
     pub(crate) fn copy_all_changes(&mut self, now: u32) -> usize {
-        self.run_pass(now, |_, _| false)
+        self.copy_changed_flows(now, |_, _| false)
     }
 
     /// Like [`Self::copy_all_changes`], but skips flows whose timeout has only been restarted. Each
     /// active flow does that once a tick.
-    pub(crate) fn copy_urgent_changes(&mut self, now: u32) -> usize {
-        self.run_pass(now, |copied, current| {
+    pub(crate) fn copy_changes_except_refreshes(&mut self, now: u32) -> usize {
+        self.copy_changed_flows(now, |copied, current| {
             let (copied_flow, flow) = (Flow::from_entry(copied), Flow::from_entry(current));
             let expires_at_tick = copied_flow.expires_at_tick;
             let without_refresh = Flow {
@@ -58,7 +60,7 @@ impl FlowTableCopy {
         })
     }
 
-    fn run_pass(
+    fn copy_changed_flows(
         &mut self,
         now: u32,
         can_wait: impl Fn(PackedTableEntry, PackedTableEntry) -> bool,
@@ -105,7 +107,7 @@ impl FlowTableCopy {
             return None;
         }
         let stored = self.source.read_flow(index);
-        let Some(stored) = stored.filter(|stored| stored.is_forwarded_like(&copy)) else {
+        let Some(stored) = stored.filter(|stored| stored.has_same_forwarding_as(&copy)) else {
             if copy.flow == copied {
                 self.target.remove(&copy);
             }
@@ -144,8 +146,9 @@ impl FlowTableCopy {
         inserted.is_some()
     }
 
-    /// Frees the reply tuple of `stored` in the target if the source has taken it from the flow that
-    /// has it there. That does not change the flow's entry, so a pass does not notice it.
+    /// Removes the target's reply entry that blocks the copy of `stored`: one with the same reply
+    /// tuple, whose flow has lost that tuple in the source. The loss does not change that flow's entry,
+    /// so a pass does not notice it. Returns `None` if nothing was removed.
     fn remove_stale_reply_entry(&self, stored: &StoredFlow) -> Option<()> {
         let holder = self.target.get_by_reply(&stored.reply_tuple?)?;
         let original = self.source.get(&holder.tuple)?;
@@ -177,7 +180,7 @@ impl StoredFlow {
     }
 
     /// Returns whether both entries differ at most in their state and expiry.
-    fn is_forwarded_like(&self, other: &Self) -> bool {
+    fn has_same_forwarding_as(&self, other: &Self) -> bool {
         let without_state = |stored: &Self| NewFlow {
             flow: Flow {
                 expires_at_tick: 0,
