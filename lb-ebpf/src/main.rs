@@ -38,7 +38,7 @@ use crate::{
         xdp::XdpFrame,
     },
     pipeline::{
-        bridge::{self, IngressRole},
+        bridge::{self, IngressHandling},
         classify, emit, fast_path, internal_path, slow_path,
         stage::{self, SlowPathEntry},
         vlan,
@@ -98,18 +98,18 @@ extern "C" fn naru_xdp_slow_path(raw: *mut xdp_md, entry: u32) -> i32 {
 fn naru_tc_ingress(ctx: TcContext) -> i32 {
     const PASS: i32 = TcFrame::<false>::PASS;
     let frame = &mut TcFrame::enter(ctx);
-    let role = bridge::select_ingress_role(frame);
+    let role = bridge::select_ingress_handling(frame);
     match role {
-        IngressRole::Pass => return PASS,
-        IngressRole::Cross => return bridge::naru_tc_cross_bridge(frame.context().raw.cast()),
-        IngressRole::Handle | IngressRole::HandleOnPort => {}
+        IngressHandling::Pass => return PASS,
+        IngressHandling::Cross => return bridge::naru_tc_cross_bridge(frame.context().raw.cast()),
+        IngressHandling::Handle | IngressHandling::HandleOnPort => {}
     }
     // Flags survive a veth pair, so the packet may still carry those of the sending node.
     frame.context().clear_flag(TcIndexFlag::SkipHostTracking);
     if vlan::is_left_to_vlan_device(frame.context(), Hook::TcIngress) {
         return PASS;
     }
-    if role == IngressRole::HandleOnPort {
+    if role == IngressHandling::HandleOnPort {
         bridge::naru_tc_record_request_from_peer(frame.context().raw.cast());
     }
     let mut action = run_tc_ingress(frame);
@@ -122,7 +122,7 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
     if action == PASS {
         action = stage::redirect_to_pod_or_pass(frame.context());
     }
-    if role == IngressRole::HandleOnPort {
+    if role == IngressHandling::HandleOnPort {
         match action {
             PASS => bridge::mark_as_handled(frame),
             TcFrame::<false>::DROP => {}
@@ -155,7 +155,8 @@ fn run_tc_ingress(frame: &mut TcFrame<false>) -> i32 {
     }
 }
 
-/// Returns the TC action for a peer probe, and passes any other frame.
+/// Answers another node's probe of the DSR path, or records the reply to this node's own probe. Returns
+/// the TC action, which passes any other frame.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_tc_handle_peer_probe(raw: *mut __sk_buff) -> i32 {
@@ -239,9 +240,9 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
     action
 }
 
-/// Flags an outgoing packet, because TC egress of a lower device will see it again, possibly
-/// encapsulated. The programs for the address of an API server leave this to the other agent's,
-/// which may run after them and must track the host's connections.
+/// Flags an outgoing packet so that it is not tracked as a host connection again when TC egress of a
+/// lower device sees it, possibly encapsulated. Does nothing in the programs that serve the address of
+/// an API server, because the main agent's programs may run after them and must still track the packet.
 #[inline(always)]
 fn mark_as_tracked(frame: &TcFrame<true>) {
     if SERVES_API_SERVER.load() == 0 {
@@ -289,8 +290,9 @@ fn naru_tc_to_pod(ctx: TcContext) -> i32 {
     TcFrame::<false>::PASS
 }
 
-/// Returns whether any flow of an internal client may exist. Beside kube-proxy, the agent creates the
-/// node veth only with the first frontend that needs translation.
+/// Returns whether the packets of pods and of the node's own processes may need translation: the
+/// feature is enabled, and the node veth exists. If kube-proxy runs too, the agent creates that veth
+/// pair only with the first frontend that needs translation.
 #[inline(always)]
 fn translates_internal_clients() -> bool {
     INTERNAL_CLIENTS.load() != 0 && forward::node_veth::read_node_veth().stack_end != 0
@@ -298,7 +300,7 @@ fn translates_internal_clients() -> bool {
 
 #[inline(always)]
 fn run_slow_path<F: Frame>(frame: &mut F, entry: SlowPathEntry) -> i32 {
-    if maps::is_tether_cut() {
+    if maps::has_node_left_cluster() {
         return F::PASS;
     }
     let len = frame.context().view.len() as u64;

@@ -74,10 +74,12 @@ pub static SOCKET_FRONTENDS: HashMap<Frontend, u32, MAX_SOCKET_FRONTENDS, NO_PRE
 /// The cluster IPs among the addresses in `SOCKET_FRONTENDS`. The value is unused.
 #[btf_map]
 pub static CLUSTER_IPS: HashMap<Addr, u8, MAX_SOCKET_FRONTENDS, NO_PREALLOC> = HashMap::new();
-/// Maps an alias to the frontend address that it stands for.
+/// Maps an alias, the substitute address that the socket programs give to a socket, to the frontend
+/// address that it stands for.
 #[btf_map]
 pub static ALIASES: HashMap<Addr, Addr, MAX_ALIASES, NO_PREALLOC> = HashMap::new();
-/// The interface indices of the node veth, as a [`lb_common::internal::NodeVeth`].
+/// The interface indices of the veth pair on which the node's own packets are translated, as a
+/// [`lb_common::internal::NodeVeth`].
 #[btf_map]
 pub static NODE_VETH: Array<u64, 1, MMAPABLE> = Array::new();
 /// The pod veths that have Naru's programs, and their bridges, keyed by interface index.
@@ -86,8 +88,8 @@ pub static POD_VETHS: HashMap<u32, PodVeth, MAX_PODS, NO_PREALLOC> = HashMap::ne
 /// The interfaces behind which there is no pod, keyed by interface index. The value is unused.
 #[btf_map]
 pub static PODLESS_DEVICES: HashMap<u32, u8, MAX_DEVICES, NO_PREALLOC> = HashMap::new();
-/// The node's own addresses, each with the address that stands for it towards a pod: itself, or the
-/// uplink's for the loopback address.
+/// The node's own addresses. The value is the source address to use in packets to a pod: the address
+/// itself or, for the loopback address, that of the uplink.
 #[btf_map]
 pub static NODE_ADDRESSES: HashMap<Addr, Addr, MAX_NODE_ADDRESSES, NO_PREALLOC> = HashMap::new();
 /// The sequence and acknowledgment number of the latest segment of each TCP connection to a
@@ -108,8 +110,8 @@ pub static SLOTS: SingleValueArray<Slot, MAX_SLOTS> = SingleValueArray::new();
 /// The number of flows that each round-robin table has started, which determines its next slot.
 #[btf_map]
 pub static RR_COUNTERS: Array<u64, MAX_ROUND_ROBIN_COUNTERS> = Array::new();
-/// Leads from a backend of one port to the same server's backend of the next port that shares the
-/// session affinity.
+/// Links the ports that share a session affinity. Maps a server's backend for one port to the same
+/// server's backend for the next port, so that they form a ring.
 #[btf_map]
 pub static AFFINITY_LINKS: HashMap<
     ServiceBackend,
@@ -174,10 +176,12 @@ pub static HOST_CACHE: SingleValueArray<u64, HOST_CACHE_LEN> = SingleValueArray:
 /// The ports of the attached bridges, keyed by interface index.
 #[btf_map]
 pub static BRIDGE_PORTS: HashMap<u32, BridgePort, MAX_BRIDGE_PORTS, NO_PREALLOC> = HashMap::new();
-/// The egress port for the packets that skip a bridge, keyed by their tuple.
+/// The flows whose packets are redirected straight from one bridge port to another, so that conntrack
+/// does not see them. Maps the tuple to the ifindex of the egress port.
 #[btf_map]
 pub static BRIDGE_SHORTCUTS: LruHashMap<Tuple, u32, MAX_BRIDGED_FLOWS> = LruHashMap::new();
-/// The hook probes and peer probes under way, each with the hooks that it has reached.
+/// The agent's outstanding probes of its own TC hooks and of the DSR path to other nodes, keyed by
+/// their random token. The value has a bit for each TC hook that has seen the probe or its reply.
 #[btf_map]
 pub static HOOK_PROBES: HashMap<hook_probe::Token, u32, MAX_DEVICES, NO_PREALLOC> = HashMap::new();
 /// A Bloom filter per hook that lets packets with unrelated addresses skip all hash map lookups.
@@ -228,8 +232,9 @@ pub static PEERS: HashMap<Addr, Addr, MAX_PEERS, NO_PREALLOC> = HashMap::new();
 /// The agent keeps renewing it.
 #[btf_map]
 pub static ARP_DEADLINE: Array<u64, 1, MMAPABLE> = Array::new();
-/// The tether, if the agent runs in a pod: a device that the kernel removes from the inner map when
-/// the node leaves its cluster. A device map that programs use directly is bound to one program type.
+/// Tells the programs when the node has left its cluster, if the agent runs in a pod. The inner map
+/// holds one network device, which the kernel removes when the node is reset. The map is nested because
+/// a device map that programs use directly is bound to one program type.
 #[btf_map]
 pub static TETHER: ArrayOfMaps<DevMap<1>, 1> = ArrayOfMaps::new();
 /// The flow table, keyed by the tuple of the client's packets.
@@ -255,24 +260,27 @@ pub static VERDICTS: PerCpuArray<VerdictCount, { Verdict::COUNTERS }> = PerCpuAr
 /// The traffic of each service and backend that is not counted in `CPU_TRAFFIC`, by [`CounterId`].
 #[btf_map]
 pub static TRAFFIC: Array<TrafficCounters, { CounterId::SHARED_LEN }, MMAPABLE> = Array::new();
-/// The traffic of the services and backends that `TRAFFIC_OWNERS` names.
+/// Per-CPU traffic counters, which need no atomic operations. `TRAFFIC_OWNERS` assigns each entry to a
+/// service or backend.
 #[btf_map]
 pub static CPU_TRAFFIC: PerCpuArray<TrafficCounters, { CounterId::PER_CPU_LEN }> =
     PerCpuArray::new();
-/// The service or backend that counts in each entry of `CPU_TRAFFIC`.
+/// The service or backend to which each entry of the per-CPU counters `CPU_TRAFFIC` is assigned.
 #[btf_map]
 pub static TRAFFIC_OWNERS: SingleValueArray<CounterOwner, { CounterId::PER_CPU_LEN }> =
     SingleValueArray::new();
 /// The clock, the rate limiters and the eviction counters of each CPU.
 #[btf_map]
 pub static CPU_STATE: PerCpuArray<CpuState, 1> = PerCpuArray::new();
-/// One word for each [`Setting`].
+/// The values that the agent changes at run time, one word for each [`Setting`].
 #[btf_map]
 pub static SETTINGS: Array<u64, { Setting::COUNT }, MMAPABLE> = Array::new();
-/// Samples of clients' attempts to connect.
+/// Sampled connection attempts of each backend's clients, with their retransmissions. They show the
+/// agent which clients get no answer.
 #[btf_map]
 pub static ATTEMPTS: Array<SampleRow, { attempt::ROW_COUNT }> = Array::new();
-/// The time of the latest sample in each row of [`ATTEMPTS`].
+/// The time at which a connection attempt was last sampled in each entry of [`ATTEMPTS`]. It limits the
+/// sampling rate.
 #[btf_map]
 pub static SAMPLE_TIMES: SingleValueArray<u32, { attempt::ROW_COUNT }> = SingleValueArray::new();
 /// The growth of each service's half-open flows in the current tick.
@@ -298,8 +306,8 @@ pub static OFFLOAD: Global<u8> = Global::new(0);
 /// 1 if the packets of pods and of the node's own processes are translated.
 #[unsafe(no_mangle)]
 pub static INTERNAL_CLIENTS: Global<u8> = Global::new(0);
-/// 1 if the programs serve the address of a Kubernetes API server. They then run only at TC, beside
-/// those of another agent.
+/// 1 if the programs serve the address of a Kubernetes API server. They then run only at TC, next to
+/// the programs of the agent that serves the node's Services.
 #[unsafe(no_mangle)]
 pub static SERVES_API_SERVER: Global<u8> = Global::new(0);
 /// 1 if established TCP flows keep using a backend after it has been removed.
@@ -308,8 +316,8 @@ pub static LEAVE_GONE: Global<u8> = Global::new(0);
 /// 1 if the CPU may reorder memory reads, as arm64 does and x86 does not.
 #[unsafe(no_mangle)]
 pub static WEAK_ORDER: Global<u8> = Global::new(1);
-/// The growth of a service's half-open flows within a tick from which SYNs must be retransmitted.
-/// 0 disables the flood defence.
+/// The threshold of the SYN flood defence. Once a service's half-open flows have grown by this number
+/// within a tick (about a second), only retransmitted SYNs are accepted. 0 disables the defence.
 #[unsafe(no_mangle)]
 pub static HALF_OPEN_LIMIT: Global<u32> = Global::new(DEFAULT_HALF_OPEN_LIMIT);
 /// The seed of the flow hash that selects Maglev slots. It must be the same on all nodes.
@@ -336,7 +344,7 @@ pub fn read_setting(setting: Setting) -> u64 {
 /// Returns whether the maps describe a cluster that the node has left. The programs must then leave
 /// all traffic to the next cluster, which may use the same addresses.
 #[inline(always)]
-pub fn is_tether_cut() -> bool {
+pub fn has_node_left_cluster() -> bool {
     TETHER
         .get(0)
         .is_some_and(|devices| devices.get_ifindex(0).is_none())

@@ -1,6 +1,6 @@
 //! Session affinity that spans the ports and traffic policies of a service.
 //!
-//! Each of them is a service of its own in the maps, with its own backend for the same server.
+//! Each port and policy is a service of its own in the maps, with its own backend for the same server.
 //! `AFFINITY_LINKS` joins these backends in a ring, and a new flow writes its client's affinity for
 //! every member of the ring. Reading, expiring and replicating an affinity needs no link.
 
@@ -9,7 +9,8 @@ use crate::BackendId;
 /// Maximum number of ports and port ranges that one session affinity spans.
 pub const MAX_LINKED_PORTS: usize = 16;
 
-/// The flag in a value of `AFFINITY_TICKS` that says that the service's backends have links.
+/// The flag in a value of `AFFINITY_TICKS` which says that the service shares its session affinity with
+/// other ports, so that its backends have entries in `AFFINITY_LINKS`.
 pub const HAS_LINKS: u32 = 1 << 31;
 
 /// A backend of one service: the key and the value of the `AFFINITY_LINKS` map, 8 bytes.
@@ -18,6 +19,6 @@ pub const HAS_LINKS: u32 = 1 << 31;
 pub struct ServiceBackend {
     /// The service's index.
     pub service_index: u32,
-    /// The backend through which that service reaches the server.
+    /// The id that the server has as a backend of this service.
     pub backend: BackendId,
 }

@@ -10,21 +10,25 @@ use crate::{BackendId, FlowState, Port, Tuple};
 /// this number share a row.
 pub const ROW_COUNT: usize = 64;
 const SLOTS_PER_ROW: u32 = 32;
-/// The least time between two samples of a row. Without it, a busy backend would fill its row at once,
-/// and then go unwatched until the samples expire.
-pub const SAMPLE_INTERVAL: u32 = HOLD_TIME / SLOTS_PER_ROW;
-/// The time for which a sample holds its slot. It covers two retransmissions of a SYN.
-const HOLD_TIME: u32 = 6000;
+/// The minimum time between two connection attempts that are sampled for one backend (one row of
+/// `ATTEMPTS`). Without it, a busy backend would fill its row at once, and then go unwatched until the
+/// samples expire.
+pub const SAMPLE_INTERVAL: u32 = SAMPLE_LIFETIME / SLOTS_PER_ROW;
+/// The time, in about milliseconds, for which a sampled connection attempt cannot be replaced by
+/// another. It covers two retransmissions of a SYN.
+const SAMPLE_LIFETIME: u32 = 6000;
 /// A sample's times are in units of 2²⁰ ns, about a millisecond.
 pub const TIME_UNIT_BITS: u32 = 20;
-/// The time after a sample's last packet from which a packet counts as a repeat. The first data
-/// follows the SYN after one round trip.
-const MIN_REPEAT_INTERVAL: u32 = 500;
+/// The minimum time, in about milliseconds, since a sampled connection's last recorded packet for a
+/// packet to count as a retransmission. It excludes the first data, which follows the SYN after one
+/// round trip.
+const MIN_RETRANSMISSION_INTERVAL: u32 = 500;
 
-/// The slots for a backend's samples: an entry of the `ATTEMPTS` map.
+/// The sampled connection attempts of one backend: an entry of the `ATTEMPTS` map.
 pub type SampleRow = [AttemptSample; SLOTS_PER_ROW as usize];
 
-/// The start of a TCP connection or UDP flow.
+/// A sampled attempt of a client to open a TCP connection or UDP flow, with the counts of its
+/// retransmissions.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AttemptSample {
@@ -38,11 +42,13 @@ pub struct AttemptSample {
     pub first_data_sequence_number: u32,
     /// The time of the first packet, see [`TIME_UNIT_BITS`].
     pub started_at: u32,
-    /// The time of the last repeat, or of the first packet.
+    /// The time of the last counted retransmission, or of the first packet if there was none.
     pub last_sent_at: u32,
     /// The number of times that the SYN was repeated.
     pub syn_repeats: u8,
-    /// The number of times that the first data has come late. The first time need not be a repeat.
+    /// The number of times that the client's first data segment was seen about 0.5 s or more after the
+    /// last recorded packet. The first time need not be a retransmission, because the client may just
+    /// have waited.
     pub data_repeats: u8,
     /// The outcome of the handshake, for connections that have no flow entry.
     pub state: FlowState,
@@ -55,31 +61,33 @@ const _: () = assert!(
     "must fill exactly one cache line"
 );
 
-/// Returns the row of a backend's samples.
+/// Returns the index of the entry in the `ATTEMPTS` map that holds a backend's sampled connection
+/// attempts.
 #[inline(always)]
-pub const fn select_row(backend: BackendId) -> u32 {
+pub const fn sample_row_index(backend: BackendId) -> u32 {
     backend.index() % ROW_COUNT as u32
 }
 
-/// Returns the slot for a client's attempt. The lowest bit of the port is left out, because Linux
-/// gives `connect()` even ports.
+/// Returns the position of a client's connection attempt within its backend's [`SampleRow`]. The lowest
+/// bit of the port is left out, because Linux gives `connect()` even ports.
 #[inline(always)]
 pub const fn select_slot(client_port: Port) -> usize {
     (client_port.get() as usize >> 1) % SLOTS_PER_ROW as usize
 }
 
 impl AttemptSample {
-    /// Returns whether another attempt may take the slot at time `now`.
+    /// Returns whether the sample is old enough at time `now` to be replaced by that of another
+    /// connection attempt.
     #[inline(always)]
     pub const fn has_expired(&self, now: u32) -> bool {
-        now.wrapping_sub(self.started_at) >= HOLD_TIME
+        now.wrapping_sub(self.started_at) >= SAMPLE_LIFETIME
     }
 
-    /// Counts a SYN or the first data at time `now` as a repeat, unless it follows the last packet
-    /// too closely.
+    /// Counts a SYN or the first data segment at time `now` as a retransmission, unless the last
+    /// recorded packet was less than about 0.5 s ago.
     #[inline(always)]
-    pub const fn count_repeat(&mut self, is_syn: bool, now: u32) {
-        if now.wrapping_sub(self.last_sent_at) >= MIN_REPEAT_INTERVAL {
+    pub const fn count_retransmission_if_late(&mut self, is_syn: bool, now: u32) {
+        if now.wrapping_sub(self.last_sent_at) >= MIN_RETRANSMISSION_INTERVAL {
             self.last_sent_at = now;
             self.syn_repeats = self.syn_repeats.wrapping_add(is_syn as u8);
             self.data_repeats = self.data_repeats.wrapping_add(!is_syn as u8);
@@ -100,7 +108,7 @@ mod tests {
             };
             let has_expired_after = |time| sample.has_expired(started_at.wrapping_add(time));
             assert_eq!(
-                [0, HOLD_TIME - 1, HOLD_TIME].map(has_expired_after),
+                [0, SAMPLE_LIFETIME - 1, SAMPLE_LIFETIME].map(has_expired_after),
                 [false, false, true]
             );
         }

@@ -126,8 +126,8 @@ pub struct Backend {
     /// 1 while the backend appears in a service's backend lookup table, so that it receives new
     /// flows; otherwise 0.
     pub accepts_new_flows: u32,
-    /// 1 if an earlier release has written the value, and forwards to this local backend without
-    /// flow entries. See [`crate::LocalBackend`].
+    /// 1 if an earlier release of Naru wrote this entry, and forwarded connections to this local
+    /// backend without creating flow entries. See [`crate::LocalBackend`].
     pub had_stateless_flows: u32,
     /// In `dsr` mode, the IP address of the node that hosts the backend, or of the plain server
     /// itself. Unspecified in other modes.
@@ -179,7 +179,8 @@ impl Backend {
         }
     }
 
-    /// Returns a copy that is marked as a plain server.
+    /// Returns a copy that is marked as a plain server: another machine that runs no Naru and sees the
+    /// client's address.
     #[must_use]
     pub const fn marked_as_plain_server(self) -> Self {
         Self {
@@ -195,8 +196,8 @@ impl Backend {
         self.is_plain_server != 0
     }
 
-    /// Returns whether the backend is on another machine, and packets follow the route to its own
-    /// address rather than to a peer.
+    /// Returns whether the backend is on another machine, and packets are routed to the backend's own
+    /// address rather than to the address of a Naru node that hosts it.
     pub const fn is_reached_by_own_route(&self) -> bool {
         self.is_plain_server() || matches!(self.mode(), ForwardingMode::Nat)
     }

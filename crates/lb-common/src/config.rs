@@ -16,8 +16,8 @@ pub const OFFLOAD: &str = "OFFLOAD";
 /// Name of the `u8` global that is 1 if the packets of pods and of the node's own processes are
 /// translated, see [`crate::internal`].
 pub const SERVES_INTERNAL_CLIENTS: &str = "INTERNAL_CLIENTS";
-/// Name of the `u8` global that is 1 if the programs serve the address of a Kubernetes API server.
-/// They then run only at TC, beside those of another agent.
+/// Name of the `u8` global that is 1 if the programs serve the address of a Kubernetes API server. They
+/// then run only at TC, next to the programs of the agent that serves the node's Services.
 pub const SERVES_API_SERVER: &str = "SERVES_API_SERVER";
 /// Name of the `u8` global that is 1 if TCP flows keep being forwarded to a removed backend instead
 /// of being reset.
@@ -44,9 +44,9 @@ pub const DEFAULT_SEED: u64 = 0x6e61_7275_0000_0001;
 /// [`crate::host_flow`] for how they are shared with the host's own connections.
 pub const DEFAULT_SNAT_PORTS: core::ops::RangeInclusive<u16> = 1_024..=65_535;
 
-/// The default number by which a service's half-open flows may grow within a tick, before SYNs must
-/// be retransmitted. Real clients reach it only if that many connect within one round-trip time, or
-/// if the backends do not answer.
+/// The default threshold of the SYN flood defence. Once a service's half-open connections have grown by
+/// this number within a tick (about a second), only retransmitted SYNs are accepted. Real clients reach
+/// it only if that many connect within one round-trip time, or if the backends do not answer.
 pub const DEFAULT_HALF_OPEN_LIMIT: u32 = 8_192;
 
 /// Rate limit for the TCP RSTs and ICMP unreachable errors that reject packets, per CPU and second.
@@ -86,7 +86,8 @@ pub const MAX_POD_IP_CONNECTIONS: usize = 1 << 16;
 /// Capacity of the `HOST_FLOWS` and `HOST_PORTS` maps, which track the host's own connections. It
 /// equals the smallest conntrack table size that kube-proxy configures.
 pub const MAX_HOST_FLOWS: usize = 1 << 17;
-/// Number of entries in the `HOST_CACHE` map, which takes 32 KiB.
+/// Number of entries in the `HOST_CACHE` map, which remembers the connections that TC may pass
+/// unchanged. It takes 32 KiB.
 pub const HOST_CACHE_LEN: usize = 1 << 12;
 /// Maximum number of interfaces that Naru can attach to: the capacity of the `DEVICES` map.
 pub const MAX_DEVICES: usize = 256;
@@ -96,7 +97,7 @@ pub const MAX_BRIDGE_PORTS: usize = 1 << 12;
 pub const MAX_ATTACHED_VLANS: usize = 1 << 12;
 /// Default limit of the flow table, in flows.
 pub const DEFAULT_MAX_FLOWS: usize = 1 << 18;
-/// Capacity in flows of a flow table that grows with need, until it has grown.
+/// The initial capacity, in flows, of a flow table that grows on demand.
 pub const INITIAL_FLOWS: usize = 20_000;
 /// Number of buckets in the `FLOWS` table at the default flow capacity.
 pub const DEFAULT_BUCKETS: usize = flow_table::flow_bucket_count(DEFAULT_MAX_FLOWS as u32) as usize;
@@ -116,20 +117,27 @@ pub const OFFLOAD_REQUEST_RING_BYTES: usize = 1 << 16;
 /// Capacity of the `SOCKET_FRONTENDS` map, which holds the frontends that are translated at the
 /// socket level: all external frontends plus the cluster IPs.
 pub const MAX_SOCKET_FRONTENDS: usize = 1 << 17;
-/// Capacity of the `SOCKETS` map.
+/// Capacity of the `SOCKETS` map, which holds the frontends of the sockets that an earlier release of
+/// Naru connected to a backend.
 pub const MAX_SOCKETS: usize = 1 << 16;
-/// Capacity of the `BRIDGE_SHORTCUTS` map. Each packet of a client restores its entry.
+/// Capacity of the LRU map `BRIDGE_SHORTCUTS`, which holds the flows that are redirected straight from
+/// one bridge port to another. It can be small, because the client's next packet restores an evicted
+/// entry.
 pub const MAX_BRIDGED_FLOWS: usize = 1 << 12;
-/// Capacity of the `UNKNOWN_SEGMENTS` map, whose entries are needed until the next retransmission.
+/// Capacity of the LRU map `UNKNOWN_SEGMENTS`, which remembers TCP segments to a frontend that match no
+/// flow, in order to answer their retransmission with a reset. It can be small, because an entry is
+/// needed only until then.
 pub const MAX_UNKNOWN_SEGMENTS: usize = 1 << 10;
-/// Capacity of the `ALIASES` map: the number of frontend addresses that can have an alias.
+/// Capacity of the `ALIASES` map: the number of frontend addresses that can have an alias, the
+/// substitute address through which the node's own sockets reach them.
 pub const MAX_ALIASES: usize = 1 << 14;
 /// Capacity of the `POD_VETHS` and `POD_NETNS` maps, which have an entry for each pod of the node.
 pub const MAX_PODS: usize = 1 << 12;
 /// Capacity of the `PREVIOUS_OWNERS` map, which holds the previous owner node of each VIP that has
 /// moved to this node.
 pub const MAX_PREVIOUS_OWNERS: usize = MAX_ADDRESSES;
-/// Capacity of the `RESET_HOLDS` map, which holds the VIPs that may be moving between nodes.
+/// Capacity of the `RESET_HOLDS` map, which holds the VIPs whose unknown connections must not be reset
+/// because the VIP may be moving between nodes.
 pub const MAX_RESET_HOLDS: usize = MAX_ADDRESSES;
 /// Capacity of the `PEERS` map, which holds the addresses of other nodes that may send GUE packets.
 pub const MAX_PEERS: usize = 1 << 14;

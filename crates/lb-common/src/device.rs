@@ -143,11 +143,12 @@ impl SnatSource {
         port_count: 0,
     };
 
-    /// The first source port of flows whose source address is their VIP. The range ends at 65535.
-    /// Frontends on lower ports cannot be confused with replies, and so keep their fast path.
+    /// The lowest SNAT port of flows that use their VIP as the SNAT address. The range ends at 65535.
+    /// Packets to frontends on lower ports cannot be confused with replies, and so stay on the fast
+    /// path.
     pub const FIRST_VIP_PORT: u16 = 1 << 15;
 
-    /// Returns the SNAT source of flows whose source address is their VIP.
+    /// Returns the SNAT address and port range for flows that use their own VIP as the SNAT address.
     #[inline(always)]
     pub const fn on_vip(vip: Addr) -> Self {
         Self {

@@ -72,13 +72,13 @@ pub const ESTABLISHED_TIMEOUT: u32 = 86_400;
 /// Idle timeout in ticks of a UDP or SCTP flow that has had a reply.
 const REPLIED_DATAGRAM_TIMEOUT: u32 = 120;
 
-/// Idle time in ticks from which a full flow table may evict an established TCP connection. It is
-/// longer than the keepalive intervals of common applications. Entries of clients that vanished
-/// without a FIN would otherwise keep new flows out for a day.
+/// Idle time in ticks (about a second each) after which a full flow table may evict an established TCP
+/// connection. It is longer than the keepalive intervals of common applications. Entries of clients
+/// that vanished without a FIN would otherwise keep new flows out for a day.
 pub const TCP_ACTIVE_TICKS: u32 = 300;
-/// Idle time in ticks from which a full flow table may evict an established UDP or SCTP flow. It is
-/// short because nothing marks the end of such a flow, but longer than the interval at which replies
-/// restart the timeout, see [`next_timeout_refresh_tick`].
+/// Idle time in ticks (about a second each) after which a full flow table may evict an established UDP
+/// or SCTP flow. It is short because nothing marks the end of such a flow, but longer than the interval
+/// at which replies restart the timeout, see [`next_timeout_refresh_tick`].
 pub const DATAGRAM_ACTIVE_TICKS: u32 = 20;
 
 /// Returns 1 if a flow in `state` with `ticks_left` until its expiry is established and active, so
@@ -154,8 +154,9 @@ pub const fn can_skip_timeout_refresh(until: u32, now: u32) -> bool {
 /// flow's idle timeout.
 const MAX_SKIP_REFRESH_TICKS: u32 = 64;
 
-/// The key in `RESET_HOLDS` under which the unknown segments of servers are held back: those in mode
-/// `dnat`, and those that reply to a floating address.
+/// A special key in the `RESET_HOLDS` map. Until its entry expires, TCP segments from backends that
+/// match no flow are dropped, because the flow's entry may still be on its way from another node. This
+/// applies to servers in mode `dnat` and to replies to a floating address.
 pub const EARLY_REPLY_HOLD: Addr = Addr::from_words([0; 4]);
 
 /// The connection tracking state of a flow, as a set of flags. The flags determine the flow's
@@ -242,7 +243,8 @@ impl FlowState {
         self.difference_from_established() == 0
     }
 
-    /// Returns the flags in which this state differs from that of an established flow.
+    /// Returns the handshake, FIN and RST flags in which this state differs from that of an established
+    /// flow. The result is 0 if the flow is established.
     #[inline(always)]
     const fn difference_from_established(self) -> u8 {
         let assured = Self::REPLIED.0 | Self::CONFIRMED.0;
@@ -408,8 +410,9 @@ impl Flow {
         ticks_left(self.expires_at_tick, now) > MAX_TIMEOUT_TICKS
     }
 
-    /// Returns whether a packet at tick `now` still belongs to the flow. After an RST that may be a
-    /// stray, the entry expires and so gives way to any new flow, but it works for as long as it is there.
+    /// Returns whether a packet at tick `now` may still use this entry. That is so if the entry has not
+    /// expired, or if the flow was established until an RST, which the receiver may have ignored. Such
+    /// an entry expires soon, so that any new flow may replace it, but it works until it is replaced.
     #[inline(always)]
     pub const fn can_continue(&self, now: u32) -> bool {
         !self.is_expired(now) || self.state.may_outlive_reset()

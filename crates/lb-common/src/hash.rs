@@ -39,7 +39,7 @@ pub const fn tuple_hash(tuple: &Tuple, seed: u64) -> u64 {
     finalize_hash(h)
 }
 
-/// Returns a hash of the input of `hash`, followed by `word`.
+/// Extends an existing `hash` with one more 64-bit `word` of input, and returns the new hash.
 #[inline(always)]
 pub const fn hash_with_word(hash: u64, word: u64) -> u64 {
     finalize_hash(mix_word_into_hash(hash, word))

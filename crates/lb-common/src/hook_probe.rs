@@ -8,10 +8,11 @@
 /// The IP protocol of a probe. RFC 3692 reserves it for experiments.
 pub const IP_PROTOCOL: u8 = 253;
 
-/// The payload of a probe, and the key of `HOOK_PROBES`.
+/// The random value that identifies a probe. It is the probe's payload and its key in the `HOOK_PROBES`
+/// map.
 pub type Token = [u32; 2];
 
-/// The bit in a value of `HOOK_PROBES` that TC egress sets.
+/// The bit in a value of `HOOK_PROBES` that TC egress sets when it sees the probe.
 pub const SEEN_AT_EGRESS: u32 = 1;
-/// The bit in a value of `HOOK_PROBES` that TC ingress sets.
+/// The bit in a value of `HOOK_PROBES` that TC ingress sets when it sees the probe.
 pub const SEEN_AT_INGRESS: u32 = 2;

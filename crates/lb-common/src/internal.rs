@@ -15,7 +15,7 @@ pub enum FlowOrigin {
     External = 0,
     /// The veth of a pod.
     Pod = 1,
-    /// The node veth.
+    /// The node veth: the veth pair through which the packets of the node's own processes are diverted.
     Node = 2,
 }
 
@@ -49,14 +49,17 @@ impl FlowOrigin {
     }
 }
 
-/// The number of host bits of the alias prefixes.
+/// The number of host bits in the IPv4 and IPv6 prefixes of the aliases, the substitute addresses
+/// through which the node's own sockets reach frontends.
 pub const ALIAS_HOST_BITS: u8 = 16;
-/// The number of aliases that may stand for one address. The first one that is free is used.
+/// The number of candidate addresses that are tried when a frontend address needs an alias (a
+/// substitute address for the node's own sockets). The first free one is used.
 pub const ALIAS_CANDIDATES: u32 = 4;
 const ALIAS_HOST_MASK: u32 = (1 << ALIAS_HOST_BITS) - 1;
 
-/// Returns the first address of the alias prefix: 247.78.0.0/16, which is reserved (RFC 1112), or
-/// 100::6e61:0/112, which is for discarding (RFC 6666). Neither appears on a wire.
+/// Returns the first address of the prefix from which frontends get their aliases (substitute
+/// addresses): 247.78.0.0/16, which is reserved (RFC 1112), or 100::6e61:0/112, which is for discarding
+/// (RFC 6666). Neither appears on a wire.
 #[inline(always)]
 pub const fn alias_prefix(family: Family) -> Addr {
     match family {
@@ -71,7 +74,8 @@ const fn address_in_alias_prefix(family: Family, host: u32) -> Addr {
     Addr::from_words([a, b, c, d | (host & ALIAS_HOST_MASK).to_be()])
 }
 
-/// Returns whether `addr` is in the alias prefix of its family.
+/// Returns whether `addr` is in the prefix that is reserved for aliases, the substitute addresses
+/// through which the node's own sockets reach frontends.
 #[inline(always)]
 pub const fn is_alias(addr: &Addr) -> bool {
     let [a, b, c, d] = addr.words();
@@ -79,15 +83,17 @@ pub const fn is_alias(addr: &Addr) -> bool {
     network.nonzero_if_different(&alias_prefix(addr.family())) == 0
 }
 
-/// Returns the alias to try for the frontend address `addr` at this attempt. Aliases are odd.
+/// Returns candidate number `attempt` for the alias (substitute address) of the frontend address
+/// `addr`. It is derived from a hash of `addr`, and its host part is always odd.
 #[inline(always)]
 pub const fn candidate_alias(addr: &Addr, attempt: u32) -> Addr {
     let host = (hash::addr_hash(addr) >> 48) as u32 + 2 * attempt;
     address_in_alias_prefix(addr.family(), host | 1)
 }
 
-/// Returns the source address of a flow through the node veth whose replies would otherwise pass no
-/// program, such as those of a pod of Cilium. This address is routed to the node veth.
+/// Returns the SNAT address for flows of the node's own processes whose replies would otherwise pass
+/// none of Naru's programs, such as flows to a pod of Cilium. The address is routed to the node veth,
+/// where the replies get reverse NAT.
 #[inline(always)]
 pub const fn node_hairpin_source(family: Family) -> Addr {
     address_in_alias_prefix(family, 2)
@@ -95,19 +101,22 @@ pub const fn node_hairpin_source(family: Family) -> Addr {
 
 /// The index of the loopback interface, in every network namespace.
 pub const LOOPBACK_IFINDEX: u32 = 1;
-/// The capacity of the `NODE_ADDRESSES` map.
+/// The capacity of the `NODE_ADDRESSES` map, which holds the node's own IP addresses.
 pub const MAX_NODE_ADDRESSES: usize = 4096;
 
-/// The MAC address of both ends of the node veth. It is locally administered.
+/// The MAC address of both ends of the veth pair on which the node's own packets are translated. It is
+/// locally administered.
 pub const NODE_VETH_MAC: [u8; 6] = [0x0a, b'n', b'a', b'r', b'u', 0];
 
-/// The interface indices of the node veth: the value of the `NODE_VETH` map, one word. Both are 0
-/// while there is none.
+/// The interface indices of the veth pair on which the packets of the node's own processes are
+/// translated: the value of the `NODE_VETH` map, one word. Both are 0 while there is none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeVeth {
-    /// The end into which the node's packets are diverted, and on which the replies arrive.
+    /// The ifindex of the end that faces the host's stack. The node's packets are diverted into it, and
+    /// the replies arrive on it.
     pub stack_end: u32,
-    /// The end that translates the packets, like the host side of a pod's veth.
+    /// The ifindex of the end whose TC programs translate the packets, like the host side of a pod's
+    /// veth.
     pub translating_end: u32,
 }
 
@@ -137,34 +146,39 @@ pub struct PodVeth {
     pub may_bypass_stack: u32,
 }
 
-/// The agent's report on which pods have the TC programs: one word of the `SETTINGS` map.
-/// Socket programs serve the other pods, such as those that start while the agent is down.
+/// Tells which pods have the TC programs on their veth: those that existed at a given time, and
+/// optionally newer ones. The agent writes it to one word of the `SETTINGS` map. Socket programs serve
+/// the other pods, such as those that start while the agent is down.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PodCoverage(pub u64);
 
 impl PodCoverage {
-    /// The report that no pod is known to have the programs.
+    /// The value which says that no pod is known to have the TC programs on its veth.
     pub const NONE: Self = Self(0);
     const ATTACHES_AT_ONCE: u64 = 1;
-    /// The age at which a report no longer vouches for new pods. The agent reports every second.
+    /// The age of the value after which new pods are no longer assumed to get the TC programs, because
+    /// the agent may have stopped. The agent renews the value every second.
     const MAX_AGE_NS: u64 = 2_000_000_000;
 
-    /// Reports that every pod that existed at `monotonic_ns` has the programs. With
-    /// `attaches_at_once`, the agent also promises them to new pods.
+    /// Creates the value which says that every pod that existed at `monotonic_ns` has the TC programs
+    /// on its veth. With `attaches_at_once`, newer pods are assumed to have them too, because the agent
+    /// attaches them at once.
     pub const fn new(monotonic_ns: u64, attaches_at_once: bool) -> Self {
         Self(monotonic_ns & !Self::ATTACHES_AT_ONCE | attaches_at_once as u64)
     }
 
-    /// Returns the report without the promise to new pods.
+    /// Returns a copy in which only the pods that existed at its timestamp count as having the TC
+    /// programs, and newer pods do not.
     #[must_use]
     pub const fn without_new_pods(self) -> Self {
         Self::new(self.0, false)
     }
 
-    /// Returns whether a pod that was first seen at `first_seen_ns` has the programs at `now_ns`.
+    /// Returns whether a pod that was first seen at `first_seen_ns` counts as having the TC programs on
+    /// its veth at `now_ns`.
     #[inline(always)]
-    pub const fn covers_pod(self, first_seen_ns: u64, now_ns: u64) -> bool {
+    pub const fn pod_has_tc_programs(self, first_seen_ns: u64, now_ns: u64) -> bool {
         first_seen_ns < self.0
             || self.0 & Self::ATTACHES_AT_ONCE != 0 && now_ns < self.0 + Self::MAX_AGE_NS
     }
@@ -200,11 +214,11 @@ mod tests {
     fn a_new_pod_is_covered_only_while_the_agent_keeps_reporting() {
         const SECOND: u64 = 1_000_000_000;
         let report = PodCoverage::new(10 * SECOND, true);
-        assert!(report.covers_pod(9 * SECOND, 100 * SECOND));
-        assert!(report.covers_pod(11 * SECOND, 11 * SECOND));
-        assert!(!report.covers_pod(11 * SECOND, 13 * SECOND));
+        assert!(report.pod_has_tc_programs(9 * SECOND, 100 * SECOND));
+        assert!(report.pod_has_tc_programs(11 * SECOND, 11 * SECOND));
+        assert!(!report.pod_has_tc_programs(11 * SECOND, 13 * SECOND));
         let at_exit = report.without_new_pods();
-        assert!(!at_exit.covers_pod(11 * SECOND, 11 * SECOND));
-        assert!(!PodCoverage::NONE.covers_pod(SECOND, SECOND));
+        assert!(!at_exit.pod_has_tc_programs(11 * SECOND, 11 * SECOND));
+        assert!(!PodCoverage::NONE.pod_has_tc_programs(SECOND, SECOND));
     }
 }

@@ -5,27 +5,31 @@ use crate::{Addr, Backend, BackendId, Port};
 /// The value of the `LOCAL_BACKENDS` map, 28 bytes. The key is the backend's address, port and
 /// protocol, laid out as a [`crate::Frontend`].
 ///
-/// The releases forward some TCP connections to a local backend without a flow entry, and store the
-/// frontend of those connections here. Such a connection gets its entry with the client's next
-/// packet. Until then, its replies need the inherited frontend, which lasts as long as the backend.
+/// Earlier releases of Naru forward some TCP connections to a local backend without a flow entry, and
+/// store the frontend of those connections here. After an upgrade, such a connection gets its entry
+/// with the client's next packet. Until then, the reverse NAT of its replies needs this inherited
+/// frontend, which is kept as long as the backend exists.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LocalBackend {
-    /// The address of the inherited frontend. Unspecified if there is none.
+    /// The address of the frontend whose connections an earlier release forwarded to this backend
+    /// without flow entries. Unspecified if there is none.
     pub inherited_addr: Addr,
-    /// The port of the inherited frontend.
+    /// The port of the frontend whose connections an earlier release forwarded without flow entries.
     pub inherited_port: Port,
-    /// 1 once the agent has found that the release has used the inherited frontend.
+    /// 1 once the agent has found that an earlier release really forwarded the stored frontend's
+    /// connections without flow entries.
     is_confirmed: u16,
     /// The backend's id.
     pub backend: BackendId,
-    /// The releases store a service index here.
+    /// Unused. Earlier releases store a service index here.
     reserved: u32,
 }
 
 impl LocalBackend {
-    /// Returns the value that follows this one, for the backend `id`. `live` is the backend that this
-    /// value names. A frontend that the release has chosen but not used is dropped.
+    /// Returns the value that replaces this one in the map, for the backend `id`. The frontend that an
+    /// earlier release stored is kept only if that release used it for connections without flow
+    /// entries. `live` is the entry in `BACKENDS` that this value refers to, which records that use.
     #[must_use]
     pub fn carried_over(self, id: BackendId, live: Option<&Backend>) -> Self {
         let was_used =

@@ -6,7 +6,8 @@ use crate::hash::bytes_hash;
 /// skip value visits every slot.
 pub const TABLE_SIZES: [u32; 4] = [1_021, 4_093, 16_381, 65_537];
 
-/// The prime sizes that a table gets only if there is no room for a larger one.
+/// The smaller prime sizes that a Maglev table gets only if there are not enough free slots for a
+/// regular size.
 const REDUCED_TABLE_SIZES: [u32; 2] = [61, 251];
 
 /// Returns all sizes that a Maglev table can have, in ascending order.

@@ -6,8 +6,8 @@ use crate::{Port, Tuple, bits::BitField, hash};
 /// interfaces, and the MTU. It is the entry of the `BACKEND_NEXT_HOPS` map (index:
 /// [`crate::BackendId::index`]).
 ///
-/// The second word carries the generation combined with the first word, so a reader detects a
-/// half-written entry by the mismatch.
+/// The second word includes a checksum of the first word and the cache generation, so a reader detects
+/// a half-written or outdated entry by the mismatch.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CachedNextHop(pub [u64; 2]);

@@ -32,9 +32,10 @@ impl OpenFlows {
         self.opened().wrapping_sub(self.closed()).cast_signed()
     }
 
-    /// Returns the entry, corrected by a scan that began when the entry was `before` and that found
-    /// `found` open flows. The scan may or may not have seen the flows that opened or closed
-    /// meanwhile, so the count moves to the nearest value that agrees with it.
+    /// Returns the counters, corrected to agree with a scan of the flow table. `before` is their value
+    /// when the scan began, and `found` the number of open flows that it saw. The scan may or may not
+    /// have seen the flows that opened or closed meanwhile, so the count moves to the nearest value
+    /// that agrees with it.
     #[must_use]
     pub fn corrected_by_scan(self, before: Self, found: u32) -> Self {
         let opened = self.opened().wrapping_sub(before.opened());

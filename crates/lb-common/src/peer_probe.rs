@@ -8,13 +8,16 @@
 //! kind (4) │ token (8) │ the sender's own MAC address (6)
 //! ```
 
-/// The source port of probes and replies. Neither is then the reverse of the other for a flow table.
+/// The UDP source port of both probes and replies. A reply's tuple is therefore not the reverse of its
+/// probe's, and no flow table takes the two for one flow.
 pub const SOURCE_PORT: u16 = 6081;
-/// The kind of a probe. Its first four bits are no IP version, so it is not taken for GUE.
+/// The first four payload bytes of a probe, which mark it as a request. They do not begin with a valid
+/// IP version, so the probe is not mistaken for GUE.
 pub const REQUEST: [u8; 4] = *b"\0n\0q";
-/// The kind of a reply. It has the same checksum as [`REQUEST`].
+/// The first four payload bytes of a reply to a probe. They have the same Internet checksum as
+/// [`REQUEST`], so turning a probe into its reply needs no checksum update.
 pub const REPLY: [u8; 4] = *b"\0q\0n";
-/// The offset of the token in the payload.
+/// The offset in a probe's UDP payload of the random token that matches a reply to its probe.
 pub const TOKEN_OFFSET: usize = 4;
 /// The offset of the sender's MAC address in the payload.
 pub const MAC_OFFSET: usize = 12;

@@ -56,7 +56,8 @@ impl FrontendMapValue {
     /// Flag: the frontend's address is also the source address of SNAT flows or of the host's own
     /// connections.
     const RECEIVES_REPLIES: BitField = Self::SERVICE.next_field(1);
-    /// A flag of the releases. It is ignored, and may be set until the agent rewrites the value.
+    /// A flag that only earlier releases of Naru use. It is ignored, and may be set until the agent
+    /// rewrites the value.
     const RESERVED: BitField = Self::RECEIVES_REPLIES.next_field(1);
     /// Flag: only clients within the service's source ranges (map `SOURCE_RANGES`) may use this
     /// frontend.
@@ -197,14 +198,14 @@ impl AddressRoles {
     pub const VIP_SNAT: Self = Self(1 << 6);
     /// A VIP to which replies of `nat` flows may return, because it has or had [`Self::VIP_SNAT`].
     pub const VIP_SNAT_REPLIES: Self = Self(1 << 7);
-    /// A VIP that is only an external IP. It may belong to a pod or another machine, so Naru
-    /// intercepts only the ports of services on it.
+    /// A VIP that a Service lists only as an external IP, and not as a load balancer address. It may
+    /// belong to a pod or another machine, so Naru intercepts only the ports of services on it.
     pub const EXTERNAL_IP: Self = Self(1 << 8);
     /// A cluster IP that is served for packets that a router sends to this node. It also has
     /// [`Self::VIP`] and [`Self::EXTERNAL_IP`], so Naru intercepts only the ports of services on it.
     pub const CLUSTER_IP: Self = Self(1 << 9);
-    /// A floating address. It also has [`Self::HOST`], but its connections may have started on
-    /// another node.
+    /// A floating address, which one node at a time has on an interface. It also has [`Self::HOST`],
+    /// but its connections may have started on another node.
     pub const FLOATING: Self = Self(1 << 10);
     /// The agent announces the address on the LAN by ARP or NDP. The BPF program ignores this flag.
     /// It is stored for the next agent process, which may have to start without a valid

@@ -1,4 +1,5 @@
-//! The single words that the agent sets while the programs run.
+//! The run-time settings of the BPF programs, one 64-bit word each, which the agent changes while they
+//! run.
 
 /// The index of a word in the `SETTINGS` map. Each agent starts with all words at zero.
 #[derive(Clone, Copy, Debug)]
@@ -10,8 +11,8 @@ pub enum Setting {
     /// Nonzero if a routing rule matches a frontend address as the source, so that replies must be
     /// routed again after reverse NAT.
     PolicyRouting,
-    /// Nonzero if frames for a previous owner need the interface's own source MAC address, because the
-    /// switch drops all others.
+    /// Nonzero if frames forwarded to a VIP's previous owner must have the interface's real source MAC
+    /// address instead of Naru's marker address, because the switch drops all others.
     OwnSourceMac,
     /// The largest TCP MSS that fits the GUE tunnel, for IPv4 and IPv6 packed into one word. Zero
     /// disables MSS clamping.

@@ -82,7 +82,8 @@ impl DatagramPeer {
         mask_if_equal((&self.backend_addr, self.backend_port), (addr, port))
     }
 
-    /// Makes the entry unused if `mask` has all bits set, and keeps it if `mask` is 0.
+    /// Marks the entry as unused, without branching, if `mask` has all bits set, and keeps it if `mask`
+    /// is 0.
     #[inline(always)]
     fn clear_by_mask(&mut self, mask: u32) {
         for port in [&mut self.frontend.port, &mut self.backend_port] {
@@ -110,10 +111,11 @@ pub struct DatagramPeers {
 }
 
 impl DatagramPeers {
-    /// The number of entries. A new one replaces the oldest.
+    /// The number of frontends that are remembered for one socket. A new one replaces the oldest.
     pub const LEN: usize = 8;
 
-    /// Returns the ID of a frontend's backend, or [`BackendId::NONE`].
+    /// Returns the ID of the backend to which the socket's datagrams for the frontend `addr` and `port`
+    /// go, or [`BackendId::NONE`] if there is no entry.
     #[inline(always)]
     pub fn find_backend_of(&self, addr: &Addr, port: Port) -> BackendId {
         let entries = self.entries.iter();
@@ -121,14 +123,16 @@ impl DatagramPeers {
         BackendId(ids.fold(BackendId::NONE.0, |found, id| found | id))
     }
 
-    /// Returns the entry of a backend.
+    /// Returns the entry whose backend has this address and port. It names the frontend that the socket
+    /// has used.
     #[inline(always)]
     pub fn find_by_backend(&self, addr: &Addr, port: Port) -> Option<&DatagramPeer> {
         let mut entries = self.entries.iter();
         entries.find(|entry| entry.match_backend(addr, port) != 0)
     }
 
-    /// Removes the entry of a backend, whose replies then keep their source.
+    /// Removes the entry whose backend has this address and port. The application then sees that
+    /// backend's replies with their real source instead of the frontend.
     #[inline(always)]
     pub fn remove_backend(&mut self, addr: &Addr, port: Port) {
         for entry in &mut self.entries {

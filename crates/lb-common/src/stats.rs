@@ -112,7 +112,8 @@ impl CounterId {
         self.0 >> 1
     }
 
-    /// Returns the key of the entry in `CPU_TRAFFIC` that this counter can own.
+    /// Returns the index of the one entry in the per-CPU map `CPU_TRAFFIC` that this counter may be
+    /// assigned. Several counters compete for each entry.
     #[inline(always)]
     pub const fn per_cpu_index(self) -> u32 {
         self.0 % Self::PER_CPU_LEN as u32
@@ -127,7 +128,8 @@ impl CounterId {
 
 const _: () = assert!(config::MAX_SERVICES <= config::MAX_BACKENDS);
 
-/// The counter whose counts an entry of `CPU_TRAFFIC` holds: an element of `TRAFFIC_OWNERS`.
+/// Identifies the service or backend that currently counts its traffic in an entry of the per-CPU map
+/// `CPU_TRAFFIC`: an element of `TRAFFIC_OWNERS`.
 ///
 /// Bits 0–31 hold the owner's ID divided by [`CounterId::PER_CPU_LEN`]. Bit 63 is set while the
 /// entry is closed for a handover, and bits 32–62 then name the successor in the same way. A closed
@@ -139,19 +141,22 @@ pub struct CounterOwner(pub u64);
 impl CounterOwner {
     const CLOSED: u64 = 1 << 63;
 
-    /// Returns the ID of the owner of the entry at `per_cpu_index`, also while it is closed.
+    /// Returns the ID of the service or backend whose counts the `CPU_TRAFFIC` entry at `per_cpu_index`
+    /// holds, even while the entry is being handed over to another.
     pub const fn counter_id(self, per_cpu_index: u32) -> CounterId {
         let first_id = (self.0 as u32).wrapping_mul(CounterId::PER_CPU_LEN as u32);
         CounterId(first_id | per_cpu_index)
     }
 
-    /// Returns the value that closes the entry and names its next owner.
+    /// Returns the value that stops the programs from counting in the per-CPU entry, and records
+    /// `successor` as the counter that will use it next.
     #[must_use]
     pub const fn closed_for_handover_to(self, successor: CounterId) -> Self {
         Self(Self::CLOSED | successor.as_owner().0 << 32 | self.0 as u32 as u64)
     }
 
-    /// Returns the value that opens a closed entry for its next owner, or `None` if it is open.
+    /// Returns the value that completes a handover of the per-CPU entry, so that the programs count in
+    /// it for its next owner. Returns `None` if no handover is in progress.
     pub const fn successor(self) -> Option<Self> {
         match self.0 & Self::CLOSED {
             0 => None,

@@ -52,7 +52,7 @@ impl HalfOpenGrowth {
 pub struct SynKey {
     /// The index of the SYN's bucket.
     pub bucket: u32,
-    /// A value that fits a field of the bucket and is not 0, which marks an empty field.
+    /// A 9-bit hash of the SYN. It is never 0, which marks an empty field of the bucket.
     fingerprint: u64,
 }
 
@@ -82,7 +82,7 @@ impl DroppedSyns {
     const FIELD_BITS: u32 = 9;
     const FIELD_MAX: u32 = (1 << Self::FIELD_BITS) - 1;
     const ALL_FIELDS: u64 = u64::MAX >> (u64::BITS % Self::FIELD_BITS);
-    /// The lowest bit of each field.
+    /// A mask with the lowest bit of each of the seven fingerprint fields set.
     const LOW_BITS: u64 = Self::ALL_FIELDS / Self::FIELD_MAX as u64;
 
     /// Returns whether the bucket holds the fingerprint of `key`.

@@ -94,8 +94,8 @@ pub enum PeerAsn {
     External,
 }
 
-/// The maximum size of a Maglev table where Maglev is only the default of BGP, and so applies to
-/// many services.
+/// The maximum Maglev table size for a service that uses Maglev only because that is the default for
+/// services advertised by BGP. It is small because that default applies to many services.
 const BGP_MAGLEV_SLOTS: u32 = 4_093;
 
 impl DesiredState {

@@ -61,8 +61,8 @@ impl FloatingGroup {
         self.addresses.iter().map(|entry| entry.address.addr())
     }
 
-    /// Returns the priority of `this_node`, which has read the configuration. Its own name goes
-    /// before a shorter or longer form.
+    /// Returns the configured priority of `this_node`, the node that has read the configuration. An
+    /// exact match of its name takes precedence over a match with the domain added or removed.
     pub fn priority_of(&self, this_node: &str) -> u32 {
         match &self.priority {
             FloatingPriority::ThisNode(priority) => *priority,
@@ -75,8 +75,8 @@ impl FloatingGroup {
         }
     }
 
-    /// Returns a name in the priorities that may be meant for `this_node`: this node is not listed,
-    /// and the name is that of none of the `other_nodes`.
+    /// Finds a node name in the priorities that may be a misspelling of `this_node`. Returns one only
+    /// if `this_node` is not listed, and the name matches none of the `other_nodes` either.
     pub fn find_unmatched_name(&self, this_node: &str, other_nodes: &[&str]) -> Option<&String> {
         let FloatingPriority::ByNode(priorities) = &self.priority else {
             return None;

@@ -87,8 +87,9 @@ impl Frontend {
         self.last_port.is_some()
     }
 
-    /// Returns the lowest and the highest single port that this frontend covers, for a search in an
-    /// ordered collection. Ports of other protocols sort between them.
+    /// Returns the range from the single-port frontend at this frontend's first port to that at its
+    /// last port, for a range query in an ordered collection. Frontends of other protocols also sort
+    /// into that range.
     pub fn single_port_bounds(&self) -> RangeInclusive<Self> {
         let (first, last) = self.ports().numbers().into_inner();
         let at_port = |port| Self::new(SocketAddr::new(self.addr.ip(), port), self.protocol);
@@ -151,8 +152,9 @@ impl FrontendPorts {
             && (self.numbers().contains(&other.first) || other.numbers().contains(&self.first))
     }
 
-    /// Returns whether the two cannot be on one address, because neither takes precedence on their
-    /// common ports.
+    /// Returns whether the two cannot be served on the same address: they overlap, and both are single
+    /// ports or both are ranges. A single port within a range is no conflict, because it takes
+    /// precedence.
     pub fn conflicts_with(self, other: Self) -> bool {
         self.last.is_some() == other.last.is_some() && self.overlaps(other)
     }

@@ -19,14 +19,15 @@ pub struct HealthCheck {
     pub rise: u32,
     /// The number of consecutive failed checks that make an endpoint unhealthy.
     pub fall: u32,
-    /// Whether the connections of an endpoint are reset once it is unhealthy and another endpoint
-    /// passes. `None` if the user has not chosen, which means no unless [`crate::ServiceDefaults`]
-    /// says otherwise.
+    /// Whether the connections of an endpoint are reset once it is unhealthy and another endpoint is
+    /// healthy. `None` if the user has not chosen; they are then not reset, unless
+    /// [`crate::ServiceDefaults`] says otherwise.
     pub close_connections: Option<bool>,
 }
 
 impl HealthCheck {
-    /// Returns whether both checks ask the same question, so that a result of one holds for the other.
+    /// Returns whether both checks send the same probe to the same address and port, so that a result
+    /// of one holds for the other.
     pub fn has_same_probe(&self, other: &Self) -> bool {
         (&self.probe, self.address, self.port) == (&other.probe, other.address, other.port)
     }
@@ -56,7 +57,7 @@ pub struct HttpProbe {
     /// The name for the `Host` header, for SNI and for verifying the certificate. `None` means the
     /// endpoint's address.
     pub server_name: Option<String>,
-    /// The response statuses that pass.
+    /// The HTTP status codes that count as a successful check.
     pub statuses: Vec<RangeInclusive<u16>>,
     /// The text that the response body must contain.
     pub body: Option<String>,
@@ -118,12 +119,13 @@ pub struct DnsRecordType {
 pub struct CommandProbe {
     /// The absolute path of the program.
     pub program: PathBuf,
-    /// The arguments, in which `$(NAME)` stands for one of the two variables.
+    /// The arguments, in which `$(NAME)` expands to the checked address or port if `NAME` is
+    /// `NARU_BACKEND_ADDRESS` or `NARU_BACKEND_PORT`.
     pub arguments: Vec<String>,
 }
 
 impl HttpProbe {
-    /// The statuses that pass unless the check lists others.
+    /// The HTTP status codes that count as success unless the check lists others.
     pub const DEFAULT_STATUSES: RangeInclusive<u16> = 200..=399;
 
     /// Creates a plain HTTP check of `path` that expects the default statuses and any body.

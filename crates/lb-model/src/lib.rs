@@ -180,7 +180,7 @@ impl DesiredState {
 #[serde(transparent)]
 pub struct ServiceName(pub String);
 
-/// The start of the names of services that do not come from Kubernetes.
+/// The prefix of the names of services that do not come from Kubernetes, and so have no namespace.
 const NO_NAMESPACE: &str = "-/";
 
 impl ServiceName {
@@ -229,7 +229,8 @@ pub struct NodeFacts {
     /// VIPs advertised by BGP. Their endpoints are reached by NAT, unless the service sets mode
     /// `dsr` explicitly.
     pub peers_without_dsr_for_bgp_vips: BTreeSet<String>,
-    /// The names of the nodes that do not answer peer probes. Their endpoints are reached by NAT.
+    /// The names of the nodes that do not answer the probes that test the DSR path to them. Their
+    /// endpoints are reached by NAT.
     pub peers_without_dsr_path: BTreeSet<String>,
     /// The interfaces that Naru is attached to, by index.
     pub devices: BTreeMap<u32, DeviceFacts>,

@@ -8,7 +8,8 @@ pub const MAX_FRONTENDS_PER_SERVICE: usize = 1 << 13;
 pub const MAX_BACKENDS_PER_SERVICE: usize = 1 << 15;
 /// Maximum number of source ranges of one Service, summed over its ports.
 pub const MAX_SOURCE_RANGES_PER_SERVICE: usize = 1 << 14;
-/// Maximum number of slots in all tables of one Service. Beyond it, the tables get smaller.
+/// Maximum number of slots in the Maglev and round-robin tables of all ports of one Service. A Service
+/// that would need more gets smaller tables.
 pub const MAX_SLOTS_PER_SERVICE: usize = 8 * maglev::DEFAULT_SLOTS as usize;
 
 /// The size of a Service or Gateway with all its ports. A source computes it before it builds the

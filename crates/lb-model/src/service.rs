@@ -29,8 +29,8 @@ pub struct Service {
     pub external_ip_frontends: BTreeSet<Frontend>,
     /// The external IPs that another load balancer has assigned to the service.
     pub foreign_load_balancer_ips: BTreeSet<IpAddr>,
-    /// The load balancer addresses and external IPs at which kube-proxy serves the node's processes and
-    /// its pods in the way that Naru would.
+    /// The load balancer addresses and external IPs that Naru does not translate for the node's
+    /// processes and pods, because kube-proxy already serves them in the way that Naru would.
     pub ips_left_to_kube_proxy: BTreeSet<IpAddr>,
     /// Frontends on cluster IPs, which the node's processes and its pods can reach.
     pub cluster_ip_frontends: BTreeSet<Frontend>,
@@ -52,9 +52,9 @@ pub struct Service {
     /// applies only to nodes in [`NodeFacts::on_link_peer_addresses`] or
     /// [`NodeFacts::tunnel_addresses_by_peer`].
     pub remote_forwarding_mode: ForwardingMode,
-    /// Whether the endpoints without a node are plain servers, which see the client's address. They
-    /// are reached by direct routing if [`Self::remote_forwarding_mode`] is DSR. Otherwise this node
-    /// is their gateway, and translates only the destination.
+    /// Whether the endpoints without a node are plain servers: machines that run no Naru and see the
+    /// client's address. They are reached by direct routing if [`Self::remote_forwarding_mode`] is DSR.
+    /// Otherwise this node is their gateway, and translates only the destination.
     pub has_plain_servers: bool,
     /// The source address of `nat` flows to [`Self::frontends`]. `None` if the user has not chosen
     /// one, which means the node's address unless [`ServiceDefaults`] says otherwise.
@@ -70,8 +70,8 @@ pub struct Service {
     /// The session affinity timeout: how long an idle client stays bound to its backend. `None`
     /// disables session affinity.
     pub affinity_timeout: Option<Duration>,
-    /// The name that all ports have in common whose clients stay with one server across the ports.
-    /// It applies only with [`Self::affinity_timeout`].
+    /// The name of the group of ports that share a session affinity: a client reaches the same server
+    /// on all ports with this name. It applies only with [`Self::affinity_timeout`].
     pub affinity_group: Option<String>,
     /// The client networks that may use [`Self::frontends`] and
     /// [`Self::foreign_load_balancer_ips`], sorted. Empty allows all clients.
@@ -306,12 +306,14 @@ impl Service {
             .any(|&ip| self.endpoints_at(ip).next().is_some())
     }
 
-    /// Whether `endpoint` is a plain server, unless it is on this node.
+    /// Whether `endpoint` is configured as a plain server: a machine that runs no Naru and sees the
+    /// client's address. The caller must still exclude endpoints that are on this node.
     pub fn is_plain_server(&self, endpoint: &Endpoint) -> bool {
         self.has_plain_servers && endpoint.node.is_none()
     }
 
-    /// Whether the service is in mode `direct`.
+    /// Whether the service is in mode `direct`: direct server return to servers that run no Naru and
+    /// have the VIP themselves.
     pub fn uses_direct_routing(&self) -> bool {
         self.has_plain_servers && self.remote_forwarding_mode == ForwardingMode::Dsr
     }

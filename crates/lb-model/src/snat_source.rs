@@ -10,9 +10,10 @@ use lb_common::ForwardingMode;
 use super::{DesiredState, Endpoint, Service, SnatSourceKind};
 
 impl DesiredState {
-    /// Returns the floating addresses that a service wants as its SNAT source although a `nat` backend
-    /// behind them is on a node, each with such a backend. When that node takes the address, its stack
-    /// drops the packets that have the address as their source.
+    /// Returns the floating addresses that a service wants as its SNAT address but cannot use, each
+    /// with a backend that prevents it: a backend in mode `nat` that runs on a node. When that node
+    /// takes over the address, its stack drops the incoming packets that have the address as their
+    /// source.
     ///
     /// `is_on_node` recognizes the backends on nodes that the configuration does not show as such.
     pub fn find_unusable_snat_sources(

@@ -17,10 +17,12 @@ use crate::{
     },
 };
 
-/// Returns whether the samples need a packet of a flow that has no entry. Segments after the SYN matter
-/// only for a plain server, because any other backend's own node samples them.
+/// Returns whether a packet of a flow without a flow entry must take the slow path for the sampling of
+/// connection attempts: it would start a sample, or may be a sampled connection's SYN or first data.
+/// Segments after the SYN matter only if the backend runs no Naru, because any other backend's own node
+/// samples them.
 #[inline(always)]
-pub fn is_stateless_packet_wanted(
+pub fn must_sample_stateless_packet(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     backend: &Backend,
@@ -37,16 +39,18 @@ pub fn is_stateless_packet_wanted(
         })
 }
 
-/// Returns whether a TCP segment may repeat the first data of a sample.
+/// Returns whether a TCP segment has the sequence number of a sampled connection's first data, so that
+/// it may be a retransmission that the slow path must count.
 #[inline(always)]
-pub fn is_segment_wanted(ctx: Context<'_>, packet: &FastPathPacket, backend: BackendId) -> bool {
+pub fn may_repeat_sampled_data(ctx: Context<'_>, packet: &FastPathPacket, backend: BackendId) -> bool {
     find_sample(backend, packet.tuple.src_port).is_some_and(|sample| {
         sample.first_data_sequence_number == read_sequence_number(ctx, packet.l4_offset)
     })
 }
 
-/// Starts a sample with a client's packet, or counts the packet as a repeat. `stats` names its
-/// service and backend.
+/// Records a client's first packet as a sampled connection attempt if a sample is due, or counts the
+/// packet as a retransmission if its connection is already sampled. `stats` names its service and
+/// backend.
 #[inline(always)]
 pub fn sample_packet(
     ctx: Context<'_>,
@@ -79,7 +83,7 @@ pub fn sample_packet(
         return;
     }
     let now = read_clock();
-    if is_start && try_claim_slot(sample, stats.backend, now) {
+    if is_start && try_reserve_sample(sample, stats.backend, now) {
         *sample = AttemptSample {
             tuple: headers.tuple.copy_by_words(),
             service: stats.service_index,
@@ -93,22 +97,24 @@ pub fn sample_packet(
             is_from_socket: 0,
         };
     } else if is_sampled {
-        sample.count_repeat(is_syn, now);
+        sample.count_retransmission_if_late(is_syn, now);
     }
 }
 
-/// Returns the time in the unit of the samples.
+/// Returns the monotonic time in units of 2²⁰ ns (about a millisecond), as the sampled connection
+/// attempts store it.
 #[inline(always)]
 pub fn read_clock() -> u32 {
     // SAFETY: the helper takes no arguments.
     (unsafe { bpf_ktime_get_coarse_ns() } >> TIME_UNIT_BITS) as u32
 }
 
-/// Returns whether a new attempt may replace `sample`. If so, the backend's next sample must wait.
+/// Returns whether a new connection attempt may overwrite `sample`: that sample has expired, and the
+/// backend is due for another. If so, records `now` as the time of the backend's latest sample.
 #[inline(always)]
-pub fn try_claim_slot(sample: &AttemptSample, backend: BackendId, now: u32) -> bool {
+pub fn try_reserve_sample(sample: &AttemptSample, backend: BackendId, now: u32) -> bool {
     let is_free = is_sample_due(backend, now) && sample.has_expired(now);
-    if is_free && let Some(time) = block::element_ptr(&SAMPLE_TIMES, attempt::select_row(backend)) {
+    if is_free && let Some(time) = block::element_ptr(&SAMPLE_TIMES, attempt::sample_row_index(backend)) {
         // SAFETY: the pointer is to one word of a map value. CPUs that race take a sample each.
         unsafe { time.write_volatile(now) };
     }
@@ -117,14 +123,15 @@ pub fn try_claim_slot(sample: &AttemptSample, backend: BackendId, now: u32) -> b
 
 #[inline(always)]
 fn is_sample_due(backend: BackendId, now: u32) -> bool {
-    block::read_element(&SAMPLE_TIMES, attempt::select_row(backend))
+    block::read_element(&SAMPLE_TIMES, attempt::sample_row_index(backend))
         .is_some_and(|latest| now.wrapping_sub(latest) >= attempt::SAMPLE_INTERVAL)
 }
 
-/// Returns the slot for a client's attempt, which may hold the sample of another.
+/// Returns the entry in `ATTEMPTS` to which this backend and client port map. It may hold the sample of
+/// another connection attempt.
 #[inline(always)]
 pub fn find_sample(backend: BackendId, client_port: Port) -> Option<&'static mut AttemptSample> {
-    let row = ATTEMPTS.get_ptr_mut(attempt::select_row(backend))?;
+    let row = ATTEMPTS.get_ptr_mut(attempt::sample_row_index(backend))?;
     // SAFETY: the pointer is to a map value, and any bit pattern is valid. CPUs that race for a slot
     // leave a sample that matches no flow, which the agent ignores.
     unsafe { &mut *row }.get_mut(attempt::select_slot(client_port))

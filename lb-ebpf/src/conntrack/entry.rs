@@ -27,16 +27,17 @@ use crate::{
 /// Looks up the flow entry and tuples for a client's packet. The flow may be expired or closed.
 #[inline(always)]
 pub fn find_flow_entry(client: &Tuple) -> Option<(TableEntrySnapshot, &'static FlowTuples)> {
-    find_flow_entry_with(client, Prefetch::BothBuckets)
+    find_flow_entry_with_prefetch(client, Prefetch::BothBuckets)
 }
 
-/// Looks up a flow as [`find_flow_entry`] does, with the given prefetch.
+/// Looks up the flow entry and tuples for a client's packet. `prefetch` selects whether both candidate
+/// buckets are loaded into the CPU cache at once. The flow may be expired or closed.
 #[inline(always)]
-pub fn find_flow_entry_with(
+pub fn find_flow_entry_with_prefetch(
     client: &Tuple,
     prefetch: Prefetch,
 ) -> Option<(TableEntrySnapshot, &'static FlowTuples)> {
-    let found = table::find_entry_with(&FLOWS, &table::flow_key(client), prefetch)?;
+    let found = table::find_entry_with_prefetch(&FLOWS, &table::flow_key(client), prefetch)?;
     let tuples = flow_tuples_at(found.index)?;
     tuples
         .original
@@ -57,18 +58,19 @@ pub struct ReverseNatMatch {
 /// Looks up the tuple of a backend's reply in `REPLIES`.
 #[inline(always)]
 pub fn find_reply_entry(tuple: &Tuple) -> Option<ReverseNatMatch> {
-    find_reply_entry_with(tuple, Prefetch::BothBuckets)
+    find_reply_entry_with_prefetch(tuple, Prefetch::BothBuckets)
 }
 
-/// Looks up a reply as [`find_reply_entry`] does, with the given prefetch.
+/// Looks up the tuple of a backend's reply in `REPLIES`. `prefetch` selects whether both candidate
+/// buckets are loaded into the CPU cache at once.
 #[inline(always)]
-pub fn find_reply_entry_with(tuple: &Tuple, prefetch: Prefetch) -> Option<ReverseNatMatch> {
+pub fn find_reply_entry_with_prefetch(tuple: &Tuple, prefetch: Prefetch) -> Option<ReverseNatMatch> {
     let key = table::reply_key(tuple);
     prefetch_likely_reply_data(&key, key.first_bucket);
     if prefetch == Prefetch::BothBuckets {
         prefetch_likely_reply_data(&key, key.second_bucket);
     }
-    let found = table::find_entry_with(&REPLIES, &key, prefetch)?;
+    let found = table::find_entry_with_prefetch(&REPLIES, &key, prefetch)?;
     // SAFETY: a map value outlives the program run. Another CPU may overwrite it when the entry is
     // reused, so readers check the entry again afterwards.
     let reply = unsafe { &*reply_data_ptr(found.index)? };
@@ -240,7 +242,7 @@ pub fn is_reply_tuple_available(
         (1 - evictable) | (1 - (word >> 63)) & (word >> PackedTableEntry::FINGERPRINT_SHIFT);
     if !is_same_client & (in_use & 1 != 0) {
         let both_fins = FlowState(FlowState::CLIENT_FIN.0 | FlowState::BACKEND_FIN.0);
-        scratch.port_search.closed_flows_met +=
+        scratch.port_search.ports_held_by_closed_flows +=
             u32::from(FlowState(word as u8).contains(both_fins));
         return false;
     }

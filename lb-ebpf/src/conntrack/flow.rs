@@ -59,7 +59,8 @@ pub enum FlowLookup {
     BackendGone,
     /// The flow started on the node that previously owned the VIP.
     PreviousOwner,
-    /// The flow's entry names the node that serves it. Its address is in [`Scratch::route_dst`].
+    /// Another node serves the flow, and the flow's entry has that node's address. The address is
+    /// stored in [`Scratch::route_dst`].
     OtherNode,
     /// The flow has no entry, or its entry is no longer valid.
     NotFound,
@@ -68,15 +69,16 @@ pub enum FlowLookup {
 /// Returns whether connections to `vip` that this node does not know must not be reset at tick
 /// `now`, because another node may still serve them.
 #[inline(always)]
-pub fn are_resets_held(vip: &Addr, now: u32) -> bool {
+pub fn are_resets_suppressed(vip: &Addr, now: u32) -> bool {
     // SAFETY: the value is one word, so it cannot be torn.
     let last_tick = unsafe { RESET_HOLDS.get(vip) };
     last_tick.is_some_and(|last_tick| !flow::has_expired(*last_tick, now))
         || has_agent_just_stopped()
 }
 
-/// Returns whether the announce lease has expired recently. VIPs move then, and no agent is there to
-/// hold their resets. A deadline of 0 means that the node has no lease.
+/// Returns whether the agent has stopped renewing `ARP_DEADLINE`, and the deadline has passed within
+/// the last 30 s. VIPs move to other nodes then, and no agent is there to suppress the resets of their
+/// unknown connections. A deadline of 0 means that none is set.
 #[inline(always)]
 fn has_agent_just_stopped() -> bool {
     const HOLD_NS: u64 = 30_000_000_000;
@@ -408,7 +410,8 @@ pub fn lookup_reply_flow(
     refresh_flow_of_reply(&reply_entry, headers, now, translated)
 }
 
-/// Refreshes the flow of a reply that has matched `reply_entry`, as [`lookup_reply_flow`] does.
+/// Updates the state and idle timeout of the flow whose reply has matched `reply_entry`, and stores the
+/// tuple after reverse NAT in `translated`. Returns the service index and backend for the counters.
 #[inline(always)]
 pub fn refresh_flow_of_reply(
     reply_entry: &entry::ReverseNatMatch,

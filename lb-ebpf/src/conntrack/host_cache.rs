@@ -18,34 +18,36 @@ use crate::{
     support::block,
 };
 
-/// The kinds of packet that an entry lets pass. They are its lowest bits, below the key.
+/// The kinds of packet of a connection that a cache entry lets pass TC unchanged. Each is a flag in the
+/// entry's lowest bits, below the hash.
 #[derive(Clone, Copy)]
-pub enum Passage {
+pub enum PassKind {
     /// Outgoing packets.
     Outbound = 1,
     /// Incoming packets, with the verdict `not_ours`.
     Inbound = 2,
     /// Incoming packets to an address that also has frontends, with the verdict `host_port`.
-    InboundBesideFrontends = 4,
+    InboundToFrontendAddress = 4,
     /// Packets with this tuple that a pod sends.
     FromPod = 8,
     /// Packets with this tuple that enter a pod.
     ToPod = 16,
 }
 
-const PASSAGE_BITS: u64 = 31;
+const PASS_KIND_BITS: u64 = 31;
 
-/// The place of one connection in the cache.
+/// A pointer to the cache entry to which a connection hashes, and the key that the entry has if it
+/// describes that connection.
 pub struct CacheSlot {
     entry: *mut u64,
-    /// The hash of the connection, the tick and the agent's epoch, without [`PASSAGE_BITS`].
+    /// The hash of the connection, the tick and the agent's epoch, without [`PASS_KIND_BITS`].
     key: u64,
 }
 
-/// Returns whether a packet is of the one kind that the cache covers: any UDP datagram, or a TCP
+/// Returns whether a packet is of a kind that the cache may let pass: any UDP datagram, or a TCP
 /// segment with ACK that neither opens nor closes its connection.
 #[inline(always)]
-pub const fn covers_packet(protocol: u8, tcp_flags: u8) -> bool {
+pub const fn is_cacheable_packet(protocol: u8, tcp_flags: u8) -> bool {
     protocol == Protocol::Udp as u8
         || tcp_flags & tcp_flag::ACK != 0 && !tcp_flag::changes_tcp_state(tcp_flags)
 }
@@ -63,45 +65,48 @@ impl CacheSlot {
             hash::reduce_to_range(hash, HOST_CACHE_LEN as u32),
         )?;
         let generation = read_setting(Setting::NextHopEpoch) << 32 | u64::from(now);
-        let key = hash::hash_with_word(hash, generation) & !PASSAGE_BITS;
+        let key = hash::hash_with_word(hash, generation) & !PASS_KIND_BITS;
         Some(Self { entry, key })
     }
 
-    /// Returns whether the connection's packets of this kind may pass.
+    /// Returns whether the cache entry lets the connection's packets of this kind pass TC without
+    /// further lookups.
     #[inline(always)]
-    pub fn allows(&self, passage: Passage) -> bool {
-        self.read_passages() & passage as u64 != 0
+    pub fn allows(&self, pass_kind: PassKind) -> bool {
+        self.read_pass_kinds() & pass_kind as u64 != 0
     }
 
-    /// Returns the verdict with which the connection's incoming packets may pass, if they may.
+    /// Returns the verdict to count if the cache entry lets the connection's incoming packets pass
+    /// unchanged, and otherwise `None`.
     #[inline(always)]
     pub fn find_inbound_verdict(&self) -> Option<Verdict> {
-        let passages = self.read_passages();
-        if passages & Passage::Inbound as u64 != 0 {
+        let pass_kinds = self.read_pass_kinds();
+        if pass_kinds & PassKind::Inbound as u64 != 0 {
             return Some(Verdict::NotOurs);
         }
-        (passages & Passage::InboundBesideFrontends as u64 != 0).then_some(Verdict::HostPort)
+        (pass_kinds & PassKind::InboundToFrontendAddress as u64 != 0).then_some(Verdict::HostPort)
     }
 
-    /// Adds a passage for the connection, and evicts any other connection.
+    /// Records that the connection's packets of this kind may pass TC without further lookups. Evicts
+    /// any other connection from the cache entry.
     #[inline(always)]
-    pub fn allow(&self, passage: Passage) {
-        self.write(self.key | self.read_passages() | passage as u64);
+    pub fn allow(&self, pass_kind: PassKind) {
+        self.write(self.key | self.read_pass_kinds() | pass_kind as u64);
     }
 
-    /// Sends the connection's next packets to the slow path.
+    /// Removes the connection from the cache, so that its next packets take the slow path.
     #[inline(always)]
     pub fn clear(&self) {
-        if self.read_passages() != 0 {
+        if self.read_pass_kinds() != 0 {
             self.write(0);
         }
     }
 
     #[inline(always)]
-    fn read_passages(&self) -> u64 {
+    fn read_pass_kinds(&self) -> u64 {
         // SAFETY: the pointer is to one word of a map value.
         let difference = unsafe { self.entry.read_volatile() } ^ self.key;
-        if difference <= PASSAGE_BITS {
+        if difference <= PASS_KIND_BITS {
             difference
         } else {
             0
@@ -116,12 +121,13 @@ impl CacheSlot {
     }
 }
 
-/// Records what the slow path has done with a packet of the connection that receives on `inbound`:
-/// `passage` if the next such packet needs nothing, or `None` if this one has changed something.
+/// Updates the cache after the slow path has handled a packet of the connection that receives on the
+/// tuple `inbound`. `Some` lets further packets of that kind pass without lookups. `None` removes the
+/// connection from the cache, because this packet has changed some state.
 #[inline(always)]
-pub fn record_packet(inbound: &Tuple, now: u32, passage: Option<Passage>) {
-    match (CacheSlot::locate(inbound, now), passage) {
-        (Some(slot), Some(passage)) => slot.allow(passage),
+pub fn record_packet(inbound: &Tuple, now: u32, pass_kind: Option<PassKind>) {
+    match (CacheSlot::locate(inbound, now), pass_kind) {
+        (Some(slot), Some(pass_kind)) => slot.allow(pass_kind),
         (Some(slot), None) => slot.clear(),
         (None, _) => {}
     }

@@ -12,7 +12,7 @@ use lb_common::{
 use crate::{
     conntrack::{
         entry::{self, EvictPolicy},
-        host_cache::{self, Passage},
+        host_cache::{self, PassKind},
     },
     maps::{
         ADDRESSES, ADOPTIONS, FRONTENDS, HOST_FLOWS, HOST_PORTS, SERVES_API_SERVER, is_dry_run,
@@ -125,11 +125,11 @@ pub fn track_outbound_host_packet(
         }
         None => is_tcp,
     };
-    let is_cached = needs_nothing && host_cache::covers_packet(tuple.protocol, flags);
+    let is_cached = needs_nothing && host_cache::is_cacheable_packet(tuple.protocol, flags);
     host_cache::record_packet(
         &tuple.reversed(),
         now,
-        is_cached.then_some(Passage::Outbound),
+        is_cached.then_some(PassKind::Outbound),
     );
     match found {
         // A SYN must reserve its port again, because a `nat` flow may have taken it in the
@@ -238,19 +238,19 @@ pub fn try_evict_host_flow(inbound: &Tuple, now: u32, evict_policy: u32) -> bool
 /// updates that connection's state. Returns the rewrite to apply (`Ok`) or the verdict for passing
 /// it on (`Err`). Returns `None` if normal processing continues.
 ///
-/// `passage` is given if nothing else would keep the packet from the host. It is cached unless the
+/// `pass_kind` is given if nothing else would keep the packet from the host. It is cached unless the
 /// packet changes something here.
 #[inline(always)]
 pub fn track_inbound_host_packet(
     ctx: Context<'_>,
     headers: &Headers,
-    (to_frontend, passage): (bool, Option<Passage>),
+    (to_frontend, pass_kind): (bool, Option<PassKind>),
     scratch: &mut Scratch,
 ) -> Option<Result<PacketPlan, Verdict>> {
     let (tuple, now) = (&headers.tuple, scratch.classification.arrival_time_ticks);
     let Some(found) = lookup_host_flow(tuple, now) else {
-        if passage.is_some() {
-            host_cache::record_packet(tuple, now, passage);
+        if pass_kind.is_some() {
+            host_cache::record_packet(tuple, now, pass_kind);
         }
         return None;
     };
@@ -269,7 +269,7 @@ pub fn track_inbound_host_packet(
         let has_changed =
             found.replace_if_unchanged(found.flow.after_inbound(flags, headers.is_tcp(), now));
         let needs_nothing = !has_changed && found.flow.local_port_before_nat() == tuple.dst_port;
-        host_cache::record_packet(tuple, now, passage.filter(|_| needs_nothing));
+        host_cache::record_packet(tuple, now, pass_kind.filter(|_| needs_nothing));
     }
     if found.flow.local_port_before_nat() == tuple.dst_port {
         return to_frontend.then_some(Err(Verdict::NotOurs));

@@ -32,8 +32,8 @@ pub fn find_receiving_socket(ctx: *mut c_void, inbound: &Tuple) -> Option<Receiv
     })
 }
 
-/// Calls `inspect` with the socket that [`find_receiving_socket`] describes. The pointer is valid only
-/// during that call.
+/// Looks up the socket that would receive a packet with the tuple `inbound`, and calls `inspect` with
+/// it. The pointer is valid only during that call.
 #[inline(always)]
 pub fn inspect_receiving_socket<T>(
     ctx: *mut c_void,

@@ -4,10 +4,10 @@ use lb_common::{Frontend, LocalBackend, Port, Tuple};
 
 use crate::maps::{BACKENDS, LOCAL_BACKENDS, POD_IP_FLOWS};
 
-/// Looks up the local backend that is the source of `reply`: the one with its port, or else that of
-/// a port range.
+/// Looks up the local backend that has sent `reply`, by its source address and port. If no backend has
+/// that port, returns the backend at that address that serves a port range.
 #[inline(always)]
-pub fn lookup_source(reply: &Tuple) -> Option<&'static LocalBackend> {
+pub fn lookup_by_reply_source(reply: &Tuple) -> Option<&'static LocalBackend> {
     let mut key = Frontend::new(reply.src, reply.src_port, reply.protocol);
     // SAFETY: entries are replaced atomically, never modified in place.
     if let Some(backend) = unsafe { LOCAL_BACKENDS.get(&key) } {
@@ -26,7 +26,8 @@ pub fn serves_port_range(backend: &LocalBackend) -> bool {
 }
 
 /// Returns whether a `reply` without a flow entry belongs to a connection that an earlier release
-/// forwarded to `backend` from its inherited frontend.
+/// forwarded to `backend` without one. Its reverse NAT then uses the frontend that is stored in
+/// `backend`.
 #[inline(always)]
 pub fn is_inherited_connection(backend: &LocalBackend, reply: &Tuple) -> bool {
     // SAFETY: the value is not read.

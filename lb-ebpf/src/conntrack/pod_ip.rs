@@ -19,7 +19,7 @@ pub fn track_direct_packet_to_pod(headers: &Headers, now: u32, scratch: &mut Scr
     }
     scratch.reply_tuple = headers.tuple.reversed();
     let reply = &scratch.reply_tuple;
-    if local_backend::lookup_source(reply).is_none() {
+    if local_backend::lookup_by_reply_source(reply).is_none() {
         return;
     }
     // SAFETY: each field is stored atomically, and no decision needs two fields to be consistent.

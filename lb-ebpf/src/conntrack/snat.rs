@@ -21,9 +21,9 @@ use crate::{
 /// Number of source ports tried before a flow is refused. With 50,000 of the default 64,512 ports
 /// in use, fewer than one flow in a billion is refused.
 pub const MAX_PORT_ATTEMPTS: u32 = 96;
-/// If this many initial attempts all meet a closed connection, the port of the first one is taken.
-/// At more than 1,000 connections a second to one backend, closed connections hold all ports, and
-/// each further attempt would cost three cache misses in vain.
+/// Number of SNAT ports tried before a closed connection is evicted early: if closed connections hold
+/// all of them, the first port is taken. At more than 1,000 connections a second to one backend, closed
+/// connections hold all ports, and each further attempt would cost three cache misses in vain.
 const CLOSED_FLOWS_BEFORE_EVICTING: u32 = 3;
 /// Number of initial attempts that accept only an unused port. Later attempts also evict closed
 /// flows, although the backend's socket may be in TIME_WAIT, and idle flows that are not assured.
@@ -31,9 +31,10 @@ const ATTEMPTS_BEFORE_EVICTING: u32 = 18;
 /// Number of failed SNAT port attempts after which a port may be taken even from an active flow
 /// that is not assured (confirmed in both directions). In a SYN flood, all flows are of that kind.
 const ATTEMPTS_BEFORE_EVICTING_ACTIVE: u32 = 23;
-/// The attempt at which a search for a remapped port moves on to the ephemeral ports. The client's own
-/// sockets may want those, so they come last.
-const ATTEMPTS_BEFORE_OVERFLOW: u32 = MAX_PORT_ATTEMPTS / 2;
+/// Number of attempts after which the search for a replacement of a client's source port moves from the
+/// ports below the ephemeral range to the ephemeral ports. The client's own sockets may want those, so
+/// they come last.
+const ATTEMPTS_BEFORE_EPHEMERAL_PORTS: u32 = MAX_PORT_ATTEMPTS / 2;
 
 /// Makes the search start at the backend's least recently allocated port, whose TIME_WAIT ends
 /// first.
@@ -61,10 +62,10 @@ pub fn try_snat_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> 
     let is_sctp = headers.tuple.protocol == Protocol::Sctp as u8;
     // A small range is searched completely first.
     let evicts_closed = attempt == CLOSED_FLOWS_BEFORE_EVICTING
-        && scratch.port_search.closed_flows_met == CLOSED_FLOWS_BEFORE_EVICTING
+        && scratch.port_search.ports_held_by_closed_flows == CLOSED_FLOWS_BEFORE_EVICTING
         && scratch.port_search.port_count >= ATTEMPTS_BEFORE_EVICTING;
     let overflows =
-        u32::from(attempt == ATTEMPTS_BEFORE_OVERFLOW) * scratch.port_search.may_overflow;
+        u32::from(attempt == ATTEMPTS_BEFORE_EPHEMERAL_PORTS) * scratch.port_search.may_use_next_range;
     scratch.port_search.first_port += overflows * scratch.port_search.port_count;
     scratch.translated.src_port = if is_sctp {
         headers.tuple.src_port

@@ -58,7 +58,7 @@ pub fn hash_secret() -> u64 {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Prefetch {
     FirstBucket,
-    /// Both cache misses overlap.
+    /// Load both candidate buckets at once, so that their cache misses overlap.
     BothBuckets,
 }
 
@@ -69,12 +69,13 @@ pub fn find_entry<B: BucketLayout>(
     table: &'static BucketTable<B>,
     key: &HashedTuple,
 ) -> Option<TableEntrySnapshot> {
-    find_entry_with(table, key, Prefetch::BothBuckets)
+    find_entry_with_prefetch(table, key, Prefetch::BothBuckets)
 }
 
-/// Finds an entry as [`find_entry`] does, with the given prefetch.
+/// Finds the entry whose fingerprint matches `key`. `prefetch` selects whether the second candidate
+/// bucket is loaded into the CPU cache while the first is searched.
 #[inline(always)]
-pub fn find_entry_with<B: BucketLayout>(
+pub fn find_entry_with_prefetch<B: BucketLayout>(
     table: &'static BucketTable<B>,
     key: &HashedTuple,
     prefetch: Prefetch,
@@ -154,8 +155,9 @@ pub fn find_free_entry<B: BucketLayout>(
     Some(bucket.wrapping_mul(WAYS) + (start_way + distance) % WAYS)
 }
 
-/// Returns a number that orders buckets by their used entries, and a key's first bucket before its
-/// second. Bits 8–39 hold the bucket's index, and bits 0–7 the bitmask of its used entries.
+/// Returns a sort key for choosing the bucket of a new entry: the emptier bucket sorts lower, and in a
+/// tie the first candidate does. Bits 8–39 hold the bucket's index, and bits 0–7 the bitmask of its
+/// used entries.
 #[inline(always)]
 fn rank_bucket<B: BucketLayout>(
     table: &'static BucketTable<B>,

@@ -469,8 +469,8 @@ impl Context<'_> {
                 && device().is_some_and(|device| device.accepts_xdp_redirect == 0)
     }
 
-    /// Returns whether the packet has arrived on a side interface, which has TC programs and no entry in
-    /// `DEVICES`.
+    /// Returns whether the packet has arrived on a side interface: one, such as a VPN, on which Naru
+    /// only serves clients. It has TC programs and no entry in `DEVICES`.
     #[inline(always)]
     pub fn is_on_side_interface(&self) -> bool {
         self.hook != Hook::Xdp

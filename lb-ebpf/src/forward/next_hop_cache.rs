@@ -138,7 +138,7 @@ pub fn lookup_nat_backend(
 /// Returns the next hop for the reply in [`Scratch::translated`], from the cache or else from a FIB
 /// lookup. Returns `None` if the fast path cannot send the reply.
 #[inline(always)]
-pub fn resolve_client(
+pub fn resolve_client_next_hop(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     scratch: &mut Scratch,
@@ -176,10 +176,11 @@ pub fn resolve_client(
     Some(hop)
 }
 
-/// Returns the packed MAC address to which a pod's veth sends its packets for [`Scratch::route_dst`],
-/// from the cache or else from `resolve`. That returns 0 for the frame's own, and `None` if it fails.
+/// Returns the destination MAC address, packed into a word, for a pod's packet to
+/// [`Scratch::route_dst`], or `None` if the frame keeps its own. On a cache miss, `resolve` is called.
+/// It returns the address, 0 to keep the frame's own, or `None` if it fails, which is not cached.
 #[inline(always)]
-pub fn resolve_for_pod<'a>(
+pub fn resolve_mac_for_pod<'a>(
     ctx: Context<'a>,
     scratch: &mut Scratch,
     resolve: impl FnOnce(Context<'a>, &mut Scratch) -> Option<u64>,

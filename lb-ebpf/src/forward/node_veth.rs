@@ -7,7 +7,8 @@ use lb_common::{
 
 use crate::{maps::NODE_VETH, packet::frame::Frame, support::scratch::Scratch};
 
-/// Returns the interface indices of the node veth.
+/// Returns the interface indices of the node veth, the veth pair on which the packets of the node's own
+/// processes are translated.
 #[inline(always)]
 pub fn read_node_veth() -> NodeVeth {
     NodeVeth::from_word(NODE_VETH.get(0).copied().unwrap_or_default())
@@ -17,17 +18,18 @@ pub fn read_node_veth() -> NodeVeth {
 /// filter expect replies to the node's flows there. Returns the TC action.
 #[inline(always)]
 pub fn deliver_to_stack<F: Frame>(frame: &mut F) -> Result<i32, Verdict> {
-    send_from_end(frame, read_node_veth().translating_end)
+    send_from_veth_end(frame, read_node_veth().translating_end)
 }
 
-/// Sends the packet through the node veth to be translated. Returns the TC action.
+/// Redirects a packet of the node into the node veth, at whose other end a TC program applies NAT.
+/// Returns the TC action.
 #[inline(always)]
 pub fn divert_to_translation<F: Frame>(frame: &mut F) -> Result<i32, Verdict> {
-    send_from_end(frame, read_node_veth().stack_end)
+    send_from_veth_end(frame, read_node_veth().stack_end)
 }
 
 #[inline(always)]
-fn send_from_end<F: Frame>(frame: &mut F, ifindex: u32) -> Result<i32, Verdict> {
+fn send_from_veth_end<F: Frame>(frame: &mut F, ifindex: u32) -> Result<i32, Verdict> {
     if ifindex == 0 {
         return Err(Verdict::NoDevice);
     }

@@ -19,19 +19,22 @@ use crate::packet::frame::Context;
 #[btf_map]
 static DATAGRAM_PEERS: SkStorage<DatagramPeers> = SkStorage::new();
 
-/// Returns the entries of `socket`, or `None` if it has never had one.
+/// Returns the frontends and backends that are recorded for a UDP `socket`, or `None` if none has ever
+/// been recorded.
 #[inline(always)]
 pub fn find_peers(socket: *mut bpf_sock) -> Option<&'static mut DatagramPeers> {
-    access_storage(socket, 0)
+    get_socket_storage(socket, 0)
 }
 
-/// Returns the entries of `socket`, or `None` if there is no memory for them.
+/// Returns the frontends and backends that are recorded for a UDP `socket`, and creates the socket
+/// storage if needed. Returns `None` if there is no memory for it.
 #[inline(always)]
 pub fn find_or_create_peers(socket: *mut bpf_sock) -> Option<&'static mut DatagramPeers> {
-    access_storage(socket, BPF_SK_STORAGE_GET_F_CREATE)
+    get_socket_storage(socket, BPF_SK_STORAGE_GET_F_CREATE)
 }
 
-/// Returns the entries of the socket that has sent a packet with this tuple into a veth.
+/// Returns the frontends and backends that are recorded for the socket that has sent this packet into a
+/// veth. Returns `None` unless the packet is UDP and its socket has such a record.
 #[inline(always)]
 pub fn find_peers_of_sender(ctx: Context<'_>, tuple: &Tuple) -> Option<&'static DatagramPeers> {
     if tuple.protocol != Protocol::Udp as u8 {
@@ -51,7 +54,7 @@ pub fn find_peers_of_sender(ctx: Context<'_>, tuple: &Tuple) -> Option<&'static 
 }
 
 #[inline(always)]
-fn access_storage(socket: *mut bpf_sock, flags: u32) -> Option<&'static mut DatagramPeers> {
+fn get_socket_storage(socket: *mut bpf_sock, flags: u32) -> Option<&'static mut DatagramPeers> {
     // aya's methods of this map take only the context of `connect`.
     let map = (&raw const DATAGRAM_PEERS).cast_mut().cast();
     // SAFETY: the value outlives the program run, and any bit pattern is valid for it. Threads that

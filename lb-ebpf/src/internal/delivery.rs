@@ -26,8 +26,9 @@ use crate::{
 /// `PACKET_OTHERHOST`: the frame is addressed to another machine.
 const PACKET_OTHERHOST: u32 = 3;
 
-/// Returns the plan for a packet from the client of the flow whose tuple is `original`. Its
-/// translated addresses must be in [`Scratch::translated`].
+/// Decides how a packet from a pod or the node reaches its backend: through the host stack, back into
+/// the same pod, through the node veth, or by forwarding. `original` is the flow's tuple before NAT.
+/// The translated addresses must be in [`Scratch::translated`].
 #[inline(always)]
 pub fn plan_delivery_to_backend(original: &Tuple, scratch: &mut Scratch) -> PacketPlan {
     let step = if scratch.internal.origin == FlowOrigin::Pod as u32 {
@@ -50,9 +51,9 @@ pub fn plan_delivery_to_backend(original: &Tuple, scratch: &mut Scratch) -> Pack
     step.into_intermediate_plan()
 }
 
-/// Returns the plan for a packet that the backend of a flow sends through its own veth. Only the
-/// flows of the node and those of a pod to itself get reverse NAT there. Other replies get it on
-/// the interface through which they leave.
+/// Decides how a reply that a backend sends through its own veth reaches the client. Only the flows of
+/// the node and those of a pod to itself get reverse NAT there. Other replies get it on the interface
+/// through which they leave.
 #[inline(always)]
 pub fn plan_delivery_to_client(
     origin: FlowOrigin,
@@ -81,7 +82,7 @@ pub fn address_frame_to_bridged_backend<F: Frame>(
     if scratch.forwarding_mode != ForwardingMode::Local as u32 {
         return Ok(());
     }
-    let Some(mac) = next_hop_cache::resolve_for_pod(frame.context(), scratch, |ctx, scratch| {
+    let Some(mac) = next_hop_cache::resolve_mac_for_pod(frame.context(), scratch, |ctx, scratch| {
         find_bridged_backend(ctx, headers, scratch)
     }) else {
         return Ok(());
@@ -109,7 +110,8 @@ fn find_bridged_backend(
     })
 }
 
-/// Makes the bridge of a pod's veth the interface for FIB lookups. Returns false if there is none.
+/// Replaces the pod's veth in `ctx.ifindex` with the bridge that it is a port of, so that FIB lookups
+/// use the bridge as the ingress interface. Returns false if the veth is on no bridge.
 #[inline(always)]
 pub fn attribute_to_bridge(ctx: &mut Context<'_>) -> bool {
     // SAFETY: only one word is read.

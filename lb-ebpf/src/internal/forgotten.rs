@@ -1,4 +1,5 @@
-//! Recognizes the TCP connections of internal clients that the node has forgotten.
+//! Recognizes the TCP connections from pods and the node's own processes whose NAT state the node has
+//! lost, so that they can be reset.
 //!
 //! A segment without a flow proves nothing, because kube-proxy's rules may translate its connection.
 //! So Naru remembers a segment that has evidently stayed untranslated, and resets its retransmission.
@@ -13,16 +14,18 @@ use crate::{
     support::addresses::is_virtual_ip,
 };
 
-/// Returns whether a pod's connection to a virtual IP has a remembered segment.
+/// Returns whether a pod's TCP connection to a virtual IP may have lost its NAT state, because
+/// `UNKNOWN_SEGMENTS` has a segment of it that nothing has translated.
 #[inline(always)]
-pub fn is_suspected(tuple: &Tuple) -> bool {
+pub fn has_untranslated_segment(tuple: &Tuple) -> bool {
     is_virtual_ip(&tuple.dst) && UNKNOWN_SEGMENTS.get_ptr(tuple).is_some()
 }
 
-/// Returns whether the segment repeats the remembered one of its connection.
+/// Returns whether a TCP segment has the same sequence and acknowledgment numbers as the untranslated
+/// segment that `UNKNOWN_SEGMENTS` has for its connection.
 #[inline(always)]
 pub fn is_retransmission(ctx: Context<'_>, headers: &Headers) -> bool {
-    let numbers = read_numbers(ctx, headers.l4_offset());
+    let numbers = read_sequence_and_ack_numbers(ctx, headers.l4_offset());
     // SAFETY: the value is replaced as a whole.
     let remembered = unsafe { UNKNOWN_SEGMENTS.get(&headers.tuple) };
     remembered.is_some_and(|[sequence, acknowledgment]| {
@@ -30,17 +33,19 @@ pub fn is_retransmission(ctx: Context<'_>, headers: &Headers) -> bool {
     })
 }
 
-/// Remembers the segment whose TCP header is at `l4_offset`.
+/// Stores the sequence and acknowledgment numbers of an untranslated TCP segment in `UNKNOWN_SEGMENTS`,
+/// so that its retransmission can be answered with a reset. Its TCP header is at `l4_offset`.
 #[inline(always)]
-pub fn remember_segment(ctx: Context<'_>, tuple: &Tuple, l4_offset: usize) {
-    if let Some(numbers) = read_numbers(ctx, l4_offset) {
+pub fn record_untranslated_segment(ctx: Context<'_>, tuple: &Tuple, l4_offset: usize) {
+    if let Some(numbers) = read_sequence_and_ack_numbers(ctx, l4_offset) {
         // If the insert fails, the next retransmission repeats it.
         let _ = UNKNOWN_SEGMENTS.insert(tuple, &numbers, 0);
     }
 }
 
-/// Remembers the segment that an ICMP error without a flow quotes, if the node could not deliver it to a
-/// virtual IP. Nobody answers the node's ARP request for an address that it announces itself.
+/// Stores the TCP segment that an ICMP error quotes in `UNKNOWN_SEGMENTS`, if the error is this node's
+/// own "host unreachable" for a virtual IP. That shows that the segment stayed untranslated: nobody
+/// answers the node's ARP request for an address that it announces itself.
 #[inline(always)]
 pub fn remember_undeliverable_segment(ctx: Context<'_>, headers: &Headers) {
     let quote = &headers.icmp_quoted_tuple;
@@ -49,7 +54,7 @@ pub fn remember_undeliverable_segment(ctx: Context<'_>, headers: &Headers) {
         && is_virtual_ip(&quote.dst)
         && loopback::is_node_address(&headers.tuple.src)
     {
-        remember_segment(ctx, quote, headers.quoted_l4_offset());
+        record_untranslated_segment(ctx, quote, headers.quoted_l4_offset());
     }
 }
 
@@ -64,6 +69,6 @@ fn select_host_unreachable(tuple: &Tuple) -> [u8; 2] {
 
 /// Returns the sequence and acknowledgment number of a TCP header.
 #[inline(always)]
-fn read_numbers(ctx: Context<'_>, l4_offset: usize) -> Option<[u32; 2]> {
+fn read_sequence_and_ack_numbers(ctx: Context<'_>, l4_offset: usize) -> Option<[u32; 2]> {
     ctx.view.load(l4_offset + TCP_SEQUENCE_NUMBER_OFFSET)
 }

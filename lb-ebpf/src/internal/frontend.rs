@@ -22,8 +22,8 @@ pub enum FrontendKind {
     External(FrontendMapValue),
 }
 
-/// Returns the index of the service that internal clients reach at `key`. If a port range serves it,
-/// `key` becomes the key of that range.
+/// Returns the index of the service that pods and the node's own processes reach at `key`. If a port
+/// range serves it, `key` becomes the key of that range.
 #[inline(always)]
 pub fn lookup_service_index(key: &mut Frontend) -> Option<u32> {
     // SAFETY: the values are one word, so they cannot be torn.
@@ -35,8 +35,8 @@ pub fn lookup_service_index(key: &mut Frontend) -> Option<u32> {
     }
 }
 
-/// Returns whether `key` is that of a port range on one of the host's addresses, which yields to the
-/// host's own sockets.
+/// Returns whether `key` is a port range on one of the host's own addresses. There, the host's own
+/// sockets take precedence over the range.
 #[inline(always)]
 pub fn is_range_on_host(key: &Frontend) -> bool {
     // SAFETY: the value is one word, so it cannot be torn.
@@ -45,8 +45,8 @@ pub fn is_range_on_host(key: &Frontend) -> bool {
             .is_some_and(|roles| roles.contains(AddressRoles::HOST))
 }
 
-/// Returns the index of the service that internal clients reach at `frontend`, and the kind of the
-/// frontend. If a port range serves it, `frontend` becomes the key of that range.
+/// Returns the index of the service that pods and the node's own processes reach at `frontend`, and the
+/// kind of the frontend. If a port range serves it, `frontend` becomes the key of that range.
 #[inline(always)]
 pub fn lookup_internal_service(frontend: &mut Frontend) -> Option<(u32, FrontendKind)> {
     let service = lookup_service_index(frontend)?;
@@ -70,7 +70,8 @@ pub fn is_cluster_ip(addr: &Addr) -> bool {
     CLUSTER_IPS.get_ptr(addr).is_some()
 }
 
-/// Returns the frontend address that `addr` is the alias of.
+/// Returns the frontend address that `addr` stands for, if `addr` is an alias: a substitute address
+/// that the socket programs have given to a socket.
 #[inline(always)]
 pub fn resolve_alias(addr: &Addr) -> Option<&'static Addr> {
     if !internal::is_alias(addr) {
@@ -80,8 +81,9 @@ pub fn resolve_alias(addr: &Addr) -> Option<&'static Addr> {
     unsafe { ALIASES.get(addr) }
 }
 
-/// Returns the alias of the frontend address `addr`, and assigns one if it has none. An alias keeps
-/// its meaning, so a socket that is connected to it follows its Service for as long as it exists.
+/// Returns the alias of the frontend address `addr` (the substitute address that sockets use for it),
+/// and assigns one if it has none. An alias keeps its meaning, so a socket that is connected to it
+/// follows its Service for as long as it exists.
 #[inline(always)]
 pub fn assign_alias(addr: &Addr) -> Option<Addr> {
     for attempt in 0..internal::ALIAS_CANDIDATES {

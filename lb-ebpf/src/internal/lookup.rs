@@ -26,15 +26,15 @@ use crate::{
     },
 };
 
-/// Returns false if a packet from a pod certainly needs no translation.
+/// Returns whether a packet that a pod has sent may need NAT. False means that it certainly does not.
 #[inline(always)]
-pub fn may_translate_sent(ctx: Context<'_>, packet: &FastPathPacket) -> bool {
+pub fn may_sent_packet_need_nat(ctx: Context<'_>, packet: &FastPathPacket) -> bool {
     let tuple = &packet.tuple;
     let may_start_flow = !packet.is_tcp() || packet.is_initial_syn();
-    if table::find_entry_with(&FLOWS, &table::flow_key(tuple), Prefetch::FirstBucket).is_some() {
+    if table::find_entry_with_prefetch(&FLOWS, &table::flow_key(tuple), Prefetch::FirstBucket).is_some() {
         return true;
     }
-    if let Some(reply) = entry::find_reply_entry_with(tuple, Prefetch::FirstBucket) {
+    if let Some(reply) = entry::find_reply_entry_with_prefetch(tuple, Prefetch::FirstBucket) {
         let (origin, _) = FlowOrigin::split_service_index(reply.rev_nat_data.service_index);
         // The reply to another pod gets reverse NAT on that pod's veth.
         return origin != FlowOrigin::Pod
@@ -44,7 +44,7 @@ pub fn may_translate_sent(ctx: Context<'_>, packet: &FastPathPacket) -> bool {
                 == 0;
     }
     match may_start_flow {
-        false => forgotten::is_suspected(tuple),
+        false => forgotten::has_untranslated_segment(tuple),
         true => {
             lookup_current_service(tuple).is_some()
                 || has_reply_entry(&tuple.reversed())
@@ -53,7 +53,8 @@ pub fn may_translate_sent(ctx: Context<'_>, packet: &FastPathPacket) -> bool {
     }
 }
 
-/// Returns false if a packet to a pod is certainly not the reply of a service.
+/// Returns whether a packet to a pod may be a service's reply, because its tuple matches a fingerprint
+/// in `REPLIES`. False means that it certainly is not.
 #[inline(always)]
 pub fn may_be_reply(_ctx: Context<'_>, packet: &FastPathPacket) -> bool {
     has_reply_entry(&packet.tuple)
@@ -61,13 +62,13 @@ pub fn may_be_reply(_ctx: Context<'_>, packet: &FastPathPacket) -> bool {
 
 #[inline(always)]
 fn has_reply_entry(tuple: &Tuple) -> bool {
-    table::find_entry_with(&REPLIES, &table::reply_key(tuple), Prefetch::FirstBucket).is_some()
+    table::find_entry_with_prefetch(&REPLIES, &table::reply_key(tuple), Prefetch::FirstBucket).is_some()
 }
 
 /// Looks up the flow of a packet that a pod or the node has sent as a client.
 #[inline(always)]
 pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
-    let now = start_packet(scratch);
+    let now = reset_scratch_for_packet(scratch);
     if headers.payload_kind == PayloadKind::IcmpError {
         return Ok(SlowPathStep::LookupQuotedFlow.into_intermediate_plan());
     }
@@ -76,7 +77,7 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
     {
         return Err(Verdict::NotOurs);
     }
-    let Some((found, tuples)) = entry::find_flow_entry_with(&headers.tuple, Prefetch::FirstBucket)
+    let Some((found, tuples)) = entry::find_flow_entry_with_prefetch(&headers.tuple, Prefetch::FirstBucket)
     else {
         return Ok(SlowPathStep::LookupReply.into_intermediate_plan());
     };
@@ -119,12 +120,12 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
     if headers.is_initial_syn() || headers.is_tcp() && !flow.state.contains(FlowState::REPLIED) {
         scratch.reply_tuple = scratch.translated.copy_by_words().reversed();
         // `lookup_reply_to_pod` has found that another connection uses the reply tuple.
-        if entry::find_reply_entry_with(&scratch.reply_tuple, Prefetch::FirstBucket).is_none() {
+        if entry::find_reply_entry_with_prefetch(&scratch.reply_tuple, Prefetch::FirstBucket).is_none() {
             // The socket answers the backend's ACK with a reset, which would end that connection.
             if !headers.is_initial_syn() {
                 return Err(Verdict::TupleClash);
             }
-            scratch.internal.needs_other_port = 1;
+            scratch.internal.needs_other_source_port = 1;
             return start_again;
         }
     }
@@ -132,13 +133,14 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
     flow::update_flow_state_and_timeout(found, state, headers.is_tcp(), now);
     let is_udp = headers.tuple.protocol == Protocol::Udp as u8;
     if is_udp && flow.backend != BackendId::POD_IP && flow.idle_ticks(now, false) != 0 {
-        return Ok(SlowPathStep::RecheckService.into_intermediate_plan());
+        return Ok(SlowPathStep::VerifyUdpBackend.into_intermediate_plan());
     }
     Ok(delivery::plan_delivery_to_backend(&headers.tuple, scratch))
 }
 
-/// Stores the frontend that a client's packet is meant for in [`InternalClient::frontend`]. That is its
-/// destination, unless this is an alias, or the former backend of a connected UDP socket.
+/// Stores the frontend that a client's packet is meant for in [`InternalClient::frontend`]. That is
+/// usually the packet's destination. If the destination is an alias, or a connected UDP socket's
+/// backend that has left its service, it is the frontend that the application asked for.
 ///
 /// [`InternalClient::frontend`]: crate::support::scratch::InternalClient::frontend
 #[inline(always)]
@@ -155,7 +157,7 @@ pub fn resolve_destination(ctx: Context<'_>, headers: &Headers, scratch: &mut Sc
         } = peer.frontend;
         *key = Frontend::new(addr, port, tuple.protocol);
         if frontend::lookup_service_index(key).is_some_and(|service| {
-            slots::find_backend_keeping_udp_flows(service, backend).is_none()
+            slots::find_backend_if_valid_for_udp_flows(service, backend).is_none()
         }) {
             return;
         }
@@ -164,14 +166,15 @@ pub fn resolve_destination(ctx: Context<'_>, headers: &Headers, scratch: &mut Sc
     *key = Frontend::new(addr.copy_by_words(), tuple.dst_port, tuple.protocol);
 }
 
-/// Starts a UDP flow again if its backend has left its service. This runs once per tick, after
+/// Checks that the backend of a UDP flow still belongs to its service. If it does not, removes the
+/// flow, so that the packet gets a new backend. This runs once per tick (about a second), after
 /// [`resolve_destination`].
 #[inline(always)]
-pub fn recheck_service(headers: &Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
+pub fn verify_udp_backend(headers: &Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
     let backend_id = scratch.pending_stats.backend;
     let is_current =
         frontend::lookup_service_index(&mut scratch.internal.frontend).is_some_and(|service| {
-            slots::find_backend_keeping_udp_flows(service, backend_id).is_some()
+            slots::find_backend_if_valid_for_udp_flows(service, backend_id).is_some()
         });
     if is_current {
         return Ok(delivery::plan_delivery_to_backend(&headers.tuple, scratch));
@@ -182,16 +185,17 @@ pub fn recheck_service(headers: &Headers, scratch: &mut Scratch) -> Result<Packe
 
 /// Resets the scratch memory for a new packet, and returns the current tick.
 #[inline(always)]
-fn start_packet(scratch: &mut Scratch) -> u32 {
+fn reset_scratch_for_packet(scratch: &mut Scratch) -> u32 {
     let now = flow::flow_clock_now();
     scratch.classification.arrival_time_ticks = now;
     scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
     scratch.forwarding_mode = ForwardingMode::Nat as u32;
-    scratch.internal.needs_other_port = 0;
+    scratch.internal.needs_other_source_port = 0;
     now
 }
 
-/// Returns the service whose frontend, or its alias, is now the destination of a client's packet.
+/// Returns the index of the service that currently has the destination of a client's packet as a
+/// frontend. A destination that is an alias is first resolved to its frontend address.
 #[inline(always)]
 fn lookup_current_service(client: &Tuple) -> Option<u32> {
     let addr = frontend::resolve_alias(&client.dst).unwrap_or(&client.dst);
@@ -205,13 +209,13 @@ pub fn lookup_reply_from_backend(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
-    let Some(reply_entry) = entry::find_reply_entry_with(&headers.tuple, Prefetch::FirstBucket)
+    let Some(reply_entry) = entry::find_reply_entry_with_prefetch(&headers.tuple, Prefetch::FirstBucket)
     else {
         // Conntrack may know the connection, from the time when kube-proxy served the frontend.
         let is_mid_connection = headers.is_tcp() && !headers.is_initial_syn();
         if is_mid_connection
             && scratch.internal.origin == FlowOrigin::Pod as u32
-            && !forgotten::is_suspected(&headers.tuple)
+            && !forgotten::has_untranslated_segment(&headers.tuple)
         {
             return Err(Verdict::NotOurs);
         }
@@ -232,7 +236,7 @@ pub fn lookup_reply_to_pod(
     headers: &mut Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
-    let now = start_packet(scratch);
+    let now = reset_scratch_for_packet(scratch);
     if headers.payload_kind == PayloadKind::IcmpError {
         scratch.reply_tuple = headers.icmp_quoted_tuple.reversed();
         let Ok(origin) = prepare_icmp_error_to_client(headers, scratch) else {
@@ -249,7 +253,7 @@ pub fn lookup_reply_to_pod(
     {
         return Err(Verdict::NotOurs);
     }
-    let reply_entry = entry::find_reply_entry_with(&headers.tuple, Prefetch::FirstBucket)
+    let reply_entry = entry::find_reply_entry_with_prefetch(&headers.tuple, Prefetch::FirstBucket)
         .ok_or(Verdict::NotOurs)?;
     let (origin, _) = FlowOrigin::split_service_index(reply_entry.rev_nat_data.service_index);
     if origin != FlowOrigin::Pod {
@@ -269,7 +273,8 @@ pub fn lookup_reply_to_pod(
 }
 
 /// Removes the reply entry of a flow whose SYN is unanswered, and returns whether it has done so.
-/// [`Scratch::translated`] then leads to the socket that has sent the SYN.
+/// [`Scratch::translated`] then holds the tuple that delivers the packet to the socket that has sent
+/// the SYN.
 ///
 /// Call it for a segment that cannot answer a SYN. It belongs to a connection that the pod has opened
 /// directly to the backend from the same port, which has no flow entry. Usually it is the challenge ACK

@@ -40,7 +40,8 @@ pub fn is_node_address(addr: &Addr) -> bool {
     !is_loopback(addr) && NODE_ADDRESSES.get_ptr(addr).is_some()
 }
 
-/// Returns the address that a pod can answer in place of the source `addr` of the node's packet.
+/// Returns the source address for a packet from the node to a pod: `addr` itself or, if that is a
+/// loopback address, to which a pod cannot reply, the address of the node's uplink.
 #[inline(always)]
 pub fn replace_loopback_source(addr: &Addr) -> Option<&Addr> {
     match is_loopback(addr) {
@@ -50,8 +51,9 @@ pub fn replace_loopback_source(addr: &Addr) -> Option<&Addr> {
     }
 }
 
-/// Succeeds if a packet that leaves the node veth belongs on the loopback interface: a request to a
-/// server of the node, or a reply from an alias to a process of the node.
+/// Checks whether a translated packet that leaves the node veth must be delivered on the loopback
+/// interface. Returns `Ok` for a request to a server of the node, or a reply from an alias to a process
+/// of the node.
 #[inline(always)]
 pub fn match_packet_for_loopback(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
     let src = simple::read_source(ctx.view).ok_or(Verdict::NotOurs)?;
@@ -64,8 +66,9 @@ pub fn match_packet_for_loopback(ctx: Context<'_>) -> Result<PacketPlan, Verdict
     }
 }
 
-/// Returns the next step for a packet on the loopback interface: `MatchFrontend` if it is for an alias,
-/// and `LookupReply` if it may come from a server of the node that Naru has chosen as a backend.
+/// Classifies a packet on the loopback interface. The next step is `MatchFrontend` if its destination
+/// is an alias (a frontend's substitute address), and `LookupReply` if it may be the reply of a backend
+/// that listens on one of the node's addresses. Returns `Err` for any other packet.
 #[inline(always)]
 pub fn classify_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
     let dst = simple::read_destination(ctx.view).ok_or(Verdict::NotOurs)?;
@@ -78,10 +81,10 @@ pub fn classify_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
         .ok_or(Verdict::NotOurs)
 }
 
-/// Succeeds if a packet on the loopback interface is a reply or an ICMP error from a server of the
-/// node to a flow through the node veth.
+/// Checks whether a packet on the loopback interface is a reply or an ICMP error for a flow that one of
+/// the node's own processes has opened to a backend on the node's address. Returns `Err` if it is not.
 #[inline(always)]
-pub fn match_reply_of_node(
+pub fn match_reply_to_node_flow(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
@@ -97,13 +100,14 @@ pub fn match_reply_of_node(
     }
 }
 
-/// Prepares to replace the alias in an ICMP error with its frontend's address, because no socket
-/// program runs when an application reads its error queue.
+/// Prepares to rewrite an ICMP error that quotes an alias (a frontend's substitute address) so that it
+/// shows the frontend's real address, because no socket program runs when an application reads its
+/// error queue.
 ///
 /// A connected socket accepts only errors that quote its peer, and the kernel stores a path MTU for the
 /// quoted address. Those errors keep the alias.
 #[inline(always)]
-pub fn prepare_error_from_frontend(
+pub fn prepare_icmp_error_without_alias(
     ctx: Context<'_>,
     headers: &Headers,
     scratch: &mut Scratch,

@@ -28,8 +28,8 @@ use crate::{
     },
 };
 
-/// Finds the service for a packet that belongs to no flow, and checks that the client may use it. The
-/// packet's destination must have been resolved.
+/// Finds the service for a packet that belongs to no flow, and checks that the client may use it.
+/// `resolve_destination` must have stored the packet's frontend in `scratch`.
 #[inline(always)]
 pub fn match_frontend(
     ctx: Context<'_>,
@@ -43,7 +43,7 @@ pub fn match_frontend(
     }
     if headers.is_tcp() && !headers.is_initial_syn() {
         let is_forgotten = match is_from_pod {
-            true => forgotten::is_suspected(tuple) && forgotten::is_retransmission(ctx, headers),
+            true => forgotten::has_untranslated_segment(tuple) && forgotten::is_retransmission(ctx, headers),
             false => internal::is_alias(&tuple.dst) || forgotten::is_retransmission(ctx, headers),
         };
         if is_forgotten {
@@ -52,7 +52,7 @@ pub fn match_frontend(
         // A pod's segment goes on. If it is for a cluster IP and nothing translates it, it comes back
         // through the node veth.
         if !is_from_pod {
-            forgotten::remember_segment(ctx, tuple, headers.l4_offset());
+            forgotten::record_untranslated_segment(ctx, tuple, headers.l4_offset());
         }
         return Err(Verdict::NotOurs);
     }
@@ -135,7 +135,7 @@ fn set_matched_frontend(frontend: FrontendMapValue, scratch: &mut Scratch) {
 /// Handles a pod's SYN or datagram that is not for a frontend. It passes unchanged, unless a flow to
 /// a service has the same tuple after DNAT. It then gets a flow with another source port.
 #[inline(always)]
-pub fn handle_direct_packet(
+pub fn handle_non_service_packet(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
@@ -150,12 +150,12 @@ pub fn handle_direct_packet(
     set_matched_frontend(FrontendMapValue::NONE, scratch);
     scratch.selection.slot_table_index = FrontendMapValue::NONE.service_index();
     scratch.selection.sticky_backend_override = BackendId::POD_IP;
-    set_source_with_other_port(&headers.tuple.src, scratch);
+    set_snat_address_with_port_remap(&headers.tuple.src, scratch);
     Ok(SlowPathStep::NewNatOrDsrFlow.into_intermediate_plan())
 }
 
 /// Resolves the selected backend, and prepares the flow if it can keep its source address and port.
-/// Otherwise chooses the source for [`prepare_snat_flow`].
+/// Otherwise chooses the SNAT address and port range for [`prepare_snat_flow`].
 #[inline(always)]
 pub fn prepare_dnat_flow(
     ctx: Context<'_>,
@@ -180,18 +180,18 @@ pub fn prepare_dnat_flow(
     } else if backend.addr.nonzero_if_different(&tuple.src) == 0 {
         // A pod would not send the reply to its own address through its veth.
         let frontend_addr = scratch.internal.frontend.addr.copy_by_words();
-        set_source_with_other_port(&frontend_addr, scratch);
+        set_snat_address_with_port_remap(&frontend_addr, scratch);
     } else if backend.mode() != ForwardingMode::Local
         && let Some(pod) = find_forwarding_pod(ctx, headers, scratch)
     {
         // The backend's node may have no route to the clients of a VPN pod.
-        set_source_with_other_port(&pod, scratch);
-    } else if scratch.internal.needs_other_port == 0
+        set_snat_address_with_port_remap(&pod, scratch);
+    } else if scratch.internal.needs_other_source_port == 0
         && flow::try_prepare_dnat_flow(headers, tagged_service, backend, now, scratch)
     {
         return Ok(delivery::plan_delivery_to_backend(tuple, scratch));
     } else {
-        set_source_with_other_port(&tuple.src, scratch);
+        set_snat_address_with_port_remap(&tuple.src, scratch);
     }
     Ok(SlowPathStep::NewNatOrDsrFlow.into_intermediate_plan())
 }
@@ -213,8 +213,9 @@ fn find_forwarding_pod(
     fib::read_routable_gateway(scratch).filter(|_| is_sender && scratch.fib.ifindex == ctx.ifindex)
 }
 
-/// Chooses the source of a flow of the node. Its replies must pass one of Naru's programs, and must
-/// not be confused with replies to the same socket from the backend's own address.
+/// Chooses the SNAT address and port range for a flow from one of the node's own processes. Its replies
+/// must pass one of Naru's programs, and must not be confused with replies to the same socket from the
+/// backend's own address.
 #[inline(always)]
 fn select_source_of_node_flow(
     ctx: Context<'_>,
@@ -224,11 +225,11 @@ fn select_source_of_node_flow(
 ) -> Result<(), Verdict> {
     let is_local = backend.mode() == ForwardingMode::Local;
     let hairpin_source = internal::node_hairpin_source(headers.tuple.family());
-    set_source_with_other_port(&hairpin_source, scratch);
+    set_snat_address_with_port_remap(&hairpin_source, scratch);
     if loopback::is_node_address(&backend.addr) {
         // The packets of another machine must not pass the node's firewall as loopback traffic.
         if !ctx.has_flag(TcIndexFlag::Forwarded) {
-            set_source_with_other_port(&backend.addr, scratch);
+            set_snat_address_with_port_remap(&backend.addr, scratch);
         }
         return Ok(());
     }
@@ -236,7 +237,7 @@ fn select_source_of_node_flow(
         Ok(source) => (scratch.internal.source, scratch.internal.remaps_port) = (source, 0),
         Err(Verdict::NoDevice) if is_local && POD_VETHS.get_ptr(scratch.fib.ifindex).is_some() => {
             if let Some(source) = loopback::replace_loopback_source(&headers.tuple.src) {
-                set_source_with_other_port(source, scratch);
+                set_snat_address_with_port_remap(source, scratch);
             }
         }
         // The stack reports the error.
@@ -248,13 +249,13 @@ fn select_source_of_node_flow(
 }
 
 #[inline(always)]
-fn set_source_with_other_port(addr: &Addr, scratch: &mut Scratch) {
+fn set_snat_address_with_port_remap(addr: &Addr, scratch: &mut Scratch) {
     scratch.internal.source = SnatSource::remapping_port_only(addr.copy_by_words());
     scratch.internal.remaps_port = 1;
 }
 
-/// Prepares a flow from the chosen source to the chosen backend, and starts the search for its
-/// source port.
+/// Prepares a flow that needs SNAT, with the backend and the SNAT address that the previous stage has
+/// stored in `scratch`, and starts the search for its source port.
 #[inline(always)]
 pub fn prepare_snat_flow(headers: &Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
     let tuple = &headers.tuple;
@@ -271,7 +272,7 @@ pub fn prepare_snat_flow(headers: &Headers, scratch: &mut Scratch) -> Result<Pac
     let now = scratch.classification.arrival_time_ticks;
     let source = scratch.internal.source;
     flow::prepare_nat_flow(headers, service, backend, &source, now, scratch);
-    scratch.port_search.may_overflow = scratch.internal.remaps_port;
+    scratch.port_search.may_use_next_range = scratch.internal.remaps_port;
     let scratch = scratch.with_compiler_barrier();
     Ok(delivery::plan_delivery_to_backend(tuple, scratch))
 }

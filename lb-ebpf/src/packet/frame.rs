@@ -56,9 +56,11 @@ pub enum TcIndexFlag {
     Forwarded = 1 << 13,
     /// TC ingress has handled this packet on a bridge port, and must pass it on the bridge.
     HandledOnBridgePort = 1 << 12,
-    /// The programs for the address of an API server have handled this packet on a bridge port.
+    /// TC ingress of the separate agent that serves an API server's address has handled this packet on
+    /// a bridge port, and must pass it on the bridge.
     HandledOnBridgePortForApiServer = 1 << 11,
-    /// TC egress has injected this packet as a path probe.
+    /// TC egress has injected this packet as a path probe, a synthetic SYN with which the agent tests a
+    /// VIP.
     PathProbe = 1 << 10,
     /// The fast path of TC ingress has forwarded this packet, so TC egress has nothing to do.
     FastForwarded = 1 << 9,
@@ -252,8 +254,9 @@ impl Context<'_> {
         self.segment_ip_len(headers.ip_len, headers_len)
     }
 
-    /// Returns [`Self::wire_ip_len`] for an IP packet of `ip_len` bytes, of which its IP and
-    /// transport headers take `headers_len`.
+    /// Returns the IP length on the wire of a packet of `ip_len` bytes: that of one segment for a GRO
+    /// or GSO packet, or 0 if it is unknown. `headers_len` is the length of its IP and transport
+    /// headers.
     #[inline(always)]
     pub fn segment_ip_len(&self, ip_len: u32, headers_len: u32) -> u32 {
         if self.hook == Hook::Xdp {
@@ -278,15 +281,15 @@ impl Context<'_> {
             || unsafe { bpf_csum_level(self.raw.cast(), BPF_CSUM_LEVEL_QUERY.into()) } >= 0
     }
 
-    /// Returns whether the kernel holds a VLAN tag beside the packet. Always false at XDP, where a
-    /// tag is part of the frame.
+    /// Returns whether the packet has a VLAN tag in its skb metadata. Always false at XDP, where a tag
+    /// is part of the frame.
     #[inline(always)]
     pub fn has_vlan_tag_in_skb(&self) -> bool {
         // SAFETY: `raw` is read only at TC, where it is an `__sk_buff`.
         self.hook != Hook::Xdp && unsafe { (*self.raw.cast::<__sk_buff>()).vlan_present != 0 }
     }
 
-    /// Returns the ID in the VLAN tag beside the packet, or 0 if there is no such tag.
+    /// Returns the ID of the VLAN tag in the skb metadata, or 0 if there is no such tag.
     #[inline(always)]
     pub fn vlan_id_in_skb(&self) -> u16 {
         match self.has_vlan_tag_in_skb() {
@@ -307,8 +310,8 @@ impl Context<'_> {
         self.hook != Hook::Xdp && flags() & flag as u32 != 0
     }
 
-    /// Sets `flag` in the packet's `tc_index`, in place of any other flag about host tracking and
-    /// forwarding. Does nothing at XDP.
+    /// Sets `flag` in the packet's `tc_index`, after clearing `SkipHostTracking`, `HostPortRestored`,
+    /// `Forwarded` and `Translated`. Does nothing at XDP.
     #[inline(always)]
     pub fn set_flag(&self, flag: TcIndexFlag) {
         self.update_tc_index(

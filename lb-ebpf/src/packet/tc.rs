@@ -46,8 +46,8 @@ pub struct TcFrame<const EGRESS: bool> {
 const INGRESS_IFINDEX_WORD: usize = 4;
 
 impl TcFrame<false> {
-    /// Wraps the packet with which a program starts, and takes the program's interface as its ingress
-    /// interface. A program that runs the ingress stages must begin with this.
+    /// Wraps the TC context at a program's entry point, and stores `skb->ifindex` in `skb->cb` as the
+    /// packet's ingress interface. A program that runs the ingress stages must begin with this.
     #[inline(always)]
     pub fn enter(ctx: TcContext) -> Self {
         let mut frame = Self::from_ethernet(ctx);

@@ -24,23 +24,27 @@ use crate::{
 
 const PASS: i32 = TcFrame::<false>::PASS;
 
-/// The part that TC ingress has in a frame.
+/// The way in which TC ingress treats a frame, depending on whether it has arrived on a bridge port and
+/// whom it is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum IngressRole {
-    /// The frame has been handled on its port, or has a VLAN tag there.
+pub enum IngressHandling {
+    /// Pass the frame on: it has already been handled on its bridge port, or it is on a bridge port and
+    /// has a VLAN tag.
     Pass,
-    /// The frame is only crossing a bridge.
+    /// The frame is on a bridge port and is for another machine. It is passed on, or redirected
+    /// straight to its egress port.
     Cross,
-    /// The frame has arrived on an attached interface.
+    /// Handle the frame normally: it has arrived on an attached interface.
     Handle,
-    /// The frame is for this host, and has arrived on a port of an attached bridge.
+    /// Handle the frame as if it had arrived on the bridge: it is for this host, and is on a port of an
+    /// attached bridge.
     HandleOnPort,
 }
 
 /// Decides whether TC ingress handles the frame here. On a bridge port, it also makes the bridge the
 /// frame's ingress interface.
 #[inline(always)]
-pub fn select_ingress_role(frame: &mut TcFrame<false>) -> IngressRole {
+pub fn select_ingress_handling(frame: &mut TcFrame<false>) -> IngressHandling {
     let ctx = frame.context();
     // The cache spares the other attached interfaces the hash map lookup.
     if fib::read_interface_mac(ctx.ifindex).is_none()
@@ -48,23 +52,24 @@ pub fn select_ingress_role(frame: &mut TcFrame<false>) -> IngressRole {
         && let Some(port) = unsafe { BRIDGE_PORTS.get(ctx.ifindex) }
     {
         if ctx.has_vlan_tag_in_skb() {
-            return IngressRole::Pass;
+            return IngressHandling::Pass;
         }
         if ctx.view.load::<[u8; 6]>(0) != Some(port.mac) {
-            return IngressRole::Cross;
+            return IngressHandling::Cross;
         }
         frame.attribute_to_bridge(port.interface);
-        return IngressRole::HandleOnPort;
+        return IngressHandling::HandleOnPort;
     }
-    if ctx.has_flag(select_handled_flag()) {
-        ctx.clear_flag(select_handled_flag());
-        return IngressRole::Pass;
+    if ctx.has_flag(select_handled_on_port_flag()) {
+        ctx.clear_flag(select_handled_on_port_flag());
+        return IngressHandling::Pass;
     }
-    IngressRole::Handle
+    IngressHandling::Handle
 }
 
-/// Lets the replies skip the bridge if a request is being redirected, and is still addressed to a
-/// virtual IP.
+/// Records the bridge port of a request that this node redirects with a virtual IP still as its
+/// destination (DSR). The replies are then redirected straight to that port, past the bridge and
+/// conntrack.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn naru_tc_record_sent_request(raw: *mut __sk_buff) -> i32 {
@@ -72,12 +77,14 @@ pub extern "C" fn naru_tc_record_sent_request(raw: *mut __sk_buff) -> i32 {
     if let Some(request) = parse_packet(frame.context())
         && is_virtual_ip(&request.tuple.dst)
     {
-        record_shortcut(&request.tuple.reversed(), read_port(raw));
+        record_egress_port(&request.tuple.reversed(), read_port(raw));
     }
     0
 }
 
-/// Lets a connection's further requests skip the bridge if another node has handed one to this node.
+/// Records the bridge port on which another node has forwarded a TCP request to this node by DSR. The
+/// connection's further requests that cross the bridge are then redirected straight to that port, past
+/// conntrack.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn naru_tc_record_request_from_peer(raw: *mut __sk_buff) -> i32 {
@@ -86,13 +93,13 @@ pub extern "C" fn naru_tc_record_request_from_peer(raw: *mut __sk_buff) -> i32 {
         && let Some(request) = parse_packet(frame.context())
         && request.is_tcp()
     {
-        record_shortcut(&request.tuple, read_port(raw));
+        record_egress_port(&request.tuple, read_port(raw));
     }
     0
 }
 
 #[inline(always)]
-fn record_shortcut(tuple: &Tuple, egress_port: u32) {
+fn record_egress_port(tuple: &Tuple, egress_port: u32) {
     // SAFETY: the value is one word, so it cannot be torn.
     if unsafe { BRIDGE_SHORTCUTS.get(tuple) } != Some(&egress_port) && !is_dry_run() {
         // If the insert fails, the next packet repeats it.
@@ -100,7 +107,9 @@ fn record_shortcut(tuple: &Tuple, egress_port: u32) {
     }
 }
 
-/// Returns the TC action for a frame that is crossing the bridge.
+/// Handles a frame on a bridge port that is for another machine. Redirects it straight to its egress
+/// port if `BRIDGE_SHORTCUTS` has its tuple, and otherwise passes it to the bridge. Returns the TC
+/// action.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn naru_tc_cross_bridge(raw: *mut __sk_buff) -> i32 {
@@ -128,7 +137,8 @@ pub extern "C" fn naru_tc_cross_bridge(raw: *mut __sk_buff) -> i32 {
     }
 }
 
-/// Returns the index of the port on which the program runs, even if the frame counts as the bridge's.
+/// Returns the ifindex of the bridge port on which the program runs, whereas `Context::ifindex` may
+/// name the bridge.
 #[inline(always)]
 fn read_port(raw: *mut __sk_buff) -> u32 {
     // SAFETY: the pointer is this program's context.
@@ -143,13 +153,14 @@ fn parse_packet(ctx: Context<'_>) -> Option<FastPathPacket> {
 /// Makes TC ingress of the bridge pass a frame that has been handled on its port.
 #[inline(always)]
 pub fn mark_as_handled(frame: &TcFrame<false>) {
-    frame.context().add_flag(select_handled_flag());
+    frame.context().add_flag(select_handled_on_port_flag());
 }
 
-/// Returns the flag of this program's agent. The two agents of a control-plane node each have one,
+/// Returns the `tc_index` flag with which this program marks a frame as handled on its bridge port. A
+/// control-plane node may run a second agent for the API server's address. Each agent has its own flag,
 /// because a port may have the program of only one of them.
 #[inline(always)]
-fn select_handled_flag() -> TcIndexFlag {
+fn select_handled_on_port_flag() -> TcIndexFlag {
     match SERVES_API_SERVER.load() {
         0 => TcIndexFlag::HandledOnBridgePort,
         _ => TcIndexFlag::HandledOnBridgePortForApiServer,

@@ -11,7 +11,7 @@ use lb_common::{
 use crate::{
     conntrack::{
         flow, fragment,
-        host_cache::{self, Passage},
+        host_cache::{self, PassKind},
         host_flow, local_backend, pod_ip,
     },
     forward::next_hop_cache,
@@ -149,7 +149,7 @@ pub fn classify_ingress(
                 && let Some(plan) = host_flow::track_inbound_host_packet(
                     ctx,
                     headers,
-                    (false, select_passage(headers, usage)),
+                    (false, select_pass_kind(headers, usage)),
                     scratch,
                 )
             {
@@ -177,7 +177,8 @@ pub fn classify_ingress(
 }
 
 /// Returns whether a segment may be a backend's reply to a floating address that has just moved here,
-/// ahead of its flow's replica. The stack would answer it with a reset.
+/// before the previous node has sent this node the flow's entry. The stack would answer it with a
+/// reset.
 #[inline(always)]
 fn is_early_reply_to_floating_address(headers: &Headers, scratch: &mut Scratch) -> bool {
     let (tuple, now) = (&headers.tuple, scratch.classification.arrival_time_ticks);
@@ -197,25 +198,28 @@ fn is_early_reply_to_floating_address(headers: &Headers, scratch: &mut Scratch) 
         && !host_flow::has_host_flow(tuple, now)
 }
 
-/// Returns how a packet that matches no frontend and no flow passes to the host, or `None` if the next
-/// packet of its connection may fare differently.
+/// Returns the flag with which `HOST_CACHE` may let further packets of this connection pass to the
+/// host, for a packet that matches no frontend and no flow. Returns `None` if the next packet may need
+/// different handling.
 #[inline(always)]
-fn select_passage(headers: &Headers, usage: AddressRoles) -> Option<Passage> {
+fn select_pass_kind(headers: &Headers, usage: AddressRoles) -> Option<PassKind> {
     let tuple = &headers.tuple;
-    if !host_cache::covers_packet(tuple.protocol, headers.tcp_flags)
+    if !host_cache::is_cacheable_packet(tuple.protocol, headers.tcp_flags)
         || usage.contains(AddressRoles::LOCAL_BACKEND)
-            && local_backend::lookup_source(&tuple.reversed()).is_some()
+            && local_backend::lookup_by_reply_source(&tuple.reversed()).is_some()
     {
         return None;
     }
     match verdict_when_no_service_matches(usage, Verdict::VipPort) {
-        Verdict::NotOurs => Some(Passage::Inbound),
-        Verdict::HostPort => Some(Passage::InboundBesideFrontends),
+        Verdict::NotOurs => Some(PassKind::Inbound),
+        Verdict::HostPort => Some(PassKind::InboundToFrontendAddress),
         _ => None,
     }
 }
 
-/// Returns the port range that serves a packet whose own port is no frontend, and overwrites `key`.
+/// Looks up the port range that contains the destination port of a packet that matches no single-port
+/// frontend. Returns `None` for a DHCP reply and for the host's own traffic. The lookup overwrites
+/// `key`.
 #[inline(always)]
 fn match_port_range(
     ctx: Context<'_>,
@@ -234,7 +238,8 @@ fn match_port_range(
 }
 
 /// Stores the results of the parser and of [`classify_ingress`] for a packet that the fast path has
-/// matched to `frontend`. The frontend must need no check of source ranges or for replies.
+/// matched to `frontend`. The frontend must have no source ranges, and must not receive replies of SNAT
+/// flows or of the host's connections.
 #[inline(always)]
 pub fn classify_packet_to_frontend(
     ctx: Context<'_>,
@@ -293,7 +298,7 @@ pub fn classify_egress(
     {
         return Err(Verdict::NotOurs);
     }
-    let Some(source) = local_backend::lookup_source(&headers.tuple) else {
+    let Some(source) = local_backend::lookup_by_reply_source(&headers.tuple) else {
         scratch.may_be_hosts_own_connection = (headers.fragment_kind != FragmentKind::Later).into();
         return Err(Verdict::NotOurs);
     };
@@ -320,7 +325,7 @@ pub fn classify_egress(
     }
     // While a VIP moves, a hash may send a connection to the wrong backend for a moment.
     if tcp_flag::resets_unknown_connection(headers.tcp_flags)
-        && flow::are_resets_held(&scratch.translated.src, now)
+        && flow::are_resets_suppressed(&scratch.translated.src, now)
     {
         return Err(Verdict::RefusalSuppressed);
     }

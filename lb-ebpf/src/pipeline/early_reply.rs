@@ -1,4 +1,5 @@
-//! Holds back the segments of a server in mode `dnat` that arrive before their flow's replica.
+//! Drops the TCP segments of a server in mode `dnat` that arrive before another node has sent this node
+//! their flow's entry.
 //!
 //! The stack would forward such a segment untranslated, and perhaps masquerade it. The client would
 //! answer with a reset, which ends the connection at the server.
@@ -20,7 +21,8 @@ use crate::{
     support::{addresses::is_ruled_out_by_address_filter, counters},
 };
 
-/// Returns the TC action for a packet that TC ingress would otherwise pass to the stack.
+/// Drops a TCP segment from a server in mode `dnat` if its flow's entry may still be on its way from
+/// another node, and passes any other packet to the stack. Returns the TC action.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn naru_tc_hold_early_reply(raw: *mut __sk_buff) -> i32 {
@@ -52,7 +54,7 @@ fn is_early_reply(ctx: Context<'_>) -> Option<bool> {
         return None;
     }
     let tuple = &packet.tuple;
-    let backend = flow::lookup_backend(local_backend::lookup_source(tuple)?.backend)?;
+    let backend = flow::lookup_backend(local_backend::lookup_by_reply_source(tuple)?.backend)?;
     Some(
         backend.is_plain_server()
             && entry::find_reply_entry(tuple).is_none()

@@ -37,14 +37,17 @@ use crate::{
     support::{addresses::is_ruled_out_by_address_filter, block, counters, scratch::Scratch},
 };
 
-/// A pseudo-action: the packet is for a service. It is parsed and classified, and the slow path must
-/// continue with the lookup of its flow.
+/// A return value of the fast path in place of an XDP or TC action: the packet is for a service. It is
+/// parsed and classified, and the slow path must continue with the lookup of its flow.
 pub const ACTION_LOOKUP_FLOW: u32 = 0xfe;
-/// A pseudo-action: [`finish_packet`] must encapsulate the packet and send it.
+/// A return value of the fast path in place of an XDP or TC action: [`finish_packet`] must encapsulate
+/// the packet and send it.
 const ACTION_ENCAP: u32 = 0xfd;
-/// A pseudo-action of TC: [`finish_packet`] must rewrite the packet and send it.
+/// A return value of the fast path in place of a TC action: [`finish_packet`] must rewrite the packet
+/// and send it.
 const ACTION_REWRITE_AND_SEND: u32 = 0xfc;
-/// A pseudo-action of TC: [`finish_packet`] must rewrite the packet and pass it to the host stack.
+/// A return value of the fast path in place of a TC action: [`finish_packet`] must rewrite the packet
+/// and pass it to the host stack.
 const ACTION_REWRITE_AND_PASS: u32 = 0xfb;
 
 /// The backend and forwarding mode that the fast path has chosen for a packet.
@@ -56,8 +59,8 @@ struct ForwardingDecision {
     client_port: Port,
 }
 
-/// Runs the fast path. Returns the action or a pseudo-action, or `None` if the packet needs the slow
-/// path.
+/// Runs the fast path. Returns the XDP or TC action, one of the `ACTION_*` values if work remains, or
+/// `None` if the packet needs the slow path.
 #[inline(always)]
 pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
     let network = parse_ip_header(ctx)?;
@@ -77,7 +80,7 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
         Some(value) => value,
         None if tuple.dst_port == tunnel::PORT => return None,
         // Ranges come last, so that they cost the replies of other services nothing.
-        None => match entry::find_reply_entry_with(tuple, select_prefetch(F::HOOK)) {
+        None => match entry::find_reply_entry_with_prefetch(tuple, select_prefetch(F::HOOK)) {
             Some(reply) => return reverse_nat_remote_backend_reply(ctx, &packet, &reply, own_mac),
             None if classify::is_dhcp_reply(tuple) => return None,
             None => match find_verdict_of_host_packet(F::HOOK, &packet) {
@@ -93,11 +96,11 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
         return None;
     }
     let decision = match choose_backend_by_maglev_hash(F::HOOK, &packet, frontend_value) {
-        Some(decision) if attempts::is_stateless_packet_wanted(ctx, &packet, decision.backend) => {
+        Some(decision) if attempts::must_sample_stateless_packet(ctx, &packet, decision.backend) => {
             return hand_over_to_slow_path(ctx, &packet, frontend_value);
         }
         Some(decision) => decision,
-        None if packet.is_initial_syn() => return screen_syn::<F>(ctx, &packet, frontend_value),
+        None if packet.is_initial_syn() => return drop_flood_syn_or_hand_over::<F>(ctx, &packet, frontend_value),
         None => match choose_backend_by_flow_entry(ctx, &packet) {
             Some(decision) => decision,
             None => return hand_over_to_slow_path(ctx, &packet, frontend_value),
@@ -111,15 +114,15 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
     } = decision;
     let (action, verdict) = match mode {
         ForwardingMode::Dsr => (
-            dsr_forward(ctx, &packet, (backend_id, backend), own_mac)?,
+            forward_by_dsr(ctx, &packet, (backend_id, backend), own_mac)?,
             Verdict::ForwardDsr,
         ),
         ForwardingMode::Local => (
-            local_forward::<F>(ctx, &packet, client_port, backend)?,
+            forward_to_local_backend::<F>(ctx, &packet, client_port, backend)?,
             Verdict::ForwardLocal,
         ),
         ForwardingMode::Nat => (
-            nat_forward(ctx, &packet, backend_id, own_mac)?,
+            forward_by_nat(ctx, &packet, backend_id, own_mac)?,
             Verdict::ForwardNat,
         ),
     };
@@ -132,8 +135,9 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
     Some(action)
 }
 
-/// Returns the buckets to load at once. At TC, the stack competes for the TLB, and a second page for
-/// each flow costs more than the wait for it in the fewer cases that need it.
+/// Returns whether a flow table lookup at `hook` prefetches both candidate buckets or only the first.
+/// At TC, the stack competes for the TLB, so touching a second page for every flow costs more than
+/// waiting for it in the fewer lookups that need it.
 #[inline(always)]
 const fn select_prefetch(hook: Hook) -> Prefetch {
     match hook {
@@ -145,7 +149,7 @@ const fn select_prefetch(hook: Hook) -> Prefetch {
 /// Returns the verdict for a packet that TC may pass to the host without tracking it.
 #[inline(always)]
 fn find_verdict_of_host_packet(hook: Hook, packet: &FastPathPacket) -> Option<Verdict> {
-    if hook == Hook::Xdp || !host_cache::covers_packet(packet.tuple.protocol, packet.tcp_flags) {
+    if hook == Hook::Xdp || !host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags) {
         return None;
     }
     CacheSlot::locate(&packet.tuple, flow::flow_clock_now())?.find_inbound_verdict()
@@ -166,17 +170,19 @@ fn may_rewrite_frame(ctx: Context<'_>, dst_mac: u64) -> bool {
     }
 }
 
-/// Returns whether `action` is a pseudo-action for [`finish_packet`].
+/// Returns whether `action` is not yet an XDP or TC action, but asks [`finish_packet`] to rewrite or
+/// encapsulate the packet.
 #[inline(always)]
-pub const fn is_unfinished(hook: Hook, action: u32) -> bool {
+pub const fn needs_finish_packet(hook: Hook, action: u32) -> bool {
     match hook {
         Hook::Xdp => action == ACTION_ENCAP,
         _ => matches!(action, ACTION_REWRITE_AND_PASS..=ACTION_ENCAP),
     }
 }
 
-/// Carries out a pseudo-action with the headers, the translated tuple and the next hop that the fast
-/// path has left in scratch memory. Returns the action.
+/// Does the encapsulation or rewrite that the fast path has requested with `action`, and sends or
+/// passes the packet. Uses the headers, translated tuple and next hop in scratch memory. Returns the
+/// XDP or TC action.
 #[inline(always)]
 pub fn finish_packet<F: Frame>(frame: &mut F, action: u32) -> Result<i32, Verdict> {
     let (headers, scratch) = (Headers::for_hook(F::HOOK)?, Scratch::for_hook(F::HOOK)?);
@@ -232,7 +238,7 @@ fn choose_backend_by_maglev_hash(
 
 /// Drops a SYN if the flood defence requires that, and otherwise hands it over to the slow path.
 #[inline(always)]
-fn screen_syn<F: Frame>(
+fn drop_flood_syn_or_hand_over<F: Frame>(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
@@ -274,7 +280,7 @@ fn choose_backend_by_flow_entry(
         return None;
     }
     let now = flow::flow_clock_now();
-    let found = table::find_entry_with(
+    let found = table::find_entry_with_prefetch(
         &FLOWS,
         &table::flow_key(&packet.tuple),
         select_prefetch(hook),
@@ -286,7 +292,7 @@ fn choose_backend_by_flow_entry(
     // A retransmission follows a pause, so only a flow's first packet in each tick needs the check.
     if packet.is_tcp()
         && flow.idle_ticks(now, true) != 0
-        && attempts::is_segment_wanted(ctx, packet, flow.backend)
+        && attempts::may_repeat_sampled_data(ctx, packet, flow.backend)
     {
         return None;
     }
@@ -377,7 +383,7 @@ fn reverse_nat_remote_backend_reply(
     {
         return None;
     }
-    let hop = next_hop_cache::resolve_client(ctx, packet, scratch)?;
+    let hop = next_hop_cache::resolve_client_next_hop(ctx, packet, scratch)?;
     let action = rewrite_and_send(ctx, packet, hop, own_mac)?;
     let bytes = packet.ip_packet_end_offset as u64;
     counters::count_verdict(ctx.hook, Verdict::ReplyNat, bytes);
@@ -403,7 +409,7 @@ pub fn can_ignore_packet_on_l3_device(ctx: &TcContext) -> bool {
 
 /// Applies DNAT towards a local backend, which sees the source port `client_port`.
 #[inline(always)]
-fn local_forward<F: Frame>(
+fn forward_to_local_backend<F: Frame>(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     client_port: Port,
@@ -423,7 +429,7 @@ fn local_forward<F: Frame>(
 
 /// Forwards the frame to the node of a `dsr` backend, using the cached next hop.
 #[inline(always)]
-fn dsr_forward(
+fn forward_by_dsr(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     (backend_id, backend): (BackendId, &Backend),
@@ -461,7 +467,7 @@ fn dsr_forward(
 
 /// Applies SNAT and DNAT and forwards the packet to a remote backend, using the cached next hop.
 #[inline(always)]
-fn nat_forward(
+fn forward_by_nat(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     backend_id: BackendId,

@@ -22,7 +22,7 @@ use crate::{
         tc::TcFrame,
     },
     pipeline::{
-        pod_fast_path::{self, Screening},
+        pod_fast_path::{self, RemainingWork},
         stage::{self, decode_outcome, encode_outcome, mark_as_used},
     },
     support::{
@@ -69,8 +69,8 @@ veth_stage!(
     }
 );
 veth_stage!(
-    recheck_service = naru_veth_recheck_service,
-    |_frame, headers, scratch| lookup::recheck_service(headers, scratch)
+    verify_udp_backend = naru_veth_recheck_service,
+    |_frame, headers, scratch| lookup::verify_udp_backend(headers, scratch)
 );
 veth_stage!(
     lookup_reply = naru_veth_lookup_reply,
@@ -89,8 +89,8 @@ veth_stage!(
     |frame, headers, scratch| new_flow::match_frontend(frame.context(), headers, scratch)
 );
 veth_stage!(
-    handle_direct_packet = naru_veth_handle_direct_packet,
-    |_frame, headers, scratch| new_flow::handle_direct_packet(headers, scratch)
+    handle_non_service_packet = naru_veth_handle_direct_packet,
+    |_frame, headers, scratch| new_flow::handle_non_service_packet(headers, scratch)
 );
 veth_stage!(
     prepare_dnat_flow = naru_veth_prepare_dnat_flow,
@@ -112,17 +112,17 @@ veth_stage!(
     |frame, _headers, _scratch| loopback::classify_packet(frame.context())
 );
 veth_stage!(
-    match_reply_of_node = naru_veth_match_reply_of_node,
-    |_frame, headers, scratch| loopback::match_reply_of_node(headers, scratch)
+    match_reply_to_node_flow = naru_veth_match_reply_of_node,
+    |_frame, headers, scratch| loopback::match_reply_to_node_flow(headers, scratch)
 );
 veth_stage!(
     match_packet_for_loopback = naru_veth_match_packet_for_loopback,
     |frame, _headers, _scratch| loopback::match_packet_for_loopback(frame.context())
 );
 veth_stage!(
-    prepare_error_from_frontend = naru_veth_prepare_error_from_frontend,
+    prepare_icmp_error_without_alias = naru_veth_prepare_error_from_frontend,
     |frame, headers, scratch| {
-        loopback::prepare_error_from_frontend(frame.context(), headers, scratch)
+        loopback::prepare_icmp_error_without_alias(frame.context(), headers, scratch)
     }
 );
 
@@ -137,12 +137,12 @@ pub fn translate_sent_packet(frame: &mut VethFrame) -> i32 {
         true => FlowOrigin::Node,
         false => FlowOrigin::Pod,
     };
-    let screening = match origin {
+    let remaining_work = match origin {
         // Only the slow parser reads the fields that forwarding needs.
-        FlowOrigin::Node => Screening::Unparsed,
-        _ => pod_fast_path::screen_sent_packet(frame.context()),
+        FlowOrigin::Node => RemainingWork::Unparsed,
+        _ => pod_fast_path::classify_packet_from_pod(frame.context()),
     };
-    if screening == Screening::Parsed
+    if remaining_work == RemainingWork::Parsed
         && let Some(action) = stage::try_redirect_from_pod(frame.context())
     {
         return action;
@@ -150,7 +150,7 @@ pub fn translate_sent_packet(frame: &mut VethFrame) -> i32 {
     // Initialised on every path, because the verifier rejects code that might read it
     // uninitialised.
     let mut action = VethFrame::DROP;
-    match complete_parsing(frame, screening)
+    match complete_parsing(frame, remaining_work)
         .and_then(|()| plan_and_send_packet(frame, origin, &mut action))
     {
         Ok(()) => action,
@@ -202,9 +202,9 @@ fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
     let mut plan = lookup_request(ctx)?;
     if plan.next_step == SlowPathStep::LookupReply {
         plan = lookup_reply(ctx)?;
-    } else if plan.next_step == SlowPathStep::RecheckService {
+    } else if plan.next_step == SlowPathStep::VerifyUdpBackend {
         resolve_destination(ctx)?;
-        plan = recheck_service(ctx)?;
+        plan = verify_udp_backend(ctx)?;
     } else if plan.next_step == SlowPathStep::LookupQuotedFlow {
         plan = lookup_quoted_flow(ctx)?;
     }
@@ -213,7 +213,7 @@ fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
         plan = match_frontend(ctx)?;
     }
     if plan.next_step == SlowPathStep::HandlePodIp {
-        plan = handle_direct_packet(ctx)?;
+        plan = handle_non_service_packet(ctx)?;
     } else if plan.next_step == SlowPathStep::SelectSlot {
         plan = stage::select_slot(ctx)?;
     }
@@ -232,7 +232,7 @@ fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
         }
         stage::finish_new_flow(ctx)?;
         stage::insert_flow_entry(ctx)?;
-        pod_fast_path::screen_tuples_of_new_flow();
+        pod_fast_path::invalidate_caches_for_new_flow();
     }
     if plan.next_step != SlowPathStep::Refuse {
         stage::sample_attempt(ctx, is_new_flow.into())?;
@@ -265,11 +265,11 @@ pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
             false => VethFrame::PASS,
         });
     }
-    let screening = pod_fast_path::screen_packet_to_pod(frame.context());
-    if screening == Screening::Pass {
+    let remaining_work = pod_fast_path::classify_packet_to_pod(frame.context());
+    if remaining_work == RemainingWork::Pass {
         return Some(VethFrame::PASS);
     }
-    match apply_reverse_nat(frame, screening) {
+    match apply_reverse_nat(frame, remaining_work) {
         Ok(()) => Some(VethFrame::PASS),
         Err(verdict) if verdict.fate() == PacketAction::Pass => None,
         Err(verdict) => Some(count_and_drop(frame, verdict)),
@@ -277,31 +277,32 @@ pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
 }
 
 #[inline(always)]
-fn apply_reverse_nat(frame: &mut VethFrame, screening: Screening) -> Result<(), Verdict> {
-    complete_parsing(frame, screening)?;
+fn apply_reverse_nat(frame: &mut VethFrame, remaining_work: RemainingWork) -> Result<(), Verdict> {
+    complete_parsing(frame, remaining_work)?;
     lookup_reply_to_pod(frame.context())?;
     rewrite_packet(frame, SlowPathStep::RewriteAndPass.into_intermediate_plan())
 }
 
-/// Diverts a packet on the loopback interface to the node veth if it is for an alias, or is the reply
-/// of the node's own server to such a packet. Returns the TC action, or `Err` for any other packet.
+/// Diverts a packet on the loopback interface to the node veth if it is for an alias (a frontend's
+/// substitute address), or is the reply of the node's own server to such a packet. Returns the TC
+/// action, or `Err` for any other packet.
 #[inline(always)]
 fn divert_from_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
     if classify_loopback_packet(frame.context())?.next_step == SlowPathStep::LookupReply {
-        let screening = pod_fast_path::screen_packet_to_pod(frame.context());
-        complete_parsing(frame, screening)?;
-        match_reply_of_node(frame.context())?;
+        let remaining_work = pod_fast_path::classify_packet_to_pod(frame.context());
+        complete_parsing(frame, remaining_work)?;
+        match_reply_to_node_flow(frame.context())?;
     }
     node_veth::divert_to_translation(frame)
 }
 
-/// Moves a translated packet from the node veth to the loopback interface if it belongs there. Returns
-/// the TC action, or `Err` for any other packet.
+/// Moves a translated packet from the node veth to the loopback interface if both its sender and its
+/// receiver are on the node. Returns the TC action, or `Err` for any other packet.
 #[inline(always)]
 fn deliver_on_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
     match_packet_for_loopback(frame.context())?;
     parse_any_packet(frame)?;
-    if let Ok(plan) = prepare_error_from_frontend(frame.context()) {
+    if let Ok(plan) = prepare_icmp_error_without_alias(frame.context()) {
         let (headers, scratch) = (Headers::for_hook(HOOK)?, Scratch::for_hook(HOOK)?);
         stage::build_control_packet(frame, headers, scratch, plan)?;
     }
@@ -336,7 +337,8 @@ extern "C" fn naru_tc_divert_cluster_ip(raw: *mut __sk_buff) -> i32 {
     }
 }
 
-/// Drops a packet from another machine for an alias, and passes any other. Returns the TC action.
+/// Drops a packet from another machine if its destination is an alias, a frontend's substitute address
+/// that only this node's sockets may use. Passes any other packet. Returns the TC action.
 ///
 /// The route of the IPv6 aliases makes them local addresses, so the node's own servers would answer.
 #[inline(always)]
@@ -354,13 +356,14 @@ extern "C" fn naru_tc_drop_packet_for_alias(raw: *mut __sk_buff) -> i32 {
     }
 }
 
-/// Parses a packet if the screening has not, or returns `Err` if that has ruled it out.
+/// Runs the slow path's parser if the fast path has not parsed the packet. Returns `Err` if the fast
+/// path has found that the packet needs no translation.
 #[inline(always)]
-fn complete_parsing(frame: &mut VethFrame, screening: Screening) -> Result<(), Verdict> {
-    match screening {
-        Screening::Pass | Screening::Untranslated => Err(Verdict::NotOurs),
-        Screening::Parsed => Ok(()),
-        Screening::Unparsed => parse_any_packet(frame),
+fn complete_parsing(frame: &mut VethFrame, remaining_work: RemainingWork) -> Result<(), Verdict> {
+    match remaining_work {
+        RemainingWork::Pass | RemainingWork::Untranslated => Err(Verdict::NotOurs),
+        RemainingWork::Parsed => Ok(()),
+        RemainingWork::Unparsed => parse_any_packet(frame),
     }
 }
 

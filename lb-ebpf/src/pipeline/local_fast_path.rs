@@ -7,7 +7,7 @@ use lb_common::{Addr, Hook, Verdict, flow::tcp_flag, path_probe};
 use crate::{
     conntrack::{
         flow,
-        host_cache::{self, CacheSlot, Passage},
+        host_cache::{self, CacheSlot, PassKind},
         local_backend,
     },
     forward::{fib, gue, offload},
@@ -53,7 +53,7 @@ pub enum EgressFastPathOutcome {
 /// Runs the TC egress fast path, which applies reverse NAT to replies from local backends. Returns
 /// `None` if the packet needs the slow path.
 #[inline(always)]
-pub fn fast_tc_egress<F: Frame>(frame: &mut F) -> Option<EgressFastPathOutcome> {
+pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOutcome> {
     let network = parse_ip_header(frame.context())?;
     let may_be_reply = !is_ruled_out_by_address_filter(Hook::TcEgress, &network.src);
     // The XDP address filter contains every address that Naru uses.
@@ -79,9 +79,9 @@ pub fn fast_tc_egress<F: Frame>(frame: &mut F) -> Option<EgressFastPathOutcome> 
             );
         }
     }
-    if host_cache::covers_packet(packet.tuple.protocol, packet.tcp_flags)
+    if host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags)
         && CacheSlot::locate(&packet.tuple.reversed(), flow::flow_clock_now())
-            .is_some_and(|slot| slot.allows(Passage::Outbound))
+            .is_some_and(|slot| slot.allows(PassKind::Outbound))
     {
         return Some(count_unrelated_packet(
             packet.ip_packet_end_offset,
@@ -123,7 +123,7 @@ fn reverse_nat_local_backend_reply<F: Frame>(
     {
         return None;
     }
-    local_backend::lookup_source(&packet.tuple)?;
+    local_backend::lookup_by_reply_source(&packet.tuple)?;
     let headers = Headers::for_hook(F::HOOK).ok()?;
     packet.copy_to_headers(headers);
     let mut translated = packet.tuple;

@@ -10,7 +10,7 @@ use lb_common::{Hook, Tuple};
 use crate::{
     conntrack::{
         flow,
-        host_cache::{self, CacheSlot, Passage},
+        host_cache::{self, CacheSlot, PassKind},
     },
     forward::offload,
     internal::lookup,
@@ -29,18 +29,19 @@ use crate::{
 
 /// The work that remains for a pod's packet after the fast path.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Screening {
-    /// No further work.
+pub enum RemainingWork {
+    /// The packet passes unchanged, and needs no further work.
     Pass,
-    /// No translation, but the host bypass may learn from it.
+    /// The packet needs no translation, but its next hop may be cached so that later packets can bypass
+    /// the host stack.
     Untranslated,
-    /// The stages that look for its flow. Its headers are parsed.
+    /// The packet may need translation, so its flow must be looked up. Its headers are already parsed.
     Parsed,
-    /// The slow parser, and then the stages that look for its flow.
+    /// The packet must go through the slow path's parser before its flow is looked up.
     Unparsed,
 }
 
-impl Screening {
+impl RemainingWork {
     #[inline(always)]
     const fn from_number(number: u32) -> Self {
         match number {
@@ -52,10 +53,11 @@ impl Screening {
     }
 }
 
-/// Screens a packet that a pod has sent.
+/// Checks whether a packet that a pod has sent may need NAT, and parses its headers if so. Returns the
+/// work that remains.
 #[inline(always)]
-pub fn screen_sent_packet(ctx: Context<'_>) -> Screening {
-    Screening::from_number(naru_veth_screen_sent_packet(ctx.raw.cast()))
+pub fn classify_packet_from_pod(ctx: Context<'_>) -> RemainingWork {
+    RemainingWork::from_number(naru_veth_screen_sent_packet(ctx.raw.cast()))
 }
 
 #[unsafe(no_mangle)]
@@ -64,18 +66,19 @@ extern "C" fn naru_veth_screen_sent_packet(raw: *mut __sk_buff) -> u32 {
     let frame = TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
     // A connection to a virtual IP may turn out to be forgotten at any time.
     let may_change = |_, packet: &FastPathPacket| is_virtual_ip(&packet.tuple.dst);
-    screen_packet(
+    classify_pod_packet(
         frame.context(),
-        Passage::FromPod,
-        lookup::may_translate_sent,
+        PassKind::FromPod,
+        lookup::may_sent_packet_need_nat,
         may_change,
     ) as u32
 }
 
-/// Screens a packet that is about to enter a pod.
+/// Checks whether a packet that is about to enter a pod may be a service's reply that needs reverse
+/// NAT, and parses its headers if so. Returns the work that remains.
 #[inline(always)]
-pub fn screen_packet_to_pod(ctx: Context<'_>) -> Screening {
-    Screening::from_number(naru_veth_screen_packet_to_pod(ctx.raw.cast()))
+pub fn classify_packet_to_pod(ctx: Context<'_>) -> RemainingWork {
+    RemainingWork::from_number(naru_veth_screen_packet_to_pod(ctx.raw.cast()))
 }
 
 #[unsafe(no_mangle)]
@@ -86,53 +89,55 @@ extern "C" fn naru_veth_screen_packet_to_pod(raw: *mut __sk_buff) -> u32 {
         !is_ruled_out_by_address_filter(Hook::TcEgress, &packet.tuple.dst)
             && offload::is_from_attached_interface(ctx)
     };
-    screen_packet(
+    classify_pod_packet(
         frame.context(),
-        Passage::ToPod,
+        PassKind::ToPod,
         lookup::may_be_reply,
         may_teach_bypass,
     ) as u32
 }
 
-/// Parses a simple packet into the headers of TC ingress if it `may_be_ours`. Otherwise lets the next
-/// packets of its connection pass, unless they `need_screening`.
+/// Checks whether a packet on a pod's veth may need NAT, by the cache or else by `may_be_ours`. If it
+/// may, stores its parsed headers for the later stages. If not, caches that result for the connection's
+/// next packets, unless `must_not_cache` returns true.
 #[inline(always)]
-fn screen_packet<'a>(
+fn classify_pod_packet<'a>(
     ctx: Context<'a>,
-    passage: Passage,
+    pass_kind: PassKind,
     may_be_ours: impl Fn(Context<'a>, &FastPathPacket) -> bool,
-    need_screening: impl Fn(Context<'a>, &FastPathPacket) -> bool,
-) -> Screening {
+    must_not_cache: impl Fn(Context<'a>, &FastPathPacket) -> bool,
+) -> RemainingWork {
     let network = simple::parse_ip_header(ctx);
     let Some(packet) = network.and_then(|network| simple::parse_l4_header(ctx.view, &network))
     else {
-        return Screening::Unparsed;
+        return RemainingWork::Unparsed;
     };
-    let slot = match host_cache::covers_packet(packet.tuple.protocol, packet.tcp_flags) {
+    let slot = match host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags) {
         true => CacheSlot::locate(&packet.tuple, flow::flow_clock_now()),
         false => None,
     };
-    if slot.as_ref().is_some_and(|slot| slot.allows(passage)) {
-        return Screening::Pass;
+    if slot.as_ref().is_some_and(|slot| slot.allows(pass_kind)) {
+        return RemainingWork::Pass;
     }
     if !may_be_ours(ctx, &packet) {
-        if let Some(slot) = slot.filter(|_| !need_screening(ctx, &packet)) {
-            slot.allow(passage);
+        if let Some(slot) = slot.filter(|_| !must_not_cache(ctx, &packet)) {
+            slot.allow(pass_kind);
         }
-        return Screening::Untranslated;
+        return RemainingWork::Untranslated;
     }
     let Ok(headers) = Headers::for_hook(Hook::TcIngress) else {
-        return Screening::Unparsed;
+        return RemainingWork::Unparsed;
     };
     packet.copy_to_headers(headers);
     (headers.payload_kind, headers.tos) = (PayloadKind::Ports, packet.tos);
-    Screening::Parsed
+    RemainingWork::Parsed
 }
 
-/// Makes the packets of the flow that has just been inserted, and of a direct connection with its
-/// translated tuple, go through the screening again.
+/// Removes the tuples of the flow that has just been inserted from `HOST_CACHE`, and its replies from
+/// the host bypass. Its packets, and those of a direct connection with its translated tuple, are then
+/// checked for NAT again.
 #[inline(always)]
-pub fn screen_tuples_of_new_flow() {
+pub fn invalidate_caches_for_new_flow() {
     naru_veth_screen_tuples_of_new_flow();
 }
 

@@ -48,7 +48,7 @@ fn plan_source_port_rewrite_to_pod(
     scratch: &mut Scratch,
 ) -> Option<PacketPlan> {
     let reply = headers.tuple.reversed();
-    local_backend::lookup_source(&reply)?;
+    local_backend::lookup_by_reply_source(&reply)?;
     if lookup_port_translated_pod_connection(headers, now, scratch) {
         scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
         return Some(SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::ForwardLocal));

@@ -184,7 +184,7 @@ pub fn try_fast_path(hook: Hook, raw: *mut c_void) -> Result<i32, SlowPathEntry>
     match action {
         NO_RESULT => Err(SlowPathEntry::Parse),
         fast_path::ACTION_LOOKUP_FLOW => Err(SlowPathEntry::LookupFlow),
-        _ if !fast_path::is_unfinished(hook, action) => Ok(action as i32),
+        _ if !fast_path::needs_finish_packet(hook, action) => Ok(action as i32),
         _ if hook == Hook::Xdp => Ok(naru_xdp_fast_path_finish(raw.cast(), action)),
         _ => Ok(naru_tc_fast_path_finish(raw.cast(), action)),
     }
@@ -404,7 +404,7 @@ extern "C" fn naru_tc_reroute_by_source(raw: *mut __sk_buff) -> u32 {
 #[inline(never)]
 extern "C" fn naru_tc_fast_path_egress(raw: *mut __sk_buff) -> u32 {
     let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
-    local_fast_path::fast_tc_egress(frame).map_or(0, |step| step as u32)
+    local_fast_path::run_egress_fast_path(frame).map_or(0, |step| step as u32)
 }
 
 /// Finishes a fast path reply after reverse NAT: routes it again if policy routing rules apply, and
@@ -491,7 +491,8 @@ stage! {
 }
 
 stage! {
-    /// Samples a client's attempt to connect. `starts_flow` is non-zero for a flow's first packet.
+    /// Records a sample of new connections and counts their retransmissions, from which the agent
+    /// learns that clients get no answer. `starts_flow` is non-zero for a flow's first packet.
     sample_attempt -> () = naru_xdp_sample_attempt, naru_tc_sample_attempt,
     |frame, headers, scratch, starts_flow| {
         attempts::sample_packet(frame.context(), headers, &scratch.pending_stats, starts_flow != 0);

@@ -38,8 +38,9 @@ pub fn redirect_test_syn_to_ingress<F: Frame>(frame: &mut F) -> Option<i32> {
     Some(unsafe { bpf_redirect(ifindex, BPF_F_INGRESS.into()) } as i32)
 }
 
-/// Records that a hook probe has reached this hook, see [`hook_probe`]. Returns the TC action, or
-/// `None` if the frame is not a probe of this program's agent.
+/// Records that one of the agent's test frames for the TC hooks has reached this hook, see
+/// [`hook_probe`]. Returns the TC action, or `None` if the frame is not a probe of this program's
+/// agent.
 #[inline(always)]
 pub fn record_hook_probe<F: Frame>(frame: &F) -> Option<i32> {
     let ctx = frame.context();
@@ -60,8 +61,8 @@ pub fn record_hook_probe<F: Frame>(frame: &F) -> Option<i32> {
     Some(unsafe { bpf_redirect(ctx.ifindex, BPF_F_INGRESS.into()) } as i32)
 }
 
-/// Answers a peer probe, or records the reply to one, see [`peer_probe`]. Returns the TC action, or
-/// `None` if the frame is neither.
+/// Answers another node's probe of the DSR path, or records the reply to this node's own probe, see
+/// [`peer_probe`]. Returns the TC action, or `None` if the frame is neither.
 #[inline(always)]
 pub fn handle_peer_probe<F: Frame>(frame: &mut F) -> Option<i32> {
     let ctx = frame.context();

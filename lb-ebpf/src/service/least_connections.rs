@@ -7,14 +7,16 @@ use crate::{conntrack::open_flows, packet::view::hide_from_optimiser, service::s
 /// The number of consecutive slots whose backends are compared. It bounds the time for a new flow.
 const COMPARED_SLOTS: u32 = 32;
 
-/// Returns the slot whose backend has the lowest load, among those from `first` on. The earliest
-/// slot wins a tie, so idle backends take turns as in weighted round robin.
+/// Returns the index of the slot whose backend has the fewest open flows for its weight, among up to 32
+/// slots starting at `first`. The earliest slot wins a tie, so idle backends take turns as in weighted
+/// round robin.
 #[inline(always)]
 pub fn select_least_loaded_slot(table: SlotTable, first: u32) -> u32 {
     naru_select_least_loaded_slot(table.0, first)
 }
 
-/// A global function, so that the verifier checks the loop once for all callers.
+/// Implements [`select_least_loaded_slot`]. It is a global BPF function, so that the verifier checks
+/// the loop once for all callers.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32) -> u32 {
@@ -36,8 +38,8 @@ extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32) -> u32 {
     best
 }
 
-/// Returns the load of a slot's backend. It is a global function, so that its branches do not
-/// multiply in the loop.
+/// Returns a measure of the open flows of a slot's backend, divided by its weight. It is a global
+/// function, so that its branches do not multiply in the loop.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_read_load_of_slot(table: u64, index: u32) -> u64 {

@@ -64,7 +64,7 @@ pub fn lookup_flow(
     let stateless_backend = find_backend_without_flow_entry(ctx, headers, hashed, scratch)?;
     let backend = match stateless_backend {
         Some(backend) => prepare_forward_without_flow_entry(headers, hashed, backend, scratch),
-        None if is_syn_held_back(ctx, headers, scratch) => return Err(Verdict::SynFlood),
+        None if is_syn_dropped_by_flood_defence(ctx, headers, scratch) => return Err(Verdict::SynFlood),
         None => {
             match flow::lookup_client_flow(headers, arrival_time_ticks, scratch) {
                 FlowLookup::Live(backend)
@@ -108,7 +108,7 @@ pub fn lookup_flow(
 
 /// Returns whether the packet is a SYN that the flood defence drops.
 #[inline(always)]
-fn is_syn_held_back(ctx: Context<'_>, headers: &Headers, scratch: &Scratch) -> bool {
+fn is_syn_dropped_by_flood_defence(ctx: Context<'_>, headers: &Headers, scratch: &Scratch) -> bool {
     headers.is_initial_syn()
         && syn_flood::must_await_retransmission(
             ctx,
@@ -331,7 +331,7 @@ pub fn select_slot(
             roles.contains(AddressRoles::HOST) && !roles.contains(AddressRoles::FLOATING);
         if is_mid_connection
             && !stays_on_host
-            && flow::are_resets_held(&headers.tuple.dst, arrival_time_ticks)
+            && flow::are_resets_suppressed(&headers.tuple.dst, arrival_time_ticks)
         {
             return Err(Verdict::RefusalSuppressed);
         }
@@ -493,7 +493,7 @@ pub fn new_nat_or_dsr_flow(
         // The backend would reset a connection that continues from a new source port.
         if headers.is_tcp()
             && !headers.is_initial_syn()
-            && flow::are_resets_held(&headers.tuple.dst, arrival_time_ticks)
+            && flow::are_resets_suppressed(&headers.tuple.dst, arrival_time_ticks)
         {
             return Err(Verdict::RefusalSuppressed);
         }

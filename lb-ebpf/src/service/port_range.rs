@@ -23,17 +23,18 @@ pub fn resolve_range_key(key: &mut Frontend) -> Option<&Frontend> {
     Some(key)
 }
 
-/// Returns the value in `FRONTENDS` of the range that contains the port of `key`, and overwrites
-/// `key`.
+/// Looks up the port range that contains the port of `key`, and returns its value in `FRONTENDS`. The
+/// lookup overwrites `key`.
 #[inline(always)]
 pub fn lookup_range(key: &mut Frontend) -> Option<FrontendMapValue> {
     // SAFETY: the value is one word, so it cannot be torn.
     unsafe { FRONTENDS.get(resolve_range_key(key)?) }.copied()
 }
 
-/// Returns whether a packet to a range on one of the host's addresses is the host's own. It is if a
-/// socket of the host would receive it, or if it answers a connection that netfilter has masqueraded.
-/// A flow to the range continues even if a socket is bound to its port later.
+/// Returns whether a packet to a port range on one of the host's addresses belongs to the host instead
+/// of the service. It does if a socket of the host would receive it, or if it answers a connection that
+/// netfilter has masqueraded. A flow to the range continues even if a socket is bound to its port
+/// later.
 #[inline(always)]
 pub fn is_for_host(ctx: *mut c_void, headers: &Headers, now: u32) -> bool {
     if !headers.is_initial_syn() {

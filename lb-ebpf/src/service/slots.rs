@@ -84,10 +84,11 @@ pub fn read_backend_slot(table: SlotTable, index: u32) -> Option<Slot> {
     block::read_slot(table.first_slot_index() + index)
 }
 
-/// Returns the backend `id` if it keeps its UDP flows of `service`. A backend that has left the service
-/// still exists if another service has it. A draining backend is in no table, and keeps its flows.
+/// Returns the backend `id` if existing UDP flows of `service` may stay on it: it is healthy, and still
+/// belongs to the service. Membership is checked because a backend that has left the service still
+/// exists if another service has it. A draining backend is in no table, and keeps its flows.
 #[inline(always)]
-pub fn find_backend_keeping_udp_flows(service: u32, id: BackendId) -> Option<&'static Backend> {
+pub fn find_backend_if_valid_for_udp_flows(service: u32, id: BackendId) -> Option<&'static Backend> {
     flow::lookup_healthy_backend(id).filter(|backend| {
         backend.accepts_new_flows == 0 || naru_may_table_hold_backend(service, id.0) != 0
     })

@@ -42,13 +42,14 @@ fn naru_sock_ops(ctx: SockOpsContext) -> u32 {
     CONTINUE
 }
 
-/// Starts a sample if one is due. Only a sampled socket gets the other callbacks.
+/// Records a connecting socket as a sampled connection attempt, if its backend is due for a sample.
+/// Only then does it enable the socket's callbacks for retransmission timeouts and state changes.
 #[inline(always)]
 fn start_sample(ctx: &SockOpsContext) -> Option<()> {
     let (peer, client_port) = (lookup_translation(ctx)?, read_client_port(ctx));
     let sample = attempts::find_sample(peer.backend, client_port)?;
     let now = attempts::read_clock();
-    attempts::try_claim_slot(sample, peer.backend, now).then_some(())?;
+    attempts::try_reserve_sample(sample, peer.backend, now).then_some(())?;
     let service = frontend::lookup_service_index(&mut Frontend::new(peer.addr, peer.port, TCP))?;
     let callbacks = ctx.cb_flags() | BPF_SOCK_OPS_RTO_CB_FLAG | BPF_SOCK_OPS_STATE_CB_FLAG;
     ctx.set_cb_flags(callbacks as i32).ok()?;
@@ -77,11 +78,11 @@ fn start_sample(ctx: &SockOpsContext) -> Option<()> {
 /// Counts a retransmission timeout of the SYN or of the first data.
 #[inline(always)]
 fn count_retransmission(ctx: &SockOpsContext) -> Option<()> {
-    let sample = find_own_sample(ctx)?;
+    let sample = find_sample_of_socket(ctx)?;
     // The SYN counts as one byte.
     let acknowledged_bytes = read_field!(ctx.bytes_acked);
     let now = attempts::read_clock();
-    (acknowledged_bytes <= 1).then(|| sample.count_repeat(acknowledged_bytes == 0, now))
+    (acknowledged_bytes <= 1).then(|| sample.count_retransmission_if_late(acknowledged_bytes == 0, now))
 }
 
 /// Records whether the backend has accepted or reset the SYN. A socket that closes without having
@@ -93,12 +94,13 @@ fn record_end_of_handshake(ctx: &SockOpsContext) -> Option<()> {
         (BPF_TCP_SYN_SENT, _) if read_field!(ctx.segs_in) != 0 => FlowState::BACKEND_RST,
         _ => return None,
     };
-    find_own_sample(ctx).map(|sample| sample.state = outcome)
+    find_sample_of_socket(ctx).map(|sample| sample.state = outcome)
 }
 
-/// Returns the socket's sample, unless another attempt has taken its slot.
+/// Returns the sampled connection attempt of this socket, or `None` if it was not sampled or another
+/// attempt has overwritten it.
 #[inline(always)]
-fn find_own_sample(ctx: &SockOpsContext) -> Option<&'static mut AttemptSample> {
+fn find_sample_of_socket(ctx: &SockOpsContext) -> Option<&'static mut AttemptSample> {
     let (backend, client_port) = (lookup_translation(ctx)?.backend, read_client_port(ctx));
     attempts::find_sample(backend, client_port).filter(|sample| {
         sample.is_from_socket != 0

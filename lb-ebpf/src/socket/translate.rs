@@ -31,7 +31,7 @@ use crate::{
         datagram_peers,
         frontend::{self, FrontendKind},
     },
-    maps::{NODE, POD_NETNS, SOCKETS, is_tether_cut, read_setting},
+    maps::{NODE, POD_NETNS, SOCKETS, has_node_left_cluster, read_setting},
     service::{affinity, slots},
     support::counters,
 };
@@ -194,10 +194,10 @@ impl SockAddrSyscall {
 
     /// Returns whether the socket is in a pod whose veth has the TC programs.
     ///
-    /// A socket program cannot see interfaces, so it compares the time of the namespace's first
-    /// call with the agent's report.
+    /// A socket program cannot see interfaces, so it compares the time of the namespace's first socket
+    /// call with the time up to which the agent has attached the programs to all pods.
     #[inline(always)]
-    fn is_in_covered_pod(&self) -> bool {
+    fn is_in_pod_with_tc_programs(&self) -> bool {
         let cookie = self.netns_cookie();
         if cookie == NODE.load() {
             return false;
@@ -207,11 +207,11 @@ impl SockAddrSyscall {
         let now = unsafe { bpf_ktime_get_ns() };
         // SAFETY: the value is one word, so it cannot be torn.
         if let Some(&first_seen) = unsafe { POD_NETNS.get(cookie) } {
-            return coverage.covers_pod(first_seen, now);
+            return coverage.pod_has_tc_programs(first_seen, now);
         }
         // If the insert fails, the next call repeats it.
         let _ = POD_NETNS.insert(cookie, now, 0);
-        coverage.covers_pod(now, now)
+        coverage.pod_has_tc_programs(now, now)
     }
 
     /// Selects a backend for a new flow. Session affinity identifies the client by its network
@@ -262,7 +262,9 @@ impl SockAddrSyscall {
         self.translate_destination(true)
     }
 
-    /// Replaces a frontend in the destination of the call with a backend or with its alias.
+    /// Rewrites the destination of `connect` or `sendmsg` if it is a frontend. The new destination is a
+    /// backend, or the frontend's alias: a substitute address that leads the packets to the TC program
+    /// that translates them.
     #[inline(always)]
     fn translate_destination(&self, is_connect: bool) -> i32 {
         let (addr, port) = self.peer_address();
@@ -270,7 +272,7 @@ impl SockAddrSyscall {
             // The application may name a backend itself.
             peers.remove_backend(&addr, port);
         }
-        if is_tether_cut() || self.is_in_covered_pod() {
+        if has_node_left_cluster() || self.is_in_pod_with_tc_programs() {
             return ALLOW;
         }
         let protocol = self.ip_protocol();
@@ -314,9 +316,10 @@ impl SockAddrSyscall {
         ALLOW
     }
 
-    /// Returns whether the socket's datagrams may get the node's address, and it can receive their
-    /// replies from the node veth. A socket that is bound to another device cannot, but systemd-resolved
-    /// binds its sockets only for the time of `connect`.
+    /// Returns whether the socket's datagrams can be translated on the node veth. The socket must be
+    /// the node's own, because they get the node's address there. It must also be able to receive the
+    /// replies from that veth. A socket that is bound to another device cannot, but systemd-resolved
+    /// binds its sockets only during `connect`.
     #[inline(always)]
     fn can_use_node_veth(&self, is_connect: bool) -> bool {
         // SAFETY: the socket is the context's.
@@ -355,14 +358,15 @@ impl SockAddrSyscall {
         ALLOW
     }
 
-    /// Replaces a frontend with the backend that the socket has used before, or else with a new one.
+    /// Rewrites the destination of a UDP socket from a frontend to the backend that it has used for
+    /// that frontend before, or else to a newly selected one.
     #[inline(always)]
     fn send_datagrams_to_backend(&self, addr: &Addr, port: Port, service: u32) -> i32 {
         let Some(peers) = datagram_peers::find_or_create_peers(self.socket()) else {
             return fail_call(ENOBUFS);
         };
         let previous = peers.find_backend_of(addr, port);
-        let backend = match slots::find_backend_keeping_udp_flows(service, previous) {
+        let backend = match slots::find_backend_if_valid_for_udp_flows(service, previous) {
             Some(backend) => backend,
             None => {
                 let Some(backend) = self.select_backend(service) else {
@@ -396,7 +400,8 @@ impl SockAddrSyscall {
         }
     }
 
-    /// Reports the frontend of `socket` as the peer. Returns false if it has none.
+    /// Makes `getpeername` return the frontend that the application connected `socket` to, instead of
+    /// the backend. Returns false if the socket's destination was not translated.
     #[inline(always)]
     fn report_translation_as_peer(&self, socket: *mut bpf_sock) -> bool {
         let peer = find_translation(socket);

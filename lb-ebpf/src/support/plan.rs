@@ -21,7 +21,7 @@ pub enum SlowPathStep {
     /// Look up the flow of a packet from a pod or the node, which may be a backend's reply.
     LookupReply,
     /// Check that the backend of an internal client's UDP flow still belongs to its service.
-    RecheckService,
+    VerifyUdpBackend,
     /// Find the service for a packet from a pod or the node that belongs to no flow.
     MatchFrontend,
     /// Handle a packet addressed directly to a local backend's pod IP, leaving it unchanged if
@@ -95,8 +95,8 @@ impl SlowPathStep {
     }
 }
 
-/// Returns the plan for a packet that arrives from a remote backend, or from a router on the way to
-/// it, for the client of a flow with this `origin`.
+/// Decides how a reply from a remote backend, or an ICMP error from a router on the way to it, reaches
+/// the flow's client. `origin` says whether that client is external, a pod or a process of the node.
 #[inline(always)]
 pub fn plan_return_to_client(
     hook: Hook,

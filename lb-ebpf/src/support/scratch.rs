@@ -75,12 +75,14 @@ pub struct InternalClient {
     /// The veth that the packet came from: a [`lb_common::FlowOrigin`] as its discriminant.
     pub origin: u32,
     /// 1 if the packet's flow cannot keep its source port.
-    pub needs_other_port: u32,
-    /// The frontend that the packet's destination stands for, or else that destination.
+    pub needs_other_source_port: u32,
+    /// The frontend that the client has asked for. It is the packet's destination, unless a socket
+    /// program has replaced that with an alias or a backend.
     pub frontend: Frontend,
     /// The source address and port range of a new flow that cannot keep its own.
     pub source: SnatSource,
-    /// 1 if `source` has the ports below the ephemeral range, rather than configured SNAT ports.
+    /// 1 if the port range of `source` is the one below the ephemeral ports, which is used to replace a
+    /// client's port, rather than the configured SNAT range.
     pub remaps_port: u32,
 }
 
@@ -107,7 +109,9 @@ pub struct IngressClassification {
 }
 
 impl IngressClassification {
-    /// Returns the mode in which a new flow of this client reaches `backend`.
+    /// Returns the forwarding mode for a new flow from this packet's client to `backend`. It is the
+    /// backend's own mode, or `nat` if the replies would otherwise not return to a client behind a side
+    /// interface such as a VPN.
     #[inline(always)]
     pub fn select_mode(&self, backend: &Backend) -> ForwardingMode {
         let mode = backend.mode();
@@ -161,9 +165,10 @@ pub struct SnatPortSearch {
     /// The distance between two consecutive ports that the search tries.
     pub stride: u32,
     /// Number of ports tried so far that a closed TCP connection holds.
-    pub closed_flows_met: u32,
-    /// 1 if the search may go on in a range of the same size above, when its own is full.
-    pub may_overflow: u32,
+    pub ports_held_by_closed_flows: u32,
+    /// 1 if the search may continue in the range of the same size directly above, when it finds no free
+    /// port in its own range.
+    pub may_use_next_range: u32,
     /// 1 if the flow's backend is on this node. The allocated source port must then also avoid the
     /// ports of connections made directly to that backend's pod IP.
     pub backend_is_local: u32,
@@ -244,7 +249,7 @@ impl SnatPortSearch {
         let hash = hash::tuple_hash(tuple, SEED.load());
         self.first_port = first.into();
         self.port_count = count.into();
-        (self.closed_flows_met, self.may_overflow) = (0, 0);
+        (self.ports_held_by_closed_flows, self.may_use_next_range) = (0, 0);
         self.offset_in_port_range = hash::reduce_to_range(hash, self.port_count);
         self.port_to_try_first = self.first_port + self.offset_in_port_range;
         // The stride is up to half the range, so that the searches of two flows diverge after a
