@@ -1,10 +1,12 @@
-//! The version of the program, and the facts that only the build of the final binary knows.
+//! The program's version, and the commit and container image that the final binary passes in at
+//! startup.
 
 use std::sync::OnceLock;
 
 /// The version of the workspace.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// No registry can exist under `.invalid` (RFC 6761), so a stranger cannot supply this image.
+/// The container image repository of a build that names none. No registry can exist under `.invalid`
+/// (RFC 6761), so a stranger cannot supply this image.
 const UNPUBLISHED_REPOSITORY: &str = "naru.invalid/naru";
 
 static BUILD: OnceLock<Build> = OnceLock::new();

@@ -12,7 +12,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Maximum size of the lines that wait for the thread. It holds those of a failover of 10,000 addresses.
+/// Maximum total size of the log lines that are queued for the writer thread. It is enough for the
+/// lines that a failover of 10,000 addresses logs.
 const MAX_QUEUED_BYTES: usize = 4 << 20;
 /// Maximum time that the end of the process waits for the last lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,8 +39,9 @@ impl LogWriter {
     }
 }
 
-/// Writes each line, after a notice if lines were lost. Without further lines it retries the notice, so
-/// that the warning of `naru status` ends when the log works again.
+/// Writes the queued lines to standard error. After lines were lost, it first writes a notice with
+/// their number. The notice is retried even if no new line arrives, so that the warning of
+/// `naru status` ends when the log works again.
 fn write_lines(lines: &Receiver<Vec<u8>>) {
     loop {
         let line = match LOST_LINES.load(Relaxed) {
@@ -84,7 +86,7 @@ pub(crate) fn flush_log() {
     }
 }
 
-/// Returns a warning while the log loses lines.
+/// Returns a warning for `naru status` if log lines have been lost since the last successful write.
 pub(crate) fn find_log_warning() -> Option<String> {
     let lost = LOST_LINES.load(Relaxed);
     (lost > 0).then(|| {

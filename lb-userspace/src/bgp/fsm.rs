@@ -83,7 +83,8 @@ impl<'a> SessionFsm<'a> {
         }
     }
 
-    /// Returns the time at which [`Self::run_timers`] has work to do.
+    /// Returns the time at which the hold timer expires or the next KEEPALIVE is due, whichever is
+    /// earlier.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let hold_deadline = self.hold_timeout().map(|time| self.last_received_at + time);
         hold_deadline

@@ -139,12 +139,12 @@ impl Speaker {
                 false => obsolete.insert(name, session),
             };
         }
-        for (name, (peer, export)) in desired {
+        for (name, (peer, routes_to_advertise)) in desired {
             if let Some(session) = self.sessions.get(&name) {
                 session.routes_sender.send_if_modified(|current| {
-                    let changed = *current != export;
+                    let changed = *current != routes_to_advertise;
                     if changed {
-                        *current = export;
+                        *current = routes_to_advertise;
                     }
                     changed
                 });
@@ -154,7 +154,7 @@ impl Speaker {
             let previous_task = obsolete.remove(&name).map(SessionTask::shut_down);
             self.sessions.insert(
                 name,
-                SessionTask::spawn_session(peer, export, previous_task, &self.bfd_monitor),
+                SessionTask::spawn_session(peer, routes_to_advertise, previous_task, &self.bfd_monitor),
             );
         }
         for session in obsolete.into_values() {
@@ -162,7 +162,7 @@ impl Speaker {
             // keep them.
             session
                 .routes_sender
-                .send_modify(|export| export.routes.clear());
+                .send_modify(|routes_to_advertise| routes_to_advertise.routes.clear());
         }
     }
 
@@ -210,11 +210,11 @@ impl Speaker {
 impl SessionTask {
     fn spawn_session(
         peer: BgpPeerConfig,
-        export: RoutesToAdvertise,
+        routes_to_advertise: RoutesToAdvertise,
         previous_task: Option<JoinHandle<()>>,
         bfd_monitor: &BfdMonitor,
     ) -> Self {
-        let (sender, receiver) = watch::channel(export);
+        let (sender, receiver) = watch::channel(routes_to_advertise);
         let state = Arc::new(Mutex::new(SessionState {
             established: false,
             changed_at: Instant::now(),

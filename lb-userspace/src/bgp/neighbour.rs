@@ -21,9 +21,10 @@ use tokio::{
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between router solicitations.
 const SOLICITATION_INTERVAL: Duration = Duration::from_secs(3);
-/// Interval between the advertisements of a [`MacAdvertiser`].
+/// Interval between the router advertisements that tell FRRouting this node's MAC address.
 const ADVERTISEMENT_INTERVAL: Duration = Duration::from_secs(5);
-/// The source of those advertisements, from the discard-only prefix (RFC 6666).
+/// The source address of the router advertisements that tell FRRouting this node's MAC address. It is
+/// from the discard-only prefix (RFC 6666).
 const MAC_ADVERTISEMENT_SOURCE: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
@@ -44,7 +45,9 @@ const ND_HOP_LIMIT: u32 = 255;
 pub(super) struct MacAdvertiser(JoinHandle<()>);
 
 impl MacAdvertiser {
-    /// Starts the task, unless FRRouting's guess is right for `interface`.
+    /// Starts the task that sends the router advertisements. Returns `None` if the link-local addresses
+    /// of `interface` are the EUI-64 of `mac`, because FRRouting then derives the correct MAC address
+    /// by itself.
     fn spawn_if_needed(
         interface: &str,
         mac: [u8; 6],
@@ -107,11 +110,11 @@ pub(super) async fn discover_router(
     match timeout(DISCOVERY_TIMEOUT, discovery).await {
         Ok(router) => {
             let router = router.with_context(context)?;
-            let advertiser = mac.map_or(Ok(None), |mac| {
+            let mac_advertiser = mac.map_or(Ok(None), |mac| {
                 MacAdvertiser::spawn_if_needed(interface, mac, advertisement)
             });
             let context = || format!("advertising the MAC address of {interface}");
-            Ok((router, advertiser.with_context(context)?))
+            Ok((router, mac_advertiser.with_context(context)?))
         }
         Err(_) => bail!(
             "no router advertises itself on {interface}; FRRouting does with `neighbor INTERFACE \

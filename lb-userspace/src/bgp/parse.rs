@@ -40,8 +40,8 @@ pub enum PeerMessage {
     Notification(Notification),
     /// A KEEPALIVE message.
     KeepAlive,
-    /// A ROUTE-REFRESH message (RFC 2918), with whether it requests the IPv4 and the IPv6 unicast
-    /// routes.
+    /// A ROUTE-REFRESH message (RFC 2918). The first flag requests the IPv4 unicast routes, and the
+    /// second the IPv6 unicast routes.
     RouteRefresh([bool; 2]),
 }
 
@@ -56,7 +56,8 @@ pub struct PeerOpen {
     pub router_id: Ipv4Addr,
     /// Whether the peer supports 4-octet AS numbers (RFC 6793).
     pub four_octet_asn: bool,
-    /// Whether the peer accepts IPv4 and IPv6 unicast routes.
+    /// Two flags: whether the peer accepts IPv4 unicast routes, and whether it accepts IPv6 unicast
+    /// routes.
     pub unicast_families: [bool; 2],
     /// Whether the peer accepts IPv4 routes with IPv6 next hops (RFC 8950).
     pub accepts_ipv6_next_hop_for_ipv4: bool,
@@ -106,8 +107,8 @@ pub fn parse_message(stream: &[u8]) -> Result<Option<(PeerMessage, usize)>, Noti
             PeerMessage::Open(parse_open(*fixed, parameters)?)
         }
         (UPDATE, [_, _, _, _, ..]) => {
-            let after_withdrawn = split_value::<2>(body).map(|(_, rest)| rest);
-            let attributes = after_withdrawn.and_then(split_value::<2>);
+            let after_withdrawn = split_length_prefixed::<2>(body).map(|(_, rest)| rest);
+            let attributes = after_withdrawn.and_then(split_length_prefixed::<2>);
             attributes.ok_or(Notification::new(notification::MALFORMED_ATTRIBUTE_LIST))?;
             PeerMessage::Update
         }
@@ -152,7 +153,7 @@ fn parse_open(fixed: [u8; 10], parameters: &[u8]) -> Result<PeerOpen, Notificati
     let malformed = || Notification::new(notification::MALFORMED_OPEN);
     let parameters = match parameters {
         [EXTENDED_PARAMETERS, extended @ ..] if parameters_len != 0 => {
-            let list = split_value::<2>(extended).filter(|(_, rest)| rest.is_empty());
+            let list = split_length_prefixed::<2>(extended).filter(|(_, rest)| rest.is_empty());
             list.and_then(|(list, _)| split_tlvs::<2>(list))
         }
         _ if parameters.len() == usize::from(parameters_len) => split_tlvs::<1>(parameters),
@@ -189,13 +190,14 @@ fn parse_open(fixed: [u8; 10], parameters: &[u8]) -> Result<PeerOpen, Notificati
     Ok(open)
 }
 
-/// Returns whether an AFI, a zero octet and a SAFI name IPv4 unicast, and IPv6 unicast.
+/// Decodes an address family that is given as AFI, zero octet and SAFI. Returns two flags: whether it
+/// is IPv4 unicast, and whether it is IPv6 unicast.
 fn unicast_families(family: &[u8]) -> [bool; 2] {
     [1, 2].map(|afi| family.starts_with(&[0, afi, 0, 1]))
 }
 
 /// Splits off a value that is preceded by its length in `N` octets. Returns it and the rest.
-fn split_value<const N: usize>(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_length_prefixed<const N: usize>(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<N>()?;
     let octets = length.iter();
     rest.split_at_checked(octets.fold(0, |sum, octet| sum << 8 | usize::from(*octet)))
@@ -205,7 +207,7 @@ fn split_value<const N: usize>(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 fn split_tlvs<const N: usize>(mut bytes: &[u8]) -> Option<Vec<(u8, &[u8])>> {
     let mut entries = Vec::new();
     while let Some((entry_type, rest)) = bytes.split_first() {
-        let (value, rest) = split_value::<N>(rest)?;
+        let (value, rest) = split_length_prefixed::<N>(rest)?;
         entries.push((*entry_type, value));
         bytes = rest;
     }

@@ -32,18 +32,19 @@ use super::{
 /// The interval at which a session that is down checks whether its source address has changed.
 const SOURCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The state of a peer's task that outlives its connections.
+/// The state of the task that maintains the session with one BGP peer. It is kept across reconnects.
 struct PeerTask<'a> {
     peer: &'a BgpPeerConfig,
-    export: watch::Receiver<RoutesToAdvertise>,
+    routes_to_advertise: watch::Receiver<RoutesToAdvertise>,
     state: &'a Mutex<SessionState>,
     bfd_monitor: &'a BfdMonitor,
     /// The BFD session. It starts before BGP connects and continues while BGP is down, because a
     /// router may wait for it (RFC 5882 section 4.1).
     bfd_session: Option<SessionHandle>,
     /// The task that tells an unnumbered peer this node's MAC address.
-    advertiser: Option<MacAdvertiser>,
-    /// The peer's address in the last attempt, and this node's if it had a route there.
+    mac_advertiser: Option<MacAdvertiser>,
+    /// The peer's address and this node's source address in the last connection attempt. The source
+    /// address is `None` if there was no route to the peer.
     last_endpoints: Option<(SocketAddr, Option<IpAddr>)>,
 }
 
@@ -51,9 +52,11 @@ struct PeerTask<'a> {
 #[derive(Default)]
 struct AdjRibOut {
     routes: BTreeMap<IpNet, RouteAttributes>,
-    /// The parameters with which they were encoded. `None` until the initial routes are sent.
+    /// The session parameters with which the advertised routes were encoded. `None` until the initial
+    /// routes are sent.
     params: Option<SessionParams>,
-    /// Whether the peer has asked for the IPv4 and the IPv6 routes again (RFC 2918).
+    /// Whether a ROUTE-REFRESH (RFC 2918) from the peer is pending, for IPv4 and for IPv6 in that
+    /// order.
     refresh_requests: [bool; 2],
 }
 
@@ -62,8 +65,9 @@ impl AdjRibOut {
         self.refresh_requests = [0, 1].map(|index| self.refresh_requests[index] || families[index]);
     }
 
-    /// Forgets the `desired` routes that must be advertised again, because the peer has asked for
-    /// them or their next hop has changed. The others stay, so that they are withdrawn.
+    /// Removes from the Adj-RIB-Out those `desired` routes that must be advertised again, because the
+    /// peer has requested a refresh or their next hop has changed. Routes that are no longer desired
+    /// stay in it, so that the next UPDATE withdraws them.
     fn forget_routes_to_resend(
         &mut self,
         desired: &BTreeMap<IpNet, RouteAttributes>,
@@ -79,23 +83,23 @@ impl AdjRibOut {
     }
 }
 
-/// Keeps a BGP session with the peer running, reconnecting after failures, until `export`, the
+/// Keeps a BGP session with the peer running, reconnecting after failures, until `routes_to_advertise`, the
 /// channel that delivers the routes to advertise, is closed.
 pub(super) async fn run_with_reconnect(
     peer: &BgpPeerConfig,
-    export: watch::Receiver<RoutesToAdvertise>,
+    routes_to_advertise: watch::Receiver<RoutesToAdvertise>,
     state: &Mutex<SessionState>,
     bfd_monitor: &BfdMonitor,
 ) {
-    let shutdown = wait_for_shutdown(export.clone());
+    let shutdown = wait_for_shutdown(routes_to_advertise.clone());
     tokio::pin!(shutdown);
     let mut task = PeerTask {
         peer,
-        export,
+        routes_to_advertise,
         state,
         bfd_monitor,
         bfd_session: None,
-        advertiser: None,
+        mac_advertiser: None,
         last_endpoints: None,
     };
     loop {
@@ -125,8 +129,8 @@ pub(super) async fn run_with_reconnect(
 }
 
 /// Waits until the speaker closes the route channel, which requests a shutdown.
-async fn wait_for_shutdown(mut export: watch::Receiver<RoutesToAdvertise>) {
-    while export.changed().await.is_ok() {}
+async fn wait_for_shutdown(mut routes_to_advertise: watch::Receiver<RoutesToAdvertise>) {
+    while routes_to_advertise.changed().await.is_ok() {}
 }
 
 impl From<io::Error> for SessionEnd {
@@ -146,15 +150,15 @@ impl PeerTask<'_> {
         let peer = self.peer;
         if let Some(vrf) = &peer.vrf {
             ensure!(
-                self.export.borrow().local_addresses.is_some(),
+                self.routes_to_advertise.borrow().local_addresses.is_some(),
                 "this node has no VRF {vrf}; add it, or correct the router's vrf"
             );
         }
         let mut address = peer.address;
         if let Some(interface) = &peer.interface {
-            let (router, advertiser) = neighbour::discover_router(interface).await?;
+            let (router, mac_advertiser) = neighbour::discover_router(interface).await?;
             address.set_ip(router.into());
-            self.advertiser = advertiser;
+            self.mac_advertiser = mac_advertiser;
         }
         let source = transport::select_source_address(peer, address);
         self.last_endpoints = Some((address, source));
@@ -172,7 +176,8 @@ impl PeerTask<'_> {
         Ok(connection)
     }
 
-    /// Waits for the connect retry time, or until a new attempt is likely to succeed.
+    /// Waits for the connect retry time. Returns earlier if the BFD session comes up or this node's
+    /// source address changes, because a new attempt is then likely to succeed.
     async fn wait_before_reconnecting(&mut self) {
         let bfd_recovery = async {
             match &mut self.bfd_session {
@@ -203,7 +208,7 @@ impl PeerTask<'_> {
         let is_shared_subnet =
             |network: &IpNet| network.addr() == local_ip && network.contains(&peer_ip);
         let is_on_link = self
-            .export
+            .routes_to_advertise
             .borrow()
             .host_networks
             .iter()
@@ -229,14 +234,14 @@ impl PeerTask<'_> {
     /// Runs a session on a new connection. Returns `Ok` if a shutdown is requested.
     async fn run_session(&mut self, connection: &mut Connection) -> Result<(), SessionEnd> {
         let (peer, local_ip) = (self.peer, connection.local_ip);
-        let router_id = select_router_id(peer.router_id, local_ip, &self.export.borrow());
+        let router_id = select_router_id(peer.router_id, local_ip, &self.routes_to_advertise.borrow());
         let open = message::build_open(peer, router_id, local_ip.is_ipv6());
         self.send_message(connection, &open).await?;
         let mut fsm = SessionFsm::new(peer, router_id, Instant::now());
         let mut adj_rib_out = AdjRibOut::default();
         // The host's addresses can be older than the connection, so its source address counts as
         // removed only if it has been among them.
-        let mut had_source_address = self.export.borrow().has_host_address(local_ip);
+        let mut had_source_address = self.routes_to_advertise.borrow().has_host_address(local_ip);
         let mut needs_update = true;
         loop {
             if fsm.run_timers(Instant::now())? {
@@ -254,15 +259,15 @@ impl PeerTask<'_> {
             let is_established = adj_rib_out.params.is_some();
             tokio::select! {
                 biased;
-                changed = self.export.changed() => {
+                changed = self.routes_to_advertise.changed() => {
                     if changed.is_err() {
                         return Ok(());
                     }
-                    let has_source_address = self.export.borrow().has_host_address(local_ip);
+                    let has_source_address = self.routes_to_advertise.borrow().has_host_address(local_ip);
                     if had_source_address && !has_source_address {
                         // Without a NOTIFICATION, the router would keep the dead next hop until its
                         // hold timer expires.
-                        connection.allow_foreign_source_address()?;
+                        connection.allow_nonlocal_source_address()?;
                         let reason = format!("this node no longer has the address {local_ip}");
                         return Err(SessionEnd::notify_peer(notification::CONFIGURATION_CHANGE, reason));
                     }
@@ -299,9 +304,9 @@ impl PeerTask<'_> {
         open: &PeerOpen,
         adj_rib_out: &mut AdjRibOut,
     ) -> anyhow::Result<()> {
-        let export = self.export.borrow().clone();
-        let params = negotiate_session_params(self.peer, open, connection.local_ip, &export);
-        let mut desired = export.routes;
+        let routes_to_advertise = self.routes_to_advertise.borrow().clone();
+        let params = negotiate_session_params(self.peer, open, connection.local_ip, &routes_to_advertise);
+        let mut desired = routes_to_advertise.routes;
         desired.retain(|net, attributes| {
             let fits = message::fits_into_update(attributes);
             if !fits {
@@ -330,10 +335,10 @@ impl PeerTask<'_> {
         message: &BgpMessage,
     ) -> anyhow::Result<()> {
         let bytes = message::encode_message(message)?;
-        Ok(self.send_and_count(connection, &bytes).await?)
+        Ok(self.send_and_count_message(connection, &bytes).await?)
     }
 
-    async fn send_and_count(&self, connection: &mut Connection, message: &[u8]) -> io::Result<()> {
+    async fn send_and_count_message(&self, connection: &mut Connection, message: &[u8]) -> io::Result<()> {
         connection.send_bytes(message).await?;
         let sent = &mut lock_state(self.state).message_counts.sent;
         sent.count_message(message[HEADER_LEN - 1]);
@@ -349,7 +354,7 @@ impl PeerTask<'_> {
         let closing = async {
             if let Some(notification) = notification {
                 let bytes = message::encode_notification(&notification);
-                self.send_and_count(&mut connection, &bytes).await?;
+                self.send_and_count_message(&mut connection, &bytes).await?;
             }
             connection.close_gracefully().await
         };
@@ -416,13 +421,13 @@ async fn sleep_until_deadline(deadline: Option<Instant>) {
 fn select_router_id(
     configured: Option<Ipv4Addr>,
     local_ip: IpAddr,
-    export: &RoutesToAdvertise,
+    routes_to_advertise: &RoutesToAdvertise,
 ) -> Ipv4Addr {
     // Routers refuse the BGP identifier 0 (RFC 4271 section 6.2).
     let configured = configured.filter(|router_id| !router_id.is_unspecified());
-    match (configured.or(export.uplink_ipv4_address), local_ip) {
+    match (configured.or(routes_to_advertise.uplink_ipv4_address), local_ip) {
         (Some(router_id), _) | (None, IpAddr::V4(router_id)) => router_id,
-        (None, IpAddr::V6(_)) => export.fallback_router_id,
+        (None, IpAddr::V6(_)) => routes_to_advertise.fallback_router_id,
     }
 }
 
@@ -430,9 +435,9 @@ fn negotiate_session_params(
     peer: &BgpPeerConfig,
     open: &PeerOpen,
     local_ip: IpAddr,
-    export: &RoutesToAdvertise,
+    routes_to_advertise: &RoutesToAdvertise,
 ) -> SessionParams {
-    let local_addresses = || export.local_addresses.iter().flatten();
+    let local_addresses = || routes_to_advertise.local_addresses.iter().flatten();
     let interface = local_addresses().find(|(_, ip)| *ip == local_ip);
     let interface = interface.map(|(index, _)| *index);
     let next_hop = |ipv6: bool| {
@@ -493,7 +498,7 @@ mod tests {
 
     #[test]
     fn a_configured_router_id_of_zero_counts_as_not_set() {
-        let export = RoutesToAdvertise {
+        let routes_to_advertise = RoutesToAdvertise {
             routes: BTreeMap::new(),
             uplink_ipv4_address: Some(NODE),
             fallback_router_id: Ipv4Addr::new(1, 2, 3, 4),
@@ -503,7 +508,7 @@ mod tests {
         let other = Ipv4Addr::new(10, 9, 8, 7);
         for (configured, expected) in [(Ipv4Addr::UNSPECIFIED, NODE), (other, other)] {
             assert_eq!(
-                select_router_id(Some(configured), NODE.into(), &export),
+                select_router_id(Some(configured), NODE.into(), &routes_to_advertise),
                 expected
             );
         }

@@ -46,7 +46,8 @@ pub(super) fn select_source_address(peer: &BgpPeerConfig, address: SocketAddr) -
     Some(socket.local_addr().ok()?.as_socket()?.ip())
 }
 
-/// Whether an interface of the host has the address `ip`. In case of doubt, it has.
+/// Returns whether an interface of the host has the address `ip`. Also returns true if the interfaces
+/// cannot be listed.
 pub(super) fn is_host_address(ip: IpAddr) -> bool {
     let Ok(interfaces) = getifaddrs() else {
         return true;
@@ -97,7 +98,8 @@ impl Connection {
         })
     }
 
-    /// Waits for the next message. The inner error is the answer to an invalid one. Cancel safe.
+    /// Waits for the next BGP message. If that is invalid, the inner error is the NOTIFICATION to reply
+    /// with. Cancel safe.
     pub(super) async fn receive_message(
         &mut self,
     ) -> io::Result<Result<PeerMessage, Notification>> {
@@ -121,9 +123,9 @@ impl Connection {
         sent.map_err(|_| io::Error::other("sending to the router timed out"))?
     }
 
-    /// Allows the connection to send although the host no longer has its source address. IPv6 does
-    /// not check that.
-    pub(super) fn allow_foreign_source_address(&self) -> io::Result<()> {
+    /// Sets `IP_TRANSPARENT`, so that the connection can still send after its source address was
+    /// removed from the host. IPv6 needs no option, because it does not check the source address.
+    pub(super) fn allow_nonlocal_source_address(&self) -> io::Result<()> {
         match self.local_ip {
             IpAddr::V4(_) => SockRef::from(&self.stream).set_ip_transparent_v4(true),
             IpAddr::V6(_) => Ok(()),

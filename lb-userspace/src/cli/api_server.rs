@@ -1,4 +1,5 @@
-//! `naru api-server-manifest`, and the node name of the agent that its manifest runs.
+//! Implements `naru api-server-manifest`. Also finds the node name for the agent that this manifest
+//! starts.
 
 use std::{
     collections::BTreeSet,

@@ -25,7 +25,8 @@ pub(crate) struct CheckReport {
     pub admission: Admission,
 }
 
-/// Loads `source`, assigns addresses and admits its Services. Does not touch the kernel.
+/// Loads `source`, assigns pool addresses, and determines which Services fit into the BPF maps. Does
+/// not touch the kernel.
 pub(crate) fn validate_config_source(source: &ConfigSource) -> CheckReport {
     let load_result = source.load();
     let loaded = load_result.as_ref().ok();
@@ -80,7 +81,8 @@ impl CheckReport {
         })
     }
 
-    /// Returns the entries that cannot work, although the agent would load the source.
+    /// Returns the errors that do not stop the agent from loading the source: configuration entries
+    /// that cannot work, and Services that exceed a limit.
     fn list_problems_of_loaded_source(&self) -> impl Iterator<Item = String> {
         let warnings = self.load_result.iter().flat_map(|loaded| &loaded.warnings);
         let mistakes = warnings.filter(|warning| warning.is_mistake);

@@ -1,4 +1,4 @@
-//! Describes the settings of each entry for `naru check`, as one `field: value` line each.
+//! Formats the settings of services, floating addresses and BGP peers for the output of `naru check`.
 
 use std::{fmt::Display, net::SocketAddr};
 
@@ -78,7 +78,8 @@ fn describe_backend((address, endpoint): (&SocketAddr, &Endpoint)) -> String {
     )
 }
 
-/// Describes a check. The arguments of a command are only counted, because they may hold a password.
+/// Describes a health check in one line. The arguments of a command are only counted, because they may
+/// hold a password.
 fn describe_health_check(check: &HealthCheck) -> String {
     match &check.probe {
         HealthProbe::Command(command) => format!(
@@ -145,7 +146,7 @@ pub(super) fn describe_bgp_peer(peer: &BgpPeerConfig) -> String {
     parts.join(", ")
 }
 
-/// Formats a community as the configuration writes it.
+/// Formats a BGP community in the syntax of the configuration: `ASN:VALUE`, or `large:A:B:C`.
 pub(super) fn format_community(community: &BgpCommunity) -> String {
     match community {
         BgpCommunity::Standard(value) => format!("{}:{}", value >> 16, value & 0xffff),

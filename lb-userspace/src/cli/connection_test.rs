@@ -73,7 +73,7 @@ async fn connect_through_service(services: &Api<Service>, args: &Args) -> anyhow
     );
     for ip in ips {
         let frontend = SocketAddr::new(ip, args.port);
-        let exchanged = timeout(ATTEMPT_TIMEOUT, exchange_greeting(frontend)).await;
+        let exchanged = timeout(ATTEMPT_TIMEOUT, verify_connection_to_self(frontend)).await;
         exchanged
             .unwrap_or_else(|_| Err(anyhow::anyhow!("no answer")))
             .with_context(|| format!("{frontend} does not lead to this pod; see `naru status`"))?;
@@ -83,7 +83,7 @@ async fn connect_through_service(services: &Api<Service>, args: &Args) -> anyhow
 }
 
 /// Connects to `frontend`, and checks that the connection ends at this process.
-async fn exchange_greeting(frontend: SocketAddr) -> anyhow::Result<()> {
+async fn verify_connection_to_self(frontend: SocketAddr) -> anyhow::Result<()> {
     let any_address: IpAddr = match frontend {
         SocketAddr::V4(_) => [0_u8; 4].into(),
         SocketAddr::V6(_) => [0_u8; 16].into(),

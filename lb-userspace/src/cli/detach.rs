@@ -35,7 +35,8 @@ pub(super) fn run(dirs: &AgentDirs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns whether `pin_dir` had any pins.
+/// Detaches the programs and removes the pins in `pin_dir`, and prints their names. Returns whether
+/// there were any.
 fn detach_pin_dir(pin_dir: &Path) -> Result<bool, DatapathError> {
     let removed = datapath::detach_and_unpin_all(pin_dir)?;
     if !removed.is_empty() {
@@ -52,7 +53,8 @@ fn format_path(path: &Path) -> String {
     escape_control_characters(&path.to_string_lossy()).to_string()
 }
 
-/// Removes the floating addresses that a stopped agent has left until their lifetimes end.
+/// Removes the floating addresses that a stopped agent has left on the interfaces. They would otherwise
+/// stay until their lifetimes end.
 fn remove_floating_addresses() -> anyhow::Result<()> {
     let installed = lb_node::net::FloatingAddress::list_installed();
     for floating in installed.context("listing floating addresses")? {

@@ -45,7 +45,8 @@ pub(super) struct AgentDirs {
 // === impl AgentDirs ===
 
 impl AgentDirs {
-    /// Returns whether no option or variable singles out one agent of the host.
+    /// Returns whether none of the three directories was set by a flag or an environment variable. The
+    /// command line then selects no particular agent on the host.
     pub(super) fn are_all_default(&self) -> bool {
         self.state_dir.is_none() && self.run_dir.is_none() && self.pin_dir.is_none()
     }

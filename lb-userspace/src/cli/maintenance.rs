@@ -10,7 +10,7 @@ use std::{
 use super::{OutputArgs, show};
 use crate::control::{self, Reply, Request};
 
-/// Maximum time to wait for the addresses to arrive.
+/// Maximum time to wait until the newly elected nodes announce the addresses that are moving.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

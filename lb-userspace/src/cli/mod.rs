@@ -410,7 +410,7 @@ fn run_explain_command(
     {
         println!(
             "announced: {}",
-            election_report::format_announcing_node(&output::escape_strings(&owner)?)
+            election_report::format_announcing_node(&output::escape_controls_in_strings(&owner)?)
         );
     }
     Ok(exit)

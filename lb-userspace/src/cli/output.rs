@@ -1,4 +1,4 @@
-//! Keeps control characters out of the terminal and the log.
+//! Escapes control characters in everything that is printed to the terminal or written to the log.
 //!
 //! Names, annotations and error messages come from whoever may create an object. They are escaped
 //! here, at the place of output, so the code that formats them need not care.
@@ -15,7 +15,7 @@ use tracing_subscriber::fmt::{
 
 /// Returns a copy of `value` with the control characters in all its strings escaped. Tables are
 /// built from such a copy, so that their columns have the width of the escaped text.
-pub(super) fn escape_strings<T: Serialize + DeserializeOwned>(value: &T) -> serde_json::Result<T> {
+pub(super) fn escape_controls_in_strings<T: Serialize + DeserializeOwned>(value: &T) -> serde_json::Result<T> {
     let json = serde_json::to_string(value)?;
     let json = escape_control_characters(&json);
     // Every control character is now a JSON escape sequence. A second backslash makes it text.
@@ -35,16 +35,16 @@ pub(super) fn escape_strings<T: Serialize + DeserializeOwned>(value: &T) -> serd
 /// Prints JSON text. The value is unchanged, but the control characters that JSON allows in a
 /// string are written as escape sequences.
 pub(super) fn print_json(json: &str) {
-    println!("{}", escape_lines(json));
+    println!("{}", escape_controls_except_newlines(json));
 }
 
 /// Prints an error and its causes to standard error.
 pub(super) fn print_error(error: &anyhow::Error) {
-    eprintln!("naru: {}", escape_lines(&format!("{error:#}")));
+    eprintln!("naru: {}", escape_controls_except_newlines(&format!("{error:#}")));
 }
 
 /// Escapes all control characters except line feeds.
-fn escape_lines(text: &str) -> String {
+fn escape_controls_except_newlines(text: &str) -> String {
     let lines: Vec<_> = text.split('\n').map(escape_control_characters).collect();
     lines.join("\n")
 }
@@ -73,7 +73,7 @@ mod tests {
     fn controls_in_keys_and_values_become_text_and_backslashes_and_quotes_stay() {
         let map = |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
         assert_eq!(
-            escape_strings(&map("a\nb", "\x1b[2J\u{9b} \\n \"é\"\\")).unwrap(),
+            escape_controls_in_strings(&map("a\nb", "\x1b[2J\u{9b} \\n \"é\"\\")).unwrap(),
             map(r"a\nb", r#"\u001b[2J\u009b \n "é"\"#)
         );
     }

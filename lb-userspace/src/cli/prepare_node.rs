@@ -6,8 +6,9 @@ use anyhow::Context;
 use lb_node::datapath::{self, BPFFS, TETHER_MOUNT_DIR};
 use nix::sched::{CloneFlags, setns};
 
-/// Prepares the node whose mount namespace is the file `namespace`. The kernel lets only a process
-/// without further threads join it.
+/// Joins the node's mount namespace, given as the file `namespace`. There it mounts a BPF file system
+/// if none exists, and creates the tether: a mount whose removal by a node reset stops the BPF programs
+/// from serving. The process must be single-threaded, or the kernel refuses to let it join.
 pub(super) fn run(namespace: &Path, pin_dir: &Path) -> anyhow::Result<ExitCode> {
     File::open(namespace)
         .and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNS)?))

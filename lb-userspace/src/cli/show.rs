@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{
     OutputFormat, election_report,
-    output::{escape_strings, print_json},
+    output::{escape_controls_in_strings, print_json},
     table::{new_table, print_table},
 };
 use crate::{
@@ -38,7 +38,7 @@ pub(super) fn print_reply(reply: &Reply, format: OutputFormat) -> anyhow::Result
         print_json(&json);
         return Ok(());
     }
-    match &escape_strings(reply)? {
+    match &escape_controls_in_strings(reply)? {
         Reply::Status(status) => print_status(status),
         Reply::Services(services) => print_services(services),
         Reply::Backends(backends) => print_backends(backends),
@@ -247,7 +247,7 @@ pub(super) fn print_bgp_sessions(
     match format {
         OutputFormat::Json => print_json(&serde_json::to_string_pretty(sessions)?),
         OutputFormat::Table if sessions.is_empty() => println!("this node has no BGP peers"),
-        OutputFormat::Table => print_bgp_table(&escape_strings(&sessions.to_vec())?),
+        OutputFormat::Table => print_bgp_table(&escape_controls_in_strings(&sessions.to_vec())?),
     }
     Ok(())
 }

@@ -4,16 +4,17 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// A move of an address, or a change of a node's or a backend's health.
+/// An entry of `naru events`: this node has started or stopped announcing an address, or the state of
+/// another node or of a backend has changed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Event {
     /// The time of the event, in the format of RFC 3339.
     pub time: String,
     /// The category of the event.
     pub kind: EventKind,
-    /// The address, node or backend.
+    /// The address, node or backend that the event is about.
     pub subject: String,
-    /// The reason or the details.
+    /// A human-readable message with the event's reason or details.
     pub text: String,
 }
 
@@ -33,17 +34,17 @@ pub enum EventKind {
     Unhealthy,
 }
 
-/// This node's gains and losses of one address since its agent started.
+/// Counts how often this node has started and stopped announcing one address since its agent started.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct AddressMoves {
     /// Number of times that this node has begun to announce the address.
     pub gains: u64,
     /// Number of times that this node has stopped announcing the address.
     pub losses: u64,
-    /// Seconds since the last gain or loss.
+    /// Seconds since this node last started or stopped announcing the address.
     #[serde(rename = "age")]
     pub age_secs: u64,
-    /// The reason of the last gain or loss.
+    /// The reason why this node last started or stopped announcing the address.
     #[serde(rename = "why")]
     pub reason: String,
 }
@@ -54,15 +55,15 @@ pub struct MaintenanceStatus {
     /// Whether the node is in maintenance.
     #[serde(rename = "maintenance")]
     pub is_on: bool,
-    /// The addresses that their elected nodes do not announce yet.
+    /// The addresses that are still moving: their newly elected owner does not announce them yet.
     #[serde(rename = "moving")]
     pub moving_addresses: Vec<IpAddr>,
-    /// The reason why the setting would not survive a restart.
+    /// A warning that the maintenance setting would be lost at an agent restart, with the reason.
     pub warning: Option<String>,
 }
 
 impl EventKind {
-    /// Returns the name that JSON has too.
+    /// Returns the kind's lower-case name, which is the same as in the JSON output.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Gained => "gained",

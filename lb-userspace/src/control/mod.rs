@@ -72,7 +72,8 @@ pub enum Request {
     },
     /// Lists the latest events.
     Events,
-    /// Starts or ends maintenance, and gets its progress.
+    /// Turns the node's maintenance mode on (`true`) or off, and gets the addresses that are still
+    /// moving to their new owners.
     Maintenance(bool),
 }
 
@@ -146,7 +147,8 @@ pub struct Status {
     /// Interfaces that Naru is attached to.
     #[serde(rename = "attachments")]
     pub attached_interfaces: Vec<InterfaceAttachment>,
-    /// Further interfaces that have the TC programs, only because clients may be behind them.
+    /// The interfaces, such as a VPN, on which Naru attaches only its TC programs to serve clients, and
+    /// announces nothing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "side_attachments")]
     pub side_interfaces: Vec<InterfaceAttachment>,
@@ -183,7 +185,7 @@ pub struct Status {
     /// The VIPs for which this node answers ARP and NDP requests.
     #[serde(rename = "announced")]
     pub announced_vips: Vec<AnnouncedVip>,
-    /// This node's gains and losses of each address.
+    /// For each address, how often this node has started and stopped announcing it.
     #[serde(rename = "moves", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub address_moves: BTreeMap<IpAddr, AddressMoves>,
     /// Whether `naru maintenance on` has taken this node out of the elections.
@@ -232,8 +234,8 @@ pub struct FlowTableStatus {
     /// state.
     #[serde(rename = "evicted")]
     pub evicted_by_state: BTreeMap<String, u64>,
-    /// The SNAT ports towards the backend that has the largest share of them in use. `None` if no
-    /// flow holds one.
+    /// The SNAT port usage of the pair of source address and backend whose port range is fullest.
+    /// `None` if no flow holds a SNAT port.
     #[serde(rename = "snat_ports")]
     pub fullest_snat_ports: Option<SnatPortUsage>,
 }
@@ -247,9 +249,9 @@ pub struct SnatPortUsage {
     pub backend: SocketAddr,
     /// The transport protocol: `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// Number of ports that a new flow cannot take over.
+    /// Number of SNAT ports that are held by existing flows and cannot be reused for a new flow.
     pub used: u32,
-    /// Number of ports in the range.
+    /// Total number of SNAT ports that the source address can use towards the backend.
     pub max: u32,
 }
 
@@ -280,9 +282,10 @@ pub enum ProblemKind {
     BgpSessionDown,
     /// A Service exceeds a limit, or the maps have no room for it.
     OverLimit,
-    /// Packets on an interface do not reach the TC programs, and repairs have not helped.
+    /// Packets on an interface do not reach Naru's TC programs, and the agent's attempts to repair the
+    /// attachment have not helped.
     HookLost,
-    /// Clients' attempts to reach a backend are refused or not answered.
+    /// Clients' new connections or UDP flows to a backend are refused or not answered.
     ClientsFail,
     /// An interface to clients has a carrier, but receives nothing.
     LinkSilent,
@@ -291,7 +294,7 @@ pub enum ProblemKind {
 /// The result of a [`Request::Drain`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DrainResult {
-    /// The reason why the change would not survive a restart.
+    /// A warning that the drain, or its undoing, would be lost at an agent restart, with the reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// The address or pod name that the request specified.

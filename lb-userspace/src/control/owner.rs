@@ -60,19 +60,21 @@ pub struct ElectionCandidateStatus {
     pub not_announcing_reason: Option<String>,
 }
 
-/// The owner of a floating address, and this node's candidacy for it.
+/// The status of a floating address: the node that has it on an interface, and whether this node could
+/// be elected for it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FloatingAddressStatus {
     /// The floating address.
     pub address: IpAddr,
     /// The node that has the address, if any.
     pub owner: Option<String>,
-    /// This node's priority.
+    /// This node's priority in the election of the floating address's owner.
     pub priority: u32,
-    /// The interface on which this node has or would have the address, or several for a link-local
-    /// one. `None` if it is ineligible.
+    /// The interface on which this node configures the address when it is the owner. For a link-local
+    /// address this can be a list of interfaces. `None` if the node is ineligible.
     pub interface: Option<String>,
-    /// The failing check for which this node may have the address only if no other node passes.
+    /// A description of a health check that fails on this node. The node is then eligible for the
+    /// address only if the checks fail on all other nodes too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing_check: Option<String>,
     /// The reason why this node cannot have the address. `None` if it is eligible.
@@ -93,14 +95,15 @@ pub struct GossipStatus {
     /// The names of members whose agents stopped answering without announcing a shutdown.
     #[serde(rename = "lost")]
     pub lost_members: Vec<String>,
-    /// The names of the nodes whose kernels do not answer either. Their backends get no new flows,
-    /// unless they are a service's last.
+    /// The names of the nodes that are down: neither their agent nor their kernel answers probes. Their
+    /// backends get no new flows, unless they are a service's last.
     #[serde(rename = "unreachable", default)]
     pub unreachable_nodes: Vec<String>,
     /// The names of the former members whose agents have shut down.
     #[serde(rename = "stopped", default, skip_serializing_if = "Vec::is_empty")]
     pub stopped_members: Vec<String>,
-    /// The names or addresses of the nodes of `--join` or of the configuration that were never heard.
+    /// The names or addresses of the nodes that `--join` or the configuration lists, but from which no
+    /// gossip has ever arrived.
     #[serde(rename = "unheard", default, skip_serializing_if = "Vec::is_empty")]
     pub unheard_nodes: Vec<String>,
     /// Number of gossip messages received.
@@ -259,8 +262,8 @@ impl ElectionReport {
         }
     }
 
-    /// Records the specific `reason` why `node` cannot serve the VIP. Does nothing unless that is
-    /// why the node is ineligible.
+    /// Replaces the generic explanation of why `node` cannot serve the VIP with the specific `reason`.
+    /// Does nothing if the node is eligible, or is ineligible for another cause.
     pub fn set_cannot_serve_vip_reason(&mut self, node: &str, reason: &str) {
         for candidate in &mut self.candidates {
             if candidate.node == node

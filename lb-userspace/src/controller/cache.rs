@@ -19,8 +19,8 @@ impl CachedAssignment {
         }
     }
 
-    /// Tries to carry the cached assignment over to a newer snapshot. Returns `true` if only
-    /// endpoints have changed, which happens constantly, and the change cannot affect any address.
+    /// Tries to reuse the cached assignment for a newer snapshot. Returns `true` if only endpoints have
+    /// changed, which happens constantly, and the change cannot affect any address.
     pub(super) fn try_update_to_snapshot(&mut self, snapshot: &ClusterSnapshot) -> bool {
         if !self.snapshot.has_same_objects(snapshot) {
             return false;

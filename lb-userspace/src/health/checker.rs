@@ -19,19 +19,20 @@ use super::{
     EndpointKey,
     error::CheckError,
     probe::probe_endpoint,
-    scheduler::{Owner, Scheduler},
+    scheduler::{CheckedService, Scheduler},
 };
 use crate::descriptors;
 
 /// Maximum number of concurrent health checks. Further checks wait, and their timeout starts only
 /// when they run.
 const MAX_CONCURRENT_CHECKS: usize = 1024;
-/// Maximum number of concurrent HTTPS and command checks. They have slots of their own, because a
-/// TLS handshake or a new process takes far more CPU time than a TCP connection.
+/// Maximum number of concurrent HTTPS and command checks. They have a separate limit, because a TLS
+/// handshake or a new process takes far more CPU time than a TCP connection.
 const MAX_CONCURRENT_COSTLY_CHECKS: usize = 128;
-/// Minimum time for which a check occupies its slot. It bounds the rate of checks, and so their CPU
-/// time. It equals the shortest interval that a check may have, so it delays no check by itself.
-const MIN_SLOT_TIME: Duration = Duration::from_millis(100);
+/// Minimum time for which a health check counts against the limit of concurrent checks. It bounds the
+/// rate of checks, and so their CPU time. It equals the shortest interval that a check may have, so it
+/// delays no check by itself.
+const MIN_SLOT_HOLD_TIME: Duration = Duration::from_millis(100);
 /// Maximum delay before an endpoint's first check. It is short because a new endpoint counts as
 /// healthy until that check.
 const MAX_INITIAL_DELAY: Duration = Duration::from_millis(500);
@@ -45,7 +46,7 @@ pub struct HealthChecker {
     tasks: BTreeMap<EndpointKey, CheckTask>,
     result_sender: mpsc::Sender<CheckResult>,
     scheduler: Arc<Scheduler>,
-    costly_scheduler: Arc<Scheduler>,
+    https_and_command_scheduler: Arc<Scheduler>,
     last_task_id: u64,
 }
 
@@ -88,7 +89,7 @@ impl HealthChecker {
             tasks: BTreeMap::new(),
             result_sender,
             scheduler: Arc::new(Scheduler::new(slots)),
-            costly_scheduler: Arc::new(Scheduler::new(costly_slots)),
+            https_and_command_scheduler: Arc::new(Scheduler::new(costly_slots)),
             last_task_id: 0,
         };
         (checker, results)
@@ -127,8 +128,8 @@ impl HealthChecker {
         self.last_task_id += 1;
         let id = self.last_task_id;
         let scheduler = match &check.probe {
-            HealthProbe::Http(http) if http.tls.is_some() => &self.costly_scheduler,
-            HealthProbe::Command(_) => &self.costly_scheduler,
+            HealthProbe::Http(http) if http.tls.is_some() => &self.https_and_command_scheduler,
+            HealthProbe::Command(_) => &self.https_and_command_scheduler,
             HealthProbe::Tcp | HealthProbe::Http(_) | HealthProbe::Dns(_) => &self.scheduler,
         };
         let task = run_check_loop(
@@ -177,7 +178,7 @@ async fn run_check_loop(
     result_sender: mpsc::Sender<CheckResult>,
 ) {
     let addr: SocketAddr = key.1;
-    let owner = Owner::from_service_port(&key.0);
+    let owner = CheckedService::from_service_port(&key.0);
     sleep(first_check_delay(
         &key,
         MAX_INITIAL_DELAY.min(check.interval),
@@ -189,7 +190,7 @@ async fn run_check_loop(
         ticks.tick().await;
         let slot = scheduler.request_slot(&owner);
         let timed_probe = || async { (Instant::now(), probe_endpoint(&check, addr).await) };
-        let (started_at, outcome) = slot.run(timed_probe).await;
+        let (started_at, outcome) = slot.run_when_granted(timed_probe).await;
         let result = CheckResult {
             endpoint_key: key.clone(),
             outcome,
@@ -198,7 +199,7 @@ async fn run_check_loop(
         if result_sender.send(result).await.is_err() {
             return;
         }
-        sleep_until(started_at + MIN_SLOT_TIME).await;
+        sleep_until(started_at + MIN_SLOT_HOLD_TIME).await;
     }
 }
 

@@ -19,7 +19,7 @@ use rustix::{
 };
 use tokio::{io::AsyncReadExt, net::unix::pipe, runtime::Handle, time::sleep};
 
-use super::error::{CheckError, MAX_QUOTED_CHARS, shorten_foreign_text};
+use super::error::{CheckError, MAX_QUOTED_CHARS, truncate_untrusted_text};
 use crate::child_process;
 
 /// Amount of output at which a command fails, so that reading it takes bounded CPU time.
@@ -66,7 +66,7 @@ pub(super) async fn run_command(
     Err(CheckError::Backend(
         match String::from_utf8_lossy(&output).trim() {
             "" => failure,
-            text => format!("{failure}: {}", shorten_foreign_text(text)),
+            text => format!("{failure}: {}", truncate_untrusted_text(text)),
         },
     ))
 }

@@ -1,4 +1,5 @@
-//! Tells the failures of a backend from the failures of the agent's host.
+//! The errors of health checks. They distinguish a failure of the backend from a failure of the agent's
+//! own host to run the check.
 
 use std::io;
 
@@ -46,9 +47,9 @@ impl CheckError {
 /// Maximum number of characters that an error repeats from a server or a command.
 pub(super) const MAX_QUOTED_CHARS: usize = 300;
 
-/// Shortens text that a server or a command chose. Its control characters are escaped where the
-/// error is printed.
-pub(super) fn shorten_foreign_text(text: &str) -> String {
+/// Truncates text from a checked server or from a check command to [`MAX_QUOTED_CHARS`], for use in an
+/// error message. Its control characters are escaped where the error is printed.
+pub(super) fn truncate_untrusted_text(text: &str) -> String {
     match text.char_indices().nth(MAX_QUOTED_CHARS) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),

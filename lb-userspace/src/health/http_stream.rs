@@ -44,9 +44,9 @@ fn is_closed_by_server(error: &io::Error) -> bool {
     )
 }
 
-/// Turns a write to a closed connection into `success`. If the server has sent no response, the next
-/// read reports the close.
-fn tolerate_close<T>(result: io::Result<T>, success: T) -> io::Result<T> {
+/// Returns `Ok(success)` in place of an error that only says that the server has closed the connection.
+/// After a write, the next read still reports the close if the server has sent no response.
+fn ignore_close_by_server<T>(result: io::Result<T>, success: T) -> io::Result<T> {
     match result {
         Err(error) if is_closed_by_server(&error) => Ok(success),
         result => result,
@@ -67,7 +67,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
         let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         self.has_received |= buffer.filled().len() > filled;
         Poll::Ready(match self.has_received {
-            true => tolerate_close(result, ()),
+            true => ignore_close_by_server(result, ()),
             false => result,
         })
     }
@@ -84,16 +84,16 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
             reader.wake();
         }
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        written.map(|result| tolerate_close(result, bytes.len()))
+        written.map(|result| ignore_close_by_server(result, bytes.len()))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(context);
-        flushed.map(|result| tolerate_close(result, ()))
+        flushed.map(|result| ignore_close_by_server(result, ()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let closed = Pin::new(&mut self.stream).poll_shutdown(context);
-        closed.map(|result| tolerate_close(result, ()))
+        closed.map(|result| ignore_close_by_server(result, ()))
     }
 }

@@ -13,7 +13,8 @@ use lb_model::{DesiredState, Endpoint, EndpointCondition, Service, ServiceName};
 
 use super::EndpointKey;
 
-/// The backends that fail alone, among those of the services with `close_connections`.
+/// Finds the backends that fail alone: they are unhealthy while another backend of their service keeps
+/// passing its checks. Only services whose health check has `close_connections` are tracked.
 #[derive(Default)]
 pub(crate) struct LoneFailures {
     by_service: BTreeMap<ServiceName, ServiceResults>,
@@ -24,23 +25,25 @@ pub(crate) struct LoneFailures {
 struct ServiceResults {
     last_number: u64,
     /// The backends whose latest check has passed.
-    passing: BTreeMap<SocketAddr, PassingRun>,
-    /// The backends whose latest check has failed, each with the numbers of its last `fall` failures
-    /// and of the result before them. A check starts after the previous one has ended, so these
-    /// failures lie wholly after the first number.
+    passing: BTreeMap<SocketAddr, ConsecutivePasses>,
+    /// The backends whose latest check has failed. Each has the sequence numbers of its last `fall`
+    /// failed results, preceded by that of its result before them. A check starts after the previous
+    /// one has ended, so all these failed checks ran after the first listed result had arrived.
     failing: BTreeMap<SocketAddr, VecDeque<u64>>,
     failing_alone: BTreeSet<SocketAddr>,
 }
 
-/// The numbers of the first and the last of consecutive passed checks.
-struct PassingRun {
+/// An unbroken series of passed checks of one backend, as the sequence numbers of its first and last
+/// result.
+struct ConsecutivePasses {
     first: u64,
     last: u64,
 }
 
 impl LoneFailures {
-    /// Records a check result. `applied` is the state in the maps after that result has taken effect.
-    /// Returns whether a backend has now been found to fail alone.
+    /// Records a health check result. `applied` is the state in the BPF maps after that result has
+    /// taken effect. Returns whether the result shows that an unhealthy backend fails alone, that is,
+    /// while another backend of the service kept passing.
     pub(crate) fn record_result(
         &mut self,
         applied: &DesiredState,
@@ -62,7 +65,8 @@ impl LoneFailures {
         results.record_pass(*address, service, fall)
     }
 
-    /// Forgets the backends that `applied` does not have, or whose connections it does not close.
+    /// Forgets the backends that are no longer in `applied`, and the services that no longer close the
+    /// connections of unhealthy backends.
     pub(crate) fn retain_backends_of(&mut self, applied: &DesiredState) {
         self.by_service.retain(|name, results| {
             let Some(service) = applied.services.get(name) else {
@@ -78,7 +82,8 @@ impl LoneFailures {
         });
     }
 
-    /// Returns the backends of the service `name` that fail alone, if it has any.
+    /// Returns the backends of the service `name` that became unhealthy while another one kept passing
+    /// its checks, or `None` if there are none.
     pub(crate) fn find_backends(&self, name: &ServiceName) -> Option<&BTreeSet<SocketAddr>> {
         Some(&self.by_service.get(name)?.failing_alone).filter(|backends| !backends.is_empty())
     }
@@ -95,7 +100,9 @@ impl ServiceResults {
         numbers.drain(..numbers.len().saturating_sub(fall + 1));
     }
 
-    /// Returns whether this pass shows that another backend fails alone.
+    /// Records a passed check of the backend at `address`. Returns whether an unhealthy backend is
+    /// newly found to fail alone, because this one kept passing during that backend's last `fall`
+    /// failed checks.
     fn record_pass(&mut self, address: SocketAddr, service: &Service, fall: usize) -> bool {
         self.failing.remove(&address);
         self.failing_alone.remove(&address);
@@ -103,7 +110,7 @@ impl ServiceResults {
         let run = self
             .passing
             .entry(address)
-            .or_insert(PassingRun { first, last });
+            .or_insert(ConsecutivePasses { first, last });
         run.last = last;
         // Clients gain nothing from a reset unless this backend can take their new connections.
         if !service

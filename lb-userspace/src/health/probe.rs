@@ -10,8 +10,8 @@ use tokio::{
 
 use super::{command, dns, error::CheckError, http, tls};
 
-/// Longest delay of the timer after which a timeout still counts. A longer delay shows that the
-/// agent did not run, so the backend may not have had its full time to answer.
+/// Maximum lateness of a check's timeout timer for which the backend is still blamed. A later timer
+/// shows that the agent did not run, so the backend may not have had its full time to answer.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(250);
 
 /// Checks an endpoint once. Dropping the future closes the connection or kills the command.

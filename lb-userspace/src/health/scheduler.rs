@@ -13,25 +13,28 @@ use std::{
 use lb_model::ServiceName;
 use tokio::sync::watch;
 
-/// Identifies a request for a slot. Later requests have higher numbers.
+/// The sequence number of a request to run a health check. Later requests have higher numbers.
 type Ticket = u64;
 
-/// Assigns the slots for running health checks.
+/// Limits the number of concurrent health checks. A check runs only while it holds one of a fixed
+/// number of slots.
 pub(super) struct Scheduler {
     queues: Mutex<Queues>,
 }
 
-/// The Service whose share a check counts against. All ports of a Service have the same owner.
+/// The namespace and Service to which a health check is charged when the concurrent checks are shared
+/// out. All ports of a Service have one share.
 #[derive(Clone)]
-pub(super) struct Owner {
+pub(super) struct CheckedService {
     namespace: Arc<str>,
     service: Arc<str>,
 }
 
-/// A request for a slot, waiting or granted. Dropping it frees the slot.
+/// A health check's request for a slot, which is the permission to run. It may be waiting or granted.
+/// Dropping it frees the slot.
 pub(super) struct SlotRequest<'a> {
     scheduler: &'a Scheduler,
-    owner: &'a Owner,
+    owner: &'a CheckedService,
     ticket: Ticket,
     has_slot: watch::Sender<bool>,
 }
@@ -39,28 +42,32 @@ pub(super) struct SlotRequest<'a> {
 struct Queues {
     capacity: usize,
     last_ticket: Ticket,
-    namespaces: Group<Group<ServiceQueue>>,
+    namespaces: FairShareGroup<FairShareGroup<ServiceQueue>>,
 }
 
-/// A user of slots: a namespace or a Service.
+/// A namespace or a Service, as a competitor for the limited number of concurrent health checks
+/// (slots).
 trait SlotUser: Default {
-    /// Returns the number of slots that it holds.
+    /// Returns the number of health checks that this namespace or Service is running.
     fn running(&self) -> usize;
-    /// Returns the waiting request to grant next.
+    /// Returns the ticket of the waiting health check that should start next, if any.
     fn next_ticket(&self) -> Option<Ticket>;
 }
 
-/// Users that compete for slots, indexed by the number that each holds.
+/// All namespaces, or all Services of one namespace, indexed by the number of health checks that each
+/// is running.
 #[derive(Default)]
-struct Group<U> {
+struct FairShareGroup<U> {
     users: BTreeMap<Arc<str>, U>,
     running: usize,
-    by_running: BTreeSet<(usize, Arc<str>)>,
-    /// The users with a waiting request, in the order in which they get slots.
+    users_by_running_checks: BTreeSet<(usize, Arc<str>)>,
+    /// The namespaces or Services that have a waiting check, in the order in which they may start one:
+    /// fewest running checks first, then the lowest ticket.
     waiting: BTreeSet<(usize, Ticket, Arc<str>)>,
 }
 
-/// The requests of one Service, each with the channel that tells it whether it has a slot.
+/// The running and the waiting health checks of one Service, each with the channel that tells it
+/// whether it may run.
 #[derive(Default)]
 struct ServiceQueue {
     running: BTreeMap<Ticket, watch::Sender<bool>>,
@@ -75,13 +82,14 @@ impl Scheduler {
             queues: Mutex::new(Queues {
                 capacity,
                 last_ticket: 0,
-                namespaces: Group::default(),
+                namespaces: FairShareGroup::default(),
             }),
         }
     }
 
-    /// Queues a request for a slot, and grants it at once if the owner's share allows that.
-    pub(super) fn request_slot<'a>(&'a self, owner: &'a Owner) -> SlotRequest<'a> {
+    /// Queues a request to run one health check. It is granted at once if a slot is free, or if the
+    /// Service can preempt a check because it is below its fair share.
+    pub(super) fn request_slot<'a>(&'a self, owner: &'a CheckedService) -> SlotRequest<'a> {
         let has_slot = watch::Sender::new(false);
         let mut queues = self.lock_queues();
         queues.last_ticket += 1;
@@ -102,9 +110,9 @@ impl Scheduler {
     }
 }
 
-// === impl Owner ===
+// === impl CheckedService ===
 
-impl Owner {
+impl CheckedService {
     pub(super) fn from_service_port(ServiceName(name): &ServiceName) -> Self {
         let service = name.rsplit_once(':').map_or(name.as_str(), |parts| parts.0);
         let (namespace, service) = service.split_once('/').unwrap_or(("", service));
@@ -118,9 +126,9 @@ impl Owner {
 // === impl SlotRequest ===
 
 impl SlotRequest<'_> {
-    /// Runs `check` once the request has a slot. If it is preempted, drops the future and starts a
-    /// new one in the next slot.
-    pub(super) async fn run<F: Future>(&self, check: impl Fn() -> F) -> F::Output {
+    /// Waits until the scheduler grants this request, and then runs `check`. If the scheduler preempts
+    /// the check, drops its future, and starts it again at the next grant.
+    pub(super) async fn run_when_granted<F: Future>(&self, check: impl Fn() -> F) -> F::Output {
         loop {
             self.wait_until_has_slot_is(true).await;
             tokio::select! {
@@ -150,8 +158,9 @@ impl Drop for SlotRequest<'_> {
 // === impl Queues ===
 
 impl Queues {
-    /// Changes the requests of one Service, and then restores fair shares.
-    fn update_service(&mut self, owner: &Owner, change: impl FnOnce(&mut ServiceQueue)) {
+    /// Applies `change` to the queue of one Service. Then starts and preempts checks until the
+    /// namespaces, and the Services in that Service's namespace, have fair shares again.
+    fn update_service(&mut self, owner: &CheckedService, change: impl FnOnce(&mut ServiceQueue)) {
         let namespaces = &mut self.namespaces;
         namespaces.update(&owner.namespace, |services| {
             services.update(&owner.service, change);
@@ -161,49 +170,51 @@ impl Queues {
                 if !namespaces.is_unbalanced() {
                     break;
                 }
-                namespaces.update_largest(|services| {
-                    services.update_largest(ServiceQueue::preempt_newest);
+                namespaces.update_busiest_user(|services| {
+                    services.update_busiest_user(ServiceQueue::preempt_newest);
                 });
             }
-            namespaces.update_next(|services| services.update_next(ServiceQueue::grant_oldest));
+            namespaces.update_next_waiting_user(|services| services.update_next_waiting_user(ServiceQueue::grant_oldest));
         }
         namespaces.update(&owner.namespace, |services| {
             while services.is_unbalanced() {
-                services.update_largest(ServiceQueue::preempt_newest);
-                services.update_next(ServiceQueue::grant_oldest);
+                services.update_busiest_user(ServiceQueue::preempt_newest);
+                services.update_next_waiting_user(ServiceQueue::grant_oldest);
             }
         });
     }
 }
 
-// === impl Group ===
+// === impl FairShareGroup ===
 
-impl<U: SlotUser> Group<U> {
-    /// Returns whether a waiting user holds at least two slots fewer than another user.
+impl<U: SlotUser> FairShareGroup<U> {
+    /// Returns whether a namespace or Service with a waiting check runs at least two checks fewer than
+    /// another one, so that it should preempt one.
     fn is_unbalanced(&self) -> bool {
-        let extremes = self.waiting.first().zip(self.by_running.last());
+        let extremes = self.waiting.first().zip(self.users_by_running_checks.last());
         extremes.is_some_and(|((fewest, ..), (most, _))| fewest + 1 < *most)
     }
 
-    /// Changes the user that holds the most slots.
-    fn update_largest(&mut self, change: impl FnOnce(&mut U)) {
-        if let Some((_, name)) = self.by_running.last().cloned() {
+    /// Applies `change` to the namespace or Service that runs the most checks.
+    fn update_busiest_user(&mut self, change: impl FnOnce(&mut U)) {
+        if let Some((_, name)) = self.users_by_running_checks.last().cloned() {
             self.update(&name, change);
         }
     }
 
-    /// Changes the user that is next in line for a slot.
-    fn update_next(&mut self, change: impl FnOnce(&mut U)) {
+    /// Applies `change` to the namespace or Service whose waiting check should start next.
+    fn update_next_waiting_user(&mut self, change: impl FnOnce(&mut U)) {
         if let Some((.., name)) = self.waiting.first().cloned() {
             self.update(&name, change);
         }
     }
 
-    /// Changes one user and its index entries. Removes a user without requests.
+    /// Applies `change` to the namespace or Service `name`, and updates the indexes. Removes it if it
+    /// has no running or waiting check left.
     fn update(&mut self, name: &Arc<str>, change: impl FnOnce(&mut U)) {
         let mut user = self.users.remove(name).unwrap_or_default();
         self.running -= user.running();
-        self.by_running.remove(&(user.running(), name.clone()));
+        self.users_by_running_checks.remove(&(user.running(), name.clone()));
         if let Some(ticket) = user.next_ticket() {
             self.waiting.remove(&(user.running(), ticket, name.clone()));
         }
@@ -214,12 +225,12 @@ impl<U: SlotUser> Group<U> {
             return;
         }
         self.running += user.running();
-        self.by_running.insert((user.running(), name.clone()));
+        self.users_by_running_checks.insert((user.running(), name.clone()));
         self.users.insert(name.clone(), user);
     }
 }
 
-impl<U: SlotUser> SlotUser for Group<U> {
+impl<U: SlotUser> SlotUser for FairShareGroup<U> {
     fn running(&self) -> usize {
         self.running
     }
@@ -266,8 +277,8 @@ mod tests {
 
     use super::*;
 
-    fn owner(name: &str) -> Owner {
-        Owner::from_service_port(&ServiceName(name.to_owned()))
+    fn owner(name: &str) -> CheckedService {
+        CheckedService::from_service_port(&ServiceName(name.to_owned()))
     }
 
     fn has_slot(request: &SlotRequest<'_>) -> bool {
@@ -281,7 +292,7 @@ mod tests {
         let _oldest = scheduler.request_slot(&large);
         let newest = scheduler.request_slot(&large);
         let attempts = Cell::new(0);
-        let mut check = pin!(newest.run(|| async {
+        let mut check = pin!(newest.run_when_granted(|| async {
             if attempts.replace(attempts.get() + 1) == 0 {
                 std::future::pending::<()>().await;
             }
@@ -310,15 +321,15 @@ mod tests {
                     true => requests.push(scheduler.request_slot(index.get(&owners))),
                     false => drop(requests.remove(index.index(requests.len()))),
                 }
-                let running: Vec<&Owner> =
+                let running: Vec<&CheckedService> =
                     requests.iter().filter(|request| has_slot(request)).map(|request| request.owner).collect();
                 prop_assert_eq!(running.len(), capacity.min(requests.len()));
-                let in_namespace = |owner: &Owner| {
+                let in_namespace = |owner: &CheckedService| {
                     let mut running = running.clone();
                     running.retain(|other| other.namespace == owner.namespace);
                     running
                 };
-                let of_service = |owner: &Owner| {
+                let of_service = |owner: &CheckedService| {
                     in_namespace(owner).iter().filter(|other| other.service == owner.service).count()
                 };
                 for waiting in requests.iter().filter(|request| !has_slot(request)) {

@@ -18,7 +18,7 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use super::error::shorten_foreign_text;
+use super::error::truncate_untrusted_text;
 
 /// The signature schemes that `ring` cannot verify. A check without verification offers them too.
 const UNVERIFIABLE_SCHEMES: [SignatureScheme; 5] = [
@@ -30,7 +30,8 @@ const UNVERIFIABLE_SCHEMES: [SignatureScheme; 5] = [
     SignatureScheme::Unknown(0x080b),
 ];
 
-/// The remedy for a server that ends the handshake. TLS does not tell which algorithm it has missed.
+/// The advice that is appended to the error if the server aborts the TLS handshake. It lists all likely
+/// causes, because a TLS alert does not say which algorithm the server needs.
 const HANDSHAKE_REMEDY: &str = "; the server may need a client certificate, or an algorithm that \
     the check lacks: RSA or DHE key exchange, a CBC cipher, or a P-521 or Ed448 key; enable ECDHE \
     with AES-GCM or ChaCha20 and an RSA, P-256 or P-384 key on the server, or use a command check \
@@ -128,7 +129,7 @@ pub(super) async fn handshake(
             Some(Error::InvalidCertificate(cause)) if is_unsupported_signature(cause) => {
                 "a certificate has an unsupported signature algorithm".to_owned()
             }
-            _ => shorten_foreign_text(&error.to_string()),
+            _ => truncate_untrusted_text(&error.to_string()),
         };
         format!("TLS with {target}: {cause}{}", suggest_remedy(&error))
     })
@@ -195,9 +196,9 @@ fn is_unsupported_signature(error: &CertificateError) -> bool {
     )
 }
 
-/// Returns whether `error` concerns the chain to a CA. webpki has checked the certificate's validity
-/// period by then, but not its name.
-fn concerns_chain(error: &CertificateError) -> bool {
+/// Returns whether `error` means that the certificate has no valid chain to a trusted CA. With such an
+/// error, webpki has already checked the certificate's validity period, but not its name.
+fn is_trust_chain_error(error: &CertificateError) -> bool {
     // `openssl req -x509` marks a self-signed certificate as a CA, which webpki refuses as `Other`.
     is_unsupported_signature(error)
         || matches!(
@@ -252,7 +253,7 @@ impl ServerCertVerifier for ServerVerifier {
         match web_pki.verify_server_cert(certificate, intermediates, name, ocsp_response, now) {
             // A certificate that is trusted itself needs no chain.
             Err(Error::InvalidCertificate(error))
-                if concerns_chain(&error) && self.trusted.contains(certificate) =>
+                if is_trust_chain_error(&error) && self.trusted.contains(certificate) =>
             {
                 verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
                 Ok(ServerCertVerified::assertion())

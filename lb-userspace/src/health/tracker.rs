@@ -11,18 +11,22 @@ use super::EndpointKey;
 #[derive(Clone, Debug, Default)]
 pub struct HealthTracker {
     endpoints: BTreeMap<EndpointKey, EndpointHealth>,
-    /// The check of each service, to which the results of its endpoints belong.
+    /// The health check configuration of each service, under which the results of its endpoints were
+    /// recorded.
     checks: BTreeMap<ServiceName, HealthCheck>,
 }
 
-/// The time since a previous agent last checked its endpoints.
+/// The age of the health check results that the previous agent has saved, which decides how far they
+/// are trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResultAge {
-    /// The agent has just restarted, so the results hold.
+    /// The agent has just restarted, so the saved health states count as current.
     Recent,
-    /// No agent has run for a while. The results hold until the first new one.
+    /// No agent has run for a while. A saved health state applies only until the endpoint's first new
+    /// result.
     Old,
-    /// Nothing has forwarded since, as after a reboot. An endpoint gets no flows before it passes.
+    /// No BPF programs were attached, as after a reboot. An endpoint with a saved health state gets no
+    /// flows until it passes a check.
     Void,
 }
 
@@ -45,9 +49,10 @@ pub struct EndpointHealth {
 // === impl HealthTracker ===
 
 impl HealthTracker {
-    /// Adds and removes entries to match the health-checked endpoints in `desired`. A new entry takes
-    /// the results of the same probe of the same address, as after a service is renamed. Otherwise
-    /// `saved_health` returns the state that a previous agent has saved for it.
+    /// Adds and removes entries to match the health-checked endpoints in `desired`. A new entry
+    /// inherits the state of an existing one with the same address and the same probe, which covers a
+    /// renamed service. Otherwise it starts with the state that a previous agent has saved, which
+    /// `saved_health` returns.
     pub fn sync_endpoints(
         &mut self,
         desired: &DesiredState,
@@ -111,7 +116,8 @@ impl HealthTracker {
             .map(|(key, _)| key)
     }
 
-    /// Returns every endpoint that is not merely assumed to be healthy, and whether it is healthy.
+    /// Returns the endpoints that have been checked or are unhealthy, each with whether it is healthy.
+    /// Omits those that only count as healthy until their first check.
     pub fn checked_endpoints(&self) -> impl Iterator<Item = (&EndpointKey, bool)> {
         let endpoints = self
             .endpoints
@@ -137,7 +143,8 @@ impl EndpointHealth {
         }
     }
 
-    /// Creates a state that changes only after `rise` or `fall` results.
+    /// Creates the state of an endpoint that is known to be `healthy` or not. It counts as checked, so
+    /// only `rise` passes or `fall` failures in a row change it.
     pub const fn from_verdict(healthy: bool, now: Instant) -> Self {
         Self {
             healthy,

@@ -25,7 +25,7 @@ pub(crate) enum Distribution {
     K3s,
 }
 
-/// The settings of a manifest.
+/// The settings of the manifest that `naru api-server-manifest` prints.
 pub(crate) struct ApiServerManifest {
     pub(crate) distribution: Distribution,
     pub(crate) vip: SocketAddr,
@@ -103,9 +103,10 @@ metadata:
         }
     }
 
-    /// Renders the configuration file. The VIP is the SNAT source, so that connections survive their
-    /// node, and share no ports with the other agent. A Kubernetes client sends all requests over one
-    /// HTTP/2 connection, so it stays with a failed server until that connection is closed.
+    /// Renders the agent's configuration file. The VIP is the SNAT source, so that connections survive
+    /// the loss of the VIP's owner, and share no ports with the node's main agent. `close_connections`
+    /// is set because a Kubernetes client sends all requests over one HTTP/2 connection, and so stays
+    /// with a failed server until that connection is closed.
     fn render_config(&self) -> String {
         let vip = self.vip;
         let files = self.distribution.health_check_files().iter();

@@ -1,6 +1,7 @@
 //! Creates the address pool of `--addresses`.
 //!
-//! Neither Helm nor `kubectl apply` can create a pool in the step that brings its definition.
+//! The controller does this, because neither Helm nor `kubectl apply` can create a custom resource in
+//! the same step as its CustomResourceDefinition.
 
 use std::time::Duration;
 
@@ -12,10 +13,12 @@ use lb_source::cluster::{KubeSource, format_kube_error};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-/// The name of the pool and of its advertisement, which `deploy/controller-rbac.yaml` also has.
+/// The name of the IPAddressPool and of its L2Advertisement. `deploy/controller-rbac.yaml` refers to
+/// the same name.
 const NAME: &str = "naru";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The time for which a failure is expected, because the definitions are being installed.
+/// The time for which failures to create the pool are not logged, because the CustomResourceDefinitions
+/// may still be being installed.
 const WARNING_DELAY: Duration = Duration::from_secs(20);
 
 /// Creates or updates an IPAddressPool with `addresses`, and an L2Advertisement for it. Retries until

@@ -422,7 +422,7 @@ impl<'a> AddressSelector<'a> {
         }
         let mut reclaimable = ranges
             .iter()
-            .flat_map(|range| in_use.reclaimable_addresses(range));
+            .flat_map(|range| in_use.addresses_reserved_only_as_external_ips(range));
         reclaimable.find(|&ip| {
             !(pool.avoid_buggy_ips && ends_in_0_or_255(ip))
                 && in_use.error_if_ip_is_own_endpoint(request, ip).is_none()

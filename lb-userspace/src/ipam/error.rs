@@ -126,7 +126,7 @@ pub enum AllocationError {
     },
     /// Another service uses the same address, port and protocol as a cluster IP.
     #[error("{frontend} is the cluster IP of {owner}; request another address")]
-    StaticFrontendConflict {
+    ClusterIpConflict {
         /// The conflicting address, port and protocol.
         frontend: Frontend,
         /// The service that has the cluster IP.

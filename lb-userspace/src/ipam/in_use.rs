@@ -35,7 +35,7 @@ impl<'a> AddressesInUse<'a> {
                     .map(move |frontend| (*frontend, name))
             })
             .collect();
-        let mut reserved = Self::assigned_addresses(desired);
+        let mut reserved = Self::addresses_assigned_elsewhere(desired);
         let reclaimable: BTreeSet<_> = Self::external_ips(desired)
             .filter(|ip| !reserved.contains(ip))
             .collect();
@@ -52,7 +52,7 @@ impl<'a> AddressesInUse<'a> {
     /// Returns the addresses that automatic allocation skips: external IPs, and the addresses that
     /// are assigned to something else.
     pub(super) fn reserved_addresses(desired: &DesiredState) -> BTreeSet<IpAddr> {
-        let mut reserved = Self::assigned_addresses(desired);
+        let mut reserved = Self::addresses_assigned_elsewhere(desired);
         reserved.extend(Self::external_ips(desired));
         reserved
     }
@@ -67,7 +67,7 @@ impl<'a> AddressesInUse<'a> {
 
     /// Returns the addresses of nodes and other hosts, cluster IPs, addresses allocated by other
     /// controllers, and unusable addresses.
-    fn assigned_addresses(desired: &DesiredState) -> BTreeSet<IpAddr> {
+    fn addresses_assigned_elsewhere(desired: &DesiredState) -> BTreeSet<IpAddr> {
         let nodes = desired.nodes.values().flat_map(|node| &node.addresses);
         let services = desired.services.values();
         let cluster_ips = services.flat_map(|service| &service.cluster_ip_frontends);
@@ -81,9 +81,10 @@ impl<'a> AddressesInUse<'a> {
             .collect()
     }
 
-    /// Iterates over the unallocated addresses in `range` that only an external IP reserves. They
-    /// are allocated last, so that no user can exhaust a pool by listing its addresses.
-    pub(super) fn reclaimable_addresses(
+    /// Iterates over the unallocated addresses in `range` that are reserved only because a Service
+    /// lists them as external IPs. They are allocated when no other address is left, so that no user
+    /// can exhaust a pool by listing its addresses.
+    pub(super) fn addresses_reserved_only_as_external_ips(
         &self,
         range: &AddressRange,
     ) -> impl Iterator<Item = IpAddr> {
@@ -183,7 +184,7 @@ impl<'a> AddressesInUse<'a> {
             let frontend = ports.at(ip);
             let owner = *self.cluster_ip_frontends.get(&frontend)?;
             let is_own_port = request.ports.contains_key(owner);
-            (!is_own_port).then(|| AllocationError::StaticFrontendConflict {
+            (!is_own_port).then(|| AllocationError::ClusterIpConflict {
                 frontend,
                 owner: owner.clone(),
             })

@@ -17,7 +17,7 @@ pub const MAX_RELEASED_ENTRIES: usize = 512;
 /// The amount by which an allocation's version advances when the allocating node reaches a majority
 /// of the nodes; otherwise it advances by 1. Allocations made in a minority partition therefore
 /// lose to the majority's when the partition heals.
-const QUORUM_GENERATION_STEP: u64 = 1 << 20;
+const QUORUM_VERSION_STEP: u64 = 1 << 20;
 
 /// The address allocations that a node knows of, with one entry for each Service.
 ///
@@ -45,7 +45,7 @@ pub struct AllocationLedger {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllocationEntry {
     /// The entry's version. Each change increments it, and a change with quorum raises it to the
-    /// next multiple of [`QUORUM_GENERATION_STEP`].
+    /// next multiple of [`QUORUM_VERSION_STEP`].
     #[serde(rename = "generation")]
     version: u64,
     /// The ledger's logical time at the allocation or release. If two Services hold the same
@@ -150,7 +150,7 @@ impl AllocationLedger {
             .collect();
         active.sort_by_key(|(name, entry)| {
             (
-                entry.version % QUORUM_GENERATION_STEP != 0,
+                entry.version % QUORUM_VERSION_STEP != 0,
                 entry.lamport_timestamp,
                 *name,
             )
@@ -237,9 +237,9 @@ impl AllocationLedger {
         let entry = self.entries.get(name);
         let current = entry.map_or(self.max_pruned_entry_version, |entry| entry.version);
         match has_quorum {
-            true => (current / QUORUM_GENERATION_STEP)
+            true => (current / QUORUM_VERSION_STEP)
                 .saturating_add(1)
-                .saturating_mul(QUORUM_GENERATION_STEP),
+                .saturating_mul(QUORUM_VERSION_STEP),
             false => current.saturating_add(1),
         }
     }

@@ -44,16 +44,17 @@ const FIELD_MANAGER: &str = "naru-agent";
 const NODE_LABEL: &str = "metallb.io/node";
 const SERVICE_NAME_LABEL: &str = "metallb.io/service-name";
 const SERVICE_NAMESPACE_LABEL: &str = "metallb.io/service-namespace";
-/// As a label, marks the objects in which agents report to the controller. As an annotation, lists
-/// the addresses that must not be allocated.
+/// A key with two uses. As a label, it marks the ServiceL2Status objects in which agents report to the
+/// controller. As an annotation of such an object, it lists the addresses that must not be allocated.
 pub const UNUSABLE_KEY: &str = "naru.dev/unusable";
 /// The annotation in which an agent reports IPv6 prefixes and DHCP leases to the controller.
-const LEARNED_ANNOTATION: &str = "naru.dev/learned";
+const PREFIXES_AND_LEASES_ANNOTATION: &str = "naru.dev/learned";
 /// The interval at which the status objects are listed again and repaired. A node with an outdated
 /// view may have deleted one of them.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// The maximum number of moves whose Events wait for the API server.
-const MAX_QUEUED_MOVES: usize = 4096;
+/// The maximum number of queued Events about addresses that this node has started or stopped
+/// announcing.
+const MAX_QUEUED_MOVE_EVENTS: usize = 4096;
 /// The maximum delay before a failed write is retried.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -75,7 +76,8 @@ pub struct NodeStatusReport {
     /// The Services that fail this node's self-test (a probe of its own forwarding path), each with
     /// a description of where the packets are lost.
     pub forwarding_self_test_failures: BTreeMap<LoadBalancerName, String>,
-    /// The Services that exceed a limit, each with a message. Empty if another node reports them.
+    /// The Services that are not served because they exceed a size limit, each with a message. Empty if
+    /// another node reports them.
     pub refusals: BTreeMap<LoadBalancerName, String>,
     /// The pool addresses that must not be allocated to any Service, each with the reason.
     pub unusable_addresses: BTreeMap<IpAddr, String>,
@@ -85,7 +87,7 @@ pub struct NodeStatusReport {
 
 /// Parses the IPv6 prefixes and DHCP leases that an agent has reported in an object's annotation.
 pub fn parse_prefixes_and_dhcp_leases(object: &ObjectMeta) -> Option<DynamicAddresses> {
-    serde_json::from_str(object.annotations.as_ref()?.get(LEARNED_ANNOTATION)?).ok()
+    serde_json::from_str(object.annotations.as_ref()?.get(PREFIXES_AND_LEASES_ANNOTATION)?).ok()
 }
 
 /// Parses the unusable addresses that an agent has reported in an object's annotation. Returns them
@@ -110,8 +112,8 @@ impl StatusWriter {
     /// Spawns the status writer task for `node`. Requires a running tokio runtime.
     pub fn start(cluster: KubeSource, node: String) -> Self {
         let (status, status_updates) = watch::channel(None);
-        let (moves, queued_moves) = mpsc::channel(MAX_QUEUED_MOVES);
-        tokio::spawn(moves::publish_moves(
+        let (moves, queued_moves) = mpsc::channel(MAX_QUEUED_MOVE_EVENTS);
+        tokio::spawn(moves::publish_address_move_events(
             cluster.clone(),
             node.clone(),
             queued_moves,
@@ -120,7 +122,8 @@ impl StatusWriter {
         Self { status, moves }
     }
 
-    /// Queues the Event of a move. It is dropped if the API server is too far behind.
+    /// Queues an Event that says that this node has started or stopped announcing an address. The Event
+    /// is dropped if the queue is full.
     pub fn publish_move(&self, event: MoveEvent) {
         if let Err(error) = self.moves.try_send(event) {
             tracing::debug!("the Event of a move is not published: {error}");
@@ -347,7 +350,7 @@ impl StatusReporter {
             .filter(|_| dynamic_addresses != self.reported_prefixes_and_dhcp_leases)
         {
             let value = (*changed != DynamicAddresses::default()).then(|| json!(changed));
-            self.write_report_as_status_annotation("naru-learned", LEARNED_ANNOTATION, value)
+            self.write_report_as_status_annotation("naru-learned", PREFIXES_AND_LEASES_ANNOTATION, value)
                 .await?;
         }
         self.reported_prefixes_and_dhcp_leases = dynamic_addresses;

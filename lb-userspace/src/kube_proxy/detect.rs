@@ -39,8 +39,9 @@ pub(super) struct ServiceProxyDetector {
 }
 
 impl ServiceProxyDetector {
-    /// Creates a detector. `naru_serves` is whether the previous agent still serves the cluster IPs,
-    /// which it would not if kube-router were running.
+    /// Creates a detector. `naru_serves` is whether the previous agent's programs still serve the
+    /// cluster IPs. If so, kube-router cannot be running, so an existing kube-router interface is
+    /// ignored as a leftover.
     pub(super) fn new(
         cgroup: PathBuf,
         pin_dir: PathBuf,

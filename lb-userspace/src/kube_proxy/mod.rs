@@ -41,8 +41,8 @@ const DETECTION_INTERVAL: Duration = Duration::from_secs(1);
 /// running.
 const POD_LIST_INTERVAL: Duration = Duration::from_secs(3);
 const API_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout for the API server's version. It is short, because the request delays each check until
-/// one succeeds.
+/// The timeout of the request for the API server's version. It is short, because every proxy detection
+/// that finds kube-proxy repeats this request until it has succeeded once.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The labels that may name kube-proxy's Pod. kubeadm sets the first, and distributions with static
 /// Pods set the second.
@@ -230,7 +230,7 @@ impl ServiceProxyObserver {
         });
         match detected.await {
             Ok(Some(mut detected)) => {
-                if detected.proxy == ServiceProxy::KubeProxy && self.check_for_k3s().await {
+                if detected.proxy == ServiceProxy::KubeProxy && self.is_k3s_cluster().await {
                     detected.proxy = ServiceProxy::K3s;
                 }
                 OtherProxyState::Running(detected)
@@ -244,8 +244,8 @@ impl ServiceProxyObserver {
         }
     }
 
-    /// Returns the API client. Its users do not log an unreachable API server, because the
-    /// Kubernetes source does.
+    /// Returns the Kubernetes client, creating it on first use. A failure is not logged here, because
+    /// the task that watches the cluster logs it.
     async fn get_client(&mut self) -> Option<Client> {
         if self.client.is_none() {
             self.client = self.cluster.client().await.ok();
@@ -254,7 +254,7 @@ impl ServiceProxyObserver {
     }
 
     /// Returns whether the API server has reported a version of k3s, such as `v1.33.4+k3s1`.
-    async fn check_for_k3s(&mut self) -> bool {
+    async fn is_k3s_cluster(&mut self) -> bool {
         if self.is_k3s.is_none()
             && let Some(client) = self.get_client().await
             && let Ok(Ok(version)) = timeout(VERSION_TIMEOUT, client.apiserver_version()).await

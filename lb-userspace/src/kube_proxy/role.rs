@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The time allowed for a starting proxy to program its rules, if it does not report its first
 /// sync.
-const WARM_UP: Duration = Duration::from_secs(5);
+const PROXY_WARM_UP_TIME: Duration = Duration::from_secs(5);
 /// The interface on which kube-router's service proxy puts the cluster IPs. It outlives kube-router.
 pub(super) const KUBE_ROUTER_INTERFACE: &str = "kube-dummy-if";
 
@@ -113,7 +113,7 @@ impl ServiceProxySelection {
                     proxy,
                     has_programmed_rules,
                 }),
-            ) if !has_programmed_rules.unwrap_or(pending_for >= WARM_UP) => {
+            ) if !has_programmed_rules.unwrap_or(pending_for >= PROXY_WARM_UP_TIME) => {
                 self.change_pending_since = Some(pending_since);
                 format!(
                     "{} is starting, and gets them once it is ready",

@@ -17,36 +17,45 @@ use std::{
 
 use tokio::time::Instant;
 
-/// Silence after which a peer's agent counts as stopped. It is longer than the announce lease.
+/// Time without an answer to pings after which a peer's agent counts as stopped. It is longer than the
+/// announce lease, the time for which that peer's kernel keeps answering ARP and NDP without its agent.
 pub(super) const AGENT_TIMEOUT: Duration = Duration::from_millis(600);
-/// Silence of agent and kernel after which a peer counts as down, unless it is a watched owner.
+/// Time without an answer from a peer's agent or kernel after which the peer counts as down. For the
+/// owner of a VIP that this node would take over, the timeout is [`MISSED_HEARTBEATS`] heartbeat
+/// intervals instead.
 const NODE_TIMEOUT: Duration = Duration::from_millis(400);
-/// Number of missed heartbeats after which a watched owner counts as down, and after which any
-/// watched peer is reported to the other members.
+/// Number of consecutive unanswered pings after which a regularly pinged peer is reported to the other
+/// members. The owner of a VIP that this node would take over then also counts as down, unless its
+/// kernel answers.
 const MISSED_HEARTBEATS: u32 = 3;
-/// Number of times that such a report is sent, because a member may miss one.
-const REPORTS: u8 = 3;
-/// Time to wait for an answer before probing again, unless the peer is a watched owner.
+/// Number of times that the report of an unresponsive peer is sent to all members, because a member may
+/// miss one.
+const SUSPECT_REPORT_COUNT: u8 = 3;
+/// Time to wait for an answer before probing a peer again. The owner of a VIP that this node would take
+/// over is probed at the heartbeat interval instead.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between pings to the ring neighbour, and between probes of a peer that is not live.
+/// Interval between pings to the next member in name order (the ring neighbour), and between probes of
+/// a peer whose agent does not answer.
 const SLOW_INTERVAL: Duration = Duration::from_millis(200);
-/// Number of peers that are not live up to which each is probed every [`SLOW_INTERVAL`]. With more,
-/// the interval grows, so that the total rate stays the same.
+/// Maximum number of unresponsive peers that are each probed every [`SLOW_INTERVAL`]. With more of
+/// them, the interval grows, so that the total rate stays the same.
 const ABSENT_PEERS_AT_FULL_RATE: usize = 4;
-/// A peer that is down gets a kernel probe, and an absent one an indirect ping, only once in this
-/// many intervals. Switches with ARP inspection shut down a port at about 15 requests a second.
+/// The factor by which costly probes are rarer than direct pings. These are the ARP, NDP or ICMP probes
+/// of a peer that is down, and the pings through other members of a peer whose agent has stopped.
+/// Switches with ARP inspection shut down a port at about 15 requests a second.
 const COSTLY_PROBE_DIVISOR: u32 = 5;
 
 /// The detector's verdict on a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerStatus {
-    /// The first probes are still under way.
+    /// The peer is new: it has neither answered nor timed out yet.
     Unknown,
     /// The agent answers, directly or through another member.
     Live,
     /// The kernel answers, but the agent does not.
     Silent,
-    /// Neither has answered since this time.
+    /// Neither the peer's agent nor its kernel answers. Contains the time at which the peer was
+    /// declared down.
     Down(Instant),
 }
 
@@ -75,11 +84,12 @@ pub(super) enum Watch {
 /// The state of the probes of all peers, by gossip address.
 pub(super) struct FailureDetector {
     heartbeat_interval: Duration,
-    /// Whether a member runs an older release, whose timeout then applies to all peers.
+    /// Whether a member runs an older release that does not answer pings. The longer [`AGENT_TIMEOUT`]
+    /// then applies before any peer counts as down.
     pub(super) uses_timing_of_older_release: bool,
     peers: BTreeMap<SocketAddr, Peer>,
     last_datagram_at: Instant,
-    has_new_verdicts: bool,
+    has_status_changed: bool,
 }
 
 struct Peer {
@@ -88,14 +98,14 @@ struct Peer {
     agent: ProbeSeries,
     kernel: ProbeSeries,
     has_kernel_ever_answered: bool,
-    reports_left: u8,
+    suspect_reports_left: u8,
 }
 
-/// The probes of one witness since its last answer.
+/// The probes of either a peer's agent or its kernel since that one last answered.
 #[derive(Default)]
 struct ProbeSeries {
     next_probe_at: Option<Instant>,
-    /// The send time of the probe that awaits an answer, and the time that it was given.
+    /// The send time and the timeout of the probe that awaits an answer.
     outstanding: Option<(Instant, Duration)>,
     silence: Duration,
     misses: u32,
@@ -110,7 +120,7 @@ impl FailureDetector {
             uses_timing_of_older_release: false,
             peers: BTreeMap::new(),
             last_datagram_at: now,
-            has_new_verdicts: false,
+            has_status_changed: false,
         }
     }
 
@@ -127,13 +137,13 @@ impl FailureDetector {
                 },
                 kernel: ProbeSeries::default(),
                 has_kernel_ever_answered: false,
-                reports_left: 0,
+                suspect_reports_left: 0,
             });
         }
     }
 
     /// Replaces the set of peers that are pinged regularly.
-    pub(super) fn set_watches(&mut self, watches: &BTreeMap<SocketAddr, Watch>, now: Instant) {
+    pub(super) fn set_watched_peers(&mut self, watches: &BTreeMap<SocketAddr, Watch>, now: Instant) {
         for (address, peer) in &mut self.peers {
             let watch = watches.get(address).copied();
             if std::mem::replace(&mut peer.watch, watch) != watch && watch.is_some() {
@@ -154,11 +164,12 @@ impl FailureDetector {
     }
 
     /// Returns whether the status of a peer has changed since the last call.
-    pub(super) fn take_new_verdicts(&mut self) -> bool {
-        std::mem::take(&mut self.has_new_verdicts)
+    pub(super) fn take_status_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_status_changed)
     }
 
-    /// Checks a peer now, because there is a sign that it has failed.
+    /// Schedules an immediate ping of a peer that may have failed, unless a ping already awaits its
+    /// answer.
     pub(super) fn suspect_peer(&mut self, address: SocketAddr, now: Instant) {
         if let Some(peer) = self.peers.get_mut(&address) {
             peer.agent.start_probing(now);
@@ -183,8 +194,8 @@ impl FailureDetector {
         let Some(peer) = self.peers.get_mut(&address) else {
             return;
         };
-        self.has_new_verdicts |= peer.status != PeerStatus::Live;
-        (peer.status, peer.reports_left) = (PeerStatus::Live, 0);
+        self.has_status_changed |= peer.status != PeerStatus::Live;
+        (peer.status, peer.suspect_reports_left) = (PeerStatus::Live, 0);
         let pinged_at = peer.agent.outstanding.map_or(now, |(sent_at, _)| sent_at);
         let next_probe_at = match (peer.watch, peer.agent.outstanding) {
             (None, _) => None,
@@ -218,7 +229,7 @@ impl FailureDetector {
         }
     }
 
-    /// Returns the time at which [`Self::poll_probes`] has work to do.
+    /// Returns the earliest time at which a ping or a kernel probe of any peer is due.
     pub(super) fn next_probe_time(&self) -> Option<Instant> {
         let peers = self.peers.values();
         let times = peers.flat_map(|peer| [peer.agent.next_probe_at, peer.kernel.next_probe_at]);
@@ -254,8 +265,8 @@ impl FailureDetector {
                 peer.kernel.next_probe_at.get_or_insert(now);
             }
             let is_kernel_probe_due = peer.kernel.count_miss_if_due(now);
-            let status = peer.judge_status(node_timeout, retry_interval, now);
-            self.has_new_verdicts |= std::mem::replace(&mut peer.status, status) != status;
+            let status = peer.compute_status(node_timeout, retry_interval, now);
+            self.has_status_changed |= std::mem::replace(&mut peer.status, status) != status;
             has_live_peer_gone_down |= was_live && matches!(status, PeerStatus::Down(_));
             let is_absent = matches!(status, PeerStatus::Silent | PeerStatus::Down(_));
             if is_ping_due {
@@ -271,10 +282,10 @@ impl FailureDetector {
                     probes.push(Probe::Indirect(address));
                 }
                 if was_live && peer.watch.is_some() && misses == MISSED_HEARTBEATS {
-                    peer.reports_left = REPORTS;
+                    peer.suspect_reports_left = SUSPECT_REPORT_COUNT;
                 }
-                if peer.reports_left > 0 {
-                    peer.reports_left -= 1;
+                if peer.suspect_reports_left > 0 {
+                    peer.suspect_reports_left -= 1;
                     probes.push(Probe::Report(address));
                 }
             }
@@ -296,8 +307,9 @@ impl FailureDetector {
         probes
     }
 
-    /// Returns whether a peer does not answer and nobody else has sent anything. No report about other
-    /// peers reaches a node that is cut off.
+    /// Returns whether this node seems to be isolated: a peer has missed several pings, and no datagram
+    /// has arrived from any member for [`NODE_TIMEOUT`]. An isolated node gets no failure reports from
+    /// others, so it must ping all peers itself.
     fn is_cut_off(&self, now: Instant) -> bool {
         let is_failing = |peer: &Peer| peer.agent.misses >= MISSED_HEARTBEATS;
         now - self.last_datagram_at >= NODE_TIMEOUT && self.peers.values().any(is_failing)
@@ -314,9 +326,9 @@ impl FailureDetector {
 // === impl Peer ===
 
 impl Peer {
-    /// Returns the status that follows from the silence so far. The kernel is first probed one
-    /// `retry_interval` after the agent.
-    fn judge_status(
+    /// Computes the peer's status from how long its agent and its kernel have not answered. It allows
+    /// for the kernel being first probed one `retry_interval` after the agent.
+    fn compute_status(
         &self,
         node_timeout: Duration,
         retry_interval: Duration,

@@ -23,7 +23,8 @@ pub enum ForwardingFeature {
     DefaultDsr,
     /// The node accepts GUE from every member, and not only from the nodes of its configuration.
     GueFromMembers,
-    /// The node answers the probes of the path of DSR.
+    /// The node's BPF programs answer the probe datagrams with which peers test that DSR packets reach
+    /// it.
     PeerProbes,
 }
 

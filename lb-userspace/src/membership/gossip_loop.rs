@@ -1,5 +1,6 @@
-//! The loop of the gossip thread. It runs the protocol, passes state and views between the protocol
-//! and the agent, and renews the announce lease.
+//! The main loop of the gossip thread. It runs the protocol, publishes the agent's state, and passes
+//! membership changes to the agent. It also renews the announce lease: the deadline until which the
+//! kernel program answers ARP and NDP.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -35,7 +36,7 @@ pub(super) struct GossipLoop {
 }
 
 impl GossipLoop {
-    /// Runs until the agent asks it to stop.
+    /// Runs the gossip protocol as the member `identity`, until the agent asks the thread to stop.
     pub(super) async fn run_until_stopped(
         mut self,
         identity: BoundIdentity,
@@ -49,8 +50,8 @@ impl GossipLoop {
         loop {
             let now = Instant::now();
             let signals = *self.agent_signals.borrow_and_update();
-            if readiness.apply_signals(signals, now) {
-                protocol.recheck_all_peers(now);
+            if readiness.apply_agent_signals(signals, now) {
+                protocol.ping_all_peers(now);
             }
             let overrides = readiness.compute_election_overrides(now);
             let has_new_state = self.local_state.has_changed().unwrap_or(false);
@@ -125,8 +126,8 @@ impl GossipLoop {
         state
     }
 
-    /// Publishes a new view if anything has changed. During a listening period the agent keeps its
-    /// last view, marked as not converged.
+    /// Sends the agent a new membership view if anything has changed. While this node is still
+    /// discovering its peers, the agent keeps its last view, marked as not converged.
     fn publish_view_if_changed(
         &self,
         protocol: &mut Protocol,
@@ -134,7 +135,7 @@ impl GossipLoop {
         now: Instant,
     ) {
         let has_listened =
-            readiness.finish_listening_if_due(|| protocol.has_undecided_peers(), now);
+            readiness.finish_listening_if_due(|| protocol.has_peers_of_unknown_liveness(), now);
         if readiness.is_listening() {
             self.view.send_if_modified(|view| {
                 let was_converged = std::mem::take(&mut view.converged);

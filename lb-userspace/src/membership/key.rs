@@ -25,12 +25,12 @@ const CREATE_KEY_HINT: &str = "make one with `openssl rand -base64 32 > FILE; ch
 #[derive(Clone)]
 pub struct GossipKey(Hmac<Sha256>);
 
-/// The keys of a node. Accepting a second one lets the nodes change their key one after another.
+/// The gossip keys of a node. Accepting a second key lets the nodes rotate the key one after another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipKeys {
-    /// The key that signs outgoing datagrams, and is accepted.
+    /// The key that signs outgoing datagrams and verifies received ones.
     pub primary: GossipKey,
-    /// A key that is only accepted.
+    /// An additional key that verifies received datagrams during a key rotation, and never signs any.
     pub second: Option<GossipKey>,
 }
 

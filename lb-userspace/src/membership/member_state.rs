@@ -19,7 +19,8 @@ use crate::{
 const READY_KEY: &str = "ready";
 const LEAVING_KEY: &str = "leaving";
 const HELD_DOWN_KEY: &str = "held";
-/// The releases ignore this key, so a member in maintenance also withholds all its addresses.
+/// The gossip key of a member in maintenance. Older releases ignore it, so such a member also publishes
+/// all its addresses as ones that it cannot serve.
 const MAINTENANCE_KEY: &str = "maintenance";
 /// The legacy gossip key for forwarding features. It is the only such key that an older release
 /// (commit dfde454) writes and reads.
@@ -63,8 +64,8 @@ pub struct MemberState {
     /// The member's readiness and the VIPs that it announces, as input to the election of each
     /// VIP's owner.
     pub vip_election_state: MemberElectionState,
-    /// Whether the member answers pings and protects its datagrams against replay. The releases
-    /// 4b4955e and dfde454 do not.
+    /// Whether the member answers pings and protects its datagrams against replay. Older releases
+    /// (commits 4b4955e and dfde454) do not.
     pub answers_pings: bool,
     /// The member's version and commit, for display only. Version 0.1.0 publishes none.
     pub version: Option<String>,
@@ -86,8 +87,9 @@ pub struct MemberState {
     pub interface_ipv6_prefixes: InterfacePrefixes,
     /// The DHCP leases that the member knows, by DHCP client name.
     pub dhcp_leases: BTreeMap<String, DhcpLease>,
-    /// The floating addresses on the member's interfaces, each with the rank of the member's title to it.
-    /// Unlike claims, they are also published during a listening period.
+    /// The floating addresses on the member's interfaces, each with a rank that decides which host
+    /// keeps the address if several have it after a network outage. Unlike the announced VIPs, they are
+    /// also published while the member is still discovering its peers.
     pub floating_standings: BTreeMap<IpAddr, u8>,
 }
 

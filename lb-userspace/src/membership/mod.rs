@@ -150,9 +150,10 @@ impl Membership {
         Ok((membership, gossip_loop.run_until_stopped(identity)))
     }
 
-    /// Returns the two ends of a datagram service to the agents of the other nodes, on the first
-    /// call. Messages are authenticated and never duplicated or reordered, but they can be lost. Only
-    /// live members of this release are reached.
+    /// Returns the sender and the receiver for messages to and from the agents of other nodes, or
+    /// `None` after the first call. Messages are authenticated and never duplicated or reordered, but
+    /// they can be lost. They reach only live members, and none that runs an older release without
+    /// pings.
     pub fn open_peer_channel(&mut self) -> Option<(PeerSender, mpsc::Receiver<PeerMessage>)> {
         self.peer_channel.take()
     }

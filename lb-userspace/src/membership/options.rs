@@ -24,11 +24,11 @@ pub struct Options {
     pub node_name: String,
     /// The address that this node first listens on and advertises to its peers.
     pub gossip_address: SocketAddr,
-    /// The shared keys that first authenticate gossip messages.
+    /// The initial keys that authenticate gossip messages. [`LiveSettings`] can replace them later.
     pub keys: GossipKeys,
     /// The interval between pings to the owner of a VIP for which this node is next in the election.
     pub heartbeat_interval: Duration,
-    /// The number of members from which this node refuses new ones.
+    /// The maximum size of the group. Once it has this many members, this node refuses new ones.
     pub max_members: usize,
     /// The period after rejoining during which this node takes only VIPs that no other node can
     /// announce.
@@ -51,7 +51,8 @@ pub struct LiveSettings {
     pub known_peers: BTreeMap<String, SocketAddr>,
     /// The names of the owners of the VIPs for which this node is next in the election.
     pub watched_owners: BTreeSet<String>,
-    /// The subnets in which kernels are probed by ARP or NDP.
+    /// This host's directly connected subnets. A peer in one of them is probed by ARP or NDP when its
+    /// agent does not answer.
     pub local_subnets: Vec<LocalSubnet>,
 }
 
@@ -72,13 +73,13 @@ pub enum MembershipError {
     /// The gossip thread or its runtime cannot be created.
     #[error("starting the gossip thread: {0}")]
     Thread(#[from] std::io::Error),
-    /// A member has refused this node.
+    /// A member has refused this node, because the group has reached its maximum size.
     #[error(
         "{refused_by} refuses this node, because its gossip group has reached the limit of \
          {MAX_MEMBERS} nodes; start the agent here with --no-announce and without --gossip-key"
     )]
     GroupFull {
-        /// The gossip address of that member.
+        /// The gossip address of the member that has refused this node.
         refused_by: SocketAddr,
     },
     /// The task that replicates the members' state has ended.

@@ -1,6 +1,7 @@
-//! The pace of gossip. Rounds are fast while there is news and slow otherwise, as in the Trickle
-//! algorithm (RFC 6206). The slow interval grows with the digest, so that an idle node's traffic does
-//! not depend on the size of the group.
+//! Schedules the gossip rounds. They are frequent after a member's state has changed and rare
+//! otherwise, as in the Trickle algorithm (RFC 6206). The slow interval grows with the number of
+//! members, as the digest does, so that an idle node's traffic does not depend on the size of the
+//! group.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use tokio::time::Instant;
 /// Interval between fast rounds. Older releases need this pace all the time, because they derive
 /// liveness from it.
 pub(super) const FAST_INTERVAL: Duration = Duration::from_millis(50);
-/// Number of peers with which a fast round exchanges state. A slow round has one.
+/// Number of peers with which this node exchanges state in each of the fast gossip rounds that follow a
+/// change. In other rounds it contacts one peer.
 const FAST_FANOUT: usize = 3;
 /// Number of fast rounds after a change.
 const FAST_ROUNDS: u8 = 3;
@@ -40,7 +42,7 @@ impl GossipPace {
     }
 
     /// Makes the next rounds fast, because the state of a member has changed.
-    pub(super) fn record_news(&mut self) {
+    pub(super) fn schedule_fast_rounds(&mut self) {
         self.fast_rounds_left = FAST_ROUNDS;
     }
 

@@ -29,7 +29,7 @@ use super::{
 
 /// Maximum length of the payload of a [`PeerMessage`], which then fits into the minimum IPv6 MTU.
 pub const MAX_PEER_PAYLOAD_LEN: usize = 1100;
-/// Maximum age of the ping that an answer may belong to.
+/// Maximum time between a ping and its acknowledgement. A later acknowledgement is ignored.
 const MAX_ANSWER_AGE: Duration = Duration::from_secs(1);
 /// Maximum number of datagrams handled before timers are checked again.
 const MAX_DATAGRAMS_PER_BATCH: usize = 512;
@@ -39,7 +39,8 @@ const INDIRECT_PINGS: usize = 2;
 const LOCAL_CHANGE_FANOUT: usize = 8;
 /// Interval between attempts to contact the seeds while this node knows no peer or is listening.
 const SEED_RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Number of seeds that one member contacts in one attempt. A group shares this number.
+/// Number of seed addresses that the whole group contacts in one attempt. Each member contacts its
+/// share of this number.
 const SEEDS_PER_ATTEMPT: usize = 64;
 
 /// A datagram from or to the agent of another node.
@@ -57,7 +58,8 @@ pub(super) struct BoundIdentity {
     id: ChitchatId,
 }
 
-/// The state of the protocol.
+/// The state of this node's gossip protocol: the socket, the replicated member states and the failure
+/// detector.
 pub(super) struct Protocol {
     socket: GossipSocket,
     replica: Replica,
@@ -67,16 +69,19 @@ pub(super) struct Protocol {
     pace: GossipPace,
     settings: LiveSettings,
     max_members: usize,
-    /// The live members including this node, also while no view is published.
+    /// The live members, including this node. They are kept up to date even while the agent gets no
+    /// membership views.
     members: BTreeMap<String, Member>,
     messages_from_peers: mpsc::Sender<PeerMessage>,
     seeds_contacted_at: Option<Instant>,
-    /// This node's chitchat heartbeat at the start of the previous and the current half of
-    /// [`MAX_ANSWER_AGE`], and the start of the current half.
+    /// The last two samples of this node's chitchat heartbeat, older first, and the time of the newer
+    /// one. A sample is taken every half [`MAX_ANSWER_AGE`]. A reply of an older release counts as
+    /// fresh if the heartbeat that it echoes is not below the older sample.
     recent_heartbeats: ([u64; 2], Instant),
-    /// Whether the last batch of datagrams was cut short.
+    /// Whether the last read of the socket stopped at [`MAX_DATAGRAMS_PER_BATCH`], so that more
+    /// datagrams may be queued.
     has_queued_datagrams: bool,
-    has_unscanned_gossip: bool,
+    has_gossip_to_import: bool,
     has_changed: bool,
 }
 
@@ -122,7 +127,7 @@ impl Protocol {
             seeds_contacted_at: None,
             recent_heartbeats: ([0; 2], now),
             has_queued_datagrams: false,
-            has_unscanned_gossip: true,
+            has_gossip_to_import: true,
             has_changed: true,
         };
         protocol.apply_settings(settings, now);
@@ -144,7 +149,8 @@ impl Protocol {
         self.update_members(now);
     }
 
-    /// Waits for a datagram, or sends a message that the replica has produced. Cancel safe.
+    /// Waits until a datagram arrives or chitchat has gossip to send. In the second case, sends that
+    /// gossip. Cancel safe.
     pub(super) async fn wait_for_activity(&mut self) -> Result<(), MembershipError> {
         tokio::select! {
             outgoing = self.replica.outgoing.recv() => {
@@ -181,7 +187,7 @@ impl Protocol {
         // The time is taken first, so that every answer that has arrived by then is counted.
         let now = Instant::now();
         self.receive_datagrams(now).await?;
-        self.scan_replica(now).await;
+        self.import_chitchat_state(now).await;
         if self.detector.has_overdue_answers(now) {
             let responders = self.host_prober.take_responders();
             self.detector.record_kernel_answers(&responders, now);
@@ -189,10 +195,10 @@ impl Protocol {
         for probe in self.detector.poll_probes(now) {
             self.send_probe(probe);
         }
-        let has_new_verdicts = self.detector.take_new_verdicts();
-        let has_new_members = (has_new_verdicts || self.roster.has_unconfirmed_answers())
+        let has_status_changed = self.detector.take_status_changed();
+        let has_new_members = (has_status_changed || self.roster.has_unconfirmed_answers())
             && self.roster.update_admitted_runs(&self.detector);
-        if has_new_verdicts || has_new_members {
+        if has_status_changed || has_new_members {
             self.update_members(now);
         }
         if let Some(fanout) = self.pace.start_round_if_due(now) {
@@ -244,7 +250,7 @@ impl Protocol {
             Message::Gossip(gossip) => {
                 self.replica.process_message(sender, gossip).await;
                 self.send_queued_gossip();
-                self.has_unscanned_gossip = true;
+                self.has_gossip_to_import = true;
                 if let Freshness::OlderRelease {
                     echoed_heartbeat: Some(heartbeat),
                 } = freshness
@@ -329,8 +335,9 @@ impl Protocol {
         Ok(())
     }
 
-    /// Records that the agent at `peer` runs. If its state is newer than the replica's, fetches it
-    /// from the member that has delivered the answer.
+    /// Records that the agent at `peer` has answered a ping. If the answer names a newer state version
+    /// than this node has, starts a gossip exchange with `delivered_by`, which is the peer itself or
+    /// the member that relayed the answer.
     fn record_answer(
         &mut self,
         peer: SocketAddr,
@@ -344,22 +351,23 @@ impl Protocol {
         self.detector.record_agent_answer(peer, now);
         if !self.roster.record_answer(peer, responder, now) {
             self.replica.start_exchange(delivered_by);
-            self.pace.record_news();
+            self.pace.schedule_fast_rounds();
         }
     }
 
-    /// Counts a reply to gossip as the answer of an older release, which knows no pings. The reply
-    /// cannot be a replay if it contains a recent heartbeat of this node.
+    /// Treats a gossip reply as the answer to a ping, for a peer of an older release that has no pings.
+    /// This requires that the reply echoes a recent `heartbeat` of this node, which shows that it is
+    /// not a replay.
     async fn record_reply_of_older_release(
         &mut self,
         peer: SocketAddr,
         heartbeat: u64,
         now: Instant,
     ) {
-        self.scan_replica(now).await;
+        self.import_chitchat_state(now).await;
         let ([oldest_recent_heartbeat, _], _) = self.recent_heartbeats;
         if heartbeat >= oldest_recent_heartbeat
-            && let Some(responder) = self.roster.find_older_release_at(peer)
+            && let Some(responder) = self.roster.find_responder_of_older_release(peer)
         {
             self.record_answer(peer, responder, peer, now);
         }
@@ -375,8 +383,8 @@ impl Protocol {
                 .any(|address| address == sender)
     }
 
-    async fn scan_replica(&mut self, now: Instant) {
-        if !std::mem::take(&mut self.has_unscanned_gossip) {
+    async fn import_chitchat_state(&mut self, now: Instant) {
+        if !std::mem::take(&mut self.has_gossip_to_import) {
             return;
         }
         let ([_, latest_heartbeat], sampled_at) = self.recent_heartbeats;
@@ -389,7 +397,7 @@ impl Protocol {
         let roster = &mut self.roster;
         let change = self
             .replica
-            .with_state(|chitchat| roster.scan_replica(chitchat, now))
+            .with_state(|chitchat| roster.import_chitchat_state(chitchat, now))
             .await;
         if change == RosterChange::Runs {
             self.update_probed_peers(now);
@@ -399,7 +407,7 @@ impl Protocol {
             }
         }
         if change != RosterChange::None {
-            self.pace.record_news();
+            self.pace.schedule_fast_rounds();
             self.update_members(now);
         }
     }
@@ -428,8 +436,8 @@ impl Protocol {
         self.pace.member_count = self.members.len();
         let watches = self
             .roster
-            .select_watches(&self.members, &self.settings.watched_owners);
-        self.detector.set_watches(&watches, now);
+            .select_watched_peers(&self.members, &self.settings.watched_owners);
+        self.detector.set_watched_peers(&watches, now);
     }
 
     fn send_probe(&mut self, probe: Probe) {
@@ -478,7 +486,8 @@ impl Protocol {
         }
     }
 
-    /// Starts exchanges with some seeds that the failure detector does not ping.
+    /// Starts gossip exchanges with a random sample of the seed addresses at which no member is known
+    /// yet, if the retry interval has passed.
     fn contact_seeds_if_due(&mut self, is_listening: bool, now: Instant) {
         let interval = match is_listening || self.members.len() <= 1 {
             true => SEED_RETRY_INTERVAL,
@@ -507,19 +516,20 @@ impl Protocol {
         }
     }
 
-    /// Writes this node's state to the replica, and passes a change on at once.
+    /// Writes this node's state to chitchat. If it has changed, gossips with several peers at once.
     pub(super) async fn publish_local_state(&mut self, state: &MemberState) {
         let write = |chitchat: &mut chitchat::Chitchat| {
             state.write_to_gossip_state(chitchat.self_node_state())
         };
         if self.replica.with_state(write).await {
-            self.has_unscanned_gossip = true;
-            self.scan_replica(Instant::now()).await;
+            self.has_gossip_to_import = true;
+            self.import_chitchat_state(Instant::now()).await;
             self.gossip_with_random_peers(LOCAL_CHANGE_FANOUT);
         }
     }
 
-    /// Sends a message of the agent, if its receiver is a live member of this release.
+    /// Sends a message from this agent to another node's agent. Drops it if that node is not a live
+    /// member, or runs an older release without pings.
     pub(super) fn send_peer_message(&mut self, PeerMessage { peer, payload }: PeerMessage) {
         if let Some(member) = self.members.get(&peer)
             && member.state.answers_pings
@@ -530,14 +540,14 @@ impl Protocol {
     }
 
     /// Pings all peers, because the verdicts on them may be out of date.
-    pub(super) fn recheck_all_peers(&mut self, now: Instant) {
+    pub(super) fn ping_all_peers(&mut self, now: Instant) {
         for peer in self.roster.peer_addresses() {
             self.detector.suspect_peer(peer, now);
         }
     }
 
-    pub(super) fn has_undecided_peers(&self) -> bool {
-        self.roster.has_undecided_peers(&self.detector)
+    pub(super) fn has_peers_of_unknown_liveness(&self) -> bool {
+        self.roster.has_peers_of_unknown_liveness(&self.detector)
     }
 
     /// Returns whether the view may have changed since the last call.

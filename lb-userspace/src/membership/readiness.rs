@@ -9,13 +9,15 @@ use tokio::time::Instant;
 
 use crate::election::MemberElectionState;
 
-/// Duration of the announce lease. It is shorter than the silence after which peers give up on an
-/// agent, so a node stops answering before another one starts.
+/// The time for which the kernel program keeps answering ARP and NDP for VIPs after the gossip thread
+/// last renewed its permission. It is shorter than the timeout after which peers declare an agent
+/// stopped, so a node stops answering before another one starts.
 pub const ANNOUNCE_LEASE: Duration = Duration::from_millis(500);
-/// Maximum time between two renewals of the lease. It is just longer than the interval between pings
-/// to the ring neighbour, so that an idle member does not wake up for the lease alone.
+/// Maximum time between two renewals of the [`ANNOUNCE_LEASE`]. It is just longer than the interval of
+/// each member's regular ping, so that an idle member does not wake up for the lease alone.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(210);
-/// Interval of the checks while the end of a listening period or an acknowledgement is awaited.
+/// Polling interval of the gossip loop while this node is discovering its peers, or waits for the agent
+/// to acknowledge that it has found peers again.
 const TRANSITION_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Time to listen to gossip before the view counts as converged, after startup or after the process
 /// or machine was suspended.
@@ -23,12 +25,15 @@ const STARTUP_LISTEN_PERIOD: Duration = Duration::from_millis(1000);
 /// Time to listen to gossip after a network partition heals. It is long enough to receive the full
 /// state of the members that are reachable again.
 const REJOIN_LISTEN_PERIOD: Duration = Duration::from_millis(500);
-/// The longest that a listening period is extended for peers that may be live.
+/// Maximum total time for which this node listens to gossip before it announces VIPs, even if it still
+/// does not know whether some peers are live.
 const MAX_LISTEN_PERIOD: Duration = Duration::from_secs(2);
-/// Time that the agent has to update its announced VIPs after a membership change. Peers see its
-/// claims meanwhile and wait for them, so a late agent causes no second owner.
+/// Time that the agent has to update its announced VIPs after a membership change. Meanwhile peers
+/// still see the VIPs that it announces and wait for their release, so a late agent causes no second
+/// owner.
 const VIEW_ACK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time that the agent has to ask for a listening period after it has found peers again.
+/// Time for which a node that has found peers after being alone still gossips that it is starting. The
+/// agent can request a rediscovery of the peers in that time.
 const REJOIN_ACK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum time between heartbeats of the agent's main loop.
 const AGENT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,19 +46,21 @@ pub(super) struct AgentSignals {
     pub(super) acked_view_sequence: u64,
     /// A counter that increases with every iteration of the agent's main loop.
     pub(super) main_loop_heartbeat: u64,
-    /// The number of times that the agent has asked for a new listening period.
+    /// The number of times that the agent has asked the gossip thread to rediscover the peers.
     pub(super) rediscovery_requests: u64,
     /// Whether the gossip thread should shut down.
     pub(super) stop: bool,
 }
 
-/// The corrections that the gossip thread makes to the election state that the agent publishes.
+/// The changes that the gossip thread makes to the agent's election state before it gossips that state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ElectionOverrides {
     /// Whether peers must not hand VIPs to this node.
     pub(super) is_starting: bool,
-    /// Whether the kernel does not answer for the claimed VIPs, so that peers must not wait for them.
-    pub(super) hides_claims: bool,
+    /// Whether to gossip an empty set of announced VIPs. It is set while this node is discovering its
+    /// peers or its announce lease has expired, so that peers do not wait for it to release VIPs that
+    /// it does not answer for.
+    pub(super) hides_announced_vips: bool,
     pub(super) is_in_rejoin_hold_down: bool,
 }
 
@@ -61,25 +68,29 @@ impl ElectionOverrides {
     pub(super) fn apply_to(self, state: &mut MemberElectionState) {
         state.starting |= self.is_starting;
         state.in_rejoin_hold_down = self.is_in_rejoin_hold_down;
-        if self.hides_claims {
+        if self.hides_announced_vips {
             state.announced_vips.clear();
         }
     }
 }
 
-/// The listening periods, the agent's responsiveness and the lease.
+/// Tracks whether this node may answer ARP and NDP for VIPs: it must have listened to gossip long
+/// enough to know its peers, and the agent's main loop must be responsive.
 pub(super) struct Readiness {
-    /// The start and the length of the current listening period, during which no view is published.
+    /// The start and the length of the current listening period, in which this node discovers its peers
+    /// before it announces VIPs. The agent gets no new membership view during it.
     listening_period: Option<(Instant, Duration)>,
     signals: AgentSignals,
     agent_heartbeat_at: Instant,
     /// The time of the last update, and the total time for which the machine had been suspended.
     last_update: (Instant, Duration),
     last_view_sequence: u64,
-    /// The sequence number of the first view after the last listening period, once it is published.
-    /// Until the agent has acknowledged it, the kernel has the claims from before that period.
+    /// The sequence number of the first membership view after the peers were last discovered, once it
+    /// is published. Until the agent has acknowledged it, the BPF maps still list the VIPs that this
+    /// node announced before.
     first_view_after_listening: Option<u64>,
-    /// The time since which the agent has had a view to acknowledge, and has acknowledged none.
+    /// The time since which a membership view has been waiting for the agent, without any
+    /// acknowledgement.
     acknowledgement_awaited_since: Instant,
     /// The sequence number and the time of the first view that contained peers after this node was
     /// alone.
@@ -108,10 +119,10 @@ impl Readiness {
         }
     }
 
-    /// Takes over the agent's signals. Starts a listening period if the agent asks for one, or if
-    /// this process was suspended for longer than the lease, because its view is then stale. Returns
-    /// whether a period has started.
-    pub(super) fn apply_signals(&mut self, signals: AgentSignals, now: Instant) -> bool {
+    /// Records the agent's heartbeat and its acknowledgement of views. Starts a rediscovery of the
+    /// peers if the agent asks for one, or if this process was suspended for longer than the announce
+    /// lease, because its view is then stale. Returns whether a rediscovery has started.
+    pub(super) fn apply_agent_signals(&mut self, signals: AgentSignals, now: Instant) -> bool {
         let previous = std::mem::replace(&mut self.signals, signals);
         if signals.main_loop_heartbeat != previous.main_loop_heartbeat {
             self.agent_heartbeat_at = now;
@@ -137,7 +148,7 @@ impl Readiness {
         true
     }
 
-    /// Starts a listening period like that at startup.
+    /// Makes this node discover its peers again, by listening to gossip for as long as at startup.
     pub(super) fn restart_listening(&mut self, now: Instant) {
         self.start_listening(STARTUP_LISTEN_PERIOD, now);
     }
@@ -152,16 +163,17 @@ impl Readiness {
         self.listening_period.is_some()
     }
 
-    /// Ends the listening period if its time is up, and returns whether it did. The period is
-    /// extended while peers are undecided, because this node could otherwise take their VIPs.
+    /// Ends the period of listening for peers if its time is up, and returns whether it did. The period
+    /// is extended while it is unknown whether some peer is live, because this node could otherwise
+    /// take that peer's VIPs.
     pub(super) fn finish_listening_if_due(
         &mut self,
-        has_undecided_peers: impl FnOnce() -> bool,
+        has_peers_of_unknown_liveness: impl FnOnce() -> bool,
         now: Instant,
     ) -> bool {
         let finished = self.listening_period.take_if(|(started_at, period)| {
             let elapsed = now - *started_at;
-            elapsed >= MAX_LISTEN_PERIOD || elapsed >= *period && !has_undecided_peers()
+            elapsed >= MAX_LISTEN_PERIOD || elapsed >= *period && !has_peers_of_unknown_liveness()
         });
         finished.is_some()
     }
@@ -170,7 +182,8 @@ impl Readiness {
         self.signals.rediscovery_requests
     }
 
-    /// Notes the current view, which may be unchanged.
+    /// Records the sequence number of the current membership view, which the agent must acknowledge.
+    /// Starts the rejoin hold-down if this node was alone and now has peers. The view may be unchanged.
     pub(super) fn record_view(&mut self, sequence: u64, is_only_member: bool, now: Instant) {
         if std::mem::replace(&mut self.last_view_sequence, sequence)
             == self.signals.acked_view_sequence
@@ -188,18 +201,18 @@ impl Readiness {
         let is_lease_expired = self
             .lease_renewed_at
             .is_some_and(|time| now - time > ANNOUNCE_LEASE);
-        let hides_claims = self.is_listening() || is_lease_expired;
+        let hides_announced_vips = self.is_listening() || is_lease_expired;
         ElectionOverrides {
             // An isolated node will start a listening period once it finds peers, because they went
             // on without it.
-            is_starting: hides_claims || self.is_only_member || self.has_just_rejoined(now),
-            hides_claims,
+            is_starting: hides_announced_vips || self.is_only_member || self.has_just_rejoined(now),
+            hides_announced_vips,
             is_in_rejoin_hold_down: now < self.rejoin_hold_down_until,
         }
     }
 
     /// Checks whether this node has just found peers after being alone, and the agent has not
-    /// acknowledged that view yet. The agent may then still ask for a listening period.
+    /// acknowledged that view yet. The agent may then still request a rediscovery of the peers.
     fn has_just_rejoined(&self, now: Instant) -> bool {
         let (sequence, since) = self.first_view_after_rejoin;
         self.signals.acked_view_sequence < sequence && now - since < REJOIN_ACK_TIMEOUT

@@ -17,21 +17,25 @@ use tokio::time::Instant;
 
 use super::wire::Trailer;
 
-/// Age from which an echo is refused. A peer that has been quiet for that long can be forgotten.
+/// Maximum age of this agent's timestamp that a datagram may echo. The replay state of a peer that has
+/// been quiet for that long can be forgotten.
 const MAX_ECHO_AGE: Duration = Duration::from_secs(60 * 60);
 
-/// Number of datagrams of a sender by which a late one can be overtaken.
+/// Size of each sender's anti-replay window: the number of its latest datagrams that are remembered. An
+/// older datagram is dropped.
 const WINDOW_LEN: usize = 128;
-/// Time on the sender's clock by which a datagram can be late, in microseconds. The clock of another
-/// run of the sender is far away.
+/// Maximum difference between the send times of a reordered datagram and of the sender's latest one, in
+/// microseconds. It also rejects datagrams from before the sender's restart, whose clock had another
+/// random origin.
 const MAX_LATENESS: u64 = 1_000_000;
 
-/// The latest accepted datagrams of one sender, as pairs of echo and time of sending. Never empty.
+/// The anti-replay window of one sender: the echoed timestamp and the send time of each of its latest
+/// accepted datagrams. Never empty.
 struct Window(BTreeSet<(u64, u64)>);
 
-/// The proof that a datagram is fresh.
+/// The result of the replay check for a datagram that has passed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Acceptance {
+pub(super) struct AcceptedDatagram {
     /// The time since this agent sent the datagram that is echoed.
     pub(super) echo_age: Duration,
     /// Whether a later datagram of the sender has arrived before this one.
@@ -43,7 +47,8 @@ impl Window {
         self.0.last().copied().unwrap_or_default()
     }
 
-    /// Adds a datagram unless it may be a replay. Returns whether it is late.
+    /// Adds a datagram to the window, and returns whether it has arrived out of order. Returns `None`
+    /// if it may be a replay.
     fn insert_if_new(&mut self, pair @ (_, sent_at): (u64, u64)) -> Option<bool> {
         let (is_late, (_, latest_sent_at)) = (pair <= self.latest(), self.latest());
         let is_forgotten = self.0.len() == WINDOW_LEN && self.0.first() > Some(&pair);
@@ -60,7 +65,7 @@ impl Window {
     }
 }
 
-/// Stamps outgoing datagrams, and decides which incoming ones are fresh.
+/// Puts timestamps on outgoing gossip datagrams, and rejects incoming ones that may be replays.
 pub(super) struct ReplayGuard {
     local_address: SocketAddr,
     started_at: Instant,
@@ -93,9 +98,9 @@ impl ReplayGuard {
         }
     }
 
-    /// Accepts a datagram if it is fresh. Returns `None` for a replay, and for a sender that does not know
-    /// this agent's clock.
-    pub(super) fn accept_trailer(&mut self, trailer: Trailer) -> Option<Acceptance> {
+    /// Runs the replay check on a datagram's trailer, and remembers the datagram if it passes. Returns
+    /// `None` for a replay, and if the trailer echoes no recent timestamp of this agent.
+    pub(super) fn accept_trailer(&mut self, trailer: Trailer) -> Option<AcceptedDatagram> {
         let now = self.read_clock();
         let age_of = |echo: u64| Some(Duration::from_micros(now.checked_sub(echo)?));
         let is_recent = |echo: u64| age_of(echo).is_some_and(|age| age < MAX_ECHO_AGE);
@@ -110,7 +115,7 @@ impl ReplayGuard {
             .windows
             .entry(trailer.sender)
             .or_insert(Window(BTreeSet::new()));
-        Some(Acceptance {
+        Some(AcceptedDatagram {
             is_late: window.insert_if_new((trailer.echo, trailer.sent_at))?,
             echo_age: age_of(trailer.echo)?,
         })

@@ -29,7 +29,7 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Name of the file in the state directory that stores this node's generation number.
 const GENERATION_FILE: &str = "generation";
-/// Maximum time to wait for that file.
+/// Maximum time to wait for the file with the generation number to be read and rewritten.
 const DISK_TIMEOUT: Duration = Duration::from_millis(300);
 /// Interval of chitchat's own rounds, in which it also forgets dead members and tombstones.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(30);
@@ -58,11 +58,12 @@ struct ChannelSocket {
     delivery_in_progress: Option<oneshot::Sender<()>>,
 }
 
-/// A transport that hands out one prepared socket.
+/// The chitchat transport that returns one prepared [`ChannelSocket`] in place of a UDP socket.
 struct ChannelTransport(Mutex<Option<ChannelSocket>>);
 
-/// Computes the generation number for a new member identity, and has it saved. The number is stored on
-/// disk because the clock alone can go backwards. A failing disk does not keep the node out of its group.
+/// Computes the generation number, which distinguishes this start of the member from earlier ones, and
+/// saves it in `state_dir`. The number is stored on disk because the clock alone can go backwards. If
+/// the disk fails or hangs, the number is derived from the clock, so that the node can still join.
 pub(super) fn advance_generation(state_dir: &Path) -> u64 {
     static LAST_GENERATION: AtomicU64 = AtomicU64::new(0);
     let (path, (sender, stored)) = (state_dir.join(GENERATION_FILE), sync_channel(1));

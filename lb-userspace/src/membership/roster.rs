@@ -24,16 +24,20 @@ use super::{
     wire::{AgentToken, Responder},
 };
 
-/// All runs of agents that this node knows of, including its own.
+/// All agent runs that this node knows of, including its own. A run is one start of an agent,
+/// identified by node name, generation and address.
 pub(super) struct Roster {
     pub(super) local_id: ChitchatId,
     runs: BTreeMap<ChitchatId, AgentRun>,
-    /// The last answer from each address whose run is not admitted yet, or has been replaced.
+    /// The last ping answer from each address whose responding agent does not count as a live member
+    /// yet, for example because its current state has not arrived or because it has just restarted.
     unconfirmed_answers: BTreeMap<SocketAddr, Responder>,
-    /// The run at each address that answers, once its current state has arrived. Before that, this
-    /// node would act on the state from before a partition.
+    /// The peers that count as live members, by address. A peer is admitted once it answers pings and
+    /// its current gossiped state has arrived. Before that, this node would act on the state from
+    /// before a partition.
     admitted_runs: BTreeMap<SocketAddr, ChitchatId>,
-    /// The addresses at which a run has appeared that has not been pinged since.
+    /// The addresses at which gossip has revealed a new or restarted agent that has not been pinged
+    /// since.
     pub(super) addresses_of_new_runs: BTreeSet<SocketAddr>,
 }
 
@@ -48,13 +52,13 @@ struct AgentRun {
     state: Arc<MemberState>,
 }
 
-/// The kind of change that a scan of the replica has found.
+/// The kind of change that was found in chitchat's copy of the members' states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RosterChange {
     None,
-    /// The state of a run has changed.
+    /// The gossiped state of a known agent has changed.
     State,
-    /// A run was added or forgotten.
+    /// An agent was discovered or has restarted, or chitchat has forgotten a dead one.
     Runs,
 }
 
@@ -69,8 +73,9 @@ impl Roster {
         }
     }
 
-    /// Copies the heartbeats and the changed states from the replica.
-    pub(super) fn scan_replica(&mut self, chitchat: &Chitchat, now: Instant) -> RosterChange {
+    /// Copies each agent's heartbeat and, if it has changed, its state from chitchat. Drops the agents
+    /// that chitchat has forgotten.
+    pub(super) fn import_chitchat_state(&mut self, chitchat: &Chitchat, now: Instant) -> RosterChange {
         let mut change = RosterChange::None;
         let node_states = chitchat.node_states();
         for (id, node_state) in node_states {
@@ -87,7 +92,8 @@ impl Roster {
         change
     }
 
-    /// Records the heartbeat and the state version of a run. `decode` is called if the state is new.
+    /// Records the heartbeat and the state version of the agent `id`. `decode` is called only if the
+    /// version has changed.
     pub(super) fn record_run(
         &mut self,
         id: &ChitchatId,
@@ -123,13 +129,13 @@ impl Roster {
         self.runs.get(&self.local_id).map_or(0, |run| run.heartbeat)
     }
 
-    /// Returns the addresses of all known runs, except this node's own address.
+    /// Returns the gossip addresses of all known agents, live or dead, except this node's own address.
     pub(super) fn peer_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         let addresses = self.runs.keys().map(|id| id.gossip_advertise_addr);
         addresses.filter(|address| *address != self.local_id.gossip_advertise_addr)
     }
 
-    /// Returns whether the agent at `address` understands pings, or `None` if no run is known there.
+    /// Returns whether the agent at `address` understands pings, or `None` if no agent is known there.
     pub(super) fn does_peer_answer_pings(&self, address: SocketAddr) -> Option<bool> {
         let run = self.find_latest_run_at(address)?;
         Some(run.state.answers_pings)
@@ -141,7 +147,8 @@ impl Roster {
         (!macs.is_empty()).then_some(macs)
     }
 
-    /// Returns the run at `address` that was heard of most recently.
+    /// Returns the most recently heard of the agents that have run at `address`. Each restart counts as
+    /// another agent.
     fn find_latest_run_at(&self, address: SocketAddr) -> Option<&AgentRun> {
         let runs = self.runs.iter();
         let runs = runs.filter(|(id, _)| id.gossip_advertise_addr == address);
@@ -149,14 +156,15 @@ impl Roster {
         latest.map(|(_, run)| run)
     }
 
-    /// Returns the run of an older release at `address`, whose replies do not name their sender.
-    pub(super) fn find_older_release_at(&self, address: SocketAddr) -> Option<Responder> {
+    /// Returns the identity and state version of the agent at `address`, if it runs an older release
+    /// without pings. The replies of such a release do not name their sender.
+    pub(super) fn find_responder_of_older_release(&self, address: SocketAddr) -> Option<Responder> {
         let run = self.find_latest_run_at(address)?;
         (!run.state.answers_pings).then(|| run.as_responder())
     }
 
-    /// Records the answer to a ping. Returns whether the replica already has the responder's current
-    /// state.
+    /// Records the answer to a ping. Returns whether this node already has the responder's current
+    /// gossiped state.
     pub(super) fn record_answer(
         &mut self,
         address: SocketAddr,
@@ -176,8 +184,8 @@ impl Roster {
         has_current_state
     }
 
-    /// Admits the runs that have answered and whose state has arrived, and removes those that no
-    /// longer answer. Returns whether the admitted runs have changed.
+    /// Accepts as live members the agents that have answered a ping and whose current state has
+    /// arrived, and removes those that no longer answer. Returns whether the live members have changed.
     pub(super) fn update_admitted_runs(&mut self, detector: &FailureDetector) -> bool {
         let is_live = |address: &SocketAddr| detector.peer_status(*address) == PeerStatus::Live;
         let previous_count = self.admitted_runs.len();
@@ -201,14 +209,15 @@ impl Roster {
         !self.unconfirmed_answers.is_empty()
     }
 
-    /// Returns whether a peer may be live although it is not admitted yet.
-    pub(super) fn has_undecided_peers(&self, detector: &FailureDetector) -> bool {
+    /// Returns whether it is still unknown if some peer is a live member: its first probes are under
+    /// way, or it has answered but its state has not arrived.
+    pub(super) fn has_peers_of_unknown_liveness(&self, detector: &FailureDetector) -> bool {
         let is_unknown = |address| detector.peer_status(address) == PeerStatus::Unknown;
         self.has_unconfirmed_answers() || self.peer_addresses().any(is_unknown)
     }
 
-    /// Returns the addresses of the admitted runs of which nothing has been heard for `max_age`, and
-    /// of the runs whose state has not followed their answer.
+    /// Returns the addresses to ping again: the live members that have not been heard of for `max_age`,
+    /// and the peers that have answered a ping but whose current state has not arrived.
     pub(super) fn find_stale_peers(&self, max_age: Duration, now: Instant) -> Vec<SocketAddr> {
         let is_stale = |id| {
             self.runs
@@ -223,9 +232,10 @@ impl Roster {
             .collect()
     }
 
-    /// Returns the order in which runs get a name that several hosts have. The one that is ready keeps
-    /// it, and the others stay starting. All members come to the same result.
-    fn rank_namesake(&self, id: &ChitchatId) -> impl Ord + use<> {
+    /// Returns the sort key that decides between hosts with the same node name; the lowest key gets the
+    /// name. A host that is ready beats those that are starting, and these then stay in that state. All
+    /// members come to the same result.
+    fn rank_for_name_conflict(&self, id: &ChitchatId) -> impl Ord + use<> {
         let is_starting = self
             .runs
             .get(id)
@@ -237,17 +247,18 @@ impl Roster {
     fn find_namesake(&self) -> Option<Namesake> {
         let admitted = self.admitted_runs.values();
         let namesakes = admitted.filter(|id| id.node_id == self.local_id.node_id);
-        let first = namesakes.min_by_key(|id| self.rank_namesake(id))?;
+        let first = namesakes.min_by_key(|id| self.rank_for_name_conflict(id))?;
         Some(Namesake {
             address: first.gossip_advertise_addr,
-            has_precedence: self.rank_namesake(first) < self.rank_namesake(&self.local_id),
+            has_precedence: self.rank_for_name_conflict(first) < self.rank_for_name_conflict(&self.local_id),
         })
     }
 
-    /// Returns this node and the admitted runs by name.
+    /// Returns the live members by name: this node, and the peers that answer pings and whose state has
+    /// arrived.
     pub(super) fn list_live_members(&self) -> BTreeMap<String, Member> {
         let mut ids: Vec<&ChitchatId> = self.admitted_runs.values().collect();
-        ids.sort_by_cached_key(|id| Reverse(self.rank_namesake(id)));
+        ids.sort_by_cached_key(|id| Reverse(self.rank_for_name_conflict(id)));
         let members = ids.into_iter().chain([&self.local_id]).filter_map(|id| {
             let member = Member {
                 address: id.gossip_advertise_addr,
@@ -260,7 +271,7 @@ impl Roster {
     }
 
     /// Selects the `members` to ping regularly: the next one by name, and the `watched_owners`.
-    pub(super) fn select_watches(
+    pub(super) fn select_watched_peers(
         &self,
         members: &BTreeMap<String, Member>,
         watched_owners: &BTreeSet<String>,
@@ -277,7 +288,8 @@ impl Roster {
         ring_neighbour.into_iter().chain(owners).collect()
     }
 
-    /// Builds the view that follows `previous`.
+    /// Builds the next membership view. `previous` supplies the last known state of the nodes that
+    /// chitchat has forgotten.
     ///
     /// `known_peers` has the addresses of nodes that the replica may have forgotten, or never had.
     /// `is_kernel_probe_reliable` tells whether the kernel at an address would answer if it were up.
@@ -335,7 +347,7 @@ impl Roster {
         view
     }
 
-    /// Returns the addresses of the admitted runs.
+    /// Returns the gossip addresses of the other live members.
     pub(super) fn admitted_addresses(&self) -> BTreeSet<SocketAddr> {
         self.admitted_runs.keys().copied().collect()
     }

@@ -10,9 +10,11 @@ use std::{
 
 use super::wire::{MAX_DATAGRAM_LEN, Segment};
 
-/// Maximum length of a body, with which a datagram fits into the minimum IPv6 MTU.
+/// Maximum number of message bytes in one segment, chosen so that the datagram fits into the minimum
+/// IPv6 MTU.
 pub(super) const MAX_BODY_LEN: usize = 1100;
-/// Number of incomplete messages that are kept. The oldest one makes room.
+/// Maximum number of partly received messages that are kept for reassembly. A further one evicts the
+/// oldest.
 const MAX_INCOMPLETE_MESSAGES: usize = 64;
 
 /// The messages of which some segments have arrived.

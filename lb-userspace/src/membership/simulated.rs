@@ -162,7 +162,7 @@ impl SimulatedMember {
     /// Runs one round of the gossip loop, and returns the time of the next.
     pub(crate) fn run_round(&mut self, now: Instant) -> Instant {
         self.signals.main_loop_heartbeat += 1;
-        if self.readiness.apply_signals(self.signals, now) {
+        if self.readiness.apply_agent_signals(self.signals, now) {
             for peer in self.roster.peer_addresses() {
                 self.detector.suspect_peer(peer, now);
             }
@@ -181,7 +181,7 @@ impl SimulatedMember {
                 self.send_probe(probe);
             }
         }
-        if self.detector.take_new_verdicts() || self.roster.has_unconfirmed_answers() {
+        if self.detector.take_status_changed() || self.roster.has_unconfirmed_answers() {
             self.roster.update_admitted_runs(&self.detector);
             self.has_changed = true;
         }
@@ -233,7 +233,7 @@ impl SimulatedMember {
                 .set_peers(&self.roster.peer_addresses().collect(), now);
             self.detector.suspect_peer(id.gossip_advertise_addr, now);
         }
-        self.pace.record_news();
+        self.pace.schedule_fast_rounds();
         self.has_changed = true;
     }
 
@@ -250,7 +250,7 @@ impl SimulatedMember {
     }
 
     fn update_view(&mut self, now: Instant) {
-        let is_undecided = || self.roster.has_undecided_peers(&self.detector);
+        let is_undecided = || self.roster.has_peers_of_unknown_liveness(&self.detector);
         let has_listened = self.readiness.finish_listening_if_due(is_undecided, now);
         if self.readiness.is_listening() {
             self.view.sequence += u64::from(std::mem::take(&mut self.view.converged));
@@ -268,8 +268,8 @@ impl SimulatedMember {
             .record_view(next.sequence, next.members.len() <= 1, now);
         let watches: BTreeMap<SocketAddr, Watch> = self
             .roster
-            .select_watches(&next.members, &self.watched_owners);
-        self.detector.set_watches(&watches, now);
+            .select_watched_peers(&next.members, &self.watched_owners);
+        self.detector.set_watched_peers(&watches, now);
         self.view = next;
     }
 

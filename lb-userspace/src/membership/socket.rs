@@ -1,5 +1,5 @@
-//! The UDP socket on the gossip port. It authenticates every datagram, and passes on only those
-//! that are fresh.
+//! The UDP socket on the gossip port. It authenticates every datagram, and drops those that fail the
+//! replay check.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -54,27 +54,29 @@ pub(super) struct Received {
 /// The evidence of when a message was sent.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Freshness {
-    /// The sender had received a datagram that this agent sent that long ago.
+    /// The message echoes a timestamp of this agent that has this age, so the message cannot be older.
     EchoAge(Duration),
     /// The sender runs an older release, so the message may be a replay. A reply to gossip contains
     /// this agent's chitchat heartbeat as the sender knew it.
     OlderRelease { echoed_heartbeat: Option<u64> },
 }
 
-/// The socket of one run of the gossip protocol.
+/// The gossip UDP socket, with the state for authentication, replay protection and reassembly.
 pub(super) struct GossipSocket {
     socket: AsyncFd<UdpSocket>,
     local_id: ChitchatId,
     pub(super) keys: GossipKeys,
     replay_guard: ReplayGuard,
     counters: Arc<GossipCounters>,
-    /// The peers whose last datagram had a trailer, and which therefore read compressed gossip.
-    peers_of_this_release: BTreeSet<SocketAddr>,
-    /// The peers that join segments. The others get long gossip in IP fragments.
-    peers_joining_segments: BTreeSet<SocketAddr>,
+    /// The peers that can read compressed gossip. They are recognized by the anti-replay trailer in
+    /// their last datagram, which older releases do not send.
+    peers_reading_compressed_gossip: BTreeSet<SocketAddr>,
+    /// The peers that can reassemble a gossip message from several datagrams. The others get long
+    /// messages in IP fragments.
+    peers_reassembling_segments: BTreeSet<SocketAddr>,
     reassembly: Reassembly,
-    /// The last control message to each peer, which is sent again if the peer challenges it. A peer
-    /// has no entry if gossip was sent to it since.
+    /// The last failure detector message to each peer. It is sent again if the peer's replay check
+    /// refuses it and replies with a challenge. A peer has no entry if gossip was sent to it since.
     last_control_by_peer: BTreeMap<SocketAddr, Control>,
     buffer: Box<[u8]>,
 }
@@ -143,8 +145,8 @@ impl GossipSocket {
             local_id,
             keys,
             counters,
-            peers_of_this_release: BTreeSet::new(),
-            peers_joining_segments: BTreeSet::new(),
+            peers_reading_compressed_gossip: BTreeSet::new(),
+            peers_reassembling_segments: BTreeSet::new(),
             reassembly: Reassembly::default(),
             last_control_by_peer: BTreeMap::new(),
             buffer: vec![0; MAX_DATAGRAM_LEN].into(),
@@ -177,12 +179,12 @@ impl GossipSocket {
 
     fn send_with_trailer(&mut self, peer: SocketAddr, message: &Message, trailer: Trailer) {
         let mut datagram = vec![0; TAG_LEN];
-        let may_compress = self.peers_of_this_release.contains(&peer);
+        let may_compress = self.peers_reading_compressed_gossip.contains(&peer);
         let kind = wire::encode_body(message, may_compress, &mut datagram);
         let body = &datagram[TAG_LEN..];
         if matches!(message, Message::Gossip(_))
             && body.len() > MAX_BODY_LEN
-            && self.peers_joining_segments.contains(&peer)
+            && self.peers_reassembling_segments.contains(&peer)
         {
             for segment in segments::split_body(trailer.sent_at, kind, body) {
                 self.send_message(peer, &Message::Segment(segment));
@@ -218,7 +220,7 @@ impl GossipSocket {
     pub(super) fn receive_message(&mut self) -> io::Result<Option<Received>> {
         let (length, source) = self.socket.get_ref().recv_from(&mut self.buffer)?;
         let buffer = std::mem::take(&mut self.buffer);
-        let opened = self.open_datagram(&buffer[..length], source);
+        let opened = self.verify_and_decode_datagram(&buffer[..length], source);
         self.buffer = buffer;
         Ok(opened.unwrap_or_else(|error| {
             tracing::debug!(%source, "ignoring a datagram: {error:#}");
@@ -227,7 +229,7 @@ impl GossipSocket {
         }))
     }
 
-    fn open_datagram(
+    fn verify_and_decode_datagram(
         &mut self,
         datagram: &[u8],
         source: SocketAddr,
@@ -243,17 +245,17 @@ impl GossipSocket {
                     }
                     return Ok(None);
                 };
-                self.peers_of_this_release.insert(trailer.sender);
+                self.peers_reading_compressed_gossip.insert(trailer.sender);
                 (trailer.sender, Some(acceptance))
             }
             None => {
-                self.peers_of_this_release.remove(&source);
+                self.peers_reading_compressed_gossip.remove(&source);
                 (source, None)
             }
         };
-        match envelope.joins_segments {
-            Some(true) => drop(self.peers_joining_segments.insert(sender)),
-            Some(false) => drop(self.peers_joining_segments.remove(&sender)),
+        match envelope.reassembles_segments {
+            Some(true) => drop(self.peers_reassembling_segments.insert(sender)),
+            Some(false) => drop(self.peers_reassembling_segments.remove(&sender)),
             None => {}
         }
         let message = match envelope.decode_message()? {
@@ -290,8 +292,9 @@ impl GossipSocket {
         }))
     }
 
-    /// Sends this agent's clock to the sender of a refused datagram. If that was a replay, the real
-    /// sender drops the challenge as stale.
+    /// Answers a datagram that has failed the replay check with this agent's current timestamp, which
+    /// the sender can echo in a retry. If the datagram was a replay, the real sender drops this
+    /// challenge as stale.
     fn send_challenge(&mut self, refused: Trailer) {
         let trailer = Trailer {
             echo: refused.sent_at,

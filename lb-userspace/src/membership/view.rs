@@ -15,14 +15,14 @@ pub struct MembershipView {
     /// The view's sequence number, with which the agent acknowledges the view.
     pub sequence: u64,
     /// Whether this node has listened to gossip long enough to know the live members. Until then it
-    /// announces no VIP. It stays false while a namesake has precedence.
+    /// announces no VIP. It stays false while the group uses another host with the same node name.
     pub converged: bool,
     /// The members whose agents answer, including this node, by name.
     pub members: BTreeMap<String, Member>,
     /// The names of members whose agents stopped answering without announcing a shutdown.
     pub failed_members: BTreeSet<String>,
-    /// The nodes whose kernels do not answer either, each with the time of that verdict. Such a node
-    /// may have failed or have left gracefully before.
+    /// The nodes of which neither the agent nor the kernel answers, each with the time at which it was
+    /// declared down. Such a node may have failed or have left gracefully before.
     pub down_since_by_node: BTreeMap<String, Instant>,
     /// The last known state of the nodes that have failed or left, by name.
     pub absent_member_states: BTreeMap<String, Arc<MemberState>>,
@@ -38,7 +38,7 @@ pub struct MembershipView {
 pub struct Member {
     /// The member's gossip address.
     pub address: SocketAddr,
-    /// A number that differs between the runs of the member's agent.
+    /// The member's generation number, which changes each time that its agent restarts.
     pub generation: u64,
     /// The state that the member publishes by gossip.
     pub state: Arc<MemberState>,
@@ -49,7 +49,7 @@ pub struct Member {
 pub struct Namesake {
     /// The host's gossip address.
     pub address: SocketAddr,
-    /// Whether the group uses that host, and not this one.
+    /// Whether the other members accept the other host under this node name, and ignore this one.
     pub has_precedence: bool,
 }
 

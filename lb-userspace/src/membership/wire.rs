@@ -4,7 +4,8 @@
 //! HMAC tag (32) │ body │ kind (1) │ sender │ sent_at (8) │ echo (8) │ [flags (1)] │ trailer length (1) │ magic (4)
 //! ```
 //!
-//! Gossip and challenges have the flags, which say that the sender joins segments. 93d2f48 ignores them.
+//! Gossip, challenges and segments have the flags, which say that the sender can reassemble segments.
+//! An older release (commit 93d2f48) ignores the flags.
 //!
 //! The releases 4b4955e and dfde454 send only the tag and a chitchat message. They ignore the bytes
 //! after that message, so they also understand a datagram whose body is uncompressed gossip.
@@ -19,13 +20,13 @@ use sha2::{Digest, Sha256};
 pub(super) const MAX_DATAGRAM_LEN: usize = 65_507;
 /// The last bytes of a datagram that has a trailer. The last byte is the format's version.
 const MAGIC: [u8; 4] = *b"nru\x02";
-/// Length from which gossip is compressed. A digest shrinks to about a fifth.
+/// Minimum length in bytes of a gossip message that is compressed. A digest shrinks to about a fifth.
 const MIN_COMPRESSED_LEN: usize = 400;
 /// The fastest regular compression level of zstd.
 const COMPRESSION_LEVEL: i32 = 1;
 
-/// The flag of a sender that joins segments.
-const JOINS_SEGMENTS: u8 = 1;
+/// The trailer flag with which a sender says that it can reassemble a message from several datagrams.
+const REASSEMBLES_SEGMENTS: u8 = 1;
 
 /// The codes of the message kinds. Released codes never change.
 mod kind {
@@ -47,7 +48,8 @@ mod kind {
 pub enum Message {
     /// A step of chitchat's exchange of members and their state.
     Gossip(ChitchatMessage),
-    /// The reply to a datagram that was not provably fresh. Its trailer lets the sender try again.
+    /// The reply to a datagram that has failed the replay check. Its trailer has a current timestamp,
+    /// which the other node can echo in a retry.
     Challenge,
     /// A message of the failure detector.
     Control(Control),
@@ -111,7 +113,8 @@ pub struct Trailer {
     pub(super) sender: SocketAddr,
     /// The time on the sender's clock.
     pub(super) sent_at: u64,
-    /// The latest `sent_at` that the sender has accepted from the receiver, or 0.
+    /// The latest timestamp (`sent_at`) that the sender has accepted from the receiver, or 0 if there
+    /// is none. The receiver uses it to detect replays.
     pub(super) echo: u64,
 }
 
@@ -119,8 +122,9 @@ pub struct Trailer {
 pub struct Envelope<'a> {
     /// `None` if an older release has sent the datagram.
     pub trailer: Option<Trailer>,
-    /// Whether the sender joins segments. `None` if this kind of datagram does not tell.
-    pub(super) joins_segments: Option<bool>,
+    /// Whether the sender can reassemble a message from several datagrams. `None` if this kind of
+    /// datagram has no flags.
+    pub(super) reassembles_segments: Option<bool>,
     kind: u8,
     body: &'a [u8],
 }
@@ -133,7 +137,8 @@ impl AgentToken {
     }
 }
 
-/// Appends `message` and `trailer` to `datagram`. 4b4955e and dfde454 cannot read compressed gossip.
+/// Appends `message` and `trailer` to `datagram`. `may_compress` must be false for the older releases
+/// (commits 4b4955e and dfde454), which cannot read compressed gossip.
 pub fn encode_message(
     message: &Message,
     trailer: Trailer,
@@ -182,19 +187,20 @@ pub(super) fn encode_trailer(kind: u8, trailer: Trailer, datagram: &mut Vec<u8>)
     trailer.sender.serialize(datagram);
     trailer.sent_at.serialize(datagram);
     trailer.echo.serialize(datagram);
-    datagram.extend(has_flags(kind).then_some(JOINS_SEGMENTS));
+    datagram.extend(has_trailer_flags(kind).then_some(REASSEMBLES_SEGMENTS));
     datagram.push((datagram.len() - trailer_start) as u8);
     datagram.extend(MAGIC);
 }
 
-const fn has_flags(kind: u8) -> bool {
+const fn has_trailer_flags(kind: u8) -> bool {
     matches!(
         kind,
         kind::GOSSIP | kind::COMPRESSED_GOSSIP | kind::CHALLENGE | kind::SEGMENT
     )
 }
 
-/// Appends the responder and the address that `control` has, and returns its kind.
+/// Appends the fields of a failure detector message to `datagram`, and returns the code of its message
+/// kind.
 fn encode_control(control: Control, datagram: &mut Vec<u8>) -> u8 {
     let (kind, responder, address) = match control {
         Control::Ping { requester } => (kind::PING, None, requester),
@@ -225,7 +231,7 @@ impl<'a> Envelope<'a> {
         let Some(rest) = bytes.strip_suffix(&MAGIC) else {
             return Ok(Self {
                 trailer: None,
-                joins_segments: Some(false),
+                reassembles_segments: Some(false),
                 kind: kind::GOSSIP,
                 body: bytes,
             });
@@ -241,21 +247,22 @@ impl<'a> Envelope<'a> {
         };
         Ok(Self {
             trailer: Some(trailer),
-            joins_segments: has_flags(kind).then(|| {
+            reassembles_segments: has_trailer_flags(kind).then(|| {
                 fields
                     .first()
-                    .is_some_and(|flags| flags & JOINS_SEGMENTS != 0)
+                    .is_some_and(|flags| flags & REASSEMBLES_SEGMENTS != 0)
             }),
             kind,
             body,
         })
     }
 
-    /// Returns the envelope of the message that segments have carried.
+    /// Returns a copy of this envelope with the `kind` and `body` of a message that was reassembled
+    /// from segments.
     pub(super) const fn with_body<'b>(&self, kind: u8, body: &'b [u8]) -> Envelope<'b> {
         Envelope {
             trailer: self.trailer,
-            joins_segments: self.joins_segments,
+            reassembles_segments: self.reassembles_segments,
             kind,
             body,
         }
@@ -429,7 +436,7 @@ mod tests {
         ) {
             let header = gossip_type.into_iter().flat_map(|code| [0x53, 0xb0, 0, code]);
             let body: Vec<u8> = header.chain(bytes).collect();
-            let _ = Envelope { trailer: None, joins_segments: None, kind, body: &body }.decode_message();
+            let _ = Envelope { trailer: None, reassembles_segments: None, kind, body: &body }.decode_message();
             let _ = Envelope::split_datagram(&[&body[..], &MAGIC].concat());
         }
     }

@@ -22,11 +22,12 @@ use super::{
 
 /// The delay before sockets that have failed are opened again.
 const REOPEN_DELAY: Duration = Duration::from_secs(1);
-/// The time for which a session listens on a shared port before it sends. A router has only one
-/// session with an address, so its packets would break that of another daemon on this node.
-const LISTEN_TIME: Duration = Duration::from_secs(3);
-/// The delay before listening again for another daemon's session. Each attempt takes one packet
-/// away from that daemon.
+/// The time for which a session only receives, without sending, if another program has also bound the
+/// BFD port. A router has only one session per address, so Naru's packets would break the session of
+/// another BFD daemon on this node.
+const SHARED_PORT_LISTEN_TIME: Duration = Duration::from_secs(3);
+/// The delay before the sockets are reopened after another daemon's BFD session with the router was
+/// found. Each such check takes one packet away from that daemon.
 const OTHER_DAEMON_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The maximum number of datagrams that are read from a socket before the timers run again.
 const MAX_DATAGRAMS_PER_STEP: usize = 64;
@@ -35,13 +36,14 @@ const MAX_DATAGRAMS_PER_STEP: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SessionSettings {
     pub(super) profile: BfdConfig,
-    /// The kinds of BFD that the peer may speak. The session tries all until the peer answers.
+    /// The hop modes (single-hop, multihop) that the peer may use. The session tries all until the peer
+    /// answers.
     pub(super) hop_modes: Vec<BfdHopMode>,
 }
 
-/// The events of a session since they were last reported.
+/// The numbers of a BFD session's packets and failures since they were last added to its status.
 #[derive(Default)]
-pub(super) struct SessionEvents {
+pub(super) struct SessionEventCounts {
     pub(super) packets_received: u64,
     pub(super) packets_sent: u64,
     pub(super) failures: u64,
@@ -53,9 +55,9 @@ pub(super) struct SessionDriver {
     pub(super) settings: SessionSettings,
     session: Session,
     ports: Vec<ControlPort>,
-    /// The kind of BFD that the peer speaks. `None` while the peer is silent.
+    /// Whether the peer uses single-hop or multihop BFD. `None` while the peer is silent.
     peer_hop_mode: Option<BfdHopMode>,
-    events: SessionEvents,
+    events: SessionEventCounts,
 }
 
 /// The state of a session's single-hop or multihop port.
@@ -66,7 +68,7 @@ struct ControlPort {
     source_port: Option<u16>,
     /// The time from which the sockets may be opened or, if they are open, used for sending.
     ready_at: Instant,
-    /// The last problem on this port, with its remedy.
+    /// The message about the last error on this UDP port, which also tells the operator how to fix it.
     problem: Option<String>,
 }
 
@@ -85,7 +87,7 @@ impl SessionDriver {
             ports: ports.collect(),
             settings,
             peer_hop_mode: None,
-            events: SessionEvents::default(),
+            events: SessionEventCounts::default(),
         }
     }
 
@@ -95,7 +97,7 @@ impl SessionDriver {
 
     /// Handles the queued packets, and then the timers. In this order, a thread that was delayed does
     /// not take the peer for dead.
-    pub(super) fn handle_packets_and_timers(&mut self) -> SessionEvents {
+    pub(super) fn handle_packets_and_timers(&mut self) -> SessionEventCounts {
         let now = Instant::now();
         for index in 0..self.ports.len() {
             if !self.session.is_up() {
@@ -233,7 +235,7 @@ impl ControlPort {
             Ok(sockets) => {
                 self.source_port = Some(sockets.source_port);
                 if sockets.is_port_shared {
-                    self.ready_at = now + LISTEN_TIME;
+                    self.ready_at = now + SHARED_PORT_LISTEN_TIME;
                 }
                 (self.sockets, self.problem) = (Some(sockets), None);
             }

@@ -22,7 +22,7 @@ use lb_model::BfdConfig;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use self::driver::{SessionDriver, SessionEvents, SessionSettings};
+use self::driver::{SessionDriver, SessionEventCounts, SessionSettings};
 pub use self::{
     packet::ControlPacket,
     socket::{BfdHopMode, BfdPeer},
@@ -32,7 +32,7 @@ pub use self::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for which a session keeps running after its last handle was dropped. A new handle can take
 /// it over within that time, so the peer sees no failure.
-const LINGER: Duration = Duration::from_secs(3);
+const UNUSED_SESSION_LINGER: Duration = Duration::from_secs(3);
 /// Time that a session gets to come up before the reason why it is down is logged.
 const LOG_DELAY: Duration = Duration::from_secs(5);
 
@@ -73,13 +73,13 @@ struct RegisteredSession {
     discriminator: u32,
     settings: SessionSettings,
     /// The channel to the session's handles, each of which is a receiver.
-    transitions: watch::Sender<Transitions>,
+    transitions: watch::Sender<TransitionCounts>,
     status: BfdStatusReader,
 }
 
-/// The numbers of the state changes to which a BGP session reacts.
+/// Counts how often a BFD session has come up and has failed. A BGP session watches these counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Transitions {
+struct TransitionCounts {
     times_up: u64,
     failures: u64,
 }
@@ -92,14 +92,14 @@ pub struct BfdStatusReader(Arc<Mutex<BfdStatus>>);
 /// last handle is dropped.
 pub struct SessionHandle {
     peer: BfdPeer,
-    transitions: watch::Receiver<Transitions>,
+    transitions: watch::Receiver<TransitionCounts>,
     past_failures: u64,
     status: BfdStatusReader,
 }
 
 impl BfdMonitor {
-    /// Starts a BFD session with `peer`, or joins the one that runs. `hop_modes` are the kinds of
-    /// BFD that the peer may speak.
+    /// Starts a BFD session with `peer`, or shares the one that already runs. `hop_modes` says whether
+    /// the peer may use single-hop BFD, multihop BFD or either.
     ///
     /// # Errors
     /// Fails if the session's thread cannot be spawned.
@@ -141,7 +141,7 @@ impl BfdMonitor {
         Ok(handle)
     }
 
-    /// Runs a session until it has had no handle for [`LINGER`].
+    /// Runs a session until it has had no handle for [`UNUSED_SESSION_LINGER`].
     fn run_session(&self, peer: &BfdPeer, mut driver: SessionDriver) {
         crate::thread_priority::raise_thread_priority();
         let (mut last_used_at, mut changed_at) = (Instant::now(), Instant::now());
@@ -155,7 +155,7 @@ impl BfdMonitor {
             let is_used = session.transitions.receiver_count() > 0;
             if is_used {
                 last_used_at = Instant::now();
-            } else if last_used_at.elapsed() >= LINGER {
+            } else if last_used_at.elapsed() >= UNUSED_SESSION_LINGER {
                 driver.shut_down();
                 registry.sessions.remove(peer);
                 return;
@@ -198,7 +198,7 @@ impl RegisteredSession {
     fn publish_status(
         &self,
         driver: &SessionDriver,
-        events: &SessionEvents,
+        events: &SessionEventCounts,
         changed_at: &mut Instant,
     ) -> BfdStatus {
         let mut status = lock_ignoring_poison(&self.status.0);
@@ -239,7 +239,8 @@ impl SessionHandle {
         self.status.clone()
     }
 
-    /// Makes [`Self::wait_for_failure`] wait for a failure after this call.
+    /// Marks the session's failures so far as seen, so that [`Self::wait_for_failure`] returns only for
+    /// a later one.
     pub fn ignore_past_failures(&mut self) {
         self.past_failures = self.transitions.borrow().failures;
     }
@@ -258,7 +259,7 @@ impl SessionHandle {
             .await;
     }
 
-    async fn wait_for(&mut self, condition: impl FnMut(&Transitions) -> bool) {
+    async fn wait_for(&mut self, condition: impl FnMut(&TransitionCounts) -> bool) {
         if self.transitions.wait_for(condition).await.is_err() {
             // The session has ended, so it has no more transitions.
             std::future::pending::<()>().await;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    cli::output::escape_strings,
+    cli::output::escape_controls_in_strings,
     control::{
         ElectionReport, Reply, Request,
         client::{self, ClientError},
@@ -45,7 +45,7 @@ fn send_timed_request(
     request: &Request,
 ) -> Result<Timestamped<Reply>, ClientError> {
     let reply = Timestamped::now(client::send_request(run_dir, request)?);
-    let value = escape_strings(&reply.value);
+    let value = escape_controls_in_strings(&reply.value);
     let value = value.map_err(|error| ClientError::Failed(error.to_string()))?;
     Ok(Timestamped { value, ..reply })
 }

@@ -1,4 +1,4 @@
-//! Publishes an Event for each gain and loss of a Service's address.
+//! Publishes a Kubernetes Event whenever this node starts or stops announcing a Service's address.
 
 use kube::runtime::events::EventType;
 use lb_model::LoadBalancerName;
@@ -7,10 +7,11 @@ use tokio::sync::mpsc;
 
 use super::events::EventPublisher;
 
-/// This node's gain or loss of an address of a Service or Gateway.
+/// A Kubernetes Event to publish: this node has started or stopped announcing an address of a Service
+/// or Gateway.
 #[derive(Debug)]
 pub struct MoveEvent {
-    /// The Service or Gateway.
+    /// The name of the Service or Gateway that has the address.
     pub name: LoadBalancerName,
     /// Whether this node has begun to announce the address.
     pub is_gain: bool,
@@ -18,9 +19,9 @@ pub struct MoveEvent {
     pub note: String,
 }
 
-/// Publishes the moves until the agent exits. A failed Event is not repeated, because it would get a
-/// wrong time.
-pub(super) async fn publish_moves(
+/// Publishes each queued `MoveEvent` as a Kubernetes Event, until the agent exits. A failed Event is
+/// not retried, because it would get a wrong timestamp.
+pub(super) async fn publish_address_move_events(
     cluster: KubeSource,
     node: String,
     mut moves: mpsc::Receiver<MoveEvent>,

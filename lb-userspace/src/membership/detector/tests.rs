@@ -24,7 +24,7 @@ impl Simulation {
         let (peer, now) = ("192.0.2.2:7947".parse().unwrap(), Instant::now());
         let mut detector = FailureDetector::new(HEARTBEAT, now);
         detector.set_peers(&[peer].into(), now);
-        detector.set_watches(&watch.map(|watch| (peer, watch)).into_iter().collect(), now);
+        detector.set_watched_peers(&watch.map(|watch| (peer, watch)).into_iter().collect(), now);
         let mut simulation = Self {
             detector,
             peer,
@@ -55,7 +55,7 @@ impl Simulation {
                     _ => {}
                 }
             }
-            if self.detector.take_new_verdicts() {
+            if self.detector.take_status_changed() {
                 let verdict = match self.detector.peer_status(self.peer) {
                     PeerStatus::Unknown => "unknown",
                     PeerStatus::Live => "live",

@@ -26,7 +26,8 @@ pub(super) struct ConnectionTable {
     connections: Mutex<Connections>,
 }
 
-/// A connection's place in the table. Dropping it frees the place.
+/// A guard for one HTTP connection's entry in the table of open connections. Dropping it removes the
+/// entry.
 pub(super) struct Connection {
     table: Arc<ConnectionTable>,
     id: u64,
@@ -71,14 +72,15 @@ impl ConnectionTable {
         }
     }
 
-    /// Evicts one connection to free its file descriptor, unless the candidate is too new.
-    pub(super) fn evict_one(&self) {
-        self.lock_connections().evict_one();
+    /// Closes one connection, preferably an idle one, to free its file descriptor. Does nothing if the
+    /// chosen connection is younger than [`MIN_LIFETIME`].
+    pub(super) fn evict_one_connection(&self) {
+        self.lock_connections().evict_one_connection();
     }
 
     fn try_admit(self: &Arc<Self>, client: IpAddr) -> Option<Connection> {
         let mut connections = self.lock_connections();
-        if connections.by_id.len() >= self.capacity && !connections.evict_one() {
+        if connections.by_id.len() >= self.capacity && !connections.evict_one_connection() {
             return None;
         }
         connections.last_id += 1;
@@ -117,8 +119,9 @@ impl Connection {
         }
     }
 
-    /// Records that the server waits for the client to read a response of `bytes`. While all
-    /// responses together are too large, evicts the other connection with the largest one.
+    /// Records that the server waits for the client to read a response of `bytes`. While the responses
+    /// of all connections together exceed [`MAX_RESPONSE_BYTES`], evicts other connections, largest
+    /// response first.
     pub(super) fn record_response(&self, bytes: usize) {
         let connections = &mut *self.table.lock_connections();
         let Some(entry) = connections.by_id.get_mut(&self.id) else {
@@ -146,9 +149,10 @@ impl Drop for Connection {
 // === impl Connections ===
 
 impl Connections {
-    /// Evicts the most dispensable connection: an idle one if there is any, of the client with the
-    /// most connections, and idle for the longest time. Returns false if that one is too new.
-    fn evict_one(&mut self) -> bool {
+    /// Evicts one connection. It prefers idle connections, then those of the client with the most
+    /// connections, then the one that has been idle longest. Returns false, and evicts nothing, if the
+    /// chosen connection is younger than [`MIN_LIFETIME`].
+    fn evict_one_connection(&mut self) -> bool {
         let candidate = self.by_id.iter().max_by_key(|(id, entry)| {
             let of_same_client = self.count_by_client.get(&entry.client);
             let age = Reverse((entry.idle_since, **id));

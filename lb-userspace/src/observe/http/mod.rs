@@ -65,7 +65,7 @@ pub(crate) async fn serve_http<F>(
                     tracing::warn!("{server_name}: a connection cannot be accepted: {error}");
                 }
                 // The usual cause is a lack of file descriptors or memory.
-                CONNECTIONS.evict_one();
+                CONNECTIONS.evict_one_connection();
                 sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }

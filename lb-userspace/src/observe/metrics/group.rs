@@ -1,4 +1,5 @@
-//! The metrics of the gossip group and of the addresses' moves.
+//! The metrics of the gossip group's nodes, and of how often this node has started and stopped
+//! announcing each address.
 
 use std::fmt;
 

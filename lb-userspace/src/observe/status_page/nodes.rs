@@ -21,7 +21,8 @@ use crate::{
 
 /// Maximum number of VIPs listed for a node.
 const MAX_LISTED_VIPS: usize = 8;
-/// Maximum number of addresses whose latest move is listed.
+/// Maximum number of addresses for which the page shows when this node last started or stopped
+/// announcing them.
 const MAX_LISTED_MOVES: usize = 5;
 /// Maximum number of a node's backends that get one icon each. Above this, counts are shown
 /// instead.
@@ -95,7 +96,7 @@ pub(super) fn render_nodes_section(
     }
 }
 
-/// Renders this node's latest gain or loss of each address, newest first.
+/// Renders when and why this node last started or stopped announcing each address, newest first.
 fn render_latest_moves(dashboard: &Dashboard) -> Markup {
     let mut moves: Vec<_> = dashboard
         .latest_sample
