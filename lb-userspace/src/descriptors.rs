@@ -23,7 +23,8 @@ pub(crate) fn raise_soft_limit() {
 
 /// Returns the number of file descriptors that health checks, HTTP connections or health check node
 /// ports may each hold: a quarter of the soft `RLIMIT_NOFILE`.
-pub(crate) fn max_per_use() -> usize {
-    let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(DEFAULT_OPEN_FILE_LIMIT, |(soft, _)| soft);
+pub(crate) fn max_descriptors_per_subsystem() -> usize {
+    let limit =
+        getrlimit(Resource::RLIMIT_NOFILE).map_or(DEFAULT_OPEN_FILE_LIMIT, |(soft, _)| soft);
     usize::try_from(limit / 4).unwrap_or(usize::MAX).max(1)
 }

@@ -243,7 +243,7 @@ impl Backend {
 
     /// Returns whether a session affinity may send a new flow to the backend.
     #[inline(always)]
-    pub const fn accepts_bound_clients(&self) -> bool {
+    pub const fn accepts_affinity_clients(&self) -> bool {
         self.accepts_new_flows | self.keeps_affinities != 0
     }
 

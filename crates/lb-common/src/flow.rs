@@ -157,7 +157,7 @@ const MAX_SKIP_REFRESH_TICKS: u32 = 64;
 /// A special key in the `RESET_HOLDS` map. Until its entry expires, TCP segments from backends that
 /// match no flow are dropped, because the flow's entry may still be on its way from another node. This
 /// applies to servers in mode `dnat` and to replies to a floating address.
-pub const EARLY_REPLY_HOLD: Addr = Addr::from_words([0; 4]);
+pub const EARLY_REPLY_HOLD_KEY: Addr = Addr::from_words([0; 4]);
 
 /// The connection tracking state of a flow, as a set of flags. The flags determine the flow's
 /// timeout and its displayed state.

@@ -31,7 +31,7 @@ impl LocalBackend {
     /// earlier release stored is kept only if that release used it for connections without flow
     /// entries. `live` is the entry in `BACKENDS` that this value refers to, which records that use.
     #[must_use]
-    pub fn carried_over(self, id: BackendId, live: Option<&Backend>) -> Self {
+    pub fn with_backend_keeping_used_frontend(self, id: BackendId, live: Option<&Backend>) -> Self {
         let was_used =
             self.is_confirmed != 0 || live.is_some_and(|live| live.had_stateless_flows != 0);
         let kept = match was_used {

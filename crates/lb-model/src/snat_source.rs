@@ -28,7 +28,7 @@ impl DesiredState {
         };
         let wanted = self
             .floating_ips()
-            .filter(|&ip| self.asks_for_snat_source(ip));
+            .filter(|&ip| self.is_requested_as_snat_source(ip));
         let unusable = wanted.filter_map(|ip| {
             let services = self.services.values().filter(|service| {
                 service.remote_forwarding_mode == ForwardingMode::Nat && service.has_frontend_at(ip)
@@ -40,14 +40,14 @@ impl DesiredState {
     }
 
     /// Returns whether a service on `ip` wants that address as the source of its `nat` flows.
-    pub fn asks_for_snat_source(&self, ip: IpAddr) -> bool {
+    pub fn is_requested_as_snat_source(&self, ip: IpAddr) -> bool {
         self.services.values().any(|service| {
             service.snat_source == Some(SnatSourceKind::Vip) && service.has_frontend_at(ip)
         })
     }
 
     /// Makes the services on `ip` use the node's address as the source of their `nat` flows.
-    pub fn refuse_snat_source(&mut self, ip: IpAddr) {
+    pub fn use_node_address_for_snat(&mut self, ip: IpAddr) {
         self.services.update_where(
             |_, service| service.snat_source.is_some() && service.has_frontend_at(ip),
             |_, service| service.snat_source = None,

@@ -25,7 +25,9 @@ pub(crate) struct Erased<T>(pub(crate) T);
 impl<'de, T: DeserializeOwned> Deserialize<'de> for Erased<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let value = with_erased_seed(PhantomData, |seed| SeedShim(seed).deserialize(deserializer))?;
-        value.map(Self).ok_or_else(|| de::Error::custom(NOT_ONE_VALUE_MESSAGE))
+        value
+            .map(Self)
+            .ok_or_else(|| de::Error::custom(NOT_ONE_VALUE_MESSAGE))
     }
 }
 
@@ -276,7 +278,9 @@ struct VisitorShim<'a>(&'a mut dyn DynVisitor);
 
 impl VisitorShim<'_> {
     fn visit_scalar<E: de::Error>(self, visit: Visit<'_>) -> Result<(), E> {
-        self.0.visit(visit).map_err(|error| error.into_deserializer_error(None))
+        self.0
+            .visit(visit)
+            .map_err(|error| error.into_deserializer_error(None))
     }
 }
 

@@ -156,7 +156,9 @@ pub(crate) fn set_health_check_option(
         "close_connections" => check.close_connections = Some(parse_boolean(key, value)?),
         "status" => require_http_probe(check, key)?.statuses = parse_statuses(value)?,
         "body" => require_http_probe(check, key)?.body = Some(parse_body(value)?),
-        "server_name" => require_http_probe(check, key)?.server_name = Some(parse_server_name(value)?),
+        "server_name" => {
+            require_http_probe(check, key)?.server_name = Some(parse_server_name(value)?);
+        }
         "ca" => require_tls(check, key)?.trust = ProbeTrust::CaPem(parse_inline_ca(value)?),
         "verify" if value == "false" => require_tls(check, key)?.trust = ProbeTrust::Unverified,
         "verify" => {

@@ -24,7 +24,9 @@ const MESSAGES_QUOTING_A_KEY: [(&str, &str); 2] = [
 /// Returns whether the text of a document may hold a password, so that no message may quote it.
 pub(crate) fn may_hold_password(document: &str) -> bool {
     let document = document.to_ascii_lowercase();
-    PASSWORD_DOCUMENT_MARKERS.iter().any(|word| document.contains(word))
+    PASSWORD_DOCUMENT_MARKERS
+        .iter()
+        .any(|word| document.contains(word))
 }
 
 /// Removes the quoted input from a deserializer's error message, if `document` may hold a password.

@@ -42,7 +42,11 @@ pub fn must_sample_stateless_packet(
 /// Returns whether a TCP segment has the sequence number of a sampled connection's first data, so that
 /// it may be a retransmission that the slow path must count.
 #[inline(always)]
-pub fn may_repeat_sampled_data(ctx: Context<'_>, packet: &FastPathPacket, backend: BackendId) -> bool {
+pub fn may_repeat_sampled_data(
+    ctx: Context<'_>,
+    packet: &FastPathPacket,
+    backend: BackendId,
+) -> bool {
     find_sample(backend, packet.tuple.src_port).is_some_and(|sample| {
         sample.first_data_sequence_number == read_sequence_number(ctx, packet.l4_offset)
     })
@@ -114,7 +118,9 @@ pub fn read_clock() -> u32 {
 #[inline(always)]
 pub fn try_reserve_sample(sample: &AttemptSample, backend: BackendId, now: u32) -> bool {
     let is_free = is_sample_due(backend, now) && sample.has_expired(now);
-    if is_free && let Some(time) = block::element_ptr(&SAMPLE_TIMES, attempt::sample_row_index(backend)) {
+    if is_free
+        && let Some(time) = block::element_ptr(&SAMPLE_TIMES, attempt::sample_row_index(backend))
+    {
         // SAFETY: the pointer is to one word of a map value. CPUs that race take a sample each.
         unsafe { time.write_volatile(now) };
     }

@@ -64,7 +64,10 @@ pub fn find_reply_entry(tuple: &Tuple) -> Option<ReverseNatMatch> {
 /// Looks up the tuple of a backend's reply in `REPLIES`. `prefetch` selects whether both candidate
 /// buckets are loaded into the CPU cache at once.
 #[inline(always)]
-pub fn find_reply_entry_with_prefetch(tuple: &Tuple, prefetch: Prefetch) -> Option<ReverseNatMatch> {
+pub fn find_reply_entry_with_prefetch(
+    tuple: &Tuple,
+    prefetch: Prefetch,
+) -> Option<ReverseNatMatch> {
     let key = table::reply_key(tuple);
     prefetch_likely_reply_data(&key, key.first_bucket);
     if prefetch == Prefetch::BothBuckets {

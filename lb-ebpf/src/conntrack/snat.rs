@@ -64,8 +64,8 @@ pub fn try_snat_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> 
     let evicts_closed = attempt == CLOSED_FLOWS_BEFORE_EVICTING
         && scratch.port_search.ports_held_by_closed_flows == CLOSED_FLOWS_BEFORE_EVICTING
         && scratch.port_search.port_count >= ATTEMPTS_BEFORE_EVICTING;
-    let overflows =
-        u32::from(attempt == ATTEMPTS_BEFORE_EPHEMERAL_PORTS) * scratch.port_search.may_use_next_range;
+    let overflows = u32::from(attempt == ATTEMPTS_BEFORE_EPHEMERAL_PORTS)
+        * scratch.port_search.may_use_next_range;
     scratch.port_search.first_port += overflows * scratch.port_search.port_count;
     scratch.translated.src_port = if is_sctp {
         headers.tuple.src_port

@@ -82,9 +82,11 @@ pub fn address_frame_to_bridged_backend<F: Frame>(
     if scratch.forwarding_mode != ForwardingMode::Local as u32 {
         return Ok(());
     }
-    let Some(mac) = next_hop_cache::resolve_mac_for_pod(frame.context(), scratch, |ctx, scratch| {
-        find_bridged_backend(ctx, headers, scratch)
-    }) else {
+    let Some(mac) =
+        next_hop_cache::resolve_mac_for_pod(frame.context(), scratch, |ctx, scratch| {
+            find_bridged_backend(ctx, headers, scratch)
+        })
+    else {
         return Ok(());
     };
     // SAFETY: the helper gets this program's context. It fails only for another packet type.

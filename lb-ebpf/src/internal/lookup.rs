@@ -31,7 +31,9 @@ use crate::{
 pub fn may_sent_packet_need_nat(ctx: Context<'_>, packet: &FastPathPacket) -> bool {
     let tuple = &packet.tuple;
     let may_start_flow = !packet.is_tcp() || packet.is_initial_syn();
-    if table::find_entry_with_prefetch(&FLOWS, &table::flow_key(tuple), Prefetch::FirstBucket).is_some() {
+    if table::find_entry_with_prefetch(&FLOWS, &table::flow_key(tuple), Prefetch::FirstBucket)
+        .is_some()
+    {
         return true;
     }
     if let Some(reply) = entry::find_reply_entry_with_prefetch(tuple, Prefetch::FirstBucket) {
@@ -62,7 +64,8 @@ pub fn may_be_reply(_ctx: Context<'_>, packet: &FastPathPacket) -> bool {
 
 #[inline(always)]
 fn has_reply_entry(tuple: &Tuple) -> bool {
-    table::find_entry_with_prefetch(&REPLIES, &table::reply_key(tuple), Prefetch::FirstBucket).is_some()
+    table::find_entry_with_prefetch(&REPLIES, &table::reply_key(tuple), Prefetch::FirstBucket)
+        .is_some()
 }
 
 /// Looks up the flow of a packet that a pod or the node has sent as a client.
@@ -77,7 +80,8 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
     {
         return Err(Verdict::NotOurs);
     }
-    let Some((found, tuples)) = entry::find_flow_entry_with_prefetch(&headers.tuple, Prefetch::FirstBucket)
+    let Some((found, tuples)) =
+        entry::find_flow_entry_with_prefetch(&headers.tuple, Prefetch::FirstBucket)
     else {
         return Ok(SlowPathStep::LookupReply.into_intermediate_plan());
     };
@@ -120,7 +124,9 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
     if headers.is_initial_syn() || headers.is_tcp() && !flow.state.contains(FlowState::REPLIED) {
         scratch.reply_tuple = scratch.translated.copy_by_words().reversed();
         // `lookup_reply_to_pod` has found that another connection uses the reply tuple.
-        if entry::find_reply_entry_with_prefetch(&scratch.reply_tuple, Prefetch::FirstBucket).is_none() {
+        if entry::find_reply_entry_with_prefetch(&scratch.reply_tuple, Prefetch::FirstBucket)
+            .is_none()
+        {
             // The socket answers the backend's ACK with a reset, which would end that connection.
             if !headers.is_initial_syn() {
                 return Err(Verdict::TupleClash);
@@ -209,7 +215,8 @@ pub fn lookup_reply_from_backend(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
-    let Some(reply_entry) = entry::find_reply_entry_with_prefetch(&headers.tuple, Prefetch::FirstBucket)
+    let Some(reply_entry) =
+        entry::find_reply_entry_with_prefetch(&headers.tuple, Prefetch::FirstBucket)
     else {
         // Conntrack may know the connection, from the time when kube-proxy served the frontend.
         let is_mid_connection = headers.is_tcp() && !headers.is_initial_syn();

@@ -43,7 +43,10 @@ pub fn match_frontend(
     }
     if headers.is_tcp() && !headers.is_initial_syn() {
         let is_forgotten = match is_from_pod {
-            true => forgotten::has_untranslated_segment(tuple) && forgotten::is_retransmission(ctx, headers),
+            true => {
+                forgotten::has_untranslated_segment(tuple)
+                    && forgotten::is_retransmission(ctx, headers)
+            }
             false => internal::is_alias(&tuple.dst) || forgotten::is_retransmission(ctx, headers),
         };
         if is_forgotten {

@@ -96,11 +96,15 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
         return None;
     }
     let decision = match choose_backend_by_maglev_hash(F::HOOK, &packet, frontend_value) {
-        Some(decision) if attempts::must_sample_stateless_packet(ctx, &packet, decision.backend) => {
+        Some(decision)
+            if attempts::must_sample_stateless_packet(ctx, &packet, decision.backend) =>
+        {
             return hand_over_to_slow_path(ctx, &packet, frontend_value);
         }
         Some(decision) => decision,
-        None if packet.is_initial_syn() => return drop_flood_syn_or_hand_over::<F>(ctx, &packet, frontend_value),
+        None if packet.is_initial_syn() => {
+            return drop_flood_syn_or_hand_over::<F>(ctx, &packet, frontend_value);
+        }
         None => match choose_backend_by_flow_entry(ctx, &packet) {
             Some(decision) => decision,
             None => return hand_over_to_slow_path(ctx, &packet, frontend_value),
@@ -149,7 +153,9 @@ const fn select_prefetch(hook: Hook) -> Prefetch {
 /// Returns the verdict for a packet that TC may pass to the host without tracking it.
 #[inline(always)]
 fn find_verdict_of_host_packet(hook: Hook, packet: &FastPathPacket) -> Option<Verdict> {
-    if hook == Hook::Xdp || !host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags) {
+    if hook == Hook::Xdp
+        || !host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags)
+    {
         return None;
     }
     CacheSlot::locate(&packet.tuple, flow::flow_clock_now())?.find_inbound_verdict()

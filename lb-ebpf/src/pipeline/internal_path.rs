@@ -69,7 +69,7 @@ veth_stage!(
     }
 );
 veth_stage!(
-    verify_udp_backend = naru_veth_recheck_service,
+    verify_udp_backend = naru_veth_verify_udp_backend,
     |_frame, headers, scratch| lookup::verify_udp_backend(headers, scratch)
 );
 veth_stage!(

@@ -57,12 +57,12 @@ impl RemainingWork {
 /// work that remains.
 #[inline(always)]
 pub fn classify_packet_from_pod(ctx: Context<'_>) -> RemainingWork {
-    RemainingWork::from_number(naru_veth_screen_sent_packet(ctx.raw.cast()))
+    RemainingWork::from_number(naru_veth_classify_packet_from_pod(ctx.raw.cast()))
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_veth_screen_sent_packet(raw: *mut __sk_buff) -> u32 {
+extern "C" fn naru_veth_classify_packet_from_pod(raw: *mut __sk_buff) -> u32 {
     let frame = TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
     // A connection to a virtual IP may turn out to be forgotten at any time.
     let may_change = |_, packet: &FastPathPacket| is_virtual_ip(&packet.tuple.dst);
@@ -78,12 +78,12 @@ extern "C" fn naru_veth_screen_sent_packet(raw: *mut __sk_buff) -> u32 {
 /// NAT, and parses its headers if so. Returns the work that remains.
 #[inline(always)]
 pub fn classify_packet_to_pod(ctx: Context<'_>) -> RemainingWork {
-    RemainingWork::from_number(naru_veth_screen_packet_to_pod(ctx.raw.cast()))
+    RemainingWork::from_number(naru_veth_classify_packet_to_pod(ctx.raw.cast()))
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_veth_screen_packet_to_pod(raw: *mut __sk_buff) -> u32 {
+extern "C" fn naru_veth_classify_packet_to_pod(raw: *mut __sk_buff) -> u32 {
     let frame = TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
     let may_teach_bypass = |ctx, packet: &FastPathPacket| {
         !is_ruled_out_by_address_filter(Hook::TcEgress, &packet.tuple.dst)
@@ -138,12 +138,12 @@ fn classify_pod_packet<'a>(
 /// checked for NAT again.
 #[inline(always)]
 pub fn invalidate_caches_for_new_flow() {
-    naru_veth_screen_tuples_of_new_flow();
+    naru_veth_invalidate_caches_for_new_flow();
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_veth_screen_tuples_of_new_flow() -> u32 {
+extern "C" fn naru_veth_invalidate_caches_for_new_flow() -> u32 {
     let hook = Hook::TcIngress;
     let (Ok(headers), Ok(scratch)) = (Headers::for_hook(hook), Scratch::for_hook(hook)) else {
         return 0;

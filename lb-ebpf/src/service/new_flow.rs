@@ -64,7 +64,9 @@ pub fn lookup_flow(
     let stateless_backend = find_backend_without_flow_entry(ctx, headers, hashed, scratch)?;
     let backend = match stateless_backend {
         Some(backend) => prepare_forward_without_flow_entry(headers, hashed, backend, scratch),
-        None if is_syn_dropped_by_flood_defence(ctx, headers, scratch) => return Err(Verdict::SynFlood),
+        None if is_syn_dropped_by_flood_defence(ctx, headers, scratch) => {
+            return Err(Verdict::SynFlood);
+        }
         None => {
             match flow::lookup_client_flow(headers, arrival_time_ticks, scratch) {
                 FlowLookup::Live(backend)

@@ -88,7 +88,10 @@ pub fn read_backend_slot(table: SlotTable, index: u32) -> Option<Slot> {
 /// belongs to the service. Membership is checked because a backend that has left the service still
 /// exists if another service has it. A draining backend is in no table, and keeps its flows.
 #[inline(always)]
-pub fn find_backend_if_valid_for_udp_flows(service: u32, id: BackendId) -> Option<&'static Backend> {
+pub fn find_backend_if_valid_for_udp_flows(
+    service: u32,
+    id: BackendId,
+) -> Option<&'static Backend> {
     flow::lookup_healthy_backend(id).filter(|backend| {
         backend.accepts_new_flows == 0 || naru_may_table_hold_backend(service, id.0) != 0
     })

@@ -82,7 +82,8 @@ fn count_retransmission(ctx: &SockOpsContext) -> Option<()> {
     // The SYN counts as one byte.
     let acknowledged_bytes = read_field!(ctx.bytes_acked);
     let now = attempts::read_clock();
-    (acknowledged_bytes <= 1).then(|| sample.count_retransmission_if_late(acknowledged_bytes == 0, now))
+    (acknowledged_bytes <= 1)
+        .then(|| sample.count_retransmission_if_late(acknowledged_bytes == 0, now))
 }
 
 /// Records whether the backend has accepted or reset the SYN. A socket that closes without having

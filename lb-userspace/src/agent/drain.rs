@@ -197,7 +197,7 @@ fn namespace_of(service: &ServiceName) -> &str {
     service.0.split('/').next().unwrap_or_default()
 }
 
-// === impl Target ===
+// === impl DrainTarget ===
 
 impl FromStr for DrainTarget {
     type Err = Infallible;

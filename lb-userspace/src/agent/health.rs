@@ -10,7 +10,7 @@ use lb_model::DesiredState;
 use super::persist::{PersistedHealth, PersistedState};
 use super::{monitor::events::EventLog, state_writer::StateWriter};
 use crate::control::EventKind;
-use crate::health::{CheckError, CheckResult, HealthChecker, HealthTracker, ResultAge};
+use crate::health::{CheckError, CheckResult, HealthChecker, HealthTracker, SavedHealthAge};
 
 /// Time for which `naru status` shows that a check could not run.
 const HOST_FAILURE_WARNING_TIME: Duration = Duration::from_secs(30);
@@ -22,7 +22,7 @@ pub(super) struct BackendHealth {
     checker: HealthChecker,
     pub(super) tracker: HealthTracker,
     /// The age of the results in the state file.
-    saved_age: ResultAge,
+    saved_age: SavedHealthAge,
     /// The warning about the last check that this host could not run, and its time.
     last_host_failure: Option<(String, Instant)>,
 }
@@ -34,9 +34,9 @@ impl BackendHealth {
         Self {
             checker,
             saved_age: match downtime {
-                None => ResultAge::Void,
-                Some(time) if time > MAX_RESULT_AGE => ResultAge::Old,
-                Some(_) => ResultAge::Recent,
+                None => SavedHealthAge::Void,
+                Some(time) if time > MAX_RESULT_AGE => SavedHealthAge::Old,
+                Some(_) => SavedHealthAge::Recent,
             },
             tracker: HealthTracker::default(),
             last_host_failure: None,

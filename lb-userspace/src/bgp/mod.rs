@@ -154,7 +154,12 @@ impl Speaker {
             let previous_task = obsolete.remove(&name).map(SessionTask::shut_down);
             self.sessions.insert(
                 name,
-                SessionTask::spawn_session(peer, routes_to_advertise, previous_task, &self.bfd_monitor),
+                SessionTask::spawn_session(
+                    peer,
+                    routes_to_advertise,
+                    previous_task,
+                    &self.bfd_monitor,
+                ),
             );
         }
         for session in obsolete.into_values() {

@@ -234,7 +234,8 @@ impl PeerTask<'_> {
     /// Runs a session on a new connection. Returns `Ok` if a shutdown is requested.
     async fn run_session(&mut self, connection: &mut Connection) -> Result<(), SessionEnd> {
         let (peer, local_ip) = (self.peer, connection.local_ip);
-        let router_id = select_router_id(peer.router_id, local_ip, &self.routes_to_advertise.borrow());
+        let router_id =
+            select_router_id(peer.router_id, local_ip, &self.routes_to_advertise.borrow());
         let open = message::build_open(peer, router_id, local_ip.is_ipv6());
         self.send_message(connection, &open).await?;
         let mut fsm = SessionFsm::new(peer, router_id, Instant::now());
@@ -305,7 +306,8 @@ impl PeerTask<'_> {
         adj_rib_out: &mut AdjRibOut,
     ) -> anyhow::Result<()> {
         let routes_to_advertise = self.routes_to_advertise.borrow().clone();
-        let params = negotiate_session_params(self.peer, open, connection.local_ip, &routes_to_advertise);
+        let params =
+            negotiate_session_params(self.peer, open, connection.local_ip, &routes_to_advertise);
         let mut desired = routes_to_advertise.routes;
         desired.retain(|net, attributes| {
             let fits = message::fits_into_update(attributes);
@@ -338,7 +340,11 @@ impl PeerTask<'_> {
         Ok(self.send_and_count_message(connection, &bytes).await?)
     }
 
-    async fn send_and_count_message(&self, connection: &mut Connection, message: &[u8]) -> io::Result<()> {
+    async fn send_and_count_message(
+        &self,
+        connection: &mut Connection,
+        message: &[u8],
+    ) -> io::Result<()> {
         connection.send_bytes(message).await?;
         let sent = &mut lock_state(self.state).message_counts.sent;
         sent.count_message(message[HEADER_LEN - 1]);
@@ -425,7 +431,10 @@ fn select_router_id(
 ) -> Ipv4Addr {
     // Routers refuse the BGP identifier 0 (RFC 4271 section 6.2).
     let configured = configured.filter(|router_id| !router_id.is_unspecified());
-    match (configured.or(routes_to_advertise.uplink_ipv4_address), local_ip) {
+    match (
+        configured.or(routes_to_advertise.uplink_ipv4_address),
+        local_ip,
+    ) {
         (Some(router_id), _) | (None, IpAddr::V4(router_id)) => router_id,
         (None, IpAddr::V6(_)) => routes_to_advertise.fallback_router_id,
     }

@@ -15,7 +15,9 @@ use tracing_subscriber::fmt::{
 
 /// Returns a copy of `value` with the control characters in all its strings escaped. Tables are
 /// built from such a copy, so that their columns have the width of the escaped text.
-pub(super) fn escape_controls_in_strings<T: Serialize + DeserializeOwned>(value: &T) -> serde_json::Result<T> {
+pub(super) fn escape_controls_in_strings<T: Serialize + DeserializeOwned>(
+    value: &T,
+) -> serde_json::Result<T> {
     let json = serde_json::to_string(value)?;
     let json = escape_control_characters(&json);
     // Every control character is now a JSON escape sequence. A second backslash makes it text.
@@ -40,7 +42,10 @@ pub(super) fn print_json(json: &str) {
 
 /// Prints an error and its causes to standard error.
 pub(super) fn print_error(error: &anyhow::Error) {
-    eprintln!("naru: {}", escape_controls_except_newlines(&format!("{error:#}")));
+    eprintln!(
+        "naru: {}",
+        escape_controls_except_newlines(&format!("{error:#}"))
+    );
 }
 
 /// Escapes all control characters except line feeds.

@@ -63,7 +63,7 @@ pub struct CheckResult {
 
 impl CheckResult {
     /// Returns the endpoint and whether it has passed, or `None` if this host could not run the check.
-    pub(crate) fn judge_endpoint(&self) -> Option<(EndpointKey, bool)> {
+    pub(crate) fn classify_as_pass_or_fail(&self) -> Option<(EndpointKey, bool)> {
         let has_run = !matches!(self.outcome, Err(CheckError::Host(_)));
         has_run.then(|| (self.endpoint_key.clone(), self.outcome.is_ok()))
     }
@@ -79,7 +79,7 @@ impl HealthChecker {
     /// Creates a checker without any tasks, and the receiver for its results.
     pub fn new() -> (Self, mpsc::Receiver<CheckResult>) {
         let (result_sender, results) = mpsc::channel(RESULT_QUEUE_CAPACITY);
-        let descriptors = descriptors::max_per_use();
+        let descriptors = descriptors::max_descriptors_per_subsystem();
         // A command holds two descriptors: its pipe and its pidfd.
         let costly_slots = (descriptors / 8).clamp(1, MAX_CONCURRENT_COSTLY_CHECKS);
         let slots = descriptors

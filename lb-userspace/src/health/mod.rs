@@ -30,7 +30,7 @@ pub(crate) use self::lone_failures::LoneFailures;
 pub use self::{
     checker::{CheckResult, HealthChecker},
     error::CheckError,
-    tracker::{EndpointHealth, HealthTracker, ResultAge},
+    tracker::{EndpointHealth, HealthTracker, SavedHealthAge},
 };
 
 /// Identifies a health-checked endpoint by its service name and its address.

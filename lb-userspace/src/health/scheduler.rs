@@ -174,7 +174,9 @@ impl Queues {
                     services.update_busiest_user(ServiceQueue::preempt_newest);
                 });
             }
-            namespaces.update_next_waiting_user(|services| services.update_next_waiting_user(ServiceQueue::grant_oldest));
+            namespaces.update_next_waiting_user(|services| {
+                services.update_next_waiting_user(ServiceQueue::grant_oldest);
+            });
         }
         namespaces.update(&owner.namespace, |services| {
             while services.is_unbalanced() {
@@ -191,7 +193,10 @@ impl<U: SlotUser> FairShareGroup<U> {
     /// Returns whether a namespace or Service with a waiting check runs at least two checks fewer than
     /// another one, so that it should preempt one.
     fn is_unbalanced(&self) -> bool {
-        let extremes = self.waiting.first().zip(self.users_by_running_checks.last());
+        let extremes = self
+            .waiting
+            .first()
+            .zip(self.users_by_running_checks.last());
         extremes.is_some_and(|((fewest, ..), (most, _))| fewest + 1 < *most)
     }
 
@@ -214,7 +219,8 @@ impl<U: SlotUser> FairShareGroup<U> {
     fn update(&mut self, name: &Arc<str>, change: impl FnOnce(&mut U)) {
         let mut user = self.users.remove(name).unwrap_or_default();
         self.running -= user.running();
-        self.users_by_running_checks.remove(&(user.running(), name.clone()));
+        self.users_by_running_checks
+            .remove(&(user.running(), name.clone()));
         if let Some(ticket) = user.next_ticket() {
             self.waiting.remove(&(user.running(), ticket, name.clone()));
         }
@@ -225,7 +231,8 @@ impl<U: SlotUser> FairShareGroup<U> {
             return;
         }
         self.running += user.running();
-        self.users_by_running_checks.insert((user.running(), name.clone()));
+        self.users_by_running_checks
+            .insert((user.running(), name.clone()));
         self.users.insert(name.clone(), user);
     }
 }

@@ -19,7 +19,7 @@ pub struct HealthTracker {
 /// The age of the health check results that the previous agent has saved, which decides how far they
 /// are trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ResultAge {
+pub enum SavedHealthAge {
     /// The agent has just restarted, so the saved health states count as current.
     Recent,
     /// No agent has run for a while. A saved health state applies only until the endpoint's first new
@@ -56,7 +56,7 @@ impl HealthTracker {
     pub fn sync_endpoints(
         &mut self,
         desired: &DesiredState,
-        saved_health: impl Fn(&EndpointKey) -> Option<(bool, ResultAge)>,
+        saved_health: impl Fn(&EndpointKey) -> Option<(bool, SavedHealthAge)>,
         now: Instant,
     ) {
         let old = std::mem::take(self);
@@ -135,11 +135,11 @@ impl HealthTracker {
 // === impl EndpointHealth ===
 
 impl EndpointHealth {
-    fn new(saved_health: Option<(bool, ResultAge)>, now: Instant) -> Self {
-        let (healthy, age) = saved_health.unwrap_or((true, ResultAge::Old));
+    fn new(saved_health: Option<(bool, SavedHealthAge)>, now: Instant) -> Self {
+        let (healthy, age) = saved_health.unwrap_or((true, SavedHealthAge::Old));
         Self {
-            has_been_checked: age == ResultAge::Recent,
-            ..Self::from_verdict(healthy && age != ResultAge::Void, now)
+            has_been_checked: age == SavedHealthAge::Recent,
+            ..Self::from_verdict(healthy && age != SavedHealthAge::Void, now)
         }
     }
 
@@ -209,7 +209,7 @@ mod tests {
     /// Returns the health state after each check result. In both strings, `+` means passed or
     /// healthy, and `-` failed or unhealthy.
     fn states_after(saved_health: Option<bool>, check: &HealthCheck, outcomes: &str) -> String {
-        let saved_health = saved_health.map(|healthy| (healthy, ResultAge::Recent));
+        let saved_health = saved_health.map(|healthy| (healthy, SavedHealthAge::Recent));
         let mut health = EndpointHealth::new(saved_health, Instant::now());
         let mut states = String::new();
         for letter in outcomes.chars() {
@@ -233,12 +233,12 @@ mod tests {
     #[test]
     fn an_outdated_saved_result_yields_to_the_first_new_one() {
         let check = check_with_thresholds(2, 3);
-        for (age, saved, passed) in [ResultAge::Old, ResultAge::Void]
+        for (age, saved, passed) in [SavedHealthAge::Old, SavedHealthAge::Void]
             .map(|age| [(age, true, false), (age, false, true), (age, true, true)])
             .concat()
         {
             let mut health = EndpointHealth::new(Some((saved, age)), Instant::now());
-            assert_eq!(health.healthy, saved && age == ResultAge::Old);
+            assert_eq!(health.healthy, saved && age == SavedHealthAge::Old);
             health.record_result(&check, check_outcome(passed), Instant::now());
             assert_eq!(health.healthy, passed, "{age:?} {saved}");
         }

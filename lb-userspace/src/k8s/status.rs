@@ -87,7 +87,13 @@ pub struct NodeStatusReport {
 
 /// Parses the IPv6 prefixes and DHCP leases that an agent has reported in an object's annotation.
 pub fn parse_prefixes_and_dhcp_leases(object: &ObjectMeta) -> Option<DynamicAddresses> {
-    serde_json::from_str(object.annotations.as_ref()?.get(PREFIXES_AND_LEASES_ANNOTATION)?).ok()
+    serde_json::from_str(
+        object
+            .annotations
+            .as_ref()?
+            .get(PREFIXES_AND_LEASES_ANNOTATION)?,
+    )
+    .ok()
 }
 
 /// Parses the unusable addresses that an agent has reported in an object's annotation. Returns them
@@ -124,7 +130,7 @@ impl StatusWriter {
 
     /// Queues an Event that says that this node has started or stopped announcing an address. The Event
     /// is dropped if the queue is full.
-    pub fn publish_move(&self, event: MoveEvent) {
+    pub fn publish_address_move_event(&self, event: MoveEvent) {
         if let Err(error) = self.moves.try_send(event) {
             tracing::debug!("the Event of a move is not published: {error}");
         }
@@ -350,8 +356,12 @@ impl StatusReporter {
             .filter(|_| dynamic_addresses != self.reported_prefixes_and_dhcp_leases)
         {
             let value = (*changed != DynamicAddresses::default()).then(|| json!(changed));
-            self.write_report_as_status_annotation("naru-learned", PREFIXES_AND_LEASES_ANNOTATION, value)
-                .await?;
+            self.write_report_as_status_annotation(
+                "naru-learned",
+                PREFIXES_AND_LEASES_ANNOTATION,
+                value,
+            )
+            .await?;
         }
         self.reported_prefixes_and_dhcp_leases = dynamic_addresses;
         Ok(())

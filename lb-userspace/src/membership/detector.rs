@@ -143,7 +143,11 @@ impl FailureDetector {
     }
 
     /// Replaces the set of peers that are pinged regularly.
-    pub(super) fn set_watched_peers(&mut self, watches: &BTreeMap<SocketAddr, Watch>, now: Instant) {
+    pub(super) fn set_watched_peers(
+        &mut self,
+        watches: &BTreeMap<SocketAddr, Watch>,
+        now: Instant,
+    ) {
         for (address, peer) in &mut self.peers {
             let watch = watches.get(address).copied();
             if std::mem::replace(&mut peer.watch, watch) != watch && watch.is_some() {

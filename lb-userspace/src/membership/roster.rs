@@ -75,7 +75,11 @@ impl Roster {
 
     /// Copies each agent's heartbeat and, if it has changed, its state from chitchat. Drops the agents
     /// that chitchat has forgotten.
-    pub(super) fn import_chitchat_state(&mut self, chitchat: &Chitchat, now: Instant) -> RosterChange {
+    pub(super) fn import_chitchat_state(
+        &mut self,
+        chitchat: &Chitchat,
+        now: Instant,
+    ) -> RosterChange {
         let mut change = RosterChange::None;
         let node_states = chitchat.node_states();
         for (id, node_state) in node_states {
@@ -250,7 +254,8 @@ impl Roster {
         let first = namesakes.min_by_key(|id| self.rank_for_name_conflict(id))?;
         Some(Namesake {
             address: first.gossip_advertise_addr,
-            has_precedence: self.rank_for_name_conflict(first) < self.rank_for_name_conflict(&self.local_id),
+            has_precedence: self.rank_for_name_conflict(first)
+                < self.rank_for_name_conflict(&self.local_id),
         })
     }
 

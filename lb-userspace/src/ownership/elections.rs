@@ -38,7 +38,10 @@ pub(super) enum AffectedElections {
 
 impl Electorate {
     /// Stores the members and nodes of `context`. Returns the elections that their changes affect.
-    pub(super) fn update_and_find_affected_elections(&mut self, context: &ElectionContext<'_>) -> AffectedElections {
+    pub(super) fn update_and_find_affected_elections(
+        &mut self,
+        context: &ElectionContext<'_>,
+    ) -> AffectedElections {
         let mut affected = AffectedElections::All;
         if self.nodes != *context.nodes {
             self.nodes.clone_from(context.nodes);

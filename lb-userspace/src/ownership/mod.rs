@@ -177,7 +177,8 @@ impl Ownership {
             actions
                 .announce_again
                 .extend(requests.should_announce_again.then_some(ip));
-            let is_gained = record.claim().is_some() && !was_claimed || requests.has_become_sole_owner;
+            let is_gained =
+                record.claim().is_some() && !was_claimed || requests.has_become_sole_owner;
             actions.gained.extend(is_gained.then_some(ip));
             actions
                 .moves
@@ -267,7 +268,9 @@ impl Ownership {
                         (Some(record), _) if probe.identifies_nodes => {
                             record.record_probe((ip, interfaces), &replies, situation, now);
                         }
-                        (Some(record), Some(&mac)) => record.record_use_by_other_host(ip, mac, situation, now),
+                        (Some(record), Some(&mac)) => {
+                            record.record_use_by_other_host(ip, mac, situation, now);
+                        }
                         _ => {}
                     }
                 }

@@ -246,7 +246,12 @@ impl Record {
         let mut wanted = self
             .select_interfaces(ip, situation)
             .and_then(|interfaces| {
-                self.resolve_conflict_with_members(ip, previous_claimant, situation, (now, &mut requests))?;
+                self.resolve_conflict_with_members(
+                    ip,
+                    previous_claimant,
+                    situation,
+                    (now, &mut requests),
+                )?;
                 Ok(interfaces)
             });
         if situation.may_announce() && situation.settings.detects_conflicts {

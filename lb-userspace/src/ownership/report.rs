@@ -123,7 +123,10 @@ impl Ownership {
     }
 
     /// Returns the addresses for which no node has been elected for too long, each with a message.
-    pub(crate) fn list_addresses_without_winner(&self, now: Instant) -> impl Iterator<Item = (IpAddr, String)> {
+    pub(crate) fn list_addresses_without_winner(
+        &self,
+        now: Instant,
+    ) -> impl Iterator<Item = (IpAddr, String)> {
         self.records.iter().filter_map(move |(&ip, record)| {
             let vacancy = record
                 .vacancy

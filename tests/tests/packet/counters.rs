@@ -168,7 +168,7 @@ pub(crate) fn register_tests() {
             // The new service and backend get indices that the release has used for others.
             node.set_services(&[first, rr_service(&[V4.third_frontend], &[PODS[1]])]);
             node.assert_dnat_to_pod(&V4.tcp_to_vip(0, ACK), POD);
-            node.datapath.convert_maps_of_releases().unwrap();
+            node.datapath.convert_maps_of_earlier_releases().unwrap();
 
             let node = node.restart_agent();
             let cpus = aya::util::nr_cpus().unwrap() as u64;

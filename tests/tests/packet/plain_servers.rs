@@ -87,7 +87,7 @@ fn check_dnat() {
         };
         assert!(!is_dropped(&mut successor, ACK), "no address has moved");
         let mut holds = successor.datapath.open_reset_holds();
-        holds.hold_early_replies().unwrap();
+        holds.drop_unknown_dnat_replies_briefly().unwrap();
         assert!(
             is_dropped(&mut successor, ACK),
             "the replica has not arrived"

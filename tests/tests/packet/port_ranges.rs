@@ -374,7 +374,7 @@ fn check_affinity_of_drained_server() {
         assert_eq!(open_data_connection(&mut node, n, 41_000), b);
     }
     let affinities = node.datapath.open_session_affinities();
-    let count = affinities.count_clients_of_drained(&[parse_addr(a)]);
+    let count = affinities.count_clients_of_drained_backends(&[parse_addr(a)]);
     assert_eq!(count.unwrap(), 1);
     drop(affinities);
 

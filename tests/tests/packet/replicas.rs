@@ -67,7 +67,7 @@ fn check_floating_address_as_source() {
         let mut successor = TestNode::with_floating_address(&services, ip);
         let reply = tcp(server, &source, ACK);
         let mut holds = successor.datapath.open_reset_holds();
-        holds.hold_early_replies().unwrap();
+        holds.drop_unknown_dnat_replies_briefly().unwrap();
         successor.assert_verdict(first_hook(), &reply, RefusalSuppressed);
         // The host's own connections are not held back.
         let own = SocketAddr::new(ip, parse_addr(&source).port() ^ 1).to_string();

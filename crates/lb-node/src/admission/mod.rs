@@ -87,8 +87,10 @@ impl Admission {
             {
                 return None;
             }
-            total =
-                total.replace_service_demand(Demand::new(&old_ports, TablePlan::AS_REQUESTED), new_demand);
+            total = total.replace_service_demand(
+                Demand::new(&old_ports, TablePlan::AS_REQUESTED),
+                new_demand,
+            );
         }
         if total.uses_reserve_for_small_services() {
             return None;

@@ -102,7 +102,7 @@ impl AddressOwnerMonitor {
     /// Records that the agents on the hosts that own these `addresses` are restarting. For as long as
     /// such an address is monitored, it counts as released only after more unanswered probes than
     /// usual.
-    pub fn expect_restarts(&mut self, addresses: &BTreeSet<IpAddr>) {
+    pub fn extend_timeout_for_restarting_owners(&mut self, addresses: &BTreeSet<IpAddr>) {
         for ip in addresses {
             if let Some(target) = self.monitored_addresses.get_mut(ip) {
                 target.is_owner_restarting = true;

@@ -79,7 +79,9 @@ pub(super) fn link_backends_with_shared_affinity(
 
 /// Groups the backends of `ports` by IP address into circular lists, and returns each backend with the
 /// next one in its list.
-fn link_backends_of_same_server(ports: &[(u32, &ServiceVariant<'_>)]) -> Vec<(ServiceBackend, ServiceBackend)> {
+fn link_backends_of_same_server(
+    ports: &[(u32, &ServiceVariant<'_>)],
+) -> Vec<(ServiceBackend, ServiceBackend)> {
     let mut rings: BTreeMap<IpAddr, Vec<ServiceBackend>> = BTreeMap::new();
     for &(service_index, variant) in ports {
         let active = slots::endpoints_for_new_flows(variant).into_iter();

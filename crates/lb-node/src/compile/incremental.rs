@@ -139,7 +139,8 @@ impl<'a> EndpointChange<'a> {
             let mut endpoints = service.endpoints.values();
             service.affinity_timeout.is_some() && endpoints.any(|endpoint| endpoint.weight == 0)
         };
-        if affinity_links::may_share_affinity(versions[0]) || versions.iter().any(has_bound_clients) {
+        if affinity_links::may_share_affinity(versions[0]) || versions.iter().any(has_bound_clients)
+        {
             return None;
         }
         // Both versions have the same frontends.

@@ -46,7 +46,10 @@ pub(super) fn compile_local_backends(
             .copied()
             .unwrap_or_default();
         let live_backend = live_state.backends.get(live.backend.index());
-        entries.insert(key, live.carried_over(id, live_backend));
+        entries.insert(
+            key,
+            live.with_backend_keeping_used_frontend(id, live_backend),
+        );
     }
     if live_state.keeps_removed_backend_flows {
         for (&key, &entry) in &live_state.local_backends {

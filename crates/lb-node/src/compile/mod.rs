@@ -388,7 +388,10 @@ fn build_backend_lookup_tables(
             .iter()
             .map(|endpoint| {
                 let is_stateless = can_be_stateless
-                    && slots::can_continue_without_flow_entry(endpoint.forwarding_mode(), variant.protocol);
+                    && slots::can_continue_without_flow_entry(
+                        endpoint.forwarding_mode(),
+                        variant.protocol,
+                    );
                 Slot::stateless(endpoint.backend_id)
                     .with_conntrack_for_all_flows(hashed && !is_stateless)
             })

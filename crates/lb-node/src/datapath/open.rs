@@ -9,8 +9,8 @@ use super::{
     attach::{socket::SOCKET_PROGRAMS, tc::TcHook},
     error::{DatapathError, Result},
     load::{
-        TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps, load_live_and_dry_run_objects,
-        load_programs,
+        TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps,
+        load_live_and_dry_run_objects, load_programs,
     },
     maps::{
         capacity::Capacities,

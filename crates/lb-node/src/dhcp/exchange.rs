@@ -134,7 +134,11 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
                 give_up_at.map_or(self.timeout_at, |at| at.min(self.timeout_at)),
             );
         }
-        match (self.fallback_offer_state.take(), self.state, self.transmissions) {
+        match (
+            self.fallback_offer_state.take(),
+            self.state,
+            self.transmissions,
+        ) {
             (Some(requesting), ..) => self.enter_state(requesting, now),
             (None, State::Rebinding(_) | State::Rebooting(_), 1) => {
                 self.enter_state(State::Selecting, now);
@@ -208,7 +212,9 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
                 let requesting = State::Requesting(offered, server);
                 match preferred.is_none_or(|preferred| preferred == offered) {
                     true => self.enter_state(requesting, now),
-                    false => self.fallback_offer_state = self.fallback_offer_state.or(Some(requesting)),
+                    false => {
+                        self.fallback_offer_state = self.fallback_offer_state.or(Some(requesting));
+                    }
                 }
             }
         }

@@ -96,7 +96,7 @@ pub fn visit_conntrack(mut visit: impl FnMut(Connection)) -> io::Result<()> {
 /// # Errors
 ///
 /// Fails if the kernel refuses the dump, or rejects a change.
-pub fn prepare_conntrack_for_shortcuts(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
+pub fn prepare_conntrack_for_bridge_bypass(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
     let mut requests = Vec::new();
     visit_conntrack(
         |Connection {
@@ -169,7 +169,8 @@ fn parse_conntrack_entry(payload: &[u8]) -> Option<Connection> {
         original: parse_tuple(find_attribute(attributes, &[CTA_TUPLE_ORIG])?)?,
         reply: parse_tuple(find_attribute(attributes, &[CTA_TUPLE_REPLY])?)?,
         // An entry that is offloaded to a flowtable has no timeout.
-        established: timeout.is_none_or(|seconds| u32::from_be_bytes(seconds) > MAX_UNESTABLISHED_TIMEOUT_SECS),
+        established: timeout
+            .is_none_or(|seconds| u32::from_be_bytes(seconds) > MAX_UNESTABLISHED_TIMEOUT_SECS),
     })
 }
 

@@ -53,7 +53,8 @@ impl RouteWatch {
         let mut watched = self.lock();
         watched.destinations.extend(destinations);
         let words = destinations.iter().copied().map(first_word);
-        let uncovered = words.filter(|word| !is_covered(&watched.socket_filter_address_ranges, *word));
+        let uncovered =
+            words.filter(|word| !is_covered(&watched.socket_filter_address_ranges, *word));
         let mut ranges: Vec<WordRange> = uncovered
             .map(|word| (word & !IGNORED_ADDRESS_BITS, word | IGNORED_ADDRESS_BITS))
             .collect();

@@ -97,8 +97,10 @@ impl HealthCheckEntry {
         fields.set_common_options(&mut check, reporter);
         if let Some(address) = &fields.address {
             let is_of_service = !frontend.is_empty();
-            check.address =
-                reporter.ok_or_report(address, parse_check_target_address(&address.value, is_of_service));
+            check.address = reporter.ok_or_report(
+                address,
+                parse_check_target_address(&address.value, is_of_service),
+            );
         }
         if !has_valid_probe {
             return check;

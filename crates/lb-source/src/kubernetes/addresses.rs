@@ -124,7 +124,9 @@ pub(super) fn parse_addresses(
                 external = &[];
             } else {
                 addresses.external_ips = address_request::ingress_ips_with_vip_mode(service);
-                addresses.foreign_load_balancer_ips.clone_from(&addresses.external_ips);
+                addresses
+                    .foreign_load_balancer_ips
+                    .clone_from(&addresses.external_ips);
             }
         }
         "NodePort" => {

@@ -71,7 +71,11 @@ impl ExternalIpOwners {
         for (key, entry) in services {
             let ports = entry.translated.ports.iter();
             for frontend in ports.flat_map(|(_, port)| &port.external_ip_frontends) {
-                let kind = match entry.translated.foreign_load_balancer_ips.contains(&frontend.addr.ip()) {
+                let kind = match entry
+                    .translated
+                    .foreign_load_balancer_ips
+                    .contains(&frontend.addr.ip())
+                {
                     true => FrontendUsage::LoadBalancerIp,
                     false => FrontendUsage::ExternalIp,
                 };
@@ -135,8 +139,9 @@ impl ExternalIpOwners {
         let frontends = ports
             .iter()
             .flat_map(|(_, port)| &port.external_ip_frontends);
-        let mut lost =
-            frontends.filter_map(|frontend| Some((frontend, self.find_other_owning_service(key, frontend)?)));
+        let mut lost = frontends.filter_map(|frontend| {
+            Some((frontend, self.find_other_owning_service(key, frontend)?))
+        });
         let Some((frontend, (owner, kind))) = lost.next() else {
             return;
         };
@@ -164,7 +169,11 @@ impl ExternalIpOwners {
         });
     }
 
-    fn find_other_owning_service(&self, key: &ObjectKey, frontend: &Frontend) -> Option<&(ObjectKey, FrontendUsage)> {
+    fn find_other_owning_service(
+        &self,
+        key: &ObjectKey,
+        frontend: &Frontend,
+    ) -> Option<&(ObjectKey, FrontendUsage)> {
         self.0.get(frontend).filter(|(owner, _)| owner != key)
     }
 }
@@ -221,11 +230,21 @@ fn list_assigned_frontends(
             port.protocol,
             FrontendUsage::ClusterIp,
         );
-        add(node_ips, port.node_port, port.protocol, FrontendUsage::NodePort);
+        add(
+            node_ips,
+            port.node_port,
+            port.protocol,
+            FrontendUsage::NodePort,
+        );
     }
     let health_port = spec
         .health_check_node_port
         .and_then(|port| u16::try_from(port).ok());
-    add(node_ips, health_port, Protocol::Tcp, FrontendUsage::NodePort);
+    add(
+        node_ips,
+        health_port,
+        Protocol::Tcp,
+        FrontendUsage::NodePort,
+    );
     frontends
 }

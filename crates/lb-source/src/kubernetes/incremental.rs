@@ -91,7 +91,8 @@ impl TranslationCache {
             for (name, port) in &ports {
                 loaded.desired.services.insert(
                     name.clone(),
-                    self.external_ip_owners.remove_frontends_of_other_services(key, port),
+                    self.external_ip_owners
+                        .remove_frontends_of_other_services(key, port),
                 );
             }
             (entry.input, entry.translated.ports) = (input, ports);

@@ -440,9 +440,10 @@ fn add_service_ports(
             diagnostics,
         );
         for (name, port) in &translated.ports {
-            desired
-                .services
-                .insert(name.clone(), owners.remove_frontends_of_other_services(key, port));
+            desired.services.insert(
+                name.clone(),
+                owners.remove_frontends_of_other_services(key, port),
+            );
         }
     }
     owners

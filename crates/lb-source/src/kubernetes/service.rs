@@ -227,7 +227,10 @@ pub(super) fn translate_service(
 
 /// Returns whether the Service's annotations configure backend selection in a way that kube-proxy cannot
 /// provide: an algorithm, a health check, slow start, weights, or session affinity across ports.
-fn needs_features_beyond_kube_proxy(template: &lb_model::Service, weights: &EndpointWeights) -> bool {
+fn needs_features_beyond_kube_proxy(
+    template: &lb_model::Service,
+    weights: &EndpointWeights,
+) -> bool {
     template.set_by_user.algorithm_is_set
         || template.health_check.is_some()
         || template.slow_start.is_some()

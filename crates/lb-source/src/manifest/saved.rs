@@ -335,7 +335,10 @@ impl Version {
             .retain(|parse| parse.iter().any(|object| is_used(&object)));
         self.objects_per_parse.push(latest);
         let objects = (!is_fully_used).then(|| {
-            let objects = self.objects_per_parse.iter().flat_map(KubernetesObjects::iter);
+            let objects = self
+                .objects_per_parse
+                .iter()
+                .flat_map(KubernetesObjects::iter);
             objects
                 .filter(is_used)
                 .map(StoredObject::name_in_diagnostics)

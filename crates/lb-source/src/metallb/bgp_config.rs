@@ -227,8 +227,7 @@ fn translate_peer(
                        min: Duration,
                        reporter: &mut ObjectDiagnostics<'_>| {
         let text = text.as_ref().filter(|text| !text.is_empty())?;
-        let in_range =
-            |character: &Duration| character.is_zero() || (min..=MAX_HOLD_TIME).contains(character);
+        let in_range = |time: &Duration| time.is_zero() || (min..=MAX_HOLD_TIME).contains(time);
         let duration = parse_go_duration(text).filter(in_range).ok_or_else(|| {
             let message = format!("`{text}` is not a valid duration here");
             ValidationError::new(message, format!("write it as 90s or 1m30s, from {min:?}"))
@@ -256,7 +255,7 @@ fn translate_peer(
                 name: secret.name.clone().unwrap_or_default(),
             };
             let mut secrets = password_secrets.iter();
-            let found = secrets.find(|character| character.object.key() == key);
+            let found = secrets.find(|secret| secret.object.key() == key);
             let password = found.and_then(|found| found.object.password.clone());
             let password = password.ok_or_else(|| {
                 let message =

@@ -33,7 +33,10 @@ impl AliasBudget {
     /// Adds the expanded size of the YAML aliases in `document` to the file's total. Fails, and leaves the
     /// total unchanged, if that would exceed a limit. Counting ends at a syntax error, which the parser
     /// reports afterwards.
-    pub(super) fn count_alias_expansion(&mut self, document: &str) -> Result<(), AliasLimitExceeded> {
+    pub(super) fn count_alias_expansion(
+        &mut self,
+        document: &str,
+    ) -> Result<(), AliasLimitExceeded> {
         if !(document.contains('&') && document.contains('*')) {
             return Ok(());
         }

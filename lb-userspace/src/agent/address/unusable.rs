@@ -50,7 +50,9 @@ impl UnusableAddresses {
         let members = gossip.other_members();
         let gossiped = members.flat_map(|(_, member)| &member.state.conflicting_host_mac_by_vip);
         let gossiped = gossiped.map(|(ip, mac)| (*ip, describe_conflicting_host(mac)));
-        let unusable = gossiped.chain(self.list_locally_unusable(ownership)).collect();
+        let unusable = gossiped
+            .chain(self.list_locally_unusable(ownership))
+            .collect();
         let has_changed = desired.unallocatable_addresses != unusable
             || desired.host_addresses != self.host_addresses;
         desired.unallocatable_addresses = unusable;

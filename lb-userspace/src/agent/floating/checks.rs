@@ -183,7 +183,11 @@ impl FloatingChecks {
     /// Returns the worst result among the health checks of `group`. `is_vacant` says that no other host
     /// has the group's addresses. A check that has never failed then need not pass `rise` times, so
     /// that clients do not wait after a boot.
-    pub(super) fn evaluate_group_health(&self, group: &FloatingGroup, is_vacant: bool) -> GroupHealth {
+    pub(super) fn evaluate_group_health(
+        &self,
+        group: &FloatingGroup,
+        is_vacant: bool,
+    ) -> GroupHealth {
         let results = self
             .list_checks(group)
             .map(|check| check.evaluate_health(is_vacant));

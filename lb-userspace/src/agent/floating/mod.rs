@@ -95,7 +95,8 @@ impl FloatingAddresses {
                 .trust_checks_of_held_addresses(&self.list_held_ips());
             self.rejections.clear();
             let configured: BTreeSet<IpAddr> = self.configured_ips().collect();
-            self.possession_histories.retain(|ip, _| configured.contains(ip));
+            self.possession_histories
+                .retain(|ip, _| configured.contains(ip));
         }
     }
 
@@ -150,7 +151,11 @@ impl FloatingAddresses {
 
     /// Updates the set of addresses with a service that has had no healthy backend since this node
     /// started or last lost all its peers. `applied` has the results of the health checks.
-    pub(super) fn update_addresses_awaiting_backends(&mut self, applied: &DesiredState, is_isolated: bool) {
+    pub(super) fn update_addresses_awaiting_backends(
+        &mut self,
+        applied: &DesiredState,
+        is_isolated: bool,
+    ) {
         if is_isolated {
             let configured = self.groups.iter().flat_map(FloatingGroup::ips);
             self.awaiting_backends.extend(configured);
@@ -237,7 +242,8 @@ impl FloatingAddresses {
                         awaits_backends: self.awaiting_backends.contains(&ip),
                     });
             }
-            let fitness = link_fault.map_or_else(|| self.check_host_eligibility(group, &held, gossip), Err);
+            let fitness =
+                link_fault.map_or_else(|| self.check_host_eligibility(group, &held, gossip), Err);
             let priority = group.priority_of(&options.node_name);
             for (ip, placement) in group.ips().zip(placements) {
                 let candidacy = candidacies.entry(ip).or_insert_with(|| Candidacy {
@@ -373,7 +379,7 @@ impl FloatingAddresses {
         let nodes = view.members.keys().chain(view.absent_member_states.keys());
         let nodes: Vec<&str> = nodes.map(String::as_str).collect();
         let unmatched = self.groups.iter().filter_map(|group| {
-            let name = group.find_unmatched_name(this_node, &nodes)?;
+            let name = group.find_unmatched_node_name(this_node, &nodes)?;
             Some(format!(
                 "the `priority` of {} names {name}, which is no known node, and not this node, which \
                  therefore has priority 0; add {this_node} there, or set --node-name",

@@ -60,7 +60,7 @@ impl BridgePorts {
         }
         let vips = gained.clone();
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = net::prepare_conntrack_for_shortcuts(&vips) {
+            if let Err(error) = net::prepare_conntrack_for_bridge_bypass(&vips) {
                 tracing::warn!(
                     "updating conntrack: {error}; the connections of the bridge's guests may hang \
                      when an address leaves this node (the kernel needs the module nf_conntrack_netlink)"

@@ -116,7 +116,9 @@ impl FlowTableMonitor {
         let table_full_drops = datapath.packets_with_verdict(Verdict::TableFull)?;
         let table_full_drops = self.table_full_drops.update(table_full_drops, now);
         let snat_port_exhaustion_drops = datapath.packets_with_verdict(Verdict::PortsExhausted)?;
-        let snat_port_exhaustion_drops = self.snat_port_exhaustion_drops.update(snat_port_exhaustion_drops, now);
+        let snat_port_exhaustion_drops = self
+            .snat_port_exhaustion_drops
+            .update(snat_port_exhaustion_drops, now);
         let syn_flood_drops = datapath.packets_with_verdict(Verdict::SynFlood)?;
         let syn_flood_drops = self.syn_flood_drops.update(syn_flood_drops, now);
         let status = self.status.insert(FlowTableStatus {

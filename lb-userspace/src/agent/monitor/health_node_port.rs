@@ -75,7 +75,7 @@ impl HealthCheckNodePorts {
         self.servers
             .retain(|address, _| health_by_address.contains_key(address));
         let mut failures = Vec::new();
-        let max_servers = descriptors::max_per_use();
+        let max_servers = descriptors::max_descriptors_per_subsystem();
         for (address, health) in health_by_address {
             if let Some(server) = self.servers.get(&address) {
                 server.health_tx.send_if_modified(|current| {

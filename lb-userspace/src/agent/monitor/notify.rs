@@ -200,7 +200,7 @@ impl EventSubject {
     }
 }
 
-// === impl NotifiedState ===
+// === impl LastNotifiedState ===
 
 impl LastNotifiedState {
     /// Returns the VIPs and services whose state differs from the last notification, each with

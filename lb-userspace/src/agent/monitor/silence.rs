@@ -111,7 +111,8 @@ impl SilenceMonitor {
     /// Returns a problem for each silent interface.
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
         let receptions = self.by_interface.values();
-        let silent = receptions.filter(|reception| reception.probed_ticks > UNANSWERED_TICKS_BEFORE_SILENT);
+        let silent =
+            receptions.filter(|reception| reception.probed_ticks > UNANSWERED_TICKS_BEFORE_SILENT);
         silent.map(|reception| Problem {
             kind: ProblemKind::LinkSilent,
             affected_object: reception.name.clone(),

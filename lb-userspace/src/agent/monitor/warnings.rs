@@ -381,8 +381,10 @@ fn warn_of_services_broken_by_ecmp(applied_desired: &DesiredState) -> impl Itera
         .filter(|(_, service)| applied_desired.is_advertised_by_bgp(service));
     advertised.filter_map(|(name, service)| {
         let choice = match (service.remote_forwarding_mode, service.algorithm.is_hash_based()) {
-            (ForwardingMode::Nat, _) if service.set_by_user.forwarding_mode_is_set => "mode nat",
-            (_, false) if service.set_by_user.algorithm_is_set => "algorithm round-robin",
+            (ForwardingMode::Nat, _) if service.set_by_user.forwarding_mode_is_set => "mode nat".to_owned(),
+            (_, false) if service.set_by_user.algorithm_is_set => {
+                format!("algorithm {}", service.algorithm.name())
+            }
             _ => return None,
         };
         Some(format!(

@@ -190,7 +190,11 @@ mod tests {
             view.converged = true;
             view.down_since_by_node
                 .extend(is_down.then(|| ("nuc02".to_owned(), start)));
-            excluded.update_from_membership_view(&view, has_carrier, start + Duration::from_secs(seconds));
+            excluded.update_from_membership_view(
+                &view,
+                has_carrier,
+                start + Duration::from_secs(seconds),
+            );
             excluded.contains("nuc02")
         };
         steps.iter().map(follow_step).collect()

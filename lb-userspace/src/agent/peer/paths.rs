@@ -105,8 +105,8 @@ impl PathMonitor {
             .values()
             .filter(|peer| peer.is_on_link)
             .peekable();
-        let is_filtered =
-            on_link.peek().is_some() && on_link.all(|peer| peer.misses >= MISSES_BEFORE_USING_OWN_MAC);
+        let is_filtered = on_link.peek().is_some()
+            && on_link.all(|peer| peer.misses >= MISSES_BEFORE_USING_OWN_MAC);
         // A previous owner that is down for a moment must not end what the filter has made necessary.
         if self
             .peers

@@ -64,8 +64,9 @@ impl AgentState {
             self.start_lan_probe(probe);
         }
         if !actions.gained.is_empty() {
-            self.connection_resetter
-                .start_resetting_failed_connections(self.applied.view_with_datapath(&self.datapath));
+            self.connection_resetter.start_resetting_failed_connections(
+                self.applied.view_with_datapath(&self.datapath),
+            );
         }
         self.advertise_bgp_routes(&bgp_vips);
         self.publish_gossip_state();

@@ -67,7 +67,11 @@ impl AgentState {
             let unsettled = unsettled.iter().copied().map(Addr::from).collect();
             result = result.and(replication.hold_resets(&unsettled));
             if gained.iter().any(|vip| is_served(*vip)) {
-                result = result.and(self.datapath.open_reset_holds().hold_early_replies());
+                result = result.and(
+                    self.datapath
+                        .open_reset_holds()
+                        .drop_unknown_dnat_replies_briefly(),
+                );
             }
             let plan = self.plan_replication(is_served);
             let failed = plan.failed_node_addresses.clone();

@@ -47,7 +47,9 @@ impl AgentState {
                 continue;
             }
             match may_be_cut_off {
-                true => drop(spawn_blocking(move || probe_lan_through_clients(&flows, &node))),
+                true => drop(spawn_blocking(move || {
+                    probe_lan_through_clients(&flows, &node);
+                })),
                 false => drop(tokio::spawn(reset_connections(flows, node, name.clone()))),
             }
         }

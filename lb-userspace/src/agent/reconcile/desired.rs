@@ -166,7 +166,9 @@ impl AgentState {
 
     /// Handles a batch of health check results, and reconciles if an endpoint's health changed.
     pub(crate) async fn on_health_check_results(&mut self, observations: Vec<CheckResult>) {
-        let results = observations.iter().filter_map(CheckResult::judge_endpoint);
+        let results = observations
+            .iter()
+            .filter_map(CheckResult::classify_as_pass_or_fail);
         let results: Vec<_> = results.collect();
         let (changed, needs_save) = self
             .backend_health
@@ -206,7 +208,7 @@ impl AgentState {
             });
         self.slow_starts.scale_weights(&mut effective_desired);
         for ip in self.find_unusable_snat_sources().into_keys() {
-            effective_desired.refuse_snat_source(ip);
+            effective_desired.use_node_address_for_snat(ip);
         }
         Some(effective_desired)
     }

@@ -41,7 +41,7 @@ impl AgentState {
             } in addresses.iter().filter_map(|ip| moves.get(ip))
             {
                 let verb = if *is_gain { "gained" } else { "lost" };
-                writer.publish_move(MoveEvent {
+                writer.publish_address_move_event(MoveEvent {
                     name: name.clone(),
                     is_gain: *is_gain,
                     note: format!(
@@ -118,7 +118,9 @@ impl AgentState {
         let is_reporter = self.gossip.is_this_node_ranked_first_by(|member_state| {
             member_state.interface_ipv6_prefixes.is_empty()
         });
-        let unusable = self.unusable_addresses.list_locally_unusable(&self.ownership);
+        let unusable = self
+            .unusable_addresses
+            .list_locally_unusable(&self.ownership);
         let pools = &assignment.desired_with_addresses.pools;
         writer.set_status(NodeStatusReport {
             l2_announcements: announced,

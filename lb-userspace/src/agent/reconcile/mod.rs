@@ -104,7 +104,7 @@ impl AgentState {
         self.netlink_cache.invalidate(&self.netlink);
         self.reconcile().await;
         // The reconcile has replaced the last programs of the previous agent, those on pod veths.
-        self.datapath.convert_maps_of_releases()?;
+        self.datapath.convert_maps_of_earlier_releases()?;
         let attached = self.links.bpf_attachments.values();
         let attached = attached.map(|attachment| {
             format!(
@@ -225,7 +225,7 @@ impl AgentState {
         let detector = self.options.kube_proxy_detector.as_ref();
         self.datapath.serves_internal_clients()
             && (detector.is_none_or(|detector| detector.status.borrow().is_served_by_naru())
-                || self.datapath.has_work_for_internal_clients())
+                || self.datapath.needs_internal_client_programs())
     }
 
     async fn sync_pod_veths(&mut self) -> Result<(), lb_node::net::NetError> {
@@ -282,8 +282,11 @@ impl AgentState {
                 .get(&index)
                 .is_some_and(|link| link.carrier)
         });
-        self.excluded_nodes
-            .update_from_membership_view(&self.gossip.membership_view, has_carrier, Instant::now())
+        self.excluded_nodes.update_from_membership_view(
+            &self.gossip.membership_view,
+            has_carrier,
+            Instant::now(),
+        )
     }
 
     /// Moves gossip to another local address if the host has lost the current one or its InternalIP has

@@ -62,7 +62,9 @@ impl AgentState {
         let reported = configured.find_unusable_snat_sources(|_| false);
         let unusable = self.find_unusable_snat_sources().into_iter();
         unusable
-            .filter(|(ip, _)| configured.asks_for_snat_source(*ip) && !reported.contains_key(ip))
+            .filter(|(ip, _)| {
+                configured.is_requested_as_snat_source(*ip) && !reported.contains_key(ip)
+            })
             .map(|(ip, backend)| describe_unusable_snat_source(ip, backend))
             .collect()
     }

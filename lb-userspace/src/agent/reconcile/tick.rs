@@ -57,7 +57,8 @@ impl AgentState {
         self.start_path_probes_if_due().await;
         let has_veth_scan_failed =
             self.pod_veths.is_scan_due() && self.sync_pod_veths().await.is_err();
-        self.pod_veths.report_veth_coverage_to_socket_programs(&self.datapath);
+        self.pod_veths
+            .report_veth_coverage_to_socket_programs(&self.datapath);
         let endpoint_hosts_changed = self
             .node_addresses
             .record_peer_addresses(&self.gossip, &self.config_source);

@@ -173,7 +173,7 @@ impl InboundReplicas {
         self.store.remove_silent_peers(Instant::now());
         self.importer
             .reserve_room_for_replicas(self.store.count_replicas());
-        self.importer.follow_resize();
+        self.importer.switch_to_current_maps();
         self.reset_holds.remove_expired()
     }
 }

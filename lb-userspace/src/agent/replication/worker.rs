@@ -296,7 +296,7 @@ impl Worker {
         self.remove_handed_over_flows();
         // Flows also end without a client's packet.
         self.packets_at_last_scan = None;
-        self.exporter.follow_resize();
+        self.exporter.switch_to_current_maps();
         lock_inbound(&self.inbound).remove_expired()
     }
 

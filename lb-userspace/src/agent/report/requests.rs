@@ -81,7 +81,8 @@ impl AgentState {
                 let (flows, state_writer) =
                     (self.datapath.open_flow_reader(), self.state_writer.clone());
                 let affinities = self.datapath.open_session_affinities();
-                let counted = self.list_with_backends_kept_from_port_change(&result.matching_backends);
+                let counted =
+                    self.list_with_backends_kept_from_port_change(&result.matching_backends);
                 return Ok(Answer::defer(move || {
                     let counts = flows.count_connections_by_backend()?;
                     let count_for = |address: &SocketAddr| {
@@ -92,7 +93,7 @@ impl AgentState {
                     });
                     result.connections_by_backend = counts.collect();
                     result.clients_with_affinity =
-                        affinities.count_clients_of_drained(&result.matching_backends)?;
+                        affinities.count_clients_of_drained_backends(&result.matching_backends)?;
                     result.warning = state_writer.wait_until_saved();
                     Ok(Reply::Drained(result))
                 }));

@@ -60,7 +60,7 @@ impl LanProber {
     ) {
         let interfaces = links.client_facing_interfaces();
         self.poller.set_targets(polls, &interfaces, &links.by_index);
-        self.poller.expect_restarts(restarting);
+        self.poller.extend_timeout_for_restarting_owners(restarting);
     }
 
     /// Notes the links that have gone down, flapped or disappeared.

@@ -42,7 +42,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The connections of all servers. They share one table because they share the process's file
 /// descriptors.
 static CONNECTIONS: LazyLock<Arc<ConnectionTable>> = LazyLock::new(|| {
-    let capacity = MAX_CONNECTIONS.min(descriptors::max_per_use());
+    let capacity = MAX_CONNECTIONS.min(descriptors::max_descriptors_per_subsystem());
     Arc::new(ConnectionTable::new(capacity))
 });
 

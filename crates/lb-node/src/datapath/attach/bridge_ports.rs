@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use imbl::OrdMap;
 use lb_common::BridgePort;
 
-use super::tc::{Direction, AttachRole};
+use super::tc::{AttachRole, Direction};
 use crate::datapath::{
     Datapath,
     error::{DatapathError, Result},
@@ -20,7 +20,10 @@ impl Datapath {
     ) -> Result<Vec<DatapathError>> {
         // The program must never run on a port without its entry, or it takes the port for an
         // interface.
-        self.detach_devices_of_role_except(AttachRole::BridgePort, &ports.keys().copied().collect())?;
+        self.detach_devices_of_role_except(
+            AttachRole::BridgePort,
+            &ports.keys().copied().collect(),
+        )?;
         let entries: OrdMap<u32, BridgePort> = ports.clone().into();
         let before = self.mirrors.bridge_ports.entries.clone();
         self.mirrors.bridge_ports.apply_diff(&before, &entries)?;

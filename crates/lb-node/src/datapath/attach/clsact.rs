@@ -86,7 +86,9 @@ pub(crate) fn attach_filter(
     let filters = list_filters(ifindex, direction).map_err(format_error_chain)?;
     let id = match filters.into_iter().find(|filter| places.contains(filter)) {
         Some(existing) => classifier.attach_to_link(open_filter(interface, direction, existing)?),
-        None => classifier.attach_with_options(interface, direction, build_attach_options(places.usual)),
+        None => {
+            classifier.attach_with_options(interface, direction, build_attach_options(places.usual))
+        }
     };
     keep_filter_after_exit(classifier, id.map_err(format_error_chain)?)?;
     if pin.exists() {
@@ -105,7 +107,8 @@ pub(super) fn move_filter_to_front(
 ) -> Result<(), String> {
     let places = FilterPriorities::for_pin(pin);
     delete_filters(ifindex, direction, |filter| *filter == places.front)?;
-    let id = classifier.attach_with_options(interface, direction, build_attach_options(places.front));
+    let id =
+        classifier.attach_with_options(interface, direction, build_attach_options(places.front));
     let id = id.map_err(|error| {
         let error = format_error_chain(error);
         format!("the kernel refuses a BPF filter with priority 1 ({error})")

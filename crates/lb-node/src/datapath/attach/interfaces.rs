@@ -19,7 +19,7 @@ use super::{
         API_SERVER_INDEX_PREFIX, device_is_gone, find_errno, has_index_prefix, open_pinned_link,
         parse_interface_pin,
     },
-    tc::{Direction, AttachRole},
+    tc::{AttachRole, Direction},
     unpin,
 };
 use crate::datapath::{

@@ -15,7 +15,7 @@ use lb_common::{
     internal::{LOOPBACK_IFINDEX, MAX_NODE_ADDRESSES, NodeVeth, PodCoverage},
 };
 
-use super::tc::{Direction, AttachRole};
+use super::tc::{AttachRole, Direction};
 use crate::{
     datapath::{
         Datapath,
@@ -34,7 +34,11 @@ pub(crate) fn delete_own_node_veth(pin_dir: &Path) -> Result<()> {
         pin_dir: pin_dir.to_owned(),
         ..Options::default()
     };
-    let is_pinned = |index, direction| AttachRole::PodVeth.hook(index, direction).is_pinned(&options);
+    let is_pinned = |index, direction| {
+        AttachRole::PodVeth
+            .hook(index, direction)
+            .is_pinned(&options)
+    };
     if is_pinned(LOOPBACK_IFINDEX, Direction::Egress) {
         net::delete_alias_routes().map_err(DatapathError::NodeVeth)?;
     }
@@ -100,7 +104,7 @@ impl Datapath {
     /// Returns whether any frontend is served to pods or to the node's processes, or one was earlier,
     /// so that its flows may still exist. Only then do their packets need the node veth and the
     /// programs on the pods' veths.
-    pub fn has_work_for_internal_clients(&self) -> bool {
+    pub fn needs_internal_client_programs(&self) -> bool {
         !self.mirrors.socket_frontends.entries.is_empty() || self.maps.node_veth.get(0) != 0
     }
 

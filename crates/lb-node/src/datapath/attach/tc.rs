@@ -140,7 +140,9 @@ impl TcHook {
             (TcMechanism::Clsact, AttachRole::BridgePort) => {
                 (FILTER_PIN_SUFFIX, BRIDGE_PORT_INDEX_PREFIX)
             }
-            (TcMechanism::Clsact, AttachRole::PodVeth) => (FILTER_PIN_SUFFIX, POD_FILTER_INDEX_PREFIX),
+            (TcMechanism::Clsact, AttachRole::PodVeth) => {
+                (FILTER_PIN_SUFFIX, POD_FILTER_INDEX_PREFIX)
+            }
             (TcMechanism::Clsact, AttachRole::Interface) => (FILTER_PIN_SUFFIX, ""),
         };
         let agent_prefix = match options.serves_api_server {
@@ -301,7 +303,9 @@ impl Datapath {
     pub fn find_veths_and_ports_without_programs(&mut self) -> Result<Vec<String>> {
         let mut names = Vec::new();
         for hook in self.own_tc_hooks.clone() {
-            if hook.role != AttachRole::Interface && self.locate_hook(hook)? == HookPosition::Missing {
+            if hook.role != AttachRole::Interface
+                && self.locate_hook(hook)? == HookPosition::Missing
+            {
                 names.push(hook.find_interface_name());
             }
         }
@@ -350,7 +354,8 @@ impl Datapath {
     /// Returns whether a pod's veth has TCX programs other than this agent's, or cannot be queried.
     pub fn has_foreign_tcx_programs(&self, ifindex: u32) -> bool {
         Direction::BOTH.into_iter().any(|direction| {
-            let hooks = [AttachRole::PodVeth, AttachRole::BridgePort].map(|role| role.hook(ifindex, direction));
+            let hooks = [AttachRole::PodVeth, AttachRole::BridgePort]
+                .map(|role| role.hook(ifindex, direction));
             let own_ids = hooks.map(|hook| {
                 read_pinned_program_id(&hook.pin_path(&self.options, TcMechanism::Tcx))
             });

@@ -57,7 +57,13 @@ impl Datapath {
             let state = features.read_state(name).map_err(failed)?;
             if state.is_on && state.is_changeable {
                 let record = format!("{name}@{ifindex}@{}", netns_cookie());
-                create_private_dir(&self.options.pin_dir.join(DISABLED_FEATURES_DIR).join(record))?;
+                create_private_dir(
+                    &self
+                        .options
+                        .pin_dir
+                        .join(DISABLED_FEATURES_DIR)
+                        .join(record),
+                )?;
                 to_disable.push(name);
             }
         }

@@ -85,7 +85,7 @@ impl SessionAffinities {
     /// # Errors
     ///
     /// Fails if the clock or the map cannot be read.
-    pub fn count_clients_of_drained(&self, backends: &[SocketAddr]) -> Result<usize> {
+    pub fn count_clients_of_drained_backends(&self, backends: &[SocketAddr]) -> Result<usize> {
         let is_listed = |member: &&ServiceBackend| {
             let backend = self.image.backends.get(&member.backend.index());
             backend.is_some_and(|backend| {

@@ -143,7 +143,11 @@ impl Capacities {
     }
 
     /// Returns the capacities after `groups` have been resized to their limits.
-    pub(crate) fn with_max_capacity_for(&self, groups: &BTreeSet<MapGroup>, max_flows: u32) -> Self {
+    pub(crate) fn with_max_capacity_for(
+        &self,
+        groups: &BTreeSet<MapGroup>,
+        max_flows: u32,
+    ) -> Self {
         let mut resized = self.clone();
         let maps = list_growing_maps().filter(|(_, group, _)| groups.contains(group));
         let largest = maps.map(|(map, _, largest)| (map.name, largest as u32));

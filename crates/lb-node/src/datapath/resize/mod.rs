@@ -155,7 +155,8 @@ impl Datapath {
             return Ok(());
         }
         let loaded = self.ebpf.programs();
-        let loaded = loaded.filter(|(name, program)| program.fd().is_ok() && *name != SK_LOOKUP_PROGRAM);
+        let loaded =
+            loaded.filter(|(name, program)| program.fd().is_ok() && *name != SK_LOOKUP_PROGRAM);
         let plan = ResizePlan {
             object: self.object,
             options: self.options.clone(),

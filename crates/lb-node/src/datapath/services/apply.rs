@@ -464,8 +464,8 @@ impl Datapath {
             .insert_removing_obsolete_if_full(&before.frontends, &image.frontends)?;
         // Internal clients are refused at a frontend that only their own map has.
         let (internal_before, internal) = (&before.socket_lb_frontends, &image.socket_lb_frontends);
-        applied.frontends +=
-            (mirrors.socket_frontends).insert_removing_obsolete_if_full(internal_before, internal)?;
+        applied.frontends += (mirrors.socket_frontends)
+            .insert_removing_obsolete_if_full(internal_before, internal)?;
         applied.frontends +=
             (mirrors.port_ranges).apply_diff(&before.port_ranges, &image.port_ranges)?;
         applied.frontends +=

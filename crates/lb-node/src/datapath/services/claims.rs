@@ -147,10 +147,6 @@ impl Datapath {
 
     /// Opens a handle to the deadline until which ARP and NDP are answered for all claimed
     /// addresses.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the pinned map cannot be opened or mapped into memory.
     pub fn open_arp_responder_deadline(&self) -> ArpResponderDeadline {
         let map = Arc::clone(&self.maps.arp_deadline);
         ArpResponderDeadline { map }

@@ -39,8 +39,8 @@ impl Datapath {
     /// entries. The BPF programs bypass the neighbour subsystem, so the kernel does not otherwise
     /// learn that these neighbours are in use.
     pub fn cached_next_hop_macs(&self) -> BTreeSet<[u8; 6]> {
-        let backends =
-            (0..MAX_BACKENDS).map(|index| self.maps.backend_next_hops.get(index * BACKEND_HOP_WORDS));
+        let backends = (0..MAX_BACKENDS)
+            .map(|index| self.maps.backend_next_hops.get(index * BACKEND_HOP_WORDS));
         let clients = (0..next_hop::CLIENT_CACHE_LEN)
             .map(|index| self.maps.client_next_hops.get(index * CLIENT_HOP_WORDS));
         let words = backends.chain(clients).filter(|word| *word != 0);

@@ -57,8 +57,8 @@ impl ResetHolds {
     /// # Errors
     ///
     /// Fails if the map is full or the clock cannot be read.
-    pub fn hold_early_replies(&mut self) -> Result<()> {
-        self.hold([flow::EARLY_REPLY_HOLD], Duration::from_secs(2))
+    pub fn drop_unknown_dnat_replies_briefly(&mut self) -> Result<()> {
+        self.hold([flow::EARLY_REPLY_HOLD_KEY], Duration::from_secs(2))
     }
 
     /// Removes the entries of the VIPs whose resets are no longer suppressed.

@@ -19,7 +19,10 @@ use crate::datapath::{
 /// Moves the maps to the directory of [`FULL_CAPACITY_ABI_VERSION`] once all growing maps have their
 /// largest capacity. Earlier releases know only that version, and can then take the maps over after a
 /// downgrade.
-pub(crate) fn move_full_size_maps_to_older_abi(pin_dir: &Path, capacities: &Capacities) -> Result<()> {
+pub(crate) fn move_full_size_maps_to_older_abi(
+    pin_dir: &Path,
+    capacities: &Capacities,
+) -> Result<()> {
     let target = dirs::abi_dir(pin_dir, FULL_CAPACITY_ABI_VERSION);
     let are_full = MapGroup::ALL
         .iter()

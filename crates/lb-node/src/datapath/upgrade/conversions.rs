@@ -91,7 +91,7 @@ impl Conversion {
 impl Datapath {
     /// Adds the contents of an earlier release's maps to this version's, and unpins them. Call it once
     /// all links run this version's programs, so that nothing writes those maps any more.
-    pub fn convert_maps_of_releases(&mut self) -> Result<()> {
+    pub fn convert_maps_of_earlier_releases(&mut self) -> Result<()> {
         let dir = maps_dir(&self.options.pin_dir);
         for conversion in std::mem::take(&mut self.pending_conversions.0) {
             (conversion.convert)(self, &dir)?;

@@ -3,7 +3,7 @@
 use crate::datapath::{
     Datapath,
     attach::{
-        tc::{Direction, AttachRole},
+        tc::{AttachRole, Direction},
         unpin,
     },
     error::{DatapathError, Result},

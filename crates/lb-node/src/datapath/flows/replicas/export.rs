@@ -171,7 +171,7 @@ impl ReplicaExporter {
     /// Fails if the clock or the session affinities cannot be read. The next scan then reports the
     /// changes.
     pub fn scan(&mut self, includes_handshakes: impl Fn(Addr) -> bool) -> Result<Vec<u32>> {
-        self.follow_resize();
+        self.switch_to_current_maps();
         self.now = current_tick()?;
         let mut changed = self.scan_affinities()?;
         for (chunk, exported) in self.exported_flows.iter_mut().enumerate() {
@@ -212,7 +212,7 @@ impl ReplicaExporter {
 
     /// Switches to the current BPF maps, so that those which a resize has replaced can be freed. The
     /// flows then have other indices, which the next scan reports as changes.
-    pub fn follow_resize(&mut self) {
+    pub fn switch_to_current_maps(&mut self) {
         self.maps
             .clone_from(&self.current_maps.prevent_replacement());
     }

@@ -159,7 +159,7 @@ impl ReplicaImporter {
     }
 
     /// Switches to the current BPF maps, so that those which a resize has replaced can be freed.
-    pub fn follow_resize(&mut self) {
+    pub fn switch_to_current_maps(&mut self) {
         self.maps
             .clone_from(&self.current_maps.prevent_replacement());
     }
@@ -381,7 +381,7 @@ impl ReplicaImporter {
         let service_index = self.services.frontends.get(&key)?.service_index();
         let table = self.services.slot_tables.get(&service_index)?;
         let backends = self.find_backends(replica.backend, replica.frontend.protocol);
-        let usable = backends.filter(|backend| backend.accepts_bound_clients());
+        let usable = backends.filter(|backend| backend.accepts_affinity_clients());
         let ids: Vec<BackendId> = usable.map(|backend| backend.id).collect();
         if ids.is_empty() || !table.has_affinity() {
             return None;
