@@ -224,6 +224,13 @@ pub(super) fn serialize_ip_sharing_settings(request: &AddressRequest) -> String 
     format!("{key} {pod_selector_key} {}", ports.join(","))
 }
 
+/// Returns whether a result of [`serialize_ip_sharing_settings`] has a sharing key.
+pub(super) fn has_sharing_key(settings: &str) -> bool {
+    settings
+        .split_once(' ')
+        .is_some_and(|(key, _)| !key.is_empty())
+}
+
 /// Returns the reason why two Services may not share an address, or `None` if they may.
 pub(super) fn reason_cannot_share(
     first: &AddressRequest,

@@ -13,7 +13,7 @@ use super::{
     AllocationLedger, ConflictingFrontend,
     choose::{self, AddressSelector},
     dhcp,
-    in_use::{AddressesInUse, serialize_ip_sharing_settings},
+    in_use::{AddressesInUse, has_sharing_key, serialize_ip_sharing_settings},
     prefix,
 };
 
@@ -100,6 +100,9 @@ impl<'a> AllocationRun<'a> {
                     && entry.ip_sharing_settings != serialize_ip_sharing_settings(request)
             })
         });
+        // A Service that only peers still have may be a deleted one. It must not displace those with which
+        // it has shared its addresses, so it is recorded after them.
+        let mut unknown_sharers = Vec::new();
         for (name, entry) in active {
             let Some((name, request)) = self.desired.address_requests.get_key_value(&name) else {
                 match self.allocator {
@@ -107,7 +110,10 @@ impl<'a> AllocationRun<'a> {
                         configured_on_peers,
                         ..
                     } if let Some(name) = configured_on_peers.get(&name) => {
-                        self.addresses_in_use.mark_allocated(name, &entry.addresses);
+                        match has_sharing_key(&entry.ip_sharing_settings) {
+                            false => self.addresses_in_use.mark_allocated(name, &entry.addresses),
+                            true => unknown_sharers.push((name, entry.addresses)),
+                        }
                     }
                     _ => self.release_if_this_node_allocates(
                         &name,
@@ -141,6 +147,9 @@ impl<'a> AllocationRun<'a> {
                 Ok(addresses) => self.set_addresses(name, addresses),
                 Err(reason) => self.release_if_this_node_allocates(name, &entry, reason),
             }
+        }
+        for (name, addresses) in unknown_sharers {
+            self.addresses_in_use.mark_allocated(name, &addresses);
         }
     }
 

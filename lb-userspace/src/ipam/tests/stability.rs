@@ -374,3 +374,21 @@ fn edited_service_loses_a_shared_address_when_the_edit_makes_sharing_impossible(
     let follower = edited.assign_with_allocator(&both.ledger, AddressAllocator::OtherNode("nuc01"));
     assert_eq!(follower.addresses, after.addresses);
 }
+
+#[test]
+fn a_service_keeps_a_shared_address_while_only_peers_still_have_the_other_service() {
+    let key = sharing_key_annotation("dns");
+    let first = tutorial_manifests().with_custom_service("older", &key, "");
+    let ledger = first.assign(&AllocationLedger::default()).ledger;
+    let both = first.with_custom_service("newer", &key, ", ports: [{port: 53}]");
+    let ledger = both.assign(&ledger).ledger;
+    let leader = AddressAllocator::GossipLeader {
+        configured_on_peers: &["older", "newer"].map(default_namespace_name).into(),
+        has_quorum: true,
+    };
+    let assignment = both
+        .without_object("older")
+        .assign_with_allocator(&ledger, leader);
+    assert_eq!(addresses_or_error(&assignment, "newer"), "192.168.56.11");
+    assert_eq!(assignment.changes, []);
+}
