@@ -45,6 +45,8 @@ pub(super) struct PossessionHistory {
     ticks_with_packets: u8,
     /// Whether the last known owner is another host.
     was_held_elsewhere: bool,
+    /// Whether this host has had the address while it heard no peer, and has not served clients since.
+    was_held_in_isolation: bool,
     ticks_to_wait: u8,
     latest: Observation,
 }
@@ -65,6 +67,8 @@ impl PossessionHistory {
             Some(Standing::Serving) if was_just_cut_off => Standing::Established,
             Some(standing) => standing,
         });
+        self.was_held_in_isolation =
+            current.is_held && (self.was_held_in_isolation || current.is_isolated);
         match self.standing {
             None => self.was_held_elsewhere |= current.is_claimed_elsewhere,
             Some(Standing::Unproven) => {}
@@ -98,6 +102,7 @@ impl PossessionHistory {
             self.ticks_with_packets = self.ticks_with_packets.saturating_add(1);
             if self.ticks_with_packets >= TICKS_WITH_PACKETS_TO_COUNT_AS_SERVING {
                 (self.standing, self.was_held_elsewhere) = (Some(Standing::Serving), false);
+                self.was_held_in_isolation = false;
             }
         }
         before != (self.standing, self.awaits_previous_owner())
@@ -131,12 +136,16 @@ impl PossessionHistory {
     /// Returns whether this host must leave the address to another that has it with `other_rank`.
     ///
     /// A host that has been elected among peers yields only while it is rediscovering them by gossip.
-    /// Otherwise a member whose agent hangs would keep an address that has long expired.
+    /// Otherwise a member whose agent hangs would keep an address that has long expired. Of two hosts
+    /// that meet after an outage, the first to hear the other does not rediscover, and must yield too.
     pub(super) fn yields_to(&self, other_rank: u8, does_other_claim: bool) -> bool {
         self.rank()
             .is_some_and(|rank| match self.latest.is_listening {
                 true => other_rank > rank || other_rank == rank && does_other_claim,
-                false => other_rank > rank && self.standing == Some(Standing::Unproven),
+                false => {
+                    other_rank > rank
+                        && (self.was_held_in_isolation || self.standing == Some(Standing::Unproven))
+                }
             })
     }
 }
@@ -199,6 +208,14 @@ mod tests {
         let successor = "c i hi + + + hl";
         assert_eq!(meet("h + + + hi + . . + hl", successor), [true, false]);
         assert_eq!(meet("h + + + hl", successor), [true, false]);
+    }
+
+    #[test]
+    fn an_owner_that_was_cut_off_yields_although_it_hears_the_other_host_first() {
+        let successor = "c i hi + + + hl";
+        assert_eq!(meet("h + + + hi + . . + h", successor), [true, false]);
+        // Its cable was pulled, and its port of the switch has forwarded late.
+        assert_eq!(meet("h + + + di l i hi . . . h", successor), [true, false]);
     }
 
     #[test]
