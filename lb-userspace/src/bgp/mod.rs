@@ -17,13 +17,14 @@ mod tcp_md5;
 mod transport;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use ipnet::IpNet;
+use lb_common::Family;
 use lb_model::{BgpPeerConfig, RouteAttributes};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
@@ -116,6 +117,9 @@ struct SessionState {
     established: bool,
     changed_at: Instant,
     advertised_routes: usize,
+    /// The families whose routes the session cannot carry, because the peer has not negotiated them or this
+    /// node has no next hop for them.
+    omitted_families: BTreeSet<Family>,
     last_error: Option<String>,
     message_counts: MessageCounts,
     /// The status of the BFD session. `None` until the addresses for one are known.
@@ -200,6 +204,14 @@ impl Speaker {
         status.collect()
     }
 
+    /// Returns whether the session with `peer_name` is established, and leaves out the routes of `family`.
+    pub fn omits_family(&self, peer_name: &str, family: Family) -> bool {
+        self.sessions.get(peer_name).is_some_and(|session| {
+            let state = lock_state(&session.state);
+            state.established && state.omitted_families.contains(&family)
+        })
+    }
+
     /// Shuts down all sessions. Peers with graceful restart get no NOTIFICATION, so they keep the
     /// routes.
     pub async fn stop_sessions(&mut self) {
@@ -224,6 +236,7 @@ impl SessionTask {
             established: false,
             changed_at: Instant::now(),
             advertised_routes: 0,
+            omitted_families: BTreeSet::new(),
             last_error: None,
             message_counts: MessageCounts::default(),
             bfd_status: None,

@@ -10,6 +10,7 @@ use std::{
 
 use anyhow::{anyhow, ensure};
 use ipnet::IpNet;
+use lb_common::Family;
 use lb_model::{BgpPeerConfig, PeerAsn, RouteAttributes};
 use netgauze_bgp_pkt::BgpMessage;
 use tokio::{
@@ -309,6 +310,9 @@ impl PeerTask<'_> {
         let params =
             negotiate_session_params(self.peer, open, connection.local_ip, &routes_to_advertise);
         let mut desired = routes_to_advertise.routes;
+        let omitted = desired.keys().filter(|net| params.next_hop(net).is_none());
+        lock_state(self.state).omitted_families =
+            omitted.map(|net| Family::of(net.addr())).collect();
         desired.retain(|net, attributes| {
             let fits = message::fits_into_update(attributes);
             if !fits {

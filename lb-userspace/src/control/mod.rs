@@ -274,7 +274,7 @@ pub struct Problem {
 pub enum ProblemKind {
     /// A service has no backend that accepts new flows.
     NoBackend,
-    /// No node answers ARP and NDP requests for a VIP.
+    /// No node answers ARP and NDP requests for a VIP, or no BGP session can carry its route.
     #[serde(rename = "unanswered")]
     VipUnanswered,
     /// A BGP session is down, and this node advertises the affected routes to no other peer.

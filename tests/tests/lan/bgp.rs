@@ -453,3 +453,21 @@ fn gobgp_learns_the_vips_defined_in_a_configuration_file() {
     // This is only a warning, because clients still arrive through the first router.
     assert_eq!(status()["troubles"], serde_json::json!([]));
 }
+
+#[test]
+fn a_vip_is_reported_while_the_router_does_not_accept_its_family() {
+    let (scene, _) = start_with_bgp_service(build_dual_stack_lab(), "ferry");
+    let config = BIRD_CONFIG.replace("  ipv6 { import all; export none; };\n", "");
+    let router = Bird::start(&scene.lab, &config);
+    add_ipv6_service(&scene);
+    wait_until("the IPv6 address is reported", || {
+        let troubles = scene.status()["troubles"].to_string();
+        troubles.contains("fd00:99:: is not advertised") && !troubles.contains("10.99.7.0")
+    });
+    drop(router);
+    let router = Bird::start(&scene.lab, BIRD_CONFIG);
+    wait_until("the route arrives, and the report ends", || {
+        learned_routes(&router).contains("fd00:99::")
+            && scene.agent.run_cli(&["status", "--check"]).is_ok()
+    });
+}

@@ -63,6 +63,11 @@ impl AgentState {
             .chain(self.dhcp_leases.renewal_warnings());
         let outages = self.bgp.session_outages().map(|outage| outage.message);
         let outages = outages.chain(self.bgp.bfd_warnings());
+        let outages = outages.chain(
+            self.bgp
+                .list_vips_without_route()
+                .map(|(_, message)| message),
+        );
         let shortages = self.applied.describe_shortages().into_iter();
         let failures = failures.chain(shortages.map(|(_, _, message)| message));
         failures.chain(other_warnings).chain(outages).collect()
@@ -170,7 +175,12 @@ impl AgentState {
         let conflicts = self.list_address_conflicts();
         let conflicts =
             conflicts.filter_map(|(ip, message, node)| node.is_none().then_some((ip, message)));
-        let unanswered = ownerless.chain(conflicts).chain(probe_failures);
+        let unrouted = self.bgp.list_vips_without_route();
+        let unrouted = unrouted.filter(|(ip, _)| !self.bgp.is_on_link(*ip));
+        let unanswered = ownerless
+            .chain(conflicts)
+            .chain(probe_failures)
+            .chain(unrouted);
         let unanswered = unanswered.filter(|(ip, _)| {
             self.eligibility.floating_candidacies.contains_key(ip)
                 || self.vip_has_usable_backend(*ip)

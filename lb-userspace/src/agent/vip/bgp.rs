@@ -8,7 +8,7 @@ use std::{
 
 use ipnet::IpNet;
 use kube_core::{Selector, SelectorExt};
-use lb_common::hash::bytes_hash;
+use lb_common::{Family, hash::bytes_hash};
 use lb_model::{DesiredState, Labels, RouteAttributes, ServiceName};
 use lb_node::net::NetworkSnapshot;
 
@@ -198,6 +198,31 @@ impl BgpAdvertiser {
                 peer_name: session.name,
             }
         })
+    }
+
+    /// Returns each VIP whose family all of its sessions leave out, with a message.
+    pub(crate) fn list_vips_without_route(&self) -> impl Iterator<Item = (IpAddr, String)> {
+        let unrouted = self.advertised_vips.iter().filter(|(ip, peers)| {
+            let family = Family::of(**ip);
+            peers
+                .iter()
+                .all(|peer| self.speaker.omits_family(peer, family))
+        });
+        unrouted.map(|(&ip, _)| {
+            let family = Family::of(ip).name();
+            let message = format!(
+                "{ip} is not advertised, because no BGP session carries {family} routes; enable that family on \
+                 the router and with dualStackAddressFamily, and give this node a global {family} address"
+            );
+            (ip, message)
+        })
+    }
+
+    /// Returns whether `ip` is in one of this node's subnets, where clients need no route to it.
+    pub(crate) fn is_on_link(&self, ip: IpAddr) -> bool {
+        self.host_networks
+            .iter()
+            .any(|network| network.contains(&ip))
     }
 
     /// Returns a warning for each established BGP session whose BFD session has been down for at
