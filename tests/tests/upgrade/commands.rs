@@ -189,6 +189,10 @@ fn parse_flags(help: &str) -> BTreeMap<String, BTreeSet<String>> {
         }
     }
     let parse = |block: &Vec<&str>| {
+        // An item of a list in the prose may mention a flag.
+        if block[0].starts_with("- ") {
+            return None;
+        }
         let mut names = block[0].split([' ', ',', '[', '=']);
         let flag = names.clone().find(|name| name.starts_with("--"))?;
         let mut properties = BTreeSet::new();
