@@ -39,8 +39,10 @@ fn each_command_has_a_manual_page_with_its_options_and_examples() {
     );
     let agent = page("naru-agent.8").replace("\\-", "-");
     assert!(agent.contains("--gossip-key"), "{agent}");
+    // `-h` hides this option.
+    assert!(agent.contains("The agent generates the key"), "{agent}");
     assert!(
-        agent.contains("\n  naru agent --manifests /etc/naru/manifests"),
+        agent.contains("\n  naru agent --config /etc/naru/naru.yaml"),
         "{agent}"
     );
 }

@@ -8,7 +8,10 @@ use clap_mangen::Man;
 
 /// Writes a manual page for `naru` and for each visible subcommand into `dir`.
 pub(super) fn write_man_pages(dir: &Path) -> anyhow::Result<ExitCode> {
-    let mut naru = super::Cli::command().disable_help_subcommand(true);
+    let naru = super::Cli::command().disable_help_subcommand(true);
+    // clap_mangen leaves out the description of an option that `-h` hides.
+    let mut naru =
+        naru.mut_subcommands(|command| command.mut_args(|arg| arg.hide_short_help(false)));
     naru.build();
     let commands = naru
         .get_subcommands()
