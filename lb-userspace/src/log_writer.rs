@@ -17,14 +17,15 @@ use std::{
 const MAX_QUEUED_BYTES: usize = 4 << 20;
 /// Maximum time that the end of the process waits for the last lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time between attempts to report lost lines.
+/// Time between attempts to write the notice that says how many log lines were lost.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 static QUEUED_BYTES: AtomicUsize = AtomicUsize::new(0);
 /// The number of lines lost since the last line that was written.
 static LOST_LINES: AtomicU64 = AtomicU64::new(0);
 
-/// The sending end of the queue. Each write is one line.
+/// A writer that queues log lines for the thread that writes them to standard error. Each `write` call is
+/// one line, which is dropped if the queue is full.
 #[derive(Clone)]
 pub(crate) struct LogWriter(Sender<Vec<u8>>);
 
@@ -78,7 +79,7 @@ impl Write for LogWriter {
     }
 }
 
-/// Waits briefly until the thread has written all lines.
+/// Waits until the log thread has written all queued lines, but no longer than `FLUSH_TIMEOUT`.
 pub(crate) fn flush_log() {
     let deadline = Instant::now() + FLUSH_TIMEOUT;
     while QUEUED_BYTES.load(Relaxed) > 0 && Instant::now() < deadline {

@@ -204,7 +204,8 @@ impl Speaker {
         status.collect()
     }
 
-    /// Returns whether the session with `peer_name` is established, and leaves out the routes of `family`.
+    /// Returns whether the session with `peer_name` is established but cannot advertise its routes of
+    /// `family`, because the peer has not negotiated that family or this node has no next hop for it.
     pub fn omits_family(&self, peer_name: &str, family: Family) -> bool {
         self.sessions.get(peer_name).is_some_and(|session| {
             let state = lock_state(&session.state);

@@ -203,7 +203,8 @@ fn split_length_prefixed<const N: usize>(bytes: &[u8]) -> Option<(&[u8], &[u8])>
     rest.split_at_checked(octets.fold(0, |sum, octet| sum << 8 | usize::from(*octet)))
 }
 
-/// Splits a list of type, length (`N` octets) and value. Returns `None` if an entry is truncated.
+/// Splits `bytes` into TLV entries, each with a one-octet type and an `N`-octet length. Returns the types
+/// and values, or `None` if an entry is truncated.
 fn split_tlvs<const N: usize>(mut bytes: &[u8]) -> Option<Vec<(u8, &[u8])>> {
     let mut entries = Vec::new();
     while let Some((entry_type, rest)) = bytes.split_first() {

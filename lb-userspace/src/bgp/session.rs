@@ -46,7 +46,7 @@ struct PeerTask<'a> {
     mac_advertiser: Option<MacAdvertiser>,
     /// The peer's address and this node's source address in the last connection attempt. The source
     /// address is `None` if there was no route to the peer.
-    last_endpoints: Option<(SocketAddr, Option<IpAddr>)>,
+    last_peer_and_source_address: Option<(SocketAddr, Option<IpAddr>)>,
 }
 
 /// The routes that the peer has received on the current connection.
@@ -101,7 +101,7 @@ pub(super) async fn run_with_reconnect(
         bfd_monitor,
         bfd_session: None,
         mac_advertiser: None,
-        last_endpoints: None,
+        last_peer_and_source_address: None,
     };
     loop {
         let connection = tokio::select! {
@@ -162,13 +162,13 @@ impl PeerTask<'_> {
             self.mac_advertiser = mac_advertiser;
         }
         let source = transport::select_source_address(peer, address);
-        self.last_endpoints = Some((address, source));
+        self.last_peer_and_source_address = Some((address, source));
         if let Some(source) = source {
             self.start_bfd_session(address.ip(), source)?;
         }
         let connection = tokio::select! {
             connection = Connection::connect_to_peer(peer, address) => connection?,
-            source = wait_for_new_source_address(peer, self.last_endpoints) => {
+            source = wait_for_new_source_address(peer, self.last_peer_and_source_address) => {
                 return Err(anyhow!("this node's address changed to {source}"));
             }
         };
@@ -188,7 +188,7 @@ impl PeerTask<'_> {
         };
         tokio::select! {
             () = sleep(self.peer.connect_retry) => {}
-            _ = wait_for_new_source_address(self.peer, self.last_endpoints) => {}
+            _ = wait_for_new_source_address(self.peer, self.last_peer_and_source_address) => {}
             () = bfd_recovery => {}
         }
     }

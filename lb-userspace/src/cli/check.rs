@@ -70,7 +70,7 @@ impl CheckReport {
                 rejected.problems.iter().map(ToString::to_string).collect(),
             ),
         };
-        problems.extend(self.list_problems_of_loaded_source());
+        problems.extend(self.list_invalid_entries_and_limit_errors());
         serde_json::json!({
             "valid": self.is_valid(),
             "services": services,
@@ -83,7 +83,7 @@ impl CheckReport {
 
     /// Returns the errors that do not stop the agent from loading the source: configuration entries
     /// that cannot work, and Services that exceed a limit.
-    fn list_problems_of_loaded_source(&self) -> impl Iterator<Item = String> {
+    fn list_invalid_entries_and_limit_errors(&self) -> impl Iterator<Item = String> {
         let warnings = self.load_result.iter().flat_map(|loaded| &loaded.warnings);
         let mistakes = warnings.filter(|warning| warning.is_mistake);
         let refusals = self.admission.list_refusals().map(|(_, message)| message);
@@ -118,7 +118,7 @@ impl CheckReport {
 
     /// Checks whether the agent would accept the checked configuration without errors.
     pub(crate) fn is_valid(&self) -> bool {
-        self.load_result.is_ok() && self.list_problems_of_loaded_source().next().is_none()
+        self.load_result.is_ok() && self.list_invalid_entries_and_limit_errors().next().is_none()
     }
 }
 
@@ -129,7 +129,7 @@ impl fmt::Display for CheckReport {
                 for note in self.notes(loaded) {
                     write_escaped_line(f, &format!("note: {note}"))?;
                 }
-                let problems: Vec<String> = self.list_problems_of_loaded_source().collect();
+                let problems: Vec<String> = self.list_invalid_entries_and_limit_errors().collect();
                 for message in &problems {
                     write_escaped_line(f, &format!("problem: {message}"))?;
                 }

@@ -8,7 +8,8 @@ use lb_model::{
     GroupAddress, HealthCheck, HealthProbe, PeerAsn, Service, SnatSourceKind, TrafficPolicy,
 };
 
-/// Describes a service's mode, affinity and backends, and the other settings that it has.
+/// Returns the lines that `naru check` prints for a service: its forwarding mode, session affinity, any
+/// optional settings, and its backends.
 pub(super) fn describe_service(service: &Service) -> Vec<String> {
     let mut lines = vec![format!("mode: {}", describe_mode(service))];
     lines.extend(service.snat_source.map(|source| match source {

@@ -1,4 +1,4 @@
-//! `naru test-connection`, which the chart's test runs. Its pod is the only backend of a Service, and
+//! `naru test-connection`, which `helm test` runs in a pod. That pod is the only backend of a Service, and
 //! connects to itself through each load balancer address of that Service.
 
 use std::{
@@ -20,7 +20,8 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// The time for the address to be assigned, and for the agents to learn of the pod.
+/// The total time for which the connection test is retried. The Service must first get its address, and the
+/// agents must learn of the test pod.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

@@ -53,8 +53,8 @@ fn format_path(path: &Path) -> String {
     escape_control_characters(&path.to_string_lossy()).to_string()
 }
 
-/// Removes the floating addresses that a stopped agent has left on the interfaces. They would otherwise
-/// stay until their lifetimes end.
+/// Removes the floating addresses that a stopped agent has left on the interfaces. The kernel would
+/// otherwise keep each address until its valid lifetime (`valid_lft`) expires.
 fn remove_floating_addresses() -> anyhow::Result<()> {
     let installed = lb_node::net::FloatingAddress::list_installed();
     for floating in installed.context("listing floating addresses")? {

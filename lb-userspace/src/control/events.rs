@@ -55,7 +55,8 @@ pub struct MaintenanceStatus {
     /// Whether the node is in maintenance.
     #[serde(rename = "maintenance")]
     pub is_on: bool,
-    /// The addresses that are still moving: their newly elected owner does not announce them yet.
+    /// The VIPs whose handover to another owner is incomplete: the newly elected node does not announce
+    /// them yet.
     #[serde(rename = "moving")]
     pub moving_addresses: Vec<IpAddr>,
     /// A warning that the maintenance setting would be lost at an agent restart, with the reason.

@@ -243,7 +243,7 @@ pub struct FlowTableStatus {
 /// The usage of the SNAT ports of one source address towards one backend.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SnatPortUsage {
-    /// The SNAT address.
+    /// The source address that SNAT gives to the flows towards the backend.
     pub source: IpAddr,
     /// The address and port of the backend.
     pub backend: SocketAddr,
@@ -282,12 +282,12 @@ pub enum ProblemKind {
     BgpSessionDown,
     /// A Service exceeds a limit, or the maps have no room for it.
     OverLimit,
-    /// Packets on an interface do not reach Naru's TC programs, and the agent's attempts to repair the
-    /// attachment have not helped.
+    /// Packets on an interface do not reach Naru's TC programs, and the agent's attempts to reattach the
+    /// programs have not helped.
     HookLost,
     /// Clients' new connections or UDP flows to a backend are refused or not answered.
     ClientsFail,
-    /// An interface to clients has a carrier, but receives nothing.
+    /// An interface that leads to clients has a carrier, but receives no packets.
     LinkSilent,
 }
 
@@ -318,8 +318,8 @@ pub struct DrainResult {
     /// backend.
     #[serde(default)]
     pub clients_with_affinity: usize,
-    /// Whether the connection counts may be too low. A connection to a Maglev service is counted
-    /// only once it sends its next packet.
+    /// Whether the connection counts may be too low. A connection to a Maglev service may have no flow
+    /// entry, and is then counted only once it sends a packet after the backend was drained.
     #[serde(default)]
     #[serde(rename = "uncounted")]
     pub connection_counts_incomplete: bool,
@@ -426,9 +426,9 @@ pub struct Service {
     /// A dual-stack service is listed twice. So is a service that uses different backend lookup
     /// tables for local sockets and for incoming packets.
     pub frontends: Vec<String>,
-    /// The frontends for which this entry's backends apply only to connections from the node and
-    /// its pods. These are cluster IPs, and frontends whose incoming packets use another backend
-    /// lookup table.
+    /// The frontends through which only clients on this node (its processes and pods) reach the backends
+    /// listed for this service. These are cluster IPs, and frontends for which external clients use another
+    /// backend lookup table.
     #[serde(default)]
     #[serde(rename = "internal")]
     pub in_cluster_frontends: Vec<String>,

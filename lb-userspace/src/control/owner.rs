@@ -66,7 +66,7 @@ pub struct ElectionCandidateStatus {
 pub struct FloatingAddressStatus {
     /// The floating address.
     pub address: IpAddr,
-    /// The node that has the address, if any.
+    /// The node that currently has the floating address configured on an interface, if any.
     pub owner: Option<String>,
     /// This node's priority in the election of the floating address's owner.
     pub priority: u32,
@@ -143,7 +143,8 @@ pub struct MemberStatus {
 // === impl GossipStatus ===
 
 impl GossipStatus {
-    /// Returns the nodes that are not live members, each with its state.
+    /// Returns the name and state of each known node that is not a live gossip member. The state is
+    /// `unreachable`, `lost`, `stopped` or `never heard`.
     pub fn list_absent_nodes(&self) -> impl Iterator<Item = (&String, &str)> {
         let lost =
             self.lost_members
@@ -156,7 +157,7 @@ impl GossipStatus {
             .chain(self.unheard_nodes.iter().map(|name| (name, "never heard")))
     }
 
-    /// Returns all nodes, each with its state.
+    /// Returns the name and gossip state, such as `ready` or `lost`, of every known node, live or not.
     pub fn list_node_states(&self) -> impl Iterator<Item = (&String, &str)> {
         let members = self
             .members

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::k8s::{
     errors::{is_forbidden_or_not_found, is_not_found},
-    status::{self, UNUSABLE_KEY},
+    status::{self, UNUSABLE_ADDRESSES_KEY},
 };
 
 /// The interval at which the agents' reports are polled, and the timeout of each poll. Reconciles
@@ -54,7 +54,7 @@ impl AgentReportPoller {
             return;
         }
         self.last_poll = Some(Instant::now());
-        let with_label = ListParams::default().labels(UNUSABLE_KEY);
+        let with_label = ListParams::default().labels(UNUSABLE_ADDRESSES_KEY);
         let Ok(listed) = timeout(POLL_INTERVAL, self.api.list(&with_label)).await else {
             return;
         };

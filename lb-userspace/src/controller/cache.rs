@@ -1,4 +1,5 @@
-//! Caches the last assignment, so that changes to endpoints alone do not cause a full reconcile.
+//! Caches the last assignment of pool addresses to Services, so that changes to endpoints alone do not
+//! cause a full reconcile.
 
 use lb_source::cluster::ClusterSnapshot;
 

@@ -43,16 +43,17 @@ pub(super) struct PoolStatusWriteRateLimiter(BTreeMap<LoadBalancerName, (Value, 
 struct ServiceStatusHistory {
     /// The Service, with its UID and its latest resource version.
     service: ObjectReference,
-    /// The addresses in the Service's status at that resource version.
+    /// The load balancer addresses in the Service's status, as of the resource version in `service`.
     addresses: BTreeSet<IpAddr>,
     last_write: Option<LastStatusWrite>,
-    /// The number of consecutive writes that another controller has reverted.
+    /// The number of consecutive patches of the Service's status that another controller has reverted.
     consecutive_reverted_writes: u32,
 }
 
 struct LastStatusWrite {
     written_at: Instant,
-    /// The resource version that the write replaced. The watch may still deliver that version.
+    /// The Service's resource version just before this controller patched its status. The watch may still
+    /// deliver that outdated version.
     replaced_resource_version: Option<String>,
     addresses: BTreeSet<IpAddr>,
     reverted: bool,
@@ -107,7 +108,8 @@ impl ForeignStatusWriteTracker {
         writes.len() < planned
     }
 
-    /// Records the writes that the API server has accepted.
+    /// Records the Service status patches that the API server has accepted, so that a later revert by
+    /// another controller can be detected.
     pub(super) fn record_writes(&mut self, writes: &[StatusWrite], now: Instant) {
         for write in writes {
             if let Some(history) = self.0.get_mut(&write.namespaced_name()) {
@@ -123,7 +125,8 @@ impl ForeignStatusWriteTracker {
 }
 
 impl PoolStatusWriteRateLimiter {
-    /// Removes the pool status writes that repeat a recent write, and records the remaining ones.
+    /// Removes from `writes` each IPAddressPool status patch that is identical to one sent within the last
+    /// minute. Records the time of the remaining patches.
     pub(super) fn postpone_repeated_writes<'a>(
         &mut self,
         pools: impl Iterator<Item = &'a IpAddressPool>,

@@ -171,8 +171,8 @@ struct LeaderState {
     /// The validation messages that have already been logged.
     logged_validation_messages: Vec<String>,
     write_failures: Vec<String>,
-    /// The cached result of the last reconcile. `None` if some of its writes failed or were
-    /// postponed.
+    /// The address assignment of the last reconcile. `None` if some of that reconcile's writes to the API
+    /// server failed or were postponed.
     cached_assignment: Option<CachedAssignment>,
     metrics: ControllerMetrics,
 }

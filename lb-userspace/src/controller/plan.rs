@@ -50,7 +50,7 @@ impl StatusWrite {
         LoadBalancerName(format!("{}/{}", self.namespace, self.name))
     }
 
-    /// Returns the addresses that the write puts into a Service's status.
+    /// Returns the addresses that this patch puts into a Service's `status.loadBalancer.ingress`.
     pub(super) fn addresses(&self) -> BTreeSet<IpAddr> {
         let ingress = self.patch["status"]["loadBalancer"]["ingress"].as_array();
         let entries = ingress.into_iter().flatten();

@@ -28,7 +28,7 @@ use crate::descriptors;
 const MAX_CONCURRENT_CHECKS: usize = 1024;
 /// Maximum number of concurrent HTTPS and command checks. They have a separate limit, because a TLS
 /// handshake or a new process takes far more CPU time than a TCP connection.
-const MAX_CONCURRENT_COSTLY_CHECKS: usize = 128;
+const MAX_CONCURRENT_HTTPS_AND_COMMAND_CHECKS: usize = 128;
 /// Minimum time for which a health check counts against the limit of concurrent checks. It bounds the
 /// rate of checks, and so their CPU time. It equals the shortest interval that a check may have, so it
 /// delays no check by itself.
@@ -36,7 +36,8 @@ const MIN_SLOT_HOLD_TIME: Duration = Duration::from_millis(100);
 /// Maximum delay before an endpoint's first check. It is short because a new endpoint counts as
 /// healthy until that check.
 const MAX_INITIAL_DELAY: Duration = Duration::from_millis(500);
-/// Maximum time for which dropping the checker waits until its commands are killed.
+/// Maximum time for which dropping the `HealthChecker` blocks until the processes of running command checks
+/// are killed.
 const MAX_ABORT_WAIT: Duration = Duration::from_millis(500);
 /// Capacity of the channel that carries check results to the agent.
 const RESULT_QUEUE_CAPACITY: usize = 1024;
@@ -62,7 +63,8 @@ pub struct CheckResult {
 }
 
 impl CheckResult {
-    /// Returns the endpoint and whether it has passed, or `None` if this host could not run the check.
+    /// Returns the endpoint and whether it has passed the health check, or `None` if this host could not
+    /// run the check, for example for lack of file descriptors.
     pub(crate) fn classify_as_pass_or_fail(&self) -> Option<(EndpointKey, bool)> {
         let has_run = !matches!(self.outcome, Err(CheckError::Host(_)));
         has_run.then(|| (self.endpoint_key.clone(), self.outcome.is_ok()))
@@ -81,7 +83,7 @@ impl HealthChecker {
         let (result_sender, results) = mpsc::channel(RESULT_QUEUE_CAPACITY);
         let descriptors = descriptors::max_descriptors_per_subsystem();
         // A command holds two descriptors: its pipe and its pidfd.
-        let costly_slots = (descriptors / 8).clamp(1, MAX_CONCURRENT_COSTLY_CHECKS);
+        let costly_slots = (descriptors / 8).clamp(1, MAX_CONCURRENT_HTTPS_AND_COMMAND_CHECKS);
         let slots = descriptors
             .saturating_sub(2 * costly_slots)
             .clamp(1, MAX_CONCURRENT_CHECKS);

@@ -1,4 +1,4 @@
-//! Runs the program of a command check, and leaves no process of it behind.
+//! Runs the external program of a command health check. Afterwards, kills and reaps its process group.
 
 use std::{
     fs::File,

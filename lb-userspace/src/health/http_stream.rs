@@ -16,8 +16,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// by then decides the check, so the reset counts as the end of the stream.
 pub(super) struct EarlyResponseStream<S> {
     stream: S,
-    has_written: bool,
-    has_received: bool,
+    has_started_request: bool,
+    has_received_response_bytes: bool,
     waiting_reader: Option<Waker>,
 }
 
@@ -25,8 +25,8 @@ impl<S> EarlyResponseStream<S> {
     pub(super) fn new(stream: S) -> Self {
         Self {
             stream,
-            has_written: false,
-            has_received: false,
+            has_started_request: false,
+            has_received_response_bytes: false,
             waiting_reader: None,
         }
     }
@@ -59,14 +59,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if !self.has_written {
+        if !self.has_started_request {
             self.waiting_reader = Some(context.waker().clone());
             return Poll::Pending;
         }
         let filled = buffer.filled().len();
         let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
-        self.has_received |= buffer.filled().len() > filled;
-        Poll::Ready(match self.has_received {
+        self.has_received_response_bytes |= buffer.filled().len() > filled;
+        Poll::Ready(match self.has_received_response_bytes {
             true => ignore_close_by_server(result, ()),
             false => result,
         })
@@ -79,7 +79,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.has_written = true;
+        self.has_started_request = true;
         if let Some(reader) = self.waiting_reader.take() {
             reader.wake();
         }

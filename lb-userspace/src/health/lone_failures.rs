@@ -20,17 +20,19 @@ pub(crate) struct LoneFailures {
     by_service: BTreeMap<ServiceName, ServiceResults>,
 }
 
-/// The recent results of one service's backends. Results are numbered in the order of their arrival.
+/// The recent health check results of one service's backends. Each result gets a sequence number, in the
+/// order of arrival.
 #[derive(Default)]
 struct ServiceResults {
-    last_number: u64,
+    last_result_sequence_number: u64,
     /// The backends whose latest check has passed.
     passing: BTreeMap<SocketAddr, ConsecutivePasses>,
-    /// The backends whose latest check has failed. Each has the sequence numbers of its last `fall`
-    /// failed results, preceded by that of its result before them. A check starts after the previous
-    /// one has ended, so all these failed checks ran after the first listed result had arrived.
+    /// The backends whose latest health check has failed. Each has the sequence numbers of its last `fall`
+    /// + 1 results, where `fall` is the number of failures that make a backend unhealthy. The first number
+    /// marks when the last `fall` checks began, because a check starts only after the previous one has
+    /// ended.
     failing: BTreeMap<SocketAddr, VecDeque<u64>>,
-    failing_alone: BTreeSet<SocketAddr>,
+    unhealthy_while_others_pass: BTreeSet<SocketAddr>,
 }
 
 /// An unbroken series of passed checks of one backend, as the sequence numbers of its first and last
@@ -57,7 +59,7 @@ impl LoneFailures {
         };
         let fall = service.health_check.as_ref().map_or(0, |check| check.fall) as usize;
         let results = self.by_service.entry(name.clone()).or_default();
-        results.last_number += 1;
+        results.last_result_sequence_number += 1;
         if !passed {
             results.record_failure(*address, fall);
             return false;
@@ -76,7 +78,7 @@ impl LoneFailures {
             results.passing.retain(|address, _| exists(address));
             results.failing.retain(|address, _| exists(address));
             results
-                .failing_alone
+                .unhealthy_while_others_pass
                 .retain(|address| is_unhealthy(service, address));
             service.closes_connections_when_unhealthy()
         });
@@ -85,18 +87,18 @@ impl LoneFailures {
     /// Returns the backends of the service `name` that became unhealthy while another one kept passing
     /// its checks, or `None` if there are none.
     pub(crate) fn find_backends(&self, name: &ServiceName) -> Option<&BTreeSet<SocketAddr>> {
-        Some(&self.by_service.get(name)?.failing_alone).filter(|backends| !backends.is_empty())
+        Some(&self.by_service.get(name)?.unhealthy_while_others_pass).filter(|backends| !backends.is_empty())
     }
 }
 
 impl ServiceResults {
     fn record_failure(&mut self, address: SocketAddr, fall: usize) {
-        if self.failing_alone.contains(&address) {
+        if self.unhealthy_while_others_pass.contains(&address) {
             return;
         }
         let numbers = self.failing.entry(address).or_default();
         numbers.extend(self.passing.remove(&address).map(|run| run.last));
-        numbers.push_back(self.last_number);
+        numbers.push_back(self.last_result_sequence_number);
         numbers.drain(..numbers.len().saturating_sub(fall + 1));
     }
 
@@ -105,8 +107,8 @@ impl ServiceResults {
     /// failed checks.
     fn record_pass(&mut self, address: SocketAddr, service: &Service, fall: usize) -> bool {
         self.failing.remove(&address);
-        self.failing_alone.remove(&address);
-        let (first, last) = (self.last_number, self.last_number);
+        self.unhealthy_while_others_pass.remove(&address);
+        let (first, last) = (self.last_result_sequence_number, self.last_result_sequence_number);
         let run = self
             .passing
             .entry(address)
@@ -120,15 +122,15 @@ impl ServiceResults {
         {
             return false;
         }
-        let known = self.failing_alone.len();
+        let known = self.unhealthy_while_others_pass.len();
         let found = self.failing.extract_if(.., |other, numbers| {
             numbers.len() > fall
                 && numbers.front().is_some_and(|before| run.first < *before)
                 && other.is_ipv4() == address.is_ipv4()
                 && is_unhealthy(service, other)
         });
-        self.failing_alone.extend(found.map(|(other, _)| other));
-        self.failing_alone.len() > known
+        self.unhealthy_while_others_pass.extend(found.map(|(other, _)| other));
+        self.unhealthy_while_others_pass.len() > known
     }
 }
 

@@ -10,8 +10,9 @@ use tokio::{
 
 use super::{command, dns, error::CheckError, http, tls};
 
-/// Maximum lateness of a check's timeout timer for which the backend is still blamed. A later timer
-/// shows that the agent did not run, so the backend may not have had its full time to answer.
+/// Maximum delay with which a health check's timeout may fire and still count as a failure of the backend.
+/// A longer delay shows that the agent did not run, so the backend may not have had its full time to
+/// answer.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(250);
 
 /// Checks an endpoint once. Dropping the future closes the connection or kills the command.

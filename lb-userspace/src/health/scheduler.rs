@@ -50,7 +50,7 @@ struct Queues {
 trait SlotUser: Default {
     /// Returns the number of health checks that this namespace or Service is running.
     fn running(&self) -> usize;
-    /// Returns the ticket of the waiting health check that should start next, if any.
+    /// Returns the sequence number of the waiting health check that should start next, if any.
     fn next_ticket(&self) -> Option<Ticket>;
 }
 
@@ -130,15 +130,15 @@ impl SlotRequest<'_> {
     /// the check, drops its future, and starts it again at the next grant.
     pub(super) async fn run_when_granted<F: Future>(&self, check: impl Fn() -> F) -> F::Output {
         loop {
-            self.wait_until_has_slot_is(true).await;
+            self.wait_until_grant_state_is(true).await;
             tokio::select! {
                 output = check() => return output,
-                () = self.wait_until_has_slot_is(false) => {}
+                () = self.wait_until_grant_state_is(false) => {}
             }
         }
     }
 
-    async fn wait_until_has_slot_is(&self, expected: bool) {
+    async fn wait_until_grant_state_is(&self, expected: bool) {
         let mut has_slot = self.has_slot.subscribe();
         // The channel cannot close, because `self` holds a sender.
         let _ = has_slot.wait_for(|has_slot| *has_slot == expected).await;

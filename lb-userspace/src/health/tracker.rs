@@ -36,7 +36,8 @@ pub struct EndpointHealth {
     /// Whether the endpoint gets new flows. An endpoint counts as healthy until its first check
     /// fails.
     pub healthy: bool,
-    /// Whether the endpoint has a recent result. Without one, the next result applies at once.
+    /// Whether the endpoint has a recent health check result. If not, the next result sets its state at
+    /// once, regardless of the `rise` and `fall` thresholds.
     pub has_been_checked: bool,
     /// The time at which the endpoint entered its current state.
     pub changed_at: Instant,

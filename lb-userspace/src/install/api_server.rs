@@ -16,7 +16,7 @@ const GOSSIP_PORT: u16 = 7949;
 /// mounted, because a mount of one file would miss a renewal that replaces the file.
 const CERT_MOUNT: &str = "/etc/naru/pki";
 
-/// A program that sets up clusters.
+/// The Kubernetes distribution, kubeadm or k3s, for which the manifest is rendered.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub(crate) enum Distribution {
     /// Print a static pod, for /etc/kubernetes/manifests on each control-plane node
@@ -54,7 +54,8 @@ impl Distribution {
         }
     }
 
-    /// Returns the TLS fields of the health check, each with the name of its file.
+    /// Returns the TLS settings of the API server's health check, as pairs of configuration key and the
+    /// name of a certificate or key file in the cluster's certificate directory.
     fn health_check_files(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::Kubeadm => &[("ca_file", "ca.crt")],

@@ -1,4 +1,5 @@
-//! The steps of installation and removal that fixed manifests cannot express.
+//! The steps of installing and uninstalling Naru in Kubernetes that static manifests cannot express, such
+//! as generating the gossip key and installing the CRDs.
 
 pub(crate) mod api_server;
 pub(crate) mod crds;

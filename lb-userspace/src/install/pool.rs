@@ -23,7 +23,7 @@ const WARNING_DELAY: Duration = Duration::from_secs(20);
 
 /// Creates or updates an IPAddressPool with `addresses`, and an L2Advertisement for it. Retries until
 /// both have succeeded. The default namespace is that of the client.
-pub(crate) async fn apply_pool(
+pub(crate) async fn create_or_update_address_pool(
     cluster: KubeSource,
     namespace: Option<String>,
     addresses: &[String],

@@ -6,8 +6,8 @@ use lb_model::LoadBalancerName;
 
 use super::{AllocationEntry, AllocationLedger};
 
-/// The ledger entries that one member gossips, as JSON by Service name. Released entries are
-/// included, so that releases reach every node and all ledgers converge.
+/// The records of address allocations that one member gossips, as JSON by Service name. Released
+/// allocations are included, so that releases reach every node and all nodes converge.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GossipedAllocations {
     /// The address allocations, as JSON by Service name, of the Services that are in this member's
@@ -27,7 +27,8 @@ pub struct PeerAllocations {
     services_configured_on_peers: BTreeSet<LoadBalancerName>,
 }
 
-/// A gossiped ledger entry could not be parsed. The member's other entries are still used.
+/// The error for a gossiped address allocation that cannot be parsed. The member's other allocations are
+/// still used.
 #[derive(Debug, thiserror::Error)]
 #[error("the addresses of {name} that node {node} reports cannot be read: {source}")]
 pub struct InvalidGossipEntry {

@@ -20,7 +20,8 @@ pub(super) struct AddressesInUse<'a> {
     /// The addresses that automatic allocation skips, such as node addresses and external and
     /// cluster IPs.
     reserved: BTreeSet<IpAddr>,
-    /// The addresses that are reserved only because they are external IPs.
+    /// The addresses that automatic allocation skips only because a Service lists them in `externalIPs`.
+    /// They may still be allocated when a pool has no other free address.
     reclaimable: BTreeSet<IpAddr>,
 }
 

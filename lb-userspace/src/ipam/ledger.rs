@@ -44,8 +44,9 @@ pub struct AllocationLedger {
 /// The addresses that are, or last were, allocated to one Service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllocationEntry {
-    /// The entry's version. Each change increments it, and a change with quorum raises it to the
-    /// next multiple of [`QUORUM_VERSION_STEP`].
+    /// The version of this allocation record; the higher one wins a merge. Each change increments it. A
+    /// change by a node that reaches a majority of the nodes raises it to the next multiple of
+    /// [`QUORUM_VERSION_STEP`].
     #[serde(rename = "generation")]
     version: u64,
     /// The ledger's logical time at the allocation or release. If two Services hold the same

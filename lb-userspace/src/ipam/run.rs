@@ -37,12 +37,12 @@ pub(super) fn run_allocation(
     };
     let allocates = allocator.is_this_process();
     if allocator == AddressAllocator::ServiceStatus {
-        run.adopt_status_addresses();
+        run.use_addresses_from_service_status();
     } else if desired.pools.is_empty() {
         if allocates {
             run.release_all_allocations();
         }
-        run.adopt_frontend_addresses();
+        run.use_addresses_from_frontends();
     } else {
         run.retain_existing_allocations();
         if allocates {
@@ -300,7 +300,7 @@ impl<'a> AllocationRun<'a> {
 
     /// Uses the addresses in each Service's status. Rejects an address outside the pools: another
     /// controller wrote it, and it may be a node's own address.
-    fn adopt_status_addresses(&mut self) {
+    fn use_addresses_from_service_status(&mut self) {
         let desired = self.desired;
         for (name, request) in desired.address_requests.iter() {
             let mut reason = AllocationError::NotAssignedByController;
@@ -329,7 +329,8 @@ impl<'a> AllocationRun<'a> {
         }
     }
 
-    /// Marks each Service without an address as waiting for the allocator node.
+    /// Gives each Service without an address the error `WaitingForAllocator`, if another node is
+    /// responsible for allocating addresses.
     fn mark_unallocated_as_waiting(&mut self) {
         let AddressAllocator::OtherNode(node) = self.allocator else {
             return;
@@ -390,7 +391,7 @@ impl<'a> AllocationRun<'a> {
 
     /// Takes each Service's addresses from its existing frontends, which the configuration source
     /// fills in when no pool is defined.
-    fn adopt_frontend_addresses(&mut self) {
+    fn use_addresses_from_frontends(&mut self) {
         for (name, request) in self.desired.address_requests.iter() {
             let services = request.ports.keys();
             let services = services.filter_map(|port| self.desired.services.get(port));

@@ -44,9 +44,10 @@ const FIELD_MANAGER: &str = "naru-agent";
 const NODE_LABEL: &str = "metallb.io/node";
 const SERVICE_NAME_LABEL: &str = "metallb.io/service-name";
 const SERVICE_NAMESPACE_LABEL: &str = "metallb.io/service-namespace";
-/// A key with two uses. As a label, it marks the ServiceL2Status objects in which agents report to the
-/// controller. As an annotation of such an object, it lists the addresses that must not be allocated.
-pub const UNUSABLE_KEY: &str = "naru.dev/unusable";
+/// A Kubernetes label and annotation key. As a label, it marks the ServiceL2Status objects in which agents
+/// report to the controller. As an annotation of such an object, it lists the addresses that must not be
+/// allocated.
+pub const UNUSABLE_ADDRESSES_KEY: &str = "naru.dev/unusable";
 /// The annotation in which an agent reports IPv6 prefixes and DHCP leases to the controller.
 const PREFIXES_AND_LEASES_ANNOTATION: &str = "naru.dev/learned";
 /// The interval at which the status objects are listed again and repaired. A node with an outdated
@@ -102,7 +103,7 @@ pub fn parse_unallocatable_addresses_annotation(
     object: &ObjectMeta,
 ) -> Option<(String, BTreeMap<IpAddr, String>)> {
     let node = object.labels.as_ref()?.get(NODE_LABEL)?;
-    let text = object.annotations.as_ref()?.get(UNUSABLE_KEY)?;
+    let text = object.annotations.as_ref()?.get(UNUSABLE_ADDRESSES_KEY)?;
     Some((node.clone(), serde_json::from_str(text).ok()?))
 }
 
@@ -339,7 +340,7 @@ impl StatusReporter {
         let object =
             status_object_name::<ServiceL2StatusSpec>(node, &LoadBalancerName(String::new()));
         let value = (!unusable.is_empty()).then(|| json!(unusable));
-        self.write_report_as_status_annotation(&object, UNUSABLE_KEY, value)
+        self.write_report_as_status_annotation(&object, UNUSABLE_ADDRESSES_KEY, value)
             .await?;
         self.reported_unusable_addresses = Some(unusable);
         Ok(())
@@ -383,7 +384,7 @@ impl StatusReporter {
             "kind": ServiceL2Status::kind(&()),
             "metadata": {
                 "name": object,
-                "labels": { NODE_LABEL: self.events.node, UNUSABLE_KEY: "true" },
+                "labels": { NODE_LABEL: self.events.node, UNUSABLE_ADDRESSES_KEY: "true" },
                 "annotations": { key: value.to_string() },
             },
             "spec": {},

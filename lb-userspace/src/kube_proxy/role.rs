@@ -70,7 +70,8 @@ pub(super) enum OtherProxyState {
 #[derive(Debug)]
 pub(super) struct ServiceProxySelection {
     pub(super) active_proxy: ServiceProxy,
-    /// The time since which all observations have called for a change of the active proxy.
+    /// The time since which every check for another service proxy has suggested switching the active proxy.
+    /// `None` if the latest check has not.
     change_pending_since: Option<Instant>,
 }
 

@@ -37,15 +37,16 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between pings to the next member in name order (the ring neighbour), and between probes of
 /// a peer whose agent does not answer.
 const SLOW_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum number of unresponsive peers that are each probed every [`SLOW_INTERVAL`]. With more of
-/// them, the interval grows, so that the total rate stays the same.
-const ABSENT_PEERS_AT_FULL_RATE: usize = 4;
-/// The factor by which costly probes are rarer than direct pings. These are the ARP, NDP or ICMP probes
-/// of a peer that is down, and the pings through other members of a peer whose agent has stopped.
-/// Switches with ARP inspection shut down a port at about 15 requests a second.
-const COSTLY_PROBE_DIVISOR: u32 = 5;
+/// Maximum number of unresponsive peers for which each is still probed every [`SLOW_INTERVAL`]. With more
+/// of them, the interval grows, so that the total probe rate stays the same.
+const MAX_UNRESPONSIVE_PEERS_AT_FULL_PROBE_RATE: usize = 4;
+/// The ratio of direct pings to costly probes of an unresponsive peer. Costly probes are the ARP, NDP or
+/// ICMP probes of a peer that is down, and the pings that other members relay to a peer whose agent has
+/// stopped. They are rarer because switches with ARP inspection shut down a port at about 15 requests a
+/// second.
+const PINGS_PER_COSTLY_PROBE: u32 = 5;
 
-/// The detector's verdict on a peer.
+/// The liveness of a peer's agent and kernel, as this node's failure detector has determined it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerStatus {
     /// The peer is new: it has neither answered nor timed out yet.
@@ -59,7 +60,8 @@ pub(super) enum PeerStatus {
     Down(Instant),
 }
 
-/// A message that the detector wants to be sent.
+/// A probe or failure report that the failure detector asks its caller to send. Each variant holds the
+/// gossip address of the peer in question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Probe {
     /// A ping to the peer's agent.
@@ -77,11 +79,12 @@ pub(super) enum Probe {
 pub(super) enum Watch {
     /// The peer owns a VIP for which this node is next in the election.
     Owner,
-    /// The peer follows this node in the ring of members.
+    /// The peer is the next member after this node in name order, wrapping around at the end.
     RingNeighbour,
 }
 
-/// The state of the probes of all peers, by gossip address.
+/// Decides from pings and kernel probes whether each peer is live, has lost its agent, or is down. Peers
+/// are identified by their gossip addresses.
 pub(super) struct FailureDetector {
     heartbeat_interval: Duration,
     /// Whether a member runs an older release that does not answer pings. The longer [`AGENT_TIMEOUT`]
@@ -95,15 +98,16 @@ pub(super) struct FailureDetector {
 struct Peer {
     status: PeerStatus,
     watch: Option<Watch>,
-    agent: ProbeSeries,
-    kernel: ProbeSeries,
+    agent: UnansweredProbes,
+    kernel: UnansweredProbes,
     has_kernel_ever_answered: bool,
     suspect_reports_left: u8,
 }
 
-/// The probes of either a peer's agent or its kernel since that one last answered.
+/// The schedule and the count of unanswered probes for one target: either a peer's agent or its kernel. It
+/// is reset when that target answers.
 #[derive(Default)]
-struct ProbeSeries {
+struct UnansweredProbes {
     next_probe_at: Option<Instant>,
     /// The send time and the timeout of the probe that awaits an answer.
     outstanding: Option<(Instant, Duration)>,
@@ -131,11 +135,11 @@ impl FailureDetector {
             self.peers.entry(address).or_insert_with(|| Peer {
                 status: PeerStatus::Unknown,
                 watch: None,
-                agent: ProbeSeries {
+                agent: UnansweredProbes {
                     next_probe_at: Some(now),
-                    ..ProbeSeries::default()
+                    ..UnansweredProbes::default()
                 },
-                kernel: ProbeSeries::default(),
+                kernel: UnansweredProbes::default(),
                 has_kernel_ever_answered: false,
                 suspect_reports_left: 0,
             });
@@ -174,14 +178,15 @@ impl FailureDetector {
 
     /// Schedules an immediate ping of a peer that may have failed, unless a ping already awaits its
     /// answer.
-    pub(super) fn suspect_peer(&mut self, address: SocketAddr, now: Instant) {
+    pub(super) fn schedule_immediate_ping(&mut self, address: SocketAddr, now: Instant) {
         if let Some(peer) = self.peers.get_mut(&address) {
             peer.agent.start_probing(now);
         }
     }
 
-    /// Notes an authenticated datagram. It proves nothing about its sender, which may be unable to
-    /// receive, but it is a reason to ping a sender that is not live.
+    /// Records that an authenticated datagram has arrived from `sender`, and brings the next ping forward
+    /// if the sender does not count as live. The datagram itself does not prove liveness, because its
+    /// sender may be unable to receive.
     pub(super) fn record_datagram(&mut self, sender: SocketAddr, now: Instant) {
         self.last_datagram_at = now;
         if let Some(peer) = self.peers.get_mut(&sender)
@@ -207,16 +212,16 @@ impl FailureDetector {
             (Some(Watch::Owner), _) => Some(pinged_at + self.heartbeat_interval),
             (Some(Watch::RingNeighbour), _) => Some(pinged_at + SLOW_INTERVAL),
         };
-        peer.agent = ProbeSeries {
+        peer.agent = UnansweredProbes {
             next_probe_at,
-            ..ProbeSeries::default()
+            ..UnansweredProbes::default()
         };
-        peer.kernel = ProbeSeries::default();
+        peer.kernel = UnansweredProbes::default();
     }
 
-    /// Notes that the kernels of `hosts` have answered.
+    /// Records that the kernels of `hosts` have answered an ARP, NDP or ICMP echo probe.
     pub(super) fn record_kernel_answers(&mut self, hosts: &BTreeSet<IpAddr>, now: Instant) {
-        let recheck_at = now + self.absent_peer_interval();
+        let recheck_at = now + self.unresponsive_peer_probe_interval();
         for (address, peer) in &mut self.peers {
             if !hosts.contains(&address.ip()) || peer.kernel.outstanding.is_none() {
                 continue;
@@ -226,9 +231,9 @@ impl FailureDetector {
                 peer.agent.silence = Duration::ZERO;
             }
             peer.has_kernel_ever_answered = true;
-            peer.kernel = ProbeSeries {
+            peer.kernel = UnansweredProbes {
                 next_probe_at: Some(recheck_at),
-                ..ProbeSeries::default()
+                ..UnansweredProbes::default()
             };
         }
     }
@@ -240,18 +245,19 @@ impl FailureDetector {
         times.flatten().min()
     }
 
-    /// Returns whether a probe is about to count as missed. The answers of the kernels must then be
-    /// collected before [`Self::poll_probes`].
-    pub(super) fn has_overdue_answers(&self, now: Instant) -> bool {
+    /// Returns whether a kernel probe is due, or a ping has timed out. The caller must then record the
+    /// pending answers to kernel probes before it calls [`Self::poll_probes`], which would count them as
+    /// missed.
+    pub(super) fn is_probe_timeout_due(&self, now: Instant) -> bool {
         self.peers.values().any(|peer| {
             peer.kernel.is_due(now) || peer.agent.is_due(now) && peer.agent.outstanding.is_some()
         })
     }
 
-    /// Counts the missed answers, updates the verdicts, and returns the messages to send. All queued
-    /// answers must have been recorded.
+    /// Counts the probes that have timed out, updates each peer's status, and returns the probes and
+    /// failure reports to send. The caller must first have recorded all answers that have arrived.
     pub(super) fn poll_probes(&mut self, now: Instant) -> Vec<Probe> {
-        let absent_interval = self.absent_peer_interval();
+        let absent_interval = self.unresponsive_peer_probe_interval();
         let mut probes = Vec::new();
         let mut has_live_peer_gone_down = false;
         for (&address, peer) in &mut self.peers {
@@ -282,7 +288,7 @@ impl FailureDetector {
                 };
                 peer.agent.record_probe(now, wait);
                 probes.push(Probe::Agent(address));
-                if misses > 0 && (!is_absent || misses.is_multiple_of(COSTLY_PROBE_DIVISOR)) {
+                if misses > 0 && (!is_absent || misses.is_multiple_of(PINGS_PER_COSTLY_PROBE)) {
                     probes.push(Probe::Indirect(address));
                 }
                 if was_live && peer.watch.is_some() && misses == MISSED_HEARTBEATS {
@@ -295,7 +301,7 @@ impl FailureDetector {
             }
             if is_kernel_probe_due {
                 let wait = match status {
-                    PeerStatus::Down(_) => COSTLY_PROBE_DIVISOR * absent_interval,
+                    PeerStatus::Down(_) => PINGS_PER_COSTLY_PROBE * absent_interval,
                     _ => retry_interval,
                 };
                 peer.kernel.record_probe(now, wait);
@@ -303,7 +309,7 @@ impl FailureDetector {
             }
         }
         // The nodes of a rack fail together, and then the nodes that watch them are among them.
-        if has_live_peer_gone_down || self.is_cut_off(now) {
+        if has_live_peer_gone_down || self.is_isolated_from_all_peers(now) {
             for peer in self.peers.values_mut() {
                 peer.agent.start_probing(now);
             }
@@ -314,16 +320,16 @@ impl FailureDetector {
     /// Returns whether this node seems to be isolated: a peer has missed several pings, and no datagram
     /// has arrived from any member for [`NODE_TIMEOUT`]. An isolated node gets no failure reports from
     /// others, so it must ping all peers itself.
-    fn is_cut_off(&self, now: Instant) -> bool {
+    fn is_isolated_from_all_peers(&self, now: Instant) -> bool {
         let is_failing = |peer: &Peer| peer.agent.misses >= MISSED_HEARTBEATS;
         now - self.last_datagram_at >= NODE_TIMEOUT && self.peers.values().any(is_failing)
     }
 
-    fn absent_peer_interval(&self) -> Duration {
+    fn unresponsive_peer_probe_interval(&self) -> Duration {
         let peers = self.peers.values();
         let absent =
             peers.filter(|peer| matches!(peer.status, PeerStatus::Silent | PeerStatus::Down(_)));
-        SLOW_INTERVAL * absent.count().div_ceil(ABSENT_PEERS_AT_FULL_RATE).max(1) as u32
+        SLOW_INTERVAL * absent.count().div_ceil(MAX_UNRESPONSIVE_PEERS_AT_FULL_PROBE_RATE).max(1) as u32
     }
 }
 
@@ -352,9 +358,9 @@ impl Peer {
     }
 }
 
-// === impl ProbeSeries ===
+// === impl UnansweredProbes ===
 
-impl ProbeSeries {
+impl UnansweredProbes {
     /// Schedules a probe for now, unless one awaits its answer.
     fn start_probing(&mut self, now: Instant) {
         if self.outstanding.is_none() {

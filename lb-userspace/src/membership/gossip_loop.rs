@@ -13,8 +13,8 @@ use super::{
     member_state::MemberState,
     options::{LiveSettings, MembershipError, Options},
     pace::FAST_INTERVAL,
-    protocol::{BoundIdentity, PeerMessage, Protocol},
-    readiness::{AgentSignals, ElectionOverrides, Readiness},
+    protocol::{BoundSocketAndMemberId, PeerMessage, Protocol},
+    readiness::{AgentHeartbeatAndRequests, ElectionOverrides, Readiness},
     socket::GossipCounters,
     view::MembershipView,
 };
@@ -22,14 +22,15 @@ use super::{
 /// Interval between attempts to bind a new address, which may still be tentative.
 const REBIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The gossip thread's options, and its ends of the channels to the agent.
+/// The state of the gossip thread's main loop: its options, and the channels through which it talks to the
+/// agent.
 pub(super) struct GossipLoop {
     pub(super) options: Options,
     pub(super) counters: Arc<GossipCounters>,
     pub(super) view: watch::Sender<MembershipView>,
     pub(super) local_state: watch::Receiver<MemberState>,
     pub(super) settings: watch::Receiver<LiveSettings>,
-    pub(super) agent_signals: watch::Receiver<AgentSignals>,
+    pub(super) agent_heartbeat_and_requests: watch::Receiver<AgentHeartbeatAndRequests>,
     pub(super) messages_from_peers: mpsc::Sender<PeerMessage>,
     pub(super) messages_to_peers: mpsc::Receiver<PeerMessage>,
     pub(super) renew_lease: Box<dyn FnMut() + Send>,
@@ -39,7 +40,7 @@ impl GossipLoop {
     /// Runs the gossip protocol as the member `identity`, until the agent asks the thread to stop.
     pub(super) async fn run_until_stopped(
         mut self,
-        identity: BoundIdentity,
+        identity: BoundSocketAndMemberId,
     ) -> Result<(), MembershipError> {
         let mut readiness = Readiness::new(self.options.rejoin_hold_down, Instant::now());
         let mut protocol = self.start_protocol(identity).await?;
@@ -49,8 +50,8 @@ impl GossipLoop {
         let mut next_rebind_at = Instant::now();
         loop {
             let now = Instant::now();
-            let signals = *self.agent_signals.borrow_and_update();
-            if readiness.apply_agent_signals(signals, now) {
+            let signals = *self.agent_heartbeat_and_requests.borrow_and_update();
+            if readiness.apply_agent_heartbeat_and_requests(signals, now) {
                 protocol.ping_all_peers(now);
             }
             let overrides = readiness.compute_election_overrides(now);
@@ -61,7 +62,7 @@ impl GossipLoop {
                     .await;
             }
             protocol
-                .handle_datagrams_and_timers(readiness.is_listening())
+                .handle_datagrams_and_timers(readiness.is_discovering_peers())
                 .await?;
             self.publish_view_if_changed(&mut protocol, &mut readiness, now);
             if !signals.stop {
@@ -78,7 +79,7 @@ impl GossipLoop {
             tokio::select! {
                 result = protocol.wait_for_activity() => result?,
                 () = sleep_until(deadline) => {}
-                Ok(()) = self.agent_signals.changed() => {}
+                Ok(()) = self.agent_heartbeat_and_requests.changed() => {}
                 Ok(()) = self.local_state.changed() => published_overrides = None,
                 Some(message) = self.messages_to_peers.recv() => protocol.send_peer_message(message),
                 Ok(()) = self.settings.changed() => {
@@ -91,7 +92,7 @@ impl GossipLoop {
                 match self.restart_protocol_at(address).await {
                     Ok(restarted) => {
                         protocol = restarted;
-                        readiness.restart_listening(Instant::now());
+                        readiness.restart_peer_discovery(Instant::now());
                         published_overrides = None;
                     }
                     Err(error) => {
@@ -105,7 +106,7 @@ impl GossipLoop {
 
     async fn start_protocol(
         &mut self,
-        identity: BoundIdentity,
+        identity: BoundSocketAndMemberId,
     ) -> Result<Protocol, MembershipError> {
         let settings = self.settings.borrow().clone();
         let (counters, inbox) = (Arc::clone(&self.counters), self.messages_from_peers.clone());
@@ -116,7 +117,7 @@ impl GossipLoop {
         &mut self,
         address: SocketAddr,
     ) -> Result<Protocol, MembershipError> {
-        let identity = BoundIdentity::bind_address(&self.options, address)?;
+        let identity = BoundSocketAndMemberId::bind_address(&self.options, address)?;
         self.start_protocol(identity).await
     }
 
@@ -135,8 +136,8 @@ impl GossipLoop {
         now: Instant,
     ) {
         let has_listened =
-            readiness.finish_listening_if_due(|| protocol.has_peers_of_unknown_liveness(), now);
-        if readiness.is_listening() {
+            readiness.finish_peer_discovery_if_due(|| protocol.has_peers_of_unknown_liveness(), now);
+        if readiness.is_discovering_peers() {
             self.view.send_if_modified(|view| {
                 let was_converged = std::mem::take(&mut view.converged);
                 view.sequence += u64::from(was_converged);

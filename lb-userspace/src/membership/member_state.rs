@@ -18,14 +18,14 @@ use crate::{
 
 const READY_KEY: &str = "ready";
 const LEAVING_KEY: &str = "leaving";
-const HELD_DOWN_KEY: &str = "held";
+const REJOIN_HOLD_DOWN_KEY: &str = "held";
 /// The gossip key of a member in maintenance. Older releases ignore it, so such a member also publishes
 /// all its addresses as ones that it cannot serve.
 const MAINTENANCE_KEY: &str = "maintenance";
 /// The legacy gossip key for forwarding features. It is the only such key that an older release
 /// (commit dfde454) writes and reads.
-const TUNNELS_KEY: &str = "tunnels";
-const PINGS_KEY: &str = "pings";
+const LEGACY_GUE_SUPPORT_KEY: &str = "tunnels";
+const ANSWERS_PINGS_KEY: &str = "pings";
 const VERSION_KEY: &str = "version";
 const FEATURE_PREFIX: &str = "feature/";
 const MAC_PREFIX: &str = "mac/";
@@ -38,22 +38,22 @@ const SUBNETS_KEY: &str = "subnets";
 const UNAVAILABLE_VIP_PREFIX: &str = "withheld/";
 /// Gossip key prefix for VIPs that fail the member's self-test (a probe of its own forwarding
 /// path). Older releases ignore these keys and may still elect the member.
-const DEGRADED_VIP_PREFIX: &str = "doubted/";
+const VIP_FAILING_SELF_TEST_PREFIX: &str = "doubted/";
 /// Gossip key prefix for the result of the member's self-test (a probe of its own forwarding path)
 /// for a VIP. The value is [`PASSED`] or [`FAILED`].
 const SELF_TEST_PREFIX: &str = "selftest/";
 const PASSED: &str = "passed";
 const FAILED: &str = "failed";
-const CLAIM_PREFIX: &str = "claim/";
+const ANNOUNCED_VIP_PREFIX: &str = "claim/";
 /// Gossip key prefix for a floating address in the member's configuration. The value is the member's
 /// priority. Older releases publish none, and so are never elected for such an address.
 const FLOATING_PREFIX: &str = "floating/";
 const FLOATING_ENTRY_PREFIX: &str = "floating-entry/";
-const FLOATING_STANDING_PREFIX: &str = "floating-standing/";
+const FLOATING_CONFLICT_RANK_PREFIX: &str = "floating-standing/";
 const ALLOCATION_PREFIX: &str = "allocation/";
 /// Key prefix for allocations of Services that are not in the member's configuration. They need a
 /// separate prefix because older releases treat every `allocation/` key as in use.
-const UNUSED_ALLOCATION_PREFIX: &str = "unwanted/";
+const UNCONFIGURED_SERVICE_ALLOCATION_PREFIX: &str = "unwanted/";
 const FOREIGN_HOST_PREFIX: &str = "station/";
 const IPV6_PREFIXES_PREFIX: &str = "prefixes/";
 const DHCP_LEASE_PREFIX: &str = "lease/";
@@ -96,7 +96,7 @@ pub struct MemberState {
 // === impl MemberState ===
 
 impl MemberState {
-    /// Returns the member's version, with its commit if that is known.
+    /// Returns the version of Naru that the member runs, with its commit if that is known.
     pub fn describe_version(&self) -> &str {
         self.version.as_deref().unwrap_or("0.1.0")
     }
@@ -111,19 +111,19 @@ impl MemberState {
             pairs.insert(LEAVING_KEY.to_owned(), String::new());
         }
         if self.vip_election_state.in_rejoin_hold_down {
-            pairs.insert(HELD_DOWN_KEY.to_owned(), String::new());
+            pairs.insert(REJOIN_HOLD_DOWN_KEY.to_owned(), String::new());
         }
         if self.vip_election_state.in_maintenance {
             pairs.insert(MAINTENANCE_KEY.to_owned(), String::new());
         }
         if self.answers_pings {
-            pairs.insert(PINGS_KEY.to_owned(), String::new());
+            pairs.insert(ANSWERS_PINGS_KEY.to_owned(), String::new());
         }
         if let Some(version) = &self.version {
             pairs.insert(VERSION_KEY.to_owned(), version.clone());
         }
         if self.forwarding_features.contains(ForwardingFeature::Gue) {
-            pairs.insert(TUNNELS_KEY.to_owned(), String::new());
+            pairs.insert(LEGACY_GUE_SUPPORT_KEY.to_owned(), String::new());
         }
         let features = self.forwarding_features.0.iter();
         pairs.extend(features.map(|name| (format!("{FEATURE_PREFIX}{name}"), String::new())));
@@ -146,9 +146,9 @@ impl MemberState {
             unavailable_vips.map(|ip| (format!("{UNAVAILABLE_VIP_PREFIX}{ip}"), String::new())),
         );
         let degraded_vips = self.vip_election_state.vips_failing_self_test.iter();
-        pairs.extend(degraded_vips.map(|ip| (format!("{DEGRADED_VIP_PREFIX}{ip}"), String::new())));
+        pairs.extend(degraded_vips.map(|ip| (format!("{VIP_FAILING_SELF_TEST_PREFIX}{ip}"), String::new())));
         let claims = self.vip_election_state.announced_vips.iter();
-        pairs.extend(claims.map(|ip| (format!("{CLAIM_PREFIX}{ip}"), String::new())));
+        pairs.extend(claims.map(|ip| (format!("{ANNOUNCED_VIP_PREFIX}{ip}"), String::new())));
         for (ip, priority) in &self.vip_election_state.floating_priorities {
             pairs.insert(format!("{FLOATING_PREFIX}{ip}"), priority.to_string());
         }
@@ -156,7 +156,7 @@ impl MemberState {
             pairs.insert(format!("{FLOATING_ENTRY_PREFIX}{ip}"), first_ip.to_string());
         }
         for (ip, rank) in &self.floating_standings {
-            pairs.insert(format!("{FLOATING_STANDING_PREFIX}{ip}"), rank.to_string());
+            pairs.insert(format!("{FLOATING_CONFLICT_RANK_PREFIX}{ip}"), rank.to_string());
         }
         for (ip, &passed) in &self.self_test_passed_by_vip {
             let result = if passed { PASSED } else { FAILED };
@@ -184,7 +184,7 @@ impl MemberState {
         } = &self.address_allocations;
         for (prefix, entries) in [
             (ALLOCATION_PREFIX, of_configured_services),
-            (UNUSED_ALLOCATION_PREFIX, of_unconfigured_services),
+            (UNCONFIGURED_SERVICE_ALLOCATION_PREFIX, of_unconfigured_services),
         ] {
             let entries = entries.iter();
             pairs.extend(entries.map(|(name, entry)| (format!("{prefix}{name}"), entry.clone())));
@@ -223,18 +223,18 @@ impl MemberState {
             match key {
                 READY_KEY => election.starting = false,
                 LEAVING_KEY => election.leaving = true,
-                HELD_DOWN_KEY => election.in_rejoin_hold_down = true,
+                REJOIN_HOLD_DOWN_KEY => election.in_rejoin_hold_down = true,
                 MAINTENANCE_KEY => election.in_maintenance = true,
-                PINGS_KEY => state.answers_pings = true,
+                ANSWERS_PINGS_KEY => state.answers_pings = true,
                 VERSION_KEY => state.version = Some(value.to_owned()),
-                TUNNELS_KEY => tunnels = true,
+                LEGACY_GUE_SUPPORT_KEY => tunnels = true,
                 SUBNETS_KEY => _ = election.subnets.get_or_insert_default(),
                 _ => {
-                    if let Some(ip) = key.strip_prefix(CLAIM_PREFIX) {
+                    if let Some(ip) = key.strip_prefix(ANNOUNCED_VIP_PREFIX) {
                         election.announced_vips.extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(UNAVAILABLE_VIP_PREFIX) {
                         election.unservable_vips.extend(ip.parse::<IpAddr>().ok());
-                    } else if let Some(ip) = key.strip_prefix(DEGRADED_VIP_PREFIX) {
+                    } else if let Some(ip) = key.strip_prefix(VIP_FAILING_SELF_TEST_PREFIX) {
                         election
                             .vips_failing_self_test
                             .extend(ip.parse::<IpAddr>().ok());
@@ -244,7 +244,7 @@ impl MemberState {
                     } else if let Some(ip) = key.strip_prefix(FLOATING_ENTRY_PREFIX) {
                         let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<IpAddr>().ok());
                         election.floating_entries.extend(entry);
-                    } else if let Some(ip) = key.strip_prefix(FLOATING_STANDING_PREFIX) {
+                    } else if let Some(ip) = key.strip_prefix(FLOATING_CONFLICT_RANK_PREFIX) {
                         let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<u8>().ok());
                         state.floating_standings.extend(entry);
                     } else if let Some(name) = key.strip_prefix(ALLOCATION_PREFIX) {
@@ -270,7 +270,7 @@ impl MemberState {
                         state
                             .dhcp_leases
                             .extend(parsed.map(|lease| (name.to_owned(), lease)));
-                    } else if let Some(name) = key.strip_prefix(UNUSED_ALLOCATION_PREFIX) {
+                    } else if let Some(name) = key.strip_prefix(UNCONFIGURED_SERVICE_ALLOCATION_PREFIX) {
                         let unwanted = &mut state.address_allocations.of_unconfigured_services;
                         unwanted.insert(name.to_owned(), value.to_owned());
                     } else if let Some(name) = key.strip_prefix(FEATURE_PREFIX) {

@@ -54,12 +54,12 @@ pub use self::{
     socket::GossipCounters,
     view::{Member, MembershipView, Namesake},
 };
-use self::{gossip_loop::GossipLoop, protocol::BoundIdentity, readiness::AgentSignals};
+use self::{gossip_loop::GossipLoop, protocol::BoundSocketAndMemberId, readiness::AgentHeartbeatAndRequests};
 
 /// Number of [`PeerMessage`]s that can wait in each direction.
 const PEER_QUEUE_LEN: usize = 256;
 
-/// The queue of messages to the agents of other nodes.
+/// The sending end of the queue of messages that the gossip thread delivers to the agents of other nodes.
 pub type PeerSender = mpsc::Sender<PeerMessage>;
 
 /// A handle to the gossip thread. This node stays a member until the handle is dropped.
@@ -67,7 +67,7 @@ pub struct Membership {
     view: watch::Receiver<MembershipView>,
     local_state: watch::Sender<MemberState>,
     settings: watch::Sender<LiveSettings>,
-    agent_signals: watch::Sender<AgentSignals>,
+    agent_heartbeat_and_requests: watch::Sender<AgentHeartbeatAndRequests>,
     peer_channel: Option<(PeerSender, mpsc::Receiver<PeerMessage>)>,
     counters: Arc<GossipCounters>,
     thread: Option<JoinHandle<Result<(), MembershipError>>>,
@@ -109,7 +109,7 @@ impl Membership {
         options: Options,
         renew_lease: impl FnMut() + Send + 'static,
     ) -> Result<(Self, impl Future<Output = Result<(), MembershipError>>), MembershipError> {
-        let identity = BoundIdentity::bind_address(&options, options.gossip_address)?;
+        let identity = BoundSocketAndMemberId::bind_address(&options, options.gossip_address)?;
         let (view_sender, view) = watch::channel(MembershipView::default());
         let (peer_sender, messages_to_peers) = mpsc::channel(PEER_QUEUE_LEN);
         let (messages_from_peers, peer_receiver) = mpsc::channel(PEER_QUEUE_LEN);
@@ -131,7 +131,7 @@ impl Membership {
                 watched_owners: BTreeSet::new(),
                 local_subnets: Vec::new(),
             }),
-            agent_signals: watch::Sender::default(),
+            agent_heartbeat_and_requests: watch::Sender::default(),
             peer_channel: Some((peer_sender, peer_receiver)),
             counters: Arc::default(),
             thread: None,
@@ -142,7 +142,7 @@ impl Membership {
             view: view_sender,
             local_state: membership.local_state.subscribe(),
             settings: membership.settings.subscribe(),
-            agent_signals: membership.agent_signals.subscribe(),
+            agent_heartbeat_and_requests: membership.agent_heartbeat_and_requests.subscribe(),
             messages_from_peers,
             messages_to_peers,
             renew_lease: Box::new(renew_lease),
@@ -162,7 +162,7 @@ impl Membership {
     pub fn current_view(&self) -> MembershipView {
         let mut view = self.view.borrow().clone();
         view.converged &=
-            view.rediscovery_requests_handled == self.agent_signals.borrow().rediscovery_requests;
+            view.rediscovery_requests_handled == self.agent_heartbeat_and_requests.borrow().rediscovery_requests;
         view
     }
 
@@ -174,7 +174,7 @@ impl Membership {
     /// Makes this node rediscover its peers by listening to gossip for half as long as at startup.
     /// The membership view counts as not converged until that period ends.
     pub fn request_peer_rediscovery(&self) {
-        self.agent_signals
+        self.agent_heartbeat_and_requests
             .send_modify(|signals| signals.rediscovery_requests += 1);
     }
 
@@ -200,7 +200,8 @@ impl Membership {
         self.settings.borrow()
     }
 
-    /// Replaces the setting that `select` returns. Does nothing if the value is unchanged.
+    /// Sets the field of `LiveSettings` that `select` returns to `value`, and notifies the gossip thread.
+    /// Does nothing if the value is unchanged.
     pub fn update_setting<T: PartialEq>(
         &self,
         select: impl FnOnce(&mut LiveSettings) -> &mut T,
@@ -219,7 +220,7 @@ impl Membership {
     /// NDP for them.
     pub fn acknowledge_view(&self, sequence: u64) {
         // A mere heartbeat does not wake the gossip thread, which reads it in its next iteration.
-        self.agent_signals.send_if_modified(|signals| {
+        self.agent_heartbeat_and_requests.send_if_modified(|signals| {
             signals.main_loop_heartbeat += 1;
             std::mem::replace(&mut signals.acked_view_sequence, sequence) != sequence
         });
@@ -244,7 +245,7 @@ impl Membership {
     }
 
     fn stop_thread(&mut self) -> Result<(), MembershipError> {
-        self.agent_signals
+        self.agent_heartbeat_and_requests
             .send_modify(|signals| signals.stop = true);
         let thread = self.thread.take();
         thread.map_or(Ok(()), |thread| {

@@ -7,41 +7,43 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Interval between fast rounds. Older releases need this pace all the time, because they derive
-/// liveness from it.
+/// Interval between gossip rounds just after a member's state has changed. Older releases need this
+/// interval all the time, because they derive liveness from the gossiped heartbeats.
 pub(super) const FAST_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of peers with which this node exchanges state in each of the fast gossip rounds that follow a
 /// change. In other rounds it contacts one peer.
 const FAST_FANOUT: usize = 3;
-/// Number of fast rounds after a change.
+/// Number of gossip rounds that run at `FAST_INTERVAL` after a member's state has changed.
 const FAST_ROUNDS: u8 = 3;
 const MIN_SLOW_INTERVAL: Duration = Duration::from_secs(1);
 const SLOW_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(10);
-/// Number of slow intervals after which the heartbeat of every live member has almost certainly
-/// been relayed to this node.
+/// Number of gossip rounds at the slow (idle) interval after which the heartbeat of every live member has
+/// almost certainly been relayed to this node.
 const SLOW_ROUNDS_PER_HEARTBEAT: u32 = 12;
-/// Number of fast intervals after which the heartbeat of every live member should have been relayed.
+/// Number of gossip rounds at `FAST_INTERVAL` after which the heartbeat of every live member should have
+/// been relayed to this node.
 const FAST_ROUNDS_PER_HEARTBEAT: u32 = 4;
 
 /// The schedule of the gossip rounds.
-pub(super) struct GossipPace {
+pub(super) struct GossipRoundSchedule {
     last_round_at: Instant,
     fast_rounds_left: u8,
     pub(super) member_count: usize,
-    pub(super) is_always_fast: bool,
+    pub(super) always_uses_fast_interval: bool,
 }
 
-impl GossipPace {
+impl GossipRoundSchedule {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             last_round_at: now,
             fast_rounds_left: 0,
             member_count: 1,
-            is_always_fast: false,
+            always_uses_fast_interval: false,
         }
     }
 
-    /// Makes the next rounds fast, because the state of a member has changed.
+    /// Schedules the next gossip rounds at `FAST_INTERVAL`, so that a change of a member's state spreads
+    /// quickly.
     pub(super) fn schedule_fast_rounds(&mut self) {
         self.fast_rounds_left = FAST_ROUNDS;
     }
@@ -68,7 +70,7 @@ impl GossipPace {
 
     /// Returns the time after which a member whose heartbeat has not advanced should be pinged.
     pub(super) fn max_heartbeat_age(&self) -> Duration {
-        match self.is_always_fast {
+        match self.always_uses_fast_interval {
             true => FAST_ROUNDS_PER_HEARTBEAT * FAST_INTERVAL,
             false => SLOW_ROUNDS_PER_HEARTBEAT * self.slow_interval(),
         }
@@ -79,6 +81,6 @@ impl GossipPace {
     }
 
     fn is_fast(&self) -> bool {
-        self.is_always_fast || self.fast_rounds_left > 0
+        self.always_uses_fast_interval || self.fast_rounds_left > 0
     }
 }

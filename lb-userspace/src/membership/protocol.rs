@@ -1,6 +1,5 @@
-//! One run of the gossip protocol under one member identity. It connects the socket, the replica and
-//! the failure detector: it handles the messages of peers, and sends probes and gossip when they are
-//! due.
+//! Runs the gossip protocol for this node. Connects the UDP socket, the replicated member states and the
+//! failure detector: handles the messages of peers, and sends probes and gossip when they are due.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +18,7 @@ use super::{
     detector::{FailureDetector, PeerStatus, Probe},
     member_state::MemberState,
     options::{LiveSettings, MembershipError, Options},
-    pace::GossipPace,
+    pace::GossipRoundSchedule,
     replica::{self, Replica},
     roster::{Roster, RosterChange},
     socket::{self, Freshness, GossipCounters, GossipSocket, Received},
@@ -35,9 +34,10 @@ const MAX_ANSWER_AGE: Duration = Duration::from_secs(1);
 const MAX_DATAGRAMS_PER_BATCH: usize = 512;
 /// Number of members that are asked to ping a peer that does not answer.
 const INDIRECT_PINGS: usize = 2;
-/// Number of peers that receive a change of this node's state at once.
+/// Number of random peers with which this node gossips immediately after its own state has changed.
 const LOCAL_CHANGE_FANOUT: usize = 8;
-/// Interval between attempts to contact the seeds while this node knows no peer or is listening.
+/// Interval between attempts to contact the seed addresses while this node knows no peer, or is still
+/// discovering its peers after a start or a rejoin.
 const SEED_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of seed addresses that the whole group contacts in one attempt. Each member contacts its
 /// share of this number.
@@ -52,8 +52,9 @@ pub struct PeerMessage {
     pub payload: Vec<u8>,
 }
 
-/// A bound socket and the member identity that belongs to its address.
-pub(super) struct BoundIdentity {
+/// A bound gossip socket, and this node's chitchat ID (name, generation and address) for that socket's
+/// address.
+pub(super) struct BoundSocketAndMemberId {
     socket: UdpSocket,
     id: ChitchatId,
 }
@@ -66,7 +67,7 @@ pub(super) struct Protocol {
     roster: Roster,
     detector: FailureDetector,
     host_prober: HostProber,
-    pace: GossipPace,
+    pace: GossipRoundSchedule,
     settings: LiveSettings,
     max_members: usize,
     /// The live members, including this node. They are kept up to date even while the agent gets no
@@ -74,19 +75,21 @@ pub(super) struct Protocol {
     members: BTreeMap<String, Member>,
     messages_from_peers: mpsc::Sender<PeerMessage>,
     seeds_contacted_at: Option<Instant>,
-    /// The last two samples of this node's chitchat heartbeat, older first, and the time of the newer
-    /// one. A sample is taken every half [`MAX_ANSWER_AGE`]. A reply of an older release counts as
-    /// fresh if the heartbeat that it echoes is not below the older sample.
+    /// The last two samples of this node's chitchat heartbeat counter, older first, and the time of the
+    /// newer one. A sample is taken every half [`MAX_ANSWER_AGE`]. Older releases have no replay
+    /// protection, so their gossip replies count as recent only if they echo a heartbeat that is at least
+    /// the older sample.
     recent_heartbeats: ([u64; 2], Instant),
     /// Whether the last read of the socket stopped at [`MAX_DATAGRAMS_PER_BATCH`], so that more
     /// datagrams may be queued.
     has_queued_datagrams: bool,
-    has_gossip_to_import: bool,
+    has_unread_chitchat_changes: bool,
     has_changed: bool,
 }
 
-impl BoundIdentity {
-    /// Binds `address`, and takes the next generation number for it.
+impl BoundSocketAndMemberId {
+    /// Binds the gossip socket to `address`, and creates this node's member ID with a new generation
+    /// number, which tells peers that the member has restarted.
     pub(super) fn bind_address(
         options: &Options,
         address: SocketAddr,
@@ -103,7 +106,7 @@ impl BoundIdentity {
 
 impl Protocol {
     pub(super) async fn start_with_identity(
-        BoundIdentity { socket, id }: BoundIdentity,
+        BoundSocketAndMemberId { socket, id }: BoundSocketAndMemberId,
         options: &Options,
         settings: LiveSettings,
         counters: Arc<GossipCounters>,
@@ -119,7 +122,7 @@ impl Protocol {
             roster: Roster::new(id),
             detector: FailureDetector::new(options.heartbeat_interval, now),
             host_prober: HostProber::default(),
-            pace: GossipPace::new(now),
+            pace: GossipRoundSchedule::new(now),
             settings: settings.clone(),
             max_members: options.max_members,
             members: BTreeMap::new(),
@@ -127,7 +130,7 @@ impl Protocol {
             seeds_contacted_at: None,
             recent_heartbeats: ([0; 2], now),
             has_queued_datagrams: false,
-            has_gossip_to_import: true,
+            has_unread_chitchat_changes: true,
             has_changed: true,
         };
         protocol.apply_settings(settings, now);
@@ -182,13 +185,13 @@ impl Protocol {
     /// Handles the queued datagrams, then sends the probes and the gossip that are due.
     pub(super) async fn handle_datagrams_and_timers(
         &mut self,
-        is_listening: bool,
+        is_discovering_peers: bool,
     ) -> Result<(), MembershipError> {
         // The time is taken first, so that every answer that has arrived by then is counted.
         let now = Instant::now();
         self.receive_datagrams(now).await?;
         self.import_chitchat_state(now).await;
-        if self.detector.has_overdue_answers(now) {
+        if self.detector.is_probe_timeout_due(now) {
             let responders = self.host_prober.take_responders();
             self.detector.record_kernel_answers(&responders, now);
         }
@@ -196,8 +199,8 @@ impl Protocol {
             self.send_probe(probe);
         }
         let has_status_changed = self.detector.take_status_changed();
-        let has_new_members = (has_status_changed || self.roster.has_unconfirmed_answers())
-            && self.roster.update_admitted_runs(&self.detector);
+        let has_new_members = (has_status_changed || self.roster.has_pending_members())
+            && self.roster.update_live_peers(&self.detector);
         if has_status_changed || has_new_members {
             self.update_members(now);
         }
@@ -207,10 +210,10 @@ impl Protocol {
                 .roster
                 .find_stale_peers(self.pace.max_heartbeat_age(), now)
             {
-                self.detector.suspect_peer(peer, now);
+                self.detector.schedule_immediate_ping(peer, now);
             }
         }
-        self.contact_seeds_if_due(is_listening, now);
+        self.contact_seeds_if_due(is_discovering_peers, now);
         Ok(())
     }
 
@@ -250,7 +253,7 @@ impl Protocol {
             Message::Gossip(gossip) => {
                 self.replica.process_message(sender, gossip).await;
                 self.send_queued_gossip();
-                self.has_gossip_to_import = true;
+                self.has_unread_chitchat_changes = true;
                 if let Freshness::OlderRelease {
                     echoed_heartbeat: Some(heartbeat),
                 } = freshness
@@ -294,7 +297,7 @@ impl Protocol {
     ) -> Result<(), MembershipError> {
         match control {
             Control::Ping { requester } => {
-                if let Some(responder) = self.roster.local_responder() {
+                if let Some(responder) = self.roster.local_identity_for_ping_answer() {
                     self.socket.send_control(
                         sender,
                         Control::Ack {
@@ -326,7 +329,7 @@ impl Protocol {
             Control::RelayedAck { responder, target } => {
                 self.record_answer(target, responder, sender, now);
             }
-            Control::Suspect { target } => self.detector.suspect_peer(target, now),
+            Control::Suspect { target } => self.detector.schedule_immediate_ping(target, now),
             Control::GroupFull if self.members.len() <= 1 => {
                 return Err(MembershipError::GroupFull { refused_by: sender });
             }
@@ -367,14 +370,14 @@ impl Protocol {
         self.import_chitchat_state(now).await;
         let ([oldest_recent_heartbeat, _], _) = self.recent_heartbeats;
         if heartbeat >= oldest_recent_heartbeat
-            && let Some(responder) = self.roster.find_responder_of_older_release(peer)
+            && let Some(responder) = self.roster.find_identity_of_agent_without_pings(peer)
         {
             self.record_answer(peer, responder, peer, now);
         }
     }
 
-    /// Checks whether `sender` would be one member too many. Its gossip is then ignored, because it
-    /// would enter the digests of all members.
+    /// Checks whether the gossip group has reached its maximum size and `sender` is not yet known. Its
+    /// gossip is then ignored, because it would enter the digests of all members.
     fn is_group_full_for(&self, sender: SocketAddr) -> bool {
         self.members.len() >= self.max_members
             && !self
@@ -384,7 +387,7 @@ impl Protocol {
     }
 
     async fn import_chitchat_state(&mut self, now: Instant) {
-        if !std::mem::take(&mut self.has_gossip_to_import) {
+        if !std::mem::take(&mut self.has_unread_chitchat_changes) {
             return;
         }
         let ([_, latest_heartbeat], sampled_at) = self.recent_heartbeats;
@@ -402,8 +405,8 @@ impl Protocol {
         if change == RosterChange::Runs {
             self.update_probed_peers(now);
             // An agent can restart before any node has missed it.
-            for address in std::mem::take(&mut self.roster.addresses_of_new_runs) {
-                self.detector.suspect_peer(address, now);
+            for address in std::mem::take(&mut self.roster.addresses_of_newly_started_agents) {
+                self.detector.schedule_immediate_ping(address, now);
             }
         }
         if change != RosterChange::None {
@@ -424,7 +427,8 @@ impl Protocol {
         }
     }
 
-    /// Updates the list of live members, and everything that is derived from it.
+    /// Rebuilds the list of live members. Then updates the failure detector's timeouts, the interval of the
+    /// gossip rounds and the set of regularly pinged peers to match it.
     fn update_members(&mut self, now: Instant) {
         self.has_changed = true;
         self.members = self.roster.list_live_members();
@@ -432,7 +436,7 @@ impl Protocol {
         let peers = || self.members.iter().filter(|(name, _)| *name != local_name);
         let has_older_release = peers().any(|(_, member)| !member.state.answers_pings);
         self.detector.uses_timing_of_older_release = has_older_release;
-        self.pace.is_always_fast = has_older_release;
+        self.pace.always_uses_fast_interval = has_older_release;
         self.pace.member_count = self.members.len();
         let watches = self
             .roster
@@ -480,7 +484,7 @@ impl Protocol {
     }
 
     fn gossip_with_random_peers(&self, count: usize) {
-        let peers = self.roster.admitted_addresses().into_iter();
+        let peers = self.roster.live_peer_addresses().into_iter();
         for peer in peers.sample(&mut rand::rng(), count) {
             self.replica.start_exchange(peer);
         }
@@ -488,8 +492,8 @@ impl Protocol {
 
     /// Starts gossip exchanges with a random sample of the seed addresses at which no member is known
     /// yet, if the retry interval has passed.
-    fn contact_seeds_if_due(&mut self, is_listening: bool, now: Instant) {
-        let interval = match is_listening || self.members.len() <= 1 {
+    fn contact_seeds_if_due(&mut self, is_discovering_peers: bool, now: Instant) {
+        let interval = match is_discovering_peers || self.members.len() <= 1 {
             true => SEED_RETRY_INTERVAL,
             false => self.pace.slow_interval(),
         };
@@ -522,7 +526,7 @@ impl Protocol {
             state.write_to_gossip_state(chitchat.self_node_state())
         };
         if self.replica.with_state(write).await {
-            self.has_gossip_to_import = true;
+            self.has_unread_chitchat_changes = true;
             self.import_chitchat_state(Instant::now()).await;
             self.gossip_with_random_peers(LOCAL_CHANGE_FANOUT);
         }
@@ -539,10 +543,10 @@ impl Protocol {
         }
     }
 
-    /// Pings all peers, because the verdicts on them may be out of date.
+    /// Schedules an immediate ping of every peer, because their recorded liveness may be out of date.
     pub(super) fn ping_all_peers(&mut self, now: Instant) {
         for peer in self.roster.peer_addresses() {
-            self.detector.suspect_peer(peer, now);
+            self.detector.schedule_immediate_ping(peer, now);
         }
     }
 
@@ -550,7 +554,7 @@ impl Protocol {
         self.roster.has_peers_of_unknown_liveness(&self.detector)
     }
 
-    /// Returns whether the view may have changed since the last call.
+    /// Returns whether the membership view may have changed since the last call.
     pub(super) fn take_view_change(&mut self) -> bool {
         std::mem::take(&mut self.has_changed)
     }

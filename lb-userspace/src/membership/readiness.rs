@@ -13,34 +13,36 @@ use crate::election::MemberElectionState;
 /// last renewed its permission. It is shorter than the timeout after which peers declare an agent
 /// stopped, so a node stops answering before another one starts.
 pub const ANNOUNCE_LEASE: Duration = Duration::from_millis(500);
-/// Maximum time between two renewals of the [`ANNOUNCE_LEASE`]. It is just longer than the interval of
-/// each member's regular ping, so that an idle member does not wake up for the lease alone.
+/// Maximum time between two renewals of the kernel program's permission to answer ARP and NDP
+/// ([`ANNOUNCE_LEASE`]). It is just longer than the interval of each member's regular ping, so that an idle
+/// member does not wake up for a renewal alone.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(210);
 /// Polling interval of the gossip loop while this node is discovering its peers, or waits for the agent
 /// to acknowledge that it has found peers again.
-const TRANSITION_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const PEER_DISCOVERY_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Time to listen to gossip before the view counts as converged, after startup or after the process
 /// or machine was suspended.
-const STARTUP_LISTEN_PERIOD: Duration = Duration::from_millis(1000);
+const STARTUP_PEER_DISCOVERY_PERIOD: Duration = Duration::from_millis(1000);
 /// Time to listen to gossip after a network partition heals. It is long enough to receive the full
 /// state of the members that are reachable again.
-const REJOIN_LISTEN_PERIOD: Duration = Duration::from_millis(500);
+const REJOIN_PEER_DISCOVERY_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum total time for which this node listens to gossip before it announces VIPs, even if it still
 /// does not know whether some peers are live.
-const MAX_LISTEN_PERIOD: Duration = Duration::from_secs(2);
+const MAX_PEER_DISCOVERY_PERIOD: Duration = Duration::from_secs(2);
 /// Time that the agent has to update its announced VIPs after a membership change. Meanwhile peers
 /// still see the VIPs that it announces and wait for their release, so a late agent causes no second
 /// owner.
 const VIEW_ACK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which a node that has found peers after being alone still gossips that it is starting. The
-/// agent can request a rediscovery of the peers in that time.
+/// Maximum time for which a node that was isolated and has found peers again still gossips that it is
+/// starting, and so gets no VIPs. This gives its agent time to request a rediscovery of the peers.
 const REJOIN_ACK_TIMEOUT: Duration = Duration::from_millis(250);
-/// Maximum time between heartbeats of the agent's main loop.
+/// Maximum time between heartbeats of the agent's main loop. After that, the agent counts as hung, and this
+/// node stops answering ARP and NDP for VIPs.
 const AGENT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The heartbeat and requests that the agent's main loop sends to the gossip thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct AgentSignals {
+pub(super) struct AgentHeartbeatAndRequests {
     /// The sequence number of the last membership view for which the agent has updated the set of
     /// VIPs that it announces.
     pub(super) acked_view_sequence: u64,
@@ -52,7 +54,8 @@ pub(super) struct AgentSignals {
     pub(super) stop: bool,
 }
 
-/// The changes that the gossip thread makes to the agent's election state before it gossips that state.
+/// Flags with which the gossip thread overrides this node's input to the VIP elections before gossiping it,
+/// for example to get no VIPs while it is still discovering its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ElectionOverrides {
     /// Whether peers must not hand VIPs to this node.
@@ -79,18 +82,19 @@ impl ElectionOverrides {
 pub(super) struct Readiness {
     /// The start and the length of the current listening period, in which this node discovers its peers
     /// before it announces VIPs. The agent gets no new membership view during it.
-    listening_period: Option<(Instant, Duration)>,
-    signals: AgentSignals,
+    peer_discovery_period: Option<(Instant, Duration)>,
+    signals: AgentHeartbeatAndRequests,
     agent_heartbeat_at: Instant,
-    /// The time of the last update, and the total time for which the machine had been suspended.
+    /// The time of the gossip loop's last iteration, and the machine's total suspend time at that moment.
+    /// They reveal whether the process or the machine has been suspended since.
     last_update: (Instant, Duration),
     last_view_sequence: u64,
     /// The sequence number of the first membership view after the peers were last discovered, once it
     /// is published. Until the agent has acknowledged it, the BPF maps still list the VIPs that this
     /// node announced before.
-    first_view_after_listening: Option<u64>,
-    /// The time since which a membership view has been waiting for the agent, without any
-    /// acknowledgement.
+    first_view_after_peer_discovery: Option<u64>,
+    /// The time since which the gossip thread has waited for the agent to acknowledge a membership view.
+    /// Each acknowledgement resets it.
     acknowledgement_awaited_since: Instant,
     /// The sequence number and the time of the first view that contained peers after this node was
     /// alone.
@@ -104,12 +108,12 @@ pub(super) struct Readiness {
 impl Readiness {
     pub(super) fn new(rejoin_hold_down: Duration, now: Instant) -> Self {
         Self {
-            listening_period: Some((now, STARTUP_LISTEN_PERIOD)),
-            signals: AgentSignals::default(),
+            peer_discovery_period: Some((now, STARTUP_PEER_DISCOVERY_PERIOD)),
+            signals: AgentHeartbeatAndRequests::default(),
             agent_heartbeat_at: now,
             last_update: (now, read_total_suspend_time()),
             last_view_sequence: 0,
-            first_view_after_listening: None,
+            first_view_after_peer_discovery: None,
             acknowledgement_awaited_since: now,
             first_view_after_rejoin: (0, now),
             is_only_member: true,
@@ -122,7 +126,7 @@ impl Readiness {
     /// Records the agent's heartbeat and its acknowledgement of views. Starts a rediscovery of the
     /// peers if the agent asks for one, or if this process was suspended for longer than the announce
     /// lease, because its view is then stale. Returns whether a rediscovery has started.
-    pub(super) fn apply_agent_signals(&mut self, signals: AgentSignals, now: Instant) -> bool {
+    pub(super) fn apply_agent_heartbeat_and_requests(&mut self, signals: AgentHeartbeatAndRequests, now: Instant) -> bool {
         let previous = std::mem::replace(&mut self.signals, signals);
         if signals.main_loop_heartbeat != previous.main_loop_heartbeat {
             self.agent_heartbeat_at = now;
@@ -139,9 +143,9 @@ impl Readiness {
             tracing::warn!(
                 "this process was suspended for {gap} ms; listening before answering for addresses"
             );
-            self.restart_listening(now);
+            self.restart_peer_discovery(now);
         } else if signals.rediscovery_requests != previous.rediscovery_requests {
-            self.start_listening(REJOIN_LISTEN_PERIOD, now);
+            self.start_peer_discovery(REJOIN_PEER_DISCOVERY_PERIOD, now);
         } else {
             return false;
         }
@@ -149,31 +153,31 @@ impl Readiness {
     }
 
     /// Makes this node discover its peers again, by listening to gossip for as long as at startup.
-    pub(super) fn restart_listening(&mut self, now: Instant) {
-        self.start_listening(STARTUP_LISTEN_PERIOD, now);
+    pub(super) fn restart_peer_discovery(&mut self, now: Instant) {
+        self.start_peer_discovery(STARTUP_PEER_DISCOVERY_PERIOD, now);
     }
 
-    fn start_listening(&mut self, period: Duration, now: Instant) {
-        self.listening_period = Some((now, period));
-        self.first_view_after_listening = None;
+    fn start_peer_discovery(&mut self, period: Duration, now: Instant) {
+        self.peer_discovery_period = Some((now, period));
+        self.first_view_after_peer_discovery = None;
         self.is_only_member = true;
     }
 
-    pub(super) const fn is_listening(&self) -> bool {
-        self.listening_period.is_some()
+    pub(super) const fn is_discovering_peers(&self) -> bool {
+        self.peer_discovery_period.is_some()
     }
 
     /// Ends the period of listening for peers if its time is up, and returns whether it did. The period
     /// is extended while it is unknown whether some peer is live, because this node could otherwise
     /// take that peer's VIPs.
-    pub(super) fn finish_listening_if_due(
+    pub(super) fn finish_peer_discovery_if_due(
         &mut self,
         has_peers_of_unknown_liveness: impl FnOnce() -> bool,
         now: Instant,
     ) -> bool {
-        let finished = self.listening_period.take_if(|(started_at, period)| {
+        let finished = self.peer_discovery_period.take_if(|(started_at, period)| {
             let elapsed = now - *started_at;
-            elapsed >= MAX_LISTEN_PERIOD || elapsed >= *period && !has_peers_of_unknown_liveness()
+            elapsed >= MAX_PEER_DISCOVERY_PERIOD || elapsed >= *period && !has_peers_of_unknown_liveness()
         });
         finished.is_some()
     }
@@ -190,7 +194,7 @@ impl Readiness {
         {
             self.acknowledgement_awaited_since = now;
         }
-        self.first_view_after_listening.get_or_insert(sequence);
+        self.first_view_after_peer_discovery.get_or_insert(sequence);
         if std::mem::replace(&mut self.is_only_member, is_only_member) && !is_only_member {
             self.first_view_after_rejoin = (sequence, now);
             self.rejoin_hold_down_until = now + self.rejoin_hold_down;
@@ -201,7 +205,7 @@ impl Readiness {
         let is_lease_expired = self
             .lease_renewed_at
             .is_some_and(|time| now - time > ANNOUNCE_LEASE);
-        let hides_announced_vips = self.is_listening() || is_lease_expired;
+        let hides_announced_vips = self.is_discovering_peers() || is_lease_expired;
         ElectionOverrides {
             // An isolated node will start a listening period once it finds peers, because they went
             // on without it.
@@ -218,13 +222,14 @@ impl Readiness {
         self.signals.acked_view_sequence < sequence && now - since < REJOIN_ACK_TIMEOUT
     }
 
-    /// Calls `renew_lease` if the view has converged, the agent has acknowledged it in time, and the
-    /// agent's main loop is making progress.
+    /// Calls `renew_lease`, which extends the time for which the kernel program answers ARP and NDP. Does
+    /// so only if this node has discovered its peers, the agent has acknowledged the membership view in
+    /// time, and the agent's main loop is making progress.
     pub(super) fn renew_lease_if_ready(&mut self, renew_lease: impl FnOnce(), now: Instant) {
         let is_acknowledged = self.signals.acked_view_sequence == self.last_view_sequence
             || now - self.acknowledgement_awaited_since < VIEW_ACK_TIMEOUT;
         if self
-            .first_view_after_listening
+            .first_view_after_peer_discovery
             .is_some_and(|first| first <= self.signals.acked_view_sequence)
             && is_acknowledged
             && now - self.agent_heartbeat_at < AGENT_HEARTBEAT_TIMEOUT
@@ -236,8 +241,8 @@ impl Readiness {
 
     /// Returns the latest time at which the gossip loop must run again.
     pub(super) fn next_check_time(&self, now: Instant) -> Instant {
-        match self.is_listening() || self.has_just_rejoined(now) {
-            true => now + TRANSITION_POLL_INTERVAL,
+        match self.is_discovering_peers() || self.has_just_rejoined(now) {
+            true => now + PEER_DISCOVERY_POLL_INTERVAL,
             false => now + RENEWAL_INTERVAL,
         }
     }

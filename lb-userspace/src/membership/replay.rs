@@ -27,7 +27,7 @@ const WINDOW_LEN: usize = 128;
 /// Maximum difference between the send times of a reordered datagram and of the sender's latest one, in
 /// microseconds. It also rejects datagrams from before the sender's restart, whose clock had another
 /// random origin.
-const MAX_LATENESS: u64 = 1_000_000;
+const MAX_REORDERING_MICROS: u64 = 1_000_000;
 
 /// The anti-replay window of one sender: the echoed timestamp and the send time of each of its latest
 /// accepted datagrams. Never empty.
@@ -36,10 +36,11 @@ struct Window(BTreeSet<(u64, u64)>);
 /// The result of the replay check for a datagram that has passed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct AcceptedDatagram {
-    /// The time since this agent sent the datagram that is echoed.
+    /// The age of this agent's own timestamp that the received datagram echoes. The received datagram
+    /// cannot be older than that.
     pub(super) echo_age: Duration,
     /// Whether a later datagram of the sender has arrived before this one.
-    pub(super) is_late: bool,
+    pub(super) is_out_of_order: bool,
 }
 
 impl Window {
@@ -50,10 +51,10 @@ impl Window {
     /// Adds a datagram to the window, and returns whether it has arrived out of order. Returns `None`
     /// if it may be a replay.
     fn insert_if_new(&mut self, pair @ (_, sent_at): (u64, u64)) -> Option<bool> {
-        let (is_late, (_, latest_sent_at)) = (pair <= self.latest(), self.latest());
+        let (is_out_of_order, (_, latest_sent_at)) = (pair <= self.latest(), self.latest());
         let is_forgotten = self.0.len() == WINDOW_LEN && self.0.first() > Some(&pair);
         if is_forgotten
-            || is_late && sent_at.abs_diff(latest_sent_at) > MAX_LATENESS
+            || is_out_of_order && sent_at.abs_diff(latest_sent_at) > MAX_REORDERING_MICROS
             || !self.0.insert(pair)
         {
             return None;
@@ -61,7 +62,7 @@ impl Window {
         if self.0.len() > WINDOW_LEN {
             self.0.pop_first();
         }
-        Some(is_late)
+        Some(is_out_of_order)
     }
 }
 
@@ -87,7 +88,8 @@ impl ReplayGuard {
         }
     }
 
-    /// Returns the trailer for the next datagram to `peer`.
+    /// Returns the anti-replay trailer for the next datagram to `peer`: this node's address, a new
+    /// timestamp, and an echo of the peer's latest timestamp.
     pub(super) fn make_trailer(&mut self, peer: SocketAddr) -> Trailer {
         self.last_sent_at = self.read_clock() + 1;
         let window = self.windows.get(&peer);
@@ -116,7 +118,7 @@ impl ReplayGuard {
             .entry(trailer.sender)
             .or_insert(Window(BTreeSet::new()));
         Some(AcceptedDatagram {
-            is_late: window.insert_if_new((trailer.echo, trailer.sent_at))?,
+            is_out_of_order: window.insert_if_new((trailer.echo, trailer.sent_at))?,
             echo_age: age_of(trailer.echo)?,
         })
     }
@@ -166,7 +168,7 @@ mod tests {
             .map(|_| a.make_trailer(b.local_address))
             .collect();
         for (position, trailer) in sent[1..].iter().rev().enumerate() {
-            assert_eq!(b.accept_trailer(*trailer).unwrap().is_late, position > 0);
+            assert_eq!(b.accept_trailer(*trailer).unwrap().is_out_of_order, position > 0);
         }
         for trailer in sent {
             assert_eq!(b.accept_trailer(trailer), None);

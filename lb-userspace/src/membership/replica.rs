@@ -40,7 +40,8 @@ const DEAD_MEMBER_GRACE_PERIOD: Duration = Duration::from_secs(10 * 60);
 const TOMBSTONE_GRACE_PERIOD: Duration = Duration::from_secs(60 * 60);
 
 type AddressedMessage = (SocketAddr, ChitchatMessage);
-/// A received message, and a sender that is dropped once chitchat has processed the message.
+/// A received gossip message for chitchat, with a oneshot sender that is dropped to signal that chitchat
+/// has processed it.
 type Delivery = (AddressedMessage, oneshot::Sender<()>);
 
 /// A running chitchat instance.
@@ -146,14 +147,15 @@ impl Replica {
         }
     }
 
-    /// Starts an exchange of state with `peer`.
+    /// Makes chitchat start a gossip handshake with `peer`, in which both exchange the members' states.
     pub(super) fn start_exchange(&self, peer: SocketAddr) {
         if let Err(error) = self.chitchat.gossip(peer) {
             tracing::warn!("gossip with {peer}: {error:#}");
         }
     }
 
-    /// Calls `access` with the replicated state.
+    /// Locks the chitchat instance, which holds the gossiped state of all members, and calls `access` with
+    /// it.
     pub(super) async fn with_state<T>(&self, access: impl FnMut(&mut Chitchat) -> T) -> T {
         self.chitchat.with_chitchat(access).await
     }

@@ -28,25 +28,25 @@ use super::{
 /// identified by node name, generation and address.
 pub(super) struct Roster {
     pub(super) local_id: ChitchatId,
-    runs: BTreeMap<ChitchatId, AgentRun>,
+    runs: BTreeMap<ChitchatId, AgentIncarnation>,
     /// The last ping answer from each address whose responding agent does not count as a live member
     /// yet, for example because its current state has not arrived or because it has just restarted.
-    unconfirmed_answers: BTreeMap<SocketAddr, Responder>,
+    ping_answers_of_pending_members: BTreeMap<SocketAddr, Responder>,
     /// The peers that count as live members, by address. A peer is admitted once it answers pings and
     /// its current gossiped state has arrived. Before that, this node would act on the state from
     /// before a partition.
-    admitted_runs: BTreeMap<SocketAddr, ChitchatId>,
+    live_peer_ids_by_address: BTreeMap<SocketAddr, ChitchatId>,
     /// The addresses at which gossip has revealed a new or restarted agent that has not been pinged
     /// since.
-    pub(super) addresses_of_new_runs: BTreeSet<SocketAddr>,
+    pub(super) addresses_of_newly_started_agents: BTreeSet<SocketAddr>,
 }
 
-struct AgentRun {
+struct AgentIncarnation {
     token: AgentToken,
     heartbeat: u64,
-    /// The time at which the heartbeat last advanced, or the run last answered a ping.
+    /// The time at which this agent's gossiped heartbeat last advanced, or the agent last answered a ping.
     heard_at: Instant,
-    /// The time at which the run last answered a ping.
+    /// The time at which this agent last answered a ping.
     answered_at: Option<Instant>,
     state_version: u64,
     state: Arc<MemberState>,
@@ -67,9 +67,9 @@ impl Roster {
         Self {
             local_id,
             runs: BTreeMap::new(),
-            unconfirmed_answers: BTreeMap::new(),
-            admitted_runs: BTreeMap::new(),
-            addresses_of_new_runs: BTreeSet::new(),
+            ping_answers_of_pending_members: BTreeMap::new(),
+            live_peer_ids_by_address: BTreeMap::new(),
+            addresses_of_newly_started_agents: BTreeSet::new(),
         }
     }
 
@@ -85,11 +85,11 @@ impl Roster {
         for (id, node_state) in node_states {
             let decode = || Arc::new(MemberState::from_key_values(node_state.key_values()));
             let versions = (node_state.heartbeat().into(), node_state.max_version());
-            change = change.max(self.record_run(id, versions, decode, now));
+            change = change.max(self.record_agent_heartbeat_and_state(id, versions, decode, now));
         }
         if self.runs.len() > node_states.len() {
             self.runs.retain(|id, _| node_states.contains_key(id));
-            self.admitted_runs
+            self.live_peer_ids_by_address
                 .retain(|_, id| node_states.contains_key(id));
             change = RosterChange::Runs;
         }
@@ -98,7 +98,7 @@ impl Roster {
 
     /// Records the heartbeat and the state version of the agent `id`. `decode` is called only if the
     /// version has changed.
-    pub(super) fn record_run(
+    pub(super) fn record_agent_heartbeat_and_state(
         &mut self,
         id: &ChitchatId,
         (heartbeat, state_version): (u64, u64),
@@ -108,8 +108,8 @@ impl Roster {
         let mut change = RosterChange::None;
         if !self.runs.contains_key(id) {
             change = RosterChange::Runs;
-            self.addresses_of_new_runs.insert(id.gossip_advertise_addr);
-            self.runs.insert(id.clone(), AgentRun::new(id, now));
+            self.addresses_of_newly_started_agents.insert(id.gossip_advertise_addr);
+            self.runs.insert(id.clone(), AgentIncarnation::new(id, now));
         }
         let Some(run) = self.runs.get_mut(id) else {
             return change;
@@ -125,8 +125,8 @@ impl Roster {
     }
 
     /// Returns the identity and the state version with which this node answers pings.
-    pub(super) fn local_responder(&self) -> Option<Responder> {
-        self.runs.get(&self.local_id).map(AgentRun::as_responder)
+    pub(super) fn local_identity_for_ping_answer(&self) -> Option<Responder> {
+        self.runs.get(&self.local_id).map(AgentIncarnation::identity_for_ping_answer)
     }
 
     pub(super) fn local_heartbeat(&self) -> u64 {
@@ -141,19 +141,19 @@ impl Roster {
 
     /// Returns whether the agent at `address` understands pings, or `None` if no agent is known there.
     pub(super) fn does_peer_answer_pings(&self, address: SocketAddr) -> Option<bool> {
-        let run = self.find_latest_run_at(address)?;
+        let run = self.find_latest_agent_at(address)?;
         Some(run.state.answers_pings)
     }
 
     /// Returns the MAC addresses that the agent at `address` has published.
     pub(super) fn find_mac_addresses(&self, address: SocketAddr) -> Option<&BTreeSet<Mac>> {
-        let macs = &self.find_latest_run_at(address)?.state.interface_macs;
+        let macs = &self.find_latest_agent_at(address)?.state.interface_macs;
         (!macs.is_empty()).then_some(macs)
     }
 
     /// Returns the most recently heard of the agents that have run at `address`. Each restart counts as
     /// another agent.
-    fn find_latest_run_at(&self, address: SocketAddr) -> Option<&AgentRun> {
+    fn find_latest_agent_at(&self, address: SocketAddr) -> Option<&AgentIncarnation> {
         let runs = self.runs.iter();
         let runs = runs.filter(|(id, _)| id.gossip_advertise_addr == address);
         let latest = runs.max_by_key(|(id, run)| (run.heard_at, id.generation_id));
@@ -162,9 +162,9 @@ impl Roster {
 
     /// Returns the identity and state version of the agent at `address`, if it runs an older release
     /// without pings. The replies of such a release do not name their sender.
-    pub(super) fn find_responder_of_older_release(&self, address: SocketAddr) -> Option<Responder> {
-        let run = self.find_latest_run_at(address)?;
-        (!run.state.answers_pings).then(|| run.as_responder())
+    pub(super) fn find_identity_of_agent_without_pings(&self, address: SocketAddr) -> Option<Responder> {
+        let run = self.find_latest_agent_at(address)?;
+        (!run.state.answers_pings).then(|| run.identity_for_ping_answer())
     }
 
     /// Records the answer to a ping. Returns whether this node already has the responder's current
@@ -179,29 +179,29 @@ impl Roster {
         let run = runs.find(|(_, run)| run.token == responder.token);
         let (is_admitted, has_current_state) = run.map_or((false, false), |(id, run)| {
             (run.heard_at, run.answered_at) = (now, Some(now));
-            let is_admitted = self.admitted_runs.get(&address) == Some(id);
+            let is_admitted = self.live_peer_ids_by_address.get(&address) == Some(id);
             (is_admitted, run.state_version >= responder.state_version)
         });
         if !is_admitted {
-            self.unconfirmed_answers.insert(address, responder);
+            self.ping_answers_of_pending_members.insert(address, responder);
         }
         has_current_state
     }
 
     /// Accepts as live members the agents that have answered a ping and whose current state has
     /// arrived, and removes those that no longer answer. Returns whether the live members have changed.
-    pub(super) fn update_admitted_runs(&mut self, detector: &FailureDetector) -> bool {
+    pub(super) fn update_live_peers(&mut self, detector: &FailureDetector) -> bool {
         let is_live = |address: &SocketAddr| detector.peer_status(*address) == PeerStatus::Live;
-        let previous_count = self.admitted_runs.len();
-        self.admitted_runs.retain(|address, _| is_live(address));
-        let mut changed = self.admitted_runs.len() < previous_count;
-        self.unconfirmed_answers.retain(|address, responder| {
+        let previous_count = self.live_peer_ids_by_address.len();
+        self.live_peer_ids_by_address.retain(|address, _| is_live(address));
+        let mut changed = self.live_peer_ids_by_address.len() < previous_count;
+        self.ping_answers_of_pending_members.retain(|address, responder| {
             let mut runs = self.runs.iter();
             let current = runs.find(|(_, run)| {
                 run.token == responder.token && run.state_version >= responder.state_version
             });
             if let Some((id, _)) = current.filter(|_| is_live(address)) {
-                self.admitted_runs.insert(*address, id.clone());
+                self.live_peer_ids_by_address.insert(*address, id.clone());
                 changed = true;
             }
             current.is_none() && is_live(address)
@@ -209,15 +209,15 @@ impl Roster {
         changed
     }
 
-    pub(super) fn has_unconfirmed_answers(&self) -> bool {
-        !self.unconfirmed_answers.is_empty()
+    pub(super) fn has_pending_members(&self) -> bool {
+        !self.ping_answers_of_pending_members.is_empty()
     }
 
     /// Returns whether it is still unknown if some peer is a live member: its first probes are under
     /// way, or it has answered but its state has not arrived.
     pub(super) fn has_peers_of_unknown_liveness(&self, detector: &FailureDetector) -> bool {
         let is_unknown = |address| detector.peer_status(address) == PeerStatus::Unknown;
-        self.has_unconfirmed_answers() || self.peer_addresses().any(is_unknown)
+        self.has_pending_members() || self.peer_addresses().any(is_unknown)
     }
 
     /// Returns the addresses to ping again: the live members that have not been heard of for `max_age`,
@@ -228,17 +228,17 @@ impl Roster {
                 .get(id)
                 .is_some_and(|run| now - run.heard_at > max_age)
         };
-        let stale = self.admitted_runs.iter().filter(|(_, id)| is_stale(*id));
+        let stale = self.live_peer_ids_by_address.iter().filter(|(_, id)| is_stale(*id));
         let stale = stale.map(|(address, _)| address);
         stale
-            .chain(self.unconfirmed_answers.keys())
+            .chain(self.ping_answers_of_pending_members.keys())
             .copied()
             .collect()
     }
 
-    /// Returns the sort key that decides between hosts with the same node name; the lowest key gets the
-    /// name. A host that is ready beats those that are starting, and these then stay in that state. All
-    /// members come to the same result.
+    /// Returns the sort key that decides which of several hosts with the same node name is accepted as a
+    /// member; the lowest key wins. A host that is ready beats those that are starting, which then never
+    /// become ready. All members come to the same result.
     fn rank_for_name_conflict(&self, id: &ChitchatId) -> impl Ord + use<> {
         let is_starting = self
             .runs
@@ -248,8 +248,8 @@ impl Roster {
     }
 
     /// Finds another live host that has this node's name.
-    fn find_namesake(&self) -> Option<Namesake> {
-        let admitted = self.admitted_runs.values();
+    fn find_host_with_same_node_name(&self) -> Option<Namesake> {
+        let admitted = self.live_peer_ids_by_address.values();
         let namesakes = admitted.filter(|id| id.node_id == self.local_id.node_id);
         let first = namesakes.min_by_key(|id| self.rank_for_name_conflict(id))?;
         Some(Namesake {
@@ -262,7 +262,7 @@ impl Roster {
     /// Returns the live members by name: this node, and the peers that answer pings and whose state has
     /// arrived.
     pub(super) fn list_live_members(&self) -> BTreeMap<String, Member> {
-        let mut ids: Vec<&ChitchatId> = self.admitted_runs.values().collect();
+        let mut ids: Vec<&ChitchatId> = self.live_peer_ids_by_address.values().collect();
         ids.sort_by_cached_key(|id| Reverse(self.rank_for_name_conflict(id)));
         let members = ids.into_iter().chain([&self.local_id]).filter_map(|id| {
             let member = Member {
@@ -275,7 +275,8 @@ impl Roster {
         members.collect()
     }
 
-    /// Selects the `members` to ping regularly: the next one by name, and the `watched_owners`.
+    /// Selects the `members` to ping regularly: the one that follows this node in name order, and the
+    /// `watched_owners`, which own VIPs that this node would take over.
     pub(super) fn select_watched_peers(
         &self,
         members: &BTreeMap<String, Member>,
@@ -306,7 +307,7 @@ impl Roster {
         known_peers: &BTreeMap<String, SocketAddr>,
         is_kernel_probe_reliable: impl Fn(SocketAddr) -> bool,
     ) -> MembershipView {
-        let namesake = self.find_namesake();
+        let namesake = self.find_host_with_same_node_name();
         let mut view = MembershipView {
             converged: namesake.is_none_or(|namesake| !namesake.has_precedence),
             namesake,
@@ -353,12 +354,12 @@ impl Roster {
     }
 
     /// Returns the gossip addresses of the other live members.
-    pub(super) fn admitted_addresses(&self) -> BTreeSet<SocketAddr> {
-        self.admitted_runs.keys().copied().collect()
+    pub(super) fn live_peer_addresses(&self) -> BTreeSet<SocketAddr> {
+        self.live_peer_ids_by_address.keys().copied().collect()
     }
 }
 
-impl AgentRun {
+impl AgentIncarnation {
     fn new(id: &ChitchatId, now: Instant) -> Self {
         Self {
             token: AgentToken::for_member(id),
@@ -370,7 +371,7 @@ impl AgentRun {
         }
     }
 
-    fn as_responder(&self) -> Responder {
+    fn identity_for_ping_answer(&self) -> Responder {
         Responder {
             token: self.token,
             state_version: self.state_version,

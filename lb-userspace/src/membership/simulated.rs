@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use super::{
     ANNOUNCE_LEASE, MemberState, MembershipView,
     detector::{FailureDetector, Probe, Watch},
-    pace::GossipPace,
-    readiness::{AgentSignals, ElectionOverrides, Readiness},
+    pace::GossipRoundSchedule,
+    readiness::{AgentHeartbeatAndRequests, ElectionOverrides, Readiness},
     roster::{Roster, RosterChange},
     wire::{Control, Responder},
 };
@@ -37,11 +37,11 @@ pub(crate) struct SimulatedMember {
     roster: Roster,
     detector: FailureDetector,
     readiness: Readiness,
-    pace: GossipPace,
+    pace: GossipRoundSchedule,
     replica: Arc<Replica>,
     seeds: Vec<SocketAddr>,
     rounds: usize,
-    signals: AgentSignals,
+    signals: AgentHeartbeatAndRequests,
     has_changed: bool,
     watched_owners: BTreeSet<String>,
     local_state: MemberState,
@@ -59,11 +59,11 @@ impl SimulatedMember {
             roster: Roster::new(id),
             detector: FailureDetector::new(HEARTBEAT_INTERVAL, now),
             readiness: Readiness::new(Duration::ZERO, now),
-            pace: GossipPace::new(now),
+            pace: GossipRoundSchedule::new(now),
             replica: Arc::default(),
             seeds,
             rounds: 0,
-            signals: AgentSignals::default(),
+            signals: AgentHeartbeatAndRequests::default(),
             has_changed: true,
             watched_owners: BTreeSet::new(),
             local_state: MemberState::default(),
@@ -116,7 +116,7 @@ impl SimulatedMember {
                 }
             }
             Datagram::Control(Control::Ping { requester }) => {
-                if let Some(responder) = self.roster.local_responder() {
+                if let Some(responder) = self.roster.local_identity_for_ping_answer() {
                     self.send_control(
                         sender,
                         Control::Ack {
@@ -153,7 +153,7 @@ impl SimulatedMember {
                 self.record_answer((target, responder), sender, now);
             }
             Datagram::Control(Control::Suspect { target }) => {
-                self.detector.suspect_peer(target, now);
+                self.detector.schedule_immediate_ping(target, now);
             }
             Datagram::Control(Control::GroupFull) | Datagram::KernelProbe => {}
         }
@@ -162,9 +162,9 @@ impl SimulatedMember {
     /// Runs one round of the gossip loop, and returns the time of the next.
     pub(crate) fn run_round(&mut self, now: Instant) -> Instant {
         self.signals.main_loop_heartbeat += 1;
-        if self.readiness.apply_agent_signals(self.signals, now) {
+        if self.readiness.apply_agent_heartbeat_and_requests(self.signals, now) {
             for peer in self.roster.peer_addresses() {
-                self.detector.suspect_peer(peer, now);
+                self.detector.schedule_immediate_ping(peer, now);
             }
         }
         self.publish_local_state(now);
@@ -181,11 +181,11 @@ impl SimulatedMember {
                 self.send_probe(probe);
             }
         }
-        if self.detector.take_status_changed() || self.roster.has_unconfirmed_answers() {
-            self.roster.update_admitted_runs(&self.detector);
+        if self.detector.take_status_changed() || self.roster.has_pending_members() {
+            self.roster.update_live_peers(&self.detector);
             self.has_changed = true;
         }
-        self.pace.is_always_fast = self.readiness.is_listening();
+        self.pace.always_uses_fast_interval = self.readiness.is_discovering_peers();
         if self.pace.start_round_if_due(now).is_some() {
             self.rounds += 1;
             self.send_gossip(self.seeds[self.rounds % self.seeds.len()], true);
@@ -216,7 +216,7 @@ impl SimulatedMember {
         if published.is_none_or(|(_, published)| **published != state) {
             let version = published.map_or(1, |(version, _)| version + 1);
             self.store_run(&id.clone(), version, Arc::new(state), now);
-            for peer in self.roster.admitted_addresses() {
+            for peer in self.roster.live_peer_addresses() {
                 self.send_gossip(peer, false);
             }
         }
@@ -226,12 +226,12 @@ impl SimulatedMember {
         Arc::make_mut(&mut self.replica).insert(id.clone(), (version, Arc::clone(&state)));
         if self
             .roster
-            .record_run(id, (version, version), || state, now)
+            .record_agent_heartbeat_and_state(id, (version, version), || state, now)
             == RosterChange::Runs
         {
             self.detector
                 .set_peers(&self.roster.peer_addresses().collect(), now);
-            self.detector.suspect_peer(id.gossip_advertise_addr, now);
+            self.detector.schedule_immediate_ping(id.gossip_advertise_addr, now);
         }
         self.pace.schedule_fast_rounds();
         self.has_changed = true;
@@ -251,8 +251,8 @@ impl SimulatedMember {
 
     fn update_view(&mut self, now: Instant) {
         let is_undecided = || self.roster.has_peers_of_unknown_liveness(&self.detector);
-        let has_listened = self.readiness.finish_listening_if_due(is_undecided, now);
-        if self.readiness.is_listening() {
+        let has_listened = self.readiness.finish_peer_discovery_if_due(is_undecided, now);
+        if self.readiness.is_discovering_peers() {
             self.view.sequence += u64::from(std::mem::take(&mut self.view.converged));
             return;
         }
@@ -276,7 +276,7 @@ impl SimulatedMember {
     fn send_probe(&mut self, probe: Probe) {
         let others = |target| {
             self.roster
-                .admitted_addresses()
+                .live_peer_addresses()
                 .into_iter()
                 .filter(move |peer| *peer != target)
         };

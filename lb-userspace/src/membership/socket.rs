@@ -43,7 +43,7 @@ pub struct GossipCounters {
     oversized: AtomicU64,
 }
 
-/// An authenticated message.
+/// A received gossip message whose HMAC tag has been verified, with its sender.
 pub(super) struct Received {
     /// The sender's gossip address.
     pub(super) sender: SocketAddr,
@@ -51,10 +51,11 @@ pub(super) struct Received {
     pub(super) freshness: Freshness,
 }
 
-/// The evidence of when a message was sent.
+/// The evidence of how recently a received gossip message was sent, which tells a fresh message from a
+/// replay.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Freshness {
-    /// The message echoes a timestamp of this agent that has this age, so the message cannot be older.
+    /// The message echoes a timestamp that this agent sent this long ago, so the message cannot be older.
     EchoAge(Duration),
     /// The sender runs an older release, so the message may be a replay. A reply to gossip contains
     /// this agent's chitchat heartbeat as the sender knew it.
@@ -260,7 +261,7 @@ impl GossipSocket {
         }
         let message = match envelope.decode_message()? {
             // The agents rely on the order of their messages.
-            Some(Message::Payload(_)) if acceptance.is_some_and(|accepted| accepted.is_late) => {
+            Some(Message::Payload(_)) if acceptance.is_some_and(|accepted| accepted.is_out_of_order) => {
                 None
             }
             Some(Message::Segment(segment)) => {

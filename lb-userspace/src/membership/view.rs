@@ -1,4 +1,5 @@
-//! The membership as the agent sees it.
+//! The snapshot of the gossip group that the agent works with: which nodes are live, have failed or are
+//! down.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,7 @@ pub struct MembershipView {
     /// The view's sequence number, with which the agent acknowledges the view.
     pub sequence: u64,
     /// Whether this node has listened to gossip long enough to know the live members. Until then it
-    /// announces no VIP. It stays false while the group uses another host with the same node name.
+    /// announces no VIP. It stays false while the other members accept another host under this node's name.
     pub converged: bool,
     /// The members whose agents answer, including this node, by name.
     pub members: BTreeMap<String, Member>,

@@ -59,11 +59,11 @@ pub enum Message {
     Segment(Segment),
 }
 
-/// A part of the body of a longer message.
+/// One piece of a gossip message that is split over several datagrams to avoid IP fragmentation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Segment {
     pub(super) message_id: u64,
-    /// The kind of the whole message.
+    /// The type code of the message that this segment is a part of.
     pub(super) kind: u8,
     pub(super) index: u8,
     pub(super) count: u8,
@@ -94,7 +94,7 @@ pub enum Control {
     GroupFull,
 }
 
-/// The agent that has answered a ping.
+/// Identifies the agent that has answered a ping, and gives the version of its gossiped state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Responder {
     pub(super) token: AgentToken,
@@ -111,7 +111,7 @@ pub(super) struct AgentToken(u64);
 pub struct Trailer {
     /// The sender's gossip address. The tag does not cover the source in the IP header.
     pub(super) sender: SocketAddr,
-    /// The time on the sender's clock.
+    /// The send time in microseconds, on the sender's private clock, which starts at a random value.
     pub(super) sent_at: u64,
     /// The latest timestamp (`sent_at`) that the sender has accepted from the receiver, or 0 if there
     /// is none. The receiver uses it to detect replays.
@@ -120,7 +120,8 @@ pub struct Trailer {
 
 /// An authenticated datagram whose body has not been decoded yet.
 pub struct Envelope<'a> {
-    /// `None` if an older release has sent the datagram.
+    /// The sender's address and anti-replay timestamps. `None` if the datagram is from an older release,
+    /// which sends no trailer.
     pub trailer: Option<Trailer>,
     /// Whether the sender can reassemble a message from several datagrams. `None` if this kind of
     /// datagram has no flags.
@@ -149,7 +150,7 @@ pub fn encode_message(
     encode_trailer(kind, trailer, datagram);
 }
 
-/// Appends the body of `message`, and returns its kind.
+/// Appends the encoded body of `message` to `datagram`, and returns the type code for the trailer.
 pub(super) fn encode_body(message: &Message, may_compress: bool, datagram: &mut Vec<u8>) -> u8 {
     match message {
         Message::Gossip(gossip) => {
@@ -226,7 +227,8 @@ fn encode_control(control: Control, datagram: &mut Vec<u8>) -> u8 {
 }
 
 impl<'a> Envelope<'a> {
-    /// Splits the bytes that follow the tag into body and trailer.
+    /// Splits the bytes that follow a datagram's HMAC tag into the message body and the anti-replay
+    /// trailer.
     pub fn split_datagram(bytes: &'a [u8]) -> anyhow::Result<Self> {
         let Some(rest) = bytes.strip_suffix(&MAGIC) else {
             return Ok(Self {

@@ -32,7 +32,7 @@ const OTHER_DAEMON_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The maximum number of datagrams that are read from a socket before the timers run again.
 const MAX_DATAGRAMS_PER_STEP: usize = 64;
 
-/// The parameters of a session. Changing them restarts it.
+/// The configured parameters of a BFD session. Changing them restarts the session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SessionSettings {
     pub(super) profile: BfdConfig,
@@ -60,14 +60,15 @@ pub(super) struct SessionDriver {
     events: SessionEventCounts,
 }
 
-/// The state of a session's single-hop or multihop port.
+/// The sockets and error state of a BFD session on one UDP port: 3784 (single-hop) or 4784 (multihop).
 struct ControlPort {
     hop_mode: BfdHopMode,
     sockets: Option<ControlSockets>,
     /// The source port of the sockets that were opened last.
     source_port: Option<u16>,
-    /// The time from which the sockets may be opened or, if they are open, used for sending.
-    ready_at: Instant,
+    /// The earliest time for the next step on this UDP port: opening the sockets if they are closed, or
+    /// sending on them if they are open.
+    open_or_send_at: Instant,
     /// The message about the last error on this UDP port, which also tells the operator how to fix it.
     problem: Option<String>,
 }
@@ -78,7 +79,7 @@ impl SessionDriver {
             hop_mode,
             sockets: None,
             source_port: None,
-            ready_at: Instant::now(),
+            open_or_send_at: Instant::now(),
             problem: None,
         });
         Self {
@@ -185,14 +186,14 @@ impl SessionDriver {
                 continue;
             };
             if self.session.is_for_other_session(&packet) {
-                if now < port.ready_at && packet.state == SessionState::Up {
+                if now < port.open_or_send_at && packet.state == SessionState::Up {
                     let problem = "another program on this node has a BFD session with the router; \
                                    stop it, or give Naru another sourceAddress";
                     port.close_sockets(problem.to_owned(), now + OTHER_DAEMON_RETRY_DELAY);
                 }
                 continue;
             }
-            (port.ready_at, self.peer_hop_mode) = (now, Some(port.hop_mode));
+            (port.open_or_send_at, self.peer_hop_mode) = (now, Some(port.hop_mode));
             self.events.packets_received += 1;
             if let Some(reply) = self.session.handle_packet(&packet, now) {
                 self.send_packet(&reply);
@@ -204,7 +205,7 @@ impl SessionDriver {
         let now = Instant::now();
         // Another daemon may have a session on a port that is not ready. A router that finds
         // sessions by address alone would take packets on the other port for part of that session.
-        let is_ready = |port: &ControlPort| port.sockets.is_some() && port.ready_at <= now;
+        let is_ready = |port: &ControlPort| port.sockets.is_some() && port.open_or_send_at <= now;
         if self.peer_hop_mode.is_none() && !self.ports.iter().all(is_ready) {
             return;
         }
@@ -228,14 +229,14 @@ impl SessionDriver {
 
 impl ControlPort {
     fn open_if_due(&mut self, peer: &BfdPeer, now: Instant) {
-        if self.sockets.is_some() || now < self.ready_at {
+        if self.sockets.is_some() || now < self.open_or_send_at {
             return;
         }
         match ControlSockets::open_for_peer(peer, self.hop_mode, self.source_port) {
             Ok(sockets) => {
                 self.source_port = Some(sockets.source_port);
                 if sockets.is_port_shared {
-                    self.ready_at = now + SHARED_PORT_LISTEN_TIME;
+                    self.open_or_send_at = now + SHARED_PORT_LISTEN_TIME;
                 }
                 (self.sockets, self.problem) = (Some(sockets), None);
             }
@@ -254,10 +255,11 @@ impl ControlPort {
     }
 
     fn close_sockets(&mut self, problem: String, reopen_at: Instant) {
-        (self.sockets, self.problem, self.ready_at) = (None, Some(problem), reopen_at);
+        (self.sockets, self.problem, self.open_or_send_at) = (None, Some(problem), reopen_at);
     }
 
-    /// Returns a received packet if it is acceptable, and otherwise records why it is not.
+    /// Returns a received BFD packet if it is well-formed and its TTL is high enough for the hop mode.
+    /// Otherwise records the reason in `problem`.
     fn check_packet(
         &mut self,
         ttl: u8,

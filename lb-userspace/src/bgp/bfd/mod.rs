@@ -72,7 +72,7 @@ struct SessionRegistry {
 struct RegisteredSession {
     discriminator: u32,
     settings: SessionSettings,
-    /// The channel to the session's handles, each of which is a receiver.
+    /// The channel that tells each `SessionHandle` how often the BFD session has come up and has failed.
     transitions: watch::Sender<TransitionCounts>,
     status: BfdStatusReader,
 }
@@ -80,11 +80,11 @@ struct RegisteredSession {
 /// Counts how often a BFD session has come up and has failed. A BGP session watches these counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct TransitionCounts {
-    times_up: u64,
+    up_transitions: u64,
     failures: u64,
 }
 
-/// Gives access to the status that a session's thread writes.
+/// A shared, read-only handle to the status of one BFD session, which the session's thread updates.
 #[derive(Clone, Debug, Default)]
 pub struct BfdStatusReader(Arc<Mutex<BfdStatus>>);
 
@@ -93,7 +93,7 @@ pub struct BfdStatusReader(Arc<Mutex<BfdStatus>>);
 pub struct SessionHandle {
     peer: BfdPeer,
     transitions: watch::Receiver<TransitionCounts>,
-    past_failures: u64,
+    ignored_failure_count: u64,
     status: BfdStatusReader,
 }
 
@@ -134,7 +134,7 @@ impl BfdMonitor {
         let handle = SessionHandle {
             peer: peer.clone(),
             transitions: session.transitions.subscribe(),
-            past_failures: 0,
+            ignored_failure_count: 0,
             status: session.status.clone(),
         };
         registry.sessions.insert(peer, session);
@@ -213,7 +213,7 @@ impl RegisteredSession {
         status.packets_sent += events.packets_sent;
         self.transitions.send_if_modified(|transitions| {
             let previous = *transitions;
-            transitions.times_up = status.times_up;
+            transitions.up_transitions = status.times_up;
             transitions.failures += events.failures;
             *transitions != previous
         });
@@ -242,20 +242,20 @@ impl SessionHandle {
     /// Marks the session's failures so far as seen, so that [`Self::wait_for_failure`] returns only for
     /// a later one.
     pub fn ignore_past_failures(&mut self) {
-        self.past_failures = self.transitions.borrow().failures;
+        self.ignored_failure_count = self.transitions.borrow().failures;
     }
 
     /// Waits until the session fails after having been up. Cancel safe.
     pub async fn wait_for_failure(&mut self) {
-        let past_failures = self.past_failures;
-        self.wait_for(|transitions| transitions.failures > past_failures)
+        let ignored_failure_count = self.ignored_failure_count;
+        self.wait_for(|transitions| transitions.failures > ignored_failure_count)
             .await;
     }
 
     /// Waits until the session next comes up.
     pub async fn wait_until_newly_up(&mut self) {
-        let times_up = self.transitions.borrow().times_up;
-        self.wait_for(|transitions| transitions.times_up > times_up)
+        let times_up = self.transitions.borrow().up_transitions;
+        self.wait_for(|transitions| transitions.up_transitions > times_up)
             .await;
     }
 

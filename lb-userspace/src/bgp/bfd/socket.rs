@@ -56,7 +56,7 @@ pub(super) struct ControlSockets {
     /// The sending socket. It is not connected, because an ICMP error would then fail the next send.
     tx: Socket,
     destination: SocketAddr,
-    /// Whether another socket had the port first.
+    /// Whether another socket, such as that of another BFD daemon, was already bound to the BFD port.
     pub(super) is_port_shared: bool,
     pub(super) source_port: u16,
 }

@@ -18,7 +18,7 @@ use crate::{
 
 /// Minimum idle time between samples, as a multiple of the time that the last sample took. It
 /// limits `naru top` to a tenth of the agent's time, even with tens of thousands of services.
-const IDLE_FACTOR: u32 = 9;
+const IDLE_TO_SAMPLING_TIME_RATIO: u32 = 9;
 
 /// A message from the polling thread to the UI.
 pub(super) enum PollUpdate {
@@ -72,7 +72,7 @@ pub(super) fn poll_agent(
                 let start = Instant::now();
                 let sample =
                     fetch_sample(run_dir).map(|sample| PollUpdate::Sample(Box::new(sample)));
-                next_sample_at = start + interval.max(start.elapsed() * (IDLE_FACTOR + 1));
+                next_sample_at = start + interval.max(start.elapsed() * (IDLE_TO_SAMPLING_TIME_RATIO + 1));
                 Some(sample)
             }
             Err(RecvTimeoutError::Disconnected) => return,

@@ -73,9 +73,9 @@ pub(super) enum Severity {
     /// The row shows a normal state that needs no attention.
     #[default]
     Normal,
-    /// An unusual state that deserves attention.
+    /// The row shows an unusual state that deserves attention, such as a draining backend.
     Warning,
-    /// A failure that affects traffic.
+    /// The row shows a failure that affects traffic, such as a service without a ready backend.
     Critical,
 }
 

@@ -126,7 +126,7 @@ fn a_peer_that_is_not_watched_is_probed_only_when_it_is_suspected() {
     assert_eq!(simulation.probes, []);
     simulation
         .detector
-        .suspect_peer(simulation.peer, simulation.now);
+        .schedule_immediate_ping(simulation.peer, simulation.now);
     assert_eq!(simulation.run_for(1000, Answering::Nobody), [(401, "down")]);
     assert_eq!(simulation.count_probes(Probe::Report), 0);
 }

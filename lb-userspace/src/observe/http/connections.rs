@@ -16,11 +16,12 @@ use tokio::{
 
 /// Time that a new connection has to send its request before it may be replaced. A burst of
 /// clients therefore waits in the listen queue, and its clients do not replace each other.
-const MIN_LIFETIME: Duration = Duration::from_millis(50);
+const MIN_AGE_BEFORE_EVICTION: Duration = Duration::from_millis(50);
 /// Maximum total size of the responses that clients may not have read yet.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
-/// The open connections of any number of listeners.
+/// A bounded table of open HTTP connections, which several listeners can share. When it is full, a new
+/// connection evicts an old one.
 pub(super) struct ConnectionTable {
     capacity: usize,
     connections: Mutex<Connections>,
@@ -45,7 +46,8 @@ struct Connections {
 struct Entry {
     client: IpAddr,
     accepted_at: Instant,
-    /// The time since which the server waits for the client. `None` while it computes a response.
+    /// The time since which the server has been waiting for the client to send a request or to read a
+    /// response. `None` while the server computes a response.
     idle_since: Option<Instant>,
     /// The size of the last response.
     response_bytes: usize,
@@ -65,20 +67,20 @@ impl ConnectionTable {
     /// Adds a connection from `client`. Evicts another one if the table is full.
     pub(super) async fn admit(self: &Arc<Self>, client: IpAddr) -> Connection {
         loop {
-            if let Some(connection) = self.try_admit(client) {
+            if let Some(connection) = self.try_add_connection(client) {
                 return connection;
             }
-            sleep(MIN_LIFETIME / 5).await;
+            sleep(MIN_AGE_BEFORE_EVICTION / 5).await;
         }
     }
 
     /// Closes one connection, preferably an idle one, to free its file descriptor. Does nothing if the
-    /// chosen connection is younger than [`MIN_LIFETIME`].
+    /// chosen connection is younger than [`MIN_AGE_BEFORE_EVICTION`].
     pub(super) fn evict_one_connection(&self) {
         self.lock_connections().evict_one_connection();
     }
 
-    fn try_admit(self: &Arc<Self>, client: IpAddr) -> Option<Connection> {
+    fn try_add_connection(self: &Arc<Self>, client: IpAddr) -> Option<Connection> {
         let mut connections = self.lock_connections();
         if connections.by_id.len() >= self.capacity && !connections.evict_one_connection() {
             return None;
@@ -151,14 +153,14 @@ impl Drop for Connection {
 impl Connections {
     /// Evicts one connection. It prefers idle connections, then those of the client with the most
     /// connections, then the one that has been idle longest. Returns false, and evicts nothing, if the
-    /// chosen connection is younger than [`MIN_LIFETIME`].
+    /// chosen connection is younger than [`MIN_AGE_BEFORE_EVICTION`].
     fn evict_one_connection(&mut self) -> bool {
         let candidate = self.by_id.iter().max_by_key(|(id, entry)| {
             let of_same_client = self.count_by_client.get(&entry.client);
             let age = Reverse((entry.idle_since, **id));
             (entry.idle_since.is_some(), of_same_client, age)
         });
-        let candidate = candidate.filter(|(_, entry)| entry.accepted_at.elapsed() >= MIN_LIFETIME);
+        let candidate = candidate.filter(|(_, entry)| entry.accepted_at.elapsed() >= MIN_AGE_BEFORE_EVICTION);
         let Some((&id, _)) = candidate else {
             return false;
         };
@@ -203,7 +205,7 @@ mod tests {
         }
         open[1].record_request();
         let _new = table.admit(client(3)).await;
-        assert!(start.elapsed() >= MIN_LIFETIME);
+        assert!(start.elapsed() >= MIN_AGE_BEFORE_EVICTION);
         let evicted: Vec<bool> = open.iter().map(is_evicted).collect();
         assert_eq!(evicted, [false, false, true, false]);
     }

@@ -8,7 +8,8 @@ use prometheus_client::encoding::DescriptorEncoder;
 use super::family::{Labels, MetricKind, encode_metric_family};
 use crate::control::Status;
 
-/// The states of `naru_nodes`. Each has a series, so that an alert sees a count return to zero.
+/// The values of the `state` label of the metric `naru_nodes`. Each always has a time series, so that an
+/// alert sees a count return to zero.
 const NODE_STATES: [&str; 9] = [
     "ready",
     "starting",

@@ -45,7 +45,7 @@ const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum idle time between samples, as a multiple of the time that the last sample took. It
 /// limits the load on the agent for any number of visitors.
-const IDLE_FACTOR: u32 = 9;
+const IDLE_TO_SAMPLING_TIME_RATIO: u32 = 9;
 /// Time without a new sample after which the cached dashboard is freed.
 const CACHE_EVICTION_DELAY: Duration = Duration::from_secs(30);
 
@@ -121,7 +121,7 @@ impl StatusPage {
         *cache = Some(CachedDashboard {
             dashboard: Arc::clone(&dashboard),
             created_at,
-            fresh_until: created_at + MIN_SAMPLE_INTERVAL.max(IDLE_FACTOR * (created_at - start)),
+            fresh_until: created_at + MIN_SAMPLE_INTERVAL.max(IDLE_TO_SAMPLING_TIME_RATIO * (created_at - start)),
         });
         let cache = Arc::clone(&self.cache);
         tokio::spawn(async move {

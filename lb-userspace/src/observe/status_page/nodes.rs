@@ -23,7 +23,7 @@ use crate::{
 const MAX_LISTED_VIPS: usize = 8;
 /// Maximum number of addresses for which the page shows when this node last started or stopped
 /// announcing them.
-const MAX_LISTED_MOVES: usize = 5;
+const MAX_LISTED_ADDRESS_MOVES: usize = 5;
 /// Maximum number of a node's backends that get one icon each. Above this, counts are shown
 /// instead.
 const MAX_BACKEND_ICONS: usize = 12;
@@ -91,13 +91,13 @@ pub(super) fn render_nodes_section(
                     li data-key=(name) { (render_node_card(name, node, *name == local_node, page_address(node), no_vips_text)) }
                 }
             }
-            (render_latest_moves(dashboard))
+            (render_latest_address_moves(dashboard))
         }
     }
 }
 
 /// Renders when and why this node last started or stopped announcing each address, newest first.
-fn render_latest_moves(dashboard: &Dashboard) -> Markup {
+fn render_latest_address_moves(dashboard: &Dashboard) -> Markup {
     let mut moves: Vec<_> = dashboard
         .latest_sample
         .status
@@ -107,7 +107,7 @@ fn render_latest_moves(dashboard: &Dashboard) -> Markup {
         .collect();
     moves.sort_by_key(|(_, moves)| moves.age_secs);
     html! {
-        @for (ip, moves) in moves.iter().take(MAX_LISTED_MOVES) {
+        @for (ip, moves) in moves.iter().take(MAX_LISTED_ADDRESS_MOVES) {
             p {
                 @if moves.gains > moves.losses { "This node gained " } @else { "This node lost " }
                 span.address { (ip) } " " (format_duration(moves.age_secs)) " ago: " (moves.reason)
