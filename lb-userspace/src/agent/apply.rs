@@ -13,8 +13,9 @@ use lb_node::{
 
 use super::host::resets::AppliedMaps;
 
-/// Bounds of the delay before services that lack map entries are compiled again. The first retry
-/// comes when freed entries have left their quarantine, and the delay then doubles.
+/// Bounds of the delay before the agent tries again to write the services for which the BPF maps had no
+/// room. The first retry comes when recently freed map entries may be reused, and the delay then
+/// doubles.
 const MIN_SHORTAGE_RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_SHORTAGE_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Time after the last translation of the configuration into BPF map contents at which freed heap
@@ -32,7 +33,8 @@ pub(super) struct AppliedState {
     node_facts: Option<NodeFacts>,
     /// Cached intermediate results that speed up the next computation of the BPF map contents.
     compile_cache: compile::CompileCache,
-    /// The time at which a service last began to lack map entries.
+    /// The last time at which the BPF maps newly ran out of entries for a service. The retry delay
+    /// grows from then on.
     shortage_began_at: Instant,
     /// The time at which this agent last applied a configuration to the maps.
     pub(super) applied_at: Option<Instant>,

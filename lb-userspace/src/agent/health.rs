@@ -14,7 +14,8 @@ use crate::health::{CheckError, CheckResult, HealthChecker, HealthTracker, Saved
 
 /// Time for which `naru status` shows that a check could not run.
 const HOST_FAILURE_WARNING_TIME: Duration = Duration::from_secs(30);
-/// Time without an agent after which saved results are too old to outweigh a new one.
+/// Maximum downtime of the agent after which it still fully trusts the saved health states of backends.
+/// After a longer one, a single new check result overrides the saved state.
 const MAX_RESULT_AGE: Duration = Duration::from_secs(60);
 
 /// The running backend health checks, and the health state derived from their results.

@@ -29,8 +29,8 @@ pub struct Options {
     /// Selects the interfaces on which the nodes attach native XDP one after another, because attaching
     /// may reset the link.
     pub stagger_attach: StaggerAttach,
-    /// The cgroup whose processes reach services from the node. With `None`, neither they nor the
-    /// pods are served.
+    /// The cgroup to which the socket-level load balancing programs are attached, so that its processes
+    /// can reach services. With `None`, Naru serves neither the node's processes nor its pods.
     pub socket_lb_cgroup: Option<PathBuf>,
     /// Handle to the task that detects whether kube-proxy runs on this node. `None` if the source
     /// is not a Kubernetes cluster.
@@ -55,9 +55,9 @@ pub struct Options {
     /// Settings for gossip with the nodes that share VIPs with this node. `None` if the node runs
     /// standalone.
     pub gossip: Option<GossipOptions>,
-    /// Set with `--no-preempt`, under which a VIP stays on any node that can serve it. For this long
-    /// after rejoining, a node takes only VIPs that no other node can announce. With `None`, the
-    /// elected node takes its VIPs back.
+    /// The time after rejoining gossip during which this node takes only VIPs that no other node can
+    /// announce. `Some` also enables `--no-preempt`, under which a VIP stays on any node that can serve
+    /// it. With `None`, the elected node takes its VIPs back.
     pub preemption_hold_down: Option<Duration>,
     /// Whether nodes labelled `exclude-from-external-load-balancers` announce VIPs despite the
     /// label.

@@ -26,8 +26,9 @@ pub(super) struct StartupResources {
     pub(super) healthz_listener: Option<TcpListener>,
     /// The validated settings for joining gossip. `None` on a standalone node.
     pub(super) gossip_options: Option<membership::Options>,
-    /// The name of an uplink whose first attachment resets its link, and the turn to await for it.
-    pub(super) uplink_turn: Option<(String, AttachTurn)>,
+    /// The name of an uplink whose link is reset when native XDP is first attached, and the time slot
+    /// in which this node may attach it.
+    pub(super) uplink_attach_turn: Option<(String, AttachTurn)>,
     /// Whether the agent will try native XDP on an uplink.
     pub(super) tries_native_xdp: bool,
 }
@@ -105,14 +106,14 @@ pub(super) async fn run_preflight_checks(
         None => None,
     };
     let desired = first_outcome.as_ref().ok().map(|loaded| &loaded.desired);
-    let uplink_turn = uplinks.iter().find_map(|link| {
+    let uplink_attach_turn = uplinks.iter().find_map(|link| {
         let turn = AttachTurn::find_for_link(options, desired, link)?;
         Some((link.name.clone(), turn))
     });
     let tries_native_xdp = |link: &&Link| attach_mode::tries_native_xdp(options.attach_mode, link);
     Ok(StartupResources {
         tries_native_xdp: uplinks.iter().any(tries_native_xdp),
-        uplink_turn,
+        uplink_attach_turn,
         metrics_listener: metrics,
         healthz_listener: healthz,
         gossip_options: gossip,

@@ -82,8 +82,9 @@ impl SlowStarts {
     }
 }
 
-/// Returns the time at which each ready endpoint of `service` became ready, given the result for the
-/// service's previous state.
+/// Returns the time at which each ready endpoint of `service` became ready. `previous` is the result of
+/// the last call: an endpoint that it lacks has become ready `now`. Without `previous`, all times are
+/// `None`.
 fn find_ready_times(
     service: &Service,
     previous: Option<&BTreeMap<SocketAddr, Option<Instant>>>,

@@ -54,8 +54,9 @@ impl ConfigSourceState {
         }
     }
 
-    /// Returns whether `loaded` may lack the last valid version of an invalid object, which then
-    /// exists only in the maps. That is so after an upgrade from a release that did not save them.
+    /// Returns whether applying `loaded` could remove a service whose manifest is now invalid, and
+    /// whose last valid version exists only in the BPF maps. That happens at the first load after an
+    /// upgrade from a release that did not save valid manifests.
     pub(super) fn may_lack_last_valid_versions(&self, loaded: &LoadedSource) -> bool {
         self.desired_with_network_facts.is_none()
             && !self.has_saved_manifests

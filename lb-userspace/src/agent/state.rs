@@ -110,8 +110,8 @@ pub(super) struct AgentState {
     pub(super) lan_prober: LanProber,
     /// The floating addresses, with their checks.
     pub(super) floating: FloatingAddresses,
-    /// The addresses of the VIPs' previous owners as the previous agent left them, until their
-    /// nodes are known.
+    /// Maps each VIP to the IP address of the node that owned it before, as the previous agent left it
+    /// in the BPF maps. Emptied once a configuration allows resolving these addresses to node names.
     pub(super) inherited_previous_owners: BTreeMap<IpAddr, IpAddr>,
     /// Exchanges flow entries with other nodes. `None` without gossip.
     pub(super) flow_replication: Option<FlowReplication>,

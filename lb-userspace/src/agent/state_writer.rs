@@ -11,7 +11,8 @@ use anyhow::Context;
 
 use super::persist::PersistedState;
 
-/// Time after which a write counts as hanging. Nobody waits longer for it.
+/// Time after which an unfinished write of the state file is reported as hanging. Callers wait at most
+/// this long for the file to be saved.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between attempts after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,7 +29,8 @@ struct Shared {
 
 #[derive(Default)]
 struct Progress {
-    /// The newest state, unless the thread has taken it.
+    /// The newest state that waits to be written to the state file. `None` once the writer thread has
+    /// taken it.
     pending: Option<PersistedState>,
     /// The time since which the file has been out of date.
     outdated_since: Option<Instant>,

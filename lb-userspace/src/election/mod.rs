@@ -56,8 +56,8 @@ pub struct MemberElectionState {
     pub subnets: Option<InterfaceSubnets>,
     /// The floating addresses in the member's configuration, each with the member's priority.
     pub floating_priorities: BTreeMap<IpAddr, u32>,
-    /// Maps each floating address to the first of the addresses with which the member has configured
-    /// it. Addresses with the same value move together. Older releases publish none.
+    /// Maps each floating address to the first address of its group in the member's configuration.
+    /// Addresses with the same value move between nodes together. Older releases publish none.
     pub floating_entries: BTreeMap<IpAddr, IpAddr>,
 }
 
@@ -434,8 +434,9 @@ fn find_ineligible_reason(
     }
 }
 
-/// Ranks the candidates without regard to subnets if an eligible one runs an older release that does
-/// so. That node and a newer one could otherwise elect each other, and neither would announce the VIP.
+/// Sets every candidate's `on_link_vip_count` to 0 if an eligible node runs an older release, whose
+/// elections ignore subnets. That node and a newer one could otherwise elect each other, and neither
+/// would announce the VIP.
 ///
 /// A floating address can be on a configured interface outside its subnet. Subnets count for it only
 /// while a candidate runs the older release that does not publish `floating_entries`.

@@ -78,7 +78,9 @@ pub fn has_vips(service: &Service) -> bool {
     !service.frontends.is_empty()
 }
 
-/// Returns the same as [`vip_groups`], given the services of `desired` for which [`has_vips`] holds.
+/// Builds the groups of VIPs that fail over together, indexed by each of their addresses. `services`
+/// must be the services of `desired` that have a VIP. Unlike [`vip_groups`], it does not search all
+/// services for them.
 pub fn group_vips_of_services<'a>(
     desired: &'a DesiredState,
     services: impl Iterator<Item = (&'a ServiceName, &'a Service)>,

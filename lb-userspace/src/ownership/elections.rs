@@ -25,7 +25,7 @@ pub(super) struct Election {
 
 /// The gossip members and Node objects from which the cached election results were computed.
 #[derive(Debug, Default)]
-pub(super) struct Electorate {
+pub(super) struct CachedElectionInputs {
     members: BTreeMap<String, MemberElectionState>,
     nodes: BTreeMap<String, Node>,
 }
@@ -36,7 +36,7 @@ pub(super) enum AffectedElections {
     Addresses(BTreeSet<IpAddr>),
 }
 
-impl Electorate {
+impl CachedElectionInputs {
     /// Stores the members and nodes of `context`. Returns the elections that their changes affect.
     pub(super) fn update_and_find_affected_elections(
         &mut self,

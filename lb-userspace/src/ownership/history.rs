@@ -1,4 +1,5 @@
-//! Follows an address from node to node, to decide where its connections may be.
+//! Tracks which nodes have owned an address, in order to know where to replicate its flow entries and
+//! where to forward packets of unknown connections.
 //!
 //! Three things keep a connection alive when its address moves. The new owner gets the connection's
 //! flow entry by replication. It forwards connections without an entry to the previous owner. And
@@ -9,9 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time for which an address's flow entries are still replicated to a node that is no longer its owner
-/// or next in its election. A node that has just won the election is neither until it announces the
-/// address.
+/// Time for which a node still gets an address's flow entries after it has ceased to be the owner or
+/// the runner-up in the election. It covers the gap in which a runner-up has won but does not announce
+/// the address yet.
 const RECIPIENT_RETENTION_TIME: Duration = Duration::from_secs(10);
 
 /// The owners of an address, as far as this node has seen them.

@@ -22,7 +22,8 @@ pub(crate) struct Settings {
     pub(crate) node_name: String,
     /// Whether this node announces addresses at all.
     pub(crate) announces: bool,
-    /// Whether this node asks the LAN before it takes an address, and yields to a node that answers.
+    /// Whether this node probes for an address by ARP or NDP before announcing it, and gives it up to
+    /// another node that answers.
     pub(crate) detects_conflicts: bool,
     pub(crate) no_preempt: bool,
     pub(crate) ignore_exclude_from_lb_label: bool,
@@ -38,8 +39,8 @@ pub(crate) struct Inputs<'a> {
     /// Whether this agent is leaving only for another one to start, which takes over its floating
     /// addresses.
     pub(crate) is_restarting: bool,
-    /// Whether a node that should be a member has never been heard.
-    pub(crate) misses_expected_node: bool,
+    /// Whether some node that should take part in gossip has never sent a message to this node.
+    pub(crate) is_expected_node_missing: bool,
     /// This node's election state, without the addresses that it announces.
     pub(crate) local_state: MemberElectionState,
     /// The desired state after Services have been assigned their addresses.
@@ -48,7 +49,7 @@ pub(crate) struct Inputs<'a> {
     pub(crate) groups: &'a BTreeMap<IpAddr, VipGroup<'a>>,
     /// The addresses that this node could announce.
     pub(crate) electable: &'a BTreeMap<IpAddr, LocalAddress>,
-    /// The addresses whose connections this node's datapath handles.
+    /// The VIPs that are in this node's BPF maps, whether or not this node announces them.
     pub(crate) served: &'a BTreeSet<IpAddr>,
     pub(crate) host: &'a Host,
 }
@@ -84,7 +85,7 @@ pub(crate) enum Evidence {
     ProbeFinished(ProbeReplies),
     /// Another host has sent ARP or NDP from an address that this node announces.
     AddressUsed(IpAddr, Mac),
-    /// A polled host has stopped answering for an address.
+    /// Another host, which this node polls by ARP or NDP, has stopped answering for an address.
     HostStopped(IpAddr, AddressOwnerChange),
     /// These interfaces have gone down, flapped or disappeared, and may now be on another network.
     LinksChanged(BTreeSet<u32>),
@@ -222,7 +223,7 @@ impl<'a> Situation<'a> {
     /// unnoticed.
     pub(super) fn may_have_unseen_owners(&self) -> bool {
         let view = self.inputs.view;
-        self.inputs.misses_expected_node || view.silent_members().next().is_some()
+        self.inputs.is_expected_node_missing || view.silent_members().next().is_some()
     }
 
     /// Returns whether a node that gossip does not reach may be answering for `ip`, so that this node
@@ -231,7 +232,7 @@ impl<'a> Situation<'a> {
     /// That applies to the addresses of a member whose kernel answers while its agent does not, because
     /// it may merely be cut off from gossip. A node that hears nobody assumes that it is cut off
     /// itself, unless its peers' kernels have not answered on the very link on which it would announce.
-    pub(super) fn may_absent_node_answer(&self, ip: IpAddr, interfaces: &BTreeSet<u32>) -> bool {
+    pub(super) fn may_unreachable_node_answer_for(&self, ip: IpAddr, interfaces: &BTreeSet<u32>) -> bool {
         let view = self.inputs.view;
         if self.may_other_host_have_floating_address(ip) {
             return true;
@@ -267,8 +268,8 @@ impl<'a> Situation<'a> {
         priorities.contains_key(&ip)
     }
 
-    /// Returns whether `node` may answer for `ip` because it keeps that floating address while its
-    /// agent restarts.
+    /// Returns whether `ip` is a floating address and the agent on `node` may be restarting. That node
+    /// then keeps the address on its interface, so its ARP and NDP replies are no conflict.
     pub(super) fn may_keep_address_for_restart(&self, node: &str, ip: IpAddr) -> bool {
         let member = self.inputs.view.members.get(node);
         self.is_floating(ip)

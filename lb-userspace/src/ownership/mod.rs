@@ -25,7 +25,7 @@ use std::{
 use lb_node::{announce::InterfacesByVip, net::Mac};
 
 use self::{
-    elections::{Election, Electorate},
+    elections::{Election, CachedElectionInputs},
     history::{History, Owners},
     inputs::Situation,
     record::{Phase, Record},
@@ -42,9 +42,9 @@ const MAX_ADDRESSES_PER_PROBE: usize = 256;
 /// Interval at which an owner probes the LAN for its own addresses, while another host may be using
 /// them unnoticed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Number of its own addresses that an owner probes for at each [`RECHECK_INTERVAL`], unless another
-/// node has been found to answer for one. Switches with ARP inspection shut down a port at about 15
-/// requests a second.
+/// Number of its announced addresses that a node probes for conflicts at each [`RECHECK_INTERVAL`]. It
+/// is small because switches with ARP inspection shut down a port at about 15 requests a second. The
+/// limit is raised once another node has been found to answer for an address.
 const ADDRESSES_PER_RECHECK: usize = 2;
 /// Time after a node's return in which another failure counts as flapping.
 const FLAP_PERIOD: Duration = Duration::from_secs(60);
@@ -55,23 +55,24 @@ const FLAP_PERIOD: Duration = Duration::from_secs(60);
 pub(crate) struct Ownership {
     pub(crate) settings: Settings,
     records: BTreeMap<IpAddr, Record>,
-    electorate: Electorate,
+    cached_election_inputs: CachedElectionInputs,
     /// The addresses that this node announces, each with its interfaces. It is derived from `records`.
     claims: InterfacesByVip,
     /// This node's election state as of the last step, without the addresses that it announces.
     local_state: MemberElectionState,
     pending_probe: Option<Probe>,
-    /// The time of the last check of this node's own addresses, and the last address that it asked for.
+    /// The time of the last conflict probe for addresses that this node already announces, and the last
+    /// address in that probe. The next probe continues after it.
     last_recheck: Option<(Instant, IpAddr)>,
-    /// The addresses that this node has taken over without a conflict probe, or kept although another
-    /// host announced them, and has not probed for since.
-    unprobed_claims: BTreeSet<IpAddr>,
+    /// The addresses that this node announces and that still need an ARP or NDP conflict probe. It has
+    /// taken them over without one, or has kept them although another host announced them too.
+    addresses_needing_conflict_probe: BTreeSet<IpAddr>,
     /// The names of the live members at the last step.
     live_members: BTreeSet<String>,
     /// The names of the nodes that were down at the last step.
     down_nodes: BTreeSet<String>,
     /// The time at which each node has returned, within [`FLAP_PERIOD`].
-    latest_returns: BTreeMap<String, Instant>,
+    returned_at_by_node: BTreeMap<String, Instant>,
     has_begun_announcing: bool,
 }
 
@@ -83,7 +84,8 @@ pub(crate) struct Probe {
     pub(crate) identifies_nodes: bool,
 }
 
-/// The work that a step leaves to the agent, besides announcing [`Ownership::claims`].
+/// The actions that the agent must perform after a run of the ownership state machine, in addition to
+/// announcing the addresses that this node owns ([`Ownership::claims`]).
 #[derive(Debug, Default)]
 pub(crate) struct Actions {
     /// The addresses of which this node has just become the owner, or the only owner.
@@ -109,8 +111,9 @@ pub(crate) struct Actions {
 }
 
 impl Ownership {
-    /// Creates the state of a new agent. The previous agent has left `inherited_claims`, and has owned
-    /// the addresses in `formerly_owned`.
+    /// Creates the state of a new agent. `inherited_claims` has the addresses that the previous agent
+    /// announced last, each with its interfaces. `formerly_owned` has all addresses that this node is
+    /// known to have owned.
     pub(crate) fn new(
         settings: Settings,
         inherited_claims: InterfacesByVip,
@@ -127,15 +130,15 @@ impl Ownership {
         Self {
             settings,
             records,
-            electorate: Electorate::default(),
+            cached_election_inputs: CachedElectionInputs::default(),
             claims: InterfacesByVip::new(),
             local_state: MemberElectionState::default(),
             pending_probe: None,
             last_recheck: None,
-            unprobed_claims: BTreeSet::new(),
+            addresses_needing_conflict_probe: BTreeSet::new(),
             live_members: BTreeSet::new(),
             down_nodes: BTreeSet::new(),
-            latest_returns: BTreeMap::new(),
+            returned_at_by_node: BTreeMap::new(),
             has_begun_announcing: false,
         }
     }
@@ -166,9 +169,9 @@ impl Ownership {
             let was_checked = matches!(record.phase, Phase::Probing | Phase::Announcing(_));
             let requests = record.advance(ip, &situation, now);
             if !matches!(record.phase, Phase::Announcing(_)) {
-                self.unprobed_claims.remove(&ip);
+                self.addresses_needing_conflict_probe.remove(&ip);
             } else if !was_checked {
-                self.unprobed_claims.insert(ip);
+                self.addresses_needing_conflict_probe.insert(ip);
             }
             deadlines.extend(requests.deadlines);
             if !requests.interfaces_to_probe.is_empty() {
@@ -238,10 +241,10 @@ impl Ownership {
             }
         }
         let was_alone = self.live_members.len() <= 1 || live_members.len() <= 1;
-        self.latest_returns
+        self.returned_at_by_node
             .retain(|_, time| now < *time + FLAP_PERIOD);
         for node in down_nodes.symmetric_difference(&self.down_nodes) {
-            let is_flapping = self.latest_returns.contains_key(node) && !was_alone;
+            let is_flapping = self.returned_at_by_node.contains_key(node) && !was_alone;
             let served = situation.inputs.served.iter();
             actions.unsettled.extend(served.filter(|ip| {
                 !is_flapping
@@ -251,7 +254,7 @@ impl Ownership {
                         .is_some_and(|record| record.history.involves_node(node))
             }));
             if !down_nodes.contains(node) {
-                self.latest_returns.insert(node.clone(), now);
+                self.returned_at_by_node.insert(node.clone(), now);
             }
         }
         (self.live_members, self.down_nodes) = (live_members, down_nodes);
@@ -306,7 +309,7 @@ impl Ownership {
         let context = self
             .settings
             .build_election_context(&members, inputs.desired);
-        let affected = self.electorate.update_and_find_affected_elections(&context);
+        let affected = self.cached_election_inputs.update_and_find_affected_elections(&context);
         let mut count = 0;
         for (ip, record) in &mut self.records {
             let Some(group) = inputs.groups.get(ip) else {
@@ -362,7 +365,7 @@ impl Ownership {
                 .into_iter()
                 .take(MAX_ADDRESSES_PER_PROBE)
                 .collect(),
-            false => self.select_claims_to_recheck(situation, now, deadlines),
+            false => self.select_owned_addresses_to_probe(situation, now, deadlines),
         };
         self.pending_probe = (!addresses.is_empty()).then_some(Probe {
             addresses,
@@ -371,18 +374,19 @@ impl Ownership {
         self.pending_probe.clone()
     }
 
-    /// Selects some of this node's own addresses, in turn, to find another host that answers for them.
+    /// Selects, round robin, some of the addresses that this node announces for an ARP or NDP probe, to
+    /// find out whether another host answers for them too.
     ///
     /// A missing node may have taken any of them while the LAN was split, and if gossip does not pass,
     /// nothing else shows that. A foreign host may have announced one while it moved.
-    fn select_claims_to_recheck(
+    fn select_owned_addresses_to_probe(
         &mut self,
         situation: &Situation<'_>,
         now: Instant,
         deadlines: &mut Vec<Instant>,
     ) -> InterfacesByVip {
         let misses_node = situation.may_have_unseen_owners();
-        let is_suspect = |ip: &IpAddr| misses_node || self.unprobed_claims.contains(ip);
+        let is_suspect = |ip: &IpAddr| misses_node || self.addresses_needing_conflict_probe.contains(ip);
         let first_claim = self.claims.keys().find(|ip| is_suspect(ip));
         let Some(&first_claim) = first_claim.filter(|_| self.settings.detects_conflicts) else {
             self.last_recheck = None;
@@ -409,7 +413,7 @@ impl Ownership {
             .collect();
         self.last_recheck = Some((now, selected.last().map_or(cursor, |(ip, _)| **ip)));
         for (ip, _) in &selected {
-            self.unprobed_claims.remove(ip);
+            self.addresses_needing_conflict_probe.remove(ip);
         }
         selected
             .into_iter()
@@ -424,7 +428,7 @@ impl Ownership {
 
     /// Stops announcing the addresses that the agent has failed to set up. `failures` has the reason
     /// for each.
-    pub(crate) fn withdraw_failed_claims(&mut self, failures: &BTreeMap<IpAddr, String>) {
+    pub(crate) fn stop_announcing_failed_addresses(&mut self, failures: &BTreeMap<IpAddr, String>) {
         for (ip, reason) in failures {
             if let (Some(_), Some(record)) = (self.claims.remove(ip), self.records.get_mut(ip)) {
                 record.phase = Phase::Ineligible(reason.clone());
@@ -495,7 +499,8 @@ impl Ownership {
     }
 }
 
-/// Updates an address's history after its step, and adds the actions that follow from its owners.
+/// Records which nodes announce an address now. Adds the resulting work to `actions`: the owner to
+/// ping, the host to poll by ARP or NDP, and the suppression of resets if the address has moved.
 fn record_owners(
     (ip, record): (IpAddr, &mut Record),
     situation: &Situation<'_>,
@@ -528,7 +533,7 @@ fn record_owners(
     if let (Some(Some(node)), true) = (released_by, owners.this_node.is_some()) {
         record.history.previous_owner = Some(node);
     }
-    record.track_vacancy(ip, is_owned, situation, now);
+    record.track_time_without_owner(ip, is_owned, situation, now);
     let responder = record.responder.as_ref();
     let polled = responder.filter(|responder| responder.identity != rival::Identity::Foreign);
     actions

@@ -20,8 +20,8 @@ const REPROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum time between two defences of an address (`DEFEND_INTERVAL` of RFC 5227). Two hosts that
 /// defended it at once would flood the LAN.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for which a node may answer for a floating address between two of its agents before that is
-/// reported.
+/// Time for which another node may keep answering for a floating address while its agent restarts,
+/// before that is reported as a conflict.
 const RESTART_REPORT_DELAY: Duration = Duration::from_secs(30);
 
 /// Time for which an address may have no owner before that is reported. Short gaps are normal while
@@ -57,8 +57,9 @@ pub(super) enum Phase {
 pub(super) struct Record {
     pub(super) phase: Phase,
     pub(super) election: Option<Election>,
-    /// The interfaces on which no other host has the address: a probe got no reply, or a member has
-    /// held the address. A node that takes an address over therefore does not probe first.
+    /// The interfaces on which this node may announce the address without a conflict probe. Either an
+    /// earlier probe there got no reply, or another member has held the address, so no foreign host has
+    /// it.
     pub(super) free_interfaces: BTreeSet<u32>,
     /// Whether the address must be probed again before it is announced, because a node that gossip does
     /// not reach may answer for it.
@@ -74,14 +75,16 @@ pub(super) struct Record {
     /// Whether gratuitous ARP or NDP is needed, because neighbours may have learned another host's MAC
     /// address.
     pub(super) needs_announcement: bool,
-    /// Whether a host other than a node has used the address since its last defence.
+    /// Whether this node must defend the address by gratuitous ARP or NDP (RFC 5227, section 2.4),
+    /// because a host that is not a known node has used it.
     needs_defence: bool,
     defended_at: Option<Instant>,
     /// Set if another host has stopped answering for the address since it last had an owner. The inner
     /// value is that host's name if it is a node.
     pub(super) released_by: Option<Option<String>>,
     pub(super) vacancy: Option<Vacancy>,
-    /// Whether the last event about the address was its gain.
+    /// Whether this node has last reported gaining the address, and not losing it, in its log and
+    /// events.
     pub(super) is_reported_as_held: bool,
     /// The host whose answer was last reported as a conflict.
     pub(super) reported_responder: Option<Mac>,
@@ -93,7 +96,8 @@ pub(super) struct Record {
 pub(super) struct Vacancy {
     /// The address with the names of its services, for messages.
     pub(super) subject: String,
-    /// Whether a node is elected. The delay of the report starts again when that changes.
+    /// Whether a node is elected for the address, although it does not announce it. When this changes,
+    /// the delay before the missing owner is reported starts again.
     has_winner: bool,
     pub(super) report_at: Instant,
 }
@@ -276,7 +280,7 @@ impl Record {
                 // Neighbours would learn the MAC address of a member that still announces.
                 requests.has_become_sole_owner =
                     self.claimant.is_none() && std::mem::take(&mut self.needs_announcement);
-                let defends = self.take_due_defence(now, &mut requests.deadlines);
+                let defends = self.take_address_defence_if_due(now, &mut requests.deadlines);
                 requests.should_announce_again =
                     was_claimed && (requests.has_become_sole_owner || defends);
                 match self.claimant.is_some() || self.responder.as_mut().is_some_and(is_competing) {
@@ -294,8 +298,9 @@ impl Record {
         requests
     }
 
-    /// Recognises a responder that has since joined gossip. After all agents have stopped, the last
-    /// owner's BPF program still answers, and may do so before its agent returns.
+    /// Marks the other host that answers ARP or NDP for the address as a member, if a live member now
+    /// gossips its MAC address. After all agents have stopped, the last owner's BPF program still
+    /// answers, and may do so before its agent returns.
     fn identify_responder(&mut self, situation: &Situation<'_>) {
         if let Some(responder) = &mut self.responder
             && let Some(name) = situation.find_live_member(responder.mac)
@@ -405,7 +410,8 @@ impl Record {
         Err(Phase::WaitingForRelease(responder.describe_host()))
     }
 
-    /// Updates the interfaces on which the address needs no probe.
+    /// Updates the set of interfaces on which this node may announce the address without first sending
+    /// an ARP or NDP conflict probe.
     fn update_free_interfaces(
         &mut self,
         ip: IpAddr,
@@ -416,7 +422,7 @@ impl Record {
         let needs_fresh_probe = self.claim().is_none()
             && wanted.is_some_and(|interfaces| {
                 responding_node.is_some_and(|name| !situation.is_live_member(name))
-                    || situation.may_absent_node_answer(ip, interfaces)
+                    || situation.may_unreachable_node_answer_for(ip, interfaces)
             });
         let local = situation.inputs.electable.get(&ip);
         if local.is_none() || needs_fresh_probe && !self.needs_fresh_probe {
@@ -474,7 +480,7 @@ impl Record {
 
     /// Returns whether a gratuitous announcement must defend the address now (RFC 5227, section 2.4),
     /// and records it as sent. If it is too soon after the last one, adds its time to `deadlines`.
-    fn take_due_defence(&mut self, now: Instant, deadlines: &mut Vec<Instant>) -> bool {
+    fn take_address_defence_if_due(&mut self, now: Instant, deadlines: &mut Vec<Instant>) -> bool {
         let defence_at = self.defended_at.map_or(now, |time| time + DEFEND_INTERVAL);
         let defends = self.needs_defence && defence_at <= now;
         if defends {
@@ -486,7 +492,7 @@ impl Record {
 
     /// Tracks since when the address has had no owner, so that a long gap is reported. An address that
     /// only BGP advertises needs no owner.
-    pub(super) fn track_vacancy(
+    pub(super) fn track_time_without_owner(
         &mut self,
         ip: IpAddr,
         is_owned: bool,

@@ -1,4 +1,5 @@
-//! Explains the records to the operator: moves with their reasons, conflicts, and vacant addresses.
+//! Builds the operator's messages about address ownership: why this node has gained or lost an address,
+//! which other hosts answer for one, and which addresses have no owner.
 
 use std::{
     collections::BTreeMap,

@@ -14,13 +14,13 @@ use super::inputs::Situation;
 
 /// Time within which a member is expected to release an address after losing the election for it.
 pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which this node keeps an address before it yields to a member that announces it while cut
-/// off from gossip. By then, polling by ARP or NDP would have exposed a member that can send but not
-/// receive.
+/// Time for which this node keeps announcing an address before it yields to a member that also answers
+/// for it but is cut off from gossip. The delay lets ARP or NDP polling confirm that the member can
+/// still receive packets, and not only send them.
 const CONFIRMATION_DELAY: Duration = Duration::from_millis(800);
-/// Delays after which this node yields an address to a node that gossip has never heard. The first
-/// applies if this node has the higher gossip address, the second if it has the lower. That node may
-/// follow another rule, or may not know of this one.
+/// Delays after which this node gives up an address for which a node outside gossip answers too. The
+/// first applies if this node has the higher gossip address, the second if it has the lower. This node
+/// yields in both cases, because the other may follow another rule or may not know of the conflict.
 const UNHEARD_NODE_YIELD_DELAYS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(6)];
 
 /// Another host that answers ARP or NDP for an address, although it does not announce that address by
@@ -29,11 +29,13 @@ const UNHEARD_NODE_YIELD_DELAYS: [Duration; 2] = [Duration::from_secs(2), Durati
 pub(super) struct Responder {
     pub(super) mac: Mac,
     pub(super) identity: Identity,
-    /// Whether the host was noticed while this node announced the address, and not by the probe before.
+    /// Whether the host answers for the address while this node announces it too. False if this node
+    /// does not announce it there, as when the conflict probe found the host first.
     pub(super) is_competing: bool,
     /// The time at which the host was identified.
     pub(super) since: Instant,
-    /// The time of the next probe. A node needs none, because it is polled.
+    /// The time at which to probe again whether the host still has the address. `None` if the host is a
+    /// node, because nodes are polled continuously.
     pub(super) reprobe_at: Option<Instant>,
 }
 

@@ -33,7 +33,7 @@ pub(crate) struct AddressAssigner {
     pub(crate) latest_assignment: Option<AddressAssignment>,
     /// The Services of the latest assignment that fit into the BPF maps, and those that are refused.
     pub(crate) admission: Admission,
-    /// The admitted services whose addresses need an owner.
+    /// The services that fit into the BPF maps and have a VIP, for which a node must be elected.
     services_with_vips: ServiceSubset,
     /// The DHCP clients that the assigned Services need, by client name.
     pub(crate) dhcp_clients: BTreeMap<String, DhcpClientConfig>,

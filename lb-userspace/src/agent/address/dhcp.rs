@@ -233,8 +233,8 @@ impl DhcpLeases {
             .is_some()
     }
 
-    /// Ends the leases that have expired while they waited for an exchange (RFC 2131, section 4.4.5).
-    /// A running exchange ends its lease itself.
+    /// Marks as ended the DHCP leases that expired before their renewal could start (RFC 2131, section
+    /// 4.4.5). If a renewal is under way, its result ends the lease instead.
     fn end_expired_leases(&mut self, now: Instant) {
         let leases = self.leases_renewed_by_this_node.iter();
         let expired = leases.filter(|(client, lease)| {
@@ -333,7 +333,7 @@ impl DhcpLeases {
         }
     }
 
-    /// Returns a warning for each managed lease whose last renewal failed.
+    /// Returns a warning for each DHCP lease that this node is responsible for and has failed to renew.
     pub(crate) fn renewal_warnings(&self) -> impl Iterator<Item = String> {
         self.leases_renewed_by_this_node
             .values()

@@ -16,7 +16,8 @@ use crate::health::{CheckError, CheckResult, EndpointHealth, HealthChecker};
 /// The running checks of all floating groups, and their results.
 pub(crate) struct FloatingChecks {
     checker: HealthChecker,
-    /// The checks by the names of their tasks. A check keeps its name when the file is edited.
+    /// The running health checks, by the synthetic service name under which the health checker runs
+    /// each. A check keeps that name when the configuration file is edited.
     checks: BTreeMap<ServiceName, RunningCheck>,
     started_count: u64,
 }
@@ -25,7 +26,7 @@ pub(crate) struct FloatingChecks {
 struct RunningCheck {
     /// The check's name in messages, which gives its position in the file.
     label: String,
-    /// The addresses of the check's group, in their order.
+    /// The floating addresses that depend on this health check, in the order of the configuration.
     ips: Vec<IpAddr>,
     settings: HealthCheck,
     health: EndpointHealth,
@@ -39,7 +40,8 @@ struct RunningCheck {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum GroupHealth {
     Passing,
-    /// All checks still count as healthy, but the last run of one has failed with this message.
+    /// The last run of a health check has failed with this message, but no check has failed often
+    /// enough to count as unhealthy.
     Faltering(String),
     /// A check still counts as unhealthy, although its last run has passed.
     Recovering(String),
@@ -57,8 +59,8 @@ impl FloatingChecks {
         }
     }
 
-    /// Starts the checks of `groups`, and stops all others. A check keeps its results if its probe is
-    /// the same and its group has one of the same addresses.
+    /// Starts the health checks of the floating addresses in `groups`, and stops all others. A check
+    /// keeps its results if it still runs the same test for at least one of the same addresses.
     pub(super) fn sync_checks(&mut self, groups: &[FloatingGroup]) {
         let previous = std::mem::take(&mut self.checks);
         for group in groups {
@@ -113,7 +115,7 @@ impl FloatingChecks {
 
     /// Marks the health checks of the addresses that this host has (`held`) as healthy, unless they
     /// have ever failed. A restart or a new check then moves an address only after `fall` failures.
-    pub(super) fn trust_checks_of_held_addresses(&mut self, held: &BTreeSet<IpAddr>) {
+    pub(super) fn assume_healthy_for_held_addresses(&mut self, held: &BTreeSet<IpAddr>) {
         for check in self.checks.values_mut() {
             if !check.health.healthy
                 && check.has_always_passed != Some(false)
@@ -160,7 +162,7 @@ impl FloatingChecks {
     }
 
     /// Describes a check of `group` that keeps failing although this host has the group's addresses.
-    pub(super) fn describe_failure_on_owner(&self, group: &FloatingGroup) -> Option<String> {
+    pub(super) fn describe_failing_check_on_owner(&self, group: &FloatingGroup) -> Option<String> {
         self.list_checks(group).find_map(|check| {
             let (label, health) = (&check.label, &check.health);
             let (failures, error) = (health.consecutive_opposite_results, health.last_error.as_ref()?);
@@ -330,7 +332,7 @@ mod tests {
             (false, "-+", true, "Recovering"),
         ] {
             let mut checks = start_checks(&group);
-            checks.trust_checks_of_held_addresses(&group.ips().filter(|_| is_held).collect());
+            checks.assume_healthy_for_held_addresses(&group.ips().filter(|_| is_held).collect());
             record_outcomes(&mut checks, 1, outcomes);
             assert_eq!(
                 judge(&checks, &group, is_vacant),

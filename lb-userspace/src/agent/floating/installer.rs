@@ -1,4 +1,5 @@
-//! Keeps this host's floating addresses on their interfaces for as long as the announce lease lasts.
+//! Adds this host's floating addresses to their interfaces, and renews the addresses' lifetimes for as
+//! long as the agent keeps extending its deadline for answering ARP and NDP (the announce lease).
 //!
 //! A thread renews their lifetimes, so a busy main loop costs no address. The gossip thread does not
 //! do it, because a netlink request may wait for the kernel's routing lock. When the agent is killed
@@ -22,9 +23,11 @@ use lb_node::{datapath::ArpResponderDeadline, net::FloatingAddress};
 /// Time between two renewals of the addresses' lifetimes. Each causes a netlink notification, and ntpd
 /// looks for new addresses only after 3 s without one.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which the thread tests whether a renewal is due and allowed.
+/// Interval at which the background thread tests whether it must renew the floating addresses'
+/// lifetimes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The shortest lifetime of an address. It leaves a new agent 10 s to start.
+/// The shortest lifetime with which a floating address is put on an interface. After a restart, it
+/// leaves the new agent 10 s to renew the address before the kernel removes it.
 const MIN_LIFETIME: Duration = Duration::from_secs(15);
 /// The longest time for which a starting agent keeps the previous agent's floating addresses alive,
 /// before it may announce addresses itself. The systemd unit allows as much for the start.
@@ -34,28 +37,32 @@ const MAX_STARTUP_TIME: Duration = Duration::from_secs(300);
 const STARTUP_MARKER: &str = "floating-startup";
 
 /// Adds and removes floating addresses. The renewal thread ends after this value is dropped.
-pub(crate) struct AddressInstaller(Arc<Mutex<HeldAddresses>>);
+pub(crate) struct AddressInstaller(Arc<Mutex<InstalledFloatingAddresses>>);
 
 #[derive(Default)]
-struct HeldAddresses {
+struct InstalledFloatingAddresses {
     addresses: BTreeSet<FloatingAddress>,
     /// The number of times that this agent has added each address.
     additions: BTreeMap<IpAddr, u64>,
     /// The deadline until which this node may announce addresses, which a running agent keeps
     /// extending. `None` until the maps are open.
     lease: Option<ArpResponderDeadline>,
-    /// The time until which the inherited addresses are renewed without a lease.
+    /// The time until which a starting agent renews the lifetimes of the previous agent's floating
+    /// addresses, although it may not announce addresses yet.
     startup_deadline: Option<Instant>,
-    /// The path of [`STARTUP_MARKER`], until the startup has ended.
+    /// The path of the file that marks this agent's start as unfinished. `None` once the start has
+    /// finished.
     startup_marker: Option<PathBuf>,
     renewed_at: Option<Instant>,
-    /// Whether an address has disappeared since the agent last asked.
+    /// Whether a floating address has disappeared from its interface, or could not be renewed, since
+    /// the last call of `take_address_lost_flag`.
     has_lost_address: bool,
 }
 
 impl AddressInstaller {
-    /// Adopts the addresses of `groups` that the previous agent has left on the interfaces, and starts
-    /// the renewal thread. Other leftovers expire.
+    /// Takes over the floating addresses of `groups` that the previous agent has left on the
+    /// interfaces, and starts the thread that renews their lifetimes. Leftover addresses that are no
+    /// longer configured expire.
     pub(crate) fn start_thread(groups: &[FloatingGroup], run_dir: &Path) -> anyhow::Result<Self> {
         let configured: BTreeSet<IpAddr> = groups.iter().flat_map(FloatingGroup::ips).collect();
         let mut inherited = Vec::new();
@@ -65,11 +72,11 @@ impl AddressInstaller {
         }
         let marker = run_dir.join(STARTUP_MARKER);
         let may_renew = !inherited.is_empty() && create_startup_marker(&marker);
-        let mut held = HeldAddresses {
+        let mut held = InstalledFloatingAddresses {
             addresses: inherited.into_iter().collect(),
             startup_deadline: may_renew.then(|| Instant::now() + MAX_STARTUP_TIME),
             startup_marker: Some(marker),
-            ..HeldAddresses::default()
+            ..InstalledFloatingAddresses::default()
         };
         held.renew_lifetimes_if_due();
         let held = Arc::new(Mutex::new(held));
@@ -87,8 +94,8 @@ impl AddressInstaller {
         lock(&self.0).lease = Some(lease);
     }
 
-    /// Ends the startup phase, in which lifetimes are renewed even if this node may not announce
-    /// addresses yet, and removes its marker file.
+    /// Ends the startup phase, in which the floating addresses are kept from expiring even if this node
+    /// may not announce addresses yet. Removes the file that marks the start as unfinished.
     pub(super) fn end_startup(&self) {
         let mut held = lock(&self.0);
         held.startup_deadline = None;
@@ -113,15 +120,15 @@ impl AddressInstaller {
 
     /// Returns the floating addresses that this host has, each with the number of times that this
     /// agent has added it.
-    pub(crate) fn count_additions(&self) -> BTreeMap<IpAddr, u64> {
+    pub(crate) fn count_installs_by_address(&self) -> BTreeMap<IpAddr, u64> {
         let held = lock(&self.0);
         let ips = held.addresses.iter().map(|held| held.address.addr());
         ips.map(|ip| (ip, held.additions.get(&ip).copied().unwrap_or_default()))
             .collect()
     }
 
-    /// Returns whether an address has disappeared since the last call.
-    pub(crate) fn take_has_lost_address(&self) -> bool {
+    /// Returns whether a floating address has disappeared from its interface since the last call.
+    pub(crate) fn take_address_lost_flag(&self) -> bool {
         std::mem::take(&mut lock(&self.0).has_lost_address)
     }
 
@@ -135,7 +142,8 @@ impl AddressInstaller {
         }
     }
 
-    /// Gives the addresses a full lifetime, within which the next agent can adopt them.
+    /// Renews the lifetimes of the floating addresses a last time, so that they stay on their
+    /// interfaces until the next agent can take them over.
     pub(crate) fn renew_lifetimes_at_exit(&self) {
         lock(&self.0).renew_lifetimes();
     }
@@ -172,7 +180,7 @@ impl AddressInstaller {
     }
 }
 
-impl HeldAddresses {
+impl InstalledFloatingAddresses {
     fn read_remaining_lease(&self) -> Duration {
         let remaining = self.lease.as_ref().map(ArpResponderDeadline::remaining);
         remaining
@@ -195,7 +203,8 @@ impl HeldAddresses {
         }
     }
 
-    /// Renews the lifetimes, and gives up the addresses that are gone or that the kernel rejects.
+    /// Renews the lifetime of each floating address on its interface. Stops tracking the addresses that
+    /// have disappeared, or whose renewal the kernel rejects.
     fn renew_lifetimes(&mut self) {
         // A renewal would add a missing address without an announcement or an event.
         self.forget_missing_addresses();
@@ -250,7 +259,7 @@ fn create_startup_marker(path: &Path) -> bool {
     }
 }
 
-fn renew_until_dropped(held: &Weak<Mutex<HeldAddresses>>) {
+fn renew_until_dropped(held: &Weak<Mutex<InstalledFloatingAddresses>>) {
     loop {
         thread::sleep(POLL_INTERVAL);
         match held.upgrade() {
@@ -261,6 +270,6 @@ fn renew_until_dropped(held: &Weak<Mutex<HeldAddresses>>) {
 }
 
 /// Locks the addresses. Poisoning is ignored, because the set stays valid after a panic.
-fn lock(held: &Mutex<HeldAddresses>) -> MutexGuard<'_, HeldAddresses> {
+fn lock(held: &Mutex<InstalledFloatingAddresses>) -> MutexGuard<'_, InstalledFloatingAddresses> {
     held.lock().unwrap_or_else(PoisonError::into_inner)
 }

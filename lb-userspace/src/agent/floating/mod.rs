@@ -35,7 +35,8 @@ use crate::health::{CheckResult, HealthChecker};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Candidacy {
     pub(crate) priority: u32,
-    /// The first address of the address's group.
+    /// The first of the floating addresses that are configured to move together with this one. It
+    /// identifies their group.
     pub(crate) first_ip: IpAddr,
     /// The address as this node would install it on each of its interfaces, or the reason why the node
     /// is ineligible.
@@ -58,10 +59,10 @@ pub(crate) struct FloatingAddresses {
     /// The addresses that the kernel has rejected, each with the reason. This node stays ineligible
     /// for them until its network or the configuration changes, so that they do not move back and forth.
     rejections: BTreeMap<IpAddr, String>,
-    /// The addresses with a service that has had no healthy backend since this node started or was
-    /// isolated.
+    /// The floating addresses with a health-checked service that has had no healthy backend since this
+    /// node started or last lost all its peers. This node leaves them to their current owner.
     awaiting_backends: BTreeSet<IpAddr>,
-    possession_histories: BTreeMap<IpAddr, PossessionHistory>,
+    history_by_floating_ip: BTreeMap<IpAddr, PossessionHistory>,
 }
 
 impl FloatingAddresses {
@@ -80,7 +81,7 @@ impl FloatingAddresses {
             snapshot: Arc::default(),
             rejections: BTreeMap::new(),
             awaiting_backends: groups.iter().flat_map(FloatingGroup::ips).collect(),
-            possession_histories: BTreeMap::new(),
+            history_by_floating_ip: BTreeMap::new(),
         };
         floating.set_groups(groups);
         (floating, results)
@@ -92,10 +93,10 @@ impl FloatingAddresses {
             self.groups = groups.to_vec();
             self.checks.sync_checks(groups);
             self.checks
-                .trust_checks_of_held_addresses(&self.list_held_ips());
+                .assume_healthy_for_held_addresses(&self.list_held_ips());
             self.rejections.clear();
             let configured: BTreeSet<IpAddr> = self.configured_ips().collect();
-            self.possession_histories
+            self.history_by_floating_ip
                 .retain(|ip, _| configured.contains(ip));
         }
     }
@@ -117,25 +118,25 @@ impl FloatingAddresses {
     }
 
     fn list_held_ips(&self) -> BTreeSet<IpAddr> {
-        self.installer.count_additions().into_keys().collect()
+        self.installer.count_installs_by_address().into_keys().collect()
     }
 
     /// Returns a rank for each floating address that this host has. If two hosts have the same address
     /// after a network partition, the one with the higher rank keeps it.
     pub(super) fn list_ranks_by_address(&self) -> BTreeMap<IpAddr, u8> {
-        let possession_histories = self.possession_histories.iter();
-        possession_histories
+        let history_by_floating_ip = self.history_by_floating_ip.iter();
+        history_by_floating_ip
             .filter_map(|(ip, possession)| Some((*ip, possession.rank()?)))
             .collect()
     }
 
-    /// Advances the per-second counters of each address. `has_received` says whether a packet has
-    /// arrived since the last tick. Returns whether the ownership of the addresses must be decided
-    /// again.
-    pub(super) fn record_tick(&mut self, has_received: bool) -> bool {
-        let mut has_changed = self.installer.take_has_lost_address();
-        for possession in self.possession_histories.values_mut() {
-            has_changed |= possession.record_tick(has_received);
+    /// Updates, once a second, how long each floating address has seen traffic or has waited for its
+    /// previous owner. `has_received_packets` says whether a packet has arrived from the LAN since the last
+    /// call. Returns whether the ownership of the addresses must be decided again.
+    pub(super) fn record_tick(&mut self, has_received_packets: bool) -> bool {
+        let mut has_changed = self.installer.take_address_lost_flag();
+        for possession in self.history_by_floating_ip.values_mut() {
+            has_changed |= possession.record_tick(has_received_packets);
         }
         has_changed
     }
@@ -145,7 +146,7 @@ impl FloatingAddresses {
     pub(super) fn list_failing_addresses(&self) -> impl Iterator<Item = (IpAddr, String)> {
         self.groups.iter().filter_map(|group| {
             let held = group.ips().find(|ip| self.installer.holds(*ip))?;
-            Some((held, self.checks.describe_failure_on_owner(group)?))
+            Some((held, self.checks.describe_failing_check_on_owner(group)?))
         })
     }
 
@@ -173,7 +174,7 @@ impl FloatingAddresses {
     /// Returns the reason why this node must leave `ip` to its current or previous owner, or `None` if
     /// it may take part in the election.
     fn find_reason_to_yield(&self, ip: IpAddr, gossip: &GossipState) -> Option<String> {
-        let possession = self.possession_histories.get(&ip)?;
+        let possession = self.history_by_floating_ip.get(&ip)?;
         if possession.awaits_previous_owner() {
             return Some(format!(
                 "its link has just returned, so it waits a few seconds for the previous owner of {ip}"
@@ -186,7 +187,7 @@ impl FloatingAddresses {
             // A member that listens has a rank, but no claims.
             let has_address = claims || rank.is_some();
             // This node would refuse all clients until its backends have passed their checks.
-            if has_address && !state.leaving && possession.yields_for_backends(rank) {
+            if has_address && !state.leaving && possession.must_yield_for_lack_of_backends(rank) {
                 return Some(format!(
                     "no backend of a service on {ip} has passed its check since this node started or \
                      was cut off, so {name} keeps the address; `naru backends` shows the results"
@@ -197,7 +198,8 @@ impl FloatingAddresses {
         })
     }
 
-    /// Returns whether another program has put an address where it conflicts with `configured`.
+    /// Returns whether the floating address `configured` is on an interface without Naru having added
+    /// it. A link-local address counts only on its configured interface.
     fn is_added_by_other_program(&self, configured: &GroupAddress) -> bool {
         let mut copies = self.snapshot.addresses.iter();
         copies.any(|copy| {
@@ -208,7 +210,8 @@ impl FloatingAddresses {
         })
     }
 
-    /// Decides for which addresses this node is eligible.
+    /// Returns this node's priority and eligibility for each floating address, from its links, its
+    /// health checks and the other nodes' gossip.
     pub(super) fn evaluate_candidacies(
         &mut self,
         options: &Options,
@@ -216,7 +219,7 @@ impl FloatingAddresses {
         gossip: &GossipState,
     ) -> Candidacies {
         let (held, mut candidacies) = (self.list_held_ips(), Candidacies::new());
-        self.checks.trust_checks_of_held_addresses(&held);
+        self.checks.assume_healthy_for_held_addresses(&held);
         for group in &self.groups {
             let placements = group.addresses.iter().map(|configured| {
                 match self.rejections.get(&configured.address.addr()) {
@@ -230,7 +233,7 @@ impl FloatingAddresses {
                 _ => None,
             });
             for ip in group.ips() {
-                self.possession_histories
+                self.history_by_floating_ip
                     .entry(ip)
                     .or_default()
                     .record_observation(Observation {
@@ -317,7 +320,7 @@ impl FloatingAddresses {
     /// the addresses for which it is eligible, because removing them would interrupt their servers.
     ///
     /// Returns the addresses that the kernel has rejected, each with the reason.
-    pub(super) fn install_claimed_addresses(
+    pub(super) fn install_owned_addresses(
         &mut self,
         claims: &InterfacesByVip,
         candidacies: &Candidacies,
@@ -341,8 +344,8 @@ impl FloatingAddresses {
         };
         let failures = self.installer.set_addresses(&desired);
         let held = self.list_held_ips();
-        for (ip, possession) in &mut self.possession_histories {
-            possession.record_possession(held.contains(ip));
+        for (ip, possession) in &mut self.history_by_floating_ip {
+            possession.record_is_address_installed(held.contains(ip));
         }
         let mut rejections = BTreeMap::new();
         for (ip, error) in failures {

@@ -6,12 +6,13 @@
 /// The number of ticks with received packets after which a host counts as serving clients. The first
 /// and the last tick of an outage may each see packets from outside it.
 const TICKS_WITH_PACKETS_TO_COUNT_AS_SERVING: u8 = 3;
-/// The number of ticks for which a host whose link has returned waits for the previous owner. The
-/// ports of a restarting switch do not come up at once.
+/// The number of seconds for which a host whose link has come back up leaves a floating address to its
+/// previous owner. The ports of a restarting switch do not come up at once.
 const TICKS_TO_AWAIT_OWNER: u8 = 6;
-/// The amount that healthy backends add to a host's rank, which exceeds every [`Standing`]. Both go
-/// into one rank, because with two separate rules each of two hosts could yield to the other.
-const RANK_OF_HEALTHY_BACKENDS: u8 = Standing::Serving as u8 + 1;
+/// The bonus for healthy backends in the rank that decides which of two hosts keeps a floating address.
+/// It exceeds every [`Standing`], so it counts first. Both go into one rank, because with two separate
+/// rules each of two hosts could yield to the other.
+const HEALTHY_BACKENDS_RANK_BONUS: u8 = Standing::Serving as u8 + 1;
 
 /// The strength of a host's right to keep a floating address that another host has too. The values are
 /// gossiped.
@@ -47,13 +48,13 @@ pub(super) struct PossessionHistory {
     was_held_elsewhere: bool,
     /// Whether this host has had the address while it heard no peer, and has not served clients since.
     was_held_in_isolation: bool,
-    ticks_to_wait: u8,
+    ticks_to_await_previous_owner: u8,
     latest: Observation,
 }
 
 impl PossessionHistory {
-    /// Stores the latest facts about the address, and updates this host's standing and its wait for the
-    /// previous owner.
+    /// Stores the latest facts about the floating address. Updates the strength of this host's right to
+    /// keep it, and the time for which this host still leaves it to its previous owner.
     pub(super) fn record_observation(&mut self, current: Observation) {
         let is_cut_off = |state: Observation| state.is_isolated || state.is_listening;
         let previous = std::mem::replace(&mut self.latest, current);
@@ -75,30 +76,30 @@ impl PossessionHistory {
             Some(_) => self.was_held_elsewhere = false,
         }
         if current.is_link_down && self.was_held_elsewhere {
-            self.ticks_to_wait = TICKS_TO_AWAIT_OWNER;
+            self.ticks_to_await_previous_owner = TICKS_TO_AWAIT_OWNER;
         } else if current.is_claimed_elsewhere {
-            self.ticks_to_wait = 0;
+            self.ticks_to_await_previous_owner = 0;
         }
     }
 
     /// Records whether the address is on an interface of this host, after addresses were added or
     /// removed.
-    pub(super) fn record_possession(&mut self, is_held: bool) {
+    pub(super) fn record_is_address_installed(&mut self, is_held: bool) {
         self.record_observation(Observation {
             is_held,
             ..self.latest
         });
     }
 
-    /// Advances the per-second counters. `has_received` says whether a packet has arrived since the
-    /// last tick. Returns whether this host's standing has changed, or its wait for the previous owner
-    /// has ended.
-    pub(super) fn record_tick(&mut self, has_received: bool) -> bool {
+    /// Counts one more second of traffic, or of waiting for the floating address's previous owner.
+    /// `has_received_packets` says whether a packet has arrived from the LAN since the last call. Returns
+    /// whether this host's right to keep the address has become stronger, or the wait has ended.
+    pub(super) fn record_tick(&mut self, has_received_packets: bool) -> bool {
         let before = (self.standing, self.awaits_previous_owner());
         if !self.latest.is_link_down {
-            self.ticks_to_wait = self.ticks_to_wait.saturating_sub(1);
+            self.ticks_to_await_previous_owner = self.ticks_to_await_previous_owner.saturating_sub(1);
         }
-        if self.standing.is_some() && has_received && !self.latest.is_listening {
+        if self.standing.is_some() && has_received_packets && !self.latest.is_listening {
             self.ticks_with_packets = self.ticks_with_packets.saturating_add(1);
             if self.ticks_with_packets >= TICKS_WITH_PACKETS_TO_COUNT_AS_SERVING {
                 (self.standing, self.was_held_elsewhere) = (Some(Standing::Serving), false);
@@ -114,23 +115,23 @@ impl PossessionHistory {
     pub(super) fn rank(&self) -> Option<u8> {
         let base = match self.latest.awaits_backends {
             true => 0,
-            false => RANK_OF_HEALTHY_BACKENDS,
+            false => HEALTHY_BACKENDS_RANK_BONUS,
         };
         self.standing.map(|standing| base + standing as u8)
     }
 
-    /// Returns whether this host must leave the address to another that has it, because no backend has
-    /// passed its check here yet. If both have the address and both lack such a backend, their
-    /// standings decide instead.
-    pub(super) fn yields_for_backends(&self, other_rank: Option<u8>) -> bool {
-        let does_other_await = other_rank.is_some_and(|rank| rank < RANK_OF_HEALTHY_BACKENDS);
+    /// Returns whether this host must leave the floating address to another host that has it, because
+    /// no backend has passed its health check here yet. Returns false if both hosts have the address
+    /// and both lack a healthy backend: their ranks then decide.
+    pub(super) fn must_yield_for_lack_of_backends(&self, other_rank: Option<u8>) -> bool {
+        let does_other_await = other_rank.is_some_and(|rank| rank < HEALTHY_BACKENDS_RANK_BONUS);
         self.latest.awaits_backends && !(self.standing.is_some() && does_other_await)
     }
 
     /// Returns whether this host leaves the address to a previous owner whose link may be about to
     /// return too.
     pub(super) const fn awaits_previous_owner(&self) -> bool {
-        self.ticks_to_wait > 0
+        self.ticks_to_await_previous_owner > 0
     }
 
     /// Returns whether this host must leave the address to another that has it with `other_rank`.
@@ -178,7 +179,7 @@ mod tests {
     fn meet(first: &str, second: &str) -> [bool; 2] {
         let (first, second) = (replay(first), replay(second));
         [(&first, &second), (&second, &first)].map(|(this, other)| {
-            this.yields_to(other.rank().unwrap(), false) || this.yields_for_backends(other.rank())
+            this.yields_to(other.rank().unwrap(), false) || this.must_yield_for_lack_of_backends(other.rank())
         })
     }
 

@@ -14,7 +14,8 @@ use crate::agent::Options;
 
 /// The length of the time slot in which one node attaches native XDP while the others wait.
 const TURN_LENGTH: Duration = Duration::from_secs(10);
-/// The first part of a turn, in which a node may attach. The rest is left for its link to return.
+/// The first part of a node's time slot, in which it may attach native XDP. The rest of the slot lets
+/// its link come back up before the next node attaches.
 const ATTACH_WINDOW: Duration = Duration::from_secs(4);
 /// The largest number of time slots for attaching, which limits the wait. In a larger cluster, nodes
 /// share a slot.
@@ -41,8 +42,9 @@ pub(crate) struct AttachTurn {
 }
 
 impl AttachTurn {
-    /// Returns the turn that this node must await before it attaches to `link`, or `None` if the
-    /// attachment disturbs nothing or there are no other nodes.
+    /// Returns the time slot that this node must await before it attaches native XDP to `link`, so that
+    /// the nodes do not reset their links at once. Returns `None` if no wait is needed: attaching does
+    /// not disturb the link, or there are no other nodes.
     pub(crate) fn find_for_link(
         options: &Options,
         desired: Option<&DesiredState>,
@@ -88,13 +90,15 @@ impl AttachTurn {
         })
     }
 
-    /// Returns whether the node may attach now.
+    /// Returns whether the node's time slot for attaching native XDP has just begun, so that it may
+    /// attach now.
     pub(crate) fn is_open(self) -> bool {
         self.measure_time_since_turn_start(SystemTime::now()) < ATTACH_WINDOW
     }
 
-    /// Returns how long a starting agent must wait from `now` for its time slot. It goes on only in the
-    /// first half of [`ATTACH_WINDOW`], because it needs the second half to fill the maps.
+    /// Returns how long a starting agent must wait from `now` for its time slot to attach native XDP.
+    /// The delay is zero only in the first half of [`ATTACH_WINDOW`], because the agent needs the
+    /// second half to fill the BPF maps.
     pub(crate) fn compute_startup_delay(self, now: SystemTime) -> Duration {
         match self.measure_time_since_turn_start(now) {
             elapsed if elapsed < ATTACH_WINDOW / 2 => Duration::ZERO,

@@ -21,7 +21,7 @@ pub(crate) struct BridgePorts {
     attach_times: Option<BTreeMap<u32, Instant>>,
     /// Whether the last scan has postponed attaching to a new port, whose creator may still add a
     /// qdisc.
-    pub(crate) is_any_waiting: bool,
+    pub(crate) is_any_port_awaiting_attach: bool,
 }
 
 impl BridgePorts {
@@ -43,7 +43,7 @@ impl BridgePorts {
         let times = self.attach_times.get_or_insert_default();
         times.retain(|index, _| ports.contains_key(index));
         ports.retain(|index, _| *times.entry(*index).or_insert(new_port_time) <= now);
-        self.is_any_waiting = ports.len() < times.len();
+        self.is_any_port_awaiting_attach = ports.len() < times.len();
         let failures = datapath.attach_to_bridge_ports(&ports)?.into_iter();
         Ok(failures
             .map(|error| {
@@ -52,8 +52,9 @@ impl BridgePorts {
             .collect())
     }
 
-    /// Prepares conntrack, in the background, for the guests' connections to the VIPs that this node
-    /// has `gained`.
+    /// Updates netfilter conntrack, in the background, for the connections of a bridge's guests to the
+    /// VIPs that this node has `gained`. Those connections could otherwise hang when a VIP leaves this
+    /// node.
     pub(crate) fn prepare_conntrack_for_vips(&self, gained: &BTreeSet<IpAddr>) {
         if gained.is_empty() || self.attach_times.as_ref().is_none_or(BTreeMap::is_empty) {
             return;

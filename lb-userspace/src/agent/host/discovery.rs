@@ -46,8 +46,8 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
     pub(crate) interfaces_in_l2_advertisements: BTreeSet<&'a str>,
     /// The interface names in the entries of floating addresses.
     pub(crate) interfaces_of_floating_addresses: BTreeSet<&'a str>,
-    /// Whether the node's own processes are served. They need the tunnels to backends, whichever
-    /// interfaces `--interface` names for external clients.
+    /// Whether Naru load-balances the connections of this node's own processes. The programs must then
+    /// be attached to the tunnels that lead to backends, even if `--interface` does not name them.
     pub(crate) serves_internal_clients: bool,
     /// Whether the veths on a bridge belong to Kubernetes pods, or to containers that Naru serves like
     /// pods. Such a bridge then needs no TC programs for the clients behind it.

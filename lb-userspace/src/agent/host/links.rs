@@ -41,8 +41,8 @@ pub(crate) struct HostInterfaces {
     /// The indices of the interfaces that get the TC programs only because clients may be behind them,
     /// such as a VPN. See [`super::side_interfaces`].
     side_interfaces: BTreeSet<u32>,
-    /// The attachments of the TC programs to interfaces that only may have clients behind them, by
-    /// index.
+    /// The attachments of the TC programs to side interfaces, by index. A side interface, such as a
+    /// VPN, is needed neither for announcing VIPs nor for backends, but clients may be behind it.
     pub(crate) side_attachments: BTreeMap<u32, InterfaceAttachment>,
     /// The subnets of the selected interfaces, each with its interface index. Pod overlays are
     /// excluded.
@@ -53,7 +53,7 @@ pub(crate) struct HostInterfaces {
     /// The attached interfaces whose packets do not reach the TC programs, each with the reason.
     pub(crate) hook_faults: BTreeMap<u32, String>,
     /// The interfaces that have been reported as stripping VLAN tags under `--attach native`.
-    reported_vlan_strippers: BTreeSet<u32>,
+    warned_vlan_stripping_ifindexes: BTreeSet<u32>,
 }
 
 /// A failure to attach the BPF programs to an interface, or to detach them.
@@ -105,7 +105,8 @@ impl HostInterfaces {
         self.roles_by_ifindex.keys().copied()
     }
 
-    /// Returns the indices of all interfaces that have the programs, including side interfaces.
+    /// Returns the indices of all interfaces with Naru's BPF programs, including those that have them
+    /// only because clients may be behind them, such as a VPN.
     pub(crate) fn list_interfaces_with_programs(&self) -> BTreeSet<u32> {
         let mut interfaces = self.attached_interfaces();
         interfaces.extend(self.side_attachments.keys());
@@ -215,8 +216,8 @@ impl HostInterfaces {
         })
     }
 
-    /// Returns a fault if packets miss Naru's TC programs on every one of the `announcing` interfaces
-    /// that could bring clients to the VIP `ip`.
+    /// Returns a fault if another program has removed or bypassed Naru's TC programs on all
+    /// `announcing` interfaces on which clients could reach the VIP `ip`.
     pub(crate) fn find_hook_fault(
         &self,
         ip: IpAddr,
@@ -530,7 +531,7 @@ impl HostInterfaces {
     ) -> Result<(), DatapathError> {
         let problem = "carries VLANs, and its driver hides their tags from native XDP";
         if requested == AttachMode::Native {
-            if self.reported_vlan_strippers.insert(link.index) {
+            if self.warned_vlan_stripping_ifindexes.insert(link.index) {
                 tracing::warn!(
                     "{} {problem}, so clients in a VLAN may get no answer; use --attach auto",
                     link.name

@@ -26,8 +26,9 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) const CLSACT_MIN_VETH_AGE: Duration = Duration::from_secs(1);
 /// The longest time until a new veth has its clsact filters, which the next tick attaches.
 const CLSACT_ATTACH_DELAY: Duration = Duration::from_secs(3);
-/// Interfaces that show that Cilium or Calico's eBPF mode runs the pod network. They deliver replies
-/// past the programs of a veth, so their pods are served at the socket.
+/// The names of interfaces whose presence shows that Cilium or Calico's eBPF mode runs the pod network.
+/// Those deliver replies without passing a veth's TC programs, so their pods get socket-level load
+/// balancing instead.
 const BPF_CNI_INTERFACES: [&str; 2] = ["cilium_host", "bpfin.cali"];
 /// The smallest MTU that IPv6 allows.
 const MIN_MTU: u32 = 1280;
@@ -40,7 +41,8 @@ pub(crate) struct PodVeths {
     pub(crate) host_stack_bypass_blockers: BTreeMap<String, Option<&'static str>>,
     /// The reasons why pods or the node's own processes lack the TC programs.
     pub(crate) problems: Vec<String>,
-    /// Whether the packets of pods and of the node's processes were to be translated at the last scan.
+    /// Whether DNAT of the packets that pods and the node's processes send to services was enabled at
+    /// the last scan of the veths.
     pub(crate) translates: bool,
     /// The time at which each veth may get the programs, by interface index.
     attach_times: BTreeMap<u32, Instant>,
@@ -218,8 +220,9 @@ impl PodVeths {
     }
 }
 
-/// Returns the veths that lead to pods. A veth leads to other machines if Naru uses it as an
-/// interface, or if it is a port of the default route's bridge and that has no other uplink.
+/// Returns the host side of each pod's veth pair. Leaves out the veths that lead to other machines:
+/// those selected as Naru's own interfaces, and the ports of the default route's bridge if it has no
+/// other uplink.
 fn select_pod_veths(inputs: PodVethInputs<'_>) -> impl Iterator<Item = &Link> {
     let snapshot = inputs.snapshot;
     snapshot.links.values().filter(move |link| {

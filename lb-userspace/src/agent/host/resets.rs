@@ -27,8 +27,9 @@ const ATTEMPT_DELAYS: [Duration; 3] = [
     Duration::from_secs(2),
 ];
 
-/// Time for which the flow table is scanned again on every tick, after a backend has failed or a VIP
-/// has arrived. Replicas may come late, and a scan misses a flow that a packet changes meanwhile.
+/// Time for which the flow table is scanned every second for connections to reset, after a backend has
+/// failed or this node has gained a VIP. Other nodes' flow entries may arrive late, and a scan misses a
+/// flow that a packet changes meanwhile.
 const RESCAN_PERIOD: Duration = Duration::from_secs(30);
 
 /// Resets the connections of clients on the LAN, of pods and of this node's processes.
@@ -36,8 +37,8 @@ const RESCAN_PERIOD: Duration = Duration::from_secs(30);
 pub(crate) struct ConnectionResetter {
     lone_failures: LoneFailures,
     rescan_until: Option<Instant>,
-    /// The frontends for which the sockets that had connected before Naru served them have been
-    /// aborted.
+    /// The frontends whose stale sockets have already been aborted. A socket of this node is stale if
+    /// it connected to the frontend before Naru began to serve it.
     frontends_with_aborted_sockets: BTreeSet<SocketAddr>,
 }
 
@@ -77,7 +78,8 @@ impl ConnectionResetter {
         self.scan_if_due(maps);
     }
 
-    /// Resets the forwarded connections that earlier scans have missed. Call it on every tick.
+    /// Scans the flow table again and resets the connections to failed backends, if a backend has
+    /// failed or this node has gained a VIP within [`RESCAN_PERIOD`]. Call it on every tick.
     pub(crate) fn scan_if_due(&mut self, maps: AppliedMaps<'_>) {
         self.lone_failures.retain_backends_of(maps.desired);
         if self.rescan_until.is_none_or(|end| end < Instant::now()) {

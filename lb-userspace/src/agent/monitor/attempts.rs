@@ -151,7 +151,9 @@ fn find_failure(attempts: &[Attempt], is_refusing: bool) -> Option<BackendFailur
     })
 }
 
-/// Returns the outcome of an attempt, or `None` if it is not known yet.
+/// Returns whether a sampled connection attempt of a client was answered, or else how it failed.
+/// Returns `None` if that is not known yet. `is_refusing` says whether the backend has refused the
+/// agent's own connection.
 fn judge_attempt(attempt: &Attempt, is_refusing: bool) -> Option<Result<(), Failure>> {
     let has = |flag| attempt.state.is_some_and(|state| state.contains(flag));
     let is_overdue = attempt.age >= ANSWER_TIMEOUT;

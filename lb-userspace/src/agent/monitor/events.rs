@@ -1,4 +1,5 @@
-//! Keeps the latest moves and changes of health for `naru events`, and counts the moves.
+//! Keeps the latest events for `naru events`, such as gains and losses of addresses and changes of
+//! health. Also counts how often this node has gained and lost each address.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -17,8 +17,8 @@ use crate::control::{FlowTableStatus, SnatPortUsage};
 /// The share of the flow table or of a SNAT port range, in percent, from which the agent warns. The
 /// alerts in `deploy/prometheus/rules.yaml` use the same value.
 const WARNING_PERCENT: u64 = 80;
-/// The average scan rate, in flow table entries per second, from which the interval between scans
-/// follows. It bounds the CPU time that a large table costs.
+/// The average number of flow table entries to scan per second. The table's capacity divided by this is
+/// the interval between scans, which bounds the CPU time that a large table costs.
 const ENTRIES_SCANNED_PER_SECOND: u32 = 1 << 16;
 /// The longest interval between scans.
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(30);
@@ -45,7 +45,8 @@ pub(crate) struct FlowTableMonitor {
     evicted_connections: RecentLosses,
 }
 
-/// The subject of a warning. It is logged when it arises, and not each time that its figures change.
+/// The kind of a warning about the flow table or the SNAT ports. A warning is logged when its kind
+/// first appears, and not again when only the numbers in its text change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Condition {
     ScanFailed,

@@ -42,20 +42,20 @@ enum EventSubject {
 
 /// Addresses, each with the number of times that the agent has added it to an interface. An address
 /// that has been added again is reported as lost and gained, because its routes were removed with it.
-type AdditionsByVip = BTreeMap<IpAddr, u64>;
+type InstallCountByAddress = BTreeMap<IpAddr, u64>;
 
 /// The currently announced VIPs and applied services. The service map shares its storage with the
 /// agent's, so cloning is cheap.
 #[derive(Clone, Default, PartialEq)]
 struct CurrentVipsAndServices {
-    announced_vips: AdditionsByVip,
+    announced_vips: InstallCountByAddress,
     services: PersistentMap<ServiceName, Service>,
 }
 
 /// The state that was last reported to the notify program.
 #[derive(Default)]
 struct LastNotifiedState {
-    announced_vips: AdditionsByVip,
+    announced_vips: InstallCountByAddress,
     services_without_backend: BTreeSet<ServiceName>,
 }
 
@@ -75,7 +75,7 @@ impl NotifyHook {
             let program = program.display();
             tracing::error!("--notify {program} cannot be run: {}", error.desc());
         }
-        let announced_vips: AdditionsByVip = announced_vips.into_iter().map(|ip| (ip, 0)).collect();
+        let announced_vips: InstallCountByAddress = announced_vips.into_iter().map(|ip| (ip, 0)).collect();
         let notified = LastNotifiedState {
             announced_vips: announced_vips.clone(),
             ..LastNotifiedState::default()
@@ -92,7 +92,7 @@ impl NotifyHook {
     /// waiting for the program.
     pub(crate) fn update_state(
         &self,
-        announced_vips: AdditionsByVip,
+        announced_vips: InstallCountByAddress,
         services: &PersistentMap<ServiceName, Service>,
     ) {
         let current = CurrentVipsAndServices {

@@ -34,17 +34,20 @@ struct InterfaceActivity {
     name: String,
     packets: u64,
     is_quiet: bool,
-    /// The neighbours at the start of the silence. The kernel forgets them during it.
+    /// The IP addresses that were in the interface's neighbour table when it stopped receiving. They
+    /// are saved for probing, because the kernel soon drops their entries.
     neighbours: Vec<IpAddr>,
     /// The number of ticks in which probes were sent.
     probed_ticks: usize,
-    /// The name of a bridge's card that has no carrier. Guests keep the bridge's own carrier up.
-    unplugged_card: Option<String>,
+    /// The name of a physical port of the bridge that has no carrier. The bridge itself keeps its
+    /// carrier while guests are connected to it.
+    port_without_carrier: Option<String>,
 }
 
 impl SilenceMonitor {
-    /// Reads the counters of `interfaces`, and probes on those that have received nothing since the last
-    /// tick. `nodes` returns the addresses that nodes answer for.
+    /// Reads the receive counters of `interfaces`, and sends ARP or NDP probes to the neighbours on
+    /// those that have received nothing since the last tick. `nodes` returns the addresses of Naru's
+    /// nodes and VIPs, which are not probed.
     pub(crate) async fn poll(
         &mut self,
         interfaces: &BTreeSet<u32>,
@@ -78,7 +81,7 @@ impl SilenceMonitor {
             let cards = list_physical_ports(link, snapshot);
             let is_cut_off = cards.iter().all(|card| !card.carrier);
             let unplugged = cards.into_iter().find(|card| !card.carrier);
-            reception.unplugged_card = unplugged.map(|card| card.name.clone());
+            reception.port_without_carrier = unplugged.map(|card| card.name.clone());
             // An answer that the counter has missed comes from a guest on this host's bridge.
             reception
                 .neighbours
@@ -102,7 +105,7 @@ impl SilenceMonitor {
     }
 
     /// Returns whether an interface has received a packet between the last two polls.
-    pub(crate) fn has_received(&self) -> bool {
+    pub(crate) fn has_received_packets(&self) -> bool {
         self.by_interface
             .values()
             .any(|reception| !reception.is_quiet)
@@ -161,8 +164,9 @@ async fn list_neighbours(
 }
 
 impl InterfaceActivity {
-    /// Returns whether nothing has arrived since the last tick, or one frame that answers no probe. A
-    /// switch that forwards nothing may still send frames of its own, as for the spanning tree.
+    /// Returns whether the interface has received nothing since the last tick. A single frame is
+    /// ignored unless a probed neighbour has answered: a switch that forwards nothing may still send
+    /// frames of its own, as for the spanning tree.
     fn is_still_quiet(&self, packets: u64, responders: &BTreeSet<IpAddr>) -> bool {
         let has_answer = self
             .neighbours
@@ -171,7 +175,9 @@ impl InterfaceActivity {
         packets.wrapping_sub(self.packets) <= u64::from(!has_answer)
     }
 
-    /// Probes the next few neighbours, if there are any. A bridge whose cards have no carrier needs none.
+    /// Sends ARP or NDP probes to the next few neighbours, and warns once too many ticks have passed
+    /// without an answer. `is_cut_off` says that no physical port has a carrier, which counts as
+    /// unanswered probes.
     fn probe_neighbours(&mut self, prober: &mut HostProber, is_cut_off: bool) {
         let count = self.neighbours.len().min(PROBES_PER_TICK);
         for neighbour in &self.neighbours[..count] {
@@ -187,7 +193,7 @@ impl InterfaceActivity {
     }
 
     fn describe(&self) -> String {
-        let remedy = match &self.unplugged_card {
+        let remedy = match &self.port_without_carrier {
             Some(card) => format!("its port {card} has no carrier: check the cable"),
             None => "check the switch and its port".to_owned(),
         };

@@ -26,9 +26,9 @@ use crate::agent::{
 /// Minimum interval between misconfiguration checks that are triggered by endpoint changes or sysctls.
 /// Endpoints may change many times a second.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum interval between misconfiguration checks per service, used if the total exceeds
-/// [`MIN_CHECK_INTERVAL`]. A check visits every endpoint, so this bounds its share of the CPU time in a
-/// large cluster.
+/// The time that each service adds to the minimum interval between misconfiguration checks, which is
+/// never below [`MIN_CHECK_INTERVAL`]. A check visits every endpoint, so this bounds its share of the
+/// CPU time in a large cluster.
 const CHECK_INTERVAL_PER_SERVICE: Duration = Duration::from_millis(1);
 
 /// The failures of the last reconcile, and the misconfigurations found by the last check.
@@ -42,7 +42,8 @@ pub(crate) struct Warnings {
     /// The sysctl values that the last misconfiguration check read. They are polled, because they
     /// change without notification.
     sysctls_at_last_check: SysctlSnapshot,
-    /// The earliest time of the next check that can be deferred.
+    /// The time until which misconfiguration checks are postponed if only endpoints or sysctls have
+    /// changed.
     next_check_allowed_at: Option<Instant>,
     is_misconfiguration_check_deferred: bool,
 }

@@ -1,4 +1,5 @@
-//! Finds the node of a backend that listens on a node's own address, if the source names none.
+//! Finds the node on which a backend runs if the configuration names none, by comparing the backend's
+//! IP address with the nodes' own addresses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +26,8 @@ pub(crate) struct NodeAddresses {
     addresses_by_peer: BTreeMap<String, BTreeSet<IpAddr>>,
 }
 
-/// The other nodes at whose addresses there are endpoints without a node name, by address.
+/// Maps the IP address of an endpoint without a node name to the name of the other node that has this
+/// address.
 pub(crate) struct EndpointHosts(BTreeMap<IpAddr, String>);
 
 impl NodeAddresses {

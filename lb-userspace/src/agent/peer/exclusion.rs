@@ -16,10 +16,11 @@ const MIN_REBOOT_TIME: Duration = Duration::from_secs(2);
 /// the node's servers run.
 const BOOT_TIME: Duration = Duration::from_secs(60);
 
-/// Number of ticks with packets from the LAN after which a node that hears no peer believes
-/// that they are down. The first may count packets from before the fault, and the last may come just
-/// before the peers are heard again.
-const TICKS_TO_TRUST_LAN: u8 = 3;
+/// Number of ticks in which a node that hears no peer must receive other packets from the LAN, before
+/// it concludes that the peers are down and that it is not cut off itself. One or two are not enough:
+/// the first tick may count packets from before the fault, and the last may come just before the peers
+/// are heard again.
+const TICKS_WITH_PACKETS_TO_RULE_OUT_ISOLATION: u8 = 3;
 /// Time after which a node that hears no peer concludes that they are down, even if no packet from the
 /// LAN has shown that its own link works.
 const MAX_SUSPECTED_ISOLATION_TIME: Duration = Duration::from_secs(30);
@@ -30,7 +31,7 @@ pub(crate) struct ExcludedNodes {
     by_name: BTreeMap<String, Exclusion>,
     /// Set while this node hears no peer, and may itself be cut off. The excluded nodes' endpoints then
     /// keep their UDP flows.
-    doubt: Option<SuspectedIsolation>,
+    suspected_isolation: Option<SuspectedIsolation>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -81,34 +82,35 @@ impl ExcludedNodes {
                 .is_none()
             {
                 has_changed = true;
-                self.doubt = Some(SuspectedIsolation {
+                self.suspected_isolation = Some(SuspectedIsolation {
                     since: now,
                     ticks_with_packets: 0,
                 });
             }
         }
-        let is_resolved = |doubt: &mut SuspectedIsolation| {
+        let is_resolved = |suspected_isolation: &mut SuspectedIsolation| {
             !view.is_isolated()
-                || doubt.ticks_with_packets >= TICKS_TO_TRUST_LAN
-                || now - doubt.since >= MAX_SUSPECTED_ISOLATION_TIME
+                || suspected_isolation.ticks_with_packets >= TICKS_WITH_PACKETS_TO_RULE_OUT_ISOLATION
+                || now - suspected_isolation.since >= MAX_SUSPECTED_ISOLATION_TIME
         };
-        self.doubt.take_if(is_resolved).is_some() && !self.by_name.is_empty() || has_changed
+        self.suspected_isolation.take_if(is_resolved).is_some() && !self.by_name.is_empty() || has_changed
     }
 
     /// Notes whether a packet has arrived from the LAN since the last tick.
-    pub(crate) fn record_tick(&mut self, has_received: bool) {
-        if let Some(doubt) = &mut self.doubt {
-            doubt.ticks_with_packets = doubt.ticks_with_packets.saturating_add(has_received.into());
+    pub(crate) fn record_tick(&mut self, has_received_packets: bool) {
+        if let Some(suspected_isolation) = &mut self.suspected_isolation {
+            suspected_isolation.ticks_with_packets = suspected_isolation.ticks_with_packets.saturating_add(has_received_packets.into());
         }
     }
 
     /// Returns whether this node hears no peer and cannot tell yet whether they have failed or it is
     /// cut off itself.
     pub(crate) const fn may_be_cut_off(&self) -> bool {
-        self.doubt.is_some()
+        self.suspected_isolation.is_some()
     }
 
-    /// Returns the nodes that are down, each with the time of that verdict.
+    /// Returns the nodes that are down, each with the time at which the failure detector declared it
+    /// down.
     pub(crate) fn list_down_nodes(&self) -> impl Iterator<Item = (&String, Instant)> {
         self.by_name
             .iter()
@@ -126,7 +128,7 @@ impl ExcludedNodes {
     /// their connections. Kubernetes lists the pods of a dead node for as long as its Node exists.
     /// Call it before health checks mark endpoints as unhealthy.
     pub(crate) fn remove_unready_endpoints(&self, desired: &mut DesiredState) {
-        if self.by_name.is_empty() || self.doubt.is_some() {
+        if self.by_name.is_empty() || self.suspected_isolation.is_some() {
             return;
         }
         let is_gone = |endpoint: &Endpoint| {
@@ -165,7 +167,7 @@ impl ExcludedNodes {
                     .values_mut()
                     .filter(|endpoint| is_excluded(endpoint))
                 {
-                    endpoint.condition = match self.doubt {
+                    endpoint.condition = match self.suspected_isolation {
                         Some(_) if endpoint.condition != EndpointCondition::Unhealthy => {
                             EndpointCondition::Draining
                         }
@@ -236,7 +238,7 @@ mod tests {
         let down = ("down".to_owned(), Exclusion::DownSince(Instant::now()));
         ExcludedNodes {
             by_name: [down].into(),
-            doubt: None,
+            suspected_isolation: None,
         }
         .remove_unready_endpoints(&mut desired);
         let remaining = desired.services[&name].endpoints.keys();

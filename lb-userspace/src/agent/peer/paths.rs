@@ -1,4 +1,5 @@
-//! Probes the path of DSR to each peer, so that it is used only while it works.
+//! Probes whether packets that are forwarded by direct server return (DSR) reach each peer, so that DSR
+//! is used only towards peers that answer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,8 +19,9 @@ const PROBES_PER_TICK: usize = 32;
 /// Number of probes that every on-link peer must leave unanswered before this node concludes that the
 /// switch filters source MAC addresses, and forwards from its own.
 const MISSES_BEFORE_USING_OWN_MAC: u8 = 2;
-/// Number of missed replies after which a peer's endpoints are reached by NAT. A peer that has failed
-/// is known to be down well before, and a downgraded one has published its features.
+/// Number of consecutive unanswered DSR probes after which a peer's endpoints are reached by NAT
+/// instead. It leaves enough time for gossip to report first that the peer has failed, or has been
+/// downgraded to a release that does not answer probes.
 const MISSES_BEFORE_NAT_FALLBACK: u8 = 4;
 
 /// The addresses and the interface with which the DSR path to a peer is probed.

@@ -88,7 +88,8 @@ impl ForwardingPeers {
         }
     }
 
-    /// Returns the path to each peer that would answer a probe if the path worked.
+    /// Returns the addresses and the interface with which to probe DSR forwarding to each peer, by node
+    /// name. Leaves out the peers that are down or cannot answer such probes.
     pub(crate) fn list_paths_to_probe(
         &self,
         gossip: &GossipState,

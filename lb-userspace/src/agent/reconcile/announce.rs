@@ -45,12 +45,12 @@ impl AgentState {
         self.set_previous_owners_of_new_bgp_vips(&bgp_vips, &mut actions.gained);
         self.keep_connections_of_moving_vips(&actions.gained, &actions.unsettled);
         // A floating address must be usable before it is announced, and gone before gossip releases it.
-        let failures = self.floating.install_claimed_addresses(
+        let failures = self.floating.install_owned_addresses(
             self.ownership.claims(),
             &self.eligibility.floating_candidacies,
             !self.gossip.is_converged(),
         );
-        self.ownership.withdraw_failed_claims(&failures);
+        self.ownership.stop_announcing_failed_addresses(&failures);
         self.announce_owned_addresses(&actions.announce_again);
         // A rejected address is an input of the next step, which hands it to another node.
         self.next_ownership_step = match failures.is_empty() {
@@ -100,8 +100,9 @@ impl AgentState {
             .start_probe(probe, (nodes, expects_more_agents), &self.links);
     }
 
-    /// Adds the VIPs that this node begins to advertise by BGP to `gained`. Routers spread a VIP's
-    /// connections over all advertising nodes, so any established member can act as the previous owner.
+    /// Adds the VIPs that this node begins to advertise by BGP to `gained`, and selects for each a peer
+    /// to which packets of unknown connections are forwarded (its previous owner). Any running peer
+    /// will do, because routers spread a VIP's connections over all advertising nodes.
     fn set_previous_owners_of_new_bgp_vips(
         &mut self,
         bgp_vips: &BTreeSet<IpAddr>,
@@ -143,7 +144,7 @@ impl AgentState {
                 .into_keys()
                 .filter(|ip| !answered.contains_key(ip));
             self.ownership
-                .withdraw_failed_claims(&missing.map(|ip| (ip, failure.clone())).collect());
+                .stop_announcing_failed_addresses(&missing.map(|ip| (ip, failure.clone())).collect());
             self.warnings.reconcile_failures.push(failure);
         }
         let announcer = &self.gratuitous_arp_announcer;
@@ -242,7 +243,7 @@ impl AgentState {
         let snat_addresses = &self.options.snat.dedicated_addresses;
         let claimed = claimed.filter(|ip| !snat_addresses.contains(ip));
         // Floating addresses stay on their interfaces while this node looks for its peers.
-        let held = self.floating.installer.count_additions();
+        let held = self.floating.installer.count_installs_by_address();
         let claimed = claimed.map(|ip| (ip, 0)).chain(held);
         hook.update_state(claimed.collect(), &self.applied.desired.services);
     }
@@ -279,7 +280,8 @@ impl AgentState {
         self.bgp.close_sessions().await;
     }
 
-    /// Returns whether the node that is elected for `ip` announces it, or no node is elected.
+    /// Returns whether the handover of `ip` is complete: the elected node gossips that it announces the
+    /// address, or there is no elected member to wait for.
     pub(crate) fn is_handed_over(&self, ip: IpAddr) -> bool {
         self.ownership.find_winner(ip).is_none_or(|winner| {
             let member = self.gossip.membership_view.members.get(winner);

@@ -36,8 +36,9 @@ impl AgentState {
         Ok(())
     }
 
-    /// Prepares the datapath for the connections that started on other nodes, and updates which
-    /// nodes get this node's flow entries. Call it before the claims are announced.
+    /// Prepares the datapath for the connections that started on other nodes, and updates which nodes
+    /// get this node's flow entries. Call it before this node answers ARP and NDP for newly gained
+    /// VIPs.
     ///
     /// `gained` has the VIPs that this node did not serve, or did not serve alone, until now.
     /// `unsettled` has those whose unknown connections must not be reset for a while.
@@ -75,7 +76,7 @@ impl AgentState {
             }
             let plan = self.plan_replication(is_served);
             let failed = plan.failed_node_addresses.clone();
-            let has_new_failure = !replication.knows_failed_nodes(&failed);
+            let has_new_failure = !replication.are_all_marked_as_failed(&failed);
             replication.set_plan(plan, services);
             if has_new_failure {
                 let flows = self.datapath.open_flow_reader();

@@ -16,8 +16,8 @@ use crate::agent::{host::resets::provoke_segments_from_clients, state::AgentStat
 
 /// Time for which a VIP's previous owner must be down before the connections through it are reset.
 const RESET_DELAY: Duration = Duration::from_secs(7);
-/// Number of clients from which a node that hears no peer provokes an ACK in one tick, to learn whether
-/// the LAN works.
+/// Number of clients per tick that are sent a segment to provoke a challenge ACK while this node hears
+/// no peer. An ACK shows that this node's LAN works.
 const CLIENTS_PROBED_PER_TICK: usize = 8;
 
 impl AgentState {
@@ -48,7 +48,7 @@ impl AgentState {
             }
             match may_be_cut_off {
                 true => drop(spawn_blocking(move || {
-                    probe_lan_through_clients(&flows, &node);
+                    provoke_client_acks_to_test_lan(&flows, &node);
                 })),
                 false => drop(tokio::spawn(reset_connections(flows, node, name.clone()))),
             }
@@ -86,7 +86,7 @@ impl AgentState {
 
 /// Provokes a challenge ACK from a few clients of the failed `node`. It harms no connection, and its
 /// arrival shows that this node's LAN works.
-fn probe_lan_through_clients(flows: &FlowReader, node: &DeadNode) {
+fn provoke_client_acks_to_test_lan(flows: &FlowReader, node: &DeadNode) {
     let asked = flows
         .list_connections_through(node)
         .map_err(anyhow::Error::from)

@@ -213,7 +213,8 @@ impl AgentState {
         Some(effective_desired)
     }
 
-    /// Advances the slow starts, and returns the effective desired state with their weights.
+    /// Raises the weights of the endpoints that are in slow start, if their next step is due. Returns
+    /// the desired state to write to the BPF maps, with those weights.
     pub(super) fn advance_slow_starts(&mut self, attached: &BTreeSet<u32>) -> Option<DesiredState> {
         let effective_desired = self.compute_effective_desired(attached)?;
         match self

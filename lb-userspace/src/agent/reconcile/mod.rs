@@ -219,8 +219,9 @@ impl AgentState {
         }
     }
 
-    /// Returns whether the packets of pods and of the node's processes need translation. Beside
-    /// another service proxy, most nodes never have a frontend for them.
+    /// Returns whether the TC programs must apply DNAT to the packets that pods and the node's
+    /// processes send to services. While another service proxy such as kube-proxy runs, they must only
+    /// if Naru has a frontend for such clients.
     fn translates_internal_clients(&self) -> bool {
         let detector = self.options.kube_proxy_detector.as_ref();
         self.datapath.serves_internal_clients()

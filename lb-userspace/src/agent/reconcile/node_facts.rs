@@ -1,4 +1,5 @@
-//! Gathers the facts about this node that `compile` needs.
+//! Gathers this node's interfaces, addresses, local endpoints and peers, from which the contents of the
+//! BPF maps are computed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -66,7 +66,7 @@ impl AgentState {
             )
         });
         let electable: BTreeMap<IpAddr, LocalAddress> = electable.collect();
-        self.add_inherited_groups(&mut groups, electable.keys());
+        self.add_groups_for_inherited_vips(&mut groups, electable.keys());
         if self.persisted.in_maintenance {
             unservable_vips.extend(groups.keys());
         }
@@ -83,7 +83,7 @@ impl AgentState {
             view: &self.gossip.membership_view,
             is_view_outdated: self.gossip.is_view_outdated(),
             is_restarting: self.gossip.is_restarting,
-            misses_expected_node: self
+            is_expected_node_missing: self
                 .gossip
                 .list_unheard_nodes(&self.config_source)
                 .next()
@@ -176,13 +176,13 @@ impl AgentState {
         desired: Option<&'a DesiredState>,
     ) -> BTreeMap<IpAddr, VipGroup<'a>> {
         let mut groups = desired.map(election::vip_groups).unwrap_or_default();
-        self.add_inherited_groups(&mut groups, self.list_electable_addresses().iter());
+        self.add_groups_for_inherited_vips(&mut groups, self.list_electable_addresses().iter());
         groups
     }
 
     /// Adds a group for each VIP that the previous agent has left in the BPF maps, so that it gets an
     /// owner even without a valid configuration.
-    fn add_inherited_groups<'a>(
+    fn add_groups_for_inherited_vips<'a>(
         &self,
         groups: &mut BTreeMap<IpAddr, VipGroup<'_>>,
         electable: impl Iterator<Item = &'a IpAddr>,

@@ -38,7 +38,8 @@ impl AgentState {
         vips.filter(|ip| internal.contains(ip)).collect()
     }
 
-    /// Returns the floating addresses that cannot be a SNAT source, each with a backend on a node.
+    /// Returns the floating addresses that must not be used as a SNAT source, because a backend of
+    /// theirs runs on one of the nodes. The value is the address of such a backend.
     pub(super) fn find_unusable_snat_sources(&self) -> BTreeMap<IpAddr, SocketAddr> {
         let Some(desired) = self.address_assigner.desired_with_addresses() else {
             return BTreeMap::new();

@@ -70,7 +70,7 @@ impl AgentState {
         let has_check_failed = self.run_deferred_check_if_due().await.is_err();
         let floating_changed = self
             .floating
-            .record_tick(self.silence_monitor.has_received());
+            .record_tick(self.silence_monitor.has_received_packets());
         if self.update_excluded_nodes()
             || became_allocator
             || has_neighbour_sync_failed
@@ -79,7 +79,7 @@ impl AgentState {
             || needs_retry
             || have_hooks_changed
             || have_paths_changed
-            || self.bridge_ports.is_any_waiting
+            || self.bridge_ports.is_any_port_awaiting_attach
             || sysctl_changed
             || has_check_failed
             || self.slow_starts.is_step_due(Instant::now())

@@ -1,4 +1,5 @@
-//! Stores the replicas of peers, and writes those of this node's VIPs into the BPF maps.
+//! Stores the flow entries and session affinities that peers replicate to this node, and writes those
+//! for VIPs that this node owns into the BPF maps.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -24,8 +25,9 @@ const OVERFLOW_WARNING: &str = "the other nodes have more connections than this 
 /// Time for which [`OVERFLOW_WARNING`] is shown after a peer's entry last found no room in the store.
 const OVERFLOW_WARNING_PERIOD: Duration = Duration::from_secs(30);
 
-/// The state that the agent and the replication thread share. The agent imports replicas itself
-/// when it gains a VIP, so that they are in the maps before the first packet arrives.
+/// The flow entries and session affinities received from peers, and the state of writing them into the
+/// BPF maps. The replication thread shares it with the agent, which writes them itself when it gains a
+/// VIP, so that they are in the maps before the first packet arrives.
 pub(super) struct InboundReplicas {
     store: ReplicaStore,
     importer: ReplicaImporter,
@@ -33,13 +35,14 @@ pub(super) struct InboundReplicas {
     owned_vips: BTreeSet<Addr>,
     peer_addresses: BTreeMap<String, Addr>,
     pending_imports: VecDeque<PendingImport>,
-    /// Whether an import has changed the maps since [`Self::take_has_imported`].
-    has_imported: bool,
+    /// Whether an import has changed the maps since [`Self::take_maps_changed_flag`].
+    has_import_changed_maps: bool,
     /// The last time at which the store had no room for a replica.
     overflowed_at: Option<Instant>,
 }
 
-/// The part of a peer's stored replicas that is still to be imported for newly gained VIPs.
+/// A queued job that writes one peer's replicated flow entries for newly gained VIPs into the BPF maps,
+/// with the index at which it continues.
 struct PendingImport {
     peer: String,
     vips: BTreeSet<Addr>,
@@ -60,7 +63,7 @@ impl InboundReplicas {
             owned_vips: BTreeSet::new(),
             peer_addresses: BTreeMap::new(),
             pending_imports: VecDeque::new(),
-            has_imported: false,
+            has_import_changed_maps: false,
             overflowed_at: None,
         }
     }
@@ -111,8 +114,10 @@ impl InboundReplicas {
         !self.pending_imports.is_empty()
     }
 
-    /// Stores a datagram's updates and imports those of this node's VIPs. Returns the epoch to
-    /// acknowledge the datagram with, or `None` if the sender must repeat it because the store is full.
+    /// Stores the flow entries and affinities in a peer's datagram, and writes those for this node's
+    /// VIPs into the BPF maps. Returns the epoch for the acknowledgement, which tells the sender
+    /// whether this node has since dropped its entries. Returns `None` if the sender must repeat the
+    /// datagram because the store is full.
     pub(super) fn receive_updates(
         &mut self,
         peer: &str,
@@ -150,18 +155,19 @@ impl InboundReplicas {
                 continue;
             }
             match self.importer.import(&replica, origin) {
-                Ok(has_changed) => self.has_imported |= has_changed,
+                Ok(has_changed) => self.has_import_changed_maps |= has_changed,
                 Err(error) => return tracing::warn!("taking over connections of {peer}: {error}"),
             }
         }
     }
 
     /// Returns whether an import has changed the maps since the last call.
-    pub(super) fn take_has_imported(&mut self) -> bool {
-        std::mem::take(&mut self.has_imported)
+    pub(super) fn take_maps_changed_flag(&mut self) -> bool {
+        std::mem::take(&mut self.has_import_changed_maps)
     }
 
-    /// Holds back the resets of unknown connections to `vips` for [`RESET_HOLD_PERIOD`].
+    /// Makes the datapath drop packets of unknown connections to `vips` for [`RESET_HOLD_PERIOD`],
+    /// instead of answering them with a TCP reset.
     pub(super) fn hold_resets(&mut self, vips: &BTreeSet<Addr>) -> Result<(), DatapathError> {
         self.reset_holds
             .hold(vips.iter().copied(), RESET_HOLD_PERIOD)

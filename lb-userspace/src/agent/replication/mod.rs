@@ -39,8 +39,8 @@ use self::{
 };
 use crate::membership::{PeerMessage, PeerSender};
 
-/// Maximum time by which importing replicas delays the announcement of a VIP. The thread imports
-/// the rest, and the connections concerned lose packets until then.
+/// Maximum time that the agent spends writing peers' flow entries into the BPF maps before it announces
+/// a gained VIP. The replication thread writes the rest, and their connections lose packets until then.
 const IMPORT_TIME_LIMIT: Duration = Duration::from_millis(10);
 /// Maximum time that a stopping agent waits for its last entries to be acknowledged.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
@@ -90,7 +90,8 @@ impl FlowReplication {
         })
     }
 
-    /// Holds back the resets of unknown connections to `vips` for [`RESET_HOLD_PERIOD`].
+    /// Makes the datapath drop packets of unknown connections to `vips` for [`RESET_HOLD_PERIOD`],
+    /// instead of answering them with a TCP reset.
     pub(super) fn hold_resets(&self, vips: &BTreeSet<Addr>) -> Result<(), DatapathError> {
         match vips.is_empty() {
             true => Ok(()),
@@ -113,8 +114,9 @@ impl FlowReplication {
         });
     }
 
-    /// Returns whether the current plan has all of `addresses` as those of failed nodes.
-    pub(super) fn knows_failed_nodes(&self, addresses: &BTreeSet<Addr>) -> bool {
+    /// Returns whether the replication thread has already been told that all of `addresses` belong to
+    /// failed nodes.
+    pub(super) fn are_all_marked_as_failed(&self, addresses: &BTreeSet<Addr>) -> bool {
         addresses.is_subset(&self.instructions.borrow().plan.failed_node_addresses)
     }
 

@@ -18,9 +18,9 @@ pub(crate) struct ReplicationPlan {
     pub(crate) owned_vips: BTreeSet<Addr>,
     /// The VIPs whose entries each peer gets, by node name.
     pub(crate) vips_by_recipient: BTreeMap<String, BTreeSet<Addr>>,
-    /// The VIPs that this node has released. A router may still send it their new connections, whose
-    /// handshakes then complete elsewhere. The value is the name of the VIP's current owner, or `None`
-    /// until [`RESET_HOLD_PERIOD`] has passed.
+    /// Maps each VIP that this node no longer owns to the name of its current owner, or to `None` until
+    /// [`RESET_HOLD_PERIOD`] has passed. A router may still send this node new connections to such a
+    /// VIP, whose handshakes then complete elsewhere.
     pub(crate) new_owner_by_released_vip: BTreeMap<Addr, Option<String>>,
     /// The address to which packets for each on-link peer are forwarded, by node name.
     pub(crate) peer_addresses: BTreeMap<String, Addr>,

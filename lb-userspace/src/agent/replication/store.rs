@@ -1,4 +1,5 @@
-//! The receiving side of replication: the replicas that each peer has sent.
+//! The receiving side of flow replication: keeps in memory the flow entries and session affinities
+//! (replicas) that each peer has sent.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -24,7 +25,8 @@ pub(super) struct ReplicaStore {
 struct PeerReplicas {
     epoch: u64,
     heard_at: Instant,
-    /// The latest session of which the peer has sent all entries.
+    /// The ID of the latest replication session in which the peer has finished sending all its entries.
+    /// A peer starts a new session whenever it sends everything anew.
     complete_session: Option<u64>,
     by_index: BTreeMap<u32, StoredReplica>,
 }
@@ -37,7 +39,8 @@ struct StoredReplica {
 
 /// The result of storing one datagram's updates.
 pub(super) struct Receipt {
-    /// The epoch to acknowledge the datagram with.
+    /// The number to put into the acknowledgement. It changes whenever this node has dropped the
+    /// sender's entries, which makes the sender repeat them all.
     pub(super) epoch: u64,
     /// Whether a replica was left out because the store is full.
     pub(super) has_overflowed: bool,
@@ -51,7 +54,8 @@ impl ReplicaStore {
         }
     }
 
-    /// Stores the updates of one datagram. `new_epoch` is used if nothing is stored for the peer.
+    /// Stores or removes the flow entries and affinities that one datagram of a peer lists. If nothing
+    /// is stored for the peer yet, its acknowledgements carry `new_epoch` from now on.
     pub(super) fn apply_updates(
         &mut self,
         (peer, session): (&str, u64),

@@ -26,9 +26,11 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct OutboundStream {
     session: u64,
     next_sequence: u32,
-    /// The peer's epoch in its latest acknowledgement.
+    /// The epoch in the peer's latest acknowledgement. A change shows that the peer has dropped this
+    /// node's entries, which must then be sent again.
     peer_epoch: Option<u64>,
-    /// The indices whose entry the peer may have in another version, or may lack.
+    /// The indices of the entries that must be sent, because the peer's copy may be missing or out of
+    /// date.
     unsent: BTreeSet<u32>,
     /// The index from which `unsent` is served next, so that busy entries do not starve others.
     cursor: u32,

@@ -30,8 +30,9 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(350);
 const SCAN_PAUSE_FACTOR: u32 = 4;
 /// Maximum time between two rounds of the loop while there are recipients.
 const POLL_INTERVAL: Duration = Duration::from_millis(175);
-/// Time between two rounds of the loop that shows that the agent was paused. After such a pause,
-/// another node may have owned this node's VIPs without this node ever learning of it.
+/// A gap between two iterations of the replication loop that is at least this long means that the agent
+/// was suspended. Another node may have owned this node's VIPs meanwhile, without this node ever
+/// learning of it.
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(550);
 /// Interval of the work that is not urgent: removing what has expired or has been handed over.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
@@ -127,7 +128,7 @@ impl Worker {
                 () = sleep(delay) => false,
             };
             let previous_wakeup = std::mem::replace(&mut woke_at, Instant::now());
-            let held = self.hold_resets_after_pause(woke_at - previous_wakeup);
+            let held = self.suppress_resets_after_agent_pause(woke_at - previous_wakeup);
             if has_new_instructions {
                 let latest = instructions.borrow_and_update().clone();
                 self.apply_instructions(latest);
@@ -165,15 +166,15 @@ impl Worker {
         }
     }
 
-    fn hold_resets_after_pause(&self, time_since_wakeup: Duration) -> Result<(), DatapathError> {
+    fn suppress_resets_after_agent_pause(&self, time_since_wakeup: Duration) -> Result<(), DatapathError> {
         if self.streams.is_empty() || time_since_wakeup < PAUSE_THRESHOLD {
             return Ok(());
         }
         lock_inbound(&self.inbound).hold_resets(&self.instructions.plan.owned_vips)
     }
 
-    /// Adopts new instructions: opens and closes streams, and queues the entries of the VIPs that a
-    /// recipient has gained or lost.
+    /// Applies a new replication plan from the agent's main loop: opens and closes the streams to
+    /// peers, and queues the flow entries of the VIPs that a peer should newly get or no longer keep.
     fn apply_instructions(&mut self, instructions: Instructions) {
         let previous = std::mem::replace(&mut self.instructions, instructions);
         let Instructions { plan, services, .. } = &self.instructions;
@@ -221,7 +222,7 @@ impl Worker {
         }
         self.next_scan_at = started_at + SCAN_INTERVAL;
         let packets = Some(self.exporter.count_forwarded_packets()?);
-        if !lock_inbound(&self.inbound).take_has_imported() && packets == self.packets_at_last_scan
+        if !lock_inbound(&self.inbound).take_maps_changed_flag() && packets == self.packets_at_last_scan
         {
             return Ok(());
         }

@@ -73,9 +73,10 @@ impl AgentState {
         failures.chain(other_warnings).chain(outages).collect()
     }
 
-    /// Returns this node's addresses that another host answers for, each with a message and with that
-    /// host's name if it is a node. A member whose agent is not heard is no conflict: it has kept its
-    /// address, and serves the clients.
+    /// Returns the addresses that this node could announce but for which another host answers ARP or
+    /// NDP. Each comes with a message, and with that host's name if it is a node. Leaves out members
+    /// whose agent has stopped answering gossip: such a node has kept its address, and still serves the
+    /// clients.
     pub(crate) fn list_address_conflicts(
         &self,
     ) -> impl Iterator<Item = (IpAddr, String, Option<&String>)> {

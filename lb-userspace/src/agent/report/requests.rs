@@ -392,8 +392,9 @@ impl AgentState {
         backends.iter().copied().chain(predecessors).collect()
     }
 
-    /// Drains a backend, or undrains it if `undo` is set. Applies the change to the maps, and reports
-    /// its effect without the connections.
+    /// Drains a backend, or undrains it if `undo` is set, and applies the change to the BPF maps.
+    /// Returns the affected backends and services. The caller fills in the connection counts, which
+    /// need a slow scan.
     async fn handle_drain_request(
         &mut self,
         backend: &str,

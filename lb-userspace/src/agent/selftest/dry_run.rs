@@ -46,8 +46,8 @@ pub(crate) struct TestPacketRunner<'a> {
     datapath: &'a mut Datapath,
     /// The index and MAC address of each working client-facing interface.
     client_interfaces: Vec<(u32, [u8; 6])>,
-    /// The fault of a client-facing interface that is left out, because its packets do not reach the
-    /// programs.
+    /// The reason why packets do not reach Naru's programs on a client-facing interface, if there is
+    /// such an interface. Test packets are not run for it.
     hook_fault: Option<String>,
 }
 

@@ -117,7 +117,7 @@ struct VipRecoveryProgress {
     replying_backends: BTreeSet<SocketAddr>,
     /// The number of backends that had replied to a probe before the latest probe round. If the
     /// round adds none, all backends have probably been reached.
-    replying_backends_before_last_round: usize,
+    replying_backend_count_before_last_round: usize,
     /// Whether probes have confirmed that the VIP works and have probably reached every backend: a
     /// probe round reached no new backend, or `MAX_VERIFICATION_ROUNDS` rounds have succeeded.
     is_recovery_confirmed: bool,
@@ -150,13 +150,13 @@ impl VipProbeState {
         } else if self.replied_in_last_round && needs_verification {
             verification.probe_rounds_without_loss += 1;
             verification.is_recovery_confirmed = verification.replying_backends.len()
-                == verification.replying_backends_before_last_round
+                == verification.replying_backend_count_before_last_round
                 || verification.probe_rounds_without_loss >= MAX_VERIFICATION_ROUNDS;
-            verification.replying_backends_before_last_round = verification.replying_backends.len();
+            verification.replying_backend_count_before_last_round = verification.replying_backends.len();
         }
         if !needs_verification || verification.is_recovery_confirmed {
             verification.replying_backends.clear();
-            verification.replying_backends_before_last_round = 0;
+            verification.replying_backend_count_before_last_round = 0;
         }
     }
 }
@@ -176,8 +176,9 @@ struct ProbeLoss {
 }
 
 impl PathProber {
-    /// Updates which of the VIPs that other nodes announce this agent must not take over yet. Only
-    /// VIPs that they announced before gossip first converged are held back.
+    /// Updates the set of VIPs that this node leaves to their current owners until its test SYNs have
+    /// shown whether it reaches a backend. The set has only VIPs that other nodes announced when this
+    /// agent joined.
     pub(crate) fn update_vips_awaiting_first_reply(
         &mut self,
         announced_by_peers: &BTreeSet<IpAddr>,

@@ -200,7 +200,8 @@ impl BgpAdvertiser {
         })
     }
 
-    /// Returns each VIP whose family all of its sessions leave out, with a message.
+    /// Returns each VIP that gets no route because none of its BGP sessions carries its address family,
+    /// with a warning message.
     pub(crate) fn list_vips_without_route(&self) -> impl Iterator<Item = (IpAddr, String)> {
         let unrouted = self.advertised_vips.iter().filter(|(ip, peers)| {
             let family = Family::of(**ip);

@@ -110,8 +110,9 @@ impl Eligibility {
             })
     }
 
-    /// Returns the VIPs that this node is eligible for but cannot serve, because a check fails or
-    /// no required interface is up. Records the faults of the interfaces, and logs new ones.
+    /// Returns the VIPs that have endpoints which this node may use, but that it cannot serve, because
+    /// a self-test fails or no required interface works. Records the faults of the interfaces, and logs
+    /// new ones.
     pub(crate) fn find_unservable_vips(
         &mut self,
         vip_groups: &BTreeMap<IpAddr, VipGroup<'_>>,

@@ -1,4 +1,5 @@
-//! Sends the ARP and NDP probes that the ownership state machine asks for, and collects its evidence.
+//! Sends ARP and NDP probes to find out whether other hosts use an address, and collects the replies
+//! for the state machine that decides which addresses this node announces.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,8 +51,9 @@ impl LanProber {
         }));
     }
 
-    /// Sets the hosts that are asked repeatedly by ARP or NDP until they stop answering for an address.
-    /// The hosts of the addresses in `restarting` may be silent for longer.
+    /// Sets the hosts that are polled by ARP or NDP to detect when they release an address. `polls`
+    /// maps each address to its host's MAC address. The addresses in `restarting` get a longer timeout,
+    /// because their host's agent is restarting.
     pub(crate) fn set_hosts_to_poll(
         &mut self,
         polls: &BTreeMap<IpAddr, Mac>,

@@ -131,7 +131,7 @@ impl Agent {
             view: &self.view,
             is_view_outdated: self.is_view_outdated,
             is_restarting: false,
-            misses_expected_node: known_nodes < self.node_count,
+            is_expected_node_missing: known_nodes < self.node_count,
             local_state: MemberElectionState {
                 starting: !self.view.converged,
                 leaving: self.is_leaving,

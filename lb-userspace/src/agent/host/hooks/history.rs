@@ -6,12 +6,12 @@ use lb_node::datapath::Direction;
 
 /// The number of consecutive test frames that must miss a TC program before it counts as bypassed. An
 /// overloaded host may drop one.
-const LOST_PROBES_PER_DEFECT: u8 = 2;
+const LOST_PROBES_BEFORE_BYPASSED: u8 = 2;
 /// The number of times that the same defect of an interface's hooks is repaired without consequence. If
 /// it returns after that, the interface counts as faulty and serves no VIP.
 const MAX_REPAIRS: u8 = 2;
-/// The number of consecutive checks that an interface must pass for its repairs and its fault to be
-/// forgotten.
+/// The number of consecutive checks in which packets must reach an interface's BPF programs before the
+/// interface counts as healthy again, and its count of repairs is reset.
 const CHECKS_TO_RECOVER: u8 = 5;
 
 /// A reason why packets do not reach a program.
@@ -26,11 +26,13 @@ pub(super) enum Defect {
 /// The result of one check of whether an interface's packets reach Naru's BPF programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Observation {
-    /// The programs run first, or a probe has reached them.
+    /// Packets reach Naru's programs: no other TC program runs before them, or a test frame has got
+    /// through.
     Working,
-    /// Other programs run first, and no probe has finished.
+    /// Other TC programs run before Naru's, and no test frame has shown yet whether they let packets
+    /// through.
     Unknown,
-    /// A program is missing, or a probe has not reached it.
+    /// One of Naru's programs has been detached, or a test frame has not reached it.
     Defective(Defect),
 }
 
@@ -40,7 +42,8 @@ pub(super) struct HookHistory {
     lost_probes: u8,
     passed_checks: u8,
     repairs: BTreeMap<Defect, u8>,
-    /// The defect that repairs have not cured, with the reason.
+    /// The defect that has persisted despite repairs, with the reason. The interface serves no VIP
+    /// while this is set.
     pub(super) fault: Option<(Defect, String)>,
 }
 
@@ -61,7 +64,7 @@ impl HookHistory {
         };
         self.passed_checks = 0;
         self.lost_probes += 1;
-        if defect != Defect::Removed && self.lost_probes < LOST_PROBES_PER_DEFECT {
+        if defect != Defect::Removed && self.lost_probes < LOST_PROBES_BEFORE_BYPASSED {
             return None;
         }
         self.lost_probes = 0;

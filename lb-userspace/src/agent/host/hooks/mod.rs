@@ -35,14 +35,15 @@ pub(crate) struct HookMonitor {
 #[derive(Default)]
 struct InterfaceMonitor {
     history: HookHistory,
-    /// The socket for probes, which is opened for the first one.
+    /// The packet socket that sends test frames through the TC hooks. It is opened on first use.
     sender: Option<HookProbeSender>,
     /// The identifier of the test frame that the last check has sent through the TC hooks.
     pending_probe: Option<Token>,
 }
 
 impl HookMonitor {
-    /// Checks and repairs all hooks, and updates [`HostInterfaces::hook_faults`]. Returns whether a
+    /// Checks that packets reach Naru's programs on every attached interface, and moves them ahead of
+    /// any TC program that ends the chain. Updates [`HostInterfaces::hook_faults`]. Returns whether a
     /// reconcile must follow, to attach missing programs or to move VIPs.
     pub(crate) fn check_hooks(
         &mut self,

@@ -91,8 +91,9 @@ impl GossipState {
         })
     }
 
-    /// Returns the names or addresses of the nodes that should be members, and have never been heard.
-    /// Not every configured node must run an agent, so those count only while this node is alone.
+    /// Returns the names or addresses of the nodes that should take part in gossip, but from which no
+    /// message has ever arrived. A node that is only listed in the configuration need not run an agent,
+    /// so it is included only while this node has no peer at all.
     pub(crate) fn list_unheard_nodes<'a>(
         &'a self,
         source_state: &'a ConfigSourceState,

@@ -28,8 +28,9 @@ use crate::{
     },
 };
 
-/// Maximum age of a membership view on which the agent still acts although the gossip thread has a
-/// newer one. Without this allowance, a group whose state changes all the time would announce nothing.
+/// Time after fetching a membership view during which the agent may act on it, even if the gossip
+/// thread already has a newer one. Without this allowance, nodes whose gossiped state changes all the
+/// time would never announce a VIP.
 const MAX_VIEW_AGE: Duration = Duration::from_millis(100);
 
 /// The agent's knowledge of the other Naru nodes, gathered by gossip.
