@@ -10,8 +10,8 @@ use super::tables::{TablePlan, count_tables};
 /// The number of node addresses per family for which a node port is charged. The real number
 /// differs between nodes, and must not affect admission.
 const ADDRESSES_PER_NODE_PORT: usize = 2;
-/// The number of slots that are never given to Services. A slot table that is moved within the slot
-/// array occupies both its old and its new range for a while.
+/// The number of lookup table slots that are kept in reserve, and never given to Services. A slot table
+/// that is moved within the slot array occupies both its old and its new range for a while.
 const SPARE_SLOTS: usize = 1 << 17;
 
 /// The Maglev table sizes, largest first, as (size, ceiling). A Service gets a size only if the Maglev
@@ -29,7 +29,8 @@ const MAGLEV_SIZE_STEPS: [(u32, usize); 6] = [
     (61, 13 << 17),
 ];
 
-/// A kind of map entry that all Services share.
+/// A limited resource of the BPF maps, such as the entries for frontends or backends. All Services draw
+/// on the same supply of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Resource {
     ExternalFrontends,
@@ -80,8 +81,9 @@ impl Resource {
         self.max_entries() - self.max_entries() / 8
     }
 
-    /// Returns the total usage up to which a Service that needs `count` entries is admitted.
-    const fn max_usage_for(self, count: usize) -> usize {
+    /// Returns how many entries of this kind all Services together may use if a Service that needs
+    /// `count` of them is to be admitted. The limit is lower for a large Service.
+    const fn total_limit_for_service_needing(self, count: usize) -> usize {
         match count <= self.max_entries().div_ceil(256) {
             true => self.max_entries(),
             false => self.limit_for_large_services(),
@@ -89,7 +91,8 @@ impl Resource {
     }
 }
 
-/// A number of entries for each [`Resource`].
+/// The number of BPF map entries of each kind (frontends, backends, slots and so on) that one or more
+/// Services need.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Demand([usize; Resource::ALL.len()]);
 
@@ -132,7 +135,8 @@ impl Demand {
         self.0[resource as usize]
     }
 
-    /// Returns the total after a Service's part of it has changed from `old` to `new`.
+    /// Returns this total of map entries, updated for one Service that needs `new` entries instead of
+    /// `old`.
     pub(super) fn replace_service_demand(self, old: Self, new: Self) -> Self {
         Self(Resource::ALL.map(|resource| {
             (self.get(resource) + new.get(resource)).saturating_sub(old.get(resource))
@@ -150,7 +154,8 @@ impl Demand {
     }
 }
 
-/// The properties by which Services share an entry of the `BACKENDS` map.
+/// The address, protocol and forwarding mode of a backend. Services whose endpoints agree in these share
+/// one entry of the `BACKENDS` map.
 type BackendKey = (SocketAddr, Option<Protocol>, ForwardingMode);
 
 /// The map entries that are reserved for the Services admitted so far.
@@ -168,7 +173,8 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// Creates an empty budget for admitting the Services with these ports.
+    /// Creates a budget of map entries in which nothing is reserved yet. `all_ports` are the ports of all
+    /// Services that ask to be served.
     pub(super) fn new<'a>(all_ports: impl Iterator<Item = &'a Service>) -> Self {
         let backends: usize = all_ports.map(|port| port.endpoints.len()).sum();
         Self {
@@ -259,14 +265,14 @@ impl Budget {
     fn find_exhausted_resource(&self, demand: &Demand) -> Option<Resource> {
         Resource::ALL.into_iter().find(|&resource| {
             let count = demand.get(resource);
-            self.used.get(resource) + count > resource.max_usage_for(count)
+            self.used.get(resource) + count > resource.total_limit_for_service_needing(count)
         })
     }
 
-    /// Returns the total demand of the admitted Services, against which a change of endpoints can be
-    /// checked without admitting all Services again. Returns `None` if entries were short for any
-    /// Service, or if shared backends had to be deduplicated to fit.
-    pub(super) fn into_unconstrained_demand(self) -> Option<Demand> {
+    /// Returns the map entries that the admitted Services need in total, against which a change of
+    /// endpoints can be checked without admitting all Services again. Returns `None` if entries were
+    /// short for any Service, or if shared backends had to be deduplicated to fit.
+    pub(super) fn into_total_demand_if_no_shortage(self) -> Option<Demand> {
         (!self.ran_out_of_map_entries && self.backends.is_none()).then_some(self.used)
     }
 }

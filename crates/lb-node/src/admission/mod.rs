@@ -22,7 +22,8 @@ use self::{
 /// The ports of one Service.
 type Ports<'a> = [(&'a ServiceName, &'a Service)];
 
-/// The part of a desired state that is served.
+/// The result of deciding which Services of a desired state fit into the BPF maps, and with which lookup
+/// table sizes.
 #[derive(Clone, Debug, Default)]
 pub struct Admission {
     /// The state to serve. It lacks the ports of the Services in
@@ -30,12 +31,14 @@ pub struct Admission {
     pub admitted: DesiredState,
     /// Messages about the Services that are served, but not as requested.
     pub warnings: BTreeSet<String>,
-    /// The state that was passed in, to find the changes in the next one.
+    /// The desired state before admission. The next desired state is compared with it to find the
+    /// changes.
     requested: DesiredState,
     /// The networks that external IPs must be in. Empty allows all.
     allowed_external_ips: Vec<IpNet>,
-    /// The total demand of the admitted Services. `None` if lack of room affected any decision.
-    unconstrained_demand: Option<Demand>,
+    /// The map entries that the admitted Services need in total. `None` if a shortage of entries affected
+    /// any decision, so that every change needs a full admission.
+    total_demand_if_no_shortage: Option<Demand>,
 }
 
 impl Admission {
@@ -58,7 +61,7 @@ impl Admission {
                 Err(reason) => admission.refuse_service(owner, &ports, reason),
             }
         }
-        admission.unconstrained_demand = budget.into_unconstrained_demand();
+        admission.total_demand_if_no_shortage = budget.into_total_demand_if_no_shortage();
         admission
     }
 
@@ -72,7 +75,7 @@ impl Admission {
     /// Applies the changed endpoints in `requested` without visiting the other Services. Returns `None`
     /// if more than endpoints has changed, or if the change could affect any admission decision.
     fn update_endpoints(&mut self, requested: &DesiredState) -> Option<()> {
-        let mut total = self.unconstrained_demand?;
+        let mut total = self.total_demand_if_no_shortage?;
         let changes = requested.diff_if_only_endpoints_changed(&self.requested)?;
         let owners: BTreeSet<&str> = changes.iter().map(|(name, ..)| name.owner()).collect();
         for owner in owners {
@@ -82,7 +85,7 @@ impl Admission {
                 self.admitted.ports_of(owner).eq(old_ports.iter().copied());
             let new_demand = Demand::new(&new_ports, TablePlan::AS_REQUESTED);
             if !is_served_as_requested
-                || measure_service(&new_ports).check_limits().is_err()
+                || count_service_map_entries(&new_ports).check_limits().is_err()
                 || new_demand.exceeds_slots_per_service()
             {
                 return None;
@@ -101,7 +104,7 @@ impl Admission {
                 .copy_entry_from(name, &requested.services);
         }
         self.requested = requested.clone();
-        self.unconstrained_demand = Some(total);
+        self.total_demand_if_no_shortage = Some(total);
         Some(())
     }
 
@@ -185,12 +188,12 @@ fn sort_by_precedence<'a>(
     let mut services: Vec<_> = by_owner.into_iter().collect();
     services.sort_by_cached_key(|(_, ports)| {
         let age = ports.first().map(|(_, port)| port.age_rank());
-        (age, ports.len(), measure_service(ports).frontends)
+        (age, ports.len(), count_service_map_entries(ports).frontends)
     });
     services
 }
 
-fn measure_service(ports: &Ports<'_>) -> ServiceSize {
+fn count_service_map_entries(ports: &Ports<'_>) -> ServiceSize {
     let mut size = ServiceSize::default();
     for (_, port) in ports {
         size.frontends += port.frontends_except_node_port().count();
@@ -200,14 +203,14 @@ fn measure_service(ports: &Ports<'_>) -> ServiceSize {
     size
 }
 
-/// Reserves room and frontends for a Service. Returns the largest tables that fit, or the reason
-/// why the Service is refused.
+/// Reserves the BPF map entries and the frontends that a Service needs. Returns the largest lookup table
+/// sizes that fit, or the reason why the Service is refused.
 fn admit_service(
     ports: &Ports<'_>,
     budget: &mut Budget,
     taken_frontends: &mut HashSet<Frontend>,
 ) -> Result<TablePlan, String> {
-    measure_service(ports).check_limits()?;
+    count_service_map_entries(ports).check_limits()?;
     // The source and address allocation resolve conflicts. One that they miss would fail the
     // compile for all Services.
     let mut frontends = HashSet::new();

@@ -1,4 +1,5 @@
-//! The slot tables that a Service needs, and the steps in which they shrink when room is short.
+//! Computes the sizes of the backend lookup tables that a Service needs, and reduces them in steps when
+//! the BPF maps are short of slots.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use crate::compile::max_round_robin_table_len;
 /// with fewer balances unevenly, so a larger size is chosen if it fits.
 const MIN_SLOTS_PER_ENDPOINT: usize = 10;
 
-/// The choice of table sizes for all ports of a Service.
+/// The choice of backend lookup table sizes for all ports of a Service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TablePlan {
     /// The size to which Maglev tables are reduced. `None` replaces Maglev with round robin.

@@ -16,14 +16,15 @@ use super::{
 };
 use crate::net::{Link, Mac};
 
-/// The number of probes per address. There are several because a frame may be lost.
+/// The number of ARP or NDP conflict probes that are sent for each address. There are several because a
+/// frame may be lost.
 const PROBE_ROUNDS: usize = 3;
 /// The time to wait for replies after each round of probes. The RFC waits for seconds, to allow for
 /// slow links.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Probes for each address on its interfaces. Returns the addresses that another host answers for,
-/// each with that host's MAC address.
+/// Sends ARP or NDP probes for each of the `candidates` on its interfaces, to detect address conflicts.
+/// Returns the addresses that another host answers for, each with that host's MAC address.
 pub async fn probe_for_conflicts(
     candidates: &InterfacesByVip,
     links: &BTreeMap<u32, Link>,

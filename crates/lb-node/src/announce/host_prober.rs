@@ -148,7 +148,7 @@ impl HostProber {
         self.mac_by_probed_host.remove(&host);
     }
 
-    /// Returns the hosts whose replies have arrived since the last call.
+    /// Returns the hosts that have answered an ARP, NDP or ICMP probe since the last call.
     pub fn take_responders(&mut self) -> BTreeSet<IpAddr> {
         let mut responders = BTreeSet::new();
         let mut buffer = [0; REPLY_BUFFER_LEN];

@@ -103,7 +103,7 @@ pub struct Announcer {
 /// status.
 struct AnnouncerSharedState {
     vips_to_announce: watch::Sender<InterfacesByVip>,
-    /// The IPv6 addresses that are announced as those of a router.
+    /// The IPv6 addresses whose neighbour advertisements have the Router flag.
     router_addresses: watch::Sender<BTreeSet<IpAddr>>,
     status_table: Mutex<AnnounceStatusTable>,
 }

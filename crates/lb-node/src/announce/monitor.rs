@@ -18,7 +18,8 @@ use crate::net::{Link, Mac};
 
 /// The time between two probes for an address.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// The number of unanswered probes after which an address counts as released.
+/// The number of unanswered probes after which the host that had an address is assumed to have given it
+/// up.
 const MAX_UNANSWERED_PROBES: u8 = 4;
 /// The number of unanswered probes after which an address counts as released while its owner's agent
 /// restarts. A slow host's kernel answers nothing for up to a second while it creates the maps and
@@ -64,8 +65,9 @@ impl MonitoredAddress {
 }
 
 impl AddressOwnerMonitor {
-    /// Replaces the monitored addresses. An address whose owner is unchanged keeps its count of
-    /// unanswered probes.
+    /// Sets the addresses to poll by ARP or NDP on `interfaces`. `owners` gives the MAC address of the
+    /// host that answers for each. An address whose owner is unchanged keeps its count of unanswered
+    /// probes.
     pub fn set_targets(
         &mut self,
         owners: &BTreeMap<IpAddr, Mac>,

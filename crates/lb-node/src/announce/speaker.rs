@@ -146,8 +146,8 @@ impl InterfaceAnnouncer {
         Ok(())
     }
 
-    /// Joins the solicited-node groups of the `claimed` addresses, and leaves all other groups.
-    /// Several addresses can share a group.
+    /// Joins the solicited-node groups of `claimed`, the VIPs that this node answers for on the
+    /// interface, and leaves all other groups. Several addresses can share a group.
     fn sync_multicast_groups(&mut self, claimed: &[IpAddr]) -> io::Result<()> {
         let groups = claimed.iter().filter_map(|vip| match vip {
             IpAddr::V4(_) => None,

@@ -1,4 +1,4 @@
-//! The announcer's status, as shown to the operator.
+//! The state and counters of each VIP's ARP or NDP announcements, as shown to the operator.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -180,7 +180,7 @@ impl AnnounceStatusTable {
         )
     }
 
-    /// Requests a new burst of announcements for these addresses.
+    /// Requests that the series of gratuitous ARP or NDP announcements starts again for these addresses.
     pub(super) fn request_reannouncement(&self, addresses: &BTreeSet<IpAddr>) {
         for ((vip, _), counters) in &self.counters_by_vip_and_interface {
             if addresses.contains(vip) {

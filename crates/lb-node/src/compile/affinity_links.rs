@@ -1,4 +1,6 @@
-//! Builds the contents of the `AFFINITY_LINKS` map, see [`lb_common::affinity_link`].
+//! Builds the `AFFINITY_LINKS` map, which lets one session affinity span several ports of a Service. It
+//! joins the backends that one server has on those ports in a circular list, see
+//! [`lb_common::affinity_link`].
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -62,7 +64,7 @@ pub(super) fn link_backends_with_shared_affinity(
         <[Vec<_>; 2]>::from(ports.into_iter().partition(is_in_first))
     });
     for ports in groups {
-        let links = link_backends_of_same_server(&ports);
+        let links = build_affinity_links_by_backend_ip(&ports);
         if image.affinity_links.len() + links.len() > MAX_AFFINITY_LINKS {
             let names = ports.iter().map(|(_, variant)| variant.name.clone());
             (image.shortages).extend(names.map(|name| (Shortage::AffinityLinks, name)));
@@ -77,9 +79,10 @@ pub(super) fn link_backends_with_shared_affinity(
     }
 }
 
-/// Groups the backends of `ports` by IP address into circular lists, and returns each backend with the
-/// next one in its list.
-fn link_backends_of_same_server(
+/// Returns the `AFFINITY_LINKS` entries for `ports`, which share a session affinity. The backends with
+/// the same IP address form a circular list, and each entry pairs a backend with the next one in its
+/// list.
+fn build_affinity_links_by_backend_ip(
     ports: &[(u32, &ServiceVariant<'_>)],
 ) -> Vec<(ServiceBackend, ServiceBackend)> {
     let mut rings: BTreeMap<IpAddr, Vec<ServiceBackend>> = BTreeMap::new();

@@ -107,7 +107,7 @@ pub(super) fn assign_backend_ids(
         kept = BackendsKeptForOldFlows::select_from_unused_backends(&unreferenced, variants, nodes);
         for (backend, successor) in with_other_port {
             let identity = BackendIdentity::from_backend(backend);
-            if !referenced.contains(&identity) && identity.leads_to(successor, nodes) {
+            if !referenced.contains(&identity) && identity.still_reaches_endpoint(successor, nodes) {
                 kept.0.entry(identity).or_insert(KeptBackend {
                     id: backend.id,
                     successor: successor.addr,
@@ -265,8 +265,9 @@ impl BackendIdentity {
         Frontend::new(addr, port, self.protocol)
     }
 
-    /// Returns whether the forwarding path still reaches the server of `endpoint`.
-    fn leads_to(&self, endpoint: &ResolvedEndpoint<'_>, nodes: &BTreeMap<String, Node>) -> bool {
+    /// Returns whether packets that take this backend's forwarding path (local delivery, NAT, or DSR
+    /// through a given node) still arrive at `endpoint`.
+    fn still_reaches_endpoint(&self, endpoint: &ResolvedEndpoint<'_>, nodes: &BTreeMap<String, Node>) -> bool {
         match self.forwarding_path {
             ForwardingPath::Local => endpoint.is_local(),
             _ if endpoint.is_local() => false,
@@ -315,9 +316,9 @@ impl BackendIdentity {
 // === impl BackendsKeptForOldFlows ===
 
 impl BackendsKeptForOldFlows {
-    /// Selects the `unreferenced` backends that lead to a remote endpoint that still exists.
-    /// Existing flows keep the forwarding path that they started with, even if new flows take
-    /// another.
+    /// Selects the backends to keep among the `unreferenced` ones, which no service uses for new flows:
+    /// those that still reach an existing endpoint on another node. Existing flows keep the forwarding
+    /// path that they started with, even if new flows take another.
     fn select_from_unused_backends(
         unreferenced: &BTreeMap<BackendIdentity, BackendId>,
         variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
@@ -343,7 +344,7 @@ impl BackendsKeptForOldFlows {
                 let candidates = unreferenced
                     .range(range_start..)
                     .take_while(|(identity, _)| is_same_endpoint(identity));
-                let usable = candidates.filter(|(identity, _)| identity.leads_to(endpoint, nodes));
+                let usable = candidates.filter(|(identity, _)| identity.still_reaches_endpoint(endpoint, nodes));
                 let successor = endpoint.addr;
                 superseded.extend(
                     usable.map(|(&identity, &id)| (identity, KeptBackend { id, successor })),

@@ -31,8 +31,8 @@ pub struct MapImage {
     pub frontends: OrdMap<Frontend, FrontendMapValue>,
     /// The `PORT_RANGES` map: the port ranges of each address and protocol.
     pub port_ranges: OrdMap<Frontend, PortRanges>,
-    /// The `AFFINITY_LINKS` map: the next backend of the same server, among the ports that share a
-    /// session affinity.
+    /// The `AFFINITY_LINKS` map, for session affinities that span several ports. It maps a backend on one
+    /// of those ports to the backend with the same IP address on the next port.
     pub affinity_links: OrdMap<ServiceBackend, ServiceBackend>,
     /// The backends with weight 0 of the services with session affinity. They are in no slot table, but
     /// still get the new flows of clients that already have an affinity to them.
@@ -70,19 +70,22 @@ pub struct MapImage {
     pub devices: OrdMap<u32, Device>,
     /// The service name for each service index, for display.
     pub service_names: OrdMap<u32, ServiceName>,
-    /// The services for which some map had no room. A later compile may find room for them.
+    /// The services that are not fully served because a BPF map had no room for their entries. A later
+    /// compile may find room for them.
     pub shortages: Shortages,
 }
 
-/// The services that lack map entries, sorted by the kind of entry.
+/// The services that are not fully served because a BPF map is full, each with the kind of entry that it
+/// lacks.
 pub type Shortages = BTreeSet<(Shortage, ServiceName)>;
 
 /// A kind of map entry that an admitted service lacks on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shortage {
-    /// The service's table has another size than intended, because no free range is long enough.
+    /// The service's backend lookup table has another size than intended, because no range of free slots
+    /// is long enough.
     TableSize,
-    /// The service has no table, because all slots are in use or were freed only recently.
+    /// The service has no backend lookup table, because all slots are in use or were freed only recently.
     Slots,
     /// The service is missing, because all service indices are in use or were freed only recently.
     ServiceIndices,

@@ -154,7 +154,8 @@ impl<'a> EndpointChange<'a> {
         Some(())
     }
 
-    /// Returns a change that covers all previous and current endpoints of the same services.
+    /// Returns a copy of this change in which every previous and current endpoint of the affected
+    /// services counts as changed.
     fn widen_to_all_service_endpoints(&self) -> Self {
         let mut wide = self.clone();
         for (&name, &versions) in &self.services {
@@ -167,7 +168,8 @@ impl<'a> EndpointChange<'a> {
         wide
     }
 
-    /// Compiles the affected services and returns `image` with the result merged in.
+    /// Computes the map entries of the services whose endpoints have changed, and returns the map
+    /// contents `image` with those entries replaced.
     fn compile_and_merge(
         &self,
         image: &MapImage,

@@ -64,8 +64,8 @@ pub(super) fn compile_local_backends(
     entries
 }
 
-/// Keeps the entries of the local backends that only existing flows use, whose replies still need
-/// reverse NAT.
+/// Copies into `image` the current `LOCAL_BACKENDS` entries of the backends that only existing flows use,
+/// because their replies still need reverse NAT.
 pub(super) fn add_backends_kept_for_old_flows(image: &mut MapImage, live_state: &LiveMapState) {
     let indices = image.backends_kept_for_old_flows.iter();
     for backend in indices.filter_map(|index| image.backends.get(index)) {

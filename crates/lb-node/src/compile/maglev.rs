@@ -36,15 +36,15 @@ pub(super) type LookupTable = Arc<[u32]>;
 type MaglevInput = (Vec<(SocketAddr, u32)>, u64, u32);
 
 impl MaglevCache {
-    /// Starts a full compile. Every service releases its table, but the tables of the previous
-    /// compile stay cached.
+    /// Prepares the cache for a compile of all services: forgets which service uses which Maglev table.
+    /// The tables of the previous compile stay cached.
     pub(super) fn begin_full_compile(&mut self) {
         self.begin_incremental_compile();
         self.table_by_service_index.clear();
     }
 
-    /// Starts an incremental compile. Services keep their tables, and tables that no service uses
-    /// are evicted.
+    /// Prepares the cache for a compile of only the changed services: evicts the Maglev tables that no
+    /// service uses.
     pub(super) fn begin_incremental_compile(&mut self) {
         // The cache itself holds one reference.
         self.tables_by_input

@@ -502,8 +502,9 @@ fn compute_address_flags(
     addresses
 }
 
-/// Marks a service's load balancer addresses as Naru's own, except for host addresses, which the
-/// kernel answers for. Without a usable backend, the announcement is left to another node.
+/// Flags a service's load balancer addresses as VIPs that Naru announces and answers pings for. The
+/// host's own addresses are skipped, because the kernel answers for them. Without a usable backend, the
+/// announcement is left to another node.
 fn flag_load_balancer_addresses(
     addresses: &mut BTreeMap<Addr, AddressRoles>,
     variant: &ServiceVariant<'_>,

@@ -1,4 +1,5 @@
-//! Builds the contents of the `PORT_RANGES` map.
+//! Builds the `PORT_RANGES` map, which lists the port ranges that are served on each address and
+//! protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +16,8 @@ use lb_model::Frontend;
 pub(super) struct PortRangeTable(BTreeMap<FrontendKey, BTreeSet<PortRange>>);
 
 impl PortRangeTable {
-    /// Adds the range `frontend`, whose key is `key`. Returns false if it overlaps another range or
-    /// has no room.
+    /// Adds the port range of `frontend`, whose BPF map key is `key`. Returns false if it overlaps
+    /// another range, or if the `PORT_RANGES` map has no room for it.
     pub(super) fn try_insert(&mut self, key: &FrontendKey, frontend: &Frontend) -> bool {
         let (first, last) = frontend.ports().numbers().into_inner();
         let key = key.port_ranges_key();

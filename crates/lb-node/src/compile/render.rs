@@ -1,4 +1,5 @@
-//! A [`MapImage`] as text, for people and for golden files.
+//! Formats the contents of the BPF maps ([`MapImage`]) as text, for people and for the golden files of
+//! tests.
 
 use std::{
     collections::BTreeMap,

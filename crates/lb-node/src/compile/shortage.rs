@@ -1,5 +1,6 @@
-//! Shortages of map entries that admission cannot foresee, because they depend on the node or on
-//! entries that are not reusable yet. A shortage affects single services, and never fails a compile.
+//! Leaves out endpoints when a BPF map is too full on this node. The admission of Services cannot foresee
+//! that, because it depends on the node or on entries that are not reusable yet. Such a shortage affects
+//! single services, and never fails a compile.
 
 use std::collections::{BTreeMap, HashSet};
 

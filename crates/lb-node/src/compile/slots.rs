@@ -123,8 +123,8 @@ impl<'a> TableBuilder<'a> {
 
 /// Returns whether a flow that has no flow entry on this node can continue on the backend that its hash
 /// selects. That holds for DSR, and for TCP to a local backend, whose next packet creates the entry
-/// again. The slot of such a local backend drains like the stateless slots by which other nodes reach
-/// it.
+/// again. When the lookup table slot of such a local backend is reassigned, it keeps that backend for
+/// existing flows, as do the slots by which other nodes reach it with DSR.
 pub(super) fn can_continue_without_flow_entry(mode: ForwardingMode, protocol: Protocol) -> bool {
     match mode {
         ForwardingMode::Local => protocol == Protocol::Tcp,

@@ -73,9 +73,9 @@ pub(super) enum ForwardingPath {
     Nat,
     /// Direct server return through the peer node with this address.
     Dsr(IpAddr),
-    /// Direct routing to a plain server that has the VIP.
+    /// Direct routing to a server that does not run Naru, and has the VIP configured itself.
     Direct,
-    /// NAT of the destination alone, to a plain server whose gateway is this node.
+    /// NAT of the destination alone, to a server that does not run Naru, and whose gateway is this node.
     Dnat,
 }
 

@@ -36,7 +36,8 @@ pub struct Datapath {
     /// The compiled object, from which the programs are loaded again for maps of another size.
     pub(super) object: &'static [u8],
     pub(super) ebpf: Ebpf,
-    /// The dry-run copy of the XDP program, which shares the pinned maps.
+    /// A second copy of the XDP program, for dry runs: it shares the pinned maps, but only reports what
+    /// it would do with a test packet.
     pub(super) dry_run_ebpf: Ebpf,
     /// The handles to the BPF maps, the same as in [`Self::current_maps`]. Only this struct replaces
     /// the maps, so it uses them without a lock.
@@ -51,7 +52,7 @@ pub struct Datapath {
     /// The TC hooks to which this agent has attached its own programs.
     pub(super) own_tc_hooks: BTreeSet<TcHook>,
     /// The interfaces that the previous agent was attached to without native XDP.
-    pub(super) inherited_without_native_xdp: BTreeSet<u32>,
+    pub(super) interfaces_inherited_without_native_xdp: BTreeSet<u32>,
     /// The link of the `sk_lookup` program, which must outlast a replacement of `ebpf`.
     pub(super) sk_lookup_link: Option<SkLookupLink>,
     pub(super) capacities: Capacities,
@@ -68,7 +69,7 @@ impl Datapath {
     pub fn open(object: &'static [u8], options: Options) -> Result<Self> {
         let pin_dir = &options.pin_dir;
         let find_pin = |map: &MapSpec| dirs::pin_path(pin_dir, map);
-        tether::detach_if_tether_is_cut(pin_dir)?;
+        tether::detach_if_node_left_cluster(pin_dir)?;
         let lock = lock_pin_dir(pin_dir)?;
         dirs::clean_up_after_previous_agent(pin_dir)?;
         create_private_dir(&maps_dir(pin_dir))?;
@@ -92,7 +93,7 @@ impl Datapath {
         }
         let (mut ebpf, mut dry_run_ebpf) = loaded?;
         move_full_size_maps_to_older_abi(pin_dir, &capacities)?;
-        tether::tie_programs_to_tether(&mut ebpf, pin_dir)?;
+        tether::make_programs_stop_on_node_reset(&mut ebpf, pin_dir)?;
         // The programs for generic XDP and layer 3 are loaded later, when an interface needs them.
         let mut programs = vec![TC_INGRESS, TC_EGRESS];
         if options.preloaded_programs == PreloadedPrograms::WithXdp {
@@ -125,13 +126,13 @@ impl Datapath {
             traffic_samples: TrafficSamples::new(),
             cached_map_state,
             own_tc_hooks: BTreeSet::new(),
-            inherited_without_native_xdp: BTreeSet::new(),
+            interfaces_inherited_without_native_xdp: BTreeSet::new(),
             sk_lookup_link: None,
             capacities,
             resize: ResizeState::default(),
             _lock: lock,
         };
-        datapath.inherited_without_native_xdp = datapath.list_interfaces_without_native_xdp()?;
+        datapath.interfaces_inherited_without_native_xdp = datapath.list_interfaces_without_native_xdp()?;
         datapath.prune_address_filter();
         datapath.sync_cluster_ips()?;
         datapath.rebuild_device_cache();

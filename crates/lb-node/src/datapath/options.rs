@@ -63,7 +63,8 @@ pub struct Options {
 pub enum PreloadedPrograms {
     /// No program, for tests that attach nothing.
     None,
-    /// The programs for a host on which no uplink may have native XDP.
+    /// All programs that the agent starts with except the XDP program, for a host on which no interface
+    /// will use native XDP.
     WithoutXdp,
     /// All programs, including the native XDP program.
     WithXdp,

@@ -34,8 +34,9 @@ use super::{
 pub const TETHER_MOUNT_DIR: &str = "/var/lib/kubelet/plugins/naru.dev";
 /// The name of the array of maps whose only entry is the device map, in which the BPF programs check
 /// that the node has not been reset.
-const OUTER_MAP: &str = table::TETHER.name;
-/// The name of the device map, and of its pin.
+const TETHER_OUTER_MAP: &str = table::TETHER.name;
+/// The name of the BPF device map, and of its pin, that holds the loopback device of an empty network
+/// namespace. The kernel removes that entry when a reset of the node unmounts the namespace.
 const DEVICE_MAP: &str = "TETHER_DEVICE";
 const LOOPBACK_IFINDEX: u32 = 1;
 
@@ -43,7 +44,7 @@ const LOOPBACK_IFINDEX: u32 = 1;
 /// network namespace that is mounted in `mount_dir`, and the BPF programs stop serving when it is
 /// unmounted. The calling thread ends up in that namespace.
 pub fn create_tether(pin_dir: &Path, mount_dir: &Path) -> Result<()> {
-    detach_if_tether_is_cut(pin_dir)?;
+    detach_if_node_left_cluster(pin_dir)?;
     let pin = device_map_pin(pin_dir);
     if pin.exists() {
         return Ok(());
@@ -59,9 +60,9 @@ pub fn create_tether(pin_dir: &Path, mount_dir: &Path) -> Result<()> {
     devices.pin(&pin).map_err(describe_pin_error(&pin))
 }
 
-/// Removes the pinned programs and maps if the tether's network namespace is gone, which means that the
-/// node has left its cluster.
-pub(super) fn detach_if_tether_is_cut(pin_dir: &Path) -> Result<()> {
+/// Removes the pinned programs and maps if the empty network namespace that Naru has mounted in the
+/// kubelet's directory (the tether) is gone, which means that the node has left its cluster.
+pub(super) fn detach_if_node_left_cluster(pin_dir: &Path) -> Result<()> {
     match open_device_map(pin_dir)?.map(|devices| devices.get(0, 0)) {
         None | Some(Ok(_)) => Ok(()),
         Some(Err(MapError::KeyNotFound)) => {
@@ -72,17 +73,18 @@ pub(super) fn detach_if_tether_is_cut(pin_dir: &Path) -> Result<()> {
     }
 }
 
-/// Makes the programs of `ebpf` stop serving once the tether's network namespace is unmounted, as by
-/// `kubeadm reset`. Does nothing if there is no tether.
-pub(super) fn tie_programs_to_tether(ebpf: &mut Ebpf, pin_dir: &Path) -> Result<()> {
+/// Makes the programs of `ebpf` stop serving once the tether, an empty network namespace that is mounted
+/// in the kubelet's directory, is unmounted, as by `kubeadm reset`. Does nothing if there is no such
+/// namespace.
+pub(super) fn make_programs_stop_on_node_reset(ebpf: &mut Ebpf, pin_dir: &Path) -> Result<()> {
     let Some(devices) = open_device_map(pin_dir)? else {
         return Ok(());
     };
-    let what = format!("map {OUTER_MAP}");
-    let outer = ebpf.map_mut(OUTER_MAP);
+    let what = format!("map {TETHER_OUTER_MAP}");
+    let outer = ebpf.map_mut(TETHER_OUTER_MAP);
     ArrayOfMaps::try_from(outer.ok_or(DatapathError::MissingFromObject { what })?)
         .and_then(|mut outer| outer.set(0, &devices, 0))
-        .map_err(DatapathError::from_map_error(OUTER_MAP))
+        .map_err(DatapathError::from_map_error(TETHER_OUTER_MAP))
 }
 
 fn device_map_pin(pin_dir: &Path) -> PathBuf {

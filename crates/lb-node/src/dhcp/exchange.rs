@@ -44,11 +44,11 @@ pub enum LeaseGoal {
 /// A new or extended lease with its deadlines, or the reason why there is none.
 pub type ExchangeOutcome = Result<(GrantedLease, LeaseTimers), DhcpError>;
 
-/// The next thing that the owner of an [`Exchange`] has to do.
+/// The I/O that the DHCP state machine asks its caller to do next, or its final result.
 pub(super) enum Action<'a> {
     /// Send a message to this server, or to all if it is `None`.
     Send(Request<'a>, Option<Ipv4Addr>),
-    /// Pass replies to the exchange until this time.
+    /// Receive DHCP replies until this time, and pass them to the state machine.
     Receive(Instant),
     Finish(ExchangeOutcome),
 }

@@ -7,8 +7,9 @@ use std::{
 
 /// The minimum and maximum delay before another attempt to extend a lease.
 const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
-/// The time that a node gets to confirm an inherited lease that has expired by its own clock.
-const TAKEOVER_GRACE: Duration = Duration::from_secs(10);
+/// The minimum time that a node gets to renew a DHCP lease that it takes over from another agent, even if
+/// the lease has expired by this node's clock.
+const MIN_INHERITED_LEASE_TIME: Duration = Duration::from_secs(10);
 
 /// A lease that a DHCP server has granted.
 #[derive(
@@ -73,7 +74,7 @@ impl LeaseTimers {
         Self {
             renew_at: now,
             rebind_at: now + remaining.saturating_sub(rebinding_time),
-            expires_at: now + remaining.max(TAKEOVER_GRACE),
+            expires_at: now + remaining.max(MIN_INHERITED_LEASE_TIME),
         }
     }
 

@@ -1,4 +1,5 @@
-//! Aborts this host's TCP sockets whose server cannot be relied on to end the connection.
+//! Aborts selected TCP sockets of this host, as `ss --kill` does. This ends connections whose server has
+//! failed and may never close them.
 
 use std::{
     io,

@@ -12,9 +12,10 @@ use rtnetlink::packet_route::{
 
 use super::{NetlinkClient, Result};
 
-/// Documentation addresses (RFC 5737, RFC 3849, RFC 9637), which normally match only the default route.
-/// Test networks do use them, so each family has alternatives.
-const DEFAULT_ROUTE_PROBES: [&[IpAddr]; 2] = [
+/// The destinations that are looked up to find the default route, for IPv4 and IPv6. They are
+/// documentation addresses (RFC 5737, RFC 3849, RFC 9637), which normally match no other route. Test
+/// networks do use them, so each family has alternatives.
+const DEFAULT_ROUTE_LOOKUP_ADDRESSES: [&[IpAddr]; 2] = [
     &[
         IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
         IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)),
@@ -37,7 +38,7 @@ impl NetlinkClient {
     /// Fails if the kernel does not answer.
     pub async fn default_route_interfaces(&self) -> Result<Vec<u32>> {
         let mut interfaces = Vec::new();
-        for probes in DEFAULT_ROUTE_PROBES {
+        for probes in DEFAULT_ROUTE_LOOKUP_ADDRESSES {
             for &probe in probes {
                 let entry = self.lookup_fib_entry(probe).await?;
                 let is_default = |entry: &RouteMessage| {

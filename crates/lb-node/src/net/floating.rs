@@ -1,4 +1,5 @@
-//! Adds floating addresses to interfaces, and removes them.
+//! Adds and removes floating addresses: IP addresses that move between nodes, and are configured on an
+//! interface of the node that has them.
 //!
 //! Each address has a lifetime, so the kernel removes it if the agent stops renewing it. It is marked
 //! with [`NARU_PROTOCOL`], by which snapshots and events tell it from the host's own addresses.
@@ -27,7 +28,8 @@ const NARU_PROTOCOL: u8 = 78;
 /// The size of `struct ifaddrmsg`, which precedes the attributes of an address.
 const ADDRESS_HEADER_LEN: usize = 8;
 
-/// A floating address on an interface.
+/// A floating address: an IP address that Naru adds to an interface of whichever node is elected for it,
+/// so that the host itself serves it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FloatingAddress {
     /// The address and its prefix length. A prefix shorter than the address adds an on-link route.

@@ -21,7 +21,8 @@ const HOP_LIMIT: u8 = 64;
 const CAPTURE_LEN: usize = 128;
 /// The number of challenge ACKs that are requested at once. They must fit into a socket's buffer.
 const BATCH_LEN: usize = 64;
-/// The longest wait for the challenge ACKs of a batch, which this host sends at once.
+/// The longest wait for the challenge ACKs that a batch of forged SYN-ACKs provokes. It is short, because
+/// they come from this host's own sockets.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Sends the client of each TCP flow a SYN-ACK with the server's address as the source. The client

@@ -291,7 +291,8 @@ impl NetlinkClient {
             .collect())
     }
 
-    /// Watches the routes to `destinations`, and returns the kernel's answer for each of them.
+    /// Looks up the route to each of `destinations`, and returns the kernel's replies. Subscriptions
+    /// report changes of these routes from now on.
     async fn query_routes(
         &self,
         destinations: &[IpAddr],

@@ -1,5 +1,5 @@
-//! Creates and deletes the node veth, through which the node's own processes reach services. See
-//! [`lb_common::internal`].
+//! Creates and deletes the veth pair `naru-node` and `naru-peer`, through which the node's own processes
+//! reach services. See [`lb_common::internal`].
 
 use std::{
     io,
@@ -36,7 +36,8 @@ const STACK_END: &str = "naru-node";
 /// The name of the veth end whose TC ingress program translates the packets of the node's own
 /// processes.
 const TRANSLATING_END: &str = "naru-peer";
-/// The MTU of both ends. It admits any reply, whereas the routes limit the size of requests.
+/// The MTU of both ends of the veth pair. It is large enough for any reply from a backend. The size of
+/// requests is limited by the MTU of the routes instead.
 const DEVICE_MTU: u32 = 65_535;
 /// The IPv4 address of the interface `naru-node`. It needs one, because the reverse path filter is
 /// always strict on an interface without an address. This is a loopback address, because programs that

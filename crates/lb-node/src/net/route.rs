@@ -1,4 +1,4 @@
-//! The result of a route lookup, and how it shows whether an endpoint is local.
+//! The result of a route lookup, and the test that tells from it whether an endpoint is on this node.
 
 use std::{collections::BTreeSet, net::IpAddr};
 

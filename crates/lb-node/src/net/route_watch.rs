@@ -23,9 +23,10 @@ const MAX_FILTER_RANGES: usize = 64;
 const IGNORED_ADDRESS_BITS: u32 = 0xff;
 
 /// An inclusive range of the first 32 bits of IPv4 and IPv6 addresses.
-type WordRange = (u32, u32);
+type AddressPrefixRange = (u32, u32);
 
-/// The destinations whose routes are watched, shared by a client and its subscriptions.
+/// The destination addresses whose route changes are reported. A netlink client and its event
+/// subscriptions share this set.
 #[derive(Clone, Default)]
 pub(super) struct RouteWatch(Arc<Mutex<WatchedDestinations>>);
 
@@ -34,12 +35,13 @@ struct WatchedDestinations {
     destinations: BTreeSet<IpAddr>,
     /// The ranges of address prefixes whose route notifications the socket filter accepts. They are
     /// sorted and disjoint, and cover every destination that has ever been watched.
-    socket_filter_address_ranges: Vec<WordRange>,
+    socket_filter_address_ranges: Vec<AddressPrefixRange>,
     filtered_sockets: Vec<Weak<Socket>>,
 }
 
 impl RouteWatch {
-    /// Filters the route notifications of `socket` from now on.
+    /// Attaches a socket filter to `socket` that drops the notifications about routes to unwatched
+    /// destinations. The filter is updated as destinations are added.
     pub(super) fn filter_socket(&self, socket: &Arc<Socket>) -> io::Result<()> {
         let mut watched = self.lock();
         let sockets = &mut watched.filtered_sockets;
@@ -48,14 +50,15 @@ impl RouteWatch {
         socket.attach_filter(&build_socket_filter(&watched.socket_filter_address_ranges))
     }
 
-    /// Adds destinations. To miss no change, call it before their routes are looked up.
+    /// Starts reporting changes of the routes to `destinations`. To miss no change, call it before their
+    /// routes are looked up.
     pub(super) fn add_destinations(&self, destinations: &[IpAddr]) -> io::Result<()> {
         let mut watched = self.lock();
         watched.destinations.extend(destinations);
-        let words = destinations.iter().copied().map(first_word);
+        let words = destinations.iter().copied().map(first_32_bits);
         let uncovered =
-            words.filter(|word| !is_covered(&watched.socket_filter_address_ranges, *word));
-        let mut ranges: Vec<WordRange> = uncovered
+            words.filter(|word| !is_in_any_range(&watched.socket_filter_address_ranges, *word));
+        let mut ranges: Vec<AddressPrefixRange> = uncovered
             .map(|word| (word & !IGNORED_ADDRESS_BITS, word | IGNORED_ADDRESS_BITS))
             .collect();
         if ranges.is_empty() {
@@ -90,28 +93,28 @@ impl RouteWatch {
     }
 }
 
-fn first_word(ip: IpAddr) -> u32 {
+fn first_32_bits(ip: IpAddr) -> u32 {
     match ip {
         IpAddr::V4(ip) => ip.to_bits(),
         IpAddr::V6(ip) => (ip.to_bits() >> 96) as u32,
     }
 }
 
-fn is_covered(ranges: &[WordRange], word: u32) -> bool {
+fn is_in_any_range(ranges: &[AddressPrefixRange], word: u32) -> bool {
     let candidate = ranges.partition_point(|&(_, last)| last < word);
     ranges.get(candidate).is_some_and(|range| range.0 <= word)
 }
 
-/// Sorts ranges that are disjoint or equal, and joins them across all but the widest gaps, so that
-/// at most [`MAX_FILTER_RANGES`] remain.
-fn merge_closest_ranges(mut ranges: Vec<WordRange>) -> Vec<WordRange> {
+/// Sorts the address ranges, and merges those that are closest to each other until at most
+/// [`MAX_FILTER_RANGES`] remain. Any two of `ranges` must be disjoint or equal.
+fn merge_closest_ranges(mut ranges: Vec<AddressPrefixRange>) -> Vec<AddressPrefixRange> {
     ranges.sort_unstable();
     ranges.dedup();
     let mut starts_after_gap: Vec<usize> = (1..ranges.len()).collect();
     starts_after_gap.sort_by_key(|&index| ranges[index].0 - ranges[index - 1].1);
     let widest = starts_after_gap.into_iter().rev();
     let kept_gaps: BTreeSet<usize> = widest.take(MAX_FILTER_RANGES - 1).collect();
-    let mut merged: Vec<WordRange> = Vec::new();
+    let mut merged: Vec<AddressPrefixRange> = Vec::new();
     for (index, range) in ranges.into_iter().enumerate() {
         match merged.last_mut() {
             Some(previous) if !kept_gaps.contains(&index) => previous.1 = range.1,
@@ -123,7 +126,7 @@ fn merge_closest_ranges(mut ranges: Vec<WordRange>) -> Vec<WordRange> {
 
 /// Builds a classic BPF filter that drops a route notification unless its prefix overlaps one of
 /// `ranges`. It accepts all other messages.
-fn build_socket_filter(ranges: &[WordRange]) -> Vec<SockFilter> {
+fn build_socket_filter(ranges: &[AddressPrefixRange]) -> Vec<SockFilter> {
     let statement = |code, operand| SockFilter::new(code, 0, 0, operand);
     let jump = SockFilter::new;
     let accept = || statement(0x06, u32::MAX);
@@ -191,7 +194,7 @@ mod tests {
             prop_assert!(ranges.len() <= MAX_FILTER_RANGES);
             prop_assert!(ranges.windows(2).all(|pair| pair[0].1 < pair[1].0));
             for &ip in batches.iter().flatten() {
-                let word = first_word(ip);
+                let word = first_32_bits(ip);
                 prop_assert!(ranges.iter().any(|range| (range.0..=range.1).contains(&word)));
                 prop_assert!(watch.has_destination_in(IpNet::new(ip, 20).unwrap()));
             }

@@ -299,7 +299,8 @@ impl NetworkSnapshot {
             })
     }
 
-    /// Builds the facts about this node that `compile` needs.
+    /// Collects this node's addresses, interfaces and SNAT sources, which are needed to compute the
+    /// contents of the BPF maps.
     ///
     /// `attached` maps each interface that Naru is attached to, to whether XDP may redirect to it.
     /// Interfaces that no longer exist are skipped. The caller determines `local_endpoints` with

@@ -52,7 +52,8 @@ pub struct PathProbe {
 pub enum ProbeOutcome {
     /// The reply from this backend came back.
     Succeeded(SocketAddr),
-    /// The probe proves nothing: no backend answers, or the replies do not pass through this node.
+    /// The probe says nothing about the path, because no backend answers, or the replies do not pass
+    /// through this node.
     Inconclusive,
     /// The backend answers the host itself, but the probe or its reply was lost.
     Lost {

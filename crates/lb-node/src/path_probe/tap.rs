@@ -20,7 +20,8 @@ const PACKET_OUTGOING: u8 = 4;
 /// The number of bytes captured per packet: enough for the IP and TCP headers with options.
 const CAPTURE_LEN: usize = 256;
 
-/// Captures, on all interfaces, the TCP packets whose source or destination port is a probe port.
+/// Captures, on all interfaces, the TCP packets whose source or destination port is one of those reserved
+/// for path probes.
 pub(super) struct ProbeCapture {
     socket: Socket,
     packets: Vec<CapturedPacket>,

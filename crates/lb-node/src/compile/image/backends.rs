@@ -20,7 +20,8 @@ pub struct BackendTable {
     other_indices_by_endpoint: OrdSet<(Frontend, u32)>,
     /// The indices whose backend has been removed. Their entries stay in the map, marked as dead.
     removed_backend_indices: OrdSet<u32>,
-    /// The number of consecutive indices, starting at the lowest, that have an entry.
+    /// The number of consecutive backend indices, starting at the lowest, that have an entry. The search
+    /// for a never used index starts after them.
     gapless_index_count: u32,
 }
 

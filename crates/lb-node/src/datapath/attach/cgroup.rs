@@ -27,7 +27,8 @@ use crate::datapath::{
 pub const API_SERVER_PIN_DIR_SUFFIX: &str = "-api-server";
 
 impl Datapath {
-    /// Returns the frontends that the socket programs translate.
+    /// Returns the service addresses and ports that the cgroup programs load-balance for the sockets of
+    /// this node.
     pub fn socket_frontends(&self) -> impl Iterator<Item = SocketAddr> {
         let frontends = self.mirrors.socket_frontends.entries.keys();
         frontends.map(|frontend| SocketAddr::new(frontend.addr.to_ip(), frontend.port.get()))

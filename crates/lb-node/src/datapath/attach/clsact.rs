@@ -36,7 +36,8 @@ const HANDLE: u32 = u32::from_be_bytes(*b"naru");
 /// Suffix that marks a pin as representing a clsact filter instead of a link.
 pub(crate) const FILTER_PIN_SUFFIX: &str = "-clsact";
 
-/// The two combinations of priority and handle that one of Naru's filters can have.
+/// The two positions, each a priority and a handle, that one of Naru's clsact filters can have: the usual
+/// one, and one ahead of all other filters.
 struct FilterPriorities {
     usual: TcFilter,
     /// The priority and handle of a filter that was moved ahead of other software's filters. The kernel

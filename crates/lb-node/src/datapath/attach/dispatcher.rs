@@ -37,14 +37,15 @@ pub(crate) const DISPATCHERS_DIR: &str = "v0";
 
 const XDP_PASS: i32 = 2;
 
-/// The pins of one interface's dispatcher.
+/// The bpffs paths of one interface's XDP dispatcher, the small program that tail-calls the real XDP
+/// program, and of its program array.
 pub(crate) struct DispatcherPins {
     dir: PathBuf,
-    /// The dispatcher. An agent cannot get it from the link, because opening a program by its ID
-    /// requires `CAP_SYS_ADMIN`.
+    /// The path at which the dispatcher program is pinned. An agent cannot get that program from the
+    /// link, because opening a program by its ID requires `CAP_SYS_ADMIN`.
     pub(crate) dispatcher: PathBuf,
-    /// The program array. The kernel empties an array that has neither a pin nor a file descriptor,
-    /// even while a program uses it.
+    /// The path at which the array for the dispatcher's tail call is pinned. The kernel empties an array
+    /// that has neither a pin nor a file descriptor, even while a program uses it.
     program_array: PathBuf,
 }
 
@@ -58,7 +59,7 @@ impl DispatcherPins {
         }
     }
 
-    /// Returns whether both pins exist.
+    /// Returns whether both the dispatcher program and its program array are pinned.
     pub(super) fn are_complete(&self) -> bool {
         self.dispatcher.exists() && self.program_array.exists()
     }
@@ -78,7 +79,8 @@ impl DispatcherPins {
         self.replace_program(program)
     }
 
-    /// Removes the pins that exist. A dispatcher that is still attached then passes all packets.
+    /// Unpins the dispatcher program and its program array, if they are pinned. A dispatcher that is
+    /// still attached then passes all packets.
     pub(super) fn remove_pins(&self) -> Result<()> {
         for pin in [&self.dispatcher, &self.program_array] {
             match fs::remove_file(pin) {

@@ -103,16 +103,17 @@ impl InterfaceAttachment {
 }
 
 impl Options {
-    /// Returns whether the pin directory has the TC programs of an interface.
+    /// Returns whether Naru's TC ingress program on the interface is pinned in the pin directory, by this
+    /// agent or an earlier one.
     pub fn has_links_on_interface(&self, ifindex: u32) -> bool {
         AttachRole::Interface
             .hook(ifindex, Direction::Ingress)
             .is_pinned(self)
     }
 
-    /// Returns whether the pin directory has links of the other kind of agent: one that serves the
-    /// Kubernetes API server's address if this one does not ([`Self::serves_api_server`]), or the
-    /// reverse. Taking them over would remove that agent's services.
+    /// Returns whether the pin directory holds the links of an agent with the other role. An agent serves
+    /// either the node's Services or only the Kubernetes API server's address
+    /// ([`Self::serves_api_server`]). Taking them over would remove that agent's services.
     pub fn has_links_of_other_kind_of_agent(&self) -> Result<bool> {
         let names = list_pins(&self.pin_dir.join(LINKS_DIR))?;
         let pins = names.iter().map(Path::new);
@@ -139,7 +140,7 @@ impl Datapath {
         mode: Option<AttachMode>,
     ) -> Result<InterfaceAttachment> {
         // Trying native XDP at a restart could reset the link under the inherited connections.
-        let keeps_tc = self.inherited_without_native_xdp.contains(&ifindex);
+        let keeps_tc = self.interfaces_inherited_without_native_xdp.contains(&ifindex);
         let (is_l3, mode) = match mode {
             Some(AttachMode::Auto) if keeps_tc => (false, AttachMode::Tc),
             mode => (mode.is_none(), mode.unwrap_or(AttachMode::Tc)),

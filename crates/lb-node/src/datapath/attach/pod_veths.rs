@@ -70,7 +70,8 @@ impl Datapath {
     }
 
     /// Sets the interfaces behind which there is no pod. Their packets to a service may be source-NATed
-    /// to the node's address on the node veth. Call it before [`Self::set_up_node_veth`].
+    /// to the node's address, on the veth pair that translates the packets of the node's own processes.
+    /// Call it before [`Self::set_up_node_veth`].
     pub fn set_podless_devices(&mut self, indices: impl Iterator<Item = u32>) -> Result<()> {
         let entries: OrdMap<u32, u8> = indices
             .take(MAX_DEVICES)
@@ -108,7 +109,8 @@ impl Datapath {
         !self.mirrors.socket_frontends.entries.is_empty() || self.maps.node_veth.get(0) != 0
     }
 
-    /// Deletes the node veth that an earlier agent has left, if any.
+    /// Deletes the veth pair for the packets of the node's own processes, if an earlier agent has left
+    /// one.
     pub fn remove_node_veth(&mut self) -> Result<()> {
         self.maps.node_veth.set(0, NodeVeth::default().to_word());
         delete_own_node_veth(&self.options.pin_dir)
@@ -146,9 +148,9 @@ impl Datapath {
         Ok(failures)
     }
 
-    /// Tells the cgroup socket programs which pods they can leave to the TC programs. Each pod gets the
-    /// TC programs at most `attach_delay` after its veth appears, and `None` means that some pod lacks
-    /// them. Call it every second.
+    /// Tells the cgroup socket programs which pods have TC programs on their veth, and so need no load
+    /// balancing at the socket. `attach_delay` is the longest time from the creation of a veth until it
+    /// gets the TC programs. `None` means that some pod lacks them. Call it every second.
     pub fn report_pod_coverage(&self, attach_delay: Option<Duration>) -> Result<()> {
         let now = Duration::from_nanos(monotonic_now_ns()?);
         let coverage = attach_delay.map_or(PodCoverage::NONE, |delay| {

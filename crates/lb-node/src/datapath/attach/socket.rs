@@ -24,8 +24,8 @@ use crate::datapath::{
     pin_dir::LINKS_DIR,
 };
 
-/// The socket programs, in attach order. Those that translate a destination come last, because the
-/// others do nothing until then.
+/// The names of the cgroup programs for socket-level load balancing, in attach order. Those that
+/// translate a destination come last, because the others do nothing until then.
 pub(crate) const SOCKET_PROGRAMS: [&str; 9] = [
     SOCK_OPS,
     "naru_getpeername4",
@@ -72,13 +72,13 @@ impl Datapath {
                 let link = program
                     .attach(&cgroup, mode)
                     .and_then(|id| program.take_link(id));
-                self.replace_link(path, name, link)?;
+                self.replace_pinned_cgroup_link(path, name, link)?;
             } else {
                 let program: &mut CgroupSockAddr = find_program(&mut self.ebpf, name)?;
                 let link = program
                     .attach(&cgroup, mode)
                     .and_then(|id| program.take_link(id));
-                self.replace_link(path, name, link)?;
+                self.replace_pinned_cgroup_link(path, name, link)?;
             }
         }
         self.detach_obsolete_socket_program()
@@ -121,7 +121,7 @@ impl Datapath {
     }
 
     /// Pins a new cgroup link and detaches the previous agent's link for the same program.
-    fn replace_link<L>(
+    fn replace_pinned_cgroup_link<L>(
         &self,
         cgroup: &Path,
         program: &'static str,

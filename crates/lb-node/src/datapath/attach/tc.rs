@@ -40,8 +40,8 @@ use crate::{
 pub(crate) enum AttachRole {
     /// The device leads to clients or to backends on other machines.
     Interface,
-    /// The device is the host side of a pod's veth pair, an end of the node veth, or the loopback
-    /// interface.
+    /// The device is the host side of a pod's veth pair, an end of Naru's veth pair for the node's own
+    /// processes, or the loopback interface.
     PodVeth,
     /// The device is a port of an attached bridge.
     BridgePort,
@@ -295,16 +295,16 @@ impl Datapath {
         ifindex: u32,
         direction: Direction,
     ) -> Result<HookPosition> {
-        self.locate_hook(AttachRole::Interface.hook(ifindex, direction))
+        self.find_program_position_on_hook(AttachRole::Interface.hook(ifindex, direction))
     }
 
-    /// Returns the names of the pod veths and bridge ports that have lost a program. It is attached
-    /// again with the next attachment to these devices.
+    /// Returns the names of the pod veths and bridge ports from which one of Naru's TC programs has been
+    /// removed. The next call that attaches programs to these devices restores it.
     pub fn find_veths_and_ports_without_programs(&mut self) -> Result<Vec<String>> {
         let mut names = Vec::new();
         for hook in self.own_tc_hooks.clone() {
             if hook.role != AttachRole::Interface
-                && self.locate_hook(hook)? == HookPosition::Missing
+                && self.find_program_position_on_hook(hook)? == HookPosition::Missing
             {
                 names.push(hook.find_interface_name());
             }
@@ -314,7 +314,7 @@ impl Datapath {
         Ok(names)
     }
 
-    fn locate_hook(&mut self, hook: TcHook) -> Result<HookPosition> {
+    fn find_program_position_on_hook(&mut self, hook: TcHook) -> Result<HookPosition> {
         let pin = hook.pin_path(&self.options, self.tc_mechanism());
         let tcx_programs = self.list_tcx_programs(hook)?;
         let predecessors = match self.tc_mechanism() {

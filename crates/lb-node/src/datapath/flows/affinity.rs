@@ -47,7 +47,8 @@ impl Datapath {
         Some(MAX_RENEWAL_INTERVAL.min(Duration::from_secs(shortest.into()) / 4))
     }
 
-    /// Opens the session affinities of the services that were last applied.
+    /// Returns a handle with which another thread can renew or count the clients' session affinities. It
+    /// knows the services that were last written to the maps.
     pub fn open_session_affinities(&self) -> SessionAffinities {
         SessionAffinities {
             image: self.applied_image().cloned().unwrap_or_default(),
@@ -74,7 +75,7 @@ impl SessionAffinities {
             }
         }
         for (client, ticks_left) in ticks_left_by_client {
-            self.renew_on_linked_ports(client, ticks_left, now)?;
+            self.renew_affinity_on_all_its_ports(client, ticks_left, now)?;
         }
         Ok(())
     }
@@ -140,7 +141,9 @@ impl SessionAffinities {
         Some((client, timeout.checked_sub(idle_ticks)?))
     }
 
-    fn renew_on_linked_ports(&self, client: ServiceClient, ticks: u32, now: u32) -> Result<()> {
+    /// Makes a client's session affinity last at least `ticks` from `now`, on every port that shares it.
+    /// Does nothing if the client has none.
+    fn renew_affinity_on_all_its_ports(&self, client: ServiceClient, ticks: u32, now: u32) -> Result<()> {
         let Some(affinity) = self.read_affinity(&client)? else {
             return Ok(());
         };

@@ -1,5 +1,6 @@
-//! The agent's part of tracking the host's own connections, see [`lb_common::host_flow`]. It adopts
-//! connections that were opened before the BPF programs could see them, and removes expired ones.
+//! Maintains the map of the host's own connections, whose packets the BPF programs must leave to the
+//! network stack (see [`lb_common::host_flow`]). It adds the connections that were opened before the
+//! programs could see them, and removes expired ones.
 
 use lb_common::{AddressRoles, FlowState, Frontend, HostStackConnection, Port, Protocol, Tuple};
 
@@ -64,8 +65,8 @@ impl MapSet {
         flow.filter(|flow| !flow.is_expired(now))
     }
 
-    /// Removes expired host flows, so that the LRU map does not evict idle but open connections
-    /// instead.
+    /// Removes the expired entries for the host's own connections, so that the LRU map does not evict
+    /// idle but open connections instead.
     pub(super) fn remove_expired_host_flows(
         &self,
         now: u32,
@@ -139,7 +140,9 @@ impl Datapath {
     }
 }
 
-/// Returns the tuples of a connection's inbound packets that Naru could mistake for its own.
+/// Returns the tuples of a connection's inbound packets that the BPF programs could mistake for
+/// load-balanced traffic, because they go to a frontend, a SNAT address or another address that Naru
+/// shares with the host.
 fn inbound_tuples(connection: &Connection, image: &MapImage) -> impl Iterator<Item = Tuple> {
     let Connection {
         original, reply, ..

@@ -1,5 +1,6 @@
-//! Lets packets to and from local pods bypass the host's network stack, see [`lb_common::offload`].
-//! Approves individual connections.
+//! Lets packets to and from local pods bypass the host's network stack, see [`lb_common::offload`]. The
+//! BPF program requests this for each connection, and this module approves the request once conntrack is
+//! prepared.
 #![allow(
     unsafe_code,
     reason = "tuples are read as raw bytes from a ring buffer"

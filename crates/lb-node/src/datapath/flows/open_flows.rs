@@ -1,4 +1,5 @@
-//! Corrects the counters of the algorithm `least-connections` by a scan of the flow table.
+//! Recounts each backend's open flows by scanning the flow table, and corrects the counters by which the
+//! algorithm `least-connections` selects a backend.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +27,7 @@ impl<'a> OpenFlowScan<'a> {
         }
     }
 
-    /// Records a flow that stays in the table.
+    /// Counts a flow that garbage collection keeps as an open flow of its backend, unless it is closing.
     pub(super) fn record_kept_flow(&mut self, flow: &Flow) {
         if let Some((_, found)) = self.counted.get_mut(&flow.backend) {
             *found += u32::from(!flow.state.is_closing());
@@ -47,7 +48,8 @@ impl<'a> OpenFlowScan<'a> {
         }
     }
 
-    /// Ends the scan and corrects the counters.
+    /// Ends the scan, and corrects each backend's counter of open flows by the number of flows that the
+    /// scan has found.
     pub(super) fn correct_counters(self) {
         for (id, (before, found)) in self.counted {
             self.counters.update(id.index() as usize, |word| {

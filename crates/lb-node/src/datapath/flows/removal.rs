@@ -29,7 +29,7 @@ pub struct FailedBackends {
 /// connections.
 pub type FailedBackendsByService = BTreeMap<u32, FailedBackends>;
 
-/// A node that has died, with the connections that cannot continue without it.
+/// The addresses of a failed node, which identify the connections that cannot continue without it.
 #[derive(Clone, Debug, Default)]
 pub struct DeadNode {
     /// The VIPs that the node has owned.
@@ -39,7 +39,8 @@ pub struct DeadNode {
 }
 
 impl FlowReader {
-    /// Returns the clients' tuples of the open TCP connections that depend on `node`.
+    /// Returns the clients' tuples of the open TCP connections that cannot continue without the failed
+    /// `node`: they go to one of its VIPs, and are forwarded to that node or its backends.
     pub fn list_connections_through(&self, node: &DeadNode) -> Result<Vec<Tuple>> {
         let connections = self.find_connections_through(node, current_tick()?);
         Ok(connections.map(|stored| stored.tuple).collect())

@@ -42,7 +42,8 @@ pub struct FlowGcResult {
     pub unneeded_flow_entries_removed: usize,
     /// Number of reply entries removed because their flow no longer exists.
     pub orphaned_reply_entries_removed: usize,
-    /// The slots that no longer have flow entries for earlier backends and can become stateless.
+    /// The lookup table slots whose flows all use the slot's current backend, so that their packets no
+    /// longer need a flow table lookup.
     pub drained_slots: DrainedSlots,
 }
 
@@ -52,7 +53,8 @@ pub struct FlowGarbageCollector {
     current_maps: CurrentMaps,
     /// The handles to the BPF maps as of the latest pass. A resize may have replaced the maps since.
     maps: MapSet,
-    /// The table entries that were locked at the previous sweep.
+    /// The flow table entries that a writer had locked at the previous pass. A lock that is still held at
+    /// the next pass was abandoned, and its entry is freed.
     entries_locked_at_last_pass: BTreeSet<LockedFlowTableEntry>,
     removed_backend_policy: RemovedBackendPolicy,
     flow_hash_seed: u64,
@@ -161,8 +163,9 @@ impl FlowGarbageCollector {
         Ok(())
     }
 
-    /// Removes the oldest of `flows` if there are more than [`MAX_FLOWS_KEPT_AFTER_RST`], or than a sixteenth of
-    /// the table. Returns the number of removed flows.
+    /// Limits the number of `flows`, the expired entries of connections that have seen a RST, by removing
+    /// the oldest. At most [`MAX_FLOWS_KEPT_AFTER_RST`] stay, and at most a sixteenth of the table.
+    /// Returns the number of removed flows.
     fn remove_oldest_reset_flows(&self, mut flows: Vec<StoredFlow>, now: u32) -> usize {
         flows.sort_unstable_by_key(|stored| stored.flow.idle_ticks(now, true));
         let kept = MAX_FLOWS_KEPT_AFTER_RST.min(self.maps.flow_tables.capacity() as usize / 16);
@@ -210,7 +213,8 @@ impl FlowGarbageCollector {
             .collect()
     }
 
-    /// Returns an image that has only the frontends and their port ranges.
+    /// Reads the frontends and their port ranges from the BPF maps. All other fields of the result are
+    /// empty.
     fn read_frontends(&self) -> MapImage {
         MapImage {
             frontends: self

@@ -32,8 +32,8 @@ pub struct TranslatedSockets {
 }
 
 impl Datapath {
-    /// Opens a handle to the sockets that the cgroup programs have connected to a backend. Returns
-    /// `None` if those programs serve no frontend.
+    /// Returns a handle for aborting the sockets that the cgroup programs have connected to a backend.
+    /// Returns `None` if those programs serve no frontend.
     pub fn open_translated_sockets(&self) -> Result<Option<TranslatedSockets>> {
         let service_by_frontend = self.mirrors.socket_frontends.entries.clone();
         if service_by_frontend.is_empty() {

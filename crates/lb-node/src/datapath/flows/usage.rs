@@ -16,7 +16,8 @@ use crate::datapath::{
     maps::flow_tables::{FlowTables, StoredFlow},
 };
 
-/// The result of one scan of the flow table.
+/// The number of flow table entries and SNAT ports that are in use, as counted by one scan of the flow
+/// table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FlowTableUsage {
     /// The number of flows that the table is sized for. It can hold about half as many again.
@@ -31,7 +32,8 @@ pub struct FlowTableUsage {
     pub snat_ports: HashMap<SnatPortPool, u32>,
 }
 
-/// The SNAT ports of one source address towards one backend. Each pool has the whole port range.
+/// A combination of SNAT address, backend and protocol. Each such combination can use the whole range of
+/// SNAT ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnatPortPool {
     /// The SNAT address.

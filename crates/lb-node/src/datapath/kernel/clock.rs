@@ -1,4 +1,5 @@
-//! Reads the clock of the programs.
+//! Reads `CLOCK_MONOTONIC`, and converts times to ticks: the unit of about one second in which the BPF
+//! programs measure flow timeouts.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ pub(crate) fn monotonic_now_ns() -> Result<u64> {
     Ok(time.tv_sec().cast_unsigned() * 1_000_000_000 + time.tv_nsec().cast_unsigned())
 }
 
-/// Converts a duration to whole ticks, rounding down.
+/// Converts a duration to whole ticks (the unit of flow timeouts, about one second), rounding down.
 pub(crate) fn duration_to_ticks(time: Duration) -> u32 {
     ns_to_ticks(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
 }

@@ -17,14 +17,15 @@ use nix::libc;
 pub struct ResettingDriver {
     /// The name that `ethtool -i` shows.
     pub name: &'static str,
-    /// Whether the driver does so also when one program replaces another.
+    /// Whether the driver also resets the device when one XDP program replaces another.
     pub(crate) resets_on_replacement: bool,
 }
 
-/// The drivers that reset the device for the first program, and for each replacement.
-const RESET_FOR_EVERY_PROGRAM: [&str; 2] = ["bnxt_en", "igc"];
-/// The drivers that reset the device only for the first program.
-const RESET_FOR_FIRST_PROGRAM: [&str; 6] = ["atlantic", "i40e", "ice", "igb", "ixgbe", "mlx4_en"];
+/// The drivers that reset the device when a native XDP program is attached, and again whenever it is
+/// replaced.
+const DRIVERS_RESETTING_FOR_EVERY_PROGRAM: [&str; 2] = ["bnxt_en", "igc"];
+/// The drivers that reset the device when a native XDP program is attached, but not when it is replaced.
+const DRIVERS_RESETTING_FOR_FIRST_PROGRAM: [&str; 6] = ["atlantic", "i40e", "ice", "igb", "ixgbe", "mlx4_en"];
 
 const ETHTOOL_GDRVINFO: u32 = 3;
 
@@ -42,12 +43,12 @@ impl ResettingDriver {
         let driver = read_driver_name(interface)
             .inspect_err(|error| tracing::debug!("{interface}: its driver is unknown: {error}"))
             .ok()?;
-        let mut known = RESET_FOR_EVERY_PROGRAM
+        let mut known = DRIVERS_RESETTING_FOR_EVERY_PROGRAM
             .iter()
-            .chain(&RESET_FOR_FIRST_PROGRAM);
+            .chain(&DRIVERS_RESETTING_FOR_FIRST_PROGRAM);
         known.find(|name| **name == driver).map(|name| Self {
             name,
-            resets_on_replacement: RESET_FOR_EVERY_PROGRAM.contains(name),
+            resets_on_replacement: DRIVERS_RESETTING_FOR_EVERY_PROGRAM.contains(name),
         })
     }
 }
@@ -91,11 +92,11 @@ mod tests {
         };
         assert_eq!(
             list_drivers_of_rows_with("| **reset**, also for a replacement"),
-            RESET_FOR_EVERY_PROGRAM
+            DRIVERS_RESETTING_FOR_EVERY_PROGRAM
         );
         assert_eq!(
             list_drivers_of_rows_with("| **reset** |"),
-            RESET_FOR_FIRST_PROGRAM
+            DRIVERS_RESETTING_FOR_FIRST_PROGRAM
         );
     }
 }

@@ -110,7 +110,8 @@ impl InterfaceFeatures {
         Ok(names.collect())
     }
 
-    /// Returns the number of blocks of 32 features.
+    /// Returns the number of blocks in an ethtool feature request. Each block has the bits of 32
+    /// features.
     fn count_blocks(&self) -> usize {
         self.names.len().div_ceil(32)
     }

@@ -54,7 +54,8 @@ pub(crate) struct XdpProgramSpec<'a> {
     pub(crate) instructions: &'a [bpf_insn],
     /// Whether the program accepts packets of several buffers.
     pub(crate) has_frags: bool,
-    /// The loaded BTF, and the offset and type of each function.
+    /// The file descriptor of the program's BTF, and the instruction offset and BTF type of each of its
+    /// functions.
     pub(crate) functions: Option<(BorrowedFd<'a>, &'a [bpf_func_info])>,
 }
 

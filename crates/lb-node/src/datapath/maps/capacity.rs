@@ -27,7 +27,7 @@ use crate::datapath::error::{DatapathError, Result};
 const MAX_CPUS_FOR_SMALL_LRU_MAPS: usize = 16;
 
 impl MapGroup {
-    /// All groups.
+    /// Every group of BPF maps that grow together.
     pub const ALL: [Self; 5] = [
         Self::Flows,
         Self::Connections,
@@ -36,8 +36,8 @@ impl MapGroup {
         Self::LegacySockets,
     ];
 
-    /// Estimates which groups are too small at their initial size for the services of `desired`.
-    /// Preallocating them saves an agent a resize during its start.
+    /// Estimates which groups of BPF maps are too small at their initial size for the services of
+    /// `desired`. Preallocating them saves an agent a resize during its start.
     pub fn outgrown_by_services(desired: &DesiredState) -> impl Iterator<Item = Self> + use<> {
         let (mut frontends, mut backends, mut slots) = (0, 0, 0);
         for service in desired.services.values() {
@@ -142,7 +142,7 @@ impl Capacities {
         maps.all(|(map, _, largest)| self.get(map) as usize == largest)
     }
 
-    /// Returns the capacities after `groups` have been resized to their limits.
+    /// Returns the capacities of all maps after the maps in `groups` have been resized to their maximum.
     pub(crate) fn with_max_capacity_for(
         &self,
         groups: &BTreeSet<MapGroup>,

@@ -19,7 +19,7 @@ use crate::datapath::{
     pin_dir::{create_private_dir, list_pins, remove_tree},
 };
 
-/// Returns the directory of the maps that the next agent takes over.
+/// Returns the directory of the pinned maps that outlive the agent, and that the next agent reuses.
 pub fn maps_dir(pin_dir: &Path) -> PathBuf {
     abi_dir(pin_dir, pinned_abi_version(pin_dir))
 }
@@ -47,7 +47,7 @@ pub(crate) fn pin_path(pin_dir: &Path, map: &MapSpec) -> PathBuf {
     }
 }
 
-/// Returns the directory of the maps that a resize is filling.
+/// Returns the directory in which a resize pins its new maps while it copies the entries into them.
 pub(crate) fn staging_dir(pin_dir: &Path) -> PathBuf {
     pin_dir.join("v2")
 }
@@ -86,7 +86,8 @@ pub(crate) fn discard_staged_maps(pin_dir: &Path) -> Result<()> {
     remove_tree(&staging_dir(pin_dir), &mut Vec::new())
 }
 
-/// Completes or discards a resize that the previous agent left, and unpins that agent's own maps.
+/// Completes or discards a resize of the maps that the previous agent left unfinished, and unpins the
+/// maps that each agent creates anew.
 pub(crate) fn clean_up_after_previous_agent(pin_dir: &Path) -> Result<()> {
     let own_dir = agent_maps_dir(pin_dir);
     create_private_dir(&own_dir)?;

@@ -38,7 +38,8 @@ macro_rules! declare_mirrors {
                 })
             }
 
-            /// Sends all further writes to `maps`, which must have the same contents.
+            /// Replaces the map handles with those of `maps` after a resize, and keeps the in-memory
+            /// copies. The new maps must have the same contents as the old ones.
             pub(crate) fn switch_to(&mut self, maps: &Maps) {
                 $(self.$field.map = Arc::clone(&maps.$field);)*
             }

@@ -1,4 +1,5 @@
-//! The table of maps, the handles to them, their sizes and the directories of their pins.
+//! Access to the BPF maps: the list of all maps, typed handles to them, their capacities, and the
+//! directories in which they are pinned.
 
 pub(super) mod capacity;
 pub(super) mod diff;

@@ -16,7 +16,8 @@ pub(crate) struct MapSet {
     pub(crate) flow_tables: Arc<FlowTables>,
 }
 
-/// The [`MapSet`] that the attached programs use.
+/// The handles to the BPF maps that the attached programs use. Threads share them behind a lock, because
+/// a resize replaces the maps.
 #[derive(Clone)]
 pub(crate) struct CurrentMaps(Arc<RwLock<MapSet>>);
 

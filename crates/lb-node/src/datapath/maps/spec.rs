@@ -1,6 +1,6 @@
 //! The properties of a map that its declaration in the BPF object does not give.
 
-/// The description of one map. [`super::table`] has one for each.
+/// The name, pin name, lifetime and growth of one BPF map. [`super::table`] has one for each map.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MapSpec {
     /// The name in the BPF object and in the code.
@@ -14,7 +14,8 @@ pub(crate) struct MapSpec {
     pub(crate) growth: Option<(MapGroup, usize)>,
 }
 
-/// The time for which a map's contents last.
+/// Whether a BPF map survives a restart of the agent, and whether the dry-run copy of the program shares
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lifetime {
     /// The map outlives the agent, and the next agent reuses it with its contents.
@@ -30,7 +31,7 @@ pub(crate) enum Lifetime {
 pub enum MapGroup {
     /// The flow tables.
     Flows,
-    /// The LRU maps of host flows, connections to pod IPs and session affinities.
+    /// The LRU maps of the host's own connections, connections to pod IPs and session affinities.
     Connections,
     /// The maps with an entry for each address, frontend or backend.
     Services,

@@ -23,8 +23,9 @@ use crate::{
     },
 };
 
-/// A map that packets fill grows once more than its capacity divided by this number is in use. The free
-/// entries take the new connections that arrive until the larger maps are ready.
+/// The divisor of a map's capacity that gives its threshold for growth: with 4, a map of connections
+/// grows once it is a quarter full. The free entries take the new connections that arrive until the
+/// larger maps are ready.
 const GROWTH_THRESHOLD_DIVISOR: usize = 4;
 /// The LRU maps of [`MapGroup::Connections`].
 const LRU_MAPS: [MapSpec; 3] = [table::HOST_FLOWS, table::POD_IP_FLOWS, table::AFFINITY];
@@ -35,7 +36,8 @@ impl Datapath {
         max_flows_of_buckets(flow_bucket_count(self.options.max_flows))
     }
 
-    /// Returns a number of entries that the flow table does not exceed under this agent.
+    /// Returns an upper bound for the capacity of the flow table while this agent runs: the configured
+    /// maximum, or the present capacity if that is larger.
     pub(crate) fn largest_flow_entry_count(&self) -> u32 {
         let limit = flow_bucket_count(self.options.max_flows) * WAYS;
         limit.max(self.maps.flow_tables.capacity())
@@ -99,7 +101,7 @@ impl Datapath {
     pub(super) fn find_groups_to_resize(&self) -> Result<BTreeSet<MapGroup>> {
         let mut groups = self.options.preallocated.clone();
         groups.retain(|group| !self.capacities.is_full_size(*group));
-        let replicas = self.resize.stored_replica_count.load(Ordering::Relaxed);
+        let replicas = self.resize.replicas_to_import_on_failover.load(Ordering::Relaxed);
         if self.needs_flow_table_resize(replicas)? {
             groups.insert(MapGroup::Flows);
         }

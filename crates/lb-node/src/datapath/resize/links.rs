@@ -1,4 +1,4 @@
-//! Switches every pinned link to the programs of another loaded object.
+//! Replaces the program behind every pinned link with the newly loaded one that uses the resized maps.
 
 use std::{
     io,

@@ -43,21 +43,23 @@ use super::{
 
 /// Interval between two checks of how full the maps are.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between two checks of whether the staged maps are ready.
+/// Interval between two checks of whether the background thread has created and filled the resized maps.
 const STAGING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time after a failed resize until the next attempt.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Time to wait for running BPF programs to finish. It is longer than any single run.
 const PROGRAM_RUN_GRACE_PERIOD: Duration = Duration::from_millis(20);
 
-/// The progress of resizing.
+/// The state of replacing BPF maps with maps of another size: the resize in progress, and the last
+/// failure.
 #[derive(Default)]
 pub(super) struct ResizeState {
-    /// The number of other nodes' entries that a failover may import.
-    pub(super) stored_replica_count: Arc<AtomicUsize>,
+    /// The number of other nodes' flow entries and session affinities that this node would import in a
+    /// failover. The maps must have room for them.
+    pub(super) replicas_to_import_on_failover: Arc<AtomicUsize>,
     staging: Option<StagingThread>,
     /// Whether a link still runs a program that uses replaced maps.
-    has_stale_links: bool,
+    has_links_to_old_programs: bool,
     /// The time and the error message of the last attempt to resize, if it failed.
     failure: Option<(Instant, String)>,
 }
@@ -131,11 +133,11 @@ impl Datapath {
                 false => Ok(()),
             };
         }
-        if self.resize.has_stale_links {
+        if self.resize.has_links_to_old_programs {
             let pin_dir = &self.options.pin_dir;
             let links = links::list_links_and_load_programs(pin_dir, &mut self.ebpf)?;
             links::switch_links(pin_dir, &links, &mut self.ebpf)?;
-            (self.resize.has_stale_links, self.resize.failure) = (false, None);
+            (self.resize.has_links_to_old_programs, self.resize.failure) = (false, None);
         }
         let failure = self.resize.failure.as_ref();
         if failure.is_some_and(|(failed_at, _)| failed_at.elapsed() < RETRY_DELAY) {
@@ -179,7 +181,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Waits for the staging thread, if there is one, and switches to its maps.
+    /// Waits for the thread that creates and fills the resized maps, if there is one, and switches the
+    /// programs to those maps.
     fn finish_resize(&mut self) -> Result<()> {
         let Some(mut staging) = self.resize.staging.take() else {
             return Ok(());
@@ -230,7 +233,7 @@ impl Datapath {
             thread::sleep(PROGRAM_RUN_GRACE_PERIOD);
             copies.copy_all_changes(true)
         });
-        self.resize.has_stale_links = switched.is_err();
+        self.resize.has_links_to_old_programs = switched.is_err();
         current_maps.clone_from(&staged.maps);
         self.mirrors.switch_to(&staged.maps);
         self.maps = staged.maps;

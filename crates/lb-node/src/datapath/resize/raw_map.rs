@@ -73,7 +73,7 @@ impl RawMap {
         attr.batch.count = limit as u32;
         // SAFETY: the buffers have room for a position and for `count` keys and values.
         let read = unsafe { call_bpf(bpf_cmd::BPF_MAP_LOOKUP_BATCH, &mut attr) };
-        let is_complete = !self.check_found(read)?;
+        let is_complete = !self.convert_result_to_key_found(read)?;
         // SAFETY: the member consists of integers.
         let count = unsafe { attr.batch.count } as usize;
         keys.truncate(count * self.key_size);
@@ -119,12 +119,12 @@ impl RawMap {
         }
         // SAFETY: both buffers have the sizes of the map's key and value.
         let result = unsafe { call_bpf(command, &mut attr) };
-        Ok((self.check_found(result)?, value.unwrap_or_default()))
+        Ok((self.convert_result_to_key_found(result)?, value.unwrap_or_default()))
     }
 
     /// Converts the result of a map command into whether the key was found. Any failure other than
     /// `ENOENT` becomes an error that names the map.
-    fn check_found<T>(&self, result: io::Result<T>) -> Result<bool> {
+    fn convert_result_to_key_found<T>(&self, result: io::Result<T>) -> Result<bool> {
         match result {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),

@@ -33,7 +33,7 @@ pub(super) struct ResizePlan {
     pub(crate) programs: Vec<String>,
 }
 
-/// Loaded programs whose maps are partly in the staging directory, with the handles to those maps.
+/// The resized BPF maps and the programs that were loaded for them, ready to replace those in use.
 pub(super) struct StagedDatapath {
     pub(crate) capacities: Capacities,
     pub(crate) ebpf: Ebpf,

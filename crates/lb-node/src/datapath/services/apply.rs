@@ -17,7 +17,7 @@ use lb_common::{
 use super::{
     claims, clients,
     drain_window::{DrainTimers, slot_range},
-    predecessors::find_predecessors,
+    predecessors::find_previous_services_of_ports,
 };
 use crate::{
     compile::image::{
@@ -35,12 +35,13 @@ use crate::{
     },
 };
 
-/// Quarantine time before a freed backend index, service index or slot range is reused. It is far
-/// longer than any run of a BPF program.
+/// The waiting time before a freed backend index, service index or slot range is reused. It is far longer
+/// than any run of a BPF program.
 const QUARANTINE: Duration = Duration::from_secs(2);
 
-/// The agent's copy of the map contents that [`Maps`] does not mirror itself, and related
-/// bookkeeping. It is read from the maps at startup and updated with every write.
+/// The agent's in-memory copy of the backends, lookup table positions, source ranges and ARP/NDP entries
+/// in the BPF maps, with the timers that delay removals and the reuse of indices. It is read from the
+/// maps at startup and updated with every write.
 #[derive(Default)]
 pub(crate) struct CachedMapState {
     pub(crate) source_ranges: OrdSet<SourceRangeKey>,
@@ -225,7 +226,8 @@ impl Datapath {
         cached_map_state.last_applied_map_contents = Some(image.clone());
     }
 
-    /// Returns the image that was last applied, or `None` if this agent has not written one completely.
+    /// Returns the desired map contents that were last written to the BPF maps, or `None` if this agent
+    /// has not written any completely.
     pub(crate) fn applied_image(&self) -> Option<&MapImage> {
         self.cached_map_state.last_applied_map_contents.as_ref()
     }
@@ -279,13 +281,13 @@ impl Datapath {
         applied.services += self.set_affinity_timeouts(change)?;
         let links = &mut self.mirrors.affinity_links;
         applied.services += links.apply_diff(&before.affinity_links, &image.affinity_links)?;
-        let predecessors = find_predecessors(change);
+        let predecessors = find_previous_services_of_ports(change);
         applied.slots += self.write_slots(change, &predecessors);
-        self.inherit_affinities(image, &predecessors)?;
+        self.copy_affinities_to_new_services(image, &predecessors)?;
         applied.services += self.switch_service_lookup_tables(change)?;
         self.update_frontends(change, &mut applied)?;
         // The predecessors have bound further clients meanwhile.
-        self.inherit_affinities(image, &predecessors)?;
+        self.copy_affinities_to_new_services(image, &predecessors)?;
         applied.backends += self.stop_new_flows_to_replaced_backends(image)?;
         if before.socket_lb_frontends != image.socket_lb_frontends
             || before.frontends != image.frontends

@@ -16,8 +16,8 @@ use crate::{
 };
 
 impl Datapath {
-    /// Sets the address filter's bits for new and changed addresses, without clearing any. Call it
-    /// before the addresses are written to the other maps.
+    /// Adds new and changed addresses to the Bloom filter by which the fast path recognises Naru's
+    /// addresses. It clears no bits. Call it before the addresses are written to the other maps.
     pub(super) fn add_to_address_filter(
         &mut self,
         MapContentsChange { before, image }: &MapContentsChange<'_>,
@@ -44,8 +44,8 @@ impl Datapath {
         self.cached_map_state.address_filter_needs_rebuild = true;
     }
 
-    /// Rebuilds the address filter from the current addresses, if it may contain bits of removed
-    /// ones.
+    /// Rebuilds the fast path's Bloom filter of addresses from the current addresses, if it may contain
+    /// bits of removed ones.
     pub(crate) fn prune_address_filter(&mut self) {
         if !std::mem::take(&mut self.cached_map_state.address_filter_needs_rebuild) {
             return;

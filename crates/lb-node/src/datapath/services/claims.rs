@@ -1,5 +1,6 @@
-//! Controls the in-kernel ARP and NDP responder: the addresses it answers for and its deadline.
-//! Also sets the previous owners of VIPs.
+//! Controls the in-kernel ARP and NDP responder: the addresses it answers for and its deadline. Also
+//! records which node had each VIP before this one, so that packets of its connections can be forwarded
+//! to it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,8 +25,8 @@ use crate::{
     },
 };
 
-/// Handle to the deadline until which the BPF program answers ARP and NDP for claimed addresses. It
-/// can be moved to another thread. If several handles exist, the most recent write wins.
+/// Handle to the deadline until which the BPF program answers ARP and NDP for this node's VIPs. It can be
+/// moved to another thread. If several handles exist, the most recent write wins.
 pub struct ArpResponderDeadline {
     map: Arc<MmapArray>,
 }
@@ -41,14 +42,14 @@ pub(super) fn read_arp_ndp_responder_keys(maps: &Maps) -> Result<BTreeSet<ArpNdp
 // === impl Datapath ===
 
 impl Datapath {
-    /// Makes the BPF program answer ARP and NDP for exactly these addresses and interfaces, until
-    /// the [`ArpResponderDeadline`] passes. Removed claims are no longer answered once this
-    /// returns. Unchanged claims keep their counters.
+    /// Makes the BPF program answer ARP and NDP for exactly these addresses and interfaces, until the
+    /// [`ArpResponderDeadline`] passes. Removed pairs of address and interface are no longer answered for
+    /// once this returns. Unchanged pairs keep their counters.
     ///
     /// # Errors
     ///
-    /// Fails if the map is full. [`Self::arp_ndp_addresses`] then returns the claims that are in
-    /// effect.
+    /// Fails if the map is full. [`Self::arp_ndp_addresses`] then returns the addresses that are answered
+    /// for.
     pub fn set_arp_ndp_addresses(&mut self, claims: &InterfacesByVip) -> Result<()> {
         let desired = claims.iter().flat_map(|(&ip, interfaces)| {
             let addr = ip.into();
@@ -145,8 +146,8 @@ impl Datapath {
             .collect()
     }
 
-    /// Opens a handle to the deadline until which ARP and NDP are answered for all claimed
-    /// addresses.
+    /// Returns a handle for reading and renewing the deadline until which the BPF program answers ARP and
+    /// NDP for this node's VIPs.
     pub fn open_arp_responder_deadline(&self) -> ArpResponderDeadline {
         let map = Arc::clone(&self.maps.arp_deadline);
         ArpResponderDeadline { map }
@@ -185,7 +186,8 @@ impl ArpResponderDeadline {
         Ok(until.saturating_sub(Duration::from(read_boot_time()?)))
     }
 
-    /// Returns the time since the deadline has passed. It is zero if no agent has left one.
+    /// Returns the time since the BPF program stopped answering ARP and NDP because its deadline passed.
+    /// It is zero if no deadline is set.
     ///
     /// # Errors
     ///

@@ -209,7 +209,7 @@ impl Datapath {
                     ExistingFlowsOrigin::Predecessor(predecessors, old) => {
                         let position = slot - table.first_slot_index();
                         let old_slot = self.read_slot(old.first_slot_index() + position);
-                        self.inherit_slot(predecessors, old_slot, desired)
+                        self.build_slot_from_replaced_service(predecessors, old_slot, desired)
                     }
                     ExistingFlowsOrigin::PreviousTable => {
                         let always_tracked = desired.with_conntrack_for_all_flows(false) != desired;
@@ -240,7 +240,7 @@ impl Datapath {
         written
     }
 
-    /// Returns the value to treat as a slot's old state when it changes to `desired`. This is
+    /// Returns the old value from which a lookup table slot's change to `desired` is computed. This is
     /// normally its current value, `live`.
     ///
     /// The exception is a slot whose VIP has just moved to this node and whose backend switches
@@ -259,8 +259,9 @@ impl Datapath {
         }
     }
 
-    /// Starts a drain window for VIPs that have moved to this node. During it, flows without an
-    /// entry are forwarded to the VIP's previous owner.
+    /// Flags the lookup table slots of VIPs that have just moved to this node. For the length of the
+    /// drain window, their flows without a flow entry are then forwarded to the node that had the VIP
+    /// before.
     pub(super) fn start_draining_for_gained_vips(&mut self, gained: &BTreeSet<Addr>) {
         let now = self
             .cached_map_state
@@ -315,8 +316,9 @@ impl Datapath {
         slots
     }
 
-    /// Determines where the existing flows of service `index` may have started, given that the
-    /// service is about to use `table`.
+    /// Determines which lookup table chose the backends of the existing flows of service `index`, which
+    /// is about to use `table`. That decides how its slots must be written for those flows to keep their
+    /// backends.
     fn origin_of_existing_flows(
         &self,
         index: u32,
@@ -344,8 +346,8 @@ impl Datapath {
         ExistingFlowsOrigin::RoundRobinTable
     }
 
-    /// Retains a service's old table for one drain window if stateless flows may have started under
-    /// it. Returns whether the table was retained.
+    /// Keeps a service's replaced lookup table for the length of the drain window, if flows without a
+    /// flow entry may still depend on it to find their backend. Returns whether the table was retained.
     pub(super) fn keep_old_lookup_table_for_draining(
         &mut self,
         index: u32,
@@ -454,8 +456,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Ends the drain window of the slots of service `index` that still send existing flows through the
-    /// service's replaced lookup table.
+    /// Stops the slots of service `index` from sending existing flows through the service's replaced
+    /// lookup table. Call it when the time for which that table is kept has passed.
     fn finish_draining_old_lookup_table(&mut self, index: u32) {
         let table = self
             .cached_map_state
@@ -503,7 +505,8 @@ impl Datapath {
         updated.count()
     }
 
-    /// Returns the number of stateless slots and the total number of slots in all Maglev tables.
+    /// Returns the number of Maglev slots whose packets are forwarded by hash alone, without a flow table
+    /// lookup, and the total number of Maglev slots.
     pub fn count_stateless_slots(&self) -> (usize, usize) {
         let tables = self
             .cached_map_state
@@ -518,7 +521,8 @@ impl Datapath {
     }
 }
 
-/// The origin of a service's existing flows at the time when its slot table is written.
+/// The lookup table or node that chose the backends of a service's existing flows. It decides how the
+/// service's slots are written, so that those flows keep their backends.
 enum ExistingFlowsOrigin<'a> {
     /// The service's existing flows started under the same lookup table that is being written.
     SameTable,

@@ -1,4 +1,5 @@
-//! Writes services, backends and claims to the maps.
+//! Writes the configuration to the BPF maps: services, backends, and the VIPs for which this node answers
+//! ARP and NDP.
 
 pub(super) mod apply;
 pub(super) mod caches;

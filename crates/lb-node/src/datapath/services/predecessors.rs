@@ -26,14 +26,14 @@ use crate::{
 /// The services that previously served the ports of a new service, together with the new service's
 /// backend for each server address.
 pub(super) struct Predecessors {
-    /// The indices of the earlier services, those of port ranges first.
+    /// The indices of the services that served these ports before. Services with a port range come first.
     services: Vec<u32>,
     backend_by_server: BTreeMap<Addr, BackendId>,
 }
 
 /// Finds, for each service that is new in `change`, the services that served its ports before. The
 /// result is keyed by the new service's index.
-pub(super) fn find_predecessors(change: &MapContentsChange<'_>) -> BTreeMap<u32, Predecessors> {
+pub(super) fn find_previous_services_of_ports(change: &MapContentsChange<'_>) -> BTreeMap<u32, Predecessors> {
     let MapContentsChange { before, image } = change;
     if before.port_ranges.is_empty() && image.port_ranges.is_empty() {
         return BTreeMap::new();
@@ -100,7 +100,7 @@ impl Datapath {
 
     /// Returns the initial value of a new service's slot. Existing flows stay with the server of `old`,
     /// the slot of the service that had the ports before, and new flows go to the backend of `desired`.
-    pub(super) fn inherit_slot(
+    pub(super) fn build_slot_from_replaced_service(
         &self,
         predecessors: &Predecessors,
         old: Slot,
@@ -122,7 +122,7 @@ impl Datapath {
     /// Copies the session affinities of each service that has lost its ports to the new service that
     /// takes them, so that clients keep their server. Call it before and after the frontends are
     /// switched to the new service.
-    pub(super) fn inherit_affinities(
+    pub(super) fn copy_affinities_to_new_services(
         &mut self,
         image: &MapImage,
         predecessors_by_service: &BTreeMap<u32, Predecessors>,
@@ -164,7 +164,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Returns the new service's backend on the same server as the backend `id`.
+    /// Returns the backend that has the same IP address as the backend `id`, in the new service that has
+    /// taken over the ports of `id`'s service.
     fn find_successor_backend(
         &self,
         predecessors: &Predecessors,

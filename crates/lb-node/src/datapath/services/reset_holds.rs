@@ -22,7 +22,7 @@ pub struct ResetHolds {
 }
 
 impl Datapath {
-    /// Opens a handle for temporarily suppressing the TCP resets for unknown connections to VIPs.
+    /// Returns a handle for temporarily suppressing the TCP resets for unknown connections to VIPs.
     pub fn open_reset_holds(&self) -> ResetHolds {
         ResetHolds {
             maps: self.current_maps.clone(),

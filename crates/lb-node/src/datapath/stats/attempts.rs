@@ -13,13 +13,14 @@ use crate::datapath::{Datapath, error::Result, kernel::clock::monotonic_now_ns};
 /// has now.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Attempt {
-    /// The sample as the program has recorded it.
+    /// The record of the connection attempt, as the BPF program has written it.
     pub sample: AttemptSample,
-    /// The time since the first packet.
+    /// The time since the client's first packet.
     pub age: Duration,
     /// The time since the client last retransmitted, or since its first packet if it has not.
     pub idle: Duration,
-    /// The state of the flow, or `None` if neither a flow entry nor the sample has it.
+    /// The connection tracking state of the flow, or `None` if it has no flow entry and the sample
+    /// records no state either.
     pub state: Option<FlowState>,
     /// The tuple of the backend's replies, if they pass through this node.
     pub reply_tuple: Option<Tuple>,

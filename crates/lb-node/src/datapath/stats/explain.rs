@@ -57,7 +57,8 @@ pub struct DryRunResult {
     pub egress_ifindex: Option<u32>,
 }
 
-/// A TC program on the host side of a pod's veth pair, or on the node veth.
+/// A TC program on the host side of a pod's veth pair, or on Naru's veth pair for the node's own
+/// processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VethProgram {
     /// The ingress program, for packets that a pod or the node has sent.

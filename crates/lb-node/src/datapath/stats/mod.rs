@@ -1,4 +1,5 @@
-//! Reads counters and samples, and runs packets through the dry-run copy of the program.
+//! Reads the BPF programs' counters and their samples of connection attempts, and shows how they would
+//! handle a test packet.
 
 pub(super) mod attempts;
 pub(super) mod explain;

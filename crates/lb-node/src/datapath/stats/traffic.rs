@@ -15,18 +15,19 @@ use lb_common::{
 
 use crate::datapath::{Datapath, error::Result, maps::table::Maps};
 
-/// The minimum time between two rounds of [`TrafficSamples::reassign_per_cpu_entries`]. It is far
-/// longer than any run of a BPF program, so no program still writes an entry that the previous
-/// round has closed.
+/// The minimum time between two reassignments of the per-CPU traffic counters to the busiest services and
+/// backends. It is far longer than any run of a BPF program, so no program still writes a per-CPU entry
+/// that the previous reassignment has withdrawn.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
-/// The number of updates between two sampling rounds from which a counter that all CPUs share is a
-/// candidate for a per-CPU entry. At lower rates, CPUs hardly ever contend for its cache line.
+/// The number of updates between two samples at which a traffic counter that all CPUs share counts as
+/// busy, and may get a per-CPU entry. At lower rates, CPUs hardly ever contend for its cache line.
 const BUSY_UPDATES_PER_ROUND: u64 = 1000;
-/// The factor by which a shared counter must be busier than the owner of the per-CPU entry to
-/// replace it. It keeps two counters with similar rates from taking turns.
-const TAKEOVER_FACTOR: u64 = 2;
+/// The factor by which a traffic counter must be busier than the one that has a per-CPU entry, to take
+/// that entry from it. It keeps two counters with similar rates from taking turns.
+const PER_CPU_TAKEOVER_RATE_FACTOR: u64 = 2;
 
-/// The samples from which the rates of the traffic counters are computed.
+/// The previous readings of the traffic counters. The update rates that follow from them decide which
+/// services and backends get per-CPU counters.
 pub(crate) struct TrafficSamples {
     last_round_at: Instant,
     /// The update count of each shared counter in the last round, by counter ID.
@@ -71,7 +72,7 @@ impl Datapath {
 
     /// Sets the traffic counters of a new service or backend to zero.
     pub(crate) fn reset_traffic_counter(&self, id: CounterId) -> Result<()> {
-        self.reset_unconverted_counter(id)?;
+        self.reset_counter_of_earlier_release(id)?;
         self.maps.reset_traffic(id)
     }
 }
@@ -146,9 +147,10 @@ impl TrafficSamples {
         }
     }
 
-    /// Gives each per-CPU entry to the busiest counter that maps to it, considering the counters up
-    /// to `last_id`. A handover takes three rounds: one samples the owner's count, one closes the
-    /// entry, and one opens it for the successor. Does nothing if the last round is too recent.
+    /// Gives each entry of the per-CPU traffic map to the busiest service or backend that can use it,
+    /// among the counters up to `last_id`. A handover takes three calls: one samples the count of the
+    /// entry's present user, one stops its use of the entry, and one lets the new user start. Does
+    /// nothing if the last call is too recent.
     fn reassign_per_cpu_entries(
         &mut self,
         maps: &Maps,
@@ -166,7 +168,7 @@ impl TrafficSamples {
             let owner_updates = previous_samples
                 .get(&index)
                 .map(|previous| sample.saturating_sub(*previous));
-            if owner_updates.is_some_and(|owner_updates| updates / TAKEOVER_FACTOR > owner_updates)
+            if owner_updates.is_some_and(|owner_updates| updates / PER_CPU_TAKEOVER_RATE_FACTOR > owner_updates)
             {
                 let closed = maps
                     .read_traffic_owner(index)

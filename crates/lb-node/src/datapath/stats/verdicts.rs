@@ -1,4 +1,5 @@
-//! Reads the counters of verdicts and evictions.
+//! Reads the packet counters for each outcome (verdict), and the counters of flows that the full flow
+//! table has evicted.
 
 use std::collections::BTreeMap;
 

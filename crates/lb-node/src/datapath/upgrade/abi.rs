@@ -1,4 +1,5 @@
-//! The ABI versions, which name the directory of the pinned maps.
+//! Moves and removes the directories of pinned maps in upgrades and downgrades. Each directory is named
+//! after the ABI version of its maps.
 
 use std::{fs, path::Path};
 

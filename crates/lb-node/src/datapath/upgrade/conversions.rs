@@ -33,7 +33,7 @@ const SERVICE_STATS: &str = "SERVICE_STATS";
 const BACKEND_STATS: &str = "BACKEND_STATS";
 /// The pin name of an earlier release's counters of the first [`FIRST_VERDICT_COUNT`] verdicts. They
 /// are indexed by hook and then by verdict.
-const FIRST_VERDICTS: &str = "VERDICTS";
+const OLD_FIRST_VERDICTS_PIN: &str = "VERDICTS";
 /// The pin name of an earlier release's counters of the verdicts numbered from [`FIRST_VERDICT_COUNT`]
 /// on. They are indexed by verdict and then by hook.
 const LATER_VERDICTS: &str = "LATER_VERDICTS";
@@ -46,7 +46,7 @@ const CONVERSIONS: &[Conversion] = &[
         convert: convert_traffic,
     },
     Conversion {
-        old_pins: &[FIRST_VERDICTS],
+        old_pins: &[OLD_FIRST_VERDICTS_PIN],
         new_maps: &[table::VERDICTS],
         convert: convert_first_verdicts,
     },
@@ -102,7 +102,7 @@ impl Datapath {
 
     /// Sets a traffic counter to zero in an earlier release's map that has not been converted yet, so
     /// that a new service or backend inherits nothing from the previous user of its index.
-    pub(crate) fn reset_unconverted_counter(&self, id: CounterId) -> Result<()> {
+    pub(crate) fn reset_counter_of_earlier_release(&self, id: CounterId) -> Result<()> {
         let mut pending = self.pending_conversions.0.iter();
         if !pending.any(|conversion| conversion.old_pins.contains(&SERVICE_STATS)) {
             return Ok(());
@@ -130,7 +130,7 @@ fn convert_traffic(datapath: &Datapath, dir: &Path) -> Result<()> {
 }
 
 fn convert_first_verdicts(datapath: &Datapath, dir: &Path) -> Result<()> {
-    add_verdict_counts(datapath, dir, FIRST_VERDICTS, |hook, verdict| {
+    add_verdict_counts(datapath, dir, OLD_FIRST_VERDICTS_PIN, |hook, verdict| {
         (verdict < FIRST_VERDICT_COUNT).then_some(hook * FIRST_VERDICT_COUNT + verdict)
     })
 }

@@ -39,21 +39,24 @@ pub struct ReplicaExporter {
     /// The [`FlowVersion`] of each entry of the flow table at the last scan, or 0 if it is not
     /// exported. It is as long as the table can get, so that the indices of the affinities stay.
     flow_versions: Vec<u64>,
-    /// One bit for each element of `flow_versions` that is not 0.
-    exported_flows: Vec<u64>,
-    /// The session affinities at the last scan, by index minus the size of the flow table.
+    /// A bitmap of the flow table entries that are replicated to other nodes: those whose element of
+    /// `flow_versions` is not 0.
+    exported_flow_bitmap: Vec<u64>,
+    /// The session affinities that the last scan found. The index under which one is exported is its
+    /// position here plus the length of `flow_versions`.
     affinities: Vec<Option<(ServiceClient, SessionAffinityEntry)>>,
     /// The time of the last scan, in ticks of about a second.
     now: u32,
 }
 
-/// The parts of a flow entry whose change must be exported.
+/// A summary of a flow entry. When it changes, the entry is sent to the other nodes again.
 #[derive(Clone, Copy)]
 struct FlowVersion {
-    /// A hash of everything but the expiry.
+    /// A hash of the flow entry without its expiry time.
     identity: u64,
-    /// Whether a packet has arrived in a later tick than the first.
-    was_refreshed: bool,
+    /// Whether the flow's idle timeout has been restarted, which shows that the flow has lasted longer
+    /// than a tick (about a second).
+    has_restarted_timeout: bool,
     expires_at_tick: u32,
 }
 
@@ -69,7 +72,7 @@ impl FlowVersion {
         Self {
             // The top bit keeps the word from being 0.
             identity: (mixed ^ entry.0[0] << 32) & Self::IDENTITY_MASK | 1 << 63,
-            was_refreshed: false,
+            has_restarted_timeout: false,
             expires_at_tick: flow.expires_at_tick,
         }
     }
@@ -77,31 +80,31 @@ impl FlowVersion {
     const fn from_word(word: u64) -> Self {
         Self {
             identity: word & Self::IDENTITY_MASK,
-            was_refreshed: word & Self::REFRESHED != 0,
+            has_restarted_timeout: word & Self::REFRESHED != 0,
             expires_at_tick: word as u32 & TICK_MASK,
         }
     }
 
     fn to_word(self) -> u64 {
         self.identity
-            | (u64::from(self.was_refreshed) * Self::REFRESHED)
+            | (u64::from(self.has_restarted_timeout) * Self::REFRESHED)
             | u64::from(self.expires_at_tick)
     }
 
     /// Returns the version to record after a scan has found the entry as `current` at tick `now`. A new
     /// version causes an export. An entry whose expiry has merely been extended therefore gets one only
     /// once in a quarter of its timeout, and at the first extension if it may be a datagram flow.
-    fn after_scan(self, current: Self, now: u32) -> Self {
+    fn version_after_scan(self, current: Self, now: u32) -> Self {
         if current.identity != self.identity {
             return current;
         }
         let extended_by = flow::ticks_left(current.expires_at_tick, self.expires_at_tick);
         let ticks_left = flow::ticks_left(current.expires_at_tick, now);
         let may_be_datagrams = ticks_left <= FlowState::REPLIED.idle_timeout_ticks(false) + 1;
-        let is_first_refresh = may_be_datagrams && !self.was_refreshed && extended_by > 0;
+        let is_first_refresh = may_be_datagrams && !self.has_restarted_timeout && extended_by > 0;
         match is_first_refresh || extended_by > ticks_left / 4 {
             true => Self {
-                was_refreshed: true,
+                has_restarted_timeout: true,
                 ..current
             },
             false => self,
@@ -110,7 +113,8 @@ impl FlowVersion {
 }
 
 impl Datapath {
-    /// Creates an exporter for this datapath's flows and session affinities.
+    /// Creates a handle that reads this node's flow entries and session affinities, for replication to
+    /// other nodes.
     pub fn create_replica_exporter(&self) -> ReplicaExporter {
         let capacity = self.largest_flow_entry_count() as usize;
         ReplicaExporter {
@@ -121,7 +125,7 @@ impl Datapath {
             affinity_frontends_are_stale: true,
             // The pages stay unallocated until flows use them.
             flow_versions: vec![0; capacity],
-            exported_flows: vec![0; capacity.div_ceil(u64::BITS as usize)],
+            exported_flow_bitmap: vec![0; capacity.div_ceil(u64::BITS as usize)],
             affinities: Vec::new(),
             now: 0,
         }
@@ -162,9 +166,10 @@ impl ReplicaExporter {
         Ok(packets)
     }
 
-    /// Returns the indices of the entries that have appeared, changed or ended since the last scan.
-    /// Connections that have not completed their handshake count only for the VIPs for which
-    /// `includes_handshakes` holds, because a SYN flood consists of them.
+    /// Scans the maps, and returns the indices of the flow entries and session affinities that have
+    /// appeared, changed or ended since the last scan. Connections that have not completed their
+    /// handshake count only for the VIPs for which `includes_handshakes` holds, because a SYN flood
+    /// consists of them.
     ///
     /// # Errors
     ///
@@ -174,7 +179,7 @@ impl ReplicaExporter {
         self.switch_to_current_maps();
         self.now = current_tick()?;
         let mut changed = self.scan_affinities()?;
-        for (chunk, exported) in self.exported_flows.iter_mut().enumerate() {
+        for (chunk, exported) in self.exported_flow_bitmap.iter_mut().enumerate() {
             let first = chunk as u32 * u64::BITS;
             let candidates = self.maps.flow_tables.occupied_entries_from(first) | *exported;
             if candidates == 0 {
@@ -196,7 +201,7 @@ impl ReplicaExporter {
                 let stored = &mut self.flow_versions[(first + bit) as usize];
                 let version = match is_exported {
                     true => FlowVersion::from_word(*stored)
-                        .after_scan(FlowVersion::from_entry(entry), self.now)
+                        .version_after_scan(FlowVersion::from_entry(entry), self.now)
                         .to_word(),
                     false => 0,
                 };
@@ -253,15 +258,17 @@ impl ReplicaExporter {
         Ok(changed)
     }
 
-    /// Returns the indices of all entries that the last scan found.
+    /// Returns the indices of all flow entries and session affinities that the last scan found for
+    /// replication to other nodes. [`Self::read`] takes such an index.
     pub fn indices(&self) -> impl Iterator<Item = u32> {
-        let chunks = (0..).step_by(u64::BITS as usize).zip(&self.exported_flows);
+        let chunks = (0..).step_by(u64::BITS as usize).zip(&self.exported_flow_bitmap);
         let flows = chunks.flat_map(|(first, mask)| set_bits(*mask).map(move |bit| first + bit));
         let affinities = (self.flow_versions.len() as u32..).zip(&self.affinities);
         flows.chain(affinities.filter_map(|(index, affinity)| affinity.map(|_| index)))
     }
 
-    /// Returns the entry at `index`, or `None` if there is none that another node could use.
+    /// Returns the flow entry or session affinity at `index` in a form that another node can import, or
+    /// `None` if there is none that it could use.
     pub fn read(&self, index: u32) -> Option<Replica> {
         match (index as usize).checked_sub(self.flow_versions.len()) {
             None => self.read_flow(index).map(Replica::Flow),
@@ -294,7 +301,7 @@ impl ReplicaExporter {
         // Most datagram flows are one request and one reply. Without the replies in sight, only the
         // passing of time tells the others apart.
         let is_long_lived = flow.state.contains(FlowState::CONFIRMED)
-            && (stored.reply_tuple.is_some() || FlowVersion::from_word(version).was_refreshed);
+            && (stored.reply_tuple.is_some() || FlowVersion::from_word(version).has_restarted_timeout);
         (is_tcp || is_long_lived).then(|| FlowReplica {
             tuple,
             backend: (backend.addr, backend.port),
@@ -328,7 +335,8 @@ impl ReplicaExporter {
         known.or_else(|| self.maps.backends.get(id.index()).ok().filter(has_id))
     }
 
-    /// Removes the flow at `index` from the flow table if `is_obsolete` holds for its replica.
+    /// Removes the flow at `index` from the flow table if `is_obsolete` returns true for it. Returns
+    /// whether it was removed.
     pub fn remove_flow_if(&self, index: u32, is_obsolete: impl Fn(&FlowReplica) -> bool) -> bool {
         let replica = self.read_flow(index).filter(is_obsolete);
         let stored = replica.and_then(|replica| self.maps.flow_tables.get(&replica.tuple));

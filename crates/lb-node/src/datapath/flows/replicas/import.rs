@@ -1,4 +1,5 @@
-//! Writes the replicas of other nodes into this node's maps.
+//! Writes the flow entries and session affinities that other nodes have sent (replicas) into this node's
+//! maps.
 //!
 //! A flow that this node can continue by itself gets an ordinary entry. Any other flow
 //! gets an entry that forwards its packets to the node that serves it.
@@ -49,7 +50,7 @@ pub struct ReplicaImporter {
     maps: MapSet,
     /// The number of entries that the flow table can grow to.
     largest_flow_entry_count: u32,
-    stored_replica_count: Arc<AtomicUsize>,
+    replicas_to_import_on_failover: Arc<AtomicUsize>,
     slot_update_counter: Arc<AtomicU64>,
     flow_hash_seed: u64,
     services: ServiceSnapshot,
@@ -62,13 +63,14 @@ pub struct ReplicaImporter {
 }
 
 impl Datapath {
-    /// Creates an importer that writes into this datapath's maps.
+    /// Creates a handle that writes other nodes' flow entries and session affinities into this node's
+    /// maps.
     pub fn create_replica_importer(&self) -> ReplicaImporter {
         ReplicaImporter {
             current_maps: self.current_maps.clone(),
             maps: self.maps.clone(),
             largest_flow_entry_count: self.largest_flow_entry_count(),
-            stored_replica_count: Arc::clone(&self.resize.stored_replica_count),
+            replicas_to_import_on_failover: Arc::clone(&self.resize.replicas_to_import_on_failover),
             slot_update_counter: self.cached_map_state.drain_timers.slot_update_counter(),
             flow_hash_seed: self.options.flow_hash_seed,
             services: self.snapshot_services(),
@@ -104,14 +106,15 @@ impl ReplicaImporter {
         self.largest_flow_entry_count as usize + lb_common::config::MAX_AFFINITY_CLIENTS
     }
 
-    /// Records how many replicas a failover may import, so that the maps grow before it happens.
+    /// Records how many flow entries and session affinities of other nodes this node would import in a
+    /// failover, so that the maps grow before one happens.
     pub fn reserve_room_for_replicas(&self, count: usize) {
-        self.stored_replica_count.store(count, Ordering::Relaxed);
+        self.replicas_to_import_on_failover.store(count, Ordering::Relaxed);
     }
 
-    /// Writes a replica into the maps, unless this node has a better entry or has no room. `origin`
-    /// is the address to which packets for the exporting node are forwarded, if it has one. Returns
-    /// whether the maps changed.
+    /// Writes another node's flow entry or session affinity into the maps, unless this node's own entry
+    /// takes precedence or the map is full. `origin` is the address to which packets for the exporting
+    /// node are forwarded, if it has one. Returns whether the maps changed.
     ///
     /// # Errors
     ///
@@ -164,8 +167,8 @@ impl ReplicaImporter {
             .clone_from(&self.current_maps.prevent_replacement());
     }
 
-    /// Returns the entry with which this node continues the flow, or `None` if it needs none or
-    /// cannot continue.
+    /// Builds the flow entry with which this node takes over another node's flow. Returns `None` if this
+    /// node needs no entry for it, or cannot forward it.
     fn build_flow(&self, replica: &FlowReplica, origin: Option<Addr>, now: u32) -> Option<NewFlow> {
         let tuple = replica.tuple;
         let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
@@ -303,7 +306,7 @@ impl ReplicaImporter {
             let existing = [tables.get(&new.tuple), same_reply];
             let mut existing = existing.iter().flatten();
             if !existing.clone().all(|stored| {
-                names_former_address(stored) || supersedes(replica, &new.flow, stored, now)
+                names_former_address(stored) || should_replica_replace_entry(replica, &new.flow, stored, now)
             }) {
                 return false;
             }
@@ -315,7 +318,8 @@ impl ReplicaImporter {
         false
     }
 
-    /// Makes the packets of the flow's Maglev slot consult the flow table, if they might not.
+    /// Flags the Maglev slot of an imported flow so that its packets are looked up in the flow table.
+    /// Otherwise they could go by hash alone to another backend than the entry names.
     fn force_flow_lookup(&self, new: &NewFlow) {
         let table = self.services.slot_tables.get(&new.service_index);
         let Some(table) = table.filter(|table| table.is_hash_based() && !table.has_affinity())
@@ -406,7 +410,7 @@ impl ReplicaImporter {
 /// An entry that was created by a SYN beats one that was inferred from a hash. Among the former,
 /// the one with the later packet wins: the other is left over from a connection whose end its node
 /// did not see.
-fn supersedes(replica: &FlowReplica, new: &Flow, stored: &StoredFlow, now: u32) -> bool {
+fn should_replica_replace_entry(replica: &FlowReplica, new: &Flow, stored: &StoredFlow, now: u32) -> bool {
     let is_inferred = |state: FlowState| state.contains(FlowState::INFERRED);
     let names_no_node =
         stored.flow.backend == BackendId::PREVIOUS_OWNER && stored.serving_node().is_none();

@@ -46,9 +46,10 @@ pub enum FlowRoute {
     Local,
     /// The flow is forwarded by DSR to the node with this address.
     Dsr(Addr),
-    /// The backend sees the VIP and this port as the source. Any owner of the VIP can continue.
+    /// The flow is source-NATed to the VIP and this port. Any node that takes over the VIP can keep
+    /// forwarding it.
     VipSnat(Port),
-    /// The backend sees an address of the node as the source. Only that node can continue.
+    /// The flow is source-NATed to an address of the node, so only that node can keep forwarding it.
     NodeSnat,
 }
 
@@ -74,7 +75,8 @@ impl Replica {
         }
     }
 
-    /// Returns the replica as it is after `time` without a packet, or `None` if it has expired.
+    /// Returns this flow entry or session affinity with `time` added to its idle time, or `None` if it
+    /// has expired by then.
     pub fn aged(mut self, time: Duration) -> Option<Self> {
         let ticks = duration_to_ticks(time);
         match &mut self {

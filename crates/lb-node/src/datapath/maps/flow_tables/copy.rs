@@ -10,8 +10,9 @@ use lb_common::{Flow, FlowState, PackedTableEntry, Protocol, flow::ticks_left};
 
 use super::{FlowTables, NewFlow, StoredFlow, WORD0, WORD1, set_bits};
 
-/// The minimum remaining lifetime, in ticks of about a second, that a copied flow must have for a quick
-/// pass to skip the restart of its timeout. The next complete pass comes much sooner than that.
+/// The remaining lifetime, in ticks of about a second, below which a restart of a flow's timeout is
+/// copied to the new table at once. With more time left, that can wait for the next complete copy pass,
+/// which comes much sooner.
 const EXPIRY_MARGIN_TICKS: u32 = 10;
 
 /// An incremental copy of the flow tables into tables of another size. It remembers what it has copied,
@@ -19,10 +20,10 @@ const EXPIRY_MARGIN_TICKS: u32 = 10;
 pub(crate) struct FlowTableCopy {
     source: Arc<FlowTables>,
     target: Arc<FlowTables>,
-    /// One bit for each entry of the source that has a copy.
-    has_copy: Vec<u64>,
-    /// The two words of each entry of the source when it was last copied, and the copy's index.
-    /// Plain integers leave the pages unallocated until flows use them.
+    /// A bitmap of the entries of the old flow table that have been copied to the new one.
+    copied_entry_bitmap: Vec<u64>,
+    /// For each entry of the old flow table: its two 64-bit words when it was last copied, and its index
+    /// in the new table. Plain integers leave the pages unallocated until flows use them.
     records: Vec<[u64; 3]>,
 }
 
@@ -33,7 +34,7 @@ impl FlowTableCopy {
         Self {
             source,
             target,
-            has_copy: vec![0; capacity.div_ceil(u64::BITS as usize)],
+            copied_entry_bitmap: vec![0; capacity.div_ceil(u64::BITS as usize)],
             records: vec![[0; 3]; capacity],
         }
     }
@@ -44,8 +45,8 @@ impl FlowTableCopy {
         self.copy_changed_flows(now, |_, _| false)
     }
 
-    /// Like [`Self::copy_all_changes`], but skips flows whose timeout has only been restarted. Each
-    /// active flow does that once a tick.
+    /// Copies the changed flows like [`Self::copy_all_changes`], but skips those whose only change is a
+    /// restarted idle timeout. Every active flow has such a change about once a second.
     pub(crate) fn copy_changes_except_refreshes(&mut self, now: u32) -> usize {
         self.copy_changed_flows(now, |copied, current| {
             let (copied_flow, flow) = (Flow::from_entry(copied), Flow::from_entry(current));
@@ -66,13 +67,13 @@ impl FlowTableCopy {
         can_wait: impl Fn(PackedTableEntry, PackedTableEntry) -> bool,
     ) -> usize {
         let (mut missing, mut failures) = (Vec::new(), 0);
-        for chunk in 0..self.has_copy.len() {
+        for chunk in 0..self.copied_entry_bitmap.len() {
             let first = chunk as u32 * u64::BITS;
-            let has_copy = self.has_copy[chunk];
-            for bit in set_bits(self.source.occupied_entries_from(first) | has_copy) {
+            let copied_entry_bitmap = self.copied_entry_bitmap[chunk];
+            for bit in set_bits(self.source.occupied_entries_from(first) | copied_entry_bitmap) {
                 let index = first + bit;
                 let current = self.source.read_packed_entry(index);
-                if has_copy >> bit & 1 != 0 {
+                if copied_entry_bitmap >> bit & 1 != 0 {
                     let [word0, word1, _] = self.records[index as usize];
                     let copied = PackedTableEntry([word0, word1]);
                     if copied == current || can_wait(copied, current) {
@@ -82,7 +83,7 @@ impl FlowTableCopy {
                         failures += usize::from(!is_updated);
                         continue;
                     }
-                    self.has_copy[chunk] &= !(1 << bit);
+                    self.copied_entry_bitmap[chunk] &= !(1 << bit);
                 }
                 if current.is_occupied() && !Flow::from_entry(current).is_expired(now) {
                     missing.push(index);
@@ -146,9 +147,10 @@ impl FlowTableCopy {
         inserted.is_some()
     }
 
-    /// Removes the target's reply entry that blocks the copy of `stored`: one with the same reply
-    /// tuple, whose flow has lost that tuple in the source. The loss does not change that flow's entry,
-    /// so a pass does not notice it. Returns `None` if nothing was removed.
+    /// Removes a stale reverse NAT entry from the new tables, which keeps `stored` from being inserted
+    /// because it has the same reply tuple. It is stale if its flow no longer has a reply entry in the
+    /// old tables. That removal leaves the flow's own entry unchanged, so a copy pass does not notice it.
+    /// Returns `None` if nothing was removed.
     fn remove_stale_reply_entry(&self, stored: &StoredFlow) -> Option<()> {
         let holder = self.target.get_by_reply(&stored.reply_tuple?)?;
         let original = self.source.get(&holder.tuple)?;
@@ -161,7 +163,7 @@ impl FlowTableCopy {
     fn record_copy(&mut self, stored: &StoredFlow, copy_index: u32) {
         let (index, PackedTableEntry([word0, word1])) = (stored.flow_table_index, stored.raw_entry);
         self.records[index as usize] = [word0, word1, copy_index.into()];
-        self.has_copy[(index / u64::BITS) as usize] |= 1 << (index % u64::BITS);
+        self.copied_entry_bitmap[(index / u64::BITS) as usize] |= 1 << (index % u64::BITS);
     }
 }
 

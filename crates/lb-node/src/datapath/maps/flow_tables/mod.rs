@@ -34,7 +34,7 @@ const WORD1: usize = 1;
 /// A number of ticks greater than any timeout. Subtracting it from a flow's expiry makes the flow
 /// expired.
 const FORCE_EXPIRY_TICKS: u32 = 1 << 20;
-/// The number of entries from which the number of flows is estimated.
+/// The number of flow table entries that are sampled to estimate the total number of flows.
 const SAMPLED_ENTRIES: u32 = 1 << 11;
 
 /// Memory-mapped access to a datapath's connection tracking tables: `FLOWS`, `FLOW_TUPLES` and
@@ -71,7 +71,8 @@ pub struct StoredFlow {
     pub flow: Flow,
     /// Index of the flow's service.
     pub service_index: u32,
-    /// The kind of client that has opened the flow.
+    /// The kind of client that has opened the flow, such as an external client, a pod or a process of
+    /// this node.
     pub origin: FlowOrigin,
 }
 
@@ -185,8 +186,8 @@ impl FlowTables {
         removed
     }
 
-    /// Frees the entries that were already locked at the previous call and still are. A lock is
-    /// normally held only for an instant, so its holder must have been killed. Replaces
+    /// Frees the flow table entries that were already locked at the previous call and still are. A lock
+    /// is normally held only for an instant, so its holder must have been killed. Replaces
     /// `previously_locked` with the entries that are locked now.
     pub(crate) fn free_abandoned_locks(
         &self,
