@@ -124,7 +124,7 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
     }
     if role == IngressHandling::HandleOnPort {
         match action {
-            PASS => bridge::mark_as_handled(frame),
+            PASS => bridge::mark_as_handled_on_bridge_port(frame),
             TcFrame::<false>::DROP => {}
             _ => _ = bridge::naru_tc_record_sent_request(frame.context().raw.cast()),
         }
@@ -164,7 +164,8 @@ extern "C" fn naru_tc_handle_peer_probe(raw: *mut __sk_buff) -> i32 {
     probe::handle_peer_probe(frame).unwrap_or(TcFrame::<false>::PASS)
 }
 
-/// Runs the slow path of TC ingress, as [`naru_xdp_slow_path`] runs that of XDP.
+/// Runs the slow path of TC ingress from `entry`, the discriminant of a [`SlowPathEntry`]. It is a
+/// separate function so that its stack usage does not add to that of the fast path.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_tc_slow_path_ingress(raw: *mut __sk_buff, entry: u32) -> i32 {
@@ -194,7 +195,7 @@ fn naru_tc_egress_ip(ctx: TcContext) -> i32 {
         TcFrame::<true>::PASS => stage::track_host_flow(frame.context()),
         action => action,
     };
-    mark_as_tracked(frame);
+    mark_to_skip_host_tracking(frame);
     action
 }
 
@@ -236,7 +237,7 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
             action => action,
         },
     };
-    mark_as_tracked(frame);
+    mark_to_skip_host_tracking(frame);
     action
 }
 
@@ -244,7 +245,7 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
 /// lower device sees it, possibly encapsulated. Does nothing in the programs that serve the address of
 /// an API server, because the main agent's programs may run after them and must still track the packet.
 #[inline(always)]
-fn mark_as_tracked(frame: &TcFrame<true>) {
+fn mark_to_skip_host_tracking(frame: &TcFrame<true>) {
     if SERVES_API_SERVER.load() == 0 {
         frame.context().set_flag(TcIndexFlag::SkipHostTracking);
     }

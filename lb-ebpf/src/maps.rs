@@ -22,7 +22,7 @@ use lb_common::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_HALF_OPEN_LIMIT, DEFAULT_SEED,
         HOST_CACHE_LEN, MAX_ADDRESSES, MAX_ADDRESSES_WITH_RANGES, MAX_AFFINITY_CLIENTS,
         MAX_AFFINITY_LINKS, MAX_ALIASES, MAX_ATTACHED_VLANS, MAX_BACKENDS, MAX_BRIDGE_PORTS,
-        MAX_BRIDGED_FLOWS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS,
+        MAX_BRIDGED_FLOWS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED_PACKETS, MAX_FRONTENDS, MAX_HOST_FLOWS,
         MAX_LOCAL_BACKEND_ENTRIES, MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PODS,
         MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS, MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS,
         MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_UNKNOWN_SEGMENTS,
@@ -85,7 +85,8 @@ pub static NODE_VETH: Array<u64, 1, MMAPABLE> = Array::new();
 /// The pod veths that have Naru's programs, and their bridges, keyed by interface index.
 #[btf_map]
 pub static POD_VETHS: HashMap<u32, PodVeth, MAX_PODS, NO_PREALLOC> = HashMap::new();
-/// The interfaces behind which there is no pod, keyed by interface index. The value is unused.
+/// The interfaces that are known not to lead to a pod, keyed by interface index. A packet that the node
+/// forwards from any other interface may come from a pod. The value is unused.
 #[btf_map]
 pub static PODLESS_DEVICES: HashMap<u32, u8, MAX_DEVICES, NO_PREALLOC> = HashMap::new();
 /// The node's own addresses. The value is the source address to use in packets to a pod: the address
@@ -96,8 +97,9 @@ pub static NODE_ADDRESSES: HashMap<Addr, Addr, MAX_NODE_ADDRESSES, NO_PREALLOC> 
 /// frontend that neither Naru nor netfilter translates.
 #[btf_map]
 pub static UNKNOWN_SEGMENTS: LruHashMap<Tuple, [u32; 2], MAX_UNKNOWN_SEGMENTS> = LruHashMap::new();
-/// The time of the first socket call in each pod's network namespace, keyed by its cookie, in
-/// nanoseconds of `CLOCK_MONOTONIC`.
+/// The time of the first socket call in each pod's network namespace, in nanoseconds of
+/// `CLOCK_MONOTONIC`, keyed by the namespace's cookie. The socket programs infer from it whether the
+/// agent has already attached the TC programs to the pod's veth.
 #[btf_map]
 pub static POD_NETNS: LruHashMap<u64, u64, MAX_PODS> = LruHashMap::new();
 /// The location within `SLOTS` of each service's backend selection table (Maglev or round-robin).
@@ -127,8 +129,9 @@ pub static AFFINITY_TICKS: Array<u32, MAX_SERVICES> = Array::new();
 #[btf_map]
 pub static AFFINITY: LruHashMap<ServiceClient, SessionAffinityEntry, MAX_AFFINITY_CLIENTS> =
     LruHashMap::new();
-/// The frontends of the sockets that an earlier release has connected to a backend, keyed by socket
-/// cookie and backend address. The program only reads it.
+/// For each socket that an earlier release of Naru has redirected to a backend, the frontend address
+/// that the application asked for. The key is the socket's cookie and the backend's address. The
+/// program only reads it.
 #[btf_map]
 pub static SOCKETS: LruHashMap<SocketKey, SocketTranslation, MAX_SOCKETS> = LruHashMap::new();
 /// The allowed client networks of services that have source ranges. The value is unused.
@@ -160,7 +163,8 @@ pub static ADOPTIONS: Array<u64, 1, MMAPABLE> = Array::new();
 /// try, so that ports are reused as late as possible.
 #[btf_map]
 pub static PORT_CURSORS: Array<u64, MAX_BACKENDS> = Array::new();
-/// The [`lb_common::OpenFlows`] of each backend of a service with the algorithm `least-connections`.
+/// The number of open flows of each backend, as an [`lb_common::OpenFlows`]. It is counted only for
+/// services with the algorithm `least-connections`.
 #[btf_map]
 pub static OPEN_FLOWS: Array<u64, MAX_BACKENDS, MMAPABLE> = Array::new();
 /// The interfaces that the programs are attached to, keyed by interface index.
@@ -170,7 +174,8 @@ pub static DEVICES: HashMap<u32, Device, MAX_DEVICES> = HashMap::new();
 /// The value is unused.
 #[btf_map]
 pub static ATTACHED_VLANS: HashMap<u64, u32, MAX_ATTACHED_VLANS, NO_PREALLOC> = HashMap::new();
-/// The connections of the host and its pods whose packets pass TC unchanged, see [`crate::conntrack::host_cache`].
+/// A cache of the connections of the host and its pods whose packets may pass TC unchanged, without any
+/// hash map lookup. See [`crate::conntrack::host_cache`].
 #[btf_map]
 pub static HOST_CACHE: SingleValueArray<u64, HOST_CACHE_LEN> = SingleValueArray::new();
 /// The ports of the attached bridges, keyed by interface index.
@@ -217,11 +222,12 @@ pub static BYPASS_REQUESTS: RingBuf<Tuple, OFFLOAD_REQUEST_RING_BYTES> = RingBuf
 #[btf_map]
 pub static CLAIMS: HashMap<ArpNdpResponderKey, ArpNdpCounters, MAX_CLAIMS, NO_PREALLOC> =
     HashMap::new();
-/// Maps a VIP to the LAN address of the node that owned it before this one.
+/// Maps a VIP that has moved here to the LAN address of the node that announced it before. Packets of
+/// unknown connections are forwarded to that node.
 #[btf_map]
 pub static PREVIOUS_OWNERS: HashMap<Addr, Addr, MAX_PREVIOUS_OWNERS, NO_PREALLOC> = HashMap::new();
-/// Maps a VIP that may be moving between nodes to the last tick in which its unknown connections
-/// must not be reset.
+/// Maps a VIP that may be moving between nodes to a deadline, in ticks of about a second. Until then, a
+/// TCP segment to the VIP that matches no flow is dropped instead of being answered with a reset.
 #[btf_map]
 pub static RESET_HOLDS: HashMap<Addr, u32, MAX_RESET_HOLDS, NO_PREALLOC> = HashMap::new();
 /// The GUE tunnel peers. Maps another Naru node's address to the address by which that node knows
@@ -253,11 +259,12 @@ pub static HASH_SECRET: Array<u64, 1, MMAPABLE> = Array::new();
 /// The ports of fragmented packets, keyed by addresses, protocol and IP identification. Bits 0–15
 /// hold the source port, bits 16–31 the destination port, and bits 32–63 the expiry tick.
 #[btf_map]
-pub static FRAGMENTS: LruHashMap<Tuple, u64, MAX_FRAGMENTED> = LruHashMap::new();
+pub static FRAGMENTS: LruHashMap<Tuple, u64, MAX_FRAGMENTED_PACKETS> = LruHashMap::new();
 /// The per-CPU counters for each hook and verdict.
 #[btf_map]
 pub static VERDICTS: PerCpuArray<VerdictCount, { Verdict::COUNTERS }> = PerCpuArray::new();
-/// The traffic of each service and backend that is not counted in `CPU_TRAFFIC`, by [`CounterId`].
+/// The packet, byte and flow counters that all CPUs share, by [`CounterId`]. They are used for the
+/// services and backends that have no entry in the per-CPU map `CPU_TRAFFIC`.
 #[btf_map]
 pub static TRAFFIC: Array<TrafficCounters, { CounterId::SHARED_LEN }, MMAPABLE> = Array::new();
 /// Per-CPU traffic counters, which need no atomic operations. `TRAFFIC_OWNERS` assigns each entry to a
@@ -303,11 +310,12 @@ pub static FAST: Global<u8> = Global::new(0);
 /// 1 if flows of local pods may bypass the host stack.
 #[unsafe(no_mangle)]
 pub static OFFLOAD: Global<u8> = Global::new(0);
-/// 1 if the packets of pods and of the node's own processes are translated.
+/// 1 if Naru also load-balances the connections that pods and the node's own processes open to
+/// services.
 #[unsafe(no_mangle)]
 pub static INTERNAL_CLIENTS: Global<u8> = Global::new(0);
-/// 1 if the programs serve the address of a Kubernetes API server. They then run only at TC, next to
-/// the programs of the agent that serves the node's Services.
+/// 1 if this copy of the programs serves the VIP of a Kubernetes API server. Such a copy runs only at
+/// TC, next to the programs that serve the node's Services.
 #[unsafe(no_mangle)]
 pub static SERVES_API_SERVER: Global<u8> = Global::new(0);
 /// 1 if established TCP flows keep using a backend after it has been removed.

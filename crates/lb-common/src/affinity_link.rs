@@ -1,4 +1,5 @@
-//! Session affinity that spans the ports and traffic policies of a service.
+//! Session affinity that a Service's ports and traffic policies share, so that a client reaches the
+//! same server through all of them.
 //!
 //! Each port and policy is a service of its own in the maps, with its own backend for the same server.
 //! `AFFINITY_LINKS` joins these backends in a ring, and a new flow writes its client's affinity for

@@ -9,23 +9,24 @@ use crate::{BackendId, FlowState, Port, Tuple};
 /// Number of entries in the maps `ATTEMPTS` and `SAMPLE_TIMES`. Backends whose indices are equal modulo
 /// this number share a row.
 pub const ROW_COUNT: usize = 64;
-const SLOTS_PER_ROW: u32 = 32;
+const SAMPLES_PER_ROW: u32 = 32;
 /// The minimum time between two connection attempts that are sampled for one backend (one row of
 /// `ATTEMPTS`). Without it, a busy backend would fill its row at once, and then go unwatched until the
 /// samples expire.
-pub const SAMPLE_INTERVAL: u32 = SAMPLE_LIFETIME / SLOTS_PER_ROW;
+pub const SAMPLE_INTERVAL: u32 = SAMPLE_LIFETIME / SAMPLES_PER_ROW;
 /// The time, in about milliseconds, for which a sampled connection attempt cannot be replaced by
 /// another. It covers two retransmissions of a SYN.
 const SAMPLE_LIFETIME: u32 = 6000;
-/// A sample's times are in units of 2²⁰ ns, about a millisecond.
+/// The binary logarithm of the time unit of sampled connection attempts. The unit is 2²⁰ ns, about a
+/// millisecond.
 pub const TIME_UNIT_BITS: u32 = 20;
-/// The minimum time, in about milliseconds, since a sampled connection's last recorded packet for a
-/// packet to count as a retransmission. It excludes the first data, which follows the SYN after one
-/// round trip.
+/// The time, in about milliseconds, that must pass after a sampled connection's last recorded packet
+/// before the next one counts as a retransmission. The first data segment follows the SYN after one
+/// round trip, and so is not counted.
 const MIN_RETRANSMISSION_INTERVAL: u32 = 500;
 
 /// The sampled connection attempts of one backend: an entry of the `ATTEMPTS` map.
-pub type SampleRow = [AttemptSample; SLOTS_PER_ROW as usize];
+pub type SampleRow = [AttemptSample; SAMPLES_PER_ROW as usize];
 
 /// A sampled attempt of a client to open a TCP connection or UDP flow, with the counts of its
 /// retransmissions.
@@ -40,7 +41,8 @@ pub struct AttemptSample {
     pub backend: BackendId,
     /// The sequence number of the first byte of data.
     pub first_data_sequence_number: u32,
-    /// The time of the first packet, see [`TIME_UNIT_BITS`].
+    /// The time of the attempt's first packet, on the monotonic clock in units of about a millisecond
+    /// ([`TIME_UNIT_BITS`]).
     pub started_at: u32,
     /// The time of the last counted retransmission, or of the first packet if there was none.
     pub last_sent_at: u32,
@@ -50,9 +52,11 @@ pub struct AttemptSample {
     /// last recorded packet. The first time need not be a retransmission, because the client may just
     /// have waited.
     pub data_repeats: u8,
-    /// The outcome of the handshake, for connections that have no flow entry.
+    /// The outcome of the TCP handshake, as state flags. It is needed for connections that have no flow
+    /// entry to read it from.
     pub state: FlowState,
-    /// Nonzero if the client is a socket of the node that is connected straight to the backend.
+    /// Nonzero if the client is a socket on this node whose `connect()` was rewritten to the backend's
+    /// address.
     pub is_from_socket: u8,
 }
 
@@ -72,7 +76,7 @@ pub const fn sample_row_index(backend: BackendId) -> u32 {
 /// bit of the port is left out, because Linux gives `connect()` even ports.
 #[inline(always)]
 pub const fn select_slot(client_port: Port) -> usize {
-    (client_port.get() as usize >> 1) % SLOTS_PER_ROW as usize
+    (client_port.get() as usize >> 1) % SAMPLES_PER_ROW as usize
 }
 
 impl AttemptSample {

@@ -126,17 +126,18 @@ pub struct Backend {
     /// 1 while the backend appears in a service's backend lookup table, so that it receives new
     /// flows; otherwise 0.
     pub accepts_new_flows: u32,
-    /// 1 if an earlier release of Naru wrote this entry, and forwarded connections to this local
-    /// backend without creating flow entries. See [`crate::LocalBackend`].
+    /// 1 if an earlier release of Naru has forwarded connections to this local backend without creating
+    /// flow entries. Their replies still need reverse NAT after an upgrade, see
+    /// [`crate::LocalBackend`].
     pub had_stateless_flows: u32,
-    /// In `dsr` mode, the IP address of the node that hosts the backend, or of the plain server
-    /// itself. Unspecified in other modes.
+    /// In `dsr` mode, the IP address to which packets are forwarded: that of the node that hosts the
+    /// backend, or the backend's own if it is a server that runs no Naru. Unspecified in other modes.
     pub dsr_node_addr: Addr,
     /// 1 if the backend is another machine that runs no Naru and sees the client's address. In mode
     /// `dsr` it has the VIP itself, and in mode `local` this node is its gateway.
     is_plain_server: u32,
-    /// 1 while the backend is drained in a service with session affinity, so that the clients that
-    /// are bound to it still get it; otherwise 0.
+    /// 1 while the backend is drained in a service with session affinity; otherwise 0. It then gets new
+    /// flows only from the clients that already have an affinity to it.
     pub keeps_affinities: u32,
     /// The weight by which the algorithm `least-connections` divides the backend's open flows. It
     /// is 0 if no service selects the backend that way, and its flows are then not counted.
@@ -155,7 +156,7 @@ impl Backend {
     /// Established connections stay on it; traffic that can move goes to other backends.
     pub const FAILED: u32 = 2;
 
-    /// Creates a live backend that is in no slot table.
+    /// Creates a backend that is marked as alive, but does not receive new flows yet.
     pub const fn new(
         id: BackendId,
         addr: Addr,
@@ -241,7 +242,8 @@ impl Backend {
         }
     }
 
-    /// Returns whether a session affinity may send a new flow to the backend.
+    /// Returns whether a client with a session affinity to this backend may open new flows to it: the
+    /// backend accepts new flows, or is only drained.
     #[inline(always)]
     pub const fn accepts_affinity_clients(&self) -> bool {
         self.accepts_new_flows | self.keeps_affinities != 0

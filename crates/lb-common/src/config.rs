@@ -13,11 +13,11 @@ pub const FAST_PATH: &str = "FAST";
 /// Name of the `u8` global that lets flows of local pods bypass the host's network stack, see
 /// [`crate::offload`].
 pub const OFFLOAD: &str = "OFFLOAD";
-/// Name of the `u8` global that is 1 if the packets of pods and of the node's own processes are
-/// translated, see [`crate::internal`].
+/// Name of the `u8` global that is 1 if Naru also load-balances the connections that pods and the
+/// node's own processes open to services, see [`crate::internal`].
 pub const SERVES_INTERNAL_CLIENTS: &str = "INTERNAL_CLIENTS";
-/// Name of the `u8` global that is 1 if the programs serve the address of a Kubernetes API server. They
-/// then run only at TC, next to the programs of the agent that serves the node's Services.
+/// Name of the `u8` global that is 1 if this copy of the BPF programs serves the VIP of a Kubernetes
+/// API server. Such a copy runs only at TC, next to the programs that serve the node's Services.
 pub const SERVES_API_SERVER: &str = "SERVES_API_SERVER";
 /// Name of the `u8` global that is 1 if TCP flows keep being forwarded to a removed backend instead
 /// of being reset.
@@ -26,7 +26,9 @@ pub const FORWARD_TO_REMOVED_BACKENDS: &str = "LEAVE_GONE";
 pub const BUCKETS: &str = "BUCKETS";
 /// Name of the `u64` global that holds the number of slots in the `SLOTS` map.
 pub const SLOT_COUNT: &str = "SLOT_COUNT";
-/// Name of the `u32` global that holds the limit of the SYN flood defence, see [`crate::syn_flood`].
+/// Name of the `u32` global that holds the threshold of the SYN flood defence: the growth of a
+/// service's half-open connections within about a second beyond which only retransmitted SYNs are
+/// accepted.
 pub const HALF_OPEN_LIMIT: &str = "HALF_OPEN_LIMIT";
 /// Name of the `u64` global that holds the seed of the flow hash.
 pub const SEED: &str = "SEED";
@@ -59,8 +61,8 @@ pub const MAX_ADDRESSES: usize = 1 << 17;
 pub const MAX_FRONTENDS: usize = 1 << 16;
 /// Capacity of the `PORT_RANGES` map: the number of (address, protocol) pairs with port ranges.
 pub const MAX_ADDRESSES_WITH_RANGES: usize = 1 << 12;
-/// Capacity of the `AFFINITY_LINKS` map: the number of backends, summed over all ports that share a
-/// session affinity.
+/// Capacity of the `AFFINITY_LINKS` map. It has one entry for each backend of each service port that
+/// shares its session affinity with other ports.
 pub const MAX_AFFINITY_LINKS: usize = 1 << 14;
 /// Maximum number of services.
 pub const MAX_SERVICES: usize = 1 << 16;
@@ -105,7 +107,7 @@ pub const DEFAULT_BUCKETS: usize = flow_table::flow_bucket_count(DEFAULT_MAX_FLO
 /// the `FLOW_TUPLES` map.
 pub const DEFAULT_FLOW_ENTRIES: usize = DEFAULT_BUCKETS * flow_table::WAYS as usize;
 /// Maximum number of fragmented packets whose ports are remembered for their later fragments.
-pub const MAX_FRAGMENTED: usize = 1 << 14;
+pub const MAX_FRAGMENTED_PACKETS: usize = 1 << 14;
 /// Maximum number of `loadBalancerSourceRanges` prefixes across all services: the capacity of the
 /// `SOURCE_RANGES` map.
 pub const MAX_SOURCE_RANGES: usize = 1 << 16;
@@ -117,8 +119,8 @@ pub const OFFLOAD_REQUEST_RING_BYTES: usize = 1 << 16;
 /// Capacity of the `SOCKET_FRONTENDS` map, which holds the frontends that are translated at the
 /// socket level: all external frontends plus the cluster IPs.
 pub const MAX_SOCKET_FRONTENDS: usize = 1 << 17;
-/// Capacity of the `SOCKETS` map, which holds the frontends of the sockets that an earlier release of
-/// Naru connected to a backend.
+/// Capacity of the `SOCKETS` map. For each socket that an earlier release of Naru has redirected to a
+/// backend, it holds the frontend address that the application asked for.
 pub const MAX_SOCKETS: usize = 1 << 16;
 /// Capacity of the LRU map `BRIDGE_SHORTCUTS`, which holds the flows that are redirected straight from
 /// one bridge port to another. It can be small, because the client's next packet restores an evicted
@@ -133,11 +135,11 @@ pub const MAX_UNKNOWN_SEGMENTS: usize = 1 << 10;
 pub const MAX_ALIASES: usize = 1 << 14;
 /// Capacity of the `POD_VETHS` and `POD_NETNS` maps, which have an entry for each pod of the node.
 pub const MAX_PODS: usize = 1 << 12;
-/// Capacity of the `PREVIOUS_OWNERS` map, which holds the previous owner node of each VIP that has
-/// moved to this node.
+/// Capacity of the `PREVIOUS_OWNERS` map. For each VIP that has moved to this node, it holds the
+/// address of the node that announced the VIP before.
 pub const MAX_PREVIOUS_OWNERS: usize = MAX_ADDRESSES;
-/// Capacity of the `RESET_HOLDS` map, which holds the VIPs whose unknown connections must not be reset
-/// because the VIP may be moving between nodes.
+/// Capacity of the `RESET_HOLDS` map, which holds the VIPs that may be moving between nodes. A TCP
+/// segment to such a VIP that matches no flow is dropped instead of being answered with a reset.
 pub const MAX_RESET_HOLDS: usize = MAX_ADDRESSES;
 /// Capacity of the `PEERS` map, which holds the addresses of other nodes that may send GUE packets.
 pub const MAX_PEERS: usize = 1 << 14;

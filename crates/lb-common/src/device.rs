@@ -60,8 +60,9 @@ impl CachedDevice {
         }
     }
 
-    /// Returns whether this entry describes interface `ifindex` with native XDP and the MAC address
-    /// `mac`. If so, the fast path may rewrite a frame to `mac` in place.
+    /// Returns whether this cache entry is for interface `ifindex`, and that interface runs native XDP
+    /// and has the MAC address `mac`. If so, the fast path may rewrite a frame that is addressed to
+    /// `mac` in place.
     #[inline(always)]
     pub const fn is_native_xdp_with_mac(self, ifindex: u32, mac: u64) -> bool {
         self.0 == mac | Self::NATIVE_XDP | (ifindex as u64 >> 8) << 49
@@ -119,8 +120,8 @@ pub const fn packed_dsr_source_mac(mac: u64) -> u64 {
     mac & !MARKER_MASK | pack_mac([DSR_MARKER[0], DSR_MARKER[1], DSR_MARKER[2], 0, 0, 0])
 }
 
-/// Mask of the first three bytes of a MAC address packed into a `u64`. In a source MAC, these bytes
-/// show that another Naru node has forwarded the frame.
+/// Mask of the first three bytes of a MAC address packed into a `u64`. A Naru node that forwards a
+/// frame to another node writes a fixed prefix into these bytes of the source MAC.
 const MARKER_MASK: u64 = 0xff_ffff;
 
 /// The source address and port range that SNAT uses for flows that leave through an interface.

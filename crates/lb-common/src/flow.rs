@@ -62,9 +62,10 @@ pub const fn ticks_left(expires: u32, now: u32) -> u32 {
 pub const MAX_TIMEOUT_TICKS: u32 = (1 << MAX_TIMEOUT_BITS) - 1;
 /// Number of bits in `MAX_TIMEOUT_TICKS`, the upper bound of all flow timeouts.
 pub const MAX_TIMEOUT_BITS: u32 = 17;
-/// Number of low bits of a tick that a flow entry stores.
+/// Number of low bits of its expiry time (in ticks of about a second) that a flow entry stores.
 const STORED_TICK_BITS: u32 = 24;
-/// Mask of the low 24 bits of a tick, which are the bits that a flow entry stores.
+/// Mask of the low 24 bits of a time in ticks (about a second each). A flow entry stores only these
+/// bits of its expiry time.
 pub const TICK_MASK: u32 = u32::MAX >> (32 - STORED_TICK_BITS);
 
 /// Idle timeout in ticks of an established TCP connection. No other timeout is nearly as long.
@@ -81,8 +82,8 @@ pub const TCP_ACTIVE_TICKS: u32 = 300;
 /// at which replies restart the timeout, see [`next_timeout_refresh_tick`].
 pub const DATAGRAM_ACTIVE_TICKS: u32 = 20;
 
-/// Returns 1 if a flow in `state` with `ticks_left` until its expiry is established and active, so
-/// that it must not be evicted, and 0 otherwise. `ticks_left` is 0 for an expired flow.
+/// Returns 1 if a flow is established and has had a packet recently, so that it must not be evicted,
+/// and 0 otherwise. `ticks_left` is the time until the flow expires, or 0 if it has expired.
 ///
 /// The remaining lifetime stands in for the protocol, which a flow entry does not store. The code
 /// has no branch, because the verifier would follow it for each entry of a bucket. The BPF program
@@ -108,8 +109,9 @@ pub(crate) const HALF_CLOSED_TIMEOUT: u32 = 3_600;
 /// by then.
 const EVICTION_IDLE_TICKS: u64 = 2;
 
-/// Returns how many ticks of its [`FlowState::idle_timeout_ticks`] an unassured flow has left after
-/// being idle for [`EVICTION_IDLE_TICKS`]. A flow with that many or fewer left may be evicted.
+/// Returns the remaining lifetime, in ticks of about a second, at or below which a flow that is not
+/// assured counts as idle and may be evicted. It is the flow's [`FlowState::idle_timeout_ticks`] minus
+/// [`EVICTION_IDLE_TICKS`].
 ///
 /// A flow is assured, as in `nf_conntrack`, once it is both [`FlowState::REPLIED`] and
 /// [`FlowState::CONFIRMED`]. `tcp` and `replied` are 0 or 1, so that the computation needs no
@@ -119,9 +121,9 @@ pub const fn eviction_threshold_ticks_left(tcp: u64, replied: u64) -> u64 {
     30 - EVICTION_IDLE_TICKS + 30 * tcp + 90 * replied * (1 - tcp)
 }
 
-/// Returns the time until which a flow's further replies need not restart its idle timeout, after a
-/// reply at time `now` has restarted it and moved the flow to `state`. Times are in ticks of about
-/// a second (low 24 bits).
+/// Returns the tick until which a flow's replies may skip restarting its idle timeout. Call it when a
+/// reply at tick `now` has restarted the timeout and moved the flow to `state`. Ticks last about a
+/// second, and only their low 24 bits are used.
 ///
 /// Skipping the restart saves an access to the flow entry. Replies for which
 /// [`tcp_flag::changes_tcp_state`] holds never skip it. For TCP, the client's ACKs restart the
@@ -154,9 +156,10 @@ pub const fn can_skip_timeout_refresh(until: u32, now: u32) -> bool {
 /// flow's idle timeout.
 const MAX_SKIP_REFRESH_TICKS: u32 = 64;
 
-/// A special key in the `RESET_HOLDS` map. Until its entry expires, TCP segments from backends that
-/// match no flow are dropped, because the flow's entry may still be on its way from another node. This
-/// applies to servers in mode `dnat` and to replies to a floating address.
+/// A special key in the `RESET_HOLDS` map, whose other keys are VIPs. Until its entry expires, a
+/// backend's TCP segment that matches no flow is dropped, because another node may still be replicating
+/// the flow's entry to this one. This applies to servers in mode `dnat`, and to replies to a floating
+/// address.
 pub const EARLY_REPLY_HOLD_KEY: Addr = Addr::from_words([0; 4]);
 
 /// The connection tracking state of a flow, as a set of flags. The flags determine the flow's
@@ -259,8 +262,9 @@ impl FlowState {
         self.0 & (Self::CLIENT_RST.0 | Self::BACKEND_RST.0) != 0
     }
 
-    /// Returns whether the flow was established until an RST. Naru tracks no sequence numbers, so it
-    /// cannot tell whether the receiver has accepted that RST.
+    /// Returns whether the flow was established when an RST was seen, so that the connection may in
+    /// fact continue. Naru tracks no sequence numbers, so it cannot tell whether the receiver has
+    /// accepted that RST.
     #[inline(always)]
     pub const fn may_outlive_reset(self) -> bool {
         self.is_reset()

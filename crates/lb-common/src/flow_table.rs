@@ -54,7 +54,8 @@ pub struct ReverseNatData {
 }
 
 impl ReverseNatData {
-    /// Value of [`Self::flow_index_and_fingerprint`] while the reply entry is being freed.
+    /// The sentinel that replaces the reference to the flow ([`Self::flow_index_and_fingerprint`])
+    /// while a reverse NAT entry is being freed, so that lookups ignore the entry.
     pub const RELEASED: u64 = u64::MAX;
 
     /// Returns the [`Self::flow_index_and_fingerprint`] value for the flow at `index` in `FLOWS`,

@@ -5,7 +5,8 @@
 //! egress records the token and redirects the packet to the ingress of the same interface, and TC
 //! ingress records and drops it. The programs of another agent do not know the token, and pass it.
 
-/// The IP protocol of a probe. RFC 3692 reserves it for experiments.
+/// The IP protocol number of the packets with which the agent checks that its TC programs run. RFC 3692
+/// reserves it for experiments.
 pub const IP_PROTOCOL: u8 = 253;
 
 /// The random value that identifies a probe. It is the probe's payload and its key in the `HOOK_PROBES`

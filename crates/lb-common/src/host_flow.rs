@@ -94,7 +94,8 @@ impl NodePortState {
     pub const NONE: Self = Self(0);
     /// Naru serves the node port.
     pub const SERVED: Self = Self(1);
-    /// Naru keeps forwarding the node port's existing flows and leaves new ones to kube-proxy.
+    /// The node port is being handed over to kube-proxy: Naru keeps forwarding its existing flows, and
+    /// leaves new ones to kube-proxy.
     pub const DRAINING: Self = Self(2);
 }
 

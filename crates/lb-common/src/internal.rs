@@ -7,15 +7,17 @@
 
 use crate::{Addr, Family, bits::BitField, hash};
 
-/// The place at which the first packet of a flow entered the kernel program.
+/// The kind of client that has opened a flow: another machine, a pod, or a process of the node. It
+/// follows from the interface on which the flow's first packet arrived.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlowOrigin {
-    /// An interface that leads to other machines.
+    /// The client is another machine, whose packets arrive on an interface that leads to the network.
     External = 0,
-    /// The veth of a pod.
+    /// The client is a pod on this node, whose packets arrive on its veth.
     Pod = 1,
-    /// The node veth: the veth pair through which the packets of the node's own processes are diverted.
+    /// The client is one of the node's own processes, whose packets are diverted through a veth pair
+    /// that the agent creates (the node veth).
     Node = 2,
 }
 
@@ -33,7 +35,8 @@ impl FlowOrigin {
         }
     }
 
-    /// Stores the origin in the top bits of a service index, as the flow tables hold it.
+    /// Returns the service index with this origin (external, pod or node) in its top two bits. The flow
+    /// tables store both in that one field.
     #[inline(always)]
     pub const fn tag_service_index(self, service: u32) -> u32 {
         Self::ORIGIN.with_value(service as u64, self as u64) as u32
@@ -156,20 +159,21 @@ pub struct PodCoverage(pub u64);
 impl PodCoverage {
     /// The value which says that no pod is known to have the TC programs on its veth.
     pub const NONE: Self = Self(0);
-    const ATTACHES_AT_ONCE: u64 = 1;
-    /// The age of the value after which new pods are no longer assumed to get the TC programs, because
-    /// the agent may have stopped. The agent renews the value every second.
+    const COVERS_NEW_PODS: u64 = 1;
+    /// The time for which new pods are assumed to get the TC programs after the agent has last written
+    /// a `PodCoverage`. The agent writes one every second, so an older one means that it may have
+    /// stopped.
     const MAX_AGE_NS: u64 = 2_000_000_000;
 
     /// Creates the value which says that every pod that existed at `monotonic_ns` has the TC programs
-    /// on its veth. With `attaches_at_once`, newer pods are assumed to have them too, because the agent
-    /// attaches them at once.
+    /// on its veth. `attaches_at_once` says that the agent attaches the programs as soon as a pod
+    /// appears, so that newer pods are assumed to have them too.
     pub const fn new(monotonic_ns: u64, attaches_at_once: bool) -> Self {
-        Self(monotonic_ns & !Self::ATTACHES_AT_ONCE | attaches_at_once as u64)
+        Self(monotonic_ns & !Self::COVERS_NEW_PODS | attaches_at_once as u64)
     }
 
-    /// Returns a copy in which only the pods that existed at its timestamp count as having the TC
-    /// programs, and newer pods do not.
+    /// Returns a copy that no longer assumes that new pods get the TC programs on their veth. Only the
+    /// pods that existed at the value's timestamp then count as having them.
     #[must_use]
     pub const fn without_new_pods(self) -> Self {
         Self::new(self.0, false)
@@ -180,7 +184,7 @@ impl PodCoverage {
     #[inline(always)]
     pub const fn pod_has_tc_programs(self, first_seen_ns: u64, now_ns: u64) -> bool {
         first_seen_ns < self.0
-            || self.0 & Self::ATTACHES_AT_ONCE != 0 && now_ns < self.0 + Self::MAX_AGE_NS
+            || self.0 & Self::COVERS_NEW_PODS != 0 && now_ns < self.0 + Self::MAX_AGE_NS
     }
 }
 

@@ -78,7 +78,8 @@ pub use verdict::{Hook, Verdict};
 /// A new number discards all maps, and with them all connections. To change the layout of a map, give
 /// its pin a new version instead.
 pub const ABI_VERSION: u32 = 11;
-/// The older ABI version, which has the same map layout as [`ABI_VERSION`] but requires every map
-/// except the flow tables to have its maximum capacity. Once the maps have grown that far, they are
-/// pinned under this number, so that releases that know only this version can take them over.
+/// The older version number of the pinned maps. It has the same map layouts as [`ABI_VERSION`], but
+/// releases that use it expect every map except the flow tables to have its maximum capacity. Once the
+/// maps have grown that far, they are pinned under this number, so that a downgrade to such a release
+/// can reuse them.
 pub const FULL_CAPACITY_ABI_VERSION: u32 = 10;

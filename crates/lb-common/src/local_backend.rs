@@ -12,14 +12,15 @@ use crate::{Addr, Backend, BackendId, Port};
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LocalBackend {
-    /// The address of the frontend whose connections an earlier release forwarded to this backend
-    /// without flow entries. Unspecified if there is none.
+    /// The VIP to restore as the source of this backend's replies, for connections that an earlier
+    /// release of Naru forwarded without flow entries. Unspecified if there are no such connections.
     pub inherited_addr: Addr,
-    /// The port of the frontend whose connections an earlier release forwarded without flow entries.
+    /// The frontend port to restore as the source of this backend's replies, for connections that an
+    /// earlier release of Naru forwarded without flow entries.
     pub inherited_port: Port,
-    /// 1 once the agent has found that an earlier release really forwarded the stored frontend's
-    /// connections without flow entries.
-    is_confirmed: u16,
+    /// 1 once the agent has verified that `inherited_addr` and `inherited_port` are needed: an earlier
+    /// release of Naru did forward connections to this backend without flow entries.
+    is_inherited_frontend_used: u16,
     /// The backend's id.
     pub backend: BackendId,
     /// Unused. Earlier releases store a service index here.
@@ -27,16 +28,17 @@ pub struct LocalBackend {
 }
 
 impl LocalBackend {
-    /// Returns the value that replaces this one in the map, for the backend `id`. The frontend that an
-    /// earlier release stored is kept only if that release used it for connections without flow
-    /// entries. `live` is the entry in `BACKENDS` that this value refers to, which records that use.
+    /// Returns the new `LOCAL_BACKENDS` value for the backend `id`. It keeps the frontend address and
+    /// port that an earlier release of Naru stored in this value only if that release forwarded
+    /// connections without flow entries, whose replies need them for reverse NAT. `live` is this
+    /// value's backend in `BACKENDS`, which records whether it did.
     #[must_use]
     pub fn with_backend_keeping_used_frontend(self, id: BackendId, live: Option<&Backend>) -> Self {
         let was_used =
-            self.is_confirmed != 0 || live.is_some_and(|live| live.had_stateless_flows != 0);
+            self.is_inherited_frontend_used != 0 || live.is_some_and(|live| live.had_stateless_flows != 0);
         let kept = match was_used {
             true => Self {
-                is_confirmed: 1,
+                is_inherited_frontend_used: 1,
                 ..self
             },
             false => Self::default(),
@@ -47,7 +49,8 @@ impl LocalBackend {
         }
     }
 
-    /// Returns whether an earlier release may have left connections without a flow entry.
+    /// Returns whether the value holds a frontend address from an earlier release of Naru. That release
+    /// may then have forwarded connections to the backend without creating flow entries.
     #[inline(always)]
     pub const fn has_inherited_frontend(&self) -> bool {
         !self.inherited_addr.is_unspecified()

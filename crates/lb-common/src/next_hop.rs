@@ -57,12 +57,12 @@ impl CachedNextHop {
         };
         let word0 = Self::INGRESS.with_value(next_hop.mac, ingress as u64);
         let word1 = Self::MTU.with_value(next_hop.egress as u64, mtu);
-        let check = Self::compute_check(word0, generation);
+        let check = Self::compute_checksum(word0, generation);
         Some(Self([word0, Self::CHECK.with_value(word1, check)]))
     }
 
     #[inline(always)]
-    const fn compute_check(word0: u64, generation: u32) -> u64 {
+    const fn compute_checksum(word0: u64, generation: u32) -> u64 {
         // Without the multiplication, a MAC address and a generation that both differ in their low
         // bits could cancel out.
         word0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32 ^ generation as u64
@@ -73,7 +73,7 @@ impl CachedNextHop {
     #[inline(always)]
     pub const fn get_if_valid(self, generation: u32, ingress: u32, len: u32) -> Option<NextHop> {
         let [word0, word1] = self.0;
-        let is_current = Self::CHECK.get(word1) == Self::compute_check(word0, generation);
+        let is_current = Self::CHECK.get(word1) == Self::compute_checksum(word0, generation);
         let fits = len as u64 <= Self::MTU.get(word1);
         if is_current && fits && Self::INGRESS.get(word0) as u32 == ingress && ingress != 0 {
             Some(NextHop {

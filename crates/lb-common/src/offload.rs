@@ -30,7 +30,8 @@ pub struct EgressPath {
     pub len: u32,
 }
 
-/// The actions to take after observing a packet that the host's stack has sent.
+/// The result of learning a flow's egress path from a packet that the host's stack has sent: the cache
+/// entry to store, and whether to ask the agent to let the flow bypass the stack.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StackBypassUpdate {
     /// The new value of the flow's cached egress path entry, or `None` if the stored entry stays
@@ -53,7 +54,7 @@ impl StackBypassEntry {
     const PACKET_LEN: BitField = Self::MAC.next_field(16);
     // Fields of word 1.
     const PACKET_COUNT: BitField = Self::MAC.next_field(15);
-    const APPROVED: BitField = Self::PACKET_COUNT.next_field(1);
+    const BYPASS_ALLOWED: BitField = Self::PACKET_COUNT.next_field(1);
     // Fields of word 2.
     const IFINDEX: BitField = BitField::from_low_bits(32);
     const GENERATION: BitField = Self::IFINDEX.next_field(32);
@@ -71,7 +72,7 @@ impl StackBypassEntry {
     /// Creates an entry that allows the flow with this `key` to bypass the host's network stack.
     /// The egress path is learned from the flow's next packet.
     pub const fn new_with_bypass_allowed(key: u64) -> Self {
-        Self::new(key, [0, Self::APPROVED.with_value(0, 1), 0])
+        Self::new(key, [0, Self::BYPASS_ALLOWED.with_value(0, 1), 0])
     }
 
     /// Returns the entry's four words in the order in which the map stores them.
@@ -86,9 +87,10 @@ impl StackBypassEntry {
         Self::new(key, self.words).torn_write_checksum == self.torn_write_checksum
     }
 
-    /// Returns the egress path for a packet of `len` bytes in the flow `key`. Returns `None` unless
-    /// the flow is approved and the stack has sent a packet at least as long in this `generation`
-    /// (see [`crate::next_hop::next_hop_cache_generation`]).
+    /// Returns the cached egress interface and MAC addresses for a packet of `len` bytes in the flow
+    /// `key`. Returns `None` unless the flow is allowed to bypass the host's stack, and the stack has
+    /// sent a packet at least as long in this cache `generation` (see
+    /// [`crate::next_hop::next_hop_cache_generation`]).
     #[inline(always)]
     pub const fn egress_path_if_valid(
         self,
@@ -99,7 +101,7 @@ impl StackBypassEntry {
         let [a, b, c] = self.words;
         let fits = len as u64 <= Self::PACKET_LEN.get(a);
         let is_current = Self::GENERATION.get(c) as u32 == generation && Self::IFINDEX.get(c) != 0;
-        if !(is_current && fits && Self::APPROVED.is_nonzero(b) && self.belongs_to_flow(key)) {
+        if !(is_current && fits && Self::BYPASS_ALLOWED.is_nonzero(b) && self.belongs_to_flow(key)) {
             return None;
         }
         Some(EgressPath {
@@ -124,7 +126,7 @@ impl StackBypassEntry {
         let [a, b, c] = self.words;
         let is_same_flow = self.belongs_to_flow(key);
         let is_current = is_same_flow && Self::GENERATION.get(c) as u32 == generation;
-        let approved = preapproved || is_same_flow && Self::APPROVED.is_nonzero(b);
+        let approved = preapproved || is_same_flow && Self::BYPASS_ALLOWED.is_nonzero(b);
         let (count, longest) = match is_current {
             true => (Self::PACKET_COUNT.get(b), Self::PACKET_LEN.get(a)),
             false => (0, 0),
@@ -148,7 +150,7 @@ impl StackBypassEntry {
         let word1 = Self::PACKET_COUNT.with_value(observed.src_mac, count);
         let words = [
             Self::PACKET_LEN.with_value(observed.dst_mac, longest),
-            Self::APPROVED.with_value(word1, approved as u64),
+            Self::BYPASS_ALLOWED.with_value(word1, approved as u64),
             Self::GENERATION.with_value(observed.ifindex as u64, generation as u64),
         ];
         StackBypassUpdate {

@@ -10,9 +10,11 @@
 pub struct OpenFlows(pub u64);
 
 impl OpenFlows {
-    /// The amount to add to an entry when a flow opens.
+    /// The amount to add to a backend's entry in `OPEN_FLOWS` when a flow opens. It increments the low
+    /// half.
     pub const ONE_OPENED: u64 = 1;
-    /// The amount to add to an entry when a flow closes.
+    /// The amount to add to a backend's entry in `OPEN_FLOWS` when a flow closes. It increments the
+    /// high half.
     pub const ONE_CLOSED: u64 = 1 << 32;
 
     #[inline(always)]

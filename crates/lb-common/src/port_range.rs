@@ -25,8 +25,8 @@ impl PortRanges {
     /// Maximum number of ranges of one address and protocol.
     pub const CAPACITY: usize = 64;
 
-    /// Creates the value from ranges that are sorted and do not overlap. Returns `None` if there are
-    /// none, or too many.
+    /// Creates a `PORT_RANGES` value from port ranges that are sorted and do not overlap. Returns
+    /// `None` if there are none, or more than [`Self::CAPACITY`].
     pub fn new(sorted: &[PortRange]) -> Option<Self> {
         let mut ranges = [*sorted.last()?; Self::CAPACITY];
         ranges.get_mut(..sorted.len())?.copy_from_slice(sorted);

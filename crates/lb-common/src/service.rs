@@ -63,8 +63,9 @@ impl FrontendMapValue {
     /// frontend.
     const HAS_SOURCE_RANGES: BitField = Self::RESERVED.next_field(1);
 
-    /// Placeholder for flows that go to a backend's own IP address instead of a frontend. They
-    /// always have flow entries and are not counted for any service.
+    /// The value that stands for "no frontend", for connections that a client opens directly to a
+    /// backend's own IP address. Such flows always have flow entries, and are not counted for any
+    /// service.
     pub const NONE: Self = Self(Self::SERVICE.max_value() as u32);
 
     /// Creates the value for a frontend of the service with index `service`.
@@ -84,8 +85,8 @@ impl FrontendMapValue {
         Self::SERVICE.get(self.0 as u64) as u32
     }
 
-    /// Returns a copy with the flag set or cleared that says packets to this frontend may be
-    /// replies, either to a SNAT flow or to one of the host's own connections.
+    /// Returns a copy in which one flag is set to `receives_replies`. The flag says that a packet to
+    /// this frontend may be a reply, either to a SNAT flow or to one of the host's own connections.
     #[inline(always)]
     #[must_use]
     pub const fn with_receives_snat_or_host_replies(self, receives_replies: bool) -> Self {
@@ -196,7 +197,8 @@ impl AddressRoles {
     /// A VIP that is the source address of its own new `nat` flows, so that their replies follow
     /// the VIP to another node.
     pub const VIP_SNAT: Self = Self(1 << 6);
-    /// A VIP to which replies of `nat` flows may return, because it has or had [`Self::VIP_SNAT`].
+    /// A VIP that is, or recently was, the SNAT address of `nat` flows ([`Self::VIP_SNAT`]). A packet
+    /// to it may therefore be a backend's reply.
     pub const VIP_SNAT_REPLIES: Self = Self(1 << 7);
     /// A VIP that a Service lists only as an external IP, and not as a load balancer address. It may
     /// belong to a pod or another machine, so Naru intercepts only the ports of services on it.
@@ -406,7 +408,8 @@ impl SlotTable {
         Self::HASH_BASED.is_nonzero(self.0)
     }
 
-    /// Returns whether the algorithm is [`Algorithm::LeastConnections`].
+    /// Returns whether the service picks the backend with the fewest open flows
+    /// ([`Algorithm::LeastConnections`]).
     #[inline(always)]
     pub const fn selects_by_open_flows(self) -> bool {
         Self::ALGORITHM.get(self.0) == Algorithm::LeastConnections as u64 >> 1

@@ -11,8 +11,9 @@ pub enum Setting {
     /// Nonzero if a routing rule matches a frontend address as the source, so that replies must be
     /// routed again after reverse NAT.
     PolicyRouting,
-    /// Nonzero if frames forwarded to a VIP's previous owner must have the interface's real source MAC
-    /// address instead of Naru's marker address, because the switch drops all others.
+    /// Nonzero if the switch drops frames with an unknown source MAC address. Frames forwarded to the
+    /// node that announced a VIP before then get the interface's real address, instead of one with
+    /// Naru's marker prefix.
     OwnSourceMac,
     /// The largest TCP MSS that fits the GUE tunnel, for IPv4 and IPv6 packed into one word. Zero
     /// disables MSS clamping.
@@ -20,7 +21,8 @@ pub enum Setting {
     /// Nonzero while the agent switches the programs to flow tables of another size. No flow entry may
     /// be created then, because the programs that use the next tables would not find it.
     InsertsPaused,
-    /// The pods that have the TC programs, as a [`crate::internal::PodCoverage`].
+    /// Tells which pods have Naru's TC programs on their veth, so that the socket programs serve only
+    /// the others. The word is a [`crate::internal::PodCoverage`].
     PodCoverage,
 }
 

@@ -26,15 +26,15 @@ impl Slot {
     const SPARE: BitField = Self::CURRENT.next_field(1);
     /// Flag: the draining period after the slot's last backend change has ended, but flow table
     /// entries that point to its earlier backends may remain.
-    const STALE_ENTRIES: BitField = Self::SPARE.next_field(1);
+    const HAS_OLD_BACKEND_FLOWS: BitField = Self::SPARE.next_field(1);
     /// The backend of flows that started before this slot was reassigned. `BackendId::NONE` means
     /// that the service used a different lookup table then.
-    const PREVIOUS: BitField = Self::STALE_ENTRIES.next_field(30);
+    const PREVIOUS: BitField = Self::HAS_OLD_BACKEND_FLOWS.next_field(30);
     /// Flag: a VIP of the service has moved here from another node, so flows without an entry may
     /// have started on that node.
-    const TAKEN_OVER: BitField = Self::PREVIOUS.next_field(1);
+    const VIP_TAKEN_OVER: BitField = Self::PREVIOUS.next_field(1);
     /// Flag: every flow of this slot gets a flow entry.
-    const ALWAYS_TRACKED: BitField = Self::TAKEN_OVER.next_field(1);
+    const ALWAYS_TRACKED: BitField = Self::VIP_TAKEN_OVER.next_field(1);
 
     /// Creates a slot whose flows all go to `backend` and need no flow entries.
     #[inline(always)]
@@ -50,7 +50,8 @@ impl Slot {
         Self(Self::PREVIOUS.with_value(word, previous.0 as u64))
     }
 
-    /// Returns a copy with the flag set or cleared that gives every flow of the slot a flow entry.
+    /// Returns a copy in which one flag is set to `always_tracked`. With that flag, every flow that
+    /// hashes to the slot gets an entry in the flow table.
     #[inline(always)]
     #[must_use]
     pub const fn with_conntrack_for_all_flows(self, always_tracked: bool) -> Self {
@@ -62,20 +63,21 @@ impl Slot {
         Self(Self::ALWAYS_TRACKED.with_value(slot.0, always_tracked as u64))
     }
 
-    /// Returns a copy flagged as possibly having flow entries that point to earlier backends. An
-    /// always-tracked slot needs no such flag and is returned unchanged.
+    /// Returns a copy with the flag which says that flow table entries may still point to backends that
+    /// the slot had earlier. A slot whose flows all get entries needs no such flag, and is returned
+    /// unchanged.
     #[inline(always)]
     #[must_use]
     pub const fn with_old_backend_flows(self) -> Self {
-        if self.has_always_track_flag() {
+        if self.has_track_all_flows_flag() {
             self
         } else {
-            Self(Self::STALE_ENTRIES.with_value(self.0, 1))
+            Self(Self::HAS_OLD_BACKEND_FLOWS.with_value(self.0, 1))
         }
     }
 
     #[inline(always)]
-    const fn has_always_track_flag(self) -> bool {
+    const fn has_track_all_flows_flag(self) -> bool {
         Self::ALWAYS_TRACKED.is_nonzero(self.0)
     }
 
@@ -96,7 +98,7 @@ impl Slot {
     #[inline(always)]
     pub const fn is_stateless(self) -> bool {
         // The halves are equal only if both backends match and no flag is set. `SPARE` is never
-        // set, and `STALE_ENTRIES` excludes `ALWAYS_TRACKED`.
+        // set, and `HAS_OLD_BACKEND_FLOWS` excludes `ALWAYS_TRACKED`.
         self.0 as u32 == (self.0 >> 32) as u32
     }
 
@@ -104,14 +106,14 @@ impl Slot {
     /// or because the slot is still draining after a change.
     #[inline(always)]
     pub const fn creates_flow_entries(self) -> bool {
-        self.has_always_track_flag() || self.is_draining_after_change()
+        self.has_track_all_flows_flag() || self.is_draining_after_change()
     }
 
     /// Returns whether every flow of this slot has a flow entry, so that a connection without one
     /// cannot have started on this node.
     #[inline(always)]
     pub const fn tracks_all_flows(self) -> bool {
-        self.has_always_track_flag() || self.current_backend().is_none()
+        self.has_track_all_flows_flag() || self.current_backend().is_none()
     }
 
     /// Returns whether the slot is in its drain window: the period after its backend changed or its
@@ -122,31 +124,32 @@ impl Slot {
             || self.may_have_flows_on_previous_vip_owner()
     }
 
-    /// Returns whether flows without an entry may have started on the VIP's previous owner. Their
-    /// packets are forwarded to that node first. If it does not know them either, they started on
-    /// this node.
+    /// Returns whether a flow without a flow entry may have started on the node that announced the VIP
+    /// before this one. Its packets are forwarded to that node first. If that node does not know the
+    /// flow either, it started on this node.
     #[inline(always)]
     pub const fn may_have_flows_on_previous_vip_owner(self) -> bool {
-        Self::TAKEN_OVER.is_nonzero(self.0)
+        Self::VIP_TAKEN_OVER.is_nonzero(self.0)
     }
 
     /// Returns a copy with the flag which says that a VIP of the service has just moved here from
     /// another node, where existing flows may have started.
     #[must_use]
     pub const fn with_vip_takeover_flag(self) -> Self {
-        Self(Self::TAKEN_OVER.with_value(self.0, 1))
+        Self(Self::VIP_TAKEN_OVER.with_value(self.0, 1))
     }
 
-    /// Returns the slot's next value when it must point to the backend of `desired`, which is
-    /// either stateless or always tracked.
+    /// Returns the value to write when this lookup table slot is reassigned to the backend of
+    /// `desired`. The result keeps the old backend for existing flows. `desired` is either stateless,
+    /// or flagged so that every flow gets a flow entry.
     ///
     /// Flows without an entry stay on the backend they started with, which is the one from before
     /// the first change in this drain window. If the slot was always tracked, no such flows exist.
     #[must_use]
     pub const fn transition_to(self, desired: Self) -> Self {
         let (old, new) = (self.current_backend(), desired.current_backend());
-        let always_tracked = desired.has_always_track_flag();
-        let has_stateless_flows = !self.has_always_track_flag() || self.is_draining_after_change();
+        let always_tracked = desired.has_track_all_flows_flag();
+        let has_stateless_flows = !self.has_track_all_flows_flag() || self.is_draining_after_change();
         let previous = if has_stateless_flows {
             self.previous_backend()
         } else {
@@ -154,7 +157,7 @@ impl Slot {
         };
         let mut next = Self::new(new, previous).with_conntrack_for_all_flows(always_tracked);
         next.0 =
-            Self::TAKEN_OVER.with_value(next.0, self.may_have_flows_on_previous_vip_owner() as u64);
+            Self::VIP_TAKEN_OVER.with_value(next.0, self.may_have_flows_on_previous_vip_owner() as u64);
         if old.0 != new.0 {
             // The slot may have changed back to its previous backend, but flows that started in
             // between still have entries.
@@ -164,7 +167,7 @@ impl Slot {
                 next.with_old_backend_flows()
             };
         }
-        let may_have_entries = self.may_have_old_backend_flows() || self.has_always_track_flag();
+        let may_have_entries = self.may_have_old_backend_flows() || self.has_track_all_flows_flag();
         if may_have_entries && !next.is_draining_after_change() {
             next.with_old_backend_flows()
         } else {
@@ -179,7 +182,7 @@ impl Slot {
         if !self.is_draining_after_change() {
             return self;
         }
-        let always_tracked = self.has_always_track_flag();
+        let always_tracked = self.has_track_all_flows_flag();
         Self::stateless(self.current_backend())
             .with_conntrack_for_all_flows(always_tracked)
             .with_old_backend_flows()
@@ -190,21 +193,21 @@ impl Slot {
     #[must_use]
     pub const fn without_drain_state(self) -> Self {
         Self::stateless(self.current_backend())
-            .with_conntrack_for_all_flows(self.has_always_track_flag())
+            .with_conntrack_for_all_flows(self.has_track_all_flows_flag())
     }
 
     /// Returns whether flow entries for the slot's earlier backends may remain, so that packets
     /// still need a flow table lookup. A sweep that finds no such entries clears this flag.
     #[inline(always)]
     pub const fn may_have_old_backend_flows(self) -> bool {
-        Self::STALE_ENTRIES.is_nonzero(self.0)
+        Self::HAS_OLD_BACKEND_FLOWS.is_nonzero(self.0)
     }
 
     /// Returns a copy without the flag which says that flow table entries may still point to the
     /// slot's earlier backends. Use it once no such entry remains.
     #[must_use]
     pub const fn without_old_backend_flows(self) -> Self {
-        Self(Self::STALE_ENTRIES.with_value(self.0, 0))
+        Self(Self::HAS_OLD_BACKEND_FLOWS.with_value(self.0, 0))
     }
 }
 
@@ -220,7 +223,7 @@ impl core::fmt::Debug for Slot {
         if self.may_have_flows_on_previous_vip_owner() {
             f.write_str("^")?;
         }
-        if self.has_always_track_flag() {
+        if self.has_track_all_flows_flag() {
             f.write_str("!")?;
         }
         Ok(())

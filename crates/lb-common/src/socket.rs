@@ -62,9 +62,10 @@ impl SocketTranslation {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DatagramPeer {
-    /// The frontend, and the ID of the backend.
+    /// The frontend's address and port, and the ID of the backend that was chosen for it.
     pub frontend: SocketTranslation,
-    /// The backend's address. The socket may still use it when the ID is gone.
+    /// The backend's address. It is stored besides the backend's ID, because the socket may still use
+    /// it after the backend has been removed.
     pub backend_addr: Addr,
     /// The backend's port.
     pub backend_port: Port,
@@ -101,8 +102,8 @@ fn mask_if_equal(left: (&Addr, Port), right: (&Addr, Port)) -> u32 {
     (core::hint::black_box(u64::from(difference)).wrapping_sub(1) >> 32) as u32
 }
 
-/// The frontends that a UDP socket has used last: the value of the `DATAGRAM_PEERS` map. No two
-/// entries have the same frontend or the same backend.
+/// The frontends to which a UDP socket has sent most recently, each with the backend chosen for it: the
+/// value of the `DATAGRAM_PEERS` map. No two entries have the same frontend or the same backend.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DatagramPeers {

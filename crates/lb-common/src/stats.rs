@@ -90,13 +90,14 @@ impl CounterId {
     /// possible CPU.
     pub const PER_CPU_LEN: usize = 1 << 13;
 
-    /// Returns the ID of the service at `index`.
+    /// Returns the ID of the traffic counters of the service at `index`.
     #[inline(always)]
     pub const fn of_service(index: u32) -> Self {
         Self(index << 1)
     }
 
-    /// Returns the ID of the backend at `index`, see [`crate::BackendId::index`].
+    /// Returns the ID of the traffic counters of the backend at `index`, see
+    /// [`crate::BackendId::index`].
     #[inline(always)]
     pub const fn of_backend(index: u32) -> Self {
         Self(index << 1 | 1)
@@ -119,9 +120,10 @@ impl CounterId {
         self.0 % Self::PER_CPU_LEN as u32
     }
 
-    /// Returns the value of `TRAFFIC_OWNERS` that lets this counter use its per-CPU entry.
+    /// Returns the value that the `TRAFFIC_OWNERS` map must hold for this service or backend to be
+    /// counted in the per-CPU map `CPU_TRAFFIC`, instead of the shared map `TRAFFIC`.
     #[inline(always)]
-    pub const fn as_owner(self) -> CounterOwner {
+    pub const fn to_per_cpu_owner(self) -> CounterOwner {
         CounterOwner((self.0 / Self::PER_CPU_LEN as u32) as u64)
     }
 }
@@ -133,7 +135,7 @@ const _: () = assert!(config::MAX_SERVICES <= config::MAX_BACKENDS);
 ///
 /// Bits 0–31 hold the owner's ID divided by [`CounterId::PER_CPU_LEN`]. Bit 63 is set while the
 /// entry is closed for a handover, and bits 32–62 then name the successor in the same way. A closed
-/// entry matches no [`CounterId::as_owner`], so the programs leave it alone.
+/// entry matches no [`CounterId::to_per_cpu_owner`], so the programs leave it alone.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CounterOwner(pub u64);
@@ -148,15 +150,17 @@ impl CounterOwner {
         CounterId(first_id | per_cpu_index)
     }
 
-    /// Returns the value that stops the programs from counting in the per-CPU entry, and records
-    /// `successor` as the counter that will use it next.
+    /// Returns the `TRAFFIC_OWNERS` value that begins to reassign an entry of the per-CPU map
+    /// `CPU_TRAFFIC` to the service or backend `successor`. The programs count nothing in the entry
+    /// while it has this value.
     #[must_use]
     pub const fn closed_for_handover_to(self, successor: CounterId) -> Self {
-        Self(Self::CLOSED | successor.as_owner().0 << 32 | self.0 as u32 as u64)
+        Self(Self::CLOSED | successor.to_per_cpu_owner().0 << 32 | self.0 as u32 as u64)
     }
 
-    /// Returns the value that completes a handover of the per-CPU entry, so that the programs count in
-    /// it for its next owner. Returns `None` if no handover is in progress.
+    /// Returns the `TRAFFIC_OWNERS` value that completes the reassignment of a `CPU_TRAFFIC` entry, so
+    /// that the programs count the next service or backend in it. Returns `None` if the entry is not
+    /// being reassigned.
     pub const fn successor(self) -> Option<Self> {
         match self.0 & Self::CLOSED {
             0 => None,
@@ -190,8 +194,9 @@ pub struct CpuState {
     /// The cached clock for flow timeouts. Bits 0–31 hold the time in ticks of about one second, and
     /// bits 32–63 the low half of the jiffies counter when it was read.
     pub clock: u64,
-    /// The rate limiters for refusals and for "packet too big" errors. Bits 32–63 hold the current
-    /// tick, and bits 0–31 the number of responses sent in it.
+    /// The two rate limiters: for TCP resets and ICMP port unreachable errors, and for "packet too big"
+    /// errors. Bits 32–63 hold the current tick (about a second), and bits 0–31 the number of responses
+    /// sent in it.
     pub rate_limits: [u64; 2],
     /// The flows that this CPU has evicted.
     pub evictions: EvictionCounters,

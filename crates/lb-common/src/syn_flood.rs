@@ -27,7 +27,8 @@ pub struct HalfOpenGrowth(pub u64);
 impl HalfOpenGrowth {
     const BIAS: u32 = 1 << 31;
 
-    /// Returns the counter at the start of tick `now`.
+    /// Returns a counter of half-open flows that is reset to zero growth, for the one-second interval
+    /// (tick) `now`.
     #[inline(always)]
     pub const fn starting_at(now: u32) -> Self {
         Self((now as u64) << 32 | Self::BIAS as u64)
@@ -42,12 +43,13 @@ impl HalfOpenGrowth {
 
     /// Returns whether half-open flows have grown by at least `limit` in tick `now`.
     #[inline(always)]
-    pub const fn has_reached(self, limit: u32, now: u32) -> bool {
+    pub const fn has_grown_by(self, limit: u32, now: u32) -> bool {
         !self.is_outdated(now) & (self.0 as u32 as u64 >= Self::BIAS as u64 + limit as u64)
     }
 }
 
-/// The place and fingerprint of a SYN in the `DROPPED_SYNS` map.
+/// The bucket index and the fingerprint (short hash) under which the `DROPPED_SYNS` map remembers a
+/// dropped SYN, in order to recognise its retransmission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SynKey {
     /// The index of the SYN's bucket.
@@ -157,11 +159,11 @@ mod tests {
                     .wrapping_add_signed(flows),
             )
         };
-        assert!(grown_by(8).has_reached(8, 100));
-        assert!(grown_by(8).has_reached(8, 99), "a clock that lags");
-        assert!(!grown_by(8).has_reached(8, 101));
-        assert!(!grown_by(7).has_reached(8, 100));
-        assert!(!grown_by(-8).has_reached(8, 100));
-        assert!(!HalfOpenGrowth::default().has_reached(1, 0));
+        assert!(grown_by(8).has_grown_by(8, 100));
+        assert!(grown_by(8).has_grown_by(8, 99), "a clock that lags");
+        assert!(!grown_by(8).has_grown_by(8, 101));
+        assert!(!grown_by(7).has_grown_by(8, 100));
+        assert!(!grown_by(-8).has_grown_by(8, 100));
+        assert!(!HalfOpenGrowth::default().has_grown_by(1, 0));
     }
 }

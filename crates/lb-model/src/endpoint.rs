@@ -28,7 +28,8 @@ pub struct TopologyHints {
 }
 
 impl Endpoint {
-    /// Whether the endpoint can receive new flows, at least if its service has no better one.
+    /// Returns whether the endpoint may receive new flows: it has a weight and is not unhealthy. This
+    /// includes backup and draining endpoints, which receive them only if no endpoint is ready.
     pub fn is_usable(&self) -> bool {
         self.weight > 0 && self.condition != EndpointCondition::Unhealthy
     }

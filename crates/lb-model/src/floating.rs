@@ -1,4 +1,5 @@
-//! Floating addresses, which one host at a time has on an interface.
+//! Floating addresses: IP addresses that one host at a time has configured on an interface, and that
+//! move to another host if it fails, as with VRRP.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -6,7 +7,8 @@ use ipnet::IpNet;
 
 use super::{DesiredState, HealthCheck};
 
-/// Floating addresses that move together.
+/// A group of floating IP addresses. One host at a time has all of them on its interfaces, and they
+/// fail over to another host together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FloatingGroup {
     /// The addresses in the configured order. There is at least one, and the first identifies the
@@ -16,7 +18,8 @@ pub struct FloatingGroup {
     pub priority: FloatingPriority,
     /// The checks that a host must pass to be eligible. Each host checks itself.
     pub health_checks: Vec<HealthCheck>,
-    /// Whether a host whose checks fail may have the addresses while no other host passes its own.
+    /// Whether a host keeps or takes the addresses although its health checks fail, as long as those of
+    /// all other hosts fail too.
     pub keep_if_all_hosts_fail: bool,
 }
 

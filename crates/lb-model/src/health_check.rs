@@ -19,9 +19,9 @@ pub struct HealthCheck {
     pub rise: u32,
     /// The number of consecutive failed checks that make an endpoint unhealthy.
     pub fall: u32,
-    /// Whether the connections of an endpoint are reset once it is unhealthy and another endpoint is
-    /// healthy. `None` if the user has not chosen; they are then not reset, unless
-    /// [`crate::ServiceDefaults`] says otherwise.
+    /// Whether an endpoint's connections are reset when it becomes unhealthy, provided that another
+    /// endpoint is healthy. `None` means that the user has not set this, so that
+    /// [`crate::ServiceDefaults`] applies.
     pub close_connections: Option<bool>,
 }
 

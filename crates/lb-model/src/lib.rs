@@ -66,8 +66,9 @@ pub use self::{
 pub struct DesiredState {
     /// The services by name. The map is ordered, so equal input gives an equal order.
     pub services: PersistentMap<ServiceName, Service>,
-    /// The Services and Gateways that are not served because of their size, each with the cause and
-    /// the remedy. Their ports are not in [`Self::services`].
+    /// The Services and Gateways that are not served because they have too many frontends, backends or
+    /// source ranges, each with a message that gives the cause and the remedy. Their ports are not in
+    /// [`Self::services`].
     pub refused_services: BTreeMap<LoadBalancerName, String>,
     /// The nodes that [`Endpoint::node`] may refer to, by name.
     pub nodes: BTreeMap<String, Node>,
@@ -101,7 +102,8 @@ pub struct DesiredState {
 }
 
 impl DesiredState {
-    /// Iterates over the ports of the Service `owner`, as named by [`ServiceName::owner`].
+    /// Iterates over the ports of one Service or Gateway. `owner` is its `namespace/name`, as
+    /// [`ServiceName::owner`] returns it.
     pub fn ports_of<'a>(
         &'a self,
         owner: &'a str,
@@ -210,7 +212,8 @@ pub struct NodeFacts {
     pub maglev_seed: u64,
     /// The host's own addresses. A VIP in this set shares its address with the host.
     pub host_addresses: BTreeSet<IpAddr>,
-    /// The host addresses on the interfaces that lead to clients, and not only to backends.
+    /// The host's addresses on the interfaces through which clients reach it. Interfaces that lead only
+    /// to backends are left out.
     pub client_facing_addresses: BTreeSet<IpAddr>,
     /// The host addresses that node ports are served on.
     pub node_port_addresses: BTreeSet<IpAddr>,
@@ -225,8 +228,8 @@ pub struct NodeFacts {
     /// The other nodes that accept GUE-encapsulated packets, by name. Each entry maps that node's
     /// addresses to the local address to use as the tunnel's source.
     pub tunnel_addresses_by_peer: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
-    /// The names of the nodes that do not support direct server return (DSR) as the default for
-    /// VIPs advertised by BGP. Their endpoints are reached by NAT, unless the service sets mode
+    /// The names of the nodes that do not support using direct server return (DSR) by default for VIPs
+    /// that are advertised by BGP. Their endpoints are reached by NAT, unless the service sets mode
     /// `dsr` explicitly.
     pub peers_without_dsr_for_bgp_vips: BTreeSet<String>,
     /// The names of the nodes that do not answer the probes that test the DSR path to them. Their

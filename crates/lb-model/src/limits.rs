@@ -1,4 +1,5 @@
-//! The size limits of one Service, which keep it from using up the maps or the agent's time.
+//! The maximum numbers of frontends, backends, source ranges and lookup table slots of one Service.
+//! They keep it from using up the BPF maps or the agent's time.
 
 use lb_common::maglev;
 
@@ -12,8 +13,9 @@ pub const MAX_SOURCE_RANGES_PER_SERVICE: usize = 1 << 14;
 /// that would need more gets smaller tables.
 pub const MAX_SLOTS_PER_SERVICE: usize = 8 * maglev::DEFAULT_SLOTS as usize;
 
-/// The size of a Service or Gateway with all its ports. A source computes it before it builds the
-/// ports, because each value is a product that can be far larger than the object.
+/// The numbers of frontends, backends and source ranges that a Service or Gateway needs for all its
+/// ports. They are checked against the limits before the ports are built, because each is a product
+/// that can be far larger than the Kubernetes object.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServiceSize {
     /// The number of ports times the number of addresses. Node ports are not counted.
@@ -25,7 +27,7 @@ pub struct ServiceSize {
 }
 
 impl ServiceSize {
-    /// Checks the size against the limits of one Service.
+    /// Checks the numbers of frontends, backends and source ranges against the limits for one Service.
     ///
     /// # Errors
     ///

@@ -45,8 +45,8 @@ pub struct Service {
     pub slow_start: Option<Duration>,
     /// The size of the Maglev table, which must be one of [`lb_common::maglev::all_table_sizes`].
     pub maglev_slots: u32,
-    /// The length of a round-robin table beyond which weights are scaled down. A table may always
-    /// have four slots per endpoint.
+    /// The maximum number of slots in the round-robin table. If the endpoints' weights need more, they
+    /// are scaled down. The limit is never less than four slots per endpoint.
     pub max_round_robin_slots: u32,
     /// The forwarding mode for endpoints on other nodes: [`ForwardingMode::Nat`] or [`ForwardingMode::Dsr`]. DSR
     /// applies only to nodes in [`NodeFacts::on_link_peer_addresses`] or
@@ -97,7 +97,7 @@ pub struct UserSetFlags {
     pub forwarding_mode_is_set: bool,
 }
 
-/// The address that `nat` flows have as their source.
+/// The choice of source address for SNAT in mode `nat`: an address of the node, or the VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnatSourceKind {
     /// An address of the node that forwards the flow.
@@ -132,9 +132,10 @@ pub struct ServiceDefaults {
 }
 
 impl DesiredState {
-    /// Fills in the settings that the user has left open, for the services that have a load balancer
-    /// address. Services that are advertised by BGP have their own defaults. They never use the VIP
-    /// as the SNAT source, because routers would send the replies to any node.
+    /// Applies `defaults` to the settings that the user has not set (forwarding mode, SNAT source,
+    /// closing of unhealthy endpoints' connections). The first two apply only to services with a load
+    /// balancer address. Services that are advertised by BGP have their own defaults. They never use
+    /// the VIP as the SNAT source, because routers would send the replies to any node.
     pub fn apply_service_defaults(&mut self, defaults: ServiceDefaults) {
         self.default_bgp_services_to_dsr_and_maglev();
         if defaults.close_connections {
@@ -256,8 +257,9 @@ impl Service {
         packet_frontends.chain(&self.cluster_ip_frontends)
     }
 
-    /// Returns the frontends on cluster IPs that serve packets from outside the node. A cluster IP
-    /// that the service also has as a load balancer address or an external IP is served as that.
+    /// Returns the cluster IP frontends that also serve packets that a router sends to the node. A
+    /// cluster IP that is also one of the service's load balancer addresses or external IPs is left
+    /// out, because it is served in that role.
     pub fn routed_cluster_ip_frontends(&self) -> impl Iterator<Item = &Frontend> {
         self.cluster_ip_frontends.iter().filter(|frontend| {
             self.has_routed_cluster_ips

@@ -1,13 +1,13 @@
-//! The services that have a certain property.
+//! An incrementally updated list of the services that satisfy a predicate.
 
 use super::{PersistentMap, Service, ServiceName};
 
-/// The services that satisfy a predicate. Most features concern few services, and a search for them
-/// would take longer than the rest of handling a single change.
+/// An incrementally updated list of the services that satisfy a predicate. Most features concern few
+/// services, and searching all services for them would take longer than the rest of handling a change.
 #[derive(Clone, Debug)]
 pub struct ServiceSubset {
     predicate: fn(&Service) -> bool,
-    /// The services that `matching` currently reflects.
+    /// All services as of the last update. The next update compares with them to find the changed ones.
     all: PersistentMap<ServiceName, Service>,
     matching: PersistentMap<ServiceName, Service>,
 }

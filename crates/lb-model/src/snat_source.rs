@@ -1,4 +1,5 @@
-//! The floating addresses that cannot be the source of their services' `nat` flows.
+//! Finds the floating addresses that cannot be used as the SNAT address, although a service asks for
+//! that with `snat_source: vip`.
 
 use std::{
     collections::BTreeMap,
@@ -62,7 +63,8 @@ impl Service {
     }
 }
 
-/// Describes an entry of [`DesiredState::find_unusable_snat_sources`] for the user.
+/// Returns the message which tells the user that the floating address `ip` cannot be the SNAT address,
+/// because `backend` runs on a node.
 pub fn describe_unusable_snat_source(ip: IpAddr, backend: SocketAddr) -> String {
     let backend = backend.ip();
     format!(

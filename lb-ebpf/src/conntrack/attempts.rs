@@ -1,5 +1,6 @@
-//! Samples clients' attempts to connect, and counts their repeats. [`lb_common::attempt`] describes
-//! the method. Only the slow path writes samples; the fast path asks which packets it needs.
+//! Samples clients' connection attempts and counts their retransmissions, from which the agent learns
+//! that clients get no answer. [`lb_common::attempt`] describes the method. Only the slow path writes
+//! samples; the fast path checks which packets must take the slow path for that.
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use lb_common::{
@@ -17,10 +18,10 @@ use crate::{
     },
 };
 
-/// Returns whether a packet of a flow without a flow entry must take the slow path for the sampling of
-/// connection attempts: it would start a sample, or may be a sampled connection's SYN or first data.
-/// Segments after the SYN matter only if the backend runs no Naru, because any other backend's own node
-/// samples them.
+/// Returns whether a packet without a flow entry must take the slow path, where connection attempts are
+/// sampled. That is so if it would start a new sample, or may be the SYN or first data of a sampled
+/// connection. Segments after the SYN matter only if the backend runs no Naru, because otherwise the
+/// backend's node samples them.
 #[inline(always)]
 pub fn must_sample_stateless_packet(
     ctx: Context<'_>,

@@ -66,8 +66,9 @@ pub enum FlowLookup {
     NotFound,
 }
 
-/// Returns whether connections to `vip` that this node does not know must not be reset at tick
-/// `now`, because another node may still serve them.
+/// Returns whether a TCP segment to `vip` that matches no flow must be dropped at tick `now`, instead
+/// of being answered with a reset. That is so while the VIP may be moving, because another node may
+/// still serve the connection.
 #[inline(always)]
 pub fn are_resets_suppressed(vip: &Addr, now: u32) -> bool {
     // SAFETY: the value is one word, so it cannot be torn.
@@ -76,9 +77,9 @@ pub fn are_resets_suppressed(vip: &Addr, now: u32) -> bool {
         || has_agent_just_stopped()
 }
 
-/// Returns whether the agent has stopped renewing `ARP_DEADLINE`, and the deadline has passed within
-/// the last 30 s. VIPs move to other nodes then, and no agent is there to suppress the resets of their
-/// unknown connections. A deadline of 0 means that none is set.
+/// Returns whether the agent has stopped within the last 30 s, which shows in an expired
+/// `ARP_DEADLINE`. Its VIPs then move to other nodes. Segments that match no flow must not get a reset
+/// meanwhile, and no agent is there to arrange that. A deadline of 0 means that none is set.
 #[inline(always)]
 fn has_agent_just_stopped() -> bool {
     const HOLD_NS: u64 = 30_000_000_000;
@@ -237,7 +238,8 @@ pub fn write_dnat_tuple(
     }
 }
 
-/// Prepares a new flow from outside to a backend on this node, as [`try_prepare_dnat_flow`] does.
+/// Prepares the flow entry for an external client's new connection to a backend on this node, with DNAT
+/// only.
 ///
 /// Returns false if the source port must be translated too: the client uses the same port towards
 /// the same backend through another service address or the pod IP, and the backend could not

@@ -38,9 +38,10 @@ const PASS_KIND_BITS: u64 = 31;
 
 /// A pointer to the cache entry to which a connection hashes, and the key that the entry has if it
 /// describes that connection.
-pub struct CacheSlot {
+pub struct HostCacheSlot {
     entry: *mut u64,
-    /// The hash of the connection, the tick and the agent's epoch, without [`PASS_KIND_BITS`].
+    /// A hash of the connection's tuple, the current tick, and a counter that the agent increments to
+    /// invalidate the cache. Its lowest bits ([`PASS_KIND_BITS`]) are zero.
     key: u64,
 }
 
@@ -52,8 +53,10 @@ pub const fn is_cacheable_packet(protocol: u8, tcp_flags: u8) -> bool {
         || tcp_flags & tcp_flag::ACK != 0 && !tcp_flag::changes_tcp_state(tcp_flags)
 }
 
-impl CacheSlot {
-    /// Returns the slot of the connection that receives on the tuple `inbound`, at tick `now`.
+impl HostCacheSlot {
+    /// Locates the cache entry to which a connection hashes, and computes its key for tick `now`.
+    /// `inbound` is the tuple of the connection's incoming packets. Returns `None` if the fast path is
+    /// disabled.
     #[inline(always)]
     pub fn locate(inbound: &Tuple, now: u32) -> Option<Self> {
         if FAST.load() == 0 {
@@ -121,12 +124,13 @@ impl CacheSlot {
     }
 }
 
-/// Updates the cache after the slow path has handled a packet of the connection that receives on the
-/// tuple `inbound`. `Some` lets further packets of that kind pass without lookups. `None` removes the
-/// connection from the cache, because this packet has changed some state.
+/// Updates the cache of connections that may pass TC without lookups, after the slow path has handled a
+/// packet. `inbound` is the tuple of the connection's incoming packets. `Some` lets further packets of
+/// that kind pass. `None` removes the connection from the cache, because this packet has changed some
+/// state.
 #[inline(always)]
-pub fn record_packet(inbound: &Tuple, now: u32, pass_kind: Option<PassKind>) {
-    match (CacheSlot::locate(inbound, now), pass_kind) {
+pub fn update_after_packet(inbound: &Tuple, now: u32, pass_kind: Option<PassKind>) {
+    match (HostCacheSlot::locate(inbound, now), pass_kind) {
         (Some(slot), Some(pass_kind)) => slot.allow(pass_kind),
         (Some(slot), None) => slot.clear(),
         (None, _) => {}

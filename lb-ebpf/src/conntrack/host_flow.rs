@@ -66,7 +66,8 @@ fn lookup_host_flow(inbound: &Tuple, now: u32) -> Option<HostFlowEntry> {
     (!flow.is_expired(now)).then_some(HostFlowEntry { value_ptr, flow })
 }
 
-/// Returns whether the host has a tracked connection that receives on the tuple `inbound`.
+/// Returns whether `HOST_FLOWS` tracks an unexpired connection of the host's own stack whose incoming
+/// packets have the tuple `inbound`.
 #[inline(always)]
 pub fn has_host_flow(inbound: &Tuple, now: u32) -> bool {
     lookup_host_flow(inbound, now).is_some()
@@ -75,7 +76,7 @@ pub fn has_host_flow(inbound: &Tuple, now: u32) -> bool {
 #[inline(always)]
 fn remove_host_flow(inbound: &Tuple, now: u32) {
     if !is_dry_run() {
-        host_cache::record_packet(inbound, now, None);
+        host_cache::update_after_packet(inbound, now, None);
         // The only failure is that the entry is gone already.
         let _ = HOST_FLOWS.remove(inbound);
     }
@@ -126,7 +127,7 @@ pub fn track_outbound_host_packet(
         None => is_tcp,
     };
     let is_cached = needs_nothing && host_cache::is_cacheable_packet(tuple.protocol, flags);
-    host_cache::record_packet(
+    host_cache::update_after_packet(
         &tuple.reversed(),
         now,
         is_cached.then_some(PassKind::Outbound),
@@ -192,7 +193,7 @@ fn insert_host_flow(headers: &Headers, now: u32, scratch: &Scratch) {
     let flow = HostStackConnection::new(headers.tuple.src_port, state, headers.is_tcp(), now);
     // The insert does not fail for lack of space, because an LRU map evicts an old entry.
     let _ = HOST_FLOWS.insert(&scratch.reply_tuple, &flow, 0);
-    host_cache::record_packet(&scratch.reply_tuple, now, None);
+    host_cache::update_after_packet(&scratch.reply_tuple, now, None);
 }
 
 /// Starts tracking a connection that the host has opened, with the source port allocated in
@@ -250,7 +251,7 @@ pub fn track_inbound_host_packet(
     let (tuple, now) = (&headers.tuple, scratch.classification.arrival_time_ticks);
     let Some(found) = lookup_host_flow(tuple, now) else {
         if pass_kind.is_some() {
-            host_cache::record_packet(tuple, now, pass_kind);
+            host_cache::update_after_packet(tuple, now, pass_kind);
         }
         return None;
     };
@@ -269,7 +270,7 @@ pub fn track_inbound_host_packet(
         let has_changed =
             found.replace_if_unchanged(found.flow.after_inbound(flags, headers.is_tcp(), now));
         let needs_nothing = !has_changed && found.flow.local_port_before_nat() == tuple.dst_port;
-        host_cache::record_packet(tuple, now, pass_kind.filter(|_| needs_nothing));
+        host_cache::update_after_packet(tuple, now, pass_kind.filter(|_| needs_nothing));
     }
     if found.flow.local_port_before_nat() == tuple.dst_port {
         return to_frontend.then_some(Err(Verdict::NotOurs));
@@ -323,9 +324,9 @@ pub fn plan_outbound_host_icmp_error(
     Some(SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::NotOurs))
 }
 
-/// Decides to restore the port that the host's socket uses in an incoming packet of a connection
-/// whose port Naru has translated. Only TC ingress does this: the restored tuple equals the reply
-/// tuple of a load-balanced flow, so the packet must be flagged, which XDP cannot do.
+/// Returns the plan that undoes Naru's source port translation for an incoming packet of one of the
+/// host's own connections. Only TC ingress does this: the restored tuple equals the reply tuple of a
+/// load-balanced flow, so the packet must be flagged, which XDP cannot do.
 #[inline(always)]
 fn plan_undoing_host_port_translation(ctx: Context<'_>, scratch: &mut Scratch) -> PacketPlan {
     ctx.set_flag(TcIndexFlag::HostPortRestored);
@@ -336,7 +337,7 @@ fn plan_undoing_host_port_translation(ctx: Context<'_>, scratch: &mut Scratch) -
 /// Returns whether a packet to a VIP may belong to a connection that netfilter handled before Naru
 /// began to serve the address.
 #[inline(always)]
-pub fn may_be_adopted_from_conntrack(hook: Hook, inbound: &Tuple) -> bool {
+pub fn may_be_imported_from_conntrack(hook: Hook, inbound: &Tuple) -> bool {
     if ADOPTIONS.get(0).is_none_or(|count| *count == 0) {
         return false;
     }

@@ -25,11 +25,11 @@ pub fn serves_port_range(backend: &LocalBackend) -> bool {
     (BACKENDS.get(backend.backend.index())).is_some_and(|backend| backend.port == Port::new(0))
 }
 
-/// Returns whether a `reply` without a flow entry belongs to a connection that an earlier release
-/// forwarded to `backend` without one. Its reverse NAT then uses the frontend that is stored in
-/// `backend`.
+/// Returns whether a backend's `reply` that has no flow entry may belong to a connection from before an
+/// upgrade, when an earlier release of Naru forwarded connections without flow entries. Its reverse NAT
+/// then uses the frontend address that is stored in `backend`.
 #[inline(always)]
-pub fn is_inherited_connection(backend: &LocalBackend, reply: &Tuple) -> bool {
+pub fn is_connection_from_before_upgrade(backend: &LocalBackend, reply: &Tuple) -> bool {
     // SAFETY: the value is not read.
     backend.has_inherited_frontend() && unsafe { POD_IP_FLOWS.get(reply) }.is_none()
 }

@@ -7,7 +7,8 @@ use crate::{
     support::atomic::fetch_add,
 };
 
-/// Counts a new flow entry in `state`.
+/// Increments the backend's number of open flows for a new flow entry, unless its `state` is already
+/// closing.
 #[inline(always)]
 pub fn count_inserted_flow(backend: BackendId, state: FlowState) {
     if !state.is_closing() {
@@ -15,7 +16,8 @@ pub fn count_inserted_flow(backend: BackendId, state: FlowState) {
     }
 }
 
-/// Counts a flow that closes with its first FIN or RST, or that continues after an RST.
+/// Updates the backend's number of open flows when a flow's state changes. The first FIN or RST
+/// decrements it, and a flow that continues after an RST increments it again.
 #[inline(always)]
 pub fn count_state_change(backend: BackendId, before: FlowState, after: FlowState) {
     if before.is_closing() != after.is_closing() {
@@ -37,9 +39,10 @@ fn add_to_counter(id: BackendId, amount: u64) {
     }
 }
 
-/// Returns a number that grows with the open flows of a backend, divided by its weight.
+/// Returns a backend's load for least-connections: its open flows divided by its weight, as a
+/// fixed-point number. Returns `None` if its flows are not counted.
 #[inline(always)]
-pub fn read_load(id: BackendId) -> Option<u64> {
+pub fn read_weighted_open_flows(id: BackendId) -> Option<u64> {
     const FRACTION_BITS: u32 = 24;
     let weight = BACKENDS.get(id.index())?.least_connections_weight;
     let open_flows = OpenFlows(*OPEN_FLOWS.get(id.index())?).count().max(0);

@@ -24,20 +24,21 @@ pub const MAX_PORT_ATTEMPTS: u32 = 96;
 /// Number of SNAT ports tried before a closed connection is evicted early: if closed connections hold
 /// all of them, the first port is taken. At more than 1,000 connections a second to one backend, closed
 /// connections hold all ports, and each further attempt would cost three cache misses in vain.
-const CLOSED_FLOWS_BEFORE_EVICTING: u32 = 3;
-/// Number of initial attempts that accept only an unused port. Later attempts also evict closed
-/// flows, although the backend's socket may be in TIME_WAIT, and idle flows that are not assured.
-const ATTEMPTS_BEFORE_EVICTING: u32 = 18;
+const CLOSED_PORTS_TRIED_BEFORE_EVICTING: u32 = 3;
+/// Number of SNAT ports tried at first, while only an unused port is accepted. Later attempts also
+/// evict closed flows, although the backend's socket may be in TIME_WAIT, and idle flows that are not
+/// assured.
+const PORT_ATTEMPTS_BEFORE_EVICTING: u32 = 18;
 /// Number of failed SNAT port attempts after which a port may be taken even from an active flow
 /// that is not assured (confirmed in both directions). In a SYN flood, all flows are of that kind.
-const ATTEMPTS_BEFORE_EVICTING_ACTIVE: u32 = 23;
-/// Number of attempts after which the search for a replacement of a client's source port moves from the
-/// ports below the ephemeral range to the ephemeral ports. The client's own sockets may want those, so
-/// they come last.
+const PORT_ATTEMPTS_BEFORE_EVICTING_ACTIVE: u32 = 23;
+/// Number of ports tried below the ephemeral range when a client's source port must be replaced. After
+/// that, the search continues among the ephemeral ports. They come last because the client's own
+/// sockets may want them.
 const ATTEMPTS_BEFORE_EPHEMERAL_PORTS: u32 = MAX_PORT_ATTEMPTS / 2;
 
-/// Makes the search start at the backend's least recently allocated port, whose TIME_WAIT ends
-/// first.
+/// Makes the search for a free SNAT port start at the port that was least recently allocated for this
+/// backend, because its TIME_WAIT ends first.
 #[inline(always)]
 pub fn prefer_least_recently_used_port(backend: BackendId, search: &mut SnatPortSearch) {
     let Some(cursor) = PORT_CURSORS.get_ptr_mut(backend.index()) else {
@@ -61,24 +62,24 @@ pub fn try_snat_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> 
     // SCTP's checksum covers the ports, so the source port cannot change.
     let is_sctp = headers.tuple.protocol == Protocol::Sctp as u8;
     // A small range is searched completely first.
-    let evicts_closed = attempt == CLOSED_FLOWS_BEFORE_EVICTING
-        && scratch.port_search.ports_held_by_closed_flows == CLOSED_FLOWS_BEFORE_EVICTING
-        && scratch.port_search.port_count >= ATTEMPTS_BEFORE_EVICTING;
+    let evicts_closed = attempt == CLOSED_PORTS_TRIED_BEFORE_EVICTING
+        && scratch.port_search.ports_held_by_closed_flows == CLOSED_PORTS_TRIED_BEFORE_EVICTING
+        && scratch.port_search.port_count >= PORT_ATTEMPTS_BEFORE_EVICTING;
     let overflows = u32::from(attempt == ATTEMPTS_BEFORE_EPHEMERAL_PORTS)
-        * scratch.port_search.may_use_next_range;
+        * scratch.port_search.may_overflow_to_next_port_range;
     scratch.port_search.first_port += overflows * scratch.port_search.port_count;
     scratch.translated.src_port = if is_sctp {
         headers.tuple.src_port
-    } else if attempt == 0 || evicts_closed || attempt == ATTEMPTS_BEFORE_EVICTING {
+    } else if attempt == 0 || evicts_closed || attempt == PORT_ATTEMPTS_BEFORE_EVICTING {
         Port::new(scratch.port_search.port_to_try_first as u16)
     } else {
         scratch.port_search.next_port()
     };
     let evict_policy = if evicts_closed && !is_sctp {
         EvictPolicy::Closed
-    } else if attempt < ATTEMPTS_BEFORE_EVICTING || is_sctp {
+    } else if attempt < PORT_ATTEMPTS_BEFORE_EVICTING || is_sctp {
         EvictPolicy::ExpiredOrReset
-    } else if attempt < ATTEMPTS_BEFORE_EVICTING_ACTIVE {
+    } else if attempt < PORT_ATTEMPTS_BEFORE_EVICTING_ACTIVE {
         EvictPolicy::IdleUnassured
     } else {
         EvictPolicy::Unassured

@@ -28,7 +28,7 @@ pub fn must_await_retransmission(
 ) -> bool {
     let is_flooded = half_open_counter(service).is_some_and(|counter| {
         // SAFETY: the pointer is to one word of a map value.
-        unsafe { counter.read_volatile() }.has_reached(HALF_OPEN_LIMIT.load(), now)
+        unsafe { counter.read_volatile() }.has_grown_by(HALF_OPEN_LIMIT.load(), now)
     });
     // The agent does not retransmit its path probes. Their ports do not identify them here, because
     // a flood could use the same ones.
@@ -55,7 +55,7 @@ pub fn must_await_retransmission(
     true
 }
 
-/// Counts a flow that a SYN has started.
+/// Increments the service's count of half-open flows, for a flow that a SYN has just started.
 #[inline(always)]
 pub fn count_half_open_flow(service: u32, now: u32) {
     add_to_half_open_counter(service, now, 1);
@@ -85,8 +85,8 @@ fn add_to_half_open_counter(service: u32, now: u32, flows: i64) {
     fetch_add(counter.cast(), flows.cast_unsigned());
 }
 
-/// Returns the counter of a service, or `None` if the defence is off. It is off in dry runs, so
-/// that a flood does not make the agent's self-test fail.
+/// Returns a pointer to a service's counter of half-open flows, or `None` if the SYN flood defence is
+/// off. It is off in dry runs, so that a flood does not make the agent's self-test fail.
 #[inline(always)]
 fn half_open_counter(service: u32) -> Option<*mut HalfOpenGrowth> {
     if is_dry_run() || HALF_OPEN_LIMIT.load() == 0 {

@@ -54,7 +54,8 @@ pub fn hash_secret() -> u64 {
     HASH_SECRET.get(0).copied().unwrap_or_default()
 }
 
-/// The buckets that a lookup loads before it knows which one has the entry.
+/// Selects whether a hash table lookup prefetches both candidate buckets into the CPU cache, or only
+/// the first.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Prefetch {
     FirstBucket,
@@ -142,8 +143,8 @@ pub fn find_free_entry<B: BucketLayout>(
     key: &HashedTuple,
 ) -> Option<u32> {
     let emptier = branchless_min(
-        rank_bucket(table, key.first_bucket, false)?,
-        rank_bucket(table, key.second_bucket, true)?,
+        rank_bucket_by_fullness(table, key.first_bucket, false)?,
+        rank_bucket_by_fullness(table, key.second_bucket, true)?,
     );
     let (bucket, free) = ((emptier >> WAYS) as u32, !emptier as u8);
     if free == 0 {
@@ -159,7 +160,7 @@ pub fn find_free_entry<B: BucketLayout>(
 /// tie the first candidate does. Bits 8–39 hold the bucket's index, and bits 0–7 the bitmask of its
 /// used entries.
 #[inline(always)]
-fn rank_bucket<B: BucketLayout>(
+fn rank_bucket_by_fullness<B: BucketLayout>(
     table: &'static BucketTable<B>,
     bucket: u32,
     is_second: bool,
@@ -211,8 +212,8 @@ const fn start_position_in_bucket(key: &HashedTuple) -> u32 {
     (key.fingerprint >> PackedTableEntry::FINGERPRINT_SHIFT) as u32
 }
 
-/// Returns the index of the entry that [`find_free_entry`] picks for `key` in `bucket` if that entry
-/// is free.
+/// Returns the index of the entry in `bucket` that an insertion of `key` tries first, and that the key
+/// is therefore most likely to occupy.
 #[inline(always)]
 pub const fn preferred_entry_index(key: &HashedTuple, bucket: u32) -> u32 {
     bucket.wrapping_mul(WAYS) + start_position_in_bucket(key) % WAYS

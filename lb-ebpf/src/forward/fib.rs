@@ -116,7 +116,8 @@ pub fn lookup_route(
     Ok(fib_result)
 }
 
-/// Returns the entry of `DEVICE_CACHE` at the index of an interface. It may describe another one.
+/// Returns the entry of the direct-mapped `DEVICE_CACHE` to which `ifindex` maps. The entry may be
+/// empty, or describe another interface that maps to the same index.
 #[inline(always)]
 pub fn read_cached_device(ifindex: u32) -> CachedDevice {
     block::read_element(&DEVICE_CACHE, ifindex % CachedDevice::LEN as u32).unwrap_or_default()
@@ -458,8 +459,8 @@ impl Context<'_> {
         (self.view.load::<[u8; 6]>(0) == Some(device.mac)).then_some(native || is_dry_run())
     }
 
-    /// Returns whether this hook sees the packet as it has arrived, so that a packet to a pod IP was
-    /// sent there by the client itself. TC ingress behind native XDP also sees packets after DNAT.
+    /// Returns whether no earlier hook can have applied DNAT to the packet, so that a pod IP as its
+    /// destination was chosen by the client itself. This is false at TC ingress behind native XDP.
     #[inline(always)]
     pub fn sees_untranslated_packets(&self) -> bool {
         // SAFETY: only one word is read.

@@ -33,8 +33,8 @@ pub fn next_hop_cache_generation() -> u32 {
     next_hop::next_hop_cache_generation((jiffies >> 8) as u32, epoch)
 }
 
-/// Resolves the next hop of a slow path packet as [`fib::resolve_next_hop`] does. The next hop of a
-/// `nat` backend comes from the cache if possible, and that of any backend is cached.
+/// Resolves the next hop of a slow path packet by [`fib::resolve_next_hop`], and caches the result for
+/// its backend. For a backend in mode `nat`, a cached next hop saves the FIB lookup.
 #[inline(always)]
 pub fn resolve_next_hop(
     ctx: Context<'_>,
@@ -66,8 +66,8 @@ pub fn resolve_next_hop(
     Ok(plan)
 }
 
-/// Returns whether the fast path of this hook sends packets out of interface `egress`. That of XDP
-/// only sends them back out of their ingress interface.
+/// Returns whether the fast path at this hook can send a packet out of interface `egress`. At TC it can
+/// use any interface, and at XDP only the one on which the packet arrived.
 #[inline(always)]
 fn can_fast_path_reach(ctx: Context<'_>, egress: u32) -> bool {
     ctx.hook != Hook::Xdp || egress == ctx.ifindex
@@ -176,9 +176,10 @@ pub fn resolve_client_next_hop(
     Some(hop)
 }
 
-/// Returns the destination MAC address, packed into a word, for a pod's packet to
-/// [`Scratch::route_dst`], or `None` if the frame keeps its own. On a cache miss, `resolve` is called.
-/// It returns the address, 0 to keep the frame's own, or `None` if it fails, which is not cached.
+/// Returns the new destination MAC address, packed into a word, for a pod's packet to
+/// [`Scratch::route_dst`]. Returns `None` if the frame's address must stay unchanged. On a cache miss,
+/// `resolve` computes the answer: the address, 0 for "unchanged", or `None` for a failure, which is not
+/// cached.
 #[inline(always)]
 pub fn resolve_mac_for_pod<'a>(
     ctx: Context<'a>,

@@ -1,4 +1,5 @@
-//! Sends packets through the node veth, see [`lb_common::internal`].
+//! Redirects packets into the node veth: the veth pair that the agent creates so that a TC program can
+//! apply NAT to the packets of the node's own processes. See [`lb_common::internal`].
 
 use lb_common::{
     Verdict,
@@ -14,8 +15,9 @@ pub fn read_node_veth() -> NodeVeth {
     NodeVeth::from_word(NODE_VETH.get(0).copied().unwrap_or_default())
 }
 
-/// Delivers the packet to the host stack through the node veth. Conntrack and the reverse path
-/// filter expect replies to the node's flows there. Returns the TC action.
+/// Delivers the packet to the host stack through the veth pair on which the node's own connections are
+/// translated. Conntrack and the reverse path filter expect their replies on that interface. Returns
+/// the TC action.
 #[inline(always)]
 pub fn deliver_to_stack<F: Frame>(frame: &mut F) -> Result<i32, Verdict> {
     send_from_veth_end(frame, read_node_veth().translating_end)

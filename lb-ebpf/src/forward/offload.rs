@@ -97,8 +97,9 @@ pub fn learn_bypass_next_hop(ctx: Context<'_>, headers: &Headers, to_pod: bool) 
     Some(())
 }
 
-/// Clears the bypass entry left by an earlier connection when a SYN reuses its tuple. The new
-/// connection has not been allowed to bypass the stack yet.
+/// Removes the tuple's cached permission to bypass the host stack if the packet is a SYN. The
+/// permission belongs to an earlier connection with the same tuple, and the new one has not been given
+/// it yet.
 #[inline(always)]
 pub fn clear_bypass_entry_on_syn(packet: &FastPathPacket) {
     if packet.tcp_flags & tcp_flag::SYN != 0 {

@@ -1,4 +1,5 @@
-//! The backends to which the socket programs send the datagrams of a UDP socket, in socket storage.
+//! Records in socket storage, for each UDP socket, the backend that the cgroup programs have chosen for
+//! each frontend that it sends to.
 //!
 //! The socket programs write the entries, and restore the frontend as the source of a reply. A pod's
 //! veth reads them, because `sendmsg` of a connected socket runs no program that could replace a
@@ -22,21 +23,21 @@ static DATAGRAM_PEERS: SkStorage<DatagramPeers> = SkStorage::new();
 /// Returns the frontends and backends that are recorded for a UDP `socket`, or `None` if none has ever
 /// been recorded.
 #[inline(always)]
-pub fn find_peers(socket: *mut bpf_sock) -> Option<&'static mut DatagramPeers> {
+pub fn find_udp_socket_backends(socket: *mut bpf_sock) -> Option<&'static mut DatagramPeers> {
     get_socket_storage(socket, 0)
 }
 
 /// Returns the frontends and backends that are recorded for a UDP `socket`, and creates the socket
 /// storage if needed. Returns `None` if there is no memory for it.
 #[inline(always)]
-pub fn find_or_create_peers(socket: *mut bpf_sock) -> Option<&'static mut DatagramPeers> {
+pub fn find_or_create_udp_socket_backends(socket: *mut bpf_sock) -> Option<&'static mut DatagramPeers> {
     get_socket_storage(socket, BPF_SK_STORAGE_GET_F_CREATE)
 }
 
 /// Returns the frontends and backends that are recorded for the socket that has sent this packet into a
 /// veth. Returns `None` unless the packet is UDP and its socket has such a record.
 #[inline(always)]
-pub fn find_peers_of_sender(ctx: Context<'_>, tuple: &Tuple) -> Option<&'static DatagramPeers> {
+pub fn find_backends_of_sending_socket(ctx: Context<'_>, tuple: &Tuple) -> Option<&'static DatagramPeers> {
     if tuple.protocol != Protocol::Udp as u8 {
         return None;
     }
@@ -50,7 +51,7 @@ pub fn find_peers_of_sender(ctx: Context<'_>, tuple: &Tuple) -> Option<&'static 
     if socket.is_null() {
         return None;
     }
-    find_peers(socket).map(|peers| &*peers)
+    find_udp_socket_backends(socket).map(|peers| &*peers)
 }
 
 #[inline(always)]

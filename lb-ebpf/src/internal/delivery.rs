@@ -1,4 +1,5 @@
-//! Chooses how a translated packet of an internal flow travels on.
+//! Decides how a packet of a connection from a pod or the node is delivered after NAT: through the host
+//! stack, back into the same pod, to the node's own sockets, or by forwarding.
 
 use aya_ebpf::helpers::generated::bpf_skb_change_type;
 use lb_common::{
@@ -84,7 +85,7 @@ pub fn address_frame_to_bridged_backend<F: Frame>(
     }
     let Some(mac) =
         next_hop_cache::resolve_mac_for_pod(frame.context(), scratch, |ctx, scratch| {
-            find_bridged_backend(ctx, headers, scratch)
+            find_mac_of_bridged_backend(ctx, headers, scratch)
         })
     else {
         return Ok(());
@@ -94,10 +95,11 @@ pub fn address_frame_to_bridged_backend<F: Frame>(
     frame.write_bytes_at(0, unpack_mac(mac))
 }
 
-/// Returns the packed MAC address of the backend if it is on the bridge of the packet's veth, and
-/// otherwise 0. Returns `None` while that is not known.
+/// Returns the backend's MAC address, packed into a word, if the backend is on the same bridge as the
+/// client pod's veth, and otherwise 0. Returns `None` if the route or the neighbour is not resolved
+/// yet.
 #[inline(always)]
-fn find_bridged_backend(
+fn find_mac_of_bridged_backend(
     mut ctx: Context<'_>,
     headers: &mut Headers,
     scratch: &mut Scratch,

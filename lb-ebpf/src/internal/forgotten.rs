@@ -14,8 +14,8 @@ use crate::{
     support::addresses::is_virtual_ip,
 };
 
-/// Returns whether a pod's TCP connection to a virtual IP may have lost its NAT state, because
-/// `UNKNOWN_SEGMENTS` has a segment of it that nothing has translated.
+/// Returns whether a pod's TCP connection to a virtual IP may have lost its NAT state. The evidence is
+/// an earlier segment, recorded in `UNKNOWN_SEGMENTS`, that neither Naru nor kube-proxy has translated.
 #[inline(always)]
 pub fn has_untranslated_segment(tuple: &Tuple) -> bool {
     is_virtual_ip(&tuple.dst) && UNKNOWN_SEGMENTS.get_ptr(tuple).is_some()

@@ -1,4 +1,6 @@
-//! The frontends of internal clients, and their aliases. The TC and socket programs share this.
+//! Looks up the frontends that pods and the node's own processes connect to, and assigns their aliases
+//! (the substitute addresses that sockets use for them). Both the TC and the socket programs use this
+//! module.
 
 use core::ffi::c_void;
 
@@ -38,7 +40,7 @@ pub fn lookup_service_index(key: &mut Frontend) -> Option<u32> {
 /// Returns whether `key` is a port range on one of the host's own addresses. There, the host's own
 /// sockets take precedence over the range.
 #[inline(always)]
-pub fn is_range_on_host(key: &Frontend) -> bool {
+pub fn is_port_range_on_host_address(key: &Frontend) -> bool {
     // SAFETY: the value is one word, so it cannot be torn.
     key.is_range()
         && unsafe { ADDRESSES.get(&key.addr) }

@@ -1,4 +1,5 @@
-//! Stages that match a packet or an ICMP error to an existing flow of an internal client.
+//! Stages that find the existing flow of a packet or ICMP error, for connections that pods and the
+//! node's own processes open to services.
 
 use lb_common::{
     BackendId, Flow, FlowOrigin, FlowState, ForwardingMode, Frontend, Protocol, SocketTranslation,
@@ -50,7 +51,7 @@ pub fn may_sent_packet_need_nat(ctx: Context<'_>, packet: &FastPathPacket) -> bo
         true => {
             lookup_current_service(tuple).is_some()
                 || has_reply_entry(&tuple.reversed())
-                || datagram_peers::find_peers_of_sender(ctx, tuple).is_some()
+                || datagram_peers::find_backends_of_sending_socket(ctx, tuple).is_some()
         }
     }
 }
@@ -152,7 +153,7 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
 #[inline(always)]
 pub fn resolve_destination(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) {
     let (tuple, key) = (&headers.tuple, &mut scratch.internal.frontend);
-    if let Some(peers) = datagram_peers::find_peers_of_sender(ctx, tuple)
+    if let Some(peers) = datagram_peers::find_backends_of_sending_socket(ctx, tuple)
         && let Some(peer) = peers.find_by_backend(&tuple.dst, tuple.dst_port)
     {
         let SocketTranslation {
@@ -270,7 +271,7 @@ pub fn lookup_reply_to_pod(
     let is_released = headers.is_tcp()
         && !answers_syn
         && !reply_entry.was_timeout_recently_refreshed(now)
-        && release_tuple_if_unanswered(&headers.tuple, scratch)?;
+        && remove_reply_entry_if_syn_unanswered(&headers.tuple, scratch)?;
     if !is_released {
         prepare_reverse_nat(&reply_entry, headers, scratch)?;
     } else if !is_bare_ack(headers) {
@@ -279,16 +280,16 @@ pub fn lookup_reply_to_pod(
     Ok(SlowPathStep::RewriteAndPass.into_intermediate_plan())
 }
 
-/// Removes the reply entry of a flow whose SYN is unanswered, and returns whether it has done so.
-/// [`Scratch::translated`] then holds the tuple that delivers the packet to the socket that has sent
-/// the SYN.
+/// Removes the reverse NAT entry that matches `reply` if the SYN of its flow is still unanswered, and
+/// returns whether it has done so. [`Scratch::translated`] then holds the tuple that delivers the
+/// packet to the socket that has sent the SYN.
 ///
 /// Call it for a segment that cannot answer a SYN. It belongs to a connection that the pod has opened
 /// directly to the backend from the same port, which has no flow entry. Usually it is the challenge ACK
 /// for the SYN (RFC 5961 section 4), or the ACK of a socket in TIME-WAIT. If the connecting socket gets
 /// that, Linux retransmits the SYN at once, and the new flow takes another source port.
 #[inline(always)]
-fn release_tuple_if_unanswered(reply: &Tuple, scratch: &mut Scratch) -> Result<bool, Verdict> {
+fn remove_reply_entry_if_syn_unanswered(reply: &Tuple, scratch: &mut Scratch) -> Result<bool, Verdict> {
     let (found, tuples) = entry::find_flow_by_reply(reply).ok_or(Verdict::NotOurs)?;
     if Flow::from_entry(found.entry)
         .state
@@ -301,7 +302,8 @@ fn release_tuple_if_unanswered(reply: &Tuple, scratch: &mut Scratch) -> Result<b
     Ok(true)
 }
 
-/// Returns whether a segment has no data and no FIN, so that its own connection can do without it.
+/// Returns whether a TCP segment has no data and no FIN. Its connection loses nothing if the segment is
+/// delivered to another socket.
 #[inline(always)]
 fn is_bare_ack(headers: &Headers) -> bool {
     let headers_len =

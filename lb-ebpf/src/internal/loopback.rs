@@ -51,9 +51,9 @@ pub fn replace_loopback_source(addr: &Addr) -> Option<&Addr> {
     }
 }
 
-/// Checks whether a translated packet that leaves the node veth must be delivered on the loopback
-/// interface. Returns `Ok` for a request to a server of the node, or a reply from an alias to a process
-/// of the node.
+/// Checks whether a packet of the node's own connections must be delivered on the loopback interface
+/// after NAT. Returns `Ok` for a request to a server on the node, or a reply to a process of the node
+/// whose source is an alias (a frontend's substitute address).
 #[inline(always)]
 pub fn match_packet_for_loopback(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
     let src = simple::read_source(ctx.view).ok_or(Verdict::NotOurs)?;

@@ -1,4 +1,5 @@
-//! Translation of the packets of internal clients, see [`lb_common::internal`].
+//! NAT for the connections that pods and the node's own processes (internal clients) open to services,
+//! see [`lb_common::internal`].
 //!
 //! A pod's flow gets DNAT before the bridge, routing and netfilter see its packets, and reverse NAT
 //! after they have seen the replies. NetworkPolicies therefore see both pods' addresses. A flow of

@@ -1,4 +1,5 @@
-//! Stages that create the flow of an internal client.
+//! Stages that create the flow entry for a new connection from a pod or one of the node's own processes
+//! to a service.
 
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, FlowOrigin, ForwardingMode, FrontendMapValue,
@@ -74,7 +75,7 @@ pub fn match_frontend(
         .nonzero_if_different(&tuple.dst)
         == 0;
     if may_be_for_host
-        && frontend::is_range_on_host(&scratch.internal.frontend)
+        && frontend::is_port_range_on_host_address(&scratch.internal.frontend)
         && port_range::is_for_host(ctx.raw, headers, scratch.classification.arrival_time_ticks)
     {
         return Err(Verdict::NotOurs);
@@ -116,8 +117,9 @@ pub fn match_frontend(
     Ok(SlowPathStep::SelectSlot.into_intermediate_plan())
 }
 
-/// Returns whether the source ranges admit a client. The agent adds a range for the node's own
-/// processes under the service index that is tagged with their origin.
+/// Returns whether the service's `loadBalancerSourceRanges` allow the address `source`. The agent adds
+/// an extra range that applies only to the node's own processes, and stores it under the service index
+/// combined with that `origin`.
 #[inline(always)]
 fn is_source_allowed(source: &Addr, frontend: FrontendMapValue, origin: u32) -> bool {
     let service = frontend.service_index();
@@ -185,7 +187,7 @@ pub fn prepare_dnat_flow(
         let frontend_addr = scratch.internal.frontend.addr.copy_by_words();
         set_snat_address_with_port_remap(&frontend_addr, scratch);
     } else if backend.mode() != ForwardingMode::Local
-        && let Some(pod) = find_forwarding_pod(ctx, headers, scratch)
+        && let Some(pod) = find_pod_acting_as_gateway(ctx, headers, scratch)
     {
         // The backend's node may have no route to the clients of a VPN pod.
         set_snat_address_with_port_remap(&pod, scratch);
@@ -199,10 +201,10 @@ pub fn prepare_dnat_flow(
     Ok(SlowPathStep::NewNatOrDsrFlow.into_intermediate_plan())
 }
 
-/// Returns the address of the pod that has sent the packet, if the node's route to the packet's source
-/// has that pod as its gateway.
+/// Returns the address of the sending pod if it acts as a router for the packet's source, as a VPN pod
+/// does: the node's route to that source has the pod as its gateway. Returns `None` otherwise.
 #[inline(always)]
-fn find_forwarding_pod(
+fn find_pod_acting_as_gateway(
     mut ctx: Context<'_>,
     headers: &Headers,
     scratch: &mut Scratch,
@@ -237,7 +239,7 @@ fn select_source_of_node_flow(
         return Ok(());
     }
     match new_flow::select_snat_source(ctx, headers, backend, scratch) {
-        Ok(source) => (scratch.internal.source, scratch.internal.remaps_port) = (source, 0),
+        Ok(source) => (scratch.internal.source, scratch.internal.uses_port_remap_range) = (source, 0),
         Err(Verdict::NoDevice) if is_local && POD_VETHS.get_ptr(scratch.fib.ifindex).is_some() => {
             if let Some(source) = loopback::replace_loopback_source(&headers.tuple.src) {
                 set_snat_address_with_port_remap(source, scratch);
@@ -254,7 +256,7 @@ fn select_source_of_node_flow(
 #[inline(always)]
 fn set_snat_address_with_port_remap(addr: &Addr, scratch: &mut Scratch) {
     scratch.internal.source = SnatSource::remapping_port_only(addr.copy_by_words());
-    scratch.internal.remaps_port = 1;
+    scratch.internal.uses_port_remap_range = 1;
 }
 
 /// Prepares a flow that needs SNAT, with the backend and the SNAT address that the previous stage has
@@ -275,7 +277,7 @@ pub fn prepare_snat_flow(headers: &Headers, scratch: &mut Scratch) -> Result<Pac
     let now = scratch.classification.arrival_time_ticks;
     let source = scratch.internal.source;
     flow::prepare_nat_flow(headers, service, backend, &source, now, scratch);
-    scratch.port_search.may_use_next_range = scratch.internal.remaps_port;
+    scratch.port_search.may_overflow_to_next_port_range = scratch.internal.uses_port_remap_range;
     let scratch = scratch.with_compiler_barrier();
     Ok(delivery::plan_delivery_to_backend(tuple, scratch))
 }

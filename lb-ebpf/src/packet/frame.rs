@@ -52,12 +52,14 @@ pub enum TcIndexFlag {
     /// TC ingress of a lower device has already undone the port translation of this packet, which
     /// belongs to one of the host's own connections.
     HostPortRestored = 1 << 14,
-    /// The node has forwarded this packet into the node veth. It may have masqueraded the source.
+    /// The packet is in the veth pair for the node's own traffic, but the node has only forwarded it:
+    /// it comes from another interface. Its source may have been masqueraded.
     Forwarded = 1 << 13,
-    /// TC ingress has handled this packet on a bridge port, and must pass it on the bridge.
+    /// TC ingress has already handled this packet on a bridge port. When it sees the packet again on
+    /// the bridge device, it must let it pass unchanged.
     HandledOnBridgePort = 1 << 12,
-    /// TC ingress of the separate agent that serves an API server's address has handled this packet on
-    /// a bridge port, and must pass it on the bridge.
+    /// A second copy of the programs, which serves the VIP of a Kubernetes API server, has already
+    /// handled this packet on a bridge port. That copy must let it pass unchanged on the bridge device.
     HandledOnBridgePortForApiServer = 1 << 11,
     /// TC egress has injected this packet as a path probe, a synthetic SYN with which the agent tests a
     /// VIP.
@@ -67,7 +69,8 @@ pub enum TcIndexFlag {
     /// TC ingress has translated this packet for a local backend. The program sees it again while it
     /// moves between clsact and TCX, and must not take it for a direct packet to the pod IP.
     Translated = 1 << 8,
-    /// The node has forwarded this packet into the node veth from an interface that may lead to a pod.
+    /// The node has forwarded this packet into the veth pair for its own traffic, from an interface
+    /// that may lead to a pod.
     MayBeFromPod = 1 << 7,
 }
 
@@ -329,8 +332,9 @@ impl Context<'_> {
         self.update_tc_index(0, flag as u32);
     }
 
-    /// Flags a packet that the fast path forwards. During an upgrade it may meet the egress program of
-    /// an earlier release, which knows only [`TcIndexFlag::SkipHostTracking`].
+    /// Sets the `tc_index` flag which tells TC egress that the fast path has forwarded the packet. It
+    /// also sets [`TcIndexFlag::SkipHostTracking`], because during an upgrade the packet may meet the
+    /// egress program of an earlier release, which knows only that flag.
     #[inline(always)]
     pub fn mark_as_fast_forwarded(&self) {
         let flags = TcIndexFlag::FastForwarded as u32 | TcIndexFlag::SkipHostTracking as u32;

@@ -205,7 +205,8 @@ impl FastPathPacket {
         self.tuple.family() == Family::V6 || flags & IPV4_DONT_FRAGMENT != 0
     }
 
-    /// Returns the IP length of the packet on the wire, see [`Context::wire_ip_len`].
+    /// Returns the IP length of the packet on the wire. For a GRO or GSO packet this is the length of
+    /// one segment, or 0 if that is unknown.
     #[inline(always)]
     pub fn wire_ip_len(&self, ctx: Context<'_>) -> u32 {
         ctx.segment_ip_len(

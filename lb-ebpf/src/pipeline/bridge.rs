@@ -77,7 +77,7 @@ pub extern "C" fn naru_tc_record_sent_request(raw: *mut __sk_buff) -> i32 {
     if let Some(request) = parse_packet(frame.context())
         && is_virtual_ip(&request.tuple.dst)
     {
-        record_egress_port(&request.tuple.reversed(), read_port(raw));
+        record_egress_port(&request.tuple.reversed(), read_bridge_port_ifindex(raw));
     }
     0
 }
@@ -93,7 +93,7 @@ pub extern "C" fn naru_tc_record_request_from_peer(raw: *mut __sk_buff) -> i32 {
         && let Some(request) = parse_packet(frame.context())
         && request.is_tcp()
     {
-        record_egress_port(&request.tuple, read_port(raw));
+        record_egress_port(&request.tuple, read_bridge_port_ifindex(raw));
     }
     0
 }
@@ -131,7 +131,7 @@ pub extern "C" fn naru_tc_cross_bridge(raw: *mut __sk_buff) -> i32 {
     // SAFETY: the value is one word, so it cannot be torn. The helper takes only integers.
     unsafe {
         match BRIDGE_SHORTCUTS.get(tuple) {
-            Some(&port) if port != read_port(raw) => bpf_redirect(port, 0) as i32,
+            Some(&port) if port != read_bridge_port_ifindex(raw) => bpf_redirect(port, 0) as i32,
             _ => PASS,
         }
     }
@@ -140,7 +140,7 @@ pub extern "C" fn naru_tc_cross_bridge(raw: *mut __sk_buff) -> i32 {
 /// Returns the ifindex of the bridge port on which the program runs, whereas `Context::ifindex` may
 /// name the bridge.
 #[inline(always)]
-fn read_port(raw: *mut __sk_buff) -> u32 {
+fn read_bridge_port_ifindex(raw: *mut __sk_buff) -> u32 {
     // SAFETY: the pointer is this program's context.
     unsafe { (*raw).ifindex }
 }
@@ -150,9 +150,10 @@ fn parse_packet(ctx: Context<'_>) -> Option<FastPathPacket> {
     simple::parse_l4_header(ctx.view, &simple::parse_ip_header(ctx)?)
 }
 
-/// Makes TC ingress of the bridge pass a frame that has been handled on its port.
+/// Flags a frame as handled on its bridge port, so that TC ingress does not handle it again on the
+/// bridge device.
 #[inline(always)]
-pub fn mark_as_handled(frame: &TcFrame<false>) {
+pub fn mark_as_handled_on_bridge_port(frame: &TcFrame<false>) {
     frame.context().add_flag(select_handled_on_port_flag());
 }
 

@@ -176,9 +176,9 @@ pub fn classify_ingress(
     ))
 }
 
-/// Returns whether a segment may be a backend's reply to a floating address that has just moved here,
-/// before the previous node has sent this node the flow's entry. The stack would answer it with a
-/// reset.
+/// Returns whether a TCP segment may be a backend's reply whose flow entry has not been replicated to
+/// this node yet. This happens just after a floating address that is also the SNAT address has moved
+/// here. The stack would answer the segment with a reset.
 #[inline(always)]
 fn is_early_reply_to_floating_address(headers: &Headers, scratch: &mut Scratch) -> bool {
     let (tuple, now) = (&headers.tuple, scratch.classification.arrival_time_ticks);
@@ -237,9 +237,9 @@ fn match_port_range(
     (!is_for_host).then_some(range)
 }
 
-/// Stores the results of the parser and of [`classify_ingress`] for a packet that the fast path has
-/// matched to `frontend`. The frontend must have no source ranges, and must not receive replies of SNAT
-/// flows or of the host's connections.
+/// Fills in the per-CPU headers and classification for a packet that the fast path has matched to
+/// `frontend`, so that the slow path can skip its parser and [`classify_ingress`]. The frontend must
+/// have no source ranges, and must not receive replies of SNAT flows or of the host's connections.
 #[inline(always)]
 pub fn classify_packet_to_frontend(
     ctx: Context<'_>,
@@ -311,7 +311,7 @@ pub fn classify_egress(
     } else {
         // An inherited connection is already established.
         if headers.tcp_flags & tcp_flag::SYN != 0
-            || !local_backend::is_inherited_connection(source, &headers.tuple)
+            || !local_backend::is_connection_from_before_upgrade(source, &headers.tuple)
         {
             // The backend may be the host itself.
             scratch.may_be_hosts_own_connection = (headers.fragment_kind != FragmentKind::Later

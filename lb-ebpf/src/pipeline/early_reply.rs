@@ -28,7 +28,7 @@ use crate::{
 pub extern "C" fn naru_tc_hold_early_reply(raw: *mut __sk_buff) -> i32 {
     let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
     let ctx = frame.context();
-    if is_early_reply(ctx) != Some(true) {
+    if is_reply_awaiting_flow_replication(ctx) != Some(true) {
         return TcFrame::<false>::PASS;
     }
     counters::count_verdict(
@@ -40,7 +40,7 @@ pub extern "C" fn naru_tc_hold_early_reply(raw: *mut __sk_buff) -> i32 {
 }
 
 #[inline(always)]
-fn is_early_reply(ctx: Context<'_>) -> Option<bool> {
+fn is_reply_awaiting_flow_replication(ctx: Context<'_>) -> Option<bool> {
     let network = simple::parse_ip_header(ctx)?;
     // The filter of TC egress has the addresses of the local backends.
     if is_ruled_out_by_address_filter(Hook::TcEgress, &network.src) {

@@ -20,7 +20,7 @@ use lb_common::{
 use crate::{
     conntrack::{
         attempts, entry, flow,
-        host_cache::{self, CacheSlot},
+        host_cache::{self, HostCacheSlot},
         host_flow, syn_flood,
         table::{self, Prefetch},
     },
@@ -103,7 +103,7 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
         }
         Some(decision) => decision,
         None if packet.is_initial_syn() => {
-            return drop_flood_syn_or_hand_over::<F>(ctx, &packet, frontend_value);
+            return drop_flood_syn_or_defer_to_slow_path::<F>(ctx, &packet, frontend_value);
         }
         None => match choose_backend_by_flow_entry(ctx, &packet) {
             Some(decision) => decision,
@@ -150,7 +150,8 @@ const fn select_prefetch(hook: Hook) -> Prefetch {
     }
 }
 
-/// Returns the verdict for a packet that TC may pass to the host without tracking it.
+/// Returns the verdict to count if `HOST_CACHE` says that the packet belongs to one of the host's own
+/// connections and may pass unchanged. Returns `None` otherwise, and always at XDP.
 #[inline(always)]
 fn find_verdict_of_host_packet(hook: Hook, packet: &FastPathPacket) -> Option<Verdict> {
     if hook == Hook::Xdp
@@ -158,7 +159,7 @@ fn find_verdict_of_host_packet(hook: Hook, packet: &FastPathPacket) -> Option<Ve
     {
         return None;
     }
-    CacheSlot::locate(&packet.tuple, flow::flow_clock_now())?.find_inbound_verdict()
+    HostCacheSlot::locate(&packet.tuple, flow::flow_clock_now())?.find_inbound_verdict()
 }
 
 /// Returns whether the fast path may change a frame that is addressed to `dst_mac`.
@@ -228,7 +229,7 @@ fn choose_backend_by_maglev_hash(
 ) -> Option<ForwardingDecision> {
     let table = slots::lookup_slot_table(frontend.service_index());
     let slot = slots::maglev_slot_for_tuple(&packet.tuple, table).slot;
-    if !slot.is_stateless() || host_flow::may_be_adopted_from_conntrack(hook, &packet.tuple) {
+    if !slot.is_stateless() || host_flow::may_be_imported_from_conntrack(hook, &packet.tuple) {
         return None;
     }
     let backend_id = slot.current_backend();
@@ -244,7 +245,7 @@ fn choose_backend_by_maglev_hash(
 
 /// Drops a SYN if the flood defence requires that, and otherwise hands it over to the slow path.
 #[inline(always)]
-fn drop_flood_syn_or_hand_over<F: Frame>(
+fn drop_flood_syn_or_defer_to_slow_path<F: Frame>(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
@@ -266,7 +267,7 @@ fn hand_over_to_slow_path(
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
 ) -> Option<u32> {
-    if host_flow::may_be_adopted_from_conntrack(ctx.hook, &packet.tuple) {
+    if host_flow::may_be_imported_from_conntrack(ctx.hook, &packet.tuple) {
         return None;
     }
     classify::classify_packet_to_frontend(ctx, packet, frontend)?;

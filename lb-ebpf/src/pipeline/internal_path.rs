@@ -1,4 +1,5 @@
-//! The order of the stages for packets of internal clients, and the execution of their plan.
+//! The slow path for the packets of pods and of the node's own processes. Runs its stages in order, and
+//! then rewrites and sends the packet as they have decided.
 //!
 //! Both directions use the stages and the scratch memory of TC ingress. That is safe because a TC
 //! program runs with softirqs disabled, and redirects a packet only after it has returned.
@@ -22,7 +23,7 @@ use crate::{
         tc::TcFrame,
     },
     pipeline::{
-        pod_fast_path::{self, RemainingWork},
+        pod_fast_path::{self, PodFastPathOutcome},
         stage::{self, decode_outcome, encode_outcome, mark_as_used},
     },
     support::{
@@ -126,7 +127,8 @@ veth_stage!(
     }
 );
 
-/// Translates a packet that a pod or the node has sent into its veth, and returns the TC action.
+/// Applies NAT to a packet that a pod or one of the node's own processes has sent, if it belongs to a
+/// service's flow or starts one. Returns the TC action.
 #[inline(always)]
 pub fn translate_sent_packet(frame: &mut VethFrame) -> i32 {
     let ends = node_veth::read_node_veth();
@@ -139,10 +141,10 @@ pub fn translate_sent_packet(frame: &mut VethFrame) -> i32 {
     };
     let remaining_work = match origin {
         // Only the slow parser reads the fields that forwarding needs.
-        FlowOrigin::Node => RemainingWork::Unparsed,
+        FlowOrigin::Node => PodFastPathOutcome::Unparsed,
         _ => pod_fast_path::classify_packet_from_pod(frame.context()),
     };
-    if remaining_work == RemainingWork::Parsed
+    if remaining_work == PodFastPathOutcome::Parsed
         && let Some(action) = stage::try_redirect_from_pod(frame.context())
     {
         return action;
@@ -150,7 +152,7 @@ pub fn translate_sent_packet(frame: &mut VethFrame) -> i32 {
     // Initialised on every path, because the verifier rejects code that might read it
     // uninitialised.
     let mut action = VethFrame::DROP;
-    match complete_parsing(frame, remaining_work)
+    match parse_if_unparsed(frame, remaining_work)
         .and_then(|()| plan_and_send_packet(frame, origin, &mut action))
     {
         Ok(()) => action,
@@ -243,8 +245,9 @@ fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
     Ok(plan)
 }
 
-/// Applies reverse NAT to a packet that is about to enter a pod. Returns the TC action, or `None` if
-/// the host bypass may learn from the packet.
+/// Applies reverse NAT to a packet that is about to enter a pod, if it is a service's reply. Returns
+/// the TC action, or `None` for an untranslated packet whose next hop the caller may cache, so that
+/// later packets can bypass the host stack.
 #[inline(always)]
 pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
     if frame.context().ifindex == LOOPBACK_IFINDEX {
@@ -266,7 +269,7 @@ pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
         });
     }
     let remaining_work = pod_fast_path::classify_packet_to_pod(frame.context());
-    if remaining_work == RemainingWork::Pass {
+    if remaining_work == PodFastPathOutcome::Pass {
         return Some(VethFrame::PASS);
     }
     match apply_reverse_nat(frame, remaining_work) {
@@ -277,8 +280,8 @@ pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
 }
 
 #[inline(always)]
-fn apply_reverse_nat(frame: &mut VethFrame, remaining_work: RemainingWork) -> Result<(), Verdict> {
-    complete_parsing(frame, remaining_work)?;
+fn apply_reverse_nat(frame: &mut VethFrame, remaining_work: PodFastPathOutcome) -> Result<(), Verdict> {
+    parse_if_unparsed(frame, remaining_work)?;
     lookup_reply_to_pod(frame.context())?;
     rewrite_packet(frame, SlowPathStep::RewriteAndPass.into_intermediate_plan())
 }
@@ -290,7 +293,7 @@ fn apply_reverse_nat(frame: &mut VethFrame, remaining_work: RemainingWork) -> Re
 fn divert_from_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
     if classify_loopback_packet(frame.context())?.next_step == SlowPathStep::LookupReply {
         let remaining_work = pod_fast_path::classify_packet_to_pod(frame.context());
-        complete_parsing(frame, remaining_work)?;
+        parse_if_unparsed(frame, remaining_work)?;
         match_reply_to_node_flow(frame.context())?;
     }
     node_veth::divert_to_translation(frame)
@@ -359,11 +362,11 @@ extern "C" fn naru_tc_drop_packet_for_alias(raw: *mut __sk_buff) -> i32 {
 /// Runs the slow path's parser if the fast path has not parsed the packet. Returns `Err` if the fast
 /// path has found that the packet needs no translation.
 #[inline(always)]
-fn complete_parsing(frame: &mut VethFrame, remaining_work: RemainingWork) -> Result<(), Verdict> {
+fn parse_if_unparsed(frame: &mut VethFrame, remaining_work: PodFastPathOutcome) -> Result<(), Verdict> {
     match remaining_work {
-        RemainingWork::Pass | RemainingWork::Untranslated => Err(Verdict::NotOurs),
-        RemainingWork::Parsed => Ok(()),
-        RemainingWork::Unparsed => parse_any_packet(frame),
+        PodFastPathOutcome::Pass | PodFastPathOutcome::Untranslated => Err(Verdict::NotOurs),
+        PodFastPathOutcome::Parsed => Ok(()),
+        PodFastPathOutcome::Unparsed => parse_any_packet(frame),
     }
 }
 

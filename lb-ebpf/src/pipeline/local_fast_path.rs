@@ -7,7 +7,7 @@ use lb_common::{Addr, Hook, Verdict, flow::tcp_flag, path_probe};
 use crate::{
     conntrack::{
         flow,
-        host_cache::{self, CacheSlot, PassKind},
+        host_cache::{self, HostCacheSlot, PassKind},
         local_backend,
     },
     forward::{fib, gue, offload},
@@ -80,7 +80,7 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
         }
     }
     if host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags)
-        && CacheSlot::locate(&packet.tuple.reversed(), flow::flow_clock_now())
+        && HostCacheSlot::locate(&packet.tuple.reversed(), flow::flow_clock_now())
             .is_some_and(|slot| slot.allows(PassKind::Outbound))
     {
         return Some(count_unrelated_packet(

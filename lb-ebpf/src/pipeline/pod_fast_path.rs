@@ -10,7 +10,7 @@ use lb_common::{Hook, Tuple};
 use crate::{
     conntrack::{
         flow,
-        host_cache::{self, CacheSlot, PassKind},
+        host_cache::{self, HostCacheSlot, PassKind},
     },
     forward::offload,
     internal::lookup,
@@ -29,7 +29,7 @@ use crate::{
 
 /// The work that remains for a pod's packet after the fast path.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum RemainingWork {
+pub enum PodFastPathOutcome {
     /// The packet passes unchanged, and needs no further work.
     Pass,
     /// The packet needs no translation, but its next hop may be cached so that later packets can bypass
@@ -41,7 +41,7 @@ pub enum RemainingWork {
     Unparsed,
 }
 
-impl RemainingWork {
+impl PodFastPathOutcome {
     #[inline(always)]
     const fn from_number(number: u32) -> Self {
         match number {
@@ -56,8 +56,8 @@ impl RemainingWork {
 /// Checks whether a packet that a pod has sent may need NAT, and parses its headers if so. Returns the
 /// work that remains.
 #[inline(always)]
-pub fn classify_packet_from_pod(ctx: Context<'_>) -> RemainingWork {
-    RemainingWork::from_number(naru_veth_classify_packet_from_pod(ctx.raw.cast()))
+pub fn classify_packet_from_pod(ctx: Context<'_>) -> PodFastPathOutcome {
+    PodFastPathOutcome::from_number(naru_veth_classify_packet_from_pod(ctx.raw.cast()))
 }
 
 #[unsafe(no_mangle)]
@@ -77,8 +77,8 @@ extern "C" fn naru_veth_classify_packet_from_pod(raw: *mut __sk_buff) -> u32 {
 /// Checks whether a packet that is about to enter a pod may be a service's reply that needs reverse
 /// NAT, and parses its headers if so. Returns the work that remains.
 #[inline(always)]
-pub fn classify_packet_to_pod(ctx: Context<'_>) -> RemainingWork {
-    RemainingWork::from_number(naru_veth_classify_packet_to_pod(ctx.raw.cast()))
+pub fn classify_packet_to_pod(ctx: Context<'_>) -> PodFastPathOutcome {
+    PodFastPathOutcome::from_number(naru_veth_classify_packet_to_pod(ctx.raw.cast()))
 }
 
 #[unsafe(no_mangle)]
@@ -97,45 +97,45 @@ extern "C" fn naru_veth_classify_packet_to_pod(raw: *mut __sk_buff) -> u32 {
     ) as u32
 }
 
-/// Checks whether a packet on a pod's veth may need NAT, by the cache or else by `may_be_ours`. If it
+/// Checks whether a packet on a pod's veth may need NAT, by the cache or else by `may_need_nat`. If it
 /// may, stores its parsed headers for the later stages. If not, caches that result for the connection's
 /// next packets, unless `must_not_cache` returns true.
 #[inline(always)]
 fn classify_pod_packet<'a>(
     ctx: Context<'a>,
     pass_kind: PassKind,
-    may_be_ours: impl Fn(Context<'a>, &FastPathPacket) -> bool,
+    may_need_nat: impl Fn(Context<'a>, &FastPathPacket) -> bool,
     must_not_cache: impl Fn(Context<'a>, &FastPathPacket) -> bool,
-) -> RemainingWork {
+) -> PodFastPathOutcome {
     let network = simple::parse_ip_header(ctx);
     let Some(packet) = network.and_then(|network| simple::parse_l4_header(ctx.view, &network))
     else {
-        return RemainingWork::Unparsed;
+        return PodFastPathOutcome::Unparsed;
     };
     let slot = match host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags) {
-        true => CacheSlot::locate(&packet.tuple, flow::flow_clock_now()),
+        true => HostCacheSlot::locate(&packet.tuple, flow::flow_clock_now()),
         false => None,
     };
     if slot.as_ref().is_some_and(|slot| slot.allows(pass_kind)) {
-        return RemainingWork::Pass;
+        return PodFastPathOutcome::Pass;
     }
-    if !may_be_ours(ctx, &packet) {
+    if !may_need_nat(ctx, &packet) {
         if let Some(slot) = slot.filter(|_| !must_not_cache(ctx, &packet)) {
             slot.allow(pass_kind);
         }
-        return RemainingWork::Untranslated;
+        return PodFastPathOutcome::Untranslated;
     }
     let Ok(headers) = Headers::for_hook(Hook::TcIngress) else {
-        return RemainingWork::Unparsed;
+        return PodFastPathOutcome::Unparsed;
     };
     packet.copy_to_headers(headers);
     (headers.payload_kind, headers.tos) = (PayloadKind::Ports, packet.tos);
-    RemainingWork::Parsed
+    PodFastPathOutcome::Parsed
 }
 
-/// Removes the tuples of the flow that has just been inserted from `HOST_CACHE`, and its replies from
-/// the host bypass. Its packets, and those of a direct connection with its translated tuple, are then
-/// checked for NAT again.
+/// Invalidates the caches that would let packets of the flow just inserted skip NAT. Removes its tuples
+/// from `HOST_CACHE`, and stops its replies from bypassing the host stack. Its packets, and those of a
+/// direct connection with its translated tuple, are then checked for NAT again.
 #[inline(always)]
 pub fn invalidate_caches_for_new_flow() {
     naru_veth_invalidate_caches_for_new_flow();
@@ -151,7 +151,7 @@ extern "C" fn naru_veth_invalidate_caches_for_new_flow() -> u32 {
     let now = flow::flow_clock_now();
     let tuples: [&Tuple; 3] = [&headers.tuple, &scratch.translated, &scratch.reply_tuple];
     for tuple in tuples {
-        host_cache::record_packet(tuple, now, None);
+        host_cache::update_after_packet(tuple, now, None);
     }
     // Replies that bypass the stack would miss their reverse NAT on the pod's veth.
     offload::clear_bypass_entry(&scratch.reply_tuple);

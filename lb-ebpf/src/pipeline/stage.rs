@@ -153,7 +153,7 @@ macro_rules! stage {
 /// The stage with which a packet enters the slow path.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum SlowPathEntry {
-    /// Nothing is known about the packet.
+    /// Start by parsing the headers, because the fast path has stored no results for the packet.
     Parse,
     /// The fast path has parsed and classified the packet, which is for a service.
     LookupFlow,
@@ -253,7 +253,8 @@ extern "C" fn naru_tc_redirect_from_pod(raw: *mut __sk_buff) -> u32 {
     local_fast_path::redirect_from_pod(frame).map_or(NO_RESULT, |action| action as u32)
 }
 
-/// Learns the next hop of a packet that the host stack delivers to a pod, for host bypass.
+/// Caches the interface and MAC addresses of a packet that the host stack delivers to a pod, so that
+/// later packets of its flow can bypass the stack.
 #[inline(always)]
 pub fn learn_path_to_pod(ctx: Context<'_>) {
     if offload::is_host_stack_bypass_enabled() {

@@ -25,8 +25,9 @@ use crate::{
     support::{counters, scratch::Scratch},
 };
 
-/// Handles the outer VLAN tag of a frame at XDP, if it has one. Returns whether the frame has been
-/// counted and must pass on to a VLAN device.
+/// Returns whether a frame at XDP is tagged for a VLAN device that Naru is attached to. Such a frame is
+/// counted here, and must be passed on to that device. Also removes the priority tag (VLAN ID 0) from
+/// an ARP or NDP request for a VIP.
 #[inline(always)]
 pub fn handle_tag_at_xdp(raw: *mut xdp_md) -> bool {
     naru_xdp_vlan_tag(raw) != 0

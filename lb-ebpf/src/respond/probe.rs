@@ -1,5 +1,6 @@
-//! Injection of the agent's probes into the real ingress path: path probes, which test a VIP, and
-//! hook probes, which test the TC hooks. Also answers the peer probes of other nodes.
+//! Handles the agent's test packets. Redirects two kinds from TC egress to ingress: synthetic SYNs that
+//! test a VIP (path probes), and frames that check that the TC programs run (hook probes). Also answers
+//! the datagrams with which other nodes test their DSR path to this one (peer probes).
 
 use aya_ebpf::{bindings::BPF_F_INGRESS, helpers::generated::bpf_redirect};
 use lb_common::{Family, Hook, Protocol, hook_probe, path_probe, peer_probe, tunnel};

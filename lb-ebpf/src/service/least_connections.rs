@@ -1,11 +1,13 @@
-//! The algorithm `least-connections`.
+//! The load-balancing algorithm `least-connections`, which picks the backend with the fewest open flows
+//! for its weight.
 
 use lb_common::SlotTable;
 
 use crate::{conntrack::open_flows, packet::view::hide_from_optimiser, service::slots};
 
-/// The number of consecutive slots whose backends are compared. It bounds the time for a new flow.
-const COMPARED_SLOTS: u32 = 32;
+/// The number of consecutive round-robin slots among whose backends the least loaded one is chosen. The
+/// limit bounds the time spent on a new flow.
+const MAX_COMPARED_SLOTS: u32 = 32;
 
 /// Returns the index of the slot whose backend has the fewest open flows for its weight, among up to 32
 /// slots starting at `first`. The earliest slot wins a tie, so idle backends take turns as in weighted
@@ -15,14 +17,15 @@ pub fn select_least_loaded_slot(table: SlotTable, first: u32) -> u32 {
     naru_select_least_loaded_slot(table.0, first)
 }
 
-/// Implements [`select_least_loaded_slot`]. It is a global BPF function, so that the verifier checks
-/// the loop once for all callers.
+/// Returns the index of the slot whose backend has the fewest open flows for its weight, for
+/// [`select_least_loaded_slot`]. It is a global BPF function, so that the verifier checks the loop once
+/// for all callers.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32) -> u32 {
     let table = SlotTable(table);
     let (mut best, mut best_load) = (first, u64::MAX);
-    for distance in 0..u64::from(COMPARED_SLOTS) {
+    for distance in 0..u64::from(MAX_COMPARED_SLOTS) {
         // The compiler must not fold this into the loop's bound, which Linux 6.1 then loses.
         if hide_from_optimiser(distance) >= table.len().into() {
             break;
@@ -44,6 +47,6 @@ extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32) -> u32 {
 #[inline(never)]
 extern "C" fn naru_read_load_of_slot(table: u64, index: u32) -> u64 {
     let slot = slots::read_backend_slot(SlotTable(table), index);
-    slot.and_then(|slot| open_flows::read_load(slot.current_backend()))
+    slot.and_then(|slot| open_flows::read_weighted_open_flows(slot.current_backend()))
         .unwrap_or(u64::MAX)
 }

@@ -1,4 +1,5 @@
-//! Finds the port range of a packet whose own port is no frontend, see [`lb_common::port_range`].
+//! Finds the port range frontend that contains a packet's destination port, when no single-port
+//! frontend matches. See [`lb_common::port_range`].
 
 use core::ffi::c_void;
 

@@ -1,6 +1,6 @@
-//! Samples the attempts of TCP sockets that are connected straight to a backend. Their packets carry no
-//! frontend address, so TCP itself reports the handshake and the retransmissions.
-//! [`lb_common::attempt`] describes the method.
+//! Samples the connection attempts of TCP sockets whose `connect()` was rewritten to a backend's
+//! address. Their packets carry no frontend address, so `sock_ops` callbacks report the handshake and
+//! the retransmissions. [`lb_common::attempt`] describes the method.
 
 use aya_ebpf::{
     bindings::{
@@ -19,7 +19,8 @@ use lb_common::{
 use crate::{conntrack::attempts, internal::frontend, socket::translate};
 
 const TCP: u8 = Protocol::Tcp as u8;
-/// The return value that leaves TCP's behaviour, and the replies of other programs, as they are.
+/// The return value of a `sock_ops` program that changes neither TCP's behaviour nor the results of
+/// other such programs.
 const CONTINUE: u32 = 1;
 
 /// Reads a field of the context. The access is volatile because the verifier rejects one that the
@@ -46,7 +47,7 @@ fn naru_sock_ops(ctx: SockOpsContext) -> u32 {
 /// Only then does it enable the socket's callbacks for retransmission timeouts and state changes.
 #[inline(always)]
 fn start_sample(ctx: &SockOpsContext) -> Option<()> {
-    let (peer, client_port) = (lookup_translation(ctx)?, read_client_port(ctx));
+    let (peer, client_port) = (lookup_connect_translation(ctx)?, read_client_port(ctx));
     let sample = attempts::find_sample(peer.backend, client_port)?;
     let now = attempts::read_clock();
     attempts::try_reserve_sample(sample, peer.backend, now).then_some(())?;
@@ -102,7 +103,7 @@ fn record_end_of_handshake(ctx: &SockOpsContext) -> Option<()> {
 /// attempt has overwritten it.
 #[inline(always)]
 fn find_sample_of_socket(ctx: &SockOpsContext) -> Option<&'static mut AttemptSample> {
-    let (backend, client_port) = (lookup_translation(ctx)?.backend, read_client_port(ctx));
+    let (backend, client_port) = (lookup_connect_translation(ctx)?.backend, read_client_port(ctx));
     attempts::find_sample(backend, client_port).filter(|sample| {
         sample.is_from_socket != 0
             && sample.backend == backend
@@ -111,12 +112,12 @@ fn find_sample_of_socket(ctx: &SockOpsContext) -> Option<&'static mut AttemptSam
 }
 
 #[inline(always)]
-fn lookup_translation(ctx: &SockOpsContext) -> Option<&SocketTranslation> {
+fn lookup_connect_translation(ctx: &SockOpsContext) -> Option<&SocketTranslation> {
     let socket = read_field!(ctx.__bindgen_anon_2.sk);
     if socket.is_null() {
         return None;
     }
-    translate::find_translation(socket)
+    translate::find_connect_translation(socket)
 }
 
 #[inline(always)]

@@ -36,7 +36,8 @@ use crate::{
     support::counters,
 };
 
-/// The frontend of each TCP socket that is connected straight to a backend.
+/// For each TCP socket whose `connect()` was rewritten to a backend, the frontend that the application
+/// asked for.
 #[btf_map]
 static SOCKET_PEERS: SkStorage<SocketTranslation> = SkStorage::new();
 
@@ -98,9 +99,10 @@ fn naru_getpeername6(ctx: SockAddrContext) -> i32 {
     SockAddrSyscall::new(ctx, Family::V6).handle_getpeername()
 }
 
-/// Returns the frontend of a TCP socket that is connected straight to a backend.
+/// Returns the frontend that the application asked for, and the chosen backend, if the TCP socket's
+/// `connect()` was rewritten to a backend.
 #[inline(always)]
-pub fn find_translation(socket: *mut bpf_sock) -> Option<&'static SocketTranslation> {
+pub fn find_connect_translation(socket: *mut bpf_sock) -> Option<&'static SocketTranslation> {
     // aya's methods of this map take only the context of `connect`.
     let map = (&raw const SOCKET_PEERS).cast_mut().cast();
     // SAFETY: the verifier checks the socket, and only `connect` writes its value.
@@ -268,7 +270,7 @@ impl SockAddrSyscall {
     #[inline(always)]
     fn translate_destination(&self, is_connect: bool) -> i32 {
         let (addr, port) = self.peer_address();
-        if let Some(peers) = datagram_peers::find_peers(self.socket()) {
+        if let Some(peers) = datagram_peers::find_udp_socket_backends(self.socket()) {
             // The application may name a backend itself.
             peers.remove_backend(&addr, port);
         }
@@ -280,7 +282,7 @@ impl SockAddrSyscall {
         let Some((service, kind)) = frontend::lookup_internal_service(key) else {
             return ALLOW;
         };
-        if frontend::is_range_on_host(key) && self.may_reach_socket_of_host(&addr, port) {
+        if frontend::is_port_range_on_host_address(key) && self.may_reach_socket_of_host(&addr, port) {
             return ALLOW;
         }
         let has_source_ranges = match kind {
@@ -316,10 +318,10 @@ impl SockAddrSyscall {
         ALLOW
     }
 
-    /// Returns whether the socket's datagrams can be translated on the node veth. The socket must be
-    /// the node's own, because they get the node's address there. It must also be able to receive the
-    /// replies from that veth. A socket that is bound to another device cannot, but systemd-resolved
-    /// binds its sockets only during `connect`.
+    /// Returns whether the socket's datagrams can get NAT on the veth pair for the node's own traffic.
+    /// The socket must be the node's own, because they get the node's address there. It must also be
+    /// able to receive the replies from that veth. A socket that is bound to another device cannot, but
+    /// systemd-resolved binds its sockets only during `connect`.
     #[inline(always)]
     fn can_use_node_veth(&self, is_connect: bool) -> bool {
         // SAFETY: the socket is the context's.
@@ -362,7 +364,7 @@ impl SockAddrSyscall {
     /// that frontend before, or else to a newly selected one.
     #[inline(always)]
     fn send_datagrams_to_backend(&self, addr: &Addr, port: Port, service: u32) -> i32 {
-        let Some(peers) = datagram_peers::find_or_create_peers(self.socket()) else {
+        let Some(peers) = datagram_peers::find_or_create_udp_socket_backends(self.socket()) else {
             return fail_call(ENOBUFS);
         };
         let previous = peers.find_backend_of(addr, port);
@@ -389,10 +391,10 @@ impl SockAddrSyscall {
             IPPROTO_MPTCP => {
                 let inbound = &self.read_inbound_tuple();
                 host_socket::inspect_receiving_socket(self.ctx.as_ptr(), inbound, |subflow| {
-                    self.report_translation_as_peer(subflow)
+                    self.report_connected_frontend_as_peer(subflow)
                 }) == Some(true)
             }
-            _ => self.report_translation_as_peer(self.socket()),
+            _ => self.report_connected_frontend_as_peer(self.socket()),
         };
         match is_translated {
             true => ALLOW,
@@ -403,8 +405,8 @@ impl SockAddrSyscall {
     /// Makes `getpeername` return the frontend that the application connected `socket` to, instead of
     /// the backend. Returns false if the socket's destination was not translated.
     #[inline(always)]
-    fn report_translation_as_peer(&self, socket: *mut bpf_sock) -> bool {
-        let peer = find_translation(socket);
+    fn report_connected_frontend_as_peer(&self, socket: *mut bpf_sock) -> bool {
+        let peer = find_connect_translation(socket);
         peer.map(|peer| self.set_peer_address(&peer.addr, peer.port))
             .is_some()
     }
@@ -446,7 +448,7 @@ impl SockAddrSyscall {
         let (addr, port) = self.peer_address();
         if let Some(frontend_addr) = frontend::resolve_alias(&addr) {
             self.set_peer_address(frontend_addr, port);
-        } else if let Some(peers) = datagram_peers::find_peers(self.socket()) {
+        } else if let Some(peers) = datagram_peers::find_udp_socket_backends(self.socket()) {
             if let Some(DatagramPeer { frontend, .. }) = peers.find_by_backend(&addr, port) {
                 self.set_peer_address(&frontend.addr, frontend.port);
             }

@@ -1,4 +1,5 @@
-//! Tells Naru's addresses from unrelated ones.
+//! Checks whether an IP address is one that Naru handles, such as a VIP. A Bloom filter rules out most
+//! others without a hash map lookup.
 
 use lb_common::{Addr, AddressRoles, Hook, filter};
 

@@ -18,11 +18,11 @@ pub fn element_ptr<T, const N: usize>(
     array: &SingleValueArray<T, N>,
     index: u32,
 ) -> Option<*mut T> {
-    element_ptr_below(array, index, N as u64)
+    element_ptr_within_len(array, index, N as u64)
 }
 
 #[inline(always)]
-fn element_ptr_below<T, const N: usize>(
+fn element_ptr_within_len<T, const N: usize>(
     array: &SingleValueArray<T, N>,
     index: u32,
     len: u64,
@@ -49,5 +49,5 @@ pub fn read_element<T: Copy, const N: usize>(
 #[inline(always)]
 pub fn read_slot(index: u32) -> Option<Slot> {
     // SAFETY: a slot is one word, and any bit pattern is valid.
-    element_ptr_below(&SLOTS, index, SLOT_COUNT.load()).map(|slot| unsafe { *slot })
+    element_ptr_within_len(&SLOTS, index, SLOT_COUNT.load()).map(|slot| unsafe { *slot })
 }

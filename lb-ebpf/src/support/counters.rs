@@ -72,7 +72,7 @@ pub fn count_arp_ndp_request(counters: *mut ArpNdpCounters) {
     }
 }
 
-/// Counts an ARP or NDP response for the announced VIP and interface in `claim`.
+/// Counts an ARP or NDP response that this node has sent. `claim` names the VIP and the interface.
 #[inline(always)]
 pub fn count_arp_ndp_response(claim: &ArpNdpResponderKey) {
     if is_dry_run() {
@@ -105,7 +105,7 @@ fn count_traffic(service: u32, backend: BackendId, traffic: Traffic) {
 /// entry. See [`lb_common::stats`].
 #[inline(always)]
 fn update_counter(id: CounterId, traffic: Traffic) {
-    if block::read_element(&TRAFFIC_OWNERS, id.per_cpu_index()) == Some(id.as_owner()) {
+    if block::read_element(&TRAFFIC_OWNERS, id.per_cpu_index()) == Some(id.to_per_cpu_owner()) {
         if let Some(counters) = CPU_TRAFFIC.get_ptr_mut(id.per_cpu_index()) {
             add_traffic::<false>(counters, traffic);
         }

@@ -44,12 +44,14 @@ pub enum SlowPathStep {
     RewriteAndForward,
     /// Rewrite the packet to its translated tuple and send it back to the pod that it came from.
     RewriteAndReflect,
-    /// Rewrite the packet to its translated tuple and deliver it to the host stack through the node
-    /// veth.
+    /// Rewrite the packet to its translated tuple and deliver it to the host stack, through the veth
+    /// pair on which the node's own connections are translated.
     RewriteAndDeliverToNode,
-    /// Forward the packet unchanged to another Naru node or a plain server, for direct server return.
+    /// Forward the packet unchanged for direct server return, to another Naru node or to a server that
+    /// has the VIP itself.
     ForwardDsr,
-    /// Forward the packet unchanged to a plain server whose MAC address the kernel must resolve.
+    /// Forward the packet unchanged (DSR) to a server that runs no Naru, and let the kernel resolve
+    /// that server's MAC address first.
     ForwardToUnresolvedServer,
     /// Encapsulate the packet in GUE and send it to a Naru node behind a router.
     Encapsulate,

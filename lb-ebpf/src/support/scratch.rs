@@ -72,18 +72,20 @@ pub struct Scratch {
 
 /// The facts about a packet that a pod or one of the node's own processes has sent.
 pub struct InternalClient {
-    /// The veth that the packet came from: a [`lb_common::FlowOrigin`] as its discriminant.
+    /// Whether the packet comes from a pod or from the node itself: a [`lb_common::FlowOrigin`] as its
+    /// discriminant.
     pub origin: u32,
-    /// 1 if the packet's flow cannot keep its source port.
+    /// 1 if the packet's flow needs a new source port, because another connection already uses its
+    /// tuple after DNAT.
     pub needs_other_source_port: u32,
     /// The frontend that the client has asked for. It is the packet's destination, unless a socket
     /// program has replaced that with an alias or a backend.
     pub frontend: Frontend,
-    /// The source address and port range of a new flow that cannot keep its own.
+    /// The SNAT address and port range for a new flow whose source must be translated.
     pub source: SnatSource,
     /// 1 if the port range of `source` is the one below the ephemeral ports, which is used to replace a
     /// client's port, rather than the configured SNAT range.
-    pub remaps_port: u32,
+    pub uses_port_remap_range: u32,
 }
 
 /// The facts that ingress classification has gathered about a packet to one of Naru's addresses.
@@ -103,8 +105,9 @@ pub struct IngressClassification {
     pub next_hop_cache_generation: u32,
     /// 1 if a peer forwarded the packet to this node by DSR.
     pub is_dsr_from_peer_node: u32,
-    /// 1 if the packet has arrived on a side interface, such as a VPN. Only this node can reach the
-    /// client then, so the replies must return here, whichever node owns the address.
+    /// 1 if the packet has arrived on an interface, such as a VPN, on which Naru serves clients but
+    /// announces no VIP. Only this node can reach the client then, so the replies must return here,
+    /// whichever node announces the address.
     pub is_from_side_interface: u32,
 }
 
@@ -168,7 +171,7 @@ pub struct SnatPortSearch {
     pub ports_held_by_closed_flows: u32,
     /// 1 if the search may continue in the range of the same size directly above, when it finds no free
     /// port in its own range.
-    pub may_use_next_range: u32,
+    pub may_overflow_to_next_port_range: u32,
     /// 1 if the flow's backend is on this node. The allocated source port must then also avoid the
     /// ports of connections made directly to that backend's pod IP.
     pub backend_is_local: u32,
@@ -249,7 +252,7 @@ impl SnatPortSearch {
         let hash = hash::tuple_hash(tuple, SEED.load());
         self.first_port = first.into();
         self.port_count = count.into();
-        (self.ports_held_by_closed_flows, self.may_use_next_range) = (0, 0);
+        (self.ports_held_by_closed_flows, self.may_overflow_to_next_port_range) = (0, 0);
         self.offset_in_port_range = hash::reduce_to_range(hash, self.port_count);
         self.port_to_try_first = self.first_port + self.offset_in_port_range;
         // The stride is up to half the range, so that the searches of two flows diverge after a
