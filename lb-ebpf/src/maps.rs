@@ -122,7 +122,7 @@ pub static AFFINITY_LINKS: HashMap<
     NO_PREALLOC,
 > = HashMap::new();
 /// The session affinity timeout of each service, in ticks of about one second, and the flag
-/// [`lb_common::affinity_link::HAS_LINKS`].
+/// [`lb_common::affinity_link::SHARES_AFFINITY_FLAG`].
 #[btf_map]
 pub static AFFINITY_TICKS: Array<u32, MAX_SERVICES> = Array::new();
 /// The backend of each client of a service with session affinity.
@@ -285,11 +285,11 @@ pub static SETTINGS: Array<u64, { Setting::COUNT }, MMAPABLE> = Array::new();
 /// Sampled connection attempts of each backend's clients, with their retransmissions. They show the
 /// agent which clients get no answer.
 #[btf_map]
-pub static ATTEMPTS: Array<SampleRow, { attempt::ROW_COUNT }> = Array::new();
+pub static ATTEMPTS: Array<SampleRow, { attempt::SAMPLE_ROW_COUNT }> = Array::new();
 /// The time at which a connection attempt was last sampled in each entry of [`ATTEMPTS`]. It limits the
 /// sampling rate.
 #[btf_map]
-pub static SAMPLE_TIMES: SingleValueArray<u32, { attempt::ROW_COUNT }> = SingleValueArray::new();
+pub static SAMPLE_TIMES: SingleValueArray<u32, { attempt::SAMPLE_ROW_COUNT }> = SingleValueArray::new();
 /// The growth of each service's half-open flows in the current tick.
 #[btf_map]
 pub static HALF_OPEN: SingleValueArray<HalfOpenGrowth, HALF_OPEN_COUNTERS> =

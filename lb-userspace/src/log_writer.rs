@@ -88,7 +88,7 @@ pub(crate) fn flush_log() {
 }
 
 /// Returns a warning for `naru status` if log lines have been lost since the last successful write.
-pub(crate) fn find_log_warning() -> Option<String> {
+pub(crate) fn lost_log_lines_warning() -> Option<String> {
     let lost = LOST_LINES.load(Relaxed);
     (lost > 0).then(|| {
         format!("the last {lost} lines of the agent's log were lost; check the log's disk, or the program that reads it")

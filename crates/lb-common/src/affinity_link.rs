@@ -12,7 +12,7 @@ pub const MAX_LINKED_PORTS: usize = 16;
 
 /// The flag in a value of `AFFINITY_TICKS` which says that the service shares its session affinity with
 /// other ports, so that its backends have entries in `AFFINITY_LINKS`.
-pub const HAS_LINKS: u32 = 1 << 31;
+pub const SHARES_AFFINITY_FLAG: u32 = 1 << 31;
 
 /// A backend of one service: the key and the value of the `AFFINITY_LINKS` map, 8 bytes.
 #[repr(C)]

@@ -8,7 +8,7 @@ use crate::{BackendId, FlowState, Port, Tuple};
 
 /// Number of entries in the maps `ATTEMPTS` and `SAMPLE_TIMES`. Backends whose indices are equal modulo
 /// this number share a row.
-pub const ROW_COUNT: usize = 64;
+pub const SAMPLE_ROW_COUNT: usize = 64;
 const SAMPLES_PER_ROW: u32 = 32;
 /// The minimum time between two connection attempts that are sampled for one backend (one row of
 /// `ATTEMPTS`). Without it, a busy backend would fill its row at once, and then go unwatched until the
@@ -69,7 +69,7 @@ const _: () = assert!(
 /// attempts.
 #[inline(always)]
 pub const fn sample_row_index(backend: BackendId) -> u32 {
-    backend.index() % ROW_COUNT as u32
+    backend.index() % SAMPLE_ROW_COUNT as u32
 }
 
 /// Returns the position of a client's connection attempt within its backend's [`SampleRow`]. The lowest

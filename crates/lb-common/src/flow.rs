@@ -160,7 +160,7 @@ const MAX_SKIP_REFRESH_TICKS: u32 = 64;
 /// backend's TCP segment that matches no flow is dropped, because another node may still be replicating
 /// the flow's entry to this one. This applies to servers in mode `dnat`, and to replies to a floating
 /// address.
-pub const EARLY_REPLY_HOLD_KEY: Addr = Addr::from_words([0; 4]);
+pub const DROP_UNMATCHED_REPLIES_KEY: Addr = Addr::from_words([0; 4]);
 
 /// The connection tracking state of a flow, as a set of flags. The flags determine the flow's
 /// timeout and its displayed state.
@@ -266,7 +266,7 @@ impl FlowState {
     /// fact continue. Naru tracks no sequence numbers, so it cannot tell whether the receiver has
     /// accepted that RST.
     #[inline(always)]
-    pub const fn may_outlive_reset(self) -> bool {
+    pub const fn may_continue_after_reset(self) -> bool {
         self.is_reset()
             && Self(self.0 & !(Self::CLIENT_RST.0 | Self::BACKEND_RST.0)).is_established()
     }
@@ -419,7 +419,7 @@ impl Flow {
     /// an entry expires soon, so that any new flow may replace it, but it works until it is replaced.
     #[inline(always)]
     pub const fn can_continue(&self, now: u32) -> bool {
-        !self.is_expired(now) || self.state.may_outlive_reset()
+        !self.is_expired(now) || self.state.may_continue_after_reset()
     }
 
     /// Returns the number of ticks from the flow's last refresh until `now`.

@@ -90,7 +90,7 @@ impl Frontend {
     /// Returns the range from the single-port frontend at this frontend's first port to that at its
     /// last port, for a range query in an ordered collection. Frontends of other protocols also sort
     /// into that range.
-    pub fn single_port_bounds(&self) -> RangeInclusive<Self> {
+    pub fn single_port_frontend_range(&self) -> RangeInclusive<Self> {
         let (first, last) = self.ports().numbers().into_inner();
         let at_port = |port| Self::new(SocketAddr::new(self.addr.ip(), port), self.protocol);
         at_port(first)..=at_port(last)

@@ -185,7 +185,7 @@ impl DesiredState {
 
 impl Service {
     /// Returns a key that sorts older Services first, and those of unknown age last.
-    pub fn age_rank(&self) -> i64 {
+    pub fn creation_time_sort_key(&self) -> i64 {
         self.created_at.unwrap_or(i64::MAX)
     }
 

@@ -4,7 +4,7 @@
 use lb_common::{
     AddressRoles, FlowOrigin, Frontend, FrontendMapValue, Hook, NodePortState, Port, Protocol,
     SnatSource, Tuple, Verdict,
-    flow::{EARLY_REPLY_HOLD_KEY, has_expired, tcp_flag},
+    flow::{DROP_UNMATCHED_REPLIES_KEY, has_expired, tcp_flag},
     path_probe,
 };
 
@@ -191,7 +191,7 @@ fn is_early_reply_to_floating_address(headers: &Headers, scratch: &mut Scratch) 
         return false;
     }
     // The key is built in scratch memory to save stack space.
-    scratch.route_dst = EARLY_REPLY_HOLD_KEY;
+    scratch.route_dst = DROP_UNMATCHED_REPLIES_KEY;
     // SAFETY: the value is one word, so it cannot be torn.
     let last_tick = unsafe { RESET_HOLDS.get(&scratch.route_dst) };
     last_tick.is_some_and(|last_tick| !has_expired(*last_tick, now))

@@ -7,7 +7,7 @@
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use lb_common::{
     Hook, Verdict,
-    flow::{self as flow_time, EARLY_REPLY_HOLD_KEY},
+    flow::{self as flow_time, DROP_UNMATCHED_REPLIES_KEY},
 };
 
 use crate::{
@@ -47,7 +47,7 @@ fn is_reply_awaiting_flow_replication(ctx: Context<'_>) -> Option<bool> {
         return None;
     }
     // SAFETY: the value is one word, so it cannot be torn.
-    let last_tick = *unsafe { RESET_HOLDS.get(EARLY_REPLY_HOLD_KEY) }?;
+    let last_tick = *unsafe { RESET_HOLDS.get(DROP_UNMATCHED_REPLIES_KEY) }?;
     let now = flow::flow_clock_now();
     let packet = simple::parse_l4_header(ctx.view, &network)?;
     if flow_time::has_expired(last_tick, now) || !packet.is_tcp() || packet.is_initial_syn() {

@@ -3,7 +3,7 @@
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use lb_common::{
     Addr, Backend, BackendId, ServiceClient, SessionAffinityEntry, SlotTable,
-    affinity_link::{HAS_LINKS, MAX_LINKED_PORTS, ServiceBackend},
+    affinity_link::{SHARES_AFFINITY_FLAG, MAX_LINKED_PORTS, ServiceBackend},
 };
 
 use crate::{
@@ -58,7 +58,7 @@ pub fn update_affinity(addr: Addr, service: u32, table: SlotTable, backend: Back
         return;
     }
     let setting = AFFINITY_TICKS.get(service).copied().unwrap_or(0);
-    let expires = now.wrapping_add(setting & !HAS_LINKS);
+    let expires = now.wrapping_add(setting & !SHARES_AFFINITY_FLAG);
     let mut client = ServiceClient {
         service_index: service,
         addr,
@@ -72,7 +72,7 @@ pub fn update_affinity(addr: Addr, service: u32, table: SlotTable, backend: Back
         let affinity = SessionAffinityEntry::new(member.backend, expires);
         // If the insert fails, the client's next flow is balanced without affinity.
         let _ = AFFINITY.insert(&client, &affinity, 0);
-        if setting & HAS_LINKS == 0 {
+        if setting & SHARES_AFFINITY_FLAG == 0 {
             return;
         }
         // SAFETY: the agent replaces the value as a whole.

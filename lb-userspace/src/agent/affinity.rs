@@ -43,7 +43,7 @@ impl AffinityRenewal {
             return;
         }
         let started_at = *self.last_started_at.insert(Instant::now());
-        let affinities = datapath.open_session_affinities();
+        let affinities = datapath.open_session_affinity_handle();
         let renew = move || affinities.renew().map(|()| started_at.elapsed());
         self.running = Some(spawn_blocking(renew));
     }

@@ -122,7 +122,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     let is_first_attach = !datapath::has_pinned_links(&pin_dir);
     let mut datapath_options = options.datapath.clone();
     if let Ok(loaded) = &first_outcome {
-        let outgrown = MapGroup::outgrown_by_services(&loaded.desired);
+        let outgrown = MapGroup::estimate_groups_too_small_for(&loaded.desired);
         datapath_options.preallocated.extend(outgrown);
     }
     if prepared.tries_native_xdp {
@@ -152,7 +152,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
         );
     }
     let (checker, mut observations) = HealthChecker::new();
-    let lease = datapath.open_arp_responder_deadline();
+    let lease = datapath.open_arp_deadline_handle();
     let downtime = (!is_first_attach).then_some(lease.time_since_expiry()?);
     let backend_health = BackendHealth::new(checker, downtime);
     let (floating, mut floating_check_results) =
@@ -288,7 +288,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
         }
     };
     notify_systemd(NotifyState::Stopping);
-    state.datapath.stop_covering_new_pods();
+    state.datapath.leave_new_pods_to_socket_programs();
     state.hand_over_vips_and_leave_cluster(stop_reason).await;
     state.set_arp_responder_deadline_at_exit();
     state.floating.installer.renew_lifetimes_at_exit();

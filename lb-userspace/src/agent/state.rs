@@ -251,7 +251,7 @@ impl AgentState {
             state_writer: StateWriter::start_thread(options.state_dir.clone())?,
             events: EventLog::default(),
             netlink: network,
-            arp_responder_deadline: datapath.open_arp_responder_deadline(),
+            arp_responder_deadline: datapath.open_arp_deadline_handle(),
             datapath,
             gratuitous_arp_announcer: announcer,
             health_check_node_ports: HealthCheckNodePorts::new(

@@ -140,13 +140,13 @@ impl EndpointHealth {
         let (healthy, age) = saved_health.unwrap_or((true, SavedHealthAge::Old));
         Self {
             has_been_checked: age == SavedHealthAge::Recent,
-            ..Self::from_verdict(healthy && age != SavedHealthAge::Void, now)
+            ..Self::from_known_health(healthy && age != SavedHealthAge::Void, now)
         }
     }
 
     /// Creates the state of an endpoint that is known to be `healthy` or not. It counts as checked, so
     /// only `rise` passes or `fall` failures in a row change it.
-    pub const fn from_verdict(healthy: bool, now: Instant) -> Self {
+    pub const fn from_known_health(healthy: bool, now: Instant) -> Self {
         Self {
             healthy,
             has_been_checked: true,
@@ -286,7 +286,7 @@ mod tests {
             outcomes in prop::collection::vec(any::<bool>(), 1..60),
         ) {
             let check = check_with_thresholds(rise, fall);
-            let mut health = EndpointHealth::from_verdict(true, Instant::now());
+            let mut health = EndpointHealth::from_known_health(true, Instant::now());
             let mut last_change = 0;
             for (i, &passed) in outcomes.iter().enumerate() {
                 let before = health.healthy;

@@ -534,7 +534,7 @@ fn find_external_ips_in_ranges(
         .copied()
         .collect();
     let inside = ranges.flat_map(|range| {
-        let candidates = external.range(range.single_port_bounds());
+        let candidates = external.range(range.single_port_frontend_range());
         candidates.filter(|frontend| frontend.overlaps(range))
     });
     inside.copied().collect()

@@ -31,7 +31,7 @@ use tokio::{
     time::sleep,
 };
 
-pub use self::moves::MoveEvent;
+pub use self::moves::AddressMoveEvent;
 use self::{
     events::EventPublisher,
     objects::{StatusObjects, status_object_name},
@@ -112,7 +112,7 @@ pub fn parse_unallocatable_addresses_annotation(
 #[derive(Debug)]
 pub struct StatusWriter {
     status: watch::Sender<Option<NodeStatusReport>>,
-    moves: mpsc::Sender<MoveEvent>,
+    moves: mpsc::Sender<AddressMoveEvent>,
 }
 
 impl StatusWriter {
@@ -131,7 +131,7 @@ impl StatusWriter {
 
     /// Queues an Event that says that this node has started or stopped announcing an address. The Event
     /// is dropped if the queue is full.
-    pub fn publish_address_move_event(&self, event: MoveEvent) {
+    pub fn publish_address_move_event(&self, event: AddressMoveEvent) {
         if let Err(error) = self.moves.try_send(event) {
             tracing::debug!("the Event of a move is not published: {error}");
         }

@@ -154,7 +154,7 @@ impl Membership {
     /// `None` after the first call. Messages are authenticated and never duplicated or reordered, but
     /// they can be lost. They reach only live members, and none that runs an older release without
     /// pings.
-    pub fn open_peer_channel(&mut self) -> Option<(PeerSender, mpsc::Receiver<PeerMessage>)> {
+    pub fn take_peer_message_channel(&mut self) -> Option<(PeerSender, mpsc::Receiver<PeerMessage>)> {
         self.peer_channel.take()
     }
 

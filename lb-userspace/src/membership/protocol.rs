@@ -192,7 +192,7 @@ impl Protocol {
         self.receive_datagrams(now).await?;
         self.import_chitchat_state(now).await;
         if self.detector.is_probe_timeout_due(now) {
-            let responders = self.host_prober.take_responders();
+            let responders = self.host_prober.take_hosts_that_replied();
             self.detector.record_kernel_answers(&responders, now);
         }
         for probe in self.detector.poll_probes(now) {

@@ -364,8 +364,8 @@ async fn agents_exchange_messages_by_node_name() {
     for node in [&a, &b] {
         node.wait_for_members(&["a", "b"]);
     }
-    let (sender, _) = a.membership.open_peer_channel().unwrap();
-    let (_, mut receiver) = b.membership.open_peer_channel().unwrap();
+    let (sender, _) = a.membership.take_peer_message_channel().unwrap();
+    let (_, mut receiver) = b.membership.take_peer_message_channel().unwrap();
     let message_naming = |peer: &str| PeerMessage {
         peer: peer.to_owned(),
         payload: vec![7; MAX_PEER_PAYLOAD_LEN],

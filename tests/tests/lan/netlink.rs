@@ -164,7 +164,7 @@ fn route_lookups_classify_endpoints_as_local_remote_or_unreachable() {
         let mut routes = RouteCache::default();
         let all = BTreeSet::from(endpoints.map(parse_ip));
         routes
-            .cache_routes_for_exactly(&net, all.clone())
+            .cache_routes_and_evict_others(&net, all.clone())
             .await
             .unwrap();
         let local = |routes: &RouteCache| -> BTreeSet<IpAddr> {
@@ -182,7 +182,7 @@ fn route_lookups_classify_endpoints_as_local_remote_or_unreachable() {
 
         node.ip("route add 10.244.2.9/32 dev pod0");
         routes
-            .cache_routes_for_exactly(&net, all.clone())
+            .cache_routes_and_evict_others(&net, all.clone())
             .await
             .unwrap();
         assert!(
@@ -190,10 +190,10 @@ fn route_lookups_classify_endpoints_as_local_remote_or_unreachable() {
             "the cached route must be reused"
         );
         routes = RouteCache::default();
-        routes.cache_routes_for_exactly(&net, all).await.unwrap();
+        routes.cache_routes_and_evict_others(&net, all).await.unwrap();
         assert!(local(&routes).contains(&parse_ip("10.244.2.9")));
         routes
-            .cache_routes_for_exactly(&net, BTreeSet::new())
+            .cache_routes_and_evict_others(&net, BTreeSet::new())
             .await
             .unwrap();
         assert_eq!(routes.iter().count(), 0, "unused routes must be evicted");
@@ -310,7 +310,7 @@ fn only_route_changes_that_cover_a_looked_up_destination_are_reported() {
             (0..200).map(|subnet| [100, subnet, 3, 7].into()).collect();
         backends.insert(parse_ip("fd00:7::9"));
         let mut routes = RouteCache::default();
-        let lookups = routes.cache_routes_for_exactly(&net, backends);
+        let lookups = routes.cache_routes_and_evict_others(&net, backends);
         lookups.await.unwrap();
         let mut has_route_changed = async || {
             let mut changed = false;
@@ -357,7 +357,7 @@ fn each_of_many_destinations_gets_its_own_route() {
     add_routes(&node, on_link, "dev pod0");
     node.block_on(|| async {
         let (net, mut routes) = (NetlinkClient::open().unwrap(), RouteCache::default());
-        let lookups = routes.cache_routes_for_exactly(&net, destinations.iter().copied().collect());
+        let lookups = routes.cache_routes_and_evict_others(&net, destinations.iter().copied().collect());
         lookups.await.unwrap();
         assert_eq!(routes.iter().count(), destinations.len());
         for (ip, route) in routes.iter() {

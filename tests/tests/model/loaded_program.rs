@@ -97,7 +97,7 @@ impl LoadedProgram {
             },
         )
         .expect("cannot load the program");
-        let lease = datapath.open_arp_responder_deadline();
+        let lease = datapath.open_arp_deadline_handle();
         lease
             .renew(Duration::from_secs(86_400))
             .expect("cannot renew the deadline");

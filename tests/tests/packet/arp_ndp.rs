@@ -116,7 +116,7 @@ fn node_with_claimed_vips() -> (TestNode, ArpResponderDeadline) {
     node.datapath
         .set_arp_ndp_addresses(&claims_on_interfaces(&["uplink"]))
         .unwrap();
-    let lease = node.datapath.open_arp_responder_deadline();
+    let lease = node.datapath.open_arp_deadline_handle();
     lease.renew(MINUTE).unwrap();
     (node, lease)
 }

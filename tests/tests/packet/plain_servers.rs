@@ -86,7 +86,7 @@ fn check_dnat() {
             HookAction::from_return_code(TcIngress, output.unwrap().return_code) == HookAction::Drop
         };
         assert!(!is_dropped(&mut successor, ACK), "no address has moved");
-        let mut holds = successor.datapath.open_reset_holds();
+        let mut holds = successor.datapath.open_reset_suppression_handle();
         holds.drop_unknown_dnat_replies_briefly().unwrap();
         assert!(
             is_dropped(&mut successor, ACK),

@@ -342,7 +342,7 @@ fn check_affinity_of_open_connection() {
     node.assert_dnat_to_pod(&tcp(&clients[2], WEB_VIP, FIN | ACK), V4.local_pods[2]);
     // The datapath's clock advances in ticks of 1.07 s.
     sleep(Duration::from_millis(3 * 1074 + 200));
-    let affinities = node.datapath.open_session_affinities();
+    let affinities = node.datapath.open_session_affinity_handle();
     affinities.renew().unwrap();
     assert_eq!(open_data_connection(&mut node, 1, 41_000), b);
     // The others follow the range's own rotation.
@@ -373,7 +373,7 @@ fn check_affinity_of_drained_server() {
     for n in 1..4 {
         assert_eq!(open_data_connection(&mut node, n, 41_000), b);
     }
-    let affinities = node.datapath.open_session_affinities();
+    let affinities = node.datapath.open_session_affinity_handle();
     let count = affinities.count_clients_of_drained_backends(&[parse_addr(a)]);
     assert_eq!(count.unwrap(), 1);
     drop(affinities);

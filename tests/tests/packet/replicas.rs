@@ -21,7 +21,7 @@ fn with_vip_snat(service: Service) -> Service {
 
 fn hold_resets(node: &TestNode, family: &FamilyAddrs, duration: Duration) {
     let vip = Addr::from(parse_addr(family.vip).ip());
-    let mut holds = node.datapath.open_reset_holds();
+    let mut holds = node.datapath.open_reset_suppression_handle();
     holds.hold([vip], duration).unwrap();
 }
 
@@ -66,7 +66,7 @@ fn check_floating_address_as_source() {
 
         let mut successor = TestNode::with_floating_address(&services, ip);
         let reply = tcp(server, &source, ACK);
-        let mut holds = successor.datapath.open_reset_holds();
+        let mut holds = successor.datapath.open_reset_suppression_handle();
         holds.drop_unknown_dnat_replies_briefly().unwrap();
         successor.assert_verdict(first_hook(), &reply, RefusalSuppressed);
         // The host's own connections are not held back.
@@ -373,7 +373,7 @@ fn check_reset_holds() {
         sleep(Duration::from_millis(1100));
         node.assert_verdict(first_hook(), &unknown, RefusedReset);
         // A node whose agent has just stopped holds the resets of all VIPs by itself.
-        let lease = node.datapath.open_arp_responder_deadline();
+        let lease = node.datapath.open_arp_deadline_handle();
         lease.renew(Duration::ZERO).unwrap();
         node.assert_verdict(first_hook(), &unknown, RefusalSuppressed);
         node.assert_verdict(TcEgress, &tcp(pod, &client, RST), RefusalSuppressed);

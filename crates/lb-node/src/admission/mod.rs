@@ -187,7 +187,7 @@ fn sort_by_precedence<'a>(
     }
     let mut services: Vec<_> = by_owner.into_iter().collect();
     services.sort_by_cached_key(|(_, ports)| {
-        let age = ports.first().map(|(_, port)| port.age_rank());
+        let age = ports.first().map(|(_, port)| port.creation_time_sort_key());
         (age, ports.len(), count_service_map_entries(ports).frontends)
     });
     services

@@ -216,7 +216,7 @@ fn routed_cluster_ips_count_as_frontends_for_packets() {
     state.services.update_where(
         |_, _| true,
         |_, port| {
-            let ip = [10, 96, 0, port.age_rank() as u8];
+            let ip = [10, 96, 0, port.creation_time_sort_key() as u8];
             let frontends = port.frontends.iter();
             port.cluster_ip_frontends = frontends
                 .map(|frontend| tcp_frontend(ip, frontend.addr.port()))

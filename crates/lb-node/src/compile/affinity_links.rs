@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use lb_common::{
-    affinity_link::{HAS_LINKS, MAX_LINKED_PORTS, ServiceBackend},
+    affinity_link::{SHARES_AFFINITY_FLAG, MAX_LINKED_PORTS, ServiceBackend},
     config::MAX_AFFINITY_LINKS,
 };
 use lb_model::{Service, ServiceName, TrafficPolicy};
@@ -49,7 +49,7 @@ pub(super) fn link_backends_with_shared_affinity(
         // Groups get their links first, because protocols such as FTP fail without them.
         let ports = groups.entry((
             group.is_none(),
-            variant.service.age_rank(),
+            variant.service.creation_time_sort_key(),
             scope,
             key.family,
         ));
@@ -73,7 +73,7 @@ pub(super) fn link_backends_with_shared_affinity(
         image.affinity_links.extend(links);
         for (index, _) in ports {
             if let Some(setting) = image.affinity_timeout_by_service.get_mut(&index) {
-                *setting |= HAS_LINKS;
+                *setting |= SHARES_AFFINITY_FLAG;
             }
         }
     }

@@ -127,7 +127,7 @@ fn remove_excess_new_endpoints(
     shortages: &mut Shortages,
 ) -> HashSet<BackendIdentity> {
     let mut variants: Vec<_> = variants.values_mut().collect();
-    variants.sort_by_key(|variant| (variant.endpoints.len(), variant.service.age_rank()));
+    variants.sort_by_key(|variant| (variant.endpoints.len(), variant.service.creation_time_sort_key()));
     let mut kept = HashSet::new();
     for variant in variants {
         let (protocol, count_before) = (variant.protocol as u8, variant.endpoints.len());

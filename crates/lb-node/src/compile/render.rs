@@ -7,7 +7,7 @@ use std::{
 };
 
 use lb_common::{
-    Addr, AddressRoles, BackendId, Protocol, Slot, affinity_link::HAS_LINKS, config::MAX_SERVICES,
+    Addr, AddressRoles, BackendId, Protocol, Slot, affinity_link::SHARES_AFFINITY_FLAG, config::MAX_SERVICES,
 };
 
 use super::image::MapImage;
@@ -57,7 +57,7 @@ impl fmt::Display for MapImageDisplay<'_> {
                 }
             }
             if let Some(ticks) = image.affinity_timeout_by_service.get(index) {
-                writeln!(f, "    affinity {} ticks", ticks & !HAS_LINKS)?;
+                writeln!(f, "    affinity {} ticks", ticks & !SHARES_AFFINITY_FLAG)?;
             }
             for (member, next) in &image.affinity_links {
                 if member.service_index == *index {

@@ -160,7 +160,7 @@ fn select_port_ranges(
     let ranges = frontends.filter(|(frontend, _)| frontend.is_range());
     let by_age = ranges.map(|(frontend, owner)| {
         let (name, service) = services[owner.service_list_index];
-        (service.age_rank(), name, *frontend)
+        (service.creation_time_sort_key(), name, *frontend)
     });
     let mut table = PortRangeTable::default();
     for (_, name, frontend) in by_age.collect::<BTreeSet<_>>() {
@@ -200,7 +200,7 @@ fn map_external_frontends_to_services(
     // another service's external IP, because any user can choose that.
     let mut fixed_owners = owners.clone();
     let mut by_age: Vec<_> = services.iter().enumerate().collect();
-    by_age.sort_by_key(|(_, (_, service))| service.age_rank());
+    by_age.sort_by_key(|(_, (_, service))| service.creation_time_sort_key());
     for (position, &(name, service)) in by_age {
         let is_served = service.node_port_unless_left_to_kube_proxy().is_some();
         for frontend in node_port_frontends(service, &node_facts.node_port_addresses) {

@@ -29,7 +29,7 @@ impl RouteCache {
     /// # Errors
     ///
     /// Fails if the kernel does not answer a lookup. The routes found so far stay cached.
-    pub async fn cache_routes_for_exactly(
+    pub async fn cache_routes_and_evict_others(
         &mut self,
         netlink: &NetlinkClient,
         addresses: BTreeSet<IpAddr>,

@@ -94,7 +94,7 @@ impl ExternalIpOwners {
         let node_ips: Vec<IpAddr> = node_ips.filter(|ip| external_ips.contains(ip)).collect();
         for (key, entry) in services {
             for (assigned, kind) in list_assigned_frontends(entry, &external_ips, &node_ips) {
-                for (frontend, winner) in winners.range_mut(assigned.single_port_bounds()) {
+                for (frontend, winner) in winners.range_mut(assigned.single_port_frontend_range()) {
                     if frontend.protocol == assigned.protocol
                         && let Some(claim) = build_claim(key, frontend, kind)
                     {

@@ -87,7 +87,7 @@ impl FloatingChecks {
                     ips: ips.clone(),
                     settings: settings.clone(),
                     health: old.map_or_else(
-                        || EndpointHealth::from_verdict(false, Instant::now()),
+                        || EndpointHealth::from_known_health(false, Instant::now()),
                         |old| old.health.clone(),
                     ),
                     has_always_passed: old.and_then(|old| old.has_always_passed),
@@ -121,7 +121,7 @@ impl FloatingChecks {
                 && check.has_always_passed != Some(false)
                 && check.ips.iter().any(|ip| held.contains(ip))
             {
-                check.health = EndpointHealth::from_verdict(true, Instant::now());
+                check.health = EndpointHealth::from_known_health(true, Instant::now());
             }
         }
     }

@@ -113,7 +113,7 @@ impl PodVeths {
             false => Duration::ZERO,
         };
         let attach_delay = self.are_all_attached.then_some(attach_delay);
-        if let Err(error) = datapath.report_pod_coverage(attach_delay) {
+        if let Err(error) = datapath.publish_which_pods_have_tc_programs(attach_delay) {
             tracing::warn!("{error}; new pods are served at the socket");
         }
     }

@@ -160,7 +160,7 @@ pub(crate) async fn provoke_segments_from_clients(flows: Vec<Tuple>) {
 }
 
 fn abort_translated_sockets(failed: FailedBackendsByService, datapath: &Datapath) {
-    match datapath.open_translated_sockets() {
+    match datapath.open_socket_abort_handle() {
         Ok(None) => {}
         Ok(Some(sockets)) => drop(spawn_blocking(move || {
             log_aborted_sockets(sockets.abort_sockets_to(&failed), "unhealthy backends");

@@ -56,7 +56,7 @@ impl SilenceMonitor {
         nodes: impl Fn() -> BTreeSet<IpAddr>,
     ) -> anyhow::Result<()> {
         let mut previous = std::mem::take(&mut self.by_interface);
-        let responders = self.prober.take_responders();
+        let responders = self.prober.take_hosts_that_replied();
         let links = interfaces
             .iter()
             .filter_map(|index| snapshot.links.get(index));

@@ -17,7 +17,7 @@ impl AgentState {
     /// Starts flow replication, if gossip is running.
     pub(crate) fn start_flow_replication(&mut self) -> anyhow::Result<()> {
         let membership = self.gossip.membership.as_mut();
-        if let Some(channel) = membership.and_then(|membership| membership.open_peer_channel()) {
+        if let Some(channel) = membership.and_then(|membership| membership.take_peer_message_channel()) {
             self.flow_replication = Some(FlowReplication::start_thread(&self.datapath, channel)?);
         }
         Ok(())
@@ -30,7 +30,7 @@ impl AgentState {
         if !self.gossip.is_standalone() && !self.gossip.known_peers.is_empty() {
             let vips = self.announceable_vips().into_iter().map(Addr::from);
             self.datapath
-                .open_reset_holds()
+                .open_reset_suppression_handle()
                 .hold(vips, RESET_HOLD_PERIOD)?;
         }
         Ok(())
@@ -70,7 +70,7 @@ impl AgentState {
             if gained.iter().any(|vip| is_served(*vip)) {
                 result = result.and(
                     self.datapath
-                        .open_reset_holds()
+                        .open_reset_suppression_handle()
                         .drop_unknown_dnat_replies_briefly(),
                 );
             }

@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     agent::state::AgentState,
-    k8s::status::{MoveEvent, NodeStatusReport},
+    k8s::status::{AddressMoveEvent, NodeStatusReport},
     ownership::Move,
 };
 
@@ -41,7 +41,7 @@ impl AgentState {
             } in addresses.iter().filter_map(|ip| moves.get(ip))
             {
                 let verb = if *is_gain { "gained" } else { "lost" };
-                writer.publish_address_move_event(MoveEvent {
+                writer.publish_address_move_event(AddressMoveEvent {
                     name: name.clone(),
                     is_gain: *is_gain,
                     note: format!(

@@ -42,7 +42,7 @@ impl AgentState {
                 options.gossip_address = address;
             }
             self.gossip
-                .start_gossip(options, self.datapath.open_arp_responder_deadline())?;
+                .start_gossip(options, self.datapath.open_arp_deadline_handle())?;
             self.update_gossip_address(&snapshot);
             self.gossip.update_seeds(&self.config_source);
         }

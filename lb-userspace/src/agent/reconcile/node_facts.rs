@@ -25,7 +25,7 @@ impl AgentState {
         let endpoints = self.config_source.endpoint_ips_without_node_name();
         netlink_cache
             .routes_to_endpoints_without_node_name
-            .cache_routes_for_exactly(&self.netlink, endpoints)
+            .cache_routes_and_evict_others(&self.netlink, endpoints)
             .await?;
         let local = netlink_cache.routes_to_endpoints_without_node_name.iter();
         let local = local.filter(|(_, route)| is_local_endpoint(route, &indices));

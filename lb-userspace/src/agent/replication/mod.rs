@@ -62,7 +62,7 @@ impl FlowReplication {
     ) -> anyhow::Result<Self> {
         let inbound = InboundReplicas::new(
             datapath.create_replica_importer(),
-            datapath.open_reset_holds(),
+            datapath.open_reset_suppression_handle(),
         );
         let inbound = Arc::new(Mutex::new(inbound));
         let (instructions, instructions_rx) = watch::channel(Instructions::default());

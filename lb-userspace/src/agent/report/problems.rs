@@ -28,7 +28,7 @@ impl AgentState {
         let failures = failures.chain(&self.warnings.misconfigurations).cloned();
         let failures = failures
             .chain(self.state_writer.find_warning())
-            .chain(log_writer::find_log_warning());
+            .chain(log_writer::lost_log_lines_warning());
         let failures = failures.chain(self.gossip.list_warnings(&self.config_source));
         let failures = failures.chain(
             self.flow_replication

@@ -80,7 +80,7 @@ impl AgentState {
                 let mut result = self.handle_drain_request(&backend, undo).await?;
                 let (flows, state_writer) =
                     (self.datapath.open_flow_reader(), self.state_writer.clone());
-                let affinities = self.datapath.open_session_affinities();
+                let affinities = self.datapath.open_session_affinity_handle();
                 let counted =
                     self.list_with_backends_kept_from_port_change(&result.matching_backends);
                 return Ok(Answer::defer(move || {

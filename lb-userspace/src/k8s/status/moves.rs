@@ -10,7 +10,7 @@ use super::events::EventPublisher;
 /// A Kubernetes Event to publish: this node has started or stopped announcing an address of a Service
 /// or Gateway.
 #[derive(Debug)]
-pub struct MoveEvent {
+pub struct AddressMoveEvent {
     /// The name of the Service or Gateway that has the address.
     pub name: LoadBalancerName,
     /// Whether this node has begun to announce the address.
@@ -19,15 +19,15 @@ pub struct MoveEvent {
     pub note: String,
 }
 
-/// Publishes each queued `MoveEvent` as a Kubernetes Event, until the agent exits. A failed Event is
+/// Publishes each queued `AddressMoveEvent` as a Kubernetes Event, until the agent exits. A failed Event is
 /// not retried, because it would get a wrong timestamp.
 pub(super) async fn publish_address_move_events(
     cluster: KubeSource,
     node: String,
-    mut moves: mpsc::Receiver<MoveEvent>,
+    mut moves: mpsc::Receiver<AddressMoveEvent>,
 ) {
     let (mut publisher, mut last_error) = (None, None);
-    while let Some(MoveEvent {
+    while let Some(AddressMoveEvent {
         name,
         is_gain,
         note,

@@ -194,7 +194,7 @@ impl Responder {
         .unwrap();
         datapath.apply(&image).unwrap();
         let attachment = datapath.attach("eth0", node.eth0_index, Some(AttachMode::Tc));
-        let deadline = datapath.open_arp_responder_deadline();
+        let deadline = datapath.open_arp_deadline_handle();
         deadline.renew(Duration::from_secs(60)).unwrap();
         Self {
             _attachment: attachment.unwrap(),

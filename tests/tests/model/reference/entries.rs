@@ -59,7 +59,7 @@ impl ConnectionState {
     }
 
     /// Returns whether only an RST, which may be a stray, keeps the flow from being established.
-    pub(crate) fn may_outlive_reset(self) -> bool {
+    pub(crate) fn may_continue_after_reset(self) -> bool {
         let has_fin = self.client_fin || self.backend_fin;
         self.is_reset() && self.replied && self.client_confirmed && !has_fin
     }

@@ -216,7 +216,7 @@ impl ModelState {
         let tcp = packet.protocol == TCP;
         let mut flow = *self.flows.get(&tuple)?;
         let reopens = packet.is_initial_syn() && flow.state.is_closing();
-        if input.now > flow.expiry_tick && !flow.state.may_outlive_reset() || reopens {
+        if input.now > flow.expiry_tick && !flow.state.may_continue_after_reset() || reopens {
             return None;
         }
         // UDP flows and TCP SYNs move away from an unhealthy backend. Established connections stay.

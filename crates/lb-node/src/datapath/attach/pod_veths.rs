@@ -151,7 +151,7 @@ impl Datapath {
     /// Tells the cgroup socket programs which pods have TC programs on their veth, and so need no load
     /// balancing at the socket. `attach_delay` is the longest time from the creation of a veth until it
     /// gets the TC programs. `None` means that some pod lacks them. Call it every second.
-    pub fn report_pod_coverage(&self, attach_delay: Option<Duration>) -> Result<()> {
+    pub fn publish_which_pods_have_tc_programs(&self, attach_delay: Option<Duration>) -> Result<()> {
         let now = Duration::from_nanos(monotonic_now_ns()?);
         let coverage = attach_delay.map_or(PodCoverage::NONE, |delay| {
             PodCoverage::new(now.saturating_sub(delay).as_nanos() as u64, delay.is_zero())
@@ -162,7 +162,7 @@ impl Datapath {
 
     /// Makes the cgroup socket programs load-balance for the pods that start from now on, whose veths
     /// will get no TC programs. Call it when the agent exits.
-    pub fn stop_covering_new_pods(&self) {
+    pub fn leave_new_pods_to_socket_programs(&self) {
         let coverage = PodCoverage(self.maps.read_setting(Setting::PodCoverage));
         self.maps
             .write_setting(Setting::PodCoverage, coverage.without_new_pods().0);

@@ -12,7 +12,7 @@ use std::{
 use aya::maps::MapError;
 use lb_common::{
     FlowOrigin, FlowState, Frontend, Protocol, ServiceClient, SessionAffinityEntry,
-    affinity_link::{HAS_LINKS, MAX_LINKED_PORTS, ServiceBackend},
+    affinity_link::{SHARES_AFFINITY_FLAG, MAX_LINKED_PORTS, ServiceBackend},
     config::MAX_AFFINITY_CLIENTS,
 };
 
@@ -43,13 +43,13 @@ impl Datapath {
     /// connected client expires, or `None` if no service has session affinity.
     pub fn affinity_renewal_interval(&self) -> Option<Duration> {
         let settings = self.applied_image()?.affinity_timeout_by_service.values();
-        let shortest = settings.map(|setting| setting & !HAS_LINKS).min()?;
+        let shortest = settings.map(|setting| setting & !SHARES_AFFINITY_FLAG).min()?;
         Some(MAX_RENEWAL_INTERVAL.min(Duration::from_secs(shortest.into()) / 4))
     }
 
     /// Returns a handle with which another thread can renew or count the clients' session affinities. It
     /// knows the services that were last written to the maps.
-    pub fn open_session_affinities(&self) -> SessionAffinities {
+    pub fn open_session_affinity_handle(&self) -> SessionAffinities {
         SessionAffinities {
             image: self.applied_image().cloned().unwrap_or_default(),
             maps: self.maps.clone(),
@@ -128,7 +128,7 @@ impl SessionAffinities {
             }
             _ => stored.service_index,
         };
-        let timeout = self.image.affinity_timeout_by_service.get(&service_index)? & !HAS_LINKS;
+        let timeout = self.image.affinity_timeout_by_service.get(&service_index)? & !SHARES_AFFINITY_FLAG;
         // With DSR, the backend's FIN does not pass this node, so the first FIN counts as the end.
         let idle_ticks = match is_tcp && !flow.state.is_closing() {
             true => 0,

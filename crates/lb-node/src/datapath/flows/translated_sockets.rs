@@ -34,7 +34,7 @@ pub struct TranslatedSockets {
 impl Datapath {
     /// Returns a handle for aborting the sockets that the cgroup programs have connected to a backend.
     /// Returns `None` if those programs serve no frontend.
-    pub fn open_translated_sockets(&self) -> Result<Option<TranslatedSockets>> {
+    pub fn open_socket_abort_handle(&self) -> Result<Option<TranslatedSockets>> {
         let service_by_frontend = self.mirrors.socket_frontends.entries.clone();
         if service_by_frontend.is_empty() {
             return Ok(None);

@@ -148,7 +148,7 @@ impl Datapath {
 
     /// Returns a handle for reading and renewing the deadline until which the BPF program answers ARP and
     /// NDP for this node's VIPs.
-    pub fn open_arp_responder_deadline(&self) -> ArpResponderDeadline {
+    pub fn open_arp_deadline_handle(&self) -> ArpResponderDeadline {
         let map = Arc::clone(&self.maps.arp_deadline);
         ArpResponderDeadline { map }
     }

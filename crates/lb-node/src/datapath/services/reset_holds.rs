@@ -23,7 +23,7 @@ pub struct ResetHolds {
 
 impl Datapath {
     /// Returns a handle for temporarily suppressing the TCP resets for unknown connections to VIPs.
-    pub fn open_reset_holds(&self) -> ResetHolds {
+    pub fn open_reset_suppression_handle(&self) -> ResetHolds {
         ResetHolds {
             maps: self.current_maps.clone(),
             is_enabled: !self.options.serves_api_server,
@@ -58,7 +58,7 @@ impl ResetHolds {
     ///
     /// Fails if the map is full or the clock cannot be read.
     pub fn drop_unknown_dnat_replies_briefly(&mut self) -> Result<()> {
-        self.hold([flow::EARLY_REPLY_HOLD_KEY], Duration::from_secs(2))
+        self.hold([flow::DROP_UNMATCHED_REPLIES_KEY], Duration::from_secs(2))
     }
 
     /// Removes the entries of the VIPs whose resets are no longer suppressed.

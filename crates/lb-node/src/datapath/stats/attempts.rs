@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lb_common::{
     Backend, FlowState, Protocol, Tuple,
-    attempt::{AttemptSample, ROW_COUNT, TIME_UNIT_BITS},
+    attempt::{AttemptSample, SAMPLE_ROW_COUNT, TIME_UNIT_BITS},
 };
 
 use crate::datapath::{Datapath, error::Result, kernel::clock::monotonic_now_ns};
@@ -30,7 +30,7 @@ impl Datapath {
     /// Returns the clients' connection attempts that the BPF program has sampled in the last few
     /// seconds.
     pub fn read_attempts(&self) -> Result<Vec<Attempt>> {
-        let rows = (0..ROW_COUNT as u32).map(|row| self.maps.attempts.get(row));
+        let rows = (0..SAMPLE_ROW_COUNT as u32).map(|row| self.maps.attempts.get(row));
         let (rows, flows) = (rows.collect::<Result<Vec<_>>>()?, self.flow_tables());
         let now = (monotonic_now_ns()? >> TIME_UNIT_BITS) as u32;
         let time_since = |time: u32| {

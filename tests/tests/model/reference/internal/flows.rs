@@ -57,7 +57,7 @@ impl ModelState {
     ) -> Result<Option<Decision>, EarlyExit> {
         let (tuple, is_tcp) = (packet.tuple(), packet.protocol == TCP);
         let mut flow = self.flows[&tuple];
-        let has_ended = now > flow.expiry_tick && !flow.state.may_outlive_reset();
+        let has_ended = now > flow.expiry_tick && !flow.state.may_continue_after_reset();
         if has_ended || packet.is_initial_syn() && flow.state.is_closing() {
             return Ok(None);
         }
