@@ -34,8 +34,8 @@ impl LocalBackend {
     /// value's backend in `BACKENDS`, which records whether it did.
     #[must_use]
     pub fn with_backend_keeping_used_frontend(self, id: BackendId, live: Option<&Backend>) -> Self {
-        let was_used =
-            self.is_inherited_frontend_used != 0 || live.is_some_and(|live| live.had_stateless_flows != 0);
+        let was_used = self.is_inherited_frontend_used != 0
+            || live.is_some_and(|live| live.had_stateless_flows != 0);
         let kept = match was_used {
             true => Self {
                 is_inherited_frontend_used: 1,

@@ -101,7 +101,8 @@ impl StackBypassEntry {
         let [a, b, c] = self.words;
         let fits = len as u64 <= Self::PACKET_LEN.get(a);
         let is_current = Self::GENERATION.get(c) as u32 == generation && Self::IFINDEX.get(c) != 0;
-        if !(is_current && fits && Self::BYPASS_ALLOWED.is_nonzero(b) && self.belongs_to_flow(key)) {
+        if !(is_current && fits && Self::BYPASS_ALLOWED.is_nonzero(b) && self.belongs_to_flow(key))
+        {
             return None;
         }
         Some(EgressPath {

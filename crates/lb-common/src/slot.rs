@@ -149,15 +149,16 @@ impl Slot {
     pub const fn transition_to(self, desired: Self) -> Self {
         let (old, new) = (self.current_backend(), desired.current_backend());
         let always_tracked = desired.has_track_all_flows_flag();
-        let has_stateless_flows = !self.has_track_all_flows_flag() || self.is_draining_after_change();
+        let has_stateless_flows =
+            !self.has_track_all_flows_flag() || self.is_draining_after_change();
         let previous = if has_stateless_flows {
             self.previous_backend()
         } else {
             new
         };
         let mut next = Self::new(new, previous).with_conntrack_for_all_flows(always_tracked);
-        next.0 =
-            Self::VIP_TAKEN_OVER.with_value(next.0, self.may_have_flows_on_previous_vip_owner() as u64);
+        next.0 = Self::VIP_TAKEN_OVER
+            .with_value(next.0, self.may_have_flows_on_previous_vip_owner() as u64);
         if old.0 != new.0 {
             // The slot may have changed back to its previous backend, but flows that started in
             // between still have entries.

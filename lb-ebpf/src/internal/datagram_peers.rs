@@ -30,14 +30,19 @@ pub fn find_udp_socket_backends(socket: *mut bpf_sock) -> Option<&'static mut Da
 /// Returns the frontends and backends that are recorded for a UDP `socket`, and creates the socket
 /// storage if needed. Returns `None` if there is no memory for it.
 #[inline(always)]
-pub fn find_or_create_udp_socket_backends(socket: *mut bpf_sock) -> Option<&'static mut DatagramPeers> {
+pub fn find_or_create_udp_socket_backends(
+    socket: *mut bpf_sock,
+) -> Option<&'static mut DatagramPeers> {
     get_socket_storage(socket, BPF_SK_STORAGE_GET_F_CREATE)
 }
 
 /// Returns the frontends and backends that are recorded for the socket that has sent this packet into a
 /// veth. Returns `None` unless the packet is UDP and its socket has such a record.
 #[inline(always)]
-pub fn find_backends_of_sending_socket(ctx: Context<'_>, tuple: &Tuple) -> Option<&'static DatagramPeers> {
+pub fn find_backends_of_sending_socket(
+    ctx: Context<'_>,
+    tuple: &Tuple,
+) -> Option<&'static DatagramPeers> {
     if tuple.protocol != Protocol::Udp as u8 {
         return None;
     }

@@ -289,7 +289,10 @@ pub fn lookup_reply_to_pod(
 /// for the SYN (RFC 5961 section 4), or the ACK of a socket in TIME-WAIT. If the connecting socket gets
 /// that, Linux retransmits the SYN at once, and the new flow takes another source port.
 #[inline(always)]
-fn remove_reply_entry_if_syn_unanswered(reply: &Tuple, scratch: &mut Scratch) -> Result<bool, Verdict> {
+fn remove_reply_entry_if_syn_unanswered(
+    reply: &Tuple,
+    scratch: &mut Scratch,
+) -> Result<bool, Verdict> {
     let (found, tuples) = entry::find_flow_by_reply(reply).ok_or(Verdict::NotOurs)?;
     if Flow::from_entry(found.entry)
         .state

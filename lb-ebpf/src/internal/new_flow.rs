@@ -239,7 +239,12 @@ fn select_source_of_node_flow(
         return Ok(());
     }
     match new_flow::select_snat_source(ctx, headers, backend, scratch) {
-        Ok(source) => (scratch.internal.source, scratch.internal.uses_port_remap_range) = (source, 0),
+        Ok(source) => {
+            (
+                scratch.internal.source,
+                scratch.internal.uses_port_remap_range,
+            ) = (source, 0)
+        }
         Err(Verdict::NoDevice) if is_local && POD_VETHS.get_ptr(scratch.fib.ifindex).is_some() => {
             if let Some(source) = loopback::replace_loopback_source(&headers.tuple.src) {
                 set_snat_address_with_port_remap(source, scratch);

@@ -280,7 +280,10 @@ pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
 }
 
 #[inline(always)]
-fn apply_reverse_nat(frame: &mut VethFrame, remaining_work: PodFastPathOutcome) -> Result<(), Verdict> {
+fn apply_reverse_nat(
+    frame: &mut VethFrame,
+    remaining_work: PodFastPathOutcome,
+) -> Result<(), Verdict> {
     parse_if_unparsed(frame, remaining_work)?;
     lookup_reply_to_pod(frame.context())?;
     rewrite_packet(frame, SlowPathStep::RewriteAndPass.into_intermediate_plan())
@@ -362,7 +365,10 @@ extern "C" fn naru_tc_drop_packet_for_alias(raw: *mut __sk_buff) -> i32 {
 /// Runs the slow path's parser if the fast path has not parsed the packet. Returns `Err` if the fast
 /// path has found that the packet needs no translation.
 #[inline(always)]
-fn parse_if_unparsed(frame: &mut VethFrame, remaining_work: PodFastPathOutcome) -> Result<(), Verdict> {
+fn parse_if_unparsed(
+    frame: &mut VethFrame,
+    remaining_work: PodFastPathOutcome,
+) -> Result<(), Verdict> {
     match remaining_work {
         PodFastPathOutcome::Pass | PodFastPathOutcome::Untranslated => Err(Verdict::NotOurs),
         PodFastPathOutcome::Parsed => Ok(()),

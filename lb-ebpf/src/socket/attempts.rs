@@ -103,7 +103,10 @@ fn record_end_of_handshake(ctx: &SockOpsContext) -> Option<()> {
 /// attempt has overwritten it.
 #[inline(always)]
 fn find_sample_of_socket(ctx: &SockOpsContext) -> Option<&'static mut AttemptSample> {
-    let (backend, client_port) = (lookup_connect_translation(ctx)?.backend, read_client_port(ctx));
+    let (backend, client_port) = (
+        lookup_connect_translation(ctx)?.backend,
+        read_client_port(ctx),
+    );
     attempts::find_sample(backend, client_port).filter(|sample| {
         sample.is_from_socket != 0
             && sample.backend == backend

@@ -282,7 +282,9 @@ impl SockAddrSyscall {
         let Some((service, kind)) = frontend::lookup_internal_service(key) else {
             return ALLOW;
         };
-        if frontend::is_port_range_on_host_address(key) && self.may_reach_socket_of_host(&addr, port) {
+        if frontend::is_port_range_on_host_address(key)
+            && self.may_reach_socket_of_host(&addr, port)
+        {
             return ALLOW;
         }
         let has_source_ranges = match kind {

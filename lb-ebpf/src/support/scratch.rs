@@ -252,7 +252,10 @@ impl SnatPortSearch {
         let hash = hash::tuple_hash(tuple, SEED.load());
         self.first_port = first.into();
         self.port_count = count.into();
-        (self.ports_held_by_closed_flows, self.may_overflow_to_next_port_range) = (0, 0);
+        (
+            self.ports_held_by_closed_flows,
+            self.may_overflow_to_next_port_range,
+        ) = (0, 0);
         self.offset_in_port_range = hash::reduce_to_range(hash, self.port_count);
         self.port_to_try_first = self.first_port + self.offset_in_port_range;
         // The stride is up to half the range, so that the searches of two flows diverge after a

@@ -131,7 +131,11 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     let mut datapath = Datapath::open(object, datapath_options)?;
     // A node without an uplink can serve nothing, so it waits before it joins the others. Any other
     // interface that must wait is attached by a later reconcile.
-    if let Some((uplink, turn)) = prepared.uplink_attach_turn.as_ref().filter(|_| is_first_attach) {
+    if let Some((uplink, turn)) = prepared
+        .uplink_attach_turn
+        .as_ref()
+        .filter(|_| is_first_attach)
+    {
         let delay = turn.compute_startup_delay(SystemTime::now());
         if !delay.is_zero() {
             tracing::info!("{}: {delay:.0?} from now", turn.describe_wait(uplink));

@@ -118,7 +118,11 @@ impl CheckReport {
 
     /// Checks whether the agent would accept the checked configuration without errors.
     pub(crate) fn is_valid(&self) -> bool {
-        self.load_result.is_ok() && self.list_invalid_entries_and_limit_errors().next().is_none()
+        self.load_result.is_ok()
+            && self
+                .list_invalid_entries_and_limit_errors()
+                .next()
+                .is_none()
     }
 }
 

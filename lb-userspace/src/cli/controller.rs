@@ -83,7 +83,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
         .block_on(async {
             let cluster = options.cluster.clone();
             let namespace = options.namespace.clone();
-            let pool = pool::create_or_update_address_pool(cluster.clone(), namespace, &args.addresses);
+            let pool =
+                pool::create_or_update_address_pool(cluster.clone(), namespace, &args.addresses);
             tokio::select! {
                 Err(error) = pool, if !args.addresses.is_empty() => Err(error),
                 Err(error) = crds::install_crds(cluster), if args.install_crds => Err(error),

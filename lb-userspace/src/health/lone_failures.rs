@@ -87,7 +87,8 @@ impl LoneFailures {
     /// Returns the backends of the service `name` that became unhealthy while another one kept passing
     /// its checks, or `None` if there are none.
     pub(crate) fn find_backends(&self, name: &ServiceName) -> Option<&BTreeSet<SocketAddr>> {
-        Some(&self.by_service.get(name)?.unhealthy_while_others_pass).filter(|backends| !backends.is_empty())
+        Some(&self.by_service.get(name)?.unhealthy_while_others_pass)
+            .filter(|backends| !backends.is_empty())
     }
 }
 
@@ -108,7 +109,10 @@ impl ServiceResults {
     fn record_pass(&mut self, address: SocketAddr, service: &Service, fall: usize) -> bool {
         self.failing.remove(&address);
         self.unhealthy_while_others_pass.remove(&address);
-        let (first, last) = (self.last_result_sequence_number, self.last_result_sequence_number);
+        let (first, last) = (
+            self.last_result_sequence_number,
+            self.last_result_sequence_number,
+        );
         let run = self
             .passing
             .entry(address)
@@ -129,7 +133,8 @@ impl ServiceResults {
                 && other.is_ipv4() == address.is_ipv4()
                 && is_unhealthy(service, other)
         });
-        self.unhealthy_while_others_pass.extend(found.map(|(other, _)| other));
+        self.unhealthy_while_others_pass
+            .extend(found.map(|(other, _)| other));
         self.unhealthy_while_others_pass.len() > known
     }
 }

@@ -329,7 +329,11 @@ impl FailureDetector {
         let peers = self.peers.values();
         let absent =
             peers.filter(|peer| matches!(peer.status, PeerStatus::Silent | PeerStatus::Down(_)));
-        SLOW_INTERVAL * absent.count().div_ceil(MAX_UNRESPONSIVE_PEERS_AT_FULL_PROBE_RATE).max(1) as u32
+        SLOW_INTERVAL
+            * absent
+                .count()
+                .div_ceil(MAX_UNRESPONSIVE_PEERS_AT_FULL_PROBE_RATE)
+                .max(1) as u32
     }
 }
 

@@ -135,8 +135,8 @@ impl GossipLoop {
         readiness: &mut Readiness,
         now: Instant,
     ) {
-        let has_listened =
-            readiness.finish_peer_discovery_if_due(|| protocol.has_peers_of_unknown_liveness(), now);
+        let has_listened = readiness
+            .finish_peer_discovery_if_due(|| protocol.has_peers_of_unknown_liveness(), now);
         if readiness.is_discovering_peers() {
             self.view.send_if_modified(|view| {
                 let was_converged = std::mem::take(&mut view.converged);

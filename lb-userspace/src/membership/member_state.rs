@@ -146,7 +146,9 @@ impl MemberState {
             unavailable_vips.map(|ip| (format!("{UNAVAILABLE_VIP_PREFIX}{ip}"), String::new())),
         );
         let degraded_vips = self.vip_election_state.vips_failing_self_test.iter();
-        pairs.extend(degraded_vips.map(|ip| (format!("{VIP_FAILING_SELF_TEST_PREFIX}{ip}"), String::new())));
+        pairs.extend(
+            degraded_vips.map(|ip| (format!("{VIP_FAILING_SELF_TEST_PREFIX}{ip}"), String::new())),
+        );
         let claims = self.vip_election_state.announced_vips.iter();
         pairs.extend(claims.map(|ip| (format!("{ANNOUNCED_VIP_PREFIX}{ip}"), String::new())));
         for (ip, priority) in &self.vip_election_state.floating_priorities {
@@ -156,7 +158,10 @@ impl MemberState {
             pairs.insert(format!("{FLOATING_ENTRY_PREFIX}{ip}"), first_ip.to_string());
         }
         for (ip, rank) in &self.floating_standings {
-            pairs.insert(format!("{FLOATING_CONFLICT_RANK_PREFIX}{ip}"), rank.to_string());
+            pairs.insert(
+                format!("{FLOATING_CONFLICT_RANK_PREFIX}{ip}"),
+                rank.to_string(),
+            );
         }
         for (ip, &passed) in &self.self_test_passed_by_vip {
             let result = if passed { PASSED } else { FAILED };
@@ -184,7 +189,10 @@ impl MemberState {
         } = &self.address_allocations;
         for (prefix, entries) in [
             (ALLOCATION_PREFIX, of_configured_services),
-            (UNCONFIGURED_SERVICE_ALLOCATION_PREFIX, of_unconfigured_services),
+            (
+                UNCONFIGURED_SERVICE_ALLOCATION_PREFIX,
+                of_unconfigured_services,
+            ),
         ] {
             let entries = entries.iter();
             pairs.extend(entries.map(|(name, entry)| (format!("{prefix}{name}"), entry.clone())));
@@ -270,7 +278,9 @@ impl MemberState {
                         state
                             .dhcp_leases
                             .extend(parsed.map(|lease| (name.to_owned(), lease)));
-                    } else if let Some(name) = key.strip_prefix(UNCONFIGURED_SERVICE_ALLOCATION_PREFIX) {
+                    } else if let Some(name) =
+                        key.strip_prefix(UNCONFIGURED_SERVICE_ALLOCATION_PREFIX)
+                    {
                         let unwanted = &mut state.address_allocations.of_unconfigured_services;
                         unwanted.insert(name.to_owned(), value.to_owned());
                     } else if let Some(name) = key.strip_prefix(FEATURE_PREFIX) {

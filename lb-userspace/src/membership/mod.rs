@@ -54,7 +54,9 @@ pub use self::{
     socket::GossipCounters,
     view::{Member, MembershipView, Namesake},
 };
-use self::{gossip_loop::GossipLoop, protocol::BoundSocketAndMemberId, readiness::AgentHeartbeatAndRequests};
+use self::{
+    gossip_loop::GossipLoop, protocol::BoundSocketAndMemberId, readiness::AgentHeartbeatAndRequests,
+};
 
 /// Number of [`PeerMessage`]s that can wait in each direction.
 const PEER_QUEUE_LEN: usize = 256;
@@ -154,15 +156,20 @@ impl Membership {
     /// `None` after the first call. Messages are authenticated and never duplicated or reordered, but
     /// they can be lost. They reach only live members, and none that runs an older release without
     /// pings.
-    pub fn take_peer_message_channel(&mut self) -> Option<(PeerSender, mpsc::Receiver<PeerMessage>)> {
+    pub fn take_peer_message_channel(
+        &mut self,
+    ) -> Option<(PeerSender, mpsc::Receiver<PeerMessage>)> {
         self.peer_channel.take()
     }
 
     /// Returns the current membership view.
     pub fn current_view(&self) -> MembershipView {
         let mut view = self.view.borrow().clone();
-        view.converged &=
-            view.rediscovery_requests_handled == self.agent_heartbeat_and_requests.borrow().rediscovery_requests;
+        view.converged &= view.rediscovery_requests_handled
+            == self
+                .agent_heartbeat_and_requests
+                .borrow()
+                .rediscovery_requests;
         view
     }
 
@@ -220,10 +227,11 @@ impl Membership {
     /// NDP for them.
     pub fn acknowledge_view(&self, sequence: u64) {
         // A mere heartbeat does not wake the gossip thread, which reads it in its next iteration.
-        self.agent_heartbeat_and_requests.send_if_modified(|signals| {
-            signals.main_loop_heartbeat += 1;
-            std::mem::replace(&mut signals.acked_view_sequence, sequence) != sequence
-        });
+        self.agent_heartbeat_and_requests
+            .send_if_modified(|signals| {
+                signals.main_loop_heartbeat += 1;
+                std::mem::replace(&mut signals.acked_view_sequence, sequence) != sequence
+            });
     }
 
     /// Returns the gossip message counters shown by `naru status`.

@@ -126,7 +126,11 @@ impl Readiness {
     /// Records the agent's heartbeat and its acknowledgement of views. Starts a rediscovery of the
     /// peers if the agent asks for one, or if this process was suspended for longer than the announce
     /// lease, because its view is then stale. Returns whether a rediscovery has started.
-    pub(super) fn apply_agent_heartbeat_and_requests(&mut self, signals: AgentHeartbeatAndRequests, now: Instant) -> bool {
+    pub(super) fn apply_agent_heartbeat_and_requests(
+        &mut self,
+        signals: AgentHeartbeatAndRequests,
+        now: Instant,
+    ) -> bool {
         let previous = std::mem::replace(&mut self.signals, signals);
         if signals.main_loop_heartbeat != previous.main_loop_heartbeat {
             self.agent_heartbeat_at = now;
@@ -177,7 +181,8 @@ impl Readiness {
     ) -> bool {
         let finished = self.peer_discovery_period.take_if(|(started_at, period)| {
             let elapsed = now - *started_at;
-            elapsed >= MAX_PEER_DISCOVERY_PERIOD || elapsed >= *period && !has_peers_of_unknown_liveness()
+            elapsed >= MAX_PEER_DISCOVERY_PERIOD
+                || elapsed >= *period && !has_peers_of_unknown_liveness()
         });
         finished.is_some()
     }

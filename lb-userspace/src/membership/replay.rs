@@ -168,7 +168,10 @@ mod tests {
             .map(|_| a.make_trailer(b.local_address))
             .collect();
         for (position, trailer) in sent[1..].iter().rev().enumerate() {
-            assert_eq!(b.accept_trailer(*trailer).unwrap().is_out_of_order, position > 0);
+            assert_eq!(
+                b.accept_trailer(*trailer).unwrap().is_out_of_order,
+                position > 0
+            );
         }
         for trailer in sent {
             assert_eq!(b.accept_trailer(trailer), None);

@@ -108,7 +108,8 @@ impl Roster {
         let mut change = RosterChange::None;
         if !self.runs.contains_key(id) {
             change = RosterChange::Runs;
-            self.addresses_of_newly_started_agents.insert(id.gossip_advertise_addr);
+            self.addresses_of_newly_started_agents
+                .insert(id.gossip_advertise_addr);
             self.runs.insert(id.clone(), AgentIncarnation::new(id, now));
         }
         let Some(run) = self.runs.get_mut(id) else {
@@ -126,7 +127,9 @@ impl Roster {
 
     /// Returns the identity and the state version with which this node answers pings.
     pub(super) fn local_identity_for_ping_answer(&self) -> Option<Responder> {
-        self.runs.get(&self.local_id).map(AgentIncarnation::identity_for_ping_answer)
+        self.runs
+            .get(&self.local_id)
+            .map(AgentIncarnation::identity_for_ping_answer)
     }
 
     pub(super) fn local_heartbeat(&self) -> u64 {
@@ -162,7 +165,10 @@ impl Roster {
 
     /// Returns the identity and state version of the agent at `address`, if it runs an older release
     /// without pings. The replies of such a release do not name their sender.
-    pub(super) fn find_identity_of_agent_without_pings(&self, address: SocketAddr) -> Option<Responder> {
+    pub(super) fn find_identity_of_agent_without_pings(
+        &self,
+        address: SocketAddr,
+    ) -> Option<Responder> {
         let run = self.find_latest_agent_at(address)?;
         (!run.state.answers_pings).then(|| run.identity_for_ping_answer())
     }
@@ -183,7 +189,8 @@ impl Roster {
             (is_admitted, run.state_version >= responder.state_version)
         });
         if !is_admitted {
-            self.ping_answers_of_pending_members.insert(address, responder);
+            self.ping_answers_of_pending_members
+                .insert(address, responder);
         }
         has_current_state
     }
@@ -193,19 +200,21 @@ impl Roster {
     pub(super) fn update_live_peers(&mut self, detector: &FailureDetector) -> bool {
         let is_live = |address: &SocketAddr| detector.peer_status(*address) == PeerStatus::Live;
         let previous_count = self.live_peer_ids_by_address.len();
-        self.live_peer_ids_by_address.retain(|address, _| is_live(address));
+        self.live_peer_ids_by_address
+            .retain(|address, _| is_live(address));
         let mut changed = self.live_peer_ids_by_address.len() < previous_count;
-        self.ping_answers_of_pending_members.retain(|address, responder| {
-            let mut runs = self.runs.iter();
-            let current = runs.find(|(_, run)| {
-                run.token == responder.token && run.state_version >= responder.state_version
+        self.ping_answers_of_pending_members
+            .retain(|address, responder| {
+                let mut runs = self.runs.iter();
+                let current = runs.find(|(_, run)| {
+                    run.token == responder.token && run.state_version >= responder.state_version
+                });
+                if let Some((id, _)) = current.filter(|_| is_live(address)) {
+                    self.live_peer_ids_by_address.insert(*address, id.clone());
+                    changed = true;
+                }
+                current.is_none() && is_live(address)
             });
-            if let Some((id, _)) = current.filter(|_| is_live(address)) {
-                self.live_peer_ids_by_address.insert(*address, id.clone());
-                changed = true;
-            }
-            current.is_none() && is_live(address)
-        });
         changed
     }
 
@@ -228,7 +237,10 @@ impl Roster {
                 .get(id)
                 .is_some_and(|run| now - run.heard_at > max_age)
         };
-        let stale = self.live_peer_ids_by_address.iter().filter(|(_, id)| is_stale(*id));
+        let stale = self
+            .live_peer_ids_by_address
+            .iter()
+            .filter(|(_, id)| is_stale(*id));
         let stale = stale.map(|(address, _)| address);
         stale
             .chain(self.ping_answers_of_pending_members.keys())

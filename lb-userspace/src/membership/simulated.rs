@@ -162,7 +162,10 @@ impl SimulatedMember {
     /// Runs one round of the gossip loop, and returns the time of the next.
     pub(crate) fn run_round(&mut self, now: Instant) -> Instant {
         self.signals.main_loop_heartbeat += 1;
-        if self.readiness.apply_agent_heartbeat_and_requests(self.signals, now) {
+        if self
+            .readiness
+            .apply_agent_heartbeat_and_requests(self.signals, now)
+        {
             for peer in self.roster.peer_addresses() {
                 self.detector.schedule_immediate_ping(peer, now);
             }
@@ -231,7 +234,8 @@ impl SimulatedMember {
         {
             self.detector
                 .set_peers(&self.roster.peer_addresses().collect(), now);
-            self.detector.schedule_immediate_ping(id.gossip_advertise_addr, now);
+            self.detector
+                .schedule_immediate_ping(id.gossip_advertise_addr, now);
         }
         self.pace.schedule_fast_rounds();
         self.has_changed = true;
@@ -251,7 +255,9 @@ impl SimulatedMember {
 
     fn update_view(&mut self, now: Instant) {
         let is_undecided = || self.roster.has_peers_of_unknown_liveness(&self.detector);
-        let has_listened = self.readiness.finish_peer_discovery_if_due(is_undecided, now);
+        let has_listened = self
+            .readiness
+            .finish_peer_discovery_if_due(is_undecided, now);
         if self.readiness.is_discovering_peers() {
             self.view.sequence += u64::from(std::mem::take(&mut self.view.converged));
             return;

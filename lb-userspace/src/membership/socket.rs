@@ -261,7 +261,9 @@ impl GossipSocket {
         }
         let message = match envelope.decode_message()? {
             // The agents rely on the order of their messages.
-            Some(Message::Payload(_)) if acceptance.is_some_and(|accepted| accepted.is_out_of_order) => {
+            Some(Message::Payload(_))
+                if acceptance.is_some_and(|accepted| accepted.is_out_of_order) =>
+            {
                 None
             }
             Some(Message::Segment(segment)) => {

@@ -232,7 +232,11 @@ impl<'a> Situation<'a> {
     /// That applies to the addresses of a member whose kernel answers while its agent does not, because
     /// it may merely be cut off from gossip. A node that hears nobody assumes that it is cut off
     /// itself, unless its peers' kernels have not answered on the very link on which it would announce.
-    pub(super) fn may_unreachable_node_answer_for(&self, ip: IpAddr, interfaces: &BTreeSet<u32>) -> bool {
+    pub(super) fn may_unreachable_node_answer_for(
+        &self,
+        ip: IpAddr,
+        interfaces: &BTreeSet<u32>,
+    ) -> bool {
         let view = self.inputs.view;
         if self.may_other_host_have_floating_address(ip) {
             return true;

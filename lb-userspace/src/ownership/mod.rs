@@ -25,7 +25,7 @@ use std::{
 use lb_node::{announce::InterfacesByVip, net::Mac};
 
 use self::{
-    elections::{Election, CachedElectionInputs},
+    elections::{CachedElectionInputs, Election},
     history::{History, Owners},
     inputs::Situation,
     record::{Phase, Record},
@@ -309,7 +309,9 @@ impl Ownership {
         let context = self
             .settings
             .build_election_context(&members, inputs.desired);
-        let affected = self.cached_election_inputs.update_and_find_affected_elections(&context);
+        let affected = self
+            .cached_election_inputs
+            .update_and_find_affected_elections(&context);
         let mut count = 0;
         for (ip, record) in &mut self.records {
             let Some(group) = inputs.groups.get(ip) else {
@@ -386,7 +388,8 @@ impl Ownership {
         deadlines: &mut Vec<Instant>,
     ) -> InterfacesByVip {
         let misses_node = situation.may_have_unseen_owners();
-        let is_suspect = |ip: &IpAddr| misses_node || self.addresses_needing_conflict_probe.contains(ip);
+        let is_suspect =
+            |ip: &IpAddr| misses_node || self.addresses_needing_conflict_probe.contains(ip);
         let first_claim = self.claims.keys().find(|ip| is_suspect(ip));
         let Some(&first_claim) = first_claim.filter(|_| self.settings.detects_conflicts) else {
             self.last_recheck = None;

@@ -190,7 +190,10 @@ fn route_lookups_classify_endpoints_as_local_remote_or_unreachable() {
             "the cached route must be reused"
         );
         routes = RouteCache::default();
-        routes.cache_routes_and_evict_others(&net, all).await.unwrap();
+        routes
+            .cache_routes_and_evict_others(&net, all)
+            .await
+            .unwrap();
         assert!(local(&routes).contains(&parse_ip("10.244.2.9")));
         routes
             .cache_routes_and_evict_others(&net, BTreeSet::new())
@@ -357,7 +360,8 @@ fn each_of_many_destinations_gets_its_own_route() {
     add_routes(&node, on_link, "dev pod0");
     node.block_on(|| async {
         let (net, mut routes) = (NetlinkClient::open().unwrap(), RouteCache::default());
-        let lookups = routes.cache_routes_and_evict_others(&net, destinations.iter().copied().collect());
+        let lookups =
+            routes.cache_routes_and_evict_others(&net, destinations.iter().copied().collect());
         lookups.await.unwrap();
         assert_eq!(routes.iter().count(), destinations.len());
         for (ip, route) in routes.iter() {

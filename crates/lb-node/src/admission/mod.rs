@@ -85,7 +85,9 @@ impl Admission {
                 self.admitted.ports_of(owner).eq(old_ports.iter().copied());
             let new_demand = Demand::new(&new_ports, TablePlan::AS_REQUESTED);
             if !is_served_as_requested
-                || count_service_map_entries(&new_ports).check_limits().is_err()
+                || count_service_map_entries(&new_ports)
+                    .check_limits()
+                    .is_err()
                 || new_demand.exceeds_slots_per_service()
             {
                 return None;

@@ -267,7 +267,10 @@ fn an_update_of_endpoints_gives_the_same_result_as_a_fresh_admission() {
         admission.update_desired_state(&state);
         let fresh = Admission::new(&state, &[]);
         assert!(admission.admitted == fresh.admitted, "{pods}");
-        assert_eq!(admission.total_demand_if_no_shortage, fresh.total_demand_if_no_shortage);
+        assert_eq!(
+            admission.total_demand_if_no_shortage,
+            fresh.total_demand_if_no_shortage
+        );
         assert_eq!(list_refused_names(&admission).len(), refusals);
     }
 }

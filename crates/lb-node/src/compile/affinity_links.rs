@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use lb_common::{
-    affinity_link::{SHARES_AFFINITY_FLAG, MAX_LINKED_PORTS, ServiceBackend},
+    affinity_link::{MAX_LINKED_PORTS, SHARES_AFFINITY_FLAG, ServiceBackend},
     config::MAX_AFFINITY_LINKS,
 };
 use lb_model::{Service, ServiceName, TrafficPolicy};

@@ -107,7 +107,8 @@ pub(super) fn assign_backend_ids(
         kept = BackendsKeptForOldFlows::select_from_unused_backends(&unreferenced, variants, nodes);
         for (backend, successor) in with_other_port {
             let identity = BackendIdentity::from_backend(backend);
-            if !referenced.contains(&identity) && identity.still_reaches_endpoint(successor, nodes) {
+            if !referenced.contains(&identity) && identity.still_reaches_endpoint(successor, nodes)
+            {
                 kept.0.entry(identity).or_insert(KeptBackend {
                     id: backend.id,
                     successor: successor.addr,
@@ -127,7 +128,12 @@ fn remove_excess_new_endpoints(
     shortages: &mut Shortages,
 ) -> HashSet<BackendIdentity> {
     let mut variants: Vec<_> = variants.values_mut().collect();
-    variants.sort_by_key(|variant| (variant.endpoints.len(), variant.service.creation_time_sort_key()));
+    variants.sort_by_key(|variant| {
+        (
+            variant.endpoints.len(),
+            variant.service.creation_time_sort_key(),
+        )
+    });
     let mut kept = HashSet::new();
     for variant in variants {
         let (protocol, count_before) = (variant.protocol as u8, variant.endpoints.len());
@@ -267,7 +273,11 @@ impl BackendIdentity {
 
     /// Returns whether packets that take this backend's forwarding path (local delivery, NAT, or DSR
     /// through a given node) still arrive at `endpoint`.
-    fn still_reaches_endpoint(&self, endpoint: &ResolvedEndpoint<'_>, nodes: &BTreeMap<String, Node>) -> bool {
+    fn still_reaches_endpoint(
+        &self,
+        endpoint: &ResolvedEndpoint<'_>,
+        nodes: &BTreeMap<String, Node>,
+    ) -> bool {
         match self.forwarding_path {
             ForwardingPath::Local => endpoint.is_local(),
             _ if endpoint.is_local() => false,
@@ -344,7 +354,8 @@ impl BackendsKeptForOldFlows {
                 let candidates = unreferenced
                     .range(range_start..)
                     .take_while(|(identity, _)| is_same_endpoint(identity));
-                let usable = candidates.filter(|(identity, _)| identity.still_reaches_endpoint(endpoint, nodes));
+                let usable = candidates
+                    .filter(|(identity, _)| identity.still_reaches_endpoint(endpoint, nodes));
                 let successor = endpoint.addr;
                 superseded.extend(
                     usable.map(|(&identity, &id)| (identity, KeptBackend { id, successor })),

@@ -7,7 +7,8 @@ use std::{
 };
 
 use lb_common::{
-    Addr, AddressRoles, BackendId, Protocol, Slot, affinity_link::SHARES_AFFINITY_FLAG, config::MAX_SERVICES,
+    Addr, AddressRoles, BackendId, Protocol, Slot, affinity_link::SHARES_AFFINITY_FLAG,
+    config::MAX_SERVICES,
 };
 
 use super::image::MapImage;

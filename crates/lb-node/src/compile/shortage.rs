@@ -37,7 +37,12 @@ pub(super) fn remove_excess_local_endpoints(
     if count <= free.min(MAX_LOCAL_BACKENDS) {
         return;
     }
-    variants.sort_by_key(|variant| (variant.service.creation_time_sort_key(), variant.endpoints.len()));
+    variants.sort_by_key(|variant| {
+        (
+            variant.service.creation_time_sort_key(),
+            variant.endpoints.len(),
+        )
+    });
     let mut kept = HashSet::new();
     for variant in variants {
         let (protocol, count_before) = (variant.protocol, variant.endpoints.len());

@@ -132,7 +132,8 @@ impl Datapath {
             resize: ResizeState::default(),
             _lock: lock,
         };
-        datapath.interfaces_inherited_without_native_xdp = datapath.list_interfaces_without_native_xdp()?;
+        datapath.interfaces_inherited_without_native_xdp =
+            datapath.list_interfaces_without_native_xdp()?;
         datapath.prune_address_filter();
         datapath.sync_cluster_ips()?;
         datapath.rebuild_device_cache();

@@ -118,7 +118,10 @@ impl FloatingAddresses {
     }
 
     fn list_held_ips(&self) -> BTreeSet<IpAddr> {
-        self.installer.count_installs_by_address().into_keys().collect()
+        self.installer
+            .count_installs_by_address()
+            .into_keys()
+            .collect()
     }
 
     /// Returns a rank for each floating address that this host has. If two hosts have the same address

@@ -97,7 +97,8 @@ impl PossessionHistory {
     pub(super) fn record_tick(&mut self, has_received_packets: bool) -> bool {
         let before = (self.standing, self.awaits_previous_owner());
         if !self.latest.is_link_down {
-            self.ticks_to_await_previous_owner = self.ticks_to_await_previous_owner.saturating_sub(1);
+            self.ticks_to_await_previous_owner =
+                self.ticks_to_await_previous_owner.saturating_sub(1);
         }
         if self.standing.is_some() && has_received_packets && !self.latest.is_listening {
             self.ticks_with_packets = self.ticks_with_packets.saturating_add(1);
@@ -179,7 +180,8 @@ mod tests {
     fn meet(first: &str, second: &str) -> [bool; 2] {
         let (first, second) = (replay(first), replay(second));
         [(&first, &second), (&second, &first)].map(|(this, other)| {
-            this.yields_to(other.rank().unwrap(), false) || this.must_yield_for_lack_of_backends(other.rank())
+            this.yields_to(other.rank().unwrap(), false)
+                || this.must_yield_for_lack_of_backends(other.rank())
         })
     }
 

@@ -129,7 +129,9 @@ impl BackendRoutes {
             )
         };
         let mut routes = RouteCache::default();
-        routes.cache_routes_and_evict_others(network, addresses).await?;
+        routes
+            .cache_routes_and_evict_others(network, addresses)
+            .await?;
         for (address, route) in routes.iter() {
             let mut groups = self.backends_grouped_by_route.iter_mut();
             let group = groups.find(|group| {

@@ -75,7 +75,8 @@ impl NotifyHook {
             let program = program.display();
             tracing::error!("--notify {program} cannot be run: {}", error.desc());
         }
-        let announced_vips: InstallCountByAddress = announced_vips.into_iter().map(|ip| (ip, 0)).collect();
+        let announced_vips: InstallCountByAddress =
+            announced_vips.into_iter().map(|ip| (ip, 0)).collect();
         let notified = LastNotifiedState {
             announced_vips: announced_vips.clone(),
             ..LastNotifiedState::default()

@@ -90,16 +90,20 @@ impl ExcludedNodes {
         }
         let is_resolved = |suspected_isolation: &mut SuspectedIsolation| {
             !view.is_isolated()
-                || suspected_isolation.ticks_with_packets >= TICKS_WITH_PACKETS_TO_RULE_OUT_ISOLATION
+                || suspected_isolation.ticks_with_packets
+                    >= TICKS_WITH_PACKETS_TO_RULE_OUT_ISOLATION
                 || now - suspected_isolation.since >= MAX_SUSPECTED_ISOLATION_TIME
         };
-        self.suspected_isolation.take_if(is_resolved).is_some() && !self.by_name.is_empty() || has_changed
+        self.suspected_isolation.take_if(is_resolved).is_some() && !self.by_name.is_empty()
+            || has_changed
     }
 
     /// Notes whether a packet has arrived from the LAN since the last tick.
     pub(crate) fn record_tick(&mut self, has_received_packets: bool) {
         if let Some(suspected_isolation) = &mut self.suspected_isolation {
-            suspected_isolation.ticks_with_packets = suspected_isolation.ticks_with_packets.saturating_add(has_received_packets.into());
+            suspected_isolation.ticks_with_packets = suspected_isolation
+                .ticks_with_packets
+                .saturating_add(has_received_packets.into());
         }
     }
 

@@ -143,8 +143,9 @@ impl AgentState {
             let missing = answerable
                 .into_keys()
                 .filter(|ip| !answered.contains_key(ip));
-            self.ownership
-                .stop_announcing_failed_addresses(&missing.map(|ip| (ip, failure.clone())).collect());
+            self.ownership.stop_announcing_failed_addresses(
+                &missing.map(|ip| (ip, failure.clone())).collect(),
+            );
             self.warnings.reconcile_failures.push(failure);
         }
         let announcer = &self.gratuitous_arp_announcer;

@@ -17,7 +17,9 @@ impl AgentState {
     /// Starts flow replication, if gossip is running.
     pub(crate) fn start_flow_replication(&mut self) -> anyhow::Result<()> {
         let membership = self.gossip.membership.as_mut();
-        if let Some(channel) = membership.and_then(|membership| membership.take_peer_message_channel()) {
+        if let Some(channel) =
+            membership.and_then(|membership| membership.take_peer_message_channel())
+        {
             self.flow_replication = Some(FlowReplication::start_thread(&self.datapath, channel)?);
         }
         Ok(())

@@ -32,7 +32,8 @@ impl AgentState {
         let polled = monitor
             .poll(&interfaces, &snapshot, &self.netlink, list_nodes)
             .await;
-        self.excluded_nodes.record_tick(monitor.has_received_packets());
+        self.excluded_nodes
+            .record_tick(monitor.has_received_packets());
         self.silence_monitor = monitor;
         polled
     }

@@ -166,7 +166,10 @@ impl Worker {
         }
     }
 
-    fn suppress_resets_after_agent_pause(&self, time_since_wakeup: Duration) -> Result<(), DatapathError> {
+    fn suppress_resets_after_agent_pause(
+        &self,
+        time_since_wakeup: Duration,
+    ) -> Result<(), DatapathError> {
         if self.streams.is_empty() || time_since_wakeup < PAUSE_THRESHOLD {
             return Ok(());
         }
@@ -222,7 +225,8 @@ impl Worker {
         }
         self.next_scan_at = started_at + SCAN_INTERVAL;
         let packets = Some(self.exporter.count_forwarded_packets()?);
-        if !lock_inbound(&self.inbound).take_maps_changed_flag() && packets == self.packets_at_last_scan
+        if !lock_inbound(&self.inbound).take_maps_changed_flag()
+            && packets == self.packets_at_last_scan
         {
             return Ok(());
         }

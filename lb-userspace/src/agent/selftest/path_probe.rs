@@ -152,7 +152,8 @@ impl VipProbeState {
             verification.is_recovery_confirmed = verification.replying_backends.len()
                 == verification.replying_backend_count_before_last_round
                 || verification.probe_rounds_without_loss >= MAX_VERIFICATION_ROUNDS;
-            verification.replying_backend_count_before_last_round = verification.replying_backends.len();
+            verification.replying_backend_count_before_last_round =
+                verification.replying_backends.len();
         }
         if !needs_verification || verification.is_recovery_confirmed {
             verification.replying_backends.clear();

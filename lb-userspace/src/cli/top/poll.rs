@@ -72,7 +72,8 @@ pub(super) fn poll_agent(
                 let start = Instant::now();
                 let sample =
                     fetch_sample(run_dir).map(|sample| PollUpdate::Sample(Box::new(sample)));
-                next_sample_at = start + interval.max(start.elapsed() * (IDLE_TO_SAMPLING_TIME_RATIO + 1));
+                next_sample_at =
+                    start + interval.max(start.elapsed() * (IDLE_TO_SAMPLING_TIME_RATIO + 1));
                 Some(sample)
             }
             Err(RecvTimeoutError::Disconnected) => return,

@@ -160,7 +160,8 @@ impl Connections {
             let age = Reverse((entry.idle_since, **id));
             (entry.idle_since.is_some(), of_same_client, age)
         });
-        let candidate = candidate.filter(|(_, entry)| entry.accepted_at.elapsed() >= MIN_AGE_BEFORE_EVICTION);
+        let candidate =
+            candidate.filter(|(_, entry)| entry.accepted_at.elapsed() >= MIN_AGE_BEFORE_EVICTION);
         let Some((&id, _)) = candidate else {
             return false;
         };

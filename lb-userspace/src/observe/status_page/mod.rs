@@ -121,7 +121,8 @@ impl StatusPage {
         *cache = Some(CachedDashboard {
             dashboard: Arc::clone(&dashboard),
             created_at,
-            fresh_until: created_at + MIN_SAMPLE_INTERVAL.max(IDLE_TO_SAMPLING_TIME_RATIO * (created_at - start)),
+            fresh_until: created_at
+                + MIN_SAMPLE_INTERVAL.max(IDLE_TO_SAMPLING_TIME_RATIO * (created_at - start)),
         });
         let cache = Arc::clone(&self.cache);
         tokio::spawn(async move {

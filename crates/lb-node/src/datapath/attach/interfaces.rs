@@ -140,7 +140,9 @@ impl Datapath {
         mode: Option<AttachMode>,
     ) -> Result<InterfaceAttachment> {
         // Trying native XDP at a restart could reset the link under the inherited connections.
-        let keeps_tc = self.interfaces_inherited_without_native_xdp.contains(&ifindex);
+        let keeps_tc = self
+            .interfaces_inherited_without_native_xdp
+            .contains(&ifindex);
         let (is_l3, mode) = match mode {
             Some(AttachMode::Auto) if keeps_tc => (false, AttachMode::Tc),
             mode => (mode.is_none(), mode.unwrap_or(AttachMode::Tc)),

@@ -151,7 +151,10 @@ impl Datapath {
     /// Tells the cgroup socket programs which pods have TC programs on their veth, and so need no load
     /// balancing at the socket. `attach_delay` is the longest time from the creation of a veth until it
     /// gets the TC programs. `None` means that some pod lacks them. Call it every second.
-    pub fn publish_which_pods_have_tc_programs(&self, attach_delay: Option<Duration>) -> Result<()> {
+    pub fn publish_which_pods_have_tc_programs(
+        &self,
+        attach_delay: Option<Duration>,
+    ) -> Result<()> {
         let now = Duration::from_nanos(monotonic_now_ns()?);
         let coverage = attach_delay.map_or(PodCoverage::NONE, |delay| {
             PodCoverage::new(now.saturating_sub(delay).as_nanos() as u64, delay.is_zero())

@@ -12,7 +12,7 @@ use std::{
 use aya::maps::MapError;
 use lb_common::{
     FlowOrigin, FlowState, Frontend, Protocol, ServiceClient, SessionAffinityEntry,
-    affinity_link::{SHARES_AFFINITY_FLAG, MAX_LINKED_PORTS, ServiceBackend},
+    affinity_link::{MAX_LINKED_PORTS, SHARES_AFFINITY_FLAG, ServiceBackend},
     config::MAX_AFFINITY_CLIENTS,
 };
 
@@ -43,7 +43,9 @@ impl Datapath {
     /// connected client expires, or `None` if no service has session affinity.
     pub fn affinity_renewal_interval(&self) -> Option<Duration> {
         let settings = self.applied_image()?.affinity_timeout_by_service.values();
-        let shortest = settings.map(|setting| setting & !SHARES_AFFINITY_FLAG).min()?;
+        let shortest = settings
+            .map(|setting| setting & !SHARES_AFFINITY_FLAG)
+            .min()?;
         Some(MAX_RENEWAL_INTERVAL.min(Duration::from_secs(shortest.into()) / 4))
     }
 
@@ -128,7 +130,8 @@ impl SessionAffinities {
             }
             _ => stored.service_index,
         };
-        let timeout = self.image.affinity_timeout_by_service.get(&service_index)? & !SHARES_AFFINITY_FLAG;
+        let timeout =
+            self.image.affinity_timeout_by_service.get(&service_index)? & !SHARES_AFFINITY_FLAG;
         // With DSR, the backend's FIN does not pass this node, so the first FIN counts as the end.
         let idle_ticks = match is_tcp && !flow.state.is_closing() {
             true => 0,
@@ -143,7 +146,12 @@ impl SessionAffinities {
 
     /// Makes a client's session affinity last at least `ticks` from `now`, on every port that shares it.
     /// Does nothing if the client has none.
-    fn renew_affinity_on_all_its_ports(&self, client: ServiceClient, ticks: u32, now: u32) -> Result<()> {
+    fn renew_affinity_on_all_its_ports(
+        &self,
+        client: ServiceClient,
+        ticks: u32,
+        now: u32,
+    ) -> Result<()> {
         let Some(affinity) = self.read_affinity(&client)? else {
             return Ok(());
         };

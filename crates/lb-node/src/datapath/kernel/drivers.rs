@@ -25,7 +25,8 @@ pub struct ResettingDriver {
 /// replaced.
 const DRIVERS_RESETTING_FOR_EVERY_PROGRAM: [&str; 2] = ["bnxt_en", "igc"];
 /// The drivers that reset the device when a native XDP program is attached, but not when it is replaced.
-const DRIVERS_RESETTING_FOR_FIRST_PROGRAM: [&str; 6] = ["atlantic", "i40e", "ice", "igb", "ixgbe", "mlx4_en"];
+const DRIVERS_RESETTING_FOR_FIRST_PROGRAM: [&str; 6] =
+    ["atlantic", "i40e", "ice", "igb", "ixgbe", "mlx4_en"];
 
 const ETHTOOL_GDRVINFO: u32 = 3;
 

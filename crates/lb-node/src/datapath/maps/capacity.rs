@@ -38,7 +38,9 @@ impl MapGroup {
 
     /// Estimates which groups of BPF maps are too small at their initial size for the services of
     /// `desired`. Preallocating them saves an agent a resize during its start.
-    pub fn estimate_groups_too_small_for(desired: &DesiredState) -> impl Iterator<Item = Self> + use<> {
+    pub fn estimate_groups_too_small_for(
+        desired: &DesiredState,
+    ) -> impl Iterator<Item = Self> + use<> {
         let (mut frontends, mut backends, mut slots) = (0, 0, 0);
         for service in desired.services.values() {
             frontends += 1.max(service.frontends.len() + service.cluster_ip_frontends.len());

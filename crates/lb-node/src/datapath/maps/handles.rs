@@ -66,7 +66,9 @@ impl<V: Pod> ArrayHandle<V> {
 
     pub(crate) fn set(&self, index: u32, value: V) -> Result<()> {
         // SAFETY: the types are those of the map.
-        self.convert_write_error(unsafe { update_element(self.map.map().fd().as_fd(), &index, &[value]) })
+        self.convert_write_error(unsafe {
+            update_element(self.map.map().fd().as_fd(), &index, &[value])
+        })
     }
 }
 
@@ -104,7 +106,9 @@ impl<V: Pod + Default + AddAssign> PerCpuHandle<V> {
 impl<K: Pod, V: Pod> HashHandle<K, V> {
     pub(crate) fn insert(&self, key: K, value: V) -> Result<()> {
         // SAFETY: the types are those of the map.
-        self.convert_write_error(unsafe { update_element(self.map.map().fd().as_fd(), &key, &[value]) })
+        self.convert_write_error(unsafe {
+            update_element(self.map.map().fd().as_fd(), &key, &[value])
+        })
     }
 
     pub(crate) fn remove(&self, key: &K) -> Result<()> {
@@ -116,7 +120,9 @@ impl<K: Pod, V: Pod> HashHandle<K, V> {
 impl<K: Pod, V: Pod> LpmTrieHandle<K, V> {
     pub(crate) fn insert(&self, key: &Key<K>, value: V) -> Result<()> {
         // SAFETY: the types are those of the map.
-        self.convert_write_error(unsafe { update_element(self.map.map().fd().as_fd(), key, &[value]) })
+        self.convert_write_error(unsafe {
+            update_element(self.map.map().fd().as_fd(), key, &[value])
+        })
     }
 
     pub(crate) fn remove(&self, key: &Key<K>) -> Result<()> {

@@ -101,7 +101,10 @@ impl Datapath {
     pub(super) fn find_groups_to_resize(&self) -> Result<BTreeSet<MapGroup>> {
         let mut groups = self.options.preallocated.clone();
         groups.retain(|group| !self.capacities.is_full_size(*group));
-        let replicas = self.resize.replicas_to_import_on_failover.load(Ordering::Relaxed);
+        let replicas = self
+            .resize
+            .replicas_to_import_on_failover
+            .load(Ordering::Relaxed);
         if self.needs_flow_table_resize(replicas)? {
             groups.insert(MapGroup::Flows);
         }

@@ -119,7 +119,10 @@ impl RawMap {
         }
         // SAFETY: both buffers have the sizes of the map's key and value.
         let result = unsafe { call_bpf(command, &mut attr) };
-        Ok((self.convert_result_to_key_found(result)?, value.unwrap_or_default()))
+        Ok((
+            self.convert_result_to_key_found(result)?,
+            value.unwrap_or_default(),
+        ))
     }
 
     /// Converts the result of a map command into whether the key was found. Any failure other than

@@ -33,7 +33,9 @@ pub(super) struct Predecessors {
 
 /// Finds, for each service that is new in `change`, the services that served its ports before. The
 /// result is keyed by the new service's index.
-pub(super) fn find_previous_services_of_ports(change: &MapContentsChange<'_>) -> BTreeMap<u32, Predecessors> {
+pub(super) fn find_previous_services_of_ports(
+    change: &MapContentsChange<'_>,
+) -> BTreeMap<u32, Predecessors> {
     let MapContentsChange { before, image } = change;
     if before.port_ranges.is_empty() && image.port_ranges.is_empty() {
         return BTreeMap::new();

@@ -168,7 +168,8 @@ impl TrafficSamples {
             let owner_updates = previous_samples
                 .get(&index)
                 .map(|previous| sample.saturating_sub(*previous));
-            if owner_updates.is_some_and(|owner_updates| updates / PER_CPU_TAKEOVER_RATE_FACTOR > owner_updates)
+            if owner_updates
+                .is_some_and(|owner_updates| updates / PER_CPU_TAKEOVER_RATE_FACTOR > owner_updates)
             {
                 let closed = maps
                     .read_traffic_owner(index)

@@ -261,7 +261,9 @@ impl ReplicaExporter {
     /// Returns the indices of all flow entries and session affinities that the last scan found for
     /// replication to other nodes. [`Self::read`] takes such an index.
     pub fn indices(&self) -> impl Iterator<Item = u32> {
-        let chunks = (0..).step_by(u64::BITS as usize).zip(&self.exported_flow_bitmap);
+        let chunks = (0..)
+            .step_by(u64::BITS as usize)
+            .zip(&self.exported_flow_bitmap);
         let flows = chunks.flat_map(|(first, mask)| set_bits(*mask).map(move |bit| first + bit));
         let affinities = (self.flow_versions.len() as u32..).zip(&self.affinities);
         flows.chain(affinities.filter_map(|(index, affinity)| affinity.map(|_| index)))
@@ -301,7 +303,8 @@ impl ReplicaExporter {
         // Most datagram flows are one request and one reply. Without the replies in sight, only the
         // passing of time tells the others apart.
         let is_long_lived = flow.state.contains(FlowState::CONFIRMED)
-            && (stored.reply_tuple.is_some() || FlowVersion::from_word(version).has_restarted_timeout);
+            && (stored.reply_tuple.is_some()
+                || FlowVersion::from_word(version).has_restarted_timeout);
         (is_tcp || is_long_lived).then(|| FlowReplica {
             tuple,
             backend: (backend.addr, backend.port),

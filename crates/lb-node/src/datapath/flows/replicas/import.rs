@@ -109,7 +109,8 @@ impl ReplicaImporter {
     /// Records how many flow entries and session affinities of other nodes this node would import in a
     /// failover, so that the maps grow before one happens.
     pub fn reserve_room_for_replicas(&self, count: usize) {
-        self.replicas_to_import_on_failover.store(count, Ordering::Relaxed);
+        self.replicas_to_import_on_failover
+            .store(count, Ordering::Relaxed);
     }
 
     /// Writes another node's flow entry or session affinity into the maps, unless this node's own entry
@@ -306,7 +307,8 @@ impl ReplicaImporter {
             let existing = [tables.get(&new.tuple), same_reply];
             let mut existing = existing.iter().flatten();
             if !existing.clone().all(|stored| {
-                names_former_address(stored) || should_replica_replace_entry(replica, &new.flow, stored, now)
+                names_former_address(stored)
+                    || should_replica_replace_entry(replica, &new.flow, stored, now)
             }) {
                 return false;
             }
@@ -410,7 +412,12 @@ impl ReplicaImporter {
 /// An entry that was created by a SYN beats one that was inferred from a hash. Among the former,
 /// the one with the later packet wins: the other is left over from a connection whose end its node
 /// did not see.
-fn should_replica_replace_entry(replica: &FlowReplica, new: &Flow, stored: &StoredFlow, now: u32) -> bool {
+fn should_replica_replace_entry(
+    replica: &FlowReplica,
+    new: &Flow,
+    stored: &StoredFlow,
+    now: u32,
+) -> bool {
     let is_inferred = |state: FlowState| state.contains(FlowState::INFERRED);
     let names_no_node =
         stored.flow.backend == BackendId::PREVIOUS_OWNER && stored.serving_node().is_none();
