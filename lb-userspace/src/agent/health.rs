@@ -12,8 +12,9 @@ use super::{monitor::events::EventLog, state_writer::StateWriter};
 use crate::control::EventKind;
 use crate::health::{CheckError, CheckResult, HealthChecker, HealthTracker, SavedHealthAge};
 
-/// Time for which `naru status` shows that a check could not run.
-const HOST_FAILURE_WARNING_TIME: Duration = Duration::from_secs(30);
+/// Time for which `naru status` still shows that a check could not run, after its next result was due. An
+/// agent without file descriptors cannot answer until the lack has ended.
+const HOST_FAILURE_WARNING_TIME: Duration = Duration::from_secs(5);
 /// Maximum downtime of the agent after which it still fully trusts the saved health states of backends.
 /// After a longer one, a single new check result overrides the saved state.
 const MAX_RESULT_AGE: Duration = Duration::from_secs(60);
@@ -24,7 +25,7 @@ pub(super) struct BackendHealth {
     pub(super) tracker: HealthTracker,
     /// The age of the results in the state file.
     saved_age: SavedHealthAge,
-    /// The warning about the last check that this host could not run, and its time.
+    /// The warning about the last check that this host could not run, and the time at which it ends.
     last_host_failure: Option<(String, Instant)>,
 }
 
@@ -46,11 +47,11 @@ impl BackendHealth {
 
     /// Returns a warning if this host has recently been unable to run a check.
     pub(super) fn host_failure_warning(&self) -> Option<String> {
-        let (warning, failed_at) = self.last_host_failure.as_ref()?;
-        (failed_at.elapsed() < HOST_FAILURE_WARNING_TIME).then(|| warning.clone())
+        let (warning, ends_at) = self.last_host_failure.as_ref()?;
+        (Instant::now() < *ends_at).then(|| warning.clone())
     }
 
-    fn record_host_failure(&mut self, cause: &str) {
+    fn record_host_failure(&mut self, cause: &str, next_result_in: Duration) {
         let warning = format!(
             "health checks cannot run on this host: {cause}; their backends keep the last known \
              state; check the host's load, open files, addresses and ephemeral ports"
@@ -58,7 +59,8 @@ impl BackendHealth {
         if self.host_failure_warning().is_none() {
             tracing::warn!("{warning}");
         }
-        self.last_host_failure = Some((warning, Instant::now()));
+        let ends_at = Instant::now() + next_result_in + HOST_FAILURE_WARNING_TIME;
+        self.last_host_failure = Some((warning, ends_at));
     }
 
     /// Starts the backend health checks that the configuration defines and stops all others. An
@@ -103,7 +105,7 @@ impl BackendHealth {
                 Ok(()) => Ok(()),
                 Err(CheckError::Backend(error)) => Err(error),
                 Err(CheckError::Host(cause)) => {
-                    self.record_host_failure(&cause);
+                    self.record_host_failure(&cause, check.interval + check.timeout);
                     continue;
                 }
             };

@@ -27,8 +27,8 @@ struct ServiceResults {
     last_result_sequence_number: u64,
     /// The backends whose latest check has passed.
     passing: BTreeMap<SocketAddr, ConsecutivePasses>,
-    /// The backends whose latest health check has failed. Each has the sequence numbers of its last `fall`
-    /// + 1 results, where `fall` is the number of failures that make a backend unhealthy. The first number
+    /// The backends whose latest health check has failed. Each has the sequence numbers of its last
+    /// `fall + 1` results, where `fall` is the number of failures that make a backend unhealthy. The first number
     /// marks when the last `fall` checks began, because a check starts only after the previous one has
     /// ended.
     failing: BTreeMap<SocketAddr, VecDeque<u64>>,
