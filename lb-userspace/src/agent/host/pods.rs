@@ -27,7 +27,7 @@ pub(super) const CLSACT_MIN_VETH_AGE: Duration = Duration::from_secs(1);
 /// The longest time until a new veth has its clsact filters, which the next tick attaches.
 const CLSACT_ATTACH_DELAY: Duration = Duration::from_secs(3);
 /// The names of interfaces whose presence shows that Cilium or Calico's eBPF mode runs the pod network.
-/// Those deliver replies without passing a veth's TC programs, so their pods get socket-level load
+/// These pod networks deliver replies without passing a veth's TC programs, so their pods get socket-level load
 /// balancing instead.
 const BPF_CNI_INTERFACES: [&str; 2] = ["cilium_host", "bpfin.cali"];
 /// The smallest MTU that IPv6 allows.
