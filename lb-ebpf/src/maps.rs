@@ -13,9 +13,9 @@ use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CachedDevice,
     CachedFrontend, CachedNextHop, ClientNextHop, CpuState, Device, DirectToPodConnection,
     DryRunTrace, FlowBucket, FlowTuples, Frontend, FrontendMapValue, HostStackConnection,
-    LocalBackend, NodePortState, PodVeth, ReplyBucket, ServiceClient, SessionAffinityEntry,
-    Setting, Slot, SlotTable, SocketKey, SocketTranslation, StackBypassEntry, TrafficCounters,
-    Tuple, Verdict, VerdictCount,
+    LocalBackend, NodePortState, PathMtuRelay, PodVeth, ReplyBucket, ServiceClient,
+    SessionAffinityEntry, Setting, Slot, SlotTable, SocketKey, SocketTranslation, StackBypassEntry,
+    TrafficCounters, Tuple, Verdict, VerdictCount,
     affinity_link::ServiceBackend,
     attempt::{self, SampleRow},
     config::{
@@ -230,6 +230,11 @@ pub static PREVIOUS_OWNERS: HashMap<Addr, Addr, MAX_PREVIOUS_OWNERS, NO_PREALLOC
 /// TCP segment to the VIP that matches no flow is dropped instead of being answered with a reset.
 #[btf_map]
 pub static RESET_HOLDS: HashMap<Addr, u32, MAX_RESET_HOLDS, NO_PREALLOC> = HashMap::new();
+/// Maps a VIP that several nodes serve with their own backends to the nodes that get its "packet too
+/// big" errors about unknown connections.
+#[btf_map]
+pub static PATH_MTU_RELAYS: HashMap<Addr, PathMtuRelay, MAX_ADDRESSES, NO_PREALLOC> =
+    HashMap::new();
 /// The GUE tunnel peers. Maps another Naru node's address to the address by which that node knows
 /// this one.
 #[btf_map]

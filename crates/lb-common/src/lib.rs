@@ -31,6 +31,7 @@ pub mod maglev;
 pub mod next_hop;
 pub mod offload;
 mod open_flows;
+mod path_mtu;
 pub mod path_probe;
 pub mod peer_probe;
 #[cfg(feature = "user")]
@@ -61,6 +62,7 @@ pub use local_backend::LocalBackend;
 pub use next_hop::{CachedNextHop, ClientNextHop};
 pub use offload::StackBypassEntry;
 pub use open_flows::OpenFlows;
+pub use path_mtu::PathMtuRelay;
 pub use pod_ip::DirectToPodConnection;
 pub use service::{
     AddressRoles, Algorithm, Frontend, FrontendMapValue, ServiceClient, SessionAffinityEntry,

@@ -21,6 +21,7 @@ macro_rules! pod {
 pod!(
     crate::affinity_link::ServiceBackend,
     crate::attempt::AttemptSample,
+    crate::PathMtuRelay,
     crate::port_range::PortRanges
 );
 

@@ -112,7 +112,7 @@ verdicts! {
     ClaimExpired = "claim_expired", Pass, "An ARP request or neighbour solicitation for an announced address was not answered, because the agent has stopped, crashed or hung. Check that the agent is running.";
     ErrorLocal = "error_local", Forward, "An ICMP error about a reply, delivered to the backend on this node that sent the reply. Path MTU discovery needs these.";
     ErrorNat = "error_nat", Forward, "An ICMP error about a reply, forwarded to the backend on another node that sent the reply.";
-    ErrorDsr = "error_dsr", Forward, "An ICMP error about a reply, forwarded by DSR to the node of the backend that sent the reply.";
+    ErrorDsr = "error_dsr", Forward, "An ICMP error about a reply, forwarded by DSR to the node of the backend that sent the reply. With BGP and the policy Local, also one about the path MTU that is relayed in search of that node.";
     ErrorReply = "error_reply", Forward, "An ICMP error about a client's packet, from the backend or a router on the path to it. Sent to the client from the VIP.";
     RefusalLimited = "refusal_limited", Drop, "The packet would have been rejected with RST or ICMP, but the rate limit for rejections was exceeded. The cause is a flood of packets to a service without backends.";
     RefusalSuppressed = "refusal_suppressed", Drop, "The packet would have been rejected, but must not be answered: it is an RST, an ICMP error or a non-first fragment, has a multicast, broadcast or loopback source, or has more than 128 bytes of IP headers. Also counts the resets of unknown connections that are held back for 30 seconds after a VIP has moved or a node has failed or returned, because another node may know the connection.";

@@ -421,8 +421,8 @@ pub fn reroute_by_source<F: Frame>(frame: &mut F) -> Option<i32> {
 }
 
 impl Context<'_> {
-    /// Returns whether a peer forwarded the frame by DSR. Such a frame must be served on this node
-    /// and is never forwarded again.
+    /// Returns whether a peer forwarded the frame by DSR. Such a frame must be served on this node.
+    /// Only a "packet too big" error may be relayed further.
     #[inline(always)]
     pub fn is_dsr_from_peer(&self) -> bool {
         self.view.load(6).is_some_and(mac_has_dsr_prefix)

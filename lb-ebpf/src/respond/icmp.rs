@@ -11,17 +11,20 @@ use lb_common::{
 
 use crate::{
     conntrack::{entry, flow, host_flow},
+    maps::PATH_MTU_RELAYS,
     packet::{
         frame::{Context, Frame},
         headers::Headers,
         protocol::{
             DEFAULT_TTL, IPV4_CHECKSUM_OFFSET, IPV4_TTL_OFFSET, IPV6_HOP_LIMIT_OFFSET,
             address_offsets, checksum_offset_in_l4_header, icmp_protocol_for,
+            too_big_type_and_code,
         },
         view::WireValue,
     },
     service::{new_flow, slots},
     support::{
+        counters::{self, ErrorResponse},
         plan::{PacketPlan, SlowPathStep, plan_return_to_client, verdict_when_no_service_matches},
         scratch::Scratch,
     },
@@ -44,6 +47,9 @@ pub fn plan_inbound_icmp_error(
     if let Some(plan) = plan_icmp_error_for_tracked_flow(ctx, headers, scratch)? {
         return Ok(plan);
     }
+    if try_set_path_mtu_relay_as_dst(ctx, headers, scratch) {
+        return Ok(SlowPathStep::ForwardDsr.into_plan_with_verdict(Verdict::ErrorDsr));
+    }
     let is_tcp = headers.icmp_quoted_tuple.protocol == Protocol::Tcp as u8;
     if scratch
         .classification
@@ -58,6 +64,32 @@ pub fn plan_inbound_icmp_error(
         scratch.classification.dst_address_roles,
         Verdict::VipError,
     ))
+}
+
+/// Returns whether an ICMP error about an unknown connection reports the path MTU, and another node may
+/// know the connection. If so, stores that node's address in [`Scratch::route_dst`].
+#[inline(always)]
+fn try_set_path_mtu_relay_as_dst(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> bool {
+    let type_and_code = ctx.view.load::<[u8; 2]>(headers.l4_offset());
+    if type_and_code != Some(too_big_type_and_code(headers.tuple.family())) {
+        return false;
+    }
+    // SAFETY: entries are replaced as a whole, and rarely. A torn read would lose this error.
+    let Some(relay) = (unsafe { PATH_MTU_RELAYS.get(&headers.tuple.dst) }) else {
+        return false;
+    };
+    scratch.route_dst = match ctx.is_dsr_from_peer() {
+        true => relay.next_node,
+        false => relay.first_node,
+    };
+    scratch.translated = headers.tuple;
+    // A forged error would otherwise cost one packet for each node.
+    !scratch.route_dst.is_unspecified()
+        && counters::try_consume_rate_limit(ErrorResponse::TooBig, flow::flow_clock_now())
 }
 
 /// Decides how to translate an ICMP error that quotes a packet from a VIP to a client, or from this

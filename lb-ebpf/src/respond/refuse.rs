@@ -10,7 +10,7 @@ use crate::{
         headers::{FragmentKind, Headers, PayloadKind},
         protocol::{
             ICMP_HEADER_LEN, TCP_HEADER_LEN, icmp_protocol_for, ip_header_len, is_unicast,
-            pseudo_header_sum, sum_header_words,
+            pseudo_header_sum, sum_header_words, too_big_type_and_code,
         },
     },
     support::{
@@ -58,10 +58,7 @@ pub fn write_packet_too_big<F: Frame>(
     // pattern is valid.
     let mtu = unsafe { scratch.fib.__bindgen_anon_1.mtu_result };
     // In both ICMP and ICMPv6, the MTU goes into the low half of the word after the checksum.
-    let type_code = match headers.tuple.family() {
-        Family::V4 => [3, 4],
-        Family::V6 => [2, 0],
-    };
+    let type_code = too_big_type_and_code(headers.tuple.family());
     write_icmp_error(frame, headers, type_code, u32::from(mtu).to_be())
 }
 

@@ -349,15 +349,23 @@ impl<'a> VipGroup<'a> {
     /// Checks whether `node` has a serving endpoint of the group. Also returns true if an
     /// endpoint's node is unknown, because each node then checks for itself.
     pub fn has_serving_endpoint_on(&self, node: &str) -> bool {
-        let collect_nodes = || {
-            self.serving_endpoints()
-                .map(|endpoint| endpoint.node.clone())
-                .collect()
-        };
-        let nodes = self.endpoint_nodes.get_or_init(collect_nodes);
+        let nodes = self.cached_endpoint_nodes();
         self.service_specs.is_none()
             || nodes.contains(&None)
             || nodes.contains(&Some(node.to_owned()))
+    }
+
+    /// Iterates over the names of the nodes that have a serving endpoint of the group, in ascending order.
+    pub fn list_nodes_with_serving_endpoint(&self) -> impl Iterator<Item = &str> + Clone {
+        let nodes = self.cached_endpoint_nodes().iter();
+        nodes.filter_map(Option::as_deref)
+    }
+
+    fn cached_endpoint_nodes(&self) -> &BTreeSet<Option<String>> {
+        self.endpoint_nodes.get_or_init(|| {
+            let endpoints = self.serving_endpoints();
+            endpoints.map(|endpoint| endpoint.node.clone()).collect()
+        })
     }
 
     /// Checks whether `node` has an endpoint that accepts new flows. An endpoint whose node is

@@ -24,6 +24,7 @@ kind: Service
 metadata: {name: six}
 spec:
   type: LoadBalancer
+  externalTrafficPolicy: POLICY
   ipFamilies: [IPv6]
   ports: [{name: t, port: 80}, {name: u, port: 80, protocol: UDP}]
 ---
@@ -48,18 +49,28 @@ struct RoutedSite {
 impl RoutedSite {
     /// Starts the router, and an agent on every node but the last, which joins later.
     fn start(nodes: u8) -> Self {
+        Self::start_with_traffic_policy(nodes, "Cluster")
+    }
+
+    fn start_with_traffic_policy(nodes: u8, policy: &str) -> Self {
         let mut topology = Topology::routed(nodes).with_ip_families(IpFamilies::DualStack);
         topology.add_pods("nest-server", PodKind::EchoDualStack, 3000, 6);
         let last = topology.nodes.last().unwrap().name.clone();
         let service = ServiceSpec::new("web", [10, 99, 7, 0].into(), 80, 3000);
-        let service = service.with_annotation("metallb.io/allow-shared-ip", "web");
+        let service = service
+            .with_annotation("metallb.io/allow-shared-ip", "web")
+            .with_spec_field("externalTrafficPolicy", policy);
         let datagrams = ServiceSpec {
             name: "datagrams".to_owned(),
             ..service.clone().with_protocol(Protocol::Udp)
         };
-        let options = cluster_options().with_services([service, datagrams]);
+        let options = match policy {
+            // Services with this policy share an address only if they have the same selector.
+            "Local" => cluster_options().with_services([service]),
+            _ => cluster_options().with_services([service, datagrams]),
+        };
         let options = options.without_node(&last);
-        let mut ipv6_manifest = IPV6_SERVICE.to_owned();
+        let mut ipv6_manifest = IPV6_SERVICE.replace("POLICY", policy);
         for pod in topology.pods.iter().filter(|pod| pod.node != last) {
             let (ip, node) = (IpFamilies::Ipv6.primary_address(pod.address), &pod.node);
             ipv6_manifest += &format!("- {{addresses: ['{ip}'], nodeName: {node}}}\n");
@@ -246,4 +257,36 @@ fn mode_dsr_falls_back_to_nat_while_the_tunnel_to_a_node_is_blocked() {
     assert_contains_all(&status, &["nuc02 does not answer the probes"]);
     router.run_shell("nft delete table inet deaf").unwrap();
     wait_for_mode("dsr");
+}
+
+#[test]
+fn path_mtu_discovery_works_with_the_policy_local_whichever_node_gets_the_error() {
+    let site = RoutedSite::start_with_traffic_policy(4, "Local");
+    site.wait_for_next_hops(3);
+    let lab = site.cluster.lab();
+    let client = lab.topology().machine_address("client").unwrap();
+    let port = lab.switch_port_name("client").unwrap();
+    for address in IpFamilies::DualStack.map_address(client) {
+        let narrow = format!("route add {address} dev {port} mtu lock 1280");
+        lab.netns(ROUTER).run_ip_batch(&narrow).unwrap();
+    }
+    // All errors reach the node in the middle, so they are relayed in both directions.
+    let middle = IpFamilies::DualStack.map_address(site.cluster.node_address("nuc02").unwrap());
+    for ((family, protocol), node) in [("-4", 1), ("-6", 58)].into_iter().zip(middle) {
+        let commands = format!(
+            "ip {family} route add default via {node} table 7
+             ip {family} rule add ipproto {protocol} to {} lookup 7",
+            frontends()[usize::from(node.is_ipv6())].ip()
+        );
+        lab.netns(ROUTER).run_shell(&commands).unwrap();
+    }
+    for frontend in frontends().repeat(8) {
+        // A pod that has learned the MTU would need no error.
+        for pod in &lab.topology().pods {
+            let flush = "ip route flush cache; ip -6 route flush cache";
+            lab.netns(&pod.name).run_shell(flush).unwrap();
+        }
+        let stream = probe::connect(lab.netns("client"), 0, frontend).unwrap();
+        probe::assert_echoes([stream], 20_000);
+    }
 }

@@ -1,6 +1,8 @@
 //! Tests direct server return (DSR): a packet goes unchanged to the backend's node, which delivers
 //! it locally and never forwards it again.
 
+use lb_common::{Addr, PathMtuRelay};
+
 use crate::{icmp_errors::icmp_error_about_reply, prelude::*};
 
 /// Returns a test node with a DSR service whose only backend runs on the node `node_name`.
@@ -15,6 +17,36 @@ fn node_with_backend_on(node_name: &str, backend: &str) -> TestNode {
 /// Returns a test node with round-robin DSR services for TCP and UDP.
 fn dsr_node(family: &FamilyAddrs, backends: &[&str]) -> TestNode {
     TestNode::new(&family.tcp_and_udp_services(backends).map(with_dsr))
+}
+
+fn check_path_mtu_relay() {
+    let peer = Addr::from(parse_addr(REMOTE).ip());
+    for family in FAMILIES {
+        let mut node = dsr_node(&family, &family.local_pods[..1]);
+        let set_relay = |node: &mut TestNode, next_node| {
+            let relay = PathMtuRelay {
+                first_node: peer,
+                next_node,
+            };
+            let relays = [(parse_addr(family.vip).ip(), relay)].into();
+            node.datapath.set_path_mtu_relays(&relays).unwrap();
+        };
+        let error = icmp_error_about_reply(&family, 0, family.vip);
+        let relayed = from_dsr_peer(error.clone());
+        let out = error.clone().with_macs(OWN_DSR_MAC, REMOTE_MAC);
+        set_relay(&mut node, peer);
+        node.assert_output(first_hook(), &relayed, ErrorDsr, &out);
+        set_relay(&mut node, Addr::UNSPECIFIED);
+        node.assert_output(first_hook(), &error, ErrorDsr, &out);
+        node.assert_verdict(first_hook(), &relayed, VipError);
+        let client = &family.client_addr(0);
+        let quote = tcp(family.vip, client, ACK).ip_bytes();
+        let unreachable = icmp_error(client, family.vip, IcmpError::HostUnreachable, &quote);
+        node.assert_verdict(first_hook(), &unreachable, VipError);
+        node.assert_verdict(first_hook(), &family.tcp_to_vip(0, SYN), ForwardLocal);
+        node.assert_verdict(first_hook(), &relayed, ErrorLocal);
+        node.datapath.set_path_mtu_relays(&[].into()).unwrap();
+    }
 }
 
 pub(crate) fn register_tests() {
@@ -45,6 +77,8 @@ pub(crate) fn register_tests() {
             }
         }
     });
+    case("DSR: only an unknown error about the path MTU is relayed, and the last node drops it")
+        .register(check_path_mtu_relay);
     case("DSR: all fragments of a packet go to the same node as the first").register(|| {
         let mut node = dsr_node(&V4, &V4.remote_pods[..1]);
         let datagram = udp(CLIENT, WEB_VIP, &[7; 8000]);

@@ -68,6 +68,7 @@ impl AgentState {
                 self.applied.view_with_datapath(&self.datapath),
             );
         }
+        self.update_path_mtu_relays();
         self.advertise_bgp_routes(&bgp_vips);
         self.publish_gossip_state();
         self.renew_arp_responder_deadline();

@@ -18,6 +18,7 @@ mod kubernetes_status;
 mod membership;
 mod node_facts;
 mod ownership_inputs;
+mod path_mtu;
 mod probe_rounds;
 mod shared_addresses;
 mod tick;

@@ -6,7 +6,7 @@ use aya::Pod;
 use imbl::OrdMap;
 use lb_common::{
     Addr, AddressRoles, BridgePort, Device, Frontend, FrontendMapValue, LocalBackend,
-    NodePortState, PodVeth, affinity_link::ServiceBackend, port_range::PortRanges,
+    NodePortState, PathMtuRelay, PodVeth, affinity_link::ServiceBackend, port_range::PortRanges,
 };
 
 use super::{
@@ -58,6 +58,7 @@ declare_mirrors! {
     local_backends: Frontend => LocalBackend,
     node_addresses: Addr => Addr,
     node_ports: Frontend => NodePortState,
+    path_mtu_relays: Addr => PathMtuRelay,
     peers: Addr => Addr,
     pod_veths: u32 => PodVeth,
     podless_devices: u32 => u8,

@@ -8,9 +8,9 @@ use std::{path::PathBuf, sync::Arc};
 use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CpuState, Device,
     DirectToPodConnection, DryRunTrace, Frontend, FrontendMapValue, HostStackConnection,
-    LocalBackend, NodePortState, PodVeth, ServiceClient, SessionAffinityEntry, Setting,
-    TrafficCounters, Tuple, VerdictCount, affinity_link::ServiceBackend, attempt::SampleRow,
-    config, hook_probe, port_range::PortRanges, stats::CounterId,
+    LocalBackend, NodePortState, PathMtuRelay, PodVeth, ServiceClient, SessionAffinityEntry,
+    Setting, TrafficCounters, Tuple, VerdictCount, affinity_link::ServiceBackend,
+    attempt::SampleRow, config, hook_probe, port_range::PortRanges, stats::CounterId,
 };
 
 use super::{
@@ -100,6 +100,8 @@ declare_maps! {
     PREVIOUS_OWNERS: Host.pinned_as("FORMERS").grows(Services, config::MAX_PREVIOUS_OWNERS)
         => previous_owners: HashHandle<Addr, Addr>;
     RESET_HOLDS: Host.grows(Services, config::MAX_RESET_HOLDS) => reset_holds: HashHandle<Addr, u32>;
+    PATH_MTU_RELAYS: AgentAndDryRun.grows(Services, config::MAX_ADDRESSES)
+        => path_mtu_relays: HashHandle<Addr, PathMtuRelay>;
     PEERS: Host => peers: HashHandle<Addr, Addr>;
     TETHER: Agent;
 

@@ -1,6 +1,5 @@
 //! Controls the in-kernel ARP and NDP responder: the addresses it answers for and its deadline. Also
-//! records which node had each VIP before this one, so that packets of its connections can be forwarded
-//! to it.
+//! records the other nodes that may know a VIP's connections, so that their packets can be forwarded there.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use lb_common::{Addr, ArpNdpCounters, ArpNdpResponderKey};
+use lb_common::{Addr, ArpNdpCounters, ArpNdpResponderKey, PathMtuRelay};
 use nix::time::{ClockId, clock_gettime};
 
 use crate::{
@@ -144,6 +143,20 @@ impl Datapath {
         previous_owners
             .map(|(vip, node)| (vip.to_ip(), node.to_ip()))
             .collect()
+    }
+
+    /// Sets the nodes to which the BPF program relays each VIP's "packet too big" errors about unknown
+    /// connections.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the map cannot grow or be written.
+    pub fn set_path_mtu_relays(&mut self, relays: &BTreeMap<IpAddr, PathMtuRelay>) -> Result<()> {
+        self.ensure_map_capacity(&[(table::PATH_MTU_RELAYS, relays.len())])?;
+        let desired = relays.iter().map(|(&vip, &relay)| (Addr::from(vip), relay));
+        let mirror = &mut self.mirrors.path_mtu_relays;
+        let before = mirror.entries.clone();
+        mirror.apply_diff(&before, &desired.collect()).map(drop)
     }
 
     /// Returns a handle for reading and renewing the deadline until which the BPF program answers ARP and
