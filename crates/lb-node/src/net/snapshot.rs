@@ -185,11 +185,27 @@ impl NetworkSnapshot {
     /// Returns the interface's source address for new outgoing flows: the first usable global
     /// address, preferring primary to secondary addresses.
     pub fn preferred_source_address(&self, interface: u32, ipv6: bool) -> Option<IpAddr> {
+        self.select_source_address(interface, ipv6, &BTreeSet::new())
+    }
+
+    /// Selects as [`Self::preferred_source_address`] does, but prefers an IPv6 address in the prefix of
+    /// one of the `route_sources`, which the kernel has selected by RFC 6724. A connection to a unique
+    /// local address then does not depend on the provider's prefix.
+    fn select_source_address(
+        &self,
+        interface: u32,
+        ipv6: bool,
+        route_sources: &BTreeSet<IpAddr>,
+    ) -> Option<IpAddr> {
+        let suits_routes = |address: &Address| {
+            let prefix = IpNet::new(address.addr, address.prefix_len);
+            ipv6 && prefix.is_ok_and(|prefix| route_sources.iter().any(|ip| prefix.contains(ip)))
+        };
         self.addresses
             .iter()
             .filter(|address| address.interface == interface && address.addr.is_ipv6() == ipv6)
             .filter(|address| address.global && address.is_usable_as_source)
-            .min_by_key(|address| address.secondary)
+            .min_by_key(|address| (address.secondary, !suits_routes(address)))
             .map(|address| address.addr)
     }
 
@@ -257,13 +273,19 @@ impl NetworkSnapshot {
 
     /// Returns the SNAT source for flows that leave through an interface: a dedicated address in
     /// one of its subnets, or else its own address.
-    fn select_snat_source(&self, interface: u32, ipv6: bool, config: &SnatConfig) -> Option<Snat> {
+    fn select_snat_source(
+        &self,
+        interface: u32,
+        ipv6: bool,
+        config: &SnatConfig,
+        route_sources: &BTreeSet<IpAddr>,
+    ) -> Option<Snat> {
         let on_link = |ip: &&IpAddr| ip.is_ipv6() == ipv6 && self.is_on_link(interface, **ip);
         let dedicated = config.dedicated_addresses.iter().find(on_link);
         match dedicated {
             Some(&addr) => Some(Snat::on_dedicated_address(addr)),
             None => {
-                let addr = self.preferred_source_address(interface, ipv6)?;
+                let addr = self.select_source_address(interface, ipv6, route_sources)?;
                 Some(Snat::on_host_address(
                     addr,
                     config.ports_on_host_address.clone(),
@@ -304,13 +326,15 @@ impl NetworkSnapshot {
     ///
     /// `attached` maps each interface that Naru is attached to, to whether XDP may redirect to it.
     /// Interfaces that no longer exist are skipped. The caller determines `local_endpoints` with
-    /// [`super::is_local_endpoint`].
+    /// [`super::is_local_endpoint`]. `route_sources` are the preferred sources of the routes to the
+    /// backends.
     pub fn build_node_facts(
         &self,
         node: &str,
         attached: &BTreeMap<u32, bool>,
         local_endpoints: BTreeSet<IpAddr>,
         snat: &SnatConfig,
+        route_sources: &BTreeSet<IpAddr>,
     ) -> NodeFacts {
         let devices = attached
             .iter()
@@ -319,8 +343,8 @@ impl NetworkSnapshot {
                 let facts = DeviceFacts {
                     name: link.name.clone(),
                     mac: link.mac.map_or([0; 6], |mac| mac.0),
-                    snat_v4: self.select_snat_source(index, false, snat),
-                    snat_v6: self.select_snat_source(index, true, snat),
+                    snat_v4: self.select_snat_source(index, false, snat, route_sources),
+                    snat_v6: self.select_snat_source(index, true, snat, route_sources),
                     accepts_xdp_redirect: xdp_redirect,
                     is_tunnel: link.kind == LinkKind::UdpTunnel,
                 };

@@ -54,8 +54,21 @@ impl AgentState {
             )
             .await?;
         let options = &self.options;
-        let mut node_facts =
-            snapshot.build_node_facts(&options.node_name, attached, local, &options.snat);
+        let routes = self
+            .netlink_cache
+            .backend_routes
+            .backends_grouped_by_route
+            .iter();
+        let route_sources = routes
+            .filter_map(|group| group.route.preferred_source)
+            .collect();
+        let mut node_facts = snapshot.build_node_facts(
+            &options.node_name,
+            attached,
+            local,
+            &options.snat,
+            &route_sources,
+        );
         (node_facts.host_addresses).retain(|ip| !direct_vips.contains(ip));
         // Services on a floating address take only their own ports, as on an address of the host.
         let floating_ips = self.floating.configured_ips();

@@ -184,7 +184,13 @@ impl Responder {
         let snapshot = node.net.snapshot().await.unwrap();
         let attached = BTreeMap::from([(node.eth0_index, false)]);
         let choice = SnatConfig::default();
-        let mut node_facts = snapshot.build_node_facts("node", &attached, BTreeSet::new(), &choice);
+        let mut node_facts = snapshot.build_node_facts(
+            "node",
+            &attached,
+            BTreeSet::new(),
+            &choice,
+            &BTreeSet::new(),
+        );
         node_facts.maglev_seed = DEFAULT_SEED;
         let image = compile(
             &DesiredState::default(),

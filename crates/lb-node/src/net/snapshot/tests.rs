@@ -79,6 +79,7 @@ fn node_facts_omit_attached_interfaces_that_no_longer_exist() {
         &BTreeMap::from([(2, true), (7, false)]),
         BTreeSet::from([ip("10.244.1.5")]),
         &SnatConfig::default(),
+        &BTreeSet::new(),
     );
     assert_eq!(node_facts.node_name, "nuc01");
     let host = [ip("127.0.0.1"), ip("192.168.56.1")];
@@ -105,7 +106,13 @@ fn dedicated_snat_address_is_used_only_on_interfaces_in_its_subnet() {
     };
     let attached = BTreeMap::from([(2, true), (3, false)]);
     let devices = snapshot
-        .build_node_facts("nuc01", &attached, BTreeSet::new(), &config)
+        .build_node_facts(
+            "nuc01",
+            &attached,
+            BTreeSet::new(),
+            &config,
+            &BTreeSet::new(),
+        )
         .devices;
     let shared_with_host = Snat::on_host_address(ip("10.244.1.0"), 50_000..=50_999);
     let dedicated = Snat {
