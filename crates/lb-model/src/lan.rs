@@ -8,6 +8,7 @@ use std::{
     net::IpAddr,
 };
 
+use ipnet::{IpNet, Ipv4Subnets};
 use kube_core::Selector;
 use lb_common::Family;
 
@@ -85,6 +86,20 @@ impl Pool {
     pub fn contains(&self, ip: IpAddr) -> bool {
         self.ranges.iter().any(|range| range.contains(ip))
             || self.addresses_from_old_prefixes.contains(&ip)
+    }
+
+    /// Returns the prefixes that cover the addresses which the pool leases by DHCP, each with the
+    /// interface on whose link they are.
+    pub fn list_leased_prefixes(&self) -> impl Iterator<Item = (&str, IpNet)> {
+        let subnets = self
+            .ranges
+            .iter()
+            .filter_map(|range| match (range.first, range.last) {
+                (IpAddr::V4(first), IpAddr::V4(last)) => Some(Ipv4Subnets::new(first, last, 0)),
+                _ => None,
+            });
+        let prefixes = subnets.flatten().map(IpNet::V4);
+        prefixes.map_while(|prefix| Some((self.dhcp_interface.as_deref()?, prefix)))
     }
 }
 

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Starts two nodes with a single-stack Service `web` and a pool that has the annotation
-/// `naru.dev/<annotation>`.
+/// `naru.dev/<annotation>`, which is given with its value.
 fn start_cluster(families: IpFamilies, annotation: &str, addresses: &str) -> Cluster {
     let mut topology = Topology::with_node_count(2).with_ip_families(families);
     let kind = if families == IpFamilies::Ipv6 {
@@ -39,7 +39,7 @@ fn start_cluster(families: IpFamilies, annotation: &str, addresses: &str) -> Clu
         "{}---\n{slice}---
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool
-metadata: {{name: home, annotations: {{naru.dev/{annotation}: eth0}}}}
+metadata: {{name: home, annotations: {{naru.dev/{annotation}}}}}
 spec: {{addresses: ['{addresses}']}}
 ---
 apiVersion: metallb.io/v1beta1
@@ -73,7 +73,7 @@ fn wait_for_service_address(cluster: &Cluster, ip: IpAddr) {
 
 #[test]
 fn a_service_follows_a_new_ipv6_prefix_and_keeps_its_old_address_until_that_expires() {
-    let cluster = start_cluster(IpFamilies::Ipv6, "prefix-from", "::100-::1ff");
+    let cluster = start_cluster(IpFamilies::Ipv6, "prefix-from: eth0", "::100-::1ff");
     let lab = cluster.lab();
     let router = Dnsmasq::start(lab, "192.168.56.50,192.168.56.59");
     let [old, new] = ["2001:db8:1::100", "2001:db8:2::100"].map(|text| text.parse().unwrap());
@@ -81,7 +81,14 @@ fn a_service_follows_a_new_ipv6_prefix_and_keeps_its_old_address_until_that_expi
     wait_for_service_address(&cluster, old);
     let open = |_| {
         let mut stream = probe::connect(lab.netns("client"), 0, SocketAddr::new(old, 80)).unwrap();
-        (probe::query_pod_name(&mut stream).unwrap(), stream)
+        let (pod, source) = probe::query_pod_and_source(&mut stream);
+        // Towards a pod with a unique local address, the SNAT source does not depend on the prefix.
+        let is_client = source.ip() == stream.local_addr().unwrap().ip();
+        assert!(
+            is_client || source.to_string().starts_with("[fd"),
+            "{source}"
+        );
+        (pod, stream)
     };
     let open: Vec<_> = (0..10).map(open).collect();
 
@@ -118,7 +125,7 @@ fn a_service_follows_a_new_ipv6_prefix_and_keeps_its_old_address_until_that_expi
 #[ignore = "takes long: cargo xtask test --all"]
 fn a_dhcp_vip_survives_node_failure_changes_with_the_servers_offer_and_is_released_with_the_service()
  {
-    let cluster = start_cluster(IpFamilies::Ipv4, "dhcp", "192.168.56.0/24");
+    let cluster = start_cluster(IpFamilies::Ipv4, "dhcp: eth0", "192.168.56.0/24");
     let lab = cluster.lab();
     let [first, taken, second] =
         [50, 60, 70].map(|last_octet| Ipv4Addr::new(192, 168, 56, last_octet));
@@ -172,7 +179,7 @@ fn a_dhcp_vip_survives_node_failure_changes_with_the_servers_offer_and_is_releas
 
 #[test]
 fn a_dhcp_vip_is_renewed_by_unicast_and_survives_a_second_server_and_a_server_that_forgets() {
-    let cluster = start_cluster(IpFamilies::Ipv4, "dhcp", "192.168.56.0/24");
+    let cluster = start_cluster(IpFamilies::Ipv4, "dhcp: eth0", "192.168.56.0/24");
     let lab = cluster.lab();
     let server = Dnsmasq::start(lab, "192.168.56.50,192.168.56.59");
     let leased_address = |server: &Dnsmasq<'_>| server.leased_address("home-default-web");
@@ -222,4 +229,45 @@ fn a_dhcp_vip_is_renewed_by_unicast_and_survives_a_second_server_and_a_server_th
         let log = agent.read_log();
         assert!(!log.contains("refuses"), "{log}");
     }
+}
+
+#[test]
+fn a_dhcp_vip_is_announced_where_it_is_leased_and_a_later_reservation_is_reported() {
+    let cluster = start_cluster(IpFamilies::Ipv4, "dhcp: eth1", "192.168.57.0/24");
+    let lab = cluster.lab();
+    // Only one node is on the second network, and has no address there.
+    let (router, node) = (lab.netns("client"), lab.netns("nuc02"));
+    let cable = format!(
+        "link add eth1 up type veth peer name eth1 netns {}\naddress add 192.168.57.1/24 dev eth1",
+        node.name()
+    );
+    router.run_ip_batch(&cable).unwrap();
+    node.run_ip_batch("link set eth1 up").unwrap();
+    for name in ["nuc01", "nuc02"] {
+        let route = "route replace 192.168.57.1 via 192.168.56.1";
+        lab.netns(name).run_ip_batch(route).unwrap();
+    }
+    let rp_filters = [
+        ("ipv4/conf/all/rp_filter", "0"),
+        ("ipv4/conf/eth1/rp_filter", "0"),
+    ];
+    node.set_sysctls(&rp_filters).unwrap();
+    router.set_sysctls(&rp_filters).unwrap();
+    let start_server = |reservation: &str| {
+        let flags = format!("--no-ping --dhcp-authoritative --interface=eth1 {reservation}");
+        Dnsmasq::start_with_flags(lab, "192.168.57.50,192.168.57.50", &flags)
+    };
+    let server = start_server("");
+    let vip = Ipv4Addr::new(192, 168, 57, 50).into();
+    wait_for_service_address(&cluster, vip);
+
+    drop(server);
+    let _server = start_server("--dhcp-host=home-default-web,192.168.57.53");
+    wait_until("the reservation is reported", || {
+        let status = cli_json(cluster.agent("nuc02").unwrap(), "status");
+        status["warnings"]
+            .to_string()
+            .contains("offers 192.168.57.53")
+    });
+    assert!((0..4).all(|_| is_served_at(&cluster, vip)));
 }

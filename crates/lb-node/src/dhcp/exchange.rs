@@ -41,8 +41,20 @@ pub enum LeaseGoal {
     },
 }
 
-/// A new or extended lease with its deadlines, or the reason why there is none.
-pub type ExchangeOutcome = Result<(GrantedLease, LeaseTimers), DhcpError>;
+/// The result of an exchange that has acquired or extended a lease.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaseGrant {
+    /// The new or extended lease.
+    pub lease: GrantedLease,
+    /// The lease's deadlines.
+    pub timers: LeaseTimers,
+    /// Another address that the server has offered in place of the one that it has granted again, as it
+    /// does after a reservation.
+    pub ignored_offer: Option<Ipv4Addr>,
+}
+
+/// A new or extended lease, or the reason why there is none.
+pub type ExchangeOutcome = Result<LeaseGrant, DhcpError>;
 
 /// The I/O that the DHCP state machine asks its caller to do next, or its final result.
 pub(super) enum Action<'a> {
@@ -78,6 +90,7 @@ pub(super) struct Exchange<'a, F> {
     /// The `Requesting` state for an offer of an address other than the preferred one. It is entered at
     /// the next timeout, unless the preferred address is offered first.
     fallback_offer_state: Option<State>,
+    ignored_offer: Option<Ipv4Addr>,
     /// The error to report if no more replies arrive.
     failure: DhcpError,
     outcome: Option<ExchangeOutcome>,
@@ -111,6 +124,7 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
             transmissions: 0,
             timeout_at: now,
             fallback_offer_state: None,
+            ignored_offer: None,
             failure: DhcpError::Timeout,
             outcome: None,
         }
@@ -188,7 +202,11 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
                     lease_secs,
                     renew_after_secs: (timers.renew_at - self.entered_at).as_secs() as u32,
                 };
-                self.outcome = Some(Ok((lease, timers)));
+                self.outcome = Some(Ok(LeaseGrant {
+                    lease,
+                    timers,
+                    ignored_offer: self.ignored_offer,
+                }));
             }
             _ => {}
         }
@@ -201,6 +219,7 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
             LeaseGoal::Extend { lease, .. }
                 if offered == lease.address || server == lease.server =>
             {
+                self.ignored_offer = (offered != lease.address).then_some(offered);
                 self.enter_state(State::Requesting(lease.address, server), now);
             }
             LeaseGoal::Extend { .. } => {}

@@ -23,7 +23,7 @@ use tokio::time::timeout_at;
 
 pub use self::{
     error::DhcpError,
-    exchange::{ExchangeOutcome, LeaseGoal},
+    exchange::{ExchangeOutcome, LeaseGoal, LeaseGrant},
     lease::{GrantedLease, LeaseTimers},
     message::Reply,
 };

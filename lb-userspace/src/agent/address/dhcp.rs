@@ -10,7 +10,8 @@ use std::{
 
 use lb_model::DesiredState;
 use lb_node::dhcp::{
-    DhcpClient, DhcpError, ExchangeOutcome, GrantedLease, LeaseGoal, LeaseTimers, derive_client_mac,
+    DhcpClient, DhcpError, ExchangeOutcome, GrantedLease, LeaseGoal, LeaseGrant, LeaseTimers,
+    derive_client_mac,
 };
 use tokio::task::JoinSet;
 
@@ -53,6 +54,8 @@ struct LeaseRenewalState {
     acquisition_backoff_secs: u64,
     /// The error of the last renewal attempt, if it failed.
     renewal_error: Option<String>,
+    /// A warning if the server has offered another address during the last renewal.
+    ignored_offer_warning: Option<String>,
 }
 
 fn unix_time_secs() -> u64 {
@@ -78,6 +81,7 @@ impl LeaseRenewalState {
             timers,
             acquisition_backoff_secs: RETRY_DELAY_RANGE_SECS.0,
             renewal_error: None,
+            ignored_offer_warning: None,
         }
     }
 }
@@ -287,7 +291,11 @@ impl DhcpLeases {
             .unwrap_or_default();
         let failed_before = lease.renewal_error.take().is_some();
         let error = match outcome {
-            Ok((grant, timers)) => {
+            Ok(LeaseGrant {
+                lease: grant,
+                timers,
+                ignored_offer,
+            }) => {
                 let earliest = instant_after_secs(RETRY_DELAY_RANGE_SECS.0);
                 (lease.next_exchange_at, lease.timers) =
                     (Some(timers.renew_at.max(earliest)), timers);
@@ -302,6 +310,18 @@ impl DhcpLeases {
                 tracing::info!(
                     "DHCP client {client} ({mac}) has {address} from {server} for {lease_secs} s"
                 );
+                let warning = ignored_offer.map(|offered| {
+                    format!(
+                        "{server} offers {offered} to DHCP client {client}, which keeps {address} and its \
+                         connections; if {offered} is reserved for it, create the Service or Gateway again"
+                    )
+                });
+                if let Some(text) = &warning
+                    && lease.ignored_offer_warning != warning
+                {
+                    tracing::warn!("{text}");
+                }
+                lease.ignored_offer_warning = warning;
                 return self.update_lease_record(&client, Some(grant), None);
             }
             Err(error) => error,
@@ -333,11 +353,14 @@ impl DhcpLeases {
         }
     }
 
-    /// Returns a warning for each DHCP lease that this node is responsible for and has failed to renew.
+    /// Returns a warning for each DHCP lease that this node is responsible for and has failed to renew, or
+    /// for which the server offers another address.
     pub(crate) fn renewal_warnings(&self) -> impl Iterator<Item = String> {
         self.leases_renewed_by_this_node
             .values()
-            .filter_map(|lease| lease.renewal_error.clone())
+            .flat_map(|lease| [&lease.renewal_error, &lease.ignored_offer_warning])
+            .flatten()
+            .cloned()
     }
 
     /// Ends a lease with DHCPRELEASE, or with DHCPDECLINE if `conflict_reason` shows that the

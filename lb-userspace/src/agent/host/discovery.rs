@@ -22,8 +22,8 @@ use super::{
 pub(crate) enum InterfaceRole {
     /// The interface leads only to backends. No VIP is announced on it.
     BackendsOnly,
-    /// The interface has the node's address, leads to a BGP peer, is in the subnet of a VIP or has a
-    /// floating address. Only VIPs within its own subnets are announced on it.
+    /// The interface has the node's address, leads to a BGP peer, is in the subnet of a VIP, has a
+    /// floating address or leads to a pool's DHCP server. Only VIPs within its own subnets are announced on it.
     ClientSubnet,
     /// An L2Advertisement names the interface. Any VIP may be announced on it.
     L2Advertised,
@@ -46,6 +46,9 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
     pub(crate) interfaces_in_l2_advertisements: BTreeSet<&'a str>,
     /// The interface names in the entries of floating addresses.
     pub(crate) interfaces_of_floating_addresses: BTreeSet<&'a str>,
+    /// The prefixes that pools lease by DHCP, each with the name of its interface. They are on that link
+    /// even if the host has no address in them.
+    pub(crate) leased_prefixes: Vec<(&'a str, IpNet)>,
     /// Whether Naru load-balances the connections of this node's own processes. The programs must then
     /// be attached to the tunnels that lead to backends, even if `--interface` does not name them.
     pub(crate) serves_internal_clients: bool,
@@ -184,6 +187,16 @@ impl InterfaceDiscovery {
                     link,
                     InterfaceRole::ClientSubnet,
                     "a floating address names it",
+                );
+            } else if inputs
+                .leased_prefixes
+                .iter()
+                .any(|(name, _)| *name == link.name)
+            {
+                self.ensure_interface_has_role(
+                    link,
+                    InterfaceRole::ClientSubnet,
+                    "a pool leases its addresses there",
                 );
             }
         }

@@ -44,8 +44,8 @@ pub(crate) struct HostInterfaces {
     /// The attachments of the TC programs to side interfaces, by index. A side interface, such as a
     /// VPN, is needed neither for announcing VIPs nor for backends, but clients may be behind it.
     pub(crate) side_attachments: BTreeMap<u32, InterfaceAttachment>,
-    /// The subnets of the selected interfaces, each with its interface index. Pod overlays are
-    /// excluded.
+    /// The subnets of the selected interfaces, and the prefixes that pools lease there, each with its
+    /// interface index. Pod overlays are excluded.
     subnets: Vec<(u32, IpNet)>,
     /// SNAT addresses for interfaces that have no address of their own, taken from the preferred
     /// source of their routes.
@@ -161,7 +161,11 @@ impl HostInterfaces {
 
     /// Returns the interfaces of which at least one must be up for this node to serve the VIP `ip`:
     /// those of the `announcing` interfaces whose subnet contains `ip`, or all if there is none.
-    fn interfaces_required_for_vip(&self, ip: IpAddr, announcing: BTreeSet<u32>) -> BTreeSet<u32> {
+    pub(crate) fn interfaces_required_for_vip(
+        &self,
+        ip: IpAddr,
+        announcing: BTreeSet<u32>,
+    ) -> BTreeSet<u32> {
         let is_uplink =
             |index: &u32| self.roles_by_ifindex.get(index) == Some(&InterfaceRole::Uplink);
         // An uplink without ARP or NDP, such as a tunnel, does not keep a VIP of its subnet from
@@ -285,6 +289,15 @@ impl HostInterfaces {
             .filter(|index| self.is_client_facing(*index) || !is_overlay(index))
             .flat_map(|index| snapshot.subnets(index).map(move |subnet| (index, subnet)))
             .collect();
+        let leased = inputs.leased_prefixes.iter().filter_map(|&(name, prefix)| {
+            let mut links = snapshot.links.values();
+            let index = links.find(|link| link.name == name)?.index;
+            let is_known = snapshot
+                .subnets(index)
+                .any(|subnet| subnet.contains(&prefix));
+            (!is_known && self.roles_by_ifindex.contains_key(&index)).then_some((index, prefix))
+        });
+        self.subnets.extend(leased);
         self.fallback_snat_addresses.retain(|(index, _), source| {
             self.roles_by_ifindex.contains_key(index) && snapshot.has_address(*source)
         });

@@ -140,6 +140,11 @@ fn find_misconfigurations(
         &mut warnings,
     );
     warnings.extend(warn_of_services_broken_by_ecmp(applied_desired));
+    warnings.extend(warn_of_unselected_dhcp_interfaces(
+        options,
+        applied_desired,
+        links,
+    ));
     check_backend_routes(
         options,
         image,
@@ -371,6 +376,24 @@ fn find_backends_reached_only_by_nat(image: &MapImage) -> BTreeSet<(IpAddr, u16)
     let non_nat: BTreeSet<_> = non_nat.into_iter().map(address_of).collect();
     let nat = nat.into_iter().map(address_of);
     nat.filter(|address| !non_nat.contains(address)).collect()
+}
+
+/// Returns a warning for each pool that leases its addresses on an interface that `--interface` leaves out.
+fn warn_of_unselected_dhcp_interfaces(
+    options: &Options,
+    applied_desired: &DesiredState,
+    links: &HostInterfaces,
+) -> impl Iterator<Item = String> {
+    applied_desired.pools.iter().filter_map(|(pool_name, pool)| {
+        let name = pool.dhcp_interface.as_ref()?;
+        let link = links.by_index.values().find(|link| link.name == *name)?;
+        (!links.is_client_facing(link.index)).then(|| {
+            format!(
+                "pool {pool_name} leases its addresses on {name}, where Naru does not announce them; add {}",
+                interfaces::suggest_flags_to_add_interface(&options.interfaces, name)
+            )
+        })
+    })
 }
 
 /// Returns a warning for each service that is advertised by BGP but explicitly uses NAT or round

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kube_core::{Selector, SelectorExt};
-use lb_model::{DesiredState, Node};
+use lb_model::{DesiredState, Node, Pool};
 use lb_node::{
     datapath::AttachMode,
     net::{NetError, NetworkSnapshot},
@@ -146,6 +146,10 @@ impl AgentState {
             .flat_map(|desired| &desired.floating_groups);
         let floating = floating.flat_map(|group| &group.addresses);
 
+        let pools = desired_with_addresses
+            .iter()
+            .flat_map(|desired| desired.pools.values());
+
         let defaults = netlink_cache.default_route_interfaces(network).await?;
         let inputs = InterfaceDiscoveryInputs {
             default_route_interfaces: &defaults,
@@ -156,6 +160,7 @@ impl AgentState {
             interfaces_of_floating_addresses: floating
                 .filter_map(|address| address.interface.as_deref())
                 .collect(),
+            leased_prefixes: pools.flat_map(Pool::list_leased_prefixes).collect(),
             serves_internal_clients: self.datapath.serves_internal_clients(),
             has_pods: self.datapath.serves_internal_clients()
                 || matches!(self.options.config_source, ConfigSource::Cluster(_)),

@@ -156,8 +156,10 @@ proptest! {
         match (own_server, lan.extend_lease(timers, is_announced_here)) {
             (Server::Absent, Err(DhcpError::Timeout)) => prop_assert_eq!(lan.now, timers.expires_at),
             (Server::Renumbered, Err(DhcpError::Refused(ADDRESS))) => {}
-            (Server::Healthy | Server::Forgetful { .. }, Ok((lease, _))) => {
-                prop_assert_eq!(lease, LEASE);
+            (Server::Healthy | Server::Forgetful { .. }, Ok(grant)) => {
+                prop_assert_eq!(grant.lease, LEASE);
+                let pings = matches!(own_server, Server::Forgetful { pings: true, .. });
+                prop_assert_eq!(grant.ignored_offer, pings.then_some(OTHER_ADDRESS));
                 prop_assert!(lan.now < timers.expires_at);
             }
             (_, outcome) => prop_assert!(false, "{outcome:?}"),
@@ -194,17 +196,20 @@ proptest! {
 fn a_server_that_takes_over_a_lease_while_rebinding_becomes_its_server() {
     let mut lan = Lan::new(Server::Absent, Server::Healthy);
     let timers = LeaseTimers::for_granted_lease(lan.now, 600, (Some(100), Some(200)));
-    let (lease, new_timers) = lan.extend_lease(timers, true).unwrap();
-    assert_eq!((lease.server, lan.now), (SECOND_SERVER, timers.rebind_at));
-    assert_eq!(new_timers.expires_at - lan.now, Duration::from_secs(600));
+    let grant = lan.extend_lease(timers, true).unwrap();
+    assert_eq!(
+        (grant.lease.server, lan.now),
+        (SECOND_SERVER, timers.rebind_at)
+    );
+    assert_eq!(grant.timers.expires_at - lan.now, Duration::from_secs(600));
 }
 
 #[test]
 fn the_preferred_address_wins_over_an_earlier_offer_and_any_offer_over_none() {
     for (own_server, expected) in [(Server::Healthy, ADDRESS), (Server::Absent, OTHER_ADDRESS)] {
         let mut lan = Lan::new(own_server, Server::Renumbered);
-        let (lease, _) = lan.run_exchange(LeaseGoal::Acquire(Some(ADDRESS))).unwrap();
-        assert_eq!(lease.address, expected);
+        let grant = lan.run_exchange(LeaseGoal::Acquire(Some(ADDRESS))).unwrap();
+        assert_eq!(grant.lease.address, expected);
     }
 }
 
@@ -221,7 +226,7 @@ fn retransmissions_back_off_and_a_lease_counts_from_the_first_request() {
     let mut lan = Lan::new(Server::Healthy, Server::Absent);
     let start = lan.now;
     lan.losses = vec![true, false];
-    let (_, timers) = lan.run_exchange(LeaseGoal::Acquire(None)).unwrap();
+    let timers = lan.run_exchange(LeaseGoal::Acquire(None)).unwrap().timers;
     assert!(lan.now > start);
     assert_eq!(timers.expires_at - start, Duration::from_secs(600));
 }
