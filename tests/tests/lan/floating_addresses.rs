@@ -51,6 +51,11 @@ fn configure_agent(lab: &Lab, config: &str, action: &str) -> AgentOptions {
 
 /// Starts an agent on each of the two hosts, in one gossip group.
 fn start_pair(lab: &Lab, config: &str, args: &[&str]) -> [Agent; 2] {
+    start_pair_at(lab, config, args, ["192.168.56.101", "192.168.56.102"])
+}
+
+/// Starts an agent on each of the two hosts, with these gossip addresses.
+fn start_pair_at(lab: &Lab, config: &str, args: &[&str], [first, second]: [&str; 2]) -> [Agent; 2] {
     let key = write_file(lab, "key", "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\n");
     let options = configure_agent(lab, config, "").args(args);
     let options = options.arg("--gossip-key").arg(key);
@@ -58,7 +63,6 @@ fn start_pair(lab: &Lab, config: &str, args: &[&str]) -> [Agent; 2] {
         let addresses = ["--gossip-address", own, "--join", peer];
         lab.start_agent(host, options.clone().args(addresses))
     };
-    let (first, second) = ("192.168.56.101", "192.168.56.102");
     thread::scope(|scope| {
         let other = scope.spawn(|| start(HOSTS[1], second, first).unwrap());
         [
@@ -667,4 +671,48 @@ floating_addresses:
     agent.detach().unwrap();
     assert!(!has_address(&lab, host, floating));
     assert!(has_address(&lab, host, foreign));
+}
+
+#[test]
+fn with_a_heartbeat_cable_addresses_leave_a_cut_off_owner_and_stay_if_the_switch_fails() {
+    let lab = build_lab(2);
+    let peer = lab.netns(HOSTS[1]).name();
+    let cable = format!("link add eth1 type veth peer name eth1 netns {peer}");
+    lab.netns(HOSTS[0]).run_ip_batch(&cable).unwrap();
+    let gossip_addresses = ["10.0.0.1", "10.0.0.2"];
+    for (host, address) in HOSTS.into_iter().zip(gossip_addresses) {
+        let commands = format!(
+            "ip address add {address}/24 dev eth1; ip link set eth1 up; ping -c1 {CLIENT_ADDRESS}"
+        );
+        lab.netns(host).run_shell(&commands).unwrap();
+    }
+    let machines = [HOSTS[0], HOSTS[1], "client"];
+    let _servers = machines.map(|machine| start_nginx(&lab, machine, "listen 80; listen [::]:80;"));
+    let config = format!(
+        "floating_addresses: [{{addresses: [{VIP}, '{VIP6}'], priority: {{nuc01: 150}}}}]
+services: [{{frontend: '192.168.56.12:80', backends: ['{CLIENT_ADDRESS}:80']}}]"
+    );
+    let _agents = start_pair_at(&lab, &config, &[], gossip_addresses);
+    wait_until_served_by(&lab, "nuc01");
+    let fetch_from_service = || fetch(&lab, "client", "http://192.168.56.12/");
+    wait_until("the service answers", || !fetch_from_service().is_empty());
+
+    let list_events = || HOSTS.map(|host| read_events(&lab, host, &VIP.to_string()));
+    let before = list_events();
+    lab.replace_switch_table("outage", "drop\n").unwrap();
+    sleep(Duration::from_secs(7));
+    lab.replace_switch_table("outage", "").unwrap();
+    sleep(Duration::from_secs(5));
+    assert_eq!(list_events(), before);
+
+    for (cut_off, other) in [(HOSTS[0], HOSTS[1]), (HOSTS[1], HOSTS[0])] {
+        lab.block_traffic(cut_off).unwrap();
+        wait_until_served_by(&lab, other);
+        let source = lab.topology().machine_address(other).unwrap();
+        wait_until("the service answers through the other host", || {
+            fetch_from_service() == format!("client {source}")
+        });
+        lab.unblock_traffic(cut_off).unwrap();
+        wait_until_served_by(&lab, "nuc01");
+    }
 }

@@ -1,7 +1,11 @@
 //! Notices an interface that has a carrier but receives nothing, as behind a switch that has failed.
 //!
-//! A quiet link looks the same, so the neighbours are asked by ARP or NDP first. Other nodes are not
-//! among them: their silence may mean that they have failed, and that this node serves alone.
+//! A quiet link looks the same, so the neighbours are asked by ARP or NDP first. The silence of other
+//! nodes alone proves nothing: they may have failed, and this node then serves alone.
+//!
+//! If gossip runs on another link, the nodes still hear each other, and the owner of an address has to
+//! give it up by itself. A failure of the whole switch must move nothing, although the nodes notice its
+//! start and its end in different ticks. So a standby counts as cut off earlier and longer than an owner.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,6 +22,10 @@ use crate::control::{Problem, ProblemKind};
 
 /// The number of ticks with unanswered probes after which an interface counts as silent.
 const UNANSWERED_TICKS_BEFORE_SILENT: usize = 2;
+/// The number of ticks with unanswered probes after which an owner counts as cut off.
+const UNANSWERED_TICKS_BEFORE_OWNER_YIELDS: usize = 3;
+/// The number of ticks after an unanswered probe for which a standby counts as cut off.
+const TICKS_OF_DOUBT: usize = 3;
 /// The number of neighbours that are probed in one tick.
 const PROBES_PER_TICK: usize = 8;
 
@@ -25,7 +33,18 @@ const PROBES_PER_TICK: usize = 8;
 #[derive(Default)]
 pub(crate) struct SilenceMonitor {
     by_interface: BTreeMap<u32, InterfaceActivity>,
+    /// The interfaces whose probes were recently not answered while this node heard other nodes.
+    outage_by_interface: BTreeMap<u32, Outage>,
     prober: HostProber,
+}
+
+/// The recent unanswered probes of one interface.
+#[derive(Clone, Copy, Default)]
+struct Outage {
+    /// The number of consecutive ticks with unanswered probes, or 0 if the interface receives again.
+    unanswered_ticks: usize,
+    /// The number of ticks for which a standby still counts as cut off.
+    ticks_of_doubt: usize,
 }
 
 /// Tracks whether one interface receives packets, and the probes of its neighbours while it does not.
@@ -47,13 +66,14 @@ struct InterfaceActivity {
 impl SilenceMonitor {
     /// Reads the receive counters of `interfaces`, and sends ARP or NDP probes to the neighbours on
     /// those that have received nothing since the last tick. `nodes` returns the addresses of Naru's
-    /// nodes and VIPs, which are not probed.
+    /// nodes and VIPs. Of these, only the `live_peers` are probed, whose answer shows that the link works.
     pub(crate) async fn poll(
         &mut self,
         interfaces: &BTreeSet<u32>,
         snapshot: &NetworkSnapshot,
         netlink: &NetlinkClient,
         nodes: impl Fn() -> BTreeSet<IpAddr>,
+        live_peers: &BTreeSet<IpAddr>,
     ) -> anyhow::Result<()> {
         let mut previous = std::mem::take(&mut self.by_interface);
         let responders = self.prober.take_hosts_that_replied();
@@ -94,6 +114,13 @@ impl SilenceMonitor {
                 reception
                     .neighbours
                     .retain(|neighbour| self.prober.is_on_link(*neighbour));
+                if !reception.neighbours.is_empty() {
+                    let peers = live_peers.iter().copied();
+                    let on_link = peers.filter(|peer| snapshot.is_on_link(link.index, *peer));
+                    reception
+                        .neighbours
+                        .splice(..0, on_link.take(PROBES_PER_TICK / 2));
+                }
             }
             reception.probe_neighbours(&mut self.prober, is_cut_off);
             self.by_interface.insert(link.index, reception);
@@ -101,7 +128,38 @@ impl SilenceMonitor {
         for neighbour in responders {
             self.prober.forget_mac_address(neighbour);
         }
+        self.update_outages(!live_peers.is_empty());
         Ok(())
+    }
+
+    /// Counts one more tick of each outage. An isolated node has none: the other nodes take its addresses
+    /// anyway, and must not see an outdated outage when they meet it again.
+    fn update_outages(&mut self, has_live_peers: bool) {
+        let previous = std::mem::take(&mut self.outage_by_interface);
+        let outages = self.by_interface.iter().filter_map(|(index, activity)| {
+            let outage = previous.get(index).copied().unwrap_or_default();
+            let outage = match activity.probed_ticks > 1 {
+                true => Outage {
+                    unanswered_ticks: outage.unanswered_ticks + 1,
+                    ticks_of_doubt: TICKS_OF_DOUBT,
+                },
+                false => Outage {
+                    unanswered_ticks: 0,
+                    ticks_of_doubt: outage.ticks_of_doubt.checked_sub(1)?,
+                },
+            };
+            has_live_peers.then_some((*index, outage))
+        });
+        self.outage_by_interface = outages.collect();
+    }
+
+    /// Returns the interfaces on which this node counts as cut off from the clients, as the owner of an
+    /// address or as a standby.
+    pub(crate) fn list_cut_off_interfaces(&self, is_owner: bool) -> BTreeSet<u32> {
+        let outages = self.outage_by_interface.iter().filter(|(_, outage)| {
+            !is_owner || outage.unanswered_ticks >= UNANSWERED_TICKS_BEFORE_OWNER_YIELDS
+        });
+        outages.map(|(index, _)| *index).collect()
     }
 
     /// Returns whether an interface has received a packet between the last two polls.

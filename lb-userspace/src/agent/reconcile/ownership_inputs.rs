@@ -77,6 +77,7 @@ impl AgentState {
             failing.remove(&ip);
             failing.extend(candidacy.failure.is_some().then_some(ip));
         }
+        failing.extend(self.find_addresses_cut_off_from_clients(&electable));
         let served = self.datapath.addresses();
         let served = served.filter(|(_, roles)| roles.contains(AddressRoles::VIP));
         let inputs = Inputs {
@@ -117,6 +118,28 @@ impl AgentState {
             .into_iter();
         evidence.extend(conflicts.map(|(ip, mac)| Evidence::AddressUsed(ip, mac)));
         self.ownership.step(&inputs, evidence, Instant::now())
+    }
+
+    /// Returns the addresses whose interfaces have a carrier but reach no neighbour, while gossip works on
+    /// another link.
+    fn find_addresses_cut_off_from_clients(
+        &self,
+        electable: &BTreeMap<IpAddr, LocalAddress>,
+    ) -> Vec<IpAddr> {
+        let [as_standby, as_owner] =
+            [false, true].map(|is_owner| self.silence_monitor.list_cut_off_interfaces(is_owner));
+        if as_standby.is_empty() {
+            return Vec::new();
+        }
+        let cut_off = electable.iter().filter(|(ip, address)| {
+            let is_owner = self.ownership.claims().contains_key(*ip);
+            let required = self
+                .links
+                .interfaces_required_for_vip(**ip, address.interfaces.clone());
+            !required.is_empty()
+                && required.is_subset(if is_owner { &as_owner } else { &as_standby })
+        });
+        cut_off.map(|(ip, _)| *ip).collect()
     }
 
     fn describe_local_address(

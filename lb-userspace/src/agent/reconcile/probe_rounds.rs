@@ -29,8 +29,17 @@ impl AgentState {
                 .chain(self.announceable_vips())
                 .collect()
         };
+        let members = self.gossip.other_members();
+        let live_peers = members.flat_map(|(_, member)| &member.state.host_addresses);
+        let live_peers = live_peers.copied().collect();
         let polled = monitor
-            .poll(&interfaces, &snapshot, &self.netlink, list_nodes)
+            .poll(
+                &interfaces,
+                &snapshot,
+                &self.netlink,
+                list_nodes,
+                &live_peers,
+            )
             .await;
         self.excluded_nodes
             .record_tick(monitor.has_received_packets());

@@ -31,9 +31,14 @@ impl AgentState {
         self.flow_table_monitor
             .poll(&self.datapath, &self.applied.bpf_map_contents)
             .await;
+        let list_cut_off_interfaces = |state: &Self| {
+            [false, true].map(|is_owner| state.silence_monitor.list_cut_off_interfaces(is_owner))
+        };
+        let cut_off_before = list_cut_off_interfaces(self);
         if let Err(error) = self.detect_unserved_clients().await {
             tracing::warn!("watching whether clients are served: {error:#}");
         }
+        let has_cut_off_changed = cut_off_before != list_cut_off_interfaces(self);
         let have_hooks_changed = self
             .hook_monitor
             .check_hooks(&mut self.links, &mut self.datapath);
@@ -87,14 +92,15 @@ impl AgentState {
             self.reconcile().await;
         } else if dry_run_changed
             || floating_changed
+            || has_cut_off_changed
             || self.gratuitous_arp_announcer.has_address_conflicts()
         {
             self.reconcile_announcements();
         }
     }
 
-    /// Runs the misconfiguration check that endpoint changes have deferred. A whole reconcile would
-    /// delay the next change for longer.
+    /// Runs the misconfiguration check if changes of endpoints have postponed it and it is due now. It
+    /// runs without a reconcile, which would delay the next change for longer.
     async fn run_deferred_check_if_due(&mut self) -> Result<(), lb_node::net::NetError> {
         // A network change empties the cache of routes. Its reconcile then fills it and checks.
         if self.warnings.is_deferred_check_due() && self.netlink_cache.backend_routes.is_filled() {
