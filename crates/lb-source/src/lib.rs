@@ -269,6 +269,11 @@ pub struct ConfigWarning {
 }
 
 impl ConfigWarning {
+    /// Returns whether the warning reports a Gateway, or a listener of one, that is not served.
+    pub fn concerns_unserved_gateway(&self) -> bool {
+        self.is_mistake && self.object_name.starts_with("Gateway ")
+    }
+
     /// Returns whether the warning reports an invalid object in a manifest file. Callers treat this
     /// as an error, because the user can fix the file.
     pub fn concerns_rejected_manifest_object(&self) -> bool {

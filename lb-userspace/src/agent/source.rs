@@ -7,7 +7,10 @@ use lb_source::{ConfigSource, LoadedSource};
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::time::Instant;
 
-use crate::{control::ConfigSourceStatus, observe::metrics};
+use crate::{
+    control::{ConfigSourceStatus, Problem, ProblemKind},
+    observe::metrics,
+};
 
 /// The latest valid configuration from the source (files, flags or Kubernetes), with its
 /// diagnostics and reconcile timing.
@@ -19,6 +22,8 @@ pub(super) struct ConfigSourceState {
     pub(super) status: ConfigSourceStatus,
     /// Whether the previous agent saved the last valid versions of the manifest objects.
     pub(super) has_saved_manifests: bool,
+    /// A problem for each Gateway and listener of the latest configuration that is not served.
+    pub(super) unserved_gateways: Vec<Problem>,
     /// An incrementally updated index of the endpoints that have no `nodeName`.
     endpoints_without_node_name: EndpointCounts,
     /// The arrival time of the oldest configuration change that is not yet applied to the BPF maps.
@@ -46,6 +51,7 @@ impl ConfigSourceState {
                 ..ConfigSourceStatus::default()
             },
             has_saved_manifests: false,
+            unserved_gateways: Vec::new(),
             endpoints_without_node_name: EndpointCounts::with_filter(|endpoint| {
                 endpoint.node.is_none()
             }),
@@ -128,9 +134,17 @@ impl ConfigSourceState {
         let already_logged: BTreeSet<_> = notes
             .chain(self.status.validation_errors.drain(..))
             .collect();
+        self.unserved_gateways.clear();
         for diagnostic in &loaded.warnings {
             let text = diagnostic.to_string();
-            match diagnostic.object_rejected {
+            if diagnostic.concerns_unserved_gateway() {
+                self.unserved_gateways.push(Problem {
+                    kind: ProblemKind::GatewayNotAccepted,
+                    affected_object: diagnostic.object_name.clone(),
+                    message: format!("clients are not served because of {text}"),
+                });
+            }
+            match diagnostic.object_rejected || diagnostic.is_mistake {
                 _ if already_logged.contains(&text) => {}
                 true => tracing::warn!("{text}"),
                 false => tracing::info!("{text}"),

@@ -272,9 +272,12 @@ pub struct Problem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ProblemKind {
-    /// A service has no backend that accepts new flows.
+    /// A service has no backend that accepts new flows, or none in the IP family of one of its addresses.
     NoBackend,
-    /// No node answers ARP and NDP requests for a VIP, or no BGP session can carry its route.
+    /// A Gateway, or one of its listeners, is invalid and therefore not served.
+    GatewayNotAccepted,
+    /// No node answers ARP and NDP requests for a VIP, no BGP session can carry its route, or an
+    /// aggregated route draws its clients to a node that does not serve it.
     #[serde(rename = "unanswered")]
     VipUnanswered,
     /// A BGP session is down, and this node advertises the affected routes to no other peer.

@@ -471,3 +471,41 @@ fn a_vip_is_reported_while_the_router_does_not_accept_its_family() {
             && scene.agent.run_cli(&["status", "--check"]).is_ok()
     });
 }
+
+#[test]
+fn an_aggregate_is_reported_while_it_draws_clients_of_a_service_without_a_local_pod() {
+    let (scene, _) = start_with_bgp_service(build_dual_stack_lab(), "ferry");
+    let elsewhere = IPV6_SERVICE
+        .replace(
+            "ipFamilies: [IPv6]",
+            "externalTrafficPolicy: Local, loadBalancerIP: 10.99.7.9",
+        )
+        .replace("IPv6", "IPv4")
+        .replace("POD", "10.244.2.9")
+        .replace("nuc01", "nuc02");
+    scene
+        .manifests
+        .write_file("elsewhere.yaml", &elsewhere)
+        .unwrap();
+    let aggregated = RESOURCES.replace("asPathPrepend: 1", "aggregationLength: 24");
+    scene
+        .manifests
+        .write_file("routed.yaml", &aggregated)
+        .unwrap();
+    let is_reported = || {
+        let troubles = scene.status()["troubles"].to_string();
+        troubles.contains(
+            "advertises 10.99.7.0/24 for other addresses, and so draws clients of 10.99.7.9",
+        )
+    };
+    wait_until("the aggregate is reported", is_reported);
+    let host_routes = "apiVersion: metallb.io/v1beta1
+kind: BGPAdvertisement
+metadata: {name: host-routes, namespace: metallb-system}
+";
+    scene
+        .manifests
+        .write_file("host-routes.yaml", host_routes)
+        .unwrap();
+    wait_until("the remedy ends the report", || !is_reported());
+}

@@ -89,6 +89,63 @@ fn status_and_metrics_report_a_service_without_backends_and_an_unannounced_vip()
 }
 
 #[test]
+fn status_reports_a_gateway_that_is_not_accepted_or_has_no_backend_of_an_ip_family() {
+    let scene = Scene::with_topology(scene::topology_with_pods(1), &[]);
+    let write_gateway = |address: &str, source_range: &str| {
+        let objects = format!(
+            "apiVersion: metallb.io/v1beta1
+kind: IPAddressPool
+metadata: {{name: lan}}
+spec: {{addresses: [192.168.56.11-192.168.56.12, 'fd00::12/128']}}
+---
+apiVersion: metallb.io/v1beta1
+kind: L2Advertisement
+metadata: {{name: lan}}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: GatewayClass
+metadata: {{name: naru}}
+spec: {{controllerName: naru.dev/naru}}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata:
+  name: edge
+  annotations: {{service.beta.kubernetes.io/load-balancer-source-ranges: '{source_range}'}}
+spec:
+  gatewayClassName: naru
+  addresses: [{{value: 192.168.56.12}}, {address}]
+  listeners: [{{name: web, protocol: TCP, port: 80}}]
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: TCPRoute
+metadata: {{name: web}}
+spec: {{parentRefs: [{{name: edge}}], rules: [{{backendRefs: [{{name: nest-server, port: 80}}]}}]}}
+"
+        );
+        scene.manifests.write_file("edge.yaml", &objects).unwrap();
+    };
+    let wait_for_trouble = |phrase: &str| {
+        wait_until(&format!("the status says `{phrase}`"), || {
+            let (code, text) = run_status(&scene, &["--check"]);
+            code == 4
+                && text
+                    .lines()
+                    .any(|line| line.starts_with("TROUBLE") && line.contains(phrase))
+        });
+    };
+    write_gateway("{value: 'fd00::12'}", "192.168.56.0/24,fd00::/64");
+    wait_for_trouble("default/gateway/edge:web has no IPv6 backend");
+    write_gateway("", "192.168.56.0/33");
+    wait_for_trouble("Gateway default/edge");
+    write_gateway("", "192.168.56.0/24");
+    wait_until("the Gateway is served without trouble", || {
+        scene.client().get("http://192.168.56.12/").is_ok()
+            && run_status(&scene, &["--check"]).0 == 0
+    });
+}
+
+#[test]
 fn status_promptly_reports_a_hung_or_dead_agent_while_the_datapath_keeps_forwarding() {
     let scene = Scene::new();
     scene.client().resolve_mac(VIP.into()).unwrap();

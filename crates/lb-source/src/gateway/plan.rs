@@ -15,6 +15,8 @@ use crate::{
 
 /// The `controllerName` of Naru's GatewayClasses.
 pub(super) const CONTROLLER_NAME: &str = "naru.dev/naru";
+/// The condition reason for a Gateway that exceeds a limit.
+pub(crate) const OVER_LIMIT: &str = "Invalid";
 /// The separator in `NAMESPACE/gateway/NAME`, the name under which a Gateway requests addresses. No
 /// Service name can contain it, so the two cannot collide.
 const GATEWAY_SEPARATOR: &str = "/gateway/";
@@ -176,6 +178,16 @@ impl ObjectIdentityAndStatus {
             .err()
             .map(|failure| self.warning(&failure.message))
     }
+
+    /// Returns the warning about a failed condition that takes a Gateway or a listener out of service.
+    fn outage_warning<T>(&self, accepted: &ConditionResult<T>) -> Option<ConfigWarning> {
+        let failure = accepted.as_ref().err()?;
+        Some(ConfigWarning {
+            // A Gateway that exceeds a limit is reported with the Services that do.
+            is_mistake: failure.reason != OVER_LIMIT,
+            ..self.warning(&failure.message)
+        })
+    }
 }
 
 impl GatewayEvaluation {
@@ -187,10 +199,13 @@ impl GatewayEvaluation {
             warnings.extend(object.failure_warning(accepted));
         }
         for gateway @ Gateway { object, .. } in &self.gateways {
-            warnings.extend(object.failure_warning(&gateway.accepted));
-            warnings.extend(object.failure_warning(&gateway.annotations_valid));
+            warnings.extend(object.outage_warning(&gateway.accepted));
+            // An annotation for which the Gateway is not accepted fails both conditions.
+            if gateway.accepted.is_ok() {
+                warnings.extend(object.failure_warning(&gateway.annotations_valid));
+            }
             for listener in &gateway.listeners {
-                warnings.extend(object.failure_warning(&listener.accepted));
+                warnings.extend(object.outage_warning(&listener.accepted));
                 warnings.extend(object.failure_warning(&listener.resolved_refs));
             }
         }

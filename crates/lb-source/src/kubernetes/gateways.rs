@@ -16,7 +16,9 @@ use super::{
 };
 use crate::{
     Diagnostics,
-    gateway::plan::{Backend, ConditionResult, Gateway, GatewayEvaluation, fail_condition},
+    gateway::plan::{
+        Backend, ConditionResult, Gateway, GatewayEvaluation, OVER_LIMIT, fail_condition,
+    },
     health,
     metallb::MetalLbConfig,
 };
@@ -63,7 +65,7 @@ impl TranslationCache {
             let checked = size.check_limits();
             self.gateway_backends.push((backends, checked.is_err()));
             if let Err(refusal) = checked {
-                gateway.accepted = fail_condition("Invalid", &refusal);
+                gateway.accepted = fail_condition(OVER_LIMIT, &refusal);
                 desired
                     .refused_services
                     .insert(gateway.load_balancer_name(), refusal);

@@ -2,6 +2,7 @@
 
 use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr, time::Instant};
 
+use lb_common::Family;
 use lb_model::{Service, ServiceName};
 use lb_node::compile::image::Shortage;
 
@@ -148,15 +149,20 @@ impl AgentState {
     /// outages.
     pub(crate) fn collect_problems_affecting_clients(&self) -> Vec<Problem> {
         let services = self.applied.desired.services.iter();
-        let unserved = services
-            .filter(|(_, service)| service.protocol().is_some() && !service.has_usable_endpoint());
         let hosts = self
             .node_addresses
             .find_endpoint_hosts(&self.gossip, &self.config_source);
-        let unserved = unserved.map(|(name, service)| Problem {
-            kind: ProblemKind::NoBackend,
-            affected_object: name.to_string(),
-            message: self.explain_no_usable_backend(name, service, &hosts),
+        let unserved = services.filter_map(|(name, service)| {
+            service.protocol()?;
+            let message = match service.has_usable_endpoint() {
+                true => explain_family_without_backend(name, service)?,
+                false => self.explain_no_usable_backend(name, service, &hosts),
+            };
+            Some(Problem {
+                kind: ProblemKind::NoBackend,
+                affected_object: name.to_string(),
+                message,
+            })
         });
         let ownerless = self.ownership.list_addresses_without_winner(Instant::now());
         let ownerless = ownerless.map(|(ip, reason)| {
@@ -181,7 +187,8 @@ impl AgentState {
         let unanswered = ownerless
             .chain(conflicts)
             .chain(probe_failures)
-            .chain(unrouted);
+            .chain(unrouted)
+            .chain(self.bgp.list_unserved_vips_in_aggregates());
         let unanswered = unanswered.filter(|(ip, _)| {
             self.eligibility.floating_candidacies.contains_key(ip)
                 || self.vip_has_usable_backend(*ip)
@@ -208,6 +215,7 @@ impl AgentState {
             })
         });
         self.capacity_problems()
+            .chain(self.config_source.unserved_gateways.clone())
             .chain(lost_hooks)
             .chain(self.silence_monitor.problems())
             .chain(unserved)
@@ -293,4 +301,24 @@ impl AgentState {
             details.join(", ")
         )
     }
+}
+
+/// Returns a message if an external address of `service` has no usable backend of its IP family.
+fn explain_family_without_backend(name: &ServiceName, service: &Service) -> Option<String> {
+    let has_backend = |family| {
+        let mut endpoints = service.endpoints.iter();
+        endpoints
+            .any(|(address, endpoint)| Family::of(address.ip()) == family && endpoint.is_usable())
+    };
+    let frontends = service
+        .frontends
+        .iter()
+        .chain(&service.external_ip_frontends);
+    let mut addresses = frontends.map(|frontend| frontend.addr.ip());
+    let ip = addresses.find(|ip| !has_backend(Family::of(*ip)))?;
+    let family = Family::of(ip).name();
+    Some(format!(
+        "{name} has no {family} backend that takes connections, so clients cannot connect to {ip}; add \
+         one, in Kubernetes with ipFamilyPolicy: PreferDualStack on the pods' Service, or remove that address"
+    ))
 }

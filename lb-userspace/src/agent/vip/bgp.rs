@@ -2,7 +2,9 @@
 //! without an election.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
+    iter,
     net::{IpAddr, Ipv4Addr},
 };
 
@@ -46,6 +48,9 @@ pub(crate) struct BgpAdvertiser {
     /// The VIPs currently advertised, each with the names of the BGP peers that it is advertised
     /// to.
     pub(crate) advertised_vips: BTreeMap<IpAddr, BTreeSet<String>>,
+    /// The VIPs that this node does not serve, but whose most specific route is an aggregate that it
+    /// advertises for other VIPs. Each comes with that aggregate.
+    aggregate_by_unserved_vip: BTreeMap<IpAddr, IpNet>,
     /// The VIPs that this node has advertised by BGP at some time, including before the agent
     /// restarted. Their existing connections may have passed through this node.
     previously_advertised_vips: BTreeSet<IpAddr>,
@@ -122,6 +127,7 @@ impl BgpAdvertiser {
         let mut next_hops = self.next_hop_candidates.iter();
         let uplink_ipv4_address = next_hops.find_map(|(_, address)| as_ipv4(*address));
         let mut advertised: BTreeMap<IpAddr, BTreeSet<String>> = BTreeMap::new();
+        let mut aggregate_by_unserved_vip = BTreeMap::new();
         let selected_peers = desired_with_addresses.bgp_peers.iter();
         let selected_peers =
             selected_peers.filter(|(_, peer)| selectors_match(&peer.node_selectors, node_labels));
@@ -130,18 +136,23 @@ impl BgpAdvertiser {
                 routes_for_peer(desired_with_addresses, node_labels, name, |ip| {
                     allowed.contains(&ip)
                 });
+            let configured = LazyCell::new(|| {
+                routes_for_peer(desired_with_addresses, node_labels, name, |_| true)
+            });
             // Open no session until there is a route to advertise. A peer drops the routes retained
             // by graceful restart once a new session starts. Also, if MetalLB runs on this node,
             // the peer would be asked for a needless second session.
-            let keeps_session = || {
-                let has_configured_routes =
-                    !routes_for_peer(desired_with_addresses, node_labels, name, |_| true)
-                        .0
-                        .is_empty();
-                self.speaker.has_session(name) && has_configured_routes
-            };
+            let keeps_session = || self.speaker.has_session(name) && !configured.0.is_empty();
             if allowed_routes.is_empty() && !keeps_session() {
                 return None;
+            }
+            if allowed_routes.keys().any(is_aggregate) {
+                let (configured_routes, configured_vips) = &*configured;
+                let unserved = configured_vips.difference(&vips).filter_map(|&ip| {
+                    let route = find_longest_match(configured_routes, ip)?;
+                    allowed_routes.contains_key(&route).then_some((ip, route))
+                });
+                aggregate_by_unserved_vip.extend(unserved);
             }
             let routes = match leaving && !peer.graceful_restart {
                 true => BTreeMap::new(),
@@ -168,6 +179,7 @@ impl BgpAdvertiser {
         let sessions = sessions.collect();
         self.speaker.sync_sessions(sessions);
         self.advertised_vips = advertised;
+        self.aggregate_by_unserved_vip = aggregate_by_unserved_vip;
     }
 
     /// Returns the state of each BGP session.
@@ -214,6 +226,21 @@ impl BgpAdvertiser {
             let message = format!(
                 "{ip} is not advertised, because no BGP session carries {family} routes; enable that family on \
                  the router and with dualStackAddressFamily, and give this node a global {family} address"
+            );
+            (ip, message)
+        })
+    }
+
+    /// Returns each VIP whose clients an aggregated route draws to this node, which does not serve it,
+    /// with a warning message.
+    pub(crate) fn list_unserved_vips_in_aggregates(
+        &self,
+    ) -> impl Iterator<Item = (IpAddr, String)> {
+        self.aggregate_by_unserved_vip.iter().map(|(&ip, aggregate)| {
+            let message = format!(
+                "this node advertises {aggregate} for other addresses, and so draws clients of {ip}, which \
+                 it does not serve, as with externalTrafficPolicy Local and no pod here; add a \
+                 BGPAdvertisement without aggregationLength, or use the policy Cluster"
             );
             (ip, message)
         })
@@ -291,6 +318,15 @@ fn routes_for_peer(
         }
     }
     (routes, vips)
+}
+
+fn is_aggregate(route: &IpNet) -> bool {
+    route.prefix_len() < route.max_prefix_len()
+}
+
+fn find_longest_match(routes: &BTreeMap<IpNet, RouteAttributes>, ip: IpAddr) -> Option<IpNet> {
+    let mut prefixes = iter::successors(Some(IpNet::from(ip)), IpNet::supernet);
+    prefixes.find(|prefix| routes.contains_key(prefix))
 }
 
 fn as_ipv4(ip: IpAddr) -> Option<Ipv4Addr> {
